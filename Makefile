@@ -39,7 +39,7 @@ help: ## list the targets
 
 deps: nextest ## install everything that `make test` needs
 	@$(PHASE) "install packages" \
-		sh -ec '.ci/install-deps.sh test; scripts/moto.sh; scripts/playwright.sh'
+		sh -ec '.ci/install-deps.sh test; scripts/moto.sh; scripts/minio.sh; scripts/playwright.sh'
 
 nextest:
 	@.ci/install-deps.sh build
@@ -135,11 +135,14 @@ deny: ## check the dependencies' licences, sources and advisories (needs the net
 	@cargo deny --version >/dev/null 2>&1 || cargo install --locked cargo-deny
 	cargo deny $(ALL) check
 
+# Empty unless scripts/minio.sh could not install the server.
+SKIP_MINIO = $$([ -e "$${OGEE_MINIO:-$$HOME/.cache/ogee-minio}/complete" ] || echo -- --skip minio)
+
 # ONLY selects tests by name or by a filter of nextest: ONLY=rot:: or ONLY="-E 'binary(vm)'".
 test-unit: deps compilers ## unit and component tests, also those that need other tools
 	@$(PHASE) "compile unit tests" $(CARGO) test $(UNIT) --no-run
 	@OGEE_ALL_HISTORIES=1 $(PHASE) "run unit tests" \
-		$(CARGO) nextest run $(UNIT) --run-ignored all $(ONLY)
+		$(CARGO) nextest run $(UNIT) --run-ignored all $(ONLY) $(SKIP_MINIO)
 
 test-doc: compilers ## doctests
 	@$(PHASE) doctests $(CARGO) test $(ALL) --doc
@@ -149,7 +152,7 @@ test-system: deps compilers ## the simulation, real processes, mounts, guests an
 		$(CARGO) build $(DEV) --lib --bins --examples $(addprefix --test ,$(SYSTEM_TESTS))
 	@$(AS_ROOT) $(PHASE) "run system tests" \
 		$(CARGO) nextest run $(ALL) --cargo-profile dev $(addprefix --test ,$(SYSTEM_TESTS)) \
-		--profile system --run-ignored all --test-threads $$((3 * $$(nproc))) $(ONLY)
+		--profile system --run-ignored all --test-threads $$((3 * $$(nproc))) $(ONLY) $(SKIP_MINIO)
 
 # make power-cuts CUTS=20 SEED=7 ONLY=xfs
 CUTS ?= 150
@@ -160,13 +163,20 @@ power-cuts: deps programs ## 300 power cuts under load, on ext4 and XFS (root)
 # In a folder of a real disk: the OSDs use direct IO.
 test-radosgw: deps compilers ## the tests of S3 against Ceph's radosgw
 	@testing/bench/install-deps.sh --radosgw
-	$(CARGO) test $(ALL) --test it --no-run
+	$(CARGO) test $(ALL) --lib --test it --no-run
 	scripts/radosgw.sh run "$(CARGO_TARGET_DIR)/radosgw" \
-		$(CARGO) test $(ALL) --test it -- --include-ignored s3:: --test-threads 1
+		$(CARGO) test $(ALL) --lib --test it -- --include-ignored s3:: minio --test-threads 1
 
 test-s3-servers: deps compilers ## the same against MinIO, SeaweedFS, Garage and rclone
 	scripts/s3-servers.sh test "$(HOME)/.cache/ogee-s3-servers" \
 		$(CARGO) test $(ALL) --test it -- --include-ignored
+
+# OGEE_BINARY=path drills that binary, and nothing is compiled.
+CLONES ?= 2000
+DRILL_DAYS ?= 30
+test-lost-site: deps $(if $(OGEE_BINARY),,programs) ## a fleet comes back after ransomware (root; hours)
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
+		python3 -B testing/operations/lost_site.py $(CLONES) $(DRILL_DAYS)
 
 test-renewal: deps programs ## twenty renewals of one-minute certificates under a guest; seven minutes
 	OGEE_RENEWALS=20 $(CARGO) test $(DEV) --test vm -- --ignored renewal::
@@ -267,6 +277,9 @@ bench-network: $(if $(OGEE_BINARY),,build) ## two builds on thin links and besid
 bench-healing: $(if $(OGEE_BINARY),,deps programs) ## the bytes that a catch-up and a rebuild send (root)
 	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
 		python3 -B testing/operations/healing_cost.py $(MIB)
+
+bench-backups: deps ## requests and bytes of a backup and a listing, with 10 and 10,000 backups present
+	OGEE_BACKUPS=10000 $(CARGO) test $(ALL) --test it costs:: -- --nocapture
 
 # OGEE_BINARY as above. FS=xfs or FS=btrfs replaces ext4.
 bench-aged: $(if $(OGEE_BINARY),,deps programs) ## device requests and df of an old, nearly full disk (root)

@@ -4,6 +4,10 @@ use heck::ToSnakeCase;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 use std::collections::BTreeSet;
 
+/// For messages that rows and site records hold.
+const SERDE: &str =
+    "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, deny_unknown_fields)]";
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=protos");
     let subjects = [
@@ -16,6 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "chunkservers",
         "recovery",
         "tasks",
+        "policies",
     ];
     let files = protox::compile(subjects.map(|name| format!("{name}.proto")), ["protos"])?;
     std::fs::write(std::env::var("OUT_DIR")? + "/services.rs", services_of(&files))?;
@@ -32,6 +37,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map("labels")
         .btree_map("set")
         .btree_map("zones")
+        .btree_map("except_labels")
+        .btree_map("volumes_by_state")
+        .type_attribute("PolicySpec", SERDE)
+        .type_attribute("VolumeFilter", SERDE)
+        .type_attribute("Keep", SERDE)
+        .type_attribute("LastBackup", SERDE)
+        .type_attribute("PolicySpec", "#[derive(Eq)]")
+        .type_attribute("VolumeFilter", "#[derive(Eq)]")
         .compile_fds(files)?;
     Ok(())
 }

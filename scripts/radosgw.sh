@@ -2,7 +2,7 @@
 # Ceph's S3 gateway on loopback, from Debian's packages, over the small cluster that testing/bench/ceph.sh makes. For `make test-radosgw`.
 #
 #   radosgw.sh run DIR COMMAND...   start it, run the command with OGEE_TEST_S3=HOST:PORT and OGEE_TEST_S3_KEYS=ID:SECRET, remove it all
-#   radosgw.sh up DIR               start it and leave it running; prints the two variables
+#   radosgw.sh up DIR               start it and leave it running; prints the variables
 #   radosgw.sh down DIR             stop it and remove DIR
 #
 # It has one user and one bucket, named `bucket`. Packages: testing/bench/install-deps.sh --radosgw.
@@ -41,12 +41,12 @@ up() {
     export CEPH_CONF=$DIR/ceph.conf
     OGEE_TEST_S3=127.0.0.1:$(free_port)
     OGEE_TEST_S3_KEYS=ogee:$(tr -d - </proc/sys/kernel/random/uuid)
-    export OGEE_TEST_S3 OGEE_TEST_S3_KEYS
+    export OGEE_TEST_S3 OGEE_TEST_S3_KEYS OGEE_TEST_S3_SERVER=radosgw
     configure
     # `ceph.sh` stops whatever has its pid in DIR/run and DIR/ceph.conf among its arguments.
     radosgw -c "$DIR/ceph.conf" -n "$gateway" >"$DIR/log/gateway.start" 2>&1 </dev/null
     timeout 60 radosgw-admin user create --uid=ogee --display-name=ogee --access-key="${OGEE_TEST_S3_KEYS%%:*}" --secret-key="${OGEE_TEST_S3_KEYS#*:}" \
-        >"$DIR/log/user" 2>&1 || die "no user: $(tail -n 3 "$DIR/log/user")"
+        --caps='user-policy=*' >"$DIR/log/user" 2>&1 || die "no user: $(tail -n 3 "$DIR/log/user")"
     # radosgw wants the digest of the body named and signed; curl of Debian 12 leaves it out.
     curl --silent --show-error --fail --retry 60 --retry-delay 1 --retry-connrefused --aws-sigv4 aws:amz:us-east-1:s3 --user "$OGEE_TEST_S3_KEYS" \
         --header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' --request PUT "http://$OGEE_TEST_S3/bucket" >/dev/null ||
@@ -68,6 +68,6 @@ case $command in
         up
         "$@"
         ;;
-    up) up; printf 'export OGEE_TEST_S3=%s OGEE_TEST_S3_KEYS=%s\n' "$OGEE_TEST_S3" "$OGEE_TEST_S3_KEYS" ;;
+    up) up; declare -p CEPH_CONF "${!OGEE_TEST_S3@}" ;;
     down) "$ceph_sh" purge "$DIR" ;;
 esac

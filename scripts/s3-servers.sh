@@ -16,11 +16,11 @@ all='minio seaweedfs garage rclone'
 die() { echo "s3-servers.sh: $*" >&2; exit 1; }
 
 install() {
-    [ -x "$DIR/bin/rclone" ] && return
+    [ -x "$DIR/bin/mc" ] && return
     command -v micromamba >/dev/null ||
         die "micromamba is missing; see https://mamba.readthedocs.io"
     micromamba create --quiet --yes --prefix "$DIR" --channel conda-forge --override-channels \
-        minio-server seaweedfs garage rclone
+        minio-server minio-client seaweedfs garage rclone
 }
 
 # So many, below the range of outgoing connections, and free 10000 above: SeaweedFS has gRPC there.
@@ -50,9 +50,13 @@ start() { # in the background, in the folder $home
     OGEE_TEST_S3=127.0.0.1:${ports[0]}
     local id=GK${key:0:24} secret=$key
     OGEE_TEST_S3_KEYS=$id:$secret
-    export OGEE_TEST_S3 OGEE_TEST_S3_KEYS
+    export OGEE_TEST_S3 OGEE_TEST_S3_KEYS OGEE_TEST_S3_SERVER=$1
     case $1 in
         minio)
+            # For s3-user.sh.
+            export OGEE_TEST_MC=$bin/mc MC_CONFIG_DIR=$home/mc
+            export MC_HOST_test=http://$OGEE_TEST_S3_KEYS@$OGEE_TEST_S3
+            export MINIO_BROWSER=off MINIO_UPDATE=off
             MINIO_ROOT_USER=$id MINIO_ROOT_PASSWORD=$secret exec_in_background \
                 "$bin/minio" server --address "$OGEE_TEST_S3" \
                 --console-address "127.0.0.1:${ports[1]}" "$home/data"

@@ -15,7 +15,7 @@ trap 'kill $(jobs -p) || true; "$ogee" dev down; rm -rf "$work"' EXIT
 "$ogee" dev up
 for line in "volume create v --size 1M" "snapshot create v@s" "clone v@s k" "rollback v@s" \
 	"backup create v --repo none --detach" \
-	"backup schedule set v --repo none --every 1d --keep-last 1"; do
+	"policy create p --volume v --at 02:00 --repo none --keep last=1"; do
 	"$ogee" $line
 done
 port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')

@@ -217,7 +217,8 @@ async fn change_group(
         [] => format!("added {} to group {group}", add.join(", ")),
         hosts => format!("removed {} from group {group}", hosts.join(", ")),
     };
-    let request = m::ChangeHostGroupRequest { group: group.to_owned(), add, remove };
+    let request =
+        m::ChangeHostGroupRequest { group: group.to_owned(), add, remove, even_if_unknown: false };
     let done = context.mds()?.change_host_group(request).await;
     let unconfirmed = done.context(format!("change group {group}"))?.unconfirmed;
     warn_unconfirmed(context.out, &unconfirmed);

@@ -4,8 +4,8 @@ use crate::connect::GlobalArgs;
 use crate::daemon::chunkserver::ChunkserverArgs;
 use crate::{
     Result, access, backup, checksum, cluster, console, daemon, dev, domain, export, host, image,
-    import_diff, libvirt, manual, mds, nbd, scrub, setup, snapshot, task, tenant, tls, trash,
-    verify, volume, why,
+    import_diff, libvirt, manual, mds, nbd, policy, scrub, setup, snapshot, task, tenant, tls,
+    trash, verify, volume, why,
 };
 use clap::error::ErrorKind as ClapKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -127,12 +127,16 @@ pub(crate) enum Command {
     /// Back volumes up to a folder or to S3: create, list, show, verify, remove, collect garbage
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Create a volume from a backup
+    /// Restore a volume from a backup, or a whole site
     #[command(
         after_help = "Examples:\n  ogee restore vm1@nightly vm1-old --repo file:///srv/backup\n  \
-        ogee restore vm1@nightly vm1 --replace --repo file:///srv/backup       roll vm1 back to a backup"
+        ogee restore vm1@nightly vm1 --replace --repo file:///srv/backup       roll vm1 back to a backup\n  \
+        ogee restore --all --dry-run --repo file:///srv/backup"
     )]
     Restore(backup::RestoreArgs),
+    /// Take snapshots and backups periodically, and see which volumes have none
+    #[command(subcommand)]
+    Policy(policy::PolicyCommand),
     /// Manage snapclone's background backups and restores: list, show, watch, cancel
     #[command(subcommand)]
     Task(task::TaskCommand),

@@ -223,6 +223,7 @@ pub(crate) fn text(view: &StatusView) -> String {
         ("copysets", format!("{led} of {copysets} with a leader")),
         ("degraded", degraded(view)),
         ("volumes", view.counts.volumes.to_string()),
+        ("backups", crate::policy::summary(&view.protection)),
         ("capacity", capacity(view)),
         ("space", crate::space::describe(view.space.as_ref())),
         ("at rest", encrypted_at_rest(view)),

@@ -14,7 +14,6 @@ use ogee_client::{
 use ogee_common::name::VolumeRef;
 use ogee_sdk::Client;
 use ogee_snapclone::Repositories;
-use ogee_snapclone::service::SnapcloneConfig;
 use std::ffi::OsString;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -156,9 +155,7 @@ impl Context {
             path = self.discovery().host_setting("OGEE_REPO_CONFIG")?.map(PathBuf::from);
         }
         let Some(path) = path else { return Ok(None) };
-        let all = SnapcloneConfig::load_repositories(&path);
-        let all = all.or_usage(format!("repositories of {}", path.display()))?;
-        Ok(Some(Repositories::new(all.into_iter().map(|r| (r.name, r.location)))))
+        Repositories::load(&path).or_usage(format!("repositories of {}", path.display())).map(Some)
     }
 
     /// An MDS client for commands that open no volume.

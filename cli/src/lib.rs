@@ -34,6 +34,7 @@
 //! in the SDK, not here.
 
 mod access;
+mod adopt;
 mod args;
 mod backup;
 mod bench;
@@ -57,6 +58,7 @@ mod mds;
 mod names;
 mod nbd;
 mod output;
+mod policy;
 mod pool;
 mod qos;
 mod scrub;
@@ -147,6 +149,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Dev(command) => dev::run(c, command).await,
         Command::Setup(args) => setup::run(c, args).await,
         Command::Access(command) => access::run(c, command).await,
+        Command::Policy(command) => policy::run(c, command).await,
         Command::Tenant(command) => tenant::run(c, command).await,
         Command::Status(args) => cluster::status(c, args).await,
         Command::Cluster(command) => cluster::run(c, command).await,

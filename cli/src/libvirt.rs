@@ -9,7 +9,6 @@ use clap::{Args, ValueEnum};
 use ogee_cli_support::fail::{self, OnFile, OrError};
 use ogee_cli_support::lookup::{snapshots, stat};
 use ogee_client::MdsClient;
-use ogee_common::id::VolumeSnapshotId;
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::{VolumeRef, parse_id};
 use ogee_common::owner::DiskId;
@@ -119,10 +118,10 @@ pub(crate) async fn find_disk(mds: &MdsClient, name: &VolumeRef) -> Result<(Disk
     }
     let mut disk = volume.disk();
     if let Some(wanted) = &name.snapshot {
-        let all = snapshots(mds, &disk.selector().path).await?;
+        let all = snapshots(mds, &volume.native_disk().numbers().path).await?;
         let found = all.iter().find(|it| it.name == *wanted || Some(it.id) == parse_id(wanted));
         let missing = format!("{name} does not exist; see: ogee snapshot ls {}", name.path);
-        disk.snapshot = Some(VolumeSnapshotId(found.ok_or_else(|| fail::not_found(missing))?.id));
+        disk = found.ok_or_else(|| fail::not_found(missing))?.disk();
     }
     Ok((disk, volume))
 }

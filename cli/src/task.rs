@@ -59,7 +59,8 @@ fn about(task: &TaskView) -> String {
         Some(Work::Hydrate(task)) => task.volume.clone(),
         Some(Work::Remove(task)) => task.backup.clone(),
         Some(Work::Verify(task)) => task.backup.clone(),
-        Some(Work::Gc(_) | Work::Init(_)) | None => String::new(),
+        Some(Work::Gc(_) | Work::Prune(_) | Work::Lock(_) | Work::Init(_) | Work::Site(_))
+        | None => String::new(),
     }
 }
 

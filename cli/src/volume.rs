@@ -6,7 +6,7 @@ use crate::output::{Output, Progress, Table, counted, date, fields, or_dash};
 use crate::qos::{self, LimitArgs, SetArgs};
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
-use crate::{Context, Result, names, task};
+use crate::{Context, Result, adopt, names, task};
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::stat;
@@ -76,6 +76,13 @@ pub(crate) enum VolumeCommand {
         Remove the disk from its former VM first: that VM may otherwise take it again, or fail to\n\
         start.")]
     HandOver(HandOverArgs),
+    /// Give restored volumes their old disk ids, so that old VM definitions and claims find them
+    #[command(
+        after_help = "Examples:\n  ogee volume adopt --all --dry-run\n  ogee volume adopt web1\n\n\
+        Do this before their guests start. It cannot be undone. Make sure that those guests do not\n\
+        still run on the old cluster."
+    )]
+    Adopt(adopt::AdoptArgs),
     /// Let hosts attach a volume; a live migration needs both
     #[command(
         after_help = "Examples:\n  ogee volume assign vm1 hv1 hv2\n  ogee volume assign vm1 group:all"
@@ -322,6 +329,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         VolumeCommand::Assign(to) => assign(&client, out, &to.volume, &to.hosts, &[]).await,
         VolumeCommand::Unassign(from) => assign(&client, out, &from.volume, &[], &from.hosts).await,
         VolumeCommand::HandOver(args) => hand_over(&client, out, &args).await,
+        VolumeCommand::Adopt(args) => adopt::run(context, &args).await,
         VolumeCommand::Rm(args) => remove(&client, out, args).await,
         VolumeCommand::Detach { volume, force } => {
             detach(&client, out, volume.as_str(), force).await
@@ -426,14 +434,25 @@ async fn remove(client: &Client, out: Output, args: RmArgs) -> Result<()> {
         text += &format!("\nit was a disk of {owner}");
     }
     if let Some(volume) = before.as_ref().filter(|v| v.snapshots > 0 && !args.with_snapshots) {
-        let id = Selector::from(volume);
-        text += &format!("\nkept {}: ogee snapshot ls {id}", counted(volume.snapshots, "snapshot"));
+        text += &kept_snapshots(client, Selector::from(volume)).await;
     }
     if args.with_snapshots && !args.now {
         text += "\nits snapshots are separate items in the trash: ogee trash ls";
     }
     let result = serde_json::json!({"deleted": path, "owner": owner, "until_unix_ms": done.until_unix_ms, "unfenced": done.unfenced});
     out.result(&result, |_| text)
+}
+
+/// The line about the snapshots that a deleted volume still has, if any.
+async fn kept_snapshots(client: &Client, id: Selector) -> String {
+    let kept = client.snapshots(&id).await.unwrap_or_default();
+    if kept.is_empty() {
+        return String::new();
+    }
+    let has_policy =
+        kept.iter().any(|it| ogee_common::name::policy_of_snapshot(&it.name).is_some());
+    let until = if has_policy { " (those of policies go when it leaves the trash)" } else { "" };
+    format!("\nkept {}{until}: ogee snapshot ls {id}", counted(kept.len(), "snapshot"))
 }
 
 async fn detach(client: &Client, out: Output, path: &str, force: bool) -> Result<()> {
@@ -541,6 +560,7 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
         ("created", date(v.created_unix_ms)),
         ("snapshots", v.snapshots.to_string()),
         ("parent", dashed(&v.parent)),
+        ("origin", or_dash(v.origin.as_ref())),
         ("layers below", v.depth.to_string()),
         ("flatten", flatten),
         ("backup", backup),

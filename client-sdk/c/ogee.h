@@ -42,6 +42,12 @@
 // Open for writing.
 #define OGEE_WRITE 32
 
+// Make a restored volume usable at once, and copy its data in the background.
+#define OGEE_LAZY 64
+
+// Restore an existing volume in place. Its former content goes to the trash.
+#define OGEE_REPLACE 128
+
 // A connection to a cluster.
 typedef struct ogee_client ogee_client;
 
@@ -106,6 +112,7 @@ const char *ogee_last_error(void);
 
 // Connects to `host:port[,host:port]`. With NULL, finds the cluster as the ogee command does.
 // With an `io_timeout_ms` of 0, IO waits for as long as it takes.
+// To open volumes during their lazy restores, name snapclone's configuration in OGEE_REPO_CONFIG.
 int ogee_connect(const char *mds, uint32_t io_timeout_ms, ogee_client **client);
 
 // Frees a client, or NULL. Its open volumes go on.
@@ -139,6 +146,22 @@ int ogee_delete(const ogee_client *client, const char *name, uint32_t flags);
 
 // Gives a volume the content and size of its snapshot. Flags: OGEE_FORCE, OGEE_WHOLE_GROUP.
 int ogee_rollback(const ogee_client *client, const char *snapshot, uint32_t flags);
+
+// Queues a restore as a task of snapclone, which knows `repository` by this name. `backup` is an
+// id, or a volume for its newest backup. Flags: OGEE_LAZY, OGEE_REPLACE. `pool` may be NULL.
+int ogee_start_restore(const ogee_client *client,
+                       const char *repository,
+                       const char *backup,
+                       const char *volume,
+                       const char *pool,
+                       uint32_t flags,
+                       uint64_t *task);
+
+// Waits until the volume of a restore is usable. `id` gets the volume's id, and may be NULL.
+int ogee_wait_for_restore(const ogee_client *client, uint64_t task, uint64_t *id);
+
+// Asks a task to stop and to undo its work. It may still complete.
+int ogee_cancel_task(const ogee_client *client, uint64_t task);
 
 // Grows a volume. Its writer sees the size a moment later.
 int ogee_resize(const ogee_client *client, const char *volume, uint64_t size_bytes);

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// The backup from which a layer reads its missing pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupParent {
-    /// The layer, at the bottom of an ancestry.
+    /// The lazy layer. The backup hides its ancestors.
     pub layer: LayerId,
     /// The repository's name in the reader's configuration.
     pub repository: String,
@@ -30,6 +30,8 @@ pub struct BackupParent {
     pub size_bytes: u64,
     /// Block size: a power of two from 256 KiB to 1 MiB, so that a block lies in one metadata row.
     pub block_bytes: u32,
+    /// Read the repository as it was then, by its server's clock.
+    pub as_of_unix_ms: Option<u64>,
 }
 
 impl BackupParent {
@@ -51,6 +53,7 @@ impl BackupParent {
             leaves: digest(&message.leaves)?,
             size_bytes: message.size_bytes,
             block_bytes: message.block_bytes,
+            as_of_unix_ms: message.as_of_unix_ms,
         })
     }
 
@@ -122,6 +125,10 @@ pub trait BackupSource: Debug + Send + Sync {
     /// Fetches a block's digest.
     fn digest(&self, block: u64) -> BoxFuture<'_, Result<BlockDigest, BackupError>>;
 
+    /// The digest that a block with this content would have. It takes the time of a hash. May be
+    /// `None` until a digest was fetched.
+    fn digest_of(&self, content: &[u8]) -> Option<[u8; 32]>;
+
     /// Fetches and verifies a block of [`BackupParent::block_len`] bytes. `None` means all zeros.
     fn block(
         &self,
@@ -174,7 +181,7 @@ mod tests {
             leaves: vec![2; 32].into(),
             size_bytes: (600 << 10) + 4096,
             block_bytes: 256 << 10,
-            volume: String::new(),
+            ..Default::default()
         };
         let parent = BackupParent::of(&message).expect("good");
         assert_eq!(

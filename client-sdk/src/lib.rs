@@ -53,7 +53,8 @@ pub use any_device::AnyDevice;
 pub use attachment::profile::PageRun;
 pub use attachment::types::{AttachInfo, AttachOptions, OpenError, OpenMode};
 pub use attachment::write_order::{QueuedWrite, WriteOrder};
-pub use backed::layer::BackupLayer;
+pub use backed::layer::{BackupLayer, DifferentBlock};
+pub use backed::parent_cache::ParentCache;
 pub use backup_source::{
     BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
     UnknownRepository, Urgency,

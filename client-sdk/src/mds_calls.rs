@@ -3,7 +3,9 @@
 //! Invariant: a mutation in a list marked `Once` runs once, however often it is retried. Its
 //! attempts share a request number, and the MDS returns the reply of the attempt that ran.
 
-use crate::mds_client::{Attempts, MdsClient, MdsResult};
+use crate::mds_client::{Attempts, MdsCallError, MdsClient, MdsResult};
+use ogee_common::owner::DiskId;
+use ogee_proto::MdsErrorKind;
 use ogee_proto::grpc::methods;
 use ogee_proto::mds as m;
 
@@ -38,6 +40,8 @@ rpcs! {
     pub find_volume(m::FindVolumeRequest) -> m::Volume;
     /// One page of a folder's volumes and folders, or of the whole tree.
     pub list_volumes(m::ListVolumesRequest) -> m::ListVolumesReply;
+    /// One page of all volumes, also deleted ones, in the order of their ids.
+    pub list_all_volumes(m::ListAllVolumesRequest) -> m::VolumePage;
     /// Grows a volume; an equal size is no error.
     pub extend_volume(m::ExtendVolumeRequest) -> m::Volume;
     /// Sets some of a volume's limits and notifies its client immediately. Idempotent.
@@ -48,6 +52,18 @@ rpcs! {
     pub list_snapshots(m::ListSnapshotsRequest) -> m::ListSnapshotsReply;
     /// One page of the snapshots of all volumes, oldest first.
     pub list_all_snapshots(m::ListAllSnapshotsRequest) -> m::SnapshotPage;
+    /// The snapshots of other volumes that a snapshot reads through, nearest first.
+    pub list_clone_parents(m::SnapshotRequest) -> m::ListSnapshotsReply;
+    /// Keeps temporary snapshots for another minute.
+    pub renew_snapshots(m::RenewSnapshotsRequest) -> m::Empty;
+    /// Takes, renews or releases the claim to back up a clone's parent.
+    pub claim_parent(m::ClaimParentRequest) -> m::ClaimParentReply;
+    /// Records what a volume or snapshot was restored from.
+    pub set_origin(m::SetOriginRequest) -> m::Empty;
+    /// Gives a restored volume a disk id of its origin. Idempotent.
+    pub adopt_disk(m::AdoptDiskRequest) -> m::Volume;
+    /// What a disk id means in this cluster. See also [`MdsClient::native_disk`].
+    pub get_native_disk(m::GetNativeDiskRequest) -> m::NativeDisk;
     /// Attaches a volume or snapshot. [`crate::Volume::open`] calls this and sets up the IO path.
     pub attach_volume(m::AttachVolumeRequest) -> m::AttachGrant;
     /// Releases an attach. [`crate::Volume::detach`] calls this when all IO is done.
@@ -110,12 +126,14 @@ rpcs! {
     pub note_service_task(m::NoteServiceTaskRequest) -> m::ServiceTask;
     /// Ends or releases a service task. Idempotent.
     pub end_service_task(m::EndServiceTaskRequest) -> m::ServiceTask;
-    /// Creates or updates a schedule that creates service tasks periodically.
-    pub set_schedule(m::SetScheduleRequest) -> m::Schedule;
-    /// Deletes a schedule but keeps its tasks.
-    pub delete_schedule(m::DeleteScheduleRequest) -> m::Empty;
-    /// One page of the schedules, in the order of their names.
-    pub list_schedules(m::ListSchedulesRequest) -> m::ScheduleList;
+    /// A policy by its name or `id:N`. Errors: `not-found`.
+    pub stat_policy(m::PolicyRequest) -> m::Policy;
+    /// One page of the policies, in the order of their names.
+    pub list_policies(m::ListPoliciesRequest) -> m::PolicyList;
+    /// One page of the volumes, each with its policies and its last good backup.
+    pub list_protection(m::ListProtectionRequest) -> m::ProtectionList;
+    /// Records a volume's good backup, or that one is lost. A volume that is gone is no error.
+    pub note_backup(m::NoteBackupRequest) -> m::Empty;
     /// One page of the layers that need a backup, ordered by id.
     pub list_backup_parents(m::ListBackupParentsRequest) -> m::BackupParentList;
     /// Permanently deletes one item in the trash, or all of them.
@@ -188,6 +206,8 @@ rpcs! {
     pub rollback_volumes(m::RollbackVolumesRequest) -> m::RollbackVolumesReply;
     /// Gives a volume the content of another, which is used up. Fails like a rollback.
     pub replace_content(m::ReplaceContentRequest) -> m::RolledBack;
+    /// Makes the source for [`Self::replace_content`].
+    pub stage_content(m::StageContentRequest) -> m::Volume;
     /// Sets and removes labels of a volume or snapshot.
     /// Errors: `not-found`, `invalid-argument`, `limit`, `unavailable`.
     pub set_labels(m::SetLabelsRequest) -> m::Empty;
@@ -209,6 +229,16 @@ rpcs! {
     /// Recovers a volume or snapshot from the trash.
     /// Errors: `not-found`, `already-exists`, `limit`, `unavailable`.
     pub recover_trash(m::RecoverTrashRequest) -> m::RecoverTrashReply;
+    /// Creates a policy.
+    /// Errors: `already-exists`, `not-found` (tenant or volume), `invalid-argument`, `limit`.
+    pub create_policy(m::PolicySpec) -> m::Policy;
+    /// Changes a policy. Fails like [`MdsClient::create_policy`], or with `in-use` if somebody else
+    /// has changed it meanwhile.
+    pub update_policy(m::UpdatePolicyRequest) -> m::Policy;
+    /// Deletes a policy and cancels its tasks. Its snapshots and backups stay. Errors: `not-found`.
+    pub delete_policy(m::PolicyRequest) -> m::Empty;
+    /// Begins a round of a policy now. Errors: `not-found`.
+    pub run_policy(m::PolicyRequest) -> m::Policy;
     /// Makes a pool and its copysets.
     /// Errors: `already-exists`, `no-space` (too few zones or chunkservers), `invalid-argument`,
     /// `unavailable`.
@@ -230,6 +260,20 @@ rpcs! {
 }
 
 impl MdsClient {
+    /// All policies that the caller may see, in the order of their names.
+    pub async fn policies(&self) -> MdsResult<Vec<m::Policy>> {
+        let mut all: Vec<m::Policy> = vec![];
+        loop {
+            let last = all.last().and_then(|policy| policy.spec.as_ref());
+            let start_after = last.map(|spec| spec.name.clone()).unwrap_or_default();
+            let page = self.list_policies(m::ListPoliciesRequest { start_after }).await?;
+            all.extend(page.policies);
+            if !page.more {
+                return Ok(all);
+            }
+        }
+    }
+
     /// Deletes a volume that is detached. Its snapshots and clones stay.
     /// Errors: `not-found`, `attached`, `in-use`, `denied`, `unavailable`.
     pub async fn delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
@@ -279,4 +323,20 @@ rpcs! {
     pub assign_volume(m::AssignVolumeRequest) -> m::Withdrawn;
     /// Changes a group's hosts. Errors: `attached` if one would lose a volume that it uses.
     pub change_host_group(m::ChangeHostGroupRequest) -> m::Withdrawn;
+}
+
+impl MdsClient {
+    /// The id with this cluster's numbers for `disk`, which may be deleted. Fails with `not-found`
+    /// for an id of another cluster that nothing here has adopted.
+    pub async fn native_disk(&self, disk: DiskId) -> MdsResult<DiskId> {
+        let found = self.get_native_disk(m::GetNativeDiskRequest { disk: disk.into() }).await?;
+        found.parsed().ok_or_else(|| {
+            let text = format!(
+                "disk {disk} belongs to another cluster than {:016x}; check --mds, or if it was \
+                 restored here, see: ogee volume adopt --help",
+                found.cluster
+            );
+            MdsCallError::new(MdsErrorKind::NotFound, "get_native_disk", text)
+        })
+    }
 }

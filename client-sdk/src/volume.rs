@@ -52,7 +52,7 @@ pub struct DetachError(#[source] pub MdsCallError);
 #[derive(Debug, Clone)]
 pub struct Volume {
     at: Arc<Attachment>,
-    /// The backup below the oldest layer, if the volume is being restored lazily.
+    /// The backup of the nearest lazy layer, if the volume is being restored lazily.
     backup: Option<Arc<LazyBackup>>,
     session: Arc<ClientSession>,
     /// Overrides the volume's serial for this handle.
@@ -83,7 +83,7 @@ impl BlockDevice for Volume {
     }
 
     fn info(&self) -> DeviceInfo {
-        let own = || serial(self.at.info.volume);
+        let own = || serial(self.at.info.disk.volume);
         DeviceInfo {
             size_bytes: self.size(),
             read_only: self.at.is_read_only(),
@@ -207,12 +207,12 @@ impl Volume {
         last_name: &VolumeRef,
         mode: OpenMode,
     ) -> OpenResult<Self> {
-        let path = DiskId { cluster: 0, volume, snapshot: None }.selector().path;
+        let path = DiskId { cluster: 0, volume, snapshot: None }.numbers().path;
         Self::open(cluster, &VolumeRef { path, ..last_name.clone() }, mode).await
     }
 
     /// Like [`Volume::open`], but for an owner, and by id. `last_name` is only for messages. Fails
-    /// with `not-found` in another cluster.
+    /// with `not-found` in another cluster, unless a volume there has adopted the id.
     pub async fn open_disk(
         cluster: &Cluster,
         disk: DiskId,
@@ -376,7 +376,7 @@ impl Volume {
     /// so that the futures of plain volumes stay small.
     fn backed(&self) -> Option<BackedDevice<'_>> {
         let backup = self.backup.as_deref().filter(|backup| !backup.is_complete())?;
-        Some(BackedDevice { plain: DataPath { is_backed: true, ..self.path() }, backup })
+        Some(BackedDevice::new(self.path(), backup))
     }
 
     fn size(&self) -> u64 {
@@ -452,7 +452,7 @@ impl Volume {
     }
 }
 
-/// The default serial number that guests see for a volume.
+/// The default serial number that guests see for the volume number in a disk id.
 pub fn serial(volume: VolumeId) -> String {
     format!("ogee{:016x}", volume.0)
 }

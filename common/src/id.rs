@@ -51,6 +51,10 @@ id_type!(
     ServiceTaskId, u64, "task-"
 );
 id_type!(
+    /// A policy, which takes snapshots and backups of the volumes that it selects.
+    PolicyId, u64, "policy-"
+);
+id_type!(
     /// A copyset: one Raft group of chunkservers.
     CopysetId, u32, "copyset-"
 );

@@ -112,6 +112,9 @@ pub const LAYOUT_PREFETCH_SEGMENTS: u32 = 64;
 /// Free bytes below which a chunkserver takes no write that would allocate: room for logs,
 /// checkpoints and entries that were already proposed (1 GiB).
 pub const SPACE_RESERVE_BYTES: u64 = 1 << 30;
+/// Bulk work stops when a disk has less than this many times its reserve free. The space in between
+/// is for guests.
+pub const BULK_RESERVE_FACTOR: u64 = 4;
 /// Free bytes that a chunkserver's log and ballast leave to the metadata store and small files.
 pub const METADATA_ROOM_BYTES: u64 = 16 << 20;
 

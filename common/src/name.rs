@@ -1,9 +1,10 @@
 //! User-supplied names: volume paths, `volume@snapshot` and owners. Parsed once, at the edge.
 //!
 //! `id:12` stands for the volume or snapshot with that id, whatever it is called. No name has a
-//! colon, so the two forms never collide.
+//! colon, so the two forms never collide. `disk:` and a disk id also stand for a volume.
 
 use crate::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX};
+use crate::owner::DiskId;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -18,6 +19,52 @@ pub fn parse_id(text: &str) -> Option<u64> {
 /// The inverse of [`parse_id`].
 pub fn id_text(id: u64) -> String {
     format!("id:{id}")
+}
+
+/// Marks the name of a volume that a restore is still filling.
+const STAGING: &str = ".restoring";
+
+/// The name under which a restore fills the volume for `path`. `tag` has hexadecimal digits. A long
+/// name is cut, so that the result is valid.
+pub fn staging_path(path: &str, tag: Option<&str>) -> String {
+    let suffix = tag.map_or_else(|| STAGING.to_owned(), |tag| format!("{STAGING}-{tag}"));
+    let folder = path.rfind('/').map_or(0, |slash| slash + 1);
+    let room = (folder + NAME_BYTES_MAX).min(PATH_BYTES_MAX).saturating_sub(suffix.len());
+    format!("{}{suffix}", path.get(..room.max(folder)).unwrap_or(path))
+}
+
+/// The path from which [`staging_path`] has made this one.
+pub fn staged_for(path: &str) -> Option<&str> {
+    let (target, rest) = path.rsplit_once(STAGING)?;
+    let is_tag = |tag: &str| !tag.is_empty() && tag.bytes().all(|b| b.is_ascii_hexdigit());
+    (rest.is_empty() || rest.strip_prefix('-').is_some_and(is_tag)).then_some(target)
+}
+
+/// Whether a volume has a name from [`staging_path`].
+pub fn is_staging(path: &str) -> bool {
+    staged_for(path).is_some()
+}
+
+/// Begins the name of a snapshot that exists only for a backup. The MDS deletes it in the end.
+pub const TEMPORARY_SNAPSHOT: &str = ".backup-";
+/// With the id of a service task, names the temporary snapshots that last as long as that task.
+pub const TASK_SNAPSHOT: &str = ".backup-task-";
+
+/// Whether a snapshot's name begins with [`TEMPORARY_SNAPSHOT`].
+pub fn is_temporary_snapshot(name: &str) -> bool {
+    name.starts_with(TEMPORARY_SNAPSHOT)
+}
+
+/// The name of a snapshot that a policy keeps. Both numbers are ids.
+pub fn policy_snapshot(policy: u64, task: u64) -> String {
+    format!("policy-{policy}-{task}")
+}
+
+/// The policy in a name from [`policy_snapshot`].
+pub fn policy_of_snapshot(name: &str) -> Option<u64> {
+    let (policy, task) = name.strip_prefix("policy-")?.split_once('-')?;
+    let policy = policy.parse().ok()?;
+    (policy_snapshot(policy, task.parse().ok()?) == name).then_some(policy)
 }
 
 /// Why a name was refused. The message says what to change.
@@ -53,7 +100,7 @@ pub struct VolumePath(String);
 impl VolumePath {
     /// Parses a path; one leading slash is dropped.
     pub fn parse(text: &str) -> Result<Self, NameError> {
-        if parse_id(text).is_some() {
+        if parse_id(text).is_some() || DiskId::from_path(text).is_some() {
             return Ok(Self(text.to_owned()));
         }
         let text = text.strip_prefix('/').unwrap_or(text);
@@ -148,6 +195,17 @@ pub fn check_name(name: &str) -> Result<(), NameError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_staging_name_is_valid_and_can_be_told_from_others() {
+        for path in ["a/b".to_owned(), format!("a/{}", "b".repeat(NAME_BYTES_MAX))] {
+            for tag in [None, Some("12ab")] {
+                let staging = staging_path(&path, tag);
+                assert!(VolumePath::parse(&staging).is_ok() && is_staging(&staging), "{staging}");
+            }
+        }
+        assert!(!["a", "a.restoring/b", "a.restoring-old"].into_iter().any(is_staging));
+    }
 
     #[test]
     fn good_names_parse() {

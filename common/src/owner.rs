@@ -1,7 +1,7 @@
 //! Who owns a volume, and how that owner refers to it. See `docs/internals/ownership.md`.
 
 use crate::id::{VolumeId, VolumeSnapshotId};
-use crate::name::{VolumePath, VolumeRef, id_text};
+use crate::name::{VolumePath, VolumeRef, id_text, parse_id};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -62,6 +62,9 @@ pub const fn cluster_prefix(identity: [u8; 16]) -> u64 {
 
 /// A volume or snapshot, whatever it is called: `3f9a1c2e77b04d15-12` or `3f9a1c2e77b04d15-12@7`.
 /// Each has exactly one text, which is also its serialized form.
+///
+/// A *native* id has the numbers of its own cluster. A restored volume may *adopt* the id that it
+/// had before, so only the MDS can say which numbers an id means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct DiskId {
@@ -74,10 +77,59 @@ pub struct DiskId {
 }
 
 impl DiskId {
-    /// `id:12` or `id:12@id:7`, which every call of the MDS takes. It lacks the cluster.
+    /// `disk:3f9a1c2e77b04d15-12`, which stands for the volume's path. A snapshot adds `@id:7`,
+    /// and only an open takes that form.
     pub fn selector(self) -> VolumeRef {
+        let path = VolumePath::parse(&format!("disk:{}", Self { snapshot: None, ..self }));
+        // Only a volume number of 0 has no such text.
+        VolumeRef { path: path.unwrap_or_else(|_| self.numbers().path), ..self.numbers() }
+    }
+
+    /// The inverse of [`Self::selector`].
+    pub fn from_selector(name: &VolumeRef) -> Option<Self> {
+        let snapshot = match &name.snapshot {
+            Some(text) => Some(VolumeSnapshotId(parse_id(text)?)),
+            None => None,
+        };
+        Some(Self { snapshot, ..Self::from_path(name.path.as_str())? })
+    }
+
+    /// The volume in `disk:3f9a1c2e77b04d15-12`, or `None` if the text has another form.
+    pub fn from_path(text: &str) -> Option<Self> {
+        text.strip_prefix("disk:")?.parse().ok().filter(|disk: &Self| disk.snapshot.is_none())
+    }
+
+    /// `id:12` or `id:12@id:7`. Only for a native id does that mean the same disk.
+    pub fn numbers(self) -> VolumeRef {
         let path = VolumePath::parse(&id_text(self.volume.0)).expect("an id is a path");
         VolumeRef { path, snapshot: self.snapshot.map(|snapshot| id_text(snapshot.0)) }
+    }
+}
+
+/// What a volume or snapshot was restored from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The native id of what was backed up.
+    pub disk: DiskId,
+    /// The backup's id.
+    pub backup: u64,
+    /// What that was restored from in turn, newest first; at most [`Self::EARLIER_MAX`].
+    pub earlier: Vec<DiskId>,
+    /// What its users called it: `disk`, or the id that it had adopted.
+    pub known_as: DiskId,
+}
+
+impl Origin {
+    /// How many earlier restores an origin remembers.
+    pub const EARLIER_MAX: usize = 8;
+
+    /// All ids that the disk has had, newest first.
+    pub fn disks(&self) -> Vec<DiskId> {
+        let mut all = [&[self.disk], &self.earlier[..]].concat();
+        if !all.contains(&self.known_as) {
+            all.push(self.known_as);
+        }
+        all
     }
 }
 
@@ -130,7 +182,9 @@ mod tests {
     #[test]
     fn a_disk_has_exactly_one_text() {
         let disk: DiskId = "00000000000000ab-12@7".parse().unwrap();
-        assert_eq!((disk.cluster, disk.selector().to_string()), (0xab, "id:12@id:7".to_owned()));
+        assert_eq!((disk.cluster, disk.numbers().to_string()), (0xab, "id:12@id:7".to_owned()));
+        assert_eq!(disk.selector().to_string(), "disk:00000000000000ab-12@id:7");
+        assert_eq!(DiskId::from_selector(&disk.selector()), Some(disk));
         assert_eq!("00000000000000ab-12".parse(), Ok(DiskId { snapshot: None, ..disk }));
         for end in ["b-12", "AB-12", "ab-012", "ab-+12", "ab-0", "ab-12@", "ab-12@s", "ab"] {
             assert_eq!(format!("00000000000000{end}").parse::<DiskId>(), Err(DiskIdError), "{end}");

@@ -52,6 +52,10 @@ pub enum InjectedBug {
     SkipLeaseWait,
     /// A follower serves a read without having applied the index that it names.
     IgnoreReadIndex,
+    /// The client of a lazy clone compares blocks with a parent that is still lazy.
+    TrustLazyParent,
+    /// A partial write to a lazy clone does not hide the parent where the backup has zeros.
+    ShowParentUnderZeros,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused

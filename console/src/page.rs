@@ -15,6 +15,7 @@ const FILES: &[(&str, &str)] = &[
     ("action.js", include_str!("../web/action.js")),
     ("api.js", include_str!("../web/api.js")),
     ("app.js", include_str!("../web/app.js")),
+    ("policies.js", include_str!("../web/policies.js")),
     ("backups.js", include_str!("../web/backups.js")),
     ("events.js", include_str!("../web/events.js")),
     ("hosts.js", include_str!("../web/hosts.js")),

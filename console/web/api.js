@@ -13,7 +13,7 @@ const GIVE_UP = 120000;
 export const volumePath = (id) => `volumes/id:${id}`;
 
 /** Returns the answer, or throws an error with the server's own words. */
-async function request(path, options) {
+export async function request(path, options) {
   const headers = {
     Authorization: `Bearer ${sessionStorage.token}`, "Content-Type": "application/json",
   };
@@ -49,7 +49,7 @@ export const change = (method, path, body) =>
     .finally(() => dispatchEvent(new Event("refresh")));
 
 /** Returns the last good `data`, its time `at`, the current `error`, and whether it is `stale`. */
-export function usePoll(path, pause = OFTEN) {
+export function usePoll(path, pause = OFTEN, read = call) {
   const [state, setState] = useState({});
   useEffect(() => {
     const stop = new AbortController(), { signal } = stop;
@@ -65,7 +65,7 @@ export function usePoll(path, pause = OFTEN) {
       busy = true;
       try {
         const limited = AbortSignal.any([signal, AbortSignal.timeout(GIVE_UP)]);
-        setState({ data: await call(path, { signal: limited }), at: Date.now() });
+        setState({ data: await read(path, { signal: limited }), at: Date.now() });
         due = Date.now() + pause;
       } catch (error) {
         if (!signal.aborted) setState((old) => ({ ...old, error: error.message, stale: true }));

@@ -1,6 +1,7 @@
 // The first page: health, capacity, IO and moves. A stale status never shows as healthy.
 
 import { RARELY, usePoll } from "./api.js";
+import { protectionText } from "./policies.js";
 import {
   Bar, bytes, Card, counted, Facts, html, Live, number, outageTone, outlook, Table, Tag, time,
 } from "./ui.js";
@@ -22,7 +23,7 @@ function Health({ data: s, stale }) {
       <h1 aria-live="polite">${headline}</h1>
       ${s.problems.length > 0 && html`<ul>${s.problems.map((p) => html`<li>${p.text}</li>`)}</ul>`}
       <${Facts} of=${{
-        Volumes: number(s.volumes),
+        Volumes: number(s.volumes), Backups: protectionText(s.protection),
         "Disks up": `${s.chunkservers_up} of ${s.chunkservers}`,
         "MDS nodes up": `${mds.filter((node) => node.up).length} of ${mds.length}`,
         "Degraded copysets": `${s.copysets_degraded} of ${s.copysets}`,

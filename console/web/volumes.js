@@ -5,6 +5,7 @@
 import { Action, Check, Field, PoolChoice } from "./action.js";
 import { OFTEN, RARELY, usePoll, volumePath } from "./api.js";
 import { BackupActions } from "./backups.js";
+import { useProtection } from "./policies.js";
 import { lineage, visibleRows } from "./lineage.js";
 import { Tree } from "./tree.js";
 import {
@@ -75,6 +76,7 @@ function health(volume, hit) {
 
 function VolumeDetail({ volume: v, hit, reveal }) {
   const path = volumePath(v.id), { data: space } = usePoll(`${path}/space`, RARELY);
+  const protection = useProtection(v.id);
   const remove = ({ all }) => ["DELETE", `${path}?with_snapshots=${!!all}`];
   const limit = ([kind, { rate }]) =>
     `${kind.replaceAll("_", " ")} ${kind.includes("iops") ? number(rate) : `${bytes(rate)}/s`}`;
@@ -89,6 +91,7 @@ function VolumeDetail({ volume: v, hit, reveal }) {
         Created: date(v.created_unix_ms), "Attached by": v.attached ? v.attached_by : "no client",
         Owner: v.owner && `${ownerName(v.owner)} (${v.owner.id})`, "Migrating to": v.migration?.to,
         "Assigned to": v.hosts.join(", "), "Disk id": v.disk_id,
+        Origin: v.origin ? `disk ${v.origin.disk_id}, backup ${v.origin.backup}` : "", ...protection,
       }} />
       ${v.client_gone && html`<p class="note warn">Its client is gone: dead, or cut off from the
         cluster. If no guest runs there: <code>ogee volume detach id:${v.id}</code></p>`}

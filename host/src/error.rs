@@ -58,15 +58,10 @@ pub enum HostError {
     Open { step: VolumeStep, name: VolumeRef, source: Box<OpenError> },
     #[error("open {name}")]
     SnapshotForWriting { name: VolumeRef, source: Box<OpenError> },
-    #[error(
-        "disk {disk} belongs to another cluster; this daemon uses cluster {cluster:016x}, so check \
-         its --mds"
-    )]
-    OtherCluster { disk: DiskId, cluster: u64 },
     #[error("{name} was attached by another client, or rolled back, since it was served here")]
     ChangedSinceServed { name: VolumeRef },
-    #[error("{name} (volume {}) was deleted", .id.0)]
-    Deleted { name: VolumeRef, id: VolumeId },
+    #[error("{name} (disk {disk}) was deleted")]
+    Deleted { name: VolumeRef, disk: DiskId },
     #[error("detach {name}: IO in flight did not complete within {} s", .limit.as_secs())]
     DetachTimeout { name: VolumeRef, limit: Duration },
 
@@ -224,10 +219,9 @@ impl HostError {
             | Self::EncodeRequest(_)
             | Self::NoListener(_)
             | Self::NbdTls(_) => ErrorKind::Usage,
-            Self::OtherCluster { .. }
-            | Self::PinnedDiskGone { .. }
-            | Self::Deleted { .. }
-            | Self::NoSocketFolder { .. } => ErrorKind::NotFound,
+            Self::PinnedDiskGone { .. } | Self::Deleted { .. } | Self::NoSocketFolder { .. } => {
+                ErrorKind::NotFound
+            }
             Self::OtherDisk { .. }
             | Self::ClientsMustStop { .. }
             | Self::ChangedSinceServed { .. }

@@ -32,7 +32,7 @@ pub fn look_up<'a>(
 
 /// Looks up a volume by id, even if it is no longer called `last_name`. Fails with
 /// `NotFound` if it was deleted, unless the name is that of a snapshot.
-async fn look_up_known(
+pub(crate) async fn look_up_known(
     cluster: &Cluster,
     last_name: &VolumeRef,
     volume_id: VolumeId,
@@ -53,17 +53,18 @@ pub(crate) async fn look_up_disk(
     disk: DiskId,
     last_name: &VolumeRef,
 ) -> Result<mds::Volume> {
-    let found = look_up_known(cluster, last_name, disk.volume).await?;
-    if found.cluster != disk.cluster {
-        return Err(HostError::OtherCluster { disk, cluster: found.cluster });
-    }
-    Ok(found)
+    look_up_known(cluster, last_name, native(cluster, disk, last_name).await?.volume).await
+}
+
+/// The id with this cluster's numbers. Fails with `NotFound` for a disk of another cluster.
+pub(crate) async fn native(cluster: &Cluster, disk: DiskId, name: &VolumeRef) -> Result<DiskId> {
+    cluster.mds().native_disk(disk).await.map_err(|e| HostError::mds(VolumeStep::Open, name, e))
 }
 
 /// The disk that has this name now.
 pub(crate) async fn resolve(cluster: &Cluster, name: &VolumeRef) -> Result<DiskId> {
     Ok(match name.snapshot {
-        None => look_up(cluster, name).await?.disk(),
+        None => DiskId::from_selector(name).unwrap_or(look_up(cluster, name).await?.disk()),
         Some(_) => open_volume(cluster, name, OpenMode::ReadOnly).await?.attach_info().disk,
     })
 }

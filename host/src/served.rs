@@ -46,7 +46,7 @@ impl VolumeVersion {
     }
 
     pub(crate) fn attached(info: &AttachInfo) -> Self {
-        Self { layer: info.layer.0 ^ info.disk.cluster, epoch: info.epoch, stamp: 0 }
+        Self { layer: info.layer.0 ^ info.native.cluster, epoch: info.epoch, stamp: 0 }
     }
 
     /// The state that the volume's last open has found.

@@ -16,8 +16,9 @@ tests:
       - {series: 'ogee_disk_slow{chunkserver="1"}', values: '0x60 1x2 0x120'}
       - {series: 'ogee_disk_capacity_bytes{chunkserver="1"}', values: '100x180'}
       - {series: 'ogee_disk_free_bytes{chunkserver="1"}', values: '16x180'}
-      - {series: 'ogee_backup_age_seconds{schedule="vm1"}', values: '0+60x110 0+60x70'}
-      - {series: 'ogee_backup_interval_seconds{schedule="vm1"}', values: '3600x180'}
+      - {series: 'ogee_backup_overdue_seconds{volume="vm1"}', values: '3600+60x5 stale'}
+      - {series: 'ogee_backup_volumes{state="uncovered"}', values: '3x180'}
+      - {series: 'ogee_mds_policies', values: '0x180'}
       - {series: 'ogee_mds_chunkservers_full{instance="a"}', values: '0x180'}
       - {series: 'ogee_mds_replicas_stuck{instance="a"}', values: '0x180'}
       - {series: 'ogee_mds_nodes_down{instance="a"}', values: '0x180'}
@@ -86,8 +87,10 @@ tests:
       - {series: 'ogee_disk_slow{chunkserver="1"}', values: '1x180'}
       - {series: 'ogee_disk_capacity_bytes{chunkserver="1"}', values: '100x180'}
       - {series: 'ogee_disk_free_bytes{chunkserver="1"}', values: '14x180'}
-      - {series: 'ogee_backup_age_seconds{schedule="vm1"}', values: '0+60x180'}
-      - {series: 'ogee_backup_interval_seconds{schedule="vm1"}', values: '3600x180'}
+      - {series: 'ogee_backup_overdue_seconds{volume="vm1"}', values: '0+60x180'}
+      - {series: 'ogee_backup_volumes{state="paused"}', values: '3x180'}
+      - {series: 'ogee_mds_policies', values: '1x180'}
+      - {series: 'ogee_mds_problems{kind="backups-failing"}', values: '1x180'}
       - {series: 'ogee_mds_used_bytes', values: '750+0.1x180'}
       - {series: 'ogee_mds_free_bytes', values: '250-0.1x180'}
       - {series: 'ogee_store_corrupt_pages_total', values: '0x150 2x30'}
@@ -108,6 +111,8 @@ tests:
           - {labels: '{alertname="OgeeRepositoryUnusable"}', value: 1}
           - {labels: '{alertname="OgeeSpaceEndsSoon"}', value: 1}
           - {labels: '{alertname="OgeeBackupOverdue"}', value: 1}
+          - {labels: '{alertname="OgeePolicyFailing"}', value: 1}
+          - {labels: '{alertname="OgeeVolumesUncovered"}', value: 1}
           - {labels: '{alertname="OgeeDiskNearlyFull"}', value: 1}
           - {labels: '{alertname="OgeeDiskSlow"}', value: 1}
 

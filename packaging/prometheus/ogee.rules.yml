@@ -183,12 +183,30 @@ groups:
         annotations:
           summary: "Backups or other tasks failed"
           action: "ogee task ls"
-      # The age counts from the end of a backup, so the next one has a whole interval to run.
+      # The MDS names at most ten volumes: those with the oldest backups.
       - alert: OgeeBackupOverdue
-        expr: max by (schedule) (ogee_backup_age_seconds > 2 * ogee_backup_interval_seconds)
+        expr: max by (volume) (ogee_backup_overdue_seconds)
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: >-
-            Schedule {{ $labels.schedule }} made no backup for {{ $value | humanizeDuration }}
-          action: "ogee backup schedule ls says why. Does snapclone run?"
+            Volume {{ $labels.volume }} has had no good backup for {{ $value | humanizeDuration }}
+          action: "ogee policy ls says why. There may be more: ogee policy volumes --failing"
+      # The ten volumes change all the time while a round is merely too slow.
+      - alert: OgeePolicyFailing
+        expr: max(ogee_mds_problems{kind="backups-failing"}) > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "A policy has failed, or cannot finish a round before the next is due"
+          action: "ogee policy ls"
+      # A cluster without any policy is probably backed up in another way.
+      - alert: OgeeVolumesUncovered
+        expr: >-
+          sum(max by (state) (ogee_backup_volumes{state=~"uncovered|paused"})) > 0
+          and max(ogee_mds_policies) > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "Volumes without an active policy: {{ $value }}"
+          action: "ogee policy volumes --uncovered"

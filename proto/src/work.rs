@@ -5,7 +5,10 @@
 //! does not know: to ignore a new rule of [`Keep`], for example, would remove backups.
 
 use crate::Work;
-use crate::mds::{CreateServiceTaskRequest, Keep, TaskKind, TaskState, TaskWork};
+use crate::mds::{
+    CreateServiceTaskRequest, Keep, PolicyRun, ProtectionState, ProtectionSummary, RestoreTask,
+    TaskKind, TaskState, TaskWork,
+};
 use prost::Message;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -30,6 +33,18 @@ impl Work {
             Self::Verify(_) => TaskKind::Verify,
             Self::Gc(_) => TaskKind::Gc,
             Self::Init(_) => TaskKind::Init,
+            Self::Site(_) => TaskKind::Site,
+            Self::Prune(_) => TaskKind::Prune,
+            Self::Lock(_) => TaskKind::Lock,
+        }
+    }
+
+    /// The policy that made the task, if one did.
+    pub const fn policy(&self) -> Option<&PolicyRun> {
+        match self {
+            Self::Backup(task) => task.policy.as_ref(),
+            Self::Group(task) => task.policy.as_ref(),
+            _ => None,
         }
     }
 
@@ -38,16 +53,20 @@ impl Work {
         CreateServiceTaskRequest { work: Some(self.clone().into()), repository, key: key.into() }
     }
 
-    /// The paths of the volumes to back up.
+    /// The paths of the volumes to back up, or of the one to restore in place.
     pub fn sources(&self) -> &[String] {
         match self {
             Self::Backup(task) => slice::from_ref(&task.volume),
             Self::Group(task) => &task.volumes,
+            Self::Restore(task) if task.replace => slice::from_ref(&task.volume),
             Self::Restore(_)
             | Self::Hydrate(_)
             | Self::Remove(_)
             | Self::Verify(_)
             | Self::Gc(_)
+            | Self::Prune(_)
+            | Self::Lock(_)
+            | Self::Site(_)
             | Self::Init(_) => &[],
         }
     }
@@ -57,11 +76,15 @@ impl Work {
         match self {
             Self::Backup(task) => slice::from_mut(&mut task.volume),
             Self::Group(task) => &mut task.volumes,
+            Self::Restore(RestoreTask { replace: true, volume, .. }) => slice::from_mut(volume),
             Self::Restore(_)
             | Self::Hydrate(_)
             | Self::Remove(_)
             | Self::Verify(_)
             | Self::Gc(_)
+            | Self::Prune(_)
+            | Self::Lock(_)
+            | Self::Site(_)
             | Self::Init(_) => &mut [],
         }
     }
@@ -89,9 +112,29 @@ impl<'de> Deserialize<'de> for Work {
 }
 
 impl Keep {
-    /// Whether the policy keeps at least one backup.
+    /// Each rule's word and count.
+    pub const fn rules(&self) -> [(&'static str, u32); 6] {
+        [
+            ("last", self.last),
+            ("hourly", self.hourly),
+            ("daily", self.daily),
+            ("weekly", self.weekly),
+            ("monthly", self.monthly),
+            ("yearly", self.yearly),
+        ]
+    }
+
+    /// Whether the rules keep at least one backup or snapshot.
     pub fn keeps_any(&self) -> bool {
-        [self.last, self.hourly, self.daily, self.weekly].iter().any(|n| *n > 0)
+        *self != Self::default()
+    }
+}
+
+impl ProtectionSummary {
+    /// Every state, with its number of volumes.
+    pub fn counts(&self) -> impl Iterator<Item = (ProtectionState, u32)> {
+        let count = |state: ProtectionState| self.volumes_by_state.get(&state.into()).copied();
+        ProtectionState::ALL.iter().map(move |state| (*state, count(*state).unwrap_or(0)))
     }
 }
 
@@ -106,7 +149,8 @@ impl TaskState {
 mod tests {
     use super::*;
     use crate::mds::{
-        BackupTask, GcTask, GroupTask, HydrateTask, InitTask, RemoveTask, RestoreTask, VerifyTask,
+        BackupTask, GcTask, GroupTask, HydrateTask, InitTask, LockTask, PruneTask, RemoveTask,
+        RestoreTask, SiteTask, VerifyTask,
     };
 
     #[test]
@@ -128,17 +172,18 @@ mod tests {
                 snapshot: None,
                 throttle: 0,
                 full: true,
-                reserved_snapshot: false,
-                keep: Some(Keep { last: 2, ..Keep::default() }),
+                policy: Some(PolicyRun { id: 2, ..PolicyRun::default() }),
             }),
             Work::Group(GroupTask {
                 volumes: vec!["f/a".into(), "b".into()],
-                group: "g".into(),
                 throttle: 1,
                 full: false,
-                keep: Some(Keep::default()),
+                policy: None,
             }),
             Work::Restore(RestoreTask {
+                lazy: true,
+                replace: true,
+                as_of_unix_ms: Some(5),
                 backup: backup.clone(),
                 volume: "b".into(),
                 tenant: Some("a".into()),
@@ -149,8 +194,11 @@ mod tests {
             Work::Hydrate(HydrateTask { volume: "b".into(), layer: 7, throttle: 5 }),
             Work::Remove(RemoveTask { backup: backup.clone() }),
             Work::Verify(VerifyTask { backup, sample: 2, tenant: None }),
-            Work::Gc(GcTask { abandon_after_seconds: 3600 }),
+            Work::Gc(GcTask { abandon_after_seconds: 3600, ..GcTask::default() }),
             Work::Init(InitTask { block_bytes: None }),
+            Work::Site(SiteTask {}),
+            Work::Prune(PruneTask { grace_seconds: Some(0) }),
+            Work::Lock(LockTask::default()),
         ];
         assert_eq!(all.each_ref().map(Work::kind), TaskKind::ALL);
         for work in all {

@@ -3,22 +3,37 @@
 //! Invariants: [`Backend::create`] never replaces an object, and exactly one of several concurrent
 //! calls for a key wins. Every later read and listing sees a create or delete. Each backend does
 //! its own bounded retries. Storage without create-if-absent is detected and refused before it is
-//! changed ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)).
+//! changed ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)). A view of the past changes
+//! nothing.
 
 use crate::codec::KeyFile;
 use crate::dir::DirBackend;
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
+use crate::object::{BucketLocking, ListedObject, ObjectLock, ObjectVersion, PAGE_KEYS, Traffic};
 use crate::repository::{NewRepository, Repository};
 use crate::s3::{S3Backend, S3Options};
+use crate::view::{PastView, is_timeless};
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use ogee_client::Urgency;
+use ogee_common::clock;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// A server tells its time in whole seconds, so "now" can seem this far ahead.
+const AS_OF_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Objects that a stream of histories holds at a time, if the storage has no versions.
+const HISTORIES_BATCH: usize = 100_000;
+
 /// The storage that holds a repository's objects.
 #[derive(Debug, Clone)]
-pub struct Backend(BackendKind);
+pub struct Backend {
+    kind: BackendKind,
+    /// `None` is the present.
+    past: Option<PastView>,
+}
 
 #[derive(Debug, Clone)]
 enum BackendKind {
@@ -30,33 +45,107 @@ impl Backend {
     /// Uses a local directory, which is created together with the repository.
     #[must_use]
     pub fn directory(path: &Path) -> Self {
-        Self(BackendKind::Dir(DirBackend::new(path)))
+        Self { kind: BackendKind::Dir(DirBackend::new(path)), past: None }
     }
 
     /// Uses a bucket, or a prefix in one. Does not contact the server yet. Refuses invalid options,
-    /// missing credentials and an unreadable certificate.
+    /// and unreadable files of credentials or certificates.
     pub fn s3(options: &S3Options) -> Result<Self> {
-        Ok(Self(BackendKind::S3(S3Backend::new(options)?)))
+        Ok(Self { kind: BackendKind::S3(S3Backend::new(options)?), past: None })
+    }
+
+    /// A read-only view of the storage as it was at `unix_ms`, in milliseconds since 1970 by its own
+    /// clock. Storage without versions can only hide the objects that came later.
+    ///
+    /// # Errors
+    /// [`RepoErrorKind::Unusable`] for a time in the future, because that view could still change.
+    pub fn as_of(&self, unix_ms: u64) -> BoxFuture<'_, Result<Self>> {
+        Box::pin(async move {
+            let ahead = Duration::from_millis(unix_ms.saturating_sub(self.server_unix_ms().await?));
+            if ahead > AS_OF_WAIT_MAX {
+                let why = "by the storage's clock that time is in the future; name an earlier one";
+                return Err(RepoError::new(RepoErrorKind::Unusable, "open", self.url(), why));
+            }
+            tokio::time::sleep(ahead).await;
+            Ok(Self { kind: self.kind.clone(), past: Some(PastView::AsOf(unix_ms)) })
+        })
+    }
+
+    /// The time that was given to [`Backend::as_of`].
+    #[must_use]
+    pub fn as_of_unix_ms(&self) -> Option<u64> {
+        match self.past? {
+            PastView::AsOf(unix_ms) => Some(unix_ms),
+            PastView::Originals => None,
+        }
+    }
+
+    /// A read-only view of the oldest version of every object, deleted or not.
+    pub(crate) fn originals(&self) -> Self {
+        Self { kind: self.kind.clone(), past: Some(PastView::Originals) }
+    }
+
+    /// The same storage as it is now.
+    pub(crate) fn present(&self) -> Self {
+        Self { kind: self.kind.clone(), past: None }
+    }
+
+    fn writable(&self) -> Result<&BackendKind> {
+        if self.past.is_some() {
+            let why = "the past cannot be changed; omit --as-of";
+            return Err(RepoError::new(RepoErrorKind::Unusable, "change", self.url(), why));
+        }
+        Ok(&self.kind)
+    }
+
+    /// What this backend, its clones and its views have asked of the storage so far.
+    #[must_use]
+    pub fn traffic(&self) -> Traffic {
+        match &self.kind {
+            BackendKind::Dir(dir) => *dir.traffic(),
+            BackendKind::S3(s3) => *s3.traffic(),
+        }
+    }
+
+    /// The storage's time in milliseconds since 1970. A server rounds it down to a second.
+    pub(crate) fn server_unix_ms(&self) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move {
+            match &self.kind {
+                BackendKind::Dir(_) => Ok(clock::unix_ms()),
+                BackendKind::S3(s3) => s3.server_unix_ms().await,
+            }
+        })
     }
 
     /// The location as a URL.
     pub(crate) fn url(&self) -> String {
-        match &self.0 {
+        match &self.kind {
             BackendKind::Dir(dir) => dir.url(),
             BackendKind::S3(s3) => s3.url(),
         }
     }
 
+    /// A handle that shares connections, keys and the probe with this one, but takes its own turns on
+    /// a busy link.
+    #[must_use]
+    pub fn for_task(&self) -> Self {
+        let mut handle = self.clone();
+        if let BackendKind::S3(s3) = &mut handle.kind {
+            s3.take_own_turns();
+        }
+        handle
+    }
+
     /// Lets the reads of this handle go before others while `urgency` is raised.
     pub(crate) fn set_urgency(&mut self, urgency: Urgency) {
-        if let BackendKind::S3(s3) = &mut self.0 {
+        if let BackendKind::S3(s3) = &mut self.kind {
             s3.set_urgency(urgency);
         }
     }
 
     /// Bytes of objects, whole or not, that this process has received from the server, if any.
     pub(crate) fn received_bytes(&self) -> u64 {
-        match &self.0 {
+        match &self.kind {
             BackendKind::Dir(_) => 0,
             BackendKind::S3(s3) => s3.received_bytes(),
         }
@@ -64,7 +153,7 @@ impl Backend {
 
     /// Builds the error for a missing repository, with the most likely cause.
     pub(crate) fn no_repository(&self) -> RepoError {
-        let why = match &self.0 {
+        let why = match &self.kind {
             BackendKind::Dir(dir) => {
                 if let Err(error) = dir.check_mounted() {
                     return error;
@@ -72,7 +161,8 @@ impl Backend {
                 "repository not found; if it is on a separate disk, check that the disk is mounted"
             }
             BackendKind::S3(_) => {
-                "repository not found; check the server, the bucket and the prefix"
+                "repository not found; check the server, the bucket and the prefix. If it was deleted \
+                from a versioned bucket, --as-of TIME still reads it"
             }
         };
         RepoError::new(RepoErrorKind::NoRepository, "open", self.url(), why)
@@ -81,9 +171,9 @@ impl Backend {
     /// Checks that the storage can accept backups now.
     pub(crate) fn is_fit(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            match &self.0 {
+            match self.writable()? {
                 BackendKind::Dir(dir) => dir.check_mounted(),
-                BackendKind::S3(s3) => s3.sound().await,
+                BackendKind::S3(s3) => s3.create_rule().await.map(drop),
             }
         })
     }
@@ -95,7 +185,7 @@ impl Backend {
         object: Vec<u8>,
     ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            match &self.0 {
+            match self.writable()? {
                 BackendKind::Dir(dir) => dir.create(key, object).await,
                 BackendKind::S3(s3) => s3.create(key, object).await,
             }
@@ -109,7 +199,7 @@ impl Backend {
         object: Vec<u8>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            match &self.0 {
+            match self.writable()? {
                 BackendKind::Dir(dir) => dir.replace(key, object).await,
                 BackendKind::S3(s3) => s3.replace(key, object).await,
             }
@@ -118,7 +208,7 @@ impl Backend {
 
     /// Makes all objects created so far durable. Fails if the expected disk is not mounted.
     pub(crate) async fn settle(&self) -> Result<()> {
-        match &self.0 {
+        match &self.kind {
             BackendKind::Dir(dir) => dir.settle().await,
             BackendKind::S3(_) => Ok(()),
         }
@@ -126,7 +216,7 @@ impl Backend {
 
     /// Drops an object from this host's page cache. A missing object is not an error.
     pub(crate) async fn evict(&self, key: String) -> Result<()> {
-        match &self.0 {
+        match &self.kind {
             BackendKind::Dir(dir) => dir.evict(key).await,
             BackendKind::S3(_) => Ok(()),
         }
@@ -135,9 +225,15 @@ impl Backend {
     /// Reads an object of at most `max` bytes.
     pub(crate) fn get<'a>(&'a self, key: &'a str, max: usize) -> BoxFuture<'a, Result<Vec<u8>>> {
         Box::pin(async move {
-            match &self.0 {
-                BackendKind::Dir(dir) => dir.get(key, max).await,
-                BackendKind::S3(s3) => s3.get(key, max).await,
+            match (&self.kind, self.past) {
+                (BackendKind::Dir(_), Some(PastView::AsOf(_)))
+                    if !is_timeless(key) && !self.exists(key).await? =>
+                {
+                    Err(RepoError::not_found(key))
+                }
+                (BackendKind::Dir(dir), _) => dir.get(key, max).await,
+                (BackendKind::S3(s3), None) => s3.get(key, max).await,
+                (BackendKind::S3(s3), Some(view)) => s3.get_past(key, view, max).await,
             }
         })
     }
@@ -149,9 +245,13 @@ impl Backend {
 
     pub(crate) fn exists<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            match &self.0 {
-                BackendKind::Dir(dir) => dir.exists(key).await,
-                BackendKind::S3(s3) => s3.exists(key).await,
+            match (&self.kind, self.past) {
+                (BackendKind::Dir(dir), _) => {
+                    let until = self.as_of_unix_ms().unwrap_or(u64::MAX);
+                    Ok(dir.describe(key).await?.is_some_and(|o| o.stored_unix_ms <= until))
+                }
+                (BackendKind::S3(s3), None) => s3.exists(key).await,
+                (BackendKind::S3(s3), Some(view)) => s3.existed(key, view).await,
             }
         })
     }
@@ -162,16 +262,60 @@ impl Backend {
         prefix: &str,
         keep: impl Fn(&str) -> Option<T> + Send + 'static,
     ) -> Result<Vec<T>> {
-        match &self.0 {
+        if self.past.is_some() {
+            let all = self.page(prefix, None, usize::MAX).await?;
+            return Ok(all.iter().filter_map(|object| keep(&object.key)).collect());
+        }
+        match &self.kind {
             BackendKind::Dir(dir) => dir.list(prefix, keep).await,
             BackendKind::S3(s3) => s3.list(prefix, keep).await,
+        }
+    }
+
+    /// The first `limit` objects under `prefix` whose keys come after `start_after`, in ascending
+    /// order. Fewer mean that there are no more.
+    pub(crate) fn page<'a>(
+        &'a self,
+        prefix: &'a str,
+        start_after: Option<&'a str>,
+        limit: usize,
+    ) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
+        Box::pin(async move {
+            // Not every server accepts a start outside the prefix.
+            let start_after = start_after.filter(|start| *start >= prefix);
+            if start_after.is_some_and(|start| !start.starts_with(prefix)) {
+                return Ok(vec![]);
+            }
+            match (&self.kind, self.past) {
+                (BackendKind::Dir(dir), _) => {
+                    let until = self.as_of_unix_ms().unwrap_or(u64::MAX);
+                    dir.page(prefix, start_after, limit, until).await
+                }
+                (BackendKind::S3(s3), None) => s3.page(prefix, start_after, limit).await,
+                (BackendKind::S3(_), Some(view)) => {
+                    let seen = move |history: Vec<ObjectVersion>| {
+                        let version = view.of(&history).first().cloned();
+                        std::future::ready(Ok(version.map(ListedObject::from)))
+                    };
+                    let histories = self.histories_after(prefix, start_after, limit).await?;
+                    histories.try_filter_map(seen).take(limit).try_collect().await
+                }
+            }
+        })
+    }
+
+    /// Like [`Backend::delete`], but append-only keys leave the object to garbage collection.
+    pub(crate) async fn tidy(&self, key: &str) -> Result<()> {
+        match self.delete(key).await {
+            Err(e) if e.kind == RepoErrorKind::Denied => Ok(()),
+            done => done,
         }
     }
 
     /// Deletes an object. A missing object is not an error.
     pub(crate) fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            match &self.0 {
+            match self.writable()? {
                 BackendKind::Dir(dir) => dir.delete(key).await,
                 BackendKind::S3(s3) => s3.delete(key).await,
             }
@@ -181,10 +325,136 @@ impl Backend {
     /// Deletes temporary objects older than `age`, which crashed writers leave behind, and returns
     /// their count. A live writer whose temporary object is that old fails.
     pub(crate) async fn sweep(&self, age: Duration) -> Result<u64> {
-        match &self.0 {
+        match self.writable()? {
             BackendKind::Dir(dir) => dir.sweep(age).await,
-            BackendKind::S3(s3) => s3.sweep(age).await,
+            BackendKind::S3(s3) => s3.sweep().await,
         }
+    }
+}
+
+/// Versions and locks. Reading them gives the same in every view.
+impl Backend {
+    /// Whether the storage keeps versions, or once did. Keys that cannot find out assume so.
+    pub(crate) fn is_versioned(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let BackendKind::S3(s3) = &self.kind else { return Ok(false) };
+            s3.is_versioned().await
+        })
+    }
+
+    /// Whether a create that returned `false` may have left a version.
+    pub(crate) async fn stores_lost_creates(&self) -> Result<bool> {
+        let BackendKind::S3(s3) = &self.kind else { return Ok(false) };
+        s3.stores_lost_creates().await
+    }
+
+    /// Whether `key` has a version or a delete marker.
+    pub(crate) async fn has_any_version(&self, key: &str) -> Result<bool> {
+        match &self.kind {
+            BackendKind::Dir(dir) => Ok(dir.describe(key).await?.is_some()),
+            BackendKind::S3(s3) => Ok(!s3.history(key).await?.is_empty()),
+        }
+    }
+
+    /// The versions and delete markers of each key under `prefix`, newest first. None is empty.
+    pub(crate) fn histories<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> BoxStream<'a, Result<Vec<ObjectVersion>>> {
+        stream::once(self.histories_after(prefix, None, HISTORIES_BATCH)).try_flatten().boxed()
+    }
+
+    /// The caller expects to take `wanted` histories, and may take more.
+    async fn histories_after<'a>(
+        &'a self,
+        prefix: &'a str,
+        start_after: Option<&'a str>,
+        wanted: usize,
+    ) -> Result<BoxStream<'a, Result<Vec<ObjectVersion>>>> {
+        if let BackendKind::S3(s3) = &self.kind
+            && s3.is_versioned().await?
+        {
+            return Ok(s3.histories(prefix, start_after, wanted));
+        }
+        let batch = wanted.clamp(PAGE_KEYS, HISTORIES_BATCH);
+        let first = Some(start_after.unwrap_or_default().to_owned());
+        let batches = stream::try_unfold(first, move |start: Option<String>| async move {
+            let Some(start) = start else { return Ok::<_, RepoError>(None) };
+            let objects = self.present().page(prefix, Some(&start), batch).await?;
+            let next = objects.get(batch - 1).map(|last| last.key.clone());
+            let histories = objects.into_iter().map(|object| Ok(vec![ObjectVersion::from(object)]));
+            Ok(Some((stream::iter(histories), next)))
+        });
+        Ok(batches.try_flatten().boxed())
+    }
+
+    /// Reads a version of at most `max` bytes.
+    pub(crate) fn get_version<'a>(
+        &'a self,
+        version: &'a ObjectVersion,
+        max: usize,
+    ) -> BoxFuture<'a, Result<Vec<u8>>> {
+        Box::pin(async move {
+            match &self.kind {
+                BackendKind::Dir(dir) => dir.get(&version.key, max).await,
+                BackendKind::S3(s3) => s3.get_version(version, max).await,
+            }
+        })
+    }
+
+    /// Destroys a version, if it still exists. Returns `false` if it is locked.
+    pub(crate) fn delete_version<'a>(
+        &'a self,
+        version: &'a ObjectVersion,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            match self.writable()? {
+                BackendKind::Dir(dir) => dir.delete(&version.key).await.map(|()| true),
+                BackendKind::S3(s3) => s3.delete_version(version).await,
+            }
+        })
+    }
+
+    /// `None` if the storage has no Object Lock.
+    pub(crate) fn locking(&self) -> BoxFuture<'_, Result<Option<BucketLocking>>> {
+        Box::pin(async move {
+            let BackendKind::S3(s3) = &self.kind else { return Ok(None) };
+            s3.locking().await
+        })
+    }
+
+    /// A version's lock, which may have ended.
+    pub(crate) fn lock_of<'a>(
+        &'a self,
+        version: &'a ObjectVersion,
+    ) -> BoxFuture<'a, Result<Option<ObjectLock>>> {
+        Box::pin(async move {
+            let BackendKind::S3(s3) = &self.kind else { return Ok(None) };
+            s3.lock_of(version).await
+        })
+    }
+
+    /// Locks a version for at least that long.
+    pub(crate) fn set_lock<'a>(
+        &'a self,
+        version: &'a ObjectVersion,
+        lock: ObjectLock,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let BackendKind::S3(s3) = self.writable()? else {
+                let why = "a folder has no Object Lock";
+                return Err(RepoError::new(RepoErrorKind::Unusable, "lock", self.url(), why));
+            };
+            s3.set_lock(version, lock).await
+        })
+    }
+
+    /// Whether [`Backend::set_lock`] would hide this object from views of earlier times.
+    pub(crate) fn lock_moves_date<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let BackendKind::S3(s3) = &self.kind else { return Ok(false) };
+            s3.lock_moves_date(key).await
+        })
     }
 }
 
@@ -207,7 +477,8 @@ pub struct RepoLocation {
     pub virtual_hosts: bool,
     /// CA certificates (PEM) to verify the S3 server with, instead of the system's.
     pub ca: Option<PathBuf>,
-    /// Credentials file; by default the environment's keys, or `~/.aws/credentials`.
+    /// Credentials file; by default the environment's keys, `~/.aws/credentials`, or the role of the
+    /// pod or instance.
     pub credentials: Option<PathBuf>,
     /// Profile in the credentials file.
     pub profile: Option<String>,
@@ -217,6 +488,12 @@ impl RepoLocation {
     /// Opens the repository. Fails like [`RepoLocation::backend`] and [`Repository::open`].
     pub async fn open(&self) -> Result<Repository> {
         Repository::open(self.backend()?, self.key()?).await
+    }
+
+    /// Opens the repository as it was at `unix_ms` (see [`Backend::as_of`]), or as it is.
+    pub async fn open_as_of(&self, unix_ms: Option<u64>) -> Result<Repository> {
+        let Some(unix_ms) = unix_ms else { return self.open().await };
+        Repository::open(self.backend()?.as_of(unix_ms).await?, self.key()?).await
     }
 
     /// Creates the repository. Fails like [`RepoLocation::backend`] and [`Repository::create`].
@@ -230,7 +507,7 @@ impl RepoLocation {
     }
 
     /// Builds the storage backend without contacting a server. Fails if the location is invalid
-    /// ([`RepoErrorKind::Unusable`]), or credentials are missing.
+    /// ([`RepoErrorKind::Unusable`]), or a file that it names is unreadable.
     pub fn backend(&self) -> Result<Backend> {
         let bad = |what: &str, why| RepoError::new(RepoErrorKind::Unusable, "use", what, why);
         if let Some(path) = self.url.strip_prefix("file://") {
@@ -264,6 +541,30 @@ impl RepoLocation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::layout::REPOSITORY;
+
+    #[tokio::test]
+    async fn a_folder_is_paged_in_the_order_of_its_keys_and_its_past_hides_later_objects() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let backend = Backend::directory(folder.path());
+        // A folder sorts with its slash: after `-` and before digits.
+        let keys = ["a/b-", "a/b/c", "a/b/d/e", "a/b0", "a/c", REPOSITORY];
+        for key in keys.iter().rev() {
+            backend.create(key, vec![]).await.expect("created");
+        }
+        for prefix in ["", "a/", "a/b", "a/b/", "none/"] {
+            for after in keys.into_iter().chain(["", "a/b/", "a/b/d", "z"]) {
+                let page = backend.page(prefix, Some(after), 2).await.expect("listed");
+                let all = keys.into_iter().filter(|key| key.starts_with(prefix) && *key > after);
+                assert!(page.iter().map(|o| &o.key).eq(all.take(2)), "{prefix} {after}: {page:?}");
+            }
+        }
+        let old = std::fs::File::open(folder.path().join("a/c")).expect("it is there");
+        old.set_modified(std::time::UNIX_EPOCH).expect("set");
+        let past = backend.as_of(1).await.expect("it is past");
+        assert_eq!(past.page("a/", None, 1).await.expect("listed")[0].key, "a/c");
+        assert_eq!(past.find("a/b0", 1).await.expect("answered"), None);
+    }
 
     #[test]
     fn an_invalid_location_is_refused() {

@@ -11,8 +11,10 @@
 
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::layout::{BLOCKS, REPOSITORY};
+use crate::object::{ListedObject, PAGE_KEYS, Traffic};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use ogee_common::{clock, rng};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{Advice, fadvise, syncfs};
 use rustix::io::Errno;
 use std::fs::{self, File};
@@ -32,6 +34,7 @@ pub(crate) struct DirBackend {
     /// The root, open since the first flush, which a run makes before it stores blocks. syncfs(2)
     /// on a newly opened file misses write errors that another process has already been told of.
     flushed_root: Arc<OnceLock<File>>,
+    traffic: Arc<Mutex<Traffic>>,
 }
 
 impl DirBackend {
@@ -40,7 +43,18 @@ impl DirBackend {
             root: Arc::new(root.to_owned()),
             mounts: Arc::default(),
             flushed_root: Arc::default(),
+            traffic: Arc::default(),
         }
+    }
+
+    pub(crate) fn traffic(&self) -> MutexGuard<'_, Traffic> {
+        self.traffic.lock()
+    }
+
+    fn count_listing(&self, keys: usize) {
+        let mut traffic = self.traffic();
+        traffic.lists += keys.div_ceil(PAGE_KEYS).max(1) as u64;
+        traffic.listed_keys += keys as u64;
     }
 
     pub(crate) fn url(&self) -> String {
@@ -64,6 +78,7 @@ impl DirBackend {
     }
 
     pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
+        self.traffic().count_write(object.len());
         let key = key.to_owned();
         if key == REPOSITORY {
             self.check_mounted()?;
@@ -88,6 +103,7 @@ impl DirBackend {
     }
 
     pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
+        self.traffic().count_write(object.len());
         let key = key.to_owned();
         self.work(move |root| {
             let _owner = AsOwner::of(root);
@@ -119,6 +135,7 @@ impl DirBackend {
     }
 
     pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
+        self.traffic().reads += 1;
         let key = key.to_owned();
         self.work(move |root| {
             ogee_common::failpoint::hit("repository-read");
@@ -134,13 +151,14 @@ impl DirBackend {
             Ok(object)
         })
         .await
+        .inspect(|object| self.traffic().read_bytes += object.len() as u64)
     }
 
-    pub(crate) async fn exists(&self, key: &str) -> Result<bool> {
+    pub(crate) async fn describe(&self, key: &str) -> Result<Option<ListedObject>> {
         let key = key.to_owned();
-        let found =
-            self.work(move |root| look(root, "look for", &key, || fs::metadata(root.join(&key))));
-        Ok(if_found(found.await)?.is_some())
+        let found = self.work(move |root| describe(root, key)).await?;
+        self.count_listing(found.iter().len());
+        Ok(found)
     }
 
     pub(crate) async fn list<T: Send + 'static>(
@@ -148,37 +166,65 @@ impl DirBackend {
         prefix: &str,
         keep: impl Fn(&str) -> Option<T> + Send + 'static,
     ) -> Result<Vec<T>> {
+        self.walk(prefix, None, usize::MAX, move |_, key| Ok(keep(&key))).await
+    }
+
+    /// Leaves out the objects that were stored after `until_unix_ms`.
+    pub(crate) async fn page(
+        &self,
+        prefix: &str,
+        start_after: Option<&str>,
+        limit: usize,
+        until_unix_ms: u64,
+    ) -> Result<Vec<ListedObject>> {
+        let is_old = move |object: &ListedObject| object.stored_unix_ms <= until_unix_ms;
+        let keep = move |root: &Path, key| Ok(describe(root, key)?.filter(is_old));
+        self.walk(prefix, start_after, limit, keep).await
+    }
+
+    /// Visits keys in ascending order until `keep` has kept `limit` of them.
+    async fn walk<T: Send + 'static>(
+        &self,
+        prefix: &str,
+        start_after: Option<&str>,
+        limit: usize,
+        keep: impl Fn(&Path, String) -> Result<Option<T>> + Send + 'static,
+    ) -> Result<Vec<T>> {
         let prefix = prefix.to_owned();
+        let after = start_after.unwrap_or_default().to_owned();
+        let this = self.clone();
         self.work(move |root| {
-            let mut found = vec![];
-            let mut folders = vec![prefix.clone()];
-            while let Some(folder) = folders.pop() {
-                let failed = |e| RepoError::file("list", folder.clone(), e);
-                let entries = match look(root, "list", &folder, || fs::read_dir(root.join(&folder)))
-                {
-                    // The prefix has no objects yet. Subdirectories are never deleted, so a missing
-                    // one is an error.
-                    Err(e) if e.kind == RepoErrorKind::NotFound && folder == prefix => continue,
-                    entries => entries?,
-                };
-                for entry in entries {
-                    let entry = entry.map_err(failed)?;
-                    let name = entry.file_name();
-                    // Our file names are always UTF-8.
-                    let Some(name) = name.to_str() else { continue };
-                    if entry.file_type().map_err(failed)?.is_dir() {
-                        folders.push(format!("{folder}{name}/"));
-                    } else if let Some(kept) = keep(&format!("{folder}{name}")) {
-                        found.push(kept);
+            let is_wanted = |name: &String| {
+                let holds_start = name.ends_with('/') && after.starts_with(name);
+                name.starts_with(&prefix) && (*name > after || holds_start)
+            };
+            let top = &prefix[..prefix.rfind('/').map_or(0, |at| at + 1)];
+            // The prefix may have no objects yet. Only empty folders of blocks are ever deleted, so
+            // any other that is missing is an error.
+            let mut stack = if_found(names_descending(root, top, is_wanted))?.unwrap_or_default();
+            let (mut found, mut visited) = (vec![], 0);
+            while found.len() < limit
+                && let Some(name) = stack.pop()
+            {
+                if name.ends_with('/') {
+                    match names_descending(root, &name, is_wanted) {
+                        Err(e) if e.kind == RepoErrorKind::NotFound && name.starts_with(BLOCKS) => {
+                        }
+                        names => stack.extend(names?),
                     }
+                } else {
+                    visited += 1;
+                    found.extend(keep(root, name)?);
                 }
             }
+            this.count_listing(visited);
             Ok(found)
         })
         .await
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<()> {
+        self.traffic().deletes += 1;
         let key = key.to_owned();
         self.work(move |root| match fs::remove_file(root.join(&key)) {
             Err(e) if e.kind() != ErrorKind::NotFound => Err(RepoError::file("delete", key, e)),
@@ -202,10 +248,51 @@ impl DirBackend {
                     swept += 1;
                 }
             }
+            remove_empty_runs(root, now);
             Ok(swept)
         })
         .await
     }
+}
+
+/// Removes the folders of runs whose last block went an hour ago. A younger empty one may be about
+/// to get its first block, or to be flushed.
+fn remove_empty_runs(root: &Path, now: Duration) {
+    let limit = UNIX_EPOCH + now.saturating_sub(Duration::from_secs(3600));
+    for run in fs::read_dir(root.join(BLOCKS)).into_iter().flatten().flatten() {
+        if run.metadata().and_then(|folder| folder.modified()).is_ok_and(|time| time < limit) {
+            // This fails unless the folder is empty.
+            let _ = fs::remove_dir(run.path());
+        }
+    }
+}
+
+/// The keys in a folder, and its subfolders with a final `/`.
+fn names_descending(
+    root: &Path,
+    folder: &str,
+    is_wanted: impl Fn(&String) -> bool,
+) -> Result<Vec<String>> {
+    let failed = |e| RepoError::file("list", folder, e);
+    let mut names = vec![];
+    for entry in look(root, "list", folder, || fs::read_dir(root.join(folder)))? {
+        let entry = entry.map_err(failed)?;
+        // Our file names are always UTF-8.
+        let Ok(name) = entry.file_name().into_string() else { continue };
+        let slash = if entry.file_type().map_err(failed)?.is_dir() { "/" } else { "" };
+        names.extend(Some(format!("{folder}{name}{slash}")).filter(&is_wanted));
+    }
+    names.sort_unstable_by(|a, b| b.cmp(a));
+    Ok(names)
+}
+
+fn describe(root: &Path, key: String) -> Result<Option<ListedObject>> {
+    let found = if_found(look(root, "look for", &key, || fs::metadata(root.join(&key))))?;
+    Ok(found.filter(|file| !file.is_dir()).map(|file| {
+        let stored =
+            file.mtime().saturating_mul(1000).saturating_add(file.mtime_nsec() / 1_000_000);
+        ListedObject { key, bytes: file.len(), stored_unix_ms: stored.try_into().unwrap_or(0) }
+    }))
 }
 
 /// While it lives, a thread of root accesses files as the owner of the repository. Otherwise one

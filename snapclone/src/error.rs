@@ -71,6 +71,10 @@ impl RepoError {
         Self::new(RepoErrorKind::Corrupt, "read", object, why)
     }
 
+    pub(crate) fn not_found(object: &str) -> Self {
+        Self::new(RepoErrorKind::NotFound, "read", object, "it does not exist")
+    }
+
     /// A blocking thread panicked or was cancelled.
     pub(crate) fn thread(verb: &'static str, object: &str, source: JoinError) -> Self {
         Self::new(RepoErrorKind::Failure, verb, object, "a worker thread failed").because(source)

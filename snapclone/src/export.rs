@@ -6,12 +6,14 @@
 //! by the blocks in flight, two leaves, and the deduplication table.
 
 use crate::error::{RepoError, RepoErrorKind, Result, TransferError};
-use crate::index::{FORMAT, Index, Merkle, ref_text};
+use crate::index::{BackupGroup, BackupId, BackupReason, FORMAT, Index, Merkle, ref_text};
 use crate::layout::BlockRef;
 use crate::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
 use crate::repository::Repository;
+use crate::retention::Retention;
 use crate::run::Run;
-use crate::succession::{RunGuard, RunName, Unguarded};
+use crate::site::VolumeSettings;
+use crate::succession::{RunGuard, Unguarded};
 use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -19,6 +21,7 @@ use ogee_client::{
     BlockDevice, ExtentKind, ExtentWalk, IoError, ReadData, ReadPiece, SnapshotPosition,
 };
 use ogee_common::clock;
+use ogee_common::owner::DiskId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,10 +30,8 @@ use std::sync::atomic::Ordering::Relaxed;
 /// The volume snapshot to back up.
 #[derive(Debug, Clone)]
 pub struct Source {
-    /// The cluster's identity, hexadecimal.
-    pub cluster: String,
-    /// The volume's number in its cluster.
-    pub volume_id: u64,
+    /// The volume, without a snapshot.
+    pub disk: DiskId,
     /// The volume's path.
     pub volume: String,
     /// The snapshot's name.
@@ -42,6 +43,18 @@ pub struct Source {
     pub positions: Vec<SnapshotPosition>,
     /// Read all data instead of building on an earlier backup.
     pub full: bool,
+    /// Why the backup is made.
+    pub reason: BackupReason,
+    /// What its policy keeps at the time.
+    pub retention: Option<Retention>,
+    /// The volumes that are backed up together.
+    pub group: Option<BackupGroup>,
+    /// For a clone, the backup of its parent snapshot. The index omits one that is gone.
+    pub parent: Option<BackupId>,
+    /// What a restore of the site gives the volume.
+    pub settings: VolumeSettings,
+    /// The backup that the volume was restored from. Its first backup shares blocks with that.
+    pub related: Option<BackupId>,
 }
 
 /// The result of [`export`].
@@ -86,15 +99,26 @@ pub async fn export_guarded<D: BlockDevice>(
     (throttle, guard): (&Throttle, &impl RunGuard),
     progress: impl Fn(u64) + Sync,
 ) -> Result<ExportReport, TransferError> {
-    let run =
-        Arc::new(Run::start(repo, &format!("{}-{:016x}", source.cluster, source.volume_id)).await?);
-    guard.opened(&RunName(run.record.target.clone())).await?;
+    assert_eq!(source.disk.snapshot, None, "a backup belongs to a volume");
+    let run = Arc::new(Run::start(repo, &source).await?);
+    guard.opened(&run.record.target).await?;
+    let parent = run.bases.iter().find(|base| Some(base.id) == source.parent);
+    let base = Base::choose(&run.bases, source.disk.cluster, &source.positions);
+    let relatives = [parent, base.map(|base| base.index)].into_iter().flatten();
+    let disks = relatives.map(|index| index.disk).chain([source.disk]).collect();
+    let damage_seen = repo.damage_digest(disks).await?;
+    let base = base.filter(|base| !source.full && base.index.damage_seen == damage_seen);
     let mut index = Index {
         format: FORMAT,
-        id: format!("{:016x}", run.record.target.run),
+        id: run.record.target.id,
         generation: run.record.target.generation,
-        cluster: source.cluster,
-        volume_id: source.volume_id,
+        disk: source.disk,
+        reason: source.reason,
+        retention: source.retention,
+        group: source.group,
+        parent: parent.map(|parent| parent.id),
+        settings: source.settings,
+        damage_seen,
         volume: source.volume,
         snapshot: source.snapshot,
         snapshot_unix_ms: source.snapshot_unix_ms,
@@ -105,13 +129,13 @@ pub async fn export_guarded<D: BlockDevice>(
         sector_bytes: device.info().sector_bytes,
         block_bytes: repo.block_bytes,
         data_bytes: 0,
+        page_bytes: 0,
+        own_bytes: 0,
         new_bytes: 0,
         stored_bytes: 0,
         root: String::new(),
         leaves: Vec::new(),
     };
-    let bases: &[Index] = if source.full { &[] } else { &run.bases };
-    let base = Base::choose(bases, &index.cluster, &source.positions);
     let mut merkle = Merkle::new(&repo.codec);
     let mut read_bytes = 0;
     let mut kept_bytes = 0;
@@ -147,12 +171,40 @@ pub async fn export_guarded<D: BlockDevice>(
         run.refresh().await?;
     }
     index.root = merkle.root(index.size_bytes);
+    match base.map(|base| base.index) {
+        Some(same) if same.root == index.root && same.parent == index.parent => {
+            index.page_bytes = same.page_bytes;
+            index.own_bytes = same.own_bytes;
+        }
+        _ => count_pages(&run, device, parent, &mut index).await?,
+    }
     index.new_bytes = run.added.new_bytes.load(Relaxed);
     index.stored_bytes = run.added.stored_bytes.load(Relaxed);
     index.made_unix_ms = clock::unix_ms();
     guard.publishes().await?;
     run.publish(&index).await?;
     Ok(ExportReport { index, new_blocks: run.added.blocks.load(Relaxed), read_bytes, kept_bytes })
+}
+
+/// Counts what a restore will write. Blocks would overstate scattered pages up to 256 times.
+async fn count_pages<D: BlockDevice>(
+    run: &Run,
+    device: &D,
+    parent: Option<&Index>,
+    index: &mut Index,
+) -> Result<(), TransferError> {
+    let mut walk = ExtentWalk::new(device, parent.and_then(Index::position));
+    while let Some(extent) = walk.next(u64::MAX).await? {
+        if extent.kind == ExtentKind::Data {
+            index.page_bytes += extent.len;
+            index.own_bytes += if extent.changed { extent.len } else { 0 };
+        }
+        run.refresh().await?;
+    }
+    // A guest may have written zeros as data.
+    index.page_bytes = index.page_bytes.min(index.data_bytes);
+    index.own_bytes = index.own_bytes.min(index.page_bytes);
+    Ok(())
 }
 
 /// First block of a leaf.
@@ -263,8 +315,8 @@ struct Base<'a> {
 impl<'a> Base<'a> {
     /// Picks the closest base: in the nearest layer of `positions`, the newest backup that is not
     /// newer than that layer's position.
-    fn choose(bases: &'a [Index], cluster: &str, positions: &[SnapshotPosition]) -> Option<Self> {
-        let of_cluster = bases.iter().filter(|index| index.cluster == cluster);
+    fn choose(bases: &'a [Index], cluster: u64, positions: &[SnapshotPosition]) -> Option<Self> {
+        let of_cluster = bases.iter().filter(|index| index.disk.cluster == cluster);
         let ranked = of_cluster.filter_map(|index| {
             let position = index.position()?;
             let depth = positions.iter().position(|seen| seen.layer == position.layer)?;
@@ -303,47 +355,27 @@ impl<'a> Base<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::index::FORMAT;
     use ogee_common::id::{LayerId, VolumeSeq};
 
-    fn index(cluster: &str, layer: u64, seq: u64) -> Index {
-        Index {
-            format: FORMAT,
-            id: format!("{:016x}", layer * 100 + seq),
-            generation: 1,
-            cluster: cluster.to_owned(),
-            volume_id: 3,
-            volume: "a".to_owned(),
-            snapshot: "s".to_owned(),
-            snapshot_unix_ms: 1,
-            layer,
-            seq,
-            made_unix_ms: 2,
-            size_bytes: 0,
-            sector_bytes: 512,
-            block_bytes: 256 << 10,
-            data_bytes: 0,
-            new_bytes: 0,
-            stored_bytes: 0,
-            root: String::new(),
-            leaves: vec![],
-        }
+    fn index(cluster: u64, layer: u64, seq: u64) -> Index {
+        let sample = crate::index::tests::sample();
+        Index { disk: DiskId { cluster, ..sample.disk }, layer, seq, ..sample }
     }
 
     #[test]
     fn the_nearest_base_is_chosen_and_none_that_cannot_be_compared() {
         let position = |layer, seq| SnapshotPosition { layer: LayerId(layer), seq: VolumeSeq(seq) };
         let chosen = |bases: &[Index], positions: &[SnapshotPosition]| {
-            Base::choose(bases, "c", positions).map(|b| (b.position.layer.0, b.position.seq.0))
+            Base::choose(bases, 1, positions).map(|b| (b.position.layer.0, b.position.seq.0))
         };
         let seen = [position(5, 7), position(4, 3)];
         let all = [
-            index("c", 4, 3),
-            index("c", 5, 2),
-            index("c", 5, 6),
-            index("c", 5, 8),
-            index("c", 0, 0),
-            index("d", 5, 7),
+            index(1, 4, 3),
+            index(1, 5, 2),
+            index(1, 5, 6),
+            index(1, 5, 8),
+            index(1, 0, 0),
+            index(2, 5, 7),
         ];
         assert_eq!(
             chosen(&all, &seen),
@@ -351,7 +383,7 @@ mod tests {
             "not the one behind it, nor that of another cluster"
         );
         assert_eq!(chosen(&all[..1], &seen), Some((4, 3)), "what it depends on");
-        assert_eq!(chosen(&[index("c", 4, 4), index("c", 0, 0), index("c", 9, 1)], &seen), None);
+        assert_eq!(chosen(&[index(1, 4, 4), index(1, 0, 0), index(1, 9, 1)], &seen), None);
         assert_eq!(chosen(&all, &[]), None, "nothing is known of the snapshot");
     }
 }

@@ -4,11 +4,12 @@
 use crate::codec::ObjectCodec;
 use crate::index::{decode_index, encode_index, leaf_content, parse_leaf};
 use crate::profile::BootProfile;
+use crate::site::SiteRecord;
 
 /// Maximum content size of an object, in bytes.
 const CONTENT_MAX: usize = 1 << 16;
 
-/// Decodes `data` as an encoded object, a correctly encoded index, a boot profile and a leaf.
+/// Decodes `data` as an encoded object, an index, a site record, a boot profile and a leaf.
 pub fn backup_objects(data: &[u8]) {
     let codec = ObjectCodec::default();
     if let Ok(content) = codec.decode("name", data, CONTENT_MAX) {
@@ -27,6 +28,8 @@ pub fn backup_objects(data: &[u8]) {
             "an index that was read is sound"
         );
     }
+    let addressed = [&codec.address(&[data])[..], data].concat();
+    assert!(SiteRecord::parse(&codec, "name", &addressed).is_err(), "a record has its own key");
     if let Ok(profile) = BootProfile::parse("name", data) {
         assert_eq!(
             BootProfile::parse("name", &profile.json()).ok().as_ref(),

@@ -6,21 +6,30 @@
 
 use crate::codec::ObjectCodec;
 use crate::error::{RepoError, Result};
-use crate::layout::{Address, BlockRef, INDEXES, REMOVED, parse_run, unhex};
+use crate::layout::{Address, BackupKey, BlockRef, index_key, parse_run, unhex};
 use crate::limits::BACKUP_LEAF_BLOCKS;
+use crate::retention::Retention;
+use crate::site::VolumeSettings;
 use ogee_client::SnapshotPosition;
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, VOLUME_BYTES_MAX};
+use ogee_common::owner::DiskId;
 use serde::{Deserialize, Serialize};
 
 /// The format of indexes and of the repository.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 2;
 /// Bytes of a block's reference in a leaf.
 pub(crate) const REF_BYTES: usize = 40;
 
-/// A backup's identity: the number of the run that made it, 16 hexadecimal digits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// A backup's identity: the number of the run that made it, as text 16 hexadecimal digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
 pub struct BackupId(pub u64);
+
+/// A text is not a [`BackupId`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected a backup id of 16 hexadecimal digits")]
+pub struct BackupIdError;
 
 impl std::fmt::Display for BackupId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -28,41 +37,47 @@ impl std::fmt::Display for BackupId {
     }
 }
 
-/// Where an index is stored.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct IndexKey {
-    /// The volume's identity: cluster and number.
-    pub volume: String,
-    /// Counts the volume's backups. Two backups with the same generation are unordered.
-    pub generation: u64,
-    /// The run that made it.
-    pub run: u64,
+impl std::str::FromStr for BackupId {
+    type Err = BackupIdError;
+
+    fn from_str(text: &str) -> Result<Self, BackupIdError> {
+        parse_run(text).map(Self).ok_or(BackupIdError)
+    }
 }
 
-impl IndexKey {
-    /// The key without its prefix.
-    pub(crate) fn tail(&self) -> String {
-        format!("{}/{:016x}-{:016x}", self.volume, self.generation, self.run)
+impl From<BackupId> for String {
+    fn from(id: BackupId) -> Self {
+        id.to_string()
     }
+}
 
-    /// The object key of the index.
-    pub(crate) fn key(&self) -> String {
-        format!("{INDEXES}{}", self.tail())
-    }
+impl TryFrom<String> for BackupId {
+    type Error = BackupIdError;
 
-    /// The object key of its removal mark.
-    pub(crate) fn removed_key(&self) -> String {
-        format!("{REMOVED}{}", self.tail())
+    fn try_from(text: String) -> Result<Self, BackupIdError> {
+        text.parse()
     }
+}
 
-    /// Parses the key of an index or a removal mark.
-    pub(crate) fn parse(prefix: &str, key: &str) -> Option<Self> {
-        let (volume, rest) = key.strip_prefix(prefix)?.split_once('/')?;
-        let (generation, run) = rest.split_once('-')?;
-        let generation = parse_run(generation)?;
-        let run = parse_run(run)?;
-        Some(Self { volume: volume.to_owned(), generation, run })
-    }
+/// Why a backup was made. That decides what may remove it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupReason {
+    /// Somebody asked for it.
+    Manual,
+    /// The policy with this id, in the volume's cluster, made it.
+    Policy(u64),
+    /// The backup of a clone needed it as its parent.
+    Parent,
+}
+
+/// Volumes whose snapshots were taken at one instant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupGroup {
+    /// Identifies that instant within the cluster. Never 0.
+    pub point: u64,
+    /// All volumes of the group.
+    pub members: Vec<DiskId>,
 }
 
 /// Describes a backup's source and where its content is stored.
@@ -70,20 +85,30 @@ impl IndexKey {
 pub struct Index {
     /// Version of this format.
     pub(crate) format: u32,
-    /// The run that made it, hexadecimal.
-    pub id: String,
-    /// Counts the backups of the volume.
+    /// The backup.
+    pub id: BackupId,
+    /// Counts the backups of the volume. It orders backups of one snapshot.
     pub generation: u64,
-    /// The cluster, hexadecimal.
-    pub cluster: String,
-    /// The volume's number in its cluster.
-    pub volume_id: u64,
+    /// The volume, without a snapshot.
+    pub disk: DiskId,
     /// The volume's path when the backup was made.
     pub volume: String,
     /// The snapshot's name.
     pub snapshot: String,
     /// When the snapshot was taken, milliseconds since 1970.
     pub snapshot_unix_ms: u64,
+    /// Why it was made.
+    pub reason: BackupReason,
+    /// What its policy keeps at the time.
+    pub retention: Option<Retention>,
+    /// The volumes that were backed up together.
+    pub group: Option<BackupGroup>,
+    /// For a clone, the backup of its parent snapshot. This backup is whole without it.
+    pub parent: Option<BackupId>,
+    /// What a restore of the site gives the volume.
+    pub settings: VolumeSettings,
+    /// Digest of the damage marks that the run has seen; empty if none. See `damage.rs`.
+    pub(crate) damage_seen: String,
     /// The snapshot's layer; 0 if the source did not name it.
     pub layer: u64,
     /// The newest seq of the layer that the snapshot includes.
@@ -98,6 +123,10 @@ pub struct Index {
     pub block_bytes: u32,
     /// Bytes of blocks that are not all zeros.
     pub data_bytes: u64,
+    /// Bytes of the pages with data: at most this much does a restore write.
+    pub page_bytes: u64,
+    /// Those of them that may differ from the parent's: at most this much does a clone hold.
+    pub own_bytes: u64,
     /// Content bytes that this backup added to the repository.
     pub new_bytes: u64,
     /// Bytes of objects that this backup added, compressed.
@@ -138,15 +167,27 @@ impl Index {
             .then_some(SnapshotPosition { layer: LayerId(self.layer), seq: VolumeSeq(self.seq) })
     }
 
-    /// The backup's id.
-    pub fn backup_id(&self) -> BackupId {
-        BackupId(parse_run(&self.id).unwrap_or_default())
+    /// The top folder that the volume was in. The tenant of that name, if any, owns the backup.
+    pub fn tenant(&self) -> Option<&str> {
+        ogee_proto::access::top_folder(&self.volume)
+    }
+
+    /// What the catalog says about this backup.
+    pub fn key(&self) -> BackupKey {
+        BackupKey {
+            snapshot_unix_ms: self.snapshot_unix_ms,
+            generation: self.generation,
+            disk: self.disk,
+            reason: self.reason,
+            point: self.group.as_ref().map_or(0, |group| group.point),
+            id: self.id,
+        }
     }
 
     /// Checks that the fields are consistent. An index is untrusted input.
     fn is_sound(&self) -> bool {
         self.format == FORMAT
-            && parse_run(&self.id).is_some()
+            && self.disk.snapshot.is_none()
             && is_block_size(self.block_bytes)
             && self.size_bytes <= VOLUME_BYTES_MAX
             && self.leaves.len() as u64 == self.blocks().div_ceil(BACKUP_LEAF_BLOCKS as u64)
@@ -197,8 +238,7 @@ pub(crate) fn decode_index(
     }
     let index: Option<Index> =
         serde_json::from_slice(json).map_err(|e| bad("invalid index").because(e))?;
-    let is_sound =
-        index.as_ref().is_none_or(|i| i.is_sound() && key.ends_with(&format!("-{}", i.id)));
+    let is_sound = index.as_ref().is_none_or(|i| i.is_sound() && key == index_key(i.id));
     if is_sound { Ok(index) } else { Err(bad("the index is inconsistent or from a newer version")) }
 }
 
@@ -267,7 +307,7 @@ impl Merkle {
         if self.root(index.size_bytes) == index.root {
             return Ok(());
         }
-        Err(RepoError::corrupt(&index.id, "the Merkle root does not match its blocks"))
+        Err(RepoError::corrupt(&index_key(index.id), "the Merkle root does not match its blocks"))
     }
 
     /// Returns the root in hexadecimal.
@@ -277,18 +317,23 @@ impl Merkle {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn sample() -> Index {
+    pub(crate) fn sample() -> Index {
         let leaf = BlockRef { run: 7, address: [9; 32] };
         Index {
             format: FORMAT,
-            id: "0000000000000005".to_owned(),
+            id: BackupId(5),
             generation: 1,
-            cluster: "ab".repeat(16),
-            volume_id: 3,
+            disk: "abababababababab-3".parse().expect("a disk id"),
+            reason: BackupReason::Policy(4),
+            retention: None,
+            group: None,
+            parent: Some(BackupId(6)),
+            settings: VolumeSettings::default(),
+            damage_seen: String::new(),
             volume: "vms/a".to_owned(),
             snapshot: "s".to_owned(),
             snapshot_unix_ms: 1,
@@ -299,6 +344,8 @@ mod tests {
             sector_bytes: 4096,
             block_bytes: 256 << 10,
             data_bytes: 5,
+            page_bytes: 5,
+            own_bytes: 2,
             new_bytes: 4,
             stored_bytes: 3,
             root: "cd".repeat(32),
@@ -309,21 +356,18 @@ mod tests {
     #[test]
     fn an_index_comes_back_and_nonsense_does_not() {
         let codec = ObjectCodec::default();
-        let key = IndexKey { volume: "v".to_owned(), generation: 1, run: 5 };
-        assert_eq!(IndexKey::parse(INDEXES, &key.key()), Some(key.clone()));
-        assert_eq!(IndexKey::parse(REMOVED, &key.removed_key()), Some(key.clone()));
-        let key = key.key();
+        let key = index_key(BackupId(5));
         let object = encode_index(&codec, &key, Some(&sample()));
         assert_eq!(decode_index(&codec, &key, &object, 1 << 20).expect("opens"), Some(sample()));
         let object = encode_index(&codec, &key, None);
         assert_eq!(decode_index(&codec, &key, &object, 1 << 20).expect("opens"), None);
         let nonsense: [fn(&mut Index); 6] = [
-            |i| i.format = 2,
+            |i| i.format = FORMAT + 1,
             |i| i.block_bytes = 0,
             |i| i.size_bytes = u64::MAX,
             |i| i.leaves.push(String::new()),
             |i| i.leaves[0] = "0/1".to_owned(),
-            |i| i.id = "0000000000000006".to_owned(),
+            |i| i.id = BackupId(6),
         ];
         for change in nonsense {
             let mut index = sample();

@@ -2,30 +2,37 @@
 //!
 //! Invariant: no run reuses a key of another run, so a delayed delete can never hit a newer object.
 
+use crate::index::{BackupId, BackupReason};
+use ogee_common::owner::DiskId;
 use ring::digest::SHA256_OUTPUT_LEN;
+use serde::{Deserialize, Serialize};
 
 /// The repository's description.
 pub(crate) const REPOSITORY: &str = "repository.json";
 /// Prefix of blocks, followed by run and address.
 pub(crate) const BLOCKS: &str = "blocks/";
-/// Prefix of indexes, followed by volume, generation and run.
+/// Prefix of indexes, followed by the backup's id.
 pub(crate) const INDEXES: &str = "index/";
-/// Prefix of removal marks, followed by the same parts as the index.
+/// Prefix of the copies of indexes that were removed, followed by the backup's id.
 pub(crate) const REMOVED: &str = "removed/";
-/// Prefix of removal records and their decisions, followed by the backup's run and a number.
-pub(crate) const REMOVALS: &str = "removals/";
-/// Suffix of a decision's key.
-const DECISION: &str = "-decision";
-/// Prefix of pins, followed by the backup's run, a cluster and a random number. Another prefix
-/// needs a new repository format: existing pins would be missed, and their backups removed.
-pub(crate) const PINS: &str = "claims/";
-/// Prefix of the records of open runs.
+/// Prefix of pins, followed by the backup's id, a cluster and a random number.
+pub(crate) const PINS: &str = "pins/";
+/// Suffix that makes a pin's key that of the note which releases it.
+pub(crate) const RELEASED: &str = ".released";
+/// A key that is never written. Deleting it shows whether the keys may delete.
+pub(crate) const DELETION_PROBE: &str = "probes/delete";
+/// Prefix of the catalog's links, which end in a [`BackupKey`].
+pub(crate) const CATALOG: &str = "catalog/";
+/// Prefix of damage marks, followed by the volume and a [`BackupKey`].
+pub(crate) const DAMAGED: &str = "damaged/";
+/// Prefix of heartbeats, followed by the run and a number.
+pub(crate) const HEARTBEATS: &str = "heartbeats/";
+/// Prefix of the records of runs, followed by the volume and a [`BackupKey`].
 pub(crate) const RUNS: &str = "runs/";
 /// Prefix of boot profiles, followed by the backup's run.
 pub(crate) const PROFILES: &str = "profiles/";
-/// Prefix of the probes that test a server for create-if-absent, followed by the time in
-/// milliseconds since 1970 and a random number.
-pub(crate) const PROBES: &str = "probes/";
+/// The object that tests a server for create-if-absent. It stays.
+pub(crate) const PROBE: &str = "probes/create";
 
 /// A content address: SHA-256, or HMAC-SHA-256 in an encrypted repository.
 pub(crate) type Address = [u8; SHA256_OUTPUT_LEN];
@@ -59,52 +66,8 @@ impl BlockRef {
     }
 }
 
-/// Identifies one attempt to remove a backup.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RemovalKey {
-    /// The backup.
-    pub run: u64,
-    /// A random number, unique to this attempt.
-    pub number: u64,
-}
-
-impl RemovalKey {
-    /// Key prefix of all removals of a backup.
-    pub(crate) fn of(run: u64) -> String {
-        format!("{REMOVALS}{run:016x}/")
-    }
-
-    /// The key of the removal's record.
-    pub(crate) fn record(&self) -> String {
-        format!("{}{:016x}", Self::of(self.run), self.number)
-    }
-
-    /// The key of the removal's decision.
-    pub(crate) fn decision(&self) -> String {
-        format!("{}{DECISION}", self.record())
-    }
-
-    /// Parses the key of a record (`true`) or a decision (`false`).
-    pub(crate) fn parse(key: &str) -> Option<(Self, bool)> {
-        let (record, is_record) =
-            key.strip_suffix(DECISION).map_or((key, true), |record| (record, false));
-        let (run, number) = record.strip_prefix(REMOVALS)?.split_once('/')?;
-        Some((Self { run: parse_run(run)?, number: parse_run(number)? }, is_record))
-    }
-
-    pub(crate) fn parse_record(key: &str) -> Option<Self> {
-        Self::parse(key).filter(|(_, is_record)| *is_record).map(|(key, _)| key)
-    }
-}
-
-pub(crate) fn probe_key(unix_ms: u64, number: u64) -> String {
-    format!("{PROBES}{unix_ms:016x}-{number:016x}")
-}
-
-/// Returns the timestamp in a probe's key.
-pub(crate) fn parse_probe(key: &str) -> Option<u64> {
-    let (unix_ms, number) = key.strip_prefix(PROBES)?.split_once('-')?;
-    parse_run(number).and(parse_run(unix_ms))
+pub(crate) fn removed_key(id: BackupId) -> String {
+    format!("{REMOVED}{id}")
 }
 
 /// Prefix of a run's blocks.
@@ -116,13 +79,112 @@ pub(crate) fn profile_key(run: u64) -> String {
     format!("{PROFILES}{run:016x}")
 }
 
-/// The key of an open run's record.
-pub(crate) fn run_record(run: u64) -> String {
-    format!("{RUNS}{run:016x}")
+/// The key of a backup's index, or of its run's tombstone.
+pub(crate) fn index_key(id: BackupId) -> String {
+    format!("{INDEXES}{id}")
 }
 
-pub(crate) fn parse_run_record(key: &str) -> Option<u64> {
-    parse_run(key.strip_prefix(RUNS)?)
+pub(crate) fn parse_index_key(key: &str) -> Option<BackupId> {
+    key.strip_prefix(INDEXES)?.parse().ok()
+}
+
+pub(crate) fn heartbeat_key(run: BackupId, number: u64) -> String {
+    format!("{HEARTBEATS}{run}-{number:016x}")
+}
+
+/// Returns the run that wrote a heartbeat.
+pub(crate) fn parse_heartbeat(key: &str) -> Option<BackupId> {
+    key.strip_prefix(HEARTBEATS)?.split_once('-')?.0.parse().ok()
+}
+
+/// What a listing tells about a backup or its run, without a read. It is the last part of the keys
+/// of links, run records and damage marks. Values sort oldest first, their texts newest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct BackupKey {
+    /// When the snapshot was taken, milliseconds since 1970 by the cluster's clock.
+    pub snapshot_unix_ms: u64,
+    /// Counts the volume's backups. Concurrent runs may have the same.
+    pub generation: u64,
+    /// The volume.
+    pub disk: DiskId,
+    /// Why the backup was made.
+    pub reason: BackupReason,
+    /// The consistency point of its group; 0 if it has none.
+    pub point: u64,
+    /// The backup.
+    pub id: BackupId,
+}
+
+/// A text is not a [`BackupKey`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("invalid backup key")]
+pub struct BackupKeyError;
+
+impl BackupKey {
+    /// Parses the end of the key of a link, a run record or a damage mark.
+    pub(crate) fn parse(object: &str) -> Option<Self> {
+        let text = object.rsplit(['/', '.']).next()?;
+        let parts: Vec<&str> = text.split('_').collect();
+        let [time, generation, disk, reason, point, id] = parts[..] else { return None };
+        let number = |text| u64::from_str_radix(text, 16).ok();
+        let key = Self {
+            snapshot_unix_ms: !number(time)?,
+            generation: !number(generation)?,
+            disk: disk.parse().ok()?,
+            reason: match reason {
+                "manual" => BackupReason::Manual,
+                "parent" => BackupReason::Parent,
+                _ => BackupReason::Policy(reason.strip_prefix("policy")?.parse().ok()?),
+            },
+            point: number(point)?,
+            id: id.parse().ok()?,
+        };
+        // An object has exactly one name.
+        (key.to_string() == text).then_some(key)
+    }
+
+    /// The key of the run's record.
+    pub(crate) fn record(&self) -> String {
+        format!("{RUNS}{}/{self}", self.disk)
+    }
+
+    /// The key of the backup's damage mark.
+    pub(crate) fn damage_mark(&self) -> String {
+        format!("{DAMAGED}{}/{self}", self.disk)
+    }
+}
+
+impl std::fmt::Display for BackupKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { snapshot_unix_ms, generation, disk, reason, point, id } = *self;
+        write!(f, "{}_{}_{disk}_", descending(snapshot_unix_ms), descending(generation))?;
+        match reason {
+            BackupReason::Manual => write!(f, "manual")?,
+            BackupReason::Parent => write!(f, "parent")?,
+            BackupReason::Policy(policy) => write!(f, "policy{policy}")?,
+        }
+        write!(f, "_{point:x}_{id}")
+    }
+}
+
+impl From<BackupKey> for String {
+    fn from(key: BackupKey) -> Self {
+        key.to_string()
+    }
+}
+
+impl TryFrom<String> for BackupKey {
+    type Error = BackupKeyError;
+
+    fn try_from(text: String) -> Result<Self, BackupKeyError> {
+        Self::parse(&text).ok_or(BackupKeyError)
+    }
+}
+
+/// Writes a number so that larger ones sort first. S3 lists only in ascending order.
+pub(crate) fn descending(number: u64) -> String {
+    format!("{:016x}", !number)
 }
 
 /// Parses 16 lower-case hexadecimal digits. Rejects 0.
@@ -143,24 +205,31 @@ mod tests {
     use super::*;
 
     #[test]
+    fn keys_of_backups_come_back_and_list_newest_first() {
+        let first = crate::index::tests::sample().key();
+        let again = BackupKey { generation: 16, reason: BackupReason::Parent, ..first };
+        let later =
+            BackupKey { snapshot_unix_ms: 256, reason: BackupReason::Manual, point: 26, ..first };
+        let keys = [first, again, later];
+        assert!(keys.is_sorted() && keys.iter().rev().map(BackupKey::record).is_sorted());
+        for key in keys {
+            assert_eq!(BackupKey::parse(&key.record()), Some(key));
+        }
+        assert_eq!(BackupKey::parse(&later.record().replace("_1a_", "_01a_")), None);
+    }
+
+    #[test]
     fn names_come_back() {
         let block = BlockRef { run: 0xab, address: [0x5a; 32] };
         assert_eq!(block.key(), format!("blocks/00000000000000ab/{}", "5a".repeat(32)));
         assert_eq!(BlockRef::parse(&block.key()), Some(block));
-        assert_eq!(parse_run_record(&run_record(7)), Some(7));
+        assert_eq!(parse_index_key(&index_key(BackupId(7))), Some(BackupId(7)));
+        assert_eq!(parse_heartbeat(&heartbeat_key(BackupId(7), 1)), Some(BackupId(7)));
         for bad in
             ["", "blocks/", "blocks/1/5a", "blocks/0000000000000000/", "blocks/00000000000000AB/5a"]
         {
             assert_eq!(BlockRef::parse(bad), None, "{bad}");
         }
         assert_eq!(parse_run("+000000000000001"), None);
-        assert_eq!(parse_probe(&probe_key(1_800_000_000_000, 7)), Some(1_800_000_000_000));
-        assert_eq!(parse_probe("probes/1-2"), None);
-        let removal = RemovalKey { run: 7, number: 9 };
-        assert_eq!(removal.record(), "removals/0000000000000007/0000000000000009");
-        assert_eq!(RemovalKey::parse(&removal.record()), Some((removal, true)));
-        assert_eq!(RemovalKey::parse(&removal.decision()), Some((removal, false)));
-        assert_eq!(RemovalKey::parse_record(&removal.decision()), None);
-        assert_eq!(RemovalKey::parse("removals/0000000000000007/9"), None);
     }
 }

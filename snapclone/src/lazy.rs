@@ -17,6 +17,7 @@ use crate::index::{BackupId, Index, Merkle};
 use crate::layout::{BlockRef, REPOSITORY, unhex};
 use crate::limits::{BACKUP_LEAF_BLOCKS, BACKUP_RECORD_BYTES_MAX};
 use crate::repository::{Repository, StoredBlock};
+use crate::service::{ConfigError, SnapcloneConfig};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
@@ -28,6 +29,7 @@ use ogee_common::id::LayerId;
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use tokio::sync::OnceCell;
 
@@ -49,6 +51,12 @@ impl Repositories {
         Self { locations: locations.into_iter().collect(), opened: Arc::default() }
     }
 
+    /// Reads the repositories of snapclone's configuration file. Fails if that is invalid.
+    pub fn load(file: &Path) -> Result<Self, ConfigError> {
+        let all = SnapcloneConfig::load_repositories(file)?;
+        Ok(Self::new(all.into_iter().map(|named| (named.name, named.location))))
+    }
+
     /// Looks up a repository's location.
     #[must_use]
     pub fn location(&self, name: &str) -> Option<&RepoLocation> {
@@ -59,22 +67,45 @@ impl Repositories {
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.locations.keys().map(String::as_str)
     }
-}
 
-impl BackupOpener for Repositories {
-    fn open(&self, parent: &BackupParent) -> Result<Arc<dyn BackupSource>, UnknownRepository> {
+    /// The source for a backup. Does no IO.
+    pub(crate) fn source(
+        &self,
+        parent: &BackupParent,
+    ) -> Result<Arc<RepositoryBackup>, UnknownRepository> {
         let unknown = || UnknownRepository(parent.repository.clone());
         let location = self.location(&parent.repository).ok_or_else(unknown)?;
         // Ignore the layer, so that volumes on the same backup share a source.
         let parent = BackupParent { layer: LayerId(0), ..parent.clone() };
         let mut opened = self.opened.lock();
         opened.retain(|backup| backup.strong_count() > 0);
-        if let Some(backup) = opened.iter().filter_map(Weak::upgrade).find(|b| b.parent == parent) {
-            return Ok(backup);
+        let mut repository = Arc::default();
+        for other in opened.iter().filter_map(Weak::upgrade) {
+            if other.parent == parent {
+                return Ok(other);
+            }
+            if other.parent.repository == parent.repository
+                && other.parent.as_of_unix_ms == parent.as_of_unix_ms
+            {
+                repository = other.repository.clone();
+            }
         }
-        let backup = Arc::new(RepositoryBackup::new(location.clone(), parent));
+        let backup = Arc::new(RepositoryBackup {
+            location: location.clone(),
+            parent,
+            repository,
+            opened: OnceCell::new(),
+            leaves: Mutex::default(),
+            reading: Default::default(),
+        });
         opened.push(Arc::downgrade(&backup));
         Ok(backup)
+    }
+}
+
+impl BackupOpener for Repositories {
+    fn open(&self, parent: &BackupParent) -> Result<Arc<dyn BackupSource>, UnknownRepository> {
+        Ok(self.source(parent)?)
     }
 }
 
@@ -88,26 +119,31 @@ fn pin(index: &Index) -> [u8; 32] {
     ObjectCodec::default().address(&[&size, &block, &leaves])
 }
 
-/// Builds the record that the MDS keeps for a volume whose parent is this backup. Fails with
-/// [`RepoErrorKind::Corrupt`] if the root is malformed, which a validated index rules out.
-pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent> {
-    let root: [u8; 32] =
-        unhex(&index.root).ok_or_else(|| RepoError::corrupt(&index.id, "invalid root digest"))?;
+/// Builds the record that the MDS keeps for a volume whose parent is this backup. Its readers will
+/// see the repository as of `as_of_unix_ms`. Fails with [`RepoErrorKind::Corrupt`] if the root is
+/// malformed, which a validated index rules out.
+pub fn parent_of(
+    index: &Index,
+    repository: &str,
+    as_of_unix_ms: Option<u64>,
+) -> Result<mds::BackupParent> {
+    let root: [u8; 32] = unhex(&index.root)
+        .ok_or_else(|| RepoError::corrupt(&index.id.to_string(), "invalid root digest"))?;
     Ok(mds::BackupParent {
-        layer: 0,
         repository: repository.to_owned(),
-        backup: index.backup_id().0,
+        backup: index.id.0,
         root: root.to_vec().into(),
         leaves: pin(index).to_vec().into(),
         size_bytes: index.size_bytes,
         block_bytes: index.block_bytes,
-        volume: String::new(),
+        as_of_unix_ms,
+        ..Default::default()
     })
 }
 
 /// Whether `index` is exactly the backup that `parent` pins.
 fn is_of(index: &Index, parent: &BackupParent) -> bool {
-    index.backup_id() == BackupId(parent.backup)
+    index.id == BackupId(parent.backup)
         && unhex::<32>(&index.root) == Some(parent.root)
         && index.size_bytes == parent.size_bytes
         && index.block_bytes == parent.block_bytes
@@ -123,9 +159,11 @@ struct LeafCache {
 
 /// A backup that is a volume's parent. It is opened on first use.
 #[derive(Debug)]
-pub struct RepositoryBackup {
+pub(crate) struct RepositoryBackup {
     location: RepoLocation,
     parent: BackupParent,
+    /// Shared with the other open backups in it, and so are its connections and credentials.
+    repository: Arc<OnceCell<Repository>>,
     opened: OnceCell<(Repository, Index)>,
     leaves: Mutex<LeafCache>,
     /// Serializes leaf reads, because many requests need the same leaf early in a boot.
@@ -133,23 +171,24 @@ pub struct RepositoryBackup {
 }
 
 impl RepositoryBackup {
-    /// Creates a source for `parent` in the repository at `location`.
-    pub fn new(location: RepoLocation, parent: BackupParent) -> Self {
-        let (opened, leaves, reading) = Default::default();
-        Self { location, parent, opened, leaves, reading }
+    pub(crate) fn id(&self) -> BackupId {
+        BackupId(self.parent.backup)
     }
 
     /// Returns the repository and the index, opening them on first use.
     pub(crate) async fn open(&self) -> Result<&(Repository, Index), BackupError> {
         // Boxed because the future is large and runs only once per volume.
         let open = Box::pin(async {
-            let repo = self.location.open().await.map_err(unavailable)?;
-            let index = find(&repo, self.parent.backup).await.map_err(judge)?;
+            let open = || self.location.open_as_of(self.parent.as_of_unix_ms);
+            let mut repo =
+                self.repository.get_or_try_init(open).await.map_err(unavailable)?.clone();
+            repo.backend = repo.backend.for_task();
+            let index = repo.backing_index(self.id()).await.map_err(judge)?;
             if is_of(&index, &self.parent) {
                 return Ok((repo, index));
             }
             let why = "it is not the backup that the volume was restored from";
-            Err(damaged(RepoError::corrupt(&index.id, why)))
+            Err(damaged(RepoError::corrupt(&index.id.to_string(), why)))
         });
         self.opened.get_or_try_init(|| open).await
     }
@@ -160,7 +199,8 @@ impl RepositoryBackup {
             return Ok(block_ref);
         }
         let _one_at_a_time = self.reading.lock().await;
-        let outside = || damaged(RepoError::corrupt(&index.id, "the backup has no such block"));
+        let outside =
+            || damaged(RepoError::corrupt(&index.id.to_string(), "the backup has no such block"));
         let (number, _) = leaf_of(block);
         let is_cached = self.leaves.lock().by_number.contains_key(&number);
         if !is_cached {
@@ -177,11 +217,11 @@ impl RepositoryBackup {
         self.leaves.lock().by_number.get(&number)?.get(within).copied()
     }
 
-    /// Caches a leaf that is not cached yet.
     fn keep_leaf(&self, number: usize, leaf: Vec<BlockRef>) {
         let mut leaves = self.leaves.lock();
-        leaves.by_number.insert(number, leaf);
-        leaves.order.push_back(number);
+        if leaves.by_number.insert(number, leaf).is_none() {
+            leaves.order.push_back(number);
+        }
         if leaves.order.len() > LAZY_LEAVES_MAX
             && let Some(oldest) = leaves.order.pop_front()
         {
@@ -218,8 +258,18 @@ impl RepositoryBackup {
             let Some((number, blocks)) = self.judged(repo, next).await? else { break };
             merkle.leaf(&blocks);
             each(number, &blocks);
+            if !blocks.iter().all(BlockRef::is_zeros) {
+                self.keep_leaf(number, blocks);
+            }
         }
         merkle.check(index).map_err(damaged)
+    }
+
+    /// Lists the backup as damaged, if it could be opened and the keys may write.
+    pub(crate) async fn mark_damaged(&self) {
+        if let Some((repo, index)) = self.opened.get() {
+            repo.mark_damaged(&index.key()).await;
+        }
     }
 
     /// Classifies a failed read. A missing object is damage only if the repository is reachable.
@@ -240,15 +290,6 @@ fn leaf_of(block: u64) -> (usize, usize) {
 
 fn digest_of(block_ref: BlockRef) -> BlockDigest {
     (!block_ref.is_zeros()).then_some(block_ref.address)
-}
-
-/// Finds a run's index, even if it is marked as removed: its blocks remain until collection.
-async fn find(repo: &Repository, run: u64) -> Result<Index> {
-    let why = "the backup below the volume is not there";
-    let missing =
-        || RepoError::new(RepoErrorKind::NotFound, "find", BackupId(run).to_string(), why);
-    let key = repo.all_keys().await?.into_iter().find(|key| key.run == run).ok_or_else(missing)?;
-    repo.index(&key).await?.ok_or_else(missing)
 }
 
 fn unavailable(error: RepoError) -> BackupError {
@@ -272,6 +313,10 @@ impl BackupSource for RepositoryBackup {
         async move { self.ref_of(block).await.map(digest_of) }.boxed()
     }
 
+    fn digest_of(&self, content: &[u8]) -> Option<[u8; 32]> {
+        self.opened.get().map(|(repo, _)| repo.codec.address(&[content]))
+    }
+
     fn block(
         &self,
         block: u64,
@@ -287,7 +332,7 @@ impl BackupSource for RepositoryBackup {
     fn profile(&self) -> BoxFuture<'_, Result<Vec<u64>, BackupError>> {
         async move {
             let (repo, index) = self.open().await?;
-            let profile = repo.profile(index.backup_id()).await.map_err(judge)?;
+            let profile = repo.profile(index.id).await.map_err(judge)?;
             Ok(profile.map_or_else(Vec::new, |p| p.blocks(index.block_bytes, index.blocks())))
         }
         .boxed()
@@ -311,6 +356,7 @@ mod tests {
             leaves: [2; 32],
             size_bytes: 1 << 30,
             block_bytes: 256 << 10,
+            as_of_unix_ms: None,
         };
         let open = |layer, backup| all.clone().open(&parent(layer, backup, "main")).expect("known");
         let first = open(1, 7);
@@ -322,6 +368,12 @@ mod tests {
         drop((first, second));
         drop(open(3, 8));
         assert_eq!(all.opened.lock().len(), 1, "what nobody has open is forgotten");
+        let repository = |backup, as_of_unix_ms| {
+            let parent = BackupParent { as_of_unix_ms, ..parent(1, backup, "main") };
+            all.source(&parent).expect("known").repository.clone()
+        };
+        assert!(Arc::ptr_eq(&repository(8, None), &repository(9, None)));
+        assert!(!Arc::ptr_eq(&repository(8, None), &repository(8, Some(1000))));
         assert!(all.open(&parent(1, 7, "other")).is_err());
     }
 }

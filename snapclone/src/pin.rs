@@ -1,50 +1,62 @@
-//! Pins tell other clusters that a lazily restored volume depends on a backup.
+//! Pins tell other clusters, and hosts without one, that a lazy volume depends on a backup.
 //!
-//! A cluster's MDS knows its own dependent layers, so a cluster ignores its own pins. Invariant:
-//! a pin is written after its layer exists, under a key that is never used again. So a pin may
-//! be deleted if the MDS, asked after the pin was listed, has no layer on that backup.
+//! Invariant: a pin is written after its layer exists, under a key that is never used again. So a
+//! pin may be released if the MDS, asked after the pin was listed, has no layer on that backup.
+//! Keys that may not delete release a pin by a note beside it. Anybody with those keys can write
+//! one, so only a collection acts on it, after its grace period.
 
-use crate::error::Result;
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::BackupId;
-use crate::layout::{PINS, parse_run};
+use crate::layout::{PINS, RELEASED};
 use crate::repository::Repository;
 use futures_util::future::BoxFuture;
-use ogee_client::{MdsCallError, MdsClient};
+use ogee_client::MdsClient;
 use ogee_common::rng;
 use ogee_proto::mds::ListBackupParentsRequest;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// A cluster's note in the repository that it needs a backup.
 #[derive(Debug)]
 pub(crate) struct BackupPin {
-    pub key: String,
-    backup: BackupId,
+    key: String,
+    pub backup: BackupId,
     cluster: String,
 }
 
 impl BackupPin {
-    fn parse(key: &str) -> Option<Self> {
-        let mut parts = key.strip_prefix(PINS)?.split('-');
-        let backup = BackupId(parse_run(parts.next()?)?);
-        Some(Self { key: key.to_owned(), backup, cluster: parts.next()?.to_owned() })
+    pub(crate) fn parse(key: &str) -> Option<Self> {
+        let (backup, rest) = key.strip_prefix(PINS)?.split_once('/')?;
+        let (cluster, _) = rest.split_once('-').filter(|_| !key.ends_with(RELEASED))?;
+        Some(Self { key: key.to_owned(), backup: backup.parse().ok()?, cluster: cluster.into() })
     }
 }
 
 /// The backups that one cluster's layers depend on. The default stands for no cluster.
 #[derive(Debug, Default)]
-pub struct BackupDependents {
+pub(crate) struct BackupDependents {
     cluster: String,
     /// Describes the first volume, or layer without a volume, on each backup.
-    first: HashMap<BackupId, String>,
+    pub first: HashMap<BackupId, String>,
 }
 
 impl BackupDependents {
-    /// Asks the cluster. Fails if its MDS does not answer.
-    pub async fn ask(mds: &MdsClient) -> Result<Self, MdsCallError> {
+    /// Asks the cluster, if there is one. Fails if its MDS does not answer.
+    pub(crate) async fn ask(mds: Option<&MdsClient>) -> Result<Self> {
+        let Some(mds) = mds else { return Ok(Self::default()) };
         let mut first = HashMap::new();
         let mut after = 0;
         loop {
-            let list = mds.list_backup_parents(ListBackupParentsRequest { after }).await?;
+            let list = mds.list_backup_parents(ListBackupParentsRequest { after, limit: 0 }).await;
+            let list = list.map_err(|e| {
+                let passes = e.kind.passes();
+                let kind = if passes { RepoErrorKind::Unavailable } else { RepoErrorKind::Failure };
+                let why = "cannot tell whether a volume depends on the backup";
+                RepoError::new(kind, "ask", "the cluster", why).because(e)
+            })?;
+            // The MDS does not tell a tenant which backups these are. Then all pins count.
+            if list.parents.iter().any(|parent| parent.backup == 0) {
+                return Ok(Self::default());
+            }
             for parent in &list.parents {
                 first.entry(BackupId(parent.backup)).or_insert(match parent.volume.as_str() {
                     "" => format!("layer {}", parent.layer),
@@ -57,49 +69,84 @@ impl BackupDependents {
             }
         }
     }
-
-    /// Whether `pin`, listed before the cluster was asked, is this cluster's and has ended.
-    pub(crate) fn has_ended(&self, pin: &BackupPin) -> bool {
-        pin.cluster == self.cluster && !self.first.contains_key(&pin.backup)
-    }
 }
 
 impl Repository {
-    /// Keeps other clusters from removing a backup. Call this after creating a volume on it, and
-    /// before [`Repository::refuse_removed`]. Fails if the repository cannot be written.
+    /// Keeps others from removing a backup. Call this after creating a volume on it, and before
+    /// [`Repository::refuse_removed`]. Fails if the repository cannot be written.
     pub async fn pin(&self, backup: BackupId, cluster: &[u8]) -> Result<()> {
-        let key = format!("{PINS}{backup}-{}-{:016x}", hex::encode(cluster), rng::nonzero_u64());
-        self.backend.create(&key, b"pinned".to_vec()).await?;
-        self.backend.settle().await
+        let key = format!("{PINS}{backup}/{}-{:016x}", hex::encode(cluster), rng::nonzero_u64());
+        let backend = self.backend.present();
+        backend.create(&key, Vec::new()).await?;
+        backend.settle().await
     }
 
-    pub(crate) async fn pins(&self) -> Result<Vec<BackupPin>> {
-        self.backend.list(PINS, BackupPin::parse).await
+    async fn pins(&self, backup: BackupId) -> Result<Vec<BackupPin>> {
+        let prefix = format!("{PINS}{backup}/");
+        self.backend.present().list(&prefix, BackupPin::parse).await
     }
 
-    /// Explains to the user why a backup must stay, if a volume of any cluster depends on it. `own`
-    /// must have been asked after [`Repository::begin_removal`]. Fails if the listing fails.
+    /// Releases the pins that this cluster no longer needs.
+    pub(crate) async fn release_pins(&self, mds: &MdsClient) -> Result<()> {
+        let keys = self.backend.list(PINS, |key| Some(key.to_owned())).await?;
+        let released: HashSet<_> =
+            keys.iter().filter_map(|key| key.strip_suffix(RELEASED)).collect();
+        let mut pins: Vec<_> = keys.iter().filter_map(|key| BackupPin::parse(key)).collect();
+        pins.retain(|pin| !released.contains(pin.key.as_str()));
+        if pins.is_empty() {
+            return Ok(());
+        }
+        self.release_ended(&pins, &BackupDependents::ask(Some(mds)).await?).await
+    }
+
+    async fn release_ended(&self, pins: &[BackupPin], own: &BackupDependents) -> Result<()> {
+        let backend = self.backend.present();
+        for pin in pins {
+            if pin.cluster != own.cluster || own.first.contains_key(&pin.backup) {
+                continue;
+            }
+            match backend.delete(&pin.key).await {
+                Err(e) if e.kind == RepoErrorKind::Denied => {
+                    backend.create(&format!("{}{RELEASED}", pin.key), Vec::new()).await?;
+                }
+                deleted => deleted?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes all pins on a backup. Volumes that depend on it lose their protection.
+    pub async fn break_pins(&self, backup: BackupId) -> Result<()> {
+        for pin in self.pins(backup).await? {
+            self.backend.delete(&pin.key).await?;
+        }
+        Ok(())
+    }
+
+    /// Explains to the user why a backup must stay, if a volume of any cluster depends on it.
+    /// Releases the pins on it that the cluster of `mds` no longer needs.
     pub fn why_needed<'a>(
         &'a self,
         id: BackupId,
-        own: &'a BackupDependents,
+        mds: Option<&'a MdsClient>,
     ) -> BoxFuture<'a, Result<Option<String>>> {
         Box::pin(async move {
+            let pins = self.pins(id).await?;
+            let own = BackupDependents::ask(mds).await?;
             if let Some(what) = own.first.get(&id) {
                 return Ok(Some(format!(
                     "{what} depends on backup {id}; wait until its hydrate task is done: \
                      ogee task ls --open"
                 )));
             }
-            let is_foreign = |pin: &BackupPin| pin.backup == id && pin.cluster != own.cluster;
-            Ok(self.pins().await?.into_iter().find(is_foreign).map(
-                |BackupPin { cluster, .. }| {
-                    format!(
-                        "cluster {cluster} restored backup {id} lazily and may still need it; \
+            self.release_ended(&pins, &own).await?;
+            let foreign = pins.into_iter().find(|pin| pin.cluster != own.cluster);
+            Ok(foreign.map(|BackupPin { cluster, .. }| {
+                format!(
+                    "cluster {cluster} restored backup {id} lazily and may still need it; \
                      in that cluster, run: ogee backup rm {id}"
-                    )
-                },
-            ))
+                )
+            }))
         })
     }
 }

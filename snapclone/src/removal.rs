@@ -1,242 +1,222 @@
-//! Removes a backup without racing a lazy restore of it.
+//! Removes a backup, and finds those that a new backup has made expire.
 //!
-//! ```text
-//!   begun (a record) ──> asked: nothing depends on it ──> decided: "go" ──> marked as removed ──> over (no record)
-//!     │                    └── something does: taken back (no record)
-//!     └── the remover died: a collection decides "given up" ──> no record
-//! ```
-//! Both sides write first and check afterwards, so at least one sees the other. The remover writes
-//! its record, then asks the cluster whether a volume depends on the backup. The restorer creates
-//! its volume, then checks records, marks and the index ([`Repository::refuse_removed`]).
-//! Invariants:
-//! - A record is deleted only once the backup is marked as removed, or its remover can no longer
-//!   mark it. Each removal has its own record, so cancelling one does not hide another.
-//! - A single create-if-absent decides whether a removal proceeds or is abandoned, so a remover
-//!   that stalled for a week marks nothing.
-//! - The record is deleted after the mark is written, and the mark after the index is deleted. A
-//!   reader that checks record, mark and index in this order cannot miss a removal.
-//!
-//! The remover cannot ask other clusters. It reads their pins instead (`pin.rs`).
+//! A backup is removed when its index is deleted, so keys that may not delete cannot remove one.
+//! Invariant: the index is first copied to `removed/`. A run or a lazy restore may have found the
+//! backup a moment before. Both announce themselves before they look, so a collection sees them,
+//! and learns from the copy which blocks they need. While the index exists, the copy means nothing.
 
+use crate::catalog::{Linked, PAGE_KEYS, Scope, Start, children_folder};
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::index::{BackupId, IndexKey};
-use crate::layout::{REMOVALS, RemovalKey};
-use crate::limits::BACKUP_RECORD_BYTES_MAX;
-use crate::repository::Repository;
+use crate::index::{BackupId, Index, decode_index, encode_index};
+use crate::layout::{BackupKey, DAMAGED, index_key, removed_key};
+use crate::limits::BACKUP_OBJECT_OVERHEAD;
+use crate::repository::{BACKUP_INDEX_BYTES_MAX, IndexSlot, Repository};
+use crate::resolve::cluster_of;
+use crate::retention::Candidate;
 use futures_util::future::BoxFuture;
-use ogee_common::{clock, rng};
-use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
-use std::time::Duration;
+use ogee_client::MdsClient;
+use ogee_common::clock;
+use ogee_proto::mds::{LastBackup, NoteBackupRequest};
+use std::collections::{HashMap, HashSet};
+use std::error::Error;
 
-/// How long a lazy restore waits for a pending removal of its backup: somewhat longer than the
-/// remover waits for its MDS.
-const REMOVAL_WAIT: Duration = Duration::from_secs(20);
-/// Polling interval during that wait.
-const REMOVAL_ASK_EVERY: Duration = Duration::from_millis(500);
-
-/// The decision of a remover.
-const GO: &[u8] = b"go";
-/// The decision of a collection.
-const GIVEN_UP: &[u8] = b"given up";
-
-/// The record of a removal, as it is stored.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct RemovalRecord {
-    /// When it began, milliseconds since 1970.
-    began_unix_ms: u64,
-}
-
-/// A removal in progress. Dropping it acts like a crash: lazy restores of the backup are refused
-/// until a collection abandons the removal.
-#[derive(Debug)]
-#[must_use = "commit or cancel the removal"]
-pub struct Removal {
-    repo: Repository,
-    index: IndexKey,
-    key: RemovalKey,
-}
-
-impl Removal {
-    /// Marks the backup as removed, which hides it. The next collection frees its space.
-    ///
-    /// # Errors
-    /// [`RepoErrorKind::Abandoned`] if a collection abandoned the removal. If writing the mark
-    /// fails, the next collection may still complete the removal.
-    pub fn carry_out(self) -> BoxFuture<'static, Result<()>> {
-        Box::pin(async move {
-            let backend = &self.repo.backend;
-            let decision = self.key.decision();
-            // Only the remover writes `GO`, so an existing one is from our attempt whose reply was
-            // lost.
-            if !backend.create(&decision, GO.to_vec()).await?
-                && decided(&self.repo, &self.key).await?.as_deref() != Some(GO)
-            {
-                backend.delete(&self.key.record()).await?;
-                let why = "the removal took so long that a collection abandoned it; remove the \
-                    backup again";
-                let id = BackupId(self.index.run).to_string();
-                return Err(RepoError::new(RepoErrorKind::Abandoned, "remove", id, why));
-            }
-            finish(&self.repo, &self.index, &self.key).await
-        })
-    }
-
-    /// Cancels the removal and keeps the backup. If the storage fails, lazy restores are refused
-    /// until a collection abandons the removal.
-    pub async fn take_back(self) -> Result<()> {
-        self.repo.backend.delete(&self.key.record()).await
-    }
-}
-
-/// Writes the mark, then cleans up. The record goes first, since a decision alone is harmless.
-async fn finish(repo: &Repository, index: &IndexKey, key: &RemovalKey) -> Result<()> {
-    // An existing mark is fine.
-    repo.backend.create(&index.removed_key(), b"removed".to_vec()).await?;
-    repo.backend.settle().await?;
-    repo.backend.delete(&key.record()).await?;
-    repo.backend.delete(&key.decision()).await
-}
+/// Bytes of a stored index.
+pub(crate) const INDEX_OBJECT_MAX: usize = BACKUP_INDEX_BYTES_MAX + BACKUP_OBJECT_OVERHEAD;
+/// Backups of a volume that one new backup removes. The next ones, or a prune, remove the rest.
+const DISPLACED_MAX: usize = 8;
+/// The newest backups of a volume whose indexes are read before they displace others.
+const CONFIRMED_MAX: usize = 8;
 
 impl Repository {
-    /// Starts removing a backup, intact or damaged, and blocks new lazy restores of it. The caller
-    /// must then check that no volume depends on it.
+    /// Removes a backup, intact or damaged. Ask [`Repository::why_needed`] first. Returns its key,
+    /// unless its index was damaged.
     ///
     /// # Errors
-    /// [`RepoErrorKind::NotFound`], or the record cannot be written.
-    pub fn begin_removal(&self, id: BackupId) -> BoxFuture<'_, Result<Removal>> {
+    /// [`RepoErrorKind::NotFound`]; [`RepoErrorKind::Denied`] if the keys may not delete.
+    pub fn remove(&self, id: BackupId) -> BoxFuture<'_, Result<Option<BackupKey>>> {
         Box::pin(async move {
-            let keys = self.index_keys().await?;
-            let why = "no such backup";
-            let missing = || RepoError::new(RepoErrorKind::NotFound, "remove", id.to_string(), why);
-            let index = keys.into_iter().find(|key| key.run == id.0).ok_or_else(missing)?;
-            // An abandoned run's tombstone stays forever, or the run could still publish.
-            if let Ok(None) = self.index(&index).await {
-                return Err(missing());
+            let index = match self.published(id).await {
+                Ok(IndexSlot::Index(index)) => Some(index),
+                // A tombstone stays forever, or its run could still publish.
+                Ok(IndexSlot::GivenUp | IndexSlot::Gone) => return Err(no_such("remove", id)),
+                Err(e) if e.kind == RepoErrorKind::Corrupt => None,
+                Err(e) => return Err(e),
+            };
+            if let Some(index) = &index {
+                // Without its index, a record would look like that of an open run.
+                self.backend.delete(&index.key().record()).await?;
             }
-            let key = RemovalKey { run: id.0, number: rng::nonzero_u64() };
-            let record = serde_json::to_vec(&RemovalRecord { began_unix_ms: clock::unix_ms() })
-                .expect("a record is a number");
-            self.backend.create(&key.record(), record).await?;
+            self.copy_index(id, index.as_deref()).await?;
+            self.backend.delete(&index_key(id)).await?;
             self.backend.settle().await?;
-            Ok(Removal { repo: self.clone(), index, key })
+            let Some(index) = index else { return Ok(None) };
+            self.unlink(&index).await?;
+            Ok(Some(index.key()))
         })
     }
 
-    /// Whether the backup is marked as removed or does not exist.
-    pub(crate) async fn is_removed(&self, id: BackupId) -> Result<bool> {
-        Ok(!self.index_keys().await?.iter().any(|key| key.run == id.0))
-    }
-
-    /// Removes a backup. The caller must know that no volume depends on it. Fails like
-    /// [`Repository::begin_removal`] and [`Removal::carry_out`].
-    pub async fn remove(&self, id: BackupId) -> Result<()> {
-        self.begin_removal(id).await?.carry_out().await
-    }
-
-    /// Fails if the backup is removed or being removed. Call this after creating a volume on the
-    /// backup, so that every later removal finds the volume. Waits briefly for pending removals.
-    ///
-    /// # Errors
-    /// [`RepoErrorKind::NotFound`] if it is removed, [`RepoErrorKind::Abandoned`] while it is being
-    /// removed.
-    pub fn refuse_removed(&self, id: BackupId) -> BoxFuture<'_, Result<()>> {
+    /// Tells the cluster that a backup is removed or damaged, and which is now its volume's last
+    /// good one. `name` stands for this repository there. A failure is only logged.
+    pub fn report_loss<'a>(
+        &'a self,
+        lost: &'a BackupKey,
+        mds: &'a MdsClient,
+        name: &'a str,
+    ) -> BoxFuture<'a, ()> {
+        let note = move |key: BackupKey, is_lost| {
+            let BackupKey { id, snapshot_unix_ms, .. } = key;
+            let backup = LastBackup { repository: name.to_owned(), backup: id.0, snapshot_unix_ms };
+            let volume = lost.disk.volume.0;
+            mds.note_backup(NoteBackupRequest { volume, backup: Some(backup), is_lost })
+        };
+        let report = async move {
+            if cluster_of(Some(mds), name).await? != lost.disk.cluster {
+                return Ok(());
+            }
+            note(*lost, true).await?;
+            let scope = Scope::Volume(lost.disk);
+            for entry in self.entries(&scope, Start::At(clock::unix_ms()), CONFIRMED_MAX).await? {
+                let exists = matches!(self.follow(&entry.key).await?, Linked::Index(_));
+                if exists && entry.key != *lost && !self.is_damaged(&entry.key).await? {
+                    note(entry.key, false).await?;
+                    break;
+                }
+            }
+            Ok::<_, Box<dyn Error + Send + Sync>>(())
+        };
         Box::pin(async move {
-            let refused = |kind, why| RepoError::new(kind, "depend on", id.to_string(), why);
-            let until = clock::now() + REMOVAL_WAIT;
-            loop {
-                let begun =
-                    self.backend.list(&RemovalKey::of(id.0), RemovalKey::parse_record).await?;
-                if self.removed_keys().await?.iter().any(|key| key.run == id.0) {
-                    return Err(refused(
-                        RepoErrorKind::NotFound,
-                        "the backup was removed meanwhile",
-                    ));
-                }
-                if !self.all_keys().await?.iter().any(|key| key.run == id.0) {
-                    let why = "the backup was removed and collected meanwhile";
-                    return Err(refused(RepoErrorKind::NotFound, why));
-                }
-                if begun.is_empty() {
-                    return Ok(());
-                }
-                if clock::now() >= until {
-                    let why = "the backup is being removed; if the removal was interrupted, ogee \
-                        backup gc cancels it after an hour (--abandon-after)";
-                    return Err(refused(RepoErrorKind::Abandoned, why));
-                }
-                tokio::time::sleep(REMOVAL_ASK_EVERY).await;
+            if let Err(error) = report.await {
+                let backup = lost.id;
+                tracing::warn!(target: "controlpath", %backup, %error, "cannot tell the MDS");
             }
         })
     }
-}
 
-/// Resolves removals older than `abandon_after`: completes the decided ones and abandons the rest.
-/// Returns how many it abandoned.
-pub(crate) async fn give_up(repo: &Repository, abandon_after: Duration) -> Result<u64> {
-    let backend = &repo.backend;
-    let keys = backend.list(REMOVALS, RemovalKey::parse).await?;
-    if keys.is_empty() {
-        return Ok(0);
+    /// Durably stores the copy of an index that is about to be deleted; `None` for a damaged one.
+    pub(crate) async fn copy_index(&self, id: BackupId, index: Option<&Index>) -> Result<()> {
+        let object = encode_index(&self.codec, &index_key(id), index);
+        let key = removed_key(id);
+        if !self.backend.create(&key, object.clone()).await?
+            && index.is_some()
+            && self.removed_index(id).await.ok().flatten().as_ref() != index
+        {
+            self.backend.replace(&key, object).await?;
+        }
+        self.backend.settle().await
     }
-    let indexes = indexes(repo).await?;
-    let limit = u64::try_from(abandon_after.as_millis()).unwrap_or(u64::MAX);
-    let mut given_up = 0;
-    for (key, is_record) in keys {
-        let Some(index) = indexes.get(&key.run).filter(|_| is_record) else { continue };
-        if !began_before(repo, &key, limit).await? {
-            continue;
-        }
-        if backend.create(&key.decision(), GIVEN_UP.to_vec()).await? {
-            backend.settle().await?;
-            given_up += 1;
-            backend.delete(&key.record()).await?;
-            continue;
-        }
-        match decided(repo, &key).await?.as_deref() {
-            Some(GO) => finish(repo, index, &key).await?,
-            Some(GIVEN_UP) => backend.delete(&key.record()).await?,
-            // The remover has just finished, or the decision is unknown.
-            _ => {}
+
+    async fn removed_index(&self, id: BackupId) -> Result<Option<Index>> {
+        let copy = self.backend.present().find(&removed_key(id), INDEX_OBJECT_MAX).await?;
+        let Some(copy) = copy else { return Ok(None) };
+        decode_index(&self.codec, &index_key(id), &copy, BACKUP_INDEX_BYTES_MAX)
+    }
+
+    /// Like [`Repository::backup`], for a backup that a volume depends on. That stays readable even
+    /// if it was removed while the volume was made.
+    pub async fn backing_index(&self, id: BackupId) -> Result<Index> {
+        match self.index(id).await? {
+            Some(index) => Ok(index),
+            None => self.removed_index(id).await?.ok_or_else(|| no_such("find", id)),
         }
     }
-    Ok(given_up)
-}
 
-/// Deletes leftover removal records and decisions of backups that no longer exist.
-pub(crate) async fn forget(repo: &Repository) -> Result<()> {
-    let keys = repo.backend.list(REMOVALS, RemovalKey::parse).await?;
-    if keys.is_empty() {
-        return Ok(());
+    /// Fails with [`RepoErrorKind::NotFound`] if the backup is removed. Call this after creating a
+    /// volume on it and after [`Repository::pin`]. Then its blocks stay as long as the pin.
+    pub async fn refuse_removed(&self, id: BackupId) -> Result<()> {
+        let why = "the backup was removed meanwhile";
+        let removed = || RepoError::new(RepoErrorKind::NotFound, "depend on", id.to_string(), why);
+        self.index(id).await?.map(drop).ok_or_else(removed)
     }
-    let indexes = indexes(repo).await?;
-    for (key, is_record) in keys.into_iter().filter(|(key, _)| !indexes.contains_key(&key.run)) {
-        repo.backend.delete(&if is_record { key.record() } else { key.decision() }).await?;
+
+    /// Whether the backup of a clone names this one as its parent. Takes one request.
+    pub async fn is_parent(&self, id: BackupId) -> Result<bool> {
+        Ok(!self.entries_in(&children_folder(id), "", 1).await?.is_empty())
     }
-    Ok(())
+
+    /// Finds backups that have expired by the rules of `new`, the backups that a policy has just
+    /// made of one volume or one group. The number of requests per volume is bounded.
+    ///
+    /// This believes the catalog. It is meant for the keys that wrote it.
+    pub fn displaced_by<'a>(&'a self, new: &'a [Index]) -> BoxFuture<'a, Result<Vec<BackupKey>>> {
+        Box::pin(async move {
+            let mut group = Vec::new();
+            for newest in new {
+                group.push(Series::list(self, newest).await?);
+            }
+            if group.iter().all(|series| series.expired(&group).is_empty()) {
+                return Ok(Vec::new());
+            }
+            for series in &mut group {
+                series.find_unfit(self).await?;
+            }
+            let mut displaced = Vec::new();
+            for series in &group {
+                for key in series.expired(&group).into_iter().take(DISPLACED_MAX) {
+                    // A link may name a backup that is not what the link says.
+                    let is_true = !matches!(self.follow(&key).await?, Linked::Nothing);
+                    if is_true && !self.is_parent(key.id).await? {
+                        displaced.push(key);
+                    }
+                }
+            }
+            Ok(displaced)
+        })
+    }
 }
 
-/// Lists the indexes by run. An index that is gone after its removal began never returns. Lists
-/// twice: if a missed index lost its removal record, a lazy restore would not see the removal.
-async fn indexes(repo: &Repository) -> Result<HashMap<u64, IndexKey>> {
-    let mut indexes = repo.all_keys().await?;
-    indexes.extend(repo.all_keys().await?);
-    Ok(indexes.into_iter().map(|key| (key.run, key)).collect())
+fn no_such(verb: &'static str, id: BackupId) -> RepoError {
+    RepoError::new(RepoErrorKind::NotFound, verb, id.to_string(), "no such backup")
 }
 
-/// Reads a removal's decision, if there is one.
-async fn decided(repo: &Repository, key: &RemovalKey) -> Result<Option<Vec<u8>>> {
-    repo.backend.find(&key.decision(), BACKUP_RECORD_BYTES_MAX).await
+/// The latest backups that one policy made of one volume.
+struct Series<'a> {
+    newest: &'a Index,
+    /// Newest first. Those dated after `newest` are left out: a clock was wrong.
+    keys: Vec<BackupKey>,
+    /// Those of groups, by their consistency point.
+    points: HashMap<u64, BackupId>,
+    /// Those that are damaged or gone.
+    unfit: HashSet<BackupId>,
 }
 
-/// Whether a removal began at least `limit` ms ago and is still pending.
-async fn began_before(repo: &Repository, key: &RemovalKey, limit: u64) -> Result<bool> {
-    let name = key.record();
-    let Some(json) = repo.backend.find(&name, BACKUP_RECORD_BYTES_MAX).await? else {
-        return Ok(false);
-    };
-    let why = "invalid removal record; if no backup is being removed, delete it";
-    let record: RemovalRecord =
-        serde_json::from_slice(&json).map_err(|e| RepoError::corrupt(&name, why).because(e))?;
-    Ok(record.began_unix_ms.saturating_add(limit) <= clock::unix_ms())
+impl<'a> Series<'a> {
+    async fn list(repo: &Repository, newest: &'a Index) -> Result<Self> {
+        let scope = Scope::Volume(newest.disk);
+        let older = repo.entries(&scope, Start::After(newest.key()), PAGE_KEYS).await?;
+        let mut keys = vec![newest.key()];
+        keys.extend(older.iter().map(|entry| entry.key));
+        keys.retain(|key| key.reason == newest.reason && key.disk == newest.disk);
+        let points = keys.iter().filter(|key| key.point != 0).map(|k| (k.point, k.id)).collect();
+        Ok(Self { newest, keys, points, unfit: HashSet::new() })
+    }
+
+    async fn find_unfit(&mut self, repo: &Repository) -> Result<()> {
+        let folder = format!("{DAMAGED}{}/", self.newest.disk);
+        let marks = repo.entries_in(&folder, "", PAGE_KEYS).await?;
+        self.unfit.extend(marks.iter().map(|mark| mark.key.id));
+        for key in self.keys.iter().take(CONFIRMED_MAX).skip(1) {
+            if !matches!(repo.follow(key).await?, Linked::Index(_)) {
+                self.unfit.insert(key.id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether its backup of a consistency point counts; `None` if it has none.
+    fn counts_at(&self, point: u64) -> Option<bool> {
+        self.points.get(&point).map(|id| !self.unfit.contains(id))
+    }
+
+    fn expired(&self, group: &[Self]) -> Vec<BackupKey> {
+        let Some(retention) = &self.newest.retention else { return Vec::new() };
+        let candidate = |key: &BackupKey| Candidate {
+            unix_ms: key.snapshot_unix_ms,
+            counts: !self.unfit.contains(&key.id),
+            group_counts: group
+                .iter()
+                .try_fold(true, |all, member| Some(member.counts_at(key.point)? && all)),
+        };
+        let expired = retention.judge(&self.keys.iter().map(candidate).collect::<Vec<_>>());
+        self.keys.iter().zip(expired).filter_map(|(key, expired)| expired.then_some(*key)).collect()
+    }
 }

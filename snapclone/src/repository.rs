@@ -1,23 +1,20 @@
-//! Creates and opens a repository, and lists and reads its backups. `removal.rs` removes them.
+//! Creates and opens a repository, and reads its indexes and blocks. `catalog.rs` lists them.
 //!
 //! Invariant: a read returns only content that matches the requested address.
 
 use crate::backend::Backend;
 use crate::codec::{KeyFile, ObjectCodec};
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::index::{
-    BackupId, FORMAT, Index, IndexKey, REF_BYTES, decode_index, is_block_size, parse_leaf,
-};
-use crate::layout::{BlockRef, INDEXES, REMOVED, REPOSITORY};
+use crate::index::{BackupId, FORMAT, Index, REF_BYTES, decode_index, is_block_size, parse_leaf};
+use crate::layout::{BlockRef, REPOSITORY, index_key};
 use crate::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::rng;
 use serde::{Deserialize, Serialize};
-use std::collections::HashSet;
 
 /// Bytes of an index's content: a volume of 64 TiB has 262,144 leaves of 90 bytes of text.
-const BACKUP_INDEX_BYTES_MAX: usize = 32 << 20;
+pub(crate) const BACKUP_INDEX_BYTES_MAX: usize = 32 << 20;
 
 /// Default block size; see `docs/internals/formats/backup.md`.
 const BLOCK_BYTES: u32 = 1 << 20;
@@ -73,6 +70,15 @@ impl Repository {
             if backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?.is_some() {
                 return Err(exists());
             }
+            backend.is_fit().await?;
+            // Upkeep believes only the first description. Not all keys may look for it.
+            if backend.originals().exists(REPOSITORY).await.unwrap_or(false)
+                && !backend.exists(REPOSITORY).await?
+            {
+                let why = "the bucket keeps a deleted repository there; use another prefix, or \
+                    bring it back: ogee backup rewind --help";
+                return Err(RepoError { kind: RepoErrorKind::Unusable, why, ..exists() });
+            }
             let is_made = backend.create(REPOSITORY, description.clone()).await?;
             backend.settle().await?;
             // The existing object may be from our own put whose reply was lost.
@@ -94,10 +100,16 @@ impl Repository {
             let bad = |kind, why| RepoError::new(kind, "open", REPOSITORY, why);
             let RepoDescription { format, id, block_bytes, encryption } =
                 serde_json::from_slice(&found).map_err(|e| {
-                    bad(RepoErrorKind::Corrupt, "invalid repository description").because(e)
+                    let why = "invalid repository description; in a versioned bucket, \
+                        --as-of TIME reads an earlier one";
+                    bad(RepoErrorKind::Corrupt, why).because(e)
                 })?;
             if format != FORMAT {
-                let why = "unsupported repository format; use a newer ogee";
+                let why = if format < FORMAT {
+                    "the repository has an old format; read it with the ogee that wrote it"
+                } else {
+                    "unsupported repository format; use a newer ogee"
+                };
                 return Err(bad(RepoErrorKind::Unusable, why));
             }
             if !is_block_size(block_bytes) {
@@ -117,94 +129,39 @@ impl Repository {
         })
     }
 
+    /// The time as of which it was opened, in milliseconds since 1970. `None` for the present.
+    pub fn as_of_unix_ms(&self) -> Option<u64> {
+        self.backend.as_of_unix_ms()
+    }
+
     /// The repository's identity.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Lists all complete backups that are not removed, oldest first. Each unreadable backup yields
-    /// an inner error.
-    pub fn backups(&self) -> BoxFuture<'_, Result<Vec<Result<Index>>>> {
-        Box::pin(async move {
-            let read = self.read_indexes().await?;
-            let mut found: Vec<_> = read.into_iter().map(|(_, index)| index).collect();
-            found.sort_by_key(|index| index.as_ref().map_or((0, 0), age));
-            Ok(found)
-        })
-    }
-
-    /// Reads all visible indexes in key order, with an error for each unreadable one.
-    async fn read_indexes(&self) -> Result<Vec<(IndexKey, Result<Index>)>> {
-        let read = |key: IndexKey| async move {
-            let index = self.index(&key).await;
-            index.transpose().map(|index| (key, index))
-        };
-        let all = stream::iter(self.index_keys().await?).map(read).buffered(BACKUP_BLOCKS_PARALLEL);
-        Ok(all.filter_map(std::future::ready).collect().await)
-    }
-
-    /// Finds a backup by id prefix, or the newest one of `volume` or `volume@snapshot`.
+    /// Reads the index of a backup, in one request.
     ///
     /// # Errors
-    /// [`RepoErrorKind::NotFound`]; [`RepoErrorKind::Unusable`] if the prefix is ambiguous. If an
-    /// unreadable index may be the newest match, returns its error instead of an older backup.
-    pub fn find<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Index>> {
+    /// [`RepoErrorKind::NotFound`], or [`RepoErrorKind::Corrupt`] if the index is damaged.
+    pub async fn backup(&self, id: BackupId) -> Result<Index> {
+        let why = "no such backup; see: ogee backup ls";
+        let missing = || RepoError::new(RepoErrorKind::NotFound, "find", id.to_string(), why);
+        self.index(id).await?.ok_or_else(missing)
+    }
+
+    /// Like [`Repository::backup`]; `None` if the run has not published, or the index is gone.
+    pub fn index(&self, id: BackupId) -> BoxFuture<'_, Result<Option<Index>>> {
         Box::pin(async move {
-            let keys = self.index_keys().await?;
-            let fits =
-                |k: &&IndexKey| name.len() >= 4 && BackupId(k.run).to_string().starts_with(name);
-            let by_id: Vec<_> = keys.iter().filter(fits).collect();
-            // A volume's name, such as db01, can be the start of an id. A whole id is always an id.
-            if by_id.iter().any(|key| BackupId(key.run).to_string() != name)
-                && self.backups().await?.iter().flatten().any(|index| index.volume == name)
-            {
-                let why = "it is both a volume and the start of a backup's id; \
-                    use the full id or VOLUME@SNAPSHOT; see: ogee backup ls";
-                return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
+            match self.published(id).await? {
+                IndexSlot::Index(index) => Ok(Some(*index)),
+                IndexSlot::GivenUp | IndexSlot::Gone => Ok(None),
             }
-            if let [key] = by_id[..]
-                && let Some(index) = self.index(key).await?
-            {
-                return Ok(index);
-            }
-            if by_id.len() > 1 {
-                let why = "ambiguous backup id; use more digits";
-                return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
-            }
-            newest(self.read_indexes().await?, name)
         })
-    }
-
-    /// Keys of the indexes not marked as removed, sorted by volume and generation.
-    pub(crate) async fn index_keys(&self) -> Result<Vec<IndexKey>> {
-        let removed: HashSet<_> = self.removed_keys().await?.into_iter().collect();
-        let mut keys = self.all_keys().await?;
-        keys.retain(|key| !removed.contains(key));
-        keys.sort();
-        Ok(keys)
-    }
-
-    /// Keys of all indexes and tombstones, removed or not, in any order.
-    pub(crate) async fn all_keys(&self) -> Result<Vec<IndexKey>> {
-        self.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await
-    }
-
-    /// Indexes that are marked as removed.
-    pub(crate) async fn removed_keys(&self) -> Result<Vec<IndexKey>> {
-        self.backend.list(REMOVED, |key| IndexKey::parse(REMOVED, key)).await
-    }
-
-    /// Reads an index; `None` if its run was abandoned or the index is gone.
-    pub(crate) async fn index(&self, key: &IndexKey) -> Result<Option<Index>> {
-        match self.published(key).await? {
-            IndexSlot::Index(index) => Ok(Some(*index)),
-            IndexSlot::GivenUp | IndexSlot::Gone => Ok(None),
-        }
     }
 
     /// Reads the object under a run's index key.
-    pub(crate) async fn published(&self, key: &IndexKey) -> Result<IndexSlot> {
-        let name = key.key();
+    pub(crate) async fn published(&self, id: BackupId) -> Result<IndexSlot> {
+        let name = index_key(id);
         let read = || async {
             let found = self.backend.find(&name, BACKUP_INDEX_BYTES_MAX + BACKUP_OBJECT_OVERHEAD);
             let Some(object) = found.await? else { return Ok(IndexSlot::Gone) };
@@ -277,8 +234,9 @@ impl Repository {
         index: &'a Index,
     ) -> impl futures_util::Stream<Item = Result<(usize, Vec<BlockRef>)>> + 'a {
         let read = move |(i, leaf_ref): (usize, Option<BlockRef>)| async move {
-            let leaf_ref =
-                leaf_ref.ok_or_else(|| RepoError::corrupt(&index.id, "invalid leaf reference"))?;
+            let leaf_ref = leaf_ref.ok_or_else(|| {
+                RepoError::corrupt(&index_key(index.id), "invalid leaf reference")
+            })?;
             Ok((i, self.leaf(index, i, leaf_ref).await?))
         };
         stream::iter(index.leaf_refs().enumerate()).map(read).buffered(BACKUP_BLOCKS_PARALLEL)
@@ -321,45 +279,6 @@ pub(crate) async fn twice<T, F: Future<Output = Result<T>>>(read: impl Fn() -> F
         Err(e) if e.kind == RepoErrorKind::Corrupt => read().await,
         done => done,
     }
-}
-
-/// The sort key that orders backups from oldest to newest.
-fn age(index: &Index) -> (u64, u64) {
-    (index.made_unix_ms, index.generation)
-}
-
-/// Returns the newest backup that matches `name`. Fails if an unreadable one may be newer.
-fn newest(read: Vec<(IndexKey, Result<Index>)>, name: &str) -> Result<Index> {
-    let is_named = |i: &Index| i.volume == name || format!("{}@{}", i.volume, i.snapshot) == name;
-    let is_of_volume = |i: &Index| {
-        name.strip_prefix(&i.volume).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'))
-    };
-    let mut whole = Vec::new();
-    let mut damaged = Vec::new();
-    for (key, index) in read {
-        match index {
-            Ok(index) => whole.push((key, index)),
-            Err(error) => damaged.push((key, error)),
-        }
-    }
-    let found = whole.iter().filter(|(_, i)| is_named(i)).max_by_key(|(_, i)| age(i));
-    // An unreadable index has no name. Infer the name from other indexes of the same volume, if
-    // any, and the age from the generation.
-    let may_be_newer = |key: &IndexKey| {
-        let mut same = whole.iter().filter(|(other, _)| other.volume == key.volume).peekable();
-        let is_other = same.peek().is_some() && !same.any(|(_, i)| is_of_volume(i));
-        let is_older = found.is_some_and(|(found, _)| {
-            found.volume == key.volume && key.generation < found.generation
-        });
-        !is_other && !is_older
-    };
-    if let Some((_, error)) = damaged.into_iter().rfind(|(key, _)| may_be_newer(key)) {
-        let why = "a backup that may be the newest cannot be read; to use another, specify its id from ogee backup ls";
-        return Err(RepoError::new(error.kind, "find", name, why).because(error));
-    }
-    let why = "no such backup; see: ogee backup ls";
-    let missing = || RepoError::new(RepoErrorKind::NotFound, "find", name, why);
-    found.map(|(_, index)| index.clone()).ok_or_else(missing)
 }
 
 /// Encodes the description of a new repository, with a fresh id.

@@ -7,14 +7,15 @@
 //! reads them. The argument is in `docs/internals/formats/backup.md`.
 //!
 //! A failed run leaves its record and blocks. The volume's next backup adopts them, or they are
-//! collected.
+//! collected. A run overwrites nothing, and succeeds with keys that may not delete.
 
+use crate::catalog::{Scope, Start};
 use crate::compress;
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::index::{Index, IndexKey, encode_index, leaf_content};
-use crate::layout::{Address, BlockRef, RUNS, parse_run_record, run_blocks, run_record};
-use crate::limits::BACKUP_RECORD_BYTES_MAX;
-use crate::repository::{Repository, twice};
+use crate::export::Source;
+use crate::index::{BackupId, Index, encode_index, leaf_content};
+use crate::layout::{Address, BackupKey, BlockRef, RUNS, heartbeat_key, index_key, run_blocks};
+use crate::repository::{IndexSlot, Repository};
 use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -29,8 +30,8 @@ use std::time::Duration;
 
 /// Blocks of other backups that a backup indexes for deduplication: about 200 MiB of memory.
 const BACKUP_KNOWN_BLOCKS_MAX: usize = 2 << 20;
-/// Other backups that one backup refers to.
-const BACKUP_BASES_MAX: usize = 64;
+/// The latest backups of other volumes in which a volume without relatives looks for equal blocks.
+const BACKUP_STRANGERS_MAX: usize = 8;
 /// Dead runs whose blocks one backup reuses.
 const BACKUP_ADOPTED_MAX: usize = 16;
 /// Interval between the heartbeats of a backup run.
@@ -39,44 +40,12 @@ const BACKUP_RUN_REFRESH: Duration = Duration::from_secs(30);
 /// The record of an open run, as it is stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct RunRecord {
-    /// The key of the index it will publish.
-    pub target: IndexKey,
+    /// The backup that it will publish.
+    pub target: BackupKey,
     /// Backups whose blocks it may refer to.
-    pub bases: Vec<IndexKey>,
+    pub bases: Vec<BackupId>,
     /// Runs whose blocks it may refer to.
     pub adopted: Vec<u64>,
-    /// Time of the last heartbeat, milliseconds since 1970.
-    pub seen_unix_ms: u64,
-}
-
-/// Reads a run's record; `None` if the run is over.
-pub(crate) async fn read_record(repo: &Repository, run: u64) -> Result<Option<RunRecord>> {
-    let key = run_record(run);
-    let read = || async {
-        let found = repo.backend.find(&key, BACKUP_RECORD_BYTES_MAX).await?;
-        let Some(json) = found else { return Ok(None) };
-        let why = "invalid run record; if no backup is running, delete it";
-        let bad = || RepoError::corrupt(&key, why);
-        let record: RunRecord = serde_json::from_slice(&json).map_err(|e| bad().because(e))?;
-        if record.target.run == run { Ok(Some(record)) } else { Err(bad()) }
-    };
-    twice(read).await
-}
-
-/// Splits `runs` into the records of the open ones, and the finished ones.
-pub(crate) async fn open_or_over(
-    repo: &Repository,
-    runs: Vec<u64>,
-) -> Result<(Vec<RunRecord>, Vec<u64>)> {
-    let mut open = Vec::new();
-    let mut over = Vec::new();
-    for run in runs {
-        match read_record(repo, run).await? {
-            Some(record) => open.push(record),
-            None => over.push(run),
-        }
-    }
-    Ok((open, over))
 }
 
 /// What a run added so far.
@@ -96,29 +65,39 @@ pub(crate) struct Run {
     pub repo: Repository,
     pub record: RunRecord,
     pub added: RunCounters,
-    /// The intact bases. The run may refer to their blocks without reading them.
+    /// The bases that exist and whose leaves are intact, nearest first.
     pub bases: Vec<Index>,
     known: Mutex<HashMap<Address, u64>>,
     refreshed: Mutex<Instant>,
+    /// The number of its last heartbeat; 0 before the first.
+    heartbeats: AtomicU64,
 }
 
 impl Run {
-    /// Opens a run for the next backup of `volume` and loads the deduplication table.
-    pub(crate) fn start<'a>(repo: &'a Repository, volume: &'a str) -> BoxFuture<'a, Result<Self>> {
+    /// Opens a run for a backup of `source` and loads the deduplication table.
+    pub(crate) fn start<'a>(
+        repo: &'a Repository,
+        source: &'a Source,
+    ) -> BoxFuture<'a, Result<Self>> {
         Box::pin(async move {
-            let run = rng::nonzero_u64();
-            let (bases, newest) = choose_bases(repo, volume).await?;
-            let runs = repo.backend.list(RUNS, parse_run_record).await?;
-            let (mut same, _) = open_or_over(repo, runs).await?;
-            same.retain(|record| record.target.volume == volume);
-            let generation = same.iter().map(|r| r.target.generation).fold(newest, u64::max) + 1;
-            same.truncate(BACKUP_ADOPTED_MAX);
-            let record = RunRecord {
-                target: IndexKey { volume: volume.to_owned(), generation, run },
-                bases,
-                adopted: same.iter().map(|record| record.target.run).collect(),
-                seen_unix_ms: clock::unix_ms(),
+            let earlier = EarlierRuns::find(repo, source).await?;
+            let target = BackupKey {
+                snapshot_unix_ms: source.snapshot_unix_ms,
+                generation: earlier.generation.saturating_add(1),
+                disk: source.disk,
+                reason: source.reason,
+                point: source.group.as_ref().map_or(0, |group| group.point),
+                id: BackupId(rng::nonzero_u64()),
             };
+            let record = RunRecord {
+                target,
+                bases: choose_bases(repo, source, earlier.published).await?,
+                adopted: earlier.open.iter().map(|run| run.id.0).collect(),
+            };
+            let json = serde_json::to_vec(&record).expect("a record is text and numbers");
+            // An existing record is from our own put whose reply was lost.
+            repo.backend.create(&target.record(), json).await?;
+            repo.backend.settle().await?;
             let mut this = Self {
                 repo: repo.clone(),
                 record,
@@ -126,31 +105,28 @@ impl Run {
                 bases: Vec::new(),
                 known: Mutex::default(),
                 refreshed: Mutex::new(clock::now()),
+                heartbeats: AtomicU64::new(0),
             };
-            repo.backend.replace(&run_record(run), this.record_json()).await?;
-            repo.backend.settle().await?;
             this.bases = this.learn_bases().await?;
-            for record in &same {
-                this.learn_adopted(&record.target).await?;
+            for run in &earlier.open {
+                this.learn_adopted(run).await?;
             }
             Ok(this)
         })
     }
 
-    fn record_json(&self) -> Vec<u8> {
-        let record = RunRecord { seen_unix_ms: clock::unix_ms(), ..self.record.clone() };
-        serde_json::to_vec(&record).expect("a record is text and numbers")
+    /// The id of the backup that it makes.
+    fn id(&self) -> BackupId {
+        self.record.target.id
     }
 
     /// Learns the blocks of the now protected bases, and returns the intact bases. Skips bases that
     /// were removed before they were protected, and the unreadable parts of damaged ones.
     async fn learn_bases(&self) -> Result<Vec<Index>> {
         let mut whole = Vec::new();
-        // Read the marks before the indexes: collection deletes them in the opposite order.
-        let removed = self.repo.removed_keys().await?;
-        for base in self.record.bases.iter().filter(|base| !removed.contains(base)) {
+        for base in &self.record.bases {
             self.refresh().await?;
-            let index = match self.repo.index(base).await {
+            let index = match self.repo.index(*base).await {
                 Ok(Some(index)) if index.block_bytes == self.repo.block_bytes => index,
                 Err(e) if e.kind != RepoErrorKind::Corrupt => return Err(e),
                 _ => continue,
@@ -158,7 +134,8 @@ impl Run {
             match self.repo.each_leaf(&index, |blocks| self.learn(blocks.iter().copied())).await {
                 Err(e) if e.kind != RepoErrorKind::Corrupt => return Err(e),
                 Err(error) => {
-                    tracing::warn!(target: "controlpath", %error, "a base of the backup is damaged")
+                    tracing::warn!(target: "controlpath", %error, "a base of the backup is damaged");
+                    self.repo.mark_damaged(&index.key()).await;
                 }
                 Ok(()) => {
                     self.learn(index.leaf_refs().flatten());
@@ -180,12 +157,13 @@ impl Run {
     }
 
     /// Learns the blocks of an interrupted run, unless it has since published or been abandoned.
-    async fn learn_adopted(&self, target: &IndexKey) -> Result<()> {
+    async fn learn_adopted(&self, run: &BackupKey) -> Result<()> {
         let backend = &self.repo.backend;
-        if backend.exists(&target.key()).await? {
+        // A run without index and record has published, and its backup is removed.
+        if backend.exists(&index_key(run.id)).await? || !backend.exists(&run.record()).await? {
             return Ok(());
         }
-        let blocks = backend.list(&run_blocks(target.run), BlockRef::parse).await?;
+        let blocks = backend.list(&run_blocks(run.id.0), BlockRef::parse).await?;
         self.learn(blocks.into_iter());
         Ok(())
     }
@@ -212,7 +190,7 @@ impl Run {
                 };
                 // A dead run's block may be torn, and a base's may have rotted. We have the
                 // content, so we store it again if it cannot be read back, for whatever reason.
-                let is_own = known.run == self.record.target.run;
+                let is_own = known.run == self.id().0;
                 if is_own || self.repo.check_block(known, len).await.is_ok() {
                     return Ok(known);
                 }
@@ -254,11 +232,11 @@ impl Run {
         if let Some(run) = self.known.lock().get(&address) {
             return PackedBlock::Known(BlockRef { run: *run, address });
         }
-        let block = BlockRef { run: self.record.target.run, address };
+        let block = BlockRef { run: self.id().0, address };
         PackedBlock::New(block, self.repo.codec.encode(&block.key(), content))
     }
 
-    /// Writes a heartbeat to the run's record if one is due.
+    /// Writes a heartbeat if one is due.
     pub(crate) async fn refresh(&self) -> Result<()> {
         {
             let mut refreshed = self.refreshed.lock();
@@ -267,26 +245,37 @@ impl Run {
             }
             *refreshed = clock::now();
         }
-        self.repo.backend.replace(&run_record(self.record.target.run), self.record_json()).await
+        let previous = self.heartbeats.fetch_add(1, Relaxed);
+        self.repo.backend.create(&heartbeat_key(self.id(), previous + 1), Vec::new()).await?;
+        self.tidy_heartbeat(previous).await
     }
 
-    /// Publishes the index, and ends the run.
+    async fn tidy_heartbeat(&self, number: u64) -> Result<()> {
+        if number == 0 {
+            return Ok(());
+        }
+        self.repo.backend.tidy(&heartbeat_key(self.id(), number)).await
+    }
+
+    /// Publishes the index, enters it in the catalog, and ends the run.
     pub(crate) fn publish<'a>(&'a self, index: &'a Index) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let backend = &self.repo.backend;
-            let target = &self.record.target;
+            let key = index_key(self.id());
             backend.settle().await?;
-            let object = encode_index(&self.repo.codec, &target.key(), Some(index));
+            let object = encode_index(&self.repo.codec, &key, Some(index));
             // The existing object may be from our own put whose reply was lost.
-            if !backend.create(&target.key(), object).await?
-                && self.repo.index(target).await?.as_ref() != Some(index)
+            if !backend.create(&key, object).await?
+                && self.repo.index(self.id()).await?.as_ref() != Some(index)
             {
                 let why = "garbage collection abandoned this backup because its heartbeat \
                     stopped; run it again";
-                return Err(RepoError::new(RepoErrorKind::Abandoned, "publish", target.key(), why));
+                return Err(RepoError::new(RepoErrorKind::Abandoned, "publish", key, why));
             }
             backend.settle().await?;
-            backend.delete(&run_record(target.run)).await
+            self.repo.link(index).await?;
+            self.tidy_heartbeat(self.heartbeats.load(Relaxed)).await?;
+            self.repo.backend.tidy(&self.record.target.record()).await
         })
     }
 }
@@ -303,20 +292,67 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|c| c == &ZEROS[..c.len()])
 }
 
-/// Returns the volume's newest backups followed by the newest of each other volume, and the
-/// volume's highest generation, counting removed backups.
-async fn choose_bases(repo: &Repository, volume: &str) -> Result<(Vec<IndexKey>, u64)> {
-    let removed = repo.removed_keys().await?;
-    let mut keys = repo.all_keys().await?;
-    let of_volume = keys.iter().chain(&removed).filter(|k| k.volume == volume);
-    let newest = of_volume.map(|k| k.generation).max().unwrap_or(0);
-    keys.retain(|key| !removed.contains(key));
-    keys.sort_by_key(|key| std::cmp::Reverse(key.generation));
-    let (mut own, others): (Vec<_>, Vec<_>) = keys.into_iter().partition(|k| k.volume == volume);
-    own.truncate(BACKUP_BASES_MAX / 2);
-    let mut seen = std::collections::HashSet::new();
-    let newest_of_each = others.into_iter().filter(|k| seen.insert(k.volume.clone()));
-    own.extend(newest_of_each);
-    own.truncate(BACKUP_BASES_MAX);
-    Ok((own, newest))
+/// The runs of a volume before a new one. Those of later snapshots do not count, so neither do
+/// objects that are dated in the future.
+struct EarlierRuns {
+    /// The last one that published.
+    published: Option<BackupKey>,
+    /// Those after it that are interrupted or still running.
+    open: Vec<BackupKey>,
+    /// The highest generation among them all; 0 if there are none.
+    generation: u64,
+}
+
+impl EarlierRuns {
+    async fn find(repo: &Repository, source: &Source) -> Result<Self> {
+        let mut published = repo.last_of_volume(source.disk, source.snapshot_unix_ms).await?;
+        let folder = format!("{RUNS}{}/", source.disk);
+        let start = Start::At(source.snapshot_unix_ms).text();
+        let mut open = Vec::new();
+        for record in repo.entries_in(&folder, &start, BACKUP_ADOPTED_MAX).await? {
+            // Append-only keys leave the records of all finished runs.
+            if Some(record.key) <= published {
+                break;
+            }
+            match repo.published(record.key.id).await {
+                Ok(IndexSlot::Gone) => open.push(record.key),
+                // It died before it wrote its links.
+                Ok(IndexSlot::Index(index)) => {
+                    repo.link(&index).await?;
+                    published = Some(record.key);
+                }
+                Err(e) if e.kind != RepoErrorKind::Corrupt => return Err(e),
+                Ok(IndexSlot::GivenUp) | Err(_) => {}
+            }
+        }
+        let generation = open.iter().chain(&published).map(|run| run.generation).max();
+        Ok(Self { published, open, generation: generation.unwrap_or(0) })
+    }
+}
+
+/// Chooses the backups that most likely have the blocks of `source`, nearest first. `last` is the
+/// volume's last backup; after a rollback, the snapshot does not descend from it.
+async fn choose_bases(
+    repo: &Repository,
+    source: &Source,
+    last: Option<BackupKey>,
+) -> Result<Vec<BackupId>> {
+    let mut bases = Vec::new();
+    for position in &source.positions {
+        if let Some(ancestor) = repo.last_in_layer(source.disk.cluster, *position).await? {
+            bases.push(ancestor.id);
+            break;
+        }
+    }
+    let own = last.map(|key| key.id).or(source.related);
+    for id in [own, source.parent].into_iter().flatten() {
+        if !bases.contains(&id) {
+            bases.push(id);
+        }
+    }
+    if bases.is_empty() {
+        let latest = repo.entries(&Scope::All, Start::Newest, BACKUP_STRANGERS_MAX).await?;
+        bases.extend(latest.iter().map(|entry| entry.key.id));
+    }
+    Ok(bases)
 }

@@ -1,42 +1,49 @@
-//! A repository in a bucket of any S3-compatible server that honours `If-None-Match: *`.
+//! A repository in a bucket of an S3-compatible server. See `docs/internals/s3.md`.
 //!
 //! Invariants: a request times out only without progress, and has bounded attempts
 //! ([`RetryPolicy`]). Blocks wait for a [`TransferWindow`]; nothing else does. An object is created
 //! by one conditional put, never a multipart upload. Reads stop at the caller's size limit. A 404
 //! may refer to the bucket, so an object is missing only if the server says `NoSuchKey` or a
-//! listing omits it. Only probes are written or deleted until the server has passed the
-//! create-if-absent test ([`S3Backend::probe`]). A listing that was cut off is an error. A put
+//! listing omits it. Only the probe is written until the server has passed the
+//! create-if-absent test ([`fitness`]). A listing that was cut off is an error. A put
 //! whose reply was lost may report "exists", so callers check who wrote the object.
-//!
-//! Credentials come from the named profile, else the environment, else the default profile.
 
+mod credentials;
+mod fitness;
 mod http;
 #[cfg(test)]
+pub(crate) mod minio_tests;
+#[cfg(test)]
 mod slow_tests;
+mod versions;
 mod window;
 
-use self::http::RequestWatch;
+use self::credentials::KeySource;
+pub(crate) use self::fitness::CreateRule;
+use self::http::{RequestWatch, ServerClock};
 use self::window::{Requester, Slot, TransferWindow};
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::layout::{BLOCKS, PROBES, parse_probe, probe_key};
-use crate::secret_file::read_secret;
+use crate::layout::{BLOCKS, INDEXES, REPOSITORY};
+use crate::object::{ListedObject, ObjectVersion, PAGE_KEYS, Traffic, created_version};
+use crate::view::{PastView, is_timeless};
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::config::retry::RetryConfig;
 use aws_sdk_s3::config::timeout::TimeoutConfig;
 use aws_sdk_s3::config::{
-    BehaviorVersion, Builder, Credentials, Region, RequestChecksumCalculation,
+    BehaviorVersion, Builder, IdentityCache, Region, RequestChecksumCalculation,
     ResponseChecksumValidation, StalledStreamProtectionConfig,
 };
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
-use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
+use aws_sdk_s3::operation::get_object::GetObjectOutput;
 use aws_sdk_s3::operation::put_object::PutObjectError;
-use aws_sdk_s3::primitives::ByteStream;
+use aws_sdk_s3::primitives::{ByteStream, DateTime};
+use aws_sdk_s3::types::{ChecksumAlgorithm, Object};
 use bytes::Bytes;
 use ogee_client::Urgency;
 use ogee_common::{clock, rng};
-use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::BTreeMap;
 use std::env;
 use std::error::Error;
 use std::path::PathBuf;
@@ -65,8 +72,10 @@ const S3_FIRST_ATTEMPTS: u32 = 6;
 const S3_RETRY_MIN: Duration = Duration::from_millis(100);
 /// Longest such pause.
 const S3_RETRY_MAX: Duration = Duration::from_secs(3);
-/// How long the objects that probe an S3 server's features are kept: longer than any probe runs.
-const S3_PROBE_KEPT: Duration = Duration::from_secs(24 * 3600);
+/// Keys are renewed this long before they expire.
+const S3_KEYS_RENEWAL: Duration = Duration::from_secs(60);
+/// The label of objects that were created under [`CreateRule::FirstVersionWins`].
+const FIRST_VERSION_WINS: &str = "ogee-first-version-wins";
 
 /// A bucket's location and connection options.
 #[derive(Debug, Clone, Default)]
@@ -85,11 +94,10 @@ pub struct S3Options {
     pub ca: Option<PathBuf>,
     /// Credentials file; `None` is `AWS_SHARED_CREDENTIALS_FILE` or `~/.aws/credentials`.
     pub credentials: Option<PathBuf>,
-    /// Profile in it; `None` is the environment's keys, `AWS_PROFILE` or `default`.
+    /// Profile in it; `None` is `AWS_PROFILE` or `default`. With neither a file nor a profile, the
+    /// environment's keys come first, and the role of the pod or instance last.
     pub profile: Option<String>,
 }
-
-const PROBE_BYTES_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
 pub(crate) struct S3Backend {
@@ -99,8 +107,55 @@ pub(crate) struct S3Backend {
     retry_policy: RetryPolicy,
     path: Arc<ServerPath>,
     requester: Requester,
-    /// Set once the server has passed the create-if-absent probe.
-    is_sound: Arc<OnceCell<()>>,
+    clock: ServerClock,
+    facts: Arc<BucketFacts>,
+}
+
+/// What a backend and its clones have learnt about their bucket.
+#[derive(Debug, Default)]
+struct BucketFacts {
+    /// An answer has named a version.
+    has_versions: AtomicBool,
+    is_versioned: OnceCell<bool>,
+    rule_without_versions: OnceCell<CreateRule>,
+    rule_with_versions: OnceCell<CreateRule>,
+    traffic: Mutex<Traffic>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Put {
+    Replace,
+    IfAbsent,
+    /// Like `IfAbsent`, and labelled with [`FIRST_VERSION_WINS`].
+    AsFirstVersion,
+}
+
+/// A put that the server did not refuse.
+struct Stored {
+    version: Option<String>,
+}
+
+struct Fetched {
+    object: Vec<u8>,
+    version: Option<String>,
+    /// It is labelled with [`FIRST_VERSION_WINS`], so it may be from a create that lost.
+    is_labelled: bool,
+}
+
+/// One request of a listing.
+#[derive(Default)]
+struct PageQuery<'a> {
+    prefix: &'a str,
+    start_after: Option<&'a str>,
+    token: Option<String>,
+    /// `None` for a full page.
+    keys: Option<i32>,
+}
+
+struct Page {
+    objects: Vec<ListedObject>,
+    /// The token of the next page.
+    next: Option<String>,
 }
 
 /// The way to one server, which all tasks of the process share.
@@ -126,36 +181,39 @@ impl ServerPath {
 /// A server that says this is the right one, and worth waiting for.
 const BUSY: &str = "the server is busy, after all retries";
 const STALLED: &str = "the request timed out, after all retries";
-const IGNORES: &str = "the S3 server ignores If-None-Match and overwrites objects, so backups would get lost; nothing was changed. \
-    Use another server or a folder; existing backups can be copied to it";
-const REFUSES: &str = "the S3 server does not support If-None-Match on PUT, \
-    without which backups would get lost; nothing was changed. \
-    Use a newer server, another one or a folder; existing backups can be copied to it";
 
 impl S3Backend {
     pub(crate) fn new(options: &S3Options) -> Result<Self> {
         let region = options.region.clone().or_else(|| variable("AWS_REGION"));
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
         let path = ServerPath::to(options.endpoint.as_ref().unwrap_or(&region));
+        let region = Region::new(region);
+        let clock = ServerClock::default();
+        let keys = IdentityCache::lazy().buffer_time(S3_KEYS_RENEWAL).load_timeout(S3_CALL_TIMEOUT);
         let mut builder = Builder::new()
             .behavior_version(BehaviorVersion::latest())
-            .region(Region::new(region))
-            .credentials_provider(credentials(options)?)
+            .region(region.clone())
+            .credentials_provider(KeySource::new(options, region)?)
+            .identity_cache(keys.build())
             .force_path_style(!options.virtual_hosts)
             .retry_config(RetryConfig::disabled())
             .timeout_config(TimeoutConfig::disabled())
             .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
-            // Many servers do not support the newer checksums, and our objects carry their own.
-            .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
+            // A locked bucket demands a checksum with each put. Reads are proved by their content.
+            .request_checksum_calculation(RequestChecksumCalculation::WhenSupported)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
-            .http_client(http::client(options.ca.as_deref())?);
+            .http_client(http::client(options.ca.as_deref(), clock.clone())?);
         builder.set_endpoint_url(options.endpoint.clone());
         let prefix =
             if options.prefix.is_empty() { String::new() } else { format!("{}/", options.prefix) };
         let client = Client::from_conf(builder.build());
-        let (retry_policy, requester, is_sound) = Default::default();
+        let (retry_policy, requester, facts) = Default::default();
         let bucket = options.bucket.clone();
-        Ok(Self { client, bucket, prefix, retry_policy, path, requester, is_sound })
+        Ok(Self { client, bucket, prefix, retry_policy, path, requester, clock, facts })
+    }
+
+    pub(crate) fn take_own_turns(&mut self) {
+        self.requester = Requester::default();
     }
 
     pub(crate) fn set_urgency(&mut self, urgency: Urgency) {
@@ -164,6 +222,10 @@ impl S3Backend {
 
     pub(crate) fn received_bytes(&self) -> u64 {
         self.path.received_bytes.load(Relaxed)
+    }
+
+    pub(crate) fn traffic(&self) -> MutexGuard<'_, Traffic> {
+        self.facts.traffic.lock()
     }
 
     fn name(&self, key: &str) -> String {
@@ -175,11 +237,24 @@ impl S3Backend {
     }
 
     pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
-        self.sound().await?;
-        in_own_task("write", key, self.clone().upload(key.to_owned(), object.into())).await
+        let rule = self.create_rule().await?;
+        let upload = |how| {
+            in_own_task("write", key, self.clone().upload(key.to_owned(), object.into(), how))
+        };
+        // All versions of a block have the same content.
+        if rule == CreateRule::ServerRefuses || key.starts_with(BLOCKS) {
+            return Ok(upload(Put::IfAbsent).await?.is_some());
+        }
+        if self.exists(key).await? {
+            return Ok(false);
+        }
+        match upload(Put::AsFirstVersion).await? {
+            Some(stored) => self.is_first_version(key, stored).await,
+            None => Ok(false),
+        }
     }
 
-    async fn upload(self, key: String, body: Bytes) -> Result<bool> {
+    async fn upload(self, key: String, body: Bytes, how: Put) -> Result<Option<Stored>> {
         let key = key.as_str();
         let mut slot = None;
         if key.starts_with(BLOCKS) {
@@ -191,41 +266,39 @@ impl S3Backend {
             // The last put may have arrived. Also, a server may refuse before it has read the body,
             // and reset the connection (SeaweedFS and MinIO do). That can destroy every refusal.
             if is_unanswered.swap(false, Relaxed) && self.is_listed(key).await.unwrap_or(false) {
-                return Ok(false);
+                return Ok(None);
             }
             is_unanswered.store(true, Relaxed);
-            self.put_once(key, body.clone(), true).await.map_err(|e| {
+            self.put_once(key, body.clone(), how).await.map_err(|e| {
                 is_unanswered.store(matches!(status(&e), None | Some(502)), Relaxed);
                 failed("write", key, *e)
             })
         };
-        let is_new = self.retry_policy.call_in(slot.as_ref(), "write", key, attempt).await?;
-        if let Some(slot) = slot.filter(|_| is_new) {
+        let stored = self.retry_policy.call_in(slot.as_ref(), "write", key, attempt).await?;
+        if let Some(slot) = slot.filter(|_| stored.is_some()) {
             slot.deliver();
         }
-        Ok(is_new)
+        Ok(stored)
     }
 
     /// Whether one attempt finds the object. A key sorts before all keys that start with it.
     async fn is_listed(&self, key: &str) -> Result<bool> {
-        let name = self.name(key);
-        let page = self.page(key, None).await?;
-        if page.contents().is_empty() && page.is_truncated() == Some(true) {
+        let page = self.page_once(&PageQuery { prefix: key, ..PageQuery::default() }).await?;
+        if page.objects.is_empty() && page.next.is_some() {
             return Err(unavailable("list", key, "the listing begins with an empty page"));
         }
-        Ok(page.contents().iter().any(|o| o.key() == Some(&name)))
+        Ok(page.objects.iter().any(|object| object.key == key))
     }
 
     pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
-        self.sound().await?;
-        self.put(key, object, false).await.map(drop)
+        self.create_rule().await?;
+        self.put(key, object.into(), Put::Replace).await.map(drop)
     }
 
-    /// Returns `false` if `if_absent` is set and the object exists.
-    async fn put(&self, key: &str, object: Vec<u8>, if_absent: bool) -> Result<bool> {
-        let body = Bytes::from(object);
+    /// Returns `None` if the server refuses because the object exists.
+    async fn put(&self, key: &str, body: Bytes, how: Put) -> Result<Option<Stored>> {
         let attempt = || async {
-            self.put_once(key, body.clone(), if_absent).await.map_err(|e| failed("write", key, *e))
+            self.put_once(key, body.clone(), how).await.map_err(|e| failed("write", key, *e))
         };
         self.retry_policy.call("write", key, attempt).await
     }
@@ -234,88 +307,134 @@ impl S3Backend {
         &self,
         key: &str,
         body: Bytes,
-        if_absent: bool,
-    ) -> Result<bool, Box<SdkError<PutObjectError, HttpResponse>>> {
+        how: Put,
+    ) -> Result<Option<Stored>, Box<SdkError<PutObjectError, HttpResponse>>> {
+        self.traffic().count_write(body.len());
         let put = self.client.put_object().bucket(&self.bucket).key(self.name(key));
-        let put = put.set_if_none_match(if_absent.then(|| "*".to_owned()));
+        let put = match how {
+            Put::Replace => put,
+            Put::IfAbsent => put.if_none_match("*"),
+            Put::AsFirstVersion => put.if_none_match("*").metadata(FIRST_VERSION_WINS, "1"),
+        };
+        let put = put.checksum_algorithm(ChecksumAlgorithm::Crc32);
         match put.body(ByteStream::from(body)).send().await {
-            Ok(_) => Ok(true),
-            Err(e) if if_absent && status(&e) == Some(412) => Ok(false),
+            Ok(answer) => Ok(Some(Stored { version: self.note_version(answer.version_id) })),
+            Err(e) if how != Put::Replace && status(&e) == Some(412) => Ok(None),
             Err(e) => Err(Box::new(e)),
         }
     }
 
-    /// Checks that the server supports create-if-absent. Each writing process probes once, because
-    /// a repository can move to another server.
-    pub(crate) async fn sound(&self) -> Result<()> {
-        self.is_sound.get_or_try_init(|| Box::pin(self.probe())).await.map(drop)
-    }
-
-    /// Creates the same object twice. The server must refuse the second put and keep the first. If
-    /// this process dies, a later [`S3Backend::sweep`] deletes the object.
-    async fn probe(&self) -> Result<()> {
-        let key = probe_key(clock::unix_ms(), rng::nonzero_u64());
-        let unfit = |why| RepoError::new(RepoErrorKind::NoCreateIfAbsent, "use", self.url(), why);
-        if let Err(error) = self.put(&key, b"first".to_vec(), true).await {
-            // Find out whether the server rejects the header or every put.
-            let is_header = matches!(error.kind, RepoErrorKind::Failure | RepoErrorKind::Unusable)
-                && self.put(&key, b"first".to_vec(), false).await.is_ok();
-            if !is_header {
-                return Err(error);
-            }
-            let _ = self.remove(&key).await;
-            return Err(unfit(REFUSES).because(error));
-        }
-        let second = self.put(&key, b"second".to_vec(), true).await;
-        let left = self.get(&key, PROBE_BYTES_MAX).await;
-        // If this fails, a later sweep deletes the probe.
-        let _ = self.remove(&key).await;
-        match (second, left) {
-            (Ok(false), Ok(left)) if left == b"first" => Ok(()),
-            (Err(error), _) => Err(error),
-            (_, Err(error)) if error.kind != RepoErrorKind::NotFound => Err(error),
-            _ => Err(unfit(IGNORES)),
-        }
-    }
-
-    /// Deletes probes of dead processes. Keeps recent probes regardless of `age`: deleting one that
-    /// is in use would make the server appear to replace objects.
-    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64> {
-        let age = u64::try_from(age.max(S3_PROBE_KEPT).as_millis()).unwrap_or(u64::MAX);
-        let written = |key: &str| parse_probe(key).map(|unix_ms| (key.to_owned(), unix_ms));
-        let mut swept = 0;
-        for (key, unix_ms) in self.list(PROBES, written).await? {
-            if unix_ms.saturating_add(age) <= clock::unix_ms() {
-                self.delete(&key).await?;
-                swept += 1;
-            }
-        }
-        Ok(swept)
+    /// The version that an answer names, if it is a real one.
+    fn note_version(&self, id: Option<String>) -> Option<String> {
+        let id = id.filter(|id| !id.is_empty() && id != "null");
+        self.facts.has_versions.fetch_or(id.is_some(), Relaxed);
+        id
     }
 
     pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
-        in_own_task("read", key, self.clone().download(key.to_owned(), max)).await
+        let newest = self.fetch(key, None, max).await?;
+        if newest.is_labelled && newest.version.is_some() {
+            let first = self.first_version(key).await?;
+            if first.id != newest.version {
+                return self.get_version(&first, max).await;
+            }
+        }
+        Ok(newest.object)
     }
 
-    async fn download(self, key: String, max: usize) -> Result<Vec<u8>> {
+    /// Reads an object as `view` sees it. That takes a listing and a read.
+    pub(crate) async fn get_past(&self, key: &str, view: PastView, max: usize) -> Result<Vec<u8>> {
+        let history = self.history(key).await?;
+        let past = view.of(&history);
+        let Some(newest) = past.first() else {
+            let original = self.redated(&history, view).await?;
+            return self.get_version(original.ok_or_else(|| RepoError::not_found(key))?, max).await;
+        };
+        let fetched = self.fetch(key, newest.id.clone(), max).await?;
+        match created_version(past) {
+            Some(first) if fetched.is_labelled && first != newest => {
+                self.get_version(first, max).await
+            }
+            _ => Ok(fetched.object),
+        }
+    }
+
+    /// Whether [`S3Backend::get_past`] would find the object.
+    pub(crate) async fn existed(&self, key: &str, view: PastView) -> Result<bool> {
+        let history = self.history(key).await?;
+        Ok(!view.of(&history).is_empty() || self.redated(&history, view).await?.is_some())
+    }
+
+    /// The oldest version of an object that `view` lacks, if it may only seem younger than it is. On
+    /// the servers that need labels, that includes indexes: see [`S3Backend::lock_moves_date`].
+    async fn redated<'a>(
+        &self,
+        history: &'a [ObjectVersion],
+        view: PastView,
+    ) -> Result<Option<&'a ObjectVersion>> {
+        let Some(original) = PastView::Originals.of(history).first() else { return Ok(None) };
+        let is_later = matches!(view, PastView::AsOf(time) if original.stored_unix_ms > time);
+        let may_be_older = is_timeless(&original.key)
+            || is_later && original.key.starts_with(INDEXES) && self.is_labelled(original).await?;
+        Ok(may_be_older.then_some(original))
+    }
+
+    async fn is_labelled(&self, version: &ObjectVersion) -> Result<bool> {
+        let key = &version.key;
+        let attempt = || async {
+            self.traffic().reads += 1;
+            // Unlike a HEAD, a GET says why it fails. Its body is dropped.
+            let get = self.client.get_object().bucket(&self.bucket).key(self.name(key));
+            let answer = get.set_version_id(version.id.clone()).send().await;
+            Ok(has_label(&answer.map_err(|e| failed("read", key, e))?))
+        };
+        self.retry_policy.call("read", key, attempt).await
+    }
+
+    pub(crate) async fn stores_lost_creates(&self) -> Result<bool> {
+        Ok(self.create_rule().await? == CreateRule::FirstVersionWins)
+    }
+
+    /// radosgw 16 dates a version anew when its lock is set. Its create rule gives it away.
+    pub(crate) async fn lock_moves_date(&self, key: &str) -> Result<bool> {
+        let is_found_anyway = is_timeless(key) || key.starts_with(INDEXES);
+        Ok(!is_found_anyway && self.create_rule().await? == CreateRule::FirstVersionWins)
+    }
+
+    pub(crate) async fn get_version(&self, version: &ObjectVersion, max: usize) -> Result<Vec<u8>> {
+        Ok(self.fetch(&version.key, version.id.clone(), max).await?.object)
+    }
+
+    async fn fetch(&self, key: &str, version: Option<String>, max: usize) -> Result<Fetched> {
+        in_own_task("read", key, self.clone().download(key.to_owned(), version, max)).await
+    }
+
+    async fn download(self, key: String, version: Option<String>, max: usize) -> Result<Fetched> {
         let key = key.as_str();
         let mut slot = None;
         if key.starts_with(BLOCKS) && max > S3_SMALL_READ_BYTES {
             let entered = self.path.downloads.enter(&self.requester, None).await;
             slot = Some(entered.map_err(|why| unavailable("read", key, why))?);
         }
-        let attempt = || self.get_once(key, max, slot.as_ref());
-        let object = self.retry_policy.call_in(slot.as_ref(), "read", key, attempt).await?;
+        let attempt = || self.get_once(key, version.clone(), max, slot.as_ref());
+        let fetched = self.retry_policy.call_in(slot.as_ref(), "read", key, attempt).await?;
         if let Some(slot) = slot {
-            slot.resize(object.len() as u64);
+            slot.resize(fetched.object.len() as u64);
             slot.deliver();
         }
-        Ok(object)
+        Ok(fetched)
     }
 
-    async fn get_once(&self, key: &str, max: usize, slot: Option<&Slot<'_>>) -> Result<Vec<u8>> {
+    async fn get_once(
+        &self,
+        key: &str,
+        version: Option<String>,
+        max: usize,
+        slot: Option<&Slot<'_>>,
+    ) -> Result<Fetched> {
+        self.traffic().reads += 1;
         let get = self.client.get_object().bucket(&self.bucket).key(self.name(key));
-        let mut answer = match get.send().await {
+        let mut answer = match get.set_version_id(version).send().await {
             Ok(answer) => answer,
             Err(e) if status(&e) == Some(404) && !says_what_is_missing(&e) => {
                 return Err(self.not_found(key).await);
@@ -335,9 +454,11 @@ impl S3Backend {
                 return Err(RepoError::corrupt(key, "object too large"));
             }
             self.path.received_bytes.fetch_add(part.len() as u64, Relaxed);
+            self.traffic().read_bytes += part.len() as u64;
             object.extend_from_slice(&part);
         }
-        Ok(object)
+        let is_labelled = has_label(&answer);
+        Ok(Fetched { object, version: self.note_version(answer.version_id), is_labelled })
     }
 
     /// Resolves an ambiguous 404: the object is missing only if its bucket exists.
@@ -352,8 +473,16 @@ impl S3Backend {
 
     /// Uses a listing, because HEAD cannot tell a missing bucket from a missing object.
     pub(crate) async fn exists(&self, key: &str) -> Result<bool> {
-        let found = self.list(key, |found| (found == key).then_some(())).await?;
-        Ok(!found.is_empty())
+        Ok(self.page(key, None, PAGE_KEYS).await?.iter().any(|object| object.key == key))
+    }
+
+    /// The server's time, rounded down to a second.
+    pub(crate) async fn server_unix_ms(&self) -> Result<u64> {
+        self.exists(REPOSITORY).await?;
+        self.clock.unix_ms().ok_or_else(|| {
+            let why = "the server's answers have no Date header";
+            RepoError::new(RepoErrorKind::Unusable, "read the clock of", self.url(), why)
+        })
     }
 
     pub(crate) async fn list<T>(
@@ -361,56 +490,85 @@ impl S3Backend {
         prefix: &str,
         keep: impl Fn(&str) -> Option<T>,
     ) -> Result<Vec<T>> {
+        let query = PageQuery { prefix, ..PageQuery::default() };
+        self.collect(query, usize::MAX, move |object| keep(&object.key)).await
+    }
+
+    pub(crate) async fn page(
+        &self,
+        prefix: &str,
+        start_after: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<ListedObject>> {
+        let keys = i32::try_from(limit).ok().filter(|_| limit < PAGE_KEYS);
+        self.collect(PageQuery { prefix, start_after, token: None, keys }, limit, Some).await
+    }
+
+    /// Lists until `keep` has kept `limit` objects.
+    async fn collect<T>(
+        &self,
+        mut query: PageQuery<'_>,
+        limit: usize,
+        keep: impl Fn(ListedObject) -> Option<T>,
+    ) -> Result<Vec<T>> {
         let mut found = Vec::new();
-        let mut token = None;
-        loop {
-            let page =
-                self.retry_policy.call("list", prefix, || self.page(prefix, token.clone())).await?;
-            let keys = page.contents().iter().filter_map(|o| o.key()?.strip_prefix(&self.prefix));
-            found.extend(keys.filter_map(&keep));
-            let next = page.next_continuation_token().map(str::to_owned);
-            if page.is_truncated() != Some(true) {
-                return Ok(found);
+        while found.len() < limit {
+            let attempt = || self.page_once(&query);
+            let page = self.retry_policy.call("list", query.prefix, attempt).await?;
+            found.extend(page.objects.into_iter().filter_map(&keep).take(limit - found.len()));
+            if page.next.is_none() {
+                break;
             }
-            if next.is_none() || next == token {
-                let why = "the server returned the same page again";
-                return Err(RepoError::new(RepoErrorKind::Failure, "list", prefix, why));
-            }
-            token = next;
+            // A short page that is not the last has met many delete markers.
+            query = PageQuery { prefix: query.prefix, token: page.next, ..PageQuery::default() };
         }
+        Ok(found)
     }
 
     /// Fetches one page of a listing and checks that it is complete. The library accepts a response
     /// that was cut off, and garbage collection would treat the remaining objects as deleted.
-    async fn page(&self, prefix: &str, token: Option<String>) -> Result<ListObjectsV2Output> {
+    async fn page_once(&self, query: &PageQuery<'_>) -> Result<Page> {
+        self.traffic().lists += 1;
+        let prefix = query.prefix;
         let list = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.name(prefix));
-        let page = list.set_continuation_token(token).send().await.map_err(|e| {
-            let mut error = failed("list", prefix, e);
-            // For a listing, "not found" always means the bucket.
-            if error.kind == RepoErrorKind::NotFound {
-                error.kind = RepoErrorKind::NoStorage;
-            }
-            error
-        })?;
+        let list = list
+            .set_start_after(query.start_after.map(|key| self.name(key)))
+            .set_continuation_token(query.token.clone())
+            .set_max_keys(query.keys);
+        let page = list.send().await.map_err(|e| list_failed("list", prefix, e))?;
+        self.traffic().listed_keys += page.contents().len() as u64;
         // Some servers send the count before the keys, others after.
         let is_counted =
             page.key_count().is_some_and(|n| usize::try_from(n) == Ok(page.contents().len()));
-        // The size comes after the key.
-        let are_whole = page.contents().iter().all(|o| o.key().is_some() && o.size().is_some());
-        if page.is_truncated().is_some() && is_counted && are_whole {
-            return Ok(page);
+        let objects = page.contents().iter().map(|object| self.listed(object)).collect();
+        let (Some(objects), Some(has_more), true) = (objects, page.is_truncated, is_counted) else {
+            return Err(unavailable(
+                "list",
+                prefix,
+                "the listing is truncated or has no key count",
+            ));
+        };
+        let next = page.next_continuation_token.filter(|_| has_more);
+        if has_more && (next.is_none() || next == query.token) {
+            let why = "the server returned the same page again";
+            return Err(RepoError::new(RepoErrorKind::Failure, "list", prefix, why));
         }
-        let why = "the listing is truncated or has no key count";
-        Err(RepoError::new(RepoErrorKind::Unavailable, "list", prefix, why))
+        Ok(Page { objects, next })
+    }
+
+    /// Returns `None` if the entry is incomplete.
+    fn listed(&self, object: &Object) -> Option<ListedObject> {
+        Some(ListedObject {
+            key: object.key()?.strip_prefix(&self.prefix)?.to_owned(),
+            bytes: object.size?.unsigned_abs(),
+            stored_unix_ms: unix_ms(object.last_modified()?),
+        })
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<()> {
-        self.sound().await?;
-        self.remove(key).await
-    }
-
-    async fn remove(&self, key: &str) -> Result<()> {
+        self.create_rule().await?;
         let attempt = || async {
+            self.traffic().deletes += 1;
             let delete = self.client.delete_object().bucket(&self.bucket).key(self.name(key));
             match delete.send().await {
                 Err(e) if code(&e) != Some("NoSuchKey") => Err(failed("delete", key, e)),
@@ -440,6 +598,15 @@ fn unavailable(verb: &'static str, key: &str, why: &'static str) -> RepoError {
     RepoError::new(RepoErrorKind::Unavailable, verb, key, why)
 }
 
+fn has_label(answer: &GetObjectOutput) -> bool {
+    answer.metadata().is_some_and(|all| all.contains_key(FIRST_VERSION_WINS))
+}
+
+/// Dates before 1970 count as 0.
+fn unix_ms(date: &DateTime) -> u64 {
+    date.to_millis().ok().and_then(|ms| ms.try_into().ok()).unwrap_or(0)
+}
+
 fn status<E>(error: &SdkError<E, HttpResponse>) -> Option<u16> {
     error.raw_response().map(|r| r.status().as_u16())
 }
@@ -450,7 +617,19 @@ fn code<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Option<&s
 
 /// Whether a 404 names the object or the bucket.
 fn says_what_is_missing<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
-    matches!(code(error), Some("NoSuchKey" | "NoSuchBucket"))
+    matches!(code(error), Some("NoSuchKey" | "NoSuchVersion" | "NoSuchBucket"))
+}
+
+/// For a listing, "not found" always means the bucket.
+fn list_failed<E>(verb: &'static str, prefix: &str, error: SdkError<E, HttpResponse>) -> RepoError
+where
+    E: ProvideErrorMetadata + Error + Send + Sync + 'static,
+{
+    let mut error = failed(verb, prefix, error);
+    if error.kind == RepoErrorKind::NotFound {
+        error.kind = RepoErrorKind::NoStorage;
+    }
+    error
 }
 
 /// Classifies a failed request. `Unavailable` errors are retried.
@@ -459,14 +638,21 @@ where
     E: ProvideErrorMetadata + Error + Send + Sync + 'static,
 {
     use RepoErrorKind as K;
+    if let Some(failure) = credentials::failure(&error) {
+        return failure;
+    }
     let (kind, why) = match (code(&error), status(&error)) {
         (Some("NoSuchBucket"), _) => (K::NoStorage, "no such bucket; create it first"),
-        (Some("NoSuchKey"), _) => (K::NotFound, "it does not exist"),
+        (Some("NoSuchKey" | "NoSuchVersion"), _) => (K::NotFound, "it does not exist"),
         (Some("QuotaExceeded" | "XMinioStorageFull"), _) | (_, Some(507)) => {
             (K::NoSpace, "the bucket is full")
         }
         (Some("InvalidAccessKeyId"), _) => (K::Denied, "the server does not know the access key"),
         (Some("SignatureDoesNotMatch"), _) => (K::Denied, "the secret key is wrong"),
+        (Some("ExpiredToken"), _) => (K::Denied, "the session token has expired"),
+        (Some("BadDigest" | "XAmzContentChecksumMismatch"), _) => {
+            (K::Unavailable, "the upload arrived damaged, after all retries")
+        }
         (Some("RequestTimeTooSkewed"), _) => {
             (K::Denied, "the clock of this machine or of the server is wrong")
         }
@@ -478,7 +664,7 @@ where
             K::NoStorage,
             "the server finds neither it nor the bucket; check the bucket's name and --endpoint",
         ),
-        (_, Some(501)) => (K::Unusable, "the server does not support conditional writes"),
+        (_, Some(501)) => (K::Unusable, "the server does not support the request"),
         (_, Some(429 | 503)) => (K::Unavailable, BUSY),
         // 409: another conditional write of the key is under way.
         (_, Some(409 | 500..=599)) => {
@@ -501,42 +687,6 @@ where
 /// An environment variable, unless it is empty.
 fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|v| !v.is_empty())
-}
-
-fn credentials(options: &S3Options) -> Result<Credentials> {
-    let explicit = options.profile.is_some() || options.credentials.is_some();
-    if let (false, Some(id), Some(secret)) =
-        (explicit, variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY"))
-    {
-        let token = variable("AWS_SESSION_TOKEN");
-        return Ok(Credentials::new(id, secret, token, None, "environment"));
-    }
-    let named = || variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from);
-    let at_home = || variable("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
-    let file = options.credentials.clone().or_else(named).or_else(at_home).unwrap_or_default();
-    let name = file.display().to_string();
-    let denied = |why| RepoError::new(RepoErrorKind::Denied, "read credentials", &name, why);
-    let why = "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a file";
-    let text = read_secret(&file, "read credentials", |e| denied(why).because(e))?;
-    let profile = options.profile.clone().or_else(|| variable("AWS_PROFILE"));
-    let why = "the profile is missing, or lacks aws_access_key_id or aws_secret_access_key";
-    profile_keys(&text, profile.as_deref().unwrap_or("default")).ok_or_else(|| denied(why))
-}
-
-/// The keys of a profile in the text of a credentials file.
-fn profile_keys(text: &str, profile: &str) -> Option<Credentials> {
-    let mut inside = false;
-    let mut keys = HashMap::new();
-    for line in text.lines().map(str::trim).filter(|l| !l.starts_with(['#', ';'])) {
-        if let Some(name) = line.strip_prefix('[').and_then(|l| l.strip_suffix(']')) {
-            inside = name.trim() == profile;
-        } else if let Some((key, value)) = line.split_once('=').filter(|_| inside) {
-            keys.insert(key.trim(), value.trim().to_owned());
-        }
-    }
-    let id = keys.remove("aws_access_key_id")?;
-    let secret = keys.remove("aws_secret_access_key")?;
-    Some(Credentials::new(id, secret, keys.remove("aws_session_token"), None, "file"))
 }
 
 /// Retries for one server, with a separate budget for each call. Clones share their state.
@@ -654,17 +804,6 @@ fn pause(attempts: u32) -> Duration {
 mod tests {
     use super::*;
     use std::cell::Cell;
-
-    #[test]
-    fn a_profile_is_found_among_others() {
-        let text = "# x\n[default]\naws_access_key_id = a\naws_secret_access_key=b=c\n\n[other]\naws_access_key_id=d\n";
-        let keys = profile_keys(text, "default").expect("found");
-        assert_eq!(
-            (keys.access_key_id(), keys.secret_access_key(), keys.session_token()),
-            ("a", "b=c", None)
-        );
-        assert!(profile_keys(text, "other").is_none() && profile_keys(text, "none").is_none());
-    }
 
     fn refused() -> RepoError {
         RepoError::new(RepoErrorKind::Unavailable, "read", "x", "it is overloaded")

@@ -10,40 +10,15 @@
 //! protects them.
 
 use crate::error::{Result, TransferError};
-use crate::index::{Index, IndexKey, encode_index};
-use crate::layout::run_record;
+use crate::index::{Index, encode_index};
+use crate::layout::{BackupKey, index_key};
 use crate::repository::Repository;
 use futures_util::future::BoxFuture;
-use serde::{Deserialize, Serialize};
-
-/// Names a run by its index key. The text form is `VOLUME/GENERATION-RUN`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct RunName(pub(crate) IndexKey);
-
-/// The text is not a valid run name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("invalid run name")]
-pub struct NoRunName;
-
-impl TryFrom<String> for RunName {
-    type Error = NoRunName;
-
-    fn try_from(text: String) -> Result<Self, NoRunName> {
-        IndexKey::parse("", &text).map(Self).ok_or(NoRunName)
-    }
-}
-
-impl From<RunName> for String {
-    fn from(name: RunName) -> Self {
-        name.0.tail()
-    }
-}
 
 /// Hooks that can stop a run before its backup becomes visible.
 pub trait RunGuard: Sync {
     /// Called once the run is open, before it stores anything. An error stops the run.
-    fn opened(&self, run: &RunName) -> impl Future<Output = Result<(), TransferError>> + Send;
+    fn opened(&self, run: &BackupKey) -> impl Future<Output = Result<(), TransferError>> + Send;
 
     /// Called once all blocks are stored. An error stops the run from publishing.
     fn publishes(&self) -> impl Future<Output = Result<(), TransferError>> + Send;
@@ -54,7 +29,7 @@ pub trait RunGuard: Sync {
 pub struct Unguarded;
 
 impl RunGuard for Unguarded {
-    async fn opened(&self, _run: &RunName) -> Result<(), TransferError> {
+    async fn opened(&self, _run: &BackupKey) -> Result<(), TransferError> {
         Ok(())
     }
 
@@ -66,11 +41,11 @@ impl RunGuard for Unguarded {
 /// Returns the index that one of `runs` published, if any.
 pub fn published<'a>(
     repo: &'a Repository,
-    runs: &'a [RunName],
+    runs: &'a [BackupKey],
 ) -> BoxFuture<'a, Result<Option<Index>>> {
     Box::pin(async move {
-        for RunName(key) in runs {
-            if let Some(index) = repo.index(key).await? {
+        for key in runs {
+            if let Some(index) = finish(repo, key).await? {
                 return Ok(Some(index));
             }
         }
@@ -80,14 +55,17 @@ pub fn published<'a>(
 
 /// Stops all of `runs` from publishing. If one has already published, returns its index. If the
 /// repository fails, only some runs may be buried.
-pub fn bury<'a>(repo: &'a Repository, runs: &'a [RunName]) -> BoxFuture<'a, Result<Option<Index>>> {
+pub fn bury<'a>(
+    repo: &'a Repository,
+    runs: &'a [BackupKey],
+) -> BoxFuture<'a, Result<Option<Index>>> {
     Box::pin(async move {
         let mut found = None;
-        for RunName(key) in runs {
-            let name = key.key();
+        for key in runs {
+            let name = index_key(key.id);
             // The existing object may be our own tombstone whose reply was lost. It holds no index.
             if !repo.backend.create(&name, encode_index(&repo.codec, &name, None)).await? {
-                found = found.or(repo.index(key).await?);
+                found = found.or(finish(repo, key).await?);
             }
         }
         repo.backend.settle().await?;
@@ -97,25 +75,20 @@ pub fn bury<'a>(repo: &'a Repository, runs: &'a [RunName]) -> BoxFuture<'a, Resu
 
 /// Deletes the records of `runs`, so that collection need not wait for them to time out. Call
 /// [`bury`] first: the tombstone keeps other runs from adopting blocks that are now unprotected.
-pub async fn forget(repo: &Repository, runs: &[RunName]) -> Result<()> {
-    for RunName(key) in runs {
-        repo.backend.delete(&run_record(key.run)).await?;
+/// Append-only keys leave the records to the collection.
+pub async fn forget(repo: &Repository, runs: &[BackupKey]) -> Result<()> {
+    for key in runs {
+        repo.backend.tidy(&key.record()).await?;
     }
     Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_of_runs_come_back() {
-        let name = RunName(IndexKey { volume: "ab-01".to_owned(), generation: 3, run: 7 });
-        let text = serde_json::to_string(&name).expect("text");
-        assert_eq!(text, "\"ab-01/0000000000000003-0000000000000007\"");
-        assert_eq!(serde_json::from_str::<RunName>(&text).expect("a name"), name);
-        for bad in ["\"\"", "\"ab\"", "\"ab/1-2\"", "7"] {
-            assert!(serde_json::from_str::<RunName>(bad).is_err(), "{bad}");
-        }
+/// Returns the index that a run has published, if any, and writes its links. The run may have died
+/// between the two.
+async fn finish(repo: &Repository, run: &BackupKey) -> Result<Option<Index>> {
+    let index = repo.index(run.id).await?;
+    if let Some(index) = &index {
+        repo.link(index).await?;
     }
+    Ok(index)
 }

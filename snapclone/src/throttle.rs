@@ -4,13 +4,14 @@
 
 use ogee_common::clock::{self, Instant};
 use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// A limit of bytes per second; none by default.
 #[derive(Debug, Default)]
 pub struct Throttle {
     /// Bytes per second; 0 is no limit.
-    rate: u64,
+    rate: AtomicU64,
     /// When the next request may pass.
     paid: Mutex<Option<Instant>>,
 }
@@ -18,16 +19,31 @@ pub struct Throttle {
 impl Throttle {
     /// At most `rate` bytes per second; 0 is no limit.
     pub fn new(rate: u64) -> Self {
-        Self { rate, paid: Mutex::default() }
+        Self { rate: rate.into(), paid: Mutex::default() }
+    }
+
+    /// Changes the rate for later requests.
+    pub(crate) fn set_rate(&self, rate: u64) {
+        self.rate.store(rate, Relaxed);
+    }
+
+    /// Waits out the time that the last request has taken in advance. Many short transfers with a
+    /// throttle each would otherwise have no limit.
+    pub(crate) async fn settle(&self) {
+        let paid = *self.paid.lock();
+        if let Some(until) = paid {
+            tokio::time::sleep_until(until).await;
+        }
     }
 
     /// Waits until `bytes` more may pass.
     pub async fn pass(&self, bytes: u64) {
-        if self.rate == 0 || bytes == 0 {
+        let rate = self.rate.load(Relaxed);
+        if rate == 0 || bytes == 0 {
             return;
         }
-        let micros = u64::try_from(u128::from(bytes) * 1_000_000 / u128::from(self.rate))
-            .unwrap_or(u64::MAX);
+        let micros =
+            u64::try_from(u128::from(bytes) * 1_000_000 / u128::from(rate)).unwrap_or(u64::MAX);
         let cost = Duration::from_micros(micros);
         let until = {
             let mut paid = self.paid.lock();
@@ -42,6 +58,18 @@ impl Throttle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn transfers_of_one_request_each_keep_their_rates_if_they_settle() {
+        let start = clock::now();
+        for rate in [1000, 500, 100] {
+            let throttle = Throttle::default();
+            throttle.set_rate(rate);
+            throttle.pass(1000).await;
+            throttle.settle().await;
+        }
+        assert_eq!(start.elapsed().as_secs(), 1 + 2 + 10);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_rate_is_kept() {

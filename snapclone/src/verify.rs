@@ -44,7 +44,8 @@ impl VerifyReport {
 }
 
 /// Verifies every `sample`th block of a backup (1 means all). Fails if the repository is
-/// unreachable. Damage is not an error: it is in the report.
+/// unreachable. Damage is not an error: it is in the report, and the backup is marked as damaged.
+/// A complete pass without damage takes that mark away.
 pub async fn verify(
     repo: &Repository,
     index: &Index,
@@ -94,6 +95,11 @@ pub async fn verify(
     }
     if whole && let Err(error) = merkle.check(index) {
         report.note(error)?;
+    }
+    if report.damaged > 0 {
+        repo.mark_damaged(&index.key()).await;
+    } else if sample == 1 {
+        repo.mark_whole(&index.key()).await?;
     }
     Ok(report)
 }

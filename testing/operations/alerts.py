@@ -159,11 +159,14 @@ def disk_faults(alerts, host, archived):
 def backup_faults(alerts, snapclone):
     """The backup host dies, and comes back without its disk."""
     snapclone.kill()
-    alerts.expect("BackupOverdue", schedule="archive")
+    alerts.expect("BackupOverdue PolicyFailing")
+    assert query('ALERTS{alertname="OgeeBackupOverdue", volume="archive"}')
     os.rename("backups", "unmounted")
     snapclone = start_snapclone()
-    alerts.expect("BackupOverdue RepositoryUnusable BackupsFail")
-    text("backup schedule rm archive")
+    text("policy set often --volume archive")
+    text("backup verify archive --repo main --detach")
+    alerts.expect("BackupOverdue PolicyFailing RepositoryUnusable BackupsFail VolumesUncovered")
+    text("policy rm often")
     snapclone.kill()
 
 
@@ -249,8 +252,9 @@ def story():
     archived = wait_for("data", lambda: first_data(one))
     text(f"backup init --repo file://{Path.cwd()}/backups")
     snapclone = start_snapclone()
-    text("backup schedule set archive --repo main --every 10s --keep-last 100")
-    ogee("volume create vm1 --size 16M")
+    ogee("volume create vm1 --size 16M --label backup=no")
+    policy = "policy create often --all --except-label backup=no --repo main --keep last=100"
+    text([*policy.split(), "--cron", "*/10 * * * * *"])
     guest = Guest("vm1", "--metrics", GUEST).start(iops=10)
 
     targets = [f"{host.ip}:{port}" for host in hosts for port in (MDS_METRICS, DISK_METRICS)]

@@ -155,7 +155,7 @@ def make(cluster):
     create("trashed", MIB)
     change("trashed", "a", (0, 4096))
     ogee("volume rm trashed")
-    ogee("backup schedule set vm --repo main --every 1d --keep-last 3")
+    ogee("policy create nightly --all --at 02:00 --paused --repo main --keep last=3")
     cluster.stop()
     checkpoints = cluster.check_disks()
 
@@ -194,7 +194,7 @@ def check(cluster, archive):
     assert info["sector_bytes"] == 4096 and info["labels"] == {"team": "db"}, info
     assert info["limits"]["iops"]["rate"] == 5000, info
     assert [tenant["quota"]["volumes"] for tenant in ogee("tenant ls")] == [10]
-    assert len(ogee("backup schedule ls")) == 1
+    assert len(ogee("policy ls")) == 1
 
     say("finalise and write")
     ogee("cluster upgrade --finalize")

@@ -200,6 +200,24 @@ def one_byte_of_data_prevents_a_format(n1, _):
     run("ogee export k8s/byte - | cmp - byte.raw")
 
 
+def a_handle_reaches_the_restored_volume_that_has_adopted_it(n1, _):
+    repo = f"--repo file://{os.getcwd()}/repo"
+    use = Use(n1, create("lost", 8), BLOCK).up()
+    use.write("kept")
+    use.down()
+    ogee(f"backup init {repo}")
+    ogee(f"backup create k8s/lost {repo}")
+    ogee("volume rm k8s/lost --now")
+    ogee(f"restore {use.volume} k8s/lost {repo}")
+    refused("NOT_FOUND", Use, n1, use.volume, BLOCK)
+    ogee("volume adopt k8s/lost")
+    same(Use(n1, use.volume, BLOCK).up().read(), "kept")
+    snapshot = twice(controller.CreateSnapshot, volume=use.volume, name="since").snapshot
+    same(snapshot.volume, use.volume)
+    use.down()
+    twice(controller.DeleteVolume, id=use.volume)
+
+
 def data_that_cannot_be_read_prevents_a_format(n1, _):
     """Zeros replace the data on all replicas, so only its checksums show that there was any."""
     page = os.urandom(4096)
@@ -341,6 +359,7 @@ def test():
         a_block_volume_migrates,
     ]
     slow = [
+        a_handle_reaches_the_restored_volume_that_has_adopted_it,
         data_that_cannot_be_read_prevents_a_format,
         the_plugin_repairs_mappings_without_being_called,
         a_machine_starts_elsewhere_once_its_dead_node_is_fenced,

@@ -36,7 +36,7 @@ def same(found, wanted):
 
 def by_id(handle):
     """What `ogee` calls the volume with this handle."""
-    return "id:" + handle.split("-")[1]
+    return "disk:" + handle
 
 
 def join(role, name, options=""):

@@ -91,7 +91,7 @@ const DOCUMENTED: &[&str] = &[
     "ogee bench --vhost-socket /tmp/s --num-queues 4 --numjobs 4 --rw randread --iodepth 128",
     "ogee backup init --repo main --detach",
     "ogee backup create db/data db/log --repo main --detach",
-    "ogee backup schedule set db/data db/log --group db --repo main --every 1h --keep-hourly 24",
+    "ogee policy create db --folder db --together --cron @hourly --repo main --keep hourly=24",
     "ogee backup drill vm1 --repo main --repo-config f --boot --expect x --boot-timeout 9 --memory 512 --qemu q --firmware f --accel tcg --report r",
     "ogee mds --config f",
     "ogee mds ls --json",
@@ -227,13 +227,17 @@ fn the_commands_that_take_volumes_are_known() {
     // They leave their work to snapclone, or are about files, backups and devices of this host.
     let others = [
         "ogee backup create --detach",
+        "ogee backup export --force",
         "ogee backup gc --detach",
         "ogee backup init --detach",
+        "ogee backup lock --detach",
+        "ogee backup prune --detach",
         "ogee backup rm --detach",
         "ogee backup rm --force",
         "ogee backup verify --detach",
         "ogee export --force",
         "ogee nbd unmap --force",
+        "ogee policy run --detach",
         "ogee restore --detach",
     ];
     let mut expected: Vec<&str> = taking.into_iter().chain(others).collect();

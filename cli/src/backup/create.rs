@@ -1,27 +1,30 @@
-//! `ogee backup create`.
+//! `ogee backup create` runs [`Backup`], or leaves that to a task.
 //!
 //! The source must not change during the copy, so a volume named without a snapshot gets a
 //! temporary one. Several such volumes are snapshotted at one consistency point. After `kill -9`
-//! these snapshots (named `backup-*`) remain until the user deletes them.
+//! the MDS deletes these snapshots.
 
 use super::repo_args::{RepoArgs, transfer_failed};
-use crate::connect::{Context, end_reading};
-use crate::open::open_volume;
-use crate::output::{Progress, elapsed_seconds, joined};
+use crate::connect::Context;
+use crate::error::{CliError, ErrorKind};
+use crate::output::{Output, Progress, elapsed_seconds, joined};
 use crate::sdk_error::call_failed;
 use crate::{Result, task};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_cli_support::lookup::{by_id, snapshots, stat};
-use ogee_client::{BlockDevice, Cluster, OpenMode};
-use ogee_common::name::{VolumeRef, id_text, parse_id};
+use ogee_cli_support::lookup::stat;
+use ogee_client::{Cluster, MdsClient};
+use ogee_common::name::{TEMPORARY_SNAPSHOT, VolumeRef, id_text};
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_common::{clock, rng};
 use ogee_os::signals::StopSignals;
 use ogee_proto::Work;
 use ogee_proto::mds::{self as m, BackupTask, GroupTask};
-use ogee_snapclone::service::is_reserved_snapshot;
-use ogee_snapclone::{ExportReport, Repository, Source, Throttle, export};
+use ogee_snapclone::{
+    Backup, BackupError, BackupId, BackupProgress, BackupReason, ExportReport, Throttle, Unguarded,
+    delete_snapshot, find_snapshot, renew_snapshots, take_snapshots,
+};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 #[derive(Debug, Clone, Args)]
@@ -45,7 +48,7 @@ pub(crate) struct CreateArgs {
 
 #[derive(Debug, Serialize)]
 struct CreatedBackup {
-    backup: String,
+    backup: BackupId,
     volume: String,
     snapshot: String,
     generation: u64,
@@ -73,34 +76,36 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
         return leave(context, &cluster, args).await;
     }
     let repo = args.repo.open(context).await?;
-    let (names, taken) = snapshots_of(&cluster, &args.sources).await?;
-    let throttle = Throttle::new(args.throttle.unwrap_or(0));
+    let mds = cluster.mds();
+    let (all, taken) = snapshots_of(mds, &args.sources).await.map_err(backup_failed)?;
+    let bars = ProgressBars { out: context.out, current: Mutex::default() };
+    let backup = Backup {
+        cluster: &cluster,
+        repo: &repo,
+        repository: &args.repo.repo,
+        reason: BackupReason::Manual,
+        retention: None,
+        full: args.full,
+        throttle: &Throttle::new(args.throttle.unwrap_or(0)),
+        progress: &bars,
+    };
     let copy_all = async {
         let mut reports = vec![];
-        for (name, given) in names.iter().zip(&args.sources) {
-            let copied = copy(context, &cluster, &repo, name, (&args, &throttle)).await;
-            reports.push(if names.len() > 1 { copied.context(given.to_string()) } else { copied }?);
+        for (snapshot, given) in all.iter().zip(&args.sources) {
+            let copied = copy(&backup, snapshot, &all).await;
+            reports.push(if all.len() > 1 { copied.context(given.to_string()) } else { copied }?);
         }
         Ok(reports)
     };
     let done = tokio::select! {
         done = copy_all => done,
+        never = renew_snapshots(mds, &taken) => match never {},
         () = signals.wait() => Err(fail::failure("interrupted; the next backup of the volume resumes from here")),
     };
-    // By id, because a volume may have been renamed or deleted meanwhile.
-    for m::Snapshot { volume, name: snapshot, .. } in taken {
-        let path = id_text(volume);
-        let name = format!("{path}@{snapshot}");
-        let request = m::DeleteSnapshotRequest { path, name: snapshot };
-        let gone = match cluster.mds().delete_snapshot(request.clone()).await {
-            // An operator may not delete for good.
-            Err(e) if e.kind == ogee_proto::MdsErrorKind::Denied => {
-                cluster.mds().trash_snapshot(request).await.map(drop)
-            }
-            gone => gone,
-        };
-        if let Err(e) = gone {
-            context.out.warn(&call_failed(&format!("delete snapshot {name}"), &e).chain());
+    bars.finish();
+    for m::Snapshot { volume, name, .. } in taken {
+        if let Err(error) = delete_snapshot(mds, &id_text(volume), &name).await {
+            context.out.warn(&format!("{error}; the cluster will delete it"));
         }
     }
     let reports = done?;
@@ -129,8 +134,11 @@ async fn leave(context: &Context, cluster: &Cluster, mut args: CreateArgs) -> Re
     }
     let repository = args.repo.name(context)?;
     for source in &args.sources {
-        match source.snapshot {
-            Some(_) => drop(find(cluster, source).await?),
+        match &source.snapshot {
+            Some(name) => {
+                let found = find_snapshot(cluster.mds(), source.path.as_str(), name).await;
+                found.map_err(backup_failed)?;
+            }
             None => drop(stat(cluster.mds(), &source.path).await?),
         }
     }
@@ -142,8 +150,7 @@ async fn leave(context: &Context, cluster: &Cluster, mut args: CreateArgs) -> Re
             snapshot: snapshot.clone(),
             throttle,
             full,
-            keep: None,
-            reserved_snapshot: snapshot.as_deref().is_some_and(is_reserved_snapshot),
+            policy: None,
         }),
         several if several.iter().any(|source| source.snapshot.is_some()) => {
             let text = "--detach backs up several volumes from one consistency point; omit the snapshot names, or run one command per snapshot";
@@ -151,85 +158,87 @@ async fn leave(context: &Context, cluster: &Cluster, mut args: CreateArgs) -> Re
         }
         several => {
             let volumes = several.iter().map(|source| source.path.to_string()).collect();
-            Work::Group(GroupTask { volumes, group: String::new(), throttle, full, keep: None })
+            Work::Group(GroupTask { volumes, throttle, full, policy: None })
         }
     };
     task::leave(context, &work, repository).await
 }
 
 /// Snapshots, at one consistency point, all sources that name no snapshot. Returns all snapshots to
-/// copy, by id, and the temporary ones among them.
+/// copy, and the temporary ones among them.
 async fn snapshots_of(
-    cluster: &Cluster,
+    mds: &MdsClient,
     sources: &[VolumeRef],
-) -> Result<(Vec<VolumeRef>, Vec<m::Snapshot>)> {
+) -> std::result::Result<(Vec<m::Snapshot>, Vec<m::Snapshot>), BackupError> {
     let mut existing = vec![];
-    for source in sources {
-        existing.push(match source.snapshot {
-            Some(_) => Some(find(cluster, source).await?),
+    for VolumeRef { path, snapshot } in sources {
+        existing.push(match snapshot {
+            Some(name) => Some(find_snapshot(mds, path.as_str(), name).await?),
             None => None,
         });
     }
-    let name = format!("backup-{:016x}", rng::nonzero_u64());
-    let named =
-        |source: &VolumeRef| VolumeRef { path: source.path.clone(), snapshot: Some(name.clone()) };
-    let taken: Vec<VolumeRef> =
-        sources.iter().filter(|source| source.snapshot.is_none()).map(named).collect();
-    let request =
-        |of: &VolumeRef| m::CreateSnapshotRequest { path: of.path.to_string(), name: name.clone() };
-    let made = match &taken[..] {
-        [] => Ok(vec![]),
-        [one] => cluster.mds().create_snapshot(request(one)).await.map(|made| vec![made]),
-        several => {
-            let group =
-                m::CreateSnapshotGroupRequest { members: several.iter().map(request).collect() };
-            cluster.mds().create_snapshot_group(group).await.map(|made| made.snapshots)
-        }
-    };
-    let made = made.context(format!("create snapshot {}", joined(&taken, ", ")))?;
-    let mut new = made.iter();
-    let all = existing.iter().filter_map(|found| found.as_ref().or_else(|| new.next()));
-    let all = all.map(|one| VolumeRef { path: by_id(one.volume), snapshot: Some(id_text(one.id)) });
-    Ok((all.collect(), made))
+    let live = sources.iter().filter(|source| source.snapshot.is_none());
+    let live: Vec<String> = live.map(ToString::to_string).collect();
+    let name = format!("{TEMPORARY_SNAPSHOT}{:016x}", rng::nonzero_u64());
+    let taken = take_snapshots(mds, &live, &name).await?;
+    let mut new = taken.iter().cloned();
+    let all = existing.into_iter().filter_map(|found| found.or_else(|| new.next())).collect();
+    Ok((all, taken))
 }
 
-/// Looks up a snapshot, by name or by id.
-async fn find(cluster: &Cluster, wanted: &VolumeRef) -> Result<m::Snapshot> {
-    let name = wanted.snapshot.as_deref().unwrap_or_default();
-    let volume = wanted.path.as_str();
-    let all = snapshots(cluster.mds(), &wanted.path).await?;
-    let found = all.into_iter().find(|one| one.name == name || Some(one.id) == parse_id(name));
-    found.ok_or_else(|| {
-        fail::not_found(format!("there is no snapshot {name:?} of volume {volume:?}"))
-    })
+fn backup_failed(error: BackupError) -> CliError {
+    match error {
+        BackupError::NoSnapshot { .. } => fail::not_found(error.to_string()),
+        BackupError::Call { action, error } => call_failed(&action, &error),
+        BackupError::Open(error) => CliError::caused(ErrorKind::Failure, "open a snapshot", error),
+        BackupError::Transfer(error) => transfer_failed(error),
+    }
+}
+
+/// One bar for each snapshot in turn.
+struct ProgressBars {
+    out: Output,
+    current: Mutex<Option<Progress>>,
+}
+
+impl ProgressBars {
+    fn finish(&self) {
+        if let Some(bar) = self.current.lock().take() {
+            bar.finish();
+        }
+    }
+}
+
+impl BackupProgress for ProgressBars {
+    fn begin(&self, snapshot: &m::Snapshot, is_parent: bool) {
+        self.finish();
+        let label = if is_parent { "parent" } else { "backup" };
+        *self.current.lock() = Some(Progress::new(label, snapshot.size_bytes, self.out.json));
+    }
+
+    fn advance(&self, bytes: u64) {
+        if let Some(bar) = &*self.current.lock() {
+            bar.advance(bytes);
+        }
+    }
+
+    fn warn(&self, text: &str) {
+        self.finish();
+        self.out.warn(text);
+    }
 }
 
 async fn copy(
-    context: &Context,
-    cluster: &Cluster,
-    repo: &Repository,
-    name: &VolumeRef,
-    (args, throttle): (&CreateArgs, &Throttle),
+    backup: &Backup<'_>,
+    snapshot: &m::Snapshot,
+    all: &[m::Snapshot],
 ) -> Result<CreatedBackup> {
     let start = clock::now();
-    let status = cluster.mds().cluster_status().await.context("get the cluster status")?;
-    let found = find(cluster, name).await?;
-    let volume = open_volume(cluster, name, OpenMode::ReadOnly).await?;
-    let source = Source {
-        cluster: hex::encode(&status.cluster),
-        volume_id: volume.attach_info().volume.0,
-        volume: found.volume_path,
-        snapshot: found.name,
-        snapshot_unix_ms: found.created_unix_ms,
-        positions: volume.positions(),
-        full: args.full,
-    };
-    let progress = Progress::new("backup", volume.info().size_bytes, context.out.json);
-    let copied =
-        Box::pin(export(repo, &volume, source, throttle, |bytes| progress.advance(bytes))).await;
-    end_reading(context, &volume, &progress).await;
     let ExportReport { index, new_blocks, read_bytes, kept_bytes } =
-        copied.map_err(transfer_failed)?;
+        backup.copy(snapshot, all, &Unguarded).await.map_err(backup_failed)?;
+    if let Err(error) = backup.note(&index).await {
+        backup.progress.warn(&error.to_string());
+    }
     Ok(CreatedBackup {
         backup: index.id,
         volume: index.volume,

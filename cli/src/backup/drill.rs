@@ -5,7 +5,7 @@
 //! volume. All reads go through the cluster, and every block read is checked against the backup's
 //! Merkle root. The report of a failed drill goes only to the `--report` file.
 
-use super::repo_args::{RepoArgs, open_configured, repo_failed, transfer_failed};
+use super::repo_args::{ReadArgs, is_url, repo_failed, transfer_failed};
 use crate::open::close_volume;
 use crate::output::{Progress, date, elapsed_ms, elapsed_seconds, milliseconds};
 use crate::sdk_error::call_failed;
@@ -16,14 +16,16 @@ use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::lookup::open_to_write;
 use ogee_cli_support::staging::{VolumeSpec, create_on, volume_bytes_for};
 use ogee_cli_support::work::unless_stopped;
-use ogee_client::{BlockDevice, Cluster};
-use ogee_common::name::VolumePath;
+use ogee_client::{BlockDevice, Cluster, IoErrorKind};
+use ogee_common::name::{VolumePath, staging_path};
 use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
 use ogee_image::boot::BootArgs;
 use ogee_os::signals::StopSignals;
 use ogee_proto::mds as m;
-use ogee_snapclone::{Index, Repositories, Repository, compare, parent_of};
+use ogee_snapclone::{
+    Index, RepoErrorKind, Repositories, Repository, TransferError, compare, parent_of,
+};
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -51,7 +53,7 @@ pub(crate) struct DrillArgs {
     boot: BootArgs,
     /// The repository, or its name in --repo-config
     #[command(flatten)]
-    repo: RepoArgs,
+    repo: ReadArgs,
 }
 
 /// The fields about the backup stay empty if the drill fails before it finds one.
@@ -85,7 +87,7 @@ struct DrillReport {
 
 impl DrillReport {
     fn describe(&mut self, index: &Index) {
-        self.backup.clone_from(&index.id);
+        self.backup = index.id.to_string();
         self.volume.clone_from(&index.volume);
         self.snapshot.clone_from(&index.snapshot);
         self.snapshot_unix_ms = index.snapshot_unix_ms;
@@ -149,12 +151,14 @@ async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) ->
     if args.boot.boot {
         args.boot.check().await?;
     }
-    let (name, repositories, repo) = repository(context, &args.repo).await?;
-    let index = repo.find(&args.backup).await.map_err(repo_failed)?;
+    let (repo, index) = args.repo.find(context, &args.backup).await?;
+    let name = if is_url(&args.repo.repo) { UNNAMED } else { &args.repo.repo }.to_owned();
+    let repositories = Repositories::new([(name.clone(), args.repo.location(context)?)]);
     report.describe(&index);
     let cluster = context.copying_cluster_with(repositories)?;
-    let path = VolumePath::parse(&format!("drill-{:016x}", rng::nonzero_u64()))
-        .or_failure("name the volume")?;
+    // Policies and site records leave out a volume with such a name.
+    let path = staging_path(&format!("drill-{:016x}", rng::nonzero_u64()), None);
+    let path = VolumePath::parse(&path).or_failure("name the volume")?;
     let trying = try_out(context, &cluster, (&path, &name), (&repo, &index), (args, report));
     let tried = unless_stopped(&mut signals, Box::pin(trying)).await;
     // Always remove: an interrupted create may have succeeded.
@@ -166,21 +170,6 @@ async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) ->
         (Err(e), Err(left)) => Err(e.with_advice(&left.chain())),
         (tried, removed) => tried.and(removed),
     }
-}
-
-/// Returns the name to register in the cluster, the client's repository list, and the open
-/// repository.
-async fn repository(
-    context: &Context,
-    args: &RepoArgs,
-) -> Result<(String, Repositories, Repository)> {
-    if super::repo_args::is_url(&args.repo) {
-        let all = Repositories::new([(UNNAMED.to_owned(), args.location(context)?)]);
-        return Ok((UNNAMED.to_owned(), all, args.open(context).await?));
-    }
-    let name = args.name(context)?;
-    let (all, repo) = open_configured(context, &name).await?;
-    Ok((name, all, repo))
 }
 
 /// Restores, checks and boots.
@@ -202,10 +191,11 @@ async fn try_out(
         pool: &args.pool,
         sector_bytes: args.sector_size.unwrap_or(index.sector_bytes),
     };
-    create_on(cluster, &spec, parent_of(index, repository).map_err(repo_failed)?).await?;
+    let backup = parent_of(index, repository, repo.as_of_unix_ms()).map_err(repo_failed)?;
+    create_on(cluster, &spec, backup).await?;
     // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
     // it left a record or a mark in the repository.
-    repo.refuse_removed(index.backup_id()).await.map_err(repo_failed)?;
+    repo.refuse_removed(index.id).await.map_err(repo_failed)?;
     let volume = open_to_write(cluster, path).await?;
     report.restore_ms = elapsed_ms(start);
     report.sector_bytes = volume.info().sector_bytes;
@@ -214,6 +204,9 @@ async fn try_out(
     let advance = |bytes| progress.advance(bytes);
     let compared = Box::pin(compare(repo, index, &volume, args.sample, advance)).await;
     progress.finish();
+    if compared.as_ref().is_err_and(is_damage) {
+        repo.mark_damaged(&index.key()).await;
+    }
     let compared = compared.map_err(transfer_failed)?;
     report.checked_bytes = compared.data_bytes;
     report.check_seconds = elapsed_seconds(start);
@@ -225,6 +218,15 @@ async fn try_out(
         report.boot_seconds = Some(milliseconds(args.boot.run(&volume).await?) / 1000.0);
     }
     close_volume(&volume).await
+}
+
+/// The volume is new, so whatever it cannot read is missing or wrong in the backup.
+fn is_damage(error: &TransferError) -> bool {
+    match error {
+        TransferError::Repo(error) => error.kind == RepoErrorKind::Corrupt,
+        TransferError::Volume(error) => error.kind == IoErrorKind::Corrupt,
+        TransferError::Withdrawn => false,
+    }
 }
 
 /// Deletes the volume if it exists, even if it is still attached.

@@ -1,43 +1,31 @@
-//! `ogee backup ls`, `show`, `verify`, `rm` and `gc`.
+//! `ogee backup ls`, `show` and `verify`.
 
-use super::repo_args::{RepoArgs, repo_failed};
+use super::find::with_any_cluster;
+use super::repo_args::{ReadArgs, repo_failed};
 use crate::output::{Progress, counted, date, elapsed_seconds, table};
 use crate::{Context, Result, task};
 use clap::Args;
-use ogee_cli_support::duration;
-use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_client::MdsClient;
+use ogee_cli_support::fail;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
 use ogee_proto::Work;
-use ogee_proto::mds::{GcTask, RemoveTask, VerifyTask};
+use ogee_proto::mds::VerifyTask;
 use ogee_snapclone::service::BackupView;
-use ogee_snapclone::{BackupDependents, BackupId, Repository, collect};
-use std::time::Duration;
+use ogee_snapclone::{Asker, RepoError, Repository, Start};
 
-/// A run sends a heartbeat every 30 s. After an hour without one it counts as dead.
-const ABANDON_AFTER_SECONDS: u64 = 3600;
+/// Backups in the table of `backup ls`, unless the user asks for more.
+const TABLE_ROWS: usize = 100;
+/// Backups that `backup ls` reads at once.
+const PAGE_ROWS: usize = 500;
 
 /// Arguments that name one backup.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OneArgs {
-    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
+    /// A backup's id or its first digits; or for the newest, a volume's name or disk id, with an
+    /// optional @SNAPSHOT
     pub backup: String,
     #[command(flatten)]
-    pub repo: RepoArgs,
-}
-
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RmArgs {
-    #[command(flatten)]
-    one: OneArgs,
-    /// Run in the background as a snapclone task; --repo names a repository in its configuration
-    #[arg(long)]
-    detach: bool,
-    /// Skip the check for lazily restored volumes that depend on the backup; they lose all data
-    /// that is not hydrated yet
-    #[arg(long, conflicts_with = "detach")]
-    force: bool,
+    pub repo: ReadArgs,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -45,7 +33,7 @@ pub(crate) struct VerifyArgs {
     #[command(flatten)]
     one: OneArgs,
     /// Run in the background as a snapclone task; --repo names a repository in its configuration
-    #[arg(long)]
+    #[arg(long, conflicts_with = "as_of")]
     detach: bool,
     /// Check every Nth block only
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]
@@ -53,52 +41,95 @@ pub(crate) struct VerifyArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct GcArgs {
-    /// Abandon unfinished backups without a heartbeat for this long; one that is still running then
-    /// fails safely
-    #[arg(long, default_value_t = ABANDON_AFTER_SECONDS, value_name = "DURATION")]
-    #[arg(value_parser = duration::SECONDS.parser::<u64>(0..=u32::MAX))]
-    abandon_after: u64,
-    /// Run in the background as a snapclone task; --repo names a repository in its configuration
-    #[arg(long)]
-    detach: bool,
+pub(crate) struct LsArgs {
+    /// Only those of the volume with this disk id, or of all that have or had this name
+    volume: Option<String>,
+    /// Only the newest N [default: 100; with --json, all]
+    #[arg(long, value_name = "N")]
+    limit: Option<std::num::NonZeroUsize>,
+    /// All of them; each costs one request
+    #[arg(long, conflicts_with = "limit")]
+    all: bool,
     #[command(flatten)]
-    repo: RepoArgs,
+    repo: ReadArgs,
 }
 
-/// Warns about damaged indexes and lists the rest.
-pub(crate) async fn ls(context: &Context, repo: &RepoArgs) -> Result<()> {
-    let repo = repo.open(context).await?;
-    let mut backups = Vec::new();
-    for found in repo.backups().await.map_err(repo_failed)? {
-        match found {
-            Ok(index) => backups.push(BackupView::from(index)),
-            Err(e) => context.out.warn(&repo_failed(e).chain()),
-        }
-    }
+/// Lists the newest backups, oldest first.
+pub(crate) async fn ls(context: &Context, args: &LsArgs) -> Result<()> {
+    // A script must not take a part for the whole.
+    let default = if args.all || context.out.json { usize::MAX } else { TABLE_ROWS };
+    let limit = args.limit.map_or(default, usize::from);
+    let repo = args.repo.open(context).await?;
+    let (backups, has_older) = with_any_cluster(context, async |asker| {
+        newest(&repo, args.volume.as_deref(), limit, asker).await
+    })
+    .await?;
     context.out.result(&backups, |list| {
-        table(list)
+        let rows = table(list)
             .column("BACKUP", |b| &b.backup)
             .column("VOLUME", |b| &b.volume)
-            .column("SNAPSHOT", |b| &b.snapshot)
-            .column("MADE", |b| date(b.made_unix_ms))
+            .column("DISK", |b| &b.disk)
+            .column("TAKEN", |b| date(b.snapshot_unix_ms))
             .column("SIZE", |b| ByteLen(b.size_bytes))
             .column("DATA", |b| ByteLen(b.data_bytes))
             .column("STORED", |b| ByteLen(b.stored_bytes))
-            .counted("backup")
+            .column("STATE", state)
+            .column("SNAPSHOT", |b| &b.snapshot)
+            .counted("backup");
+        let older = if has_older { "; for older ones, name a volume or use --all" } else { "" };
+        format!("{rows}{older}")
     })
 }
 
+/// The newest `limit` backups, oldest first, and whether there are older ones. Reads them in
+/// pages, because all indexes together can be large.
+async fn newest(
+    repo: &Repository,
+    volume: Option<&str>,
+    limit: usize,
+    asker: &Asker<'_>,
+) -> std::result::Result<(Vec<BackupView>, bool), RepoError> {
+    let mut backups = Vec::new();
+    let mut next = Some(Start::Newest);
+    while let Some(start) = next.filter(|_| backups.len() < limit) {
+        let page = repo.list(volume, start, PAGE_ROWS.min(limit - backups.len()), asker).await?;
+        backups.extend(page.backups.into_iter().map(BackupView::from));
+        next = page.next.map(Start::After);
+    }
+    backups.reverse();
+    Ok((backups, next.is_some()))
+}
+
+const fn state(backup: &BackupView) -> &'static str {
+    if backup.damaged { "damaged" } else { "ok" }
+}
+
 pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<()> {
-    let view = BackupView::from(args.repo.find(context, &args.backup).await?.1);
+    let (repo, index) = args.repo.find_to_read(context, &args.backup).await?;
+    let view = BackupView::from(repo.listed(index).await.map_err(repo_failed)?);
     context.out.result(&view, |v| {
-        format!(
-            "backup      {}\nvolume      {} ({} of cluster {})\nsnapshot    {}, {}\nmade        {}, generation {}\n\
-             size        {}\ndata        {}, in blocks of {}\nadded       {}, {} as stored\nroot        {}",
-            v.backup, v.volume, v.volume_id, v.cluster, v.snapshot, date(v.snapshot_unix_ms), date(v.made_unix_ms),
-            v.generation, ByteLen(v.size_bytes), ByteLen(v.data_bytes), ByteLen(u64::from(v.block_bytes)),
-            ByteLen(v.new_bytes), ByteLen(v.stored_bytes), v.root,
-        )
+        let reason = match v.policy {
+            Some(policy) => format!("by policy {policy}"),
+            None if v.only_parent => "as the parent of clones".to_owned(),
+            None => "on request".to_owned(),
+        };
+        let block = ByteLen(u64::from(v.block_bytes));
+        let mut lines = vec![
+            format!("backup      {}", v.backup),
+            format!("state       {}", state(v)),
+            format!("volume      {}, disk {}", v.volume, v.disk),
+            format!("snapshot    {}, {}", v.snapshot, date(v.snapshot_unix_ms)),
+            format!("made        {}, {reason}", date(v.made_unix_ms)),
+            format!("size        {}", ByteLen(v.size_bytes)),
+            format!("data        {}, in blocks of {block}", ByteLen(v.data_bytes)),
+            format!("added       {}, {} as stored", ByteLen(v.new_bytes), ByteLen(v.stored_bytes)),
+            format!("root        {}", v.root),
+        ];
+        lines.extend(v.owner.iter().map(|owner| format!("owner       {owner}")));
+        lines.extend(v.labels.iter().map(|(key, value)| format!("label       {key}={value}")));
+        lines.extend(v.parent.iter().map(|parent| format!("clone of    backup {parent}")));
+        lines.extend(v.consistency_point.iter().map(|point| format!("group       {point}")));
+        lines.join("\n")
     })
 }
 
@@ -111,7 +142,7 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
         });
         return task::leave(context, &work, args.one.repo.name(context)?).await;
     }
-    let (repo, index) = args.one.repo.find(context, &args.one.backup).await?;
+    let (repo, index) = args.one.repo.find_to_read(context, &args.one.backup).await?;
     let progress = Progress::new("verify", index.size_bytes, context.out.json);
     let start = clock::now();
     let report =
@@ -119,6 +150,9 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
     progress.finish();
     let report = report.map_err(repo_failed)?;
     if report.damaged > 0 {
+        if let Ok(mds) = context.mds() {
+            repo.report_loss(&index.key(), &mds, &args.one.repo.repo).await;
+        }
         let objects = counted(report.damaged, "object");
         let text = format!("backup {} is damaged: {objects} missing or damaged", index.id);
         let error = match report.damage.into_iter().next() {
@@ -133,70 +167,4 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
     let whole = if args.sample == 1 { "is whole" } else { "shows no damage" };
     let read = ByteLen(report.bytes);
     context.out.result(&result, |_| format!("backup {} {whole}: {read} read", index.id))
-}
-
-/// Runs `backup rm`. A damaged backup must be named by its full id. Asks the cluster whether a
-/// volume depends on the backup. If no cluster is configured, as on a host that only holds the
-/// repository, relies on the pins in the repository and warns.
-pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
-    let RmArgs { one: args, detach, force } = args;
-    if *detach {
-        let work = Work::Remove(RemoveTask { backup: args.backup.clone() });
-        return task::leave(context, &work, args.repo.name(context)?).await;
-    }
-    let repo = args.repo.open(context).await?;
-    let is_whole_id = args.backup.len() == 16 && args.backup.bytes().all(|b| b.is_ascii_hexdigit());
-    let id = match u64::from_str_radix(&args.backup, 16) {
-        Ok(id) if is_whole_id => BackupId(id),
-        _ => repo.find(&args.backup).await.map_err(repo_failed)?.backup_id(),
-    };
-    // Set up the connection first, so that bad settings fail before the removal starts.
-    let cluster = if *force || !context.names_cluster() { None } else { Some(context.mds()?) };
-    let removal = repo.begin_removal(id).await.map_err(repo_failed)?;
-    if !*force && let Err(refused) = refuse_needed(&repo, cluster.as_deref(), id).await {
-        if let Err(e) = removal.take_back().await {
-            let action = "cancel the removal; ogee backup gc cancels it after an hour";
-            context.out.warn(&repo_failed(e).within(action).chain());
-        }
-        return Err(refused);
-    }
-    removal.carry_out().await.map_err(repo_failed)?;
-    if cluster.is_none() && !*force {
-        context.out.warn(
-            "no cluster is named, so none was asked whether a volume depends on the backup (--mds)",
-        );
-    }
-    context.out.result(&serde_json::json!({"removed": id.to_string()}), |_| format!("removed {id}"))
-}
-
-/// Fails if a volume depends on the backup, or if the MDS cannot be asked.
-async fn refuse_needed(repo: &Repository, mds: Option<&MdsClient>, id: BackupId) -> Result<()> {
-    let own = match mds {
-        Some(mds) => BackupDependents::ask(mds).await,
-        None => Ok(BackupDependents::default()),
-    };
-    let own = own.context("ask whether a volume depends on the backup");
-    let advice = "nothing was removed; to skip the check: ogee backup rm --force";
-    let own = own.map_err(|e| e.with_advice(advice))?;
-    let why = repo.why_needed(id, &own).await.map_err(repo_failed)?;
-    why.map_or(Ok(()), |why| Err(fail::conflict(why)))
-}
-
-pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {
-    if args.detach {
-        let work = Work::Gc(GcTask { abandon_after_seconds: args.abandon_after });
-        return task::leave(context, &work, args.repo.name(context)?).await;
-    }
-    let repo = args.repo.open(context).await?;
-    let done = collect(&repo, Duration::from_secs(args.abandon_after)).await;
-    let report = done.map_err(|e| repo_failed(e).within("collect garbage"))?;
-    let result = serde_json::json!({
-        "blocks_deleted": report.blocks, "blocks_kept": report.kept_blocks, "backups_deleted": report.backups,
-        "runs_given_up": report.runs_given_up, "removals_given_up": report.removals_given_up, "temporary_deleted": report.temporary,
-    });
-    let blocks = counted(report.blocks, "block");
-    let kept = report.kept_blocks;
-    let runs = counted(report.runs_given_up, "interrupted backup");
-    let text = format!("{blocks} deleted, {kept} kept; {runs} abandoned");
-    context.out.result(&result, |_| text)
 }

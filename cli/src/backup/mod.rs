@@ -3,22 +3,28 @@
 //! | file | what |
 //! | --- | --- |
 //! | `repo_args.rs` | `--repo` and related options; conversion of repository errors |
+//! | `find.rs` | the backup that a command names |
 //! | `init.rs` | `backup init` |
 //! | `create.rs` | `backup create` |
-//! | `list.rs` | `backup ls`, `show`, `verify`, `rm`, `gc` |
+//! | `list.rs` | `backup ls`, `show`, `verify` |
+//! | `upkeep.rs` | `backup rm`, `prune`, `gc`, `lock`, `rewind` |
 //! | `restore.rs` | `restore` |
+//! | `site.rs` | `restore --all`, `backup site` |
+//! | `offline.rs` | `backup export`, `serve` |
 //! | `drill.rs` | `backup drill` |
 //! | `profile.rs` | `backup profile` |
-//! | `schedule.rs` | `backup schedule` |
 
 mod create;
 mod drill;
+mod find;
 mod init;
 mod list;
+mod offline;
 mod profile;
-mod repo_args;
+pub(crate) mod repo_args;
 mod restore;
-mod schedule;
+mod site;
+mod upkeep;
 
 pub(crate) use restore::{RestoreArgs, run as run_restore};
 
@@ -42,15 +48,31 @@ pub(crate) enum BackupCommand {
         interrupted is resumed by the next one of the same volume."
     )]
     Create(create::CreateArgs),
+    /// Record the names of all volumes, the tenants and the policies, for ogee restore --all. It
+    /// copies no data. Policies do this after each round
+    #[command(after_help = "Example:\n  ogee backup site --repo file:///srv/backup")]
+    Site(repo_args::RepoArgs),
     /// List the backups
-    #[command(after_help = "Example:\n  ogee backup ls --repo file:///srv/backup")]
-    Ls(repo_args::RepoArgs),
+    #[command(after_help = "Examples:\n  ogee backup ls --repo file:///srv/backup\n  \
+        ogee backup ls vm1 --limit 7 --repo file:///srv/backup")]
+    Ls(list::LsArgs),
     /// Show one backup
     #[command(after_help = "Example:\n  ogee backup show vm1@nightly --repo file:///srv/backup")]
     Show(list::OneArgs),
     /// Read a backup as a restore would and check every byte of it
     #[command(after_help = "Example:\n  ogee backup verify vm1@nightly --repo file:///srv/backup")]
     Verify(list::VerifyArgs),
+    /// Write a backup to an image file, a block device or a pipe; needs no cluster
+    #[command(
+        after_help = "Examples:\n  ogee backup export vm1 vm1.qcow2 --repo file:///srv/backup\n  \
+        ogee backup export vm1 - --repo file:///srv/backup | zstd >vm1.raw.zst"
+    )]
+    Export(offline::BackupExportArgs),
+    /// Serve a backup read-only over NBD, for example to get one file out; needs no cluster
+    #[command(
+        after_help = "Example:\n  ogee backup serve vm1 --socket /run/vm1.nbd --repo file:///srv/backup"
+    )]
+    Serve(offline::BackupServeArgs),
     /// Restore a backup into a temporary volume, verify it by reading it like a guest, optionally
     /// boot it, and remove the volume
     #[command(
@@ -62,29 +84,45 @@ pub(crate) enum BackupCommand {
     Drill(Box<drill::DrillArgs>),
     /// Remove a backup; the next gc frees its space
     #[command(after_help = "Example:\n  ogee backup rm 5f3a09c2 --repo file:///srv/backup")]
-    Rm(list::RmArgs),
+    Rm(upkeep::RmArgs),
+    /// Remove the backups that have expired by the rules of their policies; needs no cluster
+    #[command(after_help = "Examples:\n  ogee backup prune --repo s3://backup/a --dry-run\n  \
+        ogee backup prune --repo s3://backup/a --retire-after 90d   # also deleted volumes\n\n\
+        Policies do this themselves, unless their keys are append-only. Manual backups stay.")]
+    Prune(upkeep::PruneArgs),
     /// Delete data that no backup refers to; safe at any time, even during backups
     #[command(after_help = "Example:\n  ogee backup gc --repo file:///srv/backup")]
-    Gc(list::GcArgs),
+    Gc(upkeep::GcArgs),
+    /// Extend the Object Locks of all backups, and of the old blocks that they share; run it daily
+    #[command(after_help = "Example:\n  ogee backup lock --repo s3://backup/a --for 30d")]
+    Lock(upkeep::LockArgs),
+    /// After an attack, put a versioned bucket back as it was; later backups are removed
+    #[command(after_help = "Example:\n  \
+        ogee backup rewind 2026-03-01T12:00Z --repo s3://backup/a --dry-run\n\n\
+        First revoke the stolen keys, and stop backups and gc. A rewind destroys no data.\n\
+        To restore you need none: ogee restore --as-of TIME.")]
+    Rewind(upkeep::RewindArgs),
     /// Manage boot profiles: the order in which a boot reads a backup, used to hydrate volumes
     #[command(subcommand)]
     Profile(profile::ProfileCommand),
-    /// Manage snapclone's periodic backups and their retention
-    #[command(subcommand)]
-    Schedule(schedule::ScheduleCommand),
 }
 
 pub(crate) async fn run(context: &Context, command: BackupCommand) -> Result<()> {
     match command {
         BackupCommand::Init(args) => init::run(context, &args).await,
         BackupCommand::Create(args) => create::run(context, args).await,
+        BackupCommand::Site(args) => site::record(context, &args).await,
         BackupCommand::Ls(args) => list::ls(context, &args).await,
         BackupCommand::Show(args) => list::show(context, &args).await,
         BackupCommand::Verify(args) => list::verify(context, &args).await,
+        BackupCommand::Export(args) => offline::export(context, &args).await,
+        BackupCommand::Serve(args) => offline::serve(context, args).await,
         BackupCommand::Drill(args) => drill::run(context, *args).await,
-        BackupCommand::Rm(args) => list::rm(context, &args).await,
-        BackupCommand::Gc(args) => list::gc(context, &args).await,
+        BackupCommand::Rm(args) => upkeep::rm(context, &args).await,
+        BackupCommand::Gc(args) => upkeep::gc(context, &args).await,
+        BackupCommand::Prune(args) => upkeep::prune(context, &args).await,
+        BackupCommand::Lock(args) => upkeep::lock(context, &args).await,
+        BackupCommand::Rewind(args) => upkeep::rewind(context, &args).await,
         BackupCommand::Profile(command) => profile::run(context, command).await,
-        BackupCommand::Schedule(command) => schedule::run(context, command).await,
     }
 }

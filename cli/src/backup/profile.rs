@@ -7,7 +7,7 @@ use crate::{Context, Result};
 use clap::Subcommand;
 use ogee_cli_support::fail::OrError;
 use ogee_common::size::ByteLen;
-use ogee_snapclone::BootProfile;
+use ogee_snapclone::{Asker, BackupId, BootProfile};
 use std::path::PathBuf;
 
 #[derive(Debug, Clone, Subcommand)]
@@ -37,19 +37,22 @@ pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<()
             let name = from.display().to_string();
             let read = std::fs::read(&from).or_usage(format!("read {name}"))?;
             let profile = BootProfile::parse(&name, &read).map_err(repo_failed)?;
-            let (repo, index) = repo.find(context, &backup).await?;
-            repo.set_profile(index.backup_id(), &profile).await.map_err(repo_failed)?;
-            print_profile(context, &index.id, Some(&profile))
+            let repo = repo.open(context).await?;
+            let mds = context.names_cluster().then(|| context.mds()).transpose()?;
+            let asker = Asker { mds: mds.as_deref(), tenant: None };
+            let index = repo.resolve(&backup, &asker).await.map_err(repo_failed)?;
+            repo.set_profile(index.id, &profile).await.map_err(repo_failed)?;
+            print_profile(context, index.id, Some(&profile))
         }
         ProfileCommand::Show(args) => {
             let (repo, index) = args.repo.find(context, &args.backup).await?;
-            let profile = repo.profile(index.backup_id()).await.map_err(repo_failed)?;
-            print_profile(context, &index.id, profile.as_ref())
+            let profile = repo.profile(index.id).await.map_err(repo_failed)?;
+            print_profile(context, index.id, profile.as_ref())
         }
     }
 }
 
-fn print_profile(context: &Context, backup: &str, profile: Option<&BootProfile>) -> Result<()> {
+fn print_profile(context: &Context, backup: BackupId, profile: Option<&BootProfile>) -> Result<()> {
     let (bytes, runs) = profile.map_or((0, 0), |p| (p.bytes(), p.runs()));
     let view = serde_json::json!({"backup": backup, "profile": profile.is_some(), "bytes": bytes, "runs": runs});
     context.out.result(&view, |_| match profile {

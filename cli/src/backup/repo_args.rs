@@ -5,13 +5,15 @@ use crate::output::joined;
 use crate::sdk_error::io_failed;
 use crate::{Context, Result};
 use clap::Args;
+use jiff::Timestamp;
+use ogee_cli_support::duration::SECONDS;
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_common::clock;
 use ogee_common::name::check_name;
 use ogee_os::process::shell_words;
-use ogee_snapclone::{
-    Index, RepoError, RepoErrorKind, RepoLocation, Repositories, Repository, TransferError,
-};
+use ogee_snapclone::{RepoError, RepoErrorKind, RepoLocation, Repository, TransferError};
 use std::error::Error;
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -36,8 +38,8 @@ pub(crate) struct RepoArgs {
     /// CA certificates (PEM) to verify the S3 server with, instead of the system's
     #[arg(long, env = "OGEE_S3_CA", value_name = "FILE", help_heading = "Repository")]
     ca: Option<PathBuf>,
-    /// Credentials file [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or
-    /// ~/.aws/credentials]
+    /// Credentials file [default: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY,
+    /// ~/.aws/credentials, or the role of the pod or instance]
     #[arg(long, value_name = "FILE", help_heading = "Repository")]
     credentials: Option<PathBuf>,
     /// Profile in the credentials file
@@ -45,28 +47,68 @@ pub(crate) struct RepoArgs {
     profile: Option<String>,
 }
 
+/// Options of a command that only reads a repository.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ReadArgs {
+    #[command(flatten)]
+    present: RepoArgs,
+    /// Read the repository as it was then, by the storage's clock: 2026-03-01T12:00Z, or "2d ago".
+    /// Only a versioned bucket brings back what was overwritten or deleted since
+    #[arg(long, value_name = "TIME", value_parser = past_time, help_heading = "Repository")]
+    pub as_of: Option<u64>,
+}
+
+impl Deref for ReadArgs {
+    type Target = RepoArgs;
+
+    fn deref(&self) -> &RepoArgs {
+        &self.present
+    }
+}
+
+impl ReadArgs {
+    pub(crate) async fn open(&self, context: &Context) -> Result<Repository> {
+        if self.as_of.is_none() {
+            return self.present.open(context).await;
+        }
+        let opened = self.location(context)?.open_as_of(self.as_of).await.map_err(repo_failed);
+        opened.context(format!("open repository {}", self.repo))
+    }
+}
+
+/// Parses a time with its zone, or `DURATION ago`, into milliseconds since 1970. Guessing the zone
+/// could put the time after an attack.
+pub(crate) fn past_time(text: &str) -> std::result::Result<u64, &'static str> {
+    let unix_ms = match text.strip_suffix(" ago") {
+        Some(duration) => SECONDS.parser::<u64>(0..=u32::MAX)(duration)
+            .ok()
+            .and_then(|seconds| clock::unix_ms().checked_sub(seconds * 1000)),
+        None => text.parse().ok().and_then(|time: Timestamp| time.as_millisecond().try_into().ok()),
+    };
+    unix_ms.filter(|unix_ms| *unix_ms > 0).ok_or(
+        "expected a time with its zone, such as 2026-03-01T12:00Z or 2026-03-01T13:00+01:00, \
+         or \"2d ago\"",
+    )
+}
+
 impl RepoArgs {
     pub(crate) async fn open(&self, context: &Context) -> Result<Repository> {
-        self.location(context)?.open().await.map_err(|e| {
-            let is_missing = e.kind == RepoErrorKind::NoRepository;
-            let error = repo_failed(e);
-            if is_missing {
-                error.with_advice(&format!("to create a new one: ogee backup init{}", self.words()))
-            } else {
-                error.within(format!("open repository {}", self.repo))
-            }
-        })
+        self.location(context)?.open().await.map_err(|e| self.not_opened(e))
     }
 
-    /// Opens the repository and finds a backup by its id or its volume.
-    pub(crate) async fn find(
-        &self,
-        context: &Context,
-        backup: &str,
-    ) -> Result<(Repository, Index)> {
-        let repo = self.open(context).await?;
-        let index = repo.find(backup).await.map_err(repo_failed)?;
-        Ok((repo, index))
+    /// Opens it even after an attack.
+    pub(crate) async fn open_for_upkeep(&self, context: &Context) -> Result<Repository> {
+        self.location(context)?.open_for_upkeep().await.map_err(|e| self.not_opened(e))
+    }
+
+    fn not_opened(&self, error: RepoError) -> CliError {
+        let is_missing = error.kind == RepoErrorKind::NoRepository;
+        let error = repo_failed(error);
+        if is_missing {
+            error.with_advice(&format!("to create a new one: ogee backup init{}", self.words()))
+        } else {
+            error.within(format!("open repository {}", self.repo))
+        }
     }
 
     /// The options, formatted for pasting into a shell.
@@ -93,7 +135,7 @@ impl RepoArgs {
         if is_url(&self.repo) {
             return Ok(self.given());
         }
-        Ok(configured(context, &self.name(context)?)?.1)
+        configured(context, &self.name(context)?)
     }
 
     fn given(&self) -> RepoLocation {
@@ -153,25 +195,14 @@ pub(crate) fn name_of(context: &Context, given: &RepoLocation) -> Result<String>
     }
 }
 
-fn configured(context: &Context, name: &str) -> Result<(Repositories, RepoLocation)> {
+fn configured(context: &Context, name: &str) -> Result<RepoLocation> {
     let no_config = format!(
         "--repo {name} is not a URL (file:///folder or s3://bucket/prefix); to use a name, add --repo-config FILE"
     );
     let all = context.repositories()?.ok_or_else(|| fail::usage(no_config))?;
     let names = joined(all.names(), ", ");
     let unknown = format!("unknown repository {name:?} in the configuration, which has: {names}");
-    let location = all.location(name).ok_or_else(|| fail::usage(unknown))?.clone();
-    Ok((all, location))
-}
-
-/// Opens the repository `name` of `--repo-config`.
-pub(crate) async fn open_configured(
-    context: &Context,
-    name: &str,
-) -> Result<(Repositories, Repository)> {
-    let (all, location) = configured(context, name)?;
-    let repo = location.open().await.map_err(repo_failed);
-    Ok((all, repo.context(format!("open repository {name}"))?))
+    all.location(name).cloned().ok_or_else(|| fail::usage(unknown))
 }
 
 pub(crate) fn repo_failed(error: RepoError) -> CliError {
@@ -203,5 +234,21 @@ pub(crate) fn transfer_failed(error: TransferError) -> CliError {
         TransferError::Repo(e) => repo_failed(e),
         TransferError::Volume(e) => io_failed(e),
         e @ TransferError::Withdrawn => fail::conflict(e.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_needs_its_zone_and_may_be_copied_from_a_listing() {
+        for text in ["2000-02-29 00:00:00Z", "2000-02-29T00:00Z", "2000-02-29T01:00:00.000+01:00"] {
+            assert_eq!(past_time(text), Ok(951_782_400_000), "{text}");
+        }
+        for text in ["", "2000-02-29", "2000-02-29 00:00", "1970-01-01T00:00Z", "2d", "x ago"] {
+            assert!(past_time(text).is_err(), "{text}");
+        }
+        assert!(past_time("2d ago").expect("valid") < past_time("47h ago").expect("valid"));
     }
 }

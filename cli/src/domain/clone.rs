@@ -56,7 +56,8 @@ async fn make(
     mut xml: String,
     sources: impl Iterator<Item = (&mds::Volume, &Selector)>,
 ) -> Result<()> {
-    for (index, ((target, _), (source, snapshot))) in domain.writable().zip(sources).enumerate() {
+    for (index, ((target, spec), (source, snapshot))) in domain.writable().zip(sources).enumerate()
+    {
         // The folder decides the tenant.
         let folder = source.path.trim_end_matches(|c| c != '/');
         let new = &draft.owner.name;
@@ -67,7 +68,7 @@ async fn make(
         };
         let made = draft.client.clone_volume(snapshot, &path, &CloneOptions::new()).await;
         let clone = draft.add(made, &source.hosts).await?;
-        xml = xml.replace(&format!("/{}.", source.disk()), &format!("/{}.", clone.disk()));
+        xml = xml.replace(&format!("/{}.", spec.disk), &format!("/{}.", clone.disk()));
     }
     let file = tempfile::NamedTempFile::new().or_failure("make a temporary file")?;
     std::fs::write(&file, seed::with_serial(&xml, &draft.owner)).on_file("write", file.path())?;

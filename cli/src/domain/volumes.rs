@@ -15,7 +15,7 @@ use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::stat;
 use ogee_client::MdsClient;
 use ogee_common::owner::{DiskId, Owner};
-use ogee_proto::mds;
+use ogee_proto::{MdsErrorKind, mds};
 use ogee_sdk::{DeleteOptions, RollbackOptions, Selector};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,11 +25,11 @@ pub(super) const UNLISTED: &str = "belongs to the VM, but is not in this host's 
 
 /// Fails for a disk of another cluster, in which the same number means another volume.
 pub(crate) async fn look_up(mds: &MdsClient, disk: DiskId) -> Result<mds::Volume> {
-    let volume = stat(mds, &disk.selector().path).await?;
-    if volume.cluster != disk.cluster {
-        return Err(fail::usage(format!("{disk} is in another cluster; name that with --mds")));
+    match mds.native_disk(disk).await {
+        // Callers take a missing volume for a deleted one.
+        Err(error) if error.kind == MdsErrorKind::NotFound => Err(fail::usage(error.message)),
+        native => stat(mds, &native.context(format!("look up {disk}"))?.numbers().path).await,
     }
-    Ok(volume)
 }
 
 pub(super) fn owner_of(volume: &mds::Volume) -> Option<Owner> {
@@ -89,7 +89,9 @@ pub(super) async fn all_volumes(
 pub(super) async fn unlisted(mds: &MdsClient, domain: &Domain) -> Result<Vec<mds::Volume>> {
     let is_unlisted = |volume: &mds::Volume| {
         owner_of(volume).is_some_and(|owner| owner.is(&domain.owner()))
-            && domain.specs().all(|(_, spec)| spec.disk != volume.disk())
+            && domain
+                .specs()
+                .all(|(_, spec)| ![volume.disk(), volume.native_disk()].contains(&spec.disk))
     };
     Ok(all_volumes(mds, is_unlisted).await?.into_values().collect())
 }
@@ -146,7 +148,8 @@ pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Res
                 volume.path
             )));
         }
-        snapshots.push(SnapshotRef { volume: volume.disk().selector().path, name: name.into() });
+        snapshots
+            .push(SnapshotRef { volume: volume.native_disk().numbers().path, name: name.into() });
     }
     if virsh(&["list", "--all", "--with-managed-save", "--uuid"], "")?.contains(&domain.uuid) {
         return Err(fail::conflict(format!(

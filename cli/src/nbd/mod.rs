@@ -129,9 +129,9 @@ pub(crate) struct ServeArgs {
     metrics: Option<SocketAddr>,
 }
 
-/// Options of `ogee nbd serve`.
+/// TLS options of an NBD server.
 #[derive(Debug, Clone, Args)]
-struct NbdTlsArgs {
+pub(crate) struct NbdTlsArgs {
     /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee tls server`. Clients
     /// must present a certificate issued by an authority in ca.pem
     #[arg(long, value_name = "DIR")]
@@ -142,6 +142,17 @@ struct NbdTlsArgs {
     /// Accept clients without a certificate; they can still verify the server
     #[arg(long, requires = "tls")]
     tls_anonymous: bool,
+}
+
+impl NbdTlsArgs {
+    pub(crate) fn options(self) -> Option<TlsOptions> {
+        let mode = match self.tls_mode {
+            Some(TlsModeArg::Required) | None => TlsMode::Required,
+            Some(TlsModeArg::Tcp) => TlsMode::RequiredOnTcp,
+            Some(TlsModeArg::Allowed) => TlsMode::Allowed,
+        };
+        self.tls.map(|dir| TlsOptions { dir, mode, anonymous: self.tls_anonymous })
+    }
 }
 
 /// Which clients must use TLS.
@@ -175,12 +186,6 @@ pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<()> {
 
 impl From<ServeArgs> for NbdServeConfig {
     fn from(args: ServeArgs) -> Self {
-        let mode = match args.tls.tls_mode {
-            Some(TlsModeArg::Required) | None => TlsMode::Required,
-            Some(TlsModeArg::Tcp) => TlsMode::RequiredOnTcp,
-            Some(TlsModeArg::Allowed) => TlsMode::Allowed,
-        };
-        let anonymous = args.tls.tls_anonymous;
         Self {
             volumes: args.volumes,
             owner: args.claim.owner().or_else(|| args.mapped.then(this_host)),
@@ -196,7 +201,7 @@ impl From<ServeArgs> for NbdServeConfig {
             socket_group: args.socket_group,
             threads: args.threads,
             connections: args.connections,
-            tls: args.tls.tls.map(|dir| TlsOptions { dir, mode, anonymous }),
+            tls: args.tls.options(),
             metrics: args.metrics,
         }
     }

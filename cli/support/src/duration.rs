@@ -82,14 +82,6 @@ pub fn timeout_seconds(text: &str) -> Result<u64, DurationError> {
     SECONDS.parser(1..=u32::MAX)(text)
 }
 
-/// Like [`timeout_seconds`], but refuses a bare number, because an interval has no obvious unit.
-pub fn interval_seconds(text: &str) -> Result<u64, DurationError> {
-    if text.parse::<u64>().is_ok() {
-        return Err(DurationError { text: text.to_owned(), problem: Problem::Syntax });
-    }
-    timeout_seconds(text)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,7 +90,7 @@ mod tests {
     fn durations_and_bare_numbers_are_counted_in_the_unit_of_the_option() {
         assert_eq!(timeout_seconds("90"), Ok(90));
         assert_eq!(timeout_seconds("1h30m"), Ok(5400));
-        assert_eq!(interval_seconds("1w"), Ok(604_800));
+        assert_eq!(timeout_seconds("1w"), Ok(604_800));
         assert_eq!(SECONDS.count("0", &(0..=5)), Ok(0));
         assert_eq!(HOURS.count("1w", &(1..=168)), Ok(168));
         assert_eq!(DAYS.count("7", &(1..=7)), Ok(7));
@@ -120,6 +112,5 @@ mod tests {
         let year = DAYS.count("1y", &(1..=999)).unwrap_err();
         assert_eq!(year.to_string(), "expected a whole number of days, such as 365d");
         assert_eq!(problem(&long), Problem::Syntax);
-        assert!(interval_seconds("60").is_err());
     }
 }

@@ -26,6 +26,12 @@ impl Progress {
         Self::with_template(name, 0, quiet, "{msg} {bytes} {binary_bytes_per_sec}")
     }
 
+    /// A counter of items with an unknown total.
+    #[must_use]
+    pub fn counter(name: &'static str, quiet: bool) -> Self {
+        Self::with_template(name, 0, quiet, "{human_pos} {msg} {elapsed}")
+    }
+
     /// For work whose total is an estimate that changes.
     pub fn set_left(&self, left: u64) {
         let total = self.0.length().unwrap_or(0).max(self.0.position() + left);

@@ -1,7 +1,7 @@
 //! Staging volumes, which are still being filled. Such a volume has a temporary name until all its
 //! data is flushed, so it never looks complete too early, even after `kill -9`.
 //!
-//! Used by `image import` and `restore`. Invariant: a failure leaves at most the volume under its
+//! Used by `image import` and the drill. Invariant: a failure leaves at most the volume under its
 //! temporary name, and the error then says so.
 
 use crate::error::{CliError, ErrorKind};
@@ -58,7 +58,11 @@ pub async fn create_on(
     backup: m::BackupParent,
 ) -> Result<m::Volume, CliError> {
     let (path, request) = spec.request()?;
-    let request = m::CreateLazyVolumeRequest { volume: Some(request), backup: Some(backup) };
+    let request = m::CreateLazyVolumeRequest {
+        volume: Some(request),
+        backup: Some(backup),
+        parent_snapshot: 0,
+    };
     let made = cluster.mds().create_lazy_volume(request).await;
     made.map_err(|e| not_created(&path, &e))
 }

@@ -6,9 +6,10 @@ use crate::border::{
 };
 use ogee_sdk::blocking::Client;
 use ogee_sdk::{
-    CloneOptions, Config, CreateOptions, DeleteOptions, Labels, ListOptions, RollbackOptions,
-    SnapshotInfo, VolumeInfo,
+    CloneOptions, Config, CreateOptions, DeleteOptions, Labels, ListOptions, RestoreOptions,
+    RollbackOptions, SnapshotInfo, VolumeInfo,
 };
+use ogee_snapclone::{Repositories, service::chain};
 use std::ffi::{c_char, c_int, c_void};
 use std::ptr::null;
 use std::time::Duration;
@@ -25,6 +26,10 @@ pub const OGEE_WITH_SNAPSHOTS: u32 = 8;
 pub const OGEE_WHOLE_GROUP: u32 = 16;
 /// Open for writing.
 pub const OGEE_WRITE: u32 = 32;
+/// Make a restored volume usable at once, and copy its data in the background.
+pub const OGEE_LAZY: u32 = 64;
+/// Restore an existing volume in place. Its former content goes to the trash.
+pub const OGEE_REPLACE: u32 = 128;
 
 /// A connection to a cluster.
 pub struct ogee_client(pub(crate) Client);
@@ -124,6 +129,7 @@ pub extern "C" fn ogee_last_error() -> *const c_char {
 
 /// Connects to `host:port[,host:port]`. With NULL, finds the cluster as the ogee command does.
 /// With an `io_timeout_ms` of 0, IO waits for as long as it takes.
+/// To open volumes during their lazy restores, name snapclone's configuration in OGEE_REPO_CONFIG.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_connect(
     mds: *const c_char,
@@ -136,6 +142,10 @@ pub unsafe extern "C" fn ogee_connect(
         let mut config = Config::new().io_timeout(timeout);
         if let Some(mds) = optional_text(mds)? {
             config = config.mds(mds);
+        }
+        if let Some(file) = std::env::var_os("OGEE_REPO_CONFIG").filter(|file| !file.is_empty()) {
+            let unusable = |e| invalid(format!("OGEE_REPO_CONFIG: {}", chain(&e)));
+            config = config.repositories(Repositories::load(file.as_ref()).map_err(unusable)?);
         }
         *client =
             Box::into_raw(Box::new(ogee_client(without_signals(|| Client::connect(&config))?)));
@@ -250,6 +260,47 @@ pub unsafe extern "C" fn ogee_rollback(
         let options = RollbackOptions::new().force(force).whole_group(all);
         given(client)?.0.rollback(&[text(snapshot)?.into()], &options).map(|_| 0)
     })
+}
+
+/// Queues a restore as a task of snapclone, which knows `repository` by this name. `backup` is an
+/// id, or a volume for its newest backup. Flags: OGEE_LAZY, OGEE_REPLACE. `pool` may be NULL.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_start_restore(
+    client: Option<&ogee_client>,
+    repository: *const c_char,
+    backup: *const c_char,
+    volume: *const c_char,
+    pool: *const c_char,
+    flags: u32,
+    task: Option<&mut u64>,
+) -> c_int {
+    guarded(|| {
+        let [lazy, replace] = flags_of(flags, [OGEE_LAZY, OGEE_REPLACE])?;
+        let pool = optional_text(pool)?.unwrap_or_default();
+        let options = RestoreOptions::new().lazy(lazy).replace(replace).pool(pool);
+        let client = &given(client)?.0;
+        let made = client.start_restore(text(repository)?, text(backup)?, text(volume)?, &options);
+        Ok(give(made?, task))
+    })
+}
+
+/// Waits until the volume of a restore is usable. `id` gets the volume's id, and may be NULL.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_wait_for_restore(
+    client: Option<&ogee_client>,
+    task: u64,
+    id: Option<&mut u64>,
+) -> c_int {
+    guarded(|| {
+        let client = given(client)?;
+        Ok(give(without_signals(|| client.0.wait_for_restore(task))?.id, id))
+    })
+}
+
+/// Asks a task to stop and to undo its work. It may still complete.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_cancel_task(client: Option<&ogee_client>, task: u64) -> c_int {
+    guarded(|| given(client)?.0.cancel_task(task).map(|()| 0))
 }
 
 /// Grows a volume. Its writer sees the size a moment later.

@@ -31,6 +31,10 @@ int main(void) {
     assert(ogee_create(client, "c", 8192, &(ogee_options){.labels = labels}, NULL) == 0);
     assert(ogee_create(client, "c", 8192, NULL, NULL) == -EEXIST);
     assert(ogee_list_volumes(client, NULL, labels, is_named, "c") == 1);
+    uint64_t task;
+    assert(ogee_start_restore(client, "main", "c", "back", NULL, OGEE_LAZY, &task) == 0);
+    assert(ogee_cancel_task(client, task) == 0);
+    assert(ogee_wait_for_restore(client, task, NULL) == -EIO);
     assert(ogee_open(client, "c", OGEE_WRITE, &disk) == 0);
     assert(ogee_open(client, "c", OGEE_WRITE, &second) == -EBUSY);
     assert(ogee_read(disk, page, 512, 1) == -EINVAL && strstr(ogee_last_error(), "multiples"));

@@ -71,11 +71,12 @@ class VolumeInfo(_Info):
     """A volume at the time of the call. `parent` is what a clone shares data with, or empty.
 
     An `owner` has a "kind" ("vm", "claim" or "mapping"), an "id" and a "name". A `migration` has
-    its destination in "to".
+    its destination in "to". The `origin` of a restored volume has a "disk_id" and a "backup".
     """
 
     id: int
     disk_id: str
+    origin: dict[str, str] | None
     path: str
     size_bytes: int
     sector_bytes: int
@@ -219,13 +220,17 @@ class Client:
     """A connection. Without `mds` ("host:port,...") it finds the cluster as `ogee` does.
 
     Without `io_timeout` (seconds), IO waits for lost replicas and for space.
+    To open volumes during their lazy restores, name snapclone's configuration in `repo_config`
+    or OGEE_REPO_CONFIG.
     """
 
     def __init__(
         self, mds: str | None = None, *, dev_dir: str | os.PathLike[str] | None = None,
         tls_dir: str | os.PathLike[str] | None = None, io_timeout: float | None = None,
+        repo_config: str | os.PathLike[str] | None = None,
     ) -> None:
-        self._native = _native.Client(mds, dev_dir, tls_dir, io_timeout)
+        repo_config = repo_config or os.environ.get("OGEE_REPO_CONFIG") or None
+        self._native = _native.Client(mds, dev_dir, tls_dir, io_timeout, repo_config)
         self._volumes: weakref.WeakSet[Volume] = weakref.WeakSet()
 
     def _connected(self) -> Any:
@@ -344,6 +349,26 @@ class Client:
     def trash(self) -> list[TrashItem]:
         """What is in the trash, oldest first."""
         return list(map(TrashItem._of, self._call("trash")))
+
+    def start_restore(
+        self, repository: str, backup: str, volume: str | VolumeInfo, *, lazy: bool = False,
+        replace: bool = False, pool: str = "", throttle: int = 0,
+    ) -> int:
+        """Queues a restore as a task of snapclone, and returns the task's id.
+
+        `backup` is an id, or a volume for its newest backup. A `lazy` volume is usable at once.
+        `replace` restores an existing volume in place. `throttle` is in bytes per second.
+        """
+        options = lazy, replace, pool, throttle
+        return int(self._call("start_restore", repository, backup, volume, *options))
+
+    def wait_for_restore(self, task: int) -> VolumeInfo:
+        """Waits until the volume of a restore is usable."""
+        return VolumeInfo._of(self._call("wait_for_restore", task))
+
+    def cancel_task(self, task: int) -> None:
+        """Asks a task to stop and to undo its work. It may still complete."""
+        self._call("cancel_task", task)
 
     def restore_from_trash(self, item: TrashItem, new_name: str | None = None) -> str:
         """Brings an item back, and returns its name."""

@@ -9,8 +9,9 @@
 
 use ogee_sdk::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, Labels, ListOptions,
-    RollbackOptions, Selector, TrashKind,
+    RestoreOptions, RollbackOptions, Selector, TrashKind,
 };
+use ogee_snapclone::{Repositories, service::chain};
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -81,6 +82,7 @@ impl Client {
         dev_dir: Option<PathBuf>,
         tls_dir: Option<PathBuf>,
         io_timeout: Option<f64>,
+        repo_config: Option<PathBuf>,
     ) -> PyResult<Self> {
         let timeout = io_timeout.map(Duration::try_from_secs_f64).transpose().map_err(invalid)?;
         let mut config = Config::new().io_timeout(timeout);
@@ -92,6 +94,10 @@ impl Client {
         }
         if let Some(dir) = tls_dir {
             config = config.tls_dir(dir);
+        }
+        if let Some(file) = repo_config {
+            let unusable = |e| invalid(format!("{}: {}", file.display(), chain(&e)));
+            config = config.repositories(Repositories::load(&file).map_err(unusable)?);
         }
         wait(py, ogee_sdk::Client::connect(&config)).map(Self)
     }
@@ -169,6 +175,30 @@ impl Client {
     ) -> PyResult<String> {
         let options = RollbackOptions::new().force(force).whole_group(whole_group);
         json(py, self.0.rollback(&selectors(snapshots), &options))
+    }
+
+    fn start_restore(
+        &self,
+        py: Python<'_>,
+        repository: &str,
+        backup: &str,
+        volume: &str,
+        lazy: bool,
+        replace: bool,
+        pool: &str,
+        throttle: u64,
+    ) -> PyResult<String> {
+        let options =
+            RestoreOptions::new().lazy(lazy).replace(replace).pool(pool).throttle(throttle);
+        json(py, self.0.start_restore(repository, backup, volume, &options))
+    }
+
+    fn wait_for_restore(&self, py: Python<'_>, task: u64) -> PyResult<String> {
+        json(py, self.0.wait_for_restore(task))
+    }
+
+    fn cancel_task(&self, py: Python<'_>, task: u64) -> PyResult<String> {
+        json(py, self.0.cancel_task(task))
     }
 
     fn volume(&self, py: Python<'_>, what: &str) -> PyResult<String> {

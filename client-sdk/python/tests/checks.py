@@ -75,5 +75,8 @@ client.delete_volume(client.rename_volume(volume, "q"))
 assert client.list_snapshots(labels={"keep": "yes"})[0].deleted_volume == "q"
 assert client.restore_from_trash(client.trash()[-1]) == "q"
 assert client.pools()[0].name == "default"
+task = client.start_restore("main", "q", volume, lazy=True, replace=True)
+client.cancel_task(task)
+assert kind_of(client.wait_for_restore, task) == "task-failed"
 client.close()
 assert kind_of(client.pools) == "closed"

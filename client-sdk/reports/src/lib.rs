@@ -7,6 +7,7 @@ pub mod events;
 pub mod latency_breakdown;
 pub mod moves;
 pub mod outage;
+pub mod policies;
 pub mod space;
 pub mod status;
 pub mod versions;

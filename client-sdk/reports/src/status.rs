@@ -1,5 +1,6 @@
 //! The cluster's health, its MDS nodes and its chunkservers.
 
+use crate::policies::ProtectionSummaryView;
 use crate::space::SpaceView;
 use futures_util::future::BoxFuture;
 use ogee_client::{MdsCallError, MdsClient};
@@ -25,6 +26,7 @@ pub struct StatusView {
     pub health: m::Severity,
     /// The reasons for `health`, worst first.
     pub problems: Vec<ProblemView>,
+    pub protection: ProtectionSummaryView,
     /// Disk usage; `None` until it has been counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub space: Option<SpaceView>,
@@ -97,8 +99,6 @@ struct StatusCounts {
     copysets_at_risk: u32,
     /// Replicas that do not catch up with their group.
     replicas_stuck: u32,
-    /// Schedules whose last backup failed or never started.
-    schedules_failing: u32,
     /// An upgrade is not finalised.
     upgrading: bool,
     /// Daemons that run an older version than the MDS leader.
@@ -136,6 +136,7 @@ impl StatusView {
             Ok(Self {
                 cluster: hex::encode(&status.cluster),
                 mds,
+                protection: status.protection.as_ref().map(Into::into).unwrap_or_default(),
                 counts: status,
                 health,
                 problems,

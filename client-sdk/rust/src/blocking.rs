@@ -4,8 +4,8 @@ pub use crate::cursor::Cursor;
 
 use crate::{
     Access, Assigned, Bytes, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Extent,
-    Labels, Limits, ListOptions, PoolInfo, Quota, Result, RollbackOptions, RolledBack, Selector,
-    SnapshotInfo, TenantInfo, TrashItem, TrashKind, VolumeInfo, VolumePage,
+    Labels, Limits, ListOptions, PoolInfo, Quota, RestoreOptions, Result, RollbackOptions,
+    RolledBack, Selector, SnapshotInfo, TenantInfo, TrashItem, TrashKind, VolumeInfo, VolumePage,
 };
 use std::io::{IoSlice, IoSliceMut};
 
@@ -69,9 +69,15 @@ impl Client {
         create_snapshot_group(snapshots: &[Selector]) -> Vec<SnapshotInfo>;
         snapshot(snapshot: impl Into<Selector>) -> SnapshotInfo;
         snapshots(volume: impl Into<Selector>) -> Vec<SnapshotInfo>;
+        resolve_disk(disk_id: &str) -> Option<Selector>;
         list_snapshots(labels: &Labels, after_id: u64, limit: usize) -> Vec<SnapshotInfo>;
         delete_snapshot(snapshot: impl Into<Selector>, options: &DeleteOptions) -> Deleted;
         rollback(snapshots: &[Selector], options: &RollbackOptions) -> Vec<RolledBack>;
+        start_restore(
+            repository: &str, backup: &str, volume: impl Into<Selector>, options: &RestoreOptions
+        ) -> u64;
+        wait_for_restore(task: u64) -> VolumeInfo;
+        cancel_task(task: u64) -> ();
         trash() -> Vec<TrashItem>;
         restore_from_trash(kind: TrashKind, id: u64, new_name: Option<&str>) -> String;
         purge_from_trash(kind: TrashKind, id: u64) -> ();

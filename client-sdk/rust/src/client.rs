@@ -63,6 +63,7 @@ impl Client {
             zone: config.discovery.zone().map_err(invalid)?,
             description: format!("{} {program} {}", host_name(), std::process::id()),
             io_timeout: config.io_timeout,
+            backups: config.repositories.clone(),
             ..ClusterConfig::default()
         };
         Ok(Self::from_engine(Cluster::connect(config).await.context("connect")?))
@@ -98,7 +99,8 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::Attached`] if it has a writer, even in this client. [`ErrorKind::ReadOnly`] for
-    /// writing to a snapshot. [`ErrorKind::InvalidArgument`] while it reads from a backup.
+    /// writing to a snapshot. [`ErrorKind::InvalidArgument`] while it reads from a backup that is
+    /// not in [`Config::repositories`].
     pub async fn open(&self, what: impl Into<Selector>, access: Access) -> Result<Volume> {
         Volume::open(self, what.into().either()?, access).await
     }
@@ -220,6 +222,15 @@ impl Client {
             .map(VolumeInfo::of)
     }
 
+    /// The volume or snapshot that a disk id means here; it may be deleted. Returns `None` for an
+    /// id of another cluster that nothing here has adopted.
+    pub async fn resolve_disk(&self, disk_id: &str) -> Result<Option<Selector>> {
+        let request = m::GetNativeDiskRequest { disk: disk_id.to_owned() };
+        let found =
+            self.mds()?.get_native_disk(request).await.context(format!("disk {disk_id}"))?;
+        Ok(found.parsed().map(|disk| disk.numbers().to_string().into()))
+    }
+
     /// Lists volumes. A long listing is not one moment: a volume that is renamed meanwhile may
     /// appear twice or not at all. A filter by labels still reads every volume of the folder.
     pub async fn list_volumes(&self, options: &ListOptions) -> Result<VolumePage> {
@@ -276,7 +287,7 @@ impl Client {
         self.mds()?.extend_volume(request).await.context(action).map(VolumeInfo::of)
     }
 
-    /// Renames a volume. Open handles, tasks and schedules are not affected.
+    /// Renames a volume. Open handles, tasks and policies are not affected.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`].

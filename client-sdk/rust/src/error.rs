@@ -66,6 +66,8 @@ kinds! {
     TimedOut = "timed-out", TimedOut;
     /// Every replica of this range is damaged or lost.
     DataLoss = "data-loss", InvalidData;
+    /// A background task failed or was cancelled. The message says why.
+    TaskFailed = "task-failed", Other;
     /// A bug, or a lack of threads or files.
     Internal = "internal", Other;
 }
@@ -121,6 +123,7 @@ impl Error {
                 Self::of_call(&format!("open {volume}"), &source)
             }
             OpenError::NoDataPath { .. } => Self::caused(ErrorKind::Unavailable, &error),
+            OpenError::NoRepository { .. } => Self::caused(ErrorKind::InvalidArgument, &error),
             OpenError::SnapshotIsReadOnly { .. } => Self::caused(ErrorKind::ReadOnly, &error),
             _ => Self::caused(ErrorKind::Internal, &error),
         }

@@ -2,8 +2,6 @@
 //! `ogee --json`. No IO.
 
 use crate::{Migration, Owner};
-use ogee_common::id::{VolumeId, VolumeSnapshotId};
-use ogee_common::owner::DiskId;
 use ogee_common::size::ByteLen;
 use ogee_proto::access::GROUP_PREFIX;
 use ogee_proto::mds as m;
@@ -23,6 +21,29 @@ fn unless_empty<T: Default + PartialEq>(value: T) -> Option<T> {
     (value != T::default()).then_some(value)
 }
 
+/// What a volume was restored from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct Origin {
+    /// The disk id that the original had.
+    pub disk_id: String,
+    /// The backup's id.
+    pub backup: String,
+}
+
+impl Origin {
+    fn of(origin: m::Origin) -> Self {
+        Self { disk_id: origin.known_as, backup: format!("{:016x}", origin.backup) }
+    }
+}
+
+impl std::fmt::Display for Origin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "disk {}, backup {}", self.disk_id, self.backup)
+    }
+}
+
 /// A volume, as it was at the time of the call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Volume))]
@@ -30,8 +51,11 @@ fn unless_empty<T: Default + PartialEq>(value: T) -> Option<T> {
 pub struct VolumeInfo {
     /// Survives renames and rollbacks, and is never used again.
     pub id: u64,
-    /// Its cluster and its id, as in the names of sockets: `3f9a1c2e77b04d15-12`.
+    /// As in the names of sockets: `3f9a1c2e77b04d15-12`. These are its cluster and its id, unless
+    /// it has adopted the disk id of its origin.
     pub disk_id: String,
+    /// What it was restored from.
+    pub origin: Option<Origin>,
     /// Its name with its folders, such as `team/db`.
     pub path: String,
     /// Its size, in whole sectors.
@@ -109,6 +133,7 @@ impl VolumeInfo {
             tenant: v.tenant,
             hosts: v.hosts,
             disk_id,
+            origin: v.origin.map(Origin::of),
             owner: v.owner.map(Owner::of),
             migration: v
                 .migration
@@ -157,8 +182,10 @@ pub struct VolumePage {
 pub struct SnapshotInfo {
     /// Later snapshots have higher ids. An id is never used again.
     pub id: u64,
-    /// Its cluster, its volume and its id: `3f9a1c2e77b04d15-12@7`.
+    /// Its cluster, its volume and its id: `3f9a1c2e77b04d15-12@7`. Or the id that it has adopted.
     pub disk_id: String,
+    /// The disk id of its volume.
+    pub volume_disk_id: String,
     /// Its name, unique within its volume.
     pub name: String,
     /// The path of its volume, or `id:N` if that is deleted.
@@ -193,11 +220,10 @@ pub struct SnapshotInfo {
 
 impl SnapshotInfo {
     pub(crate) fn of(s: m::Snapshot) -> Self {
-        let snapshot = Some(VolumeSnapshotId(s.id));
-        let disk = DiskId { cluster: s.cluster, volume: VolumeId(s.volume), snapshot };
         Self {
             id: s.id,
-            disk_id: disk.to_string(),
+            disk_id: s.disk().to_string(),
+            volume_disk_id: s.volume_disk().to_string(),
             name: s.name,
             size_bytes: s.size_bytes,
             labels: s.labels,

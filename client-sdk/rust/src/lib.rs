@@ -25,6 +25,7 @@ mod error;
 mod info;
 mod options;
 mod owner;
+mod restore;
 mod selector;
 mod tenants;
 mod volume;
@@ -33,13 +34,14 @@ pub use bytes::Bytes;
 pub use client::Client;
 pub use error::{Error, ErrorKind, Result};
 pub use info::{
-    Deleted, Extent, Labels, Limits, PoolInfo, RateLimit, RolledBack, SnapshotInfo, TrashItem,
-    TrashKind, VolumeInfo, VolumePage,
+    Deleted, Extent, Labels, Limits, Origin, PoolInfo, RateLimit, RolledBack, SnapshotInfo,
+    TrashItem, TrashKind, VolumeInfo, VolumePage,
 };
 pub use options::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, ListOptions, RollbackOptions,
 };
 pub use owner::{Migration, Owner};
+pub use restore::RestoreOptions;
 pub use selector::Selector;
 pub use tenants::{Assigned, Quota, TenantInfo};
 pub use volume::{Extents, Volume};

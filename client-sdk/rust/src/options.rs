@@ -1,8 +1,10 @@
 //! The optional arguments of calls.
 
 use crate::{Labels, Limits};
+use ogee_client::BackupOpener;
 use ogee_client::discovery::Discovery;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How to reach a cluster.
@@ -14,6 +16,7 @@ use std::time::Duration;
 pub struct Config {
     pub(crate) discovery: Discovery,
     pub(crate) io_timeout: Option<Duration>,
+    pub(crate) repositories: Option<Arc<dyn BackupOpener>>,
 }
 
 impl Config {
@@ -38,6 +41,13 @@ impl Config {
     /// The folder of a cluster that `ogee dev up` has made.
     pub fn dev_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.discovery.dev_dir = Some(dir.into());
+        self
+    }
+
+    /// Lets the client open volumes during their lazy restores. Pass the result of
+    /// `ogee_snapclone::Repositories::load`. That crate brings an S3 client, so it is optional.
+    pub fn repositories(mut self, repositories: impl BackupOpener + 'static) -> Self {
+        self.repositories = Some(Arc::new(repositories));
         self
     }
 

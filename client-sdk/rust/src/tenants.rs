@@ -94,7 +94,12 @@ impl Client {
     ) -> Result<Assigned> {
         let path = volume.into().volume()?;
         let action = format!("change the hosts of {path}");
-        let request = m::AssignVolumeRequest { path, add: add.to_vec(), remove: remove.to_vec() };
+        let request = m::AssignVolumeRequest {
+            path,
+            add: add.to_vec(),
+            remove: remove.to_vec(),
+            even_if_unknown: false,
+        };
         let done = self.mds()?.assign_volume(request).await.context(action)?;
         Ok(Assigned { unconfirmed: done.unconfirmed })
     }

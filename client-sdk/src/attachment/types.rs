@@ -101,6 +101,8 @@ pub struct AttachInfo {
     pub volume: VolumeId,
     /// The volume or snapshot, with its cluster.
     pub disk: DiskId,
+    /// The same with this cluster's numbers. It differs if `disk` is adopted.
+    pub native: DiskId,
     /// The volume's boot epoch: since then only one guest has written it, on whatever host.
     pub boot: AttachEpoch,
     /// A few of the volume's pool.

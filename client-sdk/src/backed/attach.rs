@@ -1,12 +1,13 @@
 //! Validates and opens the backup below a newly attached volume, and starts its background tasks.
 //!
 //! Used by `volume/open.rs`; the IO is in `device.rs`. Invariants: a grant is rejected unless its
-//! backup belongs to the bottom layer of its ancestry. If this process cannot read the backup, it
+//! backup belongs to its layer or to an ancestor. If this process cannot read the backup, it
 //! does not attach. If it finds out only from the grant, it detaches before doing any IO.
 
 use crate::attachment::Attachment;
 use crate::attachment::types::{OpenError, OpenResult};
 use crate::backed::fetch::LazyBackup;
+use crate::backed::hidden_parent::HiddenParent;
 use crate::backed::prefetch;
 use crate::backup_source::{BackupParent, can_read};
 use crate::cluster::Cluster;
@@ -58,15 +59,14 @@ pub(crate) fn of(
     let bad = |field| OpenError::BadGrant { volume: name.to_owned(), field };
     let Some(message) = &grant.backup else { return Ok(None) };
     let parent = BackupParent::of(message).map_err(bad)?;
-    let bottom = grant.ancestry.last().map_or(grant.layer, |ancestor| ancestor.layer);
-    if parent.layer.0 != bottom {
-        return Err(bad("backup layer"));
-    }
+    let mut layers = std::iter::once(grant.layer).chain(grant.ancestry.iter().map(|a| a.layer));
+    let above = layers.position(|layer| layer == parent.layer.0);
+    let hidden = HiddenParent::of(&grant.ancestry[above.ok_or_else(|| bad("backup layer"))?..]);
     // A client without repositories says so when it attaches, so the MDS must not grant this.
     let opener = cluster.0.config.backups.as_ref().ok_or_else(|| bad("backup"))?;
     let no_access = |source| OpenError::NoRepository { volume: name.to_owned(), source };
     let source = opener.open(&parent).map_err(no_access)?;
-    let (lazy, offers) = LazyBackup::new(parent, source, &cluster.0);
+    let (lazy, offers) = LazyBackup::new(parent, hidden, source, &cluster.0);
     Ok(Some(AttachedBackup { lazy, offers }))
 }
 

@@ -3,19 +3,21 @@
 //! Used by `volume.rs`; `path/pages.rs` defines *missing*. Invariants:
 //! - **A read takes effect when the chunkserver replies.** A page reported as missing had the
 //!   backup's content then. Writes and copy-ups during the fetch are ordered after the read.
-//! - **A missing page is never partially changed if the backup has data there.** The copyset would
-//!   treat the rest of the page as zeros. So a partial write or zeroing is sent only once the page
-//!   is known to be present, copied up, or zero in the backup. A present page stays present
+//! - **A partial change keeps the rest of a missing page.** The copyset takes that rest from the
+//!   lazy layer's parent, or else zeros. So a partial write or zeroing is sent only once that is
+//!   known to be right, or the page is present. A present page stays present
 //!   (`ogee_chunkserver::store::write`), whatever happens in between, including retries.
 //! - Zeroing sets `masks`. Otherwise a copyset with nothing below the pages would record nothing.
 //! - If the layer becomes complete, we ask the copyset again (`fetch.rs`) and never turn a stale
-//!   "missing" into zeros. A partial write needs no second check: by then the page is present, or
-//!   zero in the backup.
+//!   "missing" into zeros. A partial write needs no second check: by then the copyset has the
+//!   right page.
 //! - Reads never depend on copy-up, so background copy-ups may fail or be dropped.
 
 use crate::attachment::admission::WritePermit;
-use crate::backed::fetch::{BackupAnswer, LazyBackup};
-use crate::block_device::{ReadPiece, SnapshotPosition};
+use crate::backed::blocks::{differs, read_block};
+use crate::backed::fetch::{BackupAnswer, Block, LazyBackup};
+use crate::block_device::{IoErrorKind, ReadPiece, SnapshotPosition};
+use crate::cluster::config::Workload;
 use crate::failure::Result;
 use crate::path::attempt::DataPath;
 use crate::path::io::ChunkDevice;
@@ -23,8 +25,9 @@ use crate::path::pages::CopyUp;
 use bytes::{Bytes, BytesMut};
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkIndex, CopysetId};
-use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
-use ogee_proto::data::PageMapReply;
+use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES};
+use ogee_common::sim::{self, InjectedBug};
+use ogee_proto::data::{ChunkPages, PageMapReply};
 use std::ops::Range;
 
 /// First byte of a chunk in its volume.
@@ -89,7 +92,7 @@ impl FilledRead {
 #[derive(Clone, Copy)]
 pub(crate) struct BackedDevice<'a> {
     pub(crate) plain: DataPath<'a>,
-    pub(crate) backup: &'a LazyBackup,
+    backup: &'a LazyBackup,
 }
 
 impl ChunkDevice for BackedDevice<'_> {
@@ -98,13 +101,13 @@ impl ChunkDevice for BackedDevice<'_> {
     }
 
     async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece> {
-        if !self.reaches(span.chunk, span.offset) {
+        if !self.reaches(span.chunk, span.offset) || self.is_settled(&span) {
             return self.plain.read_span(copyset, span).await;
         }
-        let (piece, missing) = self.plain.read_sparse(copyset, span).await?;
+        let (piece, missing) = self.read_sparse(copyset, span).await?;
         let mut filled = FilledRead::AsRead(piece);
         for range in missing_ranges(&span, &missing) {
-            if self.fill(&span, range, &mut filled).await? == BackupAnswer::Complete {
+            if self.fill(copyset, &span, range, &mut filled).await? == BackupAnswer::Complete {
                 return self.plain.read_span(copyset, span).await;
             }
         }
@@ -143,16 +146,125 @@ impl ChunkDevice for BackedDevice<'_> {
     ) -> Result<PageMapReply> {
         // Check before fetching the map. If the layer became complete after the fetch, the map's
         // holes would hide the pages copied up in between.
-        let reaches = self.reaches(chunk, 0);
-        let mut map = self.plain.page_map(copyset, chunk, since).await?;
-        if reaches && self.add_backup_pages(chunk, &mut map).await? == BackupAnswer::Complete {
-            return self.plain.page_map(copyset, chunk, since).await;
+        if self.reaches(chunk, 0) {
+            let mut map = self.present_map(copyset, chunk, since).await?;
+            if self.add_backup_pages(chunk, &mut map).await? != BackupAnswer::Complete {
+                return Ok(map);
+            }
         }
-        Ok(map)
+        self.plain.page_map(copyset, chunk, since).await
     }
 }
 
-impl BackedDevice<'_> {
+impl<'a> BackedDevice<'a> {
+    pub(crate) fn new(plain: DataPath<'a>, backup: &'a LazyBackup) -> Self {
+        Self { plain: DataPath { is_backed: true, ..plain }, backup }
+    }
+
+    /// Whether the plain device is known to show the right content in a span of a lazy clone.
+    fn is_settled(&self, span: &ChunkSpan) -> bool {
+        let block_of =
+            |offset: u32| self.backup.parent.block_of(chunk_start(span.chunk) + u64::from(offset));
+        let mut blocks = block_of(span.offset)..=block_of(span.offset + span.len - 1);
+        self.backup.hidden.as_ref().is_some_and(|hidden| blocks.all(|b| hidden.is_settled(b)))
+    }
+
+    async fn read_sparse(
+        &self,
+        copyset: CopysetId,
+        span: ChunkSpan,
+    ) -> Result<(ReadPiece, Vec<bool>)> {
+        let hidden = self.backup.hidden.as_ref().map_or(0, |hidden| hidden.layers);
+        self.plain.read_sparse(copyset, span, hidden).await
+    }
+
+    /// A page map in which the missing pages are holes.
+    async fn present_map(
+        &self,
+        copyset: CopysetId,
+        chunk: ChunkIndex,
+        since: Option<SnapshotPosition>,
+    ) -> Result<PageMapReply> {
+        let Some(hidden) = &self.backup.hidden else {
+            return self.plain.page_map(copyset, chunk, since).await;
+        };
+        // The pages that have changed since the parent are exactly the present ones.
+        let map = self.plain.page_map(copyset, chunk, Some(hidden.position)).await?;
+        let present = map.changed.ok_or(IoErrorKind::InvalidInput)?;
+        let mut hidden_layers = self.plain.at.chain.iter().rev().take(hidden.layers.into());
+        let changed = match since {
+            None => None,
+            // Nobody knows yet where the backup differs from the parent.
+            Some(since) if hidden_layers.any(|a| a.layer == since.layer) => Some(ChunkPages::all()),
+            Some(_) => self.plain.page_map(copyset, chunk, since).await?.changed,
+        };
+        let data = map.data.intersection(&present);
+        Ok(PageMapReply { data, zero: map.zero.intersection(&present), changed })
+    }
+
+    /// Whether reads of a block do not need the backup.
+    pub(crate) async fn has_block(&self, copyset: CopysetId, block: u64) -> Result<bool> {
+        let span = self.backup.parent.span(block);
+        if self.is_settled(&span) {
+            return Ok(true);
+        }
+        let map = self.present_map(copyset, span.chunk, None).await?;
+        Ok(self.backup.parent.is_present(block, &map.data.union(&map.zero)))
+    }
+
+    /// A block for an IO that waits. Prefetching slows down meanwhile.
+    async fn block(&self, copyset: CopysetId, block: u64) -> Result<BackupAnswer<Block>> {
+        if let Some(content) = self.backup.cached(block) {
+            return Ok(BackupAnswer::Held(content));
+        }
+        let _others_yield = self.backup.ahead.wait();
+        Box::pin(self.fetch(copyset, block, self.plain.at.cluster.config.workload)).await
+    }
+
+    /// A block of the backup. A clone mostly equals its parent, so it tries the cluster first. The
+    /// digest proves that content, whichever versions it comes from.
+    pub(crate) async fn fetch(
+        &self,
+        copyset: CopysetId,
+        block: u64,
+        workload: Workload,
+    ) -> Result<BackupAnswer<Block>> {
+        let Self { plain, backup } = *self;
+        if backup.hidden.is_some()
+            && backup.holds_data(plain.at, block).await? == BackupAnswer::Held(true)
+            && backup.cached(block).is_none()
+            && let Some(shown) = read_block(plain, copyset, &backup.parent, block).await?
+            && backup.accept(block, shown.clone()).await
+        {
+            return Ok(BackupAnswer::Held(Some(shown)));
+        }
+        backup.fetch(plain.at, block, workload).await
+    }
+
+    /// Copies up a block, so that later reads do not need it. A clone gets only the pages that
+    /// differ from its parent, and nothing while that parent is lazy.
+    pub(crate) async fn store(
+        &self,
+        copyset: CopysetId,
+        block: u64,
+        content: &Bytes,
+    ) -> Result<()> {
+        let hidden = match &self.backup.hidden {
+            None => return self.copy_up(copyset, block, content, |_| true).await,
+            Some(hidden) if hidden.is_complete() => hidden,
+            Some(_) => return Ok(()),
+        };
+        let shown = read_block(self.plain, copyset, &self.backup.parent, block).await?;
+        if shown.as_ref() != Some(content) {
+            // A page that is missing now was missing before, so `shown` has the parent's.
+            let (_, missing) = self.read_sparse(copyset, self.backup.parent.span(block)).await?;
+            let wanted = |page: usize| missing[page] && differs(content, shown.as_deref(), page);
+            self.copy_up(copyset, block, content, wanted).await?;
+        }
+        hidden.settle(block);
+        Ok(())
+    }
+
     /// Whether a byte of a chunk may be in the backup and nowhere else.
     fn reaches(&self, chunk: ChunkIndex, offset: u32) -> bool {
         self.backup.reaches(chunk_start(chunk) + u64::from(offset))
@@ -161,6 +273,7 @@ impl BackedDevice<'_> {
     /// Fills one range of the span from the backup.
     async fn fill(
         &self,
+        copyset: CopysetId,
         span: &ChunkSpan,
         range: Range<usize>,
         filled: &mut FilledRead,
@@ -172,7 +285,7 @@ impl BackedDevice<'_> {
         while at < end {
             let block = parent.block_of(at);
             let stop = end.min(parent.block_start(block + 1));
-            let BackupAnswer::Held(content) = self.backup.block(self.plain.at, block).await? else {
+            let BackupAnswer::Held(content) = self.block(copyset, block).await? else {
                 return Ok(BackupAnswer::Complete);
             };
             if let Some(content) = content {
@@ -206,26 +319,39 @@ impl BackedDevice<'_> {
     ) -> Result<()> {
         let span =
             ChunkSpan { chunk, offset: page * PAGE_BYTES, len: PAGE_BYTES, buffer_offset: 0 };
-        let (_, missing) = self.plain.read_sparse(copyset, span).await?;
+        if self.is_settled(&span) {
+            return Ok(());
+        }
+        let (_, missing) = self.read_sparse(copyset, span).await?;
         if missing.first() != Some(&true) {
             return Ok(());
         }
         let at = chunk_start(chunk) + u64::from(span.offset);
         let block = self.backup.parent.block_of(at);
-        // Zeros need no copy-up: the copyset treats a missing page as zeros.
-        let BackupAnswer::Held(Some(content)) = self.backup.block(self.plain.at, block).await?
-        else {
-            return Ok(());
+        let content = match self.block(copyset, block).await? {
+            BackupAnswer::Held(Some(content)) => content,
+            _ if sim::injected(InjectedBug::ShowParentUnderZeros) => return Ok(()),
+            // Zeros need a copy-up only to hide a parent.
+            BackupAnswer::Held(None) if self.backup.hidden.is_some() => {
+                self.backup.parent.zeros(block)
+            }
+            _ => return Ok(()),
         };
-        self.copy_up(copyset, (block, &content), |p| p == page % PAGES_PER_ROW).await
+        let in_block = (page - self.backup.parent.pages(block).start) as usize;
+        match self.copy_up(copyset, block, &content, |p| p == in_block).await {
+            // The lazy layer is deleted. Either our layer was flattened, or the write fails too.
+            Err(failure) if failure.kind == IoErrorKind::Closed => Ok(()),
+            other => other,
+        }
     }
 
-    /// Copies up the pages of a block that `wanted` selects by their index in the row.
-    pub(crate) async fn copy_up(
+    /// Copies up the pages of a block that `wanted` selects by their index in the block.
+    async fn copy_up(
         &self,
         copyset: CopysetId,
-        (block, content): (u64, &Bytes),
-        wanted: impl Fn(u32) -> bool,
+        block: u64,
+        content: &Bytes,
+        wanted: impl Fn(usize) -> bool,
     ) -> Result<()> {
         let parent = &self.backup.parent;
         match CopyUp::new(parent.block_start(block), content, wanted) {
@@ -244,9 +370,7 @@ impl BackedDevice<'_> {
         let parent = &self.backup.parent;
         let end = (chunk_start(chunk) + u64::from(CHUNK_BYTES)).min(parent.size_bytes);
         for block in parent.block_of(chunk_start(chunk))..=parent.block_of(end - 1) {
-            let stop =
-                parent.block_start(block + 1).min(end.next_multiple_of(u64::from(PAGE_BYTES)));
-            let pages = page_in_chunk(chunk, parent.block_start(block))..page_in_chunk(chunk, stop);
+            let pages = parent.pages(block);
             let is_missing =
                 |map: &PageMapReply, page| !map.data.contains(page) && !map.zero.contains(page);
             if !pages.clone().any(|page| is_missing(map, page)) {
@@ -265,12 +389,6 @@ impl BackedDevice<'_> {
         }
         Ok(BackupAnswer::Held(()))
     }
-}
-
-/// Converts a volume offset inside `chunk`, or at its end, to a page index.
-fn page_in_chunk(chunk: ChunkIndex, offset: u64) -> u32 {
-    u32::try_from((offset - chunk_start(chunk)) / u64::from(PAGE_BYTES))
-        .expect("a chunk has few pages")
 }
 
 #[cfg(test)]

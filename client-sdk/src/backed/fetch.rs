@@ -10,7 +10,7 @@
 //!
 //! # When the layer is complete
 //!
-//! Once the layer has every page with data, the MDS drops its backup record, and the backup may be
+//! Once the layer has every page that it needs, the MDS drops its backup record, and the backup may be
 //! deleted. An attached client learns this from `volume/watch.rs`, or asks the MDS when the backup
 //! fails or hangs. **A backup that is no longer needed never causes an error or an endless wait.**
 //! The caller then discards the copyset's earlier reply and asks again, because the copyset now has
@@ -21,6 +21,7 @@
 //! layer. If it exists, so does the backup's layer below it, and no deletion removed the record.
 
 use crate::attachment::Attachment;
+use crate::backed::hidden_parent::HiddenParent;
 use crate::backed::hints::PrefetchHints;
 use crate::backup_source::{BackupError, BackupErrorKind, BackupParent, BackupSource, BlockDigest};
 use crate::block_device::IoErrorKind;
@@ -32,7 +33,7 @@ use crate::failure::{IoFailure, Result};
 use bytes::Bytes;
 use ogee_common::backoff::Backoff;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{LAZY_RETRY_MAX, LAZY_RETRY_MIN};
+use ogee_common::limits::{LAZY_RETRY_MAX, LAZY_RETRY_MIN, PAGE_BYTES};
 use ogee_proto::mds::{GetLayoutRequest, ListBackupParentsRequest};
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -79,6 +80,8 @@ const LOG_EVERY: u32 = 16;
 #[derive(Debug)]
 pub(crate) struct LazyBackup {
     pub(crate) parent: BackupParent,
+    /// Set if the lazy layer is a clone.
+    pub(super) hidden: Option<HiddenParent>,
     source: Arc<dyn BackupSource>,
     /// Runs the source's work, to keep it off the threads that serve virtqueues.
     control: Handle,
@@ -96,8 +99,9 @@ pub(crate) struct LazyBackup {
 
 impl LazyBackup {
     /// Also returns the queue of blocks offered for copy-up.
-    pub(crate) fn new(
+    pub(super) fn new(
         parent: BackupParent,
+        hidden: Option<HiddenParent>,
         source: Arc<dyn BackupSource>,
         cluster: &ClusterState,
     ) -> (Arc<Self>, mpsc::Receiver<u64>) {
@@ -106,6 +110,7 @@ impl LazyBackup {
         let backup = Self {
             repository: parent.repository.as_str().into(),
             parent,
+            hidden,
             source,
             control: cluster.control().clone(),
             cache: cluster.blocks.clone(),
@@ -118,9 +123,16 @@ impl LazyBackup {
         (Arc::new(backup), taken)
     }
 
-    /// Whether a byte of the volume may be in the backup and nowhere else.
+    /// Whether the page with this byte of the volume may be in the backup and nowhere else.
     pub(crate) fn reaches(&self, offset: u64) -> bool {
-        offset < self.parent.size_bytes && !self.is_complete()
+        offset < self.parent.size_bytes.next_multiple_of(PAGE_BYTES.into()) && !self.is_complete()
+    }
+
+    /// Records that the lazy layer's parent needs no backup. Blocks can be settled from now on.
+    pub(crate) fn complete_parent(&self) {
+        if self.hidden.as_ref().is_some_and(HiddenParent::complete) {
+            self.offered.lock().clear();
+        }
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -148,19 +160,23 @@ impl LazyBackup {
         BlockKey { repository: self.repository.clone(), digest, len: self.parent.block_len(block) }
     }
 
-    /// Reads a block for a guest. Retries until the repository replies.
+    /// Caches `content` if it has the block's digest, which must be known. Returns whether it has.
+    pub(crate) async fn accept(&self, block: u64, content: Bytes) -> bool {
+        let Some(Some(digest)) = self.source.known_digest(block) else { return false };
+        let source = self.source.clone();
+        let hashed = content.clone();
+        let found = self.control.spawn(async move { source.digest_of(&hashed) }).await;
+        let is_equal = found.is_ok_and(|found| found == Some(digest));
+        if is_equal {
+            self.cache.insert(self.key(block, digest), content);
+        }
+        is_equal
+    }
+
+    /// Reads a block, and retries until the repository replies. A guest's fetch goes before others.
     ///
     /// # Errors
     /// `Corrupt` if the block is damaged; the admission error if the volume is closed.
-    pub(crate) async fn block(&self, at: &Attachment, block: u64) -> Result<BackupAnswer<Block>> {
-        if let Some(content) = self.cached(block) {
-            return Ok(BackupAnswer::Held(content));
-        }
-        let _others_yield = self.ahead.wait();
-        self.fetch(at, block, at.cluster.config.workload).await
-    }
-
-    /// Like `block`, but does not slow down prefetching. A guest's fetch goes before others.
     pub(crate) async fn fetch(
         &self,
         at: &Attachment,
@@ -200,7 +216,7 @@ impl LazyBackup {
         Ok(answer)
     }
 
-    /// Whether a block has any non-zero data. Retries and fails like [`LazyBackup::block`].
+    /// Whether a block has any non-zero data. Retries and fails like [`LazyBackup::fetch`].
     pub(crate) async fn holds_data(
         &self,
         at: &Attachment,
@@ -325,17 +341,17 @@ impl LazyBackup {
     /// Asks the MDS for the backup record and, if that is gone, whether our layer still exists.
     async fn ask(&self, at: &Attachment) -> Result<RestoreStatus> {
         let mds = &at.cluster.mds;
-        let bottom = self.parent.layer.0;
-        let request = ListBackupParentsRequest { after: bottom - 1 };
+        let lazy = self.parent.layer.0;
+        let request = ListBackupParentsRequest { after: lazy - 1, limit: 1 };
         let list = match mds.list_backup_parents(request).await {
             Ok(list) => list,
             Err(error) => {
-                tracing::debug!(target: "controlpath", layer = bottom, %error, "ask whether the volume depends on its backup");
+                tracing::debug!(target: "controlpath", layer = lazy, %error, "ask whether the volume depends on its backup");
                 let passes = error.kind.passes();
                 return Ok(if passes { RestoreStatus::Unknown } else { RestoreStatus::OnBackup });
             }
         };
-        if list.parents.iter().any(|parent| parent.layer == bottom) {
+        if list.parents.iter().any(|parent| parent.layer == lazy) {
             return Ok(RestoreStatus::OnBackup);
         }
         let layer = at.info.layer.0;

@@ -1,5 +1,5 @@
-//! Lazy restore (ADR 0016): a device on top of the plain one, for volumes that have a backing
-//! backup.
+//! Lazy restore (ADR 0016 and 0040): a device on top of the plain one, for volumes that have a
+//! backing backup.
 //!
 //! ```text
 //!  Volume: limits, permit, turn ──> BackedDevice ──> plain device (path/)
@@ -18,8 +18,11 @@
 //!    that began earlier checks again for each span.
 
 pub(crate) mod attach;
+mod blocks;
 pub(crate) mod device;
 pub(crate) mod fetch;
+mod hidden_parent;
 mod hints;
 pub(crate) mod layer;
+pub(crate) mod parent_cache;
 pub(crate) mod prefetch;

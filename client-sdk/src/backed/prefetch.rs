@@ -15,11 +15,10 @@ use crate::attachment::Attachment;
 use crate::attachment::layout::chunk_at;
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::{BackupAnswer, LazyBackup};
-use crate::backed::layer::is_present;
 use crate::cluster::config::Workload;
 use crate::failure::Result;
 use crate::path::attempt::DataPath;
-use crate::path::io::{ChunkDevice, Unplaced};
+use crate::path::io::Unplaced;
 use crate::session::ClientSession;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
@@ -69,15 +68,14 @@ async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &Arc<ClientSessi
 async fn fill(path: DataPath<'_>, lazy: &LazyBackup, block: u64) -> Result<()> {
     let chunk = chunk_at(lazy.parent.block_start(block));
     let Some(copyset) = path.copyset(chunk, Unplaced::Fine).await? else { return Ok(()) };
-    let map = path.page_map(copyset, chunk, None).await?;
-    if is_present(&lazy.parent, &map.data.union(&map.zero), block) {
+    let device = BackedDevice::new(path, lazy);
+    if device.has_block(copyset, block).await? {
         return Ok(());
     }
-    let BackupAnswer::Held(Some(content)) = lazy.fetch(path.at, block, Workload::Bulk).await?
-    else {
-        return Ok(());
-    };
-    BackedDevice { plain: path, backup: lazy }.copy_up(copyset, (block, &content), |_| true).await
+    match device.fetch(copyset, block, Workload::Bulk).await? {
+        BackupAnswer::Held(Some(content)) => device.store(copyset, block, &content).await,
+        _ => Ok(()),
+    }
 }
 
 /// Copies up the blocks that reads have offered, while the volume is open.
@@ -93,11 +91,11 @@ pub(crate) async fn copy_up_offers(
     let copy_up_one = |block| async move {
         let (Some(at), Some(backup)) = (at.upgrade(), backup.upgrade()) else { return };
         let Some(Some(content)) = backup.cached(block) else { return };
-        let device = BackedDevice { plain: DataPath::new(&at, session), backup: &backup };
+        let device = BackedDevice::new(DataPath::new(&at, session), &backup);
         let copy_up = async {
             let chunk = chunk_at(backup.parent.block_start(block));
             match device.plain.copyset(chunk, Unplaced::Fine).await? {
-                Some(copyset) => device.copy_up(copyset, (block, &content), |_| true).await,
+                Some(copyset) => Box::pin(device.store(copyset, block, &content)).await,
                 None => Ok(()),
             }
         };

@@ -440,7 +440,7 @@ struct SentAttempt {
 /// Ends the attach if this final refusal requires it. Returns the error for the IO.
 fn end_by(at: &Attachment, request: &Request, kind: IoErrorKind) -> IoErrorKind {
     match kind {
-        // A copy-up targets the bottom layer, so its refusal says nothing about the attached layer.
+        // A copy-up targets the lazy layer, so its refusal says nothing about the attached layer.
         _ if matches!(request.action, CopysetAction::CopyUp { .. }) => kind,
         IoErrorKind::InvalidInput => kind,
         IoErrorKind::Closed => at.lose(),

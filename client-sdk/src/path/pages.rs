@@ -1,5 +1,6 @@
 //! Requests of the plain device that deal with *missing* pages: those that no version of the layer
-//! or its ancestors has as data or zeros. A plain read returns zeros for them.
+//! or its ancestors has as data or zeros, down to the lazy layer. A plain read returns zeros for
+//! them, or the pages of that layer's parent.
 //!
 //! A device on top uses these to show other data there, and to store it. Invariant: a copy-up fills
 //! only missing pages and changes nothing else, so it needs no fence, no seq and no write permit.
@@ -30,13 +31,13 @@ const fn whole(chunk: ChunkIndex) -> ChunkSpan {
 pub(crate) struct CopyUp {
     pub(crate) chunk: ChunkIndex,
     pages: CopyUpPages,
-    data: Bytes,
+    pub(crate) data: Bytes,
 }
 
 impl CopyUp {
-    /// The pages of `content` that `wanted` selects by their index in the row, or `None` if there
+    /// The pages of `content` that `wanted` selects by their index in it, or `None` if there
     /// are none. `start` is the content's offset in the volume.
-    pub(crate) fn new(start: u64, content: &Bytes, wanted: impl Fn(u32) -> bool) -> Option<Self> {
+    pub(crate) fn new(start: u64, content: &Bytes, wanted: impl Fn(usize) -> bool) -> Option<Self> {
         let first = u32::try_from(start % u64::from(CHUNK_BYTES) / u64::from(PAGE_BYTES))
             .expect("a chunk has few pages");
         let row = u8::try_from(first / PAGES_PER_ROW).expect("a chunk has few rows");
@@ -47,7 +48,9 @@ impl CopyUp {
             padded.resize(padded_len, 0);
             content = padded.freeze();
         }
-        let (pages, data) = CopyUpPages::of(row, first % PAGES_PER_ROW, &content, wanted);
+        let first = first % PAGES_PER_ROW;
+        let wanted = |page: u32| wanted((page - first) as usize);
+        let (pages, data) = CopyUpPages::of(row, first, &content, wanted);
         (!pages.is_empty()).then_some(Self { chunk: chunk_at(start), pages, data })
     }
 }
@@ -69,16 +72,18 @@ fn pages_of_piece(all: &CopyUpPages, piece: Range<u32>) -> CopyUpPages {
 }
 
 impl DataPath<'_> {
-    /// Reads a span, and tells for each of its pages whether it is missing.
+    /// Reads a span, and tells for each of its pages whether it is missing. The oldest `hidden`
+    /// ancestors do not count.
     pub(crate) async fn read_sparse(
         &self,
         copyset: CopysetId,
         span: ChunkSpan,
+        hidden: u8,
     ) -> Result<(ReadPiece, Vec<bool>)> {
         let read = |room: WindowPermit| async move {
             let span = piece_of(span, &room);
             let _in_flight = self.session.admit(span.len).await;
-            let mut request = Request { copyset, span, action: CopysetAction::ReadThin };
+            let mut request = Request { copyset, span, action: CopysetAction::ReadThin { hidden } };
             let outcome = self.run(&mut request, None).await?;
             room.succeeded();
             Ok(match outcome {
@@ -165,7 +170,7 @@ mod tests {
         let [head, tail] = [0..4096, 4096..8192].map(|piece| pages_of_piece(&pages, piece));
         assert_eq!([head.data[8], head.zero[8], tail.data[8], tail.zero[8]], [1, 2, 4, 0]);
         assert!(head.matches(&data[..4096]) && tail.matches(&data[4096..]));
-        let one = CopyUp::new(start, &content, |page| page == 65).expect("a page");
+        let one = CopyUp::new(start, &content, |page| page == 1).expect("a page");
         assert_eq!((one.pages.zero[8], one.data.len()), (0b010, 0));
         assert!(CopyUp::new(start, &content, |_| false).is_none());
     }

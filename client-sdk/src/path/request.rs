@@ -35,8 +35,8 @@ pub(crate) enum CopysetAction {
     ReadIndex,
     /// Get the chunk's page map, optionally with the pages that may have changed since a position.
     PageMap(Option<SnapshotPosition>),
-    /// Read the span and report its missing pages.
-    ReadThin,
+    /// Read the span and report its missing pages. The oldest `hidden` ancestors do not count.
+    ReadThin { hidden: u8 },
     /// Fill pages of a layer with data from its backup. Only the chunk of the span is used.
     CopyUp { layer: LayerId, pages: Box<CopyUpPages>, data: Bytes },
     /// Zero the span. `masks` is set if a backup may lie below.
@@ -99,7 +99,7 @@ impl Request {
     /// The head of a FollowerRead of the span.
     pub(super) fn encode_for_follower(&self, attach: &Attachment, needed: ReadIndex) -> Bytes {
         let at = self.layer_header(attach, needed.term, attach.admission.seq());
-        let read = ReadHeader { at, reports_missing: false, chain: chain(attach) };
+        let read = ReadHeader { at, thin: None, chain: chain(attach) };
         FollowerReadHeader { min_applied: needed.index, read }.encode()
     }
 
@@ -127,15 +127,10 @@ impl Request {
         let at = self.layer_header(attach, target.term, seq);
         let LayerHeader { copyset, chunk, layer, epoch, term, .. } = at;
         let none = SmallVec::new();
+        let read = |thin| ReadHeader { at, thin, chain: chain(attach) }.encode();
         match &self.action {
-            CopysetAction::Read | CopysetAction::ReadThin => {
-                let reports_missing = matches!(self.action, CopysetAction::ReadThin);
-                (
-                    Opcode::Read,
-                    ReadHeader { at, reports_missing, chain: chain(attach) }.encode(),
-                    none,
-                )
-            }
+            CopysetAction::Read => (Opcode::Read, read(None), none),
+            CopysetAction::ReadThin { hidden } => (Opcode::Read, read(Some(*hidden)), none),
             CopysetAction::ReadIndex => {
                 (Opcode::ReadIndex, StatusHeader { copyset }.encode(), none)
             }
@@ -172,7 +167,7 @@ pub(super) fn verified(request: &Request, frame: &Frame) -> Option<RequestOutcom
             read_data(request, frame, &ReadReply::decode(frame.op_header()).ok()?.crcs)
                 .map(RequestOutcome::Read)
         }
-        CopysetAction::ReadThin => {
+        CopysetAction::ReadThin { .. } => {
             let ThinReply { read, missing } = ThinReply::decode(frame.op_header()).ok()?;
             let pages = page_fragments(request.span.offset, request.span.len as usize).count();
             let piece = read_data(request, frame, &read.crcs).filter(|_| missing.len() == pages)?;

@@ -32,7 +32,8 @@ pub(super) async fn show(at: &Attachment, connection: &Connection) -> Result<()>
     if at.ticket.get() != old {
         return Ok(());
     }
-    match at.cluster.mds.get_ticket(GetTicketRequest { old, layer: at.info.layer.0 }).await {
+    let request = GetTicketRequest { old, layer: at.info.layer.0, of_parent: false };
+    match at.cluster.mds.get_ticket(request).await {
         Ok(new) => at.ticket.set(new.ticket),
         Err(error) => at.judge_mds(error)?,
     }

@@ -49,7 +49,13 @@ impl OpenedVolume {
     ) -> BoxFuture<'a, OpenResult<Self>> {
         Box::pin(async move {
             let name = volume.to_string();
-            let wanted = disk.map_or_else(|| volume.clone(), DiskId::selector);
+            let disk = disk.or_else(|| DiskId::from_selector(volume));
+            let refused = |source| OpenError::Attach { volume: name.clone(), source };
+            let native = match disk {
+                Some(disk) => Some(cluster.mds().native_disk(disk).await.map_err(refused)?),
+                None => None,
+            };
+            let wanted = native.map_or_else(|| volume.clone(), DiskId::numbers);
             let number = parse_id(wanted.path.as_str()).map(VolumeId);
             if wanted.snapshot.is_some() && mode != OpenMode::ReadOnly {
                 return Err(OpenError::SnapshotIsReadOnly { volume: name });
@@ -60,7 +66,7 @@ impl OpenedVolume {
                 read_only: mode == OpenMode::ReadOnly,
                 steal: mode == OpenMode::ReadWrite { steal: true },
                 take_over: mode == OpenMode::TakeOver,
-                cluster: disk.map(|disk| disk.cluster),
+                cluster: native.map(|disk| disk.cluster),
                 tenure: options.tenure.map_or(0, Into::into),
                 owner: options.owner.clone().map(Into::into),
                 boot_epoch: options.boot.map(|epoch| epoch.0),
@@ -75,10 +81,7 @@ impl OpenedVolume {
             if mode != OpenMode::ReadOnly {
                 backup_attach::check_before_attach(cluster, number, volume).await?;
             }
-            let attach = cluster.mds().attach_volume(request);
-            let grant = attach
-                .await
-                .map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
+            let grant = cluster.mds().attach_volume(request).await.map_err(refused)?;
             cluster.0.routes.remove_chunkservers(&grant.lost_chunkservers);
             let volume = &called_now(wanted, volume, &grant);
             let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
@@ -87,7 +90,7 @@ impl OpenedVolume {
                 backup_attach::release_grant(cluster, &grant).await;
             }
             let below = below?;
-            let mut volume = Self::with_grant(cluster, volume, mode, &grant).map_err(bad)?;
+            let mut volume = Self::with_grant(cluster, disk, volume, mode, &grant).map_err(bad)?;
             if let Some(below) = below {
                 volume.backup = Some(below.lazy.clone());
                 below.start(&volume.at, &volume.session);
@@ -105,6 +108,7 @@ impl OpenedVolume {
     /// Checks a grant; the error names the field that is wrong.
     fn with_grant(
         cluster: &Cluster,
+        disk: Option<DiskId>,
         name: &VolumeRef,
         mode: OpenMode,
         grant: &AttachGrant,
@@ -144,12 +148,14 @@ impl OpenedVolume {
                 addr: one.addr.parse().ok()?,
             })
         });
+        let native = DiskId {
+            cluster: cluster_prefix(identity),
+            volume: VolumeId(volume.id),
+            snapshot: (grant.snapshot != 0).then_some(VolumeSnapshotId(grant.snapshot)),
+        };
         let info = AttachInfo {
-            disk: DiskId {
-                cluster: cluster_prefix(identity),
-                volume: VolumeId(volume.id),
-                snapshot: (grant.snapshot != 0).then_some(VolumeSnapshotId(grant.snapshot)),
-            },
+            disk: disk.or_else(|| grant.adopted_disk.parse().ok()).unwrap_or(native),
+            native,
             boot: AttachEpoch(volume.boot_epoch),
             chunkservers: chunkservers.collect(),
             name: name.clone(),

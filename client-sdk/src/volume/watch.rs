@@ -159,6 +159,9 @@ impl AttachWatcher {
                 if let Some(backup) = self.backup.upgrade().filter(|_| state.complete) {
                     backup.complete();
                 }
+                if let Some(backup) = self.backup.upgrade().filter(|_| state.parent_complete) {
+                    backup.complete_parent();
+                }
                 at.grow(state.size_bytes);
                 at.limit(volume_limits(state.limits.as_ref()));
                 if !at.cluster.config.is_behind_proxy {

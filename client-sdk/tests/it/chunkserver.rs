@@ -674,7 +674,7 @@ fn read(c: &Copyset, header: &ReadHeader) -> Reply {
         data.clear();
     }
     let read = ReadReply { crcs: fragment_crcs(at.offset, &data).collect() };
-    if !header.reports_missing {
+    if header.thin.is_none() {
         return (Status::Ok, read.encode(), data);
     }
     let pages = page_fragments(at.offset, at.len as usize).map(|f| (at.chunk.0, f.page));

@@ -3,7 +3,7 @@
 
 use crate::chunkserver::{Observed, Reaction};
 use crate::extents::map;
-use crate::mds::{CLUSTER, GIB, LAYER, SIZE};
+use crate::mds::{GIB, LAYER, SIZE};
 use crate::{Fixture, pattern, read, within, write};
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -13,6 +13,7 @@ use ogee_client::{
     BlockDevice, BlockDigest, Cluster, ClusterConfig, ExtentKind, IoErrorKind, OpenError, OpenMode,
     UnknownRepository, Urgency, Volume, Workload,
 };
+use ogee_common::id::LayerId;
 use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Opcode, Status};
@@ -106,6 +107,10 @@ impl BackupSource for Repo {
         .boxed()
     }
 
+    fn digest_of(&self, _: &[u8]) -> Option<[u8; 32]> {
+        None
+    }
+
     fn received_bytes(&self) -> u64 {
         self.store().received_bytes
     }
@@ -160,7 +165,7 @@ fn parent() -> m::BackupParent {
         leaves: vec![2; 32].into(),
         size_bytes: HELD,
         block_bytes: 256 << 10,
-        volume: String::new(),
+        ..Default::default()
     }
 }
 
@@ -484,15 +489,20 @@ async fn a_copy_up_that_is_refused_ends_nothing() {
     is_read(&v, 0, 4096).await;
 }
 
+async fn hydrator(cluster: &Cluster) -> BackupLayer {
+    let layer = BackupLayer::next(cluster, LayerId(LAYER), &Arc::default()).await;
+    layer.expect("the MDS answers").expect("a lazy layer")
+}
+
 /// What a hydrator does: all blocks with data are copied up, and the MDS drops the row. Clients are
 /// not notified.
 async fn fill(f: &Fixture) {
-    let layer =
-        BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
+    let layer = hydrator(&f.cluster).await;
     for block in [0, 2] {
-        let content =
-            Repo::default().block(block, Urgency::default()).await.expect("read").expect("data");
-        within(layer.copy_up(block, &content)).await.expect("copied up");
+        let repo = Repo::default();
+        let content = repo.block(block, Urgency::default()).await.expect("read");
+        let different = layer.compare(block, digest(block), &repo).await.expect("compared");
+        within(layer.copy_up(&different.expect("no parent"), content)).await.expect("copied up");
     }
     f.mds.inner().volumes.get_mut("vol").expect("the volume").backup = None;
 }
@@ -503,14 +513,13 @@ async fn fill(f: &Fixture) {
 async fn a_hydrator_goes_on_when_the_first_snapshot_is_deleted_and_ends_with_the_layer() {
     let (f, _repo) = lazy(|_| ()).await;
     write(&f.open().await, 0, pattern(7, 4096)).await;
-    let layer =
-        BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
+    let layer = hydrator(&f.cluster).await;
     f.data.script(Opcode::PageMap, 1, Reaction::Reply(Status::LayerGone, Bytes::new()));
-    let lacking = within(layer.missing_blocks(0)).await.expect("the layer is there");
+    let lacking = within(layer.missing_blocks(0, &|_| true)).await.expect("the layer is there");
     assert!(lacking.contains(&0), "what a guest wrote is not what was copied up: {lacking:?}");
     f.data.drop_layer(LAYER);
     assert_eq!(
-        within(layer.missing_blocks(0)).await.expect_err("it is gone").kind,
+        within(layer.missing_blocks(0, &|_| true)).await.expect_err("it is gone").kind,
         IoErrorKind::Gone
     );
 }
@@ -536,7 +545,11 @@ async fn a_client_from_before_the_layer_was_complete_needs_no_backup() {
         within(v.write_zeroes(BLOCK + 4 * PAGE + 512, PAGE)).await.expect("zeroed");
         is_read(&v, BLOCK, 65536).await;
         is_read(&v, 0, 65536).await;
-        assert_eq!(f.mds.calls("list_backup_parents"), 1, "it is asked once");
+        assert_eq!(
+            f.mds.calls("list_backup_parents"),
+            2,
+            "by the hydrator, and once by the client"
+        );
     }
 }
 
@@ -600,7 +613,7 @@ async fn the_state_of_the_attach_tells_that_the_layer_is_complete() {
     f.mds.send_state();
     until_async("the state", || v.info().size_bytes == SIZE + PAGE).await;
     is_read(&v, BLOCK, 65536).await;
-    assert_eq!((repo.fetched(), f.mds.calls("list_backup_parents")), (0, 0));
+    assert_eq!((repo.fetched(), f.mds.calls("list_backup_parents")), (0, 1), "only the hydrator");
 }
 
 #[tokio::test(start_paused = true)]

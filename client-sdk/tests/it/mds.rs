@@ -356,7 +356,11 @@ impl VolumeService for Node {
     }
 }
 
-impl AccessService for Node {}
+impl AccessService for Node {
+    fn get_ticket(&self, _: Request<GetTicketRequest>) -> Call<'_, SealedTicket> {
+        Box::pin(async { Ok(Response::new(SealedTicket::default())) })
+    }
+}
 
 impl TopologyService for Node {}
 
@@ -391,6 +395,7 @@ impl AttachService for Node {
             let seq =
                 r.snapshot.strip_prefix('s').and_then(|s| s.parse().ok()).unwrap_or(v.volume.seq);
             let grant = AttachGrant {
+                adopted_disk: String::new(),
                 lost_chunkservers: vec![],
                 volume: Some(v.volume.clone()),
                 layer: v.volume.layer,
@@ -550,3 +555,4 @@ impl ChunkserverService for Node {}
 impl RecoveryService for Node {}
 
 impl TaskService for Node {}
+impl PolicyService for Node {}

@@ -19,7 +19,9 @@ pub fn start_for_command() {
 /// Starts logging for a daemon. `OGEE_LOG` overrides the default filter.
 pub fn start_for_daemon() {
     let filter = std::env::var(VARIABLE);
-    start(EnvFilter::new(filter.as_deref().unwrap_or("info,openraft=error,rustls=error")));
+    start(EnvFilter::new(
+        filter.as_deref().unwrap_or("info,openraft=error,rustls=error,aws_config=error"),
+    ));
 }
 
 fn start(filter: EnvFilter) {

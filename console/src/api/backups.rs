@@ -1,21 +1,20 @@
 //! Routes for repositories, backups and restores. Reads go to the repository; changes run as tasks.
 //!
-//! A listing reads the index of every backup, whatever the page size. It logs and skips damaged
-//! ones.
+//! A page of a listing reads only the indexes of its own backups.
 
-use super::input::{Body, Filter, Parted, after, name, page_limit, volume_path};
-use super::problem::{Problem, ProblemKind, ProblemView};
+use super::input::wrong_cursor;
+use super::input::{Body, Filter, Parted, after, cursor, name, page_limit, volume_path};
+use super::problem::Problem;
 use super::tasks::{Caller, make};
 use super::views::{Answer, Json, PageView, RepositoriesView};
 use super::{Api, Principal, Shared};
 use axum::Extension;
 use ogee_proto::Work;
 use ogee_proto::mds::{BackupTask, GcTask, RemoveTask, RestoreTask, VerifyTask};
-use ogee_snapclone::RepoErrorKind;
-use ogee_snapclone::Repository;
-use ogee_snapclone::service::{ABANDON_AFTER_SECONDS, is_reserved_snapshot};
+use ogee_snapclone::service::ABANDON_AFTER_SECONDS;
 use ogee_snapclone::service::{BackupView, TaskView};
 use ogee_snapclone::service::{chain, not_opened};
+use ogee_snapclone::{Asker, BackupKey, RepoError, RepoErrorKind, Repository, Start};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -31,7 +30,7 @@ pub(super) struct BackupQuery {
     limit: Option<u32>,
     /// `next_cursor` of the previous page.
     cursor: Option<String>,
-    /// List only backups of the volume that had this path.
+    /// List only backups of the volume with this disk id, or of all that have or had this path.
     volume: Option<String>,
 }
 
@@ -58,7 +57,7 @@ pub(super) struct NewBackup {
 pub(super) struct NewRestore {
     /// An id prefix, or `volume` or `volume@snapshot` for the newest matching backup.
     backup: String,
-    /// The new volume's path. Missing folders are created.
+    /// The volume's path. Missing folders are created.
     volume: String,
     /// The volume's chunkserver pool. Default: `default`.
     #[serde(default)]
@@ -69,9 +68,17 @@ pub(super) struct NewRestore {
     /// Download limit in bytes per second; 0 means no limit.
     #[serde(default)]
     throttle: u64,
-    /// Make the volume usable before its data is copied. This API does not support it yet.
+    /// Make the volume usable before its data is copied. A hydrate task copies it afterwards. Until
+    /// then, every host that opens the volume needs the repository in its configuration.
     #[serde(default)]
     lazy: bool,
+    /// Restore an existing volume in place. It must not be in use. It keeps its id, pool and sector
+    /// size, and its former content goes to the trash.
+    #[serde(default)]
+    replace: bool,
+    /// Read a versioned repository as it was at this time, in milliseconds since 1970.
+    #[serde(default)]
+    as_of_unix_ms: Option<u64>,
 }
 
 /// How to check a backup.
@@ -113,7 +120,7 @@ pub(super) async fn repositories(api: Shared) -> Answer<RepositoriesView> {
     Ok(Json::ok(RepositoriesView { items: api.locations.keys().cloned().collect() }))
 }
 
-/// Lists backups, sorted by id.
+/// Lists backups, the newest snapshot first.
 #[utoipa::path(get, operation_id = "list_backups", path = "/v1/repositories/{repository}/backups", tag = "backups",
     params(("repository" = String, Path, description = "its name"), BackupQuery),
     responses((status = 200, description = "a page", body = PageView<BackupView>)))]
@@ -124,26 +131,32 @@ pub(super) async fn list(
     Extension(who): Extension<Principal>,
 ) -> Answer<PageView<BackupView>> {
     let limit = page_limit(query.limit)?;
-    let last = after(LIST, query.cursor.as_deref())?.unwrap_or_default();
+    let start = match after(LIST, query.cursor.as_deref())? {
+        Some(last) => Start::After(BackupKey::try_from(last).map_err(|_| wrong_cursor())?),
+        None => Start::Newest,
+    };
     let volume = query.volume.as_deref().map(|v| volume_path("volume", v)).transpose()?;
-    let mut all = vec![];
-    for index in open(&api, &repository).await?.backups().await.map_err(|e| Problem::repo(&e))? {
-        match index {
-            Ok(index) => all.push(index),
-            Err(error) => {
-                tracing::warn!(target: "controlpath", repository, error = chain(&error), "a backup cannot be read")
-            }
-        }
+    let repo = open(&api, &repository).await?;
+    let asker = Asker { mds: Some(&api.mds), tenant: who.tenant() };
+    let page = repo.list(volume.as_deref(), start, limit, &asker).await;
+    let page = page.map_err(|e| not_resolved(&e))?;
+    Ok(Json::ok(PageView {
+        items: page.backups.into_iter().map(BackupView::from).collect(),
+        next_cursor: page.next.map(|last| cursor(LIST, &last.to_string())),
+    }))
+}
+
+fn not_resolved(error: &RepoError) -> Problem {
+    match error.kind {
+        // The name is ambiguous.
+        RepoErrorKind::Unusable => Problem::invalid(chain(error)),
+        _ => Problem::repo(error),
     }
-    all.retain(|i| i.id > last && volume.as_ref().is_none_or(|v| *v == i.volume));
-    all.retain(|index| who.covers(&index.volume));
-    all.sort_by(|a, b| a.id.cmp(&b.id));
-    Ok(Json::ok(PageView::first(LIST, all.into_iter(), limit, |b: &BackupView| b.backup.clone())))
 }
 
 /// Shows a backup.
 #[utoipa::path(get, operation_id = "get_backup", path = "/v1/repositories/{repository}/backups/{backup}", tag = "backups",
-    params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest")),
+    params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a volume's name or disk id for its newest")),
     responses((status = 200, description = "the backup", body = BackupView)))]
 pub(super) async fn get(
     api: Shared,
@@ -151,22 +164,10 @@ pub(super) async fn get(
     Extension(who): Extension<Principal>,
 ) -> Answer<BackupView> {
     let backup = backup_name(&backup)?;
-    let found = open(&api, &repository).await?.find(&backup).await;
-    let found = found.map_err(|e| match e.kind {
-        // The id prefix is ambiguous.
-        RepoErrorKind::Unusable => Problem::invalid(chain(&e)),
-        _ => Problem::repo(&e),
-    });
-    match found {
-        Ok(index) if who.covers(&index.volume) => Ok(Json::ok(index.into())),
-        Err(problem) if who.tenant().is_none() || problem.kind == ProblemKind::Unavailable => {
-            Err(problem)
-        }
-        _ => Err(Problem::new(
-            ProblemKind::NotFound,
-            format!("your tenant has no backup {backup:?}"),
-        )),
-    }
+    let repo = open(&api, &repository).await?;
+    let asker = Asker { mds: Some(&api.mds), tenant: who.tenant() };
+    let index = repo.resolve(&backup, &asker).await.map_err(|e| not_resolved(&e))?;
+    Ok(Json::ok(repo.listed(index).await.map_err(|e| Problem::repo(&e))?.into()))
 }
 
 /// Starts a backup task.
@@ -189,21 +190,13 @@ pub(super) async fn create(
             .map(|s| (s.volume, Some(s.name)))?,
         None => (api.client.volume(volume).await?.path, None),
     };
-    let reserved_snapshot = snapshot.as_deref().is_some_and(is_reserved_snapshot);
-    let work = Work::Backup(BackupTask {
-        volume,
-        snapshot,
-        throttle,
-        full,
-        keep: None,
-        reserved_snapshot,
-    });
+    let work = Work::Backup(BackupTask { volume, snapshot, throttle, full, policy: None });
     make(&api, &work, repository, &caller).await
 }
 
 /// Starts a task that removes a backup. Garbage collection frees the space.
 #[utoipa::path(delete, operation_id = "remove_backup", path = "/v1/repositories/{repository}/backups/{backup}", tag = "backups",
-    params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
+    params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a volume's name or disk id for its newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView)))]
 pub(super) async fn remove(
     api: Shared,
@@ -217,7 +210,7 @@ pub(super) async fn remove(
 
 /// Starts a task that verifies a backup. The task fails if it finds damage.
 #[utoipa::path(post, operation_id = "verify_backup", path = "/v1/repositories/{repository}/backups/{backup}/verify", tag = "backups", request_body = NewCheck,
-    params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
+    params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a volume's name or disk id for its newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView)))]
 pub(super) async fn verify(
     api: Shared,
@@ -246,14 +239,14 @@ pub(super) async fn gc(
 ) -> Answer<TaskView> {
     api.location(&repository)?;
     let abandon_after_seconds = new.abandon_after_seconds.unwrap_or(ABANDON_AFTER_SECONDS);
-    let work = Work::Gc(GcTask { abandon_after_seconds });
+    let work = Work::Gc(GcTask { abandon_after_seconds, ..GcTask::default() });
     make(&api, &work, repository, &caller).await
 }
 
-/// Starts a restore task. The new volume appears once all its data is copied.
+/// Starts a restore task. It ends when the volume is usable.
 #[utoipa::path(post, operation_id = "create_restore", path = "/v1/repositories/{repository}/restores", tag = "restores", request_body = NewRestore,
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
-    responses((status = 202, description = "the task", body = TaskView), (status = 501, description = "lazy restores are not supported by this API", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "the task", body = TaskView)))]
 pub(super) async fn restore(
     api: Shared,
     Parted(repository): Parted<String>,
@@ -261,22 +254,27 @@ pub(super) async fn restore(
     Body(new): Body<NewRestore>,
 ) -> Answer<TaskView> {
     api.location(&repository)?;
-    if new.lazy {
-        let why = "omit lazy; the volume appears when the restore is complete";
-        return Err(Problem::new(ProblemKind::LazyRestore, why));
+    if new.replace && (new.pool.is_some() || new.sector_bytes.is_some()) {
+        return Err(Problem::invalid("replace keeps the pool and sector_bytes; omit them"));
     }
     if let Some(bytes) = new.sector_bytes.filter(|bytes| !matches!(bytes, 512 | 4096)) {
         return Err(Problem::invalid(format!(
             "invalid sector_bytes {bytes}: expected 512 or 4096"
         )));
     }
-    let pool = new.pool.unwrap_or_else(|| "default".to_owned());
-    name("pool", &pool)?;
-    let backup = backup_name(&new.backup)?;
-    let volume = volume_path("volume", &new.volume)?;
-    let sector_bytes = new.sector_bytes.unwrap_or(0);
-    let throttle = new.throttle;
-    let work =
-        Work::Restore(RestoreTask { backup, volume, tenant: None, pool, sector_bytes, throttle });
+    if let Some(pool) = &new.pool {
+        name("pool", pool)?;
+    }
+    let work = Work::Restore(RestoreTask {
+        backup: backup_name(&new.backup)?,
+        volume: volume_path("volume", &new.volume)?,
+        tenant: None,
+        pool: new.pool.unwrap_or_default(),
+        sector_bytes: new.sector_bytes.unwrap_or(0),
+        throttle: new.throttle,
+        lazy: new.lazy,
+        replace: new.replace,
+        as_of_unix_ms: new.as_of_unix_ms,
+    });
     make(&api, &work, repository, &caller).await
 }

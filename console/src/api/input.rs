@@ -141,7 +141,7 @@ pub(super) fn cursor(list: &str, last: &str) -> String {
     hex::encode(format!("{list}\n{last}").as_bytes())
 }
 
-fn wrong_cursor() -> Problem {
+pub(super) fn wrong_cursor() -> Problem {
     Problem::new(ProblemKind::Malformed, "invalid cursor for this list")
 }
 

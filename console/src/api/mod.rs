@@ -8,7 +8,7 @@
 //! | `problem.rs` | problems (RFC 9457) |
 //! | `input.rs` | paths, queries, bodies, idempotency keys, cursors |
 //! | `views.rs` | responses, and objects as JSON |
-//! | `volumes.rs`, `snapshots.rs`, `cluster.rs`, `backups.rs`, `tasks.rs`, `schedules.rs`, `tenants.rs` | the handlers |
+//! | `volumes.rs`, `snapshots.rs`, `cluster.rs`, `backups.rs`, `tasks.rs`, `policies.rs`, `tenants.rs` | the handlers |
 //! | `openapi.rs` | generates `docs/openapi.json` from the handlers |
 //!
 //! Invariants: instances are stateless apart from metrics and charts, so any of them can serve
@@ -22,9 +22,9 @@ mod cluster;
 pub(super) mod cross_site;
 mod input;
 mod openapi;
+mod policies;
 mod problem;
 mod router;
-mod schedules;
 mod snapshots;
 mod tasks;
 mod tenants;

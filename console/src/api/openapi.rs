@@ -4,7 +4,7 @@
 //! writes it with `OGEE_UPDATE_OPENAPI=1`.
 
 use super::problem::PROBLEM_JSON;
-use super::{backups, cluster, router, schedules, snapshots, tasks, tenants, volumes};
+use super::{backups, cluster, policies, router, snapshots, tasks, tenants, volumes};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Content, Ref, ResponseBuilder};
 use utoipa::openapi::{RefOr, Required, Schema};
@@ -34,7 +34,8 @@ use utoipa::{Modify, OpenApi};
         tenants::list_tenants, tenants::set_tenant, tenants::remove_tenant, tenants::assign_volume,
         tenants::share_snapshot,
         tasks::list, tasks::get, tasks::cancel,
-        schedules::list, schedules::put, schedules::delete,
+        policies::create, policies::list, policies::get, policies::set, policies::delete,
+        policies::run, policies::protection,
     ),
     modifiers(&Common),
     security(("token" = [])),

@@ -64,7 +64,6 @@ problem_kinds! {
     NoSpace = "no-space", INSUFFICIENT_STORAGE, "Not enough space";
     UnknownRepository = "unknown-repository", NOT_FOUND, "Unknown repository";
     Damaged = "damaged", INTERNAL_SERVER_ERROR, "The repository or the backup is damaged";
-    LazyRestore = "lazy-restore-not-supported", NOT_IMPLEMENTED, "Lazy restores are not supported";
     Unavailable = "unavailable", SERVICE_UNAVAILABLE, "The cluster or the repository does not answer";
     /// The request timed out, but may have taken effect.
     Timeout = "timeout", GATEWAY_TIMEOUT, "Timed out";

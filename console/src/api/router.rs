@@ -7,7 +7,7 @@
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::views::{Answer, HealthView, Json};
 use super::{
-    Api, Principal, backups, cluster, openapi, schedules, snapshots, tasks, tenants, volumes,
+    Api, Principal, backups, cluster, openapi, policies, snapshots, tasks, tenants, volumes,
 };
 use crate::limits::API_REQUEST_TIMEOUT;
 use axum::Router;
@@ -91,8 +91,13 @@ pub(crate) fn router(api: Arc<Api>) -> Router {
         .route("/v1/tasks", get(tasks::list))
         .route("/v1/tasks/{task}", get(tasks::get))
         .route("/v1/tasks/{task}/cancel", post(tasks::cancel))
-        .route("/v1/schedules", get(schedules::list))
-        .route("/v1/schedules/{volume}", put(schedules::put).delete(schedules::delete))
+        .route("/v1/policies", get(policies::list).post(policies::create))
+        .route(
+            "/v1/policies/{policy}",
+            get(policies::get).put(policies::set).delete(policies::delete),
+        )
+        .route("/v1/policies/{policy}/run", post(policies::run))
+        .route("/v1/protection", get(policies::protection))
         .method_not_allowed_fallback(Problem::new(ProblemKind::NoMethod, "see /openapi.json"))
         .fallback(Problem::new(ProblemKind::NoRoute, "see /openapi.json"))
         .layer(from_fn_with_state(api.clone(), attend))

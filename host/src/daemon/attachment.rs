@@ -29,7 +29,7 @@ use super::tenure::{OpenRequest, Tenure};
 use super::upgrade::{DiskFacts, FrozenSocket, SocketHolder};
 use super::users::SocketUsers;
 use crate::error::{HostError, Result};
-use crate::open::{close_volume, look_up_disk, read_disk};
+use crate::open::{close_volume, look_up_known, native, read_disk};
 use crate::served::VolumeVersion;
 use crate::volume_metrics::KINDS;
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -463,11 +463,12 @@ impl Attachment {
     /// Looks up the volume, and learns its name.
     pub(crate) async fn find(&self, context: &DaemonContext) -> Result<mds::Volume> {
         let name = self.name();
-        let found = match look_up_disk(&context.cluster, self.spec.disk, &name).await {
+        let id = native(&context.cluster, self.spec.disk, &name).await?.volume;
+        let found = match look_up_known(&context.cluster, &name, id).await {
             Err(error @ HostError::Mds { .. })
                 if error.kind() == ErrorKind::NotFound && self.tenure().is_some() =>
             {
-                return Err(HostError::Deleted { name, id: self.spec.disk.volume });
+                return Err(HostError::Deleted { name, disk: self.spec.disk });
             }
             found => found?,
         };
@@ -479,7 +480,8 @@ impl Attachment {
 
     /// Lists the volume's snapshots, and learns the name of the served one.
     async fn snapshots(&self, context: &DaemonContext) -> Result<Vec<mds::Snapshot>> {
-        let path = self.spec.disk.selector().path.to_string();
+        let disk = native(&context.cluster, self.spec.disk, &self.name()).await?;
+        let path = disk.numbers().path.to_string();
         let request = mds::ListSnapshotsRequest { path: path.clone() };
         let all = match context.cluster.mds().list_snapshots(request).await {
             Err(error) if error.kind.passes() => {
@@ -488,7 +490,7 @@ impl Attachment {
             // A snapshot may outlive its volume.
             listed => listed.unwrap_or_default().snapshots,
         };
-        let served = self.spec.disk.snapshot.and_then(|id| all.iter().find(|it| it.id == id.0));
+        let served = disk.snapshot.and_then(|id| all.iter().find(|it| it.id == id.0));
         if let Some(served) = served {
             self.name.lock().snapshot = Some(served.name.clone());
         }
@@ -747,6 +749,7 @@ impl Attachment {
                 listed.reason = Some(reason.clone());
             }
             AttachmentView::Serving { disk, stats, since_unix_ms } => {
+                listed.volume_id = disk.first_attach().attach_info().volume.0;
                 let is_incoming = disk.attached().is_none();
                 (listed.state, listed.reason) = match refusal(disk, stats) {
                     _ if disk.is_fenced() => (Phase::Fenced, Some(FENCED.to_owned())),

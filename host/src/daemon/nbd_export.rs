@@ -42,7 +42,7 @@ pub(super) fn with_contexts<D: BlockDevice>(
 fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, SnapshotPosition)> {
     let mut list: Vec<&Snapshot> = snapshots.iter().collect();
     list.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.layer, snapshot.seq)));
-    let served = volume.attach_info().disk.snapshot.map(|id| id.0);
+    let served = volume.attach_info().native.snapshot.map(|id| id.0);
     let others = list.into_iter().filter(|s| s.ready && Some(s.id) != served);
     let position_of =
         |s: &Snapshot| SnapshotPosition { layer: LayerId(s.layer), seq: VolumeSeq(s.seq) };

@@ -163,7 +163,7 @@ pub struct Listed {
     pub disk: DiskId,
     /// The volume's name.
     pub volume: String,
-    /// Its permanent id.
+    /// The volume's id in this cluster; 0 unless it is served.
     pub volume_id: u64,
     /// Its socket.
     pub socket: PathBuf,

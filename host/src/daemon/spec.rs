@@ -170,7 +170,7 @@ impl Spec {
         Listed {
             disk,
             volume,
-            volume_id: disk.volume.0,
+            volume_id: 0,
             socket,
             protocol,
             read_only,

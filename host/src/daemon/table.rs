@@ -49,7 +49,7 @@ impl AttachmentTable {
             let at = format!("{known} on {}", spec.socket.display());
             let name = &mine.name;
             let text = if known != *name && spec.socket != mine.spec.socket {
-                format!("{name} is volume {}, which is attached as {at}", spec.disk.volume.0)
+                format!("{name} is disk {}, which is attached as {at}", spec.disk)
             } else {
                 format!("attached already: {at}")
             };

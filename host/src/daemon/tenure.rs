@@ -5,7 +5,7 @@
 
 use super::spec::{Protocol, Spec};
 use crate::error::{HostError, Result, VolumeStep};
-use crate::open::{look_up_disk, open_disk, read_disk};
+use crate::open::{look_up_disk, native, open_disk, read_disk};
 use crate::served::is_same_epoch;
 use ogee_client::{AttachOptions, Cluster, GuestDisk, OpenMode, TakeOverAt};
 use ogee_common::id::AttachEpoch;
@@ -115,7 +115,8 @@ impl Tenure {
         name: &VolumeRef,
     ) -> Result<Option<GuestDisk>> {
         if self.awaits_guest() {
-            let request = TenureRequest { volume: spec.disk.volume.0, tenure: self.id };
+            let volume = native(cluster, spec.disk, name).await?.volume.0;
+            let request = TenureRequest { volume, tenure: self.id };
             let checked = cluster.mds().check_migration(request).await;
             let state = checked.map_err(|e| HostError::mds(VolumeStep::Migrate, name, e))?.state();
             if matches!(state, MigrationState::SourceAttached | MigrationState::SourceDetached) {
@@ -157,8 +158,11 @@ pub(crate) struct Leftover {
 impl Leftover {
     /// Safe to repeat. A volume that is deleted, or no longer assigned to this host, needs nothing.
     pub(super) async fn release(self, cluster: &Cluster) -> Result<()> {
-        let request = TenureRequest { volume: self.disk.volume.0, tenure: self.tenure };
-        match cluster.mds().release_volume(request).await {
+        let release = async {
+            let volume = cluster.mds().native_disk(self.disk).await?.volume.0;
+            cluster.mds().release_volume(TenureRequest { volume, tenure: self.tenure }).await
+        };
+        match release.await {
             Err(error) if !matches!(error.kind, MdsErrorKind::NotFound | MdsErrorKind::Denied) => {
                 Err(HostError::mds(VolumeStep::Detach, &self.disk.selector(), error))
             }

@@ -2,5 +2,6 @@
 
 pub mod map;
 pub mod serve;
+pub mod standalone;
 
 pub use serve::TlsOptions;

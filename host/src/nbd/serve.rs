@@ -159,7 +159,12 @@ pub struct NbdReadyView {
 }
 
 /// The URI of an export (NBD's doc/uri.md). Names need no quoting in a path; a socket's path may.
-fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAddr]) -> Vec<String> {
+pub(super) fn uris(
+    name: &str,
+    schemes: Schemes,
+    socket: Option<&Path>,
+    listen: &[SocketAddr],
+) -> Vec<String> {
     let unix = socket.map(|path| {
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
         let bytes = std::os::unix::ffi::OsStrExt::as_bytes(path.as_os_str()).iter();
@@ -378,9 +383,10 @@ fn ready_view(
         let uris = uris(&name, schemes(config.tls.as_ref()), socket.as_deref(), listen);
         let contexts = export.changed_since.iter().map(|(name, _)| name.clone()).collect();
         let disk = export.device.first_attach().attach_info().disk;
+        let volume_id = export.device.first_attach().attach_info().volume.0;
         let size_bytes = info.size_bytes;
         let read_only = info.read_only;
-        ReadyExport { name, volume_id: disk.volume.0, disk, size_bytes, read_only, uris, contexts }
+        ReadyExport { name, volume_id, disk, size_bytes, read_only, uris, contexts }
     };
     let exports = exports.iter().map(export).collect();
     NbdReadyView { ready: true, socket: socket.clone(), listen: listen.to_vec(), exports, metrics }
@@ -403,7 +409,7 @@ pub struct TlsOptions {
 
 /// URI schemes of an export.
 #[derive(Debug, Clone, Copy)]
-struct Schemes {
+pub(super) struct Schemes {
     /// On the UNIX socket.
     unix: &'static str,
     /// On TCP.
@@ -412,7 +418,7 @@ struct Schemes {
 
 impl TlsOptions {
     /// Loads and validates the certificates.
-    fn load(&self) -> Result<NbdTls> {
+    pub(super) fn load(&self) -> Result<NbdTls> {
         let proof = if self.anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
         let certificates = ServerTls::load(&self.dir, proof).map_err(HostError::NbdTls)?;
         Ok(NbdTls { certificates: Arc::new(certificates), mode: self.mode })
@@ -420,7 +426,7 @@ impl TlsOptions {
 }
 
 /// The URI schemes that clients must use.
-fn schemes(tls: Option<&TlsOptions>) -> Schemes {
+pub(super) fn schemes(tls: Option<&TlsOptions>) -> Schemes {
     match tls.map(|tls| tls.mode) {
         Some(TlsMode::Required) => Schemes { unix: "nbds+unix", tcp: "nbds" },
         Some(TlsMode::RequiredOnTcp) => Schemes { unix: "nbd+unix", tcp: "nbds" },
@@ -429,7 +435,7 @@ fn schemes(tls: Option<&TlsOptions>) -> Schemes {
 }
 
 /// Logs a warning for each address that gives other hosts unauthenticated access.
-fn warn_of_open_addresses(tls: Option<&TlsOptions>, listen: &[SocketAddr]) {
+pub(super) fn warn_of_open_addresses(tls: Option<&TlsOptions>, listen: &[SocketAddr]) {
     let what = match tls {
         None => "TLS is off",
         Some(TlsOptions { mode: TlsMode::Allowed, .. }) => "TLS is not required",
@@ -437,7 +443,7 @@ fn warn_of_open_addresses(tls: Option<&TlsOptions>, listen: &[SocketAddr]) {
         Some(_) => return,
     };
     for addr in listen.iter().filter(|addr| !addr.ip().to_canonical().is_loopback()) {
-        tracing::warn!(target: "controlpath", %addr, "anyone who reaches this address can read and write: {what}");
+        tracing::warn!(target: "controlpath", %addr, "anyone who reaches this address can use the exports: {what}");
     }
 }
 

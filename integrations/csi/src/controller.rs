@@ -159,7 +159,7 @@ impl ControllerService {
         required("volume id", &r.volume)?;
         // A CSI name is unique among the snapshots of all volumes.
         let snapshot = match self.snapshots(0).await?.into_iter().find(|one| one.name == name) {
-            Some(found) if volume_handle(&found) == r.volume => found,
+            Some(found) if found.volume_disk_id == r.volume => found,
             Some(SnapshotInfo { volume, .. }) => {
                 return Err(Status::already_exists(format!("{name} is a snapshot of {volume}")));
             }
@@ -188,10 +188,6 @@ fn claim(id: &str, volume: &VolumeInfo) -> Owner {
     Owner::claim(id, &name[..name.floor_char_boundary(NAME_BYTES_MAX)])
 }
 
-fn volume_handle(snapshot: &SnapshotInfo) -> &str {
-    snapshot.disk_id.split_once('@').map_or("", |(volume, _)| volume)
-}
-
 fn no_capabilities() -> Status {
     Status::invalid_argument("the volume capabilities are missing")
 }
@@ -216,7 +212,7 @@ fn snapshot_message(snapshot: &SnapshotInfo) -> w::OneSnapshot {
     let snapshot = w::Snapshot {
         bytes: signed(snapshot.size_bytes),
         id: snapshot.disk_id.clone(),
-        volume: volume_handle(snapshot).to_owned(),
+        volume: snapshot.volume_disk_id.clone(),
         created: Some(time),
         ready: snapshot.ready,
     };
@@ -320,7 +316,7 @@ impl Controller for ControllerService {
         } else {
             Vec::from_iter(find_snapshot(&self.client, &id).await?)
         };
-        all.retain(|one| volume.is_empty() || volume_handle(one) == volume);
+        all.retain(|one| volume.is_empty() || one.volume_disk_id == volume);
         let token = if all.len() > limit { all[limit - 1].id.to_string() } else { String::new() };
         let entries = all.iter().take(limit).map(snapshot_message).collect();
         Ok(Response::new(w::SnapshotPage { entries, token }))

@@ -1,38 +1,34 @@
-//! Finds the volume or snapshot that a handle names. A handle is a disk id.
+//! Finds the volume or snapshot that a handle names. A handle is a disk id, perhaps an adopted one.
 //!
 //! Invariant: a handle of another cluster is an error. It is neither found nor missing, because a
 //! missing volume counts as deleted and fenced, and its device is disconnected.
 
 use crate::call::{Result, status, visible};
 use crate::request::{snapshot_id, volume_id};
-use ogee_common::owner::DiskId;
-use ogee_sdk::{Client, SnapshotInfo, VolumeInfo};
+use ogee_sdk::{Client, Selector, SnapshotInfo, VolumeInfo};
 use tonic::Status;
 
 pub(crate) async fn find_volume(client: &Client, handle: &str) -> Result<Option<VolumeInfo>> {
-    let Some(disk) = volume_id(handle)? else { return Ok(None) };
-    match visible(client, || client.volume(disk.selector().to_string())).await? {
-        Some(found) if found.disk_id != handle => Err(other_cluster(handle)),
-        None => missing(client, disk).await,
-        found => Ok(found),
+    if volume_id(handle)?.is_none() {
+        return Ok(None);
     }
+    let volume = resolve(client, handle).await?;
+    visible(client, || client.volume(&volume)).await
 }
 
 pub(crate) async fn find_snapshot(client: &Client, handle: &str) -> Result<Option<SnapshotInfo>> {
-    let Some(disk) = snapshot_id(handle)? else { return Ok(None) };
-    match visible(client, || client.snapshot(disk.selector().to_string())).await? {
-        Some(found) if found.disk_id != handle => Err(other_cluster(handle)),
-        None => missing(client, disk).await,
-        found => Ok(found),
+    if snapshot_id(handle)?.is_none() {
+        return Ok(None);
     }
+    let snapshot = resolve(client, handle).await?;
+    visible(client, || client.snapshot(&snapshot)).await
 }
 
-async fn missing<T>(client: &Client, disk: DiskId) -> Result<Option<T>> {
-    let cluster = client.cluster_id().await.map_err(status)?;
-    let is_ours = cluster.starts_with(&format!("{:016x}", disk.cluster));
-    if is_ours { Ok(None) } else { Err(other_cluster(&disk.to_string())) }
-}
-
-fn other_cluster(handle: &str) -> Status {
-    Status::failed_precondition(format!("{handle} belongs to another cluster; check --mds"))
+async fn resolve(client: &Client, handle: &str) -> Result<Selector> {
+    client.resolve_disk(handle).await.map_err(status)?.ok_or_else(|| {
+        Status::failed_precondition(format!(
+            "{handle} belongs to another cluster; check --mds, or if it was restored here, see: \
+             ogee volume adopt --help"
+        ))
+    })
 }

@@ -8,7 +8,6 @@ use crate::call::{OrInternal, Result, blocking, execute};
 use crate::file_system::PAGE;
 use crate::handles::find_volume;
 use crate::mounts;
-use ogee_common::name::parse_id;
 use ogee_common::owner::DiskId;
 use ogee_sdk::{Client, Owner};
 use rustix::fs::{Mode, OFlags};
@@ -75,26 +74,15 @@ impl Mappings {
     async fn list(&self) -> Result<Vec<Mapping>> {
         let listed = serde_json::from_slice(&self.nbd(&["ls"]).await?);
         let mut all: Vec<Mapping> = listed.or_internal("parse `ogee nbd ls`")?;
-        all.retain(|mapping| is_ours(&mapping.device) && parse_id(&mapping.volume).is_some());
+        all.retain(|mapping| {
+            is_ours(&mapping.device) && DiskId::from_path(&mapping.volume).is_some()
+        });
         Ok(all)
     }
 
     async fn find(&self, volume: &str) -> Result<Option<Mapping>> {
         let name = name_of(volume);
-        let found = self.list().await?.into_iter().find(|mapping| mapping.volume == name);
-        if let Some(Mapping { disk: Some(disk), device, .. }) = &found
-            && disk != volume
-        {
-            let text = format!("{} is {disk}, of another cluster than {volume}", device.display());
-            return Err(Status::failed_precondition(text));
-        }
-        Ok(found)
-    }
-
-    /// Like [`device_of`], but fails if that device is of another cluster. The kernel cannot tell.
-    pub(crate) async fn device(&self, volume: &str) -> Result<Option<PathBuf>> {
-        let Some(device) = device_of(volume)? else { return Ok(None) };
-        self.find(volume).await.map(|_| Some(device))
+        Ok(self.list().await?.into_iter().find(|mapping| mapping.volume == name))
     }
 
     /// The device of a volume, after any repair that it needs.
@@ -200,7 +188,7 @@ impl Mappings {
     }
 }
 
-/// What `ogee nbd` and the kernel call a handle: `id:N`. Empty if the text is no handle.
+/// What `ogee nbd` and the kernel call a handle: `disk:HANDLE`. Empty if the text is no handle.
 fn name_of(volume: &str) -> String {
     volume.parse().map(|disk: DiskId| disk.selector().to_string()).unwrap_or_default()
 }

@@ -66,7 +66,7 @@ impl NodeService {
         let claim = volume.owner.as_ref().filter(|owner| owner.is_claim());
         let unclaimed = || Status::failed_precondition(format!("{id} is no claim's any more"));
         let claim = claim.ok_or_else(unclaimed)?;
-        let device = match self.mappings.device(id).await? {
+        let device = match device_of(id)? {
             Some(device) if first_page(&device).await.is_ok() => device,
             stale => {
                 if let Some(stale) = stale {

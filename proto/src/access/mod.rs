@@ -20,9 +20,7 @@ pub use authority::{
 pub use certificate::{Certificate, Holder};
 pub use invitation::{INVITATION_LIFE, Invitation};
 pub use principal::{Principal, PrincipalError, Role, Scope, top_folder};
-pub use ticket::{
-    COPY_UP_HOLDERS, CopyUpRight, SealedExtension, Ticket, TicketExtension, TicketKey,
-};
+pub use ticket::{CopyUpRight, SealedExtension, Ticket, TicketExtension, TicketKey};
 
 /// 128 bits from the operating system's generator, for secrets.
 pub fn random_secret() -> [u8; 16] {

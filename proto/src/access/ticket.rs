@@ -17,15 +17,12 @@ use ring::{digest, hkdf, hmac};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 
-/// In a withdrawal, this stands for everybody whose ticket allows a copy-up. It is no valid name.
-pub const COPY_UP_HOLDERS: &str = "(copy-up)";
-
 /// Whether a client may fill a lazily restored layer from its backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyUpRight {
     /// No backup lies below.
     None,
-    /// It may fill this layer.
+    /// It may fill this layer. A copyset ignores that once it has marked the layer as filled.
     Allowed(LayerId),
     /// This layer has become complete. Copy-ups succeed and change nothing.
     Needless(LayerId),
@@ -126,9 +123,7 @@ impl Ticket {
 
     /// Whether it has ended. `withdrawn` gives the revision of a name's last withdrawal, or 0.
     pub fn is_withdrawn(&self, withdrawn: impl Fn(&str) -> u64) -> bool {
-        let may_copy_up = matches!(self.copy_up, CopyUpRight::Allowed(_));
         self.holder.as_ref().is_some_and(|holder| self.revision < withdrawn(&holder.name))
-            || (may_copy_up && self.revision < withdrawn(COPY_UP_HOLDERS))
     }
 }
 

@@ -33,7 +33,7 @@ impl FollowerReadHeader {
         let mut r = Reader(header);
         let min_applied = r.u64("min_applied")?;
         let read = ReadHeader::decode(r.0)?;
-        reject_if(read.reports_missing, "modifier")?;
+        reject_if(read.thin.is_some(), "modifier")?;
         Ok(Self { min_applied, read })
     }
 }

@@ -280,8 +280,9 @@ pub(super) fn take_chain(count: usize, r: &mut Reader<'_>) -> Result<Vec<Ancesto
 pub struct ReadHeader {
     /// Address and fencing fields.
     pub at: LayerHeader,
-    /// Reply with a [`super::ThinReply`], which distinguishes missing pages from zeros.
-    pub reports_missing: bool,
+    /// Reply with a [`super::ThinReply`], which distinguishes missing pages from zeros. The read
+    /// leaves out this many of the oldest ancestors, because a backup hides them.
+    pub thin: Option<u8>,
     /// Parents to read through to, nearest first.
     pub chain: Vec<Ancestor>,
 }
@@ -291,7 +292,7 @@ impl ReadHeader {
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(LayerHeader::BYTES + self.chain.len() * 16);
         self.at.put(Opcode::Read, self.chain.len(), &mut b);
-        b[1] = u8::from(self.reports_missing);
+        b[1] = self.thin.map_or(0, |hidden| hidden + 1);
         put_chain(&self.chain, &mut b);
         b.freeze()
     }
@@ -300,10 +301,11 @@ impl ReadHeader {
     pub fn decode(header: &[u8]) -> Result<Self> {
         let mut r = Reader(header);
         let (at, modifier, count) = LayerHeader::take(Opcode::Read, REQUEST_BYTES_MAX, &mut r)?;
-        let reports_missing = flag(modifier)?;
+        reject_if(usize::from(modifier) > ANCESTRY_DEPTH_MAX + 1, "modifier")?;
+        let thin = modifier.checked_sub(1);
         let chain = take_chain(count, &mut r)?;
         r.finish()?;
-        Ok(Self { at, reports_missing, chain })
+        Ok(Self { at, thin, chain })
     }
 }
 

@@ -127,7 +127,7 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
             OutFrame::request(
                 Opcode::Read,
                 4,
-                &ReadHeader { at: at(512, 4096), reports_missing: false, chain: chain() }.encode(),
+                &ReadHeader { at: at(512, 4096), thin: None, chain: chain() }.encode(),
                 none(),
             ),
         ),
@@ -232,7 +232,7 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
     let header =
         CopyUpHeader { copyset: CopysetId(6), layer: LayerId(12), chunk: ChunkIndex(7), pages };
     let thin = ThinReply { read: ReadReply { crcs: vec![1, 2] }, missing: vec![false, true] };
-    let missing = ReadHeader { at: at(512, 4096), reports_missing: true, chain: vec![] };
+    let missing = ReadHeader { at: at(512, 4096), thin: Some(0), chain: vec![] };
     let masks = ZeroHeader { at: at(0, 4096), masks: true };
     for (name, frame) in [
         ("copy_up", OutFrame::request(Opcode::CopyUp, 11, &header.encode(), copied_up)),
@@ -336,7 +336,7 @@ fn golden_frames() {
 }
 
 fn follower_read_frames() -> [(&'static str, OutFrame); 4] {
-    let read = ReadHeader { at: at(512, 4096), reports_missing: false, chain: chain() };
+    let read = ReadHeader { at: at(512, 4096), thin: None, chain: chain() };
     let read = FollowerReadHeader { min_applied: 70, read };
     assert_eq!(FollowerReadHeader::decode(&read.encode()).as_ref(), Ok(&read));
     let zeros =
@@ -606,7 +606,7 @@ proptest! {
         let write = WriteHeader { at: location, crcs: fragment_crcs(offset, &data).collect() };
         prop_assert_eq!(WriteHeader::decode(&write.encode()), Ok(write));
         for flag in [false, true] {
-            let read = ReadHeader { at: location, reports_missing: flag, chain: chain.clone() };
+            let read = ReadHeader { at: location, thin: flag.then_some(3), chain: chain.clone() };
             prop_assert_eq!(ReadHeader::decode(&read.encode()), Ok(read));
             let zero = ZeroHeader { at: location, masks: flag };
             prop_assert_eq!(ZeroHeader::decode(&zero.encode()), Ok(zero));

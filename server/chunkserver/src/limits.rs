@@ -7,9 +7,6 @@ use std::time::Duration;
 pub(crate) const LONG_STEP: Duration = Duration::from_mins(15);
 /// The most that it keeps.
 pub const HEADROOM_BYTES_MAX: u64 = 32 << 20;
-/// Bulk work stops when a disk has less than this many times its reserve free. The space in between
-/// is for guests.
-pub(crate) const BULK_RESERVE_FACTOR: u64 = 4;
 /// Bytes per second that all rebuilds of a chunkserver fetch from others, unless configured
 /// otherwise.
 pub(crate) const INSTALL_BYTES_PER_SECOND: u64 = 128 << 20;

@@ -16,7 +16,7 @@ use ogee_mds_machine::command::{Command, CommandOutcome, Grant, VolumeInfo};
 use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ClusterRow, LayerRow, VolumeRow};
-use ogee_mds_machine::{attach, migration, options, owners};
+use ogee_mds_machine::{attach, migration, options, origins, owners};
 use ogee_proto::mds;
 use std::sync::Arc;
 
@@ -67,7 +67,7 @@ impl Attaches {
             0 => VolumeSelector::Path(names::path("path", &r.path)?),
             number => VolumeSelector::Number(VolumeId(number)),
         };
-        let snapshot = names::optional_snapshot(&r.snapshot)?;
+        let snapshot = names::snapshot_to_read(&r.snapshot)?;
         self.core.lead().await?;
         r.cluster.map(|wanted| self.check_cluster(wanted)).transpose()?;
         if r.read_only || snapshot.is_some() {
@@ -213,7 +213,10 @@ impl Attaches {
             let seq = self.core.row::<LayerRow>(&layer)?.map_or(u64::MAX, |row| row.salvaged_at.0);
             salvaged_at.extend((seq > 0).then_some(mds::Ancestor { layer: layer.0, seq }));
         }
+        let snapshot = grant.snapshot.unwrap_or(origins::LIVE);
+        let adopted = self.core.read(|tx| origins::adopted(tx, grant.volume.id, snapshot))?;
         Ok(mds::AttachGrant {
+            adopted_disk: convert::disk_text(adopted),
             ticket,
             lost_chunkservers,
             salvaged_at,

@@ -40,7 +40,7 @@ pub struct MdsConfig {
     #[serde(default)]
     pub bootstrap: bool,
     /// Where to serve `GET /metrics` for Prometheus: `host:port`. Default: off. The endpoint is
-    /// unauthenticated and names the volumes that have backup schedules.
+    /// unauthenticated and names the volumes that policies back up.
     #[serde(default)]
     pub metrics: Option<Address>,
     /// Seconds of silence after which the MDS marks a chunkserver out and rebuilds its replicas

@@ -17,7 +17,8 @@
 //! | `chunkservers` | registration and heartbeats |
 //! | `recovery` | lost or outdated metadata; lost majorities |
 //! | `health` | status, events, listings, scrubs |
-//! | `attach`, `access`, `tasks` | clients; members and tickets; service tasks and schedules |
+//! | `attach`, `access`, `tasks` | clients; members and tickets; service tasks |
+//! | `policies` | periodic snapshots and backups |
 //! | `snapshots`, `volumes` | snapshots, clones and rollback; names and the trash |
 //! | `placement`, `cluster` | pools, segments, moves and space; MDS nodes and upgrades |
 //! | `core` | checks the lead, reads rows, proposes commands |
@@ -45,6 +46,7 @@ mod memory;
 mod metrics;
 mod nodes;
 mod placement;
+mod policies;
 mod recovery;
 mod run;
 mod service;

@@ -4,6 +4,7 @@
 
 use crate::call::convert::count_of;
 use crate::service::subjects::Subjects;
+use ogee_common::clock;
 use ogee_common::id::ChunkserverId;
 use ogee_mds_machine::events::Severity;
 use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow};
@@ -15,6 +16,9 @@ use ogee_raft::{RaftGroup, Wal};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+
+/// Each raises an alert, and an outage hits thousands.
+const OVERDUE_MAX: usize = 10;
 
 pub(crate) struct Metrics {
     pub(crate) subjects: Arc<Subjects>,
@@ -120,8 +124,6 @@ impl Metrics {
                 left,
             )?;
         }
-        let failing = status.schedules_failing;
-        page.gauge("mds_schedules_failing", "Schedules that fail", failing.into())?;
         page.gauge("mds_upgrading", "1 until an upgrade is finalised", status.upgrading.into())
     }
 
@@ -165,10 +167,21 @@ impl Metrics {
     }
 
     fn backups(&self, page: &mut Page<'_>) -> fmt::Result {
-        let all = self.subjects.schedules.backup_ages().unwrap_or_default();
-        let ages = all.iter().map(|b| (&b.schedule[..], b.age_ms / 1000));
-        page.gauges("backup_age_seconds", "Since it last succeeded", "schedule", ages)?;
-        let intervals = all.iter().map(|b| (&b.schedule[..], b.every_ms / 1000));
-        page.gauges("backup_interval_seconds", "How often it is due", "schedule", intervals)
+        let summary = self.subjects.protection.summary();
+        page.gauge("mds_policies", "Policies", summary.policies.into())?;
+        let failing = summary.policies_failing.into();
+        page.gauge("mds_policies_failing", "Policies that fail or are late", failing)?;
+        let counts = summary.counts().map(|(state, count)| (state.as_str(), count.into()));
+        page.gauges("backup_volumes", "Volumes by the state of their protection", "state", counts)?;
+        let census = self.subjects.protection.census();
+        let now = clock::unix_ms();
+        let ages = |only_overdue: bool| {
+            let shown = census.ages.iter().filter(move |age| age.is_overdue || !only_overdue);
+            shown.map(|age| (&age.path[..], now.saturating_sub(age.since_unix_ms) / 1000))
+        };
+        let meaning = "Since its last good backup, or else since its creation";
+        page.gauges("backup_age_seconds", meaning, "volume", ages(false))?;
+        let meaning = "The same, for the oldest volumes whose policy has failed or is late";
+        page.gauges("backup_overdue_seconds", meaning, "volume", ages(true).take(OVERDUE_MAX))
     }
 }

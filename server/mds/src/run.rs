@@ -23,7 +23,7 @@ use crate::nodes::roster_store::{RosterStore, link_identity};
 use crate::nodes::{bootstrap, replica};
 use crate::service::leader_tasks;
 use crate::service::rpc::MdsService;
-use crate::service::subjects::{Policy, Subjects};
+use crate::service::subjects::{Settings, Subjects};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::{clock, sim};
 use ogee_disk::{DataDir, MetaStore};
@@ -258,14 +258,14 @@ impl Node {
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), MdsError> {
         let log = Arc::new(GroupLog::new(self.group.clone()));
-        let policy = Policy {
+        let settings = Settings {
             rebuild_after: Duration::from_secs(config.rebuild_after_seconds.into()),
             copysets_max: config.copysets_per_chunkserver_max,
             takeover_after: Duration::from_secs(config.takeover_seconds.into()),
             trash_keep: Duration::from_hours(config.trash_hours.into()),
         };
         let nodes = self.nodes.clone();
-        let subjects = Subjects::new(self.shared.clone(), log, nodes.clone(), policy);
+        let subjects = Subjects::new(self.shared.clone(), log, nodes.clone(), settings);
         let _metrics = addrs.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&subjects)));
         let acceptor =
             Acceptor { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };

@@ -8,7 +8,7 @@ use crate::error::{RepoError, RepoErrorKind, Result};
 use aws_sdk_s3::config::SharedHttpClient;
 use aws_sdk_s3::config::http::{HttpRequest, HttpResponse};
 use aws_sdk_s3::error::{BoxError, ConnectorError};
-use aws_sdk_s3::primitives::SdkBody;
+use aws_sdk_s3::primitives::{DateTime, DateTimeFormat, SdkBody};
 use aws_smithy_runtime_api::client::http::{
     HttpConnector, HttpConnectorFuture, SharedHttpConnector, http_client_fn,
 };
@@ -41,6 +41,8 @@ use tower::util::BoxCloneSyncService;
 const S3_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pool goes on with a handshake or a write after its request is gone. This ends a hung one.
 const S3_ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
+/// The library gives the metadata service 2 s. A busy host would then seem to have no role.
+const KEYS_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     static WATCH: RequestWatch;
@@ -92,13 +94,43 @@ fn tcp_info(socket: &TcpStream) -> Option<libc::tcp_info> {
     }
 }
 
+/// The `Date` of a server's latest answer. It counts whole seconds.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ServerClock(Arc<Mutex<Option<DateTime>>>);
+
+impl ServerClock {
+    pub(super) fn unix_ms(&self) -> Option<u64> {
+        self.0.lock().as_ref().map(super::unix_ms)
+    }
+
+    fn note(&self, response: &HttpResponse) {
+        let date = response.headers().get("date").unwrap_or_default();
+        if let Ok(date) = DateTime::from_str(date, DateTimeFormat::HttpDate) {
+            *self.0.lock() = Some(date);
+        }
+    }
+}
+
 /// Builds a client that trusts the certificates in the file `ca`, or else the system's.
-pub(super) fn client(ca: Option<&Path>) -> Result<SharedHttpClient> {
+pub(super) fn client(ca: Option<&Path>, clock: ServerClock) -> Result<SharedHttpClient> {
+    Ok(client_with(roots(ca)?, clock))
+}
+
+/// Builds a client for the services that hand out keys. They may be Amazon's or the site's own.
+pub(super) fn role_client(ca: Option<&Path>) -> Result<SharedHttpClient> {
+    let mut both = roots(None)?;
+    if ca.is_some() {
+        Arc::make_mut(&mut both).extend(roots(ca)?.roots.iter().cloned());
+    }
+    Ok(client_with(both, ServerClock::default()))
+}
+
+fn client_with(roots: Arc<RootCertStore>, clock: ServerClock) -> SharedHttpClient {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
-        .with_root_certificates(roots(ca)?)
+        .with_root_certificates(roots)
         .with_no_client_auth();
     let mut tcp = connect::HttpConnector::new();
     tcp.enforce_http(false);
@@ -113,8 +145,15 @@ pub(super) fn client(ca: Option<&Path>) -> Result<SharedHttpClient> {
     let pool = Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .build(Dialer::new(https));
-    let pool = SharedHttpConnector::new(ConnectionPool(pool));
-    Ok(http_client_fn(move |_, _| pool.clone()))
+    http_client_fn(move |settings, _| {
+        let connecting = settings.connect_timeout().unwrap_or_default();
+        let timeout = settings.read_timeout().map(|read| (connecting + read).max(KEYS_TIMEOUT_MIN));
+        SharedHttpConnector::new(ConnectionPool {
+            pool: pool.clone(),
+            clock: clock.clone(),
+            timeout,
+        })
+    })
 }
 
 fn roots(ca: Option<&Path>) -> Result<Arc<RootCertStore>> {
@@ -143,7 +182,12 @@ type Socket = Mutex<TokioIo<TcpStream>>;
 type Dialer = BoxCloneSyncService<Uri, MaybeHttpsStream<WatchedSocket>, BoxError>;
 
 #[derive(Debug)]
-struct ConnectionPool(Client<Dialer, SdkBody>);
+struct ConnectionPool {
+    pool: Client<Dialer, SdkBody>,
+    clock: ServerClock,
+    /// Until the head of the answer. Only requests for keys have one.
+    timeout: Option<Duration>,
+}
 
 impl HttpConnector for ConnectionPool {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
@@ -152,10 +196,14 @@ impl HttpConnector for ConnectionPool {
             Err(e) => return HttpConnectorFuture::ready(Err(ConnectorError::user(e.into()))),
         };
         let connection = capture_connection(&mut request);
-        WATCH.with(|watch| *watch.0.lock() = Some(connection.clone()));
-        let response = self.0.request(request);
+        // The library may ask for keys outside any watch.
+        let _ = WATCH.try_with(|watch| *watch.0.lock() = Some(connection.clone()));
+        let response = self.pool.request(request);
+        let (clock, timeout) = (self.clock.clone(), self.timeout.unwrap_or(Duration::MAX));
         HttpConnectorFuture::new(async move {
-            let response = response.await.map_err(|e| ConnectorError::io(e.into()))?;
+            let response = tokio::time::timeout(timeout, response).await;
+            let response = response.map_err(|e| ConnectorError::timeout(e.into()))?;
+            let response = response.map_err(|e| ConnectorError::io(e.into()))?;
             // Behind a load balancer, a new connection may reach a server that works.
             if response.status().is_server_error()
                 && let Some(connection) = &*connection.connection_metadata()
@@ -163,6 +211,7 @@ impl HttpConnector for ConnectionPool {
                 connection.poison();
             }
             HttpResponse::try_from(response.map(SdkBody::from_body_1_x))
+                .inspect(|response| clock.note(response))
                 .map_err(|e| ConnectorError::other(e.into(), None))
         })
     }

@@ -15,6 +15,7 @@ const STEP: usize = 4096;
 struct Server {
     listener: TcpListener,
     s3: S3Backend,
+    _keys: tempfile::NamedTempFile,
     /// While a blocking task runs, tokio does not skip to the next timer.
     _holds_the_clock: std::sync::mpsc::Sender<()>,
 }
@@ -34,10 +35,15 @@ impl Server {
             ..S3Options::default()
         });
         let s3 = s3.expect("valid");
-        s3.is_sound.set(()).expect("new");
+        s3.facts.rule_without_versions.set(CreateRule::ServerRefuses).expect("new");
         let (hold, held) = std::sync::mpsc::channel();
         tokio::task::spawn_blocking(move || held.recv());
-        Self { listener: socket.listen(1024).expect("listens"), s3, _holds_the_clock: hold }
+        Self {
+            listener: socket.listen(1024).expect("listens"),
+            s3,
+            _keys: keys,
+            _holds_the_clock: hold,
+        }
     }
 
     /// Accepts a connection and reads the head of its request.
@@ -111,7 +117,8 @@ async fn an_upload_whose_answer_hangs_is_not_sent_again() {
         let (mut stream, head) = server.request().await;
         assert!(head.contains("list-type"), "{head}");
         let list = "<ListBucketResult><KeyCount>1</KeyCount><IsTruncated>false</IsTruncated>\
-            <Contents><Key>blocks/</Key><Size>1</Size></Contents></ListBucketResult>";
+            <Contents><Key>blocks/</Key><Size>1</Size>\
+            <LastModified>2026-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>";
         answer(&mut stream, list.len(), list).await;
     };
     let (created, ()) = tokio::join!(server.s3.create(BLOCKS, vec![1]).boxed(), serve);
@@ -143,4 +150,37 @@ async fn a_connection_to_a_broken_server_is_not_used_again() {
     };
     let (read, ()) = tokio::join!(server.s3.get(BLOCKS, BLOCK).boxed(), serve);
     assert_eq!(read.expect("read"), b"a");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_put_carries_the_checksum_that_locked_buckets_demand() {
+    let server = Server::new();
+    let serve = async {
+        let (mut stream, head) = server.request().await;
+        // CRC-32's check value. Older servers cannot read a checksum after the body.
+        assert!(head.contains("x-amz-checksum-crc32: y/Q5Jg==\r\n"), "{head}");
+        assert!(head.contains("content-length: 9\r\n"), "{head}");
+        stream.read_exact(&mut [0; 9]).await.expect("the client sends");
+        answer(&mut stream, 0, "").await;
+    };
+    let (created, ()) = tokio::join!(server.s3.create("a", b"123456789".into()).boxed(), serve);
+    assert!(created.expect("stored"));
+}
+
+#[tokio::test]
+async fn a_listing_of_versions_that_is_cut_off_is_read_again() {
+    let server = Server::new();
+    server.s3.facts.has_versions.store(true, Relaxed);
+    let cut = "<ListVersionsResult><IsTruncated>false</IsTruncated>";
+    let whole = format!(
+        "{cut}<Version><Key>a</Key><VersionId>1</VersionId><Size>1</Size>\
+        <LastModified>2026-01-01T00:00:00Z</LastModified></Version></ListVersionsResult>"
+    );
+    let serve = async {
+        for body in [cut, &whole] {
+            answer(&mut server.request().await.0, body.len(), body).await;
+        }
+    };
+    let list = async { assert_eq!(server.s3.history("a").await.expect("listed").len(), 1) };
+    tokio::join!(list.boxed(), serve);
 }

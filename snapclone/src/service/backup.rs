@@ -1,266 +1,349 @@
-//! The backup task. A new owner can resume it after any step.
+//! The backup task runs [`Backup`] for one volume, or for several from one instant. A policy's
+//! task may keep its snapshots, and may make no backup. A new owner can resume after any step.
 //!
 //! | step | how the next owner resumes |
 //! | --- | --- |
-//! | take a snapshot, if none is named | its name contains the task id |
-//! | open a run, note it in the MDS, store blocks | reads the note, adopts the blocks |
-//! | check the lease, bury earlier runs, publish | finds the index under the noted run's name |
-//! | if scheduled, remove expired backups | idempotent, even if interrupted |
-//! | bury and forget the runs, delete the snapshot | idempotent |
+//! | take the snapshots, if none is named | their name contains the task id |
+//! | if a policy keeps them, delete its expired ones | idempotent |
+//! | for each volume: open a run, note it, store blocks | reads the note, adopts the blocks |
+//! | check the lease, bury earlier runs, publish | finds the index of a noted run |
+//! | for a policy, remove expired backups | idempotent, even if interrupted |
+//! | delete temporary snapshots | idempotent; the MDS does it once the task has ended |
 //!
-//! Invariant: a task that ends as done yields exactly one backup, however many owners it had (see
-//! `succession.rs`).
+//! Invariant: a task that ends as done yields exactly one backup of each volume, however many
+//! owners it had (see `succession.rs`), and all are of the same instant.
 
 use super::daemon::Job;
-use super::failure::{Result, TaskFailure, tolerate};
-use super::maintenance::{gc_daily, remove_unless_needed};
-use super::retention::Retention;
-use super::task::{SCHEDULED, UNSCHEDULED, is_reserved_snapshot};
-use crate::error::TransferError;
-use crate::export::{Source, export_guarded};
-use crate::index::Index;
+use super::failure::{Result, TaskFailure, chain, tolerate};
+use super::lease::Lease;
+use super::maintenance::{apply_retention, record_deletion};
+use super::task::NOTED_RUNS_MAX;
+use crate::backup::{
+    Backup, BackupError, BackupProgress, delete_snapshot, find_snapshot, take_snapshots,
+};
+use crate::error::{RepoErrorKind, TransferError};
+use crate::index::{BackupReason, Index};
+use crate::layout::BackupKey;
 use crate::repository::Repository;
-use crate::succession::{RunGuard, RunName, bury, forget, published};
+use crate::retention::Retention;
+use crate::succession::{RunGuard, bury, forget, published};
 use crate::throttle::Throttle;
-use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::failpoint;
-use ogee_common::name::{VolumePath, VolumeRef, id_text, parse_id};
+use ogee_common::name::{TASK_SNAPSHOT, id_text, parse_id, policy_of_snapshot, policy_snapshot};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
-use ogee_proto::mds::{self as m, BackupTask, Keep};
+use ogee_proto::mds::{self as m, BackupTask, GroupTask, PolicyRun};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-fn result(i: &Index) -> Value {
-    json!({
-        "backup": i.id, "volume": i.volume, "snapshot": i.snapshot, "generation": i.generation, "size_bytes": i.size_bytes,
-        "data_bytes": i.data_bytes, "new_bytes": i.new_bytes, "stored_bytes": i.stored_bytes, "root": i.root,
-    })
+/// A task of either kind.
+pub(super) struct BackupJob<'a> {
+    job: &'a Job<'a>,
+    /// For messages. Other volumes may have these paths by now.
+    volumes: &'a [String],
+    /// An existing snapshot of the only volume.
+    named: Option<&'a str>,
+    throttle: u64,
+    full: bool,
+    policy: Option<&'a PolicyRun>,
+    is_group: bool,
 }
 
-/// Runs the task, resuming an earlier owner's work.
-pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value> {
-    check_snapshot_name(task)?;
-    let repo = job.open().await?;
-    let index = publish(job, task, &job.source(0)?, &repo).await?;
-    failpoint::hit("backup-published");
-    retain(job, task, &repo, &index).await?;
-    failpoint::hit("backup-retained");
-    bury_and_forget(job, &repo).await?;
-    failpoint::hit("backup-forgotten");
-    delete_snapshot(job, task).await?;
-    failpoint::hit("backup-tidied");
-    Ok(result(&index))
-}
+impl<'a> BackupJob<'a> {
+    pub(super) fn single(job: &'a Job<'a>, task: &'a BackupTask) -> Self {
+        let &BackupTask { ref volume, ref snapshot, throttle, full, ref policy } = task;
+        let volumes = std::slice::from_ref(volume);
+        let named = snapshot.as_deref();
+        Self { job, volumes, named, throttle, full, policy: policy.as_ref(), is_group: false }
+    }
 
-/// The MDS has checked who may set `reserved_snapshot`.
-fn check_snapshot_name(task: &BackupTask) -> Result<()> {
-    match &task.snapshot {
-        Some(name) if is_reserved_snapshot(name) && !task.reserved_snapshot => {
-            Err(TaskFailure::Final(format!("snapshot {name} has a reserved name; ask an admin")))
+    pub(super) fn group(job: &'a Job<'a>, task: &'a GroupTask) -> Self {
+        let &GroupTask { ref volumes, throttle, full, ref policy } = task;
+        Self { job, volumes, named: None, throttle, full, policy: policy.as_ref(), is_group: true }
+    }
+
+    /// Runs the task, resuming an earlier owner's work.
+    pub(super) async fn make(self) -> Result<Value> {
+        let mut snapshots = vec![];
+        // Snapshots that stay are taken on time, even if the repository is down.
+        if let Some(policy @ PolicyRun { keep_snapshots: Some(keep), .. }) = self.policy {
+            snapshots = self.snapshots().await?;
+            for new in &snapshots {
+                self.thin_snapshots(new, &Retention::new(keep, &policy.zone)).await?;
+            }
+            if policy.keep_backups.is_none() {
+                return Ok(json!({"snapshot": self.snapshot_name()}));
+            }
         }
-        _ => Ok(()),
+        let repo = self.job.open().await?;
+        let made = self.publish_all(&repo, snapshots).await?;
+        if self.policy.is_some() {
+            apply_retention(self.job, &repo, &made).await?;
+        }
+        failpoint::hit("backup-retained");
+        self.delete_temporary().await?;
+        failpoint::hit("backup-tidied");
+        self.job.lease.share().settle().await;
+        Ok(self.result(&made))
     }
-}
 
-/// Publishes the backup of `source`, or returns the one that an earlier owner published.
-pub(super) async fn publish(
-    job: &Job<'_>,
-    task: &BackupTask,
-    source: &str,
-    repo: &Repository,
-) -> Result<Index> {
-    match published(repo, &job.lease.noted().runs).await? {
-        Some(index) => Ok(index),
-        None => export(job, task, source, repo).await,
+    /// Undoes partial work, or returns the result if a cancellation came too late. A failed task
+    /// leaves its backups and blocks for the next one to build on. It stays failed even if all
+    /// indexes exist: the flush of the last, or the retention, may be what failed.
+    pub(super) async fn undo(self, is_cancelled: bool) -> Result<Option<Value>> {
+        self.delete_temporary().await?;
+        if !is_cancelled || !self.has_begun() {
+            return Ok(None);
+        }
+        let repo = self.job.open().await?;
+        self.job.lease.check().await?;
+        let mut made = vec![];
+        for id in self.job.lease.noted().made {
+            made.extend(repo.index(id).await?);
+        }
+        made.extend(end_runs(&repo, &self.job.lease.noted().runs).await?);
+        if made.len() == self.volumes.len() {
+            return Ok(Some(self.result(&made)));
+        }
+        for part in &made {
+            self.remove_part(&repo, part).await?;
+        }
+        Ok(None)
     }
-}
 
-/// Undoes partial work. A failed backup leaves its blocks for the next one to adopt. It stays
-/// failed even if its index exists: the flush of that index, or the retention, may be what failed.
-pub(super) async fn undo(
-    job: &Job<'_>,
-    task: &BackupTask,
-    is_cancelled: bool,
-) -> Result<Option<Value>> {
-    let mut index = None;
-    if is_cancelled && !job.lease.noted().runs.is_empty() {
-        let repo = job.open().await?;
-        job.lease.check().await?;
-        index = bury_and_forget(job, &repo).await?;
-    }
-    delete_snapshot(job, task).await?;
-    Ok(index.as_ref().map(result))
-}
-
-/// Stops all of the task's runs from publishing. Returns the backup if one already has.
-pub(super) async fn bury_and_forget(job: &Job<'_>, repo: &Repository) -> Result<Option<Index>> {
-    let runs = job.lease.noted().runs;
-    let found = bury(repo, &runs).await?;
-    forget(repo, &runs).await?;
-    Ok(found)
-}
-
-async fn export(
-    job: &Job<'_>,
-    task: &BackupTask,
-    source: &str,
-    repo: &Repository,
-) -> Result<Index> {
-    let mut name = snapshot(job, task, source).await?;
-    failpoint::hit("backup-snapshot");
-    let mds = job.cluster.mds();
-    let cluster = identity(job).await?;
-    let path = present_path(job, task, source).await?;
-    let list = mds.list_snapshots(m::ListSnapshotsRequest { path: source.to_owned() }).await;
-    let list =
-        list.map_err(|e| TaskFailure::call(&format!("list snapshots of {}", task.volume), &e))?;
-    let snapshot = name.snapshot.clone().unwrap_or_default();
-    let taken = list.snapshots.iter().find(|s| s.name == snapshot).map_or(0, |s| s.created_unix_ms);
-    if job.source_snapshot != 0 {
-        // Another snapshot may have the name by now.
-        name.snapshot = Some(id_text(job.source_snapshot));
-    }
-    let opened = Volume::open(job.cluster, &name, OpenMode::ReadOnly).await;
-    let volume =
-        opened.map_err(|e| TaskFailure::open(&format!("open {}@{snapshot}", task.volume), e))?;
-    let source = Source {
-        cluster,
-        volume_id: volume.attach_info().volume.0,
-        volume: path,
-        snapshot,
-        snapshot_unix_ms: taken,
-        positions: volume.positions(),
-        full: task.full,
-    };
-    job.lease.begin(volume.info().size_bytes);
-    let guard =
-        LeaseGuard { job, repo, earlier: job.lease.noted().runs, verdict: Mutex::default() };
-    let throttle = Throttle::new(task.throttle);
-    let copied = export_guarded(repo, &volume, source, (&throttle, &guard), |bytes| {
-        job.lease.advance(bytes)
-    });
-    let done = Box::pin(copied).await;
-    // The attach was read-only, so a failed detach is harmless.
-    let _ = volume.detach().await;
-    match (done, guard.verdict.into_inner()) {
-        (Ok(report), _) => Ok(report.index),
-        (Err(TransferError::Withdrawn), Some(verdict)) => verdict,
-        (Err(error), _) => Err(error.into()),
-    }
-}
-
-/// The name under which a restore will find the backup of `source`. The task's own path may belong
-/// to another volume by now. So a deleted volume fails the task, unless that named it by id.
-async fn present_path(job: &Job<'_>, task: &BackupTask, source: &str) -> Result<String> {
-    if parse_id(&task.volume).is_some() {
-        return Ok(task.volume.clone());
-    }
-    let found =
-        job.cluster.mds().stat_volume(m::StatVolumeRequest { path: source.to_owned() }).await;
-    Ok(found.map_err(|e| TaskFailure::call(&format!("look up {}", task.volume), &e))?.path)
-}
-
-/// The cluster id in hexadecimal, as indexes store it.
-pub(super) async fn identity(job: &Job<'_>) -> Result<String> {
-    let status = job.cluster.mds().cluster_status().await;
-    Ok(hex::encode(status.map_err(|e| TaskFailure::call("get the cluster status", &e))?.cluster))
-}
-
-pub(super) fn volume_path(text: &str) -> Result<VolumePath> {
-    VolumePath::parse(text).map_err(|e| TaskFailure::Final(format!("volume {text:?}: {e}")))
-}
-
-/// Returns the snapshot to copy. Takes one if the task names none.
-async fn snapshot(job: &Job<'_>, task: &BackupTask, source: &str) -> Result<VolumeRef> {
-    let path = volume_path(source)?;
-    if let Some(snapshot) = &task.snapshot {
-        return Ok(VolumeRef { path, snapshot: Some(snapshot.clone()) });
-    }
-    let name = own_snapshot(job, task);
-    job.lease.check().await?;
-    let request = m::CreateSnapshotRequest { path: source.to_owned(), name: name.clone() };
-    let made = job.cluster.mds().create_snapshot(request).await;
-    // If it exists, an earlier owner took it.
-    tolerate(made, AlreadyExists, &format!("create snapshot {}@{name}", task.volume))?;
-    Ok(VolumeRef { path, snapshot: Some(name) })
-}
-
-fn own_snapshot(job: &Job<'_>, task: &BackupTask) -> String {
-    if task.keep.is_some() { format!("{SCHEDULED}{}", job.lease.task()) } else { unscheduled(job) }
-}
-
-/// The snapshot name for an unscheduled backup.
-pub(super) fn unscheduled(job: &Job<'_>) -> String {
-    format!("{UNSCHEDULED}{}", job.lease.task())
-}
-
-/// Removes the volume's expired scheduled backups.
-async fn retain(job: &Job<'_>, task: &BackupTask, repo: &Repository, made: &Index) -> Result<()> {
-    let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
-    // Keep damaged backups: we cannot tell whether they belong to this schedule.
-    let mut scheduled: Vec<Index> = repo.backups().await?.into_iter().flatten().collect();
-    scheduled.retain(|i| {
-        (&i.cluster, i.volume_id) == (&made.cluster, made.volume_id)
-            && i.snapshot.starts_with(SCHEDULED)
-    });
-    let backups: Vec<(u64, u64)> =
-        scheduled.iter().map(|i| (i.generation, i.snapshot_unix_ms)).collect();
-    for index in keep.goes(&backups).into_iter().map(|i| &scheduled[i]).filter(|i| i.id != made.id)
-    {
-        remove_old(job, repo, index, "its schedule keeps it no longer").await?;
-    }
-    gc_daily(job).await;
-    Ok(())
-}
-
-/// Removes an expired backup. If a volume depends on it, a later retention pass retries.
-pub(super) async fn remove_old(
-    job: &Job<'_>,
-    repo: &Repository,
-    index: &Index,
-    cause: &str,
-) -> Result<()> {
-    let Index { id, volume, snapshot, .. } = index;
-    let event = format!("backup {id} of {volume}@{snapshot} in {}: {cause}", job.repository);
-    match remove_unless_needed(job, repo, index.backup_id(), Some(event)).await {
-        Ok(None) => {}
-        Ok(Some(why)) => {
-            tracing::warn!(target: "controlpath", task = job.lease.task(), backup = index.id, why, "a backup stays: something depends on it");
+    /// Removes a backup of a cancelled group, unless it is needed or the keys may only append.
+    async fn remove_part(&self, repo: &Repository, part: &Index) -> Result<()> {
+        let &Job { cluster, repository, .. } = self.job;
+        let Index { id, volume, snapshot, .. } = part;
+        if repo.why_needed(*id, Some(cluster.mds())).await?.is_some() {
             return Ok(());
         }
-        // An operator or another retention pass has already removed it.
-        Err(_) if repo.is_removed(index.backup_id()).await? => {}
-        Err(e) => return Err(e),
+        match repo.remove(*id).await {
+            Err(error) if error.kind == RepoErrorKind::Denied => return Ok(()),
+            removed => removed?,
+        };
+        repo.report_loss(&part.key(), cluster.mds(), repository).await;
+        let text = format!(
+            "backup {id} of {volume}@{snapshot} in {repository}: the backup of its group was \
+             cancelled"
+        );
+        record_deletion(self.job, m::DeletionKind::BackupRemoved, text).await
     }
-    tracing::info!(target: "controlpath", task = job.lease.task(), backup = index.id, volume = index.volume, "a backup has expired");
-    Ok(())
+
+    fn has_begun(&self) -> bool {
+        let note = self.job.lease.noted();
+        !note.made.is_empty() || !note.runs.is_empty()
+    }
+
+    /// The policy, if it keeps the task's snapshots.
+    fn keeping_policy(&self) -> Option<&PolicyRun> {
+        self.policy.filter(|policy| policy.keep_snapshots.is_some())
+    }
+
+    /// The name of the snapshots that the task takes.
+    fn snapshot_name(&self) -> String {
+        let task = self.job.lease.task();
+        match self.keeping_policy() {
+            Some(policy) => policy_snapshot(policy.id, task),
+            None => format!("{TASK_SNAPSHOT}{task}"),
+        }
+    }
+
+    /// The snapshots to copy, in the order of the volumes. Takes them if no earlier owner has.
+    async fn snapshots(&self) -> Result<Vec<m::Snapshot>> {
+        let job = self.job;
+        let mds = job.cluster.mds();
+        let sources = (0..self.volumes.len()).map(|i| job.source(i)).collect::<Result<Vec<_>>>()?;
+        let name = match self.named {
+            // Another snapshot may have the name by now.
+            Some(_) if job.source_snapshot != 0 => id_text(job.source_snapshot),
+            Some(name) => name.to_owned(),
+            None => self.snapshot_name(),
+        };
+        // If a group has lost its snapshots, new ones would not match what it has backed up.
+        if self.named.is_none() && !(self.is_group && self.has_begun()) {
+            job.lease.check().await?;
+            match take_snapshots(mds, &sources, &name).await {
+                Err(BackupError::Call { error, .. }) if error.kind == AlreadyExists => {}
+                Err(BackupError::Call { error, .. }) => {
+                    let action = format!("create snapshot of {}", self.volumes.join(", "));
+                    return Err(TaskFailure::call(&action, &error));
+                }
+                taken => {
+                    failpoint::hit("backup-snapshot");
+                    return Ok(taken?);
+                }
+            }
+        }
+        let mut found = vec![];
+        for (source, path) in sources.iter().zip(self.volumes) {
+            found.push(self.existing_snapshot(source, path, &name).await?);
+        }
+        Ok(found)
+    }
+
+    async fn existing_snapshot(&self, source: &str, path: &str, name: &str) -> Result<m::Snapshot> {
+        let why = match find_snapshot(self.job.cluster.mds(), source, name).await {
+            Err(BackupError::NoSnapshot { .. }) => {
+                let name = self.named.unwrap_or(name);
+                let why = format!("there is no snapshot {name:?} of volume {path:?}");
+                // The group of an earlier owner is not listed until the MDS has confirmed it.
+                if self.is_group && !self.has_begun() {
+                    return Err(TaskFailure::Passing(why));
+                }
+                why
+            }
+            Ok(found) if !found.deleted_volume.is_empty() && parse_id(path).is_none() => {
+                format!("look up {path}: the volume was deleted")
+            }
+            Ok(found) if found.origin.is_some() && self.named.is_none() => {
+                format!("the restored snapshot {path}@{name} has the name that this task needs")
+            }
+            found => return Ok(found?),
+        };
+        Err(TaskFailure::Final(why))
+    }
+
+    /// Deletes the policy's snapshots that `new` has displaced. Their clones keep their data.
+    async fn thin_snapshots(&self, new: &m::Snapshot, retention: &Retention) -> Result<()> {
+        let mds = self.job.cluster.mds();
+        let path = id_text(new.volume);
+        let action = format!("delete expired snapshots of {}", new.volume_path);
+        let all = mds.list_snapshots(m::ListSnapshotsRequest { path: path.clone() }).await;
+        let all = all.map_err(|e| TaskFailure::call(&action, &e))?.snapshots;
+        for id in displaced(&all, new, retention) {
+            self.job.lease.check().await?;
+            let request = m::DeleteSnapshotRequest { path: path.clone(), name: id_text(id) };
+            tolerate(mds.delete_snapshot(request).await, NotFound, &action)?;
+        }
+        Ok(())
+    }
+
+    async fn delete_temporary(&self) -> Result<()> {
+        if self.named.is_some() || self.keeping_policy().is_some() {
+            return Ok(());
+        }
+        for volume in self.job.sources.iter().copied().filter(|id| *id != 0).map(id_text) {
+            self.job.lease.check().await?;
+            delete_snapshot(self.job.cluster.mds(), &volume, &self.snapshot_name()).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a backup of each volume. `snapshots` is empty if they are not known yet.
+    async fn publish_all(
+        &self,
+        repo: &Repository,
+        mut snapshots: Vec<m::Snapshot>,
+    ) -> Result<Vec<Index>> {
+        let &Job { cluster, repository, lease, .. } = self.job;
+        let own_limit = Throttle::new(self.throttle);
+        let rules = |policy: &PolicyRun| Some(Retention::new(&policy.keep_backups?, &policy.zone));
+        let backup = Backup {
+            cluster,
+            repo,
+            repository,
+            reason: self.policy.map_or(BackupReason::Manual, |it| BackupReason::Policy(it.id)),
+            retention: self.policy.and_then(rules),
+            full: self.full,
+            throttle: if self.policy.is_some() { lease.share() } else { &own_limit },
+            progress: lease,
+        };
+        let last = loop {
+            let position = lease.noted().made.len();
+            let index = self.publish(&backup, &mut snapshots, position).await?;
+            backup.note(&index).await?;
+            // The last backup is found by its run.
+            if position + 1 == self.volumes.len() {
+                break index;
+            }
+            let step = lease.write_down(|note| {
+                note.made.push(index.id);
+                note.runs.clear();
+            });
+            step.await?;
+            failpoint::hit("group-noted");
+        };
+        let mut made = vec![];
+        for id in lease.noted().made {
+            let gone = || TaskFailure::Final(format!("backup {id} of the group was removed"));
+            made.push(repo.index(id).await?.ok_or_else(gone)?);
+        }
+        made.push(last);
+        Ok(made)
+    }
+
+    /// Publishes the backup of the volume at `position`, unless an earlier run has.
+    async fn publish(
+        &self,
+        backup: &Backup<'_>,
+        snapshots: &mut Vec<m::Snapshot>,
+        position: usize,
+    ) -> Result<Index> {
+        let lease = self.job.lease;
+        let earlier = lease.noted().runs;
+        let index = if let Some(index) = published(backup.repo, &earlier).await? {
+            index
+        } else {
+            if snapshots.is_empty() {
+                *snapshots = self.snapshots().await?;
+            }
+            let guard = LeaseGuard { lease, repo: backup.repo, verdict: Mutex::default() };
+            let none = || TaskFailure::Final("the task names no volume".to_owned());
+            let copied =
+                backup.copy(snapshots.get(position).ok_or_else(none)?, snapshots, &guard).await;
+            match guard.verdict.into_inner() {
+                Some(verdict) => verdict?,
+                None => copied?.index,
+            }
+        };
+        failpoint::hit("backup-published");
+        if !earlier.is_empty() {
+            end_runs(backup.repo, &lease.noted().runs).await?;
+        }
+        failpoint::hit("backup-forgotten");
+        Ok(index)
+    }
+
+    fn result(&self, made: &[Index]) -> Value {
+        match made {
+            [i] if !self.is_group => json!({
+                "backup": i.id, "volume": i.volume, "snapshot": i.snapshot,
+                "generation": i.generation, "size_bytes": i.size_bytes, "data_bytes": i.data_bytes,
+                "new_bytes": i.new_bytes, "stored_bytes": i.stored_bytes, "root": i.root,
+            }),
+            _ => json!({
+                "snapshot": made.first().map(|index| &index.snapshot),
+                "backups": Vec::from_iter(made.iter().map(|index| index.id)),
+            }),
+        }
+    }
 }
 
-/// Deletes the task's temporary snapshot, if any.
-async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<()> {
-    match task.snapshot {
-        Some(_) => Ok(()),
-        None => delete_taken(job, &own_snapshot(job, task)).await,
-    }
+/// The ids of the expired snapshots among `all`, which are oldest first. Only those count that the
+/// policy of `new` has taken before it, in this cluster. A shared one stays.
+fn displaced(all: &[m::Snapshot], new: &m::Snapshot, retention: &Retention) -> Vec<u64> {
+    let policy = policy_of_snapshot(&new.name).expect("a policy has named it");
+    let is_own = |old: &&m::Snapshot| {
+        policy_of_snapshot(&old.name) == Some(policy) && old.id <= new.id && old.origin.is_none()
+    };
+    // One that is not ready may never be readable, so it displaces nothing yet.
+    let own: Vec<_> = all.iter().rev().filter(is_own).filter(|old| old.ready).collect();
+    let times: Vec<_> = own.iter().map(|old| old.created_unix_ms).collect();
+    let judged = own.into_iter().zip(retention.expired(&times));
+    judged.filter(|(old, has_expired)| *has_expired && !old.shared).map(|(old, _)| old.id).collect()
 }
 
-/// Deletes the snapshots that the task took. A missing snapshot or volume is not an error.
-pub(super) async fn delete_taken(job: &Job<'_>, name: &str) -> Result<()> {
-    for path in job.sources.iter().copied().filter(|id| *id != 0).map(id_text) {
-        job.lease.check().await?;
-        let action = format!("delete snapshot {path}@{name}");
-        let request = m::DeleteSnapshotRequest { path, name: name.to_owned() };
-        tolerate(job.cluster.mds().delete_snapshot(request).await, NotFound, &action)?;
-    }
-    Ok(())
+/// Stops runs from publishing. Returns the backup if one already has.
+async fn end_runs(repo: &Repository, runs: &[BackupKey]) -> Result<Option<Index>> {
+    let found = bury(repo, runs).await?;
+    forget(repo, runs).await?;
+    Ok(found)
 }
 
 /// Notes the run in the MDS, and checks the lease before the run publishes.
 struct LeaseGuard<'a> {
-    job: &'a Job<'a>,
+    lease: &'a Lease,
     repo: &'a Repository,
-    /// Runs of earlier owners.
-    earlier: Vec<RunName>,
     /// The backup's outcome, if the guard withdrew the run.
     verdict: Mutex<Option<Result<Index>>>,
 }
@@ -270,25 +353,62 @@ impl LeaseGuard<'_> {
         *self.verdict.lock() = Some(verdict);
         TransferError::Withdrawn
     }
+
+    /// Buries all noted runs but the last `spared`, and returns how many those are.
+    async fn bury_older(&self, spared: usize) -> Result<usize, TransferError> {
+        let runs = self.lease.noted().runs;
+        let older = &runs[..runs.len().saturating_sub(spared)];
+        match bury(self.repo, older).await? {
+            Some(index) => Err(self.withdraw(Ok(index))),
+            None => Ok(older.len()),
+        }
+    }
 }
 
 impl RunGuard for LeaseGuard<'_> {
-    async fn opened(&self, run: &RunName) -> Result<(), TransferError> {
+    async fn opened(&self, run: &BackupKey) -> Result<(), TransferError> {
         failpoint::hit("backup-run");
-        let noted = self.job.lease.write_down(|note| note.runs.push(run.clone())).await;
-        noted.map_err(|e| self.withdraw(Err(e)))?;
+        // Every outage adds a run. A buried one can never publish, so it may leave the note.
+        let buried = self.bury_older(NOTED_RUNS_MAX - 1).await?;
+        let step = self.lease.write_down(|note| {
+            note.runs.drain(..buried);
+            note.runs.push(*run);
+        });
+        step.await.map_err(|e| self.withdraw(Err(e)))?;
         failpoint::hit("backup-noted");
         Ok(())
     }
 
     async fn publishes(&self) -> Result<(), TransferError> {
         failpoint::hit("backup-stored");
-        self.job.lease.check().await.map_err(|e| self.withdraw(Err(e)))?;
-        if let Some(index) = bury(self.repo, &self.earlier).await? {
-            return Err(self.withdraw(Ok(index)));
-        }
+        self.lease.check().await.map_err(|e| self.withdraw(Err(e)))?;
+        self.bury_older(1).await?;
         failpoint::hit("backup-buried");
         Ok(())
+    }
+}
+
+impl BackupProgress for Lease {
+    fn begin(&self, snapshot: &m::Snapshot, _is_parent: bool) {
+        Lease::begin(self, snapshot.size_bytes);
+    }
+
+    fn advance(&self, bytes: u64) {
+        Lease::advance(self, bytes);
+    }
+
+    fn warn(&self, text: &str) {
+        tracing::warn!(target: "controlpath", task = self.task(), "{text}");
+    }
+}
+
+impl From<BackupError> for TaskFailure {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Transfer(error) => error.into(),
+            BackupError::Call { action, error } => Self::call(&action, &error),
+            BackupError::NoSnapshot { .. } | BackupError::Open(_) => Self::Final(chain(&error)),
+        }
     }
 }
 
@@ -297,15 +417,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_named_like_a_tasks_own_is_backed_up_only_with_permission() {
-        let is_allowed = |name: &str, reserved_snapshot| {
-            let snapshot = Some(name.to_owned());
-            let task = BackupTask { snapshot, reserved_snapshot, ..BackupTask::default() };
-            check_snapshot_name(&task).is_ok()
+    fn a_policy_deletes_only_its_own_older_snapshots() {
+        let taken = |id, name: &str| m::Snapshot {
+            id,
+            name: name.into(),
+            ready: true,
+            ..m::Snapshot::default()
         };
-        for name in ["scheduled-9", "group-db-9.1", "backup-task-9"] {
-            assert!(!is_allowed(name, false) && is_allowed(name, true), "{name}");
-        }
-        assert!(is_allowed("nightly", false));
+        let all = [
+            m::Snapshot { origin: Some(m::Origin::default()), ..taken(1, "policy-1-90") },
+            m::Snapshot { shared: true, ..taken(2, "policy-1-2") },
+            taken(3, "policy-1-3"),
+            taken(4, "policy-11-4"),
+            taken(5, "policy-1-05"),
+            taken(6, "policy-1-6"),
+            m::Snapshot { ready: false, ..taken(7, "policy-1-7") },
+            taken(8, "policy-1-8"),
+            taken(9, "policy-1-9"),
+        ];
+        let last_two = Retention::new(&m::Keep { last: 2, ..m::Keep::default() }, "");
+        assert_eq!(displaced(&all, &all[7], &last_two), [3]);
     }
 }

@@ -104,8 +104,8 @@ pub enum ConfigProblem {
     /// `tasks` is 0 or above the limit that bounds memory use.
     #[error("tasks = {0}: expected 1 to {SNAPCLONE_TASKS_MAX}")]
     Tasks(usize),
-    /// There are too many repositories, or neither a repository nor an API.
-    #[error("[[repository]]: found {0}, expected 1 to {SERVICE_TASK_CHOICES_MAX}")]
+    /// There are too many repositories.
+    #[error("[[repository]]: found {0}, expected at most {SERVICE_TASK_CHOICES_MAX}")]
     Repositories(usize),
     /// A malformed name.
     #[error("repository name = {0:?}: {1}")]
@@ -173,8 +173,7 @@ impl SnapcloneConfig {
 
     fn repository_problems(&self) -> Vec<ConfigProblem> {
         let mut problems = vec![];
-        let is_idle = self.repositories.is_empty() && self.api.is_none() && self.curve.is_none();
-        if is_idle || self.repositories.len() > SERVICE_TASK_CHOICES_MAX {
+        if self.repositories.len() > SERVICE_TASK_CHOICES_MAX {
             problems.push(ConfigProblem::Repositories(self.repositories.len()));
         }
         let mut names = BTreeSet::new();
@@ -243,7 +242,8 @@ mod tests {
         }
         assert!(!error.contains('\n'));
         let error = read("mds = []\n").expect_err("nothing").to_string();
-        assert!(error.contains("mds") && error.contains("[[repository]]"), "{error}");
+        assert!(error.contains("mds"), "{error}");
+        assert!(read("mds = [\"a:1\"]\n").is_ok(), "policies for snapshots need no repository");
         let unknown = "mds = [\"a:1\"]\n[[repository]]\nname = \"x\"\nurl = \"file:///x\"\ncolour = \"red\"\n";
         assert!(matches!(read(unknown), Err(ConfigError::Syntax(_))));
         assert!(matches!(read("mds = [\"a:1\"]\nport = 1\n"), Err(ConfigError::Syntax(_))));

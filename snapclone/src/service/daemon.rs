@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   take ──> work ──┬─ done ────────────────────────────> end "done"
+//!                   ├─ repository down ──> a backup waits, and then works on
 //!                   ├─ failed ────────> undo ───────────> end "failed"
 //!                   ├─ cancelled ─────> undo ──┬────────> end "cancelled"
 //!                   │                          └ too late > end "done"
@@ -13,13 +14,14 @@
 //! instance holds no state that a successor needs. Work runs on one thread and lease renewals on
 //! others, so work never delays a renewal.
 
+use super::backup::BackupJob;
 use super::config::SnapcloneConfig;
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
 use super::metrics::{ServiceMetrics, watch_repository};
 use super::task::{TaskError, TaskNote};
-use super::{backup, group, hydrate, maintenance, restore};
-use crate::backend::RepoLocation;
+use super::{hydrate, maintenance, restore, site};
+use crate::backend::{Backend, RepoLocation};
 use crate::lazy::Repositories;
 use crate::limits::{SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_TAKES_MAX};
 use crate::repository::Repository;
@@ -35,8 +37,9 @@ use ogee_proto::Work;
 use ogee_proto::mds::{self as m, InitTask, TaskEnd, TaskKind};
 use ogee_proto::net::Address;
 use ogee_proto::service_manager::notify_ready;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -45,7 +48,12 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, LocalSet};
 
-/// Pause between those attempts.
+/// The longest pause between two attempts to reach a repository that is down.
+const OUTAGE_PAUSE_MAX: Duration = Duration::from_secs(15);
+/// With so many tasks waiting for a repository, an instance takes no more for it.
+const OUTAGE_TASKS_MAX: usize = 64;
+
+/// Pause between the attempts of a task.
 const SERVICE_TASK_RETRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// A task that has made no progress for this long is stuck.
@@ -71,7 +79,6 @@ pub enum ServiceError {
 #[derive(Debug)]
 pub struct Service {
     daemon: Daemon,
-    tasks_max: usize,
     metrics_addr: Option<Address>,
 }
 
@@ -79,11 +86,7 @@ impl Service {
     /// Prepares an instance. An unreachable MDS or repository is not an error: the service waits
     /// for it. The caller serves the APIs that `config` asks for.
     pub fn new(config: SnapcloneConfig) -> Result<Self, ServiceError> {
-        Ok(Self {
-            tasks_max: config.tasks,
-            metrics_addr: config.metrics.clone(),
-            daemon: Daemon::new(config)?,
-        })
+        Ok(Self { metrics_addr: config.metrics.clone(), daemon: Daemon::new(config)? })
     }
 
     /// Its client of the cluster.
@@ -114,7 +117,7 @@ impl Service {
             background.spawn(report_jobs(daemon.cluster.clone(), daemon.metrics.jobs.clone()));
             tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
             notify_ready();
-            LocalSet::new().run_until(daemon.serve(self.tasks_max, shutdown)).await;
+            LocalSet::new().run_until(daemon.serve(shutdown)).await;
         })
     }
 }
@@ -124,7 +127,15 @@ impl Service {
 struct Daemon {
     cluster: Cluster,
     locations: BTreeMap<String, RepoLocation>,
+    /// By repository. Tasks share their connections and credentials.
+    backends: Mutex<HashMap<String, Backend>>,
+    /// By repository: a permit for each task that may still wait for it.
+    waiting_room: HashMap<String, Semaphore>,
+    /// A permit for each task that may work.
+    slots: Arc<Semaphore>,
+    hydrations: hydrate::Hydrations,
     owner: u64,
+    upkeep_days: Mutex<HashMap<String, u64>>,
     metrics: Arc<ServiceMetrics>,
 }
 
@@ -132,6 +143,10 @@ impl Daemon {
     fn new(config: SnapcloneConfig) -> Result<Self, ServiceError> {
         let locations: BTreeMap<String, RepoLocation> =
             config.repositories.into_iter().map(|r| (r.name, r.location)).collect();
+        let room = |name: &String| (name.clone(), Semaphore::new(OUTAGE_TASKS_MAX));
+        let waiting_room = locations.keys().map(room).collect();
+        let slots = Arc::new(Semaphore::new(config.tasks));
+        let hydrations = hydrate::Hydrations::new(Repositories::new(locations.clone()));
         let tls_dir = config.tls.map(|tls| tls.dir);
         let discovery = Discovery { mds: config.mds.clone(), dev_dir: None, tls_dir };
         let cluster = Cluster::connect_lazy(ClusterConfig {
@@ -145,20 +160,29 @@ impl Daemon {
             backups: Some(Arc::new(Repositories::new(locations.clone()))),
             ..ClusterConfig::default()
         })?;
-        Ok(Self { cluster, locations, owner: rng::nonzero_u64(), metrics: Arc::default() })
+        Ok(Self {
+            cluster,
+            locations,
+            backends: Mutex::default(),
+            waiting_room,
+            slots,
+            hydrations,
+            owner: rng::nonzero_u64(),
+            upkeep_days: Mutex::default(),
+            metrics: Arc::default(),
+        })
     }
 
-    async fn serve(self: Rc<Self>, limit: usize, shutdown: impl Future<Output = ()>) {
+    async fn serve(self: Rc<Self>, shutdown: impl Future<Output = ()>) {
         let stop = watch::Sender::new(false);
         let mut tasks = JoinSet::new();
         let mut running = HashMap::new();
-        let slots = Arc::new(Semaphore::new(limit));
         let mut shutdown = std::pin::pin!(shutdown);
         loop {
             while tasks.try_join_next().is_some() {}
             running.retain(|_, task: &mut AbortHandle| !task.is_finished());
             let find = async {
-                let slot = slots.clone().try_acquire_owned().ok()?;
+                let slot = self.slot().await;
                 Some((self.take(running.keys().copied().collect()).await?, slot))
             };
             let found = tokio::select! {
@@ -175,6 +199,8 @@ impl Daemon {
                 None => tokio::select! {
                     () = &mut shutdown => break,
                     () = tokio::time::sleep(rng::jitter(SERVICE_TASK_RENEW)) => {}
+                    // A policy makes its next task when one ends.
+                    Some(_) = tasks.join_next() => {}
                 },
             }
         }
@@ -183,11 +209,18 @@ impl Daemon {
         tracing::info!(target: "controlpath", "snapclone ends");
     }
 
+    async fn slot(&self) -> OwnedSemaphorePermit {
+        self.slots.clone().acquire_owned().await.expect("nothing closes the semaphore")
+    }
+
     /// Takes an unowned task. Also returns when the request was sent.
     async fn take(&self, running: Vec<u64>) -> Option<(m::ServiceTask, Instant)> {
         let asked = clock::now();
-        let kinds = TaskKind::ALL.iter().map(|&kind| kind.into()).collect();
-        let repositories = self.locations.keys().cloned().collect();
+        let is_wanted =
+            |kind: &&TaskKind| **kind != TaskKind::Hydrate || self.hydrations.has_room();
+        let kinds = TaskKind::ALL.iter().filter(is_wanted).map(|&kind| kind.into()).collect();
+        let with_room = self.waiting_room.iter().filter(|(_, room)| room.available_permits() > 0);
+        let repositories = with_room.map(|(name, _)| name.clone()).collect();
         let request = m::TakeServiceTaskRequest { owner: self.owner, kinds, repositories, running };
         let taken = self.cluster.mds().take_service_task(request).await;
         let step = self.metrics.jobs.begin("take-tasks");
@@ -291,8 +324,8 @@ fn said(lease: &Lease, end: TaskEnd, result: Result<()>) {
     match result {
         Ok(()) => tracing::info!(target: "controlpath", task, end, "task ended"),
         Err(TaskFailure::Lost) => tracing::warn!(target: "controlpath", task, end, "task lost"),
-        Err(TaskFailure::Passing(why) | TaskFailure::Final(why)) => {
-            tracing::warn!(target: "controlpath", task, end, why, "failed to record the end of a task; its next owner will");
+        Err(why) => {
+            tracing::warn!(target: "controlpath", task, end, %why, "failed to record the end of a task; its next owner will");
         }
     }
 }
@@ -328,9 +361,26 @@ pub(super) struct Job<'a> {
 }
 
 impl Job<'_> {
+    /// For each repository, the last day on which this instance has queued the daily tasks.
+    pub(super) fn upkeep_days(&self) -> MutexGuard<'_, HashMap<String, u64>> {
+        self.daemon.upkeep_days.lock()
+    }
+
+    pub(super) fn hydrations(&self) -> &hydrate::Hydrations {
+        &self.daemon.hydrations
+    }
+
     /// Lets another task run while this one only waits. Returns `false` if that was done before.
     pub(super) fn release_slot(&self) -> bool {
         self.slot.lock().take().is_some()
+    }
+
+    /// Waits for a slot, unless the task has one.
+    pub(super) async fn regain_slot(&self) {
+        if self.slot.lock().is_none() {
+            let slot = self.daemon.slot().await;
+            *self.slot.lock() = Some(slot);
+        }
     }
 
     /// The volume at this position of [`Work::sources`], as `id:N`. Its path may have changed.
@@ -346,8 +396,22 @@ impl Job<'_> {
 
     /// Opens the task's repository.
     pub(super) async fn open(&self) -> Result<Repository> {
-        let opened = self.location_of(self.repository)?.open().await;
-        opened.map_err(|e| TaskFailure::repository(self.repository, &e))
+        let location = self.location_of(self.repository)?;
+        let backend = self.backend_of(self.repository)?;
+        let open = async { Repository::open(backend, location.key()?).await };
+        open.await.map_err(|e| TaskFailure::repository(self.repository, &e))
+    }
+
+    /// A repository's storage, with the connections and credentials that all tasks share.
+    fn backend_of(&self, repository: &str) -> Result<Backend> {
+        match self.daemon.backends.lock().entry(repository.to_owned()) {
+            Entry::Occupied(known) => Ok(known.get().for_task()),
+            Entry::Vacant(place) => {
+                let new = self.location_of(repository)?.backend();
+                let new = new.map_err(|e| TaskFailure::repository(repository, &e))?;
+                Ok(place.insert(new).for_task())
+            }
+        }
     }
 
     /// Looks up a repository in this instance's configuration.
@@ -376,7 +440,9 @@ impl Job<'_> {
     /// Shows the task as stuck while it makes no progress, and then lets another one run.
     async fn watch_progress(&self) -> Infallible {
         let limit = match self.work {
-            Work::Gc(_) | Work::Remove(_) => UNCOUNTED_TASK_TIME_MAX,
+            Work::Gc(_) | Work::Prune(_) | Work::Lock(_) | Work::Remove(_) => {
+                UNCOUNTED_TASK_TIME_MAX
+            }
             _ => TASK_STUCK_AFTER,
         };
         loop {
@@ -395,17 +461,23 @@ impl Job<'_> {
     }
 
     async fn tries(&self) -> TaskOutcome {
+        let is_patient = matches!(self.work, Work::Backup(_) | Work::Group(_) | Work::Site(_));
+        let mut outage_pause = SERVICE_TASK_RENEW;
         let mut attempt = 1;
         loop {
             match self.once().await {
                 Ok(result) => return TaskOutcome::Done(result),
                 Err(TaskFailure::Lost) => return TaskOutcome::Lost,
-                Err(TaskFailure::Passing(why)) if attempt < SERVICE_TASK_ATTEMPTS => {
+                Err(TaskFailure::Outage(why)) if is_patient => {
+                    self.wait_out(why, &mut outage_pause).await;
+                    continue;
+                }
+                Err(TaskFailure::Passing(why) | TaskFailure::Outage(why))
+                    if attempt < SERVICE_TASK_ATTEMPTS =>
+                {
                     tracing::warn!(target: "controlpath", task = self.lease.task(), why, attempt, "retrying the task");
                 }
-                Err(TaskFailure::Passing(why) | TaskFailure::Final(why)) => {
-                    return TaskOutcome::Failed(why);
-                }
+                Err(why) => return TaskOutcome::Failed(why.to_string()),
             }
             attempt += 1;
             tokio::time::sleep(rng::jitter(SERVICE_TASK_RETRY_PAUSE)).await;
@@ -416,15 +488,34 @@ impl Job<'_> {
         }
     }
 
+    /// Waits, however long, until the repository answers again. Other tasks work meanwhile.
+    async fn wait_out(&self, mut why: String, pause: &mut Duration) {
+        tracing::warn!(target: "controlpath", task = self.lease.task(), why, "the task waits for its repository");
+        let _place = self.daemon.waiting_room.get(self.repository).map(Semaphore::try_acquire);
+        self.release_slot();
+        loop {
+            self.lease.wait_for(bounded(why));
+            tokio::time::sleep(rng::jitter(*pause)).await;
+            *pause = OUTAGE_PAUSE_MAX.min(*pause * 2);
+            let Err(TaskFailure::Outage(still)) = self.open().await else { break };
+            why = still;
+        }
+        self.regain_slot().await;
+        self.lease.wait_for(String::new());
+    }
+
     async fn once(&self) -> Result<Value> {
         match self.work {
-            Work::Backup(task) => Box::pin(backup::make(self, task)).await,
-            Work::Group(task) => Box::pin(group::make(self, task)).await,
+            Work::Backup(task) => Box::pin(BackupJob::single(self, task).make()).await,
+            Work::Group(task) => Box::pin(BackupJob::group(self, task).make()).await,
             Work::Restore(task) => Box::pin(restore::make(self, task)).await,
             Work::Hydrate(task) => Box::pin(hydrate::make(self, task)).await,
             Work::Remove(task) => maintenance::remove(self, task).await,
             Work::Verify(task) => maintenance::check(self, task).await,
             Work::Gc(task) => maintenance::gc(self, task).await,
+            Work::Prune(task) => maintenance::prune(self, task).await,
+            Work::Lock(task) => maintenance::lock(self, task).await,
+            Work::Site(_) => Box::pin(site::run(self)).await,
             Work::Init(InitTask { block_bytes }) => maintenance::init(self, *block_bytes).await,
         }
     }
@@ -432,14 +523,19 @@ impl Job<'_> {
     /// Undoes partial work. Returns the result instead if the task had already completed.
     async fn undo(&self, is_cancelled: bool) -> Result<Option<Value>> {
         match self.work {
-            Work::Backup(task) => backup::undo(self, task, is_cancelled).await,
-            Work::Group(task) => Box::pin(group::undo(self, task, is_cancelled)).await,
+            Work::Backup(task) => Box::pin(BackupJob::single(self, task).undo(is_cancelled)).await,
+            Work::Group(task) => Box::pin(BackupJob::group(self, task).undo(is_cancelled)).await,
             Work::Restore(task) => restore::undo(self, task).await,
             // Nothing to undo: a removal is atomic, copied-up data is valid, an empty repository is
             // harmless, and the other tasks leave nothing behind.
-            Work::Hydrate(_) | Work::Remove(_) | Work::Verify(_) | Work::Gc(_) | Work::Init(_) => {
-                Ok(None)
-            }
+            Work::Hydrate(_)
+            | Work::Remove(_)
+            | Work::Verify(_)
+            | Work::Gc(_)
+            | Work::Prune(_)
+            | Work::Lock(_)
+            | Work::Init(_)
+            | Work::Site(_) => Ok(None),
         }
     }
 
@@ -472,7 +568,7 @@ impl Job<'_> {
             Err(TaskFailure::Lost) => {
                 tracing::warn!(target: "controlpath", task = self.lease.task(), "task lost")
             }
-            Err(TaskFailure::Passing(left) | TaskFailure::Final(left)) => {
+            Err(left) => {
                 let why = if is_cancelled { "cancelled".to_owned() } else { why };
                 self.end(TaskEnd::Failed, format!("{why}; cleanup failed: {left}")).await;
             }

@@ -11,13 +11,19 @@ use std::error::Error;
 pub(super) type Result<T, E = TaskFailure> = std::result::Result<T, E>;
 
 /// Why work on a task stopped early.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum TaskFailure {
     /// The lease is lost, so another instance may own the task.
+    #[error("another instance may own the task")]
     Lost,
     /// A transient failure, with a human-readable message.
+    #[error("{0}")]
     Passing(String),
+    /// The repository does not answer.
+    #[error("{0}")]
+    Outage(String),
     /// A permanent failure.
+    #[error("{0}")]
     Final(String),
 }
 
@@ -67,7 +73,14 @@ impl TaskFailure {
 
     /// A configured repository cannot be opened.
     pub(super) fn repository(name: &str, error: &RepoError) -> Self {
-        Self::of(passes(error), not_opened(name, error))
+        Self::of_repository(error.kind, not_opened(name, error))
+    }
+
+    fn of_repository(kind: RepoErrorKind, text: String) -> Self {
+        match kind {
+            RepoErrorKind::Unavailable => Self::Outage(text),
+            _ => Self::of(kind == RepoErrorKind::Abandoned, text),
+        }
     }
 }
 
@@ -83,13 +96,9 @@ pub(super) fn tolerate<T>(
     }
 }
 
-fn passes(error: &RepoError) -> bool {
-    matches!(error.kind, RepoErrorKind::Unavailable | RepoErrorKind::Abandoned)
-}
-
 impl From<RepoError> for TaskFailure {
     fn from(error: RepoError) -> Self {
-        Self::of(passes(&error), chain(&error))
+        Self::of_repository(error.kind, chain(&error))
     }
 }
 
@@ -125,7 +134,7 @@ mod tests {
     fn only_what_may_pass_is_tried_again() {
         let repo = |kind| TaskFailure::from(RepoError::new(kind, "read", "x", "because"));
         assert!(
-            matches!(repo(RepoErrorKind::Unavailable), TaskFailure::Passing(text) if text == "read x: because")
+            matches!(repo(RepoErrorKind::Unavailable), TaskFailure::Outage(text) if text == "read x: because")
         );
         assert!(matches!(repo(RepoErrorKind::Abandoned), TaskFailure::Passing(_)));
         for kind in [

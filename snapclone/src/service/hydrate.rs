@@ -1,14 +1,15 @@
 //! Copies a backup into a lazily restored volume until the volume no longer needs it (ADR 0016).
+//! Its lazy ancestors go first, so the tasks of a site may run in any order (ADR 0040).
 //!
 //! ```text
-//!   all leaves read, Merkle root proved ──> pass: profile's blocks, then all in order ──> a pass that found nothing missing ──> complete
-//!                                            ^          │ something was missing, and was copied up
-//!                                            └──────────┘
+//!   oldest lazy layer ──> Merkle root proved ──> profile's blocks, then all in order ──> complete
+//!          ^                                                                               │
+//!          └─────────────────── it was an ancestor, or a salvage came ─────────────────────┘
 //! ```
 //! Invariants:
-//! - The layer is marked complete only after a full pass finds all pages of every data block
-//!   present, for all current and future readers (`ogee_client::BackupLayer`).
-//! - The layer itself is the only record of progress, so a later or concurrent owner can resume.
+//! - A layer is marked complete only after a full pass without a salvage. The pass has found each
+//!   page present for all readers (`ogee_client::BackupLayer`), or inherited, or has copied it up.
+//! - The layer itself is the only durable record of progress, so any owner can resume.
 //! - The task waits for an unreachable repository or replica as long as it has the lease. Damage
 //!   fails it.
 //!
@@ -20,29 +21,71 @@
 use super::congestion::CongestionWindow;
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
-use super::maintenance::release_pins;
+use super::maintenance::release_pins_if_cheap;
 use crate::export::first_block;
 use crate::layout::BlockRef;
-use crate::lazy::RepositoryBackup;
+use crate::lazy::{Repositories, RepositoryBackup};
 use crate::limits::HYDRATE_BLOCKS_PARALLEL;
-use crate::run::is_zero;
 use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{
-    BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind,
-    Urgency,
+    BackupError, BackupErrorKind, BackupLayer, BackupSource, DifferentBlock, IoError, IoErrorKind,
+    ParentCache, Urgency,
 };
 use ogee_common::backoff::Backoff;
 use ogee_common::failpoint;
-use ogee_common::limits::{LAZY_RETRY_MAX, LAZY_RETRY_MIN, PAGE_BYTES};
+use ogee_common::id::LayerId;
+use ogee_common::limits::{LAZY_RETRY_MAX, LAZY_RETRY_MIN};
 use ogee_common::rng;
 use ogee_proto::mds::{self as m, HydrateTask};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use tokio::sync::Semaphore;
 
-/// The task fails after this many passes. In a healthy cluster the second finds nothing missing.
-const PASSES_MAX: usize = 16;
+/// An instance takes no more hydrate tasks while it has this many. Most only wait for replicas.
+const TASKS_MAX: usize = 128;
+
+/// The next block of a pass. Its lock is held during the work on one chunk.
+type PassCursor = tokio::sync::Mutex<u64>;
+
+/// What the hydrate tasks of an instance share.
+#[derive(Debug)]
+pub(super) struct Hydrations {
+    repositories: Repositories,
+    parents: Arc<ParentCache>,
+    /// By layer and count of salvages. The clones of a lazy template make one pass together.
+    passes: Mutex<HashMap<(LayerId, u64), Weak<PassCursor>>>,
+    tasks: Semaphore,
+}
+
+impl Hydrations {
+    pub(super) fn new(repositories: Repositories) -> Self {
+        Self {
+            repositories,
+            parents: Arc::default(),
+            passes: Mutex::default(),
+            tasks: Semaphore::new(TASKS_MAX),
+        }
+    }
+
+    /// Whether the instance should take another hydrate task.
+    pub(super) fn has_room(&self) -> bool {
+        self.tasks.available_permits() > 0
+    }
+
+    fn join_pass(&self, layer: &BackupLayer) -> Arc<PassCursor> {
+        let mut passes = self.passes.lock();
+        passes.retain(|_, pass| pass.strong_count() > 0);
+        let known = passes.entry((layer.backup().layer, layer.salvages())).or_default();
+        let pass = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&pass);
+        pass
+    }
+}
 
 /// A bitmap of the blocks that hold data.
 struct DataBlocks(Vec<u64>);
@@ -67,91 +110,77 @@ impl DataBlocks {
 /// A layer that is being filled.
 struct Hydrator<'a> {
     job: &'a Job<'a>,
-    layer: BackupLayer,
-    source: RepositoryBackup,
+    layer: &'a BackupLayer,
+    source: Arc<RepositoryBackup>,
     data: DataBlocks,
     throttle: Throttle,
     reads: CongestionWindow,
     copy_ups: CongestionWindow,
-    read_bytes: AtomicU64,
+    read_bytes: &'a AtomicU64,
     /// Whether a pause for lack of space was logged.
     has_paused: AtomicBool,
 }
 
 /// Runs the task, resuming an earlier owner's work.
 pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
-    let done = Box::pin(fill_layer(job, task)).await?;
-    release_pins(job).await;
-    Ok(done)
-}
-
-/// Fills the layer, unless it no longer depends on a backup.
-async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
-    let Some((identity, parent)) = backing_backup(job, task.layer).await? else {
-        return Ok(result(task, 0));
-    };
-    let location = job.location_of(&parent.repository)?;
-    let source = RepositoryBackup::new(location.clone(), parent.clone());
-    let data = with_retries(|| proved(&source)).await?;
-    failpoint::hit("hydrate-proved");
-    let layer = BackupLayer::new(job.cluster, identity, parent);
-    let throttle = Throttle::new(task.throttle);
-    // The profile is only a hint, so continue without it.
-    let wanted = source.profile().await.unwrap_or_else(|e| {
-        tracing::warn!(target: "controlpath", layer = task.layer, error = chain(&e), "a boot profile is not used");
-        vec![]
-    });
-    let reads = CongestionWindow::new();
-    let copy_ups = CongestionWindow::new();
+    let shared = job.hydrations();
+    let _counted = shared.tasks.acquire().await;
     let read_bytes = AtomicU64::new(0);
-    let has_paused = AtomicBool::new(false);
-    let filling =
-        Hydrator { job, layer, source, data, throttle, reads, copy_ups, read_bytes, has_paused };
-    let done = || Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
-    match filling.first(wanted).await {
-        Err(PassError::Gone) => return Ok(result(task, 0)),
-        Err(PassError::Failed(TaskFailure::Lost)) => return Err(TaskFailure::Lost),
-        // The passes below cover any block that failed here.
-        Err(PassError::Failed(_)) | Ok(()) => {}
-    }
-    for _ in 0..PASSES_MAX {
-        let before = salvages(job).await?;
-        let copied_up = match filling.pass().await {
-            Err(PassError::Gone) => return done(),
+    while let Some(layer) = BackupLayer::next(job.cluster, LayerId(task.layer), &shared.parents)
+        .await
+        .map_err(|e| TaskFailure::call("ask which layers have backing backups", &e))?
+    {
+        let is_own = layer.backup().layer.0 == task.layer;
+        let cursor = shared.join_pass(&layer);
+        job.regain_slot().await;
+        let hydrator = Box::pin(Hydrator::new(job, task, &layer, &read_bytes)).await?;
+        let passed = Box::pin(hydrator.pass(&cursor)).await;
+        drop(hydrator);
+        match passed {
+            Ok(()) => {
+                failpoint::hit("hydrate-pass");
+                // Completion takes seconds, which is longer than the work on a small clone.
+                if is_own {
+                    job.release_slot();
+                }
+                complete(job, task, &layer).await?;
+            }
+            // The MDS says what is left to do.
+            Err(PassError::Gone) => tokio::time::sleep(rng::jitter(LAZY_RETRY_MAX)).await,
             Err(PassError::Failed(failure)) => return Err(failure),
-            Ok(copied_up) => copied_up,
-        };
-        failpoint::hit("hydrate-pass");
-        if copied_up == 0 && complete(job, task, before).await? {
-            failpoint::hit("hydrate-completed");
-            return done();
         }
     }
-    Err(TaskFailure::Final(format!(
-        "pages of volume {} went missing again after they were copied up {PASSES_MAX} times",
-        task.volume
-    )))
+    release_pins_if_cheap(job).await;
+    Ok(json!({"volume": task.volume, "layer": task.layer, "read_bytes": read_bytes.into_inner()}))
 }
 
 /// A value that each salvage changes.
 pub(super) async fn salvages(job: &Job<'_>) -> Result<u64> {
-    let request = m::ListBackupParentsRequest { after: u64::MAX };
+    let request = m::ListBackupParentsRequest { after: u64::MAX, limit: 1 };
     let list = job.cluster.mds().list_backup_parents(request).await;
     Ok(list.map_err(|e| TaskFailure::call("ask for salvages", &e))?.salvages)
 }
 
-/// Marks the layer as complete once all replicas have its pages. Returns `false` after a new
-/// salvage, which may have taken pages away behind the pass.
-async fn complete(job: &Job<'_>, task: &HydrateTask, before: u64) -> Result<bool> {
+/// Marks the layer as complete once all replicas have its pages. Gives up after a new salvage,
+/// which may have taken pages away behind the pass.
+async fn complete(job: &Job<'_>, task: &HydrateTask, layer: &BackupLayer) -> Result<()> {
     let volume = &task.volume;
-    while salvages(job).await? == before {
+    let request = m::CompleteBackupParentRequest {
+        layer: layer.backup().layer.0,
+        salvages: layer.salvages(),
+    };
+    let mut has_waited = false;
+    while salvages(job).await? == request.salvages {
         job.lease.check().await?;
-        let request = m::CompleteBackupParentRequest { layer: task.layer, salvages: before };
         match job.cluster.mds().complete_backup_parent(request).await {
-            Ok(_) => return Ok(true),
-            // A replica may stay down for days, and backups must run meanwhile.
+            Ok(_) => {
+                failpoint::hit("hydrate-completed");
+                break;
+            }
             Err(e) if e.kind == ogee_proto::MdsErrorKind::InUse => {
-                if job.release_slot() {
+                // A replica may stay down for days, and backups must run meanwhile.
+                job.release_slot();
+                if !std::mem::replace(&mut has_waited, true) {
                     tracing::info!(target: "controlpath", volume, "a lazy restore waits for a replica");
                 }
             }
@@ -161,26 +190,7 @@ async fn complete(job: &Job<'_>, task: &HydrateTask, before: u64) -> Result<bool
         }
         tokio::time::sleep(rng::jitter(LAZY_RETRY_MAX)).await;
     }
-    Ok(false)
-}
-
-fn result(task: &HydrateTask, read_bytes: u64) -> Value {
-    json!({"volume": task.volume, "layer": task.layer, "read_bytes": read_bytes})
-}
-
-/// Returns the cluster id and the layer's parent backup, if it still has one.
-async fn backing_backup(job: &Job<'_>, layer: u64) -> Result<Option<([u8; 16], BackupParent)>> {
-    let request = m::ListBackupParentsRequest { after: layer.saturating_sub(1) };
-    let list = job.cluster.mds().list_backup_parents(request).await;
-    let list = list.map_err(|e| TaskFailure::call("ask which layers have backing backups", &e))?;
-    let Some(message) = list.parents.first().filter(|parent| parent.layer == layer) else {
-        return Ok(None);
-    };
-    let bad = |what: &str| {
-        TaskFailure::Final(format!("the MDS reported layer {layer} with an invalid {what}"))
-    };
-    let identity = list.cluster.as_ref().try_into().map_err(|_| bad("cluster"))?;
-    Ok(Some((identity, BackupParent::of(message).map_err(bad)?)))
+    Ok(())
 }
 
 /// Reads all leaves, verifies the Merkle root, and returns the blocks that hold data.
@@ -197,6 +207,7 @@ async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
 
 /// Retries while the repository is unavailable. Losing the lease cancels the loop.
 async fn with_retries<T, F: Future<Output = Result<T, BackupError>>>(
+    source: &RepositoryBackup,
     ask: impl Fn() -> F,
 ) -> Result<T> {
     let mut backoff = Backoff::new(LAZY_RETRY_MIN, LAZY_RETRY_MAX);
@@ -204,7 +215,9 @@ async fn with_retries<T, F: Future<Output = Result<T, BackupError>>>(
         match ask().await {
             Ok(answer) => return Ok(answer),
             Err(e) if e.kind == BackupErrorKind::Damaged => {
-                return Err(TaskFailure::Final(chain(&e)));
+                source.mark_damaged().await;
+                let why = format!("backup {} is damaged: {}", source.id(), chain(&e));
+                return Err(TaskFailure::Final(why));
             }
             Err(e) => {
                 tracing::warn!(target: "controlpath", error = chain(&e), "cannot read a backup; its hydrator waits")
@@ -232,39 +245,83 @@ impl From<IoError> for PassError {
     }
 }
 
-impl Hydrator<'_> {
-    /// Copies up `blocks` without checking whether they are already present.
-    async fn first(&self, blocks: Vec<u64>) -> Result<(), PassError> {
-        let wanted = blocks.into_iter().filter(|block| self.data.contains(*block));
-        let filled =
-            stream::iter(wanted).map(|block| self.fill(block)).buffered(HYDRATE_BLOCKS_PARALLEL);
-        let parent = self.layer.parent();
-        self.job.lease.begin(parent.size_bytes);
-        filled.map_ok(|len| self.job.lease.advance(len)).try_collect().await
+impl From<TaskFailure> for PassError {
+    fn from(failure: TaskFailure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl<'a> Hydrator<'a> {
+    /// Opens the layer's backup, and proves its Merkle root.
+    async fn new(
+        job: &'a Job<'a>,
+        task: &HydrateTask,
+        layer: &'a BackupLayer,
+        read_bytes: &'a AtomicU64,
+    ) -> Result<Self> {
+        let source = job.hydrations().repositories.source(layer.backup());
+        let source = source.map_err(|e| TaskFailure::Final(format!("{e} in this snapclone")))?;
+        let data = with_retries(&source, || proved(&source)).await?;
+        failpoint::hit("hydrate-proved");
+        Ok(Self {
+            job,
+            layer,
+            source,
+            data,
+            throttle: Throttle::new(task.throttle),
+            reads: CongestionWindow::new(),
+            copy_ups: CongestionWindow::new(),
+            read_bytes,
+            has_paused: AtomicBool::new(false),
+        })
     }
 
-    /// Checks every data block and copies up the missing ones. Returns how many it copied up.
-    async fn pass(&self) -> Result<u64, PassError> {
-        let parent = self.layer.parent();
-        self.job.lease.begin(parent.size_bytes);
-        let mut block = 0;
-        let mut copied_up = 0;
-        while block < parent.blocks() {
-            copied_up += self.neighbours_at_last(block).await?;
-            let end = self.layer.neighbours(block).end;
-            let end_byte = parent.block_start(end).min(parent.size_bytes);
-            self.job.lease.advance(end_byte - parent.block_start(block));
-            block = end;
+    /// Checks every block, and copies up what is missing. Takes turns with other users of `cursor`.
+    async fn pass(&self, cursor: &PassCursor) -> Result<(), PassError> {
+        let backup = self.layer.backup();
+        let mut done_bytes = 0;
+        while done_bytes < backup.size_bytes {
+            let mut next = cursor.lock().await;
+            // A clone would fetch these blocks twice, because its equal pages stay missing.
+            if *next == 0 && !self.layer.has_parent() {
+                self.fill_profile().await;
+            }
+            if done_bytes == 0 {
+                self.job.lease.begin(backup.size_bytes);
+            }
+            if *next < backup.blocks() {
+                self.neighbours_at_last(*next).await?;
+                *next = self.layer.neighbours(*next).end;
+            }
+            let end = backup.block_start(*next).min(backup.size_bytes);
+            self.job.lease.advance(end - done_bytes);
+            done_bytes = end;
         }
-        Ok(copied_up)
+        Ok(())
+    }
+
+    /// Copies up the blocks of the boot profile, present or not. The pass covers any that fail.
+    async fn fill_profile(&self) {
+        let backup = self.layer.backup();
+        let mut blocks = self.source.profile().await.unwrap_or_else(|e| {
+            tracing::warn!(target: "controlpath", layer = backup.layer.0, error = chain(&e), "a boot profile is not used");
+            vec![]
+        });
+        blocks.retain(|block| self.data.contains(*block));
+        self.job.lease.begin(backup.size_bytes);
+        let fills = stream::iter(blocks).map(|block| self.fill(block));
+        let mut filled = fills.buffered(HYDRATE_BLOCKS_PARALLEL);
+        while let Some(Ok(())) = filled.next().await {
+            self.job.lease.advance(backup.block_bytes.into());
+        }
     }
 
     /// Retries transient failures. Losing the lease cancels the loop.
-    async fn neighbours_at_last(&self, block: u64) -> Result<u64, PassError> {
+    async fn neighbours_at_last(&self, block: u64) -> Result<(), PassError> {
         loop {
             match self.neighbours(block).await {
-                Err(PassError::Failed(TaskFailure::Passing(why))) => {
-                    tracing::warn!(target: "controlpath", layer = self.layer.parent().layer.0, block, why, "a hydrator waits");
+                Err(PassError::Failed(TaskFailure::Passing(why) | TaskFailure::Outage(why))) => {
+                    tracing::warn!(target: "controlpath", layer = self.layer.backup().layer.0, block, why, "a hydrator waits");
                 }
                 done => return done,
             }
@@ -273,49 +330,58 @@ impl Hydrator<'_> {
     }
 
     /// Copies up the missing blocks among `block` and its neighbours.
-    async fn neighbours(&self, block: u64) -> Result<u64, PassError> {
-        if !self.layer.neighbours(block).any(|block| self.data.contains(block)) {
-            return Ok(0);
-        }
-        let mut lacking = self.layer.missing_blocks(block).await?;
-        lacking.retain(|block| self.data.contains(*block));
-        let count = lacking.len() as u64;
-        let fills = stream::iter(lacking).map(|block| self.fill(block));
-        fills.buffer_unordered(HYDRATE_BLOCKS_PARALLEL).map_ok(drop).try_collect::<()>().await?;
-        Ok(count)
+    async fn neighbours(&self, block: u64) -> Result<(), PassError> {
+        let data = &self.data;
+        let holds_data = |block| data.contains(block);
+        let missing = self.layer.missing_blocks(block, &holds_data).await?;
+        let fills = stream::iter(missing).map(|block| self.fill(block));
+        fills.buffer_unordered(HYDRATE_BLOCKS_PARALLEL).try_collect().await
     }
 
-    /// Copies up a block, and returns its length.
-    async fn fill(&self, block: u64) -> Result<u64, PassError> {
-        let len = self.layer.parent().block_len(block) as u64;
+    /// Fetches a block and copies it up, unless the layer inherits it.
+    async fn fill(&self, block: u64) -> Result<(), PassError> {
+        let digest = with_retries(&self.source, || self.source.digest(block)).await?;
+        let Some(different) = self.layer.compare(block, digest, &*self.source).await? else {
+            return Ok(());
+        };
+        let content = if digest.is_some() { self.fetch(block).await? } else { None };
+        self.copy_up(&different, content).await
+    }
+
+    async fn fetch(&self, block: u64) -> Result<Option<Bytes>> {
+        let len = self.layer.backup().block_len(block) as u64;
         self.throttle.pass(len).await;
         let reading = self.reads.begin().await;
-        let read = with_retries(|| self.source.read(block, Urgency::default()));
-        // The block should hold data. If it is all zeros anyway, there is nothing to copy up.
-        if let Some(read) = read.await.map_err(PassError::Failed)? {
-            self.read_bytes.fetch_add(len, Ordering::Relaxed);
-            reading.end(read.stored_bytes).await;
-            let content = Bytes::from(read.content);
-            let pages = content.chunks(PAGE_BYTES as usize);
-            let sent_bytes = pages.filter(|page| !is_zero(page)).map(<[u8]>::len).sum();
-            let mut in_flight = self.copy_ups.begin().await;
-            // The volume needs this task, so it outwaits a lack of space.
-            while let Err(error) = self.layer.copy_up(block, &content).await {
-                if error.kind != IoErrorKind::NoSpace {
-                    return Err(error.into());
-                }
-                if !self.has_paused.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(target: "controlpath", layer = self.layer.parent().layer.0,
-                        "the pool is low on space; a lazy restore pauses (see: ogee trash ls)");
+        let read = with_retries(&self.source, || self.source.read(block, Urgency::default()));
+        let Some(read) = read.await? else { return Ok(None) };
+        self.read_bytes.fetch_add(len, Ordering::Relaxed);
+        reading.end(read.stored_bytes).await;
+        Ok(Some(read.content.into()))
+    }
+
+    /// The volume needs this task, so it outwaits a lack of space.
+    async fn copy_up(
+        &self,
+        block: &DifferentBlock,
+        content: Option<Bytes>,
+    ) -> Result<(), PassError> {
+        loop {
+            let in_flight = self.copy_ups.begin().await;
+            match self.layer.copy_up(block, content.clone()).await {
+                Ok(sent_bytes) => {
+                    in_flight.end(sent_bytes).await;
+                    return Ok(());
                 }
                 // The pause must not count as the time that the block took.
-                drop(in_flight);
-                tokio::time::sleep(LAZY_RETRY_MAX).await;
-                in_flight = self.copy_ups.begin().await;
+                Err(error) if error.kind == IoErrorKind::NoSpace => drop(in_flight),
+                Err(error) => return Err(error.into()),
             }
-            in_flight.end(sent_bytes).await;
+            if !self.has_paused.swap(true, Ordering::Relaxed) {
+                tracing::warn!(target: "controlpath", layer = self.layer.backup().layer.0,
+                    "the pool is low on space; a lazy restore pauses (see: ogee trash ls)");
+            }
+            tokio::time::sleep(LAZY_RETRY_MAX).await;
         }
-        Ok(len)
     }
 }
 

@@ -13,13 +13,14 @@
 use super::failure::{Result, TaskFailure};
 use super::task::TaskNote;
 use crate::limits::SERVICE_TASK_RENEW;
+use crate::throttle::Throttle;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::MdsClient;
 use ogee_common::clock::{self, Instant};
 use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -46,6 +47,9 @@ pub(super) struct Lease {
     note: Mutex<TaskNote>,
     done: AtomicU64,
     total: AtomicU64,
+    is_ending: AtomicBool,
+    share: Throttle,
+    waits_for: Mutex<String>,
     term: LeaseTerm,
     standing: watch::Sender<LeaseState>,
 }
@@ -69,6 +73,9 @@ impl Lease {
             note: Mutex::new(note),
             done: AtomicU64::new(0),
             total: AtomicU64::new(task.total),
+            is_ending: AtomicBool::new(false),
+            share: Throttle::new(task.bandwidth),
+            waits_for: Mutex::default(),
             term: LeaseTerm(Mutex::new(asked)),
             standing: watch::Sender::new(first),
         }
@@ -87,6 +94,16 @@ impl Lease {
     /// The task's current note.
     pub(super) fn noted(&self) -> TaskNote {
         self.note.lock().clone()
+    }
+
+    /// The task's share of its policy's bandwidth, as of the last renewal.
+    pub(super) fn share(&self) -> &Throttle {
+        &self.share
+    }
+
+    /// Has the renewals say what the task waits for; empty if it works.
+    pub(super) fn wait_for(&self, what: String) {
+        *self.waits_for.lock() = what;
     }
 
     /// Resets the progress at the start of an attempt.
@@ -137,14 +154,18 @@ impl Lease {
             holder: Some(self.holder),
             done: self.done.load(Relaxed),
             total: self.total.load(Relaxed),
+            waits_for: self.waits_for.lock().clone(),
         };
         match self.term.renew(self.mds.renew_service_task(request)).await {
             Some(Ok(task)) => {
+                self.share.set_rate(task.bandwidth);
                 if task.state() == m::TaskState::Cancelling {
                     self.worsen(LeaseState::Cancelling);
                 }
                 Ok(true)
             }
+            // Our own end may have overtaken this renewal. The answer to that tells.
+            Some(Err(_)) if self.is_ending.load(Relaxed) => Ok(false),
             // Other errors say nothing about who owns the task.
             Some(Err(e)) if !is_gone(e.kind) && clock::now() < self.term.end() => Ok(false),
             _ => {
@@ -188,6 +209,7 @@ impl Lease {
     /// Ends or releases the task. Fails if the lease is lost or the MDS does not answer, which
     /// leaves the task to the next owner.
     pub(super) async fn end(&self, end: m::TaskEnd, result: String) -> Result<()> {
+        self.is_ending.store(true, Relaxed);
         let request =
             m::EndServiceTaskRequest { holder: Some(self.holder), end: end.into(), result };
         match self.mds.end_service_task(request).await {

@@ -1,29 +1,34 @@
-//! Maintenance tasks: init, remove, verify and garbage collection. The repository makes each safe
-//! to interrupt and repeat.
+//! Maintenance tasks: init, remove, verify, prune, garbage collection and lock renewal. The
+//! repository makes each safe to interrupt and repeat.
 //!
 //! Invariants: a task notes the resolved backup id before it acts, so the next owner acts on the
-//! same backup. A removal is recorded before the cluster is checked for dependent volumes
-//! (`removal.rs`).
+//! same backup. Work that nobody asked for never fails because the keys are append-only.
 
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
 use super::task::ABANDON_AFTER_SECONDS;
-use crate::error::RepoErrorKind;
-use crate::gc::collect;
+use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, Index};
-use crate::pin::BackupDependents;
 use crate::repository::Repository;
+use crate::resolve::Asker;
+use crate::upkeep::{GRACE_SECONDS, PruneReport, Upkeep, UpkeepRules};
 use crate::verify::verify;
 use ogee_common::clock;
 use ogee_common::failpoint;
 use ogee_proto::Work;
-use ogee_proto::mds::{Deletion, DeletionKind, GcTask, RemoveTask, VerifyTask};
+use ogee_proto::mds::{
+    Deletion, DeletionKind, GcTask, ListBackupParentsRequest, LockTask, PruneTask, RemoveTask,
+    VerifyTask,
+};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Length of a task's idempotency key in the MDS.
 const KEY_BYTES: usize = 16;
+/// See [`release_pins_if_cheap`].
+const FEW_LAZY_LAYERS: u32 = 32;
+const DAY_MS: u64 = 86_400_000;
 
 /// Resolves `name` to a backup and notes its id, or reuses the id that is already noted.
 pub(super) async fn resolve(
@@ -32,42 +37,42 @@ pub(super) async fn resolve(
     name: &str,
     tenant: Option<&str>,
 ) -> Result<Index> {
-    if let Some(known) = job.lease.noted().backup {
-        return Ok(repo.find(&known).await?);
+    if let Some(id) = noted_backup(job) {
+        return Ok(repo.backup(id).await?);
     }
-    let found = repo.find(name).await.map_err(TaskFailure::from);
-    let is_own =
-        found.as_ref().is_ok_and(|index| ogee_proto::access::top_folder(&index.volume) == tenant);
-    let index = match (found, tenant) {
-        // The same words whether or not somebody else has such a backup.
-        (Ok(_) | Err(TaskFailure::Final(_)), Some(tenant)) if !is_own => {
-            return Err(TaskFailure::Final(format!("tenant {tenant} has no backup {name:?}")));
-        }
-        (found, _) => found?,
-    };
-    job.lease.write_down(|note| note.backup = Some(index.id.clone())).await?;
+    let index = repo.resolve(name, &Asker { mds: Some(job.cluster.mds()), tenant }).await?;
+    job.lease.write_down(|note| note.backup = Some(index.id.to_string())).await?;
     Ok(index)
 }
 
-async fn dependents(job: &Job<'_>) -> Result<BackupDependents> {
-    let asked = BackupDependents::ask(job.cluster.mds()).await;
-    asked.map_err(|e| TaskFailure::call("ask which layers have backing backups", &e))
+fn noted_backup(job: &Job<'_>) -> Option<BackupId> {
+    job.lease.noted().backup?.parse().ok()
 }
 
-/// Deletes this cluster's pins on backups that it no longer needs. A failure is only logged,
-/// because a pin that stays merely keeps a backup.
-pub(super) async fn release_pins(job: &Job<'_>) {
-    let release = async {
-        let repo = job.open().await?;
-        let pins = repo.pins().await?;
-        let own = dependents(job).await?;
-        for pin in pins.iter().filter(|pin| own.has_ended(pin)) {
-            repo.backend.delete(&pin.key).await?;
-        }
-        Ok::<_, TaskFailure>(())
-    };
-    if let Err(TaskFailure::Passing(why) | TaskFailure::Final(why)) = Box::pin(release).await {
-        tracing::warn!(target: "controlpath", why, "pins on backups stay until the next gc task");
+/// Releases pins after a hydration. That lists all lazy layers, so while there are many it is left
+/// to the last hydrations, or to the next gc task.
+pub(super) async fn release_pins_if_cheap(job: &Job<'_>) {
+    let request = ListBackupParentsRequest { after: 0, limit: FEW_LAZY_LAYERS };
+    if job.cluster.mds().list_backup_parents(request).await.is_ok_and(|list| !list.more) {
+        release_pins(job).await;
+    }
+}
+
+/// Releases the pins that this cluster no longer needs. A failure is only logged, because a pin
+/// that stays merely keeps a backup.
+async fn release_pins(job: &Job<'_>) {
+    let release =
+        async { Ok::<_, TaskFailure>(open(job).await?.release_pins(job.cluster.mds()).await?) };
+    if let Err(why) = Box::pin(release).await {
+        tracing::warn!(target: "controlpath", ?why, "pins on backups stay until the next gc task");
+    }
+}
+
+/// Opens the repository even after an attack, if the keys may read old versions.
+async fn open(job: &Job<'_>) -> Result<Repository> {
+    match job.location_of(job.repository)?.open_for_upkeep().await {
+        Err(e) if e.kind == RepoErrorKind::Denied => job.open().await,
+        opened => opened.map_err(|e| TaskFailure::repository(job.repository, &e)),
     }
 }
 
@@ -78,57 +83,67 @@ pub(super) async fn record_deletion(job: &Job<'_>, kind: DeletionKind, text: Str
     recorded.map(drop).map_err(|e| TaskFailure::call("record a deletion", &e))
 }
 
-/// Removes a backup, or returns why it is still needed. On failure the backup remains, unless the
-/// repository failed in the last step. A removal that nobody asked for has the text of an `event`.
-pub(super) async fn remove_unless_needed(
+/// Removes backups that `new`, a policy's latest of one volume or group, have made expire. Those
+/// that a volume depends on wait for a later pass. With append-only keys, all wait for a prune.
+pub(super) async fn apply_retention(
     job: &Job<'_>,
     repo: &Repository,
-    id: BackupId,
-    event: Option<String>,
-) -> Result<Option<String>> {
-    let removal = repo.begin_removal(id).await?;
-    failpoint::hit("remove-begun");
-    let ask = async {
-        let why = repo.why_needed(id, &dependents(job).await?).await?;
-        job.lease.check().await?;
-        if let (None, Some(text)) = (&why, event) {
-            record_deletion(job, DeletionKind::BackupRemoved, text).await?;
+    new: &[Index],
+) -> Result<Vec<BackupId>> {
+    let mut removed = Vec::new();
+    for key in repo.displaced_by(new).await? {
+        let id = key.id;
+        // The first step of a removal shows whether the keys may delete.
+        match repo.backend.delete(&key.record()).await {
+            Err(e) if e.kind == RepoErrorKind::Denied => break,
+            deleted => deleted?,
         }
-        Ok(why)
-    };
-    let asked = ask.await;
-    if let Ok(None) = asked {
-        return removal.carry_out().await.map(|()| None).map_err(TaskFailure::from);
+        if repo.why_needed(id, Some(job.cluster.mds())).await?.is_some() {
+            continue;
+        }
+        job.lease.check().await?;
+        let volume = new.iter().find(|index| index.disk == key.disk).map_or("", |i| &i.volume);
+        let text = format!(
+            "backup {id} of {volume} in repository {}: its policy no longer keeps it (task {})",
+            job.repository,
+            job.lease.task()
+        );
+        record_deletion(job, DeletionKind::BackupRemoved, text).await?;
+        match repo.remove(id).await {
+            Ok(_) => removed.push(id),
+            // An operator or another pass has removed it.
+            Err(e) if e.kind == RepoErrorKind::NotFound => {}
+            Err(e) if e.kind == RepoErrorKind::Denied => break,
+            Err(e) => return Err(e.into()),
+        }
     }
-    if let Err(e) = removal.take_back().await {
-        tracing::warn!(target: "controlpath", backup = %id, error = chain(&e), "failed to cancel a removal; gc will cancel it");
-    }
-    asked
+    Ok(removed)
 }
 
 /// Removes a backup. A damaged one must be named by its full id.
 pub(super) async fn remove(job: &Job<'_>, task: &RemoveTask) -> Result<Value> {
     let repo = job.open().await?;
-    let known = job.lease.noted().backup;
-    let name = known.as_deref().unwrap_or(&task.backup);
-    let is_whole_id = name.len() == 16 && name.bytes().all(|b| b.is_ascii_hexdigit());
-    let id = match u64::from_str_radix(name, 16) {
-        Ok(id) if is_whole_id => BackupId(id),
-        _ => repo.find(name).await?.backup_id(),
+    let mds = job.cluster.mds();
+    let known = noted_backup(job);
+    let id = match known {
+        Some(id) => id,
+        None => repo.resolve_id(&task.backup, &Asker { mds: Some(mds), tenant: None }).await?,
     };
-    if known.is_none() {
-        job.lease.write_down(|note| note.backup = Some(id.to_string())).await?;
-    }
+    job.lease.write_down(|note| note.backup = Some(id.to_string())).await?;
     failpoint::hit("remove-noted");
-    match remove_unless_needed(job, &repo, id, None).await {
-        Ok(None) => {}
-        Ok(Some(why)) => return Err(TaskFailure::Final(why)),
+    if let Some(why) = repo.why_needed(id, Some(mds)).await? {
+        return Err(TaskFailure::Final(why));
+    }
+    failpoint::hit("remove-begun");
+    job.lease.check().await?;
+    match repo.remove(id).await {
+        Ok(Some(key)) => repo.report_loss(&key, mds, job.repository).await,
         // An earlier owner removed it.
-        Err(_) if known.is_some() && repo.is_removed(id).await? => {}
-        Err(e) => return Err(e),
+        Err(e) if known.is_some() && e.kind == RepoErrorKind::NotFound => {}
+        done => drop(done?),
     }
     failpoint::hit("remove-removed");
-    Ok(json!({"removed": id.to_string()}))
+    Ok(json!({"removed": id}))
 }
 
 /// Verifies a backup. Damage fails the task.
@@ -139,6 +154,7 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
     let report =
         verify(&repo, &index, task.sample.max(1), |bytes| job.lease.advance(bytes)).await?;
     if let Some(first) = report.damage.first() {
+        repo.report_loss(&index.key(), job.cluster.mds(), job.repository).await;
         let id = &index.id;
         let count = report.damaged;
         let first = chain(first);
@@ -165,25 +181,89 @@ pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Valu
     Ok(json!({"id": repo.id()}))
 }
 
-/// Creates one garbage collection task per day (UTC), to free the space of expired backups. All
-/// instances use the same idempotency key. After a failure, the next scheduled backup retries.
-pub(super) async fn gc_daily(job: &Job<'_>) {
-    const DAY_MS: u64 = 24 * 3_600_000;
-    let work = Work::Gc(GcTask { abandon_after_seconds: ABANDON_AFTER_SECONDS });
-    let name = format!("gc of {} on day {}", job.repository, clock::unix_ms() / DAY_MS);
-    let key = digest(&SHA256, name.as_bytes()).as_ref()[..KEY_BYTES].to_vec();
-    let request = work.request(job.repository.to_owned(), key);
-    if let Err(error) = job.cluster.mds().create_service_task(request).await {
-        let repository = job.repository;
-        let why = error.message;
-        tracing::warn!(target: "controlpath", repository, why, "failed to queue a gc task");
+/// Queues a garbage collection once a day (UTC), and a lock renewal if the bucket locks objects.
+/// All instances use the same idempotency keys. A large round pushes those out of the MDS, so each
+/// also remembers the day. After a failure, the next round retries.
+pub(super) async fn queue_daily_tasks(job: &Job<'_>, repo: &Repository) {
+    let day = clock::unix_ms() / DAY_MS;
+    if job.upkeep_days().get(job.repository) == Some(&day) {
+        return;
     }
+    let abandon_after_seconds = ABANDON_AFTER_SECONDS;
+    let gc = GcTask { abandon_after_seconds, grace_seconds: None, is_daily: true };
+    let lock = LockTask { is_daily: true, ..LockTask::default() };
+    let locks = match repo.backend.locking().await {
+        Ok(locking) => locking.is_some_and(|locking| locking.default.is_some()),
+        Err(e) if e.kind == RepoErrorKind::Unavailable => return,
+        Err(_) => false,
+    };
+    for work in locks.then_some(Work::Lock(lock)).into_iter().chain([Work::Gc(gc)]) {
+        let name = format!("{} of {} on day {day}", work.kind().as_str(), job.repository);
+        let key = digest(&SHA256, name.as_bytes()).as_ref()[..KEY_BYTES].to_vec();
+        let request = work.request(job.repository.to_owned(), key);
+        if let Err(error) = job.cluster.mds().create_service_task(request).await {
+            tracing::warn!(target: "controlpath", name, why = error.message, "cannot queue a task");
+            return;
+        }
+    }
+    job.upkeep_days().insert(job.repository.to_owned(), day);
+}
+
+fn upkeep<'a>(job: &'a Job<'_>, repo: &'a Repository, grace_seconds: Option<u64>) -> Upkeep<'a> {
+    let rules = UpkeepRules::new(Duration::from_secs(grace_seconds.unwrap_or(GRACE_SECONDS)));
+    Upkeep { mds: Some(job.cluster.mds()), ..Upkeep::new(repo, rules) }
+}
+
+/// The result of a daily task whose keys lack the right.
+fn skipped(error: &RepoError, commands: &str) -> Value {
+    json!({"skipped": format!("{}; with other keys, run {commands}", chain(error))})
+}
+
+/// A report with counts for its lists, which could be too long for a task's result.
+fn counts(mut report: Value) -> Value {
+    for field in report.as_object_mut().into_iter().flat_map(|fields| fields.values_mut()) {
+        if let Some(list) = field.as_array() {
+            *field = list.len().into();
+        }
+    }
+    report
+}
+
+pub(super) async fn prune(job: &Job<'_>, task: &PruneTask) -> Result<Value> {
+    let repo = open(job).await?;
+    Ok(counts(json!(prune_with_event(job, &upkeep(job, &repo, task.grace_seconds)).await?)))
+}
+
+async fn prune_with_event(job: &Job<'_>, upkeep: &Upkeep<'_>) -> Result<PruneReport> {
+    job.lease.check().await?;
+    let report = upkeep.prune(false).await?;
+    if !report.removed.is_empty() {
+        let text = format!(
+            "{} backups in repository {}: no policy keeps them any longer (task {})",
+            report.removed.len(),
+            job.repository,
+            job.lease.task()
+        );
+        record_deletion(job, DeletionKind::BackupRemoved, text).await?;
+    }
+    Ok(report)
 }
 
 pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
-    let repo = job.open().await?;
+    let repo = open(job).await?;
+    let upkeep = upkeep(job, &repo, task.grace_seconds);
+    release_pins(job).await;
+    if task.is_daily {
+        match upkeep.check_may_purge().await {
+            Err(e) if e.kind == RepoErrorKind::Denied => {
+                return Ok(skipped(&e, "ogee backup prune and ogee backup gc"));
+            }
+            checked => checked?,
+        }
+        prune_with_event(job, &upkeep).await?;
+    }
     job.lease.check().await?;
-    let report = collect(&repo, Duration::from_secs(task.abandon_after_seconds)).await?;
+    let report = upkeep.collect(Duration::from_secs(task.abandon_after_seconds)).await?;
     failpoint::hit("gc-collected");
     if report.blocks > 0 {
         let text = format!(
@@ -194,9 +274,16 @@ pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
         );
         record_deletion(job, DeletionKind::GarbageCollected, text).await?;
     }
-    release_pins(job).await;
-    Ok(json!({
-        "blocks_deleted": report.blocks, "blocks_kept": report.kept_blocks, "backups_deleted": report.backups,
-        "runs_given_up": report.runs_given_up, "removals_given_up": report.removals_given_up, "temporary_deleted": report.temporary,
-    }))
+    Ok(counts(json!(report)))
+}
+
+pub(super) async fn lock(job: &Job<'_>, task: &LockTask) -> Result<Value> {
+    let repo = open(job).await?;
+    let upkeep = upkeep(job, &repo, task.grace_seconds);
+    match upkeep.lock(task.seconds.map(Duration::from_secs)).await {
+        Err(e) if task.is_daily && e.kind == RepoErrorKind::Denied => {
+            Ok(skipped(&e, "ogee backup lock"))
+        }
+        report => Ok(counts(json!(report?))),
+    }
 }

@@ -4,34 +4,32 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `config.rs`, `listen_addr.rs` | `snapclone.toml` |
-//! | `task.rs` | the names of a task's snapshots, and the note for the next owner |
+//! | `task.rs` | the note for the next owner |
 //! | `daemon.rs` | takes, runs and ends tasks |
 //! | `lease.rs` | an owner's lease on a task |
 //! | `failure.rs` | failure classes: lease lost, transient, permanent |
-//! | `backup.rs`, `group.rs`, `restore.rs`, `hydrate.rs`, `maintenance.rs` | the tasks and their undo |
+//! | `backup.rs`, `restore.rs`, `hydrate.rs`, `maintenance.rs` | the tasks and their undo |
 //! | `congestion.rs` | a hydrator's congestion control |
-//! | `retention.rs` | which scheduled backups to keep |
 //! | `metrics.rs` | metrics; repository health checks |
 //!
 //! Invariants: an owner checks its lease with the MDS before each externally visible step, and
 //! stops at once if it is lost. Everything a step creates is named after the task or first noted in
 //! the MDS, so the next owner can resume or undo it. A create-if-absent or an attach epoch decides
 //! every race between two owners, so the result is the same whichever wins. The MDS, not this
-//! service, decides when scheduled tasks are due and creates lazily restored volumes.
+//! service, makes the tasks of policies and creates lazily restored volumes.
 
 mod backup;
 mod config;
 mod congestion;
 mod daemon;
 mod failure;
-mod group;
 mod hydrate;
 mod lease;
 mod listen_addr;
 mod maintenance;
 mod metrics;
 mod restore;
-mod retention;
+mod site;
 mod task;
 mod views;
 
@@ -42,5 +40,5 @@ pub use daemon::{Service, ServiceError};
 pub use failure::{chain, not_opened};
 pub use listen_addr::ListenAddr;
 pub use metrics::ServiceMetrics;
-pub use task::{ABANDON_AFTER_SECONDS, is_reserved_snapshot};
-pub use views::{BackupView, ScheduleView, TaskView};
+pub use task::ABANDON_AFTER_SECONDS;
+pub use views::{BackupView, TaskView};

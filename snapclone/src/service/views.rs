@@ -1,15 +1,17 @@
-//! Backups, tasks and schedules as JSON, for both the REST API and `ogee --json`. Sizes
+//! Backups and tasks as JSON, for both the REST API and `ogee --json`. Sizes
 //! are in bytes, times in milliseconds since 1970 (0 means not yet). No IO.
 
-use crate::index::Index;
+use crate::index::BackupReason;
+use crate::resolve::ListedBackup;
 use ogee_proto::Work;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// A backup in a repository.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Default, Serialize, ToSchema)]
 #[schema(as = Backup)]
 pub struct BackupView {
     /// The backup's id, 16 hexadecimal digits.
@@ -20,10 +22,22 @@ pub struct BackupView {
     pub snapshot: String,
     /// Counts the backups of the volume.
     pub generation: u64,
-    /// The cluster it comes from.
-    pub cluster: String,
-    /// The volume's id in that cluster.
-    pub volume_id: u64,
+    /// The volume's disk id: its cluster and its id there. A rename does not change it.
+    pub disk: String,
+    /// Whether it is known to be damaged. If its index is, then names are empty and sizes are 0.
+    pub damaged: bool,
+    /// The id of the policy that made it, if any.
+    pub policy: Option<u64>,
+    /// Whether it was made only as the parent of a clone's backup.
+    pub only_parent: bool,
+    /// Equal for the backups of volumes that were backed up together, at one instant.
+    pub consistency_point: Option<String>,
+    /// The labels that the volume had.
+    pub labels: BTreeMap<String, String>,
+    /// The VM or claim that owned the volume, described for people.
+    pub owner: Option<String>,
+    /// For a clone, the backup of its parent snapshot.
+    pub parent: Option<String>,
     /// When the snapshot was taken.
     pub snapshot_unix_ms: u64,
     /// When the backup was made.
@@ -42,16 +56,26 @@ pub struct BackupView {
     pub root: String,
 }
 
-impl From<Index> for BackupView {
-    fn from(i: Index) -> Self {
+impl From<ListedBackup> for BackupView {
+    fn from(ListedBackup { key, index, is_damaged }: ListedBackup) -> Self {
+        let from_key = Self {
+            backup: key.id.to_string(),
+            generation: key.generation,
+            disk: key.disk.to_string(),
+            damaged: is_damaged,
+            policy: if let BackupReason::Policy(id) = key.reason { Some(id) } else { None },
+            only_parent: key.reason == BackupReason::Parent,
+            consistency_point: (key.point != 0).then(|| format!("{:016x}", key.point)),
+            snapshot_unix_ms: key.snapshot_unix_ms,
+            ..Self::default()
+        };
+        let Some(i) = index else { return from_key };
         Self {
-            backup: i.id,
             volume: i.volume,
             snapshot: i.snapshot,
-            generation: i.generation,
-            cluster: i.cluster,
-            volume_id: i.volume_id,
-            snapshot_unix_ms: i.snapshot_unix_ms,
+            labels: i.settings.labels,
+            owner: i.settings.owner.as_ref().map(ToString::to_string),
+            parent: i.parent.map(String::from),
             made_unix_ms: i.made_unix_ms,
             size_bytes: i.size_bytes,
             data_bytes: i.data_bytes,
@@ -59,6 +83,7 @@ impl From<Index> for BackupView {
             stored_bytes: i.stored_bytes,
             block_bytes: i.block_bytes,
             root: i.root,
+            ..from_key
         }
     }
 }
@@ -69,7 +94,7 @@ impl From<Index> for BackupView {
 pub struct TaskView {
     /// The task's id.
     pub task: u64,
-    /// `backup`, `group`, `restore`, `hydrate`, `remove`, `verify`, `gc` or `init`.
+    /// `backup`, `group`, `restore`, `hydrate`, `remove`, `verify`, `site`, `gc` or `init`.
     #[schema(value_type = String)]
     pub kind: m::TaskKind,
     /// The repository's name.
@@ -82,7 +107,7 @@ pub struct TaskView {
     /// `queued`, `running`, `cancelling`, `done`, `failed` or `cancelled`.
     #[schema(value_type = String)]
     pub state: m::TaskState,
-    /// Why no instance takes a queued task; empty if one will.
+    /// Why no instance takes it, or what its instance waits for; otherwise empty.
     pub waits_for: String,
     /// The instance that took it last, 16 hexadecimal digits; empty if none has.
     pub owner: String,
@@ -115,28 +140,28 @@ fn without(unset: &Value, mut object: Value) -> Value {
     object
 }
 
-fn retention(m::Keep { last, hourly, daily, weekly }: m::Keep) -> Value {
-    without(&json!(0), json!({"last": last, "hourly": hourly, "daily": daily, "weekly": weekly}))
-}
-
 fn arguments(work: &Work) -> Value {
+    let policy = work.policy().map(|run| &run.name);
     let all = match work {
         Work::Backup(t) => json!({
             "volume": t.volume, "snapshot": t.snapshot, "throttle": t.throttle, "full": t.full,
-            "keep": t.keep.map(retention),
+            "policy": policy,
         }),
         Work::Group(t) => json!({
-            "volumes": t.volumes, "group": (!t.group.is_empty()).then_some(&t.group),
-            "throttle": t.throttle, "full": t.full, "keep": t.keep.map(retention),
+            "volumes": t.volumes, "throttle": t.throttle, "full": t.full, "policy": policy,
         }),
         Work::Restore(t) => json!({
             "backup": t.backup, "volume": t.volume, "tenant": t.tenant, "pool": t.pool,
-            "sector_bytes": t.sector_bytes, "throttle": t.throttle,
+            "sector_bytes": t.sector_bytes, "throttle": t.throttle, "lazy": t.lazy,
+            "replace": t.replace, "as_of_unix_ms": t.as_of_unix_ms,
         }),
         Work::Hydrate(t) => json!({"volume": t.volume, "layer": t.layer, "throttle": t.throttle}),
         Work::Remove(t) => json!({"backup": t.backup}),
         Work::Verify(t) => json!({"backup": t.backup, "sample": t.sample, "tenant": t.tenant}),
         Work::Gc(t) => json!({"abandon_after_seconds": t.abandon_after_seconds}),
+        Work::Site(_) => json!({}),
+        Work::Prune(t) => json!({"grace_seconds": t.grace_seconds}),
+        Work::Lock(t) => json!({"seconds": t.seconds, "grace_seconds": t.grace_seconds}),
         Work::Init(t) => json!({"block_bytes": t.block_bytes}),
     };
     without(&Value::Null, all)
@@ -166,85 +191,15 @@ impl From<m::ServiceTask> for TaskView {
     }
 }
 
-/// A schedule of periodic backups.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Schedule)]
-pub struct ScheduleView {
-    /// `id:N` of the volume, or the group's name. It selects this schedule even after a rename.
-    pub id: String,
-    /// The volume's path, or the group's name.
-    pub volume: String,
-    /// The volumes to back up. A group's volumes share one consistency point.
-    pub volumes: Vec<String>,
-    /// The repository's name.
-    pub repository: String,
-    /// Seconds between two backups.
-    pub every_seconds: u64,
-    /// Number of newest backups to keep.
-    pub keep_last: u32,
-    /// Number of hours for which to keep the newest backup.
-    pub keep_hourly: u32,
-    /// Number of days for which to keep the newest backup.
-    pub keep_daily: u32,
-    /// Number of weeks for which to keep the newest backup.
-    pub keep_weekly: u32,
-    /// Upload limit in bytes per second; 0 means no limit.
-    pub throttle: u64,
-    /// When the last backup was due.
-    pub last_due_unix_ms: u64,
-    /// When the next backup is due.
-    pub next_due_unix_ms: u64,
-    /// The last backup's task; 0 if there is none yet.
-    pub last_task: u64,
-    /// The state of that task; empty if its record is gone.
-    pub last_state: String,
-    /// The result object of that task, or an error message.
-    pub last_result: Value,
-    /// No task has succeeded since one failed, or no instance works on an overdue one.
-    pub failing: bool,
-    /// When the schedule was created.
-    pub created_unix_ms: u64,
-}
-
-impl From<m::Schedule> for ScheduleView {
-    fn from(s: m::Schedule) -> Self {
-        let (volumes, keep, throttle) = match Work::from_wire(s.work) {
-            Some(Work::Backup(task)) => (vec![task.volume], task.keep, task.throttle),
-            Some(Work::Group(task)) => (task.volumes, task.keep, task.throttle),
-            _ => (vec![], None, 0),
-        };
-        let keep = keep.unwrap_or_default();
-        Self {
-            id: s.id,
-            volume: s.name,
-            volumes,
-            repository: s.repository,
-            every_seconds: s.every_ms / 1000,
-            keep_last: keep.last,
-            keep_hourly: keep.hourly,
-            keep_daily: keep.daily,
-            keep_weekly: keep.weekly,
-            throttle,
-            last_due_unix_ms: s.last_due_unix_ms,
-            next_due_unix_ms: s.last_due_unix_ms.saturating_add(s.every_ms),
-            last_task: s.last_task,
-            last_state: s.last_state.map_or("", |n| m::TaskState::from_wire(n).as_str()).to_owned(),
-            last_result: json_or_text(s.last_result),
-            failing: s.failing,
-            created_unix_ms: s.created_unix_ms,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn arguments_leave_out_what_is_not_set() {
-        let keep = Some(m::Keep { last: 2, ..Default::default() });
-        let work = Work::Backup(m::BackupTask { volume: "a".into(), keep, ..Default::default() });
-        let shown = json!({"volume": "a", "throttle": 0, "full": false, "keep": {"last": 2}});
+        let policy = Some(m::PolicyRun { name: "p".into(), ..Default::default() });
+        let work = Work::Backup(m::BackupTask { volume: "a".into(), policy, ..Default::default() });
+        let shown = json!({"volume": "a", "throttle": 0, "full": false, "policy": "p"});
         assert_eq!(arguments(&work), shown);
     }
 }

@@ -8,7 +8,9 @@ use ogee_client::{
     BlockDevice, DeviceInfo, Extent, ExtentKind, IoFuture, MemoryDevice, ReadData, SnapshotPosition,
 };
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_snapclone::{Backend, ExportReport, Repository, Source, Throttle, collect, export};
+use ogee_snapclone::{
+    Backend, ExportReport, Repository, Source, Throttle, collect, export, verify,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -23,9 +25,9 @@ type Change = fn(&mut Source);
 
 /// A snapshot: its content, and when its pages were written.
 #[derive(Debug, Clone)]
-struct Snapshot {
+pub(crate) struct Snapshot {
     device: MemoryDevice,
-    positions: Vec<SnapshotPosition>,
+    pub(crate) positions: Vec<SnapshotPosition>,
     /// Page: the position it was last written at.
     written: Arc<BTreeMap<usize, SnapshotPosition>>,
     /// Blocks that were read.
@@ -97,7 +99,7 @@ impl BlockDevice for Snapshot {
 
 /// A volume that is written and snapshotted.
 #[derive(Debug, Clone)]
-struct Disk {
+pub(crate) struct Disk {
     bytes: Vec<u8>,
     written: BTreeMap<usize, SnapshotPosition>,
     /// The head first.
@@ -105,16 +107,16 @@ struct Disk {
 }
 
 impl Disk {
-    fn new(len: usize) -> Self {
+    pub(crate) fn new(len: usize) -> Self {
         Self { bytes: vec![0; len], written: BTreeMap::new(), positions: vec![position(1, 1)] }
     }
 
-    fn write(&mut self, page: usize, seed: u64) {
+    pub(crate) fn write(&mut self, page: usize, seed: u64) {
         self.bytes[page * PAGE..(page + 1) * PAGE].copy_from_slice(&patterned(PAGE, seed));
         self.written.insert(page, self.positions[0]);
     }
 
-    fn snapshot(&mut self) -> Snapshot {
+    pub(crate) fn snapshot(&mut self) -> Snapshot {
         let device = MemoryDevice::with_data(self.bytes.clone(), true);
         let positions = self.positions.clone();
         let written = Arc::new(self.written.clone());
@@ -233,7 +235,7 @@ async fn after_one_per_cent_of_pages_changed_only_their_blocks_are_read_and_sent
     );
     assert_eq!(two.read_blocks(), two.held());
     // The base may go: what refers to its blocks keeps them.
-    repo.remove(first.index.backup_id()).await.expect("removed");
+    repo.remove(first.index.id).await.expect("removed");
     collect(&repo, Duration::ZERO).await.expect("collected");
     assert!(restored(&repo, &second.index).await.expect("restored") == disk.bytes);
 }
@@ -249,7 +251,7 @@ async fn without_a_base_that_can_be_compared_everything_is_read() {
     let later = disk.snapshot();
     let strange: [(&Snapshot, Change); 4] = [
         (&earlier, |s| s.positions.clear()),
-        (&earlier, |s| s.cluster = "cd".repeat(16)),
+        (&earlier, |s| s.disk.cluster = 0xcd),
         (&earlier, |s| s.positions[0].layer.0 = 99),
         (&later, |_| ()),
     ];
@@ -283,7 +285,7 @@ async fn a_base_that_went_or_is_damaged_is_not_built_on() {
     let mut disk = Disk::new(8 * BLOCK);
     (0..3 * BLOCK / PAGE).for_each(|page| disk.write(page, page as u64 + 1));
     let first = back_up(&repo, &disk.snapshot(), |_| ()).await;
-    repo.remove(first.index.backup_id()).await.expect("removed");
+    repo.remove(first.index.id).await.expect("removed");
     let two = disk.snapshot();
     let second = back_up(&repo, &two, |_| ()).await;
     assert_eq!((second.read_bytes, second.kept_bytes), (3 * BLOCK as u64, 0));
@@ -343,7 +345,7 @@ async fn a_volume_that_grew_and_one_on_another_are_built_on_it() {
     let mut clone = grown.clone_volume(2, &disk.bytes);
     clone.write(0, 9);
     let of_clone = clone.snapshot();
-    let other = |s: &mut Source| (s.volume_id, s.volume) = (2, "vms/2".to_owned());
+    let other = |s: &mut Source| (s.disk.volume.0, s.volume) = (2, "vms/2".to_owned());
     let report = back_up(&repo, &of_clone, other).await;
     assert_eq!(of_clone.read_blocks(), BTreeSet::from([0]), "everything else is its parent's");
     assert!(restored(&repo, &report.index).await.expect("restored") == clone.bytes);
@@ -354,4 +356,59 @@ async fn a_volume_that_grew_and_one_on_another_are_built_on_it() {
         (0, 0),
         "its own backup is nearer than that of its parent"
     );
+}
+
+/// Only the oldest backup is checked. The later one, and that of a clone, share its damage.
+#[tokio::test]
+async fn damage_that_was_found_is_listed_and_no_new_backup_inherits_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let repo = repository(folder.path()).await;
+    let mut disk = Disk::new(2 * BLOCK);
+    disk.write(0, 1);
+    let template = disk.snapshot();
+    let first = back_up(&repo, &template, |_| ()).await.index;
+    back_up(&repo, &disk.snapshot(), |_| ()).await;
+    let mut clone = template.clone_volume(2, &disk.bytes);
+    let of_clone = |s: &mut Source| (s.disk.volume.0, s.parent) = (2, Some(first.id));
+    assert_eq!(back_up(&repo, &clone.snapshot(), of_clone).await.index.parent, Some(first.id));
+    let as_parent = || repo.backup_at(first.disk.cluster, template.positions[0]);
+    assert_eq!(as_parent().await.expect("read").as_ref(), Some(&first));
+
+    let blocks = files(&folder.path().join("blocks"));
+    let (block, whole) = blocks.iter().max_by_key(|(_, object)| object.len()).expect("a block");
+    std::fs::remove_file(block).expect("lost");
+    let damaged_after_verify = async || {
+        verify(&repo, &first, 1, |_| ()).await.expect("read");
+        let all = support::listed(&repo).await;
+        Vec::from_iter(all.iter().filter(|backup| backup.is_damaged).map(|backup| backup.key.id))
+    };
+    assert_eq!(damaged_after_verify().await, [first.id]);
+    assert_eq!(as_parent().await.expect("read"), None);
+    for read_bytes in [BLOCK as u64, 0] {
+        let own = back_up(&repo, &disk.snapshot(), |_| ()).await;
+        for report in [own, back_up(&repo, &clone.snapshot(), of_clone).await] {
+            assert!(restored(&repo, &report.index).await.expect("restored") == disk.bytes);
+            assert_eq!(report.read_bytes, read_bytes, "all is read once");
+        }
+    }
+    std::fs::write(block, whole).expect("mended");
+    assert_eq!(damaged_after_verify().await, []);
+}
+
+#[tokio::test]
+async fn after_a_rollback_the_backup_of_that_snapshot_is_the_base() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let repo = repository(folder.path()).await;
+    let mut disk = Disk::new(2 * BLOCK);
+    disk.write(0, 1);
+    let old = disk.snapshot();
+    let mut rolled_back = old.clone_volume(2, &disk.bytes);
+    back_up(&repo, &old, |_| ()).await;
+    for seed in 2..8 {
+        disk.write(0, seed);
+        back_up(&repo, &disk.snapshot(), |_| ()).await;
+    }
+    let report = back_up(&repo, &rolled_back.snapshot(), |_| ()).await;
+    assert_eq!(report.read_bytes, 0);
+    assert!(restored(&repo, &report.index).await.expect("restored") == rolled_back.bytes);
 }

@@ -1,28 +1,45 @@
-//! Removals beside lazy restores: whichever order they come in, no volume is kept on a backup that
-//! goes.
+//! Removals and retention in a folder, beside lazy restores, backups and collections.
 
 use crate::support;
-use ogee_snapclone::{Backend, BackupId, RepoErrorKind, Repository, collect};
-use std::cell::Cell;
-use std::future::Future;
+use ogee_proto::mds::Keep;
+use ogee_snapclone::{
+    Backend, BackupGroup, BackupId, BackupKey, BackupReason, Index, RepoErrorKind, Repository,
+    Retention, RunGuard, Source, Throttle, TransferError, Upkeep, UpkeepRules, collect, export,
+    export_guarded,
+};
+use std::fs;
 use std::path::Path;
 use std::pin::pin;
+use std::slice;
 use std::task::Poll;
-use std::time::Duration;
-use support::{BLOCK, back_up, device, files, open, patterned};
+use std::time::{Duration, UNIX_EPOCH};
+use support::{device, files, listed, open, restored, source};
 
 const HOUR: Duration = Duration::from_secs(3600);
+const CONTENT: [u8; 4096] = [7; 4096];
 
 async fn repository(folder: &Path) -> Repository {
     open(Backend::directory(folder), None).await.expect("opened")
 }
 
-async fn backup(repo: &Repository, name: &str) -> BackupId {
-    back_up(repo, &device(&patterned(2 * BLOCK, 1)), 1, name).await.index.backup_id()
+async fn back_up(repo: &Repository, source: Source) -> Index {
+    let made = export(repo, &device(&CONTENT), source, &Throttle::default(), |_| ()).await;
+    made.expect("backed up").index
 }
 
-async fn shows(repo: &Repository, id: BackupId) -> bool {
-    repo.find(&id.to_string()).await.is_ok()
+/// A snapshot by a policy that keeps the last two.
+fn by_policy(volume: u64, snapshot_unix_ms: u64) -> Source {
+    let retention = Some(Retention::new(&Keep { last: 2, ..Keep::default() }, ""));
+    Source { reason: BackupReason::Policy(1), retention, snapshot_unix_ms, ..source(volume, "s") }
+}
+
+fn without_grace(repo: &Repository) -> Upkeep<'_> {
+    Upkeep::new(repo, UpkeepRules::new(Duration::ZERO))
+}
+
+async fn assert_whole(repo: &Repository, id: BackupId) {
+    let index = repo.backing_index(id).await.expect("found");
+    assert!(restored(repo, &index).await.expect("restored") == CONTENT);
 }
 
 /// Lets a future run for so many polls at most; `None` if it was not over.
@@ -41,153 +58,158 @@ async fn for_polls<T>(
     .await
 }
 
-/// Removals leave nothing behind when their backup was collected.
 async fn leaves_nothing(repo: &Repository, folder: &Path) {
-    for _ in 0..2 {
-        collect(repo, Duration::ZERO).await.expect("collected");
-    }
-    let left: Vec<_> = files(&folder.join("removals")).into_iter().map(|(path, _)| path).collect();
-    assert!(left.is_empty(), "{left:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_backup_that_is_being_removed_is_refused_until_that_is_over() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let repo = repository(folder.path()).await;
-    let id = backup(&repo, "s").await;
-    repo.refuse_removed(id).await.expect("nobody removes it");
-    let first = repo.begin_removal(id).await.expect("begun");
-    let second = repo.begin_removal(id).await.expect("begun, too");
-    first.take_back().await.expect("taken back");
-    let error = repo.refuse_removed(id).await.expect_err("the second one is under way");
-    assert_eq!(error.kind, RepoErrorKind::Abandoned, "{error}");
-    let (taken_back, waited) = tokio::join!(second.take_back(), repo.refuse_removed(id));
-    taken_back.expect("taken back");
-    waited.expect("it was waited for");
-    assert!(shows(&repo, id).await);
-    repo.remove(id).await.expect("removed");
-    assert_eq!(repo.refuse_removed(id).await.expect_err("removed").kind, RepoErrorKind::NotFound);
-    assert_eq!(repo.begin_removal(id).await.expect_err("removed").kind, RepoErrorKind::NotFound);
-    leaves_nothing(&repo, folder.path()).await;
-    assert_eq!(repo.refuse_removed(id).await.expect_err("collected").kind, RepoErrorKind::NotFound);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_removal_that_slept_removes_nothing() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let repo = repository(folder.path()).await;
-    let id = backup(&repo, "s").await;
-    let sleeps = repo.begin_removal(id).await.expect("begun");
-    assert_eq!(collect(&repo, HOUR).await.expect("collected").removals_given_up, 0, "it is young");
-    assert_eq!(collect(&repo, Duration::ZERO).await.expect("collected").removals_given_up, 1);
-    repo.refuse_removed(id).await.expect("a volume may depend on it");
-    assert_eq!(sleeps.carry_out().await.expect_err("given up").kind, RepoErrorKind::Abandoned);
-    assert!(shows(&repo, id).await);
-    repo.remove(id).await.expect("removed");
-    leaves_nothing(&repo, folder.path()).await;
+    collect(repo, Duration::ZERO).await.expect("collected");
+    let left: Vec<_> = files(folder).into_iter().map(|(path, _)| path).collect();
+    assert_eq!(left, [folder.join("repository.json")]);
 }
 
 #[test]
-fn a_removal_may_die_anywhere() {
+fn a_lazy_restore_is_refused_or_keeps_its_data_wherever_a_removal_stalls_or_dies() {
     support::with_ordered_io(async {
-        tokio::time::pause();
         let folder = tempfile::tempdir().expect("a folder");
         let repo = repository(folder.path()).await;
-        let mut kept = 0;
-        let mut gone = 0;
-        for polls in 0.. {
-            let id = backup(&repo, &format!("s{polls}")).await;
-            let over = {
-                let mut remove = pin!(repo.remove(id));
-                for_polls(polls, remove.as_mut()).await.is_some()
-            };
-            // What a thread was about to do is done, as by a remover that had sent it.
+        for step in 0.. {
+            let id = back_up(&repo, source(1, "s")).await.id;
+            let mut remove = pin!(repo.remove(id));
+            let is_over = for_polls(step / 2, remove.as_mut()).await.is_some();
             support::finish_io().await;
-            let stands = repo.refuse_removed(id).await.is_ok();
-            collect(&repo, Duration::ZERO).await.expect("collected");
-            match repo.refuse_removed(id).await {
-                Ok(()) => kept += 1,
-                Err(e) => {
-                    assert_eq!(e.kind, RepoErrorKind::NotFound, "a collection decides");
-                    assert!(!stands, "{polls}: a volume was kept on a backup that goes");
-                    gone += 1;
-                }
+            collect(&repo, HOUR).await.expect("collected");
+            repo.pin(id, &[1; 16]).await.expect("pinned");
+            let is_restored = repo.refuse_removed(id).await.is_ok();
+            assert!(if is_restored { !is_over } else { step > 1 });
+            if !is_over && step % 2 == 0 {
+                remove.await.expect("removed");
             }
-            if over {
-                assert!(!shows(&repo, id).await);
+            collect(&repo, Duration::ZERO).await.expect("collected");
+            if is_restored {
+                assert_whole(&repo, id).await;
+            }
+            repo.break_pins(id).await.expect("deleted");
+            if let Err(error) = repo.remove(id).await {
+                assert_eq!(error.kind, RepoErrorKind::NotFound);
+            }
+            leaves_nothing(&repo, folder.path()).await;
+            if is_over {
                 break;
             }
-            if shows(&repo, id).await {
-                repo.remove(id).await.expect("removed");
-            }
         }
-        assert!(kept > 0 && gone > 0, "{kept} kept, {gone} gone");
-        leaves_nothing(&repo, folder.path()).await;
     });
 }
 
-/// A cluster of one bit: whether a volume depends on the backup.
-async fn remover(repo: &Repository, id: BackupId, stands: &Cell<bool>) -> bool {
-    let removal = repo.begin_removal(id).await.expect("begun");
-    tokio::task::yield_now().await;
-    if stands.get() {
-        removal.take_back().await.expect("taken back");
-        return false;
+/// Removes and collects a backup just before a run publishes.
+struct RemovesBase<'a>(&'a Repository, BackupId);
+
+impl RunGuard for RemovesBase<'_> {
+    async fn opened(&self, _run: &BackupKey) -> Result<(), TransferError> {
+        Ok(())
     }
-    tokio::task::yield_now().await;
-    removal.carry_out().await.expect("carried out");
-    true
+
+    async fn publishes(&self) -> Result<(), TransferError> {
+        self.0.remove(self.1).await?;
+        assert_eq!(collect(self.0, HOUR).await?.backups_waiting, 1);
+        Ok(())
+    }
 }
 
-async fn restorer(repo: &Repository, id: BackupId, stands: &Cell<bool>) -> bool {
-    if !shows(repo, id).await {
-        return false;
-    }
-    tokio::task::yield_now().await;
-    stands.set(true);
-    tokio::task::yield_now().await;
-    let kept = repo.refuse_removed(id).await.is_ok();
-    stands.set(kept);
-    kept
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_removal_and_a_lazy_restore_never_both_succeed() {
+#[tokio::test]
+async fn a_run_keeps_the_blocks_of_a_base_that_is_removed_under_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let repo = repository(folder.path()).await;
-    let mut removed_some = false;
-    let mut kept_some = false;
-    for polls in 0..60 {
-        for restorer_first in [false, true] {
-            let id = backup(&repo, "s").await;
-            let stands = Cell::new(false);
-            let mut remove = pin!(remover(&repo, id, &stands));
-            let mut restore = pin!(restorer(&repo, id, &stands));
-            // One begins, the other comes to its end meanwhile or waits for the first.
-            let (removed, kept) = if restorer_first {
-                match for_polls(polls, restore.as_mut()).await {
-                    Some(kept) => (remove.await, kept),
-                    None => tokio::join!(remove, restore),
-                }
-            } else {
-                match for_polls(polls, remove.as_mut()).await {
-                    // The restorer found the backup before that.
-                    Some(removed) => {
-                        stands.set(true);
-                        let kept = repo.refuse_removed(id).await.is_ok();
-                        (removed, kept)
-                    }
-                    None => tokio::join!(remove, restore),
-                }
-            };
-            assert!(!(removed && kept), "{polls}");
-            removed_some = removed_some || removed;
-            kept_some = kept_some || kept;
-            if !removed {
-                repo.remove(id).await.expect("removed");
-            }
-        }
+    let guard = RemovesBase(&repo, back_up(&repo, source(1, "s")).await.id);
+    let (device, throttle) = (device(&CONTENT), Throttle::default());
+    let made = export_guarded(&repo, &device, source(1, "t"), (&throttle, &guard), |_| ()).await;
+    let made = made.expect("backed up");
+    assert_eq!(made.new_blocks, 0);
+    assert_eq!(collect(&repo, HOUR).await.expect("collected").backups, 1);
+    assert_whole(&repo, made.index.id).await;
+}
+
+#[tokio::test]
+async fn forged_copies_records_and_releases_cost_no_backup() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let repo = repository(folder.path()).await;
+    let write = |key: String, content: &[u8]| {
+        let path = folder.path().join(key);
+        fs::create_dir_all(path.parent().expect("a folder")).expect("made");
+        fs::write(path, content).expect("written");
+    };
+    let key = back_up(&repo, source(1, "s")).await.key();
+    write(format!("removed/{}", key.id), b"removed");
+    for id in [key.id, BackupId(9)] {
+        write(format!("runs/{}/{}", key.disk, BackupKey { id, ..key }), b"junk");
     }
-    assert!(removed_some && kept_some);
-    leaves_nothing(&repo, folder.path()).await;
+    assert_eq!(without_grace(&repo).collect(HOUR).await.expect("collected").blocks, 0);
+    assert_eq!(listed(&repo).await.len(), 1);
+    write(format!("pins/{}/01-1", key.id), b"");
+    write(format!("pins/{}/01-1.released", key.id), b"");
+    repo.remove(key.id).await.expect("removed");
+    collect(&repo, HOUR).await.expect("collected");
+    assert_whole(&repo, key.id).await;
+    assert_eq!(without_grace(&repo).collect(HOUR).await.expect("collected").kept_blocks, 0);
+    let blocks = folder.path().join(format!("blocks/{}", key.id));
+    fs::File::open(&blocks).and_then(|empty| empty.set_modified(UNIX_EPOCH)).expect("dated");
+    collect(&repo, HOUR).await.expect("collected");
+    assert!(!blocks.exists(), "empty folders would pile up");
+}
+
+#[tokio::test]
+async fn a_new_backup_and_a_prune_agree_on_what_has_expired() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let repo = repository(folder.path()).await;
+    back_up(&repo, source(1, "manual")).await;
+    back_up(&repo, Source { reason: BackupReason::Policy(2), ..by_policy(1, 2) }).await;
+    let mut made = Vec::new();
+    for time in [3, 4, 5, 6, 7, u64::MAX / 2, 8] {
+        made.push(back_up(&repo, by_policy(1, time)).await);
+    }
+    let [parent, expired, _kept, marked, rotten, _future, new] = &made[..] else { panic!() };
+    back_up(&repo, Source { parent: Some(parent.id), ..source(2, "clone") }).await;
+    repo.mark_damaged(&marked.key()).await;
+    fs::write(folder.path().join(format!("index/{}", rotten.id)), "rot").expect("written");
+    assert_eq!(repo.displaced_by(slice::from_ref(new)).await.expect("read"), [expired.key()]);
+    for (is_dry_run, left) in [(true, 10), (false, 9)] {
+        let report = without_grace(&repo).prune(is_dry_run).await.expect("pruned");
+        assert_eq!((report.removed, listed(&repo).await.len()), (vec![expired.id], left));
+    }
+}
+
+#[tokio::test]
+async fn a_volume_that_failed_twice_does_not_cost_its_group_a_point_in_time() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let repo = repository(folder.path()).await;
+    let mut made = Vec::new();
+    for (point, volume) in [(1, 1), (1, 2), (2, 1), (2, 2), (3, 1), (4, 1), (5, 1), (5, 2)] {
+        let members = vec![source(1, "s").disk, source(2, "s").disk];
+        let group = Some(BackupGroup { point, members });
+        made.push(back_up(&repo, Source { group, ..by_policy(volume, point) }).await);
+    }
+    let mut expired = [4, 0, 1].map(|i| made[i].key());
+    assert_eq!(repo.displaced_by(&made[6..]).await.expect("read"), expired);
+    expired.sort_by_key(|key| key.id);
+    let report = without_grace(&repo).prune(true).await.expect("judged");
+    assert_eq!(report.removed, expired.map(|key| key.id));
+}
+
+#[tokio::test]
+async fn retention_after_a_backup_takes_as_many_requests_with_10_backups_as_with_10_000() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let backend = Backend::directory(folder.path());
+    let repo = open(backend.clone(), None).await.expect("opened");
+    let mut made = Vec::new();
+    for time in 20_000..20_010 {
+        made.push(back_up(&repo, by_policy(1, time)).await);
+    }
+    let requests = async || {
+        let before = backend.traffic();
+        assert_eq!(repo.displaced_by(&made[9..]).await.expect("read").len(), 8);
+        backend.traffic().since(&before).requests()
+    };
+    let with_few = requests().await;
+    for time in 10..10_000 {
+        let key = BackupKey { snapshot_unix_ms: time, id: BackupId(time), ..made[0].key() };
+        let link = folder.path().join(format!("catalog/volume/{}/{key}", key.disk));
+        fs::write(link, "").expect("written");
+    }
+    assert_eq!(requests().await, with_few);
 }

@@ -4,8 +4,8 @@
 use crate::support;
 use ogee_client::{BlockDevice, MemoryDevice};
 use ogee_snapclone::{
-    Backend, CompareReport, KeyFile, NewRepository, RepoErrorKind, Repository, Throttle, collect,
-    compare, export, restore, verify,
+    Backend, CompareReport, KeyFile, NewRepository, RepoErrorKind, Repository, Scope, Start,
+    Throttle, collect, compare, export, restore, verify,
 };
 use std::fs::Permissions;
 use std::future::Future;
@@ -165,7 +165,9 @@ async fn damage_is_never_returned_as_data() {
         let repo = repository(folder.path(), key).await;
         let bytes = patterned(3 * BLOCK + 8192, 1);
         let id = back_up(&repo, &device(&bytes), 1, "s").await.index.id;
-        let objects = files(folder.path());
+        let mut objects = files(folder.path());
+        // Links have no content.
+        objects.retain(|(path, _)| !path.starts_with(folder.path().join("catalog")));
         assert_eq!(objects.len(), 1 + 1 + 4 + 1, "description, index, blocks, leaf");
         let damage: [Damage; 6] = [
             |o, _| Some(o[..o.len() / 2].to_vec()),
@@ -186,7 +188,7 @@ async fn damage_is_never_returned_as_data() {
                     None => std::fs::remove_file(path).expect("deleted"),
                 }
                 let right = match open(Backend::directory(folder.path()), key).await {
-                    Ok(repo) => match repo.find(&id).await {
+                    Ok(repo) => match repo.find(&id.to_string()).await {
                         Ok(index) => restored(&repo, &index)
                             .await
                             .map(|found| assert!(found == bytes))
@@ -205,7 +207,7 @@ async fn damage_is_never_returned_as_data() {
             .find(|(p, _)| p.starts_with(folder.path().join("blocks")))
             .expect("a block");
         std::fs::write(&block.0, b"OGEB").expect("written");
-        let index = repo.find(&id).await.expect("there");
+        let index = repo.find(&id.to_string()).await.expect("there");
         let report = verify(&repo, &index, 1, |_| ()).await.expect("read");
         assert_eq!((report.damaged, report.damage.len()), (1, 1), "{report:?}");
         assert!(
@@ -226,7 +228,7 @@ async fn a_damaged_newest_backup_is_not_passed_over() {
     }
     let file_of = |index: &ogee_snapclone::Index| {
         let is_its = |(path, _): &(PathBuf, Vec<u8>)| {
-            path.to_string_lossy().ends_with(&format!("-{}", index.id))
+            path.to_string_lossy().ends_with(&index.id.to_string())
         };
         files(&folder.path().join("index")).into_iter().find(is_its).expect("an index")
     };
@@ -239,9 +241,9 @@ async fn a_damaged_newest_backup_is_not_passed_over() {
             error.kind == RepoErrorKind::Corrupt && error.to_string().contains("specify its id"),
             "{error:?}"
         );
-        assert!(below.contains(&made[1].id), "the damaged one is named: {below}");
+        assert!(below.contains(&made[1].id.to_string()), "the damaged one is named: {below}");
     }
-    assert_eq!(repo.find(&made[0].id).await.expect("specify its id"), made[0]);
+    assert_eq!(repo.find(&made[0].id.to_string()).await.expect("specify its id"), made[0]);
     assert_eq!(repo.find("vms/2").await.expect("another volume's"), made[2]);
     std::fs::write(&newest, whole).expect("mended");
     std::fs::write(file_of(&made[0]).0, b"OGEB").expect("damaged");
@@ -261,8 +263,8 @@ async fn a_repository_that_went_away_is_not_an_empty_one() {
     std::fs::rename(&root, &away).expect("moved");
     std::fs::create_dir(&root).expect("the folder below the mount");
     let kinds = [
-        repo.backups().await.map(drop).expect_err("listed").kind,
-        repo.find(&index.id).await.map(drop).expect_err("found").kind,
+        repo.entries(&Scope::All, Start::Newest, 1).await.map(drop).expect_err("listed").kind,
+        repo.find(&index.id.to_string()).await.map(drop).expect_err("found").kind,
         verify(&repo, &index, 1, |_| ()).await.map(drop).expect_err("verified").kind,
         collect(&repo, Duration::ZERO).await.map(drop).expect_err("collected").kind,
     ];
@@ -318,7 +320,7 @@ fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
                 None => {
                     // A thread that had the index already when the run was dropped has published it:
                     // then it is a whole backup.
-                    let published = repo.backups().await.expect("listed").len();
+                    let published = support::listed(&repo).await.len();
                     assert!(published <= 1);
                     assert_eq!(
                         files(&root.join("blocks")).len(),
@@ -358,7 +360,7 @@ fn collection_may_die_anywhere_and_run_beside_backups() {
             let mut slow = pin!(slow);
             let started = for_polls(usize::from(round) * 3, slow.as_mut()).await;
             let (old, _) = kept.remove(0);
-            repo.remove(old.backup_id()).await.expect("removed");
+            repo.remove(old.id).await.expect("removed");
             assert!(
                 for_polls(usize::from(round) * 2, collect(&repo, Duration::from_secs(3600)))
                     .await
@@ -382,7 +384,7 @@ fn collection_may_die_anywhere_and_run_beside_backups() {
             }
         }
         for (index, _) in &kept {
-            repo.remove(index.backup_id()).await.expect("removed");
+            repo.remove(index.id).await.expect("removed");
         }
         support::finish_io().await;
         collect(&repo, Duration::ZERO).await.expect("collected");
@@ -421,7 +423,7 @@ fn a_run_that_was_given_up_never_shows() {
             }
             other => panic!("{other:?}"),
         }
-        assert!(repo.backups().await.expect("listed").is_empty());
+        assert!(support::listed(&repo).await.is_empty());
         collect(&repo, Duration::ZERO).await.expect("collected");
         assert!(files(&folder.path().join("blocks")).is_empty());
         let index = back_up(&repo, &device_, 1, "s").await.index;
@@ -492,14 +494,14 @@ async fn a_volume_named_like_the_start_of_an_id_never_gets_that_backup() {
     let repo = repository(folder.path(), None).await;
     let disk = device(&patterned(BLOCK, 1));
     let other = back_up(&repo, &disk, 1, "s").await.index;
-    let name = &other.id[..8];
+    let name = &other.id.to_string()[..8];
     assert_eq!(repo.find(name).await.expect("by prefix"), other);
     let mut named = source(2, "s");
     named.volume = name.to_owned();
     let own = export(&repo, &disk, named, &Throttle::default(), |_| ()).await.expect("backed up");
     assert_eq!(repo.find(name).await.expect_err("ambiguous").kind, RepoErrorKind::Unusable);
     assert_eq!(repo.find(&format!("{name}@s")).await.expect("by snapshot"), own.index);
-    assert_eq!(repo.find(&other.id).await.expect("by id"), other);
+    assert_eq!(repo.find(&other.id.to_string()).await.expect("by id"), other);
 }
 
 #[tokio::test(start_paused = true)]
@@ -512,10 +514,12 @@ async fn slow_work_shows_that_it_lives_and_sends_equal_blocks_once() {
     let began = ogee_common::clock::now();
     let heartbeat = async {
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let (record, _) = files(&folder.path().join("runs")).pop().expect("a record");
-        std::fs::write(&record, "").expect("emptied");
-        tokio::time::sleep(Duration::from_secs(100)).await;
-        assert!(!std::fs::read(&record).expect("read").is_empty(), "no heartbeat within a leaf");
+        let heartbeats = || files(&folder.path().join("heartbeats")).len();
+        assert_eq!(heartbeats(), 0);
+        for _ in 0..2 {
+            tokio::time::sleep(Duration::from_secs(100)).await;
+            assert_eq!(heartbeats(), 1, "a heartbeat within a leaf, and only the last one");
+        }
     };
     let (made, ()) =
         tokio::join!(export(&repo, &device, source(1, "s"), &throttle, |_| ()), heartbeat);

@@ -164,7 +164,7 @@ async fn the_life_of_a_repository_in_a_bucket() {
     assert_eq!((report.blocks, report.kept_blocks), (0, 1030 + 2));
     let checked = verify(&repo, &index, 1, |_| ()).await.expect("read");
     assert_eq!((checked.blocks, checked.damaged), (1030 + 2, 0));
-    repo.remove(index.backup_id()).await.expect("removed");
+    repo.remove(index.id).await.expect("removed");
     assert_eq!(collect(&repo, Duration::ZERO).await.expect("collected").blocks, 1030 + 2);
     let mut other = options(folder.path(), &server.addr, "");
     other.bucket = "none".to_owned();
@@ -294,10 +294,9 @@ async fn options_that_make_no_sense_are_refused() {
     let folder = tempfile::tempdir().expect("a folder");
     let good = options(folder.path(), "127.0.0.1:1", "");
     let refused = |options: S3Options| Backend::s3(&options).map(drop).expect_err("refused").kind;
-    assert_eq!(
-        refused(S3Options { profile: Some("none".to_owned()), ..good.clone() }),
-        RepoErrorKind::Denied
-    );
+    let unknown = S3Options { profile: Some("none".to_owned()), ..good.clone() };
+    let error = open(Backend::s3(&unknown).expect("options"), None).await.expect_err("no keys");
+    assert!(error.kind == RepoErrorKind::Denied && error.why.contains("profile"), "{error:?}");
     assert_eq!(
         refused(S3Options { credentials: Some(folder.path().join("none")), ..good.clone() }),
         RepoErrorKind::Denied

@@ -6,7 +6,7 @@ use crate::support;
 use futures_util::future::join_all;
 use ogee_client::MemoryDevice;
 use ogee_snapclone::{
-    Backend, Index, RepoError, Repository, RunGuard, RunName, Throttle, TransferError, bury,
+    Backend, BackupKey, Index, RepoError, Repository, RunGuard, Throttle, TransferError, bury,
     collect, export_guarded, forget, published,
 };
 use std::pin::Pin;
@@ -17,17 +17,17 @@ use support::{BLOCK, device, files, open, patterned, restored, source};
 
 /// What the MDS keeps of the task: the fence and the runs that were noted.
 #[derive(Default)]
-struct Journal(Mutex<(u64, Vec<RunName>)>);
+struct Journal(Mutex<(u64, Vec<BackupKey>)>);
 
 impl Journal {
     /// A new owner: its fence, and the runs before it.
-    fn take(&self) -> (u64, Vec<RunName>) {
+    fn take(&self) -> (u64, Vec<BackupKey>) {
         let mut state = self.0.lock().expect("lock");
         state.0 += 1;
         state.clone()
     }
 
-    fn runs(&self) -> Vec<RunName> {
+    fn runs(&self) -> Vec<BackupKey> {
         self.0.lock().expect("lock").1.clone()
     }
 }
@@ -36,19 +36,19 @@ struct Guard<'a> {
     journal: &'a Journal,
     repo: &'a Repository,
     fence: u64,
-    earlier: Vec<RunName>,
+    earlier: Vec<BackupKey>,
     /// Asked for the fence, or trusts that it is still an owner: then only the repository decides.
     is_careful: bool,
     found: Mutex<Option<Index>>,
 }
 
 impl RunGuard for Guard<'_> {
-    async fn opened(&self, run: &RunName) -> Result<(), TransferError> {
+    async fn opened(&self, run: &BackupKey) -> Result<(), TransferError> {
         let mut state = self.journal.0.lock().expect("lock");
         if state.0 != self.fence {
             return Err(TransferError::Withdrawn);
         }
-        state.1.push(run.clone());
+        state.1.push(*run);
         Ok(())
     }
 
@@ -133,16 +133,16 @@ fn one_backup_comes_of_a_task_whoever_sleeps_or_dies() {
             let last = last
                 .expect("the last owner's repository works")
                 .expect("it is the owner until the end");
-            let shown = repo.backups().await.expect("listed");
+            let shown = support::listed(&repo).await;
             assert_eq!(shown.len(), 1, "seed {seed}: one backup");
-            assert_eq!(shown[0].as_ref().expect("whole").id, last.id, "seed {seed}");
+            assert_eq!(shown[0].key.id, last.id, "seed {seed}");
             for index in results.into_iter().filter_map(|r| r.expect("no repository failed")) {
                 assert_eq!(index.id, last.id, "seed {seed}: all who made a backup made the same");
             }
             let runs = journal.runs();
             assert_eq!(
                 bury(&repo, &runs).await.expect("buried").map(|i| i.id),
-                Some(last.id.clone()),
+                Some(last.id),
                 "seed {seed}"
             );
             forget(&repo, &runs).await.expect("forgotten");

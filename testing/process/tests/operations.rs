@@ -65,6 +65,12 @@ fn a_cluster_comes_back_after_most_hosts_are_lost() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root, MinIO and QEMU"]
+fn a_site_comes_back_from_minio_after_ransomware() -> Result<()> {
+    scenario("lost_site")
+}
+
+#[test]
 #[ignore = "needs root and fio"]
 fn a_first_year_of_maintenance_loses_no_write() -> Result<()> {
     scenario("first_year")

@@ -8,8 +8,8 @@ use crate::Result;
 use crate::error::{CliError, ErrorKind};
 use crate::private_nbd::{ScratchFolder, bind, serve_during};
 use ogee_cli_support::fail::{self, OrError};
-use ogee_client::Volume;
-use ogee_nbd::ListenOn;
+use ogee_client::AnyDevice;
+use ogee_nbd::{CommandKind, ListenOn};
 use std::path::Path;
 use std::process::Stdio;
 use tokio::process::Command;
@@ -34,13 +34,15 @@ pub(super) async fn check() -> Result<()> {
 
 /// Writes the image to the new file `path` and returns the number of data bytes read. A failure may
 /// leave a partial image. `output` is qemu-img's arguments for the format.
-pub(super) async fn convert(volume: &Volume, path: &Path, output: &[&str]) -> Result<u64> {
+pub(super) async fn convert(device: &AnyDevice, path: &Path, output: &[&str]) -> Result<u64> {
     let folder = ScratchFolder::make("export")?;
     let socket = folder.0.join("nbd");
     let action = "serve the disk to qemu-img";
     let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600), group: None };
-    serve_during(bind(volume, EXPORT, listen, action)?, action, run(&socket, path, output)).await?;
-    Ok(volume.stats().read.bytes)
+    let server = bind(device, EXPORT, listen, action)?;
+    let stats = server.stats();
+    serve_during(server, action, run(&socket, path, output)).await?;
+    Ok(stats.now().of(CommandKind::Read).bytes)
 }
 
 async fn run(socket: &Path, path: &Path, output: &[&str]) -> Result<()> {

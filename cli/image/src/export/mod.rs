@@ -1,4 +1,4 @@
-//! Writes a volume or snapshot to an image file, a block device or a pipe.
+//! Writes a volume, snapshot or backup to an image file, a block device or a pipe.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -21,4 +21,4 @@ mod write;
 
 pub use partial_file::{PartialFile, Replace};
 pub use target::Target;
-pub use write::{ExportFormat, ExportRequest, find_target, shown, write_until};
+pub use write::{ExportFormat, ExportRequest, ExportSource, find_target, shown, write_until};

@@ -12,11 +12,9 @@ use crate::copy_out::{copy_changes, copy_out};
 use crate::rbd_diff::DiffHeader;
 use clap::ValueEnum;
 use ogee_cli_support::fail;
-use ogee_cli_support::lookup::{by_id, find_snapshot, position_of};
 use ogee_cli_support::progress::Progress;
 use ogee_cli_support::work::{blocking, unless_stopped};
-use ogee_client::{BlockDevice, Cluster, Volume};
-use ogee_common::name::VolumeRef;
+use ogee_client::{AnyDevice, BlockDevice, SnapshotPosition};
 use ogee_os::signals::StopSignals;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -36,11 +34,18 @@ pub enum ExportFormat {
     RbdDiff,
 }
 
-/// What to export, where to, and how.
+/// What to export.
+#[derive(Debug, Clone)]
+pub struct ExportSource {
+    /// A volume, a snapshot or a backup.
+    pub device: AnyDevice,
+    /// The position of [`ExportRequest::since`].
+    pub since: Option<SnapshotPosition>,
+}
+
+/// Where to export to, and how.
 #[derive(Debug, Clone)]
 pub struct ExportRequest {
-    /// The volume or snapshot.
-    pub source: VolumeRef,
     /// A file, a block device, or `-` for standard output.
     pub target: PathBuf,
     /// The format of the image.
@@ -49,6 +54,8 @@ pub struct ExportRequest {
     pub compress: bool,
     /// The snapshot that a diff starts from.
     pub since: Option<String>,
+    /// The snapshot that a diff ends at.
+    pub snapshot: Option<String>,
     /// Whether an existing target may be overwritten.
     pub replace: Replace,
 }
@@ -71,17 +78,11 @@ impl ExportRequest {
     pub async fn check(&self) -> Result<()> {
         let is_diff = self.format == ExportFormat::RbdDiff;
         let has_compression = matches!(self.format, ExportFormat::Qcow2 | ExportFormat::Vmdk);
-        let path = &self.source.path;
         let text = if self.compress && !has_compression {
             let text = "--compress is for --format qcow2 and vmdk; for others: ogee export VOLUME - | zstd";
             text.to_owned()
         } else if self.since.is_some() && !is_diff {
             "--since writes a diff; omit --format".to_owned()
-        } else if is_diff && self.source.snapshot.is_none() {
-            format!(
-                "a diff must end at a snapshot; create one: ogee snapshot create {path}@NAME, \
-                and export {path}@NAME"
-            )
         } else if self.conversion().is_some() {
             return convert::check().await;
         } else {
@@ -125,50 +126,50 @@ pub async fn find_target(args: &ExportRequest, signals: &mut StopSignals) -> Res
 
 /// Copies the volume and returns the bytes of data in the copy.
 async fn write(
-    (cluster, volume): (&Cluster, &Volume),
+    source: &ExportSource,
     target: Target,
     args: &ExportRequest,
     progress: &Progress,
 ) -> Result<u64> {
     match target {
-        Target::File(path) => write_file((cluster, volume), &path, args, progress).await,
+        Target::File(path) => write_file(source, &path, args, progress).await,
         Target::Device(path) => {
-            let sink = DeviceSink::new(open_device(&path, volume.info().size_bytes)?, &path);
-            let copied = copy_out(volume, sink, progress).await;
+            let sink = DeviceSink::new(open_device(&path, source.device.info().size_bytes)?, &path);
+            let copied = copy_out(&source.device, sink, progress).await;
             blocking(WRITING, move || copied?.finish()).await.map_err(|e| e.followed_by(IN_PART))
         }
         Target::Stream(file) if args.format == ExportFormat::RbdDiff => {
-            write_difference((cluster, volume), file, args, progress).await
+            write_difference(source, file, args, progress).await
         }
         Target::Stream(file) => {
             let sink = StreamSink::new(file, shown(&args.target))?;
-            let sink = copy_out(volume, sink, progress).await?;
+            let sink = copy_out(&source.device, sink, progress).await?;
             blocking(WRITING, move || sink.finish()).await
         }
     }
 }
 
 async fn write_file(
-    (cluster, volume): (&Cluster, &Volume),
+    source: &ExportSource,
     path: &Path,
     args: &ExportRequest,
     progress: &Progress,
 ) -> Result<u64> {
     let mut partial = PartialFile::create(path, args.replace)?;
-    let size_bytes = volume.info().size_bytes;
+    let size_bytes = source.device.info().size_bytes;
     let data_bytes = if let Some(conversion) = args.conversion() {
         let scratch = partial.scratch_path()?;
-        let data_bytes = convert(volume, &scratch, conversion).await?;
+        let data_bytes = convert(&source.device, &scratch, conversion).await?;
         partial.take_over(&scratch)?;
         data_bytes
     } else if args.format == ExportFormat::RbdDiff {
-        write_difference((cluster, volume), partial.handle()?, args, progress).await?
+        write_difference(source, partial.handle()?, args, progress).await?
     } else {
         let sink = match args.format {
             ExportFormat::Qcow2 => ImageSink::qcow2(partial.handle()?, path, size_bytes),
             _ => ImageSink::raw(partial.handle()?, path, size_bytes)?,
         };
-        let sink = copy_out(volume, sink, progress).await?;
+        let sink = copy_out(&source.device, sink, progress).await?;
         blocking(WRITING, move || sink.finish()).await?
     };
     blocking(WRITING, move || partial.commit()).await?;
@@ -176,28 +177,22 @@ async fn write_file(
 }
 
 async fn write_difference(
-    (cluster, volume): (&Cluster, &Volume),
+    source: &ExportSource,
     file: File,
     args: &ExportRequest,
     progress: &Progress,
 ) -> Result<u64> {
-    let path = &volume.attach_info().name.path;
-    let to = args.source.snapshot.clone();
-    let header = DiffHeader { from: args.since.clone(), to, size_bytes: volume.info().size_bytes };
-    let mut since = None;
-    if let Some(name) = &args.since {
-        let missing = || fail::not_found(format!("snapshot {path}@{name} not found"));
-        let id = by_id(volume.attach_info().volume.0);
-        since = Some(position_of(&find_snapshot(cluster, &id, name).await?.ok_or_else(missing)?));
-    }
+    let to = args.snapshot.clone();
+    let header =
+        DiffHeader { from: args.since.clone(), to, size_bytes: source.device.info().size_bytes };
     let sink = DiffSink::new(file, shown(&args.target), &header)?;
-    let sink = copy_changes(volume, since, sink, progress).await?;
+    let sink = copy_changes(&source.device, source.since, sink, progress).await?;
     blocking(WRITING, move || sink.finish()).await
 }
 
 /// Copies the volume unless a signal comes first, and returns the bytes of data in the copy.
 pub async fn write_until(
-    (cluster, volume): (&Cluster, &Volume),
+    source: &ExportSource,
     target: Target,
     args: &ExportRequest,
     progress: &Progress,
@@ -205,7 +200,7 @@ pub async fn write_until(
 ) -> Result<u64> {
     let advice = if matches!(target, Target::Device(_)) { IN_PART } else { NOT_MADE };
     tokio::select! {
-        written = write((cluster, volume), target, args, progress) => written,
+        written = write(source, target, args, progress) => written,
         () = signals.wait() => Err(fail::interrupted().followed_by(advice)),
     }
 }

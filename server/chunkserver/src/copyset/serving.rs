@@ -48,6 +48,7 @@ use crate::store::copyset_store::RowReader;
 use crate::store::delta::PageId;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use crate::store::key::{ChunkKey, RowKey, VersionKey, row_of, runs_of};
+use crate::store::layers::LayerTable;
 use crate::store::lookup::ChunkView;
 use crate::store::page_io::PagesRead;
 use crate::store::pages::PageSet;
@@ -97,6 +98,13 @@ impl ReadChain {
     #[must_use]
     pub fn of(epoch: AttachEpoch, chain: &[Ancestor]) -> Self {
         if epoch.0 == 0 { Self::Given(chain.into()) } else { Self::Known }
+    }
+
+    fn resolve(&self, layers: &LayerTable, layer: LayerId) -> Arc<[Ancestor]> {
+        match self {
+            Self::Given(chain) => Arc::clone(chain),
+            Self::Known => layers.chain(layer),
+        }
     }
 }
 
@@ -198,12 +206,17 @@ impl CopysetStore {
         self.process().guests.served();
         self.process().unread.read(header.at.layer);
         self.admit_read(&header.at).map_err(ReadError::Refused)?;
-        let range = ReadRange::of(header);
+        let mut range = ReadRange::of(header);
+        if let Some(hidden @ 1..) = header.thin {
+            let chain = range.chain.resolve(&self.state().layers, range.at.layer);
+            let shown = chain.len().saturating_sub(hidden.into());
+            range.chain = ReadChain::Given(chain[..shown].into());
+        }
         let read = self.read_verified(&range).await;
         // Check again: a concurrent deletion may have left the result incomplete.
         self.admit_read(&header.at).map_err(ReadError::Refused)?;
         let read = read?;
-        let missing = match header.reports_missing {
+        let missing = match header.thin.is_some() {
             true => read.sources.iter().map(|source| *source == PageSource::Absent).collect(),
             false => vec![],
         };
@@ -221,11 +234,7 @@ impl CopysetStore {
         if !state.servable() {
             return Err(ReadError::NotReady);
         }
-        let chain = match chain {
-            ReadChain::Given(chain) => Arc::clone(chain),
-            ReadChain::Known => state.layers.chain(at.layer),
-        };
-        Ok(ChunkView::Layer { at, seq, chain })
+        Ok(ChunkView::Layer { at, seq, chain: chain.resolve(&state.layers, at.layer) })
     }
 
     /// Reads and verifies a range of a chunk. Without a read barrier, use it only on immutable

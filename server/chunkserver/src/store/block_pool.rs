@@ -13,7 +13,7 @@ use super::index;
 use super::key::TABLE_SLAB;
 use super::tuning::StoreTuning;
 use super::write_buffer::{PageBatch, WriteBuffer};
-use crate::limits::BULK_RESERVE_FACTOR;
+use ogee_common::limits::BULK_RESERVE_FACTOR;
 use ogee_disk::{Batch, DataDir, DiskUsage, Durability, MetaStore};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;

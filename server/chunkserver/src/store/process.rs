@@ -105,7 +105,7 @@ impl SpaceState {
             Self::Full
         } else if is_below(
             Self::Low,
-            reserve_bytes.saturating_mul(crate::limits::BULK_RESERVE_FACTOR),
+            reserve_bytes.saturating_mul(ogee_common::limits::BULK_RESERVE_FACTOR),
         ) {
             Self::Low
         } else {

@@ -17,6 +17,8 @@
 //!   copied-up page and wins. A snapshot sees the page as if it had always been there.
 //! - **A copy-up needs no fence, seq or term.** It is idempotent, whoever sends it and however
 //!   late. Two hydrators and a guest's client may copy up concurrently.
+//! - **A complete layer takes no more pages.** Once it is marked as filled, a copy-up succeeds and
+//!   changes nothing. So an old ticket cannot change the snapshots of a shared template.
 //! - **Deleted layers stay deleted.** Each copyset keeps a tombstone and layer ids are never
 //!   reused, so a late copy-up is refused ([`super::LayerRefusal::LayerGone`]).
 //! - **A present page stays present** at every seq that is read. Only `Merge` takes a page
@@ -405,6 +407,9 @@ impl CopysetStore {
     ) -> Result<()> {
         if !header.pages.matches(data) {
             return Err(ChunkStoreError::Entry { index });
+        }
+        if self.state().layers.was_filled(header.layer) {
+            return Ok(());
         }
         let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
         let row = header.pages.row;

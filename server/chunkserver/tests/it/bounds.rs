@@ -79,8 +79,7 @@ fn a_stalled_entry_holds_up_neither_reads_nor_other_copysets_nor_its_own_closing
             let before = store.applied();
             let meanwhile = async move {
                 wait::until_async("the entry to stall", || store.is_stalled()).await;
-                let header =
-                    ReadHeader { at: at(1, 0, 4096), reports_missing: false, chain: vec![] };
+                let header = ReadHeader { at: at(1, 0, 4096), thin: None, chain: vec![] };
                 let read = store.read(&header).await.expect("read").outcome;
                 assert!(matches!(read, ReadOutcome::Data { bytes, .. } if bytes[..] == [7; 4096]));
                 for byte in 0..6 {

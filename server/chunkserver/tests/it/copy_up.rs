@@ -47,7 +47,7 @@ async fn thin(replica: &Replica, seq: u64, pages: std::ops::Range<u32>) -> Vec<O
         epoch: AttachEpoch(0),
         ..at(seq, pages.start * 4096, (pages.end - pages.start) * 4096)
     };
-    let header = ReadHeader { at: location, reports_missing: true, chain: vec![] };
+    let header = ReadHeader { at: location, thin: Some(0), chain: vec![] };
     let answer = replica.store().read(&header).await.expect("read");
     let bytes = replica
         .read_at(seq, pages.start * 4096, (pages.end - pages.start) * 4096)
@@ -234,5 +234,34 @@ fn an_entry_of_a_newer_build_stops_the_replica_until_that_is_upgraded() {
             replica.apply(&write).await;
             assert_eq!(thin(&replica, 1, 0..2).await, [Some(5), Some(2)]);
         }
+    });
+}
+
+#[test]
+fn a_layer_that_is_marked_as_filled_takes_no_more_pages() {
+    run(async {
+        let mut replica = opened().await;
+        replica.apply(&copy_up(0, &[1])).await;
+        replica.apply(&Command::MarkFilled(LAYER)).await;
+        replica.apply(&copy_up(1, &[2])).await;
+        assert_eq!(thin(&replica, 1, 0..2).await, [Some(1), None]);
+    });
+}
+
+#[test]
+fn a_thin_read_sees_neither_the_pages_nor_the_damage_of_hidden_ancestors() {
+    run(async {
+        let mut replica = support::ops::with_pages().await;
+        replica.rot(1, 0).await;
+        replica.apply(&copy_up_to(COPYSET, LayerId(2), 1, &[3])).await;
+        let read = |hidden| ReadHeader {
+            at: LayerHeader { layer: LayerId(3), epoch: AttachEpoch(0), ..at(1, 0, 8192) },
+            thin: Some(hidden),
+            chain: [LayerId(2), LAYER].map(|layer| Ancestor { layer, seq: VolumeSeq(1) }).into(),
+        };
+        let store = replica.store();
+        assert_eq!(store.read(&read(0)).await.expect_err("rot").status(), Status::Corrupt);
+        assert_eq!(store.read(&read(1)).await.expect("read").missing, [true, false]);
+        assert_eq!(store.read(&read(9)).await.expect("read").missing, [true, true]);
     });
 }

@@ -324,7 +324,7 @@ fn rows_that_cannot_matter_are_not_loaded() {
     run(async {
         let versions = (1..=8).map(|seq| VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(seq)));
         let disk = Disk::with(versions, 16, in_one_run).await;
-        let header = ReadHeader { at: at(8, 0, 4096), reports_missing: false, chain: vec![] };
+        let header = ReadHeader { at: at(8, 0, 4096), thin: None, chain: vec![] };
         disk.store.read(&header).await.expect("read");
         assert_eq!(disk.row_loads(), 1, "the newest version hides seven snapshots");
 

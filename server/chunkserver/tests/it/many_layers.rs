@@ -106,7 +106,7 @@ impl Disk {
     }
 
     async fn read(&self, layer: u64) -> Result<Bytes, Status> {
-        let header = ReadHeader { at: reader(layer, 1), reports_missing: false, chain: vec![] };
+        let header = ReadHeader { at: reader(layer, 1), thin: None, chain: vec![] };
         match self.store.read(&header).await.map_err(|e| e.status())?.outcome {
             ReadOutcome::AllZero => Ok(Bytes::new()),
             ReadOutcome::Data { bytes, .. } => Ok(bytes),
@@ -329,7 +329,7 @@ async fn content(replica: &Replica) -> Vec<(VersionKey, Bytes)> {
     let mut found = vec![];
     for version in replica.store().versions().into_iter().filter(|v| v.at.chunk.0 == 0) {
         let at = reader(version.at.layer.0, version.seq.0.max(1));
-        let header = ReadHeader { at, reports_missing: false, chain: vec![] };
+        let header = ReadHeader { at, thin: None, chain: vec![] };
         let bytes = match replica.store().read(&header).await.map(|answer| answer.outcome) {
             Ok(ReadOutcome::AllZero) => Bytes::new(),
             Ok(ReadOutcome::Data { bytes, .. }) => bytes,

@@ -21,7 +21,7 @@ fn delete() -> Command {
 }
 
 fn read_header(at: LayerHeader) -> ReadHeader {
-    ReadHeader { at, reports_missing: false, chain: vec![] }
+    ReadHeader { at, thin: None, chain: vec![] }
 }
 
 /// The byte that the first page is full of, or the refusal.

@@ -374,11 +374,8 @@ fn repairs_race_with_entries_and_checkpoints() {
             let others = [Other(Some(peer))];
             while !stopped.load(Ordering::Relaxed) {
                 for page in 0..4 {
-                    let header = ReadHeader {
-                        at: at(1, page * 4096, 4096),
-                        reports_missing: false,
-                        chain: vec![],
-                    };
+                    let header =
+                        ReadHeader { at: at(1, page * 4096, 4096), thin: None, chain: vec![] };
                     match store.read_or_repair(&header, &others).await {
                         Ok(_) | Err(ReadError::NotReady | ReadError::Refused(_)) => {}
                         Err(other) => panic!("{other:?}"),

@@ -6,8 +6,7 @@
 use super::row::{Counter, SnapshotState, VersionRow, VolumeRow};
 use super::tenants::{self, Amounts};
 use super::{
-    CommandOutcome, CommandRefusal, Step, Tx, backups, host_groups, info, namespace, recovery,
-    snapshots,
+    CommandOutcome, CommandRefusal, Step, Tx, host_groups, info, namespace, recovery, snapshots,
 };
 use crate::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_common::id::VolumeId;
@@ -90,7 +89,12 @@ pub fn run(tx: &mut Tx<'_>, command: &AccessCommand, now_unix_ms: u64) -> Step {
         AccessCommand::Assign { path, add, remove } => assign(tx, path, add, remove)?,
         AccessCommand::Share { path, name, shared } => return share(tx, path, name, *shared),
         AccessCommand::SetTenant { name, quota } => tenants::set(tx, name, *quota)?,
-        AccessCommand::RemoveTenant { name } => tenants::remove(tx, name)?,
+        AccessCommand::RemoveTenant { name } => {
+            for policy in super::policies::of_tenant(tx, name)? {
+                super::policies::delete(tx, policy, now_unix_ms)?;
+            }
+            tenants::remove(tx, name)?
+        }
         AccessCommand::ChangeGroup { group, add, remove } => {
             host_groups::change(tx, group, add, remove)?
         }
@@ -188,8 +192,6 @@ fn share(tx: &mut Tx<'_>, path: &str, name: &str, shared: bool) -> Step {
     if !shared {
         tx.clear::<SharedRow>(&id)?;
     } else if row.state == SnapshotState::Ready {
-        // Every reader could fill its missing pages with anything.
-        backups::refuse_hydrating(tx, row.layer)?;
         tx.put(&id, &SharedRow);
     } else {
         return Err(CommandRefusal::NotReady { name: row.name }.into());

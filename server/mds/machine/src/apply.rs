@@ -13,8 +13,9 @@ use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
     Halt, Step, access, attach, backups, clones, deletion, events, flatten, groups, identity,
-    level, migration, moves, namespace, nodes, options, owners, pools, recovery, replacement,
-    salvage, schedules, service_tasks, snapshots, taking, tasks, tenants, topology, trash, version,
+    level, migration, moves, namespace, nodes, options, origins, owners, policies, pools, recovery,
+    replacement, rounds, salvage, service_tasks, snapshots, taking, tasks, tenants, topology,
+    trash, version,
 };
 use ogee_common::id::PoolId;
 use ogee_common::name::Labels;
@@ -61,7 +62,11 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
         // It replaces all rows, and no quota may stand in its way.
         Command::Recovery(recovery::RecoveryCommand::Install { .. }) => tenants::recount(tx)?,
         _ => {
-            tenants::account(tx, envelope.caller.as_ref().is_some_and(|who| who.role.is_trusted()))?
+            let caller = envelope.caller.as_ref();
+            // A tenant's own operator could keep a staging volume as an extra disk.
+            let is_staging = matches!(envelope.command, Command::StageContent(_))
+                && caller.is_none_or(|who| who.tenant().is_none());
+            tenants::account(tx, caller.is_some_and(|who| who.role.is_trusted()), is_staging)?;
         }
     }
     Ok(outcome)
@@ -108,9 +113,11 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             labels,
             backup,
             placements,
+            parent,
         } => {
             let new = empty_volume(path, size_bytes, create_parents, *options, labels);
-            backups::create(tx, new, pool, backup, placements)
+            let base = parent.map_or(backups::Base::Pool(pool), backups::Base::Snapshot);
+            backups::create(tx, new, base, backup, placements)
         }
         Command::CompleteBackup { layer, salvages } => backups::complete(tx, *layer, *salvages),
         Command::SetLimits { path, changes } => options::set_limits(tx, path, changes),
@@ -138,6 +145,11 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             clones::clone_volume(tx, *snapshot, new, *size_bytes)
         }
         Command::RollbackVolumes { parts } => clones::rollback_all(tx, parts, now_unix_ms),
+        Command::SetOrigin { volume, snapshot, origin } => {
+            origins::set(tx, *volume, *snapshot, origin)
+        }
+        Command::AdoptDisk { volume, disk } => origins::adopt(tx, *volume, *disk, now_unix_ms),
+        Command::StageContent(wanted) => replacement::stage(tx, wanted, now_unix_ms),
         Command::ReplaceContent(wanted) => replacement::replace(tx, wanted, now_unix_ms),
         Command::AttachVolume { volume, applicant, way } => {
             attach::attach(tx, volume.find(tx)?, applicant, *way)
@@ -188,8 +200,11 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         Command::FlattenVolume { path, cancels } => {
             flatten::volume(tx, path, *cancels, now_unix_ms)
         }
-        Command::Schedule(command) => schedules::run(tx, command, now_unix_ms),
-        Command::ServiceTask(command) => service_tasks::run(tx, command, now_unix_ms),
+        Command::Policy(command) => policies::run(tx, command, now_unix_ms),
+        Command::ServiceTask(command) => {
+            let outcome = service_tasks::run(tx, command, now_unix_ms)?;
+            rounds::follow(tx, outcome, now_unix_ms)
+        }
         Command::EndMove { copyset, added } => {
             moves::end_cancelled(tx, *copyset, *added)?;
             events::record_retired(tx, now_unix_ms)

@@ -9,8 +9,8 @@
 
 use super::command::{CommandOutcome, ExpectedHead, Grant};
 use super::row::{
-    AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, LostCopysetRow, SegmentRow,
-    SnapshotState, TaskEffect, TaskKind, VolumeRow,
+    AttachRow, ClusterRow, CopysetRow, LayerRow, LostCopysetRow, SegmentRow, SnapshotState,
+    TaskEffect, TaskKind, VolumeRow,
 };
 use super::{
     CommandRefusal, Step, Tx, info, layers, migration, namespace, owners, snapshots, taking, tasks,
@@ -161,7 +161,7 @@ pub fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step<Grant>
         return grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes);
     };
     let path = namespace::path_of(tx, &volume)?;
-    let (snapshot, row) = snapshots::named(tx, id, &path, name)?;
+    let (snapshot, row) = snapshots::readable(tx, id, &path, name)?;
     if row.state != SnapshotState::Ready {
         return Err(CommandRefusal::NotReady { name: row.name }.into());
     }
@@ -178,7 +178,6 @@ fn grant(
     size_bytes: u64,
 ) -> Step<Grant> {
     let chain = layers::ancestry(tx, &tx.expect(&layer)?)?;
-    let bottom = chain.last().map_or(layer, |parent| parent.layer);
     let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
     Ok(Grant {
         volume: info::volume(tx, id, volume)?,
@@ -189,7 +188,7 @@ fn grant(
         size_bytes,
         ancestry: chain.into_iter().map(|p| (p.layer, p.seq)).collect(),
         cluster: cluster.cluster,
-        backup: tx.get::<BackupRow>(&bottom)?.map(|row| (bottom, row)),
+        backup: super::backups::below(tx, layer)?,
     })
 }
 

@@ -6,89 +6,136 @@
 //!                                  └── the layer goes: so does the row
 //! ```
 //!
-//! The backup row belongs to the volume's first layer. Snapshots, clones and rollbacks have that
-//! layer at the bottom of their ancestry, so they depend on the backup too. Invariants:
-//! - **Every segment that the backup covers is placed when the volume is created**, with seq 0. So
-//!   all descendants use the same copysets and find the copied-up pages. No copyset is added later,
-//!   so no seal, fence or deletion misses one (see [`super::layers`]).
-//! - Only clients that can read backups may attach, and no descendant is flattened. Otherwise a
-//!   page that has not been copied up would read as zeros.
-//! - The hydrator removes the row, idempotently, once the layer has every page with data.
+//! A layer with a backup row is *lazy*. It may have a parent, which may be lazy too. The backup
+//! hides the ancestors, so a reader needs only the backup of its nearest lazy layer. Invariants:
+//! - **Every segment that the backup covers is placed when the layer is created**, by a parent or
+//!   with seq 0. So all descendants use the same copysets and find the copied-up pages. No copyset
+//!   is added later, so no seal, fence or deletion misses one (see [`super::layers`]).
+//! - Only clients that can read backups may attach, and neither the layer nor a descendant is
+//!   flattened. Otherwise a page that has not been copied up would read as the parent's, or as zeros.
+//! - The hydrator removes the row, idempotently, once the layer has every page that differs.
+//! - **A layer is complete only after its ancestors.** Its readers then need no backup at all.
 
 use super::namespace::{self, NewVolume};
-use super::row::{BackupRow, Counter, LayerRow, SegmentRow};
-use super::{CommandOutcome, CommandRefusal, Step, Tx, attach, filled, info, layers};
-use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
+use super::row::{BackupRow, ChildRow, Counter, LayerRow, SegmentRow, SnapshotRow};
+use super::{CommandOutcome, CommandRefusal, Step, Tx, attach, clones, filled, info, layers};
+use ogee_common::id::{CopysetId, LayerId, SegmentIndex, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 
 /// Segments cycle through at most this many placements, which bounds the size of the command.
 pub const PLACEMENTS_MAX: usize = 64;
 
+/// What a lazy volume is created on.
+#[derive(Debug, Clone, Copy)]
+pub enum Base<'a> {
+    /// It has no parent, and lies in the pool of this name.
+    Pool(&'a str),
+    /// It is a clone.
+    Snapshot(VolumeSnapshotId),
+}
+
 /// Creates a volume based on a backup.
 ///
 /// # Errors
-/// As for [`namespace::create`]; `InvalidArgument` for a copyset outside the pool or a backup
-/// larger than the volume; `Unavailable` unless each placement has 64 copysets.
+/// As for [`namespace::create`], [`clones::clone_volume`] and [`put_below`]; `InvalidArgument` for
+/// a backup that is larger than the volume or smaller than the parent.
 pub fn create(
     tx: &mut Tx<'_>,
-    mut new: NewVolume<'_>,
-    pool_name: &str,
+    new: NewVolume<'_>,
+    base: Base<'_>,
     backup: &BackupRow,
     placements: &[Vec<CopysetId>],
 ) -> Step {
-    namespace::check_size(0, new.size_bytes, new.options.sector_bytes)?;
-    new.pool = namespace::pool(tx, pool_name)?;
-    let pool = new.pool;
-    if backup.size_bytes > new.size_bytes {
-        return Err(CommandRefusal::BadSize {
-            sector_bytes: new.options.sector_bytes,
-            size_bytes: new.size_bytes,
-        }
-        .into());
+    let NewVolume { path, size_bytes, .. } = new;
+    let sector_bytes = new.options.sector_bytes;
+    if backup.size_bytes > size_bytes {
+        return Err(CommandRefusal::BadSize { sector_bytes, size_bytes }.into());
     }
-    attach::check_pool(tx, &placements.iter().flatten().copied().collect(), pool)?;
+    match base {
+        Base::Pool(name) => namespace::create(tx, new, name)?,
+        Base::Snapshot(id) => {
+            let parent: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
+            namespace::check_size(parent.size_bytes, backup.size_bytes, sector_bytes)?;
+            clones::clone_volume(tx, id, new, Some(size_bytes))?
+        }
+    };
+    let (id, volume) = namespace::volume(tx, path)?;
+    put_below(tx, volume.layer, backup, placements)?;
+    info::volume_now(tx, id)
+}
+
+/// Makes a layer lazy that this transaction has created. Behind the backup's end, the layer reads
+/// its ancestors without their backups.
+///
+/// # Errors
+/// `InvalidArgument` for a copyset outside the pool; `Unavailable` unless each placement has 64.
+pub fn put_below(
+    tx: &mut Tx<'_>,
+    id: LayerId,
+    backup: &BackupRow,
+    placements: &[Vec<CopysetId>],
+) -> Step<()> {
+    let mut layer: LayerRow = tx.expect(&id)?;
+    attach::check_pool(tx, &placements.iter().flatten().copied().collect(), layer.pool)?;
     if placements.is_empty() || placements.iter().any(|p| p.len() != CHUNKS_PER_SEGMENT as usize) {
         return Err(CommandRefusal::PlanOutdated.into());
     }
     let segments =
         u32::try_from(backup.size_bytes.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
-    let (volume, layer) =
-        namespace::insert(tx, new, |volume| LayerRow { segments, ..layers::first(volume, pool) })?;
-    for (index, copysets) in (0..segments).map(SegmentIndex).zip(placements.iter().cycle()) {
-        tx.put(&(layer, index), &SegmentRow::for_all_children(copysets.clone()));
+    let inherited = layers::placement(tx, id, &layer, SegmentIndex(0), segments)?;
+    let unplaced = (0..segments).map(SegmentIndex).filter(|index| !inherited.contains_key(index));
+    for (index, copysets) in unplaced.zip(placements.iter().cycle()) {
+        tx.put(&(id, index), &SegmentRow::for_all_children(copysets.clone()));
+        layer.segments += 1;
     }
-    tx.put(&layer, backup);
-    info::volume_now(tx, volume)
+    tx.put(&id, &layer);
+    tx.put(&id, backup);
+    Ok(())
 }
 
-/// The bottom layer of `layer`'s chain and its backup. `None` without a backup or if it is gone.
+/// The nearest lazy layer, which may be `layer` itself, and its backup. `None` if `layer` is gone.
 pub fn below(tx: &Tx<'_>, layer: LayerId) -> Step<Option<(LayerId, BackupRow)>> {
-    let Some(bottom) = bottom(tx, layer)? else { return Ok(None) };
-    Ok(tx.get::<BackupRow>(&bottom)?.map(|row| (bottom, row)))
+    match tx.get(&layer)? {
+        Some(backup) => Ok(Some((layer, backup))),
+        None => lazy_ancestor(tx, layer),
+    }
 }
 
-/// A layer's oldest ancestor, or the layer itself if it has no parent. `None` if it is gone.
-pub fn bottom(tx: &Tx<'_>, layer: LayerId) -> Step<Option<LayerId>> {
-    let Some(row) = tx.get::<LayerRow>(&layer)? else { return Ok(None) };
-    Ok(Some(layers::ancestry(tx, &row)?.last().map_or(layer, |parent| parent.layer)))
+/// Like [`below`], but without the layer itself.
+pub fn lazy_ancestor(tx: &Tx<'_>, layer: LayerId) -> Step<Option<(LayerId, BackupRow)>> {
+    let parent = tx.get::<LayerRow>(&layer)?.and_then(|row| row.parent);
+    parent.map_or(Ok(None), |parent| below(tx, parent.layer))
 }
 
-/// Fails with `InUse` if the layer depends on a backup, so that missing pages never read as zeros.
-pub(crate) fn refuse_hydrating(tx: &Tx<'_>, layer: LayerId) -> Step<()> {
+/// The volumes whose heads are this layer or descend from it.
+pub fn heads_above(tx: &Tx<'_>, layer: LayerId) -> Step<Vec<VolumeId>> {
+    let mut volumes = vec![];
+    let mut todo = vec![layer];
+    while let Some(layer) = todo.pop() {
+        volumes.extend(tx.get::<LayerRow>(&layer)?.filter(|row| row.head).map(|row| row.volume));
+        todo.extend(tx.under::<ChildRow>(&layer)?.into_iter().map(|((.., child), _)| child));
+    }
+    Ok(volumes)
+}
+
+/// Fails with `InUse` if the layer depends on a backup.
+pub fn refuse_hydrating(tx: &Tx<'_>, layer: LayerId) -> Step<()> {
     let Some((_, row)) = below(tx, layer)? else { return Ok(()) };
     Err(CommandRefusal::Hydrating { repository: row.repository, backup: row.backup }.into())
 }
 
 /// Records that a layer no longer needs its backup. A no-op if it has none or is gone.
-/// Fails with `PlanOutdated` if a salvage may have taken pages away behind the hydrator's pass.
+/// Fails with `PlanOutdated` if a salvage may have taken pages away behind the hydrator's pass,
+/// and with `InUse` while an ancestor is lazy.
 pub fn complete(tx: &mut Tx<'_>, layer: LayerId, salvages: u64) -> Step {
     if let Some(backup) = tx.get::<BackupRow>(&layer)? {
         if salvages != tx.last_id(Counter::Salvage)? {
             return Err(CommandRefusal::PlanOutdated.into());
         }
+        if let Some(parent) = tx.expect::<LayerRow>(&layer)?.parent {
+            refuse_hydrating(tx, parent.layer)?;
+        }
         filled::mark(tx, layer, backup.size_bytes)?;
-        // A copy-up into a page without data would now change the layer's snapshots.
-        super::access::withdraw(tx, ogee_proto::access::COPY_UP_HOLDERS, false)?;
     }
     tx.delete::<BackupRow>(&layer);
     Ok(CommandOutcome::Done)

@@ -6,8 +6,9 @@ use super::command::{
     decode_answer,
 };
 use super::identity::{Claim, IdentityCommand};
+use super::policies::PolicyCommand;
 use super::pools::PoolCommand;
-use super::row::{Consistency, TABLES, VolumeRow};
+use super::row::{Consistency, PolicyTimer, TABLES, VolumeRow};
 use super::tx::Tx;
 use super::{MdsMachine, SharedRows, Step, attach, namespace};
 use crate::command::RollbackPart;
@@ -18,7 +19,7 @@ use ogee_common::id::{
 };
 use ogee_disk::meta::{MemStore, MetaStore};
 use ogee_proto::Work;
-use ogee_proto::mds::BackupTask;
+use ogee_proto::mds::{BackupTask, Keep, PolicySpec, VolumeFilter};
 use ogee_raft::{ApplyEntry, EntryKind, LogPos};
 use std::sync::Arc;
 
@@ -270,6 +271,26 @@ pub fn snapshot(
 /// The work of backing up one volume.
 pub fn backup_of(path: &str) -> Work {
     Work::Backup(BackupTask { volume: path.into(), ..BackupTask::default() })
+}
+
+/// A policy that backs up all volumes within its reach each night, two at a time.
+pub fn policy(name: &str) -> PolicySpec {
+    PolicySpec {
+        name: name.into(),
+        filter: Some(VolumeFilter::default()),
+        cron: "0 2 * * *".into(),
+        zone: "UTC".into(),
+        keep_backups: Some(Keep { last: 3, ..Keep::default() }),
+        repository: "main".into(),
+        parallel: 2,
+        ..PolicySpec::default()
+    }
+}
+
+/// Creates a policy that is due at once.
+pub fn create_policy(spec: PolicySpec) -> Command {
+    let timer = PolicyTimer { set_unix_ms: 0, due_unix_ms: 1 };
+    Command::Policy(PolicyCommand::Create { spec: Box::new(spec), timer })
 }
 
 /// A client without an owner.

@@ -8,22 +8,23 @@ use super::attach::{Applicant, AttachWay};
 use super::identity::IdentityCommand;
 use super::namespace::VolumeSelector;
 use super::nodes::NodeCommand;
+use super::origins::OriginRow;
+use super::policies::PolicyCommand;
 use super::pools::PoolCommand;
 use super::recovery::RecoveryCommand;
 use super::row::{
     BackupRow, Consistency, MetadataVersion, OutReason, ServiceTaskRow, VolumeOptionsRow,
 };
 use super::salvage::SalvageCommand;
-use super::schedules::ScheduleCommand;
 use super::service_tasks::ServiceTaskCommand;
 use super::trash::TrashCommand;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex, ServiceTaskId,
-    SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, LayerId, PolicyId, PoolId, ReplicaId, SegmentIndex,
+    ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::name::Labels;
-use ogee_common::owner::Owner;
+use ogee_common::owner::{DiskId, Origin, Owner};
 use ogee_common::qos::LimitChanges;
 use serde::{Deserialize, Serialize};
 
@@ -175,8 +176,8 @@ pub enum Command {
     SetLimits { path: String, changes: LimitChanges },
     /// See [`super::service_tasks`].
     ServiceTask(ServiceTaskCommand),
-    /// See [`super::schedules`].
-    Schedule(ScheduleCommand),
+    /// See [`super::policies`].
+    Policy(PolicyCommand),
     /// Creates a volume based on a backup.
     CreateLazyVolume {
         path: String,
@@ -188,6 +189,8 @@ pub enum Command {
         backup: BackupRow,
         /// The volume's segments cycle through these placements.
         placements: Vec<Vec<CopysetId>>,
+        /// Makes it a clone, with this snapshot's pool and sector size.
+        parent: Option<VolumeSnapshotId>,
     },
     /// A layer no longer needs its backup, if the counter of `salvages` still has this value.
     CompleteBackup { layer: LayerId, salvages: u64 },
@@ -240,6 +243,12 @@ pub enum Command {
     HandOverVolume { path: String, to: Option<Owner>, only_if_free: bool },
     /// See [`super::replacement`].
     ReplaceContent(super::replacement::Replacement),
+    /// Makes the source of a replacement.
+    StageContent(super::replacement::StagedContent),
+    /// See [`super::origins::set`].
+    SetOrigin { volume: VolumeId, snapshot: VolumeSnapshotId, origin: Origin },
+    /// See [`super::origins::adopt`].
+    AdoptDisk { volume: VolumeId, disk: DiskId },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -267,6 +276,8 @@ pub enum CommandOutcome {
     MdsNode(u32),
     /// Each volume as it is now, and the name that its former content has in the trash.
     RolledBack(Vec<(VolumeInfo, Option<String>)>),
+    /// The policy that was made or changed.
+    Policy(PolicyId),
 }
 
 /// A volume as callers see it.
@@ -296,6 +307,7 @@ pub struct VolumeInfo {
     pub attached_by: Option<String>,
     pub depth: u32,
     pub pool: PoolId,
+    pub origin: Option<OriginRow>,
 }
 
 /// A snapshot as callers see it.
@@ -320,6 +332,9 @@ pub struct SnapshotInfo {
     pub labels: Labels,
     /// The last path of its volume, if that is deleted.
     pub deleted_volume: Option<String>,
+    pub origin: Option<OriginRow>,
+    /// The disk id that its volume has adopted.
+    pub volume_adopted: Option<DiskId>,
     /// As in a disk id.
     pub cluster: u64,
 }

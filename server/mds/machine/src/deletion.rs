@@ -10,12 +10,14 @@
 //! a volume row, and every volume row has a head; that of a purged volume is empty. A purged volume
 //! has at least one snapshot, which may be hidden.
 
+use super::origins::{LIVE, OriginRow};
 use super::row::{
     Counter, DeletedSnapshotRow, DeletedVolumeRow, DirectoryRow, PurgedVolumeRow, Retention,
     SnapshotNameRow, TrashTimeRow, VolumeOptionsRow, VolumeRow,
 };
 use super::{CommandOutcome, Step, Tx, info, layers, namespace, snapshots, taking};
 use ogee_common::id::{DirectoryId, LayerId, VolumeId};
+use ogee_common::name::{id_text, policy_of_snapshot};
 
 /// The folder of deleted volumes. No path resolves to it.
 const DELETED: DirectoryId = DirectoryId(0);
@@ -56,6 +58,7 @@ pub fn delete(tx: &mut Tx<'_>, path: &str, takes: bool, retention: Option<Retent
 /// Frees all of a deleted volume that no snapshot and no clone needs. Its snapshots that entered
 /// the trash before `order` go with it.
 pub fn purge(tx: &mut Tx<'_>, id: VolumeId, order: u64) -> Step<()> {
+    delete_policy_snapshots(tx, id)?;
     for (_, SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
         if tx.get::<DeletedSnapshotRow>(&snapshot)?.is_some_and(|row| row.retention.order < order) {
             tx.delete::<DeletedSnapshotRow>(&snapshot);
@@ -78,6 +81,17 @@ pub fn purge(tx: &mut Tx<'_>, id: VolumeId, order: u64) -> Step<()> {
     Ok(())
 }
 
+/// Policies cover no deleted volume, so nothing else would ever delete these. One that somebody has
+/// shared stays.
+fn delete_policy_snapshots(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
+    for ((_, name), SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
+        if policy_of_snapshot(&name).is_some() && !tx.has::<super::access::SharedRow>(&snapshot)? {
+            snapshots::delete(tx, &id_text(id.0), &name)?;
+        }
+    }
+    Ok(())
+}
+
 /// Removes the rows of a purged volume if its last snapshot is gone.
 pub(crate) fn forget_if_unused(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     if !tx.has::<PurgedVolumeRow>(&id)? || tx.has_under::<SnapshotNameRow>(&id)? {
@@ -93,6 +107,8 @@ pub(crate) fn forget_if_unused(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
 pub(crate) fn forget(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     tx.delete::<VolumeRow>(&id);
     tx.delete::<VolumeOptionsRow>(&id);
+    tx.clear::<OriginRow>(&(id, LIVE))?;
+    tx.clear::<super::row::ProtectionRow>(&id)?;
     tx.clear::<super::access::VolumeAccessRow>(&id)?;
     Ok(tx.clear::<TrashTimeRow>(&id)?)
 }

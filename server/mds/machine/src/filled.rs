@@ -1,11 +1,11 @@
 //! Remembers which layers a restore or an import has filled, so that a salvage never shows their
 //! lost pages as zeros (`docs/internals/salvage.md`).
 //!
-//! Invariants: a copyset gets its mark only after it has all pages. The row belongs to the bottom
-//! layer of a chain, and a flatten copies it.
+//! Invariants: a copyset gets its mark only after it has all pages. A layer is marked after its
+//! ancestors are complete, so the nearest row speaks for a whole chain. A flatten copies that one.
 
-use super::row::{BackupRow, FilledRow, LayerRow, TaskEffect, TaskKind};
-use super::{Step, Tx, attach, layers, tasks};
+use super::row::{FilledRow, LayerRow, TaskEffect, TaskKind};
+use super::{Step, Tx, attach, backups, layers, tasks};
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
 
 /// Records that the copysets of a layer have all data in its first `size_bytes`.
@@ -19,12 +19,18 @@ pub(crate) fn mark(tx: &mut Tx<'_>, layer: LayerId, size_bytes: u64) -> Step<()>
 /// Like [`mark`], for a writer. Fails with `Fenced` if a salvage has ended its attach meanwhile.
 pub(crate) fn mark_head(tx: &mut Tx<'_>, volume: VolumeId, epoch: AttachEpoch) -> Step<()> {
     let row = attach::current(tx, volume, epoch)?;
-    let reads_through =
-        tx.expect::<LayerRow>(&row.layer)?.parent.is_some() || tx.has::<BackupRow>(&row.layer)?;
-    if reads_through || tx.has::<FilledRow>(&row.layer)? {
+    if backups::below(tx, row.layer)?.is_some() || tx.has::<FilledRow>(&row.layer)? {
         return Ok(());
     }
     mark(tx, row.layer, row.size_bytes)
+}
+
+/// The row of a layer, or else of its nearest ancestor that has one.
+pub fn nearest(tx: &Tx<'_>, layer: LayerId) -> Step<Option<FilledRow>> {
+    match (tx.get(&layer)?, tx.expect::<LayerRow>(&layer)?.parent) {
+        (None, Some(parent)) => nearest(tx, parent.layer),
+        (row, _) => Ok(row),
+    }
 }
 
 /// Whether no copyset has yet to record a mark of this volume.

@@ -18,10 +18,12 @@
 //! - Requesting a flatten that is running or done succeeds.
 
 use super::row::{
-    FilledRow, FlattenRow, FormerAncestryRow, LayerRow, LayerSnapshotRow, SegmentRow, TaskEffect,
-    TaskKind, TaskRow, TaskTodoRow, VolumeRow,
+    FlattenRow, FormerAncestryRow, LayerRow, LayerSnapshotRow, SegmentRow, SnapshotNameRow,
+    SnapshotRow, TaskEffect, TaskKind, TaskRow, TaskTodoRow, VolumeRow,
 };
-use super::{CommandOutcome, CommandRefusal, Step, Tx, backups, info, layers, namespace, tasks};
+use super::{
+    CommandOutcome, CommandRefusal, Step, Tx, backups, filled, info, layers, namespace, tasks,
+};
 use crate::limits::FLATTEN_DEPTH;
 use ogee_common::id::{LayerId, SegmentIndex, VolumeId};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
@@ -31,17 +33,32 @@ use std::collections::BTreeSet;
 /// tasks must not starve.
 pub(crate) const FLATTENS_MAX: usize = 16;
 
-/// The layers that a volume's flatten covers: its head, and its first layer. After a rollback these
-/// differ, and the older snapshots would still read through the volume's source.
-fn layers_of(volume: &VolumeRow) -> BTreeSet<LayerId> {
-    BTreeSet::from([volume.first_layer, volume.layer])
+/// The layers that a volume's flatten covers: its head, and those that lie on another volume. After
+/// a rollback these differ, and the older snapshots would still read through the volume's source.
+fn layers_of(tx: &Tx<'_>, id: VolumeId, volume: &VolumeRow) -> Step<BTreeSet<LayerId>> {
+    let mut covered = BTreeSet::from([volume.layer]);
+    if volume.layer == volume.first_layer {
+        return Ok(covered);
+    }
+    let mut older = BTreeSet::new();
+    for (_, SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
+        older.insert(tx.expect::<SnapshotRow>(&snapshot)?.layer);
+    }
+    for layer in older {
+        if let Some(parent) = tx.expect::<LayerRow>(&layer)?.parent
+            && tx.expect::<LayerRow>(&parent.layer)?.volume != id
+        {
+            covered.insert(layer);
+        }
+    }
+    Ok(covered)
 }
 
 /// Starts or cancels flattening a volume. Fails with `NotFound`, with `Limit` if too many
 /// are running, or with `InUse` while the volume depends on a backup.
 pub fn volume(tx: &mut Tx<'_>, path: &str, cancels: bool, now_unix_ms: u64) -> Step {
     let (id, row) = namespace::volume(tx, path)?;
-    for layer in layers_of(&row) {
+    for layer in layers_of(tx, id, &row)? {
         if cancels {
             cancel(tx, layer)?;
         } else {
@@ -117,7 +134,7 @@ pub fn finish(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     // A salvage repeats the flatten. It may have missed that of a deleted ancestor too.
     let mut chain = layers::ancestry(tx, &layer)?;
     let bottom = chain.last().unwrap_or(&parent).layer;
-    if let Some(filled) = tx.get::<FilledRow>(&bottom)? {
+    if let Some(filled) = filled::nearest(tx, id)? {
         tx.put(&id, &filled);
     }
     if let Some(FormerAncestryRow(below)) = tx.get(&bottom)? {
@@ -144,7 +161,10 @@ pub struct FlattenProgress {
 pub fn progress(tx: &Tx<'_>, id: VolumeId) -> Step<FlattenProgress> {
     let volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     let mut progress = FlattenProgress::default();
-    for layer in layers_of(&volume) {
+    if tx.scan::<FlattenRow>(&(), None, 1)?.is_empty() {
+        return Ok(progress);
+    }
+    for layer in layers_of(tx, id, &volume)? {
         let Some(row) = tx.get::<FlattenRow>(&layer)? else { continue };
         let remaining = tx.get::<TaskRow>(&row.task)?.map_or(0, |t| t.remaining);
         progress.done += row.total.saturating_sub(remaining);

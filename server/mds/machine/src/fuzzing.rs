@@ -4,8 +4,8 @@
 use crate::command::{Envelope, decode_answer, encode_answer};
 use crate::row::{
     BackupRow, ChunkserverRow, CopysetRow, DirectoryRow, EntryRow, LayerRow, MdsNodeRow, MoveRow,
-    PoolRow, Row, ScheduleRow, SegmentRow, ServiceTaskRow, SnapshotRow, VolumeOptionsRow,
-    VolumeRow,
+    PolicyProgressRow, PolicyRow, PoolRow, Row, SegmentRow, ServiceTaskRow, SnapshotRow,
+    VolumeOptionsRow, VolumeRow,
 };
 use crate::tx::{decode_row, encode_row};
 
@@ -38,7 +38,8 @@ pub fn mds_records(data: &[u8]) {
     row::<MoveRow>(data);
     row::<VolumeOptionsRow>(data);
     row::<ServiceTaskRow>(data);
-    row::<ScheduleRow>(data);
+    row::<PolicyRow>(data);
+    row::<PolicyProgressRow>(data);
     row::<BackupRow>(data);
     row::<MdsNodeRow>(data);
 }

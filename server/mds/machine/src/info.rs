@@ -8,7 +8,7 @@ use super::row::{
     EntryRow, GroupedRow, LayerRow, LayerSnapshotRow, PoolRow, SnapshotNameRow, SnapshotRow,
     SnapshotState, VolumeOptionsRow, VolumeRow,
 };
-use super::{Step, Tx, namespace, options};
+use super::{Step, Tx, namespace, options, origins};
 use ogee_common::id::{DirectoryId, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::owner::cluster_prefix;
 use std::collections::HashMap;
@@ -75,18 +75,22 @@ fn volume_at(
         attached_by: row.attached.as_ref().map(|a| a.description.clone()),
         depth: depth(tx, &layer, depths)?,
         pool: row.pool,
+        origin: tx.get(&(id, origins::LIVE))?,
     })
 }
 
-fn cluster(tx: &Tx<'_>) -> Step<u64> {
+/// The cluster, as in a disk id.
+pub fn cluster(tx: &Tx<'_>) -> Step<u64> {
     Ok(tx.get::<super::row::ClusterRow>(&())?.map_or(0, |row| cluster_prefix(row.cluster)))
 }
 
 /// The snapshot of another volume that this one reads through: its present name, and its ids.
 fn parent(tx: &Tx<'_>, row: &VolumeRow) -> Step<Option<(String, (VolumeId, VolumeSnapshotId))>> {
-    let Some(parent) = tx.get::<LayerRow>(&row.first_layer)?.and_then(|layer| layer.parent) else {
-        return Ok(None);
-    };
+    let mut parent = tx.get::<LayerRow>(&row.first_layer)?.and_then(|layer| layer.parent);
+    if parent.is_none() && row.layer != row.first_layer {
+        parent = super::layers::cloned_from(tx, row.layer)?;
+    }
+    let Some(parent) = parent else { return Ok(None) };
     let LayerSnapshotRow(id) = tx.expect(&(parent.layer, parent.seq))?;
     let SnapshotRow { volume, name, hidden, .. } = tx.expect(&id)?;
     let path = namespace::selector_of(tx, volume, &tx.expect(&volume)?)?;
@@ -115,6 +119,8 @@ pub fn snapshot(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<Sn
         confirming: row.state == SnapshotState::Confirming,
         clones: row.clones,
         consistency: row.consistency,
+        origin: tx.get(&(row.volume, id))?,
+        volume_adopted: origins::adopted(tx, row.volume, origins::LIVE)?,
         shared: tx.has::<super::access::SharedRow>(&id)?,
         group: grouped.map(|row| row.group),
         group_size: grouped.map_or(0, |row| row.size),

@@ -3,8 +3,8 @@
 //! rejected, never truncated.
 
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
-    ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PolicyId, PoolId, ReplicaId,
+    SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 
 pub trait KeyPart: Sized {
@@ -56,7 +56,7 @@ macro_rules! ids {
 }
 
 integers!(u8, u32, u64);
-ids!(ChunkserverId, CopysetId, PoolId, ReplicaId, ServiceTaskId);
+ids!(ChunkserverId, CopysetId, PolicyId, PoolId, ReplicaId, ServiceTaskId);
 ids!(AttachEpoch, DirectoryId, VolumeId, VolumeSnapshotId, SnapshotGroupId);
 ids!(LayerId, SegmentIndex, VolumeSeq);
 

@@ -44,6 +44,19 @@ pub fn ancestry(tx: &Tx<'_>, layer: &LayerRow) -> Step<Vec<ParentRef>> {
     Ok(chain)
 }
 
+/// The nearest ancestor that belongs to another volume.
+pub fn cloned_from(tx: &Tx<'_>, id: LayerId) -> Step<Option<ParentRef>> {
+    let Some(mut layer) = tx.get::<LayerRow>(&id)? else { return Ok(None) };
+    while let Some(parent) = layer.parent {
+        let below: LayerRow = tx.expect(&parent.layer)?;
+        if below.volume != layer.volume {
+            return Ok(Some(parent));
+        }
+        layer = below;
+    }
+    Ok(None)
+}
+
 /// The layer's current number of ancestors.
 pub fn depth(tx: &Tx<'_>, layer: &LayerRow) -> Step<u32> {
     Ok(u32::try_from(ancestry(tx, layer)?.len()).expect("a depth is bounded"))
@@ -238,6 +251,20 @@ pub(crate) fn join_parent(
     *children_count(&mut snapshot, volume) += 1;
     tx.put(&(parent.layer, parent.seq, child), &ChildRow);
     snapshots::put(tx, id, &snapshot)
+}
+
+/// Gives a layer without snapshots to another volume.
+pub(crate) fn change_volume(tx: &mut Tx<'_>, id: LayerId, volume: VolumeId) -> Step<()> {
+    let layer: LayerRow = tx.expect(&id)?;
+    if let Some(parent) = layer.parent {
+        let LayerSnapshotRow(below) = tx.expect(&(parent.layer, parent.seq))?;
+        let mut snapshot: SnapshotRow = tx.expect(&below)?;
+        *children_count(&mut snapshot, layer.volume) -= 1;
+        *children_count(&mut snapshot, volume) += 1;
+        tx.put(&below, &snapshot);
+    }
+    tx.put(&id, &LayerRow { volume, ..layer });
+    Ok(())
 }
 
 /// Releases a child's reference to its parent snapshot. The last reference deletes a hidden

@@ -57,6 +57,9 @@ pub const fn needed(command: &Command) -> u32 {
         | C::CloneVolume { .. }
         | C::RollbackVolumes { .. }
         | C::ReplaceContent(_)
+        | C::StageContent(_)
+        | C::SetOrigin { .. }
+        | C::AdoptDisk { .. }
         | C::SetLabels { .. }
         | C::Access(_)
         | C::AttachVolume { .. }
@@ -81,7 +84,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::FlattenVolume { .. }
         | C::SetLimits { .. }
         | C::ServiceTask(_)
-        | C::Schedule(_)
+        | C::Policy(_)
         | C::CreateLazyVolume { .. }
         | C::CompleteBackup { .. }
         | C::BeginLead { .. }

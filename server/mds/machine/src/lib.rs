@@ -19,7 +19,8 @@
 //! | `attach` | epochs, segments |
 //! | `taking` | deleting a volume that is attached |
 //! | `tasks` | work for copysets |
-//! | `service_tasks`, `schedules` | one-off and periodic work for daemons such as snapclone |
+//! | `service_tasks` | work for daemons such as snapclone |
+//! | `policies`, `rounds` | periodic snapshots and backups |
 //! | `topology`, `pools` | chunkservers, pools, copysets, replica ids |
 //! | `salvage` | chunkservers that are lost for good, and copysets that went back in time |
 //! | `level` | what may be used during a rolling upgrade |
@@ -61,15 +62,17 @@ pub mod moves;
 pub mod namespace;
 pub mod nodes;
 pub mod options;
+pub mod origins;
 pub mod owners;
+pub mod policies;
 pub mod pools;
 pub mod recovery;
 pub mod refusal;
 pub mod replacement;
 pub mod resident;
+pub mod rounds;
 pub mod row;
 pub mod salvage;
-pub mod schedules;
 pub mod service_tasks;
 pub mod snapshots;
 pub mod taking;

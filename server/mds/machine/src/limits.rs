@@ -7,9 +7,7 @@ pub const LABELS_MAX: usize = 32;
 pub(crate) const FLATTEN_DEPTH: u32 = 32;
 /// Hosts to which one volume can be assigned.
 pub const HOSTS_PER_VOLUME_MAX: usize = 64;
-/// Maximum number of unfinished service tasks. Claiming a task scans all of them.
-pub const SERVICE_TASKS_OPEN_MAX: usize = 1024;
-/// Finished service tasks that are kept, with their keys. The oldest are dropped first.
-pub const SERVICE_TASKS_KEPT_MAX: usize = 1024;
-/// Schedules of service tasks: the leader looks at all of them every second.
-pub const SCHEDULES_MAX: usize = 1024;
+/// Maximum number of unfinished service tasks in one lane. Policies have limits of their own.
+pub const SERVICE_TASKS_OPEN_MAX: u64 = 100_000;
+/// Finished service tasks that each lane keeps, with their keys. The oldest are dropped first.
+pub const SERVICE_TASKS_KEPT_MAX: u64 = 1024;

@@ -7,11 +7,12 @@
 use super::row::{
     Counter, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow, VolumeOptionsRow, VolumeRow,
 };
-use super::{Halt, Step, Tx, info, layers, options, unless_refused};
+use super::{Halt, Step, Tx, info, layers, options, origins, unless_refused};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq};
 use ogee_common::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::{Labels, id_text, parse_id};
+use ogee_common::owner::DiskId;
 use serde::{Deserialize, Serialize};
 
 /// The root folder. It has no row.
@@ -56,7 +57,7 @@ fn subfolder(tx: &Tx<'_>, at: DirectoryId, parts: &[&str], depth: usize) -> Step
 /// The folder and name for a volume at `path`. With `create_parents`, creates missing folders.
 /// Refuses a path that is taken.
 fn free_name(tx: &mut Tx<'_>, path: &str, create_parents: bool) -> Step<(DirectoryId, String)> {
-    if parse_id(path).is_some() {
+    if path.contains(':') {
         return Err(CommandRefusal::IdAsName.into());
     }
     let (parents, name) = split(path);
@@ -83,10 +84,18 @@ pub fn volume(tx: &Tx<'_>, path: &str) -> Step<(VolumeId, VolumeRow)> {
     if row.is_deleted() { Err(CommandRefusal::VolumeGone.into()) } else { Ok((id, row)) }
 }
 
+/// The volume number that `id:N` or `disk:ID` means; `None` for a real path. Fails with `NotFound`
+/// for a disk of another cluster.
+pub fn id_in(tx: &Tx<'_>, path: &str) -> Step<Option<VolumeId>> {
+    let Some(disk) = DiskId::from_path(path) else { return Ok(parse_id(path).map(VolumeId)) };
+    let foreign = CommandRefusal::OtherCluster { wanted: disk.cluster, found: info::cluster(tx)? };
+    Ok(Some(origins::native(tx, disk)?.ok_or(foreign)?.volume))
+}
+
 /// Like [`volume`], for calls about existing snapshots, which may have outlived it.
 pub fn volume_even_if_deleted(tx: &Tx<'_>, path: &str) -> Step<(VolumeId, VolumeRow)> {
     let missing = || CommandRefusal::NoSuchVolume { path: path.to_owned() };
-    if let Some(id) = parse_id(path).map(VolumeId) {
+    if let Some(id) = id_in(tx, path)? {
         return Ok((id, tx.get(&id)?.ok_or_else(missing)?));
     }
     let (parents, name) = split(path);
@@ -246,7 +255,7 @@ pub fn name_again(tx: &mut Tx<'_>, id: VolumeId, path: &str, create_parents: boo
 pub fn rename(tx: &mut Tx<'_>, path: &str, new_path: &str, create_parents: bool) -> Step {
     let (id, row) = volume(tx, path)?;
     // A rename by id that is repeated finds its work done.
-    if parse_id(path).is_none() || path_of(tx, &row)? != new_path {
+    if id_in(tx, path)?.is_none() || path_of(tx, &row)? != new_path {
         name_again(tx, id, new_path, create_parents)?;
         forget_name(tx, &row);
     }

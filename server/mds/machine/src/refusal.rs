@@ -6,13 +6,13 @@
 //! service's `CallError`.
 
 use crate::flatten::FLATTENS_MAX;
-use crate::limits::{HOSTS_PER_VOLUME_MAX, LABELS_MAX, SCHEDULES_MAX, SERVICE_TASKS_OPEN_MAX};
+use crate::limits::{HOSTS_PER_VOLUME_MAX, LABELS_MAX, SERVICE_TASKS_OPEN_MAX};
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, ServiceTaskId,
     VolumeSeq,
 };
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, MDS_NODES_MAX};
-use ogee_common::owner::Owner;
+use ogee_common::owner::{DiskId, Owner};
 use ogee_common::size::ByteLen;
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Serialize};
@@ -144,10 +144,14 @@ pub enum CommandRefusal {
     ServiceTaskTaken(ServiceTaskId),
     #[error("nobody wished {0} to be cancelled")]
     ServiceTaskNotCancelled(ServiceTaskId),
-    #[error("there is no schedule {name:?}; see: ogee backup schedule ls")]
-    NoSuchSchedule { name: String },
-    #[error("there are {SCHEDULES_MAX} schedules already")]
-    TooManySchedules,
+    #[error("there is no policy {name:?}; see: ogee policy ls")]
+    NoSuchPolicy { name: String },
+    #[error("policy {name:?} exists already; choose another name, or see: ogee policy show {name}")]
+    PolicyTaken { name: String },
+    #[error("somebody else has changed the policy meanwhile; look at it, and try again")]
+    PolicyChanged,
+    #[error("a policy named TENANT/NAME keeps its tenant, and covers only that tenant's volumes")]
+    PolicyChangesTenant,
     #[error(
         "it still depends on backup {backup:016x} of repository {repository:?}; wait until its hydrate task is done: ogee task ls"
     )]
@@ -204,7 +208,10 @@ pub enum CommandRefusal {
     StaleGuest,
     #[error("this client does not have the volume attached any more")]
     NotAttached,
-    #[error("the disk belongs to cluster {wanted:016x}, and this is cluster {found:016x}")]
+    #[error(
+        "the disk belongs to cluster {wanted:016x}, and this is cluster {found:016x}; check --mds, \
+         or if it was restored here, see: ogee volume adopt --help"
+    )]
     OtherCluster { wanted: u64, found: u64 },
     #[error("the new content in {path:?} {why}")]
     UnfitContent { path: String, why: String },
@@ -220,6 +227,8 @@ pub enum CommandRefusal {
          run: systemctl reload ogee-host"
     )]
     UnknownBoot,
+    #[error("the volume cannot get disk id {disk}: {why}")]
+    CannotAdopt { disk: DiskId, why: String },
 }
 
 /// Joins names, and marks that there are `more`.
@@ -246,7 +255,7 @@ impl CommandRefusal {
             | Self::NoSuchChunkserver(_)
             | Self::NoSuchPool { .. }
             | Self::NoSuchServiceTask(_)
-            | Self::NoSuchSchedule { .. }
+            | Self::NoSuchPolicy { .. }
             | Self::NoSuchMdsNode(_)
             | Self::NotInTrash
             | Self::OtherCluster { .. }
@@ -257,9 +266,11 @@ impl CommandRefusal {
             Self::PathTaken { .. }
             | Self::SnapshotTaken { .. }
             | Self::PoolTaken { .. }
+            | Self::PolicyTaken { .. }
             | Self::ServiceTaskKeyTaken(_) => Kind::AlreadyExists,
             Self::PoolNotNamed
             | Self::IdAsName
+            | Self::PolicyChangesTenant
             | Self::UnfitContent { .. }
             | Self::LeavesTenant(_)
             | Self::FewerCopysets { .. }
@@ -290,7 +301,9 @@ impl CommandRefusal {
             | Self::ReplicaNeeded { .. }
             | Self::LastMdsNode(_)
             | Self::TenantInUse(_)
+            | Self::PolicyChanged
             | Self::Owned { .. }
+            | Self::CannotAdopt { .. }
             | Self::ChunkserverInUse { .. } => Kind::InUse,
             Self::Denied { .. } => Kind::Denied,
             Self::TooDeep { .. }
@@ -300,7 +313,6 @@ impl CommandRefusal {
             | Self::OverQuota { .. }
             | Self::TooManyFlattens
             | Self::TooManyServiceTasks
-            | Self::TooManySchedules
             | Self::TooManyMdsNodes => Kind::Limit,
             Self::WrongCluster
             | Self::WrongIdentity(_)

@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, OnceLock};
 
-/// The tables that heartbeats read. They grow with disks and pending work, not with volumes.
+/// The tables that heartbeats and workers read. They grow with disks and pending work, not with
+/// volumes. In the store, a scan of a queue would pass the tombstone of every ended task.
 const TABLES: &[Table] = &[
     ChunkserverRow::TABLE,
     LostChunkserverRow::TABLE,
@@ -27,10 +28,12 @@ const TABLES: &[Table] = &[
     row::LeadRow::TABLE,
     row::LevelRow::TABLE,
     row::MoveRow::TABLE,
+    row::OpenServiceTaskRow::TABLE,
     row::OutRow::TABLE,
     row::OutdatedRow::TABLE,
     row::PoolNameRow::TABLE,
     row::PoolRow::TABLE,
+    row::QueuedTaskRow::TABLE,
     row::RecoveryRow::TABLE,
     row::SalvageRow::TABLE,
     row::TaskRow::TABLE,

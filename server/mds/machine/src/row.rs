@@ -6,22 +6,28 @@
 //! golden bytes in `tests/golden/rows.txt` pin every row. Invariants that span rows are documented
 //! in the modules that change them.
 
+mod policies;
 mod service_tasks;
 
+pub use policies::{
+    LastTurn, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Round,
+    RoundFailure, RoundPageRow, RoundTask, SiteTasksRow, VolumeGroup,
+};
 pub use service_tasks::{
-    EndedServiceTaskRow, OpenServiceTaskRow, ScheduleRow, ServiceTaskKeyRow, ServiceTaskRow,
-    ServiceTaskState,
+    EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskKeyRow,
+    ServiceTaskRow, ServiceTaskState,
 };
 
 use super::access::{MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow};
 use super::events::{EventRow, OpenProblemsRow};
 use super::host_groups::HostGroupsRow;
 use super::key::KeyPart;
+use super::origins::{AdopterRow, OriginRow};
 use super::tenants::TenantRow;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
-    ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PolicyId, PoolId, ReplicaId,
+    SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::Labels;
@@ -85,9 +91,8 @@ tables! {
     VolumeOptionsRow = 29 "volume options" key VolumeId,
     ServiceTaskRow = 32 "service tasks" key ServiceTaskId,
     OpenServiceTaskRow = 33 "open service tasks" key ServiceTaskId,
-    EndedServiceTaskRow = 34 "ended service tasks" key u64,
+    EndedServiceTaskRow = 34 "ended service tasks" key (u8, u64),
     ServiceTaskKeyRow = 35 "service tasks by key" key [u8; 16],
-    ScheduleRow = 36 "schedules" key String,
     BackupRow = 37 "backups below layers" key LayerId,
     LeadRow = 38 "leads" key u64,
     VersionRow = 39 "version" key (),
@@ -121,6 +126,17 @@ tables! {
     UsedInvitationRow = 94 "used invitations" key String,
     WithdrawalRow = 95 "withdrawals" key String,
     HostGroupsRow = 96 "groups of hosts" key String,
+    LaneRow = 100 "lanes of service tasks" key u8,
+    QueuedTaskRow = 101 "queues of service tasks" key String,
+    PolicyRow = 102 "policies" key PolicyId,
+    PolicyNameRow = 103 "policies by name" key String,
+    PolicyProgressRow = 104 "progress of policies" key PolicyId,
+    RoundPageRow = 105 "groups of rounds" key (PolicyId, u32),
+    SiteTasksRow = 106 "site tasks" key String,
+    ProtectionRow = 107 "protection of volumes" key VolumeId,
+    OriginRow = 110 "origins" key (VolumeId, VolumeSnapshotId),
+    AdopterRow = 111 "adopted disk ids" key String,
+    TemporaryRow = 112 "temporary snapshots" key VolumeSnapshotId,
 }
 
 /// How far the log is applied. Written in the batch of every entry.
@@ -160,8 +176,7 @@ pub enum Counter {
     Request = 10,
     SnapshotGroup = 11,
     ServiceTask = 16,
-    /// Position in the order in which service tasks ended.
-    EndedServiceTask = 17,
+    Policy = 100,
     /// Position in the order in which items entered the trash.
     Trashed = 80,
     /// Numbers of MDS nodes: never reused (INV).
@@ -203,7 +218,8 @@ pub struct VolumeRow {
     /// The head layer.
     pub layer: LayerId,
     pub created_unix_ms: u64,
-    /// Its first layer, which may be gone. No other one can have a parent in another volume.
+    /// Its first layer, which may be gone. Only a restore in place gives another one a parent in
+    /// another volume.
     pub first_layer: LayerId,
     pub labels: Labels,
     /// Snapshots with a visible name.
@@ -427,6 +443,13 @@ pub struct ChildRow;
 /// A snapshot that the leader must settle: it is confirming, or hidden without a child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnsettledRow;
+
+/// A snapshot that the leader deletes once its backup has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemporaryRow {
+    /// The task that makes the backup. Without one, a command renews the snapshot.
+    pub task: Option<ServiceTaskId>,
+}
 
 /// What every copyset of a layer must do once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -751,6 +774,8 @@ pub struct BackupRow {
     /// Bytes that the backup covers, from the start of the volume.
     pub size_bytes: u64,
     pub block_bytes: u32,
+    /// Clients read the repository as it was then, by its server's clock.
+    pub as_of_unix_ms: Option<u64>,
 }
 
 // The metadata's version. See `machine::version`.

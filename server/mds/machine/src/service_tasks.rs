@@ -8,14 +8,15 @@
 //! - A task ends as cancelled only if cancellation was requested.
 //! - A task knows the volumes to back up by id, so a rename or a reused name does not redirect it.
 //! - An idempotency key creates one task, as long as that task is kept.
-//! - At most [`SERVICE_TASKS_OPEN_MAX`] open and [`SERVICE_TASKS_KEPT_MAX`] ended tasks are kept.
+//! - Each [`Lane`] keeps at most [`SERVICE_TASKS_KEPT_MAX`] ended tasks.
+//! - No command reads more rows because many tasks are open.
 //!
 //! This module has no timeouts and does not carry out tasks. The leader decides whether an owner is
 //! alive. A wrong decision wastes work but is safe.
 
 use super::row::{
-    Counter, EndedServiceTaskRow, LayerRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
-    ServiceTaskState as State, VolumeRow,
+    Counter, EndedServiceTaskRow, Lane, LaneRow, LayerRow, OpenServiceTaskRow, QueuedTaskRow,
+    ServiceTaskKeyRow, ServiceTaskRow, ServiceTaskState as State, VolumeRow,
 };
 use super::{CommandOutcome, CommandRefusal, Step, Tx, namespace, snapshots, unless_refused};
 use crate::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
@@ -105,12 +106,12 @@ pub fn held(tx: &Tx<'_>, holder: ServiceTaskHolder) -> Step<ServiceTaskRow> {
 
 /// Tasks that have not ended, oldest first.
 pub fn open(tx: &Tx<'_>) -> Step<Vec<(ServiceTaskId, ServiceTaskRow)>> {
-    let ids = tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?;
+    let ids = tx.all::<OpenServiceTaskRow>()?;
     ids.into_iter().map(|(id, OpenServiceTaskRow)| Ok((id, tx.expect(&id)?))).collect()
 }
 
 /// The volumes that are at [`Work::sources`] now. A missing one is 0, which fails the task.
-pub(crate) fn sources_of(tx: &Tx<'_>, work: &Work) -> Step<Vec<VolumeId>> {
+pub fn sources_of(tx: &Tx<'_>, work: &Work) -> Step<Vec<VolumeId>> {
     let mut sources = vec![];
     for path in work.sources() {
         let found = unless_refused(namespace::volume_even_if_deleted(tx, path))?;
@@ -158,10 +159,12 @@ pub fn create(
         }
         return Ok(task);
     }
-    let open = tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?;
-    if open.len() >= SERVICE_TASKS_OPEN_MAX {
+    let lane = Lane::of(work);
+    let counts: LaneRow = tx.get(&(lane as u8))?.unwrap_or_default();
+    if counts.open >= SERVICE_TASKS_OPEN_MAX && lane != Lane::Policy {
         return Err(CommandRefusal::TooManyServiceTasks.into());
     }
+    tx.put(&(lane as u8), &LaneRow { open: counts.open + 1, ..counts });
     let task = ServiceTaskId(tx.next_id(Counter::ServiceTask)?);
     let source_snapshot = match (work, &sources[..]) {
         (Work::Backup(BackupTask { snapshot: Some(name), .. }), [volume]) => {
@@ -188,14 +191,23 @@ pub fn create(
     };
     tx.put(&task, &row);
     tx.put(&task, &OpenServiceTaskRow);
+    tx.put(&queue_key(task, &row), &QueuedTaskRow(task));
     if let Some(key) = key {
         tx.put(&key, &ServiceTaskKeyRow(task));
     }
     Ok(task)
 }
 
+fn queue_key(task: ServiceTaskId, row: &ServiceTaskRow) -> String {
+    format!("{}{:016x}", Lane::of(&row.work).queue(&row.repository), task.0)
+}
+
 /// Cancelling a task that has ended is a no-op.
-fn cancel(tx: &mut Tx<'_>, task: ServiceTaskId, now_unix_ms: u64) -> Step<ServiceTaskId> {
+pub(crate) fn cancel(
+    tx: &mut Tx<'_>,
+    task: ServiceTaskId,
+    now_unix_ms: u64,
+) -> Step<ServiceTaskId> {
     let row = find(tx, task)?;
     match row.state {
         State::Queued if row.fence == 0 => {
@@ -207,6 +219,21 @@ fn cancel(tx: &mut Tx<'_>, task: ServiceTaskId, now_unix_ms: u64) -> Step<Servic
         State::Cancelling | State::Done | State::Failed | State::Cancelled => {}
     }
     Ok(task)
+}
+
+/// Ends all open restores without their cleanup, for a recovery of the metadata. One may have ended
+/// after the copy was made. To resume or undo it would destroy what a guest has written since.
+pub fn fail_restores(tx: &mut Tx<'_>, now_unix_ms: u64) -> Step<Vec<ServiceTaskId>> {
+    let mut failed = vec![];
+    for (task, row) in open(tx)? {
+        if matches!(row.work, Work::Restore(_)) {
+            let result =
+                "the metadata was recovered; this restore may have ended before".to_owned();
+            ended(tx, task, ServiceTaskRow { state: State::Failed, result, ..row }, now_unix_ms)?;
+            failed.push(task);
+        }
+    }
+    Ok(failed)
 }
 
 /// A retry by the current owner succeeds, because the first answer may have been lost.
@@ -273,20 +300,22 @@ fn end_by(
 
 /// Records that a task has ended, and evicts the oldest ended task if there are too many.
 fn ended(tx: &mut Tx<'_>, task: ServiceTaskId, row: ServiceTaskRow, now_unix_ms: u64) -> Step<()> {
+    let lane = Lane::of(&row.work) as u8;
+    tx.delete::<QueuedTaskRow>(&queue_key(task, &row));
     tx.put(&task, &ServiceTaskRow { ended_unix_ms: now_unix_ms, ..row });
     tx.delete::<OpenServiceTaskRow>(&task);
-    let order = tx.next_id(Counter::EndedServiceTask)?;
-    tx.put(&order, &EndedServiceTaskRow(task));
-    let kept = tx.scan::<EndedServiceTaskRow>(&(), None, SERVICE_TASKS_KEPT_MAX + 1)?;
-    if let Some((order, EndedServiceTaskRow(oldest))) = kept.first()
-        && kept.len() > SERVICE_TASKS_KEPT_MAX
+    let LaneRow { open, ended } = tx.expect(&lane)?;
+    tx.put(&lane, &LaneRow { open: open - 1, ended: ended + 1 });
+    tx.put(&(lane, ended), &EndedServiceTaskRow(task));
+    if let Some(order) = ended.checked_sub(SERVICE_TASKS_KEPT_MAX)
+        && let Some(EndedServiceTaskRow(oldest)) = &tx.get(&(lane, order))?
     {
         let row: ServiceTaskRow = tx.expect(oldest)?;
         if let Some(key) = row.key {
             tx.delete::<ServiceTaskKeyRow>(&key);
         }
         tx.delete::<ServiceTaskRow>(oldest);
-        tx.delete::<EndedServiceTaskRow>(order);
+        tx.delete::<EndedServiceTaskRow>(&(lane, order));
     }
     Ok(())
 }

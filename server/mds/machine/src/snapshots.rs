@@ -18,15 +18,17 @@
 //! snapshot is freed.
 
 use super::access::{self, SharedRow};
-use super::command::{CommandOutcome, ExpectedHead};
+use super::command::{CommandOutcome, ExpectedHead, SnapshotInfo};
+use super::origins::OriginRow;
 use super::row::{
     Consistency, Counter, DeletedSnapshotRow, GroupedRow, LayerRow, LayerSnapshotRow,
-    SnapshotNameRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, UnsettledRow, VolumeRow,
+    SnapshotNameRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, TemporaryRow, UnsettledRow,
+    VolumeRow,
 };
 use super::{Step, Tx, deletion, groups, info, layers, namespace, tasks, trash};
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
-use ogee_common::id::{LayerId, VolumeId, VolumeSeq, VolumeSnapshotId};
-use ogee_common::name::{Labels, parse_id};
+use ogee_common::id::{LayerId, ServiceTaskId, VolumeId, VolumeSeq, VolumeSnapshotId};
+use ogee_common::name::{Labels, TASK_SNAPSHOT, is_temporary_snapshot, parse_id};
 
 /// Begins the name of a snapshot that was taken only to clone a live volume.
 pub(crate) const FOR_CLONE: &str = ".clone-";
@@ -107,6 +109,10 @@ pub fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
         rollbacks: 0,
         labels: Labels::new(),
     };
+    if is_temporary_snapshot(&name) {
+        let task = name.strip_prefix(TASK_SNAPSHOT).and_then(|task| task.parse().ok());
+        tx.put(&id, &TemporaryRow { task: task.map(ServiceTaskId) });
+    }
     tx.put(&(new.volume, name), &SnapshotNameRow(id));
     tx.put(&(volume.layer, seq), &LayerSnapshotRow(id));
     if new.consistency == Consistency::Bypassed || layer.unclean || layer.seals > 0 {
@@ -215,6 +221,35 @@ pub fn find(tx: &Tx<'_>, path: &str, name: &str) -> Step<(VolumeSnapshotId, Snap
     named(tx, namespace::volume_even_if_deleted(tx, path)?.0, path, name)
 }
 
+/// Like [`named`], but also finds a hidden parent of clones, by its own name. Backups read those.
+pub fn readable(
+    tx: &Tx<'_>,
+    volume: VolumeId,
+    path: &str,
+    name: &str,
+) -> Step<(VolumeSnapshotId, SnapshotRow)> {
+    if let Some(SnapshotNameRow(id)) = tx.get(&(volume, name.to_owned()))? {
+        let row: SnapshotRow = tx.expect(&id)?;
+        if row.clones > 0 {
+            return Ok((id, row));
+        }
+    }
+    named(tx, volume, path, name)
+}
+
+/// The snapshots of other volumes that a snapshot reads through, nearest first: one for each
+/// cloning. Fails with `NotFound`.
+pub fn clone_parents(tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<Vec<SnapshotInfo>> {
+    let mut layer = tx.get::<SnapshotRow>(&id)?.ok_or(CommandRefusal::SnapshotGone)?.layer;
+    let mut parents = vec![];
+    while let Some(parent) = layers::cloned_from(tx, layer)? {
+        let LayerSnapshotRow(id) = tx.expect(&(parent.layer, parent.seq))?;
+        parents.push(info::snapshot(tx, id, &tx.expect(&id)?)?);
+        layer = parent.layer;
+    }
+    Ok(parents)
+}
+
 /// Deletes a snapshot. Fails with `NotFound`.
 pub fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step {
     let (id, row) = find(tx, path, name)?;
@@ -234,6 +269,7 @@ pub fn hide(tx: &mut Tx<'_>, id: VolumeSnapshotId, mut row: SnapshotRow) -> Step
     tx.delete::<SnapshotNameRow>(&(row.volume, row.name));
     row.name = format!(".deleted-{}", id.0);
     row.hidden = true;
+    tx.clear::<TemporaryRow>(&id)?;
     tx.clear::<SharedRow>(&id)?;
     tx.put(&(row.volume, row.name.clone()), &SnapshotNameRow(id));
     put(tx, id, &row)
@@ -256,6 +292,8 @@ pub fn forget(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<
     tx.delete::<LayerSnapshotRow>(&(row.layer, row.seq));
     tx.clear::<UnsettledRow>(&id)?;
     tx.delete::<GroupedRow>(&id);
+    tx.clear::<TemporaryRow>(&id)?;
+    tx.clear::<OriginRow>(&(row.volume, id))?;
     tx.clear::<SharedRow>(&id)?;
     tx.clear::<DeletedSnapshotRow>(&id)?;
     if !row.hidden

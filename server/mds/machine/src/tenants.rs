@@ -55,8 +55,9 @@ fn add(
 
 /// Books what this command has changed. Fails with `Limit`, or with `InvalidArgument` if a volume
 /// has left its tenant. A trusted caller may exceed the number of snapshots, or a tenant could
-/// stop its own backups.
-pub(crate) fn account(tx: &mut Tx<'_>, is_trusted: bool) -> Step<()> {
+/// stop its own backups. With `is_staging` there is room for each volume a second time, so that a
+/// tenant at its quota can be restored in place.
+pub(crate) fn account(tx: &mut Tx<'_>, is_trusted: bool, is_staging: bool) -> Step<()> {
     let before = tx.before();
     let with_snapshots = tx.changed_keys::<SnapshotNameRow>().map(|(volume, _)| volume);
     let changed: BTreeSet<_> = tx.changed_keys::<VolumeRow>().chain(with_snapshots).collect();
@@ -80,10 +81,23 @@ pub(crate) fn account(tx: &mut Tx<'_>, is_trusted: bool) -> Step<()> {
         if let (Some(old), Some(mut new)) = (before.get(&tenant)?, tx.get::<TenantRow>(&tenant)?) {
             let [.., snapshots] = &mut new.quota;
             snapshots.take_if(|_| is_trusted);
+            if is_staging {
+                new.quota = new.quota.map(|limit| limit.map(|n| n.saturating_mul(2)));
+            }
             check_quota(&tenant, &old, &new)?;
         }
     }
     Ok(())
+}
+
+/// Fails with `Limit` if the volume's tenant has no room for this size of it.
+pub(crate) fn check_growth(tx: &Tx<'_>, volume: &VolumeRow, size_bytes: u64) -> Step<()> {
+    let Some(tenant) = of(tx, volume)? else { return Ok(()) };
+    let old: TenantRow = tx.expect(&tenant)?;
+    let mut new = old.clone();
+    let [bytes, ..] = &mut new.used;
+    *bytes += size_bytes.saturating_sub(volume.size_bytes);
+    check_quota(&tenant, &old, &new)
 }
 
 fn check_quota(tenant: &str, old: &TenantRow, new: &TenantRow) -> Step<()> {

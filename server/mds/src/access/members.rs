@@ -270,16 +270,21 @@ impl Members {
         id: RequestId,
         r: mds::AssignVolumeRequest,
     ) -> Result<mds::Withdrawn> {
-        let mds::AssignVolumeRequest { path, add, remove } = r;
+        let mds::AssignVolumeRequest { path, add, remove, even_if_unknown } = r;
         let path = names::path("path", &path)?;
         names::at_most(HOSTS_PER_VOLUME_MAX, "hosts", add.len().max(remove.len()))?;
         self.core.lead().await?;
         // A group that has lost its last host may still be assigned.
         let assigned =
             self.core.read(|tx| access::of(tx, namespace::volume_even_if_deleted(tx, &path)?.0))?;
-        self.require_known(
-            add.iter().chain(&remove).filter(|name| !assigned.hosts.contains(*name)),
-        )?;
+        for name in &add {
+            names::name("host or group", name.strip_prefix(GROUP_PREFIX).unwrap_or(name))?;
+        }
+        if !even_if_unknown {
+            self.require_known(
+                add.iter().chain(&remove).filter(|name| !assigned.hosts.contains(*name)),
+            )?;
+        }
         let withdraws = !remove.is_empty();
         if withdraws {
             self.takeovers.cancel_dead_migration(&path).await?;
@@ -312,7 +317,7 @@ impl Members {
         id: RequestId,
         r: mds::ChangeHostGroupRequest,
     ) -> Result<mds::Withdrawn> {
-        let mds::ChangeHostGroupRequest { group, add, remove } = r;
+        let mds::ChangeHostGroupRequest { group, add, remove, even_if_unknown } = r;
         let group = group_name(&group)?;
         names::at_most(HOSTS_PER_CALL_MAX, "hosts", add.len() + remove.len())?;
         for host in add.iter().chain(&remove) {
@@ -326,7 +331,10 @@ impl Members {
                 return Err(CommandRefusal::NoSuchGroup(group).into());
             }
             // A host that was invited into the group may never have joined.
-            self.require_known(add.iter().chain(&remove).filter(|host| !present.contains(host)))?;
+            let new = add.iter().chain(&remove).filter(|host| !present.contains(host));
+            if !even_if_unknown {
+                self.require_known(new)?;
+            }
             let command = AccessCommand::ChangeGroup { group, add, remove };
             while let Err(error) = self.change_access(id, command.clone()).await {
                 let CallError::Refused(refusal) = &error else { return Err(error) };

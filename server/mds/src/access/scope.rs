@@ -9,15 +9,23 @@ use crate::call::error::Result;
 use crate::call::names;
 use crate::core::Core;
 use ogee_common::id::{LayerId, ServiceTaskId, VolumeId, VolumeSeq, VolumeSnapshotId};
-use ogee_common::name::{id_text, parse_id};
+use ogee_common::name::{TASK_SNAPSHOT, id_text, parse_id, policy_of_snapshot};
 use ogee_mds_machine::access::{self, SharedRow};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{LayerRow, LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
+use ogee_mds_machine::row::{
+    LayerRow, LayerSnapshotRow, PolicyNameRow, SnapshotNameRow, SnapshotRow,
+};
 use ogee_mds_machine::tenants::TenantRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, host_groups, namespace, service_tasks, snapshots, unless_refused};
-use ogee_proto::access::{GROUP_PREFIX, Principal, Role, Scope};
+use ogee_mds_machine::{
+    Step, backups, host_groups, namespace, policies, service_tasks, snapshots, unless_refused,
+};
+use ogee_proto::access::{GROUP_PREFIX, Principal, Role, Scope, top_folder};
 use ogee_proto::{Work, mds};
+
+/// Tenants share the workers, so only an admin may give one more than this.
+const TENANT_POLICIES_MAX: usize = 16;
+const TENANT_PARALLEL_MAX: u32 = 8;
 
 /// Checks what a request names. Each method fails with `Denied`, or with `NotFound` for an id.
 pub(crate) struct ScopeCheck<'a> {
@@ -45,8 +53,8 @@ impl ScopeCheck<'_> {
     }
 
     fn reaches(&self, tx: &Tx<'_>, path: &str) -> Step<bool> {
-        match (parse_id(path), &self.who.scope) {
-            (Some(id), _) => access::reaches(tx, self.who, VolumeId(id)),
+        match (namespace::id_in(tx, path)?, &self.who.scope) {
+            (Some(id), _) => access::reaches(tx, self.who, id),
             (None, Scope::Assigned) => match unless_refused(namespace::volume(tx, path))? {
                 Some((id, _)) => access::reaches(tx, self.who, id),
                 None => Ok(false),
@@ -77,6 +85,11 @@ impl ScopeCheck<'_> {
         paths.into_iter().try_for_each(|path| self.path(path))
     }
 
+    /// The MDS does not know whose a backup is, so a tenant restores lazily only by a task.
+    pub(crate) fn staged_content(&self, r: &mds::StageContentRequest) -> Result<()> {
+        if r.backup.is_some() { self.all_volumes() } else { self.paths([&r.path, &r.new_path]) }
+    }
+
     /// A repeated request must get its first answer, although that has used the source up.
     pub(crate) fn replacement(&self, r: &mds::ReplaceContentRequest) -> Result<()> {
         self.path(&r.path)?;
@@ -99,6 +112,30 @@ impl ScopeCheck<'_> {
         self.require(|tx| access::reaches(tx, self.who, VolumeId(volume)))
     }
 
+    pub(crate) fn new_snapshot(&self, r: &mds::CreateSnapshotRequest) -> Result<()> {
+        self.snapshot_name(&r.name)?;
+        self.path(&r.path)
+    }
+
+    /// Tasks know their snapshots by name. A forged one would be backed up in place of the volume,
+    /// or crowd out those that a policy keeps.
+    fn snapshot_name(&self, name: &str) -> Result<()> {
+        if name.starts_with(TASK_SNAPSHOT) || policy_of_snapshot(name).is_some() {
+            let why = "may not name a snapshot like those of policies; choose another name";
+            return Err(CommandRefusal::denied(self.who, why).into());
+        }
+        Ok(())
+    }
+
+    /// By id: a snapshot of one's own, or a shared one.
+    pub(crate) fn snapshot(&self, id: u64) -> Result<()> {
+        self.require(|tx| {
+            let id = VolumeSnapshotId(id);
+            let row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
+            Ok(tx.has::<SharedRow>(&id)? || access::reaches(tx, self.who, row.volume)?)
+        })
+    }
+
     /// A volume, or a shared snapshot. That is then named by ids, because its name may pass on.
     pub(crate) fn source(&self, path: &mut String, snapshot: &mut String) -> Result<()> {
         let normal = names::path("path", path)?;
@@ -111,6 +148,8 @@ impl ScopeCheck<'_> {
             };
             let is_shared = tx.has::<SharedRow>(&id)?;
             if is_shared {
+                // Every reader could fill the missing pages of a lazy layer with anything.
+                backups::refuse_hydrating(tx, row.layer)?;
                 (*path, *snapshot) = (id_text(row.volume.0), id_text(id.0));
             }
             Ok(is_shared)
@@ -118,6 +157,8 @@ impl ScopeCheck<'_> {
     }
 
     pub(crate) fn attach(&self, r: &mut mds::AttachVolumeRequest) -> Result<()> {
+        // Only backups read hidden snapshots, and a host makes none.
+        self.admin_if(self.who.role == Role::Host && r.snapshot.starts_with('.'))?;
         match r.volume {
             0 => self.source(&mut r.path, &mut r.snapshot),
             id => self.source(&mut id_text(id), &mut r.snapshot),
@@ -168,20 +209,26 @@ impl ScopeCheck<'_> {
             self.id(r.volume)?;
             return self.paths(Some(&r.name).filter(|path| !path.is_empty()));
         }
+        self.snapshot_name(&r.name)?;
         self.require(|tx| {
             let row = tx.get::<SnapshotRow>(&VolumeSnapshotId(r.snapshot))?;
             access::reaches(tx, self.who, row.ok_or(CommandRefusal::NotInTrash)?.volume)
         })
     }
 
-    /// Only admins have tasks that remove backups, if only by crowding a schedule's retention.
+    /// Only admins have tasks that remove backups, as those of a policy do.
     fn harmless_task(&self, work: &Work) -> Result<()> {
         let is_harmless = match work {
-            Work::Backup(task) => task.keep.is_none() && !task.reserved_snapshot,
-            Work::Group(task) => task.keep.is_none() && task.group.is_empty(),
+            Work::Backup(task) => task.policy.is_none(),
+            Work::Group(task) => task.policy.is_none(),
             Work::Restore(_) | Work::Verify(_) => true,
             Work::Hydrate(_) => self.who.scope == Scope::All,
-            Work::Remove(_) | Work::Gc(_) | Work::Init(_) => false,
+            Work::Remove(_)
+            | Work::Gc(_)
+            | Work::Prune(_)
+            | Work::Lock(_)
+            | Work::Init(_)
+            | Work::Site(_) => false,
         };
         self.admin_if(!is_harmless)
     }
@@ -199,7 +246,74 @@ impl ScopeCheck<'_> {
             *tenant = Some(own.to_owned());
         }
         r.work = Some(work.clone().into());
-        self.require(|_| Ok(is_task_of(self.who, &work)))
+        self.require(|tx| {
+            // The work may name its volumes by id.
+            let sources = service_tasks::sources_of(tx, &work)?;
+            Ok(is_task_of(self.who, &service_tasks::present_work(tx, &work, &sources)?))
+        })
+    }
+
+    /// A policy's name or `id:N`. A tenant may leave out its own name. Returns the full name.
+    pub(crate) fn policy(&self, name: &mut String) -> Result<String> {
+        *name = names::path("policy name", name)?;
+        let is_id = parse_id(name).is_some();
+        if let Some(tenant) = self.who.tenant().filter(|_| !is_id && !name.contains('/')) {
+            *name = format!("{tenant}/{name}");
+        }
+        let full = match is_id {
+            true => self.core.read(|tx| policies::find(tx, name))?.1.spec.name,
+            false => name.clone(),
+        };
+        self.require(|_| Ok(self.who.covers(&full)))?;
+        Ok(full)
+    }
+
+    /// A policy to change or run. Both can remove backups, so operators have only tenants' policies.
+    pub(crate) fn own_policy(&self, name: &mut String) -> Result<()> {
+        self.admin_if(top_folder(&self.policy(name)?).is_none())
+    }
+
+    /// What a policy is to be. It may keep whatever it has as `old`.
+    fn policy_spec(&self, spec: &mut mds::PolicySpec, old: &mds::PolicySpec) -> Result<()> {
+        self.own_policy(&mut spec.name)?;
+        let has_seconds = spec.cron != old.cron && spec.cron.split_whitespace().count() > 5;
+        if has_seconds || spec.parallel > TENANT_PARALLEL_MAX.max(old.parallel) {
+            let why = format!(
+                "may have one round a minute, and {TENANT_PARALLEL_MAX} parallel tasks; for more, \
+                 ask an admin"
+            );
+            return Err(CommandRefusal::denied(self.who, &why).into());
+        }
+        spec.volumes.sort_unstable();
+        spec.volumes.dedup();
+        spec.volumes.iter().filter(|id| !old.volumes.contains(id)).try_for_each(|id| self.id(*id))
+    }
+
+    pub(crate) fn new_policy(&self, spec: &mut mds::PolicySpec) -> Result<()> {
+        self.policy_spec(spec, &mds::PolicySpec::default())?;
+        self.core.read(|tx| {
+            let present = policies::of_tenant(tx, top_folder(&spec.name).unwrap_or_default())?;
+            // A repeated request must get its first answer.
+            if present.len() >= TENANT_POLICIES_MAX && !tx.has::<PolicyNameRow>(&spec.name)? {
+                let why =
+                    format!("may make {TENANT_POLICIES_MAX} policies; for more, ask an admin");
+                return Err(CommandRefusal::denied(self.who, &why).into());
+            }
+            Ok(())
+        })
+    }
+
+    pub(crate) fn policy_update(&self, r: &mut mds::UpdatePolicyRequest) -> Result<()> {
+        self.own_policy(&mut id_text(r.id))?;
+        let (_, old) = self.core.read(|tx| policies::find(tx, &id_text(r.id)))?;
+        self.policy_spec(r.spec.get_or_insert_default(), &old.spec)
+    }
+
+    pub(crate) fn protection(&self, r: &mut mds::ListProtectionRequest) -> Result<()> {
+        if !r.policy.is_empty() {
+            self.policy(&mut r.policy)?;
+        }
+        self.paths(Some(&r.path).filter(|path| !path.is_empty()))
     }
 
     pub(crate) fn task(&self, id: u64) -> Result<()> {

@@ -9,10 +9,10 @@ use crate::call::error::Result;
 use crate::core::Core;
 use bytes::Bytes;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
-use ogee_mds_machine::access;
 use ogee_mds_machine::command::Grant;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{BackupRow, ClusterRow, LayerRow};
+use ogee_mds_machine::{access, backups, layers};
 use ogee_proto::access::{CopyUpRight, Ticket};
 use ogee_proto::data::LIVE_READ_SEQ;
 use ogee_proto::mds;
@@ -77,7 +77,7 @@ impl Tickets {
         {
             let layer = LayerId(r.layer);
             let row: LayerRow = self.core.row(&layer)?.ok_or(CommandRefusal::NoSuchLayer(layer))?;
-            Ticket {
+            let own = Ticket {
                 cluster,
                 holder,
                 revision: 0,
@@ -92,13 +92,40 @@ impl Tickets {
                     .map_or(0, |backup| backup.size_bytes),
                 ancestry: vec![],
                 copy_up: CopyUpRight::Allowed(layer),
+            };
+            if r.of_parent {
+                return self.ticket_for_parent(own);
             }
+            own
         } else {
             let old = self.core.ticket_key()?.open(&r.old, holder.as_ref(), cluster);
             old.ok_or_else(|| {
                 CommandRefusal::denied(&Caller::current().peer, "did not get this ticket here")
             })?
         };
-        Ok(mds::SealedTicket { ticket: self.seal(ticket)? })
+        Ok(mds::SealedTicket { ticket: self.seal(ticket)?, ancestry: vec![] })
+    }
+
+    /// Lets a hydrator read the parent of its layer. Fails with `InUse` while that parent depends
+    /// on a backup, because the copysets then do not have its content.
+    fn ticket_for_parent(&self, own: Ticket) -> Result<mds::SealedTicket> {
+        let chain = self.core.read(|tx| {
+            let row: LayerRow =
+                tx.get(&own.layer)?.ok_or(CommandRefusal::NoSuchLayer(own.layer))?;
+            if let Some(parent) = row.parent {
+                backups::refuse_hydrating(tx, parent.layer)?;
+            }
+            layers::ancestry(tx, &row)
+        })?;
+        let Some((parent, older)) = chain.split_first() else { return Ok(Default::default()) };
+        let ticket = self.seal(Ticket {
+            layer: parent.layer,
+            seqs: parent.seq..=parent.seq,
+            ancestry: older.iter().map(|p| (p.layer, p.seq)).collect(),
+            copy_up: CopyUpRight::None,
+            ..own
+        })?;
+        let ancestry = chain.iter().map(|p| mds::Ancestor { layer: p.layer.0, seq: p.seq.0 });
+        Ok(mds::SealedTicket { ticket, ancestry: ancestry.collect() })
     }
 }

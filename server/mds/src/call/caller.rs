@@ -65,7 +65,7 @@ impl Caller {
         Ok(unless_refused(access::reaches(tx, who, volume))? == Some(true))
     }
 
-    /// Whether a list may show a task or a schedule with this work.
+    /// Whether a list may show a task with this work.
     pub(crate) fn sees_task(&self, work: &Work) -> bool {
         self.limited().is_none_or(|who| is_task_of(who, work))
     }
@@ -94,6 +94,11 @@ pub(crate) fn is_task_of(who: &Principal, work: &Work) -> bool {
         }
         Work::Hydrate(task) => who.covers(&task.volume),
         Work::Verify(task) => task.tenant.as_deref().is_some_and(is_own),
-        Work::Remove(_) | Work::Gc(_) | Work::Init(_) => false,
+        Work::Remove(_)
+        | Work::Gc(_)
+        | Work::Prune(_)
+        | Work::Lock(_)
+        | Work::Init(_)
+        | Work::Site(_) => false,
     }
 }

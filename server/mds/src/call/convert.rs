@@ -2,6 +2,7 @@
 
 use super::error::{CallError, Result};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, SegmentIndex, VolumeSeq};
+use ogee_common::owner::DiskId;
 use ogee_mds_machine::backups::ListedBackup;
 use ogee_mds_machine::command::{CommandOutcome, Grant, SnapshotInfo, VolumeInfo};
 use ogee_mds_machine::info::ListingEntry;
@@ -18,6 +19,10 @@ pub(crate) fn count_of(n: usize) -> u32 {
 pub(crate) fn replica(r: &ReplicaRow, addrs: &HashMap<ChunkserverId, String>) -> mds::Replica {
     let addr = addrs.get(&r.chunkserver).cloned().unwrap_or_default();
     mds::Replica { replica: r.replica.0, chunkserver: r.chunkserver.0, addr }
+}
+
+pub(crate) fn disk_text(disk: Option<DiskId>) -> String {
+    disk.map(String::from).unwrap_or_default()
 }
 
 pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
@@ -40,6 +45,8 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
         attach_epoch: v.epoch.0,
         boot_epoch: v.boot.0,
         cluster: v.cluster,
+        adopted_disk: disk_text(v.origin.as_ref().and_then(|row| row.adopted)),
+        origin: v.origin.map(|row| row.origin.into()),
         owner: v.owner.map(Into::into),
         migration: v.migration.map(|(from, to)| mds::Migration { from_epoch: from.0, to }),
         attached: v.attached_by.is_some(),
@@ -81,6 +88,9 @@ pub(crate) fn snapshot(s: SnapshotInfo) -> mds::Snapshot {
         group_size: s.group_size,
         shared: s.shared,
         cluster: s.cluster,
+        adopted_disk: disk_text(s.origin.as_ref().and_then(|row| row.adopted)),
+        origin: s.origin.map(|row| row.origin.into()),
+        volume_adopted_disk: disk_text(s.volume_adopted),
         labels: s.labels,
         deleted_volume: s.deleted_volume.unwrap_or_default(),
         consistency: consistency.into(),
@@ -101,6 +111,7 @@ pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
         backup: g.backup.map(|(layer, row)| backup_parent((layer, row, None))),
         lost_chunkservers: vec![],
         salvaged_at: vec![],
+        adopted_disk: String::new(),
         snapshot: g.snapshot.map_or(0, |id| id.0),
         chunkservers: vec![],
         ticket: Default::default(),
@@ -147,5 +158,7 @@ pub(crate) fn backup_parent((layer, row, path): ListedBackup) -> mds::BackupPare
         size_bytes: row.size_bytes,
         block_bytes: row.block_bytes,
         volume: path.unwrap_or_default(),
+        as_of_unix_ms: row.as_of_unix_ms,
+        lazy_ancestor: 0,
     }
 }

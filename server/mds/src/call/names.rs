@@ -3,7 +3,7 @@
 
 use super::error::{CallError, Result};
 use ogee_common::limits::{NAME_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX};
-use ogee_common::name::{Labels, VolumePath, check_name, parse_id};
+use ogee_common::name::{Labels, VolumePath, check_name, is_temporary_snapshot, parse_id};
 use ogee_common::owner::Owner;
 use ogee_common::qos::{LimitChanges, VolumeLimits};
 use ogee_mds_machine::limits::LABELS_MAX;
@@ -43,13 +43,27 @@ pub(crate) fn snapshot(text: &str) -> Result<String> {
     name("snapshot name", text)
 }
 
+/// Like [`snapshot`], or the name of a temporary one.
+pub(crate) fn new_snapshot(text: &str) -> Result<String> {
+    if is_temporary_snapshot(text) { name("snapshot name", text) } else { snapshot(text) }
+}
+
 /// A snapshot's name, or its `id:N`.
 pub(crate) fn existing_snapshot(text: &str) -> Result<String> {
-    if parse_id(text).is_some() { Ok(text.to_owned()) } else { snapshot(text) }
+    if parse_id(text).is_some() { Ok(text.to_owned()) } else { new_snapshot(text) }
 }
 
 pub(crate) fn optional_snapshot(text: &str) -> Result<Option<String>> {
     if text.is_empty() { Ok(None) } else { existing_snapshot(text).map(Some) }
+}
+
+/// Like [`optional_snapshot`], or the name of a hidden one.
+pub(crate) fn snapshot_to_read(text: &str) -> Result<Option<String>> {
+    if text.starts_with('.') {
+        name("snapshot name", text).map(Some)
+    } else {
+        optional_snapshot(text)
+    }
 }
 
 /// Keys have no `=` and no comma, so that filters need no quoting. Values may be any text.
@@ -74,7 +88,7 @@ pub(crate) fn group(members: &[mds::CreateSnapshotRequest]) -> Result<Vec<(Strin
     let mut list = vec![];
     for member in members {
         let path = path("path", &member.path)?;
-        let name = snapshot(&member.name)?;
+        let name = new_snapshot(&member.name)?;
         if !seen.insert(path.clone()) {
             return Err(CallError::Twice { path });
         }

@@ -19,7 +19,7 @@ use crate::nodes::roster_store::RosterStore;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::id::{ChunkserverId, Term, VolumeId};
 use ogee_common::{clock, failpoint};
-use ogee_mds_machine::backups::below;
+use ogee_mds_machine::backups::{below, lazy_ancestor};
 use ogee_mds_machine::command::{Command, CommandOutcome, Envelope, VolumeInfo, decode_answer};
 use ogee_mds_machine::row::{
     AttachRow, ChunkserverRow, ClusterRow, LostChunkserverRow, OutRow, RequestRow, Row, VolumeRow,
@@ -258,13 +258,24 @@ impl Core {
             let Some(row) = tx.get::<VolumeRow>(&volume)? else { return Ok(None) };
             let seq = namespace::head_seq(tx, &row)?;
             let limits = options::of(tx, volume)?.limits;
-            let complete = below(tx, row.layer)?.is_none();
+            let (complete, parent_complete) = match below(tx, row.layer)? {
+                Some((lazy, _)) => (false, lazy_ancestor(tx, lazy)?.is_none()),
+                None => (true, true),
+            };
             let Some(AttachRow { epoch, .. }) = row.attached else { return Ok(None) };
             let size_bytes = row.size_bytes;
             let reached = TicketExtension { layer: row.layer, seq, size_bytes };
             let cluster = tx.expect::<ClusterRow>(&())?.cluster;
             let extension = self.ticket_key().ok().map(|key| key.seal_extension(reached, cluster));
-            Ok(Some(CurrentAttach { epoch, seq: seq.0, size_bytes, limits, complete, extension }))
+            Ok(Some(CurrentAttach {
+                epoch,
+                seq: seq.0,
+                size_bytes,
+                limits,
+                complete,
+                parent_complete,
+                extension,
+            }))
         });
         read.ok().flatten()
     }

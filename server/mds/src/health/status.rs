@@ -11,7 +11,7 @@ use crate::cluster::upgrades::Upgrades;
 use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use crate::placement::scene::Scenes;
-use crate::tasks::schedules::Schedules;
+use crate::policies::protection::Protection;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
 use ogee_common::rng;
@@ -114,7 +114,7 @@ pub(crate) struct ClusterHealth {
     pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) scenes: Arc<Scenes>,
     pub(crate) members: Arc<Members>,
-    pub(crate) schedules: Arc<Schedules>,
+    pub(crate) protection: Arc<Protection>,
     pub(crate) memory: HealthMemory,
 }
 
@@ -216,7 +216,7 @@ impl ClusterHealth {
             certificates_overdue: overdue
                 .map(|(who, life)| (who.to_string(), life.left()))
                 .collect(),
-            schedules_failing: self.schedules.schedules_failing()?,
+            backups: self.protection.census().facts.clone(),
             daemons_to_upgrade: (self.core.level()? < feature_level()).then(|| older.count()),
         })
     }
@@ -296,6 +296,12 @@ impl ClusterHealth {
         let mut status = self.known_status(&self.scenes.scene()?)?;
         let caller = Caller::current();
         let is_own = |id| self.core.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
+        if caller.limited().is_some() {
+            // These are about the volumes of all. A tenant's own are in its summary.
+            let kinds =
+                [mds::ProblemKind::TenantBackupsFailing, mds::ProblemKind::VolumesUncovered];
+            status.problems.retain(|problem| !kinds.contains(&problem.kind()));
+        }
         for problem in &mut status.problems {
             if caller.limited().is_some() {
                 problem.volumes.retain(|id| is_own(*id));
@@ -368,7 +374,7 @@ impl ClusterHealth {
             moves: count_of(scene.moves.len()),
             moves_waiting: count_of(scene.waiting()),
             orphans: count_of(facts.orphans),
-            schedules_failing: count_of(facts.schedules_failing),
+            protection: Some(self.protection.summary()),
             upgrading: facts.daemons_to_upgrade.is_some(),
             daemons_older: count_of(facts.daemons_to_upgrade.unwrap_or(0)),
         })

@@ -131,6 +131,8 @@ pub(crate) struct CurrentAttach {
     pub(crate) limits: VolumeLimits,
     /// The head layer does not depend on a backup.
     pub(crate) complete: bool,
+    /// It has at most one lazy layer in its chain.
+    pub(crate) parent_complete: bool,
     /// For `seq` and `size_bytes`.
     pub(crate) extension: Option<SealedExtension>,
 }
@@ -146,13 +148,14 @@ impl ClientRegistry {
 
     fn state_event(&self, current: CurrentAttach) -> Event {
         let mds = self.nodes.lock().clone();
-        let CurrentAttach { seq, size_bytes, limits, complete, .. } = current;
+        let CurrentAttach { seq, size_bytes, limits, complete, parent_complete, .. } = current;
         let ticket_extension = current.extension.map(Vec::from).unwrap_or_default().into();
         Event::State(AttachState {
             seq,
             size_bytes,
             limits: Some(limits.into()),
             complete,
+            parent_complete,
             mds,
             ticket_extension,
         })
@@ -465,6 +468,7 @@ mod tests {
             size_bytes: 1 << 20,
             limits: VolumeLimits::NONE,
             complete: true,
+            parent_complete: true,
             extension: None,
         }
     }

@@ -8,6 +8,7 @@
 use crate::limits::SERVICE_TASK_LEASE;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ServiceTaskId, Term};
+use ogee_mds_machine::row::ServiceTaskRow;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -25,6 +26,8 @@ struct Lease {
     fence: u64,
     heard: Instant,
     far: TaskProgress,
+    /// As the owner said at its last renewal; empty if it works.
+    waits_for: String,
 }
 
 #[derive(Debug, Default)]
@@ -51,13 +54,44 @@ impl Leases {
     pub(crate) fn waits_for(&self, repository: &str) -> Option<String> {
         let state = self.0.lock();
         let recent = state.offers.iter().filter(|(_, at)| at.elapsed() < SERVICE_TASK_LEASE);
-        let known: Vec<&str> = recent.map(|(name, _)| name.as_str()).collect();
+        let mut known: Vec<&str> = recent.map(|(name, _)| name.as_str()).collect();
+        if known.contains(&repository) {
+            return None;
+        }
+        if repository.is_empty() {
+            return Some("a snapclone; none runs, or all are busy".to_owned());
+        }
+        known.retain(|name| !name.is_empty());
         let others = match &known[..] {
             [] => "none runs, or all are busy".to_owned(),
             known => format!("those that are free have: {}", known.join(", ")),
         };
-        let text = format!("a snapclone with repository {repository:?}; {others}");
-        (!known.contains(&repository)).then_some(text)
+        Some(format!("a snapclone with repository {repository:?}; {others}"))
+    }
+
+    /// What an open task waits for: a worker, or whatever its owner has said.
+    pub(crate) fn task_waits_for(
+        &self,
+        task: ServiceTaskId,
+        row: &ServiceTaskRow,
+    ) -> Option<String> {
+        if self.is_free(task, row) {
+            return self.waits_for(&row.repository);
+        }
+        let state = self.0.lock();
+        Some(state.leases.get(&task)?.waits_for.clone()).filter(|text| !text.is_empty())
+    }
+
+    /// Whether a worker may take an open task.
+    pub(crate) fn is_free(&self, task: ServiceTaskId, row: &ServiceTaskRow) -> bool {
+        row.owner == 0 || self.has_lapsed(task, row.fence)
+    }
+
+    /// Notes what the owner that has just renewed its lease waits for.
+    pub(crate) fn note_wait(&self, task: ServiceTaskId, waits_for: String) {
+        if let Some(lease) = self.0.lock().leases.get_mut(&task) {
+            lease.waits_for = waits_for;
+        }
     }
 
     /// Notes that this node leads in `term`. Discards state from earlier terms.
@@ -70,7 +104,7 @@ impl Leases {
 
     /// Renews the lease of the owner with this fence.
     pub(crate) fn heard(&self, task: ServiceTaskId, fence: u64, far: TaskProgress) {
-        let lease = Lease { fence, heard: clock::now(), far };
+        let lease = Lease { fence, heard: clock::now(), far, waits_for: String::new() };
         let mut state = self.0.lock();
         // A call from the previous owner may arrive late.
         if state.leases.get(&task).is_none_or(|known| known.fence <= fence) {
@@ -91,9 +125,9 @@ impl Leases {
         self.0.lock().leases.get(&task).filter(|l| l.fence == fence).map(|l| l.far)
     }
 
-    /// Forgets all tasks but these.
-    pub(crate) fn keep(&self, open: &HashSet<ServiceTaskId>) {
-        self.0.lock().leases.retain(|task, _| open.contains(task));
+    /// Forgets a task that has ended.
+    pub(crate) fn forget(&self, task: ServiceTaskId) {
+        self.0.lock().leases.remove(&task);
     }
 }
 
@@ -128,7 +162,7 @@ mod tests {
         leases.enter(Term(2));
         assert!(!leases.has_lapsed(TASK, 2), "a new leader waits a lease");
         leases.heard(TASK, 2, TaskProgress::default());
-        leases.keep(&HashSet::new());
+        leases.forget(TASK);
         assert_eq!(leases.far(TASK, 2), None);
     }
 }

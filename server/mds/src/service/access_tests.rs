@@ -8,11 +8,10 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, VolumeSeq};
 use ogee_common::name::id_text;
 use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
-use ogee_mds_machine::bench::{Bench, GIB, backup_of};
+use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, policy};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ClusterRow, Consistency};
-use ogee_mds_machine::schedules::ScheduleCommand;
 use ogee_mds_machine::service_tasks::ServiceTaskCommand;
 use ogee_mds_machine::tenants::{self, TenantRow};
 use ogee_mds_machine::trash::TrashCommand;
@@ -62,6 +61,7 @@ pub(super) struct Sample {
     path: String,
     volume: u64,
     layer: u64,
+    /// Also the id of the tenant's policy.
     task: u64,
     /// As if the caller had once been allowed to read the snapshot.
     ticket: Bytes,
@@ -125,10 +125,14 @@ samples! { s;
     ListSnapshotsRequest { path: s.path.clone() }
     ListVolumesRequest { directory: s.folder.into() }
     MarkFilledRequest { volume: s.volume, epoch: 1 }
+    NoteBackupRequest { volume: s.volume }
+    PolicyRequest { name: format!("{}/v", s.folder) }
+    PolicySpec { name: s.new_path() }
     PurgeTrashRequest { volume: s.volume }
     RecoverTrashRequest { volume: s.volume }
     RenameVolumeRequest { path: s.path.clone(), new_path: s.new_path() }
     ReplaceContentRequest { path: s.path.clone(), source: "own/new".into() }
+    StageContentRequest { path: s.path.clone(), new_path: "own/new".into() }
     RollbackVolumeRequest { path: s.path.clone(), snapshot: "s".into() }
     RollbackVolumesRequest { members: vec![About::about(s)] }
     SampleIoRequest { path: s.path.clone() }
@@ -141,21 +145,26 @@ samples! { s;
     TakeVolumeRequest { path: s.path.clone() }
     TenureRequest { volume: s.volume, tenure: 1 }
     TrashVolumeRequest { path: s.path.clone() }
+    UpdatePolicyRequest { id: s.task, spec: Some(policy("own/new")) }
     UpgradeClusterRequest { finalize: true }
     WatchAttachRequest { volume: s.volume, epoch: 1 }
+    // Each folder has one snapshot and one task, so their ids are equal.
+    SnapshotRequest { snapshot: s.task }
     // These name no volume.
-    ChangeHostGroupRequest {}
+    AdoptDiskRequest {} ClaimParentRequest {} GetNativeDiskRequest {} RenewSnapshotsRequest {}
+    SetOriginRequest {}
+    ChangeHostGroupRequest {} ListAllVolumesRequest {}
     CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
-    DeleteScheduleRequest {} Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
+    Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
     GatherRecoveryRequest {} GetCopysetsRequest {} HeartbeatRequest {} InviteRequest {}
     JobsReport {} JoinMdsRequest {} LimitRebalanceRequest {} ListAllSnapshotsRequest {}
-    ListBackupParentsRequest {} ListEventsRequest {} ListSchedulesRequest {}
+    ListBackupParentsRequest {} ListEventsRequest {} ListPoliciesRequest {} ListProtectionRequest {}
     ListServiceTasksRequest {} MeetMdsRequest {} NoteServiceTaskRequest {} OrderScrubRequest {}
     Orphan {} PauseRebalanceRequest {} RecoveryFacts {} RegisterChunkserverRequest {}
     RemoveChunkserverRequest {} RemoveMdsNodeRequest {} RemovePoolRequest {} RemoveTenantRequest {}
     RenewServiceTaskRequest {} RevokeRequest {} SalvageTasksRequest {} SetOutRequest {}
-    SetPoolRequest {} SetScheduleRequest {} SetTenantRequest {} TakeServiceTaskRequest {}
+    SetPoolRequest {} SetTenantRequest {} TakeServiceTaskRequest {}
 }
 
 fn from<R>(caller: &str, message: R) -> Request<R> {
@@ -208,18 +217,12 @@ fn three_tenants() -> Bench {
         b.run(trash(&deleted)).unwrap();
         let work = backup_of(&name);
         b.run(Command::ServiceTask(ServiceTaskCommand::Create {
-            work: work.clone(),
+            work,
             repository: "main".into(),
             key: None,
         }))
         .unwrap();
-        b.run(Command::Schedule(ScheduleCommand::Set {
-            name,
-            work,
-            repository: "main".into(),
-            every_ms: 1 << 30,
-        }))
-        .unwrap();
+        b.run(create_policy(policy(&name))).unwrap();
     }
     b.snapshot("shared/v", Some("as-good-as-foreign"), Consistency::Detached).unwrap();
     change(
@@ -346,6 +349,21 @@ async fn every_call_is_allowed_as_the_table_says() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_operator_cannot_forge_the_snapshots_of_tasks_and_a_host_reads_no_hidden_one() {
+    let s = service();
+    for (name, is_forged) in [("policy-1-9", true), (".backup-task-9", true), (".backup-9", false)]
+    {
+        let request = m::CreateSnapshotRequest { path: "own/v".into(), name: name.into() };
+        assert_eq!(is_denied(&s.create_snapshot(from("operator:x", request)).await), is_forged);
+    }
+    let renamed = m::RecoverTrashRequest { volume: 0, snapshot: 1, name: "policy-1-9".into() };
+    assert!(is_denied(&s.recover_trash(from("operator:x", renamed)).await));
+    let [path, snapshot] = ["own/v", ".deleted-1"].map(String::from);
+    let read = m::AttachVolumeRequest { path, snapshot, read_only: true, ..Default::default() };
+    assert!(is_denied(&s.attach_volume(from("host:x@own", read)).await));
+}
+
+#[tokio::test(start_paused = true)]
 async fn both_ends_of_a_request_must_be_within_reach() {
     let s = service();
     let who = "operator:x@own";
@@ -374,8 +392,16 @@ async fn both_ends_of_a_request_must_be_within_reach() {
         path: "own/v".into(),
         source: "foreign/v".into(),
         name: "x".into(),
+        size_bytes: GIB,
     };
     assert!(is_denied(&s.replace_content(from(who, theft)).await));
+    let on_any_backup = m::StageContentRequest {
+        path: "own/v".into(),
+        new_path: "own/new".into(),
+        backup: Some(m::BackupParent::default()),
+        ..Default::default()
+    };
+    assert!(is_denied(&s.stage_content(from(who, on_any_backup)).await));
     let recover =
         m::RecoverTrashRequest { volume: 2, name: "foreign/new".into(), ..Default::default() };
     assert!(is_denied(&s.recover_trash(from(who, recover)).await));
@@ -392,7 +418,7 @@ async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
         };
         s.create_service_task(from("operator:x@own", task)).await
     };
-    let keep = Some(m::Keep { last: 1, ..Default::default() });
+    let run = || Some(m::PolicyRun { id: 1, ..Default::default() });
     let backup = || m::BackupTask { volume: "own/v".into(), ..Default::default() };
     let group = || m::GroupTask { volumes: vec!["own/v".into()], ..Default::default() };
     let restore = |volume: &str, tenant: &str| {
@@ -409,18 +435,15 @@ async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
     for work in [
         Work::Remove(m::RemoveTask { backup: "own/v".into() }),
         Work::Gc(m::GcTask::default()),
+        Work::Prune(m::PruneTask::default()),
+        Work::Lock(m::LockTask::default()),
         Work::Init(m::InitTask::default()),
-        Work::Backup(m::BackupTask {
-            snapshot: Some("group-db-9.1".into()),
-            reserved_snapshot: true,
-            ..backup()
-        }),
+        Work::Site(m::SiteTask::default()),
         Work::Hydrate(m::HydrateTask { volume: "own/v".into(), layer: 3, throttle: 0 }),
         backup_of("id:3"),
         backup_of("foreign/v"),
-        Work::Backup(m::BackupTask { keep, ..backup() }),
-        Work::Group(m::GroupTask { keep, ..group() }),
-        Work::Group(m::GroupTask { group: "db".into(), ..group() }),
+        Work::Backup(m::BackupTask { policy: run(), ..backup() }),
+        Work::Group(m::GroupTask { policy: run(), ..group() }),
         Work::Group(m::GroupTask { volumes: vec!["own/v".into(), "foreign/v".into()], ..group() }),
         Work::Group(m::GroupTask::default()),
         restore("foreign/new", "own"),
@@ -438,11 +461,44 @@ async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_tenants_policies_reach_no_further_than_itself() {
+    let s = service();
+    let who = "operator:x@own";
+    let create = async |who, spec| s.create_policy(from(who, spec)).await;
+    let theirs = create("admin:x", policy("all")).await.unwrap().into_inner();
+    assert!(is_denied(&create("operator:x", policy("more")).await));
+    let by_id = m::PolicyRequest { name: id_text(theirs.id) };
+    assert!(is_denied(&s.run_policy(from(who, by_id)).await));
+    let foreign = m::PolicySpec { volumes: vec![3], ..policy("own/p") };
+    assert!(create("admin:x", foreign.clone()).await.is_err());
+    let eager = m::PolicySpec { cron: "* * * * * *".into(), ..policy("p") };
+    for spec in [foreign, eager, m::PolicySpec { parallel: 9, ..policy("p") }] {
+        assert!(is_denied(&create(who, spec).await));
+    }
+    let moved = m::UpdatePolicyRequest { id: 1, revision: 1, spec: Some(policy("foreign/p")) };
+    assert!(s.update_policy(from("admin:x", moved)).await.is_err());
+    for n in 2..=17 {
+        assert_eq!(create(who, policy(&format!("p{n}"))).await.is_ok(), n <= 16);
+    }
+    let start_after = "a".to_owned();
+    let listed = s.list_policies(from(who, m::ListPoliciesRequest { start_after })).await.unwrap();
+    assert_eq!((listed.get_ref().policies.len(), listed.get_ref().more), (16, false));
+    s.subjects.as_ref().unwrap().protection.take_census().await.unwrap();
+    let status = s.cluster_status(from(who, m::Empty {})).await.unwrap().into_inner();
+    assert_eq!(status.protection.unwrap().volumes_by_state.values().sum::<u32>(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_tenant_that_repeats_a_replacement_gets_the_first_answer() {
     let mut b = three_tenants();
     let source = id_text(b.create("own/new", GIB).unwrap().id.0);
     let s = rpc(&service_on(b, storage_network()).0);
-    let r = m::ReplaceContentRequest { path: "own/v".into(), source, name: "x".into() };
+    let r = m::ReplaceContentRequest {
+        path: "own/v".into(),
+        source,
+        name: "x".into(),
+        size_bytes: GIB,
+    };
     let replace = async || {
         let mut call = from("operator:x@own", r.clone());
         call.metadata_mut().insert(ogee_proto::REQUEST_METADATA, "1".repeat(32).parse().unwrap());
@@ -455,8 +511,11 @@ async fn a_tenant_that_repeats_a_replacement_gets_the_first_answer() {
 async fn a_tenant_may_use_a_group_that_an_invitation_has_made_but_not_all_hosts() {
     let s = service();
     let assign = async |name: &str| {
-        let r =
-            m::AssignVolumeRequest { path: "own/v".into(), add: vec![name.into()], remove: vec![] };
+        let r = m::AssignVolumeRequest {
+            path: "own/v".into(),
+            add: vec![name.into()],
+            ..Default::default()
+        };
         s.assign_volume(from("operator:x@own", r)).await.map(drop).map_err(|e| e.code())
     };
     let invite = async |principal: &str, group: &str| {
@@ -493,8 +552,11 @@ async fn a_revoked_name_is_refused_in_every_role_and_for_good() {
         revoke(refused).await.expect_err(refused);
     }
     assert_eq!(revoke("x").await.unwrap().get_ref().unconfirmed, [1, 2, 3]);
-    let unassign =
-        m::AssignVolumeRequest { path: "own/v".into(), add: vec![], remove: vec!["x".into()] };
+    let unassign = m::AssignVolumeRequest {
+        path: "own/v".into(),
+        remove: vec!["x".into()],
+        ..Default::default()
+    };
     s.assign_volume(from("admin:ann", unassign)).await.unwrap();
     for caller in ["host:x", "admin:x", "service:y for viewer:x"] {
         assert!(is_denied(&s.list_pools(from(caller, m::Empty {})).await), "{caller}");

@@ -31,9 +31,11 @@ const JOBS: &[(&str, Work)] = &[
     ("high-water-marks", |s| s.registrar.save_high_water_marks().boxed()),
     ("moves", |s| s.moves.manage_replicas().boxed()),
     ("snapshots", |s| s.snapshots.settle_snapshots().boxed()),
+    ("backup-snapshots", |s| s.backup_snapshots.expire_snapshots().boxed()),
     ("chains", |s| s.chains.shorten_long_chains().boxed()),
     ("trash", |s| s.trash.empty_trash().boxed()),
-    ("schedules", |s| s.schedules.run_schedules().boxed()),
+    ("policies", |s| s.policies.begin_due_rounds().boxed()),
+    ("protection", |s| s.protection.take_census().boxed()),
     ("space", |s| async { s.usage.survey_space() }.boxed()),
 ];
 

@@ -7,9 +7,13 @@
 
 #[cfg(test)]
 mod access_tests;
+#[cfg(test)]
+mod backup_tests;
 pub(crate) mod leader_tasks;
 #[cfg(test)]
 mod ownership_tests;
+#[cfg(test)]
+mod policy_tests;
 pub(crate) mod rpc;
 #[cfg(test)]
 mod scale_tests;

@@ -61,6 +61,7 @@ const LOOK: Rule = Rule {
     priority: Priority::Ordinary,
 };
 const MANAGE: Rule = Rule { roles: &[Admin, Service, Operator], is_audited: true, ..LOOK };
+const BACK_UP: Rule = Rule { is_audited: false, ..MANAGE };
 const ADMIN: Rule = Rule { roles: &[Admin, Service], ..MANAGE };
 const USE: Rule = Rule { roles: &[Admin, Service, Operator, Host], in_person: true, ..LOOK };
 const ATTACH: Rule = Rule { is_audited: true, ..USE };
@@ -261,6 +262,8 @@ calls! {
             Some(|c, r| c.sharing(&id_text(r.volume)));
         plain volumes.list_volumes(ListVolumesRequest) -> ListVolumesReply: LOOK,
             Some(|c, r| c.folder(&mut r.directory));
+        plain volumes.list_all_volumes(ListAllVolumesRequest) -> VolumePage: LOOK,
+            Some(|c, _| c.all_volumes());
         once volumes.extend_volume(ExtendVolumeRequest) -> Volume: MANAGE,
             Some(|c, r| c.path(&r.path));
         once volumes.set_volume_limits(SetVolumeLimitsRequest) -> Volume: MANAGE,
@@ -269,9 +272,9 @@ calls! {
         plain usage.get_space(GetSpaceRequest) -> Space: LOOK,
             Some(|c, r| c.paths(Some(&r.path).filter(|path| !path.is_empty())));
         once snapshots.create_snapshot(CreateSnapshotRequest) -> Snapshot: MANAGE,
-            Some(|c, r| c.path(&r.path));
+            Some(|c, r| c.new_snapshot(r));
         once groups.create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup: MANAGE,
-            Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
+            Some(|c, r| r.members.iter().try_for_each(|member| c.new_snapshot(member)));
         plain snapshots.list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply: LOOK,
             Some(|c, r| c.sharing(&r.path));
         plain snapshots.list_all_snapshots(ListAllSnapshotsRequest) -> SnapshotPage: LOOK,
@@ -283,6 +286,8 @@ calls! {
             Some(|c, r| c.path(&r.path));
         once snapshots.rollback_volumes(RollbackVolumesRequest) -> RollbackVolumesReply: MANAGE,
             Some(|c, r| c.paths(r.members.iter().map(|member| &member.path)));
+        once snapshots.stage_content(StageContentRequest) -> Volume: MANAGE,
+            Some(|c, r| c.staged_content(r));
         once snapshots.replace_content(ReplaceContentRequest) -> RolledBack: MANAGE,
             Some(|c, r| c.replacement(r));
         plain volumes.flatten_volume(FlattenVolumeRequest) -> Volume: MANAGE,
@@ -302,6 +307,15 @@ calls! {
             None;
         plain lazy_volumes.list_backup_parents(ListBackupParentsRequest) -> BackupParentList: LOOK,
             filtered();
+        plain backup_snapshots.list_clone_parents(SnapshotRequest) -> ListSnapshotsReply: BACK_UP,
+            Some(|c, r| c.snapshot(r.snapshot));
+        plain backup_snapshots.renew_snapshots(RenewSnapshotsRequest) -> Empty: BACK_UP, filtered();
+        plain backup_snapshots.claim_parent(ClaimParentRequest) -> ClaimParentReply: BACK_UP,
+            Some(|c, _| c.all_volumes());
+        // An origin gives access to that disk's backups, so a tenant must not choose it.
+        plain origins.set_origin(SetOriginRequest) -> Empty: MANAGE, Some(|c, _| c.all_volumes());
+        plain origins.adopt_disk(AdoptDiskRequest) -> Volume: ADMIN, None;
+        plain origins.get_native_disk(GetNativeDiskRequest) -> NativeDisk: LOOK, None;
     }
 
     AccessService {
@@ -421,8 +435,22 @@ calls! {
             None;
         plain service_tasks.note_service_task(NoteServiceTaskRequest) -> ServiceTask: WORKER, None;
         plain service_tasks.end_service_task(EndServiceTaskRequest) -> ServiceTask: WORKER, None;
-        plain schedules.set_schedule(SetScheduleRequest) -> Schedule: ADMIN, None;
-        plain schedules.delete_schedule(DeleteScheduleRequest) -> Empty: ADMIN, None;
-        plain schedules.list_schedules(ListSchedulesRequest) -> ScheduleList: LOOK, filtered();
+    }
+
+    PolicyService {
+        once policies.create_policy(PolicySpec) -> Policy: MANAGE, Some(|c, r| c.new_policy(r));
+        once policies.update_policy(UpdatePolicyRequest) -> Policy: MANAGE,
+            Some(|c, r| c.policy_update(r));
+        once policies.delete_policy(PolicyRequest) -> Empty: MANAGE,
+            Some(|c, r| c.own_policy(&mut r.name));
+        plain policies.stat_policy(PolicyRequest) -> Policy: LOOK,
+            Some(|c, r| c.policy(&mut r.name).map(drop));
+        plain policies.list_policies(ListPoliciesRequest) -> PolicyList: LOOK, filtered();
+        once policies.run_policy(PolicyRequest) -> Policy: MANAGE,
+            Some(|c, r| c.own_policy(&mut r.name));
+        plain protection.list_protection(ListProtectionRequest) -> ProtectionList: LOOK,
+            Some(|c, r| c.protection(r));
+        plain protection.note_backup(NoteBackupRequest) -> Empty: MANAGE,
+            Some(|c, r| c.id(r.volume));
     }
 }

@@ -29,17 +29,20 @@ use crate::placement::pools::Pools;
 use crate::placement::scene::Scenes;
 use crate::placement::segments::Segments;
 use crate::placement::space::{SpaceUsage, Spaces};
+use crate::policies::calls::Policies;
+use crate::policies::protection::Protection;
 use crate::recovery::copies::MetadataCopies;
 use crate::recovery::metadata::MetadataRecovery;
 use crate::recovery::salvage::Salvages;
 use crate::snapshots::calls::Snapshots;
+use crate::snapshots::for_backups::BackupSnapshots;
 use crate::snapshots::groups::SnapshotGroups;
 use crate::snapshots::quiesce::Quiescer;
-use crate::tasks::schedules::Schedules;
 use crate::tasks::service_tasks::ServiceTasks;
 use crate::volumes::backups::LazyVolumes;
 use crate::volumes::chains::LayerChains;
 use crate::volumes::namespace::Volumes;
+use crate::volumes::origins::Origins;
 use crate::volumes::taking::Takeovers;
 use crate::volumes::trash::Trash;
 use ogee_mds_machine::SharedRows;
@@ -48,7 +51,7 @@ use std::time::Duration;
 
 /// The part of the configuration that the subjects follow.
 #[derive(Clone, Copy)]
-pub(crate) struct Policy {
+pub(crate) struct Settings {
     pub(crate) rebuild_after: Duration,
     pub(crate) copysets_max: u32,
     pub(crate) trash_keep: Duration,
@@ -74,12 +77,15 @@ pub(crate) struct Subjects {
     pub(crate) lazy_volumes: Arc<LazyVolumes>,
     pub(crate) chains: Arc<LayerChains>,
     pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) backup_snapshots: Arc<BackupSnapshots>,
+    pub(crate) origins: Arc<Origins>,
     pub(crate) groups: Arc<SnapshotGroups>,
     pub(crate) members: Arc<Members>,
     pub(crate) tickets: Arc<Tickets>,
     pub(crate) attaches: Arc<Attaches>,
     pub(crate) service_tasks: Arc<ServiceTasks>,
-    pub(crate) schedules: Arc<Schedules>,
+    pub(crate) policies: Arc<Policies>,
+    pub(crate) protection: Arc<Protection>,
     pub(crate) health: Arc<ClusterHealth>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) samples: Arc<IoSamples>,
@@ -103,9 +109,9 @@ impl Subjects {
         shared: Arc<SharedRows>,
         log: Arc<dyn ReplicatedLog>,
         nodes: Arc<RosterStore>,
-        policy: Policy,
+        settings: Settings,
     ) -> Arc<Self> {
-        let Policy { rebuild_after, copysets_max, trash_keep, takeover_after } = policy;
+        let Settings { rebuild_after, copysets_max, trash_keep, takeover_after } = settings;
         let clients = Arc::new(ClientRegistry::default());
         let live = Arc::new(Liveness::default());
         let claims = Arc::new(Claims::default());
@@ -146,16 +152,19 @@ impl Subjects {
         let chains = subject!(LayerChains: core; memory: Default::default());
         let quiescer = subject!(Quiescer: core, clients);
         let snapshots = subject!(Snapshots:
-            core, clients, ops, takeovers, volumes, trash, quiescer
+            core, clients, ops, takeovers, volumes, trash, quiescer, lazy_volumes
         );
+        let backup_snapshots = subject!(BackupSnapshots: core, ops; memory: Default::default());
+        let origins = subject!(Origins: core, volumes);
         let groups = subject!(SnapshotGroups: core, clients, ops, quiescer);
         let members = subject!(Members: core, takeovers; memory: Default::default());
         let tickets = subject!(Tickets: core);
         let attaches = subject!(Attaches: core, clients, live, takeovers, volumes, tickets);
-        let service_tasks = subject!(ServiceTasks: core, leases);
-        let schedules = subject!(Schedules: core, leases);
+        let service_tasks = subject!(ServiceTasks: core, leases; turn: Default::default());
+        let policies = subject!(Policies: core, leases);
+        let protection = subject!(Protection: core; memory: Default::default());
         let health = subject!(ClusterHealth:
-            core, live, mds_nodes, upgrades, scenes, members, schedules; memory: Default::default()
+            core, live, mds_nodes, upgrades, scenes, members, protection; memory: Default::default()
         );
         let topology = subject!(Topology: core, live, observed_replicas, health);
         let samples = subject!(IoSamples: core, clients, live, volumes, health, topology);
@@ -191,12 +200,15 @@ impl Subjects {
             lazy_volumes,
             chains,
             snapshots,
+            backup_snapshots,
+            origins,
             groups,
             members,
             tickets,
             attaches,
             service_tasks,
-            schedules,
+            policies,
+            protection,
             health,
             topology,
             samples,

@@ -3,7 +3,7 @@
 
 use super::leader_tasks;
 use super::rpc::MdsService;
-use super::subjects::{Policy, Subjects};
+use super::subjects::{Settings, Subjects};
 use crate::call::error::CallError;
 use crate::core::log::{Lead, ReplicatedLog};
 use crate::memory::liveness::Vitals;
@@ -13,19 +13,18 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::MemStore;
-use ogee_mds_machine::bench::{Bench, GIB, backup_of};
+use ogee_mds_machine::bench::{Bench, GIB, create_policy, policy};
 use ogee_mds_machine::command::{Command, CommandOutcome, Envelope, RollbackPart};
 use ogee_mds_machine::namespace::{self, VolumeSelector};
 use ogee_mds_machine::row::{
     ClusterRow, Consistency, Counter, MetadataVersion, SnapshotRow, SnapshotState,
 };
-use ogee_mds_machine::schedules::ScheduleCommand;
 use ogee_mds_machine::{MdsMachine, SharedRows, attach, version};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{
     AttachVolumeRequest, CreateSnapshotGroupRequest, CreateSnapshotRequest, FinishRecoveryRequest,
-    RollbackVolumeRequest, StatVolumeRequest,
+    PolicySpec, RollbackVolumeRequest, StatVolumeRequest,
 };
 use ogee_proto::net::Network;
 use ogee_raft::{ApplyEntry, EntryKind, LeaderHint, LogPos, RaftError, StateMachine as _};
@@ -38,8 +37,8 @@ pub(super) struct LocalLog {
     machine: Arc<Mutex<MdsMachine>>,
     next: AtomicU64,
     lead: watch::Sender<Lead>,
-    /// Commands that contain these bytes are never answered.
-    swallowed: std::sync::OnceLock<&'static [u8]>,
+    /// Commands that contain one of these texts are never answered.
+    swallowed: std::sync::OnceLock<&'static [&'static [u8]]>,
 }
 
 impl LocalLog {
@@ -52,7 +51,8 @@ impl LocalLog {
 
 impl ReplicatedLog for LocalLog {
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, RaftError>> {
-        if self.swallowed.get().is_some_and(|bad| command.windows(bad.len()).any(|w| w == *bad)) {
+        let contains = |bad: &&[u8]| command.windows(bad.len()).any(|w| w == *bad);
+        if self.swallowed.get().is_some_and(|all| all.iter().any(contains)) {
             return std::future::pending().boxed();
         }
         let refusal = self.refusal();
@@ -116,13 +116,13 @@ fn node_on(shared: Arc<SharedRows>, log: Arc<LocalLog>, network: Network) -> Arc
     let mut nodes = crate::nodes::roster_store::tests::roster_store(1, &[1, 2]);
     nodes.callers.network = network;
     let nodes = Arc::new(nodes);
-    let policy = Policy {
+    let settings = Settings {
         rebuild_after: std::time::Duration::from_secs(600),
         copysets_max: 50,
         trash_keep: std::time::Duration::ZERO,
         takeover_after: std::time::Duration::from_mins(1),
     };
-    let subjects = Subjects::new(shared, log, nodes, policy);
+    let subjects = Subjects::new(shared, log, nodes, settings);
     // The chunkservers of a bench report nothing.
     subjects.core.freshness.enter(Term(1));
     subjects.core.freshness.confirm();
@@ -223,24 +223,21 @@ async fn a_leader_finishes_what_another_left_unfinished() {
 async fn a_failing_job_shows_in_status_and_starves_no_other_job_or_item() {
     let mut bench = Bench::with_pool(1);
     bench.create("a", GIB).expect("create");
-    for name in ["chunkserver-silent", "good"] {
-        let set = ScheduleCommand::Set {
-            name: name.into(),
-            work: backup_of("a"),
-            repository: "main".into(),
-            every_ms: 60_000,
-        };
-        bench.run(Command::Schedule(set)).expect("a schedule");
+    // The rounds of the first policy have a remark about its 65 volumes.
+    for n in 0..64 {
+        bench.create(&format!("v{n}"), GIB).expect("create");
     }
+    bench.run(create_policy(PolicySpec { together: true, ..policy("bad") })).expect("a policy");
+    bench.run(create_policy(PolicySpec { parallel: 1, ..policy("good") })).expect("a policy");
     let (subjects, log) = service(bench);
-    // This hits the first schedule, and the events about the bench's silent chunkservers.
-    log.swallowed.set(b"chunkserver-silent").expect("once");
+    // This hits the first policy, and the events about the bench's silent chunkservers.
+    log.swallowed.set(&[b"different instants", b"chunkserver-silent"]).expect("once");
     let _tasks = tokio::spawn(leader_tasks::run(subjects.clone()));
     tokio::time::sleep(std::time::Duration::from_secs(60)).await;
     let open = subjects.core.read(ogee_mds_machine::service_tasks::open).expect("tasks");
-    assert_eq!(open.len(), 1, "the good schedule has run");
+    assert_eq!(open.len(), 1, "the good policy has run");
     let failing_jobs = subjects.core.nodes.jobs.failing();
-    assert_eq!(Vec::from_iter(failing_jobs.iter().map(|job| &job.name)), ["events", "schedules"]);
+    assert_eq!(Vec::from_iter(failing_jobs.iter().map(|job| &job.name)), ["events", "policies"]);
     // This log has no members, so the node reports as snapclone would.
     let report = ogee_proto::mds::JobsReport { daemon: "x".into(), failing_jobs };
     subjects.health.report_jobs(report).await.expect("report");

@@ -8,7 +8,8 @@ use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
 use crate::memory::client_registry::ClientRegistry;
-use crate::memory::ops::VolumeOps;
+use crate::memory::ops::{VolumeOpGuard, VolumeOps};
+use crate::volumes::backups::LazyVolumes;
 use crate::volumes::namespace::{LIST_MAX, Volumes};
 use crate::volumes::taking::Takeovers;
 use crate::volumes::trash::Trash;
@@ -17,11 +18,11 @@ use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::id_text;
 use ogee_mds_machine::command::{Command, CommandOutcome, RollbackPart, SnapshotInfo, VolumeInfo};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::replacement::Replacement;
+use ogee_mds_machine::replacement::{self, Replacement, StagedContent};
 use ogee_mds_machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, groups, info, layers, snapshots};
-use ogee_proto::mds;
+use ogee_proto::{MdsErrorKind, mds};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,6 +69,7 @@ pub(crate) struct Snapshots {
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) trash: Arc<Trash>,
     pub(crate) quiescer: Arc<Quiescer>,
+    pub(crate) lazy_volumes: Arc<LazyVolumes>,
 }
 
 impl Snapshots {
@@ -77,7 +79,7 @@ impl Snapshots {
         r: mds::CreateSnapshotRequest,
     ) -> Result<mds::Snapshot> {
         let path = names::path("path", &r.path)?;
-        let name = names::snapshot(&r.name)?;
+        let name = names::new_snapshot(&r.name)?;
         self.core.lead().await?;
         let volume = self.core.volume_at(&path)?;
         let this = self.clone();
@@ -203,6 +205,63 @@ impl Snapshots {
         .await
     }
 
+    pub(crate) async fn stage_content(
+        self: &Arc<Self>,
+        id: RequestId,
+        r: mds::StageContentRequest,
+    ) -> Result<mds::Volume> {
+        let old_path = names::path("path", &r.path)?;
+        let path = names::path("new path", &r.new_path)?;
+        self.core.lead().await?;
+        if let Some(done) = self.core.answered(id)? {
+            return self.volumes.described(convert::changed_volume(done)?);
+        }
+        self.refuse_taken(&path)?;
+        let volume = self.core.volume_at(&old_path)?;
+        let this = self.clone();
+        let info = detached(async move {
+            let op_guard = this.ops.wait(volume).await;
+            let row = this.core.read(|tx| replacement::unused(tx, volume))?;
+            let plan = |backup| this.lazy_volumes.plan(row.pool, backup);
+            let (backup, placements) = r.backup.as_ref().map(plan).transpose()?.unzip();
+            let wanted = StagedContent {
+                volume,
+                path,
+                base: this.base_for(&op_guard, &row, &r).await?,
+                size_bytes: r.size_bytes,
+                backup,
+                placements: placements.unwrap_or_default(),
+            };
+            this.core.change_volume(id, Command::StageContent(wanted)).await
+        });
+        self.volumes.described(info.await?)
+    }
+
+    /// The snapshot for the wanted base, or for the next lower one that is fit.
+    async fn base_for(
+        &self,
+        op_guard: &VolumeOpGuard,
+        row: &VolumeRow,
+        r: &mds::StageContentRequest,
+    ) -> Result<Option<VolumeSnapshotId>> {
+        // A lazy restore writes nothing, so it cannot zero what lies behind its backup.
+        let bytes_max = if r.backup.is_some() { r.size_bytes } else { u64::MAX };
+        if r.base() == mds::ContentBase::Head
+            && row.size_bytes <= bytes_max
+            && self.core.read(|tx| replacement::is_fit_base(tx, row.layer))?
+        {
+            match self.quiescer.snapshot_head(None, op_guard, None).await {
+                Ok(hidden) => return self.wait_ready(hidden.id).await.map(|()| Some(hidden.id)),
+                Err(e) if e.is_refusal(|refusal| refusal.kind() == MdsErrorKind::Limit) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        if r.base() == mds::ContentBase::Nothing {
+            return Ok(None);
+        }
+        self.core.read(|tx| replacement::parent_base(tx, row, bytes_max))
+    }
+
     pub(crate) async fn replace_content(
         &self,
         id: RequestId,
@@ -219,7 +278,8 @@ impl Snapshots {
                 let source = self.core.volume_at(&source)?;
                 let _op_guard = self.ops.wait(volume).await;
                 let keep_ms = self.trash.trash_keeps_ms(&id_text(volume.0))?;
-                let wanted = Replacement { volume, source, name, keep_ms };
+                let wanted =
+                    Replacement { volume, source, name, size_bytes: r.size_bytes, keep_ms };
                 let done = self.core.propose_once(id, Command::ReplaceContent(wanted)).await;
                 done.map_err(|error| self.takeovers.blame_client(&path, error))?
             }

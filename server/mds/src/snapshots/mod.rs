@@ -2,5 +2,6 @@
 //! once.
 
 pub(crate) mod calls;
+pub(crate) mod for_backups;
 pub(crate) mod groups;
 pub(crate) mod quiesce;

@@ -1,4 +1,3 @@
 //! Work that the MDS keeps for other daemons, such as backups for snapclone.
 
-pub(crate) mod schedules;
 pub(crate) mod service_tasks;

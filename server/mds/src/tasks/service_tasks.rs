@@ -15,14 +15,23 @@ use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SERVICE_TASK_TEXT_BYTES_MAX};
 use ogee_mds_machine::command::{Command, CommandOutcome};
 use ogee_mds_machine::info::page;
-use ogee_mds_machine::limits::SERVICE_TASKS_OPEN_MAX;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{OpenServiceTaskRow, ServiceTaskRow, ServiceTaskState};
+use ogee_mds_machine::row::{Lane, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskRow};
 use ogee_mds_machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, rounds};
 use ogee_proto::{Work, mds};
 use std::collections::HashSet;
 use std::hash::Hash;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// A worker that has lost so many races for tasks in one call asks again later.
+const RACES_MAX: usize = 256;
+/// The search for a free task reads a queue in steps of this many tasks.
+const QUEUE_STEP: usize = 16;
+/// Listings repeat what each task waits for.
+const WAIT_TEXT_BYTES_MAX: usize = 512;
 
 fn task_id(id: u64) -> Result<ServiceTaskId> {
     Ok(ServiceTaskId(names::id("task", id)?))
@@ -37,7 +46,7 @@ fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder> {
     Ok(ServiceTaskHolder { task, owner, fence })
 }
 
-pub(crate) fn work(field: Option<mds::TaskWork>) -> Result<Work> {
+fn work(field: Option<mds::TaskWork>) -> Result<Work> {
     let wanted = "one that this MDS knows, with all its arguments; upgrade the MDS";
     let work = Work::from_wire(field).ok_or(CallError::Argument { what: "kind", wanted })?;
     names::require(
@@ -62,10 +71,21 @@ fn choices<T: Eq + Hash>(what: &'static str, list: Vec<T>) -> Result<HashSet<T>>
     Ok(list.into_iter().collect())
 }
 
+/// The oldest free task of one lane and repository.
+struct FreeTask {
+    task: ServiceTaskId,
+    fence: u64,
+    lane: Lane,
+    /// Older tasks of that queue at which workers are.
+    running: usize,
+}
+
 /// The queue of service tasks.
 pub(crate) struct ServiceTasks {
     pub(crate) core: Arc<Core>,
     pub(crate) leases: Arc<Leases>,
+    /// The lane that goes first among those with equally many running tasks.
+    pub(crate) turn: AtomicUsize,
 }
 
 impl ServiceTasks {
@@ -74,12 +94,12 @@ impl ServiceTasks {
         let noted = TaskProgress { done: row.done, total: row.total };
         let far = if row.state.is_open() { self.leases.far(id, row.fence) } else { None };
         let far = far.unwrap_or(noted);
-        let is_queued = row.state == ServiceTaskState::Queued;
-        let waits_for = is_queued.then(|| self.leases.waits_for(&row.repository)).flatten();
+        let waits_for = row.state.is_open().then(|| self.leases.task_waits_for(id, &row)).flatten();
         let work = self.present_work(&row)?;
         Ok(mds::ServiceTask {
             source_snapshot: row.source_snapshot.map_or(0, |id| id.0),
             waits_for: waits_for.unwrap_or_default(),
+            bandwidth: self.core.read(|tx| rounds::bandwidth_share(tx, &row.work))?,
             id: id.0,
             work: Some(work.into()),
             repository: row.repository,
@@ -114,6 +134,7 @@ impl ServiceTasks {
     ) -> Result<mds::ServiceTask> {
         let key = if r.key.is_empty() { None } else { Some(names::uuid("key", &r.key)?) };
         let work = work(r.work)?;
+        names::require(work.policy().is_none(), "task", "for that of a policy: ogee policy run")?;
         let repository = names::name("repository", &r.repository)?;
         let command = ServiceTaskCommand::Create { work, repository, key };
         self.shown(self.change(command).await?)
@@ -139,21 +160,24 @@ impl ServiceTasks {
         };
         self.core.lead().await?;
         let caller = Caller::current();
-        // The number of tasks is bounded.
-        let scanned = if caller.limited().is_some() { usize::MAX } else { limit + 1 };
-        let rows = self.core.read(|tx| {
-            let after = ServiceTaskId(r.start_after);
-            if !r.open {
-                return Ok(tx.scan::<ServiceTaskRow>(&(), Some(&after), scanned)?);
-            }
-            let ids = tx.scan::<OpenServiceTaskRow>(&(), Some(&after), scanned)?;
-            ids.into_iter().map(|(id, _)| Ok((id, tx.expect(&id)?))).collect()
-        })?;
+        let mut after = ServiceTaskId(r.start_after);
         let mut tasks = vec![];
-        for (id, row) in rows {
-            if caller.sees_task(&self.present_work(&row)?) {
-                tasks.push(self.shown((id, row))?);
+        while tasks.len() <= limit {
+            let rows = self.core.read(|tx| {
+                if !r.open {
+                    return Ok(tx.scan::<ServiceTaskRow>(&(), Some(&after), limit + 1)?);
+                }
+                let ids = tx.scan::<OpenServiceTaskRow>(&(), Some(&after), limit + 1)?;
+                ids.into_iter().map(|(id, _)| Ok((id, tx.expect(&id)?))).collect()
+            })?;
+            let Some((last, _)) = rows.last() else { break };
+            after = *last;
+            for (id, row) in rows {
+                if caller.sees_task(&self.present_work(&row)?) {
+                    tasks.push(self.shown((id, row))?);
+                }
             }
+            tokio::task::yield_now().await;
         }
         let (tasks, more) = page(tasks, limit);
         Ok(mds::ServiceTaskList { tasks, more })
@@ -167,30 +191,74 @@ impl ServiceTasks {
         self.shown(self.change(ServiceTaskCommand::Cancel { task }).await?)
     }
 
+    /// The next task for a worker. It comes from the queue with the fewest running tasks, so that
+    /// neither a long queue nor a repository that is down takes all workers.
+    fn choose(
+        &self,
+        tx: &Tx<'_>,
+        repositories: &HashSet<String>,
+        suits: &dyn Fn(ServiceTaskId, &ServiceTaskRow) -> bool,
+    ) -> Step<Option<FreeTask>> {
+        let mut found = vec![];
+        for lane in Lane::ALL {
+            for repository in repositories {
+                found.extend(self.oldest_free(tx, lane, repository, suits)?);
+            }
+        }
+        let turn = self.turn.load(Ordering::Relaxed);
+        let place = |lane: Lane| (lane as usize + Lane::ALL.len() - turn) % Lane::ALL.len();
+        let best = found.into_iter().min_by_key(|free| (free.running, place(free.lane), free.task));
+        Ok(best.inspect(|best| self.turn.store(best.lane as usize + 1, Ordering::Relaxed)))
+    }
+
+    fn oldest_free(
+        &self,
+        tx: &Tx<'_>,
+        lane: Lane,
+        repository: &str,
+        suits: &dyn Fn(ServiceTaskId, &ServiceTaskRow) -> bool,
+    ) -> Step<Option<FreeTask>> {
+        let mut running = 0;
+        let mut after = None;
+        loop {
+            let step =
+                tx.scan::<QueuedTaskRow>(&lane.queue(repository), after.as_ref(), QUEUE_STEP)?;
+            if step.is_empty() {
+                return Ok(None);
+            }
+            for (key, QueuedTaskRow(task)) in step {
+                let row: ServiceTaskRow = tx.expect(&task)?;
+                if !self.leases.is_free(task, &row) {
+                    running += 1;
+                } else if suits(task, &row) {
+                    return Ok(Some(FreeTask { task, fence: row.fence, lane, running }));
+                }
+                after = Some(key);
+            }
+        }
+    }
+
     pub(crate) async fn take_service_task(
         &self,
         r: mds::TakeServiceTaskRequest,
     ) -> Result<mds::TakeServiceTaskReply> {
         let owner = names::id("owner", r.owner)?;
         let kinds = choices("kinds", r.kinds)?;
-        let repositories = choices("repositories", r.repositories)?;
+        let mut repositories = choices("repositories", r.repositories)?;
+        repositories.insert(String::new());
         let running: HashSet<u64> = r.running.into_iter().collect();
         self.core.lead().await?;
         self.leases.offered(&repositories);
+        let suits = |id: ServiceTaskId, row: &ServiceTaskRow| {
+            kinds.contains(&row.work.kind().into()) && !running.contains(&id.0)
+        };
         // Retry whenever another daemon wins the race for a task.
-        for _ in 0..SERVICE_TASKS_OPEN_MAX {
-            let open = self.core.read(service_tasks::open)?;
-            self.leases.keep(&open.iter().map(|(id, _)| *id).collect());
-            let is_free =
-                |id, row: &ServiceTaskRow| row.owner == 0 || self.leases.has_lapsed(id, row.fence);
-            let suits = |row: &ServiceTaskRow| {
-                kinds.contains(&row.work.kind().into()) && repositories.contains(&row.repository)
-            };
-            let free = open
-                .into_iter()
-                .find(|(id, row)| suits(row) && is_free(*id, row) && !running.contains(&id.0));
-            let Some((task, row)) = free else { break };
-            match self.change(ServiceTaskCommand::Take { task, owner, fence: row.fence }).await {
+        for _ in 0..RACES_MAX {
+            let free = self.core.read(|tx| self.choose(tx, &repositories, &suits))?;
+            let Some(FreeTask { task, fence, .. }) = free else { break };
+            // Others must not take it for lapsed between the commit and the answer.
+            self.leases.heard(task, fence + 1, TaskProgress::default());
+            match self.change(ServiceTaskCommand::Take { task, owner, fence }).await {
                 Ok((task, row)) => {
                     let noted = TaskProgress { done: row.done, total: row.total };
                     self.leases.heard(task, row.fence, noted);
@@ -212,6 +280,8 @@ impl ServiceTasks {
         self.core.lead().await?;
         let row = self.core.read(|tx| service_tasks::held(tx, holder))?;
         self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
+        let waits_for = &r.waits_for[..r.waits_for.floor_char_boundary(WAIT_TEXT_BYTES_MAX)];
+        self.leases.note_wait(holder.task, waits_for.to_owned());
         self.shown((holder.task, row))
     }
 
@@ -245,6 +315,9 @@ impl ServiceTasks {
             }
         };
         let task = self.change(ServiceTaskCommand::End { holder, end, result }).await?;
+        if !task.1.state.is_open() {
+            self.leases.forget(holder.task);
+        }
         tracing::info!(target: "controlpath", task = holder.task.0, owner = holder.owner, end = asked.as_str(), "task ended");
         self.shown(task)
     }

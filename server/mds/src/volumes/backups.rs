@@ -9,7 +9,7 @@ use crate::memory::client_registry::ClientRegistry;
 use crate::memory::liveness::Liveness;
 use crate::memory::reported_logs::ReportedLogs;
 use crate::placement::segments::Segments;
-use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
+use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::{
     BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, HEARTBEAT_INTERVAL, SEGMENT_BYTES,
     VOLUME_BYTES_MAX,
@@ -21,7 +21,7 @@ use ogee_mds_machine::info::page;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
     BackupRow, ClusterRow, CopysetRow, Counter, LayerRow, LostChunkserverRow, ReplicaRow,
-    SalvageRow, VolumeRow,
+    SalvageRow, SnapshotRow,
 };
 use ogee_mds_machine::salvage::SalvageCommand;
 use ogee_mds_machine::tx::Tx;
@@ -76,6 +76,7 @@ fn row_of(parent: &mds::BackupParent) -> Result<BackupRow> {
         leaves: digest("leaves", &parent.leaves)?,
         size_bytes: parent.size_bytes,
         block_bytes: parent.block_bytes,
+        as_of_unix_ms: parent.as_of_unix_ms,
     })
 }
 
@@ -90,6 +91,19 @@ pub(crate) struct LazyVolumes {
 }
 
 impl LazyVolumes {
+    /// Validates a backup, and chooses the placements for a lazy layer in `pool`.
+    pub(crate) fn plan(
+        &self,
+        pool: PoolId,
+        backup: &mds::BackupParent,
+    ) -> Result<(BackupRow, Vec<Vec<CopysetId>>)> {
+        let backup = row_of(backup)?;
+        let candidates = self.segments.candidates(pool)?;
+        let choose = |_| segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom);
+        let segments = 0..backup.size_bytes.div_ceil(SEGMENT_BYTES);
+        Ok((backup, segments.take(PLACEMENTS_MAX).map(choose).collect::<Result<_>>()?))
+    }
+
     pub(crate) async fn create_lazy_volume(
         &self,
         id: RequestId,
@@ -97,18 +111,17 @@ impl LazyVolumes {
     ) -> Result<mds::Volume> {
         let missing = |what| CallError::Argument { what, wanted: "there must be one" };
         let wish = r.volume.ok_or(missing("volume"))?;
-        let parent = r.backup.ok_or(missing("backup"))?;
+        let backup = r.backup.ok_or(missing("backup"))?;
         let path = names::path("path", &wish.path)?;
         let (pool, options) = names::pool_and_options(&wish)?;
-        let backup = row_of(&parent)?;
+        let parent = (r.parent_snapshot != 0).then_some(VolumeSnapshotId(r.parent_snapshot));
         self.core.lead().await?;
-        let pool_id = self.core.read(|tx| namespace::pool(tx, &pool))?;
-        let candidates = self.segments.candidates(pool_id)?;
-        let count = usize::try_from(backup.size_bytes.div_ceil(SEGMENT_BYTES))
-            .unwrap_or(PLACEMENTS_MAX)
-            .min(PLACEMENTS_MAX);
-        let choose = |_| segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom);
-        let placements = (0..count).map(choose).collect::<Result<Vec<_>, _>>()?;
+        let pool_id = self.core.read(|tx| {
+            let Some(parent) = parent else { return namespace::pool(tx, &pool) };
+            let parent: SnapshotRow = tx.get(&parent)?.ok_or(CommandRefusal::SnapshotGone)?;
+            Ok(tx.expect::<LayerRow>(&parent.layer)?.pool)
+        })?;
+        let (backup, placements) = self.plan(pool_id, &backup)?;
         let size_bytes = wish.size_bytes;
         let create_parents = wish.create_parents;
         let command = Command::CreateLazyVolume {
@@ -120,6 +133,7 @@ impl LazyVolumes {
             labels: names::labels(wish.labels)?,
             backup,
             placements,
+            parent,
         };
         self.volumes.described(self.core.change_volume(id, command).await?)
     }
@@ -187,14 +201,8 @@ impl LazyVolumes {
     /// Notifies the writers of this layer and its descendants. This is only an optimization: a
     /// client that misses it asks the MDS when it finds the backup gone.
     fn tell_complete(&self, layer: LayerId) {
-        for volume in self.clients.watched() {
-            let depends = self.core.read(|tx| match tx.get::<VolumeRow>(&volume)? {
-                Some(row) => Ok(backups::bottom(tx, row.layer)? == Some(layer)),
-                None => Ok(false),
-            });
-            if depends.unwrap_or(false) {
-                self.clients.refresh(volume, || self.core.current(volume));
-            }
+        for volume in self.core.read(|tx| backups::heads_above(tx, layer)).unwrap_or_default() {
+            self.clients.refresh(volume, || self.core.current(volume));
         }
     }
 
@@ -203,12 +211,18 @@ impl LazyVolumes {
         r: mds::ListBackupParentsRequest,
     ) -> Result<mds::BackupParentList> {
         self.core.lead().await?;
+        let limit = if r.limit == 0 { LISTED_MAX } else { LISTED_MAX.min(r.limit as usize) };
         let (listed, cluster) = self.core.read(|tx| {
             let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
-            Ok((backups::list(tx, LayerId(r.after), LISTED_MAX + 1)?, cluster.cluster))
+            Ok((backups::list(tx, LayerId(r.after), limit + 1)?, cluster.cluster))
         })?;
-        let (listed, more) = page(listed, LISTED_MAX);
+        let (listed, more) = page(listed, limit);
         let mut parents: Vec<_> = listed.into_iter().map(convert::backup_parent).collect();
+        for parent in &mut parents {
+            let ancestor =
+                self.core.read(|tx| backups::lazy_ancestor(tx, LayerId(parent.layer)))?;
+            parent.lazy_ancestor = ancestor.map_or(0, |(layer, _)| layer.0);
+        }
         if Caller::current().limited().is_some() {
             // None may be left out: a client takes a layer that is not listed for complete.
             for parent in &mut parents {
@@ -234,7 +248,7 @@ mod tests {
             leaves: vec![2; 32].into(),
             size_bytes: 1 << 30,
             block_bytes: 256 << 10,
-            volume: String::new(),
+            ..Default::default()
         };
         assert_eq!(row_of(&good).expect("good").root, [1; 32]);
         let bad: [fn(&mut mds::BackupParent); 6] = [

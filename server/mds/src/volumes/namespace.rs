@@ -6,12 +6,13 @@ use crate::call::error::Result;
 use crate::call::{convert, names};
 use crate::core::{Core, RequestId};
 use crate::memory::client_registry::ClientRegistry;
+use ogee_common::clock;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::name::id_text;
 use ogee_mds_machine::command::{Command, CommandOutcome, VolumeInfo};
 use ogee_mds_machine::info::{self, Listing};
 use ogee_mds_machine::limits::LABELS_MAX;
-use ogee_mds_machine::namespace::VolumeSelector;
+use ogee_mds_machine::namespace::{self, VolumeSelector};
 use ogee_mds_machine::row::VolumeRow;
 use ogee_mds_machine::trash::hours_of;
 use ogee_mds_machine::tx::Tx;
@@ -22,6 +23,8 @@ use std::sync::Arc;
 
 /// Maximum entries per page of a listing.
 pub(crate) const LIST_MAX: usize = 1000;
+/// Volumes per page of `ListAllVolumes`. Each takes a dozen reads.
+const DESCRIBED_MAX: usize = 200;
 
 /// Converts a volume to its message, adding its options and the progress of its flatten.
 fn with_progress(tx: &Tx<'_>, info: VolumeInfo) -> Step<mds::Volume> {
@@ -192,6 +195,27 @@ impl Volumes {
         let volumes =
             volumes.into_iter().map(|entry| self.takeovers.with_client(convert::listed(entry)));
         Ok(mds::ListVolumesReply { volumes: volumes.collect::<Result<_>>()?, more })
+    }
+
+    pub(crate) async fn list_all_volumes(
+        &self,
+        r: mds::ListAllVolumesRequest,
+    ) -> Result<mds::VolumePage> {
+        let unix_ms = clock::unix_ms();
+        self.core.lead().await?;
+        self.core.read(|tx| {
+            let rows = tx.scan::<VolumeRow>(&(), Some(&VolumeId(r.after)), DESCRIBED_MAX)?;
+            let next_after = rows.get(DESCRIBED_MAX - 1).map(|(id, _)| id.0);
+            let mut volumes = vec![];
+            for (id, row) in rows {
+                volumes.push(mds::Volume {
+                    path: namespace::selector_of(tx, id, &row)?,
+                    trash_hours: hours_of(tx, id)?,
+                    ..convert::volume(info::volume(tx, id, &row)?, options::of(tx, id)?)
+                });
+            }
+            Ok(mds::VolumePage { volumes, next_after, unix_ms, cluster: info::cluster(tx)? })
+        })
     }
 
     pub(crate) async fn extend_volume(

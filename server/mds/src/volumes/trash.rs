@@ -16,6 +16,7 @@ use crate::memory::ops::VolumeOps;
 use crate::placement::space::SpaceUsage;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
+use ogee_common::name::is_temporary_snapshot;
 use ogee_mds_machine::command::{Command, CommandOutcome};
 use ogee_mds_machine::row::{
     DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, Retention, SnapshotRow, VolumeRow,
@@ -157,7 +158,8 @@ impl Trash {
         let path = names::path("path", &r.path)?;
         let name = names::existing_snapshot(&r.name)?;
         self.core.lead().await?;
-        let Some(keep_ms) = self.trash_keeps_ms(&path)? else {
+        let keep_ms = self.trash_keeps_ms(&path)?.filter(|_| !is_temporary_snapshot(&name));
+        let Some(keep_ms) = keep_ms else {
             return self.delete_snapshot(id, r).await.map(|_| mds::Trashed::default());
         };
         let _op_guard = self.ops.wait(self.core.volume_even_if_deleted(&path)?).await;

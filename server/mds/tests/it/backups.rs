@@ -20,7 +20,8 @@ fn parent() -> m::BackupParent {
         leaves: vec![2; 32].into(),
         size_bytes: 3 * GIB,
         block_bytes: 256 << 10,
-        volume: String::new(),
+        as_of_unix_ms: Some(1000),
+        ..Default::default()
     }
 }
 
@@ -48,6 +49,7 @@ fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
     simulate(async {
         let (_cluster, _fleet, mut c) = started().await;
         let request = m::CreateLazyVolumeRequest {
+            parent_snapshot: 0,
             volume: Some(create("a", 4 * GIB)),
             backup: Some(parent()),
         };
@@ -56,8 +58,11 @@ fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
         assert_eq!((made.backup.as_ref(), made.allocated_segments), (Some(&expected), 3));
         assert_eq!(refused(c.create_lazy_volume(request).await).0, MdsErrorKind::AlreadyExists);
         let bad = m::BackupParent { block_bytes: 4096, ..parent() };
-        let bad =
-            m::CreateLazyVolumeRequest { volume: Some(create("b", 4 * GIB)), backup: Some(bad) };
+        let bad = m::CreateLazyVolumeRequest {
+            parent_snapshot: 0,
+            volume: Some(create("b", 4 * GIB)),
+            backup: Some(bad),
+        };
         assert_eq!(refused(c.create_lazy_volume(bad).await).0, MdsErrorKind::InvalidArgument);
 
         c.create_snapshot(snapshot_of("a", "s")).await.expect("snapshot");
@@ -91,7 +96,7 @@ fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
         let flatten = m::FlattenVolumeRequest { path: "c".into(), cancel: false };
         assert_eq!(refused(c.flatten_volume(flatten.clone()).await).0, MdsErrorKind::InUse);
         let list = c
-            .list_backup_parents(m::ListBackupParentsRequest { after: made.layer - 1 })
+            .list_backup_parents(m::ListBackupParentsRequest { after: made.layer - 1, limit: 0 })
             .await
             .expect("list")
             .into_inner();
@@ -132,6 +137,7 @@ fn clients_that_depend_on_the_layer_hear_that_it_is_complete() {
         let made = [("a", parent()), ("b", m::BackupParent { backup: 8, ..parent() })];
         for (path, backup) in made {
             let request = m::CreateLazyVolumeRequest {
+                parent_snapshot: 0,
                 volume: Some(create(path, 4 * GIB)),
                 backup: Some(backup),
             };
@@ -168,7 +174,8 @@ fn a_layer_keeps_its_backup_until_every_possible_survivor_has_its_pages() {
     simulate(async {
         let (_cluster, fleet, mut c) = started().await;
         let volume = Some(create("a", 4 * GIB));
-        let request = m::CreateLazyVolumeRequest { volume, backup: Some(parent()) };
+        let request =
+            m::CreateLazyVolumeRequest { parent_snapshot: 0, volume, backup: Some(parent()) };
         let layer = c.create_lazy_volume(request).await.expect("create").into_inner().layer;
         let request = m::CompleteBackupParentRequest { layer, salvages: 0 };
         fleet.servers[2].log_end.store(0, Ordering::SeqCst);

@@ -74,6 +74,7 @@ fn a_client_that_quiesces_gives_an_exact_snapshot_at_once() {
                 size_bytes,
                 limits,
                 complete: true,
+                parent_complete: true,
                 mds: mds.clone(),
                 ticket_extension: extension(seq, size_bytes),
             }))

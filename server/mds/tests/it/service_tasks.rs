@@ -37,7 +37,7 @@ fn holder(task: &m::ServiceTask) -> Option<m::TaskHolder> {
 }
 
 fn renewal(task: &m::ServiceTask, done: u64) -> m::RenewServiceTaskRequest {
-    m::RenewServiceTaskRequest { holder: holder(task), done, total: 10 }
+    m::RenewServiceTaskRequest { holder: holder(task), done, total: 10, waits_for: String::new() }
 }
 
 fn note(task: &m::ServiceTask, note: &str) -> m::NoteServiceTaskRequest {
@@ -188,7 +188,12 @@ fn wrong_calls_are_refused() {
                 None
             );
         }
-        let nobody = m::RenewServiceTaskRequest { holder: None, done: 0, total: 0 };
+        let nobody = m::RenewServiceTaskRequest {
+            holder: None,
+            done: 0,
+            total: 0,
+            waits_for: String::new(),
+        };
         assert_eq!(refused(c.renew_service_task(nobody).await).0, K::InvalidArgument);
         let taken = take(&mut c, 5).await.expect("a task");
         assert_eq!(taken.id, made.id);

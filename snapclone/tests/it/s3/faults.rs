@@ -125,7 +125,7 @@ async fn lived(at: &Setting, name: &str) {
     content[2 * BLOCK] ^= 1;
     let two = back_up(&at.repo, &device(&content), 1, "two").await.index;
     assert_eq!(at.repo.find("vms/1").await.expect("found"), two, "{name}");
-    at.repo.remove(one.backup_id()).await.expect("removed");
+    at.repo.remove(one.id).await.expect("removed");
     let report = collect(&at.repo, HOUR).await.expect("collected");
     assert_eq!(report.kept_blocks, 5 + 1, "{name}: {report:?}");
     at.is_whole(&two, &content, name).await;

@@ -9,7 +9,6 @@ use super::support::faulty::{Fault, Faulty};
 use super::support::{BLOCK, back_up, device, open, patterned, restored, source};
 use super::{Server, backend};
 use futures_util::future::join_all;
-use ogee_common::clock;
 use ogee_snapclone::{
     NewRepository, RepoErrorKind, Repository, Throttle, TransferError, collect, export, verify,
 };
@@ -49,7 +48,7 @@ async fn a_repository_that_came_to_such_a_server_is_read_and_not_changed() {
     let repo = open(backend(folder.path(), &moto.addr, ""), None).await.expect("made");
     let removed = back_up(&repo, &device(&patterned(BLOCK, 2)), 2, "s").await.index;
     let index = back_up(&repo, &device(&content), 1, "s").await.index;
-    repo.remove(removed.backup_id()).await.expect("removed");
+    repo.remove(removed.id).await.expect("removed");
     let proxy = Faulty::start(&moto.addr).await;
     proxy.does(|_| Fault::Unconditional);
     let objects = moto.call("GET /bucket?list-type=2", "").matches("<Key>").count();
@@ -71,7 +70,7 @@ async fn a_repository_that_came_to_such_a_server_is_read_and_not_changed() {
         panic!("a backup")
     };
     is_refused(Some(error.kind), "a backup");
-    is_refused(moved().await.remove(index.backup_id()).await.err().map(|e| e.kind), "a removal");
+    is_refused(moved().await.remove(index.id).await.err().map(|e| e.kind), "a removal");
     is_refused(collect(&moved().await, Duration::ZERO).await.err().map(|e| e.kind), "a collection");
     let left = moto.call("GET /bucket?list-type=2", "").matches("<Key>").count();
     assert_eq!(left, objects, "nothing came and nothing went, no probe either");
@@ -89,14 +88,11 @@ async fn a_server_that_refuses_the_header_is_distinguished_from_one_that_refuses
         let create = || {
             Repository::create(backend(folder.path(), &proxy.addr, "x"), NewRepository::default())
         };
-        // The first write with the header is that of the probe, the next one has none.
-        proxy.does(move |r| {
-            if r.line.starts_with("PUT") && r.same == 0 {
-                Fault::refusal(status, code)
-            } else {
-                Fault::None
-            }
-        });
+        proxy.does(
+            move |r| {
+                if r.is_conditional { Fault::refusal(status, code) } else { Fault::None }
+            },
+        );
         let error = create().await.expect_err("refused");
         assert!(
             error.kind == RepoErrorKind::NoCreateIfAbsent
@@ -109,25 +105,6 @@ async fn a_server_that_refuses_the_header_is_distinguished_from_one_that_refuses
         let error = create().await.expect_err("refused");
         assert!(error.kind != RepoErrorKind::NoCreateIfAbsent, "{error}");
     }
-}
-
-#[tokio::test]
-#[ignore = "needs moto"]
-async fn a_probe_whose_process_died_goes_with_a_later_collection() {
-    let moto = Server::own();
-    let folder = tempfile::tempdir().expect("a folder");
-    let repo = open(backend(folder.path(), &moto.addr, ""), None).await.expect("made");
-    let young = clock::unix_ms();
-    for time in [1, young] {
-        moto.call(&format!("PUT /bucket/probes/{time:016x}-0000000000000001"), "first");
-    }
-    assert!(repo.backups().await.expect("listed").is_empty());
-    assert_eq!(collect(&repo, Duration::ZERO).await.expect("collected").temporary, 1);
-    let left = moto.call("GET /bucket?list-type=2&prefix=probes", "");
-    assert!(
-        left.matches("<Key>").count() == 1 && left.contains(&format!("{young:016x}")),
-        "one that may be in use stays: {left}"
-    );
 }
 
 /// The probe asks one after the other; the server must keep its word to many at once.

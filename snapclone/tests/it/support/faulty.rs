@@ -46,6 +46,8 @@ impl Fault {
 pub(crate) struct Request {
     /// Method and target, `GET /bucket/key?x=y`.
     pub line: String,
+    /// It has the header `If-None-Match`.
+    pub is_conditional: bool,
     /// Requests with the same line before it, since the rule was set.
     pub same: usize,
     /// Requests before it, since the rule was set.
@@ -99,13 +101,13 @@ impl Faulty {
         self.state.lock().expect("no panics").all
     }
 
-    fn judge(&self, line: String) -> Fault {
+    fn judge(&self, line: String, is_conditional: bool) -> Fault {
         let mut state = self.state.lock().expect("no panics");
         let same = state.seen.get(&line).copied().unwrap_or_default();
         let before = state.all;
         state.seen.insert(line.clone(), same + 1);
         state.all += 1;
-        (state.rule)(&Request { line, same, before })
+        (state.rule)(&Request { line, is_conditional, same, before })
     }
 
     async fn serve(&self, mut client: TcpStream, upstream: &str) -> io::Result<()> {
@@ -115,7 +117,9 @@ impl Faulty {
         }
         let head = String::from_utf8_lossy(&head).into_owned();
         let (first, rest) = head.split_once("\r\n").unwrap_or_default();
-        let fault = self.judge(first.trim_end_matches(" HTTP/1.1").to_owned());
+        let is_condition = |line: &str| line.to_ascii_lowercase().starts_with("if-none-match:");
+        let line = first.trim_end_matches(" HTTP/1.1").to_owned();
+        let fault = self.judge(line, rest.lines().any(is_condition));
         match &fault {
             // What was not read makes a reset of it.
             Fault::Reset => return Ok(()),
@@ -128,7 +132,6 @@ impl Faulty {
             return client.write_all(&answer(status, body.as_bytes())).await;
         }
         let mut server = TcpStream::connect(upstream).await?;
-        let is_condition = |line: &&str| line.to_ascii_lowercase().starts_with("if-none-match:");
         let dropped = rest
             .split_inclusive("\r\n")
             .filter(|line| fault != Fault::Unconditional || !is_condition(line));

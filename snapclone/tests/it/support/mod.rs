@@ -4,11 +4,13 @@
 #![allow(dead_code)] // each test uses a part of it
 
 pub(crate) mod faulty;
+pub(crate) mod locked;
 
 use ogee_client::{BlockDevice, MemoryDevice};
 use ogee_snapclone::{
-    Backend, ExportReport, Index, KeyFile, NewRepository, RepoError, RepoErrorKind, Repository,
-    Source, Throttle, TransferError, collect, export, restore, verify,
+    Asker, Backend, BackupReason, ExportReport, Index, KeyFile, ListedBackup, NewRepository,
+    RepoError, RepoErrorKind, Repository, S3Options, Source, Start, Throttle, TransferError,
+    collect, export, restore, verify,
 };
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -73,14 +75,24 @@ pub(crate) fn device(bytes: &[u8]) -> MemoryDevice {
 /// A snapshot of volume `vms/VOLUME`.
 pub(crate) fn source(volume: u64, snapshot: &str) -> Source {
     Source {
-        cluster: "ab".repeat(16),
-        volume_id: volume,
+        disk: format!("abababababababab-{volume}").parse().expect("a disk id"),
         volume: format!("vms/{volume}"),
         snapshot: snapshot.to_owned(),
         snapshot_unix_ms: 1,
         positions: vec![],
         full: false,
+        reason: BackupReason::Manual,
+        retention: None,
+        group: None,
+        parent: None,
+        settings: Default::default(),
+        related: None,
     }
+}
+
+/// All backups, newest first.
+pub(crate) async fn listed(repo: &Repository) -> Vec<ListedBackup> {
+    repo.list(None, Start::Newest, usize::MAX, &Asker::default()).await.expect("listed").backups
 }
 
 /// Makes a backup.
@@ -141,9 +153,9 @@ pub(crate) async fn whole_life(repo: &Repository) {
     let clone = back_up(repo, &device(&second), 2, "clone").await;
     assert_eq!(clone.new_blocks, 0, "equal content of another volume is stored once");
     assert_eq!((clone.index.root.as_str(), clone.index.stored_bytes), (two.index.root.as_str(), 0));
-    assert_eq!(repo.backups().await.expect("listed").len(), 3);
+    assert_eq!(listed(repo).await.len(), 3);
     for (report, content) in [(&one, &first), (&two, &second), (&clone, &second)] {
-        let index = repo.find(&report.index.id).await.expect("found");
+        let index = repo.find(&report.index.id.to_string()).await.expect("found");
         assert_eq!(index, report.index);
         assert!(restored(repo, &index).await.expect("restored") == *content);
         let checked = verify(repo, &index, 1, |_| ()).await.expect("read");
@@ -152,18 +164,18 @@ pub(crate) async fn whole_life(repo: &Repository) {
     assert_eq!(repo.find("vms/1").await.expect("the newest").id, two.index.id);
     assert_eq!(repo.find("vms/1@one").await.expect("by name").id, one.index.id);
     assert!(repo.find("vms/3").await.is_err());
-    repo.remove(one.index.backup_id()).await.expect("removed");
-    assert!(repo.remove(one.index.backup_id()).await.is_err(), "it shows no more");
+    repo.remove(one.index.id).await.expect("removed");
+    assert!(repo.remove(one.index.id).await.is_err(), "it shows no more");
     let freed = collect(repo, Duration::from_secs(3600)).await.expect("collected");
     assert_eq!((freed.backups, freed.blocks), (1, changed as u64 + 1));
     assert!(restored(repo, &two.index).await.expect("restored") == second);
-    repo.remove(two.index.backup_id()).await.expect("removed");
+    repo.remove(two.index.id).await.expect("removed");
     collect(repo, Duration::ZERO).await.expect("collected");
     assert!(
         restored(repo, &clone.index).await.expect("restored") == second,
         "what it shares stays"
     );
-    repo.remove(clone.index.backup_id()).await.expect("removed");
+    repo.remove(clone.index.id).await.expect("removed");
     let freed = collect(repo, Duration::ZERO).await.expect("collected");
     assert_eq!((freed.backups, freed.kept_blocks), (1, 0));
 }

@@ -150,6 +150,8 @@ fn volumes_are_backed_up_and_restored() {
     cluster.answer(&["backup", "gc", "--repo", repo, "--abandon-after", "0"]);
     assert_eq!(cluster.answer(&["backup", "verify", "victim", "--repo", repo])["damaged"], 0);
     cluster.answer(&["backup", "rm", "victim", "--repo", repo]);
+    // The backup of the clone brought that of its parent.
+    cluster.answer(&["backup", "rm", "golden@late", "--repo", repo]);
     cluster.answer(&["backup", "gc", "--repo", repo, "--abandon-after", "0"]);
     assert_eq!(count_files(&blocks), 0, "nothing is left of what was removed");
     cluster.shut_down().expect("a clean shutdown");

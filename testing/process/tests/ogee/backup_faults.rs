@@ -31,16 +31,28 @@ fn with_fault_at(cluster: &Cluster, step: &str, fault: impl FnOnce()) -> Process
 
 #[test]
 #[ignore = "system test"]
-fn a_task_whose_retention_fails_is_not_done() {
+fn a_task_whose_retention_fails_is_not_done_and_a_prune_catches_up() {
     let cluster = cluster_with("retention", 1 << 20);
     in_repo(&cluster, &["backup", "init"]);
-    let how = ["--repo", "main", "--every", "10s", "--keep-last", "1"];
-    cluster.answer(&[&["backup", "schedule", "set", "vm"][..], &how].concat());
-    let _snapclone = with_fault_at(&cluster, "backup-published", || {
-        std::fs::write(cluster.path("repo/removed"), "not a folder").expect("written");
-    });
-    let task = cluster.ended("1");
-    assert!(task["state"] == "failed" && task["result"].to_string().contains("removed/"), "{task}");
+    let how = ["--repo", "main", "--at", "02:00", "--keep", "last=1", "--paused"];
+    cluster.answer(&[&["policy", "create", "all", "--all"][..], &how].concat());
+    let _snapclone = cluster.snapclone();
+    cluster.answer(&["policy", "run", "all"]);
+    let daily = cluster.ended("3");
+    assert!(daily["kind"] == "gc" && daily["state"] == "done", "{daily}");
+    let first = cluster.backups()[0]["backup"].clone();
+    std::fs::write(cluster.path("repo/removed"), "not a folder").expect("written");
+    cluster.refused(&["policy", "run", "all"]).expect("its task fails");
+    let task = cluster.ended("4");
+    assert!(task["state"] == "failed" && task["result"].to_string().contains("removed"), "{task}");
+    std::fs::remove_file(cluster.path("repo/removed")).expect("removed");
+
+    assert_eq!(in_repo(&cluster, &["backup", "prune"])["waiting"], 1);
+    let plan = in_repo(&cluster, &["backup", "prune", "--grace", "0", "--dry-run"]);
+    assert_eq!(plan["removed"], Value::Array(vec![first]));
+    let task = cluster.ended(&cluster.queue(&["backup", "prune", "--grace", "0"]));
+    assert_eq!(task["result"]["removed"], 1, "{task}");
+    assert_eq!(cluster.backups().len(), 1);
     cluster.shut_down().expect("a clean shutdown");
 }
 

@@ -23,7 +23,8 @@ const BACKUP: [&str; 9] = [
     "forgotten",
     "tidied",
 ];
-const GROUP: [&str; 5] = ["snapshotted", "published", "noted", "retained", "tidied"];
+const GROUP: [&str; 5] =
+    ["backup-snapshot", "backup-published", "group-noted", "backup-retained", "backup-tidied"];
 const RESTORE: [&str; 5] = ["resolved", "created", "noted", "filled", "renamed"];
 const HYDRATE: [&str; 3] = ["proved", "pass", "completed"];
 const REMOVE: [&str; 3] = ["noted", "begun", "removed"];
@@ -105,8 +106,8 @@ impl World {
             "{made:?}"
         );
         cluster.answer(&["backup", "gc", "--repo", &cluster.repo_url(), "--abandon-after", "0"]);
-        let left = ["blocks", "runs", "removals"]
-            .map(|kind| count_files(&cluster.path("repo").join(kind)));
+        let left =
+            ["blocks", "runs", "removed"].map(|kind| count_files(&cluster.path("repo").join(kind)));
         assert_eq!(
             left,
             [self.blocks, 0, 0],
@@ -144,15 +145,16 @@ impl<'a> PausedTasks<'a> {
 
     /// Queues a task for its own snapclone, which pauses it at this step.
     fn at(&mut self, step: &str, args: &[&str]) {
-        self.queue(step, args, &["--detach"]);
+        self.queue(step, step, args, &["--detach"]);
     }
 
-    fn queue(&mut self, step: &str, args: &[&str], how: &[&str]) {
-        let config = config_of(step);
-        self.cluster.configure(&config, step, "tasks = 1");
-        let task = self.cluster.answer(&[args, &["--repo", step], how].concat());
+    /// Only that snapclone knows the repository as `name`.
+    fn queue(&mut self, name: &str, step: &str, args: &[&str], how: &[&str]) {
+        let config = config_of(name);
+        self.cluster.configure(&config, name, "tasks = 1");
+        let task = self.cluster.answer(&[args, &["--repo", name], how].concat());
         self.tasks.push(task["task"].to_string());
-        let file = self.cluster.path("paused").join(step);
+        let file = self.cluster.path("paused").join(name);
         self.snapclones.push((self.cluster.snapclone_pausing_at(&config, step, &file), file));
     }
 
@@ -220,7 +222,8 @@ fn pause_all<'a>(world: &'a mut World, round: &str, volumes: &mut Vec<String>) -
         paused.at(&format!("backup-{step}"), &["backup", "create", "golden", "--full"]);
     }
     for step in GROUP {
-        paused.at(&format!("group-{step}"), &["backup", "create", "golden", "log", "--full"]);
+        let args = ["backup", "create", "golden", "log", "--full"];
+        paused.queue(&format!("{step}-of-two"), step, &args, &["--detach"]);
     }
     for step in RESTORE {
         let volume = format!("{round}/{step}");
@@ -231,6 +234,7 @@ fn pause_all<'a>(world: &'a mut World, round: &str, volumes: &mut Vec<String>) -
         let volume = format!("{round}/lazy-{step}");
         let step = format!("hydrate-{step}");
         paused.queue(
+            &step,
             &step,
             &["restore", &world.base, &volume],
             &["--lazy", "--repo-config", &config_of(&step)],

@@ -9,6 +9,7 @@ use crate::support::{self, Cli, http, noise, sha256};
 use ogee_client::{BlockDevice, Cluster as Client, ClusterConfig, ExtentKind, OpenMode, Volume};
 use ogee_common::limits::BACKUP_BLOCK_BYTES_MIN;
 use ogee_common::name::VolumeRef;
+use ogee_proto::mds as m;
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::SnapcloneConfig;
 use ogee_test_support::wait;
@@ -264,38 +265,11 @@ fn without_access(cluster: &Cluster) {
         .expect("refused");
 }
 
-/// The backup is not removed under the volume, by hand either; and none is made on a backup that is
-/// being removed.
+/// The backup is not removed under the volume, by hand either.
 fn not_removed(cluster: &Cluster, repository: &Repository, backup: &str) {
     let rm = ["backup", "rm", backup];
     let error = support::one_line(&repository.run(cluster, &rm), &rm, 4);
     assert!(error.contains("vm/a") && error.contains("hydrate"), "{error}");
-    // What a remover leaves that was killed before it asked.
-    let record = repository.path("repo/removals").join(backup).join("0000000000000001");
-    if repository.s3.is_some() {
-        return;
-    }
-    std::fs::create_dir_all(record.parent().expect("a folder")).expect("made");
-    std::fs::write(&record, b"{\"began_unix_ms\":1}").expect("written");
-    let error = cluster
-        .refused(&[
-            "restore",
-            "golden",
-            "vm/z",
-            "--lazy",
-            "--repo",
-            "main",
-            "--repo-config",
-            "snapclone.toml",
-        ])
-        .expect("refused");
-    assert!(error.contains("is being removed"), "{error}");
-    let volumes = cluster.answer(&["volume", "ls", "-r"]).to_string();
-    assert!(!volumes.contains("vm/z"), "{volumes}");
-    let gc = ["backup", "gc", "--repo", &repository.url()];
-    assert_eq!(cluster.answer(&gc)["removals_given_up"], 1);
-    restore_lazily(cluster, "vm/z");
-    cluster.answer(&["volume", "rm", "vm/z", "--now"]);
 }
 
 /// A read of part of a block fills the whole block, and the next one too.
@@ -467,6 +441,80 @@ fn hydrations_outwait_a_dead_replica_and_let_other_tasks_run() {
         assert_eq!(done["state"], "done", "{done}");
     }
     assert_eq!(cluster.answer(&["checksum", "a"])["sha256"], sha256(&image));
+    drop(service);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+/// Makes `path` a lazy clone of a snapshot, on the backup of the lazy volume `like`.
+async fn lazy_clone(client: &Client, like: &str, parent_snapshot: u64, path: &str) {
+    let like = client.mds().stat_volume(m::StatVolumeRequest { path: like.into() }).await;
+    let m::Volume { backup, size_bytes, .. } = like.expect("a lazy volume");
+    let volume =
+        Some(m::CreateVolumeRequest { path: path.into(), size_bytes, ..Default::default() });
+    let request = m::CreateLazyVolumeRequest { volume, backup, parent_snapshot };
+    client.mds().create_lazy_volume(request).await.expect("created");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "system test"]
+async fn lazy_clones_of_a_lazy_template_fetch_and_hold_only_what_differs() {
+    const BLOCK: usize = BACKUP_BLOCK_BYTES_MIN as usize;
+    const SECOND_CHUNK: usize = 16 << 20;
+    let repository = Repository::in_folder();
+    let cluster = repository.start_cluster("lazy-clones");
+    let mut template = noise(SECOND_CHUNK + BLOCK, 7);
+    template[4 * BLOCK..SECOND_CHUNK].fill(0);
+    // A page is changed, one is zeroed, one fills a hole, and a chunk has lost all its data.
+    let mut vm = template.clone();
+    vm[4096..8192].fill(1);
+    vm[BLOCK..BLOCK + 4096].fill(0);
+    vm[9 * BLOCK..9 * BLOCK + 4096].fill(2);
+    vm[SECOND_CHUNK..].fill(0);
+    let direct = ["--repo", "main", "--repo-config", "snapclone.toml"];
+    let run = |args: &[&str]| cluster.answer(&[args, &direct].concat());
+    run(&["backup", "init", "--block-size", "256K"]);
+    for (old, new, content) in [("old-template", "template", &template), ("old-vm", "vm", &vm)] {
+        std::fs::write(cluster.path("disk.raw"), content).expect("written");
+        cluster.answer(&["image", "import", "disk.raw", old, "--format", "raw"]);
+        run(&["backup", "create", old]);
+        run(&["restore", old, new, "--lazy", "--no-hydrate"]);
+    }
+    let client = connect(&cluster);
+    let request = m::CreateSnapshotRequest { path: "template".into(), name: "v1".into() };
+    let parent = client.mds().create_snapshot(request).await.expect("taken").id;
+    let clones = ["a", "b", "c", "d", "e", "f", "late"];
+    for path in clones {
+        lazy_clone(&client, "vm", parent, path).await;
+    }
+    let writer = OpenMode::ReadWrite { steal: false };
+    let guest = open(&client, "a", writer).await;
+    assert!(whole(&guest).await == vm, "while the template is lazy");
+
+    // The template has no task, and there are more clones than the service has slots.
+    let tasks: Vec<_> = clones[..6].iter().map(|path| hydrate(&cluster, path, &[])).collect();
+    let service = cluster.snapclone();
+    let fetched = |task: &String| {
+        let done = cluster.ended(task);
+        done["result"]["read_bytes"].as_u64().unwrap_or_else(|| panic!("{done}")) / BLOCK as u64
+    };
+    let blocks: u64 = tasks.iter().map(fetched).sum();
+    assert_eq!(blocks, 5 + 6 * 3, "the template once, and the changed blocks of each clone");
+    assert!(whole(&guest).await == vm, "after the completion");
+
+    // On a host with an empty cache, an inherited block needs no more than the backup's leaf.
+    let late = open(&connect(&cluster), "late", writer).await;
+    late.read(20 * BLOCK as u64, 4096).await.expect("a hole");
+    repository.set_reachable(false);
+    let read = wait::watched("an inherited page", late.read(2 * BLOCK as u64, 4096)).await;
+    assert!(read.expect("read").to_vec() == vm[2 * BLOCK..][..4096]);
+    repository.set_reachable(true);
+    assert!(whole(&late).await == vm, "on a complete template");
+    fetched(&hydrate(&cluster, "late", &[]));
+    for path in clones {
+        let clone = open(&client, path, OpenMode::ReadOnly).await;
+        assert!(whole(&clone).await == vm, "{path}");
+        assert_eq!(clone.space(|_, _| ()).await.expect("counted").own_bytes, 2 * 4096, "{path}");
+    }
     drop(service);
     cluster.shut_down().expect("a clean shutdown");
 }

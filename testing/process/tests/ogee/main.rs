@@ -2,15 +2,22 @@
 
 mod backup;
 mod backup_faults;
+mod backup_jobs;
+mod backup_names;
 mod command;
 mod curve_api;
 mod dev_cluster;
 mod export;
+mod in_place;
 mod kills;
 mod lazy;
 mod mds_nodes;
+mod offline;
 mod packaging;
+mod policies;
 mod rest;
+mod s3_roles;
+mod site;
 mod support;
 mod tasks;
 mod tls;

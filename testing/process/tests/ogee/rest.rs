@@ -146,7 +146,7 @@ fn the_rest_api_does_what_its_document_says() {
     let backup = backups(api, other);
     restores(&cluster, api, &backup);
     tasks(api, other);
-    schedules(api);
+    policies(api);
     metrics_count_requests(metrics);
     first.signal(Signal::TERM).expect("sent");
     let (status, output) = first.wait_exit().expect("ended");
@@ -190,11 +190,11 @@ fn authorization(api: Api) {
     let reader = Api { token: READER, ..api };
     reader.get("/v1/tasks");
     is_problem(&reader.send("POST", "/v1/tasks/1/cancel", &[], b""), 403, "denied");
-    is_problem(&reader.send("DELETE", "/v1/schedules/x", &[], b""), 403, "denied");
+    is_problem(&reader.send("DELETE", "/v1/policies/x", &[], b""), 403, "denied");
     let operator = Api { token: OPERATOR, ..api };
     is_problem(&operator.send("POST", "/v1/tasks/1000/cancel", &[], b""), 404, "not-found");
     for (method, path, body) in [
-        ("DELETE", "/v1/schedules/x", ""),
+        ("DELETE", "/v1/policies/x", ""),
         ("PUT", "/v1/tenants/x", ""),
         ("DELETE", "/v1/repositories/main/backups/1", ""),
         ("POST", "/v1/repositories/main/gc", ""),
@@ -267,7 +267,7 @@ fn every_documented_route(api: Api) {
         serde_json::from_str::<Value>(&ogee_console::openapi_json()).expect("JSON")
     );
     let paths = document["paths"].as_object().expect("paths");
-    assert_eq!(paths.len(), 48);
+    assert_eq!(paths.len(), 50);
     for (path, methods) in paths {
         let target = path
             .replace("{task}", "999")
@@ -403,8 +403,7 @@ fn backups(api: Api, other: Api) -> String {
 
 fn restores(cluster: &Cluster, api: Api, backup: &str) {
     let target = "/v1/repositories/main/restores";
-    let lazy = json!({"backup": backup, "volume": "back", "lazy": true});
-    is_problem(&api.keyed(target, "lazy", &lazy), 501, "lazy-restore-not-supported");
+    let lazy = json!({"backup": backup, "volume": "back", "lazy": true, "replace": true});
     is_problem(
         &api.keyed(target, "x", &json!({"backup": backup, "volume": "back", "sector_bytes": 7})),
         400,
@@ -412,6 +411,8 @@ fn restores(cluster: &Cluster, api: Api, backup: &str) {
     );
     let task = api.post(target, 202, &json!({"backup": backup, "volume": "back"}));
     api.ended(&task, "done");
+    let done = api.ended(&api.post(target, 202, &lazy), "done");
+    assert_eq!(cluster.ended(&done["result"]["hydrate_task"].to_string())["state"], "done");
     assert_eq!(
         cluster.answer(&["checksum", "back"])["sha256"],
         cluster.answer(&["checksum", "team/golden@b"])["sha256"]
@@ -446,75 +447,44 @@ fn tasks(api: Api, other: Api) {
         all.iter().filter(|t| t["state"] == "done" && t["kind"] == "backup").cloned().collect();
     assert_eq!(done_backups.len(), 2);
     assert_eq!(ids(other.pages("/v1/tasks?state=done&kind=backup", 1)), ids(done_backups));
-    is_problem(&api.send("GET", "/v1/schedules?cursor=7461736b730a31", &[], b""), 400, "malformed");
+    is_problem(&api.send("GET", "/v1/policies?cursor=7461736b730a31", &[], b""), 400, "malformed");
 }
 
-fn schedules(api: Api) {
-    let body =
-        json!({"repository": "main", "every_seconds": 86_400, "keep_last": 2, "throttle": 1000});
-    for volume in ["team%2Fgolden", "team%2Fvm1", "team%2Fvm2"] {
-        let set = api.put("PUT", &format!("/v1/schedules/{volume}"), 200, &body);
-        assert_eq!(
-            (set["every_seconds"].as_u64(), set["keep_last"].as_u64(), set["throttle"].as_u64()),
-            (Some(86_400), Some(2), Some(1000))
-        );
-    }
-    let json = ("Content-Type", "application/json");
-    for (volume, body, status, word) in [
-        (
-            "team%2Fgolden",
-            json!({"repository": "main", "every_seconds": 86_400}),
-            400,
-            "invalid-argument",
-        ),
-        (
-            "team%2Fgolden",
-            json!({"repository": "main", "every_seconds": 1, "keep_last": 1}),
-            400,
-            "invalid-argument",
-        ),
-        (
-            "team%2Fgolden",
-            json!({"repository": "main", "every_seconds": u64::MAX, "keep_last": 1}),
-            400,
-            "invalid-argument",
-        ),
-        (
-            "team%2Fgolden",
-            json!({"repository": "other", "every_seconds": 3600, "keep_last": 1}),
-            404,
-            "unknown-repository",
-        ),
-        (
-            "nobody",
-            json!({"repository": "main", "every_seconds": 3600, "keep_last": 1}),
-            404,
-            "not-found",
-        ),
-    ] {
-        is_problem(
-            &api.send(
-                "PUT",
-                &format!("/v1/schedules/{volume}"),
-                &[json],
-                body.to_string().as_bytes(),
-            ),
-            status,
-            word,
-        );
-    }
-    let volumes = |limit| {
-        api.pages("/v1/schedules", limit)
-            .iter()
-            .map(|s| s["volume"].as_str().expect("a path").to_owned())
-            .collect::<Vec<_>>()
+fn policies(api: Api) {
+    let spec = |field: &str, value: Value| {
+        let mut spec = json!({
+            "name": "a", "filter": {"folders": ["team"]}, "cron": "0 2 * * *", "paused": true,
+            "repository": "main", "keep_backups": {"monthly": 2},
+        });
+        spec[field] = value;
+        spec
     };
-    assert_eq!(volumes(2), ["team/golden", "team/vm1", "team/vm2"]);
-    for volume in ["team%2Fgolden", "team%2Fvm1", "team%2Fvm2"] {
-        api.put("DELETE", &format!("/v1/schedules/{volume}"), 204, &json!({}));
+    for name in ["a", "b", "c"] {
+        let made = api.post("/v1/policies", 201, &spec("name", json!(name)));
+        assert_eq!(made["spec"]["keep_backups"]["monthly"], 2);
     }
-    assert!(volumes(64).is_empty());
-    is_problem(&api.send("DELETE", "/v1/schedules/team%2Fgolden", &[], b""), 404, "not-found");
+    for (field, value, word) in [
+        ("name", json!("a"), "already-exists"),
+        ("cron", json!("soon"), "invalid-argument"),
+        ("filter", Value::Null, "invalid-argument"),
+        ("keep_backups", json!({}), "invalid-argument"),
+        ("repository", json!("nowhere"), "unknown-repository"),
+    ] {
+        let problem = api.keyed("/v1/policies", field, &spec(field, value)).json();
+        assert_eq!(problem["type"], format!("urn:ogee:problem:{word}"), "{problem}");
+    }
+    let change = json!({"revision": 1, "spec": spec("filter", json!({"folders": ["empty"]}))});
+    assert_eq!(api.put("PUT", "/v1/policies/a", 200, &change)["revision"], 2);
+    api.put("PUT", "/v1/policies/a", 409, &change);
+    assert_eq!(api.post("/v1/policies/a/run", 202, &json!({}))["ended_round"]["total"], 0);
+    let covered = api.pages("/v1/protection?state=paused", 1);
+    assert_eq!(covered, api.pages("/v1/protection?policy=b", 64));
+    assert_eq!(covered[0]["policies"], json!(["b", "c"]));
+    assert_eq!(api.pages("/v1/policies", 2).len(), 3);
+    for name in ["a", "b", "c"] {
+        api.put("DELETE", &format!("/v1/policies/{name}"), 204, &json!({}));
+    }
+    is_problem(&api.send("GET", "/v1/policies/a", &[], b""), 404, "not-found");
 }
 
 fn metrics_count_requests(addr: SocketAddr) {

@@ -4,7 +4,6 @@
 //! a failpoint, or is killed in the middle of a copy. `kills.rs` kills the other daemons.
 
 use crate::support::{self, Cli, count_files, noise};
-use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::process::Process;
 use rustix::process::Signal;
@@ -27,7 +26,6 @@ fn tasks_survive_the_death_of_their_snapclone() {
     killed_in_the_middle(&cluster);
     killed_at_every_step(&cluster);
     cancelled(&cluster);
-    scheduled(&cluster);
     a_group_takes_no_second_snapshot(&cluster);
     every_restore_keeps_the_sector_size(&cluster);
     cluster.shut_down().expect("a clean shutdown");
@@ -51,8 +49,8 @@ fn the_next_owner_of_a_restore_skips_what_is_written() {
     let first_block = std::fs::read_dir(cluster.path("repo/blocks")).expect("listed").next();
     back_up("whole", &disk);
 
-    let task = cluster.queue(&["restore", "whole", "back", "--throttle", "1MiB"]);
-    cluster.crash_snapclone_at("restore-checkpoint");
+    let task = cluster.queue(&["restore", "whole", "back"]);
+    cluster.crash_snapclone_at("restore-filled");
     std::fs::remove_dir_all(first_block.expect("a folder").expect("read").path()).expect("removed");
     cluster.refused(&["backup", "verify", "whole", "--repo", &url]).expect("a block is missing");
     let snapclone = cluster.snapclone();
@@ -97,30 +95,30 @@ fn a_queued_backup_never_takes_the_name_of_another_volume() {
 
 #[test]
 #[ignore = "system test"]
-fn a_schedule_and_an_owner_stay_with_their_volume_through_a_restore() {
+fn a_policy_and_an_owner_stay_with_their_volume_through_a_restore() {
     let cluster = support::start("in-place", 1);
     let ogee = |line: &str| cluster.answer(&line.split(' ').collect::<Vec<_>>());
     let repo = cluster.repo_url();
     ogee(&format!("backup init --repo {repo}"));
     let id = ogee("volume create db --size 1M")["id"].clone();
-    ogee("backup schedule set db --repo main --every 366d --keep-last 1");
+    ogee("policy create p --volume db --at 02:00 --paused --repo main --keep last=1");
     ogee("volume rm db");
     std::fs::write(cluster.path("disk.raw"), noise(2 << 20, 1)).expect("written");
     ogee("image import disk.raw db --format raw");
-    assert_eq!(ogee("backup schedule ls")[0]["volume"], format!("id:{id}"));
-    cluster.fails(&["backup", "schedule", "rm", "db"], 3);
+    assert_eq!(ogee("policy show p")["volume_paths"][0], format!("id:{id}"));
+    assert_eq!(ogee("policy volumes db")[0]["state"], "uncovered");
 
     ogee(&format!("backup create db --repo {repo}"));
     ogee("volume rename db good");
     ogee("trash restore db");
-    let refused = cluster.fails(&["restore", "db", "db", "--replace", "--repo", &repo], 4);
-    assert!(refused.contains("another volume with this name"), "{refused}");
+    let refused = cluster.fails(&["restore", "db", "db", "--replace", "--repo", &repo], 2);
+    assert!(refused.contains("several volumes have had this name"), "{refused}");
     ogee("volume hand-over db --to-vm 7B1F6C0E52A44D0B9C3E0A8D2F5E6B71 --name web");
     ogee(&format!("backup create good --repo {repo}"));
     ogee(&format!("restore good db --replace --repo {repo}"));
     assert_eq!(cluster.sha256("db"), cluster.sha256("good"));
     assert_eq!(ogee("volume rename db orders")["id"], id);
-    ogee("backup schedule rm orders");
+    assert_eq!(ogee("policy volumes orders")[0]["policies"][0], "p");
     assert_eq!(ogee("volume rm orders")["owner"]["id"], "7b1f6c0e-52a4-4d0b-9c3e-0a8d2f5e6b71");
     cluster.shut_down().expect("a clean shutdown");
 }
@@ -151,7 +149,7 @@ fn a_group_takes_no_second_snapshot(cluster: &Cluster) {
     let task = cluster.queue(&["backup", "create", "golden", "other"]);
     cluster.crash_snapclone_at("group-noted");
     for volume in ["golden", "other"] {
-        cluster.answer(&["snapshot", "rm", &format!("{volume}@backup-task-{task}"), "--now"]);
+        cluster.answer(&["snapshot", "rm", &format!("{volume}@.backup-task-{task}"), "--now"]);
     }
     let _second = cluster.snapclone();
     let ended = cluster.ended(&task);
@@ -168,10 +166,7 @@ fn invalid_requests_are_refused(cluster: &Cluster) {
     cluster.fails(&["task", "show", "77"], 3);
     std::fs::write(cluster.path("bad.toml"), "mds = []\ntasks = 0\n").expect("written");
     let error = cluster.fails(&["snapclone", "--config", "bad.toml"], 2);
-    assert!(
-        error.contains("mds") && error.contains("tasks") && error.contains("repository"),
-        "{error}"
-    );
+    assert!(error.contains("mds") && error.contains("tasks"), "{error}");
     cluster.fails(&["snapclone", "--config", "missing.toml"], 2);
 }
 
@@ -297,7 +292,7 @@ fn removed_at_every_step(cluster: &Cluster, last: Process, made: &[Value]) {
         "nothing is left of what was removed or interrupted"
     );
     assert_eq!(count_files(&cluster.path("repo/runs")), 0);
-    assert_eq!(count_files(&cluster.path("repo/removals")), 0);
+    assert_eq!(count_files(&cluster.path("repo/removed")), 0);
     let check = cluster.queue(&["backup", "verify", "golden"]);
     assert_eq!(cluster.answer(&["task", "watch", &check])["result"]["damaged"], 0);
     // What cannot be done fails with a reason.
@@ -337,120 +332,4 @@ fn cancelled(cluster: &Cluster) {
     let queued = cluster.queue(&["backup", "create", "other"]);
     assert_eq!(cluster.answer(&["task", "cancel", &queued])["state"], "cancelled");
     assert_eq!(cluster.answer(&["task", "ls", "--open"]), Value::Array(vec![]));
-}
-
-/// Of the schedules' backups one of the volume and one of the group are left, and everything that
-/// there was `before`.
-fn only_the_last_are_kept(cluster: &Cluster, before: &[Value]) {
-    let begins = |backup: &Value, with: &str| {
-        backup["snapshot"].as_str().is_some_and(|s| s.starts_with(with))
-    };
-    let (scheduled, others): (Vec<Value>, Vec<Value>) =
-        cluster.backups().into_iter().partition(|b| begins(b, "scheduled-"));
-    let (group, others): (Vec<Value>, Vec<Value>) =
-        others.into_iter().partition(|b| begins(b, "group-pair-"));
-    assert_eq!(
-        (scheduled.len(), others),
-        (1, before.to_vec()),
-        "the last one stays, and what the schedule did not make"
-    );
-    assert!(
-        group.len() == 2
-            && group[0]["snapshot"] == group[1]["snapshot"]
-            && group[0]["volume"] != group[1]["volume"],
-        "the last group stays: {group:?}"
-    );
-}
-
-/// Scheduled backups are made once for each due time, and the schedule's own are removed as it
-/// says: of a volume, and of two as they are at one moment.
-fn scheduled(cluster: &Cluster) {
-    let set = ["backup", "schedule", "set", "golden", "--repo", "main"];
-    let often = ["--every", "10s", "--keep-last", "1"];
-    cluster.fails(&[&set[..], &["--every", "1h"]].concat(), 2);
-    cluster.fails(&[&set[..], &["--every", "1s", "--keep-last", "1"]].concat(), 2);
-    cluster.fails(&[&set[..], &["--every", "soon", "--keep-last", "1"]].concat(), 2);
-    cluster.fails(
-        &[
-            "backup",
-            "schedule",
-            "set",
-            "nobody",
-            "--repo",
-            "main",
-            "--every",
-            "1h",
-            "--keep-last",
-            "1",
-        ],
-        3,
-    );
-    cluster.fails(&["backup", "schedule", "rm", "golden"], 3);
-    assert!(cluster.fails(&[&set[..], &["other"], &often].concat(), 2).contains("--group"));
-    let before = cluster.backups();
-    let made = cluster.answer(&[&set[..], &often].concat());
-    assert_eq!(
-        (made["every_seconds"].as_u64(), made["keep_last"].as_u64(), made["last_task"].as_u64()),
-        (Some(10), Some(1), Some(0))
-    );
-    assert!(
-        cluster
-            .fails(&[&set[..], &["--group", "golden"], &often].concat(), 2)
-            .contains("another kind")
-    );
-    let made = cluster.answer(&[&set[..], &["other", "--group", "pair"], &often].concat());
-    assert_eq!(
-        (&made["volume"], &made["volumes"]),
-        (&"pair".into(), &serde_json::json!(["golden", "other"]))
-    );
-    let _both = [cluster.snapclone(), cluster.snapclone()];
-    let of_schedule = |kind: &str| {
-        let tasks = cluster.answer(&["task", "ls"]);
-        let mut tasks = tasks.as_array().expect("a list").clone();
-        tasks.retain(|t| t["arguments"]["keep"].is_object() && t["kind"] == kind);
-        tasks
-    };
-    let kinds = ["backup", "group"];
-    let wait = |what: &str, holds: &dyn Fn(&[Value]) -> bool| {
-        wait::until(what, || kinds.iter().all(|kind| holds(&of_schedule(kind))));
-    };
-    wait("two backups", &|tasks| tasks.iter().filter(|t| t["state"] == "done").count() >= 2);
-    let schedules = cluster.answer(&["backup", "schedule", "ls"]);
-    assert_eq!(schedules.as_array().map(Vec::len), Some(2));
-    cluster.answer(&["volume", "rename", "golden", "renamed"]);
-    assert!(
-        cluster
-            .answer(&["backup", "schedule", "ls"])
-            .to_string()
-            .contains(r#""volume":"renamed","volumes":["renamed"]"#)
-    );
-    cluster.answer(&["volume", "rename", "renamed", "golden"]);
-    assert_eq!(
-        cluster.answer(&["backup", "schedule", "ls"])[0]["volumes"],
-        schedules[0]["volumes"]
-    );
-    for name in ["golden", "pair"] {
-        cluster.answer(&["backup", "schedule", "rm", name]);
-    }
-    assert_eq!(cluster.answer(&["backup", "schedule", "ls"]), Value::Array(vec![]));
-    wait("all tasks to end", &|tasks| tasks.iter().all(|t| t["ended_unix_ms"] != 0));
-    for tasks in kinds.map(of_schedule) {
-        let slots: std::collections::BTreeSet<u64> =
-            tasks.iter().map(|t| t["created_unix_ms"].as_u64().expect("a time") / 10_000).collect();
-        assert_eq!(slots.len(), tasks.len(), "one task for each due time: {tasks:?}");
-    }
-    let mut collections = cluster.answer(&["task", "ls"]).as_array().expect("a list").clone();
-    collections.retain(|t| t["kind"] == "gc" && t["arguments"]["abandon_after_seconds"] == 3600);
-    assert!(
-        matches!(collections.len(), 1 | 2),
-        "garbage is collected once a day, and this may be midnight: {collections:?}"
-    );
-    only_the_last_are_kept(cluster, &before);
-    let events = cluster.answer(&["events"]).to_string();
-    for removed in ["@scheduled-", "@group-pair-"] {
-        assert!(events.contains(removed) && events.contains("backup-removed"), "{events}");
-    }
-    for volume in ["golden", "other"] {
-        assert_eq!(cluster.answer(&["snapshot", "ls", volume]), Value::Array(vec![]));
-    }
 }

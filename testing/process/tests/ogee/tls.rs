@@ -232,7 +232,7 @@ fn as_a_tenants_operator(cluster: &Cluster) {
         assert!(!ann(line).to_string().contains("rival"), "{line}");
     }
     let stealing = ann("restore rival/secret acme/stolen --repo main --detach");
-    assert!(refused(&watch(stealing), 1).contains("tenant acme has no backup"));
+    assert!(refused(&watch(stealing), 1).contains("the tenant has no backup"));
     ann(&watch(ann("restore acme/vm acme/back --repo main --detach")));
     assert_eq!(ann("checksum acme/back")["sha256"], ann("checksum golden@v1")["sha256"]);
     assert!(refused("volume create acme/more --size 1M", 6).contains("quota is 3 volumes"));

@@ -123,9 +123,9 @@ async fn send(
     let header = match opcode {
         Opcode::Write => WriteHeader { at, crcs: fragment_crcs(0, &PAGE).collect() }.encode(),
         Opcode::Zero => ZeroHeader { at, masks: false }.encode(),
-        Opcode::Read => ReadHeader { at, reports_missing: false, chain }.encode(),
+        Opcode::Read => ReadHeader { at, thin: None, chain }.encode(),
         Opcode::FollowerRead => {
-            let read = ReadHeader { at, reports_missing: false, chain };
+            let read = ReadHeader { at, thin: None, chain };
             FollowerReadHeader { min_applied: 0, read }.encode()
         }
         Opcode::PageMap => {
@@ -386,7 +386,9 @@ async fn an_old_ticket_changes_no_snapshot_and_ends_with_the_assignment() -> Res
     })?;
     assert_eq!(passing(&link, &grant).await?, NOTHING);
     ensure!(
-        mds.get_ticket(m::GetTicketRequest { old: grant.ticket.clone(), layer: 0 }).await.is_err()
+        mds.get_ticket(m::GetTicketRequest { old: grant.ticket.clone(), ..Default::default() })
+            .await
+            .is_err()
     );
     load.goes_on(&running, 200).await?;
 
@@ -424,6 +426,7 @@ async fn the_right_to_copy_up_ends_with_the_lazy_restore() -> Result<()> {
     let digest = Bytes::from_static(&[1; 32]);
     let size_bytes = 8 << 20;
     let lazy = m::CreateLazyVolumeRequest {
+        parent_snapshot: 0,
         volume: Some(m::CreateVolumeRequest {
             path: "golden".into(),
             size_bytes,
@@ -441,9 +444,10 @@ async fn the_right_to_copy_up_ends_with_the_lazy_restore() -> Result<()> {
     };
     let layer = admin.mds().create_lazy_volume(lazy).await?.layer;
     run(&cluster, "snapshot create golden@v1")?;
-    ensure!(
-        cluster.refused(&["snapshot", "share", "golden@v1"])?.contains("still depends on backup")
-    );
+    run(&cluster, "snapshot share golden@v1")?;
+    let stranger = Member::join(&cluster, "host hv2")?;
+    let refusal = stranger.grant("golden@v1").await.expect_err("it could fill the template");
+    ensure!(format!("{refusal:#}").contains("still depends on backup"), "{refusal:#}");
     let mut grant = host.grant("golden@v1").await?;
     let link = host.link(&first_chunkserver(&cluster)?, &grant).await?;
     ensure!(passing(&link, &grant).await?.contains(&Opcode::CopyUp));
@@ -457,14 +461,11 @@ async fn the_right_to_copy_up_ends_with_the_lazy_restore() -> Result<()> {
     };
     wait::for_value_async("the restore's end", complete).await;
     let before = cluster.checksum("golden@v1")?;
-    wait::for_value_async("the withdrawal", async || {
-        passing(&link, &grant).await.unwrap().is_empty().then_some(())
-    })
-    .await;
+    stranger.grant("golden@v1").await?;
     grant.ticket = host
         .client
         .mds()
-        .get_ticket(m::GetTicketRequest { old: grant.ticket, layer })
+        .get_ticket(m::GetTicketRequest { old: grant.ticket, layer, of_parent: false })
         .await?
         .ticket;
     assert_eq!(to_leader(&host, &grant, &[Opcode::CopyUp], 0).await?, Status::Ok);

@@ -2,7 +2,7 @@
 //! vhost-user and over NBD, on a volume that is named after the command that attaches it.
 
 use crate::nbd_migration::Client;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use ogee_test_driver::{self as driver, Guest, Ring, VERSION_1, WRITE};
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
@@ -31,6 +31,15 @@ impl Vm {
         let mut front = driver::connect(socket, memory, VERSION_1);
         driver::config(&mut front, 0, 8)?;
         Ok(Self::VhostUser { front, memory, ring: None })
+    }
+
+    /// The serial number that a running vhost-user guest sees.
+    fn serial(&mut self) -> Result<[u8; 20]> {
+        const GET_ID: u32 = 8;
+        let Self::VhostUser { memory, ring: Some(ring), .. } = self else { bail!("no virtqueue") };
+        let data = ring.data();
+        ensure!(ring.call(GET_ID, 0, &[(data, 20, WRITE)], false).0 == 0, "an IO error");
+        Ok(memory.get(data))
     }
 
     /// Writes a byte if there is one, and returns what the page holds.
@@ -470,4 +479,55 @@ fn a_mapping_that_never_got_its_device_holds_nothing() -> Result<()> {
     NbdServer::start(&cluster, "gd-unmapped", &["nbd", "--mapped"])?.stop()?;
     assert_eq!(cluster.json(&["volume", "info", "nbd"])?["attached"], false);
     cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn an_old_definition_reaches_its_restored_volume_after_each_of_two_disasters() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let repo = format!("--repo file://{}/repo", folder.path().display());
+    let in_repo = |at: &Cluster, line: &str| at.json(&split(&format!("{line} {repo}")));
+    let first = start("gd-lost")?;
+    let mut old_host = host(&first, "gd-lost", "host")?;
+    let mut vm = old_host.start("host --guest one")?;
+    vm.io(Some(1))?;
+    let listed = old_host.listed()?;
+    let disk = listed["disk"].as_str().context("a disk id")?;
+    let serial = vm.serial()?;
+    old_host.end(vm)?;
+    in_repo(&first, "backup init")?;
+    let mut backup = in_repo(&first, "backup create host")?;
+    old_host.daemon.stop()?;
+    first.shut_down()?;
+
+    for disaster in [1, 2] {
+        // Here the number in the disk id means another volume.
+        let cluster = start(&format!("gd-new{disaster}"))?;
+        let mut host = host(&cluster, &format!("gd-new{disaster}"), "host")?;
+        let id = backup["backup"].as_str().context("an id")?;
+        in_repo(&cluster, &format!("restore {id} web"))?;
+        in_repo(&cluster, &format!("restore {id} trial"))?;
+        let spec = host.spec(&listed)?;
+        let attach = json!({"attach": {"spec": spec, "owner": listed["owners"][0]}});
+        cluster.ok(&split("volume adopt web --dry-run"))?;
+        refuses(&cluster, "volume adopt --all", "both restored")?;
+        assert!(host.ask(&attach)?["error"].to_string().contains("ogee volume adopt"));
+
+        cluster.ok(&split("volume rm trial"))?;
+        assert_eq!(cluster.json(&split("volume adopt --all"))?[0]["disk_id"], disk);
+        assert_eq!(cluster.json(&split("volume info web"))?["disk_id"], disk);
+        let saved = json!({"check-restore": {"spec": spec, "boot": listed["boot"]}});
+        assert_eq!(host.ask(&saved)?["error"]["kind"], "conflict");
+        assert_eq!(host.ask(&attach)?, "done");
+        let mut vm = Vm::connect(spec["socket"].as_str().context("a socket")?.as_ref())?;
+        assert_eq!((vm.io(None)?, vm.serial()?), (disaster, serial));
+        vm.io(Some(disaster + 1))?;
+        host.end(vm)?;
+
+        backup = in_repo(&cluster, "backup create web")?;
+        assert_eq!(in_repo(&cluster, &format!("restore {disk} new"))?["backup"], backup["backup"]);
+        host.daemon.stop()?;
+        cluster.shut_down()?;
+    }
+    Ok(())
 }

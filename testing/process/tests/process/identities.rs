@@ -5,6 +5,7 @@
 use crate::lost_majority::{open, write_error};
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Cluster as Sdk, IoErrorKind};
+use ogee_proto::mds as m;
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, wait_rebuilt};
@@ -311,13 +312,22 @@ async fn older_copies_give_errors_for_what_they_lack_of_a_restore() -> Result<()
     {
         run(&cluster, &format!("{line} {repo}"))?;
     }
+    let on_parent = ["thin", "flat", "gone"];
+    lazy_clones(&cluster, "lazy", &on_parent).await?;
     let copy_of = |cluster: &Cluster, n: u64| cluster.folder().join(format!("old-{n}"));
     kill_chunkservers(&cluster)?;
     (1..=3).try_for_each(|n| copy(&data(&cluster, n), &copy_of(&cluster, n)))?;
     cluster.revive()?;
     let hydrator = cluster.spawn(&["snapclone", "--config", "s.toml"])?;
-    run(&cluster, "task watch 1")?;
+    for task in 1..=1 + on_parent.len() {
+        run(&cluster, &format!("task watch {task}"))?;
+    }
     drop(hydrator);
+    run(&cluster, "clone gone heir")?;
+    run(&cluster, "volume flatten flat --wait")?;
+    run(&cluster, "volume flatten heir --wait")?;
+    let request = m::DeleteVolumeRequest { path: "gone".into() };
+    cluster.connect().await?.mds().delete_volume(request).await?;
     run(&cluster, &format!("restore disk full {repo}"))?;
     run(&cluster, "clone lazy clone")?;
     kill_chunkservers(&cluster)?;
@@ -330,7 +340,7 @@ async fn older_copies_give_errors_for_what_they_lack_of_a_restore() -> Result<()
     }
     wait_rebuilt(&cluster)?;
     assert_eq!(cluster.checksum("early")?, cluster.checksum("disk")?, "its holes are no loss");
-    for name in ["lazy", "full", "clone"] {
+    for name in ["lazy", "full", "clone", "thin", "flat", "heir"] {
         let volume = cluster.attach(name).await?;
         let read = wait::watched("a read", volume.read(0, 4096)).await;
         assert_eq!(read.err().map(|error| error.kind), Some(IoErrorKind::Corrupt), "{name}");
@@ -341,4 +351,26 @@ async fn older_copies_give_errors_for_what_they_lack_of_a_restore() -> Result<()
     assert_eq!(cluster.ogee(&["verify", "volume", "lazy"])?.code, 1);
     drop(accepted);
     cluster.shut_down()
+}
+
+/// Makes lazy volumes on the backup of `lazy`. Their parent has other data, which must never show.
+async fn lazy_clones(cluster: &Cluster, lazy: &str, paths: &[&str]) -> Result<()> {
+    cluster.ok(&["volume", "create", "parent", "--size", "2M"])?;
+    let parent = cluster.attach("parent").await?;
+    parent.write(0, vec![9; 8192].into()).await?;
+    parent.detach().await?;
+    let sdk = cluster.connect().await?;
+    let request = m::CreateSnapshotRequest { path: "parent".into(), name: "s".into() };
+    let parent_snapshot = sdk.mds().create_snapshot(request).await?.id;
+    let m::Volume { backup, size_bytes, .. } =
+        sdk.mds().stat_volume(m::StatVolumeRequest { path: lazy.into() }).await?;
+    for &path in paths {
+        let volume =
+            Some(m::CreateVolumeRequest { path: path.into(), size_bytes, ..Default::default() });
+        let request =
+            m::CreateLazyVolumeRequest { volume, backup: backup.clone(), parent_snapshot };
+        sdk.mds().create_lazy_volume(request).await?;
+        cluster.ok(&["volume", "hydrate", path])?;
+    }
+    Ok(())
 }

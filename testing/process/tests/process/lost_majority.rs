@@ -182,6 +182,11 @@ async fn ranges_without_a_survivor_give_errors_and_the_rest_works() -> Result<()
     let refusal = cluster.refused(&["verify", "volume", "disk"])?;
     ensure!(refusal.contains("are lost"), "{refusal}");
     create(&cluster, &sdk, "new", 2).await?.detach().await?;
+    cluster.ok(&["backup", "create", "new", "--repo", &repo])?;
+    cluster.ok(&["restore", "new", "disk", "--replace", "--repo", &repo])?;
+    let restored = cluster.attach("disk").await?;
+    assert_eq!(contents(&restored).await, [Ok(2); 4]);
+    restored.detach().await?;
     cluster.ok(&["snapshot", "rm", "disk@s", "--now"])?;
     cluster.ok(&["volume", "rm", "disk", "--now"])?;
     wait_tasks(&cluster)?;

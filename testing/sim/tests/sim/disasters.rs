@@ -79,6 +79,8 @@ pub(crate) enum Profile {
     Healing,
     /// Hypervisors compete for the volume of a VM (`ownership/`).
     Ownership,
+    /// Volumes are used while they are restored (`lazy/`).
+    Lazy,
     /// More load than links and disks carry (`overload/`): this scenario, or that of the seed.
     Overload(Option<&'static str>),
 }
@@ -93,6 +95,7 @@ impl Profile {
             Self::Partial => "partial",
             Self::Healing => "healing",
             Self::Ownership => "ownership",
+            Self::Lazy => "lazy",
             Self::Overload(scenario) => scenario.unwrap_or("overload"),
             Self::Only(disaster) => {
                 ALL.iter().find(|(_, d)| *d == disaster).map_or("", |(name, _)| name)
@@ -110,6 +113,7 @@ impl Profile {
             Self::Partial,
             Self::Healing,
             Self::Ownership,
+            Self::Lazy,
             Self::Overload(None),
         ]
         .into_iter()
@@ -137,6 +141,7 @@ impl DisasterScript<'_> {
             | Profile::Partial
             | Profile::Healing
             | Profile::Ownership
+            | Profile::Lazy
             | Profile::Overload(_) => {
                 return Ok(());
             }

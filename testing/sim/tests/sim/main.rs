@@ -14,6 +14,7 @@
 //! | `partial.rs` | half-broken links and full disks; whether status tells the truth |
 //! | `healing/` | damage that meets repairs; whether healing harms, and whether it ends |
 //! | `ownership/` | a VM that migrates, is saved and is started twice; who gets its volume |
+//! | `lazy/` | lazy restores as clones; what they read, and what they hold in the end |
 //! | `overload/` | more load than links and disks carry; throughput, fairness and stability |
 //! | `invariants/` | what must hold |
 //! | `runs.rs` | many seeds, each in a process of its own; injected bugs; what CI runs |
@@ -27,6 +28,7 @@ mod faults;
 mod healing;
 mod hosts;
 mod invariants;
+mod lazy;
 mod links;
 mod net;
 mod operator;

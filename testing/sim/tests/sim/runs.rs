@@ -26,7 +26,7 @@ const SEEDS: u64 = 200;
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, Profile); 19] = [
+const BUGS: [(&str, InjectedBug, Profile); 21] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
     ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
     ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
@@ -46,6 +46,8 @@ const BUGS: [(&str, InjectedBug, Profile); 19] = [
     ("trim-during-install", InjectedBug::TrimDuringInstall, Profile::Healing),
     ("ignore-keep-alives", InjectedBug::IgnoreKeepAlives, Profile::Ownership),
     ("ignore-migration", InjectedBug::IgnoreMigration, Profile::Ownership),
+    ("trust-lazy-parent", InjectedBug::TrustLazyParent, Profile::Lazy),
+    ("show-parent-under-zeros", InjectedBug::ShowParentUnderZeros, Profile::Lazy),
 ];
 
 /// Profile and bug of a world, from their names in any order; without a profile that of the
@@ -108,8 +110,8 @@ struct SeedRange {
     /// Inject this bug, and succeed once a seed finds it
     #[arg(long)]
     bug: Option<String>,
-    /// faults, disasters, failover, partial, healing, ownership, overload, or the name of one
-    /// disaster or overload scenario
+    /// faults, disasters, failover, partial, healing, ownership, lazy, overload, or the name of
+    /// one disaster or overload scenario
     #[arg(long)]
     profile: Option<String>,
 }
@@ -126,6 +128,7 @@ fn trials() -> Vec<Trial> {
         (Profile::Partial, 3, FAULT_SEEDS),
         (Profile::Healing, 4, FAULT_SEEDS),
         (Profile::Ownership, 2, FAULT_SEEDS),
+        (Profile::Lazy, 2, DISASTER_SEEDS),
     ] {
         let profile = profile.name();
         for from in (0..batches).map(|batch| 1 + batch * seeds) {

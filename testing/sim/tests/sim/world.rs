@@ -463,6 +463,9 @@ pub(crate) fn run(
     if profile == Profile::Ownership {
         return crate::ownership::run(root, faults, rng);
     }
+    if profile == Profile::Lazy {
+        return crate::lazy::run(root, faults, rng);
+    }
     if let Profile::Overload(scenario) = profile {
         return crate::overload::run(root, scenario, seed, rng);
     }

@@ -6,12 +6,14 @@
 //! | `model` | the expected volumes, snapshots and backups, page by page |
 //! | `client` | a client that keeps a volume attached and writes continuously |
 //! | `steps` | the commands and their expected results |
+//! | `backups` | backups, their removal, and restores of every kind |
 //! | `borders` | two pools and two tenants, and what must not cross between them |
 //!
 //! Invariants: the seed determines all random choices. A refused command changes nothing and
 //! disturbs no client. A command whose reply is lost takes full effect or none. Writes in flight
 //! during a snapshot are tested by [`crate::run`]; here they go to a page that is not compared.
 
+mod backups;
 mod borders;
 mod client;
 mod model;
@@ -28,6 +30,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Chunkservers and MDS nodes: one of each may be dead.
@@ -82,8 +85,12 @@ struct Operator {
 }
 
 fn connect(cluster: &Cluster, description: &str) -> Result<ClusterConfig> {
-    let description = description.to_owned();
-    Ok(ClusterConfig { description, io_timeout: Some(WATCHDOG), ..cluster.client_config()? })
+    Ok(ClusterConfig {
+        description: description.to_owned(),
+        io_timeout: Some(WATCHDOG),
+        backups: Some(Arc::new(backups::repositories(cluster)?)),
+        ..cluster.client_config()?
+    })
 }
 
 /// Runs a plan against a new cluster. An error includes the last steps.
@@ -91,6 +98,7 @@ pub async fn run(plan: Plan) -> Result<Report> {
     let name = format!("operator-{}", plan.seed);
     let mut cluster = Cluster::start(&name, CHUNKSERVERS, MDS)?;
     let _scratch_disk = borders::set_up(&mut cluster)?;
+    backups::set_up(&cluster)?;
     let sdk = Sdk::connect(connect(&cluster, "comparison")?).await?;
     let mut operator = Operator {
         cluster,
@@ -123,7 +131,6 @@ pub async fn run(plan: Plan) -> Result<Report> {
 impl Operator {
     async fn work(&mut self) -> Result<()> {
         let began = clock::now();
-        self.cluster.ok(&["backup", "init", "--repo", &self.repository()])?;
         for step in 1..=self.plan.steps {
             self.kill_or_restart()?;
             self.step().await?;

@@ -42,13 +42,22 @@ pub(super) struct Disk {
     pub(super) snapshots: BTreeMap<String, Content>,
 }
 
+#[derive(Debug, Clone)]
+pub(super) struct Backup {
+    /// The model's id of its volume.
+    pub(super) volume: u64,
+    pub(super) content: Content,
+}
+
 /// The expected state of the cluster.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Model {
     /// Keyed by the model's own id, which survives a rename.
     pub(super) volumes: BTreeMap<u64, Disk>,
     /// Keyed by backup id.
-    pub(super) backups: BTreeMap<String, Content>,
+    pub(super) backups: BTreeMap<String, Backup>,
+    /// For each volume that a restore has created, the volume of its backup.
+    pub(super) origins: BTreeMap<u64, u64>,
     /// Volumes in the trash, the newest last.
     pub(super) deleted: Vec<(u64, Disk)>,
     /// Snapshots in the trash with the number of their volume, the newest last.

@@ -23,12 +23,12 @@ const MIB: u64 = 1 << 20;
 
 /// The expected result of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ExpectedResult {
+pub(super) enum ExpectedResult {
     Done,
     Refused,
 }
 
-fn expected(done: bool) -> ExpectedResult {
+pub(super) fn expected(done: bool) -> ExpectedResult {
     if done { ExpectedResult::Done } else { ExpectedResult::Refused }
 }
 
@@ -37,7 +37,7 @@ fn as_owner(path: &str) -> String {
     tenant_of(path).map(|tenant| format!(" --tls-dir {tenant}")).unwrap_or_default()
 }
 
-fn words(text: &str) -> Vec<String> {
+pub(super) fn words(text: &str) -> Vec<String> {
     text.split(' ').map(str::to_owned).collect()
 }
 
@@ -51,7 +51,7 @@ impl Operator {
                 self.remove_snapshot().await
             };
         }
-        match self.rng.random_range(0..108) {
+        match self.rng.random_range(0..116) {
             _ if self.model.volumes.is_empty() => self.create().await,
             0..=5 => self.create().await,
             _ if self.model.outliving().len() > 2 * SNAPSHOTS_MAX => self.use_outliving().await,
@@ -71,19 +71,21 @@ impl Operator {
             85..=86 => self.detach().await,
             87..=89 => self.resize().await,
             90..=91 => self.set_limits().await,
-            92..=93 => self.back_up().await,
+            92..=93 | 106..=107 => self.back_up().await,
             94..=97 => self.undo().await,
             98..=103 => self.intrude().await,
             104..=105 => self.exceed_quota().await,
+            108 => self.remove_backup().await,
+            109 => self.find_backups_by_name(),
             _ => self.restore().await,
         }
     }
 
-    fn name(&mut self) -> String {
+    pub(super) fn name(&mut self) -> String {
         NAMES.choose(&mut self.rng).copied().unwrap_or("a").to_owned()
     }
 
-    fn pool(&mut self) -> &'static str {
+    pub(super) fn pool(&mut self) -> &'static str {
         POOLS[usize::from(self.rng.random_bool(0.3))]
     }
 
@@ -129,7 +131,7 @@ impl Operator {
     }
 
     /// Picks a volume name, usually one that exists.
-    fn volume(&mut self) -> String {
+    pub(super) fn volume(&mut self) -> String {
         let paths: Vec<String> =
             self.model.volumes.values().map(|disk| disk.path.clone()).collect();
         match paths.choose(&mut self.rng) {
@@ -138,7 +140,7 @@ impl Operator {
         }
     }
 
-    fn snapshot_of(&mut self, path: &str) -> String {
+    pub(super) fn snapshot_of(&mut self, path: &str) -> String {
         let names = self.model.named(path).map(|number| {
             self.model.volumes[&number].snapshots.keys().cloned().collect::<Vec<_>>()
         });
@@ -148,14 +150,14 @@ impl Operator {
         }
     }
 
-    fn content(&self, path: &str, snapshot: &str) -> Option<Content> {
+    pub(super) fn content(&self, path: &str, snapshot: &str) -> Option<Content> {
         self.model
             .named(path)
             .and_then(|number| self.model.volumes[&number].snapshots.get(snapshot).cloned())
     }
 
     /// Runs a command. If it succeeds, applies `effect` to the model and returns the output.
-    async fn command(
+    pub(super) async fn command(
         &mut self,
         kind: &'static str,
         text: &str,
@@ -228,14 +230,18 @@ impl Operator {
         .map(drop)
     }
 
-    /// Writes and zeroes pages at the start, around a chunk boundary, and at the end.
     async fn change(&mut self) -> Result<()> {
         let path = self.volume();
-        let Some(number) = self.model.named(&path) else { return Ok(()) };
+        self.change_at(&path).await
+    }
+
+    /// Writes and zeroes pages at the start, around a chunk boundary, and at the end.
+    pub(super) async fn change_at(&mut self, path: &str) -> Result<()> {
+        let Some(number) = self.model.named(path) else { return Ok(()) };
         let temporary = match self.clients.get(&number) {
             Some(_) => None,
             None => Some(
-                Client::attach(connect(&self.cluster, "a guest")?, &path, false)
+                Client::attach(connect(&self.cluster, "a guest")?, path, false)
                     .await
                     .with_context(|| format!("attach {path}"))?,
             ),
@@ -492,7 +498,7 @@ impl Operator {
     }
 
     /// Looks up the volume's id for the model, and returns either that or the path.
-    async fn by_id_or_name(&mut self, path: &str) -> Result<String> {
+    pub(super) async fn by_id_or_name(&mut self, path: &str) -> Result<String> {
         let by_id = self.rng.random_bool(0.5);
         let disk = self.model.named(path).and_then(|number| self.model.volumes.get_mut(&number));
         let Some(disk) = disk else { return Ok(path.to_owned()) };
@@ -673,53 +679,5 @@ impl Operator {
         )
         .await
         .map(drop)
-    }
-
-    pub(super) fn repository(&self) -> String {
-        format!("file://{}", self.cluster.folder().join("repository").display())
-    }
-
-    async fn back_up(&mut self) -> Result<()> {
-        let path = self.volume();
-        let name = self.snapshot_of(&path);
-        let content = self.content(&path, &name);
-        let text = format!("backup create {path}@{name} --repo {}", self.repository());
-        let made =
-            self.command("backup create", &text, expected(content.is_some()), |_| ()).await?;
-        if let (Some(answer), Some(content)) = (made, content)
-            && let Some(backup) = answer["backup"].as_str()
-        {
-            self.model.backups.insert(backup.to_owned(), content);
-        }
-        Ok(())
-    }
-
-    /// Restores a backup as a new volume, or in place of an existing one.
-    async fn restore(&mut self) -> Result<()> {
-        let backups: Vec<_> =
-            self.model.backups.iter().map(|(id, content)| (id.clone(), content.clone())).collect();
-        let Some((backup, mut content)) = backups.choose(&mut self.rng).cloned() else {
-            return self.back_up().await;
-        };
-        let replaces = self.rng.random_bool(0.4);
-        let path = if replaces { self.volume() } else { self.name() };
-        let old = self.model.named(&path);
-        let can = if replaces {
-            old.is_some_and(|number| !self.clients.contains_key(&number))
-        } else {
-            old.is_none()
-        };
-        // A backup may come back in any pool. A replacement inherits the pool.
-        content.pool = match old {
-            Some(number) => self.model.volumes[&number].now.pool,
-            None => self.pool(),
-        };
-        let option = if replaces { "--replace".into() } else { format!("--pool {}", content.pool) };
-        let text = format!("restore {backup} {path} --repo {} {option}", self.repository());
-        let effect = |model: &mut Model| match old {
-            Some(number) => model.volumes.entry(number).or_default().now = content.clone(),
-            None => model.add(&path, content.clone()),
-        };
-        self.command("restore", &text, expected(can), effect).await.map(drop)
     }
 }

@@ -453,7 +453,7 @@ async fn read(hosted: HostedReplica, header: ReadHeader, mut responder: Responde
     match outcome {
         Ok(ReadAnswer { outcome, missing }) => {
             let (read, bytes) = read_reply(outcome);
-            let reply = if header.reports_missing {
+            let reply = if header.thin.is_some() {
                 ThinReply { read, missing }.encode()
             } else {
                 read.encode()

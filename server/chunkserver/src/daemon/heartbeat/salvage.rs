@@ -33,7 +33,9 @@ impl Control {
     async fn salvage(&self, hosted: &HostedReplica, task: u64) -> Option<()> {
         let term = hosted.group.read_barrier().await.ok()?;
         let copyset = hosted.copyset;
-        let all = self.salvage_tasks(copyset).await?;
+        let mut all = self.salvage_tasks(copyset).await?;
+        all.filled.retain(|filled| !hosted.store.state().layers.was_filled(LayerId(filled.origin)));
+        all.tasks.retain_mut(|task| stop_at_origin(task, &all.filled));
         let mut merges = vec![];
         for order in &all.tasks {
             let layer = LayerId(order.layer);
@@ -47,7 +49,7 @@ impl Control {
                 }
             }
         }
-        mark_unfilled(hosted, term, all.filled).await?;
+        mark_unfilled(hosted, term, &all.filled).await?;
         ogee_common::failpoint::hit_with("salvage", &format_args!("fenced"));
         for span in &all.deleted {
             let entry = Command::DropLayers(LayerId(span.first)..=LayerId(span.last));
@@ -86,15 +88,27 @@ impl Control {
     }
 }
 
+/// Keeps a flatten from reading through a restored clone that may have lost pages. It would fill
+/// them with the parent's data. Returns whether anything is left of the task.
+fn stop_at_origin(task: &mut mds::LayerTask, unfilled: &[mds::FilledLayer]) -> bool {
+    let Some(mds::layer_task::Kind::Flatten(flatten)) = &mut task.kind else { return true };
+    let Some(filled) = unfilled.iter().find(|filled| filled.layer == task.layer) else {
+        return true;
+    };
+    if let Some(at) = flatten.chain.iter().position(|parent| parent.layer == filled.origin) {
+        flatten.chain.truncate(at + 1);
+    }
+    filled.origin != task.layer
+}
+
 /// Marks as lost what the copyset lacks of restores and imports whose end it has forgotten. This
 /// follows the flattens, and precedes the deletion of the origins.
 async fn mark_unfilled(
     hosted: &HostedReplica,
     term: Term,
-    mut layers: Vec<mds::FilledLayer>,
+    layers: &[mds::FilledLayer],
 ) -> Option<()> {
-    layers.retain(|filled| !hosted.store.state().layers.was_filled(LayerId(filled.origin)));
-    for filled in &layers {
+    for filled in layers {
         for chunk in &filled.chunks {
             let at = ChunkKey { layer: LayerId(filled.layer), chunk: ChunkIndex(*chunk) };
             let lost = hosted.store.unfilled(at, VolumeSeq(filled.needed), filled.size_bytes);
@@ -104,7 +118,7 @@ async fn mark_unfilled(
         }
     }
     // Several layers may have one origin, and an interrupted salvage must see all of them again.
-    for filled in &layers {
+    for filled in layers {
         let entry = Command::MarkFilled(LayerId(filled.origin));
         hosted.group.propose(entry.encode(), Some(term)).await.ok()?;
     }

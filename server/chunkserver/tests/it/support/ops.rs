@@ -213,7 +213,7 @@ pub async fn read_with_repair(
     offset: u32,
     len: u32,
 ) -> Result<Vec<u8>, ReadError> {
-    let header = ReadHeader { at: at(seq, offset, len), reports_missing: false, chain: vec![] };
+    let header = ReadHeader { at: at(seq, offset, len), thin: None, chain: vec![] };
     match own.store().read_or_repair(&header, others).await?.outcome {
         ReadOutcome::AllZero => Ok(vec![0; len as usize]),
         ReadOutcome::Data { bytes, .. } => Ok(bytes.to_vec()),

@@ -55,6 +55,7 @@ pub struct ServiceTaskRow {
     /// As it was requested. Its paths may be out of date.
     pub work: Work,
     /// Name of the backup repository. Only daemons that know this repository take the task.
+    /// Empty if it needs none.
     pub repository: String,
     /// The volumes at [`Work::sources`] when the task was created; 0 where there was none.
     pub sources: Vec<VolumeId>,
@@ -86,7 +87,7 @@ pub struct ServiceTaskRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenServiceTaskRow;
 
-/// Ended service tasks, in the order in which they ended.
+/// Ended service tasks, by lane and in the order in which they ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndedServiceTaskRow(pub ServiceTaskId);
 
@@ -94,19 +95,42 @@ pub struct EndedServiceTaskRow(pub ServiceTaskId);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTaskKeyRow(pub ServiceTaskId);
 
-/// A template for periodic service tasks. See [`crate::schedules`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScheduleRow {
-    /// Its paths may be out of date.
-    pub work: Work,
-    /// The volumes at [`Work::sources`] when the schedule was set.
-    pub sources: Vec<VolumeId>,
-    pub repository: String,
-    /// The interval. Due times are its multiples since 1970.
-    pub every_ms: u64,
-    /// The last due time that got a task, or that preceded the schedule.
-    pub last_due_unix_ms: u64,
-    /// The last task that was made; 0: none yet.
-    pub last_task: ServiceTaskId,
-    pub created_unix_ms: u64,
+/// A class of service tasks. The lanes share the workers, and each keeps its own ended tasks. So
+/// thousands of tasks in one lane neither delay nor displace those in another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Lane {
+    /// Somebody has asked for it, and probably waits.
+    Asked = 0,
+    Policy = 1,
+    Hydrate = 2,
 }
+
+impl Lane {
+    pub const ALL: [Self; 3] = [Self::Asked, Self::Policy, Self::Hydrate];
+
+    pub const fn of(work: &Work) -> Self {
+        match work {
+            Work::Hydrate(_) => Self::Hydrate,
+            Work::Site(_) => Self::Policy,
+            _ if work.policy().is_some() => Self::Policy,
+            _ => Self::Asked,
+        }
+    }
+
+    /// What the keys of this lane's [`QueuedTaskRow`]s for a repository begin with.
+    pub fn queue(self, repository: &str) -> String {
+        format!("{}/{repository}/", self as u8)
+    }
+}
+
+/// How many tasks of a lane are open, and how many have ever ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LaneRow {
+    pub open: u64,
+    pub ended: u64,
+}
+
+/// An open service task. The key is [`Lane::queue`], and then its id in 16 hexadecimal digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueuedTaskRow(pub ServiceTaskId);

@@ -7,8 +7,8 @@ use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use crate::row::{BackupRow, Consistency, SalvageRow, VolumeOptionsRow};
 use crate::salvage::SalvageCommand;
-use crate::{attach, backups, layers};
-use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
+use crate::{attach, backups, filled, layers};
+use ogee_common::id::{CopysetId, LayerId, SegmentIndex, VolumeSnapshotId};
 
 const BACKUPS_TABLE: u8 = 37;
 const SEGMENTS_TABLE: u8 = 8;
@@ -21,6 +21,7 @@ fn backup(size_bytes: u64) -> BackupRow {
         leaves: [2; 32],
         size_bytes,
         block_bytes: 256 << 10,
+        as_of_unix_ms: None,
     }
 }
 
@@ -30,7 +31,17 @@ fn lazy_with(
     backup: BackupRow,
     placements: Vec<Vec<CopysetId>>,
 ) -> Result<CommandOutcome, CommandRefusal> {
-    b.run(Command::CreateLazyVolume {
+    b.run(creation(path, backup, placements, None))
+}
+
+fn creation(
+    path: &str,
+    backup: BackupRow,
+    placements: Vec<Vec<CopysetId>>,
+    parent: Option<VolumeSnapshotId>,
+) -> Command {
+    Command::CreateLazyVolume {
+        parent,
         path: path.into(),
         size_bytes: 4 * GIB,
         create_parents: true,
@@ -39,7 +50,19 @@ fn lazy_with(
         backup,
         placements,
         labels: Default::default(),
-    })
+    }
+}
+
+/// A lazy clone of a new snapshot of `source`. Its own segments lie in copyset 3.
+fn lazy_clone(
+    b: &mut Bench,
+    source: &str,
+    path: &str,
+    backup_bytes: u64,
+) -> Result<LayerId, CommandRefusal> {
+    let parent = b.snapshot(source, Some(path), Consistency::Detached).expect("snapshot").id;
+    let create = creation(path, backup(backup_bytes), vec![vec![CopysetId(3); 64]], Some(parent));
+    volume(b.run(create)).map(|made| made.layer)
 }
 
 /// A volume of 4 GiB on a backup of a bit more than 2.
@@ -235,4 +258,37 @@ fn a_volume_that_gets_a_lazy_restore_needs_the_backup_and_its_older_snapshots_do
     assert_eq!(b.read(|tx| backups::list(tx, LayerId(0), 9))[0].2.as_deref(), Some("a"));
     b.rollback("a", "s").expect("rollback");
     assert_eq!((below(&b, "a"), b.count(BACKUPS_TABLE)), (None, 0));
+}
+
+#[test]
+fn a_lazy_clone_places_only_the_segments_that_it_does_not_inherit() {
+    let mut b = Bench::with_pool(3);
+    lazy(&mut b, "template");
+    lazy_clone(&mut b, "template", "vm", 4 * GIB).expect("create");
+    let copysets: Vec<u32> = placed(&b, "vm").iter().map(|(_, copyset)| copyset.0).collect();
+    assert_eq!((copysets, b.count(SEGMENTS_TABLE)), (vec![1, 2, 1, 3], 4));
+    let smaller = lazy_clone(&mut b, "template", "small", 3 * GIB);
+    assert!(matches!(smaller, Err(CommandRefusal::Shrink { .. })), "the parent would show");
+}
+
+#[test]
+fn a_lazy_clone_reads_only_its_own_backup_and_is_complete_after_its_ancestors() {
+    let mut b = Bench::with_pool(3);
+    let template = lazy(&mut b, "template");
+    let snapshot = b.snapshot("template", None, Consistency::Detached).expect("snapshot");
+    b.clone_of(&snapshot, "between").expect("clone");
+    let vm = lazy_clone(&mut b, "between", "vm", 4 * GIB).expect("create");
+    b.snapshot("vm", Some("s"), Consistency::Detached).expect("snapshot");
+    b.rollback("vm", "s").expect("rollback");
+    assert_eq!(granted(&mut b, "vm").backup, Some((vm, backup(4 * GIB))));
+    let complete = |layer| Command::CompleteBackup { layer, salvages: 0 };
+    assert!(matches!(b.run(complete(vm)), Err(CommandRefusal::Hydrating { .. })));
+    b.run(complete(template)).expect("it has no parent");
+    assert!(matches!(flatten(&mut b, "vm"), Err(CommandRefusal::Hydrating { .. })));
+    b.run(complete(vm)).expect("its ancestors are complete");
+    assert_eq!(granted(&mut b, "vm").backup, None);
+    let head = b.row("vm").1.layer;
+    assert_eq!(b.read(|tx| filled::nearest(tx, head)).map(|row| row.origin), Some(vm));
+    let withdrawals = b.read(|tx| crate::access::withdrawals(tx, 0));
+    assert_eq!(withdrawals, None, "the guests of a site would each need a ticket per completion");
 }

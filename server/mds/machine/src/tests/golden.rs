@@ -19,22 +19,24 @@ use crate::identity::{Claim, IdentityCommand};
 use crate::key::KeyPart;
 use crate::namespace::VolumeSelector;
 use crate::nodes::NodeCommand;
+use crate::policies::PolicyCommand;
 use crate::pools::PoolCommand;
 use crate::recovery::RecoveryCommand;
 use crate::refusal::CommandRefusal;
+use crate::rounds::NewRound;
 use crate::row::*;
 use crate::salvage::{DeadCopyset, SalvageCommand};
-use crate::schedules::ScheduleCommand;
 use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use crate::tenants::TenantRow;
 use crate::trash::TrashCommand;
 use crate::tx::{decode_row, encode_row};
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
-    ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PolicyId, PoolId, ReplicaId,
+    SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
+use ogee_proto::mds::{Keep, LastBackup, PolicySpec, VolumeFilter};
 use proptest::prelude::*;
 use std::fmt::{Debug, Write as _};
 
@@ -138,6 +140,7 @@ fn backup_row() -> BackupRow {
         leaves: [0xCD; 32],
         size_bytes: 1 << 30,
         block_bytes: 256 << 10,
+        as_of_unix_ms: Some(300),
     }
 }
 
@@ -310,18 +313,78 @@ fn service_task_rows(l: &mut Lines) {
         l.row(&ServiceTaskId(id as u64 + 1), &row(state));
     }
     l.row(&ServiceTaskId(4), &OpenServiceTaskRow);
-    l.row(&12, &EndedServiceTaskRow(ServiceTaskId(4)));
+    l.row(&(1, 12), &EndedServiceTaskRow(ServiceTaskId(4)));
     l.row(&[7; 16], &ServiceTaskKeyRow(ServiceTaskId(4)));
-    let schedule = ScheduleRow {
-        work: backup_of("x"),
-        sources: vec![VolumeId(3)],
-        repository: "main".into(),
-        every_ms: 1000,
-        last_due_unix_ms: 1001,
-        last_task: ServiceTaskId(4),
-        created_unix_ms: 1002,
+    l.row(&1, &LaneRow { open: 2, ended: 300 });
+    l.row(&(Lane::Policy.queue("main") + "0000000000000004"), &QueuedTaskRow(ServiceTaskId(4)));
+}
+
+const TIMER: PolicyTimer = PolicyTimer { set_unix_ms: 1000, due_unix_ms: 1001 };
+
+fn policy_spec() -> PolicySpec {
+    let filter = VolumeFilter {
+        folders: vec!["f".into()],
+        labels: [("k".into(), "v".into())].into(),
+        tenant: "t".into(),
+        except_labels: [("x".into(), "y".into())].into(),
     };
-    l.row(&"f/a".into(), &schedule);
+    PolicySpec {
+        filter: Some(filter),
+        volumes: vec![3],
+        together: true,
+        keep_snapshots: Some(Keep {
+            last: 1,
+            hourly: 2,
+            daily: 3,
+            weekly: 4,
+            monthly: 5,
+            yearly: 6,
+        }),
+        bandwidth: 300,
+        ..crate::bench::policy("p")
+    }
+}
+
+fn last_backup() -> LastBackup {
+    LastBackup { repository: "main".into(), backup: 77, snapshot_unix_ms: 1000 }
+}
+
+fn policy_rows(l: &mut Lines) {
+    let id = PolicyId(2);
+    let round = Round {
+        number: 7,
+        began_unix_ms: 1000,
+        deadline_unix_ms: 1001,
+        ended_unix_ms: 1002,
+        total: 3,
+        done: 2,
+        failed: 1,
+    };
+    let progress = PolicyProgressRow {
+        timer: Some(TIMER),
+        latest: 7,
+        waiting: 1..2,
+        deferred: vec![vec![VolumeId(5)]],
+        tasks: [(ServiceTaskId(4), RoundTask { round: 7, volumes: vec![VolumeId(3)] })].into(),
+        open_rounds: [(7, round)].into(),
+        ended_round: Some(round),
+        failure: Some(RoundFailure { round: 6, text: "x".into() }),
+        succeeded_unix_ms: 300,
+    };
+    let site = SiteTasksRow {
+        open: Some(ServiceTaskId(4)),
+        asked_unix_ms: 3,
+        covers_unix_ms: 2,
+        served_unix_ms: 1,
+        failure: Some("x".into()),
+    };
+    let turns = [(id, LastTurn { round: 7, failure: Some("x".into()) })].into();
+    l.row(&id, &PolicyRow { spec: policy_spec(), revision: 3, created_unix_ms: 1000 });
+    l.row(&"p".into(), &PolicyNameRow(id));
+    l.row(&id, &progress);
+    l.row(&(id, 1), &RoundPageRow(vec![vec![VolumeId(3)]]));
+    l.row(&"main".into(), &site);
+    l.row(&VolumeId(3), &ProtectionRow { last_backup: Some(last_backup()), turns });
 }
 
 #[test]
@@ -331,6 +394,7 @@ fn rows_have_their_golden_bytes() {
     other_rows(&mut lines);
     salvage_rows(&mut lines);
     access_rows(&mut lines);
+    policy_rows(&mut lines);
     for table in TABLES {
         assert!(
             lines.0.lines().any(|l| l.starts_with(&format!("{} ", table.number))),
@@ -418,8 +482,19 @@ fn commands() -> Vec<Command> {
             volume,
             source: VolumeId(9),
             name: "b".into(),
+            size_bytes: 1 << 30,
             keep_ms: Some(300),
         }),
+        Command::StageContent(crate::replacement::StagedContent {
+            volume,
+            path: "b".into(),
+            base: Some(VolumeSnapshotId(3)),
+            size_bytes: 1 << 30,
+            backup: None,
+            placements: vec![vec![CopysetId(2)]],
+        }),
+        Command::SetOrigin { volume, snapshot: VolumeSnapshotId(3), origin: origin() },
+        Command::AdoptDisk { volume, disk: origin().disk },
         Command::DetachVolume { volume, epoch, unclean: false },
         Command::TakeVolume { volume, ends: Some(epoch), cancels: Some(6) },
         Command::AllocateSegment {
@@ -465,7 +540,7 @@ fn commands() -> Vec<Command> {
     ]
     .into_iter()
     .chain(service_task_commands().map(Command::ServiceTask))
-    .chain(schedule_commands().map(Command::Schedule))
+    .chain(policy_commands().map(Command::Policy))
     .chain(backup_commands())
     .chain(version_commands())
     .chain(identity_commands().map(Command::Identity))
@@ -576,6 +651,7 @@ fn backup_commands() -> [Command; 2] {
         options: options_row(),
         backup: backup_row(),
         placements: vec![vec![CopysetId(1), CopysetId(300)], vec![CopysetId(2)]],
+        parent: Some(VolumeSnapshotId(8)),
         labels: Default::default(),
     };
     [create, Command::CompleteBackup { layer: LayerId(9), salvages: 0 }]
@@ -607,19 +683,21 @@ fn node_commands() -> impl Iterator<Item = NodeCommand> {
         .into_iter()
 }
 
-fn schedule_commands() -> impl Iterator<Item = ScheduleCommand> {
-    let text = || String::from("x");
+fn policy_commands() -> [PolicyCommand; 5] {
+    let policy = PolicyId(2);
+    let round = NewRound {
+        timer: Some(TIMER),
+        deadline_unix_ms: 1002,
+        groups: vec![vec![VolumeId(3)]],
+        failure: Some("x".into()),
+    };
     [
-        ScheduleCommand::Set {
-            name: text(),
-            work: backup_of("x"),
-            repository: text(),
-            every_ms: 300,
-        },
-        ScheduleCommand::Delete { name: text() },
-        ScheduleCommand::Run { name: text(), due_unix_ms: 600 },
+        PolicyCommand::Create { spec: policy_spec().into(), timer: TIMER },
+        PolicyCommand::Update { policy, revision: 3, spec: policy_spec().into(), timer: TIMER },
+        PolicyCommand::Delete { policy },
+        PolicyCommand::BeginRound { policy, revision: 3, round },
+        PolicyCommand::NoteBackup { volume: VolumeId(3), backup: last_backup(), is_lost: true },
     ]
-    .into_iter()
 }
 
 fn access_rows(l: &mut Lines) {
@@ -631,6 +709,14 @@ fn access_rows(l: &mut Lines) {
     l.row(&name(), &UsedInvitationRow { public_key: vec![4], used_unix_ms: 300 });
     l.row(&name(), &WithdrawalRow { revision: 300, revoked: true });
     l.row(&name(), &crate::host_groups::HostGroupsRow([name()].into()));
+    let (volume, snapshot) = (VolumeId(2), VolumeSnapshotId(3));
+    let disk = origin().disk;
+    l.row(
+        &(volume, snapshot),
+        &crate::origins::OriginRow { origin: origin(), adopted: Some(disk) },
+    );
+    l.row(&disk.to_string(), &crate::origins::AdopterRow { volume, snapshot: Some(snapshot) });
+    l.row(&snapshot, &crate::row::TemporaryRow { task: Some(ServiceTaskId(4)) });
 }
 
 fn access_commands() -> [AccessCommand; 8] {
@@ -711,4 +797,9 @@ fn answers_survive_the_log() {
     let refusal = CommandRefusal::PoolInUse { volumes: vec!["a".into()], more: true };
     let answer = Err(refusal);
     assert_eq!(decode_answer(&encode_answer(&answer)).expect("an answer"), answer);
+}
+
+fn origin() -> ogee_common::owner::Origin {
+    let [disk, known_as] = ["b-2", "a-1"].map(|end| format!("{end:0>18}").parse().unwrap());
+    ogee_common::owner::Origin { disk, backup: 5, earlier: vec![known_as], known_as }
 }

@@ -1,5 +1,5 @@
 //! Tests of the state machine: by rule (`rules`, `groups`, `backups`, `moves`, `options`,
-//! `service_tasks`, `schedules`), against an oracle of what volumes hold (`oracle`), of replay and
+//! `service_tasks`, `policies`), against an oracle of what volumes hold (`oracle`), of replay and
 //! snapshots (`replay`), of formats (`golden`). Recovery and salvage are tested together with
 //! their planners.
 
@@ -14,11 +14,12 @@ mod moves;
 mod nodes;
 mod options;
 mod oracle;
+mod origins;
+mod policies;
 mod pools;
 mod replacement;
 mod replay;
 mod rules;
-mod schedules;
 mod service_tasks;
 mod taking;
 mod trash;

@@ -787,6 +787,8 @@ fn info_of(row: &SnapshotRow) -> crate::command::SnapshotInfo {
         group_size: 0,
         labels: row.labels.clone(),
         deleted_volume: None,
+        origin: None,
+        volume_adopted: None,
         consistency: row.consistency,
         group: None,
         shared: false,

@@ -3,13 +3,16 @@
 use crate::access::AccessCommand;
 use crate::bench::{Bench, GIB, create_pool, register, registration, tool, volume};
 use crate::command::{Command, Registration, VolumeInfo};
+use crate::limits::FLATTEN_DEPTH;
 use crate::refusal::CommandRefusal;
-use crate::replacement::Replacement;
-use crate::row::{Consistency, DeletedSnapshotRow, LayerRow, VolumeOptionsRow, VolumeRow};
+use crate::replacement::{Replacement, StagedContent, is_fit_base, parent_base};
+use crate::row::{
+    Consistency, DeletedSnapshotRow, LayerRow, SnapshotRow, VolumeOptionsRow, VolumeRow,
+};
 use crate::tenants::TenantRow;
 use crate::trash::TrashCommand;
 use crate::{attach, taking};
-use ogee_common::id::ChunkserverId;
+use ogee_common::id::{ChunkserverId, VolumeSnapshotId};
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_proto::MdsErrorKind as Kind;
 
@@ -22,9 +25,28 @@ pub(super) fn replace(
         volume: b.row(path).0,
         source: b.row(source).0,
         name: "backup".into(),
+        size_bytes: b.row(source).1.size_bytes,
         keep_ms: Some(1000),
     };
     volume(b.run(Command::ReplaceContent(wanted)))
+}
+
+/// Stages `PATH.new`.
+fn stage(
+    b: &mut Bench,
+    path: &str,
+    base: Option<VolumeSnapshotId>,
+    size_bytes: u64,
+) -> Result<VolumeInfo, CommandRefusal> {
+    let wanted = StagedContent {
+        volume: b.row(path).0,
+        path: format!("{path}.new"),
+        base,
+        size_bytes,
+        backup: None,
+        placements: vec![],
+    };
+    volume(b.run(Command::StageContent(wanted)))
 }
 
 fn detach(b: &mut Bench, path: &str) {
@@ -104,8 +126,7 @@ fn a_volume_in_use_and_a_source_that_does_not_fit_are_refused() {
         .unwrap();
     }
     let refusal = |b: &mut Bench, source| replace(b, "a", source).unwrap_err().kind();
-    for bad in ["a", "attached", "owned", "assigned", "parent", "clone", "t/foreign", "far", "wide"]
-    {
+    for bad in ["a", "attached", "owned", "assigned", "parent", "t/foreign", "far", "wide"] {
         assert_eq!(refusal(&mut b, bad), Kind::InvalidArgument, "{bad}");
     }
     b.attach("a", 1);
@@ -114,4 +135,61 @@ fn a_volume_in_use_and_a_source_that_does_not_fit_are_refused() {
     b.run(Command::BeginMigration { volume, to: tool(2), boot: None, replaces: None }).unwrap();
     detach(&mut b, "a");
     assert_eq!(refusal(&mut b, "good"), Kind::Attached);
+}
+
+#[test]
+fn a_clone_stays_a_clone_however_often_it_is_restored() {
+    let mut b = Bench::with_pool(1);
+    b.create("template", GIB).unwrap();
+    let template = b.snapshot("template", Some("v1"), Consistency::Detached).unwrap();
+    b.clone_of(&template, "vm").unwrap();
+    for _ in 0..2 * FLATTEN_DEPTH {
+        let row = b.row("vm").1;
+        let base = if b.read(|tx| is_fit_base(tx, row.layer)) {
+            Some(b.snapshot("vm", None, Consistency::Detached).unwrap().id)
+        } else {
+            b.read(|tx| parent_base(tx, &row, GIB))
+        };
+        stage(&mut b, "vm", base, GIB).unwrap();
+        let after = replace(&mut b, "vm", "vm.new").unwrap();
+        assert_eq!(after.parent, "template@v1");
+        assert!(after.depth < FLATTEN_DEPTH);
+        for (snapshot, _) in b.read(|tx| Ok(tx.all::<DeletedSnapshotRow>()?)) {
+            b.run(Command::Trash(TrashCommand::PurgeSnapshot { snapshot })).unwrap();
+        }
+    }
+    b.run(Command::DeleteVolume { path: "vm".into(), takes: false }).unwrap();
+    let left = b.read(|tx| Ok(tx.all::<SnapshotRow>()?));
+    assert_eq!(left.iter().map(|(_, row)| row.clones).collect::<Vec<_>>(), [0]);
+}
+
+#[test]
+fn a_flatten_covers_every_layer_that_a_restore_has_put_on_the_template() {
+    let mut b = Bench::with_pool(1);
+    b.create("template", GIB).unwrap();
+    let template = b.snapshot("template", Some("v1"), Consistency::Detached).unwrap();
+    b.clone_of(&template, "vm").unwrap();
+    for _ in 0..2 {
+        stage(&mut b, "vm", Some(template.id), GIB).unwrap();
+        replace(&mut b, "vm", "vm.new").unwrap();
+    }
+    // Without data, a flatten ends at once.
+    b.run(Command::FlattenVolume { path: "vm".into(), cancels: false }).unwrap();
+    assert_eq!(b.read(|tx| Ok(tx.expect::<SnapshotRow>(&template.id)?.clones)), 0);
+}
+
+#[test]
+fn a_tenant_at_its_quota_is_restored_but_does_not_grow() {
+    let mut b = with_tenant();
+    let quota = [Some(2 * GIB), Some(2), None];
+    b.run(Command::Access(AccessCommand::SetTenant { name: "t".into(), quota })).unwrap();
+    b.create("t/a", GIB).unwrap();
+    b.create("t/b", GIB).unwrap();
+    assert_eq!(stage(&mut b, "t/a", None, 2 * GIB).unwrap_err().kind(), Kind::Limit);
+    stage(&mut b, "t/a", None, GIB).unwrap();
+    stage(&mut b, "t/b", None, GIB).unwrap();
+    assert_eq!(stage(&mut b, "t/a.new", None, GIB).unwrap_err().kind(), Kind::Limit);
+    replace(&mut b, "t/a", "t/a.new").unwrap();
+    replace(&mut b, "t/b", "t/b.new").unwrap();
+    assert_eq!(b.read(|tx| Ok(tx.expect::<TenantRow>(&"t".to_owned())?.used)), [2 * GIB, 2, 2]);
 }

@@ -8,8 +8,8 @@ use crate::command::{Command, CommandOutcome};
 use crate::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use crate::refusal::CommandRefusal;
 use crate::row::{
-    EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
-    ServiceTaskState as State,
+    EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, Row as _,
+    ServiceTaskKeyRow, ServiceTaskRow, ServiceTaskState as State,
 };
 use crate::service_tasks::{ServiceTaskCommand as Ask, ServiceTaskHolder, TaskEnd};
 use ogee_common::id::ServiceTaskId;
@@ -225,6 +225,8 @@ impl World {
                 .map(|(id, _)| *id)
                 .collect::<Vec<_>>()
         );
+        let queued = bench.read(|tx| Ok(tx.all::<QueuedTaskRow>()?));
+        assert_eq!(Vec::from_iter(queued.iter().map(|(_, row)| row.0.0)), open);
         let ended = bench.read(|tx| Ok(tx.scan::<EndedServiceTaskRow>(&(), None, 100)?));
         assert_eq!(ended.into_iter().map(|(_, row)| row.0.0).collect::<Vec<_>>(), self.ended);
     }
@@ -260,41 +262,38 @@ fn create(bench: &mut Bench, key: Option<[u8; 16]>) -> Result<ServiceTaskId, Com
     Ok(run(bench, Ask::Create { work: backup_of("a"), repository: "r".into(), key })?.0)
 }
 
-fn key(n: usize) -> [u8; 16] {
-    (n as u128 + 1).to_be_bytes()
+fn key(n: u64) -> [u8; 16] {
+    (u128::from(n) + 1).to_be_bytes()
 }
 
 #[test]
-fn open_tasks_are_bounded_and_old_ones_are_forgotten_with_their_keys() {
+fn open_tasks_are_bounded() {
+    Bench::empty().read(|tx| {
+        let mut tx = tx.before();
+        tx.put(&(Lane::Asked as u8), &LaneRow { open: SERVICE_TASKS_OPEN_MAX - 1, ended: 0 });
+        let work = backup_of("a");
+        let made = [1, 2, 1].map(|n| {
+            crate::service_tasks::create(&mut tx, &work, vec![], "r", Some(key(n)), 0).is_ok()
+        });
+        assert_eq!(made, [true, false, true]);
+        Ok(())
+    });
+}
+
+#[test]
+fn old_tasks_are_forgotten_with_their_keys() {
     let mut bench = Bench::empty();
-    let mut tasks = vec![];
-    for n in 0..SERVICE_TASKS_OPEN_MAX {
-        tasks.push(create(&mut bench, Some(key(n))).expect("created"));
-    }
-    assert_eq!(create(&mut bench, None).expect_err("too many").kind(), Kind::Limit);
-    assert_eq!(create(&mut bench, Some(key(3))).expect("the same again"), tasks[3]);
-    for task in &tasks {
-        run(&mut bench, Ask::Cancel { task: *task }).expect("cancelled");
-    }
-    let count = |bench: &Bench| {
-        bench.read(|tx| Ok(tx.scan::<ServiceTaskRow>(&(), None, usize::MAX)?)).len()
-    };
-    assert_eq!(count(&bench), SERVICE_TASKS_KEPT_MAX.min(SERVICE_TASKS_OPEN_MAX));
-    for n in 0..3 {
-        let task = create(&mut bench, Some(key(SERVICE_TASKS_OPEN_MAX + n))).expect("created");
+    for n in 0..SERVICE_TASKS_KEPT_MAX + 3 {
+        let task = create(&mut bench, Some(key(n))).expect("created");
         run(&mut bench, Ask::Cancel { task }).expect("cancelled");
     }
-    assert_eq!(count(&bench), SERVICE_TASKS_KEPT_MAX);
-    let gone = SERVICE_TASKS_OPEN_MAX + 3 - SERVICE_TASKS_KEPT_MAX;
-    let keys = bench.read(|tx| Ok(tx.scan::<ServiceTaskKeyRow>(&(), None, usize::MAX)?)).len();
-    assert_eq!(keys, SERVICE_TASKS_KEPT_MAX);
-    assert_eq!(
-        run(&mut bench, Ask::Cancel { task: tasks[gone - 1] }).expect_err("forgotten").kind(),
-        Kind::NotFound
-    );
-    assert!(run(&mut bench, Ask::Cancel { task: tasks[gone] }).is_ok());
-    let again = create(&mut bench, Some(key(0))).expect("a key that is forgotten makes a new one");
-    assert!(again > tasks[SERVICE_TASKS_OPEN_MAX - 1]);
+    for table in [ServiceTaskRow::TABLE, ServiceTaskKeyRow::TABLE, EndedServiceTaskRow::TABLE] {
+        assert_eq!(bench.count(table.number) as u64, SERVICE_TASKS_KEPT_MAX);
+    }
+    let forgotten = run(&mut bench, Ask::Cancel { task: ServiceTaskId(3) });
+    assert_eq!(forgotten.expect_err("forgotten").kind(), Kind::NotFound);
+    assert_eq!(create(&mut bench, Some(key(3))), Ok(ServiceTaskId(4)));
+    assert_eq!(create(&mut bench, Some(key(2))), Ok(ServiceTaskId(SERVICE_TASKS_KEPT_MAX + 4)));
 }
 
 #[test]

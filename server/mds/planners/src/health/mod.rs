@@ -29,6 +29,7 @@ use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_mds_machine::row::ReplicaRow;
 use ogee_proto::mds::{BrokenLink, FailingJob, WaitingIo};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A client that has not reported for this long is silent. Together with `IO_STALLED_AFTER` this
@@ -189,6 +190,15 @@ pub struct ClientFacts {
     pub broken_links: Vec<BrokenLink>,
 }
 
+/// Empty in a cluster without policies.
+#[derive(Debug, Clone, Default)]
+pub struct BackupFacts {
+    /// The names of the policies that fail or are late.
+    pub failing_policies: Vec<String>,
+    /// The paths of the volumes that have no policy, or only paused ones.
+    pub uncovered_volumes: Vec<String>,
+}
+
 /// Everything that the MDS leader knows about the cluster's health at one moment.
 #[derive(Debug, Clone, Default)]
 pub struct HealthFacts {
@@ -207,7 +217,7 @@ pub struct HealthFacts {
     pub unreadable: UnreadableData,
     /// The failing jobs of snapclone instances, by their descriptions.
     pub service_jobs: BTreeMap<String, Vec<FailingJob>>,
-    pub schedules_failing: usize,
+    pub backups: Arc<BackupFacts>,
     /// Running principals that have long failed to renew, and the time that they have left.
     pub certificates_overdue: Vec<(String, Duration)>,
     /// During an upgrade: how many daemons still run the old version.

@@ -92,6 +92,8 @@ kinds! {
     DiskSlow Served,
     DiskLow Served,
     DiskNearlyFull Served,
+    TenantBackupsFailing Served,
+    VolumesUncovered Served,
     Orphans Served,
     Upgrading Served,
 }
@@ -429,9 +431,18 @@ impl HealthFacts {
         };
         let what = "not reached the new MDS leader yet";
         check(ProblemKind::ReportsAwaited, self.awaited(), "report has", "reports have", what);
-        let what = "no backups any more (ogee backup schedule ls)";
-        let failing = self.schedules_failing;
-        check(ProblemKind::BackupsFailing, failing, "schedule makes", "schedules make", what);
+        // A tenant's mistake must not put the cluster at risk.
+        let (of_tenants, own): (Vec<_>, Vec<_>) =
+            self.backups.failing_policies.iter().partition(|name| name.contains('/'));
+        for (kind, names) in
+            [(ProblemKind::BackupsFailing, own), (ProblemKind::TenantBackupsFailing, of_tenants)]
+        {
+            let what = format!("failing or late: {} (ogee policy ls)", listed(&names));
+            check(kind, names.len(), "policy is", "policies are", &what);
+        }
+        let paths = &self.backups.uncovered_volumes;
+        let what = format!("no active policy: {} (ogee policy volumes --uncovered)", listed(paths));
+        check(ProblemKind::VolumesUncovered, paths.len(), "volume has", "volumes have", &what);
         let what = "unknown to the metadata and kept (ogee cluster orphans)";
         check(ProblemKind::Orphans, self.orphans, "replica is", "replicas are", what);
         for (daemon, jobs) in &self.service_jobs {

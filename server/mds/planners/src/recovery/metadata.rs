@@ -19,6 +19,7 @@ use ogee_common::id::{
     VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, RECOVERY_IDS_SKIPPED, SEGMENT_BYTES};
+use ogee_common::name::{is_staging, staged_for};
 use ogee_mds_machine::command::Registration;
 use ogee_mds_machine::recovery::skip;
 use ogee_mds_machine::row::{
@@ -177,6 +178,9 @@ pub fn reconcile(
         }
     }
     deleted_snapshots(tx, &known, &mut found)?;
+    for task in ogee_mds_machine::service_tasks::fail_restores(tx, now_unix_ms)? {
+        found.changes.push(format!("task {}: this restore does not go on", task.0));
+    }
     finished_restores(tx, &known, &mut found)?;
     heads_left_behind(tx, &known, &mut found)?;
     trash(tx, &known, &mut found)?;
@@ -539,14 +543,25 @@ fn deleted_snapshots(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
     Ok(())
 }
 
-/// Warns of staging volumes that `ogee restore --replace` may have made another volume's head.
+/// Warns of staging volumes whose restores may have ended after the copy was made.
 /// They look like litter, but a guest may have written to them since.
-fn finished_restores(tx: &Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
-    for (id, _) in known.iter().filter(|(_, known)| known.left || known.gone) {
-        let Some(row) = tx.get::<LayerRow>(id)?.filter(|row| row.head) else { continue };
-        let name = path(tx, row.volume)?;
-        let staging = format!("{name}.restoring");
-        if unless_refused(namespace::volume(tx, &staging))?.is_some() {
+fn finished_restores(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
+    for (id, row) in tx.all::<VolumeRow>()? {
+        if row.is_deleted() || !is_staging(&row.name) {
+            continue;
+        }
+        let mut staging = path(tx, id)?;
+        let name = staged_for(&staging).unwrap_or_default().to_owned();
+        let may_have_ended = match unless_refused(namespace::volume(tx, &name))? {
+            Some((_, old)) => known.get(&old.layer).is_some_and(|head| head.left || head.gone),
+            None => true,
+        };
+        if may_have_ended {
+            // Under its old name, the next restore would take it over, and no policy would cover it.
+            let kept = name.clone() + &staging[name.len()..].replace("restoring", "recovered");
+            if unless_refused(namespace::rename(tx, &staging, &kept, false))?.is_some() {
+                staging = kept;
+            }
             found.unknown.push(format!(
                 "{staging}: do not delete it; if its restore ended after the copy was made, it has \
                  the newest data of {name}"
@@ -830,6 +845,7 @@ fn skip_numbers(tx: &mut Tx<'_>, highest_layer: u64, recoveries: u64) -> Step<()
         Counter::Replica,
         Counter::SnapshotGroup,
         Counter::ServiceTask,
+        Counter::Policy,
         Counter::Salvage,
     ];
     let short = [Counter::Chunkserver, Counter::Pool, Counter::Copyset];

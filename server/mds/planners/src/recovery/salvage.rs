@@ -197,13 +197,13 @@ fn filled(
 ) -> Step<Option<mds::FilledLayer>> {
     let is_in_doubt = |row: &FilledRow| row.went_back && row.copysets.contains(&copyset);
     // A layer gets its own row only when all copysets have flattened it. This one may be done.
-    let owner = match tx.get::<FlattenRow>(&id)? {
+    let row = match tx.get::<FlattenRow>(&id)? {
         Some(row) if !tx.has::<TaskTodoRow>(&(copyset, row.task))? => {
-            layers::ancestry(tx, layer)?.last().map_or(id, |bottom| bottom.layer)
+            ogee_mds_machine::filled::nearest(tx, id)?
         }
-        _ => id,
+        _ => tx.get(&id)?,
     };
-    let Some(row) = tx.get(&owner)?.filter(is_in_doubt) else { return Ok(None) };
+    let Some(row) = row.filter(is_in_doubt) else { return Ok(None) };
     let mut chunks = vec![];
     for (index, segment) in layers::placement(tx, id, layer, SegmentIndex(0), u32::MAX)? {
         let all = (index.0 * CHUNKS_PER_SEGMENT..).zip(segment.copysets);

@@ -19,6 +19,7 @@ use ogee_mds_machine::row::{
     MetadataVersion, PoolRow, Row as _, SalvageRow, SegmentRow, TABLES, TaskKind, TaskRow,
     VolumeRow,
 };
+use ogee_mds_machine::service_tasks::ServiceTaskCommand;
 use ogee_mds_machine::trash::TrashCommand;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::version::{current, knows};
@@ -242,13 +243,19 @@ fn a_volume_that_was_rolled_back_after_the_copy_depends_on_its_newest_snapshot()
 #[test]
 fn a_restore_in_place_that_ended_after_the_copy_is_not_taken_for_litter() {
     let mut bench = Bench::with_pool(1);
-    let [layer, ..] = ["a", "a.restoring", "b", "b.restoring"]
+    let [layer, ..] = ["a", "a.restoring", "b", "b.restoring", "c.restoring-1f"]
         .map(|path| bench.create(path, GIB).expect("a volume").layer);
     let fence = AttachEpoch(u64::MAX);
     let left = Layer { copyset: CopysetId(1), layer, fence, ..Layer::default() };
-    let unknown = corrected(&bench, &reports(&MEMBERS, &[left])).unknown.join("\n");
-    assert!(unknown.contains("a.restoring: do not delete"), "{unknown}");
-    assert!(!unknown.contains("b.restoring"), "{unknown}");
+    let work = ogee_proto::Work::Restore(Default::default());
+    let task = ServiceTaskCommand::Create { work, repository: "main".into(), key: None };
+    bench.run(Command::ServiceTask(task)).expect("a task");
+    let found = corrected(&bench, &reports(&MEMBERS, &[left]));
+    let unknown = found.unknown.join("\n");
+    assert!(unknown.contains("a.recovered: do not delete"), "{unknown}");
+    assert!(unknown.contains("c.recovered-1f: do not delete"), "{unknown}");
+    assert!(!unknown.contains("b.re"), "{unknown}");
+    assert!(found.changes.contains(&"task 1: this restore does not go on".to_owned()));
 }
 
 /// The copy has them in the trash, and their time is over since. One was brought back and runs a

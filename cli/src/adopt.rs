@@ -1,0 +1,149 @@
+//! `ogee volume adopt`: restored volumes take over the disk ids that they had.
+//!
+//! Invariant: the command never chooses between two copies of one disk. It checks all volumes
+//! before it changes the first, and can be repeated.
+
+use crate::output::{counted, table};
+use crate::{Context, Result};
+use clap::{ArgGroup, Args};
+use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::lookup::stat;
+use ogee_client::MdsClient;
+use ogee_common::name::{VolumePath, is_staging, parse_id};
+use ogee_common::owner::DiskId;
+use ogee_proto::mds as m;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Clone, Args)]
+#[command(group = ArgGroup::new("which").args(["volumes", "all"]).required(true))]
+pub(crate) struct AdoptArgs {
+    /// Restored volumes
+    #[arg(value_name = "VOLUME", value_parser = VolumePath::parse)]
+    volumes: Vec<VolumePath>,
+    /// All volumes that were restored from another cluster
+    #[arg(long)]
+    all: bool,
+    /// Take the ids that the volumes had in this cluster, not the ones that they had last
+    #[arg(long, value_name = "CLUSTER", value_parser = cluster)]
+    from: Option<u64>,
+    /// Only check and show what would change
+    #[arg(long)]
+    dry_run: bool,
+}
+
+fn cluster(text: &str) -> std::result::Result<u64, &'static str> {
+    let number = text.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    number.ok_or("expected the 16 digits with which its disk ids begin")
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+struct Adoption {
+    volume: String,
+    id: u64,
+    disk_id: DiskId,
+}
+
+impl Adoption {
+    /// `None` unless the volume was restored, and from the cluster `from` if that is given.
+    fn of(volume: &m::Volume, from: Option<u64>) -> Option<Self> {
+        let origin = volume.origin.as_ref()?.parsed()?;
+        let last = volume.adopted_disk.parse().unwrap_or(origin.known_as);
+        let mut known = std::iter::once(last).chain(origin.disks());
+        let disk_id = known.find(|disk| from.is_none_or(|cluster| disk.cluster == cluster))?;
+        Some(Self { volume: volume.path.clone(), id: volume.id, disk_id })
+    }
+
+    async fn ask(&self, mds: &MdsClient, dry_run: bool) -> Result<()> {
+        let request = m::AdoptDiskRequest { volume: self.id, disk: self.disk_id.into(), dry_run };
+        mds.adopt_disk(request).await.map(drop).context(format!("adopt {}", self.volume))
+    }
+}
+
+pub(crate) async fn run(context: &Context, args: &AdoptArgs) -> Result<()> {
+    let mds = context.mds()?;
+    let plan = if args.all {
+        plan_all(&all_volumes(&mds).await?, args.from)
+    } else {
+        plan_named(&mds, args).await?
+    };
+    refuse_rivals(&plan)?;
+    for adoption in &plan {
+        adoption.ask(&mds, true).await?;
+    }
+    if !args.dry_run {
+        for adoption in &plan {
+            adoption.ask(&mds, false).await?;
+        }
+    }
+    context.out.result(&plan, |plan| text(plan, args.dry_run))
+}
+
+fn text(plan: &[Adoption], dry_run: bool) -> String {
+    if plan.is_empty() {
+        return "no volume from another cluster waits for its old disk id".to_owned();
+    }
+    let rows = table(plan).column("VOLUME", |it| &it.volume).column("DISK ID", |it| it.disk_id);
+    let verb = if dry_run { "would adopt" } else { "adopted" };
+    format!("{rows}{verb} {}", counted(plan.len(), "disk id"))
+}
+
+async fn all_volumes(mds: &MdsClient) -> Result<Vec<m::Volume>> {
+    let mut volumes = vec![];
+    let mut next = Some(0);
+    while let Some(after) = next {
+        let page = mds.list_all_volumes(m::ListAllVolumesRequest { after }).await;
+        let page = page.context("list volumes")?;
+        volumes.extend(page.volumes);
+        next = page.next_after;
+    }
+    Ok(volumes)
+}
+
+/// Leaves out the ids that are taken. A deleted volume counts only for its snapshots, and only if
+/// it is the sole copy.
+fn plan_all(volumes: &[m::Volume], from: Option<u64>) -> Vec<Adoption> {
+    let is_deleted = |volume: &m::Volume| parse_id(&volume.path).is_some();
+    let mut taken: BTreeSet<DiskId> = volumes.iter().map(m::Volume::disk).collect();
+    let mut plan = vec![];
+    let live = volumes.iter().filter(|volume| !is_deleted(volume) && !is_staging(&volume.path));
+    let templates = volumes.iter().filter(|volume| is_deleted(volume) && volume.snapshots > 0);
+    for kind in [Vec::from_iter(live), Vec::from_iter(templates)] {
+        for volume in kind.into_iter().filter(|volume| volume.adopted_disk.is_empty()) {
+            let source = volume.origin.as_ref().and_then(m::Origin::parsed);
+            if source.is_some_and(|origin| origin.disk.cluster != volume.cluster) {
+                plan.extend(Adoption::of(volume, from).filter(|it| !taken.contains(&it.disk_id)));
+            }
+        }
+        taken.extend(plan.iter().map(|it| it.disk_id));
+    }
+    plan
+}
+
+async fn plan_named(mds: &MdsClient, args: &AdoptArgs) -> Result<Vec<Adoption>> {
+    let mut plan = vec![];
+    for path in &args.volumes {
+        if is_staging(path.as_str()) {
+            return Err(fail::conflict(format!("{path} is incomplete; let its restore finish")));
+        }
+        let source = if args.from.is_some() { " in that cluster" } else { "" };
+        let text = format!("{path} has no origin{source}; see: ogee volume info {path}");
+        let adoption = Adoption::of(&stat(mds, path).await?, args.from);
+        plan.push(adoption.ok_or_else(|| fail::usage(text))?);
+    }
+    Ok(plan)
+}
+
+fn refuse_rivals(plan: &[Adoption]) -> Result<()> {
+    let mut by_disk = BTreeMap::new();
+    for one in plan {
+        if let Some(other) = by_disk.insert(one.disk_id, one).filter(|other| other.id != one.id) {
+            return Err(fail::conflict(format!(
+                "{} and {} were both restored from disk {}; first name the one that gets this id: \
+                 ogee volume adopt VOLUME",
+                other.volume, one.volume, one.disk_id
+            )));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,278 @@
+//! `ogee policy`: periodic snapshots and backups, and how well each volume is protected.
+
+mod settings;
+mod text;
+
+pub(crate) use settings::rules as parse_keep;
+pub(crate) use text::rules as keep_text;
+
+pub(crate) use text::summary;
+
+use self::settings::Settings;
+use crate::Result;
+use crate::connect::{Context, Mds};
+use crate::output::Progress;
+use clap::{Args, Subcommand};
+use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::work::across_outage;
+use ogee_common::name::id_text;
+use ogee_proto::mds::{self as m, ProtectionState};
+use ogee_reports::policies::{PolicyView, ProtectionView, RoundView};
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum PolicyCommand {
+    /// Create a policy; several may cover one volume
+    #[command(after_help = "Examples:
+  ogee policy create nightly --all --at 02:00 --zone Europe/Berlin --repo main --keep daily=7
+  ogee policy create hourly --label tier=gold --cron @hourly --keep-snapshots hourly=24
+
+A policy named TENANT/NAME belongs to that tenant, whose operators can change it.")]
+    Create {
+        /// The new policy's name
+        name: String,
+        #[command(flatten)]
+        settings: Settings,
+        /// Begin no round until it is resumed
+        #[arg(long)]
+        paused: bool,
+    },
+    /// Change a policy; what you do not name stays
+    #[command(after_help = "Example:\n  ogee policy set nightly --at 03:30 --bandwidth 200M
+
+--all, --folder, --label, --tenant and --volume replace the whole selection. --keep replaces all
+rules, and the next round removes the backups that the new ones do not keep.")]
+    Set {
+        /// The policy
+        name: String,
+        #[command(flatten)]
+        settings: Settings,
+        /// Give it another name
+        #[arg(long, value_name = "NAME")]
+        rename: Option<String>,
+    },
+    /// List the policies
+    #[command(after_help = "Example:\n  ogee policy ls")]
+    Ls,
+    /// Show a policy and its rounds
+    #[command(after_help = "Example:\n  ogee policy show nightly")]
+    Show {
+        /// The policy
+        name: String,
+    },
+    /// List the volumes, each with its policies and its last good backup
+    #[command(after_help = "Examples:\n  ogee policy volumes\n  ogee policy volumes --uncovered")]
+    Volumes(VolumesArgs),
+    /// Run a round now, even of a paused policy, and wait for it; fails if a volume fails
+    #[command(after_help = "Example:\n  ogee policy run nightly")]
+    Run {
+        /// The policy
+        name: String,
+        /// Do not wait
+        #[arg(long)]
+        detach: bool,
+    },
+    /// Start no more tasks; those that run go on
+    #[command(after_help = "Example:\n  ogee policy pause nightly")]
+    Pause(NamesArgs),
+    /// Let paused policies run again, from their next time
+    #[command(after_help = "Example:\n  ogee policy resume --all")]
+    Resume(NamesArgs),
+    /// Remove a policy and cancel its tasks; its snapshots and backups stay
+    #[command(after_help = "Example:\n  ogee policy rm nightly")]
+    Rm {
+        /// The policy
+        name: String,
+    },
+}
+
+#[derive(Debug, Clone, Args)]
+#[group(required = true, multiple = false)]
+pub(crate) struct NamesArgs {
+    /// The policies
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+    /// All policies
+    #[arg(long)]
+    all: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct VolumesArgs {
+    /// Only this volume
+    volume: Option<String>,
+    /// Only the volumes that this policy covers
+    #[arg(long, value_name = "NAME")]
+    policy: Option<String>,
+    /// Only the volumes without a policy, or with paused ones
+    #[arg(long)]
+    uncovered: bool,
+    /// Only the volumes whose last task failed, or that are late
+    #[arg(long)]
+    failing: bool,
+}
+
+pub(crate) async fn run(context: &Context, command: PolicyCommand) -> Result<()> {
+    let mds = &context.mds()?;
+    let out = context.out;
+    match command {
+        PolicyCommand::Create { name, settings, paused } => {
+            let action = format!("create policy {name}");
+            if !settings.has_selection() {
+                let how = "select its volumes: --all, --folder, --label, --tenant or --volume";
+                return Err(fail::usage(format!("{action}: {how}")));
+            }
+            let mut spec = m::PolicySpec { name, paused, ..m::PolicySpec::default() };
+            settings.apply(context, mds, &mut spec).await?;
+            show_changed(context, mds, mds.create_policy(spec).await.context(action)?.into()).await
+        }
+        PolicyCommand::Set { name, settings, rename } => {
+            let policy = stat(mds, &name).await?;
+            let mut spec = m::PolicySpec::from(policy.spec.clone());
+            settings.apply(context, mds, &mut spec).await?;
+            spec.name = rename.unwrap_or(spec.name);
+            show_changed(context, mds, update(mds, &policy, spec).await?).await
+        }
+        PolicyCommand::Ls => out.result(&list(mds).await?, |list| text::policies(list)),
+        PolicyCommand::Show { name } => out.result(&stat(mds, &name).await?, text::policy),
+        PolicyCommand::Volumes(args) => volumes(context, mds, args).await,
+        PolicyCommand::Run { name, detach } => run_round(context, mds, &name, detach).await,
+        PolicyCommand::Pause(args) => set_paused(context, mds, args, true).await,
+        PolicyCommand::Resume(args) => set_paused(context, mds, args, false).await,
+        PolicyCommand::Rm { name } => {
+            let gone = mds.delete_policy(m::PolicyRequest { name: name.clone() }).await;
+            gone.context(format!("remove policy {name}"))?;
+            out.result(&serde_json::json!({"removed": name}), |_| {
+                format!("removed policy {name}; its snapshots and backups stay")
+            })
+        }
+    }
+}
+
+async fn stat(mds: &Mds, name: &str) -> Result<PolicyView> {
+    let found = mds.stat_policy(m::PolicyRequest { name: name.to_owned() }).await;
+    Ok(found.context(format!("policy {name}"))?.into())
+}
+
+async fn list(mds: &Mds) -> Result<Vec<PolicyView>> {
+    Ok(mds.policies().await.context("list policies")?.into_iter().map(Into::into).collect())
+}
+
+async fn update(mds: &Mds, old: &PolicyView, spec: m::PolicySpec) -> Result<PolicyView> {
+    let request = m::UpdatePolicyRequest { id: old.id, revision: old.revision, spec: Some(spec) };
+    Ok(mds.update_policy(request).await.context(format!("change policy {}", old.spec.name))?.into())
+}
+
+/// Also warns if the policy covers nothing, which is most often a typing error.
+async fn show_changed(context: &Context, mds: &Mds, policy: PolicyView) -> Result<()> {
+    context.out.result(&policy, text::policy)?;
+    if context.out.json || policy.spec.filter.is_none() {
+        return Ok(());
+    }
+    let request = m::ListProtectionRequest { policy: id_text(policy.id), ..Default::default() };
+    if protection(mds, request, 1).await.is_ok_and(|found| found.is_empty()) {
+        context.out.warn("it covers no volume yet; is that what you meant?");
+    }
+    Ok(())
+}
+
+/// Reads pages until it has `enough` volumes, or all.
+async fn protection(
+    mds: &Mds,
+    mut request: m::ListProtectionRequest,
+    enough: usize,
+) -> Result<Vec<ProtectionView>> {
+    let mut found = vec![];
+    loop {
+        let page = mds.list_protection(request.clone()).await.context("list volumes")?;
+        found.extend(page.volumes.into_iter().map(ProtectionView::from));
+        match page.next_after {
+            Some(after) if found.len() < enough => request.after = after,
+            _ => return Ok(found),
+        }
+    }
+}
+
+async fn volumes(context: &Context, mds: &Mds, args: VolumesArgs) -> Result<()> {
+    let uncovered = args.uncovered.then_some([ProtectionState::Uncovered, ProtectionState::Paused]);
+    let failing = args.failing.then_some([ProtectionState::Failed, ProtectionState::Late]);
+    let request = m::ListProtectionRequest {
+        path: args.volume.unwrap_or_default(),
+        policy: args.policy.unwrap_or_default(),
+        states: uncovered.into_iter().chain(failing).flatten().map(Into::into).collect(),
+        ..Default::default()
+    };
+    let mut list = protection(mds, request, usize::MAX).await?;
+    list.sort_by(|a, b| a.volume.cmp(&b.volume));
+    context.out.result(&list, |list| text::volumes(list))
+}
+
+async fn set_paused(context: &Context, mds: &Mds, args: NamesArgs, paused: bool) -> Result<()> {
+    let mut policies = if args.all { list(mds).await? } else { vec![] };
+    for name in &args.names {
+        policies.push(stat(mds, name).await?);
+    }
+    policies.sort_by_key(|policy| policy.id);
+    policies.dedup_by_key(|policy| policy.id);
+    for policy in policies.iter_mut().filter(|policy| policy.spec.paused != paused) {
+        *policy =
+            update(mds, policy, m::PolicySpec { paused, ..policy.spec.clone().into() }).await?;
+    }
+    let verb = if paused { "paused" } else { "resumed" };
+    context.out.result(&policies, |all| format!("{verb} {}", text::policies_counted(all.len())))
+}
+
+async fn run_round(context: &Context, mds: &Mds, name: &str, detach: bool) -> Result<()> {
+    let begun = mds.run_policy(m::PolicyRequest { name: name.to_owned() }).await;
+    let mut policy = PolicyView::from(begun.context(format!("run policy {name}"))?);
+    if detach {
+        let text = format!("a round has begun; see: ogee policy show {name}");
+        return context.out.result(&policy, |_| text);
+    }
+    let round = wait_for_round(context, mds, &mut policy).await?;
+    let outcome = format!("policy {name}: {}", text::progress(&round));
+    if round.done + round.failed < round.total {
+        return Err(fail::conflict(format!("{outcome}; then somebody paused it")));
+    }
+    if round.failed > 0 || !policy.failure.is_empty() {
+        return Err(fail::failure(format!("{outcome}; {}", policy.failure)));
+    }
+    context.out.result(&policy, |_| outcome)
+}
+
+/// Waits for the latest round, or for one that takes its place, and then for its site task.
+async fn wait_for_round(
+    context: &Context,
+    mds: &Mds,
+    policy: &mut PolicyView,
+) -> Result<RoundView> {
+    let id = id_text(policy.id);
+    let repository = policy.spec.repository.clone();
+    let (number, total) = policy.latest_round().map_or((0, 0), |round| (round.number, round.total));
+    let bar = Progress::items("volumes", total.into(), context.out.json);
+    let mut ended = None;
+    let mut has_warned = false;
+    loop {
+        ended = ended.or(policy.ended_round.filter(|round| {
+            let is_complete = round.done + round.failed == round.total;
+            round.number >= number && (is_complete || policy.open_rounds.is_empty())
+        }));
+        let awaits_site = |round: &RoundView| {
+            let has_news = round.done > 0 || (round.total == 0 && policy.site_unix_ms > 0);
+            let has_site_task = !repository.is_empty() && has_news;
+            let is_pending = policy.site_unix_ms < round.ended_unix_ms;
+            has_site_task && is_pending && policy.spec.repository == repository
+        };
+        if let Some(round) = ended.filter(|round| !awaits_site(round)) {
+            return Ok(round);
+        }
+        if !policy.waits_for.is_empty() && !std::mem::replace(&mut has_warned, true) {
+            context.out.warn(&format!("it waits for {}", policy.waits_for));
+        }
+        bar.reach(policy.latest_round().map_or(0, |round| round.done + round.failed).into());
+        tokio::time::sleep(POLL_INTERVAL).await;
+        *policy = across_outage(|| stat(mds, &id)).await?;
+    }
+}

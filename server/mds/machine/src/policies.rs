@@ -1,0 +1,162 @@
+//! Policies, and each volume's last good backup. [`super::rounds`] makes their tasks.
+//!
+//! Invariants: a policy never replaces another, and an update never overwrites one that it has not
+//! seen. A policy named `TENANT/NAME` names only that tenant's volumes, never leaves the tenant,
+//! and is deleted with it. The service has validated everything that needs no rows.
+
+use super::rounds::{NewRound, Rounds};
+use super::row::{
+    Counter, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, VolumeRow,
+};
+use super::tenants::{self, TenantRow};
+use super::{CommandOutcome, CommandRefusal, Step, Tx};
+use ogee_common::id::{PolicyId, VolumeId};
+use ogee_common::name::{id_text, parse_id};
+use ogee_proto::access::top_folder;
+use ogee_proto::mds::{LastBackup, PolicySpec};
+use serde::{Deserialize, Serialize};
+
+/// Commands on policies. Add new variants at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PolicyCommand {
+    /// Creates a policy.
+    Create { spec: Box<PolicySpec>, timer: PolicyTimer },
+    /// Changes a policy. `timer` counts only if its times have changed, or if it is resumed.
+    Update { policy: PolicyId, revision: u64, spec: Box<PolicySpec>, timer: PolicyTimer },
+    /// Deletes a policy, and cancels its tasks.
+    Delete { policy: PolicyId },
+    /// Begins a round that the leader has planned for this revision.
+    BeginRound { policy: PolicyId, revision: u64, round: NewRound },
+    /// Records a volume's good backup, or that this one is lost.
+    NoteBackup { volume: VolumeId, backup: LastBackup, is_lost: bool },
+}
+
+/// Carries out a command. Fails with `NotFound`, `AlreadyExists`, `InUse` (another revision) or
+/// `InvalidArgument`.
+pub fn run(tx: &mut Tx<'_>, command: &PolicyCommand, now_unix_ms: u64) -> Step {
+    let policy = match *command {
+        PolicyCommand::Create { ref spec, timer } => create(tx, spec, timer, now_unix_ms)?,
+        PolicyCommand::Update { policy, revision, ref spec, timer } => {
+            let old = update(tx, policy, revision, spec)?;
+            Rounds::change(tx, policy, now_unix_ms, |rounds| rounds.adapt(&old, timer))?;
+            policy
+        }
+        PolicyCommand::Delete { policy } => {
+            delete(tx, policy, now_unix_ms)?;
+            return Ok(CommandOutcome::Done);
+        }
+        PolicyCommand::BeginRound { policy, revision, ref round } => {
+            at_revision(tx, policy, revision)?;
+            Rounds::change(tx, policy, now_unix_ms, |rounds| rounds.begin(round))?;
+            policy
+        }
+        PolicyCommand::NoteBackup { volume, ref backup, is_lost } => {
+            note_backup(tx, volume, backup, is_lost, now_unix_ms)?;
+            return Ok(CommandOutcome::Done);
+        }
+    };
+    Ok(CommandOutcome::Policy(policy))
+}
+
+/// The policy with a name, or with an `id:N`. Fails with `NotFound`.
+pub fn find(tx: &Tx<'_>, name: &str) -> Step<(PolicyId, PolicyRow)> {
+    let missing = || CommandRefusal::NoSuchPolicy { name: name.to_owned() };
+    let id = match parse_id(name) {
+        Some(id) => PolicyId(id),
+        None => tx.get::<PolicyNameRow>(&name.to_owned())?.ok_or_else(missing)?.0,
+    };
+    Ok((id, tx.get(&id)?.ok_or_else(missing)?))
+}
+
+/// A tenant's own policies.
+pub fn of_tenant(tx: &Tx<'_>, tenant: &str) -> Step<Vec<PolicyId>> {
+    let named = tx.under::<PolicyNameRow>(&format!("{tenant}/"))?;
+    Ok(named.into_iter().map(|(_, PolicyNameRow(id))| id).collect())
+}
+
+fn at_revision(tx: &Tx<'_>, policy: PolicyId, revision: u64) -> Step<PolicyRow> {
+    let (_, row) = find(tx, &id_text(policy.0))?;
+    if row.revision == revision { Ok(row) } else { Err(CommandRefusal::PolicyChanged.into()) }
+}
+
+fn create(tx: &mut Tx<'_>, spec: &PolicySpec, timer: PolicyTimer, now: u64) -> Step<PolicyId> {
+    check_references(tx, spec, &[])?;
+    let id = PolicyId(tx.next_id(Counter::Policy)?);
+    take_name(tx, id, &spec.name)?;
+    tx.put(&id, &PolicyRow { spec: spec.clone(), revision: 1, created_unix_ms: now });
+    let timer = (!spec.paused).then_some(timer);
+    tx.put(&id, &PolicyProgressRow { timer, ..PolicyProgressRow::default() });
+    Ok(id)
+}
+
+/// Returns what the policy was before.
+fn update(tx: &mut Tx<'_>, id: PolicyId, revision: u64, spec: &PolicySpec) -> Step<PolicySpec> {
+    let old = at_revision(tx, id, revision)?;
+    if top_folder(&old.spec.name) != top_folder(&spec.name) {
+        return Err(CommandRefusal::PolicyChangesTenant.into());
+    }
+    check_references(tx, spec, &old.spec.volumes)?;
+    tx.delete::<PolicyNameRow>(&old.spec.name);
+    take_name(tx, id, &spec.name)?;
+    tx.put(&id, &PolicyRow { spec: spec.clone(), revision: revision + 1, ..old });
+    Ok(old.spec)
+}
+
+pub(crate) fn delete(tx: &mut Tx<'_>, id: PolicyId, now_unix_ms: u64) -> Step<()> {
+    let (_, row) = find(tx, &id_text(id.0))?;
+    Rounds::change(tx, id, now_unix_ms, |rounds| rounds.abandon())?;
+    tx.delete::<PolicyNameRow>(&row.spec.name);
+    tx.delete::<PolicyRow>(&id);
+    tx.delete::<PolicyProgressRow>(&id);
+    Ok(())
+}
+
+fn take_name(tx: &mut Tx<'_>, id: PolicyId, name: &String) -> Step<()> {
+    if tx.has::<PolicyNameRow>(name)? {
+        return Err(CommandRefusal::PolicyTaken { name: name.clone() }.into());
+    }
+    tx.put(name, &PolicyNameRow(id));
+    Ok(())
+}
+
+/// The policy's tenant and volumes must exist. Those in `known`, which is sorted, may be gone.
+fn check_references(tx: &Tx<'_>, spec: &PolicySpec, known: &[u64]) -> Step<()> {
+    let owner = top_folder(&spec.name).map(str::to_owned);
+    if let Some(tenant) = &owner
+        && !tx.has::<TenantRow>(tenant)?
+    {
+        return Err(CommandRefusal::NoSuchTenant(tenant.clone()).into());
+    }
+    for id in spec.volumes.iter().filter(|id| known.binary_search(id).is_err()) {
+        let missing = || CommandRefusal::NoSuchVolume { path: id_text(*id) };
+        let row: VolumeRow = tx.get(&VolumeId(*id))?.ok_or_else(missing)?;
+        if owner.is_some() && tenants::of(tx, &row)? != owner {
+            return Err(CommandRefusal::PolicyChangesTenant.into());
+        }
+    }
+    Ok(())
+}
+
+fn note_backup(
+    tx: &mut Tx<'_>,
+    volume: VolumeId,
+    backup: &LastBackup,
+    is_lost: bool,
+    now_unix_ms: u64,
+) -> Step<()> {
+    if !tx.has::<VolumeRow>(&volume)? {
+        return Ok(());
+    }
+    let mut row: ProtectionRow = tx.get(&volume)?.unwrap_or_default();
+    // A time in the future came from a fast clock, and must not hide later backups.
+    let is_newer = |known: &LastBackup| {
+        backup.snapshot_unix_ms < known.snapshot_unix_ms && known.snapshot_unix_ms <= now_unix_ms
+    };
+    if is_lost {
+        row.last_backup.take_if(|known| known.backup == backup.backup);
+    } else if !row.last_backup.as_ref().is_some_and(is_newer) {
+        row.last_backup = Some(backup.clone());
+    }
+    tx.put(&volume, &row);
+    Ok(())
+}

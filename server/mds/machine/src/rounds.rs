@@ -1,0 +1,374 @@
+//! Rounds: how a policy works through its volumes. See ADR 0039.
+//!
+//! The leader proposes a round with all its groups of volumes. From then on the state machine needs
+//! no help: the command that ends one task makes the next. Invariants:
+//! - A policy starts no task while it has `parallel` open ones, nor a second for one volume.
+//! - A timer begins at most one round, however often that is proposed. It waits until every group
+//!   of the last round has had its turn, so no volume starves. It does not wait for open tasks, so
+//!   one large volume delays no other. Several missed times result in one round.
+//! - A site task is made after every round that has made a backup.
+
+use super::row::{
+    LastTurn, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Round, RoundFailure,
+    RoundPageRow, RoundTask, ServiceTaskRow, ServiceTaskState, SiteTasksRow, VolumeGroup,
+    VolumeRow,
+};
+use super::tenants::TenantRow;
+use super::{CommandOutcome, Step, Tx, namespace, service_tasks};
+use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
+use ogee_proto::Work;
+use ogee_proto::access::top_folder;
+use ogee_proto::mds::{BackupTask, GroupTask, PolicyRun, PolicySpec, SiteTask};
+use serde::{Deserialize, Serialize};
+
+const GROUPS_PER_PAGE: u32 = 64;
+/// Each volume's row may hold the beginning of an error.
+const FAILURE_BYTES_MAX: usize = 400;
+/// The clocks of two leaders may differ by this much without an extra round.
+const CLOCK_SKEW_MAX_MS: u64 = 600_000;
+const OVER_QUOTA: &str = "no snapshot was kept: the tenant is over its quota (ogee tenant ls)";
+
+/// A round as the leader has planned it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewRound {
+    /// The policy's next timer. `None` if somebody has asked for this round.
+    pub timer: Option<PolicyTimer>,
+    pub deadline_unix_ms: u64,
+    pub groups: Vec<VolumeGroup>,
+    /// Why the round falls short of what the policy asks for.
+    pub failure: Option<String>,
+}
+
+impl PolicyProgressRow {
+    /// Whether the timer begins a round now. One that a fast clock has set does so at once.
+    pub fn is_due(&self, now_unix_ms: u64) -> bool {
+        let has_rung = |timer: PolicyTimer| {
+            timer.due_unix_ms <= now_unix_ms
+                || timer.set_unix_ms > now_unix_ms.saturating_add(CLOCK_SKEW_MAX_MS)
+        };
+        self.waiting.is_empty() && self.timer.is_some_and(has_rung)
+    }
+
+    /// The oldest open round, if its deadline has passed.
+    pub fn late_round(&self, now_unix_ms: u64) -> Option<&Round> {
+        self.open_rounds.values().find(|round| round.deadline_unix_ms < now_unix_ms)
+    }
+
+    fn is_busy_with(&self, group: &[VolumeId]) -> bool {
+        self.tasks.values().flat_map(|task| &task.volumes).any(|volume| group.contains(volume))
+    }
+
+    fn round(&mut self, number: u64) -> &mut Round {
+        self.open_rounds.get_mut(&number).expect("a round is open while it has groups or tasks")
+    }
+
+    fn fail(&mut self, round: u64, text: String) {
+        if self.failure.as_ref().is_none_or(|known| known.round < round) {
+            self.failure = Some(RoundFailure { round, text });
+        }
+    }
+}
+
+/// Goes on with whatever waited for a task, if a command has just ended one. Idempotent.
+pub(crate) fn follow(tx: &mut Tx<'_>, outcome: CommandOutcome, now_unix_ms: u64) -> Step {
+    if let CommandOutcome::ServiceTask(task) = &outcome
+        && let (id, row) = &**task
+        && !row.state.is_open()
+    {
+        if let Work::Site(_) = row.work {
+            site_task_ended(tx, *id, row, now_unix_ms)?;
+        } else if let Some(policy) = row.work.policy().map(|run| PolicyId(run.id))
+            && tx.has::<PolicyProgressRow>(&policy)?
+        {
+            Rounds::change(tx, policy, now_unix_ms, |rounds| rounds.task_ended(*id, row))?;
+        }
+    }
+    Ok(outcome)
+}
+
+/// A task's share of its policy's bandwidth, in bytes per second; 0 means no limit.
+pub fn bandwidth_share(tx: &Tx<'_>, work: &Work) -> Step<u64> {
+    let Some(id) = work.policy().map(|run| PolicyId(run.id)) else { return Ok(0) };
+    let Some(policy) = tx.get::<PolicyRow>(&id)? else { return Ok(0) };
+    let tasks = tx.expect::<PolicyProgressRow>(&id)?.tasks.len();
+    Ok(policy.spec.bandwidth.div_ceil(tasks.max(1) as u64))
+}
+
+/// One policy's rounds, while a command changes them.
+pub(crate) struct Rounds<'a, 't> {
+    tx: &'a mut Tx<'t>,
+    id: PolicyId,
+    spec: PolicySpec,
+    progress: PolicyProgressRow,
+    now_unix_ms: u64,
+}
+
+impl Rounds<'_, '_> {
+    /// Runs `change`. Then starts the tasks that have room, and ends the rounds that have none.
+    pub(crate) fn change(
+        tx: &mut Tx<'_>,
+        id: PolicyId,
+        now_unix_ms: u64,
+        change: impl FnOnce(&mut Rounds<'_, '_>) -> Step<()>,
+    ) -> Step<()> {
+        let spec = tx.expect::<PolicyRow>(&id)?.spec;
+        let progress = tx.expect(&id)?;
+        let mut rounds = Rounds { tx, id, spec, progress, now_unix_ms };
+        change(&mut rounds)?;
+        while rounds.progress.tasks.len() < rounds.spec.parallel as usize
+            && let Some(group) = rounds.next_group()?
+        {
+            rounds.start(&group)?;
+        }
+        rounds.end_idle_rounds()?;
+        rounds.tx.put(&id, &rounds.progress);
+        Ok(())
+    }
+
+    pub(crate) fn begin(&mut self, new: &NewRound) -> Step<()> {
+        if let Some(timer) = new.timer {
+            if !self.progress.is_due(timer.set_unix_ms) {
+                return Ok(());
+            }
+            self.progress.timer = Some(timer);
+        }
+        self.drop_waiting()?;
+        for (page, groups) in (0..).zip(new.groups.chunks(GROUPS_PER_PAGE as usize)) {
+            self.tx.put(&(self.id, page), &RoundPageRow(groups.to_vec()));
+        }
+        let number = self.progress.latest + 1;
+        let round = Round {
+            number,
+            began_unix_ms: self.now_unix_ms,
+            deadline_unix_ms: new.deadline_unix_ms,
+            total: new.groups.iter().map(|group| count(group)).sum(),
+            ..Round::default()
+        };
+        self.progress.latest = number;
+        self.progress.waiting = 0..count(&new.groups);
+        self.progress.open_rounds.insert(number, round);
+        if let Some(text) = &new.failure {
+            self.progress.fail(number, text.clone());
+        }
+        Ok(())
+    }
+
+    /// Follows an update. A task that has not begun is made again, so that it has the new rules.
+    /// So is one for another repository, which may never come back.
+    pub(crate) fn adapt(&mut self, old: &PolicySpec, timer: PolicyTimer) -> Step<()> {
+        for (id, task) in self.progress.tasks.clone() {
+            let row: ServiceTaskRow = self.tx.expect(&id)?;
+            if row.fence == 0 || row.repository != self.spec.repository {
+                service_tasks::cancel(self.tx, id, self.now_unix_ms)?;
+                self.progress.tasks.remove(&id);
+                self.defer(task);
+            }
+        }
+        let spec = &self.spec;
+        if old.paused != spec.paused || old.cron != spec.cron || old.zone != spec.zone {
+            self.progress.timer = (!spec.paused).then_some(timer);
+        }
+        if spec.paused && !old.paused { self.drop_waiting() } else { Ok(()) }
+    }
+
+    /// Cancels all work.
+    pub(crate) fn abandon(&mut self) -> Step<()> {
+        for id in std::mem::take(&mut self.progress.tasks).into_keys() {
+            service_tasks::cancel(self.tx, id, self.now_unix_ms)?;
+        }
+        self.drop_waiting()
+    }
+
+    fn drop_waiting(&mut self) -> Step<()> {
+        for (key, _) in self.tx.under::<RoundPageRow>(&self.id)? {
+            self.tx.delete::<RoundPageRow>(&key);
+        }
+        self.progress.waiting = 0..0;
+        self.progress.deferred.clear();
+        Ok(())
+    }
+
+    /// Gives a task's volumes another turn. A later round has one for them anyway.
+    fn defer(&mut self, task: RoundTask) {
+        if task.round == self.progress.latest {
+            self.progress.deferred.push(task.volumes);
+        }
+    }
+
+    fn next_group(&mut self) -> Step<Option<VolumeGroup>> {
+        let progress = &mut self.progress;
+        if let Some(at) = progress.deferred.iter().position(|group| !progress.is_busy_with(group)) {
+            return Ok(Some(progress.deferred.remove(at)));
+        }
+        while let Some(position) = progress.waiting.next() {
+            let key = (self.id, position / GROUPS_PER_PAGE);
+            let RoundPageRow(mut page) = self.tx.expect(&key)?;
+            let at = (position % GROUPS_PER_PAGE) as usize;
+            if at + 1 == page.len() {
+                self.tx.delete::<RoundPageRow>(&key);
+            }
+            let group = page.swap_remove(at);
+            if !progress.is_busy_with(&group) {
+                return Ok(Some(group));
+            }
+            progress.deferred.push(group);
+        }
+        Ok(None)
+    }
+
+    /// The volumes of a group that are not deleted, and their paths.
+    fn survivors(&self, group: &[VolumeId]) -> Step<(VolumeGroup, Vec<String>)> {
+        let mut found = vec![];
+        for id in group {
+            if let Some(row) = self.tx.get::<VolumeRow>(id)?.filter(|row| !row.is_deleted()) {
+                found.push((*id, namespace::path_of(self.tx, &row)?));
+            }
+        }
+        Ok(found.into_iter().unzip())
+    }
+
+    fn start(&mut self, group: &[VolumeId]) -> Step<()> {
+        let (volumes, paths) = self.survivors(group)?;
+        let round = self.progress.latest;
+        self.progress.round(round).total -= count(group) - count(&volumes);
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        let task = RoundTask { round, volumes };
+        let PolicySpec { mut keep_snapshots, keep_backups, .. } = self.spec;
+        if keep_snapshots.is_some() && self.is_over_quota()? {
+            keep_snapshots = None;
+            self.progress.fail(round, OVER_QUOTA.to_owned());
+            if keep_backups.is_none() {
+                return self.record(&task, Some(OVER_QUOTA));
+            }
+        }
+        let name = self.spec.name.clone();
+        let zone = self.spec.zone.clone();
+        let policy = Some(PolicyRun { id: self.id.0, name, zone, keep_snapshots, keep_backups });
+        let work = match <[String; 1]>::try_from(paths) {
+            Ok([volume]) => Work::Backup(BackupTask { volume, policy, ..BackupTask::default() }),
+            Err(volumes) => Work::Group(GroupTask { volumes, policy, ..GroupTask::default() }),
+        };
+        let sources = task.volumes.clone();
+        let repository = &self.spec.repository;
+        let id =
+            service_tasks::create(self.tx, &work, sources, repository, None, self.now_unix_ms)?;
+        self.progress.tasks.insert(id, task);
+        Ok(())
+    }
+
+    /// Snapclone may exceed a quota of snapshots, so a tenant's own policy needs this check. An
+    /// open task holds one more snapshot of each volume for a moment, and those do not count.
+    fn is_over_quota(&self) -> Step<bool> {
+        let Some(tenant) = top_folder(&self.spec.name) else { return Ok(false) };
+        let TenantRow { quota: [.., quota], used: [.., used] } =
+            self.tx.expect(&tenant.to_owned())?;
+        let passing: usize = self.progress.tasks.values().map(|task| task.volumes.len()).sum();
+        Ok(quota.is_some_and(|quota| used.saturating_sub(passing as u64) > quota))
+    }
+
+    fn task_ended(&mut self, id: ServiceTaskId, row: &ServiceTaskRow) -> Step<()> {
+        let Some(task) = self.progress.tasks.remove(&id) else { return Ok(()) };
+        let failure = failure_of(id, row);
+        if let Some(why) = &failure {
+            let (survivors, paths) = self.survivors(&task.volumes)?;
+            // A deleted disk must not cost a VM the backup of its others.
+            if survivors != task.volumes {
+                self.defer(task);
+                return Ok(());
+            }
+            self.progress.fail(task.round, format!("{}: {why}", paths[0]));
+        }
+        self.record(&task, failure.as_deref())
+    }
+
+    fn record(&mut self, task: &RoundTask, failure: Option<&str>) -> Step<()> {
+        let round = self.progress.round(task.round);
+        let counter = if failure.is_some() { &mut round.failed } else { &mut round.done };
+        *counter += count(&task.volumes);
+        let turn = LastTurn { round: task.round, failure: failure.map(str::to_owned) };
+        for volume in &task.volumes {
+            if !self.tx.has::<VolumeRow>(volume)? {
+                continue;
+            }
+            let mut row: ProtectionRow = self.tx.get(volume)?.unwrap_or_default();
+            for (policy, earlier) in std::mem::take(&mut row.turns) {
+                if self.tx.has::<PolicyProgressRow>(&policy)? {
+                    row.turns.insert(policy, earlier);
+                }
+            }
+            row.turns.insert(self.id, turn.clone());
+            self.tx.put(volume, &row);
+        }
+        Ok(())
+    }
+
+    fn end_idle_rounds(&mut self) -> Step<()> {
+        let progress = &mut self.progress;
+        let has_groups = !progress.waiting.is_empty() || !progress.deferred.is_empty();
+        for (number, mut round) in progress.open_rounds.clone() {
+            let has_tasks = progress.tasks.values().any(|task| task.round == number);
+            if has_tasks || (has_groups && number == progress.latest) {
+                continue;
+            }
+            progress.open_rounds.remove(&number);
+            round.ended_unix_ms = self.now_unix_ms;
+            if round.done == round.total {
+                progress.failure.take_if(|failure| failure.round < number);
+                progress.succeeded_unix_ms = round.began_unix_ms;
+            }
+            if progress.ended_round.is_none_or(|known| known.number < number) {
+                progress.ended_round = Some(round);
+            }
+            // The site record must also learn that the last volumes are gone. But a repository that
+            // has never had a backup may be a typing error, and its task would wait for ever.
+            let site = self.tx.get::<SiteTasksRow>(&self.spec.repository)?;
+            let has_news = round.done > 0 || (round.total == 0 && site.is_some());
+            if self.spec.keep_backups.is_some() && has_news {
+                let mut site = site.unwrap_or_default();
+                site.asked_unix_ms = self.now_unix_ms.max(site.asked_unix_ms + 1);
+                start_site_task(self.tx, &self.spec.repository, site, self.now_unix_ms)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn count<T>(items: &[T]) -> u32 {
+    u32::try_from(items.len()).expect("a command has at most 4 MiB")
+}
+
+/// Why a task that has ended has not done its work.
+fn failure_of(id: ServiceTaskId, row: &ServiceTaskRow) -> Option<String> {
+    let why = &row.result[..row.result.floor_char_boundary(FAILURE_BYTES_MAX)];
+    match row.state {
+        ServiceTaskState::Done => None,
+        ServiceTaskState::Cancelled => Some(format!("task {} was cancelled", id.0)),
+        _ => Some(format!("task {} failed: {why}", id.0)),
+    }
+}
+
+/// Stores `site`, with a new task if one is needed and none is open.
+fn start_site_task(
+    tx: &mut Tx<'_>,
+    repository: &String,
+    mut site: SiteTasksRow,
+    now_unix_ms: u64,
+) -> Step<()> {
+    if site.open.is_none() && site.served_unix_ms < site.asked_unix_ms {
+        let work = Work::Site(SiteTask::default());
+        site.open = Some(service_tasks::create(tx, &work, vec![], repository, None, now_unix_ms)?);
+        site.covers_unix_ms = site.asked_unix_ms;
+    }
+    tx.put(repository, &site);
+    Ok(())
+}
+
+fn site_task_ended(tx: &mut Tx<'_>, id: ServiceTaskId, row: &ServiceTaskRow, now: u64) -> Step<()> {
+    let site = tx.get::<SiteTasksRow>(&row.repository)?;
+    let Some(site) = site.filter(|site| site.open == Some(id)) else { return Ok(()) };
+    let failure = failure_of(id, row);
+    let site = SiteTasksRow { open: None, served_unix_ms: site.covers_unix_ms, failure, ..site };
+    start_site_task(tx, &row.repository, site, now)
+}

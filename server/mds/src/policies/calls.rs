@@ -1,0 +1,261 @@
+//! Calls about policies, and the leader job that begins the rounds that are due.
+//!
+//! Invariant: leaders need no coordination. Each proposes rounds by its own clock, and the state
+//! machine begins one for each timer ([`ogee_mds_machine::rounds`]).
+
+use super::selection::{Candidate, Grouping, Selectors};
+use super::spec::{self, Timetable};
+use crate::call::caller::Caller;
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use crate::core::{Core, RequestId};
+use crate::memory::leases::Leases;
+use ogee_common::clock;
+use ogee_common::id::{PolicyId, VolumeId};
+use ogee_common::limits::API_PAGE_MAX;
+use ogee_common::name::id_text;
+use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::policies::{self, PolicyCommand};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::rounds::NewRound;
+use ogee_mds_machine::row::{
+    PolicyNameRow, PolicyProgressRow, PolicyRow, Round, ServiceTaskRow, SiteTasksRow, VolumeRow,
+};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, namespace};
+use ogee_proto::grpc::RpcMessage as _;
+use ogee_proto::mds::{self, Empty, PolicySpec, PolicyState};
+use std::sync::Arc;
+
+/// A round is not late until the next has been due for this long.
+const GRACE_MS: u64 = 10_000;
+/// A page of policies ends once it has this many bytes.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// A policy with all its rows.
+pub(super) struct LoadedPolicy {
+    pub(super) id: PolicyId,
+    pub(super) row: PolicyRow,
+    pub(super) progress: PolicyProgressRow,
+    site: SiteTasksRow,
+}
+
+impl LoadedPolicy {
+    pub(super) fn new(tx: &Tx<'_>, (id, row): (PolicyId, PolicyRow)) -> Step<Self> {
+        let site = tx.get(&row.spec.repository)?.unwrap_or_default();
+        Ok(Self { id, row, progress: tx.expect(&id)?, site })
+    }
+
+    fn find(tx: &Tx<'_>, name: &str) -> Step<Self> {
+        Self::new(tx, policies::find(tx, name)?)
+    }
+
+    pub(super) fn state(&self, now_unix_ms: u64) -> PolicyState {
+        if self.row.spec.paused {
+            PolicyState::Paused
+        } else if self.progress.failure.is_some() || self.site.failure.is_some() {
+            PolicyState::Failing
+        } else if self.progress.late_round(now_unix_ms).is_some() {
+            PolicyState::Late
+        } else if self.progress.open_rounds.is_empty() {
+            PolicyState::Ok
+        } else {
+            PolicyState::Running
+        }
+    }
+
+    /// The command that begins a round: the one that is due, or an extra one.
+    fn begin_round(&self, grouping: &Grouping, is_due: bool) -> Result<PolicyCommand> {
+        let timetable = Timetable::of(&self.row.spec)?;
+        let timer = timetable.timer(clock::unix_ms())?;
+        // An extra round may begin just before the next is due.
+        let next = if is_due { timer.due_unix_ms } else { timetable.after(timer.due_unix_ms)? };
+        let round = NewRound {
+            timer: is_due.then_some(timer),
+            deadline_unix_ms: next + GRACE_MS,
+            groups: grouping.groups(),
+            failure: grouping.failure(),
+        };
+        Ok(PolicyCommand::BeginRound { policy: self.id, revision: self.row.revision, round })
+    }
+}
+
+fn round_message(round: &Round) -> mds::PolicyRound {
+    let Round { number, began_unix_ms, ended_unix_ms, total, done, failed, .. } = *round;
+    mds::PolicyRound { number, began_unix_ms, ended_unix_ms, total, done, failed }
+}
+
+fn lost_race(refusal: &CommandRefusal) -> bool {
+    matches!(refusal, CommandRefusal::PolicyChanged | CommandRefusal::NoSuchPolicy { .. })
+}
+
+/// Keeps the policies, and begins their rounds.
+pub(crate) struct Policies {
+    pub(crate) core: Arc<Core>,
+    pub(crate) leases: Arc<Leases>,
+}
+
+impl Policies {
+    fn shown(&self, tx: &Tx<'_>, name: &str) -> Step<mds::Policy> {
+        let policy = LoadedPolicy::find(tx, name)?;
+        let LoadedPolicy { id, row, progress, site } = &policy;
+        let path = |id: &u64| match tx.get::<VolumeRow>(&VolumeId(*id))? {
+            Some(volume) => namespace::selector_of(tx, VolumeId(*id), &volume),
+            None => Ok(id_text(*id)),
+        };
+        let site_failure = site.failure.as_ref().map(|why| match Caller::current().limited() {
+            // The error may name the volumes of others.
+            Some(_) => "the site record was not written; ask an admin".to_owned(),
+            None => format!("the site record: {why}"),
+        });
+        let failure = progress.failure.as_ref().map(|failure| failure.text.clone());
+        Ok(mds::Policy {
+            id: id.0,
+            revision: row.revision,
+            spec: Some(row.spec.clone()),
+            volume_paths: row.spec.volumes.iter().map(path).collect::<Step<_>>()?,
+            created_unix_ms: row.created_unix_ms,
+            next_due_unix_ms: progress.timer.map_or(0, |timer| timer.due_unix_ms),
+            open_rounds: progress.open_rounds.values().map(round_message).collect(),
+            ended_round: progress.ended_round.as_ref().map(round_message),
+            state: policy.state(clock::unix_ms()).into(),
+            failure: failure.or(site_failure).unwrap_or_default(),
+            waits_for: self.waits_for(tx, &policy)?.unwrap_or_default(),
+            succeeded_unix_ms: progress.succeeded_unix_ms,
+            site_unix_ms: site.served_unix_ms,
+        })
+    }
+
+    /// What its oldest task waits for, or what a new one would wait for.
+    fn waits_for(&self, tx: &Tx<'_>, policy: &LoadedPolicy) -> Step<Option<String>> {
+        let site = policy.site.open.filter(|_| Caller::current().limited().is_none());
+        Ok(match policy.progress.tasks.keys().next().or(site.as_ref()) {
+            Some(task) => self.leases.task_waits_for(*task, &tx.expect::<ServiceTaskRow>(task)?),
+            None => self.leases.waits_for(&policy.row.spec.repository),
+        })
+    }
+
+    async fn change(&self, request: RequestId, command: PolicyCommand) -> Result<mds::Policy> {
+        match self.core.propose_once(request, Command::Policy(command)).await? {
+            CommandOutcome::Policy(id) => self.core.read(|tx| self.shown(tx, &id_text(id.0))),
+            _ => Err(CallError::OTHER_OUTCOME),
+        }
+    }
+
+    pub(crate) async fn create_policy(&self, id: RequestId, r: PolicySpec) -> Result<mds::Policy> {
+        let spec = Box::new(spec::checked(r)?);
+        let timer = Timetable::of(&spec)?.timer(clock::unix_ms())?;
+        self.change(id, PolicyCommand::Create { spec, timer }).await
+    }
+
+    pub(crate) async fn update_policy(
+        &self,
+        id: RequestId,
+        r: mds::UpdatePolicyRequest,
+    ) -> Result<mds::Policy> {
+        let spec = Box::new(spec::checked(r.spec.unwrap_or_default())?);
+        let timer = Timetable::of(&spec)?.timer(clock::unix_ms())?;
+        let policy = PolicyId(r.id);
+        self.change(id, PolicyCommand::Update { policy, revision: r.revision, spec, timer }).await
+    }
+
+    pub(crate) async fn delete_policy(
+        &self,
+        id: RequestId,
+        r: mds::PolicyRequest,
+    ) -> Result<Empty> {
+        let name = names::path("policy name", &r.name)?;
+        self.core.lead().await?;
+        if self.core.answered(id)?.is_none() {
+            let (policy, _) = self.core.read(|tx| policies::find(tx, &name))?;
+            self.core.propose_once(id, Command::Policy(PolicyCommand::Delete { policy })).await?;
+        }
+        Ok(Empty {})
+    }
+
+    pub(crate) async fn stat_policy(&self, r: mds::PolicyRequest) -> Result<mds::Policy> {
+        let name = names::path("policy name", &r.name)?;
+        self.core.lead().await?;
+        self.core.read(|tx| self.shown(tx, &name))
+    }
+
+    pub(crate) async fn list_policies(
+        &self,
+        r: mds::ListPoliciesRequest,
+    ) -> Result<mds::PolicyList> {
+        self.core.lead().await?;
+        let mut list = mds::PolicyList::default();
+        let prefix = match Caller::current().limited().map(|who| who.tenant()) {
+            None => String::new(),
+            Some(Some(tenant)) => format!("{tenant}/"),
+            Some(None) => return Ok(list),
+        };
+        let after = r.start_after.max(prefix.clone());
+        self.core.read(|tx| {
+            let mut bytes = 0;
+            for (name, _) in tx.scan::<PolicyNameRow>(&(), Some(&after), API_PAGE_MAX + 1)? {
+                let is_full = list.policies.len() == API_PAGE_MAX || bytes >= PAGE_BYTES;
+                if is_full || !name.starts_with(&prefix) {
+                    list.more = name.starts_with(&prefix);
+                    break;
+                }
+                let policy = self.shown(tx, &name)?;
+                bytes += policy.to_bytes().len();
+                list.policies.push(policy);
+            }
+            Ok(list)
+        })
+    }
+
+    pub(crate) async fn run_policy(
+        &self,
+        id: RequestId,
+        r: mds::PolicyRequest,
+    ) -> Result<mds::Policy> {
+        let name = names::path("policy name", &r.name)?;
+        self.core.lead().await?;
+        let policy = self.core.read(|tx| LoadedPolicy::find(tx, &name))?;
+        let groupings = self.select(std::slice::from_ref(&policy)).await?;
+        self.change(id, policy.begin_round(&groupings[0], false)?).await
+    }
+
+    /// The volumes of each of these policies. One pass over all volumes serves them all.
+    async fn select(&self, policies: &[LoadedPolicy]) -> Result<Vec<Grouping>> {
+        let selectors = Selectors::new(policies.iter().map(|policy| &policy.row.spec));
+        let mut groupings = Vec::from_iter(policies.iter().map(|_| Grouping::default()));
+        let mut cursor = (!policies.is_empty()).then_some(VolumeId(0));
+        while cursor.is_some() {
+            for volume in self.core.read(|tx| Candidate::page(tx, &mut cursor))? {
+                for at in selectors.coverage(&volume).policies {
+                    groupings[at].add(&policies[at].row.spec, &volume);
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(groupings)
+    }
+
+    pub(crate) async fn begin_due_rounds(&self) -> Result<()> {
+        let now = clock::unix_ms();
+        let due: Vec<LoadedPolicy> = self.core.read(|tx| {
+            let due = tx.all::<PolicyProgressRow>()?.into_iter().filter(|(_, row)| row.is_due(now));
+            due.map(|(id, _)| LoadedPolicy::new(tx, (id, tx.expect(&id)?))).collect()
+        })?;
+        let mut result = Ok(());
+        for (policy, grouping) in due.iter().zip(self.select(&due).await?) {
+            let begun = async {
+                self.core.propose(Command::Policy(policy.begin_round(&grouping, true)?)).await
+            };
+            match begun.await {
+                Ok(_) => {
+                    let policy = &policy.row.spec.name;
+                    tracing::info!(target: "controlpath", policy, "a round begins");
+                }
+                Err(error) if error.is_refusal(lost_race) => {}
+                // One that fails does not hold up the others.
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    }
+}

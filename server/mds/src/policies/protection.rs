@@ -1,0 +1,267 @@
+//! How well each volume is protected: listings, and the census that status and metrics show.
+//!
+//! Invariants: a volume is OK only if it has a good backup, and a policy that will make the next.
+//! Status reads no volume. A leader job takes the census, in a small share of the time.
+
+use super::calls::LoadedPolicy;
+use super::selection::{Candidate, Coverage, Selectors};
+use crate::call::caller::Caller;
+use crate::call::convert::count_of;
+use crate::call::error::Result;
+use crate::call::names;
+use crate::core::Core;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::VolumeId;
+use ogee_common::limits::NAME_BYTES_MAX;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::policies::{self, PolicyCommand};
+use ogee_mds_machine::row::{PolicyRow, ProtectionRow};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, namespace};
+use ogee_mds_planners::health::BackupFacts;
+use ogee_proto::access::top_folder;
+use ogee_proto::mds::{self, Empty, PolicyState, ProtectionState as State};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Volumes in one page of a listing, and how many the MDS reads to find them.
+const LISTED_MAX: usize = 512;
+const SEARCHED_MAX: usize = 8192;
+/// The census takes at most one part in this many of the time.
+const CENSUS_SHARE: u32 = 50;
+/// A leader that was stalled during a census must not rest for long.
+const CENSUS_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// So many volumes have a metric: those with the oldest backups.
+const AGES_MAX: usize = 10_000;
+
+/// A volume that a policy backs up.
+pub(crate) struct BackupAge {
+    pub(crate) path: String,
+    /// The time of its last good backup, or else of its creation.
+    pub(crate) since_unix_ms: u64,
+    pub(crate) is_overdue: bool,
+}
+
+/// The result of one pass over all policies and volumes. Empty if there is no policy.
+#[derive(Default)]
+pub(crate) struct Census {
+    pub(crate) facts: Arc<BackupFacts>,
+    /// Overdue ones first, and then the oldest.
+    pub(crate) ages: Vec<BackupAge>,
+    all: mds::ProtectionSummary,
+    by_tenant: BTreeMap<String, mds::ProtectionSummary>,
+}
+
+impl Census {
+    fn count(&mut self, tenant: Option<&str>, add: impl Fn(&mut mds::ProtectionSummary)) {
+        add(&mut self.all);
+        if let Some(tenant) = tenant {
+            add(self.by_tenant.entry(tenant.to_owned()).or_default());
+        }
+    }
+
+    fn add_policy(&mut self, policy: &LoadedPolicy) {
+        let name = &policy.row.spec.name;
+        let fails =
+            [PolicyState::Failing, PolicyState::Late].contains(&policy.state(clock::unix_ms()));
+        Arc::make_mut(&mut self.facts).failing_policies.extend(fails.then(|| name.clone()));
+        self.count(top_folder(name), |summary| {
+            summary.policies += 1;
+            summary.policies_failing += u32::from(fails);
+        });
+    }
+
+    fn add_volume(&mut self, volume: Candidate, protection: &mds::Protection) {
+        let state = protection.state();
+        let is_overdue = matches!(state, State::Late | State::Failed);
+        let is_backed_up = is_overdue || matches!(state, State::Ok | State::Pending);
+        let last = protection.last_backup.as_ref().filter(|_| is_backed_up);
+        let last = last.map(|backup| backup.snapshot_unix_ms);
+        self.count(volume.tenant.as_deref(), |summary| {
+            *summary.volumes_by_state.entry(state.into()).or_default() += 1;
+            summary.oldest_backup_unix_ms =
+                summary.oldest_backup_unix_ms.into_iter().chain(last).min();
+        });
+        if is_backed_up {
+            let since_unix_ms = last.unwrap_or(volume.created_unix_ms);
+            self.ages.push(BackupAge { path: volume.path, since_unix_ms, is_overdue });
+        } else if matches!(state, State::Uncovered | State::Paused) {
+            Arc::make_mut(&mut self.facts).uncovered_volumes.push(volume.path);
+        }
+    }
+}
+
+fn load_policies(tx: &Tx<'_>) -> Step<Vec<LoadedPolicy>> {
+    tx.all::<PolicyRow>()?.into_iter().map(|found| LoadedPolicy::new(tx, found)).collect()
+}
+
+fn judge(
+    volume: &Candidate,
+    row: ProtectionRow,
+    coverage: &Coverage,
+    policies: &[LoadedPolicy],
+) -> mds::Protection {
+    let covering = || coverage.policies.iter().map(|at| &policies[*at]);
+    let active = || covering().filter(|policy| !policy.row.spec.paused);
+    let backs_up = |policy: &LoadedPolicy| policy.row.spec.keep_backups.is_some();
+    let is_late = |policy: &LoadedPolicy| {
+        let last_turn = row.turns.get(&policy.id).map_or(0, |turn| turn.round);
+        // While groups wait, the next round cannot begin for any volume.
+        let is_held_up = !policy.progress.waiting.is_empty();
+        let late = policy.progress.late_round(clock::unix_ms());
+        late.is_some_and(|round| {
+            last_turn < round.number || (is_held_up && round.number == policy.progress.latest)
+        })
+    };
+    let failure = active().find_map(|policy| row.turns.get(&policy.id)?.failure.clone());
+    let state = if coverage.policies.is_empty() {
+        if coverage.is_excluded { State::Excluded } else { State::Uncovered }
+    } else if failure.is_some() {
+        State::Failed
+    } else if active().any(is_late) {
+        State::Late
+    } else if active().any(backs_up) {
+        if row.last_backup.is_some() { State::Ok } else { State::Pending }
+    } else if active().next().is_none() || covering().any(backs_up) {
+        State::Paused
+    } else {
+        State::SnapshotsOnly
+    };
+    mds::Protection {
+        volume: volume.id.0,
+        path: volume.path.clone(),
+        state: state.into(),
+        policies: covering().map(|policy| policy.row.spec.name.clone()).collect(),
+        last_backup: row.last_backup,
+        failure: failure.unwrap_or_default(),
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct ProtectionMemory {
+    census: Mutex<Arc<Census>>,
+    next_census: Mutex<Option<Instant>>,
+}
+
+/// Knows each volume's policies and its last good backup.
+pub(crate) struct Protection {
+    pub(crate) core: Arc<Core>,
+    pub(crate) memory: ProtectionMemory,
+}
+
+impl Protection {
+    pub(crate) fn census(&self) -> Arc<Census> {
+        self.memory.census.lock().clone()
+    }
+
+    /// The part of the census that the caller may see.
+    pub(crate) fn summary(&self) -> mds::ProtectionSummary {
+        let census = self.census();
+        if let Some(who) = Caller::current().limited() {
+            let own = who.tenant().and_then(|tenant| census.by_tenant.get(tenant));
+            return own.cloned().unwrap_or_default();
+        }
+        let mut summary = census.all.clone();
+        if summary.policies == 0 {
+            let volumes = count_of(self.core.shared.volume_totals(|totals| totals.count));
+            summary.volumes_by_state.insert(State::Uncovered.into(), volumes);
+        }
+        summary
+    }
+
+    pub(crate) async fn take_census(&self) -> Result<()> {
+        let began = clock::now();
+        if self.memory.next_census.lock().is_some_and(|next| began < next) {
+            return Ok(());
+        }
+        let policies = self.core.read(load_policies)?;
+        let selectors = Selectors::new(policies.iter().map(|policy| &policy.row.spec));
+        let mut census = Census::default();
+        policies.iter().for_each(|policy| census.add_policy(policy));
+        let mut cursor = (!policies.is_empty()).then_some(VolumeId(0));
+        let mut worked = began.elapsed();
+        while cursor.is_some() {
+            let page_began = clock::now();
+            for volume in self.core.read(|tx| Candidate::page(tx, &mut cursor))? {
+                let row = self.core.row(&volume.id)?.unwrap_or_default();
+                let protection = judge(&volume, row, &selectors.coverage(&volume), &policies);
+                census.add_volume(volume, &protection);
+            }
+            worked += page_began.elapsed();
+            tokio::task::yield_now().await;
+        }
+        census.ages.sort_by_key(|age| (!age.is_overdue, age.since_unix_ms));
+        census.ages.truncate(AGES_MAX);
+        *self.memory.census.lock() = Arc::new(census);
+        *self.memory.next_census.lock() =
+            Some(began + (worked * CENSUS_SHARE).min(CENSUS_PAUSE_MAX));
+        Ok(())
+    }
+
+    pub(crate) async fn list_protection(
+        &self,
+        r: mds::ListProtectionRequest,
+    ) -> Result<mds::ProtectionList> {
+        let optional = |what, text: &str| (!text.is_empty()).then(|| names::path(what, text));
+        let path = optional("path", &r.path).transpose()?;
+        let policy = optional("policy name", &r.policy).transpose()?;
+        let limit = if r.limit == 0 { LISTED_MAX } else { LISTED_MAX.min(r.limit as usize) };
+        self.core.lead().await?;
+        let caller = Caller::current();
+        let policy =
+            policy.map(|name| self.core.read(|tx| policies::find(tx, &name))).transpose()?;
+        let is_wanted = |found: &mds::Protection| {
+            (r.states.is_empty() || r.states.contains(&found.state))
+                && policy.as_ref().is_none_or(|(_, row)| found.policies.contains(&row.spec.name))
+        };
+        let policies = self.core.read(load_policies)?;
+        let selectors = Selectors::new(policies.iter().map(|policy| &policy.row.spec));
+        let mut volumes = vec![];
+        let mut cursor = Some(VolumeId(r.after));
+        let mut searched = 0;
+        while cursor.is_some() && volumes.len() < limit && searched < SEARCHED_MAX {
+            self.core.read(|tx| {
+                for volume in candidates(tx, path.as_deref(), &mut cursor)? {
+                    searched += 1;
+                    if caller.sees(tx, volume.id)? {
+                        let row = tx.get(&volume.id)?.unwrap_or_default();
+                        let found = judge(&volume, row, &selectors.coverage(&volume), &policies);
+                        volumes.extend(Some(found).filter(is_wanted));
+                    }
+                }
+                Ok(())
+            })?;
+            tokio::task::yield_now().await;
+        }
+        if volumes.len() > limit {
+            volumes.truncate(limit);
+            cursor = volumes.last().map(|last| VolumeId(last.volume));
+        }
+        Ok(mds::ProtectionList { volumes, next_after: cursor.map(|id| id.0) })
+    }
+
+    pub(crate) async fn note_backup(&self, r: mds::NoteBackupRequest) -> Result<Empty> {
+        let mut backup = r.backup.unwrap_or_default();
+        // It is only for display, and a long URL must not fail a backup.
+        let shown = &backup.repository[..backup.repository.floor_char_boundary(NAME_BYTES_MAX)];
+        backup.repository = shown.replace(char::is_control, " ");
+        let volume = VolumeId(r.volume);
+        let command = PolicyCommand::NoteBackup { volume, backup, is_lost: r.is_lost };
+        self.core.propose(Command::Policy(command)).await?;
+        Ok(Empty {})
+    }
+}
+
+/// The volume at `path`, or else the next page of all volumes.
+fn candidates(
+    tx: &Tx<'_>,
+    path: Option<&str>,
+    cursor: &mut Option<VolumeId>,
+) -> Step<Vec<Candidate>> {
+    let Some(path) = path else { return Candidate::page(tx, cursor) };
+    *cursor = None;
+    let (id, row) = namespace::volume(tx, path)?;
+    Ok(Vec::from_iter(Candidate::of(tx, id, row)?))
+}

@@ -1,0 +1,168 @@
+//! Which policies cover a volume, and which volumes share a consistency point.
+//!
+//! Invariants: a tenant's own policy covers only that tenant's volumes. Rounds, listings and status
+//! all ask [`Selectors`], so they agree.
+
+use ogee_common::id::VolumeId;
+use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
+use ogee_common::name::{Labels, is_staging};
+use ogee_common::owner::OwnerKind;
+use ogee_mds_machine::row::{VolumeGroup, VolumeRow};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, namespace, tenants};
+use ogee_proto::access::top_folder;
+use ogee_proto::mds::{PolicySpec, VolumeFilter};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Commands wait while the leader reads this many volumes.
+const VOLUMES_AT_ONCE: usize = 256;
+
+/// What policies need to know of a volume.
+pub(super) struct Candidate {
+    pub(super) id: VolumeId,
+    pub(super) path: String,
+    pub(super) tenant: Option<String>,
+    pub(super) created_unix_ms: u64,
+    labels: Labels,
+    /// The id of the VM that owns it.
+    vm: Option<String>,
+}
+
+impl Candidate {
+    /// `None` for a volume that is deleted, or that a restore is still filling.
+    pub(super) fn of(tx: &Tx<'_>, id: VolumeId, row: VolumeRow) -> Step<Option<Self>> {
+        let path = namespace::path_of(tx, &row)?;
+        if row.is_deleted() || is_staging(&path) {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            id,
+            tenant: tenants::at(tx, &path)?,
+            path,
+            created_unix_ms: row.created_unix_ms,
+            labels: row.labels,
+            vm: row.owner.filter(|owner| owner.kind == OwnerKind::Vm).map(|owner| owner.id),
+        }))
+    }
+
+    /// Reads the page after `cursor`, and moves that on. It becomes `None` at the end.
+    pub(super) fn page(tx: &Tx<'_>, cursor: &mut Option<VolumeId>) -> Step<Vec<Self>> {
+        let rows = tx.scan::<VolumeRow>(&(), cursor.as_ref(), VOLUMES_AT_ONCE)?;
+        *cursor = rows.get(VOLUMES_AT_ONCE - 1).map(|(id, _)| *id);
+        rows.into_iter().filter_map(|(id, row)| Self::of(tx, id, row).transpose()).collect()
+    }
+
+    fn has_label(&self, (key, value): (&String, &String)) -> bool {
+        self.labels.get(key) == Some(value)
+    }
+
+    fn is_below(&self, folder: &str) -> bool {
+        self.path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
+    }
+}
+
+/// What the policies say about one volume.
+#[derive(Default)]
+pub(super) struct Coverage {
+    /// Positions in the list from which the [`Selectors`] were made.
+    pub(super) policies: BTreeSet<usize>,
+    /// A policy would cover it, but for a label.
+    pub(super) is_excluded: bool,
+}
+
+/// Finds a volume's policies without trying those of other volumes and other top folders.
+#[derive(Default)]
+pub(super) struct Selectors<'a> {
+    by_volume: BTreeMap<u64, Vec<usize>>,
+    /// The filters under `None` may match anywhere.
+    by_top_folder: BTreeMap<Option<&'a str>, Vec<(usize, &'a VolumeFilter)>>,
+}
+
+impl<'a> Selectors<'a> {
+    pub(super) fn new(specs: impl Iterator<Item = &'a PolicySpec>) -> Self {
+        let mut new = Self::default();
+        for (position, spec) in specs.enumerate() {
+            for volume in &spec.volumes {
+                new.by_volume.entry(*volume).or_default().push(position);
+            }
+            let Some(filter) = &spec.filter else { continue };
+            let selected = Some(filter.tenant.as_str()).filter(|tenant| !tenant.is_empty());
+            let tenant = top_folder(&spec.name).or(selected);
+            let tops: BTreeSet<_> = match tenant.is_some() || filter.folders.is_empty() {
+                true => [tenant].into(),
+                false => filter.folders.iter().map(|folder| folder.split('/').next()).collect(),
+            };
+            for top in tops {
+                new.by_top_folder.entry(top).or_default().push((position, filter));
+            }
+        }
+        new
+    }
+
+    pub(super) fn coverage(&self, volume: &Candidate) -> Coverage {
+        let mut coverage = Coverage::default();
+        coverage.policies.extend(self.by_volume.get(&volume.id.0).into_iter().flatten());
+        let tops = BTreeSet::from([None, top_folder(&volume.path)]);
+        let by_top_folder: &BTreeMap<Option<&str>, _> = &self.by_top_folder;
+        for (position, filter) in tops.iter().filter_map(|top| by_top_folder.get(top)).flatten() {
+            let is_inside = filter.folders.is_empty()
+                || filter.folders.iter().any(|folder| volume.is_below(folder));
+            if !is_inside || !filter.labels.iter().all(|label| volume.has_label(label)) {
+                continue;
+            }
+            if filter.except_labels.iter().any(|label| volume.has_label(label)) {
+                coverage.is_excluded = true;
+            } else {
+                coverage.policies.insert(*position);
+            }
+        }
+        coverage
+    }
+}
+
+/// Volumes with equal keys share a consistency point.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum GroupKey {
+    All,
+    /// A tenant can name any VM as an owner. That must not tie its volume to those of others.
+    Vm {
+        tenant: Option<String>,
+        id: String,
+    },
+    Alone(VolumeId),
+}
+
+/// Collects the volumes of a round.
+#[derive(Default)]
+pub(super) struct Grouping(BTreeMap<GroupKey, VolumeGroup>);
+
+impl Grouping {
+    pub(super) fn add(&mut self, spec: &PolicySpec, volume: &Candidate) {
+        let key = match &volume.vm {
+            _ if spec.together => GroupKey::All,
+            Some(id) => GroupKey::Vm { tenant: volume.tenant.clone(), id: id.clone() },
+            None => GroupKey::Alone(volume.id),
+        };
+        self.0.entry(key).or_default().push(volume.id);
+    }
+
+    /// Oldest volumes first, so that templates come before their clones. A group that is too large
+    /// is split, because that is better than no backup.
+    pub(super) fn groups(&self) -> Vec<VolumeGroup> {
+        let parts = self.0.values().flat_map(|group| group.chunks(SNAPSHOT_GROUP_VOLUMES_MAX));
+        let mut groups: Vec<VolumeGroup> = parts.map(<[_]>::to_vec).collect();
+        groups.sort_unstable();
+        groups
+    }
+
+    /// Says so if a group was split.
+    pub(super) fn failure(&self) -> Option<String> {
+        let split = self.0.values().find(|group| group.len() > SNAPSHOT_GROUP_VOLUMES_MAX)?;
+        Some(format!(
+            "the {} volumes in the group of id:{} were taken at different instants; select at most \
+             {SNAPSHOT_GROUP_VOLUMES_MAX} of them",
+            split.len(),
+            split[0].0
+        ))
+    }
+}

@@ -1,0 +1,222 @@
+//! What policies select, what status says about them, and the task queue at the size of a fleet.
+
+use super::subjects::Subjects;
+use super::tests::service_on;
+use ogee_common::id::{PolicyId, VolumeId};
+use ogee_common::name::Labels;
+use ogee_common::owner::{Owner, OwnerKind};
+use ogee_mds_machine::access::AccessCommand;
+use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, policy};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::policies::PolicyCommand;
+use ogee_mds_machine::rounds::NewRound;
+use ogee_mds_machine::tx::ROWS_DECODED;
+use ogee_proto::Work;
+use ogee_proto::mds::{self as m, PolicySpec, TaskEnd, TaskKind, VolumeFilter};
+use std::sync::Arc;
+
+struct Site(Arc<Subjects>);
+
+fn gold() -> Labels {
+    [("tier".to_owned(), "gold".to_owned())].into()
+}
+
+fn filtered(name: &str, change: impl FnOnce(&mut VolumeFilter)) -> PolicySpec {
+    let mut spec = policy(name);
+    change(spec.filter.get_or_insert_default());
+    spec
+}
+
+impl Site {
+    /// `acme` is a tenant. Volumes with "vm" in their paths belong to one VM, and those with "gold"
+    /// have that label. All policies are due.
+    async fn new(
+        paths: impl IntoIterator<Item: ToString>,
+        policies: impl IntoIterator<Item = PolicySpec>,
+    ) -> Self {
+        let mut bench = Bench::with_pool(1);
+        let tenant = AccessCommand::SetTenant { name: "acme".into(), quota: [None; 3] };
+        bench.run(Command::Access(tenant)).unwrap();
+        let paths = Vec::from_iter(paths.into_iter().map(|path| path.to_string()));
+        for path in paths.clone() {
+            bench.create(&path, GIB).unwrap();
+            if path.contains("vm") {
+                let to = Some(Owner { kind: OwnerKind::Vm, id: "7".into(), name: "web".into() });
+                bench.run(Command::HandOverVolume { path, to, only_if_free: false }).unwrap();
+            }
+        }
+        for spec in policies {
+            bench.run(create_policy(spec)).unwrap();
+        }
+        let (subjects, _) = service_on(bench, Default::default());
+        for path in paths.into_iter().filter(|path| path.contains("gold")) {
+            let labels = m::SetLabelsRequest { path, set: gold(), ..Default::default() };
+            subjects.volumes.set_labels(None, labels).await.unwrap();
+        }
+        Self(subjects)
+    }
+
+    async fn take(&self) -> Option<m::ServiceTask> {
+        let kinds = TaskKind::ALL.iter().map(|kind| (*kind).into()).collect();
+        let repositories = vec!["main".into()];
+        let request = m::TakeServiceTaskRequest { owner: 1, kinds, repositories, running: vec![] };
+        self.0.service_tasks.take_service_task(request).await.unwrap().task
+    }
+
+    /// Takes a task, and ends it.
+    async fn work(&self, end: TaskEnd) -> Option<Work> {
+        let m::ServiceTask { id, owner, fence, work, .. } = self.take().await?;
+        let holder = Some(m::TaskHolder { id, owner, fence });
+        let request = m::EndServiceTaskRequest { holder, end: end.into(), result: String::new() };
+        self.0.service_tasks.end_service_task(request).await.unwrap();
+        Work::from_wire(work)
+    }
+
+    /// Runs what is due. Returns each task's policy and volumes, sorted.
+    async fn rounds(&self) -> Vec<String> {
+        self.0.policies.begin_due_rounds().await.unwrap();
+        let mut done = vec![];
+        while let Some(work) = self.work(TaskEnd::Done).await {
+            done.extend(
+                work.policy().map(|run| format!("{}: {}", run.name, work.sources().join("+"))),
+            );
+        }
+        done.sort();
+        done
+    }
+
+    async fn states(&self) -> Vec<&'static str> {
+        let mut states = vec![];
+        let mut next = Some(0);
+        while let Some(after) = next {
+            let request = m::ListProtectionRequest { after, limit: 2, ..Default::default() };
+            let page = self.0.protection.list_protection(request).await.unwrap();
+            states.extend(page.volumes.iter().map(|volume| volume.state().as_str()));
+            next = page.next_after;
+        }
+        states
+    }
+
+    async fn problems(&self) -> Vec<String> {
+        self.0.protection.take_census().await.unwrap();
+        let all = self.0.health.cluster_status().await.unwrap().problems;
+        let own = all.iter().filter(|problem| problem.text.contains("ogee policy"));
+        own.map(|problem| format!("{}: {}", problem.severity(), problem.text)).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn several_policies_apply_and_each_takes_a_vms_disks_together() {
+    let paths = ["db/vm-a", "db/x/vm-gold", "db2/gold", "acme/vm", "acme/gold", "db/a.restoring"];
+    let policies = [
+        filtered("folder", |filter| filter.folders = vec!["db".into(), "db/x".into()]),
+        filtered("acme/own", |filter| filter.labels = gold()),
+        filtered("rest", |filter| filter.except_labels = gold()),
+        PolicySpec { together: true, ..filtered("tenant", |filter| filter.tenant = "acme".into()) },
+        PolicySpec { filter: None, volumes: vec![3], ..policy("one") },
+        PolicySpec { paused: true, ..policy("paused") },
+    ];
+    let expected = [
+        "acme/own: acme/gold",
+        "folder: db/vm-a+db/x/vm-gold",
+        "one: db2/gold",
+        "rest: acme/vm",
+        "rest: db/vm-a",
+        "tenant: acme/vm+acme/gold",
+    ];
+    assert_eq!(Site::new(paths, policies).await.rounds().await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_that_is_too_large_is_backed_up_in_parts_and_reported() {
+    let site = Site::new(0..65, [PolicySpec { together: true, ..policy("p") }]).await;
+    assert_eq!(site.rounds().await.len(), 2);
+    assert_eq!(site.problems().await, ["at-risk: 1 policy is failing or late: p (ogee policy ls)"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_tells_what_is_not_protected() {
+    let only = |name, id| PolicySpec { filter: None, volumes: vec![id], ..policy(name) };
+    let mut snapshots = PolicySpec { repository: String::new(), ..only("snapshots", 4) };
+    snapshots.keep_snapshots = snapshots.keep_backups.take();
+    let own = filtered("acme/p", |filter| filter.except_labels = gold());
+    let policies = [own, snapshots, PolicySpec { paused: true, ..only("off", 5) }];
+    let site = Site::new(["acme/a", "acme/b", "acme/gold", "c", "d", "e"], policies).await;
+    let note = m::NoteBackupRequest { volume: 1, ..Default::default() };
+    site.0.protection.note_backup(note).await.unwrap();
+    let others = ["excluded", "snapshots-only", "paused", "uncovered"];
+    assert_eq!(site.states().await, [&["ok", "pending"][..], &others].concat());
+    let uncovered =
+        "served: 2 volumes have no active policy: d, e (ogee policy volumes --uncovered)";
+    assert_eq!(site.problems().await, [uncovered]);
+
+    let groups = vec![vec![VolumeId(1)], vec![VolumeId(2)]];
+    let round = NewRound { timer: None, deadline_unix_ms: 1, groups, failure: None };
+    let begin = PolicyCommand::BeginRound { policy: PolicyId(1), revision: 1, round };
+    site.0.core.propose(Command::Policy(begin)).await.unwrap();
+    let late = "served: 1 policy is failing or late: acme/p (ogee policy ls)";
+    assert_eq!(site.problems().await, [late, uncovered]);
+    site.work(TaskEnd::Failed).await;
+    assert_eq!(site.states().await[..2], ["failed", "late"]);
+    assert!(site.rounds().await.contains(&"snapshots: c".to_owned()));
+    assert_eq!(site.problems().await, [uncovered]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_costs_no_more_among_thousands_and_none_is_left_out() {
+    let rows_for_a_task = async |site: &Site| {
+        site.0.policies.begin_due_rounds().await.unwrap();
+        ROWS_DECODED.set(0);
+        site.work(TaskEnd::Done).await.unwrap();
+        ROWS_DECODED.get()
+    };
+    let of_size = async |volumes: u64| {
+        let own = |id| PolicySpec { filter: None, volumes: vec![id], ..policy(&format!("p{id}")) };
+        Site::new(0..volumes, [policy("all")].into_iter().chain((1..=volumes).map(own))).await
+    };
+    let large = of_size(1100).await;
+    assert_eq!(rows_for_a_task(&large).await, rows_for_a_task(&of_size(30).await).await);
+
+    let tasks = &large.0.service_tasks;
+    let asked = tasks.create_service_task(backup_of("0").request("main".into(), vec![])).await;
+    assert_eq!(
+        large.work(TaskEnd::Done).await,
+        Some(backup_of("0")),
+        "it does not queue behind them"
+    );
+    while large.work(TaskEnd::Done).await.is_some() {}
+    let id = asked.unwrap().id;
+    tasks.stat_service_task(m::ServiceTaskRequest { id }).await.expect("nor do they displace it");
+
+    let mut request = m::ListPoliciesRequest::default();
+    let mut done = 0;
+    loop {
+        let page = large.0.policies.list_policies(request.clone()).await.unwrap();
+        for policy in page.policies {
+            done += policy.ended_round.unwrap().done;
+            request.start_after = policy.spec.unwrap().name;
+        }
+        if !page.more {
+            break;
+        }
+    }
+    assert_eq!(done, 2 * 1100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_hydrations_leave_workers_for_backups() {
+    let site = Site::new(0..5, [policy("p")]).await;
+    for layer in 1..=5 {
+        let work = Work::Hydrate(m::HydrateTask { layer, ..Default::default() });
+        site.0
+            .service_tasks
+            .create_service_task(work.request("main".into(), vec![]))
+            .await
+            .unwrap();
+    }
+    site.take().await.unwrap();
+    site.0.policies.begin_due_rounds().await.unwrap();
+    for _ in 0..5 {
+        assert_eq!(site.work(TaskEnd::Done).await.unwrap().kind(), TaskKind::Backup);
+    }
+}

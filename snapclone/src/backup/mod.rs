@@ -1,0 +1,179 @@
+//! The one procedure that backs up volumes of a cluster, for the command and for tasks.
+//!
+//! The caller gets snapshots ([`take_snapshots`], [`find_snapshot`]), has [`Backup::copy`] store
+//! each, and deletes the temporary ones. If it dies first, the MDS deletes them.
+//!
+//! Invariants: once a snapshot is found, only ids refer to it. A clone's backup is whole without
+//! that of its parent, so a parent that cannot be read does not fail it.
+
+mod parents;
+mod snapshots;
+
+pub use snapshots::{delete_snapshot, find_snapshot, renew_snapshots, take_snapshots};
+
+use crate::error::{RepoError, TransferError};
+use crate::export::{ExportReport, Source, export_guarded};
+use crate::index::{BackupGroup, BackupId, BackupReason, Index};
+use crate::repository::Repository;
+use crate::retention::Retention;
+use crate::site::VolumeSettings;
+use crate::succession::RunGuard;
+use crate::throttle::Throttle;
+use ogee_client::{Cluster, MdsCallError, OpenError, OpenMode, Volume};
+use ogee_common::name::{VolumeRef, id_text, is_temporary_snapshot};
+use ogee_proto::{MdsErrorKind, mds as m};
+
+type Result<T, E = BackupError> = std::result::Result<T, E>;
+
+/// A failed backup. The next one reuses the blocks that it has stored.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants and their fields")]
+pub enum BackupError {
+    #[error("there is no snapshot {name:?} of volume {volume:?}")]
+    NoSnapshot { volume: String, name: String },
+    #[error("{action}: {}", error.message)]
+    Call { action: String, error: MdsCallError },
+    #[error(transparent)]
+    Open(OpenError),
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+}
+
+impl From<RepoError> for BackupError {
+    fn from(error: RepoError) -> Self {
+        Self::Transfer(error.into())
+    }
+}
+
+fn failed(action: impl Into<String>) -> impl FnOnce(MdsCallError) -> BackupError {
+    |error| BackupError::Call { action: action.into(), error }
+}
+
+/// Hears how a backup gets on.
+pub trait BackupProgress: Sync {
+    /// The copy of a snapshot begins. A clone's parents come before the clone.
+    fn begin(&self, snapshot: &m::Snapshot, is_parent: bool);
+
+    /// So many more bytes of that snapshot are done.
+    fn advance(&self, bytes: u64);
+
+    /// Something is amiss, and the backup goes on.
+    fn warn(&self, text: &str);
+}
+
+/// How and where to back up.
+#[expect(missing_debug_implementations, reason = "it holds a callback")]
+pub struct Backup<'a> {
+    /// Where the volumes are.
+    pub cluster: &'a Cluster,
+    /// Where the backups go.
+    pub repo: &'a Repository,
+    /// Its name or URL, for people.
+    pub repository: &'a str,
+    /// Why the backups are made.
+    pub reason: BackupReason,
+    /// For a policy, its rules.
+    pub retention: Option<Retention>,
+    /// Read all data, even if it is unchanged since the last backup.
+    pub full: bool,
+    /// Limits the bytes sent to the repository, also those of parents.
+    pub throttle: &'a Throttle,
+    /// Who watches.
+    pub progress: &'a dyn BackupProgress,
+}
+
+impl Backup<'_> {
+    /// Backs up `snapshot`, after those of its clone parents that the repository lacks. `all` are
+    /// the snapshots of the same command or task; those of one instant form a group.
+    pub async fn copy(
+        &self,
+        snapshot: &m::Snapshot,
+        all: &[m::Snapshot],
+        guard: &impl RunGuard,
+    ) -> Result<ExportReport> {
+        let parent = self.parent_of(snapshot).await?;
+        let source = Source {
+            reason: self.reason,
+            retention: self.retention.clone(),
+            full: self.full,
+            group: group_of(snapshot, all),
+            ..self.source(snapshot, parent).await?
+        };
+        self.export(snapshot, source, guard).await
+    }
+
+    /// Tells the MDS of a good backup, for its status. Idempotent.
+    pub async fn note(&self, index: &Index) -> Result<()> {
+        let backup = Some(m::LastBackup {
+            repository: self.repository.to_owned(),
+            backup: index.id.0,
+            snapshot_unix_ms: index.snapshot_unix_ms,
+        });
+        let request = m::NoteBackupRequest { volume: index.disk.volume.0, backup, is_lost: false };
+        match self.cluster.mds().note_backup(request).await {
+            // The volume is deleted, or the caller may only read it.
+            Err(e) if matches!(e.kind, MdsErrorKind::NotFound | MdsErrorKind::Denied) => Ok(()),
+            noted => noted.map(drop).map_err(failed("tell the MDS of the backup")),
+        }
+    }
+
+    /// Describes a snapshot as a parent. Only its attach tells the positions.
+    async fn source(&self, snapshot: &m::Snapshot, parent: Option<BackupId>) -> Result<Source> {
+        let settings = VolumeSettings::ask(self.cluster.mds(), snapshot.volume, snapshot.id).await;
+        let settings = settings.map_err(failed(format!("look up {}", snapshot.volume_path)))?;
+        Ok(Source {
+            disk: snapshot.native_volume(),
+            volume: snapshot.volume_path.clone(),
+            snapshot: snapshot.name.trim_start_matches('.').to_owned(),
+            snapshot_unix_ms: snapshot.created_unix_ms,
+            positions: Vec::new(),
+            full: false,
+            reason: BackupReason::Parent,
+            retention: None,
+            group: None,
+            parent,
+            related: settings.history.origin.as_ref().map(|origin| BackupId(origin.backup)),
+            settings,
+        })
+    }
+
+    async fn export(
+        &self,
+        snapshot: &m::Snapshot,
+        mut source: Source,
+        guard: &impl RunGuard,
+    ) -> Result<ExportReport> {
+        let volume = self.open(snapshot).await?;
+        source.positions = volume.positions();
+        self.progress.begin(snapshot, source.reason == BackupReason::Parent);
+        let advance = |bytes| self.progress.advance(bytes);
+        let copy = export_guarded(self.repo, &volume, source, (self.throttle, guard), advance);
+        let copied = Box::pin(copy).await;
+        // The attach was read-only, so a failed detach is harmless.
+        let _ = volume.detach().await;
+        Ok(copied?)
+    }
+
+    async fn open(&self, snapshot: &m::Snapshot) -> Result<Volume> {
+        let m::Snapshot { id, name, volume_path, .. } = snapshot;
+        // Only its name leads to a hidden snapshot, and that name has its id in it.
+        let is_hidden = name.starts_with('.') && !is_temporary_snapshot(name);
+        let wanted = VolumeRef {
+            snapshot: Some(if is_hidden { name.clone() } else { id_text(*id) }),
+            ..snapshot.native_volume().numbers()
+        };
+        Volume::open(self.cluster, &wanted, OpenMode::ReadOnly).await.map_err(|error| match error {
+            OpenError::Attach { source, .. } => {
+                failed(format!("open {volume_path}@{name}"))(source)
+            }
+            other => BackupError::Open(other),
+        })
+    }
+}
+
+fn group_of(snapshot: &m::Snapshot, all: &[m::Snapshot]) -> Option<BackupGroup> {
+    let point = snapshot.group;
+    let together = all.iter().filter(|other| other.group == point);
+    let members: Vec<_> = together.map(m::Snapshot::native_volume).collect();
+    (point != 0 && members.len() > 1).then_some(BackupGroup { point, members })
+}

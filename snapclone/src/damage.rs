@@ -1,0 +1,69 @@
+//! Damage marks: whoever finds a backup damaged says so in the repository.
+//!
+//! Listings show the mark. Backups share blocks, so the damage may also be in the volume's other
+//! backups, and in those of its clones. Each index therefore records the marks that its run saw. A
+//! run that sees other marks than its base takes over no block unread.
+//!
+//! Invariant: a mark never hides, blocks or removes a backup, because the backup keys can forge it.
+
+use crate::catalog::PAGE_KEYS;
+use crate::error::Result;
+use crate::layout::{BackupKey, DAMAGED};
+use crate::limits::BACKUP_BLOCKS_PARALLEL;
+use crate::repository::Repository;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_common::owner::DiskId;
+use std::collections::BTreeSet;
+
+impl Repository {
+    /// Marks a backup as damaged. A failure is only logged: readers may have read-only keys.
+    pub async fn mark_damaged(&self, key: &BackupKey) {
+        let marked = async {
+            self.backend.create(&key.damage_mark(), Vec::new()).await?;
+            self.backend.settle().await
+        };
+        if let Err(error) = marked.await {
+            let backup = key.id;
+            tracing::warn!(target: "controlpath", %backup, %error, "cannot mark it as damaged");
+        }
+    }
+
+    /// Takes the mark from a backup that has proved whole. A failure to delete is only logged.
+    pub(crate) async fn mark_whole(&self, key: &BackupKey) -> Result<()> {
+        if self.is_damaged(key).await?
+            && let Err(error) = self.backend.delete(&key.damage_mark()).await
+        {
+            let backup = key.id;
+            tracing::warn!(target: "controlpath", %backup, %error, "it stays marked as damaged");
+        }
+        Ok(())
+    }
+
+    /// Whether somebody has marked the backup as damaged. Takes one request.
+    pub async fn is_damaged(&self, key: &BackupKey) -> Result<bool> {
+        self.backend.exists(&key.damage_mark()).await
+    }
+
+    /// Tells for each backup whether it is marked. Takes one request unless marks are many.
+    pub(crate) async fn are_damaged(&self, keys: Vec<BackupKey>) -> Result<Vec<bool>> {
+        let marks = self.entries_in(DAMAGED, "", PAGE_KEYS).await?;
+        if marks.len() < PAGE_KEYS {
+            return Ok(keys.iter().map(|key| marks.iter().any(|mark| mark.key == *key)).collect());
+        }
+        let ask = |key: BackupKey| async move { self.is_damaged(&key).await };
+        stream::iter(keys).map(ask).buffered(BACKUP_BLOCKS_PARALLEL).try_collect().await
+    }
+
+    /// A digest of the newest marks of these volumes; empty if they have none.
+    pub(crate) async fn damage_digest(&self, disks: BTreeSet<DiskId>) -> Result<String> {
+        let mut ids = Vec::new();
+        for disk in disks {
+            let marks = self.entries_in(&format!("{DAMAGED}{disk}/"), "", PAGE_KEYS).await?;
+            ids.extend(marks.iter().flat_map(|mark| mark.key.id.0.to_le_bytes()));
+        }
+        if ids.is_empty() {
+            return Ok(String::new());
+        }
+        Ok(hex::encode(self.codec.address(&[b"damage", &ids])))
+    }
+}

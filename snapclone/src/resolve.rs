@@ -1,0 +1,494 @@
+//! Finds and lists the backups that a user means. Commands, tasks and the REST API all come here.
+//!
+//! A user gives a backup's id or its first digits, a disk id, or a volume's name. A name stands for
+//! the volume that has it now in the user's cluster, and for every volume backed up under it.
+//!
+//! Invariants: a text that could mean two volumes gets no backup. An older backup never stands in
+//! for one that cannot be read. No answer to a tenant names or counts the backups of others.
+
+use crate::catalog::{Linked, PAGE_KEYS, Scope, Start};
+use crate::error::{RepoError, RepoErrorKind, Result};
+use crate::index::{BackupId, BackupReason, Index};
+use crate::layout::{BackupKey, INDEXES, parse_index_key};
+use crate::limits::BACKUP_BLOCKS_PARALLEL;
+use crate::repository::Repository;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_client::{MdsCallError, MdsClient};
+use ogee_common::id::VolumeId;
+use ogee_common::name::{id_text, parse_id};
+use ogee_common::owner::{DiskId, cluster_prefix};
+use ogee_proto::access::top_folder;
+use ogee_proto::{MdsErrorKind, mds as m};
+use std::cmp::Reverse;
+use std::fmt;
+
+/// The fewest digits that are taken as the start of an id.
+const ID_DIGITS_MIN: usize = 4;
+/// Ids with the same first digits that are compared.
+const IDS_MAX: usize = 64;
+/// Volumes of one name that are looked up.
+const NAMESAKES_MAX: usize = 64;
+/// Volumes that an error lists.
+const NAMESAKES_SHOWN: usize = 8;
+
+/// Who asks for a backup. The default is somebody who has the repository and no cluster.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Asker<'a> {
+    /// The cluster whose present names count.
+    pub mds: Option<&'a MdsClient>,
+    /// Confines the answers to this tenant of that cluster.
+    pub tenant: Option<&'a str>,
+}
+
+/// A backup in a listing.
+#[derive(Debug, Clone)]
+pub struct ListedBackup {
+    /// What the catalog says.
+    pub key: BackupKey,
+    /// `None` if it is damaged itself.
+    pub index: Option<Index>,
+    /// Whether the index is damaged, or somebody has found damage in the blocks.
+    pub is_damaged: bool,
+}
+
+/// A part of a listing, newest first.
+#[derive(Debug, Clone, Default)]
+pub struct BackupPage {
+    /// The backups.
+    pub backups: Vec<ListedBackup>,
+    /// If older ones follow: the key for [`Start::After`].
+    pub next: Option<BackupKey>,
+}
+
+impl Repository {
+    /// [`Repository::resolve`] without a cluster.
+    pub fn find<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<Index>> {
+        self.resolve(text, &Asker { mds: None, tenant: None })
+    }
+
+    /// Finds a backup by its id or the first digits of that, or the newest one of `VOLUME` or
+    /// `VOLUME@SNAPSHOT`. `VOLUME` is a name or a disk id.
+    ///
+    /// # Errors
+    /// [`RepoErrorKind::NotFound`]. [`RepoErrorKind::Unusable`] if the text has two meanings.
+    /// [`RepoErrorKind::Corrupt`] if an unreadable index may be the one.
+    /// [`RepoErrorKind::Unavailable`] also if the MDS fails; see [`RepoError::is_of_cluster`].
+    pub fn resolve<'a>(
+        &'a self,
+        text: &'a str,
+        asker: &'a Asker<'a>,
+    ) -> BoxFuture<'a, Result<Index>> {
+        Box::pin(async move { Resolver::new(self, asker).await?.resolve(text).await })
+    }
+
+    /// Like [`Repository::resolve`], but a whole id also finds a backup with a damaged index.
+    pub async fn resolve_id(&self, text: &str, asker: &Asker<'_>) -> Result<BackupId> {
+        match (self.resolve(text, asker).await, text.parse()) {
+            (Err(e), Ok(id)) if e.kind == RepoErrorKind::Corrupt => Ok(id),
+            (found, _) => Ok(found?.id),
+        }
+    }
+
+    /// Returns a backup as a listing shows it. Takes one request.
+    pub async fn listed(&self, index: Index) -> Result<ListedBackup> {
+        let key = index.key();
+        Ok(ListedBackup { key, index: Some(index), is_damaged: self.is_damaged(&key).await? })
+    }
+
+    /// Lists up to `limit` backups, at one read each: all that `asker` may see, or those of every
+    /// volume that the name or disk id `volume` can mean.
+    ///
+    /// # Errors
+    /// [`RepoErrorKind::Unusable`] if dozens of volumes had that name. The MDS or storage fails.
+    pub fn list<'a>(
+        &'a self,
+        volume: Option<&'a str>,
+        start: Start,
+        limit: usize,
+        asker: &'a Asker<'a>,
+    ) -> BoxFuture<'a, Result<BackupPage>> {
+        Box::pin(async move { Resolver::new(self, asker).await?.list(volume, start, limit).await })
+    }
+}
+
+impl RepoError {
+    /// Whether the cluster has failed to say what a name means, and not the repository.
+    pub fn is_of_cluster(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| source.is::<MdsCallError>())
+    }
+}
+
+/// A tenant. Another cluster may have a different one of the same name.
+#[derive(Debug, Clone, Copy)]
+struct Tenant<'a> {
+    cluster: u64,
+    name: &'a str,
+}
+
+impl Tenant<'_> {
+    fn scope(self) -> Scope {
+        Scope::Tenant { cluster: self.cluster, name: self.name.to_owned() }
+    }
+}
+
+/// The volume that has a name now.
+#[derive(Debug)]
+struct PresentVolume {
+    disk: DiskId,
+    created_unix_ms: u64,
+    /// The volumes that it was restored from, directly or not.
+    origins: Vec<DiskId>,
+}
+
+/// The volumes that a text can mean.
+#[derive(Debug, Default)]
+struct Namesakes {
+    /// The one that has the name now, or that the text gives by id.
+    present: Option<PresentVolume>,
+    /// Of each other one, its last backup under this name. Newest first.
+    others: Vec<BackupKey>,
+    /// Whether there may be more.
+    is_cut_off: bool,
+}
+
+impl Namesakes {
+    fn only(disk: DiskId) -> Self {
+        let present = PresentVolume { disk, created_unix_ms: 0, origins: Vec::new() };
+        Self { present: Some(present), ..Self::default() }
+    }
+
+    fn disks(&self) -> Vec<DiskId> {
+        let present = self.present.iter().map(|volume| volume.disk);
+        present.chain(self.others.iter().map(|key| key.disk)).collect()
+    }
+
+    /// Whether a user takes them all for one volume. A restored volume succeeds its origin of the
+    /// same name, unless that lives on and was backed up since.
+    fn are_one(&self) -> bool {
+        let is_one = match &self.present {
+            None => self.others.len() <= 1,
+            Some(present) => self.others.iter().all(|key| {
+                present.origins.contains(&key.disk)
+                    && key.snapshot_unix_ms <= present.created_unix_ms
+            }),
+        };
+        is_one && !self.is_cut_off
+    }
+
+    fn refusal(self, name: &str) -> RepoError {
+        let why = "several volumes have had this name; give a disk id or a backup's id instead";
+        RepoError::new(RepoErrorKind::Unusable, "find", name, why).because(self)
+    }
+}
+
+impl fmt::Display for Namesakes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let present = self.present.as_ref().map(|volume| volume.disk);
+        let mut parts = Vec::from_iter(present.map(|disk| format!("{disk} (has the name now)")));
+        for BackupKey { disk, snapshot_unix_ms, id, .. } in self.others.iter().take(NAMESAKES_SHOWN)
+        {
+            let is_foreign = present.is_some_and(|present| present.cluster != disk.cluster);
+            let place = if is_foreign { "in another cluster, " } else { "" };
+            let seconds = (snapshot_unix_ms / 1000).cast_signed();
+            let time = jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX);
+            parts.push(format!("{disk} ({place}backup {id} of {time})"));
+        }
+        if self.is_cut_off || self.others.len() > NAMESAKES_SHOWN {
+            parts.push("and more: ogee backup ls --all".to_owned());
+        }
+        f.write_str(&parts.join(", "))
+    }
+}
+
+impl std::error::Error for Namesakes {}
+
+/// Answers one question.
+struct Resolver<'a> {
+    repo: &'a Repository,
+    mds: Option<&'a MdsClient>,
+    tenant: Option<Tenant<'a>>,
+}
+
+impl<'a> Resolver<'a> {
+    async fn new(repo: &'a Repository, asker: &Asker<'a>) -> Result<Self> {
+        let tenant = match asker.tenant {
+            Some(name) => Some(Tenant { cluster: cluster_of(asker.mds, name).await?, name }),
+            None => None,
+        };
+        Ok(Self { repo, mds: asker.mds, tenant })
+    }
+
+    async fn resolve(&self, text: &str) -> Result<Index> {
+        let unclear = |why| RepoError::new(RepoErrorKind::Unusable, "find", text, why);
+        let mut by_id = self.by_id(text).await?;
+        if text.parse::<BackupId>().is_ok() {
+            // A whole id never means a volume, even after its backup is gone.
+            return by_id.pop().unwrap_or_else(|| Err(self.missing(text)));
+        }
+        let (name, snapshot) = text.split_once('@').map_or((text, None), |(n, s)| (n, Some(s)));
+        let volumes = self.namesakes(name).await?;
+        let disks = volumes.disks();
+        match by_id.pop() {
+            // A name such as db01.
+            Some(_) if !disks.is_empty() => Err(unclear(
+                "it is both a volume and the start of a backup's id; use the whole id or the \
+                 disk id; see: ogee backup ls",
+            )),
+            Some(_) if !by_id.is_empty() => Err(unclear("ambiguous backup id; use more digits")),
+            Some(found) => found,
+            None if !volumes.are_one() => Err(volumes.refusal(name)),
+            None => self.newest(text, &disks, snapshot).await,
+        }
+    }
+
+    fn missing(&self, text: &str) -> RepoError {
+        let why = match self.tenant {
+            Some(_) => "the tenant has no backup of this name",
+            None => "no such backup; see: ogee backup ls",
+        };
+        RepoError::new(RepoErrorKind::NotFound, "find", text, why)
+    }
+
+    /// The backups whose ids start with `text`, with an error for each damaged index.
+    async fn by_id(&self, text: &str) -> Result<Vec<Result<Index>>> {
+        let mut found = Vec::new();
+        for id in self.ids(text).await? {
+            match self.repo.index(id).await {
+                Ok(Some(index)) if self.may_see(&index).await? => found.push(Ok(index)),
+                Err(e) if e.kind != RepoErrorKind::Corrupt => return Err(e),
+                Err(e) if self.tenant.is_none() => found.push(Err(e)),
+                _ => {}
+            }
+        }
+        Ok(found)
+    }
+
+    async fn ids(&self, text: &str) -> Result<Vec<BackupId>> {
+        if let Ok(id) = text.parse() {
+            return Ok(vec![id]);
+        }
+        let is_hexadecimal = text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_hexadecimal || !(ID_DIGITS_MIN..16).contains(&text.len()) {
+            return Ok(Vec::new());
+        }
+        let start = format!("{INDEXES}{text}");
+        let page = self.repo.backend.page(INDEXES, Some(&start), IDS_MAX).await?;
+        let matching = page.iter().filter(|object| object.key.starts_with(&start));
+        Ok(matching.filter_map(|object| parse_index_key(&object.key)).collect())
+    }
+
+    async fn namesakes(&self, name: &str) -> Result<Namesakes> {
+        if let Some(disk) = name.parse().ok().or_else(|| DiskId::from_path(name)) {
+            return self.holders(disk).await;
+        }
+        if let Some(id) = parse_id(name) {
+            let cluster = cluster_of(self.mds, name).await?;
+            return Ok(Namesakes::only(DiskId { cluster, volume: VolumeId(id), snapshot: None }));
+        }
+        let name = name.strip_prefix('/').unwrap_or(name);
+        if self.tenant.is_some_and(|tenant| top_folder(name) != Some(tenant.name)) {
+            return Ok(Namesakes::default());
+        }
+        let present = self.present(name).await?;
+        let mut others = self.repo.named(name, NAMESAKES_MAX).await?;
+        let is_cut_off = others.len() == NAMESAKES_MAX;
+        others.retain(|key| present.as_ref().is_none_or(|volume| volume.disk != key.disk));
+        if let Some(tenant) = self.tenant {
+            let origins = present.as_ref().map_or(&[][..], |volume| &volume.origins);
+            others.retain(|key| key.disk.cluster == tenant.cluster || origins.contains(&key.disk));
+        }
+        others.sort_by_key(|key| Reverse(*key));
+        Ok(Namesakes { present, others, is_cut_off })
+    }
+
+    /// An adopted disk id means the volume that has it now, and before that its origins.
+    async fn holders(&self, disk: DiskId) -> Result<Namesakes> {
+        let present = self.present(&disk.selector().to_string()).await?;
+        let Some(adopter) = present.filter(|volume| volume.disk != disk) else {
+            return self.bearers(disk).await;
+        };
+        let mut others = Vec::new();
+        for origin in &adopter.origins {
+            others.extend(self.repo.last_of_volume(*origin, u64::MAX).await?);
+        }
+        Ok(Namesakes { present: Some(adopter), others, is_cut_off: false })
+    }
+
+    /// The volumes that have had a disk id. A restored volume can adopt that of its origin.
+    async fn bearers(&self, disk: DiskId) -> Result<Namesakes> {
+        let Some(native) = self.adopter(disk).await? else { return Ok(Namesakes::only(disk)) };
+        let deleted =
+            PresentVolume { disk: native, created_unix_ms: u64::MAX, origins: vec![disk] };
+        let present = self.present(&id_text(native.volume.0)).await?.unwrap_or(deleted);
+        let mut earlier = present.origins.clone();
+        earlier.truncate(earlier.iter().take_while(|origin| **origin != disk).count() + 1);
+        let mut others = Vec::new();
+        for origin in earlier {
+            if let Some(key) = self.repo.last_of_volume(origin, u64::MAX).await?
+                && !matches!(self.follow(&key).await?, Linked::Nothing)
+            {
+                others.push(key);
+            }
+        }
+        Ok(Namesakes { present: Some(present), others, is_cut_off: false })
+    }
+
+    async fn adopter(&self, disk: DiskId) -> Result<Option<DiskId>> {
+        let Some(mds) = self.mds else { return Ok(None) };
+        let text = disk.to_string();
+        let answer = mds.get_native_disk(m::GetNativeDiskRequest { disk: text.clone() }).await;
+        let native = if_known(&text, answer)?.and_then(|native| native.parsed());
+        Ok(native.filter(|native| *native != disk))
+    }
+
+    async fn present(&self, name: &str) -> Result<Option<PresentVolume>> {
+        let Some(mds) = self.mds else { return Ok(None) };
+        let answer = mds.stat_volume(m::StatVolumeRequest { path: name.to_owned() }).await;
+        Ok(if_known(name, answer)?.map(|volume| PresentVolume {
+            disk: volume.native_disk(),
+            created_unix_ms: volume.created_unix_ms,
+            origins: volume.origin.as_ref().map(m::Origin::disks).unwrap_or_default(),
+        }))
+    }
+
+    /// The newest matching backup of the first of `disks` that has one.
+    async fn newest(&self, text: &str, disks: &[DiskId], snapshot: Option<&str>) -> Result<Index> {
+        let limit = if snapshot.is_some() { usize::MAX } else { PAGE_KEYS };
+        for disk in disks {
+            let mut entries =
+                self.repo.entries(&Scope::Volume(*disk), Start::Newest, limit).await?;
+            entries.retain(|entry| entry.key.disk == *disk);
+            // Nobody asked for a parent, and it does not match the VM's other disks.
+            entries.sort_by_key(|entry| {
+                (entry.key.reason == BackupReason::Parent, Reverse(entry.credible_unix_ms()))
+            });
+            for entry in entries {
+                match self.follow(&entry.key).await? {
+                    Linked::Index(index) if snapshot.is_none_or(|name| name == index.snapshot) => {
+                        return Ok(*index);
+                    }
+                    Linked::Unreadable(e) => {
+                        let why = "a backup that may be the newest is damaged; to use another, \
+                            specify its id from ogee backup ls";
+                        return Err(RepoError::new(e.kind, "find", text, why).because(e));
+                    }
+                    Linked::Index(_) | Linked::Nothing => {}
+                }
+            }
+        }
+        Err(self.missing(text))
+    }
+
+    /// Follows a link. To a tenant, the backup of another is nothing.
+    async fn follow(&self, key: &BackupKey) -> Result<Linked> {
+        let linked = self.repo.follow(key).await?;
+        let is_visible = match (&linked, self.tenant) {
+            (Linked::Index(index), _) => self.may_see(index).await?,
+            (Linked::Unreadable(_), Some(tenant)) => {
+                let scope = Tenant { cluster: key.disk.cluster, ..tenant }.scope();
+                self.repo.backend.exists(&self.repo.link_in(&scope, key)).await?
+            }
+            _ => true,
+        };
+        Ok(if is_visible { linked } else { Linked::Nothing })
+    }
+
+    /// A tenant has the backups made in its folder. Of another cluster's, it has only those of a
+    /// volume that was restored into this one under the same name.
+    async fn may_see(&self, index: &Index) -> Result<bool> {
+        let Some(tenant) = self.tenant else { return Ok(true) };
+        if index.tenant() != Some(tenant.name) {
+            return Ok(false);
+        }
+        if index.disk.cluster == tenant.cluster {
+            return Ok(true);
+        }
+        let present = self.present(&index.volume).await?;
+        Ok(present.is_some_and(|volume| volume.origins.contains(&index.disk)))
+    }
+
+    async fn list(&self, volume: Option<&str>, start: Start, limit: usize) -> Result<BackupPage> {
+        let scopes = self.scopes(volume).await?;
+        // One more tells whether another page follows.
+        let mut backups = self.read(&scopes, start, limit.saturating_add(1)).await?;
+        let has_more = backups.len() > limit;
+        backups.truncate(limit);
+        let keys = backups.iter().map(|backup| backup.key).collect();
+        let marks = self.repo.are_damaged(keys).await?;
+        for (backup, is_marked) in backups.iter_mut().zip(marks) {
+            backup.is_damaged |= is_marked;
+        }
+        let next = backups.last().filter(|_| has_more).map(|backup| backup.key);
+        Ok(BackupPage { backups, next })
+    }
+
+    async fn scopes(&self, volume: Option<&str>) -> Result<Vec<Scope>> {
+        let Some(name) = volume else {
+            return Ok(vec![self.tenant.map_or(Scope::All, Tenant::scope)]);
+        };
+        let volumes = self.namesakes(name).await?;
+        if volumes.is_cut_off {
+            return Err(volumes.refusal(name));
+        }
+        Ok(volumes.disks().into_iter().map(Scope::Volume).collect())
+    }
+
+    /// Reads the first `count` backups of all `scopes` together, or some more.
+    async fn read(
+        &self,
+        scopes: &[Scope],
+        mut start: Start,
+        count: usize,
+    ) -> Result<Vec<ListedBackup>> {
+        let mut backups = Vec::new();
+        while backups.len() < count {
+            let mut keys = Vec::new();
+            for scope in scopes {
+                let entries = self.repo.entries(scope, start, count).await?;
+                keys.extend(entries.iter().map(|entry| entry.key));
+            }
+            keys.sort_by_cached_key(BackupKey::to_string);
+            keys.truncate(count);
+            let last = keys.last().copied().filter(|_| keys.len() == count);
+            let reads = stream::iter(keys).map(|key| self.listed(key));
+            let read: Vec<_> = reads.buffered(BACKUP_BLOCKS_PARALLEL).try_collect().await?;
+            backups.extend(read.into_iter().flatten());
+            let Some(last) = last else { break };
+            start = Start::After(last);
+        }
+        Ok(backups)
+    }
+
+    async fn listed(&self, key: BackupKey) -> Result<Option<ListedBackup>> {
+        let index = match self.follow(&key).await? {
+            Linked::Index(index) => Some(*index),
+            Linked::Unreadable(_) => None,
+            Linked::Nothing => return Ok(None),
+        };
+        Ok(Some(ListedBackup { key, is_damaged: index.is_none(), index }))
+    }
+}
+
+/// The cluster within which `name` has its meaning, as in a disk id.
+pub(crate) async fn cluster_of(mds: Option<&MdsClient>, name: &str) -> Result<u64> {
+    let why = "this name has a meaning only in a cluster; use a disk id from ogee backup ls";
+    let unknown = || RepoError::new(RepoErrorKind::Unusable, "find", name, why);
+    let status = mds.ok_or_else(unknown)?.cluster_status().await;
+    let identity = status.map_err(|e| cluster_failed(name, e))?.cluster;
+    Ok(cluster_prefix(*identity.first_chunk().ok_or_else(unknown)?))
+}
+
+/// `None` if the cluster has no such volume, or none that the caller may see.
+fn if_known<T>(name: &str, answer: Result<T, MdsCallError>) -> Result<Option<T>> {
+    use MdsErrorKind::{Denied, InvalidArgument, NotFound};
+    match answer {
+        Err(e) if matches!(e.kind, NotFound | InvalidArgument | Denied) => Ok(None),
+        answer => answer.map(Some).map_err(|e| cluster_failed(name, e)),
+    }
+}
+
+fn cluster_failed(name: &str, error: MdsCallError) -> RepoError {
+    let why = "the cluster does not say which volume has this name";
+    RepoError::new(RepoErrorKind::Unavailable, "find", name, why).because(error)
+}

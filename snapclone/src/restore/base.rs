@@ -1,0 +1,78 @@
+//! Chooses what a restore in place builds on. The choice affects only space, never the content.
+//!
+//! On the volume's head, the restore writes least. But the pages that it replaces then stay below
+//! the volume. After ransomware those are nearly all, so it is better to leave the head out.
+
+use super::copy::Copier;
+use crate::error::TransferError;
+use ogee_client::{ExtentKind, ExtentWalk, IoError, IoErrorKind, SnapshotPosition, Volume};
+use ogee_common::rng;
+use ogee_proto::mds::{self as m, ContentBase};
+
+/// Pages that are compared with the backup.
+const SAMPLES: usize = 32;
+/// The head is worth keeping if so many of them are intact.
+const INTACT_MIN: usize = 6;
+
+/// Compares random pages of a volume's own data with the backup. `device` is that volume.
+pub(super) async fn choose(
+    copier: &Copier<'_, Volume>,
+    volume: &m::Volume,
+    device: &Volume,
+) -> Result<ContentBase, TransferError> {
+    let template = device.positions().last().copied().filter(|_| volume.parent_volume != 0);
+    let sampled = async {
+        let mut intact = 0;
+        for offset in random_data(device, template).await? {
+            intact += usize::from(copier.has_page(device, offset).await?);
+            if intact == INTACT_MIN {
+                return Ok(ContentBase::Head);
+            }
+        }
+        Ok(ContentBase::Parent)
+    };
+    match sampled.await {
+        Err(error) if is_unreadable(&error) => Ok(ContentBase::Parent),
+        chosen => chosen,
+    }
+}
+
+/// What to try after a copy on `base` has failed. Damage must not stay below the volume.
+pub(super) fn after(base: ContentBase, error: &TransferError) -> Option<ContentBase> {
+    match base {
+        _ if !is_unreadable(error) => None,
+        ContentBase::Head => Some(ContentBase::Parent),
+        ContentBase::Parent => Some(ContentBase::Nothing),
+        ContentBase::Nothing | ContentBase::Unspecified => None,
+    }
+}
+
+fn is_unreadable(error: &TransferError) -> bool {
+    use IoErrorKind::{Corrupt, Lost};
+    matches!(error, TransferError::Volume(IoError { kind: Corrupt | Lost, .. }))
+}
+
+/// The offsets of [`SAMPLES`] random bytes of the data that was written after `since`, if any was.
+async fn random_data(
+    device: &Volume,
+    since: Option<SnapshotPosition>,
+) -> Result<Vec<u64>, IoError> {
+    let mut offsets = vec![];
+    let mut data_bytes = 0;
+    let mut walk = ExtentWalk::new(device, since);
+    while let Some(extent) = walk.next(u64::MAX).await? {
+        if extent.kind != ExtentKind::Data || !extent.changed {
+            continue;
+        }
+        // Reservoir sampling: an extent takes each sample with its share of the data so far.
+        data_bytes += extent.len;
+        offsets.resize(SAMPLES, 0);
+        for offset in &mut offsets {
+            let drawn = rng::nonzero_u64() % data_bytes;
+            if drawn < extent.len {
+                *offset = walk.position() - extent.len + drawn;
+            }
+        }
+    }
+    Ok(offsets)
+}

@@ -1,0 +1,56 @@
+//! Why a restore failed.
+
+use crate::error::{RepoError, TransferError};
+use ogee_client::{MdsCallError, OpenError};
+use ogee_common::name::NameError;
+
+pub(crate) type Result<T, E = RestoreError> = std::result::Result<T, E>;
+
+/// A failed restore. Unless the answer to its last step was lost, its target is unchanged.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants and their fields")]
+pub enum RestoreError {
+    #[error("{path} already exists; choose another name (--replace would overwrite it)")]
+    Exists { path: String },
+    #[error("{path} is {state}")]
+    InUse { path: String, state: String },
+    #[error(
+        "the backup has sectors of {backup} bytes, and the volume of {volume}; restore it under a \
+         new name, without --replace"
+    )]
+    SectorSize { backup: u32, volume: u32 },
+    #[error(
+        "{path} already exists: another restore is running, or was killed; if it was killed: \
+         ogee volume rm {path} --force"
+    )]
+    StagingTaken { path: String },
+    #[error("somebody deleted or renamed {path} during the restore; repeat the restore")]
+    StagingGone { path: String },
+    #[error("the state of the restore was not saved")]
+    NotNoted,
+    #[error("{action}: {}", error.message)]
+    Call { action: String, error: MdsCallError },
+    #[error(transparent)]
+    Name(#[from] NameError),
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+}
+
+impl From<RepoError> for RestoreError {
+    fn from(error: RepoError) -> Self {
+        Self::Transfer(error.into())
+    }
+}
+
+/// Names the action of a failed call to the MDS.
+pub(crate) trait CallContext<T> {
+    fn context(self, action: impl Into<String>) -> Result<T>;
+}
+
+impl<T> CallContext<T> for Result<T, MdsCallError> {
+    fn context(self, action: impl Into<String>) -> Result<T> {
+        self.map_err(|error| RestoreError::Call { action: action.into(), error })
+    }
+}

@@ -1,0 +1,190 @@
+//! Retention rules: which of a volume's backups or snapshots stay, judged by their times. No IO.
+//!
+//! Invariants: removing expired ones does not change the kept set, so an interrupted pass can be
+//! repeated. The newest always stays. Neither a higher count nor a backup that stops counting ever
+//! makes another one expire.
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use ogee_proto::mds::Keep;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// What a policy keeps.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Retention {
+    /// The counts. If all are 0, nothing expires.
+    pub keep: Keep,
+    /// The IANA zone in which periods begin. If this build does not know it, nothing expires.
+    pub zone: String,
+}
+
+/// A backup or snapshot, as the rules see it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Candidate {
+    /// Milliseconds since 1970.
+    pub unix_ms: u64,
+    /// Whether it may take the place of older ones. If not, it still expires as if it did.
+    pub counts: bool,
+    /// Whether all backups of its group count; `None` if one of them is missing.
+    pub group_counts: Option<bool>,
+}
+
+impl Retention {
+    /// The rules of a policy. An empty `zone` is UTC.
+    #[must_use]
+    pub fn new(keep: &Keep, zone: &str) -> Self {
+        Self { keep: *keep, zone: if zone.is_empty() { "UTC" } else { zone }.to_owned() }
+    }
+
+    /// Tells which have expired, given their times in milliseconds since 1970, newest first.
+    #[must_use]
+    pub fn expired(&self, times_unix_ms: &[u64]) -> Vec<bool> {
+        let candidate = |&unix_ms| Candidate { unix_ms, counts: true, group_counts: None };
+        self.judge(&times_unix_ms.iter().map(candidate).collect::<Vec<_>>())
+    }
+
+    /// Tells which of `candidates`, newest first, have expired. The rules apply once to all, and
+    /// once to those with a whole group. So a group's volumes keep common points in time, however
+    /// often one of them fails.
+    pub(crate) fn judge(&self, candidates: &[Candidate]) -> Vec<bool> {
+        let Some(zone) = TimeZone::get(&self.zone).ok().filter(|_| self.keep.keeps_any()) else {
+            return vec![false; candidates.len()];
+        };
+        let mut alone = Tally::default();
+        let mut together = Tally::default();
+        let has_expired = |(place, candidate): (i64, &Candidate)| {
+            let Some(periods) = periods(place, candidate.unix_ms, &zone) else { return false };
+            let stays = alone.admit(&self.keep, periods, candidate.counts);
+            let in_group = |counts| together.admit(&self.keep, periods, counts);
+            !candidate.group_counts.is_some_and(in_group) && !stays
+        };
+        (0..).zip(candidates).map(has_expired).collect()
+    }
+}
+
+/// A number for the period that a time is in, for each of [`Keep::rules`].
+type Periods = [i64; 6];
+
+/// `None` beyond the year 9999. For the rule `last`, each `place` is a period of its own.
+fn periods(place: i64, unix_ms: u64, zone: &TimeZone) -> Option<Periods> {
+    let time = Timestamp::from_millisecond(i64::try_from(unix_ms).ok()?).ok()?;
+    let local_seconds = time.as_second() + i64::from(zone.to_offset(time).seconds());
+    // The instant at which the hour began: at the end of summer time, one hour comes twice.
+    let hour = time.as_second() - local_seconds.rem_euclid(3600);
+    let day = local_seconds.div_euclid(86_400);
+    // 1970-01-01 was three days after a Monday.
+    let week = (day + 3).div_euclid(7);
+    let date = zone.to_datetime(time);
+    let year = i64::from(date.year());
+    Some([place, hour, day, week, year * 12 + i64::from(date.month()), year])
+}
+
+/// The periods that each rule has filled.
+#[derive(Default)]
+struct Tally([BTreeSet<i64>; 6]);
+
+impl Tally {
+    /// Whether any rule has room for the next older candidate.
+    fn admit(&mut self, keep: &Keep, periods: Periods, counts: bool) -> bool {
+        let mut stays = false;
+        for ((filled, (_, count)), period) in self.0.iter_mut().zip(keep.rules()).zip(periods) {
+            if filled.len() < count as usize && !filled.contains(&period) {
+                stays = true;
+                filled.extend(counts.then_some(period));
+            }
+        }
+        stays
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn rules([last, hourly, daily, weekly, monthly, yearly]: [u32; 6], zone: &str) -> Retention {
+        Retention::new(&Keep { last, hourly, daily, weekly, monthly, yearly }, zone)
+    }
+
+    /// The places of those `times` that stay.
+    fn kept(counts: [u32; 6], zone: &str, times: &[&str]) -> Vec<usize> {
+        let unix_ms = |text: &&str| text.parse::<Timestamp>().unwrap().as_millisecond();
+        let times: Vec<u64> = times.iter().map(unix_ms).map(i64::unsigned_abs).collect();
+        let expired = rules(counts, zone).expired(&times);
+        (0..times.len()).filter(|place| !expired[*place]).collect()
+    }
+
+    #[test]
+    fn periods_begin_in_the_zone_of_the_policy() {
+        // 2024 began on a Monday; in Tokyo at 15:00 UTC.
+        let times = ["2024-01-01T00:00Z", "2023-12-31T15:00Z", "2023-12-31T14:59Z"];
+        for rule in 2..6 {
+            let mut counts = [0; 6];
+            counts[rule] = 2;
+            assert_eq!(kept(counts, "", &times), [0, 1]);
+            assert_eq!(kept(counts, "Asia/Tokyo", &times), [0, 2]);
+            assert_eq!(kept(counts, "America/Lima", &times), [0]);
+            assert_eq!(kept(counts, "Nowhere/Known", &times), [0, 1, 2]);
+        }
+        assert_eq!(kept([0; 6], "", &times), [0, 1, 2]);
+    }
+
+    #[test]
+    fn each_rule_keeps_the_newest_of_its_periods() {
+        let times = [
+            "2026-03-11T10:30Z",
+            "2026-03-11T10:00Z",
+            "2026-03-11T09:00Z",
+            "2026-03-09T00:00Z",
+            "2026-03-08T23:00Z",
+            "2026-01-31T12:00Z",
+            "2025-03-11T10:30Z",
+        ];
+        for rule in 0..6 {
+            let mut counts = [0; 6];
+            counts[rule] = 2;
+            assert_eq!(kept(counts, "", &times), [0, rule + 1]);
+        }
+    }
+
+    #[test]
+    fn the_hour_that_comes_twice_is_two_hours() {
+        let times = ["2026-10-25T02:30+01", "2026-10-25T02:30+02", "2026-10-25T02:10+02"];
+        assert_eq!(kept([0, 9, 0, 0, 0, 0], "Europe/Berlin", &times), [0, 1]);
+    }
+
+    #[test]
+    fn incomplete_groups_neither_displace_a_whole_one_nor_pile_up() {
+        let groups = [None, None, Some(false), Some(true), Some(true)];
+        let all = groups.map(|group_counts| Candidate { unix_ms: 0, counts: true, group_counts });
+        assert_eq!(rules([1, 0, 0, 0, 0, 0], "").judge(&all), [false, true, false, false, true]);
+    }
+
+    proptest! {
+        #[test]
+        fn the_invariants_hold(
+            hours in proptest::collection::btree_set(0u64..20_000, 1..60),
+            counts in proptest::array::uniform6(0u32..4),
+            pick in 0usize..60,
+        ) {
+            let retention = rules(counts, "Australia/Lord_Howe");
+            let candidate =
+                |hour| Candidate { unix_ms: hour * 3_600_000, counts: true, group_counts: None };
+            let mut all: Vec<_> = hours.into_iter().rev().map(candidate).collect();
+            let mut expired = retention.judge(&all);
+            prop_assert!(!expired[0]);
+            let is_milder = |other: &[bool]| other.iter().zip(&expired).all(|(o, e)| o <= e);
+            let mut more = counts;
+            more[pick % 6] *= 2;
+            prop_assert!(is_milder(&rules(more, &retention.zone).judge(&all)));
+            let place = pick % all.len();
+            all[place].counts = false;
+            prop_assert!(is_milder(&retention.judge(&all)));
+            if expired.remove(place) {
+                all.remove(place);
+                prop_assert_eq!(retention.judge(&all), expired);
+            }
+        }
+    }
+}

@@ -1,0 +1,478 @@
+//! Compares the chosen backups with the target cluster, and lists what is left to do. Planning
+//! changes nothing, so a resumed restore simply plans again.
+//!
+//! Invariant: a parent has a lower volume id than its clones. So there are no cycles, and one pass
+//! from the highest id down finds all parents.
+
+use super::choice::{Choice, Chosen, folders_of};
+use super::inventory::Inventory;
+use super::note::{SiteNote, SiteObstacle};
+use super::settings::{SnapshotSettings, TenantSettings, VolumeSettings};
+use super::space::{Estimate, changed_bytes, room_bytes};
+use super::survey::Survey;
+use crate::error::Result;
+use crate::index::{BackupId, BackupReason, Index};
+use crate::layout::BackupKey;
+use ogee_common::name::{is_staging, staging_path};
+use ogee_common::owner::DiskId;
+use ogee_proto::access::top_folder;
+use ogee_proto::mds as m;
+use serde::Serialize;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+/// The cluster into which a site is restored.
+#[derive(Debug, Default)]
+pub(super) struct Target {
+    pub has: Inventory,
+    pub pools: Vec<m::Pool>,
+    pub chunkservers: Vec<m::Chunkserver>,
+    /// For the volumes whose own pool is missing.
+    pub spare_pool: Option<String>,
+}
+
+/// A plan, as the user sees it.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct SiteOutline {
+    /// The time of the site record, in milliseconds since 1970.
+    pub record_unix_ms: Option<u64>,
+    /// The volumes to restore, by path.
+    pub volumes: Vec<PlannedVolume>,
+    /// Volumes that are in the cluster already.
+    pub present: usize,
+    /// Deleted volumes that have backups, and do not come back.
+    pub deleted: usize,
+    /// The site's tenants.
+    pub tenants: usize,
+    /// The site's policies.
+    pub policies: usize,
+    /// By the pool's name.
+    pub pools: BTreeMap<String, PoolDemand>,
+    /// The gravest come first.
+    pub notes: BTreeSet<SiteNote>,
+    /// While there is one, the plan must not run.
+    pub obstacles: BTreeSet<SiteObstacle>,
+}
+
+/// A volume that a plan restores.
+#[derive(Debug, Clone, Serialize)]
+pub struct PlannedVolume {
+    /// Its name.
+    pub path: String,
+    /// The volume that was backed up.
+    pub disk: DiskId,
+    /// Its content.
+    pub backup: BackupId,
+    /// When it had that content, in milliseconds since 1970.
+    pub snapshot_unix_ms: u64,
+    /// For a clone, the backup of its parent.
+    pub parent: Option<BackupId>,
+    /// Its share of [`PoolDemand::needed_bytes`].
+    pub needed_bytes: u64,
+}
+
+/// Bytes of data, before replication.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct PoolDemand {
+    /// What the restore writes; an estimate that is rather too high.
+    pub needed_bytes: u64,
+    /// What the pool takes.
+    pub room_bytes: u64,
+}
+
+/// What is left to do to restore a site.
+#[derive(Debug, Default)]
+pub struct SitePlan {
+    /// What the user sees of it.
+    pub outline: SiteOutline,
+    /// By the volume's old id.
+    pub(super) work: BTreeMap<u64, VolumeWork>,
+    /// The old and the new ids of the volumes that are back.
+    pub(super) present: BTreeMap<u64, u64>,
+    /// The snapshots that earlier runs have restored.
+    pub(super) snapshots: HashMap<BackupId, m::Snapshot>,
+    pub(super) tenants: BTreeMap<String, TenantSettings>,
+    /// Staging volumes of backups that are no longer wanted.
+    pub(super) litter: Vec<String>,
+}
+
+/// One volume to build: first its snapshots, each on the one before, and then its head.
+#[derive(Debug)]
+pub(super) struct VolumeWork {
+    pub path: String,
+    pub settings: VolumeSettings,
+    /// What its first content is a clone of.
+    pub parent: Option<Arc<Index>>,
+    /// Oldest first.
+    pub snapshots: Vec<PlannedSnapshot>,
+    /// `None`: it only carries its snapshots, and is deleted in the end.
+    pub head: Option<Arc<Index>>,
+}
+
+#[derive(Debug)]
+pub(super) struct PlannedSnapshot {
+    pub backup: Arc<Index>,
+    /// `None`: it is deleted once its clones exist.
+    pub visible: Option<SnapshotSettings>,
+}
+
+impl VolumeWork {
+    /// Oldest first, and never none.
+    pub(super) fn contents(&self) -> impl Iterator<Item = &Arc<Index>> {
+        self.snapshots.iter().map(|snapshot| &snapshot.backup).chain(&self.head)
+    }
+
+    pub(super) fn first(&self) -> &Arc<Index> {
+        self.contents().next().expect("work has a content")
+    }
+
+    /// What the content at this position is restored on. That is mostly the one before. Every 8th
+    /// and 64th reaches back as far, because the depth of a chain is limited.
+    pub(super) fn below(&self, position: usize) -> Option<&Index> {
+        if position == 0 {
+            return self.parent.as_deref();
+        }
+        let stride = 1 << (position.trailing_zeros() / 3 * 3);
+        Some(&self.snapshots[position - stride].backup)
+    }
+
+    /// The name under which a volume with snapshots is built.
+    pub(super) fn template_path(&self) -> String {
+        staging_path(&self.path, Some(&template_tag(self.first().disk)))
+    }
+}
+
+/// Longer than a backup's id, which is the tag of all other staging volumes.
+pub(super) fn template_tag(disk: DiskId) -> String {
+    format!("{:016x}{:x}", disk.cluster, disk.volume.0)
+}
+
+/// The tag in the name of a staging volume.
+pub(super) fn tag_of(path: &str) -> Option<&str> {
+    path.rsplit('-').next().filter(|_| is_staging(path))
+}
+
+/// Which of the site's volumes this one is. A copy that the site itself had restored is a volume
+/// of its own, so the nearest origin counts.
+fn former_id(volume: &m::Volume, cluster: u64, choice: &Choice) -> Option<u64> {
+    let origins = volume.origin.iter().flat_map(m::Origin::disks);
+    let disks = std::iter::once(volume.native_disk()).chain(origins);
+    let mut ids = disks.filter(|disk| disk.cluster == cluster).map(|disk| disk.volume.0);
+    ids.find(|id| choice.volumes.contains_key(id) || choice.missing.contains_key(id))
+}
+
+impl SitePlan {
+    pub(super) async fn make(survey: &Survey, target: &Target) -> Result<Self> {
+        let mut choice = Choice::make(survey).await?;
+        let present = present(survey, &target.has, &choice);
+        let backup = |volume: &m::Volume| BackupId(volume.origin.as_ref().map_or(0, |o| o.backup));
+        let restored = present.iter().map(|(id, volume)| (*id, backup(volume))).collect();
+        choice.align(survey, &restored).await?;
+        let mut planner = Planner { survey, target, choice, present, plan: Self::default() };
+        planner.find_snapshots();
+        planner.find_work().await?;
+        planner.find_tenants();
+        planner.check_names();
+        let begun = planner.find_begun();
+        let mut obstacles = planner.check_space(&begun, Estimate::UpperBound).await?;
+        if obstacles.iter().any(|why| matches!(why, SiteObstacle::NoRoom { .. })) {
+            obstacles = planner.check_space(&begun, Estimate::Sampled).await?;
+        }
+        planner.plan.outline.obstacles.extend(obstacles);
+        planner.sum_up();
+        Ok(planner.plan)
+    }
+
+    /// The sizes of all contents to restore, which is what progress counts.
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.work.values().flat_map(VolumeWork::contents).map(|backup| backup.size_bytes).sum()
+    }
+}
+
+/// The site's volumes that the cluster has, by their old ids.
+fn present<'a>(
+    survey: &Survey,
+    has: &'a Inventory,
+    choice: &Choice,
+) -> BTreeMap<u64, &'a m::Volume> {
+    let mut present = BTreeMap::new();
+    for volume in has.named().filter(|volume| !is_staging(&volume.path)) {
+        if let Some(id) = former_id(volume, survey.cluster, choice) {
+            let has_its_name = choice.volumes.get(&id).is_some_and(|was| was.path == volume.path);
+            if has_its_name || !present.contains_key(&id) {
+                present.insert(id, volume);
+            }
+        }
+    }
+    present
+}
+
+struct Planner<'a> {
+    survey: &'a Survey,
+    target: &'a Target,
+    choice: Choice,
+    present: BTreeMap<u64, &'a m::Volume>,
+    plan: SitePlan,
+}
+
+/// Backups of one volume's snapshots, oldest first.
+type SnapshotBackups = BTreeMap<BackupKey, Arc<Index>>;
+
+impl Planner<'_> {
+    fn note(&mut self, note: SiteNote) {
+        self.plan.outline.notes.insert(note);
+    }
+
+    fn find_snapshots(&mut self) {
+        for snapshot in self.target.has.snapshots.values().flatten() {
+            if let Some(origin) = &snapshot.origin {
+                self.plan.snapshots.insert(BackupId(origin.backup), snapshot.clone());
+            }
+        }
+    }
+
+    async fn find_work(&mut self) -> Result<()> {
+        let mut parents = BTreeMap::<u64, SnapshotBackups>::new();
+        for id in self.survey.backups.keys().rev() {
+            let needed = parents.remove(id).unwrap_or_default();
+            let Some(mut work) = self.work_for(*id, needed).await? else { continue };
+            work.parent = self.parent_of(work.first()).await?;
+            if let Some(parent) = &work.parent {
+                let needed = parents.entry(parent.disk.volume.0).or_default();
+                needed.insert(parent.key(), parent.clone());
+            } else if work.first().parent.is_some() {
+                self.note(SiteNote::FullCopy { path: work.path.clone() });
+            }
+            if !self.target.pools.iter().any(|pool| pool.name == work.settings.pool)
+                && let Some(spare) = &self.target.spare_pool
+            {
+                work.settings.pool.clone_from(spare);
+            }
+            self.plan.work.insert(*id, work);
+        }
+        Ok(())
+    }
+
+    /// The best backup of a clone's parent snapshot. All its clones get the same one.
+    async fn parent_of(&self, clone: &Index) -> Result<Option<Arc<Index>>> {
+        let named = clone.parent.and_then(|id| self.survey.keys.get(&id));
+        let Some(named) = named.filter(|key| key.disk < clone.disk) else { return Ok(None) };
+        let is_same = |key: &BackupKey| key.snapshot_unix_ms == named.snapshot_unix_ms;
+        self.survey.good(named.disk.volume.0, is_same).await
+    }
+
+    async fn work_for(
+        &mut self,
+        id: u64,
+        mut needed: SnapshotBackups,
+    ) -> Result<Option<VolumeWork>> {
+        let is_present = self.present.contains_key(&id);
+        let chosen = self.choice.volumes.get(&id).filter(|_| !is_present).cloned();
+        if !is_present {
+            self.add_templates(id, chosen.as_ref(), &mut needed).await?;
+        }
+        let (path, settings, head) = match chosen {
+            Some(Chosen { path, settings, backup, .. }) => (path, settings, Some(backup)),
+            None => {
+                if needed.keys().all(|key| self.plan.snapshots.contains_key(&key.id)) {
+                    needed.clear();
+                }
+                let Some(last) = needed.values().next_back() else { return Ok(None) };
+                let recorded = self.survey.recorded.get(&id);
+                let settings = recorded.map_or(&last.settings, |volume| &volume.settings).clone();
+                let folder = settings.tenant.as_ref().map(|tenant| format!("{}/", tenant.name));
+                (format!("{}parent-{}", folder.unwrap_or_default(), last.disk), settings, None)
+            }
+        };
+        let mut names = BTreeSet::new();
+        let mut snapshots = vec![];
+        for backup in needed.into_values().rev() {
+            let visible =
+                self.visible(&backup).filter(|s| !is_present && names.insert(s.name.clone()));
+            snapshots.insert(0, PlannedSnapshot { backup, visible });
+        }
+        Ok(Some(VolumeWork { path, settings, parent: None, snapshots, head }))
+    }
+
+    /// Adds snapshots that come back even without clones: shared ones, and those that somebody has
+    /// backed up and that equal the head.
+    async fn add_templates(
+        &mut self,
+        id: u64,
+        chosen: Option<&Chosen>,
+        needed: &mut SnapshotBackups,
+    ) -> Result<()> {
+        let survey = self.survey;
+        let recorded = survey.recorded.get(&id);
+        let of_head = chosen.and_then(|chosen| self.visible(&chosen.backup));
+        for snapshot in recorded.iter().flat_map(|v| &v.settings.snapshots).chain(&of_head) {
+            let is_wanted = |key: &BackupKey| key.snapshot_unix_ms == snapshot.unix_ms;
+            let is_free = |backup: &Index| {
+                !matches!(backup.reason, BackupReason::Policy(_))
+                    && chosen.is_some_and(|chosen| chosen.backup.root == backup.root)
+            };
+            match (survey.good(id, is_wanted).await?, chosen) {
+                (Some(backup), _) if snapshot.is_shared || is_free(&backup) => {
+                    needed.insert(backup.key(), backup);
+                }
+                (None, Some(Chosen { path, .. })) if snapshot.is_shared => {
+                    let snapshot = snapshot.name.clone();
+                    self.note(SiteNote::NoSnapshotBackup { path: path.clone(), snapshot });
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// A backup's snapshot, unless that was hidden or deleted.
+    fn visible(&self, backup: &Index) -> Option<SnapshotSettings> {
+        let settings = if backup.snapshot_unix_ms < self.survey.record.taken_unix_ms {
+            &self.survey.recorded.get(&backup.disk.volume.0)?.settings
+        } else {
+            &backup.settings
+        };
+        let mut all = settings.snapshots.iter();
+        all.find(|snapshot| (snapshot.layer, snapshot.seq) == (backup.layer, backup.seq)).cloned()
+    }
+
+    /// The record knows best, because a backup's maker may not have seen the quota.
+    fn find_tenants(&mut self) {
+        let mut volumes: Vec<_> = self.choice.volumes.values().collect();
+        volumes.sort_by_key(|volume| Reverse(volume.seen_unix_ms));
+        let settings = volumes.into_iter().map(|volume| &volume.settings);
+        let settings = settings.chain(self.plan.work.values().map(|work| &work.settings));
+        for tenant in self.survey.record.tenants.iter().chain(settings.flat_map(|s| &s.tenant)) {
+            self.plan.tenants.entry(tenant.name.clone()).or_insert_with(|| tenant.clone());
+        }
+    }
+
+    fn check_names(&mut self) {
+        let SitePlan { work, tenants, outline, .. } = &mut self.plan;
+        let has = &self.target.has;
+        let volumes: BTreeSet<&str> = has.named().map(|volume| volume.path.as_str()).collect();
+        for VolumeWork { path, .. } in work.values().filter(|work| work.head.is_some()) {
+            let volume = folders_of(path).chain([path.as_str()]).find(|at| volumes.contains(at));
+            let taken = volume.map(str::to_owned).or_else(|| has.folders.get(path).cloned());
+            outline.obstacles.extend(taken.map(|path| SiteObstacle::NameTaken { path }));
+        }
+        for volume in has.named().filter(|volume| volume.tenant.is_empty()) {
+            let was_there = |folder: &str| {
+                let id = former_id(volume, self.survey.cluster, &self.choice);
+                let was = id.and_then(|id| self.choice.volumes.get(&id));
+                was.is_some_and(|was| top_folder(&was.path) == Some(folder))
+            };
+            if let Some(tenant) = top_folder(&volume.path)
+                && tenants.contains_key(tenant)
+                && !was_there(tenant)
+            {
+                let path = volume.path.clone();
+                let tenant = tenant.to_owned();
+                outline.obstacles.insert(SiteObstacle::InTenantFolder { path, tenant });
+            }
+        }
+    }
+
+    /// The backups that an earlier run has begun to restore. Those that are unwanted are litter.
+    fn find_begun(&mut self) -> BTreeSet<BackupId> {
+        let SitePlan { work, snapshots, litter, .. } = &mut self.plan;
+        let staged = |volume: &m::Volume| tag_of(&volume.path)?.parse::<BackupId>().ok();
+        let wanted: BTreeSet<_> =
+            work.values().flat_map(VolumeWork::contents).map(|b| b.id).collect();
+        let mut begun: BTreeSet<BackupId> = snapshots.keys().copied().collect();
+        for volume in self.target.has.named() {
+            match staged(volume) {
+                Some(id) if wanted.contains(&id) => drop(begun.insert(id)),
+                Some(id) if self.survey.keys.contains_key(&id) => litter.push(volume.path.clone()),
+                _ => {}
+            }
+        }
+        begun
+    }
+
+    /// What is `begun` counts as done, so that a restore which fitted can be resumed.
+    async fn check_space(
+        &mut self,
+        begun: &BTreeSet<BackupId>,
+        estimate: Estimate,
+    ) -> Result<Vec<SiteObstacle>> {
+        let SitePlan { work, outline, .. } = &mut self.plan;
+        outline.pools.clear();
+        outline.volumes.clear();
+        for work in work.values() {
+            let needed_bytes = needed_bytes(self.survey, work, begun, estimate).await?;
+            let pool = outline.pools.entry(work.settings.pool.clone()).or_default();
+            pool.needed_bytes += needed_bytes;
+            outline.volumes.extend(work.head.as_ref().map(|head| PlannedVolume {
+                path: work.path.clone(),
+                disk: head.disk,
+                backup: head.id,
+                snapshot_unix_ms: head.snapshot_unix_ms,
+                parent: work.parent.as_ref().map(|parent| parent.id),
+                needed_bytes,
+            }));
+        }
+        let mut obstacles = vec![];
+        for (name, demand) in &mut outline.pools {
+            let pool = name.clone();
+            let Some(found) = self.target.pools.iter().find(|found| found.name == pool) else {
+                obstacles.push(SiteObstacle::NoPool { pool });
+                continue;
+            };
+            demand.room_bytes = room_bytes(found, &self.target.chunkservers);
+            let PoolDemand { needed_bytes, room_bytes } = *demand;
+            if needed_bytes > room_bytes {
+                obstacles.push(SiteObstacle::NoRoom { pool, needed_bytes, room_bytes });
+            }
+        }
+        Ok(obstacles)
+    }
+
+    fn sum_up(&mut self) {
+        let Survey { record, damaged_records, .. } = self.survey;
+        let outline = &mut self.plan.outline;
+        outline.volumes.sort_by(|a, b| a.path.cmp(&b.path));
+        outline.record_unix_ms = Some(record.taken_unix_ms).filter(|ms| *ms != 0);
+        outline.deleted = self.choice.deleted;
+        outline.tenants = self.plan.tenants.len();
+        outline.policies = record.policies.len();
+        let notes = &mut outline.notes;
+        notes.extend(self.choice.notes.drain(..));
+        notes.extend(outline.record_unix_ms.is_none().then_some(SiteNote::NoRecord));
+        notes.extend((*damaged_records > 0).then_some(SiteNote::RecordDamaged));
+        let paused = record.policies.iter().filter(|policy| policy.spec.paused);
+        notes.extend(paused.map(|policy| SiteNote::WasPaused { policy: policy.spec.name.clone() }));
+        let missing = self.choice.missing.iter().filter(|(id, _)| !self.present.contains_key(id));
+        notes.extend(missing.map(|(_, note)| note.clone()));
+        for (id, Chosen { path: was, .. }) in &self.choice.volumes {
+            let Some(m::Volume { path, .. }) = self.present.get(id) else { continue };
+            outline.present += 1;
+            if path != was {
+                notes.insert(SiteNote::PresentAs { was: was.clone(), path: path.clone() });
+            }
+        }
+        self.plan.present = self.present.iter().map(|(old, volume)| (*old, volume.id)).collect();
+    }
+}
+
+async fn needed_bytes(
+    survey: &Survey,
+    work: &VolumeWork,
+    begun: &BTreeSet<BackupId>,
+    estimate: Estimate,
+) -> Result<u64> {
+    let mut bytes = 0;
+    for (position, backup) in work.contents().enumerate() {
+        let more = match work.below(position).filter(|below| below.size_bytes <= backup.size_bytes)
+        {
+            _ if begun.contains(&backup.id) => 0,
+            None => backup.page_bytes,
+            Some(below) if below.disk != backup.disk => backup.own_bytes,
+            Some(below) => changed_bytes(&survey.repo, below, backup, estimate).await?,
+        };
+        // An index is untrusted input.
+        bytes += more.min(backup.size_bytes);
+    }
+    Ok(bytes)
+}

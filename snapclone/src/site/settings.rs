@@ -1,0 +1,111 @@
+//! What a volume has besides its content. Indexes and site records store these types as JSON.
+
+use crate::origin::DiskHistory;
+use ogee_client::{MdsCallError, MdsClient};
+use ogee_common::name::{Labels, id_text, is_temporary_snapshot, parse_id};
+use ogee_common::owner::Owner;
+use ogee_common::qos::VolumeLimits;
+use ogee_proto::{mds as m, volume_limits};
+use serde::{Deserialize, Serialize};
+
+/// What a restore of the site gives a volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeSettings {
+    pub(crate) pool: String,
+    pub(crate) labels: Labels,
+    pub(crate) limits: Option<VolumeLimits>,
+    pub(crate) owner: Option<Owner>,
+    /// Also `group:NAME`.
+    pub(crate) hosts: Vec<String>,
+    pub(crate) trash_hours: Option<u32>,
+    pub(crate) tenant: Option<TenantSettings>,
+    /// In an index, its own snapshot if that is visible. In a record, the volume's templates.
+    pub(crate) snapshots: Vec<SnapshotSettings>,
+    /// In an index, its own snapshot, even if that is hidden. 0 in a record.
+    pub(crate) snapshot_id: u64,
+    /// Only its snapshots are left.
+    pub(crate) is_deleted: bool,
+    #[serde(default, skip_serializing_if = "DiskHistory::is_empty")]
+    pub(crate) history: DiskHistory,
+}
+
+/// A tenant and its quota. `None`: no limit.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TenantSettings {
+    pub name: String,
+    pub bytes: Option<u64>,
+    pub volumes: Option<u64>,
+    pub snapshots: Option<u64>,
+}
+
+/// A visible snapshot. Its backups have the same `layer` and `seq`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotSettings {
+    pub id: u64,
+    pub name: String,
+    pub unix_ms: u64,
+    pub layer: u64,
+    pub seq: u64,
+    pub labels: Labels,
+    pub is_shared: bool,
+    #[serde(default, skip_serializing_if = "DiskHistory::is_empty")]
+    pub history: DiskHistory,
+}
+
+impl VolumeSettings {
+    /// Asks the MDS for the settings that belong in the backup of a snapshot. Both numbers are ids.
+    /// The volume may be deleted, and the snapshot hidden.
+    pub async fn ask(mds: &MdsClient, volume: u64, snapshot: u64) -> Result<Self, MdsCallError> {
+        let listed = mds.list_snapshots(m::ListSnapshotsRequest { path: id_text(volume) }).await?;
+        let own = listed
+            .snapshots
+            .into_iter()
+            .filter(|listed| listed.id == snapshot && !is_temporary_snapshot(&listed.name));
+        let snapshots = own.map(Into::into).collect();
+        let volume =
+            mds.find_volume(m::FindVolumeRequest { volume, even_if_deleted: true }).await?;
+        let tenants =
+            if volume.tenant.is_empty() { vec![] } else { mds.list_tenants().await?.tenants };
+        Ok(Self { snapshot_id: snapshot, ..Self::new(&volume, &tenants, snapshots) })
+    }
+
+    /// `tenants` are those that the caller may see.
+    pub(super) fn new(
+        volume: &m::Volume,
+        tenants: &[m::Tenant],
+        snapshots: Vec<SnapshotSettings>,
+    ) -> Self {
+        let tenant = || match tenants.iter().find(|tenant| tenant.name == volume.tenant) {
+            Some(tenant) => tenant.into(),
+            None => TenantSettings { name: volume.tenant.clone(), ..TenantSettings::default() },
+        };
+        Self {
+            pool: volume.pool_name.clone(),
+            labels: volume.labels.clone(),
+            limits: Some(volume_limits(volume.limits.as_ref())).filter(|all| !all.is_none()),
+            owner: volume.owner.as_ref().and_then(m::Owner::parsed).filter(Owner::is_lasting),
+            hosts: volume.hosts.clone(),
+            trash_hours: volume.trash_hours,
+            tenant: (!volume.tenant.is_empty()).then(tenant),
+            snapshots,
+            snapshot_id: 0,
+            history: DiskHistory::new(volume.origin.as_ref(), &volume.adopted_disk),
+            is_deleted: parse_id(&volume.path).is_some(),
+        }
+    }
+}
+
+impl From<&m::Tenant> for TenantSettings {
+    fn from(tenant: &m::Tenant) -> Self {
+        let m::Quota { bytes, volumes, snapshots } = tenant.quota.unwrap_or_default();
+        Self { name: tenant.name.clone(), bytes, volumes, snapshots }
+    }
+}
+
+impl From<m::Snapshot> for SnapshotSettings {
+    fn from(snapshot: m::Snapshot) -> Self {
+        let history = DiskHistory::new(snapshot.origin.as_ref(), &snapshot.adopted_disk);
+        let m::Snapshot { id, name, layer, seq, labels, shared, created_unix_ms, .. } = snapshot;
+        Self { id, name, unix_ms: created_unix_ms, layer, seq, labels, is_shared: shared, history }
+    }
+}

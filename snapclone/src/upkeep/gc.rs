@@ -1,0 +1,412 @@
+//! Garbage collection: deletes what removed backups and dead runs have left.
+//!
+//! It may run concurrently with backups and other collections, and may crash or pause at any point;
+//! `docs/internals/formats/backup.md` explains why. Invariants: a backup keeps its blocks while any
+//! version of its index exists. No block is deleted unless all backups were readable. The steps in
+//! [`Upkeep::collect`] keep their order. If a listed object disappears and no other object explains
+//! why, the collection distrusts the storage and stops.
+
+use super::history::History;
+use super::survey::{LeafRef, SlotContent, Survey, leaves_of};
+use super::verdict::{GRACE_SECONDS, UpkeepRules, is_older};
+use super::{PARALLEL, Upkeep};
+use crate::error::{RepoError, RepoErrorKind, Result, if_found};
+use crate::index::{BackupId, encode_index};
+use crate::layout::{
+    BLOCKS, BackupKey, BlockRef, CATALOG, DAMAGED, DELETION_PROBE, HEARTBEATS, INDEXES, PINS,
+    PROFILES, REMOVED, RUNS, index_key, parse_heartbeat,
+};
+use crate::repository::Repository;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+
+/// The result of [`Upkeep::collect`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct GcReport {
+    /// Runs abandoned.
+    pub runs_given_up: u64,
+    /// Removed backups of which nothing is left.
+    #[serde(rename = "backups_deleted")]
+    pub backups: u64,
+    /// Removed backups that stay for now: for a lock, the grace period, or a user.
+    pub backups_waiting: u64,
+    /// Removed backups that stay, because a thief could have removed them.
+    pub distrusted: Vec<BackupId>,
+    /// Blocks deleted.
+    #[serde(rename = "blocks_deleted")]
+    pub blocks: u64,
+    /// Their size in the storage.
+    pub freed_bytes: u64,
+    /// Blocks that are needed.
+    #[serde(rename = "blocks_kept")]
+    pub kept_blocks: u64,
+    /// Blocks that only their locks keep.
+    pub blocks_locked: u64,
+    /// Temporary files deleted.
+    #[serde(rename = "temporary_deleted")]
+    pub temporary: u64,
+}
+
+/// [`Upkeep::collect`] with the default rules.
+pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcReport> {
+    let rules = UpkeepRules::new(Duration::from_secs(GRACE_SECONDS));
+    Upkeep::new(repo, rules).collect(abandon_after).await
+}
+
+/// The state of one collection.
+struct Collection<'a> {
+    upkeep: &'a Upkeep<'a>,
+    survey: Survey,
+    /// The copies of indexes, under `removed/`.
+    copies: HashMap<BackupId, History>,
+    /// Removed backups whose data may go when their index has.
+    released: BTreeSet<BackupId>,
+    /// Backups whose index was gone before step 4, and that nobody is known to use.
+    dead: HashSet<BackupId>,
+    /// Runs that had blocks before step 4, and that no open run is known to protect.
+    closed: HashSet<u64>,
+    report: Mutex<GcReport>,
+}
+
+impl Upkeep<'_> {
+    /// Collects garbage. Abandons runs without a heartbeat for `abandon_after`; if such a run is
+    /// still alive, it fails when it publishes.
+    ///
+    /// # Errors
+    /// The repository fails, the keys may not delete, or a backup is damaged. Live backups are
+    /// untouched, and a retry is safe.
+    pub fn collect(&self, abandon_after: Duration) -> BoxFuture<'_, Result<GcReport>> {
+        Box::pin(async move {
+            self.repo.backend.is_fit().await?;
+            self.check_may_purge().await?;
+            // 1. Find the backups whose index is gone, before looking for their users.
+            let copies = self.copies().await?;
+            let mut collection = Collection {
+                upkeep: self,
+                survey: self.survey().await?,
+                released: BTreeSet::new(),
+                dead: copies.keys().copied().collect(),
+                copies,
+                closed: HashSet::new(),
+                report: Mutex::default(),
+            };
+            collection.purge_released_indexes().await?;
+            // 2. Abandon dead runs, so that they can never publish.
+            collection.give_up(abandon_after).await?;
+            // 3. List blocks before open runs, so that none belongs to a run that starts later.
+            collection.closed = self.runs_with_blocks().await?;
+            // 4. Spare what open runs and lazy volumes use. Here and in the next step, what a
+            //    listing misses would count as garbage, so each is made twice.
+            for _ in 0..2 {
+                collection.spare_what_is_used().await?;
+            }
+            // 5. List indexes after runs, and copies after indexes: a backup moves in that order.
+            for _ in 0..2 {
+                self.add_new_slots(&mut collection.survey).await?;
+                collection.copies.extend(self.copies().await?);
+            }
+            self.check_listable(&[INDEXES, RUNS, PINS, REMOVED]).await?;
+            let live = collection.live_blocks().await?;
+            // 6. Delete.
+            self.walk(BLOCKS, |block| collection.sweep_block(block, &live)).await?;
+            collection.mend_catalog().await?;
+            Box::pin(collection.sweep_small_objects()).await?;
+            let temporary = self.repo.backend.sweep(abandon_after).await?;
+            Ok(GcReport { temporary, ..collection.report.into_inner() })
+        })
+    }
+
+    /// Fails with [`RepoErrorKind::Denied`] unless the keys may delete objects for good.
+    pub(crate) async fn check_may_purge(&self) -> Result<()> {
+        self.repo.backend.delete(DELETION_PROBE).await?;
+        self.sweep(DELETION_PROBE, &|_| true).await
+    }
+
+    async fn copies(&self) -> Result<HashMap<BackupId, History>> {
+        let by_id = |copy: History| Some((copy.id_below(REMOVED)?, copy));
+        Ok(self.histories(REMOVED).await?.into_iter().filter_map(by_id).collect())
+    }
+
+    async fn runs_with_blocks(&self) -> Result<HashSet<u64>> {
+        let runs = Mutex::new(HashSet::new());
+        let visit = |block: History| {
+            runs.lock().extend(BlockRef::parse(block.key()).map(|block| block.run));
+            async { Ok(()) }
+        };
+        self.walk(BLOCKS, visit).await?;
+        Ok(runs.into_inner())
+    }
+}
+
+impl Collection<'_> {
+    /// In a versioned bucket, deletes the indexes whose removal is credible, as locks allow.
+    async fn purge_released_indexes(&mut self) -> Result<()> {
+        let verdict = self.upkeep.verdict(&self.survey, &[]).await?;
+        let report = self.report.get_mut();
+        report.distrusted.extend(verdict.distrusted);
+        self.released = verdict.released;
+        for (id, slot) in &self.survey.slots {
+            let newest = slot.history.newest();
+            if matches!(slot.content, SlotContent::Unreadable(_)) && newest.is_delete_marker {
+                if self.upkeep.rules.trusts(*id, newest.stored_unix_ms, self.survey.now_unix_ms) {
+                    self.released.insert(*id);
+                } else {
+                    report.distrusted.push(*id);
+                }
+            }
+        }
+        let purges = stream::iter(self.released.clone()).map(|id| self.purge_index(id));
+        let purged: Vec<_> = purges.buffer_unordered(PARALLEL).try_collect().await?;
+        for id in purged.into_iter().flatten() {
+            self.survey.slots.remove(&id);
+            self.dead.insert(id);
+        }
+        self.dead.retain(|id| !self.survey.has_index(*id));
+        let waiting =
+            verdict.waiting.union(&self.released).filter_map(|id| self.survey.backup(*id));
+        self.report.get_mut().backups_waiting =
+            waiting.filter(|backup| backup.facts.is_removed()).count() as u64;
+        Ok(())
+    }
+
+    /// Returns `id` if its index is gone.
+    async fn purge_index(&self, id: BackupId) -> Result<Option<BackupId>> {
+        let upkeep = self.upkeep;
+        (upkeep.progress)();
+        let mut index = None;
+        if let Some(backup) = self.survey.backup(id) {
+            index = if_found(upkeep.read_index(id, &backup.version).await)?.flatten();
+            upkeep.sweep(&backup.facts.key.record(), &|_| true).await?;
+        }
+        upkeep.repo.copy_index(id, index.as_ref()).await?;
+        Ok(upkeep.purge(&self.survey.slots[&id].history).await?.then_some(id))
+    }
+
+    /// Stops runs from publishing that are silent, or whose record is damaged.
+    async fn give_up(&mut self, abandon_after: Duration) -> Result<()> {
+        let Repository { backend, codec, .. } = self.upkeep.repo;
+        let now_unix_ms = self.survey.now_unix_ms;
+        let is_recent = |unix_ms| !is_older(unix_ms, abandon_after, now_unix_ms);
+        let mut alive = HashSet::new();
+        for heartbeat in self.upkeep.histories(HEARTBEATS).await? {
+            if is_recent(heartbeat.newest().stored_unix_ms) {
+                alive.extend(parse_heartbeat(heartbeat.key()));
+            }
+        }
+        let mut has_ended_any = false;
+        for run in self.upkeep.open_runs(&mut self.survey).await? {
+            if run.record.is_some() && (is_recent(run.began_unix_ms) || alive.contains(&run.id)) {
+                continue;
+            }
+            let key = index_key(run.id);
+            // If the key exists, the run has just published or was already abandoned.
+            let is_given_up = backend.create(&key, encode_index(codec, &key, None)).await?;
+            self.report.get_mut().runs_given_up += u64::from(is_given_up);
+            has_ended_any = true;
+        }
+        backend.settle().await?;
+        if has_ended_any {
+            self.upkeep.add_new_slots(&mut self.survey).await?;
+        }
+        Ok(())
+    }
+
+    async fn spare_what_is_used(&mut self) -> Result<()> {
+        let mut used = self.upkeep.pinned(&self.survey).await?;
+        for run in self.upkeep.open_runs(&mut self.survey).await? {
+            let record = run.record.ok_or_else(|| lost(run.id))?;
+            for protected in record.adopted.iter().chain([&run.id.0]) {
+                self.closed.remove(protected);
+            }
+            used.extend(record.bases);
+        }
+        for id in used {
+            self.report.get_mut().backups_waiting += u64::from(self.dead.remove(&id));
+        }
+        Ok(())
+    }
+
+    /// The blocks of all indexes, and of the copies that are not dead.
+    async fn live_blocks(&mut self) -> Result<HashSet<BlockRef>> {
+        self.dead.retain(|id| !self.survey.has_index(*id));
+        for id in &self.survey.vanished {
+            if !self.survey.slots.contains_key(id) && !self.copies.contains_key(id) {
+                return Err(lost(*id));
+            }
+        }
+        self.refuse_unreadable_indexes()?;
+        let mut leaves = self.leaves_of_copies().await?;
+        leaves.extend(self.survey.backups().flat_map(|backup| &backup.leaves));
+        let mut live = self.upkeep.live_blocks(leaves).await?;
+        let mut damaged = Vec::new();
+        for backup in self.survey.backups().filter(|b| !self.released.contains(&b.facts.key.id)) {
+            let bad = backup.leaves.iter().find(|leaf| live.unreadable.contains_key(leaf));
+            damaged.extend(bad.map(|leaf| (&backup.facts, *leaf)));
+        }
+        for (backup, leaf) in &damaged {
+            if live.unreadable[leaf].kind == RepoErrorKind::Corrupt {
+                self.upkeep.repo.mark_damaged(&backup.key).await;
+            }
+        }
+        if let Some((backup, leaf)) = damaged.first() {
+            let cause = live.unreadable.remove(leaf).expect("it was found there");
+            return Err(unreadable(backup.key.id, backup.is_removed(), cause));
+        }
+        // Damage in a backup that is removed for good stops nothing, but another error does.
+        let failure = live.unreadable.into_values().find(|e| e.kind != RepoErrorKind::Corrupt);
+        failure.map_or(Ok(live.blocks), Err)
+    }
+
+    /// A damaged index that is also removed stops nothing. Anybody can write one.
+    fn refuse_unreadable_indexes(&mut self) -> Result<()> {
+        let found = self.survey.slots.extract_if(.., |id, slot| {
+            let SlotContent::Unreadable(error) = &slot.content else { return false };
+            let is_removed = slot.history.newest().is_delete_marker;
+            !(self.released.contains(id) || is_removed && error.kind == RepoErrorKind::Corrupt)
+        });
+        for (id, slot) in found {
+            if let SlotContent::Unreadable(cause) = slot.content {
+                return Err(unreadable(id, false, cause));
+            }
+        }
+        Ok(())
+    }
+
+    async fn leaves_of_copies(&self) -> Result<HashSet<LeafRef>> {
+        let mut leaves = HashSet::new();
+        for (id, copy) in &self.copies {
+            if self.dead.contains(id) || self.survey.backup(*id).is_some() {
+                continue;
+            }
+            for version in copy.contents() {
+                match self.upkeep.read_index(*id, version).await {
+                    Err(e) if e.kind == RepoErrorKind::Corrupt => {}
+                    Err(e) if e.kind == RepoErrorKind::NotFound => return Err(lost(*id)),
+                    index => leaves.extend(index?.iter().flat_map(leaves_of)),
+                }
+            }
+        }
+        Ok(leaves)
+    }
+
+    async fn sweep_block(&self, history: History, live: &HashSet<BlockRef>) -> Result<()> {
+        let Some(block) = BlockRef::parse(history.key()) else { return Ok(()) };
+        if live.contains(&block) || !self.closed.contains(&block.run) {
+            self.report.lock().kept_blocks += 1;
+        } else if self.upkeep.purge(&history).await? {
+            let mut report = self.report.lock();
+            report.blocks += 1;
+            report.freed_bytes += history.0.iter().map(|version| version.bytes).sum::<u64>();
+        } else {
+            self.report.lock().blocks_locked += 1;
+        }
+        Ok(())
+    }
+
+    /// Deletes the links that lead nowhere, and writes those that listed backups lack.
+    async fn mend_catalog(&self) -> Result<()> {
+        let listed =
+            self.survey.backups().filter(|b| !b.facts.is_removed() && !b.facts.is_contested);
+        let missing: HashSet<&String> = listed.flat_map(|backup| &backup.links).collect();
+        let missing = &Mutex::new(missing);
+        let visit = |link: History| async move {
+            if !link.newest().is_delete_marker {
+                missing.lock().remove(&link.newest().key);
+            }
+            if self.is_dangling(link.key()).await? {
+                self.upkeep.purge(&link).await?;
+            }
+            Ok(())
+        };
+        self.upkeep.walk(CATALOG, visit).await?;
+        let backend = &self.upkeep.repo.backend;
+        let missing = std::mem::take(&mut *missing.lock());
+        for link in missing {
+            (self.upkeep.progress)();
+            // The backup may have been removed since the survey.
+            if let Some(key) = BackupKey::parse(link)
+                && backend.exists(&index_key(key.id)).await?
+            {
+                backend.create(link, Vec::new()).await?;
+            }
+        }
+        backend.settle().await
+    }
+
+    async fn is_dangling(&self, link: &str) -> Result<bool> {
+        let Some(BackupKey { id, .. }) = BackupKey::parse(link) else { return Ok(false) };
+        if let Some(backup) = self.survey.backup(id) {
+            return Ok(!backup.links.iter().any(|own| own == link));
+        }
+        if self.dead.contains(&id) || self.survey.slots.contains_key(&id) {
+            return Ok(!self.survey.has_index(id));
+        }
+        // The backup may be newer than the survey.
+        Ok(!self.upkeep.repo.backend.originals().exists(&index_key(id)).await?)
+    }
+
+    async fn sweep_small_objects(&self) -> Result<()> {
+        let Self { upkeep, survey, dead, .. } = self;
+        let has_ended = |id| survey.slots.contains_key(&id) || dead.contains(&id);
+        let is_over = |id: Option<BackupId>, object: &History| {
+            id.is_some_and(|id| has_ended(id) || object.original().is_none())
+        };
+        let run_of = |record: &History| BackupKey::parse(record.key()).map(|key| key.id);
+        upkeep.sweep(RUNS, &|record| is_over(run_of(record), record)).await?;
+        upkeep.sweep(HEARTBEATS, &|beat| is_over(parse_heartbeat(beat.key()), beat)).await?;
+        let is_dead =
+            |prefix, object: &History| object.id_below(prefix).is_some_and(|id| dead.contains(&id));
+        upkeep.sweep(PROFILES, &|profile| is_dead(PROFILES, profile)).await?;
+        // The markers that an interrupted purge has left.
+        upkeep
+            .sweep(INDEXES, &|index| is_dead(INDEXES, index) && index.original().is_none())
+            .await?;
+        // A damage mark outlives its backup: later backups of the volume may share the damage.
+        let disks: HashSet<_> = survey.backups().map(|backup| backup.facts.key.disk).collect();
+        let is_useless = |mark: &History| {
+            upkeep.rules.is_settled(mark.newest().stored_unix_ms, survey.now_unix_ms)
+                && BackupKey::parse(mark.key()).is_some_and(|key| !disks.contains(&key.disk))
+        };
+        upkeep.sweep(DAMAGED, &is_useless).await?;
+        for (pin, backup) in upkeep.pins(survey).await? {
+            if backup.is_none() {
+                upkeep.purge(&pin).await?;
+            }
+        }
+        for record in upkeep.site_records(survey, &BTreeSet::new()).await?.superseded {
+            upkeep.purge(&record).await?;
+        }
+        let forget = |copy: History| async move {
+            if is_dead(REMOVED, &copy) && upkeep.purge(&copy).await? {
+                self.report.lock().backups += 1;
+            }
+            Ok(())
+        };
+        upkeep.walk(REMOVED, forget).await
+    }
+}
+
+/// The error for a backup whose blocks are unknown.
+fn unreadable(id: BackupId, is_removed: bool, cause: RepoError) -> RepoError {
+    let why = match cause.kind {
+        RepoErrorKind::Corrupt if is_removed => {
+            "it is removed and damaged, so no block was deleted (to give it up, add --trust ID)"
+        }
+        RepoErrorKind::Corrupt => {
+            "it is damaged, so no block was deleted (to give it up: ogee backup rm ID)"
+        }
+        _ => return cause,
+    };
+    RepoError::new(cause.kind, "read", format!("backup {id}"), why).because(cause)
+}
+
+/// The error for a listed object that disappeared without an explanation.
+fn lost(id: BackupId) -> RepoError {
+    let why = "it disappeared during the collection; no block was deleted. If another collection \
+        ran, try again; otherwise check the storage: ogee backup verify";
+    RepoError::new(RepoErrorKind::Unavailable, "collect", format!("backup {id}"), why)
+}

@@ -1,0 +1,97 @@
+//! The versions of one key, and how to walk and delete them. Storage without versions has one
+//! version for each key, so the same code serves both.
+
+use super::{PARALLEL, Upkeep};
+use crate::error::Result;
+use crate::index::BackupId;
+use crate::object::ObjectVersion;
+use futures_util::TryStreamExt;
+use futures_util::future::BoxFuture;
+
+/// The versions and delete markers of a key, newest first. Never empty.
+#[derive(Debug, Clone)]
+pub(super) struct History(pub Vec<ObjectVersion>);
+
+impl History {
+    pub(super) fn key(&self) -> &str {
+        &self.newest().key
+    }
+
+    /// The backup that the key names after `prefix`.
+    pub(super) fn id_below(&self, prefix: &str) -> Option<BackupId> {
+        self.key().strip_prefix(prefix)?.parse().ok()
+    }
+
+    /// What a plain read meets.
+    pub(super) fn newest(&self) -> &ObjectVersion {
+        &self.0[0]
+    }
+
+    /// The versions that have content, oldest first.
+    pub(super) fn contents(&self) -> Vec<&ObjectVersion> {
+        self.0.iter().rev().filter(|version| !version.is_delete_marker).collect()
+    }
+
+    /// The content that was written first.
+    pub(super) fn original(&self) -> Option<&ObjectVersion> {
+        self.0.iter().rfind(|version| !version.is_delete_marker)
+    }
+
+    /// Corrects the date of the original, which is known to have existed at `unix_ms`.
+    pub(super) fn backdate(&mut self, unix_ms: u64) {
+        if let Some(place) = self.0.iter().rposition(|version| !version.is_delete_marker) {
+            self.0[place].stored_unix_ms = self.0[place].stored_unix_ms.min(unix_ms);
+            // The wrong date may have put it above delete markers.
+            if place > 0 {
+                self.0[place..].rotate_left(1);
+            }
+        }
+    }
+}
+
+impl Upkeep<'_> {
+    pub(super) async fn histories(&self, prefix: &str) -> Result<Vec<History>> {
+        self.repo.backend.histories(prefix).map_ok(History).try_collect().await
+    }
+
+    /// Calls `visit` for each key below `prefix`, for several at once.
+    pub(super) fn walk<'a, F: Future<Output = Result<()>> + Send + 'a>(
+        &'a self,
+        prefix: &'a str,
+        visit: impl Fn(History) -> F + Send + 'a,
+    ) -> BoxFuture<'a, Result<()>> {
+        let each = move |versions| {
+            (self.progress)();
+            visit(History(versions))
+        };
+        Box::pin(self.repo.backend.histories(prefix).try_for_each_concurrent(PARALLEL, each))
+    }
+
+    /// Deletes a key for good, and returns whether no lock prevented that. The original goes after
+    /// later contents, so that none passes for it. Markers go last, so that nothing reappears.
+    pub(super) async fn purge(&self, history: &History) -> Result<bool> {
+        let mut versions: Vec<&ObjectVersion> = history.0.iter().collect();
+        versions.sort_by_key(|version| version.is_delete_marker);
+        for version in versions {
+            if !self.repo.backend.delete_version(version).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Purges the keys below `prefix` that are garbage, as far as locks allow.
+    pub(super) async fn sweep(
+        &self,
+        prefix: &str,
+        is_garbage: &(dyn Fn(&History) -> bool + Sync),
+    ) -> Result<()> {
+        let visit = |history| async move {
+            if is_garbage(&history) {
+                self.purge(&history).await?;
+            }
+            Ok(())
+        };
+        self.walk(prefix, visit).await
+    }
+}

@@ -1,0 +1,75 @@
+//! Work on a whole repository: retention, garbage collection, lock renewal and rewinding.
+//!
+//! It needs no cluster, and may run with stronger keys than the backups. So it assumes that a thief
+//! has the backup keys and the encryption key, and believes only the storage's clock and the first
+//! version of each object. Invariant: nothing that was written within the grace period makes it
+//! delete a backup, or stop locking one. ADR 0038 has the reasons.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `history.rs` | the versions of one key |
+//! | `survey.rs` | reads all indexes, open runs and pins, and finds the blocks of backups |
+//! | `verdict.rs` | decides which backups have expired, and which removals to believe; no IO |
+//! | `sites.rs` | decides which site records are needed |
+//! | `prune.rs`, `gc.rs`, `lock.rs`, `rewind.rs` | the operations |
+
+mod gc;
+mod history;
+mod lock;
+#[cfg(test)]
+mod minio_tests;
+mod prune;
+mod rewind;
+mod sites;
+mod survey;
+mod verdict;
+
+pub use gc::{GcReport, collect};
+pub use lock::LockReport;
+pub use prune::{PolicySummary, PruneReport};
+pub use rewind::RewindReport;
+pub use verdict::{GRACE_SECONDS, PolicyRef, PolicyRefError, UpkeepRules};
+
+use crate::backend::RepoLocation;
+use crate::error::Result;
+use crate::repository::Repository;
+use ogee_client::MdsClient;
+use std::time::Duration;
+
+/// Requests in flight.
+const PARALLEL: usize = 16;
+
+/// A repository, and what is known for work on all of it.
+pub struct Upkeep<'a> {
+    /// The repository, best from [`RepoLocation::open_for_upkeep`].
+    pub repo: &'a Repository,
+    /// What to believe.
+    pub rules: UpkeepRules,
+    /// A cluster to ask for its lazy volumes, in addition to the pins.
+    pub mds: Option<&'a MdsClient>,
+    /// Called for each object that is dealt with.
+    pub progress: &'a (dyn Fn() + Sync),
+}
+
+impl<'a> Upkeep<'a> {
+    /// Without a cluster or a display of progress.
+    #[must_use]
+    pub fn new(repo: &'a Repository, rules: UpkeepRules) -> Self {
+        Self { repo, rules, mds: None, progress: &|| () }
+    }
+}
+
+impl RepoLocation {
+    /// Like [`RepoLocation::open`], even if the repository's description is overwritten or marked
+    /// as deleted.
+    pub async fn open_for_upkeep(&self) -> Result<Repository> {
+        let backend = self.backend()?;
+        let mut repo = Repository::open(backend.originals(), self.key()?).await?;
+        repo.backend = backend;
+        Ok(repo)
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

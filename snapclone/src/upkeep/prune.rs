@@ -1,0 +1,88 @@
+//! Retention for a whole repository: removes the backups that have expired.
+
+use super::survey::Survey;
+use super::verdict::Verdict;
+use super::{PARALLEL, Upkeep};
+use crate::error::{Result, if_found};
+use crate::index::BackupId;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_proto::mds::Keep;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// The result of [`Upkeep::prune`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct PruneReport {
+    /// The backups that have expired.
+    pub removed: Vec<BackupId>,
+    /// Backups that stay.
+    pub kept: u64,
+    /// Those of them that stay only for the grace period, or because they are in use.
+    pub waiting: u64,
+    /// The policies that have made backups.
+    pub policies: Vec<PolicySummary>,
+}
+
+/// What a prune does to the backups of one policy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct PolicySummary {
+    /// The text of its [`PolicyRef`](super::PolicyRef).
+    pub policy: String,
+    /// The rules that apply to some of its backups.
+    pub keep: Vec<Keep>,
+    /// Backups that stay.
+    pub kept: u64,
+    /// Backups that have expired.
+    pub removed: u64,
+}
+
+impl Upkeep<'_> {
+    /// Removes expired backups, and parents that no backup names. Manual backups stay. It may be
+    /// interrupted, and run beside everything else. A dry run changes nothing.
+    pub fn prune(&self, is_dry_run: bool) -> BoxFuture<'_, Result<PruneReport>> {
+        Box::pin(async move {
+            let mut survey = self.survey().await?;
+            // An open run may be about to name one of its bases as its parent.
+            let open = self.open_runs(&mut survey).await?;
+            let records = open.into_iter().filter_map(|run| run.record);
+            let bases: Vec<BackupId> = records.flat_map(|record| record.bases).collect();
+            self.add_new_slots(&mut survey).await?;
+            let verdict = self.verdict(&survey, &bases).await?;
+            let report = self.summarise(&survey, &verdict);
+            if !is_dry_run {
+                let remove = |id| async move {
+                    (self.progress)();
+                    if_found(self.repo.remove(id).await).map(drop)
+                };
+                let removals = stream::iter(verdict.expired).map(remove);
+                removals.buffer_unordered(PARALLEL).try_collect::<()>().await?;
+            }
+            Ok(report)
+        })
+    }
+
+    fn summarise(&self, survey: &Survey, verdict: &Verdict) -> PruneReport {
+        let mut report = PruneReport::default();
+        let mut policies = BTreeMap::new();
+        for backup in survey.backups().map(|b| &b.facts).filter(|b| !b.is_removed()) {
+            let id = backup.key.id;
+            let has_expired = verdict.expired.contains(&id);
+            report.removed.extend(has_expired.then_some(id));
+            report.kept += u64::from(!has_expired);
+            report.waiting += u64::from(verdict.waiting.contains(&id));
+            let Some(policy) = backup.policy() else { continue };
+            let summary = policies.entry(policy).or_insert_with(|| PolicySummary {
+                policy: policy.to_string(),
+                ..PolicySummary::default()
+            });
+            summary.removed += u64::from(has_expired);
+            summary.kept += u64::from(!has_expired);
+            let keep = self.rules.retention_of(backup).keep;
+            if !summary.keep.contains(&keep) {
+                summary.keep.push(keep);
+            }
+        }
+        PruneReport { policies: policies.into_values().collect(), ..report }
+    }
+}

@@ -1,0 +1,160 @@
+//! Makes a versioned bucket usable again after an attack: plain reads see what they saw before it.
+//!
+//! Invariant: a rewind deletes no content. It removes delete markers, adds others, and stores old
+//! content again. So it works under locks, and another rewind corrects a wrong time.
+
+use super::Upkeep;
+use super::history::History;
+use crate::error::{RepoError, RepoErrorKind, Result};
+use crate::index::BackupId;
+use crate::layout::{
+    BLOCKS, CATALOG, DAMAGED, INDEXES, PINS, PROFILES, REPOSITORY, parse_index_key,
+};
+use crate::object::ObjectVersion;
+use crate::pin::BackupPin;
+use crate::site::SITES;
+use crate::view::{PastView, is_timeless};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::collections::HashMap;
+
+/// No object that Ogee writes is larger.
+const OBJECT_BYTES_MAX: usize = 1 << 30;
+
+/// The result of [`Upkeep::rewind`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct RewindReport {
+    /// Objects that were overwritten or marked as deleted, and are back.
+    pub objects_restored: u64,
+    /// Backups that did not exist at the time, and are now removed.
+    pub removed: Vec<BackupId>,
+}
+
+struct Rewind<'a> {
+    upkeep: &'a Upkeep<'a>,
+    unix_ms: u64,
+    is_dry_run: bool,
+    link_dates: HashMap<BackupId, u64>,
+    report: Mutex<RewindReport>,
+}
+
+impl Upkeep<'_> {
+    /// Puts the repository back as it was at `unix_ms`, by the server's clock. It can be repeated.
+    /// No collection may run meanwhile. A dry run changes nothing.
+    ///
+    /// # Errors
+    /// [`RepoErrorKind::Unusable`] if the storage has no versions, or had no backup then.
+    pub fn rewind(&self, unix_ms: u64, is_dry_run: bool) -> BoxFuture<'_, Result<RewindReport>> {
+        Box::pin(async move {
+            let backend = &self.repo.backend;
+            let refused =
+                |why| RepoError::new(RepoErrorKind::Unusable, "rewind", backend.url(), why);
+            if !backend.is_versioned().await? {
+                return Err(refused("only a bucket with versioning keeps its past"));
+            }
+            // Refuses a time in the future.
+            backend.as_of(unix_ms).await?;
+            let link_dates = self.link_dates().await?;
+            let report = Mutex::default();
+            let rewind = Rewind { upkeep: self, unix_ms, is_dry_run, link_dates, report };
+            if !rewind.had_backups().await? {
+                return Err(refused("it had no backup then; check: ogee backup ls --as-of TIME"));
+            }
+            if !is_dry_run {
+                self.check_may_purge().await?;
+            }
+            // Each object comes back before those that refer to it.
+            for prefix in [BLOCKS, PINS, PROFILES, DAMAGED, INDEXES, CATALOG, SITES, REPOSITORY] {
+                self.walk(prefix, |history| rewind.put_back(history)).await?;
+            }
+            Ok(rewind.report.into_inner())
+        })
+    }
+}
+
+impl Rewind<'_> {
+    /// Renewing a lock can move a date. Blocks and the description are right at any time.
+    fn with_true_dates(&self, mut history: History) -> History {
+        if is_timeless(history.key()) {
+            history.backdate(0);
+        } else if let Some(date) = history.id_below(INDEXES).and_then(|id| self.link_dates.get(&id))
+        {
+            history.backdate(*date);
+        }
+        history
+    }
+
+    async fn had_backups(&self) -> Result<bool> {
+        let view = PastView::AsOf(self.unix_ms);
+        let mut indexes = self.upkeep.histories(INDEXES).await?.into_iter();
+        Ok(indexes.any(|index| !view.of(&self.with_true_dates(index).0).is_empty()))
+    }
+
+    async fn put_back(&self, history: History) -> Result<()> {
+        let history = self.with_true_dates(history);
+        let later = history.0.iter().take_while(|v| v.stored_unix_ms > self.unix_ms).count();
+        let (later, earlier) = history.0.split_at(later);
+        match earlier.first().filter(|then| !then.is_delete_marker) {
+            _ if later.is_empty() => Ok(()),
+            Some(then) => self.restore(then, later).await,
+            None => self.hide(&history).await,
+        }
+    }
+
+    async fn restore(&self, then: &ObjectVersion, later: &[ObjectVersion]) -> Result<()> {
+        let backend = &self.upkeep.repo.backend;
+        let read = |version| backend.get_version(version, OBJECT_BYTES_MAX);
+        let newest = &later[0];
+        if !newest.is_delete_marker
+            && newest.bytes == then.bytes
+            && read(newest).await.ok() == Some(read(then).await?)
+        {
+            return Ok(());
+        }
+        self.report.lock().objects_restored += 1;
+        if self.is_dry_run {
+            return Ok(());
+        }
+        if later.iter().all(|version| version.is_delete_marker) {
+            return self.upkeep.purge(&History(later.to_vec())).await.map(drop);
+        }
+        backend.replace(&then.key, read(then).await?).await
+    }
+
+    /// Deals with an object that did not exist at the time.
+    async fn hide(&self, history: &History) -> Result<()> {
+        let key = history.key();
+        if let Some(id) = parse_index_key(key) {
+            return self.remove(id, history).await;
+        }
+        // Lazy volumes may need these. A collection deletes the blocks that nobody does.
+        let stays = is_timeless(key) || BackupPin::parse(key).is_some();
+        if stays || self.is_dry_run || history.newest().is_delete_marker {
+            return Ok(());
+        }
+        self.upkeep.repo.backend.delete(key).await
+    }
+
+    async fn remove(&self, id: BackupId, history: &History) -> Result<()> {
+        let repo = self.upkeep.repo;
+        let mut is_tombstone = false;
+        for version in history.contents() {
+            let index = self.upkeep.read_index(id, version).await;
+            is_tombstone = matches!(index, Ok(None));
+            match index {
+                Ok(Some(index)) if !self.is_dry_run => {
+                    // It may be forged. With the mark, it never takes the place of a good one.
+                    repo.backend.create(&index.key().damage_mark(), Vec::new()).await?;
+                }
+                Err(e) if e.kind != RepoErrorKind::Corrupt => return Err(e),
+                _ => {}
+            }
+        }
+        if is_tombstone || history.newest().is_delete_marker {
+            return Ok(());
+        }
+        self.report.lock().removed.push(id);
+        if self.is_dry_run { Ok(()) } else { repo.remove(id).await.map(drop) }
+    }
+}

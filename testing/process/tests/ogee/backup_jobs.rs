@@ -1,0 +1,81 @@
+//! What backups do beside copying one volume: parents, a policy's snapshots, and outages.
+
+use crate::support::{self, Cli, noise};
+use ogee_testkit::cluster::Cluster;
+use serde_json::Value;
+
+const REPO: &str = "--repo main --repo-config snapclone.toml";
+
+#[track_caller]
+fn ogee(cluster: &Cluster, line: &str) -> Value {
+    cluster.answer(&Vec::from_iter(line.split_whitespace()))
+}
+
+fn snapshots(cluster: &Cluster, volume: &str) -> Vec<String> {
+    let all = cluster.answer(&["snapshot", "ls", volume]);
+    let name = |snapshot: &Value| snapshot["name"].as_str().expect("a name").to_owned();
+    all.as_array().expect("a list").iter().map(name).collect()
+}
+
+#[test]
+#[ignore = "system test"]
+fn the_parents_of_clones_are_backed_up_once_even_if_they_are_deleted() {
+    let cluster = support::start("parents", 1);
+    let ogee = |line: &str| ogee(&cluster, line);
+    ogee(&format!("backup init {REPO}"));
+    std::fs::write(cluster.path("disk.raw"), noise(1 << 20, 1)).expect("written");
+    ogee("image import disk.raw base --format raw");
+    ogee("clone base app");
+    ogee("snapshot create app@v1");
+    let tasks = ["a", "b", "c"].map(|name| {
+        ogee(&format!("clone app@v1 {name}"));
+        cluster.queue(&["backup", "create", name])
+    });
+    ogee("volume rm base --now");
+    let snapclone = cluster.snapclone();
+    for task in tasks {
+        assert_eq!(ogee(&format!("task watch {task}"))["result"]["new_bytes"], 0);
+    }
+    ogee(&format!("backup create a {REPO}"));
+    let mut volumes = Vec::from_iter(cluster.backups().iter().map(|it| it["volume"].clone()));
+    volumes.sort_by_key(Value::to_string);
+    assert_eq!(volumes, ["a", "a", "app", "b", "c", "id:1"]);
+    assert!(snapshots(&cluster, "a").is_empty());
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_backup_waits_for_its_repository_and_snapshots_go_on_meanwhile() {
+    let cluster = support::start("outage", 1);
+    cluster.logs().begin_faults().expect("a quiet start");
+    let ogee = |line: &str| ogee(&cluster, line);
+    ogee("volume create vm --size 1M");
+    ogee("snapshot create vm@mine");
+    ogee("policy create often --all --at 02:00 --keep-snapshots last=2 --paused");
+    let down = format!(
+        "mds = {:?}\ntasks = 1\n[[repository]]\nname = 'main'\nurl = 's3://bucket'\n\
+         endpoint = 'http://127.0.0.1:1'\n",
+        cluster.mds()
+    );
+    std::fs::write(cluster.path("down.toml"), down).expect("written");
+    let task = cluster.queue(&["backup", "create", "vm"]);
+    let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
+    let waiter = cluster.spawn_with(&["snapclone", "--config", "down.toml"], &keys).expect("runs");
+    cluster.wait_task("the outage", &task, |task| {
+        task["state"] == "running" && task["waits_for"].to_string().contains("repository main")
+    });
+    for _ in 0..3 {
+        ogee("policy run often");
+    }
+    assert_eq!(snapshots(&cluster, "vm"), ["mine", "policy-1-3", "policy-1-4"]);
+
+    ogee(&format!("backup init {REPO}"));
+    waiter.signal(rustix::process::Signal::TERM).expect("sent");
+    waiter.wait_exit().expect("it ends");
+    let snapclone = cluster.snapclone();
+    assert_eq!(cluster.ended(&task)["state"], "done");
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}

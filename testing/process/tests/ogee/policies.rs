@@ -1,0 +1,101 @@
+//! Policies, from the command line to the repository. The MDS's own tests cover their rounds.
+
+use crate::support::{self, Cli};
+use ogee_test_support::wait;
+use ogee_testkit::cluster::Cluster;
+use serde_json::{Value, json};
+
+fn ogee(cluster: &Cluster, line: &str) -> Value {
+    cluster.answer(&Vec::from_iter(line.split(' ')))
+}
+
+fn column(list: &Value, field: &str) -> Value {
+    list.as_array().expect("a list").iter().map(|item| item[field].clone()).collect()
+}
+
+#[test]
+#[ignore = "system test"]
+fn policies_protect_present_and_future_volumes() {
+    let cluster = support::start("policies", 1);
+    ogee(&cluster, &format!("backup init --repo {}", cluster.repo_url()));
+    for name in ["vms/root", "vms/data", "stray"] {
+        ogee(&cluster, &format!("volume create {name} --size 1M"));
+    }
+    for name in ["vms/root", "vms/data"] {
+        ogee(&cluster, &format!("volume hand-over {name} --to-vm {} --name web", "7b".repeat(16)));
+    }
+    let snapclone = cluster.snapclone();
+    two_policies_keep_their_own(&cluster);
+    mistakes_change_nothing(&cluster);
+    the_clock_begins_rounds(&cluster);
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+/// Paused, so that the time of day adds no round.
+fn two_policies_keep_their_own(cluster: &Cluster) {
+    let create = |rest: &str| {
+        ogee(cluster, &format!("policy create --paused --at 02:00 --repo main {rest}"))["id"]
+            .clone()
+    };
+    let fleet = create("fleet --folder vms --keep last=1");
+    let extra = create("extra --volume vms/data --keep last=2 --keep-snapshots last=1");
+    ogee(cluster, &format!("backup create vms/data --repo {}", cluster.repo_url()));
+    for change in ["volume rename vms/data vms/db", "volume create vms/data --size 1M", "status"] {
+        ogee(cluster, "policy run fleet");
+        ogee(cluster, "policy run extra");
+        ogee(cluster, change);
+    }
+    let kept = |policy: &Value, field| {
+        let mut all = cluster.backups();
+        all.retain(|backup| backup["policy"] == *policy);
+        all.sort_by_key(|backup| backup["volume"].to_string());
+        column(&all.into(), field)
+    };
+    assert_eq!(kept(&fleet, "volume"), json!(["vms/data", "vms/db", "vms/root"]));
+    assert_eq!(kept(&extra, "volume"), json!(["vms/db", "vms/db"]));
+    assert_eq!(kept(&Value::Null, "volume"), json!(["vms/data"]), "made by hand");
+    let points = kept(&fleet, "consistency_point");
+    assert!(points[0].is_null() && points[1].is_string() && points[1] == points[2], "{points}");
+    assert_eq!(column(&ogee(cluster, "snapshot ls"), "volume"), json!(["vms/db"]));
+    assert!(ogee(cluster, "events").to_string().contains("backup-removed"));
+
+    let last_good = || ogee(cluster, "policy volumes vms/data")[0]["last_backup"]["backup"].clone();
+    let last = last_good();
+    assert_eq!(last, kept(&fleet, "backup")[0]);
+    let removal = cluster.queue(&["backup", "rm", last.as_str().expect("an id")]);
+    cluster.answer(&["task", "watch", &removal]);
+    assert_eq!(last_good(), Value::Null);
+}
+
+fn mistakes_change_nothing(cluster: &Cluster) {
+    let before = column(&ogee(cluster, "policy ls"), "spec");
+    for (line, code, advice) in [
+        ("create fleet --all --at 03:00 --keep-snapshots last=1", 4, "exists already"),
+        ("create p --at 03:00 --keep-snapshots last=1", 2, "--all"),
+        ("create p --all --keep-snapshots last=1", 2, "--at"),
+        ("create p --all --at 03:00 --repo main", 2, "--keep"),
+        ("create nobody/p --all --at 03:00 --keep-snapshots last=1", 3, "tenant"),
+        ("set fleet --zone Berlin", 2, "Europe/Berlin"),
+        ("set fleet --keep off", 2, "--keep-snapshots"),
+        ("set fleet --rename extra", 4, "exists already"),
+        ("resume fleet typo", 3, "ogee policy ls"),
+    ] {
+        let error =
+            cluster.fails(&Vec::from_iter(["policy"].into_iter().chain(line.split(' '))), code);
+        assert!(error.contains(advice), "{line}: {error}");
+    }
+    assert_eq!(column(&ogee(cluster, "policy ls"), "spec"), before);
+}
+
+fn the_clock_begins_rounds(cluster: &Cluster) {
+    cluster.answer(&["policy", "set", "fleet", "--cron", "*/2 * * * * *"]);
+    ogee(cluster, "policy resume fleet");
+    wait::until("a backup of each", || ogee(cluster, "status")["protection"]["volumes"]["ok"] == 3);
+    assert_eq!(column(&ogee(cluster, "policy volumes --uncovered"), "volume"), json!(["stray"]));
+    assert!(ogee(cluster, "status")["problems"].to_string().contains("no active policy: stray"));
+    ogee(cluster, "policy pause --all");
+    wait::until("all tasks to end", || ogee(cluster, "task ls --open") == json!([]));
+    ogee(cluster, "policy rm fleet");
+    assert_eq!(cluster.backups().len(), 6);
+}
