@@ -202,8 +202,11 @@ async fn a_disk_that_other_files_have_filled_overwrites_and_starts() -> Result<(
     let mut three = ThreeDisks::start("filled-by-others").await?;
     three.strike(LoopDisk::take_bytes)?;
     three.overwrite(10).await?;
-    let reused = three.metric("ogee_wal_segments_reused_total")?;
-    ensure!(!reused.contains(&0), "a log has not gone round: {reused:?}");
+    // A replica that waits for its ballast falls behind, and what it installs bypasses its log.
+    while three.metric("ogee_wal_segments_reused_total")?.contains(&0) {
+        ensure!(three.round < 50, "a log has not gone round");
+        three.overwrite(1).await?;
+    }
     ensure!(three.metric("ogee_store_full")? == [1; 3], "released ballast counts as free");
     three.restart(LoopDisk::take_bytes).await?;
     three.overwrite(4).await?;
