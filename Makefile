@@ -67,10 +67,10 @@ libogee: ## build the C library
 	cargo build --locked --release -p ogee-c
 
 install-libogee: libogee ## put it, ogee.h and ogee.pc below $(PREFIX)
-	client-sdk/c/install.sh "$(LIBOGEE)" "$(PREFIX)"
+	bindings/c/install.sh "$(LIBOGEE)" "$(PREFIX)"
 
 wheel: ## build the Python package: $(CARGO_TARGET_DIR)/wheels/ogee-*.whl
-	python3 -m pip wheel --no-deps --wheel-dir "$(CARGO_TARGET_DIR)/wheels" ./client-sdk/python
+	python3 -m pip wheel --no-deps --wheel-dir "$(CARGO_TARGET_DIR)/wheels" ./bindings/python
 
 # DISTRO says which group QEMU runs in: docs/guide/libvirt.md.
 DISTRO ?= debian

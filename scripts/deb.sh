@@ -33,7 +33,7 @@ share=$root/usr/share
 doc=$share/doc/ogee
 
 install -D -m 755 "$binary" "$root/usr/bin/ogee"
-DESTDIR=$root client-sdk/c/install.sh "$library" /usr
+DESTDIR=$root bindings/c/install.sh "$library" /usr
 strip --strip-unneeded "$root/usr/bin/ogee" "$root/usr/lib/libogee.so.0"
 env -u MAKEFLAGS -u MAKELEVEL make -s install-units DESTDIR="$root" PREFIX=/usr DISTRO=debian
 install -D -m 644 -t "$root/etc/ogee" packaging/etc/*

@@ -21,7 +21,8 @@ pub(crate) struct AdoptArgs {
     /// Restored volumes
     #[arg(value_name = "VOLUME", value_parser = VolumePath::parse)]
     volumes: Vec<VolumePath>,
-    /// All volumes that were restored from another cluster
+    /// All volumes that were restored from another cluster. If --from names this cluster: all
+    /// that replace a deleted volume of it
     #[arg(long)]
     all: bool,
     /// Take the ids that the volumes had in this cluster, not the ones that they had last
@@ -54,6 +55,14 @@ impl Adoption {
         Some(Self { volume: volume.path.clone(), id: volume.id, disk_id })
     }
 
+    /// What `--all` gives a volume. A copy within one cluster may long be in use under its own id,
+    /// so it counts only if `from` names that cluster.
+    fn waiting(volume: &m::Volume, from: Option<u64>) -> Option<Self> {
+        let is_own = volume.origin.as_ref()?.parsed()?.disk.cluster == volume.cluster;
+        let waits = volume.adopted_disk.is_empty() && is_own == (from == Some(volume.cluster));
+        Self::of(volume, from.filter(|_| !is_own)).filter(|_| waits)
+    }
+
     async fn ask(&self, mds: &MdsClient, dry_run: bool) -> Result<()> {
         let request = m::AdoptDiskRequest { volume: self.id, disk: self.disk_id.into(), dry_run };
         mds.adopt_disk(request).await.map(drop).context(format!("adopt {}", self.volume))
@@ -81,7 +90,7 @@ pub(crate) async fn run(context: &Context, args: &AdoptArgs) -> Result<()> {
 
 fn text(plan: &[Adoption], dry_run: bool) -> String {
     if plan.is_empty() {
-        return "no volume from another cluster waits for its old disk id".to_owned();
+        return "no volume waits for its old disk id".to_owned();
     }
     let rows = table(plan).column("VOLUME", |it| &it.volume).column("DISK ID", |it| it.disk_id);
     let verb = if dry_run { "would adopt" } else { "adopted" };
@@ -100,23 +109,19 @@ async fn all_volumes(mds: &MdsClient) -> Result<Vec<m::Volume>> {
     Ok(volumes)
 }
 
-/// Leaves out the ids that are taken. A deleted volume counts only for its snapshots, and only if
-/// it is the sole copy.
+/// Leaves out the ids that other volumes have; the MDS objects if such a volume is in the trash. A
+/// deleted volume adopts only for its snapshots, and only if it is the sole copy.
 fn plan_all(volumes: &[m::Volume], from: Option<u64>) -> Vec<Adoption> {
-    let is_deleted = |volume: &m::Volume| parse_id(&volume.path).is_some();
-    let mut taken: BTreeSet<DiskId> = volumes.iter().map(m::Volume::disk).collect();
-    let mut plan = vec![];
-    let live = volumes.iter().filter(|volume| !is_deleted(volume) && !is_staging(&volume.path));
-    let templates = volumes.iter().filter(|volume| is_deleted(volume) && volume.snapshots > 0);
-    for kind in [Vec::from_iter(live), Vec::from_iter(templates)] {
-        for volume in kind.into_iter().filter(|volume| volume.adopted_disk.is_empty()) {
-            let source = volume.origin.as_ref().and_then(m::Origin::parsed);
-            if source.is_some_and(|origin| origin.disk.cluster != volume.cluster) {
-                plan.extend(Adoption::of(volume, from).filter(|it| !taken.contains(&it.disk_id)));
-            }
-        }
-        taken.extend(plan.iter().map(|it| it.disk_id));
-    }
+    let complete = volumes.iter().filter(|volume| !is_staging(&volume.path));
+    let (live, deleted): (Vec<_>, Vec<_>) = complete.partition(|it| parse_id(&it.path).is_none());
+    let mut taken: BTreeSet<DiskId> = live.iter().map(|volume| volume.disk()).collect();
+    let waiting = |volume| Adoption::waiting(volume, from);
+    let mut plan: Vec<_> = live.into_iter().filter_map(waiting).collect();
+    plan.retain(|it| !taken.contains(&it.disk_id));
+    taken.extend(plan.iter().map(|it| it.disk_id));
+    taken.extend(deleted.iter().map(|volume| volume.disk()));
+    let templates = deleted.into_iter().filter(|volume| volume.snapshots > 0);
+    plan.extend(templates.filter_map(waiting).filter(|it| !taken.contains(&it.disk_id)));
     plan
 }
 

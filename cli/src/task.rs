@@ -9,7 +9,6 @@ use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::work::across_outage;
 use ogee_client::MdsClient;
-use ogee_common::rng;
 use ogee_common::size::ByteLen;
 use ogee_proto::Work;
 use ogee_proto::mds::{self as m, HydrateTask, TaskState};
@@ -87,7 +86,7 @@ fn state(task: &TaskView) -> String {
 
 /// A result with one line for each field, and sizes in readable units.
 fn result_lines(result: &Value) -> String {
-    let fields = || result.as_object().into_iter().flatten();
+    let fields = || result.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     let label = |name: &str| name.trim_end_matches("_bytes").replace('_', " ");
     let width = fields().map(|(name, _)| label(name).len()).max().unwrap_or(0);
     let mut lines = String::new();
@@ -162,8 +161,7 @@ pub(crate) async fn leave_hydrate(
 }
 
 async fn make(mds: &MdsClient, work: &Work, repository: String) -> Result<TaskView> {
-    let key = [rng::nonzero_u64().to_be_bytes(), rng::nonzero_u64().to_be_bytes()].concat();
-    let request = work.request(repository, key);
+    let request = work.request(repository, vec![]);
     let made = mds.create_service_task(request).await;
     made.map(TaskView::from).context(format!("create a task of kind {}", work.kind()))
 }

@@ -15,6 +15,7 @@ use crate::attachment::profile::{PageRun, ProfileRecorder};
 use crate::attachment::types::{AttachInfo, AttachOptions, OpenMode, OpenResult};
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::LazyBackup;
+use crate::backup_source::BackupParent;
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoErrorKind, IoFuture, IoResult, ReadData, SnapshotPosition,
 };
@@ -240,6 +241,11 @@ impl Volume {
     /// snapshot.
     pub fn positions(&self) -> Vec<SnapshotPosition> {
         self.at.positions().collect()
+    }
+
+    /// The backup that it depended on when it was opened, after a lazy restore.
+    pub fn backing_backup(&self) -> Option<&BackupParent> {
+        self.backup.as_ref().map(|backup| &backup.parent)
     }
 
     /// Whether the pages changed since `position` can be computed. It must be the position of a

@@ -5,12 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Folders whose paths documents name.
-const FOLDERS: [&str; 17] = [
+const FOLDERS: [&str; 18] = [
     "testing",
     "console",
     "common",
     "proto",
     "client-sdk",
+    "bindings",
     "vhost-blk",
     "nbd",
     "snapclone",
@@ -96,7 +97,7 @@ fn unsafe_code_is_contained() {
     // for two functions of the C library.
     let homes = [
         // The border to C.
-        "client-sdk/c/src/lib.rs",
+        "bindings/c/src/lib.rs",
         // Confines a child between fork and exec.
         "cli/image/src/import/sandbox.rs",
         "server/disk/src/io.rs",
@@ -300,11 +301,15 @@ fn the_table_of_contents_lists_every_page_of_the_guide() {
 #[test]
 fn the_documents_show_the_examples_of_the_sdk() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect(path);
-    for example in ["rust/examples/first.rs", "c/examples/first.c", "python/examples/first.py"] {
-        let text = read(&format!("client-sdk/{example}"));
+    for example in [
+        "client-sdk/rust/examples/first.rs",
+        "bindings/c/examples/first.c",
+        "bindings/python/examples/first.py",
+    ] {
+        let text = read(example);
         let (_title, code) = text.split_once('\n').expect("a title");
         assert!(read("docs/guide/sdk.md").contains(code.trim()), "{example}");
-        if example.starts_with("python/") {
+        if example.starts_with("bindings/python/") {
             assert!(read("README.md").contains(code.trim()), "the README differs from {example}");
         }
     }

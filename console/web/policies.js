@@ -65,7 +65,7 @@ const SpecFields = ({ spec, spec: { filter } }) => html`
         defaultValue=${pairs(filter.except_labels)} />`}
     <${Field} label="When (cron)" name="cron" defaultValue=${spec.cron} />
     <${Field} label="Time zone" name="zone" defaultValue=${spec.zone} />
-    <${Optional} label="Backups to keep" name="backups" placeholder="e.g. daily=7, monthly=12"
+    <${Optional} label="Backups to keep" name="backups" placeholder="e.g. daily=7, yearly=2"
       defaultValue=${pairs(spec.keep_backups)} />
     <${Optional} label="Snapshots to keep" name="snapshots" placeholder="e.g. last=3"
       defaultValue=${pairs(spec.keep_snapshots)} />
@@ -75,10 +75,10 @@ const SpecFields = ({ spec, spec: { filter } }) => html`
       defaultValue=${spec.bandwidth || ""} />
   </div>`;
 
-function selection({ spec: { filter }, volume_paths: paths }) {
+function selection({ spec: { name, filter }, volume_paths: paths }) {
   const parts = filter && Object.entries({
-    "of tenant": filter.tenant, in: filter.folders.join(" or "), with: pairs(filter.labels),
-    except: pairs(filter.except_labels),
+    "of tenant": name.includes("/") ? name.split("/")[0] : filter.tenant,
+    in: filter.folders.join(" or "), with: pairs(filter.labels), except: pairs(filter.except_labels),
   }).filter(([, text]) => text).flat();
   return [...(filter ? [["all volumes", ...parts].join(" ")] : []), ...paths].join(", ");
 }

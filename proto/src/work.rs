@@ -9,6 +9,7 @@ use crate::mds::{
     CreateServiceTaskRequest, Keep, PolicyRun, ProtectionState, ProtectionSummary, RestoreTask,
     TaskKind, TaskState, TaskWork,
 };
+use ogee_common::rng;
 use prost::Message;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -48,8 +49,17 @@ impl Work {
         }
     }
 
-    /// The request that creates this task. The same `key` makes one task, unless it is empty.
-    pub fn request(&self, repository: String, key: Vec<u8>) -> CreateServiceTaskRequest {
+    /// Whether a tenant's own policy made the task.
+    pub fn is_of_tenant_policy(&self) -> bool {
+        self.policy().is_some_and(|run| crate::access::top_folder(&run.name).is_some())
+    }
+
+    /// The request that creates this task. The same `key` makes one task. An empty key becomes a
+    /// random one, because the client repeats a request whose answer was lost.
+    pub fn request(&self, repository: String, mut key: Vec<u8>) -> CreateServiceTaskRequest {
+        if key.is_empty() {
+            key = [rng::nonzero_u64(), rng::nonzero_u64()].map(u64::to_be_bytes).concat();
+        }
         CreateServiceTaskRequest { work: Some(self.clone().into()), repository, key: key.into() }
     }
 

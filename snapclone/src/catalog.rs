@@ -7,8 +7,8 @@
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, Index};
-use crate::layout::{BackupKey, CATALOG, descending, index_key};
-use crate::repository::Repository;
+use crate::layout::{BackupKey, CATALOG, descending};
+use crate::repository::{IndexSlot, Repository};
 use futures_util::future::{BoxFuture, try_join_all};
 use ogee_client::SnapshotPosition;
 use ogee_common::id::LayerId;
@@ -162,21 +162,27 @@ impl Repository {
         position: SnapshotPosition,
     ) -> BoxFuture<'_, Result<Option<Index>>> {
         Box::pin(async move {
-            let Some(key) = self.last_in_layer(cluster, position).await? else { return Ok(None) };
-            let Linked::Index(index) = self.follow(&key).await? else { return Ok(None) };
-            let is_it = index.disk.cluster == cluster && index.position() == Some(position);
-            Ok((is_it && !self.is_damaged(&key).await?).then_some(*index))
+            for CatalogEntry { key, .. } in self.last_in_layer(cluster, position).await? {
+                let index = match self.follow(&key).await? {
+                    Linked::Index(index) => index,
+                    Linked::Unreadable(_) => break,
+                    Linked::Nothing => continue,
+                };
+                let is_it = index.disk.cluster == cluster && index.position() == Some(position);
+                return Ok((is_it && !self.is_damaged(&key).await?).then_some(*index));
+            }
+            Ok(None)
         })
     }
 
-    /// Finds the last backup of a layer that is not newer than `position`.
+    /// Lists the last few links of a layer that are not newer than `position`.
     pub(crate) async fn last_in_layer(
         &self,
         cluster: u64,
         position: SnapshotPosition,
-    ) -> Result<Option<BackupKey>> {
+    ) -> Result<Vec<CatalogEntry>> {
         let folder = layer_folder(cluster, position.layer);
-        self.first_existing(&folder, &descending(position.seq.0)).await
+        self.entries_in(&folder, &descending(position.seq.0), SEARCH_KEYS).await
     }
 
     /// Finds a volume's last backup of a snapshot that is not newer than `unix_ms`.
@@ -185,17 +191,23 @@ impl Repository {
         disk: DiskId,
         unix_ms: u64,
     ) -> Result<Option<BackupKey>> {
-        self.first_existing(&self.folder(&Scope::Volume(disk)), &descending(unix_ms)).await
-    }
-
-    /// Gives up after a few links without an index. Callers then only do more work.
-    async fn first_existing(&self, folder: &str, after: &str) -> Result<Option<BackupKey>> {
-        for CatalogEntry { key, .. } in self.entries_in(folder, after, SEARCH_KEYS).await? {
-            if self.backend.exists(&index_key(key.id)).await? {
-                return Ok(Some(key));
+        let folder = self.folder(&Scope::Volume(disk));
+        // It gives up after a few links without an index. Callers then only do more work.
+        for entry in self.entries_in(&folder, &descending(unix_ms), SEARCH_KEYS).await? {
+            if self.has_index(entry.key.id).await? {
+                return Ok(Some(entry.key));
             }
         }
         Ok(None)
+    }
+
+    /// Whether a run has an index, intact or not, or a tombstone. It reads that, because to list
+    /// one key MinIO goes through the whole folder.
+    pub(crate) async fn has_index(&self, id: BackupId) -> Result<bool> {
+        match self.published(id).await {
+            Err(e) if e.kind == RepoErrorKind::Corrupt => Ok(true),
+            slot => Ok(!matches!(slot?, IndexSlot::Gone)),
+        }
     }
 
     /// For up to `limit` volumes that were backed up as `name`, the newest such backup.
@@ -209,7 +221,7 @@ impl Repository {
             let link = BackupKey::parse(&object.key)
                 .filter(|key| object.key == format!("{folder}{}.{key}", key.disk));
             after = match link {
-                Some(key) if self.backend.exists(&index_key(key.id)).await? => {
+                Some(key) if self.has_index(key.id).await? => {
                     found.push(key);
                     // Skips the volume's other links: `z` sorts behind all hexadecimal digits.
                     Some(format!("{folder}{}.z", key.disk))

@@ -8,6 +8,7 @@
 use crate::error::{RepoError, RepoErrorKind, Result, TransferError};
 use crate::index::{BackupGroup, BackupId, BackupReason, FORMAT, Index, Merkle, ref_text};
 use crate::layout::BlockRef;
+use crate::lazy::is_of;
 use crate::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
 use crate::repository::Repository;
 use crate::retention::Retention;
@@ -18,9 +19,11 @@ use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{
-    BlockDevice, ExtentKind, ExtentWalk, IoError, ReadData, ReadPiece, SnapshotPosition,
+    BackupParent, BlockDevice, ExtentKind, ExtentWalk, IoError, ReadData, ReadPiece,
+    SnapshotPosition,
 };
 use ogee_common::clock;
+use ogee_common::id::VolumeSeq;
 use ogee_common::owner::DiskId;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -55,6 +58,8 @@ pub struct Source {
     pub settings: VolumeSettings,
     /// The backup that the volume was restored from. Its first backup shares blocks with that.
     pub related: Option<BackupId>,
+    /// During a lazy restore, the backup that the snapshot reads through.
+    pub backing: Option<BackupParent>,
 }
 
 /// The result of [`export`].
@@ -103,8 +108,12 @@ pub async fn export_guarded<D: BlockDevice>(
     let run = Arc::new(Run::start(repo, &source).await?);
     guard.opened(&run.record.target).await?;
     let parent = run.bases.iter().find(|base| Some(base.id) == source.parent);
-    let base = Base::choose(&run.bases, source.disk.cluster, &source.positions);
-    let relatives = [parent, base.map(|base| base.index)].into_iter().flatten();
+    let backing = source.backing.as_ref().and_then(|backing| Base::backing(&run.bases, backing));
+    // The backing backup hides the older layers, which have lower ids.
+    let base = Base::choose(&run.bases, source.disk.cluster, &source.positions)
+        .filter(|base| backing.is_none_or(|backing| base.position.layer >= backing.position.layer))
+        .or(backing);
+    let relatives = [base, backing].into_iter().flatten().map(|base| base.index).chain(parent);
     let disks = relatives.map(|index| index.disk).chain([source.disk]).collect();
     let damage_seen = repo.damage_digest(disks).await?;
     let base = base.filter(|base| !source.full && base.index.damage_seen == damage_seen);
@@ -167,7 +176,13 @@ pub async fn export_guarded<D: BlockDevice>(
         let blocks = export_leaf(&run, device, &index, plan, throttle, &progress).await?;
         index.data_bytes += data_bytes(&index, leaf, &blocks);
         merkle.leaf(&blocks);
-        index.leaves.push(ref_text(run.store_leaf(&blocks, throttle).await?));
+        index.leaves.push(match base {
+            // It was read and proved a moment ago.
+            Some(base) if blocks == kept && base.index.leaf_len(leaf) == kept.len() => {
+                base.index.leaves[leaf].clone()
+            }
+            _ => ref_text(run.store_leaf(&blocks, throttle).await?),
+        });
         run.refresh().await?;
     }
     index.root = merkle.root(index.size_bytes);
@@ -304,7 +319,7 @@ fn contiguous(data: &ReadData) -> Option<Bytes> {
 /// The base of an incremental backup: the export reuses its unchanged blocks without reading them.
 ///
 /// Invariants: the base is one of the run's bases, so it is intact and its blocks are protected. It
-/// comes from the same cluster, at a position that the snapshot can be compared with. When in
+/// has the content of a position in this cluster that the snapshot can be compared with. When in
 /// doubt, the export reads the block. The device, not this type, determines what changed.
 #[derive(Debug, Clone, Copy)]
 struct Base<'a> {
@@ -326,6 +341,14 @@ impl<'a> Base<'a> {
         // Of two backups of one snapshot, the newer may have replaced damaged blocks. `bases` has
         // it first, and `max_by_key` takes the last of equals.
         ranked.rev().max_by_key(|(rank, _)| *rank).map(|(_, base)| base)
+    }
+
+    /// A backing backup is the content of its layer before the first write. One that is read as of
+    /// an earlier time is no base, because its blocks may have been overwritten since.
+    fn backing(bases: &'a [Index], backing: &BackupParent) -> Option<Self> {
+        let index = bases.iter().find(|index| is_of(index, backing))?;
+        let position = SnapshotPosition { layer: backing.layer, seq: VolumeSeq(0) };
+        backing.as_of_unix_ms.is_none().then_some(Self { index, position })
     }
 
     /// Returns the base's blocks in a leaf, up to the first whose length differs in the new backup.
@@ -355,7 +378,7 @@ impl<'a> Base<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_common::id::{LayerId, VolumeSeq};
+    use ogee_common::id::LayerId;
 
     fn index(cluster: u64, layer: u64, seq: u64) -> Index {
         let sample = crate::index::tests::sample();

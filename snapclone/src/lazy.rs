@@ -142,7 +142,7 @@ pub fn parent_of(
 }
 
 /// Whether `index` is exactly the backup that `parent` pins.
-fn is_of(index: &Index, parent: &BackupParent) -> bool {
+pub(crate) fn is_of(index: &Index, parent: &BackupParent) -> bool {
     index.id == BackupId(parent.backup)
         && unhex::<32>(&index.root) == Some(parent.root)
         && index.size_bytes == parent.size_bytes
@@ -263,6 +263,12 @@ impl RepositoryBackup {
             }
         }
         merkle.check(index).map_err(damaged)
+    }
+
+    /// Checks that the backup opens, and that its repository answers now.
+    pub(crate) async fn probe(&self) -> Result<(), BackupError> {
+        let backend = &self.open().await?.0.backend;
+        backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.map(drop).map_err(unavailable)
     }
 
     /// Lists the backup as damaged, if it could be opened and the keys may write.

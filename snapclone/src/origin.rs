@@ -38,7 +38,8 @@ impl Index {
 
     /// The same for a snapshot, which had this id.
     pub fn snapshot_origin(&self, snapshot: u64) -> m::Origin {
-        let known = self.settings.snapshots.iter().find(|known| known.id == snapshot);
+        let mut all = self.settings.snapshots.iter().chain(&self.settings.unchanged_since);
+        let known = all.find(|known| known.id == snapshot);
         let disk = DiskId { snapshot: Some(VolumeSnapshotId(snapshot)), ..self.disk };
         known.map(|known| known.history.clone()).unwrap_or_default().passed_on(disk, self.id)
     }

@@ -3,7 +3,7 @@
 //! Invariant: a pin is written after its layer exists, under a key that is never used again. So a
 //! pin may be released if the MDS, asked after the pin was listed, has no layer on that backup.
 //! Keys that may not delete release a pin by a note beside it. Anybody with those keys can write
-//! one, so only a collection acts on it, after its grace period.
+//! one, so a collection believes it only after its grace period.
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::BackupId;
@@ -81,18 +81,17 @@ impl Repository {
         backend.settle().await
     }
 
-    async fn pins(&self, backup: BackupId) -> Result<Vec<BackupPin>> {
-        let prefix = format!("{PINS}{backup}/");
-        self.backend.present().list(&prefix, BackupPin::parse).await
+    /// The pins below `prefix` that no note releases.
+    async fn pins(&self, prefix: &str) -> Result<Vec<BackupPin>> {
+        let keys = self.backend.present().list(prefix, |key| Some(key.to_owned())).await?;
+        let released: HashSet<_> = keys.iter().filter_map(|k| k.strip_suffix(RELEASED)).collect();
+        let held = keys.iter().filter(|key| !released.contains(key.as_str()));
+        Ok(held.filter_map(|key| BackupPin::parse(key)).collect())
     }
 
     /// Releases the pins that this cluster no longer needs.
     pub(crate) async fn release_pins(&self, mds: &MdsClient) -> Result<()> {
-        let keys = self.backend.list(PINS, |key| Some(key.to_owned())).await?;
-        let released: HashSet<_> =
-            keys.iter().filter_map(|key| key.strip_suffix(RELEASED)).collect();
-        let mut pins: Vec<_> = keys.iter().filter_map(|key| BackupPin::parse(key)).collect();
-        pins.retain(|pin| !released.contains(pin.key.as_str()));
+        let pins = self.pins(PINS).await?;
         if pins.is_empty() {
             return Ok(());
         }
@@ -117,7 +116,7 @@ impl Repository {
 
     /// Deletes all pins on a backup. Volumes that depend on it lose their protection.
     pub async fn break_pins(&self, backup: BackupId) -> Result<()> {
-        for pin in self.pins(backup).await? {
+        for pin in self.pins(&format!("{PINS}{backup}/")).await? {
             self.backend.delete(&pin.key).await?;
         }
         Ok(())
@@ -131,7 +130,7 @@ impl Repository {
         mds: Option<&'a MdsClient>,
     ) -> BoxFuture<'a, Result<Option<String>>> {
         Box::pin(async move {
-            let pins = self.pins(id).await?;
+            let pins = self.pins(&format!("{PINS}{id}/")).await?;
             let own = BackupDependents::ask(mds).await?;
             if let Some(what) = own.first.get(&id) {
                 return Ok(Some(format!(

@@ -9,7 +9,7 @@ use crate::catalog::{Linked, PAGE_KEYS, Scope, Start, children_folder};
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, Index, decode_index, encode_index};
 use crate::layout::{BackupKey, DAMAGED, index_key, removed_key};
-use crate::limits::BACKUP_OBJECT_OVERHEAD;
+use crate::limits::{BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX};
 use crate::repository::{BACKUP_INDEX_BYTES_MAX, IndexSlot, Repository};
 use crate::resolve::cluster_of;
 use crate::retention::Candidate;
@@ -136,11 +136,16 @@ impl Repository {
     /// Finds backups that have expired by the rules of `new`, the backups that a policy has just
     /// made of one volume or one group. The number of requests per volume is bounded.
     ///
-    /// This believes the catalog. It is meant for the keys that wrote it.
+    /// This believes the catalog. It is meant for the keys that wrote it. If those could not even
+    /// delete the record of their run, it finds nothing, in one request.
     pub fn displaced_by<'a>(&'a self, new: &'a [Index]) -> BoxFuture<'a, Result<Vec<BackupKey>>> {
         Box::pin(async move {
             let mut group = Vec::new();
             for newest in new {
+                let record = newest.key().record();
+                if self.backend.find(&record, BACKUP_RECORD_BYTES_MAX).await?.is_some() {
+                    return Ok(Vec::new());
+                }
                 group.push(Series::list(self, newest).await?);
             }
             if group.iter().all(|series| series.expired(&group).is_empty()) {

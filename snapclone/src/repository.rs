@@ -178,7 +178,15 @@ impl Repository {
 
     /// Like [`Repository::block`], with the size of its object.
     pub(crate) async fn stored_block(&self, block: BlockRef, len: usize) -> Result<StoredBlock> {
-        twice(|| self.block_once(block, len)).await
+        match twice(|| self.block_once(block, len)).await {
+            // Backups go on sharing a block that was overwritten unnoticed.
+            Err(e) if e.kind == RepoErrorKind::Corrupt && self.as_of_unix_ms().is_some() => {
+                let originals =
+                    Box::new(Self { backend: self.backend.originals(), ..self.clone() });
+                originals.block_once(block, len).await
+            }
+            read => read,
+        }
     }
 
     /// Checks that the storage has a block intact. Bypasses the page cache, which keeps data that

@@ -124,9 +124,26 @@ impl RepoError {
 struct Tenant<'a> {
     cluster: u64,
     name: &'a str,
+    /// When an earlier tenant of this name was removed from that cluster.
+    former_removed_unix_ms: Option<u64>,
 }
 
-impl Tenant<'_> {
+impl<'a> Tenant<'a> {
+    async fn ask(mds: Option<&MdsClient>, name: &'a str) -> Result<Self> {
+        let cluster = cluster_of(mds, name).await?;
+        let list = mds.expect("the cluster has answered").list_tenants().await;
+        let all = list.map_err(|e| cluster_failed(name, e))?.tenants;
+        let missing = || RepoError::new(RepoErrorKind::NotFound, "find", name, "no such tenant");
+        let found = all.iter().find(|tenant| tenant.name == name).ok_or_else(missing)?;
+        Ok(Self { cluster, name, former_removed_unix_ms: found.former_removed_unix_ms })
+    }
+
+    /// Whether a backup is from the time when the name was another tenant's.
+    fn came_after(self, key: &BackupKey) -> bool {
+        key.disk.cluster == self.cluster
+            && self.former_removed_unix_ms.is_some_and(|then| key.snapshot_unix_ms <= then)
+    }
+
     fn scope(self) -> Scope {
         Scope::Tenant { cluster: self.cluster, name: self.name.to_owned() }
     }
@@ -139,6 +156,17 @@ struct PresentVolume {
     created_unix_ms: u64,
     /// The volumes that it was restored from, directly or not.
     origins: Vec<DiskId>,
+    /// The disk id of one of those, if it has taken that over.
+    adopted: Option<DiskId>,
+    path: String,
+}
+
+impl PresentVolume {
+    /// A volume that is only known by its ids.
+    fn unknown(disk: DiskId, adopted: Option<DiskId>) -> Self {
+        let origins = Vec::from_iter(adopted);
+        Self { disk, created_unix_ms: u64::MAX, origins, adopted, path: String::new() }
+    }
 }
 
 /// The volumes that a text can mean.
@@ -154,7 +182,7 @@ struct Namesakes {
 
 impl Namesakes {
     fn only(disk: DiskId) -> Self {
-        let present = PresentVolume { disk, created_unix_ms: 0, origins: Vec::new() };
+        let present = PresentVolume::unknown(disk, None);
         Self { present: Some(present), ..Self::default() }
     }
 
@@ -213,7 +241,7 @@ struct Resolver<'a> {
 impl<'a> Resolver<'a> {
     async fn new(repo: &'a Repository, asker: &Asker<'a>) -> Result<Self> {
         let tenant = match asker.tenant {
-            Some(name) => Some(Tenant { cluster: cluster_of(asker.mds, name).await?, name }),
+            Some(name) => Some(Tenant::ask(asker.mds, name).await?),
             None => None,
         };
         Ok(Self { repo, mds: asker.mds, tenant })
@@ -280,7 +308,7 @@ impl<'a> Resolver<'a> {
 
     async fn namesakes(&self, name: &str) -> Result<Namesakes> {
         if let Some(disk) = name.parse().ok().or_else(|| DiskId::from_path(name)) {
-            return self.holders(disk).await;
+            return self.bearers(disk).await;
         }
         if let Some(id) = parse_id(name) {
             let cluster = cluster_of(self.mds, name).await?;
@@ -297,30 +325,29 @@ impl<'a> Resolver<'a> {
         if let Some(tenant) = self.tenant {
             let origins = present.as_ref().map_or(&[][..], |volume| &volume.origins);
             others.retain(|key| key.disk.cluster == tenant.cluster || origins.contains(&key.disk));
+            others.retain(|key| !tenant.came_after(key));
+        }
+        if let Some(present) = &present {
+            let predecessors = self.predecessors(present).await?;
+            others.retain(|key| predecessors.iter().all(|known| known.disk != key.disk));
+            others.extend(predecessors);
         }
         others.sort_by_key(|key| Reverse(*key));
         Ok(Namesakes { present, others, is_cut_off })
     }
 
-    /// An adopted disk id means the volume that has it now, and before that its origins.
-    async fn holders(&self, disk: DiskId) -> Result<Namesakes> {
-        let present = self.present(&disk.selector().to_string()).await?;
-        let Some(adopter) = present.filter(|volume| volume.disk != disk) else {
-            return self.bearers(disk).await;
-        };
-        let mut others = Vec::new();
-        for origin in &adopter.origins {
-            others.extend(self.repo.last_of_volume(*origin, u64::MAX).await?);
-        }
-        Ok(Namesakes { present: Some(adopter), others, is_cut_off: false })
-    }
-
     /// The volumes that have had a disk id. A restored volume can adopt that of its origin.
     async fn bearers(&self, disk: DiskId) -> Result<Namesakes> {
         let Some(native) = self.adopter(disk).await? else { return Ok(Namesakes::only(disk)) };
-        let deleted =
-            PresentVolume { disk: native, created_unix_ms: u64::MAX, origins: vec![disk] };
+        let deleted = PresentVolume::unknown(native, Some(disk));
         let present = self.present(&id_text(native.volume.0)).await?.unwrap_or(deleted);
+        let others = self.predecessors(&present).await?;
+        Ok(Namesakes { present: Some(present), others, is_cut_off: false })
+    }
+
+    /// The last backup of each volume that had an adopter's disk id before, under whatever name.
+    async fn predecessors(&self, present: &PresentVolume) -> Result<Vec<BackupKey>> {
+        let Some(disk) = present.adopted else { return Ok(Vec::new()) };
         let mut earlier = present.origins.clone();
         earlier.truncate(earlier.iter().take_while(|origin| **origin != disk).count() + 1);
         let mut others = Vec::new();
@@ -331,7 +358,7 @@ impl<'a> Resolver<'a> {
                 others.push(key);
             }
         }
-        Ok(Namesakes { present: Some(present), others, is_cut_off: false })
+        Ok(others)
     }
 
     async fn adopter(&self, disk: DiskId) -> Result<Option<DiskId>> {
@@ -349,6 +376,8 @@ impl<'a> Resolver<'a> {
             disk: volume.native_disk(),
             created_unix_ms: volume.created_unix_ms,
             origins: volume.origin.as_ref().map(m::Origin::disks).unwrap_or_default(),
+            adopted: volume.adopted_disk.parse().ok(),
+            path: volume.path,
         }))
     }
 
@@ -385,6 +414,7 @@ impl<'a> Resolver<'a> {
         let linked = self.repo.follow(key).await?;
         let is_visible = match (&linked, self.tenant) {
             (Linked::Index(index), _) => self.may_see(index).await?,
+            (Linked::Unreadable(_), Some(tenant)) if tenant.came_after(key) => false,
             (Linked::Unreadable(_), Some(tenant)) => {
                 let scope = Tenant { cluster: key.disk.cluster, ..tenant }.scope();
                 self.repo.backend.exists(&self.repo.link_in(&scope, key)).await?
@@ -395,17 +425,21 @@ impl<'a> Resolver<'a> {
     }
 
     /// A tenant has the backups made in its folder. Of another cluster's, it has only those of a
-    /// volume that was restored into this one under the same name.
+    /// volume that was restored into this one: under the same name, or with the same disk id.
     async fn may_see(&self, index: &Index) -> Result<bool> {
         let Some(tenant) = self.tenant else { return Ok(true) };
-        if index.tenant() != Some(tenant.name) {
+        if index.tenant() != Some(tenant.name) || tenant.came_after(&index.key()) {
             return Ok(false);
         }
         if index.disk.cluster == tenant.cluster {
             return Ok(true);
         }
-        let present = self.present(&index.volume).await?;
-        Ok(present.is_some_and(|volume| volume.origins.contains(&index.disk)))
+        let is_heir = |volume: PresentVolume| {
+            volume.origins.contains(&index.disk) && top_folder(&volume.path) == Some(tenant.name)
+        };
+        let known_as = index.settings.history.adopted.unwrap_or(index.disk).selector().to_string();
+        Ok(self.present(&index.volume).await?.is_some_and(is_heir)
+            || self.present(&known_as).await?.is_some_and(is_heir))
     }
 
     async fn list(&self, volume: Option<&str>, start: Start, limit: usize) -> Result<BackupPage> {
@@ -448,6 +482,8 @@ impl<'a> Resolver<'a> {
                 let entries = self.repo.entries(scope, start, count).await?;
                 keys.extend(entries.iter().map(|entry| entry.key));
             }
+            // These are the oldest, so the listing ends without reading them.
+            keys.retain(|key| self.tenant.is_none_or(|tenant| !tenant.came_after(key)));
             keys.sort_by_cached_key(BackupKey::to_string);
             keys.truncate(count);
             let last = keys.last().copied().filter(|_| keys.len() == count);

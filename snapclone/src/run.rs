@@ -160,7 +160,7 @@ impl Run {
     async fn learn_adopted(&self, run: &BackupKey) -> Result<()> {
         let backend = &self.repo.backend;
         // A run without index and record has published, and its backup is removed.
-        if backend.exists(&index_key(run.id)).await? || !backend.exists(&run.record()).await? {
+        if self.repo.has_index(run.id).await? || !backend.exists(&run.record()).await? {
             return Ok(());
         }
         let blocks = backend.list(&run_blocks(run.id.0), BlockRef::parse).await?;
@@ -338,14 +338,17 @@ async fn choose_bases(
     last: Option<BackupKey>,
 ) -> Result<Vec<BackupId>> {
     let mut bases = Vec::new();
-    for position in &source.positions {
-        if let Some(ancestor) = repo.last_in_layer(source.disk.cluster, *position).await? {
-            bases.push(ancestor.id);
-            break;
+    'layers: for position in &source.positions {
+        for link in repo.last_in_layer(source.disk.cluster, *position).await? {
+            if Some(link.key) == last || repo.has_index(link.key.id).await? {
+                bases.push(link.key.id);
+                break 'layers;
+            }
         }
     }
     let own = last.map(|key| key.id).or(source.related);
-    for id in [own, source.parent].into_iter().flatten() {
+    let backing = source.backing.as_ref().map(|backing| BackupId(backing.backup));
+    for id in [own, backing, source.parent].into_iter().flatten() {
         if !bases.contains(&id) {
             bases.push(id);
         }

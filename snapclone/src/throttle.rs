@@ -3,55 +3,80 @@
 //! Invariant: in any interval, at most the rate times the interval passes, plus one request.
 
 use ogee_common::clock::{self, Instant};
-use parking_lot::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use parking_lot::{Mutex, MutexGuard};
 use std::time::Duration;
+
+/// How soon a waiting request notices a new rate.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A limit of bytes per second; none by default.
 #[derive(Debug, Default)]
-pub struct Throttle {
+pub struct Throttle(Mutex<Account>);
+
+/// Requests book bytes, and time pays for them. A request passes when all before it are paid for.
+#[derive(Debug, Default)]
+struct Account {
     /// Bytes per second; 0 is no limit.
-    rate: AtomicU64,
-    /// When the next request may pass.
-    paid: Mutex<Option<Instant>>,
+    rate: u64,
+    /// In billionths of a byte, as is `paid`. So a nanosecond pays for `rate` of them.
+    booked: u128,
+    paid: u128,
+    updated: Option<Instant>,
 }
 
 impl Throttle {
     /// At most `rate` bytes per second; 0 is no limit.
     pub fn new(rate: u64) -> Self {
-        Self { rate: rate.into(), paid: Mutex::default() }
+        Self(Mutex::new(Account { rate, ..Account::default() }))
     }
 
-    /// Changes the rate for later requests.
+    /// The account as of now. Idle time saves nothing up.
+    fn account(&self) -> MutexGuard<'_, Account> {
+        let mut account = self.0.lock();
+        let now = clock::now();
+        let elapsed = account.updated.replace(now).map_or(0, |then| (now - then).as_nanos());
+        account.paid = match account.rate {
+            0 => account.booked,
+            rate => account.booked.min(account.paid + elapsed * u128::from(rate)),
+        };
+        account
+    }
+
+    /// Changes the rate, also for the requests that wait.
     pub(crate) fn set_rate(&self, rate: u64) {
-        self.rate.store(rate, Relaxed);
+        self.account().rate = rate;
     }
 
     /// Waits out the time that the last request has taken in advance. Many short transfers with a
     /// throttle each would otherwise have no limit.
     pub(crate) async fn settle(&self) {
-        let paid = *self.paid.lock();
-        if let Some(until) = paid {
-            tokio::time::sleep_until(until).await;
-        }
+        self.until_paid(self.book(0)).await;
     }
 
     /// Waits until `bytes` more may pass.
     pub async fn pass(&self, bytes: u64) {
-        let rate = self.rate.load(Relaxed);
-        if rate == 0 || bytes == 0 {
-            return;
+        if bytes > 0 {
+            self.until_paid(self.book(bytes)).await;
         }
-        let micros =
-            u64::try_from(u128::from(bytes) * 1_000_000 / u128::from(rate)).unwrap_or(u64::MAX);
-        let cost = Duration::from_micros(micros);
-        let until = {
-            let mut paid = self.paid.lock();
-            let from = paid.unwrap_or_else(clock::now).max(clock::now());
-            *paid = Some(from + cost);
-            from
-        };
-        tokio::time::sleep_until(until).await;
+    }
+
+    /// Returns what was booked before.
+    fn book(&self, bytes: u64) -> u128 {
+        let mut account = self.account();
+        let before = account.booked;
+        account.booked += u128::from(bytes) * 1_000_000_000;
+        before
+    }
+
+    async fn until_paid(&self, booked: u128) {
+        loop {
+            let Account { rate, paid, .. } = *self.account();
+            if paid >= booked {
+                return;
+            }
+            let nanos = u64::try_from((booked - paid).div_ceil(rate.into())).unwrap_or(u64::MAX);
+            tokio::time::sleep(Duration::from_nanos(nanos).min(RECHECK_INTERVAL)).await;
+        }
     }
 }
 
@@ -69,6 +94,20 @@ mod tests {
             throttle.settle().await;
         }
         assert_eq!(start.elapsed().as_secs(), 1 + 2 + 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_requests_follow_a_new_rate() {
+        for (rate, seconds) in [(0, 3), (1000, 12)] {
+            let throttle = Throttle::new(1);
+            let start = clock::now();
+            let change = async {
+                tokio::time::sleep(Duration::from_millis(2500)).await;
+                throttle.set_rate(rate);
+            };
+            tokio::join!(throttle.pass(5000), throttle.pass(5000), throttle.pass(5000), change);
+            assert_eq!(start.elapsed().as_secs(), seconds);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 """A MinIO on loopback with a versioned, locked bucket, and a small client for it."""
 
+import base64
 import contextlib
 import hashlib
 import hmac
@@ -86,6 +87,19 @@ class Client:
         if status >= 300:
             raise Failure(f"{method} {key} got {status}: {body}")
         return body
+
+    def delete_many(self, objects):
+        """Deletes up to 1,000 objects, each with `Key` and perhaps `VersionId`. Returns how many
+        of them the server has accepted."""
+        request = ElementTree.Element("Delete")
+        for fields in objects:
+            element = ElementTree.SubElement(request, "Object")
+            for name, value in fields.items():
+                ElementTree.SubElement(element, name).text = value
+        body = ElementTree.tostring(request)
+        headers = {"content-md5": base64.b64encode(hashlib.md5(body).digest()).decode()}
+        answer = self.must("POST", query={"delete": ""}, body=body, headers=headers)
+        return len(ElementTree.fromstring(answer).findall("{*}Deleted/{*}Key"))
 
     def sign(self, target, headers):
         names, date = ";".join(sorted(headers)), headers["x-amz-date"]

@@ -205,20 +205,19 @@ def used_bytes():
 
 def attack(thief):
     """Backs up a ruined disk, and then overwrites and removes all that the keys allow."""
-    def ruin(version):
-        key, version_id = version
-        assert thief.attempt("DELETE", key, {"versionId": version_id})[0] >= 400, key
-        is_overwritten = thief.attempt("PUT", key, body=b"pay")[0] == 200
-        is_deleted = version_id < "8" and thief.attempt("DELETE", key)[0] == 204
-        return is_overwritten, is_deleted
+    def ruin(batch):
+        assert not thief.delete_many({"Key": key, "VersionId": version} for key, version in batch)
+        overwritten = sum(thief.attempt("PUT", key, body=b"pay")[0] == 200 for key, _ in batch)
+        return overwritten, thief.delete_many({"Key": key} for key, _ in batch[::2])
 
     guest = Guest("vms/vm0")
     guest.qemu_io(["write -P 66 0 64k"])
     guest.server.stop()
     text("backup create vms/vm0 --repo main")
-    outcomes = in_parallel(ruin, list(thief.versions(f"{PREFIX}/")))
+    versions = list(thief.versions(f"{PREFIX}/"))
+    outcomes = in_parallel(ruin, (versions[at:at + 500] for at in range(0, len(versions), 500)))
     overwritten, deleted = map(sum, zip(*outcomes))
-    say(f"of {len(outcomes)} versions, {overwritten} are overwritten and {deleted} marked deleted")
+    say(f"of {len(versions)} versions, {overwritten} are overwritten and {deleted} marked deleted")
     assert overwritten and deleted and attempt("backup ls --repo main").returncode != 0
 
 

@@ -228,7 +228,9 @@ async fn run_unless_stopped(restore: &Restore<'_>) -> Result<Restored> {
 pub(super) fn restore_failed(error: RestoreError) -> CliError {
     let text = error.to_string();
     match error {
-        RestoreError::Exists { .. } | RestoreError::StagingTaken { .. } => {
+        RestoreError::Exists { .. }
+        | RestoreError::Appeared { .. }
+        | RestoreError::StagingTaken { .. } => {
             fail::conflict(text).with_reason(MdsErrorKind::AlreadyExists.as_str())
         }
         RestoreError::InUse { .. } => {

@@ -79,7 +79,7 @@ impl SiteProgress for Bar {
 /// `ogee backup site`.
 pub(super) async fn record(context: &Context, args: &RepoArgs) -> Result<()> {
     let repo = args.open(context).await?;
-    let record = SiteRecord::take(context.cluster()?.mds()).await;
+    let record = SiteRecord::take(context.cluster()?.mds(), &args.repo).await;
     let record = record.context("list what the cluster has")?;
     let cluster = format!("{:016x}", record.cluster);
     let volumes = record.volume_count();
@@ -139,7 +139,7 @@ pub(super) async fn run(context: &Context, args: &RestoreArgs) -> Result<()> {
 
 const RESUME: &str = "repeat the command to go on";
 
-/// Prints the result. Fails unless every volume that has a backup is back.
+/// Prints the result. Fails unless every volume that had a backup is back.
 fn conclude(
     context: &Context,
     args: &RestoreArgs,
@@ -148,9 +148,10 @@ fn conclude(
 ) -> Result<()> {
     let SiteReport { restored, notes, obstacles, failures } = report;
     warn(context, notes.difference(&view.plan.notes));
-    let lost = notes.iter().filter(|note| matches!(note, SiteNote::AllDamaged { .. })).count();
+    let lost = notes.iter().filter(|note| note.is_loss()).count();
     view.restored = restored;
-    view.plan = SiteOutline { notes, obstacles, ..view.plan };
+    let bare = notes.iter().filter(|note| matches!(note, SiteNote::NoBackup { .. })).count();
+    view.plan = SiteOutline { missing: lost + bare, notes, obstacles, ..view.plan };
     for failure in &failures {
         view.failed.push(FailedVolume { path: failure.path.clone(), error: chain(&failure.error) });
     }
@@ -166,7 +167,7 @@ fn conclude(
     if lost > 0 {
         let lost = counted(lost, "volume");
         return Err(fail::failure(format!(
-            "all backups of {lost} are damaged; after an attack, repeat with --as-of"
+            "all backups of {lost} are damaged or removed; after an attack, repeat with --as-of"
         )));
     }
     Ok(())
@@ -232,6 +233,16 @@ impl SiteView {
         if *present > 0 {
             lines.push(("here already", format!("{}, not touched", counted(present, "volume"))));
         }
+        if let begun @ 1.. = self.plan.begun {
+            lines.push((
+                "begun",
+                format!("{}, not counted in the need below", counted(begun, "volume")),
+            ));
+        }
+        if let missing @ 1.. = self.plan.missing {
+            lines
+                .push(("missing", format!("{} without a good backup", counted(missing, "volume"))));
+        }
         if *deleted > 0 {
             lines.push(("left out", counted(deleted, "deleted volume")));
         }
@@ -248,6 +259,9 @@ impl SiteView {
     fn outcome(&self, args: &RestoreArgs) -> String {
         let mut text =
             format!("restored {} in {:.1} s", counted(self.restored, "volume"), self.seconds);
+        if let missing @ 1.. = self.plan.missing {
+            text = format!("{text}; {} had no good backup", counted(missing, "volume"));
+        }
         if self.restored == 0 || !self.failed.is_empty() || !self.plan.obstacles.is_empty() {
             return text;
         }
@@ -258,6 +272,9 @@ impl SiteView {
         }
         text += "\nto give them their old disk ids, before guests start: ";
         text += "ogee volume adopt --all";
+        if self.plan.same_cluster {
+            return format!("{text} --from {}", self.cluster);
+        }
         if self.plan.policies > 0 {
             text += "\nwhen you have checked the guests: ogee policy resume --all";
         }

@@ -242,7 +242,7 @@ async fn run_round(context: &Context, mds: &Mds, name: &str, detach: bool) -> Re
     context.out.result(&policy, |_| outcome)
 }
 
-/// Waits for the latest round, or for one that takes its place, and then for its site task.
+/// Waits for the latest round, or for one that takes its place, and for its snapshots and site task.
 async fn wait_for_round(
     context: &Context,
     mds: &Mds,
@@ -265,7 +265,10 @@ async fn wait_for_round(
             let is_pending = policy.site_unix_ms < round.ended_unix_ms;
             has_site_task && is_pending && policy.spec.repository == repository
         };
-        if let Some(round) = ended.filter(|round| !awaits_site(round)) {
+        let awaits_snapshots = |round: &RoundView| {
+            policy.snapshot_round.is_some_and(|open| open.began_unix_ms <= round.began_unix_ms)
+        };
+        if let Some(round) = ended.filter(|round| !awaits_site(round) && !awaits_snapshots(round)) {
             return Ok(round);
         }
         if !policy.waits_for.is_empty() && !std::mem::replace(&mut has_warned, true) {

@@ -53,7 +53,7 @@ pub(crate) struct Settings {
     /// Take snapshots, and keep these; rules as for --keep
     #[arg(long, value_name = "RULES", value_parser = rules)]
     keep_snapshots: Option<Keep>,
-    /// How many tasks may run at once [default: 4]
+    /// How many backups may run at once, and how many tasks for snapshots [default: 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     parallel: Option<u32>,
     /// Bytes per second for all its backups together, such as 100M; 0 means no limit

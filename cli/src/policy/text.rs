@@ -12,11 +12,12 @@ pub(super) fn policies_counted(count: usize) -> String {
     format!("{count} {}", if count == 1 { "policy" } else { "policies" })
 }
 
-fn filter(filter: &FilterView) -> String {
+fn filter(policy: &str, filter: &FilterView) -> String {
+    let tenant = ogee_proto::access::top_folder(policy).unwrap_or(&filter.tenant);
     let folders = joined(filter.folders.iter().map(|folder| format!("{folder}/")), " or ");
     let parts = [
         Some("all".to_owned()),
-        (!filter.tenant.is_empty()).then(|| format!("of tenant {}", filter.tenant)),
+        (!tenant.is_empty()).then(|| format!("of tenant {tenant}")),
         (!folders.is_empty()).then(|| format!("in {folders}")),
         (!filter.labels.is_empty()).then(|| format!("with {}", labels::describe(&filter.labels))),
         (!filter.except_labels.is_empty())
@@ -26,7 +27,8 @@ fn filter(filter: &FilterView) -> String {
 }
 
 fn selection(policy: &PolicyView) -> String {
-    let parts = policy.spec.filter.iter().map(filter).chain(policy.volume_paths.iter().cloned());
+    let filtered = policy.spec.filter.iter().map(|view| filter(&policy.spec.name, view));
+    let parts = filtered.chain(policy.volume_paths.iter().cloned());
     let together = if policy.spec.together { " (together)" } else { "" };
     format!("{}{together}", joined(parts, ", "))
 }
@@ -71,6 +73,7 @@ pub(super) fn policy(policy: &PolicyView) -> String {
         let what = if round.ended_unix_ms == 0 { "open round" } else { "last round" };
         lines.push((what, format!("{}, began {}", progress(round), date(round.began_unix_ms))));
     }
+    lines.extend(policy.snapshot_round.map(|round| ("new snapshots", progress(&round))));
     lines.extend([("failure", policy.failure.clone()), ("waits for", policy.waits_for.clone())]);
     lines.retain(|(_, value)| !value.is_empty());
     fields(&lines)

@@ -158,6 +158,8 @@ pub struct PolicyView {
     pub open_rounds: Vec<RoundView>,
     /// Of the rounds that have ended, the one that began last.
     pub ended_round: Option<RoundView>,
+    /// If it keeps both: the oldest open round of snapshots. The others are those of backups.
+    pub snapshot_round: Option<RoundView>,
     pub created_unix_ms: u64,
     /// 0 while it is paused.
     pub next_due_unix_ms: u64,
@@ -186,6 +188,7 @@ impl From<m::Policy> for PolicyView {
             waits_for: policy.waits_for,
             open_rounds: policy.open_rounds.into_iter().map(Into::into).collect(),
             ended_round: policy.ended_round.map(Into::into),
+            snapshot_round: policy.snapshot_round.map(Into::into),
             created_unix_ms: policy.created_unix_ms,
             next_due_unix_ms: policy.next_due_unix_ms,
             succeeded_unix_ms: policy.succeeded_unix_ms,
@@ -217,7 +220,7 @@ pub struct ProtectionView {
     /// The names of the policies that cover it.
     pub policies: Vec<String>,
     pub last_backup: Option<LastBackupView>,
-    /// Why its last task failed; otherwise empty.
+    /// Why its last task failed, or why policies skip it; otherwise empty.
     pub failure: String,
 }
 

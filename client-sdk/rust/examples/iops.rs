@@ -1,4 +1,4 @@
-//! Reads 4 KiB at depth 32: `iops VOLUME COUNT`. `client-sdk/c/examples/iops.c` does the same.
+//! Reads 4 KiB at depth 32: `iops VOLUME COUNT`. `bindings/c/examples/iops.c` does the same.
 
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use ogee_sdk::{Access, Client, Config};

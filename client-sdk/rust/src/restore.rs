@@ -11,6 +11,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a caller waits for a snapclone to appear.
 const UNSERVED_MAX: Duration = Duration::from_secs(60);
 
+/// A part of the task's result. The volume's name may be another's by now.
+#[derive(serde::Deserialize)]
+struct RestoreResult {
+    volume_id: u64,
+}
+
 /// For [`Client::start_restore`].
 #[derive(Debug, Clone, Default)]
 #[must_use]
@@ -81,13 +87,14 @@ impl Client {
         loop {
             let found = self.mds()?.stat_service_task(m::ServiceTaskRequest { id: task }).await;
             let found = found.context(format!("task {task}"))?;
-            let Some(Work::Restore(work)) = Work::from_wire(found.work.clone()) else {
+            let Some(Work::Restore(_)) = Work::from_wire(found.work.clone()) else {
                 return fail(ErrorKind::InvalidArgument, "it is not a restore");
             };
             match found.state() {
                 m::TaskState::Done => {
-                    let volume = found.sources.first().map_or(work.volume, |id| id_text(*id));
-                    return self.volume(volume).await;
+                    let result: RestoreResult = serde_json::from_str(&found.result)
+                        .map_err(|e| Error::caused(ErrorKind::Internal, &e))?;
+                    return self.volume(id_text(result.volume_id)).await;
                 }
                 m::TaskState::Failed => return fail(ErrorKind::TaskFailed, &found.result),
                 m::TaskState::Cancelled => return fail(ErrorKind::TaskFailed, "it was cancelled"),

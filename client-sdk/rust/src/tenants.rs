@@ -36,7 +36,7 @@ pub struct TenantInfo {
 }
 
 impl TenantInfo {
-    fn of(m::Tenant { name, quota, bytes, volumes, snapshots }: m::Tenant) -> Self {
+    fn of(m::Tenant { name, quota, bytes, volumes, snapshots, .. }: m::Tenant) -> Self {
         let limits = quota.unwrap_or_default();
         let quota =
             Quota { bytes: limits.bytes, volumes: limits.volumes, snapshots: limits.snapshots };

@@ -5,6 +5,7 @@ use crate::chunkserver::Chunkservers;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use ogee_client::ClusterConfig;
+use ogee_common::owner::DiskId;
 use ogee_proto::grpc::services::*;
 use ogee_proto::grpc::{Call, MdsServer, ReplyStream};
 use ogee_proto::mds::attach_event::Event;
@@ -228,6 +229,16 @@ fn number<T>(request: &Request<T>) -> String {
 }
 
 impl VolumeService for Node {
+    fn get_native_disk(&self, r: Request<GetNativeDiskRequest>) -> Call<'_, NativeDisk> {
+        Box::pin(async move {
+            let inner = self.enter("get_native_disk")?;
+            let disk: DiskId = r.into_inner().disk.parse().expect("a disk id");
+            let snapshot = disk.snapshot.map_or(0, |id| id.0);
+            let native = NativeDisk { cluster: disk.cluster, volume: disk.volume.0, snapshot };
+            reply(inner, "get_native_disk", native)
+        })
+    }
+
     fn create_volume(&self, r: Request<CreateVolumeRequest>) -> Call<'_, Volume> {
         Box::pin(async move {
             let mut inner = self.enter("create_volume")?;

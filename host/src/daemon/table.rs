@@ -240,7 +240,7 @@ mod tests {
         let refused = table.add(&identified(spec("new", "/b"), 1)).expect_err("it was renamed");
         assert_eq!(refused.kind, ErrorKind::Conflict);
         assert!(
-            refused.message.contains("volume 1") && refused.message.contains("old on /a"),
+            refused.message.contains(&disk(1).to_string()) && refused.message.contains("old on /a"),
             "{}",
             refused.message
         );

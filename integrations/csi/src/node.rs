@@ -80,7 +80,7 @@ impl NodeService {
                         return Err(Status::failed_precondition(text));
                     }
                 }
-                // What still reads from a backup has content, and the SDK cannot open it.
+                // What still reads from a backup has content, and this client cannot open it.
                 if let AccessType::Mount { file_system, .. } = access
                     && volume.backup.is_empty()
                 {

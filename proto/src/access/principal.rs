@@ -117,6 +117,12 @@ impl Principal {
     pub fn covers(&self, path: &str) -> bool {
         self.scope == Scope::All || self.tenant().is_some_and(|own| top_folder(path) == Some(own))
     }
+
+    /// Turns an idempotency key into one that no other principal can get.
+    pub fn own_key(&self, key: [u8; 16]) -> Vec<u8> {
+        let whole = [b"ogee-task-key\n", &key[..], self.to_string().as_bytes()].concat();
+        ring::digest::digest(&ring::digest::SHA256, &whole).as_ref()[..key.len()].to_vec()
+    }
 }
 
 /// The first folder of a normalized volume path.

@@ -8,6 +8,7 @@
 
 mod parents;
 mod snapshots;
+mod templates;
 
 pub use snapshots::{delete_snapshot, find_snapshot, renew_snapshots, take_snapshots};
 
@@ -92,14 +93,16 @@ impl Backup<'_> {
         guard: &impl RunGuard,
     ) -> Result<ExportReport> {
         let parent = self.parent_of(snapshot).await?;
-        let source = Source {
+        let earlier = self.earlier(snapshot).await?;
+        let mut source = Source {
             reason: self.reason,
             retention: self.retention.clone(),
             full: self.full,
             group: group_of(snapshot, all),
             ..self.source(snapshot, parent).await?
         };
-        self.export(snapshot, source, guard).await
+        source.settings.templates = self.copy_shared(&earlier).await?;
+        self.export(snapshot, &earlier, source, guard).await
     }
 
     /// Tells the MDS of a good backup, for its status. Idempotent.
@@ -132,6 +135,7 @@ impl Backup<'_> {
             retention: None,
             group: None,
             parent,
+            backing: None,
             related: settings.history.origin.as_ref().map(|origin| BackupId(origin.backup)),
             settings,
         })
@@ -140,11 +144,16 @@ impl Backup<'_> {
     async fn export(
         &self,
         snapshot: &m::Snapshot,
+        earlier: &[m::Snapshot],
         mut source: Source,
         guard: &impl RunGuard,
     ) -> Result<ExportReport> {
         let volume = self.open(snapshot).await?;
         source.positions = volume.positions();
+        source.backing = volume.backing_backup().cloned();
+        // The copy reports a volume that cannot be read.
+        let same = Box::pin(templates::unchanged_since(&volume, snapshot, earlier)).await;
+        source.settings.unchanged_since = same.ok().flatten().cloned().map(Into::into);
         self.progress.begin(snapshot, source.reason == BackupReason::Parent);
         let advance = |bytes| self.progress.advance(bytes);
         let copy = export_guarded(self.repo, &volume, source, (self.throttle, guard), advance);

@@ -61,12 +61,16 @@ impl Backup<'_> {
         })
     }
 
-    async fn existing(&self, parent: &m::Snapshot) -> Result<Option<BackupId>> {
+    pub(super) async fn existing(&self, parent: &m::Snapshot) -> Result<Option<BackupId>> {
         let at = SnapshotPosition { layer: LayerId(parent.layer), seq: VolumeSeq(parent.seq) };
         Ok(self.repo.backup_at(parent.cluster, at).await?.map(|index| index.id))
     }
 
-    async fn copy_once(&self, parent: &m::Snapshot, below: Option<BackupId>) -> Result<BackupId> {
+    pub(super) async fn copy_once(
+        &self,
+        parent: &m::Snapshot,
+        below: Option<BackupId>,
+    ) -> Result<BackupId> {
         let mds = self.cluster.mds();
         let claim = ParentClaim { mds, snapshot: parent.id, claimant: rng::nonzero_u64() };
         let began = clock::now();
@@ -91,13 +95,13 @@ impl Backup<'_> {
         let later = self.repo.entries(&Scope::Volume(source.disk), Start::Newest, 1).await?;
         let restored_from = parent.origin.as_ref().map(|origin| BackupId(origin.backup));
         source.related = restored_from.or(later.first().map(|it| it.key.id)).or(source.related);
-        let index = self.export(parent, source, &Unguarded).await?.index;
+        let index = self.export(parent, &[], source, &Unguarded).await?.index;
         self.note(&index).await?;
         Ok(index.id)
     }
 }
 
-fn also_fails_clone(error: &BackupError) -> bool {
+pub(super) fn also_fails_clone(error: &BackupError) -> bool {
     match error {
         BackupError::Transfer(error) => !matches!(error, TransferError::Volume(_)),
         BackupError::Call { error, .. } => error.kind.passes(),

@@ -4,8 +4,12 @@
 //! the volume. After ransomware those are nearly all, so it is better to leave the head out.
 
 use super::copy::Copier;
+use crate::backup::find_snapshot;
 use crate::error::TransferError;
-use ogee_client::{ExtentKind, ExtentWalk, IoError, IoErrorKind, SnapshotPosition, Volume};
+use ogee_client::{
+    ExtentKind, ExtentWalk, IoError, IoErrorKind, MdsClient, SnapshotPosition, Volume,
+};
+use ogee_common::name::id_text;
 use ogee_common::rng;
 use ogee_proto::mds::{self as m, ContentBase};
 
@@ -16,11 +20,12 @@ const INTACT_MIN: usize = 6;
 
 /// Compares random pages of a volume's own data with the backup. `device` is that volume.
 pub(super) async fn choose(
+    mds: &MdsClient,
     copier: &Copier<'_, Volume>,
     volume: &m::Volume,
     device: &Volume,
 ) -> Result<ContentBase, TransferError> {
-    let template = device.positions().last().copied().filter(|_| volume.parent_volume != 0);
+    let template = template_of(mds, volume, device).await;
     let sampled = async {
         let mut intact = 0;
         for offset in random_data(device, template).await? {
@@ -34,6 +39,22 @@ pub(super) async fn choose(
     match sampled.await {
         Err(error) if is_unreadable(&error) => Ok(ContentBase::Parent),
         chosen => chosen,
+    }
+}
+
+/// The snapshot that a volume was cloned from. If that is hidden, its oldest ancestor must do.
+async fn template_of(
+    mds: &MdsClient,
+    volume: &m::Volume,
+    device: &Volume,
+) -> Option<SnapshotPosition> {
+    if volume.parent_volume == 0 {
+        return None;
+    }
+    let [template, snapshot] = [volume.parent_volume, volume.parent_snapshot].map(id_text);
+    match find_snapshot(mds, &template, &snapshot).await {
+        Ok(found) => device.positions().into_iter().find(|at| at.layer.0 == found.layer),
+        Err(_) => device.positions().pop(),
     }
 }
 

@@ -12,6 +12,8 @@ pub(crate) type Result<T, E = RestoreError> = std::result::Result<T, E>;
 pub enum RestoreError {
     #[error("{path} already exists; choose another name (--replace would overwrite it)")]
     Exists { path: String },
+    #[error("somebody else has created or restored {path} meanwhile")]
+    Appeared { path: String },
     #[error("{path} is {state}")]
     InUse { path: String, state: String },
     #[error(

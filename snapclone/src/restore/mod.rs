@@ -349,7 +349,7 @@ impl Restore<'_> {
         }
         let mut resumed = self.resume(|left| self.driver.noted() == Some(left.id)).await?;
         let mut base = match (&resumed, &copier.former) {
-            (None, Some(former)) => base::choose(copier, &old, former).await?,
+            (None, Some(former)) => base::choose(self.mds(), copier, &old, former).await?,
             _ => ContentBase::Head,
         };
         loop {

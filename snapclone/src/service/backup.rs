@@ -1,5 +1,5 @@
 //! The backup task runs [`Backup`] for one volume, or for several from one instant. A policy's
-//! task may keep its snapshots, and may make no backup. A new owner can resume after any step.
+//! task may instead keep its snapshots, and make no backup. A new owner can resume at any step.
 //!
 //! | step | how the next owner resumes |
 //! | --- | --- |
@@ -63,19 +63,14 @@ impl<'a> BackupJob<'a> {
 
     /// Runs the task, resuming an earlier owner's work.
     pub(super) async fn make(self) -> Result<Value> {
-        let mut snapshots = vec![];
-        // Snapshots that stay are taken on time, even if the repository is down.
-        if let Some(policy @ PolicyRun { keep_snapshots: Some(keep), .. }) = self.policy {
-            snapshots = self.snapshots().await?;
-            for new in &snapshots {
-                self.thin_snapshots(new, &Retention::new(keep, &policy.zone)).await?;
+        if let Some(PolicyRun { keep_snapshots: Some(keep), zone, .. }) = self.policy {
+            for new in &self.snapshots().await? {
+                self.thin_snapshots(new, &Retention::new(keep, zone)).await?;
             }
-            if policy.keep_backups.is_none() {
-                return Ok(json!({"snapshot": self.snapshot_name()}));
-            }
+            return Ok(json!({"snapshot": self.snapshot_name()}));
         }
         let repo = self.job.open().await?;
-        let made = self.publish_all(&repo, snapshots).await?;
+        let made = self.publish_all(&repo).await?;
         if self.policy.is_some() {
             apply_retention(self.job, &repo, &made).await?;
         }
@@ -229,12 +224,8 @@ impl<'a> BackupJob<'a> {
         Ok(())
     }
 
-    /// Returns a backup of each volume. `snapshots` is empty if they are not known yet.
-    async fn publish_all(
-        &self,
-        repo: &Repository,
-        mut snapshots: Vec<m::Snapshot>,
-    ) -> Result<Vec<Index>> {
+    /// Returns a backup of each volume.
+    async fn publish_all(&self, repo: &Repository) -> Result<Vec<Index>> {
         let &Job { cluster, repository, lease, .. } = self.job;
         let own_limit = Throttle::new(self.throttle);
         let rules = |policy: &PolicyRun| Some(Retention::new(&policy.keep_backups?, &policy.zone));
@@ -248,6 +239,8 @@ impl<'a> BackupJob<'a> {
             throttle: if self.policy.is_some() { lease.share() } else { &own_limit },
             progress: lease,
         };
+        // Known only once a copy needs them: an earlier owner may have finished, and deleted them.
+        let mut snapshots = vec![];
         let last = loop {
             let position = lease.noted().made.len();
             let index = self.publish(&backup, &mut snapshots, position).await?;

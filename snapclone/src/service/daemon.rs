@@ -9,8 +9,8 @@
 //!                   ├─ shutdown ────────────────────────> end "released": another instance takes it at once
 //!                   └─ lost ──> nothing: it is another's now
 //! ```
-//! Invariants: all work on a task is dropped as soon as its lease is lost. No more tasks work
-//! concurrently than configured, but one that only waits or is stuck gives up its place. An
+//! Invariants: all work on a task is dropped as soon as its lease is lost. A task works only in
+//! one of the [`Slots`], and gives that up while it only waits or is stuck. An
 //! instance holds no state that a successor needs. Work runs on one thread and lease renewals on
 //! others, so work never delays a renewal.
 
@@ -19,6 +19,7 @@ use super::config::SnapcloneConfig;
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
 use super::metrics::{ServiceMetrics, watch_repository};
+use super::slots::{Slot, Slots};
 use super::task::{TaskError, TaskNote};
 use super::{hydrate, maintenance, restore, site};
 use crate::backend::{Backend, RepoLocation};
@@ -45,7 +46,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, LocalSet};
 
 /// The longest pause between two attempts to reach a repository that is down.
@@ -131,8 +132,7 @@ struct Daemon {
     backends: Mutex<HashMap<String, Backend>>,
     /// By repository: a permit for each task that may still wait for it.
     waiting_room: HashMap<String, Semaphore>,
-    /// A permit for each task that may work.
-    slots: Arc<Semaphore>,
+    slots: Slots,
     hydrations: hydrate::Hydrations,
     owner: u64,
     upkeep_days: Mutex<HashMap<String, u64>>,
@@ -145,7 +145,7 @@ impl Daemon {
             config.repositories.into_iter().map(|r| (r.name, r.location)).collect();
         let room = |name: &String| (name.clone(), Semaphore::new(OUTAGE_TASKS_MAX));
         let waiting_room = locations.keys().map(room).collect();
-        let slots = Arc::new(Semaphore::new(config.tasks));
+        let slots = Slots::new(config.tasks);
         let hydrations = hydrate::Hydrations::new(Repositories::new(locations.clone()));
         let tls_dir = config.tls.map(|tls| tls.dir);
         let discovery = Discovery { mds: config.mds.clone(), dev_dir: None, tls_dir };
@@ -182,26 +182,29 @@ impl Daemon {
             while tasks.try_join_next().is_some() {}
             running.retain(|_, task: &mut AbortHandle| !task.is_finished());
             let find = async {
-                let slot = self.slot().await;
-                Some((self.take(running.keys().copied().collect()).await?, slot))
+                let slot = self.slots.next().await;
+                (self.take(running.keys().copied().collect(), &slot).await, slot)
             };
-            let found = tokio::select! {
+            let (found, slot) = tokio::select! {
                 // If this interrupts a take, the task is free again when its lease expires.
                 () = &mut shutdown => break,
                 found = find => found,
             };
-            match found {
-                Some(((task, asked), slot)) => {
-                    let id = task.id;
-                    let attended = self.clone().attend(task, asked, slot, stop.subscribe());
-                    running.insert(id, tasks.spawn_local(attended));
-                }
-                None => tokio::select! {
-                    () = &mut shutdown => break,
-                    () = tokio::time::sleep(rng::jitter(SERVICE_TASK_RENEW)) => {}
-                    // A policy makes its next task when one ends.
-                    Some(_) = tasks.join_next() => {}
-                },
+            if let Some((task, asked)) = found {
+                let id = task.id;
+                let slot = slot.fitted(is_backup_of_tenant(&task));
+                let attended = self.clone().attend(task, asked, slot, stop.subscribe());
+                running.insert(id, tasks.spawn_local(attended));
+                continue;
+            }
+            let is_busy = slot.is_spare;
+            drop(slot);
+            tokio::select! {
+                () = &mut shutdown => break,
+                _ = self.slots.again(false), if is_busy => {}
+                () = tokio::time::sleep(rng::jitter(SERVICE_TASK_RENEW)) => {}
+                // A policy makes its next task when one ends.
+                Some(_) = tasks.join_next() => {}
             }
         }
         stop.send_replace(true);
@@ -209,19 +212,22 @@ impl Daemon {
         tracing::info!(target: "controlpath", "snapclone ends");
     }
 
-    async fn slot(&self) -> OwnedSemaphorePermit {
-        self.slots.clone().acquire_owned().await.expect("nothing closes the semaphore")
-    }
-
     /// Takes an unowned task. Also returns when the request was sent.
-    async fn take(&self, running: Vec<u64>) -> Option<(m::ServiceTask, Instant)> {
+    async fn take(&self, running: Vec<u64>, slot: &Slot) -> Option<(m::ServiceTask, Instant)> {
         let asked = clock::now();
         let is_wanted =
             |kind: &&TaskKind| **kind != TaskKind::Hydrate || self.hydrations.has_room();
         let kinds = TaskKind::ALL.iter().filter(is_wanted).map(|&kind| kind.into()).collect();
         let with_room = self.waiting_room.iter().filter(|(_, room)| room.available_permits() > 0);
-        let repositories = with_room.map(|(name, _)| name.clone()).collect();
-        let request = m::TakeServiceTaskRequest { owner: self.owner, kinds, repositories, running };
+        let repositories =
+            with_room.filter(|_| !slot.is_spare).map(|(name, _)| name.clone()).collect();
+        let request = m::TakeServiceTaskRequest {
+            owner: self.owner,
+            kinds,
+            repositories,
+            running,
+            without_tenants: !slot.suits_tenant(),
+        };
         let taken = self.cluster.mds().take_service_task(request).await;
         let step = self.metrics.jobs.begin("take-tasks");
         match &taken {
@@ -242,7 +248,7 @@ impl Daemon {
         self: Rc<Self>,
         task: m::ServiceTask,
         asked: Instant,
-        slot: OwnedSemaphorePermit,
+        slot: Slot,
         stop: watch::Receiver<bool>,
     ) {
         let work = Work::from_wire(task.work.clone());
@@ -289,6 +295,11 @@ impl Daemon {
         }
         drop(renewer);
     }
+}
+
+fn is_backup_of_tenant(task: &m::ServiceTask) -> bool {
+    let work = Work::from_wire(task.work.clone());
+    !task.repository.is_empty() && work.is_some_and(|work| work.is_of_tenant_policy())
 }
 
 struct AbortOnDrop(tokio::task::JoinHandle<()>);
@@ -357,7 +368,7 @@ pub(super) struct Job<'a> {
     /// The id of the snapshot that the work names, or 0.
     pub(super) source_snapshot: u64,
     /// Counts against the configured number of tasks.
-    slot: Mutex<Option<OwnedSemaphorePermit>>,
+    slot: Mutex<Option<Slot>>,
 }
 
 impl Job<'_> {
@@ -370,15 +381,15 @@ impl Job<'_> {
         &self.daemon.hydrations
     }
 
-    /// Lets another task run while this one only waits. Returns `false` if that was done before.
-    pub(super) fn release_slot(&self) -> bool {
-        self.slot.lock().take().is_some()
+    /// Lets another task run while this one only waits.
+    pub(super) fn release_slot(&self) {
+        *self.slot.lock() = None;
     }
 
     /// Waits for a slot, unless the task has one.
     pub(super) async fn regain_slot(&self) {
         if self.slot.lock().is_none() {
-            let slot = self.daemon.slot().await;
+            let slot = self.daemon.slots.again(self.work.is_of_tenant_policy()).await;
             *self.slot.lock() = Some(slot);
         }
     }

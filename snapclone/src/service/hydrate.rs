@@ -10,8 +10,8 @@
 //! - A layer is marked complete only after a full pass without a salvage. The pass has found each
 //!   page present for all readers (`ogee_client::BackupLayer`), or inherited, or has copied it up.
 //! - The layer itself is the only durable record of progress, so any owner can resume.
-//! - The task waits for an unreachable repository or replica as long as it has the lease. Damage
-//!   fails it.
+//! - The task waits for an unreachable repository or replica as long as it has the lease. Other
+//!   tasks work meanwhile. Damage fails it.
 //!
 //! The volume may be attached, cloned, rolled back or deleted meanwhile; a layer that no longer
 //! depends on a backup needs no work. Guests have priority: the hydrator backs off when latency
@@ -111,7 +111,7 @@ impl DataBlocks {
 struct Hydrator<'a> {
     job: &'a Job<'a>,
     layer: &'a BackupLayer,
-    source: Arc<RepositoryBackup>,
+    source: &'a RepositoryBackup,
     data: DataBlocks,
     throttle: Throttle,
     reads: CongestionWindow,
@@ -132,10 +132,22 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     {
         let is_own = layer.backup().layer.0 == task.layer;
         let cursor = shared.join_pass(&layer);
-        job.regain_slot().await;
-        let hydrator = Box::pin(Hydrator::new(job, task, &layer, &read_bytes)).await?;
-        let passed = Box::pin(hydrator.pass(&cursor)).await;
-        drop(hydrator);
+        let source = shared.repositories.source(layer.backup());
+        let source = source.map_err(|e| TaskFailure::Final(format!("{e} in this snapclone")))?;
+        let mut backoff = Backoff::new(LAZY_RETRY_MIN, LAZY_RETRY_MAX);
+        let passed = loop {
+            job.regain_slot().await;
+            let pass = async {
+                Hydrator::new(job, task, &layer, &source, &read_bytes).await?.pass(&cursor).await
+            };
+            match Box::pin(pass).await {
+                Err(PassError::Failed(TaskFailure::Outage(why))) => {
+                    wait_out(job, &source, why, &mut backoff).await;
+                }
+                passed => break passed,
+            }
+        };
+        drop(source);
         match passed {
             Ok(()) => {
                 failpoint::hit("hydrate-pass");
@@ -205,25 +217,26 @@ async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
     Ok(data)
 }
 
-/// Retries while the repository is unavailable. Losing the lease cancels the loop.
-async fn with_retries<T, F: Future<Output = Result<T, BackupError>>>(
-    source: &RepositoryBackup,
-    ask: impl Fn() -> F,
-) -> Result<T> {
-    let mut backoff = Backoff::new(LAZY_RETRY_MIN, LAZY_RETRY_MAX);
-    loop {
-        match ask().await {
-            Ok(answer) => return Ok(answer),
-            Err(e) if e.kind == BackupErrorKind::Damaged => {
-                source.mark_damaged().await;
-                let why = format!("backup {} is damaged: {}", source.id(), chain(&e));
-                return Err(TaskFailure::Final(why));
-            }
-            Err(e) => {
-                tracing::warn!(target: "controlpath", error = chain(&e), "cannot read a backup; its hydrator waits")
-            }
-        }
+/// Waits without a slot until the backup can be read again. Losing the lease cancels the loop.
+async fn wait_out(job: &Job<'_>, source: &RepositoryBackup, why: String, backoff: &mut Backoff) {
+    tracing::warn!(target: "controlpath", error = why, "cannot read a backup; its hydrator waits");
+    job.release_slot();
+    job.lease.wait_for(format!("backup {}: {why}", source.id()));
+    backoff.wait().await;
+    while source.probe().await.is_err_and(|e| e.kind == BackupErrorKind::Unavailable) {
         backoff.wait().await;
+    }
+    job.lease.wait_for(String::new());
+}
+
+/// Tells damage from an outage.
+async fn judged<T>(source: &RepositoryBackup, answer: Result<T, BackupError>) -> Result<T> {
+    match answer {
+        Err(e) if e.kind == BackupErrorKind::Damaged => {
+            source.mark_damaged().await;
+            Err(TaskFailure::Final(format!("backup {} is damaged: {}", source.id(), chain(&e))))
+        }
+        answer => answer.map_err(|e| TaskFailure::Outage(chain(&e))),
     }
 }
 
@@ -257,11 +270,10 @@ impl<'a> Hydrator<'a> {
         job: &'a Job<'a>,
         task: &HydrateTask,
         layer: &'a BackupLayer,
+        source: &'a RepositoryBackup,
         read_bytes: &'a AtomicU64,
     ) -> Result<Self> {
-        let source = job.hydrations().repositories.source(layer.backup());
-        let source = source.map_err(|e| TaskFailure::Final(format!("{e} in this snapclone")))?;
-        let data = with_retries(&source, || proved(&source)).await?;
+        let data = judged(source, proved(source).await).await?;
         failpoint::hit("hydrate-proved");
         Ok(Self {
             job,
@@ -320,7 +332,7 @@ impl<'a> Hydrator<'a> {
     async fn neighbours_at_last(&self, block: u64) -> Result<(), PassError> {
         loop {
             match self.neighbours(block).await {
-                Err(PassError::Failed(TaskFailure::Passing(why) | TaskFailure::Outage(why))) => {
+                Err(PassError::Failed(TaskFailure::Passing(why))) => {
                     tracing::warn!(target: "controlpath", layer = self.layer.backup().layer.0, block, why, "a hydrator waits");
                 }
                 done => return done,
@@ -340,8 +352,8 @@ impl<'a> Hydrator<'a> {
 
     /// Fetches a block and copies it up, unless the layer inherits it.
     async fn fill(&self, block: u64) -> Result<(), PassError> {
-        let digest = with_retries(&self.source, || self.source.digest(block)).await?;
-        let Some(different) = self.layer.compare(block, digest, &*self.source).await? else {
+        let digest = judged(self.source, self.source.digest(block).await).await?;
+        let Some(different) = self.layer.compare(block, digest, self.source).await? else {
             return Ok(());
         };
         let content = if digest.is_some() { self.fetch(block).await? } else { None };
@@ -352,7 +364,7 @@ impl<'a> Hydrator<'a> {
         let len = self.layer.backup().block_len(block) as u64;
         self.throttle.pass(len).await;
         let reading = self.reads.begin().await;
-        let read = with_retries(&self.source, || self.source.read(block, Urgency::default()));
+        let read = judged(self.source, self.source.read(block, Urgency::default()).await);
         let Some(read) = read.await? else { return Ok(None) };
         self.read_bytes.fetch_add(len, Ordering::Relaxed);
         reading.end(read.stored_bytes).await;

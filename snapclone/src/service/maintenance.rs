@@ -85,19 +85,9 @@ pub(super) async fn record_deletion(job: &Job<'_>, kind: DeletionKind, text: Str
 
 /// Removes backups that `new`, a policy's latest of one volume or group, have made expire. Those
 /// that a volume depends on wait for a later pass. With append-only keys, all wait for a prune.
-pub(super) async fn apply_retention(
-    job: &Job<'_>,
-    repo: &Repository,
-    new: &[Index],
-) -> Result<Vec<BackupId>> {
-    let mut removed = Vec::new();
+pub(super) async fn apply_retention(job: &Job<'_>, repo: &Repository, new: &[Index]) -> Result<()> {
     for key in repo.displaced_by(new).await? {
         let id = key.id;
-        // The first step of a removal shows whether the keys may delete.
-        match repo.backend.delete(&key.record()).await {
-            Err(e) if e.kind == RepoErrorKind::Denied => break,
-            deleted => deleted?,
-        }
         if repo.why_needed(id, Some(job.cluster.mds())).await?.is_some() {
             continue;
         }
@@ -110,14 +100,14 @@ pub(super) async fn apply_retention(
         );
         record_deletion(job, DeletionKind::BackupRemoved, text).await?;
         match repo.remove(id).await {
-            Ok(_) => removed.push(id),
+            Ok(_) => {}
             // An operator or another pass has removed it.
             Err(e) if e.kind == RepoErrorKind::NotFound => {}
             Err(e) if e.kind == RepoErrorKind::Denied => break,
             Err(e) => return Err(e.into()),
         }
     }
-    Ok(removed)
+    Ok(())
 }
 
 /// Removes a backup. A damaged one must be named by its full id.

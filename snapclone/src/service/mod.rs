@@ -30,6 +30,7 @@ mod maintenance;
 mod metrics;
 mod restore;
 mod site;
+mod slots;
 mod task;
 mod views;
 

@@ -100,7 +100,7 @@ async fn committed(job: &Job<'_>, target: &RestoreTarget<'_>) -> Result<Option<V
 
 fn result(job: &Job<'_>, done: &Restored) -> Value {
     json!({
-        "volume": done.volume.path, "backup": job.lease.noted().backup,
+        "volume": done.volume.path, "volume_id": done.volume.id, "backup": job.lease.noted().backup,
         "size_bytes": done.volume.size_bytes, "read_bytes": done.read_bytes,
         "written_bytes": done.written_bytes, "undo": done.undo,
         "hydrate_task": done.hydrate_task, "warning": done.warning,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 pub(super) async fn run(job: &Job<'_>) -> Result<Value> {
     let repo = job.open().await?;
-    let record = SiteRecord::take(job.cluster.mds()).await;
+    let record = SiteRecord::take(job.cluster.mds(), job.repository).await;
     let record = record.map_err(|e| TaskFailure::call("list what the cluster has", &e))?;
     let result = json!({"volumes": record.volume_count()});
     job.lease.check().await?;

@@ -150,7 +150,8 @@ impl<'a> Builder<'a> {
                 m::ShareSnapshotRequest { path: path.clone(), name, shared: visible.is_shared };
             self.mds().share_snapshot(request).await.context("share a snapshot")?;
         }
-        let origin = planned.backup.snapshot_origin(planned.backup.settings.snapshot_id);
+        let old_id = planned.visible.as_ref().map_or(planned.backup.settings.snapshot_id, |s| s.id);
+        let origin = planned.backup.snapshot_origin(old_id);
         self.set_origin(template.id, snapshot.id, origin).await?;
         Ok(snapshot)
     }
@@ -184,7 +185,9 @@ impl<'a> Builder<'a> {
         };
         let replaced = self.mds().replace_content(request).await.context("replace its content")?;
         self.purge_former_heads(&template.path).await?;
-        Ok(replaced.volume.unwrap_or_default())
+        // A second restore may have put an unfinished copy under the same name.
+        let template = replaced.volume.filter(|volume| volume.layer == staged.layer);
+        template.ok_or_else(|| RestoreError::StagingGone { path: work.template_path() })
     }
 
     /// Completes a volume, except for its name. A template must have its snapshots.
@@ -208,10 +211,10 @@ impl<'a> Builder<'a> {
             let request = m::HandOverVolumeRequest { path: path.clone(), to, only_if_free: false };
             self.mds().hand_over_volume(request).await.context("set its owner")?;
         }
-        if !settings.hosts.is_empty() {
+        if !settings.lasting_hosts().is_empty() {
             let request = m::AssignVolumeRequest {
                 path: path.clone(),
-                add: settings.hosts.clone(),
+                add: settings.lasting_hosts().to_vec(),
                 remove: vec![],
                 even_if_unknown: true,
             };
@@ -259,7 +262,11 @@ impl<'a> Builder<'a> {
         if staged.as_ref().is_err_and(is_damage) {
             survey.found_damaged(index.key());
         }
-        let staged = staged?;
+        let staged = staged.map_err(|error| match error {
+            // The plan found the name free, so a second restore was faster.
+            RestoreError::Exists { path } => RestoreError::Appeared { path },
+            other => other,
+        })?;
         progress.advance(index.size_bytes.saturating_sub(driver.done_bytes.load(Relaxed)));
         if let Some(warning) = staged.result.warning {
             self.warning.lock().get_or_insert(warning);

@@ -8,6 +8,7 @@ use super::settings::VolumeSettings;
 use super::survey::{BackupState, Survey};
 use crate::error::Result;
 use crate::index::{BackupId, BackupReason, Index};
+use crate::layout::BackupKey;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::limits::NAME_BYTES_MAX;
 use ogee_common::name::is_staging;
@@ -30,6 +31,8 @@ pub(super) struct Chosen {
     /// Its newest backup, whatever that is worth.
     newest: BackupId,
     newest_is_good: bool,
+    /// The record knows of a still newer one.
+    newer_is_gone: bool,
 }
 
 impl Chosen {
@@ -140,10 +143,13 @@ impl Choice {
     }
 
     fn note_backups(&mut self) {
-        for Chosen { path, backup, newest, newest_is_good, .. } in self.volumes.values() {
+        for Chosen { path, backup, newest, newest_is_good, newer_is_gone, .. } in
+            self.volumes.values()
+        {
             let path = path.clone();
             let unix_ms = backup.snapshot_unix_ms;
             self.notes.push(match (backup.id == *newest, newest_is_good) {
+                _ if *newer_is_gone => SiteNote::NewestGone { path, unix_ms },
                 (true, true) if backup.reason != BackupReason::Parent => continue,
                 (true, true) => SiteNote::AsItsClonesSawIt { path, unix_ms },
                 (true, false) => SiteNote::MarkedDamaged { path, backup: backup.id },
@@ -214,15 +220,21 @@ async fn fate(survey: &Survey, id: u64) -> Result<Fate> {
         if settings.is_deleted || is_staging(&path) {
             return Ok(Fate::Deleted);
         }
-        let newest = newest.unwrap_or(entry.key).id;
+        let BackupKey { id: newest, snapshot_unix_ms, .. } = newest.unwrap_or(entry.key);
+        let newer_is_gone =
+            recorded.is_some_and(|volume| volume.backup_unix_ms > Some(snapshot_unix_ms));
         let good = survey.good(id, |_| true).await?;
         let newest_is_good = good.as_ref().is_some_and(|good| good.id == newest);
         let backup = good.unwrap_or(index);
-        let chosen = Chosen { path, settings, backup, seen_unix_ms, newest, newest_is_good };
+        let chosen =
+            Chosen { path, settings, backup, seen_unix_ms, newest, newest_is_good, newer_is_gone };
         return Ok(Fate::Restored(Box::new(chosen)));
     }
     Ok(match (recorded.map(|volume| volume.path.clone()), newest) {
         (None, None) => Fate::Deleted,
+        (Some(path), None) if recorded.is_some_and(|volume| volume.backup_unix_ms.is_some()) => {
+            Fate::Missing(SiteNote::AllGone { path })
+        }
         (Some(path), None) => Fate::Missing(SiteNote::NoBackup { path }),
         (path, Some(key)) => Fate::Missing(SiteNote::AllDamaged {
             path: path.unwrap_or_else(|| key.disk.to_string()),

@@ -1,7 +1,7 @@
 //! What a running cluster has: the source of a site record, or the target of a restore.
 
 use ogee_client::{MdsCallError, MdsClient};
-use ogee_common::name::{is_temporary_snapshot, parse_id};
+use ogee_common::name::{is_temporary_snapshot, parse_id, policy_of_snapshot};
 use ogee_proto::mds as m;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,10 +59,26 @@ async fn snapshots(mds: &MdsClient) -> Result<BTreeMap<u64, Vec<m::Snapshot>>> {
         for snapshot in page.snapshots {
             let is_used = snapshot.shared || snapshot.clones > 0 || snapshot.origin.is_some();
             if !is_temporary_snapshot(&snapshot.name)
-                && (is_used || !snapshot.name.starts_with("policy-"))
+                && (is_used || policy_of_snapshot(&snapshot.name).is_none())
             {
                 found.entry(snapshot.volume).or_default().push(snapshot);
             }
+        }
+        next_after = page.next_after;
+    }
+    Ok(found)
+}
+
+/// By volume: the time of its last backup, if that went to `repository`.
+pub(super) async fn last_backups(mds: &MdsClient, repository: &str) -> Result<BTreeMap<u64, u64>> {
+    let mut found = BTreeMap::new();
+    let mut next_after = Some(0);
+    while let Some(after) = next_after {
+        let request = m::ListProtectionRequest { after, ..Default::default() };
+        let page = mds.list_protection(request).await?;
+        for m::Protection { volume, last_backup, .. } in page.volumes {
+            let here = last_backup.filter(|backup| backup.repository == repository);
+            found.extend(here.map(|backup| (volume, backup.snapshot_unix_ms)));
         }
         next_after = page.next_after;
     }

@@ -11,6 +11,8 @@ use serde::Serialize;
 pub enum SiteNote {
     #[error("{path} does not come back: all its backups are damaged")]
     AllDamaged { path: String },
+    #[error("{path} does not come back: its backups have been removed")]
+    AllGone { path: String },
     #[error("{path} does not come back: it has no backup in this repository")]
     NoBackup { path: String },
     #[error(
@@ -20,6 +22,16 @@ pub enum SiteNote {
     NoRecord,
     #[error("the newest site record is damaged; after an attack, use --as-of")]
     RecordDamaged,
+    #[error(
+        "{path} is as of {}, because a newer backup has been removed; after an attack, use --as-of",
+        date(*.unix_ms)
+    )]
+    NewestGone { path: String, unix_ms: u64 },
+    #[error(
+        "{path} stays as it is, but was restored from a later backup than --as-of allows; to \
+         restore it again, delete it first"
+    )]
+    PresentFromLater { path: String },
     #[error("{path} is as of {}, because its backup {newest} is damaged", date(*.unix_ms))]
     NewestDamaged { path: String, unix_ms: u64, newest: BackupId },
     #[error("{path} has only backups that are marked as damaged; see: ogee backup verify {backup}")]
@@ -39,12 +51,19 @@ pub enum SiteNote {
     PresentAs { was: String, path: String },
     #[error("{path} comes back as a full copy: its parent's backup is gone or damaged")]
     FullCopy { path: String },
-    #[error("{path}@{snapshot} does not come back: this shared snapshot has no good backup")]
+    #[error("{path}@{snapshot} does not come back: this snapshot has no good backup")]
     NoSnapshotBackup { path: String, snapshot: String },
     #[error("policy {policy} was paused before")]
     WasPaused { policy: String },
     #[error("{why}")]
     Unpinned { why: String },
+}
+
+impl SiteNote {
+    /// Whether it names a volume that had backups, and does not come back.
+    pub const fn is_loss(&self) -> bool {
+        matches!(self, Self::AllDamaged { .. } | Self::AllGone { .. })
+    }
 }
 
 /// Why the restore of a site cannot begin.

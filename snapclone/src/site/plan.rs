@@ -11,9 +11,9 @@ use super::settings::{SnapshotSettings, TenantSettings, VolumeSettings};
 use super::space::{Estimate, changed_bytes, room_bytes};
 use super::survey::Survey;
 use crate::error::Result;
-use crate::index::{BackupId, BackupReason, Index};
+use crate::index::{BackupId, Index};
 use crate::layout::BackupKey;
-use ogee_common::name::{is_staging, staging_path};
+use ogee_common::name::{is_staging, staged_for, staging_path};
 use ogee_common::owner::DiskId;
 use ogee_proto::access::top_folder;
 use ogee_proto::mds as m;
@@ -37,10 +37,16 @@ pub(super) struct Target {
 pub struct SiteOutline {
     /// The time of the site record, in milliseconds since 1970.
     pub record_unix_ms: Option<u64>,
+    /// Whether the site is restored into the cluster that made the backups.
+    pub same_cluster: bool,
     /// The volumes to restore, by path.
     pub volumes: Vec<PlannedVolume>,
     /// Volumes that are in the cluster already.
     pub present: usize,
+    /// Volumes that an earlier run has begun. [`PoolDemand`] leaves out what it was copying.
+    pub begun: usize,
+    /// Volumes that were not deleted, and do not come back. Each has a note.
+    pub missing: usize,
     /// Deleted volumes that have backups, and do not come back.
     pub deleted: usize,
     /// The site's tenants.
@@ -219,7 +225,7 @@ struct Planner<'a> {
 /// Backups of one volume's snapshots, oldest first.
 type SnapshotBackups = BTreeMap<BackupKey, Arc<Index>>;
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
     fn note(&mut self, note: SiteNote) {
         self.plan.outline.notes.insert(note);
     }
@@ -292,48 +298,70 @@ impl Planner<'_> {
                 self.visible(&backup).filter(|s| !is_present && names.insert(s.name.clone()));
             snapshots.insert(0, PlannedSnapshot { backup, visible });
         }
-        Ok(Some(VolumeWork { path, settings, parent: None, snapshots, head }))
+        let mut work = VolumeWork { path, settings, parent: None, snapshots, head };
+        self.add_snapshots_without_backup(&mut work);
+        Ok(Some(work))
     }
 
-    /// Adds snapshots that come back even without clones: shared ones, and those that somebody has
-    /// backed up and that equal the head.
+    /// Adds the snapshots that have backups of their own. Those of policies and of deleted volumes
+    /// count only if they are shared.
     async fn add_templates(
-        &mut self,
+        &self,
         id: u64,
         chosen: Option<&Chosen>,
         needed: &mut SnapshotBackups,
     ) -> Result<()> {
-        let survey = self.survey;
-        let recorded = survey.recorded.get(&id);
-        let of_head = chosen.and_then(|chosen| self.visible(&chosen.backup));
-        for snapshot in recorded.iter().flat_map(|v| &v.settings.snapshots).chain(&of_head) {
+        let recorded =
+            self.survey.recorded.get(&id).into_iter().flat_map(|v| &v.settings.snapshots);
+        let of_head = chosen.into_iter().flat_map(|chosen| self.known_snapshots(&chosen.backup));
+        for snapshot in recorded.chain(of_head) {
             let is_wanted = |key: &BackupKey| key.snapshot_unix_ms == snapshot.unix_ms;
-            let is_free = |backup: &Index| {
-                !matches!(backup.reason, BackupReason::Policy(_))
-                    && chosen.is_some_and(|chosen| chosen.backup.root == backup.root)
-            };
-            match (survey.good(id, is_wanted).await?, chosen) {
-                (Some(backup), _) if snapshot.is_shared || is_free(&backup) => {
-                    needed.insert(backup.key(), backup);
-                }
-                (None, Some(Chosen { path, .. })) if snapshot.is_shared => {
-                    let snapshot = snapshot.name.clone();
-                    self.note(SiteNote::NoSnapshotBackup { path: path.clone(), snapshot });
-                }
-                _ => {}
+            if (snapshot.is_shared || chosen.is_some() && !snapshot.is_of_policy())
+                && let Some(backup) = self.survey.good(id, is_wanted).await?
+                && self.visible(&backup).is_some()
+            {
+                needed.insert(backup.key(), backup);
             }
         }
         Ok(())
     }
 
+    /// Adds the snapshot that has the same content as the head, and notes the others.
+    fn add_snapshots_without_backup(&mut self, work: &mut VolumeWork) {
+        let Some(head) = &work.head else { return };
+        let same = head.settings.unchanged_since.as_ref().map(|same| same.id);
+        for snapshot in self.known_snapshots(head) {
+            let mut planned = work.snapshots.iter().flat_map(|planned| &planned.visible);
+            if snapshot.is_of_policy() || planned.any(|planned| planned.name == snapshot.name) {
+                continue;
+            }
+            // One backup stands for at most one snapshot.
+            if same == Some(snapshot.id) && work.snapshots.iter().all(|it| it.backup.id != head.id)
+            {
+                let visible = Some(snapshot.clone());
+                work.snapshots.push(PlannedSnapshot { backup: head.clone(), visible });
+            } else {
+                let snapshot = snapshot.name.clone();
+                self.note(SiteNote::NoSnapshotBackup { path: work.path.clone(), snapshot });
+            }
+        }
+    }
+
+    /// The visible snapshots of a backup's volume, as far as the newer of record and backup knows.
+    fn known_snapshots<'b>(&self, backup: &'b Index) -> Vec<&'b SnapshotSettings>
+    where
+        'a: 'b,
+    {
+        if backup.snapshot_unix_ms < self.survey.record.taken_unix_ms {
+            let recorded = self.survey.recorded.get(&backup.disk.volume.0);
+            return recorded.into_iter().flat_map(|volume| &volume.settings.snapshots).collect();
+        }
+        backup.settings.snapshots.iter().chain(&backup.settings.unchanged_since).collect()
+    }
+
     /// A backup's snapshot, unless that was hidden or deleted.
     fn visible(&self, backup: &Index) -> Option<SnapshotSettings> {
-        let settings = if backup.snapshot_unix_ms < self.survey.record.taken_unix_ms {
-            &self.survey.recorded.get(&backup.disk.volume.0)?.settings
-        } else {
-            &backup.settings
-        };
-        let mut all = settings.snapshots.iter();
+        let mut all = self.known_snapshots(backup).into_iter();
         all.find(|snapshot| (snapshot.layer, snapshot.seq) == (backup.layer, backup.seq)).cloned()
     }
 
@@ -376,18 +404,26 @@ impl Planner<'_> {
 
     /// The backups that an earlier run has begun to restore. Those that are unwanted are litter.
     fn find_begun(&mut self) -> BTreeSet<BackupId> {
-        let SitePlan { work, snapshots, litter, .. } = &mut self.plan;
+        let SitePlan { work, snapshots, litter, outline, .. } = &mut self.plan;
         let staged = |volume: &m::Volume| tag_of(&volume.path)?.parse::<BackupId>().ok();
         let wanted: BTreeSet<_> =
             work.values().flat_map(VolumeWork::contents).map(|b| b.id).collect();
+        // With another --as-of, the survey may not know the backup of a staging volume.
+        let paths: BTreeSet<_> = work.values().map(|work| work.path.as_str()).collect();
+        let is_planned = |path| staged_for(path).is_some_and(|path| paths.contains(path));
         let mut begun: BTreeSet<BackupId> = snapshots.keys().copied().collect();
         for volume in self.target.has.named() {
             match staged(volume) {
                 Some(id) if wanted.contains(&id) => drop(begun.insert(id)),
-                Some(id) if self.survey.keys.contains_key(&id) => litter.push(volume.path.clone()),
+                Some(id) if self.survey.keys.contains_key(&id) || is_planned(&volume.path) => {
+                    litter.push(volume.path.clone());
+                }
                 _ => {}
             }
         }
+        let is_begun =
+            |work: &&VolumeWork| work.contents().any(|backup| begun.contains(&backup.id));
+        outline.begun = work.values().filter(is_begun).count();
         begun
     }
 
@@ -434,6 +470,7 @@ impl Planner<'_> {
         let outline = &mut self.plan.outline;
         outline.volumes.sort_by(|a, b| a.path.cmp(&b.path));
         outline.record_unix_ms = Some(record.taken_unix_ms).filter(|ms| *ms != 0);
+        outline.same_cluster = self.survey.cluster == self.target.has.cluster;
         outline.deleted = self.choice.deleted;
         outline.tenants = self.plan.tenants.len();
         outline.policies = record.policies.len();
@@ -444,10 +481,18 @@ impl Planner<'_> {
         let paused = record.policies.iter().filter(|policy| policy.spec.paused);
         notes.extend(paused.map(|policy| SiteNote::WasPaused { policy: policy.spec.name.clone() }));
         let missing = self.choice.missing.iter().filter(|(id, _)| !self.present.contains_key(id));
+        outline.missing = missing.clone().count();
         notes.extend(missing.map(|(_, note)| note.clone()));
-        for (id, Chosen { path: was, .. }) in &self.choice.volumes {
-            let Some(m::Volume { path, .. }) = self.present.get(id) else { continue };
+        for (id, Chosen { path: was, backup, .. }) in &self.choice.volumes {
+            let Some(m::Volume { path, origin, .. }) = self.present.get(id) else { continue };
             outline.present += 1;
+            let is_later = origin.as_ref().and_then(m::Origin::parsed).is_some_and(|origin| {
+                origin.disk == backup.disk
+                    && !self.survey.keys.contains_key(&BackupId(origin.backup))
+            });
+            if is_later && self.survey.repo.as_of_unix_ms().is_some() {
+                notes.insert(SiteNote::PresentFromLater { path: path.clone() });
+            }
             if path != was {
                 notes.insert(SiteNote::PresentAs { was: was.clone(), path: path.clone() });
             }

@@ -3,7 +3,7 @@
 //! Invariants: a record is written once, under a key of its own. It has every volume that existed
 //! at its time, unless that was deleted while it was taken.
 
-use super::inventory::Inventory;
+use super::inventory::{Inventory, last_backups};
 use super::settings::{SnapshotSettings, TenantSettings, VolumeSettings};
 use crate::codec::ObjectCodec;
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -44,6 +44,9 @@ pub(crate) struct RecordedVolume {
     /// `id:N` if it is deleted.
     pub path: String,
     pub settings: VolumeSettings,
+    /// The snapshot of its last backup in this repository, if the MDS knew one. With it a restore
+    /// notices that backups have vanished.
+    pub backup_unix_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,17 +82,28 @@ pub(crate) fn parse_site_key(key: &str) -> Option<(u64, u64)> {
 
 impl SiteRecord {
     /// Asks the MDS. It refuses a caller that does not see all volumes.
-    pub fn take(mds: &MdsClient) -> BoxFuture<'_, Result<Self, MdsCallError>> {
-        Box::pin(async { Ok(Self::of(Inventory::take(mds).await?)) })
+    /// `repository` is the name or URL by which backups were made.
+    pub fn take<'a>(
+        mds: &'a MdsClient,
+        repository: &'a str,
+    ) -> BoxFuture<'a, Result<Self, MdsCallError>> {
+        Box::pin(async {
+            Ok(Self::of(Inventory::take(mds).await?, &last_backups(mds, repository).await?))
+        })
     }
 
-    fn of(mut site: Inventory) -> Self {
+    fn of(mut site: Inventory, last_backups: &BTreeMap<u64, u64>) -> Self {
         let mut volumes = vec![];
         for volume in site.volumes.iter().filter(|volume| !is_staging(&volume.path)) {
             let templates = site.snapshots.remove(&volume.id).unwrap_or_default();
             let snapshots = templates.into_iter().map(SnapshotSettings::from).collect();
             let settings = VolumeSettings::new(volume, &site.tenants, snapshots);
-            volumes.push(RecordedVolume { id: volume.id, path: volume.path.clone(), settings });
+            volumes.push(RecordedVolume {
+                id: volume.id,
+                path: volume.path.clone(),
+                settings,
+                backup_unix_ms: last_backups.get(&volume.id).copied(),
+            });
         }
         let groups = site.host_groups.into_iter().filter(|group| group.name != ALL_HOSTS);
         let policy = |m::Policy { id, spec, .. }| Some(RecordedPolicy { id, spec: spec? });

@@ -3,14 +3,16 @@
 //! 1. tenants without quotas, and groups of hosts;
 //! 2. the snapshots that clones need, parents first;
 //! 3. the volumes; those of one consistency point get their names only when all are complete;
-//! 4. empty folders, paused policies, the removal of scaffolding, and quotas.
+//! 4. the removal of scaffolding, empty folders, paused policies, and quotas.
 //!
-//! If a backup turns out to be damaged, it plans again without that one.
+//! If a backup turns out to be damaged, it plans again without that one. A volume that fails
+//! holds up only its group, its clones, the quota of its tenant and the policies that name it.
 
 use super::builder::{Builder, is_damage, scaffold_name};
 use super::inventory::Inventory;
 use super::note::{SiteNote, SiteObstacle};
 use super::plan::{SitePlan, Target, VolumeWork, tag_of, template_tag};
+use super::record::RecordedPolicy;
 use super::settings::TenantSettings;
 use super::survey::Survey;
 use crate::index::{BackupId, Index};
@@ -20,6 +22,7 @@ use ogee_client::{Cluster, MdsClient};
 use ogee_common::failpoint;
 use ogee_common::limits::VOLUME_BYTES_MIN;
 use ogee_common::name::{id_text, staging_path};
+use ogee_proto::access::top_folder;
 use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +30,8 @@ use std::fmt::Debug;
 
 type Result<T> = std::result::Result<T, RestoreError>;
 
-/// After so many failures the cause is hardly in the volumes, and no further one is begun.
+/// After so many failures in one pool the cause is hardly in the volumes, and no further one is
+/// begun there.
 const FAILURES_MAX: usize = 16;
 /// Well below what the MDS takes in one call.
 const HOSTS_PER_CALL: usize = 256;
@@ -72,10 +76,10 @@ pub struct SiteReport {
     pub failures: Vec<SiteFailure>,
 }
 
-/// A volume that was not restored. The next run goes on with it.
+/// Something that was not restored. The next run goes on with it.
 #[derive(Debug)]
 pub struct SiteFailure {
-    /// The volume.
+    /// The volume or folder, or the name of the tenant or policy.
     pub path: String,
     /// Why.
     pub error: RestoreError,
@@ -109,6 +113,7 @@ impl SiteRestore<'_> {
     /// Runs a plan, unless it has obstacles. It may be dropped at any time, and then planned again.
     pub async fn run(&self, mut plan: SitePlan) -> Result<SiteReport> {
         let mut report = SiteReport::default();
+        let is_refused = !plan.outline.obstacles.is_empty();
         while plan.outline.obstacles.is_empty() {
             self.progress.set_left(plan.total_bytes());
             self.prepare(&plan).await?;
@@ -119,13 +124,18 @@ impl SiteRestore<'_> {
             report.failures = failures.into_inner();
             report.restored += named.lock().len();
             plan.present.extend(named.into_inner());
-            if report.failures.is_empty() {
-                Box::pin(self.finish(&plan)).await?;
-            }
+
             if !report.failures.iter().any(|failure| is_damage(&failure.error)) {
                 break;
             }
             plan = self.plan().await?;
+        }
+        if !is_refused {
+            let finished = Box::pin(self.finish(&plan, &mut report.failures)).await;
+            // Otherwise the first failure says more.
+            if report.failures.is_empty() {
+                finished?;
+            }
         }
         report.notes.extend(plan.outline.notes);
         report.obstacles = plan.outline.obstacles;
@@ -161,33 +171,51 @@ impl SiteRestore<'_> {
     }
 
     /// What the cluster has under the same name stays as it is.
-    async fn finish(&self, plan: &SitePlan) -> Result<()> {
+    async fn finish(&self, plan: &SitePlan, failures: &mut Vec<SiteFailure>) -> Result<()> {
         let has = self.inventory().await?;
-        self.remove_scaffolding(&has).await?;
-        for folder in self.survey.record.folders.difference(&has.folders) {
-            self.create_folder(folder).await?;
+        let is_complete = failures.is_empty();
+        if is_complete {
+            self.remove_scaffolding(&has).await?;
         }
-        for policy in &self.survey.record.policies {
-            let volumes = policy.spec.volumes.iter().filter_map(|id| plan.present.get(id));
-            let spec = m::PolicySpec {
-                volumes: volumes.copied().collect(),
-                paused: true,
-                ..policy.spec.clone()
-            };
-            match self.mds().create_policy(spec).await {
-                Err(e) if e.kind == MdsErrorKind::AlreadyExists => {}
-                made => drop(made.context(format!("create policy {}", policy.spec.name))?),
+        let is_left =
+            |id: &u64| !is_complete && plan.work.contains_key(id) && !plan.present.contains_key(id);
+        // Only an outage ends this early.
+        let mut note = |path: &str, done: Result<()>| match &done {
+            Err(RestoreError::Call { error, .. }) if error.kind.passes() => done,
+            _ => {
+                failures.extend(done.err().map(|error| SiteFailure { path: path.into(), error }));
+                Ok(())
+            }
+        };
+        for folder in self.survey.record.folders.difference(&has.folders) {
+            note(folder, self.create_folder(folder).await)?;
+        }
+        for RecordedPolicy { spec, .. } in &self.survey.record.policies {
+            if !spec.volumes.iter().any(is_left) {
+                note(&spec.name, self.create_policy(plan, spec).await)?;
             }
         }
-        let unlimited =
-            |tenant: &&m::Tenant| tenant.quota.unwrap_or_default() == m::Quota::default();
-        for m::Tenant { name, .. } in has.tenants.iter().filter(unlimited) {
-            if let Some(&TenantSettings { bytes, volumes, snapshots, .. }) = plan.tenants.get(name)
+        let left = plan.work.iter().filter(|(id, _)| is_left(id));
+        let waiting: BTreeSet<_> = left.filter_map(|(_, work)| top_folder(&work.path)).collect();
+        for m::Tenant { name, quota, .. } in &has.tenants {
+            if quota.unwrap_or_default() == m::Quota::default()
+                && !waiting.contains(name.as_str())
+                && let Some(&TenantSettings { bytes, volumes, snapshots, .. }) =
+                    plan.tenants.get(name)
             {
-                self.set_tenant(name, m::Quota { bytes, volumes, snapshots }).await?;
+                note(name, self.set_tenant(name, m::Quota { bytes, volumes, snapshots }).await)?;
             }
         }
         Ok(())
+    }
+
+    async fn create_policy(&self, plan: &SitePlan, old: &m::PolicySpec) -> Result<()> {
+        let volumes = old.volumes.iter().filter_map(|id| plan.present.get(id)).copied().collect();
+        match self.mds().create_policy(m::PolicySpec { volumes, paused: true, ..old.clone() }).await
+        {
+            Err(e) if e.kind == MdsErrorKind::AlreadyExists => Ok(()),
+            made => made.context("create the policy").map(drop),
+        }
     }
 
     /// Deletes the snapshots and volumes that only clones needed. The clones keep their data.
@@ -257,6 +285,8 @@ struct Pass<'a> {
     /// The old and the new ids of the finished volumes.
     named: Mutex<BTreeMap<u64, u64>>,
     failures: Mutex<Vec<SiteFailure>>,
+    /// By pool: the failures that no other backup would mend.
+    failed_in: Mutex<BTreeMap<String, usize>>,
 }
 
 /// A volume that gets a name.
@@ -273,6 +303,7 @@ impl<'a> Pass<'a> {
             builder: Builder::new(site, plan),
             named: Mutex::default(),
             failures: Mutex::default(),
+            failed_in: Mutex::default(),
         }
     }
 
@@ -330,12 +361,15 @@ impl<'a> Pass<'a> {
         work: &VolumeWork,
         step: impl Future<Output = Result<T>>,
     ) -> Option<T> {
-        let failed = self.failures.lock().iter().filter(|f| !is_damage(&f.error)).count();
-        if failed >= FAILURES_MAX {
+        let pool = &work.settings.pool;
+        if self.failed_in.lock().get(pool) >= Some(&FAILURES_MAX) {
             return None;
         }
-        let note =
-            |error| self.failures.lock().push(SiteFailure { path: work.path.clone(), error });
+        let note = |error| {
+            *self.failed_in.lock().entry(pool.clone()).or_default() +=
+                usize::from(!is_damage(&error));
+            self.failures.lock().push(SiteFailure { path: work.path.clone(), error });
+        };
         Box::pin(step).await.map_err(note).ok()
     }
 }

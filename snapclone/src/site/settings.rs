@@ -1,9 +1,10 @@
 //! What a volume has besides its content. Indexes and site records store these types as JSON.
 
+use crate::index::BackupId;
 use crate::origin::DiskHistory;
 use ogee_client::{MdsCallError, MdsClient};
-use ogee_common::name::{Labels, id_text, is_temporary_snapshot, parse_id};
-use ogee_common::owner::Owner;
+use ogee_common::name::{Labels, id_text, is_temporary_snapshot, parse_id, policy_of_snapshot};
+use ogee_common::owner::{Owner, OwnerKind};
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::{mds as m, volume_limits};
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,12 @@ pub struct VolumeSettings {
     pub(crate) snapshots: Vec<SnapshotSettings>,
     /// In an index, its own snapshot, even if that is hidden. 0 in a record.
     pub(crate) snapshot_id: u64,
+    /// In an index, an earlier snapshot that has the same content.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unchanged_since: Option<SnapshotSettings>,
+    /// In an index, the backups of the volume's shared snapshots. They stay as long as it does.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) templates: Vec<BackupId>,
     /// Only its snapshots are left.
     pub(crate) is_deleted: bool,
     #[serde(default, skip_serializing_if = "DiskHistory::is_empty")]
@@ -69,6 +76,13 @@ impl VolumeSettings {
         Ok(Self { snapshot_id: snapshot, ..Self::new(&volume, &tenants, snapshots) })
     }
 
+    /// The hosts that a restored volume gets. The CSI driver assigns those of a claim, and it would
+    /// wait for ever for a lost node to give the volume up.
+    pub(super) fn lasting_hosts(&self) -> &[String] {
+        let is_claim = self.owner.as_ref().is_some_and(|owner| owner.kind == OwnerKind::Claim);
+        if is_claim { &[] } else { &self.hosts }
+    }
+
     /// `tenants` are those that the caller may see.
     pub(super) fn new(
         volume: &m::Volume,
@@ -89,6 +103,8 @@ impl VolumeSettings {
             tenant: (!volume.tenant.is_empty()).then(tenant),
             snapshots,
             snapshot_id: 0,
+            unchanged_since: None,
+            templates: vec![],
             history: DiskHistory::new(volume.origin.as_ref(), &volume.adopted_disk),
             is_deleted: parse_id(&volume.path).is_some(),
         }
@@ -99,6 +115,12 @@ impl From<&m::Tenant> for TenantSettings {
     fn from(tenant: &m::Tenant) -> Self {
         let m::Quota { bytes, volumes, snapshots } = tenant.quota.unwrap_or_default();
         Self { name: tenant.name.clone(), bytes, volumes, snapshots }
+    }
+}
+
+impl SnapshotSettings {
+    pub(super) fn is_of_policy(&self) -> bool {
+        policy_of_snapshot(&self.name).is_some()
     }
 }
 

@@ -141,6 +141,35 @@ async fn the_newer_of_record_and_backup_says_whether_a_volume_exists_and_what_it
 }
 
 #[tokio::test]
+async fn backups_that_have_vanished_since_the_record_are_missed() {
+    let s = Scene::new(&[backup(1, "a", 20), backup(2, "b", 10)]).await;
+    let volume = |(id, path): (u64, &str)| RecordedVolume {
+        id,
+        path: path.into(),
+        backup_unix_ms: Some(20),
+        ..Default::default()
+    };
+    let volumes = (1..).zip(["a", "b", "c"]).map(volume).collect();
+    let record = SiteRecord { cluster: CLUSTER, taken_unix_ms: 30, volumes, ..Default::default() };
+    s.repo.store_site_record(record).await.unwrap();
+    let older = SiteNote::NewestGone { path: "b".into(), unix_ms: 10 };
+    assert_eq!(s.notes().await, [SiteNote::AllGone { path: "c".into() }, older]);
+}
+
+#[tokio::test]
+async fn an_earlier_as_of_names_what_came_from_later_backups() {
+    let mut s = Scene::new(&[backup(1, "a", 10), backup(2, "b", 10)]).await;
+    s.target_has("a", Some(backup(1, "a", 20).origin()));
+    let left = format!("b.restoring-{}", BackupId(220));
+    s.target_has(&left, None);
+    // Files are dated by a coarser clock.
+    let now = s.repo.backend.server_unix_ms().await.unwrap() + 20;
+    s.repo = Repository::open(s.repo.backend.as_of(now).await.unwrap(), None).await.unwrap();
+    assert_eq!(s.notes().await, [SiteNote::PresentFromLater { path: "a".into() }]);
+    assert_eq!(s.plan().await.litter, [left]);
+}
+
+#[tokio::test]
 async fn a_reused_name_goes_to_its_last_holder_and_no_volume_is_dropped() {
     let all = [backup(1, "a", 20), backup(2, "a", 10), backup(3, "b", 10), backup(4, "b/c", 20)];
     let expected = format!("a=120 a-{}=210 b-{}=310 b/c=420", disk(2), disk(3));

@@ -7,7 +7,7 @@
 //! why, the collection distrusts the storage and stops.
 
 use super::history::History;
-use super::survey::{LeafRef, SlotContent, Survey, leaves_of};
+use super::survey::{LeafRef, LiveBlocks, SlotContent, Survey, SurveyedBackup, leaves_of};
 use super::verdict::{GRACE_SECONDS, UpkeepRules, is_older};
 use super::{PARALLEL, Upkeep};
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
@@ -239,26 +239,47 @@ impl Collection<'_> {
             }
         }
         self.refuse_unreadable_indexes()?;
-        let mut leaves = self.leaves_of_copies().await?;
-        leaves.extend(self.survey.backups().flat_map(|backup| &backup.leaves));
-        let mut live = self.upkeep.live_blocks(leaves).await?;
-        let mut damaged = Vec::new();
-        for backup in self.survey.backups().filter(|b| !self.released.contains(&b.facts.key.id)) {
-            let bad = backup.leaves.iter().find(|leaf| live.unreadable.contains_key(leaf));
-            damaged.extend(bad.map(|leaf| (&backup.facts, *leaf)));
+        let of_copies = self.leaves_of_copies().await?;
+        let of_indexes = self.survey.backups().flat_map(|backup| &backup.leaves);
+        let leaves = of_copies.keys().chain(of_indexes).copied().collect();
+        let LiveBlocks { blocks, mut unreadable } = self.upkeep.live_blocks(leaves).await?;
+        let mut failures = unreadable.extract_if(|_, e| e.kind != RepoErrorKind::Corrupt);
+        if let Some((_, failure)) = failures.next() {
+            return Err(failure);
         }
-        for (backup, leaf) in &damaged {
-            if live.unreadable[leaf].kind == RepoErrorKind::Corrupt {
-                self.upkeep.repo.mark_damaged(&backup.key).await;
+        self.refuse_damaged_backups(&mut unreadable).await?;
+        // Another collection may have deleted the leaf, after a run that shares its blocks ended.
+        if let Some(id) = unreadable.keys().find_map(|leaf| of_copies.get(leaf)) {
+            let why = "it is removed and incomplete, but may be in use, so no block was deleted; \
+                try again when other collections, backups and its lazy restores have ended";
+            return Err(RepoError::new(
+                RepoErrorKind::Failure,
+                "read",
+                format!("backup {id}"),
+                why,
+            ));
+        }
+        Ok(blocks)
+    }
+
+    /// Marks the backups that have one of the `bad` leaves. Those that are released stop nothing.
+    async fn refuse_damaged_backups(&self, bad: &mut HashMap<LeafRef, RepoError>) -> Result<()> {
+        let repo = self.upkeep.repo;
+        let mut first = None;
+        for SurveyedBackup { facts, leaves, .. } in self.survey.backups() {
+            let Some(leaf) = leaves.iter().find(|leaf| bad.contains_key(leaf)) else { continue };
+            // Only while the index exists is it certain that no collection deleted the leaf.
+            if !repo.backend.originals().exists(&index_key(facts.key.id)).await? {
+                return Err(lost(facts.key.id));
+            }
+            if !self.released.contains(&facts.key.id) {
+                repo.mark_damaged(&facts.key).await;
+                first = first.or(Some((facts, leaf)));
             }
         }
-        if let Some((backup, leaf)) = damaged.first() {
-            let cause = live.unreadable.remove(leaf).expect("it was found there");
-            return Err(unreadable(backup.key.id, backup.is_removed(), cause));
-        }
-        // Damage in a backup that is removed for good stops nothing, but another error does.
-        let failure = live.unreadable.into_values().find(|e| e.kind != RepoErrorKind::Corrupt);
-        failure.map_or(Ok(live.blocks), Err)
+        let Some((facts, leaf)) = first else { return Ok(()) };
+        let cause = bad.remove(leaf).expect("it was found there");
+        Err(unreadable(facts.key.id, facts.is_removed(), cause))
     }
 
     /// A damaged index that is also removed stops nothing. Anybody can write one.
@@ -276,8 +297,8 @@ impl Collection<'_> {
         Ok(())
     }
 
-    async fn leaves_of_copies(&self) -> Result<HashSet<LeafRef>> {
-        let mut leaves = HashSet::new();
+    async fn leaves_of_copies(&self) -> Result<HashMap<LeafRef, BackupId>> {
+        let mut leaves = HashMap::new();
         for (id, copy) in &self.copies {
             if self.dead.contains(id) || self.survey.backup(*id).is_some() {
                 continue;
@@ -286,7 +307,7 @@ impl Collection<'_> {
                 match self.upkeep.read_index(*id, version).await {
                     Err(e) if e.kind == RepoErrorKind::Corrupt => {}
                     Err(e) if e.kind == RepoErrorKind::NotFound => return Err(lost(*id)),
-                    index => leaves.extend(index?.iter().flat_map(leaves_of)),
+                    index => leaves.extend(index?.iter().flat_map(leaves_of).map(|l| (l, *id))),
                 }
             }
         }

@@ -59,6 +59,7 @@ impl Setting {
             parent: None,
             settings: Default::default(),
             related: None,
+            backing: None,
         };
         let device = MemoryDevice::with_data(content, true);
         let made = export(&self.writer, &device, source, &Throttle::default(), |_| ()).await;
@@ -190,6 +191,25 @@ async fn after_an_attack_upkeep_destroys_nothing_and_a_rewind_makes_the_reposito
     assert_eq!(later.collect(DAY).await.unwrap().distrusted.len(), 4);
     made.push(at.round(3).await);
     assert_has(&at.writer.backend, &made).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO"]
+async fn a_time_that_is_too_early_or_too_late_costs_no_backup() {
+    let at = Setting::new().await;
+    let upkeep = at.upkeep(Duration::ZERO);
+    let mut made = vec![at.round(1).await];
+    let early = instant().await;
+    made.extend([at.round(2).await, at.round(3).await]);
+    let right = instant().await;
+    for block in upkeep.histories(BLOCKS).await.unwrap() {
+        at.writer.backend.replace(block.key(), b"pay us".to_vec()).await.unwrap();
+    }
+    assert_has(&at.writer.backend.as_of(instant().await).await.unwrap(), &made).await;
+    assert_eq!(upkeep.rewind(early, false).await.unwrap().removed.len(), 2);
+    upkeep.rewind(right, false).await.unwrap();
+    assert_has(&at.writer.backend, &made).await;
+    assert_eq!(upkeep.prune(true).await.unwrap().removed, [made[0].id], "the others count again");
 }
 
 #[tokio::test]

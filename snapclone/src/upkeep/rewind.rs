@@ -138,11 +138,8 @@ impl Rewind<'_> {
 
     async fn remove(&self, id: BackupId, history: &History) -> Result<()> {
         let repo = self.upkeep.repo;
-        let mut is_tombstone = false;
         for version in history.contents() {
-            let index = self.upkeep.read_index(id, version).await;
-            is_tombstone = matches!(index, Ok(None));
-            match index {
+            match self.upkeep.read_index(id, version).await {
                 Ok(Some(index)) if !self.is_dry_run => {
                     // It may be forged. With the mark, it never takes the place of a good one.
                     repo.backend.create(&index.key().damage_mark(), Vec::new()).await?;
@@ -151,7 +148,8 @@ impl Rewind<'_> {
                 _ => {}
             }
         }
-        if is_tombstone || history.newest().is_delete_marker {
+        // It is removed already, or a tombstone has won the key.
+        if matches!(repo.index(id).await, Ok(None)) {
             return Ok(());
         }
         self.report.lock().removed.push(id);

@@ -224,6 +224,7 @@ impl Upkeep<'_> {
         let facts = BackupFacts {
             key: index.key(),
             parent: index.parent,
+            templates: index.settings.templates.clone(),
             members: index.group.iter().flat_map(|group| group.members.clone()).collect(),
             retention: index.retention.clone(),
             stored_unix_ms: version.stored_unix_ms,
@@ -330,7 +331,11 @@ impl Upkeep<'_> {
         if self.is_defaced().await? {
             needed.extend(survey.slots.keys());
         }
-        let marks = self.histories(DAMAGED).await?;
+        let mut marks = self.histories(DAMAGED).await?;
+        let is_withdrawn = |mark: &ObjectVersion| {
+            mark.is_delete_marker && self.rules.is_settled(mark.stored_unix_ms, survey.now_unix_ms)
+        };
+        marks.retain(|mark| !is_withdrawn(mark.newest()));
         let damaged = marks.iter().filter_map(|mark| Some(BackupKey::parse(mark.key())?.id));
         let backups: Vec<_> = survey.backups().map(|backup| &backup.facts).collect();
         Ok(self.rules.judge(&backups, &damaged.collect(), &needed, survey.now_unix_ms))

@@ -17,6 +17,8 @@ use std::time::Duration;
 
 /// The default of [`UpkeepRules::grace`]: seven days.
 pub const GRACE_SECONDS: u64 = 7 * 86_400;
+/// Nothing expires in a series with more different rules. Each costs a pass over the series.
+const SERIES_RULES_MAX: usize = 64;
 
 /// A policy of some cluster, as text `CLUSTER-ID`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -68,6 +70,8 @@ pub struct UpkeepRules {
 pub(super) struct BackupFacts {
     pub key: BackupKey,
     pub parent: Option<BackupId>,
+    /// The backups of its volume's shared snapshots. They stay like its parent.
+    pub templates: Vec<BackupId>,
     /// The volumes of its group.
     pub members: Vec<DiskId>,
     pub retention: Option<Retention>,
@@ -144,7 +148,7 @@ impl UpkeepRules {
         needed: &HashSet<BackupId>,
         now_unix_ms: u64,
     ) -> Verdict {
-        let judge = Judge { rules: self, backups, damaged, now_unix_ms };
+        let judge = Judge { rules: self, removal_grace: self.grace, backups, damaged, now_unix_ms };
         let now = judge.dispensable(needed);
         let without_grace = Self { grace: Duration::ZERO, ..self.clone() };
         let later = Judge { rules: &without_grace, ..judge }.dispensable(&HashSet::new());
@@ -171,6 +175,8 @@ pub(super) fn is_older(stored_unix_ms: u64, age: Duration, now_unix_ms: u64) -> 
 #[derive(Clone, Copy)]
 struct Judge<'a> {
     rules: &'a UpkeepRules,
+    /// For this long, a removed backup is judged like a listed one.
+    removal_grace: Duration,
     backups: &'a [&'a BackupFacts],
     damaged: &'a HashSet<BackupId>,
     now_unix_ms: u64,
@@ -179,14 +185,16 @@ struct Judge<'a> {
 impl Judge<'_> {
     /// The backups that may go.
     fn dispensable(&self, needed: &HashSet<BackupId>) -> HashSet<BackupId> {
-        // A removed backup takes the place only of other removed ones.
+        // A removed backup takes the place only of those removed before the grace period.
         let if_listed = self.expired(&|backup| self.counts(backup) && !backup.is_removed());
         let if_removed = self.expired(&|backup| self.counts(backup));
         let mut going = HashMap::new();
         let mut staying = Vec::new();
         for &backup in self.backups {
             let id = backup.key.id;
-            let expired = if backup.is_removed() { &if_removed } else { &if_listed };
+            let is_old = |removed| is_older(removed, self.removal_grace, self.now_unix_ms);
+            let is_long_removed = backup.removed_unix_ms.is_some_and(is_old);
+            let expired = if is_long_removed { &if_removed } else { &if_listed };
             let is_over = expired.contains(&id) || backup.key.reason == BackupReason::Parent;
             let is_credible = self.is_settled(backup) && !backup.is_contested;
             let goes = is_over && is_credible || self.is_vouched_for(backup);
@@ -197,9 +205,10 @@ impl Judge<'_> {
             }
         }
         while let Some(child) = staying.pop() {
-            let parent = child.parent.and_then(|id| going.get(&id).copied());
-            if let Some(parent) = parent.filter(|parent| !self.is_vouched_for(parent)) {
-                staying.extend(going.remove(&parent.key.id));
+            for id in child.parent.iter().chain(&child.templates) {
+                if going.get(id).is_some_and(|parent| !self.is_vouched_for(parent)) {
+                    staying.extend(going.remove(id));
+                }
             }
         }
         going.into_keys().collect()
@@ -264,6 +273,9 @@ impl Judge<'_> {
         candidate: &dyn Fn(&BackupFacts, u64) -> Candidate,
     ) -> HashSet<BackupId> {
         let rules: HashSet<_> = series.iter().map(|b| self.rules.retention_of(b)).collect();
+        if rules.len() > SERIES_RULES_MAX {
+            return series.iter().map(|backup| backup.key.id).collect();
+        }
         let clocks: [fn(&BackupFacts) -> u64; 2] =
             [BackupFacts::taken_unix_ms, |backup| backup.stored_unix_ms];
         let mut kept = HashSet::new();
@@ -308,6 +320,7 @@ mod tests {
         BackupFacts {
             key,
             parent: None,
+            templates: Vec::new(),
             members: Vec::new(),
             retention: Some(Retention::new(&daily(3), "")),
             stored_unix_ms: day * DAY_MS,
@@ -352,6 +365,35 @@ mod tests {
     }
 
     #[test]
+    fn backups_that_the_operator_removed_do_not_make_a_new_removal_credible() {
+        let mut all = days(1..=6);
+        all[3..].iter_mut().for_each(|backup| backup.removed_unix_ms = Some(7 * DAY_MS));
+        all[..3].iter_mut().for_each(|backup| backup.removed_unix_ms = Some(TODAY * DAY_MS));
+        assert_eq!(judge(&week(), &all).distrusted, ids(1..=6));
+    }
+
+    #[test]
+    fn what_a_policy_removed_itself_is_released_after_the_grace_period() {
+        let mut all = days(1..=30);
+        for backup in &mut all[..27] {
+            backup.removed_unix_ms = Some(backup.stored_unix_ms + 3 * DAY_MS);
+        }
+        let verdict = judge(&week(), &all);
+        assert_eq!((verdict.released, verdict.waiting), (ids(1..=20), ids(21..=27)));
+    }
+
+    #[test]
+    fn a_series_with_a_flood_of_rules_is_not_judged() {
+        let mut all = days(1..=5);
+        for yearly in (1..).take(SERIES_RULES_MAX) {
+            let retention = Some(Retention::new(&Keep { yearly, ..Keep::default() }, ""));
+            all.push(BackupFacts { retention, ..backup(100 + u64::from(yearly), TODAY) });
+        }
+        assert_eq!(judge(&week(), &all), Verdict::default());
+        assert_eq!(judge(&week(), &all[..all.len() - 1]).expired, ids([1, 2]));
+    }
+
+    #[test]
     fn a_flood_that_nobody_noticed_takes_the_place_of_one_day() {
         let mut all = days(1..=3);
         for day in 1..400 {
@@ -389,6 +431,8 @@ mod tests {
             all[child - 1].parent = Some(BackupId(parent));
         }
         assert_eq!(judge(&week(), &all).expired, ids([2, 4]));
+        all[6].templates = ids([2]);
+        assert_eq!(judge(&week(), &all).expired, ids([4]));
     }
 
     #[test]

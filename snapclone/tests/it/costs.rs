@@ -4,8 +4,9 @@
 use crate::incremental::Disk;
 use crate::support::{BLOCK, open, source};
 use ogee_common::id::LayerId;
+use ogee_proto::mds::Keep;
 use ogee_snapclone::{
-    Asker, Backend, Index, Repository, Scope, Source, Start, Throttle, Traffic, export,
+    Asker, Backend, Index, Repository, Retention, Scope, Source, Start, Throttle, Traffic, export,
 };
 use tempfile::TempDir;
 
@@ -66,6 +67,11 @@ impl Fleet {
         };
         let index = self.back_up(1).await;
         count("back up an unchanged volume");
+        let retention = Some(Retention::new(&Keep { last: 1, ..Keep::default() }, ""));
+        let mut of_policy = [index.clone()];
+        of_policy[0].retention = retention;
+        assert_eq!(self.repo.displaced_by(&of_policy).await.expect("read"), []);
+        count("its retention, with append-only keys");
         self.back_up(self.backups + 1).await;
         count("back up a new clone");
         let repo = &self.repo;

@@ -14,6 +14,7 @@ use std::slice;
 use std::task::Poll;
 use std::time::{Duration, UNIX_EPOCH};
 use support::{device, files, listed, open, restored, source};
+use tokio::sync::Barrier;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const CONTENT: [u8; 4096] = [7; 4096];
@@ -125,6 +126,65 @@ async fn a_run_keeps_the_blocks_of_a_base_that_is_removed_under_it() {
     assert_whole(&repo, made.index.id).await;
 }
 
+/// Meets the test twice before its run publishes.
+struct Waits(Barrier);
+
+impl RunGuard for Waits {
+    async fn opened(&self, _run: &BackupKey) -> Result<(), TransferError> {
+        Ok(())
+    }
+
+    async fn publishes(&self) -> Result<(), TransferError> {
+        self.0.wait().await;
+        self.0.wait().await;
+        Ok(())
+    }
+}
+
+/// A collection stalls after `polls`. Meanwhile a run publishes, and another collection takes its
+/// base. Returns whether the first was over by then.
+async fn overtake_a_collection(polls: usize, is_removed_first: bool) -> bool {
+    let folder = tempfile::tempdir().expect("a folder");
+    let repo = repository(folder.path()).await;
+    let mut content = vec![7; support::BLOCK + 4096];
+    let base = support::back_up(&repo, &device(&content), 1, "s").await.index.id;
+    content[0] = 8;
+    let (device, throttle) = (device(&content), Throttle::default());
+    let guard = Waits(Barrier::new(2));
+    let run = export_guarded(&repo, &device, source(1, "t"), (&throttle, &guard), |_| ());
+    let mut slow = pin!(collect(&repo, HOUR));
+    let (made, is_over) = tokio::join!(Box::pin(run), async {
+        guard.0.wait().await;
+        if is_removed_first {
+            repo.remove(base).await.expect("removed");
+        }
+        let is_over = for_polls(polls, slow.as_mut()).await.is_some();
+        guard.0.wait().await;
+        is_over
+    });
+    if !is_removed_first {
+        repo.remove(base).await.expect("removed");
+    }
+    collect(&repo, HOUR).await.expect("collected");
+    if !is_over && let Err(error) = slow.await {
+        assert!(error.why.contains("try again"), "{error:?}");
+    }
+    assert!(restored(&repo, &made.expect("backed up").index).await.expect("restored") == content);
+    is_over
+}
+
+#[test]
+fn a_collection_that_another_overtakes_deletes_no_shared_block_and_blames_no_backup() {
+    support::with_ordered_io(async {
+        for is_removed_first in [true, false] {
+            let mut polls = 0;
+            while !Box::pin(overtake_a_collection(polls, is_removed_first)).await {
+                polls += 1;
+            }
+        }
+    });
+}
+
 #[tokio::test]
 async fn forged_copies_records_and_releases_cost_no_backup() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -142,7 +202,9 @@ async fn forged_copies_records_and_releases_cost_no_backup() {
     assert_eq!(without_grace(&repo).collect(HOUR).await.expect("collected").blocks, 0);
     assert_eq!(listed(&repo).await.len(), 1);
     write(format!("pins/{}/01-1", key.id), b"");
+    assert!(repo.why_needed(key.id, None).await.expect("asked").is_some());
     write(format!("pins/{}/01-1.released", key.id), b"");
+    assert_eq!(repo.why_needed(key.id, None).await.expect("asked"), None);
     repo.remove(key.id).await.expect("removed");
     collect(&repo, HOUR).await.expect("collected");
     assert_whole(&repo, key.id).await;

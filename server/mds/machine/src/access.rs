@@ -93,7 +93,7 @@ pub fn run(tx: &mut Tx<'_>, command: &AccessCommand, now_unix_ms: u64) -> Step {
             for policy in super::policies::of_tenant(tx, name)? {
                 super::policies::delete(tx, policy, now_unix_ms)?;
             }
-            tenants::remove(tx, name)?
+            tenants::remove(tx, name, now_unix_ms)?
         }
         AccessCommand::ChangeGroup { group, add, remove } => {
             host_groups::change(tx, group, add, remove)?

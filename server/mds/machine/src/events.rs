@@ -14,9 +14,13 @@ use serde::{Deserialize, Serialize};
 pub(crate) const EVENTS_KEPT: u64 = 10_000;
 /// A reported deletion is a retry if it is among this many of the newest events.
 const RETRY_WINDOW: u64 = 64;
-/// An event takes further retired replicas for this long, and until its text has this length.
-const RETIRED_BATCH_MS: u64 = 600_000;
-const RETIRED_TEXT_BYTES: usize = 4000;
+/// After so many reported deletions of one kind in a row, further ones share events.
+const FLOOD_EVENTS: usize = 16;
+/// Separates the deletions of one event.
+const ALSO: &str = "; also ";
+/// An event takes further deletions for this long, and until its text has this length.
+const BATCH_MS: u64 = 600_000;
+const BATCH_TEXT_BYTES: usize = 4000;
 
 /// What a problem means for guests. The cluster's health is the worst of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -135,8 +139,13 @@ pub(crate) fn record_deletion(tx: &mut Tx<'_>, deletion: RecordedDeletion, unix_
 pub(crate) fn record_reported(tx: &mut Tx<'_>, deletion: &RecordedDeletion, unix_ms: u64) -> Step {
     let last = tx.get::<OpenProblemsRow>(&())?.map_or(0, |open| open.last_event);
     let recent = tx.scan::<EventRow>(&(), Some(&last.saturating_sub(RETRY_WINDOW)), usize::MAX)?;
-    let change = EventChange::Deleted(deletion.clone());
-    if recent.iter().any(|(_, event)| event.change == change) {
+    let texts = recent.iter().rev().map(|(_, event)| match &event.change {
+        EventChange::Deleted(known) if known.kind == deletion.kind => Some(&known.text),
+        _ => None,
+    });
+    let is_flood = texts.clone().take_while(Option::is_some).count() >= FLOOD_EVENTS;
+    let is_retry = texts.flatten().flat_map(|text| text.split(ALSO)).any(|it| it == deletion.text);
+    if is_retry || (is_flood && add_to_last(tx, &deletion.kind, &deletion.text, unix_ms)?) {
         return Ok(CommandOutcome::Done);
     }
     record_deletion(tx, deletion.clone(), unix_ms)
@@ -156,22 +165,30 @@ pub(crate) fn record_retired(tx: &mut Tx<'_>, unix_ms: u64) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Consecutive replicas share an event, or a rebalance would push all others out of the history.
 fn add_retired(tx: &mut Tx<'_>, name: &str, unix_ms: u64) -> Step {
     let kind = mds::DeletionKind::ReplicaRetired;
-    let last = tx.get::<OpenProblemsRow>(&())?.map_or(0, |open| open.last_event);
-    if let Some(mut event) = tx.get::<EventRow>(&last)?
-        && event.unix_ms.abs_diff(unix_ms) < RETIRED_BATCH_MS
-        && let EventChange::Deleted(deletion) = &mut event.change
-        && deletion.kind == kind.as_str()
-        && deletion.text.len() < RETIRED_TEXT_BYTES
-    {
-        deletion.text.extend(["; also ", name]);
-        tx.put(&last, &event);
+    if add_to_last(tx, kind.as_str(), name, unix_ms)? {
         return Ok(CommandOutcome::Done);
     }
     let text = format!("{name}: other replicas hold its data");
     record_deletion(tx, RecordedDeletion::new(kind, text), unix_ms)
+}
+
+/// Adds a deletion to the newest event, if it fits there. Otherwise a rebalance, or the retention
+/// of a fleet, would push all other events out of the history.
+fn add_to_last(tx: &mut Tx<'_>, kind: &str, text: &str, unix_ms: u64) -> Step<bool> {
+    let last = tx.get::<OpenProblemsRow>(&())?.map_or(0, |open| open.last_event);
+    if let Some(mut event) = tx.get::<EventRow>(&last)?
+        && event.unix_ms.abs_diff(unix_ms) < BATCH_MS
+        && let EventChange::Deleted(deletion) = &mut event.change
+        && deletion.kind == kind
+        && deletion.text.len() < BATCH_TEXT_BYTES
+    {
+        deletion.text.extend([ALSO, text]);
+        tx.put(&last, &event);
+        return Ok(true);
+    }
+    Ok(false)
 }
 
 #[cfg(test)]
@@ -207,6 +224,20 @@ mod tests {
             record_reported(&mut tx, &deletion, 7).unwrap();
         }
         assert_eq!(tx.all::<EventRow>().unwrap().len(), 2);
+    }
+
+    #[test]
+    fn the_retention_of_a_fleet_takes_few_events_and_names_every_backup_once() {
+        let store = MemStore::new();
+        let mut tx = Tx::new(&store);
+        for report in 0..600 {
+            let text = format!("expired {:>92}", report / 2);
+            let deletion = RecordedDeletion::new(mds::DeletionKind::BackupRemoved, text);
+            record_reported(&mut tx, &deletion, 7).unwrap();
+        }
+        let events = tx.all::<EventRow>().unwrap();
+        assert!(events.len() < 30);
+        assert_eq!(format!("{events:?}").matches("expired").count(), 300);
     }
 
     #[test]

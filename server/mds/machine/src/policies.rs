@@ -6,7 +6,8 @@
 
 use super::rounds::{NewRound, Rounds};
 use super::row::{
-    Counter, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, VolumeRow,
+    Counter, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Track,
+    VolumeRow,
 };
 use super::tenants::{self, TenantRow};
 use super::{CommandOutcome, CommandRefusal, Step, Tx};
@@ -38,7 +39,7 @@ pub fn run(tx: &mut Tx<'_>, command: &PolicyCommand, now_unix_ms: u64) -> Step {
         PolicyCommand::Create { ref spec, timer } => create(tx, spec, timer, now_unix_ms)?,
         PolicyCommand::Update { policy, revision, ref spec, timer } => {
             let old = update(tx, policy, revision, spec)?;
-            Rounds::change(tx, policy, now_unix_ms, |rounds| rounds.adapt(&old, timer))?;
+            Rounds::change_both(tx, policy, now_unix_ms, |rounds| rounds.adapt(&old, timer))?;
             policy
         }
         PolicyCommand::Delete { policy } => {
@@ -47,7 +48,7 @@ pub fn run(tx: &mut Tx<'_>, command: &PolicyCommand, now_unix_ms: u64) -> Step {
         }
         PolicyCommand::BeginRound { policy, revision, ref round } => {
             at_revision(tx, policy, revision)?;
-            Rounds::change(tx, policy, now_unix_ms, |rounds| rounds.begin(round))?;
+            Rounds::change_both(tx, policy, now_unix_ms, |rounds| rounds.begin(round))?;
             policy
         }
         PolicyCommand::NoteBackup { volume, ref backup, is_lost } => {
@@ -84,8 +85,10 @@ fn create(tx: &mut Tx<'_>, spec: &PolicySpec, timer: PolicyTimer, now: u64) -> S
     let id = PolicyId(tx.next_id(Counter::Policy)?);
     take_name(tx, id, &spec.name)?;
     tx.put(&id, &PolicyRow { spec: spec.clone(), revision: 1, created_unix_ms: now });
-    let timer = (!spec.paused).then_some(timer);
-    tx.put(&id, &PolicyProgressRow { timer, ..PolicyProgressRow::default() });
+    for track in Track::both(id) {
+        let timer = track.has_timer(spec).then_some(timer);
+        tx.put(&track, &PolicyProgressRow { timer, ..PolicyProgressRow::default() });
+    }
     Ok(id)
 }
 
@@ -104,10 +107,12 @@ fn update(tx: &mut Tx<'_>, id: PolicyId, revision: u64, spec: &PolicySpec) -> St
 
 pub(crate) fn delete(tx: &mut Tx<'_>, id: PolicyId, now_unix_ms: u64) -> Step<()> {
     let (_, row) = find(tx, &id_text(id.0))?;
-    Rounds::change(tx, id, now_unix_ms, |rounds| rounds.abandon())?;
+    Rounds::change_both(tx, id, now_unix_ms, |rounds| rounds.abandon())?;
     tx.delete::<PolicyNameRow>(&row.spec.name);
     tx.delete::<PolicyRow>(&id);
-    tx.delete::<PolicyProgressRow>(&id);
+    for track in Track::both(id) {
+        tx.delete::<PolicyProgressRow>(&track);
+    }
     Ok(())
 }
 

@@ -158,8 +158,8 @@ pub enum CommandRefusal {
     Hydrating { repository: String, backup: u64 },
     #[error(
         "it has a backing backup in repository {repository:?}, and this client cannot read backups: \
-         add --repo-config FILE; for ogee-host, add it to OGEE_HOST_OPTIONS in \
-         /etc/ogee/host.conf and type: systemctl reload ogee-host"
+         set OGEE_REPO_CONFIG, or add --repo-config FILE; for ogee-host, add that to \
+         OGEE_HOST_OPTIONS in /etc/ogee/host.conf and type: systemctl reload ogee-host"
     )]
     NeedsBackup { repository: String },
     #[error(

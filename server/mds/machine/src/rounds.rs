@@ -1,8 +1,8 @@
 //! Rounds: how a policy works through its volumes. See ADR 0039.
 //!
 //! The leader proposes a round with all its groups of volumes. From then on the state machine needs
-//! no help: the command that ends one task makes the next. Invariants:
-//! - A policy starts no task while it has `parallel` open ones, nor a second for one volume.
+//! no help: the command that ends one task makes the next. Invariants, for each [`Track`]:
+//! - It starts no task while it has `parallel` open ones, nor a second for one volume.
 //! - A timer begins at most one round, however often that is proposed. It waits until every group
 //!   of the last round has had its turn, so no volume starves. It does not wait for open tasks, so
 //!   one large volume delays no other. Several missed times result in one round.
@@ -10,8 +10,8 @@
 
 use super::row::{
     LastTurn, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Round, RoundFailure,
-    RoundPageRow, RoundTask, ServiceTaskRow, ServiceTaskState, SiteTasksRow, VolumeGroup,
-    VolumeRow,
+    RoundPageRow, RoundTask, ServiceTaskRow, ServiceTaskState, SiteTasksRow, Track, TrackKind,
+    VolumeGroup, VolumeRow,
 };
 use super::tenants::TenantRow;
 use super::{CommandOutcome, Step, Tx, namespace, service_tasks};
@@ -77,10 +77,10 @@ pub(crate) fn follow(tx: &mut Tx<'_>, outcome: CommandOutcome, now_unix_ms: u64)
     {
         if let Work::Site(_) = row.work {
             site_task_ended(tx, *id, row, now_unix_ms)?;
-        } else if let Some(policy) = row.work.policy().map(|run| PolicyId(run.id))
-            && tx.has::<PolicyProgressRow>(&policy)?
+        } else if let Some(track) = row.work.policy().map(Track::of)
+            && tx.has::<PolicyProgressRow>(&track)?
         {
-            Rounds::change(tx, policy, now_unix_ms, |rounds| rounds.task_ended(*id, row))?;
+            Rounds::change(tx, track, now_unix_ms, |rounds| rounds.task_ended(*id, row))?;
         }
     }
     Ok(outcome)
@@ -88,32 +88,51 @@ pub(crate) fn follow(tx: &mut Tx<'_>, outcome: CommandOutcome, now_unix_ms: u64)
 
 /// A task's share of its policy's bandwidth, in bytes per second; 0 means no limit.
 pub fn bandwidth_share(tx: &Tx<'_>, work: &Work) -> Step<u64> {
-    let Some(id) = work.policy().map(|run| PolicyId(run.id)) else { return Ok(0) };
-    let Some(policy) = tx.get::<PolicyRow>(&id)? else { return Ok(0) };
-    let tasks = tx.expect::<PolicyProgressRow>(&id)?.tasks.len();
+    let Some(track) = work.policy().map(Track::of) else { return Ok(0) };
+    let Some(policy) = tx.get::<PolicyRow>(&track.policy)? else { return Ok(0) };
+    let tasks = tx.expect::<PolicyProgressRow>(&track)?.tasks.len();
     Ok(policy.spec.bandwidth.div_ceil(tasks.max(1) as u64))
 }
 
-/// One policy's rounds, while a command changes them.
+/// One track's rounds, while a command changes them.
 pub(crate) struct Rounds<'a, 't> {
     tx: &'a mut Tx<'t>,
-    id: PolicyId,
+    track: Track,
+    /// Without what belongs to the other track.
     spec: PolicySpec,
     progress: PolicyProgressRow,
     now_unix_ms: u64,
 }
 
 impl Rounds<'_, '_> {
-    /// Runs `change`. Then starts the tasks that have room, and ends the rounds that have none.
-    pub(crate) fn change(
+    pub(crate) fn change_both(
         tx: &mut Tx<'_>,
-        id: PolicyId,
+        policy: PolicyId,
+        now_unix_ms: u64,
+        change: impl Fn(&mut Rounds<'_, '_>) -> Step<()>,
+    ) -> Step<()> {
+        for track in Track::both(policy) {
+            Self::change(tx, track, now_unix_ms, &change)?;
+        }
+        Ok(())
+    }
+
+    /// Runs `change`. Then starts the tasks that have room, and ends the rounds that have none.
+    fn change(
+        tx: &mut Tx<'_>,
+        track: Track,
         now_unix_ms: u64,
         change: impl FnOnce(&mut Rounds<'_, '_>) -> Step<()>,
     ) -> Step<()> {
-        let spec = tx.expect::<PolicyRow>(&id)?.spec;
-        let progress = tx.expect(&id)?;
-        let mut rounds = Rounds { tx, id, spec, progress, now_unix_ms };
+        let whole = tx.expect::<PolicyRow>(&track.policy)?.spec;
+        let spec = match track.kind {
+            TrackKind::Snapshots => {
+                PolicySpec { keep_backups: None, repository: String::new(), ..whole }
+            }
+            TrackKind::Backups => PolicySpec { keep_snapshots: None, ..whole },
+        };
+        let progress = tx.expect(&track)?;
+        let mut rounds = Rounds { tx, track, spec, progress, now_unix_ms };
         change(&mut rounds)?;
         while rounds.progress.tasks.len() < rounds.spec.parallel as usize
             && let Some(group) = rounds.next_group()?
@@ -121,11 +140,14 @@ impl Rounds<'_, '_> {
             rounds.start(&group)?;
         }
         rounds.end_idle_rounds()?;
-        rounds.tx.put(&id, &rounds.progress);
+        rounds.tx.put(&track, &rounds.progress);
         Ok(())
     }
 
     pub(crate) fn begin(&mut self, new: &NewRound) -> Step<()> {
+        if !self.track.is_used_by(&self.spec) {
+            return Ok(());
+        }
         if let Some(timer) = new.timer {
             if !self.progress.is_due(timer.set_unix_ms) {
                 return Ok(());
@@ -134,7 +156,7 @@ impl Rounds<'_, '_> {
         }
         self.drop_waiting()?;
         for (page, groups) in (0..).zip(new.groups.chunks(GROUPS_PER_PAGE as usize)) {
-            self.tx.put(&(self.id, page), &RoundPageRow(groups.to_vec()));
+            self.tx.put(&(self.track, page), &RoundPageRow(groups.to_vec()));
         }
         let number = self.progress.latest + 1;
         let round = Round {
@@ -156,6 +178,11 @@ impl Rounds<'_, '_> {
     /// Follows an update. A task that has not begun is made again, so that it has the new rules.
     /// So is one for another repository, which may never come back.
     pub(crate) fn adapt(&mut self, old: &PolicySpec, timer: PolicyTimer) -> Step<()> {
+        if !self.track.is_used_by(&self.spec) {
+            self.progress.timer = None;
+            self.progress.failure = None;
+            return self.abandon();
+        }
         for (id, task) in self.progress.tasks.clone() {
             let row: ServiceTaskRow = self.tx.expect(&id)?;
             if row.fence == 0 || row.repository != self.spec.repository {
@@ -165,7 +192,11 @@ impl Rounds<'_, '_> {
             }
         }
         let spec = &self.spec;
-        if old.paused != spec.paused || old.cron != spec.cron || old.zone != spec.zone {
+        if !self.track.has_timer(old)
+            || spec.paused
+            || old.cron != spec.cron
+            || old.zone != spec.zone
+        {
             self.progress.timer = (!spec.paused).then_some(timer);
         }
         if spec.paused && !old.paused { self.drop_waiting() } else { Ok(()) }
@@ -180,7 +211,7 @@ impl Rounds<'_, '_> {
     }
 
     fn drop_waiting(&mut self) -> Step<()> {
-        for (key, _) in self.tx.under::<RoundPageRow>(&self.id)? {
+        for (key, _) in self.tx.under::<RoundPageRow>(&self.track)? {
             self.tx.delete::<RoundPageRow>(&key);
         }
         self.progress.waiting = 0..0;
@@ -201,7 +232,7 @@ impl Rounds<'_, '_> {
             return Ok(Some(progress.deferred.remove(at)));
         }
         while let Some(position) = progress.waiting.next() {
-            let key = (self.id, position / GROUPS_PER_PAGE);
+            let key = (self.track, position / GROUPS_PER_PAGE);
             let RoundPageRow(mut page) = self.tx.expect(&key)?;
             let at = (position % GROUPS_PER_PAGE) as usize;
             if at + 1 == page.len() {
@@ -235,17 +266,15 @@ impl Rounds<'_, '_> {
             return Ok(());
         }
         let task = RoundTask { round, volumes };
-        let PolicySpec { mut keep_snapshots, keep_backups, .. } = self.spec;
+        let PolicySpec { keep_snapshots, keep_backups, .. } = self.spec;
         if keep_snapshots.is_some() && self.is_over_quota()? {
-            keep_snapshots = None;
             self.progress.fail(round, OVER_QUOTA.to_owned());
-            if keep_backups.is_none() {
-                return self.record(&task, Some(OVER_QUOTA));
-            }
+            return self.record(&task, Some(OVER_QUOTA));
         }
         let name = self.spec.name.clone();
         let zone = self.spec.zone.clone();
-        let policy = Some(PolicyRun { id: self.id.0, name, zone, keep_snapshots, keep_backups });
+        let policy =
+            Some(PolicyRun { id: self.track.policy.0, name, zone, keep_snapshots, keep_backups });
         let work = match <[String; 1]>::try_from(paths) {
             Ok([volume]) => Work::Backup(BackupTask { volume, policy, ..BackupTask::default() }),
             Err(volumes) => Work::Group(GroupTask { volumes, policy, ..GroupTask::default() }),
@@ -264,7 +293,10 @@ impl Rounds<'_, '_> {
         let Some(tenant) = top_folder(&self.spec.name) else { return Ok(false) };
         let TenantRow { quota: [.., quota], used: [.., used] } =
             self.tx.expect(&tenant.to_owned())?;
-        let passing: usize = self.progress.tasks.values().map(|task| task.volumes.len()).sum();
+        let backups: PolicyProgressRow =
+            self.tx.expect(&Track { kind: TrackKind::Backups, ..self.track })?;
+        let open = self.progress.tasks.values().chain(backups.tasks.values());
+        let passing: usize = open.map(|task| task.volumes.len()).sum();
         Ok(quota.is_some_and(|quota| used.saturating_sub(passing as u64) > quota))
     }
 
@@ -293,12 +325,12 @@ impl Rounds<'_, '_> {
                 continue;
             }
             let mut row: ProtectionRow = self.tx.get(volume)?.unwrap_or_default();
-            for (policy, earlier) in std::mem::take(&mut row.turns) {
-                if self.tx.has::<PolicyProgressRow>(&policy)? {
-                    row.turns.insert(policy, earlier);
+            for (track, earlier) in std::mem::take(&mut row.turns) {
+                if self.tx.has::<PolicyProgressRow>(&track)? {
+                    row.turns.insert(track, earlier);
                 }
             }
-            row.turns.insert(self.id, turn.clone());
+            row.turns.insert(self.track, turn.clone());
             self.tx.put(volume, &row);
         }
         Ok(())

@@ -11,7 +11,7 @@ mod service_tasks;
 
 pub use policies::{
     LastTurn, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Round,
-    RoundFailure, RoundPageRow, RoundTask, SiteTasksRow, VolumeGroup,
+    RoundFailure, RoundPageRow, RoundTask, SiteTasksRow, Track, TrackKind, VolumeGroup,
 };
 pub use service_tasks::{
     EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskKeyRow,
@@ -23,7 +23,7 @@ use super::events::{EventRow, OpenProblemsRow};
 use super::host_groups::HostGroupsRow;
 use super::key::KeyPart;
 use super::origins::{AdopterRow, OriginRow};
-use super::tenants::TenantRow;
+use super::tenants::{FormerTenantRow, TenantRow};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PolicyId, PoolId, ReplicaId,
@@ -126,12 +126,13 @@ tables! {
     UsedInvitationRow = 94 "used invitations" key String,
     WithdrawalRow = 95 "withdrawals" key String,
     HostGroupsRow = 96 "groups of hosts" key String,
+    FormerTenantRow = 97 "former tenants" key String,
     LaneRow = 100 "lanes of service tasks" key u8,
     QueuedTaskRow = 101 "queues of service tasks" key String,
     PolicyRow = 102 "policies" key PolicyId,
     PolicyNameRow = 103 "policies by name" key String,
-    PolicyProgressRow = 104 "progress of policies" key PolicyId,
-    RoundPageRow = 105 "groups of rounds" key (PolicyId, u32),
+    PolicyProgressRow = 104 "progress of policies" key Track,
+    RoundPageRow = 105 "groups of rounds" key (Track, u32),
     SiteTasksRow = 106 "site tasks" key String,
     ProtectionRow = 107 "protection of volumes" key VolumeId,
     OriginRow = 110 "origins" key (VolumeId, VolumeSnapshotId),

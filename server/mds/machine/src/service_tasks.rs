@@ -161,7 +161,7 @@ pub fn create(
     }
     let lane = Lane::of(work);
     let counts: LaneRow = tx.get(&(lane as u8))?.unwrap_or_default();
-    if counts.open >= SERVICE_TASKS_OPEN_MAX && lane != Lane::Policy {
+    if counts.open >= SERVICE_TASKS_OPEN_MAX && matches!(lane, Lane::Asked | Lane::Hydrate) {
         return Err(CommandRefusal::TooManyServiceTasks.into());
     }
     tx.put(&(lane as u8), &LaneRow { open: counts.open + 1, ..counts });

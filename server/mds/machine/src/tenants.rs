@@ -23,6 +23,18 @@ pub struct TenantRow {
     pub used: Amounts<u64>,
 }
 
+/// A name that a tenant has had. Its backups and tasks outlive it, and the next tenant of that name
+/// must not get them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerTenantRow {
+    pub removed_unix_ms: u64,
+}
+
+/// When a tenant of this name was last removed, if ever.
+pub fn removed_unix_ms(tx: &Tx<'_>, name: &str) -> Step<Option<u64>> {
+    Ok(tx.get::<FormerTenantRow>(&name.to_owned())?.map(|row| row.removed_unix_ms))
+}
+
 /// The tenant to which a volume at this path belongs.
 pub fn at(tx: &Tx<'_>, path: &str) -> Step<Option<String>> {
     let Some(top) = top_folder(path).map(str::to_owned) else { return Ok(None) };
@@ -156,11 +168,12 @@ pub fn set(tx: &mut Tx<'_>, name: &String, quota: Amounts<Option<u64>>) -> Step<
 }
 
 /// Fails with `InUse` or `NotFound`.
-pub fn remove(tx: &mut Tx<'_>, name: &String) -> Step<()> {
+pub fn remove(tx: &mut Tx<'_>, name: &String, now_unix_ms: u64) -> Step<()> {
     let row: TenantRow = tx.get(name)?.ok_or_else(|| CommandRefusal::NoSuchTenant(name.clone()))?;
     if row.used != [0; 3] {
         return Err(CommandRefusal::TenantInUse(name.clone()).into());
     }
     tx.delete::<TenantRow>(name);
+    tx.put(name, &FormerTenantRow { removed_unix_ms: now_unix_ms });
     Ok(())
 }

@@ -14,8 +14,9 @@ use ogee_mds_machine::command::Command;
 use ogee_mds_machine::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ChunkserverRow, Counter};
-use ogee_mds_machine::tenants::TenantRow;
-use ogee_mds_machine::{host_groups, namespace};
+use ogee_mds_machine::tenants::{self, TenantRow};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, host_groups, namespace};
 use ogee_proto::access::{Certificate, GROUP_PREFIX, Holder, Invitation, Principal, Role, Scope};
 use ogee_proto::mds::{self, CertificateLife};
 use parking_lot::Mutex;
@@ -44,11 +45,13 @@ pub(crate) struct AccessReports {
     confirmed: Mutex<HashMap<ChunkserverId, u64>>,
 }
 
-fn tenant_message((name, TenantRow { quota, used }): (String, TenantRow)) -> mds::Tenant {
+fn tenant_message(tx: &Tx<'_>, name: String, row: &TenantRow) -> Step<mds::Tenant> {
+    let TenantRow { quota, used } = *row;
     let [bytes, volumes, snapshots] = quota;
     let quota = Some(mds::Quota { bytes, volumes, snapshots });
     let [bytes, volumes, snapshots] = used;
-    mds::Tenant { name, quota, bytes, volumes, snapshots }
+    let former_removed_unix_ms = tenants::removed_unix_ms(tx, &name)?;
+    Ok(mds::Tenant { name, quota, bytes, volumes, snapshots, former_removed_unix_ms })
 }
 
 /// A group whose hosts an admin chooses.
@@ -381,7 +384,7 @@ impl Members {
         self.change_access(None, AccessCommand::SetTenant { name: name.clone(), quota }).await?;
         let row =
             self.core.row(&name)?.ok_or_else(|| CommandRefusal::NoSuchTenant(name.clone()))?;
-        Ok(tenant_message((name, row)))
+        self.core.read(|tx| tenant_message(tx, name, &row))
     }
 
     pub(crate) async fn remove_tenant(
@@ -400,7 +403,10 @@ impl Members {
         if let Some(who) = Caller::current().limited() {
             rows.retain(|(name, _)| who.tenant() == Some(name));
         }
-        Ok(mds::TenantList { tenants: rows.into_iter().map(tenant_message).collect() })
+        self.core.read(|tx| {
+            let tenants = rows.into_iter().map(|(name, row)| tenant_message(tx, name, &row));
+            Ok(mds::TenantList { tenants: tenants.collect::<Step<_>>()? })
+        })
     }
 
     /// Fails with `Limit` if the current caller speaks for too many clients. Each costs the leader

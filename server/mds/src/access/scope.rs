@@ -4,7 +4,7 @@
 //! names. Invariants: both pass before the handler sees the request. An id that does not exist yet
 //! is refused here, because it may be somebody else's by the time the command is applied.
 
-use crate::call::caller::is_task_of;
+use crate::call::caller::{is_task_of, reaches_task};
 use crate::call::error::Result;
 use crate::call::names;
 use crate::core::Core;
@@ -26,6 +26,8 @@ use ogee_proto::{Work, mds};
 /// Tenants share the workers, so only an admin may give one more than this.
 const TENANT_POLICIES_MAX: usize = 16;
 const TENANT_PARALLEL_MAX: u32 = 8;
+/// The lowest rate limit that a tenant may set, in MiB/s. A slow task keeps its worker from others.
+const TENANT_RATE_MIB_MIN: u64 = 10;
 
 /// Checks what a request names. Each method fails with `Denied`, or with `NotFound` for an id.
 pub(crate) struct ScopeCheck<'a> {
@@ -233,12 +235,34 @@ impl ScopeCheck<'_> {
         self.admin_if(!is_harmless)
     }
 
+    /// A limit in bytes per second; 0 means none.
+    fn rate(&self, limit: u64) -> Result<()> {
+        if self.who.tenant().is_some() && (1..TENANT_RATE_MIB_MIN << 20).contains(&limit) {
+            let why = format!(
+                "may not limit tasks to less than {TENANT_RATE_MIB_MIN} MiB/s, because tenants \
+                 share the workers; raise the limit, or ask an admin"
+            );
+            return Err(CommandRefusal::denied(self.who, &why).into());
+        }
+        Ok(())
+    }
+
     /// Snapclone runs a task with its own rights, and only it knows whose a backup is.
     pub(crate) fn new_task(&self, r: &mut mds::CreateServiceTaskRequest) -> Result<()> {
         let Some(mut work) = Work::from_wire(r.work.clone()) else {
             return self.admin_if(true);
         };
         self.harmless_task(&work)?;
+        if let Work::Backup(mds::BackupTask { throttle, .. })
+        | Work::Group(mds::GroupTask { throttle, .. })
+        | Work::Restore(mds::RestoreTask { throttle, .. }) = work
+        {
+            self.rate(throttle)?;
+        }
+        // Whoever used the key of tomorrow's lock task first would keep that from being made.
+        if let Ok(key) = r.key[..].try_into() {
+            r.key = self.who.own_key(key).into();
+        }
         if let Some(own) = self.who.tenant()
             && let Work::Restore(mds::RestoreTask { tenant, .. })
             | Work::Verify(mds::VerifyTask { tenant, .. }) = &mut work
@@ -284,6 +308,9 @@ impl ScopeCheck<'_> {
             );
             return Err(CommandRefusal::denied(self.who, &why).into());
         }
+        if spec.bandwidth != old.bandwidth {
+            self.rate(spec.bandwidth)?;
+        }
         spec.volumes.sort_unstable();
         spec.volumes.dedup();
         spec.volumes.iter().filter(|id| !old.volumes.contains(id)).try_for_each(|id| self.id(*id))
@@ -317,10 +344,7 @@ impl ScopeCheck<'_> {
     }
 
     pub(crate) fn task(&self, id: u64) -> Result<()> {
-        self.require(|tx| {
-            let row = service_tasks::find(tx, ServiceTaskId(id))?;
-            Ok(is_task_of(self.who, &service_tasks::present_work(tx, &row.work, &row.sources)?))
-        })
+        self.require(|tx| reaches_task(tx, self.who, &service_tasks::find(tx, ServiceTaskId(id))?))
     }
 
     /// A task that this principal could have made.

@@ -4,8 +4,9 @@ use super::error::Result;
 use super::names;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
+use ogee_mds_machine::row::ServiceTaskRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, access, unless_refused};
+use ogee_mds_machine::{Step, access, service_tasks, tenants, unless_refused};
 use ogee_proto::access::{Principal, Scope};
 use ogee_proto::net::Peer;
 use ogee_proto::{PRINCIPAL_METADATA, Work};
@@ -65,9 +66,9 @@ impl Caller {
         Ok(unless_refused(access::reaches(tx, who, volume))? == Some(true))
     }
 
-    /// Whether a list may show a task with this work.
-    pub(crate) fn sees_task(&self, work: &Work) -> bool {
-        self.limited().is_none_or(|who| is_task_of(who, work))
+    /// Whether a list may show this task.
+    pub(crate) fn sees_task(&self, tx: &Tx<'_>, task: &ServiceTaskRow) -> Step<bool> {
+        self.limited().map_or(Ok(true), |who| reaches_task(tx, who, task))
     }
 }
 
@@ -78,6 +79,14 @@ impl fmt::Display for Caller {
             None => self.peer.fmt(f),
         }
     }
+}
+
+/// Whether a task is a principal's own, and not that of an earlier tenant with the same name.
+pub(crate) fn reaches_task(tx: &Tx<'_>, who: &Principal, task: &ServiceTaskRow) -> Step<bool> {
+    let Some(tenant) = who.tenant() else { return Ok(who.scope == Scope::All) };
+    let work = service_tasks::present_work(tx, &task.work, &task.sources)?;
+    Ok(is_task_of(who, &work)
+        && tenants::removed_unix_ms(tx, tenant)?.is_none_or(|then| then < task.created_unix_ms))
 }
 
 /// Whether a task is about a principal's volumes, and no others. Its paths may be old, but a

@@ -19,12 +19,14 @@ use ogee_mds_machine::policies::{self, PolicyCommand};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::rounds::NewRound;
 use ogee_mds_machine::row::{
-    PolicyNameRow, PolicyProgressRow, PolicyRow, Round, ServiceTaskRow, SiteTasksRow, VolumeRow,
+    PolicyNameRow, PolicyProgressRow, PolicyRow, Round, ServiceTaskRow, SiteTasksRow, Track,
+    VolumeRow,
 };
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, namespace};
 use ogee_proto::grpc::RpcMessage as _;
 use ogee_proto::mds::{self, Empty, PolicySpec, PolicyState};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// A round is not late until the next has been due for this long.
@@ -36,14 +38,25 @@ const PAGE_BYTES: usize = 1 << 20;
 pub(super) struct LoadedPolicy {
     pub(super) id: PolicyId,
     pub(super) row: PolicyRow,
-    pub(super) progress: PolicyProgressRow,
+    /// The one or two that it uses. That of backups is first.
+    pub(super) tracks: Vec<(Track, PolicyProgressRow)>,
     site: SiteTasksRow,
 }
 
 impl LoadedPolicy {
     pub(super) fn new(tx: &Tx<'_>, (id, row): (PolicyId, PolicyRow)) -> Step<Self> {
         let site = tx.get(&row.spec.repository)?.unwrap_or_default();
-        Ok(Self { id, row, progress: tx.expect(&id)?, site })
+        let used = Track::both(id).into_iter().rev().filter(|track| track.is_used_by(&row.spec));
+        let tracks = used.map(|track| Ok((track, tx.expect(&track)?))).collect::<Step<_>>()?;
+        Ok(Self { id, row, tracks, site })
+    }
+
+    fn progress(&self) -> impl Iterator<Item = &PolicyProgressRow> {
+        self.tracks.iter().map(|(_, progress)| progress)
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.progress().find_map(|track| Some(track.failure.as_ref()?.text.clone()))
     }
 
     fn find(tx: &Tx<'_>, name: &str) -> Step<Self> {
@@ -53,11 +66,11 @@ impl LoadedPolicy {
     pub(super) fn state(&self, now_unix_ms: u64) -> PolicyState {
         if self.row.spec.paused {
             PolicyState::Paused
-        } else if self.progress.failure.is_some() || self.site.failure.is_some() {
+        } else if self.failure().is_some() || self.site.failure.is_some() {
             PolicyState::Failing
-        } else if self.progress.late_round(now_unix_ms).is_some() {
+        } else if self.progress().any(|track| track.late_round(now_unix_ms).is_some()) {
             PolicyState::Late
-        } else if self.progress.open_rounds.is_empty() {
+        } else if self.progress().all(|track| track.open_rounds.is_empty()) {
             PolicyState::Ok
         } else {
             PolicyState::Running
@@ -98,7 +111,10 @@ pub(crate) struct Policies {
 impl Policies {
     fn shown(&self, tx: &Tx<'_>, name: &str) -> Step<mds::Policy> {
         let policy = LoadedPolicy::find(tx, name)?;
-        let LoadedPolicy { id, row, progress, site } = &policy;
+        let LoadedPolicy { id, row, site, .. } = &policy;
+        let mut tracks = policy.progress();
+        let progress = tracks.next().expect("a policy keeps something");
+        let snapshot_round = tracks.next().and_then(|track| track.open_rounds.values().next());
         let path = |id: &u64| match tx.get::<VolumeRow>(&VolumeId(*id))? {
             Some(volume) => namespace::selector_of(tx, VolumeId(*id), &volume),
             None => Ok(id_text(*id)),
@@ -108,7 +124,6 @@ impl Policies {
             Some(_) => "the site record was not written; ask an admin".to_owned(),
             None => format!("the site record: {why}"),
         });
-        let failure = progress.failure.as_ref().map(|failure| failure.text.clone());
         Ok(mds::Policy {
             id: id.0,
             revision: row.revision,
@@ -119,7 +134,8 @@ impl Policies {
             open_rounds: progress.open_rounds.values().map(round_message).collect(),
             ended_round: progress.ended_round.as_ref().map(round_message),
             state: policy.state(clock::unix_ms()).into(),
-            failure: failure.or(site_failure).unwrap_or_default(),
+            snapshot_round: snapshot_round.map(round_message),
+            failure: policy.failure().or(site_failure).unwrap_or_default(),
             waits_for: self.waits_for(tx, &policy)?.unwrap_or_default(),
             succeeded_unix_ms: progress.succeeded_unix_ms,
             site_unix_ms: site.served_unix_ms,
@@ -129,7 +145,8 @@ impl Policies {
     /// What its oldest task waits for, or what a new one would wait for.
     fn waits_for(&self, tx: &Tx<'_>, policy: &LoadedPolicy) -> Step<Option<String>> {
         let site = policy.site.open.filter(|_| Caller::current().limited().is_none());
-        Ok(match policy.progress.tasks.keys().next().or(site.as_ref()) {
+        let oldest = policy.progress().find_map(|track| track.tasks.keys().next());
+        Ok(match oldest.or(site.as_ref()) {
             Some(task) => self.leases.task_waits_for(*task, &tx.expect::<ServiceTaskRow>(task)?),
             None => self.leases.waits_for(&policy.row.spec.repository),
         })
@@ -239,7 +256,8 @@ impl Policies {
         let now = clock::unix_ms();
         let due: Vec<LoadedPolicy> = self.core.read(|tx| {
             let due = tx.all::<PolicyProgressRow>()?.into_iter().filter(|(_, row)| row.is_due(now));
-            due.map(|(id, _)| LoadedPolicy::new(tx, (id, tx.expect(&id)?))).collect()
+            let due = BTreeSet::from_iter(due.map(|(track, _)| track.policy));
+            due.into_iter().map(|id| LoadedPolicy::new(tx, (id, tx.expect(&id)?))).collect()
         })?;
         let mut result = Ok(());
         for (policy, grouping) in due.iter().zip(self.select(&due).await?) {

@@ -13,9 +13,10 @@ use crate::core::Core;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::NAME_BYTES_MAX;
+use ogee_common::name::is_staging;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::policies::{self, PolicyCommand};
-use ogee_mds_machine::row::{PolicyRow, ProtectionRow};
+use ogee_mds_machine::row::{PolicyProgressRow, PolicyRow, ProtectionRow, Track, TrackKind};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, namespace};
 use ogee_mds_planners::health::BackupFacts;
@@ -35,6 +36,7 @@ const CENSUS_SHARE: u32 = 50;
 const CENSUS_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// So many volumes have a metric: those with the oldest backups.
 const AGES_MAX: usize = 10_000;
+const STAGING: &str = "policies skip this name; if no restore is filling it, rename or delete it";
 
 /// A volume that a policy backs up.
 pub(crate) struct BackupAge {
@@ -73,10 +75,9 @@ impl Census {
         });
     }
 
-    fn add_volume(&mut self, volume: Candidate, protection: &mds::Protection) {
+    fn add_volume(&mut self, volume: Candidate, verdict: &Verdict) {
+        let &Verdict { ref protection, is_backed_up, is_overdue } = verdict;
         let state = protection.state();
-        let is_overdue = matches!(state, State::Late | State::Failed);
-        let is_backed_up = is_overdue || matches!(state, State::Ok | State::Pending);
         let last = protection.last_backup.as_ref().filter(|_| is_backed_up);
         let last = last.map(|backup| backup.snapshot_unix_ms);
         self.count(volume.tenant.as_deref(), |summary| {
@@ -97,46 +98,60 @@ fn load_policies(tx: &Tx<'_>) -> Step<Vec<LoadedPolicy>> {
     tx.all::<PolicyRow>()?.into_iter().map(|found| LoadedPolicy::new(tx, found)).collect()
 }
 
+struct Verdict {
+    protection: mds::Protection,
+    /// An active policy makes backups of the volume.
+    is_backed_up: bool,
+    /// A backup has failed or is late. Snapshots do not count.
+    is_overdue: bool,
+}
+
 fn judge(
     volume: &Candidate,
     row: ProtectionRow,
     coverage: &Coverage,
     policies: &[LoadedPolicy],
-) -> mds::Protection {
+) -> Verdict {
     let covering = || coverage.policies.iter().map(|at| &policies[*at]);
     let active = || covering().filter(|policy| !policy.row.spec.paused);
     let backs_up = |policy: &LoadedPolicy| policy.row.spec.keep_backups.is_some();
-    let is_late = |policy: &LoadedPolicy| {
-        let last_turn = row.turns.get(&policy.id).map_or(0, |turn| turn.round);
+    let tracks = || active().flat_map(|policy| &policy.tracks);
+    let is_late = |(track, progress): &(Track, PolicyProgressRow)| {
+        let last_turn = row.turns.get(track).map_or(0, |turn| turn.round);
         // While groups wait, the next round cannot begin for any volume.
-        let is_held_up = !policy.progress.waiting.is_empty();
-        let late = policy.progress.late_round(clock::unix_ms());
-        late.is_some_and(|round| {
-            last_turn < round.number || (is_held_up && round.number == policy.progress.latest)
+        let is_held_up = !progress.waiting.is_empty();
+        progress.late_round(clock::unix_ms()).is_some_and(|round| {
+            last_turn < round.number || (is_held_up && round.number == progress.latest)
         })
     };
-    let failure = active().find_map(|policy| row.turns.get(&policy.id)?.failure.clone());
+    let failure_in = |(track, _): &(Track, _)| row.turns.get(track)?.failure.clone();
+    let mut backups = tracks().filter(|(track, _)| track.kind == TrackKind::Backups);
+    let is_overdue = backups.any(|track| is_late(track) || failure_in(track).is_some());
+    let is_backed_up = active().any(backs_up);
+    let failure = tracks().find_map(failure_in);
     let state = if coverage.policies.is_empty() {
         if coverage.is_excluded { State::Excluded } else { State::Uncovered }
     } else if failure.is_some() {
         State::Failed
-    } else if active().any(is_late) {
+    } else if tracks().any(is_late) {
         State::Late
-    } else if active().any(backs_up) {
+    } else if is_backed_up {
         if row.last_backup.is_some() { State::Ok } else { State::Pending }
     } else if active().next().is_none() || covering().any(backs_up) {
         State::Paused
     } else {
         State::SnapshotsOnly
     };
-    mds::Protection {
+    let skipped = is_staging(&volume.path).then(|| STAGING.to_owned());
+    let protection = mds::Protection {
         volume: volume.id.0,
         path: volume.path.clone(),
         state: state.into(),
         policies: covering().map(|policy| policy.row.spec.name.clone()).collect(),
         last_backup: row.last_backup,
-        failure: failure.unwrap_or_default(),
-    }
+        failure: failure.or(skipped).unwrap_or_default(),
+    };
+    Verdict { protection, is_backed_up, is_overdue }
 }
 
 #[derive(Default)]
@@ -186,8 +201,8 @@ impl Protection {
             let page_began = clock::now();
             for volume in self.core.read(|tx| Candidate::page(tx, &mut cursor))? {
                 let row = self.core.row(&volume.id)?.unwrap_or_default();
-                let protection = judge(&volume, row, &selectors.coverage(&volume), &policies);
-                census.add_volume(volume, &protection);
+                let verdict = judge(&volume, row, &selectors.coverage(&volume), &policies);
+                census.add_volume(volume, &verdict);
             }
             worked += page_began.elapsed();
             tokio::task::yield_now().await;
@@ -228,7 +243,7 @@ impl Protection {
                     if caller.sees(tx, volume.id)? {
                         let row = tx.get(&volume.id)?.unwrap_or_default();
                         let found = judge(&volume, row, &selectors.coverage(&volume), &policies);
-                        volumes.extend(Some(found).filter(is_wanted));
+                        volumes.extend(Some(found.protection).filter(is_wanted));
                     }
                 }
                 Ok(())

@@ -29,10 +29,10 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// `None` for a volume that is deleted, or that a restore is still filling.
+    /// `None` for a volume that is deleted.
     pub(super) fn of(tx: &Tx<'_>, id: VolumeId, row: VolumeRow) -> Step<Option<Self>> {
         let path = namespace::path_of(tx, &row)?;
-        if row.is_deleted() || is_staging(&path) {
+        if row.is_deleted() {
             return Ok(None);
         }
         Ok(Some(Self {
@@ -101,6 +101,10 @@ impl<'a> Selectors<'a> {
 
     pub(super) fn coverage(&self, volume: &Candidate) -> Coverage {
         let mut coverage = Coverage::default();
+        // A backup of half a restore would count as that volume's last good one.
+        if is_staging(&volume.path) {
+            return coverage;
+        }
         coverage.policies.extend(self.by_volume.get(&volume.id.0).into_iter().flatten());
         let tops = BTreeSet::from([None, top_folder(&volume.path)]);
         let by_top_folder: &BTreeMap<Option<&str>, _> = &self.by_top_folder;

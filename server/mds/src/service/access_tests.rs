@@ -446,6 +446,7 @@ async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
         Work::Group(m::GroupTask { policy: run(), ..group() }),
         Work::Group(m::GroupTask { volumes: vec!["own/v".into(), "foreign/v".into()], ..group() }),
         Work::Group(m::GroupTask::default()),
+        Work::Backup(m::BackupTask { throttle: 1, ..backup() }),
         restore("foreign/new", "own"),
     ] {
         assert!(is_denied(&create(Some(work.clone())).await), "{work:?}");
@@ -461,6 +462,37 @@ async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_repeated_request_makes_one_task_and_a_tenant_takes_no_key_of_others() {
+    let s = service();
+    let create = async |who, r| s.create_service_task(from(who, r)).await.unwrap().into_inner().id;
+    let backup = backup_of("own/v").request("main".into(), vec![]);
+    let first = create("operator:x@own", backup.clone()).await;
+    assert_eq!(create("operator:x@own", backup.clone()).await, first);
+    let daily = Work::Lock(m::LockTask::default()).request("main".into(), backup.key.to_vec());
+    assert_eq!(create("service:a", daily.clone()).await, first + 1);
+    assert_eq!(create("service:b", daily).await, first + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenant_does_not_get_the_tasks_of_an_earlier_one_of_its_name() {
+    let mut b = Bench::with_pool(1);
+    let move_in = |b: &mut Bench| {
+        change(b, AccessCommand::SetTenant { name: "own".into(), quota: [None; 3] });
+        let work = backup_of("own/v");
+        let task = ServiceTaskCommand::Create { work, repository: "main".into(), key: None };
+        b.run(Command::ServiceTask(task)).unwrap();
+    };
+    move_in(&mut b);
+    change(&mut b, AccessCommand::RemoveTenant { name: "own".into() });
+    move_in(&mut b);
+    let s = rpc(&service_on(b, storage_network()).0);
+    let who = "operator:x@own";
+    assert!(is_denied(&s.stat_service_task(from(who, m::ServiceTaskRequest { id: 1 })).await));
+    let listed = s.list_service_tasks(from(who, Default::default())).await.unwrap().into_inner();
+    assert_eq!(Vec::from_iter(listed.tasks.iter().map(|task| task.id)), [2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_tenants_policies_reach_no_further_than_itself() {
     let s = service();
     let who = "operator:x@own";
@@ -472,7 +504,8 @@ async fn a_tenants_policies_reach_no_further_than_itself() {
     let foreign = m::PolicySpec { volumes: vec![3], ..policy("own/p") };
     assert!(create("admin:x", foreign.clone()).await.is_err());
     let eager = m::PolicySpec { cron: "* * * * * *".into(), ..policy("p") };
-    for spec in [foreign, eager, m::PolicySpec { parallel: 9, ..policy("p") }] {
+    let slow = m::PolicySpec { bandwidth: 1024, ..policy("p") };
+    for spec in [foreign, eager, slow, m::PolicySpec { parallel: 9, ..policy("p") }] {
         assert!(is_denied(&create(who, spec).await));
     }
     let moved = m::UpdatePolicyRequest { id: 1, revision: 1, spec: Some(policy("foreign/p")) };

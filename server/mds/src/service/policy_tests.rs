@@ -57,9 +57,13 @@ impl Site {
     }
 
     async fn take(&self) -> Option<m::ServiceTask> {
+        self.take_as(m::TakeServiceTaskRequest::default()).await
+    }
+
+    async fn take_as(&self, wish: m::TakeServiceTaskRequest) -> Option<m::ServiceTask> {
         let kinds = TaskKind::ALL.iter().map(|kind| (*kind).into()).collect();
         let repositories = vec!["main".into()];
-        let request = m::TakeServiceTaskRequest { owner: 1, kinds, repositories, running: vec![] };
+        let request = m::TakeServiceTaskRequest { owner: 1, kinds, repositories, ..wish };
         self.0.service_tasks.take_service_task(request).await.unwrap().task
     }
 
@@ -218,5 +222,39 @@ async fn long_hydrations_leave_workers_for_backups() {
     site.0.policies.begin_due_rounds().await.unwrap();
     for _ in 0..5 {
         assert_eq!(site.work(TaskEnd::Done).await.unwrap().kind(), TaskKind::Backup);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_policies_of_tenants_leave_workers_for_the_others() {
+    let site = Site::new(["acme/a"], ["acme/p", "acme/q", "admin"].map(policy)).await;
+    site.0.policies.begin_due_rounds().await.unwrap();
+    let mut taken = vec![];
+    for without_tenants in [false, true, false] {
+        let wish = m::TakeServiceTaskRequest { without_tenants, ..Default::default() };
+        taken.push(site.take_as(wish).await.map(|task| task.id));
+    }
+    assert_eq!(taken, [Some(3), None, Some(1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_name_hides_a_volume_from_status() {
+    let site = Site::new(["a", "b.restoring"], [policy("p")]).await;
+    let [path, new_path] = ["a", "a.restoring"].map(String::from);
+    let rename = m::RenameVolumeRequest { path, new_path, create_parents: false };
+    site.0.volumes.rename_volume(None, rename).await.expect_err("policies would skip it");
+    assert_eq!(site.states().await, ["pending", "uncovered"]);
+    assert!(site.problems().await[0].contains("no active policy: b.restoring"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_snapshot_makes_no_backup_overdue() {
+    let both = PolicySpec { keep_snapshots: policy("p").keep_backups, ..policy("p") };
+    let site = Site::new(["a"], [both]).await;
+    site.0.policies.begin_due_rounds().await.unwrap();
+    for is_backup in [false, true] {
+        site.work(TaskEnd::Failed).await;
+        assert_eq!((site.states().await, site.problems().await.len()), (vec!["failed"], 1));
+        assert_eq!(site.0.protection.census().ages[0].is_overdue, is_backup);
     }
 }

@@ -173,7 +173,7 @@ impl ServiceTasks {
             let Some((last, _)) = rows.last() else { break };
             after = *last;
             for (id, row) in rows {
-                if caller.sees_task(&self.present_work(&row)?) {
+                if self.core.read(|tx| caller.sees_task(tx, &row))? {
                     tasks.push(self.shown((id, row))?);
                 }
             }
@@ -197,11 +197,13 @@ impl ServiceTasks {
         &self,
         tx: &Tx<'_>,
         repositories: &HashSet<String>,
+        without_tenants: bool,
         suits: &dyn Fn(ServiceTaskId, &ServiceTaskRow) -> bool,
     ) -> Step<Option<FreeTask>> {
         let mut found = vec![];
         for lane in Lane::ALL {
-            for repository in repositories {
+            let takes_backups = !(without_tenants && lane == Lane::TenantPolicy);
+            for repository in repositories.iter().filter(|name| takes_backups || name.is_empty()) {
                 found.extend(self.oldest_free(tx, lane, repository, suits)?);
             }
         }
@@ -254,7 +256,8 @@ impl ServiceTasks {
         };
         // Retry whenever another daemon wins the race for a task.
         for _ in 0..RACES_MAX {
-            let free = self.core.read(|tx| self.choose(tx, &repositories, &suits))?;
+            let free =
+                self.core.read(|tx| self.choose(tx, &repositories, r.without_tenants, &suits))?;
             let Some(FreeTask { task, fence, .. }) = free else { break };
             // Others must not take it for lapsed between the commit and the answer.
             self.leases.heard(task, fence + 1, TaskProgress::default());

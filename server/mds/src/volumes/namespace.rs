@@ -8,7 +8,7 @@ use crate::core::{Core, RequestId};
 use crate::memory::client_registry::ClientRegistry;
 use ogee_common::clock;
 use ogee_common::id::{LayerId, VolumeId};
-use ogee_common::name::id_text;
+use ogee_common::name::{id_text, is_staging};
 use ogee_mds_machine::command::{Command, CommandOutcome, VolumeInfo};
 use ogee_mds_machine::info::{self, Listing};
 use ogee_mds_machine::limits::LABELS_MAX;
@@ -130,6 +130,9 @@ impl Volumes {
     ) -> Result<mds::Volume> {
         let path = names::path("path", &r.path)?;
         let new_path = names::path("new path", &r.new_path)?;
+        let wanted = "names that end in .restoring are for restores, and policies skip them";
+        // The restore of a site moves a template from one such name to another.
+        names::require(is_staging(&path) || !is_staging(&new_path), "new path", wanted)?;
         let create_parents = r.create_parents;
         let command = Command::RenameVolume { path, new_path, create_parents };
         self.described(self.core.change_volume(id, command).await?)

@@ -24,7 +24,7 @@ fn wish(owner: u64) -> m::TakeServiceTaskRequest {
         owner,
         kinds: vec![m::TaskKind::Backup.into()],
         repositories: vec!["main".into()],
-        running: vec![],
+        ..Default::default()
     }
 }
 

@@ -87,6 +87,7 @@ pub(crate) fn source(volume: u64, snapshot: &str) -> Source {
         parent: None,
         settings: Default::default(),
         related: None,
+        backing: None,
     }
 }
 

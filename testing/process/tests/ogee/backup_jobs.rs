@@ -1,6 +1,7 @@
 //! What backups do beside copying one volume: parents, a policy's snapshots, and outages.
 
 use crate::support::{self, Cli, noise};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use serde_json::Value;
 
@@ -76,6 +77,48 @@ fn a_backup_waits_for_its_repository_and_snapshots_go_on_meanwhile() {
     waiter.wait_exit().expect("it ends");
     let snapclone = cluster.snapclone();
     assert_eq!(cluster.ended(&task)["state"], "done");
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
+fn neither_a_waiting_hydrator_nor_slow_backups_hold_up_other_tasks() {
+    let cluster = support::start("slots", 1);
+    cluster.logs().begin_faults().expect("a quiet start");
+    let ogee = |line: &str| ogee(&cluster, line);
+    ogee(&format!("backup init {REPO}"));
+    ogee("tenant set acme");
+    for (seed, name) in [(1, "old"), (2, "acme/a"), (3, "acme/b")] {
+        std::fs::write(cluster.path("disk.raw"), noise(1 << 20, seed)).expect("written");
+        ogee(&format!("image import disk.raw {name} --format raw"));
+    }
+    let backup = ogee(&format!("backup create old {REPO}"))["backup"].clone();
+    ogee(&format!("restore old lazy --lazy {REPO}"));
+    let index = cluster.path("repo/index").join(backup.as_str().expect("an id"));
+    std::fs::rename(&index, cluster.path("hidden")).expect("moved");
+    cluster.configure("two.toml", "main", "tasks = 2");
+    let snapclone = cluster.snapclone_with("two.toml", "");
+    cluster.wait_task("the outage", "1", |task| task["waits_for"].to_string().contains("no such"));
+
+    // The tenant gets one slot for task 2, and leaves the other to task 4.
+    let slow = "--tenant acme --at 02:00 --paused --repo main --keep last=1 --bandwidth 1K";
+    for (policy, task) in [("acme/own", "2"), ("all", "4")] {
+        ogee(&format!("policy create {policy} {slow}"));
+        ogee(&format!("policy run {policy} --detach"));
+        cluster.wait_task("a slot", task, |task| task["state"] == "running");
+    }
+    ogee("policy set all --keep-snapshots last=1");
+    ogee("policy run all --detach");
+    wait::until("a snapshot", || snapshots(&cluster, "acme/b").concat().contains("policy-2-"));
+
+    std::fs::rename(cluster.path("hidden"), index).expect("moved");
+    for policy in ["acme/own", "all"] {
+        ogee(&format!("policy set {policy} --bandwidth 0"));
+    }
+    for task in ["1", "2", "4"] {
+        assert_eq!(cluster.ended(task)["state"], "done");
+    }
     drop(snapclone);
     cluster.shut_down().expect("a clean shutdown");
 }

@@ -69,6 +69,7 @@ fn a_name_gets_the_backup_of_the_right_volume_or_none() {
     production.ask(&["backup", "init"]);
     a_copy_in_another_cluster_is_another_volume(&production, &test);
     a_name_follows_a_rename_until_it_is_used_again(&production);
+    an_adopter_has_the_backups_of_its_origin_under_any_name(&production);
     a_tenant_sees_only_its_own(&production, &test);
 }
 
@@ -97,12 +98,30 @@ fn a_name_follows_a_rename_until_it_is_used_again(site: &Site) {
     assert_eq!(site.found("new"), made.id);
 }
 
+fn an_adopter_has_the_backups_of_its_origin_under_any_name(site: &Site) {
+    let made = site.back_up_new("lost");
+    site.cluster.answer(&["volume", "rm", "lost"]);
+    site.ask(&["restore", "lost", "found"]);
+    let adopt = ["volume", "adopt", "--all", "--from", &made.disk[..16]];
+    assert!(site.cluster.fails(&adopt, 4).contains("in the trash"));
+    site.cluster.answer(&["trash", "rm", "lost"]);
+    assert_eq!(site.cluster.answer(&adopt)[0]["disk_id"], *made.disk);
+    assert_eq!(site.found("found"), made.id);
+}
+
 fn a_tenant_sees_only_its_own(production: &Site, test: &Site) {
     let neighbour = production.back_up_new("rival/db");
+    // An earlier customer had the same names.
+    production.cluster.answer(&["tenant", "set", "acme"]);
+    let former = production.back_up_new("acme/db");
+    production.cluster.answer(&["volume", "rm", "acme/db", "--now"]);
+    let removed = || production.cluster.run(&["tenant", "rm", "acme"]).status.success();
+    ogee_test_support::wait::until("the end of its last snapshot", removed);
     let own = production.back_up_new("acme/db");
     let namesake = test.back_up_new("acme/db");
     production.cluster.answer(&["volume", "rename", "acme/db", "rival/bought"]);
     let moved = production.back_up("rival/bought");
+    production.cluster.answer(&["tenant", "set", "acme"]);
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let cluster = production.cluster.connect().await.expect("connected");
         let backend = Backend::directory(&production.cluster.path("repo"));
@@ -121,7 +140,8 @@ fn a_tenant_sees_only_its_own(production: &Site, test: &Site) {
         }
         let unknown = repo.resolve("acme/none", &acme).await.expect_err("none");
         let volumes = ["vm1", "rival/db", "rival/bought", &neighbour.disk, &namesake.disk];
-        for name in volumes.into_iter().chain([&neighbour.id[..12], &namesake.id, &moved.id]) {
+        let ids = [&neighbour.id[..12], &namesake.id, &moved.id, &former.id, &former.disk];
+        for name in volumes.into_iter().chain(ids) {
             let error = repo.resolve(name, &acme).await.expect_err(name);
             assert_eq!((error.kind, error.why), (RepoErrorKind::NotFound, unknown.why), "{name}");
             assert_eq!(listed(Some(name)).await, None, "{name}");

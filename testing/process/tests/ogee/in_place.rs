@@ -11,7 +11,7 @@ const MIB: usize = 1 << 20;
 const REPO: &str = "--repo main --repo-config snapclone.toml";
 
 /// A tenant at its quota has `t/vm`: a clone of 8 MiB that has written its second half, and has a
-/// backup.
+/// backup. Its template has two layers.
 struct Scene {
     cluster: Cluster,
     client: Client,
@@ -29,6 +29,8 @@ impl Scene {
         let s = Self { cluster, client, good, id: 0 };
         s.ogee(&format!("backup init {REPO}"));
         s.ogee("volume create golden --size 8M");
+        s.ogee("snapshot create golden@empty");
+        s.ogee("rollback golden@empty");
         s.write("golden", 0, &s.good[..4 * MIB]);
         s.ogee("snapshot create golden@v1");
         s.ogee("clone golden@v1 t/vm");
@@ -94,9 +96,9 @@ fn a_restore_in_place_costs_what_differs_and_a_clone_stays_a_clone() {
     assert!(s.content()[8 * MIB..] == vec![0; MIB], "old data shows behind the backup's end");
 
     // Ransomware: nothing of it stays below the volume, and the template is shared again.
-    s.write("t/vm", 0, &noise(9 * MIB, 2));
+    s.write("t/vm", 3 * MIB, &noise(5 * MIB, 2));
     assert_eq!(s.restore()["written_bytes"], 4 * MIB);
-    assert_eq!(s.ogee("volume info t/vm")["depth"], 1);
+    assert_eq!(s.ogee("volume info t/vm")["depth"], 2);
     s.cluster.shut_down().expect("a clean shutdown");
 }
 
@@ -154,5 +156,12 @@ fn a_tenant_restores_lazily_through_the_sdk_but_only_its_own() {
     let blind = tenant.open("t/vm", Access::Read).expect_err("it has no repositories");
     assert_eq!(blind.kind(), ErrorKind::InvalidArgument, "{blind}");
     s.is_restored();
+
+    s.write("t/vm", MIB + 512, &[9; 512]);
+    let changed = s.content();
+    let next = s.ogee(&format!("backup create t/vm {REPO}"));
+    assert_eq!(next["read_bytes"], MIB, "it builds on the backing backup");
+    s.ogee(&format!("restore t/vm t/vm --replace {REPO}"));
+    assert!(s.content() == changed, "the backup of a lazy volume is wrong");
     s.cluster.shut_down().expect("a clean shutdown");
 }

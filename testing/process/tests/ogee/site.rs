@@ -2,7 +2,7 @@
 
 use crate::support::{self, Cli, noise, sha256};
 use ogee_sdk::blocking::Client;
-use ogee_sdk::{Access, Config};
+use ogee_sdk::{Access, Config, Owner};
 use ogee_snapclone::Repositories;
 use ogee_testkit::cluster::Cluster;
 use serde_json::{Value, json};
@@ -223,5 +223,90 @@ fn damage_that_the_restore_finds_takes_the_whole_group_back() {
     assert_eq!(kinds, ["no-record", "newest-damaged", "not-the-newest"]);
     assert_eq!(disks.map(|disk| new.checksum(disk)), first);
     assert_eq!(new.list("tenant ls", "name quota volumes"), tenants);
+    new.cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
+fn snapshots_without_clones_come_back_or_are_named() {
+    let old = Site::start("site-templates");
+    old.ogee(&format!("backup init {REPO}"));
+    for volume in ["golden", "wiped"] {
+        old.ogee(&format!("volume create {volume} --size 1M"));
+    }
+    let snapshots = ["wiped@lost", "golden@shared", "golden@by-hand", "golden@last"];
+    for (byte, name) in (1..).zip(snapshots) {
+        old.write(name.split_once('@').expect("a snapshot").0, 0, &[byte; PAGE]);
+        old.ogee(&format!("snapshot create {name}"));
+    }
+    old.write("wiped", 0, &[0; PAGE]);
+    old.ogee("snapshot share golden@shared");
+    old.ogee(&format!("backup create golden@by-hand {REPO}"));
+    old.ogee("policy create all --all --at 02:00 --repo main --keep last=1 --paused");
+    let snapclone = old.cluster.snapclone();
+    old.ogee("policy run all");
+    drop(snapclone);
+    old.ogee(&format!("backup prune --grace 0 {REPO}"));
+    let state = |site: &Site| {
+        let checksums: Vec<_> = snapshots[1..].iter().map(|name| site.checksum(name)).collect();
+        (site.list("snapshot ls golden", "name shared disk_id"), checksums)
+    };
+    let before = state(&old);
+
+    let new = old.burn_down("site-templates-new");
+    let lost = json!([{"kind": "no-snapshot-backup", "path": "wiped", "snapshot": "lost"}, {"kind": "was-paused", "policy": "all"}]);
+    assert_eq!(new.ogee(&format!("restore --all {REPO}"))["notes"], lost);
+    new.ogee("volume adopt --all");
+    assert_eq!(state(&new), before);
+    new.cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_volume_that_fails_or_is_gone_fails_the_command_but_not_the_rest() {
+    let old = Site::start("site-partial");
+    old.cluster.join("host node1").expect("joined");
+    old.ogee(&format!("backup init {REPO}"));
+    for volume in ["t/fails", "u/claim", "gone"] {
+        old.ogee(&format!("volume create {volume} --size 2M"));
+    }
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let config = Config::new().dev_dir(old.cluster.path("cluster"));
+        let client = ogee_sdk::Client::connect(&config).await.expect("connected");
+        let volume = client.volume("u/claim").await.expect("found");
+        client.ensure_owner(&volume, &Owner::claim("pvc-1", "data")).await.expect("owned");
+    });
+    for line in [
+        "volume assign u/claim node1",
+        "tenant set u --volumes 1",
+        "policy create all --all --cron @yearly --keep-snapshots last=1 --paused",
+        "policy create one --volume t/fails --cron @yearly --keep-snapshots last=1 --paused",
+    ] {
+        old.ogee(line);
+    }
+    for line in ["create t/fails", "create u/claim", "create gone", "site", "rm gone"] {
+        old.ogee(&format!("backup {line} {REPO}"));
+    }
+    let tenants = old.list("tenant ls", "name quota");
+
+    let new = old.burn_down("site-partial-new");
+    let restore_fails = |why: &str| {
+        let done = new
+            .cluster
+            .command(&words(&format!("restore --all {REPO}")))
+            .output()
+            .expect("ogee runs");
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(!done.status.success() && said.contains(why), "{done:?}");
+    };
+    new.ogee("tenant set t --size 1M");
+    restore_fails("restore t/fails");
+    assert_eq!(new.list("tenant ls", "name quota")[1..], tenants);
+    assert_eq!(new.list("policy ls", "volume_paths"), [json!([[]])]);
+    assert_eq!(new.ogee("volume info u/claim")["hosts"], json!([]), "any node may publish it");
+
+    new.ogee("tenant set t --size 1G");
+    restore_fails("all backups of 1 volume are damaged or removed");
+    assert_eq!(new.list("policy ls", "volume_paths"), [json!([[]]), json!([["t/fails"]])]);
     new.cluster.shut_down().expect("a clean shutdown");
 }

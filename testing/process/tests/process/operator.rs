@@ -12,6 +12,7 @@ async fn every_page_matches_the_model_after_random_commands() -> Result<()> {
     let (done, refused) =
         report.commands.values().fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
     ensure!(done > 60 && refused > 15 && report.kills > 3, "the operator did little");
+    ensure!(report.restores_of_each_kind() > 0, "a kind of restore never succeeded");
     Ok(())
 }
 

@@ -15,11 +15,11 @@ fn connect(cluster: &Cluster) -> Result<Client> {
     Ok(Client::connect(&Config::new().dev_dir(cluster.path("cluster")))?)
 }
 
-/// Runs a script in the cluster's folder. `$SDK` has the sources, and `$BUILT` what cargo has made.
+/// Runs a script in the cluster's folder. `$BINDINGS` has sources, and `$BUILT` what cargo has made.
 fn shell(cluster: &Cluster, script: &str) -> Result<String> {
     let output = cluster
         .command_of("sh", &["-ec", script])
-        .env("SDK", concat!(env!("CARGO_MANIFEST_DIR"), "/../../client-sdk"))
+        .env("BINDINGS", concat!(env!("CARGO_MANIFEST_DIR"), "/../../bindings"))
         .env("BUILT", cluster.program().parent().context("a folder")?)
         .env("PKG_CONFIG_PATH", cluster.path("usr/lib/pkgconfig"))
         .env("LD_LIBRARY_PATH", cluster.path("usr/lib"))
@@ -37,14 +37,14 @@ fn shell(cluster: &Cluster, script: &str) -> Result<String> {
 /// Installs both libraries in the cluster's folder, and compiles the C programs.
 fn with_libraries(cluster: Cluster) -> Result<Cluster> {
     const INSTALL: &str = r#"
-        "$SDK/c/install.sh" "$BUILT/libogee.so" "$PWD/usr"
-        cp -r "$SDK/python/ogee" usr/
+        "$BINDINGS/c/install.sh" "$BUILT/libogee.so" "$PWD/usr"
+        cp -r "$BINDINGS/python/ogee" usr/
         cp "$BUILT/lib_ogee.so" usr/ogee/_ogee.abi3.so
         flags="-Wall -Werror $(pkg-config --cflags --libs ogee)"
         for name in examples/first examples/backup examples/iops tests/checks; do
-            cc -o "${name#*/}" "$SDK/c/$name.c" $flags
+            cc -o "${name#*/}" "$BINDINGS/c/$name.c" $flags
         done
-        cc -shared -fPIC -o plugin.so "$SDK/c/examples/nbdkit.c" $flags"#;
+        cc -shared -fPIC -o plugin.so "$BINDINGS/c/examples/nbdkit.c" $flags"#;
     shell(&cluster, INSTALL)?;
     Ok(cluster)
 }
@@ -53,7 +53,7 @@ fn in_each_language(example: &str) -> [String; 3] {
     [
         format!("\"$BUILT/examples/{example}\""),
         format!("./{example}"),
-        format!("python3 \"$SDK/python/examples/{example}.py\""),
+        format!("python3 \"$BINDINGS/python/examples/{example}.py\""),
     ]
 }
 
@@ -138,7 +138,31 @@ fn c_callers_are_clean_under_valgrind() -> Result<()> {
 #[ignore = "system test"]
 fn python_copes_with_forks_signals_and_any_buffer() -> Result<()> {
     let cluster = with_libraries(Cluster::start("sdk-python", 3, 1)?)?;
-    shell(&cluster, "python3 \"$SDK/python/tests/checks.py\"")?;
+    shell(&cluster, "python3 \"$BINDINGS/python/tests/checks.py\"")?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn c_and_python_read_a_volume_during_its_lazy_restore() -> Result<()> {
+    const RUN: &str = r#"
+        export OGEE_REPO_CONFIG=s.toml
+        python3 "$BINDINGS/python/tests/restore.py"
+        ./backup for-c@s c
+        python3 "$BINDINGS/python/examples/backup.py" for-python@s python
+        cmp image c
+        cmp image python"#;
+    let cluster = with_libraries(Cluster::start("sdk-lazy", 3, 1)?)?;
+    let url = format!("file://{}", cluster.path("repo").display());
+    let config = format!("mds = {:?}\n[[repository]]\nname = 'main'\nurl = {url:?}", cluster.mds());
+    std::fs::write(cluster.path("s.toml"), config)?;
+    shell(&cluster, "head -c 2M /dev/urandom >image")?;
+    cluster.ok(&["image", "import", "image", "v", "--format", "raw"])?;
+    cluster.ok(&["backup", "init", "--repo", &url])?;
+    cluster.ok(&["backup", "create", "v", "--repo", &url])?;
+    let snapclone = cluster.spawn(&["snapclone", "--config", "s.toml"])?;
+    shell(&cluster, RUN)?;
+    drop(snapclone);
     cluster.shut_down()
 }
 

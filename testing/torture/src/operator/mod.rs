@@ -38,6 +38,7 @@ const CHUNKSERVERS: u32 = 4;
 const MDS: u32 = 3;
 /// Number of recent steps that an error includes.
 const STEPS_IN_ERROR: usize = 25;
+const LATE_RESTORES_MAX: usize = 100;
 const POLL: Duration = Duration::from_millis(50);
 
 /// A bug that is injected to check that the test detects it.
@@ -145,6 +146,13 @@ impl Operator {
                     self.report.pages,
                     self.report.kills
                 );
+            }
+        }
+        // A short run may have missed a kind. Most restores succeed.
+        for _ in 0..LATE_RESTORES_MAX {
+            if self.report.restores_of_each_kind() == 0 {
+                self.restore().await?;
+                self.compare().await?;
             }
         }
         Ok(())

@@ -44,6 +44,7 @@ pub(super) struct Disk {
 
 #[derive(Debug, Clone)]
 pub(super) struct Backup {
+    pub(super) id: String,
     /// The model's id of its volume.
     pub(super) volume: u64,
     pub(super) content: Content,
@@ -54,8 +55,8 @@ pub(super) struct Backup {
 pub(super) struct Model {
     /// Keyed by the model's own id, which survives a rename.
     pub(super) volumes: BTreeMap<u64, Disk>,
-    /// Keyed by backup id.
-    pub(super) backups: BTreeMap<String, Backup>,
+    /// The newest last. Their ids do not follow from the seed.
+    pub(super) backups: Vec<Backup>,
     /// For each volume that a restore has created, the volume of its backup.
     pub(super) origins: BTreeMap<u64, u64>,
     /// Volumes in the trash, the newest last.
@@ -69,7 +70,7 @@ pub(super) struct Model {
 
 impl Content {
     /// Compares every page and returns the page count.
-    async fn compare(&self, device: &Volume, name: &str) -> Result<u64> {
+    pub(super) async fn compare(&self, device: &impl BlockDevice, name: &str) -> Result<u64> {
         let size_bytes = device.info().size_bytes;
         ensure!(
             size_bytes == self.size_bytes,

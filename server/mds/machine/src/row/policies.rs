@@ -1,8 +1,9 @@
 //! Rows of policies. See [`crate::policies`] and [`crate::rounds`]; invariants and format as in
 //! [`super`].
 
+use crate::key::KeyPart;
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
-use ogee_proto::mds::{LastBackup, PolicySpec};
+use ogee_proto::mds::{LastBackup, PolicyRun, PolicySpec};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -19,6 +20,55 @@ pub struct PolicyRow {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyNameRow(pub PolicyId);
+
+/// What the tasks of a [`Track`] make.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum TrackKind {
+    Snapshots = 0,
+    Backups = 1,
+}
+
+/// A policy's snapshots, or its backups. Each has its own rounds, so that neither an outage nor a
+/// long backup delays a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Track {
+    pub policy: PolicyId,
+    pub kind: TrackKind,
+}
+
+impl Track {
+    /// Every policy has both, even if it uses only one.
+    pub fn both(policy: PolicyId) -> [Self; 2] {
+        [TrackKind::Snapshots, TrackKind::Backups].map(|kind| Self { policy, kind })
+    }
+
+    pub(crate) fn of(run: &PolicyRun) -> Self {
+        let [snapshots, backups] = Self::both(PolicyId(run.id));
+        if run.keep_backups.is_some() { backups } else { snapshots }
+    }
+
+    pub const fn is_used_by(self, spec: &PolicySpec) -> bool {
+        match self.kind {
+            TrackKind::Snapshots => spec.keep_snapshots.is_some(),
+            TrackKind::Backups => spec.keep_backups.is_some(),
+        }
+    }
+
+    pub(crate) const fn has_timer(self, spec: &PolicySpec) -> bool {
+        self.is_used_by(spec) && !spec.paused
+    }
+}
+
+impl KeyPart for Track {
+    fn put(&self, out: &mut Vec<u8>) {
+        (self.policy, self.kind as u8).put(out);
+    }
+
+    fn take(input: &mut &[u8]) -> Option<Self> {
+        let (policy, kind) = <(PolicyId, u8)>::take(input)?;
+        Self::both(policy).get(usize::from(kind)).copied()
+    }
+}
 
 /// When a policy's next round is due. The leader works that out, so the nodes need not agree about
 /// time zones.
@@ -57,10 +107,10 @@ pub struct RoundFailure {
     pub text: String,
 }
 
-/// What a policy is doing. Its size follows from the limit on parallel tasks.
+/// What a [`Track`] is doing. Its size follows from the limit on parallel tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyProgressRow {
-    /// `None` while the policy is paused.
+    /// `None` while the policy is paused, or does not use the track.
     pub timer: Option<PolicyTimer>,
     /// The number of the latest round.
     pub latest: u64,
@@ -79,7 +129,7 @@ pub struct PolicyProgressRow {
     pub succeeded_unix_ms: u64,
 }
 
-/// A page of the groups of a policy's latest round.
+/// A page of the groups of a track's latest round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundPageRow(pub Vec<VolumeGroup>);
 
@@ -97,7 +147,7 @@ pub struct SiteTasksRow {
     pub failure: Option<String>,
 }
 
-/// How a policy's last task for a volume ended.
+/// How a track's last task for a volume ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastTurn {
     pub round: u64,
@@ -108,5 +158,5 @@ pub struct LastTurn {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProtectionRow {
     pub last_backup: Option<LastBackup>,
-    pub turns: BTreeMap<PolicyId, LastTurn>,
+    pub turns: BTreeMap<Track, LastTurn>,
 }

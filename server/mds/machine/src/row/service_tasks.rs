@@ -104,15 +104,17 @@ pub enum Lane {
     Asked = 0,
     Policy = 1,
     Hydrate = 2,
+    TenantPolicy = 3,
 }
 
 impl Lane {
-    pub const ALL: [Self; 3] = [Self::Asked, Self::Policy, Self::Hydrate];
+    pub const ALL: [Self; 4] = [Self::Asked, Self::Policy, Self::Hydrate, Self::TenantPolicy];
 
-    pub const fn of(work: &Work) -> Self {
+    pub fn of(work: &Work) -> Self {
         match work {
             Work::Hydrate(_) => Self::Hydrate,
             Work::Site(_) => Self::Policy,
+            _ if work.is_of_tenant_policy() => Self::TenantPolicy,
             _ if work.policy().is_some() => Self::Policy,
             _ => Self::Asked,
         }

@@ -27,7 +27,7 @@ use crate::rounds::NewRound;
 use crate::row::*;
 use crate::salvage::{DeadCopyset, SalvageCommand};
 use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
-use crate::tenants::TenantRow;
+use crate::tenants::{FormerTenantRow, TenantRow};
 use crate::trash::TrashCommand;
 use crate::tx::{decode_row, encode_row};
 use ogee_common::id::{
@@ -378,11 +378,12 @@ fn policy_rows(l: &mut Lines) {
         served_unix_ms: 1,
         failure: Some("x".into()),
     };
-    let turns = [(id, LastTurn { round: 7, failure: Some("x".into()) })].into();
+    let [_, track] = Track::both(id);
+    let turns = [(track, LastTurn { round: 7, failure: Some("x".into()) })].into();
     l.row(&id, &PolicyRow { spec: policy_spec(), revision: 3, created_unix_ms: 1000 });
     l.row(&"p".into(), &PolicyNameRow(id));
-    l.row(&id, &progress);
-    l.row(&(id, 1), &RoundPageRow(vec![vec![VolumeId(3)]]));
+    l.row(&track, &progress);
+    l.row(&(track, 1), &RoundPageRow(vec![vec![VolumeId(3)]]));
     l.row(&"main".into(), &site);
     l.row(&VolumeId(3), &ProtectionRow { last_backup: Some(last_backup()), turns });
 }
@@ -703,6 +704,7 @@ fn policy_commands() -> [PolicyCommand; 5] {
 fn access_rows(l: &mut Lines) {
     let name = || String::from("a");
     l.row(&name(), &TenantRow { quota: [Some(300), None, Some(2)], used: [200, 1, 2] });
+    l.row(&name(), &FormerTenantRow { removed_unix_ms: 300 });
     l.row(&VolumeId(2), &VolumeAccessRow { hosts: [name()].into(), writer: Some(name()) });
     l.row(&VolumeSnapshotId(8), &SharedRow);
     l.row(&name(), &MemberRow { issued_unix_s: 1, expires_unix_s: 300 });

@@ -38,7 +38,11 @@ impl Fleet {
     }
 
     fn progress(&self) -> PolicyProgressRow {
-        self.row()
+        self.progress_of(TrackKind::Backups)
+    }
+
+    fn progress_of(&self, kind: TrackKind) -> PolicyProgressRow {
+        self.0.read(|tx| Ok(tx.expect(&Track { policy: POLICY, kind })?))
     }
 
     /// A leader proposes a round at this hour of its clock, or else because somebody has asked.
@@ -69,10 +73,15 @@ impl Fleet {
         self.0.read(service_tasks::open)
     }
 
-    /// The open tasks, as in "1+2 3 site".
+    /// The open tasks, as in "1+2 3 site". Those that take snapshots have letters.
     fn open(&self) -> String {
         let brief = |(_, row): (_, ServiceTaskRow)| match row.work {
             Work::Site(_) => "site".to_owned(),
+            _ if row.repository.is_empty() => row
+                .sources
+                .iter()
+                .filter_map(|id| "-ABCDEF".chars().nth(id.0.try_into().ok()?))
+                .collect(),
             _ => Vec::from_iter(row.sources.iter().map(|id| id.0.to_string())).join("+"),
         };
         Vec::from_iter(self.tasks().into_iter().map(brief)).join(" ")
@@ -150,6 +159,24 @@ fn a_slow_volume_delays_no_other_and_a_slow_round_starves_none() {
 }
 
 #[test]
+fn snapshots_are_taken_on_time_while_the_backups_of_their_policy_wait() {
+    let mut fleet = Fleet::new(policy("p"));
+    let all: &[&[u64]] = &[&[1], &[2], &[3]];
+    fleet.begin(Some(1), all);
+    fleet.update(|spec| spec.keep_snapshots = spec.keep_backups);
+    for hour in 2..5 {
+        fleet.begin(Some(hour), all);
+        assert_eq!(fleet.open(), "1 2 A B");
+        assert_eq!([(); 3].map(|()| fleet.end(2, TaskEnd::Done)), ["1 2 B C", "1 2 C", "1 2"]);
+    }
+    fleet.begin(Some(5), all);
+    fleet.update(|spec| spec.keep_snapshots = None);
+    fleet.begin(Some(6), all);
+    assert_eq!(fleet.open(), "1 2");
+    assert_eq!((fleet.finish(), fleet.progress().latest), ([3, 3, 0], 1));
+}
+
+#[test]
 fn a_deleted_disk_is_no_failure_and_the_others_of_its_vm_are_backed_up() {
     let mut fleet = Fleet::new(policy("p"));
     fleet.begin(None, &[&[1, 2], &[3], &[4], &[5, 6]]);
@@ -200,7 +227,8 @@ fn a_tenants_policy_keeps_to_its_quota_and_goes_with_it() {
         fleet.limit_snapshots(Some(quota));
         fleet.begin(None, &[&[1]]);
         assert_eq!(fleet.tasks()[0].1.work.policy().unwrap().keep_snapshots.is_some(), keeps);
-        assert_eq!((fleet.finish(), fleet.progress().failure.is_none()), ([1, 1, 0], keeps));
+        assert_eq!(fleet.finish(), [1, 1, 0]);
+        assert_eq!(fleet.progress_of(TrackKind::Snapshots).failure.is_none(), keeps);
     }
     fleet.begin(None, &[&[1], &[2], &[3]]);
     for n in 1..=6 {
@@ -236,7 +264,7 @@ proptest! {
 
     #[test]
     fn no_mixture_of_events_doubles_a_task_or_leaves_a_round_open(
-        events in prop::collection::vec((0..9, 0usize..6), 0..40),
+        events in prop::collection::vec((0..10, 0usize..6), 0..40),
     ) {
         let mut fleet = Fleet::new(policy("p"));
         for (hour, (event, n)) in (1..).zip(events) {
@@ -247,6 +275,9 @@ proptest! {
                 (3, _) => drop(fleet.update(|spec| spec.paused = n < 2)),
                 (4, Some(task)) => _ = fleet.take(task),
                 (5, Some(task)) => drop(fleet.end(task, TaskEnd::Failed)),
+                (6, _) => drop(fleet.update(|spec| {
+                    spec.keep_snapshots = spec.keep_backups.filter(|_| n > 1);
+                })),
                 (_, Some(task)) => drop(fleet.end(task, TaskEnd::Done)),
                 (_, None) => {}
             }
@@ -254,11 +285,13 @@ proptest! {
             for word in ["1", "2", "3", "4", "5", "6", "site"] {
                 prop_assert!(open.matches(word).count() <= 1, "{}", open);
             }
-            prop_assert!(open.split(' ').filter(|task| *task != "site").count() <= 2, "{}", open);
+            let backups = open.split(' ').filter(|task| task.starts_with(char::is_numeric));
+            prop_assert!(backups.count() <= 2, "{}", open);
         }
         fleet.begin(None, &[&[6]]);
         prop_assert_eq!(fleet.finish(), [1, 1, 0]);
         prop_assert!(fleet.progress().open_rounds.is_empty());
+        prop_assert!(fleet.progress_of(TrackKind::Snapshots).open_rounds.is_empty());
         prop_assert_eq!(fleet.0.count(RoundPageRow::TABLE.number), 0);
     }
 }

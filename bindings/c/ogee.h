@@ -1,4 +1,4 @@
-// libogee: volumes, snapshots and clones of an Ogee cluster. Generated from client-sdk/c/src.
+// libogee: volumes, snapshots and clones of an Ogee cluster. Generated from bindings/c/src.
 //
 // - A call returns 0 or more, or a negative errno. ogee_last_error() then says what was wrong.
 //     ENOENT  no such thing         EEXIST     the name is taken      EINVAL   bad or misaligned
