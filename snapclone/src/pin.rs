@@ -8,8 +8,10 @@
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::BackupId;
 use crate::layout::{PINS, RELEASED};
+use crate::limits::BACKUP_BLOCKS_PARALLEL;
 use crate::repository::Repository;
 use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::MdsClient;
 use ogee_common::rng;
 use ogee_proto::mds::ListBackupParentsRequest;
@@ -99,19 +101,21 @@ impl Repository {
     }
 
     async fn release_ended(&self, pins: &[BackupPin], own: &BackupDependents) -> Result<()> {
+        let has_ended =
+            |pin: &&BackupPin| pin.cluster == own.cluster && !own.first.contains_key(&pin.backup);
+        let keys: Vec<_> = pins.iter().filter(has_ended).map(|pin| pin.key.clone()).collect();
+        let releases = stream::iter(keys).map(|key: String| self.release_pin(key));
+        releases.buffer_unordered(BACKUP_BLOCKS_PARALLEL).try_collect().await
+    }
+
+    async fn release_pin(&self, key: String) -> Result<()> {
         let backend = self.backend.present();
-        for pin in pins {
-            if pin.cluster != own.cluster || own.first.contains_key(&pin.backup) {
-                continue;
+        match backend.delete(&key).await {
+            Err(e) if e.kind == RepoErrorKind::Denied => {
+                backend.create(&format!("{key}{RELEASED}"), Vec::new()).await.map(drop)
             }
-            match backend.delete(&pin.key).await {
-                Err(e) if e.kind == RepoErrorKind::Denied => {
-                    backend.create(&format!("{}{RELEASED}", pin.key), Vec::new()).await?;
-                }
-                deleted => deleted?,
-            }
+            deleted => deleted,
         }
-        Ok(())
     }
 
     /// Deletes all pins on a backup. Volumes that depend on it lose their protection.

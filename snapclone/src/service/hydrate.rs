@@ -60,6 +60,8 @@ pub(super) struct Hydrations {
     /// By layer and count of salvages. The clones of a lazy template make one pass together.
     passes: Mutex<HashMap<(LayerId, u64), Weak<PassCursor>>>,
     tasks: Semaphore,
+    /// The last tasks of a fleet end together. Each would release the pins of all the others.
+    releasing_pins: tokio::sync::Mutex<()>,
 }
 
 impl Hydrations {
@@ -69,6 +71,7 @@ impl Hydrations {
             parents: Arc::default(),
             passes: Mutex::default(),
             tasks: Semaphore::new(TASKS_MAX),
+            releasing_pins: tokio::sync::Mutex::default(),
         }
     }
 
@@ -162,6 +165,7 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
             Err(PassError::Failed(failure)) => return Err(failure),
         }
     }
+    let _in_turn = job.hydrations().releasing_pins.lock().await;
     release_pins_if_cheap(job).await;
     Ok(json!({"volume": task.volume, "layer": task.layer, "read_bytes": read_bytes.into_inner()}))
 }
