@@ -282,7 +282,9 @@ def story():
                 fleet.live_a_day(day)
             back_up(bucket, day)
             if day % 10 == 0 or day == DAYS:
-                upkeep(bucket, "prune --grace 0", "gc --grace 0", "lock --for 2d")
+                upkeep(bucket, "prune --grace 0", "gc --grace 0")
+            if day == min(10, DAYS):  # The locks outlast all shortened days.
+                upkeep(bucket, "lock --for 2d")
     as_of = datetime.now(timezone.utc).isoformat()
     old_settings, old_bytes = settings(), used_bytes()
     old_ids = {path: volume["disk_id"] for path, volume in volumes().items()}
