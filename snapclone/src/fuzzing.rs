@@ -2,7 +2,8 @@
 //! function panics if a decoder violates its contract. Not a public API.
 
 use crate::codec::ObjectCodec;
-use crate::index::{decode_index, encode_index, leaf_content, parse_leaf};
+use crate::index::{Index, decode_index, encode_index, leaf_content, parse_leaf};
+use crate::layout::index_key;
 use crate::profile::BootProfile;
 use crate::site::SiteRecord;
 
@@ -21,14 +22,17 @@ pub fn backup_objects(data: &[u8]) {
         Some(data),
         "what was encoded decodes"
     );
-    if let Ok(Some(index)) = decode_index(&codec, "name", &encoded, CONTENT_MAX) {
-        let again = encode_index(&codec, "name", Some(&index));
+    let addressed = [&codec.address(&[data])[..], data].concat();
+    // An index is accepted only with its checksum, and under the key of its own id.
+    let key = serde_json::from_slice(data).map(|i: Index| index_key(i.id)).unwrap_or_default();
+    let object = codec.encode(&key, &addressed);
+    if let Ok(Some(index)) = decode_index(&codec, &key, &object, CONTENT_MAX) {
+        let again = encode_index(&codec, &key, Some(&index));
         assert!(
-            decode_index(&codec, "name", &again, 2 * CONTENT_MAX).is_ok_and(|i| i.is_some()),
+            decode_index(&codec, &key, &again, 2 * CONTENT_MAX).is_ok_and(|i| i.is_some()),
             "an index that was read is sound"
         );
     }
-    let addressed = [&codec.address(&[data])[..], data].concat();
     assert!(SiteRecord::parse(&codec, "name", &addressed).is_err(), "a record has its own key");
     if let Ok(profile) = BootProfile::parse("name", data) {
         assert_eq!(
