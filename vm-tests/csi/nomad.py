@@ -70,13 +70,13 @@ def test():
     volume = create("data", 32)["disk_id"]
     same(create("data", 64)["disk_id"], volume)
     run("nomad volume snapshot create data monday")
-    listed = json.loads(run("nomad operator api '/v1/volumes/snapshot?plugin_id=ogee'"))
+    listed = json.loads(run("nomad operator api -X GET '/v1/volumes/snapshot?plugin_id=ogee'"))
     [snapshot] = listed["Snapshots"]
     same([snapshot[key] for key in ("ExternalSourceVolumeID", "SizeBytes", "IsReady")],
          [volume, 64 * MIB, True])
     same(create("restored", 96, f'snapshot_id = "{snapshot["ID"]}"')["parent"], "k8s/data@monday")
     same(create("cloned", 64, f'clone_id = "{volume}"')["parent"], "k8s/data")
-    listed = json.loads(run("nomad operator api '/v1/volumes/external?plugin_id=ogee'"))
+    listed = json.loads(run("nomad operator api -X GET '/v1/volumes/external?plugin_id=ogee'"))
     same(sorted(one["CapacityBytes"] // MIB for one in listed["Volumes"]), [64, 64, 96])
     for name in "data", "restored", "cloned":
         run(f"nomad volume delete -type csi {name}")
