@@ -15,6 +15,8 @@ pub(crate) const BLOCKS: &str = "blocks/";
 pub(crate) const INDEXES: &str = "index/";
 /// Prefix of the copies of indexes that were removed, followed by the backup's id.
 pub(crate) const REMOVED: &str = "removed/";
+/// Prefix of the receipts of collections that deleted such copies, followed by a random number.
+pub(crate) const RECEIPTS: &str = "collected/";
 /// Prefix of pins, followed by the backup's id, a cluster and a random number.
 pub(crate) const PINS: &str = "pins/";
 /// Suffix that makes a pin's key that of the note which releases it.

@@ -14,11 +14,12 @@ use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::index::{BackupId, encode_index};
 use crate::layout::{
     BLOCKS, BackupKey, BlockRef, CATALOG, DAMAGED, DELETION_PROBE, HEARTBEATS, INDEXES, PINS,
-    PROFILES, REMOVED, RUNS, index_key, parse_heartbeat,
+    PROFILES, RECEIPTS, REMOVED, RUNS, index_key, parse_heartbeat,
 };
 use crate::repository::Repository;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_common::rng;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -36,6 +37,8 @@ pub struct GcReport {
     pub backups_waiting: u64,
     /// Removed backups that stay, because a thief could have removed them.
     pub distrusted: Vec<BackupId>,
+    /// Backups that are now marked as damaged, because the storage has lost some of their blocks.
+    pub damaged: Vec<BackupId>,
     /// Blocks deleted.
     #[serde(rename = "blocks_deleted")]
     pub blocks: u64,
@@ -69,6 +72,8 @@ struct Collection<'a> {
     dead: HashSet<BackupId>,
     /// Runs that had blocks before step 4, and that no open run is known to protect.
     closed: HashSet<u64>,
+    /// Live blocks that the sweep has met.
+    live_found: Mutex<usize>,
     report: Mutex<GcReport>,
 }
 
@@ -77,12 +82,13 @@ impl Upkeep<'_> {
     /// still alive, it fails when it publishes.
     ///
     /// # Errors
-    /// The repository fails, the keys may not delete, or a backup is damaged. Live backups are
-    /// untouched, and a retry is safe.
+    /// The repository fails, the keys may not delete, a backup is damaged, or another collection
+    /// overtakes this one. Live backups are untouched, and a retry is safe.
     pub fn collect(&self, abandon_after: Duration) -> BoxFuture<'_, Result<GcReport>> {
         Box::pin(async move {
             self.repo.backend.is_fit().await?;
             self.check_may_purge().await?;
+            let receipts = self.receipts().await?;
             // 1. Find the backups whose index is gone, before looking for their users.
             let copies = self.copies().await?;
             let mut collection = Collection {
@@ -92,6 +98,7 @@ impl Upkeep<'_> {
                 dead: copies.keys().copied().collect(),
                 copies,
                 closed: HashSet::new(),
+                live_found: Mutex::default(),
                 report: Mutex::default(),
             };
             collection.purge_released_indexes().await?;
@@ -109,13 +116,23 @@ impl Upkeep<'_> {
                 self.add_new_slots(&mut collection.survey).await?;
                 collection.copies.extend(self.copies().await?);
             }
-            self.check_listable(&[INDEXES, RUNS, PINS, REMOVED]).await?;
+            self.check_listable(&[INDEXES, RUNS, PINS, REMOVED, RECEIPTS]).await?;
+            if !self.receipts().await?.is_subset(&receipts) {
+                let why = "another collection overtook this one, which deleted no block; try again";
+                let url = self.repo.backend.url();
+                return Err(RepoError::new(RepoErrorKind::Unavailable, "collect", url, why));
+            }
             let live = collection.live_blocks().await?;
             // 6. Delete.
             self.walk(BLOCKS, |block| collection.sweep_block(block, &live)).await?;
             collection.mend_catalog().await?;
             Box::pin(collection.sweep_small_objects()).await?;
+            collection.delete_dead_copies().await?;
             let temporary = self.repo.backend.sweep(abandon_after).await?;
+            if *collection.live_found.get_mut() != live.len() {
+                let marked = Box::pin(self.mark_incomplete(&collection.survey, live)).await?;
+                collection.report.get_mut().damaged = marked;
+            }
             Ok(GcReport { temporary, ..collection.report.into_inner() })
         })
     }
@@ -124,6 +141,10 @@ impl Upkeep<'_> {
     pub(crate) async fn check_may_purge(&self) -> Result<()> {
         self.repo.backend.delete(DELETION_PROBE).await?;
         self.sweep(DELETION_PROBE, &|_| true).await
+    }
+
+    async fn receipts(&self) -> Result<HashSet<String>> {
+        Ok(self.histories(RECEIPTS).await?.iter().map(|receipt| receipt.key().to_owned()).collect())
     }
 
     async fn copies(&self) -> Result<HashMap<BackupId, History>> {
@@ -316,7 +337,9 @@ impl Collection<'_> {
 
     async fn sweep_block(&self, history: History, live: &HashSet<BlockRef>) -> Result<()> {
         let Some(block) = BlockRef::parse(history.key()) else { return Ok(()) };
-        if live.contains(&block) || !self.closed.contains(&block.run) {
+        let is_live = live.contains(&block);
+        *self.live_found.lock() += usize::from(is_live && !history.newest().is_delete_marker);
+        if is_live || !self.closed.contains(&block.run) {
             self.report.lock().kept_blocks += 1;
         } else if self.upkeep.purge(&history).await? {
             let mut report = self.report.lock();
@@ -401,8 +424,21 @@ impl Collection<'_> {
         for record in upkeep.site_records(survey, &BTreeSet::new()).await?.superseded {
             upkeep.purge(&record).await?;
         }
+        Ok(())
+    }
+
+    /// A copy is the last trace of a backup. Other collections that are listing may then miss both
+    /// that backup and the one that took over its blocks, so a receipt tells them to stop.
+    async fn delete_dead_copies(&self) -> Result<()> {
+        let Self { upkeep, dead, .. } = self;
+        if dead.is_empty() {
+            return Ok(());
+        }
+        let receipt = format!("{RECEIPTS}{:016x}", rng::nonzero_u64());
+        upkeep.repo.backend.create(&receipt, Vec::new()).await?;
         let forget = |copy: History| async move {
-            if is_dead(REMOVED, &copy) && upkeep.purge(&copy).await? {
+            let is_dead = copy.id_below(REMOVED).is_some_and(|id| dead.contains(&id));
+            if is_dead && upkeep.purge(&copy).await? {
                 self.report.lock().backups += 1;
             }
             Ok(())

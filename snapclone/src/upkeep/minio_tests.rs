@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::index::encode_index;
-use crate::layout::{BLOCKS, INDEXES, PINS, PROBE, RELEASED, REPOSITORY, index_key, removed_key};
+use crate::layout::{
+    BLOCKS, BlockRef, INDEXES, PINS, PROBE, RECEIPTS, RELEASED, REPOSITORY, index_key, removed_key,
+};
 use crate::s3::minio_tests::locked::LockedBucket;
 use crate::site::{SITES, SiteRecord};
 use crate::{
@@ -130,7 +132,22 @@ async fn append_only_keys_remove_nothing_and_other_keys_free_all_versions() {
     assert_eq!((report.distrusted.len(), report.blocks), (2, 0));
     upkeep.rules.trusts_all = true;
     upkeep.collect(DAY).await.unwrap();
-    assert_eq!(at.count("").await - at.count(PROBE).await, 2, "a description and a site record");
+    let staying = at.count(PROBE).await + at.count(RECEIPTS).await;
+    assert_eq!(at.count("").await - staying, 2, "a description and a site record");
+}
+
+/// That is how an expiry rule deletes in a versioned bucket.
+#[tokio::test]
+#[ignore = "needs MinIO"]
+async fn a_block_behind_a_delete_marker_is_missed_and_stored_again() {
+    let at = Setting::new().await;
+    let old = at.round(1).await;
+    let address = at.repo.codec.address(&[&vec![255; BLOCK as usize]]);
+    at.repo.backend.delete(&BlockRef { run: old.id.0, address }.key()).await.unwrap();
+    let report = at.upkeep(DAY).collect(DAY).await.unwrap();
+    assert_eq!((report.damaged, report.blocks), (vec![old.id], 0));
+    let new = at.round(1).await;
+    assert_eq!(verify(&at.repo, &new, 1, |_| ()).await.unwrap().damaged, 0);
 }
 
 /// Overwrites or marks every object, and adds backups and other forgeries.

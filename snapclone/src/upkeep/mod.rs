@@ -11,6 +11,7 @@
 //! | `survey.rs` | reads all indexes, open runs and pins, and finds the blocks of backups |
 //! | `verdict.rs` | decides which backups have expired, and which removals to believe; no IO |
 //! | `sites.rs` | decides which site records are needed |
+//! | `missing.rs` | marks the backups whose blocks the storage has lost |
 //! | `prune.rs`, `gc.rs`, `lock.rs`, `rewind.rs` | the operations |
 
 mod gc;
@@ -18,6 +19,7 @@ mod history;
 mod lock;
 #[cfg(test)]
 mod minio_tests;
+mod missing;
 mod prune;
 mod rewind;
 mod sites;

@@ -396,6 +396,29 @@ async fn damage_that_was_found_is_listed_and_no_new_backup_inherits_it() {
 }
 
 #[tokio::test]
+async fn a_collection_marks_the_backups_that_have_lost_a_block() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let repo = repository(folder.path()).await;
+    let mut disk = Disk::new(2 * BLOCK);
+    disk.write(0, 1);
+    back_up(&repo, &disk.snapshot(), |_| ()).await;
+    disk.write(0, 2);
+    let owner = back_up(&repo, &disk.snapshot(), |_| ()).await.index.id;
+    let heir = back_up(&repo, &disk.snapshot(), |_| ()).await.index.id;
+    let damaged = async || {
+        BTreeSet::from_iter(collect(&repo, Duration::ZERO).await.expect("collected").damaged)
+    };
+    assert_eq!(damaged().await, BTreeSet::new());
+
+    let blocks = files(&folder.path().join("blocks").join(owner.to_string()));
+    let (block, _) = blocks.iter().max_by_key(|(_, object)| object.len()).expect("a block");
+    std::fs::remove_file(block).expect("lost");
+    assert_eq!(damaged().await, BTreeSet::from([owner, heir]));
+    let next = back_up(&repo, &disk.snapshot(), |_| ()).await.index;
+    assert!(restored(&repo, &next).await.expect("restored") == disk.bytes);
+}
+
+#[tokio::test]
 async fn after_a_rollback_the_backup_of_that_snapshot_is_the_base() {
     let folder = tempfile::tempdir().expect("a folder");
     let repo = repository(folder.path()).await;

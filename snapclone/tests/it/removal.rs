@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::slice;
 use std::task::Poll;
 use std::time::{Duration, UNIX_EPOCH};
-use support::{device, files, listed, open, restored, source};
+use support::{device, listed, open, restored, source};
 use tokio::sync::Barrier;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -61,8 +61,7 @@ async fn for_polls<T>(
 
 async fn leaves_nothing(repo: &Repository, folder: &Path) {
     collect(repo, Duration::ZERO).await.expect("collected");
-    let left: Vec<_> = files(folder).into_iter().map(|(path, _)| path).collect();
-    assert_eq!(left, [folder.join("repository.json")]);
+    support::assert_emptied(folder);
 }
 
 #[test]

@@ -388,8 +388,7 @@ fn collection_may_die_anywhere_and_run_beside_backups() {
         }
         support::finish_io().await;
         collect(&repo, Duration::ZERO).await.expect("collected");
-        let left: Vec<_> = files(folder.path()).into_iter().map(|(p, _)| p).collect();
-        assert_eq!(left, [folder.path().join("repository.json")]);
+        support::assert_emptied(folder.path());
     });
 }
 

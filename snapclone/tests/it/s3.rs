@@ -8,6 +8,7 @@
 
 mod faults;
 mod fitness;
+mod overtaken;
 
 use crate::support;
 use ogee_snapclone::{Backend, RepoErrorKind, Repository, S3Options, collect, verify};

@@ -136,6 +136,13 @@ pub(crate) fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     found
 }
 
+/// Checks that only the description and the receipts of collections are left.
+pub(crate) fn assert_emptied(folder: &Path) {
+    let mut left: Vec<_> = files(folder).into_iter().map(|(path, _)| path).collect();
+    left.retain(|path| !path.starts_with(folder.join("collected")));
+    assert_eq!(left, [folder.join("repository.json")]);
+}
+
 /// Backs up, changes, backs up again, from another volume too, removes, collects.
 pub(crate) async fn whole_life(repo: &Repository) {
     let mut first = patterned(60 * BLOCK + 4096, 1);
