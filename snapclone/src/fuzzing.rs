@@ -22,17 +22,8 @@ pub fn backup_objects(data: &[u8]) {
         Some(data),
         "what was encoded decodes"
     );
+    check_index(&codec, data);
     let addressed = [&codec.address(&[data])[..], data].concat();
-    // An index is accepted only with its checksum, and under the key of its own id.
-    let key = serde_json::from_slice(data).map(|i: Index| index_key(i.id)).unwrap_or_default();
-    let object = codec.encode(&key, &addressed);
-    if let Ok(Some(index)) = decode_index(&codec, &key, &object, CONTENT_MAX) {
-        let again = encode_index(&codec, &key, Some(&index));
-        assert!(
-            decode_index(&codec, &key, &again, 2 * CONTENT_MAX).is_ok_and(|i| i.is_some()),
-            "an index that was read is sound"
-        );
-    }
     assert!(SiteRecord::parse(&codec, "name", &addressed).is_err(), "a record has its own key");
     if let Ok(profile) = BootProfile::parse("name", data) {
         assert_eq!(
@@ -49,5 +40,30 @@ pub fn backup_objects(data: &[u8]) {
             parse_leaf(&leaf_content(&leaf), blocks).map(|l| leaf_content(&l)),
             Some(leaf_content(&leaf))
         );
+    }
+}
+
+/// Returns whether `json` is a valid index.
+fn check_index(codec: &ObjectCodec, json: &[u8]) -> bool {
+    // An index is accepted only with its checksum, and under the key of its own id.
+    let key = serde_json::from_slice(json).map(|i: Index| index_key(i.id)).unwrap_or_default();
+    let object = codec.encode(&key, &[&codec.address(&[json])[..], json].concat());
+    let Ok(Some(index)) = decode_index(codec, &key, &object, CONTENT_MAX) else { return false };
+    let again = encode_index(codec, &key, Some(&index));
+    assert!(
+        decode_index(codec, &key, &again, 2 * CONTENT_MAX).is_ok_and(|i| i == Some(index)),
+        "an index that was read comes back the same"
+    );
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_corpus_has_an_index_of_the_present_format() {
+        let seed = include_bytes!("../../testing/fuzz/corpus/backup_objects/index-json");
+        assert!(check_index(&ObjectCodec::default(), seed), "update the seed");
     }
 }

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
 use ogee_client::{
-    BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
+    BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest, MdsClient,
     UnknownRepository, Urgency,
 };
 use ogee_common::id::LayerId;
@@ -271,10 +271,12 @@ impl RepositoryBackup {
         backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.map(drop).map_err(unavailable)
     }
 
-    /// Lists the backup as damaged, if it could be opened and the keys may write.
-    pub(crate) async fn mark_damaged(&self) {
+    /// Lists the backup as damaged, if it could be opened and the keys may write. Tells the
+    /// cluster too, which knows the repository as `name`.
+    pub(crate) async fn mark_damaged(&self, mds: &MdsClient, name: &str) {
         if let Some((repo, index)) = self.opened.get() {
             repo.mark_damaged(&index.key()).await;
+            repo.report_loss(&index.key(), mds, name).await;
         }
     }
 

@@ -73,6 +73,27 @@ impl BackupDependents {
     }
 }
 
+/// Lets the tasks of an instance release pins in turn. The last hydrations of a fleet end together,
+/// and each would otherwise release the pins of all the others.
+#[derive(Debug, Default)]
+pub(crate) struct PinReleaser(tokio::sync::Mutex<()>);
+
+impl PinReleaser {
+    /// Releases the pins that a cluster no longer needs. It polls `ask` only after listing them.
+    pub(crate) async fn release(
+        &self,
+        repo: &Repository,
+        ask: impl Future<Output = Result<BackupDependents>>,
+    ) -> Result<()> {
+        let _in_turn = self.0.lock().await;
+        let pins = repo.pins(PINS).await?;
+        if pins.is_empty() {
+            return Ok(());
+        }
+        repo.release_ended(&pins, &ask.await?).await
+    }
+}
+
 impl Repository {
     /// Keeps others from removing a backup. Call this after creating a volume on it, and before
     /// [`Repository::refuse_removed`]. Fails if the repository cannot be written.
@@ -89,15 +110,6 @@ impl Repository {
         let released: HashSet<_> = keys.iter().filter_map(|k| k.strip_suffix(RELEASED)).collect();
         let held = keys.iter().filter(|key| !released.contains(key.as_str()));
         Ok(held.filter_map(|key| BackupPin::parse(key)).collect())
-    }
-
-    /// Releases the pins that this cluster no longer needs.
-    pub(crate) async fn release_pins(&self, mds: &MdsClient) -> Result<()> {
-        let pins = self.pins(PINS).await?;
-        if pins.is_empty() {
-            return Ok(());
-        }
-        self.release_ended(&pins, &BackupDependents::ask(Some(mds)).await?).await
     }
 
     async fn release_ended(&self, pins: &[BackupPin], own: &BackupDependents) -> Result<()> {
@@ -151,5 +163,38 @@ impl Repository {
                 )
             }))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Backend;
+    use crate::repository::NewRepository;
+    use futures_util::future::try_join_all;
+    use std::time::Duration;
+
+    #[tokio::test(start_paused = true)]
+    async fn hydrations_that_end_together_release_each_pin_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let backend = Backend::directory(folder.path());
+        let repo = Repository::create(backend, NewRepository::default()).await.unwrap();
+        for backup in 1..=5 {
+            repo.pin(BackupId(backup), &[1]).await.unwrap();
+        }
+        repo.pin(BackupId(1), &[2]).await.unwrap();
+        let ask = || async {
+            // The paused clock moves only when every task that can list the pins has done so.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let first = [(BackupId(5), "volume lazy".into())].into();
+            Ok(BackupDependents { cluster: "01".into(), first })
+        };
+        let releaser = PinReleaser::default();
+        let before = repo.backend.traffic();
+        try_join_all((0..4).map(|_| releaser.release(&repo, ask()))).await.unwrap();
+        assert_eq!(repo.backend.traffic().since(&before).deletes, 4);
+        let left = repo.pins(PINS).await.unwrap();
+        let left: HashSet<_> = left.iter().map(|pin| (pin.backup.0, &*pin.cluster)).collect();
+        assert_eq!(left, [(1, "02"), (5, "01")].into());
     }
 }

@@ -16,7 +16,9 @@ use crate::retention::Candidate;
 use futures_util::future::BoxFuture;
 use ogee_client::MdsClient;
 use ogee_common::clock;
-use ogee_proto::mds::{LastBackup, NoteBackupRequest};
+use ogee_common::id::VolumeId;
+use ogee_common::owner::DiskId;
+use ogee_proto::mds::{LastBackup, ListProtectionRequest, NoteBackupRequest, Protection};
 use std::collections::{HashMap, HashSet};
 use std::error::Error;
 
@@ -63,33 +65,63 @@ impl Repository {
         mds: &'a MdsClient,
         name: &'a str,
     ) -> BoxFuture<'a, ()> {
-        let note = move |key: BackupKey, is_lost| {
-            let BackupKey { id, snapshot_unix_ms, .. } = key;
+        Box::pin(log_failure(lost.id, async move {
+            if cluster_of(Some(mds), name).await? == lost.disk.cluster {
+                self.replace_last_good(lost.disk, lost.id, mds, name).await?;
+            }
+            Ok(())
+        }))
+    }
+
+    /// Like [`Repository::report_loss`], for a backup whose index is unreadable. Searches all
+    /// volumes of the cluster for it.
+    pub fn report_unreadable<'a>(
+        &'a self,
+        lost: BackupId,
+        mds: &'a MdsClient,
+        name: &'a str,
+    ) -> BoxFuture<'a, ()> {
+        let has_it = move |volume: &&Protection| {
+            volume.last_backup.as_ref().is_some_and(|last| last.backup == lost.0)
+        };
+        Box::pin(log_failure(lost, async move {
+            let cluster = cluster_of(Some(mds), name).await?;
+            let mut next = Some(0);
+            while let Some(after) = next {
+                let request = ListProtectionRequest { after, ..ListProtectionRequest::default() };
+                let page = mds.list_protection(request).await?;
+                if let Some(found) = page.volumes.iter().find(has_it) {
+                    let disk = DiskId { cluster, volume: VolumeId(found.volume), snapshot: None };
+                    return self.replace_last_good(disk, lost, mds, name).await;
+                }
+                next = page.next_after;
+            }
+            Ok(())
+        }))
+    }
+
+    async fn replace_last_good(
+        &self,
+        disk: DiskId,
+        lost: BackupId,
+        mds: &MdsClient,
+        name: &str,
+    ) -> Reported {
+        let note = |id: BackupId, snapshot_unix_ms, is_lost| {
             let backup = LastBackup { repository: name.to_owned(), backup: id.0, snapshot_unix_ms };
-            let volume = lost.disk.volume.0;
+            let volume = disk.volume.0;
             mds.note_backup(NoteBackupRequest { volume, backup: Some(backup), is_lost })
         };
-        let report = async move {
-            if cluster_of(Some(mds), name).await? != lost.disk.cluster {
-                return Ok(());
+        note(lost, 0, true).await?;
+        let scope = Scope::Volume(disk);
+        for entry in self.entries(&scope, Start::At(clock::unix_ms()), CONFIRMED_MAX).await? {
+            let exists = matches!(self.follow(&entry.key).await?, Linked::Index(_));
+            if exists && entry.key.id != lost && !self.is_damaged(&entry.key).await? {
+                note(entry.key.id, entry.key.snapshot_unix_ms, false).await?;
+                break;
             }
-            note(*lost, true).await?;
-            let scope = Scope::Volume(lost.disk);
-            for entry in self.entries(&scope, Start::At(clock::unix_ms()), CONFIRMED_MAX).await? {
-                let exists = matches!(self.follow(&entry.key).await?, Linked::Index(_));
-                if exists && entry.key != *lost && !self.is_damaged(&entry.key).await? {
-                    note(entry.key, false).await?;
-                    break;
-                }
-            }
-            Ok::<_, Box<dyn Error + Send + Sync>>(())
-        };
-        Box::pin(async move {
-            if let Err(error) = report.await {
-                let backup = lost.id;
-                tracing::warn!(target: "controlpath", %backup, %error, "cannot tell the MDS");
-            }
-        })
+        }
+        Ok(())
     }
 
     /// Durably stores the copy of an index that is about to be deleted; `None` for a damaged one.
@@ -166,6 +198,15 @@ impl Repository {
             }
             Ok(displaced)
         })
+    }
+}
+
+/// The result of telling the MDS of a loss.
+type Reported = std::result::Result<(), Box<dyn Error + Send + Sync>>;
+
+async fn log_failure(backup: BackupId, report: impl Future<Output = Reported>) {
+    if let Err(error) = report.await {
+        tracing::warn!(target: "controlpath", %backup, %error, "cannot tell the MDS");
     }
 }
 

@@ -675,6 +675,10 @@ where
         (_, None) if matches!(error, SdkError::ConstructionFailure(_)) => {
             (K::Failure, "invalid request")
         }
+        // This is an outage too: guests and tasks must outwait a certificate that has expired.
+        (_, None) if http::is_untrusted(&error) => {
+            (K::Unavailable, "the server's certificate is not trusted; check --ca and --endpoint")
+        }
         (_, None) => (K::Unavailable, "the server does not answer; check --endpoint"),
     };
     let failure = RepoError::new(kind, verb, key, why);
@@ -807,6 +811,41 @@ mod tests {
 
     fn refused() -> RepoError {
         RepoError::new(RepoErrorKind::Unavailable, "read", "x", "it is overloaded")
+    }
+
+    #[tokio::test]
+    async fn a_server_with_an_untrusted_certificate_is_told_from_one_that_hangs_up() {
+        let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![own.cert.der().clone()], own.signing_key.into())
+            .unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let keys = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&keys, "[a]\naws_access_key_id=a\naws_secret_access_key=b").unwrap();
+        let options = S3Options {
+            bucket: "bucket".to_owned(),
+            endpoint: Some(format!("https://{}", listener.local_addr().unwrap())),
+            credentials: Some(keys.path().to_owned()),
+            profile: Some("a".to_owned()),
+            ..S3Options::default()
+        };
+        let server = std::thread::spawn(move || {
+            let mut tls = rustls::ServerConnection::new(Arc::new(tls)).unwrap();
+            tls.complete_io(&mut listener.accept().unwrap().0).unwrap_err();
+            drop(listener.accept().unwrap());
+        });
+        let s3 = S3Backend::new(&options).unwrap();
+        for why in ["certificate is not trusted", "does not answer"] {
+            let answer = s3.client.get_object().bucket("bucket").key("x").send().await;
+            let error = failed("read", "x", answer.unwrap_err());
+            assert!(error.why.contains(why), "{error:?}");
+            assert_eq!(error.kind, RepoErrorKind::Unavailable);
+        }
+        server.join().unwrap();
     }
 
     /// Calls a server that fails for `storm`. Returns success, attempt count and elapsed time.

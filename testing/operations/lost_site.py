@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from pathlib import Path
+from uuid import UUID
 
 from harness import MIB, ROOT, TIMEOUT_SECONDS
 from harness.cli import attempt, command, ogee, text
@@ -34,7 +35,9 @@ IS_LARGE = CLONES >= 1000
 STEP_SECONDS = TIMEOUT_SECONDS + CLONES * DAYS
 PAGE, REPLICAS, SPACE_RATIO_MAX = 4096, 3, 1.2
 BUCKET, PREFIX = "backup", "ogee"
-SETTINGS = "size_bytes sector_bytes pool tenant labels limits parent".split()
+SETTINGS = "size_bytes sector_bytes pool tenant labels limits parent owner".split()
+# The disks of the first VM. They are never renamed or deleted.
+BOOT_DISK, DATA_DISK = "vms/vm0", "vms/vm1"
 GUEST_IMAGE = Path(os.environ.get("OGEE_CACHE", Path.home() / ".cache/ogee-vm"), "image")
 rng = random.Random(73)
 
@@ -87,6 +90,8 @@ class Fleet:
         text(f"clone templates/{template}@v1 {name} --label number={number}")
         if number % 5 == 1:
             text(f"volume set {name} --iops {5000 + number}")
+        if number % 30 < 6 and name == f"vms/vm{number}":  # Some VMs, with two disks each.
+            text(f"volume hand-over {name} --to-vm {UUID(int=number // 3, version=4)}")
         self.disks[name] = Disk(template)
 
     def write(self, names):
@@ -105,9 +110,9 @@ class Fleet:
                 server.stop()
 
     def live_a_day(self, day):
-        """All volumes must have a backup of their present content. vms/vm0 stays, to boot."""
+        """All volumes must have a backup of their present content."""
         count = max(1, CLONES // 200)
-        chosen = rng.sample(sorted(self.disks.keys() - {"vms/vm0"}), 4 * count)
+        chosen = rng.sample(sorted(self.disks.keys() - {BOOT_DISK, DATA_DISK}), 4 * count)
         for renamed, damaged, reused, deleted in zip(*[iter(chosen)] * 4):
             text(f"volume rename {renamed} {renamed}-{day}")
             self.disks[f"{renamed}-{day}"] = self.disks.pop(renamed)
@@ -125,6 +130,13 @@ class Fleet:
         text(f"restore {disk_id} {name} --replace --repo main")
         self.disks[name].pages = good
         assert ogee(f"volume info {name}")["disk_id"] == disk_id
+
+    def back_up_half_a_vm(self):
+        """The restore must pass over this backup, and take both disks from the policy's group."""
+        of_group = dict(self.disks[DATA_DISK].pages)
+        self.write([DATA_DISK])
+        text(f"backup create {DATA_DISK} --repo main")
+        self.disks[DATA_DISK].pages = of_group
 
     def check_content(self):
         def check(item):
@@ -210,10 +222,10 @@ def attack(thief):
         overwritten = sum(thief.attempt("PUT", key, body=b"pay")[0] == 200 for key, _ in batch)
         return overwritten, thief.delete_many({"Key": key} for key, _ in batch[::2])
 
-    guest = Guest("vms/vm0")
+    guest = Guest(BOOT_DISK)
     guest.qemu_io(["write -P 66 0 64k"])
     guest.server.stop()
-    text("backup create vms/vm0 --repo main")
+    text(f"backup create {BOOT_DISK} --repo main")
     versions = list(thief.versions(f"{PREFIX}/"))
     outcomes = in_parallel(ruin, (versions[at:at + 500] for at in range(0, len(versions), 500)))
     overwritten, deleted = map(sum, zip(*outcomes))
@@ -251,7 +263,7 @@ def restore_site(as_of):
     long_step(f"restore --all --lazy --as-of {as_of} --repo main")
     # A small site would be copied before any guest has booted.
     snapclone = IS_LARGE and start_snapclone()
-    boot("vms/vm0")
+    boot(BOOT_DISK)
     assert (left := lazy_volumes()) > 0
     say(f"a guest has booted, and {left} volumes are still to be copied")
     with snapclone or start_snapclone():
@@ -285,6 +297,7 @@ def story():
                 upkeep(bucket, "prune --grace 0", "gc --grace 0")
             if day == min(10, DAYS):  # The locks outlast all shortened days.
                 upkeep(bucket, "lock --for 2d")
+    fleet.back_up_half_a_vm()
     as_of = datetime.now(timezone.utc).isoformat()
     old_settings, old_bytes = settings(), used_bytes()
     old_ids = {path: volume["disk_id"] for path, volume in volumes().items()}
@@ -300,6 +313,7 @@ def story():
     for name in old_settings | new_settings:
         old, new = old_settings.get(name), new_settings.get(name)
         assert old == new, f"{name} was {old}, and is {new}"
+    assert ogee(f"volume info {DATA_DISK}")["owner"]["kind"] == "vm"
     assert ogee("policy show fleet")["spec"]["paused"]
     say(f"every checksum is equal; {new_bytes / MIB:.1f} MiB for {old_bytes / MIB:.1f} MiB before")
     assert new_bytes <= SPACE_RATIO_MAX * old_bytes
@@ -309,7 +323,7 @@ def story():
     upkeep(bucket, f"rewind {as_of}")
     with start_snapclone():
         back_up(bucket, 1)
-    text("backup verify vms/vm0 --repo main")
+    text(f"backup verify {BOOT_DISK} --repo main")
 
 
 if not is_isolated():  # It may need the network.

@@ -206,6 +206,7 @@ async fn try_out(
     progress.finish();
     if compared.as_ref().is_err_and(is_damage) {
         repo.mark_damaged(&index.key()).await;
+        repo.report_loss(&index.key(), cluster.mds(), &args.repo.repo).await;
     }
     let compared = compared.map_err(transfer_failed)?;
     report.checked_bytes = compared.data_bytes;

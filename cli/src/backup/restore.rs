@@ -190,7 +190,7 @@ async fn restore_here(
     let driver = &CommandDriver { staging: AtomicU64::new(0), progress };
     let restore = Restore { cluster: &cluster, repo: &repo, index: &index, target, mode, driver };
     let start = clock::now();
-    let done = run_unless_stopped(&restore).await;
+    let done = run_unless_stopped(&restore, &args.repo.repo).await;
     driver.progress.finish();
     let Restored { volume, undo, read_bytes, written_bytes, hydrate_task, warning } = done?;
     if let Some(warning) = warning {
@@ -211,9 +211,21 @@ async fn restore_here(
 }
 
 /// A signal stops the copy, but not the commit.
-async fn run_unless_stopped(restore: &Restore<'_>) -> Result<Restored> {
+async fn run_unless_stopped(restore: &Restore<'_>, repository: &str) -> Result<Restored> {
     let mut signals = StopSignals::listen()?;
-    let stage = async { restore.stage().await.map_err(restore_failed) };
+    let &Restore { cluster, repo, index, .. } = restore;
+    let stage = async {
+        match restore.stage().await {
+            Err(error) if error.is_damage() => {
+                repo.report_loss(&index.key(), cluster.mds(), repository).await;
+                Err(restore_failed(error).followed_by(&format!(
+                    "backup {} is damaged; choose another: ogee backup ls {}",
+                    index.id, index.disk
+                )))
+            }
+            staged => staged.map_err(restore_failed),
+        }
+    };
     let done = match unless_stopped(&mut signals, stage).await {
         Ok(staged) => restore.commit(staged).await.map_err(restore_failed),
         Err(error) => Err(error),

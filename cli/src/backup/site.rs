@@ -38,6 +38,9 @@ pub(crate) struct SiteArgs {
     /// With --all: list the volumes, say whether they fit, and change nothing
     #[arg(long, conflicts_with = "backup")]
     dry_run: bool,
+    /// With --all: also the volumes that were restored before and then deleted; these, or all
+    #[arg(long, value_name = "VOLUME", num_args = 0.., conflicts_with = "backup")]
+    again: Option<Vec<String>>,
     /// With --all: volumes at once [default: 8]
     #[arg(long, value_name = "N", conflicts_with = "backup")]
     #[arg(value_parser = value_parser!(u8).range(1..=64))]
@@ -104,6 +107,7 @@ pub(super) async fn run(context: &Context, args: &RestoreArgs) -> Result<()> {
             RestoreMode::Lazy { repository, hydrate: (!args.no_hydrate).then_some(rate) }
         }),
         spare_pool: args.pool.as_deref(),
+        again: args.site.again.as_deref(),
         ignores_space: args.site.ignore_space,
         parallel: args.site.parallel.unwrap_or(PARALLEL).into(),
         progress: &Bar(Progress::new("restore", 0, true)),
@@ -245,6 +249,10 @@ impl SiteView {
         }
         if *deleted > 0 {
             lines.push(("left out", counted(deleted, "deleted volume")));
+        }
+        if let since @ 1.. = self.plan.deleted_since {
+            let volumes = counted(since, "volume");
+            lines.push(("deleted here", format!("{volumes}, left out unless you add --again")));
         }
         lines.push(("tenants", self.plan.tenants.to_string()));
         lines.push(("policies", self.plan.policies.to_string()));

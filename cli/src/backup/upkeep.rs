@@ -167,8 +167,11 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     let is_parent = repo.is_parent(id).await.map_err(repo_failed)?;
     let removed = repo.remove(id).await;
     let key = removed.map_err(|e| repo_failed(e).within(format!("remove backup {id}")))?;
-    if let Some((mds, key)) = mds.zip(key) {
-        repo.report_loss(&key, mds, &args.repo.repo).await;
+    if let Some(mds) = mds {
+        match key {
+            Some(key) => repo.report_loss(&key, mds, &args.repo.repo).await,
+            None => repo.report_unreadable(id, mds, &args.repo.repo).await,
+        }
     }
     if is_parent {
         context.out.warn("backups of its clones stay whole, but now come back as full copies");
@@ -260,6 +263,13 @@ pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {
     let report = with_upkeep(context, &repo, args.rules.rules(), collect).await;
     let report = report.map_err(|e| e.within("collect garbage"))?;
     warn_of_distrusted(context, &report.distrusted);
+    if let Some(first) = report.damaged.first() {
+        let backups = counted(report.damaged.len() as u64, "backup");
+        context.out.warn(&format!(
+            "the storage has lost blocks of {backups}, such as {first}; check that nothing expires \
+             its objects, and back up again; see: ogee backup ls"
+        ));
+    }
     context.out.result(&report, gc_text)
 }
 

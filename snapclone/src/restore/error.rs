@@ -1,6 +1,6 @@
 //! Why a restore failed.
 
-use crate::error::{RepoError, TransferError};
+use crate::error::{RepoError, RepoErrorKind, TransferError};
 use ogee_client::{MdsCallError, OpenError};
 use ogee_common::name::NameError;
 
@@ -38,6 +38,13 @@ pub enum RestoreError {
     Open(#[from] OpenError),
     #[error(transparent)]
     Transfer(#[from] TransferError),
+}
+
+impl RestoreError {
+    /// Whether the backup has turned out to be damaged.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Transfer(TransferError::Repo(e)) if e.kind == RepoErrorKind::Corrupt)
+    }
 }
 
 impl From<RepoError> for RestoreError {

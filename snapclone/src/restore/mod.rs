@@ -18,7 +18,7 @@ pub(crate) use error::CallContext;
 pub use error::RestoreError;
 pub(crate) use staging::{Staging, stat};
 
-use crate::error::{RepoErrorKind, TransferError};
+use crate::error::RepoErrorKind;
 use crate::index::Index;
 use crate::lazy::parent_of;
 use crate::repository::Repository;
@@ -196,9 +196,7 @@ impl Restore<'_> {
     pub fn stage(&self) -> BoxFuture<'_, Result<Staged>> {
         Box::pin(async {
             let staged = self.try_to_stage().await;
-            if let Err(RestoreError::Transfer(TransferError::Repo(error))) = &staged
-                && error.kind == RepoErrorKind::Corrupt
-            {
+            if staged.as_ref().is_err_and(RestoreError::is_damage) {
                 self.repo.mark_damaged(&self.index.key()).await;
             }
             staged

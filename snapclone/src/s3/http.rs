@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
+use std::error::Error;
 use std::io::{self, IoSlice};
 use std::net::Shutdown;
 use std::os::fd::AsRawFd;
@@ -154,6 +155,16 @@ fn client_with(roots: Arc<RootCertStore>, clock: ServerClock) -> SharedHttpClien
             timeout,
         })
     })
+}
+
+/// Whether a request failed because the client refused the server's certificate.
+pub(super) fn is_untrusted(error: &(dyn Error + 'static)) -> bool {
+    // The source of an IO error skips the error that it wraps.
+    if let Some(wrapped) = error.downcast_ref().and_then(io::Error::get_ref) {
+        return is_untrusted(wrapped);
+    }
+    matches!(error.downcast_ref(), Some(rustls::Error::InvalidCertificate(_)))
+        || error.source().is_some_and(is_untrusted)
 }
 
 fn roots(ca: Option<&Path>) -> Result<Arc<RootCertStore>> {

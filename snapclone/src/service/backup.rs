@@ -11,7 +11,9 @@
 //! | delete temporary snapshots | idempotent; the MDS does it once the task has ended |
 //!
 //! Invariant: a task that ends as done yields exactly one backup of each volume, however many
-//! owners it had (see `succession.rs`), and all are of the same instant.
+//! owners it had (see `succession.rs`), and all are of the same instant. A volume that fails for good
+//! fails its task, but only after the others have had their turn. Once a later volume has a noted
+//! run, no owner goes back to it.
 
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain, tolerate};
@@ -22,7 +24,7 @@ use crate::backup::{
     Backup, BackupError, BackupProgress, delete_snapshot, find_snapshot, take_snapshots,
 };
 use crate::error::{RepoErrorKind, TransferError};
-use crate::index::{BackupReason, Index};
+use crate::index::{BackupId, BackupReason, Index};
 use crate::layout::BackupKey;
 use crate::repository::Repository;
 use crate::retention::Retention;
@@ -62,7 +64,7 @@ impl<'a> BackupJob<'a> {
     }
 
     /// Runs the task, resuming an earlier owner's work.
-    pub(super) async fn make(self) -> Result<Value> {
+    pub(super) async fn make(self, is_last_attempt: bool) -> Result<Value> {
         if let Some(PolicyRun { keep_snapshots: Some(keep), zone, .. }) = self.policy {
             for new in &self.snapshots().await? {
                 self.thin_snapshots(new, &Retention::new(keep, zone)).await?;
@@ -70,7 +72,8 @@ impl<'a> BackupJob<'a> {
             return Ok(json!({"snapshot": self.snapshot_name()}));
         }
         let repo = self.job.open().await?;
-        let made = self.publish_all(&repo).await?;
+        // Retention needs the whole group, or it would remove the last common point in time.
+        let made = self.publish_all(&repo, is_last_attempt).await?;
         if self.policy.is_some() {
             apply_retention(self.job, &repo, &made).await?;
         }
@@ -225,7 +228,7 @@ impl<'a> BackupJob<'a> {
     }
 
     /// Returns a backup of each volume.
-    async fn publish_all(&self, repo: &Repository) -> Result<Vec<Index>> {
+    async fn publish_all(&self, repo: &Repository, is_last_attempt: bool) -> Result<Vec<Index>> {
         let &Job { cluster, repository, lease, .. } = self.job;
         let own_limit = Throttle::new(self.throttle);
         let rules = |policy: &PolicyRun| Some(Retention::new(&policy.keep_backups?, &policy.zone));
@@ -241,13 +244,24 @@ impl<'a> BackupJob<'a> {
         };
         // Known only once a copy needs them: an earlier owner may have finished, and deleted them.
         let mut snapshots = vec![];
-        let last = loop {
-            let position = lease.noted().made.len();
-            let index = self.publish(&backup, &mut snapshots, position).await?;
+        let mut earlier = lease.noted().runs;
+        let mut failure = None;
+        let mut last = None;
+        for position in self.resume_position(repo).await?..self.volumes.len() {
+            let earlier = std::mem::take(&mut earlier);
+            let index = match self.publish(&backup, &mut snapshots, position, &earlier).await {
+                Err(why) if snapshots.len() > 1 && why.ends_backup(is_last_attempt) => {
+                    lease.warn(&format!("no backup of {}: {why}", self.volumes[position]));
+                    failure.get_or_insert(why.to_string());
+                    continue;
+                }
+                index => index?,
+            };
             backup.note(&index).await?;
             // The last backup is found by its run.
             if position + 1 == self.volumes.len() {
-                break index;
+                last = Some(index);
+                break;
             }
             let step = lease.write_down(|note| {
                 note.made.push(index.id);
@@ -255,35 +269,61 @@ impl<'a> BackupJob<'a> {
             });
             step.await?;
             failpoint::hit("group-noted");
-        };
+        }
         let mut made = vec![];
         for id in lease.noted().made {
-            let gone = || TaskFailure::Final(format!("backup {id} of the group was removed"));
-            made.push(repo.index(id).await?.ok_or_else(gone)?);
+            made.push(noted_index(repo, id).await?);
         }
-        made.push(last);
-        Ok(made)
+        made.extend(last);
+        self.require_all(made, failure.as_deref())
     }
 
-    /// Publishes the backup of the volume at `position`, unless an earlier run has.
+    /// The position of the volume at which the last attempt has stopped.
+    async fn resume_position(&self, repo: &Repository) -> Result<usize> {
+        let note = self.job.lease.noted();
+        let position = |key: &BackupKey| {
+            let found = self.job.sources.iter().position(|id| *id == key.disk.volume.0);
+            found.ok_or_else(|| TaskFailure::Final(format!("{} is not of this task", key.disk)))
+        };
+        match (note.runs.last(), note.made.last()) {
+            (Some(run), _) => position(run),
+            (None, Some(id)) => Ok(position(&noted_index(repo, *id).await?.key())? + 1),
+            (None, None) => Ok(0),
+        }
+    }
+
+    /// Fails with the volumes that have no backup. `failure` is the first one of this attempt.
+    fn require_all(&self, made: Vec<Index>, failure: Option<&str>) -> Result<Vec<Index>> {
+        if self.volumes.is_empty() {
+            return Err(TaskFailure::Final("the task names no volume".to_owned()));
+        }
+        if made.len() == self.volumes.len() {
+            return Ok(made);
+        }
+        let all = self.job.sources.iter().zip(self.volumes);
+        let missing = all.filter(|(id, _)| made.iter().all(|index| index.disk.volume.0 != **id));
+        let paths = Vec::from_iter(missing.map(|(_, path)| path.as_str())).join(", ");
+        let why = failure.unwrap_or("an earlier attempt failed; see snapclone's log");
+        Err(TaskFailure::Final(format!("no backup of {paths}: {why}")))
+    }
+
+    /// Publishes the backup of the volume at `position`, unless one of its `earlier` runs has.
     async fn publish(
         &self,
         backup: &Backup<'_>,
         snapshots: &mut Vec<m::Snapshot>,
         position: usize,
+        earlier: &[BackupKey],
     ) -> Result<Index> {
         let lease = self.job.lease;
-        let earlier = lease.noted().runs;
-        let index = if let Some(index) = published(backup.repo, &earlier).await? {
+        let index = if let Some(index) = published(backup.repo, earlier).await? {
             index
         } else {
             if snapshots.is_empty() {
                 *snapshots = self.snapshots().await?;
             }
             let guard = LeaseGuard { lease, repo: backup.repo, verdict: Mutex::default() };
-            let none = || TaskFailure::Final("the task names no volume".to_owned());
-            let copied =
-                backup.copy(snapshots.get(position).ok_or_else(none)?, snapshots, &guard).await;
+            let copied = backup.copy(&snapshots[position], snapshots, &guard).await;
             match guard.verdict.into_inner() {
                 Some(verdict) => verdict?,
                 None => copied?.index,
@@ -326,6 +366,11 @@ fn displaced(all: &[m::Snapshot], new: &m::Snapshot, retention: &Retention) -> V
     judged.filter(|(old, has_expired)| *has_expired && !old.shared).map(|(old, _)| old.id).collect()
 }
 
+async fn noted_index(repo: &Repository, id: BackupId) -> Result<Index> {
+    let gone = || TaskFailure::Final(format!("backup {id} of the group was removed"));
+    repo.index(id).await?.ok_or_else(gone)
+}
+
 /// Stops runs from publishing. Returns the backup if one already has.
 async fn end_runs(repo: &Repository, runs: &[BackupKey]) -> Result<Option<Index>> {
     let found = bury(repo, runs).await?;
@@ -361,10 +406,16 @@ impl LeaseGuard<'_> {
 impl RunGuard for LeaseGuard<'_> {
     async fn opened(&self, run: &BackupKey) -> Result<(), TransferError> {
         failpoint::hit("backup-run");
-        // Every outage adds a run. A buried one can never publish, so it may leave the note.
-        let buried = self.bury_older(NOTED_RUNS_MAX - 1).await?;
+        let noted = self.lease.noted().runs;
+        let obsolete = if noted.iter().any(|old| old.disk.volume != run.disk.volume) {
+            // Their volume has failed. Its next backup adopts their blocks.
+            noted.len()
+        } else {
+            // Every outage adds a run. A buried one can never publish, so it may leave the note.
+            self.bury_older(NOTED_RUNS_MAX - 1).await?
+        };
         let step = self.lease.write_down(|note| {
-            note.runs.drain(..buried);
+            note.runs.drain(..obsolete);
             note.runs.push(*run);
         });
         step.await.map_err(|e| self.withdraw(Err(e)))?;

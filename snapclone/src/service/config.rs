@@ -24,7 +24,7 @@ pub struct SnapcloneConfig {
     /// Addresses of the MDS nodes, `host:port`.
     #[serde(default)]
     pub mds: Vec<String>,
-    /// Maximum number of concurrent tasks. Default: 4.
+    /// Maximum number of concurrent tasks. As many restores may run beside them. Default: 4.
     #[serde(default = "default_tasks")]
     pub tasks: usize,
     /// The repositories that this instance can reach. It ignores tasks for other repositories.

@@ -19,7 +19,7 @@ use super::config::SnapcloneConfig;
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
 use super::metrics::{ServiceMetrics, watch_repository};
-use super::slots::{Slot, Slots};
+use super::slots::{Slot, SlotKind, Slots};
 use super::task::{TaskError, TaskNote};
 use super::{hydrate, maintenance, restore, site};
 use crate::backend::{Backend, RepoLocation};
@@ -178,30 +178,30 @@ impl Daemon {
         let mut tasks = JoinSet::new();
         let mut running = HashMap::new();
         let mut shutdown = std::pin::pin!(shutdown);
-        loop {
+        'serving: loop {
             while tasks.try_join_next().is_some() {}
             running.retain(|_, task: &mut AbortHandle| !task.is_finished());
-            let find = async {
-                let slot = self.slots.next().await;
-                (self.take(running.keys().copied().collect(), &slot).await, slot)
-            };
-            let (found, slot) = tokio::select! {
-                // If this interrupts a take, the task is free again when its lease expires.
-                () = &mut shutdown => break,
-                found = find => found,
-            };
-            if let Some((task, asked)) = found {
-                let id = task.id;
-                let slot = slot.fitted(is_backup_of_tenant(&task));
-                let attended = self.clone().attend(task, asked, slot, stop.subscribe());
-                running.insert(id, tasks.spawn_local(attended));
+            let free = self.slots.free();
+            let is_busy = free.iter().all(|slot| slot.kind != SlotKind::Ordinary);
+            let before = tasks.len();
+            for slot in free {
+                let found = tokio::select! {
+                    // If this interrupts a take, the task is free again when its lease expires.
+                    () = &mut shutdown => break 'serving,
+                    found = self.take(running.keys().copied().collect(), &slot) => found,
+                };
+                if let Some((task, asked)) = found {
+                    let id = task.id;
+                    let attended = self.clone().attend(task, asked, slot, stop.subscribe());
+                    running.insert(id, tasks.spawn_local(attended));
+                }
+            }
+            if tasks.len() > before {
                 continue;
             }
-            let is_busy = slot.is_spare;
-            drop(slot);
             tokio::select! {
                 () = &mut shutdown => break,
-                _ = self.slots.again(false), if is_busy => {}
+                _ = self.slots.ordinary(), if is_busy => {}
                 () = tokio::time::sleep(rng::jitter(SERVICE_TASK_RENEW)) => {}
                 // A policy makes its next task when one ends.
                 Some(_) = tasks.join_next() => {}
@@ -215,18 +215,19 @@ impl Daemon {
     /// Takes an unowned task. Also returns when the request was sent.
     async fn take(&self, running: Vec<u64>, slot: &Slot) -> Option<(m::ServiceTask, Instant)> {
         let asked = clock::now();
-        let is_wanted =
-            |kind: &&TaskKind| **kind != TaskKind::Hydrate || self.hydrations.has_room();
+        let is_wanted = |kind: &&TaskKind| {
+            slot.suits(**kind) && (**kind != TaskKind::Hydrate || self.hydrations.has_room())
+        };
         let kinds = TaskKind::ALL.iter().filter(is_wanted).map(|&kind| kind.into()).collect();
         let with_room = self.waiting_room.iter().filter(|(_, room)| room.available_permits() > 0);
-        let repositories =
-            with_room.filter(|_| !slot.is_spare).map(|(name, _)| name.clone()).collect();
+        let offered = with_room.filter(|_| slot.kind != SlotKind::Snapshot);
+        let repositories = offered.map(|(name, _)| name.clone()).collect();
         let request = m::TakeServiceTaskRequest {
             owner: self.owner,
             kinds,
             repositories,
             running,
-            without_tenants: !slot.suits_tenant(),
+            is_nearly_full: slot.is_reserved(),
         };
         let taken = self.cluster.mds().take_service_task(request).await;
         let step = self.metrics.jobs.begin("take-tasks");
@@ -295,11 +296,6 @@ impl Daemon {
         }
         drop(renewer);
     }
-}
-
-fn is_backup_of_tenant(task: &m::ServiceTask) -> bool {
-    let work = Work::from_wire(task.work.clone());
-    !task.repository.is_empty() && work.is_some_and(|work| work.is_of_tenant_policy())
 }
 
 struct AbortOnDrop(tokio::task::JoinHandle<()>);
@@ -386,10 +382,10 @@ impl Job<'_> {
         *self.slot.lock() = None;
     }
 
-    /// Waits for a slot, unless the task has one.
+    /// Waits for an ordinary slot, unless the task has one.
     pub(super) async fn regain_slot(&self) {
         if self.slot.lock().is_none() {
-            let slot = self.daemon.slots.again(self.work.is_of_tenant_policy()).await;
+            let slot = self.daemon.slots.ordinary().await;
             *self.slot.lock() = Some(slot);
         }
     }
@@ -476,7 +472,7 @@ impl Job<'_> {
         let mut outage_pause = SERVICE_TASK_RENEW;
         let mut attempt = 1;
         loop {
-            match self.once().await {
+            match self.once(attempt == SERVICE_TASK_ATTEMPTS).await {
                 Ok(result) => return TaskOutcome::Done(result),
                 Err(TaskFailure::Lost) => return TaskOutcome::Lost,
                 Err(TaskFailure::Outage(why)) if is_patient => {
@@ -515,10 +511,10 @@ impl Job<'_> {
         self.lease.wait_for(String::new());
     }
 
-    async fn once(&self) -> Result<Value> {
+    async fn once(&self, is_last: bool) -> Result<Value> {
         match self.work {
-            Work::Backup(task) => Box::pin(BackupJob::single(self, task).make()).await,
-            Work::Group(task) => Box::pin(BackupJob::group(self, task).make()).await,
+            Work::Backup(task) => Box::pin(BackupJob::single(self, task).make(is_last)).await,
+            Work::Group(task) => Box::pin(BackupJob::group(self, task).make(is_last)).await,
             Work::Restore(task) => Box::pin(restore::make(self, task)).await,
             Work::Hydrate(task) => Box::pin(hydrate::make(self, task)).await,
             Work::Remove(task) => maintenance::remove(self, task).await,

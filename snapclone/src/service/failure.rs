@@ -58,6 +58,15 @@ impl TaskFailure {
         if passes { Self::Passing(text) } else { Self::Final(text) }
     }
 
+    /// Whether no owner will try the backup again.
+    pub(super) const fn ends_backup(&self, is_last_attempt: bool) -> bool {
+        match self {
+            Self::Final(_) => true,
+            Self::Passing(_) => is_last_attempt,
+            Self::Lost | Self::Outage(_) => false,
+        }
+    }
+
     /// A failed MDS call.
     pub(super) fn call(action: &str, error: &MdsCallError) -> Self {
         Self::of(error.kind.passes(), format!("{action}: {}", error.message))

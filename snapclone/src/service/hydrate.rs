@@ -26,6 +26,7 @@ use crate::export::first_block;
 use crate::layout::BlockRef;
 use crate::lazy::{Repositories, RepositoryBackup};
 use crate::limits::HYDRATE_BLOCKS_PARALLEL;
+use crate::pin::PinReleaser;
 use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -60,8 +61,7 @@ pub(super) struct Hydrations {
     /// By layer and count of salvages. The clones of a lazy template make one pass together.
     passes: Mutex<HashMap<(LayerId, u64), Weak<PassCursor>>>,
     tasks: Semaphore,
-    /// The last tasks of a fleet end together. Each would release the pins of all the others.
-    releasing_pins: tokio::sync::Mutex<()>,
+    pub(super) pins: PinReleaser,
 }
 
 impl Hydrations {
@@ -71,7 +71,7 @@ impl Hydrations {
             parents: Arc::default(),
             passes: Mutex::default(),
             tasks: Semaphore::new(TASKS_MAX),
-            releasing_pins: tokio::sync::Mutex::default(),
+            pins: PinReleaser::default(),
         }
     }
 
@@ -165,7 +165,6 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
             Err(PassError::Failed(failure)) => return Err(failure),
         }
     }
-    let _in_turn = job.hydrations().releasing_pins.lock().await;
     release_pins_if_cheap(job).await;
     Ok(json!({"volume": task.volume, "layer": task.layer, "read_bytes": read_bytes.into_inner()}))
 }
@@ -234,10 +233,14 @@ async fn wait_out(job: &Job<'_>, source: &RepositoryBackup, why: String, backoff
 }
 
 /// Tells damage from an outage.
-async fn judged<T>(source: &RepositoryBackup, answer: Result<T, BackupError>) -> Result<T> {
+async fn judged<T>(
+    job: &Job<'_>,
+    source: &RepositoryBackup,
+    answer: Result<T, BackupError>,
+) -> Result<T> {
     match answer {
         Err(e) if e.kind == BackupErrorKind::Damaged => {
-            source.mark_damaged().await;
+            source.mark_damaged(job.cluster.mds(), job.repository).await;
             Err(TaskFailure::Final(format!("backup {} is damaged: {}", source.id(), chain(&e))))
         }
         answer => answer.map_err(|e| TaskFailure::Outage(chain(&e))),
@@ -277,7 +280,7 @@ impl<'a> Hydrator<'a> {
         source: &'a RepositoryBackup,
         read_bytes: &'a AtomicU64,
     ) -> Result<Self> {
-        let data = judged(source, proved(source).await).await?;
+        let data = judged(job, source, proved(source).await).await?;
         failpoint::hit("hydrate-proved");
         Ok(Self {
             job,
@@ -356,7 +359,7 @@ impl<'a> Hydrator<'a> {
 
     /// Fetches a block and copies it up, unless the layer inherits it.
     async fn fill(&self, block: u64) -> Result<(), PassError> {
-        let digest = judged(self.source, self.source.digest(block).await).await?;
+        let digest = judged(self.job, self.source, self.source.digest(block).await).await?;
         let Some(different) = self.layer.compare(block, digest, self.source).await? else {
             return Ok(());
         };
@@ -368,7 +371,7 @@ impl<'a> Hydrator<'a> {
         let len = self.layer.backup().block_len(block) as u64;
         self.throttle.pass(len).await;
         let reading = self.reads.begin().await;
-        let read = judged(self.source, self.source.read(block, Urgency::default()).await);
+        let read = judged(self.job, self.source, self.source.read(block, Urgency::default()).await);
         let Some(read) = read.await? else { return Ok(None) };
         self.read_bytes.fetch_add(len, Ordering::Relaxed);
         reading.end(read.stored_bytes).await;

@@ -9,6 +9,7 @@ use super::failure::{Result, TaskFailure, chain};
 use super::task::ABANDON_AFTER_SECONDS;
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, Index};
+use crate::pin::BackupDependents;
 use crate::repository::Repository;
 use crate::resolve::Asker;
 use crate::upkeep::{GRACE_SECONDS, PruneReport, Upkeep, UpkeepRules};
@@ -61,8 +62,10 @@ pub(super) async fn release_pins_if_cheap(job: &Job<'_>) {
 /// Releases the pins that this cluster no longer needs. A failure is only logged, because a pin
 /// that stays merely keeps a backup.
 async fn release_pins(job: &Job<'_>) {
-    let release =
-        async { Ok::<_, TaskFailure>(open(job).await?.release_pins(job.cluster.mds()).await?) };
+    let release = async {
+        let ask = BackupDependents::ask(Some(job.cluster.mds()));
+        Ok::<_, TaskFailure>(job.hydrations().pins.release(&open(job).await?, ask).await?)
+    };
     if let Err(why) = Box::pin(release).await {
         tracing::warn!(target: "controlpath", ?why, "pins on backups stay until the next gc task");
     }
@@ -128,9 +131,10 @@ pub(super) async fn remove(job: &Job<'_>, task: &RemoveTask) -> Result<Value> {
     job.lease.check().await?;
     match repo.remove(id).await {
         Ok(Some(key)) => repo.report_loss(&key, mds, job.repository).await,
+        Ok(None) => repo.report_unreadable(id, mds, job.repository).await,
         // An earlier owner removed it.
         Err(e) if known.is_some() && e.kind == RepoErrorKind::NotFound => {}
-        done => drop(done?),
+        Err(e) => return Err(e.into()),
     }
     failpoint::hit("remove-removed");
     Ok(json!({"removed": id}))
@@ -255,6 +259,11 @@ pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
     job.lease.check().await?;
     let report = upkeep.collect(Duration::from_secs(task.abandon_after_seconds)).await?;
     failpoint::hit("gc-collected");
+    for id in &report.damaged {
+        if let Some(index) = repo.index(*id).await? {
+            repo.report_loss(&index.key(), job.cluster.mds(), job.repository).await;
+        }
+    }
     if report.blocks > 0 {
         let text = format!(
             "{} blocks in repository {}: no backup needs them (task {})",

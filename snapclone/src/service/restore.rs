@@ -47,7 +47,11 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
     let driver = job.lease;
     let restore =
         Restore { cluster: job.cluster, repo: &repo, index: &index, target, mode, driver };
-    Ok(result(job, &restore.commit(restore.stage().await?).await?))
+    let staged = restore.stage().await;
+    if staged.as_ref().is_err_and(RestoreError::is_damage) {
+        repo.report_loss(&index.key(), job.cluster.mds(), job.repository).await;
+    }
+    Ok(result(job, &restore.commit(staged?).await?))
 }
 
 /// Deletes the staging volume. Returns the task's result instead if it has committed.

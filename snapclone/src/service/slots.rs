@@ -1,84 +1,86 @@
 //! How many tasks an instance works on at once. No IO.
 //!
-//! Invariants: no more tasks work with a repository than configured. Those may take days, so tasks
-//! that only take snapshots have spare slots. Tenants' own policies leave one slot to the others,
-//! unless there is only one.
+//! Invariant: backups may take days, so neither a restore nor a snapshot waits for their slots.
 
+use ogee_proto::mds::TaskKind;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-const SPARE_SLOTS: usize = 4;
+const SNAPSHOT_SLOTS: usize = 4;
+/// The MDS keeps so many slots from a tenant that has one already.
+const RESERVED_SLOTS: usize = 2;
+
+/// What a slot is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SlotKind {
+    /// Any task but a restore.
+    Ordinary,
+    Restore,
+    /// A task without a repository, while no ordinary slot is free.
+    Snapshot,
+}
 
 #[derive(Debug)]
 pub(super) struct Slots {
-    ordinary: Arc<Semaphore>,
-    spare: Arc<Semaphore>,
-    /// A backup of a tenant's policy also holds one of these.
-    for_tenants: Arc<Semaphore>,
+    /// By [`SlotKind`].
+    permits: [Arc<Semaphore>; 3],
 }
 
 /// The right to work on one task.
 pub(super) struct Slot {
-    _permit: OwnedSemaphorePermit,
-    for_tenant: Option<OwnedSemaphorePermit>,
-    /// It is only for a task without a repository.
-    pub(super) is_spare: bool,
+    permit: OwnedSemaphorePermit,
+    pub(super) kind: SlotKind,
 }
 
 impl Slot {
-    pub(super) const fn suits_tenant(&self) -> bool {
-        self.for_tenant.is_some()
+    pub(super) fn suits(&self, task: TaskKind) -> bool {
+        (self.kind == SlotKind::Restore) == (task == TaskKind::Restore)
     }
 
-    /// Gives back what its task does not need.
-    pub(super) fn fitted(self, is_for_tenant: bool) -> Self {
-        Self { for_tenant: self.for_tenant.filter(|_| is_for_tenant), ..self }
+    /// Whether it is among the last free ones of its kind.
+    pub(super) fn is_reserved(&self) -> bool {
+        self.permit.semaphore().available_permits() < RESERVED_SLOTS
     }
-}
-
-async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
-    permits.clone().acquire_owned().await.expect("nothing closes the semaphore")
 }
 
 impl Slots {
     pub(super) fn new(tasks: usize) -> Self {
-        let [ordinary, spare, for_tenants] =
-            [tasks, SPARE_SLOTS, tasks.max(2) - 1].map(|count| Arc::new(Semaphore::new(count)));
-        Self { ordinary, spare, for_tenants }
+        Self {
+            permits: [tasks, tasks, SNAPSHOT_SLOTS].map(|count| Arc::new(Semaphore::new(count))),
+        }
     }
 
-    /// A slot for a new task: a spare one if no other is free.
-    pub(super) async fn next(&self) -> Slot {
-        let (permit, is_spare) = tokio::select! {
-            biased;
-            permit = acquire(&self.ordinary) => (permit, false),
-            permit = acquire(&self.spare) => (permit, true),
+    /// The slots to offer to the MDS: one for a restore and one for another task, if they are free.
+    pub(super) fn free(&self) -> Vec<Slot> {
+        let get = |kind: SlotKind| {
+            let permit = self.permits[kind as usize].clone().try_acquire_owned().ok()?;
+            Some(Slot { permit, kind })
         };
-        let for_tenant = self.for_tenants.clone().try_acquire_owned().ok();
-        Slot { _permit: permit, for_tenant, is_spare }
+        let other = get(SlotKind::Ordinary).or_else(|| get(SlotKind::Snapshot));
+        get(SlotKind::Restore).into_iter().chain(other).collect()
     }
 
-    /// A slot for a task that has given up its own.
-    pub(super) async fn again(&self, is_for_tenant: bool) -> Slot {
-        let for_tenant = if is_for_tenant { Some(acquire(&self.for_tenants).await) } else { None };
-        Slot { _permit: acquire(&self.ordinary).await, for_tenant, is_spare: false }
+    /// Waits for an ordinary slot.
+    pub(super) async fn ordinary(&self) -> Slot {
+        let kind = SlotKind::Ordinary;
+        let permit = self.permits[kind as usize].clone().acquire_owned().await;
+        Slot { permit: permit.expect("nothing closes the semaphore"), kind }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures_util::FutureExt;
 
-    #[tokio::test]
-    async fn tenants_leave_a_slot_and_snapshots_need_none() {
-        let slots = Slots::new(2);
-        let tenant = slots.next().await.fitted(true);
-        assert!(tenant.suits_tenant() && slots.again(true).now_or_never().is_none());
-        let other = slots.next().await;
-        assert!(!other.suits_tenant() && !other.is_spare);
-        assert!(slots.next().await.is_spare);
-        drop(tenant);
-        assert!(slots.next().await.suits_tenant());
+    #[test]
+    fn the_last_two_slots_are_reserved_and_restores_and_snapshots_have_their_own() {
+        let slots = Slots::new(3);
+        let _backups = [false, true, true].map(|is_reserved| {
+            let slot = slots.free().pop().unwrap();
+            assert_eq!((slot.kind, slot.is_reserved()), (SlotKind::Ordinary, is_reserved));
+            slot
+        });
+        let left = Vec::from_iter(slots.free().iter().map(|slot| slot.kind));
+        assert_eq!(left, [SlotKind::Restore, SlotKind::Snapshot]);
     }
 }

@@ -32,7 +32,7 @@ pub(super) struct TaskNote {
     /// Runs that were opened for the backup, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) runs: Vec<BackupKey>,
-    /// For a group: the backups of the first volumes. `runs` belongs to the next volume.
+    /// For a group: the backups so far, in order. `runs` belongs to one later volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) made: Vec<BackupId>,
     /// For a restore: the volume that it fills.

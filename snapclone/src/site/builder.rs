@@ -7,7 +7,6 @@
 
 use super::plan::{PlannedSnapshot, SitePlan, VolumeWork};
 use super::restore::{SiteProgress, SiteRestore};
-use crate::error::{RepoErrorKind, TransferError};
 use crate::index::{BackupId, Index};
 use crate::restore::{
     CallContext, NewVolume, Restore, RestoreDriver, RestoreError, RestoreTarget, RestoredParent,
@@ -26,12 +25,6 @@ type Result<T> = std::result::Result<T, RestoreError>;
 /// The name of a snapshot that exists only until its clones do.
 pub(super) fn scaffold_name(backup: BackupId) -> String {
     format!("parent-{backup}")
-}
-
-/// Whether a backup has turned out to be damaged.
-pub(super) fn is_damage(error: &RestoreError) -> bool {
-    let RestoreError::Transfer(TransferError::Repo(error)) = error else { return false };
-    error.kind == RepoErrorKind::Corrupt
 }
 
 /// Builds the volumes of one plan.
@@ -259,7 +252,7 @@ impl<'a> Builder<'a> {
         let driver = &Driver { backup: index.id, progress, done_bytes: AtomicU64::new(0) };
         let restore = Restore { cluster, repo: &survey.repo, index, target, mode, driver };
         let staged = restore.stage().await;
-        if staged.as_ref().is_err_and(is_damage) {
+        if staged.as_ref().is_err_and(RestoreError::is_damage) {
             survey.found_damaged(index.key());
         }
         let staged = staged.map_err(|error| match error {

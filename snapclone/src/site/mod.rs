@@ -6,6 +6,7 @@
 //! | `settings.rs`, `record.rs` | what indexes and site records say besides data |
 //! | `survey.rs`, `inventory.rs` | what the repository has; what a cluster has |
 //! | `choice.rs` | which volumes come back, and from which backups |
+//! | `deleted.rs` | which of them were restored before, and then deleted |
 //! | `plan.rs`, `space.rs`, `note.rs` | what is left to do, whether it fits, and warnings |
 //! | `restore.rs` | the order of the work; tenants, folders and policies |
 //! | `builder.rs` | one volume, with the snapshots that its clones need |
@@ -15,6 +16,7 @@
 
 mod builder;
 mod choice;
+mod deleted;
 mod inventory;
 mod note;
 mod plan;

@@ -15,6 +15,8 @@ pub enum SiteNote {
     AllGone { path: String },
     #[error("{path} does not come back: it has no backup in this repository")]
     NoBackup { path: String },
+    #[error("{path} was restored before and then deleted; to get it back, add: --again {path}")]
+    DeletedSince { path: String },
     #[error(
         "there is no site record: deleted volumes come back too, names are those of the last \
          backups, and there are no policies"
@@ -29,7 +31,7 @@ pub enum SiteNote {
     NewestGone { path: String, unix_ms: u64 },
     #[error(
         "{path} stays as it is, but was restored from a later backup than --as-of allows; to \
-         restore it again, delete it first"
+         restore it again, delete it and add --again"
     )]
     PresentFromLater { path: String },
     #[error("{path} is as of {}, because its backup {newest} is damaged", date(*.unix_ms))]

@@ -5,6 +5,7 @@
 //! from the highest id down finds all parents.
 
 use super::choice::{Choice, Chosen, folders_of};
+use super::deleted::DeletedVolumes;
 use super::inventory::Inventory;
 use super::note::{SiteNote, SiteObstacle};
 use super::settings::{SnapshotSettings, TenantSettings, VolumeSettings};
@@ -30,6 +31,15 @@ pub(super) struct Target {
     pub chunkservers: Vec<m::Chunkserver>,
     /// For the volumes whose own pool is missing.
     pub spare_pool: Option<String>,
+    pub deleted: DeletedVolumes,
+    /// See [`super::SiteRestore::again`].
+    pub again: Option<BTreeSet<String>>,
+}
+
+impl Target {
+    fn wants_again(&self, path: &str) -> bool {
+        self.again.as_ref().is_some_and(|paths| paths.is_empty() || paths.contains(path))
+    }
 }
 
 /// A plan, as the user sees it.
@@ -49,6 +59,8 @@ pub struct SiteOutline {
     pub missing: usize,
     /// Deleted volumes that have backups, and do not come back.
     pub deleted: usize,
+    /// Volumes that were restored before and then deleted, and do not come back. Each has a note.
+    pub deleted_since: usize,
     /// The site's tenants.
     pub tenants: usize,
     /// The site's policies.
@@ -169,13 +181,19 @@ fn former_id(volume: &m::Volume, cluster: u64, choice: &Choice) -> Option<u64> {
 }
 
 impl SitePlan {
-    pub(super) async fn make(survey: &Survey, target: &Target) -> Result<Self> {
-        let mut choice = Choice::make(survey).await?;
+    pub(super) async fn make(survey: &Survey, mut choice: Choice, target: &Target) -> Result<Self> {
         let present = present(survey, &target.has, &choice);
+        let mut deleted = target.deleted.among(&choice, &target.has);
+        deleted.retain(|id| {
+            !present.contains_key(id) && !target.wants_again(&choice.volumes[id].path)
+        });
+        let left_out = deleted.iter().filter_map(|id| choice.volumes.remove(id));
+        choice.notes.extend(left_out.map(|Chosen { path, .. }| SiteNote::DeletedSince { path }));
         let backup = |volume: &m::Volume| BackupId(volume.origin.as_ref().map_or(0, |o| o.backup));
         let restored = present.iter().map(|(id, volume)| (*id, backup(volume))).collect();
         choice.align(survey, &restored).await?;
-        let mut planner = Planner { survey, target, choice, present, plan: Self::default() };
+        let mut planner =
+            Planner { survey, target, choice, present, deleted, plan: Self::default() };
         planner.find_snapshots();
         planner.find_work().await?;
         planner.find_tenants();
@@ -219,6 +237,8 @@ struct Planner<'a> {
     target: &'a Target,
     choice: Choice,
     present: BTreeMap<u64, &'a m::Volume>,
+    /// The old ids of the volumes that were restored before, and stay deleted.
+    deleted: BTreeSet<u64>,
     plan: SitePlan,
 }
 
@@ -273,9 +293,9 @@ impl<'a> Planner<'a> {
         id: u64,
         mut needed: SnapshotBackups,
     ) -> Result<Option<VolumeWork>> {
-        let is_present = self.present.contains_key(&id);
-        let chosen = self.choice.volumes.get(&id).filter(|_| !is_present).cloned();
-        if !is_present {
+        let was_restored = self.present.contains_key(&id) || self.deleted.contains(&id);
+        let chosen = self.choice.volumes.get(&id).filter(|_| !was_restored).cloned();
+        if !was_restored {
             self.add_templates(id, chosen.as_ref(), &mut needed).await?;
         }
         let (path, settings, head) = match chosen {
@@ -295,7 +315,7 @@ impl<'a> Planner<'a> {
         let mut snapshots = vec![];
         for backup in needed.into_values().rev() {
             let visible =
-                self.visible(&backup).filter(|s| !is_present && names.insert(s.name.clone()));
+                self.visible(&backup).filter(|s| !was_restored && names.insert(s.name.clone()));
             snapshots.insert(0, PlannedSnapshot { backup, visible });
         }
         let mut work = VolumeWork { path, settings, parent: None, snapshots, head };
@@ -472,6 +492,7 @@ impl<'a> Planner<'a> {
         outline.record_unix_ms = Some(record.taken_unix_ms).filter(|ms| *ms != 0);
         outline.same_cluster = self.survey.cluster == self.target.has.cluster;
         outline.deleted = self.choice.deleted;
+        outline.deleted_since = self.deleted.len();
         outline.tenants = self.plan.tenants.len();
         outline.policies = record.policies.len();
         let notes = &mut outline.notes;

@@ -8,7 +8,9 @@
 //! If a backup turns out to be damaged, it plans again without that one. A volume that fails
 //! holds up only its group, its clones, the quota of its tenant and the policies that name it.
 
-use super::builder::{Builder, is_damage, scaffold_name};
+use super::builder::{Builder, scaffold_name};
+use super::choice::Choice;
+use super::deleted::DeletedVolumes;
 use super::inventory::Inventory;
 use super::note::{SiteNote, SiteObstacle};
 use super::plan::{SitePlan, Target, VolumeWork, tag_of, template_tag};
@@ -55,6 +57,9 @@ pub struct SiteRestore<'a> {
     pub mode: RestoreMode<'a>,
     /// The pool for volumes whose own pool does not exist.
     pub spare_pool: Option<&'a str>,
+    /// The volumes that come back even if they were restored before and then deleted, by the paths
+    /// that they get. An empty list means all.
+    pub again: Option<&'a [String]>,
     /// A lack of room is no obstacle.
     pub ignores_space: bool,
     /// Volumes at once, at least 1.
@@ -96,14 +101,19 @@ impl SiteRestore<'_> {
 
     /// Finds out what is left to do. Changes nothing.
     pub async fn plan(&self) -> Result<SitePlan> {
+        let choice = Box::pin(Choice::make(self.survey)).await?;
         let disks = self.mds().list_chunkservers().await.context("list the chunkservers")?;
         let target = Target {
             has: self.inventory().await?,
             pools: self.mds().list_pools().await.context("list the pools")?.pools,
             chunkservers: disks.chunkservers,
             spare_pool: self.spare_pool.map(str::to_owned),
+            deleted: DeletedVolumes::ask(self.mds(), &choice)
+                .await
+                .context("find deleted volumes")?,
+            again: self.again.map(|paths| paths.iter().cloned().collect()),
         };
-        let mut plan = Box::pin(SitePlan::make(self.survey, &target)).await?;
+        let mut plan = Box::pin(SitePlan::make(self.survey, choice, &target)).await?;
         if self.ignores_space {
             plan.outline.obstacles.retain(|why| !matches!(why, SiteObstacle::NoRoom { .. }));
         }
@@ -125,7 +135,7 @@ impl SiteRestore<'_> {
             report.restored += named.lock().len();
             plan.present.extend(named.into_inner());
 
-            if !report.failures.iter().any(|failure| is_damage(&failure.error)) {
+            if !report.failures.iter().any(|failure| failure.error.is_damage()) {
                 break;
             }
             plan = self.plan().await?;
@@ -365,9 +375,9 @@ impl<'a> Pass<'a> {
         if self.failed_in.lock().get(pool) >= Some(&FAILURES_MAX) {
             return None;
         }
-        let note = |error| {
+        let note = |error: RestoreError| {
             *self.failed_in.lock().entry(pool.clone()).or_default() +=
-                usize::from(!is_damage(&error));
+                usize::from(!error.is_damage());
             self.failures.lock().push(SiteFailure { path: work.path.clone(), error });
         };
         Box::pin(step).await.map_err(note).ok()

@@ -1,5 +1,6 @@
 //! Plans for repositories that have indexes and records, but no data.
 
+use super::choice::Choice;
 use super::plan::Target;
 use super::record::RecordedVolume;
 use super::*;
@@ -107,7 +108,7 @@ impl Scene {
 
     async fn plan(&self) -> SitePlan {
         let survey = Sites::list(&self.repo).await.unwrap().survey(CLUSTER).await.unwrap();
-        SitePlan::make(&survey, &self.target).await.unwrap()
+        SitePlan::make(&survey, Choice::make(&survey).await.unwrap(), &self.target).await.unwrap()
     }
 
     /// Each volume to restore as `PATH=BACKUP`.
@@ -223,6 +224,24 @@ async fn neither_a_namesake_nor_an_old_copy_counts_as_the_volume() {
     assert_eq!(s.volumes().await, "a/b=110");
     let obstacles = s.plan().await.outline.obstacles;
     assert_eq!(obstacles, [SiteObstacle::NameTaken { path: "a/b".into() }].into());
+}
+
+#[tokio::test]
+async fn a_deleted_copy_counts_only_if_it_had_the_name_or_the_disk_id() {
+    let clone = Index { parent: Some(BackupId(510)), ..backup(6, "clone", 20) };
+    let mut s = Scene::new(&[backup(5, "a", 10), clone]).await;
+    s.target_has("id:1", Some(backup(5, "a", 10).origin()));
+    s.target.deleted.trash.insert(1, "trial".into());
+    assert_eq!(s.volumes().await, "a=510 clone=620");
+    s.target.deleted.trash.insert(1, "a".into());
+    assert_eq!(s.volumes().await, "clone=620");
+    // The clone is no full copy.
+    assert_eq!(s.notes().await, [SiteNote::DeletedSince { path: "a".into() }]);
+
+    s.target.deleted.holders.insert(6, 6);
+    assert_eq!(s.volumes().await, "");
+    s.target.has.cluster = CLUSTER;
+    assert_eq!(s.volumes().await, "clone=620", "here the deleted one was the original");
 }
 
 #[tokio::test]

@@ -5,13 +5,13 @@
 
 use super::command::{CommandOutcome, SnapshotInfo, VolumeInfo};
 use super::row::{
-    EntryRow, GroupedRow, LayerRow, LayerSnapshotRow, PoolRow, SnapshotNameRow, SnapshotRow,
-    SnapshotState, VolumeOptionsRow, VolumeRow,
+    ChildRow, EntryRow, GroupedRow, LayerRow, LayerSnapshotRow, PoolRow, SnapshotNameRow,
+    SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow,
 };
 use super::{Step, Tx, namespace, options, origins};
 use ogee_common::id::{DirectoryId, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::owner::cluster_prefix;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// Caches layer depths during a listing, because clones of one image share their ancestors.
 type Depths = HashMap<LayerId, u32>;
@@ -143,10 +143,26 @@ pub fn snapshots(tx: &Tx<'_>, path: &str) -> Step<Vec<SnapshotInfo>> {
 
 /// Omits hidden snapshots, and unconfirmed groups, which may yet be dropped.
 pub fn visible(tx: &Tx<'_>, rows: &[(VolumeSnapshotId, SnapshotRow)]) -> Step<Vec<SnapshotInfo>> {
-    let shown = rows.iter().filter(|(_, row)| !row.hidden);
-    let mut list = shown.map(|(id, row)| snapshot(tx, *id, row)).collect::<Step<Vec<_>>>()?;
+    let mut list = vec![];
+    for (id, row) in rows.iter().filter(|(_, row)| !row.hidden) {
+        list.push(SnapshotInfo { clones: clone_count(tx, row)?, ..snapshot(tx, *id, row)? });
+    }
     list.retain(|s| !(s.confirming && s.group.is_some()));
     Ok(list)
+}
+
+/// The other volumes that read through a snapshot. The row counts layers, and a volume that was
+/// restored in place may have several. This reads a row per clone, so only listings use it.
+fn clone_count(tx: &Tx<'_>, row: &SnapshotRow) -> Step<u32> {
+    if row.clones <= 1 {
+        return Ok(row.clones);
+    }
+    let mut seen = HashSet::from([row.volume]);
+    let mut count = 0;
+    for ((.., child), ChildRow) in tx.under::<ChildRow>(&(row.layer, row.seq))? {
+        count += u32::from(seen.insert(tx.expect::<LayerRow>(&child)?.volume));
+    }
+    Ok(count)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,14 +2,16 @@
 
 use super::subjects::Subjects;
 use super::tests::service_on;
-use ogee_common::id::{PolicyId, VolumeId};
+use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
 use ogee_common::name::Labels;
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_mds_machine::access::AccessCommand;
-use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, policy};
+use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, open, policy};
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::policies::PolicyCommand;
 use ogee_mds_machine::rounds::NewRound;
+use ogee_mds_machine::service_tasks::ServiceTaskCommand;
 use ogee_mds_machine::tx::ROWS_DECODED;
 use ogee_proto::Work;
 use ogee_proto::mds::{self as m, PolicySpec, TaskEnd, TaskKind, VolumeFilter};
@@ -28,15 +30,17 @@ fn filtered(name: &str, change: impl FnOnce(&mut VolumeFilter)) -> PolicySpec {
 }
 
 impl Site {
-    /// `acme` is a tenant. Volumes with "vm" in their paths belong to one VM, and those with "gold"
-    /// have that label. All policies are due.
+    /// `acme`, `beta` and `core` are tenants. Volumes with "vm" in their paths belong to one VM,
+    /// and those with "gold" have that label. All policies are due.
     async fn new(
         paths: impl IntoIterator<Item: ToString>,
         policies: impl IntoIterator<Item = PolicySpec>,
     ) -> Self {
         let mut bench = Bench::with_pool(1);
-        let tenant = AccessCommand::SetTenant { name: "acme".into(), quota: [None; 3] };
-        bench.run(Command::Access(tenant)).unwrap();
+        for name in ["acme", "beta", "core"] {
+            let tenant = AccessCommand::SetTenant { name: name.into(), quota: [None; 3] };
+            bench.run(Command::Access(tenant)).unwrap();
+        }
         let paths = Vec::from_iter(paths.into_iter().map(|path| path.to_string()));
         for path in paths.clone() {
             bench.create(&path, GIB).unwrap();
@@ -54,6 +58,11 @@ impl Site {
             subjects.volumes.set_labels(None, labels).await.unwrap();
         }
         Self(subjects)
+    }
+
+    async fn ask(&self, work: Work) -> u64 {
+        let request = work.request("main".into(), vec![]);
+        self.0.service_tasks.create_service_task(request).await.unwrap().id
     }
 
     async fn take(&self) -> Option<m::ServiceTask> {
@@ -170,6 +179,8 @@ async fn status_tells_what_is_not_protected() {
 async fn a_task_costs_no_more_among_thousands_and_none_is_left_out() {
     let rows_for_a_task = async |site: &Site| {
         site.0.policies.begin_due_rounds().await.unwrap();
+        // The leader reads each new task once.
+        site.work(TaskEnd::Done).await.unwrap();
         ROWS_DECODED.set(0);
         site.work(TaskEnd::Done).await.unwrap();
         ROWS_DECODED.get()
@@ -211,12 +222,7 @@ async fn a_task_costs_no_more_among_thousands_and_none_is_left_out() {
 async fn long_hydrations_leave_workers_for_backups() {
     let site = Site::new(0..5, [policy("p")]).await;
     for layer in 1..=5 {
-        let work = Work::Hydrate(m::HydrateTask { layer, ..Default::default() });
-        site.0
-            .service_tasks
-            .create_service_task(work.request("main".into(), vec![]))
-            .await
-            .unwrap();
+        site.ask(Work::Hydrate(m::HydrateTask { layer, ..Default::default() })).await;
     }
     site.take().await.unwrap();
     site.0.policies.begin_due_rounds().await.unwrap();
@@ -226,15 +232,66 @@ async fn long_hydrations_leave_workers_for_backups() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_policies_of_tenants_leave_workers_for_the_others() {
-    let site = Site::new(["acme/a"], ["acme/p", "acme/q", "admin"].map(policy)).await;
+async fn a_tenant_leaves_a_slot_to_another_and_together_they_leave_one() {
+    let site = Site::new(["acme/a", "beta/a", "core/a", "a"], [policy("acme/p")]).await;
     site.0.policies.begin_due_rounds().await.unwrap();
-    let mut taken = vec![];
-    for without_tenants in [false, true, false] {
-        let wish = m::TakeServiceTaskRequest { without_tenants, ..Default::default() };
-        taken.push(site.take_as(wish).await.map(|task| task.id));
+    site.take().await.unwrap();
+    let nearly_full = m::TakeServiceTaskRequest { is_nearly_full: true, ..Default::default() };
+    for (path, starts) in [("id:1", false), ("beta/a", true), ("core/a", false), ("a", true)] {
+        let id = site.ask(backup_of(path)).await;
+        let taken = site.take_as(nearly_full.clone()).await;
+        assert_eq!(taken.map(|task| task.id), starts.then_some(id), "{path}");
     }
-    assert_eq!(taken, [Some(3), None, Some(1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenants_take_turns_however_many_tasks_one_has_queued() {
+    let policies = ["acme/p", "acme/q", "acme/r", "beta/p"].map(policy);
+    let site = Site::new(["acme/a", "beta/a", "a"], policies).await;
+    let expect = async |order: [&str; 4]| {
+        for path in order {
+            assert_eq!(site.work(TaskEnd::Failed).await.unwrap().sources(), [path]);
+        }
+    };
+    site.0.policies.begin_due_rounds().await.unwrap();
+    expect(["acme/a", "beta/a", "acme/a", "acme/a"]).await;
+    for path in [&["acme/a"; 300][..], &["beta/a"; 5], &["a"]].concat() {
+        site.ask(backup_of(path)).await;
+    }
+    expect(["acme/a", "beta/a", "a", "acme/a"]).await;
+    // While a long task of one runs, the free slot is the other's.
+    site.take().await.unwrap();
+    expect(["acme/a"; 4]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn tasks_that_were_taken_or_cancelled_under_another_leader_are_passed_over() {
+    let site = Site::new(["a"], []).await;
+    for _ in 1..=5 {
+        site.ask(backup_of("a")).await;
+    }
+    site.take().await.unwrap();
+    let take = ServiceTaskCommand::Take { task: ServiceTaskId(2), owner: 2, fence: 0 };
+    let cancel = |id| ServiceTaskCommand::Cancel { task: ServiceTaskId(id) };
+    for command in [take, cancel(3), cancel(4)] {
+        site.0.core.propose(Command::ServiceTask(command)).await.unwrap();
+    }
+    assert_eq!(site.take().await.unwrap().id, 5);
+    assert_eq!(site.take().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_is_hydrated_first_once_it_is_attached() {
+    let site = Site::new(1..=4, []).await;
+    for layer in 1..=4 {
+        site.ask(Work::Hydrate(m::HydrateTask { layer, ..Default::default() })).await;
+    }
+    assert_eq!(site.take().await.unwrap().id, 1);
+    site.0.core.propose(open(VolumeSelector::Path("4".into()), 7, None)).await.unwrap();
+    tokio::time::advance(std::time::Duration::from_secs(1)).await;
+    for expected in [Some(4), Some(2), Some(3), None] {
+        assert_eq!(site.take().await.map(|task| task.id), expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -160,7 +160,7 @@ impl Subjects {
         let members = subject!(Members: core, takeovers; memory: Default::default());
         let tickets = subject!(Tickets: core);
         let attaches = subject!(Attaches: core, clients, live, takeovers, volumes, tickets);
-        let service_tasks = subject!(ServiceTasks: core, leases; turn: Default::default());
+        let service_tasks = subject!(ServiceTasks: core, leases; queues: Default::default());
         let policies = subject!(Policies: core, leases);
         let protection = subject!(Protection: core; memory: Default::default());
         let health = subject!(ClusterHealth:

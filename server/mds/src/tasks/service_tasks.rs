@@ -5,6 +5,7 @@
 //! task has no owner, or its owner has been silent for `SERVICE_TASK_LEASE`.
 //! The state machine resolves concurrent takes.
 
+use super::queues::{Queues, Worker};
 use crate::call::caller::Caller;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
@@ -16,20 +17,18 @@ use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SERVICE_TASK_TEXT_BYTES_MAX}
 use ogee_mds_machine::command::{Command, CommandOutcome};
 use ogee_mds_machine::info::page;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{Lane, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskRow};
+use ogee_mds_machine::row::{OpenServiceTaskRow, ServiceTaskRow};
 use ogee_mds_machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, rounds};
 use ogee_proto::{Work, mds};
+use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::hash::Hash;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A worker that has lost so many races for tasks in one call asks again later.
 const RACES_MAX: usize = 256;
-/// The search for a free task reads a queue in steps of this many tasks.
-const QUEUE_STEP: usize = 16;
 /// Listings repeat what each task waits for.
 const WAIT_TEXT_BYTES_MAX: usize = 512;
 
@@ -71,21 +70,11 @@ fn choices<T: Eq + Hash>(what: &'static str, list: Vec<T>) -> Result<HashSet<T>>
     Ok(list.into_iter().collect())
 }
 
-/// The oldest free task of one lane and repository.
-struct FreeTask {
-    task: ServiceTaskId,
-    fence: u64,
-    lane: Lane,
-    /// Older tasks of that queue at which workers are.
-    running: usize,
-}
-
 /// The queue of service tasks.
 pub(crate) struct ServiceTasks {
     pub(crate) core: Arc<Core>,
     pub(crate) leases: Arc<Leases>,
-    /// The lane that goes first among those with equally many running tasks.
-    pub(crate) turn: AtomicUsize,
+    pub(crate) queues: Mutex<Queues>,
 }
 
 impl ServiceTasks {
@@ -191,53 +180,10 @@ impl ServiceTasks {
         self.shown(self.change(ServiceTaskCommand::Cancel { task }).await?)
     }
 
-    /// The next task for a worker. It comes from the queue with the fewest running tasks, so that
-    /// neither a long queue nor a repository that is down takes all workers.
-    fn choose(
-        &self,
-        tx: &Tx<'_>,
-        repositories: &HashSet<String>,
-        without_tenants: bool,
-        suits: &dyn Fn(ServiceTaskId, &ServiceTaskRow) -> bool,
-    ) -> Step<Option<FreeTask>> {
-        let mut found = vec![];
-        for lane in Lane::ALL {
-            let takes_backups = !(without_tenants && lane == Lane::TenantPolicy);
-            for repository in repositories.iter().filter(|name| takes_backups || name.is_empty()) {
-                found.extend(self.oldest_free(tx, lane, repository, suits)?);
-            }
-        }
-        let turn = self.turn.load(Ordering::Relaxed);
-        let place = |lane: Lane| (lane as usize + Lane::ALL.len() - turn) % Lane::ALL.len();
-        let best = found.into_iter().min_by_key(|free| (free.running, place(free.lane), free.task));
-        Ok(best.inspect(|best| self.turn.store(best.lane as usize + 1, Ordering::Relaxed)))
-    }
-
-    fn oldest_free(
-        &self,
-        tx: &Tx<'_>,
-        lane: Lane,
-        repository: &str,
-        suits: &dyn Fn(ServiceTaskId, &ServiceTaskRow) -> bool,
-    ) -> Step<Option<FreeTask>> {
-        let mut running = 0;
-        let mut after = None;
-        loop {
-            let step =
-                tx.scan::<QueuedTaskRow>(&lane.queue(repository), after.as_ref(), QUEUE_STEP)?;
-            if step.is_empty() {
-                return Ok(None);
-            }
-            for (key, QueuedTaskRow(task)) in step {
-                let row: ServiceTaskRow = tx.expect(&task)?;
-                if !self.leases.is_free(task, &row) {
-                    running += 1;
-                } else if suits(task, &row) {
-                    return Ok(Some(FreeTask { task, fence: row.fence, lane, running }));
-                }
-                after = Some(key);
-            }
-        }
+    /// Takes the lock first, so that the queues never see older rows than they have seen before.
+    fn read_queues<T>(&self, read: impl FnOnce(&mut Queues, &Tx<'_>) -> Step<T>) -> Result<T> {
+        let mut queues = self.queues.lock();
+        self.core.read(|tx| read(&mut queues, tx))
     }
 
     pub(crate) async fn take_service_task(
@@ -248,17 +194,21 @@ impl ServiceTasks {
         let kinds = choices("kinds", r.kinds)?;
         let mut repositories = choices("repositories", r.repositories)?;
         repositories.insert(String::new());
-        let running: HashSet<u64> = r.running.into_iter().collect();
+        let running = r.running.into_iter().collect();
+        let is_nearly_full = r.is_nearly_full;
+        let worker = Worker { owner, kinds, repositories, running, is_nearly_full };
         self.core.lead().await?;
-        self.leases.offered(&repositories);
-        let suits = |id: ServiceTaskId, row: &ServiceTaskRow| {
-            kinds.contains(&row.work.kind().into()) && !running.contains(&id.0)
-        };
+        // A slot for restores is of no use to the other tasks.
+        if worker.kinds != HashSet::from([mds::TaskKind::Restore.into()]) {
+            self.leases.offered(&worker.repositories);
+        }
         // Retry whenever another daemon wins the race for a task.
         for _ in 0..RACES_MAX {
-            let free =
-                self.core.read(|tx| self.choose(tx, &repositories, r.without_tenants, &suits))?;
-            let Some(FreeTask { task, fence, .. }) = free else { break };
+            while self.read_queues(|queues, tx| queues.read_new(tx, &worker))? {
+                tokio::task::yield_now().await;
+            }
+            let free = self.read_queues(|queues, tx| queues.choose(tx, &self.leases, &worker))?;
+            let Some((task, fence)) = free else { break };
             // Others must not take it for lapsed between the commit and the answer.
             self.leases.heard(task, fence + 1, TaskProgress::default());
             match self.change(ServiceTaskCommand::Take { task, owner, fence }).await {

@@ -71,6 +71,36 @@ fn a_group_that_lost_one_of_its_backups_is_not_done() {
     cluster.shut_down().expect("a clean shutdown");
 }
 
+#[test]
+#[ignore = "system test"]
+fn a_failing_disk_costs_the_others_neither_their_backups_nor_their_last_common_point() {
+    let cluster = cluster_with("failing-disk", 1 << 20);
+    cluster.logs().begin_faults().expect("a quiet start");
+    let ogee = |line: &str| cluster.answer(&Vec::from_iter(line.split(' ')));
+    in_repo(&cluster, &["backup", "init"]);
+    ogee("volume create data --size 1M");
+    ogee("volume create log --size 1M");
+    ogee("policy create p --all --together --repo main --at 02:00 --keep last=1 --paused");
+    let first = cluster.snapclone();
+    ogee("policy run p");
+    assert_eq!(cluster.ended("3")["kind"], "gc");
+    drop(first);
+
+    // No snapclone can read the first disk from now on.
+    cluster.configure("other.toml", "other", "");
+    ogee("restore vm vm --replace --lazy --no-hydrate --repo other --repo-config other.toml");
+    ogee("policy run p --detach");
+    cluster.crash_snapclone_at("group-noted");
+    let _second = cluster.snapclone();
+    let task = cluster.ended("4");
+    let why = task["result"].to_string();
+    assert!(task["state"] == "failed" && why.contains("no backup of vm: "), "{task}");
+    let mut volumes = Vec::from_iter(cluster.backups().iter().map(|it| it["volume"].clone()));
+    volumes.sort_by_key(Value::to_string);
+    assert_eq!(volumes, ["data", "data", "log", "log", "vm"]);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
 /// A thinly provisioned block device, linked as `device`. Only its first 8 MiB are allocated.
 struct ThinDisk<'a>(&'a Cluster);
 

@@ -89,7 +89,7 @@ fn neither_a_waiting_hydrator_nor_slow_backups_hold_up_other_tasks() {
     let ogee = |line: &str| ogee(&cluster, line);
     ogee(&format!("backup init {REPO}"));
     ogee("tenant set acme");
-    for (seed, name) in [(1, "old"), (2, "acme/a"), (3, "acme/b")] {
+    for (seed, name) in [(1, "old"), (2, "acme/a"), (3, "acme/b"), (4, "db")] {
         std::fs::write(cluster.path("disk.raw"), noise(1 << 20, seed)).expect("written");
         ogee(&format!("image import disk.raw {name} --format raw"));
     }
@@ -101,19 +101,24 @@ fn neither_a_waiting_hydrator_nor_slow_backups_hold_up_other_tasks() {
     let snapclone = cluster.snapclone_with("two.toml", "");
     cluster.wait_task("the outage", "1", |task| task["waits_for"].to_string().contains("no such"));
 
-    // The tenant gets one slot for task 2, and leaves the other to task 4.
-    let slow = "--tenant acme --at 02:00 --paused --repo main --keep last=1 --bandwidth 1K";
-    for (policy, task) in [("acme/own", "2"), ("all", "4")] {
-        ogee(&format!("policy create {policy} {slow}"));
+    // The tenant gets one slot for task 2, and leaves the other to task 4. They share no block, or
+    // the second would have nothing to send.
+    let slow = "--at 02:00 --paused --repo main --keep last=1 --bandwidth 1K";
+    for (policy, what, task) in [("acme/own", "--tenant acme", "2"), ("db", "--volume db", "4")] {
+        ogee(&format!("policy create {policy} {what} {slow}"));
         ogee(&format!("policy run {policy} --detach"));
         cluster.wait_task("a slot", task, |task| task["state"] == "running");
     }
-    ogee("policy set all --keep-snapshots last=1");
-    ogee("policy run all --detach");
-    wait::until("a snapshot", || snapshots(&cluster, "acme/b").concat().contains("policy-2-"));
+    ogee("policy set db --keep-snapshots last=1");
+    ogee("policy run db --detach");
+    wait::until("a snapshot", || snapshots(&cluster, "db").concat().contains("policy-2-"));
 
     std::fs::rename(cluster.path("hidden"), index).expect("moved");
-    for policy in ["acme/own", "all"] {
+    assert_eq!(cluster.ended(&cluster.queue(&["restore", "old", "urgent"]))["state"], "done");
+    for task in ["2", "4"] {
+        assert_eq!(cluster.task(task)["state"], "running");
+    }
+    for policy in ["acme/own", "db"] {
         ogee(&format!("policy set {policy} --bandwidth 0"));
     }
     for task in ["1", "2", "4"] {

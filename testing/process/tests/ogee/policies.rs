@@ -9,6 +9,10 @@ fn ogee(cluster: &Cluster, line: &str) -> Value {
     cluster.answer(&Vec::from_iter(line.split(' ')))
 }
 
+fn last_good(cluster: &Cluster, volume: &str) -> Value {
+    cluster.answer(&["policy", "volumes", volume])[0]["last_backup"]["backup"].clone()
+}
+
 fn column(list: &Value, field: &str) -> Value {
     list.as_array().expect("a list").iter().map(|item| item[field].clone()).collect()
 }
@@ -60,12 +64,11 @@ fn two_policies_keep_their_own(cluster: &Cluster) {
     assert_eq!(column(&ogee(cluster, "snapshot ls"), "volume"), json!(["vms/db"]));
     assert!(ogee(cluster, "events").to_string().contains("backup-removed"));
 
-    let last_good = || ogee(cluster, "policy volumes vms/data")[0]["last_backup"]["backup"].clone();
-    let last = last_good();
+    let last = last_good(cluster, "vms/data");
     assert_eq!(last, kept(&fleet, "backup")[0]);
     let removal = cluster.queue(&["backup", "rm", last.as_str().expect("an id")]);
     cluster.answer(&["task", "watch", &removal]);
-    assert_eq!(last_good(), Value::Null);
+    assert_eq!(last_good(cluster, "vms/data"), Value::Null);
 }
 
 fn mistakes_change_nothing(cluster: &Cluster) {
@@ -98,4 +101,44 @@ fn the_clock_begins_rounds(cluster: &Cluster) {
     wait::until("all tasks to end", || ogee(cluster, "task ls --open") == json!([]));
     ogee(cluster, "policy rm fleet");
     assert_eq!(cluster.backups().len(), 6);
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_damaged_backup_is_not_the_last_good_one() {
+    let cluster = support::start("last-good", 1);
+    let repo = format!("--repo {}", cluster.repo_url());
+    ogee(&cluster, &format!("backup init {repo}"));
+    ogee(&cluster, "volume create vm --size 1M");
+    let back_up = || {
+        ogee(&cluster, &format!("backup create vm --full {repo}"));
+        last_good(&cluster, "vm").as_str().expect("an id").to_owned()
+    };
+    let good = back_up();
+    ogee(&cluster, "bench vm --rw write --runtime 1");
+    let snapclone = cluster.snapclone();
+    let by_hand = |line: &str| cluster.fails(&Vec::from_iter(line.split(' ')), 1);
+    let watch = |task: String| cluster.ended(&task).to_string();
+    let hydrate = || {
+        let restore = cluster.queue(&["restore", "vm", "lazy", "--lazy"]);
+        let done = cluster.ended(&restore);
+        watch(done["result"]["hydrate_task"].to_string())
+    };
+    let finders: [&dyn Fn() -> String; 4] = [
+        &|| by_hand(&format!("restore vm copy {repo}")),
+        &|| by_hand(&format!("backup drill vm {repo}")),
+        &|| watch(cluster.queue(&["restore", "vm", "copy"])),
+        &hydrate,
+    ];
+    for find in finders {
+        std::fs::remove_dir_all(cluster.path("repo/blocks").join(back_up())).expect("removed");
+        let error = find();
+        assert_eq!(last_good(&cluster, "vm"), good, "after: {error}");
+    }
+    let unreadable = back_up();
+    std::fs::write(cluster.path("repo/index").join(&unreadable), "rot").expect("written");
+    ogee(&cluster, &format!("backup rm {unreadable} {repo}"));
+    assert_eq!(last_good(&cluster, "vm"), good);
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
 }

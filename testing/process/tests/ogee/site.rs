@@ -198,6 +198,38 @@ fn a_lazy_site_is_usable_at_once_and_then_needs_no_repository() {
 
 #[test]
 #[ignore = "system test"]
+fn a_repeated_restore_brings_deleted_volumes_back_only_on_request() {
+    let old = Site::start("site-again");
+    old.ogee(&format!("backup init {REPO}"));
+    let all = ["kept", "purged", "trashed"];
+    for volume in all {
+        old.ogee(&format!("volume create {volume} --size 1M"));
+    }
+    old.ogee("policy create one --volume purged --cron @yearly --keep-snapshots last=1");
+    old.ogee(&format!("backup create kept purged trashed {REPO}"));
+    old.ogee(&format!("backup site {REPO}"));
+    old.ogee("volume rm kept");
+    assert_eq!(old.ogee(&format!("restore --all {REPO}"))["restored"], 1, "an original");
+
+    let new = old.burn_down("site-again-new");
+    let restore = |options: &str| new.ogee(&format!("restore --all {options} {REPO}"));
+    restore("");
+    for line in ["adopt purged", "rm purged --now", "rm trashed"] {
+        new.ogee(&format!("volume {line}"));
+    }
+    let note = |path| json!({"kind": "deleted-since", "path": path});
+    assert_eq!(restore("")["notes"], json!([note("purged"), note("trashed")]));
+    assert_eq!(new.cluster.volumes(), ["kept"]);
+    restore("--again purged");
+    assert_eq!(new.cluster.volumes(), ["kept", "purged"]);
+    restore("--again");
+    assert_eq!(new.cluster.volumes(), all);
+    assert_eq!(restore("")["notes"], json!([]));
+    new.cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
 fn damage_that_the_restore_finds_takes_the_whole_group_back() {
     let old = Site::start("site-damage");
     old.ogee(&format!("backup init {REPO}"));

@@ -11,7 +11,7 @@ use crate::row::{
 };
 use crate::tenants::TenantRow;
 use crate::trash::TrashCommand;
-use crate::{attach, taking};
+use crate::{attach, info, taking};
 use ogee_common::id::{ChunkserverId, VolumeSnapshotId};
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_proto::MdsErrorKind as Kind;
@@ -161,6 +161,21 @@ fn a_clone_stays_a_clone_however_often_it_is_restored() {
     b.run(Command::DeleteVolume { path: "vm".into(), takes: false }).unwrap();
     let left = b.read(|tx| Ok(tx.all::<SnapshotRow>()?));
     assert_eq!(left.iter().map(|(_, row)| row.clones).collect::<Vec<_>>(), [0]);
+}
+
+#[test]
+fn a_clone_counts_once_however_many_layers_it_has_on_the_template() {
+    let mut b = Bench::with_pool(1);
+    b.create("template", GIB).unwrap();
+    let template = b.snapshot("template", Some("v1"), Consistency::Detached).unwrap();
+    b.clone_of(&template, "vm").unwrap();
+    b.clone_of(&template, "other").unwrap();
+    for path in ["vm", "vm", "template"] {
+        stage(&mut b, path, Some(template.id), GIB).unwrap();
+        replace(&mut b, path, &format!("{path}.new")).unwrap();
+    }
+    assert_eq!(b.read(|tx| Ok(tx.expect::<SnapshotRow>(&template.id)?.clones)), 4);
+    assert_eq!(b.read(|tx| info::snapshots(tx, "template"))[0].clones, 2);
 }
 
 #[test]
