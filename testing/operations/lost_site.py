@@ -197,6 +197,10 @@ def volumes():
     return {volume["path"]: volume for volume in ogee("volume ls -r") if not volume["folder"]}
 
 
+def backups():
+    return json.loads(run(command("--json backup ls --repo main"), timeout=STEP_SECONDS))
+
+
 def settings():
     of_volumes = {path: [volume[key] for key in SETTINGS] for path, volume in volumes().items()}
     return of_volumes | {tenant["name"]: tenant["quota"] for tenant in ogee("tenant ls")}
@@ -299,7 +303,7 @@ def story():
                 upkeep(bucket, "lock --for 2d")
     fleet.back_up_half_a_vm()
     as_of = datetime.now(timezone.utc).isoformat()
-    old_settings, old_bytes = settings(), used_bytes()
+    old_settings, old_bytes, old_backups = settings(), used_bytes(), backups()
     old_ids = {path: volume["disk_id"] for path, volume in volumes().items()}
 
     attack(thief)
@@ -321,6 +325,8 @@ def story():
     assert {path: volume["disk_id"] for path, volume in volumes().items()} == old_ids
 
     upkeep(bucket, f"rewind {as_of}")
+    assert backups() == old_backups
+    say(f"the same {len(old_backups)} backups are listed as before the attack")
     with start_snapclone():
         back_up(bucket, 1)
     text(f"backup verify {BOOT_DISK} --repo main")
