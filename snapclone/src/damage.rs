@@ -18,14 +18,16 @@ use std::collections::BTreeSet;
 impl Repository {
     /// Marks a backup as damaged. A failure is only logged: readers may have read-only keys.
     pub async fn mark_damaged(&self, key: &BackupKey) {
-        let marked = async {
-            self.backend.create(&key.damage_mark(), Vec::new()).await?;
-            self.backend.settle().await
-        };
-        if let Err(error) = marked.await {
+        if let Err(error) = self.try_mark_damaged(key).await {
             let backup = key.id;
             tracing::warn!(target: "controlpath", %backup, %error, "cannot mark it as damaged");
         }
+    }
+
+    /// Durably marks a backup as damaged.
+    pub(crate) async fn try_mark_damaged(&self, key: &BackupKey) -> Result<()> {
+        self.backend.create(&key.damage_mark(), Vec::new()).await?;
+        self.backend.settle().await
     }
 
     /// Takes the mark from a backup that has proved whole. A failure to delete is only logged.

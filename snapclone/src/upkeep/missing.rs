@@ -37,7 +37,7 @@ impl Upkeep<'_> {
             if backup.leaves.iter().any(|leaf| incomplete.contains(&Some(*leaf)))
                 && self.repo.backend.exists(&index_key(key.id)).await?
             {
-                self.repo.mark_damaged(key).await;
+                self.repo.try_mark_damaged(key).await?;
                 marked.push(key.id);
             }
         }

@@ -413,6 +413,14 @@ async fn a_collection_marks_the_backups_that_have_lost_a_block() {
     let blocks = files(&folder.path().join("blocks").join(owner.to_string()));
     let (block, _) = blocks.iter().max_by_key(|(_, object)| object.len()).expect("a block");
     std::fs::remove_file(block).expect("lost");
+    // Without its mark, the next backup would inherit the loss. A file takes the folder's name.
+    std::fs::create_dir(folder.path().join("damaged")).expect("made");
+    let disk_id = repo.backup(heir).await.expect("found").disk;
+    let marks = folder.path().join(format!("damaged/{disk_id}"));
+    std::fs::write(&marks, "").expect("written");
+    let error = collect(&repo, Duration::ZERO).await.expect_err("nothing is marked");
+    assert!(error.to_string().contains("write damaged/"), "{error}");
+    std::fs::remove_file(marks).expect("removed");
     assert_eq!(damaged().await, BTreeSet::from([owner, heir]));
     let next = back_up(&repo, &disk.snapshot(), |_| ()).await.index;
     assert!(restored(&repo, &next).await.expect("restored") == disk.bytes);

@@ -117,6 +117,12 @@ fn a_damaged_backup_is_not_the_last_good_one() {
     let good = back_up();
     ogee(&cluster, "bench vm --rw write --runtime 1");
     let snapclone = cluster.snapclone();
+    let blocks = std::fs::read_dir(cluster.path("repo/blocks").join(back_up())).expect("listed");
+    // The leaf is smaller.
+    let data = blocks.flatten().max_by_key(|file| file.metadata().expect("found").len());
+    std::fs::remove_file(data.expect("a block").path()).expect("removed");
+    assert_eq!(cluster.ended(&cluster.queue(&["backup", "gc"]))["state"], "done");
+    assert_eq!(last_good(&cluster, "vm"), good, "after a collection");
     let by_hand = |line: &str| cluster.fails(&Vec::from_iter(line.split(' ')), 1);
     let watch = |task: String| cluster.ended(&task).to_string();
     let hydrate = || {
