@@ -31,7 +31,7 @@ pub enum SiteNote {
     NewestGone { path: String, unix_ms: u64 },
     #[error(
         "{path} stays as it is, but was restored from a later backup than --as-of allows; to \
-         restore it again, delete it and add --again"
+         restore it again, delete it and add: --again {path}"
     )]
     PresentFromLater { path: String },
     #[error("{path} is as of {}, because its backup {newest} is damaged", date(*.unix_ms))]
