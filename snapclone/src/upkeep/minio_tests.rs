@@ -150,6 +150,20 @@ async fn a_block_behind_a_delete_marker_is_missed_and_stored_again() {
     assert_eq!(verify(&at.repo, &new, 1, |_| ()).await.unwrap().damaged, 0);
 }
 
+#[tokio::test]
+#[ignore = "needs MinIO"]
+async fn a_rewind_does_not_count_rubbish_over_a_removed_backup() {
+    let at = Setting::new().await;
+    let (pruned, kept) = (at.round(1).await.id, at.round(2).await);
+    at.repo.remove(pruned).await.unwrap();
+    let time = instant().await;
+    let later = at.round(3).await.id;
+    at.repo.backend.replace(&index_key(pruned), b"pay us".to_vec()).await.unwrap();
+    assert_eq!(at.upkeep(DAY).rewind(time, false).await.unwrap().removed, [later]);
+    assert_eq!(at.repo.index(pruned).await.unwrap(), None);
+    assert_has(&at.writer.backend, &[kept]).await;
+}
+
 /// Overwrites or marks every object, and adds backups and other forgeries.
 async fn attack(at: &Setting, victim: &Index) {
     let Repository { backend, codec, .. } = &at.repo;

@@ -149,10 +149,15 @@ impl Rewind<'_> {
             }
         }
         // It is removed already, or a tombstone has won the key.
-        if matches!(repo.index(id).await, Ok(None)) {
+        let shown = repo.index(id).await;
+        if matches!(shown, Ok(None)) {
             return Ok(());
         }
-        self.report.lock().removed.push(id);
+        // Rubbish over a backup that had been removed by then is no later backup.
+        let is_rubbish = shown.is_err_and(|e| e.kind == RepoErrorKind::Corrupt);
+        if !is_rubbish || history.0.iter().all(|version| version.stored_unix_ms > self.unix_ms) {
+            self.report.lock().removed.push(id);
+        }
         if self.is_dry_run { Ok(()) } else { repo.remove(id).await.map(drop) }
     }
 }
