@@ -278,6 +278,10 @@ bench-healing: $(if $(OGEE_BINARY),,deps programs) ## the bytes that a catch-up 
 	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
 		python3 -B testing/operations/healing_cost.py $(MIB)
 
+bench-encryption: $(if $(OGEE_BINARY),,build) ## 4 KiB IO with and without encryption (idle machine)
+	OGEE_BIN="$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" \
+		python3 -B testing/operations/encryption_cost.py $(BENCH_ARGS)
+
 bench-backups: deps ## requests and bytes of a backup and a listing, with 10 and 10,000 backups present
 	OGEE_BACKUPS=10000 $(CARGO) test $(ALL) --test it costs:: -- --nocapture
 

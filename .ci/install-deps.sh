@@ -16,7 +16,7 @@ die() { echo "install-deps: $*" >&2; exit 1; }
 # Each entry is PACKAGE:COMMAND. The command shows, on any system, that the package is installed.
 # Libraries have none.
 # bindgen (for RocksDB) needs libclang.
-build=(gcc:gcc g++:g++ clang:clang libclang-dev: pkg-config:pkg-config
+build=(gcc:gcc g++:g++ clang:clang libclang-dev: libssl-dev: pkg-config:pkg-config
     binutils:ar util-linux:flock python3:python3)
 demo=(qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img fdisk:sfdisk
     dosfstools:mkfs.vfat mtools:mcopy syslinux:syslinux syslinux-common: e2fsprogs:mke2fs

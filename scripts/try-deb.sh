@@ -177,7 +177,7 @@ try_hosts() {
 	follow "Three hosts"
 	within 60 2 "ogee mds ls | grep '1 more may fail'"
 	same 3
-	type_in 1 "$(grep -A 1 '^systemctl disable' $guide)"
+	type_in 1 "$(grep '^ogee setup --remove-disk' $guide)"
 	say "the first host loses its power"
 	kill -9 "${leader[1]}"
 	same 2

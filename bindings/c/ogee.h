@@ -67,6 +67,8 @@ typedef struct {
   const char *pool;
   // Its labels.
   const char *const *labels;
+  // Encrypts it with the key of this name. Not for clones.
+  const char *key;
 } ogee_options;
 
 // A volume or a snapshot. Later versions may add fields at the end.
@@ -113,6 +115,7 @@ const char *ogee_last_error(void);
 // Connects to `host:port[,host:port]`. With NULL, finds the cluster as the ogee command does.
 // With an `io_timeout_ms` of 0, IO waits for as long as it takes.
 // To open volumes during their lazy restores, name snapclone's configuration in OGEE_REPO_CONFIG.
+// OGEE_KEY_DIR and OGEE_KEY_COMMAND give the keys of encrypted volumes. A missing one is -ENOKEY.
 int ogee_connect(const char *mds, uint32_t io_timeout_ms, ogee_client **client);
 
 // Frees a client, or NULL. Its open volumes go on.

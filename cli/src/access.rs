@@ -41,6 +41,21 @@ pub(crate) enum AccessCommand {
         ogee access invite host hv2 --all-volumes\n  \
         ogee access invite operator ann --tenant acme")]
     Invite(InviteArgs),
+    /// List the invitations that can still be used
+    #[command(after_help = "Example:\n  ogee access invitations")]
+    Invitations,
+    /// Make an invitation void
+    #[command(
+        after_help = "Examples:\n  ogee access cancel 5d0c6f1e9a2b7c34\n  ogee access cancel --all"
+    )]
+    Cancel {
+        /// From: ogee access invitations
+        #[arg(required_unless_present = "all")]
+        id: Option<String>,
+        /// All of them, and the tokens that ogee setup has printed
+        #[arg(long, conflicts_with = "id")]
+        all: bool,
+    },
     /// Get a certificate for a token
     #[command(
         after_help = "Examples:\n  ogee access join ogee1.AQ4xMC4w\n  ogee access join - --out \
@@ -68,9 +83,13 @@ pub(crate) enum AccessCommand {
         /// The name, without its role
         #[arg(value_parser = names::plain)]
         name: String,
-        /// Also a name that is not listed, such as that of a REST token or an unused invitation
+        /// Also a name that is not listed, such as that of a REST token
         #[arg(long)]
         unlisted: bool,
+        /// Also all who joined by its invitations, and by theirs. Run it without this first: that
+        /// lists them
+        #[arg(long)]
+        with_invited: bool,
     },
     /// Renew this host's certificates if they are due; daemons and ogee-renew.timer do so anyway
     #[command(after_help = "Example:\n  ogee access renew\n\n\
@@ -142,6 +161,7 @@ struct MemberView {
     /// `running`, `idle`, `expired` or `revoked`.
     state: &'static str,
     days_left: Option<u64>,
+    invited_by: Vec<String>,
 }
 
 /// Reads a token. Errors do not repeat it, because it is a secret.
@@ -188,6 +208,13 @@ pub(crate) async fn run(context: &Context, command: AccessCommand) -> Result<()>
         AccessCommand::Join { token, out, root } => {
             join(context, &invitation(&token)?, out, &root).await
         }
+        AccessCommand::Invitations => list_invitations(context).await,
+        AccessCommand::Cancel { id, all } => {
+            let request = m::CancelInvitationsRequest { id: id.clone().unwrap_or_default(), all };
+            context.mds()?.cancel_invitations(request).await.context("cancel")?;
+            let which = id.as_deref().unwrap_or("all");
+            context.out.result(&json!({"cancelled": which}), |_| format!("cancelled {which}"))
+        }
         AccessCommand::Ls => list(context).await,
         AccessCommand::Group(GroupCommand::Add(to)) => {
             change_group(context, &to.group, to.hosts, vec![]).await
@@ -196,15 +223,59 @@ pub(crate) async fn run(context: &Context, command: AccessCommand) -> Result<()>
             change_group(context, &from.group, vec![], from.hosts).await
         }
         AccessCommand::Group(GroupCommand::Ls) => list_groups(context).await,
-        AccessCommand::Revoke { name, unlisted } => {
-            let request = m::RevokeRequest { name: name.clone(), even_if_unknown: unlisted };
-            let done = context.mds()?.revoke(request).await.context(format!("revoke {name}"))?;
-            warn_unconfirmed(context.out, &done.unconfirmed);
-            let view = json!({"revoked": name, "unconfirmed": done.unconfirmed});
-            context.out.result(&view, |_| format!("{name} is locked out"))
+        AccessCommand::Revoke { name, unlisted, with_invited } => {
+            revoke(context, m::RevokeRequest { name, even_if_unknown: unlisted, with_invited })
+                .await
         }
         AccessCommand::Renew => renew_all(context).await,
     }
+}
+
+async fn list_invitations(context: &Context) -> Result<()> {
+    let now_ms = ogee_common::clock::unix_ms();
+    context.out.result(&context.client()?.invitations().await?, |all| {
+        table(all)
+            .column("ID", |it| it.id.clone())
+            .column("FOR", |it| it.principal.clone())
+            .column("INVITED BY", |it| it.invited_by.clone())
+            .column("MINUTES LEFT", |it| it.expires_unix_ms.saturating_sub(now_ms) / 60_000)
+            .counted("invitation")
+    })
+}
+
+async fn revoke(context: &Context, request: m::RevokeRequest) -> Result<()> {
+    let m::RevokeRequest { name, with_invited, .. } = request.clone();
+    let done = context.mds()?.revoke(request).await.context(format!("revoke {name}"))?;
+    warn_unconfirmed(context.out, &done.unconfirmed);
+    let is_storage =
+        |who: &&String| who.parse().is_ok_and(|who: Principal| who.role == Role::Storage);
+    let (storage, others): (Vec<_>, Vec<_>) = done.invited_remaining.iter().partition(is_storage);
+    let replace = "replace the authority: see security.md in the guide";
+    if !others.is_empty() {
+        let next = match with_invited {
+            false => format!("if you trust none of them: ogee access revoke {name} --with-invited"),
+            true => {
+                format!("they have your name or a storage host's; if that is a fraud, {replace}")
+            }
+        };
+        let others = joined(others, ", ");
+        context.out.warn(&format!("these joined through {name}, and stay in: {others}; {next}"));
+    }
+    if !storage.is_empty() {
+        context
+            .out
+            .warn(&format!("a storage host joined through {name}; if it is not yours, {replace}"));
+    }
+    let view = json!({
+        "revoked": name,
+        "unconfirmed": done.unconfirmed,
+        "invited_revoked": done.invited_revoked,
+        "invited_remaining": done.invited_remaining,
+    });
+    context.out.result(&view, |_| match &done.invited_revoked[..] {
+        [] => format!("{name} is locked out"),
+        more => format!("{name} is locked out, and so are: {}", more.join(", ")),
+    })
 }
 
 async fn change_group(
@@ -246,15 +317,14 @@ async fn invite(context: &Context, args: InviteArgs) -> Result<()> {
     let name = name.ok_or_else(|| fail::usage("give it a name: ogee access invite ROLE NAME"))?;
     let principal = Principal::new(args.role, &name, scope).or_usage("invite")?.to_string();
     let action = format!("invite {principal}");
-    let token = context
+    let m::InviteReply { token, id } = context
         .mds()?
         .invite(m::InviteRequest { principal, groups: args.group })
         .await
-        .context(action)?
-        .token;
+        .context(action)?;
     let text =
         format!("type this there, once and within an hour:\n{}", how_to_join(args.role, &token));
-    context.out.result(&json!({"token": token}), |_| text)
+    context.out.result(&json!({"token": token, "id": id}), |_| text)
 }
 
 async fn join(
@@ -309,10 +379,17 @@ async fn list(context: &Context) -> Result<()> {
             volumes: Some(volumes),
             state,
             days_left: Some(left / DAY_SECONDS),
+            invited_by: member.invited_by.clone(),
         })
     });
-    let revoked =
-        |name| MemberView { name, role: None, volumes: None, state: "revoked", days_left: None };
+    let revoked = |name| MemberView {
+        name,
+        role: None,
+        volumes: None,
+        state: "revoked",
+        days_left: None,
+        invited_by: vec![],
+    };
     let all: Vec<_> = members.chain(list.revoked.into_iter().map(revoked)).collect();
     context.out.result(&all, |all| {
         table(all)
@@ -321,6 +398,9 @@ async fn list(context: &Context) -> Result<()> {
             .column("VOLUMES", |it| or_dash(it.volumes.as_ref()))
             .column("STATE", |it| it.state)
             .column("DAYS LEFT", |it| or_dash(it.days_left))
+            .column("INVITED BY", |it| {
+                or_dash((!it.invited_by.is_empty()).then(|| it.invited_by.join(", ")))
+            })
             .counted("member")
     })
 }
@@ -350,7 +430,8 @@ async fn renew_all(context: &Context) -> Result<()> {
     let own =
         own.ok_or_else(|| fail::usage("no certificate is in use; name one: --tls-dir DIR"))?;
     let of_host = Role::ALL.map(folder_of);
-    let folders = if of_host.contains(&own) { of_host.to_vec() } else { vec![own] };
+    let is_of_host = of_host.contains(&own);
+    let folders = if is_of_host { of_host.to_vec() } else { vec![own] };
     let mut results = vec![];
     for dir in folders.into_iter().filter(|dir| dir.join(KEY_FILE).exists()) {
         let mut context = context.clone();
@@ -360,6 +441,9 @@ async fn renew_all(context: &Context) -> Result<()> {
         results.push(left.map(|left| (dir, left.unwrap_or(0) / DAY_SECONDS)));
     }
     let days: std::collections::BTreeMap<_, _> = results.into_iter().collect::<Result<_>>()?;
+    if is_of_host && let Err(error) = ogee_setup::refresh_client().await {
+        context.out.warn(&error.chain());
+    }
     let lines = joined(days.iter().map(|(dir, days)| format!("{dir}: {days} days left")), "\n");
     context.out.result(&json!({"days_left": days}), |_| lines)
 }

@@ -1,5 +1,7 @@
 //! The top-level command line. Each command group defines its arguments in its own file.
 
+mod help;
+
 use crate::connect::GlobalArgs;
 use crate::daemon::chunkserver::ChunkserverArgs;
 use crate::{
@@ -13,15 +15,16 @@ use ogee_bench::BenchArgs;
 use ogee_cli_support::fail;
 use std::ffi::OsString;
 
-const VERSION: &str = if ogee_common::TEST_HOOKS {
+pub(crate) const VERSION: &str = if ogee_common::TEST_HOOKS {
     concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMIT"), ", test-hooks)")
 } else {
     concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMIT"), ")")
 };
 
 const AFTER_HELP: &str = "\
-Names: a volume is name or folder/name; a snapshot is volume@snapshot. Sizes: 4096, 512MiB, 64G (powers of two).
+Names: a volume is name or folder/name; a snapshot is volume@snapshot.
 Ids work in place of names: id:12, id:12@id:7.
+Sizes are powers of two: 10G, 10Gi, 10GiB and 10GB are the same. Rates are bytes per second: 50M.
 Durations: 90s, 1h30m, 1w; a timeout without a unit is in seconds.
 
 Exit codes:
@@ -35,7 +38,7 @@ Exit codes:
   7  --upgrade was refused: the running daemon keeps serving
   8  status --exit-code: no guest is known to wait, but some are at risk
   9  status --exit-code: IO of some guests is stalled
-  10  denied: the certificate is refused, or its role or tenant does not allow this
+  10  denied: by the certificate, its role or its tenant; or a volume's key is missing
 
 Errors are one line on standard error: `ogee: what: why`; with --json one object
 {\"error\":{\"kind\":..,\"exit_code\":..,\"message\":..}}. OGEE_LOG=debug shows what goes on.
@@ -75,9 +78,15 @@ pub(crate) enum Command {
     /// When each problem began and ended, and what the cluster deleted by itself
     #[command(after_help = "Examples:\n  ogee events\n  ogee events --after 120 --json")]
     Events(crate::events::EventsArgs),
-    /// Why is this disk slow? Watch a volume's IO for a moment, and say where the time goes
+    /// Why is this disk slow? Watch a volume's IO, and say where the time goes
     #[command(after_help = "Example:\n  ogee why vm1")]
     Why(why::WhyArgs),
+    /// The busiest and largest volumes, tenants, hosts and disks, live
+    #[command(after_help = crate::top::HELP)]
+    Top(crate::top::TopArgs),
+    /// Pack status, events, versions and this host's logs into a file, without secrets
+    #[command(after_help = crate::bundle::HELP)]
+    SupportBundle(crate::bundle::BundleArgs),
     /// Serve the web console and the REST API, in the foreground
     #[command(after_help = console::EXAMPLES)]
     Console(console::ConsoleArgs),
@@ -99,7 +108,7 @@ pub(crate) enum Command {
     /// Write a volume or a snapshot to an image file, a block device or a pipe
     #[command(after_help = export::EXAMPLES)]
     Export(export::ExportArgs),
-    /// Update a copy of a volume with a diff from `ogee export --since` or `rbd export-diff`
+    /// Apply a diff from `ogee export --since` or `rbd export-diff`
     #[command(after_help = import_diff::EXAMPLES)]
     ImportDiff(import_diff::ImportDiffArgs),
     /// SHA-256 of the content of a volume or a snapshot
@@ -121,10 +130,10 @@ pub(crate) enum Command {
         after_help = "Examples:\n  ogee rollback vm1@before-upgrade\n  ogee rollback db/data@nightly --group"
     )]
     Rollback(snapshot::RollbackArgs),
-    /// Restore deleted volumes and snapshots, or a volume's content from before a rollback
+    /// Bring back what was deleted or rolled back, or delete it for good
     #[command(subcommand, after_help = trash::EXAMPLES)]
     Trash(trash::TrashCommand),
-    /// Back volumes up to a folder or to S3: create, list, show, verify, remove, collect garbage
+    /// Back volumes up to a folder or to S3; list, verify and remove backups
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     /// Restore a volume from a backup, or a whole site
@@ -152,7 +161,7 @@ pub(crate) enum Command {
     /// Print the libvirt XML for a volume: a disk element or a whole domain
     #[command(after_help = libvirt::EXAMPLES)]
     LibvirtXml(libvirt::LibvirtXmlArgs),
-    /// Serve volumes and snapshots to NBD clients such as bare-metal hosts and backup tools
+    /// Serve volumes over NBD, to bare-metal hosts and backup tools
     #[command(subcommand)]
     Nbd(nbd::NbdCommand),
     /// Run the storage plugin for Kubernetes and Nomad, in the foreground
@@ -167,17 +176,19 @@ pub(crate) enum Command {
     /// Tenants and their quotas
     #[command(subcommand)]
     Tenant(tenant::TenantCommand),
+    /// Keys for encrypted volumes
+    #[command(subcommand, after_help = crate::key::EXAMPLES)]
+    Key(crate::key::KeyCommand),
     /// Create certificates by hand, for HTTPS and NBD
     #[command(subcommand)]
     Tls(tls::TlsCommand),
-    /// Run a metadata server in the foreground; list and remove MDS nodes; back up and recover the
-    /// metadata
+    /// Run a metadata server; list and remove its nodes; back up and recover metadata
     #[command(after_help = mds::EXAMPLES)]
     Mds(mds::MdsArgs),
     /// Run a chunkserver in the foreground, or check the disk of a stopped one
     #[command(after_help = "Example:\n  ogee chunkserver --config /etc/ogee/chunkserver.toml")]
     Chunkserver(ChunkserverArgs),
-    /// Run a worker for tasks submitted with --detach, in the foreground; you can run any number
+    /// Run a worker for tasks submitted with --detach, in the foreground
     #[command(after_help = "Example:\n  ogee snapclone --config /etc/ogee/snapclone.toml")]
     Snapclone(daemon::DaemonArgs),
     /// Write the man pages and the shell completion into a folder, for packages
@@ -195,7 +206,7 @@ pub(crate) enum Parsed {
 /// Parses the arguments, starting with the program name. An error is an `ErrorKind::Usage` with
 /// one sentence that names the bad argument.
 pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Parsed> {
-    let top = with_aliases(Cli::command());
+    let top = help::with_groups(with_aliases(Cli::command()));
     let arguments = arguments.into_iter().map(Into::into).collect();
     let arguments = domain::create::separate_options(&top, arguments);
     let matches = top.try_get_matches_from(arguments);

@@ -1,6 +1,10 @@
 //! `ogee status` and `ogee cluster`: the cluster's members and health.
 
+mod disks;
+mod drain;
+mod hosts;
 mod lost;
+mod maintenance;
 mod moves;
 mod ok_to_stop;
 mod orphans;
@@ -13,11 +17,10 @@ use crate::output::{fields, joined, or_dash, table};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::ErrorContext;
-use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_common::size::{ByteLen, parse_rate};
 use ogee_proto::mds as m;
 use ogee_reports::status::{ChunkserverView, StatusView};
 use serde::Serialize;
-use serde_json::json;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -26,22 +29,32 @@ pub(crate) enum ClusterCommand {
     /// Chunkservers: state, location, space
     #[command(after_help = "Example:\n  ogee cluster chunkservers --json")]
     Chunkservers,
+    /// Drives: mount point, device, model, serial number, SMART health and wear
+    #[command(after_help = "Example:\n  ogee cluster disks")]
+    Disks,
+    /// Storage hosts: zones, daemons, maintenance
+    Hosts,
+    /// Prepare a host for a reboot or a repair, and take it back afterwards
+    #[command(subcommand, after_help = maintenance::EXAMPLES)]
+    Maintenance(maintenance::MaintenanceCommand),
     /// Copysets: replicas and leaders, as last reported
     Copysets,
     /// Pools (the same as: ogee pool ls)
     Pools,
-    /// Mark a chunkserver out: its replicas are rebuilt on others, and it gets no new ones
+    /// Drain chunkservers or hosts: their replicas move to others, and they get no new ones
     #[command(
+        visible_alias = "drain",
         after_help = "Examples:\n  ogee cluster out 4          # its disk is dead: rebuild now, do not wait\n  \
-        ogee cluster out 4          # it is healthy: drain it before it is removed\n\n\
+        ogee cluster out node2      # drain all its disks before the host is retired\n\n\
         The replicas are copied from the others of their copysets. See: ogee cluster moves --watch"
     )]
-    Out(ChunkserverArg),
-    /// Return a chunkserver that was marked out to service
-    In(ChunkserverArg),
-    /// Remove a chunkserver that is out and has no replicas left
-    #[command(after_help = "Example:\n  ogee cluster rm 4")]
-    Rm(ChunkserverArg),
+    Out(hosts::Targets),
+    /// Return chunkservers or hosts that were marked out to service
+    In(hosts::Targets),
+    /// Remove chunkservers or hosts that are drained and stopped
+    #[command(after_help = "Examples:\n  ogee cluster rm 4\n  ogee cluster rm node2\n\n\
+        First stop each chunkserver, on its host: ogee setup --remove-disk /srv/disk1")]
+    Rm(hosts::Targets),
     /// Give up chunkservers that never come back; copysets without a majority go on and may lose data
     #[command(
         after_help = "Examples:\n  ogee cluster declare-lost 2 3 --dry-run   # which volumes would lose data\n  \
@@ -77,7 +90,7 @@ pub(crate) enum ClusterCommand {
         ogee cluster ok-to-stop --host node2  # all its disks, and its node of the MDS\n  \
         until ogee cluster ok-to-stop 4; do sleep 5; done; systemctl restart ogee-chunkserver@disk1"
     )]
-    OkToStop(OkToStopArgs),
+    OkToStop(ok_to_stop::OkToStopArgs),
     /// Show how replicas are spread over the disks; the cluster balances them automatically
     #[command(
         after_help = "Examples:\n  ogee cluster rebalance            # shares, and what is still to move\n  \
@@ -101,27 +114,6 @@ pub(crate) struct StatusArgs {
 }
 
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct ChunkserverArg {
-    /// Chunkserver id; see: ogee cluster chunkservers
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    id: u32,
-}
-
-#[derive(Debug, Clone, Args)]
-pub(crate) struct OkToStopArgs {
-    /// Chunkservers to stop together; see: ogee cluster chunkservers
-    #[arg(value_name = "CHUNKSERVER", required_unless_present_any = ["mds_node", "host"])]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    chunkservers: Vec<u32>,
-    /// MDS nodes to stop; see: ogee mds ls
-    #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
-    mds_node: Vec<u32>,
-    /// Hosts to stop, by name or IP address: their chunkservers, and MDS nodes at their addresses
-    #[arg(long)]
-    host: Vec<String>,
-}
-
-#[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct RebalanceArgs {
     /// Start no new balancing moves; running ones finish, and lost replicas are still rebuilt
     #[arg(long, conflicts_with = "resume")]
@@ -130,7 +122,7 @@ pub(crate) struct RebalanceArgs {
     #[arg(long)]
     resume: bool,
     /// Bytes per second for balancing and draining, or 0 for no limit. Rebuilds are not limited
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
     limit: Option<u64>,
     /// List each planned move. To see the plan before it runs, pause before you add disks
     #[arg(long)]
@@ -185,12 +177,14 @@ fn capacity(view: &StatusView) -> String {
 
 fn degraded(view: &StatusView) -> String {
     let s = &view.counts;
-    if s.copysets_degraded == 0 && s.moves + s.moves_waiting == 0 {
-        return "none".to_owned();
-    }
+    let copysets = match s.copysets_degraded {
+        0 if s.moves + s.moves_waiting == 0 => return "none".to_owned(),
+        0 => "no copyset".to_owned(),
+        count => format!("{count} of {} copysets", s.copysets),
+    };
     format!(
-        "{} of {} copysets; {} moves running, {} waiting (ogee cluster moves)",
-        s.copysets_degraded, s.copysets, s.moves, s.moves_waiting
+        "{copysets}; {} moves running, {} waiting (ogee cluster moves)",
+        s.moves, s.moves_waiting
     )
 }
 
@@ -230,7 +224,18 @@ pub(crate) fn text(view: &StatusView) -> String {
         ("access", crate::access::describe(view.counts.certificate_seconds_left)),
         ("tasks", view.counts.tasks.to_string()),
     ];
-    format!("{}\n{}", headline(view), fields(&lines))
+    format!("{}\n{}{}", headline(view), fields(&lines), remedies(view))
+}
+
+/// What to do about the worst kinds of problems, a sentence on each line.
+fn remedies(view: &StatusView) -> String {
+    const KINDS_MAX: usize = 4;
+    let kinds = view.problems.chunk_by(|a, b| a.kind == b.kind).map(|same| &same[0]);
+    let paragraphs = kinds.filter(|p| !p.remedy.is_empty()).take(KINDS_MAX).map(|problem| {
+        let remedy = problem.remedy.replace(". ", ".\n  ");
+        format!("\n\nWhat to do (guide: {}):\n  {remedy}", problem.guide)
+    });
+    joined(paragraphs, "")
 }
 
 /// The state, followed by `full` and `out` where they apply.
@@ -287,11 +292,14 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
     match command {
         ClusterCommand::Status(args) => status(context, args).await,
         ClusterCommand::Chunkservers => chunkservers(context).await,
+        ClusterCommand::Disks => disks::run(context).await,
         ClusterCommand::Copysets => copysets(context).await,
         ClusterCommand::Pools => crate::pool::list(context).await,
-        ClusterCommand::Out(ChunkserverArg { id }) => set_out(context, id, true).await,
-        ClusterCommand::In(ChunkserverArg { id }) => set_out(context, id, false).await,
-        ClusterCommand::Rm(ChunkserverArg { id }) => remove(context, id).await,
+        ClusterCommand::Hosts => hosts::list(context).await,
+        ClusterCommand::Maintenance(command) => maintenance::run(context, command).await,
+        ClusterCommand::Out(targets) => drain::set_out(context, targets, true).await,
+        ClusterCommand::In(targets) => drain::set_out(context, targets, false).await,
+        ClusterCommand::Rm(targets) => drain::remove(context, targets).await,
         ClusterCommand::DeclareLost(args) => lost::run(context, args).await,
         ClusterCommand::Orphans { delete } => orphans::run(context, delete).await,
         ClusterCommand::Moves { watch } => moves::run(context, watch).await,
@@ -322,36 +330,16 @@ async fn chunkservers(context: &Context) -> Result<()> {
             .column("POOL", |c| &c.pool)
             .column("ZONE", |c| &c.zone)
             .column("HOST", |c| &c.host)
-            .column("FREE", |c| ByteLen(c.free_bytes))
+            .column("DISK", |c| disks::cell(c.path()))
+            .column("FREE", |c| or_dash(c.free_bytes.map(ByteLen)))
             .column("CAPACITY", |c| ByteLen(c.capacity_bytes))
             .column("COPYSETS", |c| c.copysets)
             .column("LEADS", |c| c.leaders)
             .column("ENCRYPTED", |c| encrypted_cell(c.encrypted))
-            .column("ERROR", |c| if c.disk_error.is_empty() { &c.slow } else { &c.disk_error })
+            .column("ERROR", |c| if c.fault.is_some() { c.fault().as_str() } else { "" })
             .counted("chunkserver")
+            + &disks::causes(&reply.chunkservers)
     })
-}
-
-async fn set_out(context: &Context, id: u32, out: bool) -> Result<()> {
-    let mds = context.mds()?;
-    let request = m::SetOutRequest { chunkserver: id, out };
-    mds.set_out(request).await.context(format!("chunkserver {id}"))?;
-    if out && let Ok(list) = mds.list_moves().await {
-        moves::warn_of_stranded(context, list.stranded);
-    }
-    let now = match out {
-        true => "out; its replicas move elsewhere: ogee cluster moves --watch",
-        false => "in use again",
-    };
-    let view = json!({"chunkserver": id, "out": out});
-    context.out.result(&view, |_| format!("chunkserver {id} is {now}"))
-}
-
-async fn remove(context: &Context, id: u32) -> Result<()> {
-    let removed =
-        context.mds()?.remove_chunkserver(m::RemoveChunkserverRequest { chunkserver: id }).await;
-    removed.context(format!("remove chunkserver {id}"))?;
-    context.out.result(&json!({"removed": id}), |_| format!("removed chunkserver {id}"))
 }
 
 async fn copysets(context: &Context) -> Result<()> {

@@ -8,6 +8,7 @@ use crate::output::{Output, Progress};
 use clap::Args;
 use ogee_cli_support::fail::{ErrorContext, OrError};
 use ogee_client::discovery::{Discovery, DiscoveryError, host_name};
+use ogee_client::encryption::Keyring;
 use ogee_client::{
     BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume, Workload,
 };
@@ -37,6 +38,9 @@ pub(crate) struct GlobalArgs {
     /// volumes [env: OGEE_REPO_CONFIG]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
     pub repo_config: Option<PathBuf>,
+    /// Folder with the keys of encrypted volumes; by default /etc/ogee/keys [env: OGEE_KEY_DIR]
+    #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
+    pub key_dir: Option<PathBuf>,
     /// Print JSON: one document on one line, errors too (on standard error)
     #[arg(long, global = true, help_heading = "Global options")]
     pub json: bool,
@@ -48,8 +52,13 @@ pub(crate) fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
     if !global.mds.is_empty() {
         words.extend([OsString::from("--mds"), global.mds.join(",").into()]);
     }
-    let GlobalArgs { dir, tls_dir, repo_config, .. } = global;
-    for (name, dir) in [("--dir", dir), ("--tls-dir", tls_dir), ("--repo-config", repo_config)] {
+    let GlobalArgs { dir, tls_dir, repo_config, key_dir, .. } = global;
+    for (name, dir) in [
+        ("--dir", dir),
+        ("--tls-dir", tls_dir),
+        ("--repo-config", repo_config),
+        ("--key-dir", key_dir),
+    ] {
         words.extend(dir.iter().flat_map(|dir| [OsString::from(name), dir.into()]));
     }
     words
@@ -142,9 +151,15 @@ impl Context {
             description,
             io_timeout,
             backups,
+            keys: self.keys()?,
             workload: Workload::Bulk,
             ..Default::default()
         })
+    }
+
+    /// Where the keys of encrypted volumes are.
+    pub(crate) fn keys(&self) -> Result<Keyring> {
+        Ok(self.discovery().keyring(self.global.key_dir.clone(), None)?)
     }
 
     /// Loads the repositories available to this process; `None` if no file is configured.
@@ -229,6 +244,7 @@ mod tests {
             dir: None,
             tls_dir: Some("/etc/ogee/tls".into()),
             repo_config: Some("/etc/ogee/snapclone.toml".into()),
+            key_dir: None,
             json: false,
         };
         let repositories = ["--repo-config", "/etc/ogee/snapclone.toml"];

@@ -1,7 +1,7 @@
 //! `ogee csi`: checks the certificate, opens the socket and starts [`ogee_csi`].
 
 use crate::Result;
-use crate::connect::{Context, cluster_arguments};
+use crate::connect::{Context, GlobalArgs, cluster_arguments};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, OrError};
 use ogee_common::name::VolumePath;
@@ -94,7 +94,9 @@ pub(crate) async fn run(context: &Context, command: CsiCommand) -> Result<()> {
             if who.role != Role::Host || who.scope != Scope::Assigned {
                 return needs("host");
             }
-            let cluster = cluster_arguments(&context.global);
+            // The plugin gives each mapping a folder with its own key.
+            let cluster =
+                cluster_arguments(&GlobalArgs { key_dir: None, ..context.global.clone() });
             let command = MapCommand { program: map_with.unwrap_or_else(program), cluster };
             let name = who.name.clone();
             socket.serve(|listener| ogee_csi::serve_node(listener, client, name, command)).await

@@ -1,5 +1,6 @@
 //! `ogee dev`: runs a whole cluster on this machine with one command, for experiments and tests.
 
+use crate::confirm::Confirm;
 use crate::output::{counted, elapsed_ms, joined, or_dash, table};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
@@ -32,11 +33,7 @@ pub(crate) enum DevCommand {
     Down,
     /// Stop the cluster and delete its data
     #[command(after_help = "Example:\n  ogee dev destroy --dir /var/tmp/try --yes")]
-    Destroy {
-        /// Yes, delete all volumes of the cluster
-        #[arg(long, required = true)]
-        yes: bool,
-    },
+    Destroy(Confirm),
 }
 
 pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<()> {
@@ -47,7 +44,11 @@ pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<()> {
         }
         DevCommand::Status => status(context).await,
         DevCommand::Down => down(context).await,
-        DevCommand::Destroy { .. } => destroy(context).await,
+        DevCommand::Destroy(confirm) => {
+            let dir = context.dev_dir();
+            confirm.ask(&format!("this deletes all volumes in {} for good", dir.display()))?;
+            destroy(context).await
+        }
     }
 }
 

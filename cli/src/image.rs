@@ -3,6 +3,7 @@
 //! The volume is named `VOLUME.importing` until all data is flushed, so it never looks complete too
 //! early, even after `kill -9`. After an error or SIGINT the command deletes it.
 
+use crate::key;
 use crate::open::grow_volume;
 use crate::output::{Progress, bytes_per_second, elapsed_seconds};
 use crate::volume::{sector_size, volume_size};
@@ -70,6 +71,9 @@ pub(crate) struct ImportArgs {
     /// partition table (GPT), otherwise 512
     #[arg(long, value_name = "BYTES", value_parser = sector_size)]
     sector_size: Option<u32>,
+    /// Encrypt it, with the key of this name; see: ogee key --help
+    #[arg(long, value_name = "KEY", value_parser = key::name)]
+    encrypt: Option<String>,
     /// Also read files that the image refers to (backing file, extents). Use only with your own
     /// images: an image can refer to any file on this host
     #[arg(long)]
@@ -100,6 +104,11 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<()> 
 }
 
 async fn import(context: &Context, args: ImportArgs) -> Result<()> {
+    // Ask for the key before unpacking gigabytes.
+    let key = match &args.encrypt {
+        Some(name) => context.client()?.new_data_key(Some(name)).await?,
+        None => None,
+    };
     let (image, progress) = open_image(context, &args).await?;
     let sector_bytes = sector_bytes(&image, args.sector_size)?;
     let size_bytes = target_size(image.size_bytes(), args.size, sector_bytes)?;
@@ -111,6 +120,8 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
         suffix: SUFFIX,
         size_bytes,
         pool: &args.pool,
+        key,
+        labels: Default::default(),
         sector_bytes,
     };
     for warning in warnings(&image)? {

@@ -19,6 +19,8 @@
 //! | `nbd/`, `socket_access.rs` | `nbd serve`, `map`, `unmap`, `ls`; mode and group of sockets |
 //! | `tls.rs` | `tls`: certificates |
 //! | `why.rs`, `events.rs` | `why`, `events` |
+//! | `top/`, `volume_list.rs`, `usage.rs` | `top`, `volume ls`, and the columns that they share |
+//! | `bundle/` | `support-bundle` |
 //! | `bench.rs`, `console.rs`, `csi.rs` | start the crates of the same names |
 //! | `dev.rs` | `dev`: a cluster on this machine |
 //! | `daemon/` | `mds`, `chunkserver`, `snapclone` |
@@ -38,19 +40,23 @@ mod adopt;
 mod args;
 mod backup;
 mod bench;
+mod bundle;
 mod checksum;
 mod cluster;
+mod confirm;
 mod connect;
 mod console;
 mod csi;
 mod daemon;
 mod dev;
 mod domain;
+mod encrypted_copy;
 mod events;
 mod export;
 mod host;
 mod image;
 mod import_diff;
+mod key;
 mod labels;
 mod libvirt;
 mod manual;
@@ -69,9 +75,12 @@ mod space;
 mod task;
 mod tenant;
 mod tls;
+mod top;
 mod trash;
+mod usage;
 mod verify;
 mod volume;
+mod volume_list;
 mod volume_space;
 mod why;
 
@@ -103,7 +112,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // If standard error is closed, the exit code still reports the failure.
-            let _ = writeln!(std::io::stderr(), "{}", error.render(json));
+            let _ = writeln!(std::io::stderr(), "{}", output::printable(&error.render(json)));
             ExitCode::from(error.kind().exit_code())
         }
     }
@@ -115,6 +124,10 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<()> {
         Parsed::Run(cli) => *cli,
     };
     let context = Context { out: Output { json: cli.global.json }, global: cli.global };
+    if matches!(cli.command, Command::Mds(_) | Command::Chunkserver(_)) {
+        // As in the packaged units: their files hold the data of guests, and the key for tickets.
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    }
     match cli.command {
         Command::Tls(command) => tls::run(&context, command),
         Command::Manual(args) => manual::run(&context, &args),
@@ -150,6 +163,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Setup(args) => setup::run(c, args).await,
         Command::Access(command) => access::run(c, command).await,
         Command::Policy(command) => policy::run(c, command).await,
+        Command::Key(command) => key::run(c, command).await,
         Command::Tenant(command) => tenant::run(c, command).await,
         Command::Status(args) => cluster::status(c, args).await,
         Command::Cluster(command) => cluster::run(c, command).await,
@@ -176,6 +190,8 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Csi(command) => csi::run(c, command).await,
         Command::Bench(args) => ogee_bench::run(c, *args).await,
         Command::Events(args) => events::run(c, args).await,
+        Command::Top(args) => Box::pin(top::run(c, args)).await,
+        Command::SupportBundle(args) => Box::pin(bundle::run(c, args)).await,
         Command::Why(args) => why::run(c, args).await,
         Command::Console(args) => console::run(c, args).await,
         Command::Mds(MdsArgs { command: Some(command), .. }) => mds::run(c, command).await,

@@ -12,7 +12,7 @@ use ogee_client::MdsClient;
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::{VolumeRef, parse_id};
 use ogee_common::owner::DiskId;
-use ogee_common::size::parse_bytes;
+use ogee_common::size::parse_size;
 use ogee_host::daemon::spec::Protocol;
 use ogee_proto::mds;
 use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
@@ -89,7 +89,7 @@ enum Virt {
 
 /// Memory in bytes, whole KiB.
 fn memory(text: &str) -> Result<u64, String> {
-    match parse_bytes(text) {
+    match parse_size(text) {
         Ok(bytes) if bytes >= MEMORY_MIN && bytes.is_multiple_of(1024) => Ok(bytes),
         Ok(_) => Err("guest memory must be a multiple of 1 KiB and at least 32 MiB".to_owned()),
         Err(error) => Err(error.to_string()),

@@ -9,6 +9,7 @@ use clap::Args;
 use ogee_cli_support::fail;
 use ogee_common::name::VolumePath;
 use ogee_common::qos::{LimitKind, RateLimit};
+use ogee_common::size::parse_rate;
 use ogee_sdk::{Client, Limits, VolumeInfo};
 
 const MIB: u64 = 1 << 20;
@@ -76,20 +77,35 @@ pub(crate) async fn set(client: &Client, args: &SetArgs) -> Result<VolumeInfo> {
     Ok(client.set_limits(path, changes).await?)
 }
 
+/// An admin must not take the limits of a tenant's volume for binding.
+pub(crate) fn describe(volume: &VolumeInfo) -> String {
+    let VolumeInfo { path, limits, tenant, ceiling, .. } = volume;
+    let own = format!("limits of {path}: {limits}");
+    if tenant.is_empty() {
+        own
+    } else if *ceiling == Limits::default() {
+        format!("{own}\ntenant {tenant} can lift them; an admin sets a ceiling: ogee tenant set -h")
+    } else {
+        format!("{own}\nthe ceiling of tenant {tenant} holds in any case: {ceiling}")
+    }
+}
+
 fn parse(kind: LimitKind, text: &str) -> Result<RateLimit, String> {
     if text == "none" {
         return Ok(RateLimit::NONE);
     }
     let wanted = || "expected RATE or RATE:BURST:SECONDS in whole numbers, or none".to_owned();
-    let numbers: Option<Vec<u64>> = text.split(':').map(|part| part.parse().ok()).collect();
-    let unit = if kind.counts_bytes() { MIB } else { 1 };
-    // A saturated value fails the range check below.
-    let rate = |n: u64| n.saturating_mul(unit);
-    let limit = match numbers.as_deref() {
-        Some([only]) => RateLimit { rate: rate(*only), ..RateLimit::NONE },
-        Some([sustained, burst, seconds]) => {
-            let burst_seconds = u32::try_from(*seconds).unwrap_or(u32::MAX);
-            RateLimit { rate: rate(*sustained), burst: rate(*burst), burst_seconds }
+    let rate = |part: &str| match part.parse::<u64>() {
+        // A saturated value fails the range check below.
+        Ok(number) => Ok(number.saturating_mul(if kind.counts_bytes() { MIB } else { 1 })),
+        Err(_) if kind.counts_bytes() => parse_rate(part).map_err(|error| error.to_string()),
+        Err(_) => Err(wanted()),
+    };
+    let limit = match text.split(':').collect::<Vec<_>>()[..] {
+        [only] => RateLimit { rate: rate(only)?, ..RateLimit::NONE },
+        [sustained, burst, seconds] => {
+            let burst_seconds = seconds.parse().map_err(|_| wanted())?;
+            RateLimit { rate: rate(sustained)?, burst: rate(burst)?, burst_seconds }
         }
         _ => return Err(wanted()),
     };
@@ -113,6 +129,7 @@ mod tests {
         );
         let mib = RateLimit { rate: 100 << 20, burst: 400 << 20, burst_seconds: 5 };
         assert_eq!(parse(LimitKind::WriteBytes, "100:400:5"), Ok(mib));
+        assert_eq!(parse(LimitKind::WriteBytes, "100MB/s:400Mi:5"), Ok(mib));
         assert_eq!(parse(LimitKind::ReadBytes, "none"), Ok(RateLimit::NONE));
         for bad in [
             "",

@@ -131,7 +131,7 @@ impl ScrubView {
     }
 }
 
-pub(crate) fn text(list: &[ScrubView]) -> String {
+fn text(list: &[ScrubView]) -> String {
     let now = clock::unix_ms();
     let ago = |at: u64| {
         if at == 0 { "-".to_owned() } else { format!("{} s ago", now.saturating_sub(at) / 1000) }
@@ -173,17 +173,32 @@ pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<()> {
     Err(fail::failure(format!("{verb}: {problems}")).with_advice("see: ogee status"))
 }
 
-/// Fails unless every chunkserver has finished a scrub since `before`. If a scrub is cancelled
-/// before it begins, the chunkserver still reports the previous one as done.
-fn check_finished(before: &[ScrubView], views: &[ScrubView]) -> Result<()> {
+/// The chunkservers that have not finished a scrub since `before`. If a scrub is cancelled before
+/// it begins, the chunkserver still reports the previous one as done.
+fn unfinished(before: &[ScrubView], views: &[ScrubView]) -> Vec<u32> {
     let end = |s: &ScrubView| (s.chunkserver, s.finished_unix_ms);
     let is_old = |s: &ScrubView| before.iter().any(|old| end(old) == end(s));
-    let unfinished = views.iter().filter(|s| s.state != "done" || is_old(s));
-    let ids = joined(unfinished.map(|s| s.chunkserver), ", ");
-    if ids.is_empty() {
-        return Ok(());
-    }
-    Err(fail::failure(format!("scrub: chunkserver {ids} did not finish; see: ogee scrub status")))
+    views.iter().filter(|s| s.state != "done" || is_old(s)).map(|s| s.chunkserver).collect()
+}
+
+/// Names chunkservers with their hosts and disks, or by their ids if the MDS does not answer.
+pub(crate) async fn disk_names(mds: &Mds, ids: &[u32]) -> String {
+    let all = mds.list_chunkservers().await.unwrap_or_default().chunkservers;
+    let name = |id: &u32| {
+        let known = all.iter().find(|disk| disk.id == *id);
+        known.map_or_else(|| format!("chunkserver {id}"), m::Chunkserver::name)
+    };
+    joined(ids.iter().map(name), ", ")
+}
+
+/// Prints the results, and names the disks that had bad pages.
+pub(crate) async fn show(context: &Context, mds: &Mds, views: &[ScrubView]) -> Result<()> {
+    let bad: Vec<u32> = views.iter().filter(|s| s.bad_pages > 0).map(|s| s.chunkserver).collect();
+    let note = match bad.is_empty() {
+        true => String::new(),
+        false => format!("\nbad pages: {}", disk_names(mds, &bad).await),
+    };
+    context.out.result(&views, |_| text(views) + &note)
 }
 
 /// Moves the bar to the rows that are done. The first call makes the bar; dropping it removes it.
@@ -245,19 +260,27 @@ pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<()> 
             let before = list(&mds).await?;
             let ordered = order(&mds, which, false).await?;
             let views = watch(context, &mds, &ordered.chunkservers).await?;
-            context.out.result(&views, |views| text(views))?;
+            show(context, &mds, &views).await?;
             judge("scrub", &views)?;
-            check_finished(&before, &views)
+            let ids = unfinished(&before, &views);
+            if ids.is_empty() {
+                return Ok(());
+            }
+            let names = disk_names(&mds, &ids).await;
+            Err(fail::failure(format!("scrub: {names} did not finish; see: ogee scrub status")))
         }
         ScrubCommand::Status { watch: waits } => {
             let views = if waits { watch(context, &mds, &[]).await? } else { list(&mds).await? };
-            context.out.result(&views, |views| text(views))?;
+            show(context, &mds, &views).await?;
             match views.iter().find(|s| waits && s.seen_running.is_some()) {
                 None => Ok(()),
-                Some(ScrubView { chunkserver, .. }) => Err(fail::failure(format!(
-                    "scrub: chunkserver {chunkserver} is down, and resumes its scrub when it is \
-                     back; see: ogee cluster chunkservers"
-                ))),
+                Some(down) => {
+                    let name = disk_names(&mds, &[down.chunkserver]).await;
+                    Err(fail::failure(format!(
+                        "scrub: {name} is down, and resumes its scrub when it is back; see: ogee \
+                         cluster chunkservers"
+                    )))
+                }
             }
         }
         ScrubCommand::Cancel(which) => {
@@ -302,8 +325,8 @@ mod tests {
             [ScrubView::from(m::Scrub { chunkserver: 1, report, ..Default::default() })]
         };
         let before = views(1, 2);
-        check_finished(&before, &views(3, 4)).expect("finished");
-        check_finished(&before, &views(3, 2)).expect_err("cancelled half way");
-        check_finished(&before, &before).expect_err("cancelled before it began");
+        assert!(unfinished(&before, &views(3, 4)).is_empty());
+        assert_eq!(unfinished(&before, &views(3, 2)), [1], "cancelled half way");
+        assert_eq!(unfinished(&before, &before), [1], "cancelled before it began");
     }
 }

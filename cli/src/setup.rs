@@ -6,7 +6,10 @@ use crate::connect::Context;
 use clap::Args;
 use ogee_client::discovery::host_name;
 use ogee_proto::net::Address;
-use ogee_setup::{HostOptions, SetupReport, mds_on, set_up, start_command};
+use ogee_setup::{
+    HostOptions, SetupReport, change_client, mds_on, remove_disk, set_up, start_command,
+};
+use serde_json::json;
 use std::path::PathBuf;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -14,7 +17,14 @@ Examples:
   ogee setup 10.0.0.1 --one-host --start             # a cluster on one host, in three folders
   ogee setup 10.0.0.1 --disk /srv/disk1 --start      # the first of several hosts
   ogee setup 10.0.0.2 --disk /srv/disk1 --token ogee1.AQ4xMC4w --start
-  ogee setup 10.0.0.2 --disk /srv/disk2 --start      # one more disk in a host
+
+Later, on a host that is set up (the guide has all steps: hosts.md):
+  ogee setup --disk /srv/disk2 --start               # one more disk, new or from another host
+  ogee setup --disk /srv/hdd1 --pool slow --start    # a disk for another pool
+  ogee setup --remove-disk /srv/disk2                # before you pull it
+  ogee setup --zone rack1 --start
+  ogee setup --metrics --start
+  ogee setup 10.1.0.2 --change-address --start
 
 It writes mds.toml, client.conf and a file for each disk in /etc/ogee. They are yours to edit; a
 second run keeps them. Certificates go to /etc/ogee/tls. Each new host prints a token for the next;
@@ -25,15 +35,50 @@ A reinstalled host joins again with a token, its old host name and its old disks
 cluster of its own by mistake, first stop its units, and move /etc/ogee and /var/lib/ogee/mds away.
 The guide has all steps: lost-hosts.md";
 
+const FOR_SERVERS: [&str; 9] = [
+    "disks",
+    "pool",
+    "token",
+    "new_mds",
+    "insecure",
+    "one_host",
+    "zone",
+    "change_address",
+    "start",
+];
+/// These units read `client.conf` only when they start. Guests go on during a reload.
+const RELOAD_CLIENTS: &str = "once `ogee status` answers: systemctl try-reload-or-restart \
+    ogee-host ogee-snapclone ogee-console";
+
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SetupArgs {
-    /// The name or IP address at which other hosts reach this one
+    /// The name or IP address at which other hosts reach this one; needed only the first time
     #[arg(value_name = "ADDRESS", value_parser = mds_on)]
-    address: Address,
+    address: Option<Address>,
     /// Mount point of a disk for Ogee, which gets its own chunkserver; may be repeated. If no disk
     /// is ever given, data is stored in folders under /var/lib/ogee
     #[arg(long = "disk", value_name = "DIR")]
     disks: Vec<PathBuf>,
+    /// The pool of these disks; by default the one that they were in, or `default`
+    #[arg(long, value_name = "NAME", value_parser = crate::names::plain, requires = "disks")]
+    pool: Option<String>,
+    /// Stop the chunkserver of this disk for good, and remove its file. Its data stays
+    #[arg(long, value_name = "DIR", conflicts_with_all = FOR_SERVERS)]
+    #[arg(conflicts_with_all = ["join", "metrics", "no_metrics", "client"])]
+    remove_disk: Option<PathBuf>,
+    /// Serve Prometheus metrics, without TLS or a password; they name volumes. By default, a host
+    /// that joins does as the others do
+    #[arg(long, conflicts_with = "no_metrics")]
+    metrics: bool,
+    /// Serve no metrics any more
+    #[arg(long)]
+    no_metrics: bool,
+    /// Move this host's daemons to ADDRESS. If all hosts move at once, name the others with --join
+    #[arg(long, requires = "address", conflicts_with = "token")]
+    change_address: bool,
+    /// On a host without disks: change only its metrics, or with --join the cluster's addresses
+    #[arg(long, conflicts_with_all = FOR_SERVERS)]
+    client: bool,
     /// Join the cluster that made this token; - reads it from standard input. By default a new
     /// cluster is created
     #[arg(long, conflicts_with_all = ["one_host", "insecure"])]
@@ -53,7 +98,8 @@ pub(crate) struct SetupArgs {
     /// This host's fault domain, for example its rack; by default the host name
     #[arg(long, value_name = "NAME", value_parser = crate::names::plain)]
     zone: Option<String>,
-    /// Start the daemons now and at each boot
+    /// Start the daemons now and at each boot. Restart those with new settings, if guests can spare
+    /// them
     #[arg(long)]
     start: bool,
     /// Use this folder as the system root
@@ -69,18 +115,32 @@ fn text(report: &SetupReport) -> String {
     }
     if let Some(token) = &report.token {
         lines.push("one more host can join within an hour; keep this line secret:".to_owned());
-        lines.push(how_to_join(ogee_proto::access::Role::Storage, token));
+        let metrics = if report.metrics.is_empty() { "" } else { " --metrics" };
+        lines.push(how_to_join(ogee_proto::access::Role::Storage, token) + metrics);
     }
-    if !report.for_other_hosts.is_empty() {
-        lines.push("tell the other hosts of this one; type on each its own line:".to_owned());
-        lines.extend(report.for_other_hosts.iter().map(|command| format!("  {command}")));
+    if !report.metrics.is_empty() {
+        lines.push(format!("metrics: {}", report.metrics.join(" ")));
+    }
+    let restarts = report.restarts.join(" ");
+    if !restarts.is_empty() {
+        lines.push(match report.started {
+            true => format!("restarted: {restarts}"),
+            false => format!(
+                "next, if `ogee cluster ok-to-stop HOST` agrees: systemctl restart {restarts}"
+            ),
+        });
     }
     let units = report.units.join(" ");
-    lines.push(match (report.started, report.new_units) {
-        (true, _) => format!("running: {units}"),
-        (false, true) => format!("next: {}", start_command(&units)),
-        (false, false) => format!("the units stay as they are: {units}"),
-    });
+    if report.started {
+        lines.push(format!("running: {units}"));
+    } else if report.new_units {
+        lines.push(format!("next: {}", start_command(&units)));
+    } else if restarts.is_empty() {
+        lines.push(format!("the units stay as they are: {units}"));
+    }
+    if !restarts.is_empty() && report.written.iter().any(|path| path.ends_with("/client.conf")) {
+        lines.push(RELOAD_CLIENTS.to_owned());
+    }
     if report.new_mds {
         lines.push("let all hosts with old disks join; then type: ogee mds recover".to_owned());
     }
@@ -88,6 +148,21 @@ fn text(report: &SetupReport) -> String {
 }
 
 pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
+    if let Some(dir) = &args.remove_disk {
+        let file = remove_disk(&args.root, dir).await?.display().to_string();
+        let kept = dir.display();
+        let text = format!("removed {file}; the data in {kept} stays");
+        return context.out.result(&json!({"removed": file}), |_| text);
+    }
+    let metrics = (args.metrics || args.no_metrics).then_some(args.metrics);
+    if args.client {
+        let file = change_client(&args.root, &args.join, args.address.as_ref(), metrics)?
+            .display()
+            .to_string();
+        return context
+            .out
+            .result(&json!({"written": [file]}), |_| format!("wrote {file}\n{RELOAD_CLIENTS}"));
+    }
     let invitation = args.token.as_deref().map(invitation).transpose()?;
     let report = set_up(HostOptions {
         address: args.address,
@@ -99,6 +174,9 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         insecure: args.insecure,
         one_host: args.one_host,
         zone: args.zone,
+        pool: args.pool,
+        metrics,
+        changes_address: args.change_address,
         start: args.start,
         root: &args.root,
     })

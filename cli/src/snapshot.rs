@@ -1,6 +1,7 @@
 //! `ogee snapshot`, `ogee clone` and `ogee rollback`: one metadata transaction each, whatever the
 //! size.
 
+use crate::encrypted_copy::EncryptedCopy;
 use crate::labels::{self, LabelArgs};
 use crate::names::{self, SnapshotRef};
 use crate::output::{counted, date, elapsed_ms, joined, or_dash, table};
@@ -87,6 +88,10 @@ pub(crate) struct CloneArgs {
     /// Succeed if exactly this clone exists already
     #[arg(long)]
     exist_ok: bool,
+    /// Copy all data, and encrypt the copy with a new data key under the key of this name. Without
+    /// this, a clone is encrypted exactly as its source is
+    #[arg(long, value_name = "KEY", value_parser = crate::key::name, conflicts_with = "exist_ok")]
+    encrypt: Option<String>,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -208,8 +213,12 @@ fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
 }
 
 pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<()> {
+    let CloneArgs { source, target, size, label, exist_ok, encrypt } = args;
+    if let Some(key) = encrypt {
+        let labels = label.into_iter().collect();
+        return Box::pin(EncryptedCopy { source, target, size, labels, key }.run(context)).await;
+    }
     let client = context.connected_client().await?;
-    let CloneArgs { source, target, size, label, exist_ok } = args;
     let options = CloneOptions::new().size_bytes(size).labels(label).exist_ok(exist_ok);
     let start = clock::now();
     let result = client.clone_volume(source.to_string(), target.as_str(), &options).await?;

@@ -4,7 +4,7 @@
 
 use crate::Result;
 use crate::connect::{Context, Mds};
-use crate::output::{Progress, counted, date, table};
+use crate::output::{Progress, counted, date, shortened, table};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::work::across_outage;
@@ -14,8 +14,14 @@ use ogee_proto::Work;
 use ogee_proto::mds::{self as m, HydrateTask, TaskState};
 use ogee_snapclone::service::TaskView;
 use serde_json::Value;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// Keeps the table of `task ls` within about 100 columns.
+const ABOUT_CHARS: usize = 36;
+/// The newest errors below that table.
+const REASONS_SHOWN: usize = 10;
 /// Poll interval. Task owners report progress once per second.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -183,18 +189,38 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<()> {
             break;
         }
     }
-    context.out.result(&tasks, |tasks| {
-        table(tasks)
-            .column("TASK", |t| t.task)
-            .column("KIND", |t| t.kind)
-            .column("REPOSITORY", |t| &t.repository)
-            .column("ABOUT", about)
-            .column("STATE", state)
-            .column("PROGRESS", percent_done)
-            .column("CREATED", |t| date(t.created_unix_ms))
-            .column("ERROR", why)
-            .counted("task")
-    })
+    context.out.result(&tasks, |tasks| listing(tasks))
+}
+
+/// Reasons are long, and many tasks share one in an outage. So each is printed once, below.
+fn listing(tasks: &[TaskView]) -> String {
+    let mut text = table(tasks)
+        .column("TASK", |t| t.task)
+        .column("KIND", |t| t.kind)
+        .column("REPOSITORY", |t| &t.repository)
+        .column("ABOUT", |t| shortened(&about(t), ABOUT_CHARS))
+        .column("STATE", |t| format!("{} {}", t.state, percent_done(t)).trim_end().to_owned())
+        .column("CREATED", |t| date(t.created_unix_ms))
+        .counted("task");
+    let mut by_reason = BTreeMap::<String, Vec<u64>>::new();
+    for task in tasks {
+        let waits = (!task.waits_for.is_empty()).then(|| format!("waits for {}", task.waits_for));
+        for reason in waits.into_iter().chain([why(task).to_owned()]).filter(|r| !r.is_empty()) {
+            by_reason.entry(reason).or_default().push(task.task);
+        }
+    }
+    let mut reasons = Vec::from_iter(by_reason);
+    reasons.sort_by_key(|(_, ids)| Reverse(ids.last().copied()));
+    for (reason, ids) in reasons.iter().take(REASONS_SHOWN) {
+        let others =
+            if ids.len() > 1 { format!(" and {} more", ids.len() - 1) } else { String::new() };
+        let reason = reason.replace(char::is_control, " ");
+        text += &format!("\ntask {}{others}: {reason}", ids[ids.len() - 1]);
+    }
+    if reasons.len() > REASONS_SHOWN {
+        text += "\nfor older errors, see: ogee task show TASK";
+    }
+    text
 }
 
 async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
@@ -225,6 +251,23 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_outage_does_not_widen_the_table() {
+        let reason = "the server does not answer ".repeat(9);
+        let volumes = (0..64).map(|n| format!("db/disk{n}")).collect();
+        let work = Some(Work::Group(m::GroupTask { volumes, ..Default::default() }));
+        let failed = |task| TaskView {
+            task,
+            work: work.clone(),
+            result: reason.clone().into(),
+            ..m::ServiceTask::default().into()
+        };
+        let text = listing(&[1, 2, 3].map(failed));
+        let (table, below) = text.rsplit_once('\n').expect("lines");
+        assert!(table.lines().all(|line| line.len() <= 100), "{table}");
+        assert_eq!(below, format!("task 3 and 2 more: {reason}"));
+    }
 
     #[test]
     fn a_result_is_shown_as_aligned_fields_with_units() {

@@ -1,10 +1,11 @@
 //! `ogee tenant`: top folders with quotas.
 
 use crate::output::table;
+use crate::qos::LimitArgs;
 use crate::{Context, Result, names};
-use clap::Subcommand;
-use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_sdk::{Quota, TenantInfo};
+use clap::{Args, Subcommand};
+use ogee_common::size::{ByteLen, parse_size};
+use ogee_sdk::{Limits, Quota, TenantInfo};
 use std::fmt::Display;
 
 #[derive(Debug, Clone, Subcommand)]
@@ -13,23 +14,11 @@ pub(crate) enum TenantCommand {
     #[command(
         after_help = "Examples:\n  ogee tenant set acme --size 2T --volumes 100 --snapshots \
          1000\n  \
+        ogee tenant set acme --iops 2000 --mib 200\n  \
         ogee tenant set acme --volumes none\n\n\
-        Limits that are not named stay as they are. What is in the trash counts too."
+        What is not named stays as it is. The IO limits are a ceiling for each of its volumes."
     )]
-    Set {
-        /// The tenant, and its folder
-        #[arg(value_parser = names::plain)]
-        name: String,
-        /// The most for the sizes of all its volumes together, or none
-        #[arg(long, value_parser = limit)]
-        size: Option<Limit>,
-        /// The most volumes, or none
-        #[arg(long, value_name = "N", value_parser = limit)]
-        volumes: Option<Limit>,
-        /// The most snapshots, or none
-        #[arg(long, value_name = "N", value_parser = limit)]
-        snapshots: Option<Limit>,
-    },
+    Set(Box<SetArgs>),
     /// List tenants, and what they use of their quotas
     #[command(after_help = "Example:\n  ogee tenant ls --json")]
     Ls,
@@ -42,25 +31,71 @@ pub(crate) enum TenantCommand {
     },
 }
 
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Limit(Option<u64>);
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SetArgs {
+    /// The tenant, and its folder
+    #[arg(value_parser = names::plain)]
+    name: String,
+    /// The most for the sizes of all its volumes together, or none
+    #[arg(long, value_parser = |text: &str| unless("none", text, parse_size))]
+    size: Option<Limit>,
+    /// The most volumes, or none
+    #[arg(long, value_name = "N", value_parser = |text: &str| unless("none", text, str::parse))]
+    volumes: Option<Limit>,
+    /// The most snapshots, or none
+    #[arg(long, value_name = "N", value_parser = |text: &str| unless("none", text, str::parse))]
+    snapshots: Option<Limit>,
+    /// With more data in its trash, it can create nothing; `default` is as much as --size
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| unless("default", text, parse_size))]
+    trash: Option<Limit>,
+    /// The most open backups and restores that it has asked for; `default` is 1000
+    #[arg(long, value_name = "N", value_parser = |text: &str| unless("default", text, str::parse))]
+    tasks: Option<Limit>,
+    #[command(flatten)]
+    ceiling: LimitArgs,
+}
 
-fn limit(text: &str) -> Result<Limit, Box<dyn std::error::Error + Send + Sync>> {
-    Ok(Limit((text != "none").then(|| parse_bytes(text)).transpose()?))
+impl SetArgs {
+    fn applied_to(&self, old: &Quota) -> Quota {
+        let rates = self.ceiling.changes();
+        Quota {
+            bytes: self.size.map_or(old.bytes, |new| new.0),
+            volumes: self.volumes.map_or(old.volumes, |new| new.0),
+            snapshots: self.snapshots.map_or(old.snapshots, |new| new.0),
+            trash_bytes: self.trash.map_or(old.trash_bytes, |new| new.0),
+            tasks: self.tasks.map_or(old.tasks, |new| new.0),
+            ceiling: Limits {
+                iops: rates.iops.or(old.ceiling.iops),
+                read_iops: rates.read_iops.or(old.ceiling.read_iops),
+                write_iops: rates.write_iops.or(old.ceiling.write_iops),
+                bytes: rates.bytes.or(old.ceiling.bytes),
+                read_bytes: rates.read_bytes.or(old.ceiling.read_bytes),
+                write_bytes: rates.write_bytes.or(old.ceiling.write_bytes),
+            },
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Limit(Option<u64>);
+
+/// A number, unless the text is the word that unsets it.
+fn unless<E: Display>(
+    word: &str,
+    text: &str,
+    parse: fn(&str) -> Result<u64, E>,
+) -> Result<Limit, String> {
+    let number = (text != word).then(|| parse(text)).transpose();
+    number.map(Limit).map_err(|error| format!("{error}; or give: {word}"))
 }
 
 pub(crate) async fn run(context: &Context, command: TenantCommand) -> Result<()> {
     let client = context.client()?;
     match command {
-        TenantCommand::Set { name, size, volumes, snapshots } => {
-            let old = client.tenants().await?.into_iter().find(|tenant| tenant.name == name);
-            let old = old.map(|tenant| tenant.quota).unwrap_or_default();
-            let quota = Quota {
-                bytes: size.map_or(old.bytes, |new| new.0),
-                volumes: volumes.map_or(old.volumes, |new| new.0),
-                snapshots: snapshots.map_or(old.snapshots, |new| new.0),
-            };
-            let tenant = client.set_tenant(&name, quota).await?;
+        TenantCommand::Set(args) => {
+            let old = client.tenants().await?.into_iter().find(|tenant| tenant.name == args.name);
+            let quota = args.applied_to(&old.map(|tenant| tenant.quota).unwrap_or_default());
+            let tenant = client.set_tenant(&args.name, quota).await?;
             context.out.result(&tenant, |tenant| listing(std::slice::from_ref(tenant)))
         }
         TenantCommand::Ls => context.out.result(&client.tenants().await?, |all| listing(all)),
@@ -84,5 +119,10 @@ fn listing(all: &[TenantInfo]) -> String {
         .column("SIZE", |it| part(&ByteLen(it.bytes), it.quota.bytes.map(ByteLen)))
         .column("VOLUMES", |it| part(&it.volumes, it.quota.volumes))
         .column("SNAPSHOTS", |it| part(&it.snapshots, it.quota.snapshots))
+        .column("TRASH", |it| {
+            part(&ByteLen(it.trash_bytes), it.quota.trash_bytes.or(it.quota.bytes).map(ByteLen))
+        })
+        .column("TASKS", |it| part(&it.tasks, it.quota.tasks))
+        .column("CEILING", |it| it.quota.ceiling.to_string())
         .counted("tenant")
 }

@@ -1,8 +1,9 @@
 //! `ogee trash`: deleted volumes and snapshots, and volume contents from before a rollback.
 
+use crate::confirm::Confirm;
 use crate::error::CliError;
-use crate::output::{counted, date, or_dash, table};
-use crate::{Context, Result};
+use crate::output::{Progress, counted, date, joined, or_dash, table};
+use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext};
@@ -11,6 +12,10 @@ use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
 use ogee_sdk::{Client, ErrorKind, Selector, TrashItem, TrashKind};
+use std::collections::BTreeSet;
+
+/// Tenants in the question of `trash empty`.
+const TENANTS_NAMED: usize = 5;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -19,7 +24,7 @@ Examples:
   ogee trash restore vm1 --as vm1-old      # vm1 exists again
   ogee trash restore vm1@monday
   ogee trash rm vm1                        # permanently, to free its space now
-  ogee trash empty
+  ogee trash empty --tenant acme
   ogee trash keep vm1 --hours 168          # a week, for this volume
 
 What is deleted stays for a day (trash_hours of the MDS), or until a disk is full. A rollback leaves what the volume held
@@ -31,7 +36,7 @@ pub(crate) enum TrashCommand {
     #[command(after_help = "Example:\n  ogee trash ls --json\n\n\
         HOLDS is space on all disks that only the trash needs. Snapshots of one volume are counted\n\
         together: for the newest one here, or as `snapshots` in ogee status while one is not deleted.")]
-    Ls,
+    Ls(FilterArgs),
     /// Restore a volume or snapshot
     #[command(
         after_help = "Examples:\n  ogee trash restore vm1\n  ogee trash restore vm1@monday --as monday2"
@@ -46,9 +51,14 @@ pub(crate) enum TrashCommand {
     /// Permanently delete one item
     #[command(after_help = "Example:\n  ogee trash rm vm1 --id 12")]
     Rm(WhichArgs),
-    /// Permanently delete everything in the trash
-    #[command(after_help = "Example:\n  ogee trash empty")]
-    Empty,
+    /// Permanently delete what `trash ls` shows with the same options; asks first
+    #[command(after_help = "Examples:\n  ogee trash empty\n  ogee trash empty --tenant acme --yes")]
+    Empty {
+        #[command(flatten)]
+        filter: FilterArgs,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
     /// Set how long the trash keeps one volume and its snapshots when they are deleted later
     #[command(
         after_help = "Examples:\n  ogee trash keep vm1 --hours 168\n  ogee trash keep vm1 --default"
@@ -65,6 +75,32 @@ pub(crate) enum TrashCommand {
         #[arg(long, conflicts_with = "hours")]
         default: bool,
     },
+}
+
+/// Selects a part of the trash.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct FilterArgs {
+    /// Only the items of this tenant
+    #[arg(long, value_parser = names::plain)]
+    tenant: Option<String>,
+    /// Only the items that belong to no tenant
+    #[arg(long, conflicts_with = "tenant")]
+    no_tenant: bool,
+}
+
+impl FilterArgs {
+    async fn items(&self, client: &Client) -> Result<Vec<TrashItem>> {
+        let mut items = client.trash().await?;
+        if let Some(tenant) = self.tenant.as_deref().or(self.no_tenant.then_some("")) {
+            items.retain(|item| item.tenant == tenant);
+        }
+        if let Some(name) = self.tenant.as_ref().filter(|_| items.is_empty())
+            && client.tenants().await?.iter().all(|tenant| tenant.name != *name)
+        {
+            return Err(fail::not_found(format!("there is no tenant {name}; see: ogee tenant ls")));
+        }
+        Ok(items)
+    }
 }
 
 /// Selects an item in the trash.
@@ -95,7 +131,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
     let client = context.client()?;
     let out = context.out;
     match command {
-        TrashCommand::Ls => out.result(&client.trash().await?, |all| listing(all)),
+        TrashCommand::Ls(filter) => out.result(&filter.items(&client).await?, |all| listing(all)),
         TrashCommand::Restore { which, new_name } => {
             let item = find(&client, &which).await?;
             let back = client
@@ -129,14 +165,41 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
             let kept = serde_json::json!({"volume": volume.to_string(), "trash_hours": hours});
             out.result(&kept, |_| format!("trash time of {volume}: {}", describe_time(hours)))
         }
-        TrashCommand::Empty => {
-            let done = context.mds()?.purge_trash(m::PurgeTrashRequest::default()).await;
-            let purged = done.context("empty the trash")?.purged;
-            out.result(&serde_json::json!({"deleted": purged}), |_| {
-                format!("the trash is empty; {purged} permanently deleted")
+        TrashCommand::Empty { filter, confirm } => {
+            let items = filter.items(&client).await?;
+            if !items.is_empty() {
+                confirm.ask(&loss_of(&items))?;
+            }
+            // By id, so that whatever is deleted while the question is open stays.
+            let progress = Progress::items("purge", items.len() as u64, out.json);
+            for item in &items {
+                match client.purge_from_trash(item.kind, item.id).await {
+                    Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+                    _ => progress.advance(1),
+                }
+            }
+            progress.finish();
+            out.result(&serde_json::json!({"deleted": items.len()}), |_| {
+                format!("permanently deleted {}", counted(items.len(), "item"))
             })
         }
     }
+}
+
+/// What a purge of these items destroys, and whose they are.
+fn loss_of(items: &[TrashItem]) -> String {
+    let volumes = items.iter().filter(|item| item.kind == TrashKind::Volume).count();
+    let snapshots = counted(items.len() - volumes, "snapshot");
+    let mut text = format!("this deletes {} and {snapshots} for good", counted(volumes, "volume"));
+    let owners = items.iter().map(|item| &item.tenant).filter(|tenant| !tenant.is_empty());
+    let tenants: BTreeSet<_> = owners.clone().collect();
+    if !tenants.is_empty() {
+        let named = joined(tenants.iter().take(TENANTS_NAMED), ", ");
+        let more = if tenants.len() > TENANTS_NAMED { ", ..." } else { "" };
+        let tenants = counted(tenants.len(), "tenant");
+        text += &format!(", {} of them of {tenants} ({named}{more})", owners.count());
+    }
+    text
 }
 
 /// Sets a volume's trash retention time; `None` selects the cluster default.

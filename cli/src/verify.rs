@@ -6,14 +6,14 @@
 
 use crate::Result;
 use crate::connect::{Context, Mds};
-use crate::output::joined;
-use crate::scrub::{BEGIN_LIMIT, ScrubView, judge, show_progress, text};
+use crate::scrub::{BEGIN_LIMIT, ScrubView, disk_names, judge, show, show_progress};
 use clap::Subcommand;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds as m;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Poll interval.
@@ -26,7 +26,7 @@ pub(crate) enum VerifyCommand {
         after_help = "Examples:\n  ogee verify volume vm1\n  ogee verify volume vm1@before-upgrade --json\n  \
         ogee verify volume vm1 --cancel\n\n\
         It may be in use meanwhile. What is bad is repaired from another replica; all snapshots of the volume are read as well. The chunkservers go on\n\
-        when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later request replaces an earlier one.\n\
+        when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later request waits for its turn.\n\
         Exit code: 1 if anything bad was found that could not be repaired, replicas differ, or a replica could not be read or compared."
     )]
     Volume {
@@ -55,10 +55,11 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<()>
             "nothing was ever written to it: there is nothing to verify".to_owned()
         });
     }
-    context.out.result(&views, |views| text(views))?;
-    let absent = joined(views.iter().filter(|v| v.state != "done").map(|v| v.chunkserver), ", ");
+    show(context, &mds, &views).await?;
+    let absent = Vec::from_iter(views.iter().filter(|v| v.state != "done").map(|v| v.chunkserver));
     if !absent.is_empty() {
-        let what = format!("verify: replicas on chunkserver {absent} were not verified");
+        let names = disk_names(&mds, &absent).await;
+        let what = format!("verify: the replicas of {names} were not verified");
         return Err(fail::failure(what).with_advice("see: ogee cluster chunkservers"));
     }
     judge("verify", &views)
@@ -83,7 +84,19 @@ async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubR
     let volume = of.path.to_string();
     let snapshot = of.snapshot.clone().unwrap_or_default();
     let request = m::OrderScrubRequest { volume, snapshot, cancel, ..Default::default() };
-    mds.order_scrub(request).await.context("request a verification")
+    let mut has_told = false;
+    loop {
+        let reply = mds.order_scrub(request.clone()).await.context("request a verification")?;
+        if !reply.busy {
+            return Ok(reply);
+        }
+        if !std::mem::replace(&mut has_told, true) {
+            eprintln!(
+                "waiting for another verification; to stop it: ogee verify volume {of} --cancel"
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Shows progress until no chunkserver is verifying.
@@ -95,23 +108,33 @@ async fn watch(
 ) -> Result<Vec<ScrubView>> {
     let mut begun = clock::now();
     let mut progress = None;
+    // A chunkserver that has ended may begin the next verification, and then reports that one.
+    let mut ended: BTreeMap<(u64, u32), m::Scrub> = BTreeMap::new();
     loop {
-        let all = mds.list_scrubs().await.context("list verifications")?.scrubs;
-        let own: Vec<m::Scrub> =
-            all.into_iter().filter(|s| ordered.chunkservers.contains(&s.chunkserver)).collect();
+        let mut own = mds.list_scrubs().await.context("list verifications")?.scrubs;
+        own.retain(|s| ordered.chunkservers.contains(&s.chunkserver));
+        for scrub in &mut own {
+            let key = (ordered.order, scrub.chunkserver);
+            if let Some(result) = ended.get(&key) {
+                *scrub = *result;
+            } else if scrub.verify.is_some_and(|r| r.order == ordered.order && !r.running) {
+                ended.insert(key, *scrub);
+            }
+        }
         let obeyed = |s: &m::Scrub| s.verify.map_or(0, |r| r.order);
-        if let Some(other) = own.iter().find(|s| obeyed(s) > ordered.order) {
-            return Err(fail::conflict(format!(
-                "verify: chunkserver {} was asked to verify another volume, or to stop; try again later",
-                other.chunkserver
-            )));
+        let is_cancelled = |r: m::ScrubReport| {
+            r.order > ordered.order && !r.running && r.finished_unix_ms < r.started_unix_ms
+        };
+        if own.iter().filter_map(|s| s.verify).any(is_cancelled) {
+            return Err(fail::conflict("verify: somebody has cancelled the verification"));
         }
         let is_late = begun.elapsed() >= BEGIN_LIMIT;
-        let is_lost = |s: &m::Scrub| {
-            s.verify.is_some() && s.verify_ordered != ordered.order && obeyed(s) < ordered.order
-        };
-        if own.iter().any(is_lost) && !is_late {
+        let is_lost =
+            |s: &m::Scrub| s.verify.is_some() && s.verify_ordered.max(obeyed(s)) < ordered.order;
+        let is_missed = |s: &m::Scrub| obeyed(s) > ordered.order;
+        if own.iter().any(|s| (is_lost(s) && !is_late) || is_missed(s)) {
             ordered = order(mds, source, false).await?;
+            begun = clock::now();
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }

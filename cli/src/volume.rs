@@ -1,22 +1,20 @@
 //! `ogee volume`: the namespace of volumes.
 
 use crate::error::CliError;
+use crate::key;
 use crate::labels::{self, LabelArgs};
-use crate::output::{Output, Progress, Table, counted, date, fields, or_dash};
+use crate::output::{Output, Progress, counted, date, fields, or_dash};
 use crate::qos::{self, LimitArgs, SetArgs};
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
-use crate::{Context, Result, adopt, names, task};
+use crate::{Context, Result, adopt, names, task, volume_list};
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::stat;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
-use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_sdk::{
-    Client, CreateOptions, DeleteOptions, ErrorKind, ListOptions, Owner, Selector, VolumeInfo,
-};
-use serde::Serialize;
+use ogee_common::size::{ByteLen, parse_bytes, parse_rate, parse_size};
+use ogee_sdk::{Client, CreateOptions, DeleteOptions, ErrorKind, Owner, Selector, VolumeInfo};
 use std::time::Duration;
 
 /// Poll interval of `flatten --wait`.
@@ -30,19 +28,9 @@ pub(crate) enum VolumeCommand {
     /// Create an empty volume
     #[command(after_help = "Example:\n  ogee volume create tenant-a/web/disk0 --size 64G")]
     Create(CreateArgs),
-    /// List the volumes of a folder
-    #[command(after_help = "Examples:\n  ogee volume ls\n  ogee volume ls tenant-a -r --json")]
-    Ls {
-        /// The folder; by default the root
-        #[arg(value_parser = names::folder, default_value = "", hide_default_value = true)]
-        folder: String,
-        /// Include subfolders
-        #[arg(short, long)]
-        recursive: bool,
-        /// Only volumes with this label, also in subfolders
-        #[arg(long, value_name = "KEY=VALUE", value_parser = names::label)]
-        label: Vec<(String, String)>,
-    },
+    /// List the volumes of a folder, or the largest or busiest ones
+    #[command(after_help = volume_list::HELP)]
+    Ls(volume_list::LsArgs),
     /// Set, remove or show labels
     #[command(after_help = "Example:\n  ogee volume label vm1 team=web --remove test")]
     Label(LabelArgs),
@@ -112,6 +100,9 @@ pub(crate) enum VolumeCommand {
         A read-only attach keeps the limits it began with."
     )]
     Set(SetArgs),
+    /// Change the key that opens encrypted volumes; no data is rewritten
+    #[command(after_help = key::REKEY_EXAMPLES)]
+    Rekey(key::RekeyArgs),
     /// Rename a volume; an attached client is not affected
     #[command(after_help = "Example:\n  ogee volume rename tenant-a/web/disk0 tenant-a/old/disk0")]
     Rename {
@@ -139,7 +130,7 @@ pub(crate) enum VolumeCommand {
         #[arg(value_parser = VolumePath::parse)]
         volume: VolumePath,
         /// Maximum bytes per second read from the repository, e.g. 50MiB
-        #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
+        #[arg(long, value_parser = parse_rate, value_name = "BYTES")]
         throttle: Option<u64>,
     },
 }
@@ -158,6 +149,9 @@ pub(crate) struct CreateArgs {
     /// Logical sector size, 512 or 4096; cannot be changed later, and clones inherit it
     #[arg(long, value_name = "BYTES", value_parser = sector_size, default_value_t = SECTOR_BYTES)]
     sector_size: u32,
+    /// Encrypt it, with the key of this name; see: ogee key --help
+    #[arg(long, value_name = "KEY", value_parser = key::name)]
+    encrypt: Option<String>,
     /// A label; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = names::label)]
     label: Vec<(String, String)>,
@@ -235,7 +229,7 @@ pub(crate) struct FlattenArgs {
 
 /// Parses a volume size, rounds it up to 512 bytes and checks its range.
 pub(crate) fn volume_size(text: &str) -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {
-    let bytes = parse_bytes(text)?;
+    let bytes = parse_size(text)?;
     let rounded = bytes.checked_next_multiple_of(SECTOR_BYTES.into()).unwrap_or(u64::MAX);
     if (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&rounded) {
         return Ok(rounded);
@@ -267,63 +261,13 @@ fn new_size(text: &str) -> Result<NewSize, Box<dyn std::error::Error + Send + Sy
     }
 }
 
-/// A line of `volume ls`.
-#[derive(Debug, Serialize)]
-struct Entry {
-    folder: bool,
-    #[serde(flatten)]
-    content: EntryContent,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-enum EntryContent {
-    Folder { path: String },
-    Volume(Box<VolumeInfo>),
-}
-
-impl Entry {
-    fn parts(&self) -> impl Iterator<Item = &str> {
-        match &self.content {
-            EntryContent::Folder { path } => path.split('/'),
-            EntryContent::Volume(volume) => volume.path.split('/'),
-        }
-    }
-}
-
 pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()> {
     let client = context.client()?;
     let out = context.out;
     match command {
         VolumeCommand::Create(args) => create(&client, out, args).await,
-        VolumeCommand::Ls { folder, recursive, label } => {
-            let is_filtered = !label.is_empty();
-            let options = ListOptions::new()
-                .folder(&folder)
-                .shallow(!recursive && !is_filtered)
-                .labels(label);
-            let page = client.list_volumes(&options).await?;
-            // To a program a missing folder is an empty one. A person has probably made a typo.
-            if page.volumes.is_empty()
-                && client.volume(&folder).await.is_err_and(|e| e.kind() == ErrorKind::NotFound)
-            {
-                return Err(fail::not_found(format!(
-                    "there is no folder {folder:?}; see: ogee volume ls -r"
-                )));
-            }
-            let folders = page
-                .folders
-                .into_iter()
-                .filter(|_| !is_filtered)
-                .map(|path| Entry { folder: true, content: EntryContent::Folder { path } });
-            let volumes = page
-                .volumes
-                .into_iter()
-                .map(|v| Entry { folder: false, content: EntryContent::Volume(Box::new(v)) });
-            let mut entries: Vec<_> = folders.chain(volumes).collect();
-            entries.sort_by(|a, b| a.parts().cmp(b.parts()));
-            out.result(&entries, |entries| listing(entries))
-        }
+        VolumeCommand::Ls(args) => volume_list::run(context, &client, args).await,
+        VolumeCommand::Rekey(args) => key::rekey(context, &client, &args).await,
         VolumeCommand::Label(args) => labels::run(context, args).await,
         VolumeCommand::Info(args) => info(context, &client, &args).await,
         VolumeCommand::Assign(to) => assign(&client, out, &to.volume, &to.hosts, &[]).await,
@@ -345,9 +289,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
             let new = resized.map_err(CliError::from).context(&old.path)?;
             out.result(&new, |v| format!("{} has {}", v.path, ByteLen(v.size_bytes)))
         }
-        VolumeCommand::Set(args) => out.result(&qos::set(&client, &args).await?, |v| {
-            format!("limits of {}: {}", v.path, v.limits)
-        }),
+        VolumeCommand::Set(args) => out.result(&qos::set(&client, &args).await?, qos::describe),
         VolumeCommand::Flatten(args) => flatten(&client, out, &args).await,
         VolumeCommand::Hydrate { volume, throttle } => {
             let mds = context.mds()?;
@@ -373,6 +315,7 @@ async fn create(client: &Client, out: Output, args: CreateArgs) -> Result<()> {
     let options = CreateOptions::new()
         .pool(args.pool)
         .sector_bytes(args.sector_size)
+        .encrypt(args.encrypt.as_deref())
         .limits(args.limits.changes())
         .labels(args.label)
         .exist_ok(args.exist_ok);
@@ -498,37 +441,6 @@ async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()>
     out.result(&volume, |_| text)
 }
 
-fn listing(volumes: &[Entry]) -> String {
-    let mut table =
-        Table::new(&["NAME", "SIZE", "SNAPSHOTS", "ATTACHED", "OWNER", "PARENT", "CREATED"]);
-    for entry in volumes {
-        let v = match &entry.content {
-            EntryContent::Volume(volume) => volume,
-            EntryContent::Folder { path } => {
-                table.row([format!("{path}/")]);
-                continue;
-            }
-        };
-        let attached = match (v.attached, v.client_gone) {
-            _ if v.migration.is_some() => "migrating",
-            (false, _) => "no",
-            (true, false) => "yes",
-            (true, true) => "gone",
-        };
-        table.row([
-            v.path.clone(),
-            ByteLen(v.size_bytes).to_string(),
-            v.snapshots.to_string(),
-            attached.to_owned(),
-            v.owner.as_ref().map(|it| format!("{}:{}", it.kind, it.name)).unwrap_or_default(),
-            v.parent.clone(),
-            date(v.created_unix_ms),
-        ]);
-    }
-    let count = volumes.iter().filter(|v| !v.folder).count();
-    format!("{table}{}", counted(count, "volume"))
-}
-
 /// The lines of `volume info`.
 pub(crate) fn describe(v: &VolumeInfo) -> String {
     let dashed = |text: &str| or_dash((!text.is_empty()).then_some(text));
@@ -552,9 +464,11 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
         ("disk id", v.disk_id.clone()),
         ("size", format!("{} ({} bytes)", ByteLen(v.size_bytes), v.size_bytes)),
         ("sector size", format!("{} bytes", v.sector_bytes)),
+        ("encrypted", key::describe(v.key.as_deref(), v.key_fingerprint.as_deref())),
         ("pool", v.pool.clone()),
         ("labels", labels::describe(&v.labels)),
         ("limits", v.limits.to_string()),
+        ("ceiling", v.ceiling.to_string()),
         ("tenant", dashed(&v.tenant)),
         ("assigned to", dashed(&v.hosts.join(", "))),
         ("created", date(v.created_unix_ms)),
@@ -586,7 +500,7 @@ mod tests {
             (Ok(512), Ok(4096), Ok(4096))
         );
         assert!(["0", "1024", "8K", "x", ""].iter().all(|bad| sector_size(bad).is_err()));
-        for bad in ["0", "65T", "18446744073709551615", "x"] {
+        for bad in ["0", "10", "10240", "65T", "18446744073709551615", "x"] {
             assert!(volume_size(bad).is_err(), "{bad}");
         }
     }

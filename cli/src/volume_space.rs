@@ -4,16 +4,16 @@
 //! because the rest of its output is valid.
 
 use crate::Result;
-use crate::connect::{Context, open_for_reading};
-use crate::open::close_volume;
+use crate::connect::Context;
+use crate::open::{close_volume, open_stored};
 use crate::output::{Progress, fields};
 use crate::sdk_error::io_failed;
 use crate::trash::describe_time;
 use crate::volume::describe;
 use clap::Args;
 use ogee_cli_support::duration;
-use ogee_cli_support::lookup::whole;
-use ogee_client::{BlockDevice, VolumeSpace};
+use ogee_cli_support::lookup::stat;
+use ogee_client::{BlockDevice, OpenMode, VolumeSpace};
 use ogee_common::limits::SEGMENT_BYTES;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
@@ -77,7 +77,9 @@ pub(crate) async fn info(context: &Context, client: &Client, args: &InfoArgs) ->
 }
 
 async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace> {
-    let (_cluster, volume) = open_for_reading(context, &whole(&args.volume)).await?;
+    let cluster = context.copying_cluster()?;
+    let found = stat(cluster.mds(), &args.volume).await?;
+    let volume = open_stored(&cluster, &found, OpenMode::ReadOnly).await?;
     let segments = volume.info().size_bytes.div_ceil(SEGMENT_BYTES);
     let progress = Progress::items("count", segments, context.out.json);
     let counted = volume.space(|_, _| progress.advance(1)).await;

@@ -38,10 +38,12 @@ use crate::mds_client::MdsCallError;
 use crate::qos::throttle::Throttle;
 use crate::stats::Stats;
 use ogee_common::id::{CopysetId, VolumeSeq};
-use ogee_common::qos::VolumeLimits;
 use ogee_proto::MdsErrorKind;
+use ogee_proto::access::Holder;
 use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
 use ogee_proto::mds::GetCopysetsRequest;
+use ogee_proto::mds::VolumeLimits;
+use ogee_proto::volume_limits;
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
@@ -112,6 +114,7 @@ impl Attachment {
     /// Includes this volume in the client's reports to the MDS, until the attach ends.
     pub(crate) fn start_reporting(&self) {
         let volume = ReportedVolume {
+            meter: Default::default(),
             id: self.info.volume,
             name: self.info.name.clone(),
             stats: self.stats.clone(),
@@ -182,9 +185,22 @@ impl Attachment {
         });
     }
 
-    /// Applies limits reported by the MDS, unless this client ignores limits.
-    pub(crate) fn limit(self: &Arc<Self>, limits: VolumeLimits) {
-        if self.cluster.config.limits == LimitsPolicy::Obey && self.throttle.set(limits) {
+    /// Applies what the MDS has reported. A tenant's client obeys the ceiling even if it ignores
+    /// the volume's own limits.
+    pub(crate) fn limit(
+        self: &Arc<Self>,
+        own: Option<&VolumeLimits>,
+        ceiling: Option<&VolumeLimits>,
+    ) {
+        let config = &self.cluster.config;
+        let is_of_tenant = config.network.certificate().is_some_and(
+            |own| matches!(&own.holder, Holder::Member(who) if who.tenant().is_some()),
+        );
+        let limits = match config.limits {
+            LimitsPolicy::Obey => volume_limits(own).capped(volume_limits(ceiling)),
+            LimitsPolicy::Ignore => volume_limits(ceiling.filter(|_| is_of_tenant)),
+        };
+        if self.throttle.set(limits) {
             self.spawn(run_throttle_timer(Arc::downgrade(self)));
         }
     }

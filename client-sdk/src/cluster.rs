@@ -10,6 +10,7 @@ pub(crate) mod certificate;
 pub(crate) mod config;
 pub(crate) mod health;
 pub(crate) mod keep_alive;
+pub(crate) mod load;
 pub(crate) mod locality;
 pub(crate) mod replicas;
 pub(crate) mod reported;
@@ -22,6 +23,7 @@ use crate::cluster::reported::{OpenVolumes, RefusedVolumes, ReportedRefusal};
 use crate::cluster::routing::RouteTable;
 use crate::cluster::state::ClusterState;
 use crate::control::RuntimeThread;
+use crate::encryption::Keyring;
 use crate::mds_client::{MdsCallError, MdsClient};
 use futures_util::future::BoxFuture;
 use ogee_common::id::VolumeId;
@@ -96,6 +98,11 @@ impl Cluster {
     /// As configured.
     pub fn io_timeout(&self) -> Option<Duration> {
         self.0.config.io_timeout
+    }
+
+    /// As configured.
+    pub fn keys(&self) -> &Keyring {
+        &self.0.config.keys
     }
 
     /// The MDS client.

@@ -2,19 +2,28 @@
 //!
 //! The addresses come, in this order, from the caller, the caller's dev cluster, `OGEE_MDS`,
 //! `OGEE_DIR`, `./ogee-dev` if that is a dev cluster, and the host's configuration. The host's
-//! certificates are presented only to the cluster that its configuration names.
+//! certificates are presented only to the cluster that its configuration names. If the addresses
+//! include the host's own MDS node, the nodes that it knows are added.
 
 mod host_conf;
 
+use crate::encryption::Keyring;
 use host_conf::HostConf;
 use ogee_proto::access::{Role, TLS_ROOT};
-use ogee_proto::net::{KEY_FILE, Network, TlsConfig, TlsError};
+use ogee_proto::net::{Address, KEY_FILE, Network, TlsConfig, TlsError};
 use serde::Deserialize;
 use std::io;
 use std::path::{Path, PathBuf};
 
 /// The file in which a dev cluster lists its daemons.
 pub const DEV_RECORD: &str = "dev.toml";
+
+/// Where the host's MDS node lists all nodes, one per line, beginning with itself.
+pub const NODES_FILE: &str = "/var/lib/ogee/mds-nodes";
+/// Names the host's address, if its daemons are to serve metrics at their usual ports.
+pub const METRICS_VARIABLE: &str = "OGEE_METRICS_HOST";
+/// Where a host keeps the wrapping keys of encrypted volumes.
+const KEY_DIR: &str = "/etc/ogee/keys";
 
 /// Why no cluster was found.
 #[derive(Debug, thiserror::Error)]
@@ -114,9 +123,22 @@ impl Discovery {
 
     /// The zone that `OGEE_ZONE` names, in the environment or else in the host's configuration.
     pub fn zone(&self) -> Result<Option<String>> {
-        match std::env::var("OGEE_ZONE") {
-            Ok(zone) if !zone.is_empty() => Ok(Some(zone)),
-            _ => self.host_setting("OGEE_ZONE"),
+        self.setting("OGEE_ZONE")
+    }
+
+    /// The keys of encrypted volumes. `OGEE_KEY_DIR` and `OGEE_KEY_COMMAND` say what the caller does
+    /// not. The default folder is `keys` in a dev cluster, and otherwise `/etc/ogee/keys`.
+    pub fn keyring(&self, dir: Option<PathBuf>, command: Option<String>) -> Result<Keyring> {
+        let dir = dir.or(self.setting("OGEE_KEY_DIR")?.map(PathBuf::from));
+        let dir = dir.or_else(|| Some(self.dev_cluster()?.join("keys")));
+        let command = command.or(self.setting("OGEE_KEY_COMMAND")?);
+        Ok(Keyring::new(dir.unwrap_or_else(|| KEY_DIR.into()), command))
+    }
+
+    fn setting(&self, name: &str) -> Result<Option<String>> {
+        match std::env::var(name) {
+            Ok(value) if !value.is_empty() => Ok(Some(value)),
+            _ => self.host_setting(name),
         }
     }
 
@@ -126,13 +148,13 @@ impl Discovery {
             return checked(&self.mds.join(","), "--mds");
         }
         if let Some(list) = mds_variable().filter(|_| self.dev_dir.is_none()) {
-            return checked(&list, "OGEE_MDS");
+            return checked(&list, "OGEE_MDS").map(with_later_nodes);
         }
         if self.names_dev_cluster() {
             return Ok(DevRecord::load(&self.dev_dir())?.mds);
         }
         let list = self.host_setting("OGEE_MDS")?.ok_or(DiscoveryError::Unspecified)?;
-        checked(&list, host_conf::PATH)
+        checked(&list, host_conf::PATH).map(with_later_nodes)
     }
 
     /// The transport, with the certificates of the caller, the dev cluster or the host.
@@ -172,6 +194,22 @@ impl Discovery {
         let mut own = conf.get("OGEE_MDS").unwrap_or_default().split(',');
         Ok(own.any(|own| addrs.iter().any(|addr| addr == own.trim())))
     }
+}
+
+/// Adds the nodes in [`NODES_FILE`], if `addrs` has the node that wrote it.
+pub fn with_later_nodes(mut addrs: Vec<String>) -> Vec<String> {
+    let text = std::fs::read_to_string(NODES_FILE).unwrap_or_default();
+    let mut known: Vec<String> = text.lines().map(str::to_owned).collect();
+    if known.first().is_some_and(|writer| addrs.contains(writer)) {
+        known.retain(|addr| !addrs.contains(addr));
+        addrs.extend(known);
+    }
+    addrs
+}
+
+/// Where a daemon with this usual port serves metrics, if [`METRICS_VARIABLE`] names a host.
+pub fn metrics_address(port: u16) -> Option<Address> {
+    Address::of_host(&std::env::var(METRICS_VARIABLE).ok()?, port).ok()
 }
 
 /// What clients of a dev cluster with TLS present.

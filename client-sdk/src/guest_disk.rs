@@ -18,12 +18,11 @@
 //! - No fence covers a read in standby, so the MDS confirms afterwards that the record exists.
 //! - An attached disk returns the volume's own futures, and takes no lock.
 
-use crate::attachment::types::{AttachInfo, AttachOptions, OpenError, OpenMode, OpenResult};
+use crate::attachment::types::{AttachOptions, OpenError, OpenResult};
 use crate::block_device::{
     Arrival, BlockDevice, DeviceInfo, Extent, IoErrorKind, IoFuture, IoResult, ReadData,
     SnapshotPosition,
 };
-use crate::cluster::Cluster;
 use crate::control::AbortOnDrop;
 use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::stats::IoKind;
@@ -322,12 +321,10 @@ impl Standby {
     /// Asks until the MDS answers.
     async fn attach(&self) -> OpenResult<Volume> {
         let at = self.reader.at();
-        let cluster = Cluster(at.cluster.clone());
-        let AttachInfo { disk, name, .. } = &at.info;
+        let name = &at.info.name;
         let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         let volume = loop {
-            match Volume::open_disk(&cluster, *disk, name, OpenMode::TakeOver, &self.options).await
-            {
+            match self.reader.take_over(&self.options).await {
                 Err(OpenError::Attach { source, .. }) if source.kind.passes() => {
                     tracing::warn!(target: "controlpath", volume = %name, error = %source,
                         "a guest waits for its volume, and the MDS does not answer");

@@ -34,6 +34,7 @@ mod cluster;
 mod congestion;
 mod control;
 pub mod discovery;
+pub mod encryption;
 mod extent_walk;
 mod failed_reads;
 mod failure;

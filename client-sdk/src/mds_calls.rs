@@ -46,6 +46,10 @@ rpcs! {
     pub extend_volume(m::ExtendVolumeRequest) -> m::Volume;
     /// Sets some of a volume's limits and notifies its client immediately. Idempotent.
     pub set_volume_limits(m::SetVolumeLimitsRequest) -> m::Volume;
+    /// Stores another wrapping of a volume's data key. The former one stays for the trash time.
+    pub rekey_volume(m::RekeyVolumeRequest) -> m::Volume;
+    /// The same, but the MDS forgets all former wrappings.
+    pub rekey_volume_for_good(m::RekeyVolumeRequest) -> m::Volume;
     /// Starts or stops copying the ancestors' data into a volume in the background. Idempotent.
     pub flatten_volume(m::FlattenVolumeRequest) -> m::Volume;
     /// The snapshots of a volume, oldest first.
@@ -103,8 +107,10 @@ rpcs! {
     /// Limits how fast replicas move for balance or a drain. Idempotent.
     pub limit_rebalance(m::LimitRebalanceRequest) -> m::Empty;
     pub(crate) report_io(m::ClientSample) -> m::Empty;
-    /// Forgets a chunkserver that is out and has no replicas.
-    pub remove_chunkserver(m::RemoveChunkserverRequest) -> m::Empty;
+    /// Drains a host, or returns it to service. Idempotent. Errors: `not-found`.
+    pub set_host_out(m::SetHostOutRequest) -> m::StorageHost;
+    /// Ends a host's maintenance. Idempotent. Errors: `not-found`.
+    pub end_maintenance(m::EndMaintenanceRequest) -> m::StorageHost;
     /// Removes an MDS node permanently. Idempotent.
     pub remove_mds_node(m::RemoveMdsNodeRequest) -> m::Empty;
     /// Starts or stops a scrub on chunkservers.
@@ -136,12 +142,16 @@ rpcs! {
     pub note_backup(m::NoteBackupRequest) -> m::Empty;
     /// One page of the layers that need a backup, ordered by id.
     pub list_backup_parents(m::ListBackupParentsRequest) -> m::BackupParentList;
-    /// Permanently deletes one item in the trash, or all of them.
-    pub purge_trash(m::PurgeTrashRequest) -> m::PurgeTrashReply;
+    /// Permanently deletes one item in the trash.
+    pub purge_trash(m::PurgeTrashRequest) -> m::Empty;
     /// Sets how long the trash keeps one volume and its snapshots.
     pub set_trash_time(m::SetTrashTimeRequest) -> m::Volume;
     /// Disk usage of a volume, or of the whole cluster if the path is empty.
     pub get_space(m::GetSpaceRequest) -> m::Space;
+    /// One page of the volumes that have had IO in the last few seconds.
+    pub list_volume_loads(m::UsagePageRequest) -> m::VolumeLoadPage;
+    /// One page of what volumes take on the disks.
+    pub list_volume_space(m::UsagePageRequest) -> m::VolumeSpacePage;
     /// Replicas of copysets, with addresses.
     pub get_copysets(m::GetCopysetsRequest) -> m::CopysetList;
 }
@@ -152,6 +162,8 @@ rpcs! {
     pub list_trash() -> m::TrashList;
     /// Every chunkserver that ever registered.
     pub list_chunkservers() -> m::ChunkserverList;
+    /// The hosts that have chunkservers, by name.
+    pub list_hosts() -> m::HostList;
     /// Every pool.
     pub list_pools() -> m::PoolList;
     /// Every copyset, with its replicas and its last reported leader.
@@ -249,6 +261,11 @@ rpcs! {
     /// Deletes a pool without volumes.
     /// Errors: `not-found`, `in-use`, `unavailable`.
     pub remove_pool(m::RemovePoolRequest) -> m::Empty;
+    /// Forgets a chunkserver that is out, empty and stopped. Errors: `not-found`, `in-use`.
+    pub remove_chunkserver(m::RemoveChunkserverRequest) -> m::Empty;
+    /// Puts a host into maintenance, which takes six seconds, or sets a new end.
+    /// Errors: `not-found`, `invalid-argument`, `in-use` if guests need the host.
+    pub begin_maintenance(m::BeginMaintenanceRequest) -> m::StorageHost;
     /// Whether guests and the MDS would go on without some daemons. A yes takes six seconds.
     pub check_stop(m::CheckStopRequest) -> m::CheckStopReply;
     /// Watches the IO of a volume at its client and at the chunkservers for a few seconds.
@@ -305,6 +322,8 @@ rpcs! {
     pub renew_certificate() -> m::Issued;
     /// Who has a certificate, and who is revoked.
     pub list_members() -> m::MemberList;
+    /// The invitations that can still be used.
+    pub list_invitations() -> m::InvitationList;
     /// The groups of hosts.
     pub list_host_groups() -> m::HostGroupList;
     /// The tenants that the caller may see.
@@ -318,7 +337,9 @@ rpcs! {
     /// Makes a tenant, or replaces its quota.
     pub set_tenant(m::SetTenantRequest) -> m::Tenant;
     /// Locks a name out for good. Waits up to two seconds for the chunkservers.
-    pub revoke(m::RevokeRequest) -> m::Withdrawn;
+    pub revoke(m::RevokeRequest) -> m::Revoked;
+    /// Makes one invitation void, or all. Errors: `not-found` if it was used.
+    pub cancel_invitations(m::CancelInvitationsRequest) -> m::Empty;
     /// Changes a volume's hosts. Errors: `attached` if one that is removed writes to it.
     pub assign_volume(m::AssignVolumeRequest) -> m::Withdrawn;
     /// Changes a group's hosts. Errors: `attached` if one would lose a volume that it uses.

@@ -20,6 +20,9 @@ use ogee_proto::{
     ERROR_METADATA, LEADER_METADATA, MdsErrorKind, PRINCIPAL_METADATA, REQUEST_METADATA,
 };
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -118,7 +121,57 @@ pub struct MdsClient(Arc<MdsClientInner>);
 const OLDER_MDS: &str =
     "the MDS is of an older version, which does not know this: upgrade it first";
 
-const MAYBE_TLS: &str = "; if it has TLS, you need a certificate: ogee access join --help";
+/// What the nodes have said to the attempts of one call.
+#[derive(Default)]
+struct NodeAnswers {
+    tried: BTreeSet<String>,
+    /// Those with which the TLS handshake has failed, because of their certificate or ours.
+    untrusted: BTreeSet<String>,
+    /// A node has let us in.
+    is_admitted: bool,
+    /// The last words of a living node. They explain more than `silence`.
+    said: Option<String>,
+    silence: Option<String>,
+}
+
+impl NodeAnswers {
+    fn note(&mut self, addr: &str, status: &Status) {
+        self.tried.insert(addr.to_owned());
+        if is_timeout(status) {
+            return;
+        }
+        if is_answer(status) {
+            self.is_admitted = true;
+            self.said = Some(status.message().to_owned());
+            return;
+        }
+        let is_quota = |cause: &&(dyn Error + 'static)| {
+            cause
+                .downcast_ref::<io::Error>()
+                .is_some_and(|e| e.kind() == io::ErrorKind::QuotaExceeded)
+        };
+        if let Some(why) = causes(status).map(ToString::to_string).find(|e| e.starts_with("TLS: "))
+        {
+            self.untrusted.insert(addr.to_owned());
+            self.said.get_or_insert(format!("{addr}: {why}"));
+        } else if let Some(why) = causes(status).find(is_quota) {
+            self.is_admitted = true;
+            self.said = Some(format!("{addr}: {why}"));
+        } else {
+            self.silence = Some(status.message().to_owned());
+        }
+    }
+
+    /// Whether waiting is useless. A single node may just have a wrong clock, while others restart.
+    fn refuse_certificate(&self, nodes: usize) -> bool {
+        !self.is_admitted && self.tried.len() >= nodes && 2 * self.untrusted.len() > nodes
+    }
+
+    fn into_message(self, configured: &[String]) -> String {
+        let why = self.silence.map(|why| format!(": {why}")).unwrap_or_default();
+        self.said.unwrap_or(format!("no MDS node answered at {}{why}", configured.join(", ")))
+    }
+}
 
 /// What to do after one attempt.
 enum MdsVerdict {
@@ -128,6 +181,8 @@ enum MdsVerdict {
     Older,
     /// Ask the named node, or the next one if there is no name.
     Redirect(Option<String>),
+    /// We have too many calls open there. Ask the same node again.
+    Busy,
     /// Ask the next node; the attempt may have been carried out.
     Unknown,
 }
@@ -246,14 +301,13 @@ impl MdsClient {
         let mut unknown = false;
         let mut redirects = 0;
         let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
-        let silence = format!("no MDS node answered at {}", self.0.configured.join(", "));
-        let mut message = silence.clone();
-        let mut is_answered = false;
-        let mut may_be_tls = false;
+        let mut answers = NodeAnswers::default();
         let mut older = 0;
         let mut late_nodes: Vec<String> = vec![];
         let kind = loop {
-            if clock::now() >= deadline {
+            // A refused certificate is not `Denied`: a running client would give up its volume.
+            let nodes = self.0.nodes.lock().list.len();
+            if clock::now() >= deadline || answers.refuse_certificate(nodes) {
                 break MdsErrorKind::Unavailable;
             }
             let node = self.current();
@@ -267,30 +321,12 @@ impl MdsClient {
                 None => MdsVerdict::Redirect(None),
                 Some((addr, channel)) => match ask(channel, limit + self.slack()).await {
                     Ok(reply) => return Ok(reply.into_inner()),
-                    Err(status) if is_timeout(&status) => {
-                        self.0.network.suspect(&addr);
-                        late_nodes.push(addr);
-                        MdsVerdict::Unknown
-                    }
-                    Err(status) if is_answer(&status) => {
-                        status.message().clone_into(&mut message);
-                        is_answered = true;
-                        classify(&status)
-                    }
                     Err(status) => {
-                        // What a living node has said explains more.
-                        if status.message().starts_with("TLS: ") && !is_answered {
-                            message = format!("{addr}: {}", status.message());
-                            is_answered = true;
-                        } else if !is_answered {
-                            message = format!("{silence}: {}", status.message());
-                            // A TLS server's alert looks like this to a plain client, but so does a crash.
-                            may_be_tls |= message.contains("h2 protocol error");
-                            if may_be_tls && self.0.network.certificate().is_none() {
-                                message.push_str(MAYBE_TLS);
-                            }
+                        answers.note(&addr, &status);
+                        if is_timeout(&status) || !is_answer(&status) {
+                            self.0.network.suspect(&addr);
                         }
-                        self.0.network.suspect(&addr);
+                        late_nodes.extend(is_timeout(&status).then_some(addr));
                         classify(&status)
                     }
                 },
@@ -303,7 +339,7 @@ impl MdsClient {
                     self.advance();
                 }
                 MdsVerdict::Older => {
-                    message = OLDER_MDS.to_owned();
+                    answers.said = Some(OLDER_MDS.to_owned());
                     break MdsErrorKind::InvalidArgument;
                 }
                 MdsVerdict::Redirect(Some(leader)) if redirects < REDIRECTS_MAX => {
@@ -313,6 +349,7 @@ impl MdsClient {
                     continue;
                 }
                 MdsVerdict::Redirect(_) => self.advance(),
+                MdsVerdict::Busy => {}
                 MdsVerdict::Unknown => {
                     unknown = true;
                     self.advance();
@@ -321,6 +358,7 @@ impl MdsClient {
             redirects = 0;
             backoff.wait().await;
         };
+        let message = answers.into_message(&self.0.configured);
         Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown })
     }
 
@@ -395,8 +433,11 @@ fn is_answer(status: &Status) -> bool {
 
 /// Whether the attempt failed while connecting, so that the MDS cannot have carried it out.
 fn was_not_sent(status: &Status) -> bool {
-    std::iter::successors(std::error::Error::source(status), |e| e.source())
-        .any(|e| e.downcast_ref::<tonic::ConnectError>().is_some())
+    causes(status).any(|e| e.is::<tonic::ConnectError>())
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(status.source(), |&e| e.source())
 }
 
 /// What a status means for the call. Pure.
@@ -417,6 +458,7 @@ fn classify(status: &Status) -> MdsVerdict {
         (None, _) => match status.code() {
             Code::NotFound => MdsVerdict::Refused(MdsErrorKind::NotFound),
             Code::AlreadyExists => MdsVerdict::Refused(MdsErrorKind::AlreadyExists),
+            Code::ResourceExhausted if is_answer(status) => MdsVerdict::Busy,
             Code::Unimplemented => MdsVerdict::Older,
             Code::InvalidArgument | Code::OutOfRange => {
                 MdsVerdict::Refused(MdsErrorKind::InvalidArgument)
@@ -451,6 +493,26 @@ mod tests {
         assert_eq!(client.addrs(), ["b:1", "a:1", "c:1"], "it goes on with the node that it asks");
         client.learn(&text(&["d:1"]));
         assert_eq!(client.addrs(), ["b:1", "d:1", "a:1"]);
+    }
+
+    #[test]
+    fn a_call_ends_once_most_nodes_refuse_its_certificate_and_none_accepts_it() {
+        // Each node refuses, is down, or is electing.
+        for (nodes, ends) in
+            [("rrr", true), ("rdr", true), ("rr", false), ("rdd", false), ("rre", false)]
+        {
+            let mut answers = NodeAnswers::default();
+            for (addr, node) in nodes.char_indices() {
+                let status = match node {
+                    'r' => Status::from_error(io::Error::other("TLS: our name is revoked").into()),
+                    'd' => Status::from_error(io::Error::other("connection refused").into()),
+                    _ => status(Code::FailedPrecondition, Some("not-leader"), None),
+                };
+                answers.note(&addr.to_string(), &status);
+            }
+            assert_eq!(answers.refuse_certificate(3), ends, "{nodes}");
+            assert_eq!(answers.into_message(&[]).contains("revoked"), !nodes.contains('e'));
+        }
     }
 
     #[test]

@@ -217,7 +217,6 @@ impl Stats {
             earlier.get(&key).map_or(times, |old| combine(times, old, u64::saturating_sub))
         });
         ClientSample {
-            token: 0,
             micros: clock::micros(began.elapsed()),
             lag: Some(lag),
             ios: grown(|o| o.ops),
@@ -228,6 +227,7 @@ impl Stats {
             limit_micros: now.limit_micros - before.limit_micros,
             queue_micros: now.queue_micros - before.queue_micros,
             requests: requests.filter(|times| times.reads + times.writes > 0).collect(),
+            ..ClientSample::default()
         }
     }
 

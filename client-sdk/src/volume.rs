@@ -20,6 +20,7 @@ use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoErrorKind, IoFuture, IoResult, ReadData, SnapshotPosition,
 };
 use crate::cluster::{Cluster, health};
+use crate::encryption::{DataKey, Keyring};
 use crate::failure::IoFailure;
 use crate::mds_client::MdsCallError;
 use crate::path::attempt::{DataPath, is_unknown_damage};
@@ -29,7 +30,7 @@ use crate::path::space::VolumeSpace;
 use crate::qos::token_bucket::Lane;
 use crate::session::ClientSession;
 use crate::stats::{IoKind, OpTimer, VolumeStats};
-use crate::volume::open::OpenedVolume;
+use crate::volume::open::{KeyChoice, OpenedVolume};
 use crate::volume::renew::Renewal;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -56,6 +57,8 @@ pub struct Volume {
     /// The backup of the nearest lazy layer, if the volume is being restored lazily.
     backup: Option<Arc<LazyBackup>>,
     session: Arc<ClientSession>,
+    /// Everything below this type sees only ciphertext: checksums, caches and backups.
+    key: Option<DataKey>,
     /// Overrides the volume's serial for this handle.
     serial: Option<Arc<str>>,
 }
@@ -66,6 +69,10 @@ impl BlockDevice for Volume {
             let len = data.len() as u64;
             let io = async {
                 self.check_write(offset, len, LEN_MAX)?;
+                let data = match &self.key {
+                    Some(key) => key.encrypt(offset, data),
+                    None => data,
+                };
                 // Waits while a snapshot pauses writes. Quiesce and detach wait for the permit.
                 let permit = self.at.admission.enter_write().await?;
                 // Waits for earlier overlapping writes, so that their retries cannot undo this one.
@@ -105,10 +112,14 @@ impl BlockDevice for Volume {
                     recorder.touch(offset, len);
                 }
                 let _permit = self.at.admission.enter_read()?;
-                match self.backed() {
-                    None => io::read(&self.path(), offset, len).await,
-                    Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
+                let mut data = match self.backed() {
+                    None => io::read(&self.path(), offset, len).await?,
+                    Some(backed) => Box::pin(io::read(&backed, offset, len)).await?,
+                };
+                if let Some(key) = &self.key {
+                    key.decrypt(offset, &mut data);
                 }
+                Ok(data)
             };
             self.timed(IoKind::Read, offset, u64::from(len), pin!(io)).await
         })
@@ -172,7 +183,7 @@ impl BlockDevice for Volume {
             if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
                 return None;
             }
-            let now = match renew::renewed(&self.at).await? {
+            let now = match renew::renewed(&self.at, self.same_key()).await? {
                 Renewal::Reopened(opened) => Self::new(opened),
                 Renewal::Gone => self.gone(),
             };
@@ -193,23 +204,37 @@ impl BlockDevice for Volume {
 impl Volume {
     /// Attaches a volume or snapshot. Connects to chunkservers on demand. A second `open` for
     /// writing through the same [`Cluster`] fences the first even without `steal`, because the MDS
-    /// sees the same client.
+    /// sees the same client. An encrypted volume needs its key in [`crate::ClusterConfig::keys`].
     pub async fn open(cluster: &Cluster, volume: &VolumeRef, mode: OpenMode) -> OpenResult<Self> {
-        OpenedVolume::open(cluster, None, volume, mode, &AttachOptions::default())
+        Self::open_with(cluster, volume, mode, cluster.keys()).await
+    }
+
+    /// Like [`Volume::open`], but with other keys than the cluster's.
+    pub async fn open_with(
+        cluster: &Cluster,
+        volume: &VolumeRef,
+        mode: OpenMode,
+        keys: &Keyring,
+    ) -> OpenResult<Self> {
+        let options = &AttachOptions::default();
+        OpenedVolume::open(cluster, None, volume, mode, options, KeyChoice::Find(keys))
             .await
             .map(Self::new)
     }
 
-    /// Like [`Volume::open`], but identifies the volume by id; `last_name` is its last known name.
-    /// This keeps a rename from making the caller open, or steal, the wrong volume.
-    pub async fn open_known(
+    /// Opens the bytes as they are stored, which needs no key. **They may be ciphertext**, so this
+    /// is for backups and never for a guest. `data_key` is the fingerprint of the data key that the
+    /// caller records them with, or 0 for plain bytes. Fails with `needs-key` if that is wrong.
+    pub async fn open_stored(
         cluster: &Cluster,
-        volume: VolumeId,
-        last_name: &VolumeRef,
+        volume: &VolumeRef,
         mode: OpenMode,
+        data_key: u64,
     ) -> OpenResult<Self> {
-        let path = DiskId { cluster: 0, volume, snapshot: None }.numbers().path;
-        Self::open(cluster, &VolumeRef { path, ..last_name.clone() }, mode).await
+        let options = &AttachOptions::default();
+        OpenedVolume::open(cluster, None, volume, mode, options, KeyChoice::Stored(data_key))
+            .await
+            .map(Self::new)
     }
 
     /// Like [`Volume::open`], but for an owner, and by id. `last_name` is only for messages. Fails
@@ -221,11 +246,33 @@ impl Volume {
         mode: OpenMode,
         options: &AttachOptions,
     ) -> OpenResult<Self> {
-        OpenedVolume::open(cluster, Some(disk), last_name, mode, options).await.map(Self::new)
+        let key = KeyChoice::Find(cluster.keys());
+        OpenedVolume::open(cluster, Some(disk), last_name, mode, options, key).await.map(Self::new)
     }
 
-    fn new(OpenedVolume { at, backup, session }: OpenedVolume) -> Self {
-        Self { at, backup, session, serial: None }
+    /// Ends a migration to this reader. The guest runs here by now, so no key is looked up.
+    pub(crate) async fn take_over(&self, options: &AttachOptions) -> OpenResult<Self> {
+        let cluster = Cluster(self.at.cluster.clone());
+        let AttachInfo { disk, name, .. } = &self.at.info;
+        OpenedVolume::open(
+            &cluster,
+            Some(*disk),
+            name,
+            OpenMode::TakeOver,
+            options,
+            self.same_key(),
+        )
+        .await
+        .map(Self::new)
+    }
+
+    /// For another attach that continues this one.
+    fn same_key(&self) -> KeyChoice<'_> {
+        self.key.as_ref().map_or(KeyChoice::Stored(self.at.info.data_key), KeyChoice::Known)
+    }
+
+    fn new(OpenedVolume { at, backup, session, key }: OpenedVolume) -> Self {
+        Self { at, backup, session, key, serial: None }
     }
 
     /// The identity of this attach.

@@ -104,6 +104,20 @@ impl RateLimit {
         self.rate == 0
     }
 
+    /// A limit that allows nothing beyond this one or `ceiling`.
+    fn capped(self, ceiling: Self) -> Self {
+        if self.is_none() || ceiling.is_none() {
+            return if self.is_none() { ceiling } else { self };
+        }
+        let rate = self.rate.min(ceiling.rate);
+        let burst = self.burst.max(self.rate).min(ceiling.burst.max(ceiling.rate));
+        let exceeded = [self, ceiling].into_iter().filter(|limit| limit.rate < burst);
+        match exceeded.map(|limit| limit.burst_seconds).min() {
+            Some(burst_seconds) => Self { rate, burst, burst_seconds },
+            None => Self { rate, ..Self::NONE },
+        }
+    }
+
     /// Validates this limit for `kind`.
     pub fn check(&self, kind: LimitKind) -> Result<(), LimitProblem> {
         let (allowed, problem) = if kind.counts_bytes() {
@@ -144,6 +158,12 @@ impl VolumeLimits {
     pub const fn with(mut self, kind: LimitKind, limit: RateLimit) -> Self {
         self.0[kind as usize] = limit;
         self
+    }
+
+    /// Limits that allow nothing beyond these or `ceiling`, bursts included.
+    #[must_use]
+    pub fn capped(self, ceiling: Self) -> Self {
+        Self(std::array::from_fn(|kind| self.0[kind].capped(ceiling.0[kind])))
     }
 
     /// Whether no limit is set.
@@ -229,6 +249,21 @@ mod tests {
             (limit(500, 0, 1), Iops, LimitProblem::BurstSeconds),
         ] {
             assert_eq!(bad.check(kind), Err(problem), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn no_rate_or_burst_gets_past_a_ceiling() {
+        let ceiling = limit(500, 2000, 30);
+        for (own, capped) in [
+            (RateLimit::NONE, ceiling),
+            (limit(100, 0, 0), limit(100, 0, 0)),
+            (limit(100, 400, 60), limit(100, 400, 60)),
+            (limit(1000, 0, 0), limit(500, 1000, 30)),
+            (limit(1, 9000, 3600), limit(1, 2000, 30)),
+        ] {
+            assert_eq!([own.capped(ceiling), ceiling.capped(own)], [capped; 2]);
+            assert_eq!(capped.check(LimitKind::Iops), Ok(()));
         }
     }
 

@@ -21,25 +21,49 @@ impl fmt::Display for ByteLen {
     }
 }
 
-/// Parses `10G`, `10GiB`, `10g`, `512`, `1.5T`. Units are powers of two.
+/// A smaller number without a unit is probably not meant as bytes. `rbd` takes it as MiB.
+const BARE_BYTES_MIN: u64 = 1 << 20;
+
+/// Parses the size of a volume or a quota. Like [`parse_bytes`], but a number from 1 to 1,048,575
+/// needs a unit.
+pub fn parse_size(text: &str) -> Result<u64, ParseBytesError> {
+    let bytes = parse_bytes(text)?;
+    let is_bare = !text.contains(|c: char| c.is_ascii_alphabetic());
+    if is_bare && (1..BARE_BYTES_MIN).contains(&bytes) {
+        return Err(ParseBytesError::NoUnit { number: bytes });
+    }
+    Ok(bytes)
+}
+
+/// Parses bytes per second. Like [`parse_size`], and `/s` may follow. Bits are refused.
+pub fn parse_rate(text: &str) -> Result<u64, ParseBytesError> {
+    let text = text.trim();
+    if ["bit", "bit/s", "bps", "Kb/s", "Mb/s", "Gb/s"].iter().any(|bits| text.ends_with(bits)) {
+        return Err(ParseBytesError::Bits);
+    }
+    parse_size(text.strip_suffix("/s").unwrap_or(text))
+}
+
+/// Parses `512`, `1.5T` or `10G`, in either case. `10G`, `10Gi`, `10GiB` and `10GB` are all 10 GiB.
 pub fn parse_bytes(text: &str) -> Result<u64, ParseBytesError> {
-    let bad = || ParseBytesError(text.to_owned());
+    let bad = || ParseBytesError::Invalid { text: text.to_owned() };
     let trimmed = text.trim();
     let split = trimmed.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(trimmed.len());
     let (number, unit) = trimmed.split_at(split);
     let unit: u64 = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 1,
-        "k" | "kib" => 1 << 10,
-        "m" | "mib" => 1 << 20,
-        "g" | "gib" => 1 << 30,
-        "t" | "tib" => 1 << 40,
+        "k" | "ki" | "kib" | "kb" => 1 << 10,
+        "m" | "mi" | "mib" | "mb" => 1 << 20,
+        "g" | "gi" | "gib" | "gb" => 1 << 30,
+        "t" | "ti" | "tib" | "tb" => 1 << 40,
+        "p" | "pi" | "pib" | "pb" => 1 << 50,
         _ => return Err(bad()),
     };
     if let Ok(whole) = number.parse::<u64>() {
         return whole.checked_mul(unit).ok_or_else(bad);
     }
     let (whole, fraction) = number.split_once('.').ok_or_else(bad)?;
-    if fraction.is_empty() || fraction.len() > 6 || fraction.contains('.') {
+    if unit == 1 || fraction.is_empty() || fraction.len() > 6 || fraction.contains('.') {
         return Err(bad());
     }
     let whole: u64 = whole.parse().map_err(|_| bad())?;
@@ -52,12 +76,47 @@ pub fn parse_bytes(text: &str) -> Result<u64, ParseBytesError> {
 
 /// An invalid size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid size {0:?}; write for example 10G, 512MiB or 4096")]
-pub struct ParseBytesError(String);
+pub enum ParseBytesError {
+    /// Not a number with a known unit, or too large.
+    #[error("invalid size {text:?}; write for example 10G, 512MiB or 1.5T")]
+    Invalid {
+        /// The input.
+        text: String,
+    },
+    /// A small number without a unit.
+    #[error("{number} has no unit; write {number}G, {number}M or, for bytes, {number}B")]
+    NoUnit {
+        /// That number.
+        number: u64,
+    },
+    /// A rate in bits.
+    #[error("rates are in bytes per second, not bits; for 100 Mbit/s, write 12M")]
+    Bits,
+}
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_units_of_other_tools_are_accepted() {
+        for text in ["10G", "10GB", "10Gi", "10GiB", "10 gb", "10240Mi", "10737418240"] {
+            assert_eq!(parse_size(text), Ok(10 << 30), "{text}");
+        }
+        assert_eq!(parse_size("1P"), Ok(1 << 50));
+        assert_eq!(parse_rate("50MB/s"), Ok(50 << 20));
+        for bits in ["100Mbit", "100 Mbit/s", "100Mbps", "1Gb/s"] {
+            assert_eq!(parse_rate(bits), Err(ParseBytesError::Bits), "{bits}");
+        }
+    }
+
+    #[test]
+    fn a_small_size_or_rate_needs_a_unit() {
+        for bare in ["10", "10240", " 50 ", "0.5", "1.5", "50/s"] {
+            assert!(parse_size(bare).is_err() && parse_rate(bare).is_err(), "{bare}");
+        }
+        assert_eq!([parse_size("0"), parse_size("512B")], [Ok(0), Ok(512)]);
+    }
 
     #[test]
     fn sizes_round_trip() {

@@ -102,8 +102,7 @@ fn unsafe_code_is_contained() {
         "cli/image/src/import/sandbox.rs",
         "server/disk/src/io.rs",
         "server/disk/src/cold_reads.rs",
-        // Reads `TCP_INFO`.
-        "snapclone/src/s3/http.rs",
+        "proto/src/net/tcp_info.rs",
         "vhost-blk/src/fd_slot.rs",
         // A handler for SIGBUS: docs/internals/guest-memory.md.
         "vhost-blk/src/memory_guard.rs",

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `api/` | the REST API |
 //! | `page.rs` | the web console's files |
+//! | `guide.rs` | the guide as HTML |
 //! | `curve/` | Curve's API |
 //! | `listen.rs` | the HTTP server |
 //! | `snapclone_daemon.rs` | serves both APIs beside snapclone's tasks |
@@ -12,6 +13,7 @@
 
 mod api;
 mod curve;
+mod guide;
 pub mod limits;
 mod listen;
 mod page;

@@ -3,6 +3,7 @@
 //! The page uses that API and nothing else. It sends its token in the `Authorization` header; there
 //! are no cookies that another site could use.
 
+use crate::guide;
 use axum::Router;
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -15,31 +16,45 @@ const FILES: &[(&str, &str)] = &[
     ("action.js", include_str!("../web/action.js")),
     ("api.js", include_str!("../web/api.js")),
     ("app.js", include_str!("../web/app.js")),
-    ("policies.js", include_str!("../web/policies.js")),
     ("backups.js", include_str!("../web/backups.js")),
+    ("dialog.js", include_str!("../web/dialog.js")),
     ("events.js", include_str!("../web/events.js")),
     ("hosts.js", include_str!("../web/hosts.js")),
     ("index.html", include_str!("../web/index.html")),
     ("lineage.js", include_str!("../web/lineage.js")),
     ("logo.svg", include_str!("../web/logo.svg")),
     ("overview.js", include_str!("../web/overview.js")),
+    ("policies.js", include_str!("../web/policies.js")),
+    ("pools.js", include_str!("../web/pools.js")),
+    ("route.js", include_str!("../web/route.js")),
+    ("search.js", include_str!("../web/search.js")),
     ("style.css", include_str!("../web/style.css")),
+    ("table.js", include_str!("../web/table.js")),
     ("tasks.js", include_str!("../web/tasks.js")),
+    ("tenants.js", include_str!("../web/tenants.js")),
     ("trash.js", include_str!("../web/trash.js")),
     ("tree.js", include_str!("../web/tree.js")),
     ("ui.js", include_str!("../web/ui.js")),
+    ("volume-actions.js", include_str!("../web/volume-actions.js")),
+    ("volume-tree.js", include_str!("../web/volume-tree.js")),
+    ("volume.js", include_str!("../web/volume.js")),
     ("volumes.js", include_str!("../web/volumes.js")),
 ];
 
-/// Adds the page's files to the routes of the REST API. They need no token.
-pub fn with_page(api: Router) -> Router {
-    FILES.iter().fold(api, |router, &(name, content)| {
+/// Adds the page's files and the guide to the routes of the REST API. They need no token.
+pub fn with_page(mut router: Router) -> Router {
+    for &(name, content) in FILES {
         let path = format!("/{}", name.trim_end_matches("index.html"));
-        router.route(&path, get(move || async move { file(name, content) }))
-    })
+        router = router.route(&path, get(move || async move { file(name, content) }));
+    }
+    for &(name, markdown) in guide::PAGES {
+        let page = move || async move { file(name, guide::render(markdown)) };
+        router = router.route(&format!("/guide/{name}"), get(page));
+    }
+    router
 }
 
-fn file(name: &'static str, content: &'static str) -> impl IntoResponse {
+fn file(name: &'static str, content: impl IntoResponse) -> impl IntoResponse {
     let kind = match name.rsplit('.').next() {
         Some("js") => "text/javascript; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",

@@ -60,12 +60,12 @@ async fn run(
     let mut serving = JoinSet::new();
     if let Some((listener, tokens)) = api_listener {
         let api = Api::new(cluster.clone(), service.locations().clone(), tokens, metrics.clone());
-        let router = cross_site::guard(api::router(Arc::new(api)), local_api);
+        let router = cross_site::guard(api::router(Arc::new(api)), local_api, &[]);
         serving.spawn(listener.serve(router, stop.subscribe()));
     }
-    if let Some(listener) = curve_listener {
+    if let Some((listener, settings)) = curve_listener.zip(config.curve.as_ref()) {
         let router = curve::router(cluster.mds().clone(), metrics.clone());
-        let router = cross_site::guard(router, local_curve);
+        let router = cross_site::guard(router, Some(&settings.listen), &settings.names);
         serving.spawn(listener.serve(router, stop.subscribe()));
     }
     let shutdown = async {

@@ -1,36 +1,45 @@
-// Buttons that change the cluster, and their dialog. The server checks roles and values; the
-// dialog shows its refusals word for word.
+// Buttons that change the cluster, and the fields of their dialog (dialog.js).
 
-import { change, RARELY, usePoll } from "./api.js";
-import { html, Problem } from "./ui.js";
+import { RARELY, usePoll } from "./api.js";
+import { counted, html, Problem } from "./ui.js";
 
-const { useContext, useLayoutEffect, useMemo, useRef, useState } = preactHooks;
+const { useContext, useMemo } = preactHooks;
 const ROLES = ["viewer", "operator", "admin"];
 
-/** The user's `role`, and `begin(action)`, which opens the dialog. */
+/** The user's `role` and `tenant`, and `begin(action)`, which opens the dialog. */
 export const Session = preact.createContext();
+
+/** Whether the user has this role or a higher one. */
+export const useMay = (role) => ROLES.indexOf(useContext(Session).role) >= ROLES.indexOf(role);
 
 /**
  * A button, if the user has the role that it `needs`. The children fill the dialog.
  * `send(fields)` returns the method, path and body, and `then(answer)` runs after a success.
  * `goesOn` says that the work is not done yet when the answer comes.
+ * With a list in `each`, it calls `send(fields, item)` for each item, and shows `name(item)`.
  */
 export function Action({ needs = "operator", primary, ...action }) {
-  const { role, begin } = useContext(Session);
-  return ROLES.indexOf(role) >= ROLES.indexOf(needs) && html`
+  const { begin } = useContext(Session);
+  return useMay(needs) && html`
     <button class=${primary && "primary"} onClick=${() => begin(action)}>${action.label}</button>`;
 }
+
+/** For a title: the name of the only item, or else their number. */
+export const subject = (items, name, noun) =>
+  (items.length === 1 ? name(items[0]) : counted(items.length, noun));
 
 export const Field = ({ label, ...input }) => html`
   <label class="field">${label}
     <input required autocomplete="off" autocapitalize="off" spellcheck=${false} ...${input} />
   </label>`;
 
+export const Optional = (input) => html`<${Field} required=${false} ...${input} />`;
+
 export const Check = ({ label, name }) => html`
   <label><input type="checkbox" name=${name} /> ${label}</label>`;
 
 /** A choice among what the API lists at `path`. `none` says what to do if that is nothing. */
-export function Choice({ label, name, path, none }) {
+function Choice({ label, name, path, none }) {
   const { data, error } = usePoll(path, RARELY);
   const options = useMemo(() => data?.map((item) => item.name ?? item).map((name) => html`
     <option key=${name} defaultSelected=${name === "default"}>${name}</option>`), [data]);
@@ -42,41 +51,7 @@ export function Choice({ label, name, path, none }) {
 export const PoolChoice = () => html`
   <${Choice} label="Pool" name="pool" path="pools" none="There is no pool: ogee pool create" />`;
 
-export function ActionDialog({ action, onClose, tell }) {
-  const { label, title, danger, send, then, children } = action;
-  const dialog = useRef();
-  const [{ busy, error }, setState] = useState({});
-  useLayoutEffect(() => {
-    tell({});
-    dialog.current.showModal();
-  }, []);
-  async function submit(event) {
-    event.preventDefault();
-    if (busy) return;
-    setState({ busy: true });
-    try {
-      const answer = await change(...send(Object.fromEntries(new FormData(event.target))));
-      dialog.current?.close();
-      const trouble = answer.warning ?? (answer.waits_for && `it waits for ${answer.waits_for}`);
-      tell(trouble ? { error: `${title}: ${trouble}` }
-        : { done: `${title}: ${action.goesOn ? "started" : "done"}` });
-      then?.(answer);
-    } catch ({ message }) {
-      // The user may have closed the dialog meanwhile.
-      (dialog.current ? setState : tell)({ error: message });
-    }
-  }
-  // "Close" comes first: without fields it has the focus, so a stray Enter changes nothing.
-  return html`
-    <dialog ref=${dialog} onClose=${onClose} aria-label=${title}>
-      <form class="stack" onSubmit=${submit}>
-        <h2>${title}</h2>${children}<${Problem} text=${error} />
-        <div class="buttons end">
-          <button type="button" onClick=${() => dialog.current.close()}>Close</button>
-          <button class="primary ${danger ? "danger" : ""}" aria-disabled=${busy}>
-            ${busy ? "Working…" : label}
-          </button>
-        </div>
-      </form>
-    </dialog>`;
-}
+export const NO_REPOSITORY = "This console knows no repository. Start it with --repo-config FILE.";
+
+export const RepositoryChoice = () => html`
+  <${Choice} label="Repository" name="repository" path="repositories" none=${NO_REPOSITORY} />`;

@@ -12,6 +12,10 @@ const GIVE_UP = 120000;
 /** The path of a volume. By id, so that a click never hits another volume of the same name. */
 export const volumePath = (id) => `volumes/id:${id}`;
 
+/** `status` is that of HTTP, or 0 without an answer. After an outage, other requests fail too. */
+const failure = (message, status) =>
+  Object.assign(new Error(message), { status, isOutage: [0, 401, 503, 504].includes(status) });
+
 /** Returns the answer, or throws an error with the server's own words. */
 export async function request(path, options) {
   const headers = {
@@ -23,13 +27,14 @@ export async function request(path, options) {
     answer = response.status === 204 ? {} : await response.json();
   } catch {
     const doubt = options.method ? "; it may have made the change" : "";
-    throw new Error(`the console does not answer${doubt}`);
+    throw failure(`the console does not answer${doubt}`, 0);
   }
   if (response.ok) return answer;
-  if (response.status !== 401) throw new Error(answer.detail ?? `HTTP ${response.status}`);
+  const { status } = response;
+  if (status !== 401) throw failure(answer.detail ?? `HTTP ${status}`, status);
   const detail = "this token is not known";
   dispatchEvent(new CustomEvent("signout", { detail }));
-  throw new Error(detail);
+  throw failure(detail, status);
 }
 
 /** Reads. For a list, returns the items of all its pages. */
@@ -43,12 +48,15 @@ export async function call(path, options = {}) {
   return items ?? page;
 }
 
-/** Makes a change, and refreshes all polls. */
-export const change = (method, path, body) =>
-  request(path, { method, body: JSON.stringify(body) })
-    .finally(() => dispatchEvent(new Event("refresh")));
+export const change = (method, path, body) => request(path, { method, body: JSON.stringify(body) });
 
-/** Returns the last good `data`, its time `at`, the current `error`, and whether it is `stale`. */
+/** Makes all polls ask again now. */
+export const refresh = () => dispatchEvent(new Event("refresh"));
+
+/**
+ * Returns the last good `data`, its time `at`, whether it is `stale`, and the current `error` with
+ * its HTTP `status`.
+ */
 export function usePoll(path, pause = OFTEN, read = call) {
   const [state, setState] = useState({});
   useEffect(() => {
@@ -56,7 +64,8 @@ export function usePoll(path, pause = OFTEN, read = call) {
     let timer, busy, again, due = Date.now();
     // The wall clock also counts the time that a laptop sleeps.
     const check = () =>
-      Date.now() > due + STALE_AFTER_MS && setState((old) => (old.stale ? old : { ...old, stale: true }));
+      Date.now() > due + STALE_AFTER_MS
+        && setState((old) => (old.stale ? old : { ...old, stale: true }));
     async function poll() {
       check();
       again = busy;
@@ -67,8 +76,8 @@ export function usePoll(path, pause = OFTEN, read = call) {
         const limited = AbortSignal.any([signal, AbortSignal.timeout(GIVE_UP)]);
         setState({ data: await read(path, { signal: limited }), at: Date.now() });
         due = Date.now() + pause;
-      } catch (error) {
-        if (!signal.aborted) setState((old) => ({ ...old, error: error.message, stale: true }));
+      } catch ({ message: error, status }) {
+        if (!signal.aborted) setState((old) => ({ ...old, error, status, stale: true }));
       }
       busy = false;
       timer = setTimeout(poll, again ? 0 : pause);

@@ -1,20 +1,27 @@
 // Sign-in, and the frame around the pages. Only the visible page exists, so only that one polls.
-// The token lives in sessionStorage and never stays in the address.
+// The token lives in sessionStorage and never stays in the address. The tabs of a browser share
+// it, so that a link opens in a new tab, and they sign out together.
 
-import { ActionDialog, Field, Session } from "./action.js";
+import { Field, Session } from "./action.js";
 import { call } from "./api.js";
 import { Backups } from "./backups.js";
+import { ActionDialog } from "./dialog.js";
 import { Events } from "./events.js";
 import { Hosts } from "./hosts.js";
 import { Overview } from "./overview.js";
+import { Policies } from "./policies.js";
+import { Pools } from "./pools.js";
+import { route } from "./route.js";
 import { Tasks } from "./tasks.js";
+import { Tenants } from "./tenants.js";
 import { Trash } from "./trash.js";
 import { html, Problem, Tag } from "./ui.js";
 import { Volumes } from "./volumes.js";
 
 const { useEffect, useMemo, useState } = preactHooks;
-const PAGES = { Overview, Volumes, Backups, Trash, Hosts, Tasks, Events };
-const link = (page) => `#${page.toLowerCase()}`;
+const PAGES = { Overview, Volumes, Backups, Policies, Trash, Hosts, Pools, Tenants, Tasks, Events };
+const NOT_FOR_TENANTS = ["Hosts", "Pools"];
+const tabs = new BroadcastChannel("session");
 const Brand = () => html`<b class="brand"><img src="logo.svg" alt="" />Ogee</b>`;
 
 function SignIn({ error, signIn }) {
@@ -33,14 +40,19 @@ function SignIn({ error, signIn }) {
     </form></main>`;
 }
 
-function Frame({ me, page, signOut }) {
+/** `visit` counts the links that were followed. Each starts its page afresh. */
+function Frame({ me, visit, signOut }) {
+  const names = Object.keys(PAGES).filter((name) => !me.tenant || !NOT_FOR_TENANTS.includes(name));
+  const shown = useMemo(route, [visit]);
+  const page = names.find((name) => name.toLowerCase() === shown.page) ?? "Overview";
   const [action, begin] = useState();
   const [news, tell] = useState({});
-  const session = useMemo(() => ({ role: me.role, begin }), [me]);
+  const session = useMemo(() => ({ ...me, begin }), [me]);
   useEffect(() => {
     document.title = `${page} · Ogee`;
     tell({});
   }, [page]);
+  useEffect(() => void scrollTo(0, 0), [visit]);
   useEffect(() => {
     const timer = news.done && setTimeout(tell, 4000, {});
     return () => clearTimeout(timer);
@@ -48,15 +60,17 @@ function Frame({ me, page, signOut }) {
   return html`
     <header class="top">
       <${Brand} />
-      <nav>${Object.keys(PAGES).map((name) => html`
-        <a href=${link(name)} aria-current=${name === page && "page"}>${name}</a>`)}</nav>
+      <nav>${names.map((name) => html`
+        <a href="#${name.toLowerCase()}" aria-current=${name === page && "page"}>
+          ${name}</a>`)}</nav>
       <div class="buttons end">
-        ${me.name}<${Tag}>${me.role}<//><button onClick=${() => signOut()}>Sign out</button>
+        ${me.name}<${Tag}>${me.role}${me.tenant && ` of ${me.tenant}`}<//>
+        <button onClick=${signOut}>Sign out</button>
       </div>
     </header>
     <main class="stack" aria-label=${page}>
       <${Problem} text=${news.error} />
-      <${Session.Provider} value=${session}><${PAGES[page]} /><//>
+      <${Session.Provider} value=${session}><${PAGES[page]} key=${visit} id=${shown.id} /><//>
     </main>
     ${action && html`<${ActionDialog} action=${action} tell=${tell} onClose=${() => begin()} />`}
     <div role="status">${news.done && html`<p class="toast">${news.done}</p>`}</div>`;
@@ -64,7 +78,7 @@ function Frame({ me, page, signOut }) {
 
 function App() {
   const [{ me, error, starting }, setUser] = useState({ starting: true });
-  const [page, setPage] = useState();
+  const [visit, setVisit] = useState(0);
   function signIn(token) {
     sessionStorage.token = token;
     call("me").then((me) => setUser({ me }), ({ message }) => setUser({ error: message }));
@@ -75,7 +89,7 @@ function App() {
   }
   /** Shows the page that the address names. Returns whether the address held a token. */
   function follow() {
-    setPage(Object.keys(PAGES).find((name) => link(name) === location.hash) ?? "Overview");
+    setVisit((n) => n + 1);
     // A plus in a token is no space.
     const token = new URLSearchParams(location.hash.slice(1).replaceAll("+", "%2B")).get("token");
     if (!token) return false;
@@ -86,11 +100,22 @@ function App() {
   useEffect(() => {
     addEventListener("hashchange", follow);
     addEventListener("signout", (event) => signOut(event.detail));
+    tabs.onmessage = ({ data }) => {
+      const { token } = sessionStorage;
+      if (data.asks && token) tabs.postMessage({ token });
+      if (data.token && !token) signIn(data.token);
+      if (data.leaves) signOut();
+    };
     if (follow()) return;
-    if (sessionStorage.token) signIn(sessionStorage.token);
-    else signOut();
+    if (sessionStorage.token) return signIn(sessionStorage.token);
+    signOut();
+    tabs.postMessage({ asks: true });
   }, []);
-  if (me) return html`<${Frame} me=${me} page=${page} signOut=${signOut} />`;
+  function leave() {
+    tabs.postMessage({ leaves: true });
+    signOut();
+  }
+  if (me) return html`<${Frame} me=${me} visit=${visit} signOut=${leave} />`;
   return !starting && html`<${SignIn} error=${error} signIn=${signIn} />`;
 }
 

@@ -3,7 +3,7 @@
 // A source is older than its clones, so there are no cycles. The clones of a deleted volume are on
 // the top level.
 
-const byName = new Intl.Collator("en", { numeric: true }).compare;
+import { byName } from "./search.js";
 
 /** Maps each path to `{key, volume, above, clones}`. `above` is the parent's entry, if any. */
 export function lineage(listing) {
@@ -31,25 +31,20 @@ function below(volume, clones, snapshots) {
   })).concat(groups.get("") ?? []);
 }
 
-/** A disk id must be whole: those of a cluster all begin alike. */
-const matches = ({ path, owner, disk_id: disk }, text) => text === disk
-  || [path, owner?.name].some((name) => name?.toLowerCase().includes(text))
-  || (text.length >= 8 && owner?.id.toLowerCase().startsWith(text));
-
 /**
  * The rows to show; those of snapshots have a `name`. `snapshots` has the lists loaded so far, by
- * volume id. A search puts all matching volumes on the top level.
+ * volume id. A filter `matches` puts all its volumes on the top level.
  */
-export function visibleRows(nodes, snapshots, opened, search) {
-  const rows = [], text = search.trim().toLowerCase();
+export function visibleRows(nodes, snapshots, opened, matches) {
+  const rows = [];
   const add = (siblings, up) => siblings.forEach((node, i) => {
-    const { key, volume, name } = node, clones = text ? [] : node.clones;
+    const { key, volume, name } = node, clones = matches ? [] : node.clones;
     const opens = clones.length > 0 || (!name && volume.snapshots > 0);
     const open = opens ? opened.has(key) : undefined, level = (up?.level ?? 0) + 1;
     const row = { key, node, up, open, level, position: i + 1, siblings: siblings.length };
     rows.push(row);
     if (open) add(name ? clones : below(volume, clones, snapshots[volume.id]?.list), row);
   });
-  add([...nodes.values()].filter((n) => (text ? matches(n.volume, text) : !n.above)));
+  add([...nodes.values()].filter((n) => (matches ? matches(n.volume) : !n.above)));
   return rows;
 }

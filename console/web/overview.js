@@ -1,9 +1,12 @@
 // The first page: health, capacity, IO and moves. A stale status never shows as healthy.
 
 import { RARELY, usePoll } from "./api.js";
-import { protectionText } from "./policies.js";
+import { protectionLinks } from "./policies.js";
+import { volumeLink } from "./route.js";
+import { figure, Table } from "./table.js";
 import {
-  Bar, bytes, Card, counted, Facts, html, Live, number, outageTone, outlook, Table, Tag, time,
+  Bar, bytes, Card, counted, diskName, Facts, GuideLink, html, Live, number, outageTone, outlook,
+  rate, SEVERITY_TONES, Tag, time,
 } from "./ui.js";
 
 const HEADLINES = {
@@ -11,9 +14,20 @@ const HEADLINES = {
   "at-risk": ["warn", "At risk"],
   "stalled": ["bad", "Stalled: some guests wait"],
 };
-const AFFECTED_MAX = 20;
 /** The time without a sample that breaks a line, in ms. */
 const GAP = 10000;
+
+/** Text in which backticks surround commands. */
+const withCode = (text) =>
+  text.split("`").map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
+
+/** Problems of one kind share their remedy. */
+const Problems = ({ problems }) => html`
+  <ul class="problems">${[...Map.groupBy(problems, (p) => p.kind)].map(([kind, all]) => html`
+    <li class="note ${SEVERITY_TONES[all[0].severity] ?? "busy"}">
+      ${all.map((p) => html`<b>${p.text}</b>`)}
+      <p>${withCode(all[0].remedy)} <${GuideLink} to=${all[0].guide}>More on ${kind}<//></p>
+    </li>`)}</ul>`;
 
 function Health({ data: s, stale }) {
   const [tone, headline] = stale ? ["", "Health unknown"] : HEADLINES[s.health];
@@ -21,9 +35,10 @@ function Health({ data: s, stale }) {
   return html`
     <section class="card health ${tone}">
       <h1 aria-live="polite">${headline}</h1>
-      ${s.problems.length > 0 && html`<ul>${s.problems.map((p) => html`<li>${p.text}</li>`)}</ul>`}
+      ${s.problems.length > 0 && html`<${Problems} problems=${s.problems} />`}
       <${Facts} of=${{
-        Volumes: number(s.volumes), Backups: protectionText(s.protection),
+        Volumes: number(s.volumes),
+        Backups: s.volumes > 0 && protectionLinks(Object.entries(s.protection.volumes)),
         "Disks up": `${s.chunkservers_up} of ${s.chunkservers}`,
         "MDS nodes up": `${mds.filter((node) => node.up).length} of ${mds.length}`,
         "Degraded copysets": `${s.copysets_degraded} of ${s.copysets}`,
@@ -31,19 +46,25 @@ function Health({ data: s, stale }) {
     </section>`;
 }
 
+const OUTAGE_COLUMNS = [
+  {
+    name: "Volume", by: (v) => v.volume,
+    cell: (v) => html`<a href=${volumeLink(v.volume_id)}>${v.volume}</a>`,
+  },
+  {
+    name: "Effect", by: (v) => v.effect,
+    cell: (v) => html`<${Tag} tone=${outageTone(v)}>${v.effect}<//>`,
+  },
+  { name: "Attached by", by: (v) => (v.client_gone ? `${v.attached_by} (gone)` : v.attached_by) },
+  figure("Part", (v) => v.percent, (percent) => `${percent} %`),
+];
+
 function Outage() {
-  const outage = usePoll("cluster/outage", RARELY), hit = outage.data ?? [];
-  const rows = hit.slice(0, AFFECTED_MAX).map((v) => [
-    v.volume, v.volume,
-    html`<${Tag} tone=${outageTone(v)}>${v.effect}<//>`,
-    v.percent === null ? "–" : `${v.percent} %`,
-    v.client_gone ? `${v.attached_by} (gone)` : v.attached_by || "–",
-  ]);
+  const outage = usePoll("cluster/outage", RARELY);
   return html`
     <${Card} title="Affected volumes"><${Live} polls=${[outage]}>
-      ${hit.length === 0 ? "No volume is affected."
-        : html`<${Table} head=${["Volume", "Effect", "Part", "Attached by"]} rows=${rows} />`}
-      ${hit.length > rows.length && `${number(hit.length - rows.length)} more: ogee cluster outage`}
+      <${Table} items=${outage.data} id=${(v) => v.volume_id} columns=${OUTAGE_COLUMNS}
+        none="No volume is affected." />
     <//><//>`;
 }
 
@@ -52,7 +73,8 @@ function Capacity({ capacity_bytes: all, free_bytes: free, provisioned_bytes: pr
   const used = all - free;
   return html`
     <${Card} title="Capacity" aside="replicas included">
-      <${Facts} big of=${{ Used: bytes(used), Free: bytes(free), Provisioned: bytes(provisioned) }} />
+      <${Facts} big
+        of=${{ Used: bytes(used), Free: bytes(free), Provisioned: bytes(provisioned) }} />
       <${Bar} value=${used} max=${all}
         label="${share(used)} of ${bytes(all)} used; full volumes would take ${share(provisioned)}" />
     <//>`;
@@ -85,7 +107,10 @@ function Chart({ title, load, field, format, base }) {
 }
 
 function Moves({ data }) {
-  const { moves, waiting } = data;
+  const { moves, waiting } = data, disks = usePoll("cluster/chunkservers", RARELY).data;
+  const names = new Map(disks?.map((d) => [d.id, diskName(d)]));
+  const way = (m) =>
+    [m.from, m.to].filter(Boolean).map((id) => names.get(id) ?? `chunkserver ${id}`);
   return html`
     <${Card} title="Moves" aside=${waiting > 0 && `${counted(waiting, "replica")} waiting`}>
       ${moves.length + waiting > 0 ? html`<b>${outlook(data)}</b>`
@@ -93,7 +118,7 @@ function Moves({ data }) {
       ${data.stranded > 0 && html`<p class="note warn">No disk can take${" "}
         ${counted(data.stranded, "replica")}. Add a disk, or undrain one.</p>`}
       ${moves.map((m) => html`<${Bar} value=${m.copied_bytes} max=${m.bytes} label=${html`
-        <span>Copyset ${m.copyset}, disk ${[m.from, m.to].filter(Boolean).join(" → ")}, ${m.state}</span>
+        <span>Copyset ${m.copyset}, ${way(m).join(" → ")}, ${m.state}</span>
         <span>${bytes(m.copied_bytes)} of ${bytes(m.bytes)}</span>`} />`)}
     <//>`;
 }
@@ -103,16 +128,19 @@ export function Overview() {
   const moves = usePoll("cluster/moves");
   const polls = [status, load, moves], health = status.data?.health;
   return html`
+    ${status.status === 503 && html`<p class="note bad">
+      <b>The MDS does not answer.</b> More than half of its nodes must run and reach each other.
+      ${" "}Start those that are down. <${GuideLink} to="mds-nodes.md">More on MDS nodes<//></p>`}
     <${Live} polls=${polls}>
       <${Health} data=${status.data} stale=${status.stale} />
-      ${health !== "served" && html`<${Outage} key=${health} />`}
       <div class="columns">
         ${load.data?.length > 0 && html`
           <${Chart} title="IOPS" load=${load.data} field="iops" base=${10} format=${number} />
           <${Chart} title="Throughput" load=${load.data} field="bytes_per_second" base=${2}
-            format=${(n) => `${bytes(n)}/s`} />`}
+            format=${rate} />`}
         <${Capacity} ...${status.data} />
         ${moves.data && html`<${Moves} data=${moves.data} />`}
       </div>
+      ${health !== "served" && html`<${Outage} key=${health} />`}
     <//>`;
 }

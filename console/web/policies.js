@@ -1,11 +1,14 @@
-// Policies, and how well each volume is protected. Both lists load one page at a time.
+// Policies, and how well each volume is protected.
 
-import { Action, Field } from "./action.js";
-import { OFTEN, RARELY, request, usePoll } from "./api.js";
-import { Bar, Card, date, html, Live, number, parseBytes, Table, Tag } from "./ui.js";
+import { Action, Field, Optional, Session } from "./action.js";
+import { RARELY, usePoll } from "./api.js";
+import { searchLink, volumeLink } from "./route.js";
+import { actions, Table } from "./table.js";
+import {
+  Bar, Card, date, exactBytes, html, Live, number, parseBytes, parsePairs, split, Tag,
+} from "./ui.js";
 
-const { useState } = preactHooks;
-const PAGE_ROWS = 25;
+const { useContext } = preactHooks;
 const TONES = {
   ok: "good", running: "busy", pending: "busy", paused: "warn", uncovered: "warn", late: "bad",
   failing: "bad", failed: "bad",
@@ -16,20 +19,8 @@ const NEW = {
 };
 
 const State = ({ state }) => html`<${Tag} tone=${TONES[state]}>${state}<//>`;
-const split = (text) => text.split(",").map((part) => part.trim()).filter(Boolean);
 const pairs = (object) => Object.entries(object ?? {})
   .filter(([, value]) => value !== 0).map((pair) => pair.join("=")).join(", ");
-
-/** The reverse of `pairs`. */
-function parsePairs(text, convert = String) {
-  const found = new Map();
-  for (const part of split(text)) {
-    const [, key, value] = part.match(/^([^=]+)=(.*)$/) ?? [];
-    if (!key || found.has(key)) throw new Error(`"${part}": write key=value, and each key once`);
-    found.set(key, convert(value));
-  }
-  return Object.fromEntries(found);
-}
 
 /** `old` with what the user has changed in its `SpecFields`. */
 function changed(old, fields) {
@@ -48,8 +39,6 @@ function changed(old, fields) {
     },
   };
 }
-
-const Optional = (input) => html`<${Field} required=${false} ...${input} />`;
 
 const SpecFields = ({ spec, spec: { filter } }) => html`
   <div class="fields">
@@ -72,20 +61,22 @@ const SpecFields = ({ spec, spec: { filter } }) => html`
     <${Field} label="Tasks at once" name="parallel" type="number" min="1"
       defaultValue=${spec.parallel} />
     <${Optional} label="Bytes per second" name="bandwidth" placeholder="no limit"
-      defaultValue=${spec.bandwidth || ""} />
+      defaultValue=${spec.bandwidth ? exactBytes(spec.bandwidth) : ""} />
   </div>`;
 
 function selection({ spec: { name, filter }, volume_paths: paths }) {
   const parts = filter && Object.entries({
     "of tenant": name.includes("/") ? name.split("/")[0] : filter.tenant,
-    in: filter.folders.join(" or "), with: pairs(filter.labels), except: pairs(filter.except_labels),
+    in: filter.folders.join(" or "), with: pairs(filter.labels),
+    except: pairs(filter.except_labels),
   }).filter(([, text]) => text).flat();
   return [...(filter ? [["all volumes", ...parts].join(" ")] : []), ...paths].join(", ");
 }
 
 function PolicyActions({ policy: { id, revision, spec } }) {
   const path = `policies/id:${id}`, needs = spec.name.includes("/") ? "operator" : "admin";
-  const put = (spec) => ["PUT", path, { revision, spec }], toggle = spec.paused ? "Resume" : "Pause";
+  const put = (spec) => ["PUT", path, { revision, spec }];
+  const toggle = spec.paused ? "Resume" : "Pause";
   return html`
     <${Action} needs=${needs} label="Run" title="Run ${spec.name} now" goesOn
       send=${() => ["POST", `${path}/run`]} />
@@ -101,84 +92,92 @@ function PolicyActions({ policy: { id, revision, spec } }) {
     <//>`;
 }
 
-function policyRow(policy) {
-  const { spec, next_due_unix_ms: next, waits_for: waits } = policy, round = policy.open_rounds.at(-1);
-  return [
-    policy.id, html`<b>${spec.name}</b><small>${selection(policy)}</small>`,
-    html`${next ? date(next) : "–"}<small>${spec.cron} ${spec.zone}</small>`,
-    html`
-      ${spec.keep_backups && html`backups in ${spec.repository}<small>${pairs(spec.keep_backups)}</small>`}
-      ${spec.keep_snapshots && html`snapshots<small>${pairs(spec.keep_snapshots)}</small>`}`,
-    html`
-      <${State} state=${policy.state} />
-      ${round && html`<${Bar} value=${round.done + round.failed} max=${round.total}
-        label="${number(round.done)} of ${number(round.total)}" />`}
-      <small>${round && waits ? `waits for ${waits}` : policy.failure}</small>`,
-    html`<${PolicyActions} policy=${policy} />`,
-  ];
+function progress({ state, open_rounds: rounds, waits_for: waits, failure }) {
+  const round = rounds.at(-1);
+  return html`
+    <${State} state=${state} />
+    ${round && html`<${Bar} value=${round.done + round.failed} max=${round.total}
+      label="${number(round.done)} of ${number(round.total)}" />`}
+    <small>${round && waits ? `waits for ${waits}` : failure}</small>`;
 }
 
-/** A table of what `path` lists. `cursors` lead from the first page to the present one. */
-function Paged({ path, query, pause, head, row, none }) {
-  const [cursors, turn] = useState([]), search = new URLSearchParams({ ...query, limit: PAGE_ROWS });
-  if (cursors.length) search.set("cursor", cursors.at(-1));
-  const page = usePoll(`${path}?${search}`, pause, request);
-  const { items = [], next_cursor: next } = page.data ?? {};
+const policyLink = (name) => html`<a href=${searchLink("policies", "policy", name)}>${name}</a> `;
+
+const COLUMNS = [
+  {
+    name: "Policy", by: (p) => p.spec.name,
+    cell: (p) => html`<b>${policyLink(p.spec.name)}</b><small>${selection(p)}</small>`,
+  },
+  {
+    name: "Next round", by: (p) => p.next_due_unix_ms || null,
+    cell: ({ spec, next_due_unix_ms: next }) =>
+      html`${next ? date(next) : "–"}<small>${spec.cron} ${spec.zone}</small>`,
+  },
+  {
+    name: "Keeps", cell: ({ spec }) => html`
+      ${spec.keep_backups && html`
+        backups in ${spec.repository}<small>${pairs(spec.keep_backups)}</small>`}
+      ${spec.keep_snapshots && html`snapshots<small>${pairs(spec.keep_snapshots)}</small>`}`,
+  },
+  { name: "State", by: (p) => p.state, cell: progress },
+  actions((policy) => html`<${PolicyActions} policy=${policy} />`),
+];
+
+/** "3 ok, 1 uncovered", as links to those volumes. `counts` are pairs of state and number. */
+export const protectionLinks = (counts) =>
+  counts.filter(([, count]) => count > 0).map(([state, count], i) => html`
+    ${i > 0 && ", "}
+    <a href=${searchLink("policies", "state", state)}>${number(count)} ${state}</a>`);
+
+const lastBackup = ({ last_backup: last }) =>
+  (last ? html`${date(last.snapshot_unix_ms)} <small>in ${last.repository}</small>` : "none");
+
+const VOLUME_FIELDS = { name: (v) => v.volume, state: (v) => v.state, policy: (v) => v.policies };
+const VOLUME_COLUMNS = [
+  {
+    name: "Volume", by: (v) => v.volume,
+    cell: (v) => html`<a href=${volumeLink(v.volume_id)}>${v.volume}</a>`,
+  },
+  {
+    name: "State", by: (v) => ["bad", "warn", "busy", undefined, "good"].indexOf(TONES[v.state]),
+    cell: (v) => html`<${State} state=${v.state} /><small>${v.failure}</small>`,
+  },
+  { name: "Policies", by: (v) => v.policies.join(", ") },
+  { name: "Last good backup", by: (v) => v.last_backup?.snapshot_unix_ms ?? 0, cell: lastBackup },
+];
+
+function Protection() {
+  const volumes = usePoll("protection?limit=256", RARELY);
+  const counts = [...Map.groupBy(volumes.data ?? [], (v) => v.state)]
+    .map(([s, all]) => [s, all.length]);
   return html`
-    <${Live} polls=${[page]}>
-      ${items.length === 0 ? html`<p class="empty">${none}</p>`
-        : html`<${Table} head=${head} rows=${items.map(row)} />`}
-      ${(next || cursors.length > 0) && html`<div class="buttons">
-        <button disabled=${!cursors.length} onClick=${() => turn(cursors.slice(0, -1))}>Back</button>
-        <button disabled=${!next || next === cursors.at(-1)}
-          onClick=${() => turn([...cursors, next])}>More</button>
-      </div>`}
+    <${Card} title="Protection" aside=${html`<span>${protectionLinks(counts)}</span>`}>
+      <${Live} polls=${[volumes]}>
+        <${Table} items=${volumes.data} id=${(v) => v.volume_id} columns=${VOLUME_COLUMNS}
+          fields=${VOLUME_FIELDS} order="State" none="No volumes." />
+      <//>
     <//>`;
 }
 
 export function Policies() {
+  const policies = usePoll("policies?limit=256"), { tenant } = useContext(Session);
   const create = html`
     <${Action} label="New policy" title="New policy" primary
-      send=${(fields) => ["POST", "policies", changed(NEW, fields)]}><${SpecFields} spec=${NEW} /><//>`;
-  return html`
-    <${Card} title="Policies" aside=${create}>
-      <${Paged} path="policies" pause=${OFTEN} head=${["Policy", "Next", "Keeps", "State", ""]}
-        row=${policyRow} none="No policies. One policy can protect all volumes." />
+      send=${(fields) => ["POST", "policies", changed(NEW, fields)]}>
+      <${SpecFields} spec=${{ ...NEW, name: tenant ? `${tenant}/` : "" }} />
     <//>`;
-}
-
-/** "3 ok, 1 uncovered", from the `protection` of a status. */
-export const protectionText = ({ volumes }) => Object.entries(volumes)
-  .filter(([, count]) => count > 0).map(([state, count]) => `${number(count)} ${state}`).join(", ");
-
-const lastBackup = ({ last_backup: last }) =>
-  (last ? html`${date(last.snapshot_unix_ms)}<small>${last.backup} in ${last.repository}</small>` : "none");
-
-export function Protection() {
-  const [state, setState] = useState(""), { data: status } = usePoll("cluster/status", RARELY);
-  const choice = html`
-    <select aria-label="Volumes to show" onChange=${(event) => setState(event.target.value)}>
-      <option value="">All volumes</option>
-      <option value="uncovered,paused">Without an active policy</option>
-      <option value="failed,late">Failed or late</option>
-    </select>`;
-  const row = (v) => [
-    v.volume_id, html`<b>${v.volume}</b>`, html`<${State} state=${v.state} /><small>${v.failure}</small>`,
-    v.policies.join(", ") || "–", lastBackup(v),
-  ];
   return html`
-    <${Card} title="Protection" aside=${choice}>
-      ${status && html`<p>${protectionText(status.protection)}</p>`}
-      <${Paged} key=${state} path="protection" query=${state ? { state } : {}} pause=${RARELY}
-        head=${["Volume", "State", "Policies", "Last good backup"]} row=${row} none="No such volume." />
+    <${Live} polls=${[policies]}>
+      <${Card} title="Policies" aside=${create}>
+        <${Table} items=${policies.data} columns=${COLUMNS} order="Policy"
+          none="No policies. One policy can protect all volumes." />
+      <//>
+      <${Protection} />
     <//>`;
 }
 
 /** The facts for a volume's card. */
-export function useProtection(id) {
-  const v = usePoll(`protection?volume=id:${id}`, RARELY).data?.find((v) => v.volume_id === id);
-  return v && {
-    Policies: html`<${State} state=${v.state} /> ${v.policies.join(", ")}`,
-    "Last good backup": lastBackup(v),
-  };
-}
+export const protectionFacts = (v) => ({
+  Policies: html`<${State} state=${v.state} /> ${v.policies.map(policyLink)} ${v.failure}`,
+  "Last good backup": lastBackup(v),
+});

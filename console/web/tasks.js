@@ -1,44 +1,63 @@
-// Backups, restores and other background tasks: the oldest open ones, then the newest others.
+// Backups, restores and other tasks: the running ones, the waiting ones, then the newest.
 
-import { Action } from "./action.js";
+import { Action, subject } from "./action.js";
 import { usePoll } from "./api.js";
-import { Bar, bytes, Card, date, html, Live, Table, Tag } from "./ui.js";
+import { actions, figure, Table } from "./table.js";
+import { Bar, bytes, Card, date, html, Live, number, Tag } from "./ui.js";
 
 const TONES = { running: "busy", cancelling: "warn", done: "good", failed: "bad" };
-const SHOWN_MAX = 100;
 
-function taskRow(t) {
-  const { volume, volumes, backup, policy } = t.arguments ?? {};
-  const what = `${t.kind} ${volume ?? volumes?.join(", ") ?? backup ?? ""}`.trim();
-  const where = [`task ${t.task}`, t.repository && `repository ${t.repository}`,
-    policy && `policy ${policy}`].filter(Boolean);
-  return [
-    t.task,
-    html`<b>${what}</b><small>${where.join(" · ")}</small>`,
-    html`<${Tag} tone=${TONES[t.state]}>${t.state}<//>`,
-    !t.ended_unix_ms && !t.waits_for && t.total_bytes > 0
-      ? html`<${Bar} value=${t.done_bytes} max=${t.total_bytes}
-          label="${bytes(t.done_bytes)} of ${bytes(t.total_bytes)}" />`
-      : t.waits_for ? `waits for ${t.waits_for}`
-      : (typeof t.result === "string" && t.result) || "–",
-    date(t.created_unix_ms),
-    ["queued", "running"].includes(t.state) && html`
-      <${Action} label="Cancel task" title="Cancel task ${t.task}" danger goesOn
-        send=${() => ["POST", `tasks/${t.task}/cancel`]}>
-        <p>This stops “${what}” and undoes its work.</p>
-      <//>`,
-  ];
+function what({ kind, arguments: given }) {
+  const { volume, volumes, backup } = given ?? {};
+  return `${kind} ${volume ?? volumes?.join(", ") ?? backup ?? ""}`.trim();
 }
+
+const where = (t) => [`task ${t.task}`, t.repository && `repository ${t.repository}`,
+  t.arguments?.policy && `policy ${t.arguments.policy}`].filter(Boolean).join(" · ");
+
+function progress(t) {
+  if (t.waits_for) return `waits for ${t.waits_for}`;
+  if (t.ended_unix_ms || !t.total_bytes) return (typeof t.result === "string" && t.result) || "–";
+  return html`<${Bar} value=${t.done_bytes} max=${t.total_bytes}
+    label="${bytes(t.done_bytes)} of ${bytes(t.total_bytes)}" />`;
+}
+
+function cancel(tasks) {
+  const open = tasks.filter((t) => ["queued", "running"].includes(t.state));
+  return open.length > 0 && html`
+    <${Action} label="Cancel task${open.length > 1 ? "s" : ""}" danger goesOn
+      each=${open} name=${what}
+      title="Cancel ${subject(open, what, "task")}"
+      send=${(_, t) => ["POST", `tasks/${t.task}/cancel`]}>
+      <p>A cancelled task stops and undoes its work.</p>
+    <//>`;
+}
+
+const FIELDS = {
+  volume: (t) => t.arguments?.volumes ?? t.arguments?.volume, kind: (t) => t.kind,
+  state: (t) => t.state, repository: (t) => t.repository, id: (t) => t.task,
+};
+const COLUMNS = [
+  { name: "Task", by: what, cell: (t) => html`<b>${what(t)}</b><small>${where(t)}</small>` },
+  {
+    name: "State", by: (t) => t.state,
+    cell: (t) => html`<${Tag} tone=${TONES[t.state]}>${t.state}<//>`,
+  },
+  { name: "Progress", cell: progress },
+  figure("Created", (t) => t.created_unix_ms, date),
+  actions((t) => cancel([t])),
+];
 
 export function Tasks() {
   const tasks = usePoll("tasks?limit=256");
-  const all = tasks.data?.toSorted((a, b) => b.task - a.task) ?? [];
-  const open = all.filter((t) => !t.ended_unix_ms), ended = all.filter((t) => t.ended_unix_ms);
-  const rows = [...open.slice(-SHOWN_MAX), ...ended.slice(0, SHOWN_MAX)].map(taskRow);
+  const { running = [], queued = [], ended = [] } = Object.groupBy(tasks.data ?? [], (t) =>
+    (t.ended_unix_ms ? "ended" : t.state === "queued" ? "queued" : "running"));
   return html`
-    <${Live} polls=${[tasks]}><${Card} title="Tasks" aside="${open.length} open">
-      ${all.length === 0 ? html`<p class="empty">No tasks. Backups and restores appear here.</p>`
-        : html`<${Table} head=${["Task", "State", "Progress", "Created", ""]} rows=${rows} />`}
-      ${all.length > rows.length && `${all.length - rows.length} more: ogee task ls`}
-    <//><//>`;
+    <${Live} polls=${[tasks]}>
+      <${Card} title="Tasks" aside="${number(running.length + queued.length)} open">
+        <${Table} items=${[...running, ...queued, ...ended.reverse()]} id=${(t) => t.task}
+          columns=${COLUMNS} fields=${FIELDS} bulk=${cancel}
+          none="No tasks. Backups and restores appear here." />
+      <//>
+    <//>`;
 }

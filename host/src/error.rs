@@ -157,6 +157,12 @@ pub enum HostError {
     OutdatedDevice { name: VolumeRef },
     #[error("already mapped on /dev/nbd{0}")]
     MappedAlready(u32),
+    #[error(
+        "it ends within a block, so the device would lack its last sectors; leave out \
+         --block-size, or: ogee volume resize VOLUME --size {}K",
+        whole >> 10
+    )]
+    PartialBlock { whole: u64 },
     #[error("already mapped for writing; first: ogee nbd unmap {name}")]
     MappedForWriting { name: VolumeRef },
     #[error("another process supervises this mapping")]
@@ -179,6 +185,8 @@ pub enum HostError {
     AtShutdown { volume: String, source: Box<HostError> },
     #[error("a thread panicked")]
     ThreadPanicked,
+    #[error(transparent)]
+    NeedsKey(Box<OpenError>),
 }
 
 impl HostError {
@@ -201,6 +209,7 @@ impl HostError {
             Self::VhostServer(error) => vhost_kind(error),
             Self::ControlSocket(error) => socket_kind(error),
             Self::AskDaemon { source, .. } => control_advice(source).0,
+            Self::NeedsKey(_) => ErrorKind::Denied,
             Self::Upgrade(_) => ErrorKind::NotTakenOver,
             Self::NbdServer(error) => nbd_kind(error),
             Self::Kernel(error) => kernel_advice(error).0,
@@ -232,6 +241,7 @@ impl HostError {
             | Self::StealsSeveral { .. }
             | Self::OutdatedDevice { .. }
             | Self::MappedAlready(_)
+            | Self::PartialBlock { .. }
             | Self::MappedForWriting { .. }
             | Self::Supervised
             | Self::DeviceInUse { .. }
@@ -248,9 +258,17 @@ impl HostError {
             Self::Mds { error, .. }
             | Self::ListSnapshots { error, .. }
             | Self::AttachedElsewhere { error, .. } => Some(error.kind.as_str()),
+            Self::NeedsKey(_) => Some(ogee_proto::MdsErrorKind::NeedsKey.as_str()),
             Self::Relayed { reason, .. } => *reason,
             _ => None,
         }
+    }
+
+    /// Whether the MDS says that the disk is deleted, or no longer this host's. A refused
+    /// certificate and a missing key are [`ErrorKind::Denied`] too, but say nothing about the disk.
+    pub(crate) fn is_disk_gone(&self) -> bool {
+        self.kind() == ErrorKind::NotFound
+            || self.reason() == Some(ogee_proto::MdsErrorKind::Denied.as_str())
     }
 
     /// The error and its causes in one line.
@@ -273,6 +291,7 @@ impl HostError {
     pub(crate) fn open(step: VolumeStep, name: &VolumeRef, error: OpenError) -> Self {
         match error {
             OpenError::Attach { source, .. } => Self::mds(step, name, source),
+            OpenError::NeedsKey { .. } => Self::NeedsKey(Box::new(error)),
             _ => Self::Open { step, name: name.clone(), source: Box::new(error) },
         }
     }
@@ -404,5 +423,23 @@ pub(crate) trait OrFailure<T> {
 impl<T, E: Error + Send + 'static> OrFailure<T> for Result<T, E> {
     fn or_failure(self, step: &'static str) -> Result<T> {
         self.map_err(|e| HostError::internal(step, e))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_proto::MdsErrorKind::{Denied, NeedsKey, NotFound, Unavailable};
+
+    #[test]
+    fn a_refused_certificate_or_a_missing_key_does_not_mean_that_the_disk_is_gone() {
+        let name = VolumeRef::parse("vm1").unwrap();
+        let is_gone = |kind| {
+            let message = "node1:7000: TLS: our certificate has expired".to_owned();
+            let error = MdsCallError { kind, rpc: "stat_volume", message, outcome_unknown: false };
+            HostError::mds(VolumeStep::Open, &name, error).is_disk_gone()
+        };
+        assert_eq!([NotFound, Denied].map(is_gone), [true; 2]);
+        assert_eq!([Unavailable, NeedsKey].map(is_gone), [false; 2]);
     }
 }

@@ -21,7 +21,7 @@ pub fn advice(kind: MdsErrorKind, message: &str) -> (ErrorKind, &'static str) {
         | MdsErrorKind::Attached
         | MdsErrorKind::InUse
         | MdsErrorKind::Fenced => (ErrorKind::Conflict, ""),
-        MdsErrorKind::Denied => (ErrorKind::Denied, ""),
+        MdsErrorKind::Denied | MdsErrorKind::NeedsKey => (ErrorKind::Denied, ""),
         MdsErrorKind::InvalidArgument => (ErrorKind::Usage, ""),
         MdsErrorKind::NoSpace | MdsErrorKind::Limit => (ErrorKind::NoSpace, ""),
         // A node has answered, and the message says what is wrong with a certificate.

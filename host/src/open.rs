@@ -62,7 +62,7 @@ pub(crate) async fn native(cluster: &Cluster, disk: DiskId, name: &VolumeRef) ->
 }
 
 /// The disk that has this name now.
-pub(crate) async fn resolve(cluster: &Cluster, name: &VolumeRef) -> Result<DiskId> {
+pub async fn resolve(cluster: &Cluster, name: &VolumeRef) -> Result<DiskId> {
     Ok(match name.snapshot {
         None => DiskId::from_selector(name).unwrap_or(look_up(cluster, name).await?.disk()),
         Some(_) => open_volume(cluster, name, OpenMode::ReadOnly).await?.attach_info().disk,

@@ -6,6 +6,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .build_client(false)
         .use_arc_self(true)
         .btree_map(".")
+        // So that no log can show their secrets.
+        .skip_debug(["NewVolume", "Stage"])
         .compile_fds(files)?;
     Ok(())
 }

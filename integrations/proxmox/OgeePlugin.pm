@@ -257,12 +257,14 @@ sub properties {
     return {
         'ogee-folder' => { %name, description => 'Top folder or tenant, for this storage alone.' },
         'ogee-pool' => { %name, description => 'Pool of new disks.', default => 'default' },
+        'ogee-key' => { %name, description => 'Name of the key that encrypts new disks.' },
     };
 }
 
 sub options {
     return {
         'ogee-folder' => { fixed => 1 },
+        'ogee-key' => { optional => 1 },
         map { $_ => { optional => 1 } } qw(ogee-pool bwlimit content disable format nodes shared),
     };
 }
@@ -347,7 +349,8 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kib, @) {
     die "the name '$name' must begin with vm-$vmid-\n" if $name !~ /\Avm-\Q$vmid\E-/;
     # The size stays exact, also if it ends in half a KiB: QEMU mirrors only between equal sizes.
     my $bytes = checked(sprintf('%.0f', $kib * 1024));
-    my @options = ('--size', $bytes, '--pool', pool($scfg));
+    my @options = ('--size', "${bytes}B", '--pool', pool($scfg));
+    push @options, '--encrypt', checked($scfg->{'ogee-key'}) if defined $scfg->{'ogee-key'};
     my $volume = ogee([qw(volume create), ogee_name($scfg, $name), @options]);
     $made_here{socket_of($scfg, $name)} = $volume->{disk_id};
     return $name;
@@ -383,6 +386,8 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
 sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snap = undef, @) {
     $snap = snapshot_to_read($volname, $snap)
         // die "a linked clone needs a template or a snapshot\n";
+    die "$volname is not encrypted, so a linked clone would not be either; make a full clone\n"
+        if defined $scfg->{'ogee-key'} && !defined look_up($scfg, $volname)->{key};
     my $name = $class->find_free_diskname($storeid, $scfg, $vmid);
     ogee(['clone', ogee_name($scfg, $volname, $snap), ogee_name($scfg, $name)]);
     return $name;
@@ -415,7 +420,7 @@ sub volume_resize ($class, $scfg, $storeid, $volname, $bytes, $running = 0, $sna
     my @nodes = $running ? nodes_to_grow($storeid, $scfg, $volname) : ();
     # The export would show the old size for a moment.
     end_export(socket_of($scfg, $volname)) if !$running;
-    ogee([qw(volume resize), ogee_name($scfg, $volname), '--size', checked($bytes)]);
+    ogee([qw(volume resize), ogee_name($scfg, $volname), '--size', checked($bytes) . 'B']);
 
     # Proxmox sends block_resize next. NBD tells the size only to a new connection. The daemon
     # closes the old one, but QEMU notices that only at an IO, and the guest may be idle.

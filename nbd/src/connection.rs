@@ -4,6 +4,7 @@
 //! line. The handshake has a timeout. Each option is answered before the next is parsed, which
 //! bounds the output buffer.
 
+use crate::admission::Applicant;
 use crate::execute::OpenExport;
 use crate::freeze::{FreezeReceiver, FrozenClient};
 use crate::handshake::{ExportInfo, Handshake, HandshakeError, Progress};
@@ -29,6 +30,10 @@ const NBD_LINGER: Duration = Duration::from_secs(1);
 const RIVAL_POLLS: u32 = 50;
 const RIVAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// During an upgrade guests wait for every handshake. It gets this long, and is then closed.
+const FREEZE_POLLS: u32 = 5;
+const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Minimum read size, so that one read gets the first options and reveals plaintext after STARTTLS.
 /// Plaintext that arrives later breaks the TLS handshake.
 const HANDSHAKE_READ_BYTES: usize = 1024;
@@ -45,6 +50,10 @@ pub(crate) enum ConnectionError {
     Tls(#[source] io::Error),
     #[error("handshake timed out after {} s", limit.as_secs())]
     HandshakeTimeout { limit: Duration },
+    #[error("all connections are in use")]
+    Full,
+    #[error("its handshake held up an upgrade")]
+    HeldUpFreeze,
     #[error("transmission")]
     Request(#[from] RequestError),
     #[error("the client closed the connection in the middle of a message")]
@@ -123,10 +132,24 @@ pub(crate) async fn serve(
     peer: &str,
     resumed: Option<TransmissionStart>,
     freezes: FreezeReceiver<FrozenClient>,
+    mut applicant: Applicant,
 ) {
     tracing::debug!(target: "controlpath", peer, "NBD client connected");
     thread.counters.connected();
-    match run(&mut stream, thread, peer, resumed, freezes).await {
+    let replaced = applicant.replaced();
+    let served = async {
+        log_end(peer, run(&mut stream, thread, peer, resumed, freezes, &mut applicant).await);
+        linger(&mut stream).await;
+    };
+    tokio::select! {
+        () = served => {}
+        () = replaced => thread.counters.failed(Stage::Handshake),
+    }
+    thread.counters.disconnected();
+}
+
+fn log_end(peer: &str, ended: Result<(), ConnectionError>) {
+    match ended {
         Ok(()) => tracing::debug!(target: "controlpath", peer, "NBD client disconnected"),
         Err(error) => {
             let cause = std::error::Error::source(&error)
@@ -135,8 +158,15 @@ pub(crate) async fn serve(
             tracing::warn!(target: "controlpath", peer, "NBD connection closed: {error}{cause}");
         }
     }
-    linger(&mut stream).await;
-    thread.counters.disconnected();
+}
+
+/// Resolves once a freeze has waited for long enough.
+async fn freeze_is_overdue(freezes: &FreezeReceiver<FrozenClient>) {
+    let mut polls = 0;
+    while polls < FREEZE_POLLS {
+        tokio::time::sleep(FREEZE_POLL_INTERVAL).await;
+        polls += u32::from(!freezes.is_empty());
+    }
 }
 
 async fn run(
@@ -145,6 +175,7 @@ async fn run(
     peer: &str,
     resumed: Option<TransmissionStart>,
     freezes: FreezeReceiver<FrozenClient>,
+    applicant: &mut Applicant,
 ) -> Result<(), ConnectionError> {
     let mut renewed = match resumed.as_ref().and_then(|start| start.generation) {
         Some(generation) => thread.lost_since(generation),
@@ -154,12 +185,17 @@ async fn run(
     let mut stop = thread.stop.clone();
     let limit = thread.handshake_timeout;
     let start = async {
-        if resumed.is_some() { Ok(resumed) } else { shake_hands(stream, &infos, thread).await }
+        if resumed.is_some() {
+            Ok(resumed)
+        } else {
+            shake_hands(stream, &infos, thread, applicant).await
+        }
     };
     let shaken = tokio::select! {
         shaken = tokio::time::timeout(limit, start) => {
             shaken.map_err(|_| ConnectionError::HandshakeTimeout { limit }).flatten()
         }
+        () = freeze_is_overdue(&freezes) => Err(ConnectionError::HeldUpFreeze),
         // A dropped sender also means that the server has stopped.
         _ = stop.wait_for(|stop| *stop) => return Ok(()),
     };
@@ -216,6 +252,7 @@ async fn shake_hands(
     stream: &mut Stream,
     infos: &[ExportInfo],
     thread: &WorkerContext,
+    applicant: &mut Applicant,
 ) -> Result<Option<TransmissionStart>, ConnectionError> {
     let tls = thread.tls.as_ref();
     let offer = tls.map_or(TlsOffer::Absent, |tls| tls.mode.offer(stream.is_clear_tcp()));
@@ -256,6 +293,9 @@ async fn shake_hands(
                 return if handshake.lacks_tls() { Err(ConnectionError::NoTls) } else { Ok(None) };
             }
             Progress::Transmission(agreed) => {
+                if !applicant.take_slot() {
+                    return Err(ConnectionError::Full);
+                }
                 send(stream, &mut output).await?;
                 return Ok(Some(TransmissionStart {
                     agreed,

@@ -1,9 +1,9 @@
 //! Metadata contexts: matches queries for `handshake.rs` and maps extents for `execute.rs`.
 //!
-//! An export's first context is `base:allocation`; the others are `ogee:changed:SNAPSHOT`. In
-//! those, bit 0 means that the range may differ from the snapshot, like "dirty" in QEMU's
-//! `qemu:dirty-bitmap:`, and the other bits are 0. Invariants: no IO; a context has the same id on
-//! all connections to a server; adjacent extents with equal flags are merged.
+//! An export's first context is `base:allocation`; the others are `qemu:dirty-bitmap:SNAPSHOT`, the
+//! name that backup tools know (QEMU's `docs/interop/nbd.rst`). In those, bit 0 means that the range
+//! may differ from the snapshot, and the other bits are 0. Invariants: no IO; a context has the same
+//! id on all connections to a server; adjacent extents with equal flags are merged.
 
 use crate::handshake::ExportInfo;
 use crate::limits::NBD_CHANGED_CONTEXTS_MAX;

@@ -42,7 +42,7 @@ pub(crate) struct OpenExport {
     pub(crate) order: Arc<WriteOrder>,
     /// Shared by all threads.
     pub(crate) succession: Arc<Succession>,
-    /// The snapshot of each `ogee:changed:` context, in order.
+    /// The snapshot of each `qemu:dirty-bitmap:` context, in order.
     pub(crate) changed_since: Vec<SnapshotPosition>,
 }
 

@@ -40,7 +40,7 @@ pub struct ExportInfo {
     pub size_bytes: u64,
     /// Whether writes are refused.
     pub read_only: bool,
-    /// Names of its `ogee:changed:` contexts; at most `NBD_CHANGED_CONTEXTS_MAX`.
+    /// Names of its `qemu:dirty-bitmap:` contexts; at most `NBD_CHANGED_CONTEXTS_MAX`.
     pub contexts: Vec<String>,
     /// The logical sector size: 512 or 4,096 bytes.
     pub sector_bytes: u32,

@@ -28,6 +28,7 @@
 //! to every connection, which satisfies FLUSH, FUA and CAN_MULTI_CONN. Plaintext is never treated
 //! as if it had arrived under TLS. The oldstyle handshake is not supported.
 
+mod admission;
 mod backlog;
 pub mod client;
 mod connection;

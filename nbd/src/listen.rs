@@ -5,6 +5,7 @@
 
 use crate::stream::Accepted;
 use listenfd::ListenFd;
+use ogee_proto::net::HandshakeSource;
 use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
 use std::io;
 use std::net::SocketAddr;
@@ -146,18 +147,23 @@ impl Listener {
     }
 
     /// Accepts a client and describes the peer for the log.
-    pub(crate) async fn accept(&self) -> io::Result<(Accepted, String)> {
+    pub(crate) async fn accept(&self) -> io::Result<(Accepted, String, HandshakeSource)> {
         match self {
             Self::Tcp(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                Ok((Accepted::Tcp(stream.into_std()?), peer.to_string()))
+                Ok((
+                    Accepted::Tcp(stream.into_std()?),
+                    peer.to_string(),
+                    HandshakeSource::Address(peer.ip()),
+                ))
             }
             Self::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
-                let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+                let user = stream.peer_cred()?;
+                let pid = user.pid();
                 let peer =
                     pid.map_or_else(|| "unix".to_owned(), |pid| format!("unix, process {pid}"));
-                Ok((Accepted::Unix(stream.into_std()?), peer))
+                Ok((Accepted::Unix(stream.into_std()?), peer, HandshakeSource::User(user.uid())))
             }
         }
     }

@@ -2,10 +2,12 @@
 //!
 //! Each thread has its own runtime and device handles, so threads share no SDK sockets or buffers.
 //! All exports share the thread's connections to chunkservers. An NBD connection stays on its
-//! thread. Invariants: connections beyond `connections_max` are logged and closed at once. At
+//! thread. Invariants: connections beyond `connections_max` are logged and closed at once. A
+//! connection counts only after its handshake, so silent ones keep nobody out (`admission.rs`). At
 //! shutdown the server stops accepting, answers the requests in flight, and ends within
 //! `drain_timeout`.
 
+use crate::admission::{Admission, Applicant};
 use crate::connection::{WorkerContext, serve};
 use crate::execute::OpenExport;
 use crate::flow::SPARE_SHARES;
@@ -23,14 +25,14 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::{AnyDevice, BlockDevice, SnapshotPosition, WriteOrder};
-use ogee_proto::net::ServerTls;
+use ogee_proto::net::{ServerTls, is_new_refusal};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Exports of one NBD server: each costs a handle per thread, and all are named in one answer to
@@ -60,7 +62,7 @@ pub struct Export<D = AnyDevice> {
     pub description: String,
     /// The device, which also determines whether the export is read-only.
     pub device: D,
-    /// Full name and snapshot of each `ogee:changed:` context; at most `NBD_CHANGED_CONTEXTS_MAX`.
+    /// Full name and snapshot of each dirty bitmap; at most `NBD_CHANGED_CONTEXTS_MAX`.
     pub changed_since: Vec<(String, SnapshotPosition)>,
 }
 
@@ -171,7 +173,7 @@ pub enum ServeError {
     },
     /// Too many contexts, or a name that is too long, outside the namespace, or duplicated.
     #[error(
-        "the contexts of {export} cannot be served: at most {NBD_CHANGED_CONTEXTS_MAX}, each name once and in the namespace ogee"
+        "the contexts of {export} cannot be served: at most {NBD_CHANGED_CONTEXTS_MAX}, each name once and in the namespace qemu"
     )]
     Contexts {
         /// The export.
@@ -367,13 +369,11 @@ impl NbdServer {
             let limit = self.config.drain_timeout;
             let drained = tokio::time::timeout(limit, slots.acquire_many(all)).await;
             let connections = self.config.connections_max - slots.available_permits();
-            if drained.is_ok() {
-                return Ok(());
-            }
             // No request may run after we return.
             drop(cancels);
-            drop(slots.acquire_many(all).await);
-            Err(ServeError::NotDrained { connections, limit })
+            let _taken = if drained.is_ok() { None } else { Some(slots.acquire_many(all).await) };
+            slots.close();
+            drained.map(drop).map_err(|_| ServeError::NotDrained { connections, limit })
         })
     }
 
@@ -385,13 +385,17 @@ impl NbdServer {
         workers: &[ServerWorker],
         slots: &Arc<Semaphore>,
     ) {
-        let take = |client, peer: String, resumed| {
-            let Ok(slot) = slots.clone().try_acquire_owned() else {
-                self.stats.refused();
-                tracing::warn!(target: "controlpath", peer, "NBD client refused: all connections are in use");
+        let admission = Admission::new(slots.clone(), self.stats.clone());
+        let take = |client, peer: String, source, resumed| {
+            let Some(applicant) = admission.applicant(source) else {
+                if is_new_refusal("NBD".to_owned()) {
+                    tracing::warn!(target: "controlpath", peer, "NBD client refused: all connections are in use");
+                }
                 return None;
             };
-            Some(workers[threads.next_turn() % workers.len()].take(client, peer, resumed, slot))
+            Some(
+                workers[threads.next_turn() % workers.len()].take(client, peer, resumed, applicant),
+            )
         };
         let mut clients: Vec<FreezeSender<FrozenClient>> = vec![];
         for FrozenClient { socket, agreed, generation, input, output } in self.inherited.drain(..) {
@@ -401,7 +405,12 @@ impl NbdServer {
                 output,
                 generation: Some(generation),
             };
-            clients.extend(take(Accepted::Unix(socket.into()), "unix".to_owned(), Some(start)));
+            clients.extend(take(
+                Accepted::Unix(socket.into()),
+                "unix".to_owned(),
+                None,
+                Some(start),
+            ));
         }
         let accept = |listener| async move { (listener, Listener::accept(listener).await) };
         let mut accepting: FuturesUnordered<_> = self.listeners.iter().map(accept).collect();
@@ -416,7 +425,9 @@ impl NbdServer {
             };
             clients.retain(|client| !client.is_closed());
             match accepted {
-                Ok((client, peer)) => clients.extend(take(client, peer, None)),
+                Ok((client, peer, source)) => {
+                    clients.extend(take(client, peer, Some(source), None))
+                }
                 Err(error) => {
                     tracing::warn!(target: "controlpath", %error, "accept failed");
                     tokio::time::sleep(NBD_ACCEPT_PAUSE).await;
@@ -468,7 +479,7 @@ impl NbdServer {
 fn has_sound_contexts(export: &Export) -> bool {
     let names: BTreeSet<&str> =
         export.changed_since.iter().map(|(name, _)| name.as_str()).collect();
-    let is_sound = |name: &&str| name.len() <= NBD_STRING_BYTES_MAX && name.starts_with("ogee:");
+    let is_sound = |name: &&str| name.len() <= NBD_STRING_BYTES_MAX && name.starts_with("qemu:");
     export.changed_since.len() <= NBD_CHANGED_CONTEXTS_MAX
         && names.len() == export.changed_since.len()
         && names.iter().all(is_sound)
@@ -503,7 +514,7 @@ impl ServerWorker {
         client: Accepted,
         peer: String,
         resumed: Option<TransmissionStart>,
-        slot: OwnedSemaphorePermit,
+        applicant: Applicant,
     ) -> FreezeSender<FrozenClient> {
         let (freezer, freezes) = mpsc::channel(1);
         let shared = self.shared.clone();
@@ -514,7 +525,7 @@ impl ServerWorker {
                 Ok(stream) => {
                     cancel
                         .run_until_cancelled(Box::pin(serve(
-                            stream, &shared, &peer, resumed, freezes,
+                            stream, &shared, &peer, resumed, freezes, applicant,
                         )))
                         .await;
                 }
@@ -522,7 +533,6 @@ impl ServerWorker {
                     tracing::warn!(target: "controlpath", peer, %error, "set up connection")
                 }
             }
-            drop(slot);
         });
         freezer
     }

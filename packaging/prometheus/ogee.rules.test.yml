@@ -178,3 +178,22 @@ tests:
           - {labels: '{alertname="OgeeRepairWaits"}', value: 1}
           - {labels: '{alertname="OgeeJobFailing"}', value: 1}
       - {expr: 'ALERTS', eval_time: 12m}
+
+  - name: problems without a metric of their own
+    interval: 1m
+    input_series:
+      - {series: 'ogee_mds_leader', values: '1x400'}
+      - {series: 'ogee_mds_problems{kind="data-lost"}', values: '1x400'}
+      - {series: 'ogee_mds_problems{kind="no-copysets"}', values: '1x400'}
+      - {series: 'ogee_mds_problems{kind="copysets-unknown"}', values: '1x400'}
+      - {series: 'ogee_mds_problems{kind="upgrading"}', values: '1x400'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="OgeeReadsFail"}', value: 1}
+          - {labels: '{alertname="OgeeNeedsAttention"}', value: 1}
+          - {labels: '{alertname="OgeeStateUnknown"}', value: 1}
+      - expr: 'count(ALERTS{alertstate="firing", alertname="OgeeProblemLasts"})'
+        eval_time: 370m
+        exp_samples: [{value: 1}]

@@ -1,6 +1,7 @@
 # Alerts for Prometheus; docs/guide/monitoring.md says how to use them.
 # testing/operations/alerts.py makes the faults of most alerts. Every action is safe to follow.
 # "page": somebody gets up. "ticket": somebody looks at it today.
+# A test of the health model checks that every kind of problem has a rule.
 groups:
   - name: ogee
     rules:
@@ -64,12 +65,34 @@ groups:
         expr: >-
           max by (kind) (ogee_mds_problems{
             kind=~"link-broken|client-silent|guest-refused|shared-failure-domain|clock-skew"}
-            or ogee_mds_problems{kind=~"replicas-differ|io-slow"}) > 0
+            or ogee_mds_problems{kind=~"replicas-differ|io-slow|link-lossy|backup-damaged"}
+            or ogee_mds_problems{kind=~"no-disks|no-copysets|too-few-replicas"}
+            or ogee_mds_problems{kind=~"disk-hung|disk-missing|chunkserver-failed"}
+            or ogee_mds_problems{kind=~"disk-flapping|disk-worn|disk-drained"}
+            or ogee_mds_problems{kind=~"disk-lost|disk-failed|disk-failing|disk-low"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
           summary: "The cluster has a problem of the kind {{ $labels.kind }}"
           action: "ogee status says where, and ogee events since when"
+      # These are normal for a while. A job may fail in a snapclone that nobody scrapes.
+      - alert: OgeeProblemLasts
+        expr: >-
+          max by (kind) (ogee_mds_problems{kind=~"copysets-degraded|link-full|orphans|upgrading"}
+            or ogee_mds_problems{kind=~"maintenance|tenant-backups-failing|tenant-client-trouble"}
+            or ogee_mds_problems{kind=~"identity-at-limit|job-failing"}) > 0
+        for: 6h
+        labels: {severity: ticket}
+        annotations:
+          summary: "For six hours, the cluster has had a problem of the kind {{ $labels.kind }}"
+          action: "ogee status says what to do"
+      - alert: OgeeStateUnknown
+        expr: max(ogee_mds_problems{kind=~"copysets-unknown|reports-awaited"}) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "The MDS hears too little to know whether guests are served"
+          action: "ogee status names who is silent. Check their links to the MDS"
       - alert: OgeeNoMdsLeader
         expr: (max(ogee_mds_leader) or vector(0)) < 1
         for: 1m

@@ -225,6 +225,15 @@ macro_rules! services {
             $($(pub const $name: Method<mds::$request, mds::$reply> =
                 Method { name: stringify!($name), path: $path, messages: PhantomData };)*)+
 
+            /// The name of the method at a [`Method::path`], also of one that streams.
+            pub fn name_at(path: &str) -> Option<&'static str> {
+                match path {
+                    $($($path => Some(stringify!($name)),)*)+
+                    $($($stream_path => Some(stringify!($stream)),)*)+
+                    _ => None,
+                }
+            }
+
             /// The names of all methods, also of those that stream.
             pub const NAMES: &[&str] = &[$($(stringify!($name),)* $(stringify!($stream),)*)+];
         }

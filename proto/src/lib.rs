@@ -6,7 +6,10 @@
 
 pub mod access;
 pub mod data;
+mod disks;
 pub mod grpc;
+mod identity_budget;
+pub mod key;
 pub mod limits;
 pub mod link;
 pub mod load;
@@ -14,6 +17,7 @@ pub mod metadata_copy;
 pub mod neighbours;
 pub mod net;
 mod owner;
+pub mod per_identity;
 mod qos;
 pub mod service_manager;
 pub mod unix_socket;
@@ -93,6 +97,8 @@ error_kinds! {
     InUse = "in-use",
     /// The caller's role or tenant does not allow this.
     Denied = "denied",
+    /// The volume is encrypted, and the caller lacks its key. Or the caller has the key of another.
+    NeedsKey = "needs-key",
     /// Too few zones, chunkservers or bytes.
     NoSpace = "no-space",
     /// A limit of the system is reached (ancestry depth, path length).

@@ -15,12 +15,12 @@ use crate::data::{
     DecodeError, Frame, FrameReader, HelloHeader, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
     PROTOCOL_MIN, ReplyFields, Role, ServiceTime, Status,
 };
-use crate::limits::CONNECTION_REPLY_BYTES_MAX;
+use crate::identity_budget::{ClientActivity, IdentityBudget, Resource};
+use crate::limits::{CONNECTION_REPLY_BYTES_MAX, CONNECTION_REQUESTS_MAX};
 use crate::net::{Network, Plane, Stream, WriteHalf};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::INFLIGHT_REQUESTS_MAX;
 use parking_lot::Mutex;
 use progress::{ObservedRead, REPORT_INTERVAL, TICK, Watchdog};
 use smallvec::SmallVec;
@@ -32,13 +32,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 
-/// Requests of one connection whose replies a chunkserver has not sent; more stay in the socket.
-/// Many volumes share a connection, so those that wait for a stalled copyset must not fill it. This
-/// is room for 512 full virtqueues of the default size.
-const CONNECTION_REQUESTS_MAX: usize = 64 * INFLIGHT_REQUESTS_MAX;
-
+/// A larger request counts against the budget of its identity while it arrives.
+const UNCOUNTED_BYTES_MAX: u32 = 64 << 10;
 /// Buffers given to one `writev`; the kernel takes at most 1,024.
 const IOV_MAX: usize = 256;
 /// The writer takes frames from its queue until it has this many bytes.
@@ -96,13 +93,20 @@ impl Default for ReplyBudget {
     }
 }
 
+/// A part of a connection's budget, and the same part of its identity's.
+#[derive(Debug)]
+struct Permit {
+    _own: Option<OwnedSemaphorePermit>,
+    _shared: Option<OwnedSemaphorePermit>,
+}
+
 /// A frame that waits to be written. A reply keeps its part of the [`ReplyBudget`] until then.
 #[derive(Debug)]
 struct QueuedFrame {
     frame: OutFrame,
     /// The number of a request that is worth withdrawing.
     withdrawable: Option<u64>,
-    _permits: [Option<OwnedSemaphorePermit>; 2],
+    _permits: [Option<Permit>; 2],
 }
 
 impl From<OutFrame> for QueuedFrame {
@@ -116,6 +120,9 @@ impl From<OutFrame> for QueuedFrame {
 struct SendQueue {
     frames: Mutex<VecDeque<QueuedFrame>>,
     budget: ReplyBudget,
+    /// Of a served client with a certificate.
+    shared: Option<IdentityBudget>,
+    client: ClientActivity,
     wake: Notify,
     closed: watch::Sender<bool>,
     /// A reply was queued since bytes last arrived.
@@ -136,6 +143,56 @@ impl SendQueue {
         self.budget.requests.close();
         self.budget.bytes.close();
         self.wake.notify_one();
+    }
+
+    fn own_budget(&self, what: Resource) -> Option<Arc<Semaphore>> {
+        match what {
+            Resource::ArrivingBytes => None,
+            Resource::Requests => Some(self.budget.requests.clone()),
+            Resource::ReplyBytes => Some(self.budget.bytes.clone()),
+        }
+    }
+
+    fn try_take(&self, what: Resource, amount: u32) -> Option<Permit> {
+        let own = self.own_budget(what).map(|own| own.try_acquire_many_owned(amount));
+        let own = own.transpose().ok()?;
+        let shared = match &self.shared {
+            Some(shared) => Some(shared.try_take(what, amount)?),
+            None => None,
+        };
+        Some(Permit { _own: own, _shared: shared })
+    }
+
+    /// `None` if the connection ends first. Boxed, because it is rare.
+    fn wait_for(&self, what: Resource, amount: u32) -> BoxFuture<'_, Option<Permit>> {
+        Box::pin(async move {
+            let own = match self.own_budget(what) {
+                Some(own) => Some(own.acquire_many_owned(amount).await.ok()?),
+                None => None,
+            };
+            let Some(shared) = &self.shared else {
+                return Some(Permit { _own: own, _shared: None });
+            };
+            let mut closed = self.closed.subscribe();
+            tokio::select! {
+                shared = shared.take(what, amount) => Some(Permit { _own: own, _shared: Some(shared) }),
+                _ = closed.wait_for(|closed| *closed) => None,
+            }
+        })
+    }
+
+    /// Takes a permit for the task that reads. While that waits, nobody answers the client's pings.
+    async fn take_for_reader(&self, what: Resource, amount: u32) -> Option<Permit> {
+        if let Some(permit) = self.try_take(what, amount) {
+            return Some(permit);
+        }
+        let mut waiting = self.wait_for(what, amount);
+        loop {
+            match tokio::time::timeout(REPORT_INTERVAL, &mut waiting).await {
+                Ok(permit) => return permit,
+                Err(_) => self.report_progress(),
+            }
+        }
     }
 
     /// Tells the client that this server lives, unless replies are about to.
@@ -169,7 +226,9 @@ impl SendQueue {
                 if std::mem::replace(&mut has_waited, true) {
                     batch.retain(|queued| queued.withdrawable.is_none_or(&is_wanted));
                 }
-                write_all_vectored(&mut stream, &batch).await?;
+                self.client.is_writing.store(true, Ordering::Relaxed);
+                write_all_vectored(&mut stream, &batch, &self.client.has_moved).await?;
+                self.client.is_writing.store(false, Ordering::Relaxed);
                 batch.clear();
                 batch.shrink_to(IOV_MAX);
             }
@@ -180,9 +239,14 @@ impl SendQueue {
     }
 }
 
+async fn write_one(stream: &mut WriteHalf, frame: OutFrame) -> io::Result<()> {
+    write_all_vectored(stream, &VecDeque::from([frame.into()]), &AtomicBool::default()).await
+}
+
 async fn write_all_vectored(
     stream: &mut WriteHalf,
     batch: &VecDeque<QueuedFrame>,
+    has_moved: &AtomicBool,
 ) -> io::Result<()> {
     let frames = batch.iter().map(|queued| &queued.frame);
     let buffers = frames.flat_map(|f| std::iter::once(&f.prefix).chain(&f.payload));
@@ -194,9 +258,10 @@ async fn write_all_vectored(
             0 => return Err(io::ErrorKind::WriteZero.into()),
             written => IoSlice::advance_slices(&mut left, written),
         }
+        has_moved.store(true, Ordering::Relaxed);
     }
     // TLS may still buffer the last bytes.
-    stream.flush().await
+    stream.flush().await.inspect(|()| has_moved.store(true, Ordering::Relaxed))
 }
 
 #[derive(Debug, Default)]
@@ -339,7 +404,7 @@ impl Link {
         let connect = |source| LinkError::Connect { addr, source };
         let (read, mut write) = stream.into_split();
         let frame = OutFrame::request(Opcode::Hello, 0, &hello.encode(), Bytes::new());
-        write_all_vectored(&mut write, &VecDeque::from([frame.into()])).await.map_err(connect)?;
+        write_one(&mut write, frame).await.map_err(connect)?;
         let has_heard = watchdog.has_heard.clone();
         let on_bytes = move || has_heard.store(true, Ordering::Relaxed);
         let mut frames = FrameReader::new(ObservedRead { stream: read, on_bytes });
@@ -487,8 +552,8 @@ pub struct Responder {
     received: Instant,
     has_neighbours: bool,
     /// `None` after the reply.
-    permit: Option<OwnedSemaphorePermit>,
-    reserved: Option<OwnedSemaphorePermit>,
+    permit: Option<Permit>,
+    reserved: Option<Permit>,
 }
 
 impl Drop for Responder {
@@ -506,8 +571,11 @@ impl Responder {
     pub async fn reserve(&mut self, bytes: u32) -> Result<()> {
         // Waiting while holding an earlier reservation could deadlock.
         self.reserved = None;
-        let reserved = self.queue.budget.bytes.clone().acquire_many_owned(bytes).await;
-        self.reserved = Some(reserved.map_err(|_| LinkError::Closed)?);
+        self.reserved = self.queue.try_take(Resource::ReplyBytes, bytes);
+        if self.reserved.is_none() {
+            let reserved = self.queue.wait_for(Resource::ReplyBytes, bytes).await;
+            self.reserved = Some(reserved.ok_or(LinkError::Closed)?);
+        }
         Ok(())
     }
 
@@ -571,11 +639,13 @@ pub async fn serve<H: Handler>(
     let peer = stream.peer();
     let is_storage = peer.member().is_some_and(|who| who.role == crate::access::Role::Storage);
     let may_be_daemon = is_storage || peer.certificate.is_none();
+    let shared = stream.permit.as_ref().map(|permit| permit.budget());
     let (read, mut write) = stream.into_split();
-    let queue = Arc::new(SendQueue::default());
+    let queue = Arc::new(SendQueue { shared, ..SendQueue::default() });
     let mut quiet_since = None;
     let on_bytes = || {
         let now = clock::now();
+        queue.client.has_moved.store(true, Ordering::Relaxed);
         if queue.has_replied.swap(false, Ordering::Relaxed) {
             quiet_since = None;
         }
@@ -585,6 +655,9 @@ pub async fn serve<H: Handler>(
         }
     };
     let mut frames = FrameReader::new(ObservedRead { stream: read, on_bytes });
+    if frames.next_body_len().await? > UNCOUNTED_BYTES_MAX as usize {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
     let Some(first) = frames.next().await? else { return Ok(()) };
     let hello = (first.header.opcode == Opcode::Hello)
         .then(|| HelloHeader::decode(first.op_header()))
@@ -604,33 +677,47 @@ pub async fn serve<H: Handler>(
     let op_header = HelloReply { version, process }.encode();
     let reply =
         OutFrame::reply(Opcode::Hello, status, first.header.request, &op_header, Bytes::new());
-    write_all_vectored(&mut write, &VecDeque::from([reply.into()])).await?;
+    write_one(&mut write, reply).await?;
     let Ok(handler) = outcome else { return Ok(()) };
     queue.has_replied.store(true, Ordering::Relaxed);
-    let writer = tokio::spawn({
-        let queue = queue.clone();
-        async move {
-            let result = queue.run(write, |_| true).await;
-            queue.close();
-            result
-        }
-    });
-    let _ending = ConnectionGuard { writer, queue: queue.clone(), handler: &handler };
+    let _ending = ConnectionGuard::new(queue.clone(), write, &handler);
     serve_requests(&mut frames, &queue, &handler).await
 }
 
 /// Closes both directions of a served connection, even if the serving task is aborted.
 struct ConnectionGuard<'a, H: Handler> {
-    writer: JoinHandle<io::Result<()>>,
+    _tasks: JoinSet<()>,
     queue: Arc<SendQueue>,
     handler: &'a H,
+}
+
+impl<'a, H: Handler> ConnectionGuard<'a, H> {
+    fn new(queue: Arc<SendQueue>, write: WriteHalf, handler: &'a H) -> Self {
+        let mut tasks = JoinSet::new();
+        let writer = queue.clone();
+        tasks.spawn(async move {
+            // However it ends, the connection is over.
+            let _ = writer.run(write, |_| true).await;
+            writer.close();
+        });
+        if let Some(shared) = queue.shared.clone() {
+            let queue = queue.clone();
+            tasks.spawn(async move {
+                shared.held_up_by(&queue.client).await;
+                tracing::info!(target: "datapath", "closing a connection that holds up others");
+                queue.close();
+            });
+        }
+        Self { _tasks: tasks, queue, handler }
+    }
 }
 
 impl<H: Handler> Drop for ConnectionGuard<'_, H> {
     fn drop(&mut self) {
         self.handler.closed();
         self.queue.close();
-        self.writer.abort();
+        // A stalled request may keep the queue for long.
+        self.queue.frames.lock().clear();
     }
 }
 
@@ -642,17 +729,14 @@ async fn serve_requests<H: Handler>(
     let mut closed = queue.closed.subscribe();
     loop {
         let frame = tokio::select! {
-            frame = frames.next() => frame?,
+            frame = next_request(frames, queue) => frame?,
             _ = closed.wait_for(|c| *c) => return Ok(()),
         };
-        let Some(frame) = frame else { return Ok(()) };
+        let Some((frame, _arriving)) = frame else { return Ok(()) };
         if frame.header.is_reply {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let permit = match queue.budget.requests.clone().try_acquire_owned() {
-            Ok(permit) => Some(permit),
-            Err(_) => wait_for_permit(queue).await,
-        };
+        let permit = queue.take_for_reader(Resource::Requests, 1).await;
         if permit.is_none() {
             return Ok(());
         }
@@ -678,21 +762,33 @@ async fn serve_requests<H: Handler>(
     }
 }
 
-/// Meanwhile nobody reads the client's pings. `None` if the connection ends.
-async fn wait_for_permit(queue: &SendQueue) -> Option<OwnedSemaphorePermit> {
-    loop {
-        let permit = queue.budget.requests.clone().acquire_owned();
-        match tokio::time::timeout(REPORT_INTERVAL, permit).await {
-            Ok(permit) => return permit.ok(),
-            Err(_) => queue.report_progress(),
+/// A large request comes with a permit for its bytes. `None` if the connection ends.
+async fn next_request(
+    frames: &mut FrameReader<impl AsyncRead + Unpin>,
+    queue: &SendQueue,
+) -> io::Result<Option<(Frame, Option<Permit>)>> {
+    let mut permit = None;
+    if queue.shared.is_some() {
+        let bytes = u32::try_from(frames.next_body_len().await?).map_err(io::Error::other)?;
+        if bytes > UNCOUNTED_BYTES_MAX {
+            permit = queue.take_for_reader(Resource::ArrivingBytes, bytes).await;
+            if permit.is_none() {
+                return Ok(None);
+            }
         }
     }
+    queue.client.is_receiving.store(permit.is_some(), Ordering::Relaxed);
+    let frame = frames.next().await?;
+    queue.client.is_receiving.store(false, Ordering::Relaxed);
+    Ok(frame.map(|frame| (frame, permit)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::identity_budget::{IDENTITY_SHARES, STUCK_AFTER};
     use ogee_common::limits::REQUEST_BYTES_MAX;
+    use tokio::io::{AsyncReadExt, DuplexStream};
 
     const REPLIES: usize = CONNECTION_REPLY_BYTES_MAX / REQUEST_BYTES_MAX as usize;
 
@@ -703,7 +799,7 @@ mod tests {
             request: 1,
             received: clock::now(),
             has_neighbours: false,
-            permit: queue.budget.requests.clone().try_acquire_owned().ok(),
+            permit: queue.try_take(Resource::Requests, 1),
             reserved: None,
         }
     }
@@ -715,6 +811,68 @@ mod tests {
         let reserved = tokio::time::timeout(Duration::from_secs(1), reserving).await.ok()?;
         responder.status(Status::Ok);
         Some(reserved)
+    }
+
+    struct Mute;
+
+    impl Handler for Mute {
+        fn handle(&self, _: Frame, _: Responder) {}
+    }
+
+    /// A served connection after its hello, and its client's end, which buffers one byte.
+    fn served(shared: &IdentityBudget) -> (Arc<SendQueue>, DuplexStream) {
+        let queue = Arc::new(SendQueue { shared: Some(shared.clone()), ..SendQueue::default() });
+        let (server, client) = tokio::io::duplex(1);
+        let (read, write) = tokio::io::split(server);
+        let guard = ConnectionGuard::new(queue.clone(), Box::new(write), &Mute);
+        tokio::spawn(async move {
+            let _ = serve_requests(&mut FrameReader::new(read), &guard.queue, &Mute).await;
+            drop(guard);
+        });
+        (queue, client)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn more_connections_get_no_more_memory_and_only_stuck_ones_give_way() {
+        let shared = IdentityBudget::default();
+        let mut hogs: Vec<_> = (0..IDENTITY_SHARES).map(|_| served(&shared)).collect();
+        for (queue, _) in &hogs {
+            for _ in 0..REPLIES {
+                assert!(matches!(read(queue).await, Some(Ok(()))));
+            }
+        }
+        tokio::time::sleep(STUCK_AFTER * 10).await;
+        assert!(hogs.iter().all(|(queue, _)| !*queue.closed.borrow()), "nobody waits yet");
+        let (slow, mut client) = hogs.pop().unwrap();
+        tokio::spawn(async move {
+            while client.read_u8().await.is_ok() {
+                tokio::time::sleep(STUCK_AFTER / 2).await;
+            }
+        });
+
+        let (late, _client) = served(&shared);
+        let began = clock::now();
+        responder(&late).reserve(REQUEST_BYTES_MAX).await.unwrap();
+        assert!((STUCK_AFTER..STUCK_AFTER * 2).contains(&began.elapsed()));
+        assert!(hogs.iter().all(|(queue, _)| *queue.closed.borrow()));
+        assert!(!*slow.closed.borrow());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn half_sent_requests_count_against_their_identity() {
+        let shared = IdentityBudget::default();
+        let payload = Bytes::from(vec![0; REQUEST_BYTES_MAX as usize]);
+        let header = OutFrame::request(Opcode::Write, 1, &[], payload).prefix;
+        let mut all: Vec<_> = (0..=REPLIES).map(|_| served(&shared)).collect();
+        for (_, client) in &mut all {
+            client.write_all(&header).await.unwrap();
+        }
+        let (last, mut client) = all.pop().unwrap();
+        let hears = tokio::spawn(async move { client.read_to_end(&mut vec![]).await });
+        tokio::time::sleep(STUCK_AFTER).await;
+        assert!(!last.client.is_receiving.load(Ordering::Relaxed));
+        tokio::time::sleep(STUCK_AFTER).await;
+        assert!(last.client.is_receiving.load(Ordering::Relaxed) && !hears.is_finished());
     }
 
     #[tokio::test(start_paused = true)]

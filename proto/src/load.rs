@@ -3,7 +3,7 @@
 //! Counters only grow while a process lives, so the difference of two reports describes the time
 //! between them.
 
-use crate::mds::{DiskLoad, LoopLag};
+use crate::mds::{DiskLoad, LoopLag, VolumeLoad};
 use ogee_common::clock;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -74,6 +74,30 @@ impl DiskLoad {
     pub fn per_second(&self, count: u64) -> u64 {
         let millis = (self.micros / 1000).max(1);
         count.saturating_mul(1000).saturating_add(millis / 2) / millis
+    }
+}
+
+impl VolumeLoad {
+    /// Reads and writes per second.
+    pub fn iops(&self) -> u64 {
+        self.reads.saturating_add(self.writes)
+    }
+
+    /// Both loads together, under this one's volume. No figure of a client makes it overflow.
+    #[must_use]
+    pub fn plus(&self, other: &Self) -> Self {
+        let sum = |of: fn(&Self) -> u64| of(self).saturating_add(of(other));
+        let ios = sum(Self::iops).max(1);
+        Self {
+            volume: self.volume,
+            reads: sum(|l| l.reads),
+            read_bytes: sum(|l| l.read_bytes),
+            writes: sum(|l| l.writes),
+            write_bytes: sum(|l| l.write_bytes),
+            mean_micros: sum(|l| l.mean_micros.saturating_mul(l.iops())) / ios,
+            limit_micros: sum(|l| l.limit_micros.saturating_mul(l.iops())) / ios,
+            in_flight: sum(|l| l.in_flight),
+        }
     }
 }
 

@@ -8,12 +8,24 @@
 
 use crate::catalog::PAGE_KEYS;
 use crate::error::Result;
+use crate::index::Index;
 use crate::layout::{BackupKey, DAMAGED};
 use crate::limits::BACKUP_BLOCKS_PARALLEL;
 use crate::repository::Repository;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::owner::DiskId;
 use std::collections::BTreeSet;
+
+impl Index {
+    /// What to tell a user who has found this backup damaged.
+    pub fn damage_advice(&self) -> String {
+        format!(
+            "backup {} is damaged; if its volume is still whole, back it up again with --full; \
+             otherwise choose another: ogee backup ls {}",
+            self.id, self.disk
+        )
+    }
+}
 
 impl Repository {
     /// Marks a backup as damaged. A failure is only logged: readers may have read-only keys.

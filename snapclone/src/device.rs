@@ -10,6 +10,7 @@ use crate::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
 use crate::repository::Repository;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_client::encryption::{DataKey, KeyError, Keyring};
 use ogee_client::{
     BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, IoFuture, ReadData,
     ReadPiece, SnapshotPosition,
@@ -29,9 +30,14 @@ const CACHED_MAX: usize = 128;
 pub struct BackupDevice(Arc<BackupReader>);
 
 impl BackupDevice {
-    /// Reads nothing yet.
-    pub fn new(repo: Repository, index: Index) -> Self {
-        Self(Arc::new(BackupReader {
+    /// Reads nothing yet. Fails if the volume is encrypted and `keys` lacks its key.
+    pub async fn open(repo: Repository, index: Index, keys: &Keyring) -> Result<Self, KeyError> {
+        let key = match index.wrapped_key() {
+            Some(wrapped) => Some(keys.unlock(wrapped).await?),
+            None => None,
+        };
+        Ok(Self(Arc::new(BackupReader {
+            key,
             leaf_refs: index.leaf_refs().collect(),
             size: watch::Sender::new(index.size_bytes),
             repo,
@@ -39,7 +45,7 @@ impl BackupDevice {
             leaves: RecentReads::default(),
             blocks: RecentReads::default(),
             failure: Mutex::default(),
-        }))
+        })))
     }
 
     /// Why a read failed first. NBD and [`IoErrorKind`] cannot say that.
@@ -88,7 +94,12 @@ impl BlockDevice for BackupDevice {
             let parts = stream::iter(split(range, self.0.index.block_bytes.into()));
             let reads = parts.map(|part| self.0.read(part)).buffered(BACKUP_BLOCKS_PARALLEL);
             let pieces = reads.try_collect().await;
-            Ok(ReadData { pieces: pieces.map_err(|e| self.failed("read", offset, len.into(), e))? })
+            let pieces = pieces.map_err(|e| self.failed("read", offset, len.into(), e))?;
+            let mut data = ReadData { pieces };
+            if let Some(key) = &self.0.key {
+                key.decrypt(offset, &mut data);
+            }
+            Ok(data)
         })
     }
 
@@ -139,6 +150,7 @@ fn split(mut rest: Range<u64>, unit: u64) -> impl Iterator<Item = Range<u64>> {
 struct BackupReader {
     repo: Repository,
     index: Index,
+    key: Option<DataKey>,
     leaf_refs: Vec<Option<BlockRef>>,
     size: watch::Sender<u64>,
     leaves: RecentReads<Arc<[BlockRef]>>,

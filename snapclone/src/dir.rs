@@ -19,7 +19,7 @@ use rustix::fs::{Advice, fadvise, syncfs};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
@@ -370,7 +370,8 @@ fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, Pa
     let parent = path.parent().unwrap_or(root);
     let written = fs::create_dir_all(root.join(TEMPORARY))
         .and_then(|()| fs::create_dir_all(parent))
-        .and_then(|()| File::create_new(&temporary))
+        // Objects hold the data of guests, so only the owner and the group may read them.
+        .and_then(|()| File::options().write(true).create_new(true).mode(0o660).open(&temporary))
         .and_then(|mut file| file.write_all(object));
     if let Err(e) = written {
         let _ = fs::remove_file(&temporary);

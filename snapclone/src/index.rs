@@ -14,10 +14,12 @@ use ogee_client::SnapshotPosition;
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, VOLUME_BYTES_MAX};
 use ogee_common::owner::DiskId;
+use ogee_proto::key::data_key_of;
+use ogee_proto::mds::WrappedKey;
 use serde::{Deserialize, Serialize};
 
 /// The format of indexes and of the repository.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 3;
 /// Bytes of a block's reference in a leaf.
 pub(crate) const REF_BYTES: usize = 40;
 
@@ -172,6 +174,16 @@ impl Index {
         ogee_proto::access::top_folder(&self.volume)
     }
 
+    /// If the volume is encrypted, its key as it was wrapped then. The blocks are ciphertext.
+    pub const fn wrapped_key(&self) -> Option<&WrappedKey> {
+        self.settings.key.as_ref()
+    }
+
+    /// The fingerprint of the volume's data key; 0 if it is not encrypted.
+    pub fn data_key(&self) -> u64 {
+        data_key_of(self.wrapped_key())
+    }
+
     /// What the catalog says about this backup.
     pub fn key(&self) -> BackupKey {
         BackupKey {
@@ -188,6 +200,7 @@ impl Index {
     fn is_sound(&self) -> bool {
         self.format == FORMAT
             && self.disk.snapshot.is_none()
+            && self.wrapped_key().is_none_or(WrappedKey::is_well_formed)
             && is_block_size(self.block_bytes)
             && self.size_bytes <= VOLUME_BYTES_MAX
             && self.leaves.len() as u64 == self.blocks().div_ceil(BACKUP_LEAF_BLOCKS as u64)

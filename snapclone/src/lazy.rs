@@ -137,6 +137,7 @@ pub fn parent_of(
         size_bytes: index.size_bytes,
         block_bytes: index.block_bytes,
         as_of_unix_ms,
+        data_key: index.data_key(),
         ..Default::default()
     })
 }

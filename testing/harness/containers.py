@@ -95,6 +95,4 @@ def set_up_cluster(hosts):
         disks = " ".join(f"--disk /srv/{disk.name}" for disk in host.disks)
         said = host.run(f"ogee setup {host.ip} {disks} --start {token}")
         token = re.search(r"--token \S+", said)[0]
-    for host in hosts:
-        host.run(f"ogee setup {host.ip} --join {','.join(h.ip for h in hosts if h != host)}")
     wait_for("three MDS nodes", lambda: "1 more may fail" in first.attempt("ogee mds ls").stdout)

@@ -82,7 +82,7 @@ class Alerts:
         # No certificate expires here. The unit tests of the rules cover that alert.
         self.unseen = set(re.findall(r"alert: Ogee(\w+)", rules)) - {"CertificateExpiring"}
         # They cover these too. The tests rot.rs and jobs.rs make real daemons raise the metrics.
-        self.unseen -= {"ReadsFail", "RepairWaits", "JobFailing"}
+        self.unseen -= {"ReadsFail", "RepairWaits", "JobFailing", "ProblemLasts", "StateUnknown"}
         self.before, self.since = set(), time.time()
 
     def expect(self, wanted, may="", **labels):
@@ -196,17 +196,18 @@ def host_faults(alerts, hosts):
 def space_faults(alerts, hosts):
     for host in hosts:
         host.fill(75)
-    alerts.expect("SpaceEndsSoon")
+    alerts.expect("SpaceEndsSoon", may="NeedsAttention")  # A disk may be low on space.
     # The forecast calms down a DAY after the growth ends.
     hosts[0].fill(90)  # Free data blocks make up another 3 %.
-    alerts.expect("DiskNearlyFull", may="SpaceEndsSoon", chunkserver=str(hosts[0].listed()["id"]))
+    alerts.expect("DiskNearlyFull", may="SpaceEndsSoon NeedsAttention",
+                  chunkserver=str(hosts[0].listed()["id"]))
 
     def is_full():
         hosts[0].fill(97)  # Again and again: the chunkserver gives its free data blocks back.
         return ogee("status")["chunkservers_full"] == 1
 
     wait_for("a full disk", is_full)
-    alerts.expect("DiskNearlyFull DiskFull", may="SpaceEndsSoon")
+    alerts.expect("DiskNearlyFull DiskFull", may="SpaceEndsSoon NeedsAttention")
     run("rm */foreign*")
 
 
@@ -221,7 +222,8 @@ def mds_faults(alerts, hosts):
 
     leader = wait_for("a leader", lambda: query("ogee_mds_leader == 1"))[0]["metric"]["instance"]
     next(h for h in hosts if leader == f"{h.ip}:{MDS_METRICS}").mds.stop(signal.SIGKILL)
-    alerts.expect("MdsNodeDown", may="NoMdsLeader")  # An election can outlast PENDING.
+    # An election can outlast PENDING, and so can the reports to its winner.
+    alerts.expect("MdsNodeDown", may="NoMdsLeader StateUnknown")
     assert len(query("ogee:days_until_full[10m]")) == 1, "the forecast started again"
     wait_for("the new leader's forecast", lambda: query("ogee:days_until_full and ogee:used_bytes"))
     stop_all()
@@ -230,7 +232,7 @@ def mds_faults(alerts, hosts):
     run("mkdir yesterday; cp -a --sparse=always node?-mds yesterday")
     copies = {path: path.read_bytes() for path in Path().glob("*-chunkserver/metadata-copy")}
     start_all()
-    alerts.expect("", may="MdsNodeDown")
+    alerts.expect("", may="MdsNodeDown StateUnknown")
     ogee("volume create today --size 1M")
     wait_for("newer copies", lambda: all(path.read_bytes() != old for path, old in copies.items()))
     stop_all()

@@ -19,7 +19,7 @@ def rolling_restart(hosts):
         wait_for(question, lambda: attempt(question).returncode == 0)
         host.stop()
         host.start()
-        wait_for("its heartbeat", lambda: 0 < host.listed()["free_bytes"])
+        wait_for("its heartbeat", lambda: host.listed()["free_bytes"])
 
 
 def grow(hosts):

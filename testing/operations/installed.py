@@ -27,7 +27,9 @@ class InstalledHost:
         self.in_network = on_host(number)
         self.enter = [*self.in_network, "unshare", "--mount", "--uts", "sh", "-ec", f"""
             echo {self.name} >/proc/sys/kernel/hostname
-            for dir in srv srv/disk1 var/lib etc; do mount -c --bind {self.name}/$dir /$dir; done
+            for dir in $(cd {self.name}; echo srv srv/disk* var/lib etc); do
+                mount -c --bind {self.name}/$dir /$dir
+            done
             exec "$@" """, "sh"]
         add_host(number)
         run(f"ip link set {self.name} master lan")
@@ -82,8 +84,6 @@ class InstalledHost:
         """Returns the token that it has used."""
         token = members[0].ogee("access invite storage")["token"]
         self.ogee(f"{self.setup} --token {token}")
-        for member in members:
-            member.ogee(f"setup {member.ip} --join {self.ip}")
         return token
 
     def fill(self, volume):

@@ -25,7 +25,7 @@ def two_hosts_burn(lost, survivor):
     survivor.start_mds()
     survivor.refuses("mds recover --without 1,2", "add --accept-zeros")
     assert survivor.ogee("mds recover --without 1,2 --accept-zeros")["volumes"] == 2
-    survivor.ogee("cluster declare-lost 1 2")
+    survivor.ogee("cluster declare-lost 1 2 --yes")
     for disk in (1, 2):
         survivor.ogee(f"cluster rm {disk}")
     for host in lost:

@@ -73,6 +73,7 @@ def story():
     one.refuses("cluster declare-lost 2 3", "is not lost")
     disk = rejoin(one, [two, three])
     assert disk.wait() == 1 and "set aside" in disk.said(), disk.said()
+    assert "has served another MDS" in two.attempt("status").stdout
     assert two.ogee("mds recover") == {"outdated": False}
     two.ogee("cluster out 1")
     one.data.rename(one.data.with_name("aside"))

@@ -72,6 +72,10 @@ def wait_until_whole(host):
         problems = [p for p in host.ogee("status")["problems"] if p["kind"] != "disk-slow"]
         with open("problems.log", "a") as log:
             print(time.strftime("%H:%M:%S"), problems, file=log)
+        # Our own faults add up against a disk.
+        for disk in host.ogee("cluster chunkservers") if problems else []:
+            if disk["disk_error"].startswith(("its process has crashed", "it has failed")):
+                host.ogee(f"cluster in {disk['id']}")
         return not problems
 
     wait_for("a whole cluster; see problems.log", is_whole, pause=1)

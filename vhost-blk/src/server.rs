@@ -49,6 +49,9 @@ const GONE_POLL: Duration = Duration::from_millis(50);
 const RIVAL_GRACE: Duration = Duration::from_millis(250);
 /// Pause after a failed accept (no descriptors left).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Connections to a read-only socket, and those of one process among them.
+const READERS_MAX: usize = 1024;
+const PROCESS_READERS_MAX: usize = 32;
 
 /// What to serve and where.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -299,6 +302,22 @@ impl VhostBlkServer {
     }
 }
 
+impl Entrance {
+    /// Each connection takes a thread and descriptors from all guests of the host. Processes of
+    /// other pid namespaces have the pid 0, and cannot be told apart.
+    fn has_room_for_reader(&self, pid: u32) -> bool {
+        let open = self.front_ends.iter().filter_map(|it| it.connection.upgrade());
+        let pids: Vec<u32> = open.map(|connection| connection.backend.pid).collect();
+        let own = pids.iter().filter(|other| pid != 0 && **other == pid).count();
+        let has_room = pids.len() < READERS_MAX && own < PROCESS_READERS_MAX;
+        if !has_room && ogee_proto::net::is_new_refusal(format!("vhost-user {pid}")) {
+            tracing::warn!(target: "controlpath", pid, own, all = pids.len(),
+                "a front end is refused: too many connections");
+        }
+        has_room
+    }
+}
+
 impl Service {
     fn accept_all<'s>(&'s self, scope: &'s Scope<'s, '_>) -> Result<(), ServeError> {
         loop {
@@ -314,7 +333,12 @@ impl Service {
             }
             match self.listener.accept() {
                 Ok((stream, _)) => {
-                    if self.device.info().read_only || self.make_room(&entrance, &stream) {
+                    let has_room = if self.device.info().read_only {
+                        entrance.has_room_for_reader(peer_pid(&stream))
+                    } else {
+                        self.make_room(&entrance, &stream)
+                    };
+                    if has_room {
                         self.stats.count_connection();
                         self.enter(&mut entrance, self.start(scope, stream, Connection::begin));
                     }

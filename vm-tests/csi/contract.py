@@ -306,6 +306,28 @@ def a_block_volume_migrates(n1, n2):
     target.down()
 
 
+def an_encrypted_volume_needs_its_secret_only_to_be_made_and_staged(n1, _):
+    secret, parameters = {"team": "ab" * 32}, {"encryptionKey": "team"}
+    refused("PERMISSION_DENIED", create, "secret", 16, parameters=parameters)
+    refused("INVALID_ARGUMENT", create, "secret", 16, parameters=parameters, secrets=secret,
+            source={"volume": {"id": create("plain", 8)}})
+    use = Use(n1, create("secret", 16, EXT4, parameters=parameters, secrets=secret), EXT4)
+    for wrong in {}, {"team": "cd" * 32}:
+        assert "with key team" in refused("UNAVAILABLE", use.stage, secrets=wrong)
+    use.stage(secrets=secret)
+    use.publish()
+    use.write("hidden")
+    # A server that restarts after a rekey has never seen the new key.
+    run(f"umask 077; mkdir keys; echo {secret['team']} >keys/team.key")
+    ogee("key rotate team --key-dir keys")
+    ogee("volume rekey --from team --key-dir keys")
+    kill(n1, n1.mappings()[0]["server_pid"])
+    same(use.read(), "hidden")
+    use.down()
+    same(n1.run("ls /run/ogee-csi-keys"), "")
+    assert not succeeds(f"grep -r {secret['team']} logs")
+
+
 def the_plugin_repairs_mappings_without_being_called(n1, n2):
     source = Use(n1, create("repaired", 8, MIGRATING), MIGRATING).up()
     target = Use(n2, source.volume, MIGRATING).up()
@@ -357,6 +379,7 @@ def test():
         one_byte_of_data_prevents_a_format,
         a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off,
         a_block_volume_migrates,
+        an_encrypted_volume_needs_its_secret_only_to_be_made_and_staged,
     ]
     slow = [
         a_handle_reaches_the_restored_volume_that_has_adopted_it,

@@ -16,7 +16,7 @@ use constant MIB => 1 << 20;
 my ($binary, $dir) = map { /(.*)/ } @ARGV;
 # Appending this empty string taints a value, like one from a file or a request.
 my $taint = substr($ARGV[0], 0, 0);
-%ENV = (PATH => '/usr/sbin:/usr/bin:/sbin:/bin', OGEE_LOG => 'error');
+%ENV = (PATH => '/usr/sbin:/usr/bin:/sbin:/bin', OGEE_LOG => 'error', OGEE_KEY_DIR => "$dir/keys");
 chdir $dir or die $!;
 
 my $plugin = 'PVE::Storage::Custom::OgeePlugin';
@@ -226,6 +226,18 @@ subtest 'a template is read on both nodes, and its clones outlive it' => sub {
     is($plugin->create_base('s', $scfg, fill(alloc(110), 4)), $base, 'the name is used again');
     on('b');
     is(ord content($base), 4, 'the forgotten export does not serve the old template');
+};
+
+subtest 'a storage with a key makes no plain disk' => sub {
+    place(115, 'a');
+    my $base = $plugin->create_base('s', $scfg, alloc(115));
+    admin(qw(key create team));
+    local $scfg->{'ogee-key'} = "team$taint";
+    refused(sub { $plugin->clone_image($scfg, 's', $base, 116) }, qr/not encrypted/, 'no clone');
+    my $disk = fill(alloc(115), 5);
+    is(info($disk)->{key}, 'team', 'a new disk has the key');
+    is(ord content($disk), 5, 'it has its data');
+    free($_) for $disk, $base;
 };
 
 subtest 'a snapshot with RAM is rolled back on another node' => sub {

@@ -26,6 +26,7 @@ pub(crate) fn report(error: &Error) -> c_int {
         ErrorKind::OutOfRange => libc::ERANGE,
         ErrorKind::Attached | ErrorKind::InUse => libc::EBUSY,
         ErrorKind::Denied => libc::EACCES,
+        ErrorKind::NeedsKey => libc::ENOKEY,
         ErrorKind::ReadOnly => libc::EROFS,
         ErrorKind::Fenced => libc::ESTALE,
         ErrorKind::Closed | ErrorKind::Forked => libc::EBADF,

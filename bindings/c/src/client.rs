@@ -45,10 +45,12 @@ pub struct ogee_options {
     pub pool: *const c_char,
     /// Its labels.
     pub labels: *const *const c_char,
+    /// Encrypts it with the key of this name. Not for clones.
+    pub key: *const c_char,
 }
 
 const DEFAULTS: ogee_options =
-    ogee_options { flags: 0, sector_bytes: 0, pool: null(), labels: null() };
+    ogee_options { flags: 0, sector_bytes: 0, pool: null(), labels: null(), key: null() };
 
 /// A volume or a snapshot. Later versions may add fields at the end.
 #[repr(C)]
@@ -130,6 +132,7 @@ pub extern "C" fn ogee_last_error() -> *const c_char {
 /// Connects to `host:port[,host:port]`. With NULL, finds the cluster as the ogee command does.
 /// With an `io_timeout_ms` of 0, IO waits for as long as it takes.
 /// To open volumes during their lazy restores, name snapclone's configuration in OGEE_REPO_CONFIG.
+/// OGEE_KEY_DIR and OGEE_KEY_COMMAND give the keys of encrypted volumes. A missing one is -ENOKEY.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_connect(
     mds: *const c_char,
@@ -178,6 +181,7 @@ pub unsafe extern "C" fn ogee_create(
             .exist_ok(exist_ok)
             .sector_bytes((o.sector_bytes > 0).then_some(o.sector_bytes))
             .pool(optional_text(o.pool)?.unwrap_or_default())
+            .encrypt(optional_text(o.key)?)
             .labels(labels_of(o.labels)?);
         Ok(give(given(client)?.0.create_volume(text(path)?, size_bytes, &options)?.id, id))
     })
@@ -195,8 +199,8 @@ pub unsafe extern "C" fn ogee_clone(
 ) -> c_int {
     guarded(|| {
         let o = options.unwrap_or(&DEFAULTS);
-        if o.sector_bytes != 0 || !o.pool.is_null() {
-            return Err(invalid("a clone has the pool and the sector size of its source"));
+        if o.sector_bytes != 0 || !o.pool.is_null() || !o.key.is_null() {
+            return Err(invalid("a clone has the pool, the sector size and the key of its source"));
         }
         let [exist_ok] = flags_of(o.flags, [OGEE_EXIST_OK])?;
         let options = CloneOptions::new()

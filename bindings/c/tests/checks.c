@@ -30,6 +30,7 @@ int main(void) {
     assert(ogee_create(client, NULL, 8192, NULL, NULL) == -EINVAL);
     assert(ogee_create(client, "c", 8192, &(ogee_options){.labels = labels}, NULL) == 0);
     assert(ogee_create(client, "c", 8192, NULL, NULL) == -EEXIST);
+    assert(ogee_create(client, "e", 8192, &(ogee_options){.key = "missing"}, NULL) == -ENOKEY);
     assert(ogee_list_volumes(client, NULL, labels, is_named, "c") == 1);
     uint64_t task;
     assert(ogee_start_restore(client, "main", "c", "back", NULL, OGEE_LAZY, &task) == 0);

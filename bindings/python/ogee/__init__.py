@@ -46,7 +46,7 @@ _ERRNO = {
     "in-use": errno.EBUSY, "denied": errno.EACCES, "read-only": errno.EROFS,
     "fenced": errno.ESTALE, "closed": errno.EBADF, "forked": errno.EBADF, "limit": errno.EDQUOT,
     "no-space": errno.ENOSPC, "timed-out": errno.ETIMEDOUT, "unavailable": errno.EHOSTUNREACH,
-    "outdated": errno.EHOSTUNREACH,
+    "outdated": errno.EHOSTUNREACH, "needs-key": errno.ENOKEY,
 }
 _CLASSES: dict[str, type[Error]] = {
     "not-found": NotFoundError, "already-exists": AlreadyExistsError,
@@ -80,6 +80,8 @@ class VolumeInfo(_Info):
     path: str
     size_bytes: int
     sector_bytes: int
+    key: str | None
+    key_fingerprint: str | None
     pool: str
     tenant: str
     hosts: list[str]
@@ -222,15 +224,17 @@ class Client:
     Without `io_timeout` (seconds), IO waits for lost replicas and for space.
     To open volumes during their lazy restores, name snapclone's configuration in `repo_config`
     or OGEE_REPO_CONFIG.
+    `keys` maps names to the keys of encrypted volumes. Others are found as `ogee` finds them.
     """
 
     def __init__(
         self, mds: str | None = None, *, dev_dir: str | os.PathLike[str] | None = None,
         tls_dir: str | os.PathLike[str] | None = None, io_timeout: float | None = None,
-        repo_config: str | os.PathLike[str] | None = None,
+        repo_config: str | os.PathLike[str] | None = None, keys: Mapping[str, str] = {},
     ) -> None:
         repo_config = repo_config or os.environ.get("OGEE_REPO_CONFIG") or None
-        self._native = _native.Client(mds, dev_dir, tls_dir, io_timeout, repo_config)
+        given = list(keys.items())
+        self._native = _native.Client(mds, dev_dir, tls_dir, io_timeout, repo_config, given)
         self._volumes: weakref.WeakSet[Volume] = weakref.WeakSet()
 
     def _connected(self) -> Any:
@@ -250,12 +254,21 @@ class Client:
         return volume
 
     def create_volume(
-        self, path: str, size_bytes: int, *, pool: str = "default",
+        self, path: str, size_bytes: int, *, pool: str = "default", encrypt: str | None = None,
         sector_bytes: int = 512, labels: Mapping[str, str] = {}, exist_ok: bool = False,
     ) -> VolumeInfo:
-        """Creates a volume of zeros. `exist_ok` accepts only one with these very properties."""
-        options = pool, sector_bytes, dict(labels), exist_ok
+        """Creates a volume of zeros. `exist_ok` accepts only one with these very properties.
+
+        `encrypt` names the key that opens it.
+        """
+        options = pool, sector_bytes, encrypt, dict(labels), exist_ok
         return VolumeInfo._of(self._call("create_volume", path, size_bytes, *options))
+
+    def rekey_volume(
+        self, volume: str | VolumeInfo, key: str, *, permanently: bool = False
+    ) -> VolumeInfo:
+        """Changes the key that opens an encrypted volume. This rewrites no data."""
+        return VolumeInfo._of(self._call("rekey_volume", volume, key, permanently))
 
     def clone_volume(
         self, source: str | VolumeInfo | SnapshotInfo, path: str, *, size_bytes: int | None = None,

@@ -83,6 +83,7 @@ impl Client {
         tls_dir: Option<PathBuf>,
         io_timeout: Option<f64>,
         repo_config: Option<PathBuf>,
+        keys: Vec<(String, String)>,
     ) -> PyResult<Self> {
         let timeout = io_timeout.map(Duration::try_from_secs_f64).transpose().map_err(invalid)?;
         let mut config = Config::new().io_timeout(timeout);
@@ -99,7 +100,11 @@ impl Client {
             let unusable = |e| invalid(format!("{}: {}", file.display(), chain(&e)));
             config = config.repositories(Repositories::load(&file).map_err(unusable)?);
         }
-        wait(py, ogee_sdk::Client::connect(&config)).map(Self)
+        let connect = async {
+            let client = ogee_sdk::Client::connect(&config).await?;
+            keys.into_iter().try_fold(client, |client, (name, text)| client.with_key(&name, &text))
+        };
+        wait(py, connect).map(Self)
     }
 
     fn open(&self, py: Python<'_>, what: &str, write: bool, force: bool) -> PyResult<Volume> {
@@ -123,12 +128,27 @@ impl Client {
         size: u64,
         pool: &str,
         sector: u32,
+        key: Option<&str>,
         labels: Labels,
         exist_ok: bool,
     ) -> PyResult<String> {
-        let options =
-            CreateOptions::new().pool(pool).sector_bytes(sector).labels(labels).exist_ok(exist_ok);
+        let options = CreateOptions::new()
+            .pool(pool)
+            .sector_bytes(sector)
+            .encrypt(key)
+            .labels(labels)
+            .exist_ok(exist_ok);
         json(py, self.0.create_volume(path, size, &options))
+    }
+
+    fn rekey_volume(
+        &self,
+        py: Python<'_>,
+        volume: &str,
+        key: &str,
+        permanently: bool,
+    ) -> PyResult<String> {
+        json(py, self.0.rekey_volume(volume, key, permanently))
     }
 
     fn clone_volume(

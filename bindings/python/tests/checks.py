@@ -80,3 +80,10 @@ client.cancel_task(task)
 assert kind_of(client.wait_for_restore, task) == "task-failed"
 client.close()
 assert kind_of(client.pools) == "closed"
+
+owner = ogee.Client(keys={"old": "ab" * 32, "new": "cd" * 32})
+secret = owner.create_volume("secret", 1 << 20, encrypt="old")
+assert kind_of(ogee.Client().open, secret) == "needs-key"
+assert owner.rekey_volume(secret, "new").key == "new"
+ogee.Client(keys={"new": "cd" * 32}).open(secret).close()
+owner.delete_volume(secret, permanently=True)

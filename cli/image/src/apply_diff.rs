@@ -28,6 +28,7 @@ use ogee_os::signals::StopSignals;
 use ogee_proto::mds as m;
 use std::fs::File;
 use std::io::{BufReader, Read};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use tokio::sync::mpsc;
 
@@ -41,12 +42,34 @@ enum DiffChange {
 }
 
 impl DiffChange {
-    fn range(&self) -> std::ops::Range<u64> {
+    /// What it does to a part of its range.
+    fn part(&self, part: Range<u64>) -> Self {
+        match self {
+            Self::Data { offset, data } => {
+                Self::Data { offset: part.start, data: data.slice(within(*offset, &part)) }
+            }
+            Self::Zeros { .. } => Self::Zeros { offset: part.start, len: part.end - part.start },
+        }
+    }
+
+    fn range(&self) -> Range<u64> {
         match self {
             Self::Data { offset, data } => *offset..offset + data.len() as u64,
             Self::Zeros { offset, len } => *offset..offset + len,
         }
     }
+}
+
+/// Where `range` lies in a buffer that begins at `start`.
+fn within(start: u64, range: &Range<u64>) -> Range<usize> {
+    let index = |at: u64| usize::try_from(at - start).expect("it lies in the buffer");
+    index(range.start)..index(range.end)
+}
+
+/// The sectors that `range` touches, in bytes.
+fn whole_sectors(range: &Range<u64>, device: &impl BlockDevice) -> Range<u64> {
+    let sector = u64::from(device.info().sector_bytes);
+    range.start / sector * sector..range.end.next_multiple_of(sector)
 }
 
 /// A diff whose header has been read.
@@ -123,7 +146,7 @@ async fn find(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) -> Re
     match stat(cluster.mds(), volume).await {
         Err(e) if e.kind() == ErrorKind::NotFound && header.from.is_none() => {
             let size = header.size_bytes;
-            Err(e.followed_by(&format!("create it: ogee volume create {volume} --size {size}")))
+            Err(e.followed_by(&format!("create it: ogee volume create {volume} --size {size}B")))
         }
         found => Ok((&found?).into()),
     }
@@ -199,13 +222,15 @@ async fn check_content(
             _ => {}
         }
     }
-    if size > header.size_bytes {
+    let sector = device.info().sector_bytes.into();
+    let needed = header.size_bytes.checked_next_multiple_of(sector).unwrap_or(u64::MAX);
+    if size > needed {
         let has = ByteLen(size);
         let needs = ByteLen(header.size_bytes);
         return conflict(format!("{volume} has {has}, more than the {needs} of the diff"));
     }
-    if size < header.size_bytes {
-        grow_volume(cluster, device, header.size_bytes).await?;
+    if size < needed {
+        grow_volume(cluster, device, needed).await?;
     }
     Ok(())
 }
@@ -282,8 +307,8 @@ fn read_all(
     Ok(())
 }
 
-/// Writes changes concurrently while offsets ascend. A change at an earlier offset first waits for
-/// all writes in flight.
+/// Writes changes concurrently while sectors ascend. A change in the same or an earlier sector
+/// first waits for all writes in flight.
 async fn write_all<D: BlockDevice>(
     device: &D,
     mut changes: mpsc::Receiver<DiffChange>,
@@ -301,7 +326,7 @@ async fn write_all<D: BlockDevice>(
             change = changes.recv(), if writing.len() < WRITES_IN_FLIGHT => change,
         };
         let Some(change) = change else { break };
-        let range = change.range();
+        let range = whole_sectors(&change.range(), device);
         while range.start < reached
             && let Some(written) = writing.next().await
         {
@@ -317,15 +342,35 @@ async fn write_all<D: BlockDevice>(
     Ok(data_bytes)
 }
 
+/// RBD has no sectors, so a change may begin and end anywhere.
 async fn write<D: BlockDevice>(device: &D, change: DiffChange) -> Result<u64> {
-    let len = match change {
-        DiffChange::Data { offset, data } => {
-            let len = data.len() as u64;
-            device.write(offset, data).await.map(|()| len)
-        }
-        DiffChange::Zeros { offset, len } => device.discard(offset, len).await.map(|()| 0),
+    let sector = u64::from(device.info().sector_bytes);
+    let Range { start, end } = change.range();
+    let first = start.next_multiple_of(sector).min(end);
+    let last = (end / sector * sector).max(first);
+    for edge in [start..first, last..end].into_iter().filter(|edge| !edge.is_empty()) {
+        patch_sector(device, change.part(edge)).await?;
+    }
+    let written = match change.part(first..last) {
+        _ if first == last => Ok(()),
+        DiffChange::Data { offset, data } => device.write(offset, data).await,
+        DiffChange::Zeros { offset, len } => device.discard(offset, len).await,
     };
-    len.map_err(io_failed)
+    written.map_err(io_failed)?;
+    Ok(if matches!(change, DiffChange::Data { .. }) { end - start } else { 0 })
+}
+
+/// Applies a change that lies within one sector.
+async fn patch_sector<D: BlockDevice>(device: &D, change: DiffChange) -> Result<()> {
+    let start = whole_sectors(&change.range(), device).start;
+    let old = device.read(start, device.info().sector_bytes).await;
+    let mut sector = old.map_err(io_failed)?.to_vec();
+    let place = &mut sector[within(start, &change.range())];
+    match change {
+        DiffChange::Data { data, .. } => place.copy_from_slice(&data),
+        DiffChange::Zeros { .. } => place.fill(0),
+    }
+    device.write(start, sector.into()).await.map_err(io_failed)
 }
 
 /// Rolls back if possible, and returns `why` with a note on the volume's state.
@@ -376,6 +421,30 @@ mod tests {
         assert!(bytes[..4096] == [3; 4096] && bytes[4096..12_288] == [0; 8192]);
         assert!(bytes[12_288..] == [9; 4096]);
     }
+
+    #[tokio::test]
+    async fn ranges_may_begin_and_end_within_sectors() {
+        use rand::{Rng, SeedableRng};
+        let mut rng = rand::rngs::StdRng::seed_from_u64(1);
+        for sector_bytes in [512, 4096] {
+            let mut model = vec![0; 32 << 10];
+            let device = MemoryDevice::with_sectors(model.len(), sector_bytes);
+            for byte in (0..=u8::MAX).map(|n| if n % 3 == 0 { 0 } else { n }) {
+                let at = rng.random_range(0..16 << 10);
+                let len = rng.random_range(0..16_usize << 10) >> rng.random_range(0..12);
+                let offset = at as u64;
+                let data: Bytes = (0..len).map(|_| byte & rng.random::<u8>()).collect();
+                model[at..at + len].copy_from_slice(&data);
+                let change = match byte {
+                    0 => DiffChange::Zeros { offset, len: len as u64 },
+                    _ => DiffChange::Data { offset, data },
+                };
+                write(&device, change).await.expect("written");
+                assert!(device.read(0, 32 << 10).await.expect("read").to_vec() == model);
+            }
+        }
+    }
+
     #[tokio::test]
     async fn a_stop_does_not_leave_a_snapshot_that_was_asked_for() {
         let stop = tokio::sync::Notify::new();

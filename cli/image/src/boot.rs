@@ -11,6 +11,7 @@ use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, OnFile, OrError};
 use ogee_client::{BlockDevice, Volume};
 use ogee_common::clock;
+use ogee_common::size::{ParseBytesError, parse_bytes};
 use ogee_nbd::ListenOn;
 use std::ffi::OsString;
 use std::fs::File;
@@ -20,8 +21,11 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
-/// How much console output is kept for the error message.
-const TAIL_BYTES: usize = 4096;
+/// How much console output is kept for the report.
+const TAIL_BYTES: usize = 64 << 10;
+/// Lines of output in an error message, and the characters of each.
+const LINES_SHOWN: usize = 5;
+const LINE_CHARS_SHOWN: usize = 160;
 const EXPORT: &str = "drill";
 /// With a thread for each CPU, the emulator of QEMU 10 sometimes crashes while a guest boots.
 const TCG: &str = "tcg,thread=single";
@@ -40,9 +44,10 @@ pub struct BootArgs {
     #[arg(long, value_name = "DURATION", default_value_t = 300, requires = "boot")]
     #[arg(value_parser = duration::timeout_seconds)]
     boot_timeout: u64,
-    /// Guest memory in MiB
-    #[arg(long, value_name = "MIB", default_value_t = 1024, requires = "boot")]
-    memory: u32,
+    /// Guest memory, such as 2G; without a unit in MiB, as for QEMU
+    #[arg(long, value_name = "SIZE", default_value = "1G", requires = "boot")]
+    #[arg(value_parser = memory_mib)]
+    memory: u64,
     /// The QEMU to use: a path, or a name on PATH
     #[arg(long, value_name = "PROGRAM", default_value = "qemu-system-x86_64", requires = "boot")]
     qemu: PathBuf,
@@ -52,6 +57,10 @@ pub struct BootArgs {
     /// QEMU accelerator: kvm or tcg; defaults to kvm if available
     #[arg(long, value_name = "NAME", requires = "boot")]
     accel: Option<String>,
+}
+
+fn memory_mib(text: &str) -> Result<u64, ParseBytesError> {
+    text.parse().or_else(|_| Ok(parse_bytes(text)?.div_ceil(1 << 20)))
 }
 
 impl BootArgs {
@@ -70,8 +79,9 @@ impl BootArgs {
         }
     }
 
-    /// Boots the volume and returns the time until the expected text appeared.
-    pub async fn run(&self, volume: &Volume) -> Result<Duration> {
+    /// Boots the volume and returns the time until the expected text appeared. After a failure,
+    /// `console` has the last lines that the guest printed.
+    pub async fn run(&self, volume: &Volume, console: &mut Vec<String>) -> Result<Duration> {
         let scratch = ScratchFolder::make("drill")?;
         let socket = scratch.0.join("disk");
         let action = "serve the disk to QEMU";
@@ -81,11 +91,19 @@ impl BootArgs {
             ListenOn::Unix { path: socket.clone(), mode: None, group: None },
             action,
         )?;
-        serve_during(server, action, self.watch(&scratch.0, &socket, volume.info().sector_bytes))
-            .await
+        let mut heard = ConsoleMatcher::new(&self.expect);
+        let watch = self.watch(&scratch.0, &socket, volume.info().sector_bytes, &mut heard);
+        let booted = serve_during(server, action, watch).await;
+        booted.inspect_err(|_| *console = plain_lines(&heard.text()))
     }
 
-    async fn watch(&self, scratch: &Path, socket: &Path, sector_bytes: u32) -> Result<Duration> {
+    async fn watch(
+        &self,
+        scratch: &Path,
+        socket: &Path,
+        sector_bytes: u32,
+        heard: &mut ConsoleMatcher,
+    ) -> Result<Duration> {
         let said = scratch.join("said");
         let log = File::create(&said).on_file("create", &said)?;
         let start = clock::now();
@@ -98,9 +116,8 @@ impl BootArgs {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
         let mut child = command.spawn().or_failure("start QEMU through setpriv (util-linux)")?;
         let screen = child.stdout.take().ok_or_else(|| fail::failure("QEMU has no console"))?;
-        let mut heard = ConsoleMatcher::new(&self.expect);
         let limit = Duration::from_secs(self.boot_timeout);
-        let ended = tokio::time::timeout(limit, listen(screen, &mut heard)).await;
+        let ended = tokio::time::timeout(limit, listen(screen, heard)).await;
         let took = clock::now().duration_since(start);
         // This fails only if QEMU has already exited.
         let _ = child.kill().await;
@@ -111,7 +128,7 @@ impl BootArgs {
                 let complaint = std::fs::read_to_string(&said).unwrap_or_default();
                 format!(
                     "QEMU exited before the guest printed {expected:?}: {}",
-                    last_line(&complaint)
+                    last_lines(&complaint)
                 )
             }
             Ok(Err(e)) => return Err(e).or_failure("read the guest's console"),
@@ -124,7 +141,8 @@ impl BootArgs {
             }
             Err(_) => format!("the guest did not print {expected:?} within {} s", limit.as_secs()),
         };
-        Err(fail::failure(format!("{why}; last console output: {}", last_line(&heard.text()))))
+        let last = last_lines(&heard.text());
+        Err(fail::failure(format!("{why}; last console output (--report FILE has more): {last}")))
     }
 
     fn arguments(&self, socket: &Path, sector_bytes: u32) -> Vec<OsString> {
@@ -155,7 +173,7 @@ async fn listen(
     mut screen: impl AsyncRead + Unpin,
     heard: &mut ConsoleMatcher,
 ) -> std::io::Result<bool> {
-    let mut buffer = [0; TAIL_BYTES];
+    let mut buffer = [0; 4096];
     loop {
         match screen.read(&mut buffer).await? {
             0 => return Ok(false),
@@ -178,8 +196,10 @@ impl ConsoleMatcher {
 
     /// Appends output and returns whether the text appeared, possibly split across reads.
     fn hears(&mut self, more: &[u8]) -> bool {
+        let searched = self.tail.len().saturating_sub(self.wanted.len());
         self.tail.extend_from_slice(more);
-        let found = self.tail.windows(self.wanted.len()).any(|window| window == self.wanted);
+        let found =
+            self.tail[searched..].windows(self.wanted.len()).any(|window| window == self.wanted);
         let keep = TAIL_BYTES.max(self.wanted.len());
         self.tail.drain(..self.tail.len().saturating_sub(keep));
         found
@@ -190,11 +210,19 @@ impl ConsoleMatcher {
     }
 }
 
-/// The last non-empty line, without control characters.
-fn last_line(text: &str) -> String {
+/// The non-empty lines, without control characters.
+fn plain_lines(text: &str) -> Vec<String> {
     let plain =
         |line: &str| line.chars().filter(|c| !c.is_control()).collect::<String>().trim().to_owned();
-    text.lines().map(plain).rfind(|line| !line.is_empty()).unwrap_or_else(|| "(nothing)".to_owned())
+    text.lines().map(plain).filter(|line| !line.is_empty()).collect()
+}
+
+/// The end of `text` as one line. The very last line is often a mere prompt.
+fn last_lines(text: &str) -> String {
+    let lines = plain_lines(text);
+    let last = lines.iter().skip(lines.len().saturating_sub(LINES_SHOWN));
+    let cut: Vec<String> = last.map(|line| line.chars().take(LINE_CHARS_SHOWN).collect()).collect();
+    if cut.is_empty() { "(nothing)".to_owned() } else { cut.join(" | ") }
 }
 
 #[cfg(test)]
@@ -204,15 +232,15 @@ mod tests {
     #[tokio::test]
     async fn a_text_is_heard_also_when_it_comes_in_pieces() {
         let mut heard = ConsoleMatcher::new("login:");
-        assert!(!heard.hears(&[b'x'; 10_000]) && !heard.hears(b"\nvm lo"));
+        assert!(!heard.hears(&vec![b'x'; 2 * TAIL_BYTES]) && !heard.hears(b"\nvm lo"));
         assert!(heard.tail.len() <= TAIL_BYTES);
         assert!(heard.hears(b"gin: "));
-        assert_eq!(last_line(&heard.text()), "vm login:");
+        assert_eq!(last_lines(&heard.text()), "x".repeat(LINE_CHARS_SHOWN) + " | vm login:");
         let mut heard = ConsoleMatcher::new("login:");
         assert!(
             !listen(&b"Booting from Hard Disk...\r\n\x07\r\n"[..], &mut heard).await.expect("read")
         );
-        assert_eq!(last_line(&heard.text()), "Booting from Hard Disk...");
-        assert_eq!(last_line(""), "(nothing)");
+        assert_eq!(last_lines(&heard.text()), "Booting from Hard Disk...");
+        assert_eq!(last_lines(""), "(nothing)");
     }
 }

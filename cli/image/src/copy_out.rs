@@ -52,6 +52,20 @@ pub(crate) async fn copy_changes<D: BlockDevice, S: Sink>(
     copy(device, changes(device, since, progress.clone()), sink, progress).await
 }
 
+/// Copies all data of a device to one that reads as zeros, and is at least as large.
+pub async fn copy_to_device<D: BlockDevice>(from: &D, to: &D, progress: &Progress) -> Result<()> {
+    let copy_range = |CopyRange { offset, len, content }| async move {
+        if matches!(content, RangeContent::Unread) {
+            let read = from.read(offset, u32::try_from(len).expect("one block")).await?;
+            to.write(offset, read.to_vec().into()).await?;
+        }
+        progress.advance(len);
+        Ok(())
+    };
+    let ranges = changes(from, None, progress.clone());
+    ranges.try_for_each_concurrent(PIECES_IN_FLIGHT, copy_range).await.map_err(io_failed)
+}
+
 async fn copy<D: BlockDevice, S: Sink>(
     device: &D,
     pieces: impl Stream<Item = Result<CopyRange, IoError>>,

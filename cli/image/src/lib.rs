@@ -22,6 +22,7 @@ mod rbd_diff;
 mod sparse;
 mod tree_hash;
 
+pub use copy_out::copy_to_device;
 pub use rbd_diff::DiffHeader;
 
 use error::CliError;

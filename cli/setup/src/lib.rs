@@ -1,18 +1,24 @@
 //! Writes a cluster host's configuration to `/etc/ogee`, and makes its certificates ([`tls`]).
 //!
 //! `plan.rs` computes the files; this module inspects the host, writes them and starts the units.
-//! Invariants: all checks precede the first write; user edits are preserved, and only the lists of
-//! MDS nodes change; the command is idempotent. A chunkserver's data folder is below its disk's mount
-//! point and only this command creates it, so the daemon cannot start without its disk.
+//! Invariants: all checks precede the first write; user edits are preserved; the command is
+//! idempotent; it stops no daemon that guests need. A chunkserver's data folder is below its disk's
+//! mount point and only this command creates it, so the daemon cannot start without its disk.
 
+mod cluster;
 mod plan;
 mod reuse;
 pub mod tls;
+mod units;
 
 use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
+use self::units::systemctl;
 use error::CliError;
+use ogee_chunkserver::daemon::UsedDisk;
 use ogee_cli_support::error;
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
+use ogee_cli_support::text::read_if_exists;
+use ogee_client::discovery::NODES_FILE;
 use ogee_proto::access::{Invitation, Role};
 use ogee_proto::net::{Address, AddressError};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
@@ -21,7 +27,6 @@ use std::io;
 use std::net::TcpListener;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 type Result<T, E = CliError> = std::result::Result<T, E>;
 
@@ -34,8 +39,10 @@ pub const RENEWAL_TIMER: &str = "ogee-renew.timer";
 /// What the user says about this host.
 #[derive(Debug)]
 pub struct HostOptions<'a> {
-    /// Where other hosts reach this one's MDS node; see [`mds_on`].
-    pub address: Address,
+    /// Where other hosts reach this one's MDS node; see [`mds_on`]. `None`: as before.
+    pub address: Option<Address>,
+    /// Move the daemons to `address`. Unless `join` is empty, it replaces the other nodes.
+    pub changes_address: bool,
     /// The host name.
     pub host: String,
     /// Mount points of its disks.
@@ -50,9 +57,13 @@ pub struct HostOptions<'a> {
     pub insecure: bool,
     /// Give each new chunkserver its own zone.
     pub one_host: bool,
-    /// The zone of new chunkservers, if it was named.
+    /// The host's zone, if it was named.
     pub zone: Option<String>,
-    /// Start the units.
+    /// The pool of `disks`, if it was named.
+    pub pool: Option<String>,
+    /// Switch the metrics on or off. By default, a host that joins does as the others do.
+    pub metrics: Option<bool>,
+    /// Start the units, and restart those with new settings.
     pub start: bool,
     /// The system's root folder.
     pub root: &'a Path,
@@ -75,9 +86,10 @@ pub struct SetupReport {
     pub secure: bool,
     /// After a host's first run: a token with which one more storage host can join.
     pub token: Option<String>,
-    /// After a host has joined: a command for each earlier host, which adds this one to its files.
-    /// Without it, a program that starts there while the MDS nodes in them are down finds no other.
-    pub for_other_hosts: Vec<String>,
+    /// The units that read their new settings only at a restart.
+    pub restarts: Vec<String>,
+    /// Where the servers have their metrics.
+    pub metrics: Vec<String>,
 }
 
 /// The command line that starts these units, now and at each boot.
@@ -88,35 +100,36 @@ pub fn start_command(units: &str) -> String {
 /// Writes the configuration of this host, and starts its units if asked to.
 pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     let config_dir = args.root.join(CONFIG_DIR);
-    let mut join = args.join.to_vec();
-    join.extend(args.invitation.into_iter().flat_map(nodes_of));
-    if args.root == Path::new("/") {
-        join = check_addresses(&args.address, &join)?;
-    }
-    let disks = args.disks.iter().map(|dir| disk(args.root, dir)).collect::<Result<Vec<_>, _>>()?;
     let files = HostFiles::read(&config_dir)?;
-    let tls = tls_folder(&args, &files, &join)?;
-    let request = SetupRequest {
-        tls,
-        address: args.address,
-        host: args.host,
-        zone: args.zone,
-        one_host: args.one_host,
-        new_mds: args.new_mds,
-        join,
-        disks,
-    };
-    let plan = plan::plan(&request, &files).context(format!("set up {}", config_dir.display()))?;
+    let nodes_file = within(args.root, Path::new(NODES_FILE));
+    let published = read_if_exists(&nodes_file)?.unwrap_or_default();
+    let published: Vec<Address> = published.lines().skip(1).flat_map(str::parse).collect();
+    let request = request_of(&args, &files, &published)?;
+    let mut plan =
+        plan::plan(&request, &files).context(format!("set up {}", config_dir.display()))?;
+    plan.former_nodes.extend(published);
     let owner = user_ids(args.root, USER)?;
     reuse::check(args.root, &request, &plan, owner.0).await?;
-    let SetupPlan { write, folders, mut units, new_units, nodes, is_new_host, .. } = plan;
+    cluster::check_pool(args.root, &request).await?;
+    cluster::check_zones(args.root, &plan.new_zones).await?;
+    let outdated = units::outdated(args.root, &plan.units)?;
+    plan.restarts.retain(|(unit, _)| outdated.iter().all(|(other, _)| other != unit));
+    plan.restarts.extend(outdated);
+    if args.start {
+        let daemons: Vec<_> = plan.restarts.iter().map(|(_, addr)| addr).collect();
+        cluster::wait_until_spare(args.root, &daemons, "omit --start and restart them yourself")
+            .await?;
+    }
+    units::note_outdated(args.root, &plan.restarts)?;
+    let restarts: Vec<String> = plan.restarts.iter().map(|(unit, _)| unit.clone()).collect();
+    let SetupPlan { write, folders, mut units, new_units, nodes, is_new_host, metrics, .. } = plan;
     let mut written = vec![];
     let mut token = None;
     if request.tls == Some(tls::folder_of(Role::Storage)) {
         let (authority, made) = tls::equip(args.root, &request.host, args.invitation).await?;
         if !made.is_empty() {
             let nodes = nodes.iter().map(ToString::to_string).collect();
-            let next = Invitation::new(&authority, tls::new_storage_host(), nodes);
+            let next = Invitation::new(&authority, Invitation::of_setup(), nodes);
             token = Some(next.or_failure("invite the next host")?.to_token());
         }
         written.extend(made.iter().map(|dir| dir.display().to_string()));
@@ -125,21 +138,19 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     for folder in folders {
         make_folder(args.root, &folder, 0o700, owner)?;
     }
-    for (name, text) in write {
-        let path = config_dir.join(name);
-        replace(&path, &text)?;
-        written.push(path.display().to_string());
+    if (is_new_host || args.new_mds) && nodes_file.exists() {
+        // The node would wait for the nodes of the old MDS.
+        std::fs::remove_file(&nodes_file).on_file("remove", &nodes_file)?;
     }
+    // The file of the MDS comes last, so that an interrupted first run is repeated as one.
+    write.iter().rev().try_for_each(|(name, text)| replace(&config_dir.join(name), text))?;
+    written.extend(write.iter().map(|(name, _)| config_dir.join(name).display().to_string()));
     if args.start {
-        // Start sequentially, so that chunkserver ids follow the order of the disks.
-        units.iter().try_for_each(|unit| start(unit))?;
+        units::start(&units, &restarts, systemctl)?;
     }
-    let others = nodes.iter().filter(|node| is_new_host && **node != request.address);
-    let for_other_hosts = others
-        .map(|other| format!("ogee setup {} --join {}", other.host(), request.address.host()))
-        .collect();
     Ok(SetupReport {
-        for_other_hosts,
+        restarts,
+        metrics: metrics.iter().map(ToString::to_string).collect(),
         written,
         units,
         new_units,
@@ -148,6 +159,91 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         secure: request.tls.is_some(),
         token,
     })
+}
+
+/// Completes the user's options with what the host and its disks remember. `published` are the
+/// other MDS nodes that its own has last known.
+fn request_of(
+    args: &HostOptions<'_>,
+    files: &HostFiles,
+    published: &[Address],
+) -> Result<SetupRequest> {
+    let present = files.mds_config()?.map(|mds| mds.listen);
+    if args.changes_address && present.is_none() {
+        return Err(fail::usage("this host has no storage daemons yet; omit --change-address"));
+    }
+    let is_new_host = present.is_none();
+    let mut join = args.join.to_vec();
+    join.extend(args.invitation.into_iter().flat_map(nodes_of));
+    // A new disk, or a node at a new address, has only its file to find the others.
+    let needs_all = args.changes_address || !args.disks.is_empty();
+    let has_ips = present.as_ref().is_some_and(|own| !own.is_name());
+    if needs_all && has_ips && !args.new_mds && join.is_empty() {
+        join.extend_from_slice(published);
+    }
+    let missing = "give the address at which other hosts reach this one: ogee setup ADDRESS";
+    let address = args.address.clone().or(present.filter(Address::is_specific));
+    let address = address.ok_or_else(|| fail::usage(missing))?;
+    let mut metrics = args.metrics;
+    if args.root == Path::new("/") {
+        join = check_addresses(&address, &join)?;
+        if is_new_host && metrics.is_none() && join.iter().any(cluster::has_metrics) {
+            metrics = Some(true);
+        }
+    }
+    let mut disks =
+        args.disks.iter().map(|dir| disk(args.root, dir)).collect::<Result<Vec<_>, _>>()?;
+    for disk in &mut disks {
+        disk.former =
+            UsedDisk::peek(&within(args.root, &disk.data_dir)).and_then(|used| used.placement);
+    }
+    Ok(SetupRequest {
+        tls: tls_folder(args, files, &join)?,
+        address,
+        changes_address: args.changes_address,
+        host: args.host.clone(),
+        zone: args.zone.clone(),
+        pool: args.pool.clone(),
+        metrics,
+        one_host: args.one_host,
+        new_mds: args.new_mds,
+        join,
+        disks,
+    })
+}
+
+/// Stops the chunkserver of a disk for good, and removes its file. Returns the path of that file.
+/// `dir` is the mount point or the data folder. It is not touched, so the disk may be dead or gone.
+/// Fails with `NotFound`, or with `Conflict` while guests need the chunkserver.
+pub async fn remove_disk(root: &Path, dir: &Path) -> Result<PathBuf> {
+    let config_dir = root.join(CONFIG_DIR);
+    let files = HostFiles::read(&config_dir)?;
+    let Some((name, config)) = files.disk_at(dir)? else {
+        return Err(fail::not_found(format!(
+            "no chunkserver of this host uses {}; see: ogee cluster disks",
+            dir.display()
+        )));
+    };
+    let unit = plan::chunkserver_unit(name);
+    if units::has_systemd(root) {
+        cluster::wait_until_spare(
+            root,
+            &[&config.listen],
+            &format!("first type: systemctl stop {unit}"),
+        )
+        .await?;
+        systemctl("disable --now", &unit)?;
+        // This fails unless systemd lists the unit as failed.
+        let _ = systemctl("reset-failed", &unit);
+    } else if cluster::listener_at(&config.listen).is_some() {
+        return Err(fail::conflict(
+            "its chunkserver runs without systemd; first stop it, if `ogee cluster ok-to-stop ID` \
+             agrees",
+        ));
+    }
+    let file = config_dir.join(plan::chunkserver_path(name));
+    std::fs::remove_file(&file).on_file("remove", &file)?;
+    Ok(file)
 }
 
 fn nodes_of(invitation: &Invitation) -> impl Iterator<Item = Address> {
@@ -190,14 +286,69 @@ fn tls_folder(
 /// Lets a host without disks join: gets its certificate, and names the cluster in `client.conf`.
 /// Returns the certificate's folder.
 pub async fn set_up_client(root: &Path, invitation: &Invitation) -> Result<PathBuf> {
-    let file = root.join(CONFIG_DIR).join(plan::CLIENT_FILE);
-    let present = ogee_cli_support::text::read_if_exists(&file)?;
+    let present = read_client_file(root)?;
     let text =
         plan::client_file(&nodes_of(invitation).collect::<Vec<_>>(), present.as_deref(), false)?;
     let dir = tls::make_folder_of(root, invitation.principal.role)?;
     tls::join_into(&dir, invitation).await?;
-    text.map_or(Ok(()), |text| replace(&file, &text))?;
+    write_client_file(root, &text)?;
     Ok(dir)
+}
+
+/// Changes `client.conf` on a host without disks, and returns its path. Unless `nodes` is empty, it
+/// replaces the MDS nodes. `metrics` needs the host's own `address`.
+pub fn change_client(
+    root: &Path,
+    nodes: &[Address],
+    address: Option<&Address>,
+    metrics: Option<bool>,
+) -> Result<PathBuf> {
+    let present = read_client_file(root)?;
+    let mut text = match nodes {
+        [] => present.ok_or_else(|| {
+            fail::usage("this host is in no cluster yet; see: ogee access join --help")
+        })?,
+        _ => plan::client_file(nodes, present.as_deref(), true)?,
+    };
+    if let Some(address) = address {
+        check_addresses(address, &[])?;
+        text = plan::with_metrics(&text, metrics, address);
+    } else if metrics.is_some() {
+        return Err(fail::usage("give this host's address too: ogee setup ADDRESS --client"));
+    }
+    write_client_file(root, &text)
+}
+
+/// Brings the MDS nodes in this host's `client.conf` up to date. Leaves a list with host names
+/// alone, and one that has only a proxy.
+pub async fn refresh_client() -> Result<()> {
+    let root = Path::new("/");
+    let Some(present) = read_client_file(root)? else { return Ok(()) };
+    let named = plan::client_nodes(&present);
+    if named.is_empty() || named.iter().any(Address::is_name) {
+        return Ok(());
+    }
+    let current = cluster::mds_nodes(root).await?;
+    let mut nodes: Vec<Address> = named.into_iter().filter(|addr| current.contains(addr)).collect();
+    // Somebody may have changed the file while the MDS was asked.
+    if !nodes.is_empty() && read_client_file(root)?.as_ref() == Some(&present) {
+        nodes.extend(current);
+        write_client_file(root, &plan::client_file(&nodes, Some(&present), true)?)?;
+    }
+    Ok(())
+}
+
+fn read_client_file(root: &Path) -> Result<Option<String>> {
+    read_if_exists(&root.join(CONFIG_DIR).join(plan::CLIENT_FILE))
+}
+
+/// Writes `client.conf` if it differs. Returns its path.
+fn write_client_file(root: &Path, text: &str) -> Result<PathBuf> {
+    let file = root.join(CONFIG_DIR).join(plan::CLIENT_FILE);
+    if read_if_exists(&file)?.as_deref() != Some(text) {
+        replace(&file, text)?;
+    }
+    Ok(file)
 }
 
 /// The address of the MDS node on `host`, which is a name or an IP address.
@@ -289,21 +440,29 @@ fn make_folder(root: &Path, folder: &Path, mode: u32, (user, group): (u32, u32))
     made.and_then(|()| chown(&path, Some(user), Some(group))).on_file("create", &path)
 }
 
-/// Replaces a file atomically. The daemons' user can read it regardless of the umask.
+/// Replaces a file atomically. It keeps its mode and owner, because the user may have put a secret
+/// there. The daemons' user can read a new one regardless of the umask.
 fn replace(path: &Path, text: &str) -> Result<()> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).on_file("create", dir)?;
     }
-    Ok(ogee_os::files::replace_file(path, text, Some(0o644))?)
+    let old = path.metadata().ok();
+    let mode = old.as_ref().map_or(0o644, |old| old.mode() & 0o777);
+    ogee_os::files::replace_file(path, text, Some(mode))?;
+    let Some(old) = old else { return Ok(()) };
+    chown(path, Some(old.uid()), Some(old.gid())).on_file("keep the owner of", path)
 }
 
-/// Enables and starts a systemd unit. Returns once the daemon is ready.
-fn start(unit: &str) -> Result<()> {
-    let done = Command::new("systemctl").args(["enable", "--now", unit]).output();
-    let done = done.or_failure(start_command(unit))?;
-    if done.status.success() {
-        return Ok(());
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_private_file_stays_private() {
+        let root = tempfile::tempdir().expect("a folder");
+        let file = write_client_file(root.path(), "old").expect("written");
+        std::fs::set_permissions(&file, PermissionsExt::from_mode(0o640)).expect("set");
+        write_client_file(root.path(), "new").expect("written");
+        assert_eq!(file.metadata().expect("a file").mode() & 0o777, 0o640);
     }
-    let text = format!("{unit} failed to start; see: journalctl -n 5 -u {unit}");
-    Err(fail::failure(text))
 }

@@ -1,22 +1,28 @@
 //! Computes a host's configuration files for `ogee setup`. Planning is pure: text in, text out.
 //!
-//! In an existing file only the list of MDS nodes changes, and it only grows, except for a new MDS.
+//! In an existing file only the lines change that the request is about. A list of MDS nodes only
+//! grows, except for a new MDS or new addresses.
 //! The daemon's own parser validates each new text before anything is written.
 
 use crate::Result;
-use crate::error::CliError;
 use ogee_chunkserver::ChunkserverConfig;
-use ogee_cli_support::fail;
+use ogee_chunkserver::daemon::DiskPlacement;
+use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::text::read_if_exists;
+use ogee_client::discovery::{METRICS_VARIABLE, NODES_FILE};
 use ogee_common::name::check_name;
-use ogee_mds::{MdsConfig, PeerConfig};
+use ogee_mds::{METRICS_PORT_OFFSET, MdsConfig, PeerConfig};
 use ogee_proto::net::Address;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 pub(super) const MDS_PORT: u16 = 7000;
 /// Port of a host's first chunkserver; the others count up from it.
 const CHUNKSERVER_PORT: u16 = 7100;
+const MDS_UNIT: &str = "ogee-mds";
+const MDS_VARIABLE: &str = "OGEE_MDS";
 /// Default replica count of a pool.
 const REPLICAS: usize = 3;
 const MDS_FILE: &str = "mds.toml";
@@ -30,7 +36,9 @@ const CHUNKSERVER_DIR: &str = "chunkserver";
 pub(super) struct Disk {
     /// Name of the systemd unit instance and of the configuration file.
     name: String,
-    data_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
+    /// Where it has served before.
+    pub(super) former: Option<DiskPlacement>,
 }
 
 impl Disk {
@@ -39,13 +47,13 @@ impl Disk {
         let name = dir.to_str().and(dir.file_name())?.to_str()?;
         check_name(name).ok()?;
         // Use a subfolder, so that it is missing when the disk is not mounted.
-        Some(Self { name: name.to_owned(), data_dir: dir.join("ogee") })
+        Some(Self { name: name.to_owned(), data_dir: dir.join("ogee"), former: None })
     }
 
     /// A folder on the system's disk.
     fn folder(number: usize) -> Self {
         let name = format!("disk{number}");
-        Self { data_dir: Path::new("/var/lib/ogee").join(&name), name }
+        Self { data_dir: Path::new("/var/lib/ogee").join(&name), name, former: None }
     }
 }
 
@@ -53,8 +61,14 @@ impl Disk {
 pub(super) struct SetupRequest {
     pub(super) address: Address,
     pub(super) host: String,
-    /// The zone of new chunkservers, if it was named.
+    /// The host's zone, if it was named.
     pub(super) zone: Option<String>,
+    /// The pool of `disks`, if it was named.
+    pub(super) pool: Option<String>,
+    /// Switch the metrics on or off.
+    pub(super) metrics: Option<bool>,
+    /// Move the daemons to `address`. Unless `join` is empty, it replaces the other nodes.
+    pub(super) changes_address: bool,
     /// Give each new chunkserver its own zone.
     pub(super) one_host: bool,
     /// Make this host's MDS node the only one of a new MDS.
@@ -96,11 +110,28 @@ pub(super) struct SetupPlan {
     pub(super) mds_dir: PathBuf,
     /// The data folders of all its chunkservers.
     pub(super) data_dirs: Vec<PathBuf>,
+    /// The units whose new settings need a restart, and where they have listened so far.
+    pub(super) restarts: Vec<(String, Address)>,
+    /// The chunkservers that change their zone: where each has listened so far, and its new zone.
+    pub(super) new_zones: Vec<(Address, String)>,
+    /// Where the servers have their metrics.
+    pub(super) metrics: Vec<Address>,
 }
 
 impl HostFiles {
     pub(super) fn mds_config(&self) -> Result<Option<MdsConfig>> {
         self.mds.as_deref().map(read_mds).transpose()
+    }
+
+    /// The instance name and configuration of the disk with this mount point or data folder.
+    pub(super) fn disk_at(&self, dir: &Path) -> Result<Option<(&str, ChunkserverConfig)>> {
+        for (name, text) in &self.chunkservers {
+            let config = read_chunkserver(&chunkserver_path(name), text)?;
+            if config.data_dir == dir || config.data_dir == dir.join("ogee") {
+                return Ok(Some((name, config)));
+            }
+        }
+        Ok(None)
     }
 
     /// Reads the files in `dir`, skipping missing ones.
@@ -122,29 +153,80 @@ impl HostFiles {
     }
 }
 
+impl SetupRequest {
+    /// Whether the lists of MDS nodes lose the addresses that are not named any more.
+    const fn replaces_nodes(&self) -> bool {
+        self.new_mds || self.changes_address
+    }
+
+    /// Where a daemon is to listen that has listened at `old`.
+    fn listen_for(&self, old: &Address) -> Address {
+        if self.changes_address { self.address.with_port(old.port()) } else { old.clone() }
+    }
+
+    /// The same for its metrics. An address on another network stays.
+    fn metrics_for(&self, old: &Address, present: Option<&Address>) -> Option<Address> {
+        match (self.metrics, present) {
+            (Some(false), _) | (None, None) => None,
+            (Some(true), None) => {
+                Some(self.address.with_port(old.port().checked_add(METRICS_PORT_OFFSET)?))
+            }
+            (_, Some(present)) if present.host() == old.host() => Some(self.listen_for(present)),
+            (_, Some(present)) => Some(present.clone()),
+        }
+    }
+}
+
 /// Decides what to write. Fails if an existing file is invalid or conflicts with the request.
 pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPlan> {
+    let former = files.mds_config()?;
+    let (mds_text, nodes) = mds_file(request, files.mds.as_deref())?;
+    let mds = read_mds(&mds_text)?;
     let mut write = vec![];
-    let (mds, nodes) = mds_file(request, files.mds.as_deref())?;
-    write.extend(mds.map(|text| (MDS_FILE.to_owned(), text)));
-    let client = client_file(&nodes, files.client.as_deref(), request.new_mds)?;
-    write.extend(client.map(|text| (CLIENT_FILE.to_owned(), text)));
+    let mut keep = |file: &str, present: Option<&String>, text: String| {
+        write.extend((present != Some(&text)).then(|| (file.to_owned(), text)));
+    };
+    keep(MDS_FILE, files.mds.as_ref(), mds_text);
+    let client = client_file(&nodes, files.client.as_deref(), request.replaces_nodes())?;
+    keep(
+        CLIENT_FILE,
+        files.client.as_ref(),
+        with_metrics(&client, request.metrics, &request.address),
+    );
+    let changed =
+        former.iter().filter(|old| old.listen != mds.listen || old.metrics != mds.metrics);
+    let mut restarts: Vec<_> =
+        changed.map(|old| (MDS_UNIT.to_owned(), old.listen.clone())).collect();
+
     let mut known = BTreeMap::new();
     for (name, text) in &files.chunkservers {
-        let file = chunkserver_path(name);
-        let config = read_chunkserver(&file, text)?;
-        if let Some(text) = with_mds(&file, text, &config, &nodes, request.new_mds)? {
-            write.push((file, text));
+        known.insert(name.clone(), read_chunkserver(&chunkserver_path(name), text)?);
+    }
+    let has_one_zone = zones_of(&known).len() == 1;
+    let mut new_zones = vec![];
+    for (name, config) in &mut known {
+        let mut wanted = changed_chunkserver(request, config, has_one_zone);
+        if wanted != *config {
+            restarts.push((chunkserver_unit(name), config.listen.clone()));
         }
-        known.insert(name.clone(), config);
+        if wanted.zone != config.zone {
+            new_zones.push((config.listen.clone(), wanted.zone.clone()));
+        }
+        let kept = if request.replaces_nodes() { &[] } else { &config.mds[..] };
+        wanted.mds = adding(kept, nodes.iter().cloned());
+        let file = chunkserver_path(name);
+        let present = &files.chunkservers[name];
+        keep(&file, Some(present), edited(&file, present, config, &wanted)?);
+        *config = wanted;
     }
     let mut folders: Vec<PathBuf> =
         request.disks.iter().map(|disk| disk.data_dir.clone()).collect();
-    for disk in new_disks(request, &known)? {
+    for disk in new_disks(request, &known, former.is_none())? {
         let file = chunkserver_path(&disk.name);
-        let text = chunkserver_file(request, &disk, &known, &nodes)?;
+        let zone = zone(request, &disk, &known, files.chunkservers.is_empty())?;
+        let text = chunkserver_file(request, &disk, &zone, &known, &nodes, mds.metrics.as_ref());
         known.insert(disk.name, read_chunkserver(&file, &text)?);
-        write.push((file, text));
+        keep(&file, None, text);
         if !folders.contains(&disk.data_dir) {
             folders.push(disk.data_dir);
         }
@@ -154,88 +236,103 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
             "--one-host keeps {REPLICAS} replicas: name {REPLICAS} disks, or none to use folders"
         )));
     }
-    let chunkservers = known.keys().map(|name| format!("ogee-chunkserver@{name}"));
-    let units = std::iter::once("ogee-mds".to_owned()).chain(chunkservers).collect();
-    let former = files.mds_config()?;
+    let chunkservers = known.keys().map(|name| chunkserver_unit(name));
     Ok(SetupPlan {
         write,
         folders,
-        units,
+        units: std::iter::once(MDS_UNIT.to_owned()).chain(chunkservers).collect(),
         new_units: former.is_none() || request.new_mds || known.len() > files.chunkservers.len(),
         nodes,
         former_nodes: former.iter().flat_map(|mds| &mds.peers).map(|p| p.addr.clone()).collect(),
         is_new_host: former.is_none(),
-        mds_dir: former.map_or_else(|| MDS_DIR.into(), |mds| mds.data_dir),
+        mds_dir: mds.data_dir,
+        restarts,
+        new_zones,
+        metrics: mds
+            .metrics
+            .iter()
+            .chain(known.values().flat_map(|c| &c.metrics))
+            .cloned()
+            .collect(),
         data_dirs: known.into_values().map(|disk| disk.data_dir).collect(),
     })
 }
 
-fn chunkserver_path(name: &str) -> String {
+pub(super) fn chunkserver_path(name: &str) -> String {
     format!("{CHUNKSERVER_DIR}/{name}.toml")
 }
 
-/// The MDS's file if it is new or changes, and the addresses of all MDS nodes, this host's first.
-fn mds_file(
-    request: &SetupRequest,
-    present: Option<&str>,
-) -> Result<(Option<String>, Vec<Address>)> {
-    let own = request.address.clone();
-    let joined = request.join.iter().cloned();
-    let Some(present) = present else {
-        let others = adding(&[], joined.filter(|addr| *addr != own));
-        let peers: Vec<PeerConfig> =
-            others.iter().map(|addr| PeerConfig { id: 0, addr: addr.clone() }).collect();
-        let first = if peers.is_empty() { "node = 1\n" } else { "" };
-        let text = format!(
-            "# A node of the metadata service, written by `ogee setup`; yours to edit.\n\
-             cluster = \"ogee\"\n{first}data_dir = \"{MDS_DIR}\"\nlisten = \"{own}\"\n\
-             bootstrap = true\n\
-             # Nodes on other hosts.\npeers = {}\n{}",
-            peers_text(&peers),
-            tls_line(request)
-        );
-        read_mds(&text)?;
-        return Ok((Some(text), adding(&[own], others.into_iter())));
-    };
-    let config = read_mds(present)?;
-    if config.listen.host() != request.address.host() && config.listen.is_specific() {
+pub(super) fn chunkserver_unit(name: &str) -> String {
+    format!("ogee-chunkserver@{name}")
+}
+
+/// The MDS's file, and the addresses of all MDS nodes, this host's first.
+fn mds_file(request: &SetupRequest, present: Option<&str>) -> Result<(String, Vec<Address>)> {
+    let is_first = request.join.iter().all(|addr| *addr == request.address);
+    let fresh = format!(
+        "# A node of the metadata service, written by `ogee setup`; yours to edit.\n\
+         cluster = \"ogee\"\n{}data_dir = \"{MDS_DIR}\"\nlisten = \"{}\"\nbootstrap = true\n\
+         # Nodes on other hosts. It notes later ones in nodes_file.\npeers = []\n\
+         nodes_file = \"{NODES_FILE}\"\n{}",
+        if is_first { "node = 1\n" } else { "" },
+        request.address,
+        tls_line(request)
+    );
+    let text = present.unwrap_or(&fresh);
+    let config: MdsConfig = toml::from_str(text).or_usage(MDS_FILE)?;
+    let old = &config.listen;
+    if old.host() != request.address.host() && old.is_specific() && !request.changes_address {
         return Err(fail::conflict(format!(
-            "{MDS_FILE} has listen = \"{}\", not {}: change it there first",
-            config.listen,
+            "{MDS_FILE} has listen = \"{old}\"; omit the address, or move this host to {} with \
+             --change-address",
             request.address.host()
         )));
     }
-    let own = request.address.with_port(config.listen.port());
+    let own = request.address.with_port(old.port());
+    let mut wanted = MdsConfig {
+        listen: request.listen_for(old),
+        metrics: request.metrics_for(old, config.metrics.as_ref()),
+        ..config.clone()
+    };
     if request.new_mds {
-        return Ok((alone(present, config)?, vec![own]));
+        wanted = MdsConfig { node: 1, bootstrap: true, peers: vec![], ..wanted };
+    } else if request.changes_address {
+        let is_own =
+            |peer: &PeerConfig| peer.addr == *old || (peer.id != 0 && peer.id == config.node);
+        wanted.peers.retain(|peer| request.join.is_empty() && !is_own(peer));
     }
-    let named: Vec<Address> = config.peers.iter().map(|peer| peer.addr.clone()).collect();
-    let nodes = adding(&[own], named.iter().cloned().chain(joined));
-    let missing = nodes.iter().skip(1).filter(|addr| !named.contains(addr));
-    let added: Vec<PeerConfig> =
-        missing.map(|addr| PeerConfig { id: 0, addr: addr.clone() }).collect();
-    if added.is_empty() {
-        return Ok((None, nodes));
+    for addr in request.join.iter().filter(|addr| **addr != own) {
+        if wanted.peers.iter().all(|peer| peer.addr != *addr) {
+            wanted.peers.push(PeerConfig { id: 0, addr: addr.clone() });
+        }
     }
-    let peers: Vec<PeerConfig> = config.peers.iter().cloned().chain(added).collect();
-    let wanted = MdsConfig { peers, ..config };
-    let text = with_line(present, "peers", &peers_text(&wanted.peers));
-    let text = text.filter(|text| read_mds(text).is_ok_and(|read| read == wanted));
-    text.map(|text| (Some(text), nodes))
-        .ok_or_else(|| by_hand(MDS_FILE, "peers", &peers_text(&wanted.peers)))
+    let nodes = adding(&[own], wanted.peers.iter().map(|peer| peer.addr.clone()));
+    Ok((edited(MDS_FILE, text, &config, &wanted)?, nodes))
 }
 
-/// The file with which a node forms an MDS by itself, unless it is that already.
-fn alone(present: &str, config: MdsConfig) -> Result<Option<String>> {
-    let wanted = MdsConfig { node: 1, bootstrap: true, peers: vec![], ..config };
-    let mut text = present.to_owned();
-    for (key, value) in [("node", "1"), ("bootstrap", "true"), ("peers", "[]")] {
-        text = with_line(&text, key, value).unwrap_or_else(|| format!("{key} = {value}\n{text}"));
+/// Changes the lines of `text`, which says `present`, so that it says `wanted`.
+fn edited<C>(file: &str, text: &str, present: &C, wanted: &C) -> Result<String>
+where
+    C: Serialize + DeserializeOwned + PartialEq,
+{
+    let old = toml::Table::try_from(present).or_failure(file)?;
+    let new = toml::Table::try_from(wanted).or_failure(file)?;
+    let mut text = text.to_owned();
+    let mut changes = vec![];
+    for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+        if old.get(key) != new.get(key) {
+            let line = new.get(key).map(|value| format!("{key} = {value}"));
+            text = with_line(&text, key, line.as_deref());
+            changes.push(line.unwrap_or_else(|| format!("no {key}")));
+        }
     }
-    match read_mds(&text) {
-        Ok(read) if read == wanted => Ok((text != present).then_some(text)),
-        _ => Err(by_hand(MDS_FILE, "peers", "[]")),
+    if !toml::from_str::<C>(&text).is_ok_and(|read| read == *wanted) {
+        return Err(fail::conflict(format!(
+            "{file} has to be changed by hand: {}",
+            changes.join("; ")
+        )));
     }
+    Ok(text)
 }
 
 /// Not a table, so that people can append settings to the file.
@@ -258,14 +355,6 @@ fn read_chunkserver(file: &str, text: &str) -> Result<ChunkserverConfig> {
     Ok(config)
 }
 
-fn peers_text(peers: &[PeerConfig]) -> String {
-    let peer = |peer: &PeerConfig| match peer.id {
-        0 => format!("{{ addr = \"{}\" }}", peer.addr),
-        id => format!("{{ id = {id}, addr = \"{}\" }}", peer.addr),
-    };
-    format!("[{}]", peers.iter().map(peer).collect::<Vec<_>>().join(", "))
-}
-
 fn mds_text(nodes: &[Address]) -> String {
     let nodes: Vec<String> = nodes.iter().map(|addr| format!("\"{addr}\"")).collect();
     format!("[{}]", nodes.join(", "))
@@ -282,84 +371,88 @@ fn adding(list: &[Address], more: impl Iterator<Item = Address>) -> Vec<Address>
     all
 }
 
-/// Replaces the value in the line that sets `key`; `None` if there is no such line.
-fn with_line(text: &str, key: &str, value: &str) -> Option<String> {
-    let changed = |line: &str| {
-        let (name, old) = line.split_once('=').filter(|(name, _)| name.trim() == key)?;
-        let space = if old.starts_with(' ') { " " } else { "" };
-        Some(format!("{name}={space}{value}"))
-    };
-    let has_key = text.lines().any(|line| changed(line).is_some());
-    let line = |old: &str| changed(old).unwrap_or_else(|| old.to_owned()) + "\n";
-    has_key.then(|| text.lines().map(line).collect())
+/// What follows `key =` in a line.
+fn value_of<'a>(line: &'a str, key: &str) -> Option<&'a str> {
+    Some(line.trim().strip_prefix(key)?.trim_start().strip_prefix('=')?.trim())
 }
 
-fn by_hand(file: &str, key: &str, value: &str) -> CliError {
-    fail::conflict(format!(
-        "{file}: the list of MDS nodes has to be changed by hand: {key} = {value}"
-    ))
+/// Replaces, removes or adds the line that sets `key`. A new line goes before the first table.
+fn with_line(text: &str, key: &str, new: Option<&str>) -> String {
+    let mut lines: Vec<&str> = text.lines().collect();
+    let end = lines.iter().position(|line| line.starts_with('[')).unwrap_or(lines.len());
+    let old = lines[..end].iter().rposition(|line| value_of(line, key).is_some());
+    lines.splice(old.map_or(end..end, |at| at..at + 1), new);
+    lines.join("\n") + "\n"
 }
 
-/// The clients' file if it is new or changes. `replaces`: it keeps no other nodes.
+/// The MDS nodes in the clients' file.
+pub(super) fn client_nodes(text: &str) -> Vec<Address> {
+    let list = text.lines().rev().find_map(|line| value_of(line, MDS_VARIABLE)).unwrap_or_default();
+    list.trim_matches(['"', '\'']).split(',').flat_map(|addr| addr.trim().parse()).collect()
+}
+
+/// The clients' file. `replaces`: it keeps no other nodes.
 pub(super) fn client_file(
     nodes: &[Address],
     present: Option<&str>,
     replaces: bool,
-) -> Result<Option<String>> {
-    const KEY: &str = "OGEE_MDS";
+) -> Result<String> {
     let list =
         |nodes: &[Address]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    let Some(present) = present else {
-        let text = "# The cluster of this host, for `ogee` and its units.";
-        return Ok(Some(format!("{text}\n{KEY}={}\n", list(nodes))));
-    };
-    let set = present
-        .lines()
-        .find_map(|line| line.trim().strip_prefix(KEY)?.trim_start().strip_prefix('='));
-    let Some(set) = set else {
-        return Ok(Some(format!("{}\n{KEY}={}\n", present.trim_end(), list(nodes))));
-    };
-    let named = set.trim().trim_matches('"').split(',').map(|addr| addr.trim().parse());
-    let Ok(named) = named.collect::<Result<Vec<Address>, _>>() else { return Ok(None) };
-    if !named.iter().any(|addr| nodes.contains(addr)) {
+    let present = present.unwrap_or("# The cluster of this host, for `ogee` and its units.\n");
+    let named = client_nodes(present);
+    if !replaces && !named.is_empty() && !named.iter().any(|addr| nodes.contains(addr)) {
         // A name may stand for any of the addresses, so leave the line alone.
         if named.iter().chain(nodes).any(Address::is_name) {
-            return Ok(None);
+            return Ok(present.to_owned());
         }
         return Err(fail::conflict(format!(
-            "{CLIENT_FILE} names another cluster, {}: remove the line {KEY}= first",
+            "{CLIENT_FILE} names another cluster, {}: remove the line {MDS_VARIABLE}= first",
             list(&named)
         )));
     }
-    let all = if replaces { nodes.to_vec() } else { adding(&named, nodes.iter().cloned()) };
-    Ok((all != named).then(|| with_line(present, KEY, &list(&all))).flatten())
+    let all = adding(if replaces { &[] } else { &named }, nodes.iter().cloned());
+    if all == named {
+        return Ok(present.to_owned());
+    }
+    Ok(with_line(present, MDS_VARIABLE, Some(&format!("{MDS_VARIABLE}={}", list(&all)))))
 }
 
-/// The new text of an existing chunkserver file, if its list of MDS nodes changes.
-fn with_mds(
-    file: &str,
-    present: &str,
-    config: &ChunkserverConfig,
-    nodes: &[Address],
-    replaces: bool,
-) -> Result<Option<String>> {
-    let all = if replaces { nodes.to_vec() } else { adding(&config.mds, nodes.iter().cloned()) };
-    if all == config.mds {
-        return Ok(None);
+/// Switches the metrics in the clients' file on or off. If they are on, they follow `address`.
+pub(super) fn with_metrics(text: &str, wanted: Option<bool>, address: &Address) -> String {
+    let is_on = text.lines().any(|line| value_of(line, METRICS_VARIABLE).is_some());
+    let line = format!("{METRICS_VARIABLE}={}", address.host());
+    with_line(text, METRICS_VARIABLE, wanted.unwrap_or(is_on).then_some(&line))
+}
+
+/// The new settings of an existing chunkserver, as far as they need a restart.
+fn changed_chunkserver(
+    request: &SetupRequest,
+    old: &ChunkserverConfig,
+    has_one_zone: bool,
+) -> ChunkserverConfig {
+    let is_named = request.disks.iter().any(|disk| disk.data_dir == old.data_dir);
+    // On a host with several zones, `--disk` with `--zone` is only about that disk.
+    let zone =
+        request.zone.as_ref().filter(|_| is_named || has_one_zone || request.disks.is_empty());
+    ChunkserverConfig {
+        listen: request.listen_for(&old.listen),
+        metrics: request.metrics_for(&old.listen, old.metrics.as_ref()),
+        zone: zone.unwrap_or(&old.zone).clone(),
+        pool: request.pool.as_ref().filter(|_| is_named).unwrap_or(&old.pool).clone(),
+        ..old.clone()
     }
-    let wanted = ChunkserverConfig { mds: all, ..config.clone() };
-    let text = with_line(present, "mds", &mds_text(&wanted.mds));
-    let text = text.filter(|text| read_chunkserver(file, text).is_ok_and(|read| read == wanted));
-    text.map(Some).ok_or_else(|| by_hand(file, "mds", &mds_text(&wanted.mds)))
 }
 
 /// The disks that have no file yet.
 fn new_disks(
     request: &SetupRequest,
     known: &BTreeMap<String, ChunkserverConfig>,
+    is_new_host: bool,
 ) -> Result<Vec<Disk>> {
     if request.disks.is_empty() {
-        let folders = if request.one_host { REPLICAS } else { 1 };
+        // A host whose last disk was removed must not get a folder on its system disk.
+        let folders = if request.one_host { REPLICAS } else { usize::from(is_new_host) };
         return Ok((1..=folders).filter(|_| known.is_empty()).map(Disk::folder).collect());
     }
     let mut new: Vec<Disk> = vec![];
@@ -379,32 +472,47 @@ fn new_disks(
     Ok(new)
 }
 
+/// The file of a new chunkserver. It has metrics if the host's MDS node has.
 fn chunkserver_file(
     request: &SetupRequest,
     disk: &Disk,
+    zone: &str,
     known: &BTreeMap<String, ChunkserverConfig>,
     nodes: &[Address],
-) -> Result<String> {
-    let zone = zone(request, disk, known)?;
+    mds_metrics: Option<&Address>,
+) -> String {
     let taken: BTreeSet<u16> = known.values().map(|config| config.listen.port()).collect();
     let port = (CHUNKSERVER_PORT..).find(|port| !taken.contains(port)).unwrap_or(CHUNKSERVER_PORT);
     let listen = request.address.with_port(port);
     let data_dir = toml::Value::from(disk.data_dir.display().to_string());
-    Ok(format!(
+    // Disks that stop together must name the same host, even if that was renamed.
+    let host = known.values().next().map_or(&request.host, |other| &other.host);
+    let pool = request.pool.as_ref().or(disk.former.as_ref().map(|former| &former.pool));
+    let metrics = mds_metrics.map(|addr| addr.with_port(port + METRICS_PORT_OFFSET));
+    format!(
         "# The chunkserver of one disk, written by `ogee setup`; yours to edit.\n\
-         data_dir = {data_dir}\nlisten = \"{listen}\"\nmds = {}\n\
-         # No two replicas of the same data are in one zone.\nzone = \"{zone}\"\nhost = \"{}\"\n{}",
+         data_dir = {data_dir}\n{}listen = \"{listen}\"\nmds = {}\n\
+         # No two replicas of the same data are in one zone.\n\
+         zone = \"{zone}\"\nhost = \"{host}\"\n{}{}{}",
+        if request.disks.is_empty() { "" } else { "require_data_dir = true\n" },
         mds_text(nodes),
-        request.host,
+        pool.map_or(String::new(), |pool| format!("pool = \"{pool}\"\n")),
+        metrics.map_or(String::new(), |addr| format!("metrics = \"{addr}\"\n")),
         tls_line(request)
-    ))
+    )
 }
 
-/// All disks of a host share a zone, unless the host is the whole cluster.
+fn zones_of(disks: &BTreeMap<String, ChunkserverConfig>) -> BTreeSet<&String> {
+    disks.values().map(|config| &config.zone).collect()
+}
+
+/// All disks of a host share a zone, unless the host is the whole cluster. `is_bare`: the host has
+/// no file of a disk yet, perhaps because it was reinstalled.
 fn zone(
     request: &SetupRequest,
     disk: &Disk,
     known: &BTreeMap<String, ChunkserverConfig>,
+    is_bare: bool,
 ) -> Result<String> {
     if request.one_host {
         return Ok(format!("{}-{}", request.host, disk.name));
@@ -412,7 +520,11 @@ fn zone(
     if let Some(zone) = &request.zone {
         return Ok(zone.clone());
     }
-    let zones: BTreeSet<&String> = known.values().map(|config| &config.zone).collect();
+    let mut formers = std::iter::once(disk).chain(&request.disks).flat_map(|disk| &disk.former);
+    if is_bare && let Some(former) = formers.find(|former| former.host == request.host) {
+        return Ok(former.zone.clone());
+    }
+    let zones = zones_of(known);
     match (zones.first(), zones.len()) {
         (None, _) => Ok(request.host.clone()),
         (Some(zone), 1) => Ok((*zone).clone()),

@@ -54,8 +54,10 @@ pub(crate) async fn check(
                 )));
             }
         }
-        // A new system may have given the user another id.
-        if plan.is_new_host && path.metadata().is_ok_and(|found| found.uid() != user) {
+        // A new system, or the disk's former host, may have given the user another id.
+        let is_named = request.disks.iter().any(|disk| disk.data_dir == *dir);
+        if (plan.is_new_host || is_named) && path.metadata().is_ok_and(|found| found.uid() != user)
+        {
             return Err(fail::conflict(format!(
                 "{shown} belongs to another user; first type: chown -R {USER}: {shown}"
             )));

@@ -140,7 +140,12 @@ fn wrong_arguments_are_named() {
         ("ogee volume info ..", "are not names"),
         ("ogee dev up --mds 2", "1, 3 or 5"),
         ("ogee dev up --chunkservers 0", "0"),
-        ("ogee dev destroy", "--yes"),
+        ("ogee volume create a --size 10", "10G"),
+        ("ogee volume resize a +10", "10G"),
+        ("ogee clone a b --size 20480", "20480M"),
+        ("ogee tenant set a --size 500", "500G"),
+        ("ogee cluster rebalance --limit 50", "50M"),
+        ("ogee backup create a --repo r --throttle 100Mbit", "not bits"),
         ("ogee image import a b --format docx", "docx"),
         ("ogee vhost-blk a", "--socket"),
         ("ogee vhost-blk --socket s", "VOLUME"),
@@ -235,10 +240,14 @@ fn the_commands_that_take_volumes_are_known() {
         "ogee backup rm --detach",
         "ogee backup rm --force",
         "ogee backup verify --detach",
+        "ogee cluster maintenance start --force",
         "ogee export --force",
+        "ogee key create --force",
+        "ogee key rotate --force",
         "ogee nbd unmap --force",
         "ogee policy run --detach",
         "ogee restore --detach",
+        "ogee support-bundle --force",
     ];
     let mut expected: Vec<&str> = taking.into_iter().chain(others).collect();
     expected.sort_unstable();

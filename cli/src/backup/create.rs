@@ -15,7 +15,7 @@ use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::stat;
 use ogee_client::{Cluster, MdsClient};
 use ogee_common::name::{TEMPORARY_SNAPSHOT, VolumeRef, id_text};
-use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_common::size::{ByteLen, parse_rate};
 use ogee_common::{clock, rng};
 use ogee_os::signals::StopSignals;
 use ogee_proto::Work;
@@ -33,7 +33,7 @@ pub(crate) struct CreateArgs {
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required = true)]
     sources: Vec<VolumeRef>,
     /// Maximum bytes per second sent to the repository, e.g. 50MiB
-    #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
+    #[arg(long, value_parser = parse_rate, value_name = "BYTES")]
     throttle: Option<u64>,
     /// Read all data, even if unchanged since the last backup, and store again what is damaged in
     /// the repository

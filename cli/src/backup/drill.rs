@@ -6,7 +6,7 @@
 //! Merkle root. The report of a failed drill goes only to the `--report` file.
 
 use super::repo_args::{ReadArgs, is_url, repo_failed, transfer_failed};
-use crate::open::close_volume;
+use crate::open::{close_volume, open_stored};
 use crate::output::{Progress, date, elapsed_ms, elapsed_seconds, milliseconds};
 use crate::sdk_error::call_failed;
 use crate::volume::sector_size;
@@ -16,7 +16,7 @@ use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::lookup::open_to_write;
 use ogee_cli_support::staging::{VolumeSpec, create_on, volume_bytes_for};
 use ogee_cli_support::work::unless_stopped;
-use ogee_client::{BlockDevice, Cluster, IoErrorKind};
+use ogee_client::{BlockDevice, Cluster, IoErrorKind, OpenMode};
 use ogee_common::name::{VolumePath, staging_path};
 use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
@@ -83,6 +83,9 @@ struct DrillReport {
     /// Time until the guest printed the expected text; `None` if it was not booted.
     #[serde(skip_serializing_if = "Option::is_none")]
     boot_seconds: Option<f64>,
+    /// The last lines on the console of a guest that did not boot.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    console: Vec<String>,
 }
 
 impl DrillReport {
@@ -143,7 +146,7 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
 fn write_report(args: &DrillArgs, report: &DrillReport) -> Result<()> {
     let Some(file) = &args.report else { return Ok(()) };
     let json = serde_json::to_string_pretty(report).or_failure("write the report as JSON")?;
-    Ok(ogee_os::files::replace_file(file, &format!("{json}\n"), None)?)
+    Ok(ogee_os::files::replace_file(file, &format!("{json}\n"), Some(0o600))?)
 }
 
 async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) -> Result<()> {
@@ -156,6 +159,10 @@ async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) ->
     let repositories = Repositories::new([(name.clone(), args.repo.location(context)?)]);
     report.describe(&index);
     let cluster = context.copying_cluster_with(repositories)?;
+    // The comparison needs no key, and may take hours.
+    if let Some(key) = index.wrapped_key().filter(|_| args.boot.boot) {
+        cluster.keys().unlock(key).await.map_err(|e| crate::key::backup_locked(&index, e))?;
+    }
     // Policies and site records leave out a volume with such a name.
     let path = staging_path(&format!("drill-{:016x}", rng::nonzero_u64()), None);
     let path = VolumePath::parse(&path).or_failure("name the volume")?;
@@ -189,14 +196,16 @@ async fn try_out(
             args.sector_size.unwrap_or(index.sector_bytes),
         ),
         pool: &args.pool,
+        key: index.wrapped_key().cloned(),
+        labels: Default::default(),
         sector_bytes: args.sector_size.unwrap_or(index.sector_bytes),
     };
     let backup = parent_of(index, repository, repo.as_of_unix_ms()).map_err(repo_failed)?;
-    create_on(cluster, &spec, backup).await?;
+    let created = create_on(cluster, &spec, backup).await?;
     // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
     // it left a record or a mark in the repository.
     repo.refuse_removed(index.id).await.map_err(repo_failed)?;
-    let volume = open_to_write(cluster, path).await?;
+    let volume = open_stored(cluster, &created, OpenMode::ReadWrite { steal: false }).await?;
     report.restore_ms = elapsed_ms(start);
     report.sector_bytes = volume.info().sector_bytes;
     let start = clock::now();
@@ -204,21 +213,28 @@ async fn try_out(
     let advance = |bytes| progress.advance(bytes);
     let compared = Box::pin(compare(repo, index, &volume, args.sample, advance)).await;
     progress.finish();
-    if compared.as_ref().is_err_and(is_damage) {
-        repo.mark_damaged(&index.key()).await;
-        repo.report_loss(&index.key(), cluster.mds(), &args.repo.repo).await;
-    }
-    let compared = compared.map_err(transfer_failed)?;
+    let compared = match compared {
+        Err(error) if is_damage(&error) => {
+            repo.mark_damaged(&index.key()).await;
+            repo.report_loss(&index.key(), cluster.mds(), &args.repo.repo).await;
+            return Err(transfer_failed(error).followed_by(&index.damage_advice()));
+        }
+        compared => compared.map_err(transfer_failed)?,
+    };
     report.checked_bytes = compared.data_bytes;
     report.check_seconds = elapsed_seconds(start);
     if let Some(at) = compared.differs_at {
         let detail = format!("it differs in the block at byte {at}");
         return Err(fail::failure(format!("the volume does not match the backup: {detail}")));
     }
+    close_volume(&volume).await?;
     if args.boot.boot {
-        report.boot_seconds = Some(milliseconds(args.boot.run(&volume).await?) / 1000.0);
+        let disk = open_to_write(cluster, path).await?;
+        let took = args.boot.run(&disk, &mut report.console).await?;
+        report.boot_seconds = Some(milliseconds(took) / 1000.0);
+        close_volume(&disk).await?;
     }
-    close_volume(&volume).await
+    Ok(())
 }
 
 /// The volume is new, so whatever it cannot read is missing or wrong in the backup.

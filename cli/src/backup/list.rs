@@ -12,6 +12,7 @@ use ogee_proto::Work;
 use ogee_proto::mds::VerifyTask;
 use ogee_snapclone::service::BackupView;
 use ogee_snapclone::{Asker, RepoError, Repository, Start};
+use std::collections::BTreeSet;
 
 /// Backups in the table of `backup ls`, unless the user asks for more.
 const TABLE_ROWS: usize = 100;
@@ -77,7 +78,9 @@ pub(crate) async fn ls(context: &Context, args: &LsArgs) -> Result<()> {
             .column("SNAPSHOT", |b| &b.snapshot)
             .counted("backup");
         let older = if has_older { "; for older ones, name a volume or use --all" } else { "" };
-        format!("{rows}{older}")
+        let keys: BTreeSet<_> = list.iter().filter_map(needed_key).collect();
+        let keys: String = keys.iter().flat_map(|key| ["\nsome need key ", key]).collect();
+        format!("{rows}{older}{keys}")
     })
 }
 
@@ -98,6 +101,10 @@ async fn newest(
     }
     backups.reverse();
     Ok((backups, next.is_some()))
+}
+
+fn needed_key(backup: &BackupView) -> Option<String> {
+    Some(format!("{} ({})", backup.key.as_ref()?, backup.key_fingerprint.as_ref()?))
 }
 
 const fn state(backup: &BackupView) -> &'static str {
@@ -125,6 +132,7 @@ pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<()> {
             format!("added       {}, {} as stored", ByteLen(v.new_bytes), ByteLen(v.stored_bytes)),
             format!("root        {}", v.root),
         ];
+        lines.extend(needed_key(v).map(|key| format!("needs key   {key}")));
         lines.extend(v.owner.iter().map(|owner| format!("owner       {owner}")));
         lines.extend(v.labels.iter().map(|(key, value)| format!("label       {key}={value}")));
         lines.extend(v.parent.iter().map(|parent| format!("clone of    backup {parent}")));

@@ -16,7 +16,7 @@ use ogee_image::export::{ExportSource, find_target, shown, write_until};
 use ogee_nbd::Export;
 use ogee_os::signals::StopSignals;
 use ogee_proto::net::Address;
-use ogee_snapclone::BackupDevice;
+use ogee_snapclone::{BackupDevice, Index, RepoErrorKind, Repository};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -58,10 +58,16 @@ pub(super) async fn export(context: &Context, args: &BackupExportArgs) -> Result
     write_image(context, args).await.context(action)
 }
 
+async fn open(context: &Context, repo: Repository, index: &Index) -> Result<BackupDevice> {
+    let opened = BackupDevice::open(repo, index.clone(), &context.keys()?).await;
+    opened.map_err(|error| crate::key::backup_locked(index, error))
+}
+
 async fn write_image(context: &Context, args: &BackupExportArgs) -> Result<()> {
     let mut request = args.image.request(None)?;
     request.check().await?;
     let (repo, index) = args.repo.find_to_read(context, &args.backup).await?;
+    let device = open(context, repo, &index).await?;
     request.snapshot = Some(index.snapshot.clone());
     let mut signals = StopSignals::listen()?;
     let target = find_target(&request, &mut signals).await?;
@@ -73,11 +79,15 @@ async fn write_image(context: &Context, args: &BackupExportArgs) -> Result<()> {
         start: clock::now(),
     };
     let progress = Progress::new("export", index.size_bytes, context.out.json);
-    let device = BackupDevice::new(repo, index);
+    let advice = index.damage_advice();
     let source = ExportSource { device: AnyDevice::new(device.clone()), since: None };
     let written = write_until(&source, target, &request, &progress, &mut signals).await;
     progress.finish();
-    exported.report(context, written.map_err(|e| device.take_failure().map_or(e, repo_failed))?)
+    let explain = |error| match device.take_failure() {
+        Some(e) if e.kind == RepoErrorKind::Corrupt => repo_failed(e).followed_by(&advice),
+        cause => cause.map_or(error, repo_failed),
+    };
+    exported.report(context, written.map_err(explain)?)
 }
 
 pub(super) async fn serve(context: &Context, args: BackupServeArgs) -> Result<()> {
@@ -87,7 +97,7 @@ pub(super) async fn serve(context: &Context, args: BackupServeArgs) -> Result<()
     let export = Export {
         name: index.id.to_string(),
         description: description.clone(),
-        device: AnyDevice::new(BackupDevice::new(repo, index.clone())),
+        device: AnyDevice::new(open(context, repo, &index).await?),
         changed_since: vec![],
     };
     let ready = |uris: Vec<String>| {

@@ -17,7 +17,7 @@ use ogee_cli_support::work::unless_stopped;
 use ogee_client::OpenError;
 use ogee_common::clock;
 use ogee_common::name::VolumePath;
-use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_common::size::{ByteLen, parse_rate};
 use ogee_os::signals::StopSignals;
 use ogee_proto::{MdsErrorKind, Work, mds as m};
 use ogee_snapclone::{
@@ -43,7 +43,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "BYTES", value_parser = sector_size, conflicts_with = "all")]
     sector_size: Option<u32>,
     /// Maximum bytes per second read from the repository, e.g. 50MiB
-    #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
+    #[arg(long, value_parser = parse_rate, value_name = "BYTES")]
     pub(super) throttle: Option<u64>,
     /// Make the volume usable immediately: reads fetch from the backup on demand, and a task copies
     /// the rest. --repo is the repository's name in --repo-config; until the volume is complete,
@@ -207,7 +207,8 @@ async fn restore_here(
         replaced: size_bytes_before
             .map(|size_bytes_before| ReplacedVolume { undo, size_bytes_before }),
     };
-    context.out.result(&view, RestoreView::text)
+    let key = volume.key.map(|key| format!("\nit opens with key {key}")).unwrap_or_default();
+    context.out.result(&view, |view| view.text() + &key)
 }
 
 /// A signal stops the copy, but not the commit.
@@ -218,10 +219,7 @@ async fn run_unless_stopped(restore: &Restore<'_>, repository: &str) -> Result<R
         match restore.stage().await {
             Err(error) if error.is_damage() => {
                 repo.report_loss(&index.key(), cluster.mds(), repository).await;
-                Err(restore_failed(error).followed_by(&format!(
-                    "backup {} is damaged; choose another: ogee backup ls {}",
-                    index.id, index.disk
-                )))
+                Err(restore_failed(error).followed_by(&index.damage_advice()))
             }
             staged => staged.map_err(restore_failed),
         }
@@ -249,7 +247,9 @@ pub(super) fn restore_failed(error: RestoreError) -> CliError {
             fail::conflict(text).with_reason(MdsErrorKind::Attached.as_str())
         }
         RestoreError::StagingGone { .. } => fail::conflict(text),
-        RestoreError::SectorSize { .. } | RestoreError::Name(_) => fail::usage(text),
+        RestoreError::SectorSize { .. } | RestoreError::OtherEncryption | RestoreError::Name(_) => {
+            fail::usage(text)
+        }
         RestoreError::NotNoted => fail::failure(text),
         RestoreError::Call { action, error } => call_failed(&action, &error),
         RestoreError::Open(OpenError::Attach { source, .. }) => call_failed(&text, &source),

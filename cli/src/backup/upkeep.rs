@@ -1,6 +1,7 @@
 //! `ogee backup rm`, `prune`, `gc`, `lock` and `rewind`. None of them needs a cluster.
 
 use super::repo_args::{RepoArgs, past_time, repo_failed};
+use crate::confirm::Confirm;
 use crate::error::CliError;
 use crate::output::{Progress, counted, date, joined, table};
 use crate::policy::{keep_text, parse_keep};
@@ -103,6 +104,8 @@ pub(crate) struct PruneArgs {
     /// Only show what would be removed
     #[arg(long, conflicts_with = "detach")]
     dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     repo: RepoArgs,
 }
@@ -222,6 +225,14 @@ pub(crate) async fn prune(context: &Context, args: &PruneArgs) -> Result<()> {
         return task::leave(context, &work, args.repo.name(context)?).await;
     }
     let repo = args.repo.open_for_upkeep(context).await?;
+    let overrules = args.rules.keep.is_some() || args.rules.retire_after.is_some();
+    // Also if nothing is due: a script should fail on its first day, not on its ninetieth.
+    if overrules && !args.dry_run && !args.confirm.yes {
+        let plan = async |upkeep: &Upkeep<'_>| upkeep.prune(true).await;
+        let plan = with_upkeep(context, &repo, args.rules.rules(), plan).await?;
+        let backups = counted(plan.removed.len(), "backup");
+        args.confirm.ask(&format!("this overrules the policies, and removes {backups}"))?;
+    }
     let prune = async |upkeep: &Upkeep<'_>| upkeep.prune(args.dry_run).await;
     let report = with_upkeep(context, &repo, args.rules.rules(), prune).await?;
     context.out.result(&report, |report| prune_text(report, args.dry_run))

@@ -1,5 +1,6 @@
 //! `ogee cluster declare-lost`: goes on without chunkservers, and says which volumes lose data.
 
+use crate::confirm::Confirm;
 use crate::output::{counted, joined, or_dash, table};
 use crate::{Context, Result};
 use clap::Args;
@@ -17,6 +18,8 @@ pub(crate) struct DeclareLostArgs {
     /// Only show what would be lost
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -97,7 +100,18 @@ impl LossView {
 }
 
 pub(super) async fn run(context: &Context, args: DeclareLostArgs) -> Result<()> {
-    let DeclareLostArgs { chunkservers, dry_run } = args;
+    let DeclareLostArgs { chunkservers, dry_run, confirm } = args;
+    if !dry_run && !confirm.yes {
+        let plan = declare(context, chunkservers.clone(), true).await?;
+        if !plan.volumes.is_empty() {
+            let volumes = counted(plan.volumes.len(), "volume");
+            confirm.ask(&format!("{volumes} may lose data for good (--dry-run shows which)"))?;
+        }
+    }
+    context.out.result(&declare(context, chunkservers, dry_run).await?, LossView::text)
+}
+
+async fn declare(context: &Context, chunkservers: Vec<u32>, dry_run: bool) -> Result<LossView> {
     let mds = context.mds()?;
     let mut view = LossView { chunkservers: chunkservers.clone(), dry_run, ..LossView::default() };
     let mut request = m::DeclareLostRequest { chunkservers, dry_run, after_volume: 0 };
@@ -116,7 +130,7 @@ pub(super) async fn run(context: &Context, args: DeclareLostArgs) -> Result<()> 
             lost_bytes: loss.lost_bytes,
         }));
         if page.next_after_volume == 0 {
-            return context.out.result(&view, LossView::text);
+            return Ok(view);
         }
         request.after_volume = page.next_after_volume;
         request.dry_run = true;

@@ -19,7 +19,9 @@ fn text(view: &RebalanceView) -> String {
         .column("REPLICAS", |d| d.replicas)
         .column("BALANCED", |d| d.replicas_then)
         .column("CAPACITY", |d| ByteLen(d.capacity_bytes))
-        .column("FREE", |d| ByteLen(d.free_bytes));
+        .column("FREE", |d| {
+            crate::output::or_dash((d.capacity_bytes > 0).then_some(ByteLen(d.free_bytes)))
+        });
     format!("{table}{}", summary(view))
 }
 

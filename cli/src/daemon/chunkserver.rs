@@ -74,7 +74,9 @@ fn run_daemon(args: &ChunkserverArgs) -> Result<()> {
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
     let command = format!("ogee chunkserver --config {}{flags}", file.display());
     refuse_root_on(&config.data_dir, &command)?;
-    let is_final = |error: &DaemonError| error.kind == DaemonErrorKind::DeclaredLost;
+    let is_final = |error: &DaemonError| {
+        matches!(error.kind, DaemonErrorKind::DeclaredLost | DaemonErrorKind::Config)
+    };
     on_one_thread(action, is_final, async |mut signals| {
         ogee_chunkserver::run_with(config, options, async move { signals.wait().await }).await
     })

@@ -62,7 +62,9 @@ pub(super) async fn add(
     image: &[u8],
     hosts: &[String],
 ) -> Result<mds::Volume> {
-    let options = CreateOptions::new().pool(&first.pool_name);
+    // User data often has passwords.
+    let key = first.key.as_ref().map(|key| key.name.as_str());
+    let options = CreateOptions::new().pool(&first.pool_name).encrypt(key);
     let path = format!("{}-seed", first.path);
     let made = draft.client.create_volume(&path, image.len() as u64, &options).await;
     let seed = draft.add(made, hosts).await?;

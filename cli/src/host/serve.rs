@@ -5,16 +5,20 @@ use crate::daemon::allow_many_files;
 use crate::output::counted;
 use crate::{Context, Result};
 use ogee_client::Cluster;
+use ogee_client::discovery::metrics_address;
 use ogee_host::HostError;
 use ogee_host::daemon::Launcher;
 use ogee_host::daemon::protocol::Listed;
 use ogee_host::daemon::serve::{self, ServeConfig};
 use ogee_vhost_blk::DISK_THREAD_NAME;
 use serde::Serialize;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// The port that `ogee setup --metrics` opens.
+const METRICS_PORT: u16 = 9200;
 
 #[derive(Debug, Serialize)]
 struct ServeReadyView<'a> {
@@ -42,6 +46,19 @@ impl ServeReadyView<'_> {
     }
 }
 
+/// The address that `ogee setup --metrics` has chosen. Guests matter more, so a port that is taken
+/// gets only a warning. In an upgrade, the old daemon has it.
+fn usual_metrics(context: &Context, is_upgrade: bool) -> Option<SocketAddr> {
+    let wanted = metrics_address(METRICS_PORT)?;
+    let free = wanted.local().ok().filter(|addr| is_upgrade || TcpListener::bind(addr).is_ok());
+    if free.is_none() {
+        context
+            .out
+            .warn(&format!("cannot serve metrics at {wanted}; name another place with --metrics"));
+    }
+    free
+}
+
 pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     // A volume in use needs several file descriptors per queue.
     allow_many_files();
@@ -53,7 +70,7 @@ pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<()> {
         state,
         socket_mode,
         socket_group,
-        metrics,
+        metrics: metrics.or_else(|| usual_metrics(context, args.upgrade)),
         upgrade: args.upgrade,
     };
     // One guest's QEMU must not pause all others. The IO threads are shared, so they do abort.

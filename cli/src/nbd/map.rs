@@ -76,7 +76,7 @@ pub(crate) struct UnmapArgs {
     /// The device or volume to unmap
     #[arg(value_name = "DEVICE|VOLUME", required_unless_present = "all")]
     target: Option<String>,
-    /// Unmap everything that is mapped here
+    /// Unmap everything that is mapped here, except the devices of `ogee csi`
     #[arg(long, conflicts_with = "target")]
     all: bool,
     /// Unmap even if the device is in use or its server does not answer; unwritten data is lost,
@@ -137,6 +137,12 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
     let plan = plan(context, &args, NbdtabEntry { volume, options: args.options.clone() });
     let out = context.out;
     if args.foreground {
+        // The supervisor would notice this only after it has taken the volume.
+        if plan.options.steal && plan.options.block_size.is_some() && plan.files.record().is_none()
+        {
+            let volume = context.client()?.volume(plan.volume.to_string()).await?;
+            plan.options.check_size(volume.size_bytes)?;
+        }
         let ready = move |mapped: &Mapped| {
             let text = |mapped: &Mapped| {
                 format!("ready: {} on {}", mapped.volume, mapped.device.display())
@@ -244,7 +250,11 @@ pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<()> {
     let name = target.strip_prefix('/').unwrap_or(target);
     let by_volume = mapped.iter().position(|record| record.volume == *name);
     let by_device = || mapping::find_device(&mapped, device_index(target).ok()?);
-    let Some(found) = by_volume.or_else(by_device) else {
+    let found = match by_volume.or_else(by_device) {
+        None if device_index(target).is_err() => find_renamed(context, target, &mapped).await?,
+        found => found,
+    };
+    let Some(found) = found else {
         return Err(fail::not_found(format!("{target}: not mapped by ogee; see: ogee nbd ls")));
     };
     let record = mapped.swap_remove(found);
@@ -252,11 +262,31 @@ pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<()> {
     context.out.result(&unmapped, |one| format!("{} is unmapped", one.unmapped.display()))
 }
 
+/// The position of the mapping whose volume has this name now. Only this needs the MDS.
+async fn find_renamed(
+    context: &Context,
+    name: &str,
+    mapped: &[MappingRecord],
+) -> Result<Option<usize>> {
+    let can_ask = !mapped.is_empty() && context.names_cluster();
+    let Some(name) = VolumeRef::parse(name).ok().filter(|_| can_ask) else { return Ok(None) };
+    match ogee_host::open::resolve(&context.cluster()?, &name).await {
+        Ok(disk) => Ok(mapped.iter().position(|record| record.disk == Some(disk))),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) => Ok(None),
+        Err(error) => Err(CliError::from(error).with_advice("name its device; see: ogee nbd ls")),
+    }
+}
+
 /// Unmaps all devices in reverse order. Tries every one and then returns the first error.
 async fn unmap_all(context: &Context, args: &UnmapArgs, mapped: Vec<MappingRecord>) -> Result<()> {
     let mut unmapped = vec![];
     let mut failed = None;
     for record in mapped.into_iter().rev() {
+        let device = mapping::device_path(record.index);
+        if ogee_csi::owns_mapping(&device, &record.volume) {
+            context.out.warn(&format!("{} stays: it belongs to ogee csi", device.display()));
+            continue;
+        }
         let done = mapping::unmap(&args.dir.socket_dir, record, args.force).await;
         unmapped.extend(keep_first_error(context, &mut failed, done.map_err(Into::into)));
     }

@@ -35,7 +35,7 @@ Examples:
 
 An export has the name it has here: nbd://127.0.0.1:10809/golden@v1. With one volume the empty name is that one too.
 Snapshots are read-only, volumes with --read-only. What changed since an earlier snapshot of the volume, as of the start, is in
-the metadata context ogee:changed:SNAPSHOT, with dirty bits as in qemu:dirty-bitmap. Without --socket and --listen the sockets come from systemd (LISTEN_FDS).
+the metadata context qemu:dirty-bitmap:SNAPSHOT. Without --socket and --listen the sockets come from systemd (LISTEN_FDS).
 Without --tls whoever can connect can read and write: then serve on a UNIX socket, on loopback or in a private network.
 
 It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flight are answered first.";

@@ -33,7 +33,7 @@ impl Output {
         value: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<()> {
-        print_line(&if self.json { to_json(value)? } else { text(value) })
+        print_line(&if self.json { to_json(value)? } else { printable(&text(value)) })
     }
 
     /// Like [`Output::result`], but prints to standard error because standard output carries data.
@@ -42,7 +42,7 @@ impl Output {
         value: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<()> {
-        let line = if self.json { to_json(value)? } else { text(value) };
+        let line = if self.json { to_json(value)? } else { printable(&text(value)) };
         // A closed standard error affects neither the data nor the exit code.
         let _ = writeln!(std::io::stderr(), "{line}");
         Ok(())
@@ -52,9 +52,14 @@ impl Output {
     pub(crate) fn warn(self, line: &str) {
         if !self.json {
             // Drop the warning if standard error is closed.
-            let _ = writeln!(std::io::stderr(), "ogee: warning: {line}");
+            let _ = writeln!(std::io::stderr(), "ogee: warning: {}", printable(line));
         }
     }
+}
+
+/// Text may quote tenants and remote servers, which must not control the operator's terminal.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && !matches!(c, '\n' | '\t'), " ")
 }
 
 fn to_json<T: Serialize>(value: &T) -> Result<String> {
@@ -82,6 +87,16 @@ pub(crate) fn joined(items: impl IntoIterator<Item: Display>, between: &str) -> 
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(between)
 }
 
+/// At most `most` characters. It drops the middle, because names often differ only at their end.
+pub(crate) fn shortened(text: &str, most: usize) -> String {
+    let len = text.chars().count();
+    if len <= most {
+        return text.to_owned();
+    }
+    let half = most.saturating_sub(2) / 2;
+    text.chars().take(half).chain("..".chars()).chain(text.chars().skip(len - half)).collect()
+}
+
 pub(crate) fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
@@ -89,4 +104,12 @@ pub(crate) fn or_dash(value: Option<impl Display>) -> String {
 /// One line for each name and its value, with the values aligned.
 pub(crate) fn fields(lines: &[(&str, String)]) -> String {
     joined(lines.iter().map(|(name, value)| format!("{name:<13} {value}")), "\n")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn quoted_text_cannot_move_the_cursor() {
+        assert_eq!(super::printable("a\u{1b}[2J\r\u{9b}b\n\té"), "a [2J  b\n\té");
+    }
 }

@@ -8,7 +8,7 @@ use clap::Args;
 use ogee_cli_support::fail;
 use ogee_cli_support::lookup::stat;
 use ogee_common::name::VolumePath;
-use ogee_common::size::parse_bytes;
+use ogee_common::size::parse_rate;
 use ogee_proto::mds::{Keep, PolicySpec, VolumeFilter};
 use ogee_snapclone::RepoLocation;
 
@@ -57,7 +57,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     parallel: Option<u32>,
     /// Bytes per second for all its backups together, such as 100M; 0 means no limit
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
     bandwidth: Option<u64>,
 }
 

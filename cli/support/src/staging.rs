@@ -11,7 +11,7 @@ use crate::open::close_volume;
 use crate::sdk_error::call_failed;
 use crate::work::across_outage;
 use ogee_client::{Cluster, MdsCallError, Volume};
-use ogee_common::name::VolumePath;
+use ogee_common::name::{Labels, VolumePath};
 use ogee_proto::{MdsErrorKind, mds as m};
 
 /// Describes the volume to create.
@@ -27,6 +27,10 @@ pub struct VolumeSpec<'a> {
     pub pool: &'a str,
     /// Logical sector size.
     pub sector_bytes: u32,
+    /// Makes it encrypted.
+    pub key: Option<m::WrappedKey>,
+    /// Its labels.
+    pub labels: Labels,
 }
 
 /// Fails early if the name is taken, before gigabytes are copied. The final rename is the
@@ -89,6 +93,8 @@ impl VolumeSpec<'_> {
             create_parents: true,
             pool: self.pool.to_owned(),
             sector_bytes: self.sector_bytes,
+            key: self.key.clone(),
+            labels: self.labels.clone(),
             ..Default::default()
         };
         Ok((path, request))

@@ -9,6 +9,7 @@
 //! Invariant: the parts add up to the IOs' time, apart from rounding.
 
 use ogee_proto::mds::{ClientSample, DiskLoad, IoSample, LoopLag, RequestTimes};
+use ogee_proto::net::QUEUE_MIN;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -22,6 +23,8 @@ pub enum DelayCause {
     Client,
     /// The client waits for a CPU.
     ClientHost,
+    /// The client's own link is full: packets to every host queue alike.
+    ClientLink,
     /// Requests that got no answer at first.
     Retries,
     /// The way to the leader and back.
@@ -47,7 +50,15 @@ fn flush_micros(load: &DiskLoad) -> u64 {
     load.flush_micros / load.flushes.max(1)
 }
 
+/// Whether packets to several hosts all meet about the same queue.
+fn is_link_full(client: &ClientSample) -> bool {
+    let queues = || client.link_queue_micros.values();
+    let Some((least, most)) = queues().min().zip(queues().max()) else { return false };
+    queues().count() > 1 && u128::from(*least) >= QUEUE_MIN.as_micros() && *least >= most / 3
+}
+
 struct DelayLedger<'a> {
+    is_client_link_full: bool,
     sample: &'a IoSample,
     micros: BTreeMap<DelayCause, u64>,
 }
@@ -92,8 +103,11 @@ impl DelayLedger<'_> {
             parts.map(|part| self.take(DelayCause::Host(leader), stalled, part));
         let stalled = lag_percent(client_lag, requests, transit);
         let transit = self.take(DelayCause::ClientHost, stalled, transit);
-        self.add(DelayCause::Network(leader), transit);
-        self.add(DelayCause::Disk(leader), read);
+        let network = DelayCause::Network(leader);
+        self.add(if self.is_client_link_full { DelayCause::ClientLink } else { network }, transit);
+        // There a read waits for a lease, or for entries that are being sent again.
+        let is_lossy = self.sample.behind_lossy_links.contains(&leader);
+        self.add(if is_lossy { network } else { DelayCause::Disk(leader) }, read);
         let Some(deciding) = self.deciding(times.copyset) else {
             return self.add(DelayCause::Replication(leader), write);
         };
@@ -113,7 +127,8 @@ impl DelayLedger<'_> {
 
 /// Microseconds of all IOs by cause, largest first.
 pub fn latency_breakdown(sample: &IoSample, client: &ClientSample) -> Vec<(DelayCause, u64)> {
-    let mut ledger = DelayLedger { sample, micros: BTreeMap::new() };
+    let mut ledger =
+        DelayLedger { is_client_link_full: is_link_full(client), sample, micros: BTreeMap::new() };
     let lag = client.lag.unwrap_or_default();
     client.requests.iter().for_each(|times| ledger.attribute(times, lag));
     let limits = client.limit_micros.min(client.io_micros);

@@ -4,11 +4,14 @@
 #![expect(missing_docs, reason = "most fields are those of proto/protos, which explains them")]
 
 pub mod events;
+pub mod hosts;
 pub mod latency_breakdown;
 pub mod moves;
 pub mod outage;
 pub mod policies;
+pub mod remedies;
 pub mod space;
 pub mod status;
+pub mod usage;
 pub mod versions;
 pub mod why;

@@ -50,6 +50,7 @@ const CALLS_AT_ONCE: usize = 8;
 #[derive(Debug, Serialize, ToSchema)]
 pub struct AffectedVolume {
     pub volume: String,
+    pub volume_id: u64,
     /// The worst state among its copysets and its client.
     #[schema(value_type = String)]
     pub state: Trouble,
@@ -87,6 +88,7 @@ async fn affected(
     let worst = worst.map(|state| (STATES[state], hit[state]));
     Ok(worst.map(|((state, effect), hit)| AffectedVolume {
         volume: volume.path,
+        volume_id: volume.id,
         state,
         effect,
         percent: (hit > 0).then(|| (100 * hit).div_ceil(chunks)),

@@ -1,6 +1,7 @@
 //! The cluster's health, its MDS nodes and its chunkservers.
 
 use crate::policies::ProtectionSummaryView;
+use crate::remedies;
 use crate::space::SpaceView;
 use futures_util::future::BoxFuture;
 use ogee_client::{MdsCallError, MdsClient};
@@ -39,6 +40,10 @@ pub struct ProblemView {
     #[schema(value_type = String)]
     pub severity: m::Severity,
     pub text: String,
+    /// What to do about problems of this kind. Commands are in backticks.
+    pub remedy: String,
+    /// Where the guide says more: `page.md#anchor`.
+    pub guide: String,
     /// The volumes and snapshots whose reads fail or wait because of it.
     pub unreadable: Vec<UnreadableView>,
 }
@@ -129,6 +134,8 @@ impl StatusView {
                 kind: p.kind(),
                 severity: p.severity(),
                 text: p.text.clone(),
+                remedy: remedies::remedy(p.kind()),
+                guide: remedies::guide(p.kind()),
                 unreadable: p.unreadable.iter().map(Into::into).collect(),
             };
             let problems = status.problems.iter().map(view).collect();
@@ -175,12 +182,48 @@ pub struct ChunkserverView {
     #[serde(flatten, with = "ChunkserverFields")]
     #[schema(value_type = ChunkserverFields)]
     pub server: m::Chunkserver,
+    /// The mount point of a disk of its own, otherwise its data folder. Like the next fields, it is
+    /// empty if it is unknown, and for tenants.
+    pub path: String,
+    pub data_dir: String,
+    pub mount_point: String,
+    /// What is mounted there.
+    pub device: String,
+    pub file_system: String,
+    /// Its systemd unit.
+    pub unit: String,
+    pub drives: Vec<DriveView>,
+    /// Why it does not serve: `io-errors`, `hung`, `read-only`, `missing`, `damaged`, `full`,
+    /// `refused`, `stopped` or `other`.
+    pub fault: Option<&'static str>,
     /// What clients sent it in the last few seconds.
     pub read_iops: u64,
     pub write_iops: u64,
     pub read_bytes_per_second: u64,
     pub write_bytes_per_second: u64,
     pub flush_micros: u64,
+}
+
+/// A drive below a chunkserver. The last three fields come from smartctl.
+#[derive(Debug, Default, Serialize, ToSchema)]
+pub struct DriveView {
+    pub device: String,
+    pub model: String,
+    pub serial: String,
+    /// `passed` or `failed`.
+    pub health: Option<&'static str>,
+    /// How much of its rated writes it has used. May exceed 100.
+    pub wear_percent: Option<u32>,
+    /// NVMe's media errors, or reallocated and pending sectors.
+    pub media_errors: Option<u64>,
+}
+
+impl From<m::Drive> for DriveView {
+    fn from(m::Drive { device, model, serial, smart }: m::Drive) -> Self {
+        let m::DriveHealth { passed, wear_percent, media_errors } = smart.unwrap_or_default();
+        let health = passed.map(|passed| if passed { "passed" } else { "failed" });
+        Self { device, model, serial, health, wear_percent, media_errors }
+    }
 }
 
 /// The fields of a chunkserver that JSON shows unchanged.
@@ -196,12 +239,16 @@ struct ChunkserverFields {
     zone: String,
     host: String,
     capacity_bytes: u64,
-    free_bytes: u64,
+    /// Null if it has not reported to this MDS leader.
+    free_bytes: Option<u64>,
     copysets: u32,
     leaders: u32,
     silent_ms: u64,
+    /// The worst that is known of it, for people.
     disk_error: String,
-    /// `silent` or `asked` if the chunkserver is out, otherwise empty.
+    /// Pages that have lately had read errors or wrong checksums.
+    bad_pages: u64,
+    /// `silent`, `asked`, `lost`, `failing` or `flapping` if it is out, otherwise empty.
     #[serde(getter = "out_word")]
     out: String,
     /// The disk accepts no new data.
@@ -219,7 +266,17 @@ fn out_word(server: &m::Chunkserver) -> String {
 impl From<m::Chunkserver> for ChunkserverView {
     fn from(server: m::Chunkserver) -> Self {
         let load = server.load.unwrap_or_default();
+        let m::DiskLocation { data_dir, mount_point, device, file_system, unit, drives } =
+            server.location.clone().unwrap_or_default();
         Self {
+            path: server.path().to_owned(),
+            data_dir,
+            mount_point,
+            device,
+            file_system,
+            unit,
+            drives: drives.into_iter().map(DriveView::from).collect(),
+            fault: server.fault.map(|_| server.fault().as_str()),
             server,
             read_iops: load.per_second(load.reads),
             write_iops: load.per_second(load.writes),

@@ -12,6 +12,8 @@ const SHOWN_PERCENT: u64 = 3;
 /// A cause stands out if it delays the average IO this much, and has this share of its time.
 const NOTABLE_MICROS: u64 = 1000;
 const NOTABLE_PERCENT: u64 = 40;
+/// A loss of 1 % delays the average IO at least this much.
+const LOSS_MICROS: u64 = 2000;
 
 #[derive(Debug, Serialize, ToSchema)]
 pub struct CauseView {
@@ -39,7 +41,7 @@ pub struct WhyView {
 
 fn chunkserver(sample: &m::IoSample, id: u32) -> String {
     let known = sample.chunkservers.iter().find(|c| c.id == id);
-    format!("chunkserver {id}{}", known.map(|c| format!(" on {}", c.host)).unwrap_or_default())
+    known.map_or_else(|| format!("chunkserver {id}"), m::Chunkserver::name)
 }
 
 fn describe(cause: DelayCause, name: impl Fn(u32) -> String) -> String {
@@ -47,6 +49,7 @@ fn describe(cause: DelayCause, name: impl Fn(u32) -> String) -> String {
         DelayCause::Limits => "the volume's limits".to_owned(),
         DelayCause::Client => "the client".to_owned(),
         DelayCause::ClientHost => "CPU time for the client".to_owned(),
+        DelayCause::ClientLink => "the client's network link".to_owned(),
         DelayCause::Retries => "leaders and retries".to_owned(),
         DelayCause::Network(id) => format!("the network to {}", name(id)),
         DelayCause::Replication(id) => format!("replication from {}", name(id)),
@@ -70,16 +73,23 @@ fn advice(cause: DelayCause, sample: &m::IoSample, volume: &m::Volume) -> String
         }
         DelayCause::Limits => {
             let limits = ogee_sdk::Limits::from(volume.limits.unwrap_or_default());
-            format!("They are: {limits}. To change them: ogee volume set --help")
+            match volume.ceiling.map(ogee_sdk::Limits::from) {
+                Some(ceiling) => format!(
+                    "Its tenant's ceiling is: {ceiling} (ogee tenant set --help). Its own are: \
+                     {limits} (ogee volume set --help)"
+                ),
+                None => format!("They are: {limits}. To change them: ogee volume set --help"),
+            }
         }
         DelayCause::Client if volume.backup.is_some() => {
             "It still reads from a backup: ogee task ls --open".to_owned()
         }
         DelayCause::Client => "IOs queue there behind other IOs, or during a snapshot.".to_owned(),
         DelayCause::ClientHost => format!("Its host is busy: {}.", volume.attached_by),
+        DelayCause::ClientLink => "It is full. See which volumes fill it: ogee top".to_owned(),
         DelayCause::Retries => "Chunkservers did not answer at first: ogee status".to_owned(),
         DelayCause::Network(_) | DelayCause::Replication(_) => {
-            "Check that host's link for loss and saturation.".to_owned()
+            "Check whether the link is full, at either end.".to_owned()
         }
         DelayCause::Host(_) => "Its host is busy or swapping: run top there.".to_owned(),
         DelayCause::Disk(id) => format!("Check the disk; to drain it: ogee cluster out {id}"),
@@ -156,9 +166,45 @@ impl WhyView {
             }
             Some(_) => view.conclude(sample, &volume),
         };
+        view.add_packet_loss(sample, &volume);
         view.add_problems(sample, &volume);
         view.causes.retain(|cause| cause.percent >= SHOWN_PERCENT);
         view
+    }
+
+    /// A loss spreads its delay over transit, replication and retries, so these count together.
+    fn add_packet_loss(&mut self, sample: &m::IoSample, volume: &m::Volume) {
+        use DelayCause::{Network, Replication, Retries};
+        let in_pool = sample.copysets.iter().filter(|copyset| copyset.pool == volume.pool);
+        let mut replicas = in_pool.flat_map(|copyset| &copyset.replicas);
+        let hits_pool = replicas.any(|r| sample.behind_lossy_links.contains(&r.chunkserver));
+        let behind = &sample.behind_lossy_links;
+        // Otherwise a write finds a majority without the lossy link.
+        let needs_all = sample.chunkservers.iter().any(|c| c.state() != m::ChunkserverState::Up);
+        let on_links = self.causes.iter().filter(|c| match c.cause {
+            Network(id) => behind.is_empty() || behind.contains(&id) || c.micros >= LOSS_MICROS,
+            Replication(id) => needs_all || behind.contains(&id),
+            cause => cause == Retries,
+        });
+        let micros: u64 = on_links.map(|cause| cause.micros).sum();
+        let is_stuck = sample.client.as_ref().is_some_and(|c| c.ios == 0 && c.in_flight > 0);
+        let mut needs_cause =
+            is_stuck || micros >= LOSS_MICROS.max(self.mean_micros * NOTABLE_PERCENT / 100);
+        for problem in &sample.problems {
+            let hits = hits_pool || problem.volumes.contains(&volume.id);
+            match problem.kind() {
+                m::ProblemKind::LinkLossy if hits && std::mem::take(&mut needs_cause) => {
+                    self.answer = format!("IO waits for lost packets: {}", problem.text);
+                    self.culprit.take_if(|cause| !matches!(cause, Network(_) | Replication(_)));
+                }
+                m::ProblemKind::LinkLossy | m::ProblemKind::LinkFull
+                    if hits || problem.volumes.is_empty() =>
+                {
+                    self.notes.push(problem.text.clone());
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Adds what the health model knows. An IO that waits is in no sample, so this comes first.
@@ -257,5 +303,44 @@ mod tests {
         let rebuilding = answer(30 << 20);
         assert!(rebuilding.answer.contains("copying replicas"), "{rebuilding:?}");
         assert!(rebuilding.notes[0].contains("10 MiB/s"), "{rebuilding:?}");
+    }
+
+    fn one_slow_read(times: m::RequestTimes) -> m::IoSample {
+        let requests = vec![m::RequestTimes { chunkserver: 1, reads: 1, ..times }];
+        let client = m::ClientSample { ios: 1, io_micros: 200_000, requests, ..Default::default() };
+        let replicas = vec![m::Replica { chunkserver: 1, ..Default::default() }];
+        let copysets = vec![m::Copyset { replicas, ..Default::default() }];
+        m::IoSample { client: Some(client), copysets, ..Default::default() }
+    }
+
+    #[test]
+    fn a_lossy_link_is_blamed_instead_of_the_disk_behind_it() {
+        let mut sample =
+            one_slow_read(m::RequestTimes { read_micros: 200_000, ..Default::default() });
+        let kind = m::ProblemKind::LinkLossy.into();
+        sample.problems = vec![m::Problem { kind, text: "at h1".into(), ..Default::default() }];
+        sample.behind_lossy_links = vec![1];
+        assert_eq!(WhyView::of(&sample).answer, "IO waits for lost packets: at h1");
+        sample.behind_lossy_links = vec![2];
+        assert_eq!(WhyView::of(&sample).culprit, Some(DelayCause::Disk(1)));
+
+        let write = m::RequestTimes { write_micros: 200_000, ..Default::default() };
+        sample.client = one_slow_read(write).client;
+        sample.copysets[0].replicas.push(m::Replica { chunkserver: 2, ..Default::default() });
+        assert_eq!(WhyView::of(&sample).notes, ["at h1"], "no write needs that follower");
+    }
+
+    #[test]
+    fn a_queue_before_every_host_is_on_the_clients_link() {
+        let culprit = |queues: &[u64]| {
+            let times = m::RequestTimes { transit_micros: 200_000, ..Default::default() };
+            let mut sample = one_slow_read(times);
+            sample.client.as_mut()?.link_queue_micros = (1..).zip(queues.to_vec()).collect();
+            WhyView::of(&sample).culprit
+        };
+        assert_eq!(culprit(&[9000, 8000, 9500]), Some(DelayCause::ClientLink));
+        for queues in [&[9000, 8000, 30][..], &[9000], &[30, 30]] {
+            assert_eq!(culprit(queues), Some(DelayCause::Network(1)));
+        }
     }
 }

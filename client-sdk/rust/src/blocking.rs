@@ -4,8 +4,9 @@ pub use crate::cursor::Cursor;
 
 use crate::{
     Access, Assigned, Bytes, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Extent,
-    Labels, Limits, ListOptions, PoolInfo, Quota, RestoreOptions, Result, RollbackOptions,
-    RolledBack, Selector, SnapshotInfo, TenantInfo, TrashItem, TrashKind, VolumeInfo, VolumePage,
+    InvitationInfo, Labels, Limits, ListOptions, PoolInfo, Quota, RestoreOptions, Result,
+    RollbackOptions, RolledBack, Selector, SnapshotInfo, TenantInfo, TrashItem, TrashKind,
+    VolumeInfo, VolumePage,
 };
 use std::io::{IoSlice, IoSliceMut};
 
@@ -39,6 +40,11 @@ impl Client {
         wait(self.0.open(what, access)).map(Volume)
     }
 
+    /// See [`crate::Client::with_key`].
+    pub fn with_key(&self, name: &str, text: &str) -> Result<Self> {
+        self.0.with_key(name, text).map(Self)
+    }
+
     /// The same connection with async calls.
     pub const fn as_async(&self) -> &crate::Client {
         &self.0
@@ -52,8 +58,11 @@ impl Client {
         list_volumes(options: &ListOptions) -> VolumePage;
         resize_volume(volume: impl Into<Selector>, size_bytes: u64) -> VolumeInfo;
         rename_volume(volume: impl Into<Selector>, new_path: &str) -> VolumeInfo;
+        rekey_volume(volume: impl Into<Selector>, key: &str, permanently: bool) -> VolumeInfo;
         tenants() -> Vec<TenantInfo>;
         set_tenant(name: &str, quota: Quota) -> TenantInfo;
+        invitations() -> Vec<InvitationInfo>;
+        cancel_invitation(id: &str) -> ();
         remove_tenant(name: &str) -> ();
         assign_volume(volume: impl Into<Selector>, add: &[String], remove: &[String]) -> Assigned;
         evict_host(volume: impl Into<Selector>, host: &str) -> Assigned;

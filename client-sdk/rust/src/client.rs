@@ -13,6 +13,7 @@ use crate::{
 };
 use futures_util::future::BoxFuture;
 use ogee_client::discovery::host_name;
+use ogee_client::encryption::Keyring;
 use ogee_client::{Cluster, ClusterConfig, MdsClient, RuntimeThread};
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::{id_text, parse_id};
@@ -37,7 +38,7 @@ pub(crate) struct Shared {
 /// It has one thread for metadata, and one for the IO of all its volumes. To spread IO over more
 /// cores, connect several times.
 #[derive(Debug, Clone)]
-pub struct Client(pub(crate) Arc<Shared>);
+pub struct Client(pub(crate) Arc<Shared>, pub(crate) Arc<Keyring>);
 
 impl Drop for Client {
     fn drop(&mut self) {
@@ -57,6 +58,7 @@ impl Client {
         let invalid = |error| Error::caused(ErrorKind::InvalidArgument, &error);
         let program = std::fs::read_to_string("/proc/self/comm").unwrap_or_default();
         let program = program.replace(char::is_control, "");
+        let keys = config.discovery.keyring(config.key_dir.clone(), config.key_command.clone());
         let config = ClusterConfig {
             mds: config.discovery.mds_addrs().map_err(invalid)?,
             network: config.discovery.network().map_err(invalid)?,
@@ -64,6 +66,7 @@ impl Client {
             description: format!("{} {program} {}", host_name(), std::process::id()),
             io_timeout: config.io_timeout,
             backups: config.repositories.clone(),
+            keys: keys.map_err(invalid)?,
             ..ClusterConfig::default()
         };
         Ok(Self::from_engine(Cluster::connect(config).await.context("connect")?))
@@ -73,7 +76,9 @@ impl Client {
     #[doc(hidden)]
     pub fn from_engine(cluster: Cluster) -> Self {
         let process = std::process::id();
-        Self(Arc::new(Shared { io: Mutex::default(), cluster, writing: Mutex::default(), process }))
+        let keys = Arc::new(cluster.keys().clone());
+        let shared = Shared { io: Mutex::default(), cluster, writing: Mutex::default(), process };
+        Self(Arc::new(shared), keys)
     }
 
     pub(crate) fn check_process(&self) -> Result<()> {
@@ -100,7 +105,7 @@ impl Client {
     /// # Errors
     /// [`ErrorKind::Attached`] if it has a writer, even in this client. [`ErrorKind::ReadOnly`] for
     /// writing to a snapshot. [`ErrorKind::InvalidArgument`] while it reads from a backup that is
-    /// not in [`Config::repositories`].
+    /// not in [`Config::repositories`]. [`ErrorKind::NeedsKey`] if it is encrypted.
     pub async fn open(&self, what: impl Into<Selector>, access: Access) -> Result<Volume> {
         Volume::open(self, what.into().either()?, access).await
     }
@@ -109,7 +114,7 @@ impl Client {
     /// it is written. Its size is in whole sectors, up to 64 TiB.
     ///
     /// # Errors
-    /// [`ErrorKind::AlreadyExists`].
+    /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::NeedsKey`].
     pub async fn create_volume(
         &self,
         path: &str,
@@ -135,6 +140,7 @@ impl Client {
                 pool: pool.to_owned(),
                 limits: Some(options.limits.message()),
                 sector_bytes,
+                key: self.new_data_key(options.key.as_deref()).await?,
                 labels: options.labels.clone(),
             };
             match self.mds()?.create_volume(request).await.context(format!("create volume {path}"))
@@ -146,6 +152,7 @@ impl Client {
                         ("size", found.size_bytes == size_bytes),
                         ("limit", found.limits == options.limits.message().into()),
                         ("pool", found.pool == pool),
+                        ("key", found.key == options.key),
                         ("sector size", found.sector_bytes == sector_bytes),
                         ("label", has_all(&found.labels, &options.labels)),
                     ];

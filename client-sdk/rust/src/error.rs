@@ -46,6 +46,8 @@ kinds! {
     InUse = "in-use", ResourceBusy;
     /// The caller's role or tenant does not allow this. Every call can fail with it.
     Denied = "denied", PermissionDenied;
+    /// The key of an encrypted volume is missing or wrong.
+    NeedsKey = "needs-key", PermissionDenied;
     /// The volume was opened for reading.
     ReadOnly = "read-only", ReadOnlyFilesystem;
     /// Somebody took the volume. This handle can never write again.
@@ -106,6 +108,7 @@ impl Error {
             MdsErrorKind::Fenced => ErrorKind::Fenced,
             MdsErrorKind::InUse => ErrorKind::InUse,
             MdsErrorKind::Denied => ErrorKind::Denied,
+            MdsErrorKind::NeedsKey => ErrorKind::NeedsKey,
             MdsErrorKind::NoSpace => ErrorKind::NoSpace,
             MdsErrorKind::Limit => ErrorKind::Limit,
             MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => ErrorKind::Unavailable,
@@ -122,6 +125,7 @@ impl Error {
             OpenError::Attach { volume, source } => {
                 Self::of_call(&format!("open {volume}"), &source)
             }
+            OpenError::NeedsKey { .. } => Self::caused(ErrorKind::NeedsKey, &error),
             OpenError::NoDataPath { .. } => Self::caused(ErrorKind::Unavailable, &error),
             OpenError::NoRepository { .. } => Self::caused(ErrorKind::InvalidArgument, &error),
             OpenError::SnapshotIsReadOnly { .. } => Self::caused(ErrorKind::ReadOnly, &error),

@@ -62,6 +62,10 @@ pub struct VolumeInfo {
     pub size_bytes: u64,
     /// The unit of IO: 512 or 4,096.
     pub sector_bytes: u32,
+    /// The name of the key that opens it, if it is encrypted.
+    pub key: Option<String>,
+    /// Which version of that key: 16 hexadecimal digits.
+    pub key_fingerprint: Option<String>,
     /// The pool that holds its data.
     pub pool: String,
     /// Its tenant; empty if it has none.
@@ -76,6 +80,8 @@ pub struct VolumeInfo {
     pub labels: BTreeMap<String, String>,
     /// Its rate limits.
     pub limits: Limits,
+    /// Those of its tenant, which only an admin can change. The lower of the two holds.
+    pub ceiling: Limits,
     /// When it was created.
     pub created_unix_ms: u64,
     /// The number of its snapshots.
@@ -130,6 +136,8 @@ impl VolumeInfo {
             path: v.path,
             size_bytes: v.size_bytes,
             sector_bytes: v.sector_bytes,
+            key_fingerprint: v.key.as_ref().map(m::WrappedKey::fingerprint_text),
+            key: v.key.map(|key| key.name),
             tenant: v.tenant,
             hosts: v.hosts,
             disk_id,
@@ -155,6 +163,7 @@ impl VolumeInfo {
             allocated_segments: v.allocated_segments,
             pool: v.pool_name,
             limits: v.limits.unwrap_or_default().into(),
+            ceiling: v.ceiling.unwrap_or_default().into(),
             parent_volume_id: unless_empty(v.parent_volume),
             parent_snapshot_id: unless_empty(v.parent_snapshot),
             backup,
@@ -291,6 +300,8 @@ pub struct TrashItem {
     pub volume: String,
     /// The snapshot's name.
     pub snapshot: Option<String>,
+    /// Its tenant; empty if it has none.
+    pub tenant: String,
     /// The snapshot that the volume was rolled back to.
     pub rolled_back_to: Option<String>,
     /// Its size.
@@ -314,6 +325,7 @@ impl TrashItem {
             id: item.volume.max(item.snapshot),
             kind,
             volume: item.path,
+            tenant: item.tenant,
             snapshot: unless_empty(item.name),
             rolled_back_to: unless_empty(item.rolled_back_to),
             size_bytes: item.size_bytes,
@@ -368,7 +380,7 @@ impl PoolInfo {
         let mut free_by_zone = BTreeMap::<&str, u64>::new();
         for disk in disks.iter().filter(|disk| disk.pool == p.name && disk.out.is_none()) {
             capacity_bytes += disk.capacity_bytes;
-            *free_by_zone.entry(&disk.zone).or_default() += disk.free_bytes;
+            *free_by_zone.entry(&disk.zone).or_default() += disk.free_bytes();
         }
         Self {
             id: p.id,

@@ -23,6 +23,7 @@ mod client;
 mod cursor;
 mod error;
 mod info;
+mod keys;
 mod options;
 mod owner;
 mod restore;
@@ -43,5 +44,5 @@ pub use options::{
 pub use owner::{Migration, Owner};
 pub use restore::RestoreOptions;
 pub use selector::Selector;
-pub use tenants::{Assigned, Quota, TenantInfo};
+pub use tenants::{Assigned, InvitationInfo, Quota, TenantInfo};
 pub use volume::{Extents, Volume};

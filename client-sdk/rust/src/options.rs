@@ -17,6 +17,8 @@ pub struct Config {
     pub(crate) discovery: Discovery,
     pub(crate) io_timeout: Option<Duration>,
     pub(crate) repositories: Option<Arc<dyn BackupOpener>>,
+    pub(crate) key_dir: Option<PathBuf>,
+    pub(crate) key_command: Option<String>,
 }
 
 impl Config {
@@ -56,6 +58,20 @@ impl Config {
         self.discovery.tls_dir = Some(dir.into());
         self
     }
+
+    /// The folder with the keys of encrypted volumes, each as `NAME.key`. By default `OGEE_KEY_DIR`,
+    /// `keys` in a dev cluster, or `/etc/ogee/keys`. See also [`crate::Client::with_key`].
+    pub fn key_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.key_dir = Some(dir.into());
+        self
+    }
+
+    /// A shell command that prints the key `$OGEE_KEY_NAME`, for keys that have no file. By default
+    /// `OGEE_KEY_COMMAND`.
+    pub fn key_command(mut self, command: impl Into<String>) -> Self {
+        self.key_command = Some(command.into());
+        self
+    }
 }
 
 /// For [`crate::Client::create_volume`].
@@ -67,6 +83,7 @@ pub struct CreateOptions {
     pub(crate) limits: Limits,
     pub(crate) labels: Labels,
     pub(crate) exist_ok: bool,
+    pub(crate) key: Option<String>,
 }
 
 impl CreateOptions {
@@ -87,6 +104,13 @@ impl CreateOptions {
         self
     }
 
+    /// Encrypts it with a new data key, which the key of this name wraps. A volume is encrypted for
+    /// good, and so are its clones.
+    pub fn encrypt<'a>(mut self, key: impl Into<Option<&'a str>>) -> Self {
+        self.key = key.into().map(str::to_owned);
+        self
+    }
+
     /// Its rate limits.
     pub fn limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
@@ -103,7 +127,7 @@ impl CreateOptions {
     }
 
     /// Returns the existing volume if it is the one that this call asks for: no clone, with the
-    /// same size, pool, sector size and limits, and with these labels. Put a label of your
+    /// same size, pool, sector size, key and limits, and with these labels. Put a label of your
     /// own request on it, and only a repeat of that request succeeds.
     pub fn exist_ok(mut self, exist_ok: bool) -> Self {
         self.exist_ok = exist_ok;

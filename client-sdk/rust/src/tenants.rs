@@ -1,11 +1,11 @@
-//! Tenants and their quotas, the hosts of a volume, and shared snapshots.
+//! Tenants and their quotas, invitations, the hosts of a volume, and shared snapshots.
 
 use crate::error::Context;
-use crate::{Client, Result, Selector, SnapshotInfo};
+use crate::{Client, Limits, Result, Selector, SnapshotInfo};
 use ogee_proto::mds as m;
 use serde::{Deserialize, Serialize};
 
-/// The most that a tenant may have, the trash included. `None` is no limit.
+/// The most that a tenant may have. `None` is no limit, unless a field says otherwise.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -16,6 +16,14 @@ pub struct Quota {
     pub volumes: Option<u64>,
     /// The number of snapshots.
     pub snapshots: Option<u64>,
+    /// The data in its trash, without replicas. Above this, it gets no new volume or snapshot, and
+    /// cannot roll back. Default: as much as `bytes`.
+    pub trash_bytes: Option<u64>,
+    /// The number of open tasks that it has asked for. Default: 1,000.
+    pub tasks: Option<u64>,
+    /// Rate limits for each of its volumes, whatever limits they have themselves.
+    #[serde(default)]
+    pub ceiling: Limits,
 }
 
 /// A top folder with a quota. Certificates and tokens can be limited to it.
@@ -29,19 +37,43 @@ pub struct TenantInfo {
     pub quota: Quota,
     /// The sum of its volumes' sizes.
     pub bytes: u64,
-    /// Its volumes. A deleted one counts until it and its snapshots are gone for good.
+    /// Its volumes. A deleted one counts while it has snapshots.
     pub volumes: u64,
-    /// Its snapshots, also those in the trash and those that only clones keep.
+    /// Its snapshots, without deleted ones.
     pub snapshots: u64,
+    /// The data that only its trash holds, without replicas. It lags by half a minute or more.
+    pub trash_bytes: u64,
+    /// Its volumes and snapshots in the trash, up to ten seconds ago.
+    pub trash_items: u64,
+    /// The open tasks that it has asked for.
+    pub tasks: u64,
 }
 
 impl TenantInfo {
-    fn of(m::Tenant { name, quota, bytes, volumes, snapshots, .. }: m::Tenant) -> Self {
-        let limits = quota.unwrap_or_default();
-        let quota =
-            Quota { bytes: limits.bytes, volumes: limits.volumes, snapshots: limits.snapshots };
-        Self { name, quota, bytes, volumes, snapshots }
+    fn of(tenant: m::Tenant) -> Self {
+        let m::Quota { bytes, volumes, snapshots, trash_bytes, tasks, ceiling } =
+            tenant.quota.unwrap_or_default();
+        let ceiling = ceiling.unwrap_or_default().into();
+        let quota = Quota { bytes, volumes, snapshots, trash_bytes, tasks, ceiling };
+        let m::Tenant { name, bytes, volumes, snapshots, trash_bytes, trash_items, tasks, .. } =
+            tenant;
+        Self { name, quota, bytes, volumes, snapshots, trash_bytes, trash_items, tasks }
     }
+}
+
+/// An invitation with which somebody can still join.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Invitation))]
+#[non_exhaustive]
+pub struct InvitationInfo {
+    /// For cancelling it. This is no secret.
+    pub id: String,
+    /// Whom the newcomer becomes, such as `operator:bob@acme`.
+    pub principal: String,
+    /// The name of the admin who made it.
+    pub invited_by: String,
+    /// When it stops working.
+    pub expires_unix_ms: u64,
 }
 
 /// The result of [`Client::assign_volume`].
@@ -63,8 +95,9 @@ impl Client {
     /// Makes a top folder a tenant, with all that is in it, or replaces its quota. For admins. A
     /// quota below the present use only stops further growth.
     pub async fn set_tenant(&self, name: &str, quota: Quota) -> Result<TenantInfo> {
-        let Quota { bytes, volumes, snapshots } = quota;
-        let quota = Some(m::Quota { bytes, volumes, snapshots });
+        let Quota { bytes, volumes, snapshots, trash_bytes, tasks, ceiling } = quota;
+        let ceiling = Some(ceiling.message());
+        let quota = Some(m::Quota { bytes, volumes, snapshots, trash_bytes, tasks, ceiling });
         let done =
             self.mds()?.set_tenant(m::SetTenantRequest { name: name.to_owned(), quota }).await;
         done.context(format!("set tenant {name}")).map(TenantInfo::of)
@@ -78,6 +111,24 @@ impl Client {
         let done =
             self.mds()?.remove_tenant(m::RemoveTenantRequest { name: name.to_owned() }).await;
         done.context(format!("remove tenant {name}")).map(drop)
+    }
+
+    /// The open invitations, oldest first, without the tokens of `ogee setup`. For admins.
+    pub async fn invitations(&self) -> Result<Vec<InvitationInfo>> {
+        let list = self.mds()?.list_invitations().await.context("list invitations")?;
+        let info = |m::OpenInvitation { id, principal, invited_by, expires_unix_ms }| {
+            InvitationInfo { id, principal, invited_by, expires_unix_ms }
+        };
+        Ok(list.invitations.into_iter().map(info).collect())
+    }
+
+    /// Makes an invitation void. For admins.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`] if it was used or cancelled before.
+    pub async fn cancel_invitation(&self, id: &str) -> Result<()> {
+        let request = m::CancelInvitationsRequest { id: id.to_owned(), all: false };
+        self.mds()?.cancel_invitations(request).await.context("cancel the invitation").map(drop)
     }
 
     /// Changes which hosts may attach a volume, up to 64. `group:NAME` stands for the hosts of a

@@ -14,6 +14,7 @@ use ogee_client::{
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
 use ogee_common::limits::{IO_BYTES_MAX, MDS_CALL_TIMEOUT};
 use ogee_common::name::VolumeRef;
+use ogee_common::owner::DiskId;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io::{IoSlice, IoSliceMut};
@@ -164,11 +165,14 @@ impl Volume {
                 let cluster = &client.0.cluster;
                 let mut reservation = None;
                 let device = if access == Access::Read || name.snapshot.is_some() {
-                    ogee_client::Volume::open(cluster, &name, mode).await
+                    ogee_client::Volume::open_with(cluster, &name, mode, &client.1).await
                 } else {
                     let id = client.volume(name.to_string()).await?.id;
                     reservation = Some(Reservation::take(&client, id, &name)?);
-                    ogee_client::Volume::open_known(cluster, VolumeId(id), &name, mode).await
+                    // By id, so that a rename cannot make it open, or steal, another volume.
+                    let by_id =
+                        DiskId { cluster: 0, volume: VolumeId(id), snapshot: None }.numbers();
+                    ogee_client::Volume::open_with(cluster, &by_id, mode, &client.1).await
                 };
                 let device = device.map_err(Error::of_open)?;
                 Ok(Self(Arc::new(CloseOnDrop(Arc::new(OpenVolume {

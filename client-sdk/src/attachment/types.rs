@@ -3,6 +3,7 @@
 use crate::backup_source::UnknownRepository;
 use crate::block_device::SnapshotPosition;
 use crate::cluster::routing::ReplicaAddr;
+use crate::encryption::KeyError;
 use crate::mds_client::MdsCallError;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
 use ogee_common::name::VolumeRef;
@@ -80,6 +81,16 @@ pub enum OpenError {
         /// The repository.
         source: UnknownRepository,
     },
+    /// The volume is encrypted, and its key is missing or wrong. Nobody was fenced.
+    #[error("{volume} is encrypted with key {key}")]
+    NeedsKey {
+        /// The requested name.
+        volume: String,
+        /// The name and the fingerprint of the wrapping key.
+        key: String,
+        /// What is wrong with it.
+        source: KeyError,
+    },
     /// The MDS returned an invalid grant. No IO was sent.
     #[error("the MDS granted an attach of {volume} with a bad {field}")]
     BadGrant {
@@ -113,6 +124,8 @@ pub struct AttachInfo {
     pub epoch: AttachEpoch,
     /// Bytes of a logical sector: IO is in multiples of it.
     pub sector_bytes: u32,
+    /// The fingerprint of the volume's data key; 0 if it is not encrypted.
+    pub data_key: u64,
     /// The seq that each visible layer had at its last salvage, if it had one.
     pub salvaged_at: Vec<SnapshotPosition>,
 }

@@ -315,6 +315,7 @@ fn view(
         layer,
         epoch: AttachEpoch(0),
         sector_bytes: SECTOR_BYTES,
+        data_key: 0,
         salvaged_at: vec![],
     };
     Attachment::new(cluster.0.clone(), info, chain, layout, seq, VOLUME_BYTES_MAX)

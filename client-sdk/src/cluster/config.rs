@@ -1,6 +1,7 @@
 //! What a program chooses when it connects to a cluster.
 
 use crate::backup_source::BackupOpener;
+use crate::encryption::Keyring;
 use ogee_proto::net::Network;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -57,4 +58,6 @@ pub struct ClusterConfig {
     /// The repositories this client can read. If `None`, the MDS refuses it any volume that still
     /// needs a backup.
     pub backups: Option<Arc<dyn BackupOpener>>,
+    /// The keys for encrypted volumes. By default there are none, and such a volume is refused.
+    pub keys: Keyring,
 }

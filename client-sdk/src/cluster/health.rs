@@ -8,6 +8,8 @@
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;
 use crate::mds_client::Attempts;
+use futures_util::future::join_all;
+use ogee_common::clock;
 use ogee_common::limits::CLIENT_REPORT_INTERVAL;
 use ogee_proto::grpc::methods;
 use ogee_proto::mds::{ClientReport, FailedReads, WaitingIo};
@@ -40,9 +42,12 @@ fn report_of(cluster: &ClusterState) -> ClientReport {
         description: cluster.config.description.clone(),
         waiting: cluster.volumes.all().iter().filter_map(|v| waiting_io(cluster, v)).collect(),
         failed_reads: cluster.volumes.all().iter().filter_map(|v| failed_reads(v)).collect(),
+        loads: cluster.volumes.all().iter().filter_map(|volume| volume.load()).collect(),
         refused: cluster.refused.all(),
         certificate: cluster.config.network.certificate().map(|own| own.life),
         broken_links: cluster.config.network.broken_links(),
+        lossy_links: cluster.config.network.lossy_links(),
+        reached: cluster.config.network.reached(),
     }
 }
 
@@ -61,6 +66,7 @@ pub(crate) async fn report(weak: Weak<ClusterState>) {
         tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
         let Some(cluster) = weak.upgrade() else { return };
         if cluster.volumes.all().is_empty() && cluster.refused.all().is_empty() {
+            cluster.config.network.monitor(&BTreeSet::new());
             continue;
         }
         let mds = cluster.mds.clone();
@@ -73,6 +79,7 @@ pub(crate) async fn report(weak: Weak<ClusterState>) {
         if let (Ok(_), Some(cluster)) = (&answer, weak.upgrade()) {
             cluster.contact.answered();
         }
+        network.monitor(&answer.iter().flat_map(|reply| &reply.silent).cloned().collect());
         match answer {
             Ok(reply) if ![0, probe_round].contains(&reply.probe_round) => {
                 probe_round = reply.probe_round;
@@ -82,6 +89,22 @@ pub(crate) async fn report(weak: Weak<ClusterState>) {
             Err(error) => tracing::debug!(target: "controlpath", %error, "report to the MDS"),
         }
     }
+}
+
+/// Measures during `time` how long packets queue on the way to some hosts, in microseconds.
+pub(crate) fn link_queues(
+    cluster: &ClusterState,
+    time: Duration,
+) -> impl Future<Output = Vec<(u32, u64)>> + use<> {
+    const HOSTS_MAX: usize = 16;
+    let mut hosts = BTreeSet::new();
+    let mut targets = cluster.routes.chunkservers();
+    targets.retain(|(_, addr)| hosts.len() < HOSTS_MAX && hosts.insert(addr.ip()));
+    let delays = join_all(targets.into_iter().map(|(id, addr)| {
+        let network = cluster.config.network.clone();
+        async move { Some((id.0, clock::micros(network.queue_delay(addr, time).await?))) }
+    }));
+    async move { delays.await.into_iter().flatten().collect() }
 }
 
 /// Logs when a volume's IO stalls and resumes. Apart from [`report`], which may wait for the MDS.

@@ -4,9 +4,11 @@
 //! The lists hold weak references. An entry lasts for as long as the caller keeps what `add`
 //! returns.
 
+use crate::cluster::load::LoadMeter;
 use crate::stats::Stats;
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
+use ogee_proto::mds::VolumeLoad;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 
@@ -16,6 +18,14 @@ pub(crate) struct ReportedVolume {
     pub(crate) id: VolumeId,
     pub(crate) name: VolumeRef,
     pub(crate) stats: Arc<Stats>,
+    pub(crate) meter: LoadMeter,
+}
+
+impl ReportedVolume {
+    /// `None` if the volume is idle.
+    pub(super) fn load(&self) -> Option<VolumeLoad> {
+        Some(VolumeLoad { volume: self.id.0, ..self.meter.read(&self.stats.snapshot())? })
+    }
 }
 
 /// The volumes that a client has open.

@@ -99,6 +99,10 @@ impl RouteTable {
         map.values().flat_map(|route| &route.replicas).map(|r| (r.chunkserver, r.addr)).collect()
     }
 
+    pub(crate) fn addr_of(&self, copyset: CopysetId, id: ChunkserverId) -> Option<SocketAddr> {
+        self.0.lock().get(&copyset)?.replicas.iter().find(|r| r.chunkserver == id).map(|r| r.addr)
+    }
+
     /// Every copyset that was used.
     pub(crate) fn known(&self) -> Vec<u32> {
         self.0.lock().keys().map(|c| c.0).collect()

@@ -38,6 +38,7 @@ use ogee_common::id::{ChunkserverId, CopysetId, VolumeSeq};
 use ogee_common::rng;
 use ogee_proto::data::{Frame, Opcode, Status};
 use ogee_proto::mds::RequestTimes;
+use ogee_proto::net::RETRANSMISSION_DELAY;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -178,6 +179,11 @@ impl<'a> DataPath<'a> {
         let round_trip = clock::micros(retries.end.elapsed());
         self.at.stats.note_success(Duration::from_micros(round_trip));
         let server = reply.header.service.micros().map_or(round_trip, |n| n.min(round_trip));
+        if Duration::from_micros(round_trip - server) >= RETRANSMISSION_DELAY
+            && let Some(addr) = self.at.cluster.routes.addr_of(request.copyset, to)
+        {
+            self.at.cluster.config.network.suspect_loss(&addr.to_string());
+        }
         let times = RequestTimes {
             copyset: request.copyset.0,
             chunkserver: to.0,

@@ -125,6 +125,7 @@ async fn is_still_intact(at: &Attachment, since: SnapshotPosition) -> bool {
         snapshot: at.info.name.snapshot.clone().unwrap_or_default(),
         read_only: true,
         reads_backups: true,
+        data_key: at.info.data_key,
         ..AttachVolumeRequest::default()
     };
     let Ok(grant) = at.cluster.mds.attach_volume(request).await else { return false };

@@ -113,10 +113,10 @@ impl Meter {
         (!limit.is_none()).then(|| Self { limit, sustained: Bucket::full(limit.rate, saved), peak })
     }
 
-    /// Carries saved tokens over from the previous limit, up to the new capacity. Forgives any
-    /// debt.
+    /// Carries saved tokens over from the previous limit, up to the new capacity. A debt stays, or
+    /// a tenant could get past its ceiling by changing its limits after each large IO.
     fn after(mut self, before: &Self) -> Self {
-        self.sustained.level = before.sustained.level.clamp(0, self.sustained.capacity);
+        self.sustained.level = before.sustained.level.min(self.sustained.capacity);
         self
     }
 

@@ -10,6 +10,7 @@ use crate::backed::fetch::LazyBackup;
 use crate::block_device::SnapshotPosition;
 use crate::cluster::Cluster;
 use crate::cluster::routing::ReplicaAddr;
+use crate::encryption::{DataKey, Keyring};
 use crate::session::ClientSession;
 use crate::volume::watch;
 use futures_util::future::BoxFuture;
@@ -17,9 +18,9 @@ use ogee_common::id::{AttachEpoch, ChunkserverId, LayerId, VolumeId, VolumeSeq, 
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::name::{VolumePath, VolumeRef, parse_id};
 use ogee_common::owner::{DiskId, cluster_prefix};
+use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
-use ogee_proto::mds::{AttachGrant, AttachVolumeRequest};
-use ogee_proto::volume_limits;
+use ogee_proto::mds::{AttachGrant, AttachVolumeRequest, FindVolumeRequest, StatVolumeRequest};
 use std::sync::Arc;
 
 /// The current name of what was asked for as `wanted`. A grant has no snapshot's name.
@@ -31,11 +32,62 @@ fn called_now(wanted: VolumeRef, last_name: &VolumeRef, grant: &AttachGrant) -> 
     }
 }
 
+/// How an attach deals with encryption.
+#[derive(Clone, Copy)]
+pub(super) enum KeyChoice<'a> {
+    /// If the volume is encrypted, find its key here.
+    Find(&'a Keyring),
+    /// The volume must have this key.
+    Known(&'a DataKey),
+    /// IO passes as it is. The volume must have the data key with this fingerprint, or none for 0.
+    Stored(u64),
+}
+
+/// Asks for a grant, and returns it with the key for its IO. The MDS refuses a request that does not
+/// name the volume's data key. So a client without the key fences nobody.
+async fn ask(
+    cluster: &Cluster,
+    request: AttachVolumeRequest,
+    choice: KeyChoice<'_>,
+    name: &str,
+) -> OpenResult<(AttachGrant, Option<DataKey>)> {
+    let mds = cluster.mds();
+    let refused = |source| OpenError::Attach { volume: name.to_owned(), source };
+    let attach = |data_key| mds.attach_volume(AttachVolumeRequest { data_key, ..request.clone() });
+    let (mut data_key, mut key) = match choice {
+        KeyChoice::Find(_) => (0, None),
+        KeyChoice::Known(key) => (key.fingerprint(), Some(key.clone())),
+        KeyChoice::Stored(data_key) => (data_key, None),
+    };
+    let mut answer = attach(data_key).await;
+    if let KeyChoice::Find(keys) = choice
+        && answer.as_ref().is_err_and(|error| error.kind == MdsErrorKind::NeedsKey)
+    {
+        let found = match request.volume {
+            0 => mds.stat_volume(StatVolumeRequest { path: request.path.clone() }).await,
+            volume => mds.find_volume(FindVolumeRequest { volume, even_if_deleted: true }).await,
+        };
+        if let Some(wrapped) = found.map_err(refused)?.key {
+            let volume = name.to_owned();
+            let locked = |source| OpenError::NeedsKey { volume, key: wrapped.to_string(), source };
+            key = Some(keys.unlock(&wrapped).await.map_err(locked)?);
+            data_key = wrapped.data_key;
+        }
+        answer = attach(data_key).await;
+    }
+    let grant = answer.map_err(refused)?;
+    if grant.volume.as_ref().is_some_and(|volume| volume.data_key() != data_key) {
+        return Err(OpenError::BadGrant { volume: name.to_owned(), field: "key" });
+    }
+    Ok((grant, key))
+}
+
 /// A granted attach whose background tasks run, and the session of its first handle.
 pub(super) struct OpenedVolume {
     pub(super) at: Arc<Attachment>,
     pub(super) backup: Option<Arc<LazyBackup>>,
     pub(super) session: Arc<ClientSession>,
+    pub(super) key: Option<DataKey>,
 }
 
 impl OpenedVolume {
@@ -46,6 +98,7 @@ impl OpenedVolume {
         volume: &'a VolumeRef,
         mode: OpenMode,
         options: &'a AttachOptions,
+        key: KeyChoice<'a>,
     ) -> BoxFuture<'a, OpenResult<Self>> {
         Box::pin(async move {
             let name = volume.to_string();
@@ -77,11 +130,12 @@ impl OpenedVolume {
                 description: cluster.0.config.description.clone(),
                 reads_backups: cluster.0.config.backups.is_some(),
                 volume: number.map_or(0, |number| number.0),
+                data_key: 0,
             };
             if mode != OpenMode::ReadOnly {
                 backup_attach::check_before_attach(cluster, number, volume).await?;
             }
-            let grant = cluster.mds().attach_volume(request).await.map_err(refused)?;
+            let (grant, key) = ask(cluster, request, key, &name).await?;
             cluster.0.routes.remove_chunkservers(&grant.lost_chunkservers);
             let volume = &called_now(wanted, volume, &grant);
             let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
@@ -90,13 +144,18 @@ impl OpenedVolume {
                 backup_attach::release_grant(cluster, &grant).await;
             }
             let below = below?;
-            let mut volume = Self::with_grant(cluster, disk, volume, mode, &grant).map_err(bad)?;
+            let mut volume =
+                Self::with_grant(cluster, disk, volume, mode, &grant, key).map_err(bad)?;
             if let Some(below) = below {
                 volume.backup = Some(below.lazy.clone());
                 below.start(&volume.at, &volume.session);
             }
-            volume.at.limit(volume_limits(grant.volume.as_ref().and_then(|v| v.limits.as_ref())));
-            if !volume.at.is_read_only() {
+            if let Some(granted) = &grant.volume {
+                volume.at.limit(granted.limits.as_ref(), granted.ceiling.as_ref());
+            }
+            if volume.at.is_read_only() {
+                volume.at.spawn(watch::follow_reader(Arc::downgrade(&volume.at)));
+            } else {
                 watch::start(&volume.at, volume.backup.as_ref());
             }
             // With the whole layout, a later MDS outage does not affect IO.
@@ -112,6 +171,7 @@ impl OpenedVolume {
         name: &VolumeRef,
         mode: OpenMode,
         grant: &AttachGrant,
+        key: Option<DataKey>,
     ) -> Result<Self, &'static str> {
         let volume = grant.volume.as_ref().filter(|v| v.id != 0).ok_or("volume")?;
         let writes = mode != OpenMode::ReadOnly;
@@ -163,6 +223,7 @@ impl OpenedVolume {
             layer,
             epoch: AttachEpoch(grant.epoch),
             sector_bytes,
+            data_key: volume.data_key(),
             salvaged_at: grant.salvaged_at.iter().map(parent).map(position).collect(),
         };
         cluster.0.contact.granted(identity, &info.chunkservers);
@@ -179,6 +240,6 @@ impl OpenedVolume {
             cluster.0.config.network.clone(),
             cluster.0.config.workload,
         );
-        Ok(Self { at, backup: None, session })
+        Ok(Self { at, backup: None, session, key })
     }
 }

@@ -11,7 +11,7 @@ use crate::attachment::Attachment;
 use crate::attachment::types::{AttachOptions, OpenMode};
 use crate::block_device::IoErrorKind;
 use crate::cluster::Cluster;
-use crate::volume::open::OpenedVolume;
+use crate::volume::open::{KeyChoice, OpenedVolume};
 use ogee_common::id::LayerId;
 use ogee_proto::mds::AttachVolumeRequest;
 use std::sync::atomic::Ordering;
@@ -28,8 +28,8 @@ pub(super) enum Renewal {
 }
 
 /// Reopens a read-only volume. Returns `None` if it is not known to have changed.
-pub(super) async fn renewed(at: &Attachment) -> Option<Renewal> {
-    let now = tokio::time::timeout(CHECK_TIMEOUT, reopen_if_replaced(at)).await;
+pub(super) async fn renewed(at: &Attachment, key: KeyChoice<'_>) -> Option<Renewal> {
+    let now = tokio::time::timeout(CHECK_TIMEOUT, reopen_if_replaced(at, key)).await;
     let name = &at.info.name;
     let now = now.unwrap_or_else(|_| {
         tracing::warn!(target: "controlpath", volume = %name, "the MDS does not say whether a volume was rolled back");
@@ -39,7 +39,7 @@ pub(super) async fn renewed(at: &Attachment) -> Option<Renewal> {
         .or_else(|| at.is_replaced.load(Ordering::Relaxed).then_some(Renewal::Gone))
 }
 
-async fn reopen_if_replaced(at: &Attachment) -> Option<OpenedVolume> {
+async fn reopen_if_replaced(at: &Attachment, key: KeyChoice<'_>) -> Option<OpenedVolume> {
     let cluster = Cluster(at.cluster.clone());
     let info = &at.info;
     let request = AttachVolumeRequest {
@@ -49,6 +49,7 @@ async fn reopen_if_replaced(at: &Attachment) -> Option<OpenedVolume> {
         description: cluster.0.config.description.clone(),
         // This grant is only looked at. A refusal would hide that a lazy restore has begun.
         reads_backups: true,
+        data_key: info.data_key,
         ..AttachVolumeRequest::default()
     };
     let failed = |error: &(dyn std::error::Error + 'static)| {
@@ -58,12 +59,19 @@ async fn reopen_if_replaced(at: &Attachment) -> Option<OpenedVolume> {
     let is_replaced = LayerId(grant.layer) != info.layer;
     at.is_replaced.store(is_replaced, Ordering::Relaxed);
     if !is_replaced && at.admission.check() != Err(IoErrorKind::Gone) {
+        at.grow(grant.size_bytes);
         return None;
     }
     let options = AttachOptions::default();
-    let opened =
-        OpenedVolume::open(&cluster, Some(info.disk), &info.name, OpenMode::ReadOnly, &options)
-            .await;
+    let opened = OpenedVolume::open(
+        &cluster,
+        Some(info.disk),
+        &info.name,
+        OpenMode::ReadOnly,
+        &options,
+        key,
+    )
+    .await;
     let opened = opened.inspect_err(|e| failed(e)).ok()?;
     tracing::info!(target: "controlpath", volume = %info.name, "the volume was rolled back or replaced; new clients see the new content");
     Some(opened)

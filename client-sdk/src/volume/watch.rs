@@ -23,13 +23,43 @@ use ogee_common::clock;
 use ogee_common::limits::{IO_SAMPLE_MAX, QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::mds::{
-    AckQuiesceRequest, AttachEvent, Build, ClientSample, WatchAttachRequest, attach_event::Event,
+    AckQuiesceRequest, AttachEvent, Build, ClientSample, FindVolumeRequest, WatchAttachRequest,
+    attach_event::Event,
 };
-use ogee_proto::{BUILD_VERSION, MdsErrorKind, volume_limits};
+use ogee_proto::{BUILD_VERSION, MdsErrorKind};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
+
+/// How often a reader asks for changes. The MDS does not know its readers, so it cannot tell them.
+const READER_POLL: Duration = Duration::from_secs(5);
+/// After an error. Each refusal is a line in the audit log.
+const READER_POLL_AFTER_ERROR: Duration = Duration::from_secs(30);
+
+/// Gives a read-only attach the changes of its volume.
+pub(crate) async fn follow_reader(weak: Weak<Attachment>) {
+    let Some(at) = weak.upgrade() else { return };
+    let mds = at.cluster.mds.clone();
+    let request = FindVolumeRequest { volume: at.info.volume.0, even_if_deleted: true };
+    drop(at);
+    let mut pause = READER_POLL;
+    loop {
+        tokio::time::sleep(pause).await;
+        let found = mds.find_volume(request).await;
+        let Some(at) = weak.upgrade() else { return };
+        pause = if found.is_ok() { READER_POLL } else { READER_POLL_AFTER_ERROR };
+        if let Ok(volume) = found {
+            at.limit(volume.limits.as_ref(), volume.ceiling.as_ref());
+            // An export or a checksum must end with the size that it began with.
+            let follows =
+                at.layout.is_live() && at.cluster.config.workload == crate::Workload::Guest;
+            if follows && volume.layer == at.info.layer.0 {
+                at.grow(volume.size_bytes);
+            }
+        }
+    }
+}
 
 /// Starts the control task of a write attach.
 pub(crate) fn start(at: &Arc<Attachment>, backup: Option<&Arc<LazyBackup>>) {
@@ -101,7 +131,9 @@ impl AttachWatcher {
                 }
                 Err(error) => {
                     tracing::debug!(target: "controlpath", volume = self.request.volume, %error, "watch attach");
-                    if error.message.contains(": TLS: ") {
+                    if error.message.contains(": TLS: ")
+                        && ogee_proto::net::is_new_refusal(error.message.clone())
+                    {
                         tracing::warn!(target: "controlpath", %error, "the MDS refuses this host");
                     }
                     if self.is_over(error.kind) {
@@ -163,7 +195,7 @@ impl AttachWatcher {
                     backup.complete_parent();
                 }
                 at.grow(state.size_bytes);
-                at.limit(volume_limits(state.limits.as_ref()));
+                at.limit(state.limits.as_ref(), state.ceiling.as_ref());
                 if !at.cluster.config.is_behind_proxy {
                     at.cluster.mds.learn(&state.mds);
                 }
@@ -179,8 +211,11 @@ impl AttachWatcher {
                 let stats = at.stats.clone();
                 let mds = self.mds.clone();
                 let time = Duration::from_millis(order.millis.into()).min(IO_SAMPLE_MAX);
+                let queues = crate::cluster::health::link_queues(&at.cluster, time);
                 tokio::spawn(async move {
-                    let sample = ClientSample { token: order.token, ..stats.sample(time).await };
+                    let (sample, queues) = tokio::join!(stats.sample(time), queues);
+                    let link_queue_micros = queues.into_iter().collect();
+                    let sample = ClientSample { token: order.token, link_queue_micros, ..sample };
                     if let Err(error) = mds.report_io(sample).await {
                         tracing::debug!(target: "controlpath", %error, "report IO");
                     }

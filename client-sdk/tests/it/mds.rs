@@ -171,6 +171,7 @@ impl Inner {
             seq: volume.seq,
             size_bytes: volume.size_bytes,
             limits: volume.limits,
+            ceiling: volume.ceiling,
             complete,
             ..Default::default()
         }
@@ -387,6 +388,9 @@ impl AttachService for Node {
                 inner.volumes.values_mut().find(by_number)
             };
             let Some(v) = found else { return Err(refuse(MdsErrorKind::NotFound)) };
+            if v.volume.data_key() != r.data_key {
+                return Err(refuse(MdsErrorKind::NeedsKey));
+            }
             if v.backup.is_some() && !r.reads_backups {
                 return Err(refuse(MdsErrorKind::InvalidArgument));
             }

@@ -4,6 +4,7 @@ use crate::chunkserver::Reaction;
 use crate::mds::{GIB, SIZE};
 use crate::{Fixture, pattern, read, within, write};
 use bytes::Bytes;
+use ogee_client::encryption::{DataKey, Keyring, WrappingKey};
 use ogee_client::{BlockDevice, ExtentKind, MemoryDevice, ReadPiece};
 use ogee_proto::data::{Opcode, Status};
 use proptest::prelude::*;
@@ -89,8 +90,11 @@ fn trouble(which: u8) -> Reaction {
     }
 }
 
-async fn run(steps: Vec<(Step, usize)>) {
-    let f = Fixture::new().await;
+async fn run(steps: Vec<(Step, usize)>, is_encrypted: bool) {
+    let key = WrappingKey::parse("k", &WrappingKey::random_line(), "").expect("a key");
+    let wrapped = is_encrypted.then(|| key.wrap(&DataKey::random()));
+    let f = Fixture::with(|config| config.keys = Keyring::default().with(key)).await;
+    f.mds.inner().volumes.get_mut("vol").expect("the volume").volume.key = wrapped;
     let first = f.open().await;
     let handles = [first.clone(), first.for_thread(), first.for_thread()];
     let oracle = MemoryDevice::new(usize::try_from(SIZE).expect("fits"));
@@ -139,9 +143,12 @@ async fn run(steps: Vec<(Step, usize)>) {
 proptest! {
     #![proptest_config(Config { cases: 24, max_shrink_iters: 40, ..Config::default() })]
     #[test]
-    fn random_io_agrees_with_memory(steps in prop::collection::vec((step(), 0usize..3), 1..40)) {
+    fn random_io_agrees_with_memory(
+        steps in prop::collection::vec((step(), 0usize..3), 1..40),
+        is_encrypted in prop::bool::weighted(0.25),
+    ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().expect("a runtime");
-        runtime.block_on(run(steps));
+        runtime.block_on(run(steps, is_encrypted));
     }
 }
 

@@ -12,9 +12,11 @@ use ogee_reports::moves::{MovesView, RebalanceView, stranded_warning};
 use ogee_reports::outage::{self, AffectedVolume};
 use ogee_reports::space::SpaceView;
 use ogee_reports::status::{ChunkserverView, StatusView};
+use ogee_reports::usage::{Usage, UsageView};
 use ogee_reports::versions::UpgradeView;
 use ogee_reports::why::WhyView;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
@@ -136,12 +138,12 @@ pub(super) async fn list_chunkservers(api: Shared) -> Answer<PageView<Chunkserve
     Ok(Json::ok(PageView::whole(all.into_iter().map(Into::into).collect())))
 }
 
-/// A change of a disk.
+/// A change of a disk, or of all disks of a host.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DiskChange {
     /// True drains it, and false returns it to service.
-    out: bool,
+    pub(super) out: bool,
 }
 
 /// What came of it.
@@ -149,6 +151,13 @@ pub(super) struct DiskChange {
 pub(super) struct DiskChanged {
     /// Why the drain cannot finish.
     warning: Option<String>,
+}
+
+impl DiskChanged {
+    pub(super) async fn ask(api: &Api) -> Answer<Self> {
+        let moves = api.mds.list_moves().await.context("the change is made; list moves")?;
+        Ok(Json::ok(Self { warning: stranded_warning(moves.stranded) }))
+    }
 }
 
 /// Drains a disk, or returns it to service. For admins.
@@ -163,8 +172,7 @@ pub(super) async fn set_out(
 ) -> Answer<DiskChanged> {
     let request = m::SetOutRequest { chunkserver, out: new.out };
     api.mds.set_out(request).await.context(&format!("chunkserver {chunkserver}"))?;
-    let moves = api.mds.list_moves().await.context("the disk is marked; list moves")?;
-    Ok(Json::ok(DiskChanged { warning: stranded_warning(moves.stranded) }))
+    DiskChanged::ask(&api).await
 }
 
 /// The replicas that are being moved or rebuilt.
@@ -220,6 +228,25 @@ pub(super) async fn set_rebalance(
 pub(super) async fn get_versions(api: Shared) -> Answer<UpgradeView> {
     let versions = api.mds.upgrade_cluster(m::UpgradeClusterRequest::default()).await;
     Ok(Json::ok(versions.context("show the versions")?.into()))
+}
+
+/// The load and the space of one volume.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct VolumeUsage {
+    volume_id: u64,
+    #[serde(flatten)]
+    usage: UsageView,
+}
+
+/// Lists the load and the space of volumes, by id. Idle volumes without data may be left out.
+#[utoipa::path(get, path = "/v1/usage", tag = "volumes",
+    responses((status = 200, description = "done", body = PageView<VolumeUsage>)))]
+pub(super) async fn list_usage(api: Shared) -> Answer<PageView<VolumeUsage>> {
+    let all = Usage::ask(&api.mds).await.context("list the load of volumes")?;
+    let with_data = all.stored_bytes.iter().flat_map(|stored| stored.keys());
+    let ids: BTreeSet<u64> = with_data.chain(all.loads.keys()).copied().collect();
+    let view = |volume_id| VolumeUsage { volume_id, usage: all.of(volume_id) };
+    Ok(Json::ok(PageView::whole(ids.into_iter().map(view).collect())))
 }
 
 /// What a volume and its snapshots take on all disks.

@@ -8,8 +8,8 @@
 //! | `problem.rs` | problems (RFC 9457) |
 //! | `input.rs` | paths, queries, bodies, idempotency keys, cursors |
 //! | `views.rs` | responses, and objects as JSON |
-//! | `volumes.rs`, `snapshots.rs`, `cluster.rs`, `backups.rs`, `tasks.rs`, `policies.rs`, `tenants.rs` | the handlers |
 //! | `openapi.rs` | generates `docs/openapi.json` from the handlers |
+//! | the others | the handlers |
 //!
 //! Invariants: instances are stateless apart from metrics and charts, so any of them can serve
 //! any request.
@@ -20,9 +20,11 @@
 mod backups;
 mod cluster;
 pub(super) mod cross_site;
+mod hosts;
 mod input;
 mod openapi;
 mod policies;
+mod pools;
 mod problem;
 mod router;
 mod snapshots;
@@ -63,6 +65,8 @@ pub(super) struct Api {
     metrics: Arc<ServiceMetrics>,
     /// Time and result of the last MDS health check.
     health: Mutex<Option<(Instant, bool)>>,
+    /// The requests in progress.
+    requests: ogee_proto::per_identity::PerIdentity,
 }
 
 impl Api {
@@ -81,6 +85,7 @@ impl Api {
             tokens,
             metrics,
             health: Mutex::new(None),
+            requests: Default::default(),
         }
     }
 

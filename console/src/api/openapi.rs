@@ -4,7 +4,7 @@
 //! writes it with `OGEE_UPDATE_OPENAPI=1`.
 
 use super::problem::PROBLEM_JSON;
-use super::{backups, cluster, policies, router, snapshots, tasks, tenants, volumes};
+use super::{backups, cluster, hosts, policies, pools, router, snapshots, tasks, tenants, volumes};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Content, Ref, ResponseBuilder};
 use utoipa::openapi::{RefOr, Required, Schema};
@@ -23,16 +23,18 @@ use utoipa::{Modify, OpenApi};
         volumes::label_volume, volumes::detach_volume, volumes::flatten_volume,
         volumes::hand_over_volume,
         volumes::stop_flatten, volumes::list_trash, volumes::restore_from_trash,
-        volumes::purge_from_trash, volumes::list_pools, snapshots::create_snapshot,
+        volumes::purge_from_trash, snapshots::create_snapshot,
         snapshots::create_snapshot_group, snapshots::list_snapshots, snapshots::list_all_snapshots,
         snapshots::get_snapshot, snapshots::label_snapshot, snapshots::delete_snapshot,
         snapshots::rollback_volume, cluster::get_load, cluster::get_me, cluster::get_status,
         cluster::get_outage, cluster::list_events, cluster::list_chunkservers, cluster::set_out,
         cluster::get_moves, cluster::get_rebalance, cluster::set_rebalance, cluster::get_versions,
-        cluster::get_space, cluster::watch_io,
+        cluster::get_space, cluster::watch_io, cluster::list_usage,
+        hosts::list_hosts, hosts::set_host_out, hosts::begin_maintenance, hosts::end_maintenance,
         backups::repositories, backups::list, backups::create, backups::get, backups::remove, backups::verify, backups::gc, backups::restore,
         tenants::list_tenants, tenants::set_tenant, tenants::remove_tenant, tenants::assign_volume,
-        tenants::share_snapshot,
+        tenants::share_snapshot, tenants::list_invitations, tenants::cancel_invitation,
+        pools::list_pools, pools::create_pool, pools::set_pool, pools::remove_pool,
         tasks::list, tasks::get, tasks::cancel,
         policies::create, policies::list, policies::get, policies::set, policies::delete,
         policies::run, policies::protection,

@@ -7,7 +7,8 @@
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::views::{Answer, HealthView, Json};
 use super::{
-    Api, Principal, backups, cluster, openapi, policies, snapshots, tasks, tenants, volumes,
+    Api, Principal, backups, cluster, hosts, openapi, policies, pools, snapshots, tasks, tenants,
+    volumes,
 };
 use crate::limits::API_REQUEST_TIMEOUT;
 use axum::Router;
@@ -24,6 +25,8 @@ use std::time::Duration;
 
 /// Paths that need no token.
 const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];
+/// Requests in progress of one tenant, or of another token: a quarter of all connections.
+const REQUESTS_MAX: usize = 64;
 /// How long the result of an MDS health check is cached.
 const HEALTH_EVERY: Duration = Duration::from_secs(1);
 /// The MDS counts as down if it takes longer to answer.
@@ -50,7 +53,8 @@ pub(crate) fn router(api: Arc<Api>) -> Router {
         .route("/v1/trash", get(volumes::list_trash))
         .route("/v1/trash/{kind}/{id}/restore", post(volumes::restore_from_trash))
         .route("/v1/trash/{kind}/{id}", delete(volumes::purge_from_trash))
-        .route("/v1/pools", get(volumes::list_pools))
+        .route("/v1/pools", get(pools::list_pools).post(pools::create_pool))
+        .route("/v1/pools/{pool}", patch(pools::set_pool).delete(pools::remove_pool))
         .route(
             "/v1/volumes/{volume}/snapshots",
             post(snapshots::create_snapshot).get(snapshots::list_snapshots),
@@ -70,9 +74,16 @@ pub(crate) fn router(api: Arc<Api>) -> Router {
         .route("/v1/cluster/events", get(cluster::list_events))
         .route("/v1/cluster/chunkservers", get(cluster::list_chunkservers))
         .route("/v1/cluster/chunkservers/{chunkserver}", patch(cluster::set_out))
+        .route("/v1/cluster/hosts", get(hosts::list_hosts))
+        .route("/v1/cluster/hosts/{host}", patch(hosts::set_host_out))
+        .route(
+            "/v1/cluster/hosts/{host}/maintenance",
+            put(hosts::begin_maintenance).delete(hosts::end_maintenance),
+        )
         .route("/v1/cluster/moves", get(cluster::get_moves))
         .route("/v1/cluster/rebalance", get(cluster::get_rebalance).patch(cluster::set_rebalance))
         .route("/v1/cluster/versions", get(cluster::get_versions))
+        .route("/v1/usage", get(cluster::list_usage))
         .route("/v1/volumes/{volume}/space", get(cluster::get_space))
         .route("/v1/volumes/{volume}/io", get(cluster::watch_io))
         .route("/v1/repositories", get(backups::repositories))
@@ -86,6 +97,8 @@ pub(crate) fn router(api: Arc<Api>) -> Router {
         .route("/v1/repositories/{repository}/restores", post(backups::restore))
         .route("/v1/tenants", get(tenants::list_tenants))
         .route("/v1/tenants/{tenant}", put(tenants::set_tenant).delete(tenants::remove_tenant))
+        .route("/v1/invitations", get(tenants::list_invitations))
+        .route("/v1/invitations/{invitation}", delete(tenants::cancel_invitation))
         .route("/v1/volumes/{volume}/hosts", patch(tenants::assign_volume))
         .route("/v1/volumes/{volume}/snapshots/{snapshot}/sharing", put(tenants::share_snapshot))
         .route("/v1/tasks", get(tasks::list))
@@ -148,6 +161,7 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
             result = %if is_denied { "denied" } else { "passed-on" }
         );
     }
+    let permit = who.as_ref().and_then(|who| api.requests.hold_within(&who.party(), REQUESTS_MAX));
     let answer = match who {
         None => {
             let wanted = "send the header Authorization: Bearer TOKEN, with a known token";
@@ -155,6 +169,11 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
         }
         Some(who) if who.role == Role::Viewer && !reads => {
             Err(Problem::new(ProblemKind::Forbidden, "a viewer changes nothing"))
+        }
+        Some(who) if permit.is_none() => {
+            let why =
+                format!("{} has {REQUESTS_MAX} requests in progress; wait for them", who.party());
+            Err(Problem::new(ProblemKind::Limit, why))
         }
         Some(who) => {
             request.extensions_mut().insert(who.clone());

@@ -1,11 +1,11 @@
-//! Routes for tenants, a volume's hosts and shared snapshots. Each is one call of the SDK.
+//! Routes for tenants, invitations, a volume's hosts and shared snapshots. Each is one SDK call.
 
 use super::Shared;
 use super::input::{Body, Parted};
 use super::problem::Problem;
 use super::views::{Answer, Json, PageView};
 use axum::http::StatusCode;
-use ogee_sdk::{Assigned, Quota, SnapshotInfo, TenantInfo};
+use ogee_sdk::{Assigned, InvitationInfo, Quota, SnapshotInfo, TenantInfo};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -38,6 +38,25 @@ pub(super) async fn remove_tenant(
     Parted(tenant): Parted<String>,
 ) -> Result<StatusCode, Problem> {
     api.client.remove_tenant(&tenant).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the invitations that can still be used, without their secrets. For admins.
+#[utoipa::path(get, path = "/v1/invitations", tag = "tenants",
+    responses((status = 200, description = "done", body = PageView<InvitationInfo>)))]
+pub(super) async fn list_invitations(api: Shared) -> Answer<PageView<InvitationInfo>> {
+    Ok(Json::ok(PageView::whole(api.client.invitations().await?)))
+}
+
+/// Cancels an invitation. For admins.
+#[utoipa::path(delete, path = "/v1/invitations/{invitation}", tag = "tenants",
+    params(("invitation" = String, Path, description = "its id")),
+    responses((status = 204, description = "done")))]
+pub(super) async fn cancel_invitation(
+    api: Shared,
+    Parted(id): Parted<String>,
+) -> Result<StatusCode, Problem> {
+    api.client.cancel_invitation(&id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -1,4 +1,4 @@
-//! Routes for volumes, clones, the trash and pools. Each is one call of the SDK.
+//! Routes for volumes, clones and the trash. Each is one call of the SDK.
 
 use super::Shared;
 use super::input::{Body, Filter, Parted, after, cursor, labels, page_limit};
@@ -6,8 +6,8 @@ use super::problem::Problem;
 use super::views::{Answer, Json, PageView};
 use axum::http::StatusCode;
 use ogee_sdk::{
-    CloneOptions, CreateOptions, DeleteOptions, Deleted, Limits, ListOptions, PoolInfo, TrashItem,
-    TrashKind, VolumeInfo,
+    CloneOptions, CreateOptions, DeleteOptions, Deleted, Limits, ListOptions, TrashItem, TrashKind,
+    VolumeInfo,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -367,11 +367,4 @@ pub(super) async fn purge_from_trash(
 ) -> Result<StatusCode, Problem> {
     api.client.purge_from_trash(kind, id).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-/// Lists the pools with their capacity.
-#[utoipa::path(get, path = "/v1/pools", tag = "volumes",
-    responses((status = 200, description = "done", body = PageView<PoolInfo>)))]
-pub(super) async fn list_pools(api: Shared) -> Answer<PageView<PoolInfo>> {
-    Ok(Json::ok(PageView::whole(api.client.pools().await?)))
 }

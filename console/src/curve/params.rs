@@ -131,7 +131,7 @@ impl Code {
             MdsErrorKind::InvalidArgument => Self::BadRequest,
             MdsErrorKind::Attached => Self::FileStatus,
             MdsErrorKind::InUse => Self::InUse,
-            MdsErrorKind::Denied => Self::InvalidUser,
+            MdsErrorKind::Denied | MdsErrorKind::NeedsKey => Self::InvalidUser,
             MdsErrorKind::Limit => Self::QueueFull,
             MdsErrorKind::Fenced
             | MdsErrorKind::NoSpace

@@ -305,7 +305,8 @@ impl Attachment {
                 }
                 Err(error) => {
                     let is_final = matches!(error, HostError::GuestMustStop { .. })
-                        || error.kind() == ErrorKind::NotFound;
+                        || error.kind() == ErrorKind::NotFound
+                        || (self.spec.read_only && error.is_disk_gone());
                     Some(self.resume_if_lost(context, is_final))
                 }
             };

@@ -22,7 +22,6 @@ use crate::served::{ServedRecord, or_missing};
 use crate::socket_lock::SocketLock;
 use ogee_client::Cluster;
 use ogee_common::owner::DiskId;
-use ogee_os::error::ErrorKind;
 use ogee_os::files::beside;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
@@ -150,10 +149,8 @@ impl SocketFiles {
         let name = spec.check_volume()?;
         let pin = wanted.pin_dir.map(|dir| DiskPin::new(dir, &name));
         let pinned = pin.as_ref().map_or(Ok(None), DiskPin::read)?;
-        let is_missing =
-            |e: &HostError| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::Denied);
         let named = match resolve(cluster, &name).await {
-            Err(error) if !is_missing(&error) => return Err(error),
+            Err(error) if !error.is_disk_gone() => return Err(error),
             named => named,
         };
         let disk = match served.or(pinned).filter(|own| named.as_ref().ok() != Some(own)) {
@@ -165,7 +162,7 @@ impl SocketFiles {
                     return Err(HostError::GuestHasRenamedVolume { name, new_path });
                 }
                 (Ok(_), _) => own,
-                (Err(error), _) if !is_missing(&error) => return Err(error),
+                (Err(error), _) if !error.is_disk_gone() => return Err(error),
                 (Err(_), Some(DiskPin { path })) if pinned.is_some() => {
                     return Err(HostError::PinnedDiskGone { name, disk: own, path: path.clone() });
                 }

@@ -28,7 +28,7 @@ pub(super) fn export(device: &GuestDisk, snapshots: &[Snapshot]) -> Export<Guest
     with_contexts(device.clone(), &volume.attach_info().name, changed_since(volume, snapshots))
 }
 
-/// Like [`export`], with these `ogee:changed:` contexts.
+/// Like [`export`], with these `qemu:dirty-bitmap:` contexts.
 pub(super) fn with_contexts<D: BlockDevice>(
     device: D,
     volume: &VolumeRef,
@@ -46,7 +46,7 @@ fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Snapsh
     let others = list.into_iter().filter(|s| s.ready && Some(s.id) != served);
     let position_of =
         |s: &Snapshot| SnapshotPosition { layer: LayerId(s.layer), seq: VolumeSeq(s.seq) };
-    let positions = others.map(|s| (format!("ogee:changed:{}", s.name), position_of(s)));
+    let positions = others.map(|s| (format!("qemu:dirty-bitmap:{}", s.name), position_of(s)));
     positions.filter(|(_, at)| volume.can_compare(*at)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
 }
 

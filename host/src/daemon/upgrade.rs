@@ -30,9 +30,8 @@ use crate::open::read_disk;
 use crate::socket_lock::SocketLock;
 use crate::volume_metrics::serve_metrics;
 use futures_util::future::{OptionFuture, join_all, try_join_all};
-use ogee_client::{BlockDevice, Cluster};
+use ogee_client::{BlockDevice, Cluster, IoErrorKind};
 use ogee_metrics::MetricsServer;
-use ogee_os::error::ErrorKind;
 use ogee_os::files::beside;
 use ogee_os::logging;
 use ogee_os::signals::StopSignals;
@@ -65,6 +64,8 @@ const PREPARE_LIMIT: Duration = Duration::from_secs(60);
 pub(super) const CONTROL_DELAY_MAX: Duration = Duration::from_secs(20);
 /// For each step during which the guests wait.
 const FROZEN_LIMIT: Duration = Duration::from_secs(5);
+/// For a read that shows whether a deleted disk still works.
+const TEST_READ_LIMIT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why an upgrade failed.
@@ -286,19 +287,26 @@ impl Incumbent<'_> {
     }
 }
 
-/// A reader does not keep its disk from being deleted. Only the old daemon can tell that from a
-/// successor that has the wrong cluster or certificate. A guest can still read such a disk in the
-/// trash, but no successor can open it. So the upgrade must fail while a guest is connected.
 async fn working_disks(daemon: &Daemon) -> Vec<Spec> {
     let working = daemon.attachments().into_iter().map(|it| async move {
         let spec = Spec { volume: it.name().to_string(), ..it.spec.clone() };
-        let is_missing = |error: HostError| error.kind() == ErrorKind::NotFound;
-        let is_deleted = spec.read_only
-            && !it.is_connected()
-            && check_disk(&daemon.context.cluster, &spec).await.is_err_and(is_missing);
-        (!is_deleted && !it.disk()?.is_fenced()).then_some(spec)
+        let is_lost = spec.read_only && has_lost_disk(&it, &daemon.context.cluster, &spec).await;
+        (!is_lost && !it.disk()?.is_fenced()).then_some(spec)
     });
     join_all(working).await.into_iter().flatten().collect()
+}
+
+/// A reader does not keep its disk from being deleted or unassigned. Only the old daemon can tell
+/// that from a successor that has the wrong cluster or certificate. A guest can still read a disk
+/// in the trash, but no successor can open it. So that one must make the upgrade fail.
+async fn has_lost_disk(reader: &Attachment, cluster: &Cluster, spec: &Spec) -> bool {
+    if !check_disk(cluster, spec).await.is_err_and(|error| error.is_disk_gone()) {
+        return false;
+    }
+    let Some(disk) = reader.disk().filter(|_| reader.is_connected()) else { return true };
+    let disk = disk.for_thread();
+    let read = tokio::time::timeout(TEST_READ_LIMIT, disk.read(0, disk.info().sector_bytes)).await;
+    matches!(read, Ok(Err(error)) if error.kind == IoErrorKind::Gone)
 }
 
 struct FrozenVolume {
@@ -412,7 +420,7 @@ async fn receive_offer(
 }
 
 /// Fails if the MDS is down, belongs to another cluster or does not accept our certificate, or if
-/// we lack the repository of a lazily restored disk.
+/// we lack the key of an encrypted disk or the repository of a lazily restored one.
 async fn check_disk(cluster: &Cluster, spec: &Spec) -> Result<()> {
     read_disk(cluster, spec.disk, &spec.name()?).await.map(drop)
 }

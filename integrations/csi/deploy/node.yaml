@@ -32,6 +32,7 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: certificate, mountPath: /etc/ogee/csi-node}
+            - {name: keys, mountPath: /run/ogee-csi-keys}
             - {name: devices, mountPath: /dev}
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
         - name: registrar
@@ -49,5 +50,6 @@ spec:
         - name: registration
           hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}
         - {name: certificate, hostPath: {path: /etc/ogee/csi-node, type: Directory}}
+        - {name: keys, hostPath: {path: /run/ogee-csi-keys, type: DirectoryOrCreate}}
         - {name: devices, hostPath: {path: /dev, type: Directory}}
         - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}

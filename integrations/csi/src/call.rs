@@ -51,7 +51,7 @@ pub(crate) fn status(error: ogee_sdk::Error) -> Status {
         ErrorKind::AlreadyExists => Code::Aborted,
         ErrorKind::InvalidArgument => Code::InvalidArgument,
         ErrorKind::Attached | ErrorKind::InUse | ErrorKind::Fenced => Code::FailedPrecondition,
-        ErrorKind::Denied => Code::PermissionDenied,
+        ErrorKind::Denied | ErrorKind::NeedsKey => Code::PermissionDenied,
         ErrorKind::NoSpace | ErrorKind::Limit => Code::ResourceExhausted,
         ErrorKind::Unavailable | ErrorKind::Outdated | ErrorKind::TimedOut => Code::Unavailable,
         ErrorKind::DataLoss => Code::DataLoss,

@@ -4,6 +4,7 @@
 
 use crate::call::{Changes, Reply, Result, status, visible};
 use crate::handles::{find_snapshot, find_volume};
+use crate::keys::with_secret;
 use crate::request::{self, AccessType, Parameters, SizeRange, page_limit, required, signed};
 use crate::wire::controller_server::Controller;
 use crate::wire::{self as w, Empty};
@@ -46,14 +47,30 @@ impl ControllerService {
         Ok(all)
     }
 
-    /// The source of a clone, and its size.
-    async fn source(&self, source: &w::Source, id: &str) -> Result<(Selector, u64)> {
-        if source.snapshot.is_none() {
-            return self.volume(id).await.map(|found| ((&found).into(), found.size_bytes));
+    /// The source of a clone, and its size. If the class names a `key`, the source must have it.
+    async fn source(
+        &self,
+        source: &w::Source,
+        id: &str,
+        key: Option<&str>,
+    ) -> Result<(Selector, u64)> {
+        let (volume, found) = if source.snapshot.is_none() {
+            let found = self.volume(id).await?;
+            (found.id, ((&found).into(), found.size_bytes))
+        } else {
+            let missing = || Status::not_found(format!("no snapshot has the id {id:?}"));
+            let found = find_snapshot(&self.client, id).await?.ok_or_else(missing)?;
+            (found.volume_id, ((&found).into(), found.size_bytes))
+        };
+        if let Some(key) = key
+            && self.client.key_name(volume).await.map_err(status)?.as_deref() != Some(key)
+        {
+            return Err(Status::invalid_argument(format!(
+                "the source is not encrypted with key {key}, and a clone would not be either; use \
+                 the source's storage class, or copy the data into an empty claim"
+            )));
         }
-        let missing = || Status::not_found(format!("no snapshot has the id {id:?}"));
-        let found = find_snapshot(&self.client, id).await?.ok_or_else(missing)?;
-        Ok(((&found).into(), found.size_bytes))
+        Ok(found)
     }
 
     async fn create(self: Arc<Self>, r: w::NewVolume) -> Result<w::OneVolume> {
@@ -62,7 +79,7 @@ impl ControllerService {
         let floor = AccessType::of_all(&r.capabilities)?.iter().map(AccessType::bytes_min).max();
         let floor = floor.ok_or_else(no_capabilities)?;
         let range = SizeRange::of(r.range)?;
-        let Parameters { pool, limits, mut labels } = Parameters::of(&r.parameters)?;
+        let Parameters { pool, key, limits, mut labels } = Parameters::of(&r.parameters)?;
         // Nomad sends an empty source for none.
         let source = r.source.filter(|source| *source != w::Source::default());
         let source_id = source.as_ref().and_then(|s| s.snapshot.as_ref().or(s.volume.as_ref()));
@@ -79,15 +96,19 @@ impl ControllerService {
             }
             found
         } else if let Some(source) = &source {
-            let (source, source_bytes) = self.source(source, source_id).await?;
+            let (source, source_bytes) = self.source(source, source_id, key.as_deref()).await?;
             let size = range.at_least(source_bytes)?;
             let options = CloneOptions::new().size_bytes(size).labels(labels);
             self.client.clone_volume(source, &path, &options).await.map_err(status)?
         } else {
             let size = range.for_empty(floor)?;
-            let options =
-                CreateOptions::new().pool(pool.unwrap_or_default()).limits(limits).labels(labels);
-            self.client.create_volume(&path, size, &options).await.map_err(status)?
+            let options = CreateOptions::new()
+                .pool(pool.unwrap_or_default())
+                .limits(limits)
+                .labels(labels)
+                .encrypt(key.as_deref());
+            let client = with_secret(&self.client, key.as_deref(), &r.secrets)?;
+            client.create_volume(&path, size, &options).await.map_err(status)?
         };
         // After a final error the caller would forget the volume, which exists by now.
         let owned = self.client.ensure_owner(&volume, &claim(&name, &volume)).await;

@@ -18,6 +18,7 @@ mod call;
 mod controller;
 mod file_system;
 mod handles;
+mod keys;
 mod mappings;
 mod mounts;
 mod node;
@@ -28,7 +29,7 @@ mod wire {
     tonic::include_proto!("csi.v1");
 }
 
-pub use mappings::MapCommand;
+pub use mappings::{MapCommand, owns_mapping};
 
 use call::Reply;
 use ogee_sdk::Client;

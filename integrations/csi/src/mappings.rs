@@ -74,9 +74,7 @@ impl Mappings {
     async fn list(&self) -> Result<Vec<Mapping>> {
         let listed = serde_json::from_slice(&self.nbd(&["ls"]).await?);
         let mut all: Vec<Mapping> = listed.or_internal("parse `ogee nbd ls`")?;
-        all.retain(|mapping| {
-            is_ours(&mapping.device) && DiskId::from_path(&mapping.volume).is_some()
-        });
+        all.retain(|mapping| owns_mapping(&mapping.device, &mapping.volume));
         Ok(all)
     }
 
@@ -118,6 +116,8 @@ impl Mappings {
         if let Some(Owner { id, name, .. }) = claim {
             values.extend([format!("--claim={id}"), format!("--claim-name={name}")]);
         }
+        values
+            .extend(crate::keys::staged(volume).map(|dir| format!("--key-dir={}", dir.display())));
         let mut arguments = vec!["map"];
         arguments.extend(values.iter().map(String::as_str));
         arguments.extend(incoming.then_some("--incoming"));
@@ -191,6 +191,11 @@ impl Mappings {
 /// What `ogee nbd` and the kernel call a handle: `disk:HANDLE`. Empty if the text is no handle.
 fn name_of(volume: &str) -> String {
     volume.parse().map(|disk: DiskId| disk.selector().to_string()).unwrap_or_default()
+}
+
+/// Whether a line of `ogee nbd ls` is the plugin's. A pod may need it although nothing has it open.
+pub fn owns_mapping(device: &Path, volume: &str) -> bool {
+    is_ours(device) && DiskId::from_path(volume).is_some()
 }
 
 fn is_ours(device: &Path) -> bool {

@@ -7,6 +7,7 @@
 use crate::call::{Changes, OrInternal, Reply, Result, blocking};
 use crate::file_system::{FileSystem, is_marker};
 use crate::handles::find_volume;
+use crate::keys;
 use crate::mappings::{MapCommand, Mappings, device_of, first_page, is_device_of, size_bytes};
 use crate::mounts::{self, Mount};
 use crate::request::{AccessType, SizeRange, required, signed};
@@ -49,7 +50,7 @@ impl NodeService {
         let staging = mounts::resolve(&r.staging)?;
         let volume = self.volume(&r.volume).await?;
         // After a final error the kubelet would not unstage, and the mapping would stay.
-        let staged = self.map_and_mount(&r.volume, &volume, &access, &staging).await;
+        let staged = self.map_and_mount(&r, &volume, &access, &staging).await;
         staged.map(|()| Empty {}).map_err(|error| match error.code() {
             tonic::Code::AlreadyExists => error,
             _ => Status::unavailable(error.message()),
@@ -58,11 +59,12 @@ impl NodeService {
 
     async fn map_and_mount(
         &self,
-        id: &str,
+        request: &w::Stage,
         volume: &VolumeInfo,
         access: &AccessType,
         staging: &Path,
     ) -> Result<()> {
+        let id = request.volume.as_str();
         let claim = volume.owner.as_ref().filter(|owner| owner.is_claim());
         let unclaimed = || Status::failed_precondition(format!("{id} is no claim's any more"));
         let claim = claim.ok_or_else(unclaimed)?;
@@ -80,11 +82,14 @@ impl NodeService {
                         return Err(Status::failed_precondition(text));
                     }
                 }
+                let client =
+                    keys::with_secret(&self.client, volume.key.as_deref(), &request.secrets)?;
+                keys::stage(&client, id, volume).await?;
                 // What still reads from a backup has content, and this client cannot open it.
                 if let AccessType::Mount { file_system, .. } = access
                     && volume.backup.is_empty()
                 {
-                    file_system.unwrap_or_default().format_if_blank(&self.client, volume).await?;
+                    file_system.unwrap_or_default().format_if_blank(&client, volume).await?;
                 }
                 let incoming = access.migrates() && volume.attached && volume.hosts.len() > 1;
                 if incoming && volume.client_gone {
@@ -151,7 +156,7 @@ impl NodeService {
         if let Some(device) = device {
             self.mappings.unmap(id, device).await?;
         }
-        Ok(())
+        keys::unstage(id)
     }
 
     async fn publish(self: Arc<Self>, r: w::Publish) -> Result<Empty> {

@@ -129,6 +129,8 @@ impl SizeRange {
 #[derive(Default)]
 pub(crate) struct Parameters {
     pub(crate) pool: Option<String>,
+    /// The name of the wrapping key.
+    pub(crate) key: Option<String>,
     pub(crate) limits: Limits,
     /// All parameters. They show whose volume it is, and whether a creation is a repeat.
     pub(crate) labels: Labels,
@@ -146,10 +148,15 @@ impl Parameters {
             let of_kubernetes = key.strip_prefix("csi.storage.k8s.io/");
             match key.as_str() {
                 "pool" => all.pool = Some(value.clone()),
+                "encryptionKey" => all.key = Some(value.clone()),
                 "iops" => all.limits.iops = limit()?,
                 "bytesPerSecond" => all.limits.bytes = limit()?,
                 _ if of_kubernetes.is_some() => {}
-                _ => return Err(invalid("is unknown; there are pool, iops and bytesPerSecond")),
+                _ => {
+                    return Err(invalid(
+                        "is unknown; there are pool, iops, bytesPerSecond and encryptionKey",
+                    ));
+                }
             }
             all.labels.insert(format!("csi/{}", of_kubernetes.unwrap_or(key)), value.clone());
         }

@@ -14,7 +14,7 @@ const MIB: u64 = 1 << 20;
 
 fn export(name: &str, read_only: bool) -> ExportInfo {
     let contexts = if read_only {
-        vec!["ogee:changed:a".to_owned(), "ogee:changed:b".to_owned()]
+        vec!["qemu:dirty-bitmap:a".to_owned(), "qemu:dirty-bitmap:b".to_owned()]
     } else {
         vec![]
     };
@@ -276,22 +276,30 @@ fn contexts_are_listed_by_namespace_and_chosen_by_name() {
     };
     let list = 9;
     let set = 10;
-    assert_eq!(names(list, &[]), ["base:allocation", "ogee:changed:a", "ogee:changed:b"]);
-    for query in ["ogee:", "ogee:changed:"] {
-        assert_eq!(names(list, &[query]), ["ogee:changed:a", "ogee:changed:b"]);
+    assert_eq!(names(list, &[]), ["base:allocation", "qemu:dirty-bitmap:a", "qemu:dirty-bitmap:b"]);
+    for query in ["qemu:", "qemu:dirty-bitmap:"] {
+        assert_eq!(names(list, &[query]), ["qemu:dirty-bitmap:a", "qemu:dirty-bitmap:b"]);
     }
     assert_eq!(
-        names(list, &["base:", "ogee:changed:b", "qemu:"]),
-        ["base:allocation", "ogee:changed:b"]
+        names(list, &["base:", "qemu:dirty-bitmap:b", "other:"]),
+        ["base:allocation", "qemu:dirty-bitmap:b"]
     );
     let (chosen, contexts) = reported(
         set,
-        &["ogee:changed:b", "ogee:changed:b", "base:allocation", "ogee:changed:none"],
+        &[
+            "qemu:dirty-bitmap:b",
+            "qemu:dirty-bitmap:b",
+            "base:allocation",
+            "qemu:dirty-bitmap:none",
+        ],
     );
-    assert_eq!(chosen, [(1, "base:allocation".to_owned()), (3, "ogee:changed:b".to_owned())]);
+    assert_eq!(chosen, [(1, "base:allocation".to_owned()), (3, "qemu:dirty-bitmap:b".to_owned())]);
     assert_eq!(contexts, Contexts::ALLOCATION.with(2));
     assert_eq!(contexts.iter().collect::<Vec<_>>(), [0, 2]);
-    assert!(reported(set, &["ogee:changed:"]).1.is_empty(), "nothing is chosen by a namespace");
+    assert!(
+        reported(set, &["qemu:dirty-bitmap:"]).1.is_empty(),
+        "nothing is chosen by a namespace"
+    );
 }
 
 #[test]

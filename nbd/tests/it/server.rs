@@ -851,6 +851,51 @@ async fn connections_are_bounded() {
 }
 
 #[tokio::test]
+async fn silent_clients_take_no_connection_and_replace_only_each_other() {
+    let running = start(vec![("disk", MemoryDevice::new(SIZE))], |c| {
+        c.connections_max = 3;
+        c.listen.push(ListenOn::Tcp("127.0.0.1:0".parse().unwrap()));
+    });
+    let early = Client::connect(&running, "disk", Form::Simple).await;
+    let elsewhere = tokio::net::TcpStream::connect(running.tcp[0]).await.unwrap();
+    let slow = Client::greeted_on(Box::new(elsewhere), Form::Simple).await;
+    let mut silent = vec![];
+    for _ in 0..300 {
+        silent.push(Client::greeted(&running, Form::Simple).await);
+    }
+    assert!(wait::watched("the end of the oldest", silent.remove(0).closes()).await);
+    let late = Client::connect(&running, "disk", Form::Simple).await;
+    let mut served = [early, slow.go("disk").await, late];
+    for client in &mut served {
+        assert_eq!(client.ask(READ, 0, 0, 512, &[]).await.0, 0);
+    }
+    let mut fourth = silent.pop().unwrap();
+    fourth.stream.write_all(b"IHAVEOPT\0\0\0\x01\0\0\0\x04disk").await.unwrap();
+    assert!(fourth.stream.read_u8().await.is_err(), "the limit holds");
+    drop(served);
+    running.end().await;
+}
+
+#[tokio::test]
+async fn a_silent_client_cannot_prevent_a_freeze() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("s");
+    let listen = vec![ListenOn::Unix { path: path.clone(), mode: None, group: None }];
+    let config =
+        NbdConfig { threads: 1, handshake_timeout: Duration::MAX, ..NbdConfig::new(listen) };
+    let listening = NbdListening::open(&[""], config).unwrap();
+    let freezer = listening.freezer();
+    let device = HeldDevice::new(MemoryDevice::new(SIZE));
+    let (name, description, changed_since) = Default::default();
+    let export = Export { name, description, device: device.clone(), changed_since };
+    tokio::spawn(listening.serve(vec![export]).unwrap().run(std::future::pending()));
+    let mut silent = UnixStream::connect(&path).await.unwrap();
+    silent.read_u8().await.unwrap();
+    let (frozen, _thaw) = device.fast_forward(freezer.freeze()).await.unwrap().unwrap();
+    assert!(frozen.clients.is_empty());
+}
+
+#[tokio::test]
 async fn bad_configurations_are_named() {
     let device = || Export {
         name: "x".to_owned(),
@@ -874,13 +919,13 @@ async fn bad_configurations_are_named() {
         changed_since: names.iter().map(|n| (n.clone(), position)).collect(),
         ..device()
     };
-    let many: Vec<String> = (0..64).map(|i| format!("ogee:changed:{i}")).collect();
+    let many: Vec<String> = (0..64).map(|i| format!("qemu:dirty-bitmap:{i}")).collect();
     let twice = vec![many[0].clone(), many[0].clone()];
     for bad in [
         many.clone(),
         twice,
         vec!["base:allocation".to_owned()],
-        vec![format!("ogee:{}", "x".repeat(4092))],
+        vec![format!("qemu:{}", "x".repeat(4092))],
     ] {
         assert!(
             matches!(bind(vec![of(&bad)], tcp()), Err(ServeError::Contexts { .. })),

@@ -3,7 +3,7 @@
 //! It is a key with a short-lived certificate. So the newcomer and the MDS verify each other by
 //! ordinary mutual TLS, and no daemon ever talks to a peer without a certificate.
 
-use super::{Authority, Certificate, Holder, NewKey, Principal};
+use super::{Authority, Certificate, Holder, NewKey, Principal, Role, Scope};
 use crate::net::TlsError;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use rustls::pki_types::CertificateDer;
@@ -56,6 +56,22 @@ impl Invitation {
             certificate: der(&certificate)?,
             key: key.to_der(),
         })
+    }
+
+    /// Whom `ogee setup` invites. No MDS may run yet, so only these invitations have no record.
+    pub fn of_setup() -> Principal {
+        Principal { role: Role::Storage, name: "next-storage-host".to_owned(), scope: Scope::All }
+    }
+
+    /// Names an invitation in lists, and is no secret. `None` if its certificate is damaged.
+    pub fn id(&self) -> Option<String> {
+        Certificate::parse(&self.certificate).as_ref().map(Self::id_of)
+    }
+
+    /// The id of the invitation that has this certificate: 16 hexadecimal digits.
+    pub fn id_of(certificate: &Certificate) -> String {
+        let hash = ring::digest::digest(&ring::digest::SHA256, &certificate.public_key);
+        format!("{:016x}", bytes::Buf::get_u64(&mut hash.as_ref()))
     }
 
     /// One word for a shell, of about 1,400 characters. It is a secret until it is used.

@@ -113,6 +113,11 @@ impl Principal {
         }
     }
 
+    /// Who gets one share of what all compete for: its tenant, or else the principal itself.
+    pub fn party(&self) -> String {
+        self.tenant().map_or_else(|| self.to_string(), Into::into)
+    }
+
     /// Whether the scope has every volume that may be at this path.
     pub fn covers(&self, path: &str) -> bool {
         self.scope == Scope::All || self.tenant().is_some_and(|own| top_folder(path) == Some(own))

@@ -3,6 +3,7 @@
 //! On the wire it is postcard, followed by an HMAC-SHA256. Invariants: a ticket is good only under
 //! its holder's certificate, so it is no secret. It never expires, so guests need no MDS. The MDS
 //! ends tickets by a *withdrawal*: all that a name got before some revision of the metadata.
+//! A withdrawal may be for the volumes of one tenant only.
 //!
 //! A ticket allows only numbers that the MDS has given out, because copysets remember them. A
 //! [`TicketExtension`] adds the later seqs and sizes.
@@ -39,6 +40,8 @@ pub struct Ticket {
     pub revision: u64,
     /// The volume from which the right follows.
     pub volume: VolumeId,
+    /// That volume's tenant at that revision.
+    pub tenant: Option<String>,
     /// The only layer that requests may name.
     pub layer: LayerId,
     /// The only epoch; 0 allows no writes.
@@ -121,9 +124,12 @@ impl Ticket {
             && self.is_ancestry(&open.chain)
     }
 
-    /// Whether it has ended. `withdrawn` gives the revision of a name's last withdrawal, or 0.
-    pub fn is_withdrawn(&self, withdrawn: impl Fn(&str) -> u64) -> bool {
-        self.holder.as_ref().is_some_and(|holder| self.revision < withdrawn(&holder.name))
+    /// Whether it has ended. `withdrawn` gives the revision of the last withdrawal for a name, or 0:
+    /// that for one tenant's volumes, or with `None` that for all.
+    pub fn is_withdrawn(&self, withdrawn: impl Fn(&str, Option<&str>) -> u64) -> bool {
+        let Some(holder) = &self.holder else { return false };
+        let is_void = |tenant| self.revision < withdrawn(&holder.name, tenant);
+        is_void(None) || self.tenant.as_deref().is_some_and(|tenant| is_void(Some(tenant)))
     }
 }
 

@@ -90,17 +90,34 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 }
                 ParseStep::Large(large) => self.large = Some(large),
                 ParseStep::Missing(missing) => {
-                    let wanted = self.read_bytes.max(missing);
-                    self.make_room(missing);
-                    if self.stream.read_buf(&mut (&mut self.buffer).limit(wanted)).await? == 0 {
-                        return if self.buffer.is_empty() {
-                            Ok(None)
-                        } else {
-                            Err(io::ErrorKind::UnexpectedEof.into())
-                        };
+                    if !self.receive(missing).await? {
+                        return Ok(None);
                     }
                 }
             }
+        }
+    }
+
+    /// The body bytes of the next frame, before any memory is taken for them; 0 if the peer has
+    /// closed. Call it between two frames. Fails as [`FrameReader::next`] does.
+    pub(crate) async fn next_body_len(&mut self) -> io::Result<usize> {
+        loop {
+            if let Some(bytes) = self.buffer.first_chunk::<HEADER_BYTES>() {
+                return Ok(FrameHeader::decode(bytes).map_err(invalid)?.body_len());
+            }
+            if !self.receive(HEADER_BYTES - self.buffer.len()).await? {
+                return Ok(0);
+            }
+        }
+    }
+
+    /// Reads into the buffer once. Returns `false` if the peer closed between two frames.
+    async fn receive(&mut self, missing: usize) -> io::Result<bool> {
+        let wanted = self.read_bytes.max(missing);
+        self.make_room(missing);
+        match self.stream.read_buf(&mut (&mut self.buffer).limit(wanted)).await? {
+            0 if !self.buffer.is_empty() => Err(io::ErrorKind::UnexpectedEof.into()),
+            received => Ok(received > 0),
         }
     }
 

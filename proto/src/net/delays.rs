@@ -54,7 +54,8 @@ pub(super) fn slack_for(round_trip: Duration) -> Duration {
     (round_trip * ROUND_TRIPS).saturating_sub(SPARE).min(SLACK_MAX)
 }
 
-fn host_of(addr: &str) -> &str {
+/// The first part of `host:port`.
+pub fn host_of(addr: &str) -> &str {
     addr.rsplit_once(':').map_or(addr, |(host, _)| host)
 }
 

@@ -24,7 +24,11 @@ pub struct GrpcStream {
     pinged: Option<Instant>,
     /// When the last ping was answered, and how long that took.
     last_answer: Option<(Instant, Duration)>,
+    has_read: bool,
 }
+
+/// How a TLS alert begins (RFC 8446, section 5.1). No first frame of HTTP/2 is that long.
+const TLS_ALERT: [u8; 2] = [21, 3];
 
 impl GrpcStream {
     /// HTTP/2's keep-alive interval.
@@ -35,7 +39,15 @@ impl GrpcStream {
     /// Watches a connection to the peer at `host:port`.
     pub fn new(stream: Stream, network: &Network, addr: String) -> Self {
         let timer = Box::pin(tokio::time::sleep(Self::PING_INTERVAL));
-        Self { stream, network: network.clone(), addr, timer, pinged: None, last_answer: None }
+        Self {
+            stream,
+            network: network.clone(),
+            addr,
+            timer,
+            pinged: None,
+            last_answer: None,
+            has_read: false,
+        }
     }
 
     fn note_bytes(&mut self) {
@@ -71,6 +83,10 @@ impl AsyncRead for GrpcStream {
     ) -> Poll<io::Result<()>> {
         if Pin::new(&mut self.stream).poll_read(cx, buf)?.is_pending() {
             return self.poll_silence(cx).map(Err);
+        }
+        if !std::mem::replace(&mut self.has_read, true) && buf.filled().starts_with(&TLS_ALERT) {
+            let why = "you need a certificate for this cluster; see: ogee access join --help";
+            return Poll::Ready(Err(super::tls::refusal(why)));
         }
         self.note_bytes();
         Poll::Ready(Ok(()))

@@ -4,21 +4,28 @@
 //! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 (`tls`). Invariants: once a
 //! certificate is configured, no plaintext passes TCP, not even on loopback. Within one host, the
 //! data plane moves to a UNIX socket after the handshake (`same_host`). `upkeep` renews
-//! certificates, and `sessions` ends the connections of revoked peers.
-//! `routes` finds broken links, and `relay` leads around them. `delays` knows the slow ones.
+//! certificates, and `sessions` ends the connections of revoked peers. `handshakes` and `quotas`
+//! limit how many connections a peer may have.
+//! `routes` finds broken links, and `relay` leads around them. `delays` knows the slow ones, and
+//! `loss` those that lose packets.
 
 mod address;
 mod certificates;
 mod channel;
 mod delays;
 mod grpc_stream;
+mod handshakes;
+mod limited;
+mod loss;
 mod own_address;
+mod quotas;
 mod relay;
 mod routes;
 mod same_host;
 mod serve;
 mod sessions;
 mod stream;
+mod tcp_info;
 mod tls;
 mod upkeep;
 mod wire;
@@ -26,16 +33,22 @@ mod wire;
 pub use address::{Address, AddressError};
 pub use certificates::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 pub use channel::{GRPC_WINDOW_BYTES, channel};
+pub use delays::host_of;
 pub use grpc_stream::GrpcStream;
+pub use handshakes::{HandshakeSlot, HandshakeSource, Handshakes};
+pub use loss::{QUEUE_MIN, RETRANSMISSION_DELAY};
 pub use own_address::is_own_address;
+pub use quotas::IDENTITY_CONNECTIONS_MAX;
 pub use serve::{ClientProof, ServerTls, ServerTlsStream, TlsRefused};
 pub use stream::{Peer, ReadHalf, Stream, WriteHalf};
+pub use tcp_info::tcp_info;
 pub use tls::TlsConfig;
 pub use upkeep::UPKEEP_INTERVAL;
 pub use wire::{Connecting, Pipe, Port, Wire, use_wire};
 
 use crate::access::Invitation;
 use futures_util::future::BoxFuture;
+use rustix::net::sockopt;
 use same_host::Place;
 use std::io;
 use std::net::SocketAddr;
@@ -72,6 +85,12 @@ impl From<tokio::net::TcpListener> for Listener {
 /// A new client must complete the TLS handshake within this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Without TLS, it must begin to speak within this time.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
+/// TCP asks an idle client this often whether it is still there, and gives up after nine times.
+/// Otherwise the connections of a crashed host would count against its limit for ever.
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+
 /// The protocol of a connection, identified by ALPN under TLS and by the first byte otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plane {
@@ -89,6 +108,8 @@ pub struct Network {
     tls: Option<Arc<Tls>>,
     routes: Option<Arc<routes::Routes>>,
     delays: Arc<delays::Delays>,
+    quotas: Arc<quotas::Quotas>,
+    paths: Arc<loss::HostPaths>,
 }
 
 impl Network {
@@ -99,6 +120,12 @@ impl Network {
             tracing::warn!(error = &error as &dyn std::error::Error, "renew the certificate");
         }
         Ok(Self { tls, ..Self::default() })
+    }
+
+    /// Accepts only as many connections as a process would that may open so many files.
+    #[must_use]
+    pub fn with_open_files(self, files: usize) -> Self {
+        Self { quotas: Arc::new(quotas::Quotas::for_open_files(files)), ..self }
     }
 
     /// Connects with nothing but an invitation.
@@ -153,7 +180,12 @@ impl Network {
         let unknown = |e: io::Error| io::Error::new(e.kind(), format!("resolve {host}: {e}"));
         for addr in tokio::net::lookup_host(host).await.map_err(unknown)? {
             match self.connect_as(addr, server.clone(), plane).await {
-                Ok(stream) => return Ok(stream),
+                Ok(stream) => {
+                    if let Some(socket) = stream.socket() {
+                        self.paths.note_connection(host, socket);
+                    }
+                    return Ok(stream);
+                }
                 Err(error) => last = error,
             }
         }
@@ -182,25 +214,34 @@ impl Network {
         }
     }
 
-    /// Completes the TLS handshake of an accepted connection, if one is needed. Run it on the
-    /// connection's own task, because a client can stall it for up to five seconds.
+    /// Completes the TLS handshake of an accepted connection; without TLS, waits for its first byte.
+    /// Run it on the connection's own task, because a client can stall it for seconds.
     ///
     /// # Errors
     /// TLS is required, but the client does not use it or has no certificate from our authority.
+    /// `QuotaExceeded` if its address or its identity has too many connections.
     pub fn admit(&self, accepted: Accepted) -> BoxFuture<'_, io::Result<Stream>> {
         Box::pin(async move {
             let stream = match accepted.stream {
                 AcceptedStream::Socket(stream) => stream,
                 AcceptedStream::Wire(pipe) => return Ok(Stream::wire(pipe)),
             };
-            let Some(tls) = &self.tls else {
-                let peer = Peer { addr: Some(accepted.addr), certificate: None };
-                return Ok(Stream::plain(stream).with_peer(peer, None));
+            let addr = accepted.addr;
+            let handshake = async {
+                let Some(tls) = &self.tls else {
+                    tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await??;
+                    let peer = Peer { addr: Some(addr), certificate: None };
+                    return Ok(Stream::plain(stream).with_peer(peer, None));
+                };
+                let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time");
+                let accepting = Box::pin(tls.accept(stream, addr, &self.quotas));
+                tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting).await.map_err(late)?
             };
-            match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream, accepted.addr)).await {
-                Ok(admitted) => admitted,
-                Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")),
-            }
+            let slot = self.quotas.handshakes.begin(HandshakeSource::Address(addr.ip()));
+            slot.run(handshake).await.unwrap_or_else(|| {
+                let why = "its address has too many unfinished handshakes";
+                Err(io::Error::new(io::ErrorKind::QuotaExceeded, why))
+            })
         })
     }
 }
@@ -239,6 +280,9 @@ pub async fn accept(listener: &Listener) -> io::Result<Accepted> {
         ListenerKind::Socket(listener) => {
             let (stream, addr) = listener.accept().await?;
             stream.set_nodelay(true)?;
+            sockopt::set_tcp_keepidle(&stream, TCP_KEEPALIVE_INTERVAL)?;
+            sockopt::set_tcp_keepintvl(&stream, TCP_KEEPALIVE_INTERVAL)?;
+            sockopt::set_socket_keepalive(&stream, true)?;
             Ok(Accepted { stream: AcceptedStream::Socket(stream), addr })
         }
         ListenerKind::Wire { port, .. } => {
@@ -258,8 +302,9 @@ pub fn log_refusal(peer: SocketAddr, error: &io::Error) {
     }
 }
 
-/// Refused clients keep trying. Each refusal is logged once a minute, and only so many in all.
-fn is_new_refusal(refusal: String) -> bool {
+/// Whether to log a refusal. Refused clients keep trying, so each text is logged once a minute, and
+/// only so many in all.
+pub fn is_new_refusal(refusal: String) -> bool {
     const PER_MINUTE_MAX: usize = 256;
     static LOGGED: parking_lot::Mutex<(u64, Vec<String>)> = parking_lot::Mutex::new((0, vec![]));
     let now = ogee_common::clock::unix_ms() / 60_000;

@@ -6,18 +6,21 @@
 //! | kind | body | afterwards |
 //! | --- | --- | --- |
 //! | `E`, echo | anything | another request may follow |
+//! | `C`, count | 12 bytes or more; the reply begins with [`PacketCounts`] | the same |
 //! | `T`, tunnel | `host:port` | the connection leads to that address |
 //!
 //! Invariants: a relay only copies bytes. TLS, the hello and the order of requests stay end to end,
 //! so a tunnel is as safe as a direct connection. A daemon relays only to its own peers.
 
-use super::{Network, Plane, Stream};
+use super::{Network, Plane, Stream, tcp_info};
+use bytes::{Buf, BufMut};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::time::timeout;
 
 pub(super) const ECHO: u8 = b'E';
+pub(super) const COUNT: u8 = b'C';
 pub(super) const TUNNEL: u8 = b'T';
 const HEADER_BYTES: usize = 3;
 /// The daemon closes a connection whose next request takes longer. Tunnels may be idle.
@@ -47,6 +50,59 @@ pub(super) async fn ask(stream: &mut Stream, kind: u8, body: &[u8]) -> io::Resul
     if receive(stream).await? == request { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
 }
 
+/// The kernel's counts of a connection's packets with data. Three times u32, little-endian.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct PacketCounts {
+    /// With those that were repeated.
+    sent: u32,
+    pub(super) repeated: u32,
+    pub(super) received: u32,
+}
+
+impl PacketCounts {
+    const BYTES: usize = 12;
+
+    pub(super) fn of(stream: &Stream) -> Self {
+        stream.socket().and_then(tcp_info).map_or_else(Self::default, |info| Self {
+            sent: info.tcpi_data_segs_out,
+            repeated: info.tcpi_total_retrans,
+            received: info.tcpi_data_segs_in,
+        })
+    }
+
+    /// How many of these packets were lost, if `receiver` counted after it got one more.
+    ///
+    /// Neither figure is enough by itself. TCP also repeats a packet whose acknowledgement is lost
+    /// or late, and a device on the way may merge packets.
+    pub(super) fn lost_towards(self, receiver: Self) -> u32 {
+        self.sent.saturating_add(1).saturating_sub(receiver.received).min(self.repeated)
+    }
+}
+
+/// Sends one full packet, and gets one back with the daemon's counts.
+pub(super) async fn exchange_counts(stream: &mut Stream) -> io::Result<PacketCounts> {
+    /// Room for our header, that of a TLS record, and TCP's options.
+    const OVERHEAD_BYTES: u32 = 64;
+    let segment = stream.socket().and_then(tcp_info).map_or(0, |info| info.tcpi_snd_mss);
+    let len = segment.clamp(536, 9000) - OVERHEAD_BYTES;
+    let mut request = [&[COUNT][..], &len.to_le_bytes()[..2]].concat();
+    request.resize(HEADER_BYTES + len as usize, 0);
+    send(stream, &request).await?;
+    let reply = receive(stream).await?;
+    let mut body = &reply[HEADER_BYTES..];
+    Ok(PacketCounts {
+        sent: body.try_get_u32_le()?,
+        repeated: body.try_get_u32_le()?,
+        received: body.try_get_u32_le()?,
+    })
+}
+
+fn put_counts(mut body: &mut [u8], counts: PacketCounts) {
+    for count in [counts.sent, counts.repeated, counts.received] {
+        body.put_u32_le(count);
+    }
+}
+
 impl Network {
     /// Serves an admitted connection of [`Plane::Relay`] until it ends. `is_peer` says to which
     /// `host:port` a tunnel may lead.
@@ -59,9 +115,13 @@ impl Network {
         is_peer: impl Fn(&str) -> bool + Send + Sync,
     ) -> io::Result<()> {
         let request = loop {
-            let request = timeout(REQUEST_TIMEOUT, receive(&mut stream)).await??;
-            if request[0] != ECHO {
-                break request;
+            let mut request = timeout(REQUEST_TIMEOUT, receive(&mut stream)).await??;
+            match request[0] {
+                ECHO => {}
+                COUNT if request.len() >= HEADER_BYTES + PacketCounts::BYTES => {
+                    put_counts(&mut request[HEADER_BYTES..], PacketCounts::of(&stream));
+                }
+                _ => break request,
             }
             timeout(REQUEST_TIMEOUT, send(&mut stream, &request)).await??;
         };

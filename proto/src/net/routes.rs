@@ -15,8 +15,8 @@
 //! Safety never depends on a verdict. The reasons are in ADR 0026.
 
 use super::delays::{SLACK_MAX, slack_for};
-use super::relay::{ECHO, ask};
-use super::{Network, Plane, Stream};
+use super::relay::{ECHO, PacketCounts, ask};
+use super::{Network, Plane, RETRANSMISSION_DELAY, Stream};
 use crate::mds::BrokenLink;
 use ogee_common::clock::{self, Instant};
 use ogee_common::rng;
@@ -71,7 +71,7 @@ struct RouteState {
 
 #[derive(Debug)]
 pub(super) struct Routes {
-    runtime: Handle,
+    pub(super) runtime: Handle,
     state: Mutex<RouteState>,
 }
 
@@ -136,6 +136,15 @@ impl Network {
         routes.state.lock().links.iter().filter_map(describe).collect()
     }
 
+    /// The monitored addresses that the last probe has reached, directly or through a relay.
+    pub fn reached(&self) -> Vec<String> {
+        let Some(routes) = &self.routes else { return vec![] };
+        let state = routes.state.lock();
+        let works = |link: &ProbedLink| link.passes > 0 || link.relay.is_some();
+        let is_reached = |addr: &&String| state.links.get(*addr).is_some_and(works);
+        state.monitored.iter().filter(is_reached).cloned().collect()
+    }
+
     /// The daemon through which new connections to `addr` go.
     pub(crate) fn relay_to(&self, addr: &str) -> Option<Arc<str>> {
         self.routes.as_ref()?.state.lock().links.get(addr)?.relay.clone()
@@ -180,6 +189,10 @@ async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
         drop(timing);
         // One slow round may be a pause of the peer.
         let took = if passed.is_some() { began.elapsed() } else { Duration::ZERO };
+        let has_repeated = passed.as_ref().is_some_and(|s| PacketCounts::of(s).repeated > 0);
+        if has_repeated || took >= RETRANSMISSION_DELAY {
+            Network { routes: Some(routes.clone()), ..network.clone() }.suspect_loss(&addr);
+        }
         let usual = took.min(std::mem::replace(&mut last_took, took));
         network.note_round_trip(&addr, usual / 2);
         while stragglers.try_join_next().is_some() {}

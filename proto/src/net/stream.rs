@@ -1,5 +1,6 @@
 //! [`Stream`]: a connection, plain or under TLS, and its two halves.
 
+use super::quotas::ConnectionPermit;
 use super::same_host::LocalSocket;
 use super::sessions::Session;
 use super::{Pipe, Plane, relay};
@@ -63,11 +64,13 @@ pub struct Stream {
     kind: StreamKind,
     peer: Peer,
     session: Option<Arc<Session>>,
+    /// Of an accepted client with a certificate.
+    pub(crate) permit: Option<ConnectionPermit>,
 }
 
 impl Stream {
     fn new(kind: StreamKind) -> Self {
-        Self { kind, peer: Peer::default(), session: None }
+        Self { kind, peer: Peer::default(), session: None, permit: None }
     }
 
     pub(super) fn plain(stream: TcpStream) -> Self {
@@ -103,6 +106,15 @@ impl Stream {
         }
     }
 
+    /// `None` unless it is a direct TCP connection.
+    pub(super) fn socket(&self) -> Option<&TcpStream> {
+        match &self.kind {
+            StreamKind::Plain(socket) => Some(socket),
+            StreamKind::Tls(stream, _) => Some(stream.get_ref().0.get_ref()),
+            StreamKind::Local(_) | StreamKind::Wire(_) | StreamKind::Tunnel(..) => None,
+        }
+    }
+
     /// Whether it is a UNIX socket within this host.
     pub fn is_local(&self) -> bool {
         matches!(self.kind, StreamKind::Local(_))
@@ -132,7 +144,7 @@ impl Stream {
         const FRAME_BYTE: u8 = crate::data::MAGIC.to_le_bytes()[0];
         let plane_of = |first| match first {
             FRAME_BYTE => Plane::Data,
-            relay::ECHO | relay::TUNNEL => Plane::Relay,
+            relay::ECHO | relay::COUNT | relay::TUNNEL => Plane::Relay,
             _ => Plane::Control,
         };
         match &mut self.kind {

@@ -9,6 +9,7 @@
 //! one byte, its [`Verdict`], and a refused client can say why.
 
 use super::certificates::{Identity, TlsError, Watched};
+use super::quotas::Quotas;
 use super::same_host::{self, Place};
 use super::sessions::Sessions;
 use super::{Peer, Plane, Stream};
@@ -71,6 +72,7 @@ enum Verdict {
     Admitted = 0,
     Revoked = 1,
     Outsider = 2,
+    TooManyConnections = 3,
 }
 
 /// rustls 0.23 reads 4 KiB at a time, which would cost a system call for each page.
@@ -85,7 +87,7 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-fn refusal(why: &str) -> io::Error {
+pub(super) fn refusal(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("TLS: {why}"))
 }
 
@@ -224,13 +226,22 @@ impl Tls {
             verdict if verdict == Verdict::Revoked as u8 => Err(refusal(
                 "our name is revoked; join under another one: ogee access invite --help",
             )),
+            verdict if verdict == Verdict::TooManyConnections as u8 => Err(io::Error::new(
+                io::ErrorKind::QuotaExceeded,
+                "our name or tenant has too many connections there; end some of its programs",
+            )),
             _ => Err(refusal(
                 "our certificate has no role in the cluster; get one: ogee access invite --help",
             )),
         }
     }
 
-    pub(super) async fn accept(&self, stream: TcpStream, addr: SocketAddr) -> io::Result<Stream> {
+    pub(super) async fn accept(
+        &self,
+        stream: TcpStream,
+        addr: SocketAddr,
+        quotas: &Quotas,
+    ) -> io::Result<Stream> {
         let loaded = self.current();
         let own_addr = stream.local_addr()?;
         let mut stream = TlsAcceptor::from(loaded.server.clone())
@@ -246,9 +257,16 @@ impl Tls {
         let peer = Presented::of_peer(stream.get_ref().1)?;
         let certificate = peer.content.clone();
         let session = self.sessions.open(peer, &loaded);
+        let permit = quotas.admit(&certificate.holder, plane);
         let verdict = match (&certificate.holder, plane) {
             _ if session.is_none() => Verdict::Revoked,
-            (Holder::Member(_), _) | (Holder::Invited(_), Plane::Control) => Verdict::Admitted,
+            (Holder::Member(_), _) | (Holder::Invited(_), Plane::Control) => {
+                if permit.is_ok() {
+                    Verdict::Admitted
+                } else {
+                    Verdict::TooManyConnections
+                }
+            }
             _ => Verdict::Outsider,
         };
         stream.write_u8(verdict as u8).await?;
@@ -258,11 +276,16 @@ impl Tls {
             Verdict::Admitted => {
                 let mut stream =
                     Stream::tls(TlsStream::Server(stream), plane).with_peer(peer, session);
+                stream.permit = permit.unwrap_or_default();
                 if plane == Plane::Data {
                     let socket = same_host::offer(&mut stream, Place::of(addr, own_addr)).await?;
                     stream.move_to(socket);
                 }
                 Ok(stream)
+            }
+            Verdict::TooManyConnections => {
+                let why = format!("{peer} or its tenant has too many connections");
+                Err(io::Error::new(io::ErrorKind::QuotaExceeded, why))
             }
             Verdict::Revoked => Err(refusal(&format!("{peer} is revoked"))),
             Verdict::Outsider => Err(refusal("the peer's certificate has no role in the cluster")),
@@ -277,7 +300,7 @@ pub(super) fn explain(error: io::Error) -> io::Error {
     };
     let text = match inner {
         rustls::Error::InvalidMessage(_) => {
-            "the peer does not speak TLS; configure it there as well".to_owned()
+            "TLS: the peer does not speak TLS; configure it there as well".to_owned()
         }
         rustls::Error::NoCertificatesPresented => {
             "TLS: the peer presented no certificate".to_owned()

@@ -487,3 +487,26 @@ async fn a_relay_leads_only_to_its_peers_and_lends_nobody_its_certificate() {
         assert!(matches!(as_daemon, Err(LinkError::Refused { status: Status::Forbidden, .. })));
     }
 }
+
+#[tokio::test]
+async fn silent_connections_replace_each_other_and_keep_nobody_out() {
+    crate::freeze_clock();
+    let authority = Authority::new();
+    let secure = [authority.network(&["127.0.0.1"], DAEMON), authority.network(&[], CLIENT)];
+    for [server, client] in [secure, Default::default()] {
+        let began = tokio::time::Instant::now();
+        let addr = start(server.with_open_files(64)).await;
+        let early = connect(&client, addr).await.expect("connect");
+        let mut silent = vec![];
+        for _ in 0..40 {
+            silent.push(tokio::net::TcpStream::connect(addr).await.expect("connect"));
+        }
+        for mut oldest in silent.drain(..32) {
+            oldest.read_u8().await.expect_err("it is closed");
+        }
+        for link in [early, connect(&client, addr).await.expect("connect")] {
+            link.call(Opcode::Status, &[], smallvec![]).await.expect("a reply");
+        }
+        assert_eq!(began.elapsed(), Duration::ZERO, "no timeout has helped");
+    }
+}

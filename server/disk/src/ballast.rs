@@ -31,9 +31,12 @@ pub struct Ballast {
 }
 
 impl Ballast {
+    /// Its folders in the data directory. One that is missing has been released.
+    pub const FOLDERS: [&str; 2] = ["ballast-start", "ballast-run"];
+
     /// Finds the ballast, and releases it if the file system has no room for a start.
     pub fn open(dir: DataDir) -> Result<Self> {
-        let [start, run] = ["ballast-start", "ballast-run"].map(|n| BallastPart::find(dir.path(n)));
+        let [start, run] = Self::FOLDERS.map(|n| BallastPart::find(dir.path(n)));
         let mut ballast = Self { dir, start, run, compaction_bytes: 0 };
         if !ballast.has_room(PART_BYTES, PART_FILES)? {
             ballast.start.release()?;

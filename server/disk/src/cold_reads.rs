@@ -15,6 +15,7 @@ use crate::aligned::ALIGN;
 use crate::data_file::DataFile;
 use crate::error::DiskError;
 use crate::io::{signalled, watched_uring};
+use crate::running_io::IoGuard;
 use io_uring::{IoUring, opcode, types};
 use ogee_common::sim;
 use parking_lot::Mutex;
@@ -203,6 +204,7 @@ struct PendingRead<B> {
     open: usize,
     /// `None` after the watcher task has ended.
     done: Option<oneshot::Sender<UnreadParts<B>>>,
+    _running: Option<IoGuard>,
 }
 
 struct ReadRingState<B> {
@@ -276,7 +278,9 @@ impl<B: ReadBuffer> ReadRing<B> {
             .collect();
         let open = parts.len();
         core.open += open;
-        core.reads.insert(id, PendingRead { buf, parts, missing: vec![], open, done: Some(done) });
+        let _running = parts.first().map(|part| part.file.begin_read());
+        let read = PendingRead { buf, parts, missing: vec![], open, done: Some(done), _running };
+        core.reads.insert(id, read);
         for entry in &entries {
             loop {
                 // SAFETY: the entry points into a heap buffer that `reads` now owns. That memory is

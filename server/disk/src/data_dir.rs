@@ -20,7 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-const LOCK_NAME: &str = "LOCK";
+/// The file that the owner locks. Its content means nothing.
+pub const LOCK_NAME: &str = "LOCK";
 /// An empty directory may hold these. The root of every ext4 has the second.
 const IGNORED_NAMES: [&str; 2] = [LOCK_NAME, "lost+found"];
 
@@ -126,7 +127,7 @@ impl DataDir {
     }
 
     /// IO counters of the data files, for metrics.
-    pub fn data_counters(&self) -> &DataCounters {
+    pub fn data_counters(&self) -> &Arc<DataCounters> {
         &self.inner.counters
     }
 
@@ -305,7 +306,8 @@ impl DataDir {
     }
 }
 
-fn taken_bytes(path: &Path) -> io::Result<u64> {
+/// Like [`DataDir::taken_bytes`], for a caller that does not hold the lock.
+pub fn taken_bytes(path: &Path) -> io::Result<u64> {
     let found = match fs::symlink_metadata(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(0),
         found => found?,

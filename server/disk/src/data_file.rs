@@ -8,6 +8,7 @@ use crate::aligned::{ALIGN, AlignedBuf};
 use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
 use crate::io::CacheProbe;
+use crate::running_io::{IoGuard, RunningIo};
 use rustix::fs::{FallocateFlags, FsWord, OFlags, fallocate, fcntl_getfl, fcntl_setfl, fstatfs};
 use rustix::io::{ReadWriteFlags, preadv2};
 use std::fs::File;
@@ -26,7 +27,7 @@ const WRITE_STEP: u64 = 64 << 10;
 /// The size of a full block file. Data beyond it would always be read through the page cache.
 const PROBED_BYTES: u64 = 1 << 40;
 
-/// Monotonic IO counters for the data files of a directory since it was opened.
+/// IO counters for the data files of a directory since it was opened.
 #[derive(Debug, Default)]
 pub struct DataCounters {
     /// Bytes written, durable or not.
@@ -35,6 +36,10 @@ pub struct DataCounters {
     pub direct_bytes: AtomicU64,
     /// Calls that made a file durable.
     pub syncs: AtomicU64,
+    /// Reads that may be waiting for the device.
+    pub running_reads: RunningIo,
+    /// The same for writes and flushes.
+    pub running_writes: RunningIo,
 }
 
 /// An open data file.
@@ -91,6 +96,10 @@ impl DataFile {
         self.file.as_raw_fd()
     }
 
+    pub(crate) fn begin_read(&self) -> IoGuard {
+        self.counters.running_reads.begin()
+    }
+
     pub(crate) const fn has_faults(&self) -> bool {
         self.faults.is_some()
     }
@@ -103,6 +112,7 @@ impl DataFile {
     /// the file, or with `Io`.
     pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         let op = "read data file";
+        let _running = self.begin_read();
         fault::check(&self.faults, DiskOp::Read, op, &self.path)?;
         if let Some(device) = fault::device(&self.faults) {
             device.read_buffered(&self.path, offset, buf.len() as u64).map_err(self.fail(op))?;
@@ -115,6 +125,7 @@ impl DataFile {
     /// sector, so only this can tell which pages are still readable.
     pub fn read_direct(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         let op = "read data file";
+        let _running = self.begin_read();
         fault::check(&self.faults, DiskOp::Read, op, &self.path)?;
         if let Some(device) = fault::device(&self.faults) {
             device.read_direct(&self.path, offset, buf.len() as u64).map_err(self.fail(op))?;
@@ -195,6 +206,7 @@ impl DataFile {
         write: impl FnOnce() -> io::Result<()>,
     ) -> Result<()> {
         let op = "write data file";
+        let _running = self.counters.running_writes.begin();
         fault::before_change(&self.faults, &self.file, &self.path, offset, buf.len() as u64)
             .map_err(self.fail(op))?;
         if let Some(torn) = fault::check_write(&self.faults, op, &self.path)? {
@@ -279,6 +291,7 @@ impl DataFile {
     /// must poison its store.
     pub fn sync_data(&self) -> Result<()> {
         let op = "flush data file";
+        let _running = self.counters.running_writes.begin();
         fault::check(&self.faults, DiskOp::Sync, op, &self.path)?;
         self.file.sync_data().map_err(self.fail(op))?;
         self.counters.syncs.fetch_add(1, Ordering::Relaxed);

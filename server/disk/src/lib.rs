@@ -22,6 +22,7 @@ mod io;
 pub mod log_file;
 pub mod meta;
 mod power;
+mod running_io;
 mod simulated;
 mod watermark;
 
@@ -39,5 +40,6 @@ pub use meta::{
     Batch, Durability, KeyValue, MemStore, MetaCounters, MetaStore, RocksStore, Row, RowSink,
     StoreError, StoreErrorKind, Table,
 };
+pub use running_io::{IoGuard, RunningIo};
 pub use simulated::{SimulatedDisk, open_meta, require_meta, rewrite_meta, simulate};
 pub use watermark::{Watermark, WatermarkValue};

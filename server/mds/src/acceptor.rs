@@ -1,8 +1,8 @@
 //! The node's only listening socket, shared by gRPC, Raft and the relay plane.
 //!
 //! On a plain connection the first byte selects the protocol (`O` starts a data protocol frame, `P`
-//! the HTTP/2 preface). Under TLS, ALPN selects it. Invariants: a silent connection is closed after
-//! [`FIRST_BYTE_TIMEOUT`]; at most [`WAITING_MAX`] connections queue for gRPC; dropping the accept
+//! the HTTP/2 preface). Under TLS, ALPN selects it. Invariants: [`Network::admit`] limits the
+//! connections of each peer; at most [`WAITING_MAX`] connections queue for gRPC; dropping the accept
 //! loop ends all its connection tasks.
 
 use crate::nodes::roster_store::{RosterStore, link_identity};
@@ -19,9 +19,6 @@ use tokio::task::JoinSet;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum connections queued for the gRPC server.
 const WAITING_MAX: usize = 64;
-/// Limit on all connections but those of gRPC. Others wait in the socket's backlog. Every client
-/// may need a tunnel at the same time.
-const CONNECTIONS_MAX: usize = 16_384;
 /// Backoff after a failed accept. Running out of file descriptors is transient.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -48,9 +45,6 @@ impl Acceptor {
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
-            if connections.len() >= CONNECTIONS_MAX {
-                connections.join_next().await;
-            }
             match net::accept(&listener).await {
                 Ok(accepted) => {
                     connections.spawn(self.clone().sort(accepted, grpc.clone()));

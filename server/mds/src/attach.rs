@@ -1,6 +1,7 @@
 //! Calls of attached clients: attach, migrate, detach, watch, acknowledge.
 
 use crate::access::tickets::Tickets;
+use crate::call::caller::Caller;
 use crate::call::error::{CallError, Result};
 use crate::call::{convert, names};
 use crate::core::{Core, RequestId};
@@ -13,6 +14,7 @@ use ogee_common::name::id_text;
 use ogee_common::owner::{Owner, cluster_prefix};
 use ogee_mds_machine::attach::{Applicant, AttachWay};
 use ogee_mds_machine::command::{Command, CommandOutcome, Grant, VolumeInfo};
+use ogee_mds_machine::encryption;
 use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ClusterRow, LayerRow, VolumeRow};
@@ -44,6 +46,7 @@ fn applicant(
         tenure: if tenure == 0 { client } else { tenure },
         owner: names::owner(owner)?,
         migrations,
+        data_key: 0,
     })
 }
 
@@ -79,23 +82,24 @@ impl Attaches {
             let grant = self.core.read(|tx| attach::read_only(tx, &path, snapshot.as_deref()))?;
             return match unreadable(&grant, r.reads_backups) {
                 Some(refusal) => Err(refusal.into()),
-                None => self.granted(grant),
+                None => self.granted(grant, r.data_key),
             };
         }
-        self.live.expect_client(r.client);
+        self.live.expect_client(r.client, Caller::current().principal());
         if !r.reads_backups {
             let (_, row) = self.core.read(|tx| which.find(tx))?;
             self.check_reads_backups(row.layer)?;
         }
         let applicant =
             applicant(r.client, &r.description, r.tenure, r.owner.as_ref(), r.migrations)?;
+        let applicant = Applicant { data_key: r.data_key, ..applicant };
         let _pending = self.clients.begin_attach(applicant.tenure);
         // Copies of a request share one epoch, or a late one would fence the client. But an attach
         // that has ended must not get a ticket.
         if let Some(CommandOutcome::Attached(grant)) = self.core.answered(id)? {
             if self.core.read(|tx| attach::current(tx, grant.volume.id, grant.epoch)).is_ok() {
                 self.clients.attached(grant.volume.id, grant.epoch);
-                return self.granted(*grant);
+                return self.granted(*grant, r.data_key);
             }
             id = None;
         }
@@ -109,7 +113,7 @@ impl Attaches {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.clients.attached(grant.volume.id, grant.epoch);
                     let Some(refusal) = unreadable(&grant, r.reads_backups) else {
-                        return self.granted(*grant);
+                        return self.granted(*grant, r.data_key);
                     };
                     // Another volume took this name after the check above.
                     let volume = grant.volume.id;
@@ -140,6 +144,8 @@ impl Attaches {
     ) -> Result<AttachWay> {
         let boot = r.boot_epoch.map(AttachEpoch);
         let (volume, row) = self.core.read(|tx| which.find(tx))?;
+        // A client's first request names no key. That must not cost an entry of the log.
+        self.core.read(|tx| encryption::require(tx, volume, r.data_key))?;
         // The tenure uses a grant that this request does not know, so it may be a late copy. A new
         // epoch would fence the guest. A daemon that has restarted retries until the stream ends.
         if let Some(own) = row.attach_of(applicant.tenure)
@@ -203,7 +209,8 @@ impl Attaches {
             .collect())
     }
 
-    fn granted(&self, grant: Grant) -> Result<mds::AttachGrant> {
+    fn granted(&self, grant: Grant, data_key: u64) -> Result<mds::AttachGrant> {
+        self.core.read(|tx| encryption::require(tx, grant.volume.id, data_key))?;
         let ticket = self.tickets.ticket_for(&grant)?;
         let options = self.core.read(|tx| options::of(tx, grant.volume.id))?;
         let lost_chunkservers = self.core.lost_chunkservers()?;
@@ -215,13 +222,16 @@ impl Attaches {
         }
         let snapshot = grant.snapshot.unwrap_or(origins::LIVE);
         let adopted = self.core.read(|tx| origins::adopted(tx, grant.volume.id, snapshot))?;
+        let chunkservers = self.some_chunkservers(&grant.volume.pool_name)?;
+        let grant = convert::grant(grant, options);
         Ok(mds::AttachGrant {
+            volume: grant.volume.map(|volume| self.volumes.shown(volume)).transpose()?,
             adopted_disk: convert::disk_text(adopted),
             ticket,
             lost_chunkservers,
             salvaged_at,
-            chunkservers: self.some_chunkservers(&grant.volume.pool_name)?,
-            ..convert::grant(grant, options)
+            chunkservers,
+            ..grant
         })
     }
 

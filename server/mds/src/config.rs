@@ -39,6 +39,10 @@ pub struct MdsConfig {
     /// the cluster already exists. Safe to leave set. Default: false.
     #[serde(default)]
     pub bootstrap: bool,
+    /// A file outside `data_dir`, in which this node keeps the addresses of all nodes for the
+    /// programs of its host. If `data_dir` is lost, they count as `peers`. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nodes_file: Option<PathBuf>,
     /// Where to serve `GET /metrics` for Prometheus: `host:port`. Default: off. The endpoint is
     /// unauthenticated and names the volumes that policies back up.
     #[serde(default)]
@@ -83,12 +87,16 @@ fn default_trash_hours() -> u32 {
     24
 }
 
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
+}
+
 /// A node of the MDS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerConfig {
     /// The node's number. Only used to form a cluster.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub id: u32,
     /// Where clients, chunkservers and the other nodes reach it.
     pub addr: Address,

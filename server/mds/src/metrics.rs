@@ -1,4 +1,4 @@
-//! The metrics that an MDS node serves at `/metrics`.
+//! The metrics that an MDS node serves at `/metrics`, and its list of all servers at `/targets`.
 //!
 //! Invariant: a scrape never blocks commands. Only the leader exports cluster health.
 
@@ -13,21 +13,27 @@ use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene};
 use ogee_metrics::{MetricSource, MetricsServer, Page};
 use ogee_proto::mds::DiskLoad;
 use ogee_raft::{RaftGroup, Wal};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Each raises an alert, and an outage hits thousands.
 const OVERDUE_MAX: usize = 10;
+/// `ogee setup` puts a server's metrics so many ports above its own. `/targets` relies on that.
+pub const METRICS_PORT_OFFSET: u16 = 200;
 
 pub(crate) struct Metrics {
+    /// Where they are served.
+    pub(crate) addr: SocketAddr,
     pub(crate) subjects: Arc<Subjects>,
     pub(crate) group: RaftGroup,
     pub(crate) wal: Wal,
 }
 
 /// Starts the metrics server. If that fails, logs the error; the node runs without metrics.
-pub(crate) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer> {
+pub(crate) fn serve(metrics: Metrics) -> Option<MetricsServer> {
+    let addr = metrics.addr;
     let started = MetricsServer::start(addr, Arc::new(metrics)).inspect_err(|error| {
         let error = error as &dyn std::error::Error;
         tracing::error!(target: "controlpath", error, %addr, "there are no metrics");
@@ -73,6 +79,30 @@ impl MetricSource for Metrics {
         }
         if is_leader { self.cluster(page) } else { Ok(()) }
     }
+
+    /// Followers answer too, so that the list does not depend on an election.
+    fn targets(&self) -> Option<String> {
+        let core = &self.subjects.core;
+        if core.nodes.own.addr.port().checked_add(METRICS_PORT_OFFSET) != Some(self.addr.port()) {
+            // Somebody has chosen other ports, so the list would be wrong.
+            return None;
+        }
+        let disks = core.rows::<ChunkserverRow>().ok()?.into_iter().map(|(_, row)| row.addr);
+        let nodes = target_group("ogee-mds", core.nodes.addrs());
+        Some(format!("[{nodes},{}]\n", target_group("ogee-chunkserver", disks)))
+    }
+}
+
+/// The JSON object for the servers that listen at `addrs`. A socket address needs no escaping.
+fn target_group(job: &str, addrs: impl IntoIterator<Item = String>) -> String {
+    let target = |addr: String| {
+        let mut addr: SocketAddr = addr.parse().ok()?;
+        addr.set_port(addr.port().checked_add(METRICS_PORT_OFFSET)?);
+        Some(format!("\"{addr}\""))
+    };
+    let targets: BTreeSet<String> = addrs.into_iter().filter_map(target).collect();
+    let targets = Vec::from_iter(targets).join(",");
+    format!(r#"{{"labels":{{"job":"{job}"}},"targets":[{targets}]}}"#)
 }
 
 impl Metrics {

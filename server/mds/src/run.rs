@@ -13,6 +13,7 @@
 //! runs on the runtime that polls [`run()`], usually a current-thread one.
 
 use crate::acceptor::Acceptor;
+use crate::call::in_flight::LimitedCalls;
 use crate::cluster::voting;
 use crate::config::MdsConfig;
 use crate::core::log::GroupLog;
@@ -20,9 +21,9 @@ use crate::error::{MdsError, MdsErrorStage as Stage};
 use crate::identity::Identity as NodeIdentity;
 use crate::metrics::{self, Metrics};
 use crate::nodes::roster_store::{RosterStore, link_identity};
-use crate::nodes::{bootstrap, replica};
+use crate::nodes::{bootstrap, published, replica};
 use crate::service::leader_tasks;
-use crate::service::rpc::MdsService;
+use crate::service::rpc::{MdsService, class_of_path};
 use crate::service::subjects::{Settings, Subjects};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::{clock, sim};
@@ -81,10 +82,11 @@ fn run_node(config: MdsConfig, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Res
 }
 
 async fn bootstrap_and_serve(
-    config: MdsConfig,
+    mut config: MdsConfig,
     mut shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), MdsError> {
     config.validate().map_err(MdsError::Config)?;
+    published::add_peers(&mut config);
     let addrs = tokio::select! {
         biased;
         addrs = OwnAddresses::resolve(&config) => addrs,
@@ -199,7 +201,8 @@ async fn serve_calls(
     incoming: mpsc::Receiver<io::Result<GrpcStream>>,
     stopped: oneshot::Receiver<()>,
 ) -> Result<(), tonic::transport::Error> {
-    let service = MdsServer::new(service);
+    let network = service.nodes.callers.network.clone();
+    let service = LimitedCalls::new(MdsServer::new(service), class_of_path, network);
     let incoming = ReceiverStream::new(incoming);
     Server::builder()
         .initial_stream_window_size(net::GRPC_WINDOW_BYTES / 2)
@@ -266,7 +269,7 @@ impl Node {
         };
         let nodes = self.nodes.clone();
         let subjects = Subjects::new(self.shared.clone(), log, nodes.clone(), settings);
-        let _metrics = addrs.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&subjects)));
+        let _metrics = addrs.metrics.and_then(|addr| metrics::serve(self.metrics(addr, &subjects)));
         let acceptor =
             Acceptor { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };
         let (incoming, acceptor) = acceptor.open(listener);
@@ -274,6 +277,7 @@ impl Node {
         tasks.spawn(acceptor);
         tasks.spawn(subjects.members.clone().follow_revocations());
         tasks.spawn(leader_tasks::run(subjects.clone()));
+        tasks.spawn(published::run(self.nodes.clone(), config.clone()));
         tasks.spawn(checkpoints(self.group.clone(), self.raft.clone(), self.nodes.jobs.clone()));
         let (stop, stopped) = oneshot::channel::<()>();
         let service = MdsService { subjects: Some(subjects.clone()), nodes: self.nodes.clone() };
@@ -302,8 +306,13 @@ impl Node {
         result
     }
 
-    fn metrics(&self, subjects: &Arc<Subjects>) -> Metrics {
-        Metrics { subjects: subjects.clone(), group: self.group.clone(), wal: self.wal.clone() }
+    fn metrics(&self, addr: SocketAddr, subjects: &Arc<Subjects>) -> Metrics {
+        Metrics {
+            addr,
+            subjects: subjects.clone(),
+            group: self.group.clone(),
+            wal: self.wal.clone(),
+        }
     }
 
     /// Transfers leadership, so that clients need not wait for an election. A no-op on a follower.

@@ -16,6 +16,11 @@ use std::sync::Arc;
 pub trait MetricSource: Debug + Send + Sync + 'static {
     /// Writes all metrics to the page. Should fail only if a [`Page`] method fails.
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result;
+
+    /// The daemons to scrape, in the JSON of Prometheus's `http_sd_config`. `None` if it knows none.
+    fn targets(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The output of one scrape. A write error aborts the scrape.

@@ -1,4 +1,4 @@
-//! [`MetricsServer`]: answers `GET /metrics` on a thread of its own.
+//! [`MetricsServer`]: answers `GET /metrics` and `GET /targets` on a thread of its own.
 //!
 //! Invariants: the port is bound when [`MetricsServer::start`] returns; the thread ends when the
 //! server is dropped.
@@ -144,8 +144,15 @@ fn answer(request: &Request<Incoming>, metrics: &Arc<dyn MetricSource>) -> Respo
         *response.status_mut() = status;
         response
     };
+    if request.uri().path() == "/targets"
+        && let Some(json) = metrics.targets()
+    {
+        let mut response = Response::new(Full::from(json));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        return response;
+    }
     if request.uri().path() != "/metrics" {
-        return plain(StatusCode::NOT_FOUND, "the only page is /metrics\n");
+        return plain(StatusCode::NOT_FOUND, "no such page; try /metrics\n");
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return plain(StatusCode::METHOD_NOT_ALLOWED, "GET /metrics\n");

@@ -22,6 +22,7 @@ use crate::succession::RunGuard;
 use crate::throttle::Throttle;
 use ogee_client::{Cluster, MdsCallError, OpenError, OpenMode, Volume};
 use ogee_common::name::{VolumeRef, id_text, is_temporary_snapshot};
+use ogee_proto::key::data_key_of;
 use ogee_proto::{MdsErrorKind, mds as m};
 
 type Result<T, E = BackupError> = std::result::Result<T, E>;
@@ -148,7 +149,7 @@ impl Backup<'_> {
         mut source: Source,
         guard: &impl RunGuard,
     ) -> Result<ExportReport> {
-        let volume = self.open(snapshot).await?;
+        let volume = self.open(snapshot, data_key_of(source.settings.key.as_ref())).await?;
         source.positions = volume.positions();
         source.backing = volume.backing_backup().cloned();
         // The copy reports a volume that cannot be read.
@@ -163,7 +164,7 @@ impl Backup<'_> {
         Ok(copied?)
     }
 
-    async fn open(&self, snapshot: &m::Snapshot) -> Result<Volume> {
+    async fn open(&self, snapshot: &m::Snapshot, data_key: u64) -> Result<Volume> {
         let m::Snapshot { id, name, volume_path, .. } = snapshot;
         // Only its name leads to a hidden snapshot, and that name has its id in it.
         let is_hidden = name.starts_with('.') && !is_temporary_snapshot(name);
@@ -171,7 +172,8 @@ impl Backup<'_> {
             snapshot: Some(if is_hidden { name.clone() } else { id_text(*id) }),
             ..snapshot.native_volume().numbers()
         };
-        Volume::open(self.cluster, &wanted, OpenMode::ReadOnly).await.map_err(|error| match error {
+        let opened = Volume::open_stored(self.cluster, &wanted, OpenMode::ReadOnly, data_key).await;
+        opened.map_err(|error| match error {
             OpenError::Attach { source, .. } => {
                 failed(format!("open {volume_path}@{name}"))(source)
             }

@@ -40,6 +40,8 @@ pub struct RestoreReport {
 
 /// Gives `device` the content of the backup. Calls `progress` with the newly completed bytes. If a
 /// block is missing or damaged, or an IO fails, the device is left partly written.
+///
+/// It copies the bytes as they are stored. For a volume use [`super::Restore`], which checks its key.
 pub async fn restore<D: BlockDevice>(
     repo: &Repository,
     index: &Index,

@@ -26,6 +26,11 @@ pub enum RestoreError {
          ogee volume rm {path} --force"
     )]
     StagingTaken { path: String },
+    #[error(
+        "the backup and the volume are not encrypted with the same data key; restore it under a \
+         new name, without --replace"
+    )]
+    OtherEncryption,
     #[error("somebody deleted or renamed {path} during the restore; repeat the restore")]
     StagingGone { path: String },
     #[error("the state of the restore was not saved")]

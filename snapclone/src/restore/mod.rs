@@ -306,13 +306,16 @@ impl Restore<'_> {
     ) -> Result<m::Volume> {
         refuse_existing(self.mds(), &new.path).await?;
         let parent = new.parent.filter(|RestoredParent { index, .. }| {
-            index.size_bytes <= self.size_bytes() && index.sector_bytes == self.sector_bytes()
+            index.size_bytes <= self.size_bytes()
+                && index.sector_bytes == self.sector_bytes()
+                && index.data_key() == self.index.data_key()
         });
         copier.parent = parent.map(|parent| parent.index);
         let is_lazy = matches!(self.mode, RestoreMode::Lazy { .. });
         let fits = |left: &m::Volume| {
             left.size_bytes == self.size_bytes()
                 && left.sector_bytes == self.sector_bytes()
+                && left.data_key() == self.index.data_key()
                 && left.parent_snapshot == parent.map_or(0, |parent| parent.snapshot)
                 && is_lazy == left.backup.as_ref().is_some_and(|b| b.layer == left.layer)
         };
@@ -340,6 +343,9 @@ impl Restore<'_> {
         if old.sector_bytes != self.sector_bytes() {
             let backup = self.sector_bytes();
             return Err(RestoreError::SectorSize { backup, volume: old.sector_bytes });
+        }
+        if old.data_key() != self.index.data_key() {
+            return Err(RestoreError::OtherEncryption);
         }
         // A volume that is still lazy would fetch what is read, and its backup may be damaged.
         if old.backup.is_none() {
@@ -395,6 +401,7 @@ impl Restore<'_> {
             limits: None,
             sector_bytes: self.sector_bytes(),
             labels: new.labels.clone(),
+            key: self.index.wrapped_key().cloned(),
         };
         let made = match (self.backing()?, parent) {
             (None, None) => self.mds().create_volume(wish).await,
@@ -448,7 +455,8 @@ impl Restore<'_> {
     }
 
     async fn open(&self, selector: &str, mode: OpenMode) -> Result<Volume> {
-        Ok(Volume::open(self.cluster, &VolumeRef::parse(selector)?, mode).await?)
+        let name = VolumeRef::parse(selector)?;
+        Ok(Volume::open_stored(self.cluster, &name, mode, self.index.data_key()).await?)
     }
 
     /// Copies the data of an eager restore. The attach fences an earlier attempt.

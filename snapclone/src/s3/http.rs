@@ -21,6 +21,7 @@ use hyper_util::client::legacy::connect::{
     self, CaptureConnection, Connected, Connection, capture_connection,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use ogee_proto::net::tcp_info;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -28,7 +29,6 @@ use rustls::{ClientConfig, RootCertStore};
 use std::error::Error;
 use std::io::{self, IoSlice};
 use std::net::Shutdown;
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock, Weak};
@@ -79,19 +79,6 @@ impl RequestWatch {
         let mut extras = Extensions::new();
         self.0.lock().as_ref()?.connection_metadata().as_ref()?.get_extras(&mut extras);
         extras.get::<Weak<Socket>>()?.upgrade()
-    }
-}
-
-#[allow(unsafe_code)]
-fn tcp_info(socket: &TcpStream) -> Option<libc::tcp_info> {
-    let mut len = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).ok()?;
-    let fd = socket.as_raw_fd();
-    // SAFETY: the structure has only integers, and the kernel writes at most `len` bytes of it.
-    unsafe {
-        let mut info: libc::tcp_info = std::mem::zeroed();
-        let to = (&raw mut info).cast();
-        let result = libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut len);
-        (result == 0).then_some(info)
     }
 }
 

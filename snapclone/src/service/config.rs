@@ -7,12 +7,16 @@ use super::failure::chain;
 use super::listen_addr::ListenAddr;
 use crate::backend::RepoLocation;
 use crate::error::RepoError;
+use ogee_client::discovery::{Discovery, metrics_address, with_later_nodes};
 use ogee_common::limits::SERVICE_TASK_CHOICES_MAX;
 use ogee_common::name::{NameError, check_name};
 use ogee_proto::net::{Address, TlsConfig};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+
+/// The port that `ogee setup --metrics` opens.
+const METRICS_PORT: u16 = 9300;
 
 /// Concurrent tasks per snapclone. Each keeps 16 blocks in memory.
 const SNAPCLONE_TASKS_MAX: usize = 64;
@@ -21,7 +25,7 @@ const SNAPCLONE_TASKS_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnapcloneConfig {
-    /// Addresses of the MDS nodes, `host:port`.
+    /// Addresses of the MDS nodes, `host:port`. Default: those that `ogee` uses on this host.
     #[serde(default)]
     pub mds: Vec<String>,
     /// Maximum number of concurrent tasks. As many restores may run beside them. Default: 4.
@@ -62,6 +66,9 @@ pub struct CurveConfig {
     /// Allow a non-local address. Every host that can connect then has full access to the API.
     #[serde(default)]
     pub trust_network: bool,
+    /// Further DNS names by which clients or a proxy call the listener, without a port.
+    #[serde(default)]
+    pub names: Vec<String>,
 }
 
 /// Enough to keep two cores busy.
@@ -137,7 +144,13 @@ pub enum ConfigProblem {
 impl SnapcloneConfig {
     /// Reads and validates a configuration file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        ogee_config::load(path, Self::validate)
+        let mut config: Self = ogee_config::load(path, |_| Ok(()))?;
+        config.mds = match config.mds.is_empty() {
+            true => Discovery::default().mds_addrs().unwrap_or_default(),
+            false => with_later_nodes(config.mds),
+        };
+        config.metrics = config.metrics.or_else(|| metrics_address(METRICS_PORT));
+        config.validate().map(|()| config)
     }
 
     /// Reads and validates only the repositories of a file. Other keys may be missing.

@@ -33,7 +33,6 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{CLIENT_REPORT_INTERVAL, SERVICE_TASK_TEXT_BYTES_MAX};
 use ogee_common::name::id_text;
 use ogee_common::rng;
-use ogee_jobs::Jobs;
 use ogee_proto::Work;
 use ogee_proto::mds::{self as m, InitTask, TaskEnd, TaskKind};
 use ogee_proto::net::Address;
@@ -115,7 +114,7 @@ impl Service {
             for (name, location) in daemon.locations.clone() {
                 background.spawn(watch_repository(name, location, daemon.metrics.clone()));
             }
-            background.spawn(report_jobs(daemon.cluster.clone(), daemon.metrics.jobs.clone()));
+            background.spawn(report_jobs(daemon.cluster.clone(), daemon.metrics.clone()));
             tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
             notify_ready();
             LocalSet::new().run_until(daemon.serve(shutdown)).await;
@@ -310,13 +309,17 @@ fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
-/// Tells the MDS of failing jobs, for as long as they fail. Runs until dropped.
-async fn report_jobs(cluster: Cluster, jobs: Jobs) {
+/// Tells the MDS of failing jobs and damaged backups, while there are any. Runs until dropped.
+async fn report_jobs(cluster: Cluster, metrics: Arc<ServiceMetrics>) {
     let daemon = format!("snapclone {} on {}", std::process::id(), host_name());
     loop {
         tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
-        let report = m::JobsReport { daemon: daemon.clone(), failing_jobs: jobs.failing() };
-        if !report.failing_jobs.is_empty()
+        let report = m::JobsReport {
+            daemon: daemon.clone(),
+            failing_jobs: metrics.jobs.failing(),
+            damaged_backups: metrics.damaged.lock().values().flatten().cloned().collect(),
+        };
+        if !(report.failing_jobs.is_empty() && report.damaged_backups.is_empty())
             && let Err(error) = cluster.mds().report_jobs(report).await
         {
             tracing::debug!(target: "controlpath", %error, "report failing jobs");

@@ -241,7 +241,12 @@ async fn judged<T>(
     match answer {
         Err(e) if e.kind == BackupErrorKind::Damaged => {
             source.mark_damaged(job.cluster.mds(), job.repository).await;
-            Err(TaskFailure::Final(format!("backup {} is damaged: {}", source.id(), chain(&e))))
+            Err(TaskFailure::Final(format!(
+                "backup {} is damaged: {}; the volume cannot read those parts, so restore another \
+                 backup under a new name (see: ogee backup ls)",
+                source.id(),
+                chain(&e)
+            )))
         }
         answer => answer.map_err(|e| TaskFailure::Outage(chain(&e))),
     }

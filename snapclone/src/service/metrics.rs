@@ -5,13 +5,14 @@
 //! is bounded. They contain no volume names or tokens.
 
 use super::failure::not_opened;
+use super::index_patrol::IndexPatrol;
 use crate::backend::{Backend, RepoLocation};
 use crate::error::RepoError;
 use crate::repository::Repository;
 use ogee_common::rng;
 use ogee_jobs::Jobs;
 use ogee_metrics::{MetricSource, MetricsServer, Page};
-use ogee_proto::mds::{TaskEnd, TaskKind};
+use ogee_proto::mds::{DamagedBackup, TaskEnd, TaskKind};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,6 +28,8 @@ pub struct ServiceMetrics {
     /// By route and status.
     requests: Mutex<BTreeMap<[String; 2], u64>>,
     usable: Mutex<BTreeMap<String, bool>>,
+    /// By repository.
+    pub(super) damaged: Mutex<BTreeMap<String, Vec<DamagedBackup>>>,
     pub(super) jobs: Jobs,
 }
 
@@ -110,7 +113,7 @@ impl MetricSource for ServiceMetrics {
 
 const WATCH_EVERY: Duration = Duration::from_secs(60);
 
-/// Checks every minute that a repository can accept backups. Runs forever.
+/// Checks every minute that a repository can accept backups, and reads some indexes. Runs forever.
 ///
 /// This reveals an unmounted disk, a deleted bucket or wrong credentials before a backup fails.
 /// Invariant: the check writes nothing except the S3 probe, once per process.
@@ -120,9 +123,18 @@ pub(super) async fn watch_repository(
     metrics: Arc<ServiceMetrics>,
 ) {
     let mut repository = WatchedRepository::from((name, location));
+    let mut patrol = IndexPatrol::new();
     loop {
-        let is_usable = repository.look(&metrics.jobs).await;
-        metrics.repository(&repository.name, is_usable);
+        let opened = repository.look(&metrics.jobs).await;
+        let name = &repository.name;
+        metrics.repository(name, opened.is_some());
+        if let Some(repo) = opened {
+            let step = metrics.jobs.begin(&format!("indexes-{name}")).may_take(WATCH_EVERY * 15);
+            let _ = step.end(Box::pin(patrol.round(&repo)).await);
+            let ids = patrol.damaged.iter().map(ToString::to_string);
+            let damaged = ids.map(|backup| DamagedBackup { repository: name.clone(), backup });
+            metrics.damaged.lock().insert(name.clone(), damaged.collect());
+        }
         tokio::time::sleep(rng::jitter(WATCH_EVERY)).await;
     }
 }
@@ -142,8 +154,8 @@ impl From<(String, RepoLocation)> for WatchedRepository {
 }
 
 impl WatchedRepository {
-    /// Returns whether the repository is usable, and logs each change.
-    async fn look(&mut self, jobs: &Jobs) -> bool {
+    /// Returns the repository if it is usable, and logs each change.
+    async fn look(&mut self, jobs: &Jobs) -> Option<Repository> {
         let step = jobs.begin(&format!("repository-{}", self.name));
         let found = step.end(Box::pin(self.open()).await);
         let name = &self.name;
@@ -152,22 +164,22 @@ impl WatchedRepository {
                 let why = not_opened(name, error);
                 tracing::warn!(target: "controlpath", why, "no backup can be made");
             }
-            Ok(()) if !self.was_usable => {
+            Ok(_) if !self.was_usable => {
                 tracing::info!(target: "controlpath", name, "backups can be made again");
             }
             _ => {}
         }
         self.was_usable = found.is_ok();
-        self.was_usable
+        found.ok()
     }
 
-    async fn open(&mut self) -> Result<(), RepoError> {
+    async fn open(&mut self) -> Result<Repository, RepoError> {
         let backend = match &self.backend {
             Some(backend) => backend.clone(),
             None => self.backend.insert(self.location.backend()?).clone(),
         };
-        Repository::open(backend.clone(), self.location.key()?).await?;
-        backend.is_fit().await
+        let repo = Repository::open(backend.clone(), self.location.key()?).await?;
+        backend.is_fit().await.map(|()| repo)
     }
 }
 
@@ -208,12 +220,12 @@ mod tests {
         let location =
             RepoLocation { url: format!("file://{}", repo.display()), ..RepoLocation::default() };
         let mut watched = WatchedRepository::from(("main".to_owned(), location.clone()));
-        assert!(!watched.look(&Jobs::default()).await && !repo.exists());
+        assert!(watched.look(&Jobs::default()).await.is_none() && !repo.exists());
         location.create(None).await.expect("made");
-        assert!(watched.look(&Jobs::default()).await);
+        assert!(watched.look(&Jobs::default()).await.is_some());
         std::fs::rename(&repo, &away).expect("taken away");
-        assert!(!watched.look(&Jobs::default()).await);
+        assert!(watched.look(&Jobs::default()).await.is_none());
         std::fs::rename(&away, &repo).expect("brought back");
-        assert!(watched.look(&Jobs::default()).await);
+        assert!(watched.look(&Jobs::default()).await.is_some());
     }
 }

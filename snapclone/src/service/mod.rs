@@ -24,6 +24,7 @@ mod congestion;
 mod daemon;
 mod failure;
 mod hydrate;
+mod index_patrol;
 mod lease;
 mod listen_addr;
 mod maintenance;

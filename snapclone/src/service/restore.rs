@@ -48,8 +48,11 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
     let restore =
         Restore { cluster: job.cluster, repo: &repo, index: &index, target, mode, driver };
     let staged = restore.stage().await;
-    if staged.as_ref().is_err_and(RestoreError::is_damage) {
+    if let Err(error) = &staged
+        && error.is_damage()
+    {
         repo.report_loss(&index.key(), job.cluster.mds(), job.repository).await;
+        return Err(TaskFailure::Final(format!("{}; {}", chain(error), index.damage_advice())));
     }
     Ok(result(job, &restore.commit(staged?).await?))
 }

@@ -36,6 +36,10 @@ pub struct BackupView {
     pub labels: BTreeMap<String, String>,
     /// The VM or claim that owned the volume, described for people.
     pub owner: Option<String>,
+    /// The name of the key that opens its content, if the volume is encrypted.
+    pub key: Option<String>,
+    /// Which version of that key: 16 hexadecimal digits.
+    pub key_fingerprint: Option<String>,
     /// For a clone, the backup of its parent snapshot.
     pub parent: Option<String>,
     /// When the snapshot was taken.
@@ -74,6 +78,8 @@ impl From<ListedBackup> for BackupView {
             volume: i.volume,
             snapshot: i.snapshot,
             labels: i.settings.labels,
+            key_fingerprint: i.settings.key.as_ref().map(m::WrappedKey::fingerprint_text),
+            key: i.settings.key.map(|key| key.name),
             owner: i.settings.owner.as_ref().map(ToString::to_string),
             parent: i.parent.map(String::from),
             made_unix_ms: i.made_unix_ms,

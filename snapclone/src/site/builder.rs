@@ -264,6 +264,12 @@ impl<'a> Builder<'a> {
         if let Some(warning) = staged.result.warning {
             self.warning.lock().get_or_insert(warning);
         }
+        // A clone has got its parent's wrapping, and the site's record may know a newer one.
+        if staged.volume.key != work.settings.key {
+            let key = work.settings.key.clone();
+            let request = m::RekeyVolumeRequest { volume: staged.volume.id, key };
+            self.mds().rekey_volume(request).await.context("set its key")?;
+        }
         Ok(staged.volume)
     }
 

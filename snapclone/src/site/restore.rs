@@ -210,10 +210,9 @@ impl SiteRestore<'_> {
         for m::Tenant { name, quota, .. } in &has.tenants {
             if quota.unwrap_or_default() == m::Quota::default()
                 && !waiting.contains(name.as_str())
-                && let Some(&TenantSettings { bytes, volumes, snapshots, .. }) =
-                    plan.tenants.get(name)
+                && let Some(&TenantSettings { quota, .. }) = plan.tenants.get(name)
             {
-                note(name, self.set_tenant(name, m::Quota { bytes, volumes, snapshots }).await)?;
+                note(name, self.set_tenant(name, quota).await)?;
             }
         }
         Ok(())

@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSettings {
     pub(crate) pool: String,
+    /// If there is one, the content is ciphertext.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) key: Option<m::WrappedKey>,
     pub(crate) labels: Labels,
     pub(crate) limits: Option<VolumeLimits>,
     pub(crate) owner: Option<Owner>,
@@ -36,13 +39,11 @@ pub struct VolumeSettings {
     pub(crate) history: DiskHistory,
 }
 
-/// A tenant and its quota. `None`: no limit.
+/// A tenant and its quota.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TenantSettings {
     pub name: String,
-    pub bytes: Option<u64>,
-    pub volumes: Option<u64>,
-    pub snapshots: Option<u64>,
+    pub quota: m::Quota,
 }
 
 /// A visible snapshot. Its backups have the same `layer` and `seq`.
@@ -95,6 +96,7 @@ impl VolumeSettings {
         };
         Self {
             pool: volume.pool_name.clone(),
+            key: volume.key.clone(),
             labels: volume.labels.clone(),
             limits: Some(volume_limits(volume.limits.as_ref())).filter(|all| !all.is_none()),
             owner: volume.owner.as_ref().and_then(m::Owner::parsed).filter(Owner::is_lasting),
@@ -113,8 +115,7 @@ impl VolumeSettings {
 
 impl From<&m::Tenant> for TenantSettings {
     fn from(tenant: &m::Tenant) -> Self {
-        let m::Quota { bytes, volumes, snapshots } = tenant.quota.unwrap_or_default();
-        Self { name: tenant.name.clone(), bytes, volumes, snapshots }
+        Self { name: tenant.name.clone(), quota: tenant.quota.unwrap_or_default() }
     }
 }
 

@@ -22,7 +22,7 @@ pub(super) fn room_bytes(pool: &m::Pool, chunkservers: &[m::Chunkserver]) -> u64
     for disk in chunkservers {
         if disk.pool == pool.name && disk.out.is_none() && disk.state() == m::ChunkserverState::Up {
             let reserve = BULK_RESERVE_FACTOR * space_reserve_bytes(disk.capacity_bytes);
-            let free = disk.free_bytes.saturating_sub(reserve);
+            let free = disk.free_bytes().saturating_sub(reserve);
             *zones.entry(&disk.zone).or_default() += free / 100 * (100 - METADATA_PERCENT);
         }
     }
@@ -120,7 +120,7 @@ mod tests {
         let room = |free: &[u64]| {
             let disk = |(zone, free_bytes): (usize, &u64)| m::Chunkserver {
                 zone: zone.to_string(),
-                free_bytes: *free_bytes,
+                free_bytes: Some(*free_bytes),
                 state: m::ChunkserverState::Up.into(),
                 ..Default::default()
             };

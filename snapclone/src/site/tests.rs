@@ -59,7 +59,11 @@ impl Scene {
         let state = m::ChunkserverState::Up.into();
         let target = Target {
             pools: vec![m::Pool { replicas: 1, ..Default::default() }],
-            chunkservers: vec![m::Chunkserver { free_bytes: 2000, state, ..Default::default() }],
+            chunkservers: vec![m::Chunkserver {
+                free_bytes: Some(2000),
+                state,
+                ..Default::default()
+            }],
             ..Default::default()
         };
         let scene = Self { repo, target, folder };
@@ -272,7 +276,7 @@ async fn a_page_that_a_template_has_changed_does_not_count_as_a_block_if_room_is
         let full = Index { page_bytes: size_bytes, own_bytes: size_bytes, ..backup(1, "t", time) };
         s.add(&[Index { size_bytes, leaves, ..full }]).await;
     }
-    s.target.chunkservers[0].free_bytes = 300 << 10;
+    s.target.chunkservers[0].free_bytes = Some(300 << 10);
     let outline = s.plan().await.outline;
     assert_eq!((outline.volumes[1].needed_bytes, outline.obstacles.len()), (size_bytes + 4096, 0));
 }

@@ -9,7 +9,7 @@ use ogee_snapclone::{Backend, BackupDevice, RepoErrorKind};
 async fn backed_up(backend: &Backend, content: &[u8]) -> BackupDevice {
     let repo = open(backend.clone(), None).await.expect("made");
     let index = back_up(&repo, &device(content), 1, "s").await.index;
-    BackupDevice::new(repo, index)
+    BackupDevice::open(repo, index, &Default::default()).await.expect("it needs no key")
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ fn exports() -> Vec<ExportInfo> {
         description: "d".to_owned(),
         size_bytes: SIZE,
         read_only,
-        contexts: vec!["ogee:changed:a".to_owned()],
+        contexts: vec!["qemu:dirty-bitmap:a".to_owned()],
         sector_bytes: if read_only { 4096 } else { 512 },
     };
     vec![export("vm1", false), export("vm1@s", true)]

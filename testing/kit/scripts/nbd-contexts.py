@@ -22,23 +22,23 @@ def listed(uri, *queries):
 
 
 assert listed(snapshot1) == ["base:allocation"], "nothing is earlier than the first snapshot"
-assert listed(snapshot2) == ["base:allocation", "ogee:changed:s1"]
-assert listed(volume) == ["base:allocation", "ogee:changed:s2", "ogee:changed:s1"]
-assert listed(volume, "ogee:") == ["ogee:changed:s2", "ogee:changed:s1"]
-assert listed(volume, "ogee:changed:s1", "base:") == ["base:allocation", "ogee:changed:s1"]
+assert listed(snapshot2) == ["base:allocation", "qemu:dirty-bitmap:s1"]
+assert listed(volume) == ["base:allocation", "qemu:dirty-bitmap:s2", "qemu:dirty-bitmap:s1"]
+assert listed(volume, "qemu:") == ["qemu:dirty-bitmap:s2", "qemu:dirty-bitmap:s1"]
+assert listed(volume, "qemu:dirty-bitmap:s1", "base:") == ["base:allocation", "qemu:dirty-bitmap:s1"]
 
 # Two contexts in one reply, and one that is not there.
 h = nbd.NBD()
-for name in ("base:allocation", "ogee:changed:s1", "ogee:changed:s9"):
+for name in ("base:allocation", "qemu:dirty-bitmap:s1", "qemu:dirty-bitmap:s9"):
     h.add_meta_context(name)
 h.connect_uri(snapshot2)
-assert h.can_meta_context("base:allocation") and h.can_meta_context("ogee:changed:s1")
-assert not h.can_meta_context("ogee:changed:s9")
+assert h.can_meta_context("base:allocation") and h.can_meta_context("qemu:dirty-bitmap:s1")
+assert not h.can_meta_context("qemu:dirty-bitmap:s9")
 found = {}
 h.block_status(16384, 0, lambda name, offset, entries, e: found.update({name: entries}))
-assert found == {"base:allocation": [16384, 0], "ogee:changed:s1": [4096, 0, 8192, 1, 4096, 0]}, found
+assert found == {"base:allocation": [16384, 0], "qemu:dirty-bitmap:s1": [4096, 0, 8192, 1, 4096, 0]}, found
 found = {}
 h.block_status(16384, 4096, lambda name, offset, entries, e: found.update({name: entries}), nbd.CMD_FLAG_REQ_ONE)
-assert found == {"base:allocation": [16384, 0], "ogee:changed:s1": [8192, 1]}, found
+assert found == {"base:allocation": [16384, 0], "qemu:dirty-bitmap:s1": [8192, 1]}, found
 h.shutdown()
 print("ok")

@@ -15,6 +15,7 @@ use crate::reaper::Reaper;
 use crate::vhost::{Readiness, VhostBackend};
 use anyhow::{Context, Result, bail, ensure};
 use ogee_client::discovery::Discovery;
+use ogee_client::encryption::Keyring;
 use ogee_client::{ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_proto::access::{Authority, store_certificate};
@@ -465,6 +466,7 @@ impl Cluster {
             mds: self.mds(),
             network: self.discovery().network()?,
             description: self.name.clone(),
+            keys: Keyring::new(self.path("cluster/keys"), None),
             ..ClusterConfig::default()
         })
     }
@@ -476,7 +478,8 @@ impl Cluster {
 
     /// The variables with which a program finds this cluster, as its admin.
     pub fn environment(&self) -> impl Iterator<Item = (&str, std::ffi::OsString)> {
-        [("OGEE_MDS", self.mds.clone().into())].into_iter().chain(self.tls_variable())
+        let keys = ("OGEE_KEY_DIR", self.path("cluster/keys").into());
+        [("OGEE_MDS", self.mds.clone().into()), keys].into_iter().chain(self.tls_variable())
     }
 
     fn tls_variable(&self) -> Option<(&str, std::ffi::OsString)> {
@@ -569,7 +572,14 @@ impl Cluster {
         let mut command = tied(program.as_ref());
         command.args(arguments).stdin(Stdio::null()).current_dir(&self.folder);
         command.env("OGEE_DIR", self.data());
-        for variable in ["OGEE_MDS", "OGEE_REPO", "OGEE_REPO_CONFIG", "OGEE_TLS_DIR"] {
+        for variable in [
+            "OGEE_MDS",
+            "OGEE_REPO",
+            "OGEE_REPO_CONFIG",
+            "OGEE_TLS_DIR",
+            "OGEE_KEY_DIR",
+            "OGEE_KEY_COMMAND",
+        ] {
             command.env_remove(variable);
         }
         // For commands that get their addresses from `--mds` or from a file.

@@ -48,6 +48,12 @@ fn the_fixtures_of_every_release_open() -> Result<()> {
 
 #[test]
 #[ignore = "needs root"]
+fn a_sick_disk_is_named_with_its_cause_and_drained() -> Result<()> {
+    scenario("sick_disk")
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_cluster_follows_its_host_names() -> Result<()> {
     scenario("names")
 }
@@ -56,6 +62,12 @@ fn a_cluster_follows_its_host_names() -> Result<()> {
 #[ignore = "needs root and nftables"]
 fn a_reinstalled_host_does_its_cluster_no_harm() -> Result<()> {
     scenario("reinstall")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn hosts_are_serviced_regrouped_and_renumbered_without_editing_a_file() -> Result<()> {
+    scenario("hosts")
 }
 
 #[test]
@@ -86,6 +98,12 @@ fn full_disks_give_replicas_to_new_hosts() -> Result<()> {
 #[ignore = "needs root, nftables and qemu-io"]
 fn guests_go_on_over_half_broken_links() -> Result<()> {
     scenario("links")
+}
+
+#[test]
+#[ignore = "needs root, nftables, fio and qemu-io"]
+fn a_lossy_link_is_named_and_avoided() -> Result<()> {
+    scenario("lossy")
 }
 
 #[test]

@@ -134,3 +134,13 @@ fn each_refusal_is_explained_until_a_front_end_is_served() {
         assert_eq!(ring.call(OUT, 0, &[(HALF, 512, 0)], false).0, OK);
     }
 }
+
+#[test]
+fn one_process_cannot_take_all_connections_of_a_read_only_socket() {
+    let server = TestServer::start(MemoryDevice::with_data(vec![5; 1 << 20], true), 1);
+    let served = || Frontend::connect(server.path(), 1).ok().filter(|it| it.get_features().is_ok());
+    let mut held: Vec<_> = std::iter::from_fn(served).take(40).collect();
+    assert_eq!(held.len(), 32);
+    held.pop();
+    wait::until("room for another", || served().is_some());
+}

@@ -117,7 +117,26 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
     assert_eq!(guest.0.disk_errors()?, "");
     migrates_here_and_away(&mut guest, &cluster)?;
     rolled_back_under_the_device(&mut guest)?;
+    renamed_beside_a_device_of_csi(&mut guest)?;
     cluster.shut_down()
+}
+
+fn renamed_beside_a_device_of_csi(guest: &mut Guest) -> Result<()> {
+    guest.ogee("volume create odd --size 1025K")?;
+    let output = guest.refused("nbd map odd --block-size 4096", 4)?;
+    ensure!(output.contains("--size 1028K"), "{output}");
+    guest.ogee("volume resize odd --size 1028K")?;
+    guest.ogee("nbd map odd --block-size 4096")?;
+    let disk = guest.mapping()?["disk"].as_str().context("its id")?.to_owned();
+    guest.ogee("volume rename odd even")?;
+    guest.refused("nbd unmap disk", 3)?;
+    guest.ogee("nbd unmap even")?;
+
+    guest.ogee(&format!("nbd map disk:{disk} --device nbd1000"))?;
+    guest.ogee("nbd map disk")?;
+    guest.ogee("nbd unmap --all")?;
+    assert_eq!(guest.mapping()?["device"], "/dev/nbd1000");
+    guest.ogee("nbd unmap /dev/nbd1000").map(drop)
 }
 
 /// A device for a migration takes the volume at its first write, whenever its server restarts.

@@ -6,13 +6,15 @@
 
 use crate::Result;
 use crate::error::{CliError, ErrorKind};
+use crate::import::follow_progress;
 use crate::private_nbd::{ScratchFolder, bind, serve_during};
 use ogee_cli_support::fail::{self, OrError};
-use ogee_client::AnyDevice;
+use ogee_cli_support::progress::Progress;
+use ogee_client::{AnyDevice, BlockDevice};
 use ogee_nbd::{CommandKind, ListenOn};
 use std::path::Path;
 use std::process::Stdio;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 const EXPORT: &str = "disk";
 
@@ -34,29 +36,40 @@ pub(super) async fn check() -> Result<()> {
 
 /// Writes the image to the new file `path` and returns the number of data bytes read. A failure may
 /// leave a partial image. `output` is qemu-img's arguments for the format.
-pub(super) async fn convert(device: &AnyDevice, path: &Path, output: &[&str]) -> Result<u64> {
+pub(super) async fn convert(
+    device: &AnyDevice,
+    path: &Path,
+    output: &[&str],
+    progress: &Progress,
+) -> Result<u64> {
     let folder = ScratchFolder::make("export")?;
     let socket = folder.0.join("nbd");
     let action = "serve the disk to qemu-img";
     let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600), group: None };
     let server = bind(device, EXPORT, listen, action)?;
     let stats = server.stats();
-    serve_during(server, action, run(&socket, path, output)).await?;
+    let mut child = start(&socket, path, output)?;
+    let following = follow_progress(child.stdout.take(), device.info().size_bytes, progress);
+    serve_during(server, action, async { tokio::join!(finish(child), following).0 }).await?;
     Ok(stats.now().of(CommandKind::Read).bytes)
 }
 
-async fn run(socket: &Path, path: &Path, output: &[&str]) -> Result<()> {
+fn start(socket: &Path, path: &Path, output: &[&str]) -> Result<Child> {
     // JSON keeps qemu-img from interpreting special characters in the path.
     let server = serde_json::json!({"type": "unix", "path": socket.display().to_string()});
     let disk = serde_json::json!({"driver": "nbd", "server": server, "export": EXPORT});
     let source = serde_json::json!({"driver": "raw", "file": disk});
     let mut command = Command::new("qemu-img");
-    command.arg("convert").args(output);
+    command.args(["convert", "-p"]).args(output);
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     command.arg(format!("json:{source}")).arg(path);
     // A separate process group keeps Ctrl-C away from qemu-img; this process stops it.
     command.process_group(0).kill_on_drop(true).stdin(Stdio::null());
-    let done = command.output().await.or_failure("run qemu-img")?;
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().or_failure("run qemu-img")
+}
+
+async fn finish(child: Child) -> Result<()> {
+    let done = child.wait_with_output().await.or_failure("run qemu-img")?;
     if done.status.success() {
         return Ok(());
     }

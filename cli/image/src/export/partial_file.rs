@@ -2,18 +2,21 @@
 //!
 //! It is written as `NAME.partial` in the same folder. Invariants: a crash or error leaves at most
 //! the `.partial` file, which the next attempt replaces; a lock keeps two processes from writing
-//! the same `.partial`.
+//! the same `.partial`; only the owner can read the file, from its first byte on.
 
 use crate::Result;
 use crate::error::CliError;
 use crate::import::lock_for_writing;
 use ogee_cli_support::fail::{self, OnFile};
 use ogee_os::files::{beside, sync_folder_of, try_lock};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{CWD, OFlags, RenameFlags, renameat_with};
 use rustix::io::Errno;
-use std::fs::{File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+const PRIVATE: u32 = 0o600;
 
 /// Dropping this without [`PartialFile::commit`] removes the file.
 #[derive(Debug)]
@@ -47,19 +50,14 @@ impl PartialFile {
             lock_for_writing(old, target)?;
         }
         let partial = beside(target, ".partial");
-        let open =
-            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&partial);
-        let file = open.on_file("create", &partial)?;
-        if !try_lock(&file, &partial)? {
-            let in_use = format!("{} is being written by another process", partial.display());
-            return Err(fail::conflict(in_use));
+        // A leftover is not reused: another user may own it, or have it open.
+        if partial.symlink_metadata().is_ok() {
+            let _leftover = open_locked(&partial, &mut File::options())?;
+            std::fs::remove_file(&partial).on_file("remove", &partial)?;
         }
+        let file = open_locked(&partial, File::options().create_new(true).mode(PRIVATE))?;
         let target = target.to_owned();
-        let this =
-            Self { file, partial, target, replace, _old: old, scratch_dir: None, committed: false };
-        // Data from an earlier attempt must not show through the holes.
-        this.file.set_len(0).on_file("empty", &this.partial)?;
-        Ok(this)
+        Ok(Self { file, partial, target, replace, _old: old, scratch_dir: None, committed: false })
     }
 
     /// Duplicates the file handle for a writer.
@@ -73,9 +71,12 @@ impl PartialFile {
         let folder = self.partial.with_added_extension("d");
         // Remove leftovers of a killed process. We hold the lock, so they are not in use.
         let _ = std::fs::remove_dir_all(&folder);
-        std::fs::create_dir(&folder).on_file("create", &folder)?;
+        DirBuilder::new().mode(0o700).create(&folder).on_file("create", &folder)?;
         let scratch = folder.join(self.target.file_name().unwrap_or_default());
         self.scratch_dir = Some(folder);
+        // The program truncates this file, which keeps its mode.
+        let empty = File::options().write(true).create_new(true).mode(PRIVATE).open(&scratch);
+        empty.on_file("create", &scratch)?;
         Ok(scratch)
     }
 
@@ -103,6 +104,17 @@ impl PartialFile {
         self.committed = true;
         Ok(sync_folder_of(&self.target)?)
     }
+}
+
+/// Fails if another process has the lock, or has replaced the file in the meantime.
+fn open_locked(path: &Path, options: &mut OpenOptions) -> Result<File> {
+    options.read(true).write(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    let file = options.open(path).on_file("create", path)?;
+    let inode = file.metadata().on_file("stat", path)?.ino();
+    if try_lock(&file, path)? && path.symlink_metadata().is_ok_and(|now| now.ino() == inode) {
+        return Ok(file);
+    }
+    Err(fail::conflict(format!("{} is being written by another process", path.display())))
 }
 
 fn taken(target: &Path) -> CliError {
@@ -162,6 +174,21 @@ mod tests {
         assert_eq!(second.kind(), ErrorKind::Conflict);
         drop(partial);
         assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 0);
+    }
+
+    #[test]
+    fn a_leftover_or_a_link_gives_nobody_the_content() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let [target, leftover] = ["a", "a.partial"].map(|name| dir.path().join(name));
+        let spy = File::create(&leftover).expect("created");
+        let partial = PartialFile::create(&target, Replace::No).expect("created");
+        partial.handle().expect("a handle").write_all_at(b"data", 0).expect("written");
+        partial.commit().expect("committed");
+        assert_eq!(spy.metadata().expect("stat").len(), 0);
+        assert_eq!(target.metadata().expect("stat").mode() & 0o077, 0);
+        std::os::unix::fs::symlink(&target, dir.path().join("b.partial")).expect("a link");
+        PartialFile::create(&dir.path().join("b"), Replace::No).expect_err("a link");
+        assert_eq!(std::fs::read(&target).expect("read"), b"data");
     }
 
     #[test]

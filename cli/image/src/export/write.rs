@@ -159,7 +159,7 @@ async fn write_file(
     let size_bytes = source.device.info().size_bytes;
     let data_bytes = if let Some(conversion) = args.conversion() {
         let scratch = partial.scratch_path()?;
-        let data_bytes = convert(&source.device, &scratch, conversion).await?;
+        let data_bytes = convert(&source.device, &scratch, conversion, progress).await?;
         partial.take_over(&scratch)?;
         data_bytes
     } else if args.format == ExportFormat::RbdDiff {

@@ -1,6 +1,6 @@
 //! Fits a volume to an image: its size and sector size, and what the user should know.
 
-use super::kind::{FileKind, gpt_sector_bytes, recognise};
+use super::kind::{gpt_sector_bytes, has_other_signature};
 use super::open::Image;
 use crate::Result;
 use ogee_cli_support::fail;
@@ -41,8 +41,8 @@ pub fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32> {
 /// What is unusual about the image, one sentence each.
 pub fn warnings(image: &Image) -> Result<Vec<String>> {
     let mut all = vec![];
-    if let FileKind::Packed(_) = recognise(&image.head()?, &[]) {
-        let what = "the disk begins like a compressed file, and is imported as it is";
+    if has_other_signature(&image.head()?) {
+        let what = "the disk begins like a compressed file, an archive or an image, but is imported as it is";
         all.push(format!("{what}: --format raw unpacks nothing"));
     }
     let snapshots = image.snapshot_names()?;

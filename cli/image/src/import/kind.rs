@@ -80,12 +80,31 @@ const UNZIP: &str = "is a zip archive; name the file in it that you want: unzip 
 const ANDROID: &str = "is an Android sparse image; unpack it with simg2img";
 const DESCRIPTOR: &str = "is only a VMDK descriptor, whose data are in other files; if \
     all of them are your own, add --allow-references";
+const VMA: &str = "is a Proxmox backup (VMA); decompress it if needed, unpack it with \
+    `vma extract FILE.vma NEW-FOLDER`, and import the raw disks in that folder";
+const PBS: &str = "is only an index of Proxmox Backup Server; get the disk with \
+    proxmox-backup-client restore";
+pub(super) const ESXI_DELTA: &str = "holds only the changes since an ESXi snapshot (SEsparse or \
+    VMFSsparse); merge it with its parents first: vmkfstools -i DESCRIPTOR.vmdk NEW.vmdk";
+const RBD_DIFF: &str = "is a diff, not a whole disk; see: ogee import-diff --help";
+const RBD_V2: &str = "is in RBD's export format 2; export it again with --export-format 1";
+const ZFS_STREAM: &str = "is a stream of zfs send; run zfs receive, and import the zvol";
+const MEMORY: &str = "is the saved memory of a VM, not a disk image";
+const ENCRYPTED: &str = "is an encrypted file; decrypt it first";
+const FOR_QEMU: &str = "is a QED, Parallels, Bochs, cloop or DMG image; if you trust it, convert \
+    it first: qemu-img convert -O qcow2 FILE NEW.qcow2";
+const EWF: &str = "is a forensic image (EWF); unpack it with ewfexport";
+const FILES: &str = "is an archive of files, not a disk image";
+/// The trailer of a DMG: its signature, version 4, and its length.
+const DMG_TRAILER: &[u8] = b"koly\0\0\0\x04\0\0\x02\0";
 
 /// Offset, magic bytes and file type. The first match wins.
 const SIGNATURES: &[(usize, &[u8], FileKind)] = &[
     (0, b"QFI\xfb", FileKind::Qcow2),
     (0, b"KDMV", FileKind::Foreign(Driver::Vmdk)),
-    (0, b"COWD", FileKind::Foreign(Driver::Vmdk)),
+    // Only the descriptor names the parent, so qemu-img would read zeros in its place.
+    (0, b"COWD", FileKind::NoDisk(ESXI_DELTA)),
+    (0, b"\xbe\xba\xfe\xca\0\0\0\0", FileKind::NoDisk(ESXI_DELTA)),
     (0, b"# Disk Descriptor", FileKind::NoDisk(DESCRIPTOR)),
     (0, b"conectix", FileKind::Foreign(Driver::Vhd)),
     (0, b"vhdxfile", FileKind::Foreign(Driver::Vhdx)),
@@ -93,6 +112,8 @@ const SIGNATURES: &[(usize, &[u8], FileKind)] = &[
     (0, b"\x1f\x8b", FileKind::Packed(Packing::Gzip)),
     (0, b"\xfd7zXZ\0", FileKind::Packed(Packing::Xz)),
     (0, b"\x28\xb5\x2f\xfd", FileKind::Packed(Packing::Zstd)),
+    // A skippable frame, with which pzstd begins.
+    (0, b"\x50\x2a\x4d\x18", FileKind::Packed(Packing::Zstd)),
     (0, b"BZh", FileKind::Packed(Packing::Bzip2)),
     (257, b"ustar", FileKind::Tar),
     (0, b"PK\x03\x04", FileKind::NoDisk(UNZIP)),
@@ -103,9 +124,37 @@ const SIGNATURES: &[(usize, &[u8], FileKind)] = &[
     (0, b"%PDF", FileKind::NoDisk("is a PDF document, not a disk image")),
     (0, b"\x7fELF", FileKind::NoDisk("is a program, not a disk image")),
     (0, b"\x3a\xff\x26\xed", FileKind::NoDisk(ANDROID)),
-    (0, b"QED\0", FileKind::NoDisk("is a QED image, which is not supported")),
-    (0, b"WithoutFreeSpace", FileKind::NoDisk("is a Parallels image, which is not supported")),
-    (0, b"WithouFreSpacExt", FileKind::NoDisk("is a Parallels image, which is not supported")),
+    (0, b"QED\0", FileKind::NoDisk(FOR_QEMU)),
+    (0, b"WithoutFreeSpace", FileKind::NoDisk(FOR_QEMU)),
+    (0, b"WithouFreSpacExt", FileKind::NoDisk(FOR_QEMU)),
+    (0, b"Bochs Virtual HD", FileKind::NoDisk(FOR_QEMU)),
+    (0, b"#!/bin/sh\n#V2.0 Format", FileKind::NoDisk(FOR_QEMU)),
+    (0, b"VMA\0", FileKind::NoDisk(VMA)),
+    (0, b"\x2f\x7f\x41\xed\x91\xfd\x0f\xcd", FileKind::NoDisk(PBS)),
+    (0, b"rbd diff v1\n", FileKind::NoDisk(RBD_DIFF)),
+    (0, b"rbd diff v2\n", FileKind::NoDisk(RBD_V2)),
+    (0, b"rbd image v2\n", FileKind::NoDisk(RBD_V2)),
+    (8, b"\xac\xcb\xba\xf5\x02\0\0\0", FileKind::NoDisk(ZFS_STREAM)),
+    (0, b"btrfs-stream\0", FileKind::NoDisk("is a stream of btrfs send; run btrfs receive")),
+    (0, b"partclone-image", FileKind::NoDisk("is a Clonezilla image; unpack it with partclone")),
+    (0, b"\0ntfsclone-image", FileKind::NoDisk("is an ntfsclone image; restore it to a file")),
+    (0, b"PaRtImAgE-VoLuMe", FileKind::NoDisk("is a partimage file; restore it to a file")),
+    (0, b"\xce\x24\xb9\xa2", FileKind::NoDisk("is an Acronis backup; convert it to VHD first")),
+    (0, b"EVF\t\r\n\xff\0", FileKind::NoDisk(EWF)),
+    (0, b"EVF2\r\n\x81\0", FileKind::NoDisk(EWF)),
+    (0, b"QEVM", FileKind::NoDisk(MEMORY)),
+    (0, b"LibvirtQemud", FileKind::NoDisk(MEMORY)),
+    (0, b"MSWIM\0\0\0", FileKind::NoDisk(FILES)),
+    (0, b"MSCF\0\0\0\0", FileKind::NoDisk(FILES)),
+    (0, b"07070", FileKind::NoDisk(FILES)),
+    (0, b"FsA0", FileKind::NoDisk(FILES)),
+    (0, b"\xed\xab\xee\xdb", FileKind::NoDisk(FILES)),
+    (0, b"\x89LZO\0", FileKind::NoDisk("is compressed with lzop; unpack it first")),
+    (0, b"LZIP", FileKind::NoDisk("is compressed with lzip; unpack it first")),
+    (0, b"\x02\x21\x4c\x18", FileKind::NoDisk("is compressed with lz4; unpack it first")),
+    (0, b"\x5d\0\0\x80\0", FileKind::NoDisk("is compressed with lzma; unpack it first")),
+    (0, b"Salted__", FileKind::NoDisk(ENCRYPTED)),
+    (0, b"age-encryption.org/", FileKind::NoDisk(ENCRYPTED)),
     // Partition tables and boot sectors: GPT, MBR, Apple.
     (512, b"EFI PART", FileKind::Raw),
     (4096, b"EFI PART", FileKind::Raw),
@@ -136,11 +185,11 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> FileKind {
     if tail.starts_with(b"conectix") {
         return FileKind::Foreign(Driver::Vhd);
     }
-    let is_here = |(at, magic, _): &&(usize, &[u8], FileKind)| {
-        head.get(*at..).is_some_and(|b| b.starts_with(magic))
-    };
-    if let Some((_, _, kind)) = SIGNATURES.iter().find(is_here) {
-        return *kind;
+    if tail.starts_with(DMG_TRAILER) {
+        return FileKind::NoDisk(FOR_QEMU);
+    }
+    if let Some(kind) = by_signature(head) {
+        return kind;
     }
     let start = &head[..head.len().min(TEXT_BYTES)];
     let is_text = |b: &u8| matches!(b, b'\t' | b'\n' | b'\r' | 0x0c | 0x20..=0x7e | 0x80..);
@@ -154,6 +203,16 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> FileKind {
         return FileKind::NoDisk("is text, not a disk image");
     }
     FileKind::Unknown
+}
+
+/// Whether a file that is taken as a raw disk has the signature of something else.
+pub(super) fn has_other_signature(head: &[u8]) -> bool {
+    by_signature(head).is_some_and(|kind| kind != FileKind::Raw)
+}
+
+fn by_signature(head: &[u8]) -> Option<FileKind> {
+    let has = |at: usize, magic| head.get(at..).is_some_and(|bytes| bytes.starts_with(magic));
+    SIGNATURES.iter().find(|(at, magic, _)| has(*at, magic)).map(|(_, _, kind)| *kind)
 }
 
 /// The sector size that the disk was partitioned for. Only a GPT reveals it.

@@ -38,4 +38,5 @@ pub use fit::{has_gpt, rounded_up, sector_bytes, target_size, warnings};
 pub(crate) use in_use::{lock_for_writing, open_exclusively};
 pub use open::{Image, ImageFormat, ImageRequest, OpenedImage, PackedImage};
 pub use qemu::SafetyOverrides;
+pub(crate) use qemu::follow_progress;
 pub use upload::UploadStats;

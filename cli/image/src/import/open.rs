@@ -7,7 +7,9 @@
 use super::checksum::{Algorithm, Checksum, WantedChecksum, find_in_list};
 use super::in_use::{FileStamp, open_exclusively};
 use super::input::Input;
-use super::kind::{Driver, FileKind, HEAD_BYTES, TAIL_BYTES, declared_bytes, recognise};
+use super::kind::{
+    Driver, ESXI_DELTA, FileKind, HEAD_BYTES, TAIL_BYTES, declared_bytes, recognise,
+};
 use super::qemu::{QemuImage, SafetyOverrides, refers_to};
 use super::source::{ImageSource, raw_size};
 use super::stream::{StreamedDisk, refuse_cut};
@@ -269,7 +271,9 @@ impl Image {
             FileKind::NoDisk(what) => {
                 return Err(fail::usage(format!("{} {what}", path.display())));
             }
-            FileKind::Packed(_) | FileKind::Tar | FileKind::Unknown => return Err(unknown(&path)),
+            FileKind::Packed(_) | FileKind::Tar | FileKind::Unknown => {
+                return Err(unknown(&file, &path));
+            }
         };
         let image = Self { path, watched, disk };
         if wanted.format == ImageFormat::Auto {
@@ -362,6 +366,10 @@ async fn foreign(
     (driver, head, tail): (Driver, &[u8], &[u8]),
     allowed: SafetyOverrides,
 ) -> Result<Disk> {
+    // The file's name ends in .vmdk, so people try --format vmdk.
+    if recognise(head, tail) == FileKind::NoDisk(ESXI_DELTA) {
+        return Err(fail::usage(format!("{} {ESXI_DELTA}", path.display())));
+    }
     // Check this here: qemu-img would open the referenced files before it reports them.
     if driver == Driver::Vmdk && !allowed.references && !is_whole_vmdk(head) {
         return Err(refers_to(path, "it is only a VMDK descriptor"));
@@ -380,7 +388,7 @@ async fn foreign(
 /// descriptor.
 fn is_whole_vmdk(head: &[u8]) -> bool {
     let has_capacity = head.get(12..20).is_some_and(|capacity| capacity.iter().any(|b| *b != 0));
-    head.starts_with(b"COWD") || (head.starts_with(b"KDMV") && has_capacity)
+    head.starts_with(b"KDMV") && has_capacity
 }
 
 /// Checks the footer's type (byte 60) for a differencing VHD (4). QEMU would read zeros in place of
@@ -389,9 +397,16 @@ fn is_vhd_difference(footer: &[u8]) -> bool {
     footer.get(60..64) == Some(&[0, 0, 0, 4])
 }
 
-fn unknown(path: &Path) -> CliError {
+/// `--format raw` takes anything, so this mentions it only for what can be a disk.
+fn unknown(file: &File, path: &Path) -> CliError {
+    let advice = if raw_size(file, path).is_ok_and(|size| size.is_multiple_of(512)) {
+        "it may be an archive or a backup, so ask file(1); only if you know that it is a \
+         byte-for-byte copy of a disk, decompress it if needed and use --format raw"
+    } else {
+        "nor is it made of whole sectors; convert it with the program that made it"
+    };
     fail::usage(format!(
-        "{} is not a recognised disk image: it has no partition table and no file system; if it is a raw disk, decompress it if needed and use --format raw",
+        "{} is not a recognised disk image: it has no partition table and no file system; {advice}",
         path.display()
     ))
 }

@@ -267,7 +267,7 @@ impl QemuImage {
         let args = [&options[..], &[self.node.as_str(), to.as_str()]].concat();
         let mut child = self.start(&args, SandboxOutput::Socket(&connection))?;
         drop(connection);
-        let following = follow(child.stdout.take(), self.size_bytes, progress);
+        let following = follow_progress(child.stdout.take(), self.size_bytes, progress);
         let ((), ended) = tokio::join!(following, self.finish(child));
         ended.map(drop)
     }
@@ -291,9 +291,13 @@ fn other_file(info: &Value, own: &str) -> Option<String> {
 }
 
 /// Tracks the progress of `qemu-img -p`, which repeatedly prints text like `(12.34/100%)`.
-async fn follow(stdout: Option<impl AsyncRead + Unpin>, size_bytes: u64, progress: &Progress) {
+pub(crate) async fn follow_progress(
+    stdout: Option<impl AsyncRead + Unpin>,
+    size_bytes: u64,
+    progress: &Progress,
+) {
     let Some(mut stdout) = stdout else { return };
-    let mut piece = [0; 4096];
+    let mut piece = vec![0; 4096];
     while let Ok(len @ 1..) = stdout.read(&mut piece).await {
         let text = String::from_utf8_lossy(&piece[..len]);
         let last = text.rsplit('(').find_map(|part| part.split_once("/100%)"));

@@ -215,6 +215,30 @@ async fn what_is_no_disk_is_refused() {
     assert!(cut.chain().contains("truncated"), "{}", cut.chain());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn nobody_is_advised_to_import_another_format_as_raw() {
+    let cases = [
+        (r"printf 'VMA\0\0\0\0\1' > image; truncate -s 1M image", "vma extract"),
+        (r"printf 'VMA\0\0\0\0\1' | gzip > image", "vma extract"),
+        (r"printf '\xbe\xba\xfe\xca' > image; truncate -s 1M image", "vmkfstools"),
+        (r"printf 'COWD\1' > image; truncate -s 1M image", "vmkfstools"),
+        (r"printf 'rbd diff v1\ns\0' > image", "import-diff"),
+        (r"printf 'koly\0\0\0\4\0\0\2' | cat disk.raw - > image; truncate -s %512 image", "DMG"),
+        ("mkdir Ref:7; head -c 1M disk.raw > Ref:7/00000000; tar cf image Ref:7", "XVA"),
+        ("head -c 70001 /dev/zero > image", "whole sectors"),
+    ];
+    for (way, word) in cases {
+        let folder = folder();
+        sh(folder.path(), way);
+        let line = refused(&folder.path().join("image")).await;
+        assert!(line.contains(word) && !line.contains("--format raw"), "{way}: {line}");
+        if word == "vmkfstools" {
+            let forced = open_with(&folder.path().join("image"), ImageFormat::Vmdk, NOTHING).await;
+            assert!(forced.is_err_and(|error| error.chain().contains(word)), "{way}");
+        }
+    }
+}
+
 /// Each of these would put the file `secret` of this host into the volume.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs qemu-img"]

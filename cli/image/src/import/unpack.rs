@@ -180,6 +180,12 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
             continue;
         }
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        if name.starts_with("Ref:") {
+            // Each piece is a file, and the first one looks like a disk.
+            let text = "it is a Xen export (XVA); export the disk alone: \
+                xe vdi-export uuid=UUID filename=NEW.vhd format=vhd";
+            return Err(fail::usage(text));
+        }
         // The tar crate does not expand PAX sparse files; it returns the sparse map as data.
         let extensions = entry.pax_extensions().map_err(not_read)?;
         if extensions.is_some_and(|mut all| {

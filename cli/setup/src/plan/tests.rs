@@ -13,6 +13,9 @@ fn request(address: &str, disks: &[&str]) -> SetupRequest {
         address: on(address),
         host,
         zone: None,
+        pool: None,
+        metrics: None,
+        changes_address: false,
         one_host: false,
         new_mds: false,
         join: vec![],
@@ -234,4 +237,54 @@ fn a_new_mds_replaces_the_old_nodes_in_every_file() {
     apply(&SetupRequest { new_mds: true, ..host() }, &mut files);
     assert_eq!(chunkserver(&files, "disk1").mds, [on("10.0.0.3")]);
     assert!(!files.client.expect("a file").contains("10.0.0.1"));
+}
+
+fn used(mut request: SetupRequest, host: &str) -> SetupRequest {
+    let former = DiskPlacement { host: host.into(), zone: "rack-7".into(), pool: "slow".into() };
+    request.disks.last_mut().expect("a disk").former = Some(former);
+    request
+}
+
+#[test]
+fn a_used_disk_keeps_its_pool_but_its_zone_only_on_its_own_host() {
+    for (former_host, zone) in [("node-1", "rack-7"), ("node-2", "node-1")] {
+        let mut files = HostFiles::default();
+        apply(&used(request("10.0.0.1", &["/srv/new", "/srv/old"]), former_host), &mut files);
+        let [new, old] = ["new", "old"].map(|name| chunkserver(&files, name));
+        assert_eq!([new.zone, old.zone, new.pool, old.pool], [zone, zone, "default", "slow"]);
+    }
+}
+
+#[test]
+fn a_zone_is_for_the_whole_host_and_a_pool_for_the_named_disks() {
+    let mut files = HostFiles::default();
+    apply(&request("10.0.0.1", &["/srv/a", "/srv/b"]), &mut files);
+    let second = || request("10.0.0.1", &["/srv/b"]);
+    let done = apply(&SetupRequest { pool: Some("slow".into()), ..second() }, &mut files);
+    assert_eq!(done.restarts, [(chunkserver_unit("b"), on("10.0.0.1").with_port(7101))]);
+    let done = apply(&SetupRequest { zone: Some("r".into()), ..second() }, &mut files);
+    assert_eq!(done.new_zones.len(), 2);
+    let [a, b] = ["a", "b"].map(|name| chunkserver(&files, name));
+    assert_eq!([a.zone, b.zone, a.pool, b.pool], ["r", "r", "default", "slow"]);
+    files.chunkservers.clear();
+    assert_eq!(apply(&request("10.0.0.1", &[]), &mut files).units, [MDS_UNIT], "no folder instead");
+}
+
+#[test]
+fn metrics_reach_later_disks_and_follow_a_new_address() {
+    let mut files = HostFiles::default();
+    apply(
+        &SetupRequest { join: vec![on("10.0.0.2")], ..request("10.0.0.1", &["/srv/a"]) },
+        &mut files,
+    );
+    apply(&SetupRequest { metrics: Some(true), ..request("10.0.0.1", &[]) }, &mut files);
+    assert_eq!(apply(&request("10.0.0.1", &["/srv/b"]), &mut files).restarts, []);
+    let moved = SetupRequest { changes_address: true, ..request("10.1.0.1", &[]) };
+    let done = apply(&moved, &mut files);
+    assert_eq!(done.metrics, [7200, 7300, 7301].map(|port| moved.address.with_port(port)));
+    assert_eq!((done.restarts.len(), done.nodes), (3, vec![on("10.1.0.1"), on("10.0.0.2")]));
+    apply(&SetupRequest { join: vec![on("10.1.0.2")], ..moved.clone() }, &mut files);
+    assert!(!format!("{files:?}").contains("10.0."), "{files:?}");
+    apply(&SetupRequest { metrics: Some(false), ..moved }, &mut files);
+    assert!(!format!("{files:?}").to_lowercase().contains("metrics"), "{files:?}");
 }

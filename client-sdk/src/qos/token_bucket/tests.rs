@@ -97,6 +97,15 @@ fn an_io_above_the_capacity_passes_and_leaves_a_debt() {
 }
 
 #[test]
+fn a_changed_limit_forgives_no_debt() {
+    let mut lines = limited(LimitKind::Bytes, at_rate(2 << 20));
+    assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 4 << 20));
+    lines.set(Duration::ZERO, VolumeLimits::NONE.with(LimitKind::Bytes, at_rate(1 << 20)));
+    assert!(!ask(&mut lines, SECOND, Lane::Write, 4 << 20));
+    assert_eq!(passed(&mut lines, SECOND * 4).0.len(), 1);
+}
+
+#[test]
 fn a_discard_costs_an_io_and_no_bytes() {
     let limits = VolumeLimits::NONE
         .with(LimitKind::Bytes, at_rate(1 << 20))

@@ -11,7 +11,7 @@ use std::fs::DirEntry;
 use std::path::{Path, PathBuf};
 
 /// The path of a device.
-pub(crate) fn device_path(index: u32) -> PathBuf {
+pub fn device_path(index: u32) -> PathBuf {
     Path::new("/dev").join(format!("nbd{index}"))
 }
 

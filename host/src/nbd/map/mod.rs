@@ -20,6 +20,7 @@ mod shutdown;
 mod supervisor;
 mod unmap;
 
+pub use device::device_path;
 pub use files::{
     DIR_DEFAULT, MappingFiles, MappingRecord, MappingRow, MappingState, list, records,
 };
@@ -29,7 +30,7 @@ pub use unmap::{Unmapped, find_device, unmap};
 
 use crate::error::{HostError, OrFailure, Result};
 use child::ChildSession;
-use device::{System, device_path};
+use device::System;
 use futures_util::future::BoxFuture;
 use ogee_nbd::kernel::KernelNbd;
 use ogee_os::process::detach_if_asked;

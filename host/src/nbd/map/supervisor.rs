@@ -182,6 +182,7 @@ impl Supervisor<'_> {
             size_and_flags = negotiated;
             sockets.push(socket);
         }
+        self.plan.options.check_size(size_and_flags.size_bytes)?;
         let backend = self.plan.backend();
         let fds: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
         let options = self.attach_options(size_and_flags, None, &backend);
@@ -315,6 +316,9 @@ impl Supervisor<'_> {
             && let Ok(grown) = line.parse::<u64>()
             && grown > *size_bytes
         {
+            if let Err(error) = self.plan.options.check_size(grown) {
+                tracing::warn!(target: "controlpath", "{error}");
+            }
             match self.kernel.resize(index, &self.plan.backend(), grown) {
                 Ok(()) => *size_bytes = grown,
                 Err(e) => tracing::warn!(target: "controlpath", "{}", HostError::Kernel(e).chain()),
@@ -415,6 +419,14 @@ pub fn this_host() -> Owner {
 }
 
 impl MappingOptions {
+    /// Fails if a volume of this size ends within a block. The kernel would hide those sectors.
+    pub fn check_size(&self, size_bytes: u64) -> Result<()> {
+        match self.block_size.map(|block| size_bytes.next_multiple_of(block)) {
+            Some(whole) if whole != size_bytes => Err(HostError::PartialBlock { whole }),
+            _ => Ok(()),
+        }
+    }
+
     /// The arguments that reproduce these options.
     pub fn arguments(&self) -> Vec<String> {
         let mut words = vec![

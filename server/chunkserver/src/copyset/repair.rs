@@ -432,18 +432,21 @@ impl CopysetStore {
         let pages = read.sources.iter().filter(|source| !source.is_zero()).count();
         let count = |n: usize| u32::try_from(n).expect("a row has 256 pages");
         let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), repaired: 0 };
-        // A repair tries all bad pages of the row. After a failure, another would find the same.
-        let mut given_up: Option<Vec<usize>> = None;
         for (page, source) in read.bad_pages(first_page(key.row)) {
             self.report_damage(&source, key.version.at.chunk.0, page);
-            if given_up.is_none()
-                && self.repair(key.version, page, others).await? != RepairOutcome::Good
-            {
-                let view = ChunkView::Version(key.version);
-                given_up = Some(self.read_pages(&view, pages_of_row(key.row)).await?.bad);
-            }
+        }
+        // A repair reads the whole row and tries all its bad pages. One for each page would hold up
+        // the event loop for long. After a failure, another would find the same.
+        let mut still_bad = read.bad.clone();
+        let mut has_failed = false;
+        for (page, source) in read.bad_pages(first_page(key.row)) {
             let in_row = row_of(page).1 as usize;
-            let repaired = given_up.as_ref().is_none_or(|bad| !bad.contains(&in_row));
+            if !has_failed && still_bad.contains(&in_row) {
+                has_failed = self.repair(key.version, page, others).await? != RepairOutcome::Good;
+                let view = ChunkView::Version(key.version);
+                still_bad = self.read_pages(&view, pages_of_row(key.row)).await?.bad;
+            }
+            let repaired = !still_bad.contains(&in_row);
             done.repaired += u32::from(repaired);
             if !repaired && source.block().is_none() {
                 // Status has it, and there may be millions.

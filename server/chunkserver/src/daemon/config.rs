@@ -20,6 +20,9 @@ use std::path::{Path, PathBuf};
 pub struct ChunkserverConfig {
     /// Where everything is kept. Empty at the first start.
     pub data_dir: PathBuf,
+    /// A missing `data_dir` means that the disk is not there, so only `--new-disk` creates it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub require_data_dir: bool,
     /// Address that clients and other chunkservers connect to for data. Must not be a wildcard.
     pub listen: Address,
     /// gRPC addresses of the MDS nodes.

@@ -62,6 +62,11 @@ impl DaemonErrorKind {
 }
 
 impl DaemonError {
+    /// Whether [`DaemonError::with_advice`] has found a damaged or missing file.
+    pub(crate) fn is_damage(&self) -> bool {
+        self.source.is::<DamagedDisk>()
+    }
+
     /// Adds the next step if the cause is a damaged or missing file, or a full disk.
     pub(crate) fn with_advice(self) -> Self {
         use DaemonErrorReason::{DamagedSuperblock, NoSuperblock};

@@ -10,7 +10,7 @@ use ogee_proto::net::{Address, Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use parking_lot::Mutex;
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tonic::{Code, Response, Status};
 
@@ -35,7 +35,7 @@ fn parse(file: &[u8]) -> Vec<Address> {
 pub(crate) struct MdsChannel {
     configured: Vec<Address>,
     /// The addresses that the MDS last reported.
-    learned: Mutex<Vec<Address>>,
+    learned: Arc<Mutex<Vec<Address>>>,
     /// The data directory, once it is open.
     dir: OnceLock<DataDir>,
     pub(crate) network: Network,
@@ -47,6 +47,12 @@ impl MdsChannel {
     pub(crate) fn new(configured: Vec<Address>, network: Network) -> Self {
         let (learned, dir, current) = Default::default();
         Self { configured, learned, dir, network, current }
+    }
+
+    /// A channel for another runtime. It uses the addresses that this one learns.
+    pub(crate) fn with_own_connection(&self) -> Self {
+        let own = Self::new(self.configured.clone(), self.network.clone());
+        Self { learned: self.learned.clone(), ..own }
     }
 
     /// Loads the addresses that an earlier process saved in `dir`, and saves future ones there.

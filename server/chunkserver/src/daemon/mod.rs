@@ -32,7 +32,7 @@ mod run;
 pub use config::{ChunkserverConfig, LARGE_WRITE_KIB};
 pub use disk::identity::StartOptions;
 pub(crate) use disk::superblock::superblock_fuzz;
-pub use disk::used::UsedDisk;
+pub use disk::used::{DiskPlacement, UsedDisk};
 pub use error::{DaemonError, DaemonErrorKind, REPLACE_DISK_ADVICE};
 pub use offline::OfflineStore;
 pub use run::{run, run_with};

@@ -10,8 +10,10 @@ use super::clients::data_server::DataServer;
 use super::clients::tickets::Withdrawals;
 use super::config::ChunkserverConfig;
 use super::disk::identity::{Identity as DiskIdentity, Registration, StartOptions};
+use super::disk::monitor::DiskMonitor;
 use super::disk::older_copy::HighWaterMark;
 use super::disk::superblock::Superblock;
+use super::disk::used::DiskPlacement;
 use super::disk::{ballast_keeping, block_keeping, damage, deleting};
 use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason};
 use super::heartbeat::control::Control;
@@ -43,7 +45,7 @@ use ogee_raft::{
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -84,12 +86,20 @@ fn run_process(
     mut shutdown: BoxFuture<'_, ()>,
 ) -> BoxFuture<'_, Result<(), DaemonError>> {
     Box::pin(async move {
-        let process = tokio::select! {
-            process = Process::start(&config, options) => process.map_err(DaemonError::with_advice)?,
+        let monitor = OnceLock::new();
+        let started = tokio::select! {
+            started = Process::start(&config, options, &monitor) => started,
             // Startup may wait long for the MDS. Cancelling it is as safe as a crash.
             () = &mut shutdown => return Ok(()),
         };
-        process.serve(&config.listen, shutdown).await.map_err(DaemonError::with_advice)
+        let outcome = match started {
+            Ok(process) => process.serve(&config.listen, shutdown).await,
+            Err(error) => Err(error.with_advice()),
+        };
+        if let Some(monitor) = monitor.get() {
+            monitor.finish(outcome.as_ref().err()).await;
+        }
+        outcome
     })
 }
 
@@ -108,7 +118,12 @@ struct Process {
 }
 
 impl Process {
-    async fn start(config: &ChunkserverConfig, options: StartOptions) -> Result<Self, DaemonError> {
+    /// Sets `monitor` before it touches the disk.
+    async fn start(
+        config: &ChunkserverConfig,
+        options: StartOptions,
+        monitor: &OnceLock<Arc<DiskMonitor>>,
+    ) -> Result<Self, DaemonError> {
         // Before recovery frees large blocks: the allocator would reuse them, and zero the whole.
         use_frame_arena(|| ogee_disk::huge_pages(FRAME_ARENA_BYTES));
         let path = config.data_dir.clone();
@@ -121,8 +136,11 @@ impl Process {
         // The MDS must hear the IP address, not the name.
         let config = &ChunkserverConfig { listen: addr.into(), ..config.clone() };
         let mds = Arc::new(MdsChannel::new(config.mds.clone(), network.clone()));
+        let started = DiskMonitor::start(&path, addr, &mds)
+            .map_err(|e| Kind::Disk.error("start the monitor of", &path, e))?;
+        let monitor = monitor.get_or_init(|| started);
         let OpenDisk { dir, superblock, listener, registration, witness, meta, wal, ballast } =
-            open_and_listen(config, addr, options, mds.clone()).await?;
+            open_and_listen(config, addr, options, mds.clone(), monitor).await?;
         let own = superblock.id.0;
         let cluster = superblock.cluster;
         let addresses = Arc::new(PeerAddresses::default());
@@ -132,6 +150,7 @@ impl Process {
         let identity = Arc::new(
             DiskIdentity::establish(registration, high_water_mark, addresses.addr(own)).await?,
         );
+        DiskPlacement::save(&dir, config);
         let in_raft =
             Identity { process: own, role: Role::Chunkserver, cluster, network: network.clone() };
         let raft = RaftProcess::new(in_raft, wal.clone(), addresses.clone(), RaftTuning::default());
@@ -161,6 +180,7 @@ impl Process {
             own,
             identity,
             capacity_bytes: config.capacity_bytes,
+            monitor: monitor.clone(),
             dir,
             mds,
             copysets,
@@ -256,7 +276,13 @@ impl Process {
                 Err(Kind::Disk.error("keep using the disk of", path, &*why))
             }
             why = log_end(self.wal.ended()) => Err(Kind::Disk.error("write log in", path, why)),
+            why = control.monitor.watch(store, &self.wal, || copysets.stopped()) => {
+                Err(Kind::Disk.error("write to", path, why))
+            }
         };
+        let outcome = outcome.map_err(DaemonError::with_advice);
+        // The shutdown may hang on the disk.
+        control.monitor.end(outcome.as_ref().err());
         store.stop_waiting();
         tasks.shutdown().await;
         for hosted in copysets.all() {
@@ -352,6 +378,7 @@ async fn open_and_listen(
     addr: SocketAddr,
     options: StartOptions,
     mds: Arc<MdsChannel>,
+    monitor: &DiskMonitor,
 ) -> Result<OpenDisk, DaemonError> {
     let path = config.data_dir.clone();
     let listen = || async {
@@ -391,6 +418,7 @@ async fn open_and_listen(
     } else {
         require_stores(&dir).map_err(|e| Kind::DataDir.error("use data directory", &path, e))?;
     }
+    monitor.opened(superblock.id.0, registration.incarnation(), dir.data_counters().clone());
     // Opening the replicas may take long, and guests of this host can use the others meanwhile.
     notify_ready();
     let (meta, wal) = open_stores(&dir, &path).await?;

@@ -1,4 +1,4 @@
-//! [`BadSectors`]: the data blocks that the device has lately failed to read.
+//! [`BadSectors`]: the data blocks that the device has failed to read, or has read wrongly.
 //!
 //! A hard disk may try a bad sector for many seconds, longer than another replica waits for an
 //! answer. So a block that failed slowly is not read again for a while, and its neighbours are read
@@ -13,37 +13,71 @@ use std::time::Duration;
 /// A quicker failure costs little to repeat, and may not be the sector's fault.
 const SLOW: Duration = Duration::from_millis(250);
 const AVOIDED_FOR: Duration = Duration::from_secs(240);
-const COUNTED_FOR: Duration = Duration::from_secs(24 * 3600);
 const BLOCKS_MAX: usize = 4096;
 /// The largest folio of the page cache.
 const FOLIO_BLOCKS: u64 = HUGE_PAGE_BYTES as u64 / BLOCK_BYTES;
+
+const fn folio_of(block: u64) -> Extent {
+    let first = block - block % FOLIO_BLOCKS;
+    first..first + FOLIO_BLOCKS
+}
 
 #[derive(Debug)]
 struct Failure {
     at: Instant,
     was_slow: bool,
+    /// A direct read of it worked, so the bad sector may be another one of its folio.
+    was_transient: bool,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct BadSectors(BTreeMap<u64, Failure>);
+pub(crate) struct BadSectors {
+    failures: BTreeMap<u64, Failure>,
+    count: u64,
+}
 
 impl BadSectors {
     pub(crate) fn note_failure(&mut self, block: u64, took: Duration) {
-        if self.0.len() >= BLOCKS_MAX {
-            let oldest = self.0.iter().map(|(block, failure)| (failure.at, *block)).min();
-            self.0.retain(|block, failure| Some((failure.at, *block)) != oldest);
+        self.note(
+            block,
+            Failure { at: clock::now(), was_slow: took >= SLOW, was_transient: false },
+        );
+    }
+
+    fn note(&mut self, block: u64, failure: Failure) {
+        if self.failures.len() >= BLOCKS_MAX {
+            let mut by_age: Vec<_> = self.failures.iter().map(|(n, old)| (old.at, *n)).collect();
+            by_age.sort_unstable();
+            for (_, old) in &by_age[..BLOCKS_MAX / 2] {
+                self.failures.remove(old);
+            }
         }
-        self.0.insert(block, Failure { at: clock::now(), was_slow: took >= SLOW });
+        let explained = self.failures.extract_if(folio_of(block), |_, f| f.was_transient).count();
+        self.count += u64::from(self.failures.insert(block, failure).is_none() && explained == 0);
+    }
+
+    /// Notes a block that did not give its page, unless its read error is noted already.
+    pub(crate) fn note_bad_page(&mut self, block: u64) {
+        if !self.failures.contains_key(&block) {
+            self.note_failure(block, Duration::ZERO);
+        }
+    }
+
+    /// Notes a read that failed only at first, unless a bad sector in its folio explains that.
+    pub(crate) fn note_retry(&mut self, block: u64) {
+        if self.failures.range(folio_of(block)).next().is_none() {
+            self.note(block, Failure { at: clock::now(), was_slow: false, was_transient: true });
+        }
     }
 
     /// A device replaces a bad sector when it is written.
     pub(crate) fn note_write(&mut self, blocks: Extent) {
-        self.0.range_mut(blocks).for_each(|(_, failure)| failure.was_slow = false);
+        self.failures.extract_if(blocks, |_, _| true).for_each(drop);
     }
 
     /// Whether one of these blocks should not be read now.
     pub(crate) fn avoids(&self, blocks: Extent) -> bool {
-        self.0.range(blocks).any(|(_, bad)| bad.was_slow && bad.at.elapsed() < AVOIDED_FOR)
+        self.failures.range(blocks).any(|(_, bad)| bad.was_slow && bad.at.elapsed() < AVOIDED_FOR)
     }
 
     /// Whether a read of these blocks through the page cache could touch such a block.
@@ -52,10 +86,9 @@ impl BadSectors {
         self.avoids(start..blocks.end.next_multiple_of(FOLIO_BLOCKS))
     }
 
-    /// How many blocks have failed within a day.
-    pub(crate) fn count(&mut self) -> u64 {
-        self.0.retain(|_, failure| failure.at.elapsed() < COUNTED_FOR);
-        self.0.len() as u64
+    /// How many blocks have failed. One counts again if it fails after a write.
+    pub(crate) const fn count(&self) -> u64 {
+        self.count
     }
 }
 
@@ -74,7 +107,19 @@ mod tests {
         assert_eq!([511, 512, 1024].map(|n| bad.is_near(&(n..n + 1))), [false, true, false]);
         tokio::time::advance(AVOIDED_FOR).await;
         assert_eq!((bad.avoids(0..1024), bad.count()), (false, 3));
-        tokio::time::advance(COUNTED_FOR).await;
-        assert_eq!(bad.count(), 0);
+    }
+
+    #[test]
+    fn one_bad_sector_counts_once_however_often_it_and_its_neighbours_are_read() {
+        let mut bad = BadSectors::default();
+        bad.note_retry(4);
+        bad.note_failure(5, SLOW);
+        bad.note_bad_page(5);
+        (0..FOLIO_BLOCKS).for_each(|block| bad.note_retry(block));
+        assert_eq!((bad.count(), bad.avoids(5..6)), (1, true));
+        bad.note_retry(FOLIO_BLOCKS);
+        bad.note_write(5..6);
+        bad.note_bad_page(5);
+        assert_eq!(bad.count(), 3);
     }
 }

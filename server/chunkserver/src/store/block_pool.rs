@@ -99,7 +99,7 @@ impl Drop for Allocation {
 }
 
 pub(crate) struct BlockPool {
-    dir: DataDir,
+    pub(super) dir: DataDir,
     meta: Arc<dyn MetaStore>,
     pub(crate) files: BlockFiles,
     allocator: Mutex<Allocator>,

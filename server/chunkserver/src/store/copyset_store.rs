@@ -469,6 +469,8 @@ impl CopysetStore {
         let is_short = stamps.len() <= SHORT_LOAD_ROWS_MAX;
         let load = move || {
             let store = store.upgrade().ok_or(ChunkStoreError::Stopped)?;
+            let running = &store.process.pool.dir.data_counters().running_reads;
+            let _running = is_short.then(|| running.begin());
             let read = |(key, stamp)| Ok((key, stamp, store.read_row(key)?));
             stamps.into_iter().map(read).collect::<Result<Vec<_>>>()
         };

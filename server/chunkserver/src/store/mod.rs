@@ -83,7 +83,7 @@ pub use lookup::{ChunkView, PageSource};
 pub use merged::MergedSeqs;
 pub use process::{ChunkStore, SpaceState, StoreCounters};
 pub use room::FullDiskRole;
-pub use space::{LayerInventory, LayerSpace, SpaceCache};
+pub use space::{LayerInventory, LayerSpace, SpaceAnswers, SpaceCache, SpaceQuestions};
 pub use throttle::Throttle;
 pub use tuning::StoreTuning;
 pub use wal_bypass::CopysetBypass;

@@ -131,6 +131,9 @@ impl CopysetStore {
         pages: Range<u32>,
     ) -> Result<PagesRead> {
         let read = self.fill(self.sources_of(view, pages).await?).await?;
+        for block in read.bad.iter().filter_map(|i| read.sources[*i].block()) {
+            self.process.pool.files.bad_sectors.lock().note_bad_page(block);
+        }
         // An entry gives up a bad page for good, and a read may fail only once.
         if read.bad.is_empty() { Ok(read) } else { self.fill(read.sources).await }
     }
@@ -302,6 +305,9 @@ impl CopysetStore {
                 Some(page) => bytes[i * PAGE..][..PAGE].copy_from_slice(&page),
                 None => lost.push(i),
             }
+        }
+        if let Some(block) = sources[pages.start].block().filter(|_| lost.is_empty()) {
+            self.process.pool.files.bad_sectors.lock().note_retry(block);
         }
         Ok(lost)
     }

@@ -322,7 +322,7 @@ impl ChunkStore {
         }
     }
 
-    /// How many data blocks the device has failed to read within a day.
+    /// How many data blocks have had read errors or wrong checksums since the process started.
     pub fn bad_sectors(&self) -> u64 {
         self.pool.files.bad_sectors.lock().count()
     }

@@ -20,7 +20,8 @@ use super::row::Row;
 use super::throttle::Throttle;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
-use std::collections::BTreeMap;
+use ogee_proto::mds::SpaceQuestion;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::AddAssign;
 use std::sync::Arc;
 
@@ -71,9 +72,35 @@ struct CountedVersion {
     read_at: VolumeSeq,
 }
 
+/// What the MDS asks about each layer, sorted by seq.
+pub type SpaceQuestions = BTreeMap<LayerId, Arc<[SpaceQuestion]>>;
+
+/// The bytes for each question, unless they are zero.
+pub type SpaceAnswers = HashMap<SpaceQuestion, u64>;
+
+/// Books pages that were written at `from`, and written over at `until`.
+fn book(answers: &mut SpaceAnswers, asked: &[SpaceQuestion], from: u64, until: u64, bytes: u64) {
+    if let Some(last) = asked[..asked.partition_point(|question| question.seq < until)].last()
+        && (last.first..=last.seq).contains(&from)
+        && until <= last.next
+        && bytes > 0
+    {
+        *answers.entry(*last).or_default() += bytes;
+    }
+}
+
+/// The usage of a chunk, and what it depends on.
+#[derive(Debug, Default)]
+struct CountedChunk {
+    versions: Vec<CountedVersion>,
+    asked: Arc<[SpaceQuestion]>,
+    space: LayerSpace,
+    answers: SpaceAnswers,
+}
+
 /// Cached usage of chunks with several versions. A cache is valid for one [`CopysetStore`].
 #[derive(Debug, Default)]
-pub struct SpaceCache(BTreeMap<ChunkKey, (Vec<CountedVersion>, LayerSpace)>);
+pub struct SpaceCache(BTreeMap<ChunkKey, CountedChunk>);
 
 impl Drop for SpaceCache {
     fn drop(&mut self) {
@@ -117,32 +144,52 @@ impl CopysetStore {
         cache: &mut SpaceCache,
         throttle: &Throttle,
     ) -> Result<BTreeMap<LayerId, LayerSpace>> {
+        self.space_with(cache, throttle, &SpaceQuestions::new(), &mut SpaceAnswers::new()).await
+    }
+
+    /// Like [`Self::space`], and adds what single snapshots hold to `answers`.
+    pub async fn space_with(
+        self: &Arc<Self>,
+        cache: &mut SpaceCache,
+        throttle: &Throttle,
+        questions: &SpaceQuestions,
+        answers: &mut SpaceAnswers,
+    ) -> Result<BTreeMap<LayerId, LayerSpace>> {
         let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
         let mut overlapping = vec![];
         let walk = self.walk_chunks(ALL_LAYERS, |_, at, versions| {
             if shared_rows(versions.iter().map(|v| v.record.rows)) != 0 {
                 return overlapping.push(at);
             }
-            let blocks: u64 = versions.iter().map(|v| u64::from(v.record.blocks)).sum();
-            layers.entry(at.layer).or_default().newest_bytes += blocks * u64::from(PAGE_BYTES);
+            let asked = questions.get(&at.layer).map_or(&[][..], |asked| asked);
+            let layer = layers.entry(at.layer).or_default();
+            for version in versions {
+                let bytes = u64::from(version.record.blocks) * u64::from(PAGE_BYTES);
+                layer.newest_bytes += bytes;
+                book(answers, asked, version.seq.0, u64::MAX, bytes);
+            }
         });
         walk.await;
         let mut counted = SpaceCache::default();
         for at in overlapping {
             let versions = self.counted(at);
-            let space = match cache.0.remove(&at) {
-                Some((before, space)) if before == versions => space,
-                _ if versions.is_empty() => LayerSpace::default(),
+            let asked = questions.get(&at.layer).cloned().unwrap_or_default();
+            let chunk = match cache.0.remove(&at) {
+                Some(before) if before.versions == versions && before.asked == asked => before,
+                _ if versions.is_empty() => CountedChunk::default(),
                 _ => {
                     let batch = throttle.work(&self.process.guests);
-                    let space = self.space_of(at, &versions).await?;
+                    let chunk = self.space_of(at, versions, asked).await?;
                     drop(batch);
                     throttle.pass(CHUNK_COST_BYTES).await;
-                    space
+                    chunk
                 }
             };
-            *layers.entry(at.layer).or_default() += space;
-            counted.0.insert(at, (versions, space));
+            *layers.entry(at.layer).or_default() += chunk.space;
+            for (question, bytes) in &chunk.answers {
+                *answers.entry(*question).or_default() += bytes;
+            }
+            counted.0.insert(at, chunk);
             tokio::task::consume_budget().await;
         }
         *cache = counted;
@@ -173,18 +220,20 @@ impl CopysetStore {
     async fn space_of(
         self: &Arc<Self>,
         at: ChunkKey,
-        versions: &[CountedVersion],
-    ) -> Result<LayerSpace> {
+        versions: Vec<CountedVersion>,
+        asked: Arc<[SpaceQuestion]>,
+    ) -> Result<CountedChunk> {
         let key = |version: &CountedVersion| VersionKey { at, seq: version.seq };
         let shared = shared_rows(versions.iter().map(|version| version.rows));
         let mut held = vec![];
-        for version in versions {
+        for version in &versions {
             held.push(self.pages_in_rows(&[key(version)], shared, Row::held).await?);
             // Reading cached rows never yields, so let guest IO run.
             tokio::task::yield_now().await;
         }
         let none = vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize];
         let mut space = LayerSpace::default();
+        let mut answers = SpaceAnswers::new();
         let mut over = none.clone();
         for (n, version) in versions.iter().enumerate().rev() {
             let hiding = versions[n + 1..].partition_point(|newer| newer.seq <= version.read_at);
@@ -199,9 +248,19 @@ impl CopysetStore {
                 older_bytes: newer - unread,
                 unread_bytes: unread,
             };
+            if !asked.is_empty() {
+                let from = version.seq.0;
+                book(&mut answers, &asked, from, u64::MAX, version.bytes.saturating_sub(newer));
+                let mut left = data;
+                for (later, written) in versions.iter().zip(&held).skip(n + 1) {
+                    let before = pages(&left);
+                    left = each(&left, written, PageSet::minus);
+                    book(&mut answers, &asked, from, later.seq.0, before - pages(&left));
+                }
+            }
             over = each(&over, &held[n], PageSet::union);
             tokio::task::yield_now().await;
         }
-        Ok(space)
+        Ok(CountedChunk { versions, asked, space, answers })
     }
 }

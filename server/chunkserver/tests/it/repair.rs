@@ -45,6 +45,7 @@ fn a_flipped_bit_is_answered_and_repaired_from_another_replica() {
             [7; 512]
         );
         assert_eq!(repaired(&mut own), 2, "the whole row at once");
+        assert_eq!(own.store().process().bad_sectors(), 2, "they count against the disk");
         assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("an ordinary read"), [7; 4 * 4096]);
         own.checkpoint().await;
         own.kill().await;

@@ -1,22 +1,20 @@
 //! Who has joined, which volumes a principal reaches, and which rights were withdrawn.
 //!
-//! Invariants: an invitation yields one key's certificate. A revoked name stays revoked. The
-//! command that takes a volume from a host also withdraws that host's tickets.
+//! Invariants: a revoked name stays revoked. The command that takes a volume from a host also
+//! withdraws that host's tickets, but none for another tenant's volumes if this one has a tenant.
 
+use super::invitations::{self, InvitationRow, ShownInvitation};
 use super::row::{Counter, SnapshotState, VersionRow, VolumeRow};
-use super::tenants::{self, Amounts};
+use super::tenants::{self, TrashUsage};
 use super::{
     CommandOutcome, CommandRefusal, Step, Tx, host_groups, info, namespace, recovery, snapshots,
 };
 use crate::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_common::id::VolumeId;
-use ogee_proto::access::{Principal, Scope};
+use ogee_proto::access::{Principal, Role, Scope};
 use ogee_proto::mds;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-
-/// A used invitation is remembered far beyond its hour, because the nodes' clocks may differ.
-const INVITATION_KEPT_MS: u64 = 7 * 24 * 3_600_000;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeAccessRow {
@@ -24,6 +22,8 @@ pub struct VolumeAccessRow {
     pub hosts: BTreeSet<String>,
     /// The name that last got a ticket to write.
     pub writer: Option<String>,
+    /// The tenant in its certificate.
+    pub writer_tenant: Option<String>,
 }
 
 impl VolumeAccessRow {
@@ -50,7 +50,7 @@ pub struct MemberRow {
     pub expires_unix_s: u64,
 }
 
-/// The key is the invitation's own public key, in hexadecimal.
+/// The key is the invitation's id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedInvitationRow {
     /// Of the newcomer, who may ask again.
@@ -58,7 +58,8 @@ pub struct UsedInvitationRow {
     pub used_unix_ms: u64,
 }
 
-/// The tickets that a name got before `revision` are void.
+/// The tickets that a name got before `revision` are void. The key `NAME/TENANT` means only
+/// those for that tenant's volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WithdrawalRow {
     pub revision: u64,
@@ -69,30 +70,48 @@ pub struct WithdrawalRow {
 /// Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessCommand {
-    UseInvitation { invitation: String, public_key: Vec<u8> },
+    UseInvitation(ShownInvitation),
     NoteMember { principal: String, row: MemberRow },
     Revoke { name: String },
     Assign { path: String, add: Vec<String>, remove: Vec<String> },
     Share { path: String, name: String, shared: bool },
-    SetTenant { name: String, quota: Amounts<Option<u64>> },
+    SetTenant { name: String, quota: Box<mds::Quota> },
     RemoveTenant { name: String },
     ChangeGroup { group: String, add: Vec<String>, remove: Vec<String> },
+    Invite { id: String, row: InvitationRow },
+    CancelInvitations { id: Option<String> },
+    RevokeWithInvited { name: String, spared: BTreeSet<String> },
+    NoteTrash(BTreeMap<String, TrashUsage>),
 }
 
 pub fn run(tx: &mut Tx<'_>, command: &AccessCommand, now_unix_ms: u64) -> Step {
     match command {
-        AccessCommand::UseInvitation { invitation, public_key } => {
-            use_invitation(tx, invitation, public_key, now_unix_ms)?
+        AccessCommand::Invite { id, row } => invitations::add(tx, id, row, now_unix_ms)?,
+        AccessCommand::UseInvitation(shown) => invitations::redeem(tx, shown, now_unix_ms)?,
+        AccessCommand::CancelInvitations { id } => {
+            invitations::cancel(tx, id.as_ref(), now_unix_ms)?
         }
         AccessCommand::NoteMember { principal, row } => tx.put(principal, row),
-        AccessCommand::Revoke { name } => withdraw(tx, name, true)?,
+        AccessCommand::Revoke { name } => revoke(tx, name)?,
+        AccessCommand::RevokeWithInvited { name, spared } => {
+            for who in invitations::invited_by(tx, name, spared)? {
+                // A storage host names itself, so the name in its invitation means nothing.
+                if who.role != Role::Storage && !spared.contains(&who.name) {
+                    revoke(tx, &who.name)?;
+                }
+            }
+            revoke(tx, name)?
+        }
+        AccessCommand::NoteTrash(measured) => tenants::note_trash(tx, measured)?,
         AccessCommand::Assign { path, add, remove } => assign(tx, path, add, remove)?,
         AccessCommand::Share { path, name, shared } => return share(tx, path, name, *shared),
-        AccessCommand::SetTenant { name, quota } => tenants::set(tx, name, *quota)?,
+        AccessCommand::SetTenant { name, quota } => tenants::set(tx, name, quota)?,
         AccessCommand::RemoveTenant { name } => {
             for policy in super::policies::of_tenant(tx, name)? {
                 super::policies::delete(tx, policy, now_unix_ms)?;
             }
+            invitations::cancel_if(tx, |_, row| row.principal.tenant() == Some(name))?;
+            super::service_tasks::cancel_of_tenant(tx, name, now_unix_ms)?;
             tenants::remove(tx, name, now_unix_ms)?
         }
         AccessCommand::ChangeGroup { group, add, remove } => {
@@ -102,26 +121,9 @@ pub fn run(tx: &mut Tx<'_>, command: &AccessCommand, now_unix_ms: u64) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-fn use_invitation(
-    tx: &mut Tx<'_>,
-    invitation: &String,
-    public_key: &[u8],
-    now_unix_ms: u64,
-) -> Step<()> {
-    for (known, row) in tx.all::<UsedInvitationRow>()? {
-        if known == *invitation && row.public_key != public_key {
-            let why = "was used already; make a new one: ogee access invite";
-            return Err(CommandRefusal::denied(&"this token", why).into());
-        }
-        if row.used_unix_ms.saturating_add(INVITATION_KEPT_MS) < now_unix_ms {
-            tx.delete::<UsedInvitationRow>(&known);
-        }
-    }
-    tx.put(
-        invitation,
-        &UsedInvitationRow { public_key: public_key.to_vec(), used_unix_ms: now_unix_ms },
-    );
-    Ok(())
+fn revoke(tx: &mut Tx<'_>, name: &str) -> Step<()> {
+    invitations::cancel_if(tx, |_, row| row.by == name || row.principal.name == name)?;
+    withdraw(tx, name, true)
 }
 
 pub fn of(tx: &Tx<'_>, volume: VolumeId) -> Step<VolumeAccessRow> {
@@ -155,7 +157,9 @@ pub(crate) fn require_reach(tx: &Tx<'_>, who: &Principal, volume: VolumeId) -> S
 /// Completes an attach.
 pub(crate) fn note_writer(tx: &mut Tx<'_>, volume: VolumeId, who: &Principal) -> Step<()> {
     require_reach(tx, who, volume)?;
-    tx.put(&volume, &VolumeAccessRow { writer: Some(who.name.clone()), ..of(tx, volume)? });
+    let writer = Some(who.name.clone());
+    let writer_tenant = who.tenant().map(str::to_owned);
+    tx.put(&volume, &VolumeAccessRow { writer, writer_tenant, ..of(tx, volume)? });
     Ok(())
 }
 
@@ -178,12 +182,30 @@ fn assign(tx: &mut Tx<'_>, path: &str, add: &[String], remove: &[String]) -> Ste
                 return Err(attached.refusal().into());
             }
         }
-        withdraw(tx, host, false)?;
+        match tenants::of(tx, &volume)? {
+            Some(tenant) => withdraw(tx, &format!("{host}/{tenant}"), false)?,
+            None => withdraw(tx, host, false)?,
+        }
     }
     if row.hosts.len() > HOSTS_PER_VOLUME_MAX {
         return Err(CommandRefusal::TooManyHosts.into());
     }
     tx.put(&id, &row);
+    Ok(())
+}
+
+/// Makes the hosts of volumes that have just entered a tenant fetch new tickets. The old ones do
+/// not name the tenant, so its withdrawals would miss them.
+pub(crate) fn renew_tickets(tx: &mut Tx<'_>, volumes: &[VolumeId]) -> Step<()> {
+    let mut assigned = BTreeSet::new();
+    for volume in volumes {
+        assigned.extend(of(tx, *volume)?.hosts);
+    }
+    for name in assigned {
+        for host in host_groups::hosts_in(tx, &name)?.unwrap_or_default() {
+            withdraw(tx, &host, false)?;
+        }
+    }
     Ok(())
 }
 

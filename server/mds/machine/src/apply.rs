@@ -14,8 +14,8 @@ use super::tx::{RowError, Tx};
 use super::{
     Halt, Step, access, attach, backups, clones, deletion, events, flatten, groups, identity,
     level, migration, moves, namespace, nodes, options, origins, owners, policies, pools, recovery,
-    replacement, rounds, salvage, service_tasks, snapshots, taking, tasks, tenants, topology,
-    trash, version,
+    replacement, rounds, salvage, scrubs, service_tasks, snapshots, taking, tasks, tenants,
+    topology, trash, version,
 };
 use ogee_common::id::PoolId;
 use ogee_common::name::Labels;
@@ -48,7 +48,13 @@ pub fn apply(tx: &mut Tx<'_>, envelope: &Envelope) -> Result<Answer, RowError> {
 }
 
 fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
-    let outcome = run(tx, &envelope.command, envelope.now_unix_ms)?;
+    if let (Command::ReplaceContent(wanted), Some(caller)) = (&envelope.command, &envelope.caller)
+        && !caller.role.is_trusted()
+    {
+        replacement::require_staged(tx, wanted.source)?;
+    }
+    let tenant = envelope.caller.as_ref().and_then(|who| who.tenant());
+    let outcome = run(tx, &envelope.command, tenant, envelope.now_unix_ms)?;
     if let (CommandOutcome::Attached(grant), Some(caller)) = (&outcome, &envelope.caller) {
         access::note_writer(tx, grant.volume.id, caller)?;
     }
@@ -61,13 +67,7 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
     match envelope.command {
         // It replaces all rows, and no quota may stand in its way.
         Command::Recovery(recovery::RecoveryCommand::Install { .. }) => tenants::recount(tx)?,
-        _ => {
-            let caller = envelope.caller.as_ref();
-            // A tenant's own operator could keep a staging volume as an extra disk.
-            let is_staging = matches!(envelope.command, Command::StageContent(_))
-                && caller.is_none_or(|who| who.tenant().is_none());
-            tenants::account(tx, caller.is_some_and(|who| who.role.is_trusted()), is_staging)?;
-        }
+        _ => tenants::account(tx, &envelope.command, envelope.caller.as_ref())?,
     }
     Ok(outcome)
 }
@@ -86,7 +86,7 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 }
 
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
-fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
+fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u64) -> Step {
     level::check(level::needed(command))?;
     version::admit(tx, command)?;
     let empty_volume = |path, &size_bytes, &create_parents, options, labels: &Labels| NewVolume {
@@ -101,7 +101,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
     match command {
         Command::FormCluster { cluster } => topology::form(tx, *cluster, now_unix_ms),
         Command::CreateVolume { path, size_bytes, create_parents, pool, options, labels } => {
-            let new = empty_volume(path, size_bytes, create_parents, *options, labels);
+            let new = empty_volume(path, size_bytes, create_parents, options.clone(), labels);
             namespace::create(tx, new, pool)
         }
         Command::CreateLazyVolume {
@@ -115,12 +115,15 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             placements,
             parent,
         } => {
-            let new = empty_volume(path, size_bytes, create_parents, *options, labels);
+            let new = empty_volume(path, size_bytes, create_parents, options.clone(), labels);
             let base = parent.map_or(backups::Base::Pool(pool), backups::Base::Snapshot);
             backups::create(tx, new, base, backup, placements)
         }
         Command::CompleteBackup { layer, salvages } => backups::complete(tx, *layer, *salvages),
         Command::SetLimits { path, changes } => options::set_limits(tx, path, changes),
+        Command::Rekey { volume, key, keep_ms } => {
+            super::encryption::rekey(tx, *volume, key, *keep_ms)
+        }
         Command::SetLabels { path, snapshot, set, remove } => {
             options::set_labels(tx, path, snapshot.as_deref(), set, remove)
         }
@@ -202,7 +205,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         }
         Command::Policy(command) => policies::run(tx, command, now_unix_ms),
         Command::ServiceTask(command) => {
-            let outcome = service_tasks::run(tx, command, now_unix_ms)?;
+            let outcome = service_tasks::run(tx, command, tenant, now_unix_ms)?;
             rounds::follow(tx, outcome, now_unix_ms)
         }
         Command::EndMove { copyset, added } => {
@@ -222,11 +225,14 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         Command::MdsNode(command) => nodes::run(tx, command),
         Command::RaiseLevel { level } => level::raise(tx, *level),
         Command::Trash(command) => trash::run(tx, command, now_unix_ms),
+        Command::OrderScrub { chunkservers, order } => scrubs::order(tx, chunkservers, *order),
         Command::PauseRebalance { paused } => moves::pause_rebalance(tx, *paused, now_unix_ms),
+        Command::Maintenance(command) => crate::maintenance::run(tx, command, now_unix_ms),
         Command::LimitRebalance { bytes_per_second } => {
             tx.put(&(), &RebalanceLimitRow(*bytes_per_second));
             Ok(CommandOutcome::Done)
         }
+        Command::Disk(command) => super::disks::run(tx, command, now_unix_ms),
         Command::RecordProblems { problems } => events::record(tx, problems, now_unix_ms),
         Command::RecordDeletion(deletion) => events::record_reported(tx, deletion, now_unix_ms),
         Command::FlattenLayer { layer } => flatten::layer(tx, *layer, now_unix_ms),

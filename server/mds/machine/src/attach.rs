@@ -31,6 +31,8 @@ pub struct Applicant {
     pub owner: Option<Owner>,
     /// How often its guest has migrated, counting the way to this tenure.
     pub migrations: u64,
+    /// What it encrypts its writes with; 0 for nothing.
+    pub data_key: u64,
 }
 
 /// How a tenure gets a volume. One that has it already gets a new epoch, whatever the way. So a
@@ -62,7 +64,9 @@ pub fn attach(
     applicant: &Applicant,
     way: AttachWay,
 ) -> Step {
-    let Applicant { client, description, tenure, mut owner, migrations } = applicant.clone();
+    let Applicant { client, description, tenure, mut owner, migrations, data_key } =
+        applicant.clone();
+    super::encryption::require(tx, id, data_key)?;
     let epoch = AttachEpoch(volume.epoch.0 + 1);
     // A recovery may have lost a hand-over. The client that it has found knows better.
     if !(matches!(way, AttachWay::Resume { .. }) && volume.attach_of(0).is_some()) {

@@ -11,6 +11,7 @@ use super::pools::PoolCommand;
 use super::row::{Consistency, PolicyTimer, TABLES, VolumeRow};
 use super::tx::Tx;
 use super::{MdsMachine, SharedRows, Step, attach, namespace};
+use crate::access::AccessCommand;
 use crate::command::RollbackPart;
 use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
@@ -296,6 +297,7 @@ pub fn create_policy(spec: PolicySpec) -> Command {
 /// A client without an owner.
 pub fn tool(client: u64) -> attach::Applicant {
     attach::Applicant {
+        data_key: 0,
         migrations: 0,
         client,
         description: format!("client {client}"),
@@ -308,4 +310,10 @@ pub fn tool(client: u64) -> attach::Applicant {
 pub fn open(volume: VolumeSelector, client: u64, ends: Option<AttachEpoch>) -> Command {
     let way = attach::AttachWay::Open { ends, cancels: None, boot: None };
     Command::AttachVolume { volume, applicant: tool(client), way }
+}
+
+/// Makes a tenant with a quota of bytes, volumes and snapshots.
+pub fn set_tenant(name: &str, [bytes, volumes, snapshots]: [Option<u64>; 3]) -> AccessCommand {
+    let quota = ogee_proto::mds::Quota { bytes, volumes, snapshots, ..Default::default() };
+    AccessCommand::SetTenant { name: name.into(), quota: Box::new(quota) }
 }

@@ -28,7 +28,7 @@ fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<Layer
     Ok(LayerRow { parent, depth, inherited, ..layers::first(volume, below.pool) })
 }
 
-/// Creates a volume from a snapshot. It inherits the pool and the sector size, and the
+/// Creates a volume from a snapshot. It inherits the pool, the key, the sector size, and the
 /// size unless it is given. Fails with `NotFound`, `AlreadyExists`, `InvalidArgument` or
 /// `Limit`, or with `Unavailable` while the snapshot is not ready.
 pub fn clone_volume(
@@ -40,6 +40,7 @@ pub fn clone_volume(
     let snapshot: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     let source: VolumeRow = tx.expect(&snapshot.volume)?;
     new.pool = source.pool;
+    new.options.key = super::encryption::key_of(tx, snapshot.volume)?;
     new.options.sector_bytes = options::of(tx, snapshot.volume)?.sector_bytes;
     new.size_bytes = size_bytes.unwrap_or(snapshot.size_bytes);
     namespace::check_size(snapshot.size_bytes, new.size_bytes, new.options.sector_bytes)?;

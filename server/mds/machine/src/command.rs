@@ -6,6 +6,7 @@
 
 use super::attach::{Applicant, AttachWay};
 use super::identity::IdentityCommand;
+use super::maintenance::MaintenanceCommand;
 use super::namespace::VolumeSelector;
 use super::nodes::NodeCommand;
 use super::origins::OriginRow;
@@ -25,7 +26,7 @@ use ogee_common::id::{
 };
 use ogee_common::name::Labels;
 use ogee_common::owner::{DiskId, Origin, Owner};
-use ogee_common::qos::LimitChanges;
+use ogee_common::qos::{LimitChanges, VolumeLimits};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const COMMAND_VERSION: u8 = 2;
@@ -249,6 +250,14 @@ pub enum Command {
     SetOrigin { volume: VolumeId, snapshot: VolumeSnapshotId, origin: Origin },
     /// See [`super::origins::adopt`].
     AdoptDisk { volume: VolumeId, disk: DiskId },
+    /// Begins or ends the maintenance of a host.
+    Maintenance(MaintenanceCommand),
+    /// See [`super::scrubs`].
+    OrderScrub { chunkservers: Vec<ChunkserverId>, order: super::scrubs::ScrubOrderRow },
+    /// See [`super::encryption`].
+    Rekey { volume: VolumeId, key: ogee_proto::mds::WrappedKey, keep_ms: Option<u64> },
+    /// See [`super::disks`].
+    Disk(super::disks::DiskCommand),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -286,6 +295,8 @@ pub struct VolumeInfo {
     pub id: VolumeId,
     pub path: String,
     pub tenant: Option<String>,
+    /// Its tenant's.
+    pub ceiling: VolumeLimits,
     pub hosts: Vec<String>,
     pub size_bytes: u64,
     pub layer: LayerId,

@@ -107,6 +107,7 @@ pub(crate) fn forget_if_unused(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
 pub(crate) fn forget(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     tx.delete::<VolumeRow>(&id);
     tx.delete::<VolumeOptionsRow>(&id);
+    tx.clear::<super::encryption::FormerKeysRow>(&id)?;
     tx.clear::<OriginRow>(&(id, LIVE))?;
     tx.clear::<super::row::ProtectionRow>(&id)?;
     tx.clear::<super::access::VolumeAccessRow>(&id)?;

@@ -22,7 +22,7 @@ pub fn host(name: &str) -> Principal {
     Principal { role: Role::Host, name: name.to_owned(), scope: Scope::Assigned }
 }
 
-fn groups_of(tx: &Tx<'_>, host: &str) -> Step<BTreeSet<String>> {
+pub(crate) fn groups_of(tx: &Tx<'_>, host: &str) -> Step<BTreeSet<String>> {
     Ok(tx.get::<HostGroupsRow>(&host.to_owned())?.unwrap_or_default().0)
 }
 
@@ -69,19 +69,26 @@ pub(crate) fn change(tx: &mut Tx<'_>, group: &str, add: &[String], remove: &[Str
     }
     let mut removed = BTreeSet::new();
     for host in remove {
-        let mut groups = groups_of(tx, host)?;
-        if !groups.remove(group) {
-            continue;
+        if leave(tx, group, host)? {
+            removed.insert(host);
         }
-        if groups.is_empty() {
-            tx.delete::<HostGroupsRow>(host);
-        } else {
-            tx.put(host, &HostGroupsRow(groups));
-        }
-        access::withdraw(tx, host, false)?;
-        removed.insert(host);
     }
     if removed.is_empty() { Ok(()) } else { refuse_users(tx, group, &removed) }
+}
+
+/// Takes a host out of a group, whatever it uses. Returns whether it was there.
+pub(crate) fn leave(tx: &mut Tx<'_>, group: &str, host: &String) -> Step<bool> {
+    let mut groups = groups_of(tx, host)?;
+    if !groups.remove(group) {
+        return Ok(false);
+    }
+    if groups.is_empty() {
+        tx.delete::<HostGroupsRow>(host);
+    } else {
+        tx.put(host, &HostGroupsRow(groups));
+    }
+    access::withdraw(tx, host, false)?;
+    Ok(true)
 }
 
 fn refuse_users(tx: &Tx<'_>, group: &str, removed: &BTreeSet<&String>) -> Step<()> {

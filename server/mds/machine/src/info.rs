@@ -52,9 +52,11 @@ fn volume_at(
 ) -> Step<VolumeInfo> {
     let layer: LayerRow = tx.expect(&row.layer)?;
     let (parent, parent_ids) = parent(tx, row)?.unzip();
+    let tenant = super::tenants::at(tx, if row.is_deleted() { &row.name } else { &path })?;
     Ok(VolumeInfo {
         id,
-        tenant: super::tenants::at(tx, if row.is_deleted() { &row.name } else { &path })?,
+        ceiling: super::tenants::ceiling(tx, tenant.as_deref())?,
+        tenant,
         hosts: super::access::of(tx, id)?.hosts.into_iter().collect(),
         path,
         size_bytes: row.size_bytes,

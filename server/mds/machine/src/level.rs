@@ -61,6 +61,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::SetOrigin { .. }
         | C::AdoptDisk { .. }
         | C::SetLabels { .. }
+        | C::Rekey { .. }
         | C::Access(_)
         | C::AttachVolume { .. }
         | C::DetachVolume { .. }
@@ -81,6 +82,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::FinishMove { .. }
         | C::EndMove { .. }
         | C::RemoveChunkserver { .. }
+        | C::Maintenance(_)
         | C::FlattenVolume { .. }
         | C::SetLimits { .. }
         | C::ServiceTask(_)
@@ -90,12 +92,14 @@ pub const fn needed(command: &Command) -> u32 {
         | C::BeginLead { .. }
         | C::DeleteOrphan { .. }
         | C::Identity(_)
+        | C::Disk(_)
         | C::Salvage(_)
         | C::MdsNode(_)
         | C::RecordDeletion(_)
         | C::RecordProblems { .. }
         | C::FlattenLayer { .. }
         | C::Trash(_)
+        | C::OrderScrub { .. }
         | C::PauseRebalance { .. }
         // The proposer has checked that every node can decode this.
         | C::RaiseLevel { .. }

@@ -10,7 +10,7 @@
 //! cancelled; `docs/internals/pools.md` says why.
 //!
 //! Invariants:
-//! - A copyset has at most one move, and its replicas stay in distinct zones.
+//! - A copyset has at most one move, which never brings a replica into the zone of another.
 //! - The new replica gets a fresh id (INV) and is created empty only once.
 //! - A copyset's row changes only after its Raft group commits the new membership. So a chunkserver
 //!   that is in neither the row nor the move holds no needed data.
@@ -58,17 +58,31 @@ pub fn pause_rebalance(tx: &mut Tx<'_>, paused: bool, now_unix_ms: u64) -> Step 
     Ok(CommandOutcome::Done)
 }
 
-/// Forgets a chunkserver. If its disk returns, it gets the same id. Fails with `NotFound`, or with
-/// `InUse` if it is not out, has replicas, or is the target of a move.
-pub fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step {
-    tx.get::<ChunkserverRow>(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
+/// Whether [`remove_chunkserver`] has anything to do. Fails with `NotFound` if the id was never
+/// given out, or with `InUse` if it is not out, has replicas, or is the target of a move.
+pub fn check_removal(tx: &Tx<'_>, id: ChunkserverId) -> Step<bool> {
+    if u64::from(id.0) > tx.last_id(Counter::Chunkserver)? {
+        return Err(CommandRefusal::NoSuchChunkserver(id).into());
+    }
+    if !tx.has::<ChunkserverRow>(&id)? {
+        return Ok(false);
+    }
     let copysets = tx.under::<HostedRow>(&id)?.len();
     if !tx.has::<OutRow>(&id)? || copysets > 0 {
         let copysets = u32::try_from(copysets).unwrap_or(u32::MAX);
         return Err(CommandRefusal::ChunkserverInUse { id, copysets }.into());
     }
+    Ok(true)
+}
+
+/// Forgets a chunkserver. If its disk returns, it gets the same id, and is out. Fails like
+/// [`check_removal`].
+pub fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step {
+    check_removal(tx, id)?;
     tx.delete::<OutRow>(&id);
+    tx.delete::<super::scrubs::ScrubOrderRow>(&id);
     tx.delete::<ChunkserverRow>(&id);
+    tx.delete::<super::disks::DiskRow>(&id);
     Ok(CommandOutcome::Done)
 }
 
@@ -91,13 +105,12 @@ pub fn start(
         None => row.replicas.len() < tx.expect::<PoolRow>(&row.pool)?.replicas as usize,
     };
     let outdated = row.conf_epoch != conf_epoch || !is_needed;
-    let mut zones = vec![target.zone];
+    let mut together = false;
     for stays in row.replicas.iter().filter(|r| Some(r.replica) != removed) {
-        zones.push(tx.expect::<ChunkserverRow>(&stays.chunkserver)?.zone);
+        together |= tx.expect::<ChunkserverRow>(&stays.chunkserver)?.zone == target.zone;
     }
-    zones.sort_unstable();
-    let together = zones.windows(2).any(|pair| pair[0] == pair[1]);
-    // Rebuilding a replica in place is allowed.
+    // Rebuilding a replica in place is allowed, even if its disk has come to share a zone.
+    together &= row.replicas.iter().all(|r| r.chunkserver != to);
     let hosts_already =
         row.replicas.iter().any(|r| r.chunkserver == to && Some(r.replica) != removed);
     if busy || outdated || together || hosts_already {

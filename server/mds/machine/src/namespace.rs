@@ -181,6 +181,7 @@ pub fn insert(
     new: NewVolume<'_>,
     layer: impl FnOnce(VolumeId) -> LayerRow,
 ) -> Step<(VolumeId, LayerId)> {
+    super::service_tasks::refuse_late_staging(tx, new.path)?;
     let (directory, name) = free_name(tx, new.path, new.create_parents)?;
     let id = VolumeId(tx.next_id(Counter::Volume)?);
     let layer_id = LayerId(tx.next_id(Counter::Layer)?);

@@ -8,6 +8,8 @@
 //! than any that a chunkserver has seen.
 
 use super::access::UsedInvitationRow;
+use super::invitations::InvitationRow;
+use super::maintenance::MaintenanceRow;
 use super::row::{
     AppliedRow, Counter, CounterRow, LeadRow, LevelRow, MdsNodeRow, MetadataVersion, OutdatedRow,
     RecoveryRow, RequestOrderRow, RequestRow, Row as _, StagedRow, TABLES, VersionRow,
@@ -36,6 +38,10 @@ const KEPT: &[Table] =
     &[AppliedRow::TABLE, MdsNodeRow::TABLE, LevelRow::TABLE, StagedRow::TABLE, CounterRow::TABLE];
 /// Tables that a recovery clears and does not restore.
 const FORGOTTEN: &[Table] = &[
+    // Those of the copy may have been used or cancelled since.
+    InvitationRow::TABLE,
+    // It may have ended since, and must not hold the rebuild of a host that is now lost.
+    MaintenanceRow::TABLE,
     LeadRow::TABLE,
     VersionRow::TABLE,
     OutdatedRow::TABLE,

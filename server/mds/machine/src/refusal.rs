@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum snapshots per volume, including hidden ones. Bounds listings and the number of versions
 /// that a read searches.
-pub(crate) const SNAPSHOTS_PER_VOLUME_MAX: u32 = 4096;
+pub const SNAPSHOTS_PER_VOLUME_MAX: u32 = 4096;
 
 /// Maximum names listed in an "in use" error.
 pub const USERS_SHOWN_MAX: usize = 8;
@@ -68,8 +68,11 @@ pub enum CommandRefusal {
     Shrink { from_bytes: u64, to_bytes: u64 },
     #[error("{0} lies behind the end of the volume")]
     BehindEnd(SegmentIndex),
-    #[error("zone and pool of {0} cannot change while it holds copysets")]
-    LocationFixed(ChunkserverId),
+    #[error(
+        "{id} holds replicas of pool {pool}, and cannot join another one before it is drained; \
+         name its pool again: ogee setup --disk MOUNT-POINT --pool {pool} --start"
+    )]
+    PoolFixed { id: ChunkserverId, pool: String },
     #[error("attached by {by}")]
     Attached { by: String, epoch: AttachEpoch },
     #[error("attached by {by}, which was there a moment ago and may come back")]
@@ -84,10 +87,7 @@ pub enum CommandRefusal {
     FolderNotEmpty { path: String },
     #[error("{who} {why}")]
     Denied { who: String, why: String },
-    #[error(
-        "tenant {tenant} would have {wanted}, and its quota is {limit}; the trash counts too: \
-         ogee tenant ls"
-    )]
+    #[error("tenant {tenant} would have {wanted}, and its quota is {limit}; see: ogee tenant ls")]
     OverQuota { tenant: String, wanted: String, limit: String },
     #[error("a volume cannot leave its tenant {0}; clone it, and flatten the clone")]
     LeavesTenant(String),
@@ -229,6 +229,19 @@ pub enum CommandRefusal {
     UnknownBoot,
     #[error("the volume cannot get disk id {disk}: {why}")]
     CannotAdopt { disk: DiskId, why: String },
+    #[error("tenant {tenant} {why}")]
+    TenantLimit { tenant: String, why: String },
+    #[error("there is no open invitation {0:?}; see: ogee access invitations, ogee access ls")]
+    NoSuchInvitation(String),
+    #[error("the volume is encrypted with key {key}, which this client has not used")]
+    Encrypted { key: String },
+    #[error("the volume does not have this data key")]
+    OtherDataKey,
+    #[error(
+        "the volume has too many former keys; wait for its time in the trash to pass, or ask an \
+         admin to add --now"
+    )]
+    TooManyRekeys,
 }
 
 /// Joins names, and marks that there are `more`.
@@ -261,8 +274,11 @@ impl CommandRefusal {
             | Self::OtherCluster { .. }
             | Self::NoSuchTenant(_)
             | Self::NoSuchMember(_)
+            | Self::NoSuchInvitation(_)
             | Self::NoSuchGroup(_)
             | Self::NoPool => Kind::NotFound,
+            Self::Encrypted { .. } | Self::OtherDataKey => Kind::NeedsKey,
+            Self::TooManyRekeys => Kind::Limit,
             Self::PathTaken { .. }
             | Self::SnapshotTaken { .. }
             | Self::PoolTaken { .. }
@@ -279,7 +295,6 @@ impl CommandRefusal {
             | Self::BadSize { .. }
             | Self::Shrink { .. }
             | Self::BehindEnd(_)
-            | Self::LocationFixed(_)
             | Self::ServiceTaskNotCancelled(_)
             | Self::NeedsBackup { .. }
             | Self::RecoveryGone
@@ -304,6 +319,7 @@ impl CommandRefusal {
             | Self::PolicyChanged
             | Self::Owned { .. }
             | Self::CannotAdopt { .. }
+            | Self::PoolFixed { .. }
             | Self::ChunkserverInUse { .. } => Kind::InUse,
             Self::Denied { .. } => Kind::Denied,
             Self::TooDeep { .. }
@@ -311,6 +327,7 @@ impl CommandRefusal {
             | Self::TooManyLabels
             | Self::TooManyHosts
             | Self::OverQuota { .. }
+            | Self::TenantLimit { .. }
             | Self::TooManyFlattens
             | Self::TooManyServiceTasks
             | Self::TooManyMdsNodes => Kind::Limit,

@@ -6,6 +6,7 @@
 //! pool and one sector size. Whoever may hold a ticket for the source also reaches the volume.
 
 use super::access::VolumeAccessRow;
+use super::encryption::key_of;
 use super::namespace::{NewVolume, VolumeSelector};
 use super::row::{
     BackupRow, LayerRow, LayerSnapshotRow, LostCopysetRow, SnapshotNameRow, SnapshotRow,
@@ -17,7 +18,8 @@ use super::{
 };
 use crate::limits::FLATTEN_DEPTH;
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex, VolumeId, VolumeSnapshotId};
-use ogee_common::name::{Labels, id_text};
+use ogee_common::name::{Labels, id_text, is_staging};
+use ogee_proto::key::data_key_of;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -98,7 +100,11 @@ pub(crate) fn stage(tx: &mut Tx<'_>, wanted: &StagedContent, now_unix_ms: u64) -
         pool: volume.pool,
         labels: Labels::new(),
         now_unix_ms,
-        options: VolumeOptionsRow { sector_bytes, ..Default::default() },
+        options: VolumeOptionsRow {
+            sector_bytes,
+            key: key_of(tx, wanted.volume)?,
+            ..Default::default()
+        },
     };
     if let Some(base) = wanted.base {
         let snapshot: SnapshotRow = tx.get(&base)?.ok_or(CommandRefusal::SnapshotGone)?;
@@ -113,7 +119,18 @@ pub(crate) fn stage(tx: &mut Tx<'_>, wanted: &StagedContent, now_unix_ms: u64) -
     info::volume_now(tx, id)
 }
 
-/// Fails with `NotFound` or `Attached`, or with `InvalidArgument` if the source does not fit.
+/// For callers who may not purge. A source ends without the trash, and so does its wrapped key.
+pub(crate) fn require_staged(tx: &Tx<'_>, source: VolumeId) -> Step<()> {
+    let (_, row) = VolumeSelector::Number(source).find(tx)?;
+    if is_staging(&row.name) {
+        return Ok(());
+    }
+    let path = namespace::path_of(tx, &row)?;
+    Err(CommandRefusal::UnfitContent { path, why: "is not from a restore".to_owned() }.into())
+}
+
+/// Fails with `NotFound`, `Attached` or `Limit`, or with `InvalidArgument` if the source does not
+/// fit.
 pub(crate) fn replace(tx: &mut Tx<'_>, wanted: &Replacement, now_unix_ms: u64) -> Step {
     let id = wanted.volume;
     let mut volume = unused(tx, id)?;
@@ -122,6 +139,10 @@ pub(crate) fn replace(tx: &mut Tx<'_>, wanted: &Replacement, now_unix_ms: u64) -
     check_source(tx, wanted, &volume, &source)?;
     let keep = |ms| trash::keep_head(tx, &id_text(id.0), &wanted.name, now_unix_ms, ms);
     let undo = wanted.keep_ms.map(keep).transpose()?.flatten();
+    // A tenant can reach the limit by its policies, and then have a task restore in place.
+    if wanted.keep_ms.is_some() && undo.is_none() && tenants::of(tx, &volume)?.is_some() {
+        return Err(CommandRefusal::TooManySnapshots.into());
+    }
     let has_writer = taking::is_unfenced(tx, id)?;
 
     let old = std::mem::replace(&mut volume.layer, source.layer);
@@ -148,6 +169,7 @@ fn check_source(
     source: &VolumeRow,
 ) -> Step<()> {
     let sector_bytes = |id| options::of(tx, id).map(|options| options.sector_bytes);
+    let data_key = |id| key_of(tx, id).map(|key| data_key_of(key.as_ref()));
     let faults = [
         (wanted.source == wanted.volume, "is the volume itself"),
         (source.attached.is_some() || source.migration.is_some(), "is attached"),
@@ -158,6 +180,7 @@ fn check_source(
         (tenants::of(tx, source)? != tenants::of(tx, volume)?, "belongs to another tenant"),
         (source.pool != volume.pool, "is in another pool"),
         (sector_bytes(wanted.source)? != sector_bytes(wanted.volume)?, "has another sector size"),
+        (data_key(wanted.source)? != data_key(wanted.volume)?, "is encrypted differently"),
     ];
     let Some((_, why)) = faults.into_iter().find(|(is_so, _)| *is_so) else { return Ok(()) };
     let path = namespace::path_of(tx, source)?;

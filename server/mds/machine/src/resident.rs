@@ -19,6 +19,8 @@ const TABLES: &[Table] = &[
     ChunkserverRow::TABLE,
     LostChunkserverRow::TABLE,
     WithdrawalRow::TABLE,
+    super::scrubs::ScrubOrderRow::TABLE,
+    crate::disks::DiskRow::TABLE,
     row::ClusterRow::TABLE,
     row::CopysetRow::TABLE,
     row::CounterRow::TABLE,

@@ -281,8 +281,14 @@ impl Rounds<'_, '_> {
         };
         let sources = task.volumes.clone();
         let repository = &self.spec.repository;
-        let id =
-            service_tasks::create(self.tx, &work, sources, repository, None, self.now_unix_ms)?;
+        let id = service_tasks::create(
+            self.tx,
+            &work,
+            sources,
+            repository,
+            Default::default(),
+            self.now_unix_ms,
+        )?;
         self.progress.tasks.insert(id, task);
         Ok(())
     }
@@ -291,13 +297,13 @@ impl Rounds<'_, '_> {
     /// open task holds one more snapshot of each volume for a moment, and those do not count.
     fn is_over_quota(&self) -> Step<bool> {
         let Some(tenant) = top_folder(&self.spec.name) else { return Ok(false) };
-        let TenantRow { quota: [.., quota], used: [.., used] } =
-            self.tx.expect(&tenant.to_owned())?;
+        let row: TenantRow = self.tx.expect(&tenant.to_owned())?;
         let backups: PolicyProgressRow =
             self.tx.expect(&Track { kind: TrackKind::Backups, ..self.track })?;
         let open = self.progress.tasks.values().chain(backups.tasks.values());
         let passing: usize = open.map(|task| task.volumes.len()).sum();
-        Ok(quota.is_some_and(|quota| used.saturating_sub(passing as u64) > quota))
+        let used = row.used.snapshots.saturating_sub(passing as u64);
+        Ok(row.quota.snapshots.is_some_and(|quota| used > quota) || row.trash_excess().is_some())
     }
 
     fn task_ended(&mut self, id: ServiceTaskId, row: &ServiceTaskRow) -> Step<()> {
@@ -390,7 +396,14 @@ fn start_site_task(
 ) -> Step<()> {
     if site.open.is_none() && site.served_unix_ms < site.asked_unix_ms {
         let work = Work::Site(SiteTask::default());
-        site.open = Some(service_tasks::create(tx, &work, vec![], repository, None, now_unix_ms)?);
+        site.open = Some(service_tasks::create(
+            tx,
+            &work,
+            vec![],
+            repository,
+            Default::default(),
+            now_unix_ms,
+        )?);
         site.covers_unix_ms = site.asked_unix_ms;
     }
     tx.put(repository, &site);

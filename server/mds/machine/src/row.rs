@@ -15,14 +15,19 @@ pub use policies::{
 };
 pub use service_tasks::{
     EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskKeyRow,
-    ServiceTaskRow, ServiceTaskState,
+    ServiceTaskRow, ServiceTaskState, TaskTenantRow, TenantTasksRow,
 };
 
 use super::access::{MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow};
+use super::disks::DiskRow;
+use super::encryption::FormerKeysRow;
 use super::events::{EventRow, OpenProblemsRow};
 use super::host_groups::HostGroupsRow;
+use super::invitations::{InvitationRow, InvitersRow};
 use super::key::KeyPart;
+use super::maintenance::MaintenanceRow;
 use super::origins::{AdopterRow, OriginRow};
+use super::scrubs::ScrubOrderRow;
 use super::tenants::{FormerTenantRow, TenantRow};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
@@ -138,6 +143,14 @@ tables! {
     OriginRow = 110 "origins" key (VolumeId, VolumeSnapshotId),
     AdopterRow = 111 "adopted disk ids" key String,
     TemporaryRow = 112 "temporary snapshots" key VolumeSnapshotId,
+    DiskRow = 113 "disks" key ChunkserverId,
+    InvitationRow = 170 "open invitations" key String,
+    InvitersRow = 171 "inviters of members" key String,
+    TaskTenantRow = 172 "tenants of service tasks" key ServiceTaskId,
+    TenantTasksRow = 173 "service tasks of tenants" key String,
+    MaintenanceRow = 150 "hosts in maintenance" key String,
+    ScrubOrderRow = 160 "scrub orders" key ChunkserverId,
+    FormerKeysRow = 130 "former keys" key VolumeId,
 }
 
 /// How far the log is applied. Written in the batch of every entry.
@@ -184,6 +197,8 @@ pub enum Counter {
     MdsNode = 44,
     /// The revision of the last withdrawal.
     Withdrawal = 90,
+    /// The tokens of `ogee setup` that expire by this time, in Unix milliseconds, are cancelled.
+    SetupTokensVoid = 170,
     /// Raised whenever a salvage begins or ends.
     Salvage = 77,
 }
@@ -622,6 +637,10 @@ pub enum OutReason {
     Asked,
     /// An operator declared it lost. It never comes back.
     Lost,
+    /// Its drive keeps failing. Only an operator marks it in again.
+    Failing,
+    /// Its process keeps crashing. The MDS marks it in again when it has long been calm.
+    Flapping,
 }
 
 impl OutReason {
@@ -630,6 +649,8 @@ impl OutReason {
             Self::Silent => mds::OutReason::Silent,
             Self::Asked => mds::OutReason::Asked,
             Self::Lost => mds::OutReason::Lost,
+            Self::Failing => mds::OutReason::Failing,
+            Self::Flapping => mds::OutReason::Flapping,
         }
     }
 }
@@ -744,16 +765,18 @@ pub struct GroupedRow {
 // Volume options. See `machine::options`.
 
 /// A volume's options. Volumes without a row use defaults.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeOptionsRow {
     /// Bytes of a logical sector: 512 or 4,096. Never changes.
     pub sector_bytes: u32,
     pub limits: VolumeLimits,
+    /// See [`crate::encryption`].
+    pub key: Option<mds::WrappedKey>,
 }
 
 impl Default for VolumeOptionsRow {
     fn default() -> Self {
-        Self { sector_bytes: SECTOR_BYTES, limits: VolumeLimits::NONE }
+        Self { sector_bytes: SECTOR_BYTES, limits: VolumeLimits::NONE, key: None }
     }
 }
 

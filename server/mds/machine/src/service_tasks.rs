@@ -8,7 +8,7 @@
 //! - A task ends as cancelled only if cancellation was requested.
 //! - A task knows the volumes to back up by id, so a rename or a reused name does not redirect it.
 //! - An idempotency key creates one task, as long as that task is kept.
-//! - Each [`Lane`] keeps at most [`SERVICE_TASKS_KEPT_MAX`] ended tasks.
+//! - Each [`Lane`] and each tenant keeps at most [`SERVICE_TASKS_KEPT_MAX`] ended tasks.
 //! - No command reads more rows because many tasks are open.
 //!
 //! This module has no timeouts and does not carry out tasks. The leader decides whether an owner is
@@ -16,12 +16,15 @@
 
 use super::row::{
     Counter, EndedServiceTaskRow, Lane, LaneRow, LayerRow, OpenServiceTaskRow, QueuedTaskRow,
-    ServiceTaskKeyRow, ServiceTaskRow, ServiceTaskState as State, VolumeRow,
+    ServiceTaskKeyRow, ServiceTaskRow, ServiceTaskState as State, TaskTenantRow, TenantTasksRow,
+    VolumeRow,
 };
-use super::{CommandOutcome, CommandRefusal, Step, Tx, namespace, snapshots, unless_refused};
+use super::{
+    CommandOutcome, CommandRefusal, Step, Tx, namespace, snapshots, tenants, unless_refused,
+};
 use crate::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use ogee_common::id::{LayerId, ServiceTaskId, VolumeId};
-use ogee_common::name::id_text;
+use ogee_common::name::{id_text, is_staging};
 use ogee_proto::Work;
 use ogee_proto::mds::BackupTask;
 use serde::{Deserialize, Serialize};
@@ -62,16 +65,26 @@ pub enum ServiceTaskCommand {
     End { holder: ServiceTaskHolder, end: TaskEnd, result: String },
 }
 
-/// Carries out a command.
+/// Carries out a command, which a member of `tenant` may have asked for.
 ///
 /// # Errors
 /// `NotFound`, `AlreadyExists` (a key of another task), `Limit`, `Fenced`, `Unavailable` (taken
 /// meanwhile), `InvalidArgument`.
-pub fn run(tx: &mut Tx<'_>, command: &ServiceTaskCommand, now_unix_ms: u64) -> Step {
+pub fn run(
+    tx: &mut Tx<'_>,
+    command: &ServiceTaskCommand,
+    tenant: Option<&str>,
+    now_unix_ms: u64,
+) -> Step {
     let task = match command {
-        ServiceTaskCommand::Create { work, repository, key } => {
-            create(tx, work, sources_of(tx, work)?, repository, *key, now_unix_ms)?
-        }
+        ServiceTaskCommand::Create { work, repository, key } => create(
+            tx,
+            work,
+            sources_of(tx, work)?,
+            repository,
+            Requester { key: *key, tenant },
+            now_unix_ms,
+        )?,
         ServiceTaskCommand::Cancel { task } => cancel(tx, *task, now_unix_ms)?,
         &ServiceTaskCommand::Take { task, owner, fence } => {
             take(tx, task, owner, fence, now_unix_ms)?
@@ -102,6 +115,20 @@ pub fn held(tx: &Tx<'_>, holder: ServiceTaskHolder) -> Step<ServiceTaskRow> {
         return Ok(row);
     }
     Err(CommandRefusal::ServiceTaskFenced { task: holder.task, fence: row.fence }.into())
+}
+
+/// Fails with `Fenced` if `path` is for the staging volume of a restore task that has ended. A worker
+/// that wakes up late would create it, and nobody would delete it.
+pub(crate) fn refuse_late_staging(tx: &Tx<'_>, path: &str) -> Step<()> {
+    let tag = path.rsplit('-').next().filter(|_| is_staging(path));
+    if let Some(task) = tag.and_then(|tag| tag.parse().ok()).map(ServiceTaskId)
+        && let Some(row) = tx.get::<ServiceTaskRow>(&task)?
+        && matches!(row.work, Work::Restore(_))
+        && !row.state.is_open()
+    {
+        return Err(CommandRefusal::ServiceTaskFenced { task, fence: row.fence }.into());
+    }
+    Ok(())
 }
 
 /// Tasks that have not ended, oldest first.
@@ -140,6 +167,13 @@ pub fn present_work(tx: &Tx<'_>, work: &Work, sources: &[VolumeId]) -> Step<Work
     Ok(work)
 }
 
+/// Who asks for a task. The default is the MDS itself.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Requester<'a> {
+    pub key: Option<[u8; 16]>,
+    pub tenant: Option<&'a str>,
+}
+
 /// Creates a task, or returns the existing one if `key` is known. Fails with `AlreadyExists` (the
 /// key of another task), or with `Limit`.
 pub fn create(
@@ -147,7 +181,7 @@ pub fn create(
     work: &Work,
     sources: Vec<VolumeId>,
     repository: &str,
-    key: Option<[u8; 16]>,
+    Requester { key, tenant }: Requester<'_>,
     now_unix_ms: u64,
 ) -> Step<ServiceTaskId> {
     if let Some(key) = key
@@ -159,13 +193,8 @@ pub fn create(
         }
         return Ok(task);
     }
-    let lane = Lane::of(work);
-    let counts: LaneRow = tx.get(&(lane as u8))?.unwrap_or_default();
-    if counts.open >= SERVICE_TASKS_OPEN_MAX && matches!(lane, Lane::Asked | Lane::Hydrate) {
-        return Err(CommandRefusal::TooManyServiceTasks.into());
-    }
-    tx.put(&(lane as u8), &LaneRow { open: counts.open + 1, ..counts });
     let task = ServiceTaskId(tx.next_id(Counter::ServiceTask)?);
+    count_open(tx, task, Lane::of(work), tenant)?;
     let source_snapshot = match (work, &sources[..]) {
         (Work::Backup(BackupTask { snapshot: Some(name), .. }), [volume]) => {
             unless_refused(snapshots::find(tx, &id_text(volume.0), name))?.map(|(id, _)| id)
@@ -196,6 +225,31 @@ pub fn create(
         tx.put(&key, &ServiceTaskKeyRow(task));
     }
     Ok(task)
+}
+
+fn count_open(tx: &mut Tx<'_>, task: ServiceTaskId, lane: Lane, tenant: Option<&str>) -> Step<()> {
+    if let Some(tenant) = tenant.map(str::to_owned) {
+        let mut own: TenantTasksRow = tx.get(&tenant)?.unwrap_or_default();
+        own.open += 1;
+        tenants::check_tasks(tx, &tenant, own.open)?;
+        tx.put(&tenant, &own);
+        tx.put(&task, &TaskTenantRow(tenant));
+        return Ok(());
+    }
+    let counts: LaneRow = tx.get(&(lane as u8))?.unwrap_or_default();
+    if counts.open >= SERVICE_TASKS_OPEN_MAX && matches!(lane, Lane::Asked | Lane::Hydrate) {
+        return Err(CommandRefusal::TooManyServiceTasks.into());
+    }
+    tx.put(&(lane as u8), &LaneRow { open: counts.open + 1, ..counts });
+    Ok(())
+}
+
+/// Cancels the open tasks that a tenant has asked for.
+pub(crate) fn cancel_of_tenant(tx: &mut Tx<'_>, tenant: &str, now_unix_ms: u64) -> Step<()> {
+    for (task, _) in tx.all::<TaskTenantRow>()?.into_iter().filter(|(_, row)| row.0 == tenant) {
+        cancel(tx, task, now_unix_ms)?;
+    }
+    Ok(())
 }
 
 fn queue_key(task: ServiceTaskId, row: &ServiceTaskRow) -> String {
@@ -304,18 +358,35 @@ fn ended(tx: &mut Tx<'_>, task: ServiceTaskId, row: ServiceTaskRow, now_unix_ms:
     tx.delete::<QueuedTaskRow>(&queue_key(task, &row));
     tx.put(&task, &ServiceTaskRow { ended_unix_ms: now_unix_ms, ..row });
     tx.delete::<OpenServiceTaskRow>(&task);
+    if let Some(TaskTenantRow(tenant)) = tx.get(&task)? {
+        tx.delete::<TaskTenantRow>(&task);
+        let mut own: TenantTasksRow = tx.expect(&tenant)?;
+        own.open -= 1;
+        own.ended.push_back(task);
+        if own.ended.len() as u64 > SERVICE_TASKS_KEPT_MAX
+            && let Some(oldest) = own.ended.pop_front()
+        {
+            forget(tx, oldest)?;
+        }
+        tx.put(&tenant, &own);
+        return Ok(());
+    }
     let LaneRow { open, ended } = tx.expect(&lane)?;
     tx.put(&lane, &LaneRow { open: open - 1, ended: ended + 1 });
     tx.put(&(lane, ended), &EndedServiceTaskRow(task));
     if let Some(order) = ended.checked_sub(SERVICE_TASKS_KEPT_MAX)
         && let Some(EndedServiceTaskRow(oldest)) = &tx.get(&(lane, order))?
     {
-        let row: ServiceTaskRow = tx.expect(oldest)?;
-        if let Some(key) = row.key {
-            tx.delete::<ServiceTaskKeyRow>(&key);
-        }
-        tx.delete::<ServiceTaskRow>(oldest);
+        forget(tx, *oldest)?;
         tx.delete::<EndedServiceTaskRow>(&(lane, order));
     }
+    Ok(())
+}
+
+fn forget(tx: &mut Tx<'_>, task: ServiceTaskId) -> Step<()> {
+    if let Some(key) = tx.expect::<ServiceTaskRow>(&task)?.key {
+        tx.delete::<ServiceTaskKeyRow>(&key);
+    }
+    tx.delete::<ServiceTaskRow>(&task);
     Ok(())
 }

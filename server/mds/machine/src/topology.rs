@@ -6,7 +6,10 @@
 
 use super::command::{CommandOutcome, Registration};
 use super::moves;
-use super::row::{ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, HostedRow};
+use super::row::{
+    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, HostedRow, OutReason,
+    OutRow,
+};
 use super::{CommandRefusal, Step, Tx};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
@@ -19,8 +22,8 @@ pub fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step {
 }
 
 /// Registers a disk or brings its row up to date. Returns its id and the cluster's. Fails with
-/// `WrongCluster` when the identities do not fit, or with `InvalidArgument` when a disk in use
-/// changes its zone or pool.
+/// `WrongCluster` when the identities do not fit, or with `InUse` when a disk with replicas changes
+/// its pool. Its zone may change: the planner then moves apart the replicas that share one.
 pub fn register(
     tx: &mut Tx<'_>,
     new: &Registration,
@@ -39,10 +42,14 @@ pub fn register(
     };
     let old: Option<ChunkserverRow> = tx.get(&id)?;
     if let Some(old) = &old
-        && (old.zone != new.zone || old.pool != new.pool)
+        && old.pool != new.pool
         && tx.has_under::<HostedRow>(&id)?
     {
-        return Err(CommandRefusal::LocationFixed(id).into());
+        return Err(CommandRefusal::PoolFixed { id, pool: old.pool.clone() }.into());
+    }
+    if known.is_some() && old.is_none() {
+        // It was removed. A reboot of its host must not fill it again.
+        tx.put(&id, &OutRow { reason: OutReason::Asked, since_unix_ms: now_unix_ms });
     }
     put_chunkserver(tx, id, new, old.map_or(now_unix_ms, |old| old.registered_unix_ms));
     Ok((id, cluster.cluster))

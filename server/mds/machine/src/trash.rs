@@ -118,6 +118,7 @@ pub fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
         &TrashCommand::Tick { from_ms, by_ms } => {
             if clock_ms(tx)? == from_ms {
                 tx.put(&(), &TrashClockRow(from_ms + by_ms.min(TICK_MS_MAX)));
+                super::encryption::expire(tx)?;
             }
             Ok(CommandOutcome::Done)
         }
@@ -297,7 +298,8 @@ fn evict(
             TrashEntry::Snapshot(id) => drop(purge_snapshot(tx, id)?),
         }
         let deletion = RecordedDeletion::new(kind, format!("{name}: {why}"));
-        events::record_deletion(tx, deletion, now_unix_ms)?;
+        // A tenant's thousands of items share events, or they would push out the history.
+        events::record_reported(tx, &deletion, now_unix_ms)?;
     }
     Ok(CommandOutcome::Done)
 }

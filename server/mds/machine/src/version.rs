@@ -147,7 +147,11 @@ fn is_about_mds(command: &Command) -> bool {
             | C::NoteOutdated { .. }
             | C::Recovery(_)
             | C::MdsNode(_)
-            | C::Access(AccessCommand::UseInvitation { .. })
+            | C::Access(
+                AccessCommand::Invite { .. }
+                    | AccessCommand::UseInvitation(_)
+                    | AccessCommand::CancelInvitations { .. }
+            )
             | C::RaiseLevel { .. }
     )
 }

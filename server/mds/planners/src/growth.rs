@@ -126,7 +126,11 @@ impl ClusterScene {
                         && hosts.iter().all(|host| self.chunkservers[host].zone != disk.zone)
                 });
                 let best = fit.map(|(id, _)| *id).min_by_key(|id| {
-                    (self.crowding(*id, counts[id] + 1), shared.between(*id, &hosts))
+                    (
+                        self.failing.contains(id),
+                        self.crowding(*id, counts[id] + 1),
+                        shared.between(*id, &hosts),
+                    )
                 });
                 let Some(best) = best else { return plan };
                 *counts.entry(best).or_default() += 1;

@@ -18,6 +18,7 @@
 #![allow(rustdoc::private_intra_doc_links, reason = "invariants name private limits")]
 
 pub mod balance;
+pub mod failing;
 pub mod growth;
 pub mod health;
 pub mod placement;

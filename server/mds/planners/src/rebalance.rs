@@ -192,7 +192,8 @@ impl ClusterScene {
             for target in emptier.filter(|target| target.pool == source.pool) {
                 // No replica fits if the smallest possible one does not.
                 let holds_most = target.replicas >= u64::from(self.copysets_max);
-                if holds_most || !source.should_give(1, target) {
+                if holds_most || self.failing.contains(&target.id) || !source.should_give(1, target)
+                {
                     continue;
                 }
                 let own = hosted.get(&source.id).into_iter().flatten();
@@ -241,6 +242,7 @@ mod tests {
             up: true,
             steady: true,
             out: false,
+            in_maintenance: false,
             room: Some(DiskRoom {
                 capacity_bytes: tib * TIB,
                 free_bytes: tib * TIB / 2,
@@ -266,6 +268,14 @@ mod tests {
 
     fn counts(scene: &ClusterScene) -> Vec<u64> {
         scene.replicas_per_disk().into_values().collect()
+    }
+
+    #[test]
+    fn nothing_is_balanced_onto_a_failing_disk() {
+        let mut s = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
+        assert!(s.rebalance().is_some());
+        s.failing.insert(ChunkserverId(4));
+        assert_eq!(s.rebalance(), None);
     }
 
     fn after(mut scene: ClusterScene) -> Vec<u64> {

@@ -5,9 +5,11 @@
 //! A failed replica (damaged or missing on a working disk) is rebuilt in place, as a new replica on
 //! the same chunkserver. The most degraded copysets come first and go to the least loaded targets.
 //! A move is cancelled if its target goes away or fills up. Invariants:
-//! - Any other replica moves only off a chunkserver that is out. The target is up, not out, in the
-//!   same pool, below its copyset limit, and in a zone that no other replica of the copyset uses.
+//! - Any other replica moves only off a chunkserver that is out, or out of a zone that it shares.
+//!   The target is up, neither out nor in maintenance, in the same pool, below its copyset limit,
+//!   and in a zone that no other replica of the copyset uses.
 //!   It has room for the replica, because all replicas on a full disk fall behind.
+//! - A failing disk is a target only if no other disk can take the replica.
 //! - A move starts only while a majority of the copyset's replicas is up and healthy.
 //! - A replica that works is removed only if all others work too.
 //! - At most [`MOVES_MAX`] moves run at once, [`MOVES_PER_TARGET_MAX`] per target, so that rebuilds
@@ -35,6 +37,8 @@ pub struct CandidateDisk {
     /// It has been up long enough to count as stable.
     pub steady: bool,
     pub out: bool,
+    /// Its host may stop at any moment, and will come back.
+    pub in_maintenance: bool,
     /// Unknown until its first heartbeat.
     pub room: Option<DiskRoom>,
 }
@@ -48,6 +52,8 @@ pub struct ClusterScene {
     pub moves: HashMap<CopysetId, MoveRow>,
     /// Replicas that failed on chunkservers that are up.
     pub failed: HashSet<ReplicaId>,
+    /// Disks that fail or hang, or that the MDS has taken out for that.
+    pub failing: HashSet<ChunkserverId>,
     /// Where a new replica would displace a fallback of a salvaged copyset.
     pub fallbacks: HashSet<(CopysetId, ChunkserverId)>,
     /// Copysets that one chunkserver may hold.
@@ -96,14 +102,27 @@ impl ClusterScene {
         self.chunkservers.get(&id).is_some_and(|c| c.out)
     }
 
-    /// Replicas on chunkservers that are out, and failed ones.
+    fn is_in_maintenance(&self, id: ChunkserverId) -> bool {
+        self.chunkservers.get(&id).is_some_and(|c| c.in_maintenance)
+    }
+
+    /// Replicas on chunkservers that are out, and failed ones. If all are well: those in the zone
+    /// of an earlier one, as happens when a disk changes its zone.
     pub(crate) fn to_replace<'a>(
         &'a self,
         row: &'a CopysetRow,
     ) -> impl Iterator<Item = &'a ReplicaRow> {
-        row.replicas
-            .iter()
-            .filter(|r| self.is_out(r.chunkserver) || self.failed.contains(&r.replica))
+        let zone_of = |r: &ReplicaRow| self.chunkservers.get(&r.chunkserver).map(|c| &c.zone);
+        let is_well = |r: &ReplicaRow| self.works(r) && !self.is_out(r.chunkserver);
+        let is_misplaced = move |r: &ReplicaRow| {
+            let mut earlier = row.replicas.iter().take_while(|other| *other != r);
+            earlier.any(|other| zone_of(other) == zone_of(r))
+                && !self.rebalance_paused
+                && row.replicas.iter().all(is_well)
+        };
+        row.replicas.iter().filter(move |r| {
+            self.is_out(r.chunkserver) || self.failed.contains(&r.replica) || is_misplaced(r)
+        })
     }
 
     /// The number of replicas that the copyset's pool wants.
@@ -192,11 +211,12 @@ impl ClusterScene {
             let target = added.chunkserver;
             let room = self.chunkservers.get(&target).and_then(|c| c.room);
             // A rebuild in place has nowhere else to go.
-            let is_full = room.is_some_and(|room| room.free_bytes == 0)
+            let is_unfit = (room.is_some_and(|room| room.free_bytes == 0)
+                || self.is_in_maintenance(target))
                 && row.replicas.iter().all(|r| r.chunkserver != target);
             let is_unwanted = moving.removed.is_none() && row.replicas.len() >= self.wanted(row);
             if moving.state == MoveState::Adding
-                && (!self.is_up(target) || self.is_out(target) || is_full || is_unwanted)
+                && (!self.is_up(target) || self.is_out(target) || is_unfit || is_unwanted)
             {
                 actions.push(MoveAction::Cancel { copyset: *copyset, added: added.replica });
             }
@@ -244,7 +264,13 @@ impl ClusterScene {
             let worst = row.replicas.iter().max_by_key(|r| {
                 let on = r.chunkserver;
                 let crowding = self.crowding(on, counts.get(&on).copied().unwrap_or(0));
-                (!self.works(r), self.is_out(on), crowding, self.leaders.get(&copyset) != Some(&on))
+                (
+                    !self.works(r),
+                    self.failing.contains(&on),
+                    self.is_out(on) || self.is_in_maintenance(on),
+                    crowding,
+                    self.leaders.get(&copyset) != Some(&on),
+                )
             });
             let Some(worst) = worst else { continue };
             counts.entry(worst.chunkserver).and_modify(|n| *n = n.saturating_sub(1));
@@ -287,11 +313,18 @@ impl ClusterScene {
         let fits = |id: &ChunkserverId| {
             let bytes = load(*id).incoming_bytes + self.counted_bytes(copyset);
             self.may_hold(*id, row, lost)
-                && load(*id).moves < MOVES_PER_TARGET_MAX
                 && load(*id).replicas < self.copysets_max as usize
                 && room(*id).is_none_or(|room| room.can_take(bytes))
         };
-        let candidates = self.chunkservers.keys().copied().filter(fits);
+        let (failing, good): (Vec<_>, Vec<_>) = self
+            .chunkservers
+            .keys()
+            .copied()
+            .filter(fits)
+            .partition(|id| self.failing.contains(id));
+        // A good disk that is only busy is worth the wait.
+        let candidates = if good.is_empty() { failing } else { good };
+        let candidates = candidates.into_iter().filter(|id| load(*id).moves < MOVES_PER_TARGET_MAX);
         candidates.min_by_key(|id| {
             (
                 self.fallbacks.contains(&(copyset, *id)),
@@ -313,6 +346,7 @@ impl ClusterScene {
         let mut staying = row.replicas.iter().filter(|r| Some(*r) != lost);
         new.up
             && !new.out
+            && !new.in_maintenance
             && new.pool == Some(row.pool)
             && row.replicas.iter().all(|r| r.chunkserver != id)
             && staying.all(|r| zone_of(r) != Some(&new.zone))
@@ -322,9 +356,12 @@ impl ClusterScene {
     /// Otherwise the network or the MDS is probably at fault, and mass moves would make it worse.
     pub fn may_give_up(&self, id: ChunkserverId) -> bool {
         let Some(own) = self.chunkservers.get(&id) else { return false };
-        let same: Vec<&CandidateDisk> =
-            self.chunkservers.values().filter(|c| c.pool == own.pool && !c.out).collect();
-        2 * same.iter().filter(|c| c.up).count() > same.len()
+        let same: Vec<&CandidateDisk> = self
+            .chunkservers
+            .values()
+            .filter(|c| c.pool == own.pool && !c.out && (c.up || !c.in_maintenance))
+            .collect();
+        !own.in_maintenance && 2 * same.iter().filter(|c| c.up).count() > same.len()
     }
 }
 
@@ -344,6 +381,7 @@ pub(crate) mod tests {
             up: true,
             steady: true,
             out: false,
+            in_maintenance: false,
             room: None,
         }
     }
@@ -442,6 +480,59 @@ pub(crate) mod tests {
         );
         s.moves.insert(CopysetId(1), MoveRow { state: MoveState::Cancelling, ..row });
         assert_eq!(s.plan(), vec![]);
+    }
+
+    #[test]
+    fn replicas_that_have_come_to_share_a_zone_move_apart() {
+        let start = |removed, to| MoveAction::Start {
+            copyset: CopysetId(1),
+            conf_epoch: 1,
+            removed: Some(ReplicaId(removed)),
+            to: ChunkserverId(to),
+        };
+        let mut s = scene(&[0, 0, 1, 1], &[&[1, 2, 3]]);
+        assert_eq!((s.plan(), s.stranded()), (vec![], 1), "there are only two zones");
+        change(&mut s, 4, |c| c.zone = "z2".into());
+        assert_eq!(s.plan(), [start(102, 4)]);
+        assert_eq!(ClusterScene { rebalance_paused: true, ..s.clone() }.plan(), []);
+        change(&mut s, 1, |c| c.up = false);
+        assert_eq!(s.plan(), [], "the one that works must stay");
+        change(&mut s, 1, |c| c.out = true);
+        assert_eq!((s.plan(), s.waiting()), (vec![start(101, 4)], 1));
+    }
+
+    #[test]
+    fn a_disk_in_maintenance_gets_no_replica_and_holds_up_no_other_rebuild() {
+        let mut s = scene(&[0, 1, 2, 1], &[&[1, 2, 3]]);
+        change(&mut s, 4, |c| (c.in_maintenance, c.up) = (true, false));
+        change(&mut s, 2, |c| c.up = false);
+        assert!(s.may_give_up(ChunkserverId(2)) && !s.may_give_up(ChunkserverId(4)));
+        change(&mut s, 2, |c| c.out = true);
+        change(&mut s, 4, |c| c.up = true);
+        assert_eq!(s.plan(), []);
+        s.moves.insert(CopysetId(1), moving(1, 2, 4));
+        assert!(matches!(s.plan()[..], [MoveAction::Cancel { .. }]));
+    }
+
+    #[test]
+    fn a_failing_disk_is_the_last_to_get_a_replica_and_the_first_to_lose_one() {
+        let targets = |s: &ClusterScene| {
+            Vec::from_iter(s.plan().into_iter().map(|action| match action {
+                MoveAction::Start { to, .. } => to.0,
+                other => panic!("{other:?}"),
+            }))
+        };
+        let mut s = scene(&[0, 1, 2, 1, 1], &[&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]]);
+        s.failing.insert(ChunkserverId(4));
+        change(&mut s, 2, |c| c.out = true);
+        assert_eq!(targets(&s), [5, 5], "the third waits");
+        change(&mut s, 5, |c| c.up = false);
+        assert_eq!(targets(&s), [4, 4]);
+
+        let mut s = scene(&[0, 1, 2], &[&[1, 2, 3]]);
+        s.failing.insert(ChunkserverId(2));
+        want(&mut s, 2, 0);
+        assert!(matches!(s.plan()[..], [MoveAction::Remove { removed: ReplicaId(102), .. }]));
     }
 
     #[test]

@@ -4,6 +4,8 @@ use crate::call::caller::Caller;
 use crate::call::error::{CallError, Result};
 use crate::call::{convert, names};
 use crate::core::{Core, RequestId};
+use crate::memory::client_registry::ClientRegistry;
+use crate::snapshots::calls::detached;
 use crate::volumes::taking::Takeovers;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::ChunkserverId;
@@ -11,16 +13,17 @@ use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_common::name::check_name;
 use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::invitations::{self, InvitationRow, InvitersRow, ShownInvitation};
 use ogee_mds_machine::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{ChunkserverRow, Counter};
+use ogee_mds_machine::row::{ChunkserverRow, Counter, TenantTasksRow, VolumeRow};
 use ogee_mds_machine::tenants::{self, TenantRow};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, host_groups, namespace};
 use ogee_proto::access::{Certificate, GROUP_PREFIX, Holder, Invitation, Principal, Role, Scope};
 use ogee_proto::mds::{self, CertificateLife};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,12 +49,17 @@ pub(crate) struct AccessReports {
 }
 
 fn tenant_message(tx: &Tx<'_>, name: String, row: &TenantRow) -> Step<mds::Tenant> {
-    let TenantRow { quota, used } = *row;
-    let [bytes, volumes, snapshots] = quota;
-    let quota = Some(mds::Quota { bytes, volumes, snapshots });
-    let [bytes, volumes, snapshots] = used;
-    let former_removed_unix_ms = tenants::removed_unix_ms(tx, &name)?;
-    Ok(mds::Tenant { name, quota, bytes, volumes, snapshots, former_removed_unix_ms })
+    Ok(mds::Tenant {
+        quota: Some(row.quota),
+        bytes: row.used.bytes,
+        volumes: row.used.volumes,
+        snapshots: row.used.snapshots,
+        trash_bytes: row.trash.bytes,
+        trash_items: row.trash.items,
+        tasks: tx.get::<TenantTasksRow>(&name)?.map_or(0, |tasks| tasks.open),
+        former_removed_unix_ms: tenants::removed_unix_ms(tx, &name)?,
+        name,
+    })
 }
 
 /// A group whose hosts an admin chooses.
@@ -64,6 +72,7 @@ fn group_name(text: &str) -> Result<String> {
 /// Manages who may use the cluster.
 pub(crate) struct Members {
     pub(crate) core: Arc<Core>,
+    pub(crate) clients: Arc<ClientRegistry>,
     pub(crate) takeovers: Arc<Takeovers>,
     pub(crate) memory: AccessReports,
 }
@@ -134,6 +143,11 @@ impl Members {
     pub(crate) async fn invite(&self, r: mds::InviteRequest) -> Result<mds::InviteReply> {
         let bad = |_| CallError::Argument { what: "principal", wanted: "ROLE:NAME[@TENANT]" };
         let who: Principal = r.principal.parse().map_err(bad)?;
+        names::require(
+            who != Invitation::of_setup(),
+            "name",
+            "ogee setup uses it; choose another",
+        )?;
         let may_have_groups = r.groups.is_empty() || who.scope == Scope::Assigned;
         names::require(may_have_groups, "group", "only hosts with assigned volumes have groups")?;
         names::at_most(HOSTS_PER_VOLUME_MAX, "groups", r.groups.len())?;
@@ -150,15 +164,41 @@ impl Members {
             self.core.row::<TenantRow>(&tenant)?.ok_or(CommandRefusal::NoSuchTenant(tenant))?;
         }
         let authority = self.core.authority()?;
-        for group in groups {
-            let add = vec![who.name.clone()];
-            self.change_access(None, AccessCommand::ChangeGroup { group, add, remove: vec![] })
-                .await?;
-        }
-        let invitation = Invitation::new(&authority, who, self.core.nodes.addrs());
-        Ok(mds::InviteReply {
-            token: invitation.map_err(|e| CallError::Issue(e.into()))?.to_token(),
-        })
+        let invitation = Invitation::new(&authority, who.clone(), self.core.nodes.addrs())
+            .map_err(|e| CallError::Issue(e.into()))?;
+        let id = invitation.id().ok_or(CallError::NoTls)?;
+        let row = InvitationRow {
+            principal: who,
+            by: Caller::current().principal().ok_or(CallError::NoTls)?.name.clone(),
+            groups,
+            expires_unix_ms: invitations::expiry_unix_ms(clock::unix_ms()),
+        };
+        self.change_access(None, AccessCommand::Invite { id: id.clone(), row }).await?;
+        Ok(mds::InviteReply { token: invitation.to_token(), id })
+    }
+
+    pub(crate) async fn list_invitations(&self) -> Result<mds::InvitationList> {
+        self.core.lead_even_if_outdated().await?;
+        let mut rows = self.core.rows::<InvitationRow>()?;
+        rows.retain(|(_, row)| row.expires_unix_ms > clock::unix_ms());
+        rows.sort_by_key(|(_, row)| row.expires_unix_ms);
+        let invitations = rows.into_iter().map(|(id, row)| mds::OpenInvitation {
+            id,
+            principal: row.principal.to_string(),
+            invited_by: row.by,
+            expires_unix_ms: row.expires_unix_ms,
+        });
+        Ok(mds::InvitationList { invitations: invitations.collect() })
+    }
+
+    pub(crate) async fn cancel_invitations(
+        &self,
+        request: RequestId,
+        r: mds::CancelInvitationsRequest,
+    ) -> Result<mds::Empty> {
+        let id = (!r.all).then(|| names::name("invitation", &r.id)).transpose()?;
+        self.change_access(request, AccessCommand::CancelInvitations { id }).await?;
+        Ok(mds::Empty {})
     }
 
     pub(crate) async fn join(&self, r: mds::JoinRequest) -> Result<mds::Issued> {
@@ -172,10 +212,19 @@ impl Members {
             return Err(CommandRefusal::denied(&"this token", why).into());
         };
         self.lead_to_admit(who).await?;
-        let command = AccessCommand::UseInvitation {
-            invitation: hex::encode(&invitation.public_key),
+        let id = Invitation::id_of(&invitation);
+        // Outdated metadata may lack the revocation, but this host remembers it.
+        if let Some(row) = self.core.row::<InvitationRow>(&id)?
+            && self.core.network().revoked().contains(&row.by)
+        {
+            return Err(CommandRefusal::denied(&"this token", "is from a revoked admin").into());
+        }
+        let command = AccessCommand::UseInvitation(ShownInvitation {
+            id,
+            principal: who.clone(),
+            expires_unix_ms: invitation.life.expires_unix_s.saturating_mul(1000),
             public_key: r.public_key.to_vec(),
-        };
+        });
         self.change_access(None, command).await?;
         let new = Certificate::new(Holder::Member(who.clone()), &r.public_key, own.life.length());
         let authority_key = (who.role == Role::Storage).then_some(self.core.authority()?.key_pem());
@@ -221,7 +270,9 @@ impl Members {
         let revoked: Vec<_> =
             withdrawals.into_iter().filter(|w| w.revoked).map(|w| w.name).collect();
         let members = self.members()?.into_iter().filter(|(who, _)| !revoked.contains(&who.name));
+        let mut inviters = BTreeMap::from_iter(self.core.rows::<InvitersRow>()?);
         let members = members.map(|(who, (life, running))| mds::Member {
+            invited_by: Vec::from_iter(inviters.remove(&who.to_string()).unwrap_or_default().0),
             principal: who.to_string(),
             life: Some(life),
             running,
@@ -229,7 +280,7 @@ impl Members {
         Ok(mds::MemberList { members: members.collect(), revoked })
     }
 
-    pub(crate) async fn revoke(&self, r: mds::RevokeRequest) -> Result<mds::Withdrawn> {
+    pub(crate) async fn revoke(&self, r: mds::RevokeRequest) -> Result<mds::Revoked> {
         let name = names::name("name", &r.name)?;
         let is_own = Caller::current().principal().is_some_and(|who| who.name == name);
         names::require(!is_own, "name", "it is your own; ask another admin")?;
@@ -247,8 +298,26 @@ impl Members {
         if roles.is_empty() && !r.even_if_unknown {
             return Err(CommandRefusal::NoSuchMember(name).into());
         }
-        self.change_access(None, AccessCommand::Revoke { name }).await?;
-        self.wait_for_chunkservers().await
+        let storage = self.members()?.into_keys().filter(|who| who.role == Role::Storage);
+        let spared: BTreeSet<_> =
+            storage.chain(Caller::current().principal().cloned()).map(|who| who.name).collect();
+        let command = match r.with_invited {
+            true => AccessCommand::RevokeWithInvited { name: name.clone(), spared: spared.clone() },
+            false => AccessCommand::Revoke { name: name.clone() },
+        };
+        self.change_access(None, command).await?;
+        let unconfirmed = self.wait_for_chunkservers().await?.unconfirmed;
+        let mut done = mds::Revoked { unconfirmed, ..Default::default() };
+        for who in self.core.read(|tx| invitations::invited_by(tx, &name, &spared))? {
+            if who.role != Role::Storage
+                && self.core.read(|tx| access::is_revoked(tx, &who.name))?
+            {
+                done.invited_revoked.push(who.to_string());
+            } else {
+                done.invited_remaining.push(who.to_string());
+            }
+        }
+        Ok(done)
     }
 
     async fn wait_for_chunkservers(&self) -> Result<mds::Withdrawn> {
@@ -377,11 +446,35 @@ impl Members {
         convert::changed_snapshot(self.core.propose(command).await?).map(convert::snapshot)
     }
 
-    pub(crate) async fn set_tenant(&self, r: mds::SetTenantRequest) -> Result<mds::Tenant> {
+    /// Sends the clients of a tenant's volumes their state, which has the ceiling.
+    async fn tell_writers(&self, tenant: &String) -> Result<()> {
+        for volume in self.clients.watched() {
+            if let Some(row) = self.core.row::<VolumeRow>(&volume)?
+                && self.core.read(|tx| tenants::of(tx, &row))?.as_ref() == Some(tenant)
+            {
+                self.clients.refresh(volume, || self.core.current(volume));
+            }
+            tokio::task::consume_budget().await;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn set_tenant(
+        self: &Arc<Self>,
+        r: mds::SetTenantRequest,
+    ) -> Result<mds::Tenant> {
         let name = names::name("tenant", &r.name)?;
-        let mds::Quota { bytes, volumes, snapshots } = r.quota.unwrap_or_default();
-        let quota = [bytes, volumes, snapshots];
-        self.change_access(None, AccessCommand::SetTenant { name: name.clone(), quota }).await?;
+        let mut quota = Box::new(r.quota.unwrap_or_default());
+        let ceiling = names::limit_changes(quota.ceiling.as_ref())?.apply(Default::default());
+        quota.ceiling = (!ceiling.is_none()).then(|| ceiling.into());
+        let this = self.clone();
+        let tenant = name.clone();
+        detached(async move {
+            let command = AccessCommand::SetTenant { name: tenant.clone(), quota };
+            this.change_access(None, command).await?;
+            this.tell_writers(&tenant).await
+        })
+        .await?;
         let row =
             self.core.row(&name)?.ok_or_else(|| CommandRefusal::NoSuchTenant(name.clone()))?;
         self.core.read(|tx| tenant_message(tx, name, &row))

@@ -87,6 +87,22 @@ impl ScopeCheck<'_> {
         paths.into_iter().try_for_each(|path| self.path(path))
     }
 
+    /// A key with a tenant's name is that tenant's. A host unwraps whatever names one of its keys,
+    /// so it would decrypt a stolen backup for another tenant's guest.
+    pub(crate) fn key(&self, key: Option<&mds::WrappedKey>) -> Result<()> {
+        let Some(mds::WrappedKey { name, .. }) = key.filter(|key| key.is_well_formed()) else {
+            // The handler refuses a malformed one.
+            return Ok(());
+        };
+        self.require(|tx| {
+            if self.who.tenant() != Some(name.as_str()) && tx.has::<TenantRow>(name)? {
+                let why = format!("may not use the key of tenant {name}; choose another key");
+                return Err(CommandRefusal::denied(self.who, &why).into());
+            }
+            Ok(true)
+        })
+    }
+
     /// The MDS does not know whose a backup is, so a tenant restores lazily only by a task.
     pub(crate) fn staged_content(&self, r: &mds::StageContentRequest) -> Result<()> {
         if r.backup.is_some() { self.all_volumes() } else { self.paths([&r.path, &r.new_path]) }
@@ -99,9 +115,10 @@ impl ScopeCheck<'_> {
         self.require(|tx| Ok(unless_refused(self.reaches(tx, &source))?.unwrap_or(true)))
     }
 
-    /// `group:all` is not for a tenant. It has the hosts of other tenants too, and its removal
-    /// makes every guest of the cluster fetch a new ticket.
+    /// `group:all` is not for a tenant. It has the hosts of other tenants too. Nor are unknown
+    /// names, because every chunkserver would remember their withdrawals.
     pub(crate) fn assignment(&self, r: &mds::AssignVolumeRequest) -> Result<()> {
+        self.admin_if(r.even_if_unknown && self.who.scope != Scope::All)?;
         let is_all = |name: &String| name.strip_prefix(GROUP_PREFIX) == Some(host_groups::ALL);
         if self.who.scope != Scope::All && r.add.iter().chain(&r.remove).any(is_all) {
             let why = "may not use group:all; ask an admin for the name of your hosts' group";

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
 use ogee_mds_machine::command::Grant;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{BackupRow, ClusterRow, LayerRow};
-use ogee_mds_machine::{access, backups, layers};
+use ogee_mds_machine::row::{BackupRow, ClusterRow, LayerRow, VolumeRow};
+use ogee_mds_machine::{access, backups, layers, tenants};
 use ogee_proto::access::{CopyUpRight, Ticket};
 use ogee_proto::data::LIVE_READ_SEQ;
 use ogee_proto::mds;
@@ -31,6 +31,7 @@ impl Tickets {
             cluster: grant.cluster,
             holder,
             revision: 0,
+            tenant: None,
             volume: grant.volume.id,
             layer: grant.layer,
             epoch: grant.epoch,
@@ -63,6 +64,8 @@ impl Tickets {
             {
                 ticket.copy_up = CopyUpRight::Needless(layer);
             }
+            let volume = tx.get::<VolumeRow>(&ticket.volume)?;
+            ticket.tenant = volume.map(|row| tenants::of(tx, &row)).transpose()?.flatten();
             ticket.revision = access::revision(tx)?;
             Ok(())
         })?;
@@ -81,6 +84,7 @@ impl Tickets {
                 cluster,
                 holder,
                 revision: 0,
+                tenant: None,
                 volume: row.volume,
                 layer,
                 epoch: AttachEpoch(0),

@@ -3,11 +3,14 @@
 //! Calls share one event loop with Raft, and tokio runs all ready tasks in order. So a burst of
 //! calls could keep Raft from renewing its lease, and heartbeats from being heard. Invariants: the
 //! loop looks at its sockets and timers between any two turns. A sign of life waits for at most
-//! [`ORDINARY_MAX`] ordinary turns.
+//! [`ORDINARY_MAX`] ordinary turns. Clients take turns too: a flood of calls delays another
+//! caller as much as one call does (ADR 0047).
 //!
 //! A call takes a turn when it begins, and after a wait that thousands may share. It takes none
 //! after its command is applied, because the leader's memory must follow the rows at once.
 
+use ogee_proto::access::{Principal, Role};
+use ogee_proto::per_identity::PerIdentity;
 use tokio::sync::{Mutex, Semaphore};
 
 /// Ordinary calls in the queue. The others wait in front of it.
@@ -24,11 +27,30 @@ pub(crate) enum Priority {
 pub(crate) struct Admission {
     queue: Mutex<()>,
     ordinary: Semaphore,
+    /// Only the first call of each line joins the queue.
+    lines: PerIdentity<Mutex<()>>,
 }
 
 impl Admission {
     pub(crate) fn new() -> Self {
-        Self { queue: Mutex::new(()), ordinary: Semaphore::new(ORDINARY_MAX) }
+        Self {
+            queue: Mutex::new(()),
+            ordinary: Semaphore::new(ORDINARY_MAX),
+            lines: PerIdentity::default(),
+        }
+    }
+
+    /// The first turn of a call. A tenant has one line, but each host has its own for signs of life.
+    pub(crate) async fn turn_of(&self, who: Option<&Principal>, priority: Priority) {
+        let Some(who) = who.filter(|who| who.role != Role::Storage) else {
+            return self.turn(priority).await;
+        };
+        let line = self.lines.hold(&match priority {
+            Priority::SignOfLife => format!("life {who}"),
+            Priority::Ordinary => who.party(),
+        });
+        let _first = line.lock().await;
+        self.turn(priority).await;
     }
 
     /// Waits for a turn, which lasts until the caller next waits.
@@ -39,5 +61,32 @@ impl Admission {
         };
         let _first = self.queue.lock().await;
         tokio::task::yield_now().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use tokio::task::JoinSet;
+
+    #[tokio::test]
+    async fn a_tenants_flood_delays_others_by_a_few_turns() {
+        for (priority, names, other) in
+            [(Priority::Ordinary, 50, "host:b@other"), (Priority::SignOfLife, 1, "storage:node")]
+        {
+            let admission = Arc::new(Admission::new());
+            let flood = (0..200).map(|n| format!("host:h{}@acme", n % names));
+            let mut calls = JoinSet::new();
+            for who in flood.chain([other.to_owned()]) {
+                let admission = admission.clone();
+                calls.spawn(async move {
+                    admission.turn_of(Some(&who.parse().unwrap()), priority).await;
+                    who
+                });
+            }
+            let place = calls.join_all().await.iter().position(|who| who == other).unwrap();
+            assert!(place < 10, "{priority:?}: {place}");
+        }
     }
 }

@@ -9,7 +9,7 @@ use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, access, service_tasks, tenants, unless_refused};
 use ogee_proto::access::{Principal, Scope};
 use ogee_proto::net::Peer;
-use ogee_proto::{PRINCIPAL_METADATA, Work};
+use ogee_proto::{PRINCIPAL_METADATA, Work, mds};
 use std::fmt;
 use std::sync::Arc;
 
@@ -64,6 +64,40 @@ impl Caller {
     pub(crate) fn sees(&self, tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
         let Some(who) = self.limited() else { return Ok(true) };
         Ok(unless_refused(access::reaches(tx, who, volume))? == Some(true))
+    }
+
+    /// What the caller may know of a volume. Of somebody else's, that is what it needs to read a
+    /// shared snapshot. It reads under its own ceiling, and no other tenant can slow it.
+    pub(crate) fn view_of(&self, tx: &Tx<'_>, volume: mds::Volume) -> Step<mds::Volume> {
+        if self.sees(tx, VolumeId(volume.id))? {
+            return Ok(volume);
+        }
+        Ok(mds::Volume {
+            limits: volume.limits.filter(|_| volume.tenant.is_empty()),
+            ceiling: Some(tenants::ceiling(tx, self.tenant())?.into()),
+            id: volume.id,
+            cluster: volume.cluster,
+            adopted_disk: volume.adopted_disk,
+            path: volume.path,
+            tenant: volume.tenant,
+            size_bytes: volume.size_bytes,
+            sector_bytes: volume.sector_bytes,
+            created_unix_ms: volume.created_unix_ms,
+            pool: volume.pool,
+            pool_name: volume.pool_name,
+            key: volume.key,
+            ..mds::Volume::default()
+        })
+    }
+
+    /// The tenant to which the caller is limited.
+    pub(crate) fn tenant(&self) -> Option<&str> {
+        self.principal()?.tenant()
+    }
+
+    /// Whether the caller's status takes the word of a member of this tenant, or of none.
+    pub(crate) fn believes(&self, tenant: Option<&str>) -> bool {
+        tenant.is_none() || tenant == self.tenant()
     }
 
     /// Whether a list may show this task.

@@ -54,7 +54,9 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
         attached_by: v.attached_by.unwrap_or_default(),
         pool: v.pool.0,
         limits: Some(options.limits.into()),
+        ceiling: (!v.ceiling.is_none()).then(|| v.ceiling.into()),
         sector_bytes: options.sector_bytes,
+        key: options.key,
         ..mds::Volume::default()
     }
 }
@@ -160,5 +162,6 @@ pub(crate) fn backup_parent((layer, row, path): ListedBackup) -> mds::BackupPare
         volume: path.unwrap_or_default(),
         as_of_unix_ms: row.as_of_unix_ms,
         lazy_ancestor: 0,
+        data_key: 0,
     }
 }

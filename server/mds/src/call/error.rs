@@ -120,6 +120,14 @@ pub(crate) enum CallError {
         numbers(missing), if missing.len() == 1 { "it" } else { "these" }
     )]
     NeedsMdsNode { node: u32, missing: Vec<u32> },
+    #[error("no chunkserver found on {0}; see: ogee cluster hosts")]
+    NoSuchHost(String),
+    #[error("do not stop {host} now: {}; see: ogee status", objections.join("; "))]
+    NeedsHost { host: String, objections: Vec<String> },
+    #[error(
+        "it still runs; first stop it for good, on {host}: ogee setup --remove-disk MOUNT-POINT"
+    )]
+    RemovalOfRunning { host: String },
     #[error("{0} is running; move its replicas away without loss: ogee cluster out --help")]
     NotLost(ChunkserverId),
     #[error("{0} serves its copysets and only cannot reach the MDS; see: ogee status")]
@@ -184,6 +192,11 @@ pub(crate) enum CallError {
          when they are back: ogee status"
     )]
     MaybeHeard { by: String },
+    #[error(
+        "copyset {copyset} has no majority, so it cannot shut out the last client of {path}, and \
+         nobody could attach the volume; try again when it is back: ogee status"
+    )]
+    CannotFence { path: String, copyset: u32 },
     #[error("read metadata")]
     Rows(#[source] Box<RowError>),
     /// The state machine's answer cannot be decoded. Mixed versions can cause this.
@@ -260,17 +273,20 @@ impl CallError {
             }
             Self::NoRoomForReplicas { .. } => MdsErrorKind::NoSpace,
             Self::NotLeader { .. } => MdsErrorKind::NotLeader,
-            Self::NoSuchQuiesce | Self::NoSuchNode { .. } | Self::NoSuchOrphan { .. } => {
-                MdsErrorKind::NotFound
-            }
+            Self::NoSuchQuiesce
+            | Self::NoSuchNode { .. }
+            | Self::NoSuchHost(_)
+            | Self::NoSuchOrphan { .. } => MdsErrorKind::NotFound,
             Self::Attached { .. }
             | Self::Held { .. }
             | Self::Connected { .. }
             | Self::DestinationLives { .. } => MdsErrorKind::Attached,
             Self::RivalDisk(_) => MdsErrorKind::WrongCluster,
-            Self::MaybeHeard { .. } => MdsErrorKind::Unavailable,
+            Self::MaybeHeard { .. } | Self::CannotFence { .. } => MdsErrorKind::Unavailable,
             Self::Unreachable { .. }
             | Self::NeedsMdsNode { .. }
+            | Self::NeedsHost { .. }
+            | Self::RemovalOfRunning { .. }
             | Self::NotLost(_)
             | Self::StillRuns(_)
             | Self::TwoHistories(..)
@@ -323,7 +339,7 @@ const fn code(kind: MdsErrorKind) -> Code {
         | MdsErrorKind::NotLeader
         | MdsErrorKind::Outdated => Code::FailedPrecondition,
         MdsErrorKind::Fenced => Code::Aborted,
-        MdsErrorKind::Denied => Code::PermissionDenied,
+        MdsErrorKind::Denied | MdsErrorKind::NeedsKey => Code::PermissionDenied,
         MdsErrorKind::NoSpace => Code::ResourceExhausted,
         MdsErrorKind::Limit => Code::OutOfRange,
         MdsErrorKind::WrongCluster => Code::Unauthenticated,

@@ -6,4 +6,5 @@ pub(crate) mod audit;
 pub(crate) mod caller;
 pub(crate) mod convert;
 pub(crate) mod error;
+pub(crate) mod in_flight;
 pub(crate) mod names;

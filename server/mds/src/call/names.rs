@@ -119,7 +119,12 @@ pub(crate) fn sector_bytes(bytes: u32) -> Result<u32> {
 pub(crate) fn pool_and_options(r: &mds::CreateVolumeRequest) -> Result<(String, VolumeOptionsRow)> {
     let pool = if r.pool.is_empty() { String::new() } else { name("pool", &r.pool)? };
     let limits = limit_changes(r.limits.as_ref())?.apply(VolumeLimits::NONE);
-    Ok((pool, VolumeOptionsRow { sector_bytes: sector_bytes(r.sector_bytes)?, limits }))
+    let key = r.key.clone().map(wrapped_key).transpose()?;
+    Ok((pool, VolumeOptionsRow { sector_bytes: sector_bytes(r.sector_bytes)?, limits, key }))
+}
+
+pub(crate) fn wrapped_key(key: mds::WrappedKey) -> Result<mds::WrappedKey> {
+    require(key.is_well_formed(), "key", "a name, a data key and 72 wrapped bytes").map(|()| key)
 }
 
 /// Display text, no longer than a name.

@@ -7,6 +7,7 @@ use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::cluster::upgrades::Upgrades;
 use crate::core::{Core, freshness};
+use crate::health::scrubs;
 use crate::health::topology::Topology;
 use crate::memory::client_registry::LifeSign;
 use crate::memory::liveness::{Liveness, Vitals, clock_skew_ms};
@@ -130,13 +131,16 @@ impl Heartbeats {
             failed: r.failed.iter().map(|f| ReplicaId(f.replica)).collect(),
             scrub: r.scrub.unwrap_or_default(),
             verify: r.verify.unwrap_or_default(),
-            bad_sectors: r.bad_sectors,
+            file_system: r.file_system.unwrap_or_default(),
+            keeps_replicas: !r.held.is_empty(),
             different_records: r.different_records,
             protocol: r.protocol,
             protocol_min: r.protocol_min,
             version: r.version.clone(),
             level: r.level,
             broken_links: r.broken_links.clone(),
+            lossy_links: r.lossy_links.clone(),
+            limited_identities: r.limited_identities.clone(),
             failing_jobs: r.failing_jobs.clone(),
             clock_skew_ms: clock_skew_ms(r.unix_ms),
         };
@@ -248,6 +252,8 @@ impl Heartbeats {
             let own = hosted.iter().filter(|(_, row)| is_own(row)).chain(&retired);
             let mut reply = mds::HeartbeatReply {
                 mds: self.core.nodes.addrs(),
+                probe_round: self.topology.health.probe_round(),
+                space_questions: r.space.as_ref().and_then(|_| self.spaces.questions()),
                 hand_over: hand_overs
                     .map(|o| mds::HandOver { copyset: o.copyset.0, replica: o.to.0 })
                     .collect(),
@@ -259,7 +265,7 @@ impl Heartbeats {
                     version,
                 ),
                 recovery: self.recovery.wanted_from(id),
-                scrub: self.live.scrub_order(id),
+                scrub: scrubs::open_order(tx, id, r.scrub.unwrap_or_default())?,
                 verify: self.live.verify_order(id),
                 salvages: salvage::orders(tx, &hosted)?,
                 host: own.map(|(id, row)| self.topology.copyset(*id, row, addrs)).collect(),

@@ -12,6 +12,7 @@ use crate::nodes::callers::ProbeResult;
 use crate::nodes::replica;
 use crate::nodes::roster_store::{self, RosterStore, messages};
 use crate::nodes::watch::NodeWatch;
+use futures_util::future::join_all;
 use ogee_common::clock;
 use ogee_mds_machine::command::{Command, CommandOutcome};
 use ogee_mds_machine::nodes::{NodeCommand, Roster, roster};
@@ -156,6 +157,8 @@ impl MdsNodes {
                     presence,
                     is_steady: true,
                     broken_links,
+                    lossy_links: self.core.nodes.callers.network.lossy_links(),
+                    limited_identities: self.core.nodes.callers.network.limited_identities(),
                     failing_jobs: self.core.nodes.jobs.failing(),
                     ..Default::default()
                 };
@@ -167,6 +170,16 @@ impl MdsNodes {
             facts.caught_up.extend(health.caught_up.then_some(id));
         }
         Ok(facts)
+    }
+
+    /// Hands the lead to a node that is better placed, if there is one.
+    pub(crate) async fn yield_lead(&self, facts: &MdsFacts) {
+        if let Some(heir) = facts.better_leader(self.core.nodes.own.number)
+            && let Some(group) = self.core.log.group()
+        {
+            tracing::info!(target: "controlpath", heir, "this node hands the lead over, for maintenance or a lossy link");
+            group.transfer_leader(replica(heir)).await;
+        }
     }
 
     /// Also works on outdated metadata, so that the operator can see which nodes are left.
@@ -181,7 +194,13 @@ impl MdsNodes {
         self.core.lead_even_if_outdated().await?;
         let rows = rows_of(&self.core)?;
         let stays = rows.get(&node).is_some_and(|row| !row.removed);
-        if let Some(scene) = self.scene_of_nodes(&rows).filter(|s| stays && s.nodes.len() > 1) {
+        if let Some(mut scene) = self.scene_of_nodes(&rows).filter(|s| stays && s.nodes.len() > 1) {
+            // A node that has just died still counts as up.
+            let others = scene.nodes.iter_mut().filter(|(id, _)| ![node, scene.own].contains(id));
+            let asked = others.filter(|(_, health)| health.up).map(|(id, health)| async move {
+                health.up = self.ask_node(*id).await;
+            });
+            join_all(asked.collect::<Vec<_>>()).await;
             let needed = voters::needed_to_remove(&scene, node);
             if !needed.is_empty() {
                 return Err(CallError::NeedsMdsNode { node, missing: needed });
@@ -246,10 +265,10 @@ impl MdsNodes {
         }
     }
 
-    /// Probes a node and records its answer.
-    pub(crate) async fn ask_node(&self, node: u32) {
+    /// Probes a node and records its answer. Returns whether it gave one.
+    pub(crate) async fn ask_node(&self, node: u32) -> bool {
         let roster_store = &self.core.nodes;
-        let Some(addr) = roster_store.addr(node) else { return };
+        let Some(addr) = roster_store.addr(node) else { return false };
         match roster_store.callers.meet_as_leader(addr.into(), &roster_store.own).await {
             ProbeResult::Met(reply) => {
                 let known = roster_store.known();
@@ -265,10 +284,12 @@ impl MdsNodes {
                     };
                     self.watch.answered(node, roster_store::roster_of(&reply.nodes), build);
                     self.watch.note_health(node, &reply);
+                    return true;
                 }
             }
             ProbeResult::Refused(_) | ProbeResult::Silent => {}
         }
+        false
     }
 
     /// The nodes as the planner sees them.

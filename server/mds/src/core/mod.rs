@@ -25,7 +25,7 @@ use ogee_mds_machine::row::{
     AttachRow, ChunkserverRow, ClusterRow, LostChunkserverRow, OutRow, RequestRow, Row, VolumeRow,
 };
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{SharedRows, Step, level, namespace, options, version};
+use ogee_mds_machine::{SharedRows, Step, level, namespace, options, tenants, version};
 use ogee_proto::access::{Authority, TicketExtension, TicketKey};
 use ogee_proto::net::Network;
 use ogee_raft::{AddressBook as _, RaftError};
@@ -258,6 +258,7 @@ impl Core {
             let Some(row) = tx.get::<VolumeRow>(&volume)? else { return Ok(None) };
             let seq = namespace::head_seq(tx, &row)?;
             let limits = options::of(tx, volume)?.limits;
+            let ceiling = tenants::ceiling(tx, tenants::of(tx, &row)?.as_deref())?;
             let (complete, parent_complete) = match below(tx, row.layer)? {
                 Some((lazy, _)) => (false, lazy_ancestor(tx, lazy)?.is_none()),
                 None => (true, true),
@@ -272,6 +273,7 @@ impl Core {
                 seq: seq.0,
                 size_bytes,
                 limits,
+                ceiling,
                 complete,
                 parent_complete,
                 extension,

@@ -19,6 +19,19 @@ use std::time::Duration;
 /// How long after the end of a sample the client's report may arrive.
 const REPORT_GRACE: Duration = Duration::from_secs(2);
 
+/// Whether a few seconds of IO can give these numbers. A client may send any, and they would
+/// overflow in the process that explains them, which may be the console of all tenants.
+fn is_plausible(sample: &mds::ClientSample) -> bool {
+    let requests = || sample.requests.iter();
+    let counts = requests().flat_map(|r| [r.reads, r.writes]).chain([sample.ios, sample.in_flight]);
+    let sums = requests()
+        .flat_map(|r| [r.read_micros, r.write_micros, r.transit_micros, r.retry_micros])
+        .chain([sample.io_micros, sample.limit_micros, sample.queue_micros, sample.bytes]);
+    counts.fold(0, u64::saturating_add) < 1 << 26
+        && sums.fold(0, u64::saturating_add) < 1 << 50
+        && sample.lag.is_none_or(|lag| lag.late_micros < 1 << 28)
+}
+
 /// Samples the IO of a volume.
 pub(crate) struct IoSamples {
     pub(crate) core: Arc<Core>,
@@ -51,11 +64,20 @@ impl IoSamples {
         }
         let copysets = self.topology.list_copysets().await?.copysets;
         let problems = self.health.cluster_status().await?.problems;
-        Ok(mds::IoSample { volume: Some(volume), client, chunkservers, copysets, problems })
+        let behind_lossy_links = self.health.health_facts()?.behind_lossy_links();
+        Ok(mds::IoSample {
+            volume: Some(volume),
+            client,
+            chunkservers,
+            copysets,
+            problems,
+            behind_lossy_links,
+        })
     }
 
     pub(crate) async fn report_io(&self, sample: mds::ClientSample) -> Result<mds::Empty> {
         self.core.lead_even_if_outdated().await?;
+        names::require(is_plausible(&sample), "sample", "the numbers of a few seconds")?;
         self.clients.sampled(sample);
         Ok(mds::Empty {})
     }

@@ -1,8 +1,8 @@
 //! Orders scrubs and volume verifications, and reports their progress. A verification scrubs a
 //! volume's layer and its ancestors on the chunkservers that hold them.
 //!
-//! The leader keeps an order in memory until a heartbeat acknowledges it. If a leader change loses
-//! an order, the waiting caller sends it again. Invariant: order ids increase regardless of MDS
+//! An order to scrub is a row. An order to verify is only in the leader's memory, because its caller
+//! waits, and sends it again after a leader change. Invariant: order ids increase regardless of MDS
 //! clocks, so a chunkserver runs each order once and never after a newer one. An id is the current
 //! time or the highest known id plus one, whichever is greater.
 
@@ -12,9 +12,12 @@ use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use ogee_common::clock;
 use ogee_common::id::ChunkserverId;
+use ogee_mds_machine::command::Command;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ChunkserverRow, CopysetRow};
-use ogee_mds_machine::{attach, layers};
+use ogee_mds_machine::scrubs::ScrubOrderRow;
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, attach, layers};
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,20 +57,25 @@ impl Scrubs {
         }
         let known = |id: ChunkserverId| {
             let obeyed = self.live.vitals(id).0.map_or(0, |v| v.scrub.order.max(v.verify.order));
-            let ordered = [self.live.scrub_order(id), self.live.verify_order(id)];
-            ordered.into_iter().flatten().map(|o| o.id).fold(obeyed, u64::max)
+            obeyed.max(self.live.verify_order(id).map_or(0, |order| order.id))
         };
         let order = next_order(rows.iter().map(|(id, _)| known(*id)), clock::unix_ms());
         let named = |id: &ChunkserverId| wanted.is_empty() || wanted.contains(&id.0);
         let meant =
             rows.iter().filter(|(id, row)| named(id) && (r.pool.is_empty() || row.pool == r.pool));
-        let chunkservers: Vec<u32> = meant.map(|(id, _)| id.0).collect();
-        for id in &chunkservers {
-            let order = mds::ScrubOrder { id: order, cancel: r.cancel, layers: layers.clone() };
-            self.live.order_scrub(ChunkserverId(*id), order);
+        let ids: Vec<ChunkserverId> = meant.map(|(id, _)| *id).collect();
+        let chunkservers: Vec<u32> = ids.iter().map(|id| id.0).collect();
+        if layers.is_empty() {
+            let order = ScrubOrderRow { id: order, cancel: r.cancel };
+            self.core.propose(Command::OrderScrub { chunkservers: ids, order }).await?;
+        } else {
+            let order = mds::ScrubOrder { id: order, cancel: r.cancel, layers };
+            if !self.live.order_verification(&ids, &order) {
+                return Ok(mds::OrderScrubReply { busy: true, ..Default::default() });
+            }
         }
         tracing::info!(target: "controlpath", order, cancel = r.cancel, volume = r.volume, ?chunkservers, "scrub ordered");
-        Ok(mds::OrderScrubReply { order, chunkservers })
+        Ok(mds::OrderScrubReply { order, chunkservers, busy: false })
     }
 
     /// The layers that a volume or snapshot reads, and the chunkservers that have replicas of it.
@@ -90,8 +98,23 @@ impl Scrubs {
     pub(crate) async fn list_scrubs(&self) -> Result<mds::ScrubList> {
         self.core.lead().await?;
         let rows = self.core.rows::<ChunkserverRow>()?;
-        Ok(mds::ScrubList { scrubs: rows.iter().map(|(id, _)| self.live.scrubbing(*id)).collect() })
+        let mut scrubs = vec![];
+        for (id, _) in rows {
+            let last_order = self.core.row::<ScrubOrderRow>(&id)?.map_or(0, |order| order.id);
+            scrubs.push(self.live.scrubbing(id, last_order));
+        }
+        Ok(mds::ScrubList { scrubs })
     }
+}
+
+/// The order to scrub that a chunkserver with this report has not obeyed yet.
+pub(crate) fn open_order(
+    tx: &Tx<'_>,
+    id: ChunkserverId,
+    report: mds::ScrubReport,
+) -> Step<Option<mds::ScrubOrder>> {
+    let open = tx.get::<ScrubOrderRow>(&id)?.filter(|order| order.id > report.order);
+    Ok(open.map(|ScrubOrderRow { id, cancel }| mds::ScrubOrder { id, cancel, layers: vec![] }))
 }
 
 /// An order id higher than all known ones.

@@ -9,6 +9,7 @@ use crate::call::names;
 use crate::cluster::mds_nodes::MdsNodes;
 use crate::cluster::upgrades::Upgrades;
 use crate::core::Core;
+use crate::health::loads::VolumeLoads;
 use crate::memory::liveness::Liveness;
 use crate::placement::scene::Scenes;
 use crate::policies::protection::Protection;
@@ -16,34 +17,40 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
 use ogee_common::rng;
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::disks::DiskRow;
 use ogee_mds_machine::events::{
     EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem,
 };
+use ogee_mds_machine::maintenance::MaintenanceRow;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
-    ChunkserverRow, ClusterRow, LostChunkserverRow, LostCopysetRow, OutdatedRow, PoolRow,
-    SalvageRow, TaskRow, VolumeRow,
+    ChunkserverRow, ClusterRow, LostChunkserverRow, LostCopysetRow, OutReason, OutRow, OutdatedRow,
+    PoolRow, SalvageRow, TaskRow, VolumeRow,
 };
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, info, namespace, salvage, snapshots};
+use ogee_mds_machine::{Step, access, info, namespace, salvage, snapshots};
 use ogee_mds_planners::health::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
     Presence, ProblemKind, ReplicaState, UnreadableData, describe_unreadable, unreadable,
     worst_severity,
 };
 use ogee_mds_planners::rebuild::ClusterScene;
+use ogee_proto::access::Principal;
 use ogee_proto::mds::event::Change;
 use ogee_proto::{feature_level, mds};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 const EVENTS_PER_PAGE: usize = 500;
 /// Room for the longest path and some words.
 const DELETION_TEXT_BYTES_MAX: usize = 6000;
 /// The MDS keeps at most this many stalled volumes, and broken links, of one client.
 const REPORTED_MAX: usize = 1024;
+/// The same for its lossy links, and for the silent chunkservers that it reaches.
+const PROBED_MAX: usize = 64;
 /// A status lists the ranges of at most this many volumes and snapshots for each problem.
 const UNREADABLE_LISTED_MAX: usize = 512;
 /// The search for the readers of bad pages takes at most one part in this many of the time.
@@ -96,6 +103,8 @@ pub(crate) struct HealthMemory {
     unreadable: Mutex<Option<(UnreadableData, Instant)>>,
     /// Clients probe all their links when this changes.
     probe_round: AtomicU64,
+    /// [`HealthFacts::to_probe`] of a second ago.
+    to_probe: Mutex<Vec<String>>,
     /// The problems of a second ago.
     previous: Mutex<Vec<RecordedProblem>>,
 }
@@ -108,6 +117,7 @@ fn message(problem: RecordedProblem, volumes: Vec<u64>) -> mds::Problem {
 
 /// Feeds the health model and reports its verdicts.
 pub(crate) struct ClusterHealth {
+    pub(crate) loads: Arc<VolumeLoads>,
     pub(crate) core: Arc<Core>,
     pub(crate) live: Arc<Liveness>,
     pub(crate) mds_nodes: Arc<MdsNodes>,
@@ -143,7 +153,8 @@ impl ClusterHealth {
     fn unreadable_data(&self) -> Result<UnreadableData> {
         let mut found = self.readers_of_bad_pages()?;
         let mut failed: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for reads in self.live.failed_reads() {
+        let caller = Caller::current();
+        for reads in self.live.failed_reads(|tenant| caller.believes(tenant)) {
             failed.entry((reads.volume, reads.snapshot)).or_default().extend(reads.ranges);
         }
         for ((volume, snapshot), ranges) in failed {
@@ -161,6 +172,24 @@ impl ClusterHealth {
         self.facts_of(&self.scenes.scene()?)
     }
 
+    /// What the heartbeats and the monitor of the chunkserver at `addr` have said.
+    pub(crate) fn disk_facts(&self, id: ChunkserverId, addr: String) -> Result<DiskFacts> {
+        let record = self.core.row::<DiskRow>(&id)?.unwrap_or_default();
+        let out = self.core.row::<OutRow>(&id)?.map(|row| row.reason);
+        Ok(DiskFacts {
+            is_flapping: record.is_flapping(clock::unix_ms()),
+            is_out_as_failing: out == Some(OutReason::Failing),
+            drain_obstacle: self.live.drain_obstacle(id),
+            record,
+            ..self.live.disk_facts(id, addr)
+        })
+    }
+
+    /// Changes with each `ok-to-stop`. Chunkservers then probe their disks.
+    pub(crate) fn probe_round(&self) -> u64 {
+        self.memory.probe_round.load(Ordering::Relaxed)
+    }
+
     fn facts_of(&self, scene: &ClusterScene) -> Result<HealthFacts> {
         let mut disks = BTreeMap::new();
         for (id, row) in self.core.rows::<ChunkserverRow>()? {
@@ -171,7 +200,7 @@ impl ClusterHealth {
                 is_out: known.out,
                 is_lost: self.core.row::<LostChunkserverRow>(&id)?.is_some(),
                 is_nearly_full: known.up && known.room.is_some_and(|room| room.is_nearly_full()),
-                ..self.live.disk_facts(id, row.addr)
+                ..self.disk_facts(id, row.addr)?
             };
             disks.insert(id, disk);
         }
@@ -195,33 +224,59 @@ impl ClusterHealth {
         }
         let stocked: BTreeSet<_> = scene.copysets.iter().map(|(_, row)| row.pool).collect();
         let bare = pools.into_iter().filter(|(id, _)| !stocked.contains(id));
-        let clients = self.client_facts()?;
+        let caller = Caller::current();
+        let mut clients = vec![];
+        let mut tenant_clients: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (tenant, client) in self.client_facts()? {
+            match tenant.filter(|tenant| !caller.believes(Some(tenant))) {
+                Some(tenant) => tenant_clients.entry(tenant).or_default().push(client),
+                None => clients.push(client),
+            }
+        }
         let volumes_with_losses = self.census()?.with_losses.clone();
+        let mut named = volumes_with_losses.clone();
+        named.extend(tenant_clients.values().flatten().flat_map(ClientFacts::troubled_volumes));
         let daemons = self.upgrades.daemon_versions()?;
         let older = daemons.iter().filter(|d| d.up && d.level < feature_level());
         let overdue =
-            self.members.certificates_in_use().into_iter().filter(|(_, life)| life.is_overdue());
-        Ok(HealthFacts {
+            self.believed_certificates().into_iter().filter(|(_, life)| life.is_overdue());
+        let mut facts = HealthFacts {
             disks,
             copysets,
             pools_without_copysets: bare.map(|(_, pool)| pool.name).collect(),
             mds: self.mds_nodes.mds_facts()?,
-            paths: self.core.read(|tx| troubled_paths(tx, &clients, &volumes_with_losses))?,
+            paths: self.core.read(|tx| troubled_paths(tx, &clients, &named))?,
             volumes_with_losses,
             clients,
+            tenant_clients,
             outdated_by: self.core.row::<OutdatedRow>(&())?.map(|row| row.chunkserver),
             orphans: self.live.orphans().len(),
             unreadable: self.unreadable_data()?,
-            service_jobs: self.live.service_jobs(),
+            service_reports: self.live.service_reports(),
             certificates_overdue: overdue
                 .map(|(who, life)| (who.to_string(), life.left()))
                 .collect(),
             backups: self.protection.census().facts.clone(),
             daemons_to_upgrade: (self.core.level()? < feature_level()).then(|| older.count()),
-        })
+            maintenance: BTreeMap::new(),
+        };
+        for (host, row) in self.core.rows::<MaintenanceRow>()? {
+            let left_ms = row.until_unix_ms.saturating_sub(clock::unix_ms());
+            facts.note_maintenance(host, Duration::from_millis(left_ms));
+        }
+        Ok(facts)
     }
 
-    fn client_facts(&self) -> Result<Vec<ClientFacts>> {
+    /// A tenant that does not renew its certificate puts nobody else at risk.
+    fn believed_certificates(&self) -> BTreeMap<Principal, mds::CertificateLife> {
+        let caller = Caller::current();
+        let mut all = self.members.certificates_in_use();
+        all.retain(|who, _| caller.believes(who.tenant()));
+        all
+    }
+
+    /// Each client, with the tenant in its certificate.
+    fn client_facts(&self) -> Result<Vec<(Option<String>, ClientFacts)>> {
         let (reports, without_report) = self.live.client_reports();
         let mut clients: BTreeMap<u64, ClientFacts> = BTreeMap::new();
         self.core.shared.volume_totals(|totals| {
@@ -232,9 +287,24 @@ impl ClusterHealth {
                 writer.volumes.push(volume.0);
             }
         });
+        let writer_tenants = |client: &ClientFacts| -> Result<BTreeSet<Option<String>>> {
+            self.core.read(|tx| {
+                let of = |volume: &u64| Ok(access::of(tx, VolumeId(*volume))?.writer_tenant);
+                client.volumes.iter().map(of).collect()
+            })
+        };
+        let mut tenants = HashMap::new();
         for heard in reports {
+            // A tenant must not hide the silence of another's client by using its id.
+            if heard.tenant.is_some()
+                && let Some(writer) = clients.get(&heard.report.client)
+                && writer_tenants(writer)?.iter().any(|tenant| *tenant != heard.tenant)
+            {
+                continue;
+            }
             let is_steady = heard.is_steady();
             let report = heard.report;
+            tenants.insert(report.client, heard.tenant);
             let client = clients.entry(report.client).or_default();
             client.presence = Presence::Reporting;
             client.is_steady = is_steady;
@@ -242,8 +312,17 @@ impl ClusterHealth {
             client.waiting = report.waiting;
             client.refused = report.refused;
             client.broken_links = report.broken_links;
+            client.lossy_links = report.lossy_links;
+            client.reached = report.reached;
         }
-        Ok(clients.into_values().collect())
+        let with_tenant = |(id, client): (u64, ClientFacts)| {
+            let tenant = match tenants.remove(&id) {
+                Some(heard) => heard,
+                None => writer_tenants(&client)?.pop_first().flatten(),
+            };
+            Ok((tenant, client))
+        };
+        clients.into_iter().map(with_tenant).collect()
     }
 
     pub(crate) async fn report_client(
@@ -260,6 +339,10 @@ impl ClusterHealth {
         let is_plain =
             |addr: &str| addr.len() <= ADDR_BYTES_MAX && addr.bytes().all(|b| b.is_ascii_graphic());
         r.broken_links.retain(|link| is_plain(&link.addr) && is_plain(&link.relay));
+        r.lossy_links.retain(|link| is_plain(&link.host) && is_plain(&link.own_host));
+        r.lossy_links.truncate(PROBED_MAX);
+        r.reached.retain(|addr| is_plain(addr));
+        r.reached.truncate(PROBED_MAX);
         self.core.lead_even_if_outdated().await?;
         let caller = Caller::current();
         let is_own = |id| self.core.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
@@ -276,13 +359,21 @@ impl ClusterHealth {
         });
         self.members.count_client(r.client)?;
         self.members.note_certificate(r.certificate);
-        self.live.note_client(r);
-        Ok(mds::ClientReportReply { probe_round: self.memory.probe_round.load(Ordering::Relaxed) })
+        self.loads.note(r.client, &std::mem::take(&mut r.loads));
+        self.live.note_client(r, caller.principal());
+        Ok(mds::ClientReportReply {
+            probe_round: self.memory.probe_round.load(Ordering::Relaxed),
+            silent: self.memory.to_probe.lock().clone(),
+        })
     }
 
     pub(crate) async fn report_jobs(&self, mut r: mds::JobsReport) -> Result<mds::Empty> {
         r.failing_jobs.truncate(FAILURES_MAX);
+        r.damaged_backups.truncate(FAILURES_MAX);
         names::description(&r.daemon)?;
+        for text in r.damaged_backups.iter().flat_map(|one| [&one.repository, &one.backup]) {
+            names::description(text)?;
+        }
         for text in r.failing_jobs.iter().flat_map(|job| [&job.name[..], &job.item, job.error()]) {
             names::description(text)?;
         }
@@ -298,8 +389,12 @@ impl ClusterHealth {
         let is_own = |id| self.core.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
         if caller.limited().is_some() {
             // These are about the volumes of all. A tenant's own are in its summary.
-            let kinds =
-                [mds::ProblemKind::TenantBackupsFailing, mds::ProblemKind::VolumesUncovered];
+            let kinds = [
+                mds::ProblemKind::TenantClientTrouble,
+                mds::ProblemKind::IdentityAtLimit,
+                mds::ProblemKind::TenantBackupsFailing,
+                mds::ProblemKind::VolumesUncovered,
+            ];
             status.problems.retain(|problem| !kinds.contains(&problem.kind()));
         }
         for problem in &mut status.problems {
@@ -345,8 +440,7 @@ impl ClusterHealth {
                 .collect(),
             cluster: cluster.cluster.to_vec().into(),
             certificate_seconds_left: self
-                .members
-                .certificates_in_use()
+                .believed_certificates()
                 .values()
                 .map(|life| life.left().as_secs())
                 .min(),
@@ -360,7 +454,7 @@ impl ClusterHealth {
             outdated_by: facts.outdated_by.map_or(0, |id| id.0),
             copysets: count_of(health.len()),
             copysets_with_leader: copysets(|h| h.is_serving),
-            copysets_degraded: copysets(|h| h.is_degraded),
+            copysets_degraded: copysets(|h| h.lacks_replicas),
             copysets_stopped: copysets(|h| h.state == CopysetState::Stopped),
             copysets_at_risk: copysets(|h| h.is_at_risk),
             replicas_stuck: count_of(replicas.filter(|r| **r == ReplicaState::Stuck).count()),
@@ -381,24 +475,21 @@ impl ClusterHealth {
     }
 
     pub(crate) async fn check_stop(&self, r: mds::CheckStopRequest) -> Result<mds::CheckStopReply> {
-        let chunkservers: BTreeSet<_> = r.chunkservers.into_iter().map(ChunkserverId).collect();
-        let nodes: BTreeSet<u32> = r.mds_nodes.into_iter().collect();
-        let mut objections = self.objections(&chunkservers, &nodes).await?;
+        let mut objections = self.objections(&r).await?;
         if objections.is_empty() {
             // A client does not notice a broken link to a follower by itself.
             self.memory.probe_round.store(rng::nonzero_u64(), Ordering::Relaxed);
             tokio::time::sleep(OBSERVATION).await;
-            objections = self.objections(&chunkservers, &nodes).await?;
+            objections = self.objections(&r).await?;
         }
         Ok(mds::CheckStopReply { objections })
     }
 
-    async fn objections(
-        &self,
-        chunkservers: &BTreeSet<ChunkserverId>,
-        nodes: &BTreeSet<u32>,
-    ) -> Result<Vec<String>> {
-        match chunkservers.is_empty() {
+    async fn objections(&self, r: &mds::CheckStopRequest) -> Result<Vec<String>> {
+        let chunkservers: BTreeSet<_> = r.chunkservers.iter().copied().map(ChunkserverId).collect();
+        let nodes: BTreeSet<u32> = r.mds_nodes.iter().copied().collect();
+        let hosts = Vec::from_iter(BTreeSet::from_iter(r.hosts.iter().cloned()));
+        match chunkservers.is_empty() && hosts.is_empty() {
             true => self.core.lead_even_if_outdated().await?,
             // Outdated metadata lists the wrong replicas and could wrongly answer yes.
             false => self.core.lead().await?,
@@ -410,19 +501,27 @@ impl ClusterHealth {
         if let Some(node) = nodes.iter().find(|node| !facts.mds.nodes.contains_key(node)) {
             return Err(CallError::NoSuchNode { node: *node });
         }
-        Ok(facts.objections(chunkservers, nodes))
+        let known = facts.host_names();
+        if let Some(host) = hosts.iter().find(|host| !known.contains(host)) {
+            return Err(CallError::NoSuchHost(names::name("host", host)?));
+        }
+        Ok(facts.objections_with_hosts(chunkservers, nodes, &hosts))
     }
 
     /// Adds changes of health to the history. Call it once a second. A problem begins or ends when
     /// two calls in a row agree, because the reports about one change arrive one by one.
     pub(crate) async fn record_events(&self, facts: &HealthFacts) -> Result<()> {
+        *self.memory.to_probe.lock() = facts.to_probe();
         let problems = facts.problems(&facts.copyset_health());
         if problems.iter().any(|problem| problem.kind == ProblemKind::ReportsAwaited) {
             *self.memory.previous.lock() =
                 self.core.row::<OpenProblemsRow>(&())?.unwrap_or_default().problems;
             return Ok(());
         }
-        let mut problems: Vec<RecordedProblem> = problems.into_iter().map(Into::into).collect();
+        // A tenant could make these come and go until the history has nothing else.
+        let unrecorded = [ProblemKind::TenantClientTrouble, ProblemKind::IdentityAtLimit];
+        let problems = problems.into_iter().filter(|p| !unrecorded.contains(&p.kind));
+        let mut problems: Vec<RecordedProblem> = problems.map(Into::into).collect();
         let previous = std::mem::replace(&mut *self.memory.previous.lock(), problems.clone());
         let open = self.core.row::<OpenProblemsRow>(&())?.unwrap_or_default();
         problems.retain(|problem| problem.is_among(&previous) || problem.is_among(&open.problems));

@@ -1,6 +1,7 @@
 //! Lists chunkservers and copysets, each with its present state.
 
 use super::status::ClusterHealth;
+use crate::call::caller::Caller;
 use crate::call::convert::{self, count_of};
 use crate::call::error::Result;
 use crate::call::names;
@@ -89,7 +90,18 @@ impl Topology {
         let show =
             |(id, row, copysets, out): (ChunkserverId, ChunkserverRow, usize, Option<i32>)| {
                 let (vitals, silent) = self.live.vitals(id);
-                mds::Chunkserver {
+                let mut facts = self.health.disk_facts(id, row.addr.clone())?;
+                let fault = facts.record.fault_kind();
+                let state = match fault.filter(|_| facts.has_cause()) {
+                    Some(mds::DiskFaultKind::Hung) => mds::ChunkserverState::Hung,
+                    Some(_) => mds::ChunkserverState::Failed,
+                    None => self.live.health(id),
+                };
+                if Caller::current().limited().is_some() {
+                    // Paths and serial numbers are not for tenants.
+                    facts = Default::default();
+                }
+                Ok(mds::Chunkserver {
                     id: id.0,
                     addr: row.addr,
                     pool: row.pool,
@@ -98,20 +110,25 @@ impl Topology {
                     capacity_bytes: vitals
                         .as_ref()
                         .map_or(row.capacity_bytes, |v| v.capacity_bytes),
-                    free_bytes: vitals.as_ref().map_or(0, |v| v.free_bytes),
-                    state: self.live.health(id).into(),
+                    free_bytes: vitals.map(|v| v.free_bytes),
+                    state: state.into(),
                     copysets: count_of(copysets),
                     leaders: count_of(leads(id)),
                     silent_ms: u64::try_from(silent.as_millis()).unwrap_or(u64::MAX),
-                    disk_error: vitals.map_or_else(String::new, |v| v.trouble()),
+                    disk_error: facts.trouble().unwrap_or_default(),
+                    fault: fault.map(Into::into),
+                    bad_pages: facts.record.bad_pages.count,
+                    location: Some(facts.record.location),
                     out,
                     full: full.contains(&id),
                     encrypted: self.live.encrypted(id),
                     slow: self.live.slow(id).unwrap_or_default(),
                     load: self.live.load(id).and_then(|load| load.window),
-                }
+                })
             };
-        Ok(mds::ChunkserverList { chunkservers: rows.into_iter().map(show).collect() })
+        Ok(mds::ChunkserverList {
+            chunkservers: rows.into_iter().map(show).collect::<Result<_>>()?,
+        })
     }
 
     pub(crate) fn copyset(

@@ -129,6 +129,8 @@ pub(crate) struct CurrentAttach {
     pub(crate) size_bytes: u64,
     /// The client's rate limits.
     pub(crate) limits: VolumeLimits,
+    /// Those of the volume's tenant.
+    pub(crate) ceiling: VolumeLimits,
     /// The head layer does not depend on a backup.
     pub(crate) complete: bool,
     /// It has at most one lazy layer in its chain.
@@ -154,6 +156,7 @@ impl ClientRegistry {
             seq,
             size_bytes,
             limits: Some(limits.into()),
+            ceiling: (!current.ceiling.is_none()).then(|| current.ceiling.into()),
             complete,
             parent_complete,
             mds,
@@ -467,6 +470,7 @@ mod tests {
             seq,
             size_bytes: 1 << 20,
             limits: VolumeLimits::NONE,
+            ceiling: VolumeLimits::NONE,
             complete: true,
             parent_complete: true,
             extension: None,

@@ -10,15 +10,17 @@ use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_mds_machine::row::ReplicaRow;
 use ogee_mds_planners::balance::HandOver;
+use ogee_mds_planners::failing::DrainObstacle;
 use ogee_mds_planners::health::{
     CLIENT_SILENT_AFTER, DaemonFacts, DiskFacts, OBSERVATION, Presence, ReplicaFacts, SILENCE_MAX,
 };
 use ogee_mds_planners::room::{CopysetRoom, ReplicaRoom};
 use ogee_mds_planners::slow::{LoadHistories, LoadHistory};
+use ogee_proto::access::Principal;
 use ogee_proto::mds::ChunkserverState;
 use ogee_proto::mds::{
     BadRow, BrokenLink, ClientReport, CopysetReport, DiskLoad, FailedReads, FailingJob, JobsReport,
-    Scrub, ScrubOrder, ScrubReport,
+    LossyLink, Scrub, ScrubOrder, ScrubReport,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -53,8 +55,9 @@ pub(crate) struct Vitals {
     pub(crate) verify: ScrubReport,
     /// Records that its scrubs found to differ from those of other replicas.
     pub(crate) different_records: u64,
-    /// Data blocks that its device has failed to read within a day.
-    pub(crate) bad_sectors: u64,
+    pub(crate) file_system: ogee_proto::mds::FileSystemUse,
+    /// It has replicas on its disk, if only retired ones.
+    pub(crate) keeps_replicas: bool,
     /// Newest data protocol version that it supports; 0 if not reported.
     pub(crate) protocol: u32,
     pub(crate) protocol_min: u32,
@@ -63,20 +66,10 @@ pub(crate) struct Vitals {
     /// Newest feature level that its build supports.
     pub(crate) level: u32,
     pub(crate) broken_links: Vec<BrokenLink>,
+    pub(crate) lossy_links: Vec<LossyLink>,
+    pub(crate) limited_identities: Vec<String>,
     pub(crate) clock_skew_ms: i64,
     pub(crate) failing_jobs: Vec<FailingJob>,
-}
-
-impl Vitals {
-    /// Describes any problem for the operator. Empty if there is none.
-    pub(crate) fn trouble(self) -> String {
-        match self.failed.len() {
-            n if n > 0 && self.disk_error.is_empty() => {
-                format!("{n} damaged or missing replicas are being rebuilt")
-            }
-            _ => self.disk_error,
-        }
-    }
 }
 
 /// The leader of a copyset as last reported.
@@ -118,6 +111,8 @@ pub(crate) fn clock_skew_ms(unix_ms: u64) -> i64 {
 #[derive(Debug, Clone)]
 pub(crate) struct HeardClient {
     pub(crate) report: ClientReport,
+    /// The tenant in its certificate.
+    pub(crate) tenant: Option<String>,
     at: Instant,
     /// When its reports last went on after a gap.
     resumed: Option<Instant>,
@@ -132,6 +127,7 @@ impl HeardClient {
 #[derive(Debug, Default)]
 struct LivenessState {
     loads: LoadHistories,
+    drain_obstacles: BTreeMap<ChunkserverId, DrainObstacle>,
     term: Term,
     since: Option<Instant>,
     seen: HashMap<ChunkserverId, (Instant, Vitals)>,
@@ -144,15 +140,14 @@ struct LivenessState {
     clients: BTreeMap<u64, HeardClient>,
     /// Only of chunkservers that have any.
     bad_rows: BTreeMap<ChunkserverId, Vec<BadRow>>,
-    /// The last report of each snapclone that has failing jobs.
-    service_jobs: BTreeMap<String, (Instant, Vec<FailingJob>)>,
+    /// The last report of each snapclone that has failing jobs or damaged backups.
+    service_jobs: BTreeMap<String, (Instant, JobsReport)>,
     /// Start of each chunkserver's unbroken run of healthy heartbeats.
     steady: HashMap<ChunkserverId, Instant>,
     /// Chunkservers whose address another one has taken. They count as down without a timeout.
     displaced: HashSet<ChunkserverId>,
     /// Requested leadership transfers, with the time of the request.
     hand_overs: HashMap<CopysetId, (HandOver, Instant)>,
-    scrubs: HashMap<ChunkserverId, ScrubOrder>,
     /// Pending orders to verify a single volume.
     verifications: HashMap<ChunkserverId, ScrubOrder>,
     /// Replicas that exist on disk but not in the metadata.
@@ -184,9 +179,6 @@ impl Liveness {
         let now = clock::now();
         let well = vitals.disk_error.is_empty();
         state.displaced.remove(&id);
-        if state.scrubs.get(&id).is_some_and(|order| order.id <= vitals.scrub.order) {
-            state.scrubs.remove(&id);
-        }
         if state.verifications.get(&id).is_some_and(|order| order.id <= vitals.verify.order) {
             state.verifications.remove(&id);
         }
@@ -232,17 +224,21 @@ impl Liveness {
         self.0.lock().displaced.insert(id);
     }
 
-    /// Queues an order to start or cancel a scrub, or a verification if the order names layers.
-    /// Replaces a pending order of the same kind.
-    pub(crate) fn order_scrub(&self, id: ChunkserverId, order: ScrubOrder) {
+    /// Queues an order to start or cancel a verification. Refuses a start while one of these
+    /// chunkservers is up and has another one to do.
+    pub(crate) fn order_verification(&self, ids: &[ChunkserverId], order: &ScrubOrder) -> bool {
         let mut state = self.0.lock();
-        let orders =
-            if order.layers.is_empty() { &mut state.scrubs } else { &mut state.verifications };
-        orders.insert(id, order);
-    }
-
-    pub(crate) fn scrub_order(&self, id: ChunkserverId) -> Option<ScrubOrder> {
-        self.0.lock().scrubs.get(&id).cloned()
+        let is_busy = |id| {
+            let up = state.seen.get(id).filter(|(at, _)| at.elapsed() < HEARTBEAT_DOWN_AFTER);
+            up.is_some_and(|(_, vitals)| {
+                vitals.verify.running || state.verifications.contains_key(id)
+            })
+        };
+        if !order.cancel && ids.iter().any(is_busy) {
+            return false;
+        }
+        state.verifications.extend(ids.iter().map(|id| (*id, order.clone())));
+        true
     }
 
     pub(crate) fn verify_order(&self, id: ChunkserverId) -> Option<ScrubOrder> {
@@ -250,17 +246,17 @@ impl Liveness {
     }
 
     /// A chunkserver's scrub reports and pending orders. Both are read under one lock, so an order
-    /// always shows up in one of them.
-    pub(crate) fn scrubbing(&self, id: ChunkserverId) -> Scrub {
+    /// always shows up in one of them. `last_order` is that of its last scrub, or 0.
+    pub(crate) fn scrubbing(&self, id: ChunkserverId, last_order: u64) -> Scrub {
         let state = self.0.lock();
         let vitals = state.seen.get(&id).map(|(_, vitals)| vitals);
-        let number = |order: Option<&ScrubOrder>| order.map_or(0, |order| order.id);
+        let is_obeyed = vitals.is_some_and(|v| v.scrub.order >= last_order);
         Scrub {
             chunkserver: id.0,
             report: vitals.map(|v| v.scrub),
-            ordered: number(state.scrubs.get(&id)),
+            ordered: if is_obeyed { 0 } else { last_order },
             verify: vitals.map(|v| v.verify),
-            verify_ordered: number(state.verifications.get(&id)),
+            verify_ordered: state.verifications.get(&id).map_or(0, |order| order.id),
             silent_seconds: state.seen.get(&id).map_or(0, |(at, _)| at.elapsed().as_secs()),
         }
     }
@@ -329,7 +325,7 @@ impl Liveness {
     /// What the heartbeats of the chunkserver at `addr` tell the health model.
     pub(crate) fn disk_facts(&self, id: ChunkserverId, addr: String) -> DiskFacts {
         let (vitals, silent) = self.vitals(id);
-        let is_slow = self.slow(id).is_some();
+        let slow = self.slow(id);
         let state = self.0.lock();
         let presence = match vitals {
             _ if silent >= HEARTBEAT_DOWN_AFTER || state.displaced.contains(&id) => {
@@ -350,19 +346,31 @@ impl Liveness {
                 is_steady,
                 clock_skew_ms,
                 broken_links: vitals.broken_links,
+                lossy_links: vitals.lossy_links,
+                limited_identities: vitals.limited_identities,
                 failing_jobs: vitals.failing_jobs,
                 ..daemon
             },
             is_full: vitals.full,
             is_low: vitals.low_space,
-            is_slow,
+            slow,
             different_records: vitals.different_records,
-            bad_sectors: vitals.bad_sectors,
+            file_system: vitals.file_system,
+            keeps_replicas: vitals.keeps_replicas,
             error: vitals.disk_error,
             damaged: vitals.failed.into_iter().collect(),
             replicas: state.replicas.get(&id).cloned().unwrap_or_default(),
             ..DiskFacts::default()
         }
+    }
+
+    pub(crate) fn note_drain_obstacles(&self, all: BTreeMap<ChunkserverId, DrainObstacle>) {
+        self.0.lock().drain_obstacles = all;
+    }
+
+    /// Why a failing disk was not drained at the last attempt.
+    pub(crate) fn drain_obstacle(&self, id: ChunkserverId) -> Option<DrainObstacle> {
+        self.0.lock().drain_obstacles.get(&id).copied()
     }
 
     pub(crate) fn note_bad_rows(&self, id: ChunkserverId, rows: Vec<BadRow>) {
@@ -388,39 +396,55 @@ impl Liveness {
             .collect()
     }
 
-    pub(crate) fn failed_reads(&self) -> Vec<FailedReads> {
+    /// Those of the clients whose tenant `is_believed`.
+    pub(crate) fn failed_reads(
+        &self,
+        is_believed: impl Fn(Option<&str>) -> bool,
+    ) -> Vec<FailedReads> {
         let state = self.0.lock();
         let recent =
             state.clients.values().filter(|heard| heard.at.elapsed() < CLIENT_SILENT_AFTER);
-        recent.flat_map(|heard| &heard.report.failed_reads).cloned().collect()
+        let believed = recent.filter(|heard| is_believed(heard.tenant.as_deref()));
+        believed.flat_map(|heard| &heard.report.failed_reads).cloned().collect()
     }
 
     pub(crate) fn note_service_jobs(&self, report: JobsReport) {
-        self.0.lock().service_jobs.insert(report.daemon, (clock::now(), report.failing_jobs));
+        self.0.lock().service_jobs.insert(report.daemon.clone(), (clock::now(), report));
     }
 
-    pub(crate) fn service_jobs(&self) -> BTreeMap<String, Vec<FailingJob>> {
+    pub(crate) fn service_reports(&self) -> Vec<JobsReport> {
         let all = &mut self.0.lock().service_jobs;
         all.retain(|_, (at, _)| at.elapsed() < CLIENT_SILENT_AFTER);
-        all.iter().map(|(daemon, (_, jobs))| (daemon.clone(), jobs.clone())).collect()
+        all.values().map(|(_, report)| report.clone()).collect()
     }
 
-    pub(crate) fn note_client(&self, report: ClientReport) {
+    /// A tenant cannot replace the report of somebody else's client.
+    pub(crate) fn note_client(&self, report: ClientReport, sender: Option<&Principal>) {
         let clients = &mut self.0.lock().clients;
+        let tenant = sender.and_then(Principal::tenant).map(str::to_owned);
+        if tenant.is_some() && clients.get(&report.client).is_some_and(|it| it.tenant != tenant) {
+            return;
+        }
         let at = clock::now();
         let resumed = match clients.get(&report.client) {
             Some(before) if at - before.at < SILENCE_MAX => before.resumed,
             _ => Some(at),
         };
-        clients.insert(report.client, HeardClient { report, at, resumed });
+        clients.insert(report.client, HeardClient { report, tenant, at, resumed });
     }
 
     /// Gives a client that attaches its first volume the time to report.
-    pub(crate) fn expect_client(&self, client: u64) {
+    pub(crate) fn expect_client(&self, client: u64, sender: Option<&Principal>) {
+        let tenant = sender.and_then(Principal::tenant).map(str::to_owned);
         let at = clock::now();
         let report = ClientReport { client, ..ClientReport::default() };
-        let first = HeardClient { report, at, resumed: None };
-        self.0.lock().clients.entry(client).or_insert(first).at = at;
+        let first = HeardClient { report, tenant: tenant.clone(), at, resumed: None };
+        let clients = &mut self.0.lock().clients;
+        let known = clients.entry(client).or_insert(first);
+        // A tenant must not keep the last report of somebody else's client alive.
+        if tenant.is_none() || known.tenant == tenant {
+            known.at = at;
+        }
     }
 
     /// The recent reports of clients, and the presence of all other clients.
@@ -602,11 +626,14 @@ mod tests {
             scrub: ScrubReport::default(),
             verify: ScrubReport::default(),
             different_records: 0,
-            bad_sectors: 0,
+            file_system: Default::default(),
+            keeps_replicas: false,
             protocol: 3,
             version: String::new(),
             level: 1,
             broken_links: vec![],
+            lossy_links: vec![],
+            limited_identities: vec![],
             clock_skew_ms: 0,
         }
     }
@@ -658,15 +685,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_tenants_attach_is_no_sign_of_life_of_a_foreign_client() {
+        let live = Liveness::default();
+        live.expect_client(1, None);
+        tokio::time::advance(SILENCE_MAX).await;
+        live.expect_client(1, Some(&"host:h@acme".parse().unwrap()));
+        assert!(!live.client_reports().0[0].is_steady());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_client_that_missed_a_report_is_not_steady_for_a_while() {
         let live = Liveness::default();
         let is_steady = || live.client_reports().0[0].is_steady();
-        live.expect_client(1);
+        live.expect_client(1, None);
         assert!(is_steady());
         tokio::time::advance(SILENCE_MAX).await;
         for _ in 0..=OBSERVATION.as_secs() {
             assert!(!is_steady());
-            live.note_client(ClientReport { client: 1, ..Default::default() });
+            live.note_client(ClientReport { client: 1, ..Default::default() }, None);
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         assert!(is_steady());

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `bootstrap` | bootstrapping an empty data directory |
 //! | `roster_store` | the durable roster and node addresses |
+//! | `published` | the list of addresses for this host's programs |
 //! | `own` | this node's number, instance and address |
 //! | `callers` | calls between nodes |
 //! | `watch` | the leader's view of node liveness |
@@ -12,6 +13,7 @@
 pub(crate) mod bootstrap;
 pub(crate) mod callers;
 mod own;
+pub(crate) mod published;
 pub(crate) mod roster_store;
 pub(crate) mod watch;
 

@@ -268,6 +268,7 @@ impl RosterStore {
             protocol_min: PROTOCOL_MIN.into(),
             protocol_max: PROTOCOL_MAX.into(),
             broken_links: self.callers.network.broken_links(),
+            lossy_links: self.callers.network.lossy_links(),
             unix_ms: ogee_common::clock::unix_ms(),
             encrypted: self.is_encrypted(),
             failing_jobs: self.jobs.failing(),

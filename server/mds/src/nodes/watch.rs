@@ -8,7 +8,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
 use ogee_mds_machine::nodes::Roster;
 use ogee_mds_planners::health::{DaemonFacts, Presence};
-use ogee_proto::mds::{BrokenLink, DaemonVersion, FailingJob, MeetMdsReply};
+use ogee_proto::mds::{BrokenLink, DaemonVersion, FailingJob, LossyLink, MeetMdsReply};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,6 +46,7 @@ struct ProbeAnswer {
     /// The start of its unbroken run of answers.
     up_since: Instant,
     broken_links: Vec<BrokenLink>,
+    lossy_links: Vec<LossyLink>,
     clock_skew_ms: i64,
     failing_jobs: Vec<FailingJob>,
     encrypted: Option<bool>,
@@ -83,6 +84,7 @@ impl NodeWatch {
             build,
             up_since,
             broken_links: vec![],
+            lossy_links: vec![],
             clock_skew_ms: 0,
             failing_jobs: vec![],
             encrypted,
@@ -94,6 +96,7 @@ impl NodeWatch {
     pub(crate) fn note_health(&self, node: u32, reply: &MeetMdsReply) {
         if let Some(answer) = self.0.lock().answers.get_mut(&node) {
             answer.broken_links.clone_from(&reply.broken_links);
+            answer.lossy_links.clone_from(&reply.lossy_links);
             answer.failing_jobs.clone_from(&reply.failing_jobs);
             answer.clock_skew_ms = clock_skew_ms(reply.unix_ms);
             answer.encrypted = Some(reply.encrypted);
@@ -108,12 +111,16 @@ impl NodeWatch {
             None => DaemonFacts::default(),
             Some(answer) => DaemonFacts {
                 addr: String::new(),
+                in_maintenance: false,
                 presence: Presence::Reporting,
                 silent: seen.silent,
                 is_steady: answer.up_since.elapsed() >= DOWN_AFTER,
                 clock_skew_ms: answer.clock_skew_ms,
                 failing_jobs: answer.failing_jobs.clone(),
                 broken_links: answer.broken_links.clone(),
+                lossy_links: answer.lossy_links.clone(),
+                // Clients need only the leader.
+                limited_identities: vec![],
             },
         }
     }

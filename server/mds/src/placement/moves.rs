@@ -16,6 +16,7 @@ use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_common::{clock, sim};
 use ogee_mds_machine::Step;
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::disks::DiskCommand;
 use ogee_mds_machine::moves::{ReplicaStatus, replica_status};
 use ogee_mds_machine::row::{
     CopysetRow, MoveRow, MoveState, OutReason, OutRow, RebalanceLimitRow, ReplicaRow,
@@ -265,16 +266,11 @@ impl Moves {
     pub(crate) async fn set_out(&self, r: mds::SetOutRequest) -> Result<Empty> {
         let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let reason = r.out.then_some(OutReason::Asked);
+        if !r.out {
+            // First, or the disk could be marked out again at once.
+            self.core.propose(Command::Disk(DiskCommand::ClearErrors { id: chunkserver })).await?;
+        }
         self.core.propose(Command::SetOut { chunkserver, reason }).await?;
-        Ok(Empty {})
-    }
-
-    pub(crate) async fn remove_chunkserver(
-        &self,
-        r: mds::RemoveChunkserverRequest,
-    ) -> Result<Empty> {
-        let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
-        self.core.propose(Command::RemoveChunkserver { chunkserver }).await?;
         Ok(Empty {})
     }
 

@@ -5,8 +5,10 @@ use crate::call::error::Result;
 use crate::core::Core;
 use crate::memory::liveness::{Liveness, STEADY_FOR};
 use ogee_common::id::ReplicaId;
+use ogee_mds_machine::disks::DiskRow;
+use ogee_mds_machine::maintenance::MaintenanceRow;
 use ogee_mds_machine::row::{
-    ChunkserverRow, CopysetRow, FallbackRow, MoveRow, OutRow, PoolNameRow, PoolRow,
+    ChunkserverRow, CopysetRow, FallbackRow, MoveRow, OutReason, OutRow, PoolNameRow, PoolRow,
     RebalancePausedRow,
 };
 use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene};
@@ -55,9 +57,17 @@ impl Scenes {
                     }
                 });
                 scene.failed.extend(vitals.filter(|_| up).into_iter().flat_map(|v| v.failed));
-                let steady = steady.contains(&id);
-                let out = tx.has::<OutRow>(&id)?;
-                let candidate = CandidateDisk { zone: row.zone, pool, up, steady, out, room };
+                let in_maintenance = tx.has::<MaintenanceRow>(&row.host)?;
+                let steady = steady.contains(&id) && !in_maintenance;
+                let reason = tx.get::<OutRow>(&id)?.map(|out| out.reason);
+                if matches!(reason, Some(OutReason::Failing | OutReason::Flapping))
+                    || tx.get::<DiskRow>(&id)?.is_some_and(|disk| disk.is_failing() || disk.hangs())
+                {
+                    scene.failing.insert(id);
+                }
+                let out = reason.is_some();
+                let candidate =
+                    CandidateDisk { zone: row.zone, pool, up, steady, out, in_maintenance, room };
                 scene.chunkservers.insert(id, candidate);
             }
             scene.replica_bytes =

@@ -7,13 +7,18 @@
 //! Most disks hold a part of most layers, so the reports of 1,000 disks on 100,000 volumes have
 //! nearly 100 million entries. Nothing here may walk through all of them.
 
+use crate::call::caller::Caller;
 use crate::call::convert::count_of;
 use crate::call::error::Result;
 use crate::call::names;
 use crate::core::Core;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
-use ogee_mds_machine::row::{LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow};
+use ogee_common::name::policy_of_snapshot;
+use ogee_mds_machine::access::SharedRow;
+use ogee_mds_machine::row::{
+    ChildRow, LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow,
+};
 use ogee_mds_machine::trash::{TrashEntry, has_clones, has_snapshot, has_volume};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, layers};
@@ -30,6 +35,10 @@ const LAYERS_AT_ONCE: usize = 100;
 const LAYERS_PER_CALL_MAX: usize = 5000;
 /// Layers in one step of that survey, or of a scan.
 const LAYERS_PER_STEP: usize = 1000;
+/// Questions in a heartbeat reply. Further items of the trash are estimated from their layers.
+const QUESTIONS_MAX: usize = 20_000;
+/// The seq at which a head reads, in a question.
+const HEAD_SEQ: u64 = u64::MAX - 1;
 
 /// The newest, older and unread bytes of a layer.
 type LayerBytes = [u64; 3];
@@ -78,6 +87,8 @@ struct WholeReports {
     disks: BTreeMap<ChunkserverId, DiskSpace>,
     /// The sums over `disks`, unless they are zero.
     layers: BTreeMap<LayerId, LayerBytes>,
+    /// Likewise their answers.
+    answers: HashMap<mds::SpaceQuestion, u64>,
 }
 
 impl WholeReports {
@@ -100,6 +111,7 @@ impl WholeReports {
             old => (clock::now(), old.map(|old| old.arrived)),
         };
         self.remove(id);
+        self.book_answers(&report, u64::wrapping_add);
         let layers = packed[..].into();
         self.disks.insert(id, DiskSpace { report, data_bytes, layers, arrived, counted_after });
     }
@@ -107,6 +119,17 @@ impl WholeReports {
     fn remove(&mut self, id: ChunkserverId) {
         let Some(disk) = self.disks.remove(&id) else { return };
         disk.layers().for_each(|(layer, bytes)| self.book(layer, bytes, u64::wrapping_sub));
+        self.book_answers(&disk.report, u64::wrapping_sub);
+    }
+
+    fn book_answers(&mut self, report: &mds::SpaceReport, op: fn(u64, u64) -> u64) {
+        for answer in &report.readers {
+            let question = answer.question.unwrap_or_default();
+            match op(self.answers.get(&question).copied().unwrap_or(0), answer.bytes) {
+                0 => self.answers.remove(&question),
+                sum => self.answers.insert(question, sum),
+            };
+        }
     }
 
     fn book(&mut self, layer: LayerId, bytes: LayerBytes, op: fn(u64, u64) -> u64) {
@@ -131,11 +154,18 @@ struct SpaceSurvey {
 pub(crate) struct Spaces {
     whole: Mutex<WholeReports>,
     survey: Mutex<SpaceSurvey>,
+    /// From the last pass over all layers.
+    questions: Mutex<Option<mds::SpaceQuestions>>,
     /// Reports whose last part has yet to come.
     partial: Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>,
 }
 
 impl Spaces {
+    /// What disks must count, so that the trash can be told from the other readers of its layers.
+    pub(crate) fn questions(&self) -> Option<mds::SpaceQuestions> {
+        self.questions.lock().clone()
+    }
+
     /// For each copyset, the bytes of its largest replica on these chunkservers.
     pub(crate) fn replica_bytes(
         &self,
@@ -243,6 +273,7 @@ struct SpaceAccounts {
     sums: mds::Space,
     /// `sums.trash_bytes` by item. Bytes shared by several snapshots are charged to the newest.
     trash: BTreeMap<TrashEntry, u64>,
+    questions: Vec<mds::SpaceQuestion>,
 }
 
 impl SpaceAccounts {
@@ -261,36 +292,67 @@ impl SpaceAccounts {
         let chain = self.chain(tx, row.volume)?;
         let gone = chain.is_none();
         let depends_on_it = chain.is_some_and(|chain| chain.contains(&row.as_parent()));
+        let goes_with_volume =
+            gone && policy_of_snapshot(&row.name).is_some() && !tx.has::<SharedRow>(&id)?;
         Ok(match () {
             () if depends_on_it => SpaceOwner::Volume,
-            () if !row.hidden || has_clones(tx, &row)? => SpaceOwner::Snapshots,
+            () if !(row.hidden || goes_with_volume) || has_clones(tx, &row)? => {
+                SpaceOwner::Snapshots
+            }
             () if has_snapshot(tx, id)? => SpaceOwner::Trash(TrashEntry::Snapshot(id)),
             () if gone => SpaceOwner::Trash(TrashEntry::Volume(row.volume)),
-            () => SpaceOwner::Snapshots,
+            // Only clones in the trash are left.
+            () => match tx.scan::<ChildRow>(&(row.layer, row.seq), None, 1)?.pop() {
+                Some(((.., child), _)) if row.rollbacks == 0 => {
+                    SpaceOwner::Trash(TrashEntry::Volume(tx.expect::<LayerRow>(&child)?.volume))
+                }
+                _ => SpaceOwner::Snapshots,
+            },
         })
     }
 
-    /// Adds a layer's usage. Data visible at the newest seq is charged to that seq's reader, older
-    /// data to the strongest other claim.
-    fn add(&mut self, tx: &Tx<'_>, layer: LayerId, bytes: LayerBytes) -> Step<()> {
-        let [newest_bytes, older_bytes, unread_bytes] = bytes;
+    /// Adds a layer's usage. The trash is charged what only it reads, once the disks have counted
+    /// that. The rest goes to the strongest claim.
+    fn add(&mut self, tx: &Tx<'_>, spaces: &Spaces, layer: LayerId, bytes: LayerBytes) -> Step<()> {
+        let [mut newest_bytes, mut older_bytes, unread_bytes] = bytes;
         let row = tx.get::<LayerRow>(&layer)?;
         self.charge(None, unread_bytes);
         let Some(row) = row.filter(|row| !row.dropping) else {
             self.charge(None, newest_bytes + older_bytes);
             return Ok(());
         };
-        let mut needs = vec![];
-        for (_, LayerSnapshotRow(snapshot)) in tx.under::<LayerSnapshotRow>(&layer)? {
-            needs.push(self.need(tx, snapshot)?);
+        let mut readers = vec![];
+        for ((_, seq), LayerSnapshotRow(snapshot)) in tx.under::<LayerSnapshotRow>(&layer)? {
+            readers.push((seq.0, self.need(tx, snapshot)?));
         }
-        let newest = match row.head {
-            true if self.chain(tx, row.volume)?.is_some() => Some(SpaceOwner::Volume),
-            true => Some(SpaceOwner::Trash(TrashEntry::Volume(row.volume))),
-            false => needs.pop(),
-        };
-        self.charge(newest, newest_bytes);
-        self.charge(needs.into_iter().max(), older_bytes);
+        if row.head {
+            let trash = SpaceOwner::Trash(TrashEntry::Volume(row.volume));
+            readers.push((
+                HEAD_SEQ,
+                self.chain(tx, row.volume)?.map_or(trash, |_| SpaceOwner::Volume),
+            ));
+        }
+        let mut first = 0;
+        for (n, &(seq, owner)) in readers.iter().enumerate() {
+            if !matches!(owner, SpaceOwner::Trash(_)) {
+                first = seq + 1;
+            } else if readers.len() > 1 {
+                let (next, left) = match readers.get(n + 1) {
+                    Some((next, _)) => (*next, &mut older_bytes),
+                    None => (u64::MAX, &mut newest_bytes),
+                };
+                let question = mds::SpaceQuestion { layer: layer.0, first, seq, next };
+                self.questions.push(question);
+                let held = spaces.whole.lock().answers.get(&question).map_or(0, |n| *n).min(*left);
+                *left -= held;
+                self.charge(Some(owner), held);
+            }
+        }
+        let last = readers.pop().map(|(_, owner)| owner);
+        let strongest = readers.into_iter().map(|(_, owner)| owner).max();
+        let is_shared = matches!(last, Some(SpaceOwner::Trash(_))) && first > 0;
+        self.charge(if is_shared { strongest } else { last }, newest_bytes);
+        self.charge(strongest, older_bytes);
         Ok(())
     }
 
@@ -329,6 +391,33 @@ impl SpaceUsage {
         Ok((accounts.sums.counted > 0).then_some(accounts.trash))
     }
 
+    /// Sums one page of layers by volume.
+    pub(crate) async fn list_volume_space(
+        &self,
+        r: mds::UsagePageRequest,
+    ) -> Result<mds::VolumeSpacePage> {
+        self.core.lead().await?;
+        let mds::Space { counted, chunkservers, .. } = self.open_accounts()?.sums;
+        let page: Vec<_> = {
+            let whole = self.spaces.whole.lock();
+            let rest = whole.layers.range(LayerId(r.after.saturating_add(1))..);
+            rest.take(LAYERS_PER_STEP).map(|(id, sum)| (*id, *sum)).collect()
+        };
+        let next_after = page.get(LAYERS_PER_STEP - 1).map(|(layer, _)| layer.0);
+        let caller = Caller::current();
+        self.core.read(|tx| {
+            let mut stored_bytes = HashMap::new();
+            for (layer, [newest_bytes, older_bytes, _]) in page {
+                if let Some(row) = tx.get::<LayerRow>(&layer)?.filter(|row| !row.dropping)
+                    && caller.sees(tx, row.volume)?
+                {
+                    *stored_bytes.entry(row.volume.0).or_default() += newest_bytes + older_bytes;
+                }
+            }
+            Ok(mds::VolumeSpacePage { stored_bytes, next_after, counted, chunkservers })
+        })
+    }
+
     fn open_accounts(&self) -> Result<SpaceAccounts> {
         let sums = self.spaces.of(&self.core.shared.addresses()?.all);
         Ok(SpaceAccounts { sums, ..SpaceAccounts::default() })
@@ -341,8 +430,13 @@ impl SpaceUsage {
             whole.layers.range(accounts.next..).take(count).map(|(id, sum)| (*id, *sum)).collect()
         };
         for (layer, bytes) in &page {
-            self.core.read(|tx| accounts.add(tx, *layer, *bytes))?;
+            self.core.read(|tx| accounts.add(tx, &self.spaces, *layer, *bytes))?;
             accounts.next = LayerId(layer.0.saturating_add(1));
+        }
+        // A new leader without reports must not take back the questions of the last one.
+        if page.len() < count && accounts.sums.counted > 0 {
+            let list = accounts.questions.drain(..).take(QUESTIONS_MAX).collect();
+            *self.spaces.questions.lock() = Some(mds::SpaceQuestions { list });
         }
         Ok(page.len() == count)
     }
@@ -386,7 +480,8 @@ impl SpaceUsage {
                 .read(|tx| Ok(tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_STEP)?))?;
             for (layer, _) in page.iter().filter(|(_, row)| row.volume == volume) {
                 let bytes = self.spaces.whole.lock().layers.get(layer).copied();
-                self.core.read(|tx| accounts.add(tx, *layer, bytes.unwrap_or_default()))?;
+                self.core
+                    .read(|tx| accounts.add(tx, &self.spaces, *layer, bytes.unwrap_or_default()))?;
             }
             let Some((last, _)) = page.get(LAYERS_PER_STEP - 1) else {
                 return Ok(mds::Space { log_bytes: 0, metadata_bytes: 0, ..accounts.sums });

@@ -8,14 +8,17 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, VolumeSeq};
 use ogee_common::name::id_text;
 use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
-use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, policy};
+use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, policy, set_tenant};
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::invitations::InvitationRow;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ClusterRow, Consistency};
 use ogee_mds_machine::service_tasks::ServiceTaskCommand;
 use ogee_mds_machine::tenants::{self, TenantRow};
 use ogee_mds_machine::trash::TrashCommand;
-use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Ticket};
+use ogee_proto::access::{
+    Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Invitation, Ticket,
+};
 use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{self as m, CertificateLife};
 use ogee_proto::net::{Network, Peer, TlsConfig};
@@ -130,6 +133,7 @@ samples! { s;
     PolicySpec { name: s.new_path() }
     PurgeTrashRequest { volume: s.volume }
     RecoverTrashRequest { volume: s.volume }
+    RekeyVolumeRequest { volume: s.volume }
     RenameVolumeRequest { path: s.path.clone(), new_path: s.new_path() }
     ReplaceContentRequest { path: s.path.clone(), source: "own/new".into() }
     StageContentRequest { path: s.path.clone(), new_path: "own/new".into() }
@@ -152,22 +156,25 @@ samples! { s;
     SnapshotRequest { snapshot: s.task }
     // These name no volume.
     AdoptDiskRequest {} ClaimParentRequest {} GetNativeDiskRequest {} RenewSnapshotsRequest {}
-    SetOriginRequest {}
+    CancelInvitationsRequest {} SetOriginRequest {}
     ChangeHostGroupRequest {} ListAllVolumesRequest {}
+    UsagePageRequest {}
     CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
     Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
+    DiskReport {}
     GatherRecoveryRequest {} GetCopysetsRequest {} HeartbeatRequest {} InviteRequest {}
     JobsReport {} JoinMdsRequest {} LimitRebalanceRequest {} ListAllSnapshotsRequest {}
     ListBackupParentsRequest {} ListEventsRequest {} ListPoliciesRequest {} ListProtectionRequest {}
     ListServiceTasksRequest {} MeetMdsRequest {} NoteServiceTaskRequest {} OrderScrubRequest {}
     Orphan {} PauseRebalanceRequest {} RecoveryFacts {} RegisterChunkserverRequest {}
+    BeginMaintenanceRequest {} EndMaintenanceRequest {} SetHostOutRequest {}
     RemoveChunkserverRequest {} RemoveMdsNodeRequest {} RemovePoolRequest {} RemoveTenantRequest {}
     RenewServiceTaskRequest {} RevokeRequest {} SalvageTasksRequest {} SetOutRequest {}
     SetPoolRequest {} SetTenantRequest {} TakeServiceTaskRequest {}
 }
 
-fn from<R>(caller: &str, message: R) -> Request<R> {
+pub(super) fn from<R>(caller: &str, message: R) -> Request<R> {
     let mut request = Request::new(message);
     let (own, other) = caller.split_once(" for ").unwrap_or((caller, ""));
     let holder = match own.strip_prefix("invited:") {
@@ -182,11 +189,11 @@ fn from<R>(caller: &str, message: R) -> Request<R> {
     request
 }
 
-fn is_denied<T>(answer: &Result<T, Status>) -> bool {
+pub(super) fn is_denied<T>(answer: &Result<T, Status>) -> bool {
     answer.as_ref().is_err_and(|status| status.code() == Code::PermissionDenied)
 }
 
-fn storage_network() -> Network {
+pub(super) fn storage_network() -> Network {
     let dir = tempfile::tempdir().unwrap();
     let holder = Holder::Member("storage:node".parse().unwrap());
     let own = Authority::generate().unwrap().issue(
@@ -198,18 +205,18 @@ fn storage_network() -> Network {
     Network::new(Some(&TlsConfig { dir: dir.path().to_owned() })).unwrap()
 }
 
-fn change(bench: &mut Bench, command: AccessCommand) {
+pub(super) fn change(bench: &mut Bench, command: AccessCommand) {
     bench.run(Command::Access(command)).unwrap();
 }
 
-fn trash(path: &str) -> Command {
+pub(super) fn trash(path: &str) -> Command {
     Command::Trash(TrashCommand::TrashVolume { path: path.into(), takes: false, keep_ms: 1000 })
 }
 
-fn three_tenants() -> Bench {
+pub(super) fn three_tenants() -> Bench {
     let mut b = Bench::with_pool(1);
     for folder in FOLDERS {
-        change(&mut b, AccessCommand::SetTenant { name: folder.into(), quota: [None; 3] });
+        change(&mut b, set_tenant(folder, [None; 3]));
         let [name, deleted] = ["v", "deleted"].map(|name| format!("{folder}/{name}"));
         b.create(&name, GIB).unwrap();
         b.snapshot(&name, Some("s"), Consistency::Detached).unwrap();
@@ -229,6 +236,12 @@ fn three_tenants() -> Bench {
         &mut b,
         AccessCommand::Share { path: "shared/v".into(), name: "s".into(), shared: true },
     );
+    // No answer to another tenant may contain that word.
+    let set = [("customer".to_owned(), "as-good-as-foreign".to_owned())].into();
+    b.run(Command::SetLabels { path: "shared/v".into(), snapshot: None, set, remove: vec![] })
+        .unwrap();
+    let add = vec!["foreign-host".into()];
+    change(&mut b, AccessCommand::Assign { path: "shared/v".into(), add, remove: vec![] });
     let row = MemberRow { issued_unix_s: 1, expires_unix_s: 2 };
     change(&mut b, AccessCommand::NoteMember { principal: "host:x".into(), row });
     change(
@@ -238,7 +251,7 @@ fn three_tenants() -> Bench {
     b
 }
 
-fn service() -> MdsService {
+pub(super) fn service() -> MdsService {
     rpc(&service_on(three_tenants(), storage_network()).0)
 }
 
@@ -250,6 +263,7 @@ fn samples_of(bench: &Bench, network: &Network, caller: &'static str) -> Vec<Sam
             cluster: bench.read(|tx| Ok(tx.expect::<ClusterRow>(&())?.cluster)),
             holder: Some(holder),
             revision: 0,
+            tenant: None,
             volume,
             layer: row.layer,
             epoch: AttachEpoch(0),
@@ -279,7 +293,14 @@ async fn cell(
     caller: &'static str,
     by_id: bool,
 ) -> String {
-    let bench = three_tenants();
+    let mut bench = three_tenants();
+    if let Some(principal) = caller.strip_prefix("invited:") {
+        let peer = from(caller, ()).extensions().get::<Peer>().unwrap().clone();
+        let id = Invitation::id_of(&peer.certificate.unwrap());
+        let principal = principal.parse().unwrap();
+        let row = InvitationRow { principal, by: "ann".into(), groups: vec![], expires_unix_ms: 0 };
+        change(&mut bench, AccessCommand::Invite { id, row });
+    }
     let samples = samples_of(&bench, network, caller);
     let (subjects, _) = service_on(bench, network.clone());
     let is_limited = caller.ends_with("@own") || caller == "host:x";
@@ -477,7 +498,7 @@ async fn a_repeated_request_makes_one_task_and_a_tenant_takes_no_key_of_others()
 async fn a_tenant_does_not_get_the_tasks_of_an_earlier_one_of_its_name() {
     let mut b = Bench::with_pool(1);
     let move_in = |b: &mut Bench| {
-        change(b, AccessCommand::SetTenant { name: "own".into(), quota: [None; 3] });
+        change(b, set_tenant("own", [None; 3]));
         let work = backup_of("own/v");
         let task = ServiceTaskCommand::Create { work, repository: "main".into(), key: None };
         b.run(Command::ServiceTask(task)).unwrap();
@@ -524,7 +545,7 @@ async fn a_tenants_policies_reach_no_further_than_itself() {
 #[tokio::test(start_paused = true)]
 async fn a_tenant_that_repeats_a_replacement_gets_the_first_answer() {
     let mut b = three_tenants();
-    let source = id_text(b.create("own/new", GIB).unwrap().id.0);
+    let source = id_text(b.create("own/v.restoring", GIB).unwrap().id.0);
     let s = rpc(&service_on(b, storage_network()).0);
     let r = m::ReplaceContentRequest {
         path: "own/v".into(),
@@ -564,21 +585,10 @@ async fn a_tenant_may_use_a_group_that_an_invitation_has_made_but_not_all_hosts(
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invitation_gives_one_key_a_certificate() {
-    let s = service();
-    let join = async |key| {
-        s.join(from("invited:host:new", m::JoinRequest { public_key: vec![key; 65].into() })).await
-    };
-    assert_eq!(join(1).await.unwrap().get_ref().authority_key, None);
-    join(1).await.expect("its answer may have been lost");
-    assert!(is_denied(&join(2).await));
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_revoked_name_is_refused_in_every_role_and_for_good() {
     let s = service();
     let revoke = async |name: &str| {
-        s.revoke(from("admin:ann", m::RevokeRequest { name: name.into(), even_if_unknown: false }))
+        s.revoke(from("admin:ann", m::RevokeRequest { name: name.into(), ..Default::default() }))
             .await
     };
     for refused in ["typo", "ann", "node"] {
@@ -601,6 +611,30 @@ async fn a_revoked_name_is_refused_in_every_role_and_for_good() {
         ))
         .await
     ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenant_neither_sees_nor_forges_the_load_of_others() {
+    let s = service();
+    let report = async |who, client, volumes: u64, reads| {
+        let load = |volume| m::VolumeLoad { volume, reads, mean_micros: 9, ..Default::default() };
+        let loads = (1..=volumes).map(load).collect();
+        s.report_client(from(who, m::ClientReport { client, loads, ..Default::default() })).await
+    };
+    let reads = async |who| -> Vec<u64> {
+        let page = s.list_volume_loads(from(who, m::UsagePageRequest::default())).await.unwrap();
+        assert_eq!(page.get_ref().next_after, None, "invented volumes fill no pages");
+        page.get_ref().loads.iter().map(|load| load.reads).collect()
+    };
+    // Volumes 1 and 2 are of the tenant `own`, and 3 is of `foreign`.
+    report("host:y@*", 1, 3, 5).await.unwrap();
+    report("host:x@own", 2, 5000, u64::MAX).await.unwrap();
+    // Refused or not, this must not erase the other host's report.
+    let _ = report("host:x@own", 1, 0, 0).await;
+    assert_eq!(reads("admin:x").await, [u64::MAX, u64::MAX, 5]);
+    assert_eq!(reads("viewer:x@foreign").await, [5]);
+    tokio::time::advance(std::time::Duration::from_secs(5)).await;
+    assert!(reads("admin:x").await.is_empty(), "silent clients have no load");
 }
 
 #[tokio::test(start_paused = true)]
@@ -649,13 +683,13 @@ async fn a_tenant_learns_its_own_unreadable_ranges_among_a_million_lost_pages() 
     });
     let report = m::ClientReport { client: 1, failed_reads: failed.into(), ..Default::default() };
     s.report_client(from("operator:x@own", report)).await.unwrap();
-    assert_eq!(subjects.live.failed_reads().len(), 1);
+    assert_eq!(subjects.live.failed_reads(|_| true).len(), 1);
     let status = async |who| s.cluster_status(from(who, m::Empty {})).await.unwrap().into_inner();
 
     let all = status("admin:x").await.problems;
     assert!(all.len() < 20);
-    // 22 volumes and two snapshots, and the one failed read that the tenant may report.
-    assert_eq!(all.iter().flat_map(|p| &p.unreadable).count(), 25);
+    // 22 volumes and two snapshots. The failed read is only the tenant's word.
+    assert_eq!(all.iter().flat_map(|p| &p.unreadable).count(), 24);
     let shown = format!("{:?}", status("viewer:x@own").await.problems);
     assert!(shown.contains("own/clone, bytes 4096-1048575, 1052672-2097151"), "{shown}");
     assert!(shown.contains("own/clone, bytes 512-1023") && !shown.contains("foreign"), "{shown}");
@@ -697,8 +731,8 @@ fn no_way_of_growing_gets_past_a_quota() {
     b.create("outside", GIB).unwrap();
     let source = b.snapshot("outside", Some("s"), Consistency::Detached).unwrap();
     // The second volume is in the trash.
-    for quota in [[None, Some(2), None], [Some(2 * GIB), None, Some(1)]] {
-        change(&mut b, AccessCommand::SetTenant { name: "own".into(), quota });
+    for quota in [[None, Some(1), None], [Some(GIB), None, Some(1)]] {
+        change(&mut b, set_tenant("own", quota));
         assert!(is_over(b.create("own/deep/new", GIB).err()));
         assert!(is_over(b.clone_of(&source, "own/new").err()));
         assert!(is_over(b.run(rename("outside", "own/new")).err()));
@@ -712,15 +746,18 @@ fn no_way_of_growing_gets_past_a_quota() {
     }
 
     // Above its quota, a tenant can still use, rename and delete what it has.
-    change(&mut b, AccessCommand::SetTenant { name: "own".into(), quota: [Some(0); 3] });
+    change(&mut b, set_tenant("own", [Some(0); 3]));
     b.run(rename("own/v", "own/w")).unwrap();
     let id = id_text(b.row("own/w").0.0);
     b.attach("own/w", 1);
     b.run(Command::DeleteVolume { path: id.clone(), takes: true }).unwrap();
-    let used = |b: &Bench| b.read(|tx| Ok(tx.expect::<TenantRow>(&"own".to_owned())?.used));
-    assert_eq!(used(&b), [2 * GIB, 2, 1], "its snapshot has outlived it");
+    let used = |b: &Bench| {
+        let used = b.read(|tx| Ok(tx.expect::<TenantRow>(&"own".to_owned())?.used));
+        [used.bytes, used.volumes, used.snapshots]
+    };
+    assert_eq!(used(&b), [GIB, 1, 1], "its snapshot has outlived it");
     b.run(Command::DeleteSnapshot { path: id, name: "s".into() }).unwrap();
-    assert_eq!(used(&b), [GIB, 1, 0]);
+    assert_eq!(used(&b), [0; 3]);
     b.read(|tx| {
         let mut counted = tx.before();
         tenants::recount(&mut counted)?;

@@ -26,14 +26,17 @@ const LEAD: &str = "lead";
 const JOBS: &[(&str, Work)] = &[
     (LEAD, |s| begin_term(&s.core).boxed()),
     ("restore-revocations", |s| s.members.restore_revocations().boxed()),
-    ("leaders", |s| async { s.health.health_facts().map(|h| s.moves.balance_leads(&h)) }.boxed()),
+    ("leaders", |s| place_leaders(s).boxed()),
     ("events", |s| async { s.health.record_events(&s.health.health_facts()?).await }.boxed()),
     ("high-water-marks", |s| s.registrar.save_high_water_marks().boxed()),
+    ("maintenance", |s| s.hosts.expire_maintenance().boxed()),
     ("moves", |s| s.moves.manage_replicas().boxed()),
+    ("failing-disks", |s| s.disks.drain_failing().boxed()),
     ("snapshots", |s| s.snapshots.settle_snapshots().boxed()),
     ("backup-snapshots", |s| s.backup_snapshots.expire_snapshots().boxed()),
     ("chains", |s| s.chains.shorten_long_chains().boxed()),
     ("trash", |s| s.trash.empty_trash().boxed()),
+    ("trash-usage", |s| s.trash.measure_if_due().boxed()),
     ("policies", |s| s.policies.begin_due_rounds().boxed()),
     ("protection", |s| s.protection.take_census().boxed()),
     ("space", |s| async { s.usage.survey_space() }.boxed()),
@@ -80,6 +83,13 @@ async fn repeat(subjects: Arc<Subjects>, name: &'static str, work: Work) {
             return;
         }
     }
+}
+
+async fn place_leaders(subjects: &Subjects) -> Result<()> {
+    let facts = subjects.health.health_facts()?;
+    subjects.moves.balance_leads(&facts);
+    subjects.mds_nodes.yield_lead(&facts.mds).await;
+    Ok(())
 }
 
 async fn begin_term(core: &Core) -> Result<()> {

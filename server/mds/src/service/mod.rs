@@ -21,4 +21,6 @@ mod scale_tests;
 mod space_tests;
 pub(crate) mod subjects;
 #[cfg(test)]
+mod tenant_tests;
+#[cfg(test)]
 mod tests;

@@ -393,3 +393,21 @@ fn a_snapshot_after_a_takeover_is_sealed_but_does_not_blame_the_client() {
     assert!(matches!(row.state, SnapshotState::Sealing(_)));
     assert_eq!(row.consistency, Consistency::Quiesced);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_rollback_that_could_not_fence_the_client_changes_nothing() {
+    let mds = Mds::attached_by(vm(1)).await;
+    let row = || mds.0.core.rows::<VolumeRow>().unwrap();
+    tokio::time::advance(Duration::from_mins(1)).await;
+    mds.0.live.heard(ChunkserverId(1), Vitals::default());
+    for detach in [true, false] {
+        let before = row();
+        let request = m::RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach };
+        let refused = mds.0.snapshots.rollback_volume(None, request).await;
+        assert!(matches!(refused, Err(CallError::CannotFence { .. })), "{refused:?}");
+        assert!(refused.unwrap_err().kind().passes(), "a heartbeat may just be late");
+        assert_eq!(row(), before);
+        assert!(mds.detach(true).await.unwrap().unfenced);
+    }
+    mds.attach(vm(2)).await.unwrap();
+}

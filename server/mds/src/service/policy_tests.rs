@@ -5,8 +5,7 @@ use super::tests::service_on;
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
 use ogee_common::name::Labels;
 use ogee_common::owner::{Owner, OwnerKind};
-use ogee_mds_machine::access::AccessCommand;
-use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, open, policy};
+use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, open, policy, set_tenant};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::policies::PolicyCommand;
@@ -38,7 +37,7 @@ impl Site {
     ) -> Self {
         let mut bench = Bench::with_pool(1);
         for name in ["acme", "beta", "core"] {
-            let tenant = AccessCommand::SetTenant { name: name.into(), quota: [None; 3] };
+            let tenant = set_tenant(name, [None; 3]);
             bench.run(Command::Access(tenant)).unwrap();
         }
         let paths = Vec::from_iter(paths.into_iter().map(|path| path.to_string()));

@@ -10,6 +10,7 @@ use crate::call::admission::Priority;
 use crate::call::audit::AuditLine;
 use crate::call::caller::Caller;
 use crate::call::error::Result;
+use crate::call::in_flight::CallClass;
 use crate::call::names;
 use crate::cluster::mds_nodes;
 use crate::nodes::roster_store::RosterStore;
@@ -63,6 +64,7 @@ const LOOK: Rule = Rule {
 const MANAGE: Rule = Rule { roles: &[Admin, Service, Operator], is_audited: true, ..LOOK };
 const BACK_UP: Rule = Rule { is_audited: false, ..MANAGE };
 const ADMIN: Rule = Rule { roles: &[Admin, Service], ..MANAGE };
+const ADMIN_LOOK: Rule = Rule { is_audited: false, ..ADMIN };
 const USE: Rule = Rule { roles: &[Admin, Service, Operator, Host], in_person: true, ..LOOK };
 const ATTACH: Rule = Rule { is_audited: true, ..USE };
 const ADMIN_IN_PERSON: Rule = Rule { roles: &[Admin], ..ATTACH };
@@ -72,6 +74,16 @@ const METADATA: Rule = Rule { roles: &[Admin, Storage], ..ATTACH };
 const WORKER: Rule = Rule { roles: &[Admin, Service], ..USE };
 const REPORT: Rule = Rule { priority: Priority::SignOfLife, ..USE };
 const STORAGE: Rule = Rule { roles: &[Storage], ..REPORT };
+
+/// A client loses something if one of these is late. Its other calls must not crowd them out.
+const RENEWALS: [&str; 6] = [
+    "watch_attach",
+    "ack_quiesce",
+    "get_ticket",
+    "renew_certificate",
+    "renew_service_task",
+    "renew_snapshots",
+];
 
 /// Checks a request against the caller's scope, and may narrow it. `None`: it names nothing that
 /// belongs to somebody, or only roles without a scope get this far.
@@ -171,7 +183,7 @@ impl MdsService {
         request: &mut dyn AnyRequest,
     ) -> Result<Option<AuditLine>> {
         if let Some(subjects) = &self.subjects {
-            subjects.core.admission.turn(rule.priority).await;
+            subjects.core.admission.turn_of(caller.principal(), rule.priority).await;
         }
         let is_daemon = rule.roles.contains(&Storage)
             && caller.principal().is_none_or(|who| who.role == Storage);
@@ -237,6 +249,18 @@ macro_rules! calls {
             }
         )+})+
 
+        /// How the method at this path counts against its caller's limits.
+        pub(crate) fn class_of_path(path: &str) -> CallClass {
+            match ogee_proto::grpc::methods::name_at(path) {
+                $($(Some(stringify!($name)) => CallClass {
+                    priority: $rule.priority,
+                    is_stream: stringify!($kind) == "stream",
+                    is_renewal: RENEWALS.contains(&stringify!($name)),
+                },)+)+
+                _ => CallClass { priority: Priority::Ordinary, is_stream: false, is_renewal: false },
+            }
+        }
+
         /// Every call, for the table of who may make it.
         #[cfg(test)]
         pub(super) const CALLS: &[(&str, super::access_tests::Attempt)] = &[$($(
@@ -251,7 +275,7 @@ macro_rules! calls {
 calls! {
     VolumeService {
         once volumes.create_volume(CreateVolumeRequest) -> Volume: MANAGE,
-            Some(|c, r| c.path(&r.path));
+            Some(|c, r| c.path(&r.path).and_then(|()| c.key(r.key.as_ref())));
         once volumes.delete_volume(DeleteVolumeRequest) -> Empty: ADMIN, None;
         once volumes.take_and_delete_volume(DeleteVolumeRequest) -> Trashed: ADMIN, None;
         once volumes.rename_volume(RenameVolumeRequest) -> Volume: MANAGE,
@@ -296,10 +320,13 @@ calls! {
             Some(|c, r| c.path(&r.path));
         once trash.trash_snapshot(DeleteSnapshotRequest) -> Trashed: MANAGE,
             Some(|c, r| c.path(&r.path));
+        once trash.rekey_volume(RekeyVolumeRequest) -> Volume: MANAGE,
+            Some(|c, r| c.path(&id_text(r.volume)).and_then(|()| c.key(r.key.as_ref())));
+        once trash.rekey_volume_for_good(RekeyVolumeRequest) -> Volume: ADMIN, None;
         bare trash.list_trash(Empty) -> TrashList: LOOK, filtered();
         once trash.recover_trash(RecoverTrashRequest) -> RecoverTrashReply: MANAGE,
             Some(|c, r| c.trash_item(r));
-        plain trash.purge_trash(PurgeTrashRequest) -> PurgeTrashReply: ADMIN, None;
+        plain trash.purge_trash(PurgeTrashRequest) -> Empty: ADMIN, None;
         plain trash.set_trash_time(SetTrashTimeRequest) -> Volume: ADMIN, None;
         once lazy_volumes.create_lazy_volume(CreateLazyVolumeRequest) -> Volume: MANAGE,
             Some(|c, _| c.all_volumes());
@@ -320,9 +347,11 @@ calls! {
 
     AccessService {
         plain members.invite(InviteRequest) -> InviteReply: ADMIN_IN_PERSON, None;
+        bare members.list_invitations(Empty) -> InvitationList: ADMIN_LOOK, None;
+        once members.cancel_invitations(CancelInvitationsRequest) -> Empty: ADMIN, None;
         plain members.join(JoinRequest) -> Issued: INVITED, None;
         bare members.renew_certificate(Empty) -> Issued: MEMBER, None;
-        plain members.revoke(RevokeRequest) -> Withdrawn: ADMIN_IN_PERSON, None;
+        plain members.revoke(RevokeRequest) -> Revoked: ADMIN_IN_PERSON, None;
         bare members.list_members(Empty) -> MemberList: LOOK, Some(|c, _| c.all_volumes());
         // The handler checks the volume of the old ticket.
         plain tickets.get_ticket(GetTicketRequest) -> SealedTicket: ATTACH, None;
@@ -340,7 +369,11 @@ calls! {
     TopologyService {
         bare topology.list_chunkservers(Empty) -> ChunkserverList: LOOK, None;
         plain moves.set_out(SetOutRequest) -> Empty: ADMIN, None;
-        plain moves.remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;
+        plain hosts.set_host_out(SetHostOutRequest) -> StorageHost: ADMIN, None;
+        bare hosts.list_hosts(Empty) -> HostList: LOOK, Some(|c, _| c.all_volumes());
+        plain hosts.begin_maintenance(BeginMaintenanceRequest) -> StorageHost: ADMIN, None;
+        plain hosts.end_maintenance(EndMaintenanceRequest) -> StorageHost: ADMIN, None;
+        plain hosts.remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;
         plain salvages.declare_lost(DeclareLostRequest) -> DeclareLostReply: ADMIN_IN_PERSON, None;
         once pools.create_pool(CreatePoolRequest) -> Pool: ADMIN, None;
         once pools.set_pool(SetPoolRequest) -> Pool: ADMIN, None;
@@ -398,6 +431,8 @@ calls! {
         plain health.report_client(ClientReport) -> ClientReportReply: REPORT, None;
         plain health.report_jobs(JobsReport) -> Empty: WORKER, None;
         plain samples.sample_io(SampleIoRequest) -> IoSample: LOOK, Some(|c, r| c.path(&r.path));
+        plain loads.list_volume_loads(UsagePageRequest) -> VolumeLoadPage: LOOK, filtered();
+        plain usage.list_volume_space(UsagePageRequest) -> VolumeSpacePage: LOOK, filtered();
         plain samples.report_io(ClientSample) -> Empty: USE, None;
     }
 
@@ -405,6 +440,7 @@ calls! {
         plain registrar.register_chunkserver(RegisterChunkserverRequest)
             -> RegisterChunkserverReply: STORAGE, None;
         plain heartbeats.heartbeat(HeartbeatRequest) -> HeartbeatReply: STORAGE, None;
+        plain disks.report_disk(DiskReport) -> DiskReportReply: STORAGE, None;
         plain salvages.list_salvage_tasks(SalvageTasksRequest) -> SalvageTasks: STORAGE, None;
     }
 

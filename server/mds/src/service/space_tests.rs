@@ -132,6 +132,38 @@ fn clone(bench: &mut Bench, path: &str, new_path: &str) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_pages_of_space_and_of_load_have_each_volume_once() {
+    let mut bench = Bench::with_pool(1);
+    let layers = (1..=2001).map(|n| create(&mut bench, &format!("v{n}"), n)).collect();
+    let disks = ThreeDisks::new(bench, layers);
+    (1..=3).for_each(|n| disks.report(n));
+    let mut stored: Vec<(u64, u64)> = vec![];
+    let mut next = Some(0);
+    while let Some(after) = next {
+        let request = mds::UsagePageRequest { after };
+        let page = disks.trash.usage.list_volume_space(request).await.expect("a page");
+        stored.extend(page.stored_bytes);
+        next = page.next_after;
+    }
+    stored.sort_unstable();
+    assert!(stored.into_iter().eq((1..=2001).map(|n| (n, 3 * n))));
+
+    let loads = &disks.subjects.loads;
+    let load = |volume| mds::VolumeLoad { volume, reads: volume, ..Default::default() };
+    for (client, volumes) in [(1, 900..2002), (2, 1..900), (3, 1..1500), (4, 1500..2002)] {
+        loads.note(client, &volumes.map(load).collect::<Vec<_>>());
+    }
+    let mut reads: Vec<u64> = vec![];
+    let mut next = Some(0);
+    while let Some(after) = next {
+        let page = loads.list_volume_loads(mds::UsagePageRequest { after }).await.expect("a page");
+        reads.extend(page.loads.iter().map(|load| load.reads));
+        next = page.next_after;
+    }
+    assert!(reads.into_iter().eq((1..=2001).map(|n| 2 * n)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_takes_only_the_trash_that_relieves_it() {
     let mut bench = Bench::with_pool(1);
     let names = ["elsewhere", "kept", "cloned", "snapped", "tiny", "large", "newer"];

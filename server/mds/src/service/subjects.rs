@@ -5,12 +5,15 @@
 use crate::access::members::Members;
 use crate::access::tickets::Tickets;
 use crate::attach::Attaches;
+use crate::chunkservers::disks::DiskRecords;
 use crate::chunkservers::heartbeats::Heartbeats;
 use crate::chunkservers::registration::Registrar;
+use crate::cluster::hosts::Hosts;
 use crate::cluster::mds_nodes::MdsNodes;
 use crate::cluster::upgrades::Upgrades;
 use crate::core::Core;
 use crate::core::log::ReplicatedLog;
+use crate::health::loads::VolumeLoads;
 use crate::health::samples::IoSamples;
 use crate::health::scrubs::Scrubs;
 use crate::health::status::ClusterHealth;
@@ -71,6 +74,7 @@ pub(crate) struct Subjects {
     pub(crate) segments: Arc<Segments>,
     pub(crate) pools: Arc<Pools>,
     pub(crate) moves: Arc<Moves>,
+    pub(crate) disks: Arc<DiskRecords>,
     pub(crate) takeovers: Arc<Takeovers>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) trash: Arc<Trash>,
@@ -86,8 +90,10 @@ pub(crate) struct Subjects {
     pub(crate) service_tasks: Arc<ServiceTasks>,
     pub(crate) policies: Arc<Policies>,
     pub(crate) protection: Arc<Protection>,
+    pub(crate) loads: Arc<VolumeLoads>,
     pub(crate) health: Arc<ClusterHealth>,
     pub(crate) topology: Arc<Topology>,
+    pub(crate) hosts: Arc<Hosts>,
     pub(crate) samples: Arc<IoSamples>,
     pub(crate) scrubs: Arc<Scrubs>,
     pub(crate) copies: Arc<MetadataCopies>,
@@ -143,6 +149,7 @@ impl Subjects {
         let segments = subject!(Segments: core, live, scenes; memory: Default::default());
         let pools = subject!(Pools: core, scenes; copysets_max);
         let moves = subject!(Moves: core, live, scenes; rebuild_after, memory: Default::default());
+        let disks = subject!(DiskRecords: core, live, scenes; rebuild_after);
         let takeovers = subject!(Takeovers: core, clients, live; takeover_after);
         let volumes = subject!(Volumes: core, clients, takeovers);
         let trash = subject!(Trash:
@@ -157,15 +164,18 @@ impl Subjects {
         let backup_snapshots = subject!(BackupSnapshots: core, ops; memory: Default::default());
         let origins = subject!(Origins: core, volumes);
         let groups = subject!(SnapshotGroups: core, clients, ops, quiescer);
-        let members = subject!(Members: core, takeovers; memory: Default::default());
+        let members = subject!(Members: core, clients, takeovers; memory: Default::default());
         let tickets = subject!(Tickets: core);
         let attaches = subject!(Attaches: core, clients, live, takeovers, volumes, tickets);
         let service_tasks = subject!(ServiceTasks: core, leases; queues: Default::default());
         let policies = subject!(Policies: core, leases);
         let protection = subject!(Protection: core; memory: Default::default());
+        let loads = subject!(VolumeLoads: core; reports: Default::default());
         let health = subject!(ClusterHealth:
-            core, live, mds_nodes, upgrades, scenes, members, protection; memory: Default::default()
+            core, live, mds_nodes, upgrades, scenes, members, protection, loads;
+            memory: Default::default()
         );
+        let hosts = subject!(Hosts: core, live, health);
         let topology = subject!(Topology: core, live, observed_replicas, health);
         let samples = subject!(IoSamples: core, clients, live, volumes, health, topology);
         let scrubs = subject!(Scrubs: core, live);
@@ -194,6 +204,7 @@ impl Subjects {
             segments,
             pools,
             moves,
+            disks,
             takeovers,
             volumes,
             trash,
@@ -209,8 +220,10 @@ impl Subjects {
             service_tasks,
             policies,
             protection,
+            loads,
             health,
             topology,
+            hosts,
             samples,
             scrubs,
             copies,

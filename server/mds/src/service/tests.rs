@@ -239,7 +239,8 @@ async fn a_failing_job_shows_in_status_and_starves_no_other_job_or_item() {
     let failing_jobs = subjects.core.nodes.jobs.failing();
     assert_eq!(Vec::from_iter(failing_jobs.iter().map(|job| &job.name)), ["events", "policies"]);
     // This log has no members, so the node reports as snapclone would.
-    let report = ogee_proto::mds::JobsReport { daemon: "x".into(), failing_jobs };
+    let report =
+        ogee_proto::mds::JobsReport { daemon: "x".into(), failing_jobs, ..Default::default() };
     subjects.health.report_jobs(report).await.expect("report");
     let problems = subjects.health.cluster_status().await.expect("status").problems;
     assert!(problems.iter().any(|p| p.text.contains("job events of x has been failing for")));

@@ -17,9 +17,11 @@ use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::id_text;
 use ogee_mds_machine::command::{Command, CommandOutcome, RollbackPart, SnapshotInfo, VolumeInfo};
+use ogee_mds_machine::encryption;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::replacement::{self, Replacement, StagedContent};
 use ogee_mds_machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
+use ogee_mds_machine::taking::is_unfenced;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, groups, info, layers, snapshots};
 use ogee_proto::{MdsErrorKind, mds};
@@ -222,7 +224,8 @@ impl Snapshots {
         let info = detached(async move {
             let op_guard = this.ops.wait(volume).await;
             let row = this.core.read(|tx| replacement::unused(tx, volume))?;
-            let plan = |backup| this.lazy_volumes.plan(row.pool, backup);
+            let key = this.core.read(|tx| encryption::key_of(tx, volume))?;
+            let plan = |backup| this.lazy_volumes.plan(row.pool, key.as_ref(), backup);
             let (backup, placements) = r.backup.as_ref().map(plan).transpose()?.unzip();
             let wanted = StagedContent {
                 volume,
@@ -324,6 +327,8 @@ impl Snapshots {
             let row: VolumeRow = self.core.row(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
             if row.attached.is_some() && !detach {
                 attached = attached.or(Some(path));
+            } else if row.attached.is_some() || self.core.read(|tx| is_unfenced(tx, volume))? {
+                self.takeovers.require_fencing(path, &row)?;
             }
             // By id, because another volume may take the name while this call waits.
             let path = id_text(volume.0);

@@ -17,6 +17,7 @@ use ogee_common::limits::{
 use ogee_common::{clock, rng};
 use ogee_mds_machine::backups::{self, PLACEMENTS_MAX};
 use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::encryption;
 use ogee_mds_machine::info::page;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
@@ -27,6 +28,7 @@ use ogee_mds_machine::salvage::SalvageCommand;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, filled, layers, namespace};
 use ogee_mds_planners::segments;
+use ogee_proto::key::data_key_of;
 use ogee_proto::mds;
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,12 +93,15 @@ pub(crate) struct LazyVolumes {
 }
 
 impl LazyVolumes {
-    /// Validates a backup, and chooses the placements for a lazy layer in `pool`.
+    /// Validates a backup, and chooses the placements for a lazy layer in `pool` with `key`.
     pub(crate) fn plan(
         &self,
         pool: PoolId,
+        key: Option<&mds::WrappedKey>,
         backup: &mds::BackupParent,
     ) -> Result<(BackupRow, Vec<Vec<CopysetId>>)> {
+        let is_alike = backup.data_key == data_key_of(key);
+        names::require(is_alike, "backup", "one with the same data key as the volume")?;
         let backup = row_of(backup)?;
         let candidates = self.segments.candidates(pool)?;
         let choose = |_| segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom);
@@ -116,12 +121,14 @@ impl LazyVolumes {
         let (pool, options) = names::pool_and_options(&wish)?;
         let parent = (r.parent_snapshot != 0).then_some(VolumeSnapshotId(r.parent_snapshot));
         self.core.lead().await?;
-        let pool_id = self.core.read(|tx| {
-            let Some(parent) = parent else { return namespace::pool(tx, &pool) };
+        let (pool_id, key) = self.core.read(|tx| {
+            let Some(parent) = parent else {
+                return Ok((namespace::pool(tx, &pool)?, options.key.clone()));
+            };
             let parent: SnapshotRow = tx.get(&parent)?.ok_or(CommandRefusal::SnapshotGone)?;
-            Ok(tx.expect::<LayerRow>(&parent.layer)?.pool)
+            Ok((tx.expect::<LayerRow>(&parent.layer)?.pool, encryption::key_of(tx, parent.volume)?))
         })?;
-        let (backup, placements) = self.plan(pool_id, &backup)?;
+        let (backup, placements) = self.plan(pool_id, key.as_ref(), &backup)?;
         let size_bytes = wish.size_bytes;
         let create_parents = wish.create_parents;
         let command = Command::CreateLazyVolume {

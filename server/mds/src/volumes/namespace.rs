@@ -10,6 +10,7 @@ use ogee_common::clock;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::name::{id_text, is_staging};
 use ogee_mds_machine::command::{Command, CommandOutcome, VolumeInfo};
+use ogee_mds_machine::encryption::former_keys;
 use ogee_mds_machine::info::{self, Listing};
 use ogee_mds_machine::limits::LABELS_MAX;
 use ogee_mds_machine::namespace::{self, VolumeSelector};
@@ -50,6 +51,7 @@ impl Volumes {
         self.takeovers.with_client(mds::Volume {
             backup,
             trash_hours,
+            former_keys: self.core.read(|tx| former_keys(tx, info.id))?,
             ..convert::volume(info, options)
         })
     }
@@ -135,7 +137,8 @@ impl Volumes {
         names::require(is_staging(&path) || !is_staging(&new_path), "new path", wanted)?;
         let create_parents = r.create_parents;
         let command = Command::RenameVolume { path, new_path, create_parents };
-        self.described(self.core.change_volume(id, command).await?)
+        // It may have come under a tenant's ceiling.
+        self.change_and_tell(id, command).await
     }
 
     pub(crate) async fn stat_volume(&self, r: mds::StatVolumeRequest) -> Result<mds::Volume> {
@@ -153,7 +156,7 @@ impl Volumes {
                     .transpose()
             })?;
             if let Some(info) = deleted {
-                return self.described(VolumeInfo { path: id_text(id.0), ..info });
+                return self.shown(self.described(VolumeInfo { path: id_text(id.0), ..info })?);
             }
         }
         self.describe(&VolumeSelector::Number(id)).await
@@ -164,9 +167,16 @@ impl Volumes {
         let (layer, volume) = self.core.read(|tx| {
             let (id, row) = which.find(tx)?;
             let volume = with_progress(tx, info::volume(tx, id, &row)?)?;
-            Ok((row.layer, mds::Volume { trash_hours: hours_of(tx, id)?, ..volume }))
+            let former_keys = former_keys(tx, id)?;
+            Ok((row.layer, mds::Volume { trash_hours: hours_of(tx, id)?, former_keys, ..volume }))
         })?;
-        self.takeovers.with_client(mds::Volume { backup: self.backup_below(layer)?, ..volume })
+        let volume = mds::Volume { backup: self.backup_below(layer)?, ..volume };
+        self.shown(self.takeovers.with_client(volume)?)
+    }
+
+    /// For the calls that a shared snapshot opens to everybody.
+    pub(crate) fn shown(&self, volume: mds::Volume) -> Result<mds::Volume> {
+        self.core.read(|tx| Caller::current().view_of(tx, volume))
     }
 
     /// Starts or cancels flattening a volume. Idempotent.

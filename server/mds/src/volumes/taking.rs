@@ -203,6 +203,18 @@ impl Takeovers {
         self.core.propose(Command::TakeVolume { volume, ends: None, cancels }).await.map(|_| true)
     }
 
+    /// Fails if a copyset of the volume could not fence a client now.
+    pub(crate) fn require_fencing(&self, path: &str, row: &VolumeRow) -> Result<()> {
+        for id in self.core.read(|tx| layers::copysets(tx, row.layer, &tx.expect(&row.layer)?))? {
+            let CopysetRow { replicas, .. } = self.core.read(|tx| Ok(tx.expect(&id)?))?;
+            let up = replicas.iter().filter(|one| self.live.is_up(one.chunkserver)).count();
+            if 2 * up <= replicas.len() {
+                return Err(CallError::CannotFence { path: path.to_owned(), copyset: id.0 });
+            }
+        }
+        Ok(())
+    }
+
     /// Fails if the silence of the volume's clients proves nothing. Unless this leader hears most
     /// replicas of each copyset, it may be the one that is cut off, while the guest writes on.
     pub(crate) fn require_hearing(&self, row: &VolumeRow) -> Result<()> {

@@ -7,7 +7,6 @@ use super::early_purge::{EarlyPurge, FullDisks};
 use super::namespace::Volumes;
 use super::taking::Takeovers;
 use crate::call::caller::Caller;
-use crate::call::convert::count_of;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
@@ -17,15 +16,19 @@ use crate::placement::space::SpaceUsage;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_common::name::is_temporary_snapshot;
+use ogee_mds_machine::access::AccessCommand;
 use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::encryption::has_former_keys;
 use ogee_mds_machine::row::{
-    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, Retention, SnapshotRow, VolumeRow,
+    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, PoolRow, Retention, SnapshotRow, VolumeRow,
 };
+use ogee_mds_machine::tenants::{TenantRow, TrashUsage};
 use ogee_mds_machine::trash::{TICK_MS_MAX, TrashCommand, TrashEntry, clock_ms, hours_of};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, namespace};
+use ogee_mds_machine::{Step, namespace, tenants};
 use ogee_proto::mds;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,6 +46,8 @@ pub(crate) struct TrashTimers {
     /// A value of the trash clock, and when this process first saw it.
     observed: Mutex<Option<(u64, Instant)>>,
     full_disks: FullDisks,
+    /// When the tenants' parts were last measured. Held meanwhile, so results stay in order.
+    measured: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl TrashTimers {
@@ -84,6 +89,14 @@ fn everything(tx: &Tx<'_>) -> Step<Vec<(Retention, TrashEntry)>> {
     Ok(all)
 }
 
+/// The tenant of an item, and how often its pool stores each byte.
+fn tenant_and_replicas(tx: &Tx<'_>, entry: TrashEntry) -> Step<Option<(String, u64)>> {
+    let Some((_, volume)) = entry.find(tx)? else { return Ok(None) };
+    let row: VolumeRow = tx.expect(&volume)?;
+    let replicas = tx.get::<PoolRow>(&row.pool)?.map_or(1, |pool| pool.replicas.max(1));
+    Ok(tenants::of(tx, &row)?.map(|tenant| (tenant, replicas.into())))
+}
+
 /// Keeps deleted volumes and snapshots for a while.
 pub(crate) struct Trash {
     pub(crate) core: Arc<Core>,
@@ -115,6 +128,35 @@ impl Trash {
         names::require(r.hours != Some(0), "hours", "at least 1; to delete at once, give --now")?;
         let command = TrashCommand::SetTime { path: names::path("path", &r.path)?, hours: r.hours };
         self.volumes.described(self.core.change_volume(None, Command::Trash(command)).await?)
+    }
+
+    pub(crate) async fn rekey_volume(
+        &self,
+        id: RequestId,
+        r: mds::RekeyVolumeRequest,
+    ) -> Result<mds::Volume> {
+        self.core.lead().await?;
+        let keep_ms = self.trash_keeps_ms(&ogee_common::name::id_text(r.volume))?;
+        self.rekey(id, r, keep_ms).await
+    }
+
+    pub(crate) async fn rekey_volume_for_good(
+        &self,
+        id: RequestId,
+        r: mds::RekeyVolumeRequest,
+    ) -> Result<mds::Volume> {
+        self.rekey(id, r, None).await
+    }
+
+    async fn rekey(
+        &self,
+        id: RequestId,
+        r: mds::RekeyVolumeRequest,
+        keep_ms: Option<u64>,
+    ) -> Result<mds::Volume> {
+        let key = names::wrapped_key(r.key.unwrap_or_default())?;
+        let command = Command::Rekey { volume: VolumeId(r.volume), key, keep_ms };
+        self.volumes.described(self.core.change_volume(id, command).await?)
     }
 
     /// Moves a volume to the trash, or deletes it if the trash is disabled.
@@ -185,6 +227,7 @@ impl Trash {
                     volume: volume.0,
                     held_bytes: held_by(TrashEntry::Volume(volume)),
                     path: deleted.path,
+                    tenant: tenants::of(tx, &row)?.unwrap_or_default(),
                     size_bytes: row.size_bytes,
                     deleted_unix_ms: deleted.retention.deleted_unix_ms,
                     until_unix_ms: expiry_unix_ms(deleted.retention, now_ms),
@@ -200,6 +243,7 @@ impl Trash {
                     held_bytes: held_by(TrashEntry::Snapshot(snapshot)),
                     path: namespace::selector_of(tx, row.volume, &of)?,
                     name: deleted.name,
+                    tenant: tenants::of(tx, &of)?.unwrap_or_default(),
                     size_bytes: row.size_bytes,
                     deleted_unix_ms: deleted.retention.deleted_unix_ms,
                     until_unix_ms: expiry_unix_ms(deleted.retention, now_ms),
@@ -229,6 +273,9 @@ impl Trash {
         let command = if r.volume != 0 {
             let path =
                 if r.name.is_empty() { String::new() } else { names::path("new path", &r.name)? };
+            // A restore deletes such a volume for good, also when a tenant has started it.
+            let wanted = "names that end in .restoring are for restores, and policies skip them";
+            names::require(!ogee_common::name::is_staging(&path), "new path", wanted)?;
             TrashCommand::RecoverVolume { volume: VolumeId(r.volume), path }
         } else {
             let name = if r.name.is_empty() { String::new() } else { names::snapshot(&r.name)? };
@@ -243,26 +290,53 @@ impl Trash {
         Ok(mds::RecoverTrashReply { path, name })
     }
 
-    /// Purges one item, or the whole trash if the request has no id.
-    pub(crate) async fn purge_trash(
-        &self,
-        r: mds::PurgeTrashRequest,
-    ) -> Result<mds::PurgeTrashReply> {
+    pub(crate) async fn purge_trash(&self, r: mds::PurgeTrashRequest) -> Result<mds::Empty> {
         self.core.lead().await?;
-        let entries: Vec<TrashEntry> = match (r.volume, r.snapshot) {
-            (0, 0) => self.core.read(everything)?.into_iter().map(|(_, entry)| entry).collect(),
-            (0, snapshot) => vec![TrashEntry::Snapshot(VolumeSnapshotId(snapshot))],
-            (volume, _) => vec![TrashEntry::Volume(VolumeId(volume))],
+        let command = if r.volume != 0 {
+            TrashCommand::PurgeVolume { volume: VolumeId(r.volume) }
+        } else {
+            let snapshot = VolumeSnapshotId(names::id("snapshot", r.snapshot)?);
+            TrashCommand::PurgeSnapshot { snapshot }
         };
-        let purged = count_of(entries.len());
-        for entry in entries {
-            let command = match entry {
-                TrashEntry::Volume(volume) => TrashCommand::PurgeVolume { volume },
-                TrashEntry::Snapshot(snapshot) => TrashCommand::PurgeSnapshot { snapshot },
-            };
-            self.core.propose(Command::Trash(command)).await?;
+        self.core.propose(Command::Trash(command)).await?;
+        Ok(mds::Empty {})
+    }
+
+    /// Records each tenant's part of the trash, if the last time is long enough ago.
+    pub(crate) async fn measure_if_due(&self) -> Result<()> {
+        let mut last = self.memory.measured.lock().await;
+        if last.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
+            return Ok(());
         }
-        Ok(mds::PurgeTrashReply { purged })
+        *last = Some(clock::now());
+        let all = self.core.read(everything)?;
+        let is_asking = self.usage.spaces.questions().is_some_and(|it| !it.list.is_empty());
+        // This pass also renews the questions to the disks.
+        let held =
+            if is_asking || !all.is_empty() { self.usage.held_by_trash().await? } else { None };
+        let mut measured: BTreeMap<String, TrashUsage> = BTreeMap::new();
+        for (_, entry) in all {
+            if let Some((tenant, replicas)) = self.core.read(|tx| tenant_and_replicas(tx, entry))? {
+                let usage = measured.entry(tenant).or_default();
+                usage.items += 1;
+                usage.bytes +=
+                    held.as_ref().and_then(|held| held.get(&entry)).unwrap_or(&0) / replicas;
+            }
+            tokio::task::consume_budget().await;
+        }
+        let mut changed = BTreeMap::new();
+        for (tenant, row) in self.core.rows::<TenantRow>()? {
+            let mut usage = measured.remove(&tenant).unwrap_or_default();
+            // A new leader has no counts yet.
+            if held.is_none() && usage.items > 0 {
+                usage.bytes = row.trash.bytes;
+            }
+            changed.extend((usage != row.trash).then_some((tenant, usage)));
+        }
+        if !changed.is_empty() {
+            self.core.propose(Command::Access(AccessCommand::NoteTrash(changed))).await?;
+        }
+        Ok(())
     }
 
     /// Advances the trash clock if that is due, and returns what it showed before.
@@ -285,6 +359,9 @@ impl Trash {
         self.memory.full_disks.observe(&self.live);
         let all = self.core.read(everything)?;
         if all.is_empty() {
+            if self.core.read(has_former_keys)? {
+                self.tick_trash_clock().await?;
+            }
             return Ok(());
         }
         let now_ms = self.tick_trash_clock().await?;

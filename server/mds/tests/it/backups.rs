@@ -185,3 +185,34 @@ fn a_layer_keeps_its_backup_until_every_possible_survivor_has_its_pages() {
         c.complete_backup_parent(request).await.expect("complete");
     });
 }
+
+#[test]
+fn ciphertext_and_plain_data_never_meet_in_a_lazy_volume_or_a_reader() {
+    simulate(async {
+        let (_cluster, _fleet, mut c) = started().await;
+        let key = m::WrappedKey {
+            name: "k".into(),
+            fingerprint: 1,
+            data_key: 5,
+            wrapped: "0".repeat(144),
+        };
+        let lazy = |key: Option<&m::WrappedKey>, data_key| m::CreateLazyVolumeRequest {
+            parent_snapshot: 0,
+            volume: Some(m::CreateVolumeRequest { key: key.cloned(), ..create("a", 4 * GIB) }),
+            backup: Some(m::BackupParent { data_key, ..parent() }),
+        };
+        let outside = m::WrappedKey { name: "../k".into(), ..key.clone() };
+        for bad in
+            [lazy(None, 5), lazy(Some(&key), 0), lazy(Some(&key), 6), lazy(Some(&outside), 5)]
+        {
+            assert_eq!(refused(c.create_lazy_volume(bad).await).0, MdsErrorKind::InvalidArgument);
+        }
+        c.create_lazy_volume(lazy(Some(&key), 5)).await.expect("create");
+        let read =
+            |data_key| m::AttachVolumeRequest { read_only: true, data_key, ..reader("a", 7) };
+        for wrong in [0, 6] {
+            assert_eq!(refused(c.attach_volume(read(wrong)).await).0, MdsErrorKind::NeedsKey);
+        }
+        c.attach_volume(read(5)).await.expect("it names the data key");
+    });
+}

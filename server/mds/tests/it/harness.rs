@@ -102,6 +102,7 @@ impl MdsGroup {
             data_dir: dir.path().join("mds"),
             listen: (*listen).into(),
             bootstrap: true,
+            nodes_file: None,
             metrics: None,
             peers: if count == 1 { vec![] } else { peers.clone() },
         };

@@ -448,3 +448,17 @@ fn a_removed_standby_ends_while_another_removed_node_keeps_restarting() {
         assert!(matches!(ended, Ok(Err(MdsError::Removed { .. }))), "{ended:?}");
     });
 }
+
+#[test]
+fn a_removal_does_not_count_on_a_node_that_has_just_died() {
+    simulate(async {
+        let mut cluster = MdsGroup::start(3);
+        let _fleet = FakeChunkservers::start(&cluster, 1).await;
+        until(&cluster, 3, 0).await;
+        let (leader, mut c) = cluster.leader().await;
+        let id = number(&cluster, (leader + 1) % 3).await;
+        cluster.nodes[(leader + 2) % 3].kill();
+        let refusal = c.remove_mds_node(m::RemoveMdsNodeRequest { id }).await.expect_err("refused");
+        assert!(refusal.message().contains("would have no majority"), "{refusal}");
+    });
+}

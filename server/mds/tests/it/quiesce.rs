@@ -70,6 +70,7 @@ fn a_client_that_quiesces_gives_an_exact_snapshot_at_once() {
         };
         let state = |seq, size_bytes| {
             Some(Event::State(AttachState {
+                ceiling: None,
                 seq,
                 size_bytes,
                 limits,

@@ -4,12 +4,14 @@
 
 use crate::harness::{Client, MdsGroup, REBUILD_AFTER_SECONDS, heartbeat, registration};
 use crate::virtual_time::{LATENCY, simulate};
+use futures_util::FutureExt as _;
 use ogee_common::clock::now;
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_proto::mds::{self as m};
 use ogee_test_support::wait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tokio::time::sleep;
 
 /// A chunkserver that the test plays.
 struct FakeChunkserver {
@@ -27,10 +29,22 @@ struct FakePool {
     /// Members of each group as its leader would report them, and learners.
     groups: BTreeMap<u32, (BTreeSet<u64>, BTreeSet<u64>)>,
     silent: Option<u32>,
+    /// Servers in their second incarnation.
+    restarted: BTreeSet<u32>,
     /// Copyset and replica that its chunkserver reports as damaged as long as it has it.
     damaged: Option<(u32, u64)>,
     dropped: BTreeSet<(u32, u64)>,
     orders: Vec<m::MoveOrder>,
+    reports_space: bool,
+}
+
+/// Chunkserver N is alone on the host `hN`.
+fn on_own_host(n: u32) -> m::RegisterChunkserverRequest {
+    m::RegisterChunkserverRequest {
+        host: format!("h{n}"),
+        addr: format!("192.0.2.{n}:7100"),
+        ..registration(n)
+    }
 }
 
 impl FakePool {
@@ -53,7 +67,7 @@ impl FakePool {
 
     /// A new chunkserver comes along.
     async fn join(&mut self, c: &mut Client, n: u32) {
-        let request = registration(n);
+        let request = on_own_host(n);
         let uuid = request.uuid.to_vec();
         let addr = request.addr.clone();
         let reply = c.register_chunkserver(request).await.expect("register").into_inner();
@@ -122,6 +136,11 @@ impl FakePool {
                     .map(|(c, r)| m::HeldReplica { copyset: *c, replica: *r })
                     .collect(),
                 failed: self.failed_of(server),
+                space: self.reports_space.then(|| m::SpaceReport {
+                    copyset_bytes: server.held.keys().map(|copyset| (*copyset, 1 << 30)).collect(),
+                    ..Default::default()
+                }),
+                incarnation: 1 + u64::from(self.restarted.contains(&server.id)),
                 cluster: self.cluster.clone(),
                 ..heartbeat()
             };
@@ -171,11 +190,19 @@ impl FakePool {
     /// Asks while the servers report.
     async fn may_stop(&mut self, c: &mut Client, stopped: &[u32]) -> bool {
         let mut asker = c.clone();
-        let request = m::CheckStopRequest { chunkservers: stopped.into(), mds_nodes: vec![] };
+        let request = m::CheckStopRequest { chunkservers: stopped.into(), ..Default::default() };
         let call = tokio::spawn(async move { asker.check_stop(request).await });
         self.until("the answer", c, async |_, _| call.is_finished()).await;
         let reply = call.await.expect("no panic").expect("known").into_inner();
         reply.objections.is_empty()
+    }
+
+    /// Lets the servers report until `work` is done.
+    async fn during<T>(&mut self, c: &Client, work: impl Future<Output = T>) -> T {
+        let is_done = std::cell::Cell::new(false);
+        let mut c = c.clone();
+        let reports = self.until("the call", &mut c, async |_, _| is_done.get());
+        tokio::join!(work.inspect(|_| is_done.set(true)), reports).0
     }
 
     async fn until(
@@ -187,7 +214,7 @@ impl FakePool {
         wait::watched(what, async {
             while !done(self, c).await {
                 self.round(c).await;
-                tokio::time::sleep(HEARTBEAT_INTERVAL / 2).await;
+                sleep(HEARTBEAT_INTERVAL / 2).await;
             }
         })
         .await;
@@ -263,6 +290,60 @@ fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
 }
 
 #[test]
+fn a_disk_that_flaps_or_stays_hung_is_drained_and_an_operator_can_take_it_back() {
+    simulate(async {
+        let cluster = MdsGroup::start(1);
+        let (mut pool, mut c) = FakePool::start(&cluster, 4).await;
+        pool.reports_space = true;
+        let well = m::DiskReport {
+            chunkserver: 2,
+            incarnation: 1,
+            has_served: true,
+            ..Default::default()
+        };
+        let hung = m::DiskFault { kind: m::DiskFaultKind::Hung.into(), text: String::new() };
+        let patience = Duration::from_secs(REBUILD_AFTER_SECONDS.into());
+        for (fault, reason) in [(None, m::OutReason::Flapping), (Some(hung), m::OutReason::Failing)]
+        {
+            let began = now();
+            pool.until("it to be out", &mut c, async |_, c| {
+                let pauses = if fault.is_none() { began.elapsed().as_secs() } else { 0 };
+                let report = m::DiskReport { pauses, fault: fault.clone(), ..well.clone() };
+                c.report_disk(report).await.expect("taken");
+                out(c, 2).await == Some(reason)
+            })
+            .await;
+            assert!((patience..2 * patience).contains(&began.elapsed()), "{reason}");
+            c.report_disk(well.clone()).await.expect("taken");
+            pool.during(&c, sleep(2 * patience)).await;
+            assert!(hosts(&mut c).await.values().all(|on| on.len() == 3 && !on.contains(&2)));
+            c.set_out(m::SetOutRequest { chunkserver: 2, out: false }).await.expect("in");
+            pool.during(&c, sleep(2 * patience)).await;
+            assert_eq!(out(&mut c, 2).await, None);
+        }
+    });
+}
+
+#[test]
+fn a_failed_start_counts_only_while_no_other_process_serves_the_disk() {
+    simulate(async {
+        let cluster = MdsGroup::start(1);
+        let (mut pool, mut c) = FakePool::start(&cluster, 1).await;
+        let fault = m::DiskFault { kind: m::DiskFaultKind::Other.into(), text: "a\x1bb".into() };
+        let addr = pool.servers[1].addr.clone();
+        let report = m::DiskReport { addr, fault: Some(fault), ..Default::default() };
+        for (silent, cause) in [(None, ""), (Some(2), "cannot serve: a b")] {
+            pool.silent = silent;
+            pool.during(&c, sleep(Duration::from_secs(3))).await;
+            let reply = c.report_disk(report.clone()).await.expect("heard").into_inner();
+            assert_eq!(reply.repeat, silent.is_none());
+            let list = c.list_chunkservers(m::Empty {}).await.expect("list").into_inner();
+            assert_eq!(list.chunkservers[1].disk_error, cause);
+        }
+    });
+}
+
+#[test]
 fn who_is_given_up_by_a_person_stays_so_and_is_forgotten_when_empty() {
     simulate(async {
         let cluster = MdsGroup::start(1);
@@ -278,7 +359,11 @@ fn who_is_given_up_by_a_person_stays_so_and_is_forgotten_when_empty() {
         // It is there all the time, leads its groups, and hands everything over.
         pool.until("it to be drained", &mut c, async |p, _| p.servers[2].held.is_empty()).await;
         assert_eq!(out(&mut c, victim).await, Some(m::OutReason::Asked));
-        c.remove_chunkserver(remove).await.expect("forgotten");
+        let running = pool.during(&c, c.clone().remove_chunkserver(remove)).await;
+        assert!(crate::harness::refused(running).1.contains("it still runs"));
+        pool.silent = Some(victim);
+        pool.during(&c, c.clone().remove_chunkserver(remove)).await.expect("it has just stopped");
+        c.remove_chunkserver(remove).await.expect("it is gone already");
         assert!(hosts(&mut c).await.values().all(|on| on.len() == 3 && !on.contains(&victim)));
     });
 }
@@ -346,5 +431,67 @@ fn a_new_chunkserver_gets_its_share_when_the_operator_lets_it() {
             "no more moves than needed"
         );
         assert!(hosts(&mut c).await.values().all(|on| on.len() == 3));
+    });
+}
+
+async fn maintain(c: &Client, n: u32, seconds: u64) -> Result<(), tonic::Status> {
+    let request = m::BeginMaintenanceRequest { host: format!("h{n}"), seconds, force: false };
+    c.clone().begin_maintenance(request).await.map(drop)
+}
+
+#[test]
+fn maintenance_is_for_one_host_and_holds_its_rebuild_until_it_expires() {
+    simulate(async {
+        let mut cluster = MdsGroup::start(5);
+        let (mut pool, c) = FakePool::start(&cluster, 8).await;
+        pool.during(&c, sleep(Duration::from_secs(15))).await;
+        let both = async { tokio::join!(maintain(&c, 1, 5), maintain(&c, 2, 5)) };
+        let (away, other) = match pool.during(&c, Box::pin(both)).await {
+            (Ok(()), Err(_)) => (1, 2),
+            (Err(_), Ok(())) => (2, 1),
+            answers => panic!("exactly one may stop: {answers:?}"),
+        };
+        let refusal = maintain(&c, other, 5).await.expect_err("they share copysets");
+        assert!(refusal.message().contains(&format!("h{away} is in maintenance")), "{refusal}");
+
+        maintain(&c, away, 40).await.expect("more time");
+        let end = now() + Duration::from_secs(40);
+        pool.silent = Some(away);
+        let (leader, _) = cluster.leader().await;
+        cluster.nodes[leader].kill();
+        let (_, mut c) = cluster.leader().await;
+        pool.during(&c, tokio::time::sleep_until(end - Duration::from_secs(2))).await;
+        assert_eq!((out(&mut c, away).await, pool.orders.len()), (None, 0));
+        let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
+        let has = |kind| status.problems.iter().any(|problem| problem.kind() == kind);
+        assert!(has(m::ProblemKind::Maintenance) && has(m::ProblemKind::CopysetsAtRisk));
+        assert!(!has(m::ProblemKind::ChunkserverSilent), "{:?}", status.problems);
+        pool.during(&c, sleep(Duration::from_secs(5))).await;
+        assert_eq!(out(&mut c, away).await, Some(m::OutReason::Silent));
+    });
+}
+
+#[test]
+fn three_disks_that_come_into_one_zone_end_up_sharing_no_copyset() {
+    simulate(async {
+        let cluster = MdsGroup::start(1);
+        let (mut pool, mut c) = FakePool::start(&cluster, 8).await;
+        assert!(hosts(&mut c).await.values().any(|on| *on == [1, 2, 3].into()));
+        pool.join(&mut c, 5).await;
+        for id in 1..=3 {
+            let restart = m::RegisterChunkserverRequest {
+                id,
+                cluster: pool.cluster.clone(),
+                zone: "rack".into(),
+                incarnation: 2,
+                ..on_own_host(id)
+            };
+            c.register_chunkserver(restart).await.expect("a new zone");
+            pool.restarted.insert(id);
+        }
+        let are_apart = async |_: &FakePool, c: &mut Client| {
+            hosts(c).await.values().all(|on| on.contains(&4) && on.contains(&5))
+        };
+        pool.until("the replicas to move apart", &mut c, are_apart).await;
     });
 }

@@ -296,9 +296,10 @@ fn drilled(cluster: &Cluster, repo: &str) {
         std::fs::set_permissions(&qemu, PermissionsExt::from_mode(0o755)).expect("changed");
     };
     let boot = [&drill[..], &["--boot", "--qemu", qemu.to_str().expect("text")]].concat();
-    fake_qemu("echo SeaBIOS");
+    fake_qemu("echo SeaBIOS; seq 20; echo no root device; echo '(initramfs)'");
     let exited = cluster.fails(&boot, 1);
-    assert!(exited.contains("SeaBIOS"), "{exited}");
+    assert!(exited.contains("no root device | (initramfs)"), "{exited}");
+    assert_eq!(written()["console"][0], "SeaBIOS");
     fake_qemu("exec sleep 600");
     let silent = cluster.fails(&[&boot[..], &["--boot-timeout=1", "--accel=tcg"]].concat(), 1);
     assert!(silent.contains("did not print \"login:\""), "{silent}");
@@ -384,7 +385,7 @@ fn restored(cluster: &Cluster, repo: &str) {
     std::fs::write(&block, &object[..object.len() / 2]).expect("written");
     assert!(cluster.fails(&["restore", "golden", "bad", "--repo", repo], 1).contains("truncated"));
     assert!(cluster.fails(&["backup", "verify", "golden", "--repo", repo], 1).contains("1 object"));
-    assert!(cluster.fails(&["backup", "drill", "golden", "--repo", repo], 1).contains("backup"));
+    assert!(cluster.fails(&["backup", "drill", "golden", "--repo", repo], 1).contains("--full"));
     cluster.fails(&["volume", "info", "bad"], 3);
     cluster.fails(&["volume", "info", "bad.restoring"], 3);
     std::fs::write(&block, &object).expect("mended");

@@ -127,3 +127,20 @@ fn neither_a_waiting_hydrator_nor_slow_backups_hold_up_other_tasks() {
     drop(snapclone);
     cluster.shut_down().expect("a clean shutdown");
 }
+
+#[test]
+#[ignore = "system test"]
+fn status_names_a_backup_whose_index_is_damaged() {
+    let cluster = support::start("bad-index", 1);
+    let ogee = |line: &str| ogee(&cluster, line);
+    ogee(&format!("backup init {REPO}"));
+    ogee("volume create vm --size 1M");
+    let made = ogee(&format!("backup create vm {REPO}"));
+    let id = made["backup"].as_str().expect("an id");
+    std::fs::write(cluster.path("repo/index").join(id), noise(500, 1)).expect("written");
+    let snapclone = cluster.snapclone();
+    let words = format!("backup {id} in repository main cannot be restored");
+    wait::until("the problem", || ogee("status")["problems"].to_string().contains(&words));
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}

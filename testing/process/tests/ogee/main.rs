@@ -7,6 +7,7 @@ mod backup_names;
 mod command;
 mod curve_api;
 mod dev_cluster;
+mod everyday;
 mod export;
 mod in_place;
 mod kills;

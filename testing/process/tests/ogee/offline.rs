@@ -51,6 +51,7 @@ fn backups_open_without_a_cluster() {
         let words = ["export", "vm1", name];
         let said = one_line(&ogee(&words).output().expect("ran"), &words, 1);
         assert!(said.contains("a block of the backup is missing"), "{said}");
+        assert!(said.contains("choose another: ogee backup ls"), "{said}");
         assert!(!cluster.path(name).exists());
     }
 }

@@ -175,7 +175,7 @@ fn every_unit_without_a_device_is_confined_to_its_role() {
         let name = path.file_name().and_then(|name| name.to_str()).expect("UTF-8");
         let Some(unit) = name.strip_suffix(".service") else { continue };
         let role = match unit.trim_end_matches('@') {
-            "ogee-nbd-map" | "ogee-nbd-shutdown" | "ogee-nbd-watchdog" => continue,
+            "ogee-nbd-map" | "ogee-nbd-shutdown" | "ogee-nbd-watchdog" | "ogee-smart" => continue,
             "ogee-mds" | "ogee-chunkserver" => Some(("ogee", "storage")),
             "ogee-host" => Some(("ogee-host", "host")),
             "ogee-renew" => None,
@@ -297,8 +297,8 @@ fn setup_is_secure_unless_it_is_told_otherwise() {
     assert!(!config("").exists());
     assert_eq!(said(setup(root.path(), &["10.0.0.1"])), "");
     // A disk that is added later follows the host.
-    fs::remove_file(config("chunkserver/disk1.toml")).expect("removed");
-    assert_eq!(said(setup(root.path(), &["10.0.0.1"])), "");
+    assert_eq!(said(setup(root.path(), &["--remove-disk", "/var/lib/ogee/disk1"])), "");
+    assert_eq!(said(setup(root.path(), &["--one-host"])), "");
     for file in ["mds.toml", "chunkserver/disk1.toml"] {
         assert!(read(config(file)).contains("tls.dir = \"/etc/ogee/tls/storage\""), "{file}");
     }

@@ -141,6 +141,7 @@ fn the_rest_api_does_what_its_document_says() {
     let [api, other] = addrs.map(|addr| Api { addr, token: WRITER });
     authorization(api);
     malformed(api);
+    unfinished_requests(api);
     every_documented_route(api);
     snapshots_and_clones(&cluster, api);
     let backup = backups(api, other);
@@ -152,6 +153,27 @@ fn the_rest_api_does_what_its_document_says() {
     let (status, output) = first.wait_exit().expect("ended");
     assert!(status.success(), "{status}: {output}");
     cluster.shut_down().expect("a clean shutdown");
+}
+
+/// One token cannot hold all connections of the API.
+fn unfinished_requests(api: Api) {
+    let greedy = Api { token: OPERATOR, ..api };
+    let status = |api: Api| api.send("GET", "/v1/me", &[], b"").status;
+    let head = format!(
+        "POST /v1/volumes HTTP/1.1\r\nHost: {}\r\nAuthorization: Bearer {OPERATOR}\r\n\
+         Content-Type: application/json\r\nContent-Length: 9\r\n\r\n",
+        api.addr
+    );
+    let mut held = vec![];
+    while status(greedy) != 429 {
+        assert!(held.len() < 200, "there is no limit");
+        let mut connection = std::net::TcpStream::connect(api.addr).expect("connected");
+        std::io::Write::write_all(&mut connection, head.as_bytes()).expect("sent");
+        held.push(connection);
+    }
+    assert_eq!(status(api), 200);
+    drop(held);
+    wait::until("room for a request", || status(greedy) == 200);
 }
 
 /// An instance that would let everybody in, or whose tokens are of no use, ends with one line.
@@ -267,7 +289,7 @@ fn every_documented_route(api: Api) {
         serde_json::from_str::<Value>(&ogee_console::openapi_json()).expect("JSON")
     );
     let paths = document["paths"].as_object().expect("paths");
-    assert_eq!(paths.len(), 50);
+    assert_eq!(paths.len(), 57);
     for (path, methods) in paths {
         let target = path
             .replace("{task}", "999")

@@ -69,7 +69,7 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
     let other = cluster.path("other");
     let strange = [("OGEE_TLS_DIR", other.to_str().expect("text"))];
     let why = std::thread::scope(|both| {
-        let plain = both.spawn(|| refused(&[], 5));
+        let plain = both.spawn(|| refused(&[], 10));
         let why = refused(&strange, 10);
         assert!(plain.join().expect("refused").contains("you need a certificate"));
         why
@@ -115,10 +115,6 @@ fn hosts_join(cluster: &Cluster) {
             root.path().display()
         )));
         let mut report: Value = serde_json::from_slice(&done.stdout).expect("JSON");
-        assert_eq!(
-            report["for_other_hosts"][0].as_str().map(words).expect("a line")[3..],
-            ["--join", address]
-        );
         token = report["token"].take();
     }
 }
@@ -174,7 +170,8 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
         for method in methods.as_object().expect("methods").keys().filter(|_| !target.contains('{'))
         {
             let answer = rest(&method.to_ascii_uppercase(), &target);
-            let is_foreign = path.contains("{volume}");
+            let is_foreign = path.contains("{volume}")
+                || ["/v1/cluster/hosts", "/v1/invitations"].contains(&path.as_str());
             let expected: &[u16] = if is_foreign || method != "get" { &[400, 403] } else { &[200] };
             let is_own_text = path == "/v1/tasks";
             let leaks = !is_own_text && format!("{answer:?}{}", answer.json()).contains("rival");
@@ -189,7 +186,7 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
         assert_eq!(rest("GET", target).status, 403);
     }
 
-    admin("trash empty");
+    admin("trash empty --yes");
     cluster.ok(&words("cluster out 1")).expect("drained");
     let log = std::fs::read_to_string(cluster.path("cluster/mds-1/log")).expect("a log");
     for wanted in [

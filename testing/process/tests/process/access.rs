@@ -10,6 +10,7 @@ use ogee_common::id::{
 };
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_common::name::VolumeRef;
+use ogee_common::qos::LimitKind;
 use ogee_common::rng;
 use ogee_proto::data::{
     Ancestor, CopyUpHeader, CopyUpPages, FollowerReadHeader, HelloHeader, LayerHeader, Opcode,
@@ -530,5 +531,96 @@ async fn a_cluster_warns_of_old_certificates_and_comes_back_after_their_end() ->
     ensure!(said.contains("our certificate has expired") && !said.contains("running?"), "{said}");
     cluster.join("host hv1")?;
     run(&cluster, "--tls-dir hv1 checksum a")?;
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "system test"]
+async fn a_tenant_stays_below_its_ceiling_and_voids_no_ticket_of_others() -> Result<()> {
+    let cluster = Cluster::start("ceiling", 3, 1)?;
+    run(&cluster, "tenant set own; volume create own/v --size 8M; volume create other --size 8M")?;
+    let dir = cluster.join("operator bob --tenant own")?;
+    let as_bob = |command| run(&cluster, &format!("--tls-dir {} {command}", dir.display()));
+    let host = Member::join(&cluster, "host hv1")?;
+    run(&cluster, "volume assign other hv1")?;
+    as_bob("volume assign own/v hv1")?;
+    let grants = [host.grant("other").await?, host.grant("own/v").await?];
+    as_bob("volume detach own/v --force")?;
+    as_bob("volume unassign own/v hv1")?;
+    let addr = first_chunkserver(&cluster)?;
+    let passes = async |grant| passing(&host.link(&addr, grant).await?, grant).await;
+    wait::watched("the withdrawal", async {
+        while passes(&grants[1]).await? != NOTHING {}
+        anyhow::Ok(())
+    })
+    .await?;
+    assert_eq!(passes(&grants[0]).await?, WRITER);
+
+    let bob = Member::new(&cluster, dir.clone())?;
+    let writer = bob.open("own/v").await?;
+    let reader = Volume::open(&bob.client, &VolumeRef::parse("own/v")?, OpenMode::ReadOnly).await?;
+    let iops = |volume: &Volume| volume.limits().get(LimitKind::Iops).rate;
+    run(&cluster, "tenant set own --iops 500")?;
+    wait::until("the ceiling", || iops(&writer) == 500 && iops(&reader) == 500);
+    for (command, rate) in [("volume set own/v --iops 9", 9), ("volume set own/v --iops none", 500)]
+    {
+        as_bob(command)?;
+        wait::until(command, || iops(&writer) == rate);
+    }
+    ensure!(as_bob("tenant set own --iops none").is_err());
+    writer.detach().await?;
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "system test"]
+async fn a_tenants_trash_counts_by_the_bytes_that_only_it_holds() -> Result<()> {
+    let cluster = Cluster::start("allowance", 3, 1)?;
+    run(&cluster, "tenant set own --snapshots 2 --trash 1M; volume create own/v --size 8M")?;
+    let guest = cluster.attach("own/v").await?;
+    for (mib, name) in [(4, "kept"), (2, "deleted"), (1, "")] {
+        for at in 0..mib {
+            guest.write(at << 20, vec![7; 1 << 20].into()).await?;
+        }
+        if !name.is_empty() {
+            run(&cluster, &format!("snapshot create own/v@{name}"))?;
+        }
+    }
+    guest.detach().await?;
+    run(&cluster, "rollback own/v@kept; snapshot rm own/v@deleted")?;
+    wait::for_value("the count of the trash", || {
+        Ok((cluster.json(&["tenant", "ls"])?[0]["trash_bytes"] == 3 << 20).then_some(()))
+    })?;
+    cluster.refused(&["volume", "create", "own/w", "--size", "8M"])?;
+    run(&cluster, "tenant set own --trash 3M; volume create own/w --size 8M")?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn the_invitation_of_a_revoked_admin_lets_nobody_in() -> Result<()> {
+    let cluster = Cluster::start("invitations", 3, 1)?;
+    cluster.logs().expect("admin:early is revoked");
+    let eve = cluster.join("admin eve")?;
+    let join = |invited: &str, name| {
+        let token = invited.split_whitespace().last().context("a token")?;
+        run(&cluster, &format!("access join {token} --out {}", cluster.path(name).display()))
+    };
+    let invite =
+        |name| run(&cluster, &format!("--tls-dir {} access invite admin {name}", eve.display()));
+    join(&invite("early")?, "early")?;
+    let open = invite("late")?;
+    let revoked = cluster.json(&["access", "revoke", "eve"])?;
+    ensure!(join(&open, "late").is_err(), "the open invitation still works");
+    assert_eq!(revoked["invited_remaining"][0], "admin:early");
+    run(&cluster, "access revoke eve --with-invited")?;
+    ensure!(
+        run(&cluster, &format!("--tls-dir {} tenant ls", cluster.path("early").display())).is_err()
+    );
+
+    let slip = run(&cluster, "access invite viewer slip")?;
+    let listed = cluster.json(&["access", "invitations"])?;
+    cluster.ok(&["access", "cancel", listed[0]["id"].as_str().context("an id")?])?;
+    ensure!(join(&slip, "slip").is_err());
     cluster.shut_down()
 }

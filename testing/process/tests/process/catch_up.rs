@@ -93,7 +93,7 @@ async fn a_catch_up_shows_its_progress_and_its_replica_can_be_the_survivor() -> 
     drop(leader);
     std::fs::remove_file(&pause)?;
 
-    let declare = ["cluster", "declare-lost", &lost[0], &lost[1], "--json", "--dry-run"];
+    let declare = ["cluster", "declare-lost", &lost[0], &lost[1], "--yes", "--dry-run"];
     wait::for_value("the MDS to miss both disks", || Ok(cluster.ok(&declare).ok()))?;
     cluster.ok(&declare[..5])?;
     let volume = cluster.attach("disk").await?;

@@ -266,7 +266,7 @@ fn only_its_owner_gets_a_volume_but_all_may_share_a_snapshot() -> Result<()> {
         assert_eq!(Vm::connect(&socket)?.io(None)?, 3);
         if b.command == "nbd" {
             let uri = format!("nbd+unix:///?socket={}", socket.display());
-            client("nbdinfo", &["--map=ogee:changed:empty", &uri])?;
+            client("nbdinfo", &["--map=qemu:dirty-bitmap:empty", &uri])?;
         }
         b.daemon.wait_for(cluster, "connected", false)?;
         assert_eq!(stop("y")?, "done");

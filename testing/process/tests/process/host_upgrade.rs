@@ -336,6 +336,36 @@ fn a_successor_that_could_not_serve_does_not_take_over() -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
+fn read_only_disks_that_their_guests_have_lost_do_not_prevent_an_upgrade() -> Result<()> {
+    let names = ["purged", "unassigned", "kept"];
+    let cluster = cluster("host-upgrade-lost", &names)?;
+    let tls = format!("--tls-dir={}", cluster.join("host hv1")?.display());
+    let options = [tls.as_str()];
+    let host = Host::new(&cluster, "up-lost", &options);
+    let mut daemon = host.start()?;
+    let mut readers = vec![];
+    for name in names {
+        cluster.ok(&["volume", "assign", name, "hv1"])?;
+        NbdClient::connect(&host.on(name, &format!("nbd attach {name}"))?)?.write(1)?;
+        host.on(name, "nbd detach --force")?;
+        readers
+            .push(NbdClient::connect(&host.on(name, &format!("nbd attach {name} --read-only"))?)?);
+    }
+    cluster.logs().begin_faults()?;
+    cluster.ok(&["volume", "rm", "purged", "--now"])?;
+    cluster.ok(&["volume", "unassign", "unassigned", "hv1"])?;
+    crate::flatten::no_tasks(&cluster)?;
+    host.upgrade(&mut daemon)?;
+    readers[2].read(1)?;
+    for lost in &mut readers[..2] {
+        ensure!(lost.read(1).is_err_and(|error| error.to_string().contains("errno")));
+    }
+    daemon.kill();
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
 fn systemd_learns_of_each_successor_even_if_that_cannot_print() -> Result<()> {
     let cluster = cluster("host-upgrade-unit", &["n"])?;
     let host = Host::new(&cluster, "up-unit", &[]);

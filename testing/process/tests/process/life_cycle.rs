@@ -26,7 +26,7 @@ fn a_deleted_template_serves_its_clone_and_is_freed_by_a_flatten() -> Result<()>
     import(&cluster, "tpl", 4 << 20)?;
     let content = cluster.checksum("tpl")?;
     run(&cluster, "snapshot create tpl@v1; clone tpl@v1 k; snapshot create k@s tpl@s")?;
-    run(&cluster, "volume resize k +1G; volume resize tpl --size +512")?;
+    run(&cluster, "volume resize k +1G; volume resize tpl --size +512B")?;
     let said = run(&cluster, "rollback k@s --group")?;
     assert_eq!(cluster.checksum("tpl")?, content);
     let undo = said.split_once("to undo this: ogee").context("an undo")?.1;
@@ -89,9 +89,12 @@ fn a_size_that_ends_within_a_page_survives_every_kind_of_copy() -> Result<()> {
         image.resize(bytes + 4608, 0);
         run(
             &cluster,
-            &format!("restore {v} {v}4 --lazy --repo main {known}; volume resize {v}4 +4608"),
+            &format!("restore {v} {v}4 --lazy --repo main {known}; volume resize {v}4 +4608B"),
         )?;
-        run(&cluster, &format!("clone {v} {v}5 --size {}; volume resize {v} +4608", image.len()))?;
+        run(
+            &cluster,
+            &format!("clone {v} {v}5 --size {}B; volume resize {v} +4608B", image.len()),
+        )?;
         run(&cluster, &format!("backup create {v} --repo {url}; restore {v} {v}6 --repo {url}"))?;
         for copy in 4..=6 {
             ensure!(content(&format!("{v}{copy}"))? == image, "{v}{copy} differs");

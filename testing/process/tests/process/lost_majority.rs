@@ -57,7 +57,7 @@ fn wait_tasks(cluster: &Cluster) -> Result<()> {
 async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()> {
     let mut cluster = Cluster::start_with("survivor", 3, 1, &["--copysets", "2"])?;
     let lost = [id_of(&cluster, 2)?.to_string(), id_of(&cluster, 3)?.to_string()];
-    let declare = ["cluster", "declare-lost", &lost[0], &lost[1], "--json", "--dry-run"];
+    let declare = ["cluster", "declare-lost", &lost[0], &lost[1], "--yes", "--json", "--dry-run"];
     let sdk = cluster.connect().await?;
     create(&cluster, &sdk, "golden", 1).await?.detach().await?;
     cluster.ok(&["snapshot", "create", "golden@s"])?;
@@ -97,7 +97,8 @@ async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()
     let survivor = run()?;
     let plan = wait::for_value("the survivor", || Ok(cluster.json(&declare).ok()))?;
     ensure!(plan["volumes"][1]["attached_by"] == "survivor", "{plan}");
-    ensure!(cluster.json(&declare[..5])?["volumes"] == plan["volumes"]);
+    ensure!(cluster.refused(&declare[..4])?.contains("add --yes"));
+    ensure!(cluster.json(&declare[..6])?["volumes"] == plan["volumes"]);
     survivor.wait_exit()?;
     for step in ["restarted", "fenced"] {
         std::fs::write(kills.join(step), "")?;
@@ -105,7 +106,7 @@ async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()
         ensure!(!kills.join(step).exists(), "it ended before the step {step}");
     }
     let survivor = run()?;
-    let again = cluster.ok(&declare[..4])?;
+    let again = cluster.ok(&declare[..5])?;
     ensure!(again.contains("2 volumes") && again.contains("2 copysets with a survivor"), "{again}");
 
     assert_eq!(write_error(&cut_off, 0).await, Some(IoErrorKind::Fenced));
@@ -156,7 +157,7 @@ async fn ranges_without_a_survivor_give_errors_and_the_rest_works() -> Result<()
             cluster.kill(&format!("cs-{n}"))?;
         }
     }
-    let said = cluster.ok(&["cluster", "declare-lost", &id.to_string()])?;
+    let said = cluster.ok(&["cluster", "declare-lost", &id.to_string(), "--yes"])?;
     ensure!(said.contains("1 volume") && said.contains("without a survivor"), "{said}");
 
     let left = contents(&guest).await;

@@ -112,15 +112,19 @@ fn allocation_and_changes_are_reported_by_page() -> Result<()> {
         reported("c", "base:allocation")?,
         &later(allocated, 60 * MIB, (3, 0)),
     )?;
-    is("between snapshots", reported("a@s2", "ogee:changed:s1")?, &changed)?;
-    is("since a snapshot", reported("a", "ogee:changed:s1")?, &later(changed, 50 * MIB, (0, 1)))?;
+    is("between snapshots", reported("a@s2", "qemu:dirty-bitmap:s1")?, &changed)?;
+    is(
+        "since a snapshot",
+        reported("a", "qemu:dirty-bitmap:s1")?,
+        &later(changed, 50 * MIB, (0, 1)),
+    )?;
     is(
         "since the last",
-        reported("a", "ogee:changed:s2")?,
+        reported("a", "qemu:dirty-bitmap:s2")?,
         &vec![(50 * MIB, 0), (page, 1), (SIZE - 50 * MIB - page, 0)],
     )?;
 
-    let dirty = qemu_dirty(&server, "a@s2", "ogee:changed:s1")?;
+    let dirty = qemu_dirty(&server, "a@s2", "qemu:dirty-bitmap:s1")?;
     ensure!(dirty == [(page, 2 * page), (20 * MIB, page), (40 * MIB, page)], "{dirty:?}");
     let file = script("nbd-contexts.py");
     let file = file.to_str().context("a plain path")?;

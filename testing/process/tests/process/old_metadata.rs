@@ -224,6 +224,73 @@ async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<(
     cluster.shut_down()
 }
 
+fn lose_every_copy(cluster: &mut Cluster) -> Result<()> {
+    for n in 1..=3 {
+        cluster.kill(&format!("cs-{n}"))?;
+        std::fs::write(data(cluster, n).join("metadata-copy"), "")?;
+        let open = || Ok(ogee_disk::open_meta(&data(cluster, n).join("meta")).ok());
+        let store = wait::for_value("the last thread of the chunkserver to end", open)?;
+        store.replace_all(&[ogee_disk::meta::Table::new(42, "catalog")], vec![])?;
+    }
+    lose_metadata(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn an_old_copy_finds_the_snapshots_around_a_recovery_and_drops_a_removed_pool() -> Result<()>
+{
+    let mut cluster = Cluster::start_with("old-copies", 3, 1, &["--copysets", "1"])?;
+    let [empty, old] = ["empty", "old"].map(|name| cluster.path(name).display().to_string());
+    let write = async |cluster: &Cluster, byte: u8| -> Result<String> {
+        let disk = cluster.attach("disk").await?;
+        disk.write(0, vec![byte; 4096].into()).await?;
+        disk.detach().await?;
+        cluster.checksum("disk")
+    };
+    wait_for_copies(&cluster)?;
+    cluster.ok(&["mds", "backup", &empty])?;
+    cluster.ok(&["volume", "create", "disk", "--size", "1M"])?;
+    let before = write(&cluster, 1).await?;
+    cluster.ok(&["mds", "backup", &old])?;
+    cluster.ok(&["snapshot", "create", "disk@before"])?;
+    wait_for_copies(&cluster)?;
+    lose_metadata(&mut cluster)?;
+    cluster.ok(&["mds", "recover"])?;
+    cluster.revive()?;
+    let after = write(&cluster, 2).await?;
+    cluster.ok(&["snapshot", "create", "disk@after"])?;
+    write(&cluster, 3).await?;
+    crate::flatten::no_tasks(&cluster)?;
+
+    lose_every_copy(&mut cluster)?;
+    cluster.ok(&["mds", "recover", "--from", &old])?;
+    cluster.revive()?;
+    let listed = cluster.ok(&["snapshot", "ls", "disk"])?;
+    let mut found = vec![];
+    for name in listed.split([' ', '\n', '@']).filter(|word| word.starts_with("recovered-")) {
+        found.push(cluster.checksum(&format!("disk@{name}"))?);
+    }
+    assert_eq!(found, [before, after], "{listed}");
+
+    // A recovery cannot know that the last client has detached.
+    cluster.ok(&["volume", "rm", "disk", "--force", "--now", "--with-snapshots"])?;
+    crate::flatten::no_tasks(&cluster)?;
+    cluster.ok(&["pool", "rm", "default"])?;
+    for n in 1..=3 {
+        wait::for_value("the replica to go", || {
+            let log = std::fs::read_to_string(&cluster.daemon(&format!("cs-{n}"))?.log)?;
+            Ok(log.contains("replica deleted").then_some(()))
+        })?;
+    }
+    lose_every_copy(&mut cluster)?;
+    let said = cluster.ok(&["mds", "recover", "--from", &empty])?;
+    ensure!(said.contains("pool default: it was removed"), "{said}");
+    cluster.revive()?;
+    cluster.ok(&["volume", "create", "disk", "--size", "1M"])?;
+    write(&cluster, 4).await?;
+    cluster.shut_down()
+}
+
 /// The disks have lost both, and the chunkservers are restarted too.
 #[test]
 #[ignore = "system test"]
@@ -231,14 +298,7 @@ fn without_copy_and_catalog_a_recovery_changes_nothing_and_asks_for_a_backup() -
     let mut cluster = Cluster::start("no-catalog", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
     wait_for_copies(&cluster)?;
-    for n in 1..=3 {
-        cluster.kill(&format!("cs-{n}"))?;
-        std::fs::write(data(&cluster, n).join("metadata-copy"), "")?;
-        let open = || Ok(ogee_disk::open_meta(&data(&cluster, n).join("meta")).ok());
-        let store = wait::for_value("the last thread of the chunkserver to end", open)?;
-        store.replace_all(&[ogee_disk::meta::Table::new(42, "catalog")], vec![])?;
-    }
-    lose_metadata(&mut cluster)?;
+    lose_every_copy(&mut cluster)?;
     let refused = cluster.refused(&["mds", "recover"])?;
     ensure!(
         refused.contains("nothing was changed") && refused.contains("--from FILE"),

@@ -144,3 +144,25 @@ async fn after_a_rollback_readers_of_the_live_volume_see_what_it_brought_back_or
     server.stop()?;
     cluster.shut_down()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn readers_of_a_live_volume_grow_with_it_but_those_of_a_snapshot_do_not() -> Result<()> {
+    const GROWN: u64 = 2048 * MIB;
+    let (cluster, sdk, disk) = start("readers-growth").await?;
+    cluster.ok(&["snapshot", "create", "disk@s"])?;
+    let snapshot = read_only(&sdk, "disk@s").await?;
+    let reader = read_only(&sdk, "disk").await?;
+    let server = NbdServer::start(&cluster, "readers-growth", &["disk", "--read-only"])?;
+    cluster.ok(&["volume", "resize", "disk", "--size", "2G"])?;
+    assert_eq!(client("nbdinfo", &["--size", &server.unix("disk")?])?.trim(), GROWN.to_string());
+    for volume in [&disk, &reader] {
+        wait::watched("the new size", volume.resized().wait_for(|size| *size == GROWN)).await?;
+    }
+    disk.write(GROWN - 512, vec![7; 512].into()).await?;
+    assert_eq!(reader.read(GROWN - 512, 512).await?.to_vec(), [7; 512]);
+    assert_eq!(snapshot.info().size_bytes, SIZE);
+    server.stop()?;
+    disk.detach().await?;
+    cluster.shut_down()
+}

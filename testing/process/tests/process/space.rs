@@ -78,7 +78,7 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
         "a rollback cannot be taken back"
     );
     wait_reported(&cluster, SIZE)?;
-    cluster.ok(&["trash", "empty"])?;
+    cluster.ok(&["trash", "empty", "--yes"])?;
     wait_reported(&cluster, 0)?;
 
     let disk = open(&sdk, "disk").await?;
@@ -125,7 +125,7 @@ fn a_volume_may_have_its_own_trash_time() -> Result<()> {
         };
         let kept: Vec<_> = listed.as_array().context("a list")?.iter().filter_map(hours).collect();
         ensure!(kept == expected, "{option}: {listed}");
-        cluster.ok(&["trash", "empty"])?;
+        cluster.ok(&["trash", "empty", "--yes"])?;
     }
     cluster.shut_down()
 }

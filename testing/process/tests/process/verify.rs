@@ -101,3 +101,27 @@ async fn nobody_waits_for_ever_for_a_chunkserver_that_dies_during_its_scrub() ->
     ensure!(status.code() == Some(1) && said.contains("were not verified"), "{said}");
     cluster.shut_down()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn a_scrub_that_has_not_begun_outlasts_the_mds_leader() -> Result<()> {
+    let mut cluster = with_one_row("scrub-kept").await?;
+    cluster.stop("cs-3")?;
+    cluster.ok(&["scrub", "start"])?;
+    cluster.kill("mds-1")?;
+    cluster.revive()?;
+    let views = cluster.json(&["scrub", "status", "--watch"])?;
+    ensure!((0..3).all(|n| views[n]["state"] == "done"), "{views}");
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn verifications_take_turns() -> Result<()> {
+    let cluster = with_one_row("verify-turns").await?;
+    for verify in [(); 3].map(|()| cluster.spawn(&["verify", "volume", "disk"])) {
+        let (status, said) = verify?.wait_exit()?;
+        ensure!(status.success(), "{said}");
+    }
+    cluster.shut_down()
+}

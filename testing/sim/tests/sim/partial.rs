@@ -85,6 +85,7 @@ async fn answer_questions(mds: &MdsClient, seen: &Observations) -> Result<()> {
         let Some(machine) = seen.lock().question.take() else { continue };
         let disk = disks.iter().find(|disk| operator::host_of(&disk.addr) == Some(DISKS[machine]));
         let request = m::CheckStopRequest {
+            hosts: vec![],
             chunkservers: vec![disk.context("an unknown disk")?.id],
             mds_nodes: vec![NODES[machine].into()],
         };

@@ -152,6 +152,7 @@ pub(crate) fn mds_config(root: &Path, nodes: &[Host], host: Host, begun: u32) ->
         data_dir: folder(root, host),
         listen: addr(host).into(),
         bootstrap: begun == 0,
+        nodes_file: None,
         metrics: None,
         rebuild_after_seconds: 600,
         takeover_seconds: 60,
@@ -187,6 +188,7 @@ pub(crate) fn chunkserver_config(root: &Path, mds: &[Host], host: Host) -> Chunk
         compare_interval_hours: 0,
         scrub_mib_per_second: 0,
         flatten_mib_per_second: 0,
+        require_data_dir: false,
         tls: None,
     }
 }

@@ -90,7 +90,8 @@ impl Operator {
         {
             let all = repositories(&self.cluster)?;
             let repo = all.location("main").context("the repository")?.open().await?;
-            let device = BackupDevice::new(repo.clone(), repo.find(id).await?);
+            let device =
+                BackupDevice::open(repo.clone(), repo.find(id).await?, self.sdk.keys()).await?;
             self.report.pages += content.compare(&device, &format!("backup {id}")).await?;
             self.model.backups.push(Backup { id: id.to_owned(), volume, content });
         }
@@ -175,7 +176,8 @@ impl Operator {
         }
         let text = format!("{command} {} --replace", self.by_id_or_name(&path).await?);
         let free = self.model.named(&path).filter(|number| !self.clients.contains_key(number));
-        let Some(number) = free else {
+        let has_its_key = |n: &_| self.model.volumes[n].now.data_key == backup.content.data_key;
+        let Some(number) = free.filter(has_its_key) else {
             self.command(kind.name, &text, expected(false), |_| ()).await?;
             return Ok(path);
         };

@@ -80,14 +80,14 @@ impl Operator {
         Ok(())
     }
 
-    /// A purged volume counts while it has snapshots, and the model does not know the hidden ones.
+    /// A deleted volume counts while it has snapshots, and the model does not know temporary ones.
     async fn check_usage(&self) -> Result<()> {
         let model = &self.model;
         for tenant in self.sdk.mds().list_tenants().await?.tenants {
             let usage = |with_hidden: bool| {
-                let purged = model.purged.iter().filter(|d| with_hidden || !d.snapshots.is_empty());
-                let deleted = model.deleted.iter().map(|(_, disk)| disk);
-                let all = model.volumes.values().chain(deleted).chain(purged);
+                let deleted = model.deleted.iter().map(|(_, disk)| disk).chain(&model.purged);
+                let deleted = deleted.filter(|disk| with_hidden || !disk.snapshots.is_empty());
+                let all = model.volumes.values().chain(deleted);
                 let own = all.filter(|disk| tenant_of(&disk.path) == Some(tenant.name.as_str()));
                 own.map(|disk| disk.now.size_bytes).sum::<u64>()
             };

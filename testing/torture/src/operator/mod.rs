@@ -100,6 +100,7 @@ pub async fn run(plan: Plan) -> Result<Report> {
     let mut cluster = Cluster::start(&name, CHUNKSERVERS, MDS)?;
     let _scratch_disk = borders::set_up(&mut cluster)?;
     backups::set_up(&cluster)?;
+    cluster.ok(&["key", "create", "main"])?;
     let sdk = Sdk::connect(connect(&cluster, "comparison")?).await?;
     let mut operator = Operator {
         cluster,

@@ -27,6 +27,8 @@ pub(super) fn page_bytes(number: u32) -> Bytes {
 pub(super) struct Content {
     /// Snapshots, clones and rollbacks never leave it.
     pub(super) pool: &'static str,
+    /// If it is encrypted, a number for its family's key.
+    pub(super) data_key: Option<usize>,
     pub(super) size_bytes: u64,
     pub(super) pages: BTreeMap<u32, u32>,
 }

@@ -217,12 +217,19 @@ impl Operator {
 
     async fn create_at(&mut self, path: &str) -> Result<()> {
         let mib = self.rng.random_range(2..=18);
-        let now = Content { pool: self.pool(), size_bytes: mib * MIB, ..Content::default() };
+        let data_key = (mib % 3 == 0).then_some(self.history.len());
+        let encrypt = if data_key.is_some() { " --encrypt main" } else { "" };
+        let now =
+            Content { pool: self.pool(), data_key, size_bytes: mib * MIB, ..Content::default() };
         let is_free = self.model.named(path).is_none();
         let effect = |model: &mut Model| model.add(path, now.clone());
         self.command(
             "volume create",
-            &format!("volume create {path} --size {mib}M --pool {}{}", now.pool, as_owner(path)),
+            &format!(
+                "volume create {path} --size {mib}M{encrypt} --pool {}{}",
+                now.pool,
+                as_owner(path)
+            ),
             expected(is_free),
             effect,
         )
@@ -528,7 +535,7 @@ impl Operator {
         if self.rng.random_bool(0.4) {
             let path = self.name();
             content.size_bytes += self.rng.random_range(0..20) * 512;
-            let text = format!("clone {snapshot} {path} --size {}", content.size_bytes);
+            let text = format!("clone {snapshot} {path} --size {}B", content.size_bytes);
             let wanted = expected(self.model.named(&path).is_none());
             return self
                 .command("clone", &text, wanted, |model| model.add(&path, content.clone()))
@@ -610,7 +617,7 @@ impl Operator {
                 disk.now.size_bytes = size_bytes;
             }
         };
-        let text = format!("volume resize {path} --size {size_bytes}{}", as_owner(&path));
+        let text = format!("volume resize {path} --size {size_bytes}B{}", as_owner(&path));
         let done = self.command("volume resize", &text, expected(number.is_some()), effect).await?;
         if let Some(client) =
             number.filter(|_| done.is_some()).and_then(|number| self.clients.get(&number))

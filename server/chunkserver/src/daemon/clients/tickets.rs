@@ -18,7 +18,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-/// A line `NAME REVISION` for each withdrawal, after the CRC32C of these lines.
+/// A line `NAME[/TENANT] REVISION` for each withdrawal, after the CRC32C of these lines.
 const FILE: &str = "withdrawals";
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// A connection with more forgets them all. Its client shows those again that it still needs.
@@ -31,20 +31,50 @@ const EXTENSIONS_MAX: usize = 2;
 pub(crate) struct Withdrawals {
     dir: DataDir,
     network: Network,
-    revisions: Mutex<BTreeMap<String, u64>>,
+    revisions: Mutex<Revisions>,
     /// All withdrawals up to this revision are stored.
     through: AtomicU64,
 }
 
-fn decode(file: &[u8]) -> Option<BTreeMap<String, u64>> {
+/// The last withdrawals, by name and tenant. The empty tenant stands for all volumes.
+#[derive(Debug, Default)]
+struct Revisions(BTreeMap<String, BTreeMap<String, u64>>);
+
+impl Revisions {
+    fn raise(&mut self, key: &str, revision: u64) {
+        let (name, tenant) = key.split_once('/').unwrap_or((key, ""));
+        let known =
+            self.0.entry(name.to_owned()).or_default().entry(tenant.to_owned()).or_default();
+        *known = revision.max(*known);
+    }
+
+    fn of(&self, name: &str, tenant: Option<&str>) -> u64 {
+        let known = self.0.get(name).and_then(|all| all.get(tenant.unwrap_or_default()));
+        known.copied().unwrap_or(0)
+    }
+
+    fn lines(&self) -> String {
+        let mut text = String::new();
+        for (name, tenants) in &self.0 {
+            for (tenant, revision) in tenants {
+                let slash = if tenant.is_empty() { "" } else { "/" };
+                text += &format!("{name}{slash}{tenant} {revision}\n");
+            }
+        }
+        text
+    }
+}
+
+fn decode(file: &[u8]) -> Option<Revisions> {
     let (crc, text) = file.split_first_chunk()?;
     let text =
         std::str::from_utf8(text).ok().filter(|_| crc32c(text) == u32::from_le_bytes(*crc))?;
-    let entry = |line: &str| {
-        let (name, revision) = line.split_once(' ')?;
-        Some((name.to_owned(), revision.parse().ok()?))
-    };
-    text.lines().map(entry).collect()
+    let mut revisions = Revisions::default();
+    for line in text.lines() {
+        let (key, revision) = line.split_once(' ')?;
+        revisions.raise(key, revision.parse().ok()?);
+    }
+    Some(revisions)
 }
 
 impl Withdrawals {
@@ -64,10 +94,9 @@ impl Withdrawals {
         let text: String = {
             let mut revisions = self.revisions.lock();
             for withdrawal in &news.list {
-                let known = revisions.entry(withdrawal.name.clone()).or_default();
-                *known = withdrawal.revision.max(*known);
+                revisions.raise(&withdrawal.name, withdrawal.revision);
             }
-            revisions.iter().map(|(name, revision)| format!("{name} {revision}\n")).collect()
+            revisions.lines()
         };
         let revoked = news.list.iter().filter(|w| w.revoked).map(|w| w.name.clone());
         let revoked = self.network.revoke(revoked.collect()).await;
@@ -86,7 +115,7 @@ impl Withdrawals {
 
     fn spares(&self, ticket: &Ticket) -> bool {
         let revisions = self.revisions.lock();
-        !ticket.is_withdrawn(|name| revisions.get(name).copied().unwrap_or(0))
+        !ticket.is_withdrawn(|name, tenant| revisions.of(name, tenant))
     }
 }
 

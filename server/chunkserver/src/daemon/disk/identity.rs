@@ -68,6 +68,12 @@ enum RegistrationRefusal {
          the disk again, move this folder away and start once with: {command} --new-disk"
     )]
     DeclaredLost { command: String },
+    #[error(
+        "it is missing, and the cluster has no disk at this address. If its disk has moved or was \
+         removed, type: ogee setup --remove-disk {dir}; otherwise mount it, and type: ogee setup \
+         --disk MOUNT_POINT --start"
+    )]
+    Gone { dir: String },
 }
 
 enum RegistrationReply {
@@ -94,12 +100,19 @@ pub(crate) struct Registration {
     mds: Arc<MdsChannel>,
 }
 
+fn kind_of(status: &tonic::Status) -> Option<MdsErrorKind> {
+    MdsErrorKind::parse(status.metadata().get(ERROR_METADATA)?.to_str().ok()?)
+}
+
+/// Whether the configuration names another pool than that of the disk's replicas.
+fn is_wrong_pool(status: &tonic::Status) -> bool {
+    kind_of(status) == Some(MdsErrorKind::InUse)
+}
+
 fn refuses(status: &tonic::Status) -> bool {
-    let kind = status.metadata().get(ERROR_METADATA).and_then(|v| v.to_str().ok());
-    matches!(
-        kind.and_then(MdsErrorKind::parse),
-        Some(MdsErrorKind::WrongCluster | MdsErrorKind::InvalidArgument)
-    )
+    is_foreign(status)
+        || is_wrong_pool(status)
+        || kind_of(status) == Some(MdsErrorKind::InvalidArgument)
 }
 
 impl Registration {
@@ -131,6 +144,10 @@ impl Registration {
         Self { request, config: config.clone(), options, mds }
     }
 
+    pub(crate) const fn incarnation(&self) -> u64 {
+        self.request.incarnation
+    }
+
     /// Adds the opened disk's capacity and metadata version to the request.
     pub(crate) fn measure(&mut self, dir: &DataDir, seen: Option<mds::MetadataVersion>) {
         self.request.seen = seen;
@@ -144,7 +161,9 @@ impl Registration {
     }
 
     fn refused(&self, status: &tonic::Status) -> DaemonError {
-        self.fail("register data directory", status.message())
+        let kind =
+            if is_wrong_pool(status) { DaemonErrorKind::Config } else { DaemonErrorKind::Identity };
+        kind.error("register data directory", &self.config.data_dir, status.message())
     }
 
     /// The error to report when another process holds the identity.
@@ -214,7 +233,14 @@ impl Registration {
     /// Asks the MDS whether an empty folder may become a new chunkserver. Changes nothing.
     pub(crate) async fn ask_for_new(&self) -> Result<()> {
         let request = Request { ask_only: true, ..self.request.clone() };
-        self.ask_until_known(&request).await.map(drop)
+        self.ask_until_known(&request).await?;
+        let dir = &self.config.data_dir;
+        if self.config.require_data_dir && !self.options.new_disk && !dir.exists() {
+            // The cluster expects no disk here, so a restart would not help.
+            let why = RegistrationRefusal::Gone { dir: dir.display().to_string() };
+            return Err(DaemonErrorKind::Config.error("use data directory", dir, why));
+        }
+        Ok(())
     }
 
     /// Registers a new disk, waiting for the MDS, and returns its superblock with id and cluster.
@@ -383,7 +409,9 @@ impl Identity {
             Ok(RegistrationReply::Held(holder)) => self.lose(holder),
             Ok(RegistrationReply::Lost) => self.declared_lost(),
             Ok(RegistrationReply::Wait) => {}
-            Err(status) if is_foreign(&status) => self.end(self.registration.refused(&status)),
+            Err(status) if is_foreign(&status) || is_wrong_pool(&status) => {
+                self.end(self.registration.refused(&status))
+            }
             Err(status) => tracing::warn!(%status, "register again with the MDS"),
         }
     }

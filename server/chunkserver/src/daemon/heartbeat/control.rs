@@ -10,6 +10,7 @@ use super::metadata_witness::MetadataWitness;
 use crate::daemon::clients::sessions::Sessions;
 use crate::daemon::clients::tickets::Withdrawals;
 use crate::daemon::disk::identity::Identity;
+use crate::daemon::disk::monitor::DiskMonitor;
 use crate::daemon::layers::copying::{CopyOutcome, Copying, merge_of, order_of};
 use crate::daemon::layers::space::Space;
 use crate::daemon::layers::tombstones::TombstoneMerger;
@@ -62,6 +63,7 @@ pub(crate) struct Control {
     pub(crate) identity: Arc<Identity>,
     pub(crate) capacity_bytes: Option<u64>,
     pub(crate) dir: DataDir,
+    pub(crate) monitor: Arc<DiskMonitor>,
     pub(crate) mds: Arc<MdsChannel>,
     pub(crate) copysets: Arc<Copysets>,
     pub(crate) store: Arc<ChunkStore>,
@@ -203,6 +205,7 @@ impl Control {
     ) -> Result<mds::HeartbeatReply, tonic::Status> {
         let reply = reply?;
         self.report_to(reply.recovery);
+        self.monitor.follow_probe_round(reply.probe_round);
         if reply.outdated {
             return Err(tonic::Status::unavailable(
                 "its metadata is older than the cluster; its orders are ignored; run: ogee mds recover",
@@ -211,6 +214,9 @@ impl Control {
         let jobs = &self.copysets.jobs;
         if let Some(version) = &reply.version {
             jobs.begin("metadata-version").end(self.witness.remember(version).await)?;
+        }
+        if let Some(questions) = &reply.space_questions {
+            self.space.ask(questions.list.clone());
         }
         if let Some(news) = &reply.withdrawals
             && let Err(error) = jobs
@@ -236,6 +242,7 @@ impl Control {
             (_, n) if n > 0 => format!("{n} copyset replicas stopped"),
             _ => String::new(),
         };
+        let disk_wait = self.load.wal.disk_wait().max(self.monitor.probe_wait());
         let registered = self.identity.request();
         mds::HeartbeatRequest {
             chunkserver: self.own,
@@ -252,11 +259,8 @@ impl Control {
             failed: self.copysets.damaged(),
             scrub: Some(self.scrub.report()),
             verify: Some(self.verify.report()),
-            bad_sectors: self.store.bad_sectors(),
-            different_records: different_records(
-                [self.scrub.report(), self.compare.report()],
-                self.verify.report(),
-            ),
+            file_system: Some(self.monitor.file_system()),
+            different_records: different_records([&self.scrub, &self.compare, &self.verify]),
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
             lacking_bytes: match self.copysets.is_dropping() {
@@ -278,12 +282,14 @@ impl Control {
             certificate: self.mds.network.certificate().map(|own| own.life),
             withdrawals_through: self.withdrawals.through(),
             broken_links: self.mds.network.broken_links(),
+            lossy_links: self.mds.network.lossy_links(),
+            limited_identities: self.mds.network.limited_identities(),
             failing_jobs: self.copysets.jobs.failing(),
             clients: self.sessions.living_clients(),
             bad_rows: self.bad_rows.report(),
             peers_digest: self.addresses.digest(),
             unix_ms: ogee_common::clock::unix_ms(),
-            flush_wait_micros: ogee_common::clock::micros(self.load.wal.disk_wait()),
+            flush_wait_micros: ogee_common::clock::micros(disk_wait),
             load: Some(self.load.report(&self.store)),
         }
     }

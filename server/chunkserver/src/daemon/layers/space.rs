@@ -5,7 +5,7 @@
 
 use super::copying::Copying;
 use crate::daemon::replicas::copysets::Copysets;
-use crate::store::{ChunkStore, LayerSpace, SpaceCache};
+use crate::store::{ChunkStore, LayerSpace, SpaceAnswers, SpaceCache, SpaceQuestions};
 use ogee_common::clock;
 use ogee_common::id::{CopysetId, LayerId};
 use ogee_disk::DataDir;
@@ -34,11 +34,19 @@ const LAYERS_PER_PART: usize = 20_000;
 #[derive(Debug, Default)]
 pub(crate) struct Space {
     last: Mutex<Option<mds::SpaceReport>>,
+    questions: Mutex<SpaceQuestions>,
     /// What each of the next heartbeats carries.
     queue: Mutex<VecDeque<Option<mds::SpaceReport>>>,
 }
 
 impl Space {
+    /// Replaces the questions that the next counts answer.
+    pub(crate) fn ask(&self, mut list: Vec<mds::SpaceQuestion>) {
+        list.sort_by_key(|question| (question.layer, question.seq));
+        let layers = list.chunk_by(|a, b| a.layer == b.layer);
+        *self.questions.lock() = layers.map(|all| (LayerId(all[0].layer), all.into())).collect();
+    }
+
     /// The part of a report that this heartbeat should carry.
     pub(crate) fn report(&self) -> Option<mds::SpaceReport> {
         let mut queue = self.queue.lock();
@@ -51,6 +59,7 @@ impl Space {
                     layers: layers[start..end].to_vec(),
                     layers_before: start as u64,
                     layers_after: (layers.len() - end) as u64,
+                    readers: std::mem::take(&mut report.readers),
                     ..report.clone()
                 }));
             }
@@ -71,7 +80,8 @@ impl Space {
         for counts in 1_u32.. {
             let began = clock::now();
             let step = copysets.jobs.begin("space").may_take(COUNT_TIME_MAX);
-            match count(&dir, &copysets, &copying, &mut caches).await {
+            let questions = self.questions.lock().clone();
+            match count(&dir, &copysets, &copying, &questions, &mut caches).await {
                 Ok(report) => {
                     store.pool.index_bytes.store(report.metadata_bytes, Ordering::Relaxed);
                     *self.last.lock() = Some(report);
@@ -94,10 +104,12 @@ async fn count(
     dir: &DataDir,
     copysets: &Copysets,
     copying: &Copying,
+    questions: &SpaceQuestions,
     caches: &mut HashMap<CopysetId, SpaceCache>,
 ) -> Result<mds::SpaceReport, Box<dyn std::error::Error + Send + Sync>> {
     let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
     let mut copyset_bytes = HashMap::new();
+    let mut answers = SpaceAnswers::new();
     let all = copysets.all();
     if ogee_common::sim::running() {
         // What a real file system allocates does not follow from the seed.
@@ -107,7 +119,7 @@ async fn count(
     caches.retain(|id, _| all.iter().any(|hosted| hosted.copyset == *id));
     for hosted in all {
         let cache = caches.entry(hosted.copyset).or_default();
-        match hosted.store.space(cache, &copying.throttle).await {
+        match hosted.store.space_with(cache, &copying.throttle, questions, &mut answers).await {
             Ok(counted) => {
                 let bytes = copyset_bytes.entry(hosted.copyset.0).or_default();
                 for (layer, space) in counted {
@@ -134,9 +146,11 @@ async fn count(
         older_bytes: s.older_bytes,
         unread_bytes: s.unread_bytes,
     };
+    let reader = |(question, bytes)| mds::ReaderSpace { question: Some(question), bytes };
     Ok(mds::SpaceReport {
         counted_unix_ms: clock::unix_ms(),
         layers: layers.into_iter().map(layer).collect(),
+        readers: answers.into_iter().map(reader).collect(),
         log_bytes,
         metadata_bytes,
         copyset_bytes,

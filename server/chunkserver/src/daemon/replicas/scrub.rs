@@ -38,7 +38,7 @@ const ROW_COST_BYTES: usize = 1280;
 /// Key: [`Depth::key`]. Value: format version, then [`ScrubProgress`] as postcard. Read only at
 /// startup; an unreadable record is ignored.
 const TABLE_SCRUB: Table = Table::new(35, "scrub");
-const FORMAT: u8 = 3;
+const FORMAT: u8 = 4;
 /// Rate limit of the light scrub: about 6,000 rows per second, which describe 6 GiB of data.
 const COMPARE_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Rows taken at a time.
@@ -76,6 +76,58 @@ struct ScrubProgress {
     uncompared: u64,
     /// The layers of a volume scrub, ascending.
     layers: Vec<u64>,
+    findings: Findings,
+}
+
+/// What outlasts the start of the next scrub.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Findings {
+    /// The differences of the last scrub that had any, and when it found the last one.
+    different: u64,
+    found_unix_ms: u64,
+    /// The start of the last scrub that has compared the whole disk.
+    complete_unix_ms: u64,
+}
+
+impl ScrubProgress {
+    fn begin(&mut self, order: u64, layers: Vec<u64>, now_unix_ms: u64) {
+        *self = Self {
+            order,
+            running: true,
+            started_unix_ms: now_unix_ms,
+            finished_unix_ms: self.finished_unix_ms,
+            layers,
+            findings: self.findings,
+            ..Self::default()
+        };
+    }
+
+    fn cancel(&mut self, order: u64, depth: Depth) {
+        self.order = order;
+        self.running = false;
+        if depth == Depth::Volume {
+            // The cancel may have replaced a start that never arrived. Its caller must not see the
+            // end of an earlier verification, or it would ask again.
+            self.finished_unix_ms = 0;
+        }
+    }
+
+    fn note_differences(&mut self, count: u64, now_unix_ms: u64) {
+        if count > 0 {
+            self.different += count;
+            self.findings.different = self.different;
+            self.findings.found_unix_ms = now_unix_ms.max(self.started_unix_ms);
+        }
+    }
+
+    fn finish(&mut self, now_unix_ms: u64) {
+        self.running = false;
+        self.finished_unix_ms = now_unix_ms;
+        if self.layers.is_empty() && self.skipped + self.uncompared == 0 {
+            self.findings.different = self.different;
+            self.findings.complete_unix_ms = self.started_unix_ms;
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,8 +229,7 @@ impl Scrub {
         }
         if order.cancel {
             let mut p = self.progress.lock();
-            p.order = order.id;
-            p.running = false;
+            p.cancel(order.id, self.depth);
             tracing::info!(target: "scrub", done_rows = p.done_rows, "scrub cancelled");
         } else {
             self.begin(order.id, order.layers.clone());
@@ -189,17 +240,7 @@ impl Scrub {
     fn begin(&self, order: u64, mut layers: Vec<u64>) {
         layers.sort_unstable();
         layers.dedup();
-        let mut p = self.progress.lock();
-        let finished_unix_ms = p.finished_unix_ms;
-        let started_unix_ms = clock::unix_ms();
-        *p = ScrubProgress {
-            order,
-            running: true,
-            started_unix_ms,
-            finished_unix_ms,
-            layers,
-            ..ScrubProgress::default()
-        };
+        self.progress.lock().begin(order, layers, clock::unix_ms());
         tracing::info!(target: "scrub", depth = ?self.depth, order, "scrub begins");
     }
 
@@ -461,7 +502,7 @@ impl Scrub {
         }
         if let Some(mut p) = self.progress_of(order) {
             p.compared += found.compared_pairs;
-            p.different += found.different.len() as u64;
+            p.note_differences(found.different.len() as u64, clock::unix_ms());
             p.uncompared += found.uncompared.len() as u64;
         }
         let is_outvoted = !found.outvoted.is_empty();
@@ -476,24 +517,21 @@ impl Scrub {
         if !p.running {
             return;
         }
-        p.running = false;
-        p.finished_unix_ms = clock::unix_ms();
+        p.finish(clock::unix_ms());
         tracing::info!(target: "scrub", depth = ?self.depth, pages = p.pages, bad = p.bad, repaired = p.repaired, different = p.different, uncompared = p.uncompared, skipped = p.skipped, "scrub finished");
     }
 }
 
 /// The most differences that one of these scrubs has found. A finding stands until a later scrub of
-/// the `whole` disk has compared everything.
-pub(crate) fn different_records(whole: [mds::ScrubReport; 2], volume: mds::ScrubReport) -> u64 {
-    let complete = whole.iter().filter(|scrub| {
-        let has_ended = !scrub.running && scrub.finished_unix_ms >= scrub.started_unix_ms;
-        has_ended && scrub.skipped + scrub.uncompared == 0
-    });
-    let since = complete.map(|scrub| scrub.started_unix_ms).max().unwrap_or(0);
-    let standing = whole.iter().chain([&volume]).filter(|scrub| {
-        scrub.running || scrub.started_unix_ms.max(scrub.finished_unix_ms) >= since
-    });
-    standing.map(|scrub| scrub.different).max().unwrap_or(0)
+/// the whole disk has compared everything.
+pub(crate) fn different_records(scrubs: [&Scrub; 3]) -> u64 {
+    standing(&scrubs.map(|scrub| scrub.progress.lock().findings))
+}
+
+fn standing(all: &[Findings]) -> u64 {
+    let since = all.iter().map(|findings| findings.complete_unix_ms).max().unwrap_or(0);
+    let standing = all.iter().filter(|findings| findings.found_unix_ms >= since);
+    standing.map(|findings| findings.different).max().unwrap_or(0)
 }
 
 fn next(copyset: CopysetId) -> u32 {
@@ -538,17 +576,32 @@ mod tests {
     }
 
     #[test]
+    fn a_verification_that_is_cancelled_before_it_begins_has_not_finished() {
+        for (depth, finished_unix_ms) in [(Depth::Volume, 0), (Depth::Deep, 11)] {
+            let mut progress = ScrubProgress::default();
+            progress.begin(1, vec![], 10);
+            progress.finish(11);
+            progress.cancel(3, depth);
+            assert_eq!((progress.order, progress.finished_unix_ms), (3, finished_unix_ms));
+        }
+    }
+
+    #[test]
     fn a_difference_stands_until_the_whole_disk_was_compared_again() {
-        let clean = |at| mds::ScrubReport {
-            started_unix_ms: at,
-            finished_unix_ms: at + 1,
-            ..Default::default()
-        };
-        let found = mds::ScrubReport { different: 3, ..clean(20) };
-        let beside = |other| different_records([other, found], clean(40));
-        assert_eq!(beside(clean(10)), 3);
-        assert_eq!(beside(clean(30)), 0);
-        assert_eq!(beside(mds::ScrubReport { uncompared: 1, ..clean(30) }), 3);
-        assert_eq!(beside(mds::ScrubReport { finished_unix_ms: 11, ..clean(30) }), 3, "cancelled");
+        let [mut deep, mut light] = [(); 2].map(|()| ScrubProgress::default());
+        deep.begin(1, vec![], 10);
+        deep.note_differences(3, 11);
+        deep.finish(12);
+        deep.begin(2, vec![], 20);
+        assert_eq!(standing(&[deep.findings]), 3, "the next scrub has only begun");
+        deep.uncompared = 1;
+        deep.finish(21);
+        deep.begin(3, vec![7], 30);
+        deep.finish(31);
+        assert_eq!(standing(&[deep.findings]), 3, "neither has compared everything");
+        light.begin(0, vec![], 40);
+        light.finish(41);
+        light.begin(0, vec![], 50);
+        assert_eq!(standing(&[deep.findings, light.findings]), 0, "and it does not come back");
     }
 }

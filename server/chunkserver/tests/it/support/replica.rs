@@ -12,14 +12,15 @@ use ogee_chunkserver::store::pages::PageSet;
 use ogee_chunkserver::store::row::Row;
 use ogee_chunkserver::store::{
     ChunkKey, ChunkStore, ChunkStoreError, ChunkView, CleanerStep, CopysetBypass, CopysetStore,
-    LayerSpace, ReadChain, ReadError, ReadOutcome, ReadRange, RowKey, SpaceCache, StoreTuning,
-    Throttle,
+    LayerSpace, ReadChain, ReadError, ReadOutcome, ReadRange, RowKey, SpaceAnswers, SpaceCache,
+    StoreTuning, Throttle,
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_disk::{DataDir, FaultPlan, MemStore};
 use ogee_proto::data::{Ancestor, Command, LIVE_READ_SEQ, LayerHeader, Status, WriteHeader};
+use ogee_proto::mds::SpaceQuestion;
 use ogee_raft::api::{
     Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, SnapshotSource, StateMachine,
     StateMachineError, WalBypass,
@@ -425,6 +426,7 @@ impl Replica {
             }
         }
         self.check_counted(world, &held).await;
+        self.check_answers(world, &held).await;
         for ((layer, chunk, page), seqs) in held {
             let layer = &world.layers[&layer.0];
             for (i, (seq, _)) in seqs.iter().enumerate().filter(|(_, (_, is_data))| *is_data) {
@@ -449,6 +451,47 @@ impl Replica {
         let cached = store.space(&mut cache, &throttle).await.expect("count");
         assert_eq!(cached, fresh, "from the cache");
         cached
+    }
+
+    /// Asks what each reader of a layer holds that the oldest one does not, page by page.
+    async fn check_answers(&self, world: &World, held: &HeldPages) {
+        let mut questions = BTreeMap::new();
+        let mut expected = SpaceAnswers::new();
+        for (&id, layer) in world.layers.iter().filter(|(_, layer)| !layer.gone) {
+            let mut readers =
+                Vec::from_iter(layer.needed.iter().copied().chain([layer.seq, u64::MAX]));
+            readers.sort_unstable();
+            readers.dedup();
+            let first = readers[0] + 1;
+            let ask =
+                |pair: &[u64]| SpaceQuestion { layer: id, first, seq: pair[0], next: pair[1] };
+            let asked: Vec<_> = readers[1..].windows(2).map(ask).collect();
+            for (_, seqs) in held.iter().filter(|((of, ..), _)| of.0 == id) {
+                let read_at = |at| seqs.iter().rfind(|(seq, _)| *seq <= at);
+                for question in &asked {
+                    let own = read_at(question.seq);
+                    let is_last = question.next == u64::MAX || read_at(question.next) != own;
+                    if is_last
+                        && own != read_at(readers[0])
+                        && own.is_some_and(|(_, is_data)| *is_data)
+                    {
+                        *expected.entry(*question).or_default() += 4096;
+                    }
+                }
+            }
+            questions.insert(LayerId(id), asked.into());
+        }
+        let mut cache = SpaceCache::default();
+        let throttle = Throttle::new(0);
+        self.store().space(&mut cache, &throttle).await.expect("count");
+        for round in ["with new questions", "from the cache"] {
+            let mut answers = SpaceAnswers::new();
+            self.store()
+                .space_with(&mut cache, &throttle, &questions, &mut answers)
+                .await
+                .expect("count");
+            assert_eq!(answers, expected, "{round}");
+        }
     }
 
     /// Checks that every block is counted, and that data only snapshots read counts as older.

@@ -4,6 +4,7 @@
 use ogee_common::id::{ServiceTaskId, VolumeId, VolumeSnapshotId};
 use ogee_proto::{Work, mds};
 use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
 
 /// The state of a service task.
 ///
@@ -136,3 +137,15 @@ pub struct LaneRow {
 /// An open service task. The key is [`Lane::queue`], and then its id in 16 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueuedTaskRow(pub ServiceTaskId);
+
+/// The tenant that has asked for an open task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskTenantRow(pub String);
+
+/// The tasks that a tenant has asked for. They count in no [`LaneRow`], so they displace no others.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TenantTasksRow {
+    pub open: u64,
+    /// Oldest first.
+    pub ended: VecDeque<ServiceTaskId>,
+}

@@ -2,6 +2,7 @@
 //! A difference means that data on disk or in logs would be read wrongly; a new version of the row
 //! or command is needed then.
 
+use super::encryption::wrapped;
 use crate::access::{
     AccessCommand, MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow,
 };
@@ -13,10 +14,14 @@ use crate::command::{
     COMMAND_VERSION, Command, CommandOutcome, Envelope, ExpectedHead, GroupPart, decode_answer,
     encode_answer,
 };
+use crate::disks::{DiskCommand, DiskRow};
+use crate::encryption::{FormerKey, FormerKeysRow};
 use crate::events::Severity;
 use crate::events::{EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem};
 use crate::identity::{Claim, IdentityCommand};
+use crate::invitations::{InvitationRow, InvitersRow, ShownInvitation};
 use crate::key::KeyPart;
+use crate::maintenance::{MaintenanceCommand, MaintenanceRow};
 use crate::namespace::VolumeSelector;
 use crate::nodes::NodeCommand;
 use crate::policies::PolicyCommand;
@@ -26,6 +31,7 @@ use crate::refusal::CommandRefusal;
 use crate::rounds::NewRound;
 use crate::row::*;
 use crate::salvage::{DeadCopyset, SalvageCommand};
+use crate::scrubs::ScrubOrderRow;
 use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use crate::tenants::{FormerTenantRow, TenantRow};
 use crate::trash::TrashCommand;
@@ -86,7 +92,14 @@ fn layer_row() -> LayerRow {
 
 fn applicant() -> Applicant {
     let owner = Owner { kind: OwnerKind::Vm, id: "uuid".into(), name: "web1".into() };
-    Applicant { client: 77, description: "vm".into(), tenure: 5, owner: Some(owner), migrations: 3 }
+    Applicant {
+        client: 77,
+        description: "vm".into(),
+        tenure: 5,
+        owner: Some(owner),
+        migrations: 3,
+        data_key: 9,
+    }
 }
 
 fn volume_row() -> VolumeRow {
@@ -129,7 +142,7 @@ fn options_row() -> VolumeOptionsRow {
     let iops = RateLimit { rate: 500, ..RateLimit::NONE };
     let limits =
         VolumeLimits::NONE.with(LimitKind::Iops, iops).with(LimitKind::WriteBytes, burst());
-    VolumeOptionsRow { sector_bytes: 4096, limits }
+    VolumeOptionsRow { sector_bytes: 4096, limits, key: Some(wrapped(9, 1)) }
 }
 
 fn backup_row() -> BackupRow {
@@ -245,6 +258,7 @@ fn other_rows(l: &mut Lines) {
     for (id, reason) in [(1, OutReason::Silent), (2, OutReason::Asked)] {
         l.row(&ChunkserverId(id), &OutRow { reason, since_unix_ms: 1000 });
     }
+    l.row(&ChunkserverId(1), &DiskRow::default().after(&disk_report(), false, 1000));
     l.row(&LayerId(9), &FlattenRow { task: 10, total: 24, started_unix_ms: 1000 });
     l.row(&VolumeId(2), &options_row());
     service_task_rows(l);
@@ -253,6 +267,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&ChunkserverId(1), &IdentityRow { incarnation: 77, high_water_mark: 300 });
     version_rows(l);
     l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
+    l.row(&"h".to_owned(), &MaintenanceRow { until_unix_ms: 1000 });
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(
         &7,
@@ -496,6 +511,7 @@ fn commands() -> Vec<Command> {
         }),
         Command::SetOrigin { volume, snapshot: VolumeSnapshotId(3), origin: origin() },
         Command::AdoptDisk { volume, disk: origin().disk },
+        Command::Rekey { volume, key: wrapped(9, 2), keep_ms: Some(1000) },
         Command::DetachVolume { volume, epoch, unclean: false },
         Command::TakeVolume { volume, ends: Some(epoch), cancels: Some(6) },
         Command::AllocateSegment {
@@ -551,23 +567,67 @@ fn commands() -> Vec<Command> {
     .collect()
 }
 
+const SCRUB_ORDER: ScrubOrderRow = ScrubOrderRow { id: 300, cancel: true };
+
 fn other_commands() -> impl Iterator<Item = Command> {
     let commands = [
         Command::FlattenLayer { layer: LayerId(300) },
         Command::RaiseLevel { level: 300 },
         Command::PauseRebalance { paused: true },
+        Command::OrderScrub { chunkservers: vec![ChunkserverId(4)], order: SCRUB_ORDER },
     ];
     commands
         .into_iter()
         .chain(trash_commands().map(Command::Trash))
         .chain([Command::LimitRebalance { bytes_per_second: 1000 }])
+        .chain(
+            [
+                MaintenanceCommand::Begin {
+                    host: "h".into(),
+                    seconds: 300,
+                    known: vec!["k".into()],
+                },
+                MaintenanceCommand::End { host: "h".into() },
+                MaintenanceCommand::Expire,
+            ]
+            .map(Command::Maintenance),
+        )
         .chain(salvage_commands().map(Command::Salvage))
+        .chain(disk_commands().map(Command::Disk))
         .chain([Command::RecordProblems { problems: vec![problem()] }])
         .chain([Command::RecordDeletion(RecordedDeletion { kind: "k".into(), text: "t".into() })])
         .chain([Command::Trash(TrashCommand::Evict {
             items: [(7, crate::trash::TrashEntry::Volume(VolumeId(300)))].into(),
             full_disk: Some(ChunkserverId(2)),
         })])
+}
+
+fn disk_report() -> ogee_proto::mds::DiskReport {
+    use ogee_proto::mds::{DiskFault, DiskLocation, DiskReport, Drive, DriveHealth};
+    let smart = DriveHealth { passed: Some(true), wear_percent: Some(7), media_errors: Some(8) };
+    let [device, model, serial] = ["d", "m", "s"].map(Into::into);
+    let drives = vec![Drive { device, model, serial, smart: Some(smart) }];
+    let [data_dir, mount_point, device, file_system, unit] =
+        ["/a/b", "/a", "p", "f", "u"].map(Into::into);
+    DiskReport {
+        addr: "h:1".into(),
+        chunkserver: 1,
+        incarnation: 77,
+        has_served: true,
+        location: Some(DiskLocation { data_dir, mount_point, device, file_system, unit, drives }),
+        fault: Some(DiskFault { kind: 2, text: "t".into() }),
+        bad_pages: 3,
+        pauses: 4,
+    }
+}
+
+fn disk_commands() -> [DiskCommand; 3] {
+    let id = ChunkserverId(1);
+    [
+        DiskCommand::Report { id, report: disk_report().into(), is_expected: true },
+        DiskCommand::ClearErrors { id },
+        DiskCommand::TakeOut { id, reason: OutReason::Flapping, judged: Box::default() },
+    ]
 }
 
 fn problem() -> RecordedProblem {
@@ -596,6 +656,7 @@ fn salvage_rows(l: &mut Lines) {
     let chunkserver = ChunkserverId(4);
     l.row(&chunkserver, &LostChunkserverRow { copysets: vec![copyset], last_volume: VolumeId(2) });
     l.row(&copyset, &LostCopysetRow);
+    l.row(&chunkserver, &SCRUB_ORDER);
     let copysets = [copyset].into();
     l.row(
         &LayerId(9),
@@ -701,11 +762,42 @@ fn policy_commands() -> [PolicyCommand; 5] {
     ]
 }
 
+const TRASH: crate::tenants::TrashUsage = crate::tenants::TrashUsage { bytes: 300, items: 2 };
+
+fn quota() -> ogee_proto::mds::Quota {
+    let iops = Some(ogee_proto::mds::RateLimit { rate: 5, burst: 6, burst_seconds: 7 });
+    ogee_proto::mds::Quota {
+        bytes: Some(300),
+        volumes: None,
+        snapshots: Some(2),
+        trash_bytes: Some(3),
+        tasks: Some(4),
+        ceiling: Some(ogee_proto::mds::VolumeLimits { iops, ..Default::default() }),
+    }
+}
+
+fn invitation() -> InvitationRow {
+    let principal = crate::host_groups::host("h");
+    InvitationRow { principal, by: "a".into(), groups: vec!["g".into()], expires_unix_ms: 300 }
+}
+
 fn access_rows(l: &mut Lines) {
     let name = || String::from("a");
-    l.row(&name(), &TenantRow { quota: [Some(300), None, Some(2)], used: [200, 1, 2] });
+    let used = crate::tenants::TenantUsage { bytes: 200, volumes: 1, snapshots: 2, folders: 3 };
+    l.row(&name(), &TenantRow { quota: quota(), used, trash: TRASH });
+    l.row(&name(), &invitation());
+    l.row(&name(), &InvitersRow([name()].into()));
+    l.row(&ServiceTaskId(4), &crate::row::TaskTenantRow(name()));
+    l.row(&name(), &crate::row::TenantTasksRow { open: 2, ended: [ServiceTaskId(4)].into() });
     l.row(&name(), &FormerTenantRow { removed_unix_ms: 300 });
-    l.row(&VolumeId(2), &VolumeAccessRow { hosts: [name()].into(), writer: Some(name()) });
+    l.row(
+        &VolumeId(2),
+        &VolumeAccessRow {
+            hosts: [name()].into(),
+            writer: Some(name()),
+            writer_tenant: Some(name()),
+        },
+    );
     l.row(&VolumeSnapshotId(8), &SharedRow);
     l.row(&name(), &MemberRow { issued_unix_s: 1, expires_unix_s: 300 });
     l.row(&name(), &UsedInvitationRow { public_key: vec![4], used_unix_ms: 300 });
@@ -719,13 +811,19 @@ fn access_rows(l: &mut Lines) {
     );
     l.row(&disk.to_string(), &crate::origins::AdopterRow { volume, snapshot: Some(snapshot) });
     l.row(&snapshot, &crate::row::TemporaryRow { task: Some(ServiceTaskId(4)) });
+    l.row(&volume, &FormerKeysRow(vec![FormerKey { key: wrapped(9, 1), until_ms: 1000 }]));
 }
 
-fn access_commands() -> [AccessCommand; 8] {
+fn access_commands() -> [AccessCommand; 12] {
     use AccessCommand as C;
     let name = || String::from("a");
     [
-        C::UseInvitation { invitation: name(), public_key: vec![4] },
+        C::UseInvitation(ShownInvitation {
+            id: name(),
+            principal: invitation().principal,
+            expires_unix_ms: 300,
+            public_key: vec![4],
+        }),
         C::NoteMember {
             principal: name(),
             row: MemberRow { issued_unix_s: 1, expires_unix_s: 300 },
@@ -733,9 +831,13 @@ fn access_commands() -> [AccessCommand; 8] {
         C::Revoke { name: name() },
         C::Assign { path: name(), add: vec![name()], remove: vec![] },
         C::Share { path: name(), name: name(), shared: true },
-        C::SetTenant { name: name(), quota: [Some(300), None, Some(2)] },
+        C::SetTenant { name: name(), quota: Box::new(quota()) },
         C::RemoveTenant { name: name() },
         C::ChangeGroup { group: name(), add: vec![name()], remove: vec![] },
+        C::Invite { id: name(), row: invitation() },
+        C::CancelInvitations { id: Some(name()) },
+        C::RevokeWithInvited { name: name(), spared: [name()].into() },
+        C::NoteTrash([(name(), TRASH)].into()),
     ]
 }
 

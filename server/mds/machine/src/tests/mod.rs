@@ -5,6 +5,7 @@
 
 mod backups;
 mod clone_cycles;
+mod encryption;
 mod failed_reads;
 mod golden;
 mod groups;

@@ -190,8 +190,10 @@ fn what_a_person_gave_up_stays_so_and_what_is_empty_can_be_forgotten() {
     ));
     set(&mut b, NEW, Some(OutReason::Silent)).expect("out");
     remove(&mut b, NEW).expect("forgotten");
-    assert!(matches!(remove(&mut b, NEW), Err(CommandRefusal::NoSuchChunkserver(_))));
+    remove(&mut b, NEW).expect("it is gone already");
+    assert!(matches!(remove(&mut b, ChunkserverId(9)), Err(CommandRefusal::NoSuchChunkserver(_))));
     // The same disk is the same chunkserver.
     let again = crate::command::Registration { id: NEW, ..registration(4) };
     assert!(matches!(b.run(register(again)), Ok(CommandOutcome::Claimed { id: NEW, .. })));
+    assert_eq!(out(&b, NEW), Some(OutReason::Asked), "it was retired");
 }

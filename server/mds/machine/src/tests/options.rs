@@ -13,7 +13,7 @@ fn iops(rate: u64) -> RateLimit {
     RateLimit { rate, ..RateLimit::NONE }
 }
 
-fn create_with(b: &mut Bench, path: &str, options: VolumeOptionsRow) {
+pub(super) fn create_with(b: &mut Bench, path: &str, options: VolumeOptionsRow) {
     let command = Command::CreateVolume {
         path: path.into(),
         size_bytes: GIB,
@@ -38,7 +38,7 @@ fn of(b: &Bench, path: &str) -> VolumeOptionsRow {
 fn a_volume_without_a_row_has_the_default_options() {
     let mut b = Bench::with_pool(1);
     b.create("a", GIB).expect("create");
-    assert_eq!(of(&b, "a"), VolumeOptionsRow { sector_bytes: 512, limits: VolumeLimits::NONE });
+    assert_eq!(of(&b, "a"), VolumeOptionsRow { sector_bytes: 512, ..Default::default() });
     assert_eq!(b.count(OPTIONS_TABLE), 0);
     create_with(&mut b, "b", VolumeOptionsRow::default());
     assert_eq!(b.count(OPTIONS_TABLE), 0);
@@ -68,14 +68,14 @@ fn sectors_are_inherited_and_limits_are_not() {
     let mut b = Bench::with_pool(1);
     let limits = VolumeLimits::NONE
         .with(LimitKind::Bytes, RateLimit { rate: 1 << 20, burst: 2 << 20, burst_seconds: 9 });
-    create_with(&mut b, "a", VolumeOptionsRow { sector_bytes: 4096, limits });
+    create_with(&mut b, "a", VolumeOptionsRow { sector_bytes: 4096, limits, key: None });
     let snapshot = b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     b.clone_of(&snapshot, "c").expect("clone");
-    assert_eq!(of(&b, "c"), VolumeOptionsRow { sector_bytes: 4096, limits: VolumeLimits::NONE });
+    assert_eq!(of(&b, "c"), VolumeOptionsRow { sector_bytes: 4096, ..Default::default() });
     b.rollback("a", "s").expect("rollback");
     b.run(Command::RenameVolume { path: "a".into(), new_path: "z".into(), create_parents: false })
         .expect("rename");
-    assert_eq!(of(&b, "z"), VolumeOptionsRow { sector_bytes: 4096, limits });
+    assert_eq!(of(&b, "z"), VolumeOptionsRow { sector_bytes: 4096, limits, key: None });
     b.delete("c").expect("delete");
     assert_eq!(b.count(OPTIONS_TABLE), 1);
 }

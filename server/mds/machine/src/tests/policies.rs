@@ -1,7 +1,7 @@
 //! Rounds of policies, and the last good backup. The service's tests cover selection and status.
 
 use crate::access::AccessCommand;
-use crate::bench::{Bench, GIB, create_policy, policy};
+use crate::bench::{Bench, GIB, create_policy, policy, set_tenant};
 use crate::command::Command;
 use crate::policies::PolicyCommand;
 use crate::rounds::{NewRound, bandwidth_share};
@@ -29,7 +29,7 @@ impl Fleet {
     }
 
     fn limit_snapshots(&mut self, most: Option<u64>) {
-        let set = AccessCommand::SetTenant { name: "a".into(), quota: [None, None, most] };
+        let set = set_tenant("a", [None, None, most]);
         self.0.run(Command::Access(set)).unwrap();
     }
 

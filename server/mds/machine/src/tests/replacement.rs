@@ -1,7 +1,7 @@
 //! A volume gets the content of another one, and stays itself.
 
 use crate::access::AccessCommand;
-use crate::bench::{Bench, GIB, create_pool, register, registration, tool, volume};
+use crate::bench::{Bench, GIB, create_pool, register, registration, set_tenant, tool, volume};
 use crate::command::{Command, Registration, VolumeInfo};
 use crate::limits::FLATTEN_DEPTH;
 use crate::refusal::CommandRefusal;
@@ -9,7 +9,7 @@ use crate::replacement::{Replacement, StagedContent, is_fit_base, parent_base};
 use crate::row::{
     Consistency, DeletedSnapshotRow, LayerRow, SnapshotRow, VolumeOptionsRow, VolumeRow,
 };
-use crate::tenants::TenantRow;
+use crate::tenants::{TenantRow, TenantUsage};
 use crate::trash::TrashCommand;
 use crate::{attach, info, taking};
 use ogee_common::id::{ChunkserverId, VolumeSnapshotId};
@@ -32,7 +32,7 @@ pub(super) fn replace(
 }
 
 /// Stages `PATH.new`.
-fn stage(
+pub(super) fn stage(
     b: &mut Bench,
     path: &str,
     base: Option<VolumeSnapshotId>,
@@ -66,8 +66,7 @@ fn own(b: &mut Bench, path: &str) -> VolumeInfo {
 
 fn with_tenant() -> Bench {
     let mut b = Bench::with_pool(1);
-    b.run(Command::Access(AccessCommand::SetTenant { name: "t".into(), quota: [None; 3] }))
-        .unwrap();
+    b.run(Command::Access(set_tenant("t", [None; 3]))).unwrap();
     b
 }
 
@@ -90,7 +89,10 @@ fn only_the_content_changes_and_the_trash_can_undo_that() {
     assert!(b.read(|tx| taking::is_unfenced(tx, after.id)), "the filler is being fenced");
     assert!(!b.read(|tx| Ok(tx.has::<VolumeRow>(&source.id)?)));
     assert_eq!(b.read(|tx| Ok(tx.expect::<LayerRow>(&after.layer)?.volume)), after.id);
-    assert_eq!(b.read(|tx| Ok(tx.expect::<TenantRow>(&"t".to_owned())?.used)), [GIB, 1, 1]);
+    assert_eq!(
+        b.read(|tx| Ok(tx.expect::<TenantRow>(&"t".to_owned())?.used)),
+        TenantUsage { bytes: GIB, volumes: 1, snapshots: 0, folders: 1 }
+    );
 
     let (snapshot, kept) = b.read(|tx| Ok(tx.all::<DeletedSnapshotRow>()?)).remove(0);
     b.run(Command::Trash(TrashCommand::RecoverSnapshot { snapshot, name: String::new() })).unwrap();
@@ -197,7 +199,7 @@ fn a_flatten_covers_every_layer_that_a_restore_has_put_on_the_template() {
 fn a_tenant_at_its_quota_is_restored_but_does_not_grow() {
     let mut b = with_tenant();
     let quota = [Some(2 * GIB), Some(2), None];
-    b.run(Command::Access(AccessCommand::SetTenant { name: "t".into(), quota })).unwrap();
+    b.run(Command::Access(set_tenant("t", quota))).unwrap();
     b.create("t/a", GIB).unwrap();
     b.create("t/b", GIB).unwrap();
     assert_eq!(stage(&mut b, "t/a", None, 2 * GIB).unwrap_err().kind(), Kind::Limit);
@@ -206,5 +208,8 @@ fn a_tenant_at_its_quota_is_restored_but_does_not_grow() {
     assert_eq!(stage(&mut b, "t/a.new", None, GIB).unwrap_err().kind(), Kind::Limit);
     replace(&mut b, "t/a", "t/a.new").unwrap();
     replace(&mut b, "t/b", "t/b.new").unwrap();
-    assert_eq!(b.read(|tx| Ok(tx.expect::<TenantRow>(&"t".to_owned())?.used)), [2 * GIB, 2, 2]);
+    assert_eq!(
+        b.read(|tx| Ok(tx.expect::<TenantRow>(&"t".to_owned())?.used)),
+        TenantUsage { bytes: 2 * GIB, volumes: 2, snapshots: 0, folders: 1 }
+    );
 }

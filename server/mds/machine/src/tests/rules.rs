@@ -706,8 +706,8 @@ fn disks_keep_their_identity() {
     assert!(matches!(b.run(register(foreign)), Err(CommandRefusal::WrongIdentity(_))));
     let other = Registration { cluster: Some([0; 16]), ..known.clone() };
     assert_eq!(b.run(register(other)), Err(CommandRefusal::WrongCluster));
-    let moved = Registration { zone: "z9".into(), ..known };
-    assert!(matches!(b.run(register(moved)), Err(CommandRefusal::LocationFixed(_))));
+    let moved = Registration { pool: "other".into(), ..known };
+    assert!(matches!(b.run(register(moved)), Err(CommandRefusal::PoolFixed { .. })));
     let new = b.run(register(registration(4))).expect("a new disk");
     assert_eq!(
         new,

@@ -273,7 +273,8 @@ fn open_tasks_are_bounded() {
         tx.put(&(Lane::Asked as u8), &LaneRow { open: SERVICE_TASKS_OPEN_MAX - 1, ended: 0 });
         let work = backup_of("a");
         let made = [1, 2, 1].map(|n| {
-            crate::service_tasks::create(&mut tx, &work, vec![], "r", Some(key(n)), 0).is_ok()
+            let by = crate::service_tasks::Requester { key: Some(key(n)), tenant: None };
+            crate::service_tasks::create(&mut tx, &work, vec![], "r", by, 0).is_ok()
         });
         assert_eq!(made, [true, false, true]);
         Ok(())
@@ -311,4 +312,17 @@ fn times_are_those_of_the_first_take_and_of_the_end() {
             .expect("ended");
     assert!(row.ended_unix_ms > started);
     assert_eq!((row.state, row.result.as_str()), (State::Failed, "full"));
+}
+
+#[test]
+fn a_worker_that_wakes_after_its_restore_has_ended_leaves_no_volume() {
+    let mut bench = Bench::with_pool(1);
+    let work = ogee_proto::Work::Restore(ogee_proto::mds::RestoreTask::default());
+    let restore = Ask::Create { work, repository: "r".into(), key: None };
+    let (task, _) = run(&mut bench, restore).expect("created");
+    let staging = |path| ogee_common::name::staging_path(path, Some(&task.0.to_string()));
+    bench.create(&staging("in-time"), 1 << 20).expect("created");
+    run(&mut bench, Ask::Cancel { task }).expect("cancelled");
+    assert_eq!(bench.create(&staging("late"), 1 << 20).expect_err("late").kind(), Kind::Fenced);
+    bench.create(&format!("vm-{}", task.0), 1 << 20).expect("an ordinary name");
 }

@@ -3,17 +3,21 @@
 //! Invariant: a replica counts only on evidence from its Raft group. That its chunkserver reaches
 //! the MDS is neither needed nor enough.
 
-use super::{CopysetFacts, DiskFacts, HealthFacts, Presence, ReplicaFacts, is_majority};
+use super::{
+    ClientFacts, CopysetFacts, DiskFacts, HealthFacts, Presence, ReplicaFacts, SILENCE_MAX,
+    is_majority,
+};
 use crate::balance::LedCopyset;
 use crate::room::{CopysetRoom, ReplicaRoom};
 use ogee_mds_machine::row::ReplicaRow;
 use ogee_proto::mds::{CopysetState, ReplicaState};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+/// Each client probes about so many silent chunkservers at most.
+const PROBED_MAX: usize = 32;
 /// A replica that lags more cannot stand in for another one without a stall.
 const LAG_MAX: Duration = Duration::from_secs(10);
-/// A disk with fewer bad sectors in a day only shows in its metrics. Their pages are repaired.
-const BAD_SECTORS_MAX: u64 = 64;
 /// A replica that lags more is not made leader: the transfer would pause IO.
 const HEIR_LAG_MAX: Duration = Duration::from_millis(1500);
 
@@ -27,10 +31,31 @@ pub struct CopysetHealth {
     pub is_serving: bool,
     /// It has fewer current replicas than its pool wants.
     pub lacks_replicas: bool,
-    /// It lacks replicas, or one is being drained.
-    pub is_degraded: bool,
     /// It serves, but the loss of one replica can stop it.
     pub is_at_risk: bool,
+}
+
+/// What the clients together know about chunkservers, by their addresses.
+struct ClientEvidence<'a> {
+    /// There are clients, and no IO waits.
+    none_waits: bool,
+    reached: BTreeSet<&'a str>,
+    /// Some client has tried these, and none has reached them.
+    missed: BTreeSet<&'a str>,
+}
+
+impl<'a> ClientEvidence<'a> {
+    fn of(clients: &'a [ClientFacts]) -> Self {
+        let reached: BTreeSet<&str> =
+            clients.iter().flat_map(|client| &client.reached).map(String::as_str).collect();
+        let links = clients.iter().flat_map(|client| &client.broken_links);
+        let missed = links.filter(|link| link.relay.is_empty()).map(|link| &link.addr[..]);
+        Self {
+            none_waits: !clients.is_empty() && clients.iter().all(|c| c.waiting.is_empty()),
+            missed: missed.filter(|addr| !reached.contains(addr)).collect(),
+            reached,
+        }
+    }
 }
 
 impl ReplicaFacts {
@@ -45,13 +70,9 @@ impl ReplicaFacts {
 }
 
 impl DiskFacts {
-    pub(super) const fn is_failing(&self) -> bool {
-        self.bad_sectors >= BAD_SECTORS_MAX
-    }
-
     /// A leader serves all reads.
-    const fn may_lead(&self) -> bool {
-        !self.is_out && !self.is_slow && !self.is_failing()
+    fn may_lead(&self) -> bool {
+        !self.is_out && !self.daemon.in_maintenance && self.slow.is_none() && !self.is_sick()
     }
 }
 
@@ -105,12 +126,38 @@ impl HealthFacts {
 
     /// The health of each copyset, in the order of `self.copysets`.
     pub fn copyset_health(&self) -> Vec<CopysetHealth> {
-        let guests_may_run =
-            !self.clients.is_empty() && self.clients.iter().all(|c| c.waiting.is_empty());
-        self.copysets.iter().map(|copyset| self.judge(copyset, guests_may_run)).collect()
+        let clients = ClientEvidence::of(&self.clients);
+        self.copysets.iter().map(|copyset| self.judge(copyset, &clients)).collect()
     }
 
-    fn judge(&self, copyset: &CopysetFacts, guests_may_run: bool) -> CopysetHealth {
+    /// The addresses that clients should probe: where most of a copyset is silent, only they can
+    /// tell whether it is dead or merely cut off from the MDS.
+    pub fn to_probe(&self) -> Vec<String> {
+        let mut all = BTreeSet::new();
+        for CopysetFacts { members, .. } in &self.copysets {
+            let daemons = members.iter().filter_map(|member| Some(&self.disk_of(member)?.daemon));
+            let silent = daemons.filter(|daemon| daemon.silent > SILENCE_MAX);
+            if all.len() < PROBED_MAX && is_majority(silent.clone().count(), members.len()) {
+                all.extend(silent.map(|daemon| &daemon.addr));
+            }
+        }
+        all.into_iter().cloned().collect()
+    }
+
+    /// Whether the replicas that the MDS does not hear may be serving guests among themselves.
+    fn may_serve_unheard(&self, copyset: &CopysetFacts, clients: &ClientEvidence<'_>) -> bool {
+        let size = copyset.members.len();
+        let disks = copyset.members.iter().filter_map(|member| self.disk_of(member));
+        let unheard = disks.filter(|disk| !disk.daemon.reports());
+        let among = |addrs: &BTreeSet<&str>| {
+            unheard.clone().filter(|disk| addrs.contains(&disk.daemon.addr[..])).count()
+        };
+        let is_unrefuted =
+            unheard.clone().count() == size && is_majority(size - among(&clients.missed), size);
+        clients.none_waits && (is_unrefuted || is_majority(among(&clients.reached), size))
+    }
+
+    fn judge(&self, copyset: &CopysetFacts, clients: &ClientEvidence<'_>) -> CopysetHealth {
         let members = &copyset.members;
         let disks = || members.iter().filter_map(|member| self.disk_of(member));
         let replicas: Vec<_> = members.iter().map(|m| self.replica_state(copyset, m)).collect();
@@ -121,20 +168,20 @@ impl HealthFacts {
             && is_majority(members.len() - count(ReplicaState::Missing), members.len());
         let is_unknown = disks().any(|disk| disk.daemon.presence == Presence::Awaited)
             || (copyset.is_new && count(ReplicaState::Silent) == 0)
-            || (guests_may_run && count(ReplicaState::Silent) == members.len());
+            || (is_majority(count(ReplicaState::Silent), members.len())
+                && self.may_serve_unheard(copyset, clients));
         let lacks_replicas = current < members.len().max(copyset.wanted);
-        let is_degraded = lacks_replicas || disks().any(|disk| disk.is_out);
         let is_at_risk = is_serving && !is_majority(current.saturating_sub(1), members.len());
         let worst_first = [
             (!is_serving && !is_unknown, CopysetState::Stopped),
             (!is_serving, CopysetState::Unknown),
             (self.is_full(copyset), CopysetState::Full),
             (is_at_risk, CopysetState::AtRisk),
-            (is_degraded, CopysetState::Degraded),
+            (lacks_replicas, CopysetState::Degraded),
         ];
         let worst = worst_first.into_iter().find(|(applies, _)| *applies);
         let state = worst.map_or(CopysetState::Ok, |(_, state)| state);
-        CopysetHealth { state, replicas, is_serving, lacks_replicas, is_degraded, is_at_risk }
+        CopysetHealth { state, replicas, is_serving, lacks_replicas, is_at_risk }
     }
 
     /// Who may take over as leader, for the balancer. `None` if no member is known to lead.
@@ -146,23 +193,33 @@ impl HealthFacts {
         let reach = |from: &DiskFacts| {
             steady().filter(|other| from.daemon.is_linked_with(&other.daemon)).count()
         };
+        // A transfer is not worth its risk while a member is away, unless the leader's disk or
+        // link is bad. Under a heavy loss, the leader itself is not steady.
+        let is_bad = leader.slow.is_some() || leader.is_sick();
+        let losses = self.lossy_links(copyset, copyset.leader);
+        let needed = |heir| match is_bad || self.lossy_links(copyset, heir) < losses {
+            true => steady().count().max(members.len() / 2 + 1),
+            false => members.len(),
+        };
         let is_fit = |member: &&ReplicaRow| {
             self.replica_state(copyset, member) == ReplicaState::Current
                 && self.report_of(member).is_some_and(ReplicaFacts::can_lead)
-                // Also, all members are steady.
                 && self.disk_of(member).is_some_and(|disk| {
-                    disk.may_lead()
+                    // Any disk that answers is better than one that hangs.
+                    (disk.may_lead() || (leader.record.hangs() && !disk.has_cause()))
                         && (!disk.is_full || leader.is_full)
-                        && reach(disk) == members.len()
+                        && disk.daemon.is_steady
+                        && reach(disk) == needed(member.chunkserver)
                 })
         };
         let others = members.iter().filter(|member| member.chunkserver != copyset.leader);
         let is_moving = copyset.next_members.is_some();
-        Some(LedCopyset {
+        let led = LedCopyset {
             copyset: copyset.id,
             leader: copyset.leader,
             heirs: others.filter(|member| !is_moving && is_fit(member)).copied().collect(),
             must_leave: !leader.may_lead() || reach(leader) < members.len(),
-        })
+        };
+        Some(self.avoid_loss(copyset, led))
     }
 }

@@ -6,13 +6,18 @@
 //!                 v
 //!            HealthFacts --+-- copysets.rs -- the state of each replica and copyset --> balancer
 //!                          +-- problems.rs -- status, outage, why, metrics, console, events
+//!                          +-- links.rs ----- whose link is bad, and who should lead instead
+//!                          +-- disks.rs ----- which drive is bad, and why
 //!                          +-- stop.rs ------ ok-to-stop
 //! ```
 //! Invariants: health is what guests experience, so a client that waits outweighs daemons that feel
 //! well. What was not observed is never good. A client's report never changes the state of a
-//! copyset, so one bad client cannot move a leader.
+//! replica, so one bad client cannot move a leader.
 
 mod copysets;
+mod disks;
+mod hosts;
+mod links;
 mod problems;
 mod stop;
 #[cfg(test)]
@@ -25,9 +30,11 @@ pub use self::stop::{OBSERVATION, SILENCE_MAX};
 pub use self::unreadable::{UnreadableData, describe_unreadable, unreadable};
 pub use ogee_proto::mds::{CopysetState, ReplicaState};
 
+use crate::failing::DrainObstacle;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
+use ogee_mds_machine::disks::DiskRow;
 use ogee_mds_machine::row::ReplicaRow;
-use ogee_proto::mds::{BrokenLink, FailingJob, WaitingIo};
+use ogee_proto::mds::{BrokenLink, FailingJob, JobsReport, LossyLink, WaitingIo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,6 +67,11 @@ pub struct DaemonFacts {
     pub clock_skew_ms: i64,
     pub failing_jobs: Vec<FailingJob>,
     pub broken_links: Vec<BrokenLink>,
+    pub lossy_links: Vec<LossyLink>,
+    /// Those whose connections or calls it keeps refusing.
+    pub limited_identities: Vec<String>,
+    /// Its host may stop at any moment.
+    pub in_maintenance: bool,
 }
 
 impl DaemonFacts {
@@ -101,11 +113,18 @@ pub struct DiskFacts {
     /// The space that is left is kept for guests.
     pub is_low: bool,
     pub is_nearly_full: bool,
-    pub is_slow: bool,
+    /// How it is slower than its peers.
+    pub slow: Option<String>,
     /// Records that its scrubs found to differ from those of other replicas.
     pub different_records: u64,
-    /// Data blocks that its device has failed to read within a day.
-    pub bad_sectors: u64,
+    /// What the MDS remembers of it, also while it is silent.
+    pub record: DiskRow,
+    pub is_flapping: bool,
+    pub is_out_as_failing: bool,
+    pub drain_obstacle: Option<DrainObstacle>,
+    /// It has replicas on its disk, if only retired ones.
+    pub keeps_replicas: bool,
+    pub file_system: ogee_proto::mds::FileSystemUse,
     pub damaged: BTreeSet<ReplicaId>,
     /// The replicas in its last heartbeat.
     pub replicas: BTreeMap<ReplicaId, ReplicaFacts>,
@@ -188,6 +207,28 @@ pub struct ClientFacts {
     /// The volumes whose guest it refuses to serve.
     pub refused: Vec<u64>,
     pub broken_links: Vec<BrokenLink>,
+    pub lossy_links: Vec<LossyLink>,
+    /// Those of [`HealthFacts::to_probe`] that answer it.
+    pub reached: Vec<String>,
+}
+
+impl ClientFacts {
+    /// Its trouble, in words that follow "hosts".
+    fn claims(&self) -> impl Iterator<Item = &'static str> {
+        let all = [
+            (!self.waiting.is_empty(), "say that IO waits"),
+            (!self.broken_links.is_empty(), "say that links are broken"),
+            (!self.lossy_links.is_empty(), "say that links lose packets"),
+            (!self.refused.is_empty(), "refuse a guest"),
+            (self.presence == Presence::Silent, "do not report"),
+        ];
+        all.into_iter().filter_map(|(is_so, claim)| is_so.then_some(claim))
+    }
+
+    /// The volumes that it writes, if it has any trouble.
+    pub fn troubled_volumes(&self) -> impl Iterator<Item = u64> {
+        self.claims().take(1).flat_map(|_| self.volumes.iter().copied())
+    }
 }
 
 /// Empty in a cluster without policies.
@@ -207,6 +248,8 @@ pub struct HealthFacts {
     pub pools_without_copysets: Vec<String>,
     pub mds: MdsFacts,
     pub clients: Vec<ClientFacts>,
+    /// The clients with a tenant's certificate, by tenant. They may lie, so they decide nothing.
+    pub tenant_clients: BTreeMap<String, Vec<ClientFacts>>,
     /// Volumes with chunks in a copyset that has no replica left.
     pub volumes_with_losses: Vec<u64>,
     /// The paths of those, and of the volumes that wait or have a silent client.
@@ -215,13 +258,15 @@ pub struct HealthFacts {
     pub outdated_by: Option<ChunkserverId>,
     pub orphans: usize,
     pub unreadable: UnreadableData,
-    /// The failing jobs of snapclone instances, by their descriptions.
-    pub service_jobs: BTreeMap<String, Vec<FailingJob>>,
+    /// Of the snapclone instances that have something to complain about.
+    pub service_reports: Vec<JobsReport>,
     pub backups: Arc<BackupFacts>,
     /// Running principals that have long failed to renew, and the time that they have left.
     pub certificates_overdue: Vec<(String, Duration)>,
     /// During an upgrade: how many daemons still run the old version.
     pub daemons_to_upgrade: Option<usize>,
+    /// The hosts in maintenance, and the time that they have left.
+    pub maintenance: BTreeMap<String, Duration>,
 }
 
 impl HealthFacts {

@@ -1,7 +1,7 @@
 //! The list of what is wrong, in words. Each problem says what to look at next.
 //!
 //! Invariants: kind and subject identify a problem for as long as it lasts, while its text may
-//! change. The list stays short in a cluster of any size. `docs/guide/health.md` has each kind.
+//! change. The list stays short in a cluster of any size. `docs/guide/problems.md` has each kind.
 
 use super::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DaemonFacts, DiskFacts, HealthFacts,
@@ -10,7 +10,7 @@ use super::{
 use ogee_common::id::ChunkserverId;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::events::{RecordedProblem, Severity};
-use ogee_proto::mds::{self, BrokenLink, FailingJob, Unreadable};
+use ogee_proto::mds::{self, FailingJob, Unreadable};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -66,9 +66,14 @@ kinds! {
     GuestRefused AtRisk,
     MetadataOutdated AtRisk,
     ReportsAwaited AtRisk,
+    LinkLossy AtRisk,
     LinkBroken AtRisk,
     DiskLost AtRisk,
     DiskFailed AtRisk,
+    DiskHung AtRisk,
+    DiskMissing AtRisk,
+    ChunkserverFailed AtRisk,
+    DiskFailing AtRisk,
     DiskFullDegraded AtRisk,
     ChunkserverSilent AtRisk,
     CopysetsUnknown AtRisk,
@@ -76,7 +81,7 @@ kinds! {
     ReplicasStuck AtRisk,
     PagesDamaged AtRisk,
     ReplicasDiffer AtRisk,
-    DiskFailing AtRisk,
+    NoDisks AtRisk,
     NoCopysets AtRisk,
     TooFewReplicas AtRisk,
     SharedFailureDomain AtRisk,
@@ -85,13 +90,21 @@ kinds! {
     IoSlow AtRisk,
     CertificateExpiring AtRisk,
     JobFailing AtRisk,
+    BackupDamaged AtRisk,
     BackupsFailing AtRisk,
+    Maintenance Served,
     CopysetsDegraded Served,
     MdsNodeSilent Served,
     ClockSkew Served,
+    LinkFull Served,
+    DiskFlapping Served,
+    DiskDrained Served,
+    DiskWorn Served,
     DiskSlow Served,
     DiskLow Served,
     DiskNearlyFull Served,
+    IdentityAtLimit Served,
+    TenantClientTrouble Served,
     TenantBackupsFailing Served,
     VolumesUncovered Served,
     Orphans Served,
@@ -110,7 +123,7 @@ pub struct Problem {
 }
 
 impl ProblemKind {
-    fn about(self, subject: impl Display, text: String) -> Problem {
+    pub(super) fn about(self, subject: impl Display, text: String) -> Problem {
         Problem {
             kind: self,
             subject: subject.to_string(),
@@ -135,21 +148,19 @@ fn counted(count: usize, one: &str, many: &str) -> String {
 }
 
 /// A daemon with the name by which people know it.
-struct NamedDaemon<'a> {
-    name: String,
-    facts: &'a DaemonFacts,
+pub(super) struct NamedDaemon<'a> {
+    pub(super) name: String,
+    pub(super) facts: &'a DaemonFacts,
 }
 
-type DaemonsByAddr<'a> = BTreeMap<&'a str, NamedDaemon<'a>>;
+pub(super) type DaemonsByAddr<'a> = BTreeMap<&'a str, NamedDaemon<'a>>;
 
 impl HealthFacts {
     /// All problems, worst first. `health` is the result of [`HealthFacts::copyset_health`].
     pub fn problems(&self, health: &[CopysetHealth]) -> Vec<Problem> {
         let daemons = self.daemons();
         let mut found = vec![];
-        if !sim::injected(InjectedBug::StatusIgnoresClients) {
-            self.clients.iter().for_each(|c| self.check_client(c, &daemons, &mut found));
-        }
+        self.heeded_clients().iter().for_each(|client| self.check_client(client, &mut found));
         match self.outdated_by {
             // Its rows list the wrong replicas, and it takes no heartbeats.
             Some(ChunkserverId(witness)) => {
@@ -162,23 +173,32 @@ impl HealthFacts {
                 found.push(ProblemKind::MetadataOutdated.about("", text));
             }
             None => {
+                self.check_links(&daemons, &mut found);
                 check_daemons(&daemons, &mut found);
+                check_limits(&daemons, &mut found);
+                self.check_drives(&mut found);
                 self.check_disks(&mut found);
                 self.check_copysets(health, &mut found);
                 self.check_unreadable(&mut found);
                 self.check_placement(&mut found);
                 self.check_mds(&mut found);
+                self.check_maintenance(&mut found);
+                self.check_tenant_clients(&mut found);
                 self.check_chores(&mut found);
             }
         }
         shortened(found)
     }
 
-    fn daemons(&self) -> DaemonsByAddr<'_> {
-        let disks = self.disks.iter().map(|(id, disk)| NamedDaemon {
-            name: format!("chunkserver {} on {}", id.0, disk.host),
-            facts: &disk.daemon,
-        });
+    pub(super) fn heeded_clients(&self) -> &[ClientFacts] {
+        if sim::injected(InjectedBug::StatusIgnoresClients) { &[] } else { &self.clients }
+    }
+
+    pub(super) fn daemons(&self) -> DaemonsByAddr<'_> {
+        let disks = self
+            .disks
+            .iter()
+            .map(|(id, disk)| NamedDaemon { name: self.disk_name(*id), facts: &disk.daemon });
         let nodes = self.mds.nodes.iter();
         let nodes = nodes.map(|(id, facts)| NamedDaemon { name: format!("MDS node {id}"), facts });
         // A replacement has a higher id, and so wins the address.
@@ -190,17 +210,27 @@ impl HealthFacts {
         listed(volumes.iter().map(path))
     }
 
-    fn check_client(
-        &self,
-        client: &ClientFacts,
-        daemons: &DaemonsByAddr<'_>,
-        found: &mut Vec<Problem>,
-    ) {
-        let name = format!("client \"{}\"", client.description);
-        let waiting: Vec<u64> = client.waiting.iter().map(|io| io.volume).collect();
-        if let Some(link) = link_problem(&name, &client.broken_links, daemons) {
-            found.push(Problem { volumes: [&client.volumes[..], &waiting].concat(), ..link });
+    /// One problem for each tenant. It repeats no name that the tenant's clients have sent.
+    fn check_tenant_clients(&self, found: &mut Vec<Problem>) {
+        for (tenant, clients) in &self.tenant_clients {
+            let claims = BTreeSet::from_iter(clients.iter().flat_map(ClientFacts::claims));
+            if !claims.is_empty() {
+                let volumes =
+                    Vec::from_iter(clients.iter().flat_map(ClientFacts::troubled_volumes));
+                let mut text = format!("hosts of tenant {tenant} {}", listed(claims));
+                if !volumes.is_empty() {
+                    text += &format!(": {}", self.paths_of(&volumes));
+                }
+                found.push(Problem {
+                    volumes,
+                    ..ProblemKind::TenantClientTrouble.about(tenant, text)
+                });
+            }
         }
+    }
+
+    fn check_client(&self, client: &ClientFacts, found: &mut Vec<Problem>) {
+        let name = format!("client \"{}\"", client.description);
         for (kind, is_moving, what) in [
             (ProblemKind::IoWaits, false, "has waited for"),
             (ProblemKind::IoSlow, true, "goes on, but queues for"),
@@ -236,51 +266,34 @@ impl HealthFacts {
     fn check_disks(&self, found: &mut Vec<Problem>) {
         let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
         let used: BTreeSet<ChunkserverId> = members.map(|member| member.chunkserver).collect();
-        let waiting = self.copysets.iter().filter(|copyset| self.is_full(copyset));
-        let blocking: BTreeSet<ChunkserverId> =
-            waiting.flat_map(|copyset| &copyset.members).map(|member| member.chunkserver).collect();
-        let mut check = |kind: ProblemKind, what: &str, test: fn(&DiskFacts) -> bool| {
-            let counts = |id: &ChunkserverId| match kind {
-                ProblemKind::DiskFull => blocking.contains(id),
-                ProblemKind::DiskFullDegraded => used.contains(id) && !blocking.contains(id),
-                _ => used.contains(id),
-            };
-            let mut by_host: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-            for (id, disk) in self.disks.iter().filter(|(id, d)| counts(id) && test(d)) {
-                by_host.entry(&disk.host).or_default().push(id.0);
+        let mut check = |kind: ProblemKind,
+                         what: &str,
+                         next: &str,
+                         test: fn(&DiskFacts) -> bool| {
+            let mut by_host: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+            for (id, disk) in self.disks.iter().filter(|(id, d)| used.contains(id) && test(d)) {
+                let how = if disk.was_stopped() { ", which was stopped" } else { "" };
+                by_host.entry(&disk.host).or_default().push(self.disk_name(*id) + how);
             }
-            let next = match kind {
-                ProblemKind::DiskFailing => "replace it: add a disk, then ogee cluster out ID",
-                ProblemKind::ReplicasDiffer => "compare again: ogee scrub start --watch",
-                ProblemKind::DiskFull | ProblemKind::DiskFullDegraded => {
-                    "add a disk, remove other files, or delete volumes or snapshots with --now"
-                }
-                ProblemKind::DiskLow => "add a disk, or see what the trash holds: ogee trash ls",
-                _ => "ogee cluster chunkservers",
-            };
-            for (host, ids) in by_host {
-                let text = format!("{what}: chunkserver {} on {host} ({next})", listed(ids));
-                found.push(kind.about(host, text));
+            for (number, (host, names)) in by_host.into_iter().enumerate() {
+                // A clue takes a pass over all copysets.
+                let clue = match kind {
+                    ProblemKind::ChunkserverSilent if number < SHOWN_MAX => {
+                        self.clue_to_silence(host)
+                    }
+                    _ => "",
+                };
+                found.push(kind.about(host, format!("{what}: {}{clue} ({next})", listed(names))));
             }
         };
-        check(ProblemKind::DiskFull, "FULL, writes of new data wait", |disk| disk.is_full);
-        let what = "FULL, guests write on without its replicas, imports and restores fail";
-        check(ProblemKind::DiskFullDegraded, what, |disk| disk.is_full);
-        check(ProblemKind::DiskLost, "declared lost and not replaced yet", |disk| disk.is_lost);
-        check(ProblemKind::DiskFailed, "failed disk", |disk| !disk.error.is_empty());
-        check(ProblemKind::ChunkserverSilent, "down or cut off from the MDS", |disk| {
-            disk.daemon.presence == Presence::Silent && !disk.is_lost
+        let what = "down or cut off from the MDS";
+        check(ProblemKind::ChunkserverSilent, what, "ogee cluster chunkservers", |disk| {
+            let is_explained = disk.is_lost || disk.has_cause() || disk.daemon.in_maintenance;
+            disk.daemon.presence == Presence::Silent && !is_explained
         });
-        check(ProblemKind::DiskFailing, "many sectors cannot be read", DiskFacts::is_failing);
-        check(ProblemKind::ReplicasDiffer, "a scrub found that replicas differ", |disk| {
-            disk.different_records > 0
-        });
-        let what = "low on space, imports and restores fail, flattens and lazy restores pause";
-        check(ProblemKind::DiskLow, what, |disk| disk.is_low && !disk.is_full);
-        check(ProblemKind::DiskSlow, "slower than peers", |disk| disk.is_slow);
-        check(ProblemKind::DiskNearlyFull, "nearly full", |disk| {
-            disk.is_nearly_full && !disk.is_full && !disk.is_out
-        });
+        let what = "a scrub found that replicas differ";
+        let next = "compare again: ogee scrub start --watch";
+        check(ProblemKind::ReplicasDiffer, what, next, |disk| disk.different_records > 0);
     }
 
     fn check_copysets(&self, health: &[CopysetHealth], found: &mut Vec<Problem>) {
@@ -303,8 +316,8 @@ impl HealthFacts {
         if !self.volumes_with_losses.is_empty() {
             let volumes = self.volumes_with_losses.clone();
             let text = format!(
-                "parts of {} are lost, and IO on them fails (restore them, and delete the old \
-                 volumes: ogee restore --help)",
+                "parts of {} are lost, and IO on them fails (restore them under new names: \
+                 ogee restore --help)",
                 self.paths_of(&volumes)
             );
             found.push(Problem { volumes, ..ProblemKind::DataLost.about("", text) });
@@ -313,12 +326,13 @@ impl HealthFacts {
         let replicas =
             serving.flat_map(|(copyset, health)| copyset.members.iter().zip(&health.replicas));
         let stuck = replicas.filter(|(_, state)| **state == ReplicaState::Stuck);
+        let stuck = stuck.filter(|(m, _)| !self.disk_of(m).is_some_and(DiskFacts::has_cause));
         let mut copying: BTreeMap<u32, mds::CopyProgress> = BTreeMap::new();
         let mut behind = BTreeSet::new();
         for (member, _) in stuck {
             let copy = self.report_of(member).map(|report| report.copy).unwrap_or_default();
             if copy.left_bytes == 0 {
-                behind.insert(member.chunkserver.0);
+                behind.insert(member.chunkserver);
                 continue;
             }
             let sum = copying.entry(member.chunkserver.0).or_default();
@@ -326,12 +340,16 @@ impl HealthFacts {
             sum.left_bytes = sum.left_bytes.saturating_add(copy.left_bytes);
             sum.left_seconds = sum.left_seconds.max(copy.left_seconds);
         }
-        found.extend(copying.iter().map(|(id, copy)| catch_up_problem(*id, copy)));
+        found.extend(
+            copying
+                .iter()
+                .map(|(id, copy)| catch_up_problem(&self.disk_name(ChunkserverId(*id)), copy)),
+        );
         if !behind.is_empty() {
             let text = format!(
-                "replicas on chunkserver {} are behind or cut off from their leaders \
+                "replicas of {} are behind or cut off from their leaders \
                  (ogee cluster copysets)",
-                listed(behind)
+                listed(behind.into_iter().map(|id| self.disk_name(id)))
             );
             found.push(ProblemKind::ReplicasStuck.about("", text));
         }
@@ -369,6 +387,13 @@ impl HealthFacts {
             } else if let Some(zone) = self.vital_domain(copyset, |disk| &disk.zone) {
                 *domains.entry(format!("zone {zone}")).or_default() += 1;
             }
+        }
+        if self.disks.is_empty() {
+            let text = "the cluster has no disk, and stores nothing (ogee setup --help)";
+            found.push(ProblemKind::NoDisks.about("", text.into()));
+        } else if self.copysets.is_empty() && self.pools_without_copysets.is_empty() {
+            let text = "the cluster has no pool, and stores nothing (ogee pool create default)";
+            found.push(ProblemKind::NoCopysets.about("", text.into()));
         }
         for pool in &self.pools_without_copysets {
             let text = format!(
@@ -418,6 +443,9 @@ impl HealthFacts {
             }
         };
         for (id, node) in nodes.iter().filter(|(id, _)| is_silent(id)) {
+            if node.in_maintenance && kind == ProblemKind::MdsNodeSilent {
+                continue;
+            }
             let text = format!("MDS node {id} at {} is down{effect} (ogee mds ls)", node.addr);
             found.push(kind.about(id, text));
         }
@@ -445,8 +473,20 @@ impl HealthFacts {
         check(ProblemKind::VolumesUncovered, paths.len(), "volume has", "volumes have", &what);
         let what = "unknown to the metadata and kept (ogee cluster orphans)";
         check(ProblemKind::Orphans, self.orphans, "replica is", "replicas are", what);
-        for (daemon, jobs) in &self.service_jobs {
-            found.extend(jobs.iter().map(|job| job_problem(daemon, job)));
+        let mut damaged: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for report in &self.service_reports {
+            found.extend(report.failing_jobs.iter().map(|job| job_problem(&report.daemon, job)));
+            for backup in &report.damaged_backups {
+                damaged.entry(&backup.repository).or_default().insert(&backup.backup);
+            }
+        }
+        for (repository, ids) in damaged {
+            let text = format!(
+                "backup {} in repository {repository} cannot be restored, because its index is \
+                 damaged, or newer than snapclone (ogee backup verify --help)",
+                listed(ids)
+            );
+            found.push(ProblemKind::BackupDamaged.about(repository, text));
         }
         for (who, left) in &self.certificates_overdue {
             let days = left.as_secs() / 86_400;
@@ -467,8 +507,7 @@ impl HealthFacts {
     }
 }
 
-fn catch_up_problem(chunkserver: u32, copy: &mds::CopyProgress) -> Problem {
-    let name = format!("chunkserver {chunkserver}");
+fn catch_up_problem(name: &str, copy: &mds::CopyProgress) -> Problem {
     let [copied, left] = [copy.copied_bytes, copy.left_bytes].map(ogee_common::size::ByteLen);
     let time = match copy.left_seconds {
         0 => String::new(),
@@ -478,12 +517,11 @@ fn catch_up_problem(chunkserver: u32, copy: &mds::CopyProgress) -> Problem {
     let text = format!(
         "{name} is catching up: {copied} copied, {left} left{time} (ogee cluster moves --watch)"
     );
-    ProblemKind::ReplicasStuck.about(&name, text)
+    ProblemKind::ReplicasStuck.about(name, text)
 }
 
 fn check_daemons(daemons: &DaemonsByAddr<'_>, found: &mut Vec<Problem>) {
     for NamedDaemon { name, facts } in daemons.values().filter(|daemon| daemon.facts.reports()) {
-        found.extend(link_problem(name, &facts.broken_links, daemons));
         found.extend(facts.failing_jobs.iter().map(|job| job_problem(name, job)));
         let skew_ms = facts.clock_skew_ms.unsigned_abs();
         if skew_ms > CLOCK_SKEW_MAX_MS {
@@ -497,6 +535,19 @@ fn check_daemons(daemons: &DaemonsByAddr<'_>, found: &mut Vec<Problem>) {
     }
 }
 
+fn check_limits(daemons: &DaemonsByAddr<'_>, found: &mut Vec<Problem>) {
+    let mut refusing: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
+    for NamedDaemon { name, facts } in daemons.values() {
+        for who in &facts.limited_identities {
+            refusing.entry(who).or_default().push(name);
+        }
+    }
+    for (who, names) in refusing {
+        let text = format!("{who} is at its limit of connections or calls at {}", listed(names));
+        found.push(ProblemKind::IdentityAtLimit.about(who, text));
+    }
+}
+
 fn job_problem(daemon: &str, job: &FailingJob) -> Problem {
     let subject = format!("background job {} of {daemon}", job.name);
     let item = if job.item.is_empty() { String::new() } else { format!(" on {}", job.item) };
@@ -507,32 +558,6 @@ fn job_problem(daemon: &str, job: &FailingJob) -> Problem {
     let advice =
         "read its log; before you restart a storage daemon: ogee cluster ok-to-stop --help";
     ProblemKind::JobFailing.about(&subject, format!("{subject} {what} ({advice})"))
-}
-
-/// The links of one process that lead to daemons which are alive. Nobody reaches a dead one.
-fn link_problem(from: &str, links: &[BrokenLink], daemons: &DaemonsByAddr<'_>) -> Option<Problem> {
-    let name_target = |link: &BrokenLink| {
-        let daemon = daemons.get(&link.addr[..]);
-        let is_alive = link.passes_small_packets
-            || !link.relay.is_empty()
-            || daemon.is_some_and(|daemon| daemon.facts.outlives(link));
-        let name = daemon.map_or("the daemon", |daemon| &daemon.name);
-        is_alive.then(|| format!("{name} at {}", link.addr))
-    };
-    let (links, targets): (Vec<&BrokenLink>, Vec<String>) =
-        links.iter().filter_map(|link| Some((link, name_target(link)?))).unzip();
-    if links.is_empty() {
-        return None;
-    }
-    let mut text = format!("{from} cannot reach {}", listed(targets));
-    if links.iter().all(|link| !link.relay.is_empty()) {
-        text += ", and uses a relay";
-    }
-    text += match links.iter().any(|link| link.passes_small_packets) {
-        true => ": small packets pass, but large ones do not (check the MTU)",
-        false => " (check firewalls and routes)",
-    };
-    Some(ProblemKind::LinkBroken.about(from, text))
 }
 
 /// Sorts the problems, and folds the tail of each kind into one.

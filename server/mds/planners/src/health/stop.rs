@@ -22,7 +22,7 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 const LAG_MAX: Duration = Duration::from_secs(3);
 
 fn is_dependable(daemon: &DaemonFacts) -> bool {
-    daemon.reports() && daemon.is_steady && daemon.silent <= SILENCE_MAX
+    daemon.reports() && !daemon.in_maintenance && daemon.is_steady && daemon.silent <= SILENCE_MAX
 }
 
 impl HealthFacts {
@@ -38,8 +38,8 @@ impl HealthFacts {
             let is_stopped = |member: &ReplicaRow| chunkservers.contains(&member.chunkserver);
             let is_current = |member: &ReplicaRow| {
                 let has_all = self.report_of(member).is_some_and(|report| report.lag <= LAG_MAX);
-                let has_room = self.disk_of(member).is_some_and(|disk| !disk.is_full);
-                has_all && has_room && state(member) == ReplicaState::Current
+                let works = self.disk_of(member).is_some_and(|d| !d.is_full && !d.has_cause());
+                has_all && works && state(member) == ReplicaState::Current
             };
             let check = |members: &Vec<ReplicaRow>| {
                 members.iter().find(|member| is_stopped(member))?;

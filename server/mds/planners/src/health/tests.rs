@@ -105,12 +105,88 @@ fn a_catch_up_shows_at_once_with_its_time_left() {
 #[test]
 fn many_bad_sectors_are_a_problem_and_a_few_are_not() {
     let mut facts = healthy();
-    facts.disk(2).bad_sectors = 3;
+    facts.disk(2).record.bad_pages.count = 3;
     assert_eq!(facts.problems(&facts.copyset_health()), []);
-    facts.disk(2).bad_sectors = 300;
-    facts.assert_says(Severity::AtRisk, "many sectors cannot be read: chunkserver 2");
-    facts.disk(1).bad_sectors = 300;
+    facts.disk(2).record.bad_pages.count = 300;
+    facts.assert_says(Severity::AtRisk, "chunkserver 2 on h2: 300 pages had read errors");
+    facts.disk(1).record.bad_pages.count = 300;
     assert_eq!(facts.heirs(), (true, vec![3]));
+}
+
+#[test]
+fn a_silent_disk_is_named_with_its_cause_and_may_be_pulled_only_when_it_is_drained() {
+    use ogee_proto::mds::{DiskFault, DiskFaultKind, Drive};
+    let mut facts = healthy();
+    facts.silence(3);
+    let record = &mut facts.disk(3).record;
+    record.location.data_dir = "/srv/disk1".into();
+    let drive = Drive { device: "/dev/sdb".into(), serial: "ZA1".into(), ..Default::default() };
+    record.location.drives = vec![drive];
+    let kinds = |facts: &HealthFacts| {
+        Vec::from_iter(facts.problems(&facts.copyset_health()).iter().map(|p| p.kind.as_str()))
+    };
+    for (kind, problem) in [
+        (DiskFaultKind::Stopped, "chunkserver-silent"),
+        (DiskFaultKind::Refused, "chunkserver-failed"),
+        (DiskFaultKind::Hung, "disk-hung"),
+        (DiskFaultKind::Missing, "disk-missing"),
+        (DiskFaultKind::IoErrors, "disk-failed"),
+    ] {
+        facts.disk(3).record.fault = Some(DiskFault { kind: kind.into(), text: "why".into() });
+        assert_eq!(kinds(&facts), [problem]);
+    }
+    facts.disk(3).is_out = true;
+    facts.assert_says(Severity::AtRisk, "3 on h3:/srv/disk1, drive /dev/sdb serial ZA1: why");
+    facts.copysets[0].members.pop();
+    assert!(kinds(&facts).contains(&"disk-drained"));
+    facts.unreadable.waiting.push(Default::default());
+    assert!(!kinds(&facts).contains(&"disk-drained"), "it may have those pages");
+}
+
+#[test]
+fn a_worn_drive_is_drained_only_when_it_has_said_that_it_keeps_no_replica() {
+    use ogee_proto::mds::{Drive, DriveHealth};
+    let mut facts = healthy();
+    let smart = Some(DriveHealth { wear_percent: Some(95), ..Default::default() });
+    facts.disk(3).record.location.drives = vec![Drive { smart, ..Default::default() }];
+    facts.disk(3).is_out = true;
+    facts.copysets[0].members.pop();
+    for (presence, keeps_replicas, kind) in [
+        (Presence::Reporting, true, "disk-worn"),
+        (Presence::Awaited, false, "disk-worn"),
+        (Presence::Reporting, false, "disk-drained"),
+    ] {
+        facts.disk(3).daemon.presence = presence;
+        facts.disk(3).keeps_replicas = keeps_replicas;
+        let mut found = vec![];
+        facts.check_drives(&mut found);
+        assert_eq!(found[0].kind.as_str(), kind);
+    }
+}
+
+#[test]
+fn a_hung_leader_hands_over_even_to_disks_that_flap() {
+    use ogee_proto::mds::{DiskFault, DiskFaultKind};
+    let mut facts = healthy();
+    (1..=3).for_each(|n| facts.disk(n).is_flapping = true);
+    assert!(facts.heirs().1.is_empty());
+    let hung = DiskFault { kind: DiskFaultKind::Hung.into(), text: String::new() };
+    facts.disk(1).record.fault = Some(hung.clone());
+    facts.disk(2).record.fault = Some(hung);
+    assert_eq!(facts.heirs(), (true, vec![3]));
+}
+
+#[test]
+fn a_slow_or_partly_hung_leader_hands_over_even_while_a_replica_is_down() {
+    let mut facts = healthy();
+    facts.disk(1).record.fault = Some(Default::default());
+    assert_eq!(facts.may_stop(), [1]);
+    facts.silence(3);
+    assert_eq!(facts.heirs(), (true, vec![2]));
+    facts.disk(1).record.fault = None;
+    assert!(facts.heirs().1.is_empty());
+    facts.disk(1).slow = Some("50 ms".into());
+    assert_eq!(facts.heirs(), (true, vec![2]));
 }
 
 #[test]
@@ -257,7 +333,7 @@ fn the_target_of_a_move_may_be_a_voter_already() {
 fn only_a_whole_and_steady_copyset_changes_its_leader() {
     let mut facts = healthy();
     facts.disk(1).is_out = true;
-    facts.disk(2).is_slow = true;
+    facts.disk(2).slow = Some("50 ms".into());
     assert_eq!(facts.heirs(), (true, vec![3]));
     facts.disk(2).daemon.is_steady = false;
     assert!(facts.heirs().1.is_empty());
@@ -302,11 +378,205 @@ fn a_thousand_silent_clients_make_a_short_list_that_still_has_all_volumes() {
 }
 
 #[test]
-fn the_guide_explains_every_kind() {
-    let guide = include_str!("../../../../../docs/guide/health.md");
-    for kind in ProblemKind::ALL {
-        assert!(guide.contains(&format!("`{}`", kind.as_str())), "{kind:?}");
+fn every_kind_has_an_alert_rule() {
+    use ProblemKind as K;
+    let rules = include_str!("../../../../../packaging/prometheus/ogee.rules.yml");
+    // What follows `unless` raises nothing.
+    let condition = |rule: &'static str| rule.split("labels:").next()?.split("unless").next();
+    let conditions: String = rules.split("- alert:").skip(1).filter_map(condition).collect();
+    let matchers = conditions.split("kind=").skip(1).filter_map(|rest| rest.split('"').nth(1));
+    let words = matchers.flat_map(|matcher| matcher.split('|'));
+    let named: Vec<_> = words.map(|w| ogee_proto::mds::ProblemKind::parse(w).expect(w)).collect();
+    let own_metric = |kind| match kind {
+        K::CopysetsStopped => Some("ogee_mds_copysets_stopped"),
+        K::CopysetsAtRisk => Some("ogee_mds_copysets_at_risk"),
+        K::ReplicasStuck => Some("ogee_mds_replicas_stuck"),
+        K::DiskFull | K::DiskFullDegraded => Some("ogee_mds_chunkservers_full"),
+        K::DiskNearlyFull => Some("ogee_disk_free_bytes"),
+        K::DiskSlow => Some("ogee_disk_slow"),
+        K::ChunkserverSilent => Some("ogee_mds_chunkservers_up"),
+        K::MdsAtRisk | K::MdsNodeSilent => Some("ogee_mds_nodes_down"),
+        K::MetadataOutdated => Some("ogee_mds_outdated"),
+        K::CertificateExpiring => Some("ogee_mds_certificate_left_seconds"),
+        K::VolumesUncovered => Some("ogee_backup_volumes"),
+        _ => None,
+    };
+    let has_rule = |kind: K| {
+        named.contains(&kind.to_wire()) || own_metric(kind).is_some_and(|m| conditions.contains(m))
+    };
+    let without: Vec<_> = K::ALL.iter().filter(|kind| !has_rule(**kind)).collect();
+    assert!(without.is_empty(), "no alert fires for {without:?}");
+    assert_eq!(K::ALL.len(), ogee_proto::mds::ProblemKind::ALL.len(), "a kind has no metric");
+}
+
+#[test]
+fn a_cluster_that_can_store_nothing_is_not_ok() {
+    let mut facts = healthy();
+    facts.copysets.clear();
+    facts.assert_says(Severity::AtRisk, "has no pool");
+    facts.disks.clear();
+    facts.assert_says(Severity::AtRisk, "has no disk");
+}
+
+#[test]
+fn a_drain_degrades_nothing() {
+    let mut facts = healthy();
+    facts.disk(2).is_out = true;
+    assert_eq!(facts.copyset_health()[0].state, CopysetState::Ok);
+}
+
+#[test]
+fn idle_clients_tell_dead_chunkservers_from_those_that_only_the_mds_misses() {
+    let mut facts = healthy();
+    for n in [1, 2] {
+        assert!(facts.to_probe().is_empty());
+        facts.silence(n);
+        facts.disk(n).daemon.silent = Duration::from_secs(9);
     }
+    facts.replica(3).has_quorum = false;
+    facts.clients[0].reached = facts.to_probe();
+    facts.assert_says(Severity::AtRisk, "1 of 1 copysets do not report");
+    facts.silence(3);
+    facts.clients[0].reached.clear();
+    facts.clients[0].broken_links = vec![link_to(1), link_to(2)];
+    facts.assert_says(Severity::Stalled, "1 of 1 copysets have no leader");
+}
+
+fn only_problem(facts: &HealthFacts) -> Problem {
+    let [problem] = facts.problems(&facts.copyset_health()).try_into().unwrap();
+    problem
+}
+
+#[test]
+fn one_unreachable_host_is_one_problem() {
+    let mut facts = healthy();
+    facts.disk(1).daemon.broken_links = vec![link_to(2), link_to(3)];
+    facts.disk(2).daemon.broken_links = vec![link_to(1)];
+    facts.disk(3).daemon.broken_links = vec![link_to(1)];
+    facts.clients[0].broken_links = vec![link_to(1)];
+    let Problem { text, volumes, .. } = only_problem(&facts);
+    assert!(text.contains("3 daemons or clients cannot reach chunkserver 1 on h1"), "{text}");
+    assert_eq!(volumes, [7]);
+}
+
+#[test]
+fn a_silent_chunkserver_is_told_from_a_silent_host() {
+    let mut facts = healthy();
+    facts.silence(3);
+    facts.assert_says(Severity::AtRisk, "other chunkservers reach it");
+    facts.replica(1).followers.pop();
+    assert_eq!(facts.clue_to_silence("h3"), "");
+    facts.mds.nodes.get_mut(&3).unwrap().presence = Presence::Silent;
+    facts.assert_says(Severity::AtRisk, "no daemon on that host answers");
+}
+
+#[test]
+fn an_identity_at_its_limit_is_named_once_and_puts_nothing_at_risk() {
+    let mut facts = healthy();
+    for n in [1, 2] {
+        facts.disk(n).daemon.limited_identities = vec!["host:hv1".into()];
+    }
+    assert_eq!(only_problem(&facts).kind, ProblemKind::IdentityAtLimit);
+    facts.assert_says(Severity::Served, "host:hv1 is at its limit");
+}
+
+fn loss_to(host: u32) -> LossyLink {
+    LossyLink { host: format!("h{host}"), lost_out_permille: 100, ..Default::default() }
+}
+
+/// Hosts 2 and 3, and the client, report this about host 1.
+fn with_loss(link: &LossyLink) -> HealthFacts {
+    let mut facts = healthy();
+    for n in [2, 3] {
+        facts.disk(n).daemon.lossy_links = vec![link.clone()];
+        facts.mds.nodes.get_mut(&n).unwrap().lossy_links = vec![link.clone()];
+    }
+    facts.clients[0].lossy_links = vec![link.clone()];
+    facts
+}
+
+#[test]
+fn a_host_that_loses_packets_is_named_and_leads_nothing() {
+    let mut facts = with_loss(&loss_to(1));
+    assert_eq!(only_problem(&facts).kind, ProblemKind::LinkLossy);
+    facts.assert_says(Severity::AtRisk, "the link of h1 at h1 loses 10 % of the packets to it");
+    assert_eq!(facts.behind_lossy_links(), [1]);
+    assert_eq!(facts.heirs(), (true, vec![2, 3]));
+    assert_eq!([1, 2, 3].map(|leader| facts.mds.better_leader(leader)), [Some(2), None, None]);
+    facts.copysets[0].leader = ChunkserverId(2);
+    assert_eq!(facts.heirs(), (false, vec![3]));
+}
+
+#[test]
+fn a_leader_that_also_loses_heartbeats_hands_over_and_its_heir_stays() {
+    let mut facts = with_loss(&loss_to(1));
+    facts.disk(1).daemon.is_steady = false;
+    assert_eq!(facts.heirs(), (true, vec![2, 3]));
+    facts.copysets[0].leader = ChunkserverId(2);
+    assert!(facts.heirs().1.is_empty());
+}
+
+#[test]
+fn no_mix_of_faults_hands_the_lead_round_in_a_circle() {
+    for mix in 0..1 << 15 {
+        let mut facts = healthy();
+        for n in 1..=3 {
+            let has = |fault: u32| (mix >> (3 * fault + n - 1)) & 1 == 1;
+            let disk = facts.disk(n);
+            disk.slow = has(0).then(String::new);
+            disk.daemon.in_maintenance = has(1);
+            disk.daemon.is_steady = !has(2);
+            disk.daemon.lossy_links.extend(has(3).then(|| loss_to(n % 3 + 1)));
+            disk.daemon.broken_links.extend(has(4).then(|| link_to(n % 3 + 1)));
+        }
+        let led = [1, 2, 3].map(|leader| {
+            facts.copysets[0].leader = ChunkserverId(leader);
+            facts.heirs()
+        });
+        let heirs = |leader: &u32| &led[*leader as usize - 1].1;
+        // The balancer may choose any heir. It must not undo a forced transfer.
+        for (leader, (must_leave, first)) in (1..).zip(&led) {
+            let second = || first.iter().flat_map(heirs);
+            let returns = second().chain(second().flat_map(heirs)).any(|heir| *heir == leader);
+            assert!(!(*must_leave && returns), "{mix:#o}: {led:?}");
+        }
+    }
+}
+
+#[test]
+fn a_probe_that_a_lossy_link_has_dropped_is_no_wrong_mtu() {
+    let mut facts = with_loss(&loss_to(1));
+    facts.disk(1).daemon.broken_links =
+        vec![BrokenLink { passes_small_packets: true, ..link_to(2) }];
+    assert_eq!(only_problem(&facts).kind, ProblemKind::LinkLossy);
+    facts.disk(1).daemon.broken_links[0].seconds = 60;
+    facts.assert_says(Severity::AtRisk, "check the MTU");
+}
+
+#[test]
+fn a_full_link_moves_no_leader() {
+    let facts = with_loss(&LossyLink { queue_micros: 20_000, ..loss_to(1) });
+    facts.assert_says(Severity::Served, "the link of h1 at h1 is full");
+    assert_eq!(facts.behind_lossy_links(), [1], "why must not blame its disk");
+    assert_eq!((facts.heirs(), facts.mds.better_leader(1)), (healthy().heirs(), None));
+}
+
+#[test]
+fn one_lossy_link_sends_leaders_to_the_third_host_and_loss_everywhere_moves_none() {
+    let mut facts = healthy();
+    facts.disk(1).daemon.lossy_links = vec![loss_to(2)];
+    facts.assert_says(Severity::AtRisk, "the link between h1 at h1 and h2 at h2");
+    assert_eq!(facts.heirs(), (true, vec![3]));
+    facts.disk(3).daemon.lossy_links = vec![loss_to(1), loss_to(2)];
+    assert_eq!(facts.heirs(), healthy().heirs());
+}
+
+#[test]
+fn a_client_that_loses_packets_to_all_is_blamed_itself() {
+    let mut facts = healthy();
+    facts.clients[0].lossy_links = (1..=3).map(loss_to).collect();
+    facts.assert_says(Severity::AtRisk, "of client \"hv\" loses 10 % of the packets from it");
+    assert_eq!(facts.heirs(), healthy().heirs());
 }
 
 #[test]
@@ -369,4 +639,17 @@ fn the_mds_can_spare_only_nodes_that_no_link_depends_on() {
     assert_eq!(mds.may_fail(), 1, "four of five reach each other");
     mds.quorums.push([1].into());
     assert_eq!(mds.may_fail(), 0, "until the change is done, everything hangs on the first node");
+}
+
+#[test]
+fn hosts_at_one_address_share_its_mds_nodes_except_in_a_dev_cluster() {
+    for (ip, may_stop) in [("127.0.0.1", true), ("10.0.0.1", false)] {
+        let mut facts = healthy();
+        for n in 1..=3 {
+            facts.disk(n).daemon.addr = format!("{ip}:710{n}");
+            facts.mds.nodes.insert(n, daemon(format!("{ip}:700{n}")));
+        }
+        let objections = facts.objections_with_hosts([].into(), [].into(), &["h1".to_owned()]);
+        assert_eq!(objections.is_empty(), may_stop, "{objections:?}");
+    }
 }

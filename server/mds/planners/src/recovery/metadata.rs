@@ -21,6 +21,7 @@ use ogee_common::id::{
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, RECOVERY_IDS_SKIPPED, SEGMENT_BYTES};
 use ogee_common::name::{is_staging, staged_for};
 use ogee_mds_machine::command::Registration;
+use ogee_mds_machine::pools::{self, PoolCommand};
 use ogee_mds_machine::recovery::skip;
 use ogee_mds_machine::row::{
     AttachRow, ChunkserverRow, Consistency, CopysetRow, Counter, DeletedSnapshotRow,
@@ -34,6 +35,7 @@ use ogee_mds_machine::{
     Step, attach, clones, layers, namespace, salvage, snapshots, topology, trash, unless_refused,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// Follows a volume's path in a finding of a recovery. Such a finding needs the operator's consent.
 pub const MAY_READ_ZEROS: &str = ": a GiB that was first written after the copy may read as zeros";
@@ -42,7 +44,7 @@ const SHORT_IDS_SKIPPED: u64 = 10;
 /// Generated names that are tried for a volume whose own is taken.
 const NAMES_TRIED: u32 = 1000;
 /// Maximum snapshots recreated per layer. More are not expected between two copies.
-const LOST_SNAPSHOTS_MAX: u64 = 64;
+const LOST_SNAPSHOTS_MAX: usize = 64;
 
 /// A replica as its chunkserver reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,6 +127,21 @@ impl LayerSummary {
     fn is_merged(&self, seq: VolumeSeq) -> bool {
         self.merged.iter().any(|(first, last)| (*first..=*last).contains(&seq))
     }
+
+    /// The seqs in `all` that belong to snapshots: they are neither merged nor skipped.
+    fn snapshot_seqs(&self, all: Range<u64>) -> Vec<Range<u64>> {
+        let merged = self.merged.iter().map(|(first, last)| (first.0, last.0.saturating_add(1)));
+        let mut runs = vec![];
+        let mut start = all.start;
+        for (first, after) in merged.chain([(all.end, all.end)]).collect::<BTreeSet<_>>() {
+            let end = first.min(all.end);
+            // An earlier recovery has skipped a multiple of this. Copysets report those seqs as
+            // merged, unless the layer had no data until then.
+            runs.push(end - end.saturating_sub(start) % RECOVERY_IDS_SKIPPED..end);
+            start = start.max(after);
+        }
+        runs
+    }
 }
 
 /// Updates the rows of a copy from the chunkservers' reports. `recoveries` counts those since the
@@ -141,6 +158,9 @@ pub fn reconcile(
     let mut found = RecoveryFindings::default();
     for facts in facts {
         chunkserver(tx, &facts.host, now_unix_ms, &mut found)?;
+    }
+    for (id, row) in tx.all::<PoolRow>()? {
+        removed_pool(tx, id, row, facts, &mut found)?;
     }
     let silent = copysets(tx, facts, &mut found)?;
     let mut known = known_layers(facts);
@@ -277,6 +297,69 @@ fn chunkserver(
     let registered_unix_ms = known.map_or(now_unix_ms, |row| row.registered_unix_ms);
     topology::put_chunkserver(tx, host.id, host, registered_unix_ms);
     skip(tx, Counter::Chunkserver, host.id.0.into())
+}
+
+/// Handles a pool of which no replica is left. It stays if it has volumes: all its replicas may have
+/// moved to disks that are silent, and that the copy does not know.
+fn removed_pool(
+    tx: &mut Tx<'_>,
+    id: PoolId,
+    mut row: PoolRow,
+    facts: &[ChunkserverFacts],
+    found: &mut RecoveryFindings,
+) -> Step<()> {
+    let mut copysets: BTreeMap<_, _> = tx.all::<CopysetRow>()?.into_iter().collect();
+    copysets.retain(|_, copyset| copyset.pool == id);
+    let replicas = || copysets.values().flat_map(|copyset| &copyset.replicas);
+    let is_reported =
+        facts.iter().flat_map(|f| &f.replicas).any(|r| copysets.contains_key(&r.copyset));
+    if is_reported || !replicas().any(|replica| replica.created) {
+        return Ok(());
+    }
+    // Copysets that were added after the copy may have its data. They must stay in this pool.
+    for report in facts.iter().flat_map(|f| &f.layers).filter(|it| !it.chunks.is_empty()) {
+        if tx.get::<LayerRow>(&report.layer)?.is_some_and(|layer| layer.pool == id) {
+            return Ok(());
+        }
+    }
+    let name = row.name.clone();
+    let is_reused = facts.iter().any(|f| f.host.pool == name && !f.replicas.is_empty());
+    let reporting: BTreeSet<_> = facts.iter().map(|f| f.host.id).collect();
+    if replicas().all(|replica| reporting.contains(&replica.chunkserver)) {
+        if unless_refused(pools::run(tx, &PoolCommand::Remove { name: name.clone() }))?.is_some() {
+            // A recovery orders no deletion. A replica that turns up is an orphan.
+            for (key, _) in tx.all::<RetiredRow>()? {
+                if copysets.contains_key(&key.0) {
+                    tx.delete::<RetiredRow>(&key);
+                }
+            }
+            found.changes.push(format!("pool {name}: it was removed after the copy was made"));
+            return Ok(());
+        }
+        // A new pool has its name. Its volumes must not be placed in copysets that are gone.
+        let former = format!("removed-{}", id.0);
+        if is_reused && !tx.has::<PoolNameRow>(&former)? {
+            found.changes.push(format!("pool {name}: it was made anew; the old one is {former}"));
+            tx.delete::<PoolNameRow>(&name);
+            tx.put(&former, &PoolNameRow(id));
+            row.name = former;
+            tx.put(&id, &row);
+        }
+    }
+    found.unknown.push(if is_reused && row.name == name {
+        // To remove this pool would delete the data of the new copysets.
+        format!(
+            "pool {name}: only copysets that are newer than the copy have reported; start its \
+             other disks; if you had made the pool anew, you need a newer copy"
+        )
+    } else {
+        format!(
+            "pool {0}: no disk has reported a replica; start its disks; only if you had removed \
+             the pool, delete its volumes again, then: ogee pool rm {0}",
+            row.name
+        )
+    });
+    Ok(())
 }
 
 /// Updates the copyset rows to the memberships that the groups have committed. Returns the copysets
@@ -477,19 +560,25 @@ fn layer(
         layers::skip_lost_seqs(tx, id, &mut row)?;
     }
     if row.head && seq > row.seq {
-        let older = (seq.0 - row.seq.0).saturating_sub(LOST_SNAPSHOTS_MAX);
+        let mut seqs = known.snapshot_seqs(row.seq.0..seq.0).into_iter().flatten().rev();
+        let newest: BTreeSet<u64> = seqs.by_ref().take(LOST_SNAPSHOTS_MAX).collect();
+        let older = seqs.count();
         if older > 0 {
             found.unknown.push(format!(
                 "{name}: up to {older} snapshots that were made after the copy are not restored; \
                  only the newest {LOST_SNAPSHOTS_MAX} can be"
             ));
         }
-        let lost = lost_snapshots(tx, id, (&mut row, known), seq, now_unix_ms)?;
-        found.changes.push(format!(
-            "{name}: {} snapshots were made after the copy; their names are {}",
-            lost.len(),
-            lost.join(", ")
-        ));
+        let lost = lost_snapshots(tx, id, &mut row, newest, now_unix_ms)?;
+        if !lost.is_empty() {
+            found.changes.push(format!(
+                "{name}: {} snapshots were made after the copy; their names are {}",
+                lost.len(),
+                lost.join(", ")
+            ));
+        }
+        row.seq = seq;
+        row.min_seq = row.min_seq.max(seq);
     }
     let placed = segments(tx, (id, &mut row), known, unreported, &name, found)?;
     tx.put(&id, &row);
@@ -651,14 +740,13 @@ fn give_path(tx: &mut Tx<'_>, id: VolumeId, old: &str) -> Step<String> {
 fn lost_snapshots(
     tx: &mut Tx<'_>,
     id: LayerId,
-    (row, known): (&mut LayerRow, &LayerSummary),
-    seq: VolumeSeq,
+    row: &mut LayerRow,
+    seqs: BTreeSet<u64>,
     now_unix_ms: u64,
 ) -> Step<Vec<String>> {
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
-    let first = row.seq.0.max(seq.0.saturating_sub(LOST_SNAPSHOTS_MAX));
     let mut names = vec![];
-    for lost in (first..seq.0).filter(|lost| !known.is_merged(VolumeSeq(*lost))) {
+    for lost in seqs {
         let snapshot = VolumeSnapshotId(tx.next_id(Counter::Snapshot)?);
         let name = format!("recovered-{}-{lost}", id.0);
         let seq = VolumeSeq(lost);
@@ -684,8 +772,6 @@ fn lost_snapshots(
         volume.snapshots += 1;
         names.push(name);
     }
-    row.seq = seq;
-    row.min_seq = row.min_seq.max(seq);
     tx.put(&row.volume, &volume);
     Ok(names)
 }

@@ -19,11 +19,14 @@ use tokio::time::sleep;
 
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// Load alone must cause none of these.
-const OUTAGES: [ProblemKind; 8] = [
+const OUTAGES: [ProblemKind; 11] = [
     ProblemKind::ChunkserverSilent,
     ProblemKind::ClientSilent,
     ProblemKind::CopysetsStopped,
     ProblemKind::DiskFailed,
+    ProblemKind::DiskFailing,
+    ProblemKind::DiskFlapping,
+    ProblemKind::DiskHung,
     ProblemKind::DiskLost,
     ProblemKind::IoWaits,
     ProblemKind::LinkBroken,

@@ -573,3 +573,64 @@ fn segments_in_doubt_can_give_errors_and_older_snapshots_stay_whole() {
     assert!(row.copysets.iter().all(|id| tx.has::<LostCopysetRow>(id).expect("read")));
     assert!(row.seq > older.seq);
 }
+
+#[test]
+fn a_copy_from_before_an_earlier_recovery_finds_the_snapshots_on_both_sides_of_it() {
+    const GAP: u64 = RECOVERY_IDS_SKIPPED;
+    // No copyset has heard of the gap if the volume was still empty.
+    let gap = vec![(VolumeSeq(3), VolumeSeq(2 + GAP))];
+    for (merged, seqs) in [(gap, [1, 2, 3 + GAP]), (vec![], [1 + GAP, 2 + GAP, 3 + GAP])] {
+        let mut bench = Bench::with_pool(1);
+        let layer = bench.create("a", GIB).expect("a volume").layer;
+        let newest_seq = VolumeSeq(4 + GAP);
+        let known = Layer { copyset: CopysetId(1), layer, newest_seq, merged, ..Layer::default() };
+        assert_eq!(corrected(&bench, &reports(&MEMBERS, &[known])).unknown, [""; 0]);
+        let found = bench.read(|tx| info::snapshots(tx, "a"));
+        assert_eq!(found.iter().map(|it| it.seq.0).collect::<Vec<_>>(), seqs);
+    }
+}
+
+#[test]
+fn a_removed_pool_comes_back_only_in_doubt_and_never_costs_its_successor() {
+    for (reporting, has_volume, is_made_anew, expected) in [
+        (3, false, false, &[][..]),
+        (2, false, false, &["p 1"]),
+        (3, true, false, &["p 1"]),
+        (3, false, true, &["p 1"]),
+        (2, false, true, &["p 2"]),
+        (3, true, true, &["removed-1 1", "p 1"]),
+    ] {
+        let mut bench = Bench::with_pool(1);
+        let members = [(4, 1), (5, 2), (6, 3)];
+        corrected(&bench, &reports(&members, &[]));
+        if has_volume {
+            bench.create("a", GIB).expect("a volume");
+        }
+        let mut facts = reports(&[(7, 1), (8, 2), (9, 3)], &[]);
+        for facts in &mut facts {
+            facts.replicas[0].copyset = CopysetId(50);
+            facts.replicas.retain(|_| is_made_anew);
+        }
+        let found = corrected(&bench, &facts[..reporting]);
+        let pools = bench.read(|tx| Ok(tx.all::<PoolRow>()?));
+        let pools: Vec<_> =
+            pools.iter().map(|(_, p)| format!("{} {}", p.name, p.copysets)).collect();
+        assert_eq!(pools, expected);
+        let may_go = has_volume || (reporting < 3 && !is_made_anew);
+        assert_eq!(found.unknown.concat().contains("pool rm"), may_go);
+    }
+}
+
+#[test]
+fn a_pool_whose_data_is_in_newer_copysets_has_grown_and_was_not_removed() {
+    let mut bench = Bench::with_pool(1);
+    corrected(&bench, &reports(&[(4, 1), (5, 2), (6, 3)], &[]));
+    let layer = bench.create("a", GIB).expect("a volume").layer;
+    let copyset = CopysetId(50);
+    let known = Layer { copyset, layer, chunks: vec![ChunkIndex(0)], ..Layer::default() };
+    let mut facts = reports(&[(7, 1), (8, 2), (9, 3)], &[known]);
+    facts.iter_mut().for_each(|facts| facts.replicas[0].copyset = copyset);
+    assert!(!corrected(&bench, &facts).unknown.concat().contains("pool rm"));
+    let row: SegmentRow = bench.read(|tx| Ok(tx.expect(&(layer, SegmentIndex(0)))?));
+    assert_eq!(row.copysets[0], copyset);
+}

@@ -1,0 +1,189 @@
+//! What `ogee setup` asks the host's cluster before it changes a daemon that serves.
+
+use crate::Result;
+use crate::plan::SetupRequest;
+use ogee_chunkserver::daemon::UsedDisk;
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
+use ogee_client::discovery::{Discovery, with_later_nodes};
+use ogee_client::{Cluster, ClusterConfig};
+use ogee_common::clock::now;
+use ogee_mds::METRICS_PORT_OFFSET;
+use ogee_proto::mds::{CheckStopRequest, Chunkserver, MdsRole, OutReason, Pool};
+use ogee_proto::net::Address;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+/// Long enough for the host that was restarted before this one to count as steady.
+const PATIENCE: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_secs(1);
+/// A firewall may drop the question whether a host has metrics.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Connects to the cluster in `client.conf`, whichever one the environment names.
+fn connect(root: &Path) -> Result<Cluster> {
+    let nodes = crate::plan::client_nodes(&crate::read_client_file(root)?.unwrap_or_default());
+    let mds = with_later_nodes(nodes.iter().map(ToString::to_string).collect());
+    if mds.is_empty() {
+        return Err(fail::conflict("this host is in no cluster yet; first let it join"));
+    }
+    let network =
+        Discovery { mds: mds.clone(), ..Discovery::default() }.network().or_usage("connect")?;
+    Cluster::connect_lazy(ClusterConfig { mds, network, ..Default::default() }).context("connect")
+}
+
+/// The IP address and port, if something on this host listens at `addr`.
+pub(crate) fn listener_at(addr: &Address) -> Option<String> {
+    let addr = addr.local().ok()?;
+    TcpListener::bind(addr)
+        .is_err_and(|e| e.kind() == ErrorKind::AddrInUse)
+        .then(|| addr.to_string())
+}
+
+/// The addresses of all MDS nodes.
+pub(crate) async fn mds_nodes(root: &Path) -> Result<Vec<Address>> {
+    let nodes = connect(root)?.mds().list_mds_nodes().await.context("list the MDS nodes")?.nodes;
+    Ok(nodes.iter().filter(|n| n.role() != MdsRole::Removed).flat_map(|n| n.addr.parse()).collect())
+}
+
+/// Waits until guests can do without the daemons that run at these addresses. `instead` tells the
+/// user how to go on if they cannot.
+pub(crate) async fn wait_until_spare(
+    root: &Path,
+    daemons: &[&Address],
+    instead: &str,
+) -> Result<()> {
+    let running: Vec<String> = daemons.iter().copied().filter_map(listener_at).collect();
+    if running.is_empty() {
+        return Ok(());
+    }
+    let why = match objections(root, &running).await {
+        Ok(objections) if objections.is_empty() => return Ok(()),
+        Ok(objections) => objections.join("; "),
+        Err(error) => error.chain(),
+    };
+    Err(fail::conflict(format!(
+        "guests may need the daemons that this would stop: {why}; try later, or if guests may \
+         wait, {instead}"
+    )))
+}
+
+async fn objections(root: &Path, running: &[String]) -> Result<Vec<String>> {
+    let cluster = connect(root)?;
+    let mds = cluster.mds();
+    let action = "ask the cluster";
+    let disks = mds.list_chunkservers().await.context(action)?.chunkservers;
+    let disks = disks.iter().filter(|disk| disk.copysets > 0 && running.contains(&disk.addr));
+    let nodes = mds.list_mds_nodes().await.context(action)?.nodes;
+    let nodes = nodes.iter().filter(|n| n.role() != MdsRole::Removed && running.contains(&n.addr));
+    let stop = CheckStopRequest {
+        chunkservers: disks.map(|disk| disk.id).collect(),
+        mds_nodes: nodes.map(|node| node.id).collect(),
+        hosts: vec![],
+    };
+    if stop == CheckStopRequest::default() {
+        return Ok(vec![]);
+    }
+    let deadline = now() + PATIENCE;
+    loop {
+        let objections = mds.check_stop(stop.clone()).await.context(action)?.objections;
+        if objections.is_empty() || now() >= deadline {
+            return Ok(objections);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Refuses another pool for a disk with replicas, because its chunkserver could not start.
+pub(crate) async fn check_pool(root: &Path, request: &SetupRequest) -> Result<()> {
+    let Some(pool) = &request.pool else { return Ok(()) };
+    for disk in &request.disks {
+        let Some(former) = disk.former.as_ref().filter(|former| former.pool != *pool) else {
+            continue;
+        };
+        let id = UsedDisk::peek(&crate::within(root, &disk.data_dir)).and_then(|used| used.id);
+        let action = format!("take {} out of pool {}", disk.data_dir.display(), former.pool);
+        let cluster = connect(root).context(&action)?;
+        let known = cluster.mds().list_chunkservers().await.context(&action)?.chunkservers;
+        if let Some(c) =
+            known.iter().find(|c| Some(c.id) == id && c.copysets > 0 && c.pool != *pool)
+        {
+            return Err(fail::conflict(format!(
+                "{action}: it holds replicas; first drain it: ogee cluster out {}",
+                c.id
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Whether this MDS node serves metrics at the usual port.
+pub(crate) fn has_metrics(node: &Address) -> bool {
+    let ask = |addr: &SocketAddr| -> std::io::Result<String> {
+        let mut stream = TcpStream::connect_timeout(addr, METRICS_TIMEOUT)?;
+        stream.set_read_timeout(Some(METRICS_TIMEOUT))?;
+        stream.write_all(b"GET /targets HTTP/1.0\r\n\r\n")?;
+        std::io::read_to_string(stream.take(1024))
+    };
+    let addrs = node.with_port(node.port().saturating_add(METRICS_PORT_OFFSET)).resolve();
+    addrs.unwrap_or_default().iter().flat_map(ask).any(|page| page.contains("\"ogee-mds\""))
+}
+
+/// Refuses new zones that leave a pool too few. It skips stopped chunkservers, because the whole
+/// cluster may be down with them.
+pub(crate) async fn check_zones(root: &Path, new_zones: &[(Address, String)]) -> Result<()> {
+    let moved: BTreeMap<String, String> = new_zones
+        .iter()
+        .filter_map(|(addr, zone)| Some((listener_at(addr)?, zone.clone())))
+        .collect();
+    if moved.is_empty() {
+        return Ok(());
+    }
+    let cluster = connect(root)?;
+    let action = "check the new zone";
+    let disks = cluster.mds().list_chunkservers().await.context(action)?.chunkservers;
+    let pools = cluster.mds().list_pools().await.context(action)?.pools;
+    match pools.iter().find(|pool| loses_needed_zone(pool, &disks, &moved)) {
+        None => Ok(()),
+        Some(Pool { name, replicas, .. }) => Err(fail::conflict(format!(
+            "pool {name} would have fewer zones than its {replicas} replicas, so Ogee could not \
+             rebuild a lost disk; give this host a zone of its own; see: ogee cluster hosts"
+        ))),
+    }
+}
+
+/// `moved` has the new zones of disks, by their address.
+fn loses_needed_zone(pool: &Pool, disks: &[Chunkserver], moved: &BTreeMap<String, String>) -> bool {
+    let stays = |disk: &&Chunkserver| {
+        disk.pool == pool.name && (disk.out.is_none() || disk.out() == OutReason::Silent)
+    };
+    let before: BTreeSet<&String> = disks.iter().filter(stays).map(|disk| &disk.zone).collect();
+    let after: BTreeSet<&String> = disks
+        .iter()
+        .filter(stays)
+        .map(|disk| moved.get(&disk.addr).unwrap_or(&disk.zone))
+        .collect();
+    after.len() < before.len().min(pool.replicas as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pool_keeps_a_zone_for_each_replica() {
+        let pool = Pool { replicas: 3, ..Default::default() };
+        let mut disks = ["a", "b", "c", "d"].map(|name| Chunkserver {
+            addr: name.into(),
+            zone: name.into(),
+            ..Default::default()
+        });
+        let to = |zone: &str| BTreeMap::from([("a".to_owned(), zone.to_owned())]);
+        assert!(!loses_needed_zone(&pool, &disks, &to("b")));
+        assert!(!loses_needed_zone(&pool, &disks[..2], &to("rack")), "no worse than before");
+        disks[3].set_out(OutReason::Asked);
+        assert!(loses_needed_zone(&pool, &disks, &to("b")));
+    }
+}

@@ -1,0 +1,100 @@
+//! Starts and stops the systemd units, and remembers which of them run with old settings.
+//!
+//! Invariant: a unit is noted before its file changes. The note names one run of the unit, so any
+//! restart voids it, and a repeated `ogee setup --start` completes an interrupted one.
+
+use crate::Result;
+use ogee_cli_support::fail::{self, OrError};
+use ogee_cli_support::text::read_if_exists;
+use ogee_proto::net::Address;
+use std::path::Path;
+use std::process::Command;
+
+/// Each line has a unit, where it listens, and systemd's id of that run.
+const OUTDATED_FILE: &str = "run/ogee-setup.outdated";
+
+pub(crate) fn has_systemd(root: &Path) -> bool {
+    root.join("run/systemd/system").is_dir()
+}
+
+/// Returns its output, once the daemon is ready or has ended.
+pub(crate) fn systemctl(verb: &str, unit: &str) -> Result<String> {
+    let command = format!("systemctl {verb} {unit}");
+    let done =
+        Command::new("systemctl").args(verb.split(' ')).arg(unit).output().or_failure(&command)?;
+    if done.status.success() {
+        return Ok(String::from_utf8_lossy(&done.stdout).trim().to_owned());
+    }
+    let text = format!("{command} failed; see: journalctl -n 5 -u {unit}");
+    Err(fail::failure(text))
+}
+
+/// Empty if the unit has not run.
+fn invocation(unit: &str) -> Result<String> {
+    systemctl("show --value --property=InvocationID", unit)
+}
+
+/// Those of `units` that still run with the settings from before an earlier `ogee setup`, and where
+/// they listen.
+pub(crate) fn outdated(root: &Path, units: &[String]) -> Result<Vec<(String, Address)>> {
+    let mut found = vec![];
+    for line in read_if_exists(&root.join(OUTDATED_FILE))?.unwrap_or_default().lines() {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        if let [unit, addr, run] = words[..]
+            && let Ok(addr) = addr.parse::<Address>()
+            && units.iter().any(|known| known == unit)
+            && invocation(unit)? == run
+        {
+            found.push((unit.to_owned(), addr));
+        }
+    }
+    Ok(found)
+}
+
+/// Replaces the notes that [`outdated`] reads.
+pub(crate) fn note_outdated(root: &Path, restarts: &[(String, Address)]) -> Result<()> {
+    if restarts.is_empty() || !has_systemd(root) {
+        return Ok(());
+    }
+    let mut lines = vec![];
+    for (unit, addr) in restarts {
+        lines.push(format!("{unit} {addr} {}\n", invocation(unit)?));
+    }
+    crate::replace(&root.join(OUTDATED_FILE), &lines.concat())
+}
+
+/// Stops `restarts`, and starts all `units`. One that fails must not leave the others stopped, so
+/// this goes on, and returns the first error.
+pub(crate) fn start(
+    units: &[String],
+    restarts: &[String],
+    mut systemctl: impl FnMut(&str, &str) -> Result<String>,
+) -> Result<()> {
+    let stops =
+        units.iter().rev().filter(|unit| restarts.contains(unit)).map(|unit| ("stop", unit));
+    // Start sequentially, so that chunkserver ids follow the order of the disks.
+    let starts = units.iter().map(|unit| ("enable --now", unit));
+    let mut result = Ok(());
+    for (verb, unit) in stops.chain(starts) {
+        let done = systemctl(verb, unit).map(drop);
+        result = result.and(done);
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dead_disk_does_not_leave_the_others_stopped() {
+        let units = ["dead", "good"].map(str::to_owned);
+        let mut calls = vec![];
+        let result = start(&units, &units, |verb, unit| {
+            calls.push(format!("{verb} {unit}"));
+            if unit == "dead" { Err(fail::failure("no disk")) } else { Ok(String::new()) }
+        });
+        assert!(result.is_err());
+        assert_eq!(calls, ["stop good", "stop dead", "enable --now dead", "enable --now good"]);
+    }
+}

@@ -1,0 +1,141 @@
+//! `ogee cluster maintenance`: prepares a host for a stop, and takes it back.
+
+use super::hosts::{self, time_left};
+use crate::output::counted;
+use crate::{Context, Result};
+use clap::Subcommand;
+use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_client::MdsClient;
+use ogee_common::clock::now;
+use ogee_proto::mds as m;
+use ogee_reports::hosts::HostView;
+use std::time::Duration;
+
+/// If no leader has left for so long, the rest have nowhere to go. The MDS repeats a failed
+/// transfer after 20 s.
+const PATIENCE: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  ogee cluster maintenance start node2 --for 2h     # then reboot or repair it
+  ogee cluster maintenance end node2
+  ogee cluster hosts                                # shows who is in maintenance";
+
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum MaintenanceCommand {
+    /// Check that guests can do without a host, move its leaders away, and hold its rebuilds
+    Start {
+        /// Its name or address; see: ogee cluster hosts
+        host: String,
+        /// When the maintenance ends by itself, at most 7d. Repeat the command for more time
+        #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = seconds)]
+        seconds: u64,
+        /// Neither check nor wait. Guests may stall when the host stops
+        #[arg(long)]
+        force: bool,
+    },
+    /// Let a host lead again
+    End {
+        /// Its name or address
+        host: String,
+    },
+}
+
+/// Needs a unit: some would mean hours by a bare number, and others seconds.
+fn seconds(text: &str) -> Result<u64, &'static str> {
+    humantime::parse_duration(text)
+        .map(|time| time.as_secs())
+        .map_err(|_| "expected a time such as 30m or 2h")
+}
+
+pub(super) async fn run(context: &Context, command: MaintenanceCommand) -> Result<()> {
+    let mds = context.mds()?;
+    match command {
+        MaintenanceCommand::Start { host, seconds, force } => {
+            let host = find(&mds, &host).await?.name;
+            start(context, &mds, m::BeginMaintenanceRequest { host, seconds, force }).await
+        }
+        MaintenanceCommand::End { host } => {
+            let request = m::EndMaintenanceRequest { host: find(&mds, &host).await?.name };
+            let host = mds.end_maintenance(request).await.context("end the maintenance")?;
+            if (host.chunkservers_up as usize) < host.chunkservers.len() {
+                context.out.warn("not all its disks are up, so a rebuild may begin: ogee status");
+            }
+            context.out.result(&HostView::from(host), |host| format!("{} is in service", host.name))
+        }
+    }
+}
+
+async fn find(mds: &MdsClient, name: &str) -> Result<m::StorageHost> {
+    hosts::only(&hosts::all(mds).await?, name).map(|[host]| host)
+}
+
+async fn start(
+    context: &Context,
+    mds: &MdsClient,
+    request: m::BeginMaintenanceRequest,
+) -> Result<()> {
+    let force = request.force;
+    let mut host = mds.begin_maintenance(request).await.context("start the maintenance")?;
+    let mut verdict = "";
+    if !force && host.chunkservers_up > 0 {
+        host = wait_until_idle(mds, host).await?;
+        verdict = ", and may stop now";
+        if host.leaders > 0 || host.leads_mds {
+            context.out.warn("some leaders could not move, so its stop causes a short pause");
+        }
+    }
+    if host.attached_volumes > 0 {
+        let volumes = counted(host.attached_volumes, "volume");
+        context.out.warn(&format!(
+            "it has {volumes} attached; migrate or stop their guests first: ogee volume ls"
+        ));
+    }
+    context.out.result(
+        &HostView::from(host),
+        |HostView { name, maintenance_seconds_left, .. }| {
+            let left = time_left(maintenance_seconds_left.unwrap_or(0));
+            format!(
+                "{name} is in maintenance for {left}{verdict}\n\
+             afterwards: ogee cluster maintenance end {name}"
+            )
+        },
+    )
+}
+
+/// Waits until the leaders have left, and checks again that the host may stop. A new MDS leader
+/// cannot say yes at once.
+async fn wait_until_idle(mds: &MdsClient, mut host: m::StorageHost) -> Result<m::StorageHost> {
+    let name = host.name.clone();
+    let leads = |host: &m::StorageHost| host.leaders + u32::from(host.leads_mds);
+    let mut deadline = now() + PATIENCE;
+    loop {
+        let is_late = now() >= deadline;
+        let mut may_stop = false;
+        if leads(&host) == 0 || is_late {
+            let stop = m::CheckStopRequest { hosts: vec![name.clone()], ..Default::default() };
+            let objections = mds.check_stop(stop).await.context("check the stop")?.objections;
+            may_stop = objections.is_empty();
+            if is_late && !may_stop {
+                let why = objections.join("; ");
+                return Err(fail::conflict(format!(
+                    "{name} is in maintenance, but do not stop it now: {why}; see: ogee status"
+                )));
+            }
+        }
+        let before = std::mem::replace(&mut host, find(mds, &name).await?);
+        if host.maintenance_seconds_left.is_none() {
+            return Err(fail::conflict(format!(
+                "the maintenance of {name} has ended already; start it with a longer --for"
+            )));
+        }
+        if may_stop && (leads(&host) == 0 || is_late) {
+            return Ok(host);
+        }
+        if leads(&host) < leads(&before) {
+            deadline = now() + PATIENCE;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,35 @@
+//! Asks before a command destroys things for good that its arguments do not name.
+//!
+//! Invariant: only a person at a terminal is asked. A script needs `--yes`, and never waits.
+
+use crate::Result;
+use clap::Args;
+use ogee_cli_support::fail::{self, OrError};
+use std::io::{self, IsTerminal, Write};
+
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct Confirm {
+    /// Do not ask; needed without a terminal
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+impl Confirm {
+    /// `effect` is one line, such as `this deletes 3 volumes for good`. Blocks.
+    pub(crate) fn ask(self, effect: &str) -> Result<()> {
+        if self.yes {
+            return Ok(());
+        }
+        if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
+            return Err(fail::usage(format!("{effect}; if you mean that, add --yes")));
+        }
+        let mut answer = String::new();
+        write!(io::stderr(), "ogee: {effect}\nType yes to go on: ")
+            .and_then(|()| io::stdin().read_line(&mut answer))
+            .or_failure("ask for confirmation")?;
+        match answer.trim().to_lowercase().as_str() {
+            "y" | "yes" => Ok(()),
+            _ => Err(fail::failure("not confirmed; nothing was changed")),
+        }
+    }
+}

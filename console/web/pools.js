@@ -1,0 +1,76 @@
+// The pools: how full they are, and how many failures they survive.
+
+import { Action, Check, Field, Optional } from "./action.js";
+import { usePoll } from "./api.js";
+import { searchLink } from "./route.js";
+import { actions, figure, Table } from "./table.js";
+import { bytes, Card, counted, GuideLink, html, Live, Tag, Usage } from "./ui.js";
+
+const PoolFields = ({ pool }) => html`
+  <${Field} label="Replicas, each in another zone" name="replicas" type="number" min="1"
+    defaultValue=${pool?.replicas ?? 3} />
+  <${Check} name="fragile" label="Allow fewer than 3 replicas, which survive no failure" />
+  <${Optional} label="Copysets (their number can only rise)" name="copysets" type="number" min="1"
+    placeholder="grows with the disks" defaultValue=${pool?.copysets_wanted || ""} />`;
+
+/** What the user has changed in the `PoolFields`. */
+function settings({ name, replicas, copysets, fragile }, old) {
+  if (+replicas < Math.min(3, old?.replicas ?? 3) && !fragile) {
+    throw new Error("with fewer than 3 replicas, one failed disk stops guests or loses their data");
+  }
+  const changed = (text, was) => (+text === was ? undefined : +text);
+  return {
+    name, replicas: changed(replicas, old?.replicas),
+    copysets: changed(copysets, old?.copysets_wanted),
+  };
+}
+
+function state({ copysets_changing: changing, failures_survived: failures }) {
+  if (changing) return html`<${Tag} tone="busy">${counted(changing, "copyset")} to change<//>`;
+  if (!failures) return html`<${Tag} tone="warn">no failure<//>`;
+  return `the loss of ${counted(failures, "zone")}`;
+}
+
+const used = (p) => p.capacity_bytes - p.free_bytes;
+const COLUMNS = [
+  {
+    name: "Pool", by: (p) => p.name, cell: (p) => html`
+      <b>${p.name}</b>
+      <small><a href=${searchLink("volumes", "pool", p.name)}>its volumes</a></small>`,
+  },
+  { name: "Survives", by: (p) => p.failures_survived, cell: state },
+  {
+    name: "Used on the disks", by: (p) => used(p) / (p.capacity_bytes || 1),
+    cell: (p) => html`<${Usage} used=${used(p)} max=${p.capacity_bytes} />`,
+  },
+  figure("Left for volumes", (p) => p.available_bytes, bytes),
+  figure("Replicas", (p) => p.replicas),
+  figure("Disks", (p) => p.chunkservers, (n, p) =>
+    html`<a href=${searchLink("hosts", "pool", p.name)}>${n}</a>`),
+  figure("Zones", (p) => p.zones),
+  figure("Copysets", (p) => p.copysets),
+  actions((p) => html`
+    <${Action} needs="admin" label="Edit" title="Change pool ${p.name}" goesOn
+      send=${(fields) => ["PATCH", `pools/${p.name}`, settings(fields, p)]}>
+      <p>Guests keep running meanwhile.</p><${PoolFields} pool=${p} />
+    <//>
+    <${Action} needs="admin" label="Remove" title="Remove pool ${p.name}" danger
+      send=${() => ["DELETE", `pools/${p.name}`]}>
+      <p>It must have no volumes, not even in the trash.</p>
+    <//>`),
+];
+
+export function Pools() {
+  const pools = usePoll("pools");
+  const create = html`
+    <${Action} needs="admin" label="New pool" title="New pool" primary
+      send=${(fields) => ["POST", "pools", settings(fields)]}>
+      <p>It takes the disks that were <${GuideLink} to="pools.md">set up for its name<//>.</p>
+      <${Field} label="Name" name="name" /><${PoolFields} />
+    <//>`;
+  return html`
+    <${Live} polls=${[pools]}><${Card} title="Pools" aside=${create}>
+      <${Table} items=${pools.data} columns=${COLUMNS} order="Pool"
+        none="There is no pool, so no volume can be created." />
+    <//><//>`;
+}

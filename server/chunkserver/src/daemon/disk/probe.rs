@@ -1,0 +1,111 @@
+//! Tries the file system of a data folder, and names what is wrong with it. All of this may block.
+//!
+//! Invariant: nothing here creates a file, so the mount point of a missing disk stays empty.
+
+use crate::daemon::error::{DaemonError, DaemonErrorKind, DaemonErrorReason};
+use crate::store::BLOCKS_FOLDER;
+use crate::store::error::with_causes;
+use ogee_common::checksum::PAGE;
+use ogee_disk::data_dir::{LOCK_NAME, taken_bytes};
+use ogee_disk::{Ballast, DataDir, DiskError, DiskErrorKind};
+use ogee_proto::mds::{DiskFault, DiskFaultKind, FileSystemUse};
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use std::error::Error;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::Path;
+
+/// What a broken device or file system answers. ext4 and XFS use the last two for corruption.
+const DRIVE_ERRORS: [i32; 7] = {
+    use libc::{EBADMSG, EIO, ENODEV, ENOTCONN, ENXIO, EROFS, EUCLEAN};
+    [EIO, EROFS, ENXIO, ENODEV, ENOTCONN, EUCLEAN, EBADMSG]
+};
+/// Other files count if they take one part in so many. Less may be the file system's own.
+const OTHERS_SHARE: u64 = 20;
+/// More than the ballast gives back.
+const FREE_INODES_MIN: u64 = 100;
+
+pub(super) fn is_drive_error(error: &io::Error) -> bool {
+    error.raw_os_error().is_some_and(|number| DRIVE_ERRORS.contains(&number))
+}
+
+/// Writes a page to the device. It goes to the lock file, which nobody reads.
+pub(super) fn write(data_dir: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).open(data_dir.join(LOCK_NAME))?;
+    file.write_all(&[0; PAGE])?;
+    file.sync_data()
+}
+
+/// What others take of the file system.
+pub(super) fn measure(data_dir: &Path) -> io::Result<FileSystemUse> {
+    let stat = statvfs(data_dir)?;
+    let parts = ["wal", "meta", BLOCKS_FOLDER].into_iter().chain(Ballast::FOLDERS);
+    let own: u64 = parts.map(|part| taken_bytes(&data_dir.join(part))).sum::<io::Result<_>>()?;
+    let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
+    let others = bytes(stat.f_blocks.saturating_sub(stat.f_bfree)).saturating_sub(own);
+    Ok(FileSystemUse {
+        other_bytes: if others > bytes(stat.f_blocks) / OTHERS_SHARE { others } else { 0 },
+        // btrfs has no fixed number of inodes, and reports none.
+        lacks_inodes: stat.f_files > 0 && stat.f_favail < FREE_INODES_MIN,
+        is_ballast_spent: Ballast::FOLDERS.iter().any(|part| !data_dir.join(part).exists()),
+    })
+}
+
+/// What the MDS should know of an error that ends the process. `None` if another process runs here.
+pub(super) fn diagnose(data_dir: &Path, error: &DaemonError) -> Option<DiskFault> {
+    let causes = || std::iter::successors(error.source(), |&cause| cause.source());
+    if causes().any(|e| e.downcast_ref().map(DiskError::kind) == Some(DiskErrorKind::Locked)) {
+        return None;
+    }
+    let mut text = with_causes(error);
+    let is_gone = causes().any(|e| e.downcast_ref() == Some(&DaemonErrorReason::DirectoryGone));
+    // To the checks of a running process, a file that cannot be looked up is a missing one.
+    if let Some(error) = File::open(data_dir.join(LOCK_NAME)).err().filter(is_drive_error) {
+        text = format!("open {}: {error}", data_dir.display());
+    }
+    // RocksDB and the store pass on only the text of an error.
+    let mentions = |number| {
+        let message = io::Error::from_raw_os_error(number).to_string();
+        message.split(" (").next().is_some_and(|words| text.contains(words))
+    };
+    let is_read_only =
+        || statvfs(data_dir).is_ok_and(|s| s.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let kind = if DataDir::is_vacant(data_dir) {
+        text = format!("{} is missing or empty", data_dir.display());
+        DiskFaultKind::Missing
+    } else if matches!(error.kind, DaemonErrorKind::Identity | DaemonErrorKind::DeclaredLost) {
+        DiskFaultKind::Refused
+    } else if mentions(libc::EROFS) || is_read_only() {
+        DiskFaultKind::ReadOnly
+    } else if DRIVE_ERRORS.into_iter().any(mentions) {
+        DiskFaultKind::IoErrors
+    } else if mentions(libc::ENOSPC) || mentions(libc::EDQUOT) {
+        DiskFaultKind::Full
+    } else if error.is_damage() || is_gone {
+        DiskFaultKind::Damaged
+    } else {
+        DiskFaultKind::Other
+    };
+    Some(DiskFault { kind: kind.into(), text })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_drive_is_blamed_only_for_its_own_errors() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path();
+        let kind = |number| {
+            let cause = DiskError::new("write", path, io::Error::from_raw_os_error(number));
+            let error = DaemonErrorKind::Disk.error("use", path, with_causes(&cause));
+            diagnose(path, &error).unwrap().kind().as_str()
+        };
+        assert!(write(path).is_err());
+        assert_eq!(kind(libc::ENOENT), "missing");
+        File::create(path.join("superblock")).unwrap();
+        let numbers = [libc::EIO, libc::EROFS, libc::ENOSPC, libc::EMFILE, libc::EACCES];
+        assert_eq!(numbers.map(kind), ["io-errors", "read-only", "full", "other", "other"]);
+    }
+}

@@ -1,0 +1,60 @@
+//! [`RunningIo`]: how long the oldest unfinished operation has run, without a clock in the IO path.
+//!
+//! Time is counted in the ticks of one observer. So a process that was stopped for an hour does not
+//! blame its disk.
+
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Counts one operation as running until it is dropped.
+#[derive(Debug, Clone, Default)]
+pub struct IoGuard(Arc<()>);
+
+#[derive(Debug, Default)]
+struct Generations {
+    ticks: u32,
+    /// Shared by the operations that began since the last tick.
+    current: IoGuard,
+    /// Earlier guards that were still in use at the last tick, with the tick that ended each.
+    earlier: VecDeque<(u32, IoGuard)>,
+}
+
+/// The unfinished operations of one kind.
+#[derive(Debug, Default)]
+pub struct RunningIo(Mutex<Generations>);
+
+impl RunningIo {
+    /// Call it before the operation.
+    #[must_use]
+    pub fn begin(&self) -> IoGuard {
+        self.0.lock().current.clone()
+    }
+
+    /// Returns for how many whole ticks the oldest operation has run.
+    pub fn tick(&self) -> u32 {
+        let Generations { ticks, current, earlier } = &mut *self.0.lock();
+        *ticks = ticks.wrapping_add(1);
+        earlier.push_back((*ticks, std::mem::take(current)));
+        earlier.retain(|(_, guard)| Arc::strong_count(&guard.0) > 1);
+        earlier.front().map_or(0, |(at, _)| ticks.wrapping_sub(*at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_stuck_operation_shows_among_others_that_end() {
+        let io = RunningIo::default();
+        let stuck = io.begin();
+        for age in 0..3 {
+            let _quick = io.begin();
+            assert_eq!(io.tick(), age);
+        }
+        let _later = io.begin();
+        drop(stuck);
+        assert_eq!([io.tick(), io.tick()], [0, 1]);
+    }
+}

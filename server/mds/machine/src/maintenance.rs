@@ -1,0 +1,59 @@
+//! Hosts in maintenance: the operator may stop them at any moment. A host has no id, so the rows
+//! go by its name. A disk that moves to another host thereby leaves the maintenance.
+//!
+//! Invariant: a maintenance does not begin if another one has begun since the leader checked it.
+
+use super::{CommandOutcome, CommandRefusal, Step, Tx};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MaintenanceRow {
+    pub until_unix_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MaintenanceCommand {
+    /// Begins it, or sets a new end. `known` were in maintenance during the check.
+    Begin {
+        host: String,
+        seconds: u32,
+        known: Vec<String>,
+    },
+    End {
+        host: String,
+    },
+    /// Ends all whose time is over.
+    Expire,
+}
+
+/// Carries out a command. Fails with `PlanOutdated`.
+pub fn run(tx: &mut Tx<'_>, command: &MaintenanceCommand, now_unix_ms: u64) -> Step {
+    let present = tx.all::<MaintenanceRow>()?;
+    match command {
+        MaintenanceCommand::Begin { host, seconds, known } => {
+            if present.iter().any(|(other, _)| other != host && !known.contains(other)) {
+                return Err(CommandRefusal::PlanOutdated.into());
+            }
+            let until_unix_ms = now_unix_ms.saturating_add(u64::from(*seconds) * 1000);
+            tx.put(host, &MaintenanceRow { until_unix_ms });
+        }
+        MaintenanceCommand::End { host } => tx.delete::<MaintenanceRow>(host),
+        MaintenanceCommand::Expire => {
+            for (host, _) in present.iter().filter(|(_, row)| row.until_unix_ms <= now_unix_ms) {
+                tx.delete::<MaintenanceRow>(host);
+            }
+        }
+    }
+    Ok(CommandOutcome::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MaintenanceRow;
+    use crate::row::Row as _;
+
+    #[test]
+    fn a_recovery_brings_no_maintenance_back() {
+        assert!(!crate::recovery::is_taken(MaintenanceRow::TABLE.number));
+    }
+}

@@ -1,0 +1,254 @@
+//! The problems of disks: the cause, the drive, and what to do (`docs/guide/disks.md`).
+//!
+//! Invariant: only the problem `disk-drained` says that a drive may be pulled.
+
+use super::problems::listed;
+use super::{DiskFacts, HealthFacts, Presence, Problem, ProblemKind};
+use crate::failing::DrainObstacle;
+use ogee_common::id::ChunkserverId;
+use ogee_common::size::ByteLen;
+use ogee_mds_machine::disks::{BAD_PAGES_MAX, FAILURES_MAX};
+use ogee_proto::mds::DiskFaultKind;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A drive is worn when it has used this much of its rated endurance.
+const WORN_PERCENT: u32 = 90;
+
+impl DiskFacts {
+    /// Whether it has said why it does not serve.
+    pub fn has_cause(&self) -> bool {
+        self.record.fault.is_some() && !self.was_stopped()
+    }
+
+    /// Whether its last process ended on request.
+    pub fn was_stopped(&self) -> bool {
+        self.record.fault_kind() == Some(DiskFaultKind::Stopped)
+    }
+
+    /// Whether it hangs, has failed, or is likely to.
+    pub fn is_sick(&self) -> bool {
+        self.has_cause() || self.record.is_failing() || self.is_flapping
+    }
+
+    /// The worst that is known of it, in words.
+    pub fn trouble(&self) -> Option<String> {
+        let damaged = self.damaged.len();
+        let rebuilt = || format!("{damaged} damaged or missing replicas are being rebuilt");
+        self.fault()
+            .map(|(kind, text)| format!("{}: {text}", headline(kind)))
+            .or_else(|| self.why_failing())
+            .or_else(|| self.why_flapping())
+            .or_else(|| (damaged > 0).then(rebuilt))
+            .or_else(|| self.why_worn())
+    }
+
+    fn fault(&self) -> Option<(DiskFaultKind, &str)> {
+        let reported = self.record.fault.as_ref().filter(|_| self.has_cause());
+        let of_heartbeat = (DiskFaultKind::IoErrors, &self.error[..]);
+        let of_heartbeat = (!self.error.is_empty()).then_some(of_heartbeat);
+        reported.map(|fault| (fault.kind(), &fault.text[..])).or(of_heartbeat)
+    }
+
+    fn why_failing(&self) -> Option<String> {
+        let row = &self.record;
+        if row.bad_pages.count >= BAD_PAGES_MAX {
+            Some(format!("{} pages had read errors or wrong checksums", row.bad_pages.count))
+        } else if row.failures.count >= FAILURES_MAX {
+            Some(format!("it has failed {} times, last: {}", row.failures.count, row.last_failure))
+        } else {
+            row.failed_drive().map(|drive| format!("SMART says that {} fails", drive.device))
+        }
+    }
+
+    fn why_flapping(&self) -> Option<String> {
+        let count = self.record.interruptions.count;
+        let what = "its process has crashed or stood still, or its disk has hung";
+        self.is_flapping.then(|| format!("{what}, {count} times"))
+    }
+
+    fn why_worn(&self) -> Option<String> {
+        self.record.location.drives.iter().find_map(|drive| {
+            let percent = drive.smart?.wear_percent.filter(|used| *used >= WORN_PERCENT)?;
+            Some(format!("{} has used {percent} % of its rated writes", drive.device))
+        })
+    }
+
+    /// How it gets replaced.
+    fn replacement(&self, id: u32) -> String {
+        let zone = &self.zone;
+        match self.drain_obstacle {
+            _ if self.is_out => "it is out; keep it until status says that it is drained".into(),
+            Some(DrainObstacle::NoRoom) => format!(
+                "no other disk can take its replicas: add one in zone {zone}, and they move by \
+                 themselves"
+            ),
+            Some(DrainObstacle::MostDisksUnwell) => format!(
+                "it stays, because most disks of its pool are unwell: look for a common cause, or \
+                 add a disk in zone {zone}, then ogee cluster out {id}"
+            ),
+            Some(DrainObstacle::OtherDrain(other)) => {
+                format!("it is drained after chunkserver {}", other.0)
+            }
+            Some(DrainObstacle::Maintenance) => "it is drained after the maintenance".into(),
+            None => format!("to replace it: add a disk in zone {zone}, then ogee cluster out {id}"),
+        }
+    }
+
+    fn log(&self) -> String {
+        match &self.record.location.unit[..] {
+            "" => "read its log".into(),
+            unit => format!("there: journalctl -u {unit}"),
+        }
+    }
+
+    /// Its worst problem, apart from space and speed.
+    fn sickness(&self, id: u32, is_needed: bool) -> Option<Problem> {
+        let location = &self.record.location;
+        let mut name = location.name(id, &self.host);
+        if !location.drives.is_empty() {
+            name += &format!(", drive {}", listed(&location.drives));
+        }
+        let problem = |kind: ProblemKind, what: &str, why: &str, next: &str| {
+            Some(kind.about(id, format!("{what}: {name}: {why} ({next})")))
+        };
+        let undo = format!("if you have mended another cause: ogee cluster in {id}");
+        let fault = self.fault();
+        if self.is_out && !is_needed {
+            let of_drive = fault.filter(|(kind, _)| kind.is_of_drive());
+            let why = self.why_failing().or_else(|| Some(of_drive?.1.to_owned()));
+            let why = why.or_else(|| self.is_out_as_failing.then(|| "it was stuck".into()));
+            let why = why.or_else(|| self.why_worn())?;
+            let stop = match &location.unit[..] {
+                "" => "stop it".into(),
+                _ => format!("there: ogee setup --remove-disk {}", location.path()),
+            };
+            let next = format!("{stop}; then ogee cluster rm {id}, and pull the drive; {undo}");
+            return problem(ProblemKind::DiskDrained, "a failed disk is drained", &why, &next);
+        }
+        let replace = self.replacement(id);
+        if let Some((kind, why)) = fault {
+            let (problem_kind, mend) = match kind {
+                DiskFaultKind::Hung => (ProblemKind::DiskHung, "there: dmesg"),
+                DiskFaultKind::IoErrors => (ProblemKind::DiskFailed, "there: dmesg"),
+                DiskFaultKind::ReadOnly => {
+                    let mend = "there: dmesg, check and mount it again, start its chunkserver";
+                    (ProblemKind::DiskFailed, mend)
+                }
+                DiskFaultKind::Missing => {
+                    (ProblemKind::DiskMissing, "mount it, and start its chunkserver")
+                }
+                // The messages of the others contain their advice.
+                DiskFaultKind::Damaged => {
+                    return problem(ProblemKind::DiskFailed, headline(kind), why, &self.log());
+                }
+                _ => {
+                    let what = headline(kind);
+                    return problem(ProblemKind::ChunkserverFailed, what, why, &self.log());
+                }
+            };
+            problem(problem_kind, headline(kind), why, &format!("{mend}; {replace}"))
+        } else if let Some(why) = self.why_failing() {
+            let can_undo = self.record.failed_drive().is_none();
+            let next = if can_undo { format!("{replace}; {undo}") } else { replace };
+            problem(ProblemKind::DiskFailing, "failing disk", &why, &next)
+        } else if let Some(why) = self.why_flapping() {
+            let next = format!("{}; once that is mended: ogee cluster in {id}", self.log());
+            problem(ProblemKind::DiskFlapping, "flapping", &why, &next)
+        } else {
+            problem(ProblemKind::DiskWorn, "worn drive", &self.why_worn()?, &replace)
+        }
+    }
+
+    /// What has taken its space, as a phrase to append.
+    fn space_details(&self) -> String {
+        let used = self.file_system;
+        let others = format!("other files take {}", ByteLen(used.other_bytes));
+        let details = [
+            (used.other_bytes > 0, &others[..]),
+            (used.lacks_inodes, "no inodes are left"),
+            (used.is_ballast_spent, "its ballast is spent"),
+        ];
+        let details: Vec<_> = details.into_iter().filter_map(|(is, s)| is.then_some(s)).collect();
+        if details.is_empty() {
+            String::new()
+        } else {
+            format!(", where {}", details.join(" and "))
+        }
+    }
+}
+
+const fn headline(kind: DiskFaultKind) -> &'static str {
+    match kind {
+        DiskFaultKind::IoErrors => "IO errors",
+        DiskFaultKind::Hung => "hung disk",
+        DiskFaultKind::ReadOnly => "read-only file system",
+        DiskFaultKind::Missing => "not mounted, or wiped",
+        DiskFaultKind::Damaged => "damaged files",
+        DiskFaultKind::Full => "too full to run",
+        DiskFaultKind::Refused => "refused by the MDS",
+        DiskFaultKind::Stopped | DiskFaultKind::Other | DiskFaultKind::Unspecified => {
+            "cannot serve"
+        }
+    }
+}
+
+impl HealthFacts {
+    /// For example "chunkserver 5 on node2:/srv/disk1".
+    pub fn disk_name(&self, id: ChunkserverId) -> String {
+        match self.disks.get(&id) {
+            Some(disk) => disk.record.location.name(id.0, &disk.host),
+            None => format!("chunkserver {}", id.0),
+        }
+    }
+
+    /// One problem for each sick disk. Those of space and speed are joined for each host.
+    pub(super) fn check_drives(&self, found: &mut Vec<Problem>) {
+        let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
+        let used: BTreeSet<ChunkserverId> = members.map(|member| member.chunkserver).collect();
+        let waiting = self.copysets.iter().filter(|copyset| self.is_full(copyset));
+        let blocking: BTreeSet<ChunkserverId> =
+            waiting.flat_map(|copyset| &copyset.members).map(|member| member.chunkserver).collect();
+        let mut by_host: BTreeMap<_, Vec<String>> = BTreeMap::new();
+        for (id, disk) in &self.disks {
+            if !disk.is_lost {
+                // A retired replica may have the last good copy of a page.
+                let is_needed = used.contains(id)
+                    || disk.daemon.presence == Presence::Awaited
+                    || (disk.keeps_replicas && !disk.has_cause())
+                    || !self.unreadable.lost.is_empty()
+                    || !self.unreadable.waiting.is_empty();
+                found.extend(disk.sickness(id.0, is_needed));
+            }
+            let mut add = |applies: bool, kind, what, details: &dyn Fn() -> String, next| {
+                if applies && used.contains(id) {
+                    let names = by_host.entry((kind, &disk.host, what, next)).or_default();
+                    names.push(self.disk_name(*id) + &details());
+                }
+            };
+            let space = || disk.space_details();
+            let next = "add a disk, move away files that are not Ogee's, or delete volumes or snapshots with --now";
+            let (kind, what) = match blocking.contains(id) {
+                true => (ProblemKind::DiskFull, "FULL, writes of new data wait"),
+                false => (
+                    ProblemKind::DiskFullDegraded,
+                    "FULL, guests write on without its replicas, imports and restores fail",
+                ),
+            };
+            add(disk.is_full, kind, what, &space, next);
+            let next = "add a disk, move away files that are not Ogee's, or see what the trash holds: ogee trash ls";
+            let what = "low on space, imports and restores fail, flattens and lazy restores pause";
+            add(disk.is_low && !disk.is_full, ProblemKind::DiskLow, what, &space, next);
+            let is_tight = disk.is_nearly_full || disk.file_system.lacks_inodes;
+            let is_tight = is_tight && !disk.is_full && !disk.is_out;
+            add(is_tight, ProblemKind::DiskNearlyFull, "nearly full", &space, next);
+            let what = "declared lost and not replaced yet";
+            add(disk.is_lost, ProblemKind::DiskLost, what, &String::new, "ogee cluster moves");
+            let is_slow = disk.slow.is_some() && !disk.has_cause();
+            let how = || format!(": {}", disk.slow.as_deref().unwrap_or_default());
+            add(is_slow, ProblemKind::DiskSlow, "slower than peers", &how, "ogee cluster disks");
+        }
+        for ((kind, host, what, next), names) in by_host {
+            found.push(kind.about(host, format!("{what}: {} ({next})", listed(names))));
+        }
+    }
+}

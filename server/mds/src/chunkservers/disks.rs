@@ -1,0 +1,137 @@
+//! Takes the reports of the chunkservers' disk monitors, and drains failing disks (ADR 0042).
+//!
+//! Invariant: a process that does not hold a disk's identity is heard only while the holder is
+//! silent. So a second start by mistake cannot make a healthy disk look failed.
+
+use crate::call::error::{CallError, Result};
+use crate::core::Core;
+use crate::memory::liveness::Liveness;
+use crate::placement::scene::Scenes;
+use ogee_common::id::ChunkserverId;
+use ogee_common::{clock, sim};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::disks::{DiskCommand, DiskRow};
+use ogee_mds_machine::identity;
+use ogee_mds_machine::row::{ChunkserverRow, OutReason, OutRow};
+use ogee_mds_planners::failing::reason_to_drain;
+use ogee_mds_planners::health::SILENCE_MAX;
+use ogee_proto::mds;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A disk that was drained for flapping is used again after this long without an interruption.
+const PROBATION_MS: u64 = 3_600_000;
+/// No drain begins so soon after another, whose moves may not show yet.
+const DRAINS_APART_MS: u64 = 10_000;
+const TEXT_BYTES_MAX: usize = 1024;
+const DRIVES_MAX: usize = 32;
+
+/// Keeps the [`DiskRow`]s, and acts on them.
+pub(crate) struct DiskRecords {
+    pub(crate) core: Arc<Core>,
+    pub(crate) live: Arc<Liveness>,
+    pub(crate) scenes: Arc<Scenes>,
+    /// A disk that hangs or flaps for this long is drained.
+    pub(crate) rebuild_after: Duration,
+}
+
+impl DiskRecords {
+    pub(crate) async fn report_disk(&self, mut r: mds::DiskReport) -> Result<mds::DiskReportReply> {
+        make_printable(&mut r);
+        self.core.lead().await?;
+        let mut id = ChunkserverId(r.chunkserver);
+        let holder = self.core.read(|tx| identity::of(tx, id))?.incarnation;
+        if holder == 0 || holder != r.incarnation {
+            // A disk that cannot be read does not know its id. A replacement has the higher one.
+            let rows = self.core.rows::<ChunkserverRow>()?.into_iter();
+            let here = rows.filter(|(_, row)| row.addr == r.addr).map(|(other, _)| other);
+            match here.max_by_key(|other| (*other == id, *other)) {
+                Some(found) if r.fault.is_some() && self.live.vitals(found).1 > SILENCE_MAX => {
+                    id = found;
+                    r.has_served = false;
+                }
+                found => return Ok(mds::DiskReportReply { repeat: found.is_some() }),
+            }
+        }
+        let row = self.core.row::<DiskRow>(&id)?.unwrap_or_default();
+        if row.after(&r, false, clock::unix_ms()) != row
+            && let Some(disk) = self.scenes.scene()?.chunkservers.get(&id)
+        {
+            let is_expected = disk.in_maintenance;
+            let command = DiskCommand::Report { id, report: Box::new(r), is_expected };
+            self.core.propose(Command::Disk(command)).await?;
+        }
+        Ok(mds::DiskReportReply::default())
+    }
+
+    /// Marks at most one failing or flapping disk out, and takes back those that no longer flap.
+    pub(crate) async fn drain_failing(&self) -> Result<()> {
+        let now = clock::unix_ms();
+        let patience_ms = clock::micros(self.rebuild_after) / 1000;
+        let out: BTreeMap<_, _> = self.core.rows::<OutRow>()?.into_iter().collect();
+        let mut sick = BTreeSet::new();
+        let mut due = BTreeMap::new();
+        let steady = self.live.steady(Duration::ZERO);
+        for (id, row) in self.core.rows::<DiskRow>()? {
+            if row.fault.is_some() || row.is_failing() || row.is_flapping(now) {
+                sick.insert(id);
+            }
+            // The fault may be that of an earlier process, if the present one has yet to report.
+            let holder = self.core.read(|tx| identity::of(tx, id))?.incarnation;
+            let runs = steady.contains(&id) && row.counted.incarnation == holder;
+            let is_calm = now.saturating_sub(row.interruptions.last_unix_ms) > PROBATION_MS;
+            match out.get(&id).map(|out| out.reason) {
+                Some(OutReason::Flapping) if runs && is_calm && !sick.contains(&id) => {
+                    self.core.propose(Command::SetOut { chunkserver: id, reason: None }).await?;
+                }
+                Some(_) => {}
+                None => {
+                    let reason = reason_to_drain(&row, runs, patience_ms, now);
+                    due.extend(reason.map(|reason| (id, (reason, Box::new(row)))));
+                }
+            }
+        }
+        if due.is_empty() {
+            self.live.note_drain_obstacles(BTreeMap::new());
+            return Ok(());
+        }
+        let scene = self.scenes.scene()?;
+        // A new leader does not know the sizes of replicas yet.
+        let unsized_rows =
+            scene.copysets.iter().filter(|(id, _)| !scene.replica_bytes.contains_key(id));
+        for replica in unsized_rows.flat_map(|(_, row)| &row.replicas) {
+            due.remove(&replica.chunkserver);
+        }
+        let ids: Vec<_> = due.keys().copied().collect();
+        let planning = sim::spawn_blocking(move || {
+            ids.into_iter().filter_map(|id| Some((id, scene.drain_obstacle(id, &sick)?))).collect()
+        });
+        let obstacles: BTreeMap<_, _> = planning.await.map_err(|_| CallError::Ending)?;
+        due.retain(|id, _| !obstacles.contains_key(id));
+        self.live.note_drain_obstacles(obstacles);
+        if let Some((id, (reason, judged))) = due.pop_first()
+            && out.values().all(|row| now.abs_diff(row.since_unix_ms) > DRAINS_APART_MS)
+        {
+            tracing::warn!(target: "controlpath", chunkserver = %id, ?reason, "draining a disk");
+            self.core.propose(Command::Disk(DiskCommand::TakeOut { id, reason, judged })).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The texts come from firmware and file names, and reach the operator's terminal.
+fn make_printable(report: &mut mds::DiskReport) {
+    let mut texts = vec![&mut report.addr];
+    texts.extend(report.fault.as_mut().map(|fault| &mut fault.text));
+    if let Some(location) = &mut report.location {
+        let mds::DiskLocation { data_dir, mount_point, device, file_system, unit, drives } =
+            location;
+        drives.truncate(DRIVES_MAX);
+        texts.extend([data_dir, mount_point, device, file_system, unit]);
+        texts.extend(drives.iter_mut().flat_map(|d| [&mut d.device, &mut d.model, &mut d.serial]));
+    }
+    for text in texts {
+        *text = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, " ");
+    }
+}

@@ -1,0 +1,132 @@
+//! An operator's work on storage hosts: maintenance, drains, and the removal of disks.
+
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use crate::core::Core;
+use crate::health::status::ClusterHealth;
+use crate::memory::liveness::Liveness;
+use ogee_common::clock;
+use ogee_common::id::ChunkserverId;
+use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, HEARTBEAT_INTERVAL};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::maintenance::{MaintenanceCommand, MaintenanceRow};
+use ogee_mds_machine::moves;
+use ogee_mds_machine::row::{ChunkserverRow, OutReason, OutRow};
+use ogee_mds_planners::health::HealthFacts;
+use ogee_proto::mds::{self, StorageHost};
+use std::sync::Arc;
+
+/// A host that is away for longer than a week should be drained.
+const MAINTENANCE_SECONDS_MAX: u32 = 7 * 86_400;
+
+pub(crate) struct Hosts {
+    pub(crate) core: Arc<Core>,
+    pub(crate) live: Arc<Liveness>,
+    pub(crate) health: Arc<ClusterHealth>,
+}
+
+impl Hosts {
+    fn describe(&self, facts: &HealthFacts, name: &str) -> StorageHost {
+        let host = facts.storage_host(name);
+        StorageHost { leads_mds: host.mds_nodes.contains(&self.core.nodes.own.number), ..host }
+    }
+
+    async fn find(&self, name: &str) -> Result<StorageHost> {
+        let name = names::name("host", name)?;
+        self.core.lead().await?;
+        let facts = self.health.health_facts()?;
+        if !facts.host_names().contains(&name) {
+            return Err(CallError::NoSuchHost(name));
+        }
+        Ok(self.describe(&facts, &name))
+    }
+
+    pub(crate) async fn list_hosts(&self) -> Result<mds::HostList> {
+        self.core.lead_even_if_outdated().await?;
+        let facts = self.health.health_facts()?;
+        let hosts = facts.host_names().into_iter().map(|name| self.describe(&facts, name));
+        Ok(mds::HostList { hosts: hosts.collect() })
+    }
+
+    pub(crate) async fn begin_maintenance(
+        &self,
+        r: mds::BeginMaintenanceRequest,
+    ) -> Result<StorageHost> {
+        let seconds = u32::try_from(r.seconds).unwrap_or(u32::MAX);
+        let is_valid = (1..=MAINTENANCE_SECONDS_MAX).contains(&seconds);
+        names::require(is_valid, "duration", "1 second to 7 days")?;
+        let found = self.find(&r.host).await?;
+        let known: Vec<String> =
+            self.core.rows::<MaintenanceRow>()?.into_iter().map(|(host, _)| host).collect();
+        if !r.force && !known.contains(&r.host) {
+            let stop = mds::CheckStopRequest { hosts: vec![r.host.clone()], ..Default::default() };
+            let objections = self.health.check_stop(stop).await?.objections;
+            if !objections.is_empty() {
+                return Err(CallError::NeedsHost { host: r.host, objections });
+            }
+        }
+        let begin = MaintenanceCommand::Begin { host: r.host, seconds, known };
+        self.core.propose(Command::Maintenance(begin)).await?;
+        Ok(StorageHost { maintenance_seconds_left: Some(r.seconds), ..found })
+    }
+
+    pub(crate) async fn end_maintenance(
+        &self,
+        r: mds::EndMaintenanceRequest,
+    ) -> Result<StorageHost> {
+        let found = self.find(&r.host).await?;
+        self.core.propose(Command::Maintenance(MaintenanceCommand::End { host: r.host })).await?;
+        Ok(StorageHost { maintenance_seconds_left: None, ..found })
+    }
+
+    /// Ends each maintenance whose time is over.
+    pub(crate) async fn expire_maintenance(&self) -> Result<()> {
+        let rows = self.core.rows::<MaintenanceRow>()?;
+        if rows.iter().any(|(_, row)| row.until_unix_ms <= clock::unix_ms()) {
+            self.core.propose(Command::Maintenance(MaintenanceCommand::Expire)).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn set_host_out(&self, r: mds::SetHostOutRequest) -> Result<StorageHost> {
+        let reason = r.out.then_some(OutReason::Asked);
+        for chunkserver in self.find(&r.host).await?.chunkservers.into_iter().map(ChunkserverId) {
+            // A bad disk must not return to service along with its host.
+            let present = self.core.row::<OutRow>(&chunkserver)?.map(|row| row.reason);
+            if matches!(present, None | Some(OutReason::Silent | OutReason::Asked)) {
+                self.core.propose(Command::SetOut { chunkserver, reason }).await?;
+            }
+        }
+        self.find(&r.host).await
+    }
+
+    pub(crate) async fn remove_chunkserver(
+        &self,
+        r: mds::RemoveChunkserverRequest,
+    ) -> Result<mds::Empty> {
+        let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
+        self.core.lead().await?;
+        if self.core.read(|tx| moves::check_removal(tx, chunkserver))? {
+            if self.runs(chunkserver).await
+                && let Some(ChunkserverRow { host, .. }) = self.core.row(&chunkserver)?
+            {
+                return Err(CallError::RemovalOfRunning { host });
+            }
+            self.core.propose(Command::RemoveChunkserver { chunkserver }).await?;
+        }
+        Ok(mds::Empty {})
+    }
+
+    /// Waits for a heartbeat, because a chunkserver counts as up for seconds after its end.
+    async fn runs(&self, id: ChunkserverId) -> bool {
+        // Its last one may still be on its way.
+        let moment = clock::now() + 2 * HEARTBEAT_INTERVAL;
+        while !self.live.heard_after(id, moment) {
+            if self.live.vitals(id).1 >= HEARTBEAT_DOWN_AFTER {
+                return false;
+            }
+            tokio::time::sleep(HEARTBEAT_INTERVAL / 4).await;
+        }
+        true
+    }
+}

@@ -1,0 +1,140 @@
+//! Reads a repository's indexes in turn, so that a damaged one shows before a restore needs it.
+//!
+//! Invariants: a round costs a bounded number of requests and bytes, and writes nothing. A finding
+//! stands until that index is gone or readable.
+
+use crate::error::{RepoErrorKind, Result};
+use crate::index::BackupId;
+use crate::layout::{INDEXES, index_key, parse_index_key};
+use crate::repository::{BACKUP_INDEX_BYTES_MAX, Repository};
+use ogee_common::rng;
+use std::collections::BTreeSet;
+
+const INDEXES_PER_ROUND: usize = 32;
+/// On average. The index of a large volume has megabytes, and clouds charge for each.
+const BYTES_PER_ROUND: u64 = 256 << 10;
+/// More are found as these are removed.
+const DAMAGED_MAX: usize = 16;
+
+pub(super) struct IndexPatrol {
+    /// The key that was read last.
+    after: String,
+    /// The bytes that count against the budget of this round and later ones.
+    spent_bytes: u64,
+    /// The storage has failed to deliver it. Every round tries it, so the job keeps failing.
+    unreadable: Option<BackupId>,
+    pub(super) damaged: BTreeSet<BackupId>,
+}
+
+impl IndexPatrol {
+    /// Begins anywhere, so that a daemon which often restarts still reads all.
+    pub(super) fn new() -> Self {
+        let after = index_key(BackupId(rng::nonzero_u64()));
+        Self { after, spent_bytes: 0, unreadable: None, damaged: BTreeSet::new() }
+    }
+
+    pub(super) async fn round(&mut self, repo: &Repository) -> Result<()> {
+        let mut result = Ok(());
+        for id in self.damaged.clone().into_iter().chain(self.unreadable) {
+            result = result.and(self.check(repo, id).await);
+        }
+        result.and(self.advance(repo).await)
+    }
+
+    async fn advance(&mut self, repo: &Repository) -> Result<()> {
+        self.spent_bytes = self.spent_bytes.saturating_sub(BYTES_PER_ROUND);
+        let mut page = repo.backend.page(INDEXES, Some(&self.after), INDEXES_PER_ROUND).await?;
+        if page.len() < INDEXES_PER_ROUND {
+            let first = repo.backend.page(INDEXES, None, INDEXES_PER_ROUND - page.len()).await?;
+            page.extend(first.into_iter().filter(|object| object.key <= self.after));
+        }
+        for object in page {
+            if self.spent_bytes >= BYTES_PER_ROUND {
+                break;
+            }
+            self.after = object.key;
+            if let Some(id) = parse_index_key(&self.after) {
+                self.spent_bytes += object.bytes.min(BACKUP_INDEX_BYTES_MAX as u64);
+                self.check(repo, id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn check(&mut self, repo: &Repository, id: BackupId) -> Result<()> {
+        match repo.published(id).await {
+            Ok(_) => drop(self.damaged.remove(&id)),
+            Err(error) if error.kind != RepoErrorKind::Corrupt => {
+                self.unreadable.get_or_insert(id);
+                return Err(error);
+            }
+            Err(_) => self.damaged.extend((self.damaged.len() < DAMAGED_MAX).then_some(id)),
+        }
+        self.unreadable.take_if(|unreadable| *unreadable == id);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::RepoLocation;
+    use crate::index::encode_index;
+
+    async fn empty() -> (tempfile::TempDir, Repository) {
+        let folder = tempfile::tempdir().unwrap();
+        let url = format!("file://{}/repo", folder.path().display());
+        (folder, RepoLocation { url, ..RepoLocation::default() }.create(None).await.unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_large_index_uses_up_the_next_rounds() {
+        let (_folder, repo) = empty().await;
+        for id in [1, 2] {
+            let object = vec![7; usize::try_from(2 * BYTES_PER_ROUND).unwrap()];
+            repo.backend.create(&index_key(BackupId(id)), object).await.unwrap();
+        }
+        let mut patrol = IndexPatrol::new();
+        for expected in [1, 1, 2] {
+            patrol.round(&repo).await.unwrap();
+            assert_eq!(patrol.damaged.len(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_read_error_fails_every_round_and_is_no_damage_and_hides_none() {
+        let (folder, repo) = empty().await;
+        repo.backend.create(&index_key(BackupId(2)), "rubbish".into()).await.unwrap();
+        // A socket cannot be opened, not even by root.
+        let socket = folder.path().join("socket");
+        std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        let path = folder.path().join("repo").join(index_key(BackupId(1)));
+        std::fs::rename(socket, &path).unwrap();
+        let mut patrol = IndexPatrol::new();
+        patrol.check(&repo, BackupId(1)).await.unwrap_err();
+        for _ in 0..3 {
+            patrol.round(&repo).await.unwrap_err();
+        }
+        assert_eq!(patrol.damaged, BTreeSet::from([BackupId(2)]));
+        std::fs::remove_file(path).unwrap();
+        patrol.round(&repo).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_damaged_index_is_found_among_many_and_stands_until_it_is_removed() {
+        let (_folder, repo) = empty().await;
+        for key in (1..70).map(|id| index_key(BackupId(id))) {
+            repo.backend.create(&key, encode_index(&repo.codec, &key, None)).await.unwrap();
+        }
+        let bad = BackupId(70);
+        repo.backend.create(&index_key(bad), "rubbish".into()).await.unwrap();
+        let mut patrol = IndexPatrol::new();
+        for expected in [0, 0, 1, 1] {
+            patrol.round(&repo).await.unwrap();
+            assert_eq!(patrol.damaged.len(), expected);
+        }
+        repo.remove(bad).await.unwrap();
+        patrol.round(&repo).await.unwrap();
+        assert!(patrol.damaged.is_empty());
+    }
+}
