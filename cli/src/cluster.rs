@@ -5,6 +5,7 @@ mod drain;
 mod hosts;
 mod lost;
 mod maintenance;
+mod metrics;
 mod moves;
 mod ok_to_stop;
 mod orphans;
@@ -37,6 +38,9 @@ pub(crate) enum ClusterCommand {
     /// Prepare a host for a reboot or a repair, and take it back afterwards
     #[command(subcommand, after_help = maintenance::EXAMPLES)]
     Maintenance(maintenance::MaintenanceCommand),
+    /// Switch the Prometheus metrics of all MDS nodes and chunkservers on or off
+    #[command(after_help = metrics::EXAMPLES)]
+    Metrics(metrics::MetricsArgs),
     /// Copysets: replicas and leaders, as last reported
     Copysets,
     /// Pools (the same as: ogee pool ls)
@@ -297,6 +301,7 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
         ClusterCommand::Pools => crate::pool::list(context).await,
         ClusterCommand::Hosts => hosts::list(context).await,
         ClusterCommand::Maintenance(command) => maintenance::run(context, command).await,
+        ClusterCommand::Metrics(args) => metrics::run(context, args).await,
         ClusterCommand::Out(targets) => drain::set_out(context, targets, true).await,
         ClusterCommand::In(targets) => drain::set_out(context, targets, false).await,
         ClusterCommand::Rm(targets) => drain::remove(context, targets).await,

@@ -4,6 +4,7 @@ use crate::Result;
 use crate::access::{how_to_join, invitation};
 use crate::connect::Context;
 use clap::Args;
+use ogee_cli_support::fail;
 use ogee_client::discovery::host_name;
 use ogee_proto::net::Address;
 use ogee_setup::{
@@ -23,7 +24,6 @@ Later, on a host that is set up (the guide has all steps: hosts.md):
   ogee setup --disk /srv/hdd1 --pool slow --start    # a disk for another pool
   ogee setup --remove-disk /srv/disk2                # before you pull it
   ogee setup --zone rack1 --start
-  ogee setup --metrics --start
   ogee setup 10.1.0.2 --change-address --start
 
 It writes mds.toml, client.conf and a file for each disk in /etc/ogee. They are yours to edit; a
@@ -66,17 +66,17 @@ pub(crate) struct SetupArgs {
     #[arg(long, value_name = "DIR", conflicts_with_all = FOR_SERVERS)]
     #[arg(conflicts_with_all = ["join", "metrics", "no_metrics", "client"])]
     remove_disk: Option<PathBuf>,
-    /// Serve Prometheus metrics, without TLS or a password; they name volumes. By default, a host
-    /// that joins does as the others do
+    /// Let ogee-host and ogee-snapclone serve Prometheus metrics at ADDRESS. For the storage
+    /// daemons, see: ogee cluster metrics
     #[arg(long, conflicts_with = "no_metrics")]
     metrics: bool,
-    /// Serve no metrics any more
+    /// Undo --metrics
     #[arg(long)]
     no_metrics: bool,
     /// Move this host's daemons to ADDRESS. If all hosts move at once, name the others with --join
     #[arg(long, requires = "address", conflicts_with = "token")]
     change_address: bool,
-    /// On a host without disks: change only its metrics, or with --join the cluster's addresses
+    /// Change only client.conf: the metrics, or with --join the cluster's addresses
     #[arg(long, conflicts_with_all = FOR_SERVERS)]
     client: bool,
     /// Join the cluster that made this token; - reads it from standard input. By default a new
@@ -115,11 +115,7 @@ fn text(report: &SetupReport) -> String {
     }
     if let Some(token) = &report.token {
         lines.push("one more host can join within an hour; keep this line secret:".to_owned());
-        let metrics = if report.metrics.is_empty() { "" } else { " --metrics" };
-        lines.push(how_to_join(ogee_proto::access::Role::Storage, token) + metrics);
-    }
-    if !report.metrics.is_empty() {
-        lines.push(format!("metrics: {}", report.metrics.join(" ")));
+        lines.push(how_to_join(ogee_proto::access::Role::Storage, token));
     }
     let restarts = report.restarts.join(" ");
     if !restarts.is_empty() {
@@ -163,6 +159,12 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
             .out
             .result(&json!({"written": [file]}), |_| format!("wrote {file}\n{RELOAD_CLIENTS}"));
     }
+    if metrics.is_some() {
+        return Err(fail::usage(
+            "for the storage daemons, type: ogee cluster metrics on (or off); for ogee-host and \
+             ogee-snapclone, add --client",
+        ));
+    }
     let invitation = args.token.as_deref().map(invitation).transpose()?;
     let report = set_up(HostOptions {
         address: args.address,
@@ -175,7 +177,6 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         one_host: args.one_host,
         zone: args.zone,
         pool: args.pool,
-        metrics,
         changes_address: args.change_address,
         start: args.start,
         root: &args.root,

@@ -111,6 +111,8 @@ rpcs! {
     pub set_host_out(m::SetHostOutRequest) -> m::StorageHost;
     /// Ends a host's maintenance. Idempotent. Errors: `not-found`.
     pub end_maintenance(m::EndMaintenanceRequest) -> m::StorageHost;
+    /// Switches the metrics of all MDS nodes and chunkservers on or off. Idempotent.
+    pub set_metrics(m::SetMetricsRequest) -> m::MetricsTargets;
     /// Removes an MDS node permanently. Idempotent.
     pub remove_mds_node(m::RemoveMdsNodeRequest) -> m::Empty;
     /// Starts or stops a scrub on chunkservers.

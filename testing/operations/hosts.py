@@ -33,7 +33,7 @@ def install(hosts, hypervisor):
     """The hypervisor joins while there is only one host."""
     first = hosts[0]
     for number, host in enumerate(hosts, 1):
-        token = f"--token {invite(first, 'storage')}" if host != first else "--metrics"
+        token = f"--token {invite(first, 'storage')}" if host != first else ""
         host.ogee(f"{host.setup} --start {token}")
         wait_for("its disk", lambda: number in disks(first))
         if host == first:
@@ -96,22 +96,34 @@ def renumber(hosts, hypervisor):
         run(f"""ip -n {host.name} address flush dev eth0
             ip -n {host.name} address add {host.ip}/24 dev eth0""")
     join = "--join " + ",".join(host.ip for host in hosts)
-    targets = []
     for host in hosts:
         host.refuses(f"setup {host.ip}", "--change-address")
         more = f"--zone rack-{host.name} --start"
-        targets += host.ogee(f"setup {host.ip} --change-address {join} {more}")["metrics"]
+        host.ogee(f"setup {host.ip} --change-address {join} {more}")
     hypervisor.ogee(f"setup --client {join}")
     hosts[0].ogee("cluster rm 1")
     hosts[0].wait_for_health()
     assert [host["zones"] for host in hosts[0].ogee("cluster hosts")] == [
         [f"rack-{host.name}"] for host in hosts]
-    assert hypervisor.ogee("mds ls") and len(targets) == 6
-    for host in hosts:
-        wait_for("Prometheus's targets", lambda: sorted(targets) == sorted(
-            t for group in json.loads(fetch(f"{host.ip}:7200/targets")) for t in group["targets"]))
-    for target in targets:
-        assert b"ogee_" in fetch(f"{target}/metrics")
+    assert hypervisor.ogee("mds ls")
+
+
+def switch_metrics(hosts):
+    """One command on one host reaches all daemons."""
+    def page(url):
+        try:
+            return fetch(url)
+        except OSError:
+            return b""
+
+    assert not page(f"{hosts[0].ip}:7200/metrics")
+    for url in hosts[0].ogee("cluster metrics on")["targets"]:
+        groups = json.loads(wait_for(url, lambda: page(url.removeprefix("http://"))))
+        targets = [target for group in groups for target in group["targets"]]
+        assert len(targets) == 6, targets
+    wait_for("all metrics", lambda: all(b"ogee_" in page(f"{t}/metrics") for t in targets))
+    hosts[1].ogee("cluster metrics off")
+    wait_for("closed ports", lambda: not any(page(f"{t}/metrics") for t in targets))
 
 
 def prepare():
@@ -132,6 +144,7 @@ def story():
     give_it_to_another_pool(two)
     say("moved a disk")
     renumber(hosts, hypervisor)
+    switch_metrics(hosts)
     assert three.checksum("data") == content
 
 

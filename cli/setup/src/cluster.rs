@@ -7,20 +7,17 @@ use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_client::discovery::{Discovery, with_later_nodes};
 use ogee_client::{Cluster, ClusterConfig};
 use ogee_common::clock::now;
-use ogee_mds::METRICS_PORT_OFFSET;
 use ogee_proto::mds::{CheckStopRequest, Chunkserver, MdsRole, OutReason, Pool};
 use ogee_proto::net::Address;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::ErrorKind;
+use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
 /// Long enough for the host that was restarted before this one to count as steady.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
-/// A firewall may drop the question whether a host has metrics.
-const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connects to the cluster in `client.conf`, whichever one the environment names.
 fn connect(root: &Path) -> Result<Cluster> {
@@ -117,18 +114,6 @@ pub(crate) async fn check_pool(root: &Path, request: &SetupRequest) -> Result<()
         }
     }
     Ok(())
-}
-
-/// Whether this MDS node serves metrics at the usual port.
-pub(crate) fn has_metrics(node: &Address) -> bool {
-    let ask = |addr: &SocketAddr| -> std::io::Result<String> {
-        let mut stream = TcpStream::connect_timeout(addr, METRICS_TIMEOUT)?;
-        stream.set_read_timeout(Some(METRICS_TIMEOUT))?;
-        stream.write_all(b"GET /targets HTTP/1.0\r\n\r\n")?;
-        std::io::read_to_string(stream.take(1024))
-    };
-    let addrs = node.with_port(node.port().saturating_add(METRICS_PORT_OFFSET)).resolve();
-    addrs.unwrap_or_default().iter().flat_map(ask).any(|page| page.contains("\"ogee-mds\""))
 }
 
 /// Refuses new zones that leave a pool too few. It skips stopped chunkservers, because the whole

@@ -61,8 +61,6 @@ pub struct HostOptions<'a> {
     pub zone: Option<String>,
     /// The pool of `disks`, if it was named.
     pub pool: Option<String>,
-    /// Switch the metrics on or off. By default, a host that joins does as the others do.
-    pub metrics: Option<bool>,
     /// Start the units, and restart those with new settings.
     pub start: bool,
     /// The system's root folder.
@@ -88,8 +86,6 @@ pub struct SetupReport {
     pub token: Option<String>,
     /// The units that read their new settings only at a restart.
     pub restarts: Vec<String>,
-    /// Where the servers have their metrics.
-    pub metrics: Vec<String>,
 }
 
 /// The command line that starts these units, now and at each boot.
@@ -122,7 +118,7 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     }
     units::note_outdated(args.root, &plan.restarts)?;
     let restarts: Vec<String> = plan.restarts.iter().map(|(unit, _)| unit.clone()).collect();
-    let SetupPlan { write, folders, mut units, new_units, nodes, is_new_host, metrics, .. } = plan;
+    let SetupPlan { write, folders, mut units, new_units, nodes, is_new_host, .. } = plan;
     let mut written = vec![];
     let mut token = None;
     if request.tls == Some(tls::folder_of(Role::Storage)) {
@@ -150,7 +146,6 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     }
     Ok(SetupReport {
         restarts,
-        metrics: metrics.iter().map(ToString::to_string).collect(),
         written,
         units,
         new_units,
@@ -172,7 +167,6 @@ fn request_of(
     if args.changes_address && present.is_none() {
         return Err(fail::usage("this host has no storage daemons yet; omit --change-address"));
     }
-    let is_new_host = present.is_none();
     let mut join = args.join.to_vec();
     join.extend(args.invitation.into_iter().flat_map(nodes_of));
     // A new disk, or a node at a new address, has only its file to find the others.
@@ -184,12 +178,8 @@ fn request_of(
     let missing = "give the address at which other hosts reach this one: ogee setup ADDRESS";
     let address = args.address.clone().or(present.filter(Address::is_specific));
     let address = address.ok_or_else(|| fail::usage(missing))?;
-    let mut metrics = args.metrics;
     if args.root == Path::new("/") {
         join = check_addresses(&address, &join)?;
-        if is_new_host && metrics.is_none() && join.iter().any(cluster::has_metrics) {
-            metrics = Some(true);
-        }
     }
     let mut disks =
         args.disks.iter().map(|dir| disk(args.root, dir)).collect::<Result<Vec<_>, _>>()?;
@@ -204,7 +194,6 @@ fn request_of(
         host: args.host.clone(),
         zone: args.zone.clone(),
         pool: args.pool.clone(),
-        metrics,
         one_host: args.one_host,
         new_mds: args.new_mds,
         join,
@@ -295,8 +284,8 @@ pub async fn set_up_client(root: &Path, invitation: &Invitation) -> Result<PathB
     Ok(dir)
 }
 
-/// Changes `client.conf` on a host without disks, and returns its path. Unless `nodes` is empty, it
-/// replaces the MDS nodes. `metrics` needs the host's own `address`.
+/// Changes `client.conf` and returns its path. Unless `nodes` is empty, it replaces the MDS
+/// nodes. `metrics` needs the host's own `address`.
 pub fn change_client(
     root: &Path,
     nodes: &[Address],

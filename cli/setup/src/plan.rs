@@ -11,7 +11,7 @@ use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::text::read_if_exists;
 use ogee_client::discovery::{METRICS_VARIABLE, NODES_FILE};
 use ogee_common::name::check_name;
-use ogee_mds::{METRICS_PORT_OFFSET, MdsConfig, PeerConfig};
+use ogee_mds::{MdsConfig, PeerConfig};
 use ogee_proto::net::Address;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -65,8 +65,6 @@ pub(super) struct SetupRequest {
     pub(super) zone: Option<String>,
     /// The pool of `disks`, if it was named.
     pub(super) pool: Option<String>,
-    /// Switch the metrics on or off.
-    pub(super) metrics: Option<bool>,
     /// Move the daemons to `address`. Unless `join` is empty, it replaces the other nodes.
     pub(super) changes_address: bool,
     /// Give each new chunkserver its own zone.
@@ -114,8 +112,6 @@ pub(super) struct SetupPlan {
     pub(super) restarts: Vec<(String, Address)>,
     /// The chunkservers that change their zone: where each has listened so far, and its new zone.
     pub(super) new_zones: Vec<(Address, String)>,
-    /// Where the servers have their metrics.
-    pub(super) metrics: Vec<Address>,
 }
 
 impl HostFiles {
@@ -166,14 +162,7 @@ impl SetupRequest {
 
     /// The same for its metrics. An address on another network stays.
     fn metrics_for(&self, old: &Address, present: Option<&Address>) -> Option<Address> {
-        match (self.metrics, present) {
-            (Some(false), _) | (None, None) => None,
-            (Some(true), None) => {
-                Some(self.address.with_port(old.port().checked_add(METRICS_PORT_OFFSET)?))
-            }
-            (_, Some(present)) if present.host() == old.host() => Some(self.listen_for(present)),
-            (_, Some(present)) => Some(present.clone()),
-        }
+        present.map(|it| if it.host() == old.host() { self.listen_for(it) } else { it.clone() })
     }
 }
 
@@ -188,13 +177,8 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
     };
     keep(MDS_FILE, files.mds.as_ref(), mds_text);
     let client = client_file(&nodes, files.client.as_deref(), request.replaces_nodes())?;
-    keep(
-        CLIENT_FILE,
-        files.client.as_ref(),
-        with_metrics(&client, request.metrics, &request.address),
-    );
-    let changed =
-        former.iter().filter(|old| old.listen != mds.listen || old.metrics != mds.metrics);
+    keep(CLIENT_FILE, files.client.as_ref(), with_metrics(&client, None, &request.address));
+    let changed = former.iter().filter(|old| old.listen != mds.listen);
     let mut restarts: Vec<_> =
         changed.map(|old| (MDS_UNIT.to_owned(), old.listen.clone())).collect();
 
@@ -224,7 +208,7 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
     for disk in new_disks(request, &known, former.is_none())? {
         let file = chunkserver_path(&disk.name);
         let zone = zone(request, &disk, &known, files.chunkservers.is_empty())?;
-        let text = chunkserver_file(request, &disk, &zone, &known, &nodes, mds.metrics.as_ref());
+        let text = chunkserver_file(request, &disk, &zone, &known, &nodes);
         known.insert(disk.name, read_chunkserver(&file, &text)?);
         keep(&file, None, text);
         if !folders.contains(&disk.data_dir) {
@@ -248,12 +232,6 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
         mds_dir: mds.data_dir,
         restarts,
         new_zones,
-        metrics: mds
-            .metrics
-            .iter()
-            .chain(known.values().flat_map(|c| &c.metrics))
-            .cloned()
-            .collect(),
         data_dirs: known.into_values().map(|disk| disk.data_dir).collect(),
     })
 }
@@ -472,14 +450,13 @@ fn new_disks(
     Ok(new)
 }
 
-/// The file of a new chunkserver. It has metrics if the host's MDS node has.
+/// The file of a new chunkserver.
 fn chunkserver_file(
     request: &SetupRequest,
     disk: &Disk,
     zone: &str,
     known: &BTreeMap<String, ChunkserverConfig>,
     nodes: &[Address],
-    mds_metrics: Option<&Address>,
 ) -> String {
     let taken: BTreeSet<u16> = known.values().map(|config| config.listen.port()).collect();
     let port = (CHUNKSERVER_PORT..).find(|port| !taken.contains(port)).unwrap_or(CHUNKSERVER_PORT);
@@ -488,16 +465,14 @@ fn chunkserver_file(
     // Disks that stop together must name the same host, even if that was renamed.
     let host = known.values().next().map_or(&request.host, |other| &other.host);
     let pool = request.pool.as_ref().or(disk.former.as_ref().map(|former| &former.pool));
-    let metrics = mds_metrics.map(|addr| addr.with_port(port + METRICS_PORT_OFFSET));
     format!(
         "# The chunkserver of one disk, written by `ogee setup`; yours to edit.\n\
          data_dir = {data_dir}\n{}listen = \"{listen}\"\nmds = {}\n\
          # No two replicas of the same data are in one zone.\n\
-         zone = \"{zone}\"\nhost = \"{host}\"\n{}{}{}",
+         zone = \"{zone}\"\nhost = \"{host}\"\n{}{}",
         if request.disks.is_empty() { "" } else { "require_data_dir = true\n" },
         mds_text(nodes),
         pool.map_or(String::new(), |pool| format!("pool = \"{pool}\"\n")),
-        metrics.map_or(String::new(), |addr| format!("metrics = \"{addr}\"\n")),
         tls_line(request)
     )
 }

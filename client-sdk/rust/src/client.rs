@@ -408,15 +408,16 @@ impl Client {
     ) -> BoxFuture<'a, Result<Deleted>> {
         Box::pin(async move {
             let path = volume.volume()?;
+            let action = format!("delete volume {path}");
             if !options.with_snapshots {
-                return self.delete_only_volume(path, options).await;
+                return self.delete_only_volume(path, options, action).await;
             }
             // The volume goes first, because only that step can be refused.
             let snapshots = self.snapshots(&path).await?;
             let path = snapshots.first().map_or(path, |snapshot| id_text(snapshot.volume_id));
             let mut deleted = Deleted { until_unix_ms: 0, unfenced: false };
             if snapshots.iter().all(|snapshot| snapshot.deleted_volume.is_none()) {
-                deleted = self.delete_only_volume(path, options).await?;
+                deleted = self.delete_only_volume(path, options, action).await?;
             } else if options.permanently {
                 self.purge_from_trash(TrashKind::Volume, snapshots[0].volume_id).await?;
             }
@@ -430,9 +431,13 @@ impl Client {
         })
     }
 
-    async fn delete_only_volume(&self, path: String, options: &DeleteOptions) -> Result<Deleted> {
+    async fn delete_only_volume(
+        &self,
+        path: String,
+        options: &DeleteOptions,
+        action: String,
+    ) -> Result<Deleted> {
         let mds = self.mds()?;
-        let action = format!("delete volume {path}");
         let done = match (options.permanently, options.force) {
             (false, take) => mds.trash_volume(m::TrashVolumeRequest { path, take }).await,
             (true, true) => mds.take_and_delete_volume(m::DeleteVolumeRequest { path }).await,

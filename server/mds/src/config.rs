@@ -43,8 +43,8 @@ pub struct MdsConfig {
     /// programs of its host. If `data_dir` is lost, they count as `peers`. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes_file: Option<PathBuf>,
-    /// Where to serve `GET /metrics` for Prometheus: `host:port`. Default: off. The endpoint is
-    /// unauthenticated and names the volumes that policies back up.
+    /// Where to serve `GET /metrics` for Prometheus: `host:port`. By default, the cluster decides.
+    /// The endpoint is unauthenticated and names the volumes that policies back up.
     #[serde(default)]
     pub metrics: Option<Address>,
     /// Seconds of silence after which the MDS marks a chunkserver out and rebuilds its replicas

@@ -56,7 +56,6 @@ mod volumes;
 
 pub use config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 pub use error::{MdsError, MdsErrorStage};
-pub use metrics::METRICS_PORT_OFFSET;
 pub use ogee_mds_planners::recovery::metadata::MAY_READ_ZEROS;
 pub use recovery::probe::first_alive;
 pub use run::run;

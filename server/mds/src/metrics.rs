@@ -3,14 +3,15 @@
 //! Invariant: a scrape never blocks commands. Only the leader exports cluster health.
 
 use crate::call::convert::count_of;
+use crate::core::Core;
 use crate::service::subjects::Subjects;
 use ogee_common::clock;
 use ogee_common::id::ChunkserverId;
 use ogee_mds_machine::events::Severity;
-use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow};
+use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, MetricsRow, SnapshotRow, TaskRow};
 use ogee_mds_planners::health::ProblemKind;
 use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene};
-use ogee_metrics::{MetricSource, MetricsServer, Page};
+use ogee_metrics::{MetricSource, Page, keep_serving, usual_address};
 use ogee_proto::mds::DiskLoad;
 use ogee_raft::{RaftGroup, Wal};
 use std::collections::BTreeSet;
@@ -20,25 +21,23 @@ use std::sync::Arc;
 
 /// Each raises an alert, and an outage hits thousands.
 const OVERDUE_MAX: usize = 10;
-/// `ogee setup` puts a server's metrics so many ports above its own. `/targets` relies on that.
-pub const METRICS_PORT_OFFSET: u16 = 200;
 
 pub(crate) struct Metrics {
-    /// Where they are served.
-    pub(crate) addr: SocketAddr,
+    /// The address in the node's file. Without one, the cluster's setting decides.
+    pub(crate) fixed_addr: Option<SocketAddr>,
     pub(crate) subjects: Arc<Subjects>,
     pub(crate) group: RaftGroup,
     pub(crate) wal: Wal,
 }
 
-/// Starts the metrics server. If that fails, logs the error; the node runs without metrics.
-pub(crate) fn serve(metrics: Metrics) -> Option<MetricsServer> {
-    let addr = metrics.addr;
-    let started = MetricsServer::start(addr, Arc::new(metrics)).inspect_err(|error| {
-        let error = error as &dyn std::error::Error;
-        tracing::error!(target: "controlpath", error, %addr, "there are no metrics");
-    });
-    started.ok()
+/// Serves metrics whenever they are wanted, until the future is dropped.
+pub(crate) fn serve(metrics: Metrics) -> impl Future<Output = ()> {
+    let core = metrics.subjects.core.clone();
+    let fixed_addr = metrics.fixed_addr;
+    let is_on = |core: &Core| matches!(core.row(&()), Ok(Some(MetricsRow(true))));
+    keep_serving(Arc::new(metrics), move || {
+        fixed_addr.or_else(|| usual_address(core.nodes.own.addr).filter(|_| is_on(&core)))
+    })
 }
 
 impl fmt::Debug for Metrics {
@@ -83,7 +82,8 @@ impl MetricSource for Metrics {
     /// Followers answer too, so that the list does not depend on an election.
     fn targets(&self) -> Option<String> {
         let core = &self.subjects.core;
-        if core.nodes.own.addr.port().checked_add(METRICS_PORT_OFFSET) != Some(self.addr.port()) {
+        let usual_port = usual_address(core.nodes.own.addr)?.port();
+        if self.fixed_addr.is_some_and(|addr| addr.port() != usual_port) {
             // Somebody has chosen other ports, so the list would be wrong.
             return None;
         }
@@ -95,11 +95,7 @@ impl MetricSource for Metrics {
 
 /// The JSON object for the servers that listen at `addrs`. A socket address needs no escaping.
 fn target_group(job: &str, addrs: impl IntoIterator<Item = String>) -> String {
-    let target = |addr: String| {
-        let mut addr: SocketAddr = addr.parse().ok()?;
-        addr.set_port(addr.port().checked_add(METRICS_PORT_OFFSET)?);
-        Some(format!("\"{addr}\""))
-    };
+    let target = |addr: String| Some(format!("\"{}\"", usual_address(addr.parse().ok()?)?));
     let targets: BTreeSet<String> = addrs.into_iter().filter_map(target).collect();
     let targets = Vec::from_iter(targets).join(",");
     format!(r#"{{"labels":{{"job":"{job}"}},"targets":[{targets}]}}"#)

@@ -269,13 +269,13 @@ impl Node {
         };
         let nodes = self.nodes.clone();
         let subjects = Subjects::new(self.shared.clone(), log, nodes.clone(), settings);
-        let _metrics = addrs.metrics.and_then(|addr| metrics::serve(self.metrics(addr, &subjects)));
         let acceptor =
             Acceptor { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };
         let (incoming, acceptor) = acceptor.open(listener);
         let mut tasks = JoinSet::new();
         tasks.spawn(acceptor);
         tasks.spawn(subjects.members.clone().follow_revocations());
+        tasks.spawn(metrics::serve(self.metrics(addrs.metrics, &subjects)));
         tasks.spawn(leader_tasks::run(subjects.clone()));
         tasks.spawn(published::run(self.nodes.clone(), config.clone()));
         tasks.spawn(checkpoints(self.group.clone(), self.raft.clone(), self.nodes.jobs.clone()));
@@ -306,9 +306,9 @@ impl Node {
         result
     }
 
-    fn metrics(&self, addr: SocketAddr, subjects: &Arc<Subjects>) -> Metrics {
+    fn metrics(&self, fixed_addr: Option<SocketAddr>, subjects: &Arc<Subjects>) -> Metrics {
         Metrics {
-            addr,
+            fixed_addr,
             subjects: subjects.clone(),
             group: self.group.clone(),
             wal: self.wal.clone(),

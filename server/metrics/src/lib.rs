@@ -25,4 +25,4 @@ mod page;
 mod server;
 
 pub use page::{Latencies, MetricSource, Page, render};
-pub use server::{CONNECTION_TIMEOUT, MetricsError, MetricsServer};
+pub use server::{CONNECTION_TIMEOUT, MetricsError, MetricsServer, keep_serving, usual_address};

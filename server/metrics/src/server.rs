@@ -27,6 +27,8 @@ pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTIONS_MAX: usize = 16;
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
+const ADJUST_INTERVAL: Duration = Duration::from_secs(1);
+const PORT_OFFSET: u16 = 200;
 /// Maximum size of a request head, far more than a scraper needs.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// OpenMetrics 1.0, "Protocol negotiation".
@@ -88,6 +90,40 @@ impl Drop for MetricsServer {
             && thread.join().is_err()
         {
             tracing::error!("the thread of the metrics endpoint panicked");
+        }
+    }
+}
+
+/// Where a server that listens at `listen` has its metrics by default: 200 ports above. `None` if
+/// there is no such port.
+pub fn usual_address(mut listen: SocketAddr) -> Option<SocketAddr> {
+    listen.set_port(listen.port().checked_add(PORT_OFFSET)?);
+    Some(listen)
+}
+
+/// Serves at the address that `wanted` gives, if any, until the future is dropped. Asks at once,
+/// and then every second. A port in use is logged once, and tried again.
+pub fn keep_serving(
+    metrics: Arc<dyn MetricSource>,
+    wanted: impl Fn() -> Option<SocketAddr>,
+) -> impl Future<Output = ()> {
+    let mut attempt: Option<Result<MetricsServer, MetricsError>> = None;
+    let mut adjust = move || match (wanted(), &attempt) {
+        (None, _) => attempt = None,
+        (Some(_), Some(Ok(_))) => {}
+        (Some(addr), earlier) => {
+            let started = MetricsServer::start(addr, metrics.clone());
+            if let (Err(error), None) = (&started, earlier) {
+                tracing::error!(error = error as &dyn std::error::Error, "there are no metrics");
+            }
+            attempt = Some(started);
+        }
+    };
+    adjust();
+    async move {
+        loop {
+            tokio::time::sleep(ADJUST_INTERVAL).await;
+            adjust();
         }
     }
 }

@@ -14,7 +14,6 @@ fn request(address: &str, disks: &[&str]) -> SetupRequest {
         host,
         zone: None,
         pool: None,
-        metrics: None,
         changes_address: false,
         one_host: false,
         new_mds: false,
@@ -271,20 +270,19 @@ fn a_zone_is_for_the_whole_host_and_a_pool_for_the_named_disks() {
 }
 
 #[test]
-fn metrics_reach_later_disks_and_follow_a_new_address() {
+fn daemons_and_metrics_follow_a_new_address() {
     let mut files = HostFiles::default();
     apply(
         &SetupRequest { join: vec![on("10.0.0.2")], ..request("10.0.0.1", &["/srv/a"]) },
         &mut files,
     );
-    apply(&SetupRequest { metrics: Some(true), ..request("10.0.0.1", &[]) }, &mut files);
+    files.client = files.client.map(|text| with_metrics(&text, Some(true), &on("10.0.0.1")));
+    files.mds = files.mds.map(|text| format!("metrics = \"10.0.0.1:9000\"\n{text}"));
     assert_eq!(apply(&request("10.0.0.1", &["/srv/b"]), &mut files).restarts, []);
     let moved = SetupRequest { changes_address: true, ..request("10.1.0.1", &[]) };
     let done = apply(&moved, &mut files);
-    assert_eq!(done.metrics, [7200, 7300, 7301].map(|port| moved.address.with_port(port)));
     assert_eq!((done.restarts.len(), done.nodes), (3, vec![on("10.1.0.1"), on("10.0.0.2")]));
-    apply(&SetupRequest { join: vec![on("10.1.0.2")], ..moved.clone() }, &mut files);
+    apply(&SetupRequest { join: vec![on("10.1.0.2")], ..moved }, &mut files);
     assert!(!format!("{files:?}").contains("10.0."), "{files:?}");
-    apply(&SetupRequest { metrics: Some(false), ..moved }, &mut files);
-    assert!(!format!("{files:?}").to_lowercase().contains("metrics"), "{files:?}");
+    assert!(format!("{files:?}").contains("10.1.0.1:9000"), "{files:?}");
 }

@@ -49,8 +49,8 @@ pub struct ChunkserverConfig {
     /// With 0, everything goes through the log.
     #[serde(default = "number::<LARGE_WRITE_KIB>")]
     pub large_write_kib: u32,
-    /// The `host:port` that serves `GET /metrics` for Prometheus (default: off). It has no
-    /// authentication and shows no volume names.
+    /// The `host:port` that serves `GET /metrics` for Prometheus. By default, the cluster decides.
+    /// It has no authentication and shows no volume names.
     #[serde(default)]
     pub metrics: Option<Address>,
     /// MiB per second that replicas on this disk fetch during a rebuild (default 128); 0: no limit.

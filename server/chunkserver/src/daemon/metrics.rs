@@ -8,7 +8,7 @@ use super::heartbeat::control::Control;
 use crate::store::SpaceState;
 use ogee_common::limits::WAL_SEGMENT_BYTES;
 use ogee_disk::MetaStore;
-use ogee_metrics::{MetricSource, MetricsServer, Page};
+use ogee_metrics::{MetricSource, Page, keep_serving, usual_address};
 use ogee_raft::Wal;
 use std::fmt;
 use std::net::SocketAddr;
@@ -22,12 +22,18 @@ pub(crate) struct Metrics {
     pub(crate) sessions: Arc<Sessions>,
 }
 
-/// Starts the endpoint. A failure is only logged, and the chunkserver still serves data.
-pub(crate) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer> {
-    let started = MetricsServer::start(addr, Arc::new(metrics)).inspect_err(|error| {
-        tracing::error!(error = error as &dyn std::error::Error, %addr, "there are no metrics");
-    });
-    started.ok()
+/// Serves metrics until the future is dropped. Without a `fixed_addr`, the MDS decides whether
+/// they are served beside `listen`.
+pub(crate) fn serve(
+    metrics: Metrics,
+    fixed_addr: Option<SocketAddr>,
+    listen: SocketAddr,
+) -> impl Future<Output = ()> {
+    let control = metrics.control.clone();
+    keep_serving(Arc::new(metrics), move || {
+        let is_on = control.has_metrics.load(Ordering::Relaxed);
+        fixed_addr.or_else(|| usual_address(listen).filter(|_| is_on))
+    })
 }
 
 impl fmt::Debug for Metrics {

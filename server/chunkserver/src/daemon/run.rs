@@ -34,7 +34,6 @@ use ogee_common::id::CopysetId;
 use ogee_common::limits::{WAL_CACHE_BYTES, WAL_QUEUE_BYTES_MAX};
 use ogee_common::{limits, sim};
 use ogee_disk::{Ballast, DataDir, MetaStore};
-use ogee_metrics::MetricsServer;
 use ogee_proto::data::{Role, use_frame_arena};
 use ogee_proto::link::serve;
 use ogee_proto::net::{self, Address, Network, Plane};
@@ -114,7 +113,8 @@ struct Process {
     maintenance: Maintenance,
     wal: Wal,
     ballast: Option<Ballast>,
-    _metrics: Option<MetricsServer>,
+    metrics: Metrics,
+    metrics_addr: Option<SocketAddr>,
 }
 
 impl Process {
@@ -194,6 +194,7 @@ impl Process {
             load: LoadMeter::new(wal.clone()),
             wake: Arc::default(),
             reporting: false.into(),
+            has_metrics: false.into(),
             space: Arc::default(),
             bad_rows: Arc::default(),
             tombstones: Arc::default(),
@@ -211,7 +212,6 @@ impl Process {
         };
         let maintenance = Maintenance { control: control.clone(), meta, wal: wal.clone(), raft };
         tracing::info!(chunkserver = %superblock.id, listen = %config.listen, zone = config.zone, "chunkserver serves");
-        let _metrics = metrics_addr.and_then(|addr| metrics::serve(addr, metrics));
         Ok(Self {
             path,
             addr,
@@ -222,7 +222,8 @@ impl Process {
             maintenance,
             wal,
             ballast,
-            _metrics,
+            metrics,
+            metrics_addr,
         })
     }
 
@@ -236,6 +237,7 @@ impl Process {
         let Control { dir, store, copysets, copying, .. } = &**control;
         let jobs = &copysets.jobs;
         let mut tasks = JoinSet::new();
+        tasks.spawn(metrics::serve(self.metrics, self.metrics_addr, self.addr));
         tasks.spawn(control.bad_rows.clone().run(copysets.clone(), control.wake.clone()));
         tasks.spawn(reclaiming::run(copysets.clone(), copying.clone()));
         tasks.spawn(control.space.clone().run(

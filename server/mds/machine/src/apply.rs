@@ -8,7 +8,7 @@
 use super::attach::WantedSegment;
 use super::command::{Answer, Command, CommandOutcome, Envelope, decode_answer, encode_answer};
 use super::namespace::NewVolume;
-use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow};
+use super::row::{Counter, MetricsRow, RebalanceLimitRow, RequestOrderRow, RequestRow};
 use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
@@ -230,6 +230,10 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         Command::Maintenance(command) => crate::maintenance::run(tx, command, now_unix_ms),
         Command::LimitRebalance { bytes_per_second } => {
             tx.put(&(), &RebalanceLimitRow(*bytes_per_second));
+            Ok(CommandOutcome::Done)
+        }
+        Command::SetMetrics { on } => {
+            tx.put(&(), &MetricsRow(*on));
             Ok(CommandOutcome::Done)
         }
         Command::Disk(command) => super::disks::run(tx, command, now_unix_ms),

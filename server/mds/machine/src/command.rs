@@ -258,6 +258,8 @@ pub enum Command {
     Rekey { volume: VolumeId, key: ogee_proto::mds::WrappedKey, keep_ms: Option<u64> },
     /// See [`super::disks`].
     Disk(super::disks::DiskCommand),
+    /// Switches the metrics of all servers on or off.
+    SetMetrics { on: bool },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -83,6 +83,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::EndMove { .. }
         | C::RemoveChunkserver { .. }
         | C::Maintenance(_)
+        | C::SetMetrics { .. }
         | C::FlattenVolume { .. }
         | C::SetLimits { .. }
         | C::ServiceTask(_)

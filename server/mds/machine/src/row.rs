@@ -150,6 +150,7 @@ tables! {
     TenantTasksRow = 173 "service tasks of tenants" key String,
     MaintenanceRow = 150 "hosts in maintenance" key String,
     ScrubOrderRow = 160 "scrub orders" key ChunkserverId,
+    MetricsRow = 151 "metrics" key (),
     FormerKeysRow = 130 "former keys" key VolumeId,
 }
 
@@ -161,6 +162,10 @@ pub struct AppliedRow {
     /// The membership last applied, opaque.
     pub membership: Vec<u8>,
 }
+
+/// Whether all servers have metrics. Without the row, they do not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetricsRow(pub bool);
 
 /// The identity of the cluster, written once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,7 +25,8 @@ use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
-    ChunkserverRow, CopysetRow, LostChunkserverRow, MoveRow, TaskKind, TaskRow, TaskTodoRow,
+    ChunkserverRow, CopysetRow, LostChunkserverRow, MetricsRow, MoveRow, TaskKind, TaskRow,
+    TaskTodoRow,
 };
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, access, layers, tasks, topology};
@@ -253,6 +254,7 @@ impl Heartbeats {
             let mut reply = mds::HeartbeatReply {
                 mds: self.core.nodes.addrs(),
                 probe_round: self.topology.health.probe_round(),
+                metrics: Some(tx.get(&())? == Some(MetricsRow(true))),
                 space_questions: r.space.as_ref().and_then(|_| self.spaces.questions()),
                 hand_over: hand_overs
                     .map(|o| mds::HandOver { copyset: o.copyset.0, replica: o.to.0 })

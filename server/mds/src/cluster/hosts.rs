@@ -1,4 +1,4 @@
-//! An operator's work on storage hosts: maintenance, drains, and the removal of disks.
+//! An operator's work on storage hosts: maintenance, drains, metrics, and the removal of disks.
 
 use crate::call::error::{CallError, Result};
 use crate::call::names;
@@ -13,6 +13,7 @@ use ogee_mds_machine::maintenance::{MaintenanceCommand, MaintenanceRow};
 use ogee_mds_machine::moves;
 use ogee_mds_machine::row::{ChunkserverRow, OutReason, OutRow};
 use ogee_mds_planners::health::HealthFacts;
+use ogee_metrics::usual_address;
 use ogee_proto::mds::{self, StorageHost};
 use std::sync::Arc;
 
@@ -86,6 +87,18 @@ impl Hosts {
             self.core.propose(Command::Maintenance(MaintenanceCommand::Expire)).await?;
         }
         Ok(())
+    }
+
+    pub(crate) async fn set_metrics(
+        &self,
+        r: mds::SetMetricsRequest,
+    ) -> Result<mds::MetricsTargets> {
+        self.core.propose(Command::SetMetrics { on: r.on }).await?;
+        let nodes = if r.on { self.core.nodes.addrs() } else { vec![] };
+        let addrs = nodes.iter().filter_map(|node| usual_address(node.parse().ok()?));
+        Ok(mds::MetricsTargets {
+            urls: addrs.map(|addr| format!("http://{addr}/targets")).collect(),
+        })
     }
 
     pub(crate) async fn set_host_out(&self, r: mds::SetHostOutRequest) -> Result<StorageHost> {

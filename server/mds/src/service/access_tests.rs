@@ -168,7 +168,7 @@ samples! { s;
     ListBackupParentsRequest {} ListEventsRequest {} ListPoliciesRequest {} ListProtectionRequest {}
     ListServiceTasksRequest {} MeetMdsRequest {} NoteServiceTaskRequest {} OrderScrubRequest {}
     Orphan {} PauseRebalanceRequest {} RecoveryFacts {} RegisterChunkserverRequest {}
-    BeginMaintenanceRequest {} EndMaintenanceRequest {} SetHostOutRequest {}
+    BeginMaintenanceRequest {} EndMaintenanceRequest {} SetHostOutRequest {} SetMetricsRequest {}
     RemoveChunkserverRequest {} RemoveMdsNodeRequest {} RemovePoolRequest {} RemoveTenantRequest {}
     RenewServiceTaskRequest {} RevokeRequest {} SalvageTasksRequest {} SetOutRequest {}
     SetPoolRequest {} SetTenantRequest {} TakeServiceTaskRequest {}

@@ -409,5 +409,9 @@ async fn a_rollback_that_could_not_fence_the_client_changes_nothing() {
         assert_eq!(row(), before);
         assert!(mds.detach(true).await.unwrap().unfenced);
     }
+    let [path, source, name] = ["a", "a", "restored"].map(String::from);
+    let request = m::ReplaceContentRequest { path, source, name, size_bytes: GIB };
+    let refused = mds.0.snapshots.replace_content(None, request).await;
+    assert!(matches!(refused, Err(CallError::CannotFence { .. })), "a restore: {refused:?}");
     mds.attach(vm(2)).await.unwrap();
 }

@@ -373,6 +373,7 @@ calls! {
         bare hosts.list_hosts(Empty) -> HostList: LOOK, Some(|c, _| c.all_volumes());
         plain hosts.begin_maintenance(BeginMaintenanceRequest) -> StorageHost: ADMIN, None;
         plain hosts.end_maintenance(EndMaintenanceRequest) -> StorageHost: ADMIN, None;
+        plain hosts.set_metrics(SetMetricsRequest) -> MetricsTargets: ADMIN_IN_PERSON, None;
         plain hosts.remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;
         plain salvages.declare_lost(DeclareLostRequest) -> DeclareLostReply: ADMIN_IN_PERSON, None;
         once pools.create_pool(CreatePoolRequest) -> Pool: ADMIN, None;

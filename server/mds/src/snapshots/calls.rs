@@ -280,6 +280,10 @@ impl Snapshots {
                 let volume = self.core.volume_at(&path)?;
                 let source = self.core.volume_at(&source)?;
                 let _op_guard = self.ops.wait(volume).await;
+                let row: VolumeRow = self.core.row(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
+                if row.attached.is_none() && self.core.read(|tx| is_unfenced(tx, volume))? {
+                    self.takeovers.require_fencing(&path, &row)?;
+                }
                 let keep_ms = self.trash.trash_keeps_ms(&id_text(volume.0))?;
                 let wanted =
                     Replacement { volume, source, name, size_bytes: r.size_bytes, keep_ms };

@@ -164,7 +164,7 @@ fn invalid_requests_are_refused(cluster: &Cluster) {
     cluster.fails(&["backup", "create", "golden@nobody", "--repo", "main", "--detach"], 3);
     cluster.fails(&["restore", "x", "golden", "--repo", "main", "--detach"], 4);
     cluster.fails(&["task", "show", "77"], 3);
-    std::fs::write(cluster.path("bad.toml"), "mds = []\ntasks = 0\n").expect("written");
+    std::fs::write(cluster.path("bad.toml"), "mds = [\"nowhere\"]\ntasks = 0\n").expect("written");
     let error = cluster.fails(&["snapclone", "--config", "bad.toml"], 2);
     assert!(error.contains("mds") && error.contains("tasks"), "{error}");
     cluster.fails(&["snapclone", "--config", "missing.toml"], 2);

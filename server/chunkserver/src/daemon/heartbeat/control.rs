@@ -30,7 +30,7 @@ use ogee_proto::{BUILD_VERSION, feature_level, mds};
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
@@ -72,6 +72,8 @@ pub(crate) struct Control {
     pub(crate) witness: Arc<MetadataWitness>,
     /// A report to a metadata recovery is running.
     pub(crate) reporting: AtomicBool,
+    /// The cluster's metrics are switched on.
+    pub(crate) has_metrics: AtomicBool,
     pub(crate) scrub: Arc<Scrub>,
     pub(crate) compare: Arc<Scrub>,
     pub(crate) verify: Arc<Scrub>,
@@ -206,6 +208,9 @@ impl Control {
         let reply = reply?;
         self.report_to(reply.recovery);
         self.monitor.follow_probe_round(reply.probe_round);
+        if let Some(is_on) = reply.metrics {
+            self.has_metrics.store(is_on, Ordering::Relaxed);
+        }
         if reply.outdated {
             return Err(tonic::Status::unavailable(
                 "its metadata is older than the cluster; its orders are ignored; run: ogee mds recover",

@@ -269,6 +269,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
     l.row(&"h".to_owned(), &MaintenanceRow { until_unix_ms: 1000 });
     l.row(&(), &RebalanceLimitRow(1000));
+    l.row(&(), &MetricsRow(true));
     l.row(
         &7,
         &EventRow {
@@ -594,6 +595,7 @@ fn other_commands() -> impl Iterator<Item = Command> {
         )
         .chain(salvage_commands().map(Command::Salvage))
         .chain(disk_commands().map(Command::Disk))
+        .chain([Command::SetMetrics { on: true }])
         .chain([Command::RecordProblems { problems: vec![problem()] }])
         .chain([Command::RecordDeletion(RecordedDeletion { kind: "k".into(), text: "t".into() })])
         .chain([Command::Trash(TrashCommand::Evict {
