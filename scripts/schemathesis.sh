@@ -24,7 +24,13 @@ mkfifo said
 read -r line <said
 # The schema gives types, and the MDS has further rules for names and sizes. So it may refuse what
 # the schema allows. A deleted volume's snapshots stay, which looks like a use after free.
+# A pool with too few disks is refused with 507, which is no fault of the server.
 check() {
+	cat >>schemathesis.toml <<-END
+		[[operations]]
+		include-name = ["POST /v1/pools", "PATCH /v1/pools/{pool}"]
+		checks.not_a_server_error.expected-statuses = ["2xx", "4xx", 507]
+	END
 	"$venv/bin/schemathesis" run "http://127.0.0.1:$port/openapi.json" --checks all \
 		--exclude-checks positive_data_acceptance,use_after_free --max-examples 25 \
 		--header "Authorization: Bearer ${line##*=}" "$@"

@@ -84,6 +84,12 @@ def give_it_to_another_pool(two):
     assert not two.ogee("setup --start")["restarts"]
     wait_for("its new pool", lambda: disks(two)[1]["pool"] == "slow")
     two.ogee("setup --remove-disk /srv/disk2")
+    # Its successor comes before the cluster has forgotten it.
+    (two.root / "srv/disk3").mkdir()
+    two.ogee("setup --disk /srv/disk3 --pool slow --start")
+    wait_for("its successor", lambda: 5 in disks(two))
+    two.ogee("cluster out 5")
+    two.ogee("setup --remove-disk /srv/disk3")
 
 
 def renumber(hosts, hypervisor):
@@ -102,6 +108,7 @@ def renumber(hosts, hypervisor):
         host.ogee(f"setup {host.ip} --change-address {join} {more}")
     hypervisor.ogee(f"setup --client {join}")
     hosts[0].ogee("cluster rm 1")
+    hosts[0].ogee("cluster rm 5")
     hosts[0].wait_for_health()
     assert [host["zones"] for host in hosts[0].ogee("cluster hosts")] == [
         [f"rack-{host.name}"] for host in hosts]

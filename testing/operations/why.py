@@ -62,7 +62,8 @@ def story():
     wait_for("no leaders", lambda: two.listed()["leaders"] == 0 and two.listed()["slow"])
     found = ogee("why vm1")
     assert found["culprit"] != {"cause": "disk", "chunkserver": two.listed()["id"]}, found
-    assert any("node2 is slow: its disk flushes" in note for note in found["notes"]), found
+    slow = f"node2:{two.disk.data} is slow: its disk flushes"
+    assert any(slow in note for note in found["notes"]), found
     assert ogee("cluster outage") == []
     three.disk.stop()
     assert wait_for("the risk", lambda: ogee("cluster outage"))[0]["state"] == "at-risk"

@@ -154,13 +154,20 @@ def attacher(controller):
         time.sleep(2)
 
 
-def provision(controller, name, mode, capability):
-    made = controller.CreateVolume(name=name, range={"min": 32 * MIB}, capabilities=[capability])
+def provision(controller, name, mode, capability, key=None):
+    encryption, csi = {}, {"driver": "csi.ogee"}
+    if key:
+        Path("team.key").write_text(f"{key}\n")
+        run("kubectl -n ogee-csi create secret generic keys --from-file=team=team.key")
+        encryption = {"parameters": {"encryptionKey": "team"}, "secrets": {"team": key}}
+        csi["nodeStageSecretRef"] = {"name": "keys", "namespace": "ogee-csi"}
+    made = controller.CreateVolume(name=name, range={"min": 32 * MIB}, capabilities=[capability],
+                                   **encryption)
     common = {"accessModes": ["ReadWriteOnce"], "storageClassName": "ogee", "volumeMode": mode}
     size = {"storage": "32Mi"}
     apply(resource("PersistentVolume", name, capacity=size, **common,
                    mountOptions=get("storageclass/ogee")["mountOptions"],
-                   csi={"driver": "csi.ogee", "volumeHandle": made.volume.id}),
+                   csi={**csi, "volumeHandle": made.volume.id}),
           resource("PersistentVolumeClaim", name, volumeName=name, **common,
                    resources={"requests": size}))
     return made.volume.id
@@ -222,9 +229,9 @@ def scenario(n1, n2):
     controller = Plugin(f"{n1.address}:3")
     threading.Thread(target=attacher, args=[controller], daemon=True).start()
 
-    say("a pod writes to a file system and to a device")
+    say("a pod writes to a file system and to an encrypted device")
     files = provision(controller, "files", "Filesystem", EXT4)
-    raw = provision(controller, "raw", "Block", BLOCK)
+    raw = provision(controller, "raw", "Block", BLOCK, key="ab" * 32)
     first = Writer("first", n1)
 
     say("a read-only mount is read-only outside the plugin's container too")
@@ -271,6 +278,7 @@ def scenario(n1, n2):
     n2.reconnect()
     wait_for("no mount is left", lambda: "/nbd1" not in n2.run("cat /proc/self/mountinfo"), pause=2)
     wait_for("no mapping is left", lambda: not n2.mappings(), pause=2)
+    wait_for("no key is left", lambda: not n2.run("ls /run/ogee-csi-keys"), pause=2)
     same(second.written(), last)
     third.goes_on()
     run("kubectl delete pod third")

@@ -7,6 +7,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 
 static int is_named(const ogee_info *info, void *name) {
     return strcmp(info->name, name) == 0 && strcmp(info->labels[0], "k=v") == 0 && !info->labels[1];
@@ -18,7 +19,27 @@ static void print_last_error(int number) {
     fprintf(stderr, "last error: %s\n", ogee_last_error());
 }
 
+static void write_key(int number) {
+    FILE *file = fopen("k.key", "w");
+    assert(file && fprintf(file, "%064d\n", number) > 0 && fclose(file) == 0);
+    assert(chmod("k.key", 0600) == 0);
+}
+
+static void check_encryption(ogee_client *client) {
+    ogee_volume *disk;
+    char written[512] = "secret", found[512];
+    write_key(1);
+    assert(ogee_create(client, "e", 8192, &(ogee_options){.key = "k"}, NULL) == 0);
+    assert(ogee_open(client, "e", OGEE_WRITE, &disk) == 0);
+    assert(ogee_write(disk, written, 512, 512) == 0 && ogee_read(disk, found, 512, 512) == 0);
+    assert(!memcmp(written, found, 512) && !strcmp(found, "secret") && ogee_close(disk) == 0);
+    write_key(2);
+    assert(ogee_open(client, "e", 0, &disk) == -ENOKEY);
+    assert(remove("k.key") == 0 && ogee_open(client, "e", 0, &disk) == -ENOKEY);
+}
+
 int main(void) {
+    setenv("OGEE_KEY_DIR", ".", 1);
     signal(SIGABRT, print_last_error);
     ogee_client *client;
     ogee_volume *disk, *second;
@@ -74,5 +95,6 @@ int main(void) {
     assert(ogee_rollback(client, "d@s", 0) == 0 && ogee_flatten(client, "d") == 0);
     assert(ogee_delete(client, "d", OGEE_WITH_SNAPSHOTS) == 0);
     assert(ogee_stat(client, "d", is_named, "d") == -ENOENT);
+    check_encryption(client);
     ogee_disconnect(client);
 }

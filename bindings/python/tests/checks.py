@@ -83,7 +83,12 @@ assert kind_of(client.pools) == "closed"
 
 owner = ogee.Client(keys={"old": "ab" * 32, "new": "cd" * 32})
 secret = owner.create_volume("secret", 1 << 20, encrypt="old")
-assert kind_of(ogee.Client().open, secret) == "needs-key"
+with owner.open(secret, write=True) as disk:
+    disk.write(b"s" * 512, 512)
+for keys in {}, {"old": "cd" * 32}:
+    assert kind_of(ogee.Client(keys=keys).open, secret) == "needs-key"
 assert owner.rekey_volume(secret, "new").key == "new"
-ogee.Client(keys={"new": "cd" * 32}).open(secret).close()
+assert kind_of(ogee.Client(keys={"old": "ab" * 32}).open, secret) == "needs-key"
+with ogee.Client(keys={"new": "cd" * 32}).open(secret) as disk:
+    assert disk.read(1024, 0) == bytes(512) + b"s" * 512
 owner.delete_volume(secret, permanently=True)

@@ -11,7 +11,7 @@ use ogee_proto::mds::{CheckStopRequest, Chunkserver, MdsRole, OutReason, Pool};
 use ogee_proto::net::Address;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::Duration;
 
@@ -43,6 +43,15 @@ pub(crate) fn listener_at(addr: &Address) -> Option<String> {
 pub(crate) async fn mds_nodes(root: &Path) -> Result<Vec<Address>> {
     let nodes = connect(root)?.mds().list_mds_nodes().await.context("list the MDS nodes")?.nodes;
     Ok(nodes.iter().filter(|n| n.role() != MdsRole::Removed).flat_map(|n| n.addr.parse()).collect())
+}
+
+/// The ports of the chunkservers that the cluster knows at this host's address. Empty if it does
+/// not answer, because a host must be able to add its disks before the MDS runs.
+pub(crate) async fn registered_ports(root: &Path, host: &Address) -> Vec<u16> {
+    let (Ok(cluster), Ok(own)) = (connect(root), host.local()) else { return vec![] };
+    let Ok(known) = cluster.mds().list_chunkservers().await else { return vec![] };
+    let addrs = known.chunkservers.iter().flat_map(|disk| disk.addr.parse::<SocketAddr>());
+    addrs.filter(|addr| addr.ip() == own.ip()).map(|addr| addr.port()).collect()
 }
 
 /// Waits until guests can do without the daemons that run at these addresses. `instead` tells the

@@ -100,7 +100,12 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     let nodes_file = within(args.root, Path::new(NODES_FILE));
     let published = read_if_exists(&nodes_file)?.unwrap_or_default();
     let published: Vec<Address> = published.lines().skip(1).flat_map(str::parse).collect();
-    let request = request_of(&args, &files, &published)?;
+    let mut request = request_of(&args, &files, &published)?;
+    let is_running =
+        files.mds_config()?.and_then(|mds| cluster::listener_at(&mds.listen)).is_some();
+    if is_running && request.disks.iter().any(|disk| disk.former.is_none()) {
+        request.registered_ports = cluster::registered_ports(args.root, &request.address).await;
+    }
     let mut plan =
         plan::plan(&request, &files).context(format!("set up {}", config_dir.display()))?;
     plan.former_nodes.extend(published);
@@ -198,6 +203,7 @@ fn request_of(
         new_mds: args.new_mds,
         join,
         disks,
+        registered_ports: vec![],
     })
 }
 
@@ -302,8 +308,10 @@ pub fn change_client(
     if let Some(address) = address {
         check_addresses(address, &[])?;
         text = plan::with_metrics(&text, metrics, address);
-    } else if metrics.is_some() {
-        return Err(fail::usage("give this host's address too: ogee setup ADDRESS --client"));
+    } else if let Some(is_on) = metrics {
+        let flag = if is_on { "--metrics" } else { "--no-metrics" };
+        let advice = format!("give this host's address too: ogee setup ADDRESS --client {flag}");
+        return Err(fail::usage(advice));
     }
     write_client_file(root, &text)
 }

@@ -65,6 +65,8 @@ pub(super) struct SetupRequest {
     pub(super) zone: Option<String>,
     /// The pool of `disks`, if it was named.
     pub(super) pool: Option<String>,
+    /// The MDS would take an empty disk at such a port for an old one that is not mounted.
+    pub(super) registered_ports: Vec<u16>,
     /// Move the daemons to `address`. Unless `join` is empty, it replaces the other nodes.
     pub(super) changes_address: bool,
     /// Give each new chunkserver its own zone.
@@ -458,7 +460,8 @@ fn chunkserver_file(
     known: &BTreeMap<String, ChunkserverConfig>,
     nodes: &[Address],
 ) -> String {
-    let taken: BTreeSet<u16> = known.values().map(|config| config.listen.port()).collect();
+    let mut taken: BTreeSet<u16> = known.values().map(|config| config.listen.port()).collect();
+    taken.extend(&request.registered_ports);
     let port = (CHUNKSERVER_PORT..).find(|port| !taken.contains(port)).unwrap_or(CHUNKSERVER_PORT);
     let listen = request.address.with_port(port);
     let data_dir = toml::Value::from(disk.data_dir.display().to_string());

@@ -14,9 +14,24 @@ const SECRET_CHARS_MIN: usize = 8;
 /// A word of this length is taken for a key. A cluster's id has 32 characters.
 const KEY_CHARS_MIN: usize = 40;
 /// The settings whose text is kept. Numbers always are.
-const PLAIN_SETTINGS: [&str; 16] = [
-    "addr", "cluster", "data_dir", "dir", "endpoint", "host", "listen", "mds", "metrics", "name",
-    "peers", "pool", "region", "tls_dir", "url", "zone",
+const PLAIN_SETTINGS: [&str; 17] = [
+    "addr",
+    "cluster",
+    "data_dir",
+    "dir",
+    "endpoint",
+    "host",
+    "listen",
+    "mds",
+    "metrics",
+    "name",
+    "nodes_file",
+    "peers",
+    "pool",
+    "region",
+    "tls_dir",
+    "url",
+    "zone",
 ];
 
 #[derive(Default)]

@@ -17,7 +17,7 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The port that `ogee setup --metrics` opens.
+/// The port that `ogee setup --client --metrics` opens.
 const METRICS_PORT: u16 = 9200;
 
 #[derive(Debug, Serialize)]

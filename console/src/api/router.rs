@@ -167,7 +167,8 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
             let wanted = "send the header Authorization: Bearer TOKEN, with a known token";
             Err(Problem::new(ProblemKind::Unauthorized, wanted))
         }
-        Some(who) if who.role == Role::Viewer && !reads => {
+        // Public paths have only GET, so the router refuses other methods there.
+        Some(who) if who.role == Role::Viewer && !reads && !is_public(&request) => {
             Err(Problem::new(ProblemKind::Forbidden, "a viewer changes nothing"))
         }
         Some(who) if permit.is_none() => {
@@ -196,12 +197,16 @@ fn route(request: &Request) -> String {
     format!("{method} {path}")
 }
 
+fn is_public(request: &Request) -> bool {
+    PUBLIC.contains(&request.uri().path())
+}
+
 fn principal_of(api: &Api, request: &Request) -> Option<Principal> {
     let anonymous =
         |role| Some(Principal { role, name: "anonymous".to_owned(), scope: Scope::All });
     match &api.tokens {
         None => anonymous(Role::Admin),
-        Some(_) if PUBLIC.contains(&request.uri().path()) => anonymous(Role::Viewer),
+        Some(_) if is_public(request) => anonymous(Role::Viewer),
         Some(tokens) => tokens.of_request(request.headers()).cloned(),
     }
 }

@@ -14,6 +14,7 @@ fn request(address: &str, disks: &[&str]) -> SetupRequest {
         host,
         zone: None,
         pool: None,
+        registered_ports: vec![],
         changes_address: false,
         one_host: false,
         new_mds: false,

@@ -59,6 +59,31 @@ impl LoadedPolicy {
         self.progress().find_map(|track| Some(track.failure.as_ref()?.text.clone()))
     }
 
+    /// What its oldest task waits for, or what a new one would wait for.
+    fn waits_for(&self, tx: &Tx<'_>, leases: &Leases) -> Step<Option<String>> {
+        let site = self.site.open.filter(|_| Caller::current().limited().is_none());
+        let oldest = self.progress().find_map(|track| track.tasks.keys().next());
+        Ok(match oldest.or(site.as_ref()) {
+            Some(task) => leases.task_waits_for(*task, &tx.expect::<ServiceTaskRow>(task)?),
+            None => leases.waits_for(&self.row.spec.repository),
+        })
+    }
+
+    /// Why it fails or is late, if it does and that is known. For admins only.
+    pub(super) fn trouble(&self, tx: &Tx<'_>, leases: &Leases) -> Step<Option<String>> {
+        let name = &self.row.spec.name;
+        Ok(match self.state(clock::unix_ms()) {
+            PolicyState::Failing => {
+                let why = self.failure().or_else(|| self.site.failure.clone());
+                why.map(|why| format!("{name} has failed: {why}"))
+            }
+            PolicyState::Late => {
+                self.waits_for(tx, leases)?.map(|what| format!("{name} waits for {what}"))
+            }
+            _ => None,
+        })
+    }
+
     fn find(tx: &Tx<'_>, name: &str) -> Step<Self> {
         Self::new(tx, policies::find(tx, name)?)
     }
@@ -136,19 +161,9 @@ impl Policies {
             state: policy.state(clock::unix_ms()).into(),
             snapshot_round: snapshot_round.map(round_message),
             failure: policy.failure().or(site_failure).unwrap_or_default(),
-            waits_for: self.waits_for(tx, &policy)?.unwrap_or_default(),
+            waits_for: policy.waits_for(tx, &self.leases)?.unwrap_or_default(),
             succeeded_unix_ms: progress.succeeded_unix_ms,
             site_unix_ms: site.served_unix_ms,
-        })
-    }
-
-    /// What its oldest task waits for, or what a new one would wait for.
-    fn waits_for(&self, tx: &Tx<'_>, policy: &LoadedPolicy) -> Step<Option<String>> {
-        let site = policy.site.open.filter(|_| Caller::current().limited().is_none());
-        let oldest = policy.progress().find_map(|track| track.tasks.keys().next());
-        Ok(match oldest.or(site.as_ref()) {
-            Some(task) => self.leases.task_waits_for(*task, &tx.expect::<ServiceTaskRow>(task)?),
-            None => self.leases.waits_for(&policy.row.spec.repository),
         })
     }
 

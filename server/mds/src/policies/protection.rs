@@ -10,6 +10,7 @@ use crate::call::convert::count_of;
 use crate::call::error::Result;
 use crate::call::names;
 use crate::core::Core;
+use crate::memory::leases::Leases;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::NAME_BYTES_MAX;
@@ -163,6 +164,7 @@ pub(crate) struct ProtectionMemory {
 /// Knows each volume's policies and its last good backup.
 pub(crate) struct Protection {
     pub(crate) core: Arc<Core>,
+    pub(crate) leases: Arc<Leases>,
     pub(crate) memory: ProtectionMemory,
 }
 
@@ -191,9 +193,15 @@ impl Protection {
         if self.memory.next_census.lock().is_some_and(|next| began < next) {
             return Ok(());
         }
-        let policies = self.core.read(load_policies)?;
-        let selectors = Selectors::new(policies.iter().map(|policy| &policy.row.spec));
         let mut census = Census::default();
+        let policies = self.core.read(|tx| {
+            let policies = load_policies(tx)?;
+            let mut own = policies.iter().filter(|it| top_folder(&it.row.spec.name).is_none());
+            let cause = own.find_map(|policy| policy.trouble(tx, &self.leases).transpose());
+            Arc::make_mut(&mut census.facts).cause = cause.transpose()?;
+            Ok(policies)
+        })?;
+        let selectors = Selectors::new(policies.iter().map(|policy| &policy.row.spec));
         policies.iter().for_each(|policy| census.add_policy(policy));
         let mut cursor = (!policies.is_empty()).then_some(VolumeId(0));
         let mut worked = began.elapsed();

@@ -169,7 +169,7 @@ impl Subjects {
         let attaches = subject!(Attaches: core, clients, live, takeovers, volumes, tickets);
         let service_tasks = subject!(ServiceTasks: core, leases; queues: Default::default());
         let policies = subject!(Policies: core, leases);
-        let protection = subject!(Protection: core; memory: Default::default());
+        let protection = subject!(Protection: core, leases; memory: Default::default());
         let loads = subject!(VolumeLoads: core; reports: Default::default());
         let health = subject!(ClusterHealth:
             core, live, mds_nodes, upgrades, scenes, members, protection, loads;

@@ -198,6 +198,7 @@ fn will_not_start(cluster: &Cluster) {
 
 fn authorization(api: Api) {
     assert_eq!(http(api.addr, "GET", "/healthz", &[], b"").json()["status"], "ok");
+    is_problem(&http(api.addr, "DELETE", "/healthz", &[], b""), 405, "method-not-allowed");
     for bad in [
         &[][..],
         &[("Authorization", "Bearer x")],

@@ -45,7 +45,7 @@ pub(crate) enum Task {
     /// Operator: take everybody back and wait until the cluster is whole.
     Repair,
     /// Operator: empty some of the chunkservers that have the replicas of a copyset, then take them
-    /// back.
+    /// back. Meanwhile one of its hosts is in maintenance.
     MoveReplicas { count: usize },
     /// Operator: give the pool this many replicas, and wait until it has them.
     SetReplicas { count: u32 },
@@ -363,6 +363,7 @@ impl Operator {
         let copyset = copysets.copysets.choose(&mut self.rng).context("no copyset")?;
         let mut members: Vec<u32> = copyset.replicas.iter().map(|r| r.chunkserver).collect();
         members.shuffle(&mut self.rng);
+        self.begin_maintenance(members[members.len() - 1]).await;
         members.truncate(count);
         for out in [true, false] {
             for chunkserver in members.iter().copied() {
@@ -375,6 +376,16 @@ impl Operator {
             }
         }
         Ok(())
+    }
+
+    /// Unchecked, so that it meets the faults of the run. It ends by itself.
+    async fn begin_maintenance(&self, chunkserver: u32) {
+        let mds = self.cluster.mds();
+        let hosts = mds.list_hosts().await.map(|list| list.hosts).unwrap_or_default();
+        if let Some(host) = hosts.into_iter().find(|it| it.chunkservers.contains(&chunkserver)) {
+            let request = m::BeginMaintenanceRequest { host: host.name, seconds: 5, force: true };
+            self.tasks.note(&mds.begin_maintenance(request).await);
+        }
     }
 
     async fn set_replicas(&self, count: u32) {

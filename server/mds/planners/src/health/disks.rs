@@ -220,7 +220,8 @@ impl HealthFacts {
                 found.extend(disk.sickness(id.0, is_needed));
             }
             let mut add = |applies: bool, kind, what, details: &dyn Fn() -> String, next| {
-                if applies && used.contains(id) {
+                // A lack of room may be the reason why a disk is unused.
+                if applies && (used.contains(id) || kind == ProblemKind::DiskNearlyFull) {
                     let names = by_host.entry((kind, &disk.host, what, next)).or_default();
                     names.push(self.disk_name(*id) + &details());
                 }
@@ -239,7 +240,7 @@ impl HealthFacts {
             let what = "low on space, imports and restores fail, flattens and lazy restores pause";
             add(disk.is_low && !disk.is_full, ProblemKind::DiskLow, what, &space, next);
             let is_tight = disk.is_nearly_full || disk.file_system.lacks_inodes;
-            let is_tight = is_tight && !disk.is_full && !disk.is_out;
+            let is_tight = !disk.is_out && if disk.is_full { !used.contains(id) } else { is_tight };
             add(is_tight, ProblemKind::DiskNearlyFull, "nearly full", &space, next);
             let what = "declared lost and not replaced yet";
             add(disk.is_lost, ProblemKind::DiskLost, what, &String::new, "ogee cluster moves");

@@ -236,6 +236,8 @@ impl ClientFacts {
 pub struct BackupFacts {
     /// The names of the policies that fail or are late.
     pub failing_policies: Vec<String>,
+    /// Why one of them does, unless all are tenants' policies.
+    pub cause: Option<String>,
     /// The paths of the volumes that have no policy, or only paused ones.
     pub uncovered_volumes: Vec<String>,
 }

@@ -462,10 +462,12 @@ impl HealthFacts {
         // A tenant's mistake must not put the cluster at risk.
         let (of_tenants, own): (Vec<_>, Vec<_>) =
             self.backups.failing_policies.iter().partition(|name| name.contains('/'));
-        for (kind, names) in
-            [(ProblemKind::BackupsFailing, own), (ProblemKind::TenantBackupsFailing, of_tenants)]
-        {
-            let what = format!("failing or late: {} (ogee policy ls)", listed(&names));
+        let cause = self.backups.cause.as_ref().map_or(String::new(), |why| format!("; {why}"));
+        for (kind, names, cause) in [
+            (ProblemKind::BackupsFailing, own, &cause[..]),
+            (ProblemKind::TenantBackupsFailing, of_tenants, ""),
+        ] {
+            let what = format!("failing or late: {}{cause} (ogee policy ls)", listed(&names));
             check(kind, names.len(), "policy is", "policies are", &what);
         }
         let paths = &self.backups.uncovered_volumes;

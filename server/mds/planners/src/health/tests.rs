@@ -554,6 +554,16 @@ fn a_probe_that_a_lossy_link_has_dropped_is_no_wrong_mtu() {
 }
 
 #[test]
+fn a_full_disk_is_still_named_when_its_replicas_have_left() {
+    let mut facts = healthy();
+    let full = DiskFacts { daemon: daemon("h1:7101".into()), is_full: true, ..Default::default() };
+    facts.disks.insert(ChunkserverId(4), full);
+    facts.assert_says(Severity::Served, "nearly full: chunkserver 4");
+    facts.disk(4).is_out = true;
+    assert_eq!(facts.problems(&facts.copyset_health()), []);
+}
+
+#[test]
 fn a_full_link_moves_no_leader() {
     let facts = with_loss(&LossyLink { queue_micros: 20_000, ..loss_to(1) });
     facts.assert_says(Severity::Served, "the link of h1 at h1 is full");
