@@ -4,7 +4,7 @@
 //! restart voids it, and a repeated `ogee setup --start` completes an interrupted one.
 
 use crate::Result;
-use ogee_cli_support::fail::{self, OrError};
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::text::read_if_exists;
 use ogee_proto::net::Address;
 use std::path::Path;
@@ -75,11 +75,19 @@ pub(crate) fn start(
     // Start sequentially, so that chunkserver ids follow the order of the disks.
     let starts = units.iter().map(|unit| ("enable --now", unit));
     let mut result = Ok(());
+    let mut running = vec![];
     for (verb, unit) in stops.chain(starts) {
         let done = systemctl(verb, unit).map(drop);
+        if done.is_ok() && verb != "stop" {
+            running.push(&unit[..]);
+        }
         result = result.and(done);
     }
-    result
+    if running.is_empty() {
+        result
+    } else {
+        result.context(format!("started only {}", running.join(" ")))
+    }
 }
 
 #[cfg(test)]
@@ -94,7 +102,7 @@ mod tests {
             calls.push(format!("{verb} {unit}"));
             if unit == "dead" { Err(fail::failure("no disk")) } else { Ok(String::new()) }
         });
-        assert!(result.is_err());
+        assert_eq!(result.expect_err("one has failed").chain(), "started only good: no disk");
         assert_eq!(calls, ["stop good", "stop dead", "enable --now dead", "enable --now good"]);
     }
 }

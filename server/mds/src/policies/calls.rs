@@ -71,11 +71,12 @@ impl LoadedPolicy {
 
     /// Why it fails or is late, if it does and that is known. For admins only.
     pub(super) fn trouble(&self, tx: &Tx<'_>, leases: &Leases) -> Step<Option<String>> {
-        let name = &self.row.spec.name;
+        let PolicySpec { name, repository, .. } = &self.row.spec;
         Ok(match self.state(clock::unix_ms()) {
             PolicyState::Failing => {
                 let why = self.failure().or_else(|| self.site.failure.clone());
-                why.map(|why| format!("{name} has failed: {why}"))
+                let with = if repository.is_empty() { "" } else { " with repository " };
+                why.map(|why| format!("{name} has failed{with}{repository}: {why}"))
             }
             PolicyState::Late => {
                 self.waits_for(tx, leases)?.map(|what| format!("{name} waits for {what}"))

@@ -144,7 +144,10 @@ async fn a_group_that_is_too_large_is_backed_up_in_parts_and_reported() {
     let site = Site::new(0..65, [PolicySpec { together: true, ..policy("p") }]).await;
     assert_eq!(site.rounds().await.len(), 2);
     let [said] = &site.problems().await[..] else { panic!("expected one problem") };
-    assert!(said.starts_with("at-risk: 1 policy is failing or late: p; p has failed: "), "{said}");
+    assert!(
+        said.starts_with("at-risk: 1 policy is failing or late: p; p has failed with "),
+        "{said}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -122,7 +122,8 @@ impl DiskFacts {
                 "" => "stop it".into(),
                 _ => format!("there: ogee setup --remove-disk {}", location.path()),
             };
-            let next = format!("{stop}; then ogee cluster rm {id}, and pull the drive; {undo}");
+            let next =
+                format!("{stop}; then ogee cluster rm {id}, unmount and pull the drive; {undo}");
             return problem(ProblemKind::DiskDrained, "a failed disk is drained", &why, &next);
         }
         let replace = self.replacement(id);
