@@ -178,6 +178,13 @@ test-lost-site: deps $(if $(OGEE_BINARY),,programs) ## a fleet comes back after 
 	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
 		python3 -B testing/operations/lost_site.py $(CLONES) $(DRILL_DAYS)
 
+test-two-hosts: deps programs ## twenty alternating deaths of two hosts, with pauses; then under a guest (root)
+	$(SUDO) env OGEE_BIN="$(DEV_DIR)/ogee" /usr/bin/python3 -B testing/operations/two_hosts.py 20
+	$(CARGO) test $(DEV) --test vm -- --ignored two_hosts::
+
+test-pool-moves: deps programs ## twenty pool moves under a verifying guest, with its longest pause
+	$(CARGO) test $(DEV) --test vm -- --ignored --nocapture --test-threads 1 pool_moves::drill
+
 test-renewal: deps programs ## twenty renewals of one-minute certificates under a guest; seven minutes
 	OGEE_RENEWALS=20 $(CARGO) test $(DEV) --test vm -- --ignored renewal::
 
@@ -201,6 +208,10 @@ test-microvm: $(if $(OGEE_BINARY),,programs) ## boot HYPERVISOR=path, Firecracke
 
 test-rest: programs ## generated requests against the REST API and its OpenAPI file
 	scripts/schemathesis.sh "$(DEV_DIR)/ogee"
+
+test-second-site: $(if $(OGEE_BINARY),,deps programs) ## PostgreSQL fails over and back (root; install postgresql)
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
+		python3 -B testing/operations/second_site.py $(ROUNDS)
 
 test-postgres: deps programs ## PostgreSQL on a mounted volume through kills (root; install postgresql)
 	$(AS_ROOT) $(CARGO) test $(DEV) --test postgres -- --include-ignored --nocapture
@@ -277,6 +288,11 @@ bench-network: $(if $(OGEE_BINARY),,build) ## two builds on thin links and besid
 bench-healing: $(if $(OGEE_BINARY),,deps programs) ## the bytes that a catch-up and a rebuild send (root)
 	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
 		python3 -B testing/operations/healing_cost.py $(MIB)
+
+bench-mirror: $(if $(OGEE_BINARY),,build) ## a round of mirroring, beside rbd-mirror (root)
+	@testing/bench/install-deps.sh
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" \
+		python3 -B testing/bench/mirroring.py $(BENCH_ARGS)
 
 bench-encryption: $(if $(OGEE_BINARY),,build) ## 4 KiB IO with and without encryption (idle machine)
 	OGEE_BIN="$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" \

@@ -21,6 +21,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "recovery",
         "tasks",
         "policies",
+        "pool_moves",
+        "peers",
+        "mirror",
     ];
     let files = protox::compile(subjects.map(|name| format!("{name}.proto")), ["protos"])?;
     std::fs::write(std::env::var("OUT_DIR")? + "/services.rs", services_of(&files))?;
@@ -42,8 +45,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("PolicySpec", SERDE)
         .type_attribute("VolumeFilter", SERDE)
         .type_attribute("WrappedKey", SERDE)
-        .skip_debug(["WrappedKey"])
+        .skip_debug(["PeerSecret", "WrappedKey"])
         .type_attribute("Keep", SERDE)
+        .type_attribute("MirrorRoundStats", SERDE)
         .type_attribute("Quota", SERDE)
         .type_attribute("VolumeLimits", SERDE)
         .type_attribute("RateLimit", SERDE)

@@ -126,7 +126,7 @@ try_services() {
 		name = "main"
 		url = "file:///var/lib/ogee-service/backup"
 	END
-	type_in 1 "systemctl enable --now ogee-snapclone"
+	type_in 1 "systemctl restart ogee-snapclone"
 	type_in 1 "ogee backup init --repo main --detach && ogee task watch 1"
 	type_in 1 "ogee backup create golden@v1 --repo main --detach && ogee task watch 2"
 	say "other users have no access"

@@ -45,8 +45,36 @@
 // Make a restored volume usable at once, and copy its data in the background.
 #define OGEE_LAZY 64
 
-// Restore an existing volume in place. Its former content goes to the trash.
+// Restore an existing volume in place. Its former content goes to the trash. Or replace a policy.
 #define OGEE_REPLACE 128
+
+// Select all mirrors or volumes, if there is no other condition.
+#define OGEE_ALL 256
+
+// Only check, and report what would change.
+#define OGEE_DRY_RUN 512
+
+// Use a standby even if a loss at this site has spoilt its last round.
+#define OGEE_ACCEPT_DAMAGE 1024
+
+// Make standbys primary, once the other site is demoted and all its writes are here.
+// With OGEE_FORCE: at once, on the last whole round.
+#define OGEE_MIRROR_PROMOTE 1
+
+// Make primaries read-only. With OGEE_FORCE, take them from their writers.
+#define OGEE_MIRROR_DEMOTE 2
+
+// Let the other site's content replace that of demoted volumes. Theirs stays as a snapshot.
+#define OGEE_MIRROR_RESYNC 3
+
+// Run a round now, and wait for it.
+#define OGEE_MIRROR_SYNC 4
+
+// Clone the last whole round of standbys.
+#define OGEE_MIRROR_REHEARSE 5
+
+// Make them ordinary volumes. A mirror that has not ended needs OGEE_FORCE.
+#define OGEE_MIRROR_STOP 6
 
 // A connection to a cluster.
 typedef struct ogee_client ogee_client;
@@ -63,7 +91,7 @@ typedef struct {
   uint32_t flags;
   // 512 or 4096. Not for clones.
   uint32_t sector_bytes;
-  // Not for clones.
+  // Its pool. A clone in another pool than its source is a copy, which the call waits for.
   const char *pool;
   // Its labels.
   const char *const *labels;
@@ -89,10 +117,119 @@ typedef struct {
   const char *const *labels;
   // Whether the volume has a writer.
   bool attached;
+  // The volume's pool; empty for a snapshot.
+  const char *pool;
 } ogee_info;
 
 // Gets one volume or snapshot.
 typedef int (*ogee_info_callback)(const ogee_info *info, void *context);
+
+// A mirrored volume. Later versions may add fields at the end.
+typedef struct {
+  // Its path here.
+  const char *volume;
+  // Its id here.
+  uint64_t volume_id;
+  // The other site.
+  const char *peer;
+  // "primary", "demoted" or "standby".
+  const char *role;
+  // A word as in `ogee mirror status`, such as "ok", "late" or "split-brain".
+  const char *state;
+  // For people: what is wrong. May be empty.
+  const char *detail;
+  // The age of the standby's last whole round, or UINT64_MAX if none is known.
+  uint64_t lag_ms;
+  // Why a change did nothing to it. Otherwise empty.
+  const char *skipped;
+  // A rehearsal's clone, or the name of a resync's snapshot. Otherwise empty.
+  const char *made;
+} ogee_mirror;
+
+// Gets one mirrored volume.
+typedef int (*ogee_mirror_callback)(const ogee_mirror *mirror, void *context);
+
+// Which mirrors to change, and how. A volume must meet every condition that is not NULL.
+typedef struct {
+  // It is this volume, or below this folder.
+  const char *path;
+  // It is mirrored to or from this peer.
+  const char *peer;
+  // This policy of the source mirrors it.
+  const char *policy;
+  // The name of a rehearsal. NULL is "rehearsal".
+  const char *rehearsal;
+  // OGEE_ALL, OGEE_FORCE, OGEE_DRY_RUN, OGEE_ACCEPT_DAMAGE.
+  uint32_t flags;
+  // The longest wait for the other site; 0 is no limit. After -ETIMEDOUT nothing has changed.
+  uint32_t timeout_ms;
+} ogee_mirror_options;
+
+// Gets a secret token.
+typedef int (*ogee_token_callback)(const char *token, void *context);
+
+// Which volumes a peer may pull. A volume must meet every condition that is not NULL.
+typedef struct {
+  // The peer. It cannot change.
+  const char *peer;
+  // It is in or below this folder.
+  const char *folder;
+  // It has all these labels.
+  const char *const *labels;
+  // It belongs to this tenant.
+  const char *tenant;
+  // The time between rounds, 10 to 86,400.
+  uint32_t interval_seconds;
+  // All its volumes share one consistency point. The disks of one VM always do.
+  bool together;
+  // Clones arrive as full copies, so the peer cannot read what they were cloned from.
+  bool flatten_clones;
+} ogee_mirror_policy;
+
+// How many rounds a standby keeps: the newest ones, and one of each of so many periods.
+typedef struct {
+  // The newest ones.
+  uint32_t last;
+  // Hours.
+  uint32_t hourly;
+  // Days.
+  uint32_t daily;
+  // Weeks.
+  uint32_t weekly;
+  // Months.
+  uint32_t monthly;
+  // Years.
+  uint32_t yearly;
+} ogee_keep;
+
+// Changes to what this site does with a peer's volumes. What is NULL stays as it is.
+typedef struct {
+  // Comes before their paths; may be empty.
+  const char *folder;
+  // For new volumes. If empty, the pool of the same name, or the only one.
+  const char *pool;
+  // Replaces all rules. The rounds that the new ones do not keep are deleted.
+  const ogee_keep *keep;
+  // Bytes per second on the link; 0 is no limit.
+  const uint64_t *bandwidth;
+  // Whether this site pulls nothing.
+  const bool *paused;
+} ogee_standby_changes;
+
+// A pool. Later versions may add fields at the end.
+typedef struct {
+  // Its name.
+  const char *name;
+  // How many copies it keeps.
+  uint32_t replicas;
+  // Zones that may fail without stopping IO.
+  uint32_t failures_survived;
+  // How much more volumes can write at most.
+  uint64_t available_bytes;
+} ogee_pool;
+
+// Gets one pool.
+typedef int (*ogee_pool_callback)(const ogee_pool *pool, void *context);
 
 // The end of one asynchronous IO.
 typedef struct {
@@ -196,6 +333,81 @@ int ogee_list_snapshots(const ogee_client *client,
                         const char *volume,
                         ogee_info_callback callback,
                         void *context);
+
+// Lists the mirror of a volume, or those below a folder. With NULL, all.
+int ogee_list_mirrors(const ogee_client *client,
+                      const char *path,
+                      ogee_mirror_callback callback,
+                      void *context);
+
+// Does one of the OGEE_MIRROR_ actions. All but a stop also apply to the rest of each group. Then
+// the callback, unless it is NULL, gets each volume as it was just before. Check its `skipped`.
+int ogee_change_mirrors(const ogee_client *client,
+                        uint32_t action,
+                        const ogee_mirror_options *options,
+                        ogee_mirror_callback callback,
+                        void *context);
+
+// Moves the clones of a rehearsal to the trash. Flags: OGEE_FORCE.
+int ogee_end_rehearsal(const ogee_client *client, const char *name, uint32_t flags);
+
+// Makes a token for ogee_add_peer at the other cluster. It works once, within an hour.
+// `advertised` says where that cluster reaches this one: "HOST:PORT,...", or NULL for the
+// addresses of our snapclones. Returns what the callback returns. For admins.
+int ogee_invite_peer(const ogee_client *client,
+                     const char *name,
+                     const char *advertised,
+                     ogee_token_callback callback,
+                     void *context);
+
+// Pairs with the cluster that has made the token. `advertised` is as in ogee_invite_peer. After a
+// minute this is -EHOSTUNREACH, and the cluster keeps trying. For admins.
+int ogee_add_peer(const ogee_client *client,
+                  const char *name,
+                  const char *token,
+                  const char *advertised);
+
+// Locks a peer out. Its mirrors stay, and go on after a new pairing. For admins.
+int ogee_revoke_peer(const ogee_client *client, const char *name);
+
+// Forgets a peer. While a mirror or a policy needs it, this is -EBUSY. For admins.
+int ogee_remove_peer(const ogee_client *client, const char *name);
+
+// Creates a mirror policy, or with OGEE_REPLACE replaces one. Without a condition it needs
+// OGEE_ALL. For admins of the source.
+int ogee_set_mirror_policy(const ogee_client *client,
+                           const char *name,
+                           const ogee_mirror_policy *policy,
+                           uint32_t flags);
+
+// Ends the mirrors that no other policy selects. The peer keeps what it has. For admins.
+int ogee_remove_mirror_policy(const ogee_client *client, const char *name);
+
+// Changes what this site does with the volumes of a peer. For admins of the standby.
+int ogee_set_standby(const ogee_client *client,
+                     const char *peer,
+                     const ogee_standby_changes *changes);
+
+// Lists the pools.
+int ogee_list_pools(const ogee_client *client, ogee_pool_callback callback, void *context);
+
+// Starts to move a volume and its snapshots to another pool, while IO goes on. `throttle` is in
+// bytes per second; 0 is no limit. `task` may be NULL. If it is in that pool, this is -EEXIST.
+int ogee_start_move(const ogee_client *client,
+                    const char *volume,
+                    const char *pool,
+                    uint64_t throttle,
+                    uint64_t *task);
+
+// Waits until the volume of a move is in its new pool. A failed or cancelled move is -EIO.
+int ogee_wait_for_move(const ogee_client *client, uint64_t task);
+
+// Returns 1 until a move or a restore has ended in any way, and then 0. The total is an estimate,
+// or 0. Both pointers may be NULL.
+int ogee_task_progress(const ogee_client *client,
+                       uint64_t task,
+                       uint64_t *done_bytes,
+                       uint64_t *total_bytes);
 
 // Makes a queue. An IO that is started with 0 completes there exactly once, also if it is invalid.
 int ogee_queue_new(ogee_queue **queue);

@@ -60,7 +60,9 @@ impl Adoption {
     fn waiting(volume: &m::Volume, from: Option<u64>) -> Option<Self> {
         let is_own = volume.origin.as_ref()?.parsed()?.disk.cluster == volume.cluster;
         let waits = volume.adopted_disk.is_empty() && is_own == (from == Some(volume.cluster));
-        Self::of(volume, from.filter(|_| !is_own)).filter(|_| waits)
+        // A mirror gets its disk id by a promotion.
+        let is_mirrored = volume.mirror_role() != m::MirrorRole::Unspecified;
+        Self::of(volume, from.filter(|_| !is_own)).filter(|_| waits && !is_mirrored)
     }
 
     async fn ask(&self, mds: &MdsClient, dry_run: bool) -> Result<()> {

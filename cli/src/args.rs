@@ -149,6 +149,9 @@ pub(crate) enum Command {
     /// Manage snapclone's background backups and restores: list, show, watch, cancel
     #[command(subcommand)]
     Task(task::TaskCommand),
+    /// Mirror volumes to a second cluster; fail over and back
+    #[command(subcommand, after_help = crate::mirror::EXAMPLES)]
+    Mirror(Box<crate::mirror::MirrorCommand>),
     /// Create, clone, snapshot, roll back, remove and list libvirt's virtual machines
     #[command(subcommand, after_help = domain::HELP)]
     Vm(domain::VmCommand),

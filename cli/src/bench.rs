@@ -3,7 +3,7 @@
 use crate::{Context, Result};
 use ogee_bench::{BenchContext, Process, Report};
 use ogee_client::Cluster;
-use ogee_dev::{DaemonSpec, DevCluster};
+use ogee_dev::{DaemonSpec, DevCluster, Role};
 use std::time::Duration;
 
 impl BenchContext for Context {
@@ -20,7 +20,8 @@ impl BenchContext for Context {
                 metrics: d.metrics,
             })
         };
-        Ok(DevCluster::open(&dir)?.daemons().into_iter().filter_map(running).collect())
+        let all = DevCluster::open(&dir)?.daemons().into_iter();
+        Ok(all.filter(|d| d.role != Role::Snapclone).filter_map(running).collect())
     }
 
     fn is_quiet(&self) -> bool {

@@ -214,7 +214,7 @@ pub(crate) const fn encrypted_cell(encrypted: Option<bool>) -> &'static str {
 pub(crate) fn text(view: &StatusView) -> String {
     let led = view.counts.copysets_with_leader;
     let copysets = view.counts.copysets;
-    let lines = [
+    let mut lines = vec![
         ("cluster", view.cluster.clone()),
         ("mds", mds(view)),
         ("chunkservers", up(view)),
@@ -228,6 +228,7 @@ pub(crate) fn text(view: &StatusView) -> String {
         ("access", crate::access::describe(view.counts.certificate_seconds_left)),
         ("tasks", view.counts.tasks.to_string()),
     ];
+    lines.extend(view.mirrors.iter().map(|peer| ("mirrors", crate::mirror::summary(peer))));
     format!("{}\n{}{}", headline(view), fields(&lines), remedies(view))
 }
 

@@ -22,6 +22,8 @@ use ogee_sdk::Client;
 pub(crate) struct EncryptedCopy {
     pub source: VolumeRef,
     pub target: VolumePath,
+    /// By default the source's.
+    pub pool: Option<String>,
     /// In bytes; by default the source's.
     pub size: Option<u64>,
     pub labels: Labels,
@@ -36,7 +38,7 @@ impl EncryptedCopy {
     }
 
     async fn copy(self, context: &Context) -> Result<()> {
-        let Self { source, target, size, labels, key } = self;
+        let Self { source, target, pool, size, labels, key } = self;
         if source.snapshot.is_none() {
             let advice = format!("take one: ogee snapshot create {source}@copy");
             return Err(fail::usage("--encrypt copies a snapshot").with_advice(&advice));
@@ -57,7 +59,7 @@ impl EncryptedCopy {
             path: &target,
             suffix: ".encrypting",
             size_bytes: size.unwrap_or(size_bytes).next_multiple_of(sector_bytes.into()),
-            pool: &found.pool_name,
+            pool: pool.as_ref().unwrap_or(&found.pool_name),
             sector_bytes,
             key: client.new_data_key(Some(&key)).await?,
             labels,

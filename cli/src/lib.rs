@@ -14,6 +14,7 @@
 //! | `trash.rs` | `trash` |
 //! | `image.rs`, `export.rs`, `import_diff.rs`, `checksum.rs` | `image import`, `export`, `import-diff`, `checksum` |
 //! | `backup/` | `backup`, `restore` |
+//! | `mirror/` | `mirror` |
 //! | `vhost/` | `vhost-blk` and its commands |
 //! | `libvirt.rs` | `libvirt-xml` |
 //! | `nbd/`, `socket_access.rs` | `nbd serve`, `map`, `unmap`, `ls`; mode and group of sockets |
@@ -61,11 +62,13 @@ mod labels;
 mod libvirt;
 mod manual;
 mod mds;
+mod mirror;
 mod names;
 mod nbd;
 mod output;
 mod policy;
 mod pool;
+mod pool_move;
 mod qos;
 mod scrub;
 mod setup;
@@ -163,6 +166,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Setup(args) => setup::run(c, args).await,
         Command::Access(command) => access::run(c, command).await,
         Command::Policy(command) => policy::run(c, command).await,
+        Command::Mirror(command) => Box::pin(mirror::run(c, *command)).await,
         Command::Key(command) => key::run(c, command).await,
         Command::Tenant(command) => tenant::run(c, command).await,
         Command::Status(args) => cluster::status(c, args).await,

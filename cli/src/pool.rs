@@ -25,7 +25,7 @@ pub(crate) enum PoolCommand {
         /// The pool
         #[arg(value_parser = names::plain)]
         name: String,
-        /// Replicas of each chunk, each in a different zone; 1 and 2 survive no failure
+        /// Replicas of each chunk, each in a different zone; 1 survives no failure, 2 need an arbiter
         #[arg(long, default_value_t = REPLICAS_DEFAULT)]
         replicas: u32,
         /// Number of copysets; with 0 the MDS chooses, and adds more as the pool gains disks
@@ -42,7 +42,7 @@ pub(crate) enum PoolCommand {
         /// The pool
         #[arg(value_parser = names::plain)]
         name: String,
-        /// Replicas of each chunk, each in a different zone; 1 and 2 survive no failure
+        /// Replicas of each chunk, each in a different zone; 1 survives no failure, 2 need an arbiter
         #[arg(long, required_unless_present = "copysets")]
         replicas: Option<u32>,
         /// Number of copysets, which can only rise; with 0 it follows the number of disks
@@ -68,6 +68,8 @@ fn note(view: &PoolInfo) -> String {
         format!("grows to {wanted} copysets when balanced: ogee cluster rebalance")
     } else if view.failures_survived == 0 {
         "survives no failure".to_owned()
+    } else if view.replicas == 2 {
+        "survives 1 failure, with an arbiter".to_owned()
     } else {
         format!("survives {}", counted(view.failures_survived, "failure"))
     }
@@ -126,12 +128,12 @@ async fn look_up(context: &Context, name: &str) -> Result<PoolInfo> {
 
 fn warn_if_fragile(out: Output, pool: &m::Pool) {
     let why = match pool.replicas {
-        1 => "the data of a lost disk is gone",
-        2 => "IO needs both, so guests stall while one disk is down",
+        1 => "survives no failure: the data of a lost disk is gone",
+        2 => "has only one copy while a disk is down, and needs MDS nodes on three machines",
         _ => return,
     };
     out.warn(&format!(
-        "a pool with {} survives no failure: {why}; with three zones: ogee pool set {} --replicas 3",
+        "a pool with {} {why}; with three zones: ogee pool set {} --replicas 3",
         counted(pool.replicas, "replica"),
         pool.name
     ));

@@ -18,6 +18,7 @@ Examples:
   ogee setup 10.0.0.1 --one-host --start             # a cluster on one host, in three folders
   ogee setup 10.0.0.1 --disk /srv/disk1 --start      # the first of several hosts
   ogee setup 10.0.0.2 --disk /srv/disk1 --token ogee1.AQ4xMC4w --start
+  ogee setup 10.0.0.3 --arbiter --token ogee1.AQ4xMC4w --start   # beside only two storage hosts
 
 Later, on a host that is set up (the guide has all steps: hosts.md):
   ogee setup --disk /srv/disk2 --start               # one more disk, new or from another host
@@ -30,18 +31,20 @@ It writes mds.toml, client.conf and a file for each disk in /etc/ogee. They are 
 second run keeps them. Certificates go to /etc/ogee/tls. Each new host prints a token for the next;
 so does ogee access invite storage.
 Then make the pool, once: ogee pool create default
+With two storage hosts and an arbiter, add --replicas 2. The guide has all steps: two-hosts.md
 
 A reinstalled host joins again with a token, its old host name and its old disks. If it has made a
 cluster of its own by mistake, first stop its units, and move /etc/ogee and /var/lib/ogee/mds away.
 The guide has all steps: lost-hosts.md";
 
-const FOR_SERVERS: [&str; 9] = [
+const FOR_SERVERS: [&str; 10] = [
     "disks",
     "pool",
     "token",
     "new_mds",
     "insecure",
     "one_host",
+    "arbiter",
     "zone",
     "change_address",
     "start",
@@ -95,6 +98,10 @@ pub(crate) struct SetupArgs {
     /// Keep all three replicas on this host: each disk is a separate zone
     #[arg(long, conflicts_with_all = ["join", "zone"])]
     one_host: bool,
+    /// Make this the small third machine beside two storage hosts: it stores only metadata, and
+    /// lets either of them go on alone
+    #[arg(long, conflicts_with_all = ["disks", "one_host", "zone", "new_mds"])]
+    arbiter: bool,
     /// This host's fault domain, for example its rack; by default the host name
     #[arg(long, value_name = "NAME", value_parser = crate::names::plain)]
     zone: Option<String>,
@@ -175,6 +182,7 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         new_mds: args.new_mds,
         insecure: args.insecure,
         one_host: args.one_host,
+        arbiter: args.arbiter,
         zone: args.zone,
         pool: args.pool,
         changes_address: args.change_address,
@@ -187,5 +195,9 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
             .out
             .warn("this cluster has no TLS: whoever can connect may read and delete everything");
     }
-    context.out.result(&report, text)
+    let next = match args.arbiter && report.new_units {
+        true => "\nif the cluster has no pool yet: ogee pool create default --replicas 2",
+        false => "",
+    };
+    context.out.result(&report, |report| text(report) + next)
 }

@@ -79,6 +79,12 @@ pub(crate) struct CloneArgs {
     /// The new volume; missing folders are created
     #[arg(value_name = "NEW_VOLUME", value_parser = VolumePath::parse)]
     target: VolumePath,
+    /// Its pool. For another one than the source's, the clone moves there and shares nothing
+    #[arg(long, value_parser = names::plain)]
+    pool: Option<String>,
+    /// Do not wait for that move; the clone can be used meanwhile
+    #[arg(long, requires = "pool", conflicts_with = "encrypt")]
+    no_wait: bool,
     /// Its size, if it is to be larger than the source
     #[arg(long, value_parser = volume_size)]
     size: Option<u64>,
@@ -213,17 +219,35 @@ fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
 }
 
 pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<()> {
-    let CloneArgs { source, target, size, label, exist_ok, encrypt } = args;
+    let CloneArgs { source, target, pool, no_wait, size, label, exist_ok, encrypt } = args;
     if let Some(key) = encrypt {
         let labels = label.into_iter().collect();
-        return Box::pin(EncryptedCopy { source, target, size, labels, key }.run(context)).await;
+        return Box::pin(EncryptedCopy { source, target, pool, size, labels, key }.run(context))
+            .await;
     }
     let client = context.connected_client().await?;
     let options = CloneOptions::new().size_bytes(size).labels(label).exist_ok(exist_ok);
+    let options = options.pool(pool.unwrap_or_default()).wait(false);
     let start = clock::now();
-    let result = client.clone_volume(source.to_string(), target.as_str(), &options).await?;
-    let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
-    context.out.result(&timed, |t| format!("cloned {source} to {target} in {:.1} ms", t.elapsed_ms))
+    let mut result = client.clone_volume(source.to_string(), target.as_str(), &options).await?;
+    let mut text = format!("cloned {source} to {target} in {:.1} ms", elapsed_ms(start));
+    match result.move_task {
+        Some(task) if no_wait => text += &format!("; it is moving: ogee task watch {task}"),
+        Some(task) => {
+            let to = result.moving_to.clone().unwrap_or_default();
+            let advice =
+                format!("the clone exists; to go on: ogee volume move {target} --pool {to}");
+            let moved = crate::pool_move::wait(context, task, &target, &result.pool).await;
+            let copied = moved.map_err(|error| error.followed_by(&advice))?;
+            result = client.volume(&result).await?;
+            text = format!(
+                "cloned {source} to {target} in pool {}; {copied} were copied",
+                result.pool
+            );
+        }
+        None => {}
+    }
+    context.out.result(&Timed { result, elapsed_ms: elapsed_ms(start) }, |_| text)
 }
 
 /// For several volumes, the JSON is an array.

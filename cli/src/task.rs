@@ -15,7 +15,7 @@ use ogee_proto::mds::{self as m, HydrateTask, TaskState};
 use ogee_snapclone::service::TaskView;
 use serde_json::Value;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Keeps the table of `task ls` within about 100 columns.
@@ -62,6 +62,7 @@ fn about(task: &TaskView) -> String {
         Some(Work::Group(task)) => task.volumes.join(", "),
         Some(Work::Restore(task)) => format!("{} as {}", task.backup, task.volume),
         Some(Work::Hydrate(task)) => task.volume.clone(),
+        Some(Work::Move(task)) => format!("{} to {}", task.volume, task.pool),
         Some(Work::Remove(task)) => task.backup.clone(),
         Some(Work::Verify(task)) => task.backup.clone(),
         Some(Work::Gc(_) | Work::Prune(_) | Work::Lock(_) | Work::Init(_) | Work::Site(_))
@@ -78,7 +79,7 @@ fn percent_done(task: &TaskView) -> String {
     }
 }
 
-fn why(task: &TaskView) -> &str {
+pub(crate) fn why(task: &TaskView) -> &str {
     task.result.as_str().unwrap_or_default()
 }
 
@@ -223,22 +224,36 @@ fn listing(tasks: &[TaskView]) -> String {
     text
 }
 
-async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
+/// Shows a bar with `label` until the task has ended, and says once what it waits for.
+pub(crate) async fn wait(
+    context: &Context,
+    mds: &Mds,
+    id: u64,
+    label: &'static str,
+) -> Result<TaskView> {
     let mut view = stat(mds, id).await?;
-    if !view.waits_for.is_empty() {
-        context.out.warn(&format!("task {id} is {}", state(&view)));
-    }
+    let mut told = BTreeSet::new();
     let mut bar = None;
     while view.state.is_open() {
+        if !view.waits_for.is_empty() && told.insert(view.waits_for.clone()) {
+            bar = None;
+            context.out.warn(&format!("task {id} is {}", state(&view)));
+        }
         if view.total_bytes > 0 {
-            let new = || Progress::new("task", view.total_bytes, context.out.json);
+            let new = || Progress::new(label, view.total_bytes, context.out.json);
+            let bar = bar.get_or_insert_with(new);
+            bar.set_total(view.total_bytes);
             // A new owner restarts from zero but catches up quickly; hold the bar until then.
-            bar.get_or_insert_with(new).reach(view.done_bytes);
+            bar.reach(view.done_bytes);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         view = across_outage(|| stat(mds, id)).await?;
     }
-    drop(bar);
+    Ok(view)
+}
+
+async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
+    let view = wait(context, mds, id, "task").await?;
     match view.state {
         TaskState::Done => {
             context.out.result(&view, |v| format!("task {id} is done{}", result_lines(&v.result)))

@@ -7,7 +7,7 @@ use crate::output::{Output, Progress, counted, date, fields, or_dash};
 use crate::qos::{self, LimitArgs, SetArgs};
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
-use crate::{Context, Result, adopt, names, task, volume_list};
+use crate::{Context, Result, adopt, names, pool_move, task, volume_list};
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::stat;
@@ -113,6 +113,9 @@ pub(crate) enum VolumeCommand {
         #[arg(value_parser = VolumePath::parse)]
         new_name: VolumePath,
     },
+    /// Move a volume and its snapshots to another pool, while its guest runs
+    #[command(after_help = pool_move::HELP)]
+    Move(pool_move::MoveArgs),
     /// Make a clone independent by copying its parents' data into it, in the background
     #[command(
         after_help = "Examples:\n  ogee volume flatten tenant-a/web/disk0 --wait\n  ogee volume flatten tenant-a/web/disk0 --cancel\n\n\
@@ -290,6 +293,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
             out.result(&new, |v| format!("{} has {}", v.path, ByteLen(v.size_bytes)))
         }
         VolumeCommand::Set(args) => out.result(&qos::set(&client, &args).await?, qos::describe),
+        VolumeCommand::Move(args) => pool_move::run(context, args).await,
         VolumeCommand::Flatten(args) => flatten(&client, out, &args).await,
         VolumeCommand::Hydrate { volume, throttle } => {
             let mds = context.mds()?;
@@ -454,6 +458,10 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
         0 => "-".to_owned(),
         total => format!("in progress, {} of {total} copysets done", v.flatten_done),
     };
+    let pool = match v.moving_to.as_ref().zip(v.move_task) {
+        Some((to, task)) => format!("{}, moving to {to}: ogee task watch {task}", v.pool),
+        None => v.pool.clone(),
+    };
     let backup = match v.backup.as_str() {
         "" => "-".to_owned(),
         id => format!("depends on {id} of {}, until its hydrate task is done", v.backup_repository),
@@ -465,7 +473,7 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
         ("size", format!("{} ({} bytes)", ByteLen(v.size_bytes), v.size_bytes)),
         ("sector size", format!("{} bytes", v.sector_bytes)),
         ("encrypted", key::describe(v.key.as_deref(), v.key_fingerprint.as_deref())),
-        ("pool", v.pool.clone()),
+        ("pool", pool),
         ("labels", labels::describe(&v.labels)),
         ("limits", v.limits.to_string()),
         ("ceiling", v.ceiling.to_string()),
@@ -474,6 +482,7 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
         ("created", date(v.created_unix_ms)),
         ("snapshots", v.snapshots.to_string()),
         ("parent", dashed(&v.parent)),
+        ("mirror", or_dash(v.mirror_role)),
         ("origin", or_dash(v.origin.as_ref())),
         ("layers below", v.depth.to_string()),
         ("flatten", flatten),

@@ -8,7 +8,7 @@ use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::size::ByteLen;
 use ogee_reports::usage::{Usage, UsageView};
-use ogee_sdk::{Client, ErrorKind, ListOptions, VolumeInfo};
+use ogee_sdk::{Client, ErrorKind, ListOptions, MirrorRole, VolumeInfo};
 use serde::Serialize;
 
 pub(crate) const HELP: &str = "\
@@ -129,6 +129,8 @@ fn listing(volumes: &[Entry]) -> String {
             }
         };
         let attached = match (v.attached, v.client_gone) {
+            _ if v.mirror_role == Some(MirrorRole::Standby) => "standby",
+            _ if v.mirror_role == Some(MirrorRole::Demoted) => "demoted",
             _ if v.migration.is_some() => "migrating",
             (false, _) => "no",
             (true, false) => "yes",

@@ -56,10 +56,12 @@ pub(crate) async fn info(context: &Context, client: &Client, args: &InfoArgs) ->
     let found = client.volume(args.volume.as_str()).await?;
     let space = match args.space_timeout {
         0 => Err("not requested".to_owned()),
-        seconds => match timeout(Duration::from_secs(seconds.into()), count(context, args)).await {
-            Ok(counted) => counted.map_err(|error| error.chain()),
-            Err(_) => Err(format!("timed out after {seconds} s; raise --space-timeout")),
-        },
+        seconds => {
+            match timeout(Duration::from_secs(seconds.into()), count(context, &args.volume)).await {
+                Ok(counted) => counted.map_err(|error| error.chain()),
+                Err(_) => Err(format!("timed out after {seconds} s; raise --space-timeout")),
+            }
+        }
     };
     let view = InfoView {
         volume: found,
@@ -76,9 +78,9 @@ pub(crate) async fn info(context: &Context, client: &Client, args: &InfoArgs) ->
     })
 }
 
-async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace> {
+pub(crate) async fn count(context: &Context, path: &VolumePath) -> Result<VolumeSpace> {
     let cluster = context.copying_cluster()?;
-    let found = stat(cluster.mds(), &args.volume).await?;
+    let found = stat(cluster.mds(), path).await?;
     let volume = open_stored(&cluster, &found, OpenMode::ReadOnly).await?;
     let segments = volume.info().size_bytes.div_ceil(SEGMENT_BYTES);
     let progress = Progress::items("count", segments, context.out.json);

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the identity of the attach (volume, layer, epoch, ancestry) never changes. Only the
 //! admission state (seq, lifecycle), the caches and the size do, and the size only grows. Sessions
-//! belong to the handles.
+//! belong to the handles. A move to another pool replaces the whole (`volume/succession.rs`).
 //!
 //! Each module below holds one part of that state. None of them knows the whole, or sends a request
 //! to a copyset; [`crate::path`] does that.
@@ -30,11 +30,13 @@ use crate::attachment::write_order::WriteOrder;
 use crate::block_device::{IoErrorKind, SnapshotPosition};
 use crate::cluster::config::LimitsPolicy;
 use crate::cluster::config::Workload;
+use crate::cluster::load::LoadMeter;
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;
 use crate::congestion::Windows;
 use crate::failure::{IoFailure, Result};
 use crate::mds_client::MdsCallError;
+use crate::qos::slowdown::Slowdown;
 use crate::qos::throttle::Throttle;
 use crate::stats::Stats;
 use ogee_common::id::{CopysetId, VolumeSeq};
@@ -60,6 +62,7 @@ pub(crate) struct Attachment {
     pub(crate) recorder: OnceLock<ProfileRecorder>,
     pub(crate) admission: Admission,
     pub(crate) throttle: Throttle,
+    pub(crate) slowdown: Slowdown,
     pub(crate) windows: Arc<Windows>,
     pub(crate) order: Arc<WriteOrder>,
     pub(crate) layout: LayoutCache,
@@ -95,6 +98,7 @@ impl Attachment {
             recorder: OnceLock::new(),
             admission: Admission::new(seq),
             throttle: Throttle::default(),
+            slowdown: Slowdown::default(),
             windows: Windows::new(),
             order: Arc::default(),
             layout,
@@ -111,10 +115,17 @@ impl Attachment {
         })
     }
 
+    /// Takes over what users and front ends have seen of the attach before a pool move.
+    pub(crate) fn inherit(&mut self, earlier: &Self) {
+        self.size = earlier.size.clone();
+        self.stats = earlier.stats.clone();
+        self.windows = earlier.windows.clone();
+    }
+
     /// Includes this volume in the client's reports to the MDS, until the attach ends.
     pub(crate) fn start_reporting(&self) {
         let volume = ReportedVolume {
-            meter: Default::default(),
+            meter: LoadMeter::since(&self.stats.snapshot()),
             id: self.info.volume,
             name: self.info.name.clone(),
             stats: self.stats.clone(),
@@ -166,9 +177,11 @@ impl Attachment {
 
     /// See [`crate::Volume::can_compare`].
     pub(crate) fn can_compare(&self, position: SnapshotPosition) -> bool {
-        if self.info.is_salvaged(position) {
-            return false;
-        }
+        !self.info.is_salvaged(position) && self.descends_from(position)
+    }
+
+    /// Whether this content is that of `position`, plus later writes.
+    pub(crate) fn descends_from(&self, position: SnapshotPosition) -> bool {
         if position.layer == self.info.layer && self.info.name.snapshot.is_none() {
             return position.seq < self.admission.seq();
         }
@@ -201,7 +214,14 @@ impl Attachment {
             LimitsPolicy::Ignore => volume_limits(ceiling.filter(|_| is_of_tenant)),
         };
         if self.throttle.set(limits) {
-            self.spawn(run_throttle_timer(Arc::downgrade(self)));
+            self.spawn(run_throttle_timer(Arc::downgrade(self), |at| &at.throttle));
+        }
+    }
+
+    /// Limits writes so that a pool move can catch up. 0 ends that.
+    pub(crate) fn slow(self: &Arc<Self>, bytes_per_second: u64) {
+        if self.slowdown.set(bytes_per_second) {
+            self.spawn(run_throttle_timer(Arc::downgrade(self), |at| &at.slowdown.throttle));
         }
     }
 
@@ -209,6 +229,7 @@ impl Attachment {
     pub(crate) fn end(&self, fenced: bool) {
         self.admission.end(fenced);
         self.throttle.close();
+        self.slowdown.throttle.close();
         *self.reported.lock() = None;
     }
 
@@ -269,8 +290,8 @@ impl Drop for Attachment {
 }
 
 /// Wakes throttled IOs when they are due. The attachment aborts this task.
-async fn run_throttle_timer(at: Weak<Attachment>) {
-    while let Some(next) = at.upgrade().map(|at| at.throttle.tick()) {
+async fn run_throttle_timer(at: Weak<Attachment>, throttle_of: fn(&Attachment) -> &Throttle) {
+    while let Some(next) = at.upgrade().map(|at| throttle_of(&at).tick()) {
         next.await;
     }
 }

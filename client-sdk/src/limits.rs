@@ -17,3 +17,7 @@ pub const REPLICAS_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) const EXTENT_CHUNKS_PARALLEL: usize = 8;
 /// While a volume's writes wait for space in a copyset, one of them is sent again this often.
 pub const SPACE_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Down to this rate of a pool move, in bytes per second, large writes keep flowing even if they
+/// exceed it. Below, the gaps between them grow.
+pub const SLOWDOWN_GENTLE_MIN: u64 = 256 << 10;

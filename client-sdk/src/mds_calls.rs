@@ -30,6 +30,48 @@ macro_rules! rpcs {
 }
 
 rpcs! {
+    Once:
+    /// Creates or replaces a policy that mirrors volumes to a peer.
+    pub set_mirror_policy(m::SetMirrorPolicyRequest) -> m::MirrorPolicy;
+    /// Deletes a mirror policy. The peer keeps what it has.
+    pub delete_mirror_policy(m::PolicyRequest) -> m::Empty;
+    /// Promotes, demotes, rehearses and so on. Repeat it while the reply waits for something.
+    pub change_mirrors(m::ChangeMirrorsRequest) -> m::ChangeMirrorsReply;
+    /// Prepares the standbys for an offer, and fences earlier workers.
+    pub begin_mirror_round(m::BeginMirrorRoundRequest) -> m::MirrorRound;
+    /// Makes all copies of a round visible at once. Errors: `fenced`.
+    pub commit_mirror_round(m::CommitMirrorRoundRequest) -> m::Empty;
+}
+
+rpcs! {
+    Idempotent:
+    /// All mirror policies, by name.
+    pub list_mirror_policies() -> m::MirrorPolicyList;
+    /// What this site does with the volumes of each peer.
+    pub list_standby_settings() -> m::StandbySettingsList;
+}
+
+rpcs! {
+    Idempotent:
+    /// Changes what this site does with the volumes of a peer.
+    pub set_standby_settings(m::SetStandbySettingsRequest) -> m::StandbySettings;
+    /// One page of the mirrored volumes.
+    pub list_mirrors(m::ListMirrorsRequest) -> m::MirrorList;
+    /// Takes or renews the right to pull from a peer.
+    pub claim_mirror_peer(m::ClaimMirrorPeerRequest) -> m::MirrorClaim;
+    /// The rounds that are due, given the peer's catalog. Errors: `fenced` without the claim.
+    pub plan_mirror_rounds(m::PlanMirrorRoundsRequest) -> m::MirrorPlan;
+    /// Records where a round may resume. Errors: `fenced`.
+    pub note_mirror_round(m::NoteMirrorRoundRequest) -> m::Empty;
+    /// Takes a peer's catalog, and returns ours.
+    pub exchange_mirror_catalogs(m::ExchangeMirrorCatalogsRequest) -> m::MirrorCatalog;
+    /// Takes or finds the snapshots of a round for a peer.
+    pub offer_mirror_round(m::OfferMirrorRoundRequest) -> m::OfferMirrorRoundReply;
+    /// The snapshots that a peer wants to read. Errors: `denied`.
+    pub open_mirror_read(m::OpenMirrorReadRequest) -> m::MirrorSource;
+}
+
+rpcs! {
     Idempotent:
     /// Tells the MDS which background jobs of a service keep failing.
     pub report_jobs(m::JobsReport) -> m::Empty;
@@ -82,6 +124,10 @@ rpcs! {
     pub(crate) mark_filled(m::MarkFilledRequest) -> m::Empty;
     /// Reports that all writes are paused and drained.
     pub(crate) ack_quiesce(m::AckQuiesceRequest) -> m::Empty;
+    /// Says whether writes are held for a pool move.
+    pub(crate) answer_hold(m::AnswerHoldRequest) -> m::Empty;
+    /// Vouches for a hold, and learns whether the volume has switched to its new pool.
+    pub(crate) finish_hold(m::FinishHoldRequest) -> m::HoldOutcome;
     /// The placement of a range of segments.
     pub get_layout(m::GetLayoutRequest) -> m::Layout;
     /// Gives a segment its placement, if it has none.
@@ -154,6 +200,10 @@ rpcs! {
     pub list_volume_loads(m::UsagePageRequest) -> m::VolumeLoadPage;
     /// One page of what volumes take on the disks.
     pub list_volume_space(m::UsagePageRequest) -> m::VolumeSpacePage;
+    /// What moving a volume to another pool would do. Errors: `not-found`.
+    pub plan_pool_move(m::PoolMoveRequest) -> m::PoolMovePlan;
+    /// Slows the guest of a moving volume. Errors: `no-space` if the rest does not fit.
+    pub pace_pool_move(m::PacePoolMoveRequest) -> m::Empty;
     /// Replicas of copysets, with addresses.
     pub get_copysets(m::GetCopysetsRequest) -> m::CopysetList;
 }
@@ -222,6 +272,15 @@ rpcs! {
     pub replace_content(m::ReplaceContentRequest) -> m::RolledBack;
     /// Makes the source for [`Self::replace_content`].
     pub stage_content(m::StageContentRequest) -> m::Volume;
+    /// Starts to move a volume to another pool, or returns the task that moves it there.
+    /// Errors: `not-found`, `already-exists` (it is there), `in-use`, `no-space`, `limit`.
+    pub start_pool_move(m::PoolMoveRequest) -> m::ServiceTask;
+    /// Records what a move's worker has copied, and says what to copy next.
+    pub advance_pool_move(m::AdvancePoolMoveRequest) -> m::PoolMoveStep;
+    /// Has the writer of a moving volume hold its writes. Errors: `in-use` if it does not.
+    pub hold_pool_move(m::HoldPoolMoveRequest) -> m::PoolMoveHold;
+    /// Ends a move under that hold. Errors: `in-use` if the hold broke or the volume has changed.
+    pub finish_pool_move(m::FinishPoolMoveRequest) -> m::Empty;
     /// Sets and removes labels of a volume or snapshot.
     /// Errors: `not-found`, `invalid-argument`, `limit`, `unavailable`.
     pub set_labels(m::SetLabelsRequest) -> m::Empty;
@@ -348,6 +407,34 @@ rpcs! {
     pub change_host_group(m::ChangeHostGroupRequest) -> m::Withdrawn;
 }
 
+rpcs! {
+    Once:
+    /// Makes the token with which another cluster pairs with this one.
+    pub invite_peer(m::InvitePeerRequest) -> m::PeerInvitation;
+    /// Records another cluster's token. A snapclone then completes the pairing.
+    pub add_peer(m::AddPeerRequest) -> m::MirrorPeer;
+    /// Changes a peer's addresses, or cancels its token.
+    pub set_peer(m::SetPeerRequest) -> m::MirrorPeer;
+    /// Deletes a peer's keys, and keeps its mirrors.
+    pub revoke_peer(m::PeerRequest) -> m::MirrorPeer;
+    /// Forgets a peer. Errors: `in-use`.
+    pub remove_peer(m::PeerRequest) -> m::Empty;
+}
+
+rpcs! {
+    Idempotent:
+    /// Says where a snapclone listens, and fetches the keys of all peers.
+    pub report_peers(m::PeersReport) -> m::PeerKeyring;
+    /// Has the MDS judge the other end of a connection. Errors: `denied`.
+    pub greet_peer(m::GreetPeerRequest) -> m::Empty;
+}
+
+rpcs! {
+    Idempotent:
+    /// All peers by name, and the snapclones that serve them.
+    pub list_peers() -> m::PeerList;
+}
+
 impl MdsClient {
     /// The id with this cluster's numbers for `disk`, which may be deleted. Fails with `not-found`
     /// for an id of another cluster that nothing here has adopted.
@@ -356,7 +443,8 @@ impl MdsClient {
         found.parsed().ok_or_else(|| {
             let text = format!(
                 "disk {disk} belongs to another cluster than {:016x}; check --mds, or if it was \
-                 restored here, see: ogee volume adopt --help",
+                 restored here, see: ogee volume adopt --help; if it is mirrored here: \
+                 ogee mirror promote --help",
                 found.cluster
             );
             MdsCallError::new(MdsErrorKind::NotFound, "get_native_disk", text)

@@ -227,6 +227,11 @@ impl ClientSession {
         Self::join(shared, cluster, self.network.clone(), workload)
     }
 
+    /// A new session of the same kind.
+    pub(crate) fn sibling(&self) -> Arc<Self> {
+        Self::new(self.cluster, self.network.clone(), self.workload)
+    }
+
     /// A new session for work that no guest waits for.
     pub(crate) fn for_bulk_work(&self) -> Arc<Self> {
         Self::new(self.cluster, self.network.clone(), Workload::Bulk)

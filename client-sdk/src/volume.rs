@@ -4,9 +4,13 @@
 //! sent after the detach request. All handles of a volume share its lifecycle, seq and statistics,
 //! but each has its own limits on requests in flight.
 
+mod changes;
+mod follow;
+mod hold;
 mod migration;
 mod open;
 mod renew;
+mod succession;
 mod watch;
 
 use crate::attachment::Attachment;
@@ -25,6 +29,7 @@ use crate::failure::IoFailure;
 use crate::mds_client::MdsCallError;
 use crate::path::attempt::{DataPath, is_unknown_damage};
 use crate::path::extents::extents;
+use crate::path::full_pool::GaveWay;
 use crate::path::io::{self, LEN_MAX, check_range};
 use crate::path::space::VolumeSpace;
 use crate::qos::token_bucket::Lane;
@@ -32,6 +37,7 @@ use crate::session::ClientSession;
 use crate::stats::{IoKind, OpTimer, VolumeStats};
 use crate::volume::open::{KeyChoice, OpenedVolume};
 use crate::volume::renew::Renewal;
+use crate::volume::succession::{AttachedLayer, Succession};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::VolumeId;
@@ -40,6 +46,7 @@ use ogee_common::owner::DiskId;
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::{DetachVolumeRequest, MarkFilledRequest};
+use std::borrow::Cow;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -53,7 +60,9 @@ pub struct DetachError(#[source] pub MdsCallError);
 /// MDS until somebody else takes it.
 #[derive(Debug, Clone)]
 pub struct Volume {
+    /// A pool move may have replaced it, so IO goes through [`Self::following`].
     at: Arc<Attachment>,
+    succession: Arc<Succession>,
     /// The backup of the nearest lazy layer, if the volume is being restored lazily.
     backup: Option<Arc<LazyBackup>>,
     session: Arc<ClientSession>,
@@ -73,16 +82,22 @@ impl BlockDevice for Volume {
                     Some(key) => key.encrypt(offset, data),
                     None => data,
                 };
-                // Waits while a snapshot pauses writes. Quiesce and detach wait for the permit.
-                let permit = self.at.admission.enter_write().await?;
-                // Waits for earlier overlapping writes, so that their retries cannot undo this one.
-                let queued = self.at.order.enter(offset..offset + len);
-                queued.ready().await;
-                // Only a volume in a lazy restore is backed.
-                match self.backed() {
-                    None => io::write(&self.path(), &permit, offset, data).await,
-                    Some(backed) => Box::pin(io::write(&backed, &permit, offset, data)).await,
-                }
+                let data = &data;
+                self.following(|now| async move {
+                    // Waits while a snapshot pauses writes. Quiesce and detach wait for the permit.
+                    let permit = now.at.admission.enter_write().await?;
+                    // Waits for earlier overlapping writes, so that their retries cannot undo this one.
+                    let queued = now.at.order.enter(offset..offset + len);
+                    queued.ready().await;
+                    // Only a volume in a lazy restore is backed.
+                    match now.backed() {
+                        None => io::write(&now.path(), &permit, offset, data.clone()).await,
+                        Some(backed) => {
+                            Box::pin(io::write(&backed, &permit, offset, data.clone())).await
+                        }
+                    }
+                })
+                .await
             };
             // Waits for the volume's rate limits, then runs `io`. It is pinned here, or each
             // wrapper would hold a copy of it.
@@ -111,11 +126,15 @@ impl BlockDevice for Volume {
                 if let Some(recorder) = self.at.recorder.get() {
                     recorder.touch(offset, len);
                 }
-                let _permit = self.at.admission.enter_read()?;
-                let mut data = match self.backed() {
-                    None => io::read(&self.path(), offset, len).await?,
-                    Some(backed) => Box::pin(io::read(&backed, offset, len)).await?,
-                };
+                let mut data = self
+                    .following(|now| async move {
+                        let _permit = now.at.admission.enter_read()?;
+                        match now.backed() {
+                            None => io::read(&now.path(), offset, len).await,
+                            Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
+                        }
+                    })
+                    .await?;
                 if let Some(key) = &self.key {
                     key.decrypt(offset, &mut data);
                 }
@@ -129,11 +148,11 @@ impl BlockDevice for Volume {
     /// were cancelled or timed out. It does not wait for writes in flight, which may lack space.
     fn flush(&self) -> IoFuture<'_, ()> {
         Box::pin(async move {
-            let io = async {
+            let io = self.following(|now| async move {
                 // Settling sends requests, so a detach must wait for it.
-                let _permit = self.at.admission.enter_read()?;
-                self.path().settle_abandoned().await
-            };
+                let _permit = now.at.admission.enter_read()?;
+                now.path().settle_abandoned().await
+            });
             self.timed(IoKind::Flush, 0, 0, io).await
         })
     }
@@ -159,11 +178,14 @@ impl BlockDevice for Volume {
         Box::pin(async move {
             let io = async {
                 self.check(offset, len, u64::MAX)?;
-                let _permit = self.at.admission.enter_read()?;
-                match self.backed() {
-                    None => extents(&self.path(), offset, len, since).await,
-                    Some(backed) => Box::pin(extents(&backed, offset, len, since)).await,
-                }
+                self.following(|now| async move {
+                    let _permit = now.at.admission.enter_read()?;
+                    match now.backed() {
+                        None => extents(&now.path(), offset, len, since).await,
+                        Some(backed) => Box::pin(extents(&backed, offset, len, since)).await,
+                    }
+                })
+                .await
             };
             self.at
                 .with_io_timeout(io)
@@ -174,7 +196,7 @@ impl BlockDevice for Volume {
 
     fn generation(&self) -> u64 {
         let may_be_renewed = self.at.is_read_only() && self.at.info.name.snapshot.is_none();
-        if may_be_renewed { self.at.info.layer.0 } else { 0 }
+        if may_be_renewed { self.at.info.lineage } else { 0 }
     }
 
     /// Applies only to a live volume that is open read-only.
@@ -183,7 +205,7 @@ impl BlockDevice for Volume {
             if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
                 return None;
             }
-            let now = match renew::renewed(&self.at, self.same_key()).await? {
+            let now = match renew::renewed(&self.now().at, self.same_key()).await? {
                 Renewal::Reopened(opened) => Self::new(opened),
                 Renewal::Gone => self.gone(),
             };
@@ -192,8 +214,7 @@ impl BlockDevice for Volume {
     }
 
     fn leave(&self) {
-        self.at.end(false);
-        self.at.stop_tasks();
+        self.succession.end();
     }
 
     fn resized(&self) -> tokio::sync::watch::Receiver<u64> {
@@ -231,7 +252,17 @@ impl Volume {
         mode: OpenMode,
         data_key: u64,
     ) -> OpenResult<Self> {
-        let options = &AttachOptions::default();
+        Self::open_stored_as(cluster, volume, mode, data_key, &AttachOptions::default()).await
+    }
+
+    /// Like [`Volume::open_stored`], for an owner or a tenure.
+    pub async fn open_stored_as(
+        cluster: &Cluster,
+        volume: &VolumeRef,
+        mode: OpenMode,
+        data_key: u64,
+        options: &AttachOptions,
+    ) -> OpenResult<Self> {
         OpenedVolume::open(cluster, None, volume, mode, options, KeyChoice::Stored(data_key))
             .await
             .map(Self::new)
@@ -272,10 +303,12 @@ impl Volume {
     }
 
     fn new(OpenedVolume { at, backup, session, key }: OpenedVolume) -> Self {
-        Self { at, backup, session, key, serial: None }
+        let succession = Succession::new(AttachedLayer { at: at.clone(), backup: backup.clone() });
+        follow::start(&succession, &session);
+        Self { at, succession, backup, session, key, serial: None }
     }
 
-    /// The identity of this attach.
+    /// The identity of this attach when it began. A move to another pool changes layer and epoch.
     pub fn attach_info(&self) -> &AttachInfo {
         &self.at.info
     }
@@ -287,7 +320,7 @@ impl Volume {
     /// newest content", and every page counts as changed since then. To track changes, take a
     /// snapshot.
     pub fn positions(&self) -> Vec<SnapshotPosition> {
-        self.at.positions().collect()
+        self.now().at.positions().collect()
     }
 
     /// The backup that it depended on when it was opened, after a lazy restore.
@@ -299,12 +332,12 @@ impl Volume {
     /// snapshot, even a deleted one, that this content descends from. Otherwise (say, if a rollback
     /// left that snapshot behind, or a salvage may have changed it) every page counts as changed.
     pub fn can_compare(&self, position: SnapshotPosition) -> bool {
-        self.at.can_compare(position)
+        self.now().at.can_compare(position)
     }
 
     /// The limits currently enforced.
     pub fn limits(&self) -> VolumeLimits {
-        self.at.throttle.limits()
+        self.now().at.throttle.limits()
     }
 
     /// Overrides the serial for this handle and those made from it. [`DeviceInfo`] has the format.
@@ -324,15 +357,13 @@ impl Volume {
     ///
     /// # Errors
     /// A query fails permanently, or the volume was closed.
-    pub async fn space(
-        &self,
-        mut on_progress: impl FnMut(u32, u32) + Send,
-    ) -> IoResult<VolumeSpace> {
+    pub async fn space(&self, on_progress: impl FnMut(u32, u32) + Send) -> IoResult<VolumeSpace> {
         let size = self.info().size_bytes;
-        let counted = async {
-            let _permit = self.at.admission.enter_read()?;
-            self.path().space(size, &mut on_progress).await
-        };
+        let on_progress = &parking_lot::Mutex::new(on_progress);
+        let counted = self.following(|now| async move {
+            let _permit = now.at.admission.enter_read()?;
+            now.path().space(size, &mut |done, total| on_progress.lock()(done, total)).await
+        });
         counted.await.map_err(|failure| failure.during("space", 0, size))
     }
 
@@ -355,17 +386,16 @@ impl Volume {
     /// On error the volume stays closed for IO, and the caller may retry.
     pub fn detach(&self) -> BoxFuture<'_, Result<(), DetachError>> {
         Box::pin(async move {
-            // Close admission first, so that it refuses the IO that the throttle releases.
-            self.at.admission.refuse_new();
-            self.at.throttle.close();
-            self.at.admission.close().await;
+            self.succession.close();
+            let at = self.succession.now().at;
+            at.admission.close().await;
             if !self.at.is_read_only() && !self.is_fenced() {
                 let volume = self.at.info.volume.0;
-                let epoch = self.at.info.epoch.0;
+                let epoch = at.info.epoch.0;
                 let request = DetachVolumeRequest {
                     volume,
                     epoch,
-                    unclean: self.at.admission.has_abandoned_writes(),
+                    unclean: at.admission.has_abandoned_writes(),
                 };
                 match self.at.cluster.mds.detach_volume(request).await {
                     // `Fenced` and `NotFound` mean that the attach has already ended.
@@ -375,8 +405,7 @@ impl Volume {
                     _ => {}
                 }
             }
-            self.at.end(false);
-            self.at.stop_tasks();
+            self.succession.end();
             Ok(())
         })
     }
@@ -384,7 +413,7 @@ impl Volume {
     /// Says that a restore or an import has written all of this new volume. If the cluster later
     /// goes back to before this call, missing pages give errors instead of zeros.
     pub fn mark_filled(&self) -> BoxFuture<'_, Result<(), crate::MdsCallError>> {
-        let info = &self.at.info;
+        let info = &self.succession.now().at.info;
         let request = MarkFilledRequest { volume: info.volume.0, epoch: info.epoch.0 };
         Box::pin(async move { self.at.cluster.mds.mark_filled(request).await.map(drop) })
     }
@@ -399,7 +428,7 @@ impl Volume {
 
     /// Combines the attach of `granted` with this handle's connections and serial.
     pub(crate) fn with_attach_of(&self, granted: &Self) -> Self {
-        Self { at: granted.at.clone(), backup: granted.backup.clone(), ..self.clone() }
+        Self { session: self.session.clone(), serial: self.serial.clone(), ..granted.clone() }
     }
 
     /// A read-only device that looks like this one and fails all IO with `Gone`.
@@ -409,16 +438,56 @@ impl Volume {
         let seq = self.at.admission.seq();
         let at = Attachment::new(self.at.cluster.clone(), info, vec![], layout, seq, self.size());
         at.lose();
-        Self { at, backup: None, ..self.clone() }
+        let succession = Succession::new(AttachedLayer { at: at.clone(), backup: None });
+        succession.close();
+        Self { at, succession, backup: None, ..self.clone() }
     }
 
     /// Whether another attach has taken the volume. If so, this one never serves IO again.
     pub fn is_fenced(&self) -> bool {
-        self.at.admission.check() == Err(IoErrorKind::Fenced)
+        self.succession.is_fenced()
     }
 
     pub(crate) fn at(&self) -> &Attachment {
         &self.at
+    }
+
+    /// This handle with the attach that serves the volume now.
+    fn now(&self) -> Cow<'_, Self> {
+        if self.succession.is_untouched() {
+            return Cow::Borrowed(self);
+        }
+        let AttachedLayer { at, backup } = self.succession.now();
+        Cow::Owned(Self {
+            at,
+            backup,
+            succession: self.succession.clone(),
+            session: self.session.clone(),
+            key: self.key.clone(),
+            serial: self.serial.clone(),
+        })
+    }
+
+    /// Runs `io` on [`Self::now`], and again if a pool move has made it fail.
+    async fn following<'a, T, F>(&'a self, io: impl Fn(Cow<'a, Self>) -> F) -> Result<T, IoFailure>
+    where
+        F: Future<Output = Result<T, IoFailure>>,
+    {
+        loop {
+            if self.succession.is_in_doubt() {
+                Box::pin(self.succession.decided()).await;
+            }
+            let now = self.now();
+            let layer = now.at.info.layer;
+            let failure = match io(now).await {
+                Ok(done) => return Ok(done),
+                Err(failure) => failure,
+            };
+            let gave_way = failure.source.as_ref().is_some_and(|source| source.is::<GaveWay>());
+            if !gave_way && !Box::pin(follow::has_left(&self.succession, layer)).await {
+                return Err(failure);
+            }
+        }
     }
 
     fn path(&self) -> DataPath<'_> {
@@ -448,13 +517,16 @@ impl Volume {
     async fn zero(&self, kind: IoKind, offset: u64, len: u64) -> IoResult<()> {
         let io = async {
             self.check_write(offset, len, u64::MAX)?;
-            let permit = self.at.admission.enter_write().await?;
-            let queued = self.at.order.enter(offset..offset + len);
-            queued.ready().await;
-            match self.backed() {
-                None => io::zero(&self.path(), &permit, offset, len).await,
-                Some(backed) => Box::pin(io::zero(&backed, &permit, offset, len)).await,
-            }
+            self.following(|now| async move {
+                let permit = now.at.admission.enter_write().await?;
+                let queued = now.at.order.enter(offset..offset + len);
+                queued.ready().await;
+                match now.backed() {
+                    None => io::zero(&now.path(), &permit, offset, len).await,
+                    Some(backed) => Box::pin(io::zero(&backed, &permit, offset, len)).await,
+                }
+            })
+            .await
         };
         self.timed(kind, offset, len, pin!(io)).await
     }
@@ -469,7 +541,8 @@ impl Volume {
             _ if self.at.layout.is_unplaced(offset..offset.saturating_add(len)) => return,
             IoKind::Discard | IoKind::WriteZeroes => (Lane::Write, 0),
         };
-        if self.at.throttle.enter(lane, bytes).await {
+        let was_slowed = lane == Lane::Write && self.at.slowdown.enter(bytes).await;
+        if self.at.throttle.enter(lane, bytes).await || was_slowed {
             timer.was_throttled();
         }
     }
@@ -492,7 +565,7 @@ impl Volume {
         io: impl Future<Output = Result<T, IoFailure>>,
     ) -> IoResult<T> {
         let timer = self.at.stats.start(kind);
-        self.throttle(&timer, kind, offset, len).await;
+        self.now().throttle(&timer, kind, offset, len).await;
         let _waiting = self.at.stats.start_waiting();
         let done = self.at.with_io_timeout(io).await;
         if kind == IoKind::Read && done.as_ref().is_err_and(is_unknown_damage) {

@@ -3,6 +3,7 @@
 //! All are allocated by the MDS, start at 1 and are never reused; 0 is never a valid id. The one
 //! exception is [`ChunkIndex`] and [`SegmentIndex`], which are positions and start at 0.
 
+use crate::limits::RECOVERY_IDS_SKIPPED;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -55,6 +56,10 @@ id_type!(
     PolicyId, u64, "policy-"
 );
 id_type!(
+    /// Another cluster that this one is paired with. Random, so not even a recovery reuses it.
+    PeerId, u64, "peer-"
+);
+id_type!(
     /// A copyset: one Raft group of chunkservers.
     CopysetId, u32, "copyset-"
 );
@@ -90,6 +95,26 @@ id_type!(
     /// Raised by the MDS at each attach for writing, from 1; the fence. 0 is a read-only attach.
     AttachEpoch, u64, "attach-epoch-"
 );
+
+impl AttachEpoch {
+    /// No attach gets it. As a fence it closes a layer for good.
+    pub const LAST: Self = Self(u64::MAX);
+
+    /// Whether nobody has attached the volume from `earlier` to this epoch. An attach adds 1. A
+    /// recovery of the metadata and a pool move add multiples of [`RECOVERY_IDS_SKIPPED`].
+    #[must_use]
+    pub fn continues(self, earlier: Self) -> bool {
+        self.0.checked_sub(earlier.0).is_some_and(|gap| gap.is_multiple_of(RECOVERY_IDS_SKIPPED))
+    }
+
+    /// The first later epoch that [continues](Self::continues) this one and lies above `used`.
+    #[must_use]
+    pub const fn continued_above(self, used: Self) -> Self {
+        let steps = used.0.saturating_sub(self.0) / RECOVERY_IDS_SKIPPED + 1;
+        Self(self.0 + steps * RECOVERY_IDS_SKIPPED)
+    }
+}
+
 id_type!(
     /// A Raft term.
     Term, u64, "term-"

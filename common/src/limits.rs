@@ -70,6 +70,10 @@ pub const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// snapshot then relies on a seal. Only the MDS releases an acknowledged quiesce, so in that case
 /// the client asks the MDS again.
 pub const QUIESCE_RELEASE_AFTER: Duration = Duration::from_secs(5);
+/// The longest time for which a pool move can ask a client to hold its writes.
+pub const HOLD_MAX: Duration = Duration::from_secs(5);
+/// Before a hold, a client has this long to reach the chunkservers of both pools.
+pub const HOLD_PREPARE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Volumes in one group snapshot. All their clients stay quiesced until the slowest has drained.
 pub const SNAPSHOT_GROUP_VOLUMES_MAX: usize = 64;

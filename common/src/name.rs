@@ -67,6 +67,9 @@ pub fn policy_of_snapshot(name: &str) -> Option<u64> {
     (policy_snapshot(policy, task.parse().ok()?) == name).then_some(policy)
 }
 
+/// The label of a rehearsal's clones. Its value is the rehearsal's name.
+pub const REHEARSAL_LABEL: &str = "ogee-rehearsal";
+
 /// Why a name was refused. The message says what to change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {

@@ -111,7 +111,7 @@ impl DiskId {
 pub struct Origin {
     /// The native id of what was backed up.
     pub disk: DiskId,
-    /// The backup's id.
+    /// The backup's id; 0 if the volume came by mirroring.
     pub backup: u64,
     /// What that was restored from in turn, newest first; at most [`Self::EARLIER_MAX`].
     pub earlier: Vec<DiskId>,

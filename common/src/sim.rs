@@ -56,6 +56,16 @@ pub enum InjectedBug {
     TrustLazyParent,
     /// A partial write to a lazy clone does not hide the parent where the backup has zeros.
     ShowParentUnderZeros,
+    /// The MDS lets a stale replica take over when the sole copy dies.
+    StaleFailover,
+    /// Both replicas of a pair may take over when the link between them is cut.
+    DoubleFailover,
+    /// A mirror takes a copy whose connection broke for a complete one.
+    CommitHalfRound,
+    /// A forced promotion keeps what an unfinished round has written.
+    PromoteHalfRound,
+    /// A client lets a pool move switch, although it has written since its hold began.
+    BrokenHold,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused
@@ -144,6 +154,11 @@ pub enum SimEvent {
         replica: u64,
         /// Whether the replica had become unusable.
         damaged: bool,
+    },
+    /// A client holds its writes for a pool move. Faults aim at this moment.
+    Hold {
+        /// Whether it can no longer give the hold up.
+        is_vouched: bool,
     },
 }
 

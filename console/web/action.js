@@ -35,11 +35,11 @@ export const Field = ({ label, ...input }) => html`
 
 export const Optional = (input) => html`<${Field} required=${false} ...${input} />`;
 
-export const Check = ({ label, name }) => html`
-  <label><input type="checkbox" name=${name} /> ${label}</label>`;
+export const Check = ({ label, ...input }) => html`
+  <label><input type="checkbox" ...${input} /> ${label}</label>`;
 
 /** A choice among what the API lists at `path`. `none` says what to do if that is nothing. */
-function Choice({ label, name, path, none }) {
+export function Choice({ label, name, path, none }) {
   const { data, error } = usePoll(path, RARELY);
   const options = useMemo(() => data?.map((item) => item.name ?? item).map((name) => html`
     <option key=${name} defaultSelected=${name === "default"}>${name}</option>`), [data]);

@@ -8,6 +8,7 @@ import { Backups } from "./backups.js";
 import { ActionDialog } from "./dialog.js";
 import { Events } from "./events.js";
 import { Hosts } from "./hosts.js";
+import { Mirrors } from "./mirrors.js";
 import { Overview } from "./overview.js";
 import { Policies } from "./policies.js";
 import { Pools } from "./pools.js";
@@ -19,7 +20,9 @@ import { html, Problem, Tag } from "./ui.js";
 import { Volumes } from "./volumes.js";
 
 const { useEffect, useMemo, useState } = preactHooks;
-const PAGES = { Overview, Volumes, Backups, Policies, Trash, Hosts, Pools, Tenants, Tasks, Events };
+const PAGES = {
+  Overview, Volumes, Backups, Policies, Mirrors, Trash, Hosts, Pools, Tenants, Tasks, Events,
+};
 const NOT_FOR_TENANTS = ["Hosts", "Pools"];
 const tabs = new BroadcastChannel("session");
 const Brand = () => html`<b class="brand"><img src="logo.svg" alt="" />Ogee</b>`;

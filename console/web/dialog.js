@@ -13,8 +13,11 @@ const REQUESTS_AT_ONCE = 4;
 /** A dangerous action on more items than this makes the user type their number. */
 const NAMES_SHOWN = 10;
 
-const trouble = (answer) =>
-  answer.warning ?? (answer.waits_for && `it waits for ${answer.waits_for}`);
+function trouble({ warning, waits_for: waits, changes }) {
+  const left = changes?.find((change) => change.skipped);
+  return warning || (waits && `it waits for ${waits}`)
+    || (left && `skipped ${left.mirror.volume}: ${left.skipped}`);
+}
 
 /** Sends each job's `request`, and gives it an `answer` or an `error`. Stops if nobody answers. */
 async function sendAll(jobs, isWanted, progress) {

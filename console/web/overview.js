@@ -1,6 +1,7 @@
 // The first page: health, capacity, IO and moves. A stale status never shows as healthy.
 
 import { RARELY, usePoll } from "./api.js";
+import { lagLinks } from "./mirrors.js";
 import { protectionLinks } from "./policies.js";
 import { volumeLink } from "./route.js";
 import { figure, Table } from "./table.js";
@@ -39,6 +40,7 @@ function Health({ data: s, stale }) {
       <${Facts} of=${{
         Volumes: number(s.volumes),
         Backups: s.volumes > 0 && protectionLinks(Object.entries(s.protection.volumes)),
+        "Mirror lag": s.mirrors.length > 0 && lagLinks(s.mirrors),
         "Disks up": `${s.chunkservers_up} of ${s.chunkservers}`,
         "MDS nodes up": `${mds.filter((node) => node.up).length} of ${mds.length}`,
         "Degraded copysets": `${s.copysets_degraded} of ${s.copysets}`,

@@ -13,30 +13,45 @@ const TONES = {
   ok: "good", running: "busy", pending: "busy", paused: "warn", uncovered: "warn", late: "bad",
   failing: "bad", failed: "bad",
 };
+export const NEW_FILTER = { folders: [], labels: {}, except_labels: {}, tenant: "" };
 const NEW = {
-  name: "", filter: { folders: [], labels: {}, except_labels: {}, tenant: "" }, cron: "0 2 * * *",
+  name: "", filter: NEW_FILTER, cron: "0 2 * * *",
   zone: Intl.DateTimeFormat().resolvedOptions().timeZone, parallel: 4, bandwidth: 0,
 };
 
 const State = ({ state }) => html`<${Tag} tone=${TONES[state]}>${state}<//>`;
-const pairs = (object) => Object.entries(object ?? {})
+export const pairs = (object) => Object.entries(object ?? {})
   .filter(([, value]) => value !== 0).map((pair) => pair.join("=")).join(", ");
+
+export const FilterFields = ({ filter }) => html`
+  <${Optional} label="Folders" name="folders" placeholder="all"
+    defaultValue=${filter.folders.join(", ")} />
+  <${Optional} label="Tenant" name="tenant" placeholder="any" defaultValue=${filter.tenant} />
+  <${Optional} label="With labels" name="labels" placeholder="e.g. tier=gold"
+    defaultValue=${pairs(filter.labels)} />
+  <${Optional} label="Without labels" name="except_labels" placeholder="e.g. backup=no"
+    defaultValue=${pairs(filter.except_labels)} />`;
+
+/** A filter, or none, with what the user has changed in its `FilterFields`. */
+export function changedFilter(old, fields) {
+  // A label's value may hold a comma, so parse only what was edited.
+  const labels = (name) =>
+    (fields[name] === pairs(old[name]) ? old[name] : parsePairs(fields[name]));
+  return old && {
+    folders: split(fields.folders), tenant: fields.tenant, labels: labels("labels"),
+    except_labels: labels("except_labels"),
+  };
+}
 
 /** `old` with what the user has changed in its `SpecFields`. */
 function changed(old, fields) {
   const keep = (text) => (text.trim() ? parsePairs(text, Number) : null);
-  // A label's value may hold a comma, so parse only what was edited.
-  const labels = (name) =>
-    (fields[name] === pairs(old.filter[name]) ? old.filter[name] : parsePairs(fields[name]));
   const { name, cron, zone, repository } = fields;
   return {
     ...old, name, cron, zone, repository, parallel: +fields.parallel,
     bandwidth: parseBytes(fields.bandwidth || "0"),
     keep_backups: keep(fields.backups), keep_snapshots: keep(fields.snapshots),
-    filter: old.filter && {
-      folders: split(fields.folders), tenant: fields.tenant, labels: labels("labels"),
-      except_labels: labels("except_labels"),
-    },
+    filter: changedFilter(old.filter, fields),
   };
 }
 
@@ -44,14 +59,7 @@ const SpecFields = ({ spec, spec: { filter } }) => html`
   <div class="fields">
     <${Field} label="Name" name="name" defaultValue=${spec.name} />
     <${Optional} label="Repository" name="repository" defaultValue=${spec.repository} />
-    ${filter && html`
-      <${Optional} label="Folders" name="folders" placeholder="all"
-        defaultValue=${filter.folders.join(", ")} />
-      <${Optional} label="Tenant" name="tenant" placeholder="any" defaultValue=${filter.tenant} />
-      <${Optional} label="With labels" name="labels" placeholder="e.g. tier=gold"
-        defaultValue=${pairs(filter.labels)} />
-      <${Optional} label="Without labels" name="except_labels" placeholder="e.g. backup=no"
-        defaultValue=${pairs(filter.except_labels)} />`}
+    ${filter && html`<${FilterFields} filter=${filter} />`}
     <${Field} label="When (cron)" name="cron" defaultValue=${spec.cron} />
     <${Field} label="Time zone" name="zone" defaultValue=${spec.zone} />
     <${Optional} label="Backups to keep" name="backups" placeholder="e.g. daily=7, yearly=2"
@@ -64,7 +72,7 @@ const SpecFields = ({ spec, spec: { filter } }) => html`
       defaultValue=${spec.bandwidth ? exactBytes(spec.bandwidth) : ""} />
   </div>`;
 
-function selection({ spec: { name, filter }, volume_paths: paths }) {
+export function selection({ spec: { name, filter }, volume_paths: paths }) {
   const parts = filter && Object.entries({
     "of tenant": name.includes("/") ? name.split("/")[0] : filter.tenant,
     in: filter.folders.join(" or "), with: pairs(filter.labels),

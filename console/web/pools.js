@@ -9,14 +9,14 @@ import { bytes, Card, counted, GuideLink, html, Live, Tag, Usage } from "./ui.js
 const PoolFields = ({ pool }) => html`
   <${Field} label="Replicas, each in another zone" name="replicas" type="number" min="1"
     defaultValue=${pool?.replicas ?? 3} />
-  <${Check} name="fragile" label="Allow fewer than 3 replicas, which survive no failure" />
+  <${Check} name="fragile" label="Allow fewer than 3 replicas" />
   <${Optional} label="Copysets (their number can only rise)" name="copysets" type="number" min="1"
     placeholder="grows with the disks" defaultValue=${pool?.copysets_wanted || ""} />`;
 
 /** What the user has changed in the `PoolFields`. */
 function settings({ name, replicas, copysets, fragile }, old) {
   if (+replicas < Math.min(3, old?.replicas ?? 3) && !fragile) {
-    throw new Error("with fewer than 3 replicas, one failed disk stops guests or loses their data");
+    throw new Error("with fewer than 3 replicas, one failed disk leaves a single copy, or none");
   }
   const changed = (text, was) => (+text === was ? undefined : +text);
   return {
@@ -25,9 +25,12 @@ function settings({ name, replicas, copysets, fragile }, old) {
   };
 }
 
-function state({ copysets_changing: changing, failures_survived: failures }) {
+function state({ replicas, copysets_changing: changing, failures_survived: failures }) {
   if (changing) return html`<${Tag} tone="busy">${counted(changing, "copyset")} to change<//>`;
   if (!failures) return html`<${Tag} tone="warn">no failure<//>`;
+  if (replicas === 2) {
+    return html`the loss of 1 zone, <${GuideLink} to="two-hosts.md">with an arbiter<//>`;
+  }
   return `the loss of ${counted(failures, "zone")}`;
 }
 

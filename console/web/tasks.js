@@ -13,6 +13,7 @@ function what({ kind, arguments: given }) {
 }
 
 const where = (t) => [`task ${t.task}`, t.repository && `repository ${t.repository}`,
+  t.arguments?.pool && `to pool ${t.arguments.pool}`,
   t.arguments?.policy && `policy ${t.arguments.policy}`].filter(Boolean).join(" · ");
 
 function progress(t) {
@@ -57,7 +58,7 @@ export function Tasks() {
       <${Card} title="Tasks" aside="${number(running.length + queued.length)} open">
         <${Table} items=${[...running, ...queued, ...ended.reverse()]} id=${(t) => t.task}
           columns=${COLUMNS} fields=${FIELDS} bulk=${cancel}
-          none="No tasks. Backups and restores appear here." />
+          none="No tasks. Backups, restores and moves appear here." />
       <//>
     <//>`;
 }

@@ -3,6 +3,7 @@
 
 import { Action, Check, Field, Optional, PoolChoice, RepositoryChoice, subject } from "./action.js";
 import { volumePath } from "./api.js";
+import { MoveAction } from "./move.js";
 import { volumeLink } from "./route.js";
 import { bytes, counted, date, exactBytes, html, parseBytes, parsePairs, split } from "./ui.js";
 
@@ -29,8 +30,10 @@ export const Clone = ({ name, volume, snapshot, reveal = openPage }) => html`
   <${Action} label="Clone" title="Clone ${name}" then=${(made) => reveal(made, name)}
     send=${(fields) => ["POST", "clones", {
       volume: `id:${volume}`, snapshot: snapshot && `id:${snapshot}`, clone: fields.volume,
+      pool: fields.pool,
     }]}>
     <${Field} label="Name of the clone" name="volume" />
+    <${Optional} label="Another pool, for a full copy" name="pool" />
   <//>`;
 
 export const DeleteSnapshots = ({ snapshots }) => html`
@@ -129,6 +132,7 @@ export const VolumeActions = ({ volume: v, reveal }) => html`
       send=${(fields) => ["POST", `${volumePath(v.id)}/rename`, fields]}>
       <${Field} label="New name" name="path" defaultValue=${v.path} />
     <//>
+    <${MoveAction} volume=${v} />
     ${v.parent && html`
       <${Action} label="Flatten" title="Flatten ${v.path}" goesOn
         send=${() => ["POST", `${volumePath(v.id)}/flatten`]}>

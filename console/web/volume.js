@@ -2,6 +2,8 @@
 
 import { OFTEN, RARELY, usePoll, volumePath } from "./api.js";
 import { Repositories } from "./backups.js";
+import { MirrorFact } from "./mirrors.js";
+import { MoveFact } from "./move.js";
 import { protectionFacts } from "./policies.js";
 import { searchLink, volumeLink } from "./route.js";
 import { actions, figure, Table } from "./table.js";
@@ -34,6 +36,8 @@ export function health(volume, hit) {
   if (trouble) return { rank: tone === "bad" ? 0 : 1, tone, word: trouble.effect };
   if (volume.client_gone) return { rank: 2, tone: "warn", word: "client gone" };
   if (volume.migration) return { rank: 3, word: "migrating" };
+  const role = volume.mirror_role;
+  if (role && role !== "primary") return { rank: 6, word: role };
   return volume.attached ? { rank: 4, tone: hit && "good", word: "attached" }
     : { rank: 5, word: "detached" };
 }
@@ -68,6 +72,8 @@ const facts = (v, space) => ({
   "Based on": v.parent && html`<a href=${volumeLink(v.parent_volume_id)}>${v.parent}</a>`,
   Flattened: v.flatten_total > 0 && `${Math.floor((100 * v.flatten_done) / v.flatten_total)} %`,
   Tenant: alike("tenant", v.tenant), Pool: alike("pool", v.pool),
+  "Moving to": v.move_task && html`<${MoveFact} key=${v.move_task} volume=${v} />`,
+  Mirror: v.mirror_role && html`<${MirrorFact} key=${v.id} volume=${v} />`,
   "Encrypted with": v.key && alike("key", v.key, keyName(v)),
   Labels: labelsOf(v).length > 0
     && labelsOf(v).map((label, i) => [i > 0 && ", ", alike("label", label)]),
@@ -75,7 +81,7 @@ const facts = (v, space) => ({
   Created: date(v.created_unix_ms), "Attached by": alike("host", hostOf(v), v.attached_by),
   Owner: v.owner && alike("owner", v.owner.id, `${ownerName(v.owner)} (${v.owner.id})`),
   "Migrating to": v.migration?.to, "Assigned to": v.hosts.join(", "), "Disk id": v.disk_id,
-  "Restored from": v.origin
+  "Restored from": v.origin?.backup
     && html`<a href="#backups?q=${v.origin.disk_id}">backup ${v.origin.backup}</a>`,
 });
 

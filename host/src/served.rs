@@ -4,7 +4,7 @@
 //! assume that it is the socket's last user. The same holds for a mapped NBD device.
 //!
 //! ```text
-//! PATH.served    the layer, our last attach epoch and its stamp; 16 hexadecimal digits each
+//! PATH.served    the lineage, our last attach epoch and its stamp; 16 hexadecimal digits each
 //! PATH.changed   the change marker: the volume has changed, and no guest has booted since
 //! ```
 //!
@@ -14,7 +14,6 @@
 use crate::error::{HostError, OnFile, Result};
 use ogee_client::AttachInfo;
 use ogee_common::id::AttachEpoch;
-use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_os::files::{beside, folder_of};
 use ogee_proto::mds;
 use rustix::fs::OFlags;
@@ -23,17 +22,17 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Whether nobody has attached a volume between two of its epochs. A recovery of the metadata raises
-/// the epoch without a writer. The boot epoch cannot tell this, because a migration keeps it.
+/// Whether nobody has attached a volume between two of its epochs. The boot epoch cannot tell this,
+/// because a migration keeps it.
 pub(crate) fn is_same_epoch(last: AttachEpoch, now: AttachEpoch) -> bool {
-    now.0.saturating_sub(last.0).is_multiple_of(RECOVERY_IDS_SKIPPED)
+    now < last || now.continues(last)
 }
 
-/// A state of a volume. A rollback or a replacement changes the layer, and a writer the epoch.
+/// A state of a volume. A rollback or a replacement changes the lineage, and a writer the epoch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct VolumeVersion {
-    /// The layer's id, mixed with the cluster's.
-    pub(crate) layer: u64,
+    /// [`AttachInfo::lineage`], mixed with the cluster's id.
+    pub(crate) lineage: u64,
     pub(crate) epoch: AttachEpoch,
     /// That of the tenure that served it, or 0.
     pub(crate) stamp: u64,
@@ -42,11 +41,11 @@ pub(crate) struct VolumeVersion {
 impl VolumeVersion {
     pub(crate) fn found(volume: &mds::Volume) -> Self {
         let epoch = AttachEpoch(volume.attach_epoch);
-        Self { layer: volume.layer ^ volume.cluster, epoch, stamp: 0 }
+        Self { lineage: volume.lineage ^ volume.cluster, epoch, stamp: 0 }
     }
 
     pub(crate) fn attached(info: &AttachInfo) -> Self {
-        Self { layer: info.layer.0 ^ info.native.cluster, epoch: info.epoch, stamp: 0 }
+        Self { lineage: info.lineage ^ info.native.cluster, epoch: info.epoch, stamp: 0 }
     }
 
     /// The state that the volume's last open has found.
@@ -54,9 +53,9 @@ impl VolumeVersion {
         Self { epoch: AttachEpoch(info.boot.0.saturating_sub(1)), ..Self::attached(info) }
     }
 
-    /// Whether `other` has another layer or a later writer.
+    /// Whether `other` has another lineage or a later writer.
     pub(crate) fn is_outdated_by(self, other: Self) -> bool {
-        self.layer != other.layer || !is_same_epoch(self.epoch, other.epoch)
+        self.lineage != other.lineage || !is_same_epoch(self.epoch, other.epoch)
     }
 }
 
@@ -73,13 +72,13 @@ impl ServedRecord {
         Self { path: beside(path, ".served"), marker: beside(path, ".changed") }
     }
 
-    /// What was served last. A damaged record reads as layer 0, which no volume has.
+    /// What was served last. A damaged record reads as lineage 0, which no volume has.
     pub(crate) fn read(&self) -> Result<Option<VolumeVersion>> {
         let bytes = or_missing(fs::read(&self.path)).on_file("read", &self.path)?;
         let text = String::from_utf8_lossy(&bytes);
         let mut words = text.split_whitespace();
         let mut next = || words.next().and_then(|it| u64::from_str_radix(it, 16).ok()).unwrap_or(0);
-        let version = VolumeVersion { layer: next(), epoch: AttachEpoch(next()), stamp: next() };
+        let version = VolumeVersion { lineage: next(), epoch: AttachEpoch(next()), stamp: next() };
         Ok((!bytes.is_empty()).then_some(version))
     }
 
@@ -91,7 +90,7 @@ impl ServedRecord {
         options.write(true).create(true).truncate(false).mode(0o644);
         options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
         let text =
-            format!("{:016x} {:016x} {:016x}\n", version.layer, version.epoch.0, version.stamp);
+            format!("{:016x} {:016x} {:016x}\n", version.lineage, version.epoch.0, version.stamp);
         options.open(&self.path).map_err(failed)?.write_all(text.as_bytes()).map_err(failed)
     }
 

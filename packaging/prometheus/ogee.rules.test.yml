@@ -197,3 +197,30 @@ tests:
       - expr: 'count(ALERTS{alertstate="firing", alertname="OgeeProblemLasts"})'
         eval_time: 370m
         exp_samples: [{value: 1}]
+
+  - name: a mirror is late, then one has no first round, then both sites are primary
+    interval: 1m
+    input_series:
+      - {series: 'ogee_mds_leader', values: '1x50'}
+      - {series: 'ogee_mirror_lag_seconds{peer="daily"}', values: '80000x50'}
+      - {series: 'ogee_mirror_volumes{peer="daily",state="late"}', values: '0x50'}
+      - {series: 'ogee_mirror_lag_seconds{peer="west"}', values: '600x20 5x29'}
+      - {series: 'ogee_mirror_volumes{peer="west",state="late"}', values: '2x20 0x29'}
+      - {series: 'ogee_mds_problems{kind="mirror-late"}', values: '1x40 0x9'}
+      - {series: 'ogee_mds_problems{kind="mirror-conflict"}', values: '0x40 1x9'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OgeeMirrorLate
+        exp_alerts:
+          - exp_labels: {severity: ticket, peer: west}
+            exp_annotations:
+              summary: "Mirrors with west lag by up to 10m 0s"
+              action: "ogee mirror status says why"
+    promql_expr_test:
+      - {expr: 'count(ALERTS)', eval_time: 20m, exp_samples: [{value: 1}]}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 40m
+        exp_samples: [{labels: '{alertname="OgeeMirrorStuck"}', value: 1}]
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 50m
+        exp_samples: [{labels: '{alertname="OgeeMirrorConflict"}', value: 1}]

@@ -66,7 +66,7 @@ groups:
           max by (kind) (ogee_mds_problems{
             kind=~"link-broken|client-silent|guest-refused|shared-failure-domain|clock-skew"}
             or ogee_mds_problems{kind=~"replicas-differ|io-slow|link-lossy|backup-damaged"}
-            or ogee_mds_problems{kind=~"no-disks|no-copysets|too-few-replicas"}
+            or ogee_mds_problems{kind=~"no-disks|no-copysets|too-few-replicas|no-arbiter"}
             or ogee_mds_problems{kind=~"disk-hung|disk-missing|chunkserver-failed"}
             or ogee_mds_problems{kind=~"disk-flapping|disk-worn|disk-drained"}
             or ogee_mds_problems{kind=~"disk-lost|disk-failed|disk-failing|disk-low"}) > 0
@@ -233,3 +233,31 @@ groups:
         annotations:
           summary: "Volumes without an active policy: {{ $value }}"
           action: "ogee policy volumes --uncovered"
+      # Both sites raise these, so one of them still does when the other is dead.
+      # The MDS calls a mirror late by its own interval.
+      - alert: OgeeMirrorLate
+        expr: >-
+          max by (peer) (ogee_mirror_lag_seconds)
+          and max by (peer) (ogee_mirror_volumes{state="late"}) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Mirrors with {{ $labels.peer }} lag by up to {{ $value | humanizeDuration }}"
+          action: "ogee mirror status says why"
+      # Without a first round there is no lag.
+      - alert: OgeeMirrorStuck
+        expr: >-
+          max(ogee_mds_problems{kind="mirror-late"}) > 0
+          unless on () (ogee_mirror_lag_seconds and on (peer) ogee_mirror_volumes{state="late"} > 0)
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Some volumes have no good copy at the other site"
+          action: "ogee status says why"
+      - alert: OgeeMirrorConflict
+        expr: max(ogee_mds_problems{kind="mirror-conflict"}) > 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Mirrors wait for an admin's decision, and a guest may run at both sites"
+          action: "ogee mirror status, at both sites"

@@ -37,6 +37,7 @@ impl Work {
             Self::Site(_) => TaskKind::Site,
             Self::Prune(_) => TaskKind::Prune,
             Self::Lock(_) => TaskKind::Lock,
+            Self::Move(_) => TaskKind::Move,
         }
     }
 
@@ -63,11 +64,12 @@ impl Work {
         CreateServiceTaskRequest { work: Some(self.clone().into()), repository, key: key.into() }
     }
 
-    /// The paths of the volumes to back up, or of the one to restore in place.
+    /// The paths of the volumes to back up, or of the one to move or to restore in place.
     pub fn sources(&self) -> &[String] {
         match self {
             Self::Backup(task) => slice::from_ref(&task.volume),
             Self::Group(task) => &task.volumes,
+            Self::Move(task) => slice::from_ref(&task.volume),
             Self::Restore(task) if task.replace => slice::from_ref(&task.volume),
             Self::Restore(_)
             | Self::Hydrate(_)
@@ -86,6 +88,7 @@ impl Work {
         match self {
             Self::Backup(task) => slice::from_mut(&mut task.volume),
             Self::Group(task) => &mut task.volumes,
+            Self::Move(task) => slice::from_mut(&mut task.volume),
             Self::Restore(RestoreTask { replace: true, volume, .. }) => slice::from_mut(volume),
             Self::Restore(_)
             | Self::Hydrate(_)
@@ -209,6 +212,7 @@ mod tests {
             Work::Site(SiteTask {}),
             Work::Prune(PruneTask { grace_seconds: Some(0) }),
             Work::Lock(LockTask::default()),
+            Work::Move(crate::mds::MoveTask { volume: "b".into(), pool: "p".into(), throttle: 5 }),
         ];
         assert_eq!(all.each_ref().map(Work::kind), TaskKind::ALL);
         for work in all {

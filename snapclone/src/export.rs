@@ -15,7 +15,6 @@ use crate::retention::Retention;
 use crate::run::Run;
 use crate::site::VolumeSettings;
 use crate::succession::{RunGuard, Unguarded};
-use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{
@@ -25,6 +24,7 @@ use ogee_client::{
 use ogee_common::clock;
 use ogee_common::id::VolumeSeq;
 use ogee_common::owner::DiskId;
+use ogee_replication::Throttle;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -62,7 +62,6 @@ mod secret_file;
 pub mod service;
 pub mod site;
 mod succession;
-mod throttle;
 mod upkeep;
 mod verify;
 mod view;
@@ -81,6 +80,7 @@ pub use index::{BackupGroup, BackupId, BackupIdError, BackupReason, Index};
 pub use layout::{BackupKey, BackupKeyError};
 pub use lazy::{Repositories, parent_of};
 pub use object::Traffic;
+pub use ogee_replication::Throttle;
 pub use profile::BootProfile;
 pub use repository::{NewRepository, Repository};
 pub use resolve::{Asker, BackupPage, ListedBackup};
@@ -91,7 +91,6 @@ pub use restore::{
 pub use retention::Retention;
 pub use s3::S3Options;
 pub use succession::{RunGuard, Unguarded, bury, forget, published};
-pub use throttle::Throttle;
 pub use upkeep::{
     GRACE_SECONDS, GcReport, LockReport, PolicyRef, PolicyRefError, PolicySummary, PruneReport,
     RewindReport, Upkeep, UpkeepRules, collect,

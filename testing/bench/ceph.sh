@@ -7,7 +7,7 @@
 #
 # OGEE_BENCH_OSD_GIB sets an OSD's size (6), and OGEE_BENCH_OSD_CONF adds settings. The cluster is on
 # loopback. With OGEE_BENCH_SUBNET=A.B.C it is in the network namespaces node1 to node3 instead,
-# whose addresses are A.B.C.1 to A.B.C.3.
+# whose addresses are A.B.C.1 to A.B.C.3. With OGEE_BENCH_IP, all of it is on that local address.
 #
 # Authentication, checksums and the messenger have Ceph's defaults. These settings differ:
 # - The OSDs get Ceph's defaults for SSDs, because virtio disks wrongly report being rotational.
@@ -19,7 +19,7 @@ OSDS=3
 PGS=64
 MARKER=ogee-bench-ceph # a file that says that DIR is ours
 OSD_GIB=${OGEE_BENCH_OSD_GIB:-6}
-SUBNET=${OGEE_BENCH_SUBNET:-127.0.0}
+MON_IP=${OGEE_BENCH_IP:-${OGEE_BENCH_SUBNET:-127.0.0}.1}
 
 die() { echo "ceph.sh: $*" >&2; exit 1; }
 
@@ -51,9 +51,9 @@ write_config() {
     cat >"$DIR/ceph.conf" <<CONF
 [global]
 fsid = $fsid
-mon_host = [v2:$SUBNET.1:$mon]
+mon_host = [v2:$MON_IP:$mon]
 mon_initial_members = m
-public_network = $SUBNET.0/8
+public_network = ${MON_IP%.*}.0/8
 ms_bind_ipv6 = false
 run_dir = $DIR/run
 pid_file = $DIR/run/\$name.pid
@@ -124,7 +124,7 @@ make_cluster() {
     new_keyring "$DIR/admin.keyring" client.admin --cap mon 'allow *' --cap osd 'allow *' --cap mgr 'allow *'
     new_keyring "$DIR/first.keyring" mon. --cap mon 'allow *'
     ceph-authtool "$DIR/first.keyring" --import-keyring "$DIR/admin.keyring" >/dev/null
-    monmaptool --create --fsid "$fsid" --addv m "[v2:$SUBNET.1:$mon]" "$DIR/monmap" >/dev/null
+    monmaptool --create --fsid "$fsid" --addv m "[v2:$MON_IP:$mon]" "$DIR/monmap" >/dev/null
     ceph-mon -c "$DIR/ceph.conf" --mkfs -i m --monmap "$DIR/monmap" --keyring "$DIR/first.keyring"
     start_mon
     ceph_ auth get-or-create mgr.x mon 'allow profile mgr' osd 'allow *' mds 'allow *' -o "$DIR/mgr/keyring"

@@ -9,10 +9,11 @@ import signal
 from pathlib import Path
 
 from . import TIMEOUT_SECONDS
-from .cli import attempt, binary, ogee, text
+from .cli import attempt, binary, command, ogee, text
+from .commands import run
 from .daemons import Daemon, begin_faults
 from .namespaces import SUBNET, on_host
-from .waiting import wait_for
+from .waiting import feed_watchdog, wait_for
 
 MDS_PORT, DISK_PORT, MDS_METRICS, DISK_METRICS = 7000, 7100, 9000, 9100
 
@@ -24,6 +25,17 @@ def dev_up(folder, *options):
             del os.environ[name]
     text(["dev", "up", "--tls", "--dir", folder, "--timeout", TIMEOUT_SECONDS, *options])
     os.environ["OGEE_DIR"] = os.path.abspath(folder)
+
+
+def second_site(folder):
+    """Starts a dev cluster of one disk. Returns a function like `ogee` for it."""
+    def there(line):
+        feed_watchdog()
+        clean = ["env", "-u", "OGEE_MDS", "-u", "OGEE_TLS_DIR", f"OGEE_DIR={folder}"]
+        return json.loads(run([*clean, *command(f"--json {line}")]))
+
+    there(f"dev up --tls --chunkservers 1 --mds 1 --timeout {TIMEOUT_SECONDS}")
+    return there
 
 
 def mds():

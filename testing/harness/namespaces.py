@@ -37,14 +37,14 @@ def run_isolated(*arguments, cwd=None, own_network=True, reap=False, tied=True):
     return subprocess.run(command, cwd=cwd, env=os.environ | {ISOLATED_VARIABLE: "1"}).returncode
 
 
-def isolate_in_scratch_folder():
+def isolate_in_scratch_folder(reap=False):
     """Returns only in the isolated script, whose current folder is new and goes with it."""
     if is_isolated():
         return
     parent = os.environ.get("OGEE_TEST_DIR", "/var/tmp")
     interrupt_on(signal.SIGTERM)
     with tempfile.TemporaryDirectory(prefix="ogee-", dir=parent) as folder:
-        sys.exit(run_isolated(cwd=folder))
+        sys.exit(run_isolated(cwd=folder, reap=reap))
 
 
 def interrupt_on(*signals):

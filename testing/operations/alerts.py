@@ -17,7 +17,7 @@ from urllib.request import ProxyHandler, build_opener
 
 from harness import ROOT
 from harness.cli import command, ogee, text
-from harness.cluster import DISK_METRICS, DISK_PORT, MDS_METRICS, mds
+from harness.cluster import DISK_METRICS, DISK_PORT, MDS_METRICS, mds, second_site
 from harness.commands import run
 from harness.daemons import Daemon, begin_faults
 from harness.waiting import say, wait_for
@@ -83,6 +83,8 @@ class Alerts:
         self.unseen = set(re.findall(r"alert: Ogee(\w+)", rules)) - {"CertificateExpiring"}
         # They cover these too. The tests rot.rs and jobs.rs make real daemons raise the metrics.
         self.unseen -= {"ReadsFail", "RepairWaits", "JobFailing", "ProblemLasts", "StateUnknown"}
+        # A mirror takes 90 s to be late.
+        self.unseen -= {"MirrorLate", "MirrorStuck"}
         self.before, self.since = set(), time.time()
 
     def expect(self, wanted, may="", **labels):
@@ -154,6 +156,21 @@ def disk_faults(alerts, host, archived):
     host.disk_faults.write_text("sync segment- 0 always delay:300")
     alerts.expect("DiskSlow", chunkserver=disk)
     host.disk_faults.unlink()
+
+
+def start_mirror():
+    west = second_site("west")
+    west(f"mirror peer add east {ogee('mirror peer invite west')['token']} --timeout 2m")
+    ogee("mirror policy create dr --peer west --volume archive")
+    return west
+
+
+def mirror_faults(alerts, west):
+    west("mirror promote archive --force")
+    alerts.expect("MirrorConflict")
+    ogee("mirror policy rm dr")
+    ogee("mirror peer rm west")
+    west("dev down")
 
 
 def backup_faults(alerts, snapclone):
@@ -258,6 +275,7 @@ def story():
     policy = "policy create often --all --except-label backup=no --repo main --keep last=100"
     text([*policy.split(), "--cron", "*/10 * * * * *"])
     guest = Guest("vm1", "--metrics", GUEST).start(iops=10)
+    west = start_mirror()
 
     targets = [f"{host.ip}:{port}" for host in hosts for port in (MDS_METRICS, DISK_METRICS)]
     targets += [GUEST, SNAPCLONE]
@@ -270,6 +288,7 @@ def story():
     alerts.expect("")
 
     begin_faults()
+    mirror_faults(alerts, west)
     disk_faults(alerts, one, archived)
     backup_faults(alerts, snapclone)
     host_faults(alerts, hosts)

@@ -17,12 +17,12 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from harness.cli import attempt, command, ogee
-from harness.cluster import mds
+from harness.cluster import mds, second_site
 from harness.commands import capture
 from harness.daemons import Daemon, begin_faults
 from harness.namespaces import OWN_IP
 from harness.waiting import WATCHDOG_SECONDS, feed_watchdog, listens, say, wait_for
-from scenario import Guest, cluster, scenario
+from scenario import Guest, LanHost, cluster, scenario
 
 VENV = Path(os.environ.get("OGEE_PLAYWRIGHT", Path.home() / ".cache/ogee-playwright"))
 sys.path[1:1] = map(str, VENV.glob("lib/*/site-packages"))
@@ -169,6 +169,9 @@ def the_api_checks_roles(user):
     # Without its parameters, a change that is allowed gets 400 or 404.
     for method, routes, expected in [
         ("GET", "cluster/status cluster/hosts volumes usage trash", [401, 200, 200, 200]),
+        ("GET", "mirrors mirror-policies peers standby", [401, 200, 200, 200]),
+        ("DELETE", "peers/x mirror-policies/x", [401, 403, 403, 404]),
+        ("POST", "mirrors/promote mirrors/typo peer-tokens volumes/x/move", [401, 403, 400, 400]),
         ("GET", "invitations", [401, 403, 403, 200]),
         ("PUT", "cluster/hosts/x/maintenance", [401, 403, 403, 404]),
         ("DELETE", "cluster/hosts/x/maintenance pools/x", [401, 403, 403, 404]),
@@ -497,7 +500,7 @@ def a_tenant_sees_only_its_own_and_no_page_fails(user):
     for page, text in [
         ("Overview", "Moves"), ("Backups", "No backups."), ("Policies", "db/data"),
         ("Tenants", "iops 300"), ("Tasks", "No tasks."), ("Events", "Events"),
-        ("Volumes", "1 volume"),
+        ("Mirrors", "No volume is mirrored."), ("Volumes", "1 volume"),
     ]:
         user.visit(page, text)
     user.open_volume("db/data")
@@ -704,6 +707,68 @@ def trouble_never_looks_healthy(user, hosts, console):
     expect(headline).to_have_text("Health unknown")
 
 
+def an_admin_mirrors_a_volume_and_fails_back(user):
+    def post(route, **body):
+        headers = {"Authorization": f"Bearer {TOKENS['admin']}"}
+        return user.page.request.post(f"{URL}v1/{route}", headers=headers, data=body, timeout=0)
+
+    west = second_site("west")
+    ogee("volume create prod/db --size 1M")
+    west(f"mirror peer add east {post('peer-tokens', name='west').json()['token']} --timeout 2m")
+    user.visit("Mirrors", "paired")
+    user.act("New policy", name="dr", folders="prod", interval="600")
+    user.act("Edit", user.card("Mirror policies"), interval="900")
+    assert [(p["selected"], p["interval_seconds"]) for p in ogee("mirror policy ls")] == [(1, 900)]
+    user.act("Edit", user.card("Peers"), bandwidth="20M")
+    assert ogee("mirror standby west")["bandwidth"] == 20 << 20
+    user.act("Demote")
+    user.sees("handed-over")
+    west("mirror promote prod")
+    user.sees("from west")
+    user.act("Rehearse", name="drill")
+    user.sees("1 clone")
+    user.check_layout("mirrors")
+    user.act("End")
+    assert not ogee("volume ls --label ogee-rehearsal=drill")
+    user.submit("Promote")
+    expect(user.dialog.get_by_role("alert")).to_contain_text("is still primary at west")
+    user.button("Close").click()
+    user.visit("Overview", "Mirror lag")
+    user.open_volume("prod/db")
+    user.sees(re.compile(r"standby, from west ok lag \d+ s"))
+    west("mirror demote prod")
+    # A promotion that still waits is no success.
+    assert [post(f"mirrors/{action}", all=True, wait_seconds=0).status
+            for action in ("promote", "sync")] in ([409, 202], [409, 200])
+    user.visit("Mirrors", "handed-over")
+    user.act("Promote")
+    assert ogee("volume info prod/db")["mirror_role"] == "primary"
+    user.act("Remove")
+    user.act("Revoke")
+    user.sees("unpaired")
+    west("dev down")
+
+
+def a_clone_moves_after_a_warning(user):
+    host = LanHost(5, 1)
+    host.disk.configure('pool = "fast"')
+    host.start().listed()
+    ogee("pool create fast --replicas 1 --copysets 1")
+    Path("small").write_bytes(os.urandom(1 << 20))
+    ogee("image import small small --format raw")
+    ogee("clone small guest")
+    user.open_volume("guest")
+    user.button("Move").click()
+    expect(user.dialog).to_contain_text("stops sharing")
+    user.check_layout("move")
+    user.button("Close").click()
+    user.act("Move")
+    expect(user.link("fast")).to_be_visible()
+    assert ogee("volume info guest")["pool"] == "fast"
+    ogee("volume rm guest --now")
+    ogee("pool rm fast")
+
+
 def start_console():
     users = [*zip(["vera", "otto", "ada"], TOKENS, TOKENS.values()),
              ("tina", "operator", TENANT_TOKEN, "db")]
@@ -766,6 +831,8 @@ def story():
                 a_tenant_sees_only_its_own_and_no_page_fails,
                 a_browser_cannot_use_curves_api,
                 an_admin_balances_and_drains,
+                an_admin_mirrors_a_volume_and_fails_back,
+                a_clone_moves_after_a_warning,
                 ten_thousand_volumes_show_once_each_in_a_small_dom,
             ]:
                 say(step.__name__.replace("_", " "))

@@ -30,7 +30,7 @@ def prepare(hosts):
     run(f"mv guest.raw {first.path('/root')}")
     first.run("""ogee pool create default
         install -d -o ogee-service -g ogee-host -m 2750 /srv/backup
-        systemctl enable --now ogee-snapclone
+        systemctl restart ogee-snapclone
         ogee image import /root/guest.raw golden --format raw
         ogee snapshot create golden@v1""")
     first.task("backup init")

@@ -19,7 +19,7 @@ const HALF: u64 = u32::MAX as u64;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Identity {
     /// The id of the layer that the guest uses, or 0. No other volume ever has this id, and a
-    /// rollback starts a new layer.
+    /// rollback starts a new layer. After a move to another pool, it is still the id from before.
     pub layer: u64,
     /// A random number for the attaches between which no other client wrote the volume. A guest
     /// that was served under another one is refused. 0 skips this check.

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from harness import MIB
 from harness.cli import ogee
-from harness.cluster import mds
+from harness.cluster import mds, second_site
 from harness.commands import run, succeeds
 from harness.daemons import Daemon
 from harness.waiting import say, wait_for
@@ -118,6 +118,8 @@ def volumes_and_snapshots():
     assert 0 < c.GetCapacity().bytes <= (20 * 1024 - 8) * MIB
     same(c.ControllerExpandVolume(volume=volume, range={"min": 1}).bytes, 8 * MIB)
 
+    refused("NOT_FOUND", create, "bad", 8, source={"volume": {"id": volume}},
+            parameters={"pool": "nosuch"})
     clone = create("clone", 8, source={"volume": {"id": volume}}, parameters={"iops": "600"})
     same(ogee(f"volume info {by_id(clone)}")["limits"]["iops"]["rate"], 600)
     snapshots = [twice(c.CreateSnapshot, volume=volume, name=name).snapshot for name in "aä"]
@@ -216,6 +218,29 @@ def a_handle_reaches_the_restored_volume_that_has_adopted_it(n1, _):
     same(snapshot.volume, use.volume)
     use.down()
     twice(controller.DeleteVolume, id=use.volume)
+
+
+def a_handle_of_another_site_reaches_its_standby_only_after_a_promotion(n1, _):
+    west = second_site("west")
+    west("tenant set k8s")
+    Path("far.raw").write_bytes(b"far\n".ljust(8 * MIB, b"\0"))
+    west("image import far.raw k8s/far --format raw")
+    handle = west("volume info k8s/far")["disk_id"]
+    ogee(f"mirror peer add west {west('mirror peer invite east')['token']}")
+    west("mirror policy create dr --peer east --tenant k8s")
+    west("mirror sync")
+    ogee("mirror rehearse k8s")
+    assert "mirror promote" in refused("FAILED_PRECONDITION", Use, n1, handle, BLOCK)
+    west("mirror demote k8s")
+    ogee("mirror promote k8s")
+    use = Use(n1, handle, BLOCK).up()
+    same(use.read(), "far")
+    assert ogee("volume info k8s/far")["attached"]
+    use.down()
+    ogee("mirror demote k8s")
+    assert "demoted" in refused("FAILED_PRECONDITION", Use, n1, handle, BLOCK)
+    refused("FAILED_PRECONDITION", controller.DeleteVolume, id=handle)
+    west("dev down")
 
 
 def data_that_cannot_be_read_prevents_a_format(n1, _):
@@ -383,6 +408,7 @@ def test():
     ]
     slow = [
         a_handle_reaches_the_restored_volume_that_has_adopted_it,
+        a_handle_of_another_site_reaches_its_standby_only_after_a_promotion,
         data_that_cannot_be_read_prevents_a_format,
         the_plugin_repairs_mappings_without_being_called,
         a_machine_starts_elsewhere_once_its_dead_node_is_fenced,

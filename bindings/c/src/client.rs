@@ -28,8 +28,14 @@ pub const OGEE_WHOLE_GROUP: u32 = 16;
 pub const OGEE_WRITE: u32 = 32;
 /// Make a restored volume usable at once, and copy its data in the background.
 pub const OGEE_LAZY: u32 = 64;
-/// Restore an existing volume in place. Its former content goes to the trash.
+/// Restore an existing volume in place. Its former content goes to the trash. Or replace a policy.
 pub const OGEE_REPLACE: u32 = 128;
+/// Select all mirrors or volumes, if there is no other condition.
+pub const OGEE_ALL: u32 = 256;
+/// Only check, and report what would change.
+pub const OGEE_DRY_RUN: u32 = 512;
+/// Use a standby even if a loss at this site has spoilt its last round.
+pub const OGEE_ACCEPT_DAMAGE: u32 = 1024;
 
 /// A connection to a cluster.
 pub struct ogee_client(pub(crate) Client);
@@ -41,7 +47,7 @@ pub struct ogee_options {
     pub flags: u32,
     /// 512 or 4096. Not for clones.
     pub sector_bytes: u32,
-    /// Not for clones.
+    /// Its pool. A clone in another pool than its source is a copy, which the call waits for.
     pub pool: *const c_char,
     /// Its labels.
     pub labels: *const *const c_char,
@@ -71,6 +77,8 @@ pub struct ogee_info {
     pub labels: *const *const c_char,
     /// Whether the volume has a writer.
     pub attached: bool,
+    /// The volume's pool; empty for a snapshot.
+    pub pool: *const c_char,
 }
 
 /// Gets one volume or snapshot.
@@ -83,6 +91,7 @@ impl Visitor {
     unsafe fn volume(&self, v: &VolumeInfo) -> c_int {
         let name = c_string(&v.path);
         let parent = c_string(&v.parent);
+        let pool = c_string(&v.pool);
         with_labels(&v.labels, |labels| {
             let info = ogee_info {
                 name: name.as_ptr(),
@@ -93,6 +102,7 @@ impl Visitor {
                 parent: parent.as_ptr(),
                 labels,
                 attached: v.attached,
+                pool: pool.as_ptr(),
             };
             self.0(&raw const info, self.1)
         })
@@ -110,13 +120,14 @@ impl Visitor {
                 parent: c"".as_ptr(),
                 labels,
                 attached: false,
+                pool: c"".as_ptr(),
             };
             self.0(&raw const info, self.1)
         })
     }
 }
 
-fn give(id: u64, place: Option<&mut u64>) -> c_int {
+pub(crate) fn give(id: u64, place: Option<&mut u64>) -> c_int {
     if let Some(place) = place {
         *place = id;
     }
@@ -199,15 +210,18 @@ pub unsafe extern "C" fn ogee_clone(
 ) -> c_int {
     guarded(|| {
         let o = options.unwrap_or(&DEFAULTS);
-        if o.sector_bytes != 0 || !o.pool.is_null() || !o.key.is_null() {
-            return Err(invalid("a clone has the pool, the sector size and the key of its source"));
+        if o.sector_bytes != 0 || !o.key.is_null() {
+            return Err(invalid("a clone has the sector size and the key of its source"));
         }
         let [exist_ok] = flags_of(o.flags, [OGEE_EXIST_OK])?;
         let options = CloneOptions::new()
+            .pool(optional_text(o.pool)?.unwrap_or_default())
             .exist_ok(exist_ok)
             .size_bytes((size_bytes > 0).then_some(size_bytes))
             .labels(labels_of(o.labels)?);
-        Ok(give(given(client)?.0.clone_volume(text(source)?, text(path)?, &options)?.id, id))
+        let client = given(client)?;
+        let [source, path] = [text(source)?, text(path)?];
+        Ok(give(without_signals(|| client.0.clone_volume(source, path, &options))?.id, id))
     })
 }
 

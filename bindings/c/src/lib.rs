@@ -9,6 +9,9 @@
 
 mod border;
 pub mod client;
+pub mod mirrors;
+pub mod peers;
+pub mod pools;
 pub mod queue;
 pub mod volume;
 

@@ -14,11 +14,11 @@ import json
 import operator
 import os
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -72,17 +72,21 @@ class VolumeInfo(_Info):
 
     An `owner` has a "kind" ("vm", "claim" or "mapping"), an "id" and a "name". A `migration` has
     its destination in "to". The `origin` of a restored volume has a "disk_id" and a "backup".
+    A `mirror_role` is "primary", "demoted" or "standby". `moving_to` is a pool.
     """
 
     id: int
     disk_id: str
-    origin: dict[str, str] | None
+    origin: dict[str, str | None] | None
     path: str
     size_bytes: int
     sector_bytes: int
     key: str | None
     key_fingerprint: str | None
     pool: str
+    moving_to: str | None
+    move_task: int | None
+    mirror_role: str | None
     tenant: str
     hosts: list[str]
     owner: dict[str, str] | None
@@ -125,6 +129,7 @@ class PoolInfo(_Info):
 
     name: str
     replicas: int
+    failures_survived: int
     capacity_bytes: int
     free_bytes: int
     available_bytes: int
@@ -142,6 +147,110 @@ class TrashItem(_Info):
     until_unix_ms: int
 
 
+@dataclass(frozen=True)
+class MovePlan(_Info):
+    """What a move would do. Bytes are estimates, without replicas.
+
+    A clone stops sharing up to `shared_bytes` with its `parent`. Its own `clones` stay behind.
+    """
+
+    from_pool: str
+    to_pool: str
+    snapshots: int
+    copy_bytes: int
+    room_bytes: int
+    parent: str
+    shared_bytes: int
+    clones: int
+
+
+@dataclass(frozen=True)
+class TaskProgress(_Info):
+    """How far a move or a restore is. Its last `state` is "done", "failed" or "cancelled"."""
+
+    state: str
+    done_bytes: int
+    total_bytes: int
+    waits_for: str
+
+
+@dataclass(frozen=True)
+class PeerInfo(_Info):
+    """Another cluster. Its `state` is "invited", "joining", "paired" or "unpaired"."""
+
+    name: str
+    cluster: str
+    state: str
+    addresses: list[str]
+    advertised: list[str]
+    fingerprint: str
+    reachable: bool
+    error: str
+
+
+@dataclass(frozen=True)
+class MirrorPolicy(_Info):
+    """Which volumes a peer may pull, every 10 to 86,400 seconds.
+
+    A `filter` has any of "folders", "labels", "tenant" and "except_labels"; {} selects all.
+    `volumes` are further ids. With `together`, all share one consistency point, as the disks of
+    a VM always do. With `flatten_clones`, the peer cannot read what clones were made from.
+    """
+
+    name: str
+    peer: str
+    filter: dict[str, Any] | None = None
+    volumes: Sequence[int] = ()
+    interval_seconds: int = 60
+    together: bool = False
+    flatten_clones: bool = False
+    selected: int = 0
+
+
+@dataclass(frozen=True)
+class StandbySettings(_Info):
+    """What this site does with the volumes of a peer. See Client.set_standby()."""
+
+    peer: str
+    folder: str
+    pool: str
+    keep: dict[str, int]
+    bandwidth: int
+    paused: bool
+
+
+@dataclass(frozen=True)
+class MirrorInfo(_Info):
+    """A mirrored volume. The standby has all writes that are older than `lag_ms`.
+
+    docs/guide/mirroring.md explains the words of `role` and `state`.
+    """
+
+    volume: str
+    volume_id: int
+    disk_id: str
+    peer: str
+    policy: str
+    group: str
+    role: str
+    peer_role: str
+    state: str
+    detail: str
+    interval_seconds: int
+    as_of_unix_ms: int | None
+    lag_ms: int | None
+    snapshot: str | None
+    last_round: dict[str, int] | None
+
+
+class MirrorChange(NamedTuple):
+    """A mirror just before a change. `made` is a rehearsal's clone, or a resync's snapshot."""
+
+    mirror: MirrorInfo
+    skipped: str | None
+    made: str | None
+
+
 class Extent(NamedTuple):
     """A range of a volume, possibly of many GiB. With `is_zero` there is no need to read it."""
 
@@ -154,6 +263,12 @@ def _select(what: str | VolumeInfo | SnapshotInfo) -> str:
     if isinstance(what, SnapshotInfo):
         return f"id:{what.volume_id}@id:{what.id}"
     return f"id:{what.id}" if isinstance(what, VolumeInfo) else what
+
+
+def _mirror_selection(
+    paths: Iterable[str | VolumeInfo], peer: str | None, policy: str | None, everything: bool
+) -> dict[str, Any]:
+    return {"paths": list(map(_select, paths)), "peer": peer, "policy": policy, "all": everything}
 
 
 class Volume:
@@ -272,10 +387,13 @@ class Client:
 
     def clone_volume(
         self, source: str | VolumeInfo | SnapshotInfo, path: str, *, size_bytes: int | None = None,
-        labels: Mapping[str, str] = {}, exist_ok: bool = False,
+        pool: str = "", wait: bool = True, labels: Mapping[str, str] = {}, exist_ok: bool = False,
     ) -> VolumeInfo:
-        """Clones without copying. `exist_ok` accepts only such a clone of this source."""
-        options = size_bytes, dict(labels), exist_ok
+        """Clones without copying. `exist_ok` accepts only such a clone of this source.
+
+        With another `pool`, the clone then moves there. It is usable even if you do not `wait`.
+        """
+        options = size_bytes, pool, wait, dict(labels), exist_ok
         return VolumeInfo._of(self._call("clone_volume", source, path, *options))
 
     def volume(self, volume: str | VolumeInfo) -> VolumeInfo:
@@ -394,6 +512,116 @@ class Client:
     def pools(self) -> list[PoolInfo]:
         """The pools, with their capacity."""
         return list(map(PoolInfo._of, self._call("pools")))
+
+    def plan_move(self, volume: str | VolumeInfo, pool: str) -> MovePlan:
+        """What moving a volume to another pool would do. This changes nothing."""
+        return MovePlan._of(self._call("plan_move", volume, pool))
+
+    def start_move(self, volume: str | VolumeInfo, pool: str, *, throttle: int = 0) -> int:
+        """Starts to move a volume while IO goes on, and returns the task's id.
+
+        `throttle` is in bytes per second. Raises AlreadyExistsError if it is in that pool.
+        """
+        return int(self._call("start_move", volume, pool, throttle))
+
+    def wait_for_move(self, task: int) -> VolumeInfo:
+        """Waits until the volume of a move is in its new pool."""
+        return VolumeInfo._of(self._call("wait_for_move", task))
+
+    def task_progress(self, task: int) -> TaskProgress:
+        """How far a move or a restore is."""
+        return TaskProgress._of(self._call("task_progress", task))
+
+    def peers(self) -> list[PeerInfo]:
+        """The clusters that this one is paired with."""
+        return list(map(PeerInfo._of, self._call("peers")))
+
+    def invite_peer(self, name: str, *, advertised: Sequence[str] = ()) -> str:
+        """Returns a secret token for add_peer() at the other cluster. It works once, for an hour.
+
+        That cluster reaches this one at `advertised` ("host:port"), by default at its snapclones.
+        """
+        return str(self._call("invite_peer", name, advertised))
+
+    def add_peer(
+        self, name: str, token: str, *, addresses: Sequence[str] = (),
+        advertised: Sequence[str] = (),
+    ) -> PeerInfo:
+        """Pairs with the cluster that has made the token, and waits for up to a minute."""
+        self._call("add_peer", name, token, addresses, advertised)
+        return PeerInfo._of(self._call("wait_for_peer", name))
+
+    def set_peer(
+        self, name: str, *, addresses: Sequence[str] | None = None,
+        advertised: Sequence[str] | None = None,
+    ) -> PeerInfo:
+        """Changes where we reach a peer, and where it reaches us. [] means automatic."""
+        return PeerInfo._of(self._call("set_peer", name, addresses, advertised))
+
+    def revoke_peer(self, name: str) -> PeerInfo:
+        """Locks a peer out. Its mirrors go on after a new pairing."""
+        return PeerInfo._of(self._call("revoke_peer", name))
+
+    def remove_peer(self, name: str) -> None:
+        """Forgets a peer that no mirror or policy needs."""
+        self._call("remove_peer", name)
+
+    def mirror_policies(self) -> list[MirrorPolicy]:
+        """The policies that mirror this site's volumes."""
+        return list(map(MirrorPolicy._of, self._call("mirror_policies")))
+
+    def create_mirror_policy(self, policy: MirrorPolicy) -> MirrorPolicy:
+        """Lets a peer pull volumes."""
+        return MirrorPolicy._of(self._call("create_mirror_policy", json.dumps(asdict(policy))))
+
+    def replace_mirror_policy(self, policy: MirrorPolicy) -> MirrorPolicy:
+        """Replaces the policy of the same name and peer."""
+        return MirrorPolicy._of(self._call("replace_mirror_policy", json.dumps(asdict(policy))))
+
+    def remove_mirror_policy(self, name: str) -> None:
+        """Ends the mirrors that no other policy selects. The peer keeps what it has."""
+        self._call("remove_mirror_policy", name)
+
+    def standby_settings(self) -> list[StandbySettings]:
+        """What this site does with the volumes of each peer."""
+        return list(map(StandbySettings._of, self._call("standby_settings")))
+
+    def set_standby(
+        self, peer: str, *, keep: dict[str, int] | None = None, bandwidth: int | None = None,
+        pool: str | None = None, folder: str | None = None, paused: bool | None = None,
+    ) -> StandbySettings:
+        """Changes what is given. `keep` is like {"hourly": 24}, `bandwidth` in bytes per second."""
+        changes = dict(keep=keep, bandwidth=bandwidth, pool=pool, folder=folder, paused=paused)
+        return StandbySettings._of(self._call("set_standby", peer, json.dumps(changes)))
+
+    def mirrors(
+        self, *paths: str | VolumeInfo, peer: str | None = None, policy: str | None = None
+    ) -> list[MirrorInfo]:
+        """The mirrors of these volumes and folders, or all."""
+        found = self._call("mirrors", _mirror_selection(paths, peer, policy, True))
+        return list(map(MirrorInfo._of, found))
+
+    def change_mirrors(
+        self, action: Literal["promote", "demote", "resync", "sync", "rehearse", "stop"],
+        *paths: str | VolumeInfo, peer: str | None = None, policy: str | None = None,
+        all: bool = False, force: bool = False, dry_run: bool = False, accept_damage: bool = False,
+        name: str = "rehearsal", timeout: float | None = None,
+    ) -> list[MirrorChange]:
+        """Does what `ogee mirror ACTION` does, and waits for the other site if it must.
+
+        Without paths, peer or policy it needs `all`. After `timeout` seconds it fails as
+        "timed-out", and has changed nothing.
+        """
+        which = _mirror_selection(paths, peer, policy, all)
+        options = force, dry_run, accept_damage, name, timeout
+        return [
+            MirrorChange(MirrorInfo._of(each["mirror"]), each["skipped"], each["made"])
+            for each in self._call("change_mirrors", action, which, *options)
+        ]
+
+    def end_rehearsal(self, name: str = "rehearsal", *, force: bool = False) -> list[VolumeInfo]:
+        """Moves the clones of a rehearsal to the trash, and returns them."""
+        return list(map(VolumeInfo._of, self._call("end_rehearsal", name, force)))
 
     def close(self) -> None:
         """Closes the client and all its volumes."""

@@ -8,8 +8,8 @@
 #![allow(clippy::needless_pass_by_value, clippy::too_many_arguments)]
 
 use ogee_sdk::{
-    Access, CloneOptions, Config, CreateOptions, DeleteOptions, Labels, ListOptions,
-    RestoreOptions, RollbackOptions, Selector, TrashKind,
+    Access, CloneOptions, Config, CreateOptions, DeleteOptions, Labels, ListOptions, MirrorOptions,
+    MirrorSelection, RestoreOptions, RollbackOptions, Selector, TrashKind,
 };
 use ogee_snapclone::{Repositories, service::chain};
 use pyo3::buffer::PyBuffer;
@@ -68,6 +68,23 @@ fn selectors(names: Vec<String>) -> Vec<Selector> {
 
 fn trash_kind(kind: &str) -> PyResult<TrashKind> {
     serde_json::from_value(kind.into()).map_err(invalid)
+}
+
+/// The dictionary of `_mirror_selection`.
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+struct Conditions {
+    paths: Vec<String>,
+    peer: Option<String>,
+    policy: Option<String>,
+    all: bool,
+}
+
+impl Conditions {
+    fn selection(self) -> MirrorSelection {
+        let selection = MirrorSelection::new().all(self.all).paths(self.paths);
+        selection.peer(self.peer.as_deref()).policy(self.policy.as_deref())
+    }
 }
 
 #[pyclass(frozen)]
@@ -157,10 +174,17 @@ impl Client {
         source: &str,
         path: &str,
         size: Option<u64>,
+        pool: &str,
+        wait: bool,
         labels: Labels,
         exist_ok: bool,
     ) -> PyResult<String> {
-        let options = CloneOptions::new().size_bytes(size).labels(labels).exist_ok(exist_ok);
+        let options = CloneOptions::new()
+            .size_bytes(size)
+            .pool(pool)
+            .wait(wait)
+            .labels(labels)
+            .exist_ok(exist_ok);
         json(py, self.0.clone_volume(source, path, &options))
     }
 
@@ -277,6 +301,122 @@ impl Client {
 
     fn list_snapshots(&self, py: Python<'_>, labels: Labels) -> PyResult<String> {
         json(py, self.0.list_snapshots(&labels, 0, usize::MAX))
+    }
+
+    fn plan_move(&self, py: Python<'_>, volume: &str, pool: &str) -> PyResult<String> {
+        json(py, self.0.plan_move(volume, pool))
+    }
+
+    fn start_move(
+        &self,
+        py: Python<'_>,
+        volume: &str,
+        pool: &str,
+        throttle: u64,
+    ) -> PyResult<String> {
+        json(py, self.0.start_move(volume, pool, throttle))
+    }
+
+    fn wait_for_move(&self, py: Python<'_>, task: u64) -> PyResult<String> {
+        json(py, self.0.wait_for_move(task))
+    }
+
+    fn task_progress(&self, py: Python<'_>, task: u64) -> PyResult<String> {
+        json(py, self.0.task_progress(task))
+    }
+
+    fn peers(&self, py: Python<'_>) -> PyResult<String> {
+        json(py, self.0.peers())
+    }
+
+    fn invite_peer(&self, py: Python<'_>, name: &str, advertised: Vec<String>) -> PyResult<String> {
+        json(py, self.0.invite_peer(name, &advertised))
+    }
+
+    fn add_peer(
+        &self,
+        py: Python<'_>,
+        name: &str,
+        token: &str,
+        addresses: Vec<String>,
+        advertised: Vec<String>,
+    ) -> PyResult<String> {
+        json(py, self.0.add_peer(name, token, &addresses, &advertised))
+    }
+
+    fn wait_for_peer(&self, py: Python<'_>, name: &str) -> PyResult<String> {
+        json(py, self.0.wait_for_peer(name))
+    }
+
+    fn set_peer(
+        &self,
+        py: Python<'_>,
+        name: &str,
+        addresses: Option<Vec<String>>,
+        advertised: Option<Vec<String>>,
+    ) -> PyResult<String> {
+        json(py, self.0.set_peer(name, addresses.as_deref(), advertised.as_deref()))
+    }
+
+    fn revoke_peer(&self, py: Python<'_>, name: &str) -> PyResult<String> {
+        json(py, self.0.revoke_peer(name))
+    }
+
+    fn remove_peer(&self, py: Python<'_>, name: &str) -> PyResult<String> {
+        json(py, self.0.remove_peer(name))
+    }
+
+    fn mirror_policies(&self, py: Python<'_>) -> PyResult<String> {
+        json(py, self.0.mirror_policies())
+    }
+
+    fn create_mirror_policy(&self, py: Python<'_>, policy: &str) -> PyResult<String> {
+        json(py, self.0.create_mirror_policy(&serde_json::from_str(policy).map_err(invalid)?))
+    }
+
+    fn replace_mirror_policy(&self, py: Python<'_>, policy: &str) -> PyResult<String> {
+        json(py, self.0.replace_mirror_policy(&serde_json::from_str(policy).map_err(invalid)?))
+    }
+
+    fn remove_mirror_policy(&self, py: Python<'_>, name: &str) -> PyResult<String> {
+        json(py, self.0.remove_mirror_policy(name))
+    }
+
+    fn standby_settings(&self, py: Python<'_>) -> PyResult<String> {
+        json(py, self.0.standby_settings())
+    }
+
+    fn set_standby(&self, py: Python<'_>, peer: &str, changes: &str) -> PyResult<String> {
+        json(py, self.0.set_standby(peer, &serde_json::from_str(changes).map_err(invalid)?))
+    }
+
+    fn mirrors(&self, py: Python<'_>, which: Conditions) -> PyResult<String> {
+        json(py, self.0.mirrors(&which.selection()))
+    }
+
+    fn change_mirrors(
+        &self,
+        py: Python<'_>,
+        action: &str,
+        which: Conditions,
+        force: bool,
+        dry_run: bool,
+        accept_damage: bool,
+        name: &str,
+        timeout: Option<f64>,
+    ) -> PyResult<String> {
+        let action = serde_json::from_value(action.into()).map_err(invalid)?;
+        let options = MirrorOptions::new()
+            .force(force)
+            .dry_run(dry_run)
+            .accept_damage(accept_damage)
+            .name(name)
+            .timeout(timeout.map(Duration::try_from_secs_f64).transpose().map_err(invalid)?);
+        json(py, self.0.change_mirrors(action, &which.selection(), &options))
+    }
+
+    fn end_rehearsal(&self, py: Python<'_>, name: &str, force: bool) -> PyResult<String> {
+        json(py, self.0.end_rehearsal(name, force))
     }
 
     fn pools(&self, py: Python<'_>) -> PyResult<String> {

@@ -1,7 +1,7 @@
-//! Certificates of a dev cluster created with `--tls`: `DIR/tls/{storage,admin}`.
+//! Certificates of a dev cluster created with `--tls`: `DIR/tls/{storage,service,admin}`.
 
 use super::record::DevClusterRecord;
-use crate::Result;
+use crate::{DevCluster, Result, layout};
 use ogee_cli_support::fail::OrError;
 use ogee_client::discovery::dev_client_tls;
 use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Holder, Principal, Role, Scope};
@@ -18,9 +18,10 @@ fn folder_for(root: &Path, role: Role) -> PathBuf {
     folder(root).join(role.as_str())
 }
 
-/// The daemons' TLS configuration; `None` for a cluster without TLS.
-pub(crate) fn daemon_tls(root: &Path, record: &DevClusterRecord) -> Option<TlsConfig> {
-    record.tls.then(|| TlsConfig { dir: folder_for(root, Role::Storage) })
+/// A daemon's TLS configuration; `None` for a cluster without TLS.
+pub(crate) fn daemon_tls(dev: &DevCluster, daemon: layout::Role) -> Option<TlsConfig> {
+    let role = if daemon == layout::Role::Snapclone { Role::Service } else { Role::Storage };
+    dev.record.tls.then(|| TlsConfig { dir: folder_for(&dev.root, role) })
 }
 
 /// Creates the certificates if needed. The client key is written last, so it marks a complete set.
@@ -30,7 +31,7 @@ pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<()> {
     }
     let action = "make certificates";
     let authority = Authority::generate().or_failure(action)?;
-    for role in [Role::Storage, Role::Admin] {
+    for role in [Role::Storage, Role::Service, Role::Admin] {
         let who = Principal { role, name: "dev".to_owned(), scope: Scope::All };
         let new =
             authority.issue(Holder::Member(who), &[], CertificateLife::from_now(CERTIFICATE_LIFE));

@@ -89,6 +89,17 @@ pub(crate) fn chunkserver_config(daemon: &DevDaemon<'_>) -> Result<String, toml:
     toml::to_string(&config)
 }
 
+/// Renders the configuration of a dev snapclone. The user may append repositories.
+pub(crate) fn snapclone_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Error> {
+    #[derive(serde::Serialize)]
+    struct Config<'a> {
+        mds: &'a [SocketAddr],
+        mirror_listen: SocketAddr,
+        tls: Option<&'a TlsConfig>,
+    }
+    toml::to_string(&Config { mds: daemon.mds, mirror_listen: daemon.listen, tls: daemon.tls })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -67,10 +67,17 @@ pub async fn destroy(dev: &DevCluster) -> Result<()> {
     Ok(())
 }
 
-/// Sends SIGTERM to all daemons at once, and kills those that do not exit in time.
+/// Snapclone goes first, because it needs the MDS to release its tasks.
 async fn stop_all(dev: &DevCluster) -> Result<Vec<StoppedDaemon>> {
-    let find = |spec| (process::find(&spec), spec);
-    let found: Vec<_> = dev.daemons().into_iter().map(find).collect();
+    let (workers, servers) =
+        dev.daemons().into_iter().partition(|spec| spec.role == layout::Role::Snapclone);
+    let workers = stop_together(workers).await?;
+    Ok(stop_together(servers).await?.into_iter().chain(workers).collect())
+}
+
+/// Sends SIGTERM to the daemons at once, and kills those that do not exit in time.
+async fn stop_together(daemons: Vec<layout::DaemonSpec>) -> Result<Vec<StoppedDaemon>> {
+    let found: Vec<_> = daemons.into_iter().map(|spec| (process::find(&spec), spec)).collect();
     for running in found.iter().filter_map(|(running, _)| running.as_ref()) {
         running.terminate()?;
     }

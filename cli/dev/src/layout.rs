@@ -5,6 +5,7 @@
 //! DIR/.lock               one command      DIR/mds-1/data/             the daemon's own
 //!                         at a time        DIR/mds-1/pid, log
 //!                                          DIR/cs-1/chunkserver.toml, data/, pid, log
+//!                                          DIR/snapclone-1/snapclone.toml, pid, log
 //! ```
 
 use super::record::DevClusterRecord;
@@ -29,6 +30,8 @@ pub enum Role {
     Mds,
     /// `ogee chunkserver`.
     Chunkserver,
+    /// `ogee snapclone`, which runs moves, mirrors and other tasks.
+    Snapclone,
 }
 
 impl Role {
@@ -37,6 +40,7 @@ impl Role {
         match self {
             Self::Mds => "mds",
             Self::Chunkserver => "chunkserver",
+            Self::Snapclone => "snapclone",
         }
     }
 }
@@ -46,7 +50,7 @@ impl Role {
 pub struct DaemonSpec {
     /// `mds-1`, `cs-2`.
     pub name: String,
-    /// MDS or chunkserver.
+    /// What it is.
     pub role: Role,
     /// Its number within its role, starting at 1.
     pub number: u32,
@@ -81,7 +85,8 @@ impl DaemonSpec {
     /// file.
     pub(crate) fn prepare(&self, mds: &[SocketAddr], tls: Option<&TlsConfig>) -> Result<()> {
         let data = self.data();
-        std::fs::create_dir_all(&data).on_file("create", &data)?;
+        let folder = if self.role == Role::Snapclone { &self.dir } else { &data };
+        std::fs::create_dir_all(folder).on_file("create", folder)?;
         let config = self.config();
         if config.exists() {
             return Ok(());
@@ -93,6 +98,7 @@ impl DaemonSpec {
         let text = match self.role {
             Role::Mds => config::mds_config(&daemon),
             Role::Chunkserver => config::chunkserver_config(&daemon),
+            Role::Snapclone => config::snapclone_config(&daemon),
         };
         let text = text.or_failure(format!("write {}", config.display()))?;
         Ok(replace_file(&config, &text, None)?)
@@ -117,6 +123,7 @@ pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonSpec>
     for (role, short, addrs, metrics) in [
         (Role::Mds, "mds", &record.mds, &record.mds_metrics),
         (Role::Chunkserver, "cs", &record.chunkservers, &record.chunkserver_metrics),
+        (Role::Snapclone, "snapclone", &record.snapclones, &vec![]),
     ] {
         let mut metrics = metrics.iter().copied();
         for (number, &addr) in (1u32..).zip(addrs) {

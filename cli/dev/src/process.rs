@@ -47,6 +47,8 @@ pub(crate) fn start(daemon: &DaemonSpec, on_new_disk: bool) -> Result<Child> {
         .args([daemon.role.command(), "--config"])
         .arg(daemon.config())
         .env(DETACH_VARIABLE, "1")
+        // It may be meant for another cluster.
+        .env_remove("OGEE_TLS_DIR")
         .envs(on_new_disk.then_some((NEW_DISK_VARIABLE, "1")))
         .current_dir(&daemon.dir)
         .stdin(Stdio::null())

@@ -1,5 +1,5 @@
 //! Waits until a dev cluster serves: the MDS has a leader, every chunkserver reports, a pool
-//! exists, and every copyset has a leader.
+//! exists, every copyset has a leader, and a snapclone reports.
 //!
 //! The conditions are polled until a deadline. If a newly started daemon exits, the wait fails with
 //! the last line of its log.
@@ -122,7 +122,13 @@ async fn look_while_alive(
     // Copy what `look` needs, because `revive` borrows the members at the same time.
     let chunkservers: Vec<ExpectedChunkserver> =
         members.iter().filter_map(ExpectedChunkserver::of).collect();
-    let look = look(mds, &chunkservers, warn, copysets, goal);
+    let has_snapclone = members.iter().any(|member| member.spec.role == Role::Snapclone);
+    let look = async {
+        match look(mds, &chunkservers, warn, copysets, goal).await? {
+            None if has_snapclone => look_for_snapclone(mds).await,
+            missing => Ok(missing),
+        }
+    };
     tokio::pin!(look);
     loop {
         tokio::select! {
@@ -227,6 +233,11 @@ async fn look(
     Ok((led < all || all == 0).then(|| format!("leaders of copysets ({led} of {all})")))
 }
 
+async fn look_for_snapclone(mds: &MdsClient) -> Result<Option<String>> {
+    let known = answer(mds.list_peers().await, "list snapclones")?.unwrap_or_default();
+    Ok(known.listeners.is_empty().then(|| "a report from snapclone".to_owned()))
+}
+
 async fn ensure_pool(
     mds: &MdsClient,
     chunkservers: usize,
@@ -246,10 +257,8 @@ async fn ensure_pool(
         return Ok(None);
     }
     let replicas = u32::try_from(chunkservers).unwrap_or(u32::MAX).min(REPLICAS_DEFAULT);
-    if replicas < REPLICAS_DEFAULT {
-        warn(&format!(
-            "{chunkservers} chunkservers keep {replicas} copies of the data, which survive no failure; three survive one"
-        ));
+    if replicas == 1 {
+        warn("one chunkserver keeps one copy of the data, which survives no failure");
     }
     let request = m::CreatePoolRequest { name: POOL.to_owned(), replicas, copysets };
     match mds.create_pool(request).await {

@@ -6,6 +6,7 @@
 //! chunkservers = ["127.0.0.1:21002", "127.0.0.1:21003", "127.0.0.1:21004"]
 //! mds_metrics = ["127.0.0.1:21005"]
 //! chunkserver_metrics = ["127.0.0.1:21006", "127.0.0.1:21007", "127.0.0.1:21008"]
+//! snapclones = ["127.0.0.1:21009"]
 //! ```
 //!
 //! The file is replaced atomically by rename. The rest of the folder layout derives from it.
@@ -36,6 +37,9 @@ pub(crate) struct DevClusterRecord {
     /// Metrics addresses of the chunkservers. Without them, they serve no metrics.
     #[serde(default)]
     pub chunkserver_metrics: Vec<SocketAddr>,
+    /// Where `snapclone-1`, ... listen for paired clusters.
+    #[serde(default)]
+    pub snapclones: Vec<SocketAddr>,
     /// Whether connections use TLS, with certificates in `DIR/tls`.
     #[serde(default)]
     pub tls: bool,
@@ -84,6 +88,7 @@ mod tests {
             chunkservers: vec![addr(2), addr(3)],
             mds_metrics: metrics.0,
             chunkserver_metrics: metrics.1,
+            snapclones: vec![addr(7)],
             tls: true,
         };
         record.save(dir.path()).expect("saved");

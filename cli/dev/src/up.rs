@@ -38,7 +38,6 @@ pub async fn up(
     let _lock = layout::lock(&root)?;
     let record = record_for(&root, args)?;
     certificates::prepare(&root, &record)?;
-    let tls = certificates::daemon_tls(&root, &record);
     let dev = DevCluster { root, record };
     let cluster = dev.connect("ogee dev up")?;
     let mut members = Vec::new();
@@ -47,7 +46,7 @@ pub async fn up(
         if spec.role == layout::Role::Chunkserver && !spec.log().exists() {
             ready::wait(cluster.mds(), &mut members, warn, args, Goal::Registered).await?;
         }
-        spec.prepare(&dev.record.mds, tls.as_ref())?;
+        spec.prepare(&dev.record.mds, certificates::daemon_tls(&dev, spec.role).as_ref())?;
         members.push(Member::ensure(spec, args.new_disks).await?);
     }
     ready::wait(cluster.mds(), &mut members, warn, args, Goal::Serving).await?;
@@ -65,11 +64,12 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord> {
         let mds = mds_wanted.unwrap_or(1);
         let chunkservers = wanted.unwrap_or(CHUNKSERVERS_DEFAULT);
         refuse_foreign(root)?;
-        let mut free = ports::choose(2 * (mds + chunkservers))?.into_iter();
+        let mut free = ports::choose(2 * (mds + chunkservers) + 1)?.into_iter();
         let record = DevClusterRecord {
             mds: free.by_ref().take(mds).collect(),
             chunkservers: free.by_ref().take(chunkservers).collect(),
             mds_metrics: free.by_ref().take(mds).collect(),
+            snapclones: free.by_ref().take(1).collect(),
             chunkserver_metrics: free.collect(),
             tls: args.tls,
         };

@@ -36,6 +36,10 @@ const USER: &str = "ogee";
 /// Renews the certificates that no running daemon renews.
 pub const RENEWAL_TIMER: &str = "ogee-renew.timer";
 
+/// Runs moves, mirrors and backups.
+const WORKER_UNIT: &str = "ogee-snapclone";
+const WORKER_FILE: &str = "snapclone.toml";
+
 /// What the user says about this host.
 #[derive(Debug)]
 pub struct HostOptions<'a> {
@@ -57,6 +61,8 @@ pub struct HostOptions<'a> {
     pub insecure: bool,
     /// Give each new chunkserver its own zone.
     pub one_host: bool,
+    /// Give the host only an MDS node.
+    pub arbiter: bool,
     /// The host's zone, if it was named.
     pub zone: Option<String>,
     /// The pool of `disks`, if it was named.
@@ -123,7 +129,16 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     }
     units::note_outdated(args.root, &plan.restarts)?;
     let restarts: Vec<String> = plan.restarts.iter().map(|(unit, _)| unit.clone()).collect();
-    let SetupPlan { write, folders, mut units, new_units, nodes, is_new_host, .. } = plan;
+    let SetupPlan { mut write, folders, mut units, new_units, nodes, is_new_host, .. } = plan;
+    let has_disks = units.iter().any(|unit| unit.starts_with(&plan::chunkserver_unit("")));
+    if has_disks && !units::is_masked(args.root, WORKER_UNIT) {
+        units.push(WORKER_UNIT.to_owned());
+        // The package brings it, but `make install-units` does not.
+        if !config_dir.join(WORKER_FILE).exists() {
+            let text = include_str!("../../../packaging/etc/snapclone.toml");
+            write.push((WORKER_FILE.into(), text.to_owned()));
+        }
+    }
     let mut written = vec![];
     let mut token = None;
     if request.tls == Some(tls::folder_of(Role::Storage)) {
@@ -200,6 +215,7 @@ fn request_of(
         zone: args.zone.clone(),
         pool: args.pool.clone(),
         one_host: args.one_host,
+        arbiter: args.arbiter,
         new_mds: args.new_mds,
         join,
         disks,

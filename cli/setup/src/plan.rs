@@ -71,6 +71,8 @@ pub(super) struct SetupRequest {
     pub(super) changes_address: bool,
     /// Give each new chunkserver its own zone.
     pub(super) one_host: bool,
+    /// Give the host only an MDS node.
+    pub(super) arbiter: bool,
     /// Make this host's MDS node the only one of a new MDS.
     pub(super) new_mds: bool,
     /// Other hosts that run an MDS node.
@@ -430,9 +432,21 @@ fn new_disks(
     known: &BTreeMap<String, ChunkserverConfig>,
     is_new_host: bool,
 ) -> Result<Vec<Disk>> {
+    if request.arbiter && !known.is_empty() {
+        return Err(fail::conflict(
+            "this host has chunkservers; type this on a third machine, or omit --arbiter",
+        ));
+    }
+    if request.arbiter && is_new_host && request.join.is_empty() {
+        return Err(fail::usage(
+            "an arbiter joins a cluster; add --token TOKEN from a storage host: ogee access invite \
+             storage",
+        ));
+    }
     if request.disks.is_empty() {
         // A host whose last disk was removed must not get a folder on its system disk.
-        let folders = if request.one_host { REPLICAS } else { usize::from(is_new_host) };
+        let needs_one = is_new_host && !request.arbiter;
+        let folders = if request.one_host { REPLICAS } else { usize::from(needs_one) };
         return Ok((1..=folders).filter(|_| known.is_empty()).map(Disk::folder).collect());
     }
     let mut new: Vec<Disk> = vec![];

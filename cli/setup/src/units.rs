@@ -17,6 +17,12 @@ pub(crate) fn has_systemd(root: &Path) -> bool {
     root.join("run/systemd/system").is_dir()
 }
 
+/// Whether the admin has ruled a service out with `systemctl mask`.
+pub(crate) fn is_masked(root: &Path, unit: &str) -> bool {
+    let link = root.join(format!("etc/systemd/system/{unit}.service")).read_link();
+    link.is_ok_and(|target| target == Path::new("/dev/null"))
+}
+
 /// Returns its output, once the daemon is ready or has ended.
 pub(crate) fn systemctl(verb: &str, unit: &str) -> Result<String> {
     let command = format!("systemctl {verb} {unit}");

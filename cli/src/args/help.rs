@@ -5,7 +5,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("See what goes on", &["status", "top", "why", "events", "console", "support-bundle"]),
     ("Volumes", &["volume", "snapshot", "clone", "rollback", "trash"]),
     ("Images", &["image", "export", "import-diff", "checksum"]),
-    ("Backups", &["backup", "restore", "policy", "task"]),
+    ("Backups and mirrors", &["backup", "restore", "policy", "task", "mirror"]),
     ("Use volumes", &["vm", "host", "nbd", "csi", "vhost-blk", "libvirt-xml"]),
     ("Run the cluster", &["cluster", "pool", "scrub", "verify", "bench"]),
     ("Tenants and access", &["tenant", "access", "key", "tls"]),

@@ -212,6 +212,8 @@ fn the_commands_that_take_volumes_are_known() {
     let mut found = vec![];
     walk(&Cli::command(), "ogee", &mut found);
     let taking = [
+        "ogee mirror demote --force",
+        "ogee mirror end-rehearsal --force",
         "ogee nbd attach --incoming",
         "ogee nbd attach --steal",
         "ogee nbd detach --force",
@@ -244,6 +246,8 @@ fn the_commands_that_take_volumes_are_known() {
         "ogee export --force",
         "ogee key create --force",
         "ogee key rotate --force",
+        "ogee mirror promote --force",
+        "ogee mirror stop --force",
         "ogee nbd unmap --force",
         "ogee policy run --detach",
         "ogee restore --detach",

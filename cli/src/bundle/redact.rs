@@ -158,7 +158,7 @@ fn start_of_secret(line: &str) -> Option<usize> {
         let is_prose = ["key:", "token:"].contains(&piece) && !rest.contains('"');
         let has_value = (rest.starts_with(['=', ':']) && !is_prose) || word.starts_with("--");
         // A host may be called ogee1.example.org.
-        let is_invitation = piece == "ogee1."
+        let is_invitation = ["ogee1.", "ogeepeer1."].contains(&piece)
             && line[next..].split(ends_word).next().is_some_and(|w| w.len() >= KEY_CHARS_MIN);
         if (has_value && names_a_secret(word)) || piece == "Bearer " || is_invitation {
             return Some(line.len() - rest.trim_start_matches(['=', ':', ' ']).len());
@@ -205,6 +205,7 @@ mod tests {
             "GET https://s3.example.org/b?sig=beef failed",
             "INFO audit: call=set_labels object=SetLabelsRequest { set: {\"pw\": \"beef\"} }",
             &format!("join ogee1.{}", "beef-_".repeat(20)),
+            &format!("add berlin ogeepeer1.{}", "beef-_".repeat(20)),
             &format!("cannot open /etc/{}", "beef".repeat(16)),
             &"QUJD/beef+".repeat(6),
         ] {

@@ -41,6 +41,7 @@ pub(crate) fn run_mds(args: &DaemonArgs) -> Result<()> {
 
 /// Runs snapclone until SIGINT or SIGTERM, then releases its unfinished tasks.
 pub(crate) fn run_snapclone(args: &DaemonArgs, tls_dir: Option<PathBuf>) -> Result<()> {
+    detach_if_asked();
     allow_many_files();
     let action = || format!("snapclone {}", args.config.display());
     let mut config = SnapcloneConfig::load(&args.config).or_usage(action())?;

@@ -4,7 +4,7 @@ mod metadata;
 
 use self::metadata::RecoverArgs;
 use crate::daemon::{self, DaemonArgs};
-use crate::output::{counted, or_dash, table};
+use crate::output::{counted, or_dash, span, table};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
@@ -95,11 +95,6 @@ pub(crate) fn brief(view: &MdsNodeView) -> String {
         (_, _, false) => format!(" (DOWN for {})", span(view.silent_ms)),
     };
     format!("{}{notes}", view.addr)
-}
-
-/// `45s`, `2h 7m 5s`.
-fn span(ms: u64) -> String {
-    humantime::format_duration(std::time::Duration::from_secs(ms / 1000)).to_string()
 }
 
 pub(crate) fn margin(may_fail: u32) -> String {

@@ -11,7 +11,7 @@ mod time;
 pub(crate) use columns::table;
 pub(crate) use ogee_cli_support::progress::Progress;
 pub(crate) use ogee_common::table::Table;
-pub(crate) use time::{bytes_per_second, date, elapsed_ms, elapsed_seconds, milliseconds};
+pub(crate) use time::{bytes_per_second, date, elapsed_ms, elapsed_seconds, milliseconds, span};
 
 use crate::Result;
 use crate::error::{CliError, ErrorKind};

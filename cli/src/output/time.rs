@@ -14,6 +14,11 @@ pub(crate) fn date(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(time).to_string().replace('T', " ")
 }
 
+/// `45s`, `2h 7m 5s`.
+pub(crate) fn span(ms: u64) -> String {
+    humantime::format_duration(Duration::from_secs(ms / 1000)).to_string()
+}
+
 /// Milliseconds since `start`, with microsecond resolution.
 pub(crate) fn elapsed_ms(start: Instant) -> f64 {
     milliseconds(now().duration_since(start))

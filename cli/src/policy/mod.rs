@@ -3,10 +3,8 @@
 mod settings;
 mod text;
 
-pub(crate) use settings::rules as parse_keep;
-pub(crate) use text::rules as keep_text;
-
-pub(crate) use text::summary;
+pub(crate) use settings::{VolumeChoice, rules as parse_keep};
+pub(crate) use text::{filter as filter_text, policies_counted, rules as keep_text, summary};
 
 use self::settings::Settings;
 use crate::Result;
@@ -120,10 +118,7 @@ pub(crate) async fn run(context: &Context, command: PolicyCommand) -> Result<()>
     match command {
         PolicyCommand::Create { name, settings, paused } => {
             let action = format!("create policy {name}");
-            if !settings.has_selection() {
-                let how = "select its volumes: --all, --folder, --label, --tenant or --volume";
-                return Err(fail::usage(format!("{action}: {how}")));
-            }
+            settings.choice.require(&action)?;
             let mut spec = m::PolicySpec { name, paused, ..m::PolicySpec::default() };
             settings.apply(context, mds, &mut spec).await?;
             show_changed(context, mds, mds.create_policy(spec).await.context(action)?.into()).await

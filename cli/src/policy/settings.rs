@@ -12,8 +12,9 @@ use ogee_common::size::parse_rate;
 use ogee_proto::mds::{Keep, PolicySpec, VolumeFilter};
 use ogee_snapclone::RepoLocation;
 
+// The options that select volumes. Mirror policies have them too.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Settings {
+pub(crate) struct VolumeChoice {
     /// Select all volumes, also those that are made later
     #[arg(long, conflicts_with_all = ["folder", "label", "tenant"])]
     all: bool,
@@ -32,6 +33,12 @@ pub(crate) struct Settings {
     /// Also select this volume, whatever it is called later; may be repeated
     #[arg(long, value_parser = VolumePath::parse)]
     volume: Vec<VolumePath>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Settings {
+    #[command(flatten)]
+    pub(super) choice: VolumeChoice,
     /// Take all volumes at one instant; the disks of one VM always are
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     together: Option<bool>,
@@ -96,14 +103,6 @@ pub(crate) fn rules(text: &str) -> Result<Keep, &'static str> {
 }
 
 impl Settings {
-    const fn has_filter(&self) -> bool {
-        self.all || !self.folder.is_empty() || !self.label.is_empty() || self.tenant.is_some()
-    }
-
-    pub(super) const fn has_selection(&self) -> bool {
-        self.has_filter() || !self.volume.is_empty()
-    }
-
     /// Changes `spec`. Fails if the result lacks something, and names the option for it.
     pub(super) async fn apply(
         self,
@@ -111,7 +110,7 @@ impl Settings {
         mds: &Mds,
         spec: &mut PolicySpec,
     ) -> Result<()> {
-        self.select(mds, spec).await?;
+        self.choice.select(mds, &mut spec.filter, &mut spec.volumes).await?;
         if let Some(keep) = self.keep {
             spec.keep_backups = Some(keep).filter(Keep::keeps_any);
         }
@@ -134,24 +133,49 @@ impl Settings {
         spec.bandwidth = self.bandwidth.unwrap_or(spec.bandwidth);
         lacks(spec).map_or(Ok(()), |what| Err(fail::usage(format!("policy {}: {what}", spec.name))))
     }
+}
 
-    async fn select(&self, mds: &Mds, spec: &mut PolicySpec) -> Result<()> {
+impl VolumeChoice {
+    const fn has_filter(&self) -> bool {
+        self.all || !self.folder.is_empty() || !self.label.is_empty() || self.tenant.is_some()
+    }
+
+    const fn has_selection(&self) -> bool {
+        self.has_filter() || !self.volume.is_empty()
+    }
+
+    /// A new policy must select something.
+    pub(crate) fn require(&self, action: &str) -> Result<()> {
         if self.has_selection() {
-            let filter = VolumeFilter {
+            return Ok(());
+        }
+        let how = "select its volumes: --all, --folder, --label, --tenant or --volume";
+        Err(fail::usage(format!("{action}: {how}")))
+    }
+
+    /// Replaces what the options name.
+    pub(crate) async fn select(
+        &self,
+        mds: &Mds,
+        filter: &mut Option<VolumeFilter>,
+        volumes: &mut Vec<u64>,
+    ) -> Result<()> {
+        if self.has_selection() {
+            let new = VolumeFilter {
                 folders: self.folder.clone(),
                 labels: unique(&self.label)?,
                 tenant: self.tenant.clone().unwrap_or_default(),
                 ..VolumeFilter::default()
             };
-            spec.filter = self.has_filter().then_some(filter);
-            spec.volumes.clear();
+            *filter = self.has_filter().then_some(new);
+            volumes.clear();
             for path in &self.volume {
-                spec.volumes.push(stat(mds, path).await?.id);
+                volumes.push(stat(mds, path).await?.id);
             }
         }
         if !self.except_label.is_empty() {
             let alone = || fail::usage("--except-label needs --all, --folder, --label or --tenant");
-            spec.filter.as_mut().ok_or_else(alone)?.except_labels = unique(&self.except_label)?;
+            filter.as_mut().ok_or_else(alone)?.except_labels = unique(&self.except_label)?;
         }
         Ok(())
     }

@@ -5,14 +5,14 @@ use crate::output::{date, fields, joined, or_dash, table};
 use ogee_common::size::ByteLen;
 use ogee_proto::mds::{Keep, ProtectionState};
 use ogee_reports::policies::{
-    FilterView, KeepView, PolicyView, ProtectionSummaryView, ProtectionView, RoundView, SpecView,
+    PolicyView, ProtectionSummaryView, ProtectionView, RoundView, SpecView,
 };
 
-pub(super) fn policies_counted(count: usize) -> String {
+pub(crate) fn policies_counted(count: usize) -> String {
     format!("{count} {}", if count == 1 { "policy" } else { "policies" })
 }
 
-fn filter(policy: &str, filter: &FilterView) -> String {
+pub(crate) fn filter(policy: &str, filter: &ogee_sdk::VolumeFilter) -> String {
     let tenant = ogee_proto::access::top_folder(policy).unwrap_or(&filter.tenant);
     let folders = joined(filter.folders.iter().map(|folder| format!("{folder}/")), " or ");
     let parts = [
@@ -42,7 +42,7 @@ fn times(SpecView { cron, zone, .. }: &SpecView) -> String {
 }
 
 /// As `--keep` takes them.
-pub(crate) fn rules(keep: KeepView) -> String {
+pub(crate) fn rules(keep: ogee_sdk::Keep) -> String {
     let used = Keep::from(keep).rules().into_iter().filter(|(_, count)| *count > 0);
     joined(used.map(|(word, count)| format!("{word}={count}")), ",")
 }

@@ -53,6 +53,11 @@ impl Progress {
         Self(bar)
     }
 
+    /// Changes the total, and keeps what is done.
+    pub fn set_total(&self, total: u64) {
+        self.0.set_length(total);
+    }
+
     /// Counts more bytes or items as done.
     pub fn advance(&self, bytes: u64) {
         self.0.inc(bytes);

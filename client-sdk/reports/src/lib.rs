@@ -6,6 +6,7 @@
 pub mod events;
 pub mod hosts;
 pub mod latency_breakdown;
+pub mod mirrors;
 pub mod moves;
 pub mod outage;
 pub mod policies;

@@ -1,51 +1,10 @@
 //! Policies, and how well the volumes are protected. Times are in milliseconds since 1970.
 
 use ogee_proto::mds as m;
+use ogee_sdk::{Keep, VolumeFilter};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
-
-/// How many backups or snapshots each rule keeps. One may satisfy several rules.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
-#[schema(as = Keep)]
-pub struct KeepView {
-    /// The newest ones.
-    last: u32,
-    /// The newest of each of so many hours that have one. The other rules are alike.
-    hourly: u32,
-    daily: u32,
-    weekly: u32,
-    monthly: u32,
-    yearly: u32,
-}
-
-impl From<m::Keep> for KeepView {
-    fn from(m::Keep { last, hourly, daily, weekly, monthly, yearly }: m::Keep) -> Self {
-        Self { last, hourly, daily, weekly, monthly, yearly }
-    }
-}
-
-impl From<KeepView> for m::Keep {
-    fn from(KeepView { last, hourly, daily, weekly, monthly, yearly }: KeepView) -> Self {
-        Self { last, hourly, daily, weekly, monthly, yearly }
-    }
-}
-
-/// A volume must meet every condition. An empty filter selects all volumes.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
-#[schema(as = VolumeFilter)]
-pub struct FilterView {
-    /// It is in or below one of these.
-    pub folders: Vec<String>,
-    /// It has all of these.
-    pub labels: BTreeMap<String, String>,
-    /// It belongs to this tenant; empty means any.
-    pub tenant: String,
-    /// It has none of these.
-    pub except_labels: BTreeMap<String, String>,
-}
 
 /// What people decide about a policy.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
@@ -55,7 +14,7 @@ pub struct SpecView {
     /// `TENANT/NAME` belongs to that tenant, and covers only its volumes.
     pub name: String,
     /// Without it, the policy covers only `volumes`.
-    pub filter: Option<FilterView>,
+    pub filter: Option<VolumeFilter>,
     /// Ids of volumes that it covers whatever the filter says.
     #[serde(default)]
     pub volumes: Vec<u64>,
@@ -68,9 +27,9 @@ pub struct SpecView {
     #[serde(default)]
     pub zone: String,
     /// Without it, the policy keeps no snapshots.
-    pub keep_snapshots: Option<KeepView>,
+    pub keep_snapshots: Option<Keep>,
     /// Without it, the policy makes no backups.
-    pub keep_backups: Option<KeepView>,
+    pub keep_backups: Option<Keep>,
     /// Its name; empty without backups.
     #[serde(default)]
     pub repository: String,
@@ -86,18 +45,12 @@ pub struct SpecView {
 
 /// Converts between the two types of a spec, which have the same fields.
 macro_rules! convert_spec {
-    ($from:ty => $to:ty, $filter:path) => {
+    ($from:ty => $to:ty) => {
         impl From<$from> for $to {
             fn from(spec: $from) -> Self {
-                type Filter = $filter;
                 Self {
                     name: spec.name,
-                    filter: spec.filter.map(|filter| Filter {
-                        folders: filter.folders,
-                        labels: filter.labels,
-                        tenant: filter.tenant,
-                        except_labels: filter.except_labels,
-                    }),
+                    filter: spec.filter.map(Into::into),
                     volumes: spec.volumes,
                     together: spec.together,
                     cron: spec.cron,
@@ -114,8 +67,8 @@ macro_rules! convert_spec {
     };
 }
 
-convert_spec!(m::PolicySpec => SpecView, FilterView);
-convert_spec!(SpecView => m::PolicySpec, m::VolumeFilter);
+convert_spec!(m::PolicySpec => SpecView);
+convert_spec!(SpecView => m::PolicySpec);
 
 /// One pass over a policy's volumes. The counts are of volumes.
 #[derive(Debug, Clone, Copy, Serialize, ToSchema)]

@@ -1,5 +1,6 @@
 //! The cluster's health, its MDS nodes and its chunkservers.
 
+use crate::mirrors::MirrorSummaryView;
 use crate::policies::ProtectionSummaryView;
 use crate::remedies;
 use crate::space::SpaceView;
@@ -28,6 +29,8 @@ pub struct StatusView {
     /// The reasons for `health`, worst first.
     pub problems: Vec<ProblemView>,
     pub protection: ProtectionSummaryView,
+    /// One for each peer.
+    pub mirrors: Vec<MirrorSummaryView>,
     /// Disk usage; `None` until it has been counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub space: Option<SpaceView>,
@@ -143,6 +146,7 @@ impl StatusView {
             Ok(Self {
                 cluster: hex::encode(&status.cluster),
                 mds,
+                mirrors: status.mirrors.iter().map(Into::into).collect(),
                 protection: status.protection.as_ref().map(Into::into).unwrap_or_default(),
                 counts: status,
                 health,

@@ -4,9 +4,11 @@ pub use crate::cursor::Cursor;
 
 use crate::{
     Access, Assigned, Bytes, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Extent,
-    InvitationInfo, Labels, Limits, ListOptions, PoolInfo, Quota, RestoreOptions, Result,
-    RollbackOptions, RolledBack, Selector, SnapshotInfo, TenantInfo, TrashItem, TrashKind,
-    VolumeInfo, VolumePage,
+    InvitationInfo, Labels, Limits, ListOptions, MirrorAction, MirrorChange, MirrorInfo,
+    MirrorOptions, MirrorOutcome, MirrorPolicy, MirrorSelection, MovePlan, PeerInfo, PoolInfo,
+    Quota, RestoreOptions, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo,
+    StandbyChanges, StandbySettings, TaskProgress, TenantInfo, TrashItem, TrashKind, VolumeInfo,
+    VolumePage,
 };
 use std::io::{IoSlice, IoSliceMut};
 
@@ -91,6 +93,32 @@ impl Client {
         restore_from_trash(kind: TrashKind, id: u64, new_name: Option<&str>) -> String;
         purge_from_trash(kind: TrashKind, id: u64) -> ();
         pools() -> Vec<PoolInfo>;
+        plan_move(volume: impl Into<Selector>, pool: &str) -> MovePlan;
+        start_move(volume: impl Into<Selector>, pool: &str, throttle: u64) -> u64;
+        wait_for_move(task: u64) -> VolumeInfo;
+        task_progress(task: u64) -> TaskProgress;
+        peers() -> Vec<PeerInfo>;
+        invite_peer(name: &str, advertised: &[String]) -> String;
+        add_peer(name: &str, token: &str, addresses: &[String], advertised: &[String]) -> PeerInfo;
+        wait_for_peer(name: &str) -> PeerInfo;
+        set_peer(name: &str, addresses: Option<&[String]>, advertised: Option<&[String]>)
+            -> PeerInfo;
+        revoke_peer(name: &str) -> PeerInfo;
+        remove_peer(name: &str) -> ();
+        mirror_policies() -> Vec<MirrorPolicy>;
+        create_mirror_policy(policy: &MirrorPolicy) -> MirrorPolicy;
+        replace_mirror_policy(policy: &MirrorPolicy) -> MirrorPolicy;
+        remove_mirror_policy(name: &str) -> ();
+        standby_settings() -> Vec<StandbySettings>;
+        set_standby(peer: &str, changes: &StandbyChanges) -> StandbySettings;
+        mirrors(selection: &MirrorSelection) -> Vec<MirrorInfo>;
+        list_mirrors(selection: &MirrorSelection, after_id: u64, limit: usize) -> Vec<MirrorInfo>;
+        change_mirrors(action: MirrorAction, selection: &MirrorSelection, options: &MirrorOptions)
+            -> Vec<MirrorChange>;
+        try_change_mirrors(
+            action: MirrorAction, selection: &MirrorSelection, options: &MirrorOptions
+        ) -> MirrorOutcome;
+        end_rehearsal(name: &str, force: bool) -> Vec<VolumeInfo>;
     }
 }
 

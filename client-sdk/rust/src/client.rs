@@ -164,7 +164,8 @@ impl Client {
     }
 
     /// Creates a volume with the content of a snapshot, or with that of a volume at this moment.
-    /// It copies nothing. The source may be deleted later.
+    /// It copies nothing, except to [another pool](CloneOptions::pool). The source may be deleted
+    /// later.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Limit`] for a very long chain of clones.
@@ -185,15 +186,25 @@ impl Client {
     ) -> BoxFuture<'a, Result<VolumeInfo>> {
         Box::pin(async move {
             let parsed = source.either()?;
+            // A clone that has moved to another pool has no parent to be recognised by.
+            let mut origin = Labels::new();
+            if options.exist_ok && !options.pool.is_empty() {
+                let disk_id = match parsed.snapshot {
+                    Some(_) => self.snapshot(source.clone()).await?.disk_id,
+                    None => self.volume(source.clone()).await?.disk_id,
+                };
+                origin.insert("ogee-clone-of".to_owned(), disk_id);
+            }
             let request = m::CloneVolumeRequest {
                 path: parsed.path.to_string(),
                 source_snapshot: parsed.snapshot.clone().unwrap_or_default(),
                 new_path: path.to_owned(),
                 create_parents: true,
                 size_bytes: options.size_bytes,
-                labels: options.labels.clone(),
+                pool: options.pool.clone(),
+                labels: options.labels.clone().into_iter().chain(origin.clone()).collect(),
             };
-            match self
+            let clone = match self
                 .mds()?
                 .clone_volume(request)
                 .await
@@ -201,19 +212,28 @@ impl Client {
             {
                 Err(taken) if options.exist_ok && taken.kind() == ErrorKind::AlreadyExists => {
                     let found = self.volume(path).await?;
-                    let has_source = if parsed.snapshot.is_some() {
+                    let has_moved = found.pool == options.pool && found.parent.is_empty();
+                    let pool = found.moving_to.as_ref().unwrap_or(&found.pool);
+                    let has_source = if has_moved {
+                        has_all(&found.labels, &origin)
+                    } else if parsed.snapshot.is_some() {
                         found.parent_snapshot_id == Some(self.snapshot(source).await?.id)
                     } else {
                         found.parent == self.volume(source).await?.path
                     };
                     let same = [
                         ("source", has_source),
+                        ("pool", options.pool.is_empty() || *pool == options.pool),
                         ("size", options.size_bytes.is_none_or(|size| size == found.size_bytes)),
                         ("label", has_all(&found.labels, &options.labels)),
                     ];
                     if_same(found, &same, &taken)
                 }
                 made => made.map(VolumeInfo::of),
+            }?;
+            match clone.move_task.filter(|_| !options.no_wait && !options.pool.is_empty()) {
+                Some(task) => self.wait_for_move(task).await,
+                None => Ok(clone),
             }
         })
     }

@@ -65,6 +65,7 @@ kinds! {
     /// The cluster waits for its operator to recover the metadata.
     Outdated = "outdated", HostUnreachable;
     /// [`crate::Config::io_timeout`] has passed. A write may have been made, even in part.
+    /// Or [`crate::MirrorOptions::timeout`] has passed.
     TimedOut = "timed-out", TimedOut;
     /// Every replica of this range is damaged or lost.
     DataLoss = "data-loss", InvalidData;

@@ -1,7 +1,7 @@
 //! What calls return. As JSON, these types are also the answers of the REST API and of
 //! `ogee --json`. No IO.
 
-use crate::{Migration, Owner};
+use crate::{Migration, MirrorRole, Owner};
 use ogee_common::size::ByteLen;
 use ogee_proto::access::GROUP_PREFIX;
 use ogee_proto::mds as m;
@@ -17,30 +17,34 @@ pub(crate) fn has_all(labels: &Labels, wanted: &Labels) -> bool {
     wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
-fn unless_empty<T: Default + PartialEq>(value: T) -> Option<T> {
+pub(crate) fn unless_empty<T: Default + PartialEq>(value: T) -> Option<T> {
     (value != T::default()).then_some(value)
 }
 
-/// What a volume was restored from.
+/// What a volume was restored or mirrored from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Origin {
     /// The disk id that the original had.
     pub disk_id: String,
-    /// The backup's id.
-    pub backup: String,
+    /// The backup's id, unless it came by mirroring.
+    pub backup: Option<String>,
 }
 
 impl Origin {
     fn of(origin: m::Origin) -> Self {
-        Self { disk_id: origin.known_as, backup: format!("{:016x}", origin.backup) }
+        let backup = unless_empty(origin.backup).map(|id| format!("{id:016x}"));
+        Self { disk_id: origin.known_as, backup }
     }
 }
 
 impl std::fmt::Display for Origin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "disk {}, backup {}", self.disk_id, self.backup)
+        match &self.backup {
+            Some(backup) => write!(f, "disk {}, backup {backup}", self.disk_id),
+            None => write!(f, "disk {}, by mirroring", self.disk_id),
+        }
     }
 }
 
@@ -54,7 +58,7 @@ pub struct VolumeInfo {
     /// As in the names of sockets: `3f9a1c2e77b04d15-12`. These are its cluster and its id, unless
     /// it has adopted the disk id of its origin.
     pub disk_id: String,
-    /// What it was restored from.
+    /// What it was restored or mirrored from.
     pub origin: Option<Origin>,
     /// Its name with its folders, such as `team/db`.
     pub path: String,
@@ -68,6 +72,12 @@ pub struct VolumeInfo {
     pub key_fingerprint: Option<String>,
     /// The pool that holds its data.
     pub pool: String,
+    /// The pool to which it is moving.
+    pub moving_to: Option<String>,
+    /// The task that moves it there.
+    pub move_task: Option<u64>,
+    /// What it is at this site, if it is mirrored. Only a primary can be written.
+    pub mirror_role: Option<MirrorRole>,
     /// Its tenant; empty if it has none.
     pub tenant: String,
     /// The hosts to which it is assigned, and `group:NAME` for groups.
@@ -129,6 +139,7 @@ impl VolumeInfo {
 
     pub(crate) fn of(v: m::Volume) -> Self {
         let disk_id = v.disk().to_string();
+        let mirror_role = (v.mirror_role != 0).then(|| MirrorRole::of(v.mirror_role()));
         let backup = v.backup.map(|b| (format!("{:016x}", b.backup), b.repository));
         let (backup, backup_repository) = backup.unwrap_or_default();
         Self {
@@ -162,6 +173,9 @@ impl VolumeInfo {
             attach_epoch: v.attach_epoch,
             allocated_segments: v.allocated_segments,
             pool: v.pool_name,
+            moving_to: unless_empty(v.moving_to),
+            move_task: unless_empty(v.move_task),
+            mirror_role,
             limits: v.limits.unwrap_or_default().into(),
             ceiling: v.ceiling.unwrap_or_default().into(),
             parent_volume_id: unless_empty(v.parent_volume),
@@ -353,7 +367,8 @@ pub struct PoolInfo {
     pub name: String,
     /// How many copies it keeps, each in another zone.
     pub replicas: u32,
-    /// Zones that may fail without stopping IO, once no copyset is changing.
+    /// Zones that may fail without stopping IO, once no copyset is changing. With two replicas,
+    /// the MDS must survive the failure too.
     pub failures_survived: u32,
     /// The size of its disks that are in use.
     pub capacity_bytes: u64,
@@ -391,7 +406,7 @@ impl PoolInfo {
             copysets_changing: p.copysets_changing,
             chunkservers: p.chunkservers,
             zones: p.zones,
-            failures_survived: p.replicas.saturating_sub(1) / 2,
+            failures_survived: if p.replicas == 2 { 1 } else { p.replicas.saturating_sub(1) / 2 },
             capacity_bytes,
             free_bytes: free_by_zone.values().sum(),
             available_bytes: available_bytes(free_by_zone.into_values().collect(), p.replicas),

@@ -24,12 +24,17 @@ mod cursor;
 mod error;
 mod info;
 mod keys;
+mod mirrors;
+mod moves;
 mod options;
 mod owner;
 mod restore;
+mod selection;
 mod selector;
+mod tasks;
 mod tenants;
 mod volume;
+mod words;
 
 pub use bytes::Bytes;
 pub use client::Client;
@@ -38,11 +43,21 @@ pub use info::{
     Deleted, Extent, Labels, Limits, Origin, PoolInfo, RateLimit, RolledBack, SnapshotInfo,
     TrashItem, TrashKind, VolumeInfo, VolumePage,
 };
+pub use mirrors::peers::PeerInfo;
+pub use mirrors::settings::{MirrorPolicy, StandbyChanges, StandbySettings};
+pub use mirrors::{
+    MirrorAction, MirrorChange, MirrorInfo, MirrorOptions, MirrorOutcome, MirrorRoundStats,
+    MirrorSelection,
+};
+pub use moves::MovePlan;
 pub use options::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, ListOptions, RollbackOptions,
 };
 pub use owner::{Migration, Owner};
 pub use restore::RestoreOptions;
+pub use selection::{Keep, VolumeFilter};
 pub use selector::Selector;
+pub use tasks::TaskProgress;
 pub use tenants::{Assigned, InvitationInfo, Quota, TenantInfo};
 pub use volume::{Extents, Volume};
+pub use words::{MirrorRole, MirrorState, PeerState, TaskState};

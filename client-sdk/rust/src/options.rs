@@ -139,6 +139,8 @@ impl CreateOptions {
 #[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct CloneOptions {
+    pub(crate) pool: String,
+    pub(crate) no_wait: bool,
     pub(crate) size_bytes: Option<u64>,
     pub(crate) labels: Labels,
     pub(crate) exist_ok: bool,
@@ -148,6 +150,20 @@ impl CloneOptions {
     /// The defaults.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Its pool; if empty, that of the source. For another pool, the clone is made beside its source
+    /// and then moves, as after [`crate::Client::start_move`]. So it shares nothing in the end. If
+    /// the move fails, the clone stays in the source's pool.
+    pub fn pool(mut self, pool: impl Into<String>) -> Self {
+        self.pool = pool.into();
+        self
+    }
+
+    /// Whether the call waits for that move, as it does by default. The clone is usable at once.
+    pub fn wait(mut self, wait: bool) -> Self {
+        self.no_wait = !wait;
+        self
     }
 
     /// Its size, at least that of the source. The added part reads as zeros.
@@ -166,7 +182,8 @@ impl CloneOptions {
     }
 
     /// Returns the existing volume if it is a clone of this source with these options. The source
-    /// must still exist, and the clone must not have been flattened.
+    /// must still exist, and the clone must not have been flattened. With a [pool](Self::pool),
+    /// the first call needs this option too: it notes the source in the label `ogee-clone-of`.
     pub fn exist_ok(mut self, exist_ok: bool) -> Self {
         self.exist_ok = exist_ok;
         self

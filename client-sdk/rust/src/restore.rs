@@ -5,11 +5,6 @@ use crate::error::Context;
 use crate::{Client, Error, ErrorKind, Result, Selector, VolumeInfo};
 use ogee_common::name::id_text;
 use ogee_proto::{Work, mds as m};
-use std::time::Duration;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a caller waits for a snapclone to appear.
-const UNSERVED_MAX: Duration = Duration::from_secs(60);
 
 /// A part of the task's result. The volume's name may be another's by now.
 #[derive(serde::Deserialize)]
@@ -82,37 +77,9 @@ impl Client {
     /// [`ErrorKind::TaskFailed`]. [`ErrorKind::Unavailable`] also if no snapclone serves the
     /// repository for a minute; the task then stays queued.
     pub async fn wait_for_restore(&self, task: u64) -> Result<VolumeInfo> {
-        let fail = |kind, why: &str| Err(Error::new(kind, format!("task {task}: {why}")));
-        let mut unserved = Duration::ZERO;
-        loop {
-            let found = self.mds()?.stat_service_task(m::ServiceTaskRequest { id: task }).await;
-            let found = found.context(format!("task {task}"))?;
-            let Some(Work::Restore(_)) = Work::from_wire(found.work.clone()) else {
-                return fail(ErrorKind::InvalidArgument, "it is not a restore");
-            };
-            match found.state() {
-                m::TaskState::Done => {
-                    let result: RestoreResult = serde_json::from_str(&found.result)
-                        .map_err(|e| Error::caused(ErrorKind::Internal, &e))?;
-                    return self.volume(id_text(result.volume_id)).await;
-                }
-                m::TaskState::Failed => return fail(ErrorKind::TaskFailed, &found.result),
-                m::TaskState::Cancelled => return fail(ErrorKind::TaskFailed, "it was cancelled"),
-                m::TaskState::Queued if !found.waits_for.is_empty() => unserved += POLL_INTERVAL,
-                _ => unserved = Duration::ZERO,
-            }
-            if unserved >= UNSERVED_MAX {
-                return fail(ErrorKind::Unavailable, &found.waits_for);
-            }
-            // The caller's executor may have no timers.
-            let pause = self.io_thread()?.spawn(async { tokio::time::sleep(POLL_INTERVAL).await });
-            pause.await.map_err(|e| Error::caused(ErrorKind::Internal, &e))?;
-        }
-    }
-
-    /// Asks a task to stop and to undo its work. It may still complete, or have ended already.
-    pub async fn cancel_task(&self, task: u64) -> Result<()> {
-        let asked = self.mds()?.cancel_service_task(m::ServiceTaskRequest { id: task }).await;
-        asked.context(format!("cancel task {task}")).map(drop)
+        let done = self.wait_for_task(task, m::TaskKind::Restore).await?;
+        let result: RestoreResult = serde_json::from_str(&done.result)
+            .map_err(|e| Error::caused(ErrorKind::Internal, &e))?;
+        self.volume(id_text(result.volume_id)).await
     }
 }

@@ -29,7 +29,8 @@
 //! A write that is *abandoned* with an unknown outcome (IO timeout, dropped future) may still land.
 //! Until other IO has settled it (`abandoned.rs`), admission acknowledges no quiesce while its seq
 //! is current. The MDS then bypasses this client, and the seal cuts off the stray attempt. A detach
-//! reports unsettled writes to the MDS, with the same effect on later snapshots.
+//! reports unsettled writes to the MDS, with the same effect on later snapshots. A quiesce that can
+//! never be acknowledged ends at once.
 //!
 //! Used by `volume.rs` (admission), `path/attempt.rs` (seq) and `volume/watch.rs` (quiesces and
 //! their timers).
@@ -64,6 +65,8 @@ struct Quiesce {
 #[derive(Debug, Default)]
 struct AdmissionState {
     quiesce: Option<Quiesce>,
+    /// Pauses for a pool move (`volume/hold.rs`). They are independent of quiesces.
+    holds: usize,
     /// Number of writes that have no final outcome.
     inflight: usize,
     /// Number of tasks waiting for writes to end. At 0, the wakeup is skipped.
@@ -181,7 +184,7 @@ impl Admission {
         let mut state = self.state.lock();
         // Under the lock, so that a drain that began after `close` misses no write.
         self.check_new()?;
-        if state.quiesce.is_some() {
+        if state.quiesce.is_some() || state.holds > 0 {
             return Ok(None);
         }
         state.inflight += 1;
@@ -208,6 +211,33 @@ impl Admission {
             (state.inflight == 0 && self.reads.load(Ordering::SeqCst) == 0).then_some(())
         })
         .await;
+    }
+
+    /// Pauses new writes until [`Self::end_hold`].
+    pub(crate) fn begin_hold(&self) {
+        self.state.lock().holds += 1;
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn end_hold(&self) {
+        self.state.lock().holds -= 1;
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until there is a hold.
+    pub(crate) async fn held(&self) {
+        loop {
+            let changed = self.changed.notified();
+            if self.state.lock().holds > 0 {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits until no write is in flight.
+    pub(crate) async fn writes_ended(&self) {
+        self.wait(|state| (state.inflight == 0).then_some(())).await;
     }
 
     /// Pauses new writes. Replaces any current quiesce.

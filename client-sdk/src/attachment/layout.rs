@@ -148,19 +148,18 @@ impl LayoutCache {
         let is_sparse =
             before.is_some_and(|chunk| self.lookup(chunk, oldest) == LayoutLookup::Unplaced);
         let count = if is_sparse { LAYOUT_SPARSE_SEGMENTS } else { LAYOUT_PREFETCH_SEGMENTS };
-        let volume = self.live.map_or(0, |volume| volume.0);
-        let layer = self.layer.0;
-        let live = self.is_live();
-        let request = mds::GetLayoutRequest {
-            layer,
-            first,
-            count,
-            volume,
-            epoch: 0,
-            live,
+        self.ask(mds, mds::GetLayoutRequest { first, count, ..self.request() }).await
+    }
+
+    /// A request for no segments of the layer.
+    pub(crate) fn request(&self) -> mds::GetLayoutRequest {
+        mds::GetLayoutRequest {
+            layer: self.layer.0,
+            volume: self.live.map_or(0, |volume| volume.0),
+            live: self.is_live(),
             seq: self.seq.map(|seq| seq.0),
-        };
-        self.ask(mds, request).await
+            ..Default::default()
+        }
     }
 
     /// Fetches `range` as the layer's writer, bypassing the cache, and returns its copysets.
@@ -179,7 +178,7 @@ impl LayoutCache {
         let volume = attach.volume.0;
         let epoch = attach.epoch.0;
         let request =
-            mds::GetLayoutRequest { layer, first, count, volume, epoch, live: false, seq: None };
+            mds::GetLayoutRequest { layer, first, count, volume, epoch, ..Default::default() };
         self.ask(mds, request).await
     }
 

@@ -8,6 +8,7 @@ use crate::mds_client::MdsCallError;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
 use ogee_common::name::VolumeRef;
 use ogee_common::owner::{DiskId, Owner};
+use ogee_proto::mds::AttachGrant;
 use std::num::NonZeroU64;
 
 /// How to open a volume.
@@ -120,6 +121,10 @@ pub struct AttachInfo {
     pub(crate) chunkservers: Vec<ReplicaAddr>,
     /// The layer read and written.
     pub layer: LayerId,
+    /// Identifies the content within its cluster. A rollback changes it, a move to another pool
+    /// does not. Never 0.
+    pub lineage: u64,
+    pub(crate) pool: u32,
     /// The attach epoch; 0 when read-only.
     pub epoch: AttachEpoch,
     /// Bytes of a logical sector: IO is in multiples of it.
@@ -128,6 +133,16 @@ pub struct AttachInfo {
     pub data_key: u64,
     /// The seq that each visible layer had at its last salvage, if it had one.
     pub salvaged_at: Vec<SnapshotPosition>,
+}
+
+/// See [`AttachInfo::lineage`].
+pub(crate) fn lineage_of(grant: &AttachGrant) -> u64 {
+    match &grant.volume {
+        // Inverted, so that it is no layer's id.
+        _ if grant.snapshot != 0 => !grant.snapshot,
+        Some(volume) if volume.layer == grant.layer && volume.lineage != 0 => volume.lineage,
+        _ => grant.layer,
+    }
 }
 
 impl AttachInfo {

@@ -40,7 +40,7 @@ pub(crate) async fn check_before_attach(
         Some(number) => {
             cluster
                 .mds()
-                .find_volume(FindVolumeRequest { volume: number.0, even_if_deleted: false })
+                .find_volume(FindVolumeRequest { volume: number.0, even_if_deleted: true })
                 .await
         }
         None => cluster.mds().stat_volume(StatVolumeRequest { path: name.path.to_string() }).await,

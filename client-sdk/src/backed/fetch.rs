@@ -358,8 +358,15 @@ impl LazyBackup {
         let volume = at.info.volume.0;
         let epoch = at.info.epoch.0;
         let live = at.layout.is_live();
-        let request =
-            GetLayoutRequest { layer, first: 0, count: 1, volume, epoch, live, seq: None };
+        let request = GetLayoutRequest {
+            layer,
+            first: 0,
+            count: 1,
+            volume,
+            epoch,
+            live,
+            ..Default::default()
+        };
         match mds.get_layout(request).await {
             Ok(_) => Ok(RestoreStatus::Complete),
             Err(error) => at.judge_mds(error).map(|()| RestoreStatus::Unknown),

@@ -312,6 +312,8 @@ fn view(
         native: DiskId { cluster: 0, volume: VolumeId(0), snapshot: None },
         boot: AttachEpoch(0),
         chunkservers: vec![],
+        lineage: layer.0,
+        pool: 0,
         layer,
         epoch: AttachEpoch(0),
         sector_bytes: SECTOR_BYTES,

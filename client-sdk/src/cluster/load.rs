@@ -43,13 +43,11 @@ impl Totals {
 #[derive(Debug)]
 pub(crate) struct LoadMeter(Mutex<VecDeque<(Instant, Totals)>>);
 
-impl Default for LoadMeter {
-    fn default() -> Self {
-        Self(Mutex::new([(clock::now(), Totals::default())].into()))
-    }
-}
-
 impl LoadMeter {
+    pub(crate) fn since(stats: &VolumeStats) -> Self {
+        Self(Mutex::new([(clock::now(), Totals::of(stats))].into()))
+    }
+
     /// `None` if no IO has ended lately, and none has waited all that time. Rates are rounded up.
     pub(super) fn read(&self, stats: &VolumeStats) -> Option<VolumeLoad> {
         let now = Totals::of(stats);
@@ -82,7 +80,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rates_follow_the_last_seconds_however_often_they_are_read() {
-        let meter = LoadMeter::default();
+        let meter = LoadMeter::since(&VolumeStats::default());
         let mut stats = VolumeStats::default();
         let mut rates = vec![];
         for writes in [300, 300, 300, 300, 0, 0, 0] {

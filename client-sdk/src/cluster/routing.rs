@@ -21,6 +21,13 @@ pub(crate) struct ReplicaAddr {
     pub(crate) addr: SocketAddr,
 }
 
+impl ReplicaAddr {
+    /// `None` if the address is malformed.
+    pub(crate) fn of(named: &ogee_proto::mds::ChunkserverAddr) -> Option<Self> {
+        Some(Self { chunkserver: ChunkserverId(named.chunkserver), addr: named.addr.parse().ok()? })
+    }
+}
+
 /// Where to send a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LeaderTarget {

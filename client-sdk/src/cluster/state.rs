@@ -40,6 +40,10 @@ impl ClusterState {
         for copyset in copysets {
             let addrs: Vec<String> = copyset.replicas.iter().map(|r| r.addr.clone()).collect();
             self.config.network.add_relays(&addrs);
+            // If the link between two hosts is cut, only the arbiter reaches both.
+            for addr in addrs.iter().filter(|_| addrs.len() == 2) {
+                self.config.network.add_relays_to(addr, self.mds.addrs());
+            }
         }
     }
 

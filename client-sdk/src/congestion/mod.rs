@@ -64,6 +64,7 @@ struct WindowTable {
     last_number: u64,
     shared_until: u64,
     next_look: u64,
+    is_urgent: bool,
 }
 
 impl WindowTable {
@@ -71,7 +72,7 @@ impl WindowTable {
         let unit = if key.is_small { PIECE_BYTES_MIN / 2 } else { PIECE_BYTES_MIN };
         let window = self.windows.entry(key).or_insert_with(|| Window::new(unit));
         window.set_sharing(match key.gives_way {
-            _ if now >= self.shared_until => Sharing::Alone,
+            _ if self.is_urgent || now >= self.shared_until => Sharing::Alone,
             true => Sharing::Yielding,
             false => Sharing::Equal,
         });
@@ -114,6 +115,11 @@ impl Windows {
 
     fn now(&self) -> u64 {
         self.created_unix_micros + clock::micros(self.created.elapsed())
+    }
+
+    /// While it is urgent, the attach ignores its neighbours.
+    pub(crate) fn set_urgent(&self, is_urgent: bool) {
+        self.table.lock().is_urgent = is_urgent;
     }
 
     /// Records that a chunkserver has reported neighbours.

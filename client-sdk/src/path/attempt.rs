@@ -30,7 +30,7 @@ use crate::path::ticket;
 use crate::path::verdict::{AttemptVerdict, classify, settle};
 use crate::session::{ClientSession, Connection};
 use crate::stats::bump;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::ChunkSpan;
@@ -228,13 +228,15 @@ impl<'a> DataPath<'a> {
 
     /// Waits until no write that was abandoned before the call can still land.
     pub(crate) async fn settle_abandoned(&self) -> Result<()> {
-        for copyset in self.at.admission.abandoned.copysets() {
-            match self.open(copyset, self.at.admission.floor()).await {
-                Err(failure) if failure.kind != IoErrorKind::Lost => return Err(failure),
-                _ => {}
-            }
-        }
-        Ok(())
+        self.fence_in(self.at.admission.abandoned.copysets().into_iter().collect()).await
+    }
+
+    /// Raises the fence and settles abandoned writes in these copysets, except lost ones.
+    pub(crate) async fn fence_in(&self, copysets: Vec<CopysetId>) -> Result<()> {
+        let floor = self.at.admission.floor();
+        let opened = join_all(copysets.into_iter().map(|copyset| self.open(copyset, floor))).await;
+        let mut failures = opened.into_iter().filter_map(Result::err);
+        failures.find(|failure| failure.kind != IoErrorKind::Lost).map_or(Ok(()), Err)
     }
 
     /// Raises a copyset's fence and settles its abandoned writes, once for all waiters. Boxed

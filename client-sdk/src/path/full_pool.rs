@@ -12,11 +12,17 @@ use crate::attachment::space_queues::{SpaceNeed, SpaceQueue};
 use crate::block_device::IoErrorKind;
 use crate::cluster::config::Workload;
 use crate::congestion::WindowPermit;
-use crate::failure::Result;
+use crate::failure::{IoFailure, Result};
 use crate::limits::SPACE_PROBE_INTERVAL;
 use crate::path::attempt::DataPath;
 use crate::path::request::Request;
 use std::sync::Arc;
+
+/// A write has stopped waiting for space, and must start again after the hold. Otherwise no volume
+/// could move out of a full pool under its guest.
+#[derive(Debug, thiserror::Error)]
+#[error("the write has given way to a pool move")]
+pub(crate) struct GaveWay;
 
 /// One request's wait for space.
 pub(crate) struct SpaceWait<'a> {
@@ -43,8 +49,8 @@ impl<'a> SpaceWait<'a> {
         !must_wait
     }
 
-    /// Waits until the request should be sent again.
-    pub(crate) async fn wait(&mut self) {
+    /// Waits until the request should be sent again. Fails with [`GaveWay`].
+    pub(crate) async fn wait(&mut self) -> Result<()> {
         let at = self.path.at;
         if at.space_queues.is_warning_due() {
             tracing::warn!(target: "datapath", volume = %at.info.name,
@@ -65,7 +71,11 @@ impl<'a> SpaceWait<'a> {
             biased;
             () = queue.released.notified() => {}
             () = turn => self.probes_for = Some(queue.clone()),
+            () = at.admission.held() => {
+                return Err(IoFailure::caused(IoErrorKind::NoSpace, GaveWay));
+            }
         }
+        Ok(())
     }
 }
 
@@ -91,7 +101,7 @@ impl DataPath<'_> {
             if space.is_final(&result) {
                 return result;
             }
-            Box::pin(space.wait()).await;
+            Box::pin(space.wait()).await?;
         }
     }
 }

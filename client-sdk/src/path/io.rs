@@ -266,6 +266,15 @@ pub(crate) async fn zero(
 }
 
 impl DataPath<'_> {
+    /// Like [`Self::fence_in`], for all copysets of the volume.
+    pub(crate) async fn fence_everywhere(&self) -> Result<()> {
+        let segments = self.at.size.borrow().div_ceil(SEGMENT_BYTES);
+        for segment in 0..segments {
+            self.copyset(chunk_at(segment * SEGMENT_BYTES), Unplaced::Fine).await?;
+        }
+        self.fence_in(self.at.layout.copysets()).await
+    }
+
     /// The copyset of a chunk that is about to be changed. Places its segment if necessary.
     async fn copyset_to_change(self, chunk: ChunkIndex) -> Result<CopysetId> {
         let mut space = SpaceWait::new(self, SpaceNeed::Segment);
@@ -274,7 +283,7 @@ impl DataPath<'_> {
             if space.is_final(&result) {
                 return result?.ok_or_else(|| IoErrorKind::ReadOnly.into());
             }
-            Box::pin(space.wait()).await;
+            Box::pin(space.wait()).await?;
         }
     }
 
@@ -336,7 +345,7 @@ impl DataPath<'_> {
     }
 
     /// Backs off exponentially after a failed MDS call, or fails if the call cannot be retried.
-    async fn back_off(&self, error: MdsCallError, backoff: &mut Backoff) -> Result<()> {
+    pub(super) async fn back_off(&self, error: MdsCallError, backoff: &mut Backoff) -> Result<()> {
         self.at.judge_mds(error)?;
         backoff.wait().await;
         Ok(())

@@ -14,6 +14,7 @@
 //! Nothing here reads a backup; [`crate::backed`] lies on top.
 
 pub(crate) mod attempt;
+pub(crate) mod changes;
 pub(crate) mod extents;
 pub(crate) mod full_pool;
 pub(crate) mod io;

@@ -23,7 +23,7 @@ use std::ops::Range;
 /// A page map query counts as this many bytes in flight, for its reply.
 const PAGE_MAP_BYTES: u32 = 4096;
 
-const fn whole(chunk: ChunkIndex) -> ChunkSpan {
+pub(super) const fn whole(chunk: ChunkIndex) -> ChunkSpan {
     ChunkSpan { chunk, offset: 0, len: CHUNK_BYTES, buffer_offset: 0 }
 }
 

@@ -12,9 +12,9 @@ use ogee_common::checksum::{fragment_crcs, is_undamaged};
 use ogee_common::geometry::{ChunkSpan, page_fragments};
 use ogee_common::id::{CopysetId, LayerId, Term, VolumeSeq};
 use ogee_proto::data::{
-    Ancestor, CopyUpHeader, CopyUpPages, FollowerReadHeader, Frame, LayerHeader, Opcode,
-    OpenLayerHeader, PageMapHeader, PageMapReply, ReadHeader, ReadIndexReply, ReadReply,
-    StatusHeader, ThinReply, WriteHeader, ZeroHeader,
+    Ancestor, ChunkListHeader, ChunkListReply, CopyUpHeader, CopyUpPages, FollowerReadHeader,
+    Frame, LayerHeader, Opcode, OpenLayerHeader, PageMapHeader, PageMapReply, ReadHeader,
+    ReadIndexReply, ReadReply, StatusHeader, ThinReply, WriteHeader, ZeroHeader,
 };
 use smallvec::SmallVec;
 
@@ -35,6 +35,8 @@ pub(crate) enum CopysetAction {
     ReadIndex,
     /// Get the chunk's page map, optionally with the pages that may have changed since a position.
     PageMap(Option<SnapshotPosition>),
+    /// List the changed chunks, from that of the span on.
+    ChunkList(Option<SnapshotPosition>),
     /// Read the span and report its missing pages. The oldest `hidden` ancestors do not count.
     ReadThin { hidden: u8 },
     /// Fill pages of a layer with data from its backup. Only the chunk of the span is used.
@@ -61,6 +63,7 @@ pub(crate) enum RequestOutcome {
     /// The data, and for each page whether it is missing.
     Thin(ReadPiece, Vec<bool>),
     PageMap(Box<PageMapReply>),
+    ChunkList(ChunkListReply),
 }
 
 impl RequestOutcome {
@@ -68,7 +71,9 @@ impl RequestOutcome {
     pub(crate) fn into_piece(self, len: u32) -> ReadPiece {
         match self {
             Self::Read(piece) | Self::Thin(piece, _) => piece,
-            Self::Done | Self::ReadIndex(_) | Self::PageMap(_) => ReadPiece::Zeros(len),
+            Self::Done | Self::ReadIndex(_) | Self::PageMap(_) | Self::ChunkList(_) => {
+                ReadPiece::Zeros(len)
+            }
         }
     }
 }
@@ -128,6 +133,10 @@ impl Request {
         let LayerHeader { copyset, chunk, layer, epoch, term, .. } = at;
         let none = SmallVec::new();
         let read = |thin| ReadHeader { at, thin, chain: chain(attach) }.encode();
+        let compare = |since: Option<SnapshotPosition>| {
+            let since = since.map(|SnapshotPosition { layer, seq }| Ancestor { layer, seq });
+            PageMapHeader { at, since, chain: chain(attach) }
+        };
         match &self.action {
             CopysetAction::Read => (Opcode::Read, read(None), none),
             CopysetAction::ReadThin { hidden } => (Opcode::Read, read(Some(*hidden)), none),
@@ -139,10 +148,9 @@ impl Request {
                     CopyUpHeader { copyset, layer: *layer, chunk, pages: (**pages).clone() };
                 (Opcode::CopyUp, header.encode(), smallvec::smallvec![data.clone()])
             }
-            CopysetAction::PageMap(since) => {
-                let since =
-                    since.map(|position| Ancestor { layer: position.layer, seq: position.seq });
-                (Opcode::PageMap, PageMapHeader { at, since, chain: chain(attach) }.encode(), none)
+            CopysetAction::PageMap(since) => (Opcode::PageMap, compare(*since).encode(), none),
+            CopysetAction::ChunkList(since) => {
+                (Opcode::ChunkList, ChunkListHeader(compare(*since)).encode(), none)
             }
             CopysetAction::Zero { masks } => {
                 (Opcode::Zero, ZeroHeader { at, masks: *masks }.encode(), none)
@@ -176,6 +184,10 @@ pub(super) fn verified(request: &Request, frame: &Frame) -> Option<RequestOutcom
         CopysetAction::PageMap(_) => PageMapReply::decode(frame.op_header())
             .ok()
             .map(|map| RequestOutcome::PageMap(Box::new(map))),
+        CopysetAction::ChunkList(_) => ChunkListReply::decode(frame.op_header())
+            .ok()
+            .filter(|list| list.0.first().is_none_or(|first| *first >= request.span.chunk))
+            .map(RequestOutcome::ChunkList),
         CopysetAction::ReadIndex => {
             ReadIndexReply::decode(frame.op_header()).ok().map(RequestOutcome::ReadIndex)
         }

@@ -4,31 +4,40 @@
 
 use crate::attachment::Attachment;
 use crate::attachment::layout::LayoutCache;
-use crate::attachment::types::{AttachInfo, AttachOptions, OpenError, OpenMode, OpenResult};
+use crate::attachment::types::{
+    AttachInfo, AttachOptions, OpenError, OpenMode, OpenResult, lineage_of,
+};
 use crate::backed::attach as backup_attach;
 use crate::backed::fetch::LazyBackup;
 use crate::block_device::SnapshotPosition;
 use crate::cluster::Cluster;
+use crate::cluster::config::Workload;
 use crate::cluster::routing::ReplicaAddr;
 use crate::encryption::{DataKey, Keyring};
 use crate::session::ClientSession;
 use crate::volume::watch;
 use futures_util::future::BoxFuture;
-use ogee_common::id::{AttachEpoch, ChunkserverId, LayerId, VolumeId, VolumeSeq, VolumeSnapshotId};
+use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq, VolumeSnapshotId};
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
-use ogee_common::name::{VolumePath, VolumeRef, parse_id};
+use ogee_common::name::{VolumePath, VolumeRef, id_text, parse_id};
 use ogee_common::owner::{DiskId, cluster_prefix};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
 use ogee_proto::mds::{AttachGrant, AttachVolumeRequest, FindVolumeRequest, StatVolumeRequest};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// A copy of few changes ends sooner, and so never pays for the layout of a large volume.
+const BULK_LAYOUT_DELAY: Duration = Duration::from_secs(5);
 
 /// The current name of what was asked for as `wanted`. A grant has no snapshot's name.
 fn called_now(wanted: VolumeRef, last_name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
     let path = grant.volume.as_ref().and_then(|volume| VolumePath::parse(&volume.path).ok());
+    // A mirror's standby is read as the snapshot of its last whole round.
+    let round = (grant.snapshot != 0).then(|| id_text(grant.snapshot));
     VolumeRef {
         path: path.unwrap_or_else(|| last_name.path.clone()),
-        snapshot: wanted.snapshot.map(|id| last_name.snapshot.clone().unwrap_or(id)),
+        snapshot: wanted.snapshot.map(|id| last_name.snapshot.clone().unwrap_or(id)).or(round),
     }
 }
 
@@ -136,32 +145,60 @@ impl OpenedVolume {
                 backup_attach::check_before_attach(cluster, number, volume).await?;
             }
             let (grant, key) = ask(cluster, request, key, &name).await?;
-            cluster.0.routes.remove_chunkservers(&grant.lost_chunkservers);
-            let volume = &called_now(wanted, volume, &grant);
-            let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
-            let below = backup_attach::of(cluster, &grant, &name);
-            if matches!(below, Err(OpenError::NoRepository { .. })) {
+            let name = &called_now(wanted, volume, &grant);
+            let opened = Self::start(cluster, disk, name, mode, &grant, None);
+            if matches!(opened, Err(OpenError::NoRepository { .. })) {
                 backup_attach::release_grant(cluster, &grant).await;
             }
-            let below = below?;
-            let mut volume =
-                Self::with_grant(cluster, disk, volume, mode, &grant, key).map_err(bad)?;
-            if let Some(below) = below {
-                volume.backup = Some(below.lazy.clone());
-                below.start(&volume.at, &volume.session);
-            }
-            if let Some(granted) = &grant.volume {
-                volume.at.limit(granted.limits.as_ref(), granted.ceiling.as_ref());
-            }
-            if volume.at.is_read_only() {
-                volume.at.spawn(watch::follow_reader(Arc::downgrade(&volume.at)));
-            } else {
-                watch::start(&volume.at, volume.backup.as_ref());
-            }
-            // With the whole layout, a later MDS outage does not affect IO.
-            volume.at.spawn(watch::load_layout(Arc::downgrade(&volume.at)));
-            Ok(volume)
+            Ok(Self { key, ..opened? })
         })
+    }
+
+    /// The attach that continues `earlier` in another pool. The handles keep their key.
+    pub(super) fn after(earlier: &Attachment, grant: &AttachGrant) -> OpenResult<Self> {
+        let mode = if earlier.is_read_only() { OpenMode::ReadOnly } else { OpenMode::Resume };
+        let AttachInfo { disk, name, .. } = &earlier.info;
+        Self::start(
+            &Cluster(earlier.cluster.clone()),
+            Some(*disk),
+            name,
+            mode,
+            grant,
+            Some(earlier),
+        )
+    }
+
+    /// Starts the tasks of one attach. `follow.rs` has the one that lasts longer.
+    fn start(
+        cluster: &Cluster,
+        disk: Option<DiskId>,
+        name: &VolumeRef,
+        mode: OpenMode,
+        grant: &AttachGrant,
+        earlier: Option<&Attachment>,
+    ) -> OpenResult<Self> {
+        cluster.0.routes.remove_chunkservers(&grant.lost_chunkservers);
+        let bad = |field| OpenError::BadGrant { volume: name.to_string(), field };
+        let below = backup_attach::of(cluster, grant, &name.to_string())?;
+        let mut volume =
+            Self::with_grant(cluster, disk, name, mode, grant, earlier).map_err(bad)?;
+        if let Some(below) = below {
+            volume.backup = Some(below.lazy.clone());
+            below.start(&volume.at, &volume.session);
+        }
+        if let Some(granted) = &grant.volume {
+            volume.at.limit(granted.limits.as_ref(), granted.ceiling.as_ref());
+        }
+        // With the whole layout, a later MDS outage does not affect IO.
+        let loading = watch::load_layout(Arc::downgrade(&volume.at));
+        let is_bulk = cluster.0.config.workload == Workload::Bulk;
+        volume.at.spawn(async move {
+            if is_bulk {
+                tokio::time::sleep(BULK_LAYOUT_DELAY).await;
+            }
+            loading.await;
+        });
+        Ok(volume)
     }
 
     /// Checks a grant; the error names the field that is wrong.
@@ -171,7 +208,7 @@ impl OpenedVolume {
         name: &VolumeRef,
         mode: OpenMode,
         grant: &AttachGrant,
-        key: Option<DataKey>,
+        earlier: Option<&Attachment>,
     ) -> Result<Self, &'static str> {
         let volume = grant.volume.as_ref().filter(|v| v.id != 0).ok_or("volume")?;
         let writes = mode != OpenMode::ReadOnly;
@@ -202,12 +239,6 @@ impl OpenedVolume {
             seq: VolumeSeq(a.seq),
         };
         let position = |Ancestor { layer, seq }| SnapshotPosition { layer, seq };
-        let chunkservers = grant.chunkservers.iter().filter_map(|one| {
-            Some(ReplicaAddr {
-                chunkserver: ChunkserverId(one.chunkserver),
-                addr: one.addr.parse().ok()?,
-            })
-        });
         let native = DiskId {
             cluster: cluster_prefix(identity),
             volume: VolumeId(volume.id),
@@ -217,7 +248,9 @@ impl OpenedVolume {
             disk: disk.or_else(|| grant.adopted_disk.parse().ok()).unwrap_or(native),
             native,
             boot: AttachEpoch(volume.boot_epoch),
-            chunkservers: chunkservers.collect(),
+            chunkservers: grant.chunkservers.iter().filter_map(ReplicaAddr::of).collect(),
+            lineage: lineage_of(grant),
+            pool: volume.pool,
             name: name.clone(),
             volume: VolumeId(volume.id),
             layer,
@@ -232,7 +265,10 @@ impl OpenedVolume {
             Some(_) => LayoutCache::of_snapshot(layer, seq),
             None => LayoutCache::new(layer, live_reader.then_some(info.volume)),
         };
-        let at = Attachment::new(cluster.0.clone(), info, chain, layout, seq, grant.size_bytes);
+        let mut at = Attachment::new(cluster.0.clone(), info, chain, layout, seq, grant.size_bytes);
+        if let Some(earlier) = earlier {
+            Arc::get_mut(&mut at).expect("it is new").inherit(earlier);
+        }
         at.ticket.set(grant.ticket.clone());
         at.start_reporting();
         let session = ClientSession::new(
@@ -240,6 +276,6 @@ impl OpenedVolume {
             cluster.0.config.network.clone(),
             cluster.0.config.workload,
         );
-        Ok(Self { at, backup: None, session, key })
+        Ok(Self { at, backup: None, session, key: None })
     }
 }

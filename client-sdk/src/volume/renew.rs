@@ -8,11 +8,10 @@
 //! Snapshots are never renewed, because a reconnecting client must find the same content.
 
 use crate::attachment::Attachment;
-use crate::attachment::types::{AttachOptions, OpenMode};
+use crate::attachment::types::{AttachOptions, OpenMode, lineage_of};
 use crate::block_device::IoErrorKind;
 use crate::cluster::Cluster;
 use crate::volume::open::{KeyChoice, OpenedVolume};
-use ogee_common::id::LayerId;
 use ogee_proto::mds::AttachVolumeRequest;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -56,7 +55,7 @@ async fn reopen_if_replaced(at: &Attachment, key: KeyChoice<'_>) -> Option<Opene
         tracing::warn!(target: "controlpath", volume = %info.name, error, "check whether a volume was rolled back");
     };
     let grant = cluster.mds().attach_volume(request).await.inspect_err(|e| failed(e)).ok()?;
-    let is_replaced = LayerId(grant.layer) != info.layer;
+    let is_replaced = lineage_of(&grant) != info.lineage;
     at.is_replaced.store(is_replaced, Ordering::Relaxed);
     if !is_replaced && at.admission.check() != Err(IoErrorKind::Gone) {
         at.grow(grant.size_bytes);

@@ -1,8 +1,8 @@
-//! The control task of a write attach. It watches the MDS for quiesces, new seqs, sizes and limits,
-//! the completion of a lazy restore, and the end of the attach.
+//! Watches the MDS for a write attach: for quiesces and holds, new seqs, sizes and limits, the
+//! completion of a lazy restore, and the end of the attach.
 //!
-//! It runs on the control thread and has a weak reference to the `Attachment` that owns it.
-//! Invariants: IO waits for this task only during a quiesce. When the stream ends, the task keeps
+//! The control task (`follow.rs`) runs this, with a weak reference to the `Attachment`.
+//! Invariants: IO waits for it only during a quiesce or a hold. When the stream ends, it keeps
 //! reconnecting to the MDS leader. The task that acknowledges a quiesce is aborted when the quiesce
 //! ends, so it never acknowledges late.
 //!
@@ -17,13 +17,16 @@ use crate::backed::fetch::LazyBackup;
 use crate::control::AbortOnDrop;
 use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::mds_client::{MdsClient, refusal};
+use crate::session::ClientSession;
 use crate::stats::bump;
+use crate::volume::hold::{self, HeldWrites, PendingHold};
+use crate::volume::succession::AttachedLayer;
 use ogee_common::backoff::Backoff;
 use ogee_common::clock;
 use ogee_common::limits::{IO_SAMPLE_MAX, QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::mds::{
-    AckQuiesceRequest, AttachEvent, Build, ClientSample, FindVolumeRequest, WatchAttachRequest,
+    AckQuiesceRequest, AttachEvent, Build, ClientSample, HoldAnswer, WatchAttachRequest,
     attach_event::Event,
 };
 use ogee_proto::{BUILD_VERSION, MdsErrorKind};
@@ -32,37 +35,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How often a reader asks for changes. The MDS does not know its readers, so it cannot tell them.
-const READER_POLL: Duration = Duration::from_secs(5);
-/// After an error. Each refusal is a line in the audit log.
-const READER_POLL_AFTER_ERROR: Duration = Duration::from_secs(30);
+/// A move that dies must not leave its volume slow.
+const SLOW_FOR: Duration = Duration::from_secs(10);
 
-/// Gives a read-only attach the changes of its volume.
-pub(crate) async fn follow_reader(weak: Weak<Attachment>) {
-    let Some(at) = weak.upgrade() else { return };
-    let mds = at.cluster.mds.clone();
-    let request = FindVolumeRequest { volume: at.info.volume.0, even_if_deleted: true };
-    drop(at);
-    let mut pause = READER_POLL;
-    loop {
-        tokio::time::sleep(pause).await;
-        let found = mds.find_volume(request).await;
-        let Some(at) = weak.upgrade() else { return };
-        pause = if found.is_ok() { READER_POLL } else { READER_POLL_AFTER_ERROR };
-        if let Ok(volume) = found {
-            at.limit(volume.limits.as_ref(), volume.ceiling.as_ref());
-            // An export or a checksum must end with the size that it began with.
-            let follows =
-                at.layout.is_live() && at.cluster.config.workload == crate::Workload::Guest;
-            if follows && volume.layer == at.info.layer.0 {
-                at.grow(volume.size_bytes);
-            }
-        }
-    }
-}
-
-/// Starts the control task of a write attach.
-pub(crate) fn start(at: &Arc<Attachment>, backup: Option<&Arc<LazyBackup>>) {
+/// Watches a write attach until it vouches for a hold. Yields `None` if the attach ends first.
+pub(super) fn until_switch(
+    AttachedLayer { at, backup }: &AttachedLayer,
+    session: Arc<ClientSession>,
+) -> impl Future<Output = Option<HeldWrites>> + use<> {
     let request = WatchAttachRequest {
         volume: at.info.volume.0,
         epoch: at.info.epoch.0,
@@ -75,13 +55,18 @@ pub(crate) fn start(at: &Arc<Attachment>, backup: Option<&Arc<LazyBackup>>) {
     };
     let watcher = AttachWatcher {
         at: Arc::downgrade(at),
-        backup: backup.map(Arc::downgrade).unwrap_or_default(),
+        backup: backup.as_ref().map(Arc::downgrade).unwrap_or_default(),
         mds: at.cluster.mds.clone(),
         request,
         resubscribe: at.resubscribe.clone(),
         quiescing: None,
+        session,
+        holding: None,
+        slowing: None,
     };
-    at.spawn(watcher.run());
+    // The timer of an earlier watcher has ended with it.
+    at.slow(0);
+    watcher.run()
 }
 
 /// Loads the whole layout and its copysets' replicas. Parts that fail are fetched later on demand.
@@ -111,10 +96,15 @@ struct AttachWatcher {
     resubscribe: Arc<Notify>,
     /// The task that drains and acknowledges the present quiesce.
     quiescing: Option<AbortOnDrop<()>>,
+    /// For the requests of holds.
+    session: Arc<ClientSession>,
+    holding: Option<PendingHold>,
+    /// The timer that ends a move's limit.
+    slowing: Option<AbortOnDrop<()>>,
 }
 
 impl AttachWatcher {
-    async fn run(mut self) {
+    async fn run(mut self) -> Option<HeldWrites> {
         let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         let mut waiting = None;
         loop {
@@ -125,9 +115,10 @@ impl AttachWatcher {
                 Ok(stream) => {
                     waiting = None;
                     backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
-                    if self.follow(stream).await.is_break() {
-                        return;
+                    if let Break(held) = self.follow(stream).await {
+                        return held;
                     }
+                    self.holding = None;
                 }
                 Err(error) => {
                     tracing::debug!(target: "controlpath", volume = self.request.volume, %error, "watch attach");
@@ -137,32 +128,35 @@ impl AttachWatcher {
                         tracing::warn!(target: "controlpath", %error, "the MDS refuses this host");
                     }
                     if self.is_over(error.kind) {
-                        return;
+                        return None;
                     }
                 }
             }
             if self.at.strong_count() == 0 {
-                return;
+                return None;
             }
             backoff.wait().await;
         }
     }
 
     /// Acts on the events of one stream. Breaks when there is nothing left to watch.
-    async fn follow(&mut self, mut stream: tonic::Streaming<AttachEvent>) -> ControlFlow<()> {
+    async fn follow(
+        &mut self,
+        mut stream: tonic::Streaming<AttachEvent>,
+    ) -> ControlFlow<Option<HeldWrites>> {
         loop {
             let message = tokio::select! {
                 message = stream.message() => message,
                 () = self.resubscribe.notified() => return Continue(()),
             };
             match message {
-                Ok(Some(AttachEvent { event: Some(event) })) => self.act(event)?,
+                Ok(Some(AttachEvent { event: Some(event) })) => self.act(event).await?,
                 // An event that this build does not know.
                 Ok(Some(AttachEvent { event: None })) => {}
                 Ok(None) => return Continue(()),
                 Err(status) => {
                     let is_over = refusal(&status).is_some_and(|kind| self.is_over(kind));
-                    return if is_over { Break(()) } else { Continue(()) };
+                    return if is_over { Break(None) } else { Continue(()) };
                 }
             }
         }
@@ -178,8 +172,8 @@ impl AttachWatcher {
         over
     }
 
-    fn act(&mut self, event: Event) -> ControlFlow<()> {
-        let Some(at) = self.at.upgrade() else { return Break(()) };
+    async fn act(&mut self, event: Event) -> ControlFlow<Option<HeldWrites>> {
+        let Some(at) = self.at.upgrade() else { return Break(None) };
         match event {
             Event::State(state) => {
                 // Abort the task first, so that it cannot acknowledge a quiesce that has ended.
@@ -207,6 +201,28 @@ impl AttachWatcher {
                 let quiesce = drain_and_acknowledge(Arc::downgrade(&at), token);
                 self.quiescing = Some(AbortOnDrop(tokio::spawn(quiesce)));
             }
+            Event::Slow(bytes_per_second) => {
+                at.slow(bytes_per_second);
+                let weak = self.at.clone();
+                self.slowing = Some(AbortOnDrop(tokio::spawn(async move {
+                    tokio::time::sleep(SLOW_FOR).await;
+                    if let Some(at) = weak.upgrade() {
+                        at.slow(0);
+                    }
+                })));
+            }
+            Event::Hold(order) => {
+                self.holding = Some(PendingHold::start(at, self.session.clone(), order));
+            }
+            Event::Release(token) => drop(self.holding.take_if(|it| it.token == token)),
+            Event::Switch(token) => {
+                if let Some(pending) = self.holding.take_if(|it| it.token == token)
+                    && let Some(held) = pending.vouch().await
+                {
+                    return Break(Some(held));
+                }
+                tokio::spawn(hold::answer(at, token, HoldAnswer::Expired));
+            }
             Event::Sample(order) => {
                 let stats = at.stats.clone();
                 let mds = self.mds.clone();
@@ -223,7 +239,7 @@ impl AttachWatcher {
             }
             Event::Detached(_) => {
                 end_by_mds(&at, "the volume was taken by another attach, or by an operator");
-                return Break(());
+                return Break(None);
             }
         }
         Continue(())
@@ -251,6 +267,10 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
             _ => {}
         }
     } else {
+        if let Ok(DrainOutcome::Never) = drained {
+            // The MDS will bypass this client, so a longer pause gains nothing.
+            strong.admission.release_unacknowledged(token);
+        }
         drop(strong);
     }
     loop {

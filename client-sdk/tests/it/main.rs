@@ -18,6 +18,7 @@ mod nearby;
 mod neighbours;
 mod oracle;
 mod order;
+mod pool_moves;
 mod quiesce;
 mod routing;
 mod sharing;

@@ -52,6 +52,7 @@ pub(crate) struct Inner {
     pub(crate) lose: HashMap<&'static str, usize>,
     pub(crate) fail: HashMap<&'static str, MdsErrorKind>,
     pub(crate) acks: Vec<u64>,
+    pub(crate) hold_answer: Option<HoldAnswer>,
     /// Those in the last report of a client.
     pub(crate) failed_reads: Vec<FailedReads>,
     pub(crate) waiting: Vec<WaitingIo>,
@@ -488,6 +489,29 @@ impl AttachService for Node {
         })
     }
 
+    fn answer_hold(&self, r: Request<AnswerHoldRequest>) -> Call<'_, Empty> {
+        Box::pin(async move {
+            self.enter("answer_hold")?.hold_answer = Some(r.get_ref().answer());
+            Ok(Response::new(Empty {}))
+        })
+    }
+
+    fn finish_hold(&self, r: Request<FinishHoldRequest>) -> Call<'_, HoldOutcome> {
+        Box::pin(async move {
+            let volume = self.enter("finish_hold")?.volumes["vol"].volume.clone();
+            let grant = (volume.attach_epoch != r.get_ref().epoch).then(|| AttachGrant {
+                layer: volume.layer,
+                seq: volume.seq,
+                epoch: volume.attach_epoch,
+                size_bytes: volume.size_bytes,
+                cluster: Bytes::copy_from_slice(&CLUSTER),
+                volume: Some(volume),
+                ..Default::default()
+            });
+            Ok(Response::new(HoldOutcome { grant, ..Default::default() }))
+        })
+    }
+
     fn get_layout(&self, r: Request<GetLayoutRequest>) -> Call<'_, Layout> {
         Box::pin(async move {
             let inner = self.enter("get_layout")?;
@@ -570,4 +594,7 @@ impl ChunkserverService for Node {}
 impl RecoveryService for Node {}
 
 impl TaskService for Node {}
+impl PeerService for Node {}
 impl PolicyService for Node {}
+impl PoolMoveService for Node {}
+impl MirrorService for Node {}

@@ -93,12 +93,26 @@ async fn the_io_timeout_covers_all_attempts() {
 async fn an_unacknowledged_quiesce_delays_writes_until_it_expires() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
-    cancel_write(&f.data, &v.for_thread(), 0, 4096).await;
+    f.data.script(Opcode::Write, 1, Reaction::Wait(Default::default()));
+    let stuck = v.for_thread();
+    tokio::spawn(async move { stuck.write(16 << 20, pattern(1, 512)).await });
+    crate::run_until_idle().await;
     let began = clock::now();
     f.mds.send(Event::Quiesce(5));
     crate::run_until_idle().await;
     write(&v, 0, pattern(2, 4096)).await;
     assert_eq!(began.elapsed(), QUIESCE_RELEASE_AFTER);
+    assert_eq!(f.mds.calls("ack_quiesce"), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quiesce_that_can_never_be_acknowledged_delays_nothing() {
+    let f = Fixture::new().await;
+    let v = f.open_watched().await;
+    cancel_write(&f.data, &v.for_thread(), 0, 4096).await;
+    f.mds.send(Event::Quiesce(5));
+    crate::run_until_idle().await;
+    assert!(time_of(write(&v, 0, pattern(2, 4096))).await.is_zero());
     assert_eq!(f.mds.calls("ack_quiesce"), 0);
 }
 

@@ -4,7 +4,10 @@
 //! writes it with `OGEE_UPDATE_OPENAPI=1`.
 
 use super::problem::PROBLEM_JSON;
-use super::{backups, cluster, hosts, policies, pools, router, snapshots, tasks, tenants, volumes};
+use super::{
+    backups, cluster, hosts, mirrors, peers, policies, pool_moves, pools, router, snapshots, tasks,
+    tenants, volumes,
+};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Content, Ref, ResponseBuilder};
 use utoipa::openapi::{RefOr, Required, Schema};
@@ -38,6 +41,12 @@ use utoipa::{Modify, OpenApi};
         tasks::list, tasks::get, tasks::cancel,
         policies::create, policies::list, policies::get, policies::set, policies::delete,
         policies::run, policies::protection,
+        pool_moves::plan_move, pool_moves::move_volume,
+        peers::list_peers, peers::invite_peer, peers::add_peer, peers::set_peer, peers::revoke_peer,
+        peers::remove_peer, peers::list_standby_settings, peers::set_standby,
+        mirrors::list_mirror_policies, mirrors::create_mirror_policy,
+        mirrors::replace_mirror_policy, mirrors::remove_mirror_policy,
+        mirrors::list_mirrors, mirrors::change_mirrors, mirrors::end_rehearsal,
     ),
     modifiers(&Common),
     security(("token" = [])),

@@ -29,7 +29,7 @@ pub(super) async fn list_pools(api: Shared) -> Answer<PageView<PoolInfo>> {
 pub(super) struct NewPool {
     /// The name for which its disks were set up.
     name: String,
-    /// Copies of all data, each in another zone. 1 and 2 survive no failure. Default: 3.
+    /// Copies of all data, each in another zone. 2 need an arbiter to survive a failure. Default: 3.
     replicas: Option<u32>,
     /// With 0, the default, their number grows with the disks.
     #[serde(default)]
@@ -52,7 +52,7 @@ pub(super) async fn create_pool(api: Shared, Body(new): Body<NewPool>) -> Answer
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PoolChange {
-    /// Copies of all data, each in another zone. 1 and 2 survive no failure.
+    /// Copies of all data, each in another zone. 2 need an arbiter to survive a failure.
     replicas: Option<u32>,
     /// Their number can only rise. With 0 it grows with the disks.
     copysets: Option<u32>,

@@ -7,8 +7,8 @@
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::views::{Answer, HealthView, Json};
 use super::{
-    Api, Principal, backups, cluster, hosts, openapi, policies, pools, snapshots, tasks, tenants,
-    volumes,
+    Api, Principal, backups, cluster, hosts, mirrors, openapi, peers, policies, pool_moves, pools,
+    snapshots, tasks, tenants, volumes,
 };
 use crate::limits::API_REQUEST_TIMEOUT;
 use axum::Router;
@@ -50,6 +50,8 @@ pub(crate) fn router(api: Arc<Api>) -> Router {
             "/v1/volumes/{volume}/flatten",
             post(volumes::flatten_volume).delete(volumes::stop_flatten),
         )
+        .route("/v1/volumes/{volume}/move-plan", get(pool_moves::plan_move))
+        .route("/v1/volumes/{volume}/move", post(pool_moves::move_volume))
         .route("/v1/trash", get(volumes::list_trash))
         .route("/v1/trash/{kind}/{id}/restore", post(volumes::restore_from_trash))
         .route("/v1/trash/{kind}/{id}", delete(volumes::purge_from_trash))
@@ -111,6 +113,23 @@ pub(crate) fn router(api: Arc<Api>) -> Router {
         )
         .route("/v1/policies/{policy}/run", post(policies::run))
         .route("/v1/protection", get(policies::protection))
+        .route("/v1/peer-tokens", post(peers::invite_peer))
+        .route("/v1/peers", get(peers::list_peers).post(peers::add_peer))
+        .route("/v1/peers/{peer}", patch(peers::set_peer).delete(peers::remove_peer))
+        .route("/v1/peers/{peer}/revoke", post(peers::revoke_peer))
+        .route("/v1/standby", get(peers::list_standby_settings))
+        .route("/v1/standby/{peer}", patch(peers::set_standby))
+        .route(
+            "/v1/mirror-policies",
+            get(mirrors::list_mirror_policies).post(mirrors::create_mirror_policy),
+        )
+        .route(
+            "/v1/mirror-policies/{policy}",
+            put(mirrors::replace_mirror_policy).delete(mirrors::remove_mirror_policy),
+        )
+        .route("/v1/mirrors", get(mirrors::list_mirrors))
+        .route("/v1/mirrors/{action}", post(mirrors::change_mirrors))
+        .route("/v1/rehearsals/{rehearsal}", delete(mirrors::end_rehearsal))
         .method_not_allowed_fallback(Problem::new(ProblemKind::NoMethod, "see /openapi.json"))
         .fallback(Problem::new(ProblemKind::NoRoute, "see /openapi.json"))
         .layer(from_fn_with_state(api.clone(), attend))

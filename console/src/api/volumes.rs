@@ -110,6 +110,9 @@ pub(super) struct NewClone {
     clone: String,
     /// Its size, at least that of the source.
     size_bytes: Option<u64>,
+    /// Default: that of the source. The clone is usable at once, and `move_task` moves it there.
+    #[serde(default)]
+    pool: String,
     /// Its labels.
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -124,8 +127,12 @@ pub(super) struct NewClone {
     responses((status = 201, description = "created", body = VolumeInfo)))]
 pub(super) async fn create_clone(api: Shared, Body(new): Body<NewClone>) -> Answer<VolumeInfo> {
     let source = new.snapshot.map(|name| format!("{}@{name}", new.volume)).unwrap_or(new.volume);
-    let options =
-        CloneOptions::new().size_bytes(new.size_bytes).labels(new.labels).exist_ok(new.exist_ok);
+    let options = CloneOptions::new()
+        .pool(new.pool)
+        .wait(false)
+        .size_bytes(new.size_bytes)
+        .labels(new.labels)
+        .exist_ok(new.exist_ok);
     Ok(Json::created(api.client.clone_volume(source, &new.clone, &options).await?))
 }
 

@@ -496,7 +496,7 @@ fn serves_already(
         && match there.volume() {
             None => state == Phase::Incoming && connected && !steal,
             Some(_) if spec.disk.snapshot.is_some() => true,
-            Some(volume) if spec.read_only => volume.attach_info().layer.0 == found.layer,
+            Some(volume) if spec.read_only => volume.attach_info().lineage == found.lineage,
             // Its guest has migrated away, and has not written there yet.
             Some(_) if found.migration.is_some() && !connected => false,
             Some(volume) => {

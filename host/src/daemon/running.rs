@@ -57,8 +57,8 @@ pub(super) async fn with_socket<T: Send + 'static>(
 
 /// What a hypervisor that reconnects must have been served.
 pub(super) fn identity(disk: &GuestDisk, tenure: Option<&Tenure>) -> Identity {
-    let layer = VolumeVersion::attached(disk.first_attach().attach_info()).layer;
-    Identity { layer, tenure: tenure.map_or(0, |tenure| tenure.stamp) }
+    let lineage = VolumeVersion::attached(disk.first_attach().attach_info()).lineage;
+    Identity { layer: lineage, tenure: tenure.map_or(0, |tenure| tenure.stamp) }
 }
 
 pub(super) struct ServedVolume {

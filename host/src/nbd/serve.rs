@@ -277,7 +277,7 @@ impl Exports<'_> {
         let export = attachment.export(&self.daemon.context, request).await?;
         let now = VolumeVersion::attached(export.device.first_attach().attach_info());
         self.open.insert(index, Export { name: attachment.spec.volume.clone(), ..export });
-        if device.is_some_and(|known| known.layer != now.layer) {
+        if device.is_some_and(|known| known.lineage != now.lineage) {
             return Err(HostError::ChangedSinceServed { name: attachment.name() });
         }
         record.map_or(Ok(()), |record| record.write(now))

@@ -99,11 +99,12 @@ impl ControllerService {
             let (source, source_bytes) = self.source(source, source_id, key.as_deref()).await?;
             let size = range.at_least(source_bytes)?;
             let options = CloneOptions::new().size_bytes(size).labels(labels);
+            let options = options.pool(pool.clone().unwrap_or_default()).wait(false);
             self.client.clone_volume(source, &path, &options).await.map_err(status)?
         } else {
             let size = range.for_empty(floor)?;
             let options = CreateOptions::new()
-                .pool(pool.unwrap_or_default())
+                .pool(pool.clone().unwrap_or_default())
                 .limits(limits)
                 .labels(labels)
                 .encrypt(key.as_deref());
@@ -117,7 +118,22 @@ impl ControllerService {
             let set = self.client.set_limits(&volume, limits).await;
             set.map_err(|error| Status::unavailable(error.to_string()))?;
         }
+        if let Some(pool) = pool.filter(|pool| source.is_some() && !pool.is_empty()) {
+            let moved = self.arrive(&volume, &pool).await;
+            moved.map_err(|error| Status::unavailable(error.to_string()))?;
+        }
         Ok(w::OneVolume { volume: Some(w::Volume { source, ..volume_message(&volume) }) })
+    }
+
+    /// Waits until a clone is in the pool of its class. A move that has failed starts again.
+    async fn arrive(&self, clone: &VolumeInfo, pool: &str) -> ogee_sdk::Result<()> {
+        if clone.pool == pool {
+            return Ok(());
+        }
+        match self.client.start_move(clone, pool, 0).await {
+            Err(error) if error.kind() == ogee_sdk::ErrorKind::AlreadyExists => Ok(()),
+            task => self.client.wait_for_move(task?).await.map(drop),
+        }
     }
 
     async fn delete(self: Arc<Self>, id: String) -> Result<Empty> {
@@ -138,6 +154,12 @@ impl ControllerService {
         required("node id", &r.node)?;
         let others_max = usize::from(AccessType::of(r.capability.as_ref())?.migrates());
         let volume = self.volume(&r.volume).await?;
+        if let Some(role) = volume.mirror_role.filter(|role| *role != ogee_sdk::MirrorRole::Primary)
+        {
+            let path = &volume.path;
+            let text = format!("{path} is read-only here ({role}); see: ogee mirror status {path}");
+            return Err(Status::failed_precondition(text));
+        }
         if let Some(group) = volume.groups().next() {
             let path = &volume.path;
             let text = format!("a group prevents failover: ogee volume unassign {path} {group}");

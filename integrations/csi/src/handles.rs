@@ -28,7 +28,7 @@ async fn resolve(client: &Client, handle: &str) -> Result<Selector> {
     client.resolve_disk(handle).await.map_err(status)?.ok_or_else(|| {
         Status::failed_precondition(format!(
             "{handle} belongs to another cluster; check --mds, or if it was restored here, see: \
-             ogee volume adopt --help"
+             ogee volume adopt --help; if it is mirrored here: ogee mirror promote --help"
         ))
     })
 }

@@ -6,11 +6,13 @@
 //! | `certificate.rs` | what a certificate says |
 //! | `authority.rs` | issuing and renewing certificates, and their folders |
 //! | `invitation.rs` | the one-time token with which a host joins |
+//! | `peer_key.rs` | the keys and the token that pair two clusters |
 //! | `ticket.rs` | what a client may ask of chunkservers |
 
 mod authority;
 mod certificate;
 mod invitation;
+mod peer_key;
 mod principal;
 mod ticket;
 
@@ -19,6 +21,7 @@ pub use authority::{
 };
 pub use certificate::{Certificate, Holder};
 pub use invitation::{INVITATION_LIFE, Invitation};
+pub use peer_key::{PEER_ADDRESSES_MAX, PEER_PORT, PeerKey, PeerPublicKey, PeerToken};
 pub use principal::{Principal, PrincipalError, Role, Scope, top_folder};
 pub use ticket::{CopyUpRight, SealedExtension, Ticket, TicketExtension, TicketKey};
 

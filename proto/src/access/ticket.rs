@@ -44,7 +44,7 @@ pub struct Ticket {
     pub tenant: Option<String>,
     /// The only layer that requests may name.
     pub layer: LayerId,
-    /// The only epoch; 0 allows no writes.
+    /// The only epoch; 0 allows no writes. [`AttachEpoch::LAST`] is for closing a former head.
     pub epoch: AttachEpoch,
     /// The seqs that requests may carry.
     pub seqs: RangeInclusive<VolumeSeq>,
@@ -86,7 +86,7 @@ impl TicketExtension {
 impl Ticket {
     /// Lets a writer use the seq and the size of an extension for its layer.
     pub fn extend(&mut self, by: TicketExtension) {
-        if self.epoch.0 != 0 && by.layer == self.layer {
+        if self.epoch.0 != 0 && self.epoch != AttachEpoch::LAST && by.layer == self.layer {
             self.seqs = *self.seqs.start()..=by.seq.max(*self.seqs.end());
             self.size_bytes = self.size_bytes.max(by.size_bytes);
         }
@@ -105,7 +105,7 @@ impl Ticket {
         chain.iter().map(|parent| (parent.layer, parent.seq)).eq(self.ancestry.iter().copied())
     }
 
-    /// For Read and PageMap. A writer sends no ancestry.
+    /// For Read, PageMap and ChunkList. A writer sends no ancestry.
     pub fn allows_read(&self, at: &LayerHeader, chain: &[Ancestor]) -> bool {
         self.names(at.layer, at.epoch, at.seq) && (chain.is_empty() || self.is_ancestry(chain))
     }

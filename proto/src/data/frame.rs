@@ -62,6 +62,8 @@ opcodes! {
     Ticket = 0x09,
     /// A client that cannot reach the MDS says that it lives.
     KeepAlive = 0x0A,
+    /// Ask which chunks of a layer have changed in a copyset.
+    ChunkList = 0x0B,
     /// Ask a leader how far a follower must be to serve reads.
     ReadIndex = 0x0D,
     /// Read from a chunk on a follower.

@@ -34,6 +34,6 @@ pub use headers::{
     Ancestor, HelloHeader, HelloReply, KeepAliveHeader, LIVE_READ_SEQ, LayerHeader,
     OpenLayerHeader, RaftHeader, ReadHeader, Role, StatusHeader, WriteHeader, ZeroHeader,
 };
-pub use page_map::{ChunkPages, PageMapHeader, PageMapReply};
+pub use page_map::{ChunkListHeader, ChunkListReply, ChunkPages, PageMapHeader, PageMapReply};
 pub use reader::FrameReader;
 pub use reply::{ReadReply, Redirect, Status, StatusReply, ThinReply};

@@ -1,14 +1,14 @@
 //! [`PageMapHeader`] and [`PageMapReply`]: which pages of a chunk hold data, and which have
-//! changed.
+//! changed. [`ChunkListHeader`] asks a copyset which chunks are worth that question.
 //!
-//! Invariants: a reply covers the whole chunk and has one of two fixed
+//! Invariants: a page map covers the whole chunk and has one of two fixed
 //! sizes, whatever the chunk holds. No page is both data and zero.
 
 use super::codec::{DecodeError, PAGE_SET_BYTES, Reader, Result, reject_if};
 use super::frame::Opcode;
 use super::headers::{Ancestor, LayerHeader, put_chain, take_chain};
 use bytes::{BufMut, Bytes, BytesMut};
-use ogee_common::id::{LayerId, VolumeSeq};
+use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{CHUNK_BYTES, PAGES_PER_CHUNK};
 
 /// A set of pages of a chunk.
@@ -32,6 +32,12 @@ impl ChunkPages {
     /// Whether the set contains `page` (0 to 4095).
     pub fn contains(&self, page: u32) -> bool {
         self.0[page as usize / 8] >> (page % 8) & 1 == 1
+    }
+
+    /// The pages, in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = u32> {
+        let used = (0u32..).zip(self.0.iter()).filter(|(_, bits)| **bits != 0);
+        used.flat_map(|(byte, _)| byte * 8..byte * 8 + 8).filter(|page| self.contains(*page))
     }
 
     /// The pages in either set.
@@ -85,8 +91,12 @@ pub struct PageMapHeader {
 impl PageMapHeader {
     /// Encodes the header.
     pub fn encode(&self) -> Bytes {
+        self.encode_as(Opcode::PageMap)
+    }
+
+    fn encode_as(&self, opcode: Opcode) -> Bytes {
         let mut b = BytesMut::with_capacity(LayerHeader::BYTES + 16 + self.chain.len() * 16);
-        self.at.put(Opcode::PageMap, self.chain.len(), &mut b);
+        self.at.put(opcode, self.chain.len(), &mut b);
         b[1] = u8::from(self.since.is_some());
         put_chain(self.since.as_slice(), &mut b);
         put_chain(&self.chain, &mut b);
@@ -95,8 +105,12 @@ impl PageMapHeader {
 
     /// Decodes the header.
     pub fn decode(header: &[u8]) -> Result<Self> {
+        Self::decode_as(Opcode::PageMap, header)
+    }
+
+    fn decode_as(opcode: Opcode, header: &[u8]) -> Result<Self> {
         let mut r = Reader(header);
-        let (at, modifier, count) = LayerHeader::take(Opcode::PageMap, CHUNK_BYTES, &mut r)?;
+        let (at, modifier, count) = LayerHeader::take(opcode, CHUNK_BYTES, &mut r)?;
         reject_if(at.offset != 0 || at.len != CHUNK_BYTES, "offset or len")?;
         let since = match modifier {
             0 => None,
@@ -153,5 +167,45 @@ impl PageMapReply {
         r.finish()?;
         reject_if(data.0.iter().zip(zero.0.iter()).any(|(d, z)| d & z != 0), "pages")?;
         Ok(Self { data, zero, changed })
+    }
+}
+
+/// Requests a copyset's chunks, from that of the header on, whose page maps may show a change.
+/// Without `since`, these are all that hold a page. `since` must be a moment that the view sees.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChunkListHeader(pub PageMapHeader);
+
+impl ChunkListHeader {
+    /// Encodes the header.
+    pub fn encode(&self) -> Bytes {
+        self.0.encode_as(Opcode::ChunkList)
+    }
+
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        PageMapHeader::decode_as(Opcode::ChunkList, header).map(Self)
+    }
+}
+
+/// The first of the requested chunks, in ascending order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChunkListReply(pub Vec<ChunkIndex>);
+
+impl ChunkListReply {
+    /// If a reply has this many chunks, more may follow. It then has the size of a page.
+    pub const CHUNKS_MAX: usize = 1024;
+
+    /// Encodes the header.
+    pub fn encode(&self) -> Bytes {
+        self.0.iter().flat_map(|chunk| chunk.0.to_le_bytes()).collect()
+    }
+
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
+        let chunks = r.u32s((header.len() / 4).min(Self::CHUNKS_MAX), "chunks")?;
+        r.finish()?;
+        reject_if(!chunks.is_sorted_by(|a, b| a < b), "chunks")?;
+        Ok(Self(chunks.into_iter().map(ChunkIndex).collect()))
     }
 }

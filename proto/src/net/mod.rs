@@ -7,7 +7,7 @@
 //! certificates, and `sessions` ends the connections of revoked peers. `handshakes` and `quotas`
 //! limit how many connections a peer may have.
 //! `routes` finds broken links, and `relay` leads around them. `delays` knows the slow ones, and
-//! `loss` those that lose packets.
+//! `loss` those that lose packets. `pinned` connects to other clusters.
 
 mod address;
 mod certificates;
@@ -18,6 +18,7 @@ mod handshakes;
 mod limited;
 mod loss;
 mod own_address;
+mod pinned;
 mod quotas;
 mod relay;
 mod routes;
@@ -37,7 +38,8 @@ pub use delays::host_of;
 pub use grpc_stream::GrpcStream;
 pub use handshakes::{HandshakeSlot, HandshakeSource, Handshakes};
 pub use loss::{QUEUE_MIN, RETRANSMISSION_DELAY};
-pub use own_address::is_own_address;
+pub use own_address::{is_own_address, own_address_towards};
+pub use pinned::{PinnedHello, PinnedStream, connect_pinned};
 pub use quotas::IDENTITY_CONNECTIONS_MAX;
 pub use serve::{ClientProof, ServerTls, ServerTlsStream, TlsRefused};
 pub use stream::{Peer, ReadHalf, Stream, WriteHalf};
@@ -274,15 +276,19 @@ pub async fn listen(addr: SocketAddr) -> io::Result<Listener> {
     }
 }
 
+fn keep_alive(stream: &tokio::net::TcpStream) -> io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE_INTERVAL)?;
+    Ok(sockopt::set_socket_keepalive(stream, true)?)
+}
+
 /// Accepts one connection, with TCP_NODELAY.
 pub async fn accept(listener: &Listener) -> io::Result<Accepted> {
     match &listener.0 {
         ListenerKind::Socket(listener) => {
             let (stream, addr) = listener.accept().await?;
             stream.set_nodelay(true)?;
-            sockopt::set_tcp_keepidle(&stream, TCP_KEEPALIVE_INTERVAL)?;
-            sockopt::set_tcp_keepintvl(&stream, TCP_KEEPALIVE_INTERVAL)?;
-            sockopt::set_socket_keepalive(&stream, true)?;
+            keep_alive(&stream)?;
             Ok(Accepted { stream: AcceptedStream::Socket(stream), addr })
         }
         ListenerKind::Wire { port, .. } => {

@@ -3,7 +3,7 @@
 //! Invariant: the answer only chooses the shortest way. It never proves who a peer is.
 
 use super::wire;
-use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 /// Whether packets to `ip` stay on this host. Takes a few system calls, and sends nothing.
 pub fn is_own_address(ip: IpAddr) -> bool {
@@ -19,6 +19,15 @@ pub fn is_own_address(ip: IpAddr) -> bool {
         socket.local_addr()
     });
     source.is_ok_and(|source| source.ip() == ip)
+}
+
+/// The address from which this host would send to `ip`; `None` without a route. Sends nothing.
+pub fn own_address_towards(ip: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((ip, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 #[cfg(test)]

@@ -93,6 +93,12 @@ impl Network {
         }
     }
 
+    /// Notes that the daemons at `relays` also relay to `addr`, but not the other way round.
+    pub fn add_relays_to(&self, addr: &str, relays: Vec<String>) {
+        let Some(routes) = &self.routes else { return };
+        routes.state.lock().relays.entry(addr.to_owned()).or_default().extend(relays);
+    }
+
     /// Probes the link to `addr` in the background until it works. Cheap to repeat.
     pub fn suspect(&self, addr: &str) {
         let Some(routes) = &self.routes else { return };

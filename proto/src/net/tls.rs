@@ -81,7 +81,7 @@ pub(super) fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
 }
 
 /// Prefers AES-128-GCM, which is the cheapest, and as strong as our keys and key exchange.
-fn provider() -> Arc<CryptoProvider> {
+pub(super) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.sort_by_key(|s| s.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)

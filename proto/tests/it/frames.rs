@@ -9,12 +9,12 @@ use ogee_common::id::{
     AttachEpoch, ChunkIndex, ConnectionGeneration, CopysetId, LayerId, SessionId, Term, VolumeSeq,
 };
 use ogee_proto::data::{
-    Ancestor, ChunkPages, Command, CopyUpHeader, CopyUpPages, DropVersionHeader, FlattenHeader,
-    FollowerReadHeader, FollowerReadReply, Frame, FrameHeader, FrameReader, HEADER_BYTES,
-    HelloHeader, HelloReply, LayerHeader, MarkLostHeader, MergeHeader, Opcode, OpenLayerHeader,
-    OutFrame, PageMapHeader, PageMapReply, RaftHeader, ReadHeader, ReadIndexReply, ReadReply,
-    ReclaimHeader, ReclaimPages, Redirect, Role, SealHeader, Status, StatusHeader, StatusReply,
-    ThinReply, WriteHeader, ZeroHeader,
+    Ancestor, ChunkListHeader, ChunkListReply, ChunkPages, Command, CopyUpHeader, CopyUpPages,
+    DropVersionHeader, FlattenHeader, FollowerReadHeader, FollowerReadReply, Frame, FrameHeader,
+    FrameReader, HEADER_BYTES, HelloHeader, HelloReply, LayerHeader, MarkLostHeader, MergeHeader,
+    Opcode, OpenLayerHeader, OutFrame, PageMapHeader, PageMapReply, RaftHeader, ReadHeader,
+    ReadIndexReply, ReadReply, ReclaimHeader, ReclaimPages, Redirect, Role, SealHeader, Status,
+    StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
 };
 use proptest::prelude::*;
 use std::path::PathBuf;
@@ -211,7 +211,11 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
     frames.extend(follower_read_frames());
     let since = Some(Ancestor { layer: LayerId(3), seq: VolumeSeq(1) });
     let changed = PageMapReply { changed: Some(ChunkPages::all()), ..page_map_reply() };
+    let list = ChunkListHeader(page_map(since)).encode();
+    let listed = ChunkListReply(vec![ChunkIndex(7), ChunkIndex(0x1_0203)]).encode();
     for (name, frame) in [
+        ("chunk_list", OutFrame::request(Opcode::ChunkList, 10, &list, none())),
+        ("chunk_list_reply", OutFrame::reply(Opcode::ChunkList, Status::Ok, 10, &listed, none())),
         ("page_map", OutFrame::request(Opcode::PageMap, 10, &page_map(None).encode(), none())),
         (
             "page_map_since",

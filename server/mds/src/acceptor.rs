@@ -6,6 +6,9 @@
 //! loop ends all its connection tasks.
 
 use crate::nodes::roster_store::{RosterStore, link_identity};
+use ogee_mds_machine::SharedRows;
+use ogee_mds_machine::failover::PAIR;
+use ogee_mds_machine::row::PoolRow;
 use ogee_proto::data::{Role, Status};
 use ogee_proto::link;
 use ogee_proto::net::{self, Accepted, GrpcStream, Listener, Network, Plane, Stream};
@@ -28,6 +31,8 @@ pub(crate) struct Acceptor {
     pub(crate) nodes: Arc<RosterStore>,
     /// Handles Raft connections. `None` until the node is a member.
     pub(crate) raft: Option<Arc<RaftProcess>>,
+    /// `None` until then too.
+    pub(crate) rows: Option<Arc<SharedRows>>,
     pub(crate) network: Network,
 }
 
@@ -71,13 +76,26 @@ impl Acceptor {
                 let _ = grpc.send(Ok(stream)).await;
             }
             Ok(Ok(Some(Plane::Relay))) => {
-                let is_peer = |to: &str| self.nodes.addrs().iter().any(|addr| addr == to);
+                let is_peer = |to: &str| {
+                    self.nodes.addrs().iter().any(|addr| addr == to) || self.is_arbiter_of(to)
+                };
                 if let Err(error) = self.network.serve_relay(stream, is_peer).await {
                     tracing::debug!(target: "controlpath", %from, %error, "a relay connection ended");
                 }
             }
             _ => {}
         }
+    }
+
+    /// Whether `addr` is a chunkserver of a pool with two replicas. A client that cannot reach it
+    /// has no third replica to relay for it.
+    fn is_arbiter_of(&self, addr: &str) -> bool {
+        let Some(rows) = &self.rows else { return false };
+        let Ok(addresses) = rows.addresses() else { return false };
+        let pools = rows.read(|tx| tx.all::<PoolRow>()).unwrap_or_default();
+        let pairs = pools.iter().filter(|(_, pool)| pool.replicas == PAIR);
+        let disks = pairs.filter_map(|(_, pool)| addresses.by_pool.get(&pool.name));
+        disks.flat_map(|peers| &peers.list).any(|(_, known)| known == addr)
     }
 
     async fn serve_peer(self, stream: Stream) {

@@ -7,6 +7,7 @@ use crate::call::{convert, names};
 use crate::core::{Core, RequestId};
 use crate::memory::client_registry::{ClientRegistry, EventStream, LifeSign};
 use crate::memory::liveness::Liveness;
+use crate::mirrors::standby::Standbys;
 use crate::volumes::namespace::Volumes;
 use crate::volumes::taking::Takeovers;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
@@ -18,12 +19,16 @@ use ogee_mds_machine::encryption;
 use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ClusterRow, LayerRow, VolumeRow};
-use ogee_mds_machine::{attach, migration, options, origins, owners};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{attach, layers, migration, mirrors, options, origins, owners};
 use ogee_proto::mds;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Maximum attempts for an attach that races with other attaches.
 const ATTEMPTS: usize = 4;
+/// Three heartbeats, and less than a client waits for its answer.
+const FORMER_POOL_WAIT: Duration = Duration::from_millis(1500);
 /// For the keep-alives of a client that knows no copyset yet.
 const CHUNKSERVERS_PER_GRANT: usize = 6;
 
@@ -58,6 +63,7 @@ pub(crate) struct Attaches {
     pub(crate) takeovers: Arc<Takeovers>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) tickets: Arc<Tickets>,
+    pub(crate) standbys: Arc<Standbys>,
 }
 
 impl Attaches {
@@ -80,6 +86,9 @@ impl Attaches {
                 VolumeSelector::Number(id) => id_text(id.0),
             };
             let grant = self.core.read(|tx| attach::read_only(tx, &path, snapshot.as_deref()))?;
+            if let Some(round) = grant.snapshot.filter(|_| snapshot.is_none()) {
+                self.standbys.note_reader(round);
+            }
             return match unreadable(&grant, r.reads_backups) {
                 Some(refusal) => Err(refusal.into()),
                 None => self.granted(grant, r.data_key),
@@ -87,7 +96,7 @@ impl Attaches {
         }
         self.live.expect_client(r.client, Caller::current().principal());
         if !r.reads_backups {
-            let (_, row) = self.core.read(|tx| which.find(tx))?;
+            let (_, row) = self.core.read(|tx| which.find_to_attach(tx))?;
             self.check_reads_backups(row.layer)?;
         }
         let applicant =
@@ -113,6 +122,10 @@ impl Attaches {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.clients.attached(grant.volume.id, grant.epoch);
                     let Some(refusal) = unreadable(&grant, r.reads_backups) else {
+                        // A migration's source has waited already.
+                        if !r.take_over {
+                            self.wait_for_former_pool(grant.layer).await?;
+                        }
                         return self.granted(*grant, r.data_key);
                     };
                     // Another volume took this name after the check above.
@@ -135,6 +148,16 @@ impl Attaches {
         }
     }
 
+    /// Readers that stayed behind in a pool move would miss the writes of a new client. The wait is
+    /// bounded, because that pool may be switched off.
+    async fn wait_for_former_pool(&self, head: LayerId) -> Result<()> {
+        let sealed = |tx: &Tx<'_>| Ok((!layers::is_read_in_former_pool(tx, head)?).then_some(()));
+        match self.core.wait_for_tasks("sealing the old head", FORMER_POOL_WAIT, sealed).await {
+            Err(CallError::TimedOut { .. }) => Ok(()),
+            other => other,
+        }
+    }
+
     /// Decides which attach and which migration must give way to the applicant.
     fn way(
         &self,
@@ -143,7 +166,8 @@ impl Attaches {
         r: &mds::AttachVolumeRequest,
     ) -> Result<AttachWay> {
         let boot = r.boot_epoch.map(AttachEpoch);
-        let (volume, row) = self.core.read(|tx| which.find(tx))?;
+        let (volume, row) = self.core.read(|tx| which.find_to_attach(tx))?;
+        self.core.read(|tx| mirrors::require_writable(tx, volume, Some(applicant.tenure)))?;
         // A client's first request names no key. That must not cost an entry of the log.
         self.core.read(|tx| encryption::require(tx, volume, r.data_key))?;
         // The tenure uses a grant that this request does not know, so it may be a late copy. A new
@@ -151,6 +175,7 @@ impl Attaches {
         if let Some(own) = row.attach_of(applicant.tenure)
             && r.tenure != 0
             && r.last_epoch < own.epoch.0
+            && !own.epoch.continues(AttachEpoch(r.last_epoch))
             && self.clients.is_connected(volume, own.epoch)
         {
             return Err(CommandRefusal::MaybeAttached { by: own.holder() }.into());
@@ -197,7 +222,7 @@ impl Attaches {
 
     /// A few chunkservers of a pool that are up, if any are. Their ids lie far apart, so their
     /// hosts differ.
-    fn some_chunkservers(&self, pool: &str) -> Result<Vec<mds::ChunkserverAddr>> {
+    pub(crate) fn some_chunkservers(&self, pool: &str) -> Result<Vec<mds::ChunkserverAddr>> {
         let addresses = self.core.shared.addresses()?;
         let all = addresses.by_pool.get(pool).map_or(&[][..], |peers| &peers.list);
         let parts = all.chunks(all.len().div_ceil(CHUNKSERVERS_PER_GRANT).max(1));
@@ -209,7 +234,7 @@ impl Attaches {
             .collect())
     }
 
-    fn granted(&self, grant: Grant, data_key: u64) -> Result<mds::AttachGrant> {
+    pub(crate) fn granted(&self, grant: Grant, data_key: u64) -> Result<mds::AttachGrant> {
         self.core.read(|tx| encryption::require(tx, grant.volume.id, data_key))?;
         let ticket = self.tickets.ticket_for(&grant)?;
         let options = self.core.read(|tx| options::of(tx, grant.volume.id))?;

@@ -17,7 +17,8 @@
 //! | `chunkservers` | registration and heartbeats |
 //! | `recovery` | lost or outdated metadata; lost majorities |
 //! | `health` | status, events, listings, scrubs |
-//! | `attach`, `access`, `tasks` | clients; members and tickets; service tasks |
+//! | `attach`, `mirrors` | clients; mirroring to and from peers |
+//! | `access`, `tasks` | members and tickets; service tasks |
 //! | `policies` | periodic snapshots and backups |
 //! | `snapshots`, `volumes` | snapshots, clones and rollback; names and the trash |
 //! | `placement`, `cluster` | pools, segments, moves and space; MDS nodes and upgrades |
@@ -40,13 +41,16 @@ mod config;
 mod core;
 mod error;
 mod health;
+mod holds;
 mod identity;
 pub mod limits;
 mod memory;
 mod metrics;
+mod mirrors;
 mod nodes;
 mod placement;
 mod policies;
+mod pool_moves;
 mod recovery;
 mod run;
 mod service;

@@ -12,7 +12,7 @@ use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, MetricsRow, SnapshotRow,
 use ogee_mds_planners::health::ProblemKind;
 use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene};
 use ogee_metrics::{MetricSource, Page, keep_serving, usual_address};
-use ogee_proto::mds::DiskLoad;
+use ogee_proto::mds::{DiskLoad, MirrorState, MirrorSummary};
 use ogee_raft::{RaftGroup, Wal};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -93,6 +93,17 @@ impl MetricSource for Metrics {
     }
 }
 
+fn mirrors(peers: &[MirrorSummary], page: &mut Page<'_>) -> fmt::Result {
+    let lags = peers.iter().filter_map(|of| Some((&of.peer[..], of.lag_ms? / 1000)));
+    page.gauges("mirror_lag_seconds", "The greatest lag of a standby", "peer", lags)?;
+    let counts = peers.iter().flat_map(|of| {
+        of.volumes_by_state.iter().filter_map(|(state, count)| {
+            Some(([&of.peer[..], MirrorState::try_from(*state).ok()?.as_str()], (*count).into()))
+        })
+    });
+    page.gauges_by("mirror_volumes", "Mirrored volumes by state", ["peer", "state"], counts)
+}
+
 /// The JSON object for the servers that listen at `addrs`. A socket address needs no escaping.
 fn target_group(job: &str, addrs: impl IntoIterator<Item = String>) -> String {
     let target = |addr: String| Some(format!("\"{}\"", usual_address(addr.parse().ok()?)?));
@@ -108,6 +119,7 @@ impl Metrics {
         let Ok(status) = self.subjects.health.known_status(&scene) else { return Ok(()) };
         self.disks(&scene, page)?;
         self.backups(page)?;
+        mirrors(&status.mirrors, page)?;
         let of_kind = |kind: &ProblemKind| {
             status.problems.iter().filter(|problem| problem.kind() == kind.to_wire()).count() as u64
         };

@@ -176,7 +176,8 @@ async fn settle(
     network: &Network,
     (dir, identity, roster_store): (&DataDir, NodeIdentity, Arc<RosterStore>),
 ) -> Result<RosterStore, MdsError> {
-    let acceptor = Acceptor { nodes: roster_store.clone(), raft: None, network: network.clone() };
+    let acceptor =
+        Acceptor { nodes: roster_store.clone(), raft: None, rows: None, network: network.clone() };
     let (incoming, acceptor) = acceptor.open(listener.clone());
     let (stop, stopped) = oneshot::channel::<()>();
     let service = MdsService { subjects: None, nodes: roster_store.clone() };
@@ -269,8 +270,12 @@ impl Node {
         };
         let nodes = self.nodes.clone();
         let subjects = Subjects::new(self.shared.clone(), log, nodes.clone(), settings);
-        let acceptor =
-            Acceptor { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };
+        let acceptor = Acceptor {
+            nodes,
+            raft: Some(self.raft.clone()),
+            rows: Some(self.shared.clone()),
+            network: self.network.clone(),
+        };
         let (incoming, acceptor) = acceptor.open(listener);
         let mut tasks = JoinSet::new();
         tasks.spawn(acceptor);

@@ -1,6 +1,7 @@
 //! [`RaftGroup`], the owner's handle to a replica: proposals, reads, checkpoints, administration.
 
 use crate::api::{LeaderHint, LogPos, Members, Proposed, RaftError};
+use crate::failover;
 use crate::follower_reads::{self, FollowerReadPermit};
 use crate::propose;
 use crate::replica::{LeaseRead, Replica};
@@ -191,10 +192,33 @@ impl RaftGroup {
         self.0.is_running() && seen.is_some_and(|at| at.elapsed() < CONTACT_WINDOW)
     }
 
-    /// The replicas that have answered this leader within that time. Empty on a follower.
+    /// The replicas that have answered this leader within three seconds. Empty on a follower.
     pub fn followers(&self) -> Vec<ReplicaId> {
         let answering = self.0.lease.answering(self.leader().term.0, CONTACT_WINDOW);
         answering.into_iter().map(ReplicaId).collect()
+    }
+
+    /// How long this replica has been waiting for the other of two voters. Zero if the group
+    /// works, or if [`RaftGroup::fail_over`] would not help.
+    pub fn stalled(&self) -> Duration {
+        if self.0.is_running() { *self.0.stalled.lock() } else { Duration::ZERO }
+    }
+
+    /// Makes this replica the only voter, and the others learners. It leads one lease later, and no
+    /// committed entry is lost. The call may be repeated, also after a crash.
+    ///
+    /// The caller must have `term` from an arbiter that gives none to another replica before the
+    /// group has committed two voters in a later term. Fails with `Refused` if this replica is in a
+    /// later term, or if its group could commit without it.
+    pub fn fail_over(&self, term: Term) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(failover::run(&self.0, term))
+    }
+
+    /// What the reply to an applied command of so many bytes should wait for, if this sole voter's
+    /// learner must catch up. It takes at most two seconds.
+    pub fn wait_for_learner(&self, pos: LogPos, bytes: usize) -> Option<BoxFuture<'_, ()>> {
+        let pace = &self.0.catch_up.pace;
+        if pace.is_on() { Some(Box::pin(pace.wait(pos.index, bytes))) } else { None }
     }
 
     /// Index of the last entry applied here; 0 if none.
@@ -345,9 +369,14 @@ impl RaftGroup {
         membership.voter_ids().map(|id| (ReplicaId(id), process_of(membership, id))).collect()
     }
 
-    /// Sources for fetching state from the other voters.
+    /// Sources for fetching state from the other voters. A sole voter gets its learners instead:
+    /// after a failover they have the only other copies.
     pub fn others(&self) -> Vec<ReplicaSource> {
-        let others = self.members().into_iter().filter(|(replica, _)| *replica != self.0.id);
+        let mut all = self.members();
+        if all.keys().eq([&self.0.id]) {
+            all = self.learners();
+        }
+        let others = all.into_iter().filter(|(replica, _)| *replica != self.0.id);
         others.map(|(replica, process)| ReplicaSource::new(&self.0, replica, process)).collect()
     }
 

@@ -214,14 +214,18 @@ fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
 fn fetch(replica: &Arc<Replica>, request: Bytes, responder: Responder) {
     replica.keep_in_step();
     replica.deliver_deferred();
-    serve_fetch(replica.group, replica.fetch.clone(), request, responder);
+    let catch_up = replica.catch_up.clone();
+    let sent = move |bytes| catch_up.pace.note_fetch(bytes, catch_up.is_active());
+    serve_fetch(replica.group, replica.fetch.clone(), request, responder, sent);
 }
 
+/// Calls `sent` with the bytes of the reply.
 pub(crate) fn serve_fetch(
     group: u64,
     handler: Arc<dyn FetchHandler>,
     request: Bytes,
     responder: Responder,
+    sent: impl FnOnce(usize) + Send + 'static,
 ) {
     tokio::spawn(async move {
         match handler.fetch(request).await {
@@ -229,7 +233,10 @@ pub(crate) fn serve_fetch(
                 tracing::error!(target: "controlpath", group, bytes = part.len(), "part is too long");
                 responder.status(Status::BadRequest);
             }
-            Ok(part) => responder.send(Status::Ok, &codec::encode_fetch_reply(&part), part),
+            Ok(part) => {
+                sent(part.len());
+                responder.send(Status::Ok, &codec::encode_fetch_reply(&part), part);
+            }
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(target: "controlpath", group, error, "cannot serve a fetch");

@@ -13,7 +13,8 @@
 //! | modules | what |
 //! | --- | --- |
 //! | `process`, `ticker`, `heartbeat` | all replicas of a process |
-//! | `group`, `propose`, `inbound`, `snapshot`, `follower_reads`, `replica` | one replica |
+//! | `group`, `propose`, `inbound`, `snapshot`, `follower_reads`, `failover` | work of a replica |
+//! | `replica` | its state |
 //! | `read_lease` | which followers may serve reads |
 //! | `transport` | connections and outgoing requests |
 //! | `steady` | the fast path (`docs/internals/fast-path.md`) |
@@ -24,6 +25,7 @@ pub mod api;
 mod budget;
 mod codec;
 mod election;
+mod failover;
 mod follower_reads;
 #[doc(hidden)]
 pub mod fuzzing;

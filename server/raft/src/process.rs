@@ -276,6 +276,7 @@ impl RaftProcess {
                 on_lease: Notify::new(),
                 heartbeats: HeartbeatCount::default(),
                 quorum_seen: parking_lot::Mutex::new(None),
+                stalled: parking_lot::Mutex::default(),
                 tolerant_until: parking_lot::Mutex::new(now),
                 previous_commit: AtomicU64::new(0),
                 gone: net.gone,
@@ -315,7 +316,9 @@ impl RaftProcess {
                 let key = (head.group, head.target);
                 let closed = self.closed.lock().get(&key).and_then(Weak::upgrade);
                 match closed.filter(|_| opcode == Opcode::FetchPages) {
-                    Some(fetch) => inbound::serve_fetch(head.group, fetch, head.message, responder),
+                    Some(fetch) => {
+                        inbound::serve_fetch(head.group, fetch, head.message, responder, drop)
+                    }
                     None => responder.status(Status::NotReady),
                 }
             }

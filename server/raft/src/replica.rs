@@ -23,7 +23,7 @@ use crate::storage::machine::{MachineAdapter, SharedMachine};
 use crate::transport::links::Links;
 use crate::transport::log_reversion::LogReversions;
 use crate::tuning::RaftTuning;
-use crate::types::{LogId, MetricsWatch, TypeConfig, Vote, matching};
+use crate::types::{LogId, MetricsWatch, TypeConfig, Vote, matching, needs_voter};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ReplicaId, Term};
 use ogee_common::sim::{self, InjectedBug};
@@ -92,6 +92,8 @@ pub(crate) struct Replica {
     pub(crate) reversions: Arc<LogReversions>,
     /// When this replica last knew of a leader with a majority.
     pub(crate) quorum_seen: Mutex<Option<Instant>>,
+    /// See [`crate::RaftGroup::stalled`].
+    pub(crate) stalled: Mutex<Duration>,
     /// Until then it ignores no process.
     pub(crate) tolerant_until: Mutex<Instant>,
     /// The commit index at the time of the previous heartbeat.
@@ -273,6 +275,10 @@ impl Replica {
 
     /// If this replica leads, calls `send` with the process and heartbeat of every other member.
     pub(crate) fn heartbeats(&self, mut send: impl FnMut(u32, Heartbeat)) {
+        // It cannot hand over. Its partner must notice that the group commits nothing.
+        if self.disk.is_hung() && self.is_one_of_two() {
+            return;
+        }
         let metrics = self.metrics.borrow_watched();
         let term = metrics.current_term;
         let leads = metrics.state == ServerState::Leader
@@ -331,8 +337,55 @@ impl Replica {
         })
     }
 
+    /// Whether this replica needs another voter, and is needed itself.
+    fn is_one_of_two(&self) -> bool {
+        let metrics = self.metrics.borrow_watched();
+        let members = metrics.membership_config.membership();
+        needs_voter(members, self.id.0) && members.get_joint_config().iter().any(|s| s.len() == 2)
+    }
+
+    /// Whether this replica leads as the only voter, and a learner answers it.
+    fn leads_only_learners(&self) -> bool {
+        let metrics = self.metrics.borrow_watched();
+        let sets = metrics.membership_config.get_joint_config();
+        metrics.state == ServerState::Leader
+            && sets.iter().all(|voters| voters.len() == 1)
+            && !self.lease.answering(metrics.current_term, 3 * self.tuning.lease()).is_empty()
+    }
+
+    /// Whether this replica leads, and a voter behind a broken link lacks entries. Heartbeats may
+    /// still get through.
+    fn cannot_replicate(&self) -> bool {
+        let end = self.wal.group(self.group).last.map(|last| last.index);
+        let unreachable = self.links.unreachable.lock();
+        let metrics = self.metrics.borrow_watched();
+        let members = &metrics.membership_config;
+        let is_cut_off = |id: u64| {
+            members.get_node(&id).is_some_and(|node| unreachable.contains(&node.process))
+                && matching(&metrics, id).map(|at| at.index) < end
+        };
+        metrics.state == ServerState::Leader && members.voter_ids().any(is_cut_off)
+    }
+
+    /// Adds up heartbeat intervals, so that a pause of this process is not blamed on its partner.
+    fn count_stall(&self, now: Instant) {
+        let lacks_quorum = self.quorum_seen.lock().is_none_or(|at| now > at + self.tuning.lease());
+        let is_stalled = self.is_one_of_two()
+            && !self.disk.is_hung()
+            && (lacks_quorum || self.cannot_replicate());
+        let mut stalled = self.stalled.lock();
+        *stalled = match is_stalled {
+            true => self.tuning.lease().max(*stalled + self.tuning.heartbeat),
+            false => Duration::ZERO,
+        };
+    }
+
     /// Checks this replica's timers.
     pub(crate) fn tick(self: &Arc<Self>, tick: Tick) {
+        if tick.heartbeat {
+            self.count_stall(tick.now);
+            self.catch_up.pace.set_on(self.leads_only_learners());
+        }
         let state = self.metrics.borrow_watched().state;
         match state {
             ServerState::Leader if tick.heartbeat => {

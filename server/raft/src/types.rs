@@ -113,6 +113,12 @@ pub(crate) const fn point(id: &LogId) -> LogPoint {
     LogPoint { term: id.leader_id.term, index: id.index }
 }
 
+/// Whether every majority of each voter set includes `replica`. It then has all committed entries.
+pub(crate) fn needs_voter(membership: &Membership, replica: u64) -> bool {
+    let sets = membership.get_joint_config();
+    !sets.is_empty() && sets.iter().all(|voters| voters.len() <= 2 && voters.contains(&replica))
+}
+
 /// The voters of a membership, for the simulation.
 pub(crate) fn voter_sets(membership: &Membership) -> sim::VoterSets {
     let mut sets = sim::VoterSets::default();

@@ -19,11 +19,11 @@ use crate::repository::Repository;
 use crate::retention::Retention;
 use crate::site::VolumeSettings;
 use crate::succession::RunGuard;
-use crate::throttle::Throttle;
 use ogee_client::{Cluster, MdsCallError, OpenError, OpenMode, Volume};
 use ogee_common::name::{VolumeRef, id_text, is_temporary_snapshot};
 use ogee_proto::key::data_key_of;
 use ogee_proto::{MdsErrorKind, mds as m};
+use ogee_replication::Throttle;
 
 type Result<T, E = BackupError> = std::result::Result<T, E>;
 

@@ -23,7 +23,6 @@ use crate::index::Index;
 use crate::lazy::parent_of;
 use crate::repository::Repository;
 use crate::service::chain;
-use crate::throttle::Throttle;
 use copy::Copier;
 use error::Result;
 use futures_util::future::BoxFuture;
@@ -32,6 +31,7 @@ use ogee_common::name::{Labels, VolumePath, VolumeRef, id_text};
 use ogee_common::{clock, failpoint};
 use ogee_proto::mds::{self as m, ContentBase};
 use ogee_proto::{MdsErrorKind, Work};
+use ogee_replication::Throttle;
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -413,6 +413,7 @@ impl Restore<'_> {
                     create_parents: true,
                     size_bytes: Some(wish.size_bytes),
                     labels: wish.labels,
+                    pool: String::new(),
                 };
                 self.mds().clone_volume(request).await
             }

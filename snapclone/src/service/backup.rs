@@ -29,11 +29,11 @@ use crate::layout::BackupKey;
 use crate::repository::Repository;
 use crate::retention::Retention;
 use crate::succession::{RunGuard, bury, forget, published};
-use crate::throttle::Throttle;
 use ogee_common::failpoint;
 use ogee_common::name::{TASK_SNAPSHOT, id_text, parse_id, policy_of_snapshot, policy_snapshot};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use ogee_proto::mds::{self as m, BackupTask, GroupTask, PolicyRun};
+use ogee_replication::Throttle;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 

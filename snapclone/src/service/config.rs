@@ -43,6 +43,9 @@ pub struct SnapcloneConfig {
     /// The `host:port` that serves `GET /metrics` for Prometheus. Off by default. It has no
     /// TLS or tokens and exposes no volume names.
     pub metrics: Option<Address>,
+    /// The `host:port` that serves paired clusters. It opens at the first pairing. Default: port
+    /// 7400 of all interfaces.
+    pub mirror_listen: Option<Address>,
 }
 
 /// The REST API.
@@ -136,6 +139,9 @@ pub enum ConfigProblem {
         "curve.listen = {0}: others can connect, and Curve's clients send no tokens; listen on a loopback address or unix:/path, or set curve.trust_network = true"
     )]
     CurveOpen(ListenAddr),
+    /// Peers could not find the port.
+    #[error("mirror_listen: expected a port other than 0")]
+    MirrorPort,
     /// TLS is configured for a UNIX socket.
     #[error("api.tls_dir: TLS is not supported on a UNIX socket")]
     SocketTls,
@@ -206,6 +212,9 @@ impl SnapcloneConfig {
     }
 
     fn check_listeners(&self, problems: &mut Vec<ConfigProblem>) {
+        if self.mirror_listen.as_ref().is_some_and(|address| address.port() == 0) {
+            problems.push(ConfigProblem::MirrorPort);
+        }
         if let Some(api) = &self.api {
             for (key, path) in [("api.tokens", &api.tokens), ("api.tls_dir", &api.tls_dir)] {
                 if let Some(path) = path.as_ref().filter(|path| !path.is_absolute()) {

@@ -28,7 +28,7 @@ use crate::limits::{SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_TAKE
 use crate::repository::Repository;
 use futures_util::future::LocalBoxFuture;
 use ogee_client::discovery::{Discovery, DiscoveryError};
-use ogee_client::{Cluster, ClusterConfig, MdsCallError, Workload};
+use ogee_client::{Cluster, ClusterConfig, LimitsPolicy, MdsCallError, Workload};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{CLIENT_REPORT_INTERVAL, SERVICE_TASK_TEXT_BYTES_MAX};
 use ogee_common::name::id_text;
@@ -37,6 +37,7 @@ use ogee_proto::Work;
 use ogee_proto::mds::{self as m, InitTask, TaskEnd, TaskKind};
 use ogee_proto::net::Address;
 use ogee_proto::service_manager::notify_ready;
+use ogee_replication::peers::{Listen, Peers};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use std::collections::hash_map::Entry;
@@ -80,13 +81,18 @@ pub enum ServiceError {
 pub struct Service {
     daemon: Daemon,
     metrics_addr: Option<Address>,
+    mirror_listen: Listen,
 }
 
 impl Service {
     /// Prepares an instance. An unreachable MDS or repository is not an error: the service waits
     /// for it. The caller serves the APIs that `config` asks for.
     pub fn new(config: SnapcloneConfig) -> Result<Self, ServiceError> {
-        Ok(Self { metrics_addr: config.metrics.clone(), daemon: Daemon::new(config)? })
+        Ok(Self {
+            metrics_addr: config.metrics.clone(),
+            mirror_listen: config.mirror_listen.clone().map_or(Listen::Default, Listen::At),
+            daemon: Daemon::new(config)?,
+        })
     }
 
     /// Its client of the cluster.
@@ -114,10 +120,20 @@ impl Service {
             for (name, location) in daemon.locations.clone() {
                 background.spawn(watch_repository(name, location, daemon.metrics.clone()));
             }
+            let peers = daemon.peers.run(self.mirror_listen);
+            background.spawn(async { match peers.await {} });
+            let mirrors = ogee_replication::mirror::run(
+                daemon.unlimited.clone(),
+                daemon.peers.clone(),
+                daemon.owner,
+            );
+            background.spawn(async { match mirrors.await {} });
             background.spawn(report_jobs(daemon.cluster.clone(), daemon.metrics.clone()));
             tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
             notify_ready();
-            LocalSet::new().run_until(daemon.serve(shutdown)).await;
+            LocalSet::new().run_until(daemon.clone().serve(shutdown)).await;
+            background.shutdown().await;
+            ogee_replication::mirror::release(daemon.unlimited.clone(), daemon.owner).await;
         })
     }
 }
@@ -126,6 +142,9 @@ impl Service {
 #[derive(Debug)]
 struct Daemon {
     cluster: Cluster,
+    /// Moves and mirrors must be faster than their guests, so a volume's limits do not bind them.
+    unlimited: Cluster,
+    peers: Peers,
     locations: BTreeMap<String, RepoLocation>,
     /// By repository. Tasks share their connections and credentials.
     backends: Mutex<HashMap<String, Backend>>,
@@ -148,7 +167,7 @@ impl Daemon {
         let hydrations = hydrate::Hydrations::new(Repositories::new(locations.clone()));
         let tls_dir = config.tls.map(|tls| tls.dir);
         let discovery = Discovery { mds: config.mds.clone(), dev_dir: None, tls_dir };
-        let cluster = Cluster::connect_lazy(ClusterConfig {
+        let client = ClusterConfig {
             mds: config.mds,
             network: discovery.network()?,
             zone: discovery.zone()?,
@@ -158,8 +177,14 @@ impl Daemon {
             // Needed to back up a volume whose parent is a backup.
             backups: Some(Arc::new(Repositories::new(locations.clone()))),
             ..ClusterConfig::default()
-        })?;
+        };
+        let cluster = Cluster::connect_lazy(client.clone())?;
         Ok(Self {
+            unlimited: Cluster::connect_lazy(ClusterConfig {
+                limits: LimitsPolicy::Ignore,
+                ..client
+            })?,
+            peers: Peers::new(cluster.mds().clone()),
             cluster,
             locations,
             backends: Mutex::default(),
@@ -175,6 +200,7 @@ impl Daemon {
     async fn serve(self: Rc<Self>, shutdown: impl Future<Output = ()>) {
         let stop = watch::Sender::new(false);
         let mut tasks = JoinSet::new();
+        tasks.spawn(ogee_replication::pool_move::serve(self.unlimited.clone(), stop.subscribe()));
         let mut running = HashMap::new();
         let mut shutdown = std::pin::pin!(shutdown);
         'serving: loop {
@@ -526,6 +552,7 @@ impl Job<'_> {
             Work::Prune(task) => maintenance::prune(self, task).await,
             Work::Lock(task) => maintenance::lock(self, task).await,
             Work::Site(_) => Box::pin(site::run(self)).await,
+            Work::Move(_) => Err(TaskError::Kind.into()),
             Work::Init(InitTask { block_bytes }) => maintenance::init(self, *block_bytes).await,
         }
     }
@@ -545,6 +572,7 @@ impl Job<'_> {
             | Work::Prune(_)
             | Work::Lock(_)
             | Work::Init(_)
+            | Work::Move(_)
             | Work::Site(_) => Ok(None),
         }
     }

@@ -27,7 +27,6 @@ use crate::layout::BlockRef;
 use crate::lazy::{Repositories, RepositoryBackup};
 use crate::limits::HYDRATE_BLOCKS_PARALLEL;
 use crate::pin::PinReleaser;
-use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{
@@ -40,6 +39,7 @@ use ogee_common::id::LayerId;
 use ogee_common::limits::{LAZY_RETRY_MAX, LAZY_RETRY_MIN};
 use ogee_common::rng;
 use ogee_proto::mds::{self as m, HydrateTask};
+use ogee_replication::Throttle;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::HashMap;

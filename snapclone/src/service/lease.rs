@@ -13,12 +13,12 @@
 use super::failure::{Result, TaskFailure};
 use super::task::TaskNote;
 use crate::limits::SERVICE_TASK_RENEW;
-use crate::throttle::Throttle;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::MdsClient;
 use ogee_common::clock::{self, Instant};
 use ogee_proto::{MdsErrorKind, mds as m};
+use ogee_replication::Throttle;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;

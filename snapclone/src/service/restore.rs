@@ -18,12 +18,12 @@ use crate::restore::{
     NewVolume, Restore, RestoreDriver, RestoreError, RestoreMode, RestoreTarget, Restored, Staging,
     stat,
 };
-use crate::throttle::Throttle;
 use futures_util::future::BoxFuture;
 use ogee_common::failpoint;
 use ogee_common::name::{VolumePath, id_text};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::{self as m, RestoreTask};
+use ogee_replication::Throttle;
 use serde_json::{Value, json};
 
 /// Runs the task, resuming an earlier owner's work.
@@ -99,7 +99,7 @@ async fn committed(job: &Job<'_>, target: &RestoreTarget<'_>) -> Result<Option<V
             stat(mds, new.path.as_str()).await?.filter(|found| found.id == noted.volume)
         }
         RestoreTarget::InPlace { volume } => {
-            stat(mds, &id_text(*volume)).await?.filter(|found| found.layer == noted.layer)
+            stat(mds, &id_text(*volume)).await?.filter(|found| found.lineage == noted.layer)
         }
     };
     Ok(found.map(|volume| result(job, &Restored { volume, ..Restored::default() })))

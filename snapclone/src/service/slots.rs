@@ -34,7 +34,8 @@ pub(super) struct Slot {
 
 impl Slot {
     pub(super) fn suits(&self, task: TaskKind) -> bool {
-        (self.kind == SlotKind::Restore) == (task == TaskKind::Restore)
+        // Moves have a worker of their own.
+        task != TaskKind::Move && (self.kind == SlotKind::Restore) == (task == TaskKind::Restore)
     }
 
     /// Whether it is among the last free ones of its kind.

@@ -163,6 +163,7 @@ fn arguments(work: &Work) -> Value {
             "replace": t.replace, "as_of_unix_ms": t.as_of_unix_ms,
         }),
         Work::Hydrate(t) => json!({"volume": t.volume, "layer": t.layer, "throttle": t.throttle}),
+        Work::Move(t) => json!({"volume": t.volume, "pool": t.pool, "throttle": t.throttle}),
         Work::Remove(t) => json!({"backup": t.backup}),
         Work::Verify(t) => json!({"backup": t.backup, "sample": t.sample, "tenant": t.tenant}),
         Work::Gc(t) => json!({"abandon_after_seconds": t.abandon_after_seconds}),

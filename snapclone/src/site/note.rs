@@ -51,7 +51,9 @@ pub enum SiteNote {
     NameReused { was: String, path: String },
     #[error("{was} is here already, as {path}")]
     PresentAs { was: String, path: String },
-    #[error("{path} comes back as a full copy: its parent's backup is gone or damaged")]
+    #[error(
+        "{path} comes back as a full copy: its parent has no good backup, or a pool move parted them"
+    )]
     FullCopy { path: String },
     #[error("{path}@{snapshot} does not come back: this snapshot has no good backup")]
     NoSnapshotBackup { path: String, snapshot: String },

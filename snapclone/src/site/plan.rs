@@ -263,21 +263,33 @@ impl<'a> Planner<'a> {
         for id in self.survey.backups.keys().rev() {
             let needed = parents.remove(id).unwrap_or_default();
             let Some(mut work) = self.work_for(*id, needed).await? else { continue };
-            work.parent = self.parent_of(work.first()).await?;
+            work.settings.pool = self.pool_for(&work.settings.pool).to_owned();
+            let parent = self.parent_of(work.first()).await?;
+            // A clone lies in its parent's pool, and either of them may have moved.
+            work.parent = parent.filter(|parent| self.pool_of(parent) == work.settings.pool);
             if let Some(parent) = &work.parent {
                 let needed = parents.entry(parent.disk.volume.0).or_default();
                 needed.insert(parent.key(), parent.clone());
             } else if work.first().parent.is_some() {
                 self.note(SiteNote::FullCopy { path: work.path.clone() });
             }
-            if !self.target.pools.iter().any(|pool| pool.name == work.settings.pool)
-                && let Some(spare) = &self.target.spare_pool
-            {
-                work.settings.pool.clone_from(spare);
-            }
             self.plan.work.insert(*id, work);
         }
         Ok(())
+    }
+
+    /// The pool that stands for one of the lost site.
+    fn pool_for<'b>(&'b self, former: &'b str) -> &'b str {
+        let exists = self.target.pools.iter().any(|pool| pool.name == former);
+        self.target.spare_pool.as_deref().filter(|_| !exists).unwrap_or(former)
+    }
+
+    /// The pool into which a backup's volume is restored.
+    fn pool_of<'b>(&'b self, backup: &'b Index) -> &'b str {
+        let id = backup.disk.volume.0;
+        let chosen = self.choice.volumes.get(&id).map(|chosen| &chosen.settings);
+        let recorded = self.survey.recorded.get(&id).map(|volume| &volume.settings);
+        self.pool_for(&chosen.or(recorded).unwrap_or(&backup.settings).pool)
     }
 
     /// The best backup of a clone's parent snapshot. All its clones get the same one.
@@ -381,8 +393,12 @@ impl<'a> Planner<'a> {
 
     /// A backup's snapshot, unless that was hidden or deleted.
     fn visible(&self, backup: &Index) -> Option<SnapshotSettings> {
-        let mut all = self.known_snapshots(backup).into_iter();
-        all.find(|snapshot| (snapshot.layer, snapshot.seq) == (backup.layer, backup.seq)).cloned()
+        let is_it = |snapshot: &&SnapshotSettings| match snapshot.layer == backup.layer {
+            true => snapshot.seq == backup.seq,
+            // A move to another pool gives it a new layer.
+            false => snapshot.unix_ms == backup.snapshot_unix_ms,
+        };
+        self.known_snapshots(backup).into_iter().find(is_it).cloned()
     }
 
     /// The record knows best, because a backup's maker may not have seen the quota.

@@ -46,7 +46,7 @@ pub(crate) struct TenantSettings {
     pub quota: m::Quota,
 }
 
-/// A visible snapshot. Its backups have the same `layer` and `seq`.
+/// A visible snapshot. Its backups have the same `layer` and `seq`, unless it has moved.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotSettings {
     pub id: u64,

@@ -300,3 +300,22 @@ fn a_record_keeps_its_format() {
     let record: SiteRecord = serde_json::from_str(golden).unwrap();
     assert_eq!(serde_json::to_value(record).unwrap(), golden.parse::<serde_json::Value>().unwrap());
 }
+
+#[tokio::test]
+async fn a_template_that_has_moved_keeps_its_snapshot_and_its_clone_keeps_its_pool() {
+    let of_snapshot = Index { layer: 1, ..backup(1, "template", 10) };
+    let clone = Index { parent: Some(of_snapshot.id), ..backup(2, "clone", 20) };
+    let s = Scene::new(&[of_snapshot, backup(1, "template", 20), clone]).await;
+    let name = "gold".to_owned();
+    let moved =
+        super::settings::SnapshotSettings { name, unix_ms: 10, layer: 3, ..Default::default() };
+    let settings =
+        VolumeSettings { pool: "new".into(), snapshots: vec![moved], ..Default::default() };
+    let volumes = vec![
+        RecordedVolume { id: 1, path: "template".into(), settings, ..Default::default() },
+        RecordedVolume { id: 2, path: "clone".into(), ..Default::default() },
+    ];
+    let record = SiteRecord { cluster: CLUSTER, taken_unix_ms: 30, volumes, ..Default::default() };
+    s.repo.store_site_record(record).await.unwrap();
+    assert_eq!(s.notes().await, [SiteNote::FullCopy { path: "clone".into() }]);
+}

@@ -3,9 +3,10 @@
 //! values must round-trip.
 use bytes::Bytes;
 use ogee_proto::data::{
-    Command, CopyUpHeader, FollowerReadHeader, FollowerReadReply, FrameReader, HelloHeader,
-    HelloReply, Opcode, OpenLayerHeader, OutFrame, PageMapHeader, PageMapReply, RaftHeader,
-    ReadHeader, ReadReply, Redirect, StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
+    ChunkListHeader, ChunkListReply, Command, CopyUpHeader, FollowerReadHeader, FollowerReadReply,
+    FrameReader, HelloHeader, HelloReply, Opcode, OpenLayerHeader, OutFrame, PageMapHeader,
+    PageMapReply, RaftHeader, ReadHeader, ReadReply, Redirect, StatusHeader, StatusReply,
+    ThinReply, WriteHeader, ZeroHeader,
 };
 
 fn headers(header: &[u8]) {
@@ -37,6 +38,12 @@ fn headers(header: &[u8]) {
         assert_eq!(&v.encode()[..], header);
     }
     if let Ok(v) = PageMapHeader::decode(header) {
+        assert_eq!(&v.encode()[..], header);
+    }
+    if let Ok(v) = ChunkListHeader::decode(header) {
+        assert_eq!(&v.encode()[..], header);
+    }
+    if let Ok(v) = ChunkListReply::decode(header) {
         assert_eq!(&v.encode()[..], header);
     }
     if let Ok(v) = CopyUpHeader::decode(header) {

@@ -27,7 +27,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 12] = [
+pub const TARGETS: [Target; 13] = [
     target("frames", frames::run),
     target("raft_messages", ogee_raft::fuzzing::raft_messages),
     target("log_batch", ogee_wal::fuzzing::log_batch),
@@ -37,6 +37,7 @@ pub const TARGETS: [Target; 12] = [
     target("mds_records", ogee_mds_machine::fuzzing::mds_records),
     target("virtio_request", request::run),
     target("nbd", nbd::run),
+    target("copy_batch", ogee_replication::copy::fuzz_batch),
     target("config", config::run),
     Target {
         name: "backup_objects",

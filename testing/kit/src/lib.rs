@@ -12,6 +12,8 @@
 //! | [`logs`] | finds warnings and errors that a test did not expect |
 //! | [`metrics`] | reads a daemon's metrics |
 //! | [`nbd`] | a running `ogee nbd serve`, and NBD clients |
+//! | [`second_pool`] | another pool, and a worker for moves |
+//! | [`sites`] | two clusters that mirror volumes |
 //! | [`vhost`] | a process that serves a disk on a vhost-user socket |
 //!
 //! This is test support, so it uses blocking IO, threads and `anyhow`. Crate-wide invariants:
@@ -35,6 +37,8 @@ pub mod ports;
 pub mod process;
 pub mod proxy;
 pub mod reaper;
+pub mod second_pool;
+pub mod sites;
 pub mod vhost;
 
 /// The number in the environment variable `name`, or `default` if it is not set.

@@ -8,14 +8,18 @@ use ogee_testkit::process::tied;
 use std::path::Path;
 use std::process::Stdio;
 
-/// The scenario has its own watchdog, which can say where it hangs.
 fn scenario(name: &str) -> Result<()> {
+    scenario_under("python3", name)
+}
+
+/// The scenario has its own watchdog, which can say where it hangs.
+fn scenario_under(python: &str, name: &str) -> Result<()> {
     let scratch = paths::scratch()?;
     let logs = paths::logs()?.join(format!("operations-{name}"));
     if logs.exists() {
         std::fs::remove_dir_all(&logs)?;
     }
-    let status = tied("python3")
+    let status = tied(python)
         .arg("-B")
         .arg(format!("{}/../operations/{name}.py", env!("CARGO_MANIFEST_DIR")))
         .env("OGEE_BIN", binary()?)
@@ -68,6 +72,13 @@ fn a_reinstalled_host_does_its_cluster_no_harm() -> Result<()> {
 #[ignore = "needs root"]
 fn hosts_are_serviced_regrouped_and_renumbered_without_editing_a_file() -> Result<()> {
     scenario("hosts")
+}
+
+#[test]
+#[ignore = "needs root and libnbd"]
+fn two_hosts_fail_over_after_one_of_them_and_the_arbiter_were_replaced() -> Result<()> {
+    // Only the system's Python has libnbd.
+    scenario_under("/usr/bin/python3", "two_hosts")
 }
 
 #[test]

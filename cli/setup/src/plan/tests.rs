@@ -17,6 +17,7 @@ fn request(address: &str, disks: &[&str]) -> SetupRequest {
         registered_ports: vec![],
         changes_address: false,
         one_host: false,
+        arbiter: false,
         new_mds: false,
         join: vec![],
         disks,
@@ -55,6 +56,18 @@ fn refusal(request: &SetupRequest, files: &HostFiles) -> String {
     let error = plan(request, files).expect_err("refused").chain();
     assert!(!error.contains('\n'), "{error}");
     error
+}
+
+#[test]
+fn an_arbiter_has_only_an_mds_node_until_it_is_given_a_disk() {
+    let mut files = HostFiles::default();
+    let mut arbiter = SetupRequest { arbiter: true, ..request("10.0.0.3", &[]) };
+    assert!(refusal(&arbiter, &files).contains("--token"));
+    arbiter.join = vec![on("10.0.0.1")];
+    assert_eq!(apply(&arbiter, &mut files).units, ["ogee-mds"]);
+    assert_eq!(apply(&request("10.0.0.3", &[]), &mut files).units, ["ogee-mds"]);
+    apply(&request("10.0.0.3", &["/srv/disk1"]), &mut files);
+    assert!(refusal(&arbiter, &files).contains("third machine"));
 }
 
 #[test]

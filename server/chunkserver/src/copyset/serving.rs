@@ -38,6 +38,12 @@
 //! For a moment in an unrelated layer or later than the view, every page counts as changed. With a
 //! later moment, a merge could have moved pages out of the versions in between.
 //!
+//! ## Chunk lists
+//!
+//! A chunk list names the chunks that have a newer version. It reads no row. Entries are applied
+//! during its walk, so it visits the oldest ancestor first: a flatten copies pages only to nearer
+//! layers, and their source goes only after that.
+//!
 //! # Fetches
 //!
 //! The sending side of installs, repairs and comparisons. It runs while entries are applied.
@@ -59,10 +65,11 @@ use futures_util::future::BoxFuture;
 use ogee_common::checksum::{PAGE, ZERO_PAGE_CRC, crc32c};
 use ogee_common::clock;
 use ogee_common::geometry::page_fragments;
-use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
+use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
 use ogee_proto::data::{
-    Ancestor, ChunkPages, LayerHeader, PageMapHeader, PageMapReply, ReadHeader, Status,
+    Ancestor, ChunkListHeader, ChunkListReply, ChunkPages, LayerHeader, PageMapHeader,
+    PageMapReply, ReadHeader, Status,
 };
 use ogee_raft::api::{FetchHandler, RaftSnapshot, StateMachineError};
 use std::collections::BTreeSet;
@@ -379,6 +386,63 @@ impl CopysetStore {
         self.map_view(view, since, &mut BTreeSet::new()).await
     }
 
+    /// Serves a client's request for a chunk list. The caller has just taken a read barrier.
+    pub async fn chunk_list(
+        &self,
+        ChunkListHeader(header): &ChunkListHeader,
+    ) -> Result<ChunkListReply, ReadError> {
+        let at = ChunkKey { layer: header.at.layer, chunk: header.at.chunk };
+        let view =
+            self.view(at, seq_seen(&header.at), &ReadChain::of(header.at.epoch, &header.chain))?;
+        let list = self.chunk_list_of(&view, header.since).await;
+        // Check last: a concurrent deletion may have left the list incomplete.
+        self.admit_read(&header.at).map_err(ReadError::Refused)?;
+        list
+    }
+
+    /// The first chunks, from that of the view on, that may have changed after `since`. Without
+    /// it, those that hold a page. Refuses a moment that the view does not see.
+    pub async fn chunk_list_of(
+        &self,
+        view: &ChunkView,
+        since: Option<Ancestor>,
+    ) -> Result<ChunkListReply, ReadError> {
+        if since.is_some_and(|moment| NewerVersions::than(view, moment) == NewerVersions::All) {
+            return Err(ReadError::Refused(LayerRefusal::BadRequest));
+        }
+        let (first, levels) = view.levels();
+        let mut newer = vec![];
+        for (layer, seq) in levels {
+            let moment = since.filter(|moment| moment.layer == layer);
+            let oldest = moment.map_or(0, |moment| moment.seq.0.saturating_add(1));
+            newer.push((layer, VolumeSeq(oldest)..=seq));
+            if moment.is_some() {
+                break;
+            }
+        }
+        let mut chunks = BTreeSet::new();
+        for (layer, seqs) in newer.into_iter().rev() {
+            if seqs.is_empty() || !self.state().may_reach(layer, *seqs.start()) {
+                continue;
+            }
+            let key = |chunk| ChunkKey { layer, chunk };
+            let keys = key(first)..=key(ChunkIndex(u32::MAX));
+            let mut found = 0;
+            let walk = self.walk_chunks_while(keys, |_, at, versions| {
+                if versions.iter().any(|version| seqs.contains(&version.seq)) {
+                    chunks.insert(at.chunk);
+                    found += 1;
+                }
+                found < ChunkListReply::CHUNKS_MAX
+            });
+            walk.await;
+        }
+        if !self.servable() {
+            return Err(ReadError::NotReady);
+        }
+        Ok(ChunkListReply(chunks.into_iter().take(ChunkListReply::CHUNKS_MAX).collect()))
+    }
+
     async fn map_view(
         self: &Arc<Self>,
         view: &ChunkView,
@@ -538,7 +602,6 @@ impl CopysetStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_common::id::{ChunkIndex, VolumeSeq};
 
     fn moment(layer: u64, seq: u64) -> Ancestor {
         Ancestor { layer: LayerId(layer), seq: VolumeSeq(seq) }

@@ -138,6 +138,9 @@ impl CopysetStore {
     /// applied everything admitted before the order.
     pub async fn merges(&self, order: &DropVersionHeader) -> Vec<MergeHeader> {
         let mut merges = vec![];
+        if !self.state().may_reach(order.layer, order.seq) {
+            return merges;
+        }
         let walk = self.walk_chunks(order.layer..=order.layer, |state, at, _| {
             let header = MergeHeader { order: *order, chunk: at.chunk };
             merges.extend(merging(state, at, order).map(|_| header));
@@ -258,8 +261,8 @@ impl CopysetStore {
         let mut chunks = std::mem::take(&mut self.state().unswept);
         let layers = std::mem::take(&mut self.state().unswept_layers);
         for layer in layers {
-            let walk = self.walk_chunks(layer..=layer, |_, at, versions| {
-                chunks.extend((versions.len() > 1).then_some(at));
+            let walk = self.walk_chunks(layer..=layer, |state, at, versions| {
+                chunks.extend((versions.len() > 1 && !covered(state, at).is_empty()).then_some(at));
             });
             walk.await;
         }

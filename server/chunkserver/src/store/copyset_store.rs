@@ -305,7 +305,20 @@ impl CopysetStore {
         layers: RangeInclusive<LayerId>,
         mut visit: impl FnMut(&CopysetState, ChunkKey, &[Version]),
     ) {
-        let (mut from, last) = ChunkKey::all_of(&layers).into_inner();
+        let visit_all = |state: &CopysetState, at, versions: &[Version]| {
+            visit(state, at, versions);
+            true
+        };
+        self.walk_chunks_while(ChunkKey::all_of(&layers), visit_all).await;
+    }
+
+    /// Like [`Self::walk_chunks`], but stops when `visit` returns false.
+    pub(crate) async fn walk_chunks_while(
+        &self,
+        chunks: RangeInclusive<ChunkKey>,
+        mut visit: impl FnMut(&CopysetState, ChunkKey, &[Version]) -> bool,
+    ) {
+        let (mut from, last) = chunks.into_inner();
         let mut step = |from| {
             let state = self.state();
             let mut visited = 0;
@@ -313,7 +326,9 @@ impl CopysetStore {
                 if visited >= WALK_VERSIONS {
                     return Some(at);
                 }
-                visit(&state, at, versions);
+                if !visit(&state, at, versions) {
+                    break;
+                }
                 visited += versions.len();
             }
             None

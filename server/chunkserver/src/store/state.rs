@@ -112,6 +112,8 @@ pub(crate) struct CopysetState {
     chunks: BTreeMap<ChunkKey, SmallVec<[Version; 1]>>,
     /// The deleted layers that still have `chunks`, each with the index of its deletion.
     deleted: BTreeMap<LayerId, u64>,
+    /// For each layer in `chunks`, the seq of its newest version or a higher one.
+    newest_seqs: BTreeMap<LayerId, VolumeSeq>,
     /// The keys of `chunks`, by column.
     by_column: BTreeSet<(ChunkIndex, LayerId)>,
     /// For each column that has had a version in this process.
@@ -186,6 +188,8 @@ impl CopysetState {
                 row_indexes: None,
             };
             versions.insert(i, version);
+            let newest = self.newest_seqs.entry(key.at.layer).or_insert(key.seq);
+            *newest = key.seq.max(*newest);
             self.by_column.insert((key.at.chunk, key.at.layer));
             let marks = self.marks.entry(key.at.chunk).or_default();
             marks.last_change = marks.last_change.max(record.last_index);
@@ -200,6 +204,12 @@ impl CopysetState {
         if self.has_chunks(layer) {
             self.unswept_layers.insert(layer);
         }
+    }
+
+    /// Whether a layer may have a version with this seq or a higher one. It spares the walk through
+    /// a large layer that nobody has written lately.
+    pub(crate) fn may_reach(&self, layer: LayerId, seq: VolumeSeq) -> bool {
+        self.newest_seqs.get(&layer).is_some_and(|newest| *newest >= seq)
     }
 
     fn has_chunks(&self, layer: LayerId) -> bool {
@@ -265,6 +275,7 @@ impl CopysetState {
         self.dirty_versions.remove(&key);
         if !self.has_chunks(key.at.layer) {
             self.deleted.remove(&key.at.layer);
+            self.newest_seqs.remove(&key.at.layer);
             self.unswept_layers.remove(&key.at.layer);
         }
         let marks = self.marks.entry(key.at.chunk).or_default();

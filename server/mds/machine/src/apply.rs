@@ -13,9 +13,9 @@ use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
     Halt, Step, access, attach, backups, clones, deletion, events, flatten, groups, identity,
-    level, migration, moves, namespace, nodes, options, origins, owners, policies, pools, recovery,
-    replacement, rounds, salvage, scrubs, service_tasks, snapshots, taking, tasks, tenants,
-    topology, trash, version,
+    level, migration, mirrors, moves, namespace, nodes, options, origins, owners, policies,
+    pool_moves, pools, recovery, replacement, rounds, salvage, scrubs, service_tasks, snapshots,
+    taking, tasks, tenants, topology, trash, version,
 };
 use ogee_common::id::PoolId;
 use ogee_common::name::Labels;
@@ -56,6 +56,9 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
     let tenant = envelope.caller.as_ref().and_then(|who| who.tenant());
     let outcome = run(tx, &envelope.command, tenant, envelope.now_unix_ms)?;
     if let (CommandOutcome::Attached(grant), Some(caller)) = (&outcome, &envelope.caller) {
+        if !caller.role.is_trusted() && pool_moves::is_target(tx, grant.volume.id)? {
+            return Err(access::out_of_scope(caller).into());
+        }
         access::note_writer(tx, grant.volume.id, caller)?;
     }
     if let (Command::BeginMigration { volume, to, .. }, Some(caller)) =
@@ -67,7 +70,11 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
     match envelope.command {
         // It replaces all rows, and no quota may stand in its way.
         Command::Recovery(recovery::RecoveryCommand::Install { .. }) => tenants::recount(tx)?,
-        _ => tenants::account(tx, &envelope.command, envelope.caller.as_ref())?,
+        _ => {
+            mirrors::selection::follow(tx)?;
+            pool_moves::follow(tx, &envelope.command, envelope.now_unix_ms)?;
+            tenants::account(tx, &envelope.command, envelope.caller.as_ref())?;
+        }
     }
     Ok(outcome)
 }
@@ -89,6 +96,7 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u64) -> Step {
     level::check(level::needed(command))?;
     version::admit(tx, command)?;
+    mirrors::admit(tx, command)?;
     let empty_volume = |path, &size_bytes, &create_parents, options, labels: &Labels| NewVolume {
         path,
         create_parents,
@@ -155,8 +163,10 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         Command::StageContent(wanted) => replacement::stage(tx, wanted, now_unix_ms),
         Command::ReplaceContent(wanted) => replacement::replace(tx, wanted, now_unix_ms),
         Command::AttachVolume { volume, applicant, way } => {
-            attach::attach(tx, volume.find(tx)?, applicant, *way)
+            attach::attach(tx, volume.find_to_attach(tx)?, applicant, *way)
         }
+        Command::BeginHold { volume, token } => super::holds::begin(tx, *volume, *token),
+        Command::EndHold { volume, token } => super::holds::end(tx, *volume, *token),
         Command::ReleaseVolume { volume, tenure } => attach::release(tx, *volume, *tenure),
         Command::BeginMigration { volume, to, boot, replaces } => {
             migration::begin(tx, *volume, to, *boot, *replaces)
@@ -179,7 +189,10 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
             Ok(CommandOutcome::Done)
         }
         Command::Access(command) => access::run(tx, command, now_unix_ms),
+        Command::Mirror(command) => mirrors::run(tx, command, now_unix_ms),
+        Command::Peer(command) => super::peers::run(tx, command, now_unix_ms),
         Command::Pool(command) => pools::run(tx, command),
+        Command::PoolMove(command) => pool_moves::run(tx, command, tenant, now_unix_ms),
         Command::SetOut { chunkserver, reason } => {
             moves::set_out(tx, *chunkserver, *reason, now_unix_ms)
         }
@@ -220,6 +233,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
             moves::delete_orphan(tx, *chunkserver, *copyset, *replica)
         }
         Command::Recovery(command) => recovery::run(tx, command),
+        Command::Failover(changes) => crate::failover::run(tx, changes, now_unix_ms),
         Command::Salvage(command) => salvage::run(tx, command, now_unix_ms),
         Command::Identity(command) => identity::run(tx, command, now_unix_ms),
         Command::MdsNode(command) => nodes::run(tx, command),

@@ -13,7 +13,8 @@ use super::row::{
     TaskEffect, TaskKind, VolumeRow,
 };
 use super::{
-    CommandRefusal, Step, Tx, info, layers, migration, namespace, owners, snapshots, taking, tasks,
+    CommandRefusal, Step, Tx, info, layers, migration, mirrors, namespace, owners, snapshots,
+    taking, tasks,
 };
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
@@ -124,7 +125,9 @@ fn begin_tenure(
         }
         AttachWay::Resume { last, boot } => {
             volume.boot = boot.filter(|boot| *boot <= last).unwrap_or(volume.boot);
-            volume.attach_of(0).is_some_and(|found| found.epoch <= last)
+            volume
+                .attach_of(0)
+                .is_some_and(|found| found.epoch <= last || found.epoch.continues(last))
         }
         AttachWay::TakeOver => volume.migration.take_if(|record| record.tenure == tenure).is_some(),
     };
@@ -160,7 +163,9 @@ pub fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step<Grant>
     let find =
         if snapshot.is_some() { namespace::volume_even_if_deleted } else { namespace::volume };
     let (id, volume) = find(tx, path)?;
-    let Some(name) = snapshot else {
+    let round = if snapshot.is_none() { mirrors::last_round(tx, id)? } else { None };
+    let round = round.map(|(round, _)| ogee_common::name::id_text(round.0));
+    let Some(name) = snapshot.or(round.as_deref()) else {
         let seq = namespace::head_seq(tx, &volume)?;
         return grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes);
     };
@@ -169,8 +174,16 @@ pub fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step<Grant>
     if row.state != SnapshotState::Ready {
         return Err(CommandRefusal::NotReady { name: row.name }.into());
     }
-    let grant = grant(tx, id, &volume, (row.layer, row.seq), row.size_bytes)?;
+    let at = mirrors::read_at(tx, snapshot, &row)?;
+    let grant = grant(tx, id, &volume, (at.layer, at.seq), row.size_bytes)?;
     Ok(Grant { snapshot: Some(snapshot), ..grant })
+}
+
+/// The grant of the current attach, as it is now. Fails with `NotFound` or `Fenced`.
+pub fn grant_again(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch) -> Step<Grant> {
+    let volume = current(tx, id, epoch)?;
+    let seq = namespace::head_seq(tx, &volume)?;
+    Ok(Grant { epoch, ..grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes)? })
 }
 
 /// Reads ancestry and backup in one transaction. If they disagreed, the client could read zeros.
@@ -202,7 +215,10 @@ fn grant(
 pub fn detach(tx: &mut Tx<'_>, id: VolumeId, epoch: AttachEpoch, unclean: bool) -> Step {
     let mut volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     // After a metadata recovery, `volume.epoch` is higher than the epoch of the current attach.
-    if epoch != volume.attached.as_ref().map_or(volume.epoch, |a| a.epoch) {
+    let current = volume.attached.as_ref().map_or(volume.epoch, |a| a.epoch);
+    // A client may detach before it has learnt the epoch that a pool move gave it. An attach that a
+    // recovery has forgotten looks the same, but is older than the volume's last open.
+    if current != epoch && !(current.continues(epoch) && volume.boot <= epoch) {
         return Err(CommandRefusal::Fenced { given: epoch, current: volume.epoch }.into());
     }
     if volume.attached.take().is_some() {
@@ -236,7 +252,9 @@ pub fn writes_to(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch, layer: LayerId) 
 
 /// The preconditions for a snapshot of the volume taken now.
 pub fn expected(tx: &Tx<'_>, volume: &VolumeRow) -> Step<ExpectedHead> {
-    let attached = volume.attached.as_ref().map(|a| a.epoch);
+    // A standby's snapshot is of its last round, so its worker need not be quiesced.
+    let is_standby = mirrors::is_standby(tx, tx.expect::<LayerRow>(&volume.layer)?.volume)?;
+    let attached = volume.attached.as_ref().filter(|_| !is_standby).map(|a| a.epoch);
     Ok(ExpectedHead { layer: volume.layer, seq: namespace::head_seq(tx, volume)?, attached })
 }
 

@@ -1,6 +1,10 @@
 //! [`Bench`]: a state machine in memory, for the tests of all three MDS crates. Its methods panic
 //! on an answer that they do not expect. Not a public API.
 
+mod move_worker;
+
+pub use move_worker::MoveWorker;
+
 use super::command::{
     Command, CommandOutcome, Envelope, GroupPart, Registration, SnapshotInfo, VolumeInfo,
     decode_answer,

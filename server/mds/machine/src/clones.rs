@@ -13,7 +13,7 @@ use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 
 /// Builds the row of a new layer whose parent is `snapshot`.
-fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<LayerRow> {
+pub(crate) fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<LayerRow> {
     if snapshot.state != SnapshotState::Ready {
         return Err(CommandRefusal::NotReady { name: snapshot.name.clone() }.into());
     }

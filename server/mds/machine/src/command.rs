@@ -55,6 +55,7 @@ pub struct ExpectedHead {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupPart {
     pub volume: VolumeId,
+    /// Empty: hidden.
     pub name: String,
     pub expected: ExpectedHead,
     pub consistency: Consistency,
@@ -260,6 +261,18 @@ pub enum Command {
     Disk(super::disks::DiskCommand),
     /// Switches the metrics of all servers on or off.
     SetMetrics { on: bool },
+    /// Allows one switch to another pool. See [`super::holds`].
+    BeginHold { volume: VolumeId, token: u64 },
+    /// Forbids that switch, unless it has happened.
+    EndHold { volume: VolumeId, token: u64 },
+    /// See [`super::peers`].
+    Peer(Box<super::peers::PeerCommand>),
+    /// See [`super::failover`].
+    Failover(Vec<super::failover::FailoverChange>),
+    /// See [`super::pool_moves`].
+    PoolMove(super::pool_moves::PoolMoveCommand),
+    /// See [`super::mirrors`].
+    Mirror(Box<super::mirrors::MirrorCommand>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -273,22 +286,33 @@ pub enum CommandOutcome {
     /// The new attach.
     Attached(Box<Grant>),
     /// The placement of the segment, and the seal that must be done before it is used.
-    Segment { copysets: Vec<CopysetId>, sealing: Option<u64> },
+    Segment {
+        copysets: Vec<CopysetId>,
+        sealing: Option<u64>,
+    },
     /// The new pool.
     Pool(PoolId),
     /// The snapshots of the group as they are now.
-    Group { group: SnapshotGroupId, snapshots: Vec<SnapshotInfo> },
+    Group {
+        group: SnapshotGroupId,
+        snapshots: Vec<SnapshotInfo>,
+    },
     /// The service task as it is now.
     ServiceTask(Box<(ServiceTaskId, ServiceTaskRow)>),
     /// The chunkserver and its cluster. If the disk was restored from an older copy, `older_than`
     /// is the high-water mark that it had reached; otherwise 0.
-    Claimed { id: ChunkserverId, cluster: [u8; 16], older_than: u64 },
+    Claimed {
+        id: ChunkserverId,
+        cluster: [u8; 16],
+        older_than: u64,
+    },
     /// The number of the MDS node.
     MdsNode(u32),
     /// Each volume as it is now, and the name that its former content has in the trash.
     RolledBack(Vec<(VolumeInfo, Option<String>)>),
     /// The policy that was made or changed.
     Policy(PolicyId),
+    MirrorRound(super::mirrors::rounds::BegunRound),
 }
 
 /// A volume as callers see it.
@@ -321,6 +345,11 @@ pub struct VolumeInfo {
     pub depth: u32,
     pub pool: PoolId,
     pub origin: Option<OriginRow>,
+    /// The head layer before any pool move.
+    pub lineage: LayerId,
+    /// The task that moves it, and the name of its new pool.
+    pub pool_move: Option<(ServiceTaskId, String)>,
+    pub mirror_role: Option<super::mirrors::MirrorRole>,
 }
 
 /// A snapshot as callers see it.

@@ -26,6 +26,7 @@ const DELETED_NAME: &str = "(deleted)";
 
 impl VolumeRow {
     /// Whether the volume is in the trash or purged. Its `name` is then its last path.
+    /// The target of a pool move counts as deleted too.
     pub fn is_deleted(&self) -> bool {
         self.directory == DELETED
     }
@@ -46,8 +47,7 @@ pub fn delete(tx: &mut Tx<'_>, path: &str, takes: bool, retention: Option<Retent
     let before = info::volume(tx, id, &row)?;
     taking::end_attach(tx, &mut row)?;
     namespace::forget_name(tx, &row);
-    tx.put(&DELETED, &DirectoryRow { parent: namespace::ROOT, name: DELETED_NAME.to_owned() });
-    tx.put(&id, &VolumeRow { directory: DELETED, name: before.path.clone(), ..row });
+    put_deleted(tx, id, row, before.path.clone());
     match retention {
         Some(retention) => tx.put(&id, &DeletedVolumeRow { path: before.path.clone(), retention }),
         None => purge(tx, id, u64::MAX)?,
@@ -55,9 +55,16 @@ pub fn delete(tx: &mut Tx<'_>, path: &str, takes: bool, retention: Option<Retent
     Ok(CommandOutcome::Volume(Box::new(before)))
 }
 
+/// Stores a volume where no path leads to it.
+pub(crate) fn put_deleted(tx: &mut Tx<'_>, id: VolumeId, row: VolumeRow, name: String) {
+    tx.put(&DELETED, &DirectoryRow { parent: namespace::ROOT, name: DELETED_NAME.to_owned() });
+    tx.put(&id, &VolumeRow { directory: DELETED, name, ..row });
+}
+
 /// Frees all of a deleted volume that no snapshot and no clone needs. Its snapshots that entered
 /// the trash before `order` go with it.
 pub fn purge(tx: &mut Tx<'_>, id: VolumeId, order: u64) -> Step<()> {
+    super::mirrors::before_purge(tx, id)?;
     delete_policy_snapshots(tx, id)?;
     for (_, SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
         if tx.get::<DeletedSnapshotRow>(&snapshot)?.is_some_and(|row| row.retention.order < order) {

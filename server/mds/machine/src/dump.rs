@@ -139,8 +139,8 @@ mod tests {
     fn useless_snapshots_are_refused() {
         let read = |rows: &[DumpRow]| read_manifest(&encode(&vec![encode(&rows)]));
         assert!(matches!(read_manifest(&[9]), Err(DumpError::Version)));
-        let foreign = DumpRow { table: 200, key: vec![], value: vec![] };
-        assert!(matches!(read(&[foreign]), Err(DumpError::UnknownTable(200))));
+        let foreign = DumpRow { table: 254, key: vec![], value: vec![] };
+        assert!(matches!(read(&[foreign]), Err(DumpError::UnknownTable(254))));
         assert!(matches!(read(&[]), Err(DumpError::NoPosition)));
     }
 }

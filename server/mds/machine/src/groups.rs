@@ -51,7 +51,8 @@ pub fn create(tx: &mut Tx<'_>, parts: &[GroupPart], now_unix_ms: u64) -> Step {
 
 fn commit(tx: &mut Tx<'_>, part: &GroupPart, now_unix_ms: u64) -> Step<GroupMember> {
     let &GroupPart { volume, ref name, expected, consistency } = part;
-    let new = NewSnapshot { volume, name: Some(name), expected, consistency, now_unix_ms };
+    let name = Some(name.as_str()).filter(|name| !name.is_empty());
+    let new = NewSnapshot { volume, name, expected, consistency, now_unix_ms };
     let PendingSnapshot { id, mut row, mut layer } = snapshots::begin(tx, &new)?;
     let sealing = match row.state {
         SnapshotState::Sealing(task) => Some(task),

@@ -59,9 +59,10 @@ fn volume_at(
         tenant,
         hosts: super::access::of(tx, id)?.hosts.into_iter().collect(),
         path,
-        size_bytes: row.size_bytes,
+        size_bytes: super::mirrors::visible_size(tx, id)?.unwrap_or(row.size_bytes),
         layer: row.layer,
         seq: layer.seq,
+        lineage: layer.lineage.unwrap_or(row.layer),
         created_unix_ms: row.created_unix_ms,
         parent: parent.unwrap_or_default(),
         parent_ids,
@@ -77,6 +78,8 @@ fn volume_at(
         attached_by: row.attached.as_ref().map(|a| a.description.clone()),
         depth: depth(tx, &layer, depths)?,
         pool: row.pool,
+        mirror_role: super::mirrors::role_of(tx, id)?,
+        pool_move: super::pool_moves::of(tx, id)?,
         origin: tx.get(&(id, origins::LIVE))?,
     })
 }

@@ -114,8 +114,11 @@ pub fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTreeSet<Cop
     let mut found = BTreeSet::new();
     for source in sources(tx, id, layer)? {
         let mut after = None;
+        // A few segments usually cover the pool, however large the volume is.
+        let mut rows = 2;
         loop {
-            let page = tx.scan::<SegmentRow>(&source.layer, after.as_ref(), PAGE_ROWS)?;
+            rows = PAGE_ROWS.min(2 * rows);
+            let page = tx.scan::<SegmentRow>(&source.layer, after.as_ref(), rows)?;
             let visible = page.iter().filter(|(_, row)| row.seq <= source.seq);
             found.extend(
                 visible.flat_map(|(_, row)| &row.copysets).filter(|id| !lost.contains(*id)),
@@ -131,6 +134,16 @@ pub fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTreeSet<Cop
         }
     }
     Ok(found)
+}
+
+/// The lost copysets in which a layer has chunks.
+pub fn lost_copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTreeSet<CopysetId>> {
+    let lost: BTreeSet<_> = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
+    if lost.is_empty() {
+        return Ok(lost);
+    }
+    let segments = placement(tx, id, layer, SegmentIndex(0), u32::MAX)?;
+    Ok(segments.into_values().flat_map(|row| row.copysets).filter(|id| lost.contains(id)).collect())
 }
 
 /// Creates a task for every copyset of a layer.
@@ -195,11 +208,31 @@ pub fn is_fenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
 
 /// Whether a layer of the volume has a pending task that passes `test`.
 pub(crate) fn has_task(tx: &Tx<'_>, volume: VolumeId, test: fn(&TaskRow) -> bool) -> Step<bool> {
+    has_task_in(tx, |_, layer| layer.volume == volume, test)
+}
+
+/// Whether some copyset may still serve live reads of a head that a pool move replaced by `head`.
+pub fn is_read_in_former_pool(tx: &Tx<'_>, head: LayerId) -> Step<bool> {
+    let Some(lineage) = tx.get::<LayerRow>(&head)?.and_then(|row| row.lineage) else {
+        return Ok(false);
+    };
+    has_task_in(
+        tx,
+        |id, layer| layer.lineage.unwrap_or(id) == lineage,
+        |task| task.effect == TaskEffect::ReadersRefused,
+    )
+}
+
+fn has_task_in(
+    tx: &Tx<'_>,
+    is_meant: impl Fn(LayerId, &LayerRow) -> bool,
+    test: fn(&TaskRow) -> bool,
+) -> Step<bool> {
     let mut after = None;
     loop {
         let page = tx.scan::<TaskRow>(&(), after.as_ref(), PAGE_ROWS)?;
         for (_, task) in page.iter().filter(|(_, task)| test(task)) {
-            if tx.get::<LayerRow>(&task.layer)?.is_some_and(|layer| layer.volume == volume) {
+            if tx.get::<LayerRow>(&task.layer)?.is_some_and(|layer| is_meant(task.layer, &layer)) {
                 return Ok(true);
             }
         }

@@ -63,13 +63,17 @@ pub const fn needed(command: &Command) -> u32 {
         | C::SetLabels { .. }
         | C::Rekey { .. }
         | C::Access(_)
+        | C::Peer(_)
         | C::AttachVolume { .. }
         | C::DetachVolume { .. }
         | C::TakeVolume { .. }
+        | C::BeginHold { .. }
+        | C::EndHold { .. }
         | C::AllocateSegment { .. }
         | C::ReplicasCreated { .. }
         | C::TasksDone { .. }
         | C::Pool(_)
+        | C::PoolMove(_)
         | C::ReleaseVolume { .. } | C::BeginMigration { .. } | C::HandOverVolume { .. }
         | C::CreateGroup { .. }
         | C::ConfirmGroup { .. }
@@ -88,6 +92,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::SetLimits { .. }
         | C::ServiceTask(_)
         | C::Policy(_)
+        | C::Mirror(_)
         | C::CreateLazyVolume { .. }
         | C::CompleteBackup { .. }
         | C::BeginLead { .. }
@@ -95,6 +100,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::Identity(_)
         | C::Disk(_)
         | C::Salvage(_)
+        | C::Failover(_)
         | C::MdsNode(_)
         | C::RecordDeletion(_)
         | C::RecordProblems { .. }

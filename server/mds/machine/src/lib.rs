@@ -14,6 +14,7 @@
 //! | `layers` | ancestry, placement by reference, garbage collection |
 //! | `snapshots`, `groups`, `clones` | exactness, group snapshots, parents, rollback |
 //! | `flatten` | making layers independent of their parents |
+//! | `pool_moves` | moving a volume to another pool |
 //! | `options` | sector sizes and limits |
 //! | `backups` | layers based on a backup |
 //! | `attach` | epochs, segments |
@@ -21,12 +22,14 @@
 //! | `tasks` | work for copysets |
 //! | `service_tasks` | work for daemons such as snapclone |
 //! | `policies`, `rounds` | periodic snapshots and backups |
+//! | `mirrors` | volumes that are mirrored to or from another cluster |
 //! | `topology`, `pools` | chunkservers, pools, copysets, replica ids |
 //! | `salvage` | chunkservers that are lost for good, and copysets that went back in time |
 //! | `level` | what may be used during a rolling upgrade |
 //! | `version`, `recovery` | detecting and replacing outdated metadata |
 //! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
 //! | `access`, `tenants` | members, assignments, withdrawals; quotas |
+//! | `peers` | other clusters, and the keys for them |
 //! | `nodes` | MDS membership |
 //! | `resident` | what readers find in memory |
 
@@ -47,11 +50,13 @@ pub mod disks;
 pub mod dump;
 pub mod encryption;
 pub mod events;
+pub mod failover;
 pub mod filled;
 pub mod flatten;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod groups;
+pub mod holds;
 pub mod host_groups;
 pub mod identity;
 pub mod info;
@@ -62,13 +67,16 @@ pub mod level;
 pub mod limits;
 pub mod maintenance;
 pub mod migration;
+pub mod mirrors;
 pub mod moves;
 pub mod namespace;
 pub mod nodes;
 pub mod options;
 pub mod origins;
 pub mod owners;
+pub mod peers;
 pub mod policies;
+pub mod pool_moves;
 pub mod pools;
 pub mod recovery;
 pub mod refusal;

@@ -18,6 +18,7 @@
 //!   garbage).
 //! - Every command carries its preconditions and has no effect if they no longer hold.
 
+use super::failover::{self, FailoverRow};
 use super::row::{
     ChunkserverRow, CopysetRow, Counter, HostedRow, MoveRow, MoveState, OutReason, OutRow, PoolRow,
     RebalancePausedRow, ReplicaRow, RetiredRow,
@@ -104,7 +105,8 @@ pub fn start(
         Some(removed) => row.replicas.iter().any(|r| r.replica == removed),
         None => row.replicas.len() < tx.expect::<PoolRow>(&row.pool)?.replicas as usize,
     };
-    let outdated = row.conf_epoch != conf_epoch || !is_needed;
+    let outdated =
+        row.conf_epoch != conf_epoch || !is_needed || !failover::allows_move(tx, copyset, removed)?;
     let mut together = false;
     for stays in row.replicas.iter().filter(|r| Some(r.replica) != removed) {
         together |= tx.expect::<ChunkserverRow>(&stays.chunkserver)?.zone == target.zone;
@@ -197,6 +199,10 @@ fn adopt(tx: &mut Tx<'_>, copyset: CopysetId, ended: &MoveRow) -> Step {
             tx.delete::<HostedRow>(&(gone.chunkserver, copyset));
         }
         retire(tx, copyset, *gone);
+        // The group had begun to remove it, so it could not use its grant.
+        if failover::sole(tx, copyset)? == Some(gone.replica) {
+            tx.delete::<FailoverRow>(&copyset);
+        }
     }
     row.replicas = ended.members_after(&row);
     row.conf_epoch += 1;
@@ -210,6 +216,7 @@ fn adopt(tx: &mut Tx<'_>, copyset: CopysetId, ended: &MoveRow) -> Step {
 pub(crate) fn end_cancelled(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step {
     if let Some(ended) = of(tx, copyset, added)?
         && ended.state == MoveState::Cancelling
+        && failover::sole(tx, copyset)? != Some(added)
         && let Some(added) = ended.added
     {
         let row: CopysetRow = tx.expect(&copyset)?;

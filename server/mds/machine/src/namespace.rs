@@ -120,6 +120,14 @@ pub enum VolumeSelector {
 }
 
 impl VolumeSelector {
+    /// Like [`Self::find`], but a number also finds the hidden target of a pool move.
+    pub fn find_to_attach(&self, tx: &Tx<'_>) -> Step<(VolumeId, VolumeRow)> {
+        match self {
+            Self::Number(id) if super::pool_moves::is_target(tx, *id)? => Ok((*id, tx.expect(id)?)),
+            _ => self.find(tx),
+        }
+    }
+
     /// Looks up the volume. Fails with `NotFound`, or with `InvalidArgument` for a folder.
     pub fn find(&self, tx: &Tx<'_>) -> Step<(VolumeId, VolumeRow)> {
         match self {

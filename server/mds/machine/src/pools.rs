@@ -5,6 +5,8 @@
 //! placements never change.
 
 use super::command::CommandOutcome;
+use super::failover::FailoverRow;
+use super::pool_moves::MoveTargetRow;
 use super::row::{
     ChunkserverRow, CopysetRow, Counter, DeletedVolumeRow, HostedRow, LayerRow, MoveRow,
     PoolNameRow, PoolRow, ReplicaRow, SalvageRow, TaskTodoRow, VolumeRow,
@@ -95,6 +97,7 @@ fn remove(tx: &mut Tx<'_>, name: &str) -> Step {
             moves::retire(tx, id, replica);
         }
         tx.delete::<MoveRow>(&id);
+        tx.clear::<FailoverRow>(&id)?;
         tx.clear::<SalvageRow>(&id)?;
         salvage::take_fallbacks(tx, id)?;
         tx.delete::<CopysetRow>(&id);
@@ -113,7 +116,12 @@ fn refuse_if_used(tx: &Tx<'_>, pool: PoolId) -> Step<()> {
     for (id, row) in rows.by_ref().take(USERS_SHOWN_MAX) {
         volumes.push(match tx.get::<DeletedVolumeRow>(&id)? {
             Some(deleted) => format!("{} (in the trash)", deleted.path),
-            None => namespace::selector_of(tx, id, &row)?,
+            None => match tx.get::<MoveTargetRow>(&id)? {
+                Some(MoveTargetRow(volume)) => {
+                    format!("{} (moving here)", namespace::path_of(tx, &tx.expect(&volume)?)?)
+                }
+                None => namespace::selector_of(tx, id, &row)?,
+            },
         });
     }
     Err(CommandRefusal::PoolInUse { volumes, more: rows.next().is_some() }.into())

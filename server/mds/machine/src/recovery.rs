@@ -40,6 +40,8 @@ const KEPT: &[Table] =
 const FORGOTTEN: &[Table] = &[
     // Those of the copy may have been used or cancelled since.
     InvitationRow::TABLE,
+    // They may have been revoked since. This also keeps them out of metadata copies.
+    super::peers::PeerKeysRow::TABLE,
     // It may have ended since, and must not hold the rebuild of a host that is now lost.
     MaintenanceRow::TABLE,
     LeadRow::TABLE,

@@ -242,6 +242,14 @@ pub enum CommandRefusal {
          admin to add --now"
     )]
     TooManyRekeys,
+    #[error("{0}")]
+    NotHeld(super::holds::HoldFailure),
+    #[error(transparent)]
+    Peer(crate::peers::PeerRefusal),
+    #[error(transparent)]
+    PoolMove(crate::pool_moves::PoolMoveRefusal),
+    #[error(transparent)]
+    Mirror(crate::mirrors::MirrorRefusal),
 }
 
 /// Joins names, and marks that there are `more`.
@@ -279,6 +287,9 @@ impl CommandRefusal {
             | Self::NoPool => Kind::NotFound,
             Self::Encrypted { .. } | Self::OtherDataKey => Kind::NeedsKey,
             Self::TooManyRekeys => Kind::Limit,
+            Self::PoolMove(refusal) => refusal.kind(),
+            Self::Mirror(refusal) => refusal.kind(),
+            Self::Peer(why) => why.kind(),
             Self::PathTaken { .. }
             | Self::SnapshotTaken { .. }
             | Self::PoolTaken { .. }
@@ -317,6 +328,7 @@ impl CommandRefusal {
             | Self::LastMdsNode(_)
             | Self::TenantInUse(_)
             | Self::PolicyChanged
+            | Self::NotHeld(_)
             | Self::Owned { .. }
             | Self::CannotAdopt { .. }
             | Self::PoolFixed { .. }

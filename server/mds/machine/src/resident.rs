@@ -21,6 +21,7 @@ const TABLES: &[Table] = &[
     WithdrawalRow::TABLE,
     super::scrubs::ScrubOrderRow::TABLE,
     crate::disks::DiskRow::TABLE,
+    crate::failover::FailoverRow::TABLE,
     row::ClusterRow::TABLE,
     row::CopysetRow::TABLE,
     row::CounterRow::TABLE,

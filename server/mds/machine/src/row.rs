@@ -22,17 +22,24 @@ use super::access::{MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, Wi
 use super::disks::DiskRow;
 use super::encryption::FormerKeysRow;
 use super::events::{EventRow, OpenProblemsRow};
+use super::failover::FailoverRow;
 use super::host_groups::HostGroupsRow;
 use super::invitations::{InvitationRow, InvitersRow};
 use super::key::KeyPart;
 use super::maintenance::MaintenanceRow;
+use super::mirrors::{
+    KeptRoundRow, MirrorGroupRow, MirrorPolicyRow, MirrorRow, MirrorSweepRow, MirroredDiskRow,
+    OpenRoundRow, RoundAliasRow, StandbyRow, TemplateIdRow, TemplateRow,
+};
 use super::origins::{AdopterRow, OriginRow};
+use super::peers::{PeerKeysRow, PeerRow};
+use super::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
 use super::scrubs::ScrubOrderRow;
 use super::tenants::{FormerTenantRow, TenantRow};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PolicyId, PoolId, ReplicaId,
-    SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PeerId, PolicyId, PoolId,
+    ReplicaId, SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::Labels;
@@ -59,7 +66,7 @@ macro_rules! tables {
             const TABLE: Table = Table::new($number, $name);
         })+
 
-        /// Every table of the MDS, in order of its number.
+        /// Every table of the MDS.
         pub const TABLES: &[Table] = &[$(Table::new($number, $name)),+];
     };
 }
@@ -149,9 +156,27 @@ tables! {
     TaskTenantRow = 172 "tenants of service tasks" key ServiceTaskId,
     TenantTasksRow = 173 "service tasks of tenants" key String,
     MaintenanceRow = 150 "hosts in maintenance" key String,
+    FailoverRow = 210 "failovers" key CopysetId,
     ScrubOrderRow = 160 "scrub orders" key ChunkserverId,
     MetricsRow = 151 "metrics" key (),
     FormerKeysRow = 130 "former keys" key VolumeId,
+    PeerRow = 180 "peers" key PeerId,
+    PeerKeysRow = 181 "keys of peers" key PeerId,
+    MirrorRow = 185 "mirrors" key VolumeId,
+    MirroredDiskRow = 186 "mirrors by disk id" key (PeerId, String),
+    MirrorGroupRow = 187 "mirrors by group" key (PeerId, u64, VolumeId),
+    MirrorPolicyRow = 188 "mirror policies" key String,
+    MirrorSweepRow = 189 "sweep of mirror policies" key (),
+    StandbyRow = 190 "standby settings" key PeerId,
+    OpenRoundRow = 191 "open mirror rounds" key u64,
+    KeptRoundRow = 192 "kept mirror rounds" key (VolumeId, VolumeSnapshotId),
+    TemplateRow = 193 "templates" key (VolumeSnapshotId, PeerId),
+    TemplateIdRow = 194 "templates by id" key (PeerId, String),
+    RoundAliasRow = 195 "snapshots of standbys" key VolumeSnapshotId,
+    PoolMoveRow = 200 "pool moves" key VolumeId,
+    MoveTargetRow = 201 "targets of pool moves" key VolumeId,
+    SnapshotCopyRow = 202 "copies of snapshots" key VolumeSnapshotId,
+    MovePinRow = 203 "snapshots of pool moves" key VolumeSnapshotId,
 }
 
 /// How far the log is applied. Written in the batch of every entry.
@@ -363,6 +388,9 @@ pub struct LayerRow {
     /// Its seq at the last salvage that may have changed its snapshots; 0 if there was none.
     /// A metadata recovery sets it above `seq`: see [`super::layers::skip_lost_seqs`].
     pub salvaged_at: VolumeSeq,
+    /// The first of the heads that this one continues through pool moves.
+    pub lineage: Option<LayerId>,
+    pub hold: Option<super::holds::Hold>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -510,7 +538,7 @@ pub enum TaskEffect {
     LayerGone,
     /// The layer drops its parent.
     Flattened,
-    /// Live reads of a former head are now refused. Nothing waits for this.
+    /// Live reads of a former head are now refused. Only an attach after a pool move waits.
     ReadersRefused,
 }
 

@@ -7,6 +7,7 @@
 //! - No replica is retired before the survivor works, and none at all without a survivor.
 //! - Placements keep naming a lost copyset, so its ranges never read as zeros. No task waits for it.
 
+use super::failover::{self, FailoverRow};
 use super::row::{
     CopysetRow, Counter, FallbackRow, FilledRow, HostedRow, LayerRow, LostChunkserverRow,
     LostCopysetRow, MoveRow, OutReason, PoolRow, ReplicaRow, RetiredRow, SalvageRow, Survivor,
@@ -75,6 +76,7 @@ pub fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -> Step 
                 let known = tx.get::<SalvageRow>(copyset)?.unwrap_or_default();
                 let task = tx.next_id(Counter::Task)?;
                 tx.put(copyset, &SalvageRow { task, ..known });
+                failover::forget_current(tx, *copyset, now_unix_ms)?;
             }
             go_back(tx, copysets)?;
         }
@@ -142,6 +144,7 @@ fn cut_down(tx: &mut Tx<'_>, dead: &DeadCopyset) -> Step<()> {
     }
     former.iter().for_each(|old| tx.delete::<HostedRow>(&(old.chunkserver, copyset)));
     tx.clear::<MoveRow>(&copyset)?;
+    tx.clear::<FailoverRow>(&copyset)?;
     take_fallbacks(tx, copyset)?;
     let Some(old) = dead.survivor else { return lose(tx, copyset, &row) };
     let found = former.iter().find(|r| r.replica == old).ok_or(CommandRefusal::PlanOutdated)?;
@@ -186,6 +189,7 @@ fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
         }
     }
     tx.next_id(Counter::Salvage)?;
+    super::mirrors::damage::after_salvage(tx, copysets)?;
     end_attaches(tx, copysets)
 }
 

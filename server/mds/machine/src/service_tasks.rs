@@ -263,8 +263,9 @@ pub(crate) fn cancel(
     now_unix_ms: u64,
 ) -> Step<ServiceTaskId> {
     let row = find(tx, task)?;
+    let needs_no_owner = row.fence == 0 || matches!(row.work, Work::Move(_));
     match row.state {
-        State::Queued if row.fence == 0 => {
+        State::Queued | State::Running if needs_no_owner => {
             ended(tx, task, ServiceTaskRow { state: State::Cancelled, ..row }, now_unix_ms)?;
         }
         State::Queued | State::Running => {
@@ -353,7 +354,13 @@ fn end_by(
 }
 
 /// Records that a task has ended, and evicts the oldest ended task if there are too many.
-fn ended(tx: &mut Tx<'_>, task: ServiceTaskId, row: ServiceTaskRow, now_unix_ms: u64) -> Step<()> {
+pub(crate) fn ended(
+    tx: &mut Tx<'_>,
+    task: ServiceTaskId,
+    row: ServiceTaskRow,
+    now_unix_ms: u64,
+) -> Step<()> {
+    super::pool_moves::task_ends(tx, task, &row)?;
     let lane = Lane::of(&row.work) as u8;
     tx.delete::<QueuedTaskRow>(&queue_key(task, &row));
     tx.put(&task, &ServiceTaskRow { ended_unix_ms: now_unix_ms, ..row });

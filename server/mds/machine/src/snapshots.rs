@@ -20,12 +20,13 @@
 use super::access::{self, SharedRow};
 use super::command::{CommandOutcome, ExpectedHead, SnapshotInfo};
 use super::origins::OriginRow;
+use super::pool_moves::MovePinRow;
 use super::row::{
     Consistency, Counter, DeletedSnapshotRow, GroupedRow, LayerRow, LayerSnapshotRow,
     SnapshotNameRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, TemporaryRow, UnsettledRow,
     VolumeRow,
 };
-use super::{Step, Tx, deletion, groups, info, layers, namespace, tasks, trash};
+use super::{Step, Tx, clones, deletion, groups, info, layers, mirrors, namespace, tasks, trash};
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
 use ogee_common::id::{LayerId, ServiceTaskId, VolumeId, VolumeSeq, VolumeSnapshotId};
 use ogee_common::name::{Labels, TASK_SNAPSHOT, is_temporary_snapshot, parse_id};
@@ -69,12 +70,23 @@ pub fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
 /// # Errors
 /// As [`create`].
 pub fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
-    let (_, mut volume) = namespace::VolumeSelector::Number(new.volume).find(tx)?;
+    let round = mirrors::last_round(tx, new.volume)?;
+    begin_on(tx, new, round.as_ref().map(|(_, row)| row))
+}
+
+/// Like [`begin`]. With `content`, the snapshot is not of the head, but of a new, empty layer on
+/// that snapshot.
+pub(crate) fn begin_on(
+    tx: &mut Tx<'_>,
+    new: &NewSnapshot<'_>,
+    content: Option<&SnapshotRow>,
+) -> Step<PendingSnapshot> {
+    let (_, mut volume) = namespace::VolumeSelector::Number(new.volume).find_to_attach(tx)?;
     let mut layer: LayerRow = tx.expect(&volume.layer)?;
     let attached = volume.attached.as_ref().map(|a| a.epoch);
     let consistency_fits = (new.consistency == Consistency::Detached) == attached.is_none();
     let head = ExpectedHead { layer: volume.layer, seq: layer.seq, attached };
-    if new.expected != head || !consistency_fits {
+    if content.is_none() && (new.expected != head || !consistency_fits) {
         return Err(CommandRefusal::Moved { layer: volume.layer, seq: layer.seq }.into());
     }
     if layer.snapshots >= SNAPSHOTS_PER_VOLUME_MAX || volume.snapshots >= SNAPSHOTS_PER_VOLUME_MAX {
@@ -86,14 +98,23 @@ pub fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
         let path = namespace::path_of(tx, &volume)?;
         return Err(CommandRefusal::SnapshotTaken { path, name }.into());
     }
-    layers::skip_lost_seqs(tx, volume.layer, &mut layer)?;
-    let seq = layer.seq;
-    layer.seq = VolumeSeq(seq.0 + 1);
-    layer.snapshots += 1;
     if new.name.is_some() {
         volume.snapshots += 1;
         tx.put(&new.volume, &volume);
     }
+    if let Some(content) = content {
+        layer = LayerRow { head: false, ..clones::layer_on(tx, new.volume, content)? };
+        tx.put(&id, &mirrors::RoundAliasRow(content.as_parent()));
+        // The volume's row is not written again.
+        volume.layer = LayerId(tx.next_id(Counter::Layer)?);
+        volume.size_bytes = content.size_bytes;
+        tx.put(&volume.layer, &layer);
+        layers::join_parent(tx, volume.layer, new.volume, content.as_parent())?;
+    }
+    layers::skip_lost_seqs(tx, volume.layer, &mut layer)?;
+    let seq = layer.seq;
+    layer.seq = VolumeSeq(seq.0 + 1);
+    layer.snapshots += 1;
     let mut row = SnapshotRow {
         volume: new.volume,
         name: name.clone(),
@@ -117,7 +138,7 @@ pub fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
     tx.put(&(volume.layer, seq), &LayerSnapshotRow(id));
     if new.consistency == Consistency::Bypassed || layer.unclean || layer.seals > 0 {
         seal_layer(tx, &mut layer, id, &mut row)?;
-    } else if access::of(tx, new.volume)?.writer.is_some() {
+    } else if layer.head && access::of(tx, new.volume)?.writer.is_some() {
         // A ticket for this seq is about. No honest client uses it again, so nobody waits for this.
         layers::order(tx, volume.layer, TaskKind::Seal(layer.seq), TaskEffect::None)?;
     }
@@ -162,9 +183,21 @@ pub fn put(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<()>
     Ok(())
 }
 
-/// Whether a snapshot is hidden, has no children and is not in the trash.
+/// Whether nothing keeps a snapshot: neither its volume, nor a clone, nor a pool move.
 pub(crate) fn is_unused(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<bool> {
-    Ok(row.hidden && row.clones + row.rollbacks == 0 && !trash::has_snapshot(tx, id)?)
+    Ok(row.clones == 0 && !is_needed_by_volume(tx, id, row)? && !tx.has::<MovePinRow>(&id)?)
+}
+
+/// Whether a snapshot would stay without its clones.
+pub(crate) fn is_needed_by_volume(
+    tx: &Tx<'_>,
+    id: VolumeSnapshotId,
+    row: &SnapshotRow,
+) -> Step<bool> {
+    Ok(!row.hidden
+        || row.rollbacks > 0
+        || trash::has_snapshot(tx, id)?
+        || mirrors::is_pinned(tx, row.volume, id)?)
 }
 
 /// Decrements the layer's count of snapshots that await confirmation.
@@ -222,12 +255,19 @@ pub fn find(tx: &Tx<'_>, path: &str, name: &str) -> Step<(VolumeSnapshotId, Snap
 }
 
 /// Like [`named`], but also finds a hidden parent of clones, by its own name. Backups read those.
+/// By its id it finds one that a pool move or a mirror has pinned.
 pub fn readable(
     tx: &Tx<'_>,
     volume: VolumeId,
     path: &str,
     name: &str,
 ) -> Step<(VolumeSnapshotId, SnapshotRow)> {
+    if let Some(id) = parse_id(name).map(VolumeSnapshotId)
+        && (tx.has::<MovePinRow>(&id)? || mirrors::is_pinned(tx, volume, id)?)
+        && let Some(row) = tx.get::<SnapshotRow>(&id)?.filter(|row| row.volume == volume)
+    {
+        return Ok((id, row));
+    }
     if let Some(SnapshotNameRow(id)) = tx.get(&(volume, name.to_owned()))? {
         let row: SnapshotRow = tx.expect(&id)?;
         if row.clones > 0 {
@@ -253,7 +293,7 @@ pub fn clone_parents(tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<Vec<SnapshotInfo
 /// Deletes a snapshot. Fails with `NotFound`.
 pub fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step {
     let (id, row) = find(tx, path, name)?;
-    if row.clones + row.rollbacks == 0 {
+    if is_unused(tx, id, &SnapshotRow { hidden: true, ..row.clone() })? {
         remove(tx, id, &row)?;
     } else {
         hide(tx, id, row)?;
@@ -293,6 +333,8 @@ pub fn forget(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<
     tx.clear::<UnsettledRow>(&id)?;
     tx.delete::<GroupedRow>(&id);
     tx.clear::<TemporaryRow>(&id)?;
+    tx.clear::<mirrors::KeptRoundRow>(&(row.volume, id))?;
+    tx.clear::<mirrors::RoundAliasRow>(&id)?;
     tx.clear::<OriginRow>(&(row.volume, id))?;
     tx.clear::<SharedRow>(&id)?;
     tx.clear::<DeletedSnapshotRow>(&id)?;
@@ -331,6 +373,24 @@ pub fn remove(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<
     }
     let kind = TaskKind::DropVersion { after, seq: row.seq, next };
     layers::order(tx, row.layer, kind, TaskEffect::None)
+}
+
+/// Deletes a former head if all its snapshots are unused.
+pub(crate) fn remove_all_if_unused(tx: &mut Tx<'_>, layer: LayerId) -> Step<()> {
+    let mut all = vec![];
+    for (_, LayerSnapshotRow(id)) in tx.under::<LayerSnapshotRow>(&layer)? {
+        let row: SnapshotRow = tx.expect(&id)?;
+        if !is_unused(tx, id, &row)? {
+            return Ok(());
+        }
+        all.push((id, row));
+    }
+    for (id, row) in all {
+        let left = forget(tx, id, &row)?;
+        tx.put(&layer, &left);
+        layers::drop_unused(tx, layer, left)?;
+    }
+    Ok(())
 }
 
 /// The seqs of the snapshots before `seq` (0 if none) and after it.

@@ -18,11 +18,14 @@ use super::row::{
     TaskRow, TaskTodoRow,
 };
 use super::{Step, Tx, flatten, layers, snapshots};
-use ogee_common::id::{CopysetId, LayerId};
-use std::collections::BTreeSet;
+use ogee_common::id::{CopysetId, LayerId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum tasks scanned per copyset and heartbeat.
 const TASKS_PER_COPYSET_MAX: usize = 512;
+/// Maximum tasks scanned per heartbeat for the seals and fences behind those. Thousands of busy
+/// mirrors may each have a few merges waiting.
+const TASKS_PER_HEARTBEAT_MAX: usize = 65_536;
 
 /// Creates a task. Without copysets it takes effect immediately, and this returns `None`.
 pub fn create(
@@ -93,6 +96,40 @@ fn finish(tx: &mut Tx<'_>, id: Option<u64>, task: &TaskRow) -> Step<()> {
 /// The tasks that a copyset may run now: all seals and flattens, and each layer's oldest merge and
 /// its deletion once no earlier seal of that layer is pending. A fence counts as a seal.
 pub fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> {
+    of_copyset_with(tx, copyset, &mut UrgentTasks::default())
+}
+
+/// The tasks that guests may wait for. They are looked up once for all copysets of a transaction,
+/// and only if a queue is long.
+#[derive(Debug, Default)]
+pub struct UrgentTasks(Option<Vec<(u64, TaskRow)>>);
+
+impl UrgentTasks {
+    fn after(&mut self, tx: &Tx<'_>, copyset: CopysetId, last: u64) -> Step<Vec<(u64, TaskRow)>> {
+        if self.0.is_none() {
+            let mut all = tx.scan::<TaskRow>(&(), None, TASKS_PER_HEARTBEAT_MAX)?;
+            all.retain(|(_, row)| matches!(row.kind, TaskKind::Seal(_) | TaskKind::Fence(_)));
+            self.0 = Some(all);
+        }
+        let mut tasks = vec![];
+        for (id, row) in self.0.iter().flatten().filter(|(id, _)| *id > last) {
+            if tasks.len() == TASKS_PER_COPYSET_MAX {
+                break;
+            }
+            if tx.has::<TaskTodoRow>(&(copyset, *id))? {
+                tasks.push((*id, row.clone()));
+            }
+        }
+        Ok(tasks)
+    }
+}
+
+/// Like [`of_copyset`], for a caller that asks about many copysets.
+pub fn of_copyset_with(
+    tx: &Tx<'_>,
+    copyset: CopysetId,
+    urgent: &mut UrgentTasks,
+) -> Step<Vec<(u64, TaskRow)>> {
     if tx.has::<SalvageRow>(&copyset)? {
         // It has to repeat earlier tasks first.
         return Ok(vec![]);
@@ -102,7 +139,8 @@ pub fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> 
     // The youngest layer with a deletion earlier in the queue.
     let mut youngest = LayerId(0);
     let mut tasks = vec![];
-    for ((_, id), TaskTodoRow) in tx.scan::<TaskTodoRow>(&copyset, None, TASKS_PER_COPYSET_MAX)? {
+    let queue = tx.scan::<TaskTodoRow>(&copyset, None, TASKS_PER_COPYSET_MAX)?;
+    for &((_, id), TaskTodoRow) in &queue {
         let row: TaskRow = tx.expect(&id)?;
         let is_due = match row.kind {
             TaskKind::Flatten { .. } | TaskKind::MarkFilled => true,
@@ -123,5 +161,25 @@ pub fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> 
             tasks.push((id, row));
         }
     }
+    if let Some(((_, last), _)) = queue.get(TASKS_PER_COPYSET_MAX - 1) {
+        tasks.extend(urgent.after(tx, copyset, *last)?);
+    }
     Ok(tasks)
+}
+
+/// The volumes whose snapshots are deleted faster than the chunkservers merge them. Whoever takes
+/// and deletes snapshots all the time must wait for these, or the queues grow without bound.
+pub fn behind_with_merges(tx: &Tx<'_>) -> Step<BTreeSet<VolumeId>> {
+    const PENDING_MAX: usize = 3;
+    let mut pending: BTreeMap<LayerId, usize> = BTreeMap::new();
+    for (_, task) in tx.all::<TaskRow>()? {
+        if matches!(task.kind, TaskKind::DropVersion { .. }) {
+            *pending.entry(task.layer).or_default() += 1;
+        }
+    }
+    let mut volumes = BTreeSet::new();
+    for (layer, _) in pending.iter().filter(|(_, count)| **count > PENDING_MAX) {
+        volumes.extend(tx.get::<LayerRow>(layer)?.map(|row| row.volume));
+    }
+    Ok(volumes)
 }

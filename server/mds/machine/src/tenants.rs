@@ -199,8 +199,9 @@ pub(crate) fn account(tx: &mut Tx<'_>, command: &Command, caller: Option<&Princi
     for tenant in tx.changed_keys::<TenantRow>() {
         let Some(old) = tx.before().get::<TenantRow>(&tenant)? else { continue };
         let Some(mut new) = tx.get::<TenantRow>(&tenant)? else { continue };
-        // Otherwise a tenant could stop its own backups.
-        if caller.is_some_and(|who| who.role.is_trusted()) {
+        // Otherwise a tenant could stop its own backups and mirrors.
+        if caller.is_some_and(|who| who.role.is_trusted()) || matches!(command, Command::Mirror(_))
+        {
             new.used.snapshots = old.used.snapshots;
         }
         let grows = new.used.volumes > old.used.volumes || new.used.snapshots > old.used.snapshots;

@@ -317,10 +317,7 @@ fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step {
 fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     if tx.has::<DeletedSnapshotRow>(&id)? {
         tx.delete::<DeletedSnapshotRow>(&id);
-        let row: SnapshotRow = tx.expect(&id)?;
-        if row.clones + row.rollbacks == 0 {
-            snapshots::remove(tx, id, &row)?;
-        }
+        snapshots::reap(tx, id)?;
     }
     Ok(CommandOutcome::Done)
 }

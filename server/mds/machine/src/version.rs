@@ -164,6 +164,7 @@ pub fn is_of_client(command: &Command) -> bool {
         command,
         C::Identity(_)
             | C::Salvage(super::salvage::SalvageCommand::Finish { .. })
+            | C::Failover(_)
             | C::ReplicasCreated { .. }
             | C::TasksDone { .. }
             | C::FinishMove { .. }

@@ -6,6 +6,7 @@
 //! | [`segments`] | which copysets hold a new segment |
 //! | [`rebuild`], [`rebalance`] | which replicas move: for safety, and for even use of disks |
 //! | [`room`], [`purge`] | whether a copyset goes on without a full disk, and what trash goes |
+//! | [`failover`] | which of two replicas goes on alone |
 //! | [`balance`] | which replicas lead |
 //! | [`health`], [`slow`] | what is wrong, and whether a daemon may stop |
 //! | [`voters`] | which MDS nodes vote |
@@ -19,6 +20,7 @@
 
 pub mod balance;
 pub mod failing;
+pub mod failover;
 pub mod growth;
 pub mod health;
 pub mod placement;

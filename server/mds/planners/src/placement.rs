@@ -32,7 +32,8 @@ pub struct Disk {
 pub enum PlacementError {
     /// Each replica needs its own zone, but only `zones` have a chunkserver.
     #[error(
-        "{replicas} replicas need {replicas} zones with chunkservers, there are {zones}; add chunkservers in other zones"
+        "{replicas} replicas need {replicas} zones with chunkservers, there are {zones}; add chunkservers in other zones{}",
+        if *zones == 2 { ", or for two hosts and an arbiter use --replicas 2" } else { "" }
     )]
     TooFewZones { zones: usize, replicas: u32 },
     /// The fullest chunkserver of the plan would exceed its copyset limit.

@@ -54,7 +54,11 @@ impl Holders<'_> {
     /// The maximum ancestry depth bounds the recursion.
     fn add_snapshots(&mut self, layer: LayerId) -> Step<bool> {
         for (at, LayerSnapshotRow(id)) in self.tx.under::<LayerSnapshotRow>(&layer)? {
-            if !self.tx.expect::<SnapshotRow>(&id)?.hidden
+            let row: SnapshotRow = self.tx.expect(&id)?;
+            // The purge of a volume ends its mirror.
+            let is_mirrored = ogee_mds_machine::mirrors::is_pinned(self.tx, row.volume, id)?;
+            if !row.hidden
+                || is_mirrored && !self.add_item(TrashEntry::Volume(row.volume))?
                 || has_snapshot(self.tx, id)? && !self.add_item(TrashEntry::Snapshot(id))?
             {
                 return Ok(false);

@@ -10,7 +10,8 @@
 //!   and in a zone that no other replica of the copyset uses.
 //!   It has room for the replica, because all replicas on a full disk fall behind.
 //! - A failing disk is a target only if no other disk can take the replica.
-//! - A move starts only while a majority of the copyset's replicas is up and healthy.
+//! - A move starts only while a majority of the copyset's voters is up and healthy. After a
+//!   failover, only the stale member is replaced.
 //! - A replica that works is removed only if all others work too.
 //! - At most [`MOVES_MAX`] moves run at once, [`MOVES_PER_TARGET_MAX`] per target, so that rebuilds
 //!   do not starve guest IO.
@@ -52,6 +53,8 @@ pub struct ClusterScene {
     pub moves: HashMap<CopysetId, MoveRow>,
     /// Replicas that failed on chunkservers that are up.
     pub failed: HashSet<ReplicaId>,
+    /// Members that have lost their vote in a failover. They catch up by themselves.
+    pub stale: HashSet<ReplicaId>,
     /// Disks that fail or hang, or that the MDS has taken out for that.
     pub failing: HashSet<ChunkserverId>,
     /// Where a new replica would displace a fallback of a salvaged copyset.
@@ -140,7 +143,26 @@ impl ClusterScene {
     }
 
     fn works(&self, replica: &ReplicaRow) -> bool {
-        self.is_up(replica.chunkserver) && !self.failed.contains(&replica.replica)
+        self.is_up(replica.chunkserver)
+            && !self.failed.contains(&replica.replica)
+            && !self.is_stale(replica)
+    }
+
+    fn is_stale(&self, replica: &ReplicaRow) -> bool {
+        self.stale.contains(&replica.replica)
+    }
+
+    /// Whether it is stale, but has returned and may stay.
+    fn can_catch_up(&self, replica: &ReplicaRow) -> bool {
+        self.is_stale(replica)
+            && self.is_up(replica.chunkserver)
+            && !self.is_out(replica.chunkserver)
+            && !self.failed.contains(&replica.replica)
+    }
+
+    /// Whether most of a copyset's voters work.
+    fn has_majority(&self, row: &CopysetRow) -> bool {
+        2 * self.working(row) > row.replicas.iter().filter(|r| !self.is_stale(r)).count()
     }
 
     /// Number of healthy replicas on chunkservers that are up.
@@ -214,7 +236,13 @@ impl ClusterScene {
             let is_unfit = (room.is_some_and(|room| room.free_bytes == 0)
                 || self.is_in_maintenance(target))
                 && row.replicas.iter().all(|r| r.chunkserver != target);
-            let is_unwanted = moving.removed.is_none() && row.replicas.len() >= self.wanted(row);
+            let is_unwanted = match moving.removed {
+                None => row.replicas.len() >= self.wanted(row),
+                // A catch-up ends sooner than a copy, and the move would hold it up.
+                Some(removed) => row.replicas.iter().any(|r| {
+                    r.replica == removed && r.chunkserver != target && self.can_catch_up(r)
+                }),
+            };
             if moving.state == MoveState::Adding
                 && (!self.is_up(target) || self.is_out(target) || is_unfit || is_unwanted)
             {
@@ -232,7 +260,9 @@ impl ClusterScene {
                 break;
             }
             let place = |lost| Some((lost, self.target(copyset, row, lost, &loads)?));
-            let Some((lost, to)) = self.gaps(row).find_map(place) else { continue };
+            let stale = row.replicas.iter().find(|r| self.is_stale(r));
+            let mut gaps = self.gaps(row).filter(|lost| stale.is_none() || *lost == stale);
+            let Some((lost, to)) = gaps.find_map(place) else { continue };
             loads.entry(to).or_default().add(self.counted_bytes(copyset));
             let conf_epoch = row.conf_epoch;
             let removed = lost.map(|r| r.replica);
@@ -258,7 +288,7 @@ impl ClusterScene {
                         && row.replicas.iter().any(|r| is_named(r) && self.works(r))
                 }
             };
-            if !is_due || 2 * self.working(row) <= row.replicas.len() {
+            if !is_due || !self.has_majority(row) {
                 continue;
             }
             let worst = row.replicas.iter().max_by_key(|r| {
@@ -291,7 +321,7 @@ impl ClusterScene {
         !self.moves.contains_key(&id)
             && self.missing(row) > 0
             && self.surplus(row) == 0
-            && 2 * self.working(row) > row.replicas.len()
+            && self.has_majority(row)
     }
 
     fn target(
@@ -463,6 +493,33 @@ pub(crate) mod tests {
         change(&mut s, 1, |c| c.up = true);
         change(&mut s, 2, |c| c.out = true);
         assert_eq!(s.plan(), vec![], "its place is given up and there is no other");
+    }
+
+    #[test]
+    fn after_a_failover_only_the_stale_member_is_replaced_and_only_if_it_is_out() {
+        let mut s = scene(&[0, 1, 0, 1], &[&[1, 2]]);
+        s.stale.insert(ReplicaId(102));
+        change(&mut s, 1, |c| c.out = true);
+        assert_eq!(s.plan(), []);
+        change(&mut s, 2, |c| c.out = true);
+        assert!(matches!(s.plan()[..], [MoveAction::Start { removed: Some(ReplicaId(102)), .. }]));
+        want(&mut s, 1, 0);
+        assert!(matches!(s.plan()[..], [MoveAction::Remove { removed: ReplicaId(102), .. }]));
+        s.failed.insert(ReplicaId(101));
+        assert_eq!(s.plan(), [], "a stale replica is no majority");
+    }
+
+    #[test]
+    fn a_stale_disk_that_starts_after_its_neighbour_is_not_copied() {
+        let mut s = scene(&[0, 1, 0, 1], &[&[1, 2]]);
+        s.stale.insert(ReplicaId(102));
+        change(&mut s, 2, |c| c.out = true);
+        let row = moving(1, 2, 4);
+        let added = row.added.expect("a new replica").replica;
+        s.moves.insert(CopysetId(1), row);
+        assert_eq!(s.plan(), []);
+        change(&mut s, 2, |c| c.out = false);
+        assert_eq!(s.plan(), [MoveAction::Cancel { copyset: CopysetId(1), added }]);
     }
 
     #[test]

@@ -40,6 +40,16 @@ impl DiskRoom {
     }
 }
 
+/// The data that fits into zones with so many free bytes, if each takes at most one replica of it.
+pub fn usable_bytes(mut zones: Vec<u64>, replicas: u32) -> u64 {
+    zones.sort_unstable_by(|a, b| b.cmp(a));
+    let replicas = zones.len().min(replicas as usize);
+    // The largest zones take one replica each, so the others must take the rest.
+    let without =
+        |largest: usize| zones[largest..].iter().sum::<u64>() / (replicas - largest) as u64;
+    (0..replicas).map(without).min().unwrap_or(0)
+}
+
 /// A replica and its disk. All is false for a disk that is down, whatever it reported last.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReplicaRoom {
@@ -48,6 +58,8 @@ pub struct ReplicaRoom {
     /// A full disk is low too.
     pub is_low: bool,
     pub is_full: bool,
+    /// It has lost its vote in a failover.
+    pub is_stale: bool,
 }
 
 /// The members of a copyset.
@@ -58,6 +70,10 @@ impl CopysetRoom {
     /// Whether the others go on without this member when its disk is full. A current replica is not
     /// given up for the little that low disks have left.
     pub fn can_spare(&self, member: usize) -> bool {
+        if self.0[member].is_stale {
+            // One that keeps up is about to vote again.
+            return !self.0[member].is_current;
+        }
         let stands_in = |(at, other): &(usize, &ReplicaRoom)| {
             *at != member && other.is_current && !(other.is_low && self.0[member].is_current)
         };
@@ -80,6 +96,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_large_zone_does_not_make_up_for_small_ones() {
+        assert_eq!(usable_bytes(vec![10, 900, 900], 3), 10);
+        assert_eq!(usable_bytes(vec![10, 900, 20], 2), 30);
+        assert_eq!(usable_bytes(vec![30; 4], 3), 40);
+        assert_eq!(usable_bytes(vec![], 1), 0);
+    }
+
+    #[test]
     fn new_data_waits_only_for_a_full_replica_that_cannot_be_spared() {
         let dead = ReplicaRoom::default();
         let good = ReplicaRoom { is_current: true, ..dead };
@@ -95,6 +119,7 @@ mod tests {
             (vec![full, full, good], false, true),
             (vec![behind, dead, good], false, true),
             (vec![full, good], false, true),
+            (vec![ReplicaRoom { is_stale: true, ..behind }, good], true, false),
             (vec![full], false, true),
         ] {
             let room = CopysetRoom(members);

@@ -2,5 +2,6 @@
 //! (`docs/internals/access.md`).
 
 pub(crate) mod members;
+pub(crate) mod peers;
 pub(crate) mod scope;
 pub(crate) mod tickets;

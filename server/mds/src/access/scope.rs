@@ -178,6 +178,12 @@ impl ScopeCheck<'_> {
     pub(crate) fn attach(&self, r: &mut mds::AttachVolumeRequest) -> Result<()> {
         // Only backups read hidden snapshots, and a host makes none.
         self.admin_if(self.who.role == Role::Host && r.snapshot.starts_with('.'))?;
+        // By its id, only a worker reads one.
+        if let Some(id) = parse_id(&r.snapshot).map(VolumeSnapshotId)
+            && self.core.row::<SnapshotRow>(&id)?.is_some_and(|row| row.hidden)
+        {
+            return Err(CommandRefusal::SnapshotGone.into());
+        }
         match r.volume {
             0 => self.source(&mut r.path, &mut r.snapshot),
             id => self.source(&mut id_text(id), &mut r.snapshot),
@@ -240,7 +246,7 @@ impl ScopeCheck<'_> {
         let is_harmless = match work {
             Work::Backup(task) => task.policy.is_none(),
             Work::Group(task) => task.policy.is_none(),
-            Work::Restore(_) | Work::Verify(_) => true,
+            Work::Restore(_) | Work::Verify(_) | Work::Move(_) => true,
             Work::Hydrate(_) => self.who.scope == Scope::All,
             Work::Remove(_)
             | Work::Gc(_)
@@ -253,7 +259,7 @@ impl ScopeCheck<'_> {
     }
 
     /// A limit in bytes per second; 0 means none.
-    fn rate(&self, limit: u64) -> Result<()> {
+    pub(crate) fn rate(&self, limit: u64) -> Result<()> {
         if self.who.tenant().is_some() && (1..TENANT_RATE_MIB_MIN << 20).contains(&limit) {
             let why = format!(
                 "may not limit tasks to less than {TENANT_RATE_MIB_MIN} MiB/s, because tenants \

@@ -48,6 +48,25 @@ impl Tickets {
         })
     }
 
+    /// Turns the caller's ticket for a head that a pool move has replaced into one that closes that
+    /// head, and stores nothing. `None` unless `old` is from the attach that `grant` continues.
+    pub(crate) fn closing_ticket(&self, old: &[u8], grant: &Grant) -> Result<Option<Bytes>> {
+        let holder = Caller::current().peer.member().cloned();
+        let old = self.core.ticket_key()?.open(old, holder.as_ref(), grant.cluster).filter(|old| {
+            old.volume == grant.volume.id
+                && old.layer != grant.layer
+                && grant.epoch.continues(old.epoch)
+        });
+        let closing = old.map(|old| Ticket {
+            epoch: AttachEpoch::LAST,
+            seqs: VolumeSeq(1)..=VolumeSeq(1),
+            size_bytes: 0,
+            copy_up: CopyUpRight::None,
+            ..old
+        });
+        closing.map(|ticket| self.seal(ticket)).transpose()
+    }
+
     /// Seals a ticket with the present revision, if its holder has that right now.
     fn seal(&self, mut ticket: Ticket) -> Result<Bytes> {
         self.core.read(|tx| {

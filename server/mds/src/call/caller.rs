@@ -135,6 +135,7 @@ pub(crate) fn is_task_of(who: &Principal, work: &Work) -> bool {
         Work::Restore(task) => {
             who.covers(&task.volume) && task.tenant.as_deref().is_none_or(is_own)
         }
+        Work::Move(task) => who.covers(&task.volume),
         Work::Hydrate(task) => who.covers(&task.volume),
         Work::Verify(task) => task.tenant.as_deref().is_some_and(is_own),
         Work::Remove(_)

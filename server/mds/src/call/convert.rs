@@ -44,6 +44,7 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
         snapshots: v.snapshots,
         attach_epoch: v.epoch.0,
         boot_epoch: v.boot.0,
+        lineage: v.lineage.0,
         cluster: v.cluster,
         adopted_disk: disk_text(v.origin.as_ref().and_then(|row| row.adopted)),
         origin: v.origin.map(|row| row.origin.into()),
@@ -51,8 +52,11 @@ pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
         migration: v.migration.map(|(from, to)| mds::Migration { from_epoch: from.0, to }),
         attached: v.attached_by.is_some(),
         depth: v.depth,
+        mirror_role: v.mirror_role.map_or(0, |role| role.to_wire().into()),
         attached_by: v.attached_by.unwrap_or_default(),
         pool: v.pool.0,
+        move_task: v.pool_move.as_ref().map_or(0, |(task, _)| task.0),
+        moving_to: v.pool_move.map(|(_, pool)| pool).unwrap_or_default(),
         limits: Some(options.limits.into()),
         ceiling: (!v.ceiling.is_none()).then(|| v.ceiling.into()),
         sector_bytes: options.sector_bytes,
@@ -131,7 +135,7 @@ pub(crate) fn layout(
     mds::Layout {
         layer: layer.0,
         segments: segments.into_iter().map(segment).collect(),
-        lost_chunkservers: vec![],
+        ..Default::default()
     }
 }
 

@@ -210,6 +210,8 @@ pub(crate) enum CallError {
         "it is not known yet whether this metadata is as new as the cluster; ask again in a moment"
     )]
     FreshnessUnknown,
+    #[error("no snapclone has reported its address yet; see: systemctl status ogee-snapclone")]
+    WorkersAwaited,
     #[error("this copy of the metadata is not there any more; begin again")]
     CopyGone,
     #[error("the MDS is receiving another copy of the metadata; try again")]
@@ -304,6 +306,7 @@ impl CallError {
             | Self::NoMajority { .. }
             | Self::UnreachableNode { .. }
             | Self::FreshnessUnknown
+            | Self::WorkersAwaited
             | Self::CopyGone
             | Self::Copy(_)
             | Self::QuiesceBroken

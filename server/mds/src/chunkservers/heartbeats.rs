@@ -12,6 +12,7 @@ use crate::health::topology::Topology;
 use crate::memory::client_registry::LifeSign;
 use crate::memory::liveness::{Liveness, Vitals, clock_skew_ms};
 use crate::memory::observed_replicas::ObservedReplicas;
+use crate::placement::failovers::Failovers;
 use crate::placement::full_disks;
 use crate::placement::moves::Moves;
 use crate::placement::space::Spaces;
@@ -29,7 +30,7 @@ use ogee_mds_machine::row::{
     TaskTodoRow,
 };
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, access, layers, tasks, topology};
+use ogee_mds_machine::{Step, access, failover, layers, tasks, topology};
 use ogee_mds_planners::recovery::salvage;
 use ogee_proto::mds;
 use ogee_proto::mds::layer_task::Kind;
@@ -79,6 +80,7 @@ pub(crate) struct Heartbeats {
     pub(crate) spaces: Arc<Spaces>,
     pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) moves: Arc<Moves>,
+    pub(crate) failovers: Arc<Failovers>,
     pub(crate) members: Arc<Members>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) copies: Arc<MetadataCopies>,
@@ -190,6 +192,7 @@ impl Heartbeats {
             self.core.propose(Command::ReplicasCreated { replicas }).await?;
         }
         self.moves.settle_moves(id, &r.copysets).await?;
+        self.failovers.take_reports(r).await?;
         let done =
             r.done.iter().take(DONE_PER_HEARTBEAT_MAX).map(|d| (d.task, CopysetId(d.copyset)));
         let done = self.core.read(|tx| {
@@ -224,8 +227,9 @@ impl Heartbeats {
         self.core.read(|tx| {
             let hosted = topology::hosted(tx, id)?;
             let mut work: BTreeMap<u64, mds::LayerTask> = BTreeMap::new();
+            let urgent = &mut tasks::UrgentTasks::default();
             for report in r.copysets.iter().filter(|c| c.leader == id.0) {
-                for (task, row) in tasks::of_copyset(tx, CopysetId(report.copyset))? {
+                for (task, row) in tasks::of_copyset_with(tx, CopysetId(report.copyset), urgent)? {
                     let task = match work.entry(task) {
                         Entry::Occupied(known) => known.into_mut(),
                         Entry::Vacant(new) => new.insert(layer_task(tx, task, &row)?),
@@ -282,9 +286,11 @@ impl Heartbeats {
                 peers_digest: peers.digest,
                 ..orders
             };
-            for (copyset, row) in &hosted {
-                full_disks::add_orders(&self.live, &self.spaces, id, *copyset, row, &mut reply);
+            for copyset in &hosted {
+                let sole = failover::sole(tx, copyset.0)?;
+                full_disks::add_orders(&self.live, &self.spaces, id, copyset, sole, &mut reply);
             }
+            self.failovers.add_orders(tx, r, &mut reply)?;
             Ok(reply)
         })
     }

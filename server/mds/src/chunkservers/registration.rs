@@ -18,6 +18,7 @@ use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::command::{Command, CommandOutcome, Registration};
+use ogee_mds_machine::failover::{self, FailoverRow, PAIR};
 use ogee_mds_machine::identity::{self, Claim, IdentityCommand};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
@@ -241,7 +242,11 @@ impl Registrar {
                 row.replicas.iter().map(|replica| replica.chunkserver).filter(|other| *other != id);
             let (working, away): (Vec<_>, Vec<_>) =
                 others.partition(|other| self.live.is_up(*other));
-            if accepted.contains(&copyset.0) && 2 * (working.len() + 1) > row.replicas.len() {
+            // After a failover the absent replica needs nobody, and the older copy may not either.
+            let voters = self.core.read(|tx| failover::voters(tx, copyset, &row))?;
+            let may_diverge = 2 * (working.len() + 1) > row.replicas.len()
+                || voters.iter().all(|voter| away.contains(&voter.chunkserver));
+            if accepted.contains(&copyset.0) && may_diverge {
                 for other in away {
                     let saved = self.core.read(|tx| identity::of(tx, other))?.high_water_mark;
                     let high_water_mark = saved.max(self.claims.high_water_mark(other));
@@ -264,6 +269,7 @@ impl Registrar {
     fn without_majority(&self, id: ChunkserverId) -> Result<Vec<u32>> {
         let scene = self.scenes.scene()?;
         let is_up = |id| self.live.is_up(id);
+        let failovers = BTreeMap::from_iter(self.core.rows::<FailoverRow>()?);
         let is_alone = |(copyset, row): &(CopysetId, CopysetRow)| {
             let added = scene.moves.get(copyset).and_then(|m| m.added).filter(|r| r.created);
             // Hosts come back one by one, so a rebuild may have begun that can never go on. But a
@@ -279,10 +285,16 @@ impl Registrar {
                 r.chunkserver != id
                     && is_up(r.chunkserver)
                     && !scene.failed.contains(&r.replica)
+                    && !scene.stale.contains(&r.replica)
                     && !is_deleted(r)
             };
+            let one_is_enough = match failovers.get(copyset) {
+                Some(known) => known.sole.is_some(),
+                None => [scene.wanted(row), row.replicas.len()] == [PAIR as usize; 2],
+            };
+            let needed = if one_is_enough { 1 } else { row.replicas.len() / 2 + 1 };
             !added.is_some_and(|added| may_have_data(added.chunkserver))
-                && 2 * row.replicas.iter().filter(works).count() <= row.replicas.len()
+                && row.replicas.iter().filter(works).count() < needed
         };
         let hosted = self.core.read(|tx| topology::hosted(tx, id))?;
         Ok(hosted.into_iter().filter(is_alone).map(|(copyset, _)| copyset.0).collect())

@@ -11,6 +11,7 @@ use crate::cluster::upgrades::Upgrades;
 use crate::core::Core;
 use crate::health::loads::VolumeLoads;
 use crate::memory::liveness::Liveness;
+use crate::mirrors::views::MirrorViews;
 use crate::placement::scene::Scenes;
 use crate::policies::protection::Protection;
 use ogee_common::clock::{self, Instant};
@@ -125,6 +126,7 @@ pub(crate) struct ClusterHealth {
     pub(crate) scenes: Arc<Scenes>,
     pub(crate) members: Arc<Members>,
     pub(crate) protection: Arc<Protection>,
+    pub(crate) mirror_views: Arc<MirrorViews>,
     pub(crate) memory: HealthMemory,
 }
 
@@ -214,6 +216,7 @@ impl ClusterHealth {
             copysets.push(CopysetFacts {
                 id: *id,
                 is_new: !self.live.has_applied(*id).unwrap_or(is_created),
+                failover: self.core.row(id)?,
                 is_being_salvaged: salvages.contains_key(id),
                 pool: pool.name.clone(),
                 wanted: pool.replicas as usize,
@@ -256,6 +259,7 @@ impl ClusterHealth {
             certificates_overdue: overdue
                 .map(|(who, life)| (who.to_string(), life.left()))
                 .collect(),
+            mirrors: self.mirror_views.census().facts.clone(),
             backups: self.protection.census().facts.clone(),
             daemons_to_upgrade: (self.core.level()? < feature_level()).then(|| older.count()),
             maintenance: BTreeMap::new(),
@@ -395,6 +399,7 @@ impl ClusterHealth {
                 mds::ProblemKind::TenantBackupsFailing,
                 mds::ProblemKind::VolumesUncovered,
             ];
+            status.mirrors.clear();
             status.problems.retain(|problem| !kinds.contains(&problem.kind()));
         }
         for problem in &mut status.problems {
@@ -444,6 +449,7 @@ impl ClusterHealth {
                 .values()
                 .map(|life| life.left().as_secs())
                 .min(),
+            mirrors: self.mirror_views.census().summaries.clone(),
             mds: nodes,
             mds_may_fail,
             applied: self.core.log.applied(),

@@ -59,6 +59,14 @@ impl AttachSession {
         self.stream.as_ref().is_some_and(|(_, s)| !s.is_closed())
     }
 
+    /// Sends an event unless the stream is half full. That leaves room for quiesces.
+    fn offer(&self, event: Event) -> bool {
+        self.stream.as_ref().is_some_and(|(_, stream)| {
+            stream.capacity() > EVENTS_MAX / 2
+                && stream.try_send(Ok(AttachEvent { event: Some(event) })).is_ok()
+        })
+    }
+
     /// Sends an event. Drops the stream if it is full or closed.
     fn send(&mut self, event: Event) -> bool {
         let event = Ok(AttachEvent { event: Some(event) });
@@ -240,7 +248,7 @@ impl ClientRegistry {
     /// For how long an attach has had no stream to this leader.
     pub(crate) fn without_stream(&self, volume: VolumeId, epoch: AttachEpoch) -> Duration {
         let state = self.state.lock();
-        let seen = match state.sessions.get(&volume).filter(|session| session.epoch == epoch) {
+        let seen = match state.sessions.get(&volume).filter(|it| epoch.continues(it.epoch)) {
             Some(session) => session.stream.is_none().then_some(session.seen),
             None => state.since,
         };
@@ -388,6 +396,11 @@ impl ClientRegistry {
         self.state.lock().sessions.get(&volume)?.build.clone()
     }
 
+    /// Sends an event to a volume's client, if it has one that keeps up. Returns whether it did.
+    pub(crate) fn tell(&self, volume: VolumeId, event: Event) -> bool {
+        self.state.lock().sessions.get(&volume).is_some_and(|session| session.offer(event))
+    }
+
     /// Asks a volume's client to watch its IO. `None` if there is no client that can.
     pub(crate) fn sample(
         &self,
@@ -396,11 +409,10 @@ impl ClientRegistry {
     ) -> Option<oneshot::Receiver<ClientSample>> {
         let mut state = self.state.lock();
         let session = state.sessions.get(&volume)?;
-        // Leave room for quiesces: a full stream is closed.
-        let (_, stream) = session.stream.as_ref().filter(|(_, s)| s.capacity() > EVENTS_MAX / 2)?;
         let token = rng::nonzero_u64();
-        let event = Some(Event::Sample(SampleOrder { token, millis }));
-        stream.try_send(Ok(AttachEvent { event })).ok()?;
+        if !session.offer(Event::Sample(SampleOrder { token, millis })) {
+            return None;
+        }
         let (sender, receiver) = oneshot::channel();
         state.samples.retain(|_, waiting| !waiting.is_closed());
         state.samples.insert(token, sender);

@@ -102,6 +102,11 @@ impl Leases {
         }
     }
 
+    /// For how long workers have been able to find this leader.
+    pub(crate) fn led_for(&self) -> std::time::Duration {
+        self.0.lock().since.map(|since| since.elapsed()).unwrap_or_default()
+    }
+
     /// Renews the lease of the owner with this fence.
     pub(crate) fn heard(&self, task: ServiceTaskId, fence: u64, far: TaskProgress) {
         let lease = Lease { fence, heard: clock::now(), far, waits_for: String::new() };

@@ -302,6 +302,7 @@ impl Liveness {
             progress.advance(report.applied, leader_applied, now);
             let facts = ReplicaFacts {
                 has_quorum: report.has_quorum,
+                stalled: Duration::from_millis(report.stalled_ms),
                 followers: report.followers.iter().copied().map(ReplicaId).collect(),
                 lag: flush_wait.max(now - progress.current_at),
                 copy: report.copy.unwrap_or_default(),
@@ -554,13 +555,23 @@ impl Liveness {
                 is_current: keeps_up && !vitals.failed.contains(&member.replica),
                 is_low: vitals.low_space || vitals.full,
                 is_full: vitals.full,
+                is_stale: false,
             },
             None => ReplicaRoom { is_current: true, ..ReplicaRoom::default() },
         }
     }
 
-    pub(crate) fn copyset_room(&self, members: &[ReplicaRow]) -> CopysetRoom {
-        CopysetRoom(members.iter().map(|member| self.replica_room(member)).collect())
+    /// `sole` goes on alone after a failover.
+    pub(crate) fn copyset_room(
+        &self,
+        members: &[ReplicaRow],
+        sole: Option<ReplicaId>,
+    ) -> CopysetRoom {
+        let room = |member: &ReplicaRow| ReplicaRoom {
+            is_stale: sole.is_some_and(|sole| sole != member.replica),
+            ..self.replica_room(member)
+        };
+        CopysetRoom(members.iter().map(room).collect())
     }
 
     pub(crate) fn is_up(&self, id: ChunkserverId) -> bool {

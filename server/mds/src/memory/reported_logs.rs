@@ -18,6 +18,13 @@ impl ReportedLogs {
         self.0.lock().clone()
     }
 
+    /// The voter sets in a replica's log; none if it does not run.
+    pub(crate) fn voters(&self, of: ReplicaRow) -> Vec<mds::VoterSet> {
+        let all = self.0.lock();
+        let mut logs = all.get(&of.chunkserver).into_iter().flatten();
+        logs.find(|log| log.replica == of.replica.0).map_or(vec![], |log| log.voters.clone())
+    }
+
     /// The last term and index of each replica; zeros if its chunkserver has not reported. A
     /// replica that runs without a log is left out: it is damaged, and cannot be a survivor.
     pub(crate) fn ends(&self, group: &[ReplicaRow]) -> Vec<(u64, u64)> {

@@ -5,7 +5,7 @@
 
 use super::space::Spaces;
 use crate::memory::liveness::Liveness;
-use ogee_common::id::{ChunkserverId, CopysetId};
+use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_mds_machine::row::{CopysetRow, ReplicaRow};
 use ogee_proto::mds;
 
@@ -29,11 +29,11 @@ pub(crate) fn add_orders(
     live: &Liveness,
     spaces: &Spaces,
     to: ChunkserverId,
-    id: CopysetId,
-    row: &CopysetRow,
+    &(id, ref row): &(CopysetId, CopysetRow),
+    sole: Option<ReplicaId>,
     reply: &mut mds::HeartbeatReply,
 ) {
-    let room = live.copyset_room(&row.replicas);
+    let room = live.copyset_room(&row.replicas, sole);
     if !room.is_low() {
         return;
     }

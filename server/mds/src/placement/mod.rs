@@ -1,8 +1,10 @@
 //! Where data lies: pools, segments, replica moves, and the space that they take. These modules
 //! feed [`ogee_mds_planners`] and carry out its plans.
 
+pub(crate) mod failovers;
 pub(crate) mod full_disks;
 pub(crate) mod moves;
+pub(crate) mod pool_room;
 pub(crate) mod pools;
 pub(crate) mod scene;
 pub(crate) mod segments;

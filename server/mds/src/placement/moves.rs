@@ -17,6 +17,7 @@ use ogee_common::{clock, sim};
 use ogee_mds_machine::Step;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::disks::DiskCommand;
+use ogee_mds_machine::failover;
 use ogee_mds_machine::moves::{ReplicaStatus, replica_status};
 use ogee_mds_machine::row::{
     CopysetRow, MoveRow, MoveState, OutReason, OutRow, RebalanceLimitRow, ReplicaRow,
@@ -171,7 +172,7 @@ impl Moves {
     /// Whether the staying replicas are a majority that has reported in good health since the move
     /// began. The planner cannot know that: a chunkserver counts as up for seconds after its death,
     /// and after the start of the MDS.
-    fn majority_outlived(&self, id: CopysetId, row: &CopysetRow, moving: &MoveRow) -> bool {
+    fn majority_outlived(&self, id: CopysetId, voters: &[ReplicaRow], moving: &MoveRow) -> bool {
         // The date in the row may come from another host's clock.
         let new = (moving.added.map(|added| added.replica), clock::now());
         let seen = self.memory.seen.lock().get(&id).copied();
@@ -187,7 +188,7 @@ impl Moves {
                 && self.live.is_up(r.chunkserver)
                 && vitals.is_some_and(|vitals| !vitals.failed.contains(&r.replica))
         };
-        2 * row.replicas.iter().filter(works).count() > row.replicas.len()
+        2 * voters.iter().filter(works).count() > voters.len()
     }
 
     /// The part of a heartbeat reply that is about moves: `join`, `moves` and `drop`.
@@ -203,12 +204,13 @@ impl Moves {
         let mut own: BTreeSet<(u32, u64)> = BTreeSet::new();
         let mut rebuilt: BTreeSet<(u32, u64)> = BTreeSet::new();
         for (copyset, row) in hosted {
+            let voters = failover::voters(tx, *copyset, row)?;
             // For a rebuild in place, the old replica is deleted first. It may be the last copy.
             let must_wait = |moving: &MoveRow| {
                 moving.target() == Some(id)
                     && r.held.iter().any(|held| Some(ReplicaId(held.replica)) == moving.removed)
                     && (moving.state == MoveState::Cancelling
-                        || !self.majority_outlived(*copyset, row, moving))
+                        || !self.majority_outlived(*copyset, &voters, moving))
             };
             let moving = tx.get::<MoveRow>(copyset)?.filter(|moving| !must_wait(moving));
             let replaced =

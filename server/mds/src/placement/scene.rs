@@ -6,6 +6,7 @@ use crate::core::Core;
 use crate::memory::liveness::{Liveness, STEADY_FOR};
 use ogee_common::id::ReplicaId;
 use ogee_mds_machine::disks::DiskRow;
+use ogee_mds_machine::failover;
 use ogee_mds_machine::maintenance::MaintenanceRow;
 use ogee_mds_machine::row::{
     ChunkserverRow, CopysetRow, FallbackRow, MoveRow, OutReason, OutRow, PoolNameRow, PoolRow,
@@ -38,6 +39,12 @@ impl Scenes {
             };
             for ((copyset, _), FallbackRow(kept)) in tx.all::<FallbackRow>()? {
                 scene.fallbacks.insert((copyset, kept.chunkserver));
+            }
+            for (id, row) in &scene.copysets {
+                if let Some(sole) = failover::sole(tx, *id)? {
+                    let members = row.replicas.iter().map(|member| member.replica);
+                    scene.stale.extend(members.filter(|member| *member != sole));
+                }
             }
             let steady = self.live.steady(STEADY_FOR);
             scene.rebalance_paused = tx.has::<RebalancePausedRow>(&())?;

@@ -13,6 +13,7 @@ use ogee_common::limits::{
 use ogee_common::rng;
 use ogee_mds_machine::attach::{self, WantedSegment};
 use ogee_mds_machine::command::{Command, CommandOutcome};
+use ogee_mds_machine::failover;
 use ogee_mds_machine::layers;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
@@ -55,7 +56,7 @@ impl Segments {
         names::at_most(LAYOUT_SEGMENTS_MAX, "segments", r.count as usize)?;
         let layer = LayerId(names::id("layer", r.layer)?);
         self.core.lead_for_guest().await?;
-        let rows = self.core.read(|tx| {
+        self.core.read(|tx| {
             if r.epoch != 0 {
                 attach::writes_to(tx, VolumeId(r.volume), AttachEpoch(r.epoch), layer)?;
             } else if r.live {
@@ -65,11 +66,17 @@ impl Segments {
             }
             let row: Option<LayerRow> = tx.get(&layer)?;
             let row = row.filter(|l| !l.dropping).ok_or(CommandRefusal::NoSuchLayer(layer))?;
+            if r.only_copysets {
+                let mut all = layers::copysets(tx, layer, &row)?;
+                all.extend(layers::lost_copysets(tx, layer, &row)?);
+                let copysets = all.iter().map(|id| id.0).collect();
+                return Ok(mds::Layout { layer: layer.0, copysets, ..Default::default() });
+            }
             let at = ParentRef { layer, seq: VolumeSeq(r.seq.unwrap_or(u64::MAX)) };
-            layers::placement_at(tx, at, &row, SegmentIndex(r.first), r.count)
-        })?;
-        let open = rows.into_iter().filter(|(_, row)| row.sealing.is_none());
-        Ok(convert::layout(layer, open.map(|(index, row)| (index, row.copysets))))
+            let rows = layers::placement_at(tx, at, &row, SegmentIndex(r.first), r.count)?;
+            let open = rows.into_iter().filter(|(_, row)| row.sealing.is_none());
+            Ok(convert::layout(layer, open.map(|(index, row)| (index, row.copysets))))
+        })
     }
 
     pub(crate) async fn allocate_segment(
@@ -141,10 +148,11 @@ impl Segments {
         let mut reachable = vec![];
         for (id, row) in rows.into_iter().filter(|(_, row)| row.pool == pool) {
             let hosts = || row.replicas.iter().filter_map(|r| disks.get(&r.chunkserver));
-            if 2 * row.replicas.iter().filter(works).count() > row.replicas.len()
-                && !salvages.contains_key(&id)
+            let sole = self.core.read(|tx| failover::sole(tx, id))?;
+            let voters = self.core.read(|tx| failover::voters(tx, id, &row))?;
+            if 2 * voters.iter().filter(works).count() > voters.len() && !salvages.contains_key(&id)
             {
-                let room = self.live.copyset_room(&row.replicas);
+                let room = self.live.copyset_room(&row.replicas, sole);
                 let taking = hosts().filter(|(up, room_bytes)| *up && *room_bytes > 0);
                 let least = taking.map(|(_, room_bytes)| *room_bytes).min();
                 reachable.push(CandidateCopyset {

@@ -204,6 +204,11 @@ impl Spaces {
         }
     }
 
+    /// What all replicas of a layer took at the last counts.
+    pub(crate) fn layer_bytes(&self, layer: LayerId) -> LayerBytes {
+        self.whole.lock().layers.get(&layer).copied().unwrap_or_default()
+    }
+
     /// Bytes of all chunks on a chunkserver, if it has counted them.
     pub(crate) fn data_bytes(&self, id: ChunkserverId) -> Option<u64> {
         Some(self.whole.lock().disks.get(&id)?.data_bytes)

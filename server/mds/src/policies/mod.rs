@@ -10,4 +10,4 @@
 pub(crate) mod calls;
 pub(crate) mod protection;
 mod selection;
-mod spec;
+pub(crate) mod spec;

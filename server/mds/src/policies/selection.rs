@@ -9,7 +9,7 @@ use ogee_common::name::{Labels, is_staging};
 use ogee_common::owner::OwnerKind;
 use ogee_mds_machine::row::{VolumeGroup, VolumeRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, namespace, tenants};
+use ogee_mds_machine::{Step, mirrors, namespace, tenants};
 use ogee_proto::access::top_folder;
 use ogee_proto::mds::{PolicySpec, VolumeFilter};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,10 +29,10 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// `None` for a volume that is deleted.
+    /// `None` for a volume that is deleted, or has no content yet.
     pub(super) fn of(tx: &Tx<'_>, id: VolumeId, row: VolumeRow) -> Step<Option<Self>> {
         let path = namespace::path_of(tx, &row)?;
-        if row.is_deleted() {
+        if row.is_deleted() || mirrors::awaits_first_round(tx, id)? {
             return Ok(None);
         }
         Ok(Some(Self {

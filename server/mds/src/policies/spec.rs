@@ -14,12 +14,12 @@ use ogee_proto::mds::{PolicySpec, VolumeFilter};
 const PARALLEL_DEFAULT: u32 = 4;
 const PARALLEL_MAX: u32 = 256;
 /// Each task reads its policy's row. Folders and labels select any number of volumes.
-const NAMED_VOLUMES_MAX: usize = 256;
+pub(crate) const NAMED_VOLUMES_MAX: usize = 256;
 const FOLDERS_MAX: usize = 64;
 /// A quarter of what one volume can have, because several policies may cover it.
-const SNAPSHOTS_KEPT_MAX: u64 = 1024;
+pub(crate) const SNAPSHOTS_KEPT_MAX: u64 = 1024;
 /// A lower limit is a forgotten unit.
-const BANDWIDTH_MIN: u64 = 1 << 10;
+pub(crate) const BANDWIDTH_MIN: u64 = 1 << 10;
 
 /// The policy in its normal form. Fails with `InvalidArgument` or `Limit`.
 pub(super) fn checked(mut spec: PolicySpec) -> Result<PolicySpec> {
@@ -45,7 +45,7 @@ pub(super) fn checked(mut spec: PolicySpec) -> Result<PolicySpec> {
     Ok(spec)
 }
 
-fn checked_filter(filter: VolumeFilter, owner: Option<&str>) -> Result<VolumeFilter> {
+pub(crate) fn checked_filter(filter: VolumeFilter, owner: Option<&str>) -> Result<VolumeFilter> {
     names::at_most(FOLDERS_MAX, "folders", filter.folders.len())?;
     let folder = |text: &String| names::path("folder", text.trim_end_matches('/'));
     let folders = filter.folders.iter().map(folder).collect::<Result<Vec<_>>>()?;

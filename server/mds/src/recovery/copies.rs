@@ -9,7 +9,7 @@ use crate::call::error::{CallError, Result};
 use crate::core::{Core, freshness};
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
-use ogee_common::id::ChunkserverId;
+use ogee_common::id::{ChunkserverId, LayerId};
 use ogee_common::rng;
 use ogee_mds_machine::row::MetadataVersion;
 use ogee_proto::mds;
@@ -63,6 +63,10 @@ struct CopiesState {
     /// When the next chunkserver that is not a primary holder may fetch a copy.
     next_other: Option<Instant>,
     given: HashMap<ChunkserverId, Instant>,
+    /// A chunkserver has stored a copy from after this layer, and so all lower ones, were made.
+    stored_layer: LayerId,
+    /// Newer layers that somebody waits for, each with a version that has it.
+    awaited_layers: HashMap<LayerId, MetadataVersion>,
 }
 
 impl CopiesState {
@@ -86,6 +90,16 @@ impl CopiesState {
         self.fetched.retain(|_, f| f.fetches > 0 && f.asked.elapsed() < FETCH_IDLE_MAX);
     }
 
+    /// A chunkserver has a copy of this version on its disk.
+    fn note_stored(&mut self, has: MetadataVersion) {
+        for (layer, needed) in &self.awaited_layers {
+            if (has.lead, has.revision) >= (needed.lead, needed.revision) {
+                self.stored_layer = self.stored_layer.max(*layer);
+            }
+        }
+        self.awaited_layers.retain(|layer, _| *layer > self.stored_layer);
+    }
+
     fn interval(&self) -> Duration {
         INTERVAL_MIN.max(self.took * SHARE)
     }
@@ -100,6 +114,16 @@ pub(crate) struct Copies {
 }
 
 impl Copies {
+    /// Whether a recovery would know this layer, which exists at version `now`. If not, ask again.
+    pub(crate) fn have_layer(&self, layer: LayerId, now: MetadataVersion) -> bool {
+        let mut state = self.state.lock();
+        let is_stored = layer <= state.stored_layer;
+        if !is_stored {
+            state.awaited_layers.entry(layer).or_insert(now);
+        }
+        is_stored
+    }
+
     /// The last copy, if it will do for a caller that came at version `now`.
     fn reusable(&self, now: MetadataVersion, wanted: u64) -> Option<Arc<Copy>> {
         let state = self.state.lock();
@@ -180,6 +204,9 @@ impl MetadataCopies {
         now: MetadataVersion,
     ) -> bool {
         let mut state = self.memory.state.lock();
+        if has.tag == now.tag {
+            state.note_stored(has);
+        }
         let slower = if rank < PRIMARY_HOLDERS { 1 } else { OTHERS_SLOWER };
         let interval = state.interval() * slower;
         if has == now || state.given.get(&id).is_some_and(|at| at.elapsed() < interval) {
@@ -212,6 +239,19 @@ mod tests {
         });
         (0..pages).for_each(|page| state.note_fetch(&copy, page));
         state.last = Some(copy);
+    }
+
+    #[test]
+    fn a_layer_is_safe_once_a_copy_from_after_the_first_question_is_stored() {
+        let copies = Copies::default();
+        let at = |revision| MetadataVersion { lead: 1, revision, ..Default::default() };
+        assert!(!copies.have_layer(LayerId(7), at(10)));
+        for (stored, is_safe) in [(9, false), (10, true)] {
+            copies.state.lock().note_stored(at(stored));
+            assert_eq!(copies.have_layer(LayerId(7), at(20)), is_safe);
+        }
+        assert!(copies.state.lock().awaited_layers.is_empty());
+        assert!(!copies.have_layer(LayerId(8), at(20)));
     }
 
     #[tokio::test(start_paused = true)]

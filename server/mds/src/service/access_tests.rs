@@ -100,6 +100,8 @@ macro_rules! samples {
 }
 
 samples! { s;
+    AnswerHoldRequest { volume: s.volume }
+    FinishHoldRequest { volume: s.volume, epoch: 1 }
     AckQuiesceRequest { volume: s.volume, epoch: 1 }
     AllocateSegmentRequest { volume: s.volume, epoch: 1 }
     AssignVolumeRequest { path: s.path.clone() }
@@ -131,6 +133,7 @@ samples! { s;
     NoteBackupRequest { volume: s.volume }
     PolicyRequest { name: format!("{}/v", s.folder) }
     PolicySpec { name: s.new_path() }
+    PoolMoveRequest { path: s.path.clone(), pool: "default".into() }
     PurgeTrashRequest { volume: s.volume }
     RecoverTrashRequest { volume: s.volume }
     RekeyVolumeRequest { volume: s.volume }
@@ -158,11 +161,18 @@ samples! { s;
     AdoptDiskRequest {} ClaimParentRequest {} GetNativeDiskRequest {} RenewSnapshotsRequest {}
     CancelInvitationsRequest {} SetOriginRequest {}
     ChangeHostGroupRequest {} ListAllVolumesRequest {}
+    AdvancePoolMoveRequest {} FinishPoolMoveRequest {} HoldPoolMoveRequest {} PacePoolMoveRequest {}
     UsagePageRequest {}
+    BeginMirrorRoundRequest {} ChangeMirrorsRequest {} ClaimMirrorPeerRequest {}
+    CommitMirrorRoundRequest {} ExchangeMirrorCatalogsRequest {} ListMirrorsRequest {}
+    NoteMirrorRoundRequest {} OfferMirrorRoundRequest {} OpenMirrorReadRequest {}
+    PlanMirrorRoundsRequest {} SetMirrorPolicyRequest {} SetStandbySettingsRequest {}
     CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
     Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
     DiskReport {}
+    AddPeerRequest {} GreetPeerRequest {} InvitePeerRequest {} PeerRequest {} PeersReport {}
+    SetPeerRequest {}
     GatherRecoveryRequest {} GetCopysetsRequest {} HeartbeatRequest {} InviteRequest {}
     JobsReport {} JoinMdsRequest {} LimitRebalanceRequest {} ListAllSnapshotsRequest {}
     ListBackupParentsRequest {} ListEventsRequest {} ListPoliciesRequest {} ListProtectionRequest {}

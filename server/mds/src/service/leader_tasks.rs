@@ -39,6 +39,8 @@ const JOBS: &[(&str, Work)] = &[
     ("trash-usage", |s| s.trash.measure_if_due().boxed()),
     ("policies", |s| s.policies.begin_due_rounds().boxed()),
     ("protection", |s| s.protection.take_census().boxed()),
+    ("mirrors", |s| s.mirror_views.take_census().boxed()),
+    ("templates", |s| s.standbys.tidy().boxed()),
     ("space", |s| async { s.usage.survey_space() }.boxed()),
 ];
 

@@ -11,6 +11,8 @@ mod access_tests;
 mod backup_tests;
 pub(crate) mod leader_tasks;
 #[cfg(test)]
+mod mirror_tests;
+#[cfg(test)]
 mod ownership_tests;
 #[cfg(test)]
 mod policy_tests;

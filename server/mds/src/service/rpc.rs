@@ -76,9 +76,11 @@ const REPORT: Rule = Rule { priority: Priority::SignOfLife, ..USE };
 const STORAGE: Rule = Rule { roles: &[Storage], ..REPORT };
 
 /// A client loses something if one of these is late. Its other calls must not crowd them out.
-const RENEWALS: [&str; 6] = [
+const RENEWALS: &[&str] = &[
     "watch_attach",
     "ack_quiesce",
+    "answer_hold",
+    "finish_hold",
     "get_ticket",
     "renew_certificate",
     "renew_service_task",
@@ -366,6 +368,17 @@ calls! {
         bare members.list_tenants(Empty) -> TenantList: LOOK, filtered();
     }
 
+    PeerService {
+        once peers.invite_peer(InvitePeerRequest) -> PeerInvitation: ADMIN, None;
+        once peers.add_peer(AddPeerRequest) -> MirrorPeer: ADMIN, None;
+        once peers.set_peer(SetPeerRequest) -> MirrorPeer: ADMIN, None;
+        once peers.revoke_peer(PeerRequest) -> MirrorPeer: ADMIN, None;
+        once peers.remove_peer(PeerRequest) -> Empty: ADMIN, None;
+        bare peers.list_peers(Empty) -> PeerList: LOOK, Some(|c, _| c.all_volumes());
+        plain peers.report_peers(PeersReport) -> PeerKeyring: WORKER, None;
+        plain peers.greet_peer(GreetPeerRequest) -> Empty: WORKER, None;
+    }
+
     TopologyService {
         bare topology.list_chunkservers(Empty) -> ChunkserverList: LOOK, None;
         plain moves.set_out(SetOutRequest) -> Empty: ADMIN, None;
@@ -409,6 +422,8 @@ calls! {
             Some(|c, r| c.id(r.volume));
         plain lazy_volumes.mark_filled(MarkFilledRequest) -> Empty: ATTACH,
             Some(|c, r| c.id(r.volume));
+        plain holds.answer_hold(AnswerHoldRequest) -> Empty: USE, Some(|c, r| c.id(r.volume));
+        plain holds.finish_hold(FinishHoldRequest) -> HoldOutcome: USE, Some(|c, r| c.id(r.volume));
         plain attaches.ack_quiesce(AckQuiesceRequest) -> Empty: USE, Some(|c, r| c.id(r.volume));
         plain segments.get_layout(GetLayoutRequest) -> Layout: LOOK, Some(|c, r| c.layout(r));
         plain segments.allocate_segment(AllocateSegmentRequest) -> Layout: USE,
@@ -474,6 +489,17 @@ calls! {
         plain service_tasks.end_service_task(EndServiceTaskRequest) -> ServiceTask: WORKER, None;
     }
 
+    PoolMoveService {
+        plain pool_moves.plan_pool_move(PoolMoveRequest) -> PoolMovePlan: LOOK,
+            Some(|c, r| c.path(&r.path));
+        once pool_moves.start_pool_move(PoolMoveRequest) -> ServiceTask: MANAGE,
+            Some(|c, r| c.path(&r.path).and_then(|()| c.rate(r.throttle)));
+        plain pool_moves.advance_pool_move(AdvancePoolMoveRequest) -> PoolMoveStep: WORKER, None;
+        plain pool_moves.pace_pool_move(PacePoolMoveRequest) -> Empty: WORKER, None;
+        plain pool_moves.hold_pool_move(HoldPoolMoveRequest) -> PoolMoveHold: WORKER, None;
+        plain pool_moves.finish_pool_move(FinishPoolMoveRequest) -> Empty: WORKER, None;
+    }
+
     PolicyService {
         once policies.create_policy(PolicySpec) -> Policy: MANAGE, Some(|c, r| c.new_policy(r));
         once policies.update_policy(UpdatePolicyRequest) -> Policy: MANAGE,
@@ -489,5 +515,28 @@ calls! {
             Some(|c, r| c.protection(r));
         plain protection.note_backup(NoteBackupRequest) -> Empty: MANAGE,
             Some(|c, r| c.id(r.volume));
+    }
+
+    MirrorService {
+        once mirror_settings.set_mirror_policy(SetMirrorPolicyRequest) -> MirrorPolicy: ADMIN, None;
+        once mirror_settings.delete_mirror_policy(PolicyRequest) -> Empty: ADMIN, None;
+        bare mirror_settings.list_mirror_policies(Empty) -> MirrorPolicyList: LOOK,
+            Some(|c, _| c.all_volumes());
+        plain mirror_settings.set_standby_settings(SetStandbySettingsRequest) -> StandbySettings:
+            ADMIN, None;
+        bare mirror_settings.list_standby_settings(Empty) -> StandbySettingsList: LOOK,
+            Some(|c, _| c.all_volumes());
+        plain mirror_views.list_mirrors(ListMirrorsRequest) -> MirrorList: LOOK, filtered();
+        once mirror_changes.change_mirrors(ChangeMirrorsRequest) -> ChangeMirrorsReply: ADMIN, None;
+        plain standbys.claim_mirror_peer(ClaimMirrorPeerRequest) -> MirrorClaim: WORKER, None;
+        plain standbys.plan_mirror_rounds(PlanMirrorRoundsRequest) -> MirrorPlan: WORKER, None;
+        once standbys.begin_mirror_round(BeginMirrorRoundRequest) -> MirrorRound: WORKER, None;
+        plain standbys.note_mirror_round(NoteMirrorRoundRequest) -> Empty: WORKER, None;
+        once standbys.commit_mirror_round(CommitMirrorRoundRequest) -> Empty: WORKER, None;
+        plain mirror_sources.exchange_mirror_catalogs(ExchangeMirrorCatalogsRequest)
+            -> MirrorCatalog: WORKER, None;
+        plain mirror_sources.offer_mirror_round(OfferMirrorRoundRequest) -> OfferMirrorRoundReply:
+            WORKER, None;
+        plain mirror_sources.open_mirror_read(OpenMirrorReadRequest) -> MirrorSource: WORKER, None;
     }
 }

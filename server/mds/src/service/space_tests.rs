@@ -100,7 +100,7 @@ impl ThreeDisks {
         let Trash { core, live, usage, .. } = &self.trash;
         let row = core.row(&CopysetId(1)).expect("read").expect("a copyset");
         let mut reply = mds::HeartbeatReply::default();
-        add_orders(live, &usage.spaces, ChunkserverId(to), CopysetId(1), &row, &mut reply);
+        add_orders(live, &usage.spaces, ChunkserverId(to), &(CopysetId(1), row), None, &mut reply);
         reply
     }
 }

@@ -3,6 +3,7 @@
 //! Invariant: a subject uses only what was created before it, so there are no circles.
 
 use crate::access::members::Members;
+use crate::access::peers::Peers;
 use crate::access::tickets::Tickets;
 use crate::attach::Attaches;
 use crate::chunkservers::disks::DiskRecords;
@@ -18,6 +19,7 @@ use crate::health::samples::IoSamples;
 use crate::health::scrubs::Scrubs;
 use crate::health::status::ClusterHealth;
 use crate::health::topology::Topology;
+use crate::holds::Holds;
 use crate::memory::claims::Claims;
 use crate::memory::client_registry::ClientRegistry;
 use crate::memory::leases::Leases;
@@ -25,15 +27,23 @@ use crate::memory::liveness::Liveness;
 use crate::memory::observed_replicas::ObservedReplicas;
 use crate::memory::ops::VolumeOps;
 use crate::memory::reported_logs::ReportedLogs;
+use crate::mirrors::changes::MirrorChanges;
+use crate::mirrors::settings::MirrorSettings;
+use crate::mirrors::source::MirrorSources;
+use crate::mirrors::standby::Standbys;
+use crate::mirrors::views::MirrorViews;
 use crate::nodes::roster_store::RosterStore;
 use crate::nodes::watch::NodeWatch;
+use crate::placement::failovers::Failovers;
 use crate::placement::moves::Moves;
+use crate::placement::pool_room::PoolRoom;
 use crate::placement::pools::Pools;
 use crate::placement::scene::Scenes;
 use crate::placement::segments::Segments;
 use crate::placement::space::{SpaceUsage, Spaces};
 use crate::policies::calls::Policies;
 use crate::policies::protection::Protection;
+use crate::pool_moves::PoolMoves;
 use crate::recovery::copies::MetadataCopies;
 use crate::recovery::metadata::MetadataRecovery;
 use crate::recovery::salvage::Salvages;
@@ -85,9 +95,17 @@ pub(crate) struct Subjects {
     pub(crate) origins: Arc<Origins>,
     pub(crate) groups: Arc<SnapshotGroups>,
     pub(crate) members: Arc<Members>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) mirror_views: Arc<MirrorViews>,
+    pub(crate) mirror_settings: Arc<MirrorSettings>,
+    pub(crate) mirror_sources: Arc<MirrorSources>,
+    pub(crate) standbys: Arc<Standbys>,
+    pub(crate) mirror_changes: Arc<MirrorChanges>,
     pub(crate) tickets: Arc<Tickets>,
     pub(crate) attaches: Arc<Attaches>,
+    pub(crate) holds: Arc<Holds>,
     pub(crate) service_tasks: Arc<ServiceTasks>,
+    pub(crate) pool_moves: Arc<PoolMoves>,
     pub(crate) policies: Arc<Policies>,
     pub(crate) protection: Arc<Protection>,
     pub(crate) loads: Arc<VolumeLoads>,
@@ -142,13 +160,16 @@ impl Subjects {
         };
         let core = Arc::new(Core::new(shared, log, nodes, Box::new(enter_term)));
 
+        let peers = subject!(Peers: core, leases; reports: Default::default());
         let mds_nodes = subject!(MdsNodes: core, clients, watch);
         let upgrades = subject!(Upgrades: core, clients, live, watch, mds_nodes);
         let usage = subject!(SpaceUsage: core, spaces);
         let scenes = subject!(Scenes: core, live, spaces; copysets_max);
         let segments = subject!(Segments: core, live, scenes; memory: Default::default());
+        let pool_room = subject!(PoolRoom: core, live, spaces, segments);
         let pools = subject!(Pools: core, scenes; copysets_max);
         let moves = subject!(Moves: core, live, scenes; rebuild_after, memory: Default::default());
+        let failovers = subject!(Failovers: core, live, logs);
         let disks = subject!(DiskRecords: core, live, scenes; rebuild_after);
         let takeovers = subject!(Takeovers: core, clients, live; takeover_after);
         let volumes = subject!(Volumes: core, clients, takeovers);
@@ -159,27 +180,41 @@ impl Subjects {
         let chains = subject!(LayerChains: core; memory: Default::default());
         let quiescer = subject!(Quiescer: core, clients);
         let snapshots = subject!(Snapshots:
-            core, clients, ops, takeovers, volumes, trash, quiescer, lazy_volumes
+            core, clients, ops, takeovers, volumes, trash, quiescer, lazy_volumes, pool_room
         );
         let backup_snapshots = subject!(BackupSnapshots: core, ops; memory: Default::default());
         let origins = subject!(Origins: core, volumes);
         let groups = subject!(SnapshotGroups: core, clients, ops, quiescer);
         let members = subject!(Members: core, clients, takeovers; memory: Default::default());
         let tickets = subject!(Tickets: core);
-        let attaches = subject!(Attaches: core, clients, live, takeovers, volumes, tickets);
+        let mirror_views = subject!(MirrorViews: core, peers; memory: Default::default());
+        let mirror_settings =
+            subject!(MirrorSettings: core, mirror_views; turn: Default::default());
+        let mirror_sources = subject!(MirrorSources: core, ops, groups, mirror_views);
+        let standbys = subject!(Standbys: core, clients, mirror_views; memory: Default::default());
+        let mirror_changes = subject!(MirrorChanges:
+            core, mirror_views, standbys; replies: Default::default()
+        );
+        let attaches =
+            subject!(Attaches: core, clients, live, takeovers, volumes, tickets, standbys);
+        let holds =
+            subject!(Holds: core, clients, attaches, tickets; questions: Default::default());
         let service_tasks = subject!(ServiceTasks: core, leases; queues: Default::default());
+        let copies = subject!(MetadataCopies: core; memory: Default::default());
+        let pool_moves = subject!(PoolMoves:
+            core, ops, pool_room, quiescer, holds, service_tasks, copies; turns: Default::default()
+        );
         let policies = subject!(Policies: core, leases);
         let protection = subject!(Protection: core, leases; memory: Default::default());
         let loads = subject!(VolumeLoads: core; reports: Default::default());
         let health = subject!(ClusterHealth:
-            core, live, mds_nodes, upgrades, scenes, members, protection, loads;
+            core, live, mds_nodes, upgrades, scenes, members, protection, mirror_views, loads;
             memory: Default::default()
         );
         let hosts = subject!(Hosts: core, live, health);
         let topology = subject!(Topology: core, live, observed_replicas, health);
         let samples = subject!(IoSamples: core, clients, live, volumes, health, topology);
         let scrubs = subject!(Scrubs: core, live);
-        let copies = subject!(MetadataCopies: core; memory: Default::default());
         let recovery = subject!(MetadataRecovery:
             core, clients, live, mds_nodes; memory: Default::default()
         );
@@ -189,7 +224,7 @@ impl Subjects {
         );
         let heartbeats = subject!(Heartbeats:
             core, live, observed_replicas, spaces, upgrades, moves, members, topology, copies,
-            recovery, salvages, registrar, takeovers
+            recovery, salvages, registrar, takeovers, failovers
         );
 
         Arc::new(Self {
@@ -215,9 +250,17 @@ impl Subjects {
             origins,
             groups,
             members,
+            peers,
+            mirror_views,
+            mirror_settings,
+            mirror_sources,
+            standbys,
+            mirror_changes,
             tickets,
             attaches,
+            holds,
             service_tasks,
+            pool_moves,
             policies,
             protection,
             loads,

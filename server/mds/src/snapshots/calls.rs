@@ -9,6 +9,7 @@ use crate::call::names;
 use crate::core::{Core, RequestId};
 use crate::memory::client_registry::ClientRegistry;
 use crate::memory::ops::{VolumeOpGuard, VolumeOps};
+use crate::placement::pool_room::PoolRoom;
 use crate::volumes::backups::LazyVolumes;
 use crate::volumes::namespace::{LIST_MAX, Volumes};
 use crate::volumes::taking::Takeovers;
@@ -18,6 +19,7 @@ use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::id_text;
 use ogee_mds_machine::command::{Command, CommandOutcome, RollbackPart, SnapshotInfo, VolumeInfo};
 use ogee_mds_machine::encryption;
+use ogee_mds_machine::pool_moves::PoolMoveCommand;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::replacement::{self, Replacement, StagedContent};
 use ogee_mds_machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
@@ -72,6 +74,7 @@ pub(crate) struct Snapshots {
     pub(crate) trash: Arc<Trash>,
     pub(crate) quiescer: Arc<Quiescer>,
     pub(crate) lazy_volumes: Arc<LazyVolumes>,
+    pub(crate) pool_room: Arc<PoolRoom>,
 }
 
 impl Snapshots {
@@ -135,12 +138,20 @@ impl Snapshots {
         }
         let size_bytes = r.size_bytes;
         let labels = names::labels(r.labels)?;
-        let clone_of = move |snapshot| Command::CloneVolume {
-            snapshot,
-            new_path,
-            create_parents,
-            size_bytes,
-            labels,
+        let pool = (!r.pool.is_empty()).then(|| names::name("pool", &r.pool)).transpose()?;
+        if let Some(pool) = &pool {
+            self.pool_room.require_for_clone(pool, &path, named.as_deref())?;
+        }
+        let clone_of = move |snapshot| match pool {
+            None => Command::CloneVolume { snapshot, new_path, create_parents, size_bytes, labels },
+            Some(pool) => Command::PoolMove(PoolMoveCommand::Clone {
+                snapshot,
+                new_path,
+                create_parents,
+                size_bytes,
+                labels,
+                pool,
+            }),
         };
         if let Some(name) = named {
             let snapshot = self.core.read(|tx| Ok(snapshots::find(tx, &path, &name)?.0))?;
@@ -373,10 +384,10 @@ impl Snapshots {
         // An operation that is still taking the snapshot holds this lock.
         let Some(_op_guard) = self.ops.try_now(row.volume) else { return Ok(()) };
         let Some(row) = self.core.row::<SnapshotRow>(&id)? else { return Ok(()) };
-        if row.hidden && row.clones + row.rollbacks == 0 {
-            self.core.propose(Command::ReapSnapshot { snapshot: id }).await?;
-        } else if let Some(group) = self.core.read(|tx| groups::in_progress(tx, id))? {
+        if let Some(group) = self.core.read(|tx| groups::in_progress(tx, id))? {
             self.core.propose(Command::DropGroup { group }).await?;
+        } else if row.hidden && row.clones + row.rollbacks == 0 {
+            self.core.propose(Command::ReapSnapshot { snapshot: id }).await?;
         } else if row.state == SnapshotState::Confirming {
             changed_snapshot(self.core.propose(Command::SealSnapshot { snapshot: id }).await?)?;
         }

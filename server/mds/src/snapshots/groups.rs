@@ -26,8 +26,9 @@ use crate::memory::client_registry::ClientRegistry;
 use crate::memory::ops::{VolumeOpGuard, VolumeOps};
 use futures_util::future::join_all;
 use ogee_common::clock::{self, Instant};
-use ogee_common::id::{SnapshotGroupId, VolumeId};
+use ogee_common::id::{SnapshotGroupId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::{QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT};
+use ogee_common::name::id_text;
 use ogee_mds_machine::command::{Command, CommandOutcome, GroupPart, SnapshotInfo};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::Consistency;
@@ -102,6 +103,18 @@ impl SnapshotGroups {
         let (group, snapshots) = taken.await?;
         let snapshots = snapshots.into_iter().map(convert::snapshot).collect();
         Ok(mds::SnapshotGroup { group: group.0, snapshots })
+    }
+
+    /// Takes hidden snapshots of the locked volumes. The caller must give them a use before it
+    /// unlocks these.
+    pub(crate) async fn take_hidden(
+        &self,
+        turns: &[VolumeOpGuard],
+    ) -> Result<Vec<VolumeSnapshotId>> {
+        let hidden = |volume| GroupVolume { volume, path: id_text(volume.0), name: String::new() };
+        let wanted = Vec::from_iter(turns.iter().map(VolumeOpGuard::volume).map(hidden));
+        let (_, snapshots) = self.snapshot_group(None, &wanted, turns).await?;
+        Ok(snapshots.iter().map(|snapshot| snapshot.id).collect())
     }
 
     async fn snapshot_group(

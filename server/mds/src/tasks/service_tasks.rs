@@ -36,7 +36,7 @@ fn task_id(id: u64) -> Result<ServiceTaskId> {
     Ok(ServiceTaskId(names::id("task", id)?))
 }
 
-fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder> {
+pub(crate) fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder> {
     let wanted = "task, owner and fence";
     let holder = holder.ok_or(CallError::Argument { what: "holder", wanted })?;
     let owner = names::id("owner", holder.owner)?;
@@ -79,7 +79,10 @@ pub(crate) struct ServiceTasks {
 
 impl ServiceTasks {
     /// Converts a task to its message, with the owner's latest progress.
-    fn shown(&self, (id, row): (ServiceTaskId, ServiceTaskRow)) -> Result<mds::ServiceTask> {
+    pub(crate) fn shown(
+        &self,
+        (id, row): (ServiceTaskId, ServiceTaskRow),
+    ) -> Result<mds::ServiceTask> {
         let noted = TaskProgress { done: row.done, total: row.total };
         let far = if row.state.is_open() { self.leases.far(id, row.fence) } else { None };
         let far = far.unwrap_or(noted);
@@ -124,6 +127,7 @@ impl ServiceTasks {
         let key = if r.key.is_empty() { None } else { Some(names::uuid("key", &r.key)?) };
         let work = work(r.work)?;
         names::require(work.policy().is_none(), "task", "for that of a policy: ogee policy run")?;
+        names::require(!matches!(work, Work::Move(_)), "task", "for a move: ogee volume move")?;
         let repository = names::name("repository", &r.repository)?;
         let command = ServiceTaskCommand::Create { work, repository, key };
         self.shown(self.change(command).await?)
@@ -177,7 +181,11 @@ impl ServiceTasks {
         r: mds::ServiceTaskRequest,
     ) -> Result<mds::ServiceTask> {
         let task = task_id(r.id)?;
-        self.shown(self.change(ServiceTaskCommand::Cancel { task }).await?)
+        let (task, row) = self.change(ServiceTaskCommand::Cancel { task }).await?;
+        if !row.state.is_open() {
+            self.leases.forget(task);
+        }
+        self.shown((task, row))
     }
 
     /// Takes the lock first, so that the queues never see older rows than they have seen before.

@@ -12,6 +12,7 @@ use crate::placement::space::{DiskContents, Spaces};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::ChunkserverId;
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::failover;
 use ogee_mds_machine::row::{MoveRow, OutRow, TaskKind};
 use ogee_mds_machine::trash::{TrashCommand, TrashEntry};
 use ogee_mds_machine::tx::Tx;
@@ -130,8 +131,9 @@ impl EarlyPurge<'_> {
             let deletes = tasks::of_copyset(tx, copyset)?.iter().any(|(_, task)| {
                 matches!(task.kind, TaskKind::DropLayer | TaskKind::DropVersion { .. })
             });
-            let current = row.replicas.iter().filter(|r| self.live.replica_room(r).is_current);
-            if leaves || deletes || 2 * current.count() <= row.replicas.len() {
+            let voters = failover::voters(tx, copyset, &row)?;
+            let current = voters.iter().filter(|r| self.live.replica_room(r).is_current);
+            if leaves || deletes || 2 * current.count() <= voters.len() {
                 return Ok(None);
             }
             // Seconds of lag may be gigabytes.

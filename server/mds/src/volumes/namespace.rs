@@ -221,6 +221,9 @@ impl Volumes {
             let next_after = rows.get(DESCRIBED_MAX - 1).map(|(id, _)| id.0);
             let mut volumes = vec![];
             for (id, row) in rows {
+                if ogee_mds_machine::pool_moves::is_target(tx, id)? {
+                    continue;
+                }
                 volumes.push(mds::Volume {
                     path: namespace::selector_of(tx, id, &row)?,
                     trash_hours: hours_of(tx, id)?,

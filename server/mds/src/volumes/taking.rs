@@ -15,6 +15,7 @@ use ogee_mds_machine::command::{Command, VolumeInfo};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{AttachRow, CopysetRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, failover};
 use ogee_mds_machine::{access, layers, migration, namespace, taking, unless_refused};
 use ogee_proto::mds;
 use std::sync::Arc;
@@ -206,7 +207,7 @@ impl Takeovers {
     /// Fails if a copyset of the volume could not fence a client now.
     pub(crate) fn require_fencing(&self, path: &str, row: &VolumeRow) -> Result<()> {
         for id in self.core.read(|tx| layers::copysets(tx, row.layer, &tx.expect(&row.layer)?))? {
-            let CopysetRow { replicas, .. } = self.core.read(|tx| Ok(tx.expect(&id)?))?;
+            let replicas = self.core.read(|tx| failover::voters(tx, id, &tx.expect(&id)?))?;
             let up = replicas.iter().filter(|one| self.live.is_up(one.chunkserver)).count();
             if 2 * up <= replicas.len() {
                 return Err(CallError::CannotFence { path: path.to_owned(), copyset: id.0 });
@@ -225,18 +226,23 @@ impl Takeovers {
         // When a network returns, chunkservers may be back before the guest's host is.
         let heard =
             self.live.steady(if row.owner.is_some() { ATTACH_GRACE } else { Duration::ZERO });
-        let is_heard = |CopysetRow { replicas, .. }: &CopysetRow| {
-            2 * replicas.iter().filter(|one| heard.contains(&one.chunkserver)).count()
-                > replicas.len()
+        let is_heard = |tx: &Tx<'_>, id| {
+            let voters = failover::voters(tx, id, &tx.expect(&id)?)?;
+            let count = voters.iter().filter(|one| heard.contains(&one.chunkserver)).count();
+            Step::Ok(2 * count > voters.len())
         };
         let hears = self.core.read(|tx| {
             let used = layers::copysets(tx, row.layer, &tx.expect(&row.layer)?)?;
             if used.is_empty() {
-                let all = tx.all::<CopysetRow>()?;
-                return Ok(all.iter().any(|(_, one)| one.pool == row.pool && is_heard(one)));
+                for (id, one) in tx.all::<CopysetRow>()? {
+                    if one.pool == row.pool && is_heard(tx, id)? {
+                        return Ok(true);
+                    }
+                }
+                return Ok(false);
             }
             for id in used {
-                if !is_heard(&tx.expect(&id)?) {
+                if !is_heard(tx, id)? {
                     return Ok(false);
                 }
             }

@@ -214,8 +214,7 @@ fn an_attach_is_refused_while_its_holder_lives_and_can_be_stolen() {
             count: 2,
             volume: volume(grant),
             epoch,
-            live: false,
-            seq: None,
+            ..Default::default()
         };
         assert_eq!(
             refused(c.get_layout(as_writer(&again, again.epoch)).await).0,
@@ -293,8 +292,7 @@ fn rollback_takes_the_volume_from_its_client() {
             count: 1,
             volume: volume(&again),
             epoch: again.epoch,
-            live: false,
-            seq: None,
+            ..Default::default()
         };
         assert_eq!(
             refused(c.get_layout(old).await).0,

@@ -113,6 +113,7 @@ impl FakePool {
                     copy: None,
                     has_quorum: true,
                     followers: vec![],
+                    stalled_ms: 0,
                     copyset,
                     replica,
                     leader,

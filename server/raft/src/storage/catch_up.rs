@@ -5,6 +5,7 @@
 //! last snapshot is being sent and until the receiver has nearly caught up.
 //! [`crate::transport::network`] sets the state and [`crate::storage::log_store`] reads it.
 
+use crate::storage::learner_pace::LearnerPace;
 use crate::types::{AppendRequest, CoreMetrics};
 use ogee_common::sim::{self, InjectedBug};
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
@@ -29,6 +30,7 @@ pub(crate) struct CatchUp {
     purge_goal: AtomicU64,
     /// By replica: the term in which it last installed our snapshot, and that snapshot's index.
     installed: Mutex<BTreeMap<u64, (u64, u64)>>,
+    pub(crate) pace: LearnerPace,
 }
 
 /// A snapshot that is being sent.

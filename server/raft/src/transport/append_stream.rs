@@ -37,6 +37,8 @@ use std::time::Duration;
 const RAFT_PIPELINE_FRAMES_MAX: usize = 16;
 /// Entry payload bytes in flight to one follower of one group. One frame may exceed the limit.
 const RAFT_PIPELINE_BYTES_MAX: usize = 16 << 20;
+/// The same for the learner of a sole voter. Groups that need that peer again share the connection.
+const LEARNER_PIPELINE_BYTES_MAX: usize = 1 << 20;
 
 /// How long a commit update waits for entries to piggyback on. Under light load this saves one
 /// round trip per write and follower. The only cost is that followers apply slightly later.
@@ -141,9 +143,13 @@ where
     }
 
     fn has_room(&self) -> bool {
+        let bytes_max = match self.peer.net.catch_up.pace.is_on() {
+            true => LEARNER_PIPELINE_BYTES_MAX,
+            false => RAFT_PIPELINE_BYTES_MAX,
+        };
         self.in_flight.is_empty()
             || (self.in_flight.len() < RAFT_PIPELINE_FRAMES_MAX
-                && self.in_flight_bytes < RAFT_PIPELINE_BYTES_MAX
+                && self.in_flight_bytes < bytes_max
                 && !self.peer.is_refusing.load(Ordering::Relaxed))
     }
 
@@ -264,6 +270,7 @@ where
         let GroupNetwork { proposals, lazy, lazy_replication, .. } = &self.peer.net;
         let mut may_coalesce = self.peer.is_committed(matching);
         if frame.has_entries {
+            self.peer.net.catch_up.pace.note_entries(frame.payload_bytes, matching.index);
             let is_committed = may_coalesce
                 || proposals.as_ref().is_some_and(|p| p.commit_index() >= matching.index);
             self.is_lazy = *lazy_replication && is_committed;

@@ -12,4 +12,5 @@ mod reads;
 mod recovery;
 mod replication;
 mod slow;
+mod two_voters;
 mod wal_bypass;

@@ -52,7 +52,7 @@ fn start(cluster: &mut Cluster) {
     let daemons = up["daemons"].as_array().expect("daemons");
     assert_eq!(
         daemons.iter().map(|d| d["name"].as_str().expect("a name")).collect::<Vec<_>>(),
-        ["mds-1", "cs-1", "cs-2", "cs-3"]
+        ["mds-1", "cs-1", "cs-2", "cs-3", "snapclone-1"]
     );
     assert!(daemons.iter().all(|d| d["started"] == true && d["pid"].as_u64() > Some(1)), "{up}");
     let again = cluster.answer(&["dev", "up", "--chunkservers", "3", "--mds", "1"]);

@@ -15,6 +15,7 @@ mod lazy;
 mod mds_nodes;
 mod offline;
 mod packaging;
+mod peers;
 mod policies;
 mod rest;
 mod s3_roles;

@@ -260,7 +260,7 @@ fn setup_can_be_repeated() {
     let first = setup(root.path(), &args);
     assert!(first.status.success(), "{first:?}");
     let units = "systemctl enable --now ogee-mds ogee-chunkserver@disk1 ogee-chunkserver@disk2 \
-     ogee-chunkserver@disk3 ogee-renew.timer\n";
+     ogee-chunkserver@disk3 ogee-snapclone ogee-renew.timer\n";
     assert!(String::from_utf8_lossy(&first.stdout).ends_with(units), "{first:?}");
     for disk in ["disk1", "disk2", "disk3"] {
         let data = fs::metadata(root.path().join("var/lib/ogee").join(disk))

@@ -85,6 +85,11 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
 /// The start of a plain hello gets no frame back from any daemon.
 fn speak_plainly(daemons: &[serde_json::Value]) {
     for daemon in daemons {
+        if daemon["name"] == "snapclone-1" {
+            let port = TcpStream::connect(daemon["addr"].as_str().expect("an address"));
+            assert!(port.is_err(), "the port for peers is open, and there is no peer");
+            continue;
+        }
         let mut stream =
             TcpStream::connect(daemon["addr"].as_str().expect("an address")).expect("connect");
         stream.set_read_timeout(Some(wait::WATCHDOG)).expect("set");

@@ -13,8 +13,9 @@ use ogee_common::name::VolumeRef;
 use ogee_common::qos::LimitKind;
 use ogee_common::rng;
 use ogee_proto::data::{
-    Ancestor, CopyUpHeader, CopyUpPages, FollowerReadHeader, HelloHeader, LayerHeader, Opcode,
-    OpenLayerHeader, PageMapHeader, ReadHeader, Role, Status, WriteHeader, ZeroHeader,
+    Ancestor, ChunkListHeader, CopyUpHeader, CopyUpPages, FollowerReadHeader, HelloHeader,
+    LayerHeader, Opcode, OpenLayerHeader, PageMapHeader, ReadHeader, Role, Status, WriteHeader,
+    ZeroHeader,
 };
 use ogee_proto::link::Link;
 use ogee_proto::mds::{self as m, CertificateLife};
@@ -29,13 +30,14 @@ const DAY: Duration = Duration::from_hours(24);
 const PAGE: [u8; 4096] = [7; 4096];
 /// No chunkserver has it, so a request that is let through does nothing.
 const NO_COPYSET: CopysetId = CopysetId(9999);
-const READER: &[Opcode] = &[Opcode::Read, Opcode::PageMap, Opcode::FollowerRead];
+const READER: &[Opcode] = &[Opcode::Read, Opcode::PageMap, Opcode::ChunkList, Opcode::FollowerRead];
 const WRITER: &[Opcode] = &[
     Opcode::Write,
     Opcode::Zero,
     Opcode::Read,
     Opcode::OpenLayer,
     Opcode::PageMap,
+    Opcode::ChunkList,
     Opcode::FollowerRead,
 ];
 const NOTHING: &[Opcode] = &[];
@@ -132,6 +134,10 @@ async fn send(
         Opcode::PageMap => {
             PageMapHeader { at: LayerHeader { len: CHUNK_BYTES, ..at }, since: None, chain }
                 .encode()
+        }
+        Opcode::ChunkList => {
+            let at = LayerHeader { len: CHUNK_BYTES, ..at };
+            ChunkListHeader(PageMapHeader { at, since: None, chain }).encode()
         }
         Opcode::OpenLayer => {
             OpenLayerHeader { copyset, layer, epoch: epoch.max(AttachEpoch(1)), seq, term, chain }

@@ -6,18 +6,18 @@ use std::path::PathBuf;
 
 const UUID: &str = "0e4f6a52-1c1d-4b0e-9d57-3f1b6c8a9e21";
 
-struct Host<'a> {
-    cluster: &'a Cluster,
-    folder: PathBuf,
+pub(super) struct Host<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) folder: PathBuf,
 }
 
 impl Host<'_> {
-    fn control(&self) -> String {
+    pub(super) fn control(&self) -> String {
         format!("--control={}/control", self.folder.display())
     }
 
     /// Returns the filtered XML.
-    fn event(&self, event: &str, xml: &str) -> Result<String> {
+    pub(super) fn event(&self, event: &str, xml: &str) -> Result<String> {
         let input = self.folder.join("input");
         std::fs::write(&input, xml.replace("/run/ogee", &self.folder.to_string_lossy()))?;
         let mut command = self.cluster.command(&["host", "libvirt-hook", &self.control()]);
@@ -27,14 +27,14 @@ impl Host<'_> {
         Ok(String::from_utf8(done.stdout)?)
     }
 
-    fn refuses(&self, xml: &str, why: &str) -> Result<()> {
+    pub(super) fn refuses(&self, xml: &str, why: &str) -> Result<()> {
         let refusal = self.event("prepare", xml).err().context(format!("not refused: {why}"))?;
         ensure!(refusal.to_string().contains(why), "expected {why:?}: {refusal}");
         self.event("release", xml).map(drop)
     }
 
     /// Starts the domain, and returns its XML as `record-boot` would leave it.
-    fn start(&self, xml: &str) -> Result<String> {
+    pub(super) fn start(&self, xml: &str) -> Result<String> {
         self.event("prepare", xml)?;
         self.event("started", xml)?;
         let served = self.served()?;
@@ -44,12 +44,12 @@ impl Host<'_> {
         Ok(xml.replace("<metadata/>", &format!("<metadata>{boot}</metadata>")))
     }
 
-    fn served(&self) -> Result<Vec<serde_json::Value>> {
+    pub(super) fn served(&self) -> Result<Vec<serde_json::Value>> {
         Ok(serde_json::from_value(self.cluster.json(&["host", "ls", &self.control()])?)?)
     }
 }
 
-fn domain(disks: &str) -> String {
+pub(super) fn domain(disks: &str) -> String {
     format!(
         "<domain><name>one</name><uuid>{UUID}</uuid><metadata/><devices>{disks}</devices></domain>"
     )

@@ -208,3 +208,29 @@ async fn a_guest_goes_on_after_one_of_two_replicas_is_lost() -> Result<()> {
     fill(&guest, 2).await?;
     cluster.shut_down()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn a_stale_replica_serves_only_after_the_sole_one_is_declared_lost() -> Result<()> {
+    let cluster = Cluster::start_with("stale", 2, 1, &["--copysets", "2"])?;
+    let sdk = cluster.connect().await?;
+    let sole = id_of(&cluster, 2)?.to_string();
+    let guest = create(&cluster, &sdk, "disk", 1).await?;
+    wait_rebuilt(&cluster)?;
+    cluster.kill("cs-1")?;
+    fill(&guest, 2).await?;
+    // The guests of the dead host start again on the other.
+    let guest = open(&sdk, "disk").await?;
+    assert_eq!(contents(&guest).await, [Ok(2); 4]);
+
+    cluster.kill("cs-2")?;
+    let stale = start(&cluster, &config_of(&cluster, 1), &[])?;
+    stale.wait_output("chunkserver serves")?;
+    let declare = ["cluster", "declare-lost", &sole, "--yes"];
+    let said = wait::for_value("the survivor", || Ok(cluster.ok(&declare).ok()))?;
+    ensure!(said.contains("1 volume"), "it must admit the loss: {said}");
+    assert_eq!(write_error(&guest, 0).await, Some(IoErrorKind::Fenced));
+    assert_eq!(contents(&open(&sdk, "disk").await?).await, [Ok(1); 4]);
+    drop(stale);
+    cluster.shut_down()
+}

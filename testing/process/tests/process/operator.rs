@@ -12,6 +12,9 @@ async fn every_page_matches_the_model_after_random_commands() -> Result<()> {
     let (done, refused) =
         report.commands.values().fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
     ensure!(done > 60 && refused > 15 && report.kills > 3, "the operator did little");
+    ensure!(report.pair_kills > 1, "the pool of two replicas did not lose each disk");
+    ensure!(report.commands.contains_key("volume move"), "no volume has moved");
+    ensure!(report.commands.contains_key("rehearsal"), "the second site was hardly used");
     ensure!(report.restores_of_each_kind() > 0, "a kind of restore never succeeded");
     Ok(())
 }

@@ -9,7 +9,7 @@ use ogee_testkit::load::Load;
 fn set_replicas(cluster: &Cluster, replicas: usize) -> Result<()> {
     let set = cluster.ogee(&["pool", "set", "default", "--replicas", &replicas.to_string()])?;
     ensure!(set.code == 0, "{set:?}");
-    ensure!(set.stderr.contains("survives no failure") == (replicas < 3), "{set:?}");
+    ensure!(set.stderr.contains("survives no failure") == (replicas == 1), "{set:?}");
     cluster.ok(&["cluster", "moves", "--watch"])?;
     let list = cluster.json(&["cluster", "copysets"])?;
     for copyset in list.as_array().context("a list")? {
@@ -64,6 +64,6 @@ async fn a_pool_changes_under_load_and_goes_when_it_is_empty() -> Result<()> {
     }
     let created =
         cluster.ogee(&["pool", "create", "default", "--replicas", "2", "--copysets", "1"])?;
-    ensure!(created.code == 0 && created.stderr.contains("survives no failure"), "{created:?}");
+    ensure!(created.code == 0 && created.stderr.contains("only one copy"), "{created:?}");
     cluster.shut_down()
 }

@@ -6,6 +6,8 @@ use ogee_sdk::{
     Access, CloneOptions, Config, CreateOptions, ErrorKind, ListOptions, RollbackOptions,
 };
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::second_pool::SecondPool;
+use ogee_testkit::sites::start_worker;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -41,7 +43,7 @@ fn with_libraries(cluster: Cluster) -> Result<Cluster> {
         cp -r "$BINDINGS/python/ogee" usr/
         cp "$BUILT/lib_ogee.so" usr/ogee/_ogee.abi3.so
         flags="-Wall -Werror $(pkg-config --cflags --libs ogee)"
-        for name in examples/first examples/backup examples/iops tests/checks; do
+        for name in examples/first examples/backup examples/iops tests/checks tests/sites; do
             cc -o "${name#*/}" "$BINDINGS/c/$name.c" $flags
         done
         cc -shared -fPIC -o plugin.so "$BINDINGS/c/examples/nbdkit.c" $flags"#;
@@ -164,6 +166,25 @@ fn c_and_python_read_a_volume_during_its_lazy_restore() -> Result<()> {
     shell(&cluster, RUN)?;
     drop(snapclone);
     cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn c_and_python_move_and_mirror_volumes() -> Result<()> {
+    let mut east = with_libraries(Cluster::start("sdk-east", 1, 1)?)?;
+    let mut west = Cluster::start("sdk-west", 1, 1)?;
+    let daemons = (start_worker(&mut west, &[])?, SecondPool::start(&mut east, "fast", 1)?);
+    let dir = west.path("cluster");
+    // Each client must find the certificates of its own cluster.
+    let python = "env -u OGEE_MDS -u OGEE_TLS_DIR OGEE_DIR=cluster python3";
+    shell(&east, &format!(r#"{python} "$BINDINGS/python/tests/sites.py" {dir:?}"#))?;
+    // The C program revokes a peer.
+    east.logs().begin_faults()?;
+    west.logs().begin_faults()?;
+    shell(&east, &format!("./sites {dir:?}"))?;
+    drop(daemons);
+    east.shut_down()?;
+    west.shut_down()
 }
 
 fn kind<T>(result: ogee_sdk::Result<T>) -> Option<ErrorKind> {

@@ -81,6 +81,14 @@ pub(crate) enum Profile {
     Ownership,
     /// Volumes are used while they are restored (`lazy/`).
     Lazy,
+    /// Two sites mirror a VM, and fail over (`mirror/`).
+    Mirror,
+    /// Two storage hosts and an arbiter die and lose their links (`two_hosts/`).
+    TwoHosts,
+    /// A volume moves between pools under its guest (`pool_moves/`).
+    PoolMoves,
+    /// The copy engine, between any two snapshots (`copying/`).
+    Copying,
     /// More load than links and disks carry (`overload/`): this scenario, or that of the seed.
     Overload(Option<&'static str>),
 }
@@ -96,6 +104,10 @@ impl Profile {
             Self::Healing => "healing",
             Self::Ownership => "ownership",
             Self::Lazy => "lazy",
+            Self::Mirror => "mirror",
+            Self::TwoHosts => "two-hosts",
+            Self::PoolMoves => "pool-moves",
+            Self::Copying => "copying",
             Self::Overload(scenario) => scenario.unwrap_or("overload"),
             Self::Only(disaster) => {
                 ALL.iter().find(|(_, d)| *d == disaster).map_or("", |(name, _)| name)
@@ -114,6 +126,10 @@ impl Profile {
             Self::Healing,
             Self::Ownership,
             Self::Lazy,
+            Self::Mirror,
+            Self::TwoHosts,
+            Self::PoolMoves,
+            Self::Copying,
             Self::Overload(None),
         ]
         .into_iter()
@@ -142,6 +158,10 @@ impl DisasterScript<'_> {
             | Profile::Healing
             | Profile::Ownership
             | Profile::Lazy
+            | Profile::Mirror
+            | Profile::TwoHosts
+            | Profile::PoolMoves
+            | Profile::Copying
             | Profile::Overload(_) => {
                 return Ok(());
             }

@@ -15,6 +15,10 @@
 //! | `healing/` | damage that meets repairs; whether healing harms, and whether it ends |
 //! | `ownership/` | a VM that migrates, is saved and is started twice; who gets its volume |
 //! | `lazy/` | lazy restores as clones; what they read, and what they hold in the end |
+//! | `copying/` | copies between any two snapshots; what they write, and what they cost |
+//! | `pool_moves/` | a volume moves between pools under its guest; faults in holds and switches |
+//! | `two_hosts/` | two replicas and an arbiter; who goes on, and how soon |
+//! | `mirror/` | two sites; what a standby shows, failovers and split brains |
 //! | `overload/` | more load than links and disks carry; throughput, fairness and stability |
 //! | `invariants/` | what must hold |
 //! | `runs.rs` | many seeds, each in a process of its own; injected bugs; what CI runs |
@@ -22,6 +26,7 @@
 //! It has a `main` of its own because each seed gets a fresh process (this program again): counters
 //! that a process has once, tokio's among them, would else carry over from one seed to the next.
 
+mod copying;
 mod disasters;
 mod entropy;
 mod faults;
@@ -30,14 +35,17 @@ mod hosts;
 mod invariants;
 mod lazy;
 mod links;
+mod mirror;
 mod net;
 mod operator;
 mod overload;
 mod ownership;
 mod partial;
+mod pool_moves;
 mod race_clients;
 mod races;
 mod runs;
+mod two_hosts;
 mod world;
 
 /// As in the daemons.

@@ -26,7 +26,7 @@ const SEEDS: u64 = 200;
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, Profile); 21] = [
+const BUGS: [(&str, InjectedBug, Profile); 26] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
     ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
     ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
@@ -46,8 +46,13 @@ const BUGS: [(&str, InjectedBug, Profile); 21] = [
     ("trim-during-install", InjectedBug::TrimDuringInstall, Profile::Healing),
     ("ignore-keep-alives", InjectedBug::IgnoreKeepAlives, Profile::Ownership),
     ("ignore-migration", InjectedBug::IgnoreMigration, Profile::Ownership),
+    ("broken-hold", InjectedBug::BrokenHold, Profile::PoolMoves),
+    ("stale-failover", InjectedBug::StaleFailover, Profile::TwoHosts),
+    ("double-failover", InjectedBug::DoubleFailover, Profile::TwoHosts),
     ("trust-lazy-parent", InjectedBug::TrustLazyParent, Profile::Lazy),
     ("show-parent-under-zeros", InjectedBug::ShowParentUnderZeros, Profile::Lazy),
+    ("commit-half-round", InjectedBug::CommitHalfRound, Profile::Mirror),
+    ("promote-half-round", InjectedBug::PromoteHalfRound, Profile::Mirror),
 ];
 
 /// Profile and bug of a world, from their names in any order; without a profile that of the
@@ -110,7 +115,8 @@ struct SeedRange {
     /// Inject this bug, and succeed once a seed finds it
     #[arg(long)]
     bug: Option<String>,
-    /// faults, disasters, failover, partial, healing, ownership, lazy, overload, or the name of
+    /// faults, disasters, failover, partial, healing, ownership, two-hosts,
+    /// lazy, copying, mirror, pool-moves, overload, or the name of
     /// one disaster or overload scenario
     #[arg(long)]
     profile: Option<String>,
@@ -128,7 +134,11 @@ fn trials() -> Vec<Trial> {
         (Profile::Partial, 3, FAULT_SEEDS),
         (Profile::Healing, 4, FAULT_SEEDS),
         (Profile::Ownership, 2, FAULT_SEEDS),
+        (Profile::Copying, 2, DISASTER_SEEDS),
+        (Profile::TwoHosts, 1, FAULT_SEEDS),
         (Profile::Lazy, 2, DISASTER_SEEDS),
+        (Profile::Mirror, 2, DISASTER_SEEDS),
+        (Profile::PoolMoves, 1, FAULT_SEEDS),
     ] {
         let profile = profile.name();
         for from in (0..batches).map(|batch| 1 + batch * seeds) {
@@ -146,6 +156,9 @@ fn trials() -> Vec<Trial> {
     }
     system_tests.push(trial("failover::a_guest_waits_only_briefly", || {
         run_seeds(1, DISASTER_SEEDS, 1, &[Profile::Failover.name()]).map(drop)
+    }));
+    system_tests.push(trial("copying::the_cost_follows_the_changes_and_not_the_size", || {
+        run_seeds(0, 1, 1, &[Profile::Copying.name()]).map(drop)
     }));
     for scenario in overload::names() {
         system_tests.push(trial(&format!("overload::{scenario}"), move || {

@@ -465,6 +465,18 @@ pub(crate) fn run(
     if profile == Profile::Ownership {
         return crate::ownership::run(root, faults, rng);
     }
+    if profile == Profile::Copying {
+        return crate::copying::run(root, faults, seed, rng);
+    }
+    if profile == Profile::PoolMoves {
+        return crate::pool_moves::run(root, faults, rng);
+    }
+    if profile == Profile::TwoHosts {
+        return crate::two_hosts::run(root, seed, faults, rng);
+    }
+    if profile == Profile::Mirror {
+        return crate::mirror::run(root, faults, rng);
+    }
     if profile == Profile::Lazy {
         return crate::lazy::run(root, faults, rng);
     }

@@ -14,7 +14,8 @@ async fn main() -> Result<()> {
     let report = run(Plan { seed: seed.into(), steps, bug: None }).await?;
     println!(
         "seed {seed}: {steps} steps, {} pages compared, {} daemons killed, no difference",
-        report.pages, report.kills
+        report.pages,
+        report.kills + report.pair_kills
     );
     for (command, (done, refused)) in report.commands {
         println!("{command:16} done {done:5}, refused {refused:5}");

@@ -15,7 +15,7 @@ use ogee_testkit::cluster::Cluster;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-const CONFIG: &str = "snapclone.toml";
+pub(super) const CONFIG: &str = "snapclone.toml";
 const REPO: &str = "--repo main --repo-config snapclone.toml";
 
 #[derive(Debug, Clone, Copy)]
@@ -55,10 +55,11 @@ impl Report {
 }
 
 /// Makes the repository and its configuration.
-pub(super) fn set_up(cluster: &Cluster) -> Result<()> {
+pub(super) fn set_up(cluster: &mut Cluster) -> Result<()> {
     let url = format!("file://{}", cluster.path("repository").display());
     let text = format!("mds = {:?}\n[[repository]]\nname = 'main'\nurl = {url:?}\n", cluster.mds());
-    std::fs::write(cluster.path(CONFIG), text)?;
+    let listen = format!("mirror_listen = '{}'\n", cluster.reserve_addr()?);
+    std::fs::write(cluster.path(CONFIG), listen + &text)?;
     cluster.ok(&["backup", "init", "--repo", &url]).map(drop)
 }
 

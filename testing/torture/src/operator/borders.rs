@@ -5,15 +5,14 @@
 
 use super::Operator;
 use super::model::Disk;
+use super::pair::DiskPair;
 use anyhow::{Context, Result, ensure};
 use ogee_proto::access::top_folder;
 use ogee_proto::mds as m;
-use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::process::Process;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The second has one disk, which is never killed.
+/// The second has two replicas.
 pub(super) const POOLS: [&str; 2] = ["default", "scratch"];
 /// Each has an operator, whose TLS folder has the same name.
 pub(super) const TENANTS: [&str; 2] = ["web", "shop"];
@@ -22,29 +21,13 @@ pub(super) fn tenant_of(path: &str) -> Option<&str> {
     top_folder(path).filter(|folder| TENANTS.contains(folder))
 }
 
-/// Adds the tenants and the second pool. Returns that pool's chunkserver.
-pub(super) fn set_up(cluster: &mut Cluster) -> Result<Process> {
-    let pool = POOLS[1];
-    let listen = cluster.reserve_addr()?;
-    let config = format!(
-        "data_dir = '{}'\nlisten = '{listen}'\nmds = {:?}\npool = '{pool}'\nzone = '{pool}'\n\
-         host = '{pool}'\n[tls]\ndir = '{}'\n",
-        cluster.path(pool).display(),
-        cluster.mds(),
-        cluster.path("cluster/tls/storage").display(),
-    );
-    std::fs::create_dir(cluster.path(pool))?;
-    std::fs::write(cluster.path("scratch.toml"), config)?;
-    let disk = cluster.spawn(&["chunkserver", "--config", "scratch.toml"])?;
+/// Adds the tenants and the second pool. Returns that pool's disks.
+pub(super) fn set_up(cluster: &mut Cluster) -> Result<DiskPair> {
     for tenant in TENANTS {
         cluster.ok(&["tenant", "set", tenant])?;
         cluster.join(&format!("operator {tenant} --tenant {tenant}"))?;
     }
-    wait::for_value("the disk of the second pool", || {
-        Ok(cluster.ok(&["cluster", "chunkservers", "--json"])?.contains(&listen).then_some(()))
-    })?;
-    cluster.ok(&["pool", "create", pool, "--replicas", "1", "--copysets", "2"])?;
-    Ok(disk)
+    DiskPair::start(cluster, POOLS[1])
 }
 
 impl Operator {

@@ -8,6 +8,9 @@
 //! | `steps` | the commands and their expected results |
 //! | `backups` | backups, their removal, and restores of every kind |
 //! | `borders` | two pools and two tenants, and what must not cross between them |
+//! | `moves` | moves between those pools |
+//! | `mirrors` | a second site: rounds, rehearsals and failovers |
+//! | `pair` | the failovers of the pool with two replicas |
 //!
 //! Invariants: the seed determines all random choices. A refused command changes nothing and
 //! disturbs no client. A command whose reply is lost takes full effect or none. Writes in flight
@@ -16,7 +19,10 @@
 mod backups;
 mod borders;
 mod client;
+mod mirrors;
 mod model;
+mod moves;
+mod pair;
 mod steps;
 
 use self::client::Client;
@@ -68,6 +74,8 @@ pub struct Report {
     pub commands: BTreeMap<&'static str, (u32, u32)>,
     /// Daemons killed.
     pub kills: u32,
+    /// Disks killed in the pool of two replicas.
+    pub pair_kills: u32,
     /// Pages compared.
     pub pages: u64,
 }
@@ -81,6 +89,11 @@ struct Operator {
     /// Keyed by the model's volume id.
     clients: BTreeMap<u64, Client>,
     dead: Option<String>,
+    /// While a volume moves, most commands choose it.
+    moving: Option<u64>,
+    pair: pair::DiskPair,
+    /// The first step that needs it starts it.
+    second_site: Option<mirrors::SecondSite>,
     history: Vec<String>,
     report: Report,
 }
@@ -98,8 +111,8 @@ fn connect(cluster: &Cluster, description: &str) -> Result<ClusterConfig> {
 pub async fn run(plan: Plan) -> Result<Report> {
     let name = format!("operator-{}", plan.seed);
     let mut cluster = Cluster::start(&name, CHUNKSERVERS, MDS)?;
-    let _scratch_disk = borders::set_up(&mut cluster)?;
-    backups::set_up(&cluster)?;
+    let pair = borders::set_up(&mut cluster)?;
+    backups::set_up(&mut cluster)?;
     cluster.ok(&["key", "create", "main"])?;
     let sdk = Sdk::connect(connect(&cluster, "comparison")?).await?;
     let mut operator = Operator {
@@ -110,6 +123,9 @@ pub async fn run(plan: Plan) -> Result<Report> {
         model: Model::default(),
         clients: BTreeMap::new(),
         dead: None,
+        moving: None,
+        pair,
+        second_site: None,
         history: vec![],
         report: Report::default(),
     };
@@ -124,6 +140,8 @@ pub async fn run(plan: Plan) -> Result<Report> {
     for client in std::mem::take(&mut operator.clients).into_values() {
         client.detach().await?;
     }
+    operator.revive_pair()?;
+    operator.second_site.take().map_or(Ok(()), mirrors::SecondSite::shut_down)?;
     let Operator { mut cluster, report, .. } = operator;
     cluster.revive()?;
     cluster.shut_down()?;
@@ -135,6 +153,7 @@ impl Operator {
         let began = clock::now();
         for step in 1..=self.plan.steps {
             self.kill_or_restart()?;
+            self.disturb_pair().await?;
             self.step().await?;
             if self.plan.bug == Some(InjectedBug::WrongSector) && step > self.plan.steps / 4 {
                 self.inject_wrong_sector().await?;
@@ -149,6 +168,7 @@ impl Operator {
                 );
             }
         }
+        self.complete_mirror_exercises().await?;
         // A short run may have missed a kind. Most restores succeed.
         for _ in 0..LATE_RESTORES_MAX {
             if self.report.restores_of_each_kind() == 0 {

@@ -2,6 +2,7 @@
 //! was written to it; 0 means zeros.
 
 use super::client::Client;
+use super::mirrors::ROUND_PREFIX;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, OpenMode, ReadPiece, Volume};
@@ -25,7 +26,7 @@ pub(super) fn page_bytes(number: u32) -> Bytes {
 /// What a disk holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Content {
-    /// Snapshots, clones and rollbacks never leave it.
+    /// Only a move changes it.
     pub(super) pool: &'static str,
     /// If it is encrypted, a number for its family's key.
     pub(super) data_key: Option<usize>,
@@ -192,7 +193,7 @@ impl Model {
         let all = client.list_snapshots(&BTreeMap::new(), 0, usize::MAX).await?;
         let mut found: Vec<_> = all
             .iter()
-            .filter(|s| s.deleted_volume.is_some())
+            .filter(|s| s.deleted_volume.is_some() && !s.name.starts_with(ROUND_PREFIX))
             .map(|s| format!("{}@{}", s.volume, s.name))
             .collect();
         let wanted: Vec<_> = self.outliving().into_keys().collect();
@@ -206,6 +207,7 @@ impl Model {
                 .context("list snapshots")?;
             let mut found: Vec<_> =
                 list.snapshots.into_iter().map(|s| (s.name, s.size_bytes)).collect();
+            found.retain(|(name, _)| !name.starts_with(ROUND_PREFIX));
             let wanted: Vec<_> = disk
                 .snapshots
                 .iter()
@@ -229,7 +231,7 @@ pub(super) async fn check_snapshots_ready(sdk: &Sdk) -> Result<()> {
     Ok(())
 }
 
-async fn read_only(sdk: &Sdk, name: &str, content: &Content) -> Result<u64> {
+pub(super) async fn read_only(sdk: &Sdk, name: &str, content: &Content) -> Result<u64> {
     let device = Volume::open(sdk, &VolumeRef::parse(name)?, OpenMode::ReadOnly)
         .await
         .with_context(|| format!("open {name}"))?;

@@ -33,7 +33,7 @@ pub(super) fn expected(done: bool) -> ExpectedResult {
 }
 
 /// The option that runs a command as the operator of the path's tenant, if it has one.
-fn as_owner(path: &str) -> String {
+pub(super) fn as_owner(path: &str) -> String {
     tenant_of(path).map(|tenant| format!(" --tls-dir {tenant}")).unwrap_or_default()
 }
 
@@ -51,7 +51,7 @@ impl Operator {
                 self.remove_snapshot().await
             };
         }
-        match self.rng.random_range(0..116) {
+        match self.rng.random_range(0..123) {
             _ if self.model.volumes.is_empty() => self.create().await,
             0..=5 => self.create().await,
             _ if self.model.outliving().len() > 2 * SNAPSHOTS_MAX => self.use_outliving().await,
@@ -77,7 +77,24 @@ impl Operator {
             104..=105 => self.exceed_quota().await,
             108 => self.remove_backup().await,
             109 => self.find_backups_by_name(),
+            116..=120 => self.move_volume().await,
+            121..=122 => self.visit_second_site().await,
             _ => self.restore().await,
+        }
+    }
+
+    /// One command whose result does not depend on whether a move has just ended.
+    pub(super) async fn step_in_any_pool(&mut self) -> Result<()> {
+        match self.rng.random_range(0..14) {
+            0..=2 => self.change().await,
+            3..=5 => self.snapshot().await,
+            6..=7 => self.rollback().await,
+            8 => self.remove_snapshot().await,
+            9 => self.resize().await,
+            10 => self.rename().await,
+            11 => self.flatten().await,
+            12 => self.attach().await,
+            _ => self.back_up().await,
         }
     }
 
@@ -102,6 +119,7 @@ impl Operator {
             format!("snapshot create {volume}@stolen"),
             format!("snapshot rm {volume}@{name}"),
             format!("rollback {volume}@{name} --detach"),
+            format!("volume move {volume} --pool scratch --no-wait"),
             format!("checksum {volume}"),
         ];
         let attempt = attempts.choose(&mut self.rng).context("a command")?;
@@ -132,6 +150,9 @@ impl Operator {
 
     /// Picks a volume name, usually one that exists.
     pub(super) fn volume(&mut self) -> String {
+        if let Some(number) = self.moving.filter(|_| self.rng.random_bool(0.8)) {
+            return self.model.volumes[&number].path.clone();
+        }
         let paths: Vec<String> =
             self.model.volumes.values().map(|disk| disk.path.clone()).collect();
         match paths.choose(&mut self.rng) {
@@ -404,7 +425,7 @@ impl Operator {
         {
             // The reply was lost, and the pages may be the same before and after. The layer is not.
             let found = self.sdk.mds().stat_volume(StatVolumeRequest { path }).await?;
-            is_done = found.layer != client.volume.attach_info().layer.0;
+            is_done = found.lineage != client.volume.attach_info().lineage;
         }
         self.taken(is_done, number).await
     }

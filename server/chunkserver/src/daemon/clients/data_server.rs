@@ -19,9 +19,10 @@ use ogee_common::limits::PAGE_BYTES;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::access::{CopyUpRight, TicketExtension};
 use ogee_proto::data::{
-    Command, CopyUpHeader, DecodeError, FollowerReadHeader, FollowerReadReply, Frame, HelloHeader,
-    KeepAliveHeader, Opcode, OpenLayerHeader, PageMapHeader, ReadHeader, ReadIndexReply, ReadReply,
-    Redirect, Role, Status, StatusHeader, StatusReply, ThinReply, ZeroHeader, read_patience,
+    ChunkListHeader, Command, CopyUpHeader, DecodeError, FollowerReadHeader, FollowerReadReply,
+    Frame, HelloHeader, KeepAliveHeader, Opcode, OpenLayerHeader, PageMapHeader, ReadHeader,
+    ReadIndexReply, ReadReply, Redirect, Role, Status, StatusHeader, StatusReply, ThinReply,
+    ZeroHeader, read_patience,
 };
 use ogee_proto::link::{Handler, Responder};
 use ogee_proto::net::Peer;
@@ -74,6 +75,7 @@ impl Handler for Connection {
             Opcode::FollowerRead => self.follower_read(&frame, responder),
             Opcode::ReadIndex => self.read_index(&frame, responder),
             Opcode::PageMap => self.page_map(&frame, responder),
+            Opcode::ChunkList => self.chunk_list(&frame, responder),
             Opcode::CopyUp => self.copy_up(&frame, responder),
             Opcode::Ticket => responder.status(self.rights.show(&frame, self.server.cluster)),
             // It needs no ticket, which only the MDS could renew. Nobody can guess a client's id.
@@ -148,6 +150,7 @@ impl Connection {
         responder: Responder,
     ) {
         let is_fence = command.first() == Some(&(Opcode::OpenLayer as u8));
+        let bytes = command.len();
         let proposal = hosted.group.propose(command, term);
         let group = hosted.group.clone();
         let server = self.server.clone();
@@ -156,6 +159,8 @@ impl Connection {
                 Ok(Proposed { reply, pos }) if reply[..] == Status::Ok.code().to_le_bytes() => {
                     if is_fence {
                         group.fence_followers().await;
+                    } else if let Some(turn) = group.wait_for_learner(pos, bytes) {
+                        turn.await;
                     }
                     responder.send(Status::Ok, &pos.index.to_le_bytes(), Bytes::new());
                 }
@@ -301,6 +306,19 @@ impl Connection {
             return;
         };
         tokio::spawn(page_map(hosted, header, responder));
+    }
+
+    fn chunk_list(&self, frame: &Frame, responder: Responder) {
+        let Some((header, responder)) =
+            Self::decoded(ChunkListHeader::decode(frame.op_header()), responder)
+        else {
+            return;
+        };
+        let allows = self.rights.may_read(&header.0.at, &header.0.chain);
+        let Some((hosted, responder)) = self.hosted(header.0.at.copyset, allows, responder) else {
+            return;
+        };
+        tokio::spawn(chunk_list(hosted, header, responder));
     }
 
     /// Proposes without a term, because a late copy-up is harmless.
@@ -534,6 +552,19 @@ async fn page_map(hosted: HostedReplica, header: PageMapHeader, mut responder: R
     }
     match hosted.store.page_map(&header, &hosted.group.others()).await {
         Ok(map) => responder.send(Status::Ok, &map.encode(), Bytes::new()),
+        Err(error) => refuse(&hosted, &error, responder),
+    }
+}
+
+async fn chunk_list(hosted: HostedReplica, header: ChunkListHeader, mut responder: Responder) {
+    if let Err(error) = hosted.group.read_barrier().await {
+        return answer_error(error, hosted.group.leader(), responder);
+    }
+    if responder.reserve(PAGE_BYTES).await.is_err() {
+        return;
+    }
+    match hosted.store.chunk_list(&header).await {
+        Ok(list) => responder.send(Status::Ok, &list.encode(), Bytes::new()),
         Err(error) => refuse(&hosted, &error, responder),
     }
 }

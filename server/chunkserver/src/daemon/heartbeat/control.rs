@@ -177,6 +177,9 @@ impl Control {
                 tokio::spawn(async move { hosted.group.transfer_leader(heir).await });
             }
         }
+        for order in &reply.failovers {
+            self.moves.fail_over(&self.copysets, order);
+        }
         for order in &reply.moves {
             if let Some(hosted) = self.copysets.get(CopysetId(order.copyset)) {
                 self.moves.follow(&self.copysets, hosted, order);

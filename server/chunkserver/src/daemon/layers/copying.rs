@@ -14,6 +14,7 @@ use crate::store::FlattenOrder;
 use crate::store::pages::PageSet;
 use crate::store::state::rows_of;
 use crate::store::throttle::Throttle;
+use futures_util::future::join_all;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
 use ogee_proto::data::{Ancestor, Command, DropVersionHeader, MergeHeader, NOBODY_READS, Status};
@@ -29,6 +30,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Merging a chunk rewrites its rows. It counts as copying this many pages.
 const MERGE_COST_PAGES: usize = 16;
+/// Merges that share one round trip and one flush. A mirror needs one for each changed chunk in
+/// every round. More would delay the guest's write that is applied after them.
+const MERGES_PARALLEL: usize = 8;
 
 /// The right to flatten. A salvage needs none.
 type FlattenTurn<'a> = Option<tokio::sync::MutexGuard<'a, ()>>;
@@ -199,13 +203,14 @@ impl Copying {
         if order.next == NOBODY_READS {
             return self.free_behind(hosted, order, &goes_on).await;
         }
-        for header in hosted.store.merges(order).await {
+        for headers in hosted.store.merges(order).await.chunks(MERGES_PARALLEL) {
             let batch = self.throttle.work(&hosted.store.process().guests);
-            if !goes_on() || !proposed(hosted, Command::Merge(header)).await {
+            let merges = headers.iter().map(|header| proposed(hosted, Command::Merge(*header)));
+            if !goes_on() || join_all(merges).await.contains(&false) {
                 return CopyOutcome::Broken;
             }
             drop(batch);
-            self.pace(task, MERGE_COST_PAGES).await;
+            self.pace(task, headers.len() * MERGE_COST_PAGES).await;
             ogee_common::failpoint::hit_async("pages-copied").await;
         }
         CopyOutcome::Done

@@ -678,6 +678,7 @@ impl Copysets {
                 mds::CopysetReport {
                     voters: ids(voters),
                     learners: ids(learners),
+                    stalled_ms: clock::micros(h.group.stalled()) / 1000,
                     has_quorum: h.group.has_quorum(),
                     followers: h.group.followers().into_iter().map(|replica| replica.0).collect(),
                     copyset: h.copyset.0,

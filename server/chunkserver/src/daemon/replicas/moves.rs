@@ -8,7 +8,7 @@
 
 use super::copysets::{Copysets, HostedReplica};
 use crate::copyset::retirement::RetirementRequest;
-use ogee_common::id::{CopysetId, ReplicaId};
+use ogee_common::id::{CopysetId, ReplicaId, Term};
 use ogee_proto::mds;
 use ogee_raft::MembershipError;
 use parking_lot::Mutex;
@@ -19,9 +19,13 @@ use std::sync::atomic::Ordering;
 /// A learner at most this many entries behind may become a voter.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
-/// The copysets with a step in progress.
 #[derive(Debug, Default)]
-pub(crate) struct Moves(Mutex<HashSet<CopysetId>>);
+pub(crate) struct Moves {
+    /// The copysets with a step in progress.
+    stepping: Mutex<HashSet<CopysetId>>,
+    /// A failover does not queue behind a step, which may be waiting for the dead partner.
+    failing_over: Mutex<HashSet<CopysetId>>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MoveStep {
@@ -75,6 +79,27 @@ fn next(group: &GroupMembership, order: &mds::MoveOrder) -> MoveStep {
 }
 
 impl Moves {
+    /// Makes a replica its group's only voter, in a task of its own. It need not lead.
+    pub(crate) fn fail_over(self: &Arc<Self>, copysets: &Copysets, order: &mds::Failover) {
+        let copyset = CopysetId(order.copyset);
+        let term = Term(order.term);
+        let is_named = |h: &HostedReplica| h.replica.0 == order.replica && !h.has_failed();
+        let Some(hosted) = copysets.get(copyset).filter(is_named) else { return };
+        if !self.failing_over.lock().insert(copyset) {
+            return;
+        }
+        if hosted.group.leader().term < term {
+            tracing::warn!(%copyset, "the other replica does not answer; this one goes on alone");
+        }
+        let this = self.clone();
+        tokio::spawn(async move {
+            if let Err(error) = hosted.group.fail_over(term).await {
+                tracing::info!(%copyset, %error, "no failover: the group has changed meanwhile");
+            }
+            this.failing_over.lock().remove(&copyset);
+        });
+    }
+
     /// Takes the next step of an order, in a task of its own.
     pub(crate) fn follow(
         self: &Arc<Self>,
@@ -83,7 +108,7 @@ impl Moves {
         order: &mds::MoveOrder,
     ) {
         hosted.ordered_at.store(order.conf_epoch, Ordering::Relaxed);
-        if !hosted.group.is_leader() || !self.0.lock().insert(hosted.copyset) {
+        if !hosted.group.is_leader() || !self.stepping.lock().insert(hosted.copyset) {
             return;
         }
         let this = self.clone();
@@ -101,7 +126,7 @@ impl Moves {
             if let Err(error) = job.end(take(&hosted, step).await) {
                 tracing::info!(copyset = %hosted.copyset, %error, "membership change failed; will retry");
             }
-            this.0.lock().remove(&hosted.copyset);
+            this.stepping.lock().remove(&hosted.copyset);
         });
     }
 }

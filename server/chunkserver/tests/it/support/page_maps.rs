@@ -47,6 +47,13 @@ impl Replica {
                         let map =
                             self.store().page_map_of(&view, Some(since)).await.expect("a map");
                         check_map(world, (layer, chunk, seq), since, &map);
+                        let changed = map.changed.as_ref().expect("it was asked for");
+                        let held = &map.data.union(&map.zero);
+                        for (since, pages) in [(Some(since), changed), (None, held)] {
+                            let list = self.store().chunk_list_of(&view, since).await;
+                            let is_listed = list.expect("a list").0.first() == Some(&at.chunk);
+                            assert!(is_listed || pages.count() == 0, "{view:?} since {since:?}");
+                        }
                     }
                 }
             }

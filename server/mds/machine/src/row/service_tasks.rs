@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 ///     ├─ Cancel, taken before ──> Cancelling ── End ──> Cancelled; Done or Failed, if it was too late
 ///     │                              │ ^
 ///     │                              └─┘ Take by another, End(Released)
-///     └─ Cancel, never taken ──> Cancelled
+///     └─ Cancel, never taken or a move ──> Cancelled
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceTaskState {

@@ -18,10 +18,12 @@ use crate::disks::{DiskCommand, DiskRow};
 use crate::encryption::{FormerKey, FormerKeysRow};
 use crate::events::Severity;
 use crate::events::{EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem};
+use crate::failover::{FailoverChange, FailoverRow, FailoverStep};
 use crate::identity::{Claim, IdentityCommand};
 use crate::invitations::{InvitationRow, InvitersRow, ShownInvitation};
 use crate::key::KeyPart;
 use crate::maintenance::{MaintenanceCommand, MaintenanceRow};
+use crate::mirrors;
 use crate::namespace::VolumeSelector;
 use crate::nodes::NodeCommand;
 use crate::policies::PolicyCommand;
@@ -87,6 +89,8 @@ fn layer_row() -> LayerRow {
         confirming: 12,
         dropping: false,
         salvaged_at: VolumeSeq(13),
+        lineage: Some(LayerId(3)),
+        hold: Some(crate::holds::Hold { token: 5, epoch: AttachEpoch(2), attached: None }),
     }
 }
 
@@ -270,6 +274,9 @@ fn other_rows(l: &mut Lines) {
     l.row(&"h".to_owned(), &MaintenanceRow { until_unix_ms: 1000 });
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(&(), &MetricsRow(true));
+    let (peer, keys) = super::peers::golden_rows();
+    l.row(&ogee_common::id::PeerId(300), &peer);
+    l.row(&ogee_common::id::PeerId(300), &keys);
     l.row(
         &7,
         &EventRow {
@@ -410,6 +417,8 @@ fn rows_have_their_golden_bytes() {
     namespace_rows(&mut lines);
     other_rows(&mut lines);
     salvage_rows(&mut lines);
+    pool_move_rows(&mut lines);
+    mirror_rows(&mut lines);
     access_rows(&mut lines);
     policy_rows(&mut lines);
     for table in TABLES {
@@ -493,6 +502,8 @@ fn commands() -> Vec<Command> {
             way: AttachWay::Resume { last: epoch, boot: Some(epoch) },
         },
         Command::ReleaseVolume { volume, tenure: 5 },
+        Command::BeginHold { volume, token: 5 },
+        Command::EndHold { volume, token: 5 },
         Command::BeginMigration { volume, to: applicant(), boot: Some(epoch), replaces: Some(6) },
         Command::HandOverVolume { path, to: applicant().owner, only_if_free: true },
         Command::ReplaceContent(crate::replacement::Replacement {
@@ -593,9 +604,21 @@ fn other_commands() -> impl Iterator<Item = Command> {
             ]
             .map(Command::Maintenance),
         )
+        .chain([FailoverStep::Grant { replica: ReplicaId(8), term: 2048 }, FailoverStep::End].map(
+            |step| {
+                Command::Failover(vec![FailoverChange {
+                    copyset: CopysetId(3),
+                    conf_epoch: 4,
+                    step,
+                }])
+            },
+        ))
         .chain(salvage_commands().map(Command::Salvage))
         .chain(disk_commands().map(Command::Disk))
         .chain([Command::SetMetrics { on: true }])
+        .chain(super::pool_moves::golden_commands().map(Command::PoolMove))
+        .chain(mirror_commands().into_iter().map(|command| Command::Mirror(command.into())))
+        .chain(super::peers::golden_commands().map(|command| Command::Peer(command.into())))
         .chain([Command::RecordProblems { problems: vec![problem()] }])
         .chain([Command::RecordDeletion(RecordedDeletion { kind: "k".into(), text: "t".into() })])
         .chain([Command::Trash(TrashCommand::Evict {
@@ -653,6 +676,147 @@ fn trash_commands() -> [TrashCommand; 8] {
     ]
 }
 
+const MIRROR_PEER: ogee_common::id::PeerId = ogee_common::id::PeerId(300);
+
+fn mirror_policy() -> mirrors::MirrorPolicyRow {
+    let terms = mirrors::MirrorTerms {
+        policy: "dr".into(),
+        interval_seconds: 10,
+        together: true,
+        flatten_clones: false,
+    };
+    let filter = Some(Default::default());
+    mirrors::MirrorPolicyRow { peer: MIRROR_PEER, filter, volumes: vec![VolumeId(2)], terms }
+}
+
+fn mirror_round() -> mirrors::OpenRoundRow {
+    let [disk, id] = ["2", "2@3"].map(|end| format!("00000000000000ab-{end}").parse().unwrap());
+    let template =
+        mirrors::SourceTemplate { id, disk, name: Some("v1".into()), size_bytes: 512, snapshot: 3 };
+    let source = mirrors::SourceVolume {
+        disk,
+        path: "t/a".into(),
+        tenant: Some("t".into()),
+        pool: "p".into(),
+        size_bytes: 1024,
+        options: Default::default(),
+        labels: [("k".into(), "v".into())].into(),
+        owner: None,
+        hosts: vec!["h".into()],
+        terms: mirror_policy().terms,
+        generation: 4,
+        snapshot: 5,
+        base: 6,
+        base_snapshot: 7,
+        went_back: true,
+        templates: vec![template.clone()],
+    };
+    let header = mirrors::RoundHeader {
+        peer: MIRROR_PEER,
+        group: 8,
+        point: 9,
+        unix_ms: 10,
+        offer_unix_ms: 11,
+        date: "d".into(),
+    };
+    mirrors::OpenRoundRow { header, volumes: vec![(VolumeId(2), source)], template: Some(template) }
+}
+
+fn mirror_rows(l: &mut Lines) {
+    use mirrors::*;
+    let volume = VolumeId(2);
+    let snapshot = VolumeSnapshotId(3);
+    let SourceTemplate { id, disk, .. } = mirror_round().template.unwrap();
+    let stats = ogee_proto::mds::MirrorRoundStats { data_bytes: 13, wire_bytes: 14, millis: 15 };
+    let row = MirrorRow {
+        generation: 4,
+        group: 5,
+        terms: mirror_policy().terms,
+        points: vec![MirrorPoint {
+            id: 6,
+            snapshot,
+            unix_ms: 7,
+            health: PointHealth::Damaged,
+            is_shared: true,
+        }],
+        head: StandbyHead::Receiving { tenure: 8, point: 9, base: Some(snapshot), offset: 10 },
+        received: Received { rounds: 11, offer_unix_ms: 12, stats, ..Default::default() },
+        ..MirrorRow::new(MIRROR_PEER, disk, MirrorRole::Standby)
+    };
+    l.row(&volume, &row);
+    l.row(&(MIRROR_PEER, disk.to_string()), &MirroredDiskRow(volume));
+    l.row(&(MIRROR_PEER, 5, volume), &MirrorGroupRow);
+    l.row(&"dr".to_owned(), &mirror_policy());
+    l.row(&(), &MirrorSweepRow(volume));
+    l.row(&MIRROR_PEER, &StandbyRow { folder: "f".into(), bandwidth: 4, ..Default::default() });
+    l.row(&8, &mirror_round());
+    l.row(&snapshot, &RoundAliasRow(ParentRef { layer: LayerId(4), seq: VolumeSeq(5) }));
+    let kept = KeptRoundRow {
+        point: 6,
+        unix_ms: 7,
+        interval_seconds: 10,
+        until_unix_ms: 11,
+        is_held: true,
+    };
+    l.row(&(volume, snapshot), &kept);
+    let template = TemplateRow { id, offered_for: Some(volume), received_unix_ms: 7 };
+    l.row(&(snapshot, MIRROR_PEER), &template);
+    l.row(&(MIRROR_PEER, id.to_string()), &TemplateIdRow(snapshot));
+}
+
+fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
+    use mirrors::MirrorCommand::*;
+    use mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange};
+    let snapshot = VolumeSnapshotId(3);
+    let (volume, source) = mirror_round().volumes.remove(0);
+    let round = mirrors::rounds::NewRound {
+        tenure: 8,
+        header: mirror_round().header,
+        expected: [(source.disk, 6)].into(),
+        volumes: vec![source],
+        following: [volume].into(),
+        running: [5].into(),
+    };
+    let member = ChangedMirror { volume, role: mirrors::MirrorRole::Demoted, point: Some(6) };
+    let groups = || vec![ChangedGroup { point: 9, members: vec![member] }];
+    let change = |change| Change { change, groups: groups() };
+    vec![
+        SetPolicy { name: "dr".into(), row: mirror_policy(), replace: true },
+        DeletePolicy { name: "dr".into() },
+        Sweep,
+        SetStandby { peer: MIRROR_PEER, row: Default::default() },
+        AddPoint { point: 6, unix_ms: 7, snapshots: vec![snapshot] },
+        Acknowledge { points: vec![(volume, 6)] },
+        OfferTemplates { snapshot },
+        Begin(round.into()),
+        Note { tenure: 8, offsets: vec![(volume, 10)] },
+        Commit { tenure: 8, stats: Default::default() },
+        Expire { rounds: vec![snapshot], held: vec![] },
+        SetEnded { volumes: vec![(volume, true)] },
+        change(RoleChange::Promote { accept_damage: true }),
+        change(RoleChange::Demote { takes: true }),
+        change(RoleChange::Resync { name: "n".into() }),
+        change(RoleChange::Rehearse { name: "n".into(), accept_damage: false }),
+        change(RoleChange::Stop { accept_damage: false }),
+        DropTemplates { unused: vec![(snapshot, MIRROR_PEER)], unfinished: vec![volume] },
+    ]
+}
+
+fn pool_move_rows(l: &mut Lines) {
+    use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
+    let [volume, target] = [2, 3].map(VolumeId);
+    let [last, next] = [4, 5].map(VolumeSnapshotId);
+    let task = ServiceTaskId(6);
+    let layer = Some(LayerId(7));
+    l.row(
+        &volume,
+        &PoolMoveRow { task, target, layer, base: Some(last), copying: Some(next), last },
+    );
+    l.row(&target, &MoveTargetRow(volume));
+    l.row(&last, &SnapshotCopyRow(next));
+    l.row(&last, &MovePinRow);
+}
+
 fn salvage_rows(l: &mut Lines) {
     let copyset = CopysetId(1);
     let chunkserver = ChunkserverId(4);
@@ -668,6 +832,7 @@ fn salvage_rows(l: &mut Lines) {
     let survivor = Some(Survivor { old: ReplicaId(7), new: replica(9) });
     l.row(&copyset, &SalvageRow { task: 5, survivor, former: vec![replica(7)] });
     l.row(&(copyset, ReplicaId(8)), &FallbackRow(replica(8)));
+    l.row(&copyset, &FailoverRow { sole: Some(ReplicaId(8)), term: 2048, since_unix_ms: 1000 });
     l.row(
         &LayerId(9),
         &FormerAncestryRow(vec![ParentRef { layer: LayerId(3), seq: VolumeSeq(2) }]),

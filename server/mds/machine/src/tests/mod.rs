@@ -5,10 +5,12 @@
 
 mod backups;
 mod clone_cycles;
+mod copying;
 mod encryption;
 mod failed_reads;
 mod golden;
 mod groups;
+mod holds;
 mod host_groups;
 mod life_cycle;
 mod moves;
@@ -16,7 +18,9 @@ mod nodes;
 mod options;
 mod oracle;
 mod origins;
+mod peers;
 mod policies;
+mod pool_moves;
 mod pools;
 mod replacement;
 mod replay;

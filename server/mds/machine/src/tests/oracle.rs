@@ -7,8 +7,11 @@
 //! reads as the oracle says; each ready snapshot reads as it did when it became ready. At the end
 //! everything is deleted, and then no row and no data of any layer may be left.
 
-use crate::bench::{Bench, GIB};
+mod pool_moves;
+
+use crate::bench::{self, Bench, GIB};
 use crate::command::{Command, CommandOutcome};
+use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
 use crate::refusal::CommandRefusal;
 use crate::row::{
     ChildRow, Consistency, FlattenRow, GroupedRow, LayerRow, LayerSnapshotRow, SegmentRow,
@@ -27,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const PATHS: [&str; 4] = ["a", "f/b", "f/g/c", "d"];
 const NAMES: [&str; 3] = ["s0", "s1", "s2"];
 const SEGMENTS: u32 = 3;
+/// In each of two pools.
 const COPYSETS: u32 = 12;
 
 type Content = BTreeMap<u32, u32>;
@@ -101,6 +105,11 @@ enum Op {
         count: u32,
     },
     Reap,
+    /// To the other pool.
+    Move {
+        volume: usize,
+        steps: u32,
+    },
 }
 
 /// What becomes of a group.
@@ -130,6 +139,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (v.clone(), v.clone(), any::<bool>()).prop_map(|(volume, to, quiesces)| Op::CloneLive { volume, to, quiesces }),
         2 => (v.clone(), n).prop_map(|(volume, name)| Op::Rollback { volume, name }),
         3 => (v.clone(), prop::bool::weighted(0.2)).prop_map(|(volume, cancels)| Op::Flatten { volume, cancels }),
+        7 => (v.clone(), 0u32..8).prop_map(|(volume, steps)| Op::Move { volume, steps }),
         4 => v.clone().prop_map(Op::Attach),
         2 => v.clone().prop_map(Op::Detach),
         9 => (v, s.clone(), 1..=COPYSETS)
@@ -235,8 +245,10 @@ struct World {
 
 impl World {
     fn new() -> Self {
+        let mut bench = Bench::with_pool(COPYSETS);
+        bench.add_second_pool(COPYSETS);
         Self {
-            bench: Bench::with_pool(COPYSETS),
+            bench,
             replicas: BTreeMap::new(),
             live: BTreeMap::new(),
             snapshots: BTreeMap::new(),
@@ -562,7 +574,8 @@ impl World {
     }
 
     fn place_and_write(&mut self, path: &str, segment: u32, copyset: u32) {
-        let Some((id, _)) = self.find(path) else { return };
+        let Some((id, row)) = self.find(path) else { return };
+        let copyset = pool_moves::in_pool(row.pool, copyset);
         let Some(mut writer) = self.writers.remove(&id) else { return };
         if !writer.layout.contains_key(&segment)
             && let Ok(CommandOutcome::Segment { copysets, sealing: None }) =
@@ -614,8 +627,8 @@ impl World {
 
     fn do_tasks(&mut self, from: u32, mut count: u32) -> bool {
         let mut any = false;
-        for n in 0..COPYSETS {
-            let copyset = (from + n - 1) % COPYSETS + 1;
+        for n in 0..2 * COPYSETS {
+            let copyset = (from + n - 1) % (2 * COPYSETS) + 1;
             for (id, task) in self.bench.read(|tx| tasks::of_copyset(tx, CopysetId(copyset))) {
                 if count == 0 {
                     return any;
@@ -640,7 +653,8 @@ impl World {
     fn reap(&mut self) {
         for (id, row) in self.rows() {
             let unsettled = self.bench.read(|tx| Ok(tx.get::<UnsettledRow>(&id)?.is_some()));
-            let childless = row.hidden && row.clones + row.rollbacks == 0;
+            let is_pinned = self.bench.read(|tx| Ok(tx.has::<MovePinRow>(&id)?));
+            let childless = row.hidden && !is_pinned && row.clones + row.rollbacks == 0;
             assert_eq!(unsettled, childless || row.state == SnapshotState::Confirming);
             self.bench.run(Command::ReapSnapshot { snapshot: id }).expect("reap");
         }
@@ -651,7 +665,15 @@ impl World {
         match op {
             Op::Create(v) => {
                 let taken = self.find(PATHS[v]).is_some();
-                match self.bench.create(PATHS[v], u64::from(SEGMENTS) * GIB) {
+                let create = Command::CreateVolume {
+                    path: PATHS[v].into(),
+                    size_bytes: u64::from(SEGMENTS) * GIB,
+                    create_parents: true,
+                    pool: "p".into(),
+                    options: Default::default(),
+                    labels: Default::default(),
+                };
+                match bench::volume(self.bench.run(create)) {
                     Ok(info) => {
                         assert!(!taken);
                         self.live.insert(info.id, Content::new());
@@ -705,6 +727,7 @@ impl World {
             Op::Tasks { from, count } => drop(self.do_tasks(from, count)),
             Op::ById { which, clone_to } => drop(self.by_id(which, clone_to)),
             Op::Reap => self.reap(),
+            Op::Move { volume, steps } => self.move_on(PATHS[volume], steps),
         }
     }
 
@@ -758,9 +781,13 @@ impl World {
                 tx.scan::<SnapshotGroupRow>(&(), None, 9)?.len(),
                 tx.scan::<GroupedRow>(&(), None, 9)?.len(),
                 tx.scan::<FlattenRow>(&(), None, 9)?.len(),
+                tx.all::<PoolMoveRow>()?.len(),
+                tx.all::<MoveTargetRow>()?.len(),
+                tx.all::<SnapshotCopyRow>()?.len(),
+                tx.all::<MovePinRow>()?.len(),
             ])
         });
-        assert_eq!(left, [0; 13], "rows are left");
+        assert_eq!(left, [0; 17], "rows are left");
         let spans = self.bench.read(|tx| layers::deleted(tx, LayerId(0), 9));
         assert!(spans.iter().all(|span| span.start().0 == 1), "ids are left out: {spans:?}");
         assert!(
@@ -799,7 +826,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
-    fn volumes_and_snapshots_hold_what_the_oracle_says(ops in prop::collection::vec(op(), 1..90)) {
+    fn volumes_and_snapshots_hold_what_the_oracle_says(ops in prop::collection::vec(op(), 1..110)) {
         let mut world = World::new();
         for op in ops {
             world.step(op);

@@ -87,6 +87,7 @@ impl HealthFacts {
                 is_current: works || disk.daemon.presence == Presence::Awaited,
                 is_low: disk.is_low || disk.is_full,
                 is_full: disk.is_full,
+                is_stale: copyset.is_stale(member),
             })
         };
         CopysetRoom(copyset.members.iter().map(|m| room(m).unwrap_or_default()).collect()).is_full()
@@ -115,11 +116,12 @@ impl HealthFacts {
         if !disk.error.is_empty() || disk.damaged.contains(&member.replica) {
             return ReplicaState::Missing;
         }
+        let votes = !copyset.is_stale(member);
         match self.report_of(member) {
-            Some(report) if report.is_current() => ReplicaState::Current,
+            Some(report) if votes && report.is_current() => ReplicaState::Current,
             Some(_) => ReplicaState::Stuck,
             None if disk.daemon.reports() => ReplicaState::Missing,
-            None if is_vouched_for => ReplicaState::Current,
+            None if votes && is_vouched_for => ReplicaState::Current,
             None => ReplicaState::Silent,
         }
     }
@@ -163,15 +165,18 @@ impl HealthFacts {
         let replicas: Vec<_> = members.iter().map(|m| self.replica_state(copyset, m)).collect();
         let count = |wanted| replicas.iter().filter(|state| **state == wanted).count();
         let current = count(ReplicaState::Current);
+        let voters = members.iter().zip(&replicas).filter(|(member, _)| !copyset.is_stale(member));
+        let present = voters.clone().filter(|(_, state)| **state != ReplicaState::Missing);
         let is_serving = !copyset.is_being_salvaged
             && members.iter().filter_map(|m| self.report_of(m)).any(|r| r.has_quorum)
-            && is_majority(members.len() - count(ReplicaState::Missing), members.len());
+            && is_majority(present.count(), voters.count());
         let is_unknown = disks().any(|disk| disk.daemon.presence == Presence::Awaited)
             || (copyset.is_new && count(ReplicaState::Silent) == 0)
             || (is_majority(count(ReplicaState::Silent), members.len())
                 && self.may_serve_unheard(copyset, clients));
         let lacks_replicas = current < members.len().max(copyset.wanted);
-        let is_at_risk = is_serving && !is_majority(current.saturating_sub(1), members.len());
+        let needed = if copyset.can_fail_over() { 1 } else { members.len() / 2 + 1 };
+        let is_at_risk = is_serving && current <= needed;
         let worst_first = [
             (!is_serving && !is_unknown, CopysetState::Stopped),
             (!is_serving, CopysetState::Unknown),

@@ -23,6 +23,15 @@ impl HealthFacts {
         self.disks.values().map(|disk| &disk.host).chain(self.maintenance.keys()).collect()
     }
 
+    /// The hosts that have a disk at the address of a voting MDS node.
+    pub(super) fn hosts_of_voters(&self) -> BTreeSet<&String> {
+        let voters = self.mds.quorums.iter().flatten().filter_map(|id| self.mds.nodes.get(id));
+        // On loopback, they would be all hosts of a dev cluster.
+        let ips: Vec<_> = voters.filter_map(ip_of).filter(|ip| !ip.is_loopback()).collect();
+        let is_there = |disk: &&DiskFacts| ip_of(&disk.daemon).is_some_and(|ip| ips.contains(&ip));
+        self.disks.values().filter(is_there).map(|disk| &disk.host).collect()
+    }
+
     /// Describes a host, except for `leads_mds`. An unknown one has no daemons.
     pub fn storage_host(&self, name: &str) -> StorageHost {
         let (chunkservers, disks): (Vec<u32>, Vec<&DiskFacts>) =

@@ -8,6 +8,7 @@
 //!                          +-- problems.rs -- status, outage, why, metrics, console, events
 //!                          +-- links.rs ----- whose link is bad, and who should lead instead
 //!                          +-- disks.rs ----- which drive is bad, and why
+//!                          +-- pairs.rs ----- pools of two replicas, and their arbiter
 //!                          +-- stop.rs ------ ok-to-stop
 //! ```
 //! Invariants: health is what guests experience, so a client that waits outweighs daemons that feel
@@ -18,6 +19,7 @@ mod copysets;
 mod disks;
 mod hosts;
 mod links;
+mod pairs;
 mod problems;
 mod stop;
 #[cfg(test)]
@@ -33,6 +35,7 @@ pub use ogee_proto::mds::{CopysetState, ReplicaState};
 use crate::failing::DrainObstacle;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_mds_machine::disks::DiskRow;
+use ogee_mds_machine::failover::{FailoverRow, PAIR};
 use ogee_mds_machine::row::ReplicaRow;
 use ogee_proto::mds::{BrokenLink, FailingJob, JobsReport, LossyLink, WaitingIo};
 use std::collections::{BTreeMap, BTreeSet};
@@ -138,6 +141,8 @@ pub struct ReplicaFacts {
     pub followers: Vec<ReplicaId>,
     /// It has applied all that its leader had applied this long before its report.
     pub lag: Duration,
+    /// How long it has been waiting for the other of two voters.
+    pub stalled: Duration,
     /// Its copy from another replica.
     pub copy: ogee_proto::mds::CopyProgress,
 }
@@ -157,6 +162,24 @@ pub struct CopysetFacts {
     pub is_new: bool,
     /// It has gone back in time, and refuses clients until it has caught up with the metadata.
     pub is_being_salvaged: bool,
+    pub failover: Option<FailoverRow>,
+}
+
+impl CopysetFacts {
+    /// The member that goes on alone, if the copyset has failed over.
+    pub fn sole(&self) -> Option<&ReplicaRow> {
+        let sole = self.failover?.sole?;
+        self.members.iter().find(|member| member.replica == sole)
+    }
+
+    /// Whether the MDS would let either member go on without the other.
+    pub fn can_fail_over(&self) -> bool {
+        self.wanted == PAIR as usize && self.members.len() == self.wanted && self.failover.is_none()
+    }
+
+    fn is_stale(&self, member: &ReplicaRow) -> bool {
+        self.sole().is_some_and(|sole| sole != member)
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -231,6 +254,16 @@ impl ClientFacts {
     }
 }
 
+/// What is wrong with the mirrors of one peer. The lists name volumes.
+#[derive(Debug, Clone, Default)]
+pub struct MirrorFacts {
+    pub peer: String,
+    pub late: Vec<String>,
+    /// Why one of them is late.
+    pub cause: Option<String>,
+    pub conflicts: Vec<String>,
+}
+
 /// Empty in a cluster without policies.
 #[derive(Debug, Clone, Default)]
 pub struct BackupFacts {
@@ -263,6 +296,7 @@ pub struct HealthFacts {
     /// Of the snapclone instances that have something to complain about.
     pub service_reports: Vec<JobsReport>,
     pub backups: Arc<BackupFacts>,
+    pub mirrors: Arc<Vec<MirrorFacts>>,
     /// Running principals that have long failed to renew, and the time that they have left.
     pub certificates_overdue: Vec<(String, Duration)>,
     /// During an upgrade: how many daemons still run the old version.

@@ -57,6 +57,7 @@ macro_rules! kinds {
 }
 
 kinds! {
+    OnlyCopyDown Stalled,
     CopysetsStopped Stalled,
     DiskFull Stalled,
     IoWaits Stalled,
@@ -65,6 +66,7 @@ kinds! {
     ReadsFail AtRisk,
     GuestRefused AtRisk,
     MetadataOutdated AtRisk,
+    OneCopy AtRisk,
     ReportsAwaited AtRisk,
     LinkLossy AtRisk,
     LinkBroken AtRisk,
@@ -85,6 +87,7 @@ kinds! {
     NoCopysets AtRisk,
     TooFewReplicas AtRisk,
     SharedFailureDomain AtRisk,
+    NoArbiter AtRisk,
     MdsAtRisk AtRisk,
     ClientSilent AtRisk,
     IoSlow AtRisk,
@@ -92,6 +95,8 @@ kinds! {
     JobFailing AtRisk,
     BackupDamaged AtRisk,
     BackupsFailing AtRisk,
+    MirrorConflict AtRisk,
+    MirrorLate AtRisk,
     Maintenance Served,
     CopysetsDegraded Served,
     MdsNodeSilent Served,
@@ -179,11 +184,13 @@ impl HealthFacts {
                 self.check_drives(&mut found);
                 self.check_disks(&mut found);
                 self.check_copysets(health, &mut found);
+                self.check_pairs(health, &mut found);
                 self.check_unreadable(&mut found);
                 self.check_placement(&mut found);
                 self.check_mds(&mut found);
                 self.check_maintenance(&mut found);
                 self.check_tenant_clients(&mut found);
+                self.check_mirrors(&mut found);
                 self.check_chores(&mut found);
             }
         }
@@ -298,7 +305,10 @@ impl HealthFacts {
 
     fn check_copysets(&self, health: &[CopysetHealth], found: &mut Vec<Problem>) {
         let mut check = |kind: ProblemKind, what: &str, test: fn(&CopysetHealth) -> bool| {
-            let count = health.iter().filter(|copyset| test(copyset)).count();
+            // A single copy has a problem of its own.
+            let all = self.copysets.iter().zip(health);
+            let count =
+                all.filter(|(c, h)| test(h) && super::pairs::single_copy(c, h).is_none()).count();
             if count > 0 {
                 found.push(kind.about("", format!("{count} of {} copysets {what}", health.len())));
             }
@@ -377,11 +387,11 @@ impl HealthFacts {
 
     /// Finds what one failure would stop even while every replica works.
     fn check_placement(&self, found: &mut Vec<Problem>) {
-        let mut thin_pools = BTreeMap::new();
+        let mut thin_pools = BTreeSet::new();
         let mut domains: BTreeMap<String, usize> = BTreeMap::new();
         for copyset in &self.copysets {
-            if copyset.wanted < 3 {
-                thin_pools.insert(&copyset.pool, copyset.wanted);
+            if copyset.wanted < 2 {
+                thin_pools.insert(&copyset.pool);
             } else if let Some(host) = self.vital_domain(copyset, |disk| &disk.host) {
                 *domains.entry(format!("host {host}")).or_default() += 1;
             } else if let Some(zone) = self.vital_domain(copyset, |disk| &disk.zone) {
@@ -402,10 +412,10 @@ impl HealthFacts {
             );
             found.push(ProblemKind::NoCopysets.about(pool, text));
         }
-        for (pool, replicas) in thin_pools {
+        for pool in thin_pools {
             let text = format!(
-                "pool {pool} has {} and survives no failure (ogee pool set {pool} --replicas 3)",
-                counted(replicas, "replica", "replicas")
+                "pool {pool} has 1 replica and survives no failure (ogee pool set {pool} \
+                 --replicas 3)"
             );
             found.push(ProblemKind::TooFewReplicas.about(pool, text));
         }
@@ -448,6 +458,21 @@ impl HealthFacts {
             }
             let text = format!("MDS node {id} at {} is down{effect} (ogee mds ls)", node.addr);
             found.push(kind.about(id, text));
+        }
+    }
+
+    fn check_mirrors(&self, found: &mut Vec<Problem>) {
+        for super::MirrorFacts { peer, late, cause, conflicts } in self.mirrors.iter() {
+            let cause = cause.as_ref().map_or(String::new(), |why| format!("; {why}"));
+            for (kind, what, volumes, cause) in [
+                (ProblemKind::MirrorConflict, "waits for an admin's choice", conflicts, ""),
+                (ProblemKind::MirrorLate, "is late", late, &cause[..]),
+            ] {
+                let names = listed(volumes);
+                let text =
+                    format!("mirroring with {peer} {what}: {names}{cause} (ogee mirror status)");
+                found.extend((!volumes.is_empty()).then(|| kind.about(peer, text)));
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 //! Invariant: the answer is yes only if each Raft group that the stop touches keeps a majority that
 //! is steady, current and connected, and that every client can reach. Guests that wait already, or
 //! whose state is unknown, make it no. So a script that restarts one host after the other waits
-//! long enough.
+//! long enough. One of two replicas may stop if the MDS will be there to fail over to the other.
 
 use super::problems::listed;
 use super::{ClientFacts, DaemonFacts, HealthFacts, ReplicaState, is_majority, misses};
@@ -33,6 +33,11 @@ impl HealthFacts {
         nodes: &BTreeSet<u32>,
     ) -> Vec<String> {
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        let flaw_of_mds = |voters: &BTreeSet<u32>| {
+            let left = voters.difference(nodes).filter(|node| self.mds.caught_up.contains(node));
+            self.flaw_of(left.filter_map(|node| self.mds.nodes.get(node)), voters.len())
+        };
+        let keeps_mds = self.mds.quorums.iter().all(|voters| flaw_of_mds(voters).is_none());
         for copyset in &self.copysets {
             let state = |member: &ReplicaRow| self.replica_state(copyset, member);
             let is_stopped = |member: &ReplicaRow| chunkservers.contains(&member.chunkserver);
@@ -45,7 +50,13 @@ impl HealthFacts {
                 members.iter().find(|member| is_stopped(member))?;
                 let left = members.iter().filter(|m| !is_stopped(m) && is_current(m));
                 let left = left.filter_map(|member| Some(&self.disk_of(member)?.daemon));
-                self.flaw_of(left, members.len())
+                if copyset.sole().is_some_and(is_stopped) {
+                    return Some("lose their only current copy".into());
+                }
+                let is_pair = copyset.next_members.is_none() && copyset.can_fail_over();
+                // A replica that is catching up may become a voter just before it stops.
+                let one_is_enough = keeps_mds && (is_pair || copyset.sole().is_some());
+                self.flaw_of(left, if one_is_enough { 1 } else { members.len() })
             };
             if let Some(flaw) =
                 check(&copyset.members).or_else(|| check(copyset.next_members.as_ref()?))
@@ -56,12 +67,8 @@ impl HealthFacts {
         let all = self.copysets.len();
         let describe = |(flaw, count)| format!("{count} of {all} copysets would {flaw}");
         let mut objections: Vec<String> = counts.into_iter().map(describe).collect();
-        let check = |voters: &BTreeSet<u32>| {
-            voters.intersection(nodes).next()?;
-            let left = voters.difference(nodes).filter(|node| self.mds.caught_up.contains(node));
-            self.flaw_of(left.filter_map(|node| self.mds.nodes.get(node)), voters.len())
-        };
-        let flaw = self.mds.quorums.iter().find_map(check);
+        let mut touched = self.mds.quorums.iter().filter(|voters| !voters.is_disjoint(nodes));
+        let flaw = touched.find_map(flaw_of_mds);
         objections.extend(flaw.map(|flaw| format!("the MDS would {flaw}")));
         if self.copysets.iter().any(|copyset| self.is_full(copyset)) {
             objections.push("a disk is full, so writes of new data wait".into());

@@ -309,10 +309,71 @@ fn what_one_failure_would_stop_is_never_ok() {
     facts.disk(2).host = "h1".into();
     facts.assert_says(Severity::AtRisk, "stop if host h1 fails");
     let mut facts = healthy();
+    facts.copysets[0].wanted = 1;
+    facts.copysets[0].members.truncate(1);
+    facts.assert_says(Severity::AtRisk, "has 1 replica and survives no failure");
+    assert_eq!(facts.may_stop(), [2, 3]);
+}
+
+/// Two storage hosts, and MDS node 3 as their arbiter.
+fn two_hosts() -> HealthFacts {
+    let mut facts = healthy();
     facts.copysets[0].wanted = 2;
     facts.copysets[0].members.pop();
-    facts.assert_says(Severity::AtRisk, "has 2 replicas and survives no failure");
-    assert_eq!(facts.may_stop(), [3]);
+    facts.disks.pop_last();
+    for n in 1..=2 {
+        facts.disk(n).daemon.addr = format!("10.0.0.{n}:7100");
+        facts.mds.nodes.insert(n, daemon(format!("10.0.0.{n}:7000")));
+    }
+    facts
+}
+
+#[test]
+fn two_hosts_are_healthy_only_with_an_arbiter_on_a_third() {
+    let may_stop = |facts: &HealthFacts, host: &str| {
+        facts.objections_with_hosts([].into(), [].into(), &[host.into()]).is_empty()
+    };
+    let mut facts = two_hosts();
+    assert_eq!(facts.problems(&facts.copyset_health()), []);
+    assert!(may_stop(&facts, "h1") && may_stop(&facts, "h2"));
+    assert_ne!(facts.objections(&[1, 2].map(ChunkserverId).into(), &[].into()), [""; 0]);
+
+    facts.mds.nodes.get_mut(&3).unwrap().presence = Presence::Silent;
+    facts.assert_says(Severity::AtRisk, "no arbiter: guests of pool default may wait");
+    assert!(!may_stop(&facts, "h1") && !may_stop(&facts, "h2"));
+
+    facts.mds.nodes.insert(3, daemon("10.0.0.1:7001".into()));
+    facts.assert_says(Severity::AtRisk, "no arbiter");
+    assert!(!may_stop(&facts, "h1") && may_stop(&facts, "h2"));
+}
+
+#[test]
+fn a_host_that_has_just_died_is_not_named_as_the_only_copy() {
+    let mut facts = two_hosts();
+    facts.replica(2).has_quorum = false;
+    let problems = facts.problems(&facts.copyset_health());
+    assert!(!problems.is_empty() && problems.iter().all(|it| it.kind != ProblemKind::OneCopy));
+}
+
+#[test]
+fn after_a_failover_status_begins_with_the_one_copy_and_its_host_must_stay() {
+    use ogee_mds_machine::failover::FailoverRow;
+    let headline = |facts: &HealthFacts| facts.problems(&facts.copyset_health()).remove(0).text;
+    let mut facts = two_hosts();
+    facts.copysets[0].failover =
+        Some(FailoverRow { sole: Some(ReplicaId(1)), term: 5, since_unix_ms: 0 });
+    assert_eq!(facts.may_stop(), [2]);
+    let mut other_is_down = facts.clone();
+    other_is_down.silence(2);
+    let text = headline(&other_is_down);
+    assert!(text.contains("only one copy of 1 of its 1 copysets, on chunkserver 1"), "{text}");
+    let problems = other_is_down.problems(&other_is_down.copyset_health());
+    assert!(problems.iter().all(|problem| problem.kind != ProblemKind::CopysetsAtRisk));
+
+    facts.silence(1);
+    facts.replica(2).has_quorum = false;
+    let text = headline(&facts);
+    assert!(text.starts_with("the only current copy is on chunkserver 1"), "{text}");
 }
 
 #[test]
@@ -388,8 +449,8 @@ fn every_kind_has_an_alert_rule() {
     let words = matchers.flat_map(|matcher| matcher.split('|'));
     let named: Vec<_> = words.map(|w| ogee_proto::mds::ProblemKind::parse(w).expect(w)).collect();
     let own_metric = |kind| match kind {
-        K::CopysetsStopped => Some("ogee_mds_copysets_stopped"),
-        K::CopysetsAtRisk => Some("ogee_mds_copysets_at_risk"),
+        K::CopysetsStopped | K::OnlyCopyDown => Some("ogee_mds_copysets_stopped"),
+        K::CopysetsAtRisk | K::OneCopy => Some("ogee_mds_copysets_at_risk"),
         K::ReplicasStuck => Some("ogee_mds_replicas_stuck"),
         K::DiskFull | K::DiskFullDegraded => Some("ogee_mds_chunkservers_full"),
         K::DiskNearlyFull => Some("ogee_disk_free_bytes"),

@@ -21,6 +21,8 @@ use ogee_common::id::{
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, RECOVERY_IDS_SKIPPED, SEGMENT_BYTES};
 use ogee_common::name::{is_staging, staged_for};
 use ogee_mds_machine::command::Registration;
+use ogee_mds_machine::failover::{self, PAIR};
+use ogee_mds_machine::peers::PeerRow;
 use ogee_mds_machine::pools::{self, PoolCommand};
 use ogee_mds_machine::recovery::skip;
 use ogee_mds_machine::row::{
@@ -95,15 +97,15 @@ pub struct RecoveryFindings {
 
 /// The combined reports of all copysets on one layer.
 #[derive(Debug, Default)]
-struct LayerSummary {
+pub(super) struct LayerSummary {
     /// The highest epoch of an attach.
-    fence: AttachEpoch,
+    pub(super) fence: AttachEpoch,
     /// The lowest seq that may still be written.
     min_seq: VolumeSeq,
     newest_seq: VolumeSeq,
-    gone: bool,
+    pub(super) gone: bool,
     /// A rollback replaced this layer as head.
-    left: bool,
+    pub(super) left: bool,
     parent: Option<LayerId>,
     /// A faulty client may have sent a chunk to more than its own copyset.
     chunks: BTreeMap<ChunkIndex, BTreeSet<CopysetId>>,
@@ -119,7 +121,7 @@ struct Unreported {
     heads: BTreeMap<LayerId, (VolumeSeq, u64)>,
 }
 
-type Layers = BTreeMap<LayerId, LayerSummary>;
+pub(super) type Layers = BTreeMap<LayerId, LayerSummary>;
 
 impl LayerSummary {
     /// Whether the snapshot at `seq` was deleted. One copyset's report is enough, because the MDS
@@ -182,6 +184,7 @@ pub fn reconcile(
     let reports = facts.iter().flat_map(|f| &f.layers);
     let highest = reports.map(|l| l.deleted_through.unwrap_or(l.layer).0).max().unwrap_or(0);
     skip_numbers(tx, highest, recoveries)?;
+    super::pool_moves::settle(tx, &known, recoveries, now_unix_ms, &mut found)?;
     // Volumes whose clients may have cached placements that are lost. They must attach again.
     let mut ended = BTreeSet::new();
     for (id, known) in &known {
@@ -201,7 +204,12 @@ pub fn reconcile(
     for task in ogee_mds_machine::service_tasks::fail_restores(tx, now_unix_ms)? {
         found.changes.push(format!("task {}: this restore does not go on", task.0));
     }
+    for (_, PeerRow { name, .. }) in tx.all()? {
+        let advice = format!("pair again: ogee mirror peer invite {name}");
+        found.changes.push(format!("peer {name}: no copy holds its keys; {advice}"));
+    }
     finished_restores(tx, &known, &mut found)?;
+    mirrors(tx, &known, &mut found)?;
     heads_left_behind(tx, &known, &mut found)?;
     trash(tx, &known, &mut found)?;
     let skipped = recoveries * RECOVERY_IDS_SKIPPED;
@@ -210,6 +218,10 @@ pub fn reconcile(
         volumes_in_doubt(tx, &pools, &mut found)?;
     }
     unfinished_salvages(tx, facts, now_unix_ms, &mut found)?;
+    // The copy may not know of a failover, so no replica may go on alone on its word.
+    for (id, _) in tx.all::<CopysetRow>()? {
+        failover::forget_current(tx, id, now_unix_ms)?;
+    }
     // The copy may not know of a salvage, so no backup may build on an earlier snapshot. That
     // includes snapshots that left no trace, because nothing was written after them.
     for (id, row) in tx.all::<LayerRow>()? {
@@ -243,14 +255,19 @@ fn unfinished_salvages(
     Ok(())
 }
 
-/// The copysets of which most replicas are silent, with their pools.
+/// The copysets whose silent replicas may have writes that the others lack, with their pools.
 fn without_majority(tx: &Tx<'_>, facts: &[ChunkserverFacts]) -> Step<BTreeMap<CopysetId, PoolId>> {
     let current = facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.is_behind);
+    let alone = current.clone().filter(|r| r.voters.keys().eq([&r.replica]));
+    let alone: BTreeSet<_> = alone.map(|r| r.replica).collect();
     let reported: BTreeSet<_> = current.map(|r| r.replica).collect();
     let mut found = BTreeMap::new();
     for (id, row) in tx.all::<CopysetRow>()? {
         let silent = row.replicas.iter().filter(|r| !reported.contains(&r.replica));
-        if 2 * silent.count() > row.replicas.len() {
+        let may_have_failed_over = row.replicas.len() == PAIR as usize
+            && !row.replicas.iter().any(|r| alone.contains(&r.replica));
+        let tolerated = if may_have_failed_over { 0 } else { row.replicas.len() / 2 };
+        if silent.count() > tolerated {
             found.insert(id, row.pool);
         }
     }
@@ -440,7 +457,9 @@ fn members(
     let is_new = old.is_none();
     let old = old.unwrap_or(CopysetRow { pool, conf_epoch: 0, replicas: vec![] });
     let before: BTreeSet<ReplicaId> = old.replicas.iter().map(|r| r.replica).collect();
-    if before == voters.keys().copied().collect() {
+    let now: BTreeSet<ReplicaId> = voters.keys().copied().collect();
+    // After a failover, the other member only has to catch up.
+    if before == now || (before.len() == PAIR as usize && now.is_subset(&before)) {
         return Ok(());
     }
     found.changes.push(match is_new {
@@ -520,12 +539,12 @@ fn unknown_layer(tx: &Tx<'_>, id: LayerId, known: &LayerSummary) -> Step<String>
         None => String::new(),
     };
     Ok(format!(
-        "{id}: {} chunks of a volume that was made after the copy{parent}; they are kept",
+        "{id}: {} chunks of a volume that was made or moved after the copy{parent}; they are kept",
         known.chunks.len()
     ))
 }
 
-fn path(tx: &Tx<'_>, volume: VolumeId) -> Step<String> {
+pub(super) fn path(tx: &Tx<'_>, volume: VolumeId) -> Step<String> {
     match tx.get::<VolumeRow>(&volume)? {
         Some(row) => namespace::selector_of(tx, volume, &row),
         None => Ok(volume.to_string()),
@@ -550,7 +569,8 @@ fn layer(
     }
     if known.gone {
         found.unknown.push(format!(
-            "{name}: it was deleted or rolled back after the copy was made; reading what is gone fails: ogee volume rm {name}"
+            "{name}: it was deleted, rolled back or moved to another pool after the copy was made; \
+             reading what is gone fails; only if you had deleted it: ogee volume rm {name}"
         ));
         return Ok(false);
     }
@@ -660,6 +680,20 @@ fn finished_restores(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
     Ok(())
 }
 
+fn mirrors(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
+    let is_deleted = |row: &SnapshotRow| {
+        known.get(&row.layer).is_some_and(|layer| layer.gone || layer.is_merged(row.seq))
+    };
+    let fence_of = |id| known.get(&id).map_or(AttachEpoch(0), |layer| layer.fence);
+    for id in ogee_mds_machine::mirrors::damage::after_recovery(tx, is_deleted, fence_of)? {
+        found.changes.push(format!(
+            "{}: it was promoted after the copy was made, or its mirror was stopped; it is primary",
+            path(tx, id)?
+        ));
+    }
+    Ok(())
+}
+
 /// Handles volumes that were rolled back after the copy was made. The copy lacks the new head, and
 /// the old head's data after its last snapshot may be freed. So the volume gets a new head on that
 /// snapshot.
@@ -672,7 +706,7 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
         let snapshots = tx.under::<LayerSnapshotRow>(id)?;
         let newest = snapshots.last().map(|(_, row)| tx.expect::<SnapshotRow>(&row.0));
         let Some(snapshot) = newest.transpose()?.filter(|s| s.state == SnapshotState::Ready) else {
-            found.unknown.push(format!("{name}: it was rolled back after the copy was made; what it held is not known: ogee volume rm {name}"));
+            found.unknown.push(format!("{name}: it was rolled back or moved to another pool after the copy was made; only a newer copy knows where its data is"));
             continue;
         };
         let mut volume: VolumeRow = tx.expect(&row.volume)?;
@@ -682,7 +716,7 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
         let old = clones::rebase_head(tx, (row.volume, volume), &snapshot)?;
         tx.put(&old, &LayerRow { head: false, ..tx.expect(&old)? });
         found.unknown.push(format!(
-            "{name}: it was rolled back after the copy was made, or deleted; it holds what its newest snapshot holds now ({}): \
+            "{name}: it was rolled back, deleted or moved to another pool after the copy was made; it holds what its newest snapshot holds now ({}): \
              roll it back to the right one: ogee snapshot ls {name}",
             snapshot.name
         ));
@@ -720,7 +754,7 @@ fn trash(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<
 }
 
 /// Gives a volume from the trash a path, as close to its `old` one as possible, and returns it.
-fn give_path(tx: &mut Tx<'_>, id: VolumeId, old: &str) -> Step<String> {
+pub(super) fn give_path(tx: &mut Tx<'_>, id: VolumeId, old: &str) -> Step<String> {
     // A volume or a folder may have its name by now. If a volume has the name of one of its
     // folders, it goes into the root folder. The last names are short, so only use refuses them.
     let name = old.rsplit_once('/').map_or(old, |(_, name)| name);
@@ -903,6 +937,10 @@ fn attaches(
             row.boot = AttachEpoch(row.epoch.max(fence).0 + 1);
             row.migration = None;
             attach::mark_unclean(tx, row.layer)?;
+        } else if fence > row.epoch && fence.continues(row.epoch) {
+            // That is the fence of a pool move's switch, not of a new client.
+            row.attached = row.attached.map(|attached| AttachRow { epoch: fence, ..attached });
+            row.migration = None;
         } else if fence > row.epoch {
             // The client's id is unknown, so only its epoch identifies it.
             let description =

@@ -4,6 +4,7 @@
 //! - [`salvage`], [`survivor`]: copysets have lost their majority.
 
 pub mod metadata;
+mod pool_moves;
 pub mod salvage;
 pub mod survivor;
 #[cfg(test)]

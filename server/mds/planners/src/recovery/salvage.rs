@@ -4,6 +4,7 @@
 use super::survivor::{self, CopysetFate, ReplicaState};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeId};
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
+use ogee_mds_machine::failover::FailoverRow;
 use ogee_mds_machine::row::{
     ChunkserverRow, CopysetRow, DeletedVolumeRow, FilledRow, FlattenRow, FormerAncestryRow,
     LayerRow, LayerSnapshotRow, LostChunkserverRow, LostCopysetRow, ReplicaRow, SalvageRow,
@@ -90,7 +91,10 @@ pub fn plan_loss(
             }
         };
         let member = row.replicas.iter().find(|r| Some(r.replica) == survivor);
-        let may_lose_writes = !member.and_then(log_of).is_some_and(survivor::is_in_every_majority);
+        // The log of a stale replica still names two voters.
+        let may_be_stale = tx.get::<FailoverRow>(&copyset)?.is_some_and(|row| row.sole != survivor);
+        let may_lose_writes =
+            may_be_stale || !member.and_then(log_of).is_some_and(survivor::is_in_every_majority);
         let conf_epoch = row.conf_epoch;
         plan.dead.push(DeadCopyset { copyset, conf_epoch, survivor, may_lose_writes });
     }

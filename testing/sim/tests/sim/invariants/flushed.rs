@@ -3,8 +3,9 @@
 //!
 //! The rule: for one term, not older than the entry, a majority of each voter set has flushed an
 //! entry of that term at or after its index. The voters are those in force at the entry. A leader
-//! uses a membership as soon as it has appended it. That asks for less in one case only: entries
-//! that follow a joint membership may be committed by the next membership alone.
+//! uses a membership as soon as it has appended it. That asks for less in two cases only. Entries
+//! that follow a joint membership may be committed by the next membership alone. And after a
+//! failover, one of two voters commits the rest of its log in a later term.
 
 use anyhow::{Result, ensure};
 use ogee_common::sim::{SimEvent, VoterSets};
@@ -66,11 +67,21 @@ impl Flushed {
                         at > index && known.has_majority(next, term, index)
                     })
                 };
+                let by_failover = || {
+                    let mut later = known.appended.range((term + 1, 0)..);
+                    voters.iter().all(|set| set[2] == 0)
+                        && later.any(|(&(term, _), next)| {
+                            next[0][1] == 0
+                                && voters.iter().any(|set| set.contains(&next[0][0]))
+                                && known.has_majority(next, term, index)
+                        })
+                };
                 let follows_joint = is_joint(&voters) && !is_membership;
                 ensure!(
                     term < known.first_checked_term
                         || known.has_majority(&voters, term, index)
-                        || (follows_joint && by_next_membership()),
+                        || (follows_joint && by_next_membership())
+                        || by_failover(),
                     "a majority flushes first: group {group} committed entry {index} of term \
                      {term} with voters {voters:?}; flushed by term and replica: {:?}",
                     known.match_index

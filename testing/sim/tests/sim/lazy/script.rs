@@ -2,10 +2,12 @@
 //! prefetches, copy-ups, hydration, merges and flattens go on in the background. What must hold:
 //! - Every read returns the model's bytes.
 //! - Extents never call data a hole, nor a changed range unchanged.
+//! - The copy engine turns a copy of any snapshot into one of any other.
 //! - In the end a restored clone holds exactly the pages that differ from its parent.
 
 use super::image::{BLOCK, Image, PAGE, SECTOR};
 use super::{Board, CUT_OFF_MS, DISKS, MDS};
+use crate::copying::{at_last, copy_with_cuts, create};
 use crate::hosts::address;
 use crate::operator::open_with_retries;
 use anyhow::{Context, Result, ensure};
@@ -16,6 +18,7 @@ use ogee_client::{
 use ogee_common::id::LayerId;
 use ogee_common::name::id_text;
 use ogee_proto::{MdsErrorKind, mds as m};
+use ogee_replication::copy::Base;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -106,19 +109,9 @@ struct Script {
     partial_pages: BTreeSet<usize>,
     lazy_layers: Vec<LayerId>,
     names: u64,
-}
-
-/// Repeats a call while faults hinder it.
-async fn at_last<T, F: Future<Output = Result<T, MdsCallError>>>(
-    call: impl Fn() -> F,
-) -> Result<()> {
-    loop {
-        match call().await.map(drop) {
-            Err(e) if e.kind.passes() || e.kind == MdsErrorKind::NoSpace => sleep(POLL).await,
-            Err(e) if e.kind != MdsErrorKind::AlreadyExists => return Err(e.into()),
-            _ => return Ok(()),
-        }
-    }
+    /// The target of the copy engine, and the id of the snapshot that it equals.
+    copy: Volume,
+    copied: u64,
 }
 
 /// Whether a call was carried out. The MDS may refuse it for the sake of clones or a backup.
@@ -143,6 +136,8 @@ pub(super) async fn run(board: Board, seed: u64) -> Result<()> {
     mds.create_pool(m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: 1 })
         .await?;
     let mut script = Script {
+        copy: create(&cluster, "copy", 2 << 20).await?,
+        copied: 0,
         cluster,
         board,
         rng: StdRng::seed_from_u64(seed),
@@ -202,6 +197,7 @@ impl Script {
             }
             18..=19 => self.check_all_of(&snapshot).await?,
             20..=21 => self.check_all_of(&self.volumes[v]).await?,
+            22..=23 => self.copy(snapshot).await?,
             _ => self.use_volume().await?,
         }
         Ok(())
@@ -237,6 +233,16 @@ impl Script {
         }
         self.board.lock().checks += 1;
         disk.check(0..disk.image.0.len()).await
+    }
+
+    async fn copy(&mut self, source: Disk) -> Result<()> {
+        self.note(format!("copy snapshot {} on {}", source.snapshot_id(), self.copied));
+        let base = self.snapshots.iter().find(|disk| disk.snapshot_id() == self.copied);
+        let base = base.map_or(Base::Unknown, |disk| Base::Snapshot(disk.volume.clone()));
+        copy_with_cuts(&source.volume, &base, &self.copy, 32).await?;
+        self.copied = source.snapshot_id();
+        let sectors = 0..source.image.0.len();
+        Disk { volume: self.copy.clone(), ..source }.check(sectors).await
     }
 
     async fn restore(&mut self, parent: Option<Disk>) -> Result<()> {

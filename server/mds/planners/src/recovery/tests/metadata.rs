@@ -9,8 +9,9 @@ use ogee_common::id::{
 };
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::{Durability, MetaStore as _};
-use ogee_mds_machine::bench::{Bench, GIB};
+use ogee_mds_machine::bench::{Bench, GIB, MoveWorker};
 use ogee_mds_machine::command::{Command, Registration};
+use ogee_mds_machine::pool_moves::switch::WORKER_EPOCH_MAX;
 use ogee_mds_machine::pools::PoolCommand;
 use ogee_mds_machine::recovery::{RecoveryCommand, is_taken};
 use ogee_mds_machine::refusal::CommandRefusal;
@@ -633,4 +634,46 @@ fn a_pool_whose_data_is_in_newer_copysets_has_grown_and_was_not_removed() {
     assert!(!corrected(&bench, &facts).unknown.concat().contains("pool rm"));
     let row: SegmentRow = bench.read(|tx| Ok(tx.expect(&(layer, SegmentIndex(0)))?));
     assert_eq!(row.copysets[0], copyset);
+}
+
+#[test]
+fn a_second_recovery_does_not_take_an_attach_of_the_partial_copy_for_the_switch() {
+    let mut bench = Bench::with_pool(1);
+    let a = bench.create("a", GIB).expect("a volume");
+    bench.add_second_pool(1);
+    bench.ready_snapshot("a", Some("s"));
+    let step = MoveWorker::start(&mut bench, "a", "q").reach_head(&mut bench);
+    let VolumeRow { layer, epoch, .. } = MoveWorker::target(&bench, &step);
+    let fence = AttachEpoch(epoch.0 + RECOVERY_IDS_SKIPPED + 1);
+    let known = [Layer { copyset: CopysetId(2), layer, fence, ..Layer::default() }];
+    let mut tx = Tx::new(&*bench.store);
+    reconcile(&mut tx, &reports(&MEMBERS, &known), 2, false, 5000).expect("the copy is whole");
+    assert_eq!(tx.expect::<VolumeRow>(&a.id).expect("a row").layer, a.layer);
+    assert_eq!(info::snapshots(&tx, "a.unfinished-move").expect("kept")[0].name, "s");
+}
+
+#[test]
+fn a_move_is_finished_only_if_the_fence_of_its_target_shows_the_switch() {
+    for has_switched in [true, false] {
+        let mut bench = Bench::with_pool(1);
+        let a = bench.create("a", GIB).expect("a volume");
+        bench.add_second_pool(1);
+        let snapshot = bench.ready_snapshot("a", Some("s"));
+        let step = MoveWorker::start(&mut bench, "a", "q").reach_head(&mut bench);
+        let VolumeRow { layer, epoch, .. } = MoveWorker::target(&bench, &step);
+        let fence = if has_switched { a.epoch.continued_above(WORKER_EPOCH_MAX) } else { epoch };
+        let deleted_through = has_switched.then_some(a.layer);
+        let known = [
+            Layer { copyset: CopysetId(1), layer: a.layer, deleted_through, ..Layer::default() },
+            Layer { copyset: CopysetId(2), layer, fence, ..Layer::default() },
+        ];
+        corrected(&bench, &reports(&MEMBERS, &known));
+        let head = if has_switched { layer } else { a.layer };
+        let found = &bench.read(|tx| info::snapshots(tx, "a"))[0];
+        assert_eq!((bench.row("a").1.layer, found.layer, found.id), (head, head, snapshot));
+        assert!(bench.row("a").1.attached.is_none(), "a switch is no client");
+        assert_ne!(bench.row("a").1.boot, VolumeRow::UNKNOWN_BOOT, "a saved guest may return");
+        assert!(has_switched || bench.row("a.unfinished-move").1.layer == layer);
+        assert_eq!(bench.read(ogee_mds_machine::service_tasks::open), []);
+    }
 }

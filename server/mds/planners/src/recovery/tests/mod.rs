@@ -1,4 +1,5 @@
 //! Tests that make a plan and apply it to a state machine.
 
+mod failover;
 mod metadata;
 mod salvage;

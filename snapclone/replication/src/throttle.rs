@@ -43,13 +43,13 @@ impl Throttle {
     }
 
     /// Changes the rate, also for the requests that wait.
-    pub(crate) fn set_rate(&self, rate: u64) {
+    pub fn set_rate(&self, rate: u64) {
         self.account().rate = rate;
     }
 
     /// Waits out the time that the last request has taken in advance. Many short transfers with a
     /// throttle each would otherwise have no limit.
-    pub(crate) async fn settle(&self) {
+    pub async fn settle(&self) {
         self.until_paid(self.book(0)).await;
     }
 

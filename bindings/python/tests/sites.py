@@ -1,0 +1,49 @@
+"""Moves a volume, mirrors it to the dev cluster in argv[1], and demotes it. sites.c goes on."""
+
+import sys
+from dataclasses import replace
+
+import ogee
+
+
+def refused(kind, call, *arguments, **options):
+    try:
+        call(*arguments, **options)
+    except ogee.Error as error:
+        assert error.kind == kind, error
+    else:
+        raise AssertionError(f"{call.__name__} was not refused")
+
+
+with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
+    volume = east.create_volume("prod/db", 1 << 20)
+    with east.open(volume, write=True) as disk:
+        assert east.plan_move(volume, "fast").from_pool == "default"
+        task = east.start_move(volume, "fast")
+        disk.write(b"x" * 4096, 0)
+        assert east.wait_for_move(task).pool == "fast"
+    assert east.task_progress(task).state == "done"
+    refused("not-found", east.clone_volume, volume, "copy", pool="nosuch")
+    for _ in range(2):
+        copy = east.clone_volume(volume, "copy", pool="default", labels={"a": "b"}, exist_ok=True)
+        assert (copy.pool, copy.moving_to) == ("default", None), copy
+
+    peer = west.add_peer("east", east.invite_peer("west"))
+    assert [it.fingerprint for it in east.peers()] == [peer.fingerprint]
+    assert west.set_peer("east", addresses=peer.addresses).addresses == peer.addresses
+    assert [west.set_standby("east", keep={"last": 5})] == west.standby_settings()
+    policy = east.create_mirror_policy(ogee.MirrorPolicy("dr", "west", {"folders": ["prod"]}))
+    east.replace_mirror_policy(replace(policy, interval_seconds=600))
+    assert [it.interval_seconds for it in east.mirror_policies()] == [600]
+    east.change_mirrors("sync", volume)
+    assert [(it.role, it.disk_id) for it in west.mirrors()] == [("standby", volume.disk_id)]
+    [change] = west.change_mirrors("rehearse", all=True)
+    with west.open(change.made, write=True) as disk:
+        assert disk.read(4096, 0) == b"x" * 4096
+        refused("attached", west.end_rehearsal)
+    west.set_labels(west.create_volume("other", 512), {"ogee-rehearsal": "rehearsal"})
+    assert [it.path for it in west.end_rehearsal()] == [change.made]
+    refused("invalid-argument", east.change_mirrors, "demote")
+    refused("in-use", east.remove_peer, "west")
+    east.change_mirrors("demote", policy="dr")
+    assert east.volume(volume).mirror_role == "demoted"

@@ -1,0 +1,166 @@
+//! `ogee mirror`: volumes at a second site. The MDS decides what is allowed, and words the advice.
+
+mod change;
+mod peer;
+mod policy;
+mod standby;
+mod status;
+
+pub(crate) use status::summary;
+
+use self::change::{ChangeArgs, Damage};
+use crate::output::counted;
+use crate::{Context, Result, names};
+use clap::{Args, Subcommand};
+use ogee_sdk::{MirrorAction, MirrorOptions, MirrorSelection};
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  east$ ogee mirror peer invite west                    # prints a token
+  west$ ogee mirror peer add east TOKEN
+  east$ ogee mirror policy create dr --peer west --folder prod --every 1m
+  west$ ogee mirror status
+
+A planned failover, once the guests are off:
+  east$ ogee mirror demote prod
+  west$ ogee mirror promote prod
+
+To fail back, do the same in the other direction.";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum MirrorCommand {
+    /// Pair this cluster with another one
+    #[command(subcommand)]
+    Peer(peer::PeerCommand),
+    /// At the source: choose the volumes that a peer may pull, and how often
+    #[command(subcommand)]
+    Policy(policy::MirrorPolicyCommand),
+    /// At the standby: show or set retention, bandwidth, pool and folder; pause and resume
+    #[command(after_help = "Examples:
+  ogee mirror standby
+  ogee mirror standby east --keep last=6,hourly=24,daily=7 --bandwidth 20M")]
+    Standby(standby::StandbyArgs),
+    /// List the mirrored volumes with their roles and their lag
+    #[command(aliases = ["ls", "list"], after_help = "Example:\n  ogee mirror status prod")]
+    Status(Conditions),
+    /// Run a round now, and wait until the standby has all writes so far; at either site
+    #[command(after_help = "Example:\n  ogee mirror sync prod --timeout 10m")]
+    Sync(ChangeArgs),
+    /// Make primaries read-only, so that the other site can take over
+    #[command(after_help = "Example:\n  ogee mirror demote prod
+
+They become standbys once the other site is primary. The rest of each group is demoted too.")]
+    Demote {
+        #[command(flatten)]
+        args: ChangeArgs,
+        /// Take them from their clients; a guest that runs there loses its disk
+        #[arg(long)]
+        force: bool,
+    },
+    /// Make standbys writable, and give them the disk ids of their sources
+    #[command(after_help = "Examples:
+  ogee mirror promote prod                            # after a demotion there; loses nothing
+  ogee mirror promote --peer east --force --dry-run   # east is lost: how old is the last round?
+
+The rest of each group is promoted too.")]
+    Promote {
+        #[command(flatten)]
+        args: ChangeArgs,
+        /// Go on from the last whole round without the other site; its guests must be off
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        damage: Damage,
+    },
+    /// Give demoted volumes the other site's content; theirs stays as a snapshot
+    #[command(after_help = "Example:\n  ogee mirror resync prod")]
+    Resync(ChangeArgs),
+    /// Clone the last whole round of standbys for a test, while mirroring goes on
+    #[command(after_help = "Example:\n  ogee mirror rehearse prod --name drill")]
+    Rehearse {
+        #[command(flatten)]
+        args: ChangeArgs,
+        /// The rehearsal, and the folder of its clones
+        #[arg(long, default_value = "rehearsal", value_parser = names::plain)]
+        name: String,
+        #[command(flatten)]
+        damage: Damage,
+    },
+    /// Move the clones of a rehearsal to the trash
+    #[command(after_help = "Example:\n  ogee mirror end-rehearsal drill")]
+    EndRehearsal {
+        /// The rehearsal
+        #[arg(default_value = "rehearsal", value_parser = names::plain)]
+        name: String,
+        /// Take them from their guests
+        #[arg(long)]
+        force: bool,
+    },
+    /// Make mirrored volumes ordinary ones; a standby keeps its last whole round
+    #[command(after_help = "Example:\n  ogee mirror stop prod/old")]
+    Stop {
+        #[command(flatten)]
+        args: ChangeArgs,
+        /// Even if the other site still mirrors them
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        damage: Damage,
+    },
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Conditions {
+    /// Volumes or folders
+    #[arg(value_name = "PATH")]
+    paths: Vec<String>,
+    /// Only what is mirrored to or from this peer
+    #[arg(long, value_parser = names::plain)]
+    peer: Option<String>,
+    /// Only what this policy of the source mirrors
+    #[arg(long, value_name = "NAME")]
+    policy: Option<String>,
+}
+
+impl Conditions {
+    const fn is_empty(&self) -> bool {
+        self.paths.is_empty() && self.peer.is_none() && self.policy.is_none()
+    }
+
+    fn selection(&self) -> MirrorSelection {
+        let selection = MirrorSelection::new().all(true).paths(&self.paths);
+        selection.peer(self.peer.as_deref()).policy(self.policy.as_deref())
+    }
+}
+
+pub(crate) async fn run(context: &Context, command: MirrorCommand) -> Result<()> {
+    let plain = MirrorOptions::new();
+    let change = async |action, args, options, force| {
+        change::run(context, action, &args, options, force).await
+    };
+    match command {
+        MirrorCommand::Peer(command) => peer::run(context, command).await,
+        MirrorCommand::Policy(command) => policy::run(context, command).await,
+        MirrorCommand::Standby(args) => standby::run(context, args).await,
+        MirrorCommand::Status(conditions) => status::run(context, &conditions).await,
+        MirrorCommand::EndRehearsal { name, force } => {
+            let clones = context.client()?.end_rehearsal(&name, force).await?;
+            let text = format!("deleted {} of {name}", counted(clones.len(), "clone"));
+            context.out.result(&clones, |_| text)
+        }
+        MirrorCommand::Sync(args) => change(MirrorAction::Sync, args, plain, false).await,
+        MirrorCommand::Resync(args) => change(MirrorAction::Resync, args, plain, false).await,
+        MirrorCommand::Demote { args, force } => {
+            change(MirrorAction::Demote, args, plain, force).await
+        }
+        MirrorCommand::Promote { args, force, damage } => {
+            change(MirrorAction::Promote, args, damage.options(), force).await
+        }
+        MirrorCommand::Rehearse { args, name, damage } => {
+            change(MirrorAction::Rehearse, args, damage.options().name(name), false).await
+        }
+        MirrorCommand::Stop { args, force, damage } => {
+            change(MirrorAction::Stop, args, damage.options(), force).await
+        }
+    }
+}

@@ -1,0 +1,419 @@
+//! Mirrors between two clusters: their state, failovers and rehearsals. See
+//! `docs/guide/mirroring.md`.
+//!
+//! Invariant: an empty list or an empty name never means all volumes. Only
+//! [`MirrorSelection::all`] does.
+
+pub(crate) mod peers;
+pub(crate) mod settings;
+
+use crate::error::Context;
+use crate::info::unless_empty;
+use crate::{
+    Client, DeleteOptions, Error, ErrorKind, ListOptions, MirrorRole, MirrorState, Result,
+    Selector, VolumeInfo,
+};
+use ogee_common::clock;
+use ogee_common::name::REHEARSAL_LABEL;
+use ogee_proto::mds as m;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Each question makes the MDS check all selected volumes.
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A mirrored volume, as this site knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Mirror))]
+#[non_exhaustive]
+pub struct MirrorInfo {
+    /// Its path here.
+    pub volume: String,
+    /// Its id here.
+    pub volume_id: u64,
+    /// The disk id that it has wherever it is primary.
+    pub disk_id: String,
+    /// The other site.
+    pub peer: String,
+    /// The name of the source's policy.
+    pub policy: String,
+    /// Volumes with the same group and peer share their rounds. 16 hexadecimal digits.
+    pub group: String,
+    /// What it is here.
+    pub role: MirrorRole,
+    /// What it was at the other site, when that was last heard.
+    pub peer_role: MirrorRole,
+    /// How it is doing.
+    pub state: MirrorState,
+    /// For people: what is wrong, and what to type. May be empty.
+    pub detail: String,
+    /// The time between rounds.
+    pub interval_seconds: u32,
+    /// The standby has all writes from before this time, by this site's clock.
+    pub as_of_unix_ms: Option<u64>,
+    /// How long ago that is. A forced promotion loses the writes of this time.
+    pub lag_ms: Option<u64>,
+    /// At the standby: the name of the snapshot with the last whole round.
+    pub snapshot: Option<String>,
+    /// At the standby: the offset that a running round has reached.
+    pub done_bytes: u64,
+    /// Where that round ends; 0 if none runs.
+    pub total_bytes: u64,
+    /// At the standby: the last round of its whole group.
+    pub last_round: Option<MirrorRoundStats>,
+    /// At the standby: the rounds so far, with those that found no change.
+    pub rounds: u64,
+}
+
+/// What one round has cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct MirrorRoundStats {
+    /// The changed pages.
+    pub data_bytes: u64,
+    /// What they took on the link.
+    pub wire_bytes: u64,
+    /// How long it took.
+    pub millis: u64,
+}
+
+impl MirrorInfo {
+    fn of(mirror: m::Mirror) -> Self {
+        let stats = |m::MirrorRoundStats { data_bytes, wire_bytes, millis }| MirrorRoundStats {
+            data_bytes,
+            wire_bytes,
+            millis,
+        };
+        Self {
+            role: MirrorRole::of(mirror.role()),
+            peer_role: MirrorRole::of(mirror.peer_role()),
+            state: MirrorState::of(mirror.state()),
+            volume: mirror.path,
+            volume_id: mirror.volume,
+            disk_id: mirror.disk,
+            peer: mirror.peer,
+            policy: mirror.policy,
+            group: format!("{:016x}", mirror.group),
+            detail: mirror.detail,
+            interval_seconds: mirror.interval_seconds,
+            as_of_unix_ms: mirror.as_of_unix_ms,
+            lag_ms: mirror.lag_ms,
+            snapshot: unless_empty(mirror.snapshot),
+            done_bytes: mirror.done_bytes,
+            total_bytes: mirror.total_bytes,
+            last_round: mirror.last_round.map(stats),
+            rounds: mirror.rounds,
+        }
+    }
+}
+
+/// Which mirrored volumes a call means. A volume must meet every condition. Without any, or with an
+/// empty name, the call fails with [`ErrorKind::InvalidArgument`].
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct MirrorSelection {
+    all: bool,
+    paths: Vec<Selector>,
+    peer: Option<String>,
+    policy: Option<String>,
+}
+
+impl MirrorSelection {
+    /// No condition yet.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Lets a selection without conditions mean all mirrored volumes.
+    pub fn all(mut self, all: bool) -> Self {
+        self.all = all;
+        self
+    }
+
+    /// It is one of these volumes, or below one of these folders.
+    pub fn paths(mut self, paths: impl IntoIterator<Item: Into<Selector>>) -> Self {
+        self.paths.extend(paths.into_iter().map(Into::into));
+        self
+    }
+
+    /// It is mirrored to or from this peer.
+    pub fn peer<'a>(mut self, peer: impl Into<Option<&'a str>>) -> Self {
+        self.peer = peer.into().map(str::to_owned);
+        self
+    }
+
+    /// The source's policy of this name mirrors it.
+    pub fn policy<'a>(mut self, policy: impl Into<Option<&'a str>>) -> Self {
+        self.policy = policy.into().map(str::to_owned);
+        self
+    }
+
+    fn message(&self) -> Result<m::MirrorSelection> {
+        let invalid = |why| Err(Error::new(ErrorKind::InvalidArgument, why));
+        if self.peer.iter().chain(&self.policy).any(String::is_empty) {
+            return invalid("the name of a peer or a policy is empty");
+        }
+        let path = |path: &Selector| Selector::from(path.as_ref().trim_end_matches('/')).volume();
+        let selection = m::MirrorSelection {
+            paths: self.paths.iter().map(path).collect::<Result<_>>()?,
+            peer: self.peer.clone().unwrap_or_default(),
+            policy: self.policy.clone().unwrap_or_default(),
+        };
+        if !self.all && selection == m::MirrorSelection::default() {
+            return invalid("select mirrors by paths, peer or policy, or ask for all");
+        }
+        Ok(selection)
+    }
+}
+
+/// What to do with mirrored volumes. All but `Stop` also apply to the rest of each group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum MirrorAction {
+    /// Makes standbys primary, once the peer is demoted and all its writes are here. With `force`:
+    /// at once, on the last whole round.
+    Promote,
+    /// Makes primaries read-only. With `force`, it takes them from their clients.
+    Demote,
+    /// Lets the peer's content replace that of demoted volumes. Theirs stays as a snapshot.
+    Resync,
+    /// Has a round begin now, and waits for it. On either site.
+    Sync,
+    /// Clones the last whole round of standbys. The clones have disk ids of their own.
+    Rehearse,
+    /// Makes them ordinary volumes. A mirror that has not ended needs `force`.
+    Stop,
+}
+
+impl MirrorAction {
+    const fn message(self) -> m::MirrorAction {
+        match self {
+            Self::Promote => m::MirrorAction::Promote,
+            Self::Demote => m::MirrorAction::Demote,
+            Self::Resync => m::MirrorAction::Resync,
+            Self::Sync => m::MirrorAction::Sync,
+            Self::Rehearse => m::MirrorAction::Rehearse,
+            Self::Stop => m::MirrorAction::Stop,
+        }
+    }
+}
+
+/// For [`Client::change_mirrors`].
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct MirrorOptions {
+    request: m::ChangeMirrorsRequest,
+    timeout: Option<Duration>,
+}
+
+impl MirrorOptions {
+    /// The defaults.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// See each [`MirrorAction`].
+    pub fn force(mut self, force: bool) -> Self {
+        self.request.force = force;
+        self
+    }
+
+    /// Only checks, and returns what would change.
+    pub fn dry_run(mut self, dry_run: bool) -> Self {
+        self.request.dry_run = dry_run;
+        self
+    }
+
+    /// Promotes, rehearses or stops even in the state [`MirrorState::Damaged`].
+    pub fn accept_damage(mut self, accept_damage: bool) -> Self {
+        self.request.accept_damage = accept_damage;
+        self
+    }
+
+    /// The name of a rehearsal, and the folder of its clones. If empty, `rehearsal`.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.request.name = name.into();
+        self
+    }
+
+    /// The longest wait for the other site. By default there is no limit.
+    pub fn timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
+        self.timeout = timeout.into();
+        self
+    }
+
+    /// Continues a wait: [`MirrorOutcome::since_unix_ms`] of the previous call.
+    pub fn since(mut self, unix_ms: u64) -> Self {
+        self.request.since_unix_ms = unix_ms;
+        self
+    }
+}
+
+/// What an action did to one volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct MirrorChange {
+    /// As it was just before, so its lag is what a forced promotion has lost.
+    pub mirror: MirrorInfo,
+    /// Why nothing was done to it.
+    pub skipped: Option<String>,
+    /// The path of a rehearsal's clone, or the name of a resync's snapshot.
+    pub made: Option<String>,
+}
+
+/// What came of an action that may have to wait for the other site.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct MirrorOutcome {
+    /// If present, the action is not done. Repeat it with `since_unix_ms`.
+    pub waits_for: Option<String>,
+    /// When the wait began.
+    pub since_unix_ms: u64,
+    /// One for each volume.
+    pub changes: Vec<MirrorChange>,
+}
+
+impl MirrorOutcome {
+    fn of(reply: m::ChangeMirrorsReply) -> Self {
+        let change = |m::MirrorChange { mirror, skipped, made }| MirrorChange {
+            mirror: MirrorInfo::of(mirror.unwrap_or_default()),
+            skipped: unless_empty(skipped),
+            made: unless_empty(made),
+        };
+        Self {
+            waits_for: unless_empty(reply.waits_for),
+            since_unix_ms: reply.since_unix_ms,
+            changes: reply.changes.into_iter().map(change).collect(),
+        }
+    }
+
+    /// The changes, or [`ErrorKind::TimedOut`] if the action is not done.
+    pub fn done(self) -> Result<Vec<MirrorChange>> {
+        let Some(what) = self.waits_for else { return Ok(self.changes) };
+        Err(Error::new(ErrorKind::TimedOut, format!("nothing was changed; it waits for {what}")))
+    }
+}
+
+impl Client {
+    /// The selected mirrors, by rising id of their volumes.
+    pub async fn mirrors(&self, selection: &MirrorSelection) -> Result<Vec<MirrorInfo>> {
+        self.list_mirrors(selection, 0, usize::MAX).await
+    }
+
+    /// The first `limit` selected mirrors whose volumes have an id above `after_id`.
+    pub async fn list_mirrors(
+        &self,
+        selection: &MirrorSelection,
+        after_id: u64,
+        limit: usize,
+    ) -> Result<Vec<MirrorInfo>> {
+        let mut found = vec![];
+        let mut next = Some(after_id);
+        while let Some(after) = next.filter(|_| found.len() < limit) {
+            let request = m::ListMirrorsRequest { selection: Some(selection.message()?), after };
+            let page = self.mds()?.list_mirrors(request).await.context("list mirrors")?;
+            next = page.next_after;
+            found.extend(page.mirrors);
+        }
+        Ok(found.into_iter().take(limit).map(MirrorInfo::of).collect())
+    }
+
+    /// Promotes, demotes, rehearses and so on, and waits for the other site if it must. It checks
+    /// all volumes first, and then changes each group in one step. If it is interrupted, repeat it:
+    /// the cluster does not go on with a promotion that nobody waits for. Check each
+    /// [`MirrorChange::skipped`]: a volume without a whole round does not hold up the others.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InUse`] if a mirror's state does not allow it; [`ErrorKind::Attached`];
+    /// [`ErrorKind::TimedOut`] after [`MirrorOptions::timeout`], with nothing changed.
+    pub async fn change_mirrors(
+        &self,
+        action: MirrorAction,
+        selection: &MirrorSelection,
+        options: &MirrorOptions,
+    ) -> Result<Vec<MirrorChange>> {
+        self.try_change_mirrors(action, selection, options).await?.done()
+    }
+
+    /// Like [`Client::change_mirrors`], but after the timeout it returns what it waits for.
+    pub async fn try_change_mirrors(
+        &self,
+        action: MirrorAction,
+        selection: &MirrorSelection,
+        options: &MirrorOptions,
+    ) -> Result<MirrorOutcome> {
+        let began = clock::now();
+        let action = action.message();
+        let mut request = m::ChangeMirrorsRequest {
+            action: action.into(),
+            selection: Some(selection.message()?),
+            ..options.request.clone()
+        };
+        loop {
+            let reply =
+                self.mds()?.change_mirrors(request.clone()).await.context(action.as_str())?;
+            let is_over = options.timeout.is_some_and(|timeout| began.elapsed() >= timeout);
+            if reply.waits_for.is_empty() || is_over {
+                return Ok(MirrorOutcome::of(reply));
+            }
+            request.since_unix_ms = reply.since_unix_ms;
+            self.pause(ASK_INTERVAL).await?;
+        }
+    }
+
+    /// Moves the clones of a rehearsal and their snapshots to the trash, one by one, and returns
+    /// them. A clone stays if it was renamed out of the rehearsal's folder. With `force`, it takes
+    /// them from their guests.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if there is no such clone; [`ErrorKind::Attached`].
+    pub async fn end_rehearsal(&self, name: &str, force: bool) -> Result<Vec<VolumeInfo>> {
+        let fail =
+            |kind, why: &str| Err(Error::new(kind, format!("end rehearsal {name:?}: {why}")));
+        let labelled = ListOptions::new().labels([(REHEARSAL_LABEL, name)]);
+        let mut clones = self.list_volumes(&labelled).await?.volumes;
+        // The other site chooses the labels of a mirrored volume.
+        clones.retain(|clone| {
+            let folder = clone.path.split('/').nth(usize::from(!clone.tenant.is_empty()));
+            folder == Some(name) && clone.mirror_role.is_none()
+        });
+        if clones.is_empty() {
+            return fail(ErrorKind::NotFound, "it has no clones; see: ogee volume ls -r");
+        }
+        if let Some(used) = clones.iter().find(|clone| clone.attached && !force) {
+            let why = format!("{} has {} attached; stop that first", used.attached_by, used.path);
+            return fail(ErrorKind::Attached, &why);
+        }
+        let options = DeleteOptions::new().force(force).with_snapshots(true);
+        for clone in &clones {
+            self.delete_volume(clone, &options).await?;
+        }
+        Ok(clones)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_variable_of_a_script_does_not_select_everything() {
+        let new = MirrorSelection::new;
+        let slips = [
+            new(),
+            new().paths([""]),
+            new().paths(["/"]),
+            new().peer("east").policy(""),
+            new().all(true).peer(""),
+        ];
+        for slip in slips {
+            assert!(slip.message().is_err(), "{slip:?}");
+        }
+        assert_eq!(new().all(true).message().unwrap(), m::MirrorSelection::default());
+        assert_eq!(new().paths(["prod/", "id:3"]).message().unwrap().paths, ["prod", "id:3"]);
+    }
+}

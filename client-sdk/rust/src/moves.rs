@@ -1,0 +1,88 @@
+//! Moves a volume to another pool. A move is a task of snapclone.
+
+use crate::error::Context;
+use crate::{Client, Result, Selector, VolumeInfo};
+use ogee_proto::mds as m;
+use serde::Serialize;
+
+/// What a move would do. Bytes are estimates from the disks' last counts, without replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct MovePlan {
+    /// The volume.
+    pub volume_id: u64,
+    /// Where it is.
+    pub from_pool: String,
+    /// The number of copies there.
+    pub from_replicas: u32,
+    /// Where it would go.
+    pub to_pool: String,
+    /// The number of copies there.
+    pub to_replicas: u32,
+    /// Its snapshots, which move too.
+    pub snapshots: u32,
+    /// What it will take in the new pool.
+    pub copy_bytes: u64,
+    /// What that pool can take.
+    pub room_bytes: u64,
+    /// What it is a clone of, or empty. It will share nothing with that any more.
+    pub parent: String,
+    /// The part of `copy_bytes` that it now shares with `parent`, at most.
+    pub shared_bytes: u64,
+    /// Its clones. They stay in the old pool, and so does the data that they read.
+    pub clones: u32,
+}
+
+impl Client {
+    /// What moving a volume to `pool` would do. This changes nothing. A lack of room is no error.
+    pub async fn plan_move(&self, volume: impl Into<Selector>, pool: &str) -> Result<MovePlan> {
+        let path = volume.into().volume()?;
+        let action = format!("move {path} to pool {pool}");
+        let request = m::PoolMoveRequest { path, pool: pool.to_owned(), throttle: 0 };
+        let plan = self.mds()?.plan_pool_move(request).await.context(action)?;
+        Ok(MovePlan {
+            volume_id: plan.volume,
+            from_pool: plan.from_pool,
+            from_replicas: plan.from_replicas,
+            to_pool: plan.to_pool,
+            to_replicas: plan.to_replicas,
+            snapshots: plan.snapshots,
+            copy_bytes: plan.copy_bytes,
+            room_bytes: plan.room_bytes,
+            parent: plan.parent,
+            shared_bytes: plan.shared_bytes,
+            clones: plan.clones,
+        })
+    }
+
+    /// Starts to move a volume and its snapshots to `pool`, while IO goes on. Their ids stay.
+    /// Returns the id of the task, also if that move runs already. `throttle` is the most bytes per
+    /// second to copy; 0 is no limit. See [`Client::task_progress`] and [`Client::cancel_task`].
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::AlreadyExists`] if it is in that pool; [`crate::ErrorKind::NoSpace`];
+    /// [`crate::ErrorKind::InUse`] while it moves elsewhere; [`crate::ErrorKind::Limit`].
+    pub async fn start_move(
+        &self,
+        volume: impl Into<Selector>,
+        pool: &str,
+        throttle: u64,
+    ) -> Result<u64> {
+        let path = volume.into().volume()?;
+        let action = format!("move {path} to pool {pool}");
+        let request = m::PoolMoveRequest { path, pool: pool.to_owned(), throttle };
+        Ok(self.mds()?.start_pool_move(request).await.context(action)?.id)
+    }
+
+    /// Waits until the volume of a move is in its new pool. The move goes on if you cancel this.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::TaskFailed`]: the volume stays in its old pool.
+    /// [`crate::ErrorKind::Unavailable`] also if no snapclone runs for a minute; the task then
+    /// stays queued.
+    pub async fn wait_for_move(&self, task: u64) -> Result<VolumeInfo> {
+        let done = self.wait_for_task(task, m::TaskKind::Move).await?;
+        self.volume(Selector::volume_id(done.sources.first().copied().unwrap_or(0))).await
+    }
+}

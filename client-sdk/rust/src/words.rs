@@ -1,0 +1,113 @@
+//! The SDK's own copies of the protocol's enums. As text and as JSON, they have the same words.
+
+use ogee_proto::mds as m;
+
+macro_rules! words {
+    ($(#[$doc:meta])* $name:ident { $($(#[$about:meta])* $variant:ident,)+ }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize)]
+        #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+        #[serde(rename_all = "kebab-case")]
+        #[non_exhaustive]
+        pub enum $name {
+            $($(#[$about])* $variant,)+
+            /// Not known, or newer than this SDK.
+            Unknown,
+        }
+
+        impl $name {
+            pub(crate) const fn of(value: m::$name) -> Self {
+                match value {
+                    $(m::$name::$variant => Self::$variant,)+
+                    m::$name::Unspecified => Self::Unknown,
+                }
+            }
+
+            /// A stable word in lower case, with hyphens.
+            pub const fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => m::$name::$variant.as_str(),)+
+                    Self::Unknown => m::$name::Unspecified.as_str(),
+                }
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.pad(self.as_str())
+            }
+        }
+    };
+}
+
+words! {
+    /// What a mirrored volume is at one site.
+    MirrorRole {
+        /// Guests may write it.
+        Primary,
+        /// Read-only, with the content that it had as the primary.
+        Demoted,
+        /// Read-only, with the last whole round from the peer.
+        Standby,
+    }
+}
+
+words! {
+    /// How the mirror of a volume is doing.
+    MirrorState {
+        /// Rounds arrive in time.
+        Ok,
+        /// The standby has no whole round yet.
+        FirstCopy,
+        /// The lag is above three intervals and a minute.
+        Late,
+        /// The standby's admin has paused it.
+        Paused,
+        /// The primary is demoted, and the standby has all its writes.
+        HandedOver,
+        /// Both sites are primary. At most one is known to be written.
+        TwoPrimaries,
+        /// Both sites have writes that the other lacks.
+        SplitBrain,
+        /// The demoted site has writes that the other lacks.
+        Diverged,
+        /// The source has deleted it, or selects it no more.
+        Ended,
+        /// A salvage or a recovery at this site has spoilt the last round.
+        Damaged,
+        /// Both sites are standbys.
+        NoPrimary,
+    }
+}
+
+words! {
+    /// How far the pairing with another cluster is.
+    PeerState {
+        /// It has not used our token yet.
+        Invited,
+        /// We are using its token.
+        Joining,
+        /// Both have each other's key.
+        Paired,
+        /// It was revoked, or the token has expired, or the metadata was recovered.
+        Unpaired,
+    }
+}
+
+words! {
+    /// How far a task is.
+    TaskState {
+        /// It waits for a snapclone.
+        Queued,
+        /// A snapclone works on it.
+        Running,
+        /// It undoes its work.
+        Cancelling,
+        /// It has succeeded.
+        Done,
+        /// It has failed.
+        Failed,
+        /// It was cancelled.
+        Cancelled,
+    }
+}

@@ -1,0 +1,131 @@
+//! Holds a volume's writes while a move to another pool copies the last changes
+//! (`docs/internals/cutover.md`).
+//!
+//! Invariants: the client reports a hold only when no write can land any more: neither its own, nor
+//! an abandoned one, nor one of an earlier client. A hold expires by the client's own clock, unless
+//! the client has vouched for it.
+
+use crate::attachment::Attachment;
+use crate::cluster::routing::ReplicaAddr;
+use crate::control::AbortOnDrop;
+use crate::path::attempt::DataPath;
+use crate::session::ClientSession;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use ogee_common::clock::{self, Instant};
+use ogee_common::limits::{HOLD_MAX, HOLD_PREPARE_TIMEOUT};
+use ogee_common::sim::{self, InjectedBug, SimEvent};
+use ogee_proto::mds::{AnswerHoldRequest, HoldAnswer, HoldOrder};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{timeout, timeout_at};
+
+/// New writes wait while this exists.
+pub(super) struct HeldWrites {
+    pub(super) at: Arc<Attachment>,
+    pub(super) token: u64,
+    /// The control task's own.
+    pub(super) session: Arc<ClientSession>,
+    pub(super) since: Instant,
+}
+
+impl HeldWrites {
+    fn new(at: &Arc<Attachment>, session: &Arc<ClientSession>, token: u64) -> Self {
+        at.admission.begin_hold();
+        Self { at: at.clone(), token, session: session.clone(), since: clock::now() }
+    }
+}
+
+impl Drop for HeldWrites {
+    fn drop(&mut self) {
+        self.at.admission.end_hold();
+        let pause_ms = self.since.elapsed().as_millis();
+        tracing::info!(target: "controlpath", volume = %self.at.info.name, pause_ms,
+            "writes were held for a pool move");
+    }
+}
+
+/// A hold that the client may still give up. Dropping this does so.
+pub(super) struct PendingHold {
+    pub(super) token: u64,
+    vouch: oneshot::Sender<()>,
+    task: AbortOnDrop<Option<HeldWrites>>,
+}
+
+impl PendingHold {
+    pub(super) fn start(
+        at: Arc<Attachment>,
+        session: Arc<ClientSession>,
+        order: HoldOrder,
+    ) -> Self {
+        let (vouch, vouched) = oneshot::channel();
+        let token = order.token;
+        Self { token, vouch, task: AbortOnDrop(tokio::spawn(hold(at, session, order, vouched))) }
+    }
+
+    /// Stops the clock. `None` if the hold has expired.
+    pub(super) async fn vouch(mut self) -> Option<HeldWrites> {
+        self.vouch.send(()).ok()?;
+        sim::record(|| SimEvent::Hold { is_vouched: true });
+        (&mut self.task.0).await.ok()?
+    }
+}
+
+/// Returns whether the MDS has accepted the answer.
+pub(super) async fn answer(at: Arc<Attachment>, token: u64, answer: HoldAnswer) -> bool {
+    let request = AnswerHoldRequest { volume: at.info.volume.0, token, answer: answer.into() };
+    let sent = at.cluster.mds.answer_hold(request).await;
+    sent.inspect_err(|error| tracing::debug!(target: "controlpath", %error, "answer a hold"))
+        .is_ok()
+}
+
+async fn hold(
+    at: Arc<Attachment>,
+    session: Arc<ClientSession>,
+    order: HoldOrder,
+    vouched: oneshot::Receiver<()>,
+) -> Option<HeldWrites> {
+    let token = order.token;
+    let path = DataPath::new(&at, &session);
+    // The guest still writes during this. It leaves little to do in the pause.
+    let prepare =
+        async { reaches(&session, &order).await && path.fence_everywhere().await.is_ok() };
+    if timeout(HOLD_PREPARE_TIMEOUT, prepare).await != Ok(true) {
+        answer(at.clone(), token, HoldAnswer::NoDataPath).await;
+        return None;
+    }
+    let deadline = clock::now() + Duration::from_millis(order.millis.into()).min(HOLD_MAX);
+    let held = HeldWrites::new(&at, &session, token);
+    sim::record(|| SimEvent::Hold { is_vouched: false });
+    let drain = async {
+        at.admission.writes_ended().await;
+        path.fence_everywhere().await.is_ok()
+    };
+    if timeout_at(deadline, drain).await != Ok(true) {
+        drop(held);
+        answer(at.clone(), token, HoldAnswer::Expired).await;
+        return None;
+    }
+    if sim::injected(InjectedBug::BrokenHold) {
+        drop(held);
+        answer(at.clone(), token, HoldAnswer::Held).await;
+        return vouched.await.ok().map(|()| HeldWrites::new(&at, &session, token));
+    }
+    tokio::select! {
+        biased;
+        vouched = vouched => vouched.ok().map(|()| held),
+        false = answer(at.clone(), token, HoldAnswer::Held) => None,
+        () = tokio::time::sleep_until(deadline) => None,
+    }
+}
+
+/// Whether half of the named chunkservers of the new pool answer. A guest behind a firewall would
+/// hang after the switch.
+async fn reaches(session: &Arc<ClientSession>, order: &HoldOrder) -> bool {
+    let named = order.chunkservers.iter().filter_map(ReplicaAddr::of);
+    let attempts: FuturesUnordered<_> = named.map(|to| session.connect(to)).collect();
+    let needed = attempts.len().div_ceil(2);
+    attempts.filter(|result| std::future::ready(result.is_ok())).take(needed).count().await
+        == needed
+}

@@ -1,0 +1,125 @@
+//! The attach that serves an open volume now. A move to another pool replaces it with one for the
+//! new layer, which has its own layout, fences and ticket. `follow.rs` does that.
+//!
+//! Invariants: until the first switch, an IO pays one load for this. A replaced attach has ended,
+//! so its IO fails soon, and `volume.rs` repeats that IO. No IO starts while a switch is in doubt.
+
+use crate::attachment::Attachment;
+use crate::backed::fetch::LazyBackup;
+use crate::block_device::IoErrorKind;
+use crate::control::AbortOnDrop;
+use ogee_common::id::LayerId;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::watch;
+
+/// An attach, and the backup below its layer.
+#[derive(Debug, Clone)]
+pub(super) struct AttachedLayer {
+    pub(super) at: Arc<Attachment>,
+    pub(super) backup: Option<Arc<LazyBackup>>,
+}
+
+#[derive(Debug)]
+struct SuccessionState {
+    now: AttachedLayer,
+    /// The MDS may have switched. So a refusal by the old layer says nothing about the volume.
+    is_in_doubt: bool,
+    is_closed: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Succession {
+    is_untouched: AtomicBool,
+    state: watch::Sender<SuccessionState>,
+    /// Locked while a reader asks where its content is. True once that is known to be nowhere.
+    pub(super) is_gone: tokio::sync::Mutex<bool>,
+    /// The control task, which outlives each attach.
+    pub(super) task: Mutex<Option<AbortOnDrop<()>>>,
+}
+
+impl Succession {
+    pub(super) fn new(now: AttachedLayer) -> Arc<Self> {
+        Arc::new(Self {
+            is_untouched: AtomicBool::new(true),
+            state: watch::Sender::new(SuccessionState {
+                now,
+                is_in_doubt: false,
+                is_closed: false,
+            }),
+            is_gone: Default::default(),
+            task: Mutex::default(),
+        })
+    }
+
+    /// Whether the first attach serves the volume, and has never been in doubt.
+    pub(super) fn is_untouched(&self) -> bool {
+        self.is_untouched.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn now(&self) -> AttachedLayer {
+        self.state.borrow().now.clone()
+    }
+
+    pub(super) fn is_at(&self, layer: LayerId) -> bool {
+        self.state.borrow().now.at.info.layer == layer
+    }
+
+    pub(super) fn is_in_doubt(&self) -> bool {
+        !self.is_untouched() && self.state.borrow().is_in_doubt
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.state.borrow().is_closed
+    }
+
+    pub(super) fn is_fenced(&self) -> bool {
+        let state = self.state.borrow();
+        !state.is_in_doubt && state.now.at.admission.check() == Err(IoErrorKind::Fenced)
+    }
+
+    /// Waits until no switch is in doubt, or the volume is closed.
+    pub(super) async fn decided(&self) {
+        // The sender is ours, so this cannot fail.
+        let _ = self.state.subscribe().wait_for(|it| !it.is_in_doubt || it.is_closed).await;
+    }
+
+    pub(super) fn set_in_doubt(&self, is_in_doubt: bool) {
+        self.is_untouched.store(false, Ordering::SeqCst);
+        self.state.send_modify(|state| state.is_in_doubt = is_in_doubt);
+    }
+
+    /// Ends the present attach in favour of `next`.
+    pub(super) fn advance(&self, next: AttachedLayer) {
+        self.is_untouched.store(false, Ordering::SeqCst);
+        self.state.send_modify(|state| {
+            if state.is_closed {
+                next.at.end(false);
+            }
+            let old = std::mem::replace(&mut state.now, next).at;
+            old.end(false);
+            old.stop_tasks();
+        });
+    }
+
+    /// Refuses new IO, also on a later attach.
+    pub(super) fn close(&self) {
+        self.state.send_modify(|state| {
+            state.is_closed = true;
+            // Admission first, so that it refuses the IO that the throttle releases.
+            state.now.at.admission.refuse_new();
+            state.now.at.throttle.close();
+            state.now.at.slowdown.throttle.close();
+        });
+    }
+
+    /// Fails all IO, and stops all tasks.
+    pub(super) fn end(&self) {
+        self.close();
+        let at = self.now().at;
+        at.end(false);
+        at.stop_tasks();
+        *self.task.lock() = None;
+    }
+}

@@ -1,0 +1,124 @@
+//! [`MoveWorker`]: the commands of a pool move's worker, without its data.
+
+use super::{Bench, create_pool, open, register, registration};
+use crate::command::{Command, CommandOutcome, Registration};
+use crate::namespace::VolumeSelector;
+use crate::pool_moves::PoolMoveCommand;
+use crate::pool_moves::steps::{self, Advance};
+use crate::pool_moves::switch::Finish;
+use crate::refusal::CommandRefusal;
+use crate::row::{Consistency, CopysetRow, TaskTodoRow, VolumeRow};
+use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder};
+use ogee_common::id::{AttachEpoch, ChunkserverId, VolumeId, VolumeSnapshotId};
+use ogee_common::name::id_text;
+use ogee_proto::mds::PoolMoveStep;
+
+impl Bench {
+    /// Adds a pool `q` on the chunkservers 4 to 6.
+    pub fn add_second_pool(&mut self, copysets: u32) {
+        for n in 4..=6 {
+            self.run(register(Registration { pool: "q".into(), ..registration(n) }))
+                .expect("a disk");
+        }
+        let hosts: Vec<_> = (4..=6).map(ChunkserverId).collect();
+        self.run(create_pool("q", vec![hosts; copysets as usize])).expect("a pool");
+    }
+
+    /// Reports all layer tasks as done.
+    pub fn finish_tasks(&mut self) {
+        let todo = self.read(|tx| Ok(tx.all::<TaskTodoRow>()?));
+        let done = todo.into_iter().map(|((copyset, task), _)| (task, copyset)).collect();
+        self.run(Command::TasksDone { done }).expect("done");
+    }
+
+    pub fn ready_snapshot(&mut self, path: &str, name: Option<&str>) -> VolumeSnapshotId {
+        let snapshot = self.snapshot(path, name, Consistency::Quiesced).expect("a snapshot").id;
+        self.run(Command::ConfirmSnapshot { snapshot }).expect("confirmed");
+        self.finish_tasks();
+        snapshot
+    }
+}
+
+pub struct MoveWorker {
+    pub holder: ServiceTaskHolder,
+    volume: VolumeId,
+    epoch: AttachEpoch,
+}
+
+impl MoveWorker {
+    /// Starts a move unless it runs, and takes its task.
+    pub fn start(b: &mut Bench, path: &str, pool: &str) -> Self {
+        let (volume, _) = b.row(path);
+        let start = PoolMoveCommand::Start { volume, pool: pool.into(), throttle: 0 };
+        let started = b.run(Command::PoolMove(start));
+        let Ok(CommandOutcome::ServiceTask(started)) = started else { panic!("{started:?}") };
+        let (task, row) = *started;
+        let owner = row.fence + 1;
+        let take = ServiceTaskCommand::Take { task, owner, fence: row.fence };
+        b.run(Command::ServiceTask(take)).expect("taken");
+        Self {
+            holder: ServiceTaskHolder { task, owner, fence: owner },
+            volume,
+            epoch: AttachEpoch(0),
+        }
+    }
+
+    /// Sends a report, and repeats it with a new attach of the target until it has one.
+    pub fn advance(
+        &mut self,
+        b: &mut Bench,
+        copied: u64,
+        catch_up: Option<VolumeSnapshotId>,
+    ) -> PoolMoveStep {
+        loop {
+            let &mut Self { holder, epoch, .. } = self;
+            let report =
+                Advance { holder, epoch, copied: Some(VolumeSnapshotId(copied)), catch_up };
+            b.run(Command::PoolMove(PoolMoveCommand::Advance(report))).expect("advanced");
+            let step = b.read(|tx| steps::next(tx, holder, epoch));
+            if step.is_attached {
+                return step;
+            }
+            let ends = Self::target(b, &step).attached.map(|attached| attached.epoch);
+            let target = VolumeSelector::Number(VolumeId(step.target));
+            b.run(open(target, holder.owner, ends)).expect("attached");
+            self.epoch = Self::target(b, &step).epoch;
+        }
+    }
+
+    pub fn target(b: &Bench, step: &PoolMoveStep) -> VolumeRow {
+        b.read(|tx| Ok(tx.expect(&VolumeId(step.target))?))
+    }
+
+    /// Places the target's first segment.
+    pub fn place(&self, b: &mut Bench, step: &PoolMoveStep) {
+        let VolumeRow { layer, pool, .. } = Self::target(b, step);
+        let all = b.read(|tx| Ok(tx.all::<CopysetRow>()?));
+        let (copyset, _) = all.iter().find(|(_, row)| row.pool == pool).expect("a copyset");
+        b.allocate_as(VolumeId(step.target), self.epoch, layer, 0, copyset.0).expect("placed");
+    }
+
+    /// Does all steps but the last.
+    pub fn reach_head(&mut self, b: &mut Bench) -> PoolMoveStep {
+        let catch_up = Some(b.ready_snapshot(&id_text(self.volume.0), None));
+        let mut step = self.advance(b, 0, catch_up);
+        while step.snapshot != 0 {
+            self.place(b, &step);
+            step = self.advance(b, step.snapshot, catch_up);
+        }
+        step
+    }
+
+    pub fn finish(&self, b: &mut Bench, step: &PoolMoveStep) -> Result<(), CommandRefusal> {
+        let &Self { holder, volume, epoch } = self;
+        b.run(Command::BeginHold { volume, token: 1 })?;
+        let base = VolumeSnapshotId(step.base);
+        let finish = Finish { holder, token: 1, epoch, base, copied_bytes: 0 };
+        b.run(Command::PoolMove(PoolMoveCommand::Finish(finish))).map(drop)
+    }
+
+    pub fn cancel(&self, b: &mut Bench) {
+        let cancel = ServiceTaskCommand::Cancel { task: self.holder.task };
+        b.run(Command::ServiceTask(cancel)).expect("cancelled");
+    }
+}

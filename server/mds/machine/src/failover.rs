@@ -1,0 +1,110 @@
+//! Copysets that go on with one of their two replicas. `docs/internals/two-replicas.md` has the
+//! argument, and a planner decides each change.
+//!
+//! ```text
+//!   (no row) ── a replica gets a term ──> sole: that replica ── both vote again ──> (no row)
+//!       └── the metadata or a disk went back in time ──> sole: unknown ── a leader reports ──> …
+//! ```
+//! Invariants: without a row, no member of the copyset is stale. Each change raises the copyset's
+//! `conf_epoch`, so of two plans from the same state only one takes effect.
+
+use super::row::{CopysetRow, MoveRow, PoolRow, ReplicaRow};
+use super::{CommandOutcome, Step, Tx, moves};
+use ogee_common::id::{CopysetId, ReplicaId};
+use serde::{Deserialize, Serialize};
+
+/// Only copysets with this many replicas fail over. Larger ones promise more than one copy.
+pub const PAIR: u32 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverRow {
+    /// The only replica that is known to have every write. `None` if any may be stale.
+    pub sole: Option<ReplicaId>,
+    /// The Raft term that it was granted.
+    pub term: u64,
+    pub since_unix_ms: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailoverStep {
+    /// This replica may become the only voter, in this term.
+    Grant { replica: ReplicaId, term: u64 },
+    /// All members vote again.
+    End,
+}
+
+/// Has no effect unless the copyset still has `conf_epoch`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverChange {
+    pub copyset: CopysetId,
+    pub conf_epoch: u64,
+    pub step: FailoverStep,
+}
+
+pub(crate) fn run(tx: &mut Tx<'_>, changes: &[FailoverChange], now_unix_ms: u64) -> Step {
+    for &FailoverChange { copyset, conf_epoch, step } in changes {
+        let row = tx.get::<CopysetRow>(&copyset)?.filter(|row| row.conf_epoch == conf_epoch);
+        let Some(row) = row else { continue };
+        tx.put(&copyset, &CopysetRow { conf_epoch: conf_epoch + 1, ..row });
+        match step {
+            FailoverStep::Grant { replica, term } => {
+                grant(tx, copyset, replica, term, now_unix_ms)?
+            }
+            FailoverStep::End => tx.clear::<FailoverRow>(&copyset)?,
+        }
+    }
+    Ok(CommandOutcome::Done)
+}
+
+fn grant(
+    tx: &mut Tx<'_>,
+    copyset: CopysetId,
+    replica: ReplicaId,
+    term: u64,
+    now_unix_ms: u64,
+) -> Step<()> {
+    if moves::replica_status(tx, copyset, replica)? != moves::ReplicaStatus::Needed {
+        return Ok(());
+    }
+    let since_unix_ms = tx.get::<FailoverRow>(&copyset)?.map_or(now_unix_ms, |r| r.since_unix_ms);
+    tx.put(&copyset, &FailoverRow { sole: Some(replica), term, since_unix_ms });
+    if let Some(MoveRow { added: Some(added), removed, .. }) = tx.get(&copyset)?
+        && added.replica != replica
+        && !allows_move(tx, copyset, removed)?
+    {
+        moves::cancel(tx, copyset, added.replica)?;
+    }
+    Ok(())
+}
+
+/// Forgets which replicas of a pair are current. It does not fail over before a leader reports.
+pub fn forget_current(tx: &mut Tx<'_>, copyset: CopysetId, now_unix_ms: u64) -> Step<()> {
+    let row: CopysetRow = tx.expect(&copyset)?;
+    if row.replicas.len() == PAIR as usize || tx.expect::<PoolRow>(&row.pool)?.replicas == PAIR {
+        tx.put(&copyset, &FailoverRow { sole: None, term: 0, since_unix_ms: now_unix_ms });
+        tx.put(&copyset, &CopysetRow { conf_epoch: row.conf_epoch + 1, ..row });
+    } else {
+        tx.clear::<FailoverRow>(&copyset)?;
+    }
+    Ok(())
+}
+
+/// The replica that goes on alone, if the copyset has failed over.
+pub fn sole(tx: &Tx<'_>, copyset: CopysetId) -> Step<Option<ReplicaId>> {
+    Ok(tx.get::<FailoverRow>(&copyset)?.and_then(|row| row.sole))
+}
+
+/// The members of which the copyset needs a majority: all but the stale ones.
+pub fn voters(tx: &Tx<'_>, copyset: CopysetId, row: &CopysetRow) -> Step<Vec<ReplicaRow>> {
+    let sole = sole(tx, copyset)?;
+    Ok(row.replicas.iter().filter(|r| sole.is_none_or(|sole| sole == r.replica)).copied().collect())
+}
+
+/// After a failover, a move may only replace or remove a stale member.
+pub(crate) fn allows_move(
+    tx: &Tx<'_>,
+    copyset: CopysetId,
+    removed: Option<ReplicaId>,
+) -> Step<bool> {
+    Ok(sole(tx, copyset)?.is_none_or(|sole| removed.is_some_and(|removed| removed != sole)))
+}

@@ -1,0 +1,108 @@
+//! What a salvage and a recovery of the metadata do to mirrors.
+//!
+//! Invariants: no round is written on top of data that may have changed, because later rounds
+//! would never mend it. A head that guests may have written never passes for scratch.
+
+use super::{
+    KeptRoundRow, MirrorPoint, MirrorRole, MirrorRow, OpenRoundRow, PointHealth, StandbyHead,
+    TemplateRow, roles, templates,
+};
+use crate::row::{SnapshotRow, VolumeRow};
+use crate::{Step, Tx, layers, snapshots, unless_refused};
+use ogee_common::id::{AttachEpoch, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
+use std::collections::BTreeSet;
+
+/// Marks what lies in these copysets, which may have lost writes, or in lost ones.
+pub(crate) fn after_salvage(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
+    let is_hit = |tx: &Tx<'_>, id: LayerId| -> Step<bool> {
+        let layer = tx.expect(&id)?;
+        Ok(!layers::copysets(tx, id, &layer)?.is_disjoint(copysets)
+            || !layers::lost_copysets(tx, id, &layer)?.is_empty())
+    };
+    // A recovery may have removed the snapshot a moment ago.
+    let is_snapshot_hit = |tx: &Tx<'_>, id: VolumeSnapshotId| {
+        tx.get::<SnapshotRow>(&id)?.map_or(Ok(true), |row| is_hit(tx, row.layer))
+    };
+    for (id, mut row) in tx.all::<MirrorRow>()? {
+        for point in &mut row.points {
+            if is_snapshot_hit(tx, point.snapshot)? {
+                point.health = PointHealth::Damaged;
+            }
+        }
+        if row.is_standby() && is_hit(tx, tx.expect::<VolumeRow>(&id)?.layer)? {
+            row.head = StandbyHead::Dirty;
+        }
+        super::put(tx, id, &row)?;
+    }
+    for ((snapshot, peer), _) in tx.all::<TemplateRow>()? {
+        if is_snapshot_hit(tx, snapshot)? {
+            templates::release(tx, snapshot, peer)?;
+        }
+    }
+    Ok(())
+}
+
+/// Adapts the mirrors of an older copy of the metadata. Call this before the volumes' epochs are
+/// raised. `fence_of` gives the highest epoch that a layer's copysets have seen. Returns the
+/// volumes that were made writable after the copy, and are primary again.
+pub fn after_recovery(
+    tx: &mut Tx<'_>,
+    is_deleted: impl Fn(&SnapshotRow) -> bool,
+    fence_of: impl Fn(LayerId) -> AttachEpoch,
+) -> Step<Vec<VolumeId>> {
+    let exists = |tx: &Tx<'_>, id: VolumeSnapshotId| -> Step<bool> {
+        Ok(tx.get(&id)?.is_some_and(|row| !is_deleted(&row)))
+    };
+    for ((snapshot, peer), _) in tx.all::<TemplateRow>()? {
+        templates::release(tx, snapshot, peer)?;
+    }
+    for (tenure, _) in tx.all::<OpenRoundRow>()? {
+        tx.delete::<OpenRoundRow>(&tenure);
+    }
+    let mut promoted = vec![];
+    for (id, mut row) in tx.all::<MirrorRow>()? {
+        let newest = row.current();
+        let before = std::mem::take(&mut row.points);
+        for point in &before {
+            if exists(tx, point.snapshot)? {
+                let health = point.health.max(PointHealth::Doubtful);
+                row.points.push(MirrorPoint { health, ..*point });
+            }
+        }
+        let volume: VolumeRow = tx.expect(&id)?;
+        if row.role != MirrorRole::Primary
+            && fence_of(volume.layer).0 >= volume.epoch.0 + roles::WRITABLE_EPOCH_JUMP
+        {
+            tx.put(&id, &VolumeRow { attached: None, ..volume });
+            // With the time 0, the epoch stays below that of the guest, which keeps its attach.
+            unless_refused(roles::adopt(tx, id, row.disk, 0))?;
+            roles::assign(tx, id, &row)?;
+            row = roles::promoted(row);
+            promoted.push(id);
+        } else if row.role != MirrorRole::Primary && row.current() != newest {
+            // Later rounds have replaced it. An older one need not fit the rest of its group.
+            row.role = MirrorRole::Standby;
+            row.points.clear();
+            for ((_, snapshot), kept) in tx.under::<KeptRoundRow>(&id)? {
+                if exists(tx, snapshot)? {
+                    let unix_ms = tx.expect::<SnapshotRow>(&snapshot)?.created_unix_ms;
+                    let health = PointHealth::Damaged;
+                    let id = kept.point;
+                    row.points =
+                        vec![MirrorPoint { id, snapshot, unix_ms, health, is_shared: true }];
+                }
+            }
+        }
+        if row.is_standby() {
+            row.head = StandbyHead::Dirty;
+        }
+        // Not by `put`, because a recovery itself deletes nothing.
+        tx.put(&id, &row);
+        for point in before {
+            if let Some(snapshot) = tx.get(&point.snapshot)? {
+                snapshots::put(tx, point.snapshot, &snapshot)?;
+            }
+        }
+    }
+    Ok(promoted)
+}

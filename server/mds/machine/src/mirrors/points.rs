@@ -1,0 +1,110 @@
+//! The snapshots behind points: taking, releasing, and showing them to users.
+//!
+//! Invariant: a source releases the last point that the peer has acknowledged only for a later
+//! acknowledged one. So the sites keep a common point through a forced promotion.
+
+use super::{KeptRoundRow, MirrorPoint, MirrorRefusal, MirrorRole, PointHealth};
+use crate::access::SharedRow;
+use crate::command::ExpectedHead;
+use crate::row::{
+    Consistency, Counter, DeletedSnapshotRow, GroupedRow, SnapshotNameRow, SnapshotRow, VolumeRow,
+};
+use crate::snapshots::{self, NewSnapshot, PendingSnapshot};
+use crate::{Step, Tx, backups, namespace};
+use ogee_common::id::{SnapshotGroupId, VolumeId, VolumeSnapshotId};
+
+/// The acknowledged point, and the latest ones that the peer may have.
+pub const POINTS_MAX: usize = 4;
+/// Begins the name of a round's snapshot at the standby.
+pub const ROUND_PREFIX: &str = "mirror-";
+
+/// Takes a hidden snapshot of a detached volume's real head.
+pub(super) fn take(tx: &mut Tx<'_>, volume: VolumeId, now_unix_ms: u64) -> Step<VolumeSnapshotId> {
+    let head: VolumeRow = tx.expect(&volume)?;
+    let seq = namespace::head_seq(tx, &head)?;
+    let expected = ExpectedHead { layer: head.layer, seq, attached: None };
+    let consistency = Consistency::Detached;
+    let new = NewSnapshot { volume, name: None, expected, consistency, now_unix_ms };
+    let PendingSnapshot { id, row, layer } = snapshots::begin_on(tx, &new, None)?;
+    tx.put(&row.layer, &layer);
+    tx.put(&id, &row);
+    Ok(id)
+}
+
+/// Makes a hidden snapshot the newest point of its volume, which must be primary.
+pub(super) fn add(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId, id: u64, unix_ms: u64) -> Step<()> {
+    let taken: SnapshotRow = tx.get(&snapshot)?.ok_or(MirrorRefusal::Changed)?;
+    let mut row = super::of(tx, taken.volume)?;
+    if row.role != MirrorRole::Primary || row.points.iter().any(|p| p.snapshot >= snapshot) {
+        return Err(MirrorRefusal::Changed.into());
+    }
+    let health = PointHealth::Good;
+    row.points.push(MirrorPoint { id, snapshot, unix_ms, health, is_shared: false });
+    if row.points.len() > POINTS_MAX {
+        row.points.remove(usize::from(row.points[0].is_shared));
+    }
+    super::put(tx, taken.volume, &row)?;
+    snapshots::put(tx, snapshot, &tx.expect(&snapshot)?)
+}
+
+pub(super) fn acknowledge(tx: &mut Tx<'_>, volume: VolumeId, point: u64) -> Step<()> {
+    let mut row = super::of(tx, volume)?;
+    let at = row.points.iter().rposition(|known| known.id == point);
+    let Some(at) = at.filter(|_| !row.is_standby()) else { return Ok(()) };
+    row.points.drain(..at);
+    row.points[0].is_shared = true;
+    super::put(tx, volume, &row)
+}
+
+/// Whether a round may be written on top of a point.
+pub fn is_fit_base(tx: &Tx<'_>, point: &MirrorPoint) -> Step<bool> {
+    let layer = tx.expect::<SnapshotRow>(&point.snapshot)?.layer;
+    Ok(point.health == PointHealth::Good && backups::below(tx, layer)?.is_none())
+}
+
+/// Records that these snapshots share a consistency point.
+pub(super) fn tie(tx: &mut Tx<'_>, members: &[VolumeSnapshotId]) -> Step<()> {
+    if let Ok(size @ 2..) = u32::try_from(members.len()) {
+        let group = SnapshotGroupId(tx.next_id(Counter::SnapshotGroup)?);
+        members.iter().for_each(|id| tx.put(id, &GroupedRow { group, size }));
+    }
+    Ok(())
+}
+
+/// Gives a hidden snapshot a name. If that is taken, its id is added.
+pub(super) fn show(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<()> {
+    let mut row: SnapshotRow = tx.expect(&id)?;
+    if !row.hidden {
+        return Ok(());
+    }
+    tx.delete::<SnapshotNameRow>(&(row.volume, row.name));
+    row.name = name.to_owned();
+    for number in id.0.. {
+        if !tx.has::<SnapshotNameRow>(&(row.volume, row.name.clone()))? {
+            break;
+        }
+        row.name = format!("{name:.200}-{number}");
+    }
+    row.hidden = false;
+    tx.put(&(row.volume, row.name.clone()), &SnapshotNameRow(id));
+    tx.clear::<DeletedSnapshotRow>(&id)?;
+    let mut volume: VolumeRow = tx.expect(&row.volume)?;
+    volume.snapshots += 1;
+    tx.put(&row.volume, &volume);
+    snapshots::put(tx, id, &row)
+}
+
+/// A snapshot stays if somebody has shared it, or has recovered it under another name.
+pub(super) fn expire(tx: &mut Tx<'_>, id: VolumeSnapshotId, is_held: bool) -> Step<()> {
+    let Some(row) = tx.get::<SnapshotRow>(&id)? else { return Ok(()) };
+    let key = (row.volume, id);
+    let Some(kept) = tx.get::<KeptRoundRow>(&key)? else { return Ok(()) };
+    match is_held {
+        true => tx.put(&key, &KeptRoundRow { is_held, ..kept }),
+        false => tx.delete::<KeptRoundRow>(&key),
+    }
+    if row.name.starts_with(ROUND_PREFIX) && !tx.has::<SharedRow>(&id)? {
+        snapshots::hide(tx, id, row)?;
+    }
+    snapshots::reap(tx, id).map(drop)
+}

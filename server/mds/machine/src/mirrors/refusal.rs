@@ -1,0 +1,121 @@
+//! Why a command about mirrors was refused.
+
+use crate::Halt;
+use crate::refusal::CommandRefusal;
+use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
+use ogee_common::owner::DiskId;
+use ogee_proto::MdsErrorKind;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum MirrorRefusal {
+    #[error("the mirror has changed meanwhile; try again")]
+    Changed,
+    #[error("another worker has taken over, or a volume of this round has changed")]
+    Fenced,
+    #[error("there is no mirror policy {name:?}; see: ogee mirror policy ls")]
+    NoSuchPolicy { name: String },
+    #[error("mirror policy {name:?} exists already; see: ogee mirror policy ls")]
+    PolicyTaken { name: String },
+    #[error("a mirror policy keeps its peer; remove it, and create another")]
+    PolicyChangesPeer,
+    #[error("there are at most {max} {what}")]
+    TooMany { what: String, max: u32 },
+    #[error("mirror policy {name} needs it; see: ogee mirror policy ls")]
+    PeerHasPolicy { name: String },
+    #[error("{path} is mirrored with it; see: ogee mirror status, ogee mirror stop --help")]
+    PeerHasMirror { path: String },
+    #[error(
+        "{path} is a standby, and follows the other site; use a clone of it, or see promote and \
+         stop in: ogee mirror --help"
+    )]
+    IsStandby { path: String },
+    #[error("{path} is demoted, and so read-only; see: ogee mirror status {path}")]
+    IsDemoted { path: String },
+    #[error("{path} is primary here; stop its guest, then: ogee mirror demote {path}")]
+    IsPrimary { path: String },
+    #[error("{path} is not a standby; type this at the other site")]
+    NotStandby { path: String },
+    #[error("{path} is a standby without a whole round yet; see: ogee mirror status {path}")]
+    NoRound { path: String },
+    #[error("no mirrored volume matches {what}; see: ogee mirror status")]
+    NotMirrored { what: String },
+    #[error(
+        "mirror policy {policy} selects {path}; change or remove it: ogee mirror policy --help"
+    )]
+    IsSelected { path: String, policy: String },
+    #[error(
+        "the other site may still mirror {path}, and would send it again; change its policy \
+         there, or add --force"
+    )]
+    NotEnded { path: String },
+    #[error("{path} is in use by {by}; stop that first, or add --force to take it away")]
+    InUse { path: String, by: String },
+    #[error(
+        "a salvage or a recovery may have damaged the last round of {path}; wait for the next \
+         round, or add --accept-damage"
+    )]
+    Damaged { path: String },
+    #[error("{path} {why}; only if its guest runs nowhere, --force promotes it as it is")]
+    NotHandedOver { path: String, why: String },
+    #[error("{path} cannot be mirrored now: {why}")]
+    Blocked { path: String, why: String },
+    #[error(
+        "more than {SNAPSHOT_GROUP_VOLUMES_MAX} volumes share one consistency point; select fewer"
+    )]
+    GroupTooLarge,
+    #[error("the peer may not read this; it is not selected, or its round is over")]
+    NotOffered,
+    #[error(
+        "{path} is still primary at {peer}; stop its guest, and type there: ogee mirror demote \
+         disk:{disk}"
+    )]
+    StillPrimary { path: String, peer: String, disk: DiskId },
+    #[error("{path} exists already; add --name NAME, or see: ogee mirror end-rehearsal --help")]
+    RehearsalTaken { path: String },
+    #[error(
+        "{path} is a clone of {parent}, which the peer may not read; add --volume {parent} to \
+         mirror that too, or --flatten-clones to send full copies"
+    )]
+    ParentNotSelected { path: String, parent: String },
+}
+
+impl MirrorRefusal {
+    pub const fn kind(&self) -> MdsErrorKind {
+        match self {
+            Self::Changed => MdsErrorKind::Unavailable,
+            Self::Fenced => MdsErrorKind::Fenced,
+            Self::NoSuchPolicy { .. } | Self::NotMirrored { .. } => MdsErrorKind::NotFound,
+            Self::PolicyTaken { .. } | Self::RehearsalTaken { .. } => MdsErrorKind::AlreadyExists,
+            Self::PolicyChangesPeer | Self::ParentNotSelected { .. } => {
+                MdsErrorKind::InvalidArgument
+            }
+            Self::TooMany { .. } | Self::GroupTooLarge => MdsErrorKind::Limit,
+            Self::InUse { .. } => MdsErrorKind::Attached,
+            Self::NotOffered => MdsErrorKind::Denied,
+            Self::PeerHasPolicy { .. }
+            | Self::PeerHasMirror { .. }
+            | Self::IsStandby { .. }
+            | Self::IsDemoted { .. }
+            | Self::IsPrimary { .. }
+            | Self::NotStandby { .. }
+            | Self::StillPrimary { .. }
+            | Self::NoRound { .. }
+            | Self::IsSelected { .. }
+            | Self::NotEnded { .. }
+            | Self::Damaged { .. }
+            | Self::NotHandedOver { .. }
+            | Self::Blocked { .. } => MdsErrorKind::InUse,
+        }
+    }
+
+    pub fn blocked(path: &str, why: impl Into<String>) -> Self {
+        Self::Blocked { path: path.to_owned(), why: why.into() }
+    }
+}
+
+impl From<MirrorRefusal> for Halt {
+    fn from(refusal: MirrorRefusal) -> Self {
+        CommandRefusal::Mirror(refusal).into()
+    }
+}

@@ -1,0 +1,228 @@
+//! What admins do to mirrors: promote, demote, resync, rehearse and stop.
+//!
+//! The leader has checked what depends on the peer. Invariants: a volume that becomes writable
+//! holds exactly its newest point. No guest from before, on either site, resumes on it.
+
+use super::{MirrorRefusal, MirrorRole, MirrorRow, PointHealth, StandbyHead, points, rounds};
+use crate::namespace::{self, NewVolume};
+use crate::origins::{self, LIVE};
+use crate::row::{VolumeOptionsRow, VolumeRow};
+use crate::{Step, Tx, access, clones, deletion, migration, taking, tenants, unless_refused};
+use ogee_common::id::{AttachEpoch, PoolId, VolumeId};
+use ogee_common::name::{REHEARSAL_LABEL, id_text};
+use ogee_common::owner::{DiskId, Origin, OwnerKind};
+use ogee_common::sim::{self, InjectedBug};
+use serde::{Deserialize, Serialize};
+
+/// A volume's epochs jump by this much when it becomes writable. The copysets' fences then tell a
+/// recovery of the metadata that its head is no longer scratch.
+pub const WRITABLE_EPOCH_JUMP: u64 = 1 << 34;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RoleChange {
+    Promote {
+        accept_damage: bool,
+    },
+    /// With `takes`, also from a client.
+    Demote {
+        takes: bool,
+    },
+    /// `name` is that of the snapshot that keeps the content.
+    Resync {
+        name: String,
+    },
+    Rehearse {
+        name: String,
+        accept_damage: bool,
+    },
+    Stop {
+        accept_damage: bool,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangedGroup {
+    /// Random; a demotion gives it to the volumes' content.
+    pub point: u64,
+    pub members: Vec<ChangedMirror>,
+}
+
+/// A mirror as the leader saw it. The command fails if it has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangedMirror {
+    pub volume: VolumeId,
+    pub role: MirrorRole,
+    /// Its newest point, where the leader relies on that.
+    pub point: Option<u64>,
+}
+
+pub(super) fn change(
+    tx: &mut Tx<'_>,
+    change: &RoleChange,
+    group: &ChangedGroup,
+    now_unix_ms: u64,
+) -> Step<()> {
+    let mut taken = vec![];
+    for &ChangedMirror { volume: id, role, point } in &group.members {
+        let row = super::of(tx, id)?;
+        if row.role != role || point.is_some_and(|point| point != row.current()) {
+            return Err(MirrorRefusal::Changed.into());
+        }
+        match change {
+            RoleChange::Promote { accept_damage } => {
+                make_writable(tx, id, *accept_damage, now_unix_ms)?;
+                adopt(tx, id, row.disk, now_unix_ms)?;
+                assign(tx, id, &row)?;
+                super::put(tx, id, &promoted(row))?;
+            }
+            RoleChange::Demote { takes } => {
+                end_guest(tx, id, *takes)?;
+                let snapshot = points::take(tx, id, now_unix_ms)?;
+                points::add(tx, snapshot, group.point, now_unix_ms)?;
+                super::put(tx, id, &MirrorRow { role: MirrorRole::Demoted, ..super::of(tx, id)? })?;
+                taken.push(snapshot);
+            }
+            RoleChange::Resync { name } => {
+                let last = row.points.last().filter(|_| role == MirrorRole::Demoted);
+                points::show(tx, last.ok_or(MirrorRefusal::Changed)?.snapshot, name)?;
+                super::put(tx, id, &MirrorRow { may_be_replaced: true, ..row })?;
+            }
+            RoleChange::Rehearse { name, accept_damage } => {
+                require_sound(tx, id, *accept_damage)?;
+                rehearse(tx, id, name, now_unix_ms)?;
+            }
+            RoleChange::Stop { .. } if role == MirrorRole::Primary && row.is_selected => {
+                let path = super::path_of(tx, id)?;
+                return Err(MirrorRefusal::IsSelected { path, policy: row.terms.policy }.into());
+            }
+            RoleChange::Stop { .. } if role == MirrorRole::Primary => super::end(tx, id)?,
+            RoleChange::Stop { .. } if row.points.is_empty() => discard(tx, id)?,
+            RoleChange::Stop { accept_damage } => {
+                make_writable(tx, id, *accept_damage, now_unix_ms)?;
+                super::end(tx, id)?;
+            }
+        }
+    }
+    points::tie(tx, &taken)
+}
+
+pub(super) fn promoted(row: MirrorRow) -> MirrorRow {
+    MirrorRow {
+        role: MirrorRole::Primary,
+        generation: row.generation.saturating_add(1),
+        head: StandbyHead::Clean,
+        // The policies are asked again. Only an undone demotion still depends on them.
+        is_selected: row.is_selected && !row.is_standby(),
+        may_be_replaced: false,
+        has_ended: false,
+        ..row
+    }
+}
+
+fn require_sound(tx: &Tx<'_>, id: VolumeId, accept_damage: bool) -> Step<()> {
+    let row = super::of(tx, id)?;
+    let path = super::path_of(tx, id)?;
+    match row.points.last() {
+        None => Err(MirrorRefusal::NoRound { path }.into()),
+        Some(last) if last.health == PointHealth::Damaged && !accept_damage => {
+            Err(MirrorRefusal::Damaged { path }.into())
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+fn make_writable(tx: &mut Tx<'_>, id: VolumeId, accept_damage: bool, now_ms: u64) -> Step<()> {
+    require_sound(tx, id, accept_damage)?;
+    let row = super::of(tx, id)?;
+    if row.head != StandbyHead::Clean && !sim::injected(InjectedBug::PromoteHalfRound) {
+        rounds::reset_head(tx, id, row.points.last().map(|last| last.snapshot))?;
+    }
+    // Only a later round would release these.
+    for ((_, snapshot), kept) in tx.under::<super::KeptRoundRow>(&id)? {
+        if kept.is_held {
+            points::expire(tx, snapshot, false)?;
+        }
+    }
+    let mut volume: VolumeRow = tx.expect(&id)?;
+    taking::end_attach(tx, &mut volume)?;
+    // The time keeps the boot epochs of the two sites apart.
+    volume.epoch = AttachEpoch(volume.epoch.0.max(now_ms) + WRITABLE_EPOCH_JUMP);
+    volume.outdate_guests();
+    tx.put(&id, &volume);
+    taking::fence_older(tx, &volume)
+}
+
+/// Gives a volume the disk id that it has at the other site, as after a restore.
+pub(super) fn adopt(tx: &mut Tx<'_>, id: VolumeId, disk: DiskId, now_unix_ms: u64) -> Step<()> {
+    if super::selection::disk_of(tx, id)? != disk {
+        origins::set(tx, id, LIVE, &Origin { disk, backup: 0, earlier: vec![], known_as: disk })?;
+        origins::adopt(tx, id, disk, now_unix_ms)?;
+    }
+    Ok(())
+}
+
+/// Gives a volume without hosts those that it had at the source. A claim gets its host from CSI.
+pub(super) fn assign(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
+    let mut own = access::of(tx, id)?;
+    let is_claim = tx.expect::<VolumeRow>(&id)?.owner.is_some_and(|it| it.kind == OwnerKind::Claim);
+    if row.is_standby() && row.is_from_peer && own.hosts.is_empty() && !is_claim {
+        own.hosts.extend(row.received.hosts.iter().cloned());
+        tx.put(&id, &own);
+    }
+    Ok(())
+}
+
+fn end_guest(tx: &mut Tx<'_>, id: VolumeId, takes: bool) -> Step<()> {
+    let mut volume: VolumeRow = tx.expect(&id)?;
+    if volume.is_deleted() {
+        return Err(MirrorRefusal::Changed.into());
+    }
+    if !takes {
+        migration::refuse(&volume)?;
+        if let Some(attached) = &volume.attached {
+            let path = super::path_of(tx, id)?;
+            return Err(MirrorRefusal::InUse { path, by: attached.holder() }.into());
+        }
+    }
+    volume.migration = None;
+    taking::end_attach(tx, &mut volume)?;
+    tx.put(&id, &volume);
+    Ok(())
+}
+
+/// Where a rehearsal puts a volume's clone. That stays within the volume's tenant.
+pub fn rehearsal_path(tx: &Tx<'_>, id: VolumeId, name: &str) -> Step<String> {
+    let path = super::path_of(tx, id)?;
+    if let Some(tenant) = tenants::at(tx, &path)? {
+        return Ok(format!("{tenant}/{name}{}", &path[tenant.len()..]));
+    }
+    let clone = format!("{name}/{path}");
+    if tenants::at(tx, &clone)?.is_some() {
+        let why = "is a tenant; give the rehearsal another name";
+        return Err(crate::CommandRefusal::denied(&name, why).into());
+    }
+    Ok(clone)
+}
+
+fn rehearse(tx: &mut Tx<'_>, id: VolumeId, name: &str, now_unix_ms: u64) -> Step<()> {
+    let (snapshot, _) = super::last_round(tx, id)?.ok_or(MirrorRefusal::Changed)?;
+    let path = rehearsal_path(tx, id, name)?;
+    if unless_refused(namespace::volume(tx, &path))?.is_some() {
+        return Err(MirrorRefusal::RehearsalTaken { path }.into());
+    }
+    let new = NewVolume {
+        path: &path,
+        create_parents: true,
+        size_bytes: 0,
+        pool: PoolId(0),
+        labels: [(REHEARSAL_LABEL.to_owned(), name.to_owned())].into(),
+        now_unix_ms,
+        options: VolumeOptionsRow::default(),
+    };
+    clones::clone_volume(tx, snapshot, new, None).map(drop)
+}
+
+/// Purges a standby that has nothing but scratch. That also ends its mirror.
+pub(super) fn discard(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
+    deletion::delete(tx, &id_text(id.0), true, None).map(drop)
+}

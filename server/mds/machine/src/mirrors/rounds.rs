@@ -1,0 +1,633 @@
+//! The standby's side of a round: prepare the heads, record progress, commit.
+//!
+//! Invariants: a head holds exactly its base when a copy begins at offset 0. Whatever takes one
+//! volume out of a round deletes the round's row, so the commit is for all volumes or none. The
+//! source chooses no id, replaces no other volume, and deletes no snapshot.
+
+use super::points::{self, ROUND_PREFIX};
+use super::templates::{self, CARRIER_PREFIX};
+use super::{
+    KeptRoundRow, MirrorPoint, MirrorRefusal, MirrorRole, MirrorRow, OpenRoundRow, PointHealth,
+    RoundHeader, SourceTemplate, SourceVolume, StandbyHead, StandbyRow, TemplateRow,
+};
+use crate::namespace::{self, NewVolume};
+use crate::row::{
+    Counter, FilledRow, LayerRow, PurgedVolumeRow, SnapshotRow, VolumeOptionsRow, VolumeRow,
+};
+use crate::{
+    Step, Tx, backups, clones, encryption, filled, layers, options, origins, peers, taking,
+    tenants, unless_refused,
+};
+use ogee_common::id::{LayerId, PoolId, VolumeId, VolumeSnapshotId};
+use ogee_common::name::{Labels, VolumePath, id_text};
+use ogee_common::owner::DiskId;
+use ogee_proto::key::data_key_of;
+use ogee_proto::mds::{Keep, MirrorRoundStats};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+const DAY_MS: u64 = 86_400_000;
+/// How long a round stays that may be better than the ones after it.
+const PRECIOUS_MS: u64 = 7 * DAY_MS;
+/// Ends the name of the snapshot that keeps what a demoted volume held.
+const DEMOTED_SUFFIX: &str = "-demoted";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewRound {
+    pub tenure: u64,
+    pub header: RoundHeader,
+    pub volumes: Vec<SourceVolume>,
+    /// Their newest points before the offer was asked for. So a late offer cannot go back in time.
+    pub expected: BTreeMap<DiskId, u64>,
+    /// The demoted volumes that may become standbys.
+    pub following: BTreeSet<VolumeId>,
+    /// The groups that the worker is copying. They keep the templates that they have begun.
+    pub running: BTreeSet<u64>,
+}
+
+/// What the worker must copy for one volume. `snapshot` and `base` are ids at the source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundCopy {
+    pub volume: VolumeId,
+    pub snapshot: u64,
+    pub base: u64,
+    pub size_bytes: u64,
+    pub data_key: u64,
+    pub offset: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BegunRound {
+    /// No data had changed, so the round is already committed.
+    Unchanged(Vec<VolumeId>),
+    Copy {
+        tenure: u64,
+        copies: Vec<RoundCopy>,
+        is_template: bool,
+    },
+    /// Another group is copying a template that this one needs.
+    Waits,
+}
+
+/// A snapshot that both sites have, with its id on each.
+#[derive(Clone, Copy)]
+struct CommonBase {
+    local: VolumeSnapshotId,
+    at_source: u64,
+}
+
+pub(super) fn begin(tx: &mut Tx<'_>, round: &NewRound, now_unix_ms: u64) -> Step<BegunRound> {
+    let NewRound { tenure, header, .. } = round;
+    peers::require_paired(tx, header.peer)?;
+    round.volumes.iter().try_for_each(|source| check(tx, round, source))?;
+    let mut bases = vec![];
+    for source in &round.volumes {
+        let (base, missing) = base_for(tx, header, source)?;
+        if let Some(template) = missing {
+            return begin_template(tx, round, source, template, base, now_unix_ms);
+        }
+        bases.push(base);
+    }
+    let mut open = OpenRoundRow { header: header.clone(), volumes: vec![], template: None };
+    let mut copies = vec![];
+    for (source, base) in round.volumes.iter().zip(bases) {
+        let id = match super::by_disk(tx, header.peer, source.disk)? {
+            Some((id, _)) => id,
+            None => create(tx, header, source, base, now_unix_ms)?,
+        };
+        become_standby(tx, id, header, source.base, now_unix_ms)?;
+        if source.base != header.point || super::of(tx, id)?.current() != header.point {
+            copies.push(prepare(tx, id, source, base, *tenure, header.point)?);
+        }
+        source.templates.iter().try_for_each(|it| templates::reunite(tx, header.peer, it))?;
+        open.volumes.push((id, source.clone()));
+    }
+    if copies.is_empty() {
+        publish(tx, *tenure, &open, MirrorRoundStats::default(), now_unix_ms)?;
+        return Ok(BegunRound::Unchanged(open.volumes.iter().map(|(id, _)| *id).collect()));
+    }
+    tx.put(tenure, &open);
+    Ok(BegunRound::Copy { tenure: *tenure, copies, is_template: false })
+}
+
+/// Whether the peer may write this volume, or make it.
+fn check(tx: &Tx<'_>, round: &NewRound, source: &SourceVolume) -> Step<()> {
+    let blocked = |why: String| Err(MirrorRefusal::blocked(&source.path, why).into());
+    namespace::check_size(0, source.size_bytes, source.options.sector_bytes)?;
+    let Some((id, row)) = super::by_disk(tx, round.header.peer, source.disk)? else {
+        let Some(DiskId { volume, .. }) = origins::native(tx, source.disk)? else { return Ok(()) };
+        let is_alive = tx.has::<VolumeRow>(&volume)? && !tx.has::<PurgedVolumeRow>(&volume)?;
+        if is_alive || volume.0 > tx.last_id(Counter::Volume)? {
+            return blocked(format!(
+                "its disk id is that of id:{} here, which is not mirrored with this peer; give that \
+                 a mirror policy, or end this mirror at the other site: ogee mirror stop disk:{}",
+                volume.0, source.disk
+            ));
+        }
+        return Ok(());
+    };
+    if tx.expect::<VolumeRow>(&id)?.is_deleted() {
+        return blocked(format!(
+            "it is in the trash here; restore it (see: ogee trash ls), or end its mirror at the \
+             other site: ogee mirror stop disk:{}",
+            source.disk
+        ));
+    }
+    let may_follow = match row.role {
+        MirrorRole::Primary => false,
+        MirrorRole::Demoted => round.following.contains(&id),
+        MirrorRole::Standby => true,
+    };
+    if !may_follow || round.expected.get(&source.disk).copied().unwrap_or(0) != row.current() {
+        return Err(MirrorRefusal::Fenced.into());
+    }
+    if crate::pool_moves::of(tx, id)?.is_some() {
+        return blocked("it is being moved to another pool here".to_owned());
+    }
+    if !templates::is_like(tx, id, &source.options)? {
+        return blocked(format!(
+            "it has another key or sector size; to begin anew: ogee mirror stop --force id:{}",
+            id.0
+        ));
+    }
+    Ok(())
+}
+
+/// The best base that is here, and the template that must arrive first, on top of that base.
+fn base_for<'s>(
+    tx: &Tx<'_>,
+    header: &RoundHeader,
+    source: &'s SourceVolume,
+) -> Step<(Option<CommonBase>, Option<&'s SourceTemplate>)> {
+    let known = super::by_disk(tx, header.peer, source.disk)?;
+    if source.base != 0 {
+        return match known.as_ref().and_then(|(_, row)| row.point(source.base)) {
+            Some(point) if points::is_fit_base(tx, point)? => {
+                let base = CommonBase { local: point.snapshot, at_source: source.base_snapshot };
+                Ok((Some(base), None))
+            }
+            _ => Err(MirrorRefusal::Fenced.into()),
+        };
+    }
+    let mut missing = None;
+    for template in &source.templates {
+        let Some(local) = templates::find(tx, header.peer, template.id)? else {
+            missing = Some(template);
+            continue;
+        };
+        let snapshot: SnapshotRow = tx.expect(&local)?;
+        let layer: LayerRow = tx.expect(&snapshot.layer)?;
+        let volume = known.as_ref().map(|(id, _)| tx.expect::<VolumeRow>(id)).transpose()?;
+        // A template that is offered again after a salvage has its old id, but may differ.
+        let fits = volume.is_none_or(|volume| volume.pool == layer.pool)
+            && snapshot.seq >= layer.salvaged_at
+            && layers::lost_copysets(tx, snapshot.layer, &layer)?.is_empty()
+            && templates::is_like(tx, snapshot.volume, &source.options)?
+            && backups::below(tx, snapshot.layer)?.is_none();
+        return Ok((fits.then_some(CommonBase { local, at_source: template.snapshot }), missing));
+    }
+    Ok((None, missing))
+}
+
+fn begin_template(
+    tx: &mut Tx<'_>,
+    round: &NewRound,
+    clone: &SourceVolume,
+    template: &SourceTemplate,
+    base: Option<CommonBase>,
+    now_unix_ms: u64,
+) -> Step<BegunRound> {
+    let NewRound { tenure, header, .. } = round;
+    let source = SourceVolume {
+        disk: template.id,
+        size_bytes: template.size_bytes,
+        snapshot: template.snapshot,
+        ..clone.clone()
+    };
+    namespace::check_size(0, source.size_bytes, source.options.sector_bytes)?;
+    if let Some((id, row)) = super::by_disk(tx, header.peer, template.id)? {
+        if row.group != header.group && round.running.contains(&row.group) {
+            return Ok(BegunRound::Waits);
+        }
+        let has_base = matches!(row.head,
+            StandbyHead::Receiving { base: own, .. } if own == base.map(|base| base.local));
+        if !has_base || !templates::is_like(tx, id, &source.options)? {
+            super::roles::discard(tx, id)?;
+        }
+    }
+    let id = match super::by_disk(tx, header.peer, template.id)? {
+        Some((id, _)) => id,
+        None => create(tx, header, &source, base, now_unix_ms)?,
+    };
+    let mut row = MirrorRow { group: header.group, ..super::of(tx, id)? };
+    row.received.offer_unix_ms = now_unix_ms;
+    super::put(tx, id, &row)?;
+    // A template never changes, so it needs no point of its own.
+    let copies = vec![prepare(tx, id, &source, base, *tenure, 0)?];
+    let template = Some(template.clone());
+    tx.put(tenure, &OpenRoundRow { header: header.clone(), volumes: vec![(id, source)], template });
+    Ok(BegunRound::Copy { tenure: *tenure, copies, is_template: true })
+}
+
+fn settings(tx: &Tx<'_>, header: &RoundHeader) -> Step<StandbyRow> {
+    Ok(tx.get(&header.peer)?.unwrap_or_default())
+}
+
+fn pool_for(tx: &Tx<'_>, header: &RoundHeader, source: &SourceVolume) -> Step<PoolId> {
+    let chosen = settings(tx, header)?.pool;
+    let names = if chosen.is_empty() { vec![&source.pool[..], ""] } else { vec![&chosen[..]] };
+    for name in &names {
+        if let Some(pool) = unless_refused(namespace::pool(tx, name))? {
+            return Ok(pool);
+        }
+    }
+    let peer = super::require_peer(tx, header.peer)?.name;
+    let why = format!("there is no pool {} here: ogee mirror standby {peer} --pool POOL", names[0]);
+    Err(MirrorRefusal::blocked(&source.path, why).into())
+}
+
+/// Makes a standby whose head holds `base`.
+fn create(
+    tx: &mut Tx<'_>,
+    header: &RoundHeader,
+    source: &SourceVolume,
+    base: Option<CommonBase>,
+    now_unix_ms: u64,
+) -> Step<VolumeId> {
+    let mut row = MirrorRow::new(header.peer, source.disk, MirrorRole::Standby);
+    let number = tx.last_id(Counter::Volume)? + 1;
+    // With the time in it, a taken name fails only one attempt.
+    let path = format!("{CARRIER_PREFIX}{number}-{:08x}", header.unix_ms & 0xffff_ffff);
+    let new = NewVolume {
+        path: &path,
+        create_parents: false,
+        size_bytes: source.size_bytes,
+        pool: PoolId(0),
+        labels: Labels::new(),
+        now_unix_ms,
+        options: source.options.clone(),
+    };
+    let id = match base {
+        Some(base) => {
+            let parent: SnapshotRow = tx.expect(&base.local)?;
+            let layer = clones::layer_on(tx, VolumeId(0), &parent)?;
+            let new = NewVolume { pool: layer.pool, ..new };
+            let (id, child) = namespace::insert(tx, new, |volume| LayerRow { volume, ..layer })?;
+            layers::join_parent(tx, child, id, parent.as_parent())?;
+            id
+        }
+        None => {
+            let pool = pool_for(tx, header, source)?;
+            namespace::insert(tx, NewVolume { pool, ..new }, |id| layers::first(id, pool))?.0
+        }
+    };
+    row.group = header.group;
+    row.terms = source.terms.clone();
+    row.generation = source.generation;
+    row.received.key = source.options.key.clone();
+    super::put(tx, id, &row)?;
+    if !row.is_template()
+        && let Some(why) = follow_name(tx, id, header, source)?
+        && super::path_of(tx, id)? == path
+    {
+        let peer = super::require_peer(tx, header.peer)?.name;
+        let why = format!("{why}; choose a place: ogee mirror standby {peer} --folder FOLDER");
+        return Err(MirrorRefusal::blocked(&source.path, why).into());
+    }
+    Ok(id)
+}
+
+/// A demoted volume keeps its content as a snapshot, which is its last round for now.
+fn become_standby(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    header: &RoundHeader,
+    base: u64,
+    now_ms: u64,
+) -> Step<()> {
+    let mut row = super::of(tx, id)?;
+    let Some(last) = row.points.last().copied().filter(|_| !row.is_standby()) else {
+        return Ok(());
+    };
+    if !row.may_be_replaced {
+        points::show(tx, last.snapshot, &format!("{ROUND_PREFIX}{}{DEMOTED_SUFFIX}", header.date))?;
+        keep(tx, id, &last, row.terms.interval_seconds, now_ms);
+        keep_longer(tx, id, &last, now_ms)?;
+    }
+    // However recent the demotion, this content lacks all that the peer wrote since they parted.
+    let parted = row.point(base).or(row.points.iter().rfind(|point| point.is_shared));
+    let unix_ms = parted.map_or(tx.expect::<VolumeRow>(&id)?.created_unix_ms, |it| it.unix_ms);
+    row.points.pop();
+    row.points.push(MirrorPoint { unix_ms, ..last });
+    // Its head may have live readers, who must not see the rounds that come.
+    let head = StandbyHead::Dirty;
+    let role = MirrorRole::Standby;
+    super::put(tx, id, &MirrorRow { role, head, may_be_replaced: false, ..row })
+}
+
+fn keep(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, interval_seconds: u32, unix_ms: u64) {
+    let row = KeptRoundRow {
+        point: point.id,
+        unix_ms,
+        interval_seconds,
+        until_unix_ms: 0,
+        is_held: false,
+    };
+    tx.put(&(id, point.snapshot), &row);
+}
+
+fn keep_longer(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, now_unix_ms: u64) -> Step<()> {
+    let key = (id, point.snapshot);
+    if let Some(row) = tx.get(&key)? {
+        tx.put(&key, &KeptRoundRow { until_unix_ms: now_unix_ms + PRECIOUS_MS, ..row });
+    }
+    Ok(())
+}
+
+/// Fences a worker that has the volume, and sets the volume's size.
+fn take_head(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64) -> Step<()> {
+    let mut volume = VolumeRow { size_bytes, ..tx.expect(&id)? };
+    taking::end_attach(tx, &mut volume)?;
+    tx.put(&id, &volume);
+    Ok(())
+}
+
+/// Gives a standby a new head that holds `base`, or else zeros. Nothing waits for a former worker
+/// to be fenced, because nobody will read what it writes.
+pub(super) fn reset_head(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    base: Option<VolumeSnapshotId>,
+) -> Step<()> {
+    let mut volume = VolumeRow { attached: None, ..tx.expect(&id)? };
+    volume.outdate_guests();
+    let old = volume.layer;
+    if let Some(base) = base {
+        clones::rebase_head(tx, (id, volume), &tx.expect(&base)?)?;
+    } else {
+        volume.layer = LayerId(tx.next_id(Counter::Layer)?);
+        tx.put(&volume.layer, &layers::first(id, volume.pool));
+        tx.put(&id, &volume);
+    }
+    clones::leave_head(tx, old, false)
+}
+
+fn prepare(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    source: &SourceVolume,
+    common: Option<CommonBase>,
+    tenure: u64,
+    point: u64,
+) -> Step<RoundCopy> {
+    let row = super::of(tx, id)?;
+    let base = common.map(|base| base.local);
+    let offset = match row.head {
+        StandbyHead::Receiving { point: begun, base: on, offset, .. }
+            if (begun, on) == (point, base) =>
+        {
+            offset.min(source.size_bytes)
+        }
+        // Without a point, it was made a moment ago.
+        StandbyHead::Clean if row.points.last().is_none_or(|last| Some(last.snapshot) == base) => 0,
+        _ => reset_head(tx, id, base).map(|()| 0)?,
+    };
+    // After a rollback to a smaller size, the copy zeroes the rest. The volume may grow again.
+    let base_bytes =
+        base.map(|id| tx.expect::<SnapshotRow>(&id)).transpose()?.map(|s| s.size_bytes);
+    take_head(tx, id, source.size_bytes.max(base_bytes.unwrap_or(0)))?;
+    let head = StandbyHead::Receiving { tenure, point, base, offset };
+    super::put(tx, id, &MirrorRow { head, ..row })?;
+    Ok(RoundCopy {
+        volume: id,
+        snapshot: source.snapshot,
+        base: common.map_or(0, |base| base.at_source),
+        size_bytes: source.size_bytes,
+        data_key: data_key_of(source.options.key.as_ref()),
+        offset,
+    })
+}
+
+/// Fails with `Fenced` if the round is over.
+pub fn open(tx: &Tx<'_>, tenure: u64) -> Step<OpenRoundRow> {
+    Ok(tx.get(&tenure)?.ok_or(MirrorRefusal::Fenced)?)
+}
+
+pub(super) fn note(
+    tx: &mut Tx<'_>,
+    tenure: u64,
+    offsets: &[(VolumeId, u64)],
+    now_unix_ms: u64,
+) -> Step<()> {
+    open(tx, tenure)?;
+    for (id, reached) in offsets {
+        let row = tx.get::<MirrorRow>(id)?.filter(|row| row.tenure() == Some(tenure));
+        let mut row = row.ok_or(MirrorRefusal::Fenced)?;
+        if let StandbyHead::Receiving { offset, .. } = &mut row.head {
+            *offset = (*offset).max(*reached);
+        }
+        if row.is_template() {
+            row.received.offer_unix_ms = now_unix_ms;
+        }
+        tx.put(id, &row);
+    }
+    Ok(())
+}
+
+pub(super) fn commit(
+    tx: &mut Tx<'_>,
+    tenure: u64,
+    stats: MirrorRoundStats,
+    now_unix_ms: u64,
+) -> Step<()> {
+    let round = open(tx, tenure)?;
+    let peer = round.header.peer;
+    peers::require_paired(tx, peer)?;
+    let (Some(template), [(carrier, source)]) = (&round.template, &round.volumes[..]) else {
+        return publish(tx, tenure, &round, stats, now_unix_ms);
+    };
+    let snapshot = seal(tx, *carrier, source.size_bytes, now_unix_ms)?;
+    let row = TemplateRow { id: template.id, offered_for: None, received_unix_ms: now_unix_ms };
+    templates::pin(tx, snapshot, peer, &row)?;
+    super::roles::discard(tx, *carrier)?;
+    templates::reunite(tx, peer, template)
+}
+
+/// Takes a hidden snapshot of what has been copied.
+fn seal(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64, unix_ms: u64) -> Step<VolumeSnapshotId> {
+    take_head(tx, id, size_bytes)?;
+    let layer = tx.expect::<VolumeRow>(&id)?.layer;
+    if !tx.has::<FilledRow>(&layer)? {
+        filled::mark(tx, layer, size_bytes)?;
+    }
+    points::take(tx, id, unix_ms)
+}
+
+fn publish(
+    tx: &mut Tx<'_>,
+    tenure: u64,
+    round: &OpenRoundRow,
+    stats: MirrorRoundStats,
+    now_unix_ms: u64,
+) -> Step<()> {
+    let header = &round.header;
+    let name = format!("{ROUND_PREFIX}{}-{}", header.date, tx.last_id(Counter::Snapshot)? + 1);
+    let mut taken = vec![];
+    for (id, source) in &round.volumes {
+        let mut row = tx.get(id)?.filter(MirrorRow::is_standby).ok_or(MirrorRefusal::Fenced)?;
+        let point = if row.tenure() == Some(tenure) {
+            let point = MirrorPoint {
+                id: header.point,
+                snapshot: seal(tx, *id, source.size_bytes, header.unix_ms)?,
+                unix_ms: header.unix_ms,
+                health: PointHealth::Good,
+                is_shared: true,
+            };
+            points::show(tx, point.snapshot, &name)?;
+            keep(tx, *id, &point, source.terms.interval_seconds, now_unix_ms);
+            // The last round may have writes that the source has lost.
+            if let Some(last) = row.points.last().filter(|last| last.health == PointHealth::Good)
+                && (source.went_back || source.base != last.id)
+            {
+                keep_longer(tx, *id, last, now_unix_ms)?;
+            }
+            taken.push(point.snapshot);
+            row.head = StandbyHead::Clean;
+            row.received.stats = stats;
+            point
+        } else {
+            let same = row.points.last().filter(|last| last.id == header.point);
+            let same = *same.ok_or(MirrorRefusal::Fenced)?;
+            if row.tenure().is_some() {
+                row.head = StandbyHead::Dirty;
+            }
+            row.received.stats = MirrorRoundStats::default();
+            MirrorPoint { unix_ms: header.unix_ms, is_shared: true, ..same }
+        };
+        row.points = vec![point];
+        row.group = header.group;
+        row.terms = source.terms.clone();
+        row.generation = source.generation;
+        row.has_ended = false;
+        row.received.rounds += 1;
+        row.received.hosts.clone_from(&source.hosts);
+        row.received.offer_unix_ms = header.offer_unix_ms;
+        let remark = follow_name(tx, *id, header, source)?;
+        row.received.remark = before_break(tx, *id, now_unix_ms)?.or(remark).unwrap_or_default();
+        follow_settings(tx, *id, &mut row, header, source)?;
+        super::put(tx, *id, &row)?;
+    }
+    points::tie(tx, &taken)
+}
+
+/// Tells of a round that may have the only copy of some writes, before it expires.
+fn before_break(tx: &Tx<'_>, id: VolumeId, now_unix_ms: u64) -> Step<Option<String>> {
+    for ((_, snapshot), kept) in tx.under::<KeptRoundRow>(&id)? {
+        if now_unix_ms < kept.until_unix_ms
+            && let Some(SnapshotRow { name, hidden: false, .. }) = tx.get(&snapshot)?
+            && !name.ends_with(DEMOTED_SUFFIX)
+        {
+            return Ok(Some(format!(
+                "it was copied anew after its snapshot {name}; if the source has lost writes, \
+                 clone that within {} hours",
+                (kept.until_unix_ms - now_unix_ms) / (DAY_MS / 24)
+            )));
+        }
+    }
+    Ok(None)
+}
+
+fn follow_settings(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    row: &mut MirrorRow,
+    header: &RoundHeader,
+    source: &SourceVolume,
+) -> Step<()> {
+    let volume: VolumeRow = tx.expect(&id)?;
+    if (&volume.labels, &volume.owner) != (&source.labels, &source.owner) {
+        tx.put(
+            &id,
+            &VolumeRow { labels: source.labels.clone(), owner: source.owner.clone(), ..volume },
+        );
+    }
+    let own = options::of(tx, id)?;
+    if own.limits != source.options.limits {
+        tx.put(&id, &VolumeOptionsRow { limits: source.options.limits, ..own });
+    }
+    let Some(key) =
+        source.options.key.as_ref().filter(|key| row.received.key.as_ref() != Some(key))
+    else {
+        return Ok(());
+    };
+    // A wrong wrapping would make the whole history unreadable, so the former one outlasts that.
+    let keep_ms = history_ms(&settings(tx, header)?.keep);
+    match unless_refused(encryption::rekey(tx, id, key, Some(keep_ms)))? {
+        Some(_) => row.received.key = Some(key.clone()),
+        None => "it has too many former keys to follow the source's rekey"
+            .clone_into(&mut row.received.remark),
+    }
+    Ok(())
+}
+
+/// How far back a retention reaches while rounds come, and at least a week.
+fn history_ms(keep: &Keep) -> u64 {
+    let days = [
+        (keep.last, 1),
+        (keep.hourly.div_ceil(24), 1),
+        (keep.daily, 1),
+        (keep.weekly, 7),
+        (keep.monthly, 31),
+        (keep.yearly, 366),
+    ];
+    let longest = days.iter().map(|(count, days)| u64::from(*count) * days).fold(7, u64::max);
+    longest * DAY_MS
+}
+
+/// Ends the name of a standby whose own name is taken.
+pub fn spare_suffix(id: VolumeId) -> String {
+    format!(".mirror-{}", id.0)
+}
+
+fn try_rename(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<bool> {
+    Ok(VolumePath::parse(path).is_ok()
+        && unless_refused(namespace::rename(tx, &id_text(id.0), path, true))?.is_some())
+}
+
+/// Gives a standby the path that it has at the source. Says why, if it keeps another.
+fn follow_name(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    header: &RoundHeader,
+    source: &SourceVolume,
+) -> Step<Option<String>> {
+    let is_from_peer = super::of(tx, id)?.is_from_peer;
+    let folder = Some(settings(tx, header)?.folder).filter(|it| is_from_peer && !it.is_empty());
+    let wanted = folder.as_ref().map_or(source.path.clone(), |it| format!("{it}/{}", source.path));
+    let present = super::path_of(tx, id)?;
+    if present == wanted {
+        return Ok(None);
+    }
+    let [old, new] = [tenants::at(tx, &present)?, tenants::at(tx, &wanted)?];
+    let may_join = old.is_none() && is_from_peer && (folder.is_some() || new == source.tenant);
+    if old != new && !may_join {
+        return Ok(Some(format!("{wanted} would belong to another tenant here")));
+    }
+    // The source has renamed or deleted that one. Guests must not find it under this name. But
+    // each site may have a volume of this name, and ours keeps it while it runs at the other.
+    let gives_way = |it: MirrorRow| {
+        let is_at_home = is_from_peer && !it.is_from_peer && !it.has_ended;
+        it.is_standby() && it.peer == header.peer && !is_at_home
+    };
+    if let Some((holder, _)) = unless_refused(namespace::volume(tx, &wanted))?
+        && tx.get::<MirrorRow>(&holder)?.is_some_and(gives_way)
+    {
+        // A failback drops the spare suffix, and this one must not get its name back.
+        try_rename(tx, holder, &format!("{wanted}.old-{}", holder.0))?;
+    }
+    if try_rename(tx, id, &wanted)? {
+        return Ok(None);
+    }
+    try_rename(tx, id, &(wanted.clone() + &spare_suffix(id)))?;
+    Ok(Some(format!("the name {wanted} is not free here")))
+}

@@ -1,0 +1,275 @@
+//! The rows of mirrors. Invariants and format as in [`crate::row`].
+
+use crate::row::{ParentRef, VolumeOptionsRow};
+use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
+use ogee_common::name::Labels;
+use ogee_common::owner::{DiskId, Owner};
+use ogee_proto::mds::{self, Keep, MirrorRoundStats, VolumeFilter, WrappedKey};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MirrorRole {
+    Primary,
+    /// Read-only. Its newest point is its content.
+    Demoted,
+    /// Read-only. Its newest point is its last whole round.
+    Standby,
+}
+
+impl MirrorRole {
+    pub const fn to_wire(self) -> mds::MirrorRole {
+        match self {
+            Self::Primary => mds::MirrorRole::Primary,
+            Self::Demoted => mds::MirrorRole::Demoted,
+            Self::Standby => mds::MirrorRole::Standby,
+        }
+    }
+}
+
+/// What a policy says about each of its volumes. A promoted volume keeps this.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorTerms {
+    pub policy: String,
+    pub interval_seconds: u32,
+    pub together: bool,
+    pub flatten_clones: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorPolicyRow {
+    pub peer: PeerId,
+    pub filter: Option<VolumeFilter>,
+    pub volumes: Vec<VolumeId>,
+    pub terms: MirrorTerms,
+}
+
+/// The policies have changed, and are not yet applied to the volumes after this one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorSweepRow(pub VolumeId);
+
+/// What this site does with a peer's volumes. See [`mds::StandbySettings`]. Without this row, it
+/// takes new volumes only while it has failed over to the peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandbyRow {
+    pub folder: String,
+    pub pool: String,
+    pub keep: Keep,
+    pub bandwidth: u64,
+    pub paused: bool,
+}
+
+impl Default for StandbyRow {
+    fn default() -> Self {
+        let keep = Keep { last: 6, hourly: 24, daily: 7, ..Keep::default() };
+        Self { folder: String::new(), pool: String::new(), keep, bandwidth: 0, paused: false }
+    }
+}
+
+/// Whether a point's snapshot still has the content that it was made with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PointHealth {
+    Good,
+    /// Recovered metadata cannot vouch for it, so no round is written on top of it.
+    Doubtful,
+    Damaged,
+}
+
+/// A snapshot that both sites know by one random number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorPoint {
+    pub id: u64,
+    pub snapshot: VolumeSnapshotId,
+    /// It has all writes from before this time, by this site's clock.
+    pub unix_ms: u64,
+    pub health: PointHealth,
+    /// The peer is known to have had it.
+    pub is_shared: bool,
+}
+
+/// What a standby's head holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StandbyHead {
+    /// The newest point. Also for volumes that are not standbys.
+    Clean,
+    /// Anything.
+    Dirty,
+    /// `base`, or else zeros, with the changes up to `point` before `offset`, and some after it.
+    Receiving { tenure: u64, point: u64, base: Option<VolumeSnapshotId>, offset: u64 },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorRow {
+    pub peer: PeerId,
+    /// Its name between the sites. That of a snapshot while the volume receives a template.
+    pub disk: DiskId,
+    pub role: MirrorRole,
+    /// Raised by every promotion. Of two demoted sites, the one with the lower number follows.
+    pub generation: u64,
+    pub group: u64,
+    pub terms: MirrorTerms,
+    /// Oldest first.
+    pub points: Vec<MirrorPoint>,
+    pub head: StandbyHead,
+    /// It began as a standby.
+    pub is_from_peer: bool,
+    /// A policy of this site selects it. Otherwise a primary is mirrored because it was promoted.
+    pub is_selected: bool,
+    /// An admin has agreed that the peer's content replaces that of this demoted volume.
+    pub may_be_replaced: bool,
+    /// The source offers this standby no more.
+    pub has_ended: bool,
+    pub received: Received,
+}
+
+/// What a standby remembers of its last round.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Received {
+    pub rounds: u64,
+    /// By the source's clock. For a template: its last progress, by this site's.
+    pub offer_unix_ms: u64,
+    pub stats: MirrorRoundStats,
+    /// The source's wrapping. Only a change of it replaces this site's.
+    pub key: Option<WrappedKey>,
+    /// To which the source has assigned it.
+    pub hosts: Vec<String>,
+    /// For people: what could not follow the source.
+    pub remark: String,
+}
+
+impl MirrorRow {
+    pub fn new(peer: PeerId, disk: DiskId, role: MirrorRole) -> Self {
+        Self {
+            peer,
+            disk,
+            role,
+            generation: 0,
+            group: 0,
+            terms: MirrorTerms::default(),
+            points: vec![],
+            head: StandbyHead::Clean,
+            is_from_peer: role == MirrorRole::Standby,
+            is_selected: false,
+            may_be_replaced: false,
+            has_ended: false,
+            received: Received::default(),
+        }
+    }
+
+    pub fn is_standby(&self) -> bool {
+        self.role == MirrorRole::Standby
+    }
+
+    pub const fn is_template(&self) -> bool {
+        self.disk.snapshot.is_some()
+    }
+
+    /// The id of the newest point; 0 without one.
+    pub fn current(&self) -> u64 {
+        self.points.last().map_or(0, |point| point.id)
+    }
+
+    pub fn point(&self, id: u64) -> Option<&MirrorPoint> {
+        self.points.iter().rfind(|point| point.id == id)
+    }
+
+    pub const fn tenure(&self) -> Option<u64> {
+        match self.head {
+            StandbyHead::Receiving { tenure, .. } => Some(tenure),
+            _ => None,
+        }
+    }
+}
+
+/// The key is the peer and the disk id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirroredDiskRow(pub VolumeId);
+
+/// The key is the peer, the group and the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorGroupRow;
+
+/// A snapshot that the standby's retention will delete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptRoundRow {
+    pub point: u64,
+    /// When it became whole, by this site's clock.
+    pub unix_ms: u64,
+    /// The interval at that time.
+    pub interval_seconds: u32,
+    /// It stays at least until then, whatever the retention says.
+    pub until_unix_ms: u64,
+    /// It has expired and is hidden, but somebody may still read it.
+    pub is_held: bool,
+}
+
+/// A snapshot of a standby: an empty layer on the round at this place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundAliasRow(pub ParentRef);
+
+/// A snapshot that clones on both sites read through. The key is the snapshot and the peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemplateRow {
+    /// Its name between the sites.
+    pub id: DiskId,
+    /// The peer may read it while it may read this volume.
+    pub offered_for: Option<VolumeId>,
+    /// 0 if it was taken here.
+    pub received_unix_ms: u64,
+}
+
+/// The key is the peer and [`TemplateRow::id`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemplateIdRow(pub VolumeSnapshotId);
+
+/// A validated [`mds::OfferedTemplate`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceTemplate {
+    pub id: DiskId,
+    pub disk: DiskId,
+    pub name: Option<String>,
+    pub size_bytes: u64,
+    pub snapshot: u64,
+}
+
+/// A validated [`mds::OfferedVolume`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceVolume {
+    pub disk: DiskId,
+    pub path: String,
+    pub tenant: Option<String>,
+    pub pool: String,
+    pub size_bytes: u64,
+    pub options: VolumeOptionsRow,
+    pub labels: Labels,
+    pub owner: Option<Owner>,
+    pub hosts: Vec<String>,
+    pub terms: MirrorTerms,
+    pub generation: u64,
+    pub snapshot: u64,
+    pub base: u64,
+    pub base_snapshot: u64,
+    pub went_back: bool,
+    pub templates: Vec<SourceTemplate>,
+}
+
+/// What all volumes of a round have in common.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundHeader {
+    pub peer: PeerId,
+    pub group: u64,
+    pub point: u64,
+    /// By this site's clock, and by the source's.
+    pub unix_ms: u64,
+    pub offer_unix_ms: u64,
+    /// When this site asked for the round, as part of a snapshot's name.
+    pub date: String,
+}
+
+/// A round that is being copied. The key is its tenure.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenRoundRow {
+    pub header: RoundHeader,
+    pub volumes: Vec<(VolumeId, SourceVolume)>,
+    /// What its only volume receives, if that is a template.
+    pub template: Option<SourceTemplate>,
+}

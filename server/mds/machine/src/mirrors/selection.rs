@@ -1,0 +1,205 @@
+//! Which volumes the mirror policies select, and which of them share their rounds.
+//!
+//! Invariant: the command that renames, labels or attaches a volume also updates its mirror, so a
+//! peer loses its access at once. A changed policy reaches the volumes page by page. No peer is
+//! served until that sweep is over.
+
+use super::{MirrorPolicyRow, MirrorRefusal, MirrorRole, MirrorRow, MirrorSweepRow, MirrorTerms};
+use crate::origins::{self, LIVE, OriginRow};
+use crate::row::{LayerSnapshotRow, SnapshotRow, VolumeRow};
+use crate::tenants::{self, TenantRow};
+use crate::{Step, Tx, info, layers, namespace};
+use ogee_common::id::{PeerId, VolumeId};
+use ogee_common::name::{Labels, REHEARSAL_LABEL, is_staging};
+use ogee_common::owner::{DiskId, OwnerKind};
+use sha2::{Digest, Sha256};
+use std::collections::BTreeSet;
+
+/// Each new volume is compared with all policies.
+const POLICIES_MAX: u32 = 256;
+const VOLUMES_AT_ONCE: usize = 256;
+
+type Policies = [(String, MirrorPolicyRow)];
+
+pub(super) fn set(
+    tx: &mut Tx<'_>,
+    name: &String,
+    row: &MirrorPolicyRow,
+    replace: bool,
+) -> Step<()> {
+    super::require_peer(tx, row.peer)?;
+    let refusal = match tx.get::<MirrorPolicyRow>(name)? {
+        Some(_) if !replace => MirrorRefusal::PolicyTaken { name: name.clone() },
+        Some(old) if old.peer != row.peer => MirrorRefusal::PolicyChangesPeer,
+        None if replace => MirrorRefusal::NoSuchPolicy { name: name.clone() },
+        None if tx.all::<MirrorPolicyRow>()?.len() >= POLICIES_MAX as usize => {
+            MirrorRefusal::TooMany { what: "mirror policies".to_owned(), max: POLICIES_MAX }
+        }
+        _ => {
+            tx.put(name, row);
+            return begin_sweep(tx);
+        }
+    };
+    Err(refusal.into())
+}
+
+pub(super) fn delete(tx: &mut Tx<'_>, name: &String) -> Step<()> {
+    tx.get::<MirrorPolicyRow>(name)?.ok_or(MirrorRefusal::NoSuchPolicy { name: name.clone() })?;
+    tx.delete::<MirrorPolicyRow>(name);
+    begin_sweep(tx)
+}
+
+fn begin_sweep(tx: &mut Tx<'_>) -> Step<()> {
+    tx.put(&(), &MirrorSweepRow(VolumeId(0)));
+    sweep(tx)
+}
+
+pub(super) fn sweep(tx: &mut Tx<'_>) -> Step<()> {
+    let Some(MirrorSweepRow(after)) = tx.get(&())? else { return Ok(()) };
+    let page = tx.scan::<VolumeRow>(&(), Some(&after), VOLUMES_AT_ONCE)?;
+    match page.get(VOLUMES_AT_ONCE - 1) {
+        Some((last, _)) => tx.put(&(), &MirrorSweepRow(*last)),
+        None => tx.delete::<MirrorSweepRow>(&()),
+    }
+    let policies = tx.all()?;
+    page.iter().try_for_each(|(id, _)| select(tx, &policies, *id))
+}
+
+/// Applies the policies to the volumes that a command has changed.
+pub(crate) fn follow(tx: &mut Tx<'_>) -> Step<()> {
+    let before = tx.before();
+    for tenant in Vec::from_iter(tx.changed_keys::<TenantRow>()) {
+        // Groups depend on tenants.
+        if !before.has::<TenantRow>(&tenant)? && tx.has_under::<MirrorRow>(&())? {
+            begin_sweep(tx)?;
+        }
+    }
+    let mut changed: BTreeSet<_> = tx.changed_keys::<OriginRow>().map(|(id, _)| id).collect();
+    let what_counts = |row: VolumeRow| (row.directory, row.name, row.labels, row.owner);
+    for id in tx.changed_keys::<VolumeRow>() {
+        if before.get(&id)?.map(what_counts) != tx.get(&id)?.map(what_counts) {
+            changed.insert(id);
+        }
+    }
+    for id in tx.changed_keys::<MirrorRow>() {
+        if super::role_of(&before, id)? != super::role_of(tx, id)? {
+            changed.insert(id);
+        }
+    }
+    let policies = if changed.is_empty() { vec![] } else { tx.all()? };
+    changed.into_iter().try_for_each(|id| select(tx, &policies, id))
+}
+
+/// The id by which guests know a volume.
+pub fn disk_of(tx: &Tx<'_>, volume: VolumeId) -> Step<DiskId> {
+    let native = DiskId { cluster: info::cluster(tx)?, volume, snapshot: None };
+    Ok(origins::adopted(tx, volume, LIVE)?.unwrap_or(native))
+}
+
+pub fn is_below(path: &str, folder: &str) -> bool {
+    path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
+}
+
+impl MirrorPolicyRow {
+    fn selects(&self, id: VolumeId, path: &str, labels: &Labels) -> bool {
+        let has = |(key, value)| labels.get::<String>(key) == Some(value);
+        let passes = self.filter.as_ref().is_some_and(|filter| {
+            (filter.tenant.is_empty() || is_below(path, &filter.tenant))
+                && (filter.folders.is_empty() || filter.folders.iter().any(|f| is_below(path, f)))
+                && filter.labels.iter().all(has)
+                && !filter.except_labels.iter().any(has)
+        });
+        let is_temporary = is_staging(path) || labels.contains_key(REHEARSAL_LABEL);
+        !is_temporary && (passes || self.volumes.contains(&id))
+    }
+}
+
+/// Whether a policy for this peer selects a volume. A deleted one goes by the path that it had.
+pub(super) fn is_selected_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<bool> {
+    let Some(volume) = tx.get::<VolumeRow>(&id)? else { return Ok(false) };
+    let path =
+        if volume.is_deleted() { volume.name.clone() } else { namespace::path_of(tx, &volume)? };
+    let policies = tx.all::<MirrorPolicyRow>()?;
+    Ok(policies.iter().any(|(_, it)| it.peer == peer && it.selects(id, &path, &volume.labels)))
+}
+
+/// Refuses a policy that would turn a clone into a full copy without having been told to. Checks a
+/// page of volumes, and returns where the next begins.
+pub fn check_parents(
+    tx: &Tx<'_>,
+    policy: &MirrorPolicyRow,
+    after: VolumeId,
+) -> Step<Option<VolumeId>> {
+    let page = tx.scan::<VolumeRow>(&(), Some(&after), VOLUMES_AT_ONCE)?;
+    for (id, clone) in page.iter().filter(|(_, volume)| !volume.is_deleted()) {
+        let path = namespace::path_of(tx, clone)?;
+        if !policy.selects(*id, &path, &clone.labels) || tx.has::<MirrorRow>(id)? {
+            continue;
+        }
+        let Some(at) = layers::cloned_from(tx, clone.layer)? else { continue };
+        let LayerSnapshotRow(snapshot) = tx.expect(&(at.layer, at.seq))?;
+        let parent_id = tx.expect::<SnapshotRow>(&snapshot)?.volume;
+        // Nobody can select a deleted volume.
+        let row = tx.get::<VolumeRow>(&parent_id)?.filter(|row| !row.is_deleted());
+        let Some(row) = row else { continue };
+        let parent = namespace::path_of(tx, &row)?;
+        if !policy.selects(parent_id, &parent, &row.labels)
+            && !super::templates::may_travel(tx, snapshot, policy.peer)?
+        {
+            return Err(MirrorRefusal::ParentNotSelected { path, parent }.into());
+        }
+    }
+    Ok(page.get(VOLUMES_AT_ONCE - 1).map(|(last, _)| *last))
+}
+
+/// Begins, updates or ends the mirror of a volume. One in the trash keeps its points, so that it
+/// needs no full copy if it comes back.
+fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
+    let known = tx.get::<MirrorRow>(&id)?;
+    if known.as_ref().map_or(policies.is_empty(), |row| row.role != MirrorRole::Primary) {
+        return Ok(());
+    }
+    let Some(volume) = tx.get::<VolumeRow>(&id)? else { return super::end(tx, id) };
+    let is_deleted = volume.is_deleted();
+    let path = if is_deleted { volume.name.clone() } else { namespace::path_of(tx, &volume)? };
+    let disk = disk_of(tx, id)?;
+    let matching: Vec<_> = policies
+        .iter()
+        .map(|(_, row)| row)
+        .filter(|p| p.selects(id, &path, &volume.labels))
+        .collect();
+    let policy_for =
+        |peer| matching.iter().filter(|p| p.peer == peer).min_by_key(|p| p.terms.interval_seconds);
+    let stays =
+        |row: &MirrorRow| row.disk == disk && (!row.is_selected || policy_for(row.peer).is_some());
+    let mut row = match known.clone().filter(stays) {
+        Some(row) => row,
+        None => {
+            super::end(tx, id)?;
+            match matching.first() {
+                Some(policy) if !is_deleted && super::by_disk(tx, policy.peer, disk)?.is_none() => {
+                    MirrorRow::new(policy.peer, disk, MirrorRole::Primary)
+                }
+                _ => return Ok(()),
+            }
+        }
+    };
+    if let Some(policy) = policy_for(row.peer) {
+        row.is_selected = true;
+        row.terms = policy.terms.clone();
+    }
+    row.group = group_of(tx, &volume, disk, &row.terms)?;
+    if known.as_ref() == Some(&row) { Ok(()) } else { super::put(tx, id, &row) }
+}
+
+/// A tenant can name any VM as an owner. The tenant's name and the strong hash keep its volume out
+/// of the groups of others.
+fn group_of(tx: &Tx<'_>, volume: &VolumeRow, disk: DiskId, terms: &MirrorTerms) -> Step<u64> {
+    let key = match volume.owner.as_ref().filter(|owner| owner.kind == OwnerKind::Vm) {
+        _ if terms.together => format!("policy {}", terms.policy),
+        Some(vm) => format!("vm {}/{}", tenants::of(tx, volume)?.unwrap_or_default(), vm.id),
+        None => format!("disk {disk}"),
+    };
+    let hash = Sha256::digest(key);
+    Ok(u64::from_be_bytes(std::array::from_fn(|at| hash[at])))
+}

@@ -1,0 +1,191 @@
+//! Templates: the snapshots that mirrored clones read through. Each crosses the link once.
+//!
+//! The standby receives one in a volume of its own, and then purges that volume. If the template's
+//! real volume is a standby too, the snapshot moves there. Invariant: a peer can name only the
+//! templates that it has sent or was offered.
+
+use super::{MirrorRefusal, MirrorRow, SourceTemplate, TemplateIdRow, TemplateRow, points};
+use crate::access::SharedRow;
+use crate::row::{
+    ChildRow, EntryRow, LayerRow, LayerSnapshotRow, ParentRef, PurgedVolumeRow, SnapshotNameRow,
+    SnapshotRow, VolumeOptionsRow, VolumeRow,
+};
+use crate::{Step, Tx, deletion, info, layers, namespace, options, snapshots};
+use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
+use ogee_common::owner::DiskId;
+use ogee_proto::key::data_key_of;
+
+/// Of one volume. Each adds a layer at the standby.
+pub const TEMPLATES_MAX: usize = 8;
+/// Children of a snapshot that are searched for a mirrored one.
+const CHILDREN_SEARCHED_MAX: usize = 64;
+/// How long a template that has arrived waits for its first clone.
+const WAITS_MS: u64 = 86_400_000;
+/// Begins the name of a volume that receives a template.
+pub(super) const CARRIER_PREFIX: &str = ".template-";
+
+/// The templates that a mirrored snapshot reads through, nearest first. They include snapshots of
+/// its own volume, so that a template and its volume share their data at the standby too.
+pub fn of(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Vec<VolumeSnapshotId>> {
+    let top: SnapshotRow = tx.get(&snapshot)?.ok_or(MirrorRefusal::Changed)?;
+    let mirror = super::of(tx, top.volume)?;
+    let mut found = vec![];
+    if mirror.terms.flatten_clones {
+        return Ok(found);
+    }
+    let mut above = top.volume;
+    for at in [top.as_parent()].into_iter().chain(layers::ancestry(tx, &tx.expect(&top.layer)?)?) {
+        let volume = tx.expect::<LayerRow>(&at.layer)?.volume;
+        for ((_, seq), LayerSnapshotRow(id)) in
+            tx.under::<LayerSnapshotRow>(&at.layer)?.into_iter().rev()
+        {
+            let is_parent = seq == at.seq && volume != above;
+            let is_read = seq <= at.seq && id != snapshot;
+            let is_template = is_parent || is_read && has_mirrored_clone(tx, id, mirror.peer)?;
+            if is_template && may_travel(tx, id, mirror.peer)? {
+                found.push(id);
+            }
+        }
+        above = volume;
+    }
+    found.truncate(TEMPLATES_MAX);
+    Ok(found)
+}
+
+/// Whether a peer may read a snapshot for the sake of its clones. To select a clone is not enough,
+/// because its guest may have erased secrets that the snapshot still holds.
+pub fn may_travel(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId) -> Step<bool> {
+    let volume = tx.expect::<SnapshotRow>(&id)?.volume;
+    Ok(tx.has::<SharedRow>(&id)?
+        || tx.get::<TemplateRow>(&(id, peer))?.is_some_and(|row| row.received_unix_ms > 0)
+        || tx.get::<MirrorRow>(&volume)?.is_some_and(|mirror| mirror.peer == peer)
+        || super::selection::is_selected_for(tx, volume, peer)?)
+}
+
+fn has_mirrored_clone(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId) -> Step<bool> {
+    let row: SnapshotRow = tx.expect(&id)?;
+    if row.clones == 0 {
+        return Ok(false);
+    }
+    for ((.., child), _) in
+        tx.scan::<ChildRow>(&(row.layer, row.seq), None, CHILDREN_SEARCHED_MAX)?
+    {
+        let clone = tx.expect::<LayerRow>(&child)?.volume;
+        let shares = |mirror: MirrorRow| mirror.peer == peer && !mirror.terms.flatten_clones;
+        if clone != row.volume && tx.get(&clone)?.is_some_and(shares) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Lets the peer read the templates of a snapshot.
+pub(super) fn offer(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId) -> Step<()> {
+    for template in of(tx, snapshot)? {
+        let clone = tx.expect::<SnapshotRow>(&snapshot)?.volume;
+        let peer = super::of(tx, clone)?.peer;
+        let volume = tx.expect::<SnapshotRow>(&template)?.volume;
+        let id = DiskId { cluster: info::cluster(tx)?, volume, snapshot: Some(template) };
+        let new = TemplateRow { id, offered_for: None, received_unix_ms: 0 };
+        let row = tx.get(&(template, peer))?.unwrap_or(new);
+        pin(tx, template, peer, &TemplateRow { offered_for: Some(clone), ..row })?;
+    }
+    Ok(())
+}
+
+pub(super) fn pin(
+    tx: &mut Tx<'_>,
+    snapshot: VolumeSnapshotId,
+    peer: PeerId,
+    row: &TemplateRow,
+) -> Step<()> {
+    if let Some(other) = find(tx, peer, row.id)?.filter(|other| *other != snapshot) {
+        release(tx, other, peer)?;
+    }
+    tx.put(&(peer, row.id.to_string()), &TemplateIdRow(snapshot));
+    tx.put(&(snapshot, peer), row);
+    Ok(())
+}
+
+pub(super) fn find(tx: &Tx<'_>, peer: PeerId, id: DiskId) -> Step<Option<VolumeSnapshotId>> {
+    Ok(tx.get::<TemplateIdRow>(&(peer, id.to_string()))?.map(|row| row.0))
+}
+
+pub fn is_unused(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId, now_unix_ms: u64) -> Step<bool> {
+    let Some(row) = tx.get::<TemplateRow>(&(id, peer))? else { return Ok(false) };
+    let snapshot: SnapshotRow = tx.expect(&id)?;
+    let waits = row.received_unix_ms > 0 && now_unix_ms < row.received_unix_ms + WAITS_MS;
+    Ok(snapshot.hidden && snapshot.clones + snapshot.rollbacks == 0 && !waits)
+}
+
+/// The volumes with half a template that nobody has gone on with for long.
+pub fn abandoned(tx: &Tx<'_>, now_unix_ms: u64) -> Step<Vec<VolumeId>> {
+    let is_abandoned =
+        |row: MirrorRow| row.is_template() && row.received.offer_unix_ms + WAITS_MS < now_unix_ms;
+    let mut found = vec![];
+    for (_, entry) in tx.under::<EntryRow>(&(namespace::ROOT, CARRIER_PREFIX.to_owned()))? {
+        if let EntryRow::Volume(id) = entry
+            && tx.get(&id)?.is_some_and(is_abandoned)
+        {
+            found.push(id);
+        }
+    }
+    Ok(found)
+}
+
+/// Leaves a snapshot to the leader, who deletes it if nothing else needs it.
+pub(super) fn release(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId, peer: PeerId) -> Step<()> {
+    let row: TemplateRow = tx.expect(&(snapshot, peer))?;
+    tx.delete::<TemplateRow>(&(snapshot, peer));
+    tx.delete::<TemplateIdRow>(&(peer, row.id.to_string()));
+    tx.get(&snapshot)?.map_or(Ok(()), |row| snapshots::put(tx, snapshot, &row))
+}
+
+/// Whether a volume can share layers with one that has these options.
+pub(super) fn is_like(tx: &Tx<'_>, volume: VolumeId, other: &VolumeOptionsRow) -> Step<bool> {
+    let format = |of: &VolumeOptionsRow| (of.sector_bytes, data_key_of(of.key.as_ref()));
+    Ok(format(&options::of(tx, volume)?) == format(other))
+}
+
+/// Moves a template that has arrived into the standby of its volume, if there is one.
+pub(super) fn reunite(tx: &mut Tx<'_>, peer: PeerId, template: &SourceTemplate) -> Step<()> {
+    let Some(id) = find(tx, peer, template.id)? else { return Ok(()) };
+    let Some((home, mirror)) = super::by_disk(tx, peer, template.disk)? else { return Ok(()) };
+    let mut row: SnapshotRow = tx.expect(&id)?;
+    let carrier = row.volume;
+    let layer: LayerRow = tx.expect(&row.layer)?;
+    let is_carried = tx.has::<PurgedVolumeRow>(&carrier)?
+        && tx.expect::<VolumeRow>(&carrier)?.name.starts_with(CARRIER_PREFIX)
+        && row.hidden
+        && layer.snapshots == 1;
+    let fits = mirror.is_standby()
+        && tx.expect::<VolumeRow>(&home)?.pool == layer.pool
+        && is_like(tx, home, &options::of(tx, carrier)?)?;
+    if !is_carried || !fits {
+        return Ok(());
+    }
+    layers::change_volume(tx, row.layer, home)?;
+    tx.delete::<SnapshotNameRow>(&(carrier, row.name.clone()));
+    tx.put(&(home, row.name.clone()), &SnapshotNameRow(id));
+    row.volume = home;
+    for ((.., child), _) in tx.under::<ChildRow>(&(row.layer, row.seq))? {
+        if tx.expect::<LayerRow>(&child)?.volume == home {
+            row.clones -= 1;
+            row.rollbacks += 1;
+        }
+    }
+    tx.put(&id, &row);
+    if let Some(name) = &template.name {
+        points::show(tx, id, name)?;
+    }
+    // Otherwise the volume would be shown as a clone of itself.
+    let mut volume: VolumeRow = tx.expect(&home)?;
+    while let Some(ParentRef { layer, .. }) =
+        tx.get::<LayerRow>(&volume.first_layer)?.and_then(|first| first.parent)
+        && tx.expect::<LayerRow>(&layer)?.volume == home
+    {
+        volume.first_layer = layer;
+    }
+    tx.put(&home, &volume);
+    deletion::forget_if_unused(tx, carrier)
+}

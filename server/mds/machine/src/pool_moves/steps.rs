@@ -1,0 +1,206 @@
+//! What a move's worker copies next: each snapshot in the order of time, and at last the head.
+//!
+//! The target gets a layer for each layer of the volume, so the tree of rollbacks stays the same.
+//! Invariants:
+//! - The target's head differs from the base only in pages that the next step will write.
+//! - A worker writes only after it has shown the task's fence together with its attach, and every
+//!   copyset refuses earlier attaches. So a worker that was replaced never writes a later step.
+
+use super::{PoolMoveRow, SnapshotCopyRow, empty_head, fail, held, pin, switch, unpin};
+use crate::row::{
+    Consistency, LayerRow, LayerSnapshotRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
+};
+use crate::service_tasks::ServiceTaskHolder;
+use crate::snapshots::{self, NewSnapshot};
+use crate::{CommandOutcome, Step, Tx, attach, backups, clones, encryption, namespace, taking};
+use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
+use ogee_proto::key::data_key_of;
+use ogee_proto::mds::PoolMoveStep;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A worker's report. It has no write in flight. Idempotent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Advance {
+    pub holder: ServiceTaskHolder,
+    /// Of its attach of the target. With any other, the command does nothing.
+    pub epoch: AttachEpoch,
+    /// The snapshot that it has finished.
+    pub copied: Option<VolumeSnapshotId>,
+    /// A new hidden snapshot, to copy if only the head is left.
+    pub catch_up: Option<VolumeSnapshotId>,
+}
+
+fn is_attached(tx: &Tx<'_>, row: &PoolMoveRow, epoch: AttachEpoch) -> Step<bool> {
+    Ok(tx.expect::<VolumeRow>(&row.target)?.attached.is_some_and(|it| it.epoch == epoch))
+}
+
+/// Whether a snapshot moves with its volume. One that only clones read stays with them.
+fn moves_along(tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<bool> {
+    snapshots::is_needed_by_volume(tx, id, &tx.expect(&id)?)
+}
+
+/// The snapshots that have yet to get a copy.
+fn pending(tx: &Tx<'_>, volume: VolumeId, row: &PoolMoveRow) -> Step<BTreeSet<VolumeSnapshotId>> {
+    let mut found = BTreeSet::new();
+    for (_, SnapshotNameRow(id)) in tx.under::<SnapshotNameRow>(&volume)? {
+        if id > row.last && moves_along(tx, id)? {
+            found.insert(id);
+        }
+    }
+    Ok(found)
+}
+
+pub fn is_only_head_left(tx: &Tx<'_>, volume: VolumeId, row: &PoolMoveRow) -> Step<bool> {
+    Ok(row.copying.is_none() && pending(tx, volume, row)?.is_empty())
+}
+
+/// Whether the base is a snapshot of the head, with its present size. Only then can the head be
+/// copied: a later step would not undo a copy on any other base.
+pub fn is_based_on_head(tx: &Tx<'_>, volume: VolumeId, row: &PoolMoveRow) -> Step<bool> {
+    let Some(base) = row.base else { return Ok(false) };
+    let base: SnapshotRow = tx.expect(&base)?;
+    let volume: VolumeRow = tx.expect(&volume)?;
+    Ok(base.layer == volume.layer && base.size_bytes == volume.size_bytes)
+}
+
+pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> Step {
+    let (volume, mut row) = held(tx, report.holder)?;
+    if report.epoch.0 > switch::WORKER_EPOCH_MAX.0 / 2 {
+        fail(tx, &row, "it was interrupted too often; start the move again", now_unix_ms)?;
+    } else if is_attached(tx, &row, report.epoch)? {
+        fence_earlier_workers(tx, row.target)?;
+        if let Some(copied) = row.copying.take_if(|id| Some(*id) == report.copied) {
+            keep_copy(tx, row.target, copied, now_unix_ms)?;
+            unpin(tx, row.base.replace(copied))?;
+            row.last = copied;
+            tx.put(&volume, &row);
+        }
+        let catch_up = report.catch_up.filter(|id| *id > row.last);
+        if row.copying.is_none()
+            && let Some(next) = pending(tx, volume, &row)?.pop_first().or(catch_up)
+            && let Some(snapshot) = tx.get::<SnapshotRow>(&next)?
+            // Its group may yet be dropped, whatever pins it.
+            && snapshot.state != SnapshotState::Confirming
+        {
+            pin(tx, next)?;
+            row.copying = Some(next);
+            prepare_target(tx, &mut row, &snapshot)?;
+            tx.put(&volume, &row);
+        }
+    }
+    Ok(CommandOutcome::Done)
+}
+
+/// The worker waits for this fence. So no snapshot of the layer needs a seal, now or after the move.
+fn fence_earlier_workers(tx: &mut Tx<'_>, target: VolumeId) -> Step<()> {
+    let row: VolumeRow = tx.expect(&target)?;
+    let head: LayerRow = tx.expect(&row.layer)?;
+    if head.unclean {
+        tx.put(&row.layer, &LayerRow { unclean: false, ..head });
+        taking::fence_older(tx, &row)?;
+    }
+    Ok(())
+}
+
+/// Takes the target's snapshot for `original`, if that needs one. This ends the worker's attach.
+fn keep_copy(
+    tx: &mut Tx<'_>,
+    target: VolumeId,
+    original: VolumeSnapshotId,
+    now_unix_ms: u64,
+) -> Step<()> {
+    if !moves_along(tx, original)? {
+        return Ok(());
+    }
+    let row = VolumeRow { attached: None, ..tx.expect(&target)? };
+    tx.put(&target, &row);
+    let expected = attach::expected(tx, &row)?;
+    let consistency = Consistency::Detached;
+    let new = NewSnapshot { volume: target, name: None, expected, consistency, now_unix_ms };
+    let copy = snapshots::begin(tx, &new)?;
+    tx.put(&row.layer, &copy.layer);
+    tx.put(&copy.id, &copy.row);
+    tx.put(&original, &SnapshotCopyRow(copy.id));
+    pin(tx, copy.id)
+}
+
+/// Gives the target the layer and the size for a copy of `snapshot`.
+fn prepare_target(tx: &mut Tx<'_>, row: &mut PoolMoveRow, snapshot: &SnapshotRow) -> Step<()> {
+    if row.layer.replace(snapshot.layer).is_some_and(|layer| layer != snapshot.layer) {
+        // A restore in place may have zeroed what lies behind its end, and no copy reaches there.
+        let parent = copied_before(tx, snapshot, row.target)?
+            .filter(|(_, copy)| copy.size_bytes <= snapshot.size_bytes);
+        let old = match &parent {
+            Some((original, copy)) => {
+                pin(tx, *original)?;
+                let target = VolumeRow { attached: None, ..tx.expect(&row.target)? };
+                clones::rebase_head(tx, (row.target, target), copy)?
+            }
+            None => empty_head(tx, row.target)?,
+        };
+        clones::leave_head(tx, old, false)?;
+        let former = std::mem::replace(&mut row.base, parent.map(|(original, _)| original));
+        unpin(tx, former.filter(|_| former != row.base))?;
+    }
+    let mut target: VolumeRow = tx.expect(&row.target)?;
+    if target.size_bytes != snapshot.size_bytes {
+        target.size_bytes = snapshot.size_bytes;
+        // A late repetition of a report may come while the worker writes.
+        taking::end_attach(tx, &mut target)?;
+        tx.put(&row.target, &target);
+    }
+    Ok(())
+}
+
+/// The nearest snapshot that `snapshot` descends from and that `target` has, and its copy. That is
+/// mostly its layer's parent. But the snapshots of a former standby alternate between layers.
+fn copied_before(
+    tx: &Tx<'_>,
+    snapshot: &SnapshotRow,
+    target: VolumeId,
+) -> Step<Option<(VolumeSnapshotId, SnapshotRow)>> {
+    let earlier = tx.under::<LayerSnapshotRow>(&snapshot.layer)?.into_iter().rev();
+    let earlier = earlier.filter(|((_, seq), _)| *seq < snapshot.seq).map(|(_, row)| row);
+    let parent = tx.expect::<LayerRow>(&snapshot.layer)?.parent;
+    let parent = parent.map(|at| tx.expect::<LayerSnapshotRow>(&(at.layer, at.seq))).transpose()?;
+    for LayerSnapshotRow(original) in earlier.chain(parent) {
+        if let Some(SnapshotCopyRow(copy)) = tx.get(&original)? {
+            let copy: SnapshotRow = tx.expect(&copy)?;
+            // A template may be moving too.
+            return Ok((copy.volume == target).then_some((original, copy)));
+        }
+    }
+    Ok(None)
+}
+
+/// What the worker with this attach of the target may do now. Fails like [`held`].
+pub fn next(tx: &Tx<'_>, holder: ServiceTaskHolder, epoch: AttachEpoch) -> Step<PoolMoveStep> {
+    let (id, row) = held(tx, holder)?;
+    let volume: VolumeRow = tx.expect(&id)?;
+    let newest = pending(tx, id, &row)?.pop_last().or(row.copying);
+    let (layer, is_ready) = match row.copying {
+        Some(copying) => {
+            let snapshot: SnapshotRow = tx.expect(&copying)?;
+            (snapshot.layer, snapshot.state == SnapshotState::Ready)
+        }
+        None => (volume.layer, newest.is_none() && is_based_on_head(tx, id, &row)?),
+    };
+    let waits_for = match () {
+        () if backups::below(tx, layer)?.is_some() => "the volume's hydrate task",
+        () if !is_ready => "a snapshot of the volume to become ready",
+        () if taking::is_unfenced(tx, row.target)? => "all copysets of the new pool to answer",
+        () => "",
+    };
+    Ok(PoolMoveStep {
+        target: row.target.0,
+        data_key: data_key_of(encryption::key_of(tx, id)?.as_ref()),
+        is_attached: is_attached(tx, &row, epoch)?,
+        waits_for: waits_for.to_owned(),
+        snapshot: row.copying.map_or(0, |id| id.0),
+        base: row.base.map_or(0, |id| id.0),
+        newest: newest.map_or(0, |id| id.0),
+        head_layer: volume.layer.0,
+        head_seq: namespace::head_seq(tx, &volume)?.0,
+    })
+}

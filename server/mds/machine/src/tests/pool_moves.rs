@@ -1,0 +1,215 @@
+//! The rules of moves between pools. `oracle` checks what they do to the data.
+
+use crate::bench::{Bench, GIB, MoveWorker, open, set_tenant};
+use crate::command::{Command, Envelope};
+use crate::namespace::VolumeSelector;
+use crate::pool_moves::steps::Advance;
+use crate::pool_moves::switch::Finish;
+use crate::pool_moves::{self, PoolMoveCommand, PoolMoveRefusal};
+use crate::pools::PoolCommand;
+use crate::refusal::CommandRefusal;
+use crate::row::{Consistency, FilledRow, LayerRow, ServiceTaskState, VolumeRow};
+use crate::salvage::SalvageCommand;
+use crate::service_tasks::{self, ServiceTaskHolder};
+use crate::snapshots::{self, NewSnapshot};
+use crate::tenants::TenantRow;
+use crate::trash::TrashCommand;
+use crate::tx::Tx;
+use crate::{attach, info};
+use ogee_common::id::{AttachEpoch, CopysetId, ServiceTaskId, VolumeId, VolumeSnapshotId};
+use ogee_common::name::id_text;
+use ogee_disk::meta::{Durability, MetaStore};
+use ogee_proto::MdsErrorKind;
+
+pub(super) fn golden_commands() -> [PoolMoveCommand; 4] {
+    let holder = ServiceTaskHolder { task: ServiceTaskId(3), owner: 4, fence: 5 };
+    let epoch = AttachEpoch(6);
+    let base = VolumeSnapshotId(7);
+    [
+        PoolMoveCommand::Start { volume: VolumeId(2), pool: "q".into(), throttle: 1000 },
+        clone_into(base, "q"),
+        PoolMoveCommand::Advance(Advance { holder, epoch, copied: Some(base), catch_up: None }),
+        PoolMoveCommand::Finish(Finish { holder, token: 8, epoch, base, copied_bytes: 1000 }),
+    ]
+}
+
+fn clone_into(snapshot: VolumeSnapshotId, pool: &str) -> PoolMoveCommand {
+    PoolMoveCommand::Clone {
+        snapshot,
+        new_path: format!("t/in-{pool}"),
+        create_parents: true,
+        size_bytes: None,
+        labels: [].into(),
+        pool: pool.into(),
+    }
+}
+
+/// Pool `p` has copyset 1 and `t/a`, which is attached and has the snapshot `s`. `q` has copyset 2.
+fn two_pools() -> (Bench, VolumeSnapshotId) {
+    let mut b = Bench::with_pool(1);
+    b.create("t/a", GIB).expect("a volume");
+    b.add_second_pool(1);
+    b.attach("t/a", 7);
+    b.allocate("t/a", 0, 1).expect("placed");
+    let snapshot = b.ready_snapshot("t/a", Some("s"));
+    (b, snapshot)
+}
+
+fn state(b: &Bench, worker: &MoveWorker) -> ServiceTaskState {
+    b.read(|tx| service_tasks::find(tx, worker.holder.task)).state
+}
+
+fn volume_rows(b: &Bench) -> usize {
+    b.read(|tx| Ok(tx.all::<VolumeRow>()?)).len()
+}
+
+fn remove_pool(b: &mut Bench, name: &str) -> Result<(), String> {
+    let removed = b.run(Command::Pool(PoolCommand::Remove { name: name.into() }));
+    removed.map(drop).map_err(|refusal| refusal.to_string())
+}
+
+#[test]
+fn a_tenant_at_its_quota_moves_a_volume_with_its_trash_and_leaves_nothing() {
+    let (mut b, snapshot) = two_pools();
+    b.run(Command::Access(set_tenant("t", [Some(GIB), Some(1), Some(1)]))).expect("a tenant");
+    let used = |b: &Bench| b.read(|tx| Ok(tx.expect::<TenantRow>(&"t".to_owned())?.used));
+    let before = (used(&b), b.row("t/a").1.boot);
+    let trash = TrashCommand::TrashSnapshot { path: "t/a".into(), name: "s".into(), keep_ms: 1 };
+    b.run(Command::Trash(trash)).expect("trashed");
+    let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+    assert!(remove_pool(&mut b, "q").expect_err("in use").contains("t/a (moving here)"));
+    let step = worker.reach_head(&mut b);
+    worker.finish(&mut b, &step).expect("the switch");
+    b.run(Command::Trash(TrashCommand::RecoverSnapshot { snapshot, name: String::new() }))
+        .expect("recovered");
+    let (_, row) = b.row("t/a");
+    assert_eq!((used(&b), row.boot), before);
+    assert_eq!(b.read(|tx| info::snapshots(tx, "t/a"))[0].layer, row.layer);
+    assert!(b.read(|tx| Ok(tx.has::<FilledRow>(&row.layer)?)));
+    assert_eq!((state(&b, &worker), volume_rows(&b)), (ServiceTaskState::Done, 1));
+    remove_pool(&mut b, "p").expect("nothing is left there");
+}
+
+#[test]
+fn whatever_changes_after_the_last_step_prevents_the_switch() {
+    let changes: [fn(&mut Bench); 4] = [
+        |b| drop(b.snapshot("t/a", Some("new"), Consistency::Quiesced).expect("a snapshot")),
+        |b| drop(b.rollback("t/a", "s").expect("rolled back")),
+        |b| drop(b.run(Command::ExtendVolume { path: "t/a".into(), size_bytes: 2 * GIB })),
+        // A worker that was replaced wakes up, and attaches the target.
+        |b| drop(b.run(open(VolumeSelector::Number(VolumeId(2)), 1, None)).expect("attached")),
+    ];
+    for change in changes {
+        let (mut b, _) = two_pools();
+        let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+        let step = worker.reach_head(&mut b);
+        change(&mut b);
+        let refusal = CommandRefusal::PoolMove(PoolMoveRefusal::Changed);
+        assert_eq!(worker.finish(&mut b, &step), Err(refusal));
+    }
+}
+
+#[test]
+fn a_successor_waits_until_every_copyset_refuses_the_first_worker() {
+    let (mut b, snapshot) = two_pools();
+    let mut first = MoveWorker::start(&mut b, "t/a", "q");
+    let step = first.advance(&mut b, 0, None);
+    first.place(&mut b, &step);
+    let mut second = MoveWorker::start(&mut b, "t/a", "q");
+    assert!(second.advance(&mut b, 0, None).waits_for.contains("copysets"));
+    b.finish_tasks();
+    let next = second.advance(&mut b, 0, None);
+    assert_eq!((next.snapshot, &next.waits_for[..]), (snapshot.0, ""));
+    assert_eq!(first.finish(&mut b, &step).expect_err("fenced").kind(), MdsErrorKind::Fenced);
+}
+
+#[test]
+fn a_snapshot_that_is_being_copied_outlives_its_deletion_but_not_the_move() {
+    let (mut b, snapshot) = two_pools();
+    let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+    worker.advance(&mut b, 0, None);
+    b.run(Command::DeleteSnapshot { path: "t/a".into(), name: "s".into() }).expect("deleted");
+    let name = id_text(snapshot.0);
+    let is_readable =
+        |b: &Bench| b.shared.read(|tx| attach::read_only(tx, "t/a", Some(&name))).is_ok();
+    assert!(is_readable(&b));
+    worker.cancel(&mut b);
+    assert!(!is_readable(&b));
+    assert_eq!((state(&b, &worker), volume_rows(&b)), (ServiceTaskState::Cancelled, 1));
+}
+
+fn salvage(copyset: u32) -> Command {
+    Command::Salvage(SalvageCommand::AcceptOlder { copysets: [CopysetId(copyset)].into() })
+}
+
+#[test]
+fn a_salvage_in_either_pool_or_a_deletion_ends_the_move() {
+    let trash = TrashCommand::TrashVolume { path: "t/a".into(), takes: true, keep_ms: 1 };
+    for command in [salvage(1), salvage(2), Command::Trash(trash)] {
+        let (mut b, _) = two_pools();
+        let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+        worker.reach_head(&mut b);
+        b.run(command).expect("done");
+        assert_eq!((state(&b, &worker), volume_rows(&b)), (ServiceTaskState::Failed, 1));
+    }
+}
+
+#[test]
+fn only_snapshots_from_before_a_salvage_are_distrusted_after_a_move() {
+    let (mut b, _) = two_pools();
+    b.run(salvage(1)).expect("salvaged");
+    b.ready_snapshot("t/a", Some("later"));
+    let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+    let step = worker.reach_head(&mut b);
+    worker.finish(&mut b, &step).expect("the switch");
+    let head = b.row("t/a").1.layer;
+    let salvaged_at = b.read(|tx| Ok(tx.expect::<LayerRow>(&head)?.salvaged_at));
+    let snapshots = b.read(|tx| info::snapshots(tx, "t/a"));
+    assert_eq!(Vec::from_iter(snapshots.iter().map(|it| it.seq < salvaged_at)), [true, false]);
+}
+
+#[test]
+fn snapshots_that_alternate_between_layers_are_not_copied_in_full() {
+    let (mut b, first) = two_pools();
+    // What a snapshot of a standby does.
+    let mut tx = Tx::new(&*b.store);
+    let (volume, row) = b.row("t/a");
+    let expected = attach::expected(&tx, &row).expect("a head");
+    let consistency = Consistency::Detached;
+    let new = NewSnapshot { volume, name: Some("aside"), expected, consistency, now_unix_ms: 1 };
+    let content = tx.expect(&first).expect("a snapshot");
+    let aside = snapshots::begin_on(&mut tx, &new, Some(&content)).expect("a snapshot");
+    tx.put(&aside.row.layer, &aside.layer);
+    tx.put(&aside.id, &aside.row);
+    b.store.write(tx.into_batch(), Durability::Deferred).expect("written");
+    let last = b.ready_snapshot("t/a", Some("last"));
+
+    let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+    let steps = [0, first.0, aside.id.0].map(|copied| worker.advance(&mut b, copied, None));
+    let steps = steps.map(|step| (step.snapshot, step.base));
+    assert_eq!(steps, [(first.0, 0), (aside.id.0, first.0), (last.0, first.0)]);
+}
+
+#[test]
+fn only_a_worker_attaches_the_target() {
+    let (mut b, _) = two_pools();
+    MoveWorker::start(&mut b, "t/a", "q");
+    for (who, is_allowed) in [("operator:x", false), ("host:x@*", false), ("service:x", true)] {
+        let command = open(VolumeSelector::Number(VolumeId(2)), 9, None);
+        let caller = Some(who.parse().expect("a principal"));
+        let answer = b.apply(&Envelope { now_unix_ms: 1, request: None, caller, command });
+        assert_eq!(answer.is_ok(), is_allowed, "{who}");
+    }
+}
+
+#[test]
+fn a_clone_moves_only_to_another_pool_and_is_not_made_for_an_unknown_one() {
+    let (mut b, snapshot) = two_pools();
+    assert!(b.run(Command::PoolMove(clone_into(snapshot, "nosuch"))).is_err());
+    assert_eq!(volume_rows(&b), 1);
+    for (pool, moves) in [("p", false), ("q", true)] {
+        b.run(Command::PoolMove(clone_into(snapshot, pool))).expect("cloned");
+        let (id, _) = b.row(&format!("t/in-{pool}"));
+        assert_eq!(b.read(|tx| pool_moves::of(tx, id)).is_some(), moves);
+    }
+}

@@ -1,0 +1,239 @@
+//! Decides which of two replicas goes on alone, and when the copyset is whole again. Pure.
+//! `docs/internals/two-replicas.md` has the argument.
+//!
+//! Invariants: after a grant, no other replica gets one before a leader of a later term has
+//! reported that all members vote. Times and preferences decide only how soon guests go on.
+
+use crate::health::SILENCE_MAX;
+use ogee_common::id::{CopysetId, ReplicaId};
+use ogee_common::sim::{self, InjectedBug};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::failover::{FailoverRow, FailoverStep, PAIR};
+use ogee_mds_machine::row::{CopysetRow, MoveRow, MoveState, ReplicaRow};
+use ogee_proto::mds::CopysetReport;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a replica waits for a partner that has stopped for maintenance.
+const WAIT_FOR_STOPPED: Duration = Duration::from_secs(2);
+/// The same for one that is dead or cut off. A restart and an election take less.
+const WAIT_FOR_ABSENT: Duration = Duration::from_secs(4);
+/// The same for one that reports, but does not ask to go on: it is starting, or its disk hangs.
+const WAIT_FOR_RUNNING: Duration = Duration::from_secs(7);
+/// Granted terms are multiples of this, and further ahead than elections get in the meantime.
+const TERM_STEP: u64 = 1024;
+
+/// What the MDS knows of the other voter.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Partner {
+    /// The age of its chunkserver's last heartbeat.
+    pub silent: Duration,
+    /// How long it has been waiting itself.
+    pub stalled: Duration,
+    pub is_damaged: bool,
+    /// Its chunkserver has yet to create it.
+    pub is_new: bool,
+    pub in_maintenance: bool,
+    /// It wins if both ask. All copysets must agree on the host.
+    pub is_preferred: bool,
+}
+
+impl Partner {
+    /// Whether a replica that has waited this long should go on without it.
+    pub fn is_given_up(&self, waited: Duration) -> bool {
+        if self.is_damaged {
+            true
+        } else if self.silent >= SILENCE_MAX {
+            waited >= if self.in_maintenance { WAIT_FOR_STOPPED } else { WAIT_FOR_ABSENT }
+        } else if self.stalled >= WAIT_FOR_ABSENT {
+            waited >= WAIT_FOR_ABSENT && !self.is_preferred
+        } else {
+            waited >= WAIT_FOR_RUNNING && !self.is_new
+        }
+    }
+}
+
+/// The rows about one copyset.
+#[derive(Debug, Clone)]
+pub struct PairState {
+    pub id: CopysetId,
+    pub row: CopysetRow,
+    /// The number of replicas that its pool wants.
+    pub wanted: u32,
+    pub moving: Option<MoveRow>,
+    pub failover: Option<FailoverRow>,
+}
+
+impl PairState {
+    /// A member, or the replica that a move adds.
+    pub fn replica(&self, id: u64) -> Option<ReplicaRow> {
+        let added = self.moving.as_ref().and_then(|moving| moving.added);
+        self.row.replicas.iter().copied().chain(added).find(|r| r.replica.0 == id)
+    }
+
+    /// The grant for a replica that has given up its partner. `None` if it may be stale, or has
+    /// yet to use its last grant.
+    pub fn grant(&self, report: &CopysetReport) -> Option<FailoverStep> {
+        let replica = self.replica(report.replica)?.replica;
+        let granted = match self.failover {
+            None if self.wanted == PAIR => 0,
+            // The third replica may take hours.
+            None if self.wanted > PAIR && self.row.replicas.len() == PAIR as usize => 0,
+            Some(known) if known.sole == Some(replica) => {
+                (report.term > known.term).then_some(known.term)?
+            }
+            Some(known) if sim::injected(InjectedBug::StaleFailover) => known.term,
+            _ => return None,
+        };
+        let term = (report.term.max(granted) / TERM_STEP + 2).checked_mul(TERM_STEP)?;
+        Some(FailoverStep::Grant { replica, term })
+    }
+
+    /// The failover, if the report is newer than its grant.
+    fn failover_before(&self, report: &CopysetReport) -> Option<FailoverRow> {
+        self.failover.filter(|known| report.term > known.term)
+    }
+
+    /// What follows from the committed members that a leader reports.
+    pub fn review(&self, report: &CopysetReport) -> Option<FailoverStep> {
+        let known = self.failover_before(report)?;
+        let members: BTreeSet<u64> = self.row.replicas.iter().map(|r| r.replica.0).collect();
+        if members == report.voters.iter().copied().collect() {
+            // A replica that is in a later term can no longer use its grant.
+            let is_void = known.sole.is_none_or(|ReplicaId(sole)| {
+                members.contains(&sole)
+                    && (sole == report.replica || report.followers.contains(&sole))
+            });
+            return (is_void && self.stray(report).is_none()).then_some(FailoverStep::End);
+        }
+        match (known.sole, &report.voters[..]) {
+            // The metadata has forgotten this failover. The term is over, so it grants nothing new.
+            (None, &[only]) => {
+                let replica = self.replica(only)?.replica;
+                Some(FailoverStep::Grant { replica, term: report.term - 1 })
+            }
+            _ => None,
+        }
+    }
+
+    /// The command that ends a move which the failover has overtaken.
+    pub fn end_of_move(&self, report: &CopysetReport) -> Option<Command> {
+        let sole = self.failover_before(report)?.sole.filter(|sole| report.voters == [sole.0])?;
+        let moving = self.moving.as_ref()?;
+        let copyset = self.id;
+        let has_left = |id: ReplicaId| !report.learners.contains(&id.0);
+        match moving.added.map(|added| added.replica) {
+            Some(added) if added == sole => Some(Command::FinishMove { copyset, added }),
+            Some(added) => (moving.state == MoveState::Cancelling && has_left(added))
+                .then_some(Command::EndMove { copyset, added }),
+            None => {
+                let stale = self.row.replicas.iter().map(|r| r.replica).filter(|id| *id != sole);
+                let removed = stale.max_by_key(|id| has_left(*id))?;
+                let conf_epoch = self.row.conf_epoch;
+                let command = Command::FinishRemoval { copyset, conf_epoch, removed };
+                (report.conf_epoch == conf_epoch).then_some(command)
+            }
+        }
+    }
+
+    /// A learner that is still in the group, although it has been replaced.
+    pub fn stray(&self, report: &CopysetReport) -> Option<ReplicaId> {
+        self.failover_before(report)?;
+        report.learners.iter().copied().find(|id| self.replica(*id).is_none()).map(ReplicaId)
+    }
+
+    /// The stale member, if the group of this leader may take it back.
+    pub fn returning(&self, report: &CopysetReport) -> Option<ReplicaRow> {
+        let sole = self.failover_before(report)?.sole?;
+        self.row.replicas.iter().copied().find(|r| r.replica != sole && r.created)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_common::id::{ChunkserverId, PoolId};
+
+    const GRANTED: u64 = 2 * TERM_STEP;
+
+    fn replica(n: u32) -> ReplicaRow {
+        ReplicaRow { replica: ReplicaId(n.into()), chunkserver: ChunkserverId(n), created: true }
+    }
+
+    fn whole() -> PairState {
+        let replicas = vec![replica(1), replica(2)];
+        let row = CopysetRow { pool: PoolId(1), conf_epoch: 0, replicas };
+        PairState { id: CopysetId(1), row, wanted: 2, moving: None, failover: None }
+    }
+
+    fn failed_over(sole: Option<u64>) -> PairState {
+        let row = FailoverRow { sole: sole.map(ReplicaId), term: GRANTED, since_unix_ms: 0 };
+        PairState { failover: Some(row), ..whole() }
+    }
+
+    fn report(replica: u64, term: u64, voters: &[u64], learners: &[u64]) -> CopysetReport {
+        let [voters, learners] = [voters, learners].map(<[u64]>::to_vec);
+        CopysetReport { replica, term, voters, learners, ..Default::default() }
+    }
+
+    fn grant(replica: u64, term: u64) -> Option<FailoverStep> {
+        Some(FailoverStep::Grant { replica: ReplicaId(replica), term })
+    }
+
+    #[test]
+    fn only_a_replica_that_cannot_be_stale_gets_a_term() {
+        let asks = |replica, term| report(replica, term, &[], &[]);
+        assert_eq!(whole().grant(&asks(2, 5)), grant(2, GRANTED));
+        assert_eq!(whole().grant(&asks(3, 5)), None, "no member");
+        let mut growing = PairState { wanted: 3, ..whole() };
+        assert_eq!(growing.grant(&asks(2, 5)), grant(2, GRANTED));
+        growing.row.replicas.push(replica(3));
+        assert_eq!(growing.grant(&asks(2, 5)), None);
+        for term in [5, GRANTED + 1] {
+            assert_eq!(failed_over(Some(1)).grant(&asks(2, term)), None);
+            assert_eq!(failed_over(None).grant(&asks(2, term)), None);
+        }
+        assert_eq!(failed_over(Some(1)).grant(&asks(1, GRANTED)), None, "it has one");
+        assert_eq!(failed_over(Some(1)).grant(&asks(1, GRANTED + 1)), grant(1, 2 * GRANTED));
+    }
+
+    #[test]
+    fn only_a_report_from_after_the_grant_ends_a_failover() {
+        let state = failed_over(Some(1));
+        assert_eq!(state.review(&report(1, 5, &[1, 2], &[])), None);
+        assert_eq!(state.review(&report(1, GRANTED + 1, &[1], &[2])), None);
+        assert_eq!(state.review(&report(1, GRANTED + 1, &[], &[])), None);
+        assert_eq!(state.review(&report(1, GRANTED + 1, &[1, 2], &[7])), None);
+        assert_eq!(state.review(&report(1, GRANTED + 1, &[1, 2], &[])), Some(FailoverStep::End));
+        let alone = report(2, GRANTED + 9, &[2], &[1]);
+        assert_eq!(failed_over(None).review(&alone), grant(2, GRANTED + 8));
+    }
+
+    #[test]
+    fn a_move_never_ends_by_retiring_the_sole_replica() {
+        let copyset = CopysetId(1);
+        let end = |sole, added, learners: &[u64]| {
+            let state = MoveState::Cancelling;
+            let moving = MoveRow { removed: Some(ReplicaId(1)), added, state, started_unix_ms: 0 };
+            let pair = PairState { moving: Some(moving), ..failed_over(Some(sole)) };
+            pair.end_of_move(&report(sole, GRANTED + 1, &[sole], learners))
+        };
+        let added = ReplicaId(3);
+        assert_eq!(end(1, Some(replica(3)), &[2, 3]), None);
+        assert_eq!(end(1, Some(replica(3)), &[2]), Some(Command::EndMove { copyset, added }));
+        assert_eq!(end(3, Some(replica(3)), &[2]), Some(Command::FinishMove { copyset, added }));
+        let other = Command::FinishRemoval { copyset, conf_epoch: 0, removed: ReplicaId(2) };
+        assert_eq!(end(1, None, &[2]), Some(other));
+    }
+
+    #[test]
+    fn when_both_ask_only_the_preferred_one_goes_on() {
+        let long = Duration::from_secs(60);
+        let asking = Partner { stalled: long, ..Partner::default() };
+        let preferred = Partner { is_preferred: true, ..asking };
+        assert!(asking.is_given_up(WAIT_FOR_ABSENT) && !preferred.is_given_up(long));
+        assert!(Partner { silent: SILENCE_MAX, ..preferred }.is_given_up(WAIT_FOR_ABSENT));
+        let cut_off_from_mds = Partner { silent: long, ..Partner::default() };
+        assert!(!cut_off_from_mds.is_given_up(Duration::ZERO));
+    }
+}

@@ -1,0 +1,446 @@
+//! Promote, demote and the other actions of admins.
+//!
+//! Invariants: all selected groups are checked before the first is changed, and each changes in one
+//! command. A planned promotion rests on a catalog that was fetched after the admin had asked. No
+//! wish is stored, so nothing is promoted after its caller has given up.
+
+use super::link::{PeerFacts, PeerLink, is_downstream, is_handed_over};
+use super::standby::Standbys;
+use super::views::{MirrorRows, MirrorViews, Selection, needs_admin};
+use super::{command, date};
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use crate::core::{Core, RequestId};
+use crate::snapshots::calls::detached;
+use ogee_common::id::{PeerId, VolumeId};
+use ogee_common::{clock, rng};
+use ogee_mds_machine::apply::apply;
+use ogee_mds_machine::command::{Command, Envelope};
+use ogee_mds_machine::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange, rehearsal_path};
+use ogee_mds_machine::mirrors::{self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow};
+use ogee_mds_machine::peers::PeerRow;
+use ogee_proto::mds::{self, MirrorAction, MirrorState};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+const GROUPS_PER_COMMAND: usize = 32;
+/// Replies that wait for a retry. Only the first reply knows what a forced promotion has lost.
+const REPLIES_KEPT: usize = 16;
+
+/// What an action means for one volume.
+enum Verdict {
+    /// With a point, only if that is still its newest.
+    Change(Option<u64>),
+    /// It is as the action would leave it, for this reason.
+    Skip(&'static str),
+    /// The action is not for this volume. That is an error if it is for no other either.
+    Unfit(MirrorRefusal),
+    Wait(String),
+}
+
+/// One selected volume.
+struct Case<'a> {
+    row: &'a MirrorRow,
+    shown: &'a mds::Mirror,
+    peer: &'a PeerFacts,
+    request: &'a mds::ChangeMirrorsRequest,
+    /// Its mirror has ended, and it only happens to be among the selected volumes.
+    is_left_over: bool,
+}
+
+impl Case<'_> {
+    fn verdict(&self, link: &mut PeerLink) -> Result<Verdict, MirrorRefusal> {
+        use MirrorAction::{Demote, Promote, Rehearse, Resync, Stop, Sync};
+        use MirrorRole::{Demoted, Primary, Standby};
+        let Self { row, request, .. } = self;
+        let path = self.shown.path.clone();
+        Ok(match (request.action(), row.role) {
+            (Sync, _) => self.sync(link)?,
+            (Promote, Primary) => Verdict::Skip("it is primary already"),
+            (Promote, _) if !request.force => self.planned_promotion(link)?,
+            (Promote | Rehearse, Standby) if self.is_left_over => Verdict::Skip(
+                "the source has deleted it, or mirrors it no more; to include it, give its name",
+            ),
+            (Promote | Rehearse, Standby) if row.points.is_empty() => {
+                Verdict::Unfit(MirrorRefusal::NoRound { path })
+            }
+            (Demote, Demoted) => Verdict::Skip("it is demoted already"),
+            (Demote | Resync, Standby) => Verdict::Skip("it is a standby already"),
+            (Resync, Demoted) if row.may_be_replaced => Verdict::Skip("it is resynced already"),
+            (Resync, Primary) => Verdict::Unfit(MirrorRefusal::IsPrimary { path }),
+            (Rehearse, Primary | Demoted) => Verdict::Unfit(MirrorRefusal::NotStandby { path }),
+            (Stop, Standby | Demoted) if !row.has_ended && !request.force => {
+                return Err(MirrorRefusal::NotEnded { path });
+            }
+            _ => Verdict::Change(None),
+        })
+    }
+
+    fn waits_for_round(&self, link: &PeerLink) -> Verdict {
+        let cause = link.cause(self.peer, self.row).map(|(why, _)| format!(" ({why})"));
+        Verdict::Wait(format!("a round of {}{}", self.shown.path, cause.unwrap_or_default()))
+    }
+
+    fn sync(&self, link: &mut PeerLink) -> Result<Verdict, MirrorRefusal> {
+        let Self { row, shown, request, .. } = self;
+        let blocked = |why: &str| MirrorRefusal::blocked(&shown.path, why);
+        let since = request.since_unix_ms;
+        let is_current = shown.as_of_unix_ms.is_some_and(|as_of| as_of >= since);
+        // What is known of the peer may be from before an admin has mended it.
+        let is_known = link.fetched.as_ref().is_some_and(|(asked, _)| *asked > since);
+        match shown.state() {
+            _ if request.dry_run => return Ok(Verdict::Change(None)),
+            MirrorState::Ok | MirrorState::HandedOver | MirrorState::Late if is_current => {
+                return Ok(Verdict::Change(None));
+            }
+            MirrorState::Ended if is_known => return Ok(Verdict::Unfit(blocked(&shown.detail))),
+            MirrorState::Paused if is_known => return Err(blocked("the standby has paused it")),
+            state if needs_admin(state) && is_known => return Err(blocked(&shown.detail)),
+            _ => {}
+        }
+        if let Some(obstacle) = &self.peer.obstacle {
+            return Err(blocked(obstacle));
+        }
+        let group = link.groups.entry(row.group).or_default();
+        if group.sync_unix_ms < since {
+            group.sync_unix_ms = since;
+            group.attempts = 0;
+        }
+        Ok(self.waits_for_round(link))
+    }
+
+    fn planned_promotion(&self, link: &PeerLink) -> Result<Verdict, MirrorRefusal> {
+        let Self { row, shown, peer, request, .. } = self;
+        let name = &peer.name;
+        let refusal = |why| MirrorRefusal::NotHandedOver { path: shown.path.clone(), why };
+        let is_fresh = |asked: u64| asked > request.since_unix_ms && link.worker().is_some();
+        let catalog = match (&peer.obstacle, &link.fetched) {
+            (None, Some((asked, Ok(catalog)))) if is_fresh(*asked) => catalog,
+            (None, Some((asked, Err(why)))) if is_fresh(*asked) => {
+                return Err(refusal(format!(
+                    "may lack writes, and {name} does not answer ({why})"
+                )));
+            }
+            (Some(why), _) => return Err(refusal(format!("may lack writes ({why})"))),
+            _ => return Ok(Verdict::Wait(format!("an answer from {name}"))),
+        };
+        let Some(entry) = catalog.entries.get(&row.disk) else {
+            return Ok(Verdict::Unfit(refusal(format!("is not mirrored by {name} any more"))));
+        };
+        let mut group = catalog.offered.get(&entry.group).into_iter().flatten();
+        if group.any(|disk| catalog.entries[disk].role() == mds::MirrorRole::Primary) {
+            let path = shown.path.clone();
+            return Err(MirrorRefusal::StillPrimary { path, peer: name.clone(), disk: row.disk });
+        }
+        if !is_downstream(row, entry) {
+            let why = refusal(format!("was not handed over by {name}, which may be promoted too"));
+            // One that never failed over must not drive an admin to force the failback of the rest.
+            let has_stayed = entry.role() == mds::MirrorRole::Standby;
+            return if has_stayed { Ok(Verdict::Unfit(why)) } else { Err(why) };
+        }
+        if needs_admin(shown.state()) {
+            return Err(MirrorRefusal::blocked(&shown.path, &shown.detail[..]));
+        }
+        let is_sound = shown.state() != MirrorState::Damaged || request.accept_damage;
+        if is_handed_over(row, entry) && is_sound {
+            return Ok(Verdict::Change(Some(entry.point)));
+        }
+        if peer.is_paused {
+            return Err(refusal(format!(
+                "lacks writes; type: ogee mirror standby {name} --resume"
+            )));
+        }
+        Ok(self.waits_for_round(link))
+    }
+}
+
+type Groups = BTreeMap<(PeerId, u64), MirrorRows>;
+
+/// Whether a mirror has ended, and its last round has no volume that is named or still mirrored.
+/// Its data may be months old, and a promotion would bring a deleted volume back at both sites.
+fn is_left_over(row: &MirrorRow, group: &MirrorRows, selection: &Selection) -> bool {
+    let mut round = group.iter().filter(|(_, member)| member.current() == row.current());
+    round.all(|(id, member)| member.has_ended && !selection.volumes.contains(id))
+}
+
+/// Carries out `ChangeMirrors`.
+pub(crate) struct MirrorChanges {
+    pub(crate) core: Arc<Core>,
+    pub(crate) mirror_views: Arc<MirrorViews>,
+    pub(crate) standbys: Arc<Standbys>,
+    /// Held during a call.
+    pub(crate) replies: tokio::sync::Mutex<VecDeque<(RequestId, mds::ChangeMirrorsReply)>>,
+}
+
+/// `None` for a sync, which changes no row.
+fn change_of(r: &mds::ChangeMirrorsRequest) -> Result<Option<RoleChange>> {
+    let accept_damage = r.accept_damage;
+    Ok(Some(match r.action() {
+        MirrorAction::Unspecified => {
+            return Err(CallError::Argument { what: "action", wanted: "a known one" });
+        }
+        MirrorAction::Sync => return Ok(None),
+        MirrorAction::Promote => RoleChange::Promote { accept_damage },
+        MirrorAction::Demote => RoleChange::Demote { takes: r.force },
+        MirrorAction::Stop => RoleChange::Stop { accept_damage },
+        MirrorAction::Resync => {
+            RoleChange::Resync { name: format!("diverged-{}", date(clock::unix_ms())) }
+        }
+        MirrorAction::Rehearse => {
+            let name = if r.name.is_empty() { "rehearsal" } else { &r.name };
+            RoleChange::Rehearse { name: names::name("name", name)?, accept_damage }
+        }
+    }))
+}
+
+impl MirrorChanges {
+    pub(crate) async fn change_mirrors(
+        self: &Arc<Self>,
+        id: RequestId,
+        r: mds::ChangeMirrorsRequest,
+    ) -> Result<mds::ChangeMirrorsReply> {
+        let this = self.clone();
+        detached(async move {
+            let mut replies = this.replies.lock().await;
+            if let Some((_, reply)) = replies.iter().find(|(known, _)| id.is_some() && *known == id)
+            {
+                return Ok(reply.clone());
+            }
+            let reply = this.change(id, r).await?;
+            replies.push_front((id, reply.clone()));
+            replies.truncate(REPLIES_KEPT);
+            Ok(reply)
+        })
+        .await
+    }
+
+    async fn change(
+        &self,
+        id: RequestId,
+        mut request: mds::ChangeMirrorsRequest,
+    ) -> Result<mds::ChangeMirrorsReply> {
+        let change = change_of(&request)?;
+        self.mirror_views.settle().await?;
+        if request.since_unix_ms == 0 {
+            request.since_unix_ms = clock::unix_ms();
+        }
+        let since_unix_ms = request.since_unix_ms;
+        let mut reply = mds::ChangeMirrorsReply { since_unix_ms, ..Default::default() };
+        let selection = self.mirror_views.selection(request.selection.clone())?;
+        let groups = self.groups(&selection, request.action()).await?;
+        if groups.is_empty()
+            && change.is_none()
+            && self.may_get_first_volumes(since_unix_ms).await?
+        {
+            "the first volumes from the other site".clone_into(&mut reply.waits_for);
+            return Ok(reply);
+        }
+        let mut changed = vec![];
+        let mut unfit = vec![];
+        // An attacker at the source may have ended them all. The admin then means them all.
+        let have_all_ended = groups.values().flatten().all(|(_, row)| row.has_ended);
+        for ((peer, _), rows) in &groups {
+            tokio::task::consume_budget().await;
+            let facts = self.mirror_views.peer_facts(*peer)?;
+            let mut members = vec![];
+            for &(volume, ref row) in rows {
+                let shown = self.mirror_views.described(&facts, volume, row)?;
+                let mut shown = shown.ok_or(MirrorRefusal::Changed)?;
+                // Without asking the peer again, nobody may promise that nothing is lost.
+                if request.force && shown.state() == MirrorState::HandedOver {
+                    shown.set_state(MirrorState::Ok);
+                }
+                let is_left_over = !have_all_ended && is_left_over(row, rows, &selection);
+                let case =
+                    Case { row, shown: &shown, peer: &facts, request: &request, is_left_over };
+                let mut result = mds::MirrorChange::default();
+                match self.mirror_views.with_link(*peer, |link| case.verdict(link))? {
+                    Verdict::Change(point) => {
+                        members.push(ChangedMirror { volume, role: row.role, point });
+                        result.made = self.made(change.as_ref(), volume)?;
+                    }
+                    Verdict::Skip(why) => why.clone_into(&mut result.skipped),
+                    Verdict::Unfit(why) => {
+                        result.skipped = why.to_string();
+                        unfit.push(why);
+                    }
+                    Verdict::Wait(what) => reply.waits_for = what,
+                }
+                reply.changes.push(mds::MirrorChange { mirror: Some(shown), ..result });
+            }
+            if !members.is_empty() {
+                changed.push(ChangedGroup { point: rng::nonzero_u64(), members });
+            }
+        }
+        let needs_all =
+            change.is_none() || request.action() == MirrorAction::Promote && !request.force;
+        if needs_all && reply.waits_for.is_empty() && !changed.is_empty() {
+            reply.waits_for = self.newcomer(&groups, &selection, change.is_none())?;
+        }
+        if unfit.len() == reply.changes.len() {
+            let nothing = MirrorRefusal::NotMirrored { what: "this".to_owned() };
+            return Err(unfit.pop().unwrap_or(nothing).into());
+        }
+        if !needs_all && matches!(request.action(), MirrorAction::Promote | MirrorAction::Rehearse)
+        {
+            reply.changes.extend(self.absent(&groups, &selection)?);
+        }
+        if let Some(change) = change.filter(|_| reply.waits_for.is_empty()) {
+            self.carry_out(id, &change, &changed, request.dry_run).await?;
+        }
+        Ok(reply)
+    }
+
+    /// The selected volumes, with the rest of their groups.
+    async fn groups(&self, selection: &Selection, action: MirrorAction) -> Result<Groups> {
+        let selected = self.mirror_views.all(selection).await?;
+        if let Some(id) =
+            selection.volumes.iter().find(|id| !selected.iter().any(|it| it.0 == **id))
+        {
+            let what = self.core.read(|tx| mirrors::path_of(tx, *id))?;
+            return Err(MirrorRefusal::NotMirrored { what }.into());
+        }
+        let mut groups = Groups::new();
+        for (id, row) in selected {
+            groups.entry((row.peer, row.group)).or_default().push((id, row));
+        }
+        for ((peer, group), rows) in groups.iter_mut().filter(|_| action != MirrorAction::Stop) {
+            let mut members = self.core.read(|tx| mirrors::members(tx, *peer, *group))?;
+            // A disk that the source has deleted belongs only to those of its last round.
+            members.retain(|(id, member)| {
+                rows.iter().any(|(selected, row)| {
+                    selected == id
+                        || row.current() == member.current()
+                        || !row.has_ended && !member.has_ended
+                })
+            });
+            *rows = members;
+        }
+        Ok(groups)
+    }
+
+    /// Describes a volume that belongs to the selection at the source, but not yet here. Its path
+    /// is not known here, so a wide selection waits for all volumes that are on their way.
+    fn newcomer(&self, groups: &Groups, selection: &Selection, is_sync: bool) -> Result<String> {
+        let mut disks: BTreeMap<PeerId, Vec<_>> = BTreeMap::new();
+        for (_, row) in groups.values().flatten().filter(|(_, row)| row.is_standby()) {
+            disks.entry(row.peer).or_default().push(row.disk);
+        }
+        for (peer, mut selected) in disks {
+            selected.sort_unstable();
+            let is_selected = |disk: &_| selected.binary_search(disk).is_ok();
+            let catalog = self.mirror_views.with_link(peer, |link| link.catalog.clone());
+            let Some(catalog) = catalog else { continue };
+            for (group, members) in &catalog.offered {
+                let is_own = members.iter().any(is_selected);
+                for disk in members.iter().filter(|disk| !is_selected(disk)) {
+                    let is_on_its_way = !selection.is_by_name()
+                        && (is_sync || catalog.entries[disk].role() == mds::MirrorRole::Demoted)
+                        && self.core.read(|tx| mirrors::by_disk(tx, peer, *disk))?.is_none();
+                    if is_own || is_on_its_way {
+                        let failure = self.mirror_views.with_link(peer, |link| {
+                            Some(format!(" ({})", link.groups.get(group)?.failure.as_ref()?.0))
+                        });
+                        return Ok(format!(
+                            "a round of disk {disk}{}",
+                            failure.unwrap_or_default()
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(String::new())
+    }
+
+    /// The volumes of the peers' last catalogs whose first copy has not begun. Their paths are not
+    /// known here, so they count only for their groups and for a whole site.
+    fn absent(&self, groups: &Groups, selection: &Selection) -> Result<Vec<mds::MirrorChange>> {
+        let mut peers = Vec::from_iter(groups.keys().map(|(peer, _)| *peer));
+        peers.dedup();
+        let mut absent = vec![];
+        for peer in peers {
+            let name = self.mirror_views.peer_facts(peer)?.name;
+            let catalog = self.mirror_views.with_link(peer, |link| link.catalog.clone());
+            let offered = catalog.iter().flat_map(|catalog| &catalog.offered);
+            let is_meant = |group| selection.is_whole() || groups.contains_key(&(peer, group));
+            for disk in offered.filter(|(group, _)| is_meant(**group)).flat_map(|(_, disks)| disks)
+            {
+                if self.core.read(|tx| mirrors::by_disk(tx, peer, *disk))?.is_some() {
+                    continue;
+                }
+                let mirror = Some(mds::Mirror {
+                    path: format!("disk:{disk}"),
+                    disk: disk.to_string(),
+                    peer: name.clone(),
+                    role: mds::MirrorRole::Standby.into(),
+                    state: MirrorState::FirstCopy.into(),
+                    ..Default::default()
+                });
+                let skipped = "its first copy has not begun".to_owned();
+                absent.push(mds::MirrorChange { mirror, skipped, made: String::new() });
+            }
+        }
+        Ok(absent)
+    }
+
+    /// Whether a peer may have volumes of which this site has not yet made any.
+    async fn may_get_first_volumes(&self, since_unix_ms: u64) -> Result<bool> {
+        for (peer, _) in self.core.rows::<PeerRow>()? {
+            let facts = self.mirror_views.peer_facts(peer)?;
+            let has_none = self.mirror_views.all(&Selection::of_peer(peer)).await?.is_empty();
+            if !has_none || facts.is_paused || facts.obstacle.is_some() {
+                continue;
+            }
+            let (fetched, failure) = self.mirror_views.with_link(peer, |link| {
+                (link.fetched.clone(), link.groups.values().find_map(|it| it.failure.clone()))
+            });
+            match (fetched.filter(|(asked, _)| *asked > since_unix_ms), failure) {
+                (Some((_, Ok(catalog))), _) if catalog.offered.is_empty() => {}
+                (Some(_), Some((why, _))) => {
+                    return Err(MirrorRefusal::blocked(&facts.name, why).into());
+                }
+                _ => return Ok(true),
+            }
+        }
+        Ok(false)
+    }
+
+    fn made(&self, change: Option<&RoleChange>, id: VolumeId) -> Result<String> {
+        match change {
+            Some(RoleChange::Resync { name }) => Ok(name.clone()),
+            Some(RoleChange::Rehearse { name, .. }) => {
+                self.core.read(|tx| rehearsal_path(tx, id, name))
+            }
+            _ => Ok(String::new()),
+        }
+    }
+
+    async fn carry_out(
+        &self,
+        id: RequestId,
+        change: &RoleChange,
+        groups: &[ChangedGroup],
+        is_dry_run: bool,
+    ) -> Result<()> {
+        let mut commands: Vec<(RequestId, Command)> = vec![];
+        for groups in groups.chunks(GROUPS_PER_COMMAND) {
+            // A retry at another leader finds the commands that are done by their first volumes.
+            let first = u128::from(groups[0].members[0].volume.0);
+            let request = id.map(|id| (u128::from_be_bytes(id) ^ (first << 64)).to_be_bytes());
+            let groups = groups.to_vec();
+            let command = command(MirrorCommand::Change { change: change.clone(), groups });
+            let trial = Envelope { now_unix_ms: clock::unix_ms(), request, caller: None, command };
+            self.core.read(|tx| Ok(apply(&mut tx.before(), &trial)??))?;
+            commands.push((request, trial.command));
+            tokio::task::yield_now().await;
+        }
+        if is_dry_run {
+            return Ok(());
+        }
+        for (request, command) in commands {
+            self.core.propose_once(request, command).await?;
+        }
+        let mut members = groups.iter().flat_map(|group| &group.members);
+        members.try_for_each(|member| self.standbys.dismiss(member.volume))
+    }
+}

@@ -1,0 +1,309 @@
+//! What the leader remembers of one peer, and what follows from that for each mirror.
+//!
+//! A new leader begins with nothing, and learns it again with the next catalog. Invariant: where
+//! something is unknown, nothing is overwritten and no promotion counts as planned.
+
+use super::untrusted::PeerCatalog;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::VolumeId;
+use ogee_common::name::id_text;
+use ogee_mds_machine::mirrors::{MirrorPoint, MirrorRole, MirrorRow, PointHealth};
+use ogee_proto::mds::{self, MirrorEntry, MirrorRole as Theirs, MirrorState as State};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a worker's claim lasts without a renewal.
+const CLAIM_LASTS: Duration = Duration::from_secs(15);
+/// How long anything may be wrong before it is a problem.
+pub(super) const GRACE: Duration = Duration::from_secs(60);
+
+pub(super) struct PeerLink {
+    pub(super) claim: Option<(u64, Instant)>,
+    /// The peer's latest catalog, whichever site has connected.
+    pub(super) catalog: Option<Arc<PeerCatalog>>,
+    /// When that came, or else when this leader first looked at the peer.
+    pub(super) heard: Instant,
+    /// What our worker's last exchange brought, and a time before it began.
+    pub(super) fetched: Option<(u64, Result<Arc<PeerCatalog>, String>)>,
+    pub(super) groups: BTreeMap<u64, GroupMemory>,
+    /// Groups whose rounds are due, most overdue first.
+    pub(super) due: Vec<u64>,
+    pub(super) running: BTreeSet<u64>,
+    /// The worker's latest answers.
+    pub(super) checked: BTreeMap<VolumeId, mds::MirrorCheck>,
+    /// The standbys that the peer has made here.
+    pub(super) received: usize,
+    /// Some volume here is demoted, or is a standby of the peer.
+    pub(super) is_receiving: bool,
+}
+
+#[derive(Default)]
+pub(super) struct GroupMemory {
+    /// Rounds that were planned since the last progress.
+    pub(super) attempts: u32,
+    pub(super) planned: Option<Instant>,
+    pub(super) is_first_copy: bool,
+    /// The last failure, and since when it fails.
+    pub(super) failure: Option<(String, Instant)>,
+    /// Somebody waits for a round that is not older than this.
+    pub(super) sync_unix_ms: u64,
+}
+
+impl GroupMemory {
+    pub(super) fn fail(&mut self, text: String) {
+        self.failure = Some((text, self.failure.take().map_or(clock::now(), |(_, since)| since)));
+    }
+}
+
+impl Default for PeerLink {
+    fn default() -> Self {
+        Self {
+            claim: None,
+            catalog: None,
+            heard: clock::now(),
+            fetched: None,
+            groups: BTreeMap::new(),
+            due: vec![],
+            running: BTreeSet::new(),
+            checked: BTreeMap::new(),
+            received: 0,
+            is_receiving: false,
+        }
+    }
+}
+
+/// What the rows say about a peer.
+pub(super) struct PeerFacts {
+    pub(super) name: String,
+    pub(super) is_paused: bool,
+    /// Why no round can run in either direction.
+    pub(super) obstacle: Option<String>,
+}
+
+/// The newest point that both sites have.
+fn common<'r>(row: &'r MirrorRow, entry: &MirrorEntry) -> Option<&'r MirrorPoint> {
+    row.points.iter().rfind(|point| entry.point == point.id || entry.points.contains(&point.id))
+}
+
+/// Whether one site is demoted, and the other is a standby with all its writes.
+pub(super) fn is_handed_over(row: &MirrorRow, entry: &MirrorEntry) -> bool {
+    let has_roles = matches!(
+        (row.role, entry.role()),
+        (MirrorRole::Demoted, Theirs::Standby) | (MirrorRole::Standby, Theirs::Demoted)
+    );
+    has_roles && entry.point != 0 && entry.point == row.current()
+}
+
+/// Whether the data should flow from the peer to this site.
+pub(super) fn is_downstream(row: &MirrorRow, entry: &MirrorEntry) -> bool {
+    match (row.role, entry.role()) {
+        (MirrorRole::Primary, _) | (_, Theirs::Standby) => false,
+        (MirrorRole::Demoted, Theirs::Demoted) => {
+            row.may_be_replaced || entry.generation > row.generation
+        }
+        _ => true,
+    }
+}
+
+/// The comparison that tells whether this site has writes that the peer lacks. `None` if the
+/// question does not arise, or needs no comparison.
+pub(super) fn check_of(
+    id: VolumeId,
+    row: &MirrorRow,
+    entry: &MirrorEntry,
+) -> Option<mds::MirrorCheck> {
+    let base = common(row, entry).filter(|_| entry.role() != Theirs::Standby)?;
+    let snapshot = match row.role {
+        MirrorRole::Primary => String::new(),
+        MirrorRole::Demoted if base.id != row.current() => id_text(row.points.last()?.snapshot.0),
+        _ => return None,
+    };
+    let base = id_text(base.snapshot.0);
+    Some(mds::MirrorCheck { volume: id.0, snapshot, base, ..Default::default() })
+}
+
+impl PeerLink {
+    pub(super) fn worker(&self) -> Option<u64> {
+        self.claim.filter(|(_, renewed)| renewed.elapsed() < CLAIM_LASTS).map(|(worker, _)| worker)
+    }
+
+    pub(super) fn hear(&mut self, catalog: Arc<PeerCatalog>) {
+        self.catalog = Some(catalog);
+        self.heard = clock::now();
+    }
+
+    pub(super) fn entry(&self, row: &MirrorRow) -> Option<&MirrorEntry> {
+        self.catalog.as_ref()?.entries.get(&row.disk)
+    }
+
+    pub(super) fn answer(&self, check: &mds::MirrorCheck) -> Option<&mds::MirrorCheck> {
+        let answer = self.checked.get(&VolumeId(check.volume))?;
+        (answer.snapshot == check.snapshot && answer.base == check.base).then_some(answer)
+    }
+
+    /// Whether this site has writes that the peer lacks, and that no admin has given up. `None`
+    /// while that is not known.
+    pub(super) fn is_written(
+        &self,
+        id: VolumeId,
+        row: &MirrorRow,
+        entry: &MirrorEntry,
+    ) -> Option<bool> {
+        if row.is_standby() || row.may_be_replaced || entry.role() == Theirs::Standby {
+            return Some(false);
+        }
+        match check_of(id, row, entry) {
+            Some(check) => self.answer(&check).map(|answer| answer.differs),
+            None => Some(common(row, entry).is_none()),
+        }
+    }
+
+    /// Whether the peer's rounds may replace this volume's content.
+    pub(super) fn follows(&self, id: VolumeId, row: &MirrorRow, entry: &MirrorEntry) -> bool {
+        is_downstream(row, entry) && self.is_written(id, row, entry) == Some(false)
+    }
+
+    /// When the peer was last seen demoted with this content, or 0. Its admin may have undone that.
+    fn handed_over_unix_ms(&self, row: &MirrorRow) -> u64 {
+        let Some((asked, Ok(catalog))) = &self.fetched else { return 0 };
+        catalog.entries.get(&row.disk).filter(|it| is_handed_over(row, it)).map_or(0, |_| *asked)
+    }
+
+    /// The standby has all writes from before this time, by this site's clock.
+    pub(super) fn as_of_unix_ms(&self, row: &MirrorRow) -> Option<u64> {
+        let now = clock::unix_ms();
+        let then = match self.entry(row) {
+            _ if row.is_standby() => row.points.last()?.unix_ms.max(self.handed_over_unix_ms(row)),
+            Some(entry) if is_handed_over(row, entry) => now,
+            Some(entry) if entry.role() == Theirs::Standby => {
+                let known = common(row, entry).map_or(0, |point| point.unix_ms);
+                Some(known.max(entry.offer_unix_ms)).filter(|_| entry.point != 0)?
+            }
+            Some(entry) => common(row, entry)?.unix_ms,
+            None if self.catalog.is_some() => return None,
+            None => row.points.iter().rfind(|point| point.is_shared)?.unix_ms,
+        };
+        Some(then.min(now))
+    }
+
+    /// Why a mirror makes no progress, and whether that has lasted.
+    pub(super) fn cause(&self, peer: &PeerFacts, row: &MirrorRow) -> Option<(String, bool)> {
+        let is_silent = self.heard.elapsed() > GRACE;
+        if let Some(obstacle) = &peer.obstacle {
+            return Some((obstacle.clone(), is_silent));
+        }
+        let entry = self.entry(row);
+        let pulls = row.is_standby() || entry.is_some_and(|entry| is_downstream(row, entry));
+        if let Some((_, Err(why))) = self.fetched.as_ref().filter(|_| pulls || is_silent) {
+            return Some((why.clone(), is_silent));
+        }
+        if is_silent {
+            return Some((format!("{} is silent; see: ogee mirror peer ls", peer.name), true));
+        }
+        if pulls {
+            let group = entry.map_or(row.group, |entry| entry.group);
+            let (why, since) = self.groups.get(&group)?.failure.as_ref()?;
+            return Some((why.clone(), since.elapsed() > GRACE));
+        }
+        let troubles = &self.catalog.as_ref()?.troubles;
+        let trouble = troubles.get(&0).or(troubles.get(&row.group))?;
+        Some((format!("at {}: {}", peer.name, trouble.text), trouble.is_lasting))
+    }
+
+    /// A mirror's state, and what to tell people. `path` is that of its volume.
+    pub(super) fn state(
+        &self,
+        peer: &PeerFacts,
+        id: VolumeId,
+        row: &MirrorRow,
+        path: &str,
+    ) -> (State, String) {
+        let entry = self.entry(row);
+        let name = &peer.name;
+        if let Some(conflict) = entry.and_then(|entry| self.conflict(name, id, row, entry, path)) {
+            return conflict;
+        }
+        if row.has_ended {
+            let text =
+                format!("{name} mirrors it no more; to use or delete it: ogee mirror stop {path}");
+            return (State::Ended, text);
+        }
+        let cause = self.cause(peer, row);
+        let has_lasted = cause.as_ref().is_some_and(|(_, has_lasted)| *has_lasted);
+        let cause = cause.map(|(why, _)| why);
+        if row.is_standby() && row.points.last().is_some_and(|p| p.health == PointHealth::Damaged) {
+            let usual = || "a salvage or a recovery has hit it, so it is copied anew".to_owned();
+            return (State::Damaged, cause.unwrap_or_else(usual));
+        }
+        if entry.is_some_and(|entry| is_handed_over(row, entry)) {
+            let place = if row.is_standby() { "here".to_owned() } else { format!("at {name}") };
+            return (State::HandedOver, format!("next, {place}: ogee mirror promote {path}"));
+        }
+        let is_paused = match row.role {
+            MirrorRole::Standby => peer.is_paused,
+            _ => entry.is_some_and(|entry| entry.is_paused),
+        };
+        let allowed = GRACE + 3 * Duration::from_secs(row.terms.interval_seconds.into());
+        let lag = self.as_of_unix_ms(row).map(|then| clock::unix_ms().saturating_sub(then));
+        // The rows of an idle primary do not show that the standby is current.
+        let is_known = row.is_standby() || self.catalog.is_some() || has_lasted;
+        let state = match lag.map(Duration::from_millis) {
+            _ if is_paused => State::Paused,
+            None if has_lasted => State::Late,
+            None => State::FirstCopy,
+            Some(lag) if lag > allowed && is_known => State::Late,
+            Some(_) => State::Ok,
+        };
+        let remark = || row.is_standby().then(|| row.received.remark.clone());
+        (state, cause.or_else(remark).unwrap_or_default())
+    }
+
+    /// A state that only an admin can end.
+    fn conflict(
+        &self,
+        peer: &str,
+        id: VolumeId,
+        row: &MirrorRow,
+        entry: &MirrorEntry,
+        path: &str,
+    ) -> Option<(State, String)> {
+        let here = self.is_written(id, row, entry) == Some(true);
+        let there = entry.is_written;
+        let resync = format!("ogee mirror resync {path}");
+        let demote = format!("ogee mirror demote {path}");
+        let promote =
+            format!("at the site that shall be primary: ogee mirror promote --force {path}");
+        let diverged = |place: &str| {
+            let state = if here && there { State::SplitBrain } else { State::Diverged };
+            let both = if here && there { "both sites were written: " } else { "" };
+            let text = format!(
+                "{both}the demoted volume has writes that the other site lacks; to keep them as a \
+                 snapshot and follow that site, type {place}: {resync}"
+            );
+            Some((state, text))
+        };
+        match (row.role, entry.role()) {
+            (MirrorRole::Standby, Theirs::Standby) => Some((State::NoPrimary, promote)),
+            (MirrorRole::Standby, _) | (_, Theirs::Standby) => None,
+            (MirrorRole::Primary, Theirs::Primary) if here && there => {
+                let text = format!(
+                    "both sites were written, and neither is overwritten; at the one that shall \
+                     give way: {demote}, then: {resync}"
+                );
+                Some((State::SplitBrain, text))
+            }
+            (MirrorRole::Primary, Theirs::Primary) => {
+                let text = format!(
+                    "it is also primary at {peer}; at the site that shall give way: {demote}"
+                );
+                Some((State::TwoPrimaries, text))
+            }
+            _ if is_downstream(row, entry) => diverged("here").filter(|_| here),
+            (MirrorRole::Demoted, _) if entry.generation == row.generation => {
+                Some((State::NoPrimary, promote))
+            }
+            _ => diverged(&format!("at {peer}")).filter(|_| there),
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! Mirrors volumes to and from peers. See ADR 0050, and `mirror.proto` for the order of the calls.
+//!
+//! | file | subject |
+//! | --- | --- |
+//! | `untrusted` | validates what comes from a peer |
+//! | `link` | what the leader remembers of one peer, and the state of a mirror that follows |
+//! | `retention` | which rounds a standby keeps |
+//! | `views` | holds that memory; catalogs, listings, and the census for status and metrics |
+//! | `settings` | policies and the standby's settings |
+//! | `source` | offers rounds to a peer, and decides what it may read |
+//! | `standby` | plans, begins and commits rounds |
+//! | `changes` | promote, demote and the other actions |
+
+pub(crate) mod changes;
+mod link;
+mod retention;
+pub(crate) mod settings;
+pub(crate) mod source;
+pub(crate) mod standby;
+mod untrusted;
+pub(crate) mod views;
+
+use crate::call::error::CallError;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::mirrors::{MirrorCommand, MirrorRefusal};
+use ogee_mds_machine::refusal::CommandRefusal;
+
+/// Volumes that one peer sends. Two full catalogs fit into one message.
+const SENT_MAX: u32 = 8192;
+
+impl From<MirrorRefusal> for CallError {
+    fn from(refusal: MirrorRefusal) -> Self {
+        CommandRefusal::Mirror(refusal).into()
+    }
+}
+
+fn command(command: MirrorCommand) -> Command {
+    Command::Mirror(Box::new(command))
+}
+
+fn utc(unix_ms: u64) -> jiff::civil::DateTime {
+    let time = jiff::Timestamp::from_millisecond(unix_ms.cast_signed()).unwrap_or_default();
+    jiff::tz::TimeZone::UTC.to_datetime(time)
+}
+
+/// A time as part of a snapshot's name.
+fn date(unix_ms: u64) -> String {
+    utc(unix_ms).strftime("%Y%m%d-%H%M%S").to_string()
+}

@@ -1,0 +1,75 @@
+//! Which rounds a standby keeps. Pure.
+//!
+//! Invariant: only time on the standby's clock expires a round. However many rounds the source
+//! sends, the content from the end of each kept period stays.
+
+use super::utc;
+use jiff::civil::DateTime;
+use ogee_mds_machine::mirrors::KeptRoundRow;
+use ogee_proto::mds::Keep;
+use std::collections::BTreeSet;
+
+/// Equal for all times of one period.
+type Period = fn(DateTime) -> [i16; 3];
+
+/// The positions of the rounds that stay. `rounds` has the oldest first.
+pub(super) fn kept(rounds: &[KeptRoundRow], keep: &Keep, now_unix_ms: u64) -> BTreeSet<usize> {
+    let last = keep.last.max(1);
+    let mut kept: BTreeSet<usize> = (0..rounds.len()).rev().take(last as usize).collect();
+    kept.extend((0..rounds.len()).filter(|at| now_unix_ms < rounds[*at].until_unix_ms));
+    let pairs = || rounds.iter().zip(rounds.iter().skip(1)).enumerate();
+    for (at, (round, next)) in pairs() {
+        let lasts_ms = u64::from(last - 1) * u64::from(round.interval_seconds) * 1000;
+        kept.extend((now_unix_ms.saturating_sub(next.unix_ms) < lasts_ms).then_some(at));
+    }
+    let periods: [(u32, Period); 5] = [
+        (keep.hourly, |t| [t.year(), t.day_of_year(), t.hour().into()]),
+        (keep.daily, |t| [t.year(), t.day_of_year(), 0]),
+        (keep.weekly, |t| [t.iso_week_date().year(), t.iso_week_date().week().into(), 0]),
+        (keep.monthly, |t| [t.year(), t.month().into(), 0]),
+        (keep.yearly, |t| [t.year(), 0, 0]),
+    ];
+    for (count, period) in periods {
+        let ends = pairs().filter(|(_, (a, b))| period(utc(a.unix_ms)) != period(utc(b.unix_ms)));
+        // A young mirror keeps its first round in the place of the periods that it lacks.
+        kept.extend(ends.map(|(at, _)| at).rev().chain([0]).take(count as usize));
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Commits rounds at these seconds, and returns those that are left.
+    fn after(keep: Keep, rounds: impl Iterator<Item = (u64, u32)>) -> Vec<u64> {
+        let mut left = vec![];
+        for (second, interval_seconds) in rounds {
+            let unix_ms = second * 1000;
+            left.push(KeptRoundRow {
+                point: 1,
+                unix_ms,
+                interval_seconds,
+                until_unix_ms: 0,
+                is_held: false,
+            });
+            left = kept(&left, &keep, unix_ms).into_iter().map(|at| left[at]).collect();
+        }
+        left.iter().map(|round| round.unix_ms / 1000).collect()
+    }
+
+    #[test]
+    fn steady_rounds_leave_the_last_ones_and_the_end_of_each_hour() {
+        let keep = Keep { last: 3, hourly: 2, ..Keep::default() };
+        let left = after(keep, (0..=21).map(|n| (n * 600, 600)));
+        assert_eq!(left, [6600, 10_200, 11_400, 12_000, 12_600]);
+    }
+
+    #[test]
+    fn a_flood_of_rounds_pushes_nothing_out() {
+        let rounds = || (0..3).map(|n| (n * 3600, 3600)).chain((7201..7500).map(|n| (n, 10)));
+        assert_eq!(after(Keep { last: 3, ..Keep::default() }, rounds())[..3], [0, 3600, 7200]);
+        assert_eq!(after(Keep { hourly: 1, ..Keep::default() }, rounds()), [3600, 7499]);
+        assert_eq!(after(Keep { daily: 1, ..Keep::default() }, rounds()), [0, 7499]);
+    }
+}

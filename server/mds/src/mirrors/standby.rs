@@ -1,0 +1,511 @@
+//! The standby's side: gives each peer to one worker, plans its rounds, and keeps their history.
+//!
+//! A claim only saves work, and keeps the bandwidth limit exact. Safety rests on the tenure of each
+//! round, which is in the rows.
+
+use super::link::{PeerLink, check_of, is_handed_over};
+use super::untrusted::{self, PeerCatalog};
+use super::views::{MirrorRows, MirrorViews, Selection};
+use super::{SENT_MAX, command, date, retention};
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use crate::core::{Core, RequestId};
+use crate::memory::client_registry::ClientRegistry;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::{AttachEpoch, PeerId, VolumeId, VolumeSnapshotId};
+use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
+use ogee_common::owner::DiskId;
+use ogee_common::rng;
+use ogee_mds_machine::command::CommandOutcome;
+use ogee_mds_machine::mirrors::rounds::{self, BegunRound, NewRound, RoundCopy};
+use ogee_mds_machine::mirrors::{
+    self, KeptRoundRow, MirrorCommand, MirrorRefusal, MirrorRow, OpenRoundRow, PointHealth,
+    RoundHeader, StandbyHead, StandbyRow, TemplateRow, points, templates,
+};
+use ogee_mds_machine::row::VolumeRow;
+use ogee_mds_machine::{encryption, tasks};
+use ogee_proto::key::data_key_of;
+use ogee_proto::mds;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// More would leave no room for the rounds of volumes that are already protected.
+const FIRST_COPIES_MAX: usize = 4;
+/// After this many attempts without progress, a round is given up for a newer one.
+const ATTEMPTS_MAX: u32 = 16;
+/// The longest pause between two attempts.
+const BACKOFF_SECONDS_MAX: u32 = 15;
+/// Volumes or snapshots in one command or one reply.
+const ITEMS_MAX: usize = 64;
+/// How often a primary in a conflict is compared again.
+const RECHECK_MS: u64 = 5000;
+/// How long an expired round stays for somebody who has opened the standby itself.
+const READER_HOLD: Duration = Duration::from_secs(6 * 3600);
+const TIDY_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(crate) struct StandbyMemory {
+    readers: BTreeMap<VolumeSnapshotId, Instant>,
+    tidied: Option<Instant>,
+}
+
+/// Serves the workers that pull from peers.
+pub(crate) struct Standbys {
+    pub(crate) core: Arc<Core>,
+    pub(crate) clients: Arc<ClientRegistry>,
+    pub(crate) mirror_views: Arc<MirrorViews>,
+    pub(crate) memory: Mutex<StandbyMemory>,
+}
+
+/// Takes or renews a claim, unless another worker has it and reaches the peer.
+fn claim(link: &mut PeerLink, worker: u64) -> bool {
+    let has_failed = matches!(link.fetched, Some((_, Err(_))));
+    let is_granted = has_failed || link.worker().is_none_or(|holder| holder == worker);
+    if is_granted {
+        link.claim = Some((worker, clock::now()));
+    }
+    is_granted
+}
+
+/// When a standby needs its next round, by this site's clock. `None`: it has everything.
+fn due_unix_ms(row: &MirrorRow, entry: &mds::MirrorEntry, sync_unix_ms: u64) -> Option<u64> {
+    let good = row.points.last().filter(|last| last.health == PointHealth::Good);
+    let Some(last) = good.filter(|_| row.is_standby()) else { return Some(0) };
+    if is_handed_over(row, entry) {
+        return None;
+    }
+    let is_urgent = entry.role() == mds::MirrorRole::Demoted
+        || entry.group != row.group
+        || entry.sync_unix_ms > row.received.offer_unix_ms
+        || !(sync_unix_ms..=clock::unix_ms()).contains(&last.unix_ms);
+    Some(if is_urgent { 0 } else { last.unix_ms + u64::from(entry.interval_seconds) * 1000 })
+}
+
+/// Lists the groups that are due. Returns when the next of the others is.
+fn find_due(
+    link: &mut PeerLink,
+    catalog: &PeerCatalog,
+    rows: &MirrorRows,
+    behind: &BTreeSet<VolumeId>,
+) -> u64 {
+    let by_disk: BTreeMap<_, _> = rows.iter().map(|(id, row)| (row.disk, (*id, row))).collect();
+    let own: BTreeSet<_> = rows.iter().map(|(_, row)| row.group).collect();
+    link.groups.retain(|group, memory| {
+        let is_offered = catalog.offered.contains_key(group);
+        memory.failure.take_if(|_| !is_offered);
+        is_offered || own.contains(group)
+    });
+    link.received = rows.iter().filter(|(_, row)| row.is_from_peer).count();
+    link.is_receiving = rows.iter().any(|(_, row)| row.role != mirrors::MirrorRole::Primary);
+    let now = clock::unix_ms();
+    let mut next = u64::MAX;
+    let mut due = vec![];
+    for (group, disks) in &catalog.offered {
+        let entries =
+            disks.iter().filter_map(|disk| Some((by_disk.get(disk)?, &catalog.entries[disk])));
+        let known = Vec::from_iter(entries);
+        let follows = known.iter().all(|((id, row), entry)| link.follows(*id, row, entry));
+        let memory = link.groups.entry(*group).or_default();
+        if !follows {
+            memory.fail(
+                "a volume of its group is primary, has diverged, or is still being compared"
+                    .to_owned(),
+            );
+            continue;
+        }
+        if disks.len() > SNAPSHOT_GROUP_VOLUMES_MAX {
+            memory.fail(MirrorRefusal::GroupTooLarge.to_string());
+            continue;
+        }
+        if known.iter().any(|((id, _), _)| behind.contains(id)) {
+            memory.fail("the standby's disks are still freeing its earlier rounds".to_owned());
+            continue;
+        }
+        memory.sync_unix_ms = memory.sync_unix_ms.min(now);
+        memory.is_first_copy = known.iter().all(|((_, row), _)| row.points.is_empty());
+        let times =
+            known.iter().filter_map(|((_, row), e)| due_unix_ms(row, e, memory.sync_unix_ms));
+        match times.chain((known.len() < disks.len()).then_some(0)).min() {
+            // Those that fail go behind the others.
+            Some(time) if time <= now => due.push((time, memory.planned, *group)),
+            later => {
+                memory.failure = None;
+                next = next.min(later.unwrap_or(u64::MAX));
+            }
+        }
+    }
+    due.sort_unstable();
+    link.due = due.into_iter().map(|(.., group)| group).collect();
+    next
+}
+
+/// Takes the groups that may begin, each with whether it should resume its last round.
+fn next_groups(link: &mut PeerLink, room: usize) -> Vec<(u64, bool)> {
+    let is_first = |group: &&u64| link.groups.get(group).is_some_and(|it| it.is_first_copy);
+    let mut first_copies = link.running.iter().filter(is_first).count();
+    let mut taken = vec![];
+    link.due.retain(|group| {
+        let memory = link.groups.entry(*group).or_default();
+        let pause = Duration::from_secs(memory.attempts.clamp(1, BACKOFF_SECONDS_MAX).into());
+        if link.running.contains(group) || memory.planned.is_some_and(|then| then.elapsed() < pause)
+        {
+            return false;
+        }
+        if taken.len() >= room || memory.is_first_copy && first_copies >= FIRST_COPIES_MAX {
+            return true;
+        }
+        link.running.insert(*group);
+        first_copies += usize::from(memory.is_first_copy);
+        memory.planned = Some(clock::now());
+        memory.attempts = memory.attempts.saturating_add(1);
+        taken.push((*group, memory.is_first_copy || !memory.attempts.is_multiple_of(ATTEMPTS_MAX)));
+        false
+    });
+    taken
+}
+
+fn copy_message(copy: &RoundCopy) -> mds::MirrorCopy {
+    let &RoundCopy { volume, snapshot, base, size_bytes, data_key, offset } = copy;
+    let read = Some(mds::MirrorRead { snapshot, base });
+    mds::MirrorCopy { volume: volume.0, read, size_bytes, data_key, offset }
+}
+
+impl Standbys {
+    pub(crate) async fn claim_mirror_peer(
+        &self,
+        r: mds::ClaimMirrorPeerRequest,
+    ) -> Result<mds::MirrorClaim> {
+        let peer = self.mirror_views.paired(r.peer).await?;
+        if !self.mirror_views.with_link(peer, |link| claim(link, r.worker)) {
+            return Ok(mds::MirrorClaim::default());
+        }
+        let catalog = Some(self.mirror_views.catalog(peer).await?);
+        Ok(mds::MirrorClaim { granted: true, catalog, unix_ms: clock::unix_ms() })
+    }
+
+    async fn claimed(&self, peer: u64, worker: u64) -> Result<PeerId> {
+        let peer = self.mirror_views.paired(peer).await?;
+        let is_granted = self.mirror_views.with_link(peer, |link| claim(link, worker));
+        if is_granted { Ok(peer) } else { Err(MirrorRefusal::Fenced.into()) }
+    }
+
+    pub(crate) async fn plan_mirror_rounds(
+        &self,
+        r: mds::PlanMirrorRoundsRequest,
+    ) -> Result<mds::MirrorPlan> {
+        let peer = self.claimed(r.peer, r.worker).await?;
+        let StandbyRow { bandwidth, paused, .. } = self.core.row(&peer)?.unwrap_or_default();
+        let mut plan = mds::MirrorPlan { bandwidth, paused, wait_ms: 1000, ..Default::default() };
+        self.mirror_views.with_link(peer, |link| {
+            link.running = r.running.into_iter().collect();
+            link.checked.extend(r.checked.into_iter().map(|it| (VolumeId(it.volume), it)));
+            for mds::MirrorFailure { group, text } in r.failures {
+                link.groups.entry(group).or_default().fail(untrusted::line(&text));
+            }
+        });
+        let fetched = match r.catalog.map(untrusted::catalog) {
+            Some(checked) => Some(checked.map(Arc::new).map_err(|error| error.to_string())),
+            None => (!r.failure.is_empty()).then(|| Err(untrusted::line(&r.failure))),
+        };
+        if let Some(fetched) = fetched {
+            self.survey(peer, r.claim_unix_ms, fetched, &mut plan).await?;
+        }
+        self.mirror_views.with_link(peer, |link| {
+            let Some((_, Ok(catalog))) = link.fetched.clone().filter(|_| !paused) else {
+                return Ok(plan);
+            };
+            for (group, resumes) in next_groups(link, r.room as usize) {
+                let disks = catalog.offered.get(&group).map_or(&[][..], Vec::as_slice);
+                let holdings = self.holdings(peer, disks, resumes)?;
+                let unix_ms = clock::unix_ms();
+                plan.rounds.push(mds::MirrorRoundRequest { group, holdings, unix_ms });
+            }
+            plan.more = !link.due.is_empty();
+            Ok(plan)
+        })
+    }
+
+    /// Compares all mirrors with what an exchange has brought.
+    async fn survey(
+        &self,
+        peer: PeerId,
+        claim_unix_ms: u64,
+        fetched: Result<Arc<PeerCatalog>, String>,
+        plan: &mut mds::MirrorPlan,
+    ) -> Result<()> {
+        let rows = self.mirror_views.all(&Selection::of_peer(peer)).await?;
+        let behind = self.core.read(tasks::behind_with_merges)?;
+        let mut volumes = vec![];
+        // Large catalogs are exchanged less often.
+        let mut wait_ms = (1000 + 2 * rows.len() as u64).min(10_000);
+        self.mirror_views.with_link(peer, |link| {
+            // The group 0 tells a peer that can reach us why we cannot reach it.
+            match &fetched {
+                Err(why) => link.groups.entry(0).or_default().fail(why.clone()),
+                Ok(catalog) => {
+                    link.hear(catalog.clone());
+                    let next = find_due(link, catalog, &rows, &behind);
+                    wait_ms = next.saturating_sub(clock::unix_ms()).clamp(wait_ms / 2, wait_ms);
+                    for (id, row) in rows.iter().filter(|(_, row)| row.is_standby()) {
+                        let has_ended = !catalog.entries.contains_key(&row.disk);
+                        volumes.extend((has_ended != row.has_ended).then_some((*id, has_ended)));
+                    }
+                }
+            }
+            link.fetched = Some((claim_unix_ms, fetched));
+            self.checks(link, &rows).map(|checks| plan.checks = checks)
+        })?;
+        plan.wait_ms = u32::try_from(wait_ms).unwrap_or(u32::MAX);
+        if !volumes.is_empty() {
+            self.core.propose(command(MirrorCommand::SetEnded { volumes })).await?;
+        }
+        Ok(())
+    }
+
+    /// The comparisons that lack an answer, and then those whose answer is old.
+    fn checks(&self, link: &mut PeerLink, rows: &MirrorRows) -> Result<Vec<mds::MirrorCheck>> {
+        let unix_ms = clock::unix_ms();
+        let needed: BTreeMap<_, _> = rows
+            .iter()
+            .filter_map(|(id, row)| Some((*id, check_of(*id, row, link.entry(row)?)?)))
+            .collect();
+        link.checked.retain(|id, _| needed.contains_key(id));
+        let is_old = |answer: &mds::MirrorCheck| {
+            answer.snapshot.is_empty() && answer.unix_ms.abs_diff(unix_ms) > RECHECK_MS
+        };
+        let mut checks = Vec::from_iter(needed.into_values());
+        checks.retain(|check| link.answer(check).is_none_or(is_old));
+        // Those that always fail must not crowd out the others.
+        rng::shuffle(&mut checks);
+        checks.sort_by_key(|check| link.answer(check).map(|answer| answer.unix_ms));
+        checks.truncate(ITEMS_MAX);
+        for check in &mut checks {
+            let key = self.core.read(|tx| encryption::key_of(tx, VolumeId(check.volume)))?;
+            check.data_key = data_key_of(key.as_ref());
+            check.unix_ms = unix_ms;
+        }
+        Ok(checks)
+    }
+
+    fn holdings(
+        &self,
+        peer: PeerId,
+        disks: &[DiskId],
+        resumes: bool,
+    ) -> Result<Vec<mds::MirrorHolding>> {
+        self.core.read(|tx| {
+            let mut holdings = vec![];
+            for disk in disks {
+                let Some((_, row)) = mirrors::by_disk(tx, peer, *disk)? else { continue };
+                let mut points = vec![];
+                for point in &row.points {
+                    points.extend(points::is_fit_base(tx, point)?.then_some(point.id));
+                }
+                let incoming = match row.head {
+                    StandbyHead::Receiving { point, .. } if resumes => point,
+                    _ => 0,
+                };
+                let disk = disk.to_string();
+                holdings.push(mds::MirrorHolding {
+                    disk,
+                    current: row.current(),
+                    points,
+                    incoming,
+                });
+            }
+            Ok(holdings)
+        })
+    }
+
+    pub(crate) async fn begin_mirror_round(
+        &self,
+        id: RequestId,
+        r: mds::BeginMirrorRoundRequest,
+    ) -> Result<mds::MirrorRound> {
+        let peer = self.claimed(r.peer, r.worker).await?;
+        let round =
+            self.new_round(peer, &r.request.unwrap_or_default(), &r.offer.unwrap_or_default())?;
+        let header = round.header.clone();
+        let begin = command(MirrorCommand::Begin(Box::new(round)));
+        let CommandOutcome::MirrorRound(begun) = self.core.propose_once(id, begin).await? else {
+            return Err(CallError::OTHER_OUTCOME);
+        };
+        match begun {
+            BegunRound::Copy { tenure, copies, is_template } => {
+                copies.iter().try_for_each(|copy| self.dismiss(copy.volume))?;
+                let copies = copies.iter().map(copy_message).collect();
+                return Ok(mds::MirrorRound { tenure, copies, is_template });
+            }
+            BegunRound::Unchanged(volumes) => self.finish(&header, &volumes).await?,
+            BegunRound::Waits => {}
+        }
+        Ok(mds::MirrorRound::default())
+    }
+
+    fn new_round(
+        &self,
+        peer: PeerId,
+        request: &mds::MirrorRoundRequest,
+        offer: &mds::MirrorOffer,
+    ) -> Result<NewRound> {
+        // The two clocks are never compared: the source only says how old its point is.
+        let unix_ms = request.unix_ms.saturating_sub(offer.age_ms);
+        let holdings = untrusted::holdings(request)?;
+        let mut round = NewRound {
+            tenure: rng::nonzero_u64(),
+            header: RoundHeader {
+                peer,
+                group: request.group,
+                point: offer.point,
+                unix_ms,
+                offer_unix_ms: offer.unix_ms,
+                // Admins pick a round from before an attack by its name, so the source has no say.
+                date: date(request.unix_ms),
+            },
+            volumes: untrusted::volumes(offer)?,
+            expected: holdings.iter().map(|(disk, held)| (*disk, held.current)).collect(),
+            following: BTreeSet::new(),
+            running: BTreeSet::new(),
+        };
+        let has_asked = self.core.row::<StandbyRow>(&peer)?.is_some();
+        let name = self.mirror_views.peer_facts(peer)?.name;
+        self.mirror_views.with_link(peer, |link| {
+            for source in &round.volumes {
+                match self.core.read(|tx| mirrors::by_disk(tx, peer, source.disk))? {
+                    Some((id, row)) => {
+                        let follows = link.entry(&row).is_some_and(|e| link.follows(id, &row, e));
+                        round.following.extend(follows.then_some(id));
+                    }
+                    None if !has_asked && !link.is_receiving => {
+                        let why = format!(
+                            "this site has not asked for volumes from {name}; only if you expect \
+                             them: ogee mirror standby {name} --resume"
+                        );
+                        return Err(MirrorRefusal::blocked(&source.path, why).into());
+                    }
+                    None if link.received >= SENT_MAX as usize => {
+                        let what = "volumes from one peer".to_owned();
+                        return Err(MirrorRefusal::TooMany { what, max: SENT_MAX }.into());
+                    }
+                    None => link.received += 1,
+                }
+            }
+            if round.volumes.iter().any(|source| !source.templates.is_empty()) {
+                round.running.clone_from(&link.running);
+            }
+            Ok(round)
+        })
+    }
+
+    /// Tells the client that a command has just taken a volume from.
+    pub(super) fn dismiss(&self, id: VolumeId) -> Result<()> {
+        if let Some(row) = self.core.row::<VolumeRow>(&id)? {
+            let ended = row.attached.map_or(row.epoch, |new| AttachEpoch(new.epoch.0 - 1));
+            self.clients.ended(id, ended);
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn note_mirror_round(
+        &self,
+        r: mds::NoteMirrorRoundRequest,
+    ) -> Result<mds::Empty> {
+        names::at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", r.copies.len())?;
+        self.core.lead().await?;
+        let header = self.core.read(|tx| rounds::open(tx, r.tenure))?.header;
+        let mut offsets = vec![];
+        for copy in r.copies {
+            let id = VolumeId(copy.volume);
+            let head = self.core.row::<MirrorRow>(&id)?.map(|row| row.head);
+            if matches!(head, Some(StandbyHead::Receiving { offset, .. }) if offset < copy.offset) {
+                offsets.push((id, copy.offset));
+            }
+        }
+        if !offsets.is_empty() {
+            self.core.propose(command(MirrorCommand::Note { tenure: r.tenure, offsets })).await?;
+            self.progressed(&header);
+        }
+        Ok(mds::Empty {})
+    }
+
+    pub(crate) async fn commit_mirror_round(
+        &self,
+        id: RequestId,
+        r: mds::CommitMirrorRoundRequest,
+    ) -> Result<mds::Empty> {
+        self.core.lead().await?;
+        let round = self.core.row::<OpenRoundRow>(&r.tenure)?;
+        let commit = MirrorCommand::Commit { tenure: r.tenure, stats: r.stats.unwrap_or_default() };
+        self.core.propose_once(id, command(commit)).await?;
+        if let Some(round) = round {
+            let volumes = Vec::from_iter(round.volumes.iter().map(|(id, _)| *id));
+            self.finish(&round.header, &volumes).await?;
+        }
+        Ok(mds::Empty {})
+    }
+
+    fn progressed(&self, header: &RoundHeader) {
+        self.mirror_views.with_link(header.peer, |link| {
+            let group = link.groups.entry(header.group).or_default();
+            group.attempts = 0;
+            group.failure = None;
+        });
+    }
+
+    /// Applies the retention. Only a whole round does, so nothing expires while the source is away.
+    async fn finish(&self, header: &RoundHeader, volumes: &[VolumeId]) -> Result<()> {
+        self.progressed(header);
+        self.mirror_views.with_link(header.peer, |link| link.due.retain(|it| *it != header.group));
+        let keep = self.core.row::<StandbyRow>(&header.peer)?.unwrap_or_default().keep;
+        let is_read = |id: &VolumeSnapshotId| self.memory.lock().readers.contains_key(id);
+        let mut rounds = vec![];
+        for volume in volumes {
+            self.dismiss(*volume)?;
+            let all = self.core.read(|tx| Ok(tx.under::<KeptRoundRow>(volume)?))?;
+            let (held, shown): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, it)| it.is_held);
+            rounds.extend(held.iter().map(|((_, id), _)| *id).filter(|id| !is_read(id)));
+            let (keys, shown): (Vec<_>, Vec<_>) = shown.into_iter().unzip();
+            let kept = retention::kept(&shown, &keep, clock::unix_ms());
+            let expired = keys.iter().enumerate().filter(|(at, _)| !kept.contains(at));
+            // Each is a merge on the disks, and too many of those would hold up the next round.
+            rounds.extend(expired.map(|(_, (_, id))| *id).take(3));
+        }
+        if !rounds.is_empty() {
+            let held = rounds.iter().copied().filter(is_read).collect();
+            self.core.propose(command(MirrorCommand::Expire { rounds, held })).await?;
+        }
+        Ok(())
+    }
+
+    /// Somebody has opened a standby, and got this round.
+    pub(crate) fn note_reader(&self, round: VolumeSnapshotId) {
+        self.memory.lock().readers.insert(round, clock::now());
+    }
+
+    /// A job of the leader: gives up the templates that nothing needs.
+    pub(crate) async fn tidy(&self) -> Result<()> {
+        {
+            let mut memory = self.memory.lock();
+            if memory.tidied.is_some_and(|then| then.elapsed() < TIDY_INTERVAL) {
+                return Ok(());
+            }
+            memory.tidied = Some(clock::now());
+            memory.readers.retain(|_, opened| opened.elapsed() < READER_HOLD);
+        }
+        let now = clock::unix_ms();
+        let mut unused = vec![];
+        for ((snapshot, peer), _) in self.core.rows::<TemplateRow>()? {
+            if self.core.read(|tx| templates::is_unused(tx, snapshot, peer, now))? {
+                unused.push((snapshot, peer));
+            }
+        }
+        unused.truncate(ITEMS_MAX);
+        let unfinished = self.core.read(|tx| templates::abandoned(tx, now))?;
+        if !unused.is_empty() || !unfinished.is_empty() {
+            self.core.propose(command(MirrorCommand::DropTemplates { unused, unfinished })).await?;
+        }
+        Ok(())
+    }
+}

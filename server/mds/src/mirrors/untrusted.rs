@@ -1,0 +1,136 @@
+//! Validates the messages of a peer, which may be hostile. Pure.
+
+use super::SENT_MAX;
+use crate::call::error::{CallError, Result};
+use crate::call::names;
+use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
+use ogee_common::name::{REHEARSAL_LABEL, is_staging};
+use ogee_common::owner::{DiskId, Owner};
+use ogee_mds_machine::limits::HOSTS_PER_VOLUME_MAX;
+use ogee_mds_machine::mirrors::points::{POINTS_MAX, ROUND_PREFIX};
+use ogee_mds_machine::mirrors::templates::TEMPLATES_MAX;
+use ogee_mds_machine::mirrors::{MirrorTerms, SourceTemplate, SourceVolume};
+use ogee_proto::mds;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) const TROUBLES_MAX: usize = 64;
+const TEXT_CHARS_MAX: usize = 400;
+
+/// A validated [`mds::MirrorCatalog`].
+#[derive(Debug, Default)]
+pub(super) struct PeerCatalog {
+    pub(super) entries: BTreeMap<DiskId, mds::MirrorEntry>,
+    /// The volumes that the peer offers, by group.
+    pub(super) offered: BTreeMap<u64, Vec<DiskId>>,
+    pub(super) troubles: BTreeMap<u64, mds::MirrorTrouble>,
+}
+
+/// A text that is safe to print.
+pub(super) fn line(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(TEXT_CHARS_MAX).collect()
+}
+
+pub(super) fn interval(seconds: u32) -> Result<u32> {
+    names::require((10..=86_400).contains(&seconds), "interval", "10 seconds to 1 day")?;
+    Ok(seconds)
+}
+
+fn disk_id(text: &str, is_snapshot: bool) -> Result<DiskId> {
+    let disk = text.parse().ok().filter(|disk: &DiskId| disk.snapshot.is_some() == is_snapshot);
+    disk.ok_or(CallError::Argument { what: "disk id from the peer", wanted: "CLUSTER-VOLUME" })
+}
+
+pub(super) fn catalog(message: mds::MirrorCatalog) -> Result<PeerCatalog> {
+    names::at_most(2 * SENT_MAX as usize, "mirrored volumes", message.entries.len())?;
+    let mut catalog = PeerCatalog::default();
+    for entry in message.entries {
+        interval(entry.interval_seconds)?;
+        names::at_most(POINTS_MAX, "points", entry.points.len())?;
+        names::require(entry.role() != mds::MirrorRole::Unspecified, "role", "a known one")?;
+        catalog.entries.insert(disk_id(&entry.disk, false)?, entry);
+    }
+    for (disk, entry) in &catalog.entries {
+        if entry.role() != mds::MirrorRole::Standby {
+            catalog.offered.entry(entry.group).or_default().push(*disk);
+        }
+    }
+    for trouble in message.troubles.into_iter().take(TROUBLES_MAX) {
+        let text = line(&trouble.text);
+        catalog.troubles.insert(trouble.group, mds::MirrorTrouble { text, ..trouble });
+    }
+    Ok(catalog)
+}
+
+pub(super) type Holdings = BTreeMap<DiskId, mds::MirrorHolding>;
+
+pub(super) fn holdings(request: &mds::MirrorRoundRequest) -> Result<Holdings> {
+    names::at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", request.holdings.len())?;
+    let one = |holding: &mds::MirrorHolding| {
+        names::at_most(POINTS_MAX, "points", holding.points.len())?;
+        Ok((disk_id(&holding.disk, false)?, holding.clone()))
+    };
+    request.holdings.iter().map(one).collect()
+}
+
+pub(super) fn volumes(offer: &mds::MirrorOffer) -> Result<Vec<SourceVolume>> {
+    names::id("point", offer.point)?;
+    names::at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", offer.volumes.len())?;
+    let volumes = offer.volumes.iter().map(volume).collect::<Result<Vec<_>>>()?;
+    let distinct = BTreeSet::from_iter(volumes.iter().map(|volume| volume.disk)).len();
+    names::require(distinct == volumes.len().max(1), "offer", "each of its volumes once")?;
+    Ok(volumes)
+}
+
+fn volume(v: &mds::OfferedVolume) -> Result<SourceVolume> {
+    let path = names::path("path", &v.path)?;
+    names::require(!path.contains(':') && !is_staging(&path), "path", "an ordinary name")?;
+    let (pool, options) = names::pool_and_options(&mds::CreateVolumeRequest {
+        pool: v.pool.clone(),
+        limits: v.limits,
+        sector_bytes: v.sector_bytes,
+        key: v.key.clone(),
+        ..Default::default()
+    })?;
+    let mut labels = names::labels(v.labels.clone())?;
+    // The end of a rehearsal deletes what has this label.
+    labels.remove(REHEARSAL_LABEL);
+    names::at_most(TEMPLATES_MAX, "templates", v.templates.len())?;
+    names::at_most(HOSTS_PER_VOLUME_MAX, "hosts", v.hosts.len())?;
+    for host in &v.hosts {
+        names::name("host", host.strip_prefix("group:").unwrap_or(host))?;
+    }
+    Ok(SourceVolume {
+        disk: disk_id(&v.disk, false)?,
+        path,
+        tenant: (!v.tenant.is_empty()).then(|| names::name("tenant", &v.tenant)).transpose()?,
+        pool,
+        size_bytes: v.size_bytes,
+        options,
+        labels,
+        owner: names::owner(v.owner.as_ref())?.filter(Owner::is_lasting),
+        hosts: v.hosts.clone(),
+        terms: MirrorTerms {
+            policy: names::name("policy", &v.policy)?,
+            interval_seconds: interval(v.interval_seconds)?,
+            together: v.together,
+            flatten_clones: v.flatten_clones,
+        },
+        generation: v.generation,
+        snapshot: v.snapshot,
+        base: v.base,
+        went_back: v.went_back,
+        base_snapshot: v.base_snapshot,
+        templates: v.templates.iter().map(template).collect::<Result<_>>()?,
+    })
+}
+
+fn template(t: &mds::OfferedTemplate) -> Result<SourceTemplate> {
+    Ok(SourceTemplate {
+        id: disk_id(&t.id, true)?,
+        disk: disk_id(&t.disk, false)?,
+        // It must not pass for one of this site's rounds.
+        name: names::snapshot(&t.name).ok().filter(|name| !name.starts_with(ROUND_PREFIX)),
+        size_bytes: t.size_bytes,
+        snapshot: t.snapshot,
+    })
+}

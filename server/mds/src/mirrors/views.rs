@@ -1,0 +1,367 @@
+//! Shows the mirrors: to the peer as a catalog, to people as a list, and in status and metrics.
+//!
+//! Invariants: the memory is locked before the rows, never after. No read of the rows covers more
+//! than one page of mirrors, because commands wait meanwhile.
+
+use super::link::{GRACE, PeerFacts, PeerLink};
+use super::untrusted::TROUBLES_MAX;
+use super::{SENT_MAX, command};
+use crate::access::peers::Peers;
+use crate::call::caller::Caller;
+use crate::call::error::Result;
+use crate::call::names;
+use crate::core::Core;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::{PeerId, Term, VolumeId};
+use ogee_mds_machine::mirrors::selection::is_below;
+use ogee_mds_machine::mirrors::{
+    self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow, MirrorSweepRow, StandbyHead,
+    StandbyRow,
+};
+use ogee_mds_machine::peers::{self, PeerRefusal, PeerRow};
+use ogee_mds_machine::row::{SnapshotRow, VolumeRow};
+use ogee_mds_machine::{namespace, unless_refused};
+use ogee_mds_planners::health::MirrorFacts;
+use ogee_proto::mds::{self, MirrorState};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+const MIRRORS_AT_ONCE: usize = 256;
+/// The census takes at most one part in this many of the time.
+const CENSUS_SHARE: u32 = 20;
+
+pub(super) type MirrorRows = Vec<(VolumeId, MirrorRow)>;
+
+#[derive(Default)]
+pub(crate) struct MirrorCensus {
+    pub(crate) summaries: Vec<mds::MirrorSummary>,
+    pub(crate) facts: Arc<Vec<MirrorFacts>>,
+    next: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(crate) struct MirrorMemory {
+    term: Term,
+    links: BTreeMap<PeerId, PeerLink>,
+    census: Arc<MirrorCensus>,
+}
+
+/// A validated [`mds::MirrorSelection`].
+#[derive(Default)]
+pub(super) struct Selection {
+    pub(super) volumes: BTreeSet<VolumeId>,
+    folders: Vec<String>,
+    peer: Option<PeerId>,
+    policy: String,
+    /// Also the templates that are partly copied. Their clones do not exist yet.
+    with_templates: bool,
+}
+
+impl Selection {
+    pub(super) fn of_peer(peer: PeerId) -> Self {
+        Self { peer: Some(peer), ..Self::default() }
+    }
+
+    /// Whether it has no condition but the peer.
+    pub(super) fn is_whole(&self) -> bool {
+        self.volumes.is_empty() && self.folders.is_empty() && self.policy.is_empty()
+    }
+
+    pub(super) fn is_by_name(&self) -> bool {
+        !self.volumes.is_empty() && self.folders.is_empty()
+    }
+}
+
+/// Knows the state of each mirror.
+pub(crate) struct MirrorViews {
+    pub(crate) core: Arc<Core>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) memory: Mutex<MirrorMemory>,
+}
+
+impl MirrorViews {
+    fn memory(&self) -> parking_lot::MutexGuard<'_, MirrorMemory> {
+        let term = self.core.log.lead().borrow().term;
+        let mut memory = self.memory.lock();
+        if memory.term != term {
+            *memory = MirrorMemory { term, ..MirrorMemory::default() };
+        }
+        memory
+    }
+
+    pub(super) fn with_link<T>(&self, peer: PeerId, work: impl FnOnce(&mut PeerLink) -> T) -> T {
+        work(self.memory().links.entry(peer).or_default())
+    }
+
+    /// Checks the lead, and applies changed policies to all volumes.
+    pub(crate) async fn settle(&self) -> Result<()> {
+        self.core.lead().await?;
+        while self.core.row::<MirrorSweepRow>(&())?.is_some() {
+            self.core.propose(command(MirrorCommand::Sweep)).await?;
+        }
+        Ok(())
+    }
+
+    /// Begins every call that a snapclone makes about a peer. Fails with `Denied` once it is
+    /// revoked.
+    pub(super) async fn paired(&self, peer: u64) -> Result<PeerId> {
+        names::id("peer", peer)?;
+        self.settle().await?;
+        self.core.read(|tx| peers::require_paired(tx, PeerId(peer)))?;
+        Ok(PeerId(peer))
+    }
+
+    pub(super) fn peer_facts(&self, peer: PeerId) -> Result<PeerFacts> {
+        let row: PeerRow = self.core.row(&peer)?.ok_or(MirrorRefusal::Changed)?;
+        let unpaired = self.core.read(|tx| peers::require_paired(tx, peer)).err();
+        let no_worker = || self.peers.lacks_worker().then(|| PeerRefusal::NoWorker.to_string());
+        Ok(PeerFacts {
+            name: row.name,
+            is_paused: self.core.row::<StandbyRow>(&peer)?.is_some_and(|row| row.paused),
+            obstacle: unpaired.map(|why| why.to_string()).or_else(no_worker),
+        })
+    }
+
+    /// Fails with `NotFound` for a peer or a path that does not exist.
+    pub(super) fn selection(&self, message: Option<mds::MirrorSelection>) -> Result<Selection> {
+        let mds::MirrorSelection { paths, peer, policy } = message.unwrap_or_default();
+        names::at_most(MIRRORS_AT_ONCE, "paths", paths.len())?;
+        let mut selection = Selection { policy, ..Selection::default() };
+        if !peer.is_empty() {
+            selection.peer = Some(self.core.read(|tx| peers::by_name(tx, &peer))?.0);
+        }
+        for path in paths {
+            let path = names::path("path", path.trim_end_matches('/'))?;
+            let parts = Vec::from_iter(path.split('/'));
+            let folder = self.core.read(|tx| Ok(unless_refused(namespace::folder(tx, &parts))?))?;
+            match self.core.volume_at(&path) {
+                Ok(id) => drop(selection.volumes.insert(id)),
+                // A tenant must not learn which names exist.
+                Err(_) if folder.is_some() || Caller::current().limited().is_some() => {
+                    selection.folders.push(path);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(selection)
+    }
+
+    /// Reads the page after `cursor`, and moves that on. It becomes `None` at the end.
+    fn page(&self, wanted: &Selection, cursor: &mut Option<VolumeId>) -> Result<MirrorRows> {
+        let caller = Caller::current();
+        self.core.read(|tx| {
+            let mut rows = vec![];
+            if wanted.is_by_name() {
+                for id in wanted.volumes.iter().filter(|id| Some(**id) > *cursor) {
+                    rows.extend(tx.get::<MirrorRow>(id)?.map(|row| (*id, row)));
+                }
+            } else {
+                rows = tx.scan::<MirrorRow>(&(), cursor.as_ref(), MIRRORS_AT_ONCE)?;
+            }
+            *cursor = rows.get(MIRRORS_AT_ONCE - 1).map(|(id, _)| *id);
+            let mut page = vec![];
+            for (id, row) in rows {
+                let has_progress = matches!(row.head, StandbyHead::Receiving { offset: 1.., .. });
+                if row.is_template() && !(wanted.with_templates && has_progress)
+                    || wanted.peer.is_some_and(|peer| peer != row.peer)
+                    || !wanted.policy.is_empty() && wanted.policy != row.terms.policy
+                    || tx.expect::<VolumeRow>(&id)?.is_deleted()
+                    || !caller.sees(tx, id)?
+                {
+                    continue;
+                }
+                if !wanted.folders.is_empty() && !wanted.volumes.contains(&id) {
+                    let path = mirrors::path_of(tx, id)?;
+                    if !wanted.folders.iter().any(|folder| is_below(&path, folder)) {
+                        continue;
+                    }
+                }
+                page.push((id, row));
+            }
+            Ok(page)
+        })
+    }
+
+    /// The selected mirrors, without those in the trash.
+    pub(super) async fn all(&self, wanted: &Selection) -> Result<MirrorRows> {
+        let mut cursor = None;
+        let mut all = self.page(wanted, &mut cursor)?;
+        while cursor.is_some() {
+            tokio::task::yield_now().await;
+            all.extend(self.page(wanted, &mut cursor)?);
+        }
+        Ok(all)
+    }
+
+    /// What a peer may know of this site.
+    pub(super) async fn catalog(&self, peer: PeerId) -> Result<mds::MirrorCatalog> {
+        let mut rows = self.all(&Selection::of_peer(peer)).await?;
+        // A flood of new volumes must not stop the old ones. The peer reports that it has too many.
+        rows.truncate(2 * SENT_MAX as usize);
+        let is_paused = self.peer_facts(peer)?.is_paused;
+        Ok(self.with_link(peer, |link| {
+            let entry = |(id, row): &(VolumeId, MirrorRow)| mds::MirrorEntry {
+                disk: row.disk.to_string(),
+                group: row.group,
+                role: row.role.to_wire().into(),
+                generation: row.generation,
+                interval_seconds: row.terms.interval_seconds,
+                point: if row.role == MirrorRole::Primary { 0 } else { row.current() },
+                points: row.points.iter().rev().map(|point| point.id).collect(),
+                offer_unix_ms: row.received.offer_unix_ms,
+                sync_unix_ms: link.groups.get(&row.group).map_or(0, |group| group.sync_unix_ms),
+                is_written: link.entry(row).and_then(|e| link.is_written(*id, row, e))
+                    == Some(true),
+                is_paused: is_paused && row.role != MirrorRole::Primary,
+            };
+            let troubles = link.groups.iter().filter_map(|(group, memory)| {
+                let (text, since) = memory.failure.clone()?;
+                Some(mds::MirrorTrouble {
+                    group: *group,
+                    text,
+                    is_lasting: since.elapsed() > GRACE,
+                })
+            });
+            mds::MirrorCatalog {
+                entries: rows.iter().map(entry).collect(),
+                troubles: troubles.take(TROUBLES_MAX).collect(),
+            }
+        }))
+    }
+
+    /// `None` if the volume has gone meanwhile.
+    pub(super) fn described(
+        &self,
+        peer: &PeerFacts,
+        id: VolumeId,
+        row: &MirrorRow,
+    ) -> Result<Option<mds::Mirror>> {
+        let found = self.core.read(|tx| {
+            let Some(volume) = tx.get::<VolumeRow>(&id)? else { return Ok(None) };
+            Ok(Some((namespace::selector_of(tx, id, &volume)?, volume.size_bytes)))
+        })?;
+        let Some((path, size_bytes)) = found else { return Ok(None) };
+        let last = row.points.last().filter(|_| row.is_standby());
+        let snapshot = last.map(|last| self.core.row::<SnapshotRow>(&last.snapshot)).transpose()?;
+        let (done_bytes, total_bytes) = match row.head {
+            StandbyHead::Receiving { offset, .. } => (offset, size_bytes),
+            _ => (0, 0),
+        };
+        Ok(Some(self.with_link(row.peer, |link| {
+            let (state, detail) = link.state(peer, id, row, &path);
+            let as_of_unix_ms = link.as_of_unix_ms(row);
+            mds::Mirror {
+                volume: id.0,
+                path,
+                disk: row.disk.to_string(),
+                peer: peer.name.clone(),
+                policy: row.terms.policy.clone(),
+                group: row.group,
+                role: row.role.to_wire().into(),
+                peer_role: link.entry(row).map_or(0, |entry| entry.role),
+                state: state.into(),
+                detail,
+                interval_seconds: row.terms.interval_seconds,
+                as_of_unix_ms,
+                lag_ms: as_of_unix_ms.map(|then| clock::unix_ms().saturating_sub(then)),
+                snapshot: snapshot
+                    .flatten()
+                    .filter(|s| !s.hidden)
+                    .map(|s| s.name)
+                    .unwrap_or_default(),
+                done_bytes,
+                total_bytes,
+                last_round: last.map(|_| row.received.stats),
+                rounds: row.received.rounds,
+            }
+        })))
+    }
+
+    pub(crate) async fn list_mirrors(&self, r: mds::ListMirrorsRequest) -> Result<mds::MirrorList> {
+        self.core.lead().await?;
+        let mut cursor = Some(VolumeId(r.after));
+        let mut mirrors = vec![];
+        let wanted = Selection { with_templates: true, ..self.selection(r.selection)? };
+        for (id, row) in self.page(&wanted, &mut cursor)? {
+            mirrors.extend(self.described(&self.peer_facts(row.peer)?, id, &row)?);
+        }
+        if Caller::current().limited().is_some() {
+            // It may name the volumes of others, and its advice is for admins.
+            mirrors.iter_mut().for_each(|mirror| mirror.detail.clear());
+        }
+        Ok(mds::MirrorList { mirrors, next_after: cursor.map(|id| id.0) })
+    }
+
+    pub(crate) fn census(&self) -> Arc<MirrorCensus> {
+        self.memory().census.clone()
+    }
+
+    /// A job of the leader.
+    pub(crate) async fn take_census(&self) -> Result<()> {
+        self.settle().await?;
+        let began = clock::now();
+        if self.census().next.is_some_and(|next| began < next) {
+            return Ok(());
+        }
+        let peers = BTreeMap::from_iter(self.core.rows::<PeerRow>()?);
+        self.memory().links.retain(|peer, _| peers.contains_key(peer));
+        let mut summaries = vec![];
+        let mut facts = vec![];
+        for peer in peers.into_keys() {
+            let (summary, found) = self.count(peer).await?;
+            summaries.extend((!summary.volumes_by_state.is_empty()).then_some(summary));
+            facts.push(found);
+        }
+        summaries.sort_by(|a, b| a.peer.cmp(&b.peer));
+        let next = Some(began + (began.elapsed() * CENSUS_SHARE).min(GRACE / 4));
+        self.memory().census = Arc::new(MirrorCensus { summaries, facts: Arc::new(facts), next });
+        Ok(())
+    }
+
+    async fn count(&self, id: PeerId) -> Result<(mds::MirrorSummary, MirrorFacts)> {
+        let peer = self.peer_facts(id)?;
+        let mut summary = mds::MirrorSummary { peer: peer.name.clone(), ..Default::default() };
+        let mut facts = MirrorFacts { peer: peer.name.clone(), ..Default::default() };
+        let mut present = BTreeSet::new();
+        for (volume, row) in self.all(&Selection::of_peer(id)).await? {
+            tokio::task::consume_budget().await;
+            let Some(mirror) = self.described(&peer, volume, &row)? else { continue };
+            present.insert(row.disk);
+            summary.standbys += u32::from(row.is_standby());
+            summary.primaries += u32::from(!row.is_standby());
+            *summary.volumes_by_state.entry(mirror.state).or_default() += 1;
+            match mirror.state() {
+                MirrorState::Ended | MirrorState::HandedOver => continue,
+                MirrorState::Late | MirrorState::Damaged => {
+                    facts.cause = facts.cause.or(Some(mirror.detail).filter(|it| !it.is_empty()));
+                    facts.late.push(mirror.path);
+                }
+                state if needs_admin(state) => {
+                    facts.conflicts.push(format!("{} ({state})", mirror.path))
+                }
+                _ => {}
+            }
+            summary.lag_ms = summary.lag_ms.max(mirror.lag_ms);
+        }
+        // A volume that cannot even be made here has no row.
+        self.with_link(id, |link| {
+            for (disk, entry) in link.catalog.iter().flat_map(|catalog| &catalog.entries) {
+                let failure = link.groups.get(&entry.group).and_then(|it| it.failure.as_ref());
+                if let Some((why, _)) = failure.filter(|(_, since)| since.elapsed() > GRACE)
+                    && !present.contains(disk)
+                {
+                    facts.late.push(disk.to_string());
+                    facts.cause.get_or_insert_with(|| why.clone());
+                }
+            }
+        });
+        Ok((summary, facts))
+    }
+}
+
+/// Whether no round runs until an admin has chosen.
+pub(super) const fn needs_admin(state: MirrorState) -> bool {
+    use MirrorState::{Diverged, NoPrimary, SplitBrain, TwoPrimaries};
+    matches!(state, TwoPrimaries | SplitBrain | Diverged | NoPrimary)
+}

@@ -1,0 +1,144 @@
+//! Whether a volume fits into another pool. All bytes are estimates, without replicas.
+//!
+//! Invariant: a wrong estimate harms no guest. Disks refuse a move's writes before they are full.
+
+use super::segments::Segments;
+use super::space::Spaces;
+use crate::call::convert::count_of;
+use crate::call::error::Result;
+use crate::core::Core;
+use crate::memory::liveness::Liveness;
+use ogee_common::id::{LayerId, VolumeId};
+use ogee_common::limits::{BULK_RESERVE_FACTOR, space_reserve_bytes};
+use ogee_mds_machine::pool_moves::{self, PoolMoveRefusal, PoolMoveRow};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{ChildRow, LayerRow, OutRow, PoolRow, VolumeRow};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, info, layers, namespace, snapshots, topology};
+use ogee_mds_planners::room::usable_bytes;
+use ogee_proto::mds;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub(crate) struct PoolRoom {
+    pub(crate) core: Arc<Core>,
+    pub(crate) live: Arc<Liveness>,
+    pub(crate) spaces: Arc<Spaces>,
+    pub(crate) segments: Arc<Segments>,
+}
+
+impl PoolRoom {
+    fn room_bytes(&self, tx: &Tx<'_>, pool: &PoolRow) -> Step<u64> {
+        let mut zones = BTreeMap::<String, u64>::new();
+        for (id, row) in topology::chunkservers_of(tx, &pool.name)? {
+            // A new leader must not fail moves for the disks that it has yet to hear.
+            let free_bytes = match self.live.vitals(id).0.filter(|v| v.capacity_bytes > 0) {
+                Some(v) if v.full => 0,
+                Some(v) => v
+                    .free_bytes
+                    .saturating_sub(BULK_RESERVE_FACTOR * space_reserve_bytes(v.capacity_bytes)),
+                None => row.capacity_bytes,
+            };
+            if !tx.has::<OutRow>(&id)? {
+                *zones.entry(row.zone).or_default() += free_bytes;
+            }
+        }
+        Ok(usable_bytes(zones.into_values().collect(), pool.replicas))
+    }
+
+    /// Fails with `NotFound`, or with `NoSpace` unless the pool can take so much.
+    pub(crate) fn require(&self, pool: &str, needed_bytes: u64) -> Result<()> {
+        self.core.read(|tx| {
+            let room_bytes = self.room_bytes(tx, &tx.expect(&namespace::pool(tx, pool)?)?)?;
+            if needed_bytes <= room_bytes {
+                return Ok(());
+            }
+            PoolMoveRefusal::NoRoom { pool: pool.to_owned(), room_bytes, needed_bytes }.refuse()
+        })
+    }
+
+    /// Like [`Self::require`], for a clone of a volume or of one of its snapshots.
+    pub(crate) fn require_for_clone(
+        &self,
+        pool: &str,
+        path: &str,
+        snapshot: Option<&str>,
+    ) -> Result<()> {
+        let needed_bytes = self.core.read(|tx| {
+            let (id, size_bytes) = match snapshot {
+                Some(name) => {
+                    snapshots::find(tx, path, name).map(|(_, s)| (s.layer, s.size_bytes))?
+                }
+                None => namespace::volume(tx, path).map(|(_, v)| (v.layer, v.size_bytes))?,
+            };
+            let layer: LayerRow = tx.expect(&id)?;
+            let stays = layer.pool == namespace::pool(tx, pool)?;
+            Ok(if stays { 0 } else { self.visible_bytes(tx, id)?.min(size_bytes) })
+        })?;
+        self.require(pool, needed_bytes)
+    }
+
+    /// The newest bytes of a layer and of its ancestors.
+    fn visible_bytes(&self, tx: &Tx<'_>, id: LayerId) -> Step<u64> {
+        let layer: LayerRow = tx.expect(&id)?;
+        let chain = layers::ancestry(tx, &layer)?.into_iter().map(|parent| parent.layer);
+        let stored_bytes: u64 = chain.chain([id]).map(|id| self.spaces.layer_bytes(id)[0]).sum();
+        Ok(stored_bytes / u64::from(tx.expect::<PoolRow>(&layer.pool)?.replicas))
+    }
+
+    /// Fails with `NotFound`.
+    pub(crate) fn plan(&self, id: VolumeId, pool: &str) -> Result<mds::PoolMovePlan> {
+        self.core.read(|tx| {
+            let (_, volume) = namespace::VolumeSelector::Number(id).find(tx)?;
+            let from: PoolRow = tx.expect(&volume.pool)?;
+            let to: PoolRow = tx.expect(&namespace::pool(tx, pool)?)?;
+            let own = pool_moves::layers_of(tx, id)?;
+            let mut stored_bytes = 0;
+            let mut shared_bytes = 0;
+            let mut clones = BTreeSet::new();
+            for layer in &own {
+                let [newest_bytes, older_bytes, _] = self.spaces.layer_bytes(*layer);
+                stored_bytes += newest_bytes + older_bytes;
+                let parent = tx.expect::<LayerRow>(layer)?.parent;
+                if let Some(parent) = parent.filter(|parent| !own.contains(&parent.layer)) {
+                    shared_bytes += self.visible_bytes(tx, parent.layer)?.min(volume.size_bytes);
+                }
+                for ((.., child), ChildRow) in tx.under::<ChildRow>(layer)? {
+                    clones.insert(tx.expect::<LayerRow>(&child)?.volume);
+                }
+            }
+            clones.remove(&id);
+            Ok(mds::PoolMovePlan {
+                volume: id.0,
+                snapshots: volume.snapshots,
+                copy_bytes: stored_bytes / u64::from(from.replicas) + shared_bytes,
+                room_bytes: self.room_bytes(tx, &to)?,
+                parent: info::volume(tx, id, &volume)?.parent,
+                shared_bytes,
+                clones: count_of(clones.len()),
+                from_replicas: from.replicas,
+                to_replicas: to.replicas,
+                from_pool: from.name,
+                to_pool: to.name,
+            })
+        })
+    }
+
+    /// Fails with `InUse` unless all copysets of a move's target could serve the guest now.
+    pub(crate) fn require_fit_target(&self, volume: VolumeId) -> Result<()> {
+        let (pool, name, mut unfit) = self.core.read(|tx| {
+            let row: PoolMoveRow = tx.get(&volume)?.ok_or(CommandRefusal::PlanOutdated)?;
+            let VolumeRow { pool, layer, .. } = tx.expect(&row.target)?;
+            let copysets = layers::copysets(tx, layer, &tx.expect(&layer)?)?;
+            Ok((pool, tx.expect::<PoolRow>(&pool)?.name, copysets))
+        })?;
+        let candidates = self.segments.candidates(pool).unwrap_or_default();
+        for fit in candidates.iter().filter(|copyset| copyset.weight > 0) {
+            unfit.remove(&fit.id);
+        }
+        if unfit.is_empty() && !candidates.is_empty() {
+            return Ok(());
+        }
+        Err(CommandRefusal::PoolMove(PoolMoveRefusal::PoolUnfit { pool: name }).into())
+    }
+}

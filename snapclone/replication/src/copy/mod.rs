@@ -1,0 +1,54 @@
+//! The copy engine: makes a target volume equal to a source by copying only what differs.
+//!
+//! ```text
+//!   source, base ──> changes ──> Batch ── encode ··· decode ──> apply ──> target
+//! ```
+//!
+//! It copies bytes as they are stored, so open all volumes with [`Volume::open_stored`]. A client
+//! with [`ogee_client::Workload::Bulk`] gives way to guests. `docs/internals/copying.md` says why
+//! no change is missed. The caller must keep these rules:
+//!
+//! - The source does not change: it is a snapshot, or its writer is held.
+//! - Source and base are opened anew for each copy, because only a grant tells of a salvage.
+//! - A copy resumes only with the same source and base. For any other, a half-written target is
+//!   [`Base::Unknown`], and so is a target after a salvage.
+//! - During the copy, the target is at least as large as the source and the base.
+//! - After its first whole copy, a layer gets the mark of [`Volume::mark_filled`].
+
+mod batch;
+mod error;
+mod plan;
+mod source;
+mod target;
+
+pub use batch::{Batch, ENCODED_BYTES_MAX, fuzz_batch};
+pub use error::CopyError;
+pub use plan::Base;
+pub use source::{changes, differs, measure};
+pub use target::{Progress, apply};
+
+use crate::throttle::Throttle;
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryStreamExt};
+use ogee_client::{BlockDevice, Volume};
+
+/// Like [`apply`] of [`changes`], from byte `from` on. `throttle` limits the bytes of data.
+pub fn copy<'a>(
+    source: &'a Volume,
+    base: &'a Base,
+    target: &'a Volume,
+    from: u64,
+    throttle: &'a Throttle,
+    on_progress: &'a (dyn Fn(Progress) + Sync),
+) -> BoxFuture<'a, Result<Progress, CopyError>> {
+    Box::pin(async move {
+        if source.attach_info().data_key != target.attach_info().data_key {
+            return Err(CopyError::Mismatch("it has another key"));
+        }
+        let paced = changes(source, base, from).and_then(|batch| async move {
+            throttle.pass(batch.data_bytes()).await;
+            Ok(batch)
+        });
+        apply(target, from..source.info().size_bytes, paced.boxed(), on_progress).await
+    })
+}

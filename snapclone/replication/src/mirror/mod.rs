@@ -1,0 +1,47 @@
+//! Carries mirrors between two sites. The two MDSes decide everything, and this code has no state
+//! that a successor needs. See `docs/internals/mirroring.md`.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `standby.rs` | claims a peer, and starts what the MDS plans |
+//! | `round.rs` | one round of one group |
+//! | `remote.rs` | calls to the other site |
+//! | `source.rs` | answers such calls |
+//! | `wire.rs` | frames, their limits and timeouts |
+//! | `local.rs` | opens and compares this site's snapshots |
+
+mod error;
+mod local;
+mod remote;
+mod round;
+mod source;
+mod standby;
+mod wire;
+
+use crate::peers::Peers;
+use futures_util::future::BoxFuture;
+use ogee_client::Cluster;
+use std::convert::Infallible;
+use std::time::Duration;
+
+/// A stop must not wait for an MDS that is down.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Serves all paired peers, and pulls from them, until it is dropped. It reports its failures to the
+/// MDS. `cluster` needs [`ogee_client::Workload::Bulk`] and an IO timeout. The caller runs `peers`.
+/// `worker` is a random number that names this process.
+pub fn run(cluster: Cluster, peers: Peers, worker: u64) -> BoxFuture<'static, Infallible> {
+    Box::pin(async move {
+        tokio::select! {
+            never = source::serve(&cluster, &peers) => never,
+            never = standby::pull(&cluster, &peers, worker) => never,
+        }
+    })
+}
+
+/// Lets another worker go on at once, after [`run`] was dropped. If this fails, the claims lapse.
+pub fn release(cluster: Cluster, worker: u64) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT, standby::release(&cluster, worker)).await;
+    })
+}

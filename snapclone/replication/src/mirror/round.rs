@@ -1,0 +1,176 @@
+//! One round of one group: get an offer, copy its changes into the standbys, and commit.
+//!
+//! Invariants: a round is committed only after every copy has reached its end. A noted offset has
+//! only durable writes before it. The MDS fences a round by its tenure, so it may end anywhere.
+
+use super::error::{MirrorError, Result};
+use super::local;
+use super::remote::RemoteSite;
+use super::wire::Pace;
+use crate::copy::{self, Progress};
+use futures_util::future::{join_all, try_join_all};
+use ogee_client::{AttachOptions, Cluster, OpenMode, Volume};
+use ogee_common::id::PeerId;
+use ogee_common::sim::{self, InjectedBug};
+use ogee_common::{clock, failpoint};
+use ogee_proto::mds as m;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+
+/// After a kill, about this much time of a copy is repeated.
+const NOTE_INTERVAL: Duration = Duration::from_secs(2);
+/// Volumes of one round that are copied at once.
+const COPIES_PER_ROUND: usize = 4;
+
+/// What the rounds of one peer share.
+pub(super) struct Puller {
+    pub(super) cluster: Cluster,
+    pub(super) peer: PeerId,
+    pub(super) worker: u64,
+    pub(super) source: RemoteSite,
+    /// A permit for each volume that may be copied now.
+    pub(super) copies: Semaphore,
+}
+
+pub(super) struct Round {
+    puller: Arc<Puller>,
+    pace: Pace,
+    /// What the MDS has begun, with the present offsets.
+    progress: Mutex<m::NoteMirrorRoundRequest>,
+    has_news: AtomicBool,
+    attached: Mutex<BTreeMap<u64, Volume>>,
+    wire_bytes: AtomicU64,
+}
+
+impl Round {
+    pub(super) fn new(puller: Arc<Puller>, pace: Pace) -> Self {
+        Self {
+            puller,
+            pace,
+            progress: Mutex::default(),
+            has_news: AtomicBool::new(false),
+            attached: Mutex::default(),
+            wire_bytes: AtomicU64::new(0),
+        }
+    }
+
+    /// Runs until it is done or fails, or until `stop` changes. A later round resumes it.
+    pub(super) async fn run(
+        self,
+        request: m::MirrorRoundRequest,
+        mut stop: watch::Receiver<()>,
+    ) -> Result<()> {
+        let result = tokio::select! {
+            result = Box::pin(self.pull(request)) => result,
+            _ = stop.changed() => Ok(()),
+        };
+        // If these fail, the next round repeats some work, and ends the attaches.
+        let _ = self.note().await;
+        let attached = std::mem::take(&mut *self.attached.lock());
+        let detaches: Vec<_> = attached.values().map(Volume::detach).collect();
+        join_all(detaches).await;
+        result
+    }
+
+    async fn pull(&self, request: m::MirrorRoundRequest) -> Result<()> {
+        let Puller { cluster, peer, worker, source, .. } = &*self.puller;
+        let began = clock::now();
+        let (offer, carried) = source.call(&request).await?;
+        self.wire_bytes.store(carried, Ordering::Relaxed);
+        let begin = m::BeginMirrorRoundRequest {
+            peer: peer.0,
+            worker: *worker,
+            request: Some(request),
+            offer: Some(offer),
+        };
+        let mut data_bytes = 0;
+        loop {
+            let round = cluster.mds().begin_mirror_round(begin.clone()).await?;
+            if round.copies.is_empty() {
+                return Ok(());
+            }
+            data_bytes += self.copy_all(&round).await?;
+            failpoint::hit_async("mirror-before-commit").await;
+            let stats = m::MirrorRoundStats {
+                data_bytes,
+                wire_bytes: self.wire_bytes.load(Ordering::Relaxed),
+                millis: clock::micros(began.elapsed()) / 1000,
+            };
+            let commit = m::CommitMirrorRoundRequest { tenure: round.tenure, stats: Some(stats) };
+            cluster.mds().commit_mirror_round(commit).await?;
+            self.has_news.store(false, Ordering::Relaxed);
+            if !round.is_template {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the bytes of data that it has written.
+    async fn copy_all(&self, round: &m::MirrorRound) -> Result<u64> {
+        *self.progress.lock() =
+            m::NoteMirrorRoundRequest { tenure: round.tenure, copies: round.copies.clone() };
+        let turns = &Semaphore::new(COPIES_PER_ROUND);
+        let copies = (0..round.copies.len()).map(|index| async move {
+            let _in_round = turns.acquire().await;
+            let _in_peer = self.puller.copies.acquire().await;
+            Box::pin(self.copy(round, index)).await
+        });
+        tokio::select! {
+            copied = try_join_all(copies) => Ok(copied?.into_iter().sum()),
+            Err(fenced) = self.keep_noting() => Err(fenced),
+        }
+    }
+
+    async fn copy(&self, round: &m::MirrorRound, index: usize) -> Result<u64> {
+        let Puller { cluster, source, .. } = &*self.puller;
+        let copy = &round.copies[index];
+        let name = local::by_id(copy.volume, "");
+        let options = AttachOptions { tenure: NonZeroU64::new(round.tenure), ..Default::default() };
+        let mode = OpenMode::ReadWrite { steal: false };
+        let target = Volume::open_stored_as(cluster, &name, mode, copy.data_key, &options).await?;
+        self.attached.lock().insert(copy.volume, target.clone());
+
+        let on_progress = |progress: Progress| {
+            self.progress.lock().copies[index].offset = progress.offset;
+            self.has_news.store(true, Ordering::Relaxed);
+        };
+        let batches = source.changes(copy, &self.pace, &self.wire_bytes);
+        let range = copy.offset..copy.size_bytes;
+        let data_bytes = match copy::apply(&target, range, batches, &on_progress).await {
+            Err(MirrorError::Link(_) | MirrorError::Connect(_))
+                if sim::injected(InjectedBug::CommitHalfRound) =>
+            {
+                0
+            }
+            applied => applied?.data_bytes,
+        };
+        target.detach().await?;
+        self.attached.lock().remove(&copy.volume);
+        Ok(data_bytes)
+    }
+
+    async fn keep_noting(&self) -> Result<Infallible> {
+        loop {
+            tokio::time::sleep(NOTE_INTERVAL).await;
+            self.note().await?;
+        }
+    }
+
+    /// Tells the MDS where to resume. The copies go on while it is away.
+    async fn note(&self) -> Result<()> {
+        if !self.has_news.swap(false, Ordering::Relaxed) {
+            return Ok(());
+        }
+        let progress = self.progress.lock().clone();
+        match self.puller.cluster.mds().note_mirror_round(progress).await {
+            Err(error) if !error.kind.passes() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Answers the calls of standbys.
+//!
+//! Invariant: a peer never names what this site opens. Every call goes to the MDS with the id of the
+//! authenticated peer, and only the MDS's answer is opened.
+
+use super::error::{MirrorError, Result};
+use super::local;
+use super::wire::{FrameKind, Pace, ReadRequest, Wire};
+use crate::copy::{self, Base, Batch, CopyError};
+use crate::peers::{PeerStream, Peers};
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
+use ogee_client::{BlockDevice, Cluster, Volume};
+use ogee_common::clock;
+use ogee_common::id::PeerId;
+use ogee_proto::mds as m;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+/// During a read, the MDS is asked this often whether the peer may go on.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Batches of one read that are being compressed.
+const ENCODING_MAX: usize = 2;
+/// Calls of one peer that the MDS works on.
+const MDS_CALLS_MAX: usize = 8;
+/// How often the MDS may ask for checks before it makes an offer.
+const OFFER_ATTEMPTS: usize = 4;
+
+/// Serves one peer. Clones share its limits.
+#[derive(Clone)]
+struct PeerService {
+    cluster: Cluster,
+    peer: PeerId,
+    pace: Pace,
+    offers: Arc<Semaphore>,
+    catalogs: Arc<Semaphore>,
+}
+
+pub(super) async fn serve(cluster: &Cluster, peers: &Peers) -> Infallible {
+    let mut services = BTreeMap::new();
+    let mut connections = JoinSet::new();
+    loop {
+        let stream = peers.accept().await;
+        while connections.try_join_next().is_some() {}
+        let peer = stream.peer();
+        let service = services.entry(peer).or_insert_with(|| PeerService {
+            cluster: cluster.clone(),
+            peer,
+            pace: Pace::default(),
+            offers: Arc::new(Semaphore::new(MDS_CALLS_MAX)),
+            catalogs: Arc::new(Semaphore::new(1)),
+        });
+        let answering = Box::pin(service.clone().answer_all(Wire::new(stream)));
+        connections.spawn(async move {
+            let Err(error) = answering.await;
+            tracing::debug!(target: "controlpath", peer = peer.0, why = error.line(), "a standby's connection ends");
+        });
+    }
+}
+
+impl PeerService {
+    async fn answer_all(mut self, mut wire: Wire<PeerStream>) -> Result<Infallible> {
+        loop {
+            let (kind, body) = wire.receive_frame(&Pace::default()).await?;
+            match kind {
+                FrameKind::Catalog => {
+                    // A catalog is large in memory, so it waits as it came.
+                    let turn = wire.prepare(async { Ok(self.catalogs.acquire().await) }).await?;
+                    let theirs = wire.decode(&body)?;
+                    let ours = wire.prepare(self.exchange(theirs)).await?;
+                    drop(turn);
+                    wire.send(&ours).await?;
+                }
+                FrameKind::Round => {
+                    let request = wire.decode(&body)?;
+                    let offer = wire.prepare(Box::pin(self.offer(request))).await?;
+                    wire.send(&offer).await?;
+                }
+                FrameKind::Read => {
+                    let request: ReadRequest = wire.decode(&body)?;
+                    self.pace.set_rate(request.bandwidth);
+                    Box::pin(self.send_changes(&mut wire, &request)).await?;
+                }
+                _ => return Err(MirrorError::Protocol("a frame out of turn")),
+            }
+        }
+    }
+
+    async fn exchange(&self, theirs: m::MirrorCatalog) -> Result<m::MirrorCatalog> {
+        let request = m::ExchangeMirrorCatalogsRequest { peer: self.peer.0, catalog: Some(theirs) };
+        Ok(self.cluster.mds().exchange_mirror_catalogs(request).await?)
+    }
+
+    async fn offer(&self, round: m::MirrorRoundRequest) -> Result<m::MirrorOffer> {
+        let mut request =
+            m::OfferMirrorRoundRequest { peer: self.peer.0, request: Some(round), checked: vec![] };
+        for _ in 0..OFFER_ATTEMPTS {
+            let turn = self.offers.acquire().await;
+            let reply = self.cluster.mds().offer_mirror_round(request.clone()).await?;
+            drop(turn);
+            if let Some(offer) = reply.offer {
+                return Ok(offer);
+            }
+            request.checked.clear();
+            for check in reply.checks {
+                // In doubt the MDS takes a snapshot. Reading that reports a lasting error.
+                let differs = local::differs(&self.cluster, &check).await.unwrap_or(true);
+                request.checked.push(m::MirrorCheck { differs, ..check });
+                if differs {
+                    break;
+                }
+            }
+        }
+        Err(MirrorError::Unsettled)
+    }
+
+    async fn permit(&self, request: &ReadRequest) -> Result<m::MirrorSource> {
+        let request = m::OpenMirrorReadRequest { peer: self.peer.0, read: request.read };
+        Ok(self.cluster.mds().open_mirror_read(request).await?)
+    }
+
+    async fn open(&self, snapshot: &m::Snapshot, data_key: u64) -> Result<Volume> {
+        local::reader(&self.cluster, local::by_id(snapshot.volume, &snapshot.name), data_key).await
+    }
+
+    async fn changes(&self, request: &ReadRequest) -> Result<EncodedBatches> {
+        let m::MirrorSource { snapshot, base, data_key } = self.permit(request).await?;
+        let source = self.open(&snapshot.ok_or(MirrorError::Unsettled)?, data_key).await?;
+        let base = match base {
+            Some(base) => Base::Snapshot(self.open(&base, data_key).await?),
+            None => Base::Empty,
+        };
+        let size_bytes = source.info().size_bytes;
+        request.check_offset(size_bytes)?;
+        let encode = move |batch: Batch| async move {
+            let is_last = batch.range().end == size_bytes;
+            Ok(EncodedBatch { bytes: batch.encode().await, is_last })
+        };
+        let batches = copy::changes(&source, &base, request.offset);
+        Ok(batches.map_ok(encode).try_buffered(ENCODING_MAX).boxed())
+    }
+
+    async fn send_changes(&self, wire: &mut Wire<PeerStream>, request: &ReadRequest) -> Result<()> {
+        let mut batches = wire.prepare(Box::pin(self.changes(request))).await?;
+        let mut permitted = clock::now();
+        loop {
+            let next = async {
+                let beyond = MirrorError::Protocol("a read beyond the end");
+                let batch = batches.try_next().await?.ok_or(beyond)?;
+                // The last check comes after the last read, so it sees any salvage that spoilt one.
+                if batch.is_last || permitted.elapsed() >= RECHECK_INTERVAL {
+                    self.permit(request).await?;
+                    permitted = clock::now();
+                }
+                Ok(batch)
+            };
+            let batch = wire.prepare(next).await?;
+            wire.send_frame(FrameKind::Batch, &batch.bytes, &self.pace).await?;
+            if batch.is_last {
+                return Ok(());
+            }
+        }
+    }
+}
+
+struct EncodedBatch {
+    bytes: Bytes,
+    is_last: bool,
+}
+
+type EncodedBatches = BoxStream<'static, Result<EncodedBatch, CopyError>>;

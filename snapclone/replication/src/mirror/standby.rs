@@ -1,0 +1,266 @@
+//! For each peer: claims it, exchanges catalogs with it, and starts what the MDS plans.
+//!
+//! The claim only saves work, because the MDS fences each round. Invariant: a check that fails stays
+//! unanswered, so it neither hides a split brain nor makes one up.
+
+use super::error::{MirrorError, Result};
+use super::local;
+use super::remote::RemoteSite;
+use super::round::{Puller, Round};
+use super::wire::Pace;
+use crate::peers::Peers;
+use ogee_client::{AbortOnDrop, Cluster};
+use ogee_common::id::PeerId;
+use ogee_common::{clock, rng};
+use ogee_proto::mds as m;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{sleep, sleep_until, timeout_at};
+
+/// Between two looks at the peers, and between two requests for a claim.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// An exchange ends after so many of those intervals, even if the source says that it is busy.
+const EXCHANGE_POLLS_MAX: u32 = 60;
+/// The longest pause after a plan with checks.
+const CHECK_PAUSE: Duration = Duration::from_secs(1);
+
+/// A worker whose IO times out may be the only one that is cut off from the disks. It rests for
+/// longer than a claim lasts, so that another can take over. It does so rarely, as it may be alone.
+const REST: Duration = Duration::from_secs(20);
+const REST_INTERVAL_MIN: Duration = Duration::from_mins(5);
+
+/// For each peer. Rounds and copies together stay below the peer's limit of connections.
+const ROUNDS_MAX: usize = 32;
+const COPIES_MAX: usize = 24;
+const CHECKS_MAX: usize = 64;
+
+pub(super) async fn pull(cluster: &Cluster, peers: &Peers, worker: u64) -> Infallible {
+    let mut workers = BTreeMap::new();
+    loop {
+        match cluster.mds().list_peers().await {
+            Ok(mut list) => {
+                // Not by its state: the old keys still work while a new token is open.
+                list.peers.retain(|peer| !peer.fingerprint.is_empty());
+                workers.retain(|id, _| list.peers.iter().any(|peer| peer.id == *id));
+                for peer in list.peers {
+                    workers.entry(peer.id).or_insert_with(|| {
+                        let worker = PeerWorker::new(cluster, peers, PeerId(peer.id), worker);
+                        AbortOnDrop(tokio::spawn(Box::pin(worker.run())))
+                    });
+                }
+            }
+            Err(error) => tracing::debug!(target: "controlpath", %error, "list the peers"),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// After a failed exchange, any worker may take the claim. This one has no time, so a promotion
+/// that waits does not take it for news of the peer.
+pub(super) async fn release(cluster: &Cluster, worker: u64) -> Result<()> {
+    for peer in cluster.mds().list_peers().await?.peers {
+        let failure = "the snapclone that pulled it has stopped".to_owned();
+        let request =
+            m::PlanMirrorRoundsRequest { peer: peer.id, worker, failure, ..Default::default() };
+        // The MDS refuses this if another worker has the claim.
+        let _ = cluster.mds().plan_mirror_rounds(request).await;
+    }
+    Ok(())
+}
+
+enum Finished {
+    Round { group: u64, result: Result<()> },
+    Check { check: m::MirrorCheck, differs: Result<bool> },
+}
+
+struct PeerWorker {
+    puller: Arc<Puller>,
+    /// Catalogs have a connection of their own, so that each is compressed against the last.
+    catalogs: RemoteSite,
+    pace: Pace,
+    tasks: JoinSet<Finished>,
+    stop_rounds: watch::Sender<()>,
+    running_groups: BTreeSet<u64>,
+    checking_volumes: BTreeSet<u64>,
+    has_timed_out: bool,
+    rested: Option<clock::Instant>,
+    /// For the next plan.
+    failures: Vec<m::MirrorFailure>,
+    checked: Vec<m::MirrorCheck>,
+}
+
+impl PeerWorker {
+    fn new(cluster: &Cluster, peers: &Peers, peer: PeerId, worker: u64) -> Self {
+        let puller = Puller {
+            cluster: cluster.clone(),
+            peer,
+            worker,
+            source: RemoteSite::new(peers, peer),
+            copies: Semaphore::new(COPIES_MAX),
+        };
+        Self {
+            puller: Arc::new(puller),
+            catalogs: RemoteSite::new(peers, peer),
+            pace: Pace::default(),
+            tasks: JoinSet::new(),
+            stop_rounds: watch::Sender::new(()),
+            running_groups: BTreeSet::new(),
+            checking_volumes: BTreeSet::new(),
+            has_timed_out: false,
+            rested: None,
+            failures: vec![],
+            checked: vec![],
+        }
+    }
+
+    async fn run(mut self) -> Infallible {
+        loop {
+            if let Err(error) = Box::pin(self.turn()).await {
+                tracing::info!(target: "controlpath", peer = self.puller.peer.0, why = error.line(), "cannot plan mirror rounds");
+                sleep(rng::jitter(POLL_INTERVAL)).await;
+            }
+            let may_rest = self.rested.is_none_or(|then| then.elapsed() > REST_INTERVAL_MIN);
+            if std::mem::take(&mut self.has_timed_out) && may_rest {
+                self.rested = Some(clock::now());
+                sleep(REST).await;
+            }
+        }
+    }
+
+    async fn claim(&self) -> Result<m::MirrorClaim> {
+        let Puller { cluster, peer, worker, .. } = &*self.puller;
+        let request = m::ClaimMirrorPeerRequest { peer: peer.0, worker: *worker };
+        Ok(cluster.mds().claim_mirror_peer(request).await?)
+    }
+
+    async fn turn(&mut self) -> Result<()> {
+        let claim = self.claim().await?;
+        if !claim.granted {
+            self.stop_rounds.send_replace(());
+            sleep(rng::jitter(POLL_INTERVAL)).await;
+            // The results would be stale by the time this worker has the claim again.
+            self.collect();
+            self.failures.clear();
+            self.checked.clear();
+            return Ok(());
+        }
+        let theirs = self.exchange(&claim.catalog.unwrap_or_default()).await;
+        let exchanged = m::PlanMirrorRoundsRequest {
+            claim_unix_ms: claim.unix_ms,
+            failure: theirs.as_ref().err().map(MirrorError::line).unwrap_or_default(),
+            catalog: theirs.ok(),
+            ..Default::default()
+        };
+        let mut plan = self.plan(exchanged).await?;
+        let mut pause = Duration::from_millis(plan.wait_ms.into());
+        if !plan.checks.is_empty() {
+            // A failback waits for the answers, and the next checks come only with an exchange.
+            pause = pause.min(CHECK_PAUSE);
+        }
+        let next_turn = clock::now() + pause;
+        while plan.more && clock::now() < next_turn {
+            let Ok(Some(finished)) = timeout_at(next_turn, self.tasks.join_next()).await else {
+                break;
+            };
+            self.record(finished);
+            plan = self.plan(Default::default()).await?;
+        }
+        sleep_until(next_turn).await;
+        Ok(())
+    }
+
+    /// Reports to the MDS, and starts what it plans. Without an exchange, the last one counts.
+    async fn plan(&mut self, exchanged: m::PlanMirrorRoundsRequest) -> Result<m::MirrorPlan> {
+        self.collect();
+        let request = m::PlanMirrorRoundsRequest {
+            peer: self.puller.peer.0,
+            worker: self.puller.worker,
+            running: self.running_groups.iter().copied().collect(),
+            room: u32::try_from(ROUNDS_MAX.saturating_sub(self.running_groups.len())).unwrap_or(0),
+            failures: std::mem::take(&mut self.failures),
+            checked: std::mem::take(&mut self.checked),
+            ..exchanged
+        };
+        let plan = self.puller.cluster.mds().plan_mirror_rounds(request).await?;
+        self.start(plan.clone());
+        Ok(plan)
+    }
+
+    /// Keeps the claim meanwhile, because the link may be slow.
+    async fn exchange(&self, ours: &m::MirrorCatalog) -> Result<m::MirrorCatalog> {
+        let renewals = async {
+            for _ in 0..EXCHANGE_POLLS_MAX {
+                sleep(POLL_INTERVAL).await;
+                // The plan tells if the claim is lost.
+                let _ = self.claim().await;
+            }
+        };
+        tokio::select! {
+            answer = self.catalogs.call(ours) => Ok(answer?.0),
+            () = renewals => Err(MirrorError::Silent),
+        }
+    }
+
+    fn start(&mut self, plan: m::MirrorPlan) {
+        // The source learns the limit when a read begins, so a new one restarts the reads.
+        if plan.paused || plan.bandwidth != self.pace.rate() {
+            self.stop_rounds.send_replace(());
+            self.pace.set_rate(plan.bandwidth);
+        }
+        for request in plan.rounds {
+            let group = request.group;
+            if self.running_groups.insert(group) {
+                let round = Round::new(self.puller.clone(), self.pace.clone());
+                let running = round.run(request, self.stop_rounds.subscribe());
+                self.tasks.spawn(async move { Finished::Round { group, result: running.await } });
+            }
+        }
+        for check in plan.checks {
+            if self.checking_volumes.len() < CHECKS_MAX
+                && self.checking_volumes.insert(check.volume)
+            {
+                let cluster = self.puller.cluster.clone();
+                self.tasks.spawn(async move {
+                    let differs = local::differs(&cluster, &check).await;
+                    Finished::Check { check, differs }
+                });
+            }
+        }
+    }
+
+    fn collect(&mut self) {
+        while let Some(finished) = self.tasks.try_join_next() {
+            self.record(finished);
+        }
+    }
+
+    fn record(&mut self, joined: Result<Finished, JoinError>) {
+        // A panic stops the daemon, so only the end of the runtime gives an error.
+        let Ok(finished) = joined else { return };
+        let peer = self.puller.peer.0;
+        match finished {
+            Finished::Round { group, result } => {
+                self.running_groups.remove(&group);
+                if let Err(error) = result {
+                    self.has_timed_out |= error.is_io_timeout();
+                    let text = error.line();
+                    tracing::info!(target: "controlpath", peer, group, why = text, "a mirror round has failed");
+                    self.failures.push(m::MirrorFailure { group, text });
+                }
+            }
+            Finished::Check { check, differs } => {
+                self.checking_volumes.remove(&check.volume);
+                match differs {
+                    Ok(differs) => self.checked.push(m::MirrorCheck { differs, ..check }),
+                    Err(error) => {
+                        tracing::info!(target: "controlpath", volume = check.volume, why = error.line(), "cannot compare a volume with its last round");
+                    }
+                }
+            }
+        }
+    }
+}

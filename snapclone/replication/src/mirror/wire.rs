@@ -1,0 +1,315 @@
+//! The frames between two sites. `docs/internals/mirroring.md` has their bytes.
+//!
+//! Invariants: nothing that the other site sends makes this one allocate without a bound. A
+//! timeout counts from the last byte, so a slow link is no dead one. After an error, or a call that
+//! was dropped, a [`Wire`] must not be used again.
+
+use super::error::{MirrorError, Result};
+use crate::Throttle;
+use crate::copy::ENCODED_BYTES_MAX;
+use bytes::{BufMut, Bytes};
+use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
+use ogee_proto::mds as m;
+use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+use std::io::{self, Read, Write};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
+
+/// A source that works on an answer says so this often.
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+/// Without a byte for so long, a connection is dead. The source closes idle ones then, too.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// A standby stops reading while its own cluster is slow. So a sender waits longer.
+const STALL_MAX: Duration = Duration::from_secs(60);
+
+/// Before and after compression. The MDS takes no larger message.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+const _: () = assert!(ENCODED_BYTES_MAX <= MESSAGE_BYTES_MAX);
+/// The window of zstd holds two messages.
+const WINDOW_LOG: u32 = MESSAGE_BYTES_MAX.ilog2() + 1;
+/// More than a message of real entries can hold.
+const ENTRIES_MAX: usize = MESSAGE_BYTES_MAX / 32;
+/// Under a limit, all connections together send this many pieces in a second.
+const PIECES_PER_SECOND: u64 = 16;
+/// More than an offered volume has, with all its labels, hosts and templates.
+const VOLUME_FIELDS_MAX: usize = 256;
+const SECTOR_BYTES_MIN: u64 = 512;
+const HEADER_BYTES: usize = 5;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FrameKind {
+    Catalog = 1,
+    Round = 2,
+    Offer = 3,
+    Read = 4,
+    Batch = 5,
+    Busy = 6,
+    Failure = 7,
+}
+
+impl FrameKind {
+    fn parse(byte: u8) -> Option<Self> {
+        use FrameKind::{Batch, Busy, Catalog, Failure, Offer, Read, Round};
+        let all = [Catalog, Round, Offer, Read, Batch, Busy, Failure];
+        all.into_iter().find(|kind| *kind as u8 == byte)
+    }
+}
+
+/// Asks for the batches from `offset` to the end of a snapshot.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ReadRequest {
+    #[prost(message, optional, tag = "1")]
+    pub(super) read: Option<m::MirrorRead>,
+    #[prost(uint64, tag = "2")]
+    pub(super) offset: u64,
+    /// Bytes per second for all reads of this peer; 0 is no limit.
+    #[prost(uint64, tag = "3")]
+    pub(super) bandwidth: u64,
+}
+
+impl ReadRequest {
+    /// Fails unless it begins at a sector of a snapshot of this size.
+    pub(super) const fn check_offset(&self, size_bytes: u64) -> Result<()> {
+        match self.offset < size_bytes && self.offset.is_multiple_of(SECTOR_BYTES_MIN) {
+            true => Ok(()),
+            false => Err(MirrorError::Protocol("a read that begins at no sector")),
+        }
+    }
+}
+
+/// Whether a message has at most `max` fields. Each element of a list or a map is one.
+fn has_few_fields(mut bytes: &[u8], max: usize) -> bool {
+    for _ in 0..max {
+        let Ok((tag, kind)) = decode_key(&mut bytes) else { break };
+        if skip_field(kind, tag, &mut bytes, DecodeContext::default()).is_err() {
+            return false;
+        }
+    }
+    bytes.is_empty()
+}
+
+/// A message that has a kind of frame.
+pub(super) trait SiteMessage: Message + Default {
+    const KIND: FrameKind;
+
+    /// Whether its lists are short enough. An element of two bytes may take hundreds in memory, so
+    /// this counts them without decoding them.
+    fn is_bounded(bytes: &[u8]) -> bool;
+}
+
+impl SiteMessage for m::MirrorCatalog {
+    const KIND: FrameKind = FrameKind::Catalog;
+
+    fn is_bounded(bytes: &[u8]) -> bool {
+        has_few_fields(bytes, ENTRIES_MAX)
+    }
+}
+
+impl SiteMessage for m::MirrorRoundRequest {
+    const KIND: FrameKind = FrameKind::Round;
+
+    fn is_bounded(bytes: &[u8]) -> bool {
+        #[derive(Message)]
+        struct Holdings(#[prost(message, repeated, tag = "2")] Vec<()>);
+        Holdings::decode(bytes).is_ok_and(|all| all.0.len() <= SNAPSHOT_GROUP_VOLUMES_MAX)
+    }
+}
+
+impl SiteMessage for m::MirrorOffer {
+    const KIND: FrameKind = FrameKind::Offer;
+
+    fn is_bounded(bytes: &[u8]) -> bool {
+        #[derive(Message)]
+        struct Volumes(#[prost(message, repeated, tag = "4")] Vec<()>);
+        #[derive(Message)]
+        struct Encoded(#[prost(bytes = "vec", repeated, tag = "4")] Vec<Vec<u8>>);
+        Volumes::decode(bytes).is_ok_and(|all| all.0.len() <= SNAPSHOT_GROUP_VOLUMES_MAX)
+            && Encoded::decode(bytes)
+                .is_ok_and(|all| all.0.iter().all(|one| has_few_fields(one, VOLUME_FIELDS_MAX)))
+    }
+}
+
+impl SiteMessage for ReadRequest {
+    const KIND: FrameKind = FrameKind::Read;
+
+    fn is_bounded(_: &[u8]) -> bool {
+        true
+    }
+}
+
+/// A bandwidth limit that connections share; none by default.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Pace {
+    throttle: Arc<Throttle>,
+    rate: u64,
+}
+
+impl Pace {
+    /// Bytes per second; 0 is no limit.
+    pub(super) fn rate(&self) -> u64 {
+        self.rate
+    }
+
+    pub(super) fn set_rate(&mut self, rate: u64) {
+        self.rate = rate;
+        self.throttle.set_rate(rate);
+    }
+
+    /// Connections take turns in pieces so small that none of them looks silent.
+    fn piece_bytes(&self) -> usize {
+        match self.rate {
+            0 => usize::MAX,
+            rate => usize::try_from(rate.div_ceil(PIECES_PER_SECOND)).unwrap_or(usize::MAX),
+        }
+    }
+}
+
+/// One connection. It carries one call at a time.
+pub(super) struct Wire<S> {
+    stream: S,
+    /// A message is compressed against the one before it. So a catalog costs by what has changed.
+    last_sent: Vec<u8>,
+    last_received: Vec<u8>,
+    /// Bytes in both directions, since the owner has reset it.
+    pub(super) carried: u64,
+}
+
+async fn within<T>(limit: Duration, io: impl Future<Output = io::Result<T>>) -> Result<T> {
+    Ok(timeout(limit, io).await.map_err(|_| MirrorError::Silent)??)
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
+    pub(super) fn new(stream: S) -> Self {
+        Self { stream, last_sent: vec![], last_received: vec![], carried: 0 }
+    }
+
+    pub(super) async fn send_frame(
+        &mut self,
+        kind: FrameKind,
+        body: &[u8],
+        pace: &Pace,
+    ) -> Result<()> {
+        let mut frame = Vec::with_capacity(HEADER_BYTES + body.len());
+        frame.put_u8(kind as u8);
+        frame.put_u32_le(u32::try_from(body.len()).expect("bodies are bounded"));
+        frame.put_slice(body);
+        for mut piece in frame.chunks(pace.piece_bytes()) {
+            pace.throttle.pass(piece.len() as u64).await;
+            while !piece.is_empty() {
+                if within(STALL_MAX, self.stream.write_buf(&mut piece)).await? == 0 {
+                    return Err(io::Error::from(io::ErrorKind::WriteZero).into());
+                }
+            }
+            within(STALL_MAX, self.stream.flush()).await?;
+        }
+        self.carried += frame.len() as u64;
+        Ok(())
+    }
+
+    pub(super) async fn send<M: SiteMessage>(&mut self, message: &M) -> Result<()> {
+        let plain = message.encode_to_vec();
+        if plain.len() > MESSAGE_BYTES_MAX {
+            return Err(MirrorError::TooLarge(plain.len()));
+        }
+        let body = compress(&plain, &self.last_sent)?;
+        self.last_sent = plain;
+        self.send_frame(M::KIND, &body, &Pace::default()).await
+    }
+
+    async fn fill(&mut self, mut buffer: &mut [u8]) -> Result<()> {
+        self.carried += buffer.len() as u64;
+        while !buffer.is_empty() {
+            if within(SILENCE_MAX, self.stream.read_buf(&mut buffer)).await? == 0 {
+                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn receive_frame(&mut self, pace: &Pace) -> Result<(FrameKind, Bytes)> {
+        let mut header = [0; HEADER_BYTES];
+        self.fill(&mut header).await?;
+        let [kind, len @ ..] = header;
+        let kind = FrameKind::parse(kind).ok_or(MirrorError::Protocol("an unknown frame"))?;
+        let len = u32::from_le_bytes(len) as usize;
+        if len > MESSAGE_BYTES_MAX {
+            return Err(MirrorError::Protocol("too large a frame"));
+        }
+        let mut body = vec![0; len];
+        for piece in body.chunks_mut(pace.piece_bytes()) {
+            pace.throttle.pass(piece.len() as u64).await;
+            self.fill(piece).await?;
+        }
+        Ok((kind, body.into()))
+    }
+
+    /// Waits for the source's next frame with content, which must be of this kind.
+    pub(super) async fn answer(&mut self, expected: FrameKind, pace: &Pace) -> Result<Bytes> {
+        loop {
+            match self.receive_frame(pace).await? {
+                (kind, body) if kind == expected => return Ok(body),
+                (FrameKind::Busy, body) if body.is_empty() => {}
+                (FrameKind::Failure, text) => {
+                    return Err(MirrorError::Refused {
+                        text: String::from_utf8_lossy(&text).into(),
+                    });
+                }
+                _ => return Err(MirrorError::Protocol("a frame out of turn")),
+            }
+        }
+    }
+
+    /// Decodes the frame that was received last.
+    pub(super) fn decode<M: SiteMessage>(&mut self, body: &[u8]) -> Result<M> {
+        let malformed = || MirrorError::Protocol("a malformed message");
+        let plain = decompress(body, &self.last_received).map_err(|_| malformed())?;
+        if plain.len() > MESSAGE_BYTES_MAX || !M::is_bounded(&plain) {
+            return Err(malformed());
+        }
+        self.last_received = plain;
+        M::decode(self.last_received.as_slice()).map_err(|_| malformed())
+    }
+
+    /// The source's part of [`Wire::answer`]: awaits `work`, and tells the standby if that takes long
+    /// or fails.
+    pub(super) async fn prepare<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut work = pin!(work);
+        let unlimited = &Pace::default();
+        loop {
+            match timeout(BUSY_INTERVAL, &mut work).await {
+                Ok(Ok(done)) => return Ok(done),
+                Ok(Err(error)) => {
+                    self.send_frame(FrameKind::Failure, error.line().as_bytes(), unlimited).await?;
+                    return Err(error);
+                }
+                Err(_) => self.send_frame(FrameKind::Busy, &[], unlimited).await?,
+            }
+        }
+    }
+}
+
+fn compress(plain: &[u8], before: &[u8]) -> io::Result<Vec<u8>> {
+    let level = zstd::DEFAULT_COMPRESSION_LEVEL;
+    let mut encoder = zstd::Encoder::with_ref_prefix(vec![], level, before)?;
+    encoder.window_log(WINDOW_LOG)?;
+    encoder.include_checksum(true)?;
+    encoder.set_pledged_src_size(Some(plain.len() as u64))?;
+    encoder.write_all(plain)?;
+    encoder.finish()
+}
+
+/// Stops one byte after [`MESSAGE_BYTES_MAX`].
+fn decompress(body: &[u8], before: &[u8]) -> io::Result<Vec<u8>> {
+    let mut decoder = zstd::Decoder::with_ref_prefix(body, before)?.single_frame();
+    decoder.window_log_max(WINDOW_LOG)?;
+    let mut plain = vec![];
+    decoder.take(MESSAGE_BYTES_MAX as u64 + 1).read_to_end(&mut plain)?;
+    Ok(plain)
+}
+
+#[cfg(test)]
+mod tests;

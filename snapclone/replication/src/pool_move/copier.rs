@@ -1,0 +1,384 @@
+//! [`Copier`]: does the steps of one move, up to the switch.
+//!
+//! Invariants: it writes only what the MDS has named for its present attach. It writes a page of
+//! the live head only if every snapshot that is still to be copied will write that page again.
+
+use super::pacer::{Pacer, Round};
+use crate::Throttle;
+use crate::copy::{self, Base, CopyError, Progress};
+use futures_util::{StreamExt, TryStreamExt};
+use ogee_client::{BlockDevice, Cluster, IoErrorKind, MdsCallError, OpenError, OpenMode, Volume};
+use ogee_common::backoff::Backoff;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::{VolumeId, VolumeSnapshotId};
+use ogee_common::name::id_text;
+use ogee_common::owner::DiskId;
+use ogee_proto::{MdsErrorKind, mds as m};
+use parking_lot::Mutex;
+use std::error::Error;
+use std::time::Duration;
+
+/// Bounds of the pause after an error.
+const RETRY_MIN: Duration = Duration::from_millis(250);
+const RETRY_MAX: Duration = Duration::from_secs(10);
+/// After so many rounds that new snapshots have prolonged, the MDS delays further ones.
+const OVERTAKEN_MAX: u32 = 2;
+/// That helps only with rounds as short as this.
+const SHORT_ROUND: Duration = Duration::from_secs(3);
+/// After so long without a copy, the pacer starts over.
+const LONG_WAIT: Duration = Duration::from_secs(30);
+/// Batches of the head that are checked at once.
+const CHECKS_PARALLEL: usize = 16;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MoveError {
+    #[error("{}", .0.message)]
+    Mds(MdsCallError),
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    #[error("the volume has a new snapshot or head")]
+    Overtaken,
+}
+
+impl From<MdsCallError> for MoveError {
+    fn from(error: MdsCallError) -> Self {
+        Self::Mds(error)
+    }
+}
+
+impl MoveError {
+    const fn io_kind(&self) -> Option<IoErrorKind> {
+        if let Self::Copy(error) = self { error.io_kind() } else { None }
+    }
+
+    /// Whether the move fails. After any other error it tries again, until somebody cancels it.
+    pub(super) fn is_final(&self) -> bool {
+        use IoErrorKind::{Corrupt, Lost, NoSpace};
+        matches!(self, Self::Mds(error) if error.kind == MdsErrorKind::NoSpace)
+            || matches!(self.io_kind(), Some(NoSpace | Corrupt | Lost))
+    }
+
+    /// For the task's result.
+    pub(super) fn line(&self) -> String {
+        if self.io_kind() == Some(IoErrorKind::NoSpace) {
+            return "the new pool is low on space; free some or add disks, and try again"
+                .to_owned();
+        }
+        let causes = std::iter::successors(Some(self as &dyn Error), |error| (*error).source());
+        Vec::from_iter(causes.map(ToString::to_string)).join(": ")
+    }
+}
+
+type Result<T> = std::result::Result<T, MoveError>;
+
+/// How much of a snapshot the target has. As `SNAPSHOT OFFSET` it is the task's note.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct ResumePoint {
+    snapshot: u64,
+    offset: u64,
+}
+
+impl ResumePoint {
+    fn parse(note: &str) -> Option<Self> {
+        let (snapshot, offset) = note.split_once(' ')?;
+        Some(Self { snapshot: snapshot.parse().ok()?, offset: offset.parse().ok()? })
+    }
+}
+
+/// What the copier has to tell the MDS.
+#[derive(Debug, Clone, Default)]
+pub(super) struct MoveStatus {
+    pub(super) done_bytes: u64,
+    pub(super) total_bytes: u64,
+    pub(super) waits_for: String,
+    pub(super) resume: ResumePoint,
+    /// The copy takes new space until `done_bytes` is here. Later rounds mostly overwrite.
+    grows_until_bytes: u64,
+    guest_rate: u64,
+}
+
+/// A move that this worker has taken.
+pub(super) struct MoveTask {
+    pub(super) cluster: Cluster,
+    pub(super) holder: m::TaskHolder,
+    pub(super) status: Mutex<MoveStatus>,
+    volume: u64,
+    work: m::MoveTask,
+}
+
+impl MoveTask {
+    pub(super) fn new(cluster: Cluster, task: &m::ServiceTask, work: m::MoveTask) -> Self {
+        let status = MoveStatus {
+            done_bytes: task.done,
+            total_bytes: task.total,
+            resume: ResumePoint::parse(&task.note).unwrap_or_default(),
+            ..MoveStatus::default()
+        };
+        Self {
+            cluster,
+            holder: m::TaskHolder { id: task.id, owner: task.owner, fence: task.fence },
+            status: Mutex::new(status),
+            volume: task.sources.first().copied().unwrap_or(0),
+            work,
+        }
+    }
+
+    /// Checks the room, and renews the guest's limit. A move that waits does not slow its guest.
+    pub(super) async fn pace(&self) -> Result<()> {
+        let status = self.status.lock().clone();
+        let request = m::PacePoolMoveRequest {
+            holder: Some(self.holder),
+            guest_rate: if status.waits_for.is_empty() { status.guest_rate } else { 0 },
+            left_bytes: status.grows_until_bytes.saturating_sub(status.done_bytes),
+        };
+        self.cluster.mds().pace_pool_move(request).await?;
+        Ok(())
+    }
+
+    /// Records the progress for a successor. Without it, that only copies more.
+    pub(super) async fn save(&self) {
+        let MoveStatus { done_bytes, total_bytes, resume, .. } = self.status.lock().clone();
+        let request = m::NoteServiceTaskRequest {
+            holder: Some(self.holder),
+            note: format!("{} {}", resume.snapshot, resume.offset),
+            done: done_bytes,
+            total: total_bytes,
+        };
+        if let Err(error) = self.cluster.mds().note_service_task(request).await {
+            tracing::debug!(target: "controlpath", %error, "save the progress of a move");
+        }
+    }
+
+    async fn open(&self, step: &m::PoolMoveStep, volume: u64, snapshot: u64) -> Result<Volume> {
+        let is_target = volume == step.target;
+        let mode = if is_target { OpenMode::ReadWrite { steal: true } } else { OpenMode::ReadOnly };
+        let snapshot = (snapshot != 0).then_some(VolumeSnapshotId(snapshot));
+        let name = DiskId { cluster: 0, volume: VolumeId(volume), snapshot }.numbers();
+        Ok(Volume::open_stored(&self.cluster, &name, mode, step.data_key).await?)
+    }
+
+    async fn open_source(&self, step: &m::PoolMoveStep) -> Result<(Volume, Base)> {
+        let source = self.open(step, self.volume, step.snapshot).await?;
+        let base = match step.base {
+            0 => Base::Empty,
+            base => Base::Snapshot(self.open(step, self.volume, base).await?),
+        };
+        Ok((source, base))
+    }
+
+    /// Fails if the volume has got a snapshot or another head since the MDS named `step`. What was
+    /// read before this call may then be newer than that snapshot, and would end up in its copy.
+    async fn require_same_head(&self, step: &m::PoolMoveStep) -> Result<()> {
+        let request = m::FindVolumeRequest { volume: self.volume, even_if_deleted: false };
+        let now = self.cluster.mds().find_volume(request).await?;
+        let is_same = now.layer == step.head_layer && now.seq == step.head_seq;
+        if is_same { Ok(()) } else { Err(MoveError::Overtaken) }
+    }
+}
+
+pub(super) struct Copier<'a> {
+    task: &'a MoveTask,
+    target: Option<Volume>,
+    /// For the MDS, in the next request.
+    report: m::AdvancePoolMoveRequest,
+    /// The MDS's estimate for the first round.
+    planned_bytes: Option<u64>,
+    throttle: Throttle,
+    pacer: Pacer,
+    round: Round,
+    round_began: Instant,
+    copied_at: Instant,
+    /// The round ends with this snapshot or a newer one.
+    round_end: Option<u64>,
+    overtaken: u32,
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(task: &'a MoveTask) -> Self {
+        Self {
+            task,
+            target: None,
+            report: m::AdvancePoolMoveRequest::default(),
+            planned_bytes: None,
+            throttle: Throttle::new(task.work.throttle),
+            pacer: Pacer::default(),
+            round: Round::default(),
+            round_began: clock::now(),
+            copied_at: clock::now(),
+            round_end: None,
+            overtaken: 0,
+        }
+    }
+
+    /// Returns after the switch, or with an error that [`MoveError::is_final`].
+    pub(super) async fn run(mut self) -> Result<()> {
+        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
+        loop {
+            match self.step().await {
+                Ok(true) => return Ok(()),
+                Ok(false) | Err(MoveError::Overtaken) => {}
+                Err(error) if error.is_final() => return Err(error),
+                Err(error) => {
+                    let why = error.line();
+                    tracing::info!(target: "controlpath", task = self.task.holder.id, why, "the move waits");
+                    // Writes may be in flight. The next attach fences them.
+                    self.target.take_if(|_| matches!(error, MoveError::Copy(CopyError::Write(_))));
+                    self.task.status.lock().waits_for = format!("its next try, because {why}");
+                    backoff.wait().await;
+                }
+            }
+        }
+    }
+
+    /// Returns whether the volume has switched.
+    async fn step(&mut self) -> Result<bool> {
+        let task = self.task;
+        let is_near_end = self.pacer.last_round().is_some_and(|round| round.took < SHORT_ROUND);
+        let request = m::AdvancePoolMoveRequest {
+            holder: Some(task.holder),
+            epoch: self.target.as_ref().map_or(0, |target| target.attach_info().epoch.0),
+            delay_snapshots: is_near_end && self.overtaken >= OVERTAKEN_MAX,
+            ..self.report
+        };
+        let step = task.cluster.mds().advance_pool_move(request).await?;
+        self.report = m::AdvancePoolMoveRequest::default();
+        task.status.lock().waits_for.clone_from(&step.waits_for);
+        if self.planned_bytes.is_none() {
+            let path = id_text(task.volume);
+            let request = m::PoolMoveRequest { path, pool: task.work.pool.clone(), throttle: 0 };
+            self.planned_bytes = Some(task.cluster.mds().plan_pool_move(request).await?.copy_bytes);
+            // The first round includes the head as it is now.
+            self.round_end = Some(step.newest + 1);
+        }
+        self.target.take_if(|_| !step.is_attached);
+        match self.target.clone() {
+            None => {
+                task.status.lock().waits_for.clear();
+                self.target = Some(task.open(&step, step.target, 0).await?);
+            }
+            Some(_) if !step.waits_for.is_empty() => tokio::time::sleep(RETRY_MIN).await,
+            Some(target) if step.snapshot == 0 => return self.try_switch(&step, &target).await,
+            Some(target) => {
+                self.overtaken += u32::from(self.round_end.is_none() && !request.catch_up);
+                let round_end = *self.round_end.get_or_insert(step.newest);
+                self.copy_snapshot(&step, &target).await?;
+                self.report.copied = step.snapshot;
+                if step.snapshot >= round_end {
+                    self.end_round();
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    async fn copy_snapshot(&mut self, step: &m::PoolMoveStep, target: &Volume) -> Result<()> {
+        let task = self.task;
+        if self.copied_at.elapsed() > LONG_WAIT {
+            self.pacer.start_over();
+            task.status.lock().guest_rate = 0;
+        }
+        let (source, base) = task.open_source(step).await?;
+        // Only the first round gives way to guests. Later ones must outrun this one.
+        for volume in [&source, target] {
+            volume.set_urgent(self.pacer.last_round().is_some());
+        }
+        let MoveStatus { resume, done_bytes, .. } = task.status.lock().clone();
+        let from = if resume.snapshot == step.snapshot { resume.offset } else { 0 };
+        if from == 0 {
+            let end_bytes = done_bytes + copy::measure(&source, &base).await?;
+            let planned_bytes = self.planned_bytes.unwrap_or(0);
+            let mut status = task.status.lock();
+            status.total_bytes = end_bytes.max(planned_bytes);
+            status.grows_until_bytes =
+                if step.base == 0 { end_bytes } else { end_bytes.min(planned_bytes) };
+        }
+        task.pace().await?;
+        let on_progress = |Progress { offset, data_bytes }| {
+            let mut status = task.status.lock();
+            status.resume = ResumePoint { snapshot: step.snapshot, offset };
+            status.done_bytes = done_bytes + data_bytes;
+        };
+        let began = clock::now();
+        let done = copy::copy(&source, &base, target, from, &self.throttle, &on_progress).await?;
+        self.copied_at = clock::now();
+        self.round.bytes += done.data_bytes;
+        self.round.copying_took += began.elapsed();
+        Ok(())
+    }
+
+    fn end_round(&mut self) {
+        let round = Round { took: self.round_began.elapsed(), ..std::mem::take(&mut self.round) };
+        self.pacer.end_round(round);
+        let guest_rate = self.pacer.guest_rate();
+        tracing::debug!(target: "controlpath", task = self.task.holder.id, ?round, guest_rate, "round of a move");
+        self.task.status.lock().guest_rate = guest_rate;
+        self.round_began = clock::now();
+        self.round_end = None;
+        self.planned_bytes = Some(0);
+        // With the limit, the guest would have to be slowed below it.
+        self.throttle.set_rate(0);
+    }
+
+    /// Returns whether the volume has switched.
+    async fn try_switch(&mut self, step: &m::PoolMoveStep, target: &Volume) -> Result<bool> {
+        let (head, base) = self.task.open_source(step).await?;
+        head.set_urgent(true);
+        target.set_urgent(true);
+        // This also opens the connections, which must not happen under the hold.
+        let left_bytes = copy::measure(&head, &base).await?;
+        self.report.catch_up = true;
+        if !self.pacer.should_switch(left_bytes) {
+            return Ok(false);
+        }
+        let task = self.task;
+        task.require_same_head(step).await?;
+        let limit = self.pacer.hold();
+        let millis = u32::try_from(limit.as_millis()).expect("a hold is short");
+        let request = m::HoldPoolMoveRequest { holder: Some(task.holder), millis };
+        let began = clock::now();
+        self.report.catch_up = false;
+        let hold = task.cluster.mds().hold_pool_move(request).await?;
+        match self.switch(step, hold.token, &head, &base, target).await {
+            // An outage must not pass for a slow copy, or the holds after it would be longer.
+            Err(MoveError::Mds(e)) if e.kind == MdsErrorKind::InUse && began.elapsed() >= limit => {
+                tracing::info!(target: "controlpath", task = task.holder.id, left_bytes,
+                    why = e.message, "the move needs another round");
+            }
+            done => return done.map(|()| true),
+        }
+        self.report.catch_up = true;
+        self.copied_at = clock::now();
+        self.pacer.missed();
+        task.status.lock().guest_rate = self.pacer.guest_rate();
+        // The guest stays slowed, but runs for at least as long as it has paused.
+        task.pace().await?;
+        tokio::time::sleep(limit).await;
+        Ok(false)
+    }
+
+    async fn switch(
+        &self,
+        step: &m::PoolMoveStep,
+        token: u64,
+        head: &Volume,
+        base: &Base,
+        target: &Volume,
+    ) -> Result<()> {
+        let task = self.task;
+        let holder = Some(task.holder);
+        ogee_common::failpoint::hit_async("move-held").await;
+        let batches = copy::changes(head, base, 0)
+            .map_err(MoveError::Copy)
+            .map_ok(|batch| async move { task.require_same_head(step).await.map(|()| batch) })
+            .try_buffered(CHECKS_PARALLEL);
+        let done = copy::apply(target, 0..head.info().size_bytes, batches.boxed(), &drop).await?;
+        let copied_bytes = task.status.lock().done_bytes + done.data_bytes;
+        let epoch = target.attach_info().epoch.0;
+        let request =
+            m::FinishPoolMoveRequest { holder, token, epoch, base: step.base, copied_bytes };
+        task.cluster.mds().finish_pool_move(request).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! [`Pacer`]: decides when a move tries its switch, and how much it slows the guest. Pure.
+//!
+//! A *round* copies what the guest wrote during the one before. Invariants: a guest is not slowed
+//! while the rounds shrink by themselves. A hold gets longer only when slowing did not help.
+
+use ogee_client::limits::SLOWDOWN_GENTLE_MIN;
+use ogee_common::limits::HOLD_MAX;
+use std::time::Duration;
+
+/// The longest pause of a guest, without the switch itself.
+const HOLD: Duration = Duration::from_millis(600);
+/// The part of it that the copy should take.
+const LAST_COPY: Duration = Duration::from_millis(200);
+/// The same for a guest that would otherwise be slowed further.
+const LAST_COPY_IF_SLOWED: Duration = Duration::from_millis(400);
+/// So few changes are always worth a try.
+const LITTLE_BYTES: u64 = 128 << 10;
+/// Rounds slow the guest to so many bytes a second.
+const GUEST_RATE_MIN: u64 = SLOWDOWN_GENTLE_MIN;
+/// Holds that may expire at that rate before they get longer, and the rate lower.
+const MISSES_MAX: u32 = 5;
+/// How often the rate is then halved.
+const LAST_HALVINGS: u32 = 4;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Round {
+    pub(super) bytes: u64,
+    /// With the waits for snapshots.
+    pub(super) took: Duration,
+    pub(super) copying_took: Duration,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Pacer {
+    last: Option<Round>,
+    guest_rate: Option<u64>,
+    /// The guest wrote the present round before it got that rate.
+    is_rate_new: bool,
+    /// Rounds do not shrink even at the lowest rate.
+    is_stuck: bool,
+    misses: u32,
+}
+
+/// `bytes` in `time`, scaled to the time `per`.
+fn scaled(bytes: u64, time: Duration, per: Duration) -> u64 {
+    let scaled = u128::from(bytes) * per.as_micros() / time.as_micros().max(1);
+    u64::try_from(scaled).unwrap_or(u64::MAX)
+}
+
+impl Pacer {
+    /// Bytes per second; 0 means no limit.
+    pub(super) fn guest_rate(&self) -> u64 {
+        self.guest_rate.unwrap_or(0) >> self.misses.saturating_sub(MISSES_MAX).min(LAST_HALVINGS)
+    }
+
+    /// The move has waited for long, and the guest has written freely. A rate that was meant for
+    /// the last seconds must not last through the long rounds that follow.
+    pub(super) fn start_over(&mut self) {
+        *self = Self { last: self.last, ..Self::default() };
+    }
+
+    pub(super) const fn last_round(&self) -> Option<Round> {
+        self.last
+    }
+
+    pub(super) fn end_round(&mut self, round: Round) {
+        let Some(before) = self.last.replace(round) else { return };
+        let lags = !std::mem::take(&mut self.is_rate_new)
+            && round.bytes > LITTLE_BYTES.max(before.bytes / 4 * 3);
+        self.is_stuck = lags && self.guest_rate == Some(GUEST_RATE_MIN);
+        if lags && !self.should_switch(round.bytes) {
+            self.halve(round.bytes, before.took);
+        }
+    }
+
+    /// Gives the guest half of what it has written lately.
+    fn halve(&mut self, bytes: u64, time: Duration) {
+        let seen = scaled(bytes, time, Duration::from_secs(1));
+        let rate = GUEST_RATE_MIN.max(self.guest_rate.map_or(seen, |rate| rate.min(seen)) / 2);
+        self.is_rate_new = self.guest_rate.replace(rate) != Some(rate);
+    }
+
+    /// Whether `left_bytes` can probably be copied under a hold. Only a short round tells, because
+    /// scattered pages take much longer than the first copy's long runs.
+    pub(super) fn should_switch(&self, left_bytes: u64) -> bool {
+        let time = if self.guest_rate.is_some() { LAST_COPY_IF_SLOWED } else { LAST_COPY };
+        let fits = |round: Round| {
+            round.copying_took <= HOLD
+                && left_bytes <= scaled(round.bytes, round.copying_took, time)
+        };
+        left_bytes <= LITTLE_BYTES || self.is_stuck || self.last.is_some_and(fits)
+    }
+
+    pub(super) fn hold(&self) -> Duration {
+        HOLD_MAX.min(HOLD + HOLD / 2 * self.misses.saturating_sub(MISSES_MAX))
+    }
+
+    /// A hold has expired.
+    pub(super) fn missed(&mut self) {
+        self.misses += u32::from(self.guest_rate == Some(GUEST_RATE_MIN));
+        let round = self.last.unwrap_or_default();
+        self.halve(round.bytes, round.took);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Moves 10 GiB at 100 MiB/s. Each copy also costs `overhead`, and each snapshot a second.
+    fn run(guest_wants: u64, overhead: Duration) -> Pacer {
+        let size_bytes = 10_240 * MIB;
+        let time_for = |bytes: u64| overhead + Duration::from_micros(bytes * 10_000 / MIB);
+        let mut pacer = Pacer::default();
+        let mut bytes = size_bytes;
+        for _ in 0..100 {
+            let copying_took = time_for(bytes);
+            let took = copying_took + SECOND;
+            let rate = pacer.guest_rate.map_or(guest_wants, |rate| rate.min(guest_wants));
+            pacer.end_round(Round { bytes, took, copying_took });
+            bytes = scaled(rate, SECOND, took).min(size_bytes);
+            if pacer.should_switch(bytes) {
+                if time_for(bytes) <= pacer.hold() {
+                    return pacer;
+                }
+                pacer.missed();
+            }
+        }
+        panic!("no end at {guest_wants} bytes a second: {pacer:?}");
+    }
+
+    #[test]
+    fn a_modest_guest_is_never_slowed() {
+        for guest_wants in [0, MIB / 100, MIB, 10 * MIB] {
+            assert_eq!(run(guest_wants, SECOND / 50).guest_rate(), 0, "{guest_wants}");
+        }
+    }
+
+    #[test]
+    fn a_guest_that_outruns_the_copy_is_slowed_no_more_than_needed() {
+        for guest_wants in [50, 99, 100, 5000].map(|mib| mib * MIB) {
+            let pacer = run(guest_wants, SECOND / 50);
+            assert!((10 * MIB..40 * MIB).contains(&pacer.guest_rate()), "{pacer:?}");
+            assert_eq!(pacer.hold(), HOLD);
+        }
+    }
+
+    #[test]
+    fn slow_answers_alone_do_not_choke_the_guest() {
+        assert!(run(100 * MIB, SECOND / 4).guest_rate() > 2 * MIB);
+    }
+
+    #[test]
+    fn the_last_resorts_do_not_outlast_a_long_wait() {
+        let mut pacer = run(100 * MIB, 2 * SECOND);
+        assert!((1..GUEST_RATE_MIN).contains(&pacer.guest_rate()));
+        pacer.start_over();
+        assert_eq!((pacer.guest_rate(), pacer.hold()), (0, HOLD));
+    }
+
+    #[test]
+    fn the_pause_grows_only_if_even_the_smallest_copy_takes_longer() {
+        assert_eq!(run(100 * MIB, SECOND / 2).hold(), HOLD);
+        for guest_wants in [0, 100 * MIB] {
+            assert!(run(guest_wants, 2 * SECOND).hold() < 3 * SECOND);
+        }
+    }
+}

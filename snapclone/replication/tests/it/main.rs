@@ -1,0 +1,3 @@
+//! Tests with real servers on an in-memory network.
+
+mod peers;

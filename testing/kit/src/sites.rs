@@ -1,0 +1,49 @@
+//! Two clusters that mirror volumes. They call each other `east` and `west`.
+
+use crate::cluster::Cluster;
+use crate::process::Process;
+use anyhow::{Context, Result};
+use ogee_test_support::wait::{self, WATCHDOG};
+use serde_json::Value;
+
+const CONFIG: &str = "worker.toml";
+
+/// Starts a snapclone without a repository. A later one of this cluster gets the same address.
+pub fn start_worker(cluster: &mut Cluster, environment: &[(&str, &str)]) -> Result<Process> {
+    if !cluster.path(CONFIG).exists() {
+        let listen = cluster.reserve_addr()?;
+        let config = format!("mds = {:?}\nmirror_listen = '{listen}'\n", cluster.mds());
+        std::fs::write(cluster.path(CONFIG), config).context("configure a worker")?;
+    }
+    cluster.spawn_with(&["snapclone", "--config", CONFIG], environment)
+}
+
+/// Pairs two clusters whose workers may still be starting.
+pub fn pair(east: &Cluster, west: &Cluster) -> Result<()> {
+    let invite = ["mirror", "peer", "invite", "west"];
+    let invited = wait::for_value("the worker of east", || Ok(east.json(&invite).ok()))?;
+    let token = invited["token"].as_str().context("a token")?;
+    mirror(west, &format!("peer add east {token} --timeout {}", WATCHDOG.as_secs())).map(drop)
+}
+
+/// Runs `ogee mirror` with these words, and returns its JSON.
+pub fn mirror(cluster: &Cluster, words: &str) -> Result<Value> {
+    cluster.json(&Vec::from_iter(["mirror"].into_iter().chain(words.split(' '))))
+}
+
+/// Waits until there are `count` mirrors at or below `path`, and `field` is `word` in all of them.
+pub fn wait_for(
+    cluster: &Cluster,
+    path: &str,
+    count: usize,
+    field: &str,
+    word: &str,
+) -> Result<()> {
+    let mut last = Ok(Value::Null);
+    let done = wait::for_value(&format!("{count} mirrors of {path} with {field} {word}"), || {
+        last = mirror(cluster, &format!("status {path}"));
+        let all = last.as_ref().ok().and_then(Value::as_array);
+        Ok(all.filter(|all| all.len() == count && all.iter().all(|it| it[field] == word)).map(drop))
+    });
+    done.with_context(|| format!("they are: {last:?}"))
+}

@@ -1,0 +1,197 @@
+//! A VM with two disks goes to a second site and back, as `docs/guide/mirroring.md` describes.
+
+use crate::libvirt_hook::{Host, domain};
+use anyhow::{Context, Result, ensure};
+use ogee_sdk::blocking::Client;
+use ogee_sdk::{Access, Config};
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::sites::{mirror, pair, start_worker, wait_for};
+use ogee_testkit::vhost::VhostBackend;
+
+const DISKS: [&str; 2] = ["prod/data", "prod/root"];
+
+fn split(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn connect(cluster: &Cluster) -> Result<Client> {
+    Ok(Client::connect(&Config::new().dev_dir(cluster.path("cluster")))?)
+}
+
+/// Fills the first page of both disks.
+fn write(cluster: &Cluster, byte: u8) -> Result<()> {
+    let client = connect(cluster)?;
+    for disk in DISKS {
+        let volume = client.open(disk, Access::Write)?;
+        volume.write_at(&[byte; 4096], 0)?;
+        volume.close()?;
+    }
+    Ok(())
+}
+
+fn read<const N: usize>(cluster: &Cluster, names: [&str; N]) -> Result<Vec<u8>> {
+    let client = connect(cluster)?;
+    let first_byte = |name| {
+        let mut page = [0; 4096];
+        client.open(name, Access::Read)?.read_at(&mut page, 0)?;
+        Ok(page[0])
+    };
+    names.into_iter().map(first_byte).collect()
+}
+
+/// Its certificate reaches only the volumes that are assigned to it.
+fn hypervisor<'a>(cluster: &'a Cluster, name: &str) -> Result<(Host<'a>, VhostBackend)> {
+    let host = Host { cluster, folder: cluster.path("run") };
+    std::fs::create_dir(&host.folder)?;
+    let tls = format!("--tls-dir={}", cluster.join(&format!("host {name}"))?.display());
+    let serve = ["host", "serve", &host.control(), &tls];
+    let daemon = cluster.start_server(name, &host.folder.join("control"), &serve)?;
+    Ok((host, daemon))
+}
+
+/// Makes the disks as clones, and returns the domain's definition.
+fn define_vm(cluster: &Cluster) -> Result<String> {
+    std::fs::write(cluster.path("image"), vec![9; 1 << 20])?;
+    cluster.ok(&split("image import image golden --format raw"))?;
+    cluster.ok(&split("snapshot create golden@v1"))?;
+    cluster.ok(&split("snapshot share golden@v1"))?;
+    let mut disks = String::new();
+    for (volume, kind) in DISKS.into_iter().zip(["--nbd", "--target=vdb"]) {
+        cluster.ok(&["clone", "golden@v1", volume])?;
+        cluster.ok(&["volume", "assign", volume, "group:all"])?;
+        disks += &cluster.ok(&["libvirt-xml", volume, "--device", kind])?;
+    }
+    Ok(domain(&disks))
+}
+
+fn boots(host: &Host<'_>, xml: &str) -> Result<()> {
+    host.start(xml)?;
+    let mut served = Vec::from_iter(host.served()?.into_iter().map(|it| it["volume"].clone()));
+    served.sort_by_key(ToString::to_string);
+    assert_eq!(served, DISKS);
+    host.event("release", xml).map(drop)
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain() -> Result<()> {
+    let mut east = Cluster::start("mirror-east", 1, 1)?;
+    let mut west = Cluster::start("mirror-west", 1, 1)?;
+    // Rounds pause before their commit while this folder exists.
+    let gate = west.path("gate");
+    let pause = format!("mirror-before-commit=return(pause:{}/paused)", gate.display());
+    let source = start_worker(&mut east, &[])?;
+    let puller = start_worker(&mut west, &[("FAILPOINTS", &pause)])?;
+    let (east_host, east_daemon) = hypervisor(&east, "mirror-east-host")?;
+    let (west_host, west_daemon) = hypervisor(&west, "mirror-west-host")?;
+    let xml = define_vm(&east)?;
+    boots(&east_host, &xml)?;
+    write(&east, 1)?;
+    pair(&east, &west)?;
+    mirror(&east, "policy create dr --peer west --folder prod --every 1h")?;
+    mirror(&east, "sync prod")?;
+    assert_eq!(west.checksum(DISKS[1])?, east.checksum(DISKS[1])?);
+    assert_ne!(west.json(&["volume", "info", DISKS[1]])?["parent"], "");
+    puller.wait_until("the mirrors in status", || {
+        west.ok(&["status"]).is_ok_and(|said| said.contains("2 volumes from east: 2 ok; lag"))
+    })?;
+
+    east.logs().begin_faults()?;
+    west.logs().begin_faults()?;
+    ensure!(write(&west, 7).is_err(), "a standby was written");
+    west.refused(&split("mirror promote prod"))?;
+    write(&east, 2)?;
+    std::fs::create_dir(&gate)?;
+    let sync = west.spawn(&split("mirror sync"))?;
+    puller.wait_until("a copied round", || gate.join("paused").exists())?;
+    drop(sync);
+    assert_eq!(read(&west, DISKS)?, [1, 1]);
+    mirror(&west, "rehearse prod/data --name drill")?;
+    assert_eq!(read(&west, ["drill/prod/data", "drill/prod/root"])?, [1, 1]);
+    assert_eq!(west.json(&split("volume adopt --all"))?, serde_json::json!([]));
+    west_host.refuses(&xml, "ogee mirror promote")?;
+
+    // The worker wakes up after the promotion, and must not commit its round.
+    let said = west.ok(&split("mirror promote prod/root --force"))?;
+    ensure!(said.contains("promoted 2 volumes; the data is up to"), "{said}");
+    std::fs::remove_dir_all(&gate)?;
+    boots(&west_host, &xml)?;
+    assert_eq!(read(&west, DISKS)?, [1, 1]);
+    write(&west, 3)?;
+    mirror(&west, "end-rehearsal drill")?;
+    wait_for(&east, "prod", 2, "state", "split-brain")?;
+
+    // A refused demotion leaves the guest its disks.
+    let saved = east_host.start(&xml)?;
+    east.refused(&split("mirror demote prod"))?;
+    east.refused(&split("mirror demote prod typo --force"))?;
+    assert_eq!(east.json(&["volume", "info", DISKS[0]])?["attached"], true);
+    east_host.event("release", &xml)?;
+    mirror(&east, "demote prod")?;
+    east_host.refuses(&xml, "ogee mirror")?;
+    assert_eq!((read(&east, DISKS)?, read(&west, DISKS)?), (vec![2, 2], vec![3, 3]));
+    let kept = mirror(&east, "resync prod")?;
+    let kept = format!("{}@{}", DISKS[0], kept[0]["made"].as_str().context("a snapshot")?);
+
+    source
+        .wait_until("the failback's round", || read(&east, DISKS).is_ok_and(|it| it == [3, 3]))?;
+    assert_eq!(mirror(&east, "status prod")?[0]["last_round"]["data_bytes"], 2 * 4096);
+    write(&west, 4)?;
+    mirror(&west, "demote prod")?;
+    let said = east.ok(&split("mirror promote --peer west"))?;
+    ensure!(said.contains("nothing is lost"), "{said}");
+    assert_eq!(read(&east, [DISKS[0], DISKS[1], &kept])?, [4, 4, 2]);
+    east_host.refuses(&east_host.event("restore", &saved)?, "--force-boot")?;
+    boots(&east_host, &xml)?;
+    wait_for(&west, "prod", 2, "role", "standby")?;
+    drop((source, puller, east_daemon, west_daemon));
+    east.shut_down()?;
+    west.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_round_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
+    const PLAIN_BYTES: usize = 4 << 20;
+    const RANDOM_BYTES: usize = 2 << 20;
+    let mut east = Cluster::start("resume-east", 1, 1)?;
+    let mut west = Cluster::start("resume-west", 1, 1)?;
+    let workers = [start_worker(&mut east, &[])?, start_worker(&mut west, &[])?];
+    let mut image = vec![9; PLAIN_BYTES + RANDOM_BYTES];
+    rand::fill(&mut image[PLAIN_BYTES..]);
+    std::fs::write(east.path("image"), image)?;
+    east.ok(&split("image import image disk --format raw"))?;
+    pair(&east, &west)?;
+    // A token for new keys does not stop the mirrors.
+    mirror(&west, "peer invite east")?;
+    // What compresses arrives at once. The rest would take half an hour.
+    mirror(&west, "standby east --bandwidth 1K")?;
+    mirror(&east, "policy create dr --peer west --all --every 1h")?;
+    workers[1].wait_until("the first part", || {
+        mirror(&west, "status").is_ok_and(|all| all[0]["done_bytes"] == PLAIN_BYTES)
+    })?;
+
+    east.logs().begin_faults()?;
+    west.logs().begin_faults()?;
+    drop(workers);
+    ensure!(read(&west, ["disk"]).is_err(), "half a round is visible");
+    mirror(&west, "standby east --bandwidth 0")?;
+    let workers = [start_worker(&mut east, &[])?, start_worker(&mut west, &[])?];
+    wait_for(&west, "disk", 1, "state", "ok")?;
+    assert_eq!(mirror(&west, "status")?[0]["last_round"]["data_bytes"], RANDOM_BYTES);
+    assert_eq!(west.checksum("disk")?, east.checksum("disk")?);
+
+    // A first copy does not hold up a promotion, but a script must learn that a volume is missing.
+    mirror(&west, "standby east --bandwidth 1K")?;
+    mirror(&west, "sync")?;
+    mirror(&east, "policy set dr --volume disk")?;
+    east.ok(&split("image import image late --format raw"))?;
+    mirror(&east, "policy set dr --all")?;
+    wait_for(&west, "late", 1, "state", "first-copy")?;
+    ensure!(mirror(&west, "promote --all --force").is_err(), "a skipped volume was no failure");
+    assert_eq!(mirror(&west, "status disk")?[0]["role"], "primary");
+    mirror(&west, "promote disk --force")?;
+    drop(workers);
+    east.shut_down()?;
+    west.shut_down()
+}
