@@ -4,9 +4,10 @@
 //! that it reads through have the same. Only a client that names this data key gets a grant. A
 //! wrong wrapping is as bad as a purge, so a former one stays for the volume's time in the trash.
 
-use super::row::{VolumeOptionsRow, VolumeRow};
+use super::mirrors::KeptRoundRow;
+use super::row::{Counter, VolumeOptionsRow, VolumeRow};
 use super::{CommandRefusal, Step, Tx, info, trash};
-use ogee_common::id::VolumeId;
+use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_proto::key::data_key_of;
 use ogee_proto::mds::WrappedKey;
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,8 @@ pub struct FormerKey {
     pub key: WrappedKey,
     /// By the trash clock.
     pub until_ms: u64,
+    /// It also stays while the volume keeps a mirror's round up to this snapshot.
+    pub last_round: Option<VolumeSnapshotId>,
 }
 
 /// The options of a volume, which may be deleted. A volume that is gone must not pass for plain.
@@ -67,7 +70,7 @@ pub(crate) fn rekey(tx: &mut Tx<'_>, id: VolumeId, key: &WrappedKey, keep_ms: Op
         FormerKeysRow(former) = tx.get(&id)?.unwrap_or_default();
         // The next tick may count time from before now.
         let until_ms = (trash::clock_ms(tx)? + trash::TICK_MS_MAX).saturating_add(keep_ms);
-        former.push(FormerKey { key: old, until_ms });
+        former.push(FormerKey { key: old, until_ms, last_round: None });
         former.retain(|it| it.key != *key);
     }
     if former.len() > FORMER_KEYS_MAX {
@@ -76,6 +79,15 @@ pub(crate) fn rekey(tx: &mut Tx<'_>, id: VolumeId, key: &WrappedKey, keep_ms: Op
     tx.put(&id, &options);
     put_former(tx, id, former)?;
     info::volume_now(tx, id)
+}
+
+/// Keeps the newest former wrapping for as long as any round that the volume has now.
+pub(crate) fn keep_for_rounds(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
+    let FormerKeysRow(mut former) = tx.get(&id)?.unwrap_or_default();
+    if let Some(newest) = former.last_mut() {
+        newest.last_round = Some(VolumeSnapshotId(tx.last_id(Counter::Snapshot)?));
+    }
+    put_former(tx, id, former)
 }
 
 fn put_former(tx: &mut Tx<'_>, id: VolumeId, former: Vec<FormerKey>) -> Step<()> {
@@ -94,11 +106,18 @@ pub fn has_former_keys(tx: &Tx<'_>) -> Step<bool> {
 /// Forgets former wrappings whose time is over.
 pub(crate) fn expire(tx: &mut Tx<'_>) -> Step<()> {
     let now_ms = trash::clock_ms(tx)?;
-    let stays = |former: &FormerKey| now_ms < former.until_ms;
-    let due = tx.all::<FormerKeysRow>()?.into_iter().filter(|(_, row)| !row.0.iter().all(stays));
-    for (id, FormerKeysRow(mut former)) in due.take(EXPIRED_MAX) {
-        former.retain(stays);
-        put_former(tx, id, former)?;
+    let mut changed = 0;
+    for (id, FormerKeysRow(mut former)) in tx.all::<FormerKeysRow>()? {
+        if changed == EXPIRED_MAX || former.iter().all(|it| now_ms < it.until_ms) {
+            continue;
+        }
+        let oldest = tx.scan::<KeptRoundRow>(&id, None, 1)?.pop().map(|((_, round), _)| round);
+        let before = former.len();
+        former.retain(|it| now_ms < it.until_ms || (oldest.is_some() && oldest <= it.last_round));
+        if former.len() < before {
+            put_former(tx, id, former)?;
+            changed += 1;
+        }
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::command::{Command, CommandOutcome, Registration};
-use ogee_mds_machine::failover::{self, FailoverRow, PAIR};
+use ogee_mds_machine::failover::{FailoverRow, PAIR};
 use ogee_mds_machine::identity::{self, Claim, IdentityCommand};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
@@ -242,10 +242,9 @@ impl Registrar {
                 row.replicas.iter().map(|replica| replica.chunkserver).filter(|other| *other != id);
             let (working, away): (Vec<_>, Vec<_>) =
                 others.partition(|other| self.live.is_up(*other));
-            // After a failover the absent replica needs nobody, and the older copy may not either.
-            let voters = self.core.read(|tx| failover::voters(tx, copyset, &row))?;
-            let may_diverge = 2 * (working.len() + 1) > row.replicas.len()
-                || voters.iter().all(|voter| away.contains(&voter.chunkserver));
+            // An older copy of one of two may be from a time when it was the only voter.
+            let may_diverge =
+                2 * (working.len() + 1) > row.replicas.len() || row.replicas.len() == PAIR as usize;
             if accepted.contains(&copyset.0) && may_diverge {
                 for other in away {
                     let saved = self.core.read(|tx| identity::of(tx, other))?.high_water_mark;

@@ -693,6 +693,21 @@ async fn a_hostile_source_reaches_no_other_volume_tenant_or_key() {
     }
     assert_eq!(b.stat("vms/secret").await.former_keys[0], wrapping(1));
     assert!(b.mirror("vms/secret").await.detail.contains("too many former keys"));
+
+    // No more rounds come, so the good ones stay for ever. They need their key.
+    let from_ms = u64::MAX / 2;
+    let tick = || Command::Trash(ogee_mds_machine::trash::TrashCommand::Tick { from_ms, by_ms: 0 });
+    b.edit(|tx| {
+        tx.put(&(), &ogee_mds_machine::row::TrashClockRow(from_ms));
+        Ok(())
+    });
+    b.run(tick()).await.unwrap();
+    assert_eq!(b.stat("vms/secret").await.former_keys[0], wrapping(1));
+    for (key, _) in b.mds.core.rows::<mirrors::KeptRoundRow>().unwrap() {
+        b.edit(|tx| Ok(tx.clear::<mirrors::KeptRoundRow>(&key)?));
+    }
+    b.run(tick()).await.unwrap();
+    assert_eq!(b.stat("vms/secret").await.former_keys, []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -824,6 +839,18 @@ async fn give_way(site: &Site) {
     for action in [Demote, Resync] {
         site.act(action, "vms", false).await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_site_that_gives_way_takes_the_key_that_it_had_before_its_promotion() {
+    let (a, b) = sites(&["vms/secret"]).await;
+    b.pull(&a).await;
+    b.act(Promote, "vms", true).await.unwrap();
+    b.run(Command::Rekey { volume: VolumeId(1), key: wrapping(2), keep_ms: None }).await.unwrap();
+    give_way(&b).await;
+    b.pull(&a).await;
+    let volume = b.stat("vms/secret").await;
+    assert_eq!((volume.key, volume.former_keys), (Some(wrapping(1)), vec![wrapping(2)]));
 }
 
 #[tokio::test(start_paused = true)]

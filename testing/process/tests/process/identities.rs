@@ -8,7 +8,7 @@ use ogee_client::{BlockDevice, Cluster as Sdk, IoErrorKind};
 use ogee_proto::mds as m;
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::corrupt::{data, wait_rebuilt};
+use ogee_testkit::corrupt::{data, id_of, wait_rebuilt};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::{Process, tied};
 use ogee_torture::replicas;
@@ -290,6 +290,44 @@ async fn a_disk_that_is_newer_than_the_accepted_copies_is_rebuilt_from_them() ->
         cluster.revive()?;
         wait_rebuilt(&cluster)?;
     }
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn the_partner_of_an_accepted_sole_replica_is_rebuilt_from_it() -> Result<()> {
+    let mut cluster = Cluster::start_with("once-sole", 2, 1, &["--copysets", "1"])?;
+    let sdk = cluster.connect().await?;
+    let old = cluster.path("old");
+    cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
+    write(&cluster, 1, 2048).await?;
+    cluster.kill("cs-2")?;
+    write(&cluster, 2, 2048).await?;
+    cluster.kill("cs-1")?;
+    copy(&data(&cluster, 1), &old)?;
+    cluster.revive()?;
+    wait_rebuilt(&cluster)?;
+    write(&cluster, 3, 4096).await?;
+    let partner = u32::try_from(id_of(&cluster, 2)?)?;
+    let diverged = replicas_on(&sdk, partner).await?;
+    (1..=2).try_for_each(|id| wait_heartbeat(&cluster, id))?;
+    ["cs-1", "cs-2"].into_iter().try_for_each(|name| cluster.kill(name))?;
+    wait::for_value("both disks to count as down", || {
+        Ok(cluster.ogee(&["status"])?.stdout.contains("0 of 2 up").then_some(()))
+    })?;
+
+    copy(&old, &data(&cluster, 1))?;
+    let accepted = start(&cluster, &config_of(&cluster, 1), &["--accept-older-copy"])?;
+    accepted.wait_output("chunkserver serves")?;
+    write(&cluster, 4, 2048).await?;
+    let now = cluster.checksum("disk")?;
+    let returned = start(&cluster, &config_of(&cluster, 2), &[])?;
+    returned.wait_output("chunkserver serves")?;
+    wait_rebuilt(&cluster)?;
+    ensure!(replicas_on(&sdk, partner).await?.is_disjoint(&diverged), "it kept its replica");
+    drop(accepted);
+    ensure!(cluster.checksum("disk")? == now, "the partner has another content");
+    drop(returned);
     cluster.shut_down()
 }
 

@@ -115,6 +115,8 @@ pub(super) fn promoted(row: MirrorRow) -> MirrorRow {
         is_selected: row.is_selected && !row.is_standby(),
         may_be_replaced: false,
         has_ended: false,
+        // If it gives way later, it takes the peer's wrapping, whatever it has by then.
+        received: super::rows::Received { key: None, ..row.received },
         ..row
     }
 }

@@ -22,7 +22,7 @@ use ogee_common::id::{LayerId, PoolId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::{Labels, VolumePath, id_text};
 use ogee_common::owner::DiskId;
 use ogee_proto::key::data_key_of;
-use ogee_proto::mds::{Keep, MirrorRoundStats};
+use ogee_proto::mds::MirrorRoundStats;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -514,7 +514,7 @@ fn publish(
         row.received.offer_unix_ms = header.offer_unix_ms;
         let remark = follow_name(tx, *id, header, source)?;
         row.received.remark = before_break(tx, *id, now_unix_ms)?.or(remark).unwrap_or_default();
-        follow_settings(tx, *id, &mut row, header, source)?;
+        follow_settings(tx, *id, &mut row, source)?;
         super::put(tx, *id, &row)?;
     }
     points::tie(tx, &taken)
@@ -541,7 +541,6 @@ fn follow_settings(
     tx: &mut Tx<'_>,
     id: VolumeId,
     row: &mut MirrorRow,
-    header: &RoundHeader,
     source: &SourceVolume,
 ) -> Step<()> {
     let volume: VolumeRow = tx.expect(&id)?;
@@ -552,6 +551,7 @@ fn follow_settings(
         );
     }
     let own = options::of(tx, id)?;
+    let is_rekeyed = own.key != source.options.key;
     if own.limits != source.options.limits {
         tx.put(&id, &VolumeOptionsRow { limits: source.options.limits, ..own });
     }
@@ -561,27 +561,17 @@ fn follow_settings(
         return Ok(());
     };
     // A wrong wrapping would make the whole history unreadable, so the former one outlasts that.
-    let keep_ms = history_ms(&settings(tx, header)?.keep);
-    match unless_refused(encryption::rekey(tx, id, key, Some(keep_ms)))? {
-        Some(_) => row.received.key = Some(key.clone()),
+    match unless_refused(encryption::rekey(tx, id, key, Some(7 * DAY_MS)))? {
+        Some(_) => {
+            if is_rekeyed {
+                encryption::keep_for_rounds(tx, id)?;
+            }
+            row.received.key = Some(key.clone());
+        }
         None => "it has too many former keys to follow the source's rekey"
             .clone_into(&mut row.received.remark),
     }
     Ok(())
-}
-
-/// How far back a retention reaches while rounds come, and at least a week.
-fn history_ms(keep: &Keep) -> u64 {
-    let days = [
-        (keep.last, 1),
-        (keep.hourly.div_ceil(24), 1),
-        (keep.daily, 1),
-        (keep.weekly, 7),
-        (keep.monthly, 31),
-        (keep.yearly, 366),
-    ];
-    let longest = days.iter().map(|(count, days)| u64::from(*count) * days).fold(7, u64::max);
-    longest * DAY_MS
 }
 
 /// Ends the name of a standby whose own name is taken.

@@ -978,7 +978,10 @@ fn access_rows(l: &mut Lines) {
     );
     l.row(&disk.to_string(), &crate::origins::AdopterRow { volume, snapshot: Some(snapshot) });
     l.row(&snapshot, &crate::row::TemporaryRow { task: Some(ServiceTaskId(4)) });
-    l.row(&volume, &FormerKeysRow(vec![FormerKey { key: wrapped(9, 1), until_ms: 1000 }]));
+    l.row(
+        &volume,
+        &FormerKeysRow(vec![FormerKey { key: wrapped(9, 1), until_ms: 1000, last_round: None }]),
+    );
 }
 
 fn access_commands() -> [AccessCommand; 12] {
