@@ -37,6 +37,8 @@ const _: () = assert!(MDS_CALL_TIMEOUT.as_millis() > MDS_SLOW_ATTEMPT_TIMEOUT.as
 
 /// Redirects followed without a pause; more means that the group is electing.
 const REDIRECTS_MAX: u32 = 3;
+/// A node loses its turn if a caller gives up on it after this long, plus the slack of its path.
+const ABANDONED_AFTER: Duration = Duration::from_millis(500);
 
 /// A call to the MDS that failed.
 #[derive(Debug, thiserror::Error)]
@@ -187,6 +189,26 @@ enum MdsVerdict {
     Unknown,
 }
 
+/// An attempt that waits for its answer. Some callers give up before an attempt times out, and
+/// then call again. Without this, they would ask a hung node for ever.
+struct OpenAttempt<'a> {
+    client: &'a MdsClient,
+    addr: &'a str,
+    /// `None` once the attempt has ended by itself.
+    since: Option<clock::Instant>,
+}
+
+impl Drop for OpenAttempt<'_> {
+    fn drop(&mut self) {
+        let Some(since) = self.since else { return };
+        if since.elapsed() >= ABANDONED_AFTER + self.client.slack()
+            && self.client.addrs().first().is_some_and(|asked| asked == self.addr)
+        {
+            self.client.advance();
+        }
+    }
+}
+
 impl MdsClient {
     /// A client of the nodes at `addrs` (`host:port`); connects when first used.
     pub(crate) fn new(control: Handle, addrs: &[String], network: Network) -> Self {
@@ -317,9 +339,10 @@ impl MdsClient {
             } else {
                 attempt
             };
+            let limit = limit + self.slack();
             let verdict = match node {
                 None => MdsVerdict::Redirect(None),
-                Some((addr, channel)) => match ask(channel, limit + self.slack()).await {
+                Some((addr, channel)) => match self.answer_of(&addr, ask(channel, limit)).await {
                     Ok(reply) => return Ok(reply.into_inner()),
                     Err(status) => {
                         answers.note(&addr, &status);
@@ -360,6 +383,13 @@ impl MdsClient {
         };
         let message = answers.into_message(&self.0.configured);
         Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown })
+    }
+
+    async fn answer_of<T>(&self, addr: &str, call: impl Future<Output = T>) -> T {
+        let mut attempt = OpenAttempt { client: self, addr, since: Some(clock::now()) };
+        let answer = call.await;
+        attempt.since = None;
+        answer
     }
 
     /// The address and channel of the node to ask next; `None` if its address is not a valid URI.
@@ -493,6 +523,19 @@ mod tests {
         assert_eq!(client.addrs(), ["b:1", "a:1", "c:1"], "it goes on with the node that it asks");
         client.learn(&text(&["d:1"]));
         assert_eq!(client.addrs(), ["b:1", "d:1", "a:1"]);
+    }
+
+    #[tokio::test]
+    async fn impatient_callers_do_not_stay_with_a_hung_node() {
+        let addrs = ["a:1", "b:1", "c:1"].map(str::to_owned);
+        let client = MdsClient::new(Handle::current(), &addrs, Network::default());
+        let give_up = || {
+            let hung = |_, _| -> Call<'static, ()> { Box::pin(std::future::pending()) };
+            tokio::time::timeout(2 * ABANDONED_AFTER, client.run("any", MDS_ATTEMPT_TIMEOUT, hung))
+        };
+        let (first, second) = tokio::join!(give_up(), give_up());
+        assert!(first.is_err() && second.is_err());
+        assert_eq!(client.addrs(), ["b:1", "c:1", "a:1"]);
     }
 
     #[test]
