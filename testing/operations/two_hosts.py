@@ -14,7 +14,7 @@ from pathlib import Path
 import nbd
 from harness.cli import command
 from harness.commands import run
-from harness.daemons import Daemon
+from harness.daemons import Daemon, begin_faults
 from harness.faults import dropped
 from harness.waiting import say, wait_for
 from installed import InstalledHost, add
@@ -198,6 +198,7 @@ def grow_to_three_hosts(one, arbiter, guest):
 
 
 def replace_the_arbiter(arbiter, host):
+    begin_faults()
     arbiter.mds.kill()
     wait_for_status(host, "no arbiter")
     arbiter.install()

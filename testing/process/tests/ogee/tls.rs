@@ -166,17 +166,19 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
         let headers = [("Authorization", bearer.as_str()), ("Content-Type", "application/json")];
         http(port.addr, method, target, &headers, body.as_bytes())
     };
+    let of_the_cluster =
+        ["/v1/cluster/hosts", "/v1/invitations", "/v1/peers", "/v1/mirror-policies", "/v1/standby"];
     let document = rest("GET", "/openapi.json").json();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         let target = path
             .replace("{volume}", "id:2")
             .replace("{snapshot}", "v1")
-            .replace("{repository}", "main");
+            .replace("{repository}", "main")
+            .replace("/move-plan", "/move-plan?pool=default");
         for method in methods.as_object().expect("methods").keys().filter(|_| !target.contains('{'))
         {
             let answer = rest(&method.to_ascii_uppercase(), &target);
-            let is_foreign = path.contains("{volume}")
-                || ["/v1/cluster/hosts", "/v1/invitations"].contains(&path.as_str());
+            let is_foreign = path.contains("{volume}") || of_the_cluster.contains(&path.as_str());
             let expected: &[u16] = if is_foreign || method != "get" { &[400, 403] } else { &[200] };
             let is_own_text = path == "/v1/tasks";
             let leaks = !is_own_text && format!("{answer:?}{}", answer.json()).contains("rival");
