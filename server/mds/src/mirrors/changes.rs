@@ -19,6 +19,7 @@ use ogee_mds_machine::command::{Command, Envelope};
 use ogee_mds_machine::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange, rehearsal_path};
 use ogee_mds_machine::mirrors::{self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow};
 use ogee_mds_machine::peers::PeerRow;
+use ogee_mds_machine::row::VolumeRow;
 use ogee_proto::mds::{self, MirrorAction, MirrorState};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -352,8 +353,8 @@ impl MirrorChanges {
         Ok(String::new())
     }
 
-    /// The volumes of the peers' last catalogs whose first copy has not begun. Their paths are not
-    /// known here, so they count only for their groups and for a whole site.
+    /// The volumes of the peers' last catalogs that have no live copy here. Their paths are not
+    /// known, so they count only for their groups and for a whole site.
     fn absent(&self, groups: &Groups, selection: &Selection) -> Result<Vec<mds::MirrorChange>> {
         let mut peers = Vec::from_iter(groups.keys().map(|(peer, _)| *peer));
         peers.dedup();
@@ -365,9 +366,14 @@ impl MirrorChanges {
             let is_meant = |group| selection.is_whole() || groups.contains_key(&(peer, group));
             for disk in offered.filter(|(group, _)| is_meant(**group)).flat_map(|(_, disks)| disks)
             {
-                if self.core.read(|tx| mirrors::by_disk(tx, peer, *disk))?.is_some() {
-                    continue;
-                }
+                let skipped = self.core.read(|tx| {
+                    let Some((id, _)) = mirrors::by_disk(tx, peer, *disk)? else {
+                        return Ok(Some("its first copy has not begun"));
+                    };
+                    let is_deleted = tx.expect::<VolumeRow>(&id)?.is_deleted();
+                    Ok(is_deleted.then_some("it is in the trash here; see: ogee trash ls"))
+                })?;
+                let Some(skipped) = skipped.map(str::to_owned) else { continue };
                 let mirror = Some(mds::Mirror {
                     path: format!("disk:{disk}"),
                     disk: disk.to_string(),
@@ -376,7 +382,6 @@ impl MirrorChanges {
                     state: MirrorState::FirstCopy.into(),
                     ..Default::default()
                 });
-                let skipped = "its first copy has not begun".to_owned();
                 absent.push(mds::MirrorChange { mirror, skipped, made: String::new() });
             }
         }

@@ -956,3 +956,29 @@ async fn no_clone_of_the_peer_is_built_on_a_salvaged_template() {
     a.pull(&b).await;
     assert!(a.chain("vms/z", None).unwrap().iter().all(|(layer, _)| *layer != template.0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_ended_mirror_gives_up_a_name_that_is_long_or_now_a_folder() {
+    let long = format!("vms/{}", "n".repeat(ogee_common::limits::NAME_BYTES_MAX));
+    for (old, new) in [("vms/x", "vms/x/root"), (&long, &long)] {
+        let (a, b) = sites(&[old]).await;
+        b.pull(&a).await;
+        a.run(Command::DeleteVolume { takes: false, path: old.into() }).await.unwrap();
+        a.create(new).await;
+        b.pull(&a).await;
+        assert_eq!(b.mirror(new).await.disk, a.mirror(new).await.disk);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forced_promotion_names_a_volume_whose_copy_is_in_the_trash() {
+    let (a, b) = sites(&["vms/x", "vms/y"]).await;
+    b.pull(&a).await;
+    b.act(Promote, "vms/x", true).await.unwrap();
+    b.run(trash("vms/x")).await.unwrap();
+    let selection = Some(message!(MirrorSelection { peer: "other".into() }));
+    let request = message!(ChangeMirrorsRequest { action: Promote.into(), selection, force: true });
+    let changes = b.mds.mirror_changes.change_mirrors(None, request).await.unwrap().changes;
+    let skipped = Vec::from_iter(changes.iter().map(|it| it.skipped.as_str()));
+    assert_eq!(skipped, ["", "it is in the trash here; see: ogee trash ls"]);
+}

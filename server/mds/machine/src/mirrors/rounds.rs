@@ -609,15 +609,28 @@ fn follow_name(
         let is_at_home = is_from_peer && !it.is_from_peer && !it.has_ended;
         it.is_standby() && it.peer == header.peer && !is_at_home
     };
-    if let Some((holder, _)) = unless_refused(namespace::volume(tx, &wanted))?
-        && tx.get::<MirrorRow>(&holder)?.is_some_and(gives_way)
-    {
-        // A failback drops the spare suffix, and this one must not get its name back.
-        try_rename(tx, holder, &format!("{wanted}.old-{}", holder.0))?;
+    // The name of a volume may also have become that of a folder.
+    let folders = wanted.match_indices('/').map(|(slash, _)| &wanted[..slash]);
+    for name in folders.chain([wanted.as_str()]) {
+        if let Some((holder, _)) = unless_refused(namespace::volume(tx, name))?
+            && tx.get::<MirrorRow>(&holder)?.is_some_and(gives_way)
+        {
+            move_aside(tx, holder, name)?;
+        }
     }
     if try_rename(tx, id, &wanted)? {
         return Ok(None);
     }
     try_rename(tx, id, &(wanted.clone() + &spare_suffix(id)))?;
     Ok(Some(format!("the name {wanted} is not free here")))
+}
+
+/// Frees a standby's path for good. The spare suffix would not do, because a failback drops it.
+fn move_aside(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<()> {
+    if !try_rename(tx, id, &format!("{path}.old-{}", id.0))? {
+        // The name has no room for a suffix.
+        let folder = path.trim_end_matches(|letter| letter != '/');
+        try_rename(tx, id, &format!("{folder}old-{}", id.0))?;
+    }
+    Ok(())
 }
