@@ -106,6 +106,12 @@ pub(crate) async fn run(context: &Context, args: MoveArgs) -> Result<()> {
     let request = m::PoolMoveRequest { path: id_text(volume.id), pool: pool.clone(), throttle };
     let mut plan = mds.plan_pool_move(request.clone()).await.context(action())?;
     if args.dry_run {
+        if volume.move_task != 0 && volume.moving_to != pool {
+            return Err(fail::conflict(format!(
+                "{path} is moving to pool {}; wait, or stop that: ogee volume move {path} --cancel",
+                volume.moving_to
+            )));
+        }
         // The estimate lacks the latest writes, which may be all.
         let count = Box::pin(volume_space::count(context, path));
         if let Ok(Ok(now)) = timeout(COUNT_TIME_MAX, count).await {

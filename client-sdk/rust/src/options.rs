@@ -184,6 +184,7 @@ impl CloneOptions {
     /// Returns the existing volume if it is a clone of this source with these options. The source
     /// must still exist, and the clone must not have been flattened. With a [pool](Self::pool),
     /// the first call needs this option too: it notes the source in the label `ogee-clone-of`.
+    /// A later move of the source or of the clone has the same effect as a flatten.
     pub fn exist_ok(mut self, exist_ok: bool) -> Self {
         self.exist_ok = exist_ok;
         self

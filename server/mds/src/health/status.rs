@@ -23,6 +23,7 @@ use ogee_mds_machine::events::{
     EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem,
 };
 use ogee_mds_machine::maintenance::MaintenanceRow;
+use ogee_mds_machine::pool_moves::MoveTargetRow;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
     ChunkserverRow, ClusterRow, LostChunkserverRow, LostCopysetRow, OutReason, OutRow, OutdatedRow,
@@ -611,6 +612,11 @@ fn troubled_paths(
             && !row.is_deleted()
         {
             paths.insert(id.0, namespace::path_of(tx, &row)?);
+        } else if let Some(MoveTargetRow(moving)) = tx.get(&id)?
+            && let Some(row) = tx.get::<VolumeRow>(&moving)?
+            && !row.is_deleted()
+        {
+            paths.insert(id.0, format!("the move of {}", namespace::path_of(tx, &row)?));
         }
     }
     Ok(paths)

@@ -97,6 +97,21 @@ pub(super) struct MoveStatus {
     /// The copy takes new space until `done_bytes` is here. Later rounds mostly overwrite.
     grows_until_bytes: u64,
     guest_rate: u64,
+    /// From an IO error until the next progress, because each try may hang for its whole timeout.
+    is_stuck: bool,
+}
+
+impl MoveStatus {
+    fn wait_for(&mut self, what: &str) {
+        if !what.is_empty() || !self.is_stuck {
+            what.clone_into(&mut self.waits_for);
+        }
+    }
+
+    fn note_progress(&mut self) {
+        self.is_stuck = false;
+        self.waits_for.clear();
+    }
 }
 
 /// A move that this worker has taken.
@@ -226,6 +241,7 @@ impl<'a> Copier<'a> {
                     // Writes may be in flight. The next attach fences them.
                     self.target.take_if(|_| matches!(error, MoveError::Copy(CopyError::Write(_))));
                     self.task.status.lock().waits_for = format!("its next try, because {why}");
+                    self.task.status.lock().is_stuck |= error.io_kind().is_some();
                     backoff.wait().await;
                 }
             }
@@ -244,7 +260,7 @@ impl<'a> Copier<'a> {
         };
         let step = task.cluster.mds().advance_pool_move(request).await?;
         self.report = m::AdvancePoolMoveRequest::default();
-        task.status.lock().waits_for.clone_from(&step.waits_for);
+        task.status.lock().wait_for(&step.waits_for);
         if self.planned_bytes.is_none() {
             let path = id_text(task.volume);
             let request = m::PoolMoveRequest { path, pool: task.work.pool.clone(), throttle: 0 };
@@ -255,7 +271,7 @@ impl<'a> Copier<'a> {
         self.target.take_if(|_| !step.is_attached);
         match self.target.clone() {
             None => {
-                task.status.lock().waits_for.clear();
+                task.status.lock().wait_for("");
                 self.target = Some(task.open(&step, step.target, 0).await?);
             }
             Some(_) if !step.waits_for.is_empty() => tokio::time::sleep(RETRY_MIN).await,
@@ -299,6 +315,9 @@ impl<'a> Copier<'a> {
             let mut status = task.status.lock();
             status.resume = ResumePoint { snapshot: step.snapshot, offset };
             status.done_bytes = done_bytes + data_bytes;
+            if data_bytes > 0 {
+                status.note_progress();
+            }
         };
         let began = clock::now();
         let done = copy::copy(&source, &base, target, from, &self.throttle, &on_progress).await?;
@@ -328,6 +347,7 @@ impl<'a> Copier<'a> {
         target.set_urgent(true);
         // This also opens the connections, which must not happen under the hold.
         let left_bytes = copy::measure(&head, &base).await?;
+        self.task.status.lock().note_progress();
         self.report.catch_up = true;
         if !self.pacer.should_switch(left_bytes) {
             return Ok(false);
