@@ -279,7 +279,7 @@ async fn an_old_copy_finds_the_snapshots_around_a_recovery_and_drops_a_removed_p
     for n in 1..=3 {
         wait::for_value("the replica to go", || {
             let log = std::fs::read_to_string(&cluster.daemon(&format!("cs-{n}"))?.log)?;
-            Ok(log.contains("replica deleted").then_some(()))
+            Ok(log.contains("replica deleted copyset").then_some(()))
         })?;
     }
     lose_every_copy(&mut cluster)?;
