@@ -195,11 +195,32 @@ test-migration: deps programs ## 50 live migrations over NBD, with cancels and k
 test-csi: $(if $(OGEE_BINARY),,deps programs) ## the CSI plugin under Kubernetes and Nomad (root)
 	vm-tests/csi/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)"
 
+# OGEE_BINARY=path tests that binary and the lib_ogee.so beside it, and nothing is compiled.
+# make test-cinder CASES='attach tempest' ONLY=test_volumes_clone
+test-cinder: $(if $(OGEE_BINARY),,compilers) ## the Cinder driver under Tempest, and with os-brick in guests (root)
+	@.ci/install-deps.sh rig
+	$(if $(OGEE_BINARY),,$(CARGO) build $(DEV) --lib --bins --example demo)
+	$(SUDO) env ONLY='$(ONLY)' testing/openstack/run.py "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" $(CASES)
+
 # OGEE_BINARY=path tests that binary, and nothing is compiled. RIG_ARGS=--help lists the cases.
 # make test-libvirt RIG_ARGS='renamed walk --protocol nbd --seed 7 --steps 50 --keep'
 test-libvirt: $(if $(OGEE_BINARY),,programs) ## two libvirt hosts: the usual mistakes, 200 random steps (root)
 	@.ci/install-deps.sh rig
 	$(SUDO) testing/libvirt/rig.py --ogee "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" $(RIG_ARGS)
+
+# OGEE_BINARY as above. make test-nvme RIG_ARGS='ext4_drill --kernel trixie --faults 9 --seed 7'
+test-nvme: $(if $(OGEE_BINARY),,programs) ## NVMe/TCP against three kernels, each with 50 faults under ext4 (root)
+	@.ci/install-deps.sh nvme
+	$(SUDO) rm -rf "$(CARGO_TARGET_DIR)/nvme-logs"
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
+		OGEE_LOGS="$(CARGO_TARGET_DIR)/nvme-logs" python3 -B vm-tests/nvme/run.py $(RIG_ARGS)
+
+# OGEE_BINARY as above. FLEET='200 50' makes 200 exports, of which 50 have a host.
+test-nvme-fleet: $(if $(OGEE_BINARY),,build) ## NVMe/TCP gateways with bad hosts, a thin link and 1,000 exports (root)
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" \
+		python3 -B testing/operations/nvme_rough.py
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" \
+		python3 -B testing/operations/nvme_fleet.py $(FLEET)
 
 test-microvm: $(if $(OGEE_BINARY),,programs) ## boot HYPERVISOR=path, Firecracker or Cloud Hypervisor, from a clone (root)
 	@test -x "$(HYPERVISOR)" || { echo "test-microvm: add HYPERVISOR=/path/to/firecracker" >&2; exit 2; }
@@ -297,6 +318,10 @@ bench-mirror: $(if $(OGEE_BINARY),,build) ## a round of mirroring, beside rbd-mi
 bench-encryption: $(if $(OGEE_BINARY),,build) ## 4 KiB IO with and without encryption (idle machine)
 	OGEE_BIN="$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" \
 		python3 -B testing/operations/encryption_cost.py $(BENCH_ARGS)
+
+bench-nvme: $(if $(OGEE_BINARY),,build) ## CPU per IO of an NVMe/TCP gateway, beside NBD (idle machine)
+	OGEE_BIN="$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" \
+		python3 -B testing/operations/nvme_cost.py $(BENCH_ARGS)
 
 bench-backups: deps ## requests and bytes of a backup and a listing, with 10 and 10,000 backups present
 	OGEE_BACKUPS=10000 $(CARGO) test $(ALL) --test it costs:: -- --nocapture

@@ -5,7 +5,8 @@
 #   .ci/install-deps.sh build   compilers
 #   .ci/install-deps.sh demo    also QEMU and the tools that make a guest image
 #   .ci/install-deps.sh soak    what `make soak` needs
-#   .ci/install-deps.sh rig     what `make test-libvirt` and `make test-microvm` need
+#   .ci/install-deps.sh rig     what `make test-libvirt`, `test-microvm` and `test-cinder` need
+#   .ci/install-deps.sh nvme    what `make test-nvme` needs
 #   .ci/install-deps.sh         everything that `make test` needs
 #
 # When nothing is missing it touches neither the network nor apt's locks. It does not install Rust.
@@ -47,14 +48,16 @@ tests=(
 soak=(debootstrap:debootstrap systemd-container:systemd-nspawn iproute2:ip nftables:nft
     procps:pgrep xfsprogs:mkfs.xfs python3-libnbd:nbdsh python3-matplotlib:)
 rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:pgrep gcc:gcc
-    libc6-dev: python3:python3)
+    libc6-dev: python3:python3 python3-venv: kmod:modprobe)
+nvme=(debian-archive-keyring: iproute2:ip kmod:modprobe nftables:nft python3:python3)
 case ${1:-test} in
     build) needed=("${build[@]}") ;;
     demo) needed=("${build[@]}" "${demo[@]}") ;;
     soak) needed=("${demo[@]}" "${soak[@]}") ;;
     rig) needed=("${demo[@]}" "${rig[@]}") ;;
+    nvme) needed=("${demo[@]}" "${nvme[@]}") ;;
     test) needed=("${build[@]}" "${demo[@]}" "${tests[@]}") ;;
-    *) die "unknown job $1; type build, demo, soak, rig or test" ;;
+    *) die "unknown job $1; type build, demo, soak, rig, nvme or test" ;;
 esac
 
 command -v cargo >/dev/null || die "cargo is missing; install Rust 1.95 or later with rustup"

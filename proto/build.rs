@@ -24,6 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "pool_moves",
         "peers",
         "mirror",
+        "nvme",
     ];
     let files = protox::compile(subjects.map(|name| format!("{name}.proto")), ["protos"])?;
     std::fs::write(std::env::var("OUT_DIR")? + "/services.rs", services_of(&files))?;
@@ -45,7 +46,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("PolicySpec", SERDE)
         .type_attribute("VolumeFilter", SERDE)
         .type_attribute("WrappedKey", SERDE)
-        .skip_debug(["PeerSecret", "WrappedKey"])
+        .skip_debug(["NvmeSecrets", "PeerSecret", "WrappedKey"])
         .type_attribute("Keep", SERDE)
         .type_attribute("MirrorRoundStats", SERDE)
         .type_attribute("Quota", SERDE)

@@ -136,6 +136,16 @@ try_services() {
 	! in_host 1 systemctl list-units --failed --plain --no-legend | grep ogee || die "a unit failed"
 }
 
+# The gateway comes and goes with a reload, within the limits of the unit.
+try_nvme_gateway() {
+	type_in 1 "ogee setup --nvme-gateway 10.0.0.1 --start"
+	within 20 1 "ogee nvme gateways | grep '10.0.0.1:4420 *up '"
+	type_in 1 "ogee volume create db --size 1G && ogee nvme export db --host nqn.a --chap"
+	type_in 1 ": </dev/tcp/10.0.0.1/4420 && ogee nvme unexport db"
+	type_in 1 "ogee setup --no-nvme-gateway --start"
+	within 30 1 "ogee nvme forget-gateway node-1"
+}
+
 # The guide's steps, but with certificates of one minute, which the confined units must renew.
 try_new_authority() {
 	say "the authority is replaced"
@@ -171,6 +181,7 @@ try_hosts() {
 	same() { within 60 "$1" "ogee checksum golden@v1 | grep -q $sum"; }
 	same 1
 	try_services
+	try_nvme_gateway
 
 	boot 2
 	boot 3

@@ -76,6 +76,12 @@
 // Make them ordinary volumes. A mirror that has not ended needs OGEE_FORCE.
 #define OGEE_MIRROR_STOP 6
 
+// Let several hosts write to an export. They must coordinate their writes themselves.
+#define OGEE_SHARED 2048
+
+// These hosts must prove a secret with DH-HMAC-CHAP. The cluster makes it.
+#define OGEE_CHAP 4096
+
 // A connection to a cluster.
 typedef struct ogee_client ogee_client;
 
@@ -164,6 +170,77 @@ typedef struct {
   // The longest wait for the other site; 0 is no limit. After -ETIMEDOUT nothing has changed.
   uint32_t timeout_ms;
 } ogee_mirror_options;
+
+// One gateway of an export.
+typedef struct {
+  // Its IP address, without brackets.
+  const char *address;
+  // Its TCP port.
+  uint16_t port;
+  // Whether the cluster hears it.
+  bool up;
+  // Whether it does the IO of the volume.
+  bool owner;
+} ogee_nvme_path;
+
+// An export. Later versions may add fields at the end.
+typedef struct {
+  // Calls take "export:ID" in the place of what is exported.
+  uint64_t id;
+  // The volume or snapshot.
+  const char *name;
+  // The subsystem's name, which is never used again.
+  const char *nqn;
+  // A host has the disk at /dev/disk/by-id/nvme-uuid.UUID.
+  const char *uuid;
+  // The hosts that may connect: "NQN,...".
+  const char *hosts;
+  // A host should connect to all of these.
+  const ogee_nvme_path *paths;
+  // Their number.
+  size_t path_count;
+  // Whether several hosts may write.
+  bool shared;
+  // IO is possible, and the gateways know the last change.
+  bool serving;
+  // What is wrong, or empty.
+  const char *problem;
+} ogee_nvme_info;
+
+// Gets one export.
+typedef int (*ogee_nvme_callback)(const ogee_nvme_info *info, void *context);
+
+// What one host needs to attach an export.
+typedef struct {
+  // One line for a root shell on that host. It contains the secrets.
+  const char *command;
+  // For nvme connect --dhchap-secret, or empty.
+  const char *secret;
+  // For nvme connect --dhchap-ctrl-secret, or empty.
+  const char *controller_secret;
+} ogee_nvme_connection;
+
+// Gets a host's command and secrets.
+typedef int (*ogee_nvme_connection_callback)(const ogee_nvme_connection *connection, void *context);
+
+// A host daemon that serves NVMe/TCP. Later versions may add fields at the end.
+typedef struct {
+  // Its name.
+  const char *name;
+  // Its IP address, without brackets.
+  const char *address;
+  // Its TCP port.
+  uint16_t port;
+  // Whether the cluster hears it.
+  bool up;
+  // The number of exports that have a path here.
+  uint32_t exports;
+  // How many of them it owns.
+  uint32_t owned;
+} ogee_nvme_gateway;
+
+// Gets one gateway.
+typedef int (*ogee_nvme_gateway_callback)(const ogee_nvme_gateway *gateway, void *context);
 
 // Gets a secret token.
 typedef int (*ogee_token_callback)(const char *token, void *context);
@@ -350,6 +427,55 @@ int ogee_change_mirrors(const ogee_client *client,
 
 // Moves the clones of a rehearsal to the trash. Flags: OGEE_FORCE.
 int ogee_end_rehearsal(const ogee_client *client, const char *name, uint32_t flags);
+
+// Exports a volume over NVMe/TCP, or a snapshot for reading. `hosts` is "NQN,...". `gateways` is
+// "NAME,..."; without it the cluster chooses. Both, and `id`, may be NULL. Flags: OGEE_SHARED,
+// OGEE_CHAP, and OGEE_EXIST_OK, which adds all this to an existing export.
+int ogee_nvme_export(const ogee_client *client,
+                     const char *what,
+                     const char *hosts,
+                     const char *gateways,
+                     uint32_t flags,
+                     uint64_t *id);
+
+// Waits until the hosts of an export can connect. After the timeout this is -ETIMEDOUT.
+int ogee_wait_for_nvme_export(const ogee_client *client, const char *what, uint32_t timeout_ms);
+
+// Allows and disallows hosts. Each list is "NQN,..." or NULL. Flags: OGEE_CHAP. Only a success
+// proves that no write of a disallowed host can land. It is safe to repeat. If a former host gets
+// the disk back from another, the export may get a new `nqn` and `uuid`.
+int ogee_nvme_change_hosts(const ogee_client *client,
+                           const char *what,
+                           const char *allow,
+                           const char *disallow,
+                           uint32_t flags);
+
+// Says whether a volume may have several hosts. Disallow all but one before you end that.
+int ogee_nvme_set_shared(const ogee_client *client, const char *what, bool shared);
+
+// Ends an export for good. While a host is connected this is -EBUSY, unless with OGEE_FORCE.
+int ogee_nvme_unexport(const ogee_client *client, const char *what, uint32_t flags);
+
+// Shows the export of `what`, or all exports if that is NULL.
+int ogee_list_nvme_exports(const ogee_client *client,
+                           const char *what,
+                           ogee_nvme_callback callback,
+                           void *context);
+
+// Shows how an allowed host attaches an export. Returns what the callback returns.
+int ogee_get_nvme_connection(const ogee_client *client,
+                             const char *what,
+                             const char *host,
+                             ogee_nvme_connection_callback callback,
+                             void *context);
+
+// Lists the gateways that the caller may use.
+int ogee_list_nvme_gateways(const ogee_client *client,
+                            ogee_nvme_gateway_callback callback,
+                            void *context);
+
+// Takes a gateway that is gone for good out of all exports; -EBUSY while it runs. For admins.
+int ogee_forget_nvme_gateway(const ogee_client *client, const char *name);
 
 // Makes a token for ogee_add_peer at the other cluster. It works once, within an hour.
 // `advertised` says where that cluster reaches this one: "HOST:PORT,...", or NULL for the

@@ -167,6 +167,9 @@ pub(crate) enum Command {
     /// Serve volumes over NBD, to bare-metal hosts and backup tools
     #[command(subcommand)]
     Nbd(nbd::NbdCommand),
+    /// Export volumes over NVMe/TCP, to Linux hosts without Ogee's software
+    #[command(subcommand, after_help = crate::nvme::EXAMPLES)]
+    Nvme(crate::nvme::NvmeCommand),
     /// Run the storage plugin for Kubernetes and Nomad, in the foreground
     #[command(subcommand)]
     Csi(crate::csi::CsiCommand),

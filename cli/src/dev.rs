@@ -22,7 +22,7 @@ pub(crate) enum DevCommand {
     #[command(
         after_help = "Examples:\n  ogee dev up\n  ogee dev up --dir /var/tmp/try --chunkservers 5 --mds 3\n\n\
         The first run makes the folder and chooses ports; later runs keep data and ports and start only what is dead.\n\
-        More chunkservers than before are added; fewer, or another number of MDS, is refused."
+        More chunkservers or gateways than before are added; fewer, or another number of MDS, is refused."
     )]
     Up(UpArgs),
     /// Show the daemons and whether the cluster serves
@@ -64,6 +64,9 @@ pub(crate) struct UpArgs {
     /// Copysets of a new cluster; by default the MDS chooses
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     copysets: Option<u32>,
+    /// Number of NVMe/TCP gateways, on 127.0.0.1; none by default
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(0..=16))]
+    nvme_gateways: Option<u16>,
     /// Encrypt all connections, with certificates made for this cluster; for a new cluster only
     #[arg(long)]
     tls: bool,
@@ -140,6 +143,7 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<()> {
         chunkservers: args.chunkservers.map(usize::from),
         mds: args.mds.map(|n| n.parse().or_usage(format!("--mds {n}"))).transpose()?,
         copysets: args.copysets,
+        nvme_gateways: args.nvme_gateways.map(usize::from),
         tls: args.tls,
         new_disks: args.new_disks,
         timeout: Duration::from_secs(args.timeout),

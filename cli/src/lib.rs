@@ -18,6 +18,7 @@
 //! | `vhost/` | `vhost-blk` and its commands |
 //! | `libvirt.rs` | `libvirt-xml` |
 //! | `nbd/`, `socket_access.rs` | `nbd serve`, `map`, `unmap`, `ls`; mode and group of sockets |
+//! | `nvme.rs` | `nvme` |
 //! | `tls.rs` | `tls`: certificates |
 //! | `why.rs`, `events.rs` | `why`, `events` |
 //! | `top/`, `volume_list.rs`, `usage.rs` | `top`, `volume ls`, and the columns that they share |
@@ -65,6 +66,7 @@ mod mds;
 mod mirror;
 mod names;
 mod nbd;
+mod nvme;
 mod output;
 mod policy;
 mod pool;
@@ -191,6 +193,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::LibvirtXml(args) => libvirt::run(c, &args).await,
         Command::VhostBlk(args) => Box::pin(host::single::run(c, &args)).await,
         Command::Nbd(command) => nbd::run(c, command).await,
+        Command::Nvme(command) => Box::pin(nvme::run(c, command)).await,
         Command::Csi(command) => csi::run(c, command).await,
         Command::Bench(args) => ogee_bench::run(c, *args).await,
         Command::Events(args) => events::run(c, args).await,

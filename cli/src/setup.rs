@@ -8,9 +8,11 @@ use ogee_cli_support::fail;
 use ogee_client::discovery::host_name;
 use ogee_proto::net::Address;
 use ogee_setup::{
-    HostOptions, SetupReport, change_client, mds_on, remove_disk, set_up, start_command,
+    HostOptions, SetupReport, change_client, mds_on, nvme_address, nvme_start_command, remove_disk,
+    set_nvme_gateway, set_up, start_command,
 };
 use serde_json::json;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -24,6 +26,7 @@ Later, on a host that is set up (the guide has all steps: hosts.md):
   ogee setup --disk /srv/disk2 --start               # one more disk, new or from another host
   ogee setup --disk /srv/hdd1 --pool slow --start    # a disk for another pool
   ogee setup --remove-disk /srv/disk2                # before you pull it
+  ogee setup --nvme-gateway 10.0.0.1 --start         # serve NVMe/TCP; see: ogee nvme --help
   ogee setup --zone rack1 --start
   ogee setup 10.1.0.2 --change-address --start
 
@@ -37,7 +40,7 @@ A reinstalled host joins again with a token, its old host name and its old disks
 cluster of its own by mistake, first stop its units, and move /etc/ogee and /var/lib/ogee/mds away.
 The guide has all steps: lost-hosts.md";
 
-const FOR_SERVERS: [&str; 10] = [
+const FOR_SERVERS: [&str; 9] = [
     "disks",
     "pool",
     "token",
@@ -47,8 +50,8 @@ const FOR_SERVERS: [&str; 10] = [
     "arbiter",
     "zone",
     "change_address",
-    "start",
 ];
+const FOR_CLIENTS: [&str; 4] = ["join", "metrics", "no_metrics", "client"];
 /// These units read `client.conf` only when they start. Guests go on during a reload.
 const RELOAD_CLIENTS: &str = "once `ogee status` answers: systemctl try-reload-or-restart \
     ogee-host ogee-snapclone ogee-console";
@@ -67,8 +70,18 @@ pub(crate) struct SetupArgs {
     pool: Option<String>,
     /// Stop the chunkserver of this disk for good, and remove its file. Its data stays
     #[arg(long, value_name = "DIR", conflicts_with_all = FOR_SERVERS)]
-    #[arg(conflicts_with_all = ["join", "metrics", "no_metrics", "client"])]
+    #[arg(conflicts_with_all = FOR_CLIENTS, conflicts_with = "start")]
     remove_disk: Option<PathBuf>,
+    /// Let ogee-host serve NVMe/TCP at this address, on a host that is set up or has joined; the
+    /// default port is 4420. That traffic is not encrypted
+    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = nvme_address)]
+    #[arg(conflicts_with_all = FOR_SERVERS, conflicts_with_all = FOR_CLIENTS)]
+    #[arg(conflicts_with_all = ["address", "remove_disk"])]
+    nvme_gateway: Option<SocketAddr>,
+    /// Undo --nvme-gateway
+    #[arg(long, conflicts_with_all = FOR_SERVERS, conflicts_with_all = FOR_CLIENTS)]
+    #[arg(conflicts_with_all = ["address", "remove_disk", "nvme_gateway"])]
+    no_nvme_gateway: bool,
     /// Let ogee-host and ogee-snapclone serve Prometheus metrics at ADDRESS. For the storage
     /// daemons, see: ogee cluster metrics
     #[arg(long, conflicts_with = "no_metrics")]
@@ -80,7 +93,7 @@ pub(crate) struct SetupArgs {
     #[arg(long, requires = "address", conflicts_with = "token")]
     change_address: bool,
     /// Change only client.conf: the metrics, or with --join the cluster's addresses
-    #[arg(long, conflicts_with_all = FOR_SERVERS)]
+    #[arg(long, conflicts_with_all = FOR_SERVERS, conflicts_with = "start")]
     client: bool,
     /// Join the cluster that made this token; - reads it from standard input. By default a new
     /// cluster is created
@@ -150,7 +163,25 @@ fn text(report: &SetupReport) -> String {
     lines.join("\n")
 }
 
+fn nvme_gateway(context: &Context, args: &SetupArgs) -> Result<()> {
+    let listen = args.nvme_gateway;
+    let file = set_nvme_gateway(&args.root, listen, args.start)?.display().to_string();
+    let mut lines = vec![format!("wrote {file}")];
+    if !args.start {
+        lines.push(format!("next: {}", nvme_start_command(listen.is_some())));
+    }
+    lines.push(match listen {
+        Some(listen) => format!("{listen} then appears in: ogee nvme gateways"),
+        None => "once `ogee nvme gateways` shows it as down: ogee nvme forget-gateway NAME".into(),
+    });
+    let view = json!({"written": [file], "nvme_gateway": listen, "started": args.start});
+    context.out.result(&view, |_| lines.join("\n"))
+}
+
 pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
+    if args.nvme_gateway.is_some() || args.no_nvme_gateway {
+        return nvme_gateway(context, &args);
+    }
     if let Some(dir) = &args.remove_disk {
         let file = remove_disk(&args.root, dir).await?.display().to_string();
         let kept = dir.display();

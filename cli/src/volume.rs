@@ -450,6 +450,7 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
     let dashed = |text: &str| or_dash((!text.is_empty()).then_some(text));
     let by = dashed(&v.attached_by);
     let attached = match (v.attached, v.client_gone) {
+        _ if v.nvme_export.is_some() => format!("over NVMe/TCP; see: ogee nvme info {}", v.path),
         (false, _) => "no".to_owned(),
         (true, false) => format!("yes, by {by}"),
         (true, true) => format!("by {by}, which is gone; see: ogee volume detach --help"),

@@ -120,6 +120,9 @@ impl Attachment {
         self.size = earlier.size.clone();
         self.stats = earlier.stats.clone();
         self.windows = earlier.windows.clone();
+        if earlier.layout.is_anchored() {
+            self.layout.anchor(&self.info);
+        }
     }
 
     /// Includes this volume in the client's reports to the MDS, until the attach ends.

@@ -8,6 +8,7 @@ pub(crate) mod backlog;
 pub(crate) mod block_cache;
 pub(crate) mod certificate;
 pub(crate) mod config;
+pub(crate) mod cuts;
 pub(crate) mod health;
 pub(crate) mod keep_alive;
 pub(crate) mod load;
@@ -26,11 +27,12 @@ use crate::control::RuntimeThread;
 use crate::encryption::Keyring;
 use crate::mds_client::{MdsCallError, MdsClient};
 use futures_util::future::BoxFuture;
-use ogee_common::id::VolumeId;
+use ogee_common::id::{CopysetId, VolumeId};
 use ogee_common::limits as l;
 use ogee_common::rng;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::access::{Holder, Principal};
+use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,6 +79,7 @@ impl Cluster {
             client,
             contact: Default::default(),
             routes,
+            silent: Default::default(),
             locality: Default::default(),
             neighbours: Default::default(),
             volumes: OpenVolumes::default(),
@@ -103,6 +106,17 @@ impl Cluster {
     /// As configured.
     pub fn keys(&self) -> &Keyring {
         &self.0.config.keys
+    }
+
+    /// The id by which the MDS knows this client.
+    pub fn client_id(&self) -> u64 {
+        self.0.client
+    }
+
+    /// The copysets of which this client has reached no replica for some seconds, although the MDS
+    /// hears one. Only IO discovers that. Calling this regularly keeps those links probed.
+    pub fn cut_copysets(&self) -> BTreeSet<CopysetId> {
+        cuts::cut_copysets(&self.0)
     }
 
     /// The MDS client.

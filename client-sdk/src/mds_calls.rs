@@ -435,6 +435,39 @@ rpcs! {
     pub list_peers() -> m::PeerList;
 }
 
+rpcs! {
+    Once:
+    /// Exports a volume or snapshot over NVMe/TCP. Errors: `not-found`, `already-exists`,
+    /// `attached`, `invalid-argument`, `limit`.
+    pub create_nvme_export(m::CreateNvmeExportRequest) -> m::NvmeExport;
+    /// Changes an export's hosts or gateways. After `unavailable`, a removed host may still write.
+    pub change_nvme_export(m::ChangeNvmeExportRequest) -> m::NvmeExport;
+    /// Ends an export, and fences its owner. Errors: `not-found`, `in-use` with connected hosts.
+    pub delete_nvme_export(m::DeleteNvmeExportRequest) -> m::Empty;
+    /// Takes a gateway out of all exports. Errors: `not-found`, `in-use` while it runs.
+    pub forget_nvme_gateway(m::ForgetNvmeGatewayRequest) -> m::Empty;
+}
+
+rpcs! {
+    Idempotent:
+    /// An export with its paths and hosts. Errors: `not-found`.
+    pub stat_nvme_export(m::NvmeExportName) -> m::NvmeExport;
+    /// One page of the exports, in the order of their ids.
+    pub list_nvme_exports(m::ListNvmeExportsRequest) -> m::NvmeExportPage;
+    /// The secrets of an allowed host. Errors: `not-found`.
+    pub get_nvme_secrets(m::GetNvmeSecretsRequest) -> m::NvmeSecrets;
+    /// Sends a gateway's report, and waits up to a second for changes of its exports.
+    pub poll_nvme_exports(m::NvmeGatewayReport) -> m::NvmeExportChanges;
+    /// The size that a standby may tell a host. It is 0 until the owner has it too.
+    pub get_nvme_size(m::NvmeExportName) -> m::NvmeSize;
+}
+
+rpcs! {
+    Idempotent:
+    /// The gateways that the caller may use, by name.
+    pub list_nvme_gateways() -> m::NvmeGatewayList;
+}
+
 impl MdsClient {
     /// The id with this cluster's numbers for `disk`, which may be deleted. Fails with `not-found`
     /// for an id of another cluster that nothing here has adopted.

@@ -5,6 +5,7 @@
 //! but each has its own limits on requests in flight.
 
 mod changes;
+mod failover;
 mod follow;
 mod hold;
 mod migration;

@@ -60,6 +60,14 @@ id_type!(
     PeerId, u64, "peer-"
 );
 id_type!(
+    /// The export of a volume or snapshot over NVMe/TCP. Never reused.
+    NvmeExportId, u64, "export-"
+);
+id_type!(
+    /// A host daemon that serves NVMe/TCP. Never reused.
+    NvmeGatewayId, u64, "gateway-"
+);
+id_type!(
     /// A copyset: one Raft group of chunkservers.
     CopysetId, u32, "copyset-"
 );

@@ -14,6 +14,7 @@ pub mod geometry;
 pub mod id;
 pub mod limits;
 pub mod name;
+pub mod nvme;
 pub mod owner;
 pub mod qos;
 pub mod rng;

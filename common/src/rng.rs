@@ -21,6 +21,12 @@ pub fn nonzero_u64() -> u64 {
     rng.random_range(1..=u64::MAX)
 }
 
+/// Fills `bytes` from the kernel's generator, for keys and challenges.
+pub fn fill_secret(bytes: &mut [u8]) {
+    use rand::TryRngCore;
+    rand::rngs::OsRng.try_fill_bytes(bytes).expect("the kernel gives random numbers");
+}
+
 /// A pause between half of `base` and `base`, so that many clients do not retry in step.
 #[must_use]
 pub fn jitter(base: Duration) -> Duration {

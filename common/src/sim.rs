@@ -60,12 +60,32 @@ pub enum InjectedBug {
     StaleFailover,
     /// Both replicas of a pair may take over when the link between them is cut.
     DoubleFailover,
+    /// The MDS overlooks that one of its nodes was started from an older image.
+    TrustOlderNode,
     /// A mirror takes a copy whose connection broke for a complete one.
     CommitHalfRound,
     /// A forced promotion keeps what an unfinished round has written.
     PromoteHalfRound,
     /// A client lets a pool move switch, although it has written since its hold began.
     BrokenHold,
+    /// The next owner of an NVMe export writes with the attach epoch of the last one.
+    NvmeSharedEpoch,
+    /// A host's new NVMe controller does not end its old one.
+    NvmeNoSuccession,
+    /// A gateway that becomes the owner runs commands from connections of an earlier tenure.
+    NvmeOldConnections,
+    /// All exports of a volume get the same subsystem NQN.
+    NvmeReusedNqn,
+    /// A standby gateway reports the last size that it heard of.
+    NvmeStaleSize,
+    /// A gateway that does not know a subsystem yet refuses with "do not retry".
+    NvmeFinalRefusal,
+    /// The removal of a host from an export does not wait for the owner.
+    NvmeEarlyRemoval,
+    /// A gateway answers reads without knowing that it is still the owner.
+    NvmeStaleReads,
+    /// A new owner serves hosts after it has fenced the old one in only one copyset.
+    NvmeLazyFence,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Folders whose paths documents name.
-const FOLDERS: [&str; 18] = [
+const FOLDERS: [&str; 19] = [
     "testing",
     "console",
     "common",
@@ -14,6 +14,7 @@ const FOLDERS: [&str; 18] = [
     "bindings",
     "vhost-blk",
     "nbd",
+    "nvme",
     "snapclone",
     "server",
     "host",
@@ -38,7 +39,9 @@ fn files(dir: &Path, extension: &str, out: &mut Vec<PathBuf>) {
         let path = entry.expect("a readable entry").path();
         let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
         if path.is_dir() {
-            if !matches!(name, "target" | ".git" | "corpus" | "artifacts") {
+            if !matches!(name, "target" | ".git" | "corpus" | "artifacts")
+                || path.ends_with("src/target")
+            {
                 files(&path, extension, out);
             }
         } else if path.extension().is_some_and(|e| e == extension) {

@@ -25,6 +25,7 @@ const FILES: &[(&str, &str)] = &[
     ("logo.svg", include_str!("../web/logo.svg")),
     ("mirrors.js", include_str!("../web/mirrors.js")),
     ("move.js", include_str!("../web/move.js")),
+    ("nvme.js", include_str!("../web/nvme.js")),
     ("overview.js", include_str!("../web/overview.js")),
     ("peers.js", include_str!("../web/peers.js")),
     ("policies.js", include_str!("../web/policies.js")),

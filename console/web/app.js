@@ -9,6 +9,7 @@ import { ActionDialog } from "./dialog.js";
 import { Events } from "./events.js";
 import { Hosts } from "./hosts.js";
 import { Mirrors } from "./mirrors.js";
+import { NVMe } from "./nvme.js";
 import { Overview } from "./overview.js";
 import { Policies } from "./policies.js";
 import { Pools } from "./pools.js";
@@ -21,7 +22,7 @@ import { Volumes } from "./volumes.js";
 
 const { useEffect, useMemo, useState } = preactHooks;
 const PAGES = {
-  Overview, Volumes, Backups, Policies, Mirrors, Trash, Hosts, Pools, Tenants, Tasks, Events,
+  Overview, Volumes, Backups, Policies, Mirrors, NVMe, Trash, Hosts, Pools, Tenants, Tasks, Events,
 };
 const NOT_FOR_TENANTS = ["Hosts", "Pools"];
 const tabs = new BroadcastChannel("session");

@@ -4,6 +4,7 @@
 import { Action, Check, Field, Optional, PoolChoice, RepositoryChoice, subject } from "./action.js";
 import { volumePath } from "./api.js";
 import { MoveAction } from "./move.js";
+import { ExportAction } from "./nvme.js";
 import { volumeLink } from "./route.js";
 import { bytes, counted, date, exactBytes, html, parseBytes, parsePairs, split } from "./ui.js";
 
@@ -51,6 +52,8 @@ export const SnapshotActions = ({ snapshot: s, reveal }) => html`
     <p>Its size will be ${bytes(s.size_bytes)}. Stop its VM first.</p>
     ${s.group && html`<${Check} name="all" label="Roll back all ${s.group_size} of its group" />`}
   <//>
+  ${!s.nvme_export && html`
+    <${ExportAction} name=${snapshotName(s)} volume=${s.volume_id} snapshot=${s.id} />`}
   <${DeleteSnapshots} snapshots=${[s]} />`;
 
 const OnEach = ({ volumes, verb, ...action }) => html`
@@ -133,6 +136,7 @@ export const VolumeActions = ({ volume: v, reveal }) => html`
       <${Field} label="New name" name="path" defaultValue=${v.path} />
     <//>
     <${MoveAction} volume=${v} />
+    ${!v.attached && html`<${ExportAction} name=${v.path} volume=${v.id} />`}
     ${v.parent && html`
       <${Action} label="Flatten" title="Flatten ${v.path}" goesOn
         send=${() => ["POST", `${volumePath(v.id)}/flatten`]}>

@@ -4,6 +4,7 @@ import { OFTEN, RARELY, usePoll, volumePath } from "./api.js";
 import { Repositories } from "./backups.js";
 import { MirrorFact } from "./mirrors.js";
 import { MoveFact } from "./move.js";
+import { exportLink } from "./nvme.js";
 import { protectionFacts } from "./policies.js";
 import { searchLink, volumeLink } from "./route.js";
 import { actions, figure, Table } from "./table.js";
@@ -34,6 +35,7 @@ export function useOutage(pause) {
 export function health(volume, hit) {
   const trouble = hit?.get(volume.id), tone = trouble && outageTone(trouble);
   if (trouble) return { rank: tone === "bad" ? 0 : 1, tone, word: trouble.effect };
+  if (volume.nvme_export) return { rank: 4, word: "exported" };
   if (volume.client_gone) return { rank: 2, tone: "warn", word: "client gone" };
   if (volume.migration) return { rank: 3, word: "migrating" };
   const role = volume.mirror_role;
@@ -74,6 +76,7 @@ const facts = (v, space) => ({
   Tenant: alike("tenant", v.tenant), Pool: alike("pool", v.pool),
   "Moving to": v.move_task && html`<${MoveFact} key=${v.move_task} volume=${v} />`,
   Mirror: v.mirror_role && html`<${MirrorFact} key=${v.id} volume=${v} />`,
+  Exported: v.nvme_export && html`<a href=${exportLink(v.nvme_export)}>over NVMe/TCP</a>`,
   "Encrypted with": v.key && alike("key", v.key, keyName(v)),
   Labels: labelsOf(v).length > 0
     && labelsOf(v).map((label, i) => [i > 0 && ", ", alike("label", label)]),
@@ -92,7 +95,8 @@ export function VolumeDetail({ volume: v, protection, reveal, children }) {
     <${Card} title=${v.path} aside=${html`<${Health} ...${v.health} />`}>
       <${Facts} of=${{ ...facts(v, space), ...(protection && protectionFacts(protection)) }} />
       ${children}
-      ${v.client_gone && html`<p class="note warn">Its client is gone: dead, or cut off${" "}
+      ${v.client_gone && !v.nvme_export && html`
+        <p class="note warn">Its client is gone: dead, or cut off${" "}
         from the cluster. If no guest runs there: <code>ogee volume detach id:${v.id}</code></p>`}
       <div class="buttons"><${VolumeActions} volume=${v} reveal=${reveal} /></div>
     <//>
@@ -103,6 +107,7 @@ const SNAPSHOT_COLUMNS = [
   {
     name: "Name", by: (s) => s.name, cell: (s) => html`
       <b>${s.name}</b> ${s.shared && html`<${Tag}>shared<//>`}
+      ${s.nvme_export && html`<a href=${exportLink(s.nvme_export)}>exported</a>`}
       ${!s.ready && html`<${Tag} tone="busy">sealing<//>`}<small>${labelsOf(s).join(", ")}</small>`,
   },
   figure("Created", (s) => s.id, (_, s) => date(s.created_unix_ms)),

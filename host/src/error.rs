@@ -41,6 +41,8 @@ pub enum HostError {
     SecondSignal { effect: &'static str },
     #[error("serve metrics on {addr}")]
     Metrics { addr: SocketAddr, source: io::Error },
+    #[error("listen for NVMe hosts on {addr} (--nvme)")]
+    NvmeListen { addr: SocketAddr, source: io::Error },
 
     // Looking up, attaching and detaching volumes.
     #[error("{}: {}", .step.on(.name), describe(.error))]
@@ -195,7 +197,7 @@ impl HostError {
         match self {
             Self::Os(error) => error.kind(),
             Self::Relayed { kind, .. } => *kind,
-            Self::Metrics { source, .. } => match source.kind() {
+            Self::Metrics { source, .. } | Self::NvmeListen { source, .. } => match source.kind() {
                 io::ErrorKind::AddrInUse => ErrorKind::Conflict,
                 _ => ErrorKind::Failure,
             },

@@ -5,7 +5,7 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `server.rs`, `threads.rs`, `listen.rs`, `stream.rs` | threads, sockets, shutdown |
+//! | `server.rs`, `listen.rs`, `stream.rs` | threads, sockets, shutdown |
 //! | `connection.rs` | one connection: handshake, transmission, close |
 //! | `handshake.rs`, `option.rs` | the handshake without IO (drawing; fuzzed) |
 //! | `context.rs` | metadata contexts: allocation, changes since snapshots |
@@ -49,7 +49,6 @@ mod server;
 mod stats;
 mod stream;
 mod succession;
-mod threads;
 mod transmission;
 pub mod wire;
 
@@ -64,4 +63,3 @@ pub use server::{
     ClientObserver, Export, NbdConfig, NbdListening, NbdServer, NbdTls, ServeError, TlsMode,
 };
 pub use stats::{CommandKind, CommandTotals, NbdStats, NbdTotals, Stage};
-pub use threads::NbdThreads;

@@ -1,9 +1,8 @@
 //! Encodes replies into a queue of buffers, which `transmission.rs` sends with vectored writes.
 //!
-//! Invariants: data is queued, never copied. Consecutive headers share a buffer. Exactly the last
-//! chunk of a reply has the DONE flag. A failed read sends no data, because the encoder sees only
-//! finished requests. With structured framing, a success without data uses the shorter simple
-//! reply, as the protocol allows.
+//! Invariants: exactly the last chunk of a reply has the DONE flag. A failed read sends no data,
+//! because the encoder sees only finished requests. With structured framing, a success without data
+//! uses the shorter simple reply, as the protocol allows.
 
 use crate::context::{ContextExtents, StatusExtent};
 use crate::handshake::Framing;
@@ -11,19 +10,11 @@ use crate::request::RequestRefusal;
 use crate::wire::{
     EXTENDED_REPLY_MAGIC, Errno, REPLY_FLAG_DONE, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, chunk,
 };
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use ogee_client::{ReadData, ReadPiece};
-use std::collections::VecDeque;
+use bytes::BufMut;
+use ogee_client::{ReadData, ReadPiece, SendQueue};
 use std::io::IoSlice;
+use std::ops::Deref;
 
-/// Fills holes that must be sent as data.
-static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-/// Headers are carved from buffers of this size: about one allocation per hundred replies.
-const HEADS_BYTES: usize = 4096;
-/// Free space to ensure before encoding a header.
-const HEAD_BYTES_MAX: usize = 64;
-/// Buffers given to one vectored write.
-pub(crate) const SLICES_MAX: usize = 64;
 /// Longest page-aligned extent that fits a 32-bit descriptor.
 const EXTENT_32_MAX: u64 = (u32::MAX - 4095) as u64;
 
@@ -58,39 +49,34 @@ pub enum RequestOutcome {
 #[derive(Debug)]
 pub struct Replies {
     framing: Framing,
-    /// Headers not yet in the queue.
-    heads: BytesMut,
-    queue: VecDeque<Bytes>,
-    bytes: usize,
+    queue: SendQueue,
 }
 
 impl Replies {
     /// An empty queue.
     pub fn new(framing: Framing) -> Self {
-        Self { framing, heads: BytesMut::new(), queue: VecDeque::new(), bytes: 0 }
+        Self { framing, queue: SendQueue::default() }
     }
 
     /// Bytes not yet sent.
     pub fn bytes(&self) -> usize {
-        self.bytes + self.heads.len()
+        self.queue.bytes()
     }
 
     /// A copy of the bytes not yet sent.
     pub(crate) fn unsent(&self) -> Vec<u8> {
-        let parts = self.queue.iter().map(|part| &part[..]).chain([&self.heads[..]]);
-        parts.collect::<Vec<_>>().concat()
+        self.queue.unsent()
     }
 
     /// A queue that begins with what another one has left [`Replies::unsent`].
     pub(crate) fn after(framing: Framing, unsent: &[u8]) -> Self {
-        Self { heads: unsent.into(), ..Self::new(framing) }
+        let mut replies = Self::new(framing);
+        replies.queue.heads().put_slice(unsent);
+        replies
     }
 
     /// Queues the reply to a request.
     pub fn push(&mut self, to: ReplyTo, outcome: RequestOutcome) {
-        if self.heads.capacity() - self.heads.len() < HEAD_BYTES_MAX {
-            self.heads.reserve(HEADS_BYTES);
-        }
         match (self.framing, outcome) {
             (Framing::Simple | Framing::Structured, RequestOutcome::Done) => self.simple(to, 0),
             (Framing::Extended, RequestOutcome::Done) => {
@@ -109,31 +95,36 @@ impl Replies {
             (_, RequestOutcome::Failed(refusal)) => {
                 let len = u16::try_from(refusal.reason.len()).expect("reasons are short");
                 self.chunk(to, chunk::ERROR, REPLY_FLAG_DONE, 6 + u64::from(len));
-                self.heads.put_u32(refusal.errno.number());
-                self.heads.put_u16(len);
-                self.heads.put_slice(refusal.reason.as_bytes());
+                self.queue.heads().put_u32(refusal.errno.number());
+                self.queue.heads().put_u16(len);
+                self.queue.heads().put_slice(refusal.reason.as_bytes());
             }
         }
     }
 
     fn simple(&mut self, to: ReplyTo, errno: u32) {
-        self.heads.put_u32(SIMPLE_REPLY_MAGIC);
-        self.heads.put_u32(errno);
-        self.heads.put_u64(to.cookie);
+        self.queue.heads().put_u32(SIMPLE_REPLY_MAGIC);
+        self.queue.heads().put_u32(errno);
+        self.queue.heads().put_u64(to.cookie);
     }
 
     /// Encodes the header of a structured or extended chunk.
     fn chunk(&mut self, to: ReplyTo, kind: u16, flags: u16, len: u64) {
         let extended = self.framing == Framing::Extended;
-        self.heads.put_u32(if extended { EXTENDED_REPLY_MAGIC } else { STRUCTURED_REPLY_MAGIC });
-        self.heads.put_u16(flags);
-        self.heads.put_u16(kind);
-        self.heads.put_u64(to.cookie);
-        if extended {
-            self.heads.put_u64(to.offset);
-            self.heads.put_u64(len);
+        self.queue.heads().put_u32(if extended {
+            EXTENDED_REPLY_MAGIC
         } else {
-            self.heads
+            STRUCTURED_REPLY_MAGIC
+        });
+        self.queue.heads().put_u16(flags);
+        self.queue.heads().put_u16(kind);
+        self.queue.heads().put_u64(to.cookie);
+        if extended {
+            self.queue.heads().put_u64(to.offset);
+            self.queue.heads().put_u64(len);
+        } else {
+            self.queue
+                .heads()
                 .put_u32(u32::try_from(len).expect("replies are bounded by NBD_PAYLOAD_BYTES_MAX"));
         }
     }
@@ -156,13 +147,13 @@ impl Replies {
             let flags = if left == 0 { REPLY_FLAG_DONE } else { 0 };
             if hole {
                 self.chunk(to, chunk::OFFSET_HOLE, flags, 12);
-                self.heads.put_u64(at);
-                self.heads.put_u32(
+                self.queue.heads().put_u64(at);
+                self.queue.heads().put_u32(
                     u32::try_from(len).expect("reads are bounded by NBD_PAYLOAD_BYTES_MAX"),
                 );
             } else {
                 self.chunk(to, chunk::OFFSET_DATA, flags, 8 + len);
-                self.heads.put_u64(at);
+                self.queue.heads().put_u64(at);
                 self.data(run.into_iter());
             }
             at += len;
@@ -180,11 +171,11 @@ impl Replies {
     fn context(&mut self, to: ReplyTo, id: u32, extents: &[StatusExtent], flags: u16) {
         if self.framing == Framing::Extended {
             self.chunk(to, chunk::BLOCK_STATUS_EXT, flags, 8 + 16 * extents.len() as u64);
-            self.heads.put_u32(id);
-            self.heads.put_u32(u32::try_from(extents.len()).expect("extents are bounded"));
+            self.queue.heads().put_u32(id);
+            self.queue.heads().put_u32(u32::try_from(extents.len()).expect("extents are bounded"));
             for extent in extents {
-                self.heads.put_u64(extent.len);
-                self.heads.put_u64(u64::from(extent.flags));
+                self.queue.heads().put_u64(extent.len);
+                self.queue.heads().put_u64(u64::from(extent.flags));
             }
             return;
         }
@@ -193,68 +184,29 @@ impl Replies {
         let cut = extents.get(whole).map(|extent| StatusExtent { len: EXTENT_32_MAX, ..*extent });
         let reported = || extents[..whole].iter().copied().chain(cut);
         self.chunk(to, chunk::BLOCK_STATUS, flags, 4 + 8 * reported().count() as u64);
-        self.heads.put_u32(id);
+        self.queue.heads().put_u32(id);
         for extent in reported() {
-            self.heads.put_u32(u32::try_from(extent.len).expect("it was cut"));
-            self.heads.put_u32(extent.flags);
+            self.queue.heads().put_u32(u32::try_from(extent.len).expect("it was cut"));
+            self.queue.heads().put_u32(extent.flags);
         }
     }
 
     fn data(&mut self, pieces: impl Iterator<Item = ReadPiece>) {
-        self.finish_piece();
-        for piece in pieces {
-            match piece {
-                ReadPiece::Data(bytes) => self.enqueue(bytes),
-                ReadPiece::Zeros(len) => {
-                    let mut left = len as usize;
-                    while left > 0 {
-                        let part = left.min(ZEROS.len());
-                        self.enqueue(Bytes::from_static(&ZEROS[..part]));
-                        left -= part;
-                    }
-                }
-            }
-        }
-    }
-
-    fn enqueue(&mut self, bytes: Bytes) {
-        if !bytes.is_empty() {
-            self.bytes += bytes.len();
-            self.queue.push_back(bytes);
-        }
-    }
-
-    fn finish_piece(&mut self) {
-        if !self.heads.is_empty() {
-            let heads = self.heads.split().freeze();
-            self.enqueue(heads);
-        }
+        pieces.for_each(|piece| self.queue.push(piece, |_| ()));
     }
 
     /// The first buffers, for a vectored write.
-    pub fn slices(&mut self) -> smallvec::SmallVec<[IoSlice<'_>; SLICES_MAX]> {
-        self.finish_piece();
-        self.queue.iter().take(SLICES_MAX).map(|bytes| IoSlice::new(bytes)).collect()
+    pub fn slices(&mut self) -> impl Deref<Target = [IoSlice<'_>]> {
+        self.queue.slices()
     }
 
     /// Removes `bytes` sent bytes from the front of the queue.
     pub fn sent(&mut self, bytes: usize) {
-        let mut left = bytes;
-        while let Some(first) = self.queue.front_mut().filter(|_| left > 0) {
-            let part = left.min(first.len());
-            first.advance(part);
-            left -= part;
-            self.bytes -= part;
-            if first.is_empty() {
-                self.queue.pop_front();
-            }
-        }
+        self.queue.sent(bytes);
     }
 
     /// Discards unsent replies, once the client is gone.
     pub fn clear(&mut self) {
-        self.heads.clear();
         self.queue.clear();
-        self.bytes = 0;
     }
 }

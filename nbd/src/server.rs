@@ -19,12 +19,11 @@ use crate::protection::TlsOffer;
 use crate::stats::NbdStats;
 use crate::stream::Accepted;
 use crate::succession::Succession;
-use crate::threads::NbdThreads;
 use crate::transmission::TransmissionStart;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use ogee_client::{AnyDevice, BlockDevice, SnapshotPosition, WriteOrder};
+use ogee_client::{AnyDevice, BlockDevice, IoThreads, SnapshotPosition, WriteOrder};
 use ogee_proto::net::{ServerTls, is_new_refusal};
 use std::collections::BTreeSet;
 use std::io;
@@ -330,14 +329,14 @@ impl NbdServer {
     /// # Errors
     /// [`ServeError::Thread`], and [`ServeError::NotDrained`] after a stop.
     pub async fn run(self, stop: impl Future<Output = ()> + Send) -> Result<(), ServeError> {
-        let threads = NbdThreads::start(self.config.threads).map_err(ServeError::Thread)?;
+        let threads = IoThreads::start("nbd", self.config.threads).map_err(ServeError::Thread)?;
         self.run_on(&threads, stop).await
     }
 
     /// Like [`NbdServer::run`], on the first [`NbdConfig::threads`] of these threads.
     pub async fn run_on(
         self,
-        threads: &NbdThreads,
+        threads: &IoThreads,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<(), ServeError> {
         self.serve_until(threads, Box::pin(stop)).await
@@ -345,7 +344,7 @@ impl NbdServer {
 
     fn serve_until<'a>(
         mut self,
-        threads: &'a NbdThreads,
+        threads: &'a IoThreads,
         stop: BoxFuture<'a, ()>,
     ) -> BoxFuture<'a, Result<(), ServeError>> {
         Box::pin(async move {
@@ -355,7 +354,8 @@ impl NbdServer {
             let orders: Vec<_> = self.exports.iter().map(|_| Default::default()).collect();
             let spare_shares = Arc::new(Semaphore::new(SPARE_SHARES));
             let mut workers = vec![];
-            for (number, runtime) in threads.runtimes.iter().enumerate().take(self.config.threads) {
+            for (number, runtime) in threads.runtimes().iter().enumerate().take(self.config.threads)
+            {
                 let context = self.thread(number, &orders, &spare_shares, &stopped);
                 let worker = ServerWorker::start(runtime.clone(), context, cancel.clone());
                 workers.push(worker.await.map_err(ServeError::Thread)?);
@@ -381,7 +381,7 @@ impl NbdServer {
     async fn accept_until(
         &mut self,
         mut stop: BoxFuture<'_, ()>,
-        threads: &NbdThreads,
+        threads: &IoThreads,
         workers: &[ServerWorker],
         slots: &Arc<Semaphore>,
     ) {

@@ -224,3 +224,18 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 50m
         exp_samples: [{labels: '{alertname="OgeeMirrorConflict"}', value: 1}]
+
+  - name: one gateway dies, and later the other
+    interval: 1m
+    input_series:
+      - {series: 'ogee_mds_leader', values: '1x20'}
+      - {series: 'ogee_mds_problems{kind="nvme-path-down"}', values: '1x10 0x9'}
+      - {series: 'ogee_mds_problems{kind="nvme-unserved"}', values: '1 0x9 1x9'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 2m, exp_samples: []}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="OgeeNvmePathDown"}', value: 1}]
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 13m
+        exp_samples: [{labels: '{alertname="OgeeNvmeUnserved"}', value: 1}]

@@ -233,6 +233,21 @@ groups:
         annotations:
           summary: "Volumes without an active policy: {{ $value }}"
           action: "ogee policy volumes --uncovered"
+      # A takeover needs a few seconds. Hosts wait meanwhile, and get no errors.
+      - alert: OgeeNvmeUnserved
+        expr: max(ogee_mds_problems{kind="nvme-unserved"}) > 0
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "No gateway serves some NVMe exports, so their hosts wait"
+          action: "ogee status says why. Start the gateways that are down: ogee nvme gateways"
+      - alert: OgeeNvmePathDown
+        expr: max(ogee_mds_problems{kind="nvme-path-down"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "Some NVMe exports have lost a path"
+          action: "Stop no other gateway. ogee status says what is wrong"
       # Both sites raise these, so one of them still does when the other is dead.
       # The MDS calls a mirror late by its own interval.
       - alert: OgeeMirrorLate

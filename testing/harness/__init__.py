@@ -6,6 +6,7 @@
     namespaces  isolates a test from the machine, and gives it a network
     faults      drops packets, hangs disks and starves processes
     debian      installs Debian into a folder
+    linux       boots an emulated machine with one of Debian's kernels
     s3          starts MinIO with a locked bucket, and talks to it
     cli         runs `ogee`
     cluster     starts a cluster of plain processes

@@ -28,6 +28,7 @@ TOOLS = CACHE / "usr/bin"
 BLOCK_FILE = "blocks/0000"
 RULES = ROOT / "packaging/prometheus/ogee.rules.yml"
 PROMETHEUS, GUEST, SNAPCLONE = "127.0.0.1:9090", "127.0.0.1:9200", "127.0.0.1:9300"
+GATEWAY = "127.0.0.1:9201"
 # Made once, because newer Pythons load all root certificates for each opener.
 HTTP = build_opener(ProxyHandler({}))
 FIRING = 'ALERTS{alertstate="firing"}'
@@ -210,6 +211,14 @@ def host_faults(alerts, hosts):
     alerts.expect("")
 
 
+def gateway_faults(alerts, gateway):
+    ogee("volume create bare --size 1M")
+    ogee("nvme export bare --host nqn.2014-08.org.example:web1")
+    gateway.stop()
+    alerts.expect("NvmeUnserved NvmePathDown")
+    ogee("nvme unexport bare --force")
+
+
 def space_faults(alerts, hosts):
     for host in hosts:
         host.fill(75)
@@ -275,10 +284,13 @@ def story():
     policy = "policy create often --all --except-label backup=no --repo main --keep last=100"
     text([*policy.split(), "--cron", "*/10 * * * * *"])
     guest = Guest("vm1", "--metrics", GUEST).start(iops=10)
+    serve = f"host serve --control gateway.control --nvme 127.0.0.1:4420 --metrics {GATEWAY}"
+    gateway = Daemon("gateway", command(serve))
+    wait_for("the gateway", lambda: ogee("nvme gateways"))
     west = start_mirror()
 
     targets = [f"{host.ip}:{port}" for host in hosts for port in (MDS_METRICS, DISK_METRICS)]
-    targets += [GUEST, SNAPCLONE]
+    targets += [GUEST, SNAPCLONE, GATEWAY]
     alerts = Alerts(targets)
     for target in targets:
         check_metrics(target)
@@ -293,6 +305,7 @@ def story():
     backup_faults(alerts, snapclone)
     host_faults(alerts, hosts)
     guest.stop()
+    gateway_faults(alerts, gateway)
     space_faults(alerts, hosts)
     mds_faults(alerts, hosts)
     assert not alerts.unseen, f"no stage makes these alerts fire: {alerts.unseen}"

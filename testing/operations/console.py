@@ -500,7 +500,8 @@ def a_tenant_sees_only_its_own_and_no_page_fails(user):
     for page, text in [
         ("Overview", "Moves"), ("Backups", "No backups."), ("Policies", "db/data"),
         ("Tenants", "iops 300"), ("Tasks", "No tasks."), ("Events", "Events"),
-        ("Mirrors", "No volume is mirrored."), ("Volumes", "1 volume"),
+        ("Mirrors", "No volume is mirrored."), ("NVMe", "Nothing is exported."),
+        ("Volumes", "1 volume"),
     ]:
         user.visit(page, text)
     user.open_volume("db/data")
@@ -769,6 +770,36 @@ def a_clone_moves_after_a_warning(user):
     ogee("pool rm fast")
 
 
+def a_volume_is_exported_and_only_a_click_shows_its_secret(user):
+    nqn = "nqn.2014-08.org.nvmexpress:uuid:11111111-2222-4333-8444-555555555555"
+    ogee("volume create bare --size 1G")
+    with Daemon("gateway", command(f"host serve --control gateway --nvme {OWN_IP}:4420")):
+        user.visit("NVMe", f"{OWN_IP}:4420")
+        user.open_volume("bare")
+        user.button("Export").click()
+        user.dialog.locator("[name=hosts]").fill(nqn)
+        user.dialog.locator("[name=chap]").check()
+        user.button("Export", user.dialog).click()
+        user.sees("serving")
+        expect(user.main).not_to_contain_text("DHHC")
+        user.button("Show command").click()
+        user.sees(ogee("nvme connect-command bare")["command"])
+        user.sees("DHHC")
+        user.check_layout("nvme-export")
+        user.act("Disallow")
+        user.sees("No host may connect.")
+        user.act("Allow", hosts="nqn.next")
+        assert [host["nqn"] for host in ogee("nvme info bare")["hosts"]] == ["nqn.next"]
+        user.visit("NVMe", "bare")
+        user.check_layout("nvme")
+        user.link("bare").click()
+        user.act("Unexport")
+        user.sees("Nothing is exported.")
+    user.act("Forget")
+    assert ogee("nvme gateways") == []
+    ogee("volume rm bare --now")
+
+
 def start_console():
     users = [*zip(["vera", "otto", "ada"], TOKENS, TOKENS.values()),
              ("tina", "operator", TENANT_TOKEN, "db")]
@@ -833,6 +864,7 @@ def story():
                 an_admin_balances_and_drains,
                 an_admin_mirrors_a_volume_and_fails_back,
                 a_clone_moves_after_a_warning,
+                a_volume_is_exported_and_only_a_click_shows_its_secret,
                 ten_thousand_volumes_show_once_each_in_a_small_dom,
             ]:
                 say(step.__name__.replace("_", " "))

@@ -67,6 +67,11 @@ pub(crate) unsafe fn text<'a>(text: *const c_char) -> Result<&'a str> {
     given(optional_text(text)?)
 }
 
+/// Splits "a,b". NULL is the empty list.
+pub(crate) unsafe fn list_of(list: *const c_char) -> Result<Vec<String>> {
+    Ok(optional_text(list)?.into_iter().flat_map(|it| it.split(',')).map(String::from).collect())
+}
+
 pub(crate) unsafe fn labels_of(mut next: *const *const c_char) -> Result<Labels> {
     let mut labels = Labels::new();
     while !next.is_null()

@@ -10,6 +10,7 @@
 mod border;
 pub mod client;
 pub mod mirrors;
+pub mod nvme;
 pub mod peers;
 pub mod pools;
 pub mod queue;

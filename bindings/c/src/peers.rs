@@ -1,10 +1,11 @@
 //! Sets mirrors up: peers, the source's policies and the standby's settings.
 
 use crate::border::{
-    c_string, flags_of, given, guarded, invalid, labels_of, optional_text, text, without_signals,
+    c_string, flags_of, given, guarded, invalid, labels_of, list_of, optional_text, text,
+    without_signals,
 };
 use crate::client::{OGEE_ALL, OGEE_REPLACE, ogee_client};
-use ogee_sdk::{Keep, MirrorPolicy, Result, StandbyChanges, VolumeFilter};
+use ogee_sdk::{Keep, MirrorPolicy, StandbyChanges, VolumeFilter};
 use std::ffi::{c_char, c_int, c_void};
 
 /// Which volumes a peer may pull. A volume must meet every condition that is not NULL.
@@ -62,10 +63,6 @@ pub struct ogee_standby_changes {
 pub type ogee_token_callback =
     Option<unsafe extern "C" fn(token: *const c_char, context: *mut c_void) -> c_int>;
 
-unsafe fn addresses_of(list: *const c_char) -> Result<Vec<String>> {
-    Ok(optional_text(list)?.into_iter().flat_map(|it| it.split(',')).map(String::from).collect())
-}
-
 /// Makes a token for ogee_add_peer at the other cluster. It works once, within an hour.
 /// `advertised` says where that cluster reaches this one: "HOST:PORT,...", or NULL for the
 /// addresses of our snapclones. Returns what the callback returns. For admins.
@@ -79,7 +76,7 @@ pub unsafe extern "C" fn ogee_invite_peer(
 ) -> c_int {
     guarded(|| {
         let callback = given(callback)?;
-        let token = given(client)?.0.invite_peer(text(name)?, &addresses_of(advertised)?)?;
+        let token = given(client)?.0.invite_peer(text(name)?, &list_of(advertised)?)?;
         Ok(callback(c_string(&token).as_ptr(), context))
     })
 }
@@ -96,7 +93,7 @@ pub unsafe extern "C" fn ogee_add_peer(
     guarded(|| {
         let client = given(client)?;
         let name = text(name)?;
-        client.0.add_peer(name, text(token)?, &[], &addresses_of(advertised)?)?;
+        client.0.add_peer(name, text(token)?, &[], &list_of(advertised)?)?;
         without_signals(|| client.0.wait_for_peer(name)).map(|_| 0)
     })
 }

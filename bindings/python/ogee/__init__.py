@@ -101,6 +101,7 @@ class VolumeInfo(_Info):
     attached: bool
     attached_by: str
     client_gone: bool
+    nvme_export: int | None
     flatten_done: int
     flatten_total: int
 
@@ -120,6 +121,7 @@ class SnapshotInfo(_Info):
     created_unix_ms: int
     clones: int
     shared: bool
+    nvme_export: int | None
     group: int | None
 
 
@@ -243,6 +245,84 @@ class MirrorInfo(_Info):
     last_round: dict[str, int] | None
 
 
+@dataclass(frozen=True)
+class NvmePath(_Info):
+    """One gateway of an export. `address` is an IP address. The `owner` does a volume's IO."""
+
+    gateway: str
+    address: str
+    port: int
+    up: bool
+    owner: bool
+
+
+@dataclass(frozen=True)
+class NvmeHost(_Info):
+    """A host that may connect to an export. `connected_to` has names of gateways."""
+
+    nqn: str
+    chap: bool
+    connected: bool
+    connected_to: list[str]
+
+
+@dataclass(frozen=True)
+class NvmeExportInfo(_Info):
+    """An export over NVMe/TCP. No other export ever has its `nqn`, or its namespace's `uuid`.
+
+    It is `serving` if IO is possible, and the gateways know the last change.
+    """
+
+    id: int
+    nqn: str
+    uuid: str
+    volume: str
+    volume_id: int
+    snapshot: str | None
+    snapshot_id: int | None
+    size_bytes: int
+    read_only: bool
+    shared: bool
+    serving: bool
+    problem: str
+    owner: str | None
+    paths: list[NvmePath]
+    hosts: list[NvmeHost]
+    created_unix_ms: int
+
+    @classmethod
+    def _of(cls, values: dict[str, Any]) -> Self:
+        paths = list(map(NvmePath._of, values["paths"]))
+        hosts = list(map(NvmeHost._of, values["hosts"]))
+        return super()._of(values | {"paths": paths, "hosts": hosts})
+
+
+@dataclass(frozen=True, repr=False)
+class NvmeConnection(_Info):
+    """The `command` for a root shell on a host, and the CHAP secrets in it. repr() hides them."""
+
+    host: str
+    command: str
+    secret: str | None
+    controller_secret: str | None
+
+
+@dataclass(frozen=True)
+class NvmeGatewayInfo(_Info):
+    """A host daemon that serves NVMe/TCP. It does the IO of `owned` of its `exports`."""
+
+    id: int
+    name: str
+    address: str
+    port: int
+    up: bool
+    exports: int
+    owned: int
+
+
+_Export = str | VolumeInfo | SnapshotInfo | NvmeExportInfo
+
+
 class MirrorChange(NamedTuple):
     """A mirror just before a change. `made` is a rehearsal's clone, or a resync's snapshot."""
 
@@ -259,7 +339,13 @@ class Extent(NamedTuple):
     is_zero: bool
 
 
-def _select(what: str | VolumeInfo | SnapshotInfo) -> str:
+def _names(names: Iterable[str]) -> list[str]:
+    return [names] if isinstance(names, str) else list(names)
+
+
+def _select(what: _Export) -> str:
+    if isinstance(what, NvmeExportInfo):
+        return f"export:{what.id}"
     if isinstance(what, SnapshotInfo):
         return f"id:{what.volume_id}@id:{what.id}"
     return f"id:{what.id}" if isinstance(what, VolumeInfo) else what
@@ -400,6 +486,18 @@ class Client:
         """Looks up a volume."""
         return VolumeInfo._of(self._call("volume", volume))
 
+    def resolve_disk(self, disk_id: str) -> str | None:
+        """Selects the volume or snapshot that a `disk_id` means here. It may be deleted.
+
+        Returns None for an id of another cluster that nothing here has adopted.
+        """
+        found: str | None = self._connected().resolve_disk(disk_id)
+        return found
+
+    def cluster_id(self) -> str:
+        """The cluster's identity: 32 hexadecimal digits."""
+        return str(self._connected().cluster_id())
+
     def list_volumes(self, folder: str = "", *, labels: Mapping[str, str] = {}) -> list[VolumeInfo]:
         """The volumes anywhere below a folder that have all these labels."""
         return list(map(VolumeInfo._of, self._call("list_volumes", folder, dict(labels))))
@@ -531,6 +629,81 @@ class Client:
     def task_progress(self, task: int) -> TaskProgress:
         """How far a move or a restore is."""
         return TaskProgress._of(self._call("task_progress", task))
+
+    def nvme_export(
+        self, what: str | VolumeInfo | SnapshotInfo, hosts: Iterable[str] = (), *,
+        shared: bool = False, chap: bool = False, gateways: Iterable[str] = (),
+        exist_ok: bool = False, wait: bool = True,
+    ) -> NvmeExportInfo:
+        """Exports a volume over NVMe/TCP, or a snapshot for reading, to the hosts with these NQNs.
+
+        A volume has one host unless it is `shared`. With `chap`, these hosts get secrets.
+        `exist_ok` adds all this to an existing export. For `wait`, see wait_for_nvme_export().
+        """
+        options = dict(
+            hosts=_names(hosts), shared=shared, chap=chap, gateways=_names(gateways),
+            exist_ok=exist_ok,
+        )
+        export = NvmeExportInfo._of(self._call("nvme_export", what, json.dumps(options)))
+        return self.wait_for_nvme_export(export) if wait else export
+
+    def wait_for_nvme_export(self, export: _Export, *, timeout: float = 60) -> NvmeExportInfo:
+        """Waits until it serves. After `timeout` seconds this fails, and the export stays."""
+        return NvmeExportInfo._of(self._call("wait_for_nvme_export", export, timeout))
+
+    def nvme_export_info(self, export: _Export) -> NvmeExportInfo:
+        """Looks up an export, by its id or by what it exports."""
+        return NvmeExportInfo._of(self._call("nvme_export_info", export))
+
+    def nvme_exports(self) -> list[NvmeExportInfo]:
+        """All exports, oldest first."""
+        return list(map(NvmeExportInfo._of, self._call("nvme_exports")))
+
+    def _nvme_change(self, export: _Export, **changes: Any) -> NvmeExportInfo:
+        return NvmeExportInfo._of(self._call("nvme_change", export, json.dumps(changes)))
+
+    def nvme_allow(
+        self, export: _Export, hosts: Iterable[str], *, chap: bool = False, wait: bool = True
+    ) -> NvmeExportInfo:
+        """Lets more hosts connect. One that is allowed already keeps its secrets.
+
+        If a former host gets the disk back from another, `nqn` and `uuid` may change.
+        """
+        changed = self._nvme_change(export, allow=_names(hosts), chap=chap)
+        return self.wait_for_nvme_export(changed) if wait else changed
+
+    def nvme_disallow(self, export: _Export, hosts: Iterable[str]) -> NvmeExportInfo:
+        """Takes the disk from hosts. Once it returns, none of their writes can land.
+
+        After an error they still may, even if they are not listed. It is safe to repeat.
+        A host that the export has never had gives "invalid-argument", and nothing changes.
+        Disconnect a host before it returns to a shared export, or it may not find the disk.
+        """
+        return self._nvme_change(export, disallow=_names(hosts))
+
+    def nvme_set_shared(self, export: _Export, shared: bool) -> NvmeExportInfo:
+        """Says whether a volume may have several hosts. They must coordinate their writes."""
+        return self._nvme_change(export, shared=shared)
+
+    def nvme_set_gateways(self, export: _Export, gateways: Iterable[str]) -> NvmeExportInfo:
+        """Replaces the gateways. Hosts do not connect to new ones by themselves."""
+        return self._nvme_change(export, gateways=_names(gateways))
+
+    def nvme_unexport(self, export: _Export, *, force: bool = False) -> None:
+        """Ends an export for good. While a host is connected, that needs `force`."""
+        self._call("nvme_unexport", export, force)
+
+    def nvme_connection(self, export: _Export, host: str) -> NvmeConnection:
+        """The command and the secrets with which an allowed host attaches an export."""
+        return NvmeConnection._of(self._call("nvme_connection", export, host))
+
+    def nvme_gateways(self) -> list[NvmeGatewayInfo]:
+        """The gateways that the caller may use."""
+        return list(map(NvmeGatewayInfo._of, self._call("nvme_gateways")))
+
+    def forget_nvme_gateway(self, name: str) -> None:
+        """Takes a gateway that is gone for good out of all exports."""
+        self._call("forget_nvme_gateway", name)
 
     def peers(self) -> list[PeerInfo]:
         """The clusters that this one is paired with."""

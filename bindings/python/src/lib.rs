@@ -249,6 +249,14 @@ impl Client {
         json(py, self.0.volume(what))
     }
 
+    fn resolve_disk(&self, py: Python<'_>, disk_id: &str) -> PyResult<Option<String>> {
+        Ok(wait(py, self.0.resolve_disk(disk_id))?.map(|found| found.to_string()))
+    }
+
+    fn cluster_id(&self, py: Python<'_>) -> PyResult<String> {
+        wait(py, self.0.cluster_id())
+    }
+
     fn snapshot(&self, py: Python<'_>, what: &str) -> PyResult<String> {
         json(py, self.0.snapshot(what))
     }
@@ -327,6 +335,43 @@ impl Client {
 
     fn peers(&self, py: Python<'_>) -> PyResult<String> {
         json(py, self.0.peers())
+    }
+
+    fn nvme_export(&self, py: Python<'_>, what: &str, options: &str) -> PyResult<String> {
+        json(py, self.0.nvme_export(what, &serde_json::from_str(options).map_err(invalid)?))
+    }
+
+    fn nvme_export_info(&self, py: Python<'_>, export: &str) -> PyResult<String> {
+        json(py, self.0.nvme_export_info(export))
+    }
+
+    fn wait_for_nvme_export(&self, py: Python<'_>, export: &str, timeout: f64) -> PyResult<String> {
+        let timeout = Duration::try_from_secs_f64(timeout).map_err(invalid)?;
+        json(py, self.0.wait_for_nvme_export(export, timeout))
+    }
+
+    fn nvme_exports(&self, py: Python<'_>) -> PyResult<String> {
+        json(py, self.0.nvme_exports(0, usize::MAX))
+    }
+
+    fn nvme_change(&self, py: Python<'_>, export: &str, changes: &str) -> PyResult<String> {
+        json(py, self.0.nvme_change(export, &serde_json::from_str(changes).map_err(invalid)?))
+    }
+
+    fn nvme_unexport(&self, py: Python<'_>, export: &str, force: bool) -> PyResult<String> {
+        json(py, self.0.nvme_unexport(export, force))
+    }
+
+    fn nvme_connection(&self, py: Python<'_>, export: &str, host: &str) -> PyResult<String> {
+        json(py, self.0.nvme_connection(export, host))
+    }
+
+    fn nvme_gateways(&self, py: Python<'_>) -> PyResult<String> {
+        json(py, self.0.nvme_gateways())
+    }
+
+    fn forget_nvme_gateway(&self, py: Python<'_>, name: &str) -> PyResult<String> {
+        json(py, self.0.forget_nvme_gateway(name))
     }
 
     fn invite_peer(&self, py: Python<'_>, name: &str, advertised: Vec<String>) -> PyResult<String> {

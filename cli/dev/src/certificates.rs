@@ -1,4 +1,4 @@
-//! Certificates of a dev cluster created with `--tls`: `DIR/tls/{storage,service,admin}`.
+//! Certificates of a dev cluster created with `--tls`: `DIR/tls/{storage,service,host,admin}`.
 
 use super::record::DevClusterRecord;
 use crate::{DevCluster, Result, layout};
@@ -24,6 +24,11 @@ pub(crate) fn daemon_tls(dev: &DevCluster, daemon: layout::Role) -> Option<TlsCo
     dev.record.tls.then(|| TlsConfig { dir: folder_for(&dev.root, role) })
 }
 
+/// The certificate of the gateways, if the cluster has TLS.
+pub(crate) fn gateway_tls(root: &Path) -> Option<PathBuf> {
+    Some(folder_for(root, Role::Host)).filter(|dir| dir.exists())
+}
+
 /// Creates the certificates if needed. The client key is written last, so it marks a complete set.
 pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<()> {
     if !record.tls || dev_client_tls(root).dir.join(KEY_FILE).exists() {
@@ -31,7 +36,7 @@ pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<()> {
     }
     let action = "make certificates";
     let authority = Authority::generate().or_failure(action)?;
-    for role in [Role::Storage, Role::Service, Role::Admin] {
+    for role in [Role::Storage, Role::Service, Role::Host, Role::Admin] {
         let who = Principal { role, name: "dev".to_owned(), scope: Scope::All };
         let new =
             authority.issue(Holder::Member(who), &[], CertificateLife::from_now(CERTIFICATE_LIFE));

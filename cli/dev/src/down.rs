@@ -67,10 +67,9 @@ pub async fn destroy(dev: &DevCluster) -> Result<()> {
     Ok(())
 }
 
-/// Snapclone goes first, because it needs the MDS to release its tasks.
+/// Clients go first, because they need the MDS to release their tasks and volumes.
 async fn stop_all(dev: &DevCluster) -> Result<Vec<StoppedDaemon>> {
-    let (workers, servers) =
-        dev.daemons().into_iter().partition(|spec| spec.role == layout::Role::Snapclone);
+    let (workers, servers) = dev.daemons().into_iter().partition(|spec| spec.role.is_client());
     let workers = stop_together(workers).await?;
     Ok(stop_together(servers).await?.into_iter().chain(workers).collect())
 }

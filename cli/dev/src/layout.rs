@@ -6,6 +6,7 @@
 //!                         at a time        DIR/mds-1/pid, log
 //!                                          DIR/cs-1/chunkserver.toml, data/, pid, log
 //!                                          DIR/snapclone-1/snapclone.toml, pid, log
+//!                                          DIR/nvme-1/control, pid, log
 //! ```
 
 use super::record::DevClusterRecord;
@@ -16,6 +17,7 @@ use ogee_cli_support::fail::{self, OnFile, OrError};
 use ogee_common::file_lock;
 use ogee_os::files::replace_file;
 use ogee_proto::net::TlsConfig;
+use std::ffi::OsString;
 use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -32,6 +34,8 @@ pub enum Role {
     Chunkserver,
     /// `ogee snapclone`, which runs moves, mirrors and other tasks.
     Snapclone,
+    /// `ogee host serve --nvme`.
+    NvmeGateway,
 }
 
 impl Role {
@@ -41,7 +45,13 @@ impl Role {
             Self::Mds => "mds",
             Self::Chunkserver => "chunkserver",
             Self::Snapclone => "snapclone",
+            Self::NvmeGateway => "host",
         }
+    }
+
+    /// Whether it stores nothing, and uses the other daemons.
+    pub(crate) const fn is_client(self) -> bool {
+        matches!(self, Self::Snapclone | Self::NvmeGateway)
     }
 }
 
@@ -67,6 +77,22 @@ impl DaemonSpec {
         self.dir.join(format!("{}.toml", self.role.command()))
     }
 
+    /// The cluster's folder.
+    pub(crate) fn root(&self) -> &Path {
+        self.dir.parent().unwrap_or(&self.dir)
+    }
+
+    /// Its command line, which no other process has. It runs in its folder.
+    pub(crate) fn arguments(&self) -> Vec<OsString> {
+        let command = self.role.command();
+        if self.role != Role::NvmeGateway {
+            return vec![command.into(), "--config".into(), self.config().into()];
+        }
+        let Self { addr, name, .. } = self;
+        let words = format!("{command} serve --control control --nvme {addr} --nvme-name {name}");
+        words.split(' ').map(OsString::from).chain(["--dir".into(), self.root().into()]).collect()
+    }
+
     /// Its standard output and error.
     pub fn log(&self) -> PathBuf {
         self.dir.join("log")
@@ -85,7 +111,7 @@ impl DaemonSpec {
     /// file.
     pub(crate) fn prepare(&self, mds: &[SocketAddr], tls: Option<&TlsConfig>) -> Result<()> {
         let data = self.data();
-        let folder = if self.role == Role::Snapclone { &self.dir } else { &data };
+        let folder = if self.role.is_client() { &self.dir } else { &data };
         std::fs::create_dir_all(folder).on_file("create", folder)?;
         let config = self.config();
         if config.exists() {
@@ -99,6 +125,7 @@ impl DaemonSpec {
             Role::Mds => config::mds_config(&daemon),
             Role::Chunkserver => config::chunkserver_config(&daemon),
             Role::Snapclone => config::snapclone_config(&daemon),
+            Role::NvmeGateway => return Ok(()),
         };
         let text = text.or_failure(format!("write {}", config.display()))?;
         Ok(replace_file(&config, &text, None)?)
@@ -124,6 +151,7 @@ pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonSpec>
         (Role::Mds, "mds", &record.mds, &record.mds_metrics),
         (Role::Chunkserver, "cs", &record.chunkservers, &record.chunkserver_metrics),
         (Role::Snapclone, "snapclone", &record.snapclones, &vec![]),
+        (Role::NvmeGateway, "nvme", &record.nvme_gateways, &vec![]),
     ] {
         let mut metrics = metrics.iter().copied();
         for (number, &addr) in (1u32..).zip(addrs) {

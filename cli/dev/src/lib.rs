@@ -12,7 +12,7 @@
 //!
 //! Invariants: a folder belongs to one cluster, and only `destroy` touches its data. Every step can
 //! be retried after a crash. A lock keeps two commands from changing one folder at once. The
-//! daemons are the production ones: `ogee mds`, `ogee chunkserver` and `ogee snapclone`.
+//! daemons are the production ones.
 
 mod certificates;
 mod config;

@@ -4,7 +4,7 @@
 //! pidfd opened before that check. So a reused process id is never hit. A daemon is found by its
 //! pid file or, if a crash lost the file, by scanning `/proc`.
 
-use super::layout::DaemonSpec;
+use super::layout::{DaemonSpec, Role};
 use crate::Result;
 use ogee_cli_support::fail::{OnFile, OrError};
 use ogee_os::files::replace_file;
@@ -12,6 +12,7 @@ use ogee_os::process::{DETACH_VARIABLE, ProcessHandle, program};
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 /// The equivalent of a chunkserver's `--new-disk`. It is an environment variable because daemons
@@ -23,8 +24,8 @@ const LOG_TAIL_BYTES: u64 = 4096;
 /// The process that runs this daemon, if any.
 #[must_use]
 pub fn find(daemon: &DaemonSpec) -> Option<ProcessHandle> {
-    let config = daemon.config();
-    let own = [daemon.role.command().as_bytes(), b"--config", config.as_os_str().as_bytes()];
+    let own = daemon.arguments();
+    let own: Vec<&[u8]> = own.iter().map(|word| word.as_bytes()).collect();
     let is_daemon = |arguments: &[&[u8]]| arguments == own;
     let recorded = recorded_pid(daemon).and_then(|pid| ProcessHandle::open(pid, is_daemon));
     recorded.or_else(|| ProcessHandle::search(is_daemon))
@@ -44,11 +45,12 @@ pub(crate) fn start(daemon: &DaemonSpec, on_new_disk: bool) -> Result<Child> {
     let err = out.try_clone().on_file("open", &log)?;
     let spawned = Command::new(program())
         .arg0("ogee")
-        .args([daemon.role.command(), "--config"])
-        .arg(daemon.config())
+        .args(daemon.arguments())
         .env(DETACH_VARIABLE, "1")
-        // It may be meant for another cluster.
+        // They may be meant for another cluster.
         .env_remove("OGEE_TLS_DIR")
+        .env_remove("OGEE_MDS")
+        .envs(gateway_environment(daemon))
         .envs(on_new_disk.then_some((NEW_DISK_VARIABLE, "1")))
         .current_dir(&daemon.dir)
         .stdin(Stdio::null())
@@ -58,6 +60,22 @@ pub(crate) fn start(daemon: &DaemonSpec, on_new_disk: bool) -> Result<Child> {
     let child = spawned.or_failure(format!("start {}", daemon.name))?;
     replace_file(&daemon.pid_file(), &format!("{}\n", child.id()), None)?;
     Ok(child)
+}
+
+/// A gateway has no configuration file. It gets the user's keys, and by default snapclone's
+/// repositories.
+fn gateway_environment(daemon: &DaemonSpec) -> Vec<(&'static str, PathBuf)> {
+    if daemon.role != Role::NvmeGateway {
+        return vec![];
+    }
+    let absolute = |name| Some((name, std::path::absolute(std::env::var_os(name)?).ok()?));
+    let tls = crate::certificates::gateway_tls(daemon.root()).map(|dir| ("OGEE_TLS_DIR", dir));
+    let usual = daemon.root().join("snapclone-1/snapclone.toml");
+    let usual = usual.exists().then_some(("OGEE_REPO_CONFIG", usual));
+    [absolute("OGEE_KEY_DIR"), absolute("OGEE_REPO_CONFIG").or(usual), tls]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 pub(crate) fn last_log_line(daemon: &DaemonSpec) -> String {
@@ -78,7 +96,6 @@ pub(crate) fn last_log_line(daemon: &DaemonSpec) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::Role;
     use std::ffi::OsStr;
 
     fn spec(dir: &std::path::Path) -> DaemonSpec {

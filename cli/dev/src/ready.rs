@@ -1,5 +1,5 @@
 //! Waits until a dev cluster serves: the MDS has a leader, every chunkserver reports, a pool
-//! exists, every copyset has a leader, and a snapclone reports.
+//! exists, every copyset has a leader, and snapclone and the gateways report.
 //!
 //! The conditions are polled until a deadline. If a newly started daemon exits, the wait fails with
 //! the last line of its log.
@@ -123,11 +123,17 @@ async fn look_while_alive(
     let chunkservers: Vec<ExpectedChunkserver> =
         members.iter().filter_map(ExpectedChunkserver::of).collect();
     let has_snapclone = members.iter().any(|member| member.spec.role == Role::Snapclone);
+    let specs = members.iter().map(|member| &member.spec);
+    let gateways: Vec<_> = specs.filter(|spec| spec.role == Role::NvmeGateway).cloned().collect();
     let look = async {
-        match look(mds, &chunkservers, warn, copysets, goal).await? {
-            None if has_snapclone => look_for_snapclone(mds).await,
-            missing => Ok(missing),
+        let mut missing = look(mds, &chunkservers, warn, copysets, goal).await?;
+        if missing.is_none() && has_snapclone {
+            missing = look_for_snapclone(mds).await?;
         }
+        if missing.is_none() && !gateways.is_empty() {
+            return look_for_gateways(mds, &gateways).await;
+        }
+        Ok(missing)
     };
     tokio::pin!(look);
     loop {
@@ -236,6 +242,16 @@ async fn look(
 async fn look_for_snapclone(mds: &MdsClient) -> Result<Option<String>> {
     let known = answer(mds.list_peers().await, "list snapclones")?.unwrap_or_default();
     Ok(known.listeners.is_empty().then(|| "a report from snapclone".to_owned()))
+}
+
+async fn look_for_gateways(mds: &MdsClient, gateways: &[DaemonSpec]) -> Result<Option<String>> {
+    let known = answer(mds.list_nvme_gateways().await, "list gateways")?.unwrap_or_default();
+    // The MDS may have heard only the predecessor of a process that does not listen yet.
+    let is_up = |spec: &DaemonSpec| {
+        known.gateways.iter().any(|gateway| gateway.up && gateway.name == spec.name)
+            && std::net::TcpStream::connect_timeout(&spec.addr, POLL).is_ok()
+    };
+    Ok(gateways.iter().find(|spec| !is_up(spec)).map(|spec| format!("a report from {}", spec.name)))
 }
 
 async fn ensure_pool(

@@ -40,6 +40,9 @@ pub(crate) struct DevClusterRecord {
     /// Where `snapclone-1`, ... listen for paired clusters.
     #[serde(default)]
     pub snapclones: Vec<SocketAddr>,
+    /// Where `nvme-1`, ... serve NVMe/TCP.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nvme_gateways: Vec<SocketAddr>,
     /// Whether connections use TLS, with certificates in `DIR/tls`.
     #[serde(default)]
     pub tls: bool,
@@ -89,6 +92,7 @@ mod tests {
             mds_metrics: metrics.0,
             chunkserver_metrics: metrics.1,
             snapclones: vec![addr(7)],
+            nvme_gateways: vec![addr(8)],
             tls: true,
         };
         record.save(dir.path()).expect("saved");

@@ -19,6 +19,8 @@ pub struct UpRequest {
     pub mds: Option<usize>,
     /// The copysets of its pool.
     pub copysets: Option<u32>,
+    /// The number of NVMe/TCP gateways, which can only grow.
+    pub nvme_gateways: Option<usize>,
     /// Encrypt all connections.
     pub tls: bool,
     /// Start a new chunkserver in place of one whose data folder is empty.
@@ -64,12 +66,14 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord> {
         let mds = mds_wanted.unwrap_or(1);
         let chunkservers = wanted.unwrap_or(CHUNKSERVERS_DEFAULT);
         refuse_foreign(root)?;
-        let mut free = ports::choose(2 * (mds + chunkservers) + 1)?.into_iter();
+        let gateways = args.nvme_gateways.unwrap_or(0);
+        let mut free = ports::choose(2 * (mds + chunkservers) + 1 + gateways)?.into_iter();
         let record = DevClusterRecord {
             mds: free.by_ref().take(mds).collect(),
             chunkservers: free.by_ref().take(chunkservers).collect(),
             mds_metrics: free.by_ref().take(mds).collect(),
             snapclones: free.by_ref().take(1).collect(),
+            nvme_gateways: free.by_ref().take(gateways).collect(),
             chunkserver_metrics: free.collect(),
             tls: args.tls,
         };
@@ -86,23 +90,26 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord> {
         return Err(fail::conflict(text));
     }
     let have = record.chunkservers.len();
-    match wanted {
-        Some(wanted) if wanted < have => Err(fail::conflict(format!(
-            "it has {have} chunkservers, and none can be removed; omit --chunkservers"
-        ))),
-        Some(wanted) if wanted > have => {
-            let mut addrs = ports::choose(2 * (wanted - have))?;
-            // Metrics addresses match by position, so do not append to an incomplete list.
-            let metrics = addrs.split_off(wanted - have);
-            if record.chunkserver_metrics.len() == have {
-                record.chunkserver_metrics.extend(metrics);
-            }
-            record.chunkservers.extend(addrs);
-            record.save(root)?;
-            Ok(record)
+    let chunkservers = growth(have, wanted, "chunkservers")?;
+    let gateways = growth(record.nvme_gateways.len(), args.nvme_gateways, "nvme-gateways")?;
+    if chunkservers + gateways > 0 {
+        let mut free = ports::choose(2 * chunkservers + gateways)?.into_iter();
+        record.chunkservers.extend(free.by_ref().take(chunkservers));
+        record.nvme_gateways.extend(free.by_ref().take(gateways));
+        // Metrics addresses match by position, so do not append to an incomplete list.
+        if record.chunkserver_metrics.len() == have {
+            record.chunkserver_metrics.extend(free);
         }
-        _ => Ok(record),
+        record.save(root)?;
     }
+    Ok(record)
+}
+
+/// How many daemons to add for this option.
+fn growth(have: usize, wanted: Option<usize>, option: &str) -> Result<usize> {
+    wanted.unwrap_or(have).checked_sub(have).ok_or_else(|| {
+        fail::conflict(format!("it has {have} {option}, and none can be removed; omit --{option}"))
+    })
 }
 
 /// Refuses to create a cluster in a folder that has daemon data but no record.

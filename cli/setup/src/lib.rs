@@ -6,10 +6,13 @@
 //! mount point and only this command creates it, so the daemon cannot start without its disk.
 
 mod cluster;
+mod nvme;
 mod plan;
 mod reuse;
 pub mod tls;
 mod units;
+
+pub use nvme::{nvme_address, nvme_start_command, set_nvme_gateway};
 
 use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
 use self::units::systemctl;

@@ -16,6 +16,7 @@ use ogee_proto::net::Address;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 pub(super) const MDS_PORT: u16 = 7000;
@@ -23,6 +24,8 @@ pub(super) const MDS_PORT: u16 = 7000;
 const CHUNKSERVER_PORT: u16 = 7100;
 const MDS_UNIT: &str = "ogee-mds";
 const MDS_VARIABLE: &str = "OGEE_MDS";
+/// Stands for `ogee host serve --nvme`.
+const NVME_VARIABLE: &str = "OGEE_NVME";
 /// Default replica count of a pool.
 const REPLICAS: usize = 3;
 const MDS_FILE: &str = "mds.toml";
@@ -164,8 +167,8 @@ impl SetupRequest {
         if self.changes_address { self.address.with_port(old.port()) } else { old.clone() }
     }
 
-    /// The same for its metrics. An address on another network stays.
-    fn metrics_for(&self, old: &Address, present: Option<&Address>) -> Option<Address> {
+    /// The same for metrics or a gateway beside it. An address on another network stays.
+    fn beside(&self, old: &Address, present: Option<&Address>) -> Option<Address> {
         present.map(|it| if it.host() == old.host() { self.listen_for(it) } else { it.clone() })
     }
 }
@@ -180,7 +183,12 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
         write.extend((present != Some(&text)).then(|| (file.to_owned(), text)));
     };
     keep(MDS_FILE, files.mds.as_ref(), mds_text);
-    let client = client_file(&nodes, files.client.as_deref(), request.replaces_nodes())?;
+    let mut client = client_file(&nodes, files.client.as_deref(), request.replaces_nodes())?;
+    if let Some((old, gateway)) = former.as_ref().zip(nvme_gateway(&client))
+        && let Some(Address::Ip(moved)) = request.beside(&old.listen, Some(&gateway.into()))
+    {
+        client = with_nvme_gateway(&client, Some(moved));
+    }
     keep(CLIENT_FILE, files.client.as_ref(), with_metrics(&client, None, &request.address));
     let changed = former.iter().filter(|old| old.listen != mds.listen);
     let mut restarts: Vec<_> =
@@ -273,7 +281,7 @@ fn mds_file(request: &SetupRequest, present: Option<&str>) -> Result<(String, Ve
     let own = request.address.with_port(old.port());
     let mut wanted = MdsConfig {
         listen: request.listen_for(old),
-        metrics: request.metrics_for(old, config.metrics.as_ref()),
+        metrics: request.beside(old, config.metrics.as_ref()),
         ..config.clone()
     };
     if request.new_mds {
@@ -407,6 +415,16 @@ pub(super) fn with_metrics(text: &str, wanted: Option<bool>, address: &Address) 
     with_line(text, METRICS_VARIABLE, wanted.unwrap_or(is_on).then_some(&line))
 }
 
+/// Where the clients' file lets the host daemon serve NVMe/TCP.
+pub(super) fn nvme_gateway(text: &str) -> Option<SocketAddr> {
+    text.lines().rev().find_map(|line| value_of(line, NVME_VARIABLE))?.parse().ok()
+}
+
+pub(super) fn with_nvme_gateway(text: &str, listen: Option<SocketAddr>) -> String {
+    let line = listen.map(|listen| format!("{NVME_VARIABLE}={listen}"));
+    with_line(text, NVME_VARIABLE, line.as_deref())
+}
+
 /// The new settings of an existing chunkserver, as far as they need a restart.
 fn changed_chunkserver(
     request: &SetupRequest,
@@ -419,7 +437,7 @@ fn changed_chunkserver(
         request.zone.as_ref().filter(|_| is_named || has_one_zone || request.disks.is_empty());
     ChunkserverConfig {
         listen: request.listen_for(&old.listen),
-        metrics: request.metrics_for(&old.listen, old.metrics.as_ref()),
+        metrics: request.beside(&old.listen, old.metrics.as_ref()),
         zone: zone.unwrap_or(&old.zone).clone(),
         pool: request.pool.as_ref().filter(|_| is_named).unwrap_or(&old.pool).clone(),
         ..old.clone()

@@ -6,7 +6,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Volumes", &["volume", "snapshot", "clone", "rollback", "trash"]),
     ("Images", &["image", "export", "import-diff", "checksum"]),
     ("Backups and mirrors", &["backup", "restore", "policy", "task", "mirror"]),
-    ("Use volumes", &["vm", "host", "nbd", "csi", "vhost-blk", "libvirt-xml"]),
+    ("Use volumes", &["vm", "host", "nbd", "nvme", "csi", "vhost-blk", "libvirt-xml"]),
     ("Run the cluster", &["cluster", "pool", "scrub", "verify", "bench"]),
     ("Tenants and access", &["tenant", "access", "key", "tls"]),
     ("Daemons", &["mds", "chunkserver", "snapclone"]),

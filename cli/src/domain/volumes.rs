@@ -211,6 +211,11 @@ pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
     }
 
     let client = context.client()?;
+    for id in own.keys() {
+        for snapshot in client.snapshots(Selector::volume_id(*id)).await? {
+            snapshot.check_not_exported()?;
+        }
+    }
     let options = DeleteOptions::new().with_snapshots(true);
     let mut lines = vec![format!("removed VM {} from this host", domain.name)];
     for (id, path) in &own {

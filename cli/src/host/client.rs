@@ -3,7 +3,7 @@
 //!
 //! Paths are sent as absolute paths, because the daemon has its own working directory.
 
-use super::{AttachArgs, ControlArgs, DetachArgs, GuestArgs, NbdAttachArgs};
+use super::{AttachArgs, ControlArgs, DetachArgs, GuestArgs, LsArgs, NbdAttachArgs};
 use crate::error::CliError;
 use crate::output::{date, joined, or_dash, table};
 use crate::{Context, Result};
@@ -13,7 +13,7 @@ use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_common::size::ByteLen;
 use ogee_host::control_client::{ask, resolve};
 use ogee_host::daemon::protocol::{
-    Attach, Detach, DiskStats, Listed, Reply, Request, RequestStats, Which,
+    Attach, Detach, DiskStats, Listed, NvmeExportStatus, Reply, Request, RequestStats, Which,
 };
 use ogee_host::daemon::spec::{Protocol, Spec};
 use ogee_host::nbd::serve::socket_uri;
@@ -138,9 +138,30 @@ pub(crate) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
     context.out.result(&detached, |_| format!("detached: {what}"))
 }
 
-pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<()> {
-    let volumes = served(&args.control).await.context("list volumes")?;
-    context.out.result(&volumes, |volumes| list_table(volumes))
+pub(super) async fn list(context: &Context, args: &LsArgs) -> Result<()> {
+    let control = &args.control.control;
+    if args.nvme {
+        let exports = nvme_exports(control).await.context("list NVMe exports")?;
+        return context.out.result(&exports, |exports| nvme_table(exports));
+    }
+    let volumes = served(control).await.context("list volumes")?;
+    // A daemon that awaits its upgrade may not know this request.
+    let exports = match context.out.json {
+        true => vec![],
+        false => nvme_exports(control).await.unwrap_or_default(),
+    };
+    context.out.result(&volumes, |volumes| match (&volumes[..], &exports[..]) {
+        (_, []) => list_table(volumes),
+        ([], _) => nvme_table(&exports),
+        _ => format!("{}\n\n{}", list_table(volumes), nvme_table(&exports)),
+    })
+}
+
+async fn nvme_exports(control: &Path) -> Result<Vec<NvmeExportStatus>> {
+    match ask(control, Request::ListNvme).await? {
+        Reply::ListNvme(exports) => Ok(exports),
+        _ => Err(not_asked_for()),
+    }
 }
 
 pub(crate) async fn served(control: &Path) -> Result<Vec<Listed>> {
@@ -188,6 +209,16 @@ fn list_table(volumes: &[Listed]) -> String {
         .column("PROTOCOL", |it| it.protocol.word())
         .column("SINCE", |it| date(it.since_unix_ms))
         .column("SOCKET", |it| it.socket.display())
+        .column("REASON", |it| it.reason.as_deref().unwrap_or_default())
+        .to_string()
+}
+
+fn nvme_table(exports: &[NvmeExportStatus]) -> String {
+    table(exports)
+        .column("NVME EXPORT", |it| &it.volume)
+        .column("SIZE", |it| ByteLen(it.size_bytes))
+        .column("STATE", |it| it.state.word())
+        .column("HOSTS", |it| it.hosts.len())
         .column("REASON", |it| it.reason.as_deref().unwrap_or_default())
         .to_string()
 }

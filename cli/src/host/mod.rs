@@ -40,7 +40,9 @@ Example:
 Anyone who can write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.
 It prints `ready` when each volume of the state file was tried once; one that fails is tried again every second. SIGTERM and SIGINT
 end it: requests in flight are answered first, then unused volumes are detached; the state file keeps them for the next start.
-A volume that a virtual machine or a process still uses stays attached.";
+A volume that a virtual machine or a process still uses stays attached.
+
+With --nvme it also serves the cluster's NVMe exports, and hands them to other gateways before it ends. See: ogee nvme --help";
 
 const ATTACH_EXAMPLES: &str = "\
 Examples:
@@ -81,7 +83,7 @@ pub(crate) enum HostCommand {
     Detach(DetachArgs),
     /// List a daemon's attached volumes
     #[command(after_help = "Example:\n  ogee host ls --json")]
-    Ls(ControlArgs),
+    Ls(LsArgs),
     /// Show each volume's statistics since it was attached: IOs, errors, bytes, latency
     #[command(after_help = "Example:\n  ogee host stats --json")]
     Stats(ControlArgs),
@@ -120,6 +122,15 @@ impl ControlArgs {
 }
 
 #[derive(Debug, Clone, Args)]
+pub(crate) struct LsArgs {
+    #[command(flatten)]
+    control: ControlArgs,
+    /// List only the exports of its NVMe gateway; --json shows them only with this
+    #[arg(long)]
+    nvme: bool,
+}
+
+#[derive(Debug, Clone, Args)]
 pub(crate) struct ServeArgs {
     /// The control socket, a UNIX socket; at most 107 bytes
     #[arg(long, value_name = "PATH")]
@@ -143,6 +154,15 @@ pub(crate) struct ServeArgs {
     /// Serve per-volume Prometheus metrics (GET /metrics) on this address; off by default
     #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
+    /// Be an NVMe/TCP gateway on this address, usually with port 4420; by default $OGEE_NVME, or off
+    #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
+    nvme: Option<SocketAddr>,
+    /// The gateway's name in the cluster; by default $OGEE_NVME_NAME, or the host name
+    #[arg(long, value_name = "NAME")]
+    nvme_name: Option<String>,
+    /// Where hosts reach the gateway, if not at the address of --nvme
+    #[arg(long, value_name = "IP:PORT")]
+    nvme_advertise: Option<SocketAddr>,
     /// Take over from the daemon on this control socket without disconnecting its guests; if there
     /// is none, start normally
     #[arg(long)]

@@ -5,12 +5,14 @@ pub use crate::cursor::Cursor;
 use crate::{
     Access, Assigned, Bytes, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Extent,
     InvitationInfo, Labels, Limits, ListOptions, MirrorAction, MirrorChange, MirrorInfo,
-    MirrorOptions, MirrorOutcome, MirrorPolicy, MirrorSelection, MovePlan, PeerInfo, PoolInfo,
+    MirrorOptions, MirrorOutcome, MirrorPolicy, MirrorSelection, MovePlan, NvmeConnection,
+    NvmeExportChanges, NvmeExportInfo, NvmeExportOptions, NvmeGatewayInfo, PeerInfo, PoolInfo,
     Quota, RestoreOptions, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo,
     StandbyChanges, StandbySettings, TaskProgress, TenantInfo, TrashItem, TrashKind, VolumeInfo,
     VolumePage,
 };
 use std::io::{IoSlice, IoSliceMut};
+use std::time::Duration;
 
 /// Inside a task of Tokio, a future that has used up its budget waits for that task to yield,
 /// which a blocked task never does. So it gets no budget.
@@ -97,6 +99,15 @@ impl Client {
         start_move(volume: impl Into<Selector>, pool: &str, throttle: u64) -> u64;
         wait_for_move(task: u64) -> VolumeInfo;
         task_progress(task: u64) -> TaskProgress;
+        nvme_export(what: impl Into<Selector>, options: &NvmeExportOptions) -> NvmeExportInfo;
+        nvme_export_info(export: impl Into<Selector>) -> NvmeExportInfo;
+        wait_for_nvme_export(export: impl Into<Selector>, timeout: Duration) -> NvmeExportInfo;
+        nvme_exports(after_id: u64, limit: usize) -> Vec<NvmeExportInfo>;
+        nvme_change(export: impl Into<Selector>, changes: &NvmeExportChanges) -> NvmeExportInfo;
+        nvme_unexport(export: impl Into<Selector>, force: bool) -> ();
+        nvme_connection(export: impl Into<Selector>, host: &str) -> NvmeConnection;
+        nvme_gateways() -> Vec<NvmeGatewayInfo>;
+        forget_nvme_gateway(name: &str) -> ();
         peers() -> Vec<PeerInfo>;
         invite_peer(name: &str, advertised: &[String]) -> String;
         add_peer(name: &str, token: &str, addresses: &[String], advertised: &[String]) -> PeerInfo;

@@ -432,8 +432,9 @@ impl Client {
             if !options.with_snapshots {
                 return self.delete_only_volume(path, options, action).await;
             }
-            // The volume goes first, because only that step can be refused.
             let snapshots = self.snapshots(&path).await?;
+            snapshots.iter().try_for_each(SnapshotInfo::check_not_exported)?;
+            // The volume goes first, because only that step can still be refused.
             let path = snapshots.first().map_or(path, |snapshot| id_text(snapshot.volume_id));
             let mut deleted = Deleted { until_unix_ms: 0, unfenced: false };
             if snapshots.iter().all(|snapshot| snapshot.deleted_volume.is_none()) {

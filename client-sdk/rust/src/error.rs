@@ -65,7 +65,7 @@ kinds! {
     /// The cluster waits for its operator to recover the metadata.
     Outdated = "outdated", HostUnreachable;
     /// [`crate::Config::io_timeout`] has passed. A write may have been made, even in part.
-    /// Or [`crate::MirrorOptions::timeout`] has passed.
+    /// Or the timeout of a wait has passed, such as [`crate::MirrorOptions::timeout`].
     TimedOut = "timed-out", TimedOut;
     /// Every replica of this range is damaged or lost.
     DataLoss = "data-loss", InvalidData;

@@ -111,6 +111,8 @@ pub struct VolumeInfo {
     pub attached_by: String,
     /// Whether that client is dead, or cut off from the cluster.
     pub client_gone: bool,
+    /// The id of the NVMe export that keeps it attached.
+    pub nvme_export: Option<u64>,
     /// Completed parts of a running flatten. Listings leave it 0.
     pub flatten_done: u32,
     /// All parts of a running flatten, or 0. Listings leave it 0.
@@ -165,6 +167,7 @@ impl VolumeInfo {
             attached: v.attached,
             attached_by: v.attached_by,
             client_gone: v.client_gone,
+            nvme_export: unless_empty(v.nvme_export),
             flatten_done: v.flatten_done,
             flatten_total: v.flatten_total,
             trash_hours: v.trash_hours,
@@ -235,6 +238,8 @@ pub struct SnapshotInfo {
     pub group_size: u32,
     /// Every tenant may read and clone it.
     pub shared: bool,
+    /// The id of its NVMe export. It cannot be deleted while it has one.
+    pub nvme_export: Option<u64>,
     /// For diagnosis: the layer that holds it.
     pub layer: u64,
     /// For diagnosis: its seq in that layer.
@@ -256,6 +261,7 @@ impl SnapshotInfo {
             consistency: m::Consistency::from_wire(s.consistency).to_string(),
             group_size: s.group_size,
             shared: s.shared,
+            nvme_export: unless_empty(s.nvme_export),
             layer: s.layer,
             seq: s.seq,
             volume: s.volume_path,

@@ -26,6 +26,7 @@ mod info;
 mod keys;
 mod mirrors;
 mod moves;
+mod nvme;
 mod options;
 mod owner;
 mod restore;
@@ -50,6 +51,10 @@ pub use mirrors::{
     MirrorSelection,
 };
 pub use moves::MovePlan;
+pub use nvme::{
+    NvmeConnection, NvmeExportChanges, NvmeExportInfo, NvmeExportOptions, NvmeGatewayInfo,
+    NvmeHost, NvmePath,
+};
 pub use options::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, ListOptions, RollbackOptions,
 };

@@ -1,14 +1,18 @@
 //! [`Selector`]: how a call says which volume or snapshot it means.
 
-use crate::{Error, ErrorKind, Result, SnapshotInfo, VolumeInfo};
+use crate::{Error, ErrorKind, NvmeExportInfo, Result, SnapshotInfo, VolumeInfo};
 use ogee_common::name::{NameError, VolumePath, VolumeRef, id_text};
+use ogee_proto::mds::NvmeExportName;
 use std::fmt;
+
+const EXPORT_PREFIX: &str = "export:";
 
 /// A volume or a snapshot, by name or by id.
 ///
 /// Calls take anything that converts into one: text such as `team/db` and `team/db@monday`, or a
 /// reference to a [`VolumeInfo`] or [`SnapshotInfo`], which selects by id. As text, ids are written
-/// `id:12` and `id:12@id:7`.
+/// `id:12` and `id:12@id:7`. Calls about an NVMe export also take its [`NvmeExportInfo`], or
+/// `export:3`. That never means a later export of the same volume.
 ///
 /// A name may pass to another volume, but an id is never used twice. So a call by id is safe to
 /// repeat, even after a crash of your program: it cannot hit a stranger. To repeat a creation, see
@@ -41,6 +45,14 @@ impl Selector {
 
     pub(crate) fn volume(&self) -> Result<String> {
         Ok(VolumePath::parse(&self.0).map_err(|why| self.invalid(&why))?.to_string())
+    }
+
+    pub(crate) fn nvme_export(&self) -> Result<NvmeExportName> {
+        if let Some(Ok(id @ 1..)) = self.0.strip_prefix(EXPORT_PREFIX).map(str::parse::<u64>) {
+            return Ok(NvmeExportName { id, ..Default::default() });
+        }
+        let VolumeRef { path, snapshot } = self.either()?;
+        Ok(NvmeExportName { id: 0, path: path.to_string(), snapshot: snapshot.unwrap_or_default() })
     }
 
     /// The volume and the snapshot.
@@ -77,6 +89,12 @@ impl From<String> for Selector {
 impl From<&VolumeInfo> for Selector {
     fn from(volume: &VolumeInfo) -> Self {
         Self::volume_id(volume.id)
+    }
+}
+
+impl From<&NvmeExportInfo> for Selector {
+    fn from(export: &NvmeExportInfo) -> Self {
+        Self(format!("{EXPORT_PREFIX}{}", export.id))
     }
 }
 

@@ -159,6 +159,17 @@ impl Admission {
         self.changed.notify_waiters();
     }
 
+    /// Waits until [`Self::check`] fails.
+    pub(crate) async fn ended(&self) {
+        loop {
+            let changed = self.changed.notified();
+            if self.check().is_err() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// Ends a read-only attach permanently because its content no longer exists.
     pub(crate) fn lose(&self) {
         self.lifecycle.fetch_max(GONE, Ordering::SeqCst);

@@ -6,8 +6,8 @@
 //! place a segment of its layer. A snapshot's layer is not written below its seq. A read-only
 //! client of a live volume trusts only a query that was sent after its IO began. (A client that
 //! does not yet know it is fenced may still read zeros here, as it could have a moment earlier. The
-//! MDS confirms its zeroing requests, ADR 0014.) A clone inherits its ancestors' placements, so an
-//! unplaced segment hides no ancestor's data.
+//! MDS confirms its zeroing requests, ADR 0014. `path/anchor.rs` is for those that must not.) A
+//! clone inherits its ancestors' placements, so an unplaced segment hides no ancestor's data.
 //!
 //! At most one fetch and one allocation are in flight to the MDS; the caller retries. The cache
 //! takes 256 bytes per GiB of volume.
@@ -16,19 +16,24 @@ use crate::attachment::types::AttachInfo;
 use crate::cluster::state::ClusterState;
 use crate::mds_client::{MdsCallError, MdsClient, MdsResult};
 use ogee_common::geometry::{segment_of, slot_in_segment};
-use ogee_common::id::{ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId, VolumeSeq};
+use ogee_common::id::{
+    AttachEpoch, ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId, VolumeSeq,
+};
 use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds;
 use parking_lot::RwLock;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// Segments per GetLayout call after an unplaced segment, because large volumes have long empty
 /// stretches. Covers 1 TiB; the MDS allows up to 4,096 segments.
 const LAYOUT_SPARSE_SEGMENTS: u32 = 1024;
+/// Confirmations of one volume in flight. All volumes of a host share its limit of open MDS calls,
+/// and one deep queue of discards would use that up.
+const CONFIRMATIONS_PARALLEL: usize = 8;
 
 /// The copysets of a segment's chunks.
 pub(crate) type Placement = Arc<[CopysetId; CHUNKS_PER_SEGMENT as usize]>;
@@ -66,10 +71,13 @@ pub(crate) struct LayoutCache {
     live: Option<VolumeId>,
     /// Set for a snapshot. Later segments are not sealed at its seq, so it must not read them.
     seq: Option<VolumeSeq>,
+    /// Set for an anchored writer (`path/anchor.rs`). The MDS refuses it once it has a successor.
+    anchored: OnceLock<(VolumeId, AttachEpoch)>,
     next_query: AtomicU64,
     segments: RwLock<HashMap<u32, CachedSegment>>,
     asking: tokio::sync::Mutex<()>,
     placing: tokio::sync::Mutex<()>,
+    confirming: tokio::sync::Semaphore,
 }
 
 impl LayoutCache {
@@ -79,10 +87,12 @@ impl LayoutCache {
             layer,
             live,
             seq: None,
+            anchored: OnceLock::new(),
             next_query: AtomicU64::new(0),
             segments: RwLock::default(),
             asking,
             placing,
+            confirming: tokio::sync::Semaphore::new(CONFIRMATIONS_PARALLEL),
         }
     }
 
@@ -93,6 +103,24 @@ impl LayoutCache {
     /// Whether this client reads a live volume that others may write.
     pub(crate) const fn is_live(&self) -> bool {
         self.live.is_some()
+    }
+
+    pub(crate) fn anchor(&self, attach: &AttachInfo) {
+        self.anchored.get_or_init(|| (attach.volume, attach.epoch));
+    }
+
+    pub(crate) fn is_anchored(&self) -> bool {
+        self.anchored.get().is_some()
+    }
+
+    /// The first chunk that is known to have a copyset.
+    pub(crate) fn first_placed(&self) -> Option<(ChunkIndex, CopysetId)> {
+        let segments = self.segments.read();
+        let placed = |index: &u32| match segments.get(index)? {
+            CachedSegment::Placed(all) => Some((ChunkIndex(index * CHUNKS_PER_SEGMENT), all[0])),
+            CachedSegment::Absent { .. } => None,
+        };
+        placed(&0).or_else(|| segments.keys().filter_map(placed).min())
     }
 
     /// The oldest query whose absences hold for an IO that begins now.
@@ -148,7 +176,12 @@ impl LayoutCache {
         let is_sparse =
             before.is_some_and(|chunk| self.lookup(chunk, oldest) == LayoutLookup::Unplaced);
         let count = if is_sparse { LAYOUT_SPARSE_SEGMENTS } else { LAYOUT_PREFETCH_SEGMENTS };
-        self.ask(mds, mds::GetLayoutRequest { first, count, ..self.request() }).await
+        let mut request = mds::GetLayoutRequest { first, count, ..self.request() };
+        if let Some((volume, epoch)) = self.anchored.get() {
+            request.volume = volume.0;
+            request.epoch = epoch.0;
+        }
+        self.ask(mds, request).await
     }
 
     /// A request for no segments of the layer.
@@ -172,6 +205,7 @@ impl LayoutCache {
         attach: &AttachInfo,
         range: Range<u32>,
     ) -> MdsResult<Copysets> {
+        let _turn = self.confirming.acquire().await;
         let first = range.start;
         let count = range.end - range.start;
         let layer = self.layer.0;

@@ -93,6 +93,8 @@ pub(crate) struct LazyBackup {
     offered: Mutex<HashSet<u64>>,
     /// Set when the MDS reports that the layer is complete; never cleared.
     complete: AtomicBool,
+    /// Since when the repository has been asked, and has sent nothing.
+    silent_since: Mutex<Option<Instant>>,
     /// Time and result of the last MDS query. Locked during a query.
     asked: tokio::sync::Mutex<Option<(Instant, RestoreStatus)>>,
 }
@@ -118,6 +120,7 @@ impl LazyBackup {
             offers,
             offered: Mutex::default(),
             complete: AtomicBool::new(false),
+            silent_since: Mutex::default(),
             asked: tokio::sync::Mutex::default(),
         };
         (Arc::new(backup), taken)
@@ -133,6 +136,10 @@ impl LazyBackup {
         if self.hidden.as_ref().is_some_and(HiddenParent::complete) {
             self.offered.lock().clear();
         }
+    }
+
+    pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
+        !self.is_complete() && self.silent_since.lock().is_some_and(|at| at.elapsed() >= time)
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -261,6 +268,7 @@ impl LazyBackup {
             if self.is_complete() {
                 return Ok(BackupAnswer::Complete);
             }
+            self.silent_since.lock().get_or_insert_with(clock::now);
             let mut work = AbortOnDrop(self.control.spawn(ask(self.source.clone())));
             let done = tokio::select! {
                 biased;
@@ -272,7 +280,10 @@ impl LazyBackup {
                 }
             };
             let error = match done {
-                Ok(Ok(answer)) => return Ok(BackupAnswer::Held(answer)),
+                Ok(Ok(answer)) => {
+                    *self.silent_since.lock() = None;
+                    return Ok(BackupAnswer::Held(answer));
+                }
                 Ok(Err(error)) => error,
                 // The control thread ends with the cluster.
                 Err(_) => return Err(IoErrorKind::Closed.into()),
@@ -308,6 +319,7 @@ impl LazyBackup {
             let before = std::mem::replace(&mut received_bytes, self.source.received_bytes());
             if received_bytes > before {
                 at.cluster.backlog.note_progress();
+                *self.silent_since.lock() = None;
             }
             if self.restore_status(at, clock::now() - LAZY_ASK_EVERY).await?
                 == RestoreStatus::Complete

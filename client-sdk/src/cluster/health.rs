@@ -76,7 +76,8 @@ pub(crate) async fn report(weak: Weak<ClusterState>) {
         let report =
             move || source.upgrade().map(|cluster| report_of(&cluster)).unwrap_or_default();
         let answer = mds.call(methods::report_client, Attempts::Idempotent, report).await;
-        if let (Ok(_), Some(cluster)) = (&answer, weak.upgrade()) {
+        if let (Ok(reply), Some(cluster)) = (&answer, weak.upgrade()) {
+            *cluster.silent.lock() = reply.silent.iter().cloned().collect();
             cluster.contact.answered();
         }
         network.monitor(&answer.iter().flat_map(|reply| &reply.silent).cloned().collect());

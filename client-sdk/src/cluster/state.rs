@@ -10,6 +10,8 @@ use crate::cluster::routing::RouteTable;
 use crate::control::RuntimeThread;
 use crate::mds_client::MdsClient;
 use ogee_proto::neighbours::Neighbours;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
@@ -20,6 +22,8 @@ pub(crate) struct ClusterState {
     pub(crate) client: u64,
     pub(crate) contact: MdsContact,
     pub(crate) routes: RouteTable,
+    /// The addresses of chunkservers that the MDS last said it does not hear.
+    pub(crate) silent: Mutex<BTreeSet<String>>,
     pub(crate) locality: Locality,
     /// Volumes on different chunkservers still share this host's link.
     pub(crate) neighbours: Neighbours,

@@ -29,6 +29,7 @@ use ogee_common::id::{ChunkIndex, CopysetId, SegmentIndex};
 use ogee_common::limits::{
     CHUNK_BYTES, IO_BYTES_MAX, LAYOUT_PREFETCH_SEGMENTS, REQUEST_BYTES_MAX, SEGMENT_BYTES,
 };
+use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::data::PageMapReply;
 use smallvec::SmallVec;
 
@@ -199,7 +200,13 @@ pub(crate) async fn read(device: &impl ChunkDevice, offset: u64, len: u32) -> Re
     let part = |span: ChunkSpan| async move {
         match device.plain().copyset(span.chunk, Unplaced::Fine).await? {
             Some(copyset) => device.read_span(copyset, span).await,
-            None => Ok(ReadPiece::Zeros(span.len)),
+            None => {
+                let plain = device.plain();
+                if plain.at.layout.is_anchored() && !sim::injected(InjectedBug::NvmeStaleReads) {
+                    plain.confirm_epoch().await?;
+                }
+                Ok(ReadPiece::Zeros(span.len))
+            }
         }
     };
     let mut spans = chunk_spans(offset, u64::from(len), REQUEST_BYTES_MAX);
@@ -289,7 +296,11 @@ impl DataPath<'_> {
 
     /// Fetches up to `count` segments from `first` and confirms that this client is still the
     /// writer. Retries until the MDS replies. Returns the exclusive end of the fetched range.
-    async fn confirm_layout(&self, first: SegmentIndex, count: u32) -> Result<SegmentIndex> {
+    pub(super) async fn confirm_layout(
+        &self,
+        first: SegmentIndex,
+        count: u32,
+    ) -> Result<SegmentIndex> {
         let at = self.at;
         let behind = SegmentIndex(first.0 + count.min(LAYOUT_PREFETCH_SEGMENTS));
         let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);

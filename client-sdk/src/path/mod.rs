@@ -7,12 +7,13 @@
 //!                                ├ pieces       │
 //!                                └ full_pool    └ routing, resolve
 //! ```
-//! A read may try a follower first (`nearby`).
+//! A read may try a follower first (`nearby`). A gateway proves that it is not fenced (`anchor`).
 //!
 //! The steps here keep no state between IOs. [`crate::attachment`] has that of the volume
 //! (admission, write order, layout, fences, abandoned writes), and [`crate::cluster`] the routes.
 //! Nothing here reads a backup; [`crate::backed`] lies on top.
 
+mod anchor;
 pub(crate) mod attempt;
 pub(crate) mod changes;
 pub(crate) mod extents;

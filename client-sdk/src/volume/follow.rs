@@ -20,6 +20,7 @@ use crate::volume::watch;
 use bytes::Bytes;
 use ogee_common::backoff::Backoff;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
+use ogee_common::limits::FORMER_POOL_WAIT;
 use ogee_common::name::id_text;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::{
@@ -30,12 +31,11 @@ use std::time::Duration;
 
 /// How often a reader asks for changes. The MDS does not know its readers, so it cannot tell them.
 const READER_POLL: Duration = Duration::from_secs(5);
-/// After an error. Each refusal is a line in the audit log.
-const READER_POLL_AFTER_ERROR: Duration = Duration::from_secs(30);
-/// A guest waits for the pool that it has left until its whole pause is this long.
-const PAUSE_MAX: Duration = Duration::from_millis(800);
-/// That pool always gets this long.
-const CLOSE_MIN: Duration = Duration::from_millis(200);
+/// Each refusal is a line in the audit log.
+const READER_POLL_AFTER_REFUSAL: Duration = Duration::from_secs(30);
+/// A reader of a live volume must learn of a switch before its writer gives up on the old pool.
+const LIVE_READER_POLL: Duration = Duration::from_millis(750);
+const _: () = assert!(2 * LIVE_READER_POLL.as_millis() <= FORMER_POOL_WAIT.as_millis());
 
 pub(super) fn start(succession: &Arc<Succession>, session: &ClientSession) {
     let at = succession.now().at;
@@ -110,7 +110,7 @@ async fn outcome(HeldWrites { at, token, .. }: &HeldWrites) -> Option<HoldOutcom
 
 /// Makes the old head refuse readers of the live volume, before the first write that it would lack.
 /// The MDS orders the same, but that takes a heartbeat.
-async fn close_old_head(HeldWrites { at, session, since, .. }: &HeldWrites, ticket: Bytes) {
+async fn close_old_head(HeldWrites { at, session, .. }: &HeldWrites, ticket: Bytes) {
     let info = AttachInfo { epoch: AttachEpoch::LAST, ..at.info.clone() };
     let layout = LayoutCache::new(info.layer, None);
     let copysets = at.layout.copysets();
@@ -118,8 +118,7 @@ async fn close_old_head(HeldWrites { at, session, since, .. }: &HeldWrites, tick
         Attachment::new(at.cluster.clone(), info, at.chain.clone(), layout, VolumeSeq(1), 0);
     closer.ticket.set(ticket);
     let path = DataPath::new(&closer, session);
-    let limit = PAUSE_MAX.saturating_sub(since.elapsed()).max(CLOSE_MIN);
-    if tokio::time::timeout(limit, path.fence_in(copysets)).await.is_err() {
+    if tokio::time::timeout(FORMER_POOL_WAIT, path.fence_in(copysets)).await.is_err() {
         tracing::debug!(target: "controlpath", volume = %at.info.name, "the old pool is slow");
     }
 }
@@ -144,13 +143,15 @@ async fn follow_as_reader(weak: Weak<Succession>) {
     let Some(at) = weak.upgrade().map(|it| it.now().at) else { return };
     let mds = at.cluster.mds.clone();
     let request = FindVolumeRequest { volume: at.info.volume.0, even_if_deleted: true };
+    let poll = if at.layout.is_live() { LIVE_READER_POLL } else { READER_POLL };
     drop(at);
-    let mut pause = READER_POLL;
+    let mut pause = poll;
     let mut looked_at = None;
     loop {
         tokio::time::sleep(pause).await;
         let found = mds.find_volume(request).await;
-        pause = if found.is_ok() { READER_POLL } else { READER_POLL_AFTER_ERROR };
+        let is_refused = found.as_ref().is_err_and(|error| !error.kind.passes());
+        pause = if is_refused { READER_POLL_AFTER_REFUSAL } else { poll };
         let Ok(volume) = found else { continue };
         let Some(succession) = weak.upgrade() else { return };
         // No refusal may ever come: clones keep old layers, and the old pool may be switched off.

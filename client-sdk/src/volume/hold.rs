@@ -27,7 +27,7 @@ pub(super) struct HeldWrites {
     pub(super) token: u64,
     /// The control task's own.
     pub(super) session: Arc<ClientSession>,
-    pub(super) since: Instant,
+    since: Instant,
 }
 
 impl HeldWrites {

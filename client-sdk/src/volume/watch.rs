@@ -286,9 +286,10 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
     }
 }
 
-/// Fences an attach that the MDS has ended. That is no news to a client that is detaching.
+/// Fences an attach that the MDS has ended. That is no news to a client that is detaching, or to a
+/// gateway, whose volumes move in normal operation.
 fn end_by_mds(at: &Attachment, why: &str) {
-    if at.admission.check_new().is_ok() {
+    if at.admission.check_new().is_ok() && !at.layout.is_anchored() {
         tracing::warn!(target: "controlpath", volume = %at.info.name, "{why}");
     }
     at.end(true);

@@ -390,10 +390,12 @@ async fn io_waits_for_a_repository_that_does_not_answer() {
     let second = is_read(&v, 2 * BLOCK, 4096);
     let release = async {
         tokio::time::sleep(Duration::from_millis(80)).await;
+        assert!(v.misses_backup(Duration::from_millis(10)));
         repo.store().hangs = false;
     };
     let (first, ..) = Box::pin(within(async { tokio::join!(first, second, release) })).await;
     assert!(first.is_err(), "it was given up");
+    assert!(!v.misses_backup(Duration::from_millis(10)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@
 //! left to do. Only `threads.rs` uses real sockets, real time and the control thread.
 
 mod abandoned;
+mod anchor;
 mod chunkserver;
 mod control_plane;
 mod extents;

@@ -597,4 +597,5 @@ impl TaskService for Node {}
 impl PeerService for Node {}
 impl PolicyService for Node {}
 impl PoolMoveService for Node {}
+impl NvmeService for Node {}
 impl MirrorService for Node {}

@@ -7,6 +7,7 @@ use crate::mds::{LAYER, SIZE};
 use crate::{Fixture, pattern, read, run_until_idle, time_of, within, write};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, IoErrorKind, OpenMode, Volume};
+use ogee_common::limits::FORMER_POOL_WAIT;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds::attach_event::Event;
@@ -244,4 +245,14 @@ async fn slowed_large_writes_keep_flowing_and_none_nears_a_guests_timeout() {
     ends.sort_unstable();
     assert!(ends.windows(2).all(|pair| pair[1] - pair[0] < 400), "{ends:?}");
     assert!((9_000..10_500).contains(&ends[47]), "{ends:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_leaves_a_pool_that_never_refuses_it_before_the_writer_goes_on() {
+    let (f, _writer) = guest().await;
+    let reader = f.open_as("vol", OpenMode::ReadOnly).await;
+    assert_eq!(read(&reader, 0, 512).await, pattern(1, 512));
+    replace_head(&f, LAYER);
+    sleep(FORMER_POOL_WAIT).await;
+    assert_eq!(read(&reader, 0, 512).await, [0; 512]);
 }

@@ -23,6 +23,7 @@ pub(super) mod cross_site;
 mod hosts;
 mod input;
 mod mirrors;
+mod nvme;
 mod openapi;
 mod peers;
 mod policies;

@@ -5,8 +5,8 @@
 
 use super::problem::PROBLEM_JSON;
 use super::{
-    backups, cluster, hosts, mirrors, peers, policies, pool_moves, pools, router, snapshots, tasks,
-    tenants, volumes,
+    backups, cluster, hosts, mirrors, nvme, peers, policies, pool_moves, pools, router, snapshots,
+    tasks, tenants, volumes,
 };
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Content, Ref, ResponseBuilder};
@@ -47,6 +47,9 @@ use utoipa::{Modify, OpenApi};
         mirrors::list_mirror_policies, mirrors::create_mirror_policy,
         mirrors::replace_mirror_policy, mirrors::remove_mirror_policy,
         mirrors::list_mirrors, mirrors::change_mirrors, mirrors::end_rehearsal,
+        nvme::list_nvme_exports, nvme::create_nvme_export, nvme::get_nvme_export,
+        nvme::change_nvme_export, nvme::delete_nvme_export, nvme::get_nvme_connection,
+        nvme::list_nvme_gateways, nvme::forget_nvme_gateway,
     ),
     modifiers(&Common),
     security(("token" = [])),

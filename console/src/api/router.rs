@@ -7,8 +7,8 @@
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::views::{Answer, HealthView, Json};
 use super::{
-    Api, Principal, backups, cluster, hosts, mirrors, openapi, peers, policies, pool_moves, pools,
-    snapshots, tasks, tenants, volumes,
+    Api, Principal, backups, cluster, hosts, mirrors, nvme, openapi, peers, policies, pool_moves,
+    pools, snapshots, tasks, tenants, volumes,
 };
 use crate::limits::API_REQUEST_TIMEOUT;
 use axum::Router;
@@ -130,6 +130,7 @@ pub(crate) fn router(api: Arc<Api>) -> Router {
         .route("/v1/mirrors", get(mirrors::list_mirrors))
         .route("/v1/mirrors/{action}", post(mirrors::change_mirrors))
         .route("/v1/rehearsals/{rehearsal}", delete(mirrors::end_rehearsal))
+        .merge(nvme::routes())
         .method_not_allowed_fallback(Problem::new(ProblemKind::NoMethod, "see /openapi.json"))
         .fallback(Problem::new(ProblemKind::NoRoute, "see /openapi.json"))
         .layer(from_fn_with_state(api.clone(), attend))

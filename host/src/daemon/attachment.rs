@@ -21,7 +21,7 @@
 use super::guests::Guest;
 use super::nbd_export::{self, NbdSocket};
 use super::operations::{DaemonContext, DaemonMode};
-use super::protocol::{ControlRefusal, DiskStats, Listed, Phase, RequestStats};
+use super::protocol::{ControlRefusal, DiskStats, Listed, Phase};
 use super::running::{DiskServer, ServedVolume, ServerThread, SocketStats, identity, reserve};
 use super::spec::{Protocol, Spec};
 use super::state::SavedAttachment;
@@ -31,9 +31,8 @@ use super::users::SocketUsers;
 use crate::error::{HostError, Result};
 use crate::open::{close_volume, look_up_known, native, read_disk};
 use crate::served::VolumeVersion;
-use crate::volume_metrics::KINDS;
 use futures_util::future::{BoxFuture, OptionFuture};
-use ogee_client::{AttachInfo, BlockDevice, GuestDisk, OpStats, Volume, VolumeStats};
+use ogee_client::{AttachInfo, BlockDevice, GuestDisk, Volume, VolumeStats};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, CLIENT_REPORT_INTERVAL};
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -781,19 +780,10 @@ impl Attachment {
     /// Returns the statistics for a `stats` reply.
     pub(super) fn figures(&self) -> Option<DiskStats> {
         let (io, front_ends) = self.volume_stats()?;
-        let kinds = KINDS.map(|(kind, of_kind)| {
-            let OpStats { ops, errors, bytes, latency_us_log2, .. } = *of_kind(&io);
-            let latency_us_log2 = latency_us_log2.to_vec();
-            RequestStats { kind: kind.to_owned(), ios: ops, errors, bytes, latency_us_log2 }
-        });
         Some(DiskStats {
-            volume: self.name().to_string(),
-            socket: self.spec.socket.clone(),
             connections: front_ends.connections(),
             resubmitted: front_ends.resubmitted(),
-            in_flight: io.inflight,
-            throttled: io.throttled,
-            kinds: kinds.into(),
+            ..DiskStats::of(self.name().to_string(), self.spec.socket.clone(), &io)
         })
     }
 }

@@ -11,6 +11,7 @@ use super::running::SocketStats;
 use crate::volume_metrics::{LABELS, VolumeLabels, fill_by_volume};
 use ogee_metrics::{MetricSource, Page};
 use ogee_nbd::{CommandKind, CommandTotals, NbdTotals, Stage};
+use ogee_nvme::{NvmeExportPhase, NvmeExportStatus, NvmeGatewayStats};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -55,8 +56,45 @@ impl MetricSource for Daemon {
         if !nbd.is_empty() {
             fill_nbd(&nbd, page)?;
         }
+        if let Some(nvme) = self.nvme.get() {
+            let exports = nvme.exports();
+            fill_nvme(&nvme.gateway.stats(), &exports, page)?;
+            let io = |it: &NvmeExportStatus| Some((VolumeLabels::new(&it.volume, ""), it.io?));
+            volumes.extend(exports.iter().filter_map(io));
+        }
         fill_by_volume(&volumes, page)
     }
+}
+
+fn fill_nvme(
+    stats: &NvmeGatewayStats,
+    exports: &[NvmeExportStatus],
+    page: &mut Page<'_>,
+) -> fmt::Result {
+    use NvmeExportPhase::{Failing, Serving, Standby, Starting};
+    let count = |phase| exports.iter().filter(|export| export.state == phase).count() as u64;
+    let by_phase = [Serving, Standby, Starting, Failing].map(|phase| (phase.word(), count(phase)));
+    page.gauges("nvme_exports", "Exports of this gateway", "state", by_phase)?;
+    let meaning = "Whether the MDS has accepted a report of the gateway in the last 10 s";
+    page.gauge("nvme_mds_contact", meaning, stats.has_mds.into())?;
+    let target = &stats.target;
+    page.gauge("nvme_queues_open", "Admin and IO queues that are open", target.queues_open)?;
+    for (name, meaning, value) in [
+        ("nvme_takeovers", "Times that it became the owner of a volume", stats.takeovers),
+        ("nvme_connections", "Accepted connections", target.connections),
+        ("nvme_digest_errors", "PDUs whose data did not match its digest", target.digest_errors),
+        ("nvme_commands_failed", "IO commands that did not succeed", target.commands_failed),
+        ("nvme_commands_expired", "IO commands given back for a retry", target.commands_expired),
+    ] {
+        page.counter(name, meaning, value)?;
+    }
+    let failed = [
+        ("refused", target.connects_refused),
+        ("authentication", target.authentication_failures),
+        ("protocol", target.protocol_errors),
+        ("timeout", target.timeouts),
+    ];
+    page.counters("nvme_connections_failed", "Connections that ended in an error", "cause", failed)
 }
 
 /// Writes the sums over all NBD servers.

@@ -15,6 +15,7 @@
 //! | `guests.rs`, `users.rs` | the VMs that it is for; the processes on its socket |
 //! | `state.rs` | saving state for the next daemon; the state file |
 //! | `control.rs`, `protocol.rs`, `spec.rs` | the control socket and its protocol |
+//! | `nvme.rs` | the NVMe gateway, whose volumes the MDS chooses |
 //! | `metrics.rs` | `/metrics` |
 //! | `upgrade.rs`, `systemd.rs` | upgrade without a reconnection; messages to systemd |
 //!
@@ -27,6 +28,7 @@ pub(crate) mod dedicated;
 mod guests;
 mod metrics;
 mod nbd_export;
+mod nvme;
 pub(crate) mod operations;
 pub mod protocol;
 pub(crate) mod running;
@@ -40,6 +42,7 @@ pub(crate) mod tenure;
 mod upgrade;
 mod users;
 
+pub use nvme::NvmeOptions;
 pub use upgrade::UpgradeError;
 
 use crate::error::Result;
@@ -52,6 +55,9 @@ use std::num::NonZeroU64;
 pub trait Launcher {
     /// Connects to the cluster as this client.
     fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster>;
+
+    /// Learns where the NVMe gateway listens, before [`Launcher::ready`].
+    fn serves_nvme(&self, _addr: SocketAddr) {}
 
     /// Reports readiness after each volume's first attach attempt. An error stops the daemon.
     fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<()>;

@@ -5,13 +5,12 @@ use super::running::with_socket;
 use super::spec::Spec;
 use super::users::SocketUsers;
 use crate::error::{HostError, OrFailure, Result};
-use ogee_client::{BlockDevice, GuestDisk, SnapshotPosition, Volume};
+use ogee_client::{BlockDevice, GuestDisk, IoThreads, SnapshotPosition, Volume};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::name::VolumeRef;
 use ogee_nbd::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_nbd::{
-    Export, Freezer, FrozenServer, ListenOn, NbdConfig, NbdListening, NbdStats, NbdThreads,
-    ServeError,
+    Export, Freezer, FrozenServer, ListenOn, NbdConfig, NbdListening, NbdStats, ServeError,
 };
 use ogee_proto::mds::Snapshot;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use tokio::task::JoinHandle;
 use tracing::Instrument;
 
 /// All exports share these. They start with the first one and never end.
-static THREADS: OnceCell<NbdThreads> = OnceCell::const_new();
+static THREADS: OnceCell<IoThreads> = OnceCell::const_new();
 
 /// An export with the empty name, under which a client finds it again after a rename.
 pub(super) fn export(device: &GuestDisk, snapshots: &[Snapshot]) -> Export<GuestDisk> {
@@ -53,7 +52,7 @@ fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Snapsh
 /// An export's socket before the attach. Clients that connect wait.
 pub(super) struct NbdSocket {
     listening: NbdListening,
-    threads: &'static NbdThreads,
+    threads: &'static IoThreads,
 }
 
 impl NbdSocket {
@@ -65,7 +64,7 @@ impl NbdSocket {
     ) -> Result<Self> {
         let mut config =
             NbdConfig { close_on_growth: true, observer: Some(users), ..NbdConfig::new(vec![]) };
-        let threads = THREADS.get_or_try_init(|| async { NbdThreads::start(config.threads) });
+        let threads = THREADS.get_or_try_init(|| async { IoThreads::start("nbd", config.threads) });
         let threads = threads.await.or_failure("start the threads for NBD")?;
         let open = move |spec: Spec| {
             let Spec { socket: path, socket_mode: mode, socket_group: group, .. } = spec;

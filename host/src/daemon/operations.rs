@@ -7,6 +7,7 @@
 
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
 use super::guests::{self, Guest};
+use super::nvme::HostedGateway;
 use super::protocol::{
     Attach, CheckRestore, ControlRefusal, Detach, DiskStats, Listed, Phase, Reply, Request, Which,
 };
@@ -32,12 +33,12 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
 
 /// How long a listing waits for the volumes' current names.
-const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Concurrent attaches per `ogee host serve`, so that startup does not flood the MDS.
 pub(super) const VHOST_ATTACHES_PARALLEL: usize = 16;
 
@@ -88,6 +89,7 @@ pub(super) type FirstAttempt = oneshot::Receiver<Result<()>>;
 
 pub(crate) struct Daemon {
     pub(crate) context: Arc<DaemonContext>,
+    pub(super) nvme: OnceLock<HostedGateway>,
     turns: Mutex<HashMap<PathBuf, Arc<tokio::sync::Mutex<()>>>>,
 }
 
@@ -102,7 +104,7 @@ impl Daemon {
     pub(super) fn new(mode: DaemonMode, cluster: Cluster, store: PersistentTable) -> Arc<Self> {
         let attaches = Semaphore::new(VHOST_ATTACHES_PARALLEL);
         let context = Arc::new(DaemonContext { mode, cluster, attaches, store });
-        Arc::new(Self { context, turns: Mutex::default() })
+        Arc::new(Self { context, nvme: OnceLock::new(), turns: Mutex::default() })
     }
 
     pub(super) async fn answer(&self, request: Request) -> Reply {
@@ -126,6 +128,10 @@ impl Daemon {
             Request::List => {
                 self.learn_names().await;
                 return Reply::List(self.list());
+            }
+            Request::ListNvme => {
+                let Some(nvme) = self.nvme.get() else { return Reply::ListNvme(vec![]) };
+                return Reply::ListNvme(nvme.list().await);
             }
             Request::Stats => return Reply::Stats(self.figures()),
         };
@@ -433,7 +439,8 @@ impl Daemon {
     }
 
     fn figures(&self) -> Vec<DiskStats> {
-        self.attachments().iter().filter_map(|attachment| attachment.figures()).collect()
+        let exports = self.nvme.get().into_iter().flat_map(HostedGateway::figures);
+        self.attachments().iter().filter_map(|it| it.figures()).chain(exports).collect()
     }
 
     /// Stops serving, and detaches the volumes that nobody needs. All stay in the state file.

@@ -18,12 +18,16 @@
 use super::spec::{Protocol, Spec};
 use crate::error::{HostError, OrFailure, Result};
 use crate::limits::VHOST_CONTROL_LINE_BYTES_MAX;
+use crate::volume_metrics::KINDS;
+use ogee_client::{OpStats, VolumeStats};
 use ogee_common::id::AttachEpoch;
 use ogee_common::owner::{DiskId, Owner};
 use ogee_os::error::ErrorKind;
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
+
+pub use ogee_nvme::NvmeExportStatus;
 
 /// The protocol version.
 pub const VERSION: u32 = 1;
@@ -43,6 +47,8 @@ pub enum Request {
     CheckRestore(CheckRestore),
     /// List the attached volumes.
     List,
+    /// List the exports of the NVMe gateway.
+    ListNvme,
     /// Get IO statistics for each volume.
     Stats,
 }
@@ -114,7 +120,9 @@ pub enum Reply {
     Disk(DiskId),
     /// The attached volumes, sorted by socket.
     List(Vec<Listed>),
-    /// Statistics for each volume, sorted by socket.
+    /// The gateway's exports, oldest first. There are none if the daemon is no gateway.
+    ListNvme(Vec<NvmeExportStatus>),
+    /// Statistics for each volume, sorted by socket. Those of NVMe exports follow.
     Stats(Vec<DiskStats>),
     /// The request was refused or failed.
     Error(ControlRefusal),
@@ -195,9 +203,9 @@ pub struct Listed {
 pub struct DiskStats {
     /// The volume's name.
     pub volume: String,
-    /// Its socket.
+    /// Its socket, or `nvme:` and the gateway's address.
     pub socket: PathBuf,
-    /// Front ends that connected.
+    /// Front ends that connected. Of an NVMe export: the hosts that are connected.
     pub connections: u64,
     /// Requests resubmitted after a crash or a hand-over.
     pub resubmitted: u64,
@@ -207,6 +215,26 @@ pub struct DiskStats {
     pub throttled: u64,
     /// By kind of IO: read, write, flush, discard, write_zeroes.
     pub kinds: Vec<RequestStats>,
+}
+
+impl DiskStats {
+    /// Without figures about front ends.
+    pub(super) fn of(volume: String, socket: PathBuf, io: &VolumeStats) -> Self {
+        let kinds = KINDS.map(|(kind, of_kind)| {
+            let OpStats { ops, errors, bytes, latency_us_log2, .. } = *of_kind(io);
+            let latency_us_log2 = latency_us_log2.to_vec();
+            RequestStats { kind: kind.to_owned(), ios: ops, errors, bytes, latency_us_log2 }
+        });
+        Self {
+            volume,
+            socket,
+            connections: 0,
+            resubmitted: 0,
+            in_flight: io.inflight,
+            throttled: io.throttled,
+            kinds: kinds.into(),
+        }
+    }
 }
 
 /// A volume's statistics for one kind of IO.

@@ -7,6 +7,7 @@
 //! acknowledged write.
 
 use super::control::ControlSocket;
+use super::nvme::{HostedGateway, NvmeOptions, PreparedGateway};
 use super::operations::{Daemon, DaemonMode};
 use super::state::{PersistentTable, SavedState, StateFile};
 use super::upgrade::{
@@ -17,7 +18,7 @@ use crate::error::{HostError, Result};
 use crate::socket_lock::SocketLock;
 use crate::volume_metrics::serve_metrics;
 use futures_util::FutureExt;
-use futures_util::future::{LocalBoxFuture, join_all};
+use futures_util::future::{LocalBoxFuture, OptionFuture, join, join_all};
 use ogee_metrics::MetricsServer;
 use ogee_os::files::beside;
 use ogee_os::logging;
@@ -44,6 +45,8 @@ pub struct ServeConfig {
     pub socket_group: Option<u32>,
     /// Where to answer `GET /metrics`.
     pub metrics: Option<SocketAddr>,
+    /// Makes the daemon an NVMe gateway.
+    pub nvme: Option<NvmeOptions>,
     /// Take over from the daemon on the control socket, if there is one.
     pub upgrade: bool,
 }
@@ -80,7 +83,8 @@ async fn serve(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let subject = config.subject();
     let inheritance = if config.upgrade {
-        upgrade::take_over(launcher, &config.control, &subject, config.metrics, &mut signals)
+        let nvme = config.nvme.as_ref();
+        upgrade::take_over(launcher, &config.control, &subject, config.metrics, nvme, &mut signals)
             .await?
     } else {
         None
@@ -93,7 +97,12 @@ async fn serve(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
             (prepare(launcher, config, lock.client()).inspect_err(|_| lock.not_attached())?, lock)
         }
     };
-    let PreparedDaemon { daemon, control, upgrades, metrics, volumes, sockets } = prepared;
+    let PreparedDaemon { daemon, control, upgrades, metrics, volumes, sockets, nvme } = prepared;
+    if let Some(nvme) = nvme {
+        let started = HostedGateway::start(&daemon.context.cluster, nvme)
+            .map(|nvme| launcher.serves_nvme(daemon.nvme.get_or_init(|| nvme).listens_on()));
+        upgrade::unless_inherited(is_upgrade, started)?;
+    }
     // Each attachment logs and reports its own result.
     let tried = join_all(daemon.resume(volumes, sockets)).map(drop).shared();
     let missing = tokio::spawn(Arc::clone(&daemon).miss_guests());
@@ -117,8 +126,9 @@ async fn serve(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
         () = signals.wait() => Ok(()),
     };
     missing.abort();
+    let handed_over = OptionFuture::from(daemon.nvme.get().map(HostedGateway::stop));
     let ended = tokio::select! {
-        ended = daemon.end() => ended,
+        (ended, _) = join(daemon.end(), handed_over) => ended,
         () = signals.wait() => Err(HostError::SecondSignal { effect: "volumes stay attached" }),
     };
     // If a volume may still be attached, keep the client id for the next daemon.
@@ -136,6 +146,7 @@ struct PreparedDaemon {
     metrics: Option<MetricsServer>,
     volumes: SavedState,
     sockets: InheritedSockets,
+    nvme: Option<PreparedGateway>,
 }
 
 fn inherit(config: &ServeConfig, from: Inheritance) -> (PreparedDaemon, SocketLock) {
@@ -147,6 +158,7 @@ fn inherit(config: &ServeConfig, from: Inheritance) -> (PreparedDaemon, SocketLo
         metrics: upgrade::resume_metrics(from.metrics, &daemon),
         volumes: from.state,
         sockets: from.sockets,
+        nvme: from.nvme,
         daemon,
     };
     (prepared, from.lock)
@@ -162,11 +174,19 @@ fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result
         Some(path) => StateFile::open(path).map(|(file, volumes)| (Some(file), volumes))?,
         None => (None, SavedState::default()),
     };
+    let nvme = config.nvme.clone().map(|options| match options.bind() {
+        // Guests must not wait for an address that only the gateway needs.
+        Err(_) if !volumes.volumes.is_empty() && options.listen.port() != 0 => {
+            Ok(PreparedGateway { options, listener: None })
+        }
+        bound => bound.map(|listener| PreparedGateway { options, listener: Some(listener) }),
+    });
+    let nvme = nvme.transpose()?;
     let cluster = launcher.connect(NonZeroU64::new(client))?;
     let daemon = Daemon::new(config.mode(), cluster, PersistentTable::new(state));
     let metrics = config.metrics.map(|addr| serve_metrics(addr, daemon.clone())).transpose()?;
     logging::start_for_daemon();
     let upgrades = UpgradeSocket::bind(&config.control);
     let sockets = InheritedSockets::new();
-    Ok(PreparedDaemon { daemon, control: Some(control), upgrades, metrics, volumes, sockets })
+    Ok(PreparedDaemon { daemon, control: Some(control), upgrades, metrics, volumes, sockets, nvme })
 }

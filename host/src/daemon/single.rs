@@ -80,7 +80,7 @@ async fn serve(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<
     let subject = config.subject();
     let inheritance = if config.upgrade {
         let socket = &config.spec.socket;
-        upgrade::take_over(launcher, socket, &subject, config.metrics, &mut signals).await?
+        upgrade::take_over(launcher, socket, &subject, config.metrics, None, &mut signals).await?
     } else {
         None
     };

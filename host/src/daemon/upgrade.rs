@@ -21,6 +21,7 @@ pub(super) use socket::{DiskFacts, FrozenSocket, SocketHolder};
 
 use super::attachment::Attachment;
 use super::control::ControlSocket;
+use super::nvme::{self, HostedGateway, NvmeOffer, NvmeOptions, PreparedGateway};
 use super::operations::{Daemon, VHOST_ATTACHES_PARALLEL};
 use super::spec::Spec;
 use super::state::SavedState;
@@ -31,6 +32,7 @@ use crate::socket_lock::SocketLock;
 use crate::volume_metrics::serve_metrics;
 use futures_util::future::{OptionFuture, join_all, try_join_all};
 use ogee_client::{BlockDevice, Cluster, IoErrorKind};
+use ogee_common::owner::DiskId;
 use ogee_metrics::MetricsServer;
 use ogee_os::files::beside;
 use ogee_os::logging;
@@ -80,6 +82,11 @@ pub enum UpgradeError {
     #[error("it serves something else, or with other options ({theirs}); use those")]
     OtherSubject { theirs: String },
     #[error(
+        "as the NVMe gateway {name} at {addr}, it is the only path of connected hosts; keep its \
+         --nvme options until they have disconnected, see: ogee host ls --nvme"
+    )]
+    OtherGateway { name: String, addr: SocketAddr },
+    #[error(
         "the other daemon belongs to user {uid}; run as that user, or type: systemctl reload ogee-host"
     )]
     OtherUser { uid: u32 },
@@ -124,6 +131,7 @@ struct Offer {
     metrics: Option<SocketAddr>,
     /// The disks that work now, and so must work afterwards.
     disks: Vec<Spec>,
+    nvme: Option<NvmeOffer>,
 }
 
 /// What the old daemon leaves. The descriptors follow.
@@ -213,6 +221,7 @@ impl Incumbent<'_> {
                 client: self.lock.client(),
                 metrics: self.metrics.as_ref().map(MetricsServer::addr),
                 disks: working_disks(self.daemon).await,
+                nvme: self.daemon.nvme.get().map(HostedGateway::offer),
             };
             wire.send(&VERSION).await?;
             wire.send(&offer).await?;
@@ -347,6 +356,7 @@ pub(super) struct Inheritance {
     pub sockets: InheritedSockets,
     /// For [`resume_metrics`].
     pub metrics: Option<SocketAddr>,
+    pub nvme: Option<PreparedGateway>,
 }
 
 /// Takes over from the daemon on `socket`. Returns `None` if there is no daemon.
@@ -355,6 +365,7 @@ pub(super) async fn take_over(
     socket: &Path,
     subject: &str,
     metrics: Option<SocketAddr>,
+    nvme: Option<&NvmeOptions>,
     signals: &mut StopSignals,
 ) -> Result<Option<Inheritance>> {
     use io::ErrorKind::{ConnectionRefused, InvalidInput, NotFound};
@@ -372,7 +383,14 @@ pub(super) async fn take_over(
         for some in offer.disks.chunks(VHOST_ATTACHES_PARALLEL) {
             try_join_all(some.iter().map(|spec| check_disk(&cluster, spec))).await?;
         }
-        Ok::<_, HostError>(receive_estate(&mut wire, socket, &offer, cluster).await?)
+        let nvme = nvme::after_upgrade(offer.nvme.as_ref(), nvme)?;
+        if let (Some(old), Some(_)) = (&offer.nvme, &nvme) {
+            for some in old.disks.chunks(VHOST_ATTACHES_PARALLEL) {
+                try_join_all(some.iter().map(|disk| check_export(&cluster, *disk))).await?;
+            }
+        }
+        let inheritance = receive_estate(&mut wire, socket, &offer, cluster).await?;
+        Ok::<_, HostError>(Inheritance { nvme, ..inheritance })
     };
     let mut inheritance = tokio::select! {
         biased;
@@ -425,6 +443,10 @@ async fn check_disk(cluster: &Cluster, spec: &Spec) -> Result<()> {
     read_disk(cluster, spec.disk, &spec.name()?).await.map(drop)
 }
 
+async fn check_export(cluster: &Cluster, disk: DiskId) -> Result<()> {
+    read_disk(cluster, disk, &disk.numbers()).await.map(drop)
+}
+
 async fn receive_estate(
     wire: &mut Wire,
     socket: &Path,
@@ -446,6 +468,7 @@ async fn receive_estate(
         control: ControlSocket::inherit(wire.files().await?)?,
         sockets: HashMap::new(),
         metrics: offer.metrics,
+        nvme: None,
     };
     for (path, facts) in sockets {
         inheritance.sockets.insert(path, (facts, FrozenSocket::receive(wire).await?));
@@ -453,10 +476,10 @@ async fn receive_estate(
     Ok(inheritance)
 }
 
-/// Passes on a failure to say `ready`, unless the daemon has inherited guests.
+/// Passes on a failure of the start, unless the daemon has inherited guests.
 pub(super) fn unless_inherited(is_upgrade: bool, said: Result<()>) -> Result<()> {
     if is_upgrade && let Err(error) = &said {
-        tracing::warn!(target: "controlpath", error = error.chain(), "failed to report the upgrade");
+        tracing::warn!(target: "controlpath", error = error.chain(), "a step after the upgrade failed");
         return Ok(());
     }
     said

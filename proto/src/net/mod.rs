@@ -266,6 +266,17 @@ impl Accepted {
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
+
+    /// The bare connection, for a protocol that is not Ogee's own: nobody has authenticated the
+    /// peer. From now on the calling runtime drives it.
+    pub fn into_plain(self) -> io::Result<Stream> {
+        Ok(match self.stream {
+            AcceptedStream::Socket(stream) => {
+                Stream::plain(tokio::net::TcpStream::from_std(stream.into_std()?)?)
+            }
+            AcceptedStream::Wire(pipe) => Stream::wire(pipe),
+        })
+    }
 }
 
 /// Listens on `addr`; port 0 picks a free one.

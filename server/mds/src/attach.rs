@@ -11,6 +11,7 @@ use crate::mirrors::standby::Standbys;
 use crate::volumes::namespace::Volumes;
 use crate::volumes::taking::Takeovers;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
+use ogee_common::limits::FORMER_POOL_WAIT;
 use ogee_common::name::id_text;
 use ogee_common::owner::{Owner, cluster_prefix};
 use ogee_mds_machine::attach::{Applicant, AttachWay};
@@ -20,15 +21,12 @@ use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ClusterRow, LayerRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{attach, layers, migration, mirrors, options, origins, owners};
+use ogee_mds_machine::{attach, layers, migration, mirrors, nvme, options, origins, owners};
 use ogee_proto::mds;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Maximum attempts for an attach that races with other attaches.
 const ATTEMPTS: usize = 4;
-/// Three heartbeats, and less than a client waits for its answer.
-const FORMER_POOL_WAIT: Duration = Duration::from_millis(1500);
 /// For the keep-alives of a client that knows no copyset yet.
 const CHUNKSERVERS_PER_GRANT: usize = 6;
 
@@ -188,6 +186,9 @@ impl Attaches {
         }
         if row.attach_of(applicant.tenure).is_some() {
             return Ok(AttachWay::Open { ends: None, cancels: None, boot });
+        }
+        if !r.steal {
+            self.core.read(|tx| nvme::refuse(tx, volume))?;
         }
         let owner = applicant.owner.as_ref();
         owners::admit(volume, &row, owner)?;

@@ -17,6 +17,7 @@
 //! | `chunkservers` | registration and heartbeats |
 //! | `recovery` | lost or outdated metadata; lost majorities |
 //! | `health` | status, events, listings, scrubs |
+//! | `nvme` | NVMe/TCP exports, their gateways and owners |
 //! | `attach`, `mirrors` | clients; mirroring to and from peers |
 //! | `access`, `tasks` | members and tickets; service tasks |
 //! | `policies` | periodic snapshots and backups |
@@ -48,6 +49,7 @@ mod memory;
 mod metrics;
 mod mirrors;
 mod nodes;
+mod nvme;
 mod placement;
 mod policies;
 mod pool_moves;

@@ -20,6 +20,7 @@ use crate::core::log::GroupLog;
 use crate::error::{MdsError, MdsErrorStage as Stage};
 use crate::identity::Identity as NodeIdentity;
 use crate::metrics::{self, Metrics};
+use crate::nodes::own::OwnLog;
 use crate::nodes::roster_store::{RosterStore, link_identity};
 use crate::nodes::{bootstrap, published, replica};
 use crate::service::leader_tasks;
@@ -120,6 +121,7 @@ async fn bootstrap_and_serve(
         };
     }
     roster_store.jobs = jobs;
+    roster_store.log = Some(OwnLog::new(&wal));
     let node = Node::start(&config, dir, store, wal, Arc::new(roster_store), network).await?;
     let result = node.serve(listener, addrs, &config, shutdown).await;
     node.stop().await;

@@ -363,7 +363,8 @@ fn displaced(all: &[m::Snapshot], new: &m::Snapshot, retention: &Retention) -> V
     let own: Vec<_> = all.iter().rev().filter(is_own).filter(|old| old.ready).collect();
     let times: Vec<_> = own.iter().map(|old| old.created_unix_ms).collect();
     let judged = own.into_iter().zip(retention.expired(&times));
-    judged.filter(|(old, has_expired)| *has_expired && !old.shared).map(|(old, _)| old.id).collect()
+    let unused = judged.filter(|(old, _)| !old.shared && old.nvme_export == 0);
+    unused.filter(|(_, has_expired)| *has_expired).map(|(old, _)| old.id).collect()
 }
 
 async fn noted_index(repo: &Repository, id: BackupId) -> Result<Index> {

@@ -8,6 +8,7 @@
 mod config;
 mod frames;
 mod nbd;
+mod nvme;
 mod qcow2;
 mod request;
 
@@ -27,7 +28,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 13] = [
+pub const TARGETS: [Target; 17] = [
     target("frames", frames::run),
     target("raft_messages", ogee_raft::fuzzing::raft_messages),
     target("log_batch", ogee_wal::fuzzing::log_batch),
@@ -37,6 +38,10 @@ pub const TARGETS: [Target; 13] = [
     target("mds_records", ogee_mds_machine::fuzzing::mds_records),
     target("virtio_request", request::run),
     target("nbd", nbd::run),
+    target("nvme_pdus", nvme::pdus),
+    Target { name: "nvme_connection", run: nvme::connection, smoke_runs: 500 },
+    Target { name: "nvme_chap", run: nvme::chap, smoke_runs: 300 },
+    Target { name: "mirror_frames", run: ogee_replication::mirror::fuzz_frames, smoke_runs: 2_000 },
     target("copy_batch", ogee_replication::copy::fuzz_batch),
     target("config", config::run),
     Target {

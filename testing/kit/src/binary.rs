@@ -11,8 +11,14 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 /// The folders of the workspace whose libraries are not linked into `ogee`.
-const NOT_LINKED: [&str; 5] =
-    ["testing", "vm-tests", "common/test-support", "proto/test-network", "vhost-blk/test-driver"];
+const NOT_LINKED: [&str; 6] = [
+    "testing",
+    "vm-tests",
+    "common/test-support",
+    "proto/test-network",
+    "vhost-blk/test-driver",
+    "nvme/test-initiator",
+];
 
 /// The `ogee` binary under test: `OGEE_BIN`, or else the one in this program's build folder.
 ///

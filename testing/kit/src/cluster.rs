@@ -205,6 +205,15 @@ impl Cluster {
         self.revive_with(&[])
     }
 
+    /// Adds the daemons `nvme-1`, `nvme-2`, ... to a cluster that has none.
+    pub fn start_nvme_gateways(&mut self, count: u32) -> Result<()> {
+        let addrs: Result<Vec<_>> = (0..count).map(|_| self.reserve_addr()).collect();
+        let file = self.path("cluster/dev.toml");
+        let record = std::fs::read_to_string(&file)?;
+        std::fs::write(file, format!("{record}nvme_gateways = {:?}\n", addrs?))?;
+        self.revive()
+    }
+
     /// Restarts all chunkservers with a reserve of this percentage of their free space. At 50 they
     /// are low on space, at 200 full.
     pub fn reserve_space(&mut self, percent: u64) -> Result<()> {

@@ -9,11 +9,12 @@ use std::path::Path;
 use std::process::Stdio;
 
 fn scenario(name: &str) -> Result<()> {
-    scenario_under("python3", name)
+    scenario_under("python3", name, &[])
 }
 
-/// The scenario has its own watchdog, which can say where it hangs.
-fn scenario_under(python: &str, name: &str) -> Result<()> {
+/// The scenario has its own watchdog, which can say where it hangs. It may cause `warnings`
+/// before its faults begin.
+fn scenario_under(python: &str, name: &str, warnings: &[&'static str]) -> Result<()> {
     let scratch = paths::scratch()?;
     let logs = paths::logs()?.join(format!("operations-{name}"));
     if logs.exists() {
@@ -31,6 +32,9 @@ fn scenario_under(python: &str, name: &str) -> Result<()> {
     ensure!(status.success(), "{name}.py ended with {status}; its logs: {}", logs.display());
     let check = LogCheck::default();
     check.expect("OGEE_DISK_FAULTS");
+    for warning in warnings {
+        check.expect(warning);
+    }
     watch_all(&check, &logs.join("before-faults"))?;
     check.begin_faults()?;
     watch_all(&check, &logs.join("complete"))?;
@@ -78,7 +82,7 @@ fn hosts_are_serviced_regrouped_and_renumbered_without_editing_a_file() -> Resul
 #[ignore = "needs root and libnbd"]
 fn two_hosts_fail_over_after_one_of_them_and_the_arbiter_were_replaced() -> Result<()> {
     // Only the system's Python has libnbd.
-    scenario_under("/usr/bin/python3", "two_hosts")
+    scenario_under("/usr/bin/python3", "two_hosts", &[])
 }
 
 #[test]
@@ -132,7 +136,8 @@ fn alerts_fire_after_their_faults_and_at_no_other_time() -> Result<()> {
 #[test]
 #[ignore = "needs root, fio, Chromium and Playwright"]
 fn the_console_works_in_a_browser() -> Result<()> {
-    scenario("console")
+    // It revokes a peer that still runs.
+    scenario_under("python3", "console", &["it asks for a pairing that this cluster does not have"])
 }
 
 #[test]

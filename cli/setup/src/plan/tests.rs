@@ -71,6 +71,17 @@ fn an_arbiter_has_only_an_mds_node_until_it_is_given_a_disk() {
 }
 
 #[test]
+fn a_gateway_follows_its_host_to_a_new_address_unless_it_is_on_another_network() {
+    for [old, new] in [["10.0.0.1:4420", "10.1.0.1:4420"], ["10.9.0.1:4420"; 2]] {
+        let mut files = HostFiles::default();
+        apply(&request("10.0.0.1", &[]), &mut files);
+        files.client = files.client.map(|text| with_nvme_gateway(&text, old.parse().ok()));
+        apply(&SetupRequest { changes_address: true, ..request("10.1.0.1", &[]) }, &mut files);
+        assert_eq!(nvme_gateway(&files.client.expect("a file")), new.parse().ok());
+    }
+}
+
+#[test]
 fn one_host_has_three_zones() {
     let mut files = HostFiles::default();
     let one = SetupRequest { one_host: true, ..request("10.0.0.1", &[]) };

@@ -73,6 +73,7 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
         _ => {
             mirrors::selection::follow(tx)?;
             pool_moves::follow(tx, &envelope.command, envelope.now_unix_ms)?;
+            super::nvme::follow(tx, &envelope.command, envelope.now_unix_ms)?;
             tenants::account(tx, &envelope.command, envelope.caller.as_ref())?;
         }
     }
@@ -190,6 +191,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         }
         Command::Access(command) => access::run(tx, command, now_unix_ms),
         Command::Mirror(command) => mirrors::run(tx, command, now_unix_ms),
+        Command::Nvme(command) => super::nvme::run(tx, command, tenant.is_some(), now_unix_ms),
         Command::Peer(command) => super::peers::run(tx, command, now_unix_ms),
         Command::Pool(command) => pools::run(tx, command),
         Command::PoolMove(command) => pool_moves::run(tx, command, tenant, now_unix_ms),

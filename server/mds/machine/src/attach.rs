@@ -19,6 +19,7 @@ use super::{
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 use ogee_common::owner::Owner;
+use ogee_common::sim::{self, InjectedBug};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -68,7 +69,10 @@ pub fn attach(
     let Applicant { client, description, tenure, mut owner, migrations, data_key } =
         applicant.clone();
     super::encryption::require(tx, id, data_key)?;
-    let epoch = AttachEpoch(volume.epoch.0 + 1);
+    // The MDS has ordered the fence for such an attach already.
+    let is_reserved = volume.attach_of(tenure).is_some_and(AttachRow::is_reserved);
+    let shares_epoch = is_reserved && sim::injected(InjectedBug::NvmeSharedEpoch);
+    let epoch = AttachEpoch(volume.epoch.0 + u64::from(!shares_epoch));
     // A recovery may have lost a hand-over. The client that it has found knows better.
     if !(matches!(way, AttachWay::Resume { .. }) && volume.attach_of(0).is_some()) {
         owners::admit(id, &volume, owner.as_ref())?;
@@ -87,7 +91,7 @@ pub fn attach(
     volume.migrations = migrations;
     volume.owner = owner.clone().filter(Owner::is_lasting).or(volume.owner);
     let new = AttachRow { epoch, client, description, tenure, owner };
-    if let Some(old) = volume.attached.replace(new) {
+    if let Some(old) = volume.attached.replace(new).filter(|_| !is_reserved) {
         mark_unclean(tx, volume.layer)?;
         // The new client raises the fence only in the copysets that it uses.
         if (old.client, old.tenure) != (client, tenure) {

@@ -211,6 +211,7 @@ impl Bench {
         let loaded = super::Resident::load(&*self.store).expect("load");
         let kept = self.shared.resident.read();
         assert_eq!((&kept.tables, &kept.volumes), (&loaded.tables, &loaded.volumes));
+        assert_eq!(kept.nvme, loaded.nvme);
         rows
     }
 

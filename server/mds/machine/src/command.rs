@@ -21,8 +21,8 @@ use super::service_tasks::ServiceTaskCommand;
 use super::trash::TrashCommand;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, LayerId, PolicyId, PoolId, ReplicaId, SegmentIndex,
-    ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, LayerId, NvmeExportId, PolicyId, PoolId, ReplicaId,
+    SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::name::Labels;
 use ogee_common::owner::{DiskId, Origin, Owner};
@@ -273,6 +273,8 @@ pub enum Command {
     PoolMove(super::pool_moves::PoolMoveCommand),
     /// See [`super::mirrors`].
     Mirror(Box<super::mirrors::MirrorCommand>),
+    /// See [`super::nvme`].
+    Nvme(Box<super::nvme::NvmeCommand>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -313,6 +315,8 @@ pub enum CommandOutcome {
     /// The policy that was made or changed.
     Policy(PolicyId),
     MirrorRound(super::mirrors::rounds::BegunRound),
+    /// The export that was made or changed.
+    NvmeExport(NvmeExportId),
 }
 
 /// A volume as callers see it.
@@ -350,6 +354,7 @@ pub struct VolumeInfo {
     /// The task that moves it, and the name of its new pool.
     pub pool_move: Option<(ServiceTaskId, String)>,
     pub mirror_role: Option<super::mirrors::MirrorRole>,
+    pub nvme_export: Option<NvmeExportId>,
 }
 
 /// A snapshot as callers see it.
@@ -371,6 +376,7 @@ pub struct SnapshotInfo {
     pub group: Option<SnapshotGroupId>,
     pub group_size: u32,
     pub shared: bool,
+    pub nvme_export: Option<NvmeExportId>,
     pub labels: Labels,
     /// The last path of its volume, if that is deleted.
     pub deleted_volume: Option<String>,

@@ -8,10 +8,11 @@
 //! - A claim has no effect if the holder changed after the leader checked it.
 
 use super::command::{CommandOutcome, Registration};
-use super::row::{ChunkserverRow, ChunkserverUuidRow, IdentityRow};
-use super::{CommandRefusal, Step, Tx, topology};
+use super::row::{ChunkserverRow, ChunkserverUuidRow, CopysetRow, IdentityRow};
+use super::{CommandRefusal, Step, Tx, failover, topology};
 use ogee_common::id::ChunkserverId;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// A process's request for a chunkserver identity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,13 +29,26 @@ pub struct Claim {
     pub new_disk: bool,
 }
 
-/// Commands on chunkserver identities. Add new variants at the end.
+/// What one process of an MDS node has reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeMark {
+    pub incarnation: u64,
+    pub high_water_mark: u64,
+}
+
+/// By the instance of each MDS node. Only clusters that have had a pool of two replicas have it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeMarksRow(pub BTreeMap<[u8; 16], NodeMark>);
+
+/// Commands on identities. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IdentityCommand {
     /// A process takes an identity.
     Claim(Claim),
     /// Saves the high-water marks of these disks.
     SaveHighWaterMarks { marks: Vec<(ChunkserverId, u64)> },
+    /// Saves those of the MDS nodes. An older copy among them may have forgotten any failover.
+    SaveNodeMarks { marks: NodeMarksRow, has_older_copy: bool },
 }
 
 /// Carries out a command.
@@ -45,6 +59,15 @@ pub enum IdentityCommand {
 pub fn run(tx: &mut Tx<'_>, command: &IdentityCommand, now_unix_ms: u64) -> Step {
     match command {
         IdentityCommand::Claim(claim) => take(tx, claim, now_unix_ms),
+        IdentityCommand::SaveNodeMarks { marks, has_older_copy } => {
+            tx.put(&(), marks);
+            if *has_older_copy {
+                for (copyset, _) in tx.all::<CopysetRow>()? {
+                    failover::forget_current(tx, copyset, now_unix_ms)?;
+                }
+            }
+            Ok(CommandOutcome::Done)
+        }
         IdentityCommand::SaveHighWaterMarks { marks } => {
             for (id, high_water_mark) in marks {
                 let row = of(tx, *id)?;

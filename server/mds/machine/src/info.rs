@@ -79,6 +79,7 @@ fn volume_at(
         depth: depth(tx, &layer, depths)?,
         pool: row.pool,
         mirror_role: super::mirrors::role_of(tx, id)?,
+        nvme_export: super::nvme::export_of(tx, id, None)?,
         pool_move: super::pool_moves::of(tx, id)?,
         origin: tx.get(&(id, origins::LIVE))?,
     })
@@ -126,6 +127,7 @@ pub fn snapshot(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<Sn
         consistency: row.consistency,
         origin: tx.get(&(row.volume, id))?,
         volume_adopted: origins::adopted(tx, row.volume, origins::LIVE)?,
+        nvme_export: super::nvme::export_of(tx, row.volume, Some(id))?,
         shared: tx.has::<super::access::SharedRow>(&id)?,
         group: grouped.map(|row| row.group),
         group_size: grouped.map_or(0, |row| row.size),

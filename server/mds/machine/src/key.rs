@@ -3,8 +3,9 @@
 //! rejected, never truncated.
 
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PeerId, PolicyId, PoolId,
-    ReplicaId, SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, NvmeExportId, NvmeGatewayId,
+    PeerId, PolicyId, PoolId, ReplicaId, SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId,
+    VolumeSeq, VolumeSnapshotId,
 };
 
 pub trait KeyPart: Sized {
@@ -58,7 +59,7 @@ macro_rules! ids {
 integers!(u8, u32, u64);
 ids!(ChunkserverId, CopysetId, PolicyId, PoolId, ReplicaId, ServiceTaskId);
 ids!(AttachEpoch, DirectoryId, VolumeId, VolumeSnapshotId, SnapshotGroupId);
-ids!(LayerId, PeerId, SegmentIndex, VolumeSeq);
+ids!(LayerId, NvmeExportId, NvmeGatewayId, PeerId, SegmentIndex, VolumeSeq);
 
 impl KeyPart for () {
     fn put(&self, _out: &mut Vec<u8>) {}

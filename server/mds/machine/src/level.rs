@@ -93,6 +93,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::ServiceTask(_)
         | C::Policy(_)
         | C::Mirror(_)
+        | C::Nvme(_)
         | C::CreateLazyVolume { .. }
         | C::CompleteBackup { .. }
         | C::BeginLead { .. }

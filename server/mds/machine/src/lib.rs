@@ -18,6 +18,7 @@
 //! | `options` | sector sizes and limits |
 //! | `backups` | layers based on a backup |
 //! | `attach` | epochs, segments |
+//! | `nvme` | NVMe/TCP exports, their gateways and owners |
 //! | `taking` | deleting a volume that is attached |
 //! | `tasks` | work for copysets |
 //! | `service_tasks` | work for daemons such as snapclone |
@@ -71,6 +72,7 @@ pub mod mirrors;
 pub mod moves;
 pub mod namespace;
 pub mod nodes;
+pub mod nvme;
 pub mod options;
 pub mod origins;
 pub mod owners;
@@ -117,6 +119,7 @@ use ogee_raft::{
 };
 use parking_lot::RwLock;
 use std::sync::Arc;
+use tokio::sync::watch;
 
 /// Entries applied between two yields, so that a long batch does not hold up Raft's heartbeats.
 const ENTRIES_AT_ONCE: usize = 32;
@@ -160,11 +163,12 @@ pub struct SharedRows {
     store: Arc<dyn MetaStore>,
     /// Held for writing while a command changes the store.
     resident: RwLock<Resident>,
+    nvme_changes: watch::Sender<()>,
 }
 
 impl SharedRows {
     pub fn new(store: Arc<dyn MetaStore>) -> Arc<Self> {
-        Arc::new(Self { store, resident: RwLock::default() })
+        Arc::new(Self { store, resident: RwLock::default(), nvme_changes: watch::Sender::new(()) })
     }
 
     /// Reads rows as they are between two commands. `read` must not block or wait.
@@ -181,6 +185,22 @@ impl SharedRows {
     pub fn addresses(&self) -> Result<Arc<ChunkserverAddresses>, RowError> {
         let resident = self.resident.read();
         resident.addresses(&Tx::for_reader(&*self.store, &resident))
+    }
+
+    /// Must not be called inside [`SharedRows::read`].
+    pub fn nvme(&self) -> Arc<nvme::NvmeRows> {
+        self.resident.read().nvme.clone()
+    }
+
+    /// Like [`SharedRows::read`], with the exports of the same moment.
+    pub fn read_nvme<T>(&self, read: impl FnOnce(&Tx<'_>, &nvme::NvmeRows) -> T) -> T {
+        let resident = self.resident.read();
+        read(&Tx::for_reader(&*self.store, &resident), &resident.nvme)
+    }
+
+    /// Signals each later command that changes [`SharedRows::nvme`].
+    pub fn nvme_changes(&self) -> watch::Receiver<()> {
+        self.nvme_changes.subscribe()
     }
 
     /// Rebuilds what readers find in memory from the store.
@@ -314,6 +334,7 @@ impl MdsMachine {
         {
             let mut resident = shared.resident.write();
             shared.store.write(batch, Durability::Deferred)?;
+            shared.nvme_changes.send_if_modified(|()| update.nvme.is_some());
             resident.update(update);
         }
         self.applied = applied;

@@ -250,6 +250,8 @@ pub enum CommandRefusal {
     PoolMove(crate::pool_moves::PoolMoveRefusal),
     #[error(transparent)]
     Mirror(crate::mirrors::MirrorRefusal),
+    #[error(transparent)]
+    Nvme(crate::nvme::NvmeRefusal),
 }
 
 /// Joins names, and marks that there are `more`.
@@ -289,6 +291,7 @@ impl CommandRefusal {
             Self::TooManyRekeys => Kind::Limit,
             Self::PoolMove(refusal) => refusal.kind(),
             Self::Mirror(refusal) => refusal.kind(),
+            Self::Nvme(refusal) => refusal.kind(),
             Self::Peer(why) => why.kind(),
             Self::PathTaken { .. }
             | Self::SnapshotTaken { .. }

@@ -53,6 +53,7 @@ pub struct Replacement {
 pub fn unused(tx: &Tx<'_>, id: VolumeId) -> Step<VolumeRow> {
     let (_, volume) = VolumeSelector::Number(id).find(tx)?;
     migration::refuse(&volume)?;
+    super::nvme::refuse(tx, id)?;
     match volume.attached {
         Some(attached) => Err(attached.refusal().into()),
         None => Ok(volume),

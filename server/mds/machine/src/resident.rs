@@ -5,6 +5,7 @@
 //! read it, so a mistake here cannot make the nodes' rows differ.
 
 use super::access::WithdrawalRow;
+use super::nvme::{NvmeRows, NvmeRowsUpdate};
 use super::row::{self, ChunkserverRow, LostChunkserverRow, Row as _, VolumeRow};
 use super::tx::{RowError, Tx};
 use ogee_common::id::{ChunkserverId, PoolId, VolumeId};
@@ -104,12 +105,13 @@ pub(super) struct ResidentUpdate {
     rows: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
     old_volumes: Vec<(VolumeId, VolumeRow)>,
     new_volumes: Vec<(VolumeId, VolumeRow)>,
+    pub(super) nvme: Option<NvmeRowsUpdate>,
 }
 
 impl ResidentUpdate {
     /// Call this before the changes of `tx` reach the store.
     pub(super) fn of(tx: &Tx<'_>) -> Result<Self, RowError> {
-        let mut update = Self::default();
+        let mut update = Self { nvme: NvmeRowsUpdate::of(tx)?, ..Self::default() };
         for (table, key, value) in tx.changes().filter(|(table, ..)| TABLES.contains(table)) {
             update.rows.push((table, key.to_vec(), value.map(<[u8]>::to_vec)));
         }
@@ -126,6 +128,7 @@ pub(super) struct Resident {
     /// By table number. Empty until the store is loaded.
     pub(super) tables: BTreeMap<u8, EncodedRows>,
     pub(super) volumes: VolumeTotals,
+    pub(super) nvme: Arc<NvmeRows>,
     addresses: OnceLock<Arc<ChunkserverAddresses>>,
 }
 
@@ -140,6 +143,7 @@ impl Resident {
         for (id, row) in Tx::new(store).all::<VolumeRow>()? {
             resident.volumes.add(id, row);
         }
+        resident.nvme = Arc::new(NvmeRows::load(&Tx::new(store))?);
         Ok(resident)
     }
 
@@ -153,6 +157,9 @@ impl Resident {
                 Some(value) => rows.insert(key, value),
                 None => rows.remove(&key),
             };
+        }
+        if let Some(nvme) = update.nvme {
+            Arc::make_mut(&mut self.nvme).update(nvme);
         }
         update.old_volumes.iter().for_each(|(id, row)| self.volumes.subtract(*id, row));
         update.new_volumes.into_iter().for_each(|(id, row)| self.volumes.add(id, row));

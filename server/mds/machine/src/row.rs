@@ -24,6 +24,7 @@ use super::encryption::FormerKeysRow;
 use super::events::{EventRow, OpenProblemsRow};
 use super::failover::FailoverRow;
 use super::host_groups::HostGroupsRow;
+use super::identity::NodeMarksRow;
 use super::invitations::{InvitationRow, InvitersRow};
 use super::key::KeyPart;
 use super::maintenance::MaintenanceRow;
@@ -31,6 +32,7 @@ use super::mirrors::{
     KeptRoundRow, MirrorGroupRow, MirrorPolicyRow, MirrorRow, MirrorSweepRow, MirroredDiskRow,
     OpenRoundRow, RoundAliasRow, StandbyRow, TemplateIdRow, TemplateRow,
 };
+use super::nvme::{ExportedRow, NvmeExportRow, NvmeGatewayRow};
 use super::origins::{AdopterRow, OriginRow};
 use super::peers::{PeerKeysRow, PeerRow};
 use super::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
@@ -38,8 +40,9 @@ use super::scrubs::ScrubOrderRow;
 use super::tenants::{FormerTenantRow, TenantRow};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PeerId, PolicyId, PoolId,
-    ReplicaId, SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, NvmeExportId, NvmeGatewayId,
+    PeerId, PolicyId, PoolId, ReplicaId, SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId,
+    VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::Labels;
@@ -157,6 +160,7 @@ tables! {
     TenantTasksRow = 173 "service tasks of tenants" key String,
     MaintenanceRow = 150 "hosts in maintenance" key String,
     FailoverRow = 210 "failovers" key CopysetId,
+    NodeMarksRow = 211 "node marks" key (),
     ScrubOrderRow = 160 "scrub orders" key ChunkserverId,
     MetricsRow = 151 "metrics" key (),
     FormerKeysRow = 130 "former keys" key VolumeId,
@@ -177,6 +181,9 @@ tables! {
     MoveTargetRow = 201 "targets of pool moves" key VolumeId,
     SnapshotCopyRow = 202 "copies of snapshots" key VolumeSnapshotId,
     MovePinRow = 203 "snapshots of pool moves" key VolumeSnapshotId,
+    NvmeExportRow = 220 "nvme exports" key NvmeExportId,
+    ExportedRow = 221 "nvme exports by content" key (VolumeId, VolumeSnapshotId),
+    NvmeGatewayRow = 222 "nvme gateways" key NvmeGatewayId,
 }
 
 /// How far the log is applied. Written in the batch of every entry.
@@ -231,6 +238,10 @@ pub enum Counter {
     SetupTokensVoid = 170,
     /// Raised whenever a salvage begins or ends.
     Salvage = 77,
+    NvmeExport = 220,
+    /// Revisions of NVMe exports, and the ids of their hosts.
+    NvmeRevision = 221,
+    NvmeGateway = 222,
 }
 
 /// The last id given out.
@@ -317,6 +328,11 @@ pub struct AttachRow {
 }
 
 impl AttachRow {
+    /// Whether it keeps the volume for an NVMe export, and no gateway has resumed it yet.
+    pub const fn is_reserved(&self) -> bool {
+        self.client == 0 && self.tenure != 0
+    }
+
     /// Who has the volume, for people.
     pub fn holder(&self) -> String {
         match &self.owner {

@@ -68,7 +68,7 @@ pub fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -> Step 
             dead.iter().try_for_each(|dead| cut_down(tx, dead))?;
             let salvaged =
                 dead.iter().filter(|dead| dead.may_lose_writes && dead.survivor.is_some());
-            go_back(tx, &salvaged.map(|dead| dead.copyset).collect())?;
+            go_back(tx, &salvaged.map(|dead| dead.copyset).collect(), now_unix_ms)?;
         }
         SalvageCommand::AcceptOlder { copysets } => {
             for copyset in copysets {
@@ -78,7 +78,7 @@ pub fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -> Step 
                 tx.put(copyset, &SalvageRow { task, ..known });
                 failover::forget_current(tx, *copyset, now_unix_ms)?;
             }
-            go_back(tx, copysets)?;
+            go_back(tx, copysets, now_unix_ms)?;
         }
         SalvageCommand::MarkFilled { volume, epoch } => filled::mark_head(tx, *volume, *epoch)?,
         SalvageCommand::Finish { copyset, task } => {
@@ -177,7 +177,7 @@ fn lose(tx: &mut Tx<'_>, copyset: CopysetId, row: &CopysetRow) -> Step<()> {
 
 /// Records that these copysets may have lost writes. A backup of an earlier snapshot may have those
 /// writes, so no later backup may build on it.
-fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
+fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>, now_unix_ms: u64) -> Step<()> {
     for (id, layer) in tx.all::<LayerRow>()? {
         if !layer.dropping && !layers::copysets(tx, id, &layer)?.is_disjoint(copysets) {
             tx.put(&id, &LayerRow { salvaged_at: layer.salvaged_at.max(layer.seq), ..layer });
@@ -190,6 +190,7 @@ fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
     }
     tx.next_id(Counter::Salvage)?;
     super::mirrors::damage::after_salvage(tx, copysets)?;
+    super::nvme::after_salvage(tx, copysets, now_unix_ms)?;
     end_attaches(tx, copysets)
 }
 

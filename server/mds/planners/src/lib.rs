@@ -9,6 +9,7 @@
 //! | [`failover`] | which of two replicas goes on alone |
 //! | [`balance`] | which replicas lead |
 //! | [`health`], [`slow`] | what is wrong, and whether a daemon may stop |
+//! | [`nvme`] | which gateway owns an NVMe export |
 //! | [`voters`] | which MDS nodes vote |
 //! | [`recovery`] | how to go on after the loss of the metadata, or of a majority |
 //!
@@ -23,6 +24,7 @@ pub mod failing;
 pub mod failover;
 pub mod growth;
 pub mod health;
+pub mod nvme;
 pub mod placement;
 pub mod purge;
 pub mod rebalance;

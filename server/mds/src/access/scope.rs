@@ -8,12 +8,15 @@ use crate::call::caller::{is_task_of, reaches_task};
 use crate::call::error::Result;
 use crate::call::names;
 use crate::core::Core;
-use ogee_common::id::{LayerId, ServiceTaskId, VolumeId, VolumeSeq, VolumeSnapshotId};
+use ogee_common::id::{
+    LayerId, NvmeExportId, ServiceTaskId, VolumeId, VolumeSeq, VolumeSnapshotId,
+};
 use ogee_common::name::{TASK_SNAPSHOT, id_text, parse_id, policy_of_snapshot};
 use ogee_mds_machine::access::{self, SharedRow};
+use ogee_mds_machine::nvme::{NvmeExportRow, NvmeRefusal};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
-    LayerRow, LayerSnapshotRow, PolicyNameRow, SnapshotNameRow, SnapshotRow,
+    Counter, LayerRow, LayerSnapshotRow, PolicyNameRow, SnapshotNameRow, SnapshotRow,
 };
 use ogee_mds_machine::tenants::TenantRow;
 use ogee_mds_machine::tx::Tx;
@@ -129,6 +132,18 @@ impl ScopeCheck<'_> {
 
     pub(crate) fn id(&self, volume: u64) -> Result<()> {
         self.require(|tx| access::reaches(tx, self.who, VolumeId(volume)))
+    }
+
+    /// An export that has ended passes, so that a repeated removal gets its first answer.
+    pub(crate) fn nvme_export(&self, name: &mds::NvmeExportName) -> Result<()> {
+        if name.id == 0 {
+            return self.path(&name.path);
+        }
+        self.require(|tx| match tx.get::<NvmeExportRow>(&NvmeExportId(name.id))? {
+            Some(row) => access::reaches(tx, self.who, row.volume),
+            None if name.id <= tx.last_id(Counter::NvmeExport)? => Ok(true),
+            None => Err(NvmeRefusal::ExportGone.into()),
+        })
     }
 
     pub(crate) fn new_snapshot(&self, r: &mds::CreateSnapshotRequest) -> Result<()> {

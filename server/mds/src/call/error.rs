@@ -18,6 +18,7 @@ use ogee_common::name::NameError;
 use ogee_common::size::ByteLen;
 use ogee_mds_machine::Halt;
 use ogee_mds_machine::command::DecodeError;
+use ogee_mds_machine::nvme::NvmeRefusal;
 use ogee_mds_machine::refusal::{self, CommandRefusal, USERS_SHOWN_MAX};
 use ogee_mds_machine::tx::RowError;
 use ogee_mds_planners::placement::PlacementError;
@@ -41,6 +42,8 @@ pub(crate) enum CallError {
         #[source]
         source: NameError,
     },
+    #[error("bad host NQN")]
+    HostNqn(#[source] ogee_common::nvme::NqnError),
     #[error("bad {what}: {wanted}")]
     Argument { what: &'static str, wanted: &'static str },
     #[error("volume {path:?} is named twice")]
@@ -234,6 +237,12 @@ impl From<CommandRefusal> for CallError {
     }
 }
 
+impl From<NvmeRefusal> for CallError {
+    fn from(refusal: NvmeRefusal) -> Self {
+        CommandRefusal::Nvme(refusal).into()
+    }
+}
+
 impl From<Halt> for CallError {
     fn from(halt: Halt) -> Self {
         match halt {
@@ -259,6 +268,7 @@ impl CallError {
             Self::Refused(refusal) => refusal.kind(),
             Self::Name { .. }
             | Self::Argument { .. }
+            | Self::HostNqn(_)
             | Self::Twice { .. }
             | Self::NoTls
             | Self::Issue(_)

@@ -3,5 +3,6 @@
 
 pub(crate) mod hosts;
 pub(crate) mod mds_nodes;
+mod older_nodes;
 pub(crate) mod upgrades;
 pub(crate) mod voting;

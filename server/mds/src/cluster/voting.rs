@@ -6,6 +6,7 @@
 //! the group, and then exits.
 
 use super::mds_nodes::MdsNodes;
+use super::older_nodes::OlderNodeCheck;
 use crate::call::error::CallError;
 use crate::core::Core;
 use crate::error::{MdsError, MdsErrorStage};
@@ -36,6 +37,7 @@ const ALONE: Duration = Duration::from_secs(3);
 pub(crate) async fn run(nodes: &MdsNodes, group: RaftGroup, dir: &Path) -> Result<(), MdsError> {
     let core = &nodes.core;
     let mut change: Option<JoinHandle<()>> = None;
+    let mut check = OlderNodeCheck::default();
     loop {
         match core.shared.read(roster) {
             Ok(rows) if !rows.is_empty() => follow(nodes, &group, &rows).await?,
@@ -65,7 +67,7 @@ pub(crate) async fn run(nodes: &MdsNodes, group: RaftGroup, dir: &Path) -> Resul
             jobs.rest(JOB);
         } else if change.as_ref().is_none_or(JoinHandle::is_finished) {
             let job = jobs.begin(JOB);
-            match lead(nodes, &group).await {
+            match lead(nodes, &group, &mut check).await {
                 Ok(step) => change = begin(&group, step, job),
                 Err(error) if error.is_lack_of_lead() => {}
                 Err(error) => job.fail(&error),
@@ -137,7 +139,11 @@ async fn is_forgotten(core: &Core) -> bool {
 }
 
 /// One round on the leader: probes the nodes, seeds a missing roster, and plans the next change.
-async fn lead(nodes: &MdsNodes, group: &RaftGroup) -> Result<MembershipStep, CallError> {
+async fn lead(
+    nodes: &MdsNodes,
+    group: &RaftGroup,
+    check: &mut OlderNodeCheck,
+) -> Result<MembershipStep, CallError> {
     let core = &nodes.core;
     core.lead_even_if_outdated().await?;
     core.nodes.belongs();
@@ -147,9 +153,16 @@ async fn lead(nodes: &MdsNodes, group: &RaftGroup) -> Result<MembershipStep, Cal
     let gone = core.nodes.gone();
     let others: Vec<u32> =
         known.keys().copied().filter(|n| *n != own && !gone.contains(n)).collect();
-    nodes.watch.enter(core.log.lead().borrow().term);
-    join_all(others.iter().map(|node| nodes.ask_node(*node))).await;
+    let term = core.log.lead().borrow().term;
+    nodes.watch.enter(term);
+    let probes = others.iter().map(|&node| async move {
+        nodes.ask_node(node).await.then(|| Some((node, nodes.watch.log(node)?))).flatten()
+    });
+    let answers = join_all(probes).await;
     if !rows.is_empty() {
+        let own_log = core.nodes.log.as_ref().map(|log| (own, log.mark()));
+        let logs = answers.into_iter().flatten().chain(own_log).collect();
+        check.run(nodes, term, (&rows, &group.members()), &logs).await?;
         return Ok(voters::plan(&nodes.node_scene(group, &rows)));
     }
     let nodes: Vec<_> = known.into_iter().collect();

@@ -12,6 +12,7 @@ use crate::core::Core;
 use crate::health::loads::VolumeLoads;
 use crate::memory::liveness::Liveness;
 use crate::mirrors::views::MirrorViews;
+use crate::nvme::owners::NvmeOwners;
 use crate::placement::scene::Scenes;
 use crate::policies::protection::Protection;
 use ogee_common::clock::{self, Instant};
@@ -128,6 +129,7 @@ pub(crate) struct ClusterHealth {
     pub(crate) members: Arc<Members>,
     pub(crate) protection: Arc<Protection>,
     pub(crate) mirror_views: Arc<MirrorViews>,
+    pub(crate) nvme_owners: Arc<NvmeOwners>,
     pub(crate) memory: HealthMemory,
 }
 
@@ -261,6 +263,7 @@ impl ClusterHealth {
                 .map(|(who, life)| (who.to_string(), life.left()))
                 .collect(),
             mirrors: self.mirror_views.census().facts.clone(),
+            nvme: self.nvme_owners.problems(),
             backups: self.protection.census().facts.clone(),
             daemons_to_upgrade: (self.core.level()? < feature_level()).then(|| older.count()),
             maintenance: BTreeMap::new(),
@@ -320,6 +323,17 @@ impl ClusterHealth {
             client.lossy_links = report.lossy_links;
             client.reached = report.reached;
         }
+        // Exports have problems of their own, and a detach would be the wrong advice.
+        let nvme = self.core.shared.nvme();
+        let exports = nvme.exports.values().filter(|row| row.snapshot.is_none());
+        let exported = BTreeSet::from_iter(exports.map(|row| row.volume.0));
+        clients.retain(|_, client| {
+            if client.presence != Presence::Silent {
+                return true;
+            }
+            client.volumes.retain(|volume| !exported.contains(volume));
+            !client.volumes.is_empty()
+        });
         let with_tenant = |(id, client): (u64, ClientFacts)| {
             let tenant = match tenants.remove(&id) {
                 Some(heard) => heard,
@@ -512,7 +526,23 @@ impl ClusterHealth {
         if let Some(host) = hosts.iter().find(|host| !known.contains(host)) {
             return Err(CallError::NoSuchHost(names::name("host", host)?));
         }
-        Ok(facts.objections_with_hosts(chunkservers, nodes, &hosts))
+        let mut objections = facts.objections_with_hosts(chunkservers, nodes, &hosts);
+        if !hosts.is_empty() {
+            let stopped = Vec::from_iter(hosts.iter().chain(facts.maintenance.keys()));
+            // On loopback, an address would stand for all hosts of a dev cluster.
+            let ip_of = |addr: &str| {
+                Some(addr.parse::<std::net::SocketAddr>().ok()?.ip()).filter(|ip| !ip.is_loopback())
+            };
+            let disks = self.core.rows::<ChunkserverRow>()?;
+            let disks = disks.iter().filter(|(_, row)| stopped.contains(&&row.host));
+            let ips = Vec::from_iter(disks.filter_map(|(_, row)| ip_of(&row.addr)));
+            objections.extend(self.nvme_owners.objection(|gateway| {
+                let holder = gateway.principal.as_ref().map(|who| &who.name);
+                stopped.iter().any(|host| **host == gateway.name || Some(*host) == holder)
+                    || ip_of(&gateway.addr).is_some_and(|ip| ips.contains(&ip))
+            }));
+        }
+        Ok(objections)
     }
 
     /// Adds changes of health to the history. Call it once a second. A problem begins or ends when

@@ -12,7 +12,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod callers;
-mod own;
+pub(crate) mod own;
 pub(crate) mod published;
 pub(crate) mod roster_store;
 pub(crate) mod watch;

@@ -1,6 +1,9 @@
 //! [`OwnNode`]: how this node introduces itself to the others.
 
+use ogee_common::rng;
 use ogee_proto::mds;
+use ogee_raft::Wal;
+use std::fmt;
 use std::net::SocketAddr;
 
 /// This node.
@@ -23,5 +26,30 @@ impl OwnNode {
         let id = if self.number == 0 { self.configured } else { self.number };
         let instance = bytes::Bytes::copy_from_slice(&self.instance);
         mds::MdsNode { id, addr: self.addr.to_string(), instance, removed: false }
+    }
+}
+
+/// This process's view of its log, from which the leader can tell an older copy.
+pub(crate) struct OwnLog {
+    incarnation: u64,
+    at_start: u64,
+    wal: Wal,
+}
+
+impl OwnLog {
+    /// Call this before the node votes or appends.
+    pub(crate) fn new(wal: &Wal) -> Self {
+        Self { incarnation: rng::nonzero_u64(), at_start: wal.durable_batches(), wal: wal.clone() }
+    }
+
+    pub(crate) fn mark(&self) -> mds::LogMark {
+        let Self { incarnation, at_start, .. } = *self;
+        mds::LogMark { incarnation, at_start, now: self.wal.durable_batches() }
+    }
+}
+
+impl fmt::Debug for OwnLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.mark().fmt(f)
     }
 }

@@ -7,7 +7,7 @@
 //! intended data directory or fails.
 
 use super::callers::Callers;
-use super::own::OwnNode;
+use super::own::{OwnLog, OwnNode};
 use crate::error::DamagedRoster;
 use ogee_common::checksum::crc32c;
 use ogee_common::clock::{self, Instant};
@@ -137,6 +137,8 @@ pub(crate) struct RosterStore {
     pub(crate) callers: Callers,
     /// This node's background jobs. Its answers to the leader's probes name those that fail.
     pub(crate) jobs: Jobs,
+    /// `None` until this node is a member.
+    pub(crate) log: Option<OwnLog>,
     dir: Option<DataDir>,
     state: RwLock<RosterState>,
 }
@@ -151,7 +153,15 @@ impl RosterStore {
         known: StoredRoster,
     ) -> Self {
         let state = RosterState { known, ..RosterState::default() };
-        Self { own, configured, callers, jobs: Jobs::default(), dir, state: RwLock::new(state) }
+        Self {
+            own,
+            configured,
+            callers,
+            jobs: Jobs::default(),
+            log: None,
+            dir,
+            state: RwLock::new(state),
+        }
     }
 
     /// Whether this node's data folder lies on dm-crypt.
@@ -272,6 +282,7 @@ impl RosterStore {
             unix_ms: ogee_common::clock::unix_ms(),
             encrypted: self.is_encrypted(),
             failing_jobs: self.jobs.failing(),
+            log: self.log.as_ref().map(OwnLog::mark),
         }
     }
 

@@ -1,6 +1,6 @@
 //! The leader's in-memory view of the other nodes: when each last answered, and with which roster.
 //!
-//! Invariant: safety does not depend on this state. A new leader starts empty and counts a node as
+//! Invariant: losing this state is safe. A new leader starts empty and counts a node as
 //! up until it has had time to answer.
 
 use crate::memory::liveness::clock_skew_ms;
@@ -8,7 +8,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
 use ogee_mds_machine::nodes::Roster;
 use ogee_mds_planners::health::{DaemonFacts, Presence};
-use ogee_proto::mds::{BrokenLink, DaemonVersion, FailingJob, LossyLink, MeetMdsReply};
+use ogee_proto::mds::{BrokenLink, DaemonVersion, FailingJob, LogMark, LossyLink, MeetMdsReply};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,6 +50,7 @@ struct ProbeAnswer {
     clock_skew_ms: i64,
     failing_jobs: Vec<FailingJob>,
     encrypted: Option<bool>,
+    log: Option<LogMark>,
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +59,8 @@ struct WatchState {
     since: Option<Instant>,
     /// The last answer of each node.
     answers: BTreeMap<u32, ProbeAnswer>,
+    /// The term in which a majority was checked for older copies.
+    checked: Option<Term>,
 }
 
 #[derive(Debug, Default)]
@@ -88,6 +91,7 @@ impl NodeWatch {
             clock_skew_ms: 0,
             failing_jobs: vec![],
             encrypted,
+            log: None,
         };
         answers.insert(node, answer);
     }
@@ -100,6 +104,7 @@ impl NodeWatch {
             answer.failing_jobs.clone_from(&reply.failing_jobs);
             answer.clock_skew_ms = clock_skew_ms(reply.unix_ms);
             answer.encrypted = Some(reply.encrypted);
+            answer.log = reply.log;
         }
     }
 
@@ -128,6 +133,19 @@ impl NodeWatch {
     /// Whether its data folder lies on dm-crypt; `None` before its first answer.
     pub(crate) fn encrypted(&self, node: u32) -> Option<bool> {
         self.0.lock().answers.get(&node).and_then(|answer| answer.encrypted)
+    }
+
+    pub(crate) fn log(&self, node: u32) -> Option<LogMark> {
+        self.0.lock().answers.get(&node).and_then(|answer| answer.log)
+    }
+
+    pub(crate) fn note_checked(&self, term: Term) {
+        self.0.lock().checked = Some(term);
+    }
+
+    /// Whether a majority was checked for older copies in this term.
+    pub(crate) fn is_checked(&self, term: Term) -> bool {
+        self.0.lock().checked == Some(term)
     }
 
     pub(crate) fn build(&self, node: u32) -> Option<DaemonVersion> {

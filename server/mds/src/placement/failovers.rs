@@ -7,11 +7,13 @@ use crate::call::error::Result;
 use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use crate::memory::reported_logs::ReportedLogs;
+use crate::nodes::watch::NodeWatch;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::Step;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::failover::{self, FailoverChange, FailoverRow, FailoverStep};
+use ogee_mds_machine::identity::NodeMarksRow;
 use ogee_mds_machine::maintenance::MaintenanceRow;
 use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, PoolRow, ReplicaRow};
 use ogee_mds_machine::tx::Tx;
@@ -32,6 +34,7 @@ pub(crate) struct Failovers {
     pub(crate) core: Arc<Core>,
     pub(crate) live: Arc<Liveness>,
     pub(crate) logs: Arc<ReportedLogs>,
+    pub(crate) watch: Arc<NodeWatch>,
 }
 
 /// How many sole replicas each zone has.
@@ -62,7 +65,10 @@ fn state_of(tx: &Tx<'_>, report: &CopysetReport, may_need: bool) -> Step<Option<
 impl Failovers {
     /// Commits the failovers that a heartbeat begins or ends.
     pub(crate) async fn take_reports(&self, r: &mds::HeartbeatRequest) -> Result<()> {
+        let term = self.core.log.lead().borrow().term;
+        let is_checked = self.watch.is_checked(term);
         let commands = self.core.read(|tx| {
+            let may_grant = is_checked || !tx.has::<NodeMarksRow>(&())?;
             let mut commands = vec![];
             let mut changes = vec![];
             let mut soles = None;
@@ -77,7 +83,7 @@ impl Failovers {
                 };
                 commands.extend(state.end_of_move(report));
                 let mut step = state.review(report);
-                if may_need && let Some(grant) = state.grant(report) {
+                if may_need && may_grant && let Some(grant) = state.grant(report) {
                     let soles = match &mut soles {
                         Some(known) => known,
                         unknown => unknown.insert(soles_by_zone(tx)?),

@@ -131,6 +131,11 @@ samples! { s;
     ListVolumesRequest { directory: s.folder.into() }
     MarkFilledRequest { volume: s.volume, epoch: 1 }
     NoteBackupRequest { volume: s.volume }
+    CreateNvmeExportRequest { path: s.path.clone() }
+    ChangeNvmeExportRequest { export: Some(About::about(s)) }
+    DeleteNvmeExportRequest { export: Some(About::about(s)) }
+    GetNvmeSecretsRequest { export: Some(About::about(s)) }
+    NvmeExportName { path: s.path.clone() }
     PolicyRequest { name: format!("{}/v", s.folder) }
     PolicySpec { name: s.new_path() }
     PoolMoveRequest { path: s.path.clone(), pool: "default".into() }
@@ -162,7 +167,7 @@ samples! { s;
     CancelInvitationsRequest {} SetOriginRequest {}
     ChangeHostGroupRequest {} ListAllVolumesRequest {}
     AdvancePoolMoveRequest {} FinishPoolMoveRequest {} HoldPoolMoveRequest {} PacePoolMoveRequest {}
-    UsagePageRequest {}
+    UsagePageRequest {} ForgetNvmeGatewayRequest {} ListNvmeExportsRequest {} NvmeGatewayReport {}
     BeginMirrorRoundRequest {} ChangeMirrorsRequest {} ClaimMirrorPeerRequest {}
     CommitMirrorRoundRequest {} ExchangeMirrorCatalogsRequest {} ListMirrorsRequest {}
     NoteMirrorRoundRequest {} OfferMirrorRoundRequest {} OpenMirrorReadRequest {}

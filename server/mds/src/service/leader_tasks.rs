@@ -41,6 +41,7 @@ const JOBS: &[(&str, Work)] = &[
     ("protection", |s| s.protection.take_census().boxed()),
     ("mirrors", |s| s.mirror_views.take_census().boxed()),
     ("templates", |s| s.standbys.tidy().boxed()),
+    ("nvme", |s| s.nvme_owners.tend().boxed()),
     ("space", |s| async { s.usage.survey_space() }.boxed()),
 ];
 

@@ -13,6 +13,8 @@ pub(crate) mod leader_tasks;
 #[cfg(test)]
 mod mirror_tests;
 #[cfg(test)]
+mod nvme_tests;
+#[cfg(test)]
 mod ownership_tests;
 #[cfg(test)]
 mod policy_tests;

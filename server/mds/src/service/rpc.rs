@@ -500,6 +500,27 @@ calls! {
         plain pool_moves.finish_pool_move(FinishPoolMoveRequest) -> Empty: WORKER, None;
     }
 
+    NvmeService {
+        once nvme_exports.create_nvme_export(CreateNvmeExportRequest) -> NvmeExport: MANAGE,
+            Some(|c, r| c.path(&r.path));
+        once nvme_exports.change_nvme_export(ChangeNvmeExportRequest) -> NvmeExport: MANAGE,
+            Some(|c, r| c.nvme_export(r.export.get_or_insert_default()));
+        once nvme_exports.delete_nvme_export(DeleteNvmeExportRequest) -> Empty: MANAGE,
+            Some(|c, r| c.nvme_export(r.export.get_or_insert_default()));
+        plain nvme_exports.stat_nvme_export(NvmeExportName) -> NvmeExport: LOOK,
+            Some(|c, r| c.nvme_export(r));
+        plain nvme_exports.list_nvme_exports(ListNvmeExportsRequest) -> NvmeExportPage: LOOK,
+            filtered();
+        plain nvme_exports.get_nvme_secrets(GetNvmeSecretsRequest) -> NvmeSecrets: MANAGE,
+            Some(|c, r| c.nvme_export(r.export.get_or_insert_default()));
+        bare nvme_gateways.list_nvme_gateways(Empty) -> NvmeGatewayList: LOOK, filtered();
+        once nvme_gateways.forget_nvme_gateway(ForgetNvmeGatewayRequest) -> Empty: ADMIN, None;
+        plain nvme_gateways.poll_nvme_exports(NvmeGatewayReport) -> NvmeExportChanges: REPORT,
+            filtered();
+        plain nvme_gateways.get_nvme_size(NvmeExportName) -> NvmeSize: USE,
+            Some(|c, r| c.nvme_export(r));
+    }
+
     PolicyService {
         once policies.create_policy(PolicySpec) -> Policy: MANAGE, Some(|c, r| c.new_policy(r));
         once policies.update_policy(UpdatePolicyRequest) -> Policy: MANAGE,

@@ -34,6 +34,10 @@ use crate::mirrors::standby::Standbys;
 use crate::mirrors::views::MirrorViews;
 use crate::nodes::roster_store::RosterStore;
 use crate::nodes::watch::NodeWatch;
+use crate::nvme::exports::NvmeExports;
+use crate::nvme::gateways::NvmeGateways;
+use crate::nvme::owners::NvmeOwners;
+use crate::nvme::reports::NvmeReports;
 use crate::placement::failovers::Failovers;
 use crate::placement::moves::Moves;
 use crate::placement::pool_room::PoolRoom;
@@ -104,6 +108,9 @@ pub(crate) struct Subjects {
     pub(crate) tickets: Arc<Tickets>,
     pub(crate) attaches: Arc<Attaches>,
     pub(crate) holds: Arc<Holds>,
+    pub(crate) nvme_owners: Arc<NvmeOwners>,
+    pub(crate) nvme_exports: Arc<NvmeExports>,
+    pub(crate) nvme_gateways: Arc<NvmeGateways>,
     pub(crate) service_tasks: Arc<ServiceTasks>,
     pub(crate) pool_moves: Arc<PoolMoves>,
     pub(crate) policies: Arc<Policies>,
@@ -140,6 +147,7 @@ impl Subjects {
         let live = Arc::new(Liveness::default());
         let claims = Arc::new(Claims::default());
         let leases = Arc::new(Leases::default());
+        let nvme_reports = Arc::new(NvmeReports::default());
         let ops = Arc::new(VolumeOps::default());
         let logs = Arc::new(ReportedLogs::default());
         let observed_replicas = Arc::new(ObservedReplicas::default());
@@ -151,11 +159,13 @@ impl Subjects {
             let live = live.clone();
             let claims = claims.clone();
             let leases = leases.clone();
+            let nvme_reports = nvme_reports.clone();
             move |term| {
                 clients.enter(term);
                 live.enter(term);
                 claims.enter(term);
                 leases.enter(term);
+                nvme_reports.enter(term);
             }
         };
         let core = Arc::new(Core::new(shared, log, nodes, Box::new(enter_term)));
@@ -169,7 +179,7 @@ impl Subjects {
         let pool_room = subject!(PoolRoom: core, live, spaces, segments);
         let pools = subject!(Pools: core, scenes; copysets_max);
         let moves = subject!(Moves: core, live, scenes; rebuild_after, memory: Default::default());
-        let failovers = subject!(Failovers: core, live, logs);
+        let failovers = subject!(Failovers: core, live, logs, watch);
         let disks = subject!(DiskRecords: core, live, scenes; rebuild_after);
         let takeovers = subject!(Takeovers: core, clients, live; takeover_after);
         let volumes = subject!(Volumes: core, clients, takeovers);
@@ -199,6 +209,11 @@ impl Subjects {
             subject!(Attaches: core, clients, live, takeovers, volumes, tickets, standbys);
         let holds =
             subject!(Holds: core, clients, attaches, tickets; questions: Default::default());
+        let nvme_owners = subject!(NvmeOwners:
+            core, clients, takeovers, nvme_reports; memory: Default::default()
+        );
+        let nvme_exports = subject!(NvmeExports: core, clients, takeovers, nvme_owners);
+        let nvme_gateways = subject!(NvmeGateways: core, nvme_reports, nvme_owners);
         let service_tasks = subject!(ServiceTasks: core, leases; queues: Default::default());
         let copies = subject!(MetadataCopies: core; memory: Default::default());
         let pool_moves = subject!(PoolMoves:
@@ -208,8 +223,8 @@ impl Subjects {
         let protection = subject!(Protection: core, leases; memory: Default::default());
         let loads = subject!(VolumeLoads: core; reports: Default::default());
         let health = subject!(ClusterHealth:
-            core, live, mds_nodes, upgrades, scenes, members, protection, mirror_views, loads;
-            memory: Default::default()
+            core, live, mds_nodes, upgrades, scenes, members, protection, mirror_views, loads,
+            nvme_owners; memory: Default::default()
         );
         let hosts = subject!(Hosts: core, live, health);
         let topology = subject!(Topology: core, live, observed_replicas, health);
@@ -259,6 +274,9 @@ impl Subjects {
             tickets,
             attaches,
             holds,
+            nvme_owners,
+            nvme_exports,
+            nvme_gateways,
             service_tasks,
             pool_moves,
             policies,

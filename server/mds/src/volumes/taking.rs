@@ -16,7 +16,7 @@ use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{AttachRow, CopysetRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, failover};
-use ogee_mds_machine::{access, layers, migration, namespace, taking, unless_refused};
+use ogee_mds_machine::{access, layers, migration, namespace, nvme, taking, unless_refused};
 use ogee_proto::mds;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub(crate) struct Takeovers {
 impl Takeovers {
     /// Fills in whether the volume's client is gone.
     pub(crate) fn with_client(&self, mut volume: mds::Volume) -> Result<mds::Volume> {
-        if volume.attached {
+        if volume.attached && volume.nvme_export == 0 {
             volume.client_gone = self.is_gone(VolumeId(volume.id))?;
         }
         Ok(volume)
@@ -59,7 +59,8 @@ impl Takeovers {
             && let Ok(volume) = self.core.volume_at(path)
             && let Ok(is_gone) = self.is_gone(volume)
         {
-            return CallError::Attached { path: path.to_owned(), by: by.clone(), is_gone };
+            let attached = CallError::Attached { path: path.to_owned(), by: by.clone(), is_gone };
+            return self.core.read(|tx| nvme::refuse(tx, volume)).err().unwrap_or(attached);
         }
         error
     }
@@ -98,6 +99,10 @@ impl Takeovers {
                         self.core.propose(Command::ReleaseVolume { volume, tenure }).await?;
                     }
                     return Ok(mds::TakeVolumeReply::default());
+                }
+                // An export outlives the host that happens to be its owner.
+                if !r.force || !r.from_host.is_empty() {
+                    self.core.read(|tx| nvme::refuse(tx, volume))?;
                 }
                 let ends = self.may_end(volume, &row, r.force).map_err(refused_detach)?;
                 if is_destination && ends.is_none() && cancels.is_none() {

@@ -18,6 +18,8 @@ mod source;
 mod standby;
 mod wire;
 
+pub use wire::fuzzing::fuzz_frames;
+
 use crate::peers::Peers;
 use futures_util::future::BoxFuture;
 use ogee_client::Cluster;

@@ -311,5 +311,6 @@ fn decompress(body: &[u8], before: &[u8]) -> io::Result<Vec<u8>> {
     Ok(plain)
 }
 
+pub(super) mod fuzzing;
 #[cfg(test)]
 mod tests;

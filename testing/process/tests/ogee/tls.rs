@@ -170,6 +170,7 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
         ["/v1/cluster/hosts", "/v1/invitations", "/v1/peers", "/v1/mirror-policies", "/v1/standby"];
     let document = rest("GET", "/openapi.json").json();
     for (path, methods) in document["paths"].as_object().expect("paths") {
+        let path = path.replace("{export}", "{volume}");
         let target = path
             .replace("{volume}", "id:2")
             .replace("{snapshot}", "v1")

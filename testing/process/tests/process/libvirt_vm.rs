@@ -39,7 +39,8 @@ fn expect(cluster: &Cluster, script: &str, code: i32, text: &str) -> Result<()> 
 #[test]
 #[ignore = "system test"]
 fn vm_commands_touch_all_of_their_vm_and_nothing_else() -> Result<()> {
-    let cluster = Cluster::start("libvirt-vm", 3, 1)?;
+    let mut cluster = Cluster::start("libvirt-vm", 3, 1)?;
+    cluster.start_nvme_gateways(1)?;
     std::fs::create_dir(cluster.path("host"))?;
     std::os::unix::fs::symlink(cluster.program(), cluster.path("host/ogee"))?;
     for tool in ["host/virsh", "host/virt-install"].map(|name| cluster.path(name)) {
@@ -70,6 +71,9 @@ fn vm_commands_touch_all_of_their_vm_and_nothing_else() -> Result<()> {
     expect("ogee vm rollback web both", 4, "ogee host plug data --guest web")?;
     expect("ogee vm rollback web s1", 0, "rolled web back")?;
     expect("ogee vm snapshot web s2 --json", 0, r#""unlisted":["data"]"#)?;
+    expect("ogee nvme export web", 4, "VM web")?;
+    expect("ogee nvme export web@s2; ogee vm rm web", 4, "ogee nvme unexport web@s2")?;
+    expect("ogee volume info web; ogee nvme unexport web@s2", 0, "")?;
     expect("ogee vm rm web --json", 0, r#""kept":["data"]"#)?;
 
     expect("ogee tenant set acme --size 1G; ogee snapshot share image@v1", 0, "")?;

@@ -34,6 +34,7 @@ mod mirror;
 mod nbd_clients;
 mod nbd_map;
 mod nbd_migration;
+mod nvme_gateways;
 mod offline_check;
 mod old_metadata;
 mod operator;

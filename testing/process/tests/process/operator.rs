@@ -15,6 +15,7 @@ async fn every_page_matches_the_model_after_random_commands() -> Result<()> {
     ensure!(report.pair_kills > 1, "the pool of two replicas did not lose each disk");
     ensure!(report.commands.contains_key("volume move"), "no volume has moved");
     ensure!(report.commands.contains_key("rehearsal"), "the second site was hardly used");
+    ensure!(report.nqns.len() > 1, "hardly anything was exported");
     ensure!(report.restores_of_each_kind() > 0, "a kind of restore never succeeded");
     Ok(())
 }

@@ -187,6 +187,35 @@ fn c_and_python_move_and_mirror_volumes() -> Result<()> {
     west.shut_down()
 }
 
+#[test]
+#[ignore = "system test"]
+fn c_and_python_export_volumes_over_nvme() -> Result<()> {
+    const RUN: &str = r#"
+        cc -o nvme "$BINDINGS/c/tests/nvme.c" -Wall -Werror $(pkg-config --cflags --libs ogee)
+        ./nvme
+        python3 "$BINDINGS/python/tests/nvme.py""#;
+    let mut cluster = with_libraries(Cluster::start("sdk-nvme", 1, 1)?)?;
+    cluster.start_nvme_gateways(2)?;
+    shell(&cluster, RUN)?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn the_cinder_backend_works_as_a_tenant() -> Result<()> {
+    const RUN: &str = r#"
+        mkdir usr
+        cp -r "$BINDINGS/python/ogee" "$BINDINGS/../integrations/cinder/ogee_cinder" usr/
+        cp "$BUILT/lib_ogee.so" usr/ogee/_ogee.abi3.so
+        python3 "$BINDINGS/../integrations/cinder/tests/checks.py" cinder"#;
+    let mut cluster = Cluster::start("sdk-cinder", 1, 1)?;
+    cluster.start_nvme_gateways(1)?;
+    cluster.ok(&["tenant", "set", "cloud"])?;
+    cluster.join("operator cinder --tenant cloud")?;
+    shell(&cluster, RUN)?;
+    cluster.shut_down()
+}
+
 fn kind<T>(result: ogee_sdk::Result<T>) -> Option<ErrorKind> {
     result.err().map(|error| error.kind())
 }

@@ -153,6 +153,9 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
             (&["volume", "detach", "guest"], "it is connected"),
             (&["rollback", "guest@none", "--detach"], "no snapshot"),
             (&["rollback", "guest@s"], "attached by"),
+            (&["nvme", "export", "guest", "--exist-ok"], "attached by"),
+            (&["nvme", "unexport", "guest", "--force"], "not exported"),
+            (&["nvme", "unexport", "guest@s", "--force"], "not exported"),
         ],
     )?;
     check(

@@ -28,7 +28,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 /// The Raft group of the MDS (`server/mds/src/run.rs`).
-const MDS_GROUP: u64 = 1 << 32;
+pub(crate) const MDS_GROUP: u64 = 1 << 32;
 /// A task that is done by then was not hindered; milliseconds.
 const TIMEOUT_MS: u64 = 120_000;
 /// The longest that a guest may wait after one chunkserver has died, or has begun to hang.
@@ -87,6 +87,8 @@ pub(crate) enum Profile {
     TwoHosts,
     /// A volume moves between pools under its guest (`pool_moves/`).
     PoolMoves,
+    /// Hosts use a volume through NVMe/TCP gateways (`nvme/`).
+    Nvme,
     /// The copy engine, between any two snapshots (`copying/`).
     Copying,
     /// More load than links and disks carry (`overload/`): this scenario, or that of the seed.
@@ -107,6 +109,7 @@ impl Profile {
             Self::Mirror => "mirror",
             Self::TwoHosts => "two-hosts",
             Self::PoolMoves => "pool-moves",
+            Self::Nvme => "nvme",
             Self::Copying => "copying",
             Self::Overload(scenario) => scenario.unwrap_or("overload"),
             Self::Only(disaster) => {
@@ -129,6 +132,7 @@ impl Profile {
             Self::Mirror,
             Self::TwoHosts,
             Self::PoolMoves,
+            Self::Nvme,
             Self::Copying,
             Self::Overload(None),
         ]
@@ -161,6 +165,7 @@ impl DisasterScript<'_> {
             | Profile::Mirror
             | Profile::TwoHosts
             | Profile::PoolMoves
+            | Profile::Nvme
             | Profile::Copying
             | Profile::Overload(_) => {
                 return Ok(());

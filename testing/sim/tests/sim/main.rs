@@ -17,6 +17,7 @@
 //! | `lazy/` | lazy restores as clones; what they read, and what they hold in the end |
 //! | `copying/` | copies between any two snapshots; what they write, and what they cost |
 //! | `pool_moves/` | a volume moves between pools under its guest; faults in holds and switches |
+//! | `nvme/` | hosts behind NVMe/TCP gateways; late writes, failovers, removals |
 //! | `two_hosts/` | two replicas and an arbiter; who goes on, and how soon |
 //! | `mirror/` | two sites; what a standby shows, failovers and split brains |
 //! | `overload/` | more load than links and disks carry; throughput, fairness and stability |
@@ -37,6 +38,7 @@ mod lazy;
 mod links;
 mod mirror;
 mod net;
+mod nvme;
 mod operator;
 mod overload;
 mod ownership;

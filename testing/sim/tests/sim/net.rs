@@ -62,6 +62,8 @@ struct Direction {
     carried: u64,
     /// Bytes at the front of `flying` that the link has already sent.
     sent: usize,
+    /// Nothing arrives, although the link may work.
+    is_held: bool,
     ended: bool,
     reset: bool,
     reader: Option<Waker>,
@@ -91,6 +93,8 @@ struct State {
     held: BTreeSet<(Host, Host)>,
     /// Links on which a large write, and all that follows it, waits.
     narrow: BTreeSet<(Host, Host)>,
+    /// Hosts whose data arrives, but not the end of their connections.
+    held_ends: BTreeSet<Host>,
     /// Hosts that get nothing on their listening port.
     closed: BTreeSet<Host>,
     /// Hosts without power: they say nothing, not even that they went.
@@ -217,6 +221,7 @@ impl Net {
             ports: BTreeMap::new(),
             held: BTreeSet::new(),
             narrow: BTreeSet::new(),
+            held_ends: BTreeSet::new(),
             closed: BTreeSet::new(),
             dark: BTreeSet::new(),
             next: 1,
@@ -270,6 +275,7 @@ impl Net {
                 let link = (connection.ends[side], connection.ends[1 - side]);
                 let way = &mut connection.ways[side];
                 if way.flying.is_empty()
+                    || way.is_held
                     || state.held.contains(&link)
                     || state.dark.contains(&link.1)
                     || (side == 0 && state.closed.contains(&link.1))
@@ -281,7 +287,8 @@ impl Net {
                 while let Some((at, bytes)) = way.flying.front() {
                     let len = bytes.as_ref().map_or(0, Bytes::len);
                     let is_sent = state.step_bytes.is_none() || len <= way.sent;
-                    if *at > now || len > bytes_max || !is_sent {
+                    let is_held_end = bytes.is_none() && state.held_ends.contains(&link.0);
+                    if *at > now || len > bytes_max || !is_sent || is_held_end {
                         break;
                     }
                     way.sent = way.sent.saturating_sub(len);
@@ -341,6 +348,27 @@ impl Net {
         self.lock().held.insert((from, to));
     }
 
+    /// Holds what some hosts send to others on the open connections that `choose` picks, until
+    /// [`Net::mend`]. Other connections work, as when one of several routes fails.
+    pub(crate) fn hold_connections(
+        &self,
+        from: &[Host],
+        to: &[Host],
+        mut choose: impl FnMut() -> bool,
+    ) {
+        for Connection { ends, ways, .. } in self.lock().connections.values_mut() {
+            for (side, way) in ways.iter_mut().enumerate() {
+                let is_meant = from.contains(&ends[side]) && to.contains(&ends[1 - side]);
+                way.is_held |= is_meant && choose();
+            }
+        }
+    }
+
+    /// Nobody learns that these hosts have closed a connection, until [`Net::mend`].
+    pub(crate) fn hold_ends(&self, hosts: &[Host]) {
+        self.lock().held_ends.extend(hosts);
+    }
+
     /// Only small packets get from one host to another, as with a wrong MTU.
     pub(crate) fn hold_large(&self, from: Host, to: Host) {
         self.lock().narrow.insert((from, to));
@@ -356,7 +384,11 @@ impl Net {
         let mut state = self.lock();
         state.held.clear();
         state.narrow.clear();
+        state.held_ends.clear();
         state.closed.clear();
+        for way in state.connections.values_mut().flat_map(|connection| &mut connection.ways) {
+            way.is_held = false;
+        }
     }
 
     /// Whether a connection from one host to another would carry anything, both ways.

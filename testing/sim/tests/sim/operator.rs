@@ -10,11 +10,11 @@
 use crate::net::Host;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use ogee_client::{BlockDevice, Cluster, ClusterConfig, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster, ClusterConfig, MdsCallError, OpenMode, Volume};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_history::{Layer, Recorded, Recorder, Target};
-use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, mds as m};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -455,4 +455,24 @@ fn check(path: &str, fill: u8, data: &[u8]) -> Result<()> {
     ensure!(written.iter().all(|b| *b == fill), "{path} does not hold what was written to it");
     ensure!(rest.iter().all(|b| *b == 0), "{path} is new and shows what was never written to it");
     Ok(())
+}
+
+/// Repeats a call while faults hinder it.
+pub(crate) async fn at_last<T, F: Future<Output = Result<T, MdsCallError>>>(
+    call: impl Fn() -> F,
+) -> Result<T, MdsCallError> {
+    loop {
+        match call().await {
+            Err(error) if error.kind.passes() => tokio::time::sleep(RETRY).await,
+            answer => return answer,
+        }
+    }
+}
+
+/// Accepts that an attempt whose answer was lost has made the thing.
+pub(crate) fn made<T>(answer: Result<T, MdsCallError>) -> Result<()> {
+    match answer {
+        Err(error) if error.kind != MdsErrorKind::AlreadyExists => Err(error.into()),
+        _ => Ok(()),
+    }
 }

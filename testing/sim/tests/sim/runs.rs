@@ -26,7 +26,7 @@ const SEEDS: u64 = 200;
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, Profile); 26] = [
+const BUGS: [(&str, InjectedBug, Profile); 36] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
     ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
     ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
@@ -48,11 +48,21 @@ const BUGS: [(&str, InjectedBug, Profile); 26] = [
     ("ignore-migration", InjectedBug::IgnoreMigration, Profile::Ownership),
     ("broken-hold", InjectedBug::BrokenHold, Profile::PoolMoves),
     ("stale-failover", InjectedBug::StaleFailover, Profile::TwoHosts),
+    ("trust-older-node", InjectedBug::TrustOlderNode, Profile::TwoHosts),
     ("double-failover", InjectedBug::DoubleFailover, Profile::TwoHosts),
     ("trust-lazy-parent", InjectedBug::TrustLazyParent, Profile::Lazy),
     ("show-parent-under-zeros", InjectedBug::ShowParentUnderZeros, Profile::Lazy),
     ("commit-half-round", InjectedBug::CommitHalfRound, Profile::Mirror),
     ("promote-half-round", InjectedBug::PromoteHalfRound, Profile::Mirror),
+    ("nvme-shared-epoch", InjectedBug::NvmeSharedEpoch, Profile::Nvme),
+    ("nvme-lazy-fence", InjectedBug::NvmeLazyFence, Profile::Nvme),
+    ("nvme-no-succession", InjectedBug::NvmeNoSuccession, Profile::Nvme),
+    ("nvme-old-connections", InjectedBug::NvmeOldConnections, Profile::Nvme),
+    ("nvme-reused-nqn", InjectedBug::NvmeReusedNqn, Profile::Nvme),
+    ("nvme-stale-size", InjectedBug::NvmeStaleSize, Profile::Nvme),
+    ("nvme-final-refusal", InjectedBug::NvmeFinalRefusal, Profile::Nvme),
+    ("nvme-early-removal", InjectedBug::NvmeEarlyRemoval, Profile::Nvme),
+    ("nvme-stale-reads", InjectedBug::NvmeStaleReads, Profile::Nvme),
 ];
 
 /// Profile and bug of a world, from their names in any order; without a profile that of the
@@ -116,7 +126,7 @@ struct SeedRange {
     #[arg(long)]
     bug: Option<String>,
     /// faults, disasters, failover, partial, healing, ownership, two-hosts,
-    /// lazy, copying, mirror, pool-moves, overload, or the name of
+    /// lazy, copying, mirror, pool-moves, nvme, overload, or the name of
     /// one disaster or overload scenario
     #[arg(long)]
     profile: Option<String>,
@@ -139,6 +149,7 @@ fn trials() -> Vec<Trial> {
         (Profile::Lazy, 2, DISASTER_SEEDS),
         (Profile::Mirror, 2, DISASTER_SEEDS),
         (Profile::PoolMoves, 1, FAULT_SEEDS),
+        (Profile::Nvme, 1, FAULT_SEEDS),
     ] {
         let profile = profile.name();
         for from in (0..batches).map(|batch| 1 + batch * seeds) {

@@ -471,6 +471,9 @@ pub(crate) fn run(
     if profile == Profile::PoolMoves {
         return crate::pool_moves::run(root, faults, rng);
     }
+    if profile == Profile::Nvme {
+        return crate::nvme::run(root, faults, rng);
+    }
     if profile == Profile::TwoHosts {
         return crate::two_hosts::run(root, seed, faults, rng);
     }

@@ -199,6 +199,7 @@ impl Operator {
     async fn hydrate(&mut self) -> Result<()> {
         self.cluster.revive()?;
         self.dead = None;
+        self.revive_pair()?;
         self.history.push("all daemons run, and a snapclone hydrates".to_owned());
         let _snapclone = self.cluster.spawn(&["snapclone", "--config", CONFIG])?;
         let watchdog = Watchdog::new("the hydration");

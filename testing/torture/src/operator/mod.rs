@@ -10,6 +10,7 @@
 //! | `borders` | two pools and two tenants, and what must not cross between them |
 //! | `moves` | moves between those pools |
 //! | `mirrors` | a second site: rounds, rehearsals and failovers |
+//! | `nvme` | exports, whose hosts are clients too |
 //! | `pair` | the failovers of the pool with two replicas |
 //!
 //! Invariants: the seed determines all random choices. A refused command changes nothing and
@@ -22,6 +23,7 @@ mod client;
 mod mirrors;
 mod model;
 mod moves;
+mod nvme;
 mod pair;
 mod steps;
 
@@ -35,7 +37,7 @@ use ogee_testkit::cluster::Cluster;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,6 +80,8 @@ pub struct Report {
     pub pair_kills: u32,
     /// Pages compared.
     pub pages: u64,
+    /// The names of all its NVMe exports.
+    pub nqns: BTreeSet<String>,
 }
 
 struct Operator {
@@ -114,6 +118,7 @@ pub async fn run(plan: Plan) -> Result<Report> {
     let pair = borders::set_up(&mut cluster)?;
     backups::set_up(&mut cluster)?;
     cluster.ok(&["key", "create", "main"])?;
+    nvme::set_up(&mut cluster)?;
     let sdk = Sdk::connect(connect(&cluster, "comparison")?).await?;
     let mut operator = Operator {
         cluster,
@@ -244,6 +249,7 @@ impl Operator {
 
     /// Compares everything with the model. Every client must still have its volume.
     async fn compare(&mut self) -> Result<()> {
+        self.check_exports().await?;
         for client in self.clients.values() {
             client.goes_on().await?;
         }

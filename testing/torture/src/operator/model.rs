@@ -146,7 +146,7 @@ impl Model {
         let mut pages = 0;
         for (number, disk) in &self.volumes {
             pages += match clients.get(number) {
-                Some(client) => disk.now.compare(&client.volume, &disk.path).await?,
+                Some(client) => disk.now.compare(&client.device, &disk.path).await?,
                 None => read_only(sdk, &disk.path, &disk.now).await?,
             };
             for (name, content) in &disk.snapshots {

@@ -51,7 +51,7 @@ impl Operator {
                 self.remove_snapshot().await
             };
         }
-        match self.rng.random_range(0..123) {
+        match self.rng.random_range(0..131) {
             _ if self.model.volumes.is_empty() => self.create().await,
             0..=5 => self.create().await,
             _ if self.model.outliving().len() > 2 * SNAPSHOTS_MAX => self.use_outliving().await,
@@ -79,13 +79,14 @@ impl Operator {
             109 => self.find_backups_by_name(),
             116..=120 => self.move_volume().await,
             121..=122 => self.visit_second_site().await,
+            123..=130 => self.export().await,
             _ => self.restore().await,
         }
     }
 
     /// One command whose result does not depend on whether a move has just ended.
     pub(super) async fn step_in_any_pool(&mut self) -> Result<()> {
-        match self.rng.random_range(0..14) {
+        match self.rng.random_range(0..15) {
             0..=2 => self.change().await,
             3..=5 => self.snapshot().await,
             6..=7 => self.rollback().await,
@@ -94,6 +95,7 @@ impl Operator {
             10 => self.rename().await,
             11 => self.flatten().await,
             12 => self.attach().await,
+            13 => self.export().await,
             _ => self.back_up().await,
         }
     }
@@ -121,6 +123,9 @@ impl Operator {
             format!("rollback {volume}@{name} --detach"),
             format!("volume move {volume} --pool scratch --no-wait"),
             format!("checksum {volume}"),
+            format!("nvme export {volume} --host nqn.thief --shared --exist-ok"),
+            format!("nvme unexport {volume} --force"),
+            format!("nvme connect-command {volume}"),
         ];
         let attempt = attempts.choose(&mut self.rng).context("a command")?;
         let text = format!("{attempt} --tls-dir {tenant}");
@@ -278,7 +283,7 @@ impl Operator {
             .as_ref()
             .or_else(|| self.clients.get(&number))
             .context("a client")?
-            .volume
+            .device
             .clone();
         let end = u32::try_from(device.info().size_bytes / PAGE)?;
         for _ in 0..self.rng.random_range(1..8) {
@@ -423,9 +428,9 @@ impl Operator {
         if done == Some(Value::Null)
             && let Some(client) = number.and_then(|number| self.clients.get(&number))
         {
-            // The reply was lost, and the pages may be the same before and after. The layer is not.
+            // The reply was lost, and the pages may be the same before and after.
             let found = self.sdk.mds().stat_volume(StatVolumeRequest { path }).await?;
-            is_done = found.lineage != client.volume.attach_info().lineage;
+            is_done = client.was_rolled_back(&found);
         }
         self.taken(is_done, number).await
     }

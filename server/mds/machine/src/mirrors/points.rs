@@ -94,7 +94,7 @@ pub(super) fn show(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<()
     snapshots::put(tx, id, &row)
 }
 
-/// A snapshot stays if somebody has shared it, or has recovered it under another name.
+/// A snapshot stays if somebody has shared or exported it, or has recovered it under another name.
 pub(super) fn expire(tx: &mut Tx<'_>, id: VolumeSnapshotId, is_held: bool) -> Step<()> {
     let Some(row) = tx.get::<SnapshotRow>(&id)? else { return Ok(()) };
     let key = (row.volume, id);
@@ -103,7 +103,8 @@ pub(super) fn expire(tx: &mut Tx<'_>, id: VolumeSnapshotId, is_held: bool) -> St
         true => tx.put(&key, &KeptRoundRow { is_held, ..kept }),
         false => tx.delete::<KeptRoundRow>(&key),
     }
-    if row.name.starts_with(ROUND_PREFIX) && !tx.has::<SharedRow>(&id)? {
+    let is_used = tx.has::<SharedRow>(&id)? || tx.has::<crate::nvme::ExportedRow>(&key)?;
+    if row.name.starts_with(ROUND_PREFIX) && !is_used {
         snapshots::hide(tx, id, row)?;
     }
     snapshots::reap(tx, id).map(drop)

@@ -180,6 +180,7 @@ fn end_guest(tx: &mut Tx<'_>, id: VolumeId, takes: bool) -> Step<()> {
         return Err(MirrorRefusal::Changed.into());
     }
     if !takes {
+        crate::nvme::refuse(tx, id)?;
         migration::refuse(&volume)?;
         if let Some(attached) = &volume.attached {
             let path = super::path_of(tx, id)?;

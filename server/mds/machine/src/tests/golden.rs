@@ -19,7 +19,7 @@ use crate::encryption::{FormerKey, FormerKeysRow};
 use crate::events::Severity;
 use crate::events::{EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem};
 use crate::failover::{FailoverChange, FailoverRow, FailoverStep};
-use crate::identity::{Claim, IdentityCommand};
+use crate::identity::{Claim, IdentityCommand, NodeMark, NodeMarksRow};
 use crate::invitations::{InvitationRow, InvitersRow, ShownInvitation};
 use crate::key::KeyPart;
 use crate::maintenance::{MaintenanceCommand, MaintenanceRow};
@@ -159,6 +159,10 @@ fn backup_row() -> BackupRow {
         block_bytes: 256 << 10,
         as_of_unix_ms: Some(300),
     }
+}
+
+fn node_marks() -> NodeMarksRow {
+    NodeMarksRow([([7; 16], NodeMark { incarnation: 9, high_water_mark: 500 })].into())
 }
 
 fn node_row() -> MdsNodeRow {
@@ -418,6 +422,7 @@ fn rows_have_their_golden_bytes() {
     other_rows(&mut lines);
     salvage_rows(&mut lines);
     pool_move_rows(&mut lines);
+    nvme_rows(&mut lines);
     mirror_rows(&mut lines);
     access_rows(&mut lines);
     policy_rows(&mut lines);
@@ -618,6 +623,7 @@ fn other_commands() -> impl Iterator<Item = Command> {
         .chain([Command::SetMetrics { on: true }])
         .chain(super::pool_moves::golden_commands().map(Command::PoolMove))
         .chain(mirror_commands().into_iter().map(|command| Command::Mirror(command.into())))
+        .chain(super::nvme::golden_commands().map(|command| Command::Nvme(command.into())))
         .chain(super::peers::golden_commands().map(|command| Command::Peer(command.into())))
         .chain([Command::RecordProblems { problems: vec![problem()] }])
         .chain([Command::RecordDeletion(RecordedDeletion { kind: "k".into(), text: "t".into() })])
@@ -802,6 +808,14 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
     ]
 }
 
+fn nvme_rows(l: &mut Lines) {
+    use ogee_common::id::{NvmeExportId, NvmeGatewayId};
+    let (export, gateway) = super::nvme::golden_rows();
+    l.row(&NvmeExportId(4), &export);
+    l.row(&(VolumeId(2), VolumeSnapshotId(3)), &crate::nvme::ExportedRow(NvmeExportId(4)));
+    l.row(&NvmeGatewayId(5), &gateway);
+}
+
 fn pool_move_rows(l: &mut Lines) {
     use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
     let [volume, target] = [2, 3].map(VolumeId);
@@ -833,6 +847,7 @@ fn salvage_rows(l: &mut Lines) {
     l.row(&copyset, &SalvageRow { task: 5, survivor, former: vec![replica(7)] });
     l.row(&(copyset, ReplicaId(8)), &FallbackRow(replica(8)));
     l.row(&copyset, &FailoverRow { sole: Some(ReplicaId(8)), term: 2048, since_unix_ms: 1000 });
+    l.row(&(), &node_marks());
     l.row(
         &LayerId(9),
         &FormerAncestryRow(vec![ParentRef { layer: LayerId(3), seq: VolumeSeq(2) }]),
@@ -855,7 +870,7 @@ fn salvage_commands() -> [SalvageCommand; 4] {
     ]
 }
 
-fn identity_commands() -> [IdentityCommand; 2] {
+fn identity_commands() -> [IdentityCommand; 3] {
     let registration = registration(1);
     let claim = Claim {
         registration,
@@ -868,6 +883,7 @@ fn identity_commands() -> [IdentityCommand; 2] {
     [
         IdentityCommand::Claim(claim),
         IdentityCommand::SaveHighWaterMarks { marks: vec![(ChunkserverId(1), 500)] },
+        IdentityCommand::SaveNodeMarks { marks: node_marks(), has_older_copy: true },
     ]
 }
 

@@ -15,6 +15,7 @@ mod host_groups;
 mod life_cycle;
 mod moves;
 mod nodes;
+mod nvme;
 mod options;
 mod oracle;
 mod origins;

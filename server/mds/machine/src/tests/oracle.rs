@@ -799,6 +799,7 @@ impl World {
 
 fn info_of(row: &SnapshotRow) -> crate::command::SnapshotInfo {
     crate::command::SnapshotInfo {
+        nvme_export: None,
         cluster: 0,
         id: VolumeSnapshotId(0),
         name: row.name.clone(),

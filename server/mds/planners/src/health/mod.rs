@@ -297,6 +297,8 @@ pub struct HealthFacts {
     pub service_reports: Vec<JobsReport>,
     pub backups: Arc<BackupFacts>,
     pub mirrors: Arc<Vec<MirrorFacts>>,
+    /// Of NVMe exports and gateways.
+    pub nvme: Vec<Problem>,
     /// Running principals that have long failed to renew, and the time that they have left.
     pub certificates_overdue: Vec<(String, Duration)>,
     /// During an upgrade: how many daemons still run the old version.

@@ -61,6 +61,7 @@ kinds! {
     CopysetsStopped Stalled,
     DiskFull Stalled,
     IoWaits Stalled,
+    NvmeUnserved Stalled,
     DataLost AtRisk,
     PagesLost AtRisk,
     ReadsFail AtRisk,
@@ -89,6 +90,7 @@ kinds! {
     SharedFailureDomain AtRisk,
     NoArbiter AtRisk,
     MdsAtRisk AtRisk,
+    NvmePathDown AtRisk,
     ClientSilent AtRisk,
     IoSlow AtRisk,
     CertificateExpiring AtRisk,
@@ -128,7 +130,7 @@ pub struct Problem {
 }
 
 impl ProblemKind {
-    pub(super) fn about(self, subject: impl Display, text: String) -> Problem {
+    pub fn about(self, subject: impl Display, text: String) -> Problem {
         Problem {
             kind: self,
             subject: subject.to_string(),
@@ -191,6 +193,7 @@ impl HealthFacts {
                 self.check_maintenance(&mut found);
                 self.check_tenant_clients(&mut found);
                 self.check_mirrors(&mut found);
+                found.extend(self.nvme.iter().cloned());
                 self.check_chores(&mut found);
             }
         }

@@ -34,7 +34,8 @@ use ogee_mds_machine::row::{
 use ogee_mds_machine::salvage::SalvageCommand;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{
-    Step, attach, clones, layers, namespace, salvage, snapshots, topology, trash, unless_refused,
+    Step, attach, clones, layers, namespace, nvme, salvage, snapshots, topology, trash,
+    unless_refused,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -218,6 +219,7 @@ pub fn reconcile(
         volumes_in_doubt(tx, &pools, &mut found)?;
     }
     unfinished_salvages(tx, facts, now_unix_ms, &mut found)?;
+    nvme_exports(tx, &known, &mut found)?;
     // The copy may not know of a failover, so no replica may go on alone on its word.
     for (id, _) in tx.all::<CopysetRow>()? {
         failover::forget_current(tx, id, now_unix_ms)?;
@@ -229,6 +231,25 @@ pub fn reconcile(
         tx.put(&id, &LayerRow { salvaged_at, ..row });
     }
     Ok(found)
+}
+
+/// A host may still wait for an export that has ended since the copy, with writes in its queue.
+fn nvme_exports(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
+    let is_left = |head| known.get(&head).is_some_and(|layer| layer.left || layer.gone);
+    for ended in nvme::after_recovery(tx, is_left)? {
+        let name = unless_refused(nvme::name_of(tx, ended.volume, ended.snapshot))?;
+        found.changes.push(format!(
+            "{}: its NVMe export ends, because the disk may have changed hands after the copy was \
+             made; on its hosts: nvme disconnect -n {}",
+            name.unwrap_or_else(|| ended.volume.to_string()),
+            ended.nqn
+        ));
+    }
+    if tx.has_under::<nvme::NvmeExportRow>(&())? {
+        let text = "NVMe exports whose owner no longer runs must be confirmed; see: ogee nvme ls";
+        found.changes.push(text.to_owned());
+    }
+    Ok(())
 }
 
 /// Begins the salvages again that the copy does not know. Otherwise their copysets would serve
@@ -971,8 +992,10 @@ fn skip_numbers(tx: &mut Tx<'_>, highest_layer: u64, recoveries: u64) -> Step<()
         Counter::ServiceTask,
         Counter::Policy,
         Counter::Salvage,
+        Counter::NvmeExport,
+        Counter::NvmeRevision,
     ];
-    let short = [Counter::Chunkserver, Counter::Pool, Counter::Copyset];
+    let short = [Counter::Chunkserver, Counter::Pool, Counter::Copyset, Counter::NvmeGateway];
     for (counters, skipped) in [(&long[..], RECOVERY_IDS_SKIPPED), (&short[..], SHORT_IDS_SKIPPED)]
     {
         for counter in counters {

@@ -87,9 +87,10 @@ impl Board {
     }
 }
 
-async fn work(board: Arc<Board>) -> Result<()> {
+/// The worker of pool moves.
+pub(crate) async fn work(client: ClusterConfig) -> Result<()> {
     let io_timeout = Some(Duration::from_secs(30));
-    let config = ClusterConfig { workload: Workload::Bulk, io_timeout, ..board.client() };
+    let config = ClusterConfig { workload: Workload::Bulk, io_timeout, ..client };
     let (_running, stop) = tokio::sync::watch::channel(false);
     ogee_replication::pool_move::serve(Cluster::connect_lazy(config)?, stop).await;
     Ok(())
@@ -116,7 +117,7 @@ fn start(hosts: &mut Hosts, root: &Path, board: &Arc<Board>) -> Result<()> {
     };
     for (guest, worker) in GUEST_HOSTS.into_iter().zip(WORKERS) {
         add(guest, |board, host| Box::pin(guest::run(board, host)));
-        add(worker, |board, _| Box::pin(work(board)));
+        add(worker, |board, _| Box::pin(work(board.client())));
     }
     add(OPERATOR, |board, _| Box::pin(script::run(board)));
     [GUEST_HOSTS[0], WORKERS[0], OPERATOR].into_iter().try_for_each(|host| hosts.start(host))

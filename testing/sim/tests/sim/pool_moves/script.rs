@@ -4,13 +4,13 @@
 //! live volume must not see stale data. Every move must end, in the pool that its task reports.
 
 use super::{Board, FIRST_SECTOR, GUEST_HOSTS, POOLS, SECTORS, Tenure, VOLUME};
-use crate::operator::open_with_retries;
+use crate::operator::{at_last, made, open_with_retries};
 use anyhow::{Context, Result, bail, ensure};
-use ogee_client::{Cluster, MdsCallError, OpenMode, Volume};
+use ogee_client::{Cluster, OpenMode, Volume};
 use ogee_common::id::AttachEpoch;
 use ogee_common::rng;
 use ogee_history::{Action, Layer, Outcome, Recorded, Recorder, Target};
-use ogee_proto::{MdsErrorKind, mds as m};
+use ogee_proto::mds as m;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -29,26 +29,6 @@ struct Script {
     /// By the operation that took them. Their names are `sOPERATION`.
     snapshots: Vec<u64>,
     readers: Vec<Recorded<Volume>>,
-}
-
-/// Repeats a call while faults hinder it.
-async fn at_last<T, F: Future<Output = Result<T, MdsCallError>>>(
-    call: impl Fn() -> F,
-) -> Result<T, MdsCallError> {
-    loop {
-        match call().await {
-            Err(error) if error.kind.passes() => sleep(POLL).await,
-            answer => return answer,
-        }
-    }
-}
-
-/// Accepts that an attempt whose answer was lost has made the thing.
-fn made<T>(answer: Result<T, MdsCallError>) -> Result<()> {
-    match answer {
-        Err(error) if error.kind != MdsErrorKind::AlreadyExists => Err(error.into()),
-        _ => Ok(()),
-    }
 }
 
 async fn read_all(reader: &Recorded<Volume>) -> Result<()> {

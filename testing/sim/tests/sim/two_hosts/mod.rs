@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | one machine dies, and after its catch-up the other | IO within 15 s, also on new volumes |
 //! | the sole copy dies, and the stale one returns | no guest is served |
+//! | the same, and the arbiter starts from an older image | the same |
 //! | a machine dies again while it catches up | guests go on within 15 s |
 //! | the link between the machines breaks | the guests of both go on |
 //! | a stale disk is replaced | its successor can go on alone |
@@ -31,21 +32,24 @@ const FAILOVER_MS: u64 = 15_000;
 const CUT_MS: u64 = 25_000;
 /// A current replica would have gone on by then.
 const STALE_MS: u64 = 10_000;
+/// The MDS can tell an image of this age from the node itself.
+const IMAGE_AGE_MS: u64 = 23_000;
 
 type Story = fn(&mut Testbed<'_>, usize) -> Result<()>;
 
 /// Each story, and whether it needs two disks on each machine.
-const STORIES: [(Story, bool); 10] = [
-    (alternating_deaths, false),
+const STORIES: [(Story, bool); 11] = [
+    (any_order, false),
     (stale_replica_returns, false),
     (cut_between_machines, false),
     (death_during_catch_up, false),
     (stale_disk_is_replaced, true),
     (death_during_moves, true),
     (any_order, false),
-    (any_order, false),
+    (alternating_deaths, false),
     (survivor_restarts, false),
     (death_during_growth, false),
+    (arbiter_forgets, false),
 ];
 
 /// Runs one world. Fails with a violation.
@@ -88,6 +92,21 @@ fn stale_replica_returns(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
     bed.pass(STALE_MS..STALE_MS + 1)?;
     ensure!(bed.requests() == before, "a stale replica has served a guest");
     bed.wait_for_problem(m::ProblemKind::OnlyCopyDown)
+}
+
+fn arbiter_forgets(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+    let image = bed.image_of_arbiter()?;
+    bed.pass(IMAGE_AGE_MS..IMAGE_AGE_MS + 1)?;
+    bed.stop_machine(victim)?;
+    bed.served_within(FAILOVER_MS)?;
+    bed.stop_machine(1 - victim)?;
+    bed.pass(200..300)?;
+    let before = bed.requests();
+    bed.restore_arbiter(&image)?;
+    bed.revive(victim)?;
+    bed.pass(FAILOVER_MS..FAILOVER_MS + 1)?;
+    ensure!(bed.requests() == before, "a stale replica has served a guest");
+    Ok(())
 }
 
 fn cut_between_machines(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {

@@ -3,8 +3,9 @@
 //! A guest shares its machine's links, but outlives it. So each fault meets requests in flight.
 
 use super::rivals;
+use crate::disasters::MDS_GROUP;
 use crate::faults::Faults;
-use crate::hosts::{Hosts, address};
+use crate::hosts::{DiskCopy, Hosts, address};
 use crate::invariants::{self, Invariants, history};
 use crate::net::{Host, Net};
 use crate::operator::{self, OperatorArgs, Task, TaskBoard};
@@ -57,6 +58,8 @@ pub(super) struct Testbed<'a> {
     rivals_stop: Arc<AtomicBool>,
     /// Membership entries that replicas have appended.
     memberships: u64,
+    /// Only `ogee mds recover` would make the cluster whole again.
+    has_lost_metadata: bool,
     steps: u64,
 }
 
@@ -84,6 +87,7 @@ impl<'a> Testbed<'a> {
             guests: vec![],
             rivals_stop: Arc::default(),
             memberships: 0,
+            has_lost_metadata: false,
             steps: 0,
         };
         (0..NODES.len()).try_for_each(|machine| bed.add_machine(machine))?;
@@ -269,6 +273,19 @@ impl<'a> Testbed<'a> {
         }
     }
 
+    pub(super) fn image_of_arbiter(&mut self) -> Result<DiskCopy> {
+        self.hosts.copy_disk(NODES[ARBITER])
+    }
+
+    pub(super) fn restore_arbiter(&mut self, image: &DiskCopy) -> Result<()> {
+        self.note("older image", &ARBITER);
+        self.hosts.kill(NODES[ARBITER])?;
+        self.hosts.replace_disk(NODES[ARBITER], Some(image))?;
+        self.invariants.forget(MDS_GROUP);
+        self.has_lost_metadata = true;
+        self.revive(ARBITER)
+    }
+
     pub(super) fn revive(&mut self, machine: usize) -> Result<()> {
         for host in self.daemons_of(machine) {
             self.hosts.machine(host)?.frozen = false;
@@ -408,8 +425,8 @@ impl<'a> Testbed<'a> {
         })
     }
 
-    /// Mends everything, reads everything, compares the replicas and checks the history.
-    pub(super) fn finish(mut self) -> Result<RunSummary> {
+    /// Mends everything, reads everything and compares the replicas.
+    fn heal(&mut self) -> Result<()> {
         self.mend()?;
         self.wait_until_whole()?;
         self.rivals_stop.store(true, Ordering::Relaxed);
@@ -420,7 +437,15 @@ impl<'a> Testbed<'a> {
         ensure!(self.until(TIMEOUT_MS, have_ended)?, "a guest does not end");
         self.operate("compare the replicas", |cluster| async move {
             ogee_torture::replicas::compare(&cluster).await.map(drop)
-        })?;
+        })
+    }
+
+    /// Heals the cluster if it can, and checks the history.
+    pub(super) fn finish(mut self) -> Result<RunSummary> {
+        if !self.has_lost_metadata {
+            self.heal()?;
+        }
+        self.guests.iter().try_for_each(|guest| self.hosts.kill(guest.host))?;
         NODES.into_iter().chain(self.disks.clone()).try_for_each(|host| self.hosts.kill(host))?;
         let histories: Vec<_> = self.guests.into_iter().map(|guest| guest.history).collect();
         let checked = history::explained(|| ogee_torture::check_files(&histories))?;

@@ -101,6 +101,48 @@ fn a_copy_that_is_still_true_changes_only_in_numbers() {
 }
 
 #[test]
+fn an_nvme_export_that_may_have_ended_after_the_copy_returns_only_with_a_witness() {
+    use ogee_mds_machine::nvme::{NewNvmeExport, NvmeCommand, NvmeGatewayRow};
+    let cases = [(0, false, 1), (1, false, 1), (0, true, 0), (1, true, 0)];
+    for (newer_epochs, is_deleted, kept) in cases {
+        let mut bench = Bench::with_pool(1);
+        let volume = bench.create("a", GIB).expect("a volume").id;
+        let [name, addr, nqn] = ["g", "10.0.0.1:4420", "nqn.s"].map(String::from);
+        let row = NvmeGatewayRow { name, addr, incarnation: 1, client: 1, principal: None };
+        let preferred = vec![ogee_common::id::NvmeGatewayId(1)];
+        let new = NewNvmeExport {
+            volume,
+            snapshot: None,
+            nqn,
+            uuid: [1; 16],
+            preferred,
+            exist_ok: false,
+        };
+        bench.run(Command::Nvme(NvmeCommand::Register { row, instead_of: 0 }.into())).unwrap();
+        bench.run(Command::Nvme(NvmeCommand::Create(new, Default::default()).into())).unwrap();
+        let VolumeRow { layer, epoch, .. } = bench.row("a").1;
+        let known = Layer {
+            copyset: CopysetId(1),
+            layer,
+            fence: AttachEpoch(epoch.0 + newer_epochs),
+            deleted_through: is_deleted.then_some(layer),
+            ..Layer::default()
+        };
+        corrected(&bench, &reports(&MEMBERS, &[known]));
+        let rows = bench.shared.nvme();
+        assert_eq!(rows.exports.len(), kept);
+        assert!(rows.exports.values().all(|export| export.is_in_doubt));
+        for (id, export) in &rows.exports {
+            assert_eq!(export.is_unclaimed, newer_epochs > 0);
+            let attached = bench.row("a").1.attached;
+            bench.run(Command::Nvme(NvmeCommand::Vouch(*id, [].into()).into())).unwrap();
+            assert_eq!(bench.shared.nvme().exports.is_empty(), export.is_unclaimed);
+            assert_eq!(bench.row("a").1.attached, attached, "that client may be a VM");
+        }
+    }
+}
+
+#[test]
 fn replicas_that_a_pool_gained_after_the_copy_are_kept() {
     let bench = Bench::with_pool(1);
     corrected(&bench, &reports(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)], &[]));

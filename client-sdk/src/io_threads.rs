@@ -8,26 +8,26 @@ use std::thread::JoinHandle;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// Threads for [`crate::NbdServer::run_on`]. Dropping this ends them, and waits for that.
+/// Threads for an NBD server or an NVMe target. Dropping this ends them, and waits for that.
 #[derive(Debug)]
-pub struct NbdThreads {
-    pub(crate) runtimes: Vec<Handle>,
+pub struct IoThreads {
+    runtimes: Vec<Handle>,
     /// A thread ends when its sender is dropped.
     threads: Vec<(oneshot::Sender<()>, JoinHandle<()>)>,
     turn: AtomicUsize,
 }
 
-impl NbdThreads {
-    /// Starts `count` threads, but at least one.
-    pub fn start(count: usize) -> io::Result<Self> {
+impl IoThreads {
+    /// Starts `count` threads, but at least one. They are called `name-0` and so on.
+    pub fn start(name: &str, count: usize) -> io::Result<Self> {
         let mut all = Self { runtimes: vec![], threads: vec![], turn: AtomicUsize::new(0) };
         for number in 0..count.max(1) {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             all.runtimes.push(runtime.handle().clone());
             let (end, ended) = oneshot::channel();
             let thread =
-                std::thread::Builder::new().name(format!("nbd-{number}")).spawn(move || {
-                    ogee_client::share_connections_on_this_thread();
+                std::thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
+                    crate::session::share_connections_on_this_thread();
                     let _ = runtime.block_on(ended);
                 })?;
             all.threads.push((end, thread));
@@ -35,18 +35,23 @@ impl NbdThreads {
         Ok(all)
     }
 
+    /// The runtime of each thread.
+    pub fn runtimes(&self) -> &[Handle] {
+        &self.runtimes
+    }
+
     /// Counts the connections of all servers, because most clients open only one.
-    pub(crate) fn next_turn(&self) -> usize {
+    pub fn next_turn(&self) -> usize {
         self.turn.fetch_add(1, Ordering::Relaxed)
     }
 }
 
-impl Drop for NbdThreads {
+impl Drop for IoThreads {
     fn drop(&mut self) {
         for (end, thread) in self.threads.drain(..) {
             drop(end);
             if thread.join().is_err() {
-                tracing::error!(target: "controlpath", "a thread of the NBD server panicked");
+                tracing::error!(target: "controlpath", "an IO thread panicked");
             }
         }
     }

@@ -1,0 +1,285 @@
+//! One export on this gateway: its subsystem, its hosts, and what the MDS is told about it.
+//!
+//! Invariants: a spec's new hosts get in, and its revision is reported, only when no write of a
+//! removed host can land in the present tenure. A reported size is one that the subsystem has.
+
+use super::context::GatewayContext;
+use super::size;
+use super::spec::{ExportSpec, HostIds};
+use crate::{Subsystem, SubsystemConfig, Target};
+use ogee_client::{BlockDevice, Volume, VolumeStats};
+use ogee_common::id::NvmeExportId;
+use ogee_common::nvme::Nqn;
+use ogee_common::owner::DiskId;
+use ogee_proto::mds::{NvmeExportState, NvmeServing};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+const FLUSH_RETRY_PAUSE: Duration = Duration::from_millis(100);
+const PROBLEM_BYTES_MAX: usize = 512;
+const CUT_OFF: &str = "it does not reach the volume's chunkservers; check its network and firewall";
+
+/// What a gateway does for an export.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NvmeExportPhase {
+    /// Its path is "optimized".
+    Serving,
+    /// It is not the owner, so its path is "inaccessible".
+    Standby,
+    /// It is attaching the volume, or has withdrawn its path until IO is possible.
+    Starting,
+    /// It cannot serve, or could not if it had to.
+    Failing,
+}
+
+impl NvmeExportPhase {
+    /// The display name.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Serving => "serving",
+            Self::Standby => "standby",
+            Self::Starting => "starting",
+            Self::Failing => "failing",
+        }
+    }
+}
+
+/// An export, as one gateway sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NvmeExportStatus {
+    /// The subsystem's name.
+    pub nqn: Nqn,
+    /// The volume or snapshot.
+    pub disk: DiskId,
+    /// Its last known name.
+    pub volume: String,
+    /// Its last known size.
+    pub size_bytes: u64,
+    /// What the gateway does for it.
+    pub state: NvmeExportPhase,
+    /// The hosts that are connected to this gateway.
+    pub hosts: Vec<Nqn>,
+    /// How many gateways have it.
+    pub paths: usize,
+    /// Why the state is failing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The IO of the present tenure.
+    #[serde(skip)]
+    pub io: Option<VolumeStats>,
+}
+
+/// The part of a report that `tenure.rs` decides.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct TenureState {
+    pub(super) tenure: Option<NonZeroU64>,
+    pub(super) serving: NvmeServing,
+    /// Why the last attempt to open the volume failed.
+    pub(super) open_error: Option<String>,
+    pub(super) is_cut_off: bool,
+    /// Why its IO waits, if another gateway may do better.
+    pub(super) stall: Option<&'static str>,
+}
+
+impl TenureState {
+    fn problem(&self) -> Option<String> {
+        let stall = self.is_cut_off.then_some(CUT_OFF).or(self.stall);
+        self.open_error.clone().or_else(|| stall.map(str::to_owned))
+    }
+}
+
+/// What the subsystem was last told.
+struct AppliedSpec {
+    /// Of the last spec that is wholly in force.
+    revision: u64,
+    host_ids: HostIds,
+    config: SubsystemConfig,
+}
+
+pub(super) struct Export {
+    pub(super) id: NvmeExportId,
+    pub(super) context: Arc<GatewayContext>,
+    pub(super) subsystem: Subsystem,
+    pub(super) subsystem_changed: Notify,
+    /// The volume of the active tenure, also while the path is withdrawn.
+    pub(super) served: watch::Sender<Option<Volume>>,
+    pub(super) removed: Notify,
+    spec: watch::Sender<Arc<ExportSpec>>,
+    applied: Mutex<AppliedSpec>,
+    tenure: Mutex<TenureState>,
+}
+
+impl Export {
+    pub(super) fn new(
+        context: Arc<GatewayContext>,
+        target: &Target,
+        spec: ExportSpec,
+    ) -> Arc<Self> {
+        let served = watch::Sender::new(None);
+        let may_grow = spec.disk.snapshot.is_none();
+        let check = may_grow.then(|| size::check(context.clone(), spec.id, served.subscribe()));
+        Arc::new(Self {
+            id: spec.id,
+            context,
+            subsystem: target.add(spec.subsystem.clone(), check),
+            subsystem_changed: Notify::new(),
+            served,
+            removed: Notify::new(),
+            applied: Mutex::new(AppliedSpec {
+                revision: spec.revision,
+                host_ids: spec.host_ids.clone(),
+                config: spec.subsystem.clone(),
+            }),
+            tenure: Mutex::default(),
+            spec: watch::Sender::new(Arc::new(spec)),
+        })
+    }
+
+    pub(super) fn spec(&self) -> Arc<ExportSpec> {
+        self.spec.borrow().clone()
+    }
+
+    /// Waits until the spec meets the condition.
+    pub(super) async fn until(&self, is_met: impl Fn(&ExportSpec) -> bool) {
+        // The sender is ours, so this cannot fail.
+        let _ = self.spec.subscribe().wait_for(|spec| is_met(spec)).await;
+    }
+
+    pub(super) fn follow(&self, spec: ExportSpec) {
+        self.spec.send_replace(Arc::new(spec));
+    }
+
+    /// Ends its task, which drops the subsystem.
+    pub(super) fn remove(&self) {
+        self.removed.notify_one();
+    }
+
+    pub(super) fn tenure(&self) -> TenureState {
+        self.tenure.lock().clone()
+    }
+
+    pub(super) fn note(&self, change: impl FnOnce(&mut TenureState)) {
+        let mut state = self.tenure.lock();
+        let before = state.clone();
+        change(&mut state);
+        if let Some(problem) = state.problem().filter(|_| state.problem() != before.problem()) {
+            tracing::warn!(target: "controlpath", volume = %self.spec().name, problem,
+                "this NVMe gateway cannot serve an export");
+        }
+        if *state != before {
+            self.context.report(self.id);
+        }
+    }
+
+    pub(super) fn grow(&self, size_bytes: u64) {
+        let config = &mut self.applied.lock().config;
+        if size_bytes > config.size_bytes {
+            config.size_bytes = size_bytes;
+            self.subsystem.update(config.clone());
+            self.context.report(self.id);
+        }
+    }
+
+    /// Passes each spec on to the subsystem.
+    pub(super) async fn follow_specs(&self) -> Infallible {
+        let mut is_settled = true;
+        loop {
+            let spec = self.spec();
+            let replaced = || self.until(|now| !std::ptr::eq(now, &*spec));
+            let mut kept = self.applied.lock().host_ids.clone();
+            let before = kept.len();
+            kept.retain(|host, id| spec.host_ids.get(host) == Some(id));
+            is_settled &= kept.len() == before;
+            if !is_settled {
+                self.apply(&spec, kept);
+                tokio::select! {
+                    biased;
+                    () = replaced() => continue,
+                    () = self.settle() => is_settled = true,
+                }
+            }
+            self.applied.lock().revision = spec.revision;
+            self.apply(&spec, spec.host_ids.clone());
+            replaced().await;
+        }
+    }
+
+    /// Applies the spec, but lets only these of its hosts in.
+    fn apply(&self, spec: &ExportSpec, host_ids: HostIds) {
+        let mut applied = self.applied.lock();
+        let mut config = spec.subsystem.clone();
+        config.hosts.retain(|host, _| host_ids.contains_key(host));
+        config.size_bytes = config.size_bytes.max(applied.config.size_bytes);
+        self.subsystem.update(config.clone());
+        applied.config = config;
+        applied.host_ids = host_ids;
+        self.context.report(self.id);
+    }
+
+    /// Waits until no write of an ended controller can land, or the tenure is over. In that case
+    /// the MDS waits for its fence.
+    async fn settle(&self) {
+        self.subsystem.drained().await;
+        loop {
+            let Some(volume) = self.served.borrow().clone() else { return };
+            if volume.flush().await.is_ok() {
+                return;
+            }
+            tokio::time::sleep(FLUSH_RETRY_PAUSE).await;
+        }
+    }
+
+    pub(super) fn report(&self) -> NvmeExportState {
+        let state = self.tenure();
+        let hosts = self.subsystem.hosts();
+        let applied = self.applied.lock();
+        // Until this owner is anchored, its predecessor may tell a host less.
+        let is_active = state.serving == NvmeServing::Active;
+        let mut problem = state.problem().unwrap_or_default();
+        problem.truncate(problem.floor_char_boundary(PROBLEM_BYTES_MAX));
+        NvmeExportState {
+            export: self.id.0,
+            tenure: state.tenure.map_or(0, NonZeroU64::get),
+            serving: state.serving.into(),
+            size_bytes: if is_active { applied.config.size_bytes } else { 0 },
+            revision: applied.revision,
+            allowed: self.spec().host_ids.values().copied().collect(),
+            connected: hosts
+                .iter()
+                .filter_map(|host| applied.host_ids.get(host))
+                .copied()
+                .collect(),
+            problem,
+        }
+    }
+
+    pub(super) fn status(&self) -> NvmeExportStatus {
+        let spec = self.spec();
+        let reason = self.tenure().problem();
+        let io = self.served.borrow().as_ref().map(Volume::stats);
+        let size_bytes = self.applied.lock().config.size_bytes;
+        let state = match (&reason, self.subsystem.is_serving()) {
+            (Some(_), _) => NvmeExportPhase::Failing,
+            (None, true) => NvmeExportPhase::Serving,
+            _ if spec.tenure.is_none() && spec.disk.snapshot.is_none() => NvmeExportPhase::Standby,
+            _ => NvmeExportPhase::Starting,
+        };
+        NvmeExportStatus {
+            nqn: spec.subsystem.nqn.clone(),
+            disk: spec.disk,
+            volume: spec.name.to_string(),
+            size_bytes,
+            state,
+            hosts: self.subsystem.hosts(),
+            paths: spec.subsystem.paths.len(),
+            reason,
+            io,
+        }
+    }
+}

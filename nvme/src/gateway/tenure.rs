@@ -1,0 +1,219 @@
+//! The task of one export. It attaches the volume while the MDS names this process as its owner.
+//!
+//! ```text
+//!            a tenure                 anchored            fenced
+//!  standby ───────────► attaching ──────────────► active ────────► ended
+//!     ▲                     │                       │                │
+//!     └─────────────────────┴───────────────────────┴────────────────┘  the spec's tenure changes
+//! ```
+//!
+//! Invariants: a tenure serves one attach, and is never used again. A snapshot has no owner, so
+//! every gateway serves it. A problem is reported for as long as it lasts, also by a standby.
+//! Otherwise the MDS would move the volume back and forth.
+
+use super::context::RETRY_PAUSE_MIN;
+use super::export::Export;
+use super::stalls::serve_unless_stalled;
+use ogee_client::{AttachOptions, BlockDevice, OpenError, OpenMode, Volume};
+use ogee_common::backoff::Backoff;
+use ogee_common::id::CopysetId;
+use ogee_proto::MdsErrorKind;
+use ogee_proto::mds::NvmeServing;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::num::NonZeroU64;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Between attempts for which a host waits.
+const ATTACH_PAUSE_MAX: Duration = Duration::from_secs(3);
+/// Between a standby's attempts to open a volume.
+const CHECK_PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// Serves the export until it is removed.
+pub(super) async fn serve(export: Arc<Export>) {
+    let mut task = ExportTask { export: &export, attached: None, cut: BTreeSet::new() };
+    tokio::select! {
+        biased;
+        () = export.removed.notified() => {}
+        // Before the tenures, so that none begins with the hosts of an older spec.
+        never = export.follow_specs() => match never {},
+        never = Box::pin(task.follow_tenures()) => match never {},
+    }
+    let last = task.end_tenure();
+    drop(export);
+    // Usually the MDS has ended the attach already. Recovered metadata may know it without its export.
+    if let Some(volume) = last
+        && let Err(error) = volume.detach().await
+    {
+        tracing::warn!(target: "controlpath", volume = %volume.attach_info().name,
+            error = ogee_os::error::chain(&error), "the volume may stay attached");
+    }
+}
+
+struct ExportTask<'a> {
+    export: &'a Export,
+    attached: Option<Volume>,
+    /// The copysets of the volume that this gateway does not reach.
+    cut: BTreeSet<CopysetId>,
+}
+
+impl ExportTask<'_> {
+    async fn follow_tenures(&mut self) -> Infallible {
+        let export = self.export;
+        loop {
+            let spec = export.spec();
+            export.note(|state| {
+                state.tenure = spec.tenure;
+                state.serving = NvmeServing::Unspecified;
+            });
+            let replaced = || export.until(|now| now.tenure != spec.tenure);
+            tokio::select! {
+                biased;
+                () = replaced() => {}
+                () = self.take_role(spec.tenure) => {}
+            }
+            if let Some(volume) = self.end_tenure() {
+                tracing::info!(target: "controlpath", volume = %export.spec().name,
+                    "this NVMe gateway no longer serves the volume");
+                volume.leave();
+            }
+            export.note(|state| {
+                state.serving = NvmeServing::Ended;
+                state.stall = None;
+            });
+            match spec.disk.snapshot {
+                Some(_) => tokio::time::sleep(ATTACH_PAUSE_MAX).await,
+                None => replaced().await,
+            }
+        }
+    }
+
+    /// Returns if the attach is refused for good, or ends.
+    async fn take_role(&mut self, tenure: Option<NonZeroU64>) {
+        let export = self.export;
+        let spec = export.spec();
+        if tenure.is_none() && spec.disk.snapshot.is_none() {
+            tokio::select! {
+                biased;
+                never = check_as_standby(export) => match never {},
+                never = self.follow_cuts() => match never {},
+            }
+        }
+        let turns = match spec.key_name.is_empty() {
+            true => &export.context.plain_attaches,
+            false => &export.context.encrypted_attaches,
+        };
+        let Some(volume) = open(export, tenure, turns, ATTACH_PAUSE_MAX).await else { return };
+        // A handle of its own would have its own connections to the chunkservers.
+        let volume = volume.for_thread();
+        self.attached = Some(volume.clone());
+        tokio::select! {
+            biased;
+            () = volume.ended() => {}
+            () = serve_volume(export, &volume) => {}
+            never = self.follow_cuts() => match never {},
+        }
+    }
+
+    /// Closes the connections of the tenure, and returns its volume.
+    fn end_tenure(&mut self) -> Option<Volume> {
+        if self.export.served.send_replace(None).is_some() {
+            self.export.subsystem.end_tenure();
+        }
+        self.attached.take()
+    }
+
+    async fn follow_cuts(&mut self) -> Infallible {
+        let mut all_cut = self.export.context.cut.subscribe();
+        loop {
+            {
+                let all_cut = all_cut.borrow_and_update();
+                if let Some(volume) = self.attached.as_ref().filter(|_| !all_cut.is_empty()) {
+                    self.cut = volume.copysets().into_iter().collect();
+                }
+                self.cut.retain(|copyset| all_cut.contains(copyset));
+            }
+            self.export.note(|state| state.is_cut_off = !self.cut.is_empty());
+            all_cut.changed().await.expect("the context has the sender");
+        }
+    }
+}
+
+/// Returns when the attach is over.
+async fn serve_volume(export: &Export, volume: &Volume) {
+    if volume.anchor().await.is_err() {
+        return;
+    }
+    let mut size = volume.resized();
+    export.grow(*size.borrow_and_update());
+    export.served.send_replace(Some(volume.clone()));
+    export.note(|state| state.serving = NvmeServing::Active);
+    export.context.takeovers.fetch_add((!volume.info().read_only).into(), Ordering::Relaxed);
+    let attach = volume.attach_info();
+    tracing::info!(target: "controlpath", volume = %attach.name, epoch = attach.epoch.0,
+        "this NVMe gateway serves the volume");
+    let mut serving = pin!(serve_unless_stalled(export, volume));
+    loop {
+        tokio::select! {
+            biased;
+            Ok(()) = size.changed() => export.grow(*size.borrow_and_update()),
+            () = &mut serving => return,
+        }
+    }
+}
+
+/// Finds a missing key before a failover needs it, and notices when a problem is over.
+async fn check_as_standby(export: &Export) -> Infallible {
+    loop {
+        let spec = export.spec();
+        // A rekey to a new version of the same key changes only the revision.
+        let changed = || export.until(|now| now.revision != spec.revision);
+        if !spec.key_name.is_empty() || export.tenure().open_error.is_some() {
+            tokio::select! {
+                biased;
+                () = changed() => {}
+                _ = open(export, None, &export.context.standby_checks, CHECK_PAUSE_MAX) => {}
+            }
+        }
+        changed().await;
+    }
+}
+
+/// Opens the volume for a tenure, or else read-only. Keeps trying, unless the tenure is over.
+async fn open(
+    export: &Export,
+    tenure: Option<NonZeroU64>,
+    turns: &Semaphore,
+    pause_max: Duration,
+) -> Option<Volume> {
+    let mode = if tenure.is_some() { OpenMode::Resume } else { OpenMode::ReadOnly };
+    let options = AttachOptions { tenure, ..AttachOptions::default() };
+    let mut backoff = Backoff::new(RETRY_PAUSE_MIN, pause_max);
+    loop {
+        let spec = export.spec();
+        let turn = turns.acquire().await;
+        let cluster = &export.context.cluster;
+        let problem = match Volume::open_disk(cluster, spec.disk, &spec.name, mode, &options).await
+        {
+            Ok(volume) => {
+                export.note(|state| state.open_error = None);
+                return Some(volume);
+            }
+            Err(OpenError::Attach { source, .. }) => match source.kind {
+                MdsErrorKind::Fenced | MdsErrorKind::Attached if tenure.is_some() => return None,
+                kind if kind.passes() => None,
+                _ => Some(source.message),
+            },
+            Err(error) => Some(ogee_os::error::chain(&error)),
+        };
+        drop(turn);
+        if problem.is_some() {
+            export.note(|state| state.open_error = problem);
+        }
+        backoff.wait().await;
+    }
+}

@@ -1,0 +1,167 @@
+//! Which gateway owns an NVMe export.
+//!
+//! Any choice is safe, because each tenure has its own attach epoch. But each one pauses the hosts.
+//! Invariant: an owner that reports and works loses its export only to one that all its hosts reach.
+
+use ogee_common::id::NvmeGatewayId;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A gateway reports each second. After a gap of this length, it must prove itself again.
+pub const REPORT_GAP: Duration = Duration::from_secs(3);
+/// A gateway that is silent for this long is down.
+pub const SILENCE: Duration = Duration::from_secs(4);
+/// The time that gateways get to find a new leader.
+pub const LEADER_SEARCH: Duration = Duration::from_secs(10);
+/// A gateway that could not serve an export gets it again after this time.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+/// Only a gateway that has run for this long gets exports for the sake of balance.
+const PROVEN_AFTER: Duration = Duration::from_mins(5);
+
+/// One gateway of an export.
+#[derive(Debug, Clone, Default)]
+pub struct PathFacts {
+    pub gateway: NvmeGatewayId,
+    /// For how long it has reported without a gap. `None` during one.
+    pub heard_for: Option<Duration>,
+    pub is_down: bool,
+    pub is_stopping: bool,
+    /// It says that it cannot serve this export.
+    pub has_problem: bool,
+    /// The time since it lost this export because it did not serve it.
+    pub failed_ago: Option<Duration>,
+    /// The hosts that were connected at its last report.
+    pub hosts: BTreeSet<u64>,
+    /// The number of exports that it owns.
+    pub owned: usize,
+}
+
+impl PathFacts {
+    fn has_failed_lately(&self) -> bool {
+        self.failed_ago.is_some_and(|ago| ago < RETRY_AFTER)
+    }
+
+    /// Whether it is worth taking an export from an owner that may still work.
+    pub fn is_sound(&self) -> bool {
+        self.is_willing() && !self.has_problem && !self.has_failed_lately()
+    }
+
+    fn is_willing(&self) -> bool {
+        self.heard_for.is_some() && !self.is_stopping
+    }
+}
+
+/// How far the owner has got with its tenure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TenureState {
+    Attaching,
+    Active,
+    /// It has given up, or its process was replaced.
+    Ended,
+}
+
+/// What a caller waits for the owner to confirm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Awaited {
+    Size,
+    /// That a removed host writes no more.
+    Drain,
+}
+
+#[derive(Debug, Clone)]
+pub struct OwnerFacts {
+    pub path: PathFacts,
+    pub state: TenureState,
+    /// Chunkservers hear it, so it may serve its hosts without the MDS.
+    pub is_heard_elsewhere: bool,
+    pub awaited: Option<Awaited>,
+}
+
+/// Why an export needs a new tenure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HandOverReason {
+    Vacant,
+    Down,
+    Stopping,
+    /// The owner is down, and only a fence can stop a removed host.
+    Unreachable,
+    /// Only chunkservers hear the owner, and the hosts of its last report may have left.
+    Unheard,
+    Failing,
+    NotAttaching,
+    Lagging,
+    HostsElsewhere,
+    Balance,
+}
+
+impl HandOverReason {
+    /// For how long the reason must last.
+    pub const fn patience(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Vacant | Self::Down | Self::Stopping => 0,
+            Self::Unreachable | Self::Failing | Self::Balance => 2,
+            // A host connects its paths one after the other.
+            Self::HostsElsewhere => 4,
+            Self::Lagging => 8,
+            Self::NotAttaching => 15,
+            Self::Unheard => 30,
+        })
+    }
+}
+
+/// Why an export should change hands, and to whom. `paths` includes the owner's.
+pub fn hand_over(
+    owner: Option<&OwnerFacts>,
+    paths: &[PathFacts],
+) -> Option<(HandOverReason, Option<NvmeGatewayId>)> {
+    use HandOverReason as Reason;
+    let best = |is_fit: &dyn Fn(&PathFacts) -> bool| {
+        let fit = paths.iter().filter(|path| path.is_willing() && is_fit(path));
+        let best = fit.min_by_key(|path| {
+            (path.has_problem, path.has_failed_lately(), Reverse(path.hosts.len()), path.owned)
+        });
+        best.map(|path| path.gateway)
+    };
+    let Some(OwnerFacts { path: own, state, is_heard_elsewhere, awaited }) = owner else {
+        return best(&|_| true).map(|to| (Reason::Vacant, Some(to)));
+    };
+    let to_other = |reason, applies: bool, is_fit: &dyn Fn(&PathFacts) -> bool| {
+        let is_other = |path: &PathFacts| path.gateway != own.gateway && !path.has_problem;
+        best(&|path| applies && is_other(path) && is_fit(path)).map(|to| (reason, Some(to)))
+    };
+    let has_all_hosts = |path: &PathFacts| path.hosts.is_superset(&own.hosts);
+    if *state == TenureState::Ended {
+        return Some((Reason::Vacant, best(&|_| true)));
+    }
+    if own.is_down {
+        let must_fence = *awaited == Some(Awaited::Drain);
+        let is_fit = |path: &PathFacts| {
+            // If the leader has missed both, it may itself have been away.
+            path.heard_for >= Some(REPORT_GAP)
+                && (!is_heard_elsewhere || (has_all_hosts(path) && !path.hosts.is_empty()))
+        };
+        return to_other(Reason::Down, true, &is_fit)
+            .or_else(|| must_fence.then(|| (Reason::Unreachable, best(&|_| true))))
+            .or_else(|| to_other(Reason::Unheard, true, &|path| !path.hosts.is_empty()));
+    }
+    // What follows rests on a fresh report.
+    own.heard_for?;
+    let has_more_hosts = |path: &PathFacts| {
+        path.is_sound() && has_all_hosts(path) && path.hosts.len() > own.hosts.len()
+    };
+    let is_idler = |path: &PathFacts| {
+        path.heard_for >= Some(PROVEN_AFTER)
+            && path.failed_ago.is_none()
+            && has_all_hosts(path)
+            && path.owned + 1 < own.owned
+    };
+    let is_attaching = *state == TenureState::Attaching;
+    let is_lagging = awaited.is_some_and(|what| what == Awaited::Drain || !is_attaching);
+    to_other(Reason::Stopping, own.is_stopping, &|_| true)
+        .or_else(|| to_other(Reason::Failing, own.has_problem, &PathFacts::is_sound))
+        .or_else(|| is_lagging.then(|| (Reason::Lagging, best(&|_| true))))
+        .or_else(|| to_other(Reason::HostsElsewhere, true, &has_more_hosts))
+        .or_else(|| to_other(Reason::NotAttaching, is_attaching, &PathFacts::is_sound))
+        .or_else(|| to_other(Reason::Balance, true, &is_idler))
+}

@@ -1,0 +1,1 @@
+../../testing/operations/scenario.py
