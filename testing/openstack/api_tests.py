@@ -1,0 +1,55 @@
+"""Runs the volume API tests of Tempest and of Cinder's plugin for it."""
+
+import collections
+import os
+import re
+import shutil
+from pathlib import Path
+
+from cloud import KEYSTONE, PASSWORD, write
+from harness import MIB, Failure
+from harness.commands import capture
+
+
+def tempest(cloud):
+    """Tempest's volume API tests. ONLY in the environment is a regular expression for some."""
+    write("tempest.conf", f"""[DEFAULT]
+        log_file = tempest.log
+        [oslo_concurrency]
+        lock_path = /tmp
+        [auth]
+        admin_username = admin
+        admin_password = {PASSWORD}
+        admin_project_name = admin
+        admin_domain_name = Default
+        [identity]
+        uri_v3 = {KEYSTONE}
+        [service_available]
+        nova = false
+        neutron = false
+        swift = false
+        [compute]
+        image_ref = {cloud.add_image(os.urandom(MIB))}
+        [compute-feature-enabled]
+        volume_multiattach = true
+        [volume]
+        backend_names = ogee,second
+        max_microversion = latest
+        vendor_name = Ogee
+        storage_protocol = NVMe-TCP
+        [volume-feature-enabled]
+        backup = false
+        multi_backend = true
+        manage_volume = true
+        volume_revert = true""")
+    os.mkdir("suite")
+    shutil.copy(Path(__file__).with_name("test_suite.py"), "suite")
+    write(".stestr.conf", "[DEFAULT]\ntest_path = suite\ntop_dir = suite\nparallel_class = true")
+    done = capture(f"""set -o pipefail; {cloud.inside} TEMPEST_CONFIG_DIR=$PWD \
+        stestr run --concurrency 3 "${{ONLY:-.}}" |& tee results.log""", timeout=7200)
+    results = re.findall(r"^\{\d\} (.*) \.\.\. (.*)$", done.stdout, re.MULTILINE)
+    for result, count in collections.Counter(result for _, result in results).most_common():
+        print(f"{count:5} {result}")
+    if done.returncode != 0:
+        failed = [name for name, result in results if result == "FAILED"]
+        raise Failure("\n".join(["see results.log", *failed]))
