@@ -1,0 +1,54 @@
+#!/bin/bash
+# Linux zeroes only a part of a long range of an NVMe disk, and reports success.
+#
+# Linux 6.12.117 (Debian 13), with its own target, nvmet, over TCP. Write Zeroes has 16 bits for the
+# number of sectors. The host splits a request only at a limit that the target announces, and nvmet
+# announces none. `blkdiscard -z` of 64 MiB prints "exit code 0, and 32 MiB are not zero".
+#
+# Unpacks Linux and QEMU in a temporary folder (root, mmdebstrap), boots a guest that is both host
+# and target, and fails if the behaviour has changed.
+set -euo pipefail
+version=6.12.117+deb13-cloud-amd64
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+mmdebstrap --quiet --mode=root --variant=extract \
+    --include="linux-image-$version" \
+    --include="base-files,busybox-static,kmod,liblzma5,qemu-system-x86,util-linux" \
+    trixie "$dir/root" >"$dir/log" 2>&1 || { cat "$dir/log"; exit 1; }
+cd "$dir/root"
+cat >init <<'END'
+#!/usr/bin/busybox sh
+set -e; /usr/bin/busybox --install -s /usr/bin
+mount -t proc none /proc; mount -t sysfs none /sys; mount -t devtmpfs none /dev
+for module in $(cat /modules); do insmod $module; done
+rmmod brd; insmod $(grep brd /modules) rd_size=65536
+mount -t configfs none /sys/kernel/config; ip link set lo up; uname -r
+cd /sys/kernel/config/nvmet
+nqn=nqn.2014-08.org.example:disk; subsystem=$PWD/subsystems/$nqn; namespace=$subsystem/namespaces/1
+mkdir $subsystem $namespace ports/1; cd ports/1
+echo 1 >$subsystem/attr_allow_any_host
+echo /dev/ram0 >$namespace/device_path; echo 1 >$namespace/enable
+echo tcp >addr_trtype; echo ipv4 >addr_adrfam; echo 127.0.0.1 >addr_traddr; echo 4420 >addr_trsvcid
+ln -s $subsystem subsystems/
+portal=transport=tcp,traddr=127.0.0.1,trsvcid=4420
+echo $portal,nqn=$nqn,ctrl_loss_tmo=-1,reconnect_delay=1 >/dev/nvme-fabrics
+until [ -b /dev/nvme0n1 ]; do sleep 1; done
+
+yes | dd of=/dev/nvme0n1 bs=1M count=64 iflag=fullblock conv=fsync status=none
+/usr/sbin/blkdiscard -z -l 64M /dev/nvme0n1
+echo "exit code $?, and $(($(tr -d '\0' </dev/nvme0n1 | wc -c) >> 20)) MiB are not zero"
+poweroff -f
+END
+chmod +x init
+chroot . /usr/sbin/depmod $version
+chroot . /usr/sbin/modprobe -S $version --show-depends --all brd nvme-tcp nvmet-tcp |
+    awk '$1 == "insmod" && !seen[$2]++ { print $2 }' >modules
+mkdir -p ../guest/{dev,proc,sys}
+cp -L --parents init modules usr/bin/busybox $(cut -c 2- modules) ../guest
+cp -L --parents usr/sbin/blkdiscard lib64/ld-* usr/lib/*/lib{c.so.6,blkid.so.1} ../guest
+(cd ../guest && find . | ../root/usr/bin/busybox cpio -o -H newc) >initrd 2>/dev/null
+timeout 300 chroot . /usr/bin/qemu-system-x86_64 -nodefaults -display none -no-reboot -m 512 \
+    -serial stdio -kernel /boot/vmlinuz-$version -initrd /initrd \
+    -append 'console=ttyS0 loglevel=1 panic=-1 no_timer_check' </dev/null | tr -d '\r' | tee said
+grep -qx 'exit code 0, and 32 MiB are not zero' said ||
+    { echo 'Linux has changed'; exit 1; }
