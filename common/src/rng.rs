@@ -1,6 +1,6 @@
 //! The random seam: the only place that draws random numbers outside tests.
 
-use rand::Rng;
+use rand::RngExt;
 use std::cell::Cell;
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ pub fn nonzero_u64() -> u64 {
 
 /// Fills `bytes` from the kernel's generator, for keys and challenges.
 pub fn fill_secret(bytes: &mut [u8]) {
-    use rand::TryRngCore;
-    rand::rngs::OsRng.try_fill_bytes(bytes).expect("the kernel gives random numbers");
+    use rand::TryRng;
+    rand::rngs::SysRng.try_fill_bytes(bytes).expect("the kernel gives random numbers");
 }
 
 /// A pause between half of `base` and `base`, so that many clients do not retry in step.

@@ -15,7 +15,7 @@ use super::target::{IoBuffer, IoResult, Target};
 use super::verifier::Verifier;
 use ogee_common::clock::now;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,7 +16,7 @@
 //! one of the allowed generations.
 
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::ops::RangeInclusive;
 
 /// Sector size: the smallest unit that a device may write or lose independently.

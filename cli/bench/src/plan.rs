@@ -4,7 +4,7 @@
 //! uniformly. A sequential plan wraps around. A sweep visits each block once and then ends.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IoKind {

@@ -424,7 +424,7 @@ mod tests {
 
     #[tokio::test]
     async fn ranges_may_begin_and_end_within_sectors() {
-        use rand::{Rng, SeedableRng};
+        use rand::{RngExt, SeedableRng};
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
         for sector_bytes in [512, 4096] {
             let mut model = vec![0; 32 << 10];

@@ -81,10 +81,12 @@ impl Certificate {
 
     /// Reads DER; `None` if it is malformed.
     pub fn parse(der: &[u8]) -> Option<Self> {
-        let signed = x509_cert::Certificate::from_der(der).ok()?.tbs_certificate;
+        let certificate = x509_cert::Certificate::from_der(der).ok()?;
+        let signed = certificate.tbs_certificate();
+        let names = signed.get_extension::<SubjectAltName>().ok()?;
         let mut holder = Holder::Outsider;
         let mut hosts = vec![];
-        for name in signed.get::<SubjectAltName>().ok()?.into_iter().flat_map(|(_, all)| all.0) {
+        for name in names.into_iter().flat_map(|(_, all)| all.0) {
             match name {
                 GeneralName::UniformResourceIdentifier(uri) => {
                     holder = Holder::of_uri(uri.as_str()).unwrap_or(holder);
@@ -99,10 +101,10 @@ impl Certificate {
             }
         }
         let life = CertificateLife {
-            issued_unix_s: (signed.validity.not_before.to_unix_duration() + BACKDATED).as_secs(),
-            expires_unix_s: signed.validity.not_after.to_unix_duration().as_secs(),
+            issued_unix_s: (signed.validity().not_before.to_unix_duration() + BACKDATED).as_secs(),
+            expires_unix_s: signed.validity().not_after.to_unix_duration().as_secs(),
         };
-        let public_key = signed.subject_public_key_info.subject_public_key.raw_bytes().to_vec();
+        let public_key = signed.subject_public_key_info().subject_public_key.raw_bytes().to_vec();
         Some(Self { holder, hosts, public_key, life })
     }
 }

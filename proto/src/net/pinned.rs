@@ -4,7 +4,7 @@
 //! expects, because a cluster has one for each peer. Invariants: a client accepts only that key. A
 //! server accepts any key that the client really holds, and its caller must judge it.
 
-use super::tls::provider;
+use super::tls::crypto_provider;
 use super::{Accepted, AcceptedStream, Network, Plane, Stream};
 use crate::access::{PeerKey, PeerPublicKey};
 use futures_util::future::BoxFuture;
@@ -61,7 +61,7 @@ pub fn connect_pinned<'a>(
 ) -> BoxFuture<'a, io::Result<PinnedStream>> {
     Box::pin(async move {
         let own = AlwaysResolvesClientRawPublicKeys::new(certified(own)?);
-        let mut config = ClientConfig::builder_with_provider(provider())
+        let mut config = ClientConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&version::TLS13])
             .map_err(io::Error::other)?
             .dangerous()
@@ -107,7 +107,7 @@ impl PinnedHello {
     pub fn accept(self, own: &PeerKey) -> BoxFuture<'_, io::Result<(PinnedStream, PeerPublicKey)>> {
         Box::pin(async move {
             let own = AlwaysResolvesServerRawPublicKeys::new(certified(own)?);
-            let mut config = ServerConfig::builder_with_provider(provider())
+            let mut config = ServerConfig::builder_with_provider(crypto_provider())
                 .with_protocol_versions(&[&version::TLS13])
                 .map_err(io::Error::other)?
                 .with_client_cert_verifier(Arc::new(AnyKey))
@@ -141,7 +141,7 @@ macro_rules! verify_possession {
             key: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            let algorithms = provider().signature_verification_algorithms;
+            let algorithms = crypto_provider().signature_verification_algorithms;
             verify_tls13_signature_with_raw_key(message, &key[..].into(), signature, &algorithms)
         }
 

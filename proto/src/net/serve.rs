@@ -80,7 +80,7 @@ fn server(dir: &Path, proof: ClientProof) -> Result<ServerConfig, TlsError> {
     if is_for_clients_alone(&own) {
         return Err(TlsError::ForClients { dir: dir.to_owned() });
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = super::crypto_provider();
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&version::TLS13]);
     let builder = builder.map_err(|e| TlsError::unusable(dir, e))?;
@@ -102,7 +102,7 @@ fn server(dir: &Path, proof: ClientProof) -> Result<ServerConfig, TlsError> {
 /// servers.
 fn is_for_clients_alone(own: &Identity) -> bool {
     use CertificateError::{InvalidPurpose, InvalidPurposeContext};
-    let verified = verify_server(&own.chain, &own.roots, &rustls::crypto::ring::default_provider());
+    let verified = verify_server(&own.chain, &own.roots, &super::crypto_provider());
     matches!(
         verified,
         Err(Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }))

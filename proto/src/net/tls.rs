@@ -80,8 +80,10 @@ pub(super) fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
     BufReader::with_capacity(64 << 10, stream)
 }
 
-/// Prefers AES-128-GCM, which is the cheapest, and as strong as our keys and key exchange.
-pub(super) fn provider() -> Arc<CryptoProvider> {
+/// The algorithms of all TLS in Ogee. They prefer AES-128-GCM, which is the cheapest, and as strong
+/// as our keys and key exchange.
+#[allow(deprecated, reason = "ring has no post-quantum key exchange, as SECURITY.md says")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.sort_by_key(|s| s.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
@@ -135,7 +137,7 @@ impl Presented {
 fn verifier(
     roots: &Arc<RootCertStore>,
 ) -> Result<Arc<dyn ClientCertVerifier>, rustls::server::VerifierBuilderError> {
-    WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build()
+    WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider()).build()
 }
 
 #[derive(Debug)]
@@ -325,7 +327,7 @@ impl LoadedConfigs {
         let own =
             Presented::new(&chain[0]).ok_or_else(|| TlsError::unusable(dir, "it is malformed"))?;
         let authority = own.is_storage().then(|| Authority::load(dir).map(Arc::new)).transpose()?;
-        let provider = provider();
+        let provider = crypto_provider();
         let verifier = verifier(&roots).map_err(|e| TlsError::unusable(dir, e))?;
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&version::TLS13])

@@ -5,7 +5,7 @@
 
 use ogee_disk::{Batch, Durability, MetaStore, RocksStore, StoreError, StoreErrorKind, Table};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

@@ -114,7 +114,7 @@ pub(super) fn role_client(ca: Option<&Path>) -> Result<SharedHttpClient> {
 }
 
 fn client_with(roots: Arc<RootCertStore>, clock: ServerClock) -> SharedHttpClient {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = ogee_proto::net::crypto_provider();
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")

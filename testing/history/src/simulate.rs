@@ -7,7 +7,7 @@
 
 use super::{Action, Event, History, HistoryOp, Layer, Outcome, Run, Target, Value};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, HashSet};
 
 /// How big a random history is.

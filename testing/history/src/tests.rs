@@ -5,7 +5,7 @@ use super::simulate::{Size, any_order_explains, history};
 use super::*;
 use ogee_client::MemoryDevice;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const BIG: Size =
     Size { sectors: 12, ops: 300, snapshots: 3, forks: 2, span: 20_000, longest: 400 };

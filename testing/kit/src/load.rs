@@ -11,7 +11,7 @@ use bytes::Bytes;
 use ogee_client::BlockDevice;
 use ogee_test_support::wait::{Watchdog, watched};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -16,7 +16,7 @@ use ogee_history::{Action, Layer, Outcome, Recorded, Recorder, Target};
 use ogee_proto::mds as m;
 use ogee_test_support::wait::WATCHDOG;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fmt::Display;
 use std::io::Write;
 use std::path::Path;

@@ -12,7 +12,7 @@ use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_history::{Recorded, Recorder, Target};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::io::{Read, Write};
 use std::ops::RangeInclusive;
 use std::path::Path;

@@ -7,7 +7,7 @@
 use super::fleet::Fleet;
 use anyhow::{Context, Result};
 use ogee_common::clock::{self, Instant};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use std::collections::{BTreeMap, HashMap, HashSet};

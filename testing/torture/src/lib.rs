@@ -36,7 +36,7 @@ use ogee_test_support::wait::{self, Watchdog};
 use ogee_testkit::paths;
 use ogee_testkit::reaper::Reaper;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};

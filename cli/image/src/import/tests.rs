@@ -10,7 +10,7 @@ use crate::error::{CliError, ErrorKind};
 use ogee_cli_support::progress::Progress;
 use ogee_client::{BlockDevice, MemoryDevice};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

@@ -8,7 +8,6 @@ use super::checksum::{Algorithm, Checksum, Hasher};
 use crate::error::{CliError, ErrorKind};
 use rustls::pki_types::CertificateDer;
 use std::io::{self, Read};
-use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use ureq::http::{HeaderMap, Response, StatusCode, header};
@@ -108,7 +107,7 @@ impl Client {
         let certificates = roots.iter().map(|der| Certificate::from_der(der).to_owned());
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::from(certificates))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .unversioned_rustls_crypto_provider(ogee_proto::net::crypto_provider())
             .build();
         let config = Agent::config_builder()
             .http_status_as_error(false)

@@ -5,7 +5,7 @@ use super::error::Feature;
 use super::*;
 use proptest::prelude::*;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::fs::File;
 use std::io::Write as _;
 use std::os::unix::fs::FileExt;

@@ -64,7 +64,7 @@ impl Authority {
     fn believed(&self) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.pem.as_bytes()).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = ogee_proto::net::crypto_provider();
         let builder = ClientConfig::builder_with_provider(provider);
         builder
             .with_protocol_versions(&[&rustls::version::TLS13])

@@ -11,7 +11,7 @@ use ogee_common::id::CopysetId;
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::collections::BTreeMap;
 
 /// A copyset that could hold chunks.

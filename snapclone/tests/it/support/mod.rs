@@ -13,7 +13,7 @@ use ogee_snapclone::{
     collect, export, restore, verify,
 };
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -8,7 +8,7 @@ use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::{NbdServer, client, script};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::path::{Path, PathBuf};
 
 const MIB: usize = 1 << 20;

@@ -10,7 +10,7 @@ use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::{Cluster, binary};
 use ogee_testkit::process::{run, tied, wait_gone};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -6,7 +6,7 @@ use ogee_testkit::cluster::{Cluster, binary, require_test_hooks};
 use ogee_testkit::http::{self, Response};
 use ogee_testkit::process::Process;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::net::{SocketAddr, TcpStream};

@@ -14,7 +14,7 @@ use ogee_testkit::load::Load;
 use ogee_torture::replicas;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::path::{Path, PathBuf};
 
 const SIZE: u64 = 64 << 20;

@@ -9,7 +9,7 @@ use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::Load;
 use ogee_testkit::number_from_env;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

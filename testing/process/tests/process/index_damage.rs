@@ -10,7 +10,7 @@ use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, files, flip, log_of, wait_rebuilt};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::path::PathBuf;
 
 fn stop_all(cluster: &mut Cluster) -> Result<()> {

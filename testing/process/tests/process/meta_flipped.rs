@@ -13,7 +13,7 @@ use ogee_testkit::process::is_alive;
 use ogee_torture::replicas;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::path::{Path, PathBuf};
 
 const SIZE: u64 = 64 << 20;

@@ -11,7 +11,7 @@ use ogee_testkit::nbd::{NbdServer, client, script};
 use ogee_testkit::process::{Process, kill_now, tied, wait_exit};
 use ogee_testkit::vhost::{Readiness, VhostBackend};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use std::path::Path;
 use std::process::Stdio;

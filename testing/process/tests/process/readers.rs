@@ -9,7 +9,7 @@ use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::{NbdServer, client};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use std::path::Path;
 

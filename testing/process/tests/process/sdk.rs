@@ -9,7 +9,7 @@ use ogee_testkit::cluster::Cluster;
 use ogee_testkit::second_pool::SecondPool;
 use ogee_testkit::sites::start_worker;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::task::Waker;
 

@@ -10,7 +10,7 @@ use ogee_test_driver::{self as driver, EVENT_IDX, Guest, Inflight, Ring, VERSION
 use ogee_test_support::wait::{self, WATCHDOG, Watchdog};
 use ogee_testkit::cluster::Cluster;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;

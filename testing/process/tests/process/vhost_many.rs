@@ -10,7 +10,7 @@ use ogee_testkit::cluster::Cluster;
 use ogee_testkit::metrics;
 use ogee_testkit::vhost::VhostBackend;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::SealFlags;
 use serde_json::{Value, json};
 use std::collections::HashMap;

@@ -23,7 +23,7 @@ use crate::net::Host;
 use crate::operator::Task;
 use crate::world::World;
 use anyhow::{Context, Result, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 

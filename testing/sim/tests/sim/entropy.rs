@@ -8,16 +8,18 @@
 #![allow(unsafe_code)]
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::cell::RefCell;
+use std::mem::ManuallyDrop;
 
 thread_local! {
-    static RNG: RefCell<Option<StdRng>> = const { RefCell::new(None) };
+    // It must have no destructor: the allocator reads the clock after destructors have run.
+    static RNG: RefCell<Option<ManuallyDrop<StdRng>>> = const { RefCell::new(None) };
 }
 
 /// From now on this thread draws its random bytes from `seed`.
 pub(crate) fn seed(seed: u64) {
-    RNG.set(Some(StdRng::seed_from_u64(seed)));
+    RNG.set(Some(ManuallyDrop::new(StdRng::seed_from_u64(seed))));
 }
 
 /// The C library's function of this name.

@@ -9,7 +9,7 @@ use crate::races::RaceKind;
 use crate::world::Plan;
 use anyhow::Result;
 use ogee_disk::{DiskOp, Fault, FaultRule};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
 

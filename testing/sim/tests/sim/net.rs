@@ -13,7 +13,7 @@ use crate::links::{Flow, Links};
 use bytes::{Buf, Bytes};
 use ogee_proto::net::{Connecting, Pipe, Port, Wire};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};

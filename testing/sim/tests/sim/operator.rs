@@ -17,7 +17,7 @@ use ogee_history::{Layer, Recorded, Recorder, Target};
 use ogee_proto::{MdsErrorKind, mds as m};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

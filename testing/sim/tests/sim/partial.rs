@@ -18,7 +18,7 @@ use ogee_client::MdsClient;
 use ogee_common::clock::unix_ms;
 use ogee_proto::mds as m;
 use ogee_proto::mds::Severity;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -14,7 +14,7 @@ use ogee_common::name::VolumeRef;
 use ogee_history::{Action, Layer, Outcome, Recorded, Recorder, Target};
 use ogee_proto::mds as m;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -24,7 +24,7 @@ use crate::hosts::Hosts;
 use crate::net::Host;
 use crate::world::Plan;
 use anyhow::{Context, Result};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
 use std::sync::Arc;

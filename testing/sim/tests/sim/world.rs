@@ -22,7 +22,7 @@ use ogee_torture::admin::{self, AdminArgs};
 use ogee_torture::check_files;
 use ogee_torture::client::{self, ClientArgs};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

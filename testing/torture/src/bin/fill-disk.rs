@@ -18,7 +18,7 @@ use ogee_disk::{Batch, Durability, MetaStore, RocksStore};
 use ogee_mds_machine::row::SegmentRow;
 use ogee_mds_machine::tx::Tx;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -12,7 +12,7 @@ use ogee_proto::mds as m;
 use ogee_snapclone::{BackupDevice, Repositories};
 use ogee_test_support::wait::Watchdog;
 use ogee_testkit::cluster::Cluster;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 pub(super) const CONFIG: &str = "snapclone.toml";

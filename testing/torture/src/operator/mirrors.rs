@@ -15,7 +15,7 @@ use ogee_test_support::wait::WATCHDOG;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::process::Process;
 use ogee_testkit::sites;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 

@@ -35,7 +35,7 @@ use ogee_common::clock;
 use ogee_test_support::wait::{WATCHDOG, Watchdog};
 use ogee_testkit::cluster::Cluster;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use anyhow::{Result, bail, ensure};
 use ogee_proto::mds as m;
 use ogee_test_support::wait::Watchdog;
 use ogee_testkit::process::Process;
-use rand::Rng;
+use rand::RngExt;
 
 impl Model {
     fn arrive(&mut self, number: u64, pool: &'static str) {

@@ -12,7 +12,7 @@ use ogee_sdk::{ErrorKind, NvmeExportInfo, NvmePath};
 use ogee_test_initiator::{Disk, HostConfig, PathState, Portal, Timeouts};
 use ogee_test_support::wait::{WATCHDOG, Watchdog};
 use ogee_testkit::cluster::Cluster;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 

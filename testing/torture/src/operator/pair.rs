@@ -9,7 +9,7 @@ use ogee_proto::mds::CopysetState;
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::process::Process;
-use rand::Rng;
+use rand::RngExt;
 
 pub(super) struct DiskPair {
     disks: [Option<Process>; 2],

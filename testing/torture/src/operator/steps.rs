@@ -9,7 +9,7 @@ use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds::StatVolumeRequest;
 use ogee_test_support::wait;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 

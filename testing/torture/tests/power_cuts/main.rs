@@ -25,7 +25,7 @@ use ogee_testkit::process::{self, is_alive, send, tied};
 use ogee_torture::replicas::check_offline;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::fs::{Advice, fadvise};
 use rustix::process::Signal;
 use std::collections::BTreeSet;

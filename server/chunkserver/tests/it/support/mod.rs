@@ -9,7 +9,7 @@ pub mod replica;
 pub mod world;
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 /// The random choices of one test case.
 pub struct Rng(SmallRng);

@@ -13,8 +13,8 @@ use ogee_raft::{
     ApplyEntry, EntryKind, FetchHandler, LogPos, SnapshotSource, StateMachine, StateMachineError,
 };
 use proptest::prelude::*;
+use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
 use std::sync::Arc;
 
 /// A log with a bit of everything.

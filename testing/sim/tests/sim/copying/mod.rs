@@ -19,7 +19,7 @@ use ogee_client::{BlockDevice, Cluster, ClusterConfig, MdsCallError, OpenMode, V
 use ogee_common::sim;
 use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_replication::copy::{Base, Batch, CopyError, Progress, apply, changes};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::future::pending;
 use std::path::Path;

@@ -12,7 +12,7 @@ use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_replication::copy::{Base, differs};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 pub(super) const STEPS: usize = 150;

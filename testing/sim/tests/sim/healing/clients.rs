@@ -18,7 +18,7 @@ use ogee_common::clock;
 use ogee_common::limits::PAGE_BYTES;
 use ogee_proto::mds as m;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

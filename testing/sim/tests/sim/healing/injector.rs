@@ -16,7 +16,7 @@ use super::script::{Absence, Damage, Record, Step};
 use super::{DISK_BYTES, NO_HARM};
 use crate::net::Host;
 use anyhow::{Context, Result, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use std::collections::BTreeSet;

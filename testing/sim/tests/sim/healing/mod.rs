@@ -29,7 +29,7 @@ use cluster::ScaleModel;
 use injector::Injector;
 use model::Model;
 use ogee_common::sim;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use script::{FaultKind, Step};
 use std::path::Path;

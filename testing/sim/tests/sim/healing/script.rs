@@ -7,7 +7,7 @@ use super::model::{Change, HOT_PAGES, Page, ROW_PAGES, ROWS};
 use crate::net::Host;
 use anyhow::{Result, anyhow};
 use clap::ValueEnum;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 

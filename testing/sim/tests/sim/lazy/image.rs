@@ -1,7 +1,7 @@
 //! The model of a volume's content: a number for each sector. 0 stands for zeros.
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::ops::Range;
 

@@ -18,7 +18,7 @@ use anyhow::{Result, ensure};
 use image::Image;
 use ogee_common::id::LayerId;
 use ogee_common::sim;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;

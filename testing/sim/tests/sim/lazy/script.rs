@@ -21,7 +21,7 @@ use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_replication::copy::Base;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;

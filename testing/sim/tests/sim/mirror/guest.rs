@@ -9,7 +9,7 @@ use ogee_client::{BlockDevice, IoError, Volume};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_history::{Action, Outcome, Recorder, SECTOR_BYTES, Target, Value, decode, fill};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -20,7 +20,7 @@ use ogee_client::{Cluster, ClusterConfig, Workload};
 use ogee_common::sim;
 use ogee_history::{Checked, Event, History, Recorder};
 use ogee_replication::peers::{Listen, Peers};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::future::pending;
 use std::path::Path;

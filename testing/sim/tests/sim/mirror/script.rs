@@ -18,7 +18,7 @@ use ogee_proto::key::WRAPPED_BYTES;
 use ogee_proto::mds::MirrorAction::{Demote, Promote, Rehearse, Resync, Sync};
 use ogee_proto::mds::{self as m, MirrorRole, MirrorState};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
 

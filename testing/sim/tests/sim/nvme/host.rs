@@ -13,7 +13,7 @@ use ogee_common::rng;
 use ogee_history::{Recorded, Target};
 use ogee_test_initiator::{Disk, Harm, HostConfig, PathState, Portal};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;

@@ -23,7 +23,7 @@ use ogee_common::sim;
 use ogee_history::{History, Recorder};
 use ogee_nvme::{NvmeGateway, NvmeGatewayConfig, TargetConfig};
 use ogee_test_initiator::Timeouts;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeSet;
 use std::future::pending;

@@ -13,7 +13,7 @@ use ogee_history::{Action, Layer, Outcome, Recorded, Target};
 use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_test_initiator::{Digests, HostConfig};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 use tokio::time::sleep;
 

@@ -12,7 +12,7 @@ use anyhow::{Result, bail, ensure};
 use ogee_common::{clock, rng};
 use ogee_test_initiator::PathState;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;

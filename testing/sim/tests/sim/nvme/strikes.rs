@@ -4,7 +4,7 @@ use super::{Board, OTHER_DISK, Order};
 use crate::net::Host;
 use ogee_common::rng;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 
 /// What the hosts may expect while a fault lasts, if it is the only one.

@@ -18,7 +18,7 @@ use crate::net::Net;
 use crate::world::RunSummary;
 use anyhow::{Context, Result};
 use ogee_common::sim;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use scenarios::SCENARIOS;
 use std::path::Path;

@@ -21,7 +21,7 @@ use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_common::sim;
 use ogee_mds::MdsConfig;
 use ogee_proto::{MdsErrorKind, mds as m};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use std::collections::BTreeMap;

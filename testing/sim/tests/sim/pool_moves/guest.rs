@@ -7,7 +7,7 @@ use ogee_client::{AttachOptions, Cluster, OpenError, OpenMode, Volume};
 use ogee_common::{clock, rng};
 use ogee_history::{Recorded, Target};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;

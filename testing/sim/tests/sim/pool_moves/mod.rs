@@ -20,7 +20,7 @@ use ogee_common::id::AttachEpoch;
 use ogee_common::owner::DiskId;
 use ogee_common::sim::{self, SimEvent};
 use ogee_history::{History, Recorder};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::future::pending;
 use std::path::Path;

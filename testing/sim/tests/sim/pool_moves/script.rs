@@ -13,7 +13,7 @@ use ogee_history::{Action, Layer, Outcome, Recorded, Recorder, Target};
 use ogee_proto::mds as m;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;

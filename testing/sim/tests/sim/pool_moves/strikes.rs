@@ -7,7 +7,7 @@ use crate::hosts::{Hosts, STEP_NS};
 use crate::net::Host;
 use anyhow::Result;
 use ogee_common::id::AttachEpoch;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::sync::Arc;
 

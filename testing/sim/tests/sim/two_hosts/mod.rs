@@ -23,7 +23,7 @@ use crate::faults::Faults;
 use crate::world::RunSummary;
 use anyhow::{Result, ensure};
 use ogee_proto::mds as m;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::path::Path;
 

@@ -8,7 +8,7 @@ use ogee_client::{Cluster, OpenMode, Volume};
 use ogee_history::{Action, Layer, Outcome, Recorded, Recorder, Target};
 use ogee_proto::mds as m;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -16,7 +16,7 @@ use ogee_client::Cluster;
 use ogee_common::sim::{self, SimEvent};
 use ogee_disk::{DiskOp, Fault, FaultRule};
 use ogee_proto::mds as m;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::future::pending;
 use std::ops::Range;
