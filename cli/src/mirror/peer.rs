@@ -188,7 +188,10 @@ async fn add(mds: &MdsClient, args: AddArgs) -> Result<m::MirrorPeer> {
         }
         if began.elapsed().as_secs() >= timeout {
             let why = if peer.error.is_empty() { "no answer yet" } else { &peer.error };
-            let text = format!("{why}; the cluster keeps trying for an hour: ogee mirror peer ls");
+            let text = format!(
+                "{why}; the cluster keeps trying for an hour; if the address is wrong: \
+                 ogee mirror peer set {name} --address HOST"
+            );
             return Err(fail::unavailable(text));
         }
         tokio::time::sleep(POLL).await;

@@ -21,7 +21,13 @@ pub fn start_worker(cluster: &mut Cluster, environment: &[(&str, &str)]) -> Resu
 /// Pairs two clusters whose workers may still be starting.
 pub fn pair(east: &Cluster, west: &Cluster) -> Result<()> {
     let invite = ["mirror", "peer", "invite", "west"];
-    let invited = wait::for_value("the worker of east", || Ok(east.json(&invite).ok()))?;
+    let config: toml::Table = std::fs::read_to_string(east.path(CONFIG))?.parse()?;
+    let address = Value::from(config["mirror_listen"].as_str());
+    // Until the worker has reported, a token may name only a snapclone that has just been killed.
+    let names_worker =
+        |made: &Value| made["addresses"].as_array().is_some_and(|all| all.contains(&address));
+    let invited =
+        wait::for_value("the worker of east", || Ok(east.json(&invite).ok().filter(names_worker)))?;
     let token = invited["token"].as_str().context("a token")?;
     mirror(west, &format!("peer add east {token} --timeout {}", WATCHDOG.as_secs())).map(drop)
 }
