@@ -371,6 +371,8 @@ rpcs! {
     pub invite(m::InviteRequest) -> m::InviteReply;
     /// Exchanges an invitation for a certificate. Errors: `denied` if it is used or has expired.
     pub join(m::JoinRequest) -> m::Issued;
+    /// A certificate for a node of this CSI controller. Errors: `denied` if the node is revoked.
+    pub enroll_node(m::EnrollNodeRequest) -> m::Issued;
     /// A ticket in the place of a withdrawn one. Errors: `denied`, `not-found`.
     pub get_ticket(m::GetTicketRequest) -> m::SealedTicket;
     /// Shares a snapshot with all tenants, or ends that. Errors: `in-use` before it is hydrated.

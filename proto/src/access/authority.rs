@@ -26,7 +26,8 @@ pub const TLS_ROOT: &str = "/etc/ogee/tls";
 pub const CA_KEY_FILE: &str = "ca-key.pem";
 /// The life of a member's certificate, unless another is asked for.
 pub const CERTIFICATE_LIFE: Duration = Duration::from_hours(90 * 24);
-const AUTHORITY_LIFE: Duration = Duration::from_hours(30 * 365 * 24);
+/// The life of an authority's own certificate.
+pub const AUTHORITY_LIFE: Duration = Duration::from_hours(30 * 365 * 24);
 
 /// A key pair that has no certificate yet.
 #[derive(Debug)]

@@ -6,20 +6,24 @@
 //! | `certificate.rs` | what a certificate says |
 //! | `authority.rs` | issuing and renewing certificates, and their folders |
 //! | `invitation.rs` | the one-time token with which a host joins |
+//! | `enrollment.rs` | the names of a Kubernetes controller and its nodes |
 //! | `peer_key.rs` | the keys and the token that pair two clusters |
 //! | `ticket.rs` | what a client may ask of chunkservers |
 
 mod authority;
 mod certificate;
+mod enrollment;
 mod invitation;
 mod peer_key;
 mod principal;
 mod ticket;
 
 pub use authority::{
-    Authority, CA_KEY_FILE, CERTIFICATE_LIFE, Credentials, NewKey, TLS_ROOT, store_certificate,
+    AUTHORITY_LIFE, Authority, CA_KEY_FILE, CERTIFICATE_LIFE, Credentials, NewKey, TLS_ROOT,
+    store_certificate,
 };
 pub use certificate::{Certificate, Holder};
+pub use enrollment::CSI_PREFIX;
 pub use invitation::{INVITATION_LIFE, Invitation};
 pub use peer_key::{PEER_ADDRESSES_MAX, PEER_PORT, PeerKey, PeerPublicKey, PeerToken};
 pub use principal::{Principal, PrincipalError, Role, Scope, top_folder};

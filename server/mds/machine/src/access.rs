@@ -91,7 +91,10 @@ pub fn run(tx: &mut Tx<'_>, command: &AccessCommand, now_unix_ms: u64) -> Step {
         AccessCommand::CancelInvitations { id } => {
             invitations::cancel(tx, id.as_ref(), now_unix_ms)?
         }
-        AccessCommand::NoteMember { principal, row } => tx.put(principal, row),
+        AccessCommand::NoteMember { principal, row } => {
+            invitations::note_enrollment(tx, principal)?;
+            tx.put(principal, row)
+        }
         AccessCommand::Revoke { name } => revoke(tx, name)?,
         AccessCommand::RevokeWithInvited { name, spared } => {
             for who in invitations::invited_by(tx, name, spared)? {

@@ -10,7 +10,7 @@ use ogee_proto::access::{GROUP_PREFIX, Principal, Role, Scope};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The built-in group of all hosts that have joined.
+/// The built-in group of all hosts that have joined by an admin's invitation.
 pub const ALL: &str = "all";
 
 /// The groups of the host whose name is the key. Never empty.
@@ -22,6 +22,11 @@ pub fn host(name: &str) -> Principal {
     Principal { role: Role::Host, name: name.to_owned(), scope: Scope::Assigned }
 }
 
+/// Enrolled nodes stay out. Else their controller could reach volumes beyond its tenant.
+fn belongs_in_all(who: &Principal) -> bool {
+    *who == host(&who.name) && who.enrollment().is_none()
+}
+
 pub(crate) fn groups_of(tx: &Tx<'_>, host: &str) -> Step<BTreeSet<String>> {
     Ok(tx.get::<HostGroupsRow>(&host.to_owned())?.unwrap_or_default().0)
 }
@@ -29,7 +34,8 @@ pub(crate) fn groups_of(tx: &Tx<'_>, host: &str) -> Step<BTreeSet<String>> {
 /// What stands for this host in an assignment: its name, and `group:NAME` for its groups.
 pub(crate) fn names_for(tx: &Tx<'_>, name: &str) -> Step<BTreeSet<String>> {
     let mut groups = groups_of(tx, name)?;
-    if tx.has::<MemberRow>(&host(name).to_string())? {
+    let who = host(name);
+    if belongs_in_all(&who) && tx.has::<MemberRow>(&who.to_string())? {
         groups.insert(ALL.to_owned());
     }
     let groups = groups.iter().map(|group| format!("{GROUP_PREFIX}{group}"));
@@ -40,8 +46,7 @@ pub(crate) fn names_for(tx: &Tx<'_>, name: &str) -> Step<BTreeSet<String>> {
 pub fn all(tx: &Tx<'_>) -> Step<BTreeMap<String, Vec<String>>> {
     let members = tx.all::<MemberRow>()?;
     let members = members.iter().filter_map(|(who, _)| who.parse::<Principal>().ok());
-    let joined: Vec<_> =
-        members.filter(|who| *who == host(&who.name)).map(|who| who.name).collect();
+    let joined: Vec<_> = members.filter(belongs_in_all).map(|who| who.name).collect();
     let mut all = BTreeMap::from([(ALL.to_owned(), joined)]);
     for (host, HostGroupsRow(groups)) in tx.all::<HostGroupsRow>()? {
         for group in groups {

@@ -103,6 +103,21 @@ pub(crate) fn redeem(tx: &mut Tx<'_>, shown: &ShownInvitation, now_unix_ms: u64)
     Ok(())
 }
 
+/// If this member is a new node of a CSI controller, records that as its inviter. Fails with
+/// `Denied` if the controller was revoked since the call was checked.
+pub(crate) fn note_enrollment(tx: &mut Tx<'_>, member: &String) -> Step<()> {
+    let who = member.parse::<Principal>().ok();
+    if let Some((controller, _)) = who.as_ref().and_then(Principal::enrollment)
+        && !tx.has::<InvitersRow>(member)?
+    {
+        if access::is_revoked(tx, controller)? {
+            return Err(CommandRefusal::denied(&controller, "is revoked").into());
+        }
+        tx.put(member, &InvitersRow([controller.to_owned()].into()));
+    }
+    Ok(())
+}
+
 /// Cancels one invitation, or all. Fails with `NotFound`.
 pub(crate) fn cancel(tx: &mut Tx<'_>, id: Option<&String>, now_unix_ms: u64) -> Step<()> {
     let Some(id) = id else {

@@ -20,7 +20,10 @@ use ogee_mds_machine::row::{ChunkserverRow, Counter, TenantTasksRow, VolumeRow};
 use ogee_mds_machine::tenants::{self, TenantRow};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, host_groups, namespace};
-use ogee_proto::access::{Certificate, GROUP_PREFIX, Holder, Invitation, Principal, Role, Scope};
+use ogee_proto::access::{
+    AUTHORITY_LIFE, CSI_PREFIX, Certificate, GROUP_PREFIX, Holder, Invitation, Principal, Role,
+    Scope,
+};
 use ogee_proto::mds::{self, CertificateLife};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -36,6 +39,8 @@ const CONFIRM_POLL: Duration = Duration::from_millis(50);
 const CLIENTS_PER_NAME_MAX: usize = 512;
 /// Hosts that one call adds to a group or removes from it. This bounds the command's size.
 const HOSTS_PER_CALL_MAX: usize = 512;
+/// Nodes of one CSI controller whose certificates have not expired. Each costs rows.
+const NODES_PER_CONTROLLER_MAX: usize = 10_000;
 /// An uncompressed point of P-256.
 const PUBLIC_KEY_BYTES: usize = 65;
 
@@ -140,6 +145,18 @@ impl Members {
         }
     }
 
+    /// A controller can pose as every node below its name. So no other host may have such a name,
+    /// and no other tenant a controller of the same name.
+    fn check_reserved_name(&self, who: &Principal) -> Result<()> {
+        if !who.name.starts_with(CSI_PREFIX) {
+            return Ok(());
+        }
+        let why = "those that begin with csi_ are for `ogee csi secret`; choose another";
+        names::require(who.enrolls_nodes(), "name", why)?;
+        let is_free = self.members()?.keys().all(|other| other.name != who.name || other == who);
+        names::require(is_free, "name", "another tenant's controller has it; choose another")
+    }
+
     pub(crate) async fn invite(&self, r: mds::InviteRequest) -> Result<mds::InviteReply> {
         let bad = |_| CallError::Argument { what: "principal", wanted: "ROLE:NAME[@TENANT]" };
         let who: Principal = r.principal.parse().map_err(bad)?;
@@ -153,6 +170,7 @@ impl Members {
         names::at_most(HOSTS_PER_VOLUME_MAX, "groups", r.groups.len())?;
         let groups = r.groups.iter().map(|group| group_name(group)).collect::<Result<Vec<_>>>()?;
         self.lead_to_admit(&who).await?;
+        self.check_reserved_name(&who)?;
         if self.core.read(|tx| access::is_revoked(tx, &who.name))? {
             return Err(CommandRefusal::denied(
                 &who.name,
@@ -212,6 +230,7 @@ impl Members {
             return Err(CommandRefusal::denied(&"this token", why).into());
         };
         self.lead_to_admit(who).await?;
+        self.check_reserved_name(who)?;
         let id = Invitation::id_of(&invitation);
         // Outdated metadata may lack the revocation, but this host remembers it.
         if let Some(row) = self.core.row::<InvitationRow>(&id)?
@@ -226,9 +245,32 @@ impl Members {
             public_key: r.public_key.to_vec(),
         });
         self.change_access(None, command).await?;
-        let new = Certificate::new(Holder::Member(who.clone()), &r.public_key, own.life.length());
+        // A controller reads its certificate from a Secret, where it cannot store a renewed one.
+        let life = if who.enrolls_nodes() { AUTHORITY_LIFE } else { own.life.length() };
+        let new = Certificate::new(Holder::Member(who.clone()), &r.public_key, life);
         let authority_key = (who.role == Role::Storage).then_some(self.core.authority()?.key_pem());
         Ok(mds::Issued { authority_key, ..self.issue(&new).await? })
+    }
+
+    pub(crate) async fn enroll_node(&self, r: mds::EnrollNodeRequest) -> Result<mds::Issued> {
+        names::require(r.public_key.len() == PUBLIC_KEY_BYTES, "public key", "a point of P-256")?;
+        let own = self.core.network().certificate().ok_or(CallError::NoTls)?;
+        let controller = Caller::current().peer.member().cloned().ok_or(CallError::NoTls)?;
+        let wanted = "letters, digits, '.' and '-'; at most 254 together with the controller's";
+        let node =
+            controller.node(&r.node).ok_or(CallError::Argument { what: "node name", wanted })?;
+        self.core.lead().await?;
+        if self.core.read(|tx| access::is_revoked(tx, &node.name))? {
+            let why = "is revoked for good; reinstall the node under another name";
+            return Err(CommandRefusal::denied(&node.name, why).into());
+        }
+        let mut others = self.members()?;
+        others.retain(|who, (life, _)| {
+            let is_sibling = who.enrollment().is_some_and(|(by, _)| by == controller.name);
+            is_sibling && *who != node && !life.left().is_zero()
+        });
+        names::at_most(NODES_PER_CONTROLLER_MAX, "nodes", others.len() + 1)?;
+        self.issue(&Certificate::new(Holder::Member(node), &r.public_key, own.life.length())).await
     }
 
     pub(crate) async fn renew_certificate(&self) -> Result<mds::Issued> {

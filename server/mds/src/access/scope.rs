@@ -72,6 +72,15 @@ impl ScopeCheck<'_> {
         self.require(|_| Ok(false))
     }
 
+    /// A CSI controller whose tenant still exists.
+    pub(crate) fn controller(&self) -> Result<()> {
+        if !self.who.enrolls_nodes() {
+            let why = "may not enroll nodes; see: ogee csi secret --help";
+            return Err(CommandRefusal::denied(self.who, why).into());
+        }
+        self.require(|_| Ok(true))
+    }
+
     /// For an option that only admins have.
     pub(crate) fn admin_if(&self, is_wanted: bool) -> Result<()> {
         if is_wanted && !self.who.role.is_trusted() {

@@ -126,6 +126,7 @@ samples! { s;
     GetSpaceRequest { path: s.path.clone() }
     GetTicketRequest { old: s.ticket.clone() }
     HandOverVolumeRequest { path: s.path.clone() }
+    EnrollNodeRequest { node: "n".into(), public_key: vec![4; 65].into() }
     JoinRequest { public_key: vec![4; 65].into() }
     ListSnapshotsRequest { path: s.path.clone() }
     ListVolumesRequest { directory: s.folder.into() }

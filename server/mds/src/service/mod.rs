@@ -9,6 +9,8 @@
 mod access_tests;
 #[cfg(test)]
 mod backup_tests;
+#[cfg(test)]
+mod enrollment_tests;
 pub(crate) mod leader_tasks;
 #[cfg(test)]
 mod mirror_tests;

@@ -68,6 +68,7 @@ const ADMIN_LOOK: Rule = Rule { is_audited: false, ..ADMIN };
 const USE: Rule = Rule { roles: &[Admin, Service, Operator, Host], in_person: true, ..LOOK };
 const ATTACH: Rule = Rule { is_audited: true, ..USE };
 const ADMIN_IN_PERSON: Rule = Rule { roles: &[Admin], ..ATTACH };
+const CONTROLLER: Rule = Rule { roles: &[Operator], ..ATTACH };
 const INVITED: Rule = Rule { roles: &[], ..ATTACH };
 const MEMBER: Rule = Rule { roles: &Role::ALL, ..ATTACH };
 const METADATA: Rule = Rule { roles: &[Admin, Storage], ..ATTACH };
@@ -352,6 +353,8 @@ calls! {
         bare members.list_invitations(Empty) -> InvitationList: ADMIN_LOOK, None;
         once members.cancel_invitations(CancelInvitationsRequest) -> Empty: ADMIN, None;
         plain members.join(JoinRequest) -> Issued: INVITED, None;
+        plain members.enroll_node(EnrollNodeRequest) -> Issued: CONTROLLER,
+            Some(|c, _| c.controller());
         bare members.renew_certificate(Empty) -> Issued: MEMBER, None;
         plain members.revoke(RevokeRequest) -> Revoked: ADMIN_IN_PERSON, None;
         bare members.list_members(Empty) -> MemberList: LOOK, Some(|c, _| c.all_volumes());
