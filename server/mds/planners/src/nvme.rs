@@ -148,7 +148,10 @@ pub fn hand_over(
     // What follows rests on a fresh report.
     own.heard_for?;
     let has_more_hosts = |path: &PathFacts| {
-        path.is_sound() && has_all_hosts(path) && path.hosts.len() > own.hosts.len()
+        // An owner without hosts serves nobody, so even a gateway that has just failed is better.
+        (path.is_sound() || own.hosts.is_empty())
+            && has_all_hosts(path)
+            && path.hosts.len() > own.hosts.len()
     };
     let is_idler = |path: &PathFacts| {
         path.heard_for >= Some(PROVEN_AFTER)
@@ -164,4 +167,36 @@ pub fn hand_over(
         .or_else(|| to_other(Reason::HostsElsewhere, true, &has_more_hosts))
         .or_else(|| to_other(Reason::NotAttaching, is_attaching, &PathFacts::is_sound))
         .or_else(|| to_other(Reason::Balance, true, &is_idler))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gateway_that_has_just_recovered_takes_over_only_from_an_owner_without_hosts() {
+        let plan = |owner_hosts: &[u64], has_problem| {
+            let path = |id, hosts: &[u64]| PathFacts {
+                gateway: NvmeGatewayId(id),
+                heard_for: Some(REPORT_GAP),
+                hosts: hosts.iter().copied().collect(),
+                ..PathFacts::default()
+            };
+            let owner = OwnerFacts {
+                path: path(1, owner_hosts),
+                state: TenureState::Active,
+                is_heard_elsewhere: false,
+                awaited: None,
+            };
+            let other =
+                PathFacts { failed_ago: Some(Duration::ZERO), has_problem, ..path(2, &[7, 8]) };
+            hand_over(Some(&owner), &[owner.path.clone(), other])
+        };
+        assert_eq!(
+            plan(&[], false),
+            Some((HandOverReason::HostsElsewhere, Some(NvmeGatewayId(2))))
+        );
+        assert_eq!(plan(&[], true), None);
+        assert_eq!(plan(&[7], false), None);
+    }
 }

@@ -266,7 +266,9 @@ fn change(
     if row.hosts.is_empty() && wanted.allow.keys().any(|nqn| row.may_have_stale_writes(nqn)) {
         row.nqn.clone_from(&wanted.spare_nqn);
         row.uuid = wanted.spare_uuid;
-        row.former_hosts.clear();
+        // A repeat of this change must still know the hosts that it has removed.
+        row.former_hosts
+            .retain(|nqn| wanted.disallow.contains(nqn) && !wanted.allow.contains_key(nqn));
         row.has_unknown_former_hosts = false;
         begin_tenure(tx, &mut row, None)?;
     }

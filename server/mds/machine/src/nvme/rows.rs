@@ -26,7 +26,7 @@ pub struct NvmeExportRow {
     pub created_unix_ms: u64,
     pub shared: bool,
     pub hosts: BTreeMap<Nqn, NvmeHost>,
-    /// The first [`HOSTS_MAX`] that were removed under this `nqn`.
+    /// The first [`HOSTS_MAX`] that were removed under this `nqn`, or by the change that chose it.
     pub former_hosts: BTreeSet<Nqn>,
     /// `former_hosts` is incomplete: there were more, or a recovery may have lost some.
     pub has_unknown_former_hosts: bool,

@@ -212,6 +212,21 @@ fn a_host_that_returns_after_another_finds_a_new_name() {
 }
 
 #[test]
+fn a_repeated_swap_of_hosts_changes_nothing() {
+    let mut b = exported();
+    for (from, to, nqn) in [("nqn.a", "nqn.b", "nqn.s"), ("nqn.b", "nqn.a", "nqn.new")] {
+        let [first, second] = ["nqn.new", "nqn.newer"].map(|spare| {
+            let disallow = [from.parse().unwrap()].into();
+            let swap = NvmeChange { disallow, spare_nqn: spare.into(), ..allow(to) };
+            run(&mut b, NvmeCommand::Change(EXPORT, swap)).unwrap();
+            export(&b)
+        });
+        assert_eq!(first.nqn, nqn);
+        assert_eq!(second, first);
+    }
+}
+
+#[test]
 fn a_host_that_returns_to_a_shared_export_finds_a_new_namespace_id() {
     let mut b = exported();
     let second = NvmeChange { shared: Some(true), ..allow("nqn.b") };
