@@ -160,6 +160,13 @@ def the_hosts_lose_each_other(one, two, guest):
         writer.stop()
 
 
+def a_host_has_a_wrong_mtu(victim, survivor, guest):
+    with dropped(victim, "ip length > 1400"):
+        say(f"{victim.name} lost large packets: IO paused for {guest.goes_on():.1f} s")
+        wait_for_status(survivor, "pool default has only one copy")
+    wait_for_health(survivor)
+
+
 def the_survivor_restarts(victim, survivor, guest):
     pull_plug(victim)
     guest.goes_on()
@@ -230,6 +237,8 @@ def story():
     if deaths > 1:
         the_stale_host_returns_alone(one, two, guest)
         the_hosts_lose_each_other(one, two, guest)
+        a_host_has_a_wrong_mtu(one, two, guest)
+        a_host_has_a_wrong_mtu(two, one, guest)
         the_survivor_restarts(one, two, guest)
         the_guest_is_faster_than_the_link(two, one)
     replace_the_arbiter(arbiter, one)

@@ -20,8 +20,20 @@ const WAIT_FOR_STOPPED: Duration = Duration::from_secs(2);
 const WAIT_FOR_ABSENT: Duration = Duration::from_secs(4);
 /// The same for one that reports, but does not ask to go on: it is starting, or its disk hangs.
 const WAIT_FOR_RUNNING: Duration = Duration::from_secs(7);
+/// The same for one that the MDS reaches, if it does not reach the replica that waits. Clients would
+/// not reach that either, so the partner gets the time to win.
+const WAIT_IF_OUT_OF_REACH: Duration = Duration::from_secs(12);
 /// Granted terms are multiples of this, and further ahead than elections get in the meantime.
 const TERM_STEP: u64 = 1024;
+
+/// Whether large packets get from the MDS to a chunkserver and back, if only through a relay.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Reach {
+    #[default]
+    Unknown,
+    Reached,
+    Missed,
+}
 
 /// What the MDS knows of the other voter.
 #[derive(Debug, Clone, Copy, Default)]
@@ -36,15 +48,29 @@ pub struct Partner {
     pub in_maintenance: bool,
     /// It wins if both ask. All copysets must agree on the host.
     pub is_preferred: bool,
+    /// How long the probes from the asking replica to it have failed.
+    pub cut_for: Duration,
+    pub reach: Reach,
+    /// That of the asking replica.
+    pub own_reach: Reach,
 }
 
 impl Partner {
     /// Whether a replica that has waited this long should go on without it.
     pub fn is_given_up(&self, waited: Duration) -> bool {
-        if self.is_damaged {
+        // Behind a wrong MTU, a leader still replicates. No write gets to it, so no replica waits.
+        let is_out_of_reach = self.cut_for >= WAIT_FOR_ABSENT
+            && (self.own_reach, self.reach) == (Reach::Reached, Reach::Missed)
+            && !self.is_new;
+        if self.is_damaged || is_out_of_reach {
             true
         } else if self.silent >= SILENCE_MAX {
             waited >= if self.in_maintenance { WAIT_FOR_STOPPED } else { WAIT_FOR_ABSENT }
+        } else if self.reach == Reach::Reached
+            && self.own_reach != Reach::Reached
+            && waited < WAIT_IF_OUT_OF_REACH
+        {
+            false
         } else if self.stalled >= WAIT_FOR_ABSENT {
             waited >= WAIT_FOR_ABSENT && !self.is_preferred
         } else {
@@ -235,5 +261,38 @@ mod tests {
         assert!(Partner { silent: SILENCE_MAX, ..preferred }.is_given_up(WAIT_FOR_ABSENT));
         let cut_off_from_mds = Partner { silent: long, ..Partner::default() };
         assert!(!cut_off_from_mds.is_given_up(Duration::ZERO));
+    }
+
+    #[test]
+    fn a_partner_that_nobody_reaches_is_given_up_although_no_replica_waits() {
+        let partner = Partner {
+            cut_for: WAIT_FOR_ABSENT,
+            reach: Reach::Missed,
+            own_reach: Reach::Reached,
+            is_preferred: true,
+            ..Partner::default()
+        };
+        assert!(partner.is_given_up(Duration::ZERO));
+        for kept in [
+            Partner { cut_for: Duration::from_secs(1), ..partner },
+            Partner { reach: Reach::Reached, ..partner },
+            Partner { reach: Reach::Unknown, ..partner },
+            Partner { own_reach: Reach::Missed, ..partner },
+        ] {
+            assert!(!kept.is_given_up(Duration::ZERO), "{kept:?}");
+        }
+    }
+
+    #[test]
+    fn a_replica_that_is_out_of_reach_lets_its_partner_win() {
+        for own_reach in [Reach::Unknown, Reach::Missed] {
+            for stalled in [Duration::ZERO, WAIT_FOR_RUNNING] {
+                let partner =
+                    Partner { own_reach, reach: Reach::Reached, stalled, ..Partner::default() };
+                assert!(!partner.is_given_up(WAIT_FOR_RUNNING));
+                assert!(partner.is_given_up(WAIT_IF_OUT_OF_REACH));
+                assert!(Partner { silent: SILENCE_MAX, ..partner }.is_given_up(WAIT_FOR_ABSENT));
+            }
+        }
     }
 }

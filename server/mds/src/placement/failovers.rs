@@ -3,6 +3,7 @@
 //!
 //! Invariant: a chunkserver hears only of grants that are committed.
 
+use super::reach::ReachProbes;
 use crate::call::error::Result;
 use crate::core::Core;
 use crate::memory::liveness::Liveness;
@@ -17,7 +18,7 @@ use ogee_mds_machine::identity::NodeMarksRow;
 use ogee_mds_machine::maintenance::MaintenanceRow;
 use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, PoolRow, ReplicaRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_planners::failover::{PairState, Partner};
+use ogee_mds_planners::failover::{PairState, Partner, Reach};
 use ogee_mds_planners::health::SILENCE_MAX;
 use ogee_proto::mds::{self, CopysetReport};
 use std::cmp::Reverse;
@@ -28,6 +29,8 @@ use std::time::Duration;
 /// A chunkserver gets its votes back only after this time. One that keeps crashing would pause
 /// guests again and again.
 const RETURN_AFTER: Duration = Duration::from_secs(3);
+/// A disk whose log has waited this long may hang. Its replicas go on alone only if they ask.
+const FLUSH_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Decides which replica goes on alone, and has the other one taken back.
 pub(crate) struct Failovers {
@@ -35,6 +38,7 @@ pub(crate) struct Failovers {
     pub(crate) live: Arc<Liveness>,
     pub(crate) logs: Arc<ReportedLogs>,
     pub(crate) watch: Arc<NodeWatch>,
+    pub(crate) probes: ReachProbes,
 }
 
 /// How many sole replicas each zone has.
@@ -62,6 +66,12 @@ fn state_of(tx: &Tx<'_>, report: &CopysetReport, may_need: bool) -> Step<Option<
     Ok(Some(PairState { id, row, wanted, moving: tx.get(&id)?, failover }))
 }
 
+/// How long the probes from a heartbeat's sender to this disk have failed, if they do.
+fn cut_for(r: &mds::HeartbeatRequest, disk: &ChunkserverRow) -> Option<Duration> {
+    let link = r.broken_links.iter().find(|link| link.addr == disk.addr);
+    link.map(|link| Duration::from_secs(link.seconds))
+}
+
 impl Failovers {
     /// Commits the failovers that a heartbeat begins or ends.
     pub(crate) async fn take_reports(&self, r: &mds::HeartbeatRequest) -> Result<()> {
@@ -72,11 +82,14 @@ impl Failovers {
             let mut commands = vec![];
             let mut changes = vec![];
             let mut soles = None;
+            let may_stand_in = !r.broken_links.is_empty()
+                && Duration::from_micros(r.flush_wait_micros) < FLUSH_WAIT_MAX;
             for report in &r.copysets {
                 // A partner that has lost entries still answers heartbeats.
-                let may_need =
+                let asks =
                     report.stalled_ms > 0 || r.failed.iter().any(|f| f.copyset == report.copyset);
-                let Some(state) = state_of(tx, report, may_need)? else { continue };
+                let Some(state) = state_of(tx, report, asks || may_stand_in)? else { continue };
+                let may_need = asks || state.failover.is_none();
                 let own = state.replica(report.replica);
                 let Some(own) = own.filter(|own| own.chunkserver.0 == r.chunkserver) else {
                     continue;
@@ -88,7 +101,7 @@ impl Failovers {
                         Some(known) => known,
                         unknown => unknown.insert(soles_by_zone(tx)?),
                     };
-                    if self.gives_up_partner(tx, &state, own, soles)? {
+                    if self.gives_up_partner(tx, r, &state, own, soles)? {
                         step = Some(grant);
                     }
                 }
@@ -122,6 +135,7 @@ impl Failovers {
     fn gives_up_partner(
         &self,
         tx: &Tx<'_>,
+        r: &mds::HeartbeatRequest,
         state: &PairState,
         own: ReplicaRow,
         soles: &SolesByZone,
@@ -136,7 +150,8 @@ impl Failovers {
         let rank = |disk: &ChunkserverRow, id: ChunkserverId| {
             (soles.get(&disk.zone).copied(), Reverse((disk.zone.clone(), id)))
         };
-        let own_rank = rank(&tx.expect(&own.chunkserver)?, own.chunkserver);
+        let own_disk: ChunkserverRow = tx.expect(&own.chunkserver)?;
+        let own_rank = rank(&own_disk, own.chunkserver);
         for &id in sets.iter().flat_map(|set| &set.replicas).filter(|id| **id != own.replica.0) {
             // A partner may have been retired just as it got its vote back.
             let Some(other) = state.replica(id) else { return Ok(state.failover.is_some()) };
@@ -146,6 +161,14 @@ impl Failovers {
             if vitals.is_none() && silent < SILENCE_MAX {
                 continue;
             }
+            let cut = cut_for(r, &disk);
+            let waited = stalled(own);
+            // Both seem to run, so the fault may lie with either.
+            let is_disputed = if waited.is_zero() { cut.is_some() } else { silent < waited };
+            let [own_reach, reach] = match is_disputed && state.failover.is_none() {
+                true => [&own_disk, &disk].map(|it| self.probes.reach(&self.core.nodes, &it.addr)),
+                false => [Reach::Unknown; 2],
+            };
             let partner = Partner {
                 silent,
                 stalled: stalled(other),
@@ -153,8 +176,11 @@ impl Failovers {
                 is_new: !other.created,
                 in_maintenance: tx.has::<MaintenanceRow>(&disk.host)?,
                 is_preferred: state.failover.is_none() && rank(&disk, other.chunkserver) > own_rank,
+                cut_for: cut.unwrap_or_default(),
+                reach,
+                own_reach,
             };
-            if partner.is_given_up(stalled(own)) {
+            if partner.is_given_up(waited) {
                 return Ok(true);
             }
         }
@@ -187,7 +213,9 @@ impl Failovers {
             if let Some(stray) = state.stray(report) {
                 reply.moves.push(order(stray.0, 0, true));
             } else if let Some(stale) = state.returning(report)
-                && (!report.learners.contains(&stale.replica.0) || self.may_vote(&state, stale))
+                && (!report.learners.contains(&stale.replica.0)
+                    || (self.may_vote(&state, stale)
+                        && cut_for(r, &tx.expect(&stale.chunkserver)?).is_none()))
             {
                 reply.moves.push(order(stale.replica.0, stale.chunkserver.0, false));
             }

@@ -179,7 +179,7 @@ impl Subjects {
         let pool_room = subject!(PoolRoom: core, live, spaces, segments);
         let pools = subject!(Pools: core, scenes; copysets_max);
         let moves = subject!(Moves: core, live, scenes; rebuild_after, memory: Default::default());
-        let failovers = subject!(Failovers: core, live, logs, watch);
+        let failovers = subject!(Failovers: core, live, logs, watch; probes: Default::default());
         let disks = subject!(DiskRecords: core, live, scenes; rebuild_after);
         let takeovers = subject!(Takeovers: core, clients, live; takeover_after);
         let volumes = subject!(Volumes: core, clients, takeovers);
