@@ -117,7 +117,7 @@ check: nextest clippy ## the quick answer: clippy, and the tests that need neith
 reset-phases: compilers
 	@scripts/phases.py reset
 
-test: reset-phases deps test-unit test-doc test-system ## all tests of CI, and where their time went
+test: reset-phases deps test-bench test-unit test-doc test-system ## all tests of CI, and where their time went
 	@scripts/phases.py report target/nextest/default/junit.xml target/nextest/system/junit.xml
 
 test-fresh: ## `make demo test` as an ordinary user of a new Debian 13 (root; over an hour)
@@ -143,6 +143,9 @@ test-unit: deps compilers ## unit and component tests, also those that need othe
 	@$(PHASE) "compile unit tests" $(CARGO) test $(UNIT) --no-run
 	@OGEE_ALL_HISTORIES=1 $(PHASE) "run unit tests" \
 		$(CARGO) nextest run $(UNIT) --run-ignored all $(ONLY) $(SKIP_MINIO)
+
+test-bench: ## the rule and the tables of `make bench`, with made-up figures
+	python3 -B testing/bench/checks.py
 
 test-doc: compilers ## doctests
 	@$(PHASE) doctests $(CARGO) test $(ALL) --doc
@@ -208,6 +211,11 @@ test-libvirt: $(if $(OGEE_BINARY),,programs) ## two libvirt hosts: the usual mis
 	@.ci/install-deps.sh rig
 	$(SUDO) testing/libvirt/rig.py --ogee "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" $(RIG_ARGS)
 
+test-quick-start: ## type the guide's quick start on three hosts, with PACKAGE=file.deb (root)
+	@test -f "$(PACKAGE)" || { echo "test-quick-start: add PACKAGE=/path/to/ogee.deb" >&2; exit 2; }
+	@.ci/install-deps.sh rig
+	$(SUDO) testing/libvirt/quick_start.py "$(abspath $(PACKAGE))"
+
 # OGEE_BINARY as above. make test-nvme RIG_ARGS='ext4_drill --kernel trixie --faults 9 --seed 7'
 test-nvme: $(if $(OGEE_BINARY),,programs) ## NVMe/TCP against three kernels, each with 50 faults under ext4 (root)
 	@.ci/install-deps.sh nvme
@@ -226,6 +234,11 @@ test-microvm: $(if $(OGEE_BINARY),,programs) ## boot HYPERVISOR=path, Firecracke
 	@test -x "$(HYPERVISOR)" || { echo "test-microvm: add HYPERVISOR=/path/to/firecracker" >&2; exit 2; }
 	@.ci/install-deps.sh rig
 	$(SUDO) testing/libvirt/microvm.py --ogee "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" "$(HYPERVISOR)"
+
+pictures: $(if $(OGEE_BINARY),,deps programs) ## renew the guide's pictures of the console (root)
+	$(SUDO) env OGEE_BIN="$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)" \
+		OGEE_PLAYWRIGHT="$(or $(OGEE_PLAYWRIGHT),$(HOME)/.cache/ogee-playwright)" \
+		python3 -B testing/operations/pictures.py
 
 test-rest: programs ## generated requests against the REST API and its OpenAPI file
 	scripts/schemathesis.sh "$(DEV_DIR)/ogee"

@@ -15,9 +15,11 @@ import shutil
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import rounds
 import testbed
 from harness import Failure
 from harness.cli import use_binary
@@ -29,10 +31,9 @@ from render import DATA
 from systems import SOCKET, Ceph, LocalFile, Ogee
 from testbed import CACHE, CHROOT, IN_CHROOT, LOGS, PACKAGES, WORK, disk_read_bytes
 
-SECONDS = 60
+SECONDS = 12
 SIZE_MIB = 2048
-# A machine counts as idle below this share of its CPU time.
-IDLE_SHARE = 0.15
+SETTLE_SECONDS = 10
 # Each system, and the variants in which it serves its volume.
 SYSTEMS = {Ogee: ["ogee"], Ceph: ["ceph", "ceph-cache"], LocalFile: ["file"]}
 
@@ -83,8 +84,23 @@ def since(before):
     return {name: round(value - before[name], 2) for name, value in counters().items()}
 
 
+def settle():
+    """Waits for a second in which the machine is idle. Returns the state in the last second."""
+    run(["sync", "--file-system", WORK])
+    for _ in range(SETTLE_SECONDS):
+        before = counters()
+        time.sleep(1)
+        used = since(before)
+        disk_bytes = used["disk_read_bytes"] + used["disk_written_bytes"]
+        state = {"idle_cpu_share": used["cpu_seconds"] / os.cpu_count(),
+                 "idle_disk_mib": round(disk_bytes / 2**20, 2)}
+        if rounds.is_idle(state):
+            break
+    return state
+
+
 def probe():
-    """The state of the machine while no system runs. It shows drift and other users."""
+    """The speed of the machine itself, between two loads. It shows drift."""
     def per_second(step):
         count = 0
         start = time.monotonic()
@@ -93,15 +109,11 @@ def probe():
             count += 1
         return round(count / (time.monotonic() - start))
 
-    run(["sync", "--file-system", WORK])
-    before = counters()
-    time.sleep(2)
-    busy = since(before)["cpu_seconds"] / 2 / os.cpu_count()
     data = os.urandom(1 << 20)
     file = os.open(WORK / "probe", os.O_CREAT | os.O_WRONLY | os.O_DSYNC)
     flushes = per_second(lambda: os.pwrite(file, data[:4096], 0))
     os.close(file)
-    return {"busy_share": busy, "flushes_per_second": flushes,
+    return {"flushes_per_second": flushes,
             "sha256_mib_per_second": per_second(lambda: hashlib.sha256(data))}
 
 
@@ -123,6 +135,7 @@ def describe(options):
         "binary_sha256": run(["sha256sum", options.ogee]).split()[0],
         "ceph": version("ceph-osd").split("+")[0],
         "qemu": version("qemu-block-extra").split("+")[0],
+        "rounds": options.rounds,
         "seconds": options.seconds,
         "size_mib": options.size_mib,
     }
@@ -148,63 +161,77 @@ def warm_up(options):
             return
 
 
-def measure(options, system, name):
-    load = LOADS[name]
-    with contextlib.ExitStack() as conditions:
+def measure(options, systems, name, variant, number):
+    load, system = LOADS[name], systems[variant]
+    seed = 100 * number + list(LOADS).index(name)
+    with system.serve(variant):
         if load.cache == "warm":
             warm_up(options)
-        if load.cache == "cold":
-            conditions.enter_context(system.uncached())
-        if load.delayed:
-            conditions.enter_context(testbed.delayed())
-        round_trip_ms = testbed.round_trip_ms()
-        run(["sync", "--file-system", WORK])
-        before = counters()
-        report = generate(options, f"--rw {load.rw} --bs {load.bs} --iodepth {load.depth} "
-                                   f"--runtime {options.seconds} --seed {list(LOADS).index(name)}")
-        run(["sync", "--file-system", WORK])
-        costs = since(before)
+        idle = settle()
+        with contextlib.ExitStack() as conditions:
+            if load.cache == "cold":
+                conditions.enter_context(system.uncached())
+            if load.delayed:
+                conditions.enter_context(testbed.delayed())
+            round_trip_ms = testbed.round_trip_ms()
+            before = counters()
+            report = generate(options, f"--rw {load.rw} --bs {load.bs} --iodepth {load.depth} "
+                                       f"--runtime {options.seconds} --seed {seed}")
+            stolen_share = since(before)["stolen_seconds"] / report["seconds"] / os.cpu_count()
+            # Work that a system has put off belongs to the cost of its writes.
+            if "write" in load.rw:
+                settle()
+            costs = since(before)
     eventually(system.check_health)
+    delay_ms = 2000 * testbed.ONE_WAY_SECONDS if load.delayed else 0
     kept = "block_bytes ios seconds iops mean_us p50_us p99_us p999_us max_us errors".split()
-    return {**{key: report[key] for key in kept}, **costs, "round_trip_ms": round_trip_ms}
+    return {**{key: report[key] for key in kept}, **costs, **idle,
+            "stolen_share": round(stolen_share, 4), "round_trip_ms": round_trip_ms,
+            "extra_round_trip_ms": round(round_trip_ms - delay_ms, 3)}
 
 
-def measure_system(options, kind):
-    """Yields the load's name, the variant and the figures of each measurement."""
-    variants = SYSTEMS[kind]
-    rows = [(name, v) for name in options.only for v in variants if v in LOADS[name].variants]
-    if not rows:
-        return
-    with contextlib.ExitStack() as cleanup:
+def start_systems(options, cleanup):
+    """Returns the system of each variant that the loads need, with its volume fully written."""
+    needed = {variant for name in options.only for variant in LOADS[name].variants}
+    systems = {}
+    for kind, variants in SYSTEMS.items():
+        if needed.isdisjoint(variants):
+            continue
         system = kind(options, cleanup)
         with system.serve(variants[0]):
             if kind is Ogee:
                 # A log fills each new file with zeros until it has 1 GiB.
                 transfer(options, "write", 32, 64, options.size_mib * 5 // 8)
             transfer(options, "write", 1024, 16, options.size_mib)
-        for name, variant in rows:
-            with system.serve(variant):
-                figures = measure(options, system, name)
-            yield name, variant, figures
+        systems |= dict.fromkeys(variants, system)
+    return systems
 
 
 def measure_all(options):
+    def elapsed():
+        return time.monotonic() - started
+
     started = time.monotonic()
-    is_full = (options.only, options.seconds, options.size_mib) == (list(LOADS), SECONDS, SIZE_MIB)
+    is_full = ((options.only, options.rounds, options.seconds, options.size_mib)
+               == (list(LOADS), rounds.ROUNDS, SECONDS, SIZE_MIB))
     use_binary(options.ogee)
     testbed.set_up()
-    loads = {name: {**LOADS[name]._asdict(), "variants": {}} for name in options.only}
+    if is_full and not rounds.is_idle(settle()):
+        raise Failure("the machine is busy; stop the other work, or make a trial with --seconds 5")
+    loads = {name: {**LOADS[name]._asdict(), "rounds": []} for name in options.only}
     data = {"run": describe(options), "probes": [probe()], "loads": loads}
-    if is_full and data["probes"][0]["busy_share"] > IDLE_SHARE:
-        raise Failure("the machine is busy; stop the other work, or make a trial with --seconds")
     results = LOGS / DATA.name
     try:
-        for kind in SYSTEMS:
-            for name, variant, figures in measure_system(options, kind):
-                loads[name]["variants"][variant] = figures
-                print(f"{time.monotonic() - started:5.0f} s  {variant:11}{name:17}"
-                      f"{figures['iops']:9,.0f} IOPS", flush=True)
-            data["probes"].append(probe())
+        with contextlib.ExitStack() as cleanup:
+            systems = start_systems(options, cleanup)
+            for name, load in loads.items():
+                one = partial(measure, options, systems, name)
+                for round_ in rounds.alternate(load["variants"], options.rounds, one, elapsed):
+                    load["rounds"].append(round_)
+                    rates = ", ".join(f"{v} {row['iops']:,.0f}" for v, row in round_.items())
+                    note = "; disturbed" if rounds.is_disturbed(round_) else ""
+                    print(f"{elapsed():5.0f} s  {name:17}{rates} IOPS{note}", flush=True)
+                data["probes"].append(probe())
     finally:
         results.write_text(json.dumps(data, indent=1) + "\n")
     if is_full:
@@ -236,15 +263,16 @@ def parse_options():
     parser.add_argument("--build", required=True, help="its commit and profile, for the record")
     parser.add_argument("--only", nargs="+", choices=LOADS, default=list(LOADS), metavar="LOAD",
                         help=", ".join(LOADS))
-    parser.add_argument("--seconds", type=int, default=SECONDS, help="length of each load")
+    parser.add_argument("--seconds", type=int, default=SECONDS, help="length of each measurement")
+    parser.add_argument("--rounds", type=int, default=rounds.ROUNDS, help="for each load")
     parser.add_argument("--size-mib", type=int, default=SIZE_MIB, help="size of the volume")
     options = parser.parse_args()
     if not options.build:
         sys.exit("bench: say how the binary was built: add BENCH_BUILD='commit, profile'")
     if not shutil.which(options.ogee):
         sys.exit(f"bench: {options.ogee} is not a program; build one with `make build`")
-    if options.seconds < 1 or options.size_mib < 16:
-        sys.exit("bench: give at least --seconds 1 and --size-mib 16")
+    if options.rounds < 1 or options.seconds < 1 or options.size_mib < 16:
+        sys.exit("bench: give at least --rounds 1, --seconds 1 and --size-mib 16")
     if os.geteuid() != 0:
         sys.exit("bench: namespaces need root; type `make bench`, which uses sudo")
     return options

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Makes the plots, "Results" in BENCHMARKS.md and "Speed" in README.md from the data file.
 
-Every figure and every verdict comes from that file. Without it, both pages say that there is none.
+Every figure comes from that file. Without it, both pages say that there is none.
 """
 
 import json
@@ -9,6 +9,9 @@ import re
 import sys
 import textwrap
 from pathlib import Path
+from statistics import median
+
+import rounds
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "docs/bench/results.json"
@@ -20,10 +23,12 @@ RIVALS = {
     "file": "A local file without replicas",
 }
 MIB = 1 << 20
+# Chosen before any run. The README adds the load in which Ogee does worst.
+README_LOADS = ["read-disk", "write-1m", "write-single-1ms"]
 
 
 def number(value):
-    """Three significant digits. One run does not justify more."""
+    """Three significant digits."""
     return f"{float(f'{value:.3g}'):,.10g}"
 
 
@@ -39,21 +44,17 @@ def latency(key):
 
 
 def cpu(row):
-    value = row["cpu_seconds"] * 1e6 / row["ios"]
-    return value, f"{number(value)} µs"
+    return row["cpu_us"], f"{number(row['cpu_us'])} µs"
 
 
 def per_byte(key):
-    def figure(row):
-        value = row[key] / row["ios"] / row["block_bytes"]
-        return value, f"{value:.2f}"
-    return figure
+    return lambda row: (row[key], f"{row[key]:.2f}")
 
 
 LATENCIES = {"median latency": latency("p50_us"), "99th percentile": latency("p99_us"),
              "longest IO": latency("max_us")}
-READ = {"disk bytes read per byte": per_byte("disk_read_bytes")}
-WRITTEN = {"disk bytes written per byte": per_byte("disk_written_bytes")}
+READ = {"disk bytes read per byte": per_byte("read_share")}
+WRITTEN = {"disk bytes written per byte": per_byte("written_share")}
 
 
 def wrap(text, indent=""):
@@ -65,13 +66,42 @@ def table(head, rows, text_columns=1):
     return "\n".join(f"| {' | '.join(row)} |" for row in [head, rule, *rows])
 
 
+def combine(rows):
+    """One row with the medians of a variant's rounds. Its longest IO is the longest of all."""
+    rows = [{**row, "cpu_us": row["cpu_seconds"] * 1e6 / row["ios"],
+             "read_share": row["disk_read_bytes"] / row["ios"] / row["block_bytes"],
+             "written_share": row["disk_written_bytes"] / row["ios"] / row["block_bytes"]}
+            for row in rows]
+    return {**{key: median(row[key] for row in rows) for key in rows[0]},
+            "max_us": max(row["max_us"] for row in rows), "rounds": rows}
+
+
+def evaluate(name, load, wanted):
+    counted = rounds.counted(load["rounds"], wanted)
+    return {**load, "name": name, "disturbed": any(map(rounds.is_disturbed, counted)),
+            "ratios": [it["ogee"]["iops"] / it["ceph"]["iops"] for it in counted],
+            "variants": {v: combine(it[v] for it in counted) for v in load["variants"]}}
+
+
+def worst(loads):
+    return min(loads, key=lambda load: median(load["ratios"]))
+
+
 def summary(loads):
     rows = []
     for load in loads:
-        ours, our_text = rate(load["variants"]["ogee"])
-        theirs, their_text = rate(load["variants"]["ceph"])
-        rows.append([load["title"], our_text, their_text, f"{ours / theirs:.2f}"])
-    return table(["load", "Ogee", "Ceph", "Ogee ÷ Ceph"], rows)
+        ratios = load["ratios"]
+        marks = " (**our worst**)" * (load is worst(loads)) + " †" * load["disturbed"]
+        rows.append([load["title"] + marks,
+                     *(rate(load["variants"][variant])[1] for variant in ("ogee", "ceph")),
+                     f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"])
+    yield table(["load", "Ogee", "Ceph", "Ogee ÷ Ceph, and its range"], rows)
+    if any(load["disturbed"] for load in loads):
+        yield "† Includes rounds in which the machine was disturbed."
+
+
+def extreme_rate(choose):
+    return lambda row: choose(map(rate, row["rounds"]))
 
 
 def details(loads, figures):
@@ -102,34 +132,14 @@ def losses(loads, figures):
     return "\n".join(lines) or "No other system was better in this run."
 
 
-def stolen_time(run, loads):
-    """Lists the loads during which the machine's own hypervisor took over 5 % of its CPU time."""
-    found = []
-    for load in loads:
-        shares = {variant: row["stolen_seconds"] / row["seconds"] / run["cores"]
-                  for variant, row in load["variants"].items()}
-        if max(shares.values()) > 0.05:
-            each = "; ".join(f"{NAMES[v]} {100 * share:.0f} %" for v, share in shares.items())
-            found.append(wrap(f"- {load['title']}: {each}.", "  "))
-    if found:
-        yield wrap("**The machine's own hypervisor took CPU time** during these loads. The system "
-                   "that lost more looks worse than it is.")
-        yield "\n".join(found)
-
-
-def warnings(run, loads):
-    """Says so if a cache, the delay or the CPU was not what the page claims."""
+def warnings(loads):
+    """Says so if a cache was not what the page claims."""
     for load in loads:
         for variant, row in load["variants"].items():
-            share, text = per_byte("disk_read_bytes")(row)
+            share = row["read_share"]
             if {"warm": share > 0.1, "cold": share < 0.9}.get(load["cache"]):
                 yield wrap(f"**A cache was not in the intended state** in \"{load['title']}\": "
-                           f"{NAMES[variant]} read {text} bytes per byte from the disk.")
-            if load["delayed"] and row["round_trip_ms"] > 1.5:
-                yield wrap(f"**The delay may have been too long** for {NAMES[variant]} in "
-                           f"\"{load['title']}\": a ping just before that load took "
-                           f"{number(row['round_trip_ms'])} ms.")
-    yield from stolen_time(run, loads)
+                           f"{NAMES[variant]} read {share:.2f} bytes per byte from the disk.")
 
 
 def plot(name, title, loads, figure):
@@ -169,25 +179,30 @@ def results(run, loads, probes):
         return span(row["round_trip_ms"] for load in loads if load["delayed"] == delayed
                     for row in load["variants"].values())
 
+    made = [round_ for load in loads for round_ in load["rounds"]]
+    idle_share = median(row["idle_cpu_share"] for round_ in made for row in round_.values())
     facts = [
         "Ogee {ogee} ({build}); Ceph {ceph} with QEMU {qemu}.".format(**run),
         ("A virtual machine" if run["virtual"] else "A machine")
         + " with {cores} cores ({cpu}), {memory_gib} GiB, Linux {kernel} and {disk}.".format(**run),
         f"A ping between hosts took {round_trips(False)} ms, and {round_trips(True)} ms with the "
         "delay.",
-        "Before and after each system, the disk did "
-        f"{span(p['flushes_per_second'] for p in probes)} flushed writes a second, a core hashed "
-        f"{span(p['sha256_mib_per_second'] for p in probes)} MiB/s, and other work took "
-        f"{span(round(100 * p['busy_share']) for p in probes)} % of the CPU.",
+        "Before and after each load, the disk did "
+        f"{span(p['flushes_per_second'] for p in probes)} flushed writes a second, and a core "
+        f"hashed {span(p['sha256_mib_per_second'] for p in probes)} MiB/s.",
+        f"With both clusters idle, the machine used {100 * idle_share:.0f} % of its CPU.",
+        f"{sum(map(rounds.is_disturbed, made))} of {len(made)} rounds were disturbed.",
     ]
     return [
-        wrap("One run on {date}, with {seconds} s for each load on a volume of {size_mib:,} MiB. "
-             "The raw figures are in [results.json](docs/bench/results.json).".format(**run)),
+        wrap("Medians of {rounds} rounds of {seconds} s on a volume of {size_mib:,} MiB, measured "
+             "on {date}. [results.json](docs/bench/results.json) has every round, also those that "
+             "do not count.".format(**run)),
         "\n".join(wrap(f"- {fact}", "  ") for fact in facts),
         "### Throughput",
         plot("throughput", "Throughput: longer is better", loads, rate),
-        summary(loads),
-        *warnings(run, loads),
+        *summary(loads),
+        *warnings(loads),
+        details(loads, {"slowest round": extreme_rate(min), "fastest round": extreme_rate(max)}),
         "### Where others are better",
         losses(loads, {"throughput": rate, **LATENCIES, "CPU per IO": cpu, **WRITTEN}),
         "### Latency",
@@ -201,15 +216,14 @@ def results(run, loads, probes):
 
 
 def speed(run, loads):
+    shown = [load for load in loads if load["name"] in README_LOADS or load is worst(loads)]
     return [
-        wrap("Ogee beside Ceph RBD {ceph}, both with three replicas and through vhost-user, for "
-             "{seconds} s per load. All hosts share one machine with {cores} cores and one disk, "
+        wrap("Ogee beside Ceph RBD {ceph}, both with three replicas: medians of {rounds} "
+             "alternating rounds of {seconds} s. All hosts share one machine with {cores} cores, "
              "which favours the system that needs less CPU.".format(**run)),
-        summary(loads),
-        *warnings(run, loads),
-        "**Where others are better**",
-        losses(loads, {"throughput": rate, "median latency": latency("p50_us")}),
-        "[BENCHMARKS.md](BENCHMARKS.md) has the method, plots, tail latencies and costs.",
+        *summary(shown),
+        *warnings(shown),
+        "[BENCHMARKS.md](BENCHMARKS.md) has the method, all loads, tail latencies and costs.",
     ]
 
 
@@ -226,13 +240,16 @@ def replace_section(page, heading, paragraphs):
 def main():
     if DATA.exists():
         data = json.loads(DATA.read_text())
-        loads = list(data["loads"].values())
+        loads = [evaluate(*item, data["run"]["rounds"]) for item in data["loads"].items()]
         page = results(data["run"], loads, data["probes"])
         readme = speed(data["run"], loads)
     else:
         missing = "No full run on an idle machine is recorded yet, so we publish no figures."
-        page = [wrap(f"{missing} `make bench` fills this section with tables, plots and a list of "
-                     "where others are better.")]
+        page = [wrap(f"{missing} `make bench` fills this section. Its alternating rounds have not "
+                     "run with Ceph yet."),
+                "### Where others are better",
+                wrap("In a single, partly disturbed run of an earlier build, Ceph was faster at "
+                     "large writes, and much faster at large reads of scattered data.")]
         readme = [wrap(f"{missing} `make bench` measures Ogee beside Ceph RBD on your machine. "
                        "[BENCHMARKS.md](BENCHMARKS.md) explains how.")]
     replace_section("BENCHMARKS.md", "Results", page)

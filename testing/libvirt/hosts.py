@@ -23,9 +23,9 @@ LINKS = {"mds": "dport 7000", "chunkservers": "dport 7100-7199", "storage": ""}
 # A hypervisor's own certificate may only attach.
 AS_OPERATOR = "ogee --tls-dir /share/operator"
 METRICS = "127.0.0.1:9200"
+NSPAWN_OPTIONS = ["--capability=all", "--resolv-conf=off"]
 
 FILES = {
-    "etc/ogee/host.conf": [f"OGEE_HOST_OPTIONS=--metrics {METRICS}"],
     "etc/hosts": ["127.0.0.1 localhost", *(f"{SUBNET}.{n} {name}" for name, n in NUMBERS.items())],
     "etc/libvirt/qemu.conf": ['security_driver="none"', "remember_owner=0", "namespaces=[]",
                               "cgroup_controllers=[]", "max_core=0", 'stdio_handler="file"'],
@@ -53,6 +53,14 @@ def make_layer(binary):
     root = Path("installed").absolute()
     install_program(binary, root)
     run(["make", "-C", ROOT, "install-units", f"DESTDIR={root}", "PREFIX=/usr"])
+    (root / "etc/ogee").mkdir(exist_ok=True)
+    (root / "etc/ogee/host.conf").write_text(f"OGEE_HOST_OPTIONS=--metrics {METRICS}\n")
+    configure(root)
+    return root
+
+
+def configure(root):
+    """Writes into a layer what systemd and libvirt need in a container."""
     for name, lines in FILES.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text("\n".join(lines) + "\n")
@@ -62,13 +70,39 @@ def make_layer(binary):
             ln -s /dev/null $unit
         done
         # libvirt would probe this emulator too. The device hides it.
-        mknod {root}/usr/bin/qemu-system-i386 c 0 0""")
-    return root
+        mkdir -p {root}/usr/bin; mknod {root}/usr/bin/qemu-system-i386 c 0 0""")
+
+
+def prepare_machine():
+    # Debian 13's systemd needs cgroups of version 2, whatever this machine uses.
+    os.environ.update(SYSTEMD_NSPAWN_UNIFIED_HIERARCHY="1", SYSTEMD_SECCOMP="0")
+    run("mount -t tmpfs run /run; umount -l /sys/fs/cgroup; mount -t cgroup2 x /sys/fs/cgroup")
+    make_lan()
+
+
+def power_off(host):
+    # The cable goes first: a dead host closes no connection.
+    run(f"ip link del vb-{host.name}")
+    os.kill(host.pid, signal.SIGKILL)
+    host.nspawn.wait()
+
+
+def stop_hosts(hosts, logs):
+    """Turns all hosts off, and copies their journals and the guests' consoles."""
+    for host in hosts:
+        if host.nspawn.poll() is None:
+            host.attempt("journalctl --sync")
+            power_off(host)
+        # This machine's journalctl may be too old for the files.
+        capture(f"""mount -t proc proc {host.root}/proc; set +e; cp {host.name}.log {logs}
+            chroot {host.root} journalctl -o short-precise >{logs}/{host.name}.journal
+            cp -r {host.root}/var/log/libvirt/qemu {logs}/{host.name}-guests
+            find /sys/fs/cgroup/{host.cgroup} -depth -type d -delete""")
 
 
 class Host(Container):
     def __init__(self, name, layers):
-        options = ["--capability=all", "--resolv-conf=off", f"--bind={Path.cwd()}/share:/share"]
+        options = [*NSPAWN_OPTIONS, f"--bind={Path.cwd()}/share:/share"]
         super().__init__(NUMBERS[name], layers, [], name, Path.cwd().name, options)
         self.run("systemd-sysusers; systemd-tmpfiles --create ogee.conf")
 
@@ -95,10 +129,7 @@ class Host(Container):
             self.run(f"ip rule del {rule}")
 
     def power_off(self):
-        # The cable goes first: a dead host closes no connection.
-        run(f"ip link del vb-{self.name}")
-        os.kill(self.pid, signal.SIGKILL)
-        self.nspawn.wait()
+        power_off(self)
 
     def make_ready(self):
         """Turns a hypervisor and its daemon on, if they are off."""
@@ -133,10 +164,7 @@ class Rig:
         self.hosts, self.vms = [], []
 
     def start(self, binary):
-        # Debian 13's systemd needs cgroups of version 2, whatever this machine uses.
-        os.environ.update(SYSTEMD_NSPAWN_UNIFIED_HIERARCHY="1", SYSTEMD_SECCOMP="0")
-        run("mount -t tmpfs run /run; umount -l /sys/fs/cgroup; mount -t cgroup2 x /sys/fs/cgroup")
-        make_lan()
+        prepare_machine()
         Path("on").write_text(ENTER.format(folder=Path.cwd()))
         run("chmod +x on; mkdir share")
         images.verifying_guest(Path("share").absolute())
@@ -186,13 +214,4 @@ class Rig:
             assert "/run/ogee/" not in served, f"{host.name} has no VM, but serves {served}"
 
     def stop(self, logs):
-        """Turns all hosts off, and copies their journals and the guests' consoles."""
-        for host in self.hosts:
-            if host.nspawn.poll() is None:
-                host.attempt("journalctl --sync")
-                host.power_off()
-            # This machine's journalctl may be too old for the files.
-            capture(f"""mount -t proc proc {host.root}/proc; set +e; cp {host.name}.log {logs}
-                chroot {host.root} journalctl -o short-precise >{logs}/{host.name}.journal
-                cp -r {host.root}/var/log/libvirt/qemu {logs}/{host.name}-guests
-                find /sys/fs/cgroup/{host.cgroup} -depth -type d -delete""")
+        stop_hosts(self.hosts, logs)
