@@ -153,7 +153,7 @@ pub enum CommandRefusal {
     #[error("a policy named TENANT/NAME keeps its tenant, and covers only that tenant's volumes")]
     PolicyChangesTenant,
     #[error(
-        "it still depends on backup {backup:016x} of repository {repository:?}; wait until its hydrate task is done: ogee task ls"
+        "it still depends on backup {backup:016x} of repository {repository:?}; wait until its hydrate task is done (ogee task ls), or start one (ogee volume hydrate)"
     )]
     Hydrating { repository: String, backup: u64 },
     #[error(

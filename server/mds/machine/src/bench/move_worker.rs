@@ -63,6 +63,12 @@ impl MoveWorker {
         }
     }
 
+    pub fn report(&self, b: &mut Bench, copied: u64, catch_up: Option<VolumeSnapshotId>) {
+        let &Self { holder, epoch, .. } = self;
+        let report = Advance { holder, epoch, copied: Some(VolumeSnapshotId(copied)), catch_up };
+        b.run(Command::PoolMove(PoolMoveCommand::Advance(report))).expect("advanced");
+    }
+
     /// Sends a report, and repeats it with a new attach of the target until it has one.
     pub fn advance(
         &mut self,
@@ -72,9 +78,7 @@ impl MoveWorker {
     ) -> PoolMoveStep {
         loop {
             let &mut Self { holder, epoch, .. } = self;
-            let report =
-                Advance { holder, epoch, copied: Some(VolumeSnapshotId(copied)), catch_up };
-            b.run(Command::PoolMove(PoolMoveCommand::Advance(report))).expect("advanced");
+            self.report(b, copied, catch_up);
             let step = b.read(|tx| steps::next(tx, holder, epoch));
             if step.is_attached {
                 return step;

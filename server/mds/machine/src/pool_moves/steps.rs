@@ -8,14 +8,16 @@
 
 use super::{PoolMoveRow, SnapshotCopyRow, empty_head, fail, held, pin, switch, unpin};
 use crate::row::{
-    Consistency, LayerRow, LayerSnapshotRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
+    Consistency, LayerRow, LayerSnapshotRow, ServiceTaskKeyRow, SnapshotNameRow, SnapshotRow,
+    SnapshotState, VolumeRow,
 };
-use crate::service_tasks::ServiceTaskHolder;
+use crate::service_tasks::{self, Requester, ServiceTaskHolder};
 use crate::snapshots::{self, NewSnapshot};
 use crate::{CommandOutcome, Step, Tx, attach, backups, clones, encryption, namespace, taking};
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
+use ogee_proto::Work;
 use ogee_proto::key::data_key_of;
-use ogee_proto::mds::PoolMoveStep;
+use ogee_proto::mds::{HydrateTask, MoveTask, PoolMoveStep};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -88,8 +90,38 @@ pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> St
             prepare_target(tx, &mut row, &snapshot)?;
             tx.put(&volume, &row);
         }
+        hydrate_source(tx, &row, now_unix_ms)?;
     }
     Ok(CommandOutcome::Done)
+}
+
+/// A worker reads no backups, and the restore's own hydrate task may have ended or never existed. So
+/// a move orders one task for each lazy layer that it meets, and fails if that task does.
+fn hydrate_source(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<()> {
+    // A new head gets a snapshot before it is copied.
+    let Some(copying) = row.copying else { return Ok(()) };
+    let snapshot: SnapshotRow = tx.expect(&copying)?;
+    let Some((layer, backup)) = backups::below(tx, snapshot.layer)? else { return Ok(()) };
+    let ids = ((u128::from(row.task.0) << 64) | u128::from(layer.0)).to_le_bytes();
+    // Callers choose keys too. With the backup's root, a stranger cannot guess this one.
+    let key: [u8; 16] = std::array::from_fn(|at| ids[at] ^ backup.root[at]);
+    if let Some(ServiceTaskKeyRow(task)) = tx.get(&key)? {
+        if !service_tasks::find(tx, task)?.state.is_open() {
+            let why = format!(
+                "the volume or a snapshot of it still depends on a backup, and task {} has not \
+                 hydrated it; start the move again",
+                task.0
+            );
+            fail(tx, row, &why, now_unix_ms)?;
+        }
+    } else if let Work::Move(MoveTask { volume, throttle, .. }) =
+        service_tasks::find(tx, row.task)?.work
+    {
+        let work = Work::Hydrate(HydrateTask { volume, layer: layer.0, throttle });
+        let requester = Requester { key: Some(key), tenant: None };
+        service_tasks::create(tx, &work, vec![], &backup.repository, requester, now_unix_ms)?;
+    }
+    Ok(())
 }
 
 /// The worker waits for this fence. So no snapshot of the layer needs a seal, now or after the move.

@@ -1,14 +1,16 @@
 //! Volumes that have backing backups: what inherits it, what is refused meanwhile, and where their
 //! segments lie.
 
-use crate::bench::{Bench, GIB, volume};
+use crate::bench::{Bench, GIB, MoveWorker, volume};
 use crate::command::{Command, CommandOutcome, Grant};
 use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
-use crate::row::{BackupRow, Consistency, SalvageRow, VolumeOptionsRow};
+use crate::row::{BackupRow, Consistency, SalvageRow, ServiceTaskState, VolumeOptionsRow};
 use crate::salvage::SalvageCommand;
+use crate::service_tasks::{self, ServiceTaskCommand};
 use crate::{attach, backups, filled, layers};
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex, VolumeSnapshotId};
+use ogee_proto::Work;
 
 const BACKUPS_TABLE: u8 = 37;
 const SEGMENTS_TABLE: u8 = 8;
@@ -291,4 +293,37 @@ fn a_lazy_clone_reads_only_its_own_backup_and_is_complete_after_its_ancestors() 
     assert_eq!(b.read(|tx| filled::nearest(tx, head)).map(|row| row.origin), Some(vm));
     let withdrawals = b.read(|tx| crate::access::withdrawals(tx, 0));
     assert_eq!(withdrawals, None, "the guests of a site would each need a ticket per completion");
+}
+
+#[test]
+fn a_move_has_an_old_lazy_snapshot_hydrated_or_fails() {
+    let mut b = Bench::with_pool(3);
+    let layer = lazy(&mut b, "a");
+    b.snapshot("a", Some("old"), Consistency::Detached).expect("snapshot");
+    super::replacement::stage(&mut b, "a", None, 4 * GIB).expect("staged");
+    super::replacement::replace(&mut b, "a", "a.new").expect("restored in place");
+    b.finish_tasks();
+    b.add_second_pool(1);
+    let start = |b: &mut Bench| {
+        let mut worker = MoveWorker::start(b, "a", "q");
+        for _ in 0..2 {
+            assert!(worker.advance(b, 0, None).waits_for.contains("hydrate"));
+        }
+        let open = b.read(service_tasks::open);
+        let [_, (task, row)] = &open[..] else { panic!("{open:?}") };
+        assert!(matches!(&row.work, Work::Hydrate(it) if it.layer == layer.0));
+        assert_eq!(row.repository, "main");
+        (worker, *task)
+    };
+
+    let (worker, task) = start(&mut b);
+    b.run(Command::ServiceTask(ServiceTaskCommand::Cancel { task })).expect("cancelled");
+    worker.report(&mut b, 0, None);
+    let ended = b.read(|tx| service_tasks::find(tx, worker.holder.task));
+    assert_eq!(ended.state, ServiceTaskState::Failed);
+
+    let (mut worker, _) = start(&mut b);
+    b.run(Command::CompleteBackup { layer, salvages: 0 }).expect("complete");
+    b.finish_tasks();
+    assert_eq!(worker.advance(&mut b, 0, None).waits_for, "");
 }
