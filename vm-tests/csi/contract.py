@@ -1,5 +1,5 @@
 #!/usr/bin/python3 -B
-"""The CSI calls, against a secure cluster and two kernels:  contract.py OGEE [--quick]"""
+"""The CSI calls, against a secure cluster and two kernels:  contract.py OGEE [--quick | CASE...]"""
 import os
 import sys
 import time
@@ -15,6 +15,7 @@ from harness.waiting import say, wait_for
 from nodes import BLOCK, EXT4, MIGRATING, XFS, Node, Plugin, by_id, join, main, refused, same
 
 controller = None
+FOR_MACHINES = {"liveMigration": "true"}
 
 
 def twice(call, *arguments, **fields):
@@ -26,6 +27,10 @@ def twice(call, *arguments, **fields):
 def create(name, mib, capability=BLOCK, **fields):
     return twice(controller.CreateVolume, name=name, range={"min": mib * MIB},
                  capabilities=[capability], **fields).volume.id
+
+
+def reading(capability):
+    return capability | {"mode": {"code": 3}}
 
 
 def start_plugin(node):
@@ -168,6 +173,62 @@ def volumes_and_snapshots():
     c.DeleteVolume(id=clone)
 
 
+def access_modes():
+    c = controller
+    assert "liveMigration" in refused("INVALID_ARGUMENT", create, "modes", 8, MIGRATING)
+    for value in "false", "yes":
+        refused("INVALID_ARGUMENT", create, "modes", 8, MIGRATING,
+                parameters={"liveMigration": value})
+    volume = ogee("volume create k8s/static --size 8M")["disk_id"]
+
+    def publish(node, capability):
+        c.ControllerPublishVolume(volume=volume, node=node, capability=capability)
+    assert c.ValidateVolumeCapabilities(volume=volume, capabilities=[MIGRATING]).why_not
+    advice = refused("INVALID_ARGUMENT", publish, "n1", MIGRATING).split(": ogee ")[1]
+    ogee(advice.replace("VOLUME", "k8s/static"))
+    modes = MIGRATING, reading(BLOCK), BLOCK
+    for mode in modes:
+        twice(publish, "n1", mode)
+        for other in modes:
+            if other != mode:
+                refused("ALREADY_EXISTS", publish, "n1", other)
+                refused("FAILED_PRECONDITION", publish, "n2", other)
+        if mode != BLOCK:
+            publish("n2", mode)
+        c.ControllerUnpublishVolume(volume=volume)
+
+
+def group_snapshots():
+    c = controller
+    take, get, delete = (getattr(c, f"{verb}VolumeGroupSnapshot")
+                         for verb in ("Create", "Get", "Delete"))
+    a, b = create("member-a", 8), create("member-b", 8)
+    for bad in [], [a, a]:
+        refused("INVALID_ARGUMENT", take, name="g", volumes=bad)
+    refused("NOT_FOUND", take, name="g", volumes=[a, f"{b}999"])
+    group = take(name="g", volumes=[a, b]).group
+    same(take(name="g", volumes=[b, a]).group, group)
+    same({(one.volume, one.group) for one in group.snapshots}, {(a, group.id), (b, group.id)})
+    refused("ALREADY_EXISTS", take, name="g", volumes=[a])
+    single = c.CreateSnapshot(volume=a, name="single").snapshot.id
+    refused("ALREADY_EXISTS", take, name="single", volumes=[a])
+    ids = [one.id for one in group.snapshots]
+    for wrong in ids[:1], [*ids, single]:
+        refused("INVALID_ARGUMENT", delete, id=group.id, snapshots=wrong)
+    far = ["0" * 16 + handle[16:] for handle in (group.id, *ids)]
+    refused("FAILED_PRECONDITION", delete, id=far[0], snapshots=far[1:])
+    same(get(id=group.id, snapshots=ids).group, group)
+
+    # A deletion is interrupted, repeated, and arrives once more when the name has a new group.
+    c.DeleteSnapshot(id=ids[0])
+    refused("NOT_FOUND", get, id=group.id, snapshots=ids)
+    delete(id=group.id, snapshots=ids)
+    newer = take(name="g", volumes=[a, b]).group
+    delete(id=group.id, snapshots=ids)
+    c.DeleteVolume(id=a)
+    same(take(name="g", volumes=[a, b]).group, newer)
+
+
 def first_bytes(volume):
     return run(f"ogee export {by_id(volume)} - | head -c 8 | tr -cd '[:print:]'")
 
@@ -290,6 +351,7 @@ def a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1, n2):
     old.write("first")
 
     n1.cut_off()
+    n1.plugin.Probe()
     n1.start("late", f"({old.write_command('late')} || touch /run/failed)")
     old.evict()
     new = Use(n2, old.volume, EXT4).up()
@@ -308,7 +370,7 @@ def a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1, n2):
 
 
 def a_block_volume_migrates(n1, n2):
-    source = Use(n1, create("vm", 8, MIGRATING), MIGRATING).up().up()
+    source = Use(n1, create("vm", 8, MIGRATING, parameters=FOR_MACHINES), MIGRATING).up().up()
     refused("INVALID_ARGUMENT", source.publish, read_only=True)
     source.grow(16)
     same(source.mib(), 16)
@@ -354,7 +416,7 @@ def an_encrypted_volume_needs_its_secret_only_to_be_made_and_staged(n1, _):
 
 
 def the_plugin_repairs_mappings_without_being_called(n1, n2):
-    source = Use(n1, create("repaired", 8, MIGRATING), MIGRATING).up()
+    source = Use(n1, create("repaired", 8, MIGRATING, parameters=FOR_MACHINES), MIGRATING).up()
     target = Use(n2, source.volume, MIGRATING).up()
     # A new supervisor goes on waiting.
     kill(n2, n2.mappings()[0]["supervisor_pid"])
@@ -374,8 +436,153 @@ def the_plugin_repairs_mappings_without_being_called(n1, n2):
     same(first_bytes(target.volume), "target")
 
 
+def crashed_copy(node, name, capability, **fields):
+    """A clone of a mounted file system. Only its journal knows the file."""
+    source = Use(node, create(name, 16, capability, **fields), capability)
+    source.stage(secrets=fields.get("secrets"))
+    source.publish()
+    source.write("synced")
+    copy = create(f"{name}-copy", 16, reading(capability), source={"volume": {"id": source.volume}})
+    source.down()
+    return copy
+
+
+def readers_on_two_nodes_find_what_was_only_in_the_journal(n1, n2):
+    secrets = {"readers": "ef" * 32}
+    encrypted = {"parameters": {"encryptionKey": "readers"}, "secrets": secrets}
+    for name, capability, fields in ("dirty-ext4", EXT4, encrypted), ("dirty-xfs", XFS, {}):
+        volume = crashed_copy(n1, name, capability, **fields)
+        readers = [Use(node, volume, reading(capability)) for node in (n1, n2)]
+        refused("FAILED_PRECONDITION", readers[0].stage, capability=capability)
+        for reader in readers:
+            twice(reader.stage, secrets=secrets)
+        for reader in readers:
+            twice(reader.publish)
+            same(reader.read(), "synced")
+            assert not reader.node.succeeds(reader.write_command("no"))
+            reader.down()
+    blank = Use(n1, create("blank", 16, EXT4), reading(EXT4))
+    assert "data source" in refused("UNAVAILABLE", blank.stage)
+    blank.down()
+    same(ogee("volume info k8s/blank")["allocated_segments"], 0)
+
+
+def a_reader_that_has_missed_a_writer_reaches_no_new_pod(n1, n2):
+    volume = crashed_copy(n2, "missed", EXT4)
+    reader = Use(n1, volume, reading(EXT4)).up()
+    cached = f"head -n 1 {reader.file()}"
+    same(n1.run(cached), "synced")
+    # So the plugin never sees that the volume was away.
+    n1.run(f"kill -STOP {n1.pid}")
+    reader.evict()
+    writer = Use(n2, volume, EXT4).up()
+    writer.write("newer")
+    writer.down()
+    Use(n1, volume, reading(EXT4))
+    same((n1.run(cached), reader.read()), ("synced", "newer"))
+    n1.run(f"kill -CONT {n1.pid}")
+    refused("FAILED_PRECONDITION", reader.publish, path="/run/next")
+    assert "pod" in refused("UNAVAILABLE", reader.stage)
+    reader.unpublish()
+    reader.up()
+    same(n1.run(cached), "newer")
+    reader.down()
+
+
+def a_raw_reader_outlives_its_plugin_but_not_a_writer_from_outside(n1, n2):
+    reader = Use(n1, create("raw", 8), reading(BLOCK)).up()
+    twice(reader.publish, read_only=True)
+    assert not n1.succeeds(reader.write_command("no"))
+    kill(n1, n1.pid, n1.mappings()[0]["supervisor_pid"])
+    start_plugin(n1)
+    wait_for("the repair", lambda: n1.mappings()[0]["state"] == "mapped", pause=0.5)
+    assert not ogee("volume info k8s/raw")["attached"]
+    reader.up().read()
+
+    writer = Daemon("logs/outside", "ogee nbd serve k8s/raw --socket outside.sock")
+    wait_for("the disconnection", lambda: not n1.mappings(), pause=1)
+    late = Use(n2, reader.volume, reading(BLOCK))
+    assert "readers wait" in refused("UNAVAILABLE", late.stage)
+    late.down()
+    reader.down()
+    refused("FAILED_PRECONDITION", Use, n1, reader.volume, reading(BLOCK))
+    writer.stop()
+
+
+def damaged(name, script):
+    """Imports the file `image`, which the script makes."""
+    run(f"rm -f image; {script}")
+    ogee(f"image import image k8s/{name} --format raw")
+    return ogee(f"volume info k8s/{name}")["disk_id"]
+
+
+def damaged_ext4(name, damage):
+    return damaged(name, f"""mkdir -p tree/folder; echo kept >tree/file
+        mkfs.ext4 -q -b 4096 -d tree image 16M
+        printf '{damage}\\nssv state 3\\n' | debugfs -w -f - image""")
+
+
+def a_reader_gets_harmless_damage_repaired(n1, _):
+    use = Use(n1, damaged_ext4("harmless", "sif file links_count 5"), reading(EXT4)).up()
+    same(n1.run(f"stat -c %h {use.file()}"), "1")
+    assert not n1.succeeds(use.write_command("no"))
+    use.down()
+
+
+def serious_damage_waits_for_a_person(n1, _):
+    xfs = """truncate -s 300M image
+        printf 'x\\n0 0\\nd--755 0 0\\nfile ---644 0 0 tree/file\\n$\\n' >p
+        mkfs.xfs -q -p p image; xfs_db -x -c 'agi 0' -c 'write -d magicnum 0' image"""
+    for volume, capability in [(damaged_ext4("serious", "unlink folder"), EXT4),
+                               (damaged_ext4("serious-read", "unlink folder"), reading(EXT4)),
+                               (damaged("serious-xfs", xfs), XFS)]:
+        use = Use(n1, volume, capability)
+        for _ in range(2):
+            why = refused("UNAVAILABLE", use.stage)
+        say(why)
+        refused("FAILED_PRECONDITION", use.publish)
+        n1.attempt(why.split("while the pod waits: ")[1].replace("e2fsck", "e2fsck -y"))
+        same(use.up().read(), "kept")
+        use.down()
+
+
+def a_group_snapshot_keeps_the_order_of_writes(n1, _):
+    uses = [Use(n1, create(name, 8), BLOCK).up() for name in ("log", "table")]
+    writes = "; ".join(use.write_command("$n") for use in uses)
+    n1.run(f"n=0; {writes}")
+    n1.start("counter", f"(n=0; until rm /run/stop; do n=$((n+1)); {writes}; done)")
+    seen = set()
+    while len(seen) < 5:
+        group = controller.CreateVolumeGroupSnapshot(
+            name=f"order-{time.time_ns()}", volumes=[use.volume for use in uses]).group
+        copies = {one.volume: create(one.id, 8, source={"snapshot": {"id": one.id}})
+                  for one in group.snapshots}
+        log, table = (int(first_bytes(copies[use.volume])) for use in uses)
+        assert table <= log <= table + 1, (log, table)
+        seen.add(log)
+    n1.run("touch /run/stop; while [ -e /run/stop ]; do sleep 0.1; done")
+    for use in uses:
+        use.down()
+
+
+def a_probe_fails_for_a_fault_of_the_node_but_not_of_the_cluster(n1, _):
+    Daemon("logs/lonely", "ogee csi controller --endpoint lonely.sock --tls-dir tls/controller "
+           "--mds 127.0.0.1:1")
+    Plugin("unix:lonely.sock").Probe()
+    n1.cut_off()
+    kill(n1, n1.pid)
+    start_plugin(n1).plugin.Probe()
+    n1.reconnect()
+    n1.run("rmmod nbd")
+    assert "modprobe nbd" in refused("FAILED_PRECONDITION", n1.plugin.Probe)
+    n1.run("modprobe -d /run nbd nbds_max=0; mount -t tmpfs empty /usr/sbin")
+    assert "mkfs.ext4" in refused("FAILED_PRECONDITION", n1.plugin.Probe)
+    n1.run("umount /usr/sbin")
+    n1.plugin.Probe()
+
+
 def a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
-    dead = Use(n2, create("vm2", 8, MIGRATING), MIGRATING).up()
+    dead = Use(n2, create("vm2", 8, MIGRATING, parameters=FOR_MACHINES), MIGRATING).up()
     dead.write("last")
     n2.cut_power()
     wait_for("the MDS notices", lambda: ogee(f"volume info {by_id(dead.volume)}")["client_gone"])
@@ -398,7 +605,9 @@ def test():
     with ThreadPoolExecutor() as threads:
         booting = threads.map(lambda number: start_plugin(Node(number, "512M")), (1, 2))
         volumes_and_snapshots()
+        group_snapshots()
         nodes = list(booting)
+    access_modes()
     quick = [
         an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_source,
         one_byte_of_data_prevents_a_format,
@@ -411,9 +620,17 @@ def test():
         a_handle_of_another_site_reaches_its_standby_only_after_a_promotion,
         data_that_cannot_be_read_prevents_a_format,
         the_plugin_repairs_mappings_without_being_called,
+        readers_on_two_nodes_find_what_was_only_in_the_journal,
+        a_reader_that_has_missed_a_writer_reaches_no_new_pod,
+        a_raw_reader_outlives_its_plugin_but_not_a_writer_from_outside,
+        a_reader_gets_harmless_damage_repaired,
+        serious_damage_waits_for_a_person,
+        a_group_snapshot_keeps_the_order_of_writes,
+        a_probe_fails_for_a_fault_of_the_node_but_not_of_the_cluster,
         a_machine_starts_elsewhere_once_its_dead_node_is_fenced,
     ]
-    for case in quick if "--quick" in sys.argv else quick + slow:
+    cases = {case.__name__: case for case in quick + slow}
+    for case in quick if "--quick" in sys.argv else [cases[name] for name in sys.argv[2:] or cases]:
         say(case.__name__.replace("_", " "))
         case(*nodes)
     for node in Node.booted:

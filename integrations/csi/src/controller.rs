@@ -1,11 +1,14 @@
 //! The controller's calls. To publish a volume is to assign it to the node's host certificate.
 //!
 //! Invariant: once an unpublish has succeeded, the MDS refuses that node, whatever the node does.
+//! All nodes of a volume have it in the same access mode, so readers and a writer never meet.
 
 use crate::call::{Changes, Reply, Result, status, visible};
 use crate::handles::{find_snapshot, find_volume};
 use crate::keys::with_secret;
-use crate::request::{self, AccessType, Parameters, SizeRange, page_limit, required, signed};
+use crate::request::{
+    self, AccessType, Parameters, SHARING_LABEL, Sharing, SizeRange, page_limit, required, signed,
+};
 use crate::wire::controller_server::Controller;
 use crate::wire::{self as w, Empty};
 use ogee_common::limits::NAME_BYTES_MAX;
@@ -20,9 +23,9 @@ use tonic::{Request, Response, Status};
 const SOURCE_LABEL: &str = "csi/source";
 
 pub(crate) struct ControllerService {
-    client: Client,
+    pub(crate) client: Client,
     folder: String,
-    changes: Changes,
+    pub(crate) changes: Changes,
 }
 
 impl ControllerService {
@@ -30,7 +33,7 @@ impl ControllerService {
         Self { client, folder, changes: Changes::default() }
     }
 
-    async fn volume(&self, id: &str) -> Result<VolumeInfo> {
+    pub(crate) async fn volume(&self, id: &str) -> Result<VolumeInfo> {
         let missing = || Status::not_found(format!("no volume has the disk id {id:?}"));
         find_volume(&self.client, id).await?.ok_or_else(missing)
     }
@@ -39,11 +42,15 @@ impl ControllerService {
         path.strip_prefix(&self.folder).is_some_and(|rest| rest.starts_with('/'))
     }
 
+    pub(crate) fn has_snapshot(&self, snapshot: &SnapshotInfo) -> bool {
+        self.is_in_folder(snapshot.deleted_volume.as_ref().unwrap_or(&snapshot.volume))
+    }
+
     /// The snapshots in our folder, by rising id.
     async fn snapshots(&self, after_id: u64) -> Result<Vec<SnapshotInfo>> {
         let all = self.client.list_snapshots(&Labels::new(), after_id, usize::MAX).await;
         let mut all = all.map_err(status)?;
-        all.retain(|one| self.is_in_folder(one.deleted_volume.as_ref().unwrap_or(&one.volume)));
+        all.retain(|one| self.has_snapshot(one));
         Ok(all)
     }
 
@@ -76,10 +83,10 @@ impl ControllerService {
     async fn create(self: Arc<Self>, r: w::NewVolume) -> Result<w::OneVolume> {
         let name = request::name(&r.name)?;
         let path = format!("{}/{name}", self.folder);
-        let floor = AccessType::of_all(&r.capabilities)?.iter().map(AccessType::bytes_min).max();
-        let floor = floor.ok_or_else(no_capabilities)?;
-        let range = SizeRange::of(r.range)?;
         let Parameters { pool, key, limits, mut labels } = Parameters::of(&r.parameters)?;
+        let accesses = AccessType::of_all(&r.capabilities, &labels)?;
+        let floor = accesses.iter().map(AccessType::bytes_min).max().ok_or_else(no_capabilities)?;
+        let range = SizeRange::of(r.range)?;
         // Nomad sends an empty source for none.
         let source = r.source.filter(|source| *source != w::Source::default());
         let source_id = source.as_ref().and_then(|s| s.snapshot.as_ref().or(s.volume.as_ref()));
@@ -152,8 +159,9 @@ impl ControllerService {
 
     async fn publish(self: Arc<Self>, r: w::Assign) -> Result<Empty> {
         required("node id", &r.node)?;
-        let others_max = usize::from(AccessType::of(r.capability.as_ref())?.migrates());
+        let access = AccessType::of(r.capability.as_ref())?;
         let volume = self.volume(&r.volume).await?;
+        let sharing = access.allowed_by(&volume.labels)?.sharing();
         if let Some(role) = volume.mirror_role.filter(|role| *role != ogee_sdk::MirrorRole::Primary)
         {
             let path = &volume.path;
@@ -165,12 +173,25 @@ impl ControllerService {
             let text = format!("a group prevents failover: ogee volume unassign {path} {group}");
             return Err(Status::failed_precondition(text));
         }
-        if volume.hosts.iter().filter(|host| **host != r.node).count() > others_max {
+        let changes_mode = sharing != Sharing::of(&volume.labels);
+        if changes_mode && volume.hosts.contains(&r.node) {
+            return Err(Status::already_exists(still_published(&volume).message()));
+        }
+        let others = volume.hosts.iter().filter(|host| **host != r.node).count();
+        if others >= sharing.nodes_max() || (changes_mode && others > 0) {
             return Err(still_published(&volume));
         }
         if !volume.owner.as_ref().is_some_and(Owner::is_claim) {
             // It was made by hand, and CSI tells us no name for it but its handle.
             self.client.ensure_owner(&volume, &claim(&r.volume, &volume)).await.map_err(status)?;
+        }
+        if sharing == Sharing::Readers && volume.hosts.is_empty() {
+            // A reader fences nobody. This fails while a writer lives, or could still write.
+            self.client.detach_volume(&volume, false).await.map_err(status)?;
+        }
+        if changes_mode {
+            let label = Labels::from([(SHARING_LABEL.into(), sharing.name().into())]);
+            self.client.set_labels(&volume, &label, &[]).await.map_err(status)?;
         }
         self.client.assign_volume(&volume, &[r.node], &[]).await.map_err(status)?;
         Ok(Empty {})
@@ -202,7 +223,7 @@ impl ControllerService {
         required("volume id", &r.volume)?;
         // A CSI name is unique among the snapshots of all volumes.
         let snapshot = match self.snapshots(0).await?.into_iter().find(|one| one.name == name) {
-            Some(found) if found.volume_disk_id == r.volume => found,
+            Some(found) if found.volume_disk_id == r.volume && found.group.is_none() => found,
             Some(SnapshotInfo { volume, .. }) => {
                 return Err(Status::already_exists(format!("{name} is a snapshot of {volume}")));
             }
@@ -241,14 +262,15 @@ fn bad_token() -> Status {
 
 fn still_published(volume: &VolumeInfo) -> Status {
     let hosts = volume.hosts.join(" and ");
-    Status::failed_precondition(format!("{} is still published to {hosts}", volume.path))
+    let mode = Sharing::of(&volume.labels).name();
+    Status::failed_precondition(format!("{} is still published to {hosts} as {mode}", volume.path))
 }
 
 fn volume_message(volume: &VolumeInfo) -> w::Volume {
     w::Volume { bytes: signed(volume.size_bytes), id: volume.disk_id.clone(), source: None }
 }
 
-fn snapshot_message(snapshot: &SnapshotInfo) -> w::OneSnapshot {
+pub(crate) fn snapshot_message(snapshot: &SnapshotInfo) -> w::OneSnapshot {
     let time = std::time::Duration::from_millis(snapshot.created_unix_ms);
     let time =
         w::Time { seconds: signed(time.as_secs()), nanos: time.subsec_nanos().cast_signed() };
@@ -258,6 +280,7 @@ fn snapshot_message(snapshot: &SnapshotInfo) -> w::OneSnapshot {
         volume: snapshot.volume_disk_id.clone(),
         created: Some(time),
         ready: snapshot.ready,
+        group: String::new(),
     };
     w::OneSnapshot { snapshot: Some(snapshot) }
 }
@@ -323,8 +346,8 @@ impl Controller for ControllerService {
     ) -> Reply<w::Validated> {
         let w::Validate { volume, capabilities } = r.into_inner();
         capabilities.first().ok_or_else(no_capabilities)?;
-        self.volume(&volume).await?;
-        let refusal = AccessType::of_all(&capabilities).err();
+        let labels = self.volume(&volume).await?.labels;
+        let refusal = AccessType::of_all(&capabilities, &labels).err();
         Ok(Response::new(w::Validated {
             confirmed: refusal.is_none().then_some(w::Confirmed { capabilities }),
             why_not: refusal.map(|why| why.message().to_owned()).unwrap_or_default(),

@@ -29,7 +29,7 @@ pub(crate) fn with_secret(
     client.with_key(name, secret.get(name).ok_or_else(missing)?).map_err(status)
 }
 
-fn folder_for(handle: &str) -> Option<PathBuf> {
+pub(crate) fn folder_for(handle: &str) -> Option<PathBuf> {
     Some(Path::new(STAGED_KEYS).join(handle.parse::<DiskId>().ok()?.to_string()))
 }
 

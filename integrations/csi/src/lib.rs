@@ -6,22 +6,28 @@
 //! | `request.rs` | checks of arguments, without IO |
 //! | `call.rs` | one call at a time for each volume; errors |
 //! | `controller.rs` | volumes, snapshots, and which nodes may use them |
+//! | `groups.rs` | group snapshots |
 //! | `node.rs` | staging and publishing |
 //! | `mappings.rs` | the node's devices, through `ogee nbd` |
 //! | `mounts.rs` | the mount table |
 //! | `file_system.rs` | making and growing ext4 and XFS |
+//! | `fsck.rs` | checking them |
+//! | `readers.rs` | whether a read-only device has missed a writer |
 //!
-//! Invariant: the plugin stores nothing. Each call asks the cluster and the kernel what is left to
-//! do, so it can be killed and repeated at any point.
+//! Invariant: the plugin stores no progress. Each call asks the cluster and the kernel what is left
+//! to do, so it can be killed and repeated at any point.
 
 mod call;
 mod controller;
 mod file_system;
+mod fsck;
+mod groups;
 mod handles;
 mod keys;
 mod mappings;
 mod mounts;
 mod node;
+mod readers;
 mod request;
 
 #[allow(unreachable_pub, dead_code, clippy::all, reason = "generated")]
@@ -39,6 +45,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::{Error, Server};
 use tonic::{Request, Response};
 use wire::controller_server::ControllerServer;
+use wire::group_controller_server::GroupControllerServer;
 use wire::identity_server::{Identity, IdentityServer};
 use wire::node_server::NodeServer;
 use wire::{Code, Empty, Feature, Features};
@@ -52,9 +59,11 @@ pub async fn serve_controller(
     client: Client,
     folder: String,
 ) -> Result<(), Error> {
+    let controller = Arc::new(controller::ControllerService::new(client, folder));
     Server::builder()
-        .add_service(IdentityServer::new(Plugin))
-        .add_service(ControllerServer::new(controller::ControllerService::new(client, folder)))
+        .add_service(IdentityServer::new(Plugin { node: None }))
+        .add_service(GroupControllerServer::from_arc(Arc::clone(&controller)))
+        .add_service(ControllerServer::from_arc(controller))
         .serve_with_incoming(UnixListenerStream::new(listener))
         .await
 }
@@ -69,7 +78,7 @@ pub async fn serve_node(
 ) -> Result<(), Error> {
     let node = Arc::new(node::NodeService::new(client, name, command));
     let serving = Server::builder()
-        .add_service(IdentityServer::new(Plugin))
+        .add_service(IdentityServer::new(Plugin { node: Some(Arc::clone(&node)) }))
         .add_service(NodeServer::from_arc(Arc::clone(&node)))
         .serve_with_incoming(UnixListenerStream::new(listener));
     tokio::select! {
@@ -83,7 +92,9 @@ fn features(codes: impl IntoIterator<Item = impl Into<i32>>) -> Features {
     Features { features: codes.into_iter().map(Into::into).map(feature).collect() }
 }
 
-struct Plugin;
+struct Plugin {
+    node: Option<Arc<node::NodeService>>,
+}
 
 #[tonic::async_trait]
 impl Identity for Plugin {
@@ -93,7 +104,8 @@ impl Identity for Plugin {
     }
 
     async fn get_plugin_capabilities(self: Arc<Self>, _: Request<Empty>) -> Reply<Features> {
-        let mut all = features([wire::PluginFeature::Controller]);
+        let mut all =
+            features([wire::PluginFeature::Controller, wire::PluginFeature::GroupController]);
         let expansion = Some(Code { code: wire::Expansion::Online.into() });
         all.features.push(Feature { calls: None, expansion });
         Ok(Response::new(all))
@@ -101,6 +113,9 @@ impl Identity for Plugin {
 
     /// Does not ask the cluster: a failed probe restarts the plugin, which would not help.
     async fn probe(self: Arc<Self>, _: Request<Empty>) -> Reply<Empty> {
+        if let Some(node) = &self.node {
+            node.check_health()?;
+        }
         Ok(Response::new(Empty {}))
     }
 }

@@ -2,12 +2,12 @@
 //! host's `ogee`, of another version, so we use only its command line and its JSON.
 //!
 //! Invariants: we never steal a volume. We unmap by force only when the device has lost its volume
-//! for good, so that its unwritten data has nowhere to go.
+//! for good, so that its unwritten data has nowhere to go, or when it is read-only and outdated.
 
 use crate::call::{OrInternal, Result, blocking, execute};
 use crate::file_system::PAGE;
 use crate::handles::find_volume;
-use crate::mounts;
+use crate::{mounts, readers};
 use ogee_common::owner::DiskId;
 use ogee_sdk::{Client, Owner};
 use rustix::fs::{Mode, OFlags};
@@ -43,6 +43,15 @@ struct Mapping {
     disk: Option<String>,
     device: PathBuf,
     state: String,
+    read_only: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MapMode {
+    Write,
+    /// For the destination of a migration.
+    Incoming,
+    Read,
 }
 
 enum Repair {
@@ -58,11 +67,21 @@ pub(crate) struct Mappings {
     /// repair can free a call that is stuck.
     /// It holds the volumes that are being unmapped.
     deciding: Mutex<HashSet<String>>,
+    /// Why the watcher could not list the mappings at its last try.
+    failure: parking_lot::Mutex<Option<String>>,
 }
 
 impl Mappings {
     pub(crate) fn new(client: Client, command: MapCommand) -> Self {
-        Self { client, command, deciding: Mutex::default() }
+        Self { client, command, deciding: Mutex::default(), failure: parking_lot::Mutex::default() }
+    }
+
+    /// Why this node cannot map volumes, even with a healthy cluster.
+    pub(crate) fn fault(&self) -> Option<String> {
+        if !Path::new("/sys/module/nbd").exists() {
+            return Some("the kernel's NBD driver is missing; on the node: modprobe nbd".into());
+        }
+        self.failure.lock().clone()
     }
 
     async fn nbd(&self, arguments: &[&str]) -> Result<Vec<u8>> {
@@ -93,7 +112,7 @@ impl Mappings {
         }
     }
 
-    pub(crate) async fn map(&self, volume: &str, claim: &Owner, incoming: bool) -> Result<PathBuf> {
+    pub(crate) async fn map(&self, volume: &str, claim: &Owner, mode: MapMode) -> Result<PathBuf> {
         let _deciding = self.deciding.lock().await;
         // A pod may still have the node of a disconnected device. It must not reach this volume.
         let mounts = mounts::all()?;
@@ -102,7 +121,7 @@ impl Mappings {
                 !attribute(device, "pid").exists() && mounts.iter().all(|m| m.device != *device)
             });
         let device = device.ok_or_else(|| Status::resource_exhausted("no NBD device is free"))?;
-        self.map_on(&device, volume, Some(claim), incoming).await.map(|()| device)
+        self.map_on(&device, volume, Some(claim), mode).await.map(|()| device)
     }
 
     async fn map_on(
@@ -110,17 +129,21 @@ impl Mappings {
         device: &Path,
         volume: &str,
         claim: Option<&Owner>,
-        incoming: bool,
+        mode: MapMode,
     ) -> Result<()> {
         let mut values = vec![name_of(volume), format!("--device={}", device.display())];
-        if let Some(Owner { id, name, .. }) = claim {
+        if let Some(Owner { id, name, .. }) = claim.filter(|_| mode != MapMode::Read) {
             values.extend([format!("--claim={id}"), format!("--claim-name={name}")]);
         }
         values
             .extend(crate::keys::staged(volume).map(|dir| format!("--key-dir={}", dir.display())));
         let mut arguments = vec!["map"];
         arguments.extend(values.iter().map(String::as_str));
-        arguments.extend(incoming.then_some("--incoming"));
+        arguments.extend(match mode {
+            MapMode::Write => None,
+            MapMode::Incoming => Some("--incoming"),
+            MapMode::Read => Some("--read-only"),
+        });
         self.nbd(&arguments).await.map(drop)
     }
 
@@ -145,6 +168,9 @@ impl Mappings {
         let Some(volume) = find_volume(&self.client, disk).await? else {
             return Ok(Some(Repair::Disconnect));
         };
+        if mapping.read_only && !readers::is_current(disk, &volume)? {
+            return Ok(Some(Repair::Disconnect));
+        }
         let claim = volume.owner.filter(Owner::is_claim);
         Ok((mapping.state == "unattended").then_some(Repair::StartSupervisor(claim)))
     }
@@ -167,7 +193,8 @@ impl Mappings {
             }
             Some(Repair::StartSupervisor(claim)) => {
                 tracing::info!(target: "controlpath", volume, "the mapping gets a new supervisor");
-                self.map_on(&mapping.device, volume, claim.as_ref(), false).await?;
+                let mode = if mapping.read_only { MapMode::Read } else { MapMode::Write };
+                self.map_on(&mapping.device, volume, claim.as_ref(), mode).await?;
             }
             None => {}
         }
@@ -178,7 +205,9 @@ impl Mappings {
     pub(crate) async fn watch(&self) -> Infallible {
         let warn = |error: &Status| tracing::warn!(target: "controlpath", "{}", error.message());
         loop {
-            for mapping in self.list().await.inspect_err(warn).unwrap_or_default() {
+            let listed = self.list().await.inspect_err(warn);
+            *self.failure.lock() = listed.as_ref().err().map(|error| error.message().to_owned());
+            for mapping in listed.unwrap_or_default() {
                 if let Err(error) = self.repair(mapping).await {
                     warn(&error);
                 }
@@ -218,6 +247,11 @@ fn attribute(device: &Path, name: &str) -> PathBuf {
 pub(crate) fn is_device_of(device: &Path, volume: &str) -> bool {
     let backend = std::fs::read_to_string(attribute(device, "backend")).unwrap_or_default();
     backend.trim_end().strip_prefix("ogee:") == Some(&name_of(volume))
+}
+
+pub(crate) fn is_read_only(device: &Path) -> Result<bool> {
+    let text = std::fs::read_to_string(attribute(device, "ro")).or_internal(device.display())?;
+    Ok(text.trim_end() == "1")
 }
 
 pub(crate) fn size_bytes(device: &Path) -> Result<u64> {

@@ -2,19 +2,22 @@
 //! system, or the device, to a pod's path.
 //!
 //! Invariant: a pod gets a device only if it has just answered a read. One that has lost its volume
-//! never does, so its old caches reach no new pod when the volume comes back to this node.
+//! never does, so its old caches reach no new pod when the volume comes back to this node. A
+//! read-only device may answer again, so it must also pass the check in `readers.rs`.
 
 use crate::call::{Changes, OrInternal, Reply, Result, blocking};
 use crate::file_system::{FileSystem, is_marker};
 use crate::handles::find_volume;
-use crate::keys;
-use crate::mappings::{MapCommand, Mappings, device_of, first_page, is_device_of, size_bytes};
+use crate::mappings::{
+    MapCommand, MapMode, Mappings, device_of, first_page, is_device_of, is_read_only, size_bytes,
+};
 use crate::mounts::{self, Mount};
-use crate::request::{AccessType, SizeRange, required, signed};
+use crate::request::{AccessType, Sharing, SizeRange, required, signed};
 use crate::wire::node_server::Node;
 use crate::wire::{self as w, Empty};
-use ogee_sdk::{Client, VolumeInfo};
-use std::path::Path;
+use crate::{fsck, keys, readers};
+use ogee_sdk::{Client, Owner, VolumeInfo};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -23,6 +26,8 @@ use tonic::{Request, Response, Status};
 const MOUNTED: &str = "mounted";
 /// A second one, while a read-only publish runs.
 const READ_ONLY: &str = "read-only";
+/// Those for XFS are optional.
+const PROGRAMS: [&str; 5] = ["mount", "umount", "mkfs.ext4", "e2fsck", "resize2fs"];
 const GROWTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const GROWTH_POLLS_MAX: u32 = 600;
 
@@ -39,6 +44,16 @@ impl NodeService {
         Self { client, name, changes: Changes::default(), mappings }
     }
 
+    /// Waits for neither the cluster nor a device.
+    pub(crate) fn check_health(&self) -> Result<()> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let exists = |name: &str| std::env::split_paths(&path).any(|dir| dir.join(name).exists());
+        let missing = PROGRAMS.into_iter().find(|name| !exists(name));
+        let fault = missing.map(|name| format!("{name} is not on the plugin's PATH; install it"));
+        let fault = fault.or_else(|| self.mappings.fault());
+        fault.map_or(Ok(()), |text| Err(Status::failed_precondition(text)))
+    }
+
     async fn volume(&self, id: &str) -> Result<VolumeInfo> {
         let missing =
             || Status::not_found(format!("no volume {id:?} is published to {}", self.name));
@@ -49,6 +64,11 @@ impl NodeService {
         let access = AccessType::of(r.capability.as_ref())?;
         let staging = mounts::resolve(&r.staging)?;
         let volume = self.volume(&r.volume).await?;
+        let published = Sharing::of(&volume.labels);
+        if access.is_reader() != (published == Sharing::Readers) {
+            let text = format!("{} is published as {}", volume.path, published.name());
+            return Err(Status::failed_precondition(text));
+        }
         // After a final error the kubelet would not unstage, and the mapping would stay.
         let staged = self.map_and_mount(&r, &volume, &access, &staging).await;
         staged.map(|()| Empty {}).map_err(|error| match error.code() {
@@ -65,40 +85,10 @@ impl NodeService {
         staging: &Path,
     ) -> Result<()> {
         let id = request.volume.as_str();
-        let claim = volume.owner.as_ref().filter(|owner| owner.is_claim());
-        let unclaimed = || Status::failed_precondition(format!("{id} is no claim's any more"));
-        let claim = claim.ok_or_else(unclaimed)?;
-        let device = match device_of(id)? {
-            Some(device) if first_page(&device).await.is_ok() => device,
-            stale => {
-                if let Some(stale) = stale {
-                    // A supervisor would adopt the old device for as long as anything holds it.
-                    self.take_down(id, staging).await?;
-                    if is_device_of(&stale, id) {
-                        let text = format!(
-                            "{} has lost {id}, and is still open; end its pod",
-                            stale.display()
-                        );
-                        return Err(Status::failed_precondition(text));
-                    }
-                }
-                let client =
-                    keys::with_secret(&self.client, volume.key.as_deref(), &request.secrets)?;
-                keys::stage(&client, id, volume).await?;
-                // What still reads from a backup has content, and this client cannot open it.
-                if let AccessType::Mount { file_system, .. } = access
-                    && volume.backup.is_empty()
-                {
-                    file_system.unwrap_or_default().format_if_blank(&client, volume).await?;
-                }
-                let incoming = access.migrates() && volume.attached && volume.hosts.len() > 1;
-                if incoming && volume.client_gone {
-                    // This is a failover, not a migration. The old node must be fenced first.
-                    let text = format!("{id} is still published to a node that does not answer");
-                    return Err(Status::failed_precondition(text));
-                }
-                self.mappings.map(id, claim, incoming).await?
-            }
+        let claim = claim_of(volume)?;
+        let mut device = match device_of(id)? {
+            Some(device) if is_usable(&device, id, volume, access).await? => device,
+            _ => self.map_anew(request, volume, access, staging).await?,
         };
         let page = first_page(&device).await?;
         let path = staging.join(MOUNTED);
@@ -107,31 +97,114 @@ impl NodeService {
             Some(_) => Status::already_exists(format!("{} is staged differently", volume.path)),
             None => Status::failed_precondition(format!("{} {why}", volume.path)),
         };
-        let AccessType::Mount { file_system, flags } = access else {
+        let AccessType::Mount { file_system, flags, .. } = access else {
             // The marker says that there is no data, so nobody may write any.
             if mounted.is_some() || is_marker(&page) {
                 return Err(refused("is half formatted; use it as a file system first"));
             }
             return Ok(());
         };
-        let found = FileSystem::recognise(&page)
-            .ok_or_else(|| refused("holds data, but neither ext4 nor XFS; it is left as it is"))?;
+        let found = FileSystem::recognise(&page).ok_or_else(|| {
+            refused(if access.is_reader() {
+                "holds neither ext4 nor XFS; give a ReadOnlyMany claim a data source"
+            } else {
+                "holds data, but neither ext4 nor XFS; it is left as it is"
+            })
+        })?;
         if file_system.is_some_and(|wanted| wanted != found)
             || mounted.as_ref().is_some_and(|mount| mount.device != device)
         {
             return Err(refused(&format!("holds {}; ask for that file system", found.name())));
         }
-        if mounted.is_none() {
-            let mut options = vec!["-t", found.name()];
-            options.extend(flags.iter().flat_map(|flag| ["-o", flag]));
-            if found == FileSystem::Xfs {
-                // A clone has the UUID of its source, which may be mounted here too.
-                options.extend(["-o", "nouuid"]);
-            }
-            mounts::on_folder(&options, &device, &path).await?;
+        if !access.is_reader() {
+            check_and_mount(found, flags, &device, &path).await?;
+            // No call to expand comes for a clone that is larger than its source.
+            return grow_file_system(&device).await.map(drop);
         }
-        // No call to expand comes for a clone that is larger than its source.
-        grow_file_system(&device).await.map(drop)
+
+        // The first reader of a crashed file system mounts it once as a writer. No reader can have
+        // mounted it before, and the attach keeps the others waiting.
+        if mounted.is_none()
+            && is_read_only(&device)?
+            && fsck::needs_recovery(found, &device, &page).await?
+        {
+            self.drop_device(id, staging).await?;
+            // A needless attach would outdate the readers that have begun meanwhile.
+            if self.volume(id).await?.attach_epoch != volume.attach_epoch {
+                return Err(has_writer(volume));
+            }
+            self.stage_key(request, volume).await?;
+            device = self.mappings.map(id, claim, MapMode::Write).await?;
+        }
+        let with = |flag: &str| [flags.clone(), vec![flag.to_owned()]].concat();
+        if !is_read_only(&device)? {
+            check_and_mount(found, &with("rw"), &device, &path).await?;
+            self.drop_device(id, staging).await?;
+            device = self.map_anew(request, &self.volume(id).await?, access, staging).await?;
+        }
+        check_and_mount(found, &with("ro"), &device, &path).await?;
+        // Another node may have begun a recovery after we had mapped.
+        if !is_read_only(&device)? || !readers::is_current(id, &self.volume(id).await?)? {
+            return Err(has_writer(volume));
+        }
+        Ok(())
+    }
+
+    /// Returns a client that can open the volume.
+    async fn stage_key(&self, request: &w::Stage, volume: &VolumeInfo) -> Result<Client> {
+        let client = keys::with_secret(&self.client, volume.key.as_deref(), &request.secrets)?;
+        keys::stage(&client, &request.volume, volume).await?;
+        Ok(client)
+    }
+
+    /// Makes a device without caches. A writer's file system is created first, if need be.
+    async fn map_anew(
+        &self,
+        request: &w::Stage,
+        volume: &VolumeInfo,
+        access: &AccessType,
+        staging: &Path,
+    ) -> Result<PathBuf> {
+        let id = request.volume.as_str();
+        let claim = claim_of(volume)?;
+        self.drop_device(id, staging).await?;
+        let client = self.stage_key(request, volume).await?;
+        let mode = match (access.sharing(), access) {
+            (Sharing::Readers, _) if !volume.attached => {
+                readers::note(id, volume)?;
+                MapMode::Read
+            }
+            // A node has died in the middle of a recovery.
+            (Sharing::Readers, AccessType::Mount { .. }) if volume.client_gone => MapMode::Write,
+            (Sharing::Readers, _) => return Err(has_writer(volume)),
+            (Sharing::Migration, _) if volume.attached && volume.hosts.len() > 1 => {
+                if volume.client_gone {
+                    // This is a failover, not a migration. The old node must be fenced first.
+                    let text = format!("{id} is still published to a node that does not answer");
+                    return Err(Status::failed_precondition(text));
+                }
+                MapMode::Incoming
+            }
+            // What still reads from a backup has content, and this client cannot open it.
+            (_, AccessType::Mount { file_system, .. }) if volume.backup.is_empty() => {
+                Box::pin(file_system.unwrap_or_default().format_if_blank(&client, volume)).await?;
+                MapMode::Write
+            }
+            _ => MapMode::Write,
+        };
+        self.mappings.map(id, claim, mode).await
+    }
+
+    /// Removes the volume's device, if it has one, so that the next mapping gets a new one.
+    async fn drop_device(&self, id: &str, staging: &Path) -> Result<()> {
+        let Some(old) = device_of(id)? else { return Ok(()) };
+        self.take_down(id, staging).await?;
+        // A supervisor would adopt the old device for as long as anything holds it.
+        if is_device_of(&old, id) {
+            let text = format!("{} has lost {id}, and is still open; end its pod", old.display());
+            return Err(Status::failed_precondition(text));
+        }
+        Ok(())
     }
 
     async fn unstage(self: Arc<Self>, r: w::VolumeAt) -> Result<Empty> {
@@ -156,16 +229,18 @@ impl NodeService {
         if let Some(device) = device {
             self.mappings.unmap(id, device).await?;
         }
+        readers::forget(id)?;
         keys::unstage(id)
     }
 
     async fn publish(self: Arc<Self>, r: w::Publish) -> Result<Empty> {
-        let is_block = matches!(AccessType::of(r.capability.as_ref())?, AccessType::Block { .. });
+        let access = AccessType::of(r.capability.as_ref())?;
+        let is_block = matches!(access, AccessType::Block { .. });
         let path = mounts::resolve(&r.path)?;
         let staging = mounts::resolve(&r.staging)?;
-        if is_block && r.read_only {
+        if is_block && r.read_only && !access.is_reader() {
             // A read-only mount of a device's node does not stop writes.
-            return Err(Status::invalid_argument("a block volume cannot be published read-only"));
+            return Err(Status::invalid_argument("a read-only block volume must be ReadOnlyMany"));
         }
         let not_staged = || {
             Status::failed_precondition(format!(
@@ -173,21 +248,25 @@ impl NodeService {
                 r.volume
             ))
         };
-        self.volume(&r.volume).await?;
+        let volume = self.volume(&r.volume).await?;
         let device = device_of(&r.volume)?.ok_or_else(not_staged)?;
-        first_page(&device).await.map_err(|_| not_staged())?;
+        if is_read_only(&device)? != access.is_reader()
+            || !is_usable(&device, &r.volume, &volume, &access).await?
+        {
+            return Err(not_staged());
+        }
         let staged = mounts::at(&staging.join(MOUNTED))?.filter(|mount| mount.device == device);
         if staged.is_some() == is_block {
             return Err(not_staged());
         }
-        let read_only = r.read_only || staged.as_ref().is_some_and(|mount| mount.read_only);
+        let read_only = staged.as_ref().is_some_and(|mount| r.read_only || mount.read_only);
         match (mounts::at(&path)?, staged) {
             (Some(found), _) if found.device == device && found.read_only == read_only => {}
             (Some(_), _) => {
                 return Err(Status::already_exists(format!("{} is mounted differently", r.path)));
             }
             (None, None) => mounts::on_file(&device, &path).await?,
-            (None, Some(staged)) if read_only => {
+            (None, Some(staged)) if read_only && !staged.read_only => {
                 // mount binds first and sets the flag then. Only the first step would propagate
                 // from our container to the host. So bind something that has the flag already.
                 let between = staging.join(READ_ONLY);
@@ -223,6 +302,59 @@ impl NodeService {
         }
         Err(Status::unavailable(format!("{} has not grown yet", device.display())))
     }
+}
+
+fn claim_of(volume: &VolumeInfo) -> Result<&Owner> {
+    let claim = volume.owner.as_ref().filter(|owner| owner.is_claim());
+    let id = &volume.disk_id;
+    claim.ok_or_else(|| Status::failed_precondition(format!("{id} is no claim's any more")))
+}
+
+fn has_writer(volume: &VolumeInfo) -> Status {
+    let path = &volume.path;
+    Status::unavailable(format!(
+        "readers wait while {path} is written; see: ogee volume info {path}"
+    ))
+}
+
+/// Whether an existing device suits this access, and its caches are still right.
+async fn is_usable(
+    device: &Path,
+    id: &str,
+    volume: &VolumeInfo,
+    access: &AccessType,
+) -> Result<bool> {
+    let suits = if is_read_only(device)? {
+        access.is_reader() && readers::is_current(id, volume)?
+    } else {
+        // A reader goes on with the recovery of its file system.
+        !access.is_reader() || matches!(access, AccessType::Mount { .. })
+    };
+    Ok(suits && first_page(device).await.is_ok())
+}
+
+/// Does nothing if the device is mounted at `path` already.
+async fn check_and_mount(
+    file_system: FileSystem,
+    flags: &[String],
+    device: &Path,
+    path: &Path,
+) -> Result<()> {
+    if mounts::at(path)?.is_some_and(|mount| mount.device == device) {
+        return Ok(());
+    }
+    let mut options = vec!["-t", file_system.name()];
+    options.extend(flags.iter().flat_map(|flag| ["-o", flag]));
+    if file_system == FileSystem::Xfs {
+        // A clone has the UUID of its source, which may be mounted here too.
+        options.extend(["-o", "nouuid"]);
+    }
+    if is_read_only(device)? || mounts::all()?.iter().any(|mount| mount.device == device) {
+        return mounts::on_folder(&options, device, path).await;
+    }
+    fsck::check(file_system, device).await?;
+    let mounted = mounts::on_folder(&options, device, path).await;
+    mounted.map_err(|error| fsck::refusal(file_system, device, error.message()))
 }
 
 /// Returns false if no mount of the device is writable.

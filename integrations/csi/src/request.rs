@@ -50,10 +50,48 @@ pub(crate) fn page_limit(limit: i32) -> Result<usize> {
     }
 }
 
+/// The label that the parameter `liveMigration` becomes. An operator may set it too.
+const MIGRATION_LABEL: &str = "csi/liveMigration";
+/// How the volume's hosts share it. The controller changes this only while there are none.
+pub(crate) const SHARING_LABEL: &str = "csi-sharing";
+
+/// Which nodes may have a volume at one time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sharing {
+    OneWriter,
+    Readers,
+    /// The source and the destination of a virtual machine.
+    Migration,
+}
+
+impl Sharing {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::OneWriter => "ReadWriteOnce",
+            Self::Readers => "ReadOnlyMany",
+            Self::Migration => "ReadWriteMany",
+        }
+    }
+
+    /// How the volume with these labels was last published.
+    pub(crate) fn of(labels: &Labels) -> Self {
+        let is_named = |one: &Self| labels.get(SHARING_LABEL).is_some_and(|it| it == one.name());
+        [Self::Readers, Self::Migration].into_iter().find(is_named).unwrap_or(Self::OneWriter)
+    }
+
+    pub(crate) fn nodes_max(self) -> usize {
+        match self {
+            Self::OneWriter => 1,
+            Self::Migration => 2,
+            Self::Readers => usize::MAX,
+        }
+    }
+}
+
 /// How a workload uses a volume.
 pub(crate) enum AccessType {
-    Block { migrates: bool },
-    Mount { file_system: Option<FileSystem>, flags: Vec<String> },
+    Block { sharing: Sharing },
+    Mount { sharing: Sharing, file_system: Option<FileSystem>, flags: Vec<String> },
 }
 
 impl AccessType {
@@ -61,26 +99,52 @@ impl AccessType {
         let Some(Capability { block, mount, mode: Some(mode) }) = capability else {
             return Err(Status::invalid_argument("the volume capability or its mode is missing"));
         };
-        match (block, mount, Mode::try_from(mode.code)) {
-            (Some(_), None, Ok(Mode::SingleNodeWriter)) => Ok(Self::Block { migrates: false }),
-            (Some(_), None, Ok(Mode::MultiNodeMultiWriter)) => Ok(Self::Block { migrates: true }),
-            (None, Some(mount), Ok(Mode::SingleNodeWriter)) => Ok(Self::Mount {
+        let sharing = match Mode::try_from(mode.code) {
+            Ok(Mode::SingleNodeWriter) => Sharing::OneWriter,
+            Ok(Mode::MultiNodeReaderOnly) => Sharing::Readers,
+            Ok(Mode::MultiNodeMultiWriter) if block.is_some() => Sharing::Migration,
+            _ => {
+                return Err(Status::invalid_argument(
+                    "use ReadWriteOnce (single-node-writer) or ReadOnlyMany; ReadWriteMany is \
+                     only for the block volume of a virtual machine that migrates",
+                ));
+            }
+        };
+        match (block, mount) {
+            (Some(_), None) => Ok(Self::Block { sharing }),
+            (None, Some(mount)) => Ok(Self::Mount {
+                sharing,
                 file_system: FileSystem::named(&mount.fs_type)?,
                 flags: mount.flags.clone(),
             }),
-            _ => Err(Status::invalid_argument(
-                "use ReadWriteOnce (single-node-writer); ReadWriteMany is only for the block \
-                 volume of a virtual machine that migrates",
-            )),
+            _ => Err(Status::invalid_argument("the capability must be either block or mount")),
         }
     }
 
-    pub(crate) fn of_all(capabilities: &[Capability]) -> Result<Vec<Self>> {
-        capabilities.iter().map(Some).map(Self::of).collect()
+    /// Also checks that a volume with these labels allows them.
+    pub(crate) fn of_all(capabilities: &[Capability], labels: &Labels) -> Result<Vec<Self>> {
+        capabilities.iter().map(|one| Self::of(Some(one))?.allowed_by(labels)).collect()
     }
 
-    pub(crate) fn migrates(&self) -> bool {
-        matches!(self, Self::Block { migrates: true })
+    pub(crate) fn allowed_by(self, labels: &Labels) -> Result<Self> {
+        let has_opted_in = labels.get(MIGRATION_LABEL).is_some_and(|value| value == "true");
+        if self.sharing() == Sharing::Migration && !has_opted_in {
+            return Err(Status::invalid_argument(format!(
+                "a second writer would break the first, so use ReadWriteOnce; only for a virtual \
+                 machine that migrates, set liveMigration: \"true\" in the storage class, or for \
+                 an existing volume: ogee volume label VOLUME {MIGRATION_LABEL}=true"
+            )));
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn sharing(&self) -> Sharing {
+        let (Self::Block { sharing } | Self::Mount { sharing, .. }) = self;
+        *sharing
+    }
+
+    pub(crate) fn is_reader(&self) -> bool {
+        self.sharing() == Sharing::Readers
     }
 
     pub(crate) fn bytes_min(&self) -> u64 {
@@ -151,10 +215,14 @@ impl Parameters {
                 "encryptionKey" => all.key = Some(value.clone()),
                 "iops" => all.limits.iops = limit()?,
                 "bytesPerSecond" => all.limits.bytes = limit()?,
+                "liveMigration" => {
+                    value.parse::<bool>().map_err(|_| invalid("must be true or false"))?;
+                }
                 _ if of_kubernetes.is_some() => {}
                 _ => {
                     return Err(invalid(
-                        "is unknown; there are pool, iops, bytesPerSecond and encryptionKey",
+                        "is unknown; there are pool, iops, bytesPerSecond, encryptionKey and \
+                         liveMigration",
                     ));
                 }
             }
