@@ -20,6 +20,7 @@ mod nvme;
 mod owner;
 pub mod per_identity;
 mod qos;
+mod room;
 pub mod service_manager;
 pub mod unix_socket;
 mod words;

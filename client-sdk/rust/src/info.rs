@@ -397,12 +397,10 @@ pub struct PoolInfo {
 
 impl PoolInfo {
     pub(crate) fn of(p: m::Pool, disks: &[m::Chunkserver]) -> Self {
-        let mut capacity_bytes = 0;
-        let mut free_by_zone = BTreeMap::<&str, u64>::new();
-        for disk in disks.iter().filter(|disk| disk.pool == p.name && disk.out.is_none()) {
-            capacity_bytes += disk.capacity_bytes;
-            *free_by_zone.entry(&disk.zone).or_default() += disk.free_bytes();
-        }
+        let own = || disks.iter().filter(|disk| disk.pool == p.name && disk.out.is_none());
+        let capacity_bytes = own().map(|disk| disk.capacity_bytes).sum();
+        let free_bytes = own().map(m::Chunkserver::free_bytes).sum();
+        let available_bytes = p.available_bytes(disks);
         Self {
             id: p.id,
             name: p.name,
@@ -414,19 +412,10 @@ impl PoolInfo {
             zones: p.zones,
             failures_survived: if p.replicas == 2 { 1 } else { p.replicas.saturating_sub(1) / 2 },
             capacity_bytes,
-            free_bytes: free_by_zone.values().sum(),
-            available_bytes: available_bytes(free_by_zone.into_values().collect(), p.replicas),
+            free_bytes,
+            available_bytes,
         }
     }
-}
-
-/// Each zone takes at most one replica. So for every `n`, the other zones must hold all replicas
-/// that the `n` largest ones cannot.
-fn available_bytes(mut free_by_zone: Vec<u64>, replicas: u32) -> u64 {
-    free_by_zone.sort_unstable();
-    let bound =
-        |n: u32| free_by_zone.iter().rev().skip(n as usize).sum::<u64>() / u64::from(replicas - n);
-    (0..replicas).map(bound).min().unwrap_or(0)
 }
 
 /// A range of a volume.
@@ -543,14 +532,6 @@ impl fmt::Display for Limits {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_large_zone_does_not_make_up_for_small_ones() {
-        assert_eq!(available_bytes(vec![900, 10, 20], 3), 10);
-        assert_eq!(available_bytes(vec![900, 10, 10, 10], 3), 15);
-        assert_eq!(available_bytes(vec![30; 4], 3), 40);
-        assert_eq!(available_bytes(vec![30; 2], 3), 0);
-    }
 
     #[test]
     fn limits_are_shown() {

@@ -6,34 +6,17 @@ use crate::index::Index;
 use crate::layout::BlockRef;
 use crate::repository::Repository;
 use futures_util::future::try_join_all;
-use ogee_common::limits::{BULK_RESERVE_FACTOR, PAGE_BYTES, space_reserve_bytes};
+use ogee_common::limits::PAGE_BYTES;
 use ogee_proto::mds as m;
-use std::collections::BTreeMap;
 
 /// The part of a disk's free space that is left for checksums and other metadata.
 const METADATA_PERCENT: u64 = 2;
 /// Blocks that [`Estimate::Sampled`] compares for one step.
 const SAMPLES_MAX: usize = 64;
 
-/// How much more data a pool takes. A zone holds at most one replica of anything, so a large zone
-/// does not make up for a small one.
+/// How much more data a pool takes.
 pub(super) fn room_bytes(pool: &m::Pool, chunkservers: &[m::Chunkserver]) -> u64 {
-    let mut zones = BTreeMap::<&str, u64>::new();
-    for disk in chunkservers {
-        if disk.pool == pool.name && disk.out.is_none() && disk.state() == m::ChunkserverState::Up {
-            let reserve = BULK_RESERVE_FACTOR * space_reserve_bytes(disk.capacity_bytes);
-            let free = disk.free_bytes().saturating_sub(reserve);
-            *zones.entry(&disk.zone).or_default() += free / 100 * (100 - METADATA_PERCENT);
-        }
-    }
-    let mut zones: Vec<u64> = zones.into_values().collect();
-    zones.sort_unstable();
-    // If the largest zones hold one replica each, the others must hold the rest.
-    let bound = |replicas: u32| {
-        let others = zones.iter().rev().skip((pool.replicas - replicas) as usize);
-        others.sum::<u64>() / u64::from(replicas)
-    };
-    (1..=pool.replicas).map(bound).min().unwrap_or(0)
+    pool.bulk_room_bytes(chunkservers) / 100 * (100 - METADATA_PERCENT)
 }
 
 /// How to count the step from one backup of a volume to a later one. No index has its pages.
@@ -109,28 +92,4 @@ async fn changed_pages(
     before.resize(after.len(), 0);
     let pages = before.chunks(PAGE_BYTES as usize).zip(after.chunks(PAGE_BYTES as usize));
     Ok(pages.filter(|(before, after)| before != after).count() as u64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_large_zone_does_not_make_up_for_a_small_one() {
-        let room = |free: &[u64]| {
-            let disk = |(zone, free_bytes): (usize, &u64)| m::Chunkserver {
-                zone: zone.to_string(),
-                free_bytes: Some(*free_bytes),
-                state: m::ChunkserverState::Up.into(),
-                ..Default::default()
-            };
-            let disks: Vec<_> = free.iter().enumerate().map(disk).collect();
-            room_bytes(&m::Pool { replicas: 3, ..Default::default() }, &disks)
-        };
-        assert_eq!(room(&[100, 100, 100]), 98);
-        assert_eq!(room(&[9000, 100, 9000]), 98);
-        assert_eq!(room(&[100, 9000, 100, 100]), 147);
-        assert_eq!(room(&[100; 6]), 196);
-        assert_eq!(room(&[100, 100]), 0);
-    }
 }

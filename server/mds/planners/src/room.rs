@@ -40,16 +40,6 @@ impl DiskRoom {
     }
 }
 
-/// The data that fits into zones with so many free bytes, if each takes at most one replica of it.
-pub fn usable_bytes(mut zones: Vec<u64>, replicas: u32) -> u64 {
-    zones.sort_unstable_by(|a, b| b.cmp(a));
-    let replicas = zones.len().min(replicas as usize);
-    // The largest zones take one replica each, so the others must take the rest.
-    let without =
-        |largest: usize| zones[largest..].iter().sum::<u64>() / (replicas - largest) as u64;
-    (0..replicas).map(without).min().unwrap_or(0)
-}
-
 /// A replica and its disk. All is false for a disk that is down, whatever it reported last.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReplicaRoom {
@@ -94,14 +84,6 @@ impl CopysetRoom {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_large_zone_does_not_make_up_for_small_ones() {
-        assert_eq!(usable_bytes(vec![10, 900, 900], 3), 10);
-        assert_eq!(usable_bytes(vec![10, 900, 20], 2), 30);
-        assert_eq!(usable_bytes(vec![30; 4], 3), 40);
-        assert_eq!(usable_bytes(vec![], 1), 0);
-    }
 
     #[test]
     fn new_data_waits_only_for_a_full_replica_that_cannot_be_spared() {

@@ -126,6 +126,7 @@ impl Heartbeats {
         let vitals = Vitals {
             capacity_bytes: r.capacity_bytes,
             free_bytes: r.free_bytes,
+            reserve_bytes: r.reserve_bytes,
             full: r.full,
             lacking_bytes: r.lacking_bytes,
             low_space: r.low_space,

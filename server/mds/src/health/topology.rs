@@ -110,6 +110,7 @@ impl Topology {
                     capacity_bytes: vitals
                         .as_ref()
                         .map_or(row.capacity_bytes, |v| v.capacity_bytes),
+                    reserve_bytes: vitals.as_ref().map_or(0, |v| v.reserve_bytes),
                     free_bytes: vitals.map(|v| v.free_bytes),
                     state: state.into(),
                     copysets: count_of(copysets),

@@ -38,6 +38,8 @@ pub(crate) struct Vitals {
     pub(crate) capacity_bytes: u64,
     /// Bytes that can still be allocated.
     pub(crate) free_bytes: u64,
+    /// With fewer of them, the disk is full.
+    pub(crate) reserve_bytes: u64,
     /// The disk accepts no new data.
     pub(crate) full: bool,
     /// What a full disk must gain to accept it again.
@@ -628,6 +630,7 @@ mod tests {
             protocol_min: 0,
             capacity_bytes: 10,
             free_bytes: 5,
+            reserve_bytes: 0,
             full: false,
             lacking_bytes: 0,
             low_space: false,

@@ -9,15 +9,13 @@ use crate::call::error::Result;
 use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use ogee_common::id::{LayerId, VolumeId};
-use ogee_common::limits::{BULK_RESERVE_FACTOR, space_reserve_bytes};
 use ogee_mds_machine::pool_moves::{self, PoolMoveRefusal, PoolMoveRow};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ChildRow, LayerRow, OutRow, PoolRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, info, layers, namespace, snapshots, topology};
-use ogee_mds_planners::room::usable_bytes;
 use ogee_proto::mds;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub(crate) struct PoolRoom {
@@ -29,21 +27,25 @@ pub(crate) struct PoolRoom {
 
 impl PoolRoom {
     fn room_bytes(&self, tx: &Tx<'_>, pool: &PoolRow) -> Step<u64> {
-        let mut zones = BTreeMap::<String, u64>::new();
+        let mut disks = vec![];
         for (id, row) in topology::chunkservers_of(tx, &pool.name)? {
             // A new leader must not fail moves for the disks that it has yet to hear.
-            let free_bytes = match self.live.vitals(id).0.filter(|v| v.capacity_bytes > 0) {
-                Some(v) if v.full => 0,
-                Some(v) => v
-                    .free_bytes
-                    .saturating_sub(BULK_RESERVE_FACTOR * space_reserve_bytes(v.capacity_bytes)),
-                None => row.capacity_bytes,
-            };
+            let vitals = self.live.vitals(id).0.filter(|v| v.capacity_bytes > 0);
+            let (free_bytes, reserve_bytes) =
+                vitals.map_or((row.capacity_bytes, 0), |v| (v.free_bytes, v.reserve_bytes));
             if !tx.has::<OutRow>(&id)? {
-                *zones.entry(row.zone).or_default() += free_bytes;
+                disks.push(mds::Chunkserver {
+                    pool: row.pool,
+                    zone: row.zone,
+                    free_bytes: Some(free_bytes),
+                    reserve_bytes,
+                    ..Default::default()
+                });
             }
         }
-        Ok(usable_bytes(zones.into_values().collect(), pool.replicas))
+        let pool =
+            mds::Pool { name: pool.name.clone(), replicas: pool.replicas, ..Default::default() };
+        Ok(pool.bulk_room_bytes(&disks))
     }
 
     /// Fails with `NotFound`, or with `NoSpace` unless the pool can take so much.

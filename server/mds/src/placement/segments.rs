@@ -7,9 +7,7 @@ use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
-use ogee_common::limits::{
-    HEARTBEAT_INTERVAL, SEGMENT_BYTES, VOLUME_BYTES_MAX, space_reserve_bytes,
-};
+use ogee_common::limits::{HEARTBEAT_INTERVAL, SEGMENT_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::rng;
 use ogee_mds_machine::attach::{self, WantedSegment};
 use ogee_mds_machine::command::{Command, CommandOutcome};
@@ -133,9 +131,7 @@ impl Segments {
         for (id, row) in self.core.rows::<ChunkserverRow>()? {
             let room_bytes = match self.live.vitals(id).0 {
                 Some(v) if v.full => 0,
-                Some(v) => {
-                    v.free_bytes.saturating_sub(space_reserve_bytes(v.capacity_bytes)).max(1)
-                }
+                Some(v) => v.free_bytes.saturating_sub(v.reserve_bytes).max(1),
                 None => row.capacity_bytes,
             };
             disks.insert(id, (self.live.is_up(id), room_bytes));

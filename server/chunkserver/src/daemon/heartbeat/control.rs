@@ -258,6 +258,7 @@ impl Control {
             addr: registered.addr,
             capacity_bytes: capacity,
             free_bytes: free.min(capacity),
+            reserve_bytes: self.store.tuning.space_reserve_bytes,
             copysets: self.copysets.reports(),
             done: std::mem::take(&mut self.tasks.lock().done),
             deleted_from: self.tombstones.wanted(),
