@@ -19,6 +19,7 @@ ALL := --locked --workspace
 DEV := $(ALL) --profile dev
 DEV_DIR := $(CARGO_TARGET_DIR)/debug
 RELEASE_DIR := $(CARGO_TARGET_DIR)/release
+DIST ?= $(CARGO_TARGET_DIR)/dist
 UNIT_TESTS := it corpus groups meta_flips tidy
 SYSTEM_TESTS := libvirt_xml ogee process host operations torture power_cuts sim vm
 UNIT := $(ALL) --lib --bins $(addprefix --test ,$(UNIT_TESTS))
@@ -50,8 +51,10 @@ compilers:
 	@.ci/install-deps.sh build
 	@scripts/claim-target.sh
 
-build: compilers ## build the optimised `ogee`: $(CARGO_TARGET_DIR)/release/ogee
-	scripts/with-rocksdb.sh source cargo build --locked --release
+# With g++-11, which `make release` installs, the result also runs on older systems.
+build: compilers ## build the optimised `ogee` and its libraries in $(CARGO_TARGET_DIR)/release
+	scripts/with-rocksdb.sh $$(command -v g++-11 >/dev/null && echo portable || echo source) \
+		cargo build --locked --release -p ogee-cli -p ogee-c -p ogee-python
 
 # `ogee` with test hooks, and the programs that test it. Naming an example selects the features of
 # the dev-dependencies, so this and the demo share their work with the tests.
@@ -68,9 +71,6 @@ libogee: ## build the C library
 
 install-libogee: libogee ## put it, ogee.h and ogee.pc below $(PREFIX)
 	bindings/c/install.sh "$(LIBOGEE)" "$(PREFIX)"
-
-wheel: ## build the Python package: $(CARGO_TARGET_DIR)/wheels/ogee-*.whl
-	python3 -m pip wheel --no-deps --wheel-dir "$(CARGO_TARGET_DIR)/wheels" ./bindings/python
 
 # DISTRO says which group QEMU runs in: docs/guide/libvirt.md.
 DISTRO ?= debian
@@ -89,18 +89,24 @@ install-units: ## put the systemd units, their user, the folder of sockets and t
 	$(OF_PREFIX) integrations/libvirt/hook >"$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 	chmod 755 "$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 
-# OGEE_BINARY=path packages that binary and the libogee.so beside it, and nothing is compiled.
-deb: deb-proxmox $(if $(OGEE_BINARY),,build) ## make the Debian package: $(CARGO_TARGET_DIR)/deb/ogee_*.deb
-	scripts/deb.sh "$(or $(OGEE_BINARY),$(RELEASE_DIR)/ogee)" "$(CARGO_TARGET_DIR)/deb"
+packers:
+	@.ci/install-deps.sh release
 
-deb-proxmox: ## make the package of the Proxmox VE plugin, in the same folder
-	scripts/deb-proxmox.sh "$(CARGO_TARGET_DIR)/deb"
+release: packers build pack ## make all files of a release in $(CARGO_TARGET_DIR)/dist (Debian 12)
 
-# A package that was built on Debian 13 does not install on 12: make test-deb RELEASES=13
+# BUILT=folder packs another build. PARTS='deb wheels' makes only those.
+pack: packers ## the same from the last build; nothing is compiled
+	scripts/pack.sh "$(or $(BUILT),$(RELEASE_DIR))" "$(DIST)" $(PARTS)
+
+# These two test the files that are in DIST, and build nothing.
+test-release: ## install or run each file of `make release` (root, micromamba)
+	@.ci/install-deps.sh rig
+	$(SUDO) testing/release/run.py "$(DIST)" $(CASES)
+
 RELEASES ?= 12 13
-test-deb: deb ## install the package on Debian 12 and 13, in containers and in a guest (root)
+test-deb: ## follow the guide with its package on Debian 12 and 13, in containers and a guest (root)
 	for release in $(RELEASES); do for try in deb guest; do \
-		$(SUDO) scripts/try-$$try.sh "$(CARGO_TARGET_DIR)"/deb/ogee_*.deb $$release || exit; \
+		$(SUDO) scripts/try-$$try.sh "$(DIST)"/ogee_*.deb $$release || exit; \
 	done; done
 
 demo: compilers ## boot a VM from a lazy clone, snapshot, damage, roll back, kill a chunkserver
@@ -265,10 +271,10 @@ torture: deps programs ## real processes under random faults, then the other lon
 	OGEE_FUZZ_ROUNDS=20 $(CARGO) test $(DEV) --test corpus
 
 # PACKAGE=file tests that package, and nothing is compiled. SOAK_ARGS='--minutes 10 --hold'
-soak: $(if $(PACKAGE),,deb) ## the package on three hosts for two hours, a fault each minute (root)
+soak: $(if $(PACKAGE),,release) ## the package on three hosts for two hours, a fault each minute (root)
 	@.ci/install-deps.sh soak
 	python3 -B -m doctest testing/soak/record.py
-	$(SUDO) testing/soak/soak.py $(or $(PACKAGE),"$(CARGO_TARGET_DIR)"/deb/ogee_*.deb) $(SOAK_ARGS)
+	$(SUDO) testing/soak/soak.py $(or $(PACKAGE),"$(DIST)"/ogee_*.deb) $(SOAK_ARGS)
 
 # make operator SEED=7 STEPS=2000; the same seed types the same commands.
 STEPS ?= 2000

@@ -7,6 +7,7 @@
 #   .ci/install-deps.sh soak    what `make soak` needs
 #   .ci/install-deps.sh rig     what `make test-libvirt`, `test-microvm` and `test-cinder` need
 #   .ci/install-deps.sh nvme    what `make test-nvme` needs
+#   .ci/install-deps.sh release what `make release` needs
 #   .ci/install-deps.sh         everything that `make test` needs
 #
 # When nothing is missing it touches neither the network nor apt's locks. It does not install Rust.
@@ -50,14 +51,20 @@ soak=(debootstrap:debootstrap systemd-container:systemd-nspawn iproute2:ip nftab
 rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:pgrep gcc:gcc
     libc6-dev: python3:python3 python3-venv: kmod:modprobe)
 nvme=(debian-archive-keyring: iproute2:ip kmod:modprobe nftables:nft python3:python3)
+packers=(g++-11:g++-11 dpkg:dpkg-deb rpm:rpmbuild python3-wheel: mmdebstrap:mmdebstrap
+    uidmap:newuidmap umoci:umoci)
 case ${1:-test} in
     build) needed=("${build[@]}") ;;
     demo) needed=("${build[@]}" "${demo[@]}") ;;
     soak) needed=("${demo[@]}" "${soak[@]}") ;;
     rig) needed=("${demo[@]}" "${rig[@]}") ;;
     nvme) needed=("${demo[@]}" "${nvme[@]}") ;;
+    release)
+        grep -qx VERSION_CODENAME=bookworm /etc/os-release ||
+            die "a release is built on Debian 12; use a container, or: make install install-units"
+        needed=("${build[@]}" "${packers[@]}") ;;
     test) needed=("${build[@]}" "${demo[@]}" "${tests[@]}") ;;
-    *) die "unknown job $1; type build, demo, soak, rig, nvme or test" ;;
+    *) die "unknown job $1; type build, demo, soak, rig, nvme, release or test" ;;
 esac
 
 command -v cargo >/dev/null || die "cargo is missing; install Rust 1.95 or later with rustup"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Makes the Debian package of the Proxmox VE plugin: scripts/deb-proxmox.sh FOLDER.
-# `make deb-proxmox` calls it. DEBFULLNAME and DEBEMAIL name who made it.
+# scripts/pack.sh calls it. DEBFULLNAME and DEBEMAIL name who made it.
 set -euo pipefail
 umask 022
 out=$(realpath -m "$1")
@@ -9,7 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
-maintainer="${DEBFULLNAME:-Ogee maintainers} <${DEBEMAIL:-root@$(hostname)}>"
+maintainer="${DEBFULLNAME:-Ogee maintainers} <${DEBEMAIL:-root@localhost}>"
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -231,7 +231,7 @@ try_hosts() {
 
 wait_end() { while kill -0 "${leader[$1]}" 2>/dev/null; do sleep 0.1; done; sleep 1; }
 
-package=$(realpath "${1:?"which package? make deb prints it"}")
+package=$(realpath "${1:?"which package? make release prints it"}")
 release=${2:-13}
 case $release in
 12) suite=bookworm ;;

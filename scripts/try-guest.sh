@@ -7,7 +7,7 @@
 # and the cluster has to serve again by itself. Several hosts and everything else: try-deb.sh.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-package=$(realpath "${1:?"which package? make deb prints it"}")
+package=$(realpath "${1:?"which package? make release prints it"}")
 say() { echo "try-guest: $*" >&2; }
 die() { say "$*"; exit 1; }
 release=${2:-13}

@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# Runs cargo with a ready RocksDB of the locked version:  with-rocksdb.sh conda|source COMMAND...
+# Runs cargo with a ready RocksDB of the locked version:  with-rocksdb.sh conda|source|portable COMMAND...
 #
-#   conda   conda-forge's shared library, if micromamba, mamba or conda can get it. Else `source`.
-#   source  a static library, which compile-rocksdb.sh makes. Such programs run on other hosts too.
+#   conda     conda-forge's shared library, if micromamba, mamba or conda can get it. Else `source`.
+#   source    a static library, which compile-rocksdb.sh makes. Such programs run on other hosts too.
+#   portable  the same by g++-11, with its static libstdc++ (docs/adr/0054-one-build.md).
 #
-# Both are kept in OGEE_ROCKSDB_CACHE, or ~/.cache/ogee-rocksdb. If ROCKSDB_LIB_DIR is set, the
+# All are kept in OGEE_ROCKSDB_CACHE, or ~/.cache/ogee-rocksdb. If ROCKSDB_LIB_DIR is set, the
 # caller has a library already, and COMMAND runs as it is.
 set -euo pipefail
 scripts=$(dirname "${BASH_SOURCE[0]}")
-[ $# -ge 2 ] || { echo "usage: with-rocksdb.sh conda|source COMMAND..." >&2; exit 2; }
+[ $# -ge 2 ] || { echo "usage: with-rocksdb.sh conda|source|portable COMMAND..." >&2; exit 2; }
 origin=$1
 shift
-[[ $origin =~ ^(conda|source)$ ]] ||
+[[ $origin =~ ^(conda|source|portable)$ ]] ||
     { echo "rocksdb: unknown origin '$origin'; type ROCKSDB=conda or ROCKSDB=source" >&2; exit 2; }
 [ -z "${ROCKSDB_LIB_DIR:-}" ] || exec "$@"
 
@@ -54,6 +55,11 @@ if [ "$origin" = conda ] && { [ -e "$prefix/complete" ] || download; }; then
     # Unlike RUSTFLAGS, this form allows a space in the path.
     CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}")
     export CARGO_ENCODED_RUSTFLAGS
+elif [ "$origin" = portable ]; then
+    CXX=g++-11 "$scripts/compile-rocksdb.sh" "$cache/portable"
+    # The linker searches this folder before the system's, and so never sees the shared library.
+    ln -sf "$(g++-11 -print-file-name=libstdc++.a)" "$cache/portable/"
+    export ROCKSDB_LIB_DIR=$cache/portable ROCKSDB_STATIC=1
 else
     "$scripts/compile-rocksdb.sh" "$cache"
     export ROCKSDB_LIB_DIR=$cache ROCKSDB_STATIC=1

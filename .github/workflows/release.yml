@@ -1,0 +1,76 @@
+# A tag makes a draft release. Publishing the draft pushes its image and chart, if the repository has
+# the variable REGISTRY. See docs/internals/releases.md.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+  release:
+    types: [published]
+
+permissions:
+  contents: read
+
+env:
+  REGISTRY: ${{ vars.REGISTRY }}
+  GH_REPO: ${{ github.repository }}
+
+jobs:
+  build:
+    if: github.event_name == 'push'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: rust:1.95-bookworm
+      # mmdebstrap mounts file systems.
+      options: --privileged --init
+      volumes:
+        - /mnt:/var/tmp
+    env:
+      CARGO_TARGET_DIR: /var/tmp/target
+      DEBFULLNAME: ${{ vars.MAINTAINER_NAME }}
+      DEBEMAIL: ${{ vars.MAINTAINER_EMAIL }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: The tag names the version
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - run: git config --global --add safe.directory "$PWD"
+      - run: make release
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: /var/tmp/target/dist
+          if-no-files-found: error
+
+  # A job of its own, so that no dependency's build script runs beside a token that can write.
+  draft:
+    needs: build
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*
+        env:
+          GH_TOKEN: ${{ github.token }}
+
+  push:
+    if: github.event_name == 'release' && vars.REGISTRY != ''
+    runs-on: ubuntu-24.04
+    steps:
+      - run: gh release download "$GITHUB_REF_NAME" && sha256sum --check SHA256SUMS
+        env:
+          GH_TOKEN: ${{ github.token }}
+      - run: |
+          version=${GITHUB_REF_NAME#v}
+          skopeo login --username "$LOGIN" --password-stdin "${REGISTRY%%/*}" <<<"$TOKEN"
+          helm registry login --username "$LOGIN" --password-stdin "${REGISTRY%%/*}" <<<"$TOKEN"
+          skopeo copy "oci-archive:ogee-$version-image-amd64.tar" "docker://$REGISTRY/ogee:$version"
+          helm push "ogee-$version.tgz" "oci://$REGISTRY/charts"
+        env:
+          LOGIN: ${{ vars.REGISTRY_USER }}
+          TOKEN: ${{ secrets.REGISTRY_TOKEN }}

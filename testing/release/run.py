@@ -1,0 +1,168 @@
+#!/usr/bin/env python3
+"""Installs or runs each file of a release: run.py DIST [CASE...]. Needs root and micromamba.
+
+Hosts are containers of Debian 13, also for the RPM. The tools stay in ~/.cache/ogee-vm/release.
+"""
+
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
+
+from harness import ROOT, debian, namespaces
+from harness.commands import run, succeeds
+from harness.containers import Container
+from harness.waiting import say, wait_for
+
+CACHE = Path(os.environ.get("OGEE_CACHE", Path.home() / ".cache/ogee-vm"), "release")
+BASE, TOOLS = CACHE / "base", CACHE / "tools"
+PACKAGES = "systemd-sysv dbus iproute2 rpm python3-venv"
+GUEST = """perl -MSocket -e 'socket S, AF_UNIX, SOCK_STREAM, 0;
+    connect S, pack_sockaddr_un "/run/ogee/vm.sock" or die; sleep'"""
+
+
+class Host(Container):
+    """A host without Ogee. It has the release in /dist."""
+
+    def __init__(self, number):
+        options = [f"--bind-ro={DIST}:/dist", f"--bind-ro={Path.cwd()}/shared:/shared"]
+        super().__init__(number, [BASE], [], cgroup="ogee-release", options=options)
+
+    def command(self, line):
+        return super().command(f"PATH=/usr/local/bin:$PATH; cd; {line}")
+
+    def wait(self, line):
+        wait_for(line, lambda: self.attempt(line).returncode == 0, pause=1, timeout=90)
+
+
+def life_cycle(host, install, upgrade, remove):
+    """Installs, upgrades under a guest, removes and installs again. The data must survive."""
+    host.run(install)
+    assert not host.run("find /etc/systemd/system -name 'ogee-*'"), "installing enables a unit"
+    host.run("cmp $(command -v ogee) /shared/bin/ogee")
+    setup = f"ogee setup {host.ip} --one-host --start"
+    host.run(f"""{setup}; ogee pool create default --copysets 2
+        head -c 1M /dev/urandom >image; ogee image import image vm --format raw
+        ogee snapshot create vm@v1; systemctl enable --now ogee-host""")
+    host.wait("ogee host attach vm --socket /run/ogee/vm.sock")
+    host.run(f"systemd-run --unit guest {GUEST}")
+    connected = "ogee host ls --control /run/ogee/host.control --json | grep '\"connected\":true'"
+    host.wait(connected)
+    # Debian does not search the RPM's folder.
+    assert "4096 bytes changed" in host.run("LD_LIBRARY_PATH=/usr/lib64 /shared/first")
+
+    def pids():
+        return [host.run(f"systemctl show -P MainPID ogee-{unit}") for unit in ("host", "mds")]
+
+    before = pids()
+    host.run(f"echo '# mine' >>/etc/ogee/host.conf; {upgrade}; grep '# mine' /etc/ogee/host.conf")
+    after = pids()
+    assert before[0] != after[0] and before[1] == after[1], "only ogee-host must change"
+
+    refused = host.attempt(remove)
+    assert refused.returncode and "shut them down" in refused.stdout + refused.stderr, refused
+    host.run(f"{connected}; systemctl stop guest")
+    host.wait(f"! {connected}")
+    host.run(remove)
+    assert host.attempt("command -v ogee || systemctl is-active ogee-mds").returncode
+    host.run(f"{install}; {setup}")
+    host.wait("ogee checksum vm@v1 | grep $(sha256sum image | cut -c -64)")
+    host.run("systemctl stop 'ogee-*'")
+
+
+def deb():
+    life_cycle(Host(1), "apt-get -y install /dist/ogee_*.deb", "dpkg -i /dist/ogee_*.deb",
+               "apt-get -y remove ogee")
+    # It installs only on Proxmox VE. vm-tests/proxmox runs its content.
+    assert "OgeePlugin.pm" in run(f"dpkg-deb --contents {DIST}/ogee-proxmox_*.deb")
+
+
+def rpm():
+    # Debian's packages are not in the database of rpm.
+    install = "rpm --upgrade --nodeps /dist/*.rpm"
+    life_cycle(Host(2), install, f"{install} --replacepkgs", "rpm --erase ogee")
+
+
+def tarball():
+    install = "tar xf /dist/*.tar.gz; ogee-*/install.sh"
+    life_cycle(Host(3), install, install, "ogee-*/install.sh --remove")
+
+
+def wheels():
+    host = Host(4)
+    shutil.copy(ROOT / "bindings/python/examples/first.py", "shared")
+    assert "4096 bytes changed" in host.run(f"""/shared/install.sh
+        ogee setup {host.ip} --one-host --start; ogee pool create default --copysets 2
+        python3 -m venv venv; venv/bin/pip install --no-index /dist/*.whl
+        venv/bin/python -c 'import ogee_cinder'; venv/bin/python /shared/first.py
+        systemctl stop 'ogee-*'""")
+
+
+def old_glibc():
+    """With the oldest glibc that we promise, the program starts and every symbol is found."""
+    [loader] = TOOLS.glob("*/sysroot/lib64/ld-linux*")
+    old = f"LD_BIND_NOW=1 {loader} --library-path {loader.parent}"
+    assert f"{loader.parent}/libc.so.6" in run(f"{old} --list shared/bin/ogee")
+    run(f"{old} shared/bin/ogee --version")
+    run(f"{old} --preload shared/lib/libogee.so.0 shared/bin/ogee --version")
+
+
+def image_name():
+    index = json.loads(run(f"tar xOf {DIST}/*-image-*.tar index.json"))
+    return index["manifests"][0]["annotations"]["org.opencontainers.image.ref.name"]
+
+
+def image():
+    """`make test-csi` runs such an image in pods."""
+    run(f"""mkdir oci; tar xf {DIST}/*-image-*.tar -C oci
+        umoci unpack --image oci:{image_name()} bundle
+        mount -t proc proc bundle/rootfs/proc""")
+    [entry] = json.loads(Path("bundle/config.json").read_text())["process"]["args"]
+    run(f"""cmp bundle/rootfs{entry} shared/bin/ogee
+        chroot bundle/rootfs bash -ec '{entry} --version
+            type ogee-on-host e2fsck mkfs.ext4 mkfs.xfs mount nsenter resize2fs xfs_growfs'""")
+
+
+def chart():
+    rendered = run(f"{TOOLS}/bin/helm template {DIST}/*.tgz --set sidecars.registry=localhost")
+    assert f'image: "{image_name()}"' in rendered
+
+
+def sbom():
+    [file] = DIST.glob("*.cdx.json")
+    names = {part["name"] for part in json.loads(file.read_text())["components"]}
+    assert names > {"librocksdb-sys", "openraft", "preact", "pyo3"} and "proptest" not in names
+
+
+def download():
+    """Runs before the network is gone."""
+    for tool in ("micromamba", "umoci"):
+        if not shutil.which(tool):
+            sys.exit(f"test-release: install {tool} first")
+    CACHE.mkdir(parents=True, exist_ok=True)
+    if not BASE.exists():
+        debian.bootstrap(BASE, "trixie", PACKAGES.split())
+    run(f"systemctl --root {BASE} enable systemd-networkd")
+    if not (TOOLS / "complete").exists():
+        run(f"""micromamba create --yes --prefix {TOOLS} --override-channels --channel conda-forge \
+            kubernetes-helm sysroot_linux-64=2.34; touch {TOOLS}/complete""", timeout=None)
+
+
+CASES = {case.__name__: case for case in (sbom, chart, old_glibc, image, deb, rpm, tarball, wheels)}
+if len(sys.argv) < 2 or set(sys.argv[2:]) - CASES.keys():
+    sys.exit(f"usage: run.py DIST [{'|'.join(CASES)}]...")
+# The isolated script gets these arguments, but another current folder.
+sys.argv[1] = os.path.abspath(sys.argv[1])
+DIST = Path(sys.argv[1])
+if not namespaces.is_isolated():
+    if not succeeds(f"cd {DIST}; sha256sum ogee[-_]* | cmp - SHA256SUMS"):
+        sys.exit(f"test-release: {DIST} has no complete release; type: make release")
+    download()
+namespaces.isolate_in_scratch_folder(reap=True)
+namespaces.make_lan()
+run(f"""mkdir shared; tar xf {DIST}/*.tar.gz --strip-components 1 -C shared
+    cc -o shared/first {ROOT}/bindings/c/examples/first.c -Ishared/include -Lshared/lib -logee""")
+for name in sys.argv[2:] or CASES:
+    CASES[name]()
+    say(f"{name} passed")
