@@ -119,7 +119,7 @@ pub struct VolumeInfo {
     pub flatten_total: u32,
     /// For how long the trash keeps it, if that differs from the cluster's time. Not in listings.
     pub trash_hours: Option<u32>,
-    /// The backup that a lazily restored volume still reads from, or empty. Not in listings.
+    /// The backup that a lazily restored volume still reads from, or empty.
     pub backup: String,
     /// The repository of that backup.
     pub backup_repository: String,

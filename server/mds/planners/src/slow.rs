@@ -11,6 +11,8 @@ use std::collections::HashMap;
 
 const WINDOW_MICROS: u64 = 3_000_000;
 const WINDOWS: u32 = 4;
+/// After so many windows without copied bytes, the next ones belong to a new copy.
+const COPY_PAUSE_WINDOWS: u32 = 4;
 /// A chunkserver without leaders serves no reads, so it cannot prove that they are fast again. It
 /// gets another chance after this many windows (ten minutes) without evidence.
 const WINDOWS_WITHOUT_EVIDENCE: u32 = 200;
@@ -88,12 +90,25 @@ pub struct LoadHistory {
     pub window: Option<DiskLoad>,
     /// Bytes per second that it fetches for moves, smoothed for a steady ETA.
     pub copy_rate: u64,
+    /// The idle windows that would end the present copy; 0 if none runs.
+    copy_windows_left: u32,
     window_start: DiskLoad,
     pool: String,
     verdicts: [SlowVerdict; 3],
 }
 
 impl LoadHistory {
+    fn note_copy_rate(&mut self, rate: u64) {
+        self.copy_rate = match () {
+            // The copy may have begun at the very end of this window.
+            () if self.copy_windows_left == 0 => 0,
+            () if self.copy_rate < rate / 4 => rate,
+            () => (3 * self.copy_rate + rate) / 4,
+        };
+        self.copy_windows_left =
+            if rate > 0 { COPY_PAUSE_WINDOWS } else { self.copy_windows_left.saturating_sub(1) };
+    }
+
     /// How this chunkserver is slower than its peers, for people.
     pub fn slow(&self) -> Option<String> {
         self.verdicts.iter().find_map(|verdict| verdict.slow.clone())
@@ -122,9 +137,7 @@ impl LoadHistories {
         if let Some(window) = total.since(&own.window_start).filter(|w| w.micros >= WINDOW_MICROS) {
             own.window = Some(window);
             own.window_start = total;
-            let rate = window.per_second(window.copied_in_bytes);
-            own.copy_rate =
-                if own.copy_rate < rate / 4 { rate } else { (3 * own.copy_rate + rate) / 4 };
+            own.note_copy_rate(window.per_second(window.copied_in_bytes));
             let before = own.slow().is_some();
             for (symptom, verdict) in Symptom::ALL.into_iter().zip(&mut own.verdicts) {
                 let Some(mean) = symptom.mean_micros(&window) else {
@@ -200,5 +213,20 @@ mod tests {
         assert_eq!(run(loads, 10, [1, 50, 1]), [2]);
         assert_eq!(run(loads, WINDOWS_WITHOUT_EVIDENCE - 1, [1, 0, 1]), [2]);
         assert!(run(loads, 1, [1, 0, 1]).is_empty());
+    }
+
+    #[test]
+    fn a_copy_has_a_rate_only_after_a_whole_window() {
+        let mut history = LoadHistory::default();
+        let mut note = |rate| {
+            history.note_copy_rate(rate);
+            history.copy_rate
+        };
+        for _ in 0..2 {
+            assert_eq!([0, 8, 4000, 0].map(&mut note), [0, 0, 4000, 3000]);
+            for _ in 1..COPY_PAUSE_WINDOWS {
+                note(0);
+            }
+        }
     }
 }

@@ -14,7 +14,7 @@ use ogee_mds_machine::encryption::former_keys;
 use ogee_mds_machine::info::{self, Listing};
 use ogee_mds_machine::limits::LABELS_MAX;
 use ogee_mds_machine::namespace::{self, VolumeSelector};
-use ogee_mds_machine::row::VolumeRow;
+use ogee_mds_machine::row::{BackupRow, VolumeRow};
 use ogee_mds_machine::trash::hours_of;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, backups, flatten, options};
@@ -205,8 +205,14 @@ impl Volumes {
             }
             _ => self.core.read(|tx| info::list(tx, &listing))?,
         };
-        let volumes =
-            volumes.into_iter().map(|entry| self.takeovers.with_client(convert::listed(entry)));
+        // Most clusters have no lazy layer, and need no walk through each volume's ancestors.
+        let has_lazy = self.core.read(|tx| Ok(tx.has_under::<BackupRow>(&())?))?;
+        let volumes = volumes.into_iter().map(convert::listed).map(|mut volume| {
+            if has_lazy && !volume.directory {
+                volume.backup = self.backup_below(LayerId(volume.layer))?;
+            }
+            self.takeovers.with_client(volume)
+        });
         Ok(mds::ListVolumesReply { volumes: volumes.collect::<Result<_>>()?, more })
     }
 

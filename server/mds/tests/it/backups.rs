@@ -93,6 +93,9 @@ fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
             let bottom = grant.ancestry.last().map_or(grant.layer, |a| a.layer);
             assert_eq!(bottom, made.layer, "the backup is below the last of the ancestry");
         }
+        let listed = c.list_volumes(m::ListVolumesRequest::default()).await.expect("list");
+        let backups = Vec::from_iter(listed.into_inner().volumes.into_iter().map(|v| v.backup));
+        assert_eq!(backups, vec![Some(expected.clone()); 2]);
         let flatten = m::FlattenVolumeRequest { path: "c".into(), cancel: false };
         assert_eq!(refused(c.flatten_volume(flatten.clone()).await).0, MdsErrorKind::InUse);
         let list = c
