@@ -146,7 +146,10 @@ fn text(report: &SetupReport) -> String {
             ),
         });
     }
-    let units = report.units.join(" ");
+    let units = crate::output::joined(
+        report.units.iter().filter(|unit| !report.failed.contains(unit)),
+        " ",
+    );
     if report.started {
         lines.push(format!("running: {units}"));
     } else if report.new_units {
@@ -221,6 +224,9 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         root: &args.root,
     })
     .await?;
+    for unit in &report.failed {
+        context.out.warn(&format!("another disk did not start; see: journalctl -n 5 -u {unit}"));
+    }
     if !report.secure {
         context
             .out

@@ -89,6 +89,8 @@ pub struct SetupReport {
     pub new_mds: bool,
     /// Whether they were started.
     pub started: bool,
+    /// The units that did not start, of disks that the command neither named nor stopped.
+    pub failed: Vec<String>,
     /// Whether this host uses TLS.
     pub secure: bool,
     /// After a host's first run: a token with which one more storage host can join.
@@ -132,7 +134,9 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     }
     units::note_outdated(args.root, &plan.restarts)?;
     let restarts: Vec<String> = plan.restarts.iter().map(|(unit, _)| unit.clone()).collect();
-    let SetupPlan { mut write, folders, mut units, new_units, nodes, is_new_host, .. } = plan;
+    let SetupPlan {
+        mut write, folders, mut units, bystanders, new_units, nodes, is_new_host, ..
+    } = plan;
     let has_disks = units.iter().any(|unit| unit.starts_with(&plan::chunkserver_unit("")));
     if has_disks && !units::is_masked(args.root, WORKER_UNIT) {
         units.push(WORKER_UNIT.to_owned());
@@ -164,8 +168,9 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     // The file of the MDS comes last, so that an interrupted first run is repeated as one.
     write.iter().rev().try_for_each(|(name, text)| replace(&config_dir.join(name), text))?;
     written.extend(write.iter().map(|(name, _)| config_dir.join(name).display().to_string()));
+    let mut failed = vec![];
     if args.start {
-        units::start(&units, &restarts, systemctl)?;
+        failed = units::start(&units, &restarts, &bystanders, systemctl)?;
     }
     Ok(SetupReport {
         restarts,
@@ -174,6 +179,7 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         new_units,
         new_mds: args.new_mds,
         started: args.start,
+        failed,
         secure: request.tls.is_some(),
         token,
     })

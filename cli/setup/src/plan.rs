@@ -103,6 +103,8 @@ pub(super) struct SetupPlan {
     pub(super) folders: Vec<PathBuf>,
     /// The units of this host.
     pub(super) units: Vec<String>,
+    /// If the request names disks: the units of the other disks.
+    pub(super) bystanders: Vec<String>,
     /// Whether one of them is new.
     pub(super) new_units: bool,
     /// All MDS nodes that this host knows of.
@@ -217,6 +219,9 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
     }
     let mut folders: Vec<PathBuf> =
         request.disks.iter().map(|disk| disk.data_dir.clone()).collect();
+    let others =
+        known.iter().filter(|(_, it)| !folders.is_empty() && !folders.contains(&it.data_dir));
+    let bystanders = others.map(|(name, _)| chunkserver_unit(name)).collect();
     for disk in new_disks(request, &known, former.is_none())? {
         let file = chunkserver_path(&disk.name);
         let zone = zone(request, &disk, &known, files.chunkservers.is_empty())?;
@@ -237,6 +242,7 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
         write,
         folders,
         units: std::iter::once(MDS_UNIT.to_owned()).chain(chunkservers).collect(),
+        bystanders,
         new_units: former.is_none() || request.new_mds || known.len() > files.chunkservers.len(),
         nodes,
         former_nodes: former.iter().flat_map(|mds| &mds.peers).map(|p| p.addr.clone()).collect(),

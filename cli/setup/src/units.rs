@@ -70,25 +70,33 @@ pub(crate) fn note_outdated(root: &Path, restarts: &[(String, Address)]) -> Resu
 }
 
 /// Stops `restarts`, and starts all `units`. One that fails must not leave the others stopped, so
-/// this goes on, and returns the first error.
+/// this goes on, and returns the first error. `bystanders` that it has not stopped may fail,
+/// because a new disk often replaces a dead one. Returns those that did.
 pub(crate) fn start(
     units: &[String],
     restarts: &[String],
+    bystanders: &[String],
     mut systemctl: impl FnMut(&str, &str) -> Result<String>,
-) -> Result<()> {
+) -> Result<Vec<String>> {
     let stops =
         units.iter().rev().filter(|unit| restarts.contains(unit)).map(|unit| ("stop", unit));
     // Start sequentially, so that chunkserver ids follow the order of the disks.
     let starts = units.iter().map(|unit| ("enable --now", unit));
     let mut result = Ok(());
     let mut running = vec![];
+    let mut failed = vec![];
     for (verb, unit) in stops.chain(starts) {
         let done = systemctl(verb, unit).map(drop);
         if done.is_ok() && verb != "stop" {
             running.push(&unit[..]);
         }
-        result = result.and(done);
+        if done.is_err() && bystanders.contains(unit) && !restarts.contains(unit) {
+            failed.push(unit.clone());
+        } else {
+            result = result.and(done);
+        }
     }
+    let result = result.map(|()| failed);
     if running.is_empty() {
         result
     } else {
@@ -104,11 +112,22 @@ mod tests {
     fn a_dead_disk_does_not_leave_the_others_stopped() {
         let units = ["dead", "good"].map(str::to_owned);
         let mut calls = vec![];
-        let result = start(&units, &units, |verb, unit| {
+        let result = start(&units, &units, &units, |verb, unit| {
             calls.push(format!("{verb} {unit}"));
             if unit == "dead" { Err(fail::failure("no disk")) } else { Ok(String::new()) }
         });
         assert_eq!(result.expect_err("one has failed").chain(), "started only good: no disk");
         assert_eq!(calls, ["stop good", "stop dead", "enable --now dead", "enable --now good"]);
+    }
+
+    #[test]
+    fn a_dead_disk_fails_only_a_command_that_is_about_it() {
+        let units = ["dead", "new"].map(str::to_owned);
+        let systemctl = |_: &str, unit: &str| match unit {
+            "dead" => Err(fail::failure("no disk")),
+            _ => Ok(String::new()),
+        };
+        assert_eq!(start(&units, &[], &units[..1], systemctl).expect("started"), ["dead"]);
+        assert!(start(&units, &[], &units[1..], systemctl).is_err());
     }
 }
