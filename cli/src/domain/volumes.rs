@@ -52,6 +52,16 @@ pub(crate) async fn claim(mds: &MdsClient, disk: DiskId, owner: Owner) -> Result
     mds.hand_over_volume(request).await.map(drop).context("record the volume's owner")
 }
 
+/// Leaves a volume without an owner, if it has this one. The MDS refuses that while it is in use.
+pub(crate) async fn release(mds: &MdsClient, disk: DiskId, owner: &Owner) -> Result<()> {
+    if owner_of(&look_up(mds, disk).await?).is_some_and(|present| present.is(owner)) {
+        let path = disk.selector().to_string();
+        let request = mds::HandOverVolumeRequest { path, to: None, only_if_free: false };
+        mds.hand_over_volume(request).await.context("free the volume")?;
+    }
+    Ok(())
+}
+
 /// The volumes of [`Domain::writable`], in its order. Fails if one has another owner.
 pub(super) async fn of(mds: &MdsClient, domain: &Domain) -> Result<Vec<mds::Volume>> {
     let mut volumes = vec![];

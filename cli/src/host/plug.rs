@@ -1,12 +1,12 @@
 //! `ogee host plug`: attaches a volume and hotplugs it into a running libvirt VM.
 //!
 //! libvirt runs no hook on hotplug, so `virsh attach-device` alone is not enough. Invariant: if
-//! libvirt rejects the disk, the volume is detached again.
+//! libvirt rejects the disk, the volume is detached again, and a free one is free again.
 
 use super::ControlArgs;
 use super::hook::boot_record;
 use crate::domain::tools::virsh;
-use crate::domain::volumes::{claim, refuse_foreign};
+use crate::domain::volumes::{claim, refuse_foreign, release};
 use crate::domain::xml::Domain;
 use crate::error::ErrorKind;
 use crate::libvirt::{find_disk, protocol};
@@ -83,17 +83,28 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<()> {
 
     if domain.is_active {
         let owner = Some(domain.owner());
-        ask(
-            control,
-            Request::Attach(Attach { spec, steal: false, owner, boot: None, migrations: 0 }),
-        )
-        .await?;
-        if let Err(error) = boot_record::record(control, &domain.uuid).await.and_then(|_| add()) {
-            // Do not force: QEMU may have the disk. The daemon later detaches unused volumes anyway.
-            let detach = Detach { of: Which::Socket(socket), force: false, owner: None };
-            let _ = ask(control, Request::Detach(detach)).await;
-            return Err(error);
+        let attach = Attach { spec, steal: false, owner, boot: None, migrations: 0 };
+        let plugged: Result<()> = async {
+            ask(control, Request::Attach(attach)).await?;
+            let added = boot_record::record(control, &domain.uuid).await.and_then(|_| add());
+            if added.is_err() {
+                // Do not force: QEMU may have the disk. The daemon later detaches unused volumes.
+                let detach = Detach { of: Which::Socket(socket), force: false, owner: None };
+                let _ = ask(control, Request::Detach(detach)).await;
+            }
+            added
         }
+        .await;
+        let was_free = !read_only && volume.owner.is_none();
+        if plugged.is_err() && was_free && release(&mds, disk, &domain.owner()).await.is_err() {
+            // A host's certificate may not change owners.
+            return plugged.context(format!(
+                "the VM may still own it (an operator frees it: ogee volume hand-over {} \
+                 --to-nobody)",
+                disk.selector()
+            ));
+        }
+        plugged?;
     } else if read_only {
         add()?;
     } else {

@@ -76,6 +76,20 @@ fn vm_commands_touch_all_of_their_vm_and_nothing_else() -> Result<()> {
     expect("ogee volume info web; ogee nvme unexport web@s2", 0, "")?;
     expect("ogee vm rm web --json", 0, r#""kept":["data"]"#)?;
 
+    // libvirt refuses a disk for a running guest.
+    let control = cluster.path("host/control");
+    let serve = ["host", "serve", &format!("--control={}", control.display())];
+    let daemon = cluster.start_server("libvirt-vm-host", &control, &serve)?;
+    let live = format!("<domain id='1'><name>live</name><uuid>{UUID}</uuid></domain>");
+    std::fs::write(cluster.path("host/live.xml"), live)?;
+    let plug = "AT='virsh attach-device' DO='echo no slot >&2; exit 1' \
+                ogee host plug --control control --guest live";
+    for (volume, owner) in [("image", r#""owner":null"#), ("data", UUID)] {
+        expect(&format!("{plug} {volume}"), 1, "no slot")?;
+        expect(&format!("ogee volume info {volume} --space-timeout 0 --json"), 0, owner)?;
+    }
+    drop(daemon);
+
     expect("ogee tenant set acme --size 1G; ogee snapshot share image@v1", 0, "")?;
     for (who, code, text) in [
         ("host hv1", 10, "ogee access invite operator hv1-root"),
