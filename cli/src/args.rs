@@ -2,7 +2,7 @@
 
 mod help;
 
-use crate::connect::GlobalArgs;
+use crate::connect::{GlobalArgs, cluster_arguments};
 use crate::daemon::chunkserver::ChunkserverArgs;
 use crate::{
     Result, access, backup, checksum, cluster, console, daemon, dev, domain, export, host, image,
@@ -217,7 +217,7 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) 
     let arguments = domain::create::separate_options(&top, arguments);
     let matches = top.try_get_matches_from(arguments);
     let error = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => return Ok(Parsed::Run(Box::new(cli))),
+        Ok(cli) => return refuse_unused_globals(&cli).map(|()| Parsed::Run(Box::new(cli))),
         Err(error) => error,
     };
     match error.kind() {
@@ -228,6 +228,34 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) 
             Err(fail::usage("missing command; see: ogee --help"))
         }
         _ => Err(fail::usage(sentence(&error.render().to_string()))),
+    }
+}
+
+/// Some commands are no clients of a cluster, or learn of theirs in another way. They must not seem
+/// to obey the options that choose one.
+fn refuse_unused_globals(cli: &Cli) -> Result<()> {
+    const IN_FILE: &str = "this daemon has its settings in the file of --config";
+    const IN_FOLDER: &str = "--dir chooses the dev cluster";
+    let (used, why): (&[&str], _) = match &cli.command {
+        Command::Access(access::AccessCommand::Join { .. }) => {
+            (&[], "the token names the cluster, and --out DIR the folder for the certificate")
+        }
+        Command::Setup(_) => {
+            (&[], "setup writes to /etc/ogee, and --token or --join names the cluster")
+        }
+        Command::Mds(mds::MdsArgs { command: None, .. }) | Command::Chunkserver(_) => {
+            (&[], IN_FILE)
+        }
+        Command::Snapclone(_) => (&["--tls-dir"], IN_FILE),
+        Command::Dev(dev::DevCommand::Up(_)) => (&["--dir", "--mds"], IN_FOLDER),
+        Command::Dev(_) => (&["--dir"], IN_FOLDER),
+        Command::Tls(_) | Command::Manual(_) => (&[], "this command uses no cluster"),
+        _ => return Ok(()),
+    };
+    let mut given = cluster_arguments(&cli.global).into_iter().step_by(2);
+    match given.find(|name| used.iter().all(|it| name != *it)) {
+        Some(name) => Err(fail::usage(format!("omit {}: {why}", name.to_string_lossy()))),
+        None => Ok(()),
     }
 }
 
