@@ -200,8 +200,10 @@ test-renewal: deps programs ## twenty renewals of one-minute certificates under 
 test-migration: deps programs ## 50 live migrations over NBD, with cancels and killed daemons
 	OGEE_MIGRATIONS=50 $(CARGO) test $(DEV) --test vm -- --ignored migrate_nbd::
 
-# OGEE_BINARY=path tests that binary, and nothing is compiled.
-test-csi: $(if $(OGEE_BINARY),,deps programs) ## the CSI plugin under Kubernetes and Nomad (root)
+# OGEE_BINARY=path tests that binary, and nothing is compiled. OGEE_IMAGE=path tests a release's image.
+test-csi: $(if $(OGEE_BINARY),,deps compilers) ## the CSI plugin under Kubernetes and Nomad (root)
+	@.ci/install-deps.sh image
+	$(if $(OGEE_BINARY),,$(CARGO) build $(DEV) --lib --bins --example demo)
 	vm-tests/csi/platforms.sh "$(HOME)/.cache/ogee-csi" "$(or $(OGEE_BINARY),$(DEV_DIR)/ogee)"
 
 # OGEE_BINARY=path tests that binary and the lib_ogee.so beside it, and nothing is compiled.

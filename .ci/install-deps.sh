@@ -6,6 +6,7 @@
 #   .ci/install-deps.sh demo    also QEMU and the tools that make a guest image
 #   .ci/install-deps.sh soak    what `make soak` needs
 #   .ci/install-deps.sh rig     what `make test-libvirt`, `test-microvm` and `test-cinder` need
+#   .ci/install-deps.sh image   what packs the image for `make test-csi`
 #   .ci/install-deps.sh nvme    what `make test-nvme` needs
 #   .ci/install-deps.sh release what `make release` needs
 #   .ci/install-deps.sh         everything that `make test` needs
@@ -59,12 +60,13 @@ case ${1:-test} in
     soak) needed=("${demo[@]}" "${soak[@]}") ;;
     rig) needed=("${demo[@]}" "${rig[@]}") ;;
     nvme) needed=("${demo[@]}" "${nvme[@]}") ;;
+    image) needed=(mmdebstrap:mmdebstrap umoci:umoci) ;;
     release)
         grep -qx VERSION_CODENAME=bookworm /etc/os-release ||
             die "a release is built on Debian 12; use a container, or: make install install-units"
         needed=("${build[@]}" "${packers[@]}") ;;
     test) needed=("${build[@]}" "${demo[@]}" "${tests[@]}") ;;
-    *) die "unknown job $1; type build, demo, soak, rig, nvme, release or test" ;;
+    *) die "unknown job $1; type build, demo, soak, rig, nvme, image, release or test" ;;
 esac
 
 command -v cargo >/dev/null || die "cargo is missing; install Rust 1.95 or later with rustup"

@@ -103,7 +103,8 @@ Examples:
   ogee access group add kvm hv1 hv2
   ogee volume assign vm1 group:kvm
 
-The group `all` is built in. It has every host that has joined without --tenant or --all-volumes.";
+The group `all` is built in. It has every host that has joined without --tenant or --all-volumes,
+but no node that Kubernetes has enrolled.";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum GroupCommand {

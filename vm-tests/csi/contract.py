@@ -566,7 +566,7 @@ def a_group_snapshot_keeps_the_order_of_writes(n1, _):
 
 
 def a_probe_fails_for_a_fault_of_the_node_but_not_of_the_cluster(n1, _):
-    Daemon("logs/lonely", "ogee csi controller --endpoint lonely.sock --tls-dir tls/controller "
+    Daemon("logs/lonely", "ogee csi controller --endpoint lonely.sock --tls-dir secret "
            "--mds 127.0.0.1:1")
     Plugin("unix:lonely.sock").Probe()
     n1.cut_off()
@@ -595,10 +595,16 @@ def a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
 
 def test():
     global controller
-    operator = join("operator", "controller", "--tenant k8s")
+    operator = Path("secret")
+    operator.mkdir()
+    for name, text in ogee("csi secret prod --tenant k8s")["items"][0]["stringData"].items():
+        (operator / name).write_text(text)
+    run(f"openssl x509 -in secret/cert.pem -checkend {20 * 365 * 86400}")
+    assert not succeeds("ogee csi probe --endpoint csi.sock")
     Daemon("logs/controller", f"ogee csi controller --endpoint csi.sock --tls-dir {operator}")
     controller = Plugin("unix:csi.sock")
     same(controller.GetPluginInfo().name, "csi.ogee")
+    run("ogee csi probe --endpoint csi.sock")
     wide = join("host", "wide", "--all-volumes")
     assert succeeds(f"ogee csi node --endpoint x --tls-dir {wide} 2>&1 | grep 'does not fit'")
     say("volumes and snapshots")

@@ -1,27 +1,30 @@
 #!/usr/bin/python3 -B
-"""The manifests on Kubernetes, with two nodes that have kernels of their own:  kubernetes.py OGEE
+"""The chart on Kubernetes, with two nodes that have kernels of their own:  kubernetes.py OGEE IMAGE
 
-No package has the sidecars, so this file makes their calls. No base image is at hand either, so
-containers get the host's /usr.
+No package has the sidecars, so this file makes their calls. If the folder OGEE_CSI_SIDECARS has
+csi-provisioner, csi-attacher and csi-resizer, they run instead: outside the pod, but with its
+arguments and rights.
 """
 import hashlib
 import json
 import os
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
-import yaml
 
-from harness import MIB, ROOT
-from harness.cluster import mds
+from control_plane import (API, CHART, apply, create_secret, get, resource, start_api_server,
+                           write_kubeconfig)
+from harness import MIB
 from harness.commands import run, succeeds
 from harness.daemons import Daemon
 from harness.waiting import say, wait_for
-from nodes import BLOCK, EXT4, HERE, Node, Plugin, by_id, join, main, same
+from nodes import BLOCK, EXT4, HERE, TUNABLES, Node, Plugin, by_id, main, same
 
+SIDECARS = os.environ.get("OGEE_CSI_SIDECARS")
 # Appends the next number to a file and to a device, and then reports it.
 WRITER = """
 trap exit TERM
@@ -38,86 +41,75 @@ while :; do
 done"""
 
 
-def get(what):
-    return json.loads(run(f"kubectl get -o json {what}"))
-
-
-def apply(*objects):
-    run("kubectl apply -f -", json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
-
-
 def patch(what, change):
     run(f"kubectl patch {what} --type merge -p '{json.dumps(change)}'")
 
 
-def resource(kind, name, **spec):
-    return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
-
-
 def start_control_plane():
-    run("""
-        openssl genrsa -out accounts.key
-        echo test,admin,1,system:masters >tokens
-        kubectl config set-cluster c --server https://127.0.0.1:6443 --insecure-skip-tls-verify
-        kubectl config set-credentials u --token test
-        kubectl config set-context c --cluster c --user u
-        kubectl config use-context c""")
-    Daemon("logs/etcd", "etcd --data-dir /dev/shm/etcd")
-    Daemon("logs/apiserver", "kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir certs "
-           "--bind-address 127.0.0.1 --advertise-address 192.0.2.1 --token-auth-file tokens "
-           "--service-account-key-file accounts.key --service-account-issuer test "
-           "--service-account-signing-key-file accounts.key --allow-privileged "
-           "--service-cluster-ip-range 198.51.100.0/24 --disable-admission-plugins ServiceAccount "
-           "--kubelet-preferred-address-types InternalIP")
-    wait_for("the API server", lambda: succeeds("kubectl get --raw /readyz"), pause=2)
+    start_api_server()
     common = "--kubeconfig kubeconfig --leader-elect=false --secure-port 0"
-    Daemon("logs/manager", f"kube-controller-manager {common} --flex-volume-plugin-dir flex")
+    Daemon("logs/manager", f"kube-controller-manager {common} --flex-volume-plugin-dir flex "
+           "--root-ca-file certs/apiserver.crt")
     Daemon("logs/scheduler", f"kube-scheduler {common}")
 
 
-def make_images():
-    run(f"""
-        mkdir -p layer/opt/ogee layer/tmp image
-        ln -s usr/bin usr/sbin usr/lib usr/lib64 layer
-        ln -s /usr/local/bin/ogee layer/opt/ogee
-        cp '{ROOT}/integrations/csi/deploy/ogee-on-host' layer/opt/ogee
-        cp --parents /etc/mke2fs.conf layer
-        echo 'int pause(); int main() {{ pause(); }}' | cc -static -x c -o layer/pause -
-        tar -cf image/layer.tar -C layer .""")
+def make_pause_image():
+    run("""mkdir image
+        echo 'int pause(); int main() { pause(); }' | cc -static -x c -o pause -
+        tar -cf image/layer.tar pause""")
     layer = hashlib.sha256(Path("image/layer.tar").read_bytes()).hexdigest()
-    environment = ["PATH=/usr/local/bin:/usr/sbin:/usr/bin",
-                   "GLIBC_TUNABLES=glibc.cpu.hwcaps=-AVX512F,-AVX512VL"]
-    images = {"test.example/shell:1": "/pause", "test.example/ogee:1": "/opt/ogee/ogee"}
-    manifest = []
-    for number, (name, program) in enumerate(images.items()):
-        Path(f"image/{number}.json").write_text(json.dumps({
-            "architecture": "amd64", "os": "linux",
-            "config": {"Entrypoint": [program], "Env": environment},
-            "rootfs": {"type": "layers", "diff_ids": [f"sha256:{layer}"]}}))
-        manifest.append({"Config": f"{number}.json", "RepoTags": [name], "Layers": ["layer.tar"]})
-    Path("image/manifest.json").write_text(json.dumps(manifest))
-    run("cd image && tar -cf ../images.tar *")
+    Path("image/config.json").write_text(json.dumps({
+        "architecture": "amd64", "os": "linux", "config": {"Entrypoint": ["/pause"]},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{layer}"]}}))
+    Path("image/manifest.json").write_text(json.dumps([
+        {"Config": "config.json", "RepoTags": ["test.example/pause:1"], "Layers": ["layer.tar"]}]))
+    run("cd image && tar -cf ../pause.tar *")
 
 
-def adapt(pod, image):
-    """Keeps a pod's first container, and gives it the host's programs and network."""
-    del pod["containers"][1:]
+def image_name():
+    [image] = json.loads(run("tar -xOf ogee.tar index.json"))["manifests"]
+    return image["annotations"]["org.opencontainers.image.ref.name"]
+
+
+def adapt(pod):
+    """Fits a pod to nodes without a network for pods. Removes its sidecars, and returns them."""
+    pod["containers"], sidecars = pod["containers"][:1], pod["containers"][1:]
     pod["hostNetwork"] = True
-    pod["volumes"].append({"name": "usr", "hostPath": {"path": "/usr"}})
-    pod["containers"][0]["volumeMounts"].append({"name": "usr", "mountPath": "/usr"})
-    pod["containers"][0]["image"] = f"test.example/{image}:1"
+    variables = API | {"GLIBC_TUNABLES": TUNABLES}
+    for container in pod["containers"] + pod.get("initContainers", []):
+        container["image"] = image_name()
+        container.setdefault("env", []).extend({"name": n, "value": v} for n, v in variables.items())
+    return sidecars
 
 
 def install():
-    run("kubectl create namespace ogee-csi")
-    run(f"kubectl apply --dry-run=server -k '{ROOT}/integrations/csi/deploy'")
-    objects = list(yaml.safe_load_all(run(f"kubectl kustomize '{ROOT}/integrations/csi/deploy'")))
-    for one in objects:
-        if one["kind"] == "ConfigMap":
-            one["data"]["OGEE_MDS"] = mds()
-        if one["kind"] == "DaemonSet":
-            adapt(one["spec"]["template"]["spec"], "ogee")
-    apply(*objects)
+    """No pod starts before it is adapted. Returns the controller's sidecars."""
+    run(f"helm install ogee {CHART} --set controller.replicas=0,node.nodeSelector.not=yet")
+    node = get("-n ogee-csi daemonset/ogee-node")["spec"]
+    adapt(node["template"]["spec"])
+    node["template"]["spec"]["nodeSelector"]["not"] = None
+    patch("-n ogee-csi daemonset/ogee-node", {"spec": node})
+    controller = get("-n ogee-csi deployment/ogee-controller")["spec"]
+    sidecars = adapt(controller["template"]["spec"])
+    controller["template"]["spec"]["nodeSelector"]["kubernetes.io/hostname"] = "n1"
+    patch("-n ogee-csi deployment/ogee-controller", {"spec": controller | {"replicas": 1}})
+    return sidecars
+
+
+def start_plugins(n1, n2):
+    """Returns the processes of the real sidecars, if there are any."""
+    sidecars = install()
+    for node in n1, n2:
+        node.connect_to_plugin()
+    find = "ls /var/lib/kubelet/pods/*/volumes/*/socket/csi.sock"
+    wait_for("the controller", lambda: n1.succeeds(find), pause=2)
+    n1.run(f"ln -sf $({find}) /run/controller")
+    if not SIDECARS:
+        return []
+    write_kubeconfig("sidecars", run("kubectl -n ogee-csi create token ogee-controller"))
+    return [Daemon(f"logs/{one['name']}", [
+        f"{SIDECARS}/csi-{one['name']}", *one["args"], f"--csi-address={n1.address}:3",
+        "--kubeconfig=sidecars", "--leader-election-namespace=ogee-csi"]) for one in sidecars]
 
 
 def start_registrar():
@@ -155,22 +147,27 @@ def attacher(controller):
 
 
 def provision(controller, name, mode, capability, key=None):
+    """Makes a class and a claim of this name, and returns the handle of its volume."""
+    kind = get("storageclass/ogee") | {"metadata": {"name": name}}
     encryption, csi = {}, {"driver": "csi.ogee"}
     if key:
         Path("team.key").write_text(f"{key}\n")
         run("kubectl -n ogee-csi create secret generic keys --from-file=team=team.key")
         encryption = {"parameters": {"encryptionKey": "team"}, "secrets": {"team": key}}
-        csi["nodeStageSecretRef"] = {"name": "keys", "namespace": "ogee-csi"}
-    made = controller.CreateVolume(name=name, range={"min": 32 * MIB}, capabilities=[capability],
-                                   **encryption)
-    common = {"accessModes": ["ReadWriteOnce"], "storageClassName": "ogee", "volumeMode": mode}
+        secret = csi["nodeStageSecretRef"] = {"name": "keys", "namespace": "ogee-csi"}
+        kind["parameters"] |= encryption["parameters"] | {
+            f"csi.storage.k8s.io/{user}-secret-{field}": secret[field]
+            for user in ("provisioner", "node-stage") for field in secret}
+    common = {"accessModes": ["ReadWriteOnce"], "storageClassName": name, "volumeMode": mode}
     size = {"storage": "32Mi"}
-    apply(resource("PersistentVolume", name, capacity=size, **common,
-                   mountOptions=get("storageclass/ogee")["mountOptions"],
-                   csi={**csi, "volumeHandle": made.volume.id}),
-          resource("PersistentVolumeClaim", name, volumeName=name, **common,
-                   resources={"requests": size}))
-    return made.volume.id
+    if not SIDECARS:
+        made = controller.CreateVolume(name=name, range={"min": 32 * MIB},
+                                       capabilities=[capability], **encryption)
+        apply(resource("PersistentVolume", name, capacity=size, mountOptions=kind["mountOptions"],
+                       csi={**csi, "volumeHandle": made.volume.id}, **common))
+    apply(kind, resource("PersistentVolumeClaim", name, resources={"requests": size}, **common))
+    bound = wait_for("a volume", lambda: get(f"pvc/{name}")["spec"].get("volumeName"), pause=2)
+    return get(f"pv/{bound}")["spec"]["csi"]["volumeHandle"]
 
 
 class Writer:
@@ -188,7 +185,7 @@ class Writer:
         volumes.append({"name": "report", "hostPath": {"path": self.report}})
         pod = resource("Pod", name, containers=[container], volumes=volumes, restartPolicy="Never",
                        nodeSelector={"kubernetes.io/hostname": node.name})
-        adapt(pod["spec"], "shell")
+        adapt(pod["spec"])
         node.run(f"mkdir {self.report}; echo 0 >{self.report}/written")
         apply(pod)
         self.goes_on()
@@ -211,23 +208,20 @@ def capacity_seen_by_kubelet(node):
 
 
 def scenario(n1, n2):
-    say("the manifests start the plugins")
+    say("the chart starts the plugins, and the nodes enroll")
     wait_for("the nodes", lambda: succeeds("kubectl get node n1 n2"), pause=2)
-    run("kubectl label node n1 csi.ogee/controller=true")
-    install()
+    create_secret()
+    n1.start("forward", "socat TCP-LISTEN:3,fork UNIX:/run/controller")
+    sidecars = start_plugins(n1, n2)
     registrar = start_registrar()
     for node in n1, n2:
-        node.connect_to_plugin()
         node.start("registrar", "socat UNIX-LISTEN:/var/lib/kubelet/plugins_registry/ogee,fork "
                    "TCP:127.0.0.1:3")
         wait_for("the registration",
                  lambda: get(f"csinode/{node.name}")["spec"]["drivers"], pause=2)
-    find = "ls /var/lib/kubelet/pods/*/volumes/*/socket/csi.sock"
-    wait_for("the controller", lambda: n1.succeeds(find), pause=2)
-    n1.run(f"ln -s $({find}) /run/controller")
-    n1.start("forward", "socat TCP-LISTEN:3,fork UNIX:/run/controller")
     controller = Plugin(f"{n1.address}:3")
-    threading.Thread(target=attacher, args=[controller], daemon=True).start()
+    if not SIDECARS:
+        threading.Thread(target=attacher, args=[controller], daemon=True).start()
 
     say("a pod writes to a file system and to an encrypted device")
     files = provision(controller, "files", "Filesystem", EXT4)
@@ -244,23 +238,23 @@ def scenario(n1, n2):
     say("the file system grows")
     size = {"storage": "96Mi"}
     patch("pvc/files", {"spec": {"resources": {"requests": size}}})
-    controller.ControllerExpandVolume(volume=files, range={"min": 96 * MIB})
-    patch("pvc/files --subresource status", {"status": {
-        "allocatedResources": size, "allocatedResourceStatuses": {"storage": "NodeResizePending"}}})
-    patch("pv/files", {"spec": {"capacity": size}})
+    if not SIDECARS:
+        controller.ControllerExpandVolume(volume=files, range={"min": 96 * MIB})
+        pending = {"storage": "NodeResizePending"}
+        patch("pvc/files --subresource status",
+              {"status": {"allocatedResources": size, "allocatedResourceStatuses": pending}})
+        patch("pv/files", {"spec": {"capacity": size}})
     wait_for("the claim's size", lambda: get("pvc/files")["status"]["capacity"] == size, pause=2)
     wait_for("the statistics", lambda: capacity_seen_by_kubelet(n1) > 80 * MIB, pause=3)
 
-    say("the plugin's pod goes away, and the mappings stay")
+    say("the chart is uninstalled, and the mappings stay")
     before = n1.mappings()
-    selector = lambda value: {"spec": {"template": {"spec": {"nodeSelector": {"off": value}}}}}
-    patch("-n ogee-csi daemonset/node", selector("yes"))
-    wait_for("the plugins end",
-             lambda: not get("-n ogee-csi pod -l app=ogee-csi-node")["items"], pause=2)
+    for sidecar in sidecars:
+        sidecar.kill()
+    run("helm uninstall -n ogee-csi ogee")
+    wait_for("the plugins end", lambda: not get("-n ogee-csi pod")["items"], pause=2)
     first.goes_on()
-    patch("-n ogee-csi daemonset/node", selector(None))
-    for node in n1, n2:
-        node.connect_to_plugin()
+    start_plugins(n1, n2)
     same(n1.mappings(), before)
 
     say("the pod moves")
@@ -292,12 +286,11 @@ def scenario(n1, n2):
 
 
 def test():
-    os.environ["KUBECONFIG"] = os.path.abspath("kubeconfig")
-    join("operator", "controller", "--tenant k8s")
-    make_images()
+    os.symlink(sys.argv[2], "ogee.tar")
+    make_pause_image()
     start_control_plane()
     run(f"cp '{HERE}/node-kubelet' bin")
-    nodes = [Node(number, "1500M") for number in (1, 2)]
+    nodes = [Node(number, "2800M", enrolls=True) for number in (1, 2)]
     for node in nodes:
         node.start("kubelet", f"node-kubelet '{os.environ['PATH']}'")
     try:

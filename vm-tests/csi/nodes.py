@@ -24,6 +24,8 @@ from harness.namespaces import interrupt_on, is_isolated, isolate_in_scratch_fol
 from harness.waiting import listens, say, wait_for
 
 HERE = Path(__file__).resolve().parent
+# For containers; node-init says why.
+TUNABLES = "glibc.cpu.hwcaps=-AVX512F,-AVX512VL"
 EXT4 = {"mount": {"fs_type": "ext4", "flags": ["noatime"]}, "mode": {"code": 1}}
 XFS = {"mount": {"fs_type": "xfs"}, "mode": {"code": 1}}
 BLOCK = {"block": {}, "mode": {"code": 1}}
@@ -74,14 +76,15 @@ def refused(code, call, *arguments, **fields):
 
 
 class Node:
-    """A guest with the kernel's NBD driver and a host's certificate."""
+    """A guest with the kernel's NBD driver and, unless it `enrolls`, a host's certificate."""
 
     booted = []
 
-    def __init__(self, number, memory):
+    def __init__(self, number, memory, enrolls=False):
         self.name = f"n{number}"
         self.address = f"10.0.{number}.2"
-        self.certificate = join("host", self.name)
+        self.host = f"csi_prod_{self.name}" if enrolls else self.name
+        self.certificate = None if enrolls else join("host", self.name)
         self.plugin = None
         tap = self.name
         run(f"ip tuntap add {tap} mode tap && ip address add 10.0.{number}.1/24 dev {tap} && "
@@ -103,7 +106,7 @@ class Node:
         connect = "socat /dev/null UNIX:/var/lib/kubelet/plugins/csi.ogee/csi.sock"
         wait_for("the plugin", lambda: self.succeeds(connect), pause=0.5)
         self.plugin = Plugin(f"{self.address}:2")
-        same(self.plugin.NodeGetInfo().id, self.name)
+        same(self.plugin.NodeGetInfo().id, self.host)
 
     def attempt(self, script):
         with socket.create_connection((self.address, 1), TIMEOUT_SECONDS) as shell:
@@ -162,7 +165,7 @@ def main(test):
             '{ROOT}/scripts/copy-program.sh' '{binary()}' bin
             cp '{HERE}/node-init' bin
             ip link set lo up
-            mount -t tmpfs -o size=4G guests /dev/shm
+            mount -t tmpfs -o size=6G guests /dev/shm
             protoc -I '{ROOT}/integrations/csi' --python_out . csi.proto
             cc -O2 -shared -fPIC -Wl,-z,now -o xstate.so '{ROOT}/vm-tests/scripts/uml-xstate.c'""")
         # A build may replace the original while the test runs.

@@ -61,8 +61,8 @@ pub async fn join_into(dir: &Path, invitation: &Invitation) -> Result<()> {
     join(invitation).await?.store(dir).or_failure("store the certificate")
 }
 
-/// Uses up an invitation. The new key never leaves this host.
-async fn join(invitation: &Invitation) -> Result<Credentials> {
+/// Uses up an invitation. The MDS never sees the new key.
+pub async fn join(invitation: &Invitation) -> Result<Credentials> {
     if invitation.has_expired() {
         return Err(fail::usage("the token has expired; make a new one: ogee access invite"));
     }

@@ -9,6 +9,7 @@
 //! | `groups.rs` | group snapshots |
 //! | `node.rs` | staging and publishing |
 //! | `mappings.rs` | the node's devices, through `ogee nbd` |
+//! | `enrollment.rs`, `kubernetes.rs` | how a node gets its certificate |
 //! | `mounts.rs` | the mount table |
 //! | `file_system.rs` | making and growing ext4 and XFS |
 //! | `fsck.rs` | checking them |
@@ -19,14 +20,17 @@
 
 mod call;
 mod controller;
+mod enrollment;
 mod file_system;
 mod fsck;
 mod groups;
 mod handles;
 mod keys;
+mod kubernetes;
 mod mappings;
 mod mounts;
 mod node;
+mod probe;
 mod readers;
 mod request;
 
@@ -35,7 +39,10 @@ mod wire {
     tonic::include_proto!("csi.v1");
 }
 
+pub use enrollment::{EnrollmentError, NodeSigner, enroll};
+pub use kubernetes::KubernetesApi;
 pub use mappings::{MapCommand, owns_mapping};
+pub use probe::probe;
 
 use call::Reply;
 use ogee_sdk::Client;

@@ -1,5 +1,5 @@
-//! The node's devices. `ogee nbd` keeps them, in processes that outlive the plugin. That may be the
-//! host's `ogee`, of another version, so we use only its command line and its JSON.
+//! The node's devices. `ogee nbd` keeps them, in processes that outlive the plugin. It may run outside
+//! our container, so we use only its command line and its JSON.
 //!
 //! Invariants: we never steal a volume. We unmap by force only when the device has lost its volume
 //! for good, so that its unwritten data has nowhere to go, or when it is read-only and outdated.
