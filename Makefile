@@ -131,6 +131,7 @@ test-fresh: ## `make demo test` as an ordinary user of a new Debian 13 (root; ov
 
 clippy: compilers
 	cargo fmt --all --check
+	python3 bindings/drift.py
 	@$(PHASE) clippy $(CARGO) clippy $(ALL) --all-targets -- -D warnings
 
 # With --examples the dependencies get the same features as for clippy, and are not checked again.

@@ -32,7 +32,7 @@ int main(int argc, char **argv) {
     const char *old = argv[3];
     ogee_client *client;
     ogee_volume *snapshot;
-    check(ogee_connect(NULL, 0, &client));
+    check(ogee_connect(NULL, &client));
     check(ogee_open(client, argv[1], 0, &snapshot));
     file = open(argv[2], old ? O_WRONLY : O_WRONLY | O_CREAT | O_TRUNC, 0600);
     if (file < 0 || ftruncate(file, ogee_size(snapshot))) err(1, "%s", argv[2]);

@@ -17,8 +17,9 @@ int main(void) {
     ogee_client *client;
     ogee_volume *disk;
     char page[4096] = "hello";
-    check(ogee_connect(NULL, 0, &client));
-    check(ogee_create(client, "golden", 1 << 30, &(ogee_options){.flags = OGEE_EXIST_OK}, NULL));
+    check(ogee_connect(NULL, &client));
+    ogee_options options = OGEE_INIT(ogee_options, .flags = OGEE_EXIST_OK);
+    check(ogee_create(client, "golden", 1 << 30, &options, NULL));
     check(ogee_snapshot(client, "golden", "v1", OGEE_EXIST_OK, NULL));
     check(ogee_clone(client, "golden@v1", "from-c", 0, NULL, NULL));
 

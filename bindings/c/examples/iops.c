@@ -32,14 +32,14 @@ int main(int argc, char **argv) {
     if (argc != 3) errx(2, "usage: iops VOLUME COUNT");
     count = atol(argv[2]);
     ogee_client *client;
-    check(ogee_connect(NULL, 0, &client));
+    check(ogee_connect(NULL, &client));
     check(ogee_open(client, argv[1], 0, &volume));
     check(ogee_queue_new(&queue));
     double began = now();
     for (int slot = 0; slot < DEPTH; slot++) start(slot);
     for (long done = 0; done < count;) {
         ogee_completion ended[DEPTH];
-        int n = ogee_queue_reap(queue, ended, DEPTH);
+        int n = ogee_queue_reap(queue, ended, DEPTH, sizeof *ended);
         check(n);
         if (n == 0) poll(&(struct pollfd){ogee_queue_fd(queue), POLLIN}, 1, -1);
         for (int i = 0; i < n; i++, done++) {

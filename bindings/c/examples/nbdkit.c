@@ -27,7 +27,7 @@ static int configure(const char *key, const char *value) {
 // Handles do not survive the fork by which nbdkit goes into the background.
 static int attach(void) {
     ogee_client *client;
-    if (answer(ogee_connect(NULL, 0, &client))) return -1;
+    if (answer(ogee_connect(NULL, &client))) return -1;
     int result = answer(ogee_open(client, name, OGEE_WRITE, &volume));
     ogee_disconnect(client);
     return result;

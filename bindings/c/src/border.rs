@@ -1,4 +1,4 @@
-//! Converts arguments and errors between C and Rust.
+//! Converts the arguments that C gives, and the errors that it gets.
 
 use ogee_sdk::{Error, ErrorKind, Labels, Result};
 use std::cell::RefCell;
@@ -72,25 +72,60 @@ pub(crate) unsafe fn list_of(list: *const c_char) -> Result<Vec<String>> {
     Ok(optional_text(list)?.into_iter().flat_map(|it| it.split(',')).map(String::from).collect())
 }
 
-pub(crate) unsafe fn labels_of(mut next: *const *const c_char) -> Result<Labels> {
-    let mut labels = Labels::new();
+/// An array that ends with NULL. NULL itself is the empty one.
+pub(crate) unsafe fn array_of<T: From<String>>(mut next: *const *const c_char) -> Result<Vec<T>> {
+    let mut all = vec![];
     while !next.is_null()
-        && let Some(label) = optional_text(*next)?
+        && let Some(text) = optional_text(*next)?
     {
-        let (key, value) =
-            label.split_once('=').ok_or_else(|| invalid("write a label as key=value"))?;
-        labels.insert(key.to_owned(), value.to_owned());
+        all.push(text.to_owned().into());
         next = next.add(1);
     }
-    Ok(labels)
+    Ok(all)
 }
 
-/// Calls `body` with the labels as C reads them.
-pub(crate) fn with_labels<T>(labels: &Labels, body: impl FnOnce(*const *const c_char) -> T) -> T {
-    let texts: Vec<_> =
-        labels.iter().map(|(key, value)| c_string(&format!("{key}={value}"))).collect();
-    let array: Vec<_> = texts.iter().map(|text| text.as_ptr()).chain([std::ptr::null()]).collect();
-    body(array.as_ptr())
+pub(crate) unsafe fn labels_of(labels: *const *const c_char) -> Result<Labels> {
+    let split = |label: String| match label.split_once('=') {
+        Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
+        None => Err(invalid("write a label as key=value")),
+    };
+    array_of(labels)?.into_iter().map(split).collect()
+}
+
+/// The limit of a listing, where 0 is none.
+pub(crate) const fn limit_of(limit: usize) -> usize {
+    if limit == 0 { usize::MAX } else { limit }
+}
+
+/// Refuses what cannot be the size of one of our structs, such as that of a pointer.
+pub(crate) fn check_struct_size(size: usize) -> Result<()> {
+    if (16..=4096).contains(&size) && size.is_multiple_of(8) {
+        return Ok(());
+    }
+    Err(invalid(format!("{size} is not the size of this struct; use OGEE_INIT or sizeof")))
+}
+
+/// Copies a struct that may come from an older or a newer `ogee.h`. What the caller lacks is zero,
+/// and so is all of it for NULL. What this library lacks must be zero, so no option is ignored.
+///
+/// `T` begins with `struct_size`, and all zeros are a valid `T`. It has no padding, or a later
+/// field could get an old program's garbage: `bindings/drift.py` checks that.
+pub(crate) unsafe fn struct_of<T>(theirs: *const T) -> Result<T> {
+    let mut ours = std::mem::MaybeUninit::<T>::zeroed();
+    if !theirs.is_null() {
+        let size = theirs.cast::<usize>().read();
+        check_struct_size(size)?;
+        let known = size.min(size_of::<T>());
+        if bytes(theirs.cast(), size)?[known..].iter().any(|byte| *byte != 0) {
+            return Err(invalid("an option is newer than this libogee; upgrade the library"));
+        }
+        ours.as_mut_ptr().cast::<u8>().copy_from_nonoverlapping(theirs.cast(), known);
+    }
+    Ok(ours.assume_init())
+}
+
+pub(crate) unsafe fn optional_struct<T>(theirs: *const T) -> Result<Option<T>> {
+    (!theirs.is_null()).then(|| struct_of(theirs)).transpose()
 }
 
 /// The start of an array in a form that a slice accepts. An empty one may be NULL.

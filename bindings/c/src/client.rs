@@ -1,17 +1,19 @@
 //! Connections, and the life cycle of volumes and snapshots.
 
 use crate::border::{
-    LAST_ERROR, c_string, flags_of, given, guarded, invalid, labels_of, optional_text, text,
-    with_labels, without_signals,
+    LAST_ERROR, array_of, flags_of, given, guarded, invalid, labels_of, optional_text, struct_of,
+    text, without_signals,
 };
+use crate::limits::{limits_of, ogee_limits};
+use crate::lookups::{ogee_info_callback, snapshot_info};
+use crate::results::visit;
 use ogee_sdk::blocking::Client;
 use ogee_sdk::{
-    CloneOptions, Config, CreateOptions, DeleteOptions, Labels, ListOptions, RestoreOptions,
-    RollbackOptions, SnapshotInfo, VolumeInfo,
+    CloneOptions, Config, CreateOptions, DeleteOptions, RestoreOptions, RollbackOptions,
 };
-use ogee_snapclone::{Repositories, service::chain};
+use ogee_snapclone::Repositories;
+use ogee_snapclone::service::chain;
 use std::ffi::{c_char, c_int, c_void};
-use std::ptr::null;
 use std::time::Duration;
 
 /// A creation succeeds if exactly that volume or snapshot exists already.
@@ -36,14 +38,54 @@ pub const OGEE_ALL: u32 = 256;
 pub const OGEE_DRY_RUN: u32 = 512;
 /// Use a standby even if a loss at this site has spoilt its last round.
 pub const OGEE_ACCEPT_DAMAGE: u32 = 1024;
+/// Let several hosts write to an export. They must coordinate their writes themselves.
+pub const OGEE_SHARED: u32 = 2048;
+/// These hosts must prove a secret with DH-HMAC-CHAP. The cluster makes it.
+pub const OGEE_CHAP: u32 = 4096;
+/// Do not wait until a clone has moved to its pool. It is usable at once.
+pub const OGEE_NO_WAIT: u32 = 8192;
+/// Leave out the contents of subfolders.
+pub const OGEE_SHALLOW: u32 = 16384;
+/// All volumes of a policy share one consistency point. The disks of one VM always do.
+pub const OGEE_TOGETHER: u32 = 32768;
+/// Clones arrive as full copies, so the peer cannot read what they were cloned from.
+pub const OGEE_FLATTEN_CLONES: u32 = 65536;
 
 /// A connection to a cluster.
 pub struct ogee_client(pub(crate) Client);
 
+/// How to reach a cluster. What is NULL is found as the ogee command finds it.
+#[repr(C)]
+pub struct ogee_config {
+    /// Set by OGEE_INIT.
+    pub struct_size: usize,
+    /// "HOST:PORT,...".
+    pub mds: *const c_char,
+    /// The folder of a cluster that `ogee dev up` has made.
+    pub dev_dir: *const c_char,
+    /// A folder with ca.pem, cert.pem and key.pem.
+    pub tls_dir: *const c_char,
+    /// The folder with the keys of encrypted volumes, each as NAME.key.
+    pub key_dir: *const c_char,
+    /// A shell command that prints the key $OGEE_KEY_NAME, for keys that have no file.
+    pub key_command: *const c_char,
+    /// snapclone's configuration, to open volumes during their lazy restores. By default the file
+    /// that OGEE_REPO_CONFIG names.
+    pub repo_config: *const c_char,
+    /// With 0, IO waits for as long as it takes.
+    pub io_timeout_ms: u64,
+}
+
+/// Gets one string.
+pub type ogee_text_callback =
+    Option<unsafe extern "C" fn(text: *const c_char, context: *mut c_void) -> c_int>;
+
 /// Options of a new volume. Zero and NULL select the defaults.
 #[repr(C)]
 pub struct ogee_options {
-    /// OGEE_EXIST_OK.
+    /// Set by OGEE_INIT.
+    pub struct_size: usize,
+    /// OGEE_EXIST_OK, and for clones OGEE_NO_WAIT.
     pub flags: u32,
     /// 512 or 4096. Not for clones.
     pub sector_bytes: u32,
@@ -53,78 +95,19 @@ pub struct ogee_options {
     pub labels: *const *const c_char,
     /// Encrypts it with the key of this name. Not for clones.
     pub key: *const c_char,
+    /// Its rate limits. Not for clones.
+    pub limits: *const ogee_limits,
 }
 
-const DEFAULTS: ogee_options =
-    ogee_options { flags: 0, sector_bytes: 0, pool: null(), labels: null(), key: null() };
-
-/// A volume or a snapshot. Later versions may add fields at the end.
+/// Options of a restore.
 #[repr(C)]
-pub struct ogee_info {
-    /// The volume's path, or "VOLUME@name".
-    pub name: *const c_char,
-    /// The id of the volume.
-    pub volume_id: u64,
-    /// The id of the snapshot; 0 for a volume.
-    pub snapshot_id: u64,
-    /// Its size.
-    pub size_bytes: u64,
-    /// Milliseconds since 1970.
-    pub created_unix_ms: u64,
-    /// What a clone shares data with, until it is flattened. Otherwise empty.
-    pub parent: *const c_char,
-    /// Its labels.
-    pub labels: *const *const c_char,
-    /// Whether the volume has a writer.
-    pub attached: bool,
-    /// The volume's pool; empty for a snapshot.
+pub struct ogee_restore_options {
+    /// Set by OGEE_INIT.
+    pub struct_size: usize,
+    /// The pool of a new volume.
     pub pool: *const c_char,
-}
-
-/// Gets one volume or snapshot.
-pub type ogee_info_callback =
-    Option<unsafe extern "C" fn(info: *const ogee_info, context: *mut c_void) -> c_int>;
-
-struct Visitor(unsafe extern "C" fn(*const ogee_info, *mut c_void) -> c_int, *mut c_void);
-
-impl Visitor {
-    unsafe fn volume(&self, v: &VolumeInfo) -> c_int {
-        let name = c_string(&v.path);
-        let parent = c_string(&v.parent);
-        let pool = c_string(&v.pool);
-        with_labels(&v.labels, |labels| {
-            let info = ogee_info {
-                name: name.as_ptr(),
-                volume_id: v.id,
-                snapshot_id: 0,
-                size_bytes: v.size_bytes,
-                created_unix_ms: v.created_unix_ms,
-                parent: parent.as_ptr(),
-                labels,
-                attached: v.attached,
-                pool: pool.as_ptr(),
-            };
-            self.0(&raw const info, self.1)
-        })
-    }
-
-    unsafe fn snapshot(&self, s: &SnapshotInfo) -> c_int {
-        let name = c_string(&format!("{}@{}", s.volume, s.name));
-        with_labels(&s.labels, |labels| {
-            let info = ogee_info {
-                name: name.as_ptr(),
-                volume_id: s.volume_id,
-                snapshot_id: s.id,
-                size_bytes: s.size_bytes,
-                created_unix_ms: s.created_unix_ms,
-                parent: c"".as_ptr(),
-                labels,
-                attached: false,
-                pool: c"".as_ptr(),
-            };
-            self.0(&raw const info, self.1)
-        })
-    }
+    /// The most bytes per second to read from the repository; 0 is no limit.
+    pub throttle: u64,
 }
 
 pub(crate) fn give(id: u64, place: Option<&mut u64>) -> c_int {
@@ -140,29 +123,57 @@ pub extern "C" fn ogee_last_error() -> *const c_char {
     LAST_ERROR.try_with(|last| last.borrow().as_ptr()).unwrap_or(c"".as_ptr())
 }
 
-/// Connects to `host:port[,host:port]`. With NULL, finds the cluster as the ogee command does.
-/// With an `io_timeout_ms` of 0, IO waits for as long as it takes.
-/// To open volumes during their lazy restores, name snapclone's configuration in OGEE_REPO_CONFIG.
-/// OGEE_KEY_DIR and OGEE_KEY_COMMAND give the keys of encrypted volumes. A missing one is -ENOKEY.
+/// Connects to a cluster. `config` may be NULL.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_connect(
-    mds: *const c_char,
-    io_timeout_ms: u32,
+    config: *const ogee_config,
     client: Option<&mut *mut ogee_client>,
 ) -> c_int {
     guarded(|| {
         let client = given(client)?;
-        let timeout = (io_timeout_ms > 0).then(|| Duration::from_millis(io_timeout_ms.into()));
+        let c = struct_of(config)?;
+        let timeout = (c.io_timeout_ms > 0).then(|| Duration::from_millis(c.io_timeout_ms));
         let mut config = Config::new().io_timeout(timeout);
-        if let Some(mds) = optional_text(mds)? {
+        if let Some(mds) = optional_text(c.mds)? {
             config = config.mds(mds);
         }
-        if let Some(file) = std::env::var_os("OGEE_REPO_CONFIG").filter(|file| !file.is_empty()) {
-            let unusable = |e| invalid(format!("OGEE_REPO_CONFIG: {}", chain(&e)));
+        if let Some(dir) = optional_text(c.dev_dir)? {
+            config = config.dev_dir(dir);
+        }
+        if let Some(dir) = optional_text(c.tls_dir)? {
+            config = config.tls_dir(dir);
+        }
+        if let Some(dir) = optional_text(c.key_dir)? {
+            config = config.key_dir(dir);
+        }
+        if let Some(command) = optional_text(c.key_command)? {
+            config = config.key_command(command);
+        }
+        let file = optional_text(c.repo_config)?.map(std::ffi::OsString::from);
+        let file = file.or_else(|| std::env::var_os("OGEE_REPO_CONFIG"));
+        if let Some(file) = file.filter(|file| !file.is_empty()) {
+            let unusable = |e| invalid(format!("{}: {}", file.display(), chain(&e)));
             config = config.repositories(Repositories::load(file.as_ref()).map_err(unusable)?);
         }
         *client =
             Box::into_raw(Box::new(ogee_client(without_signals(|| Client::connect(&config))?)));
+        Ok(0)
+    })
+}
+
+/// Makes a second client on the same connection, which alone has one more key. `secret` is what the
+/// key's file would hold. Free both with ogee_disconnect.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_with_key(
+    client: Option<&ogee_client>,
+    name: *const c_char,
+    secret: *const c_char,
+    second: Option<&mut *mut ogee_client>,
+) -> c_int {
+    guarded(|| {
+        let second = given(second)?;
+        let made = given(client)?.0.with_key(text(name)?, text(secret)?)?;
+        *second = Box::into_raw(Box::new(ogee_client(made)));
         Ok(0)
     })
 }
@@ -182,19 +193,22 @@ pub unsafe extern "C" fn ogee_create(
     client: Option<&ogee_client>,
     path: *const c_char,
     size_bytes: u64,
-    options: Option<&ogee_options>,
+    options: *const ogee_options,
     id: Option<&mut u64>,
 ) -> c_int {
     guarded(|| {
-        let o = options.unwrap_or(&DEFAULTS);
+        let o = struct_of(options)?;
         let [exist_ok] = flags_of(o.flags, [OGEE_EXIST_OK])?;
         let options = CreateOptions::new()
             .exist_ok(exist_ok)
             .sector_bytes((o.sector_bytes > 0).then_some(o.sector_bytes))
             .pool(optional_text(o.pool)?.unwrap_or_default())
             .encrypt(optional_text(o.key)?)
+            .limits(limits_of(o.limits)?)
             .labels(labels_of(o.labels)?);
-        Ok(give(given(client)?.0.create_volume(text(path)?, size_bytes, &options)?.id, id))
+        let client = given(client)?;
+        let path = text(path)?;
+        Ok(give(without_signals(|| client.0.create_volume(path, size_bytes, &options))?.id, id))
     })
 }
 
@@ -205,16 +219,20 @@ pub unsafe extern "C" fn ogee_clone(
     source: *const c_char,
     path: *const c_char,
     size_bytes: u64,
-    options: Option<&ogee_options>,
+    options: *const ogee_options,
     id: Option<&mut u64>,
 ) -> c_int {
     guarded(|| {
-        let o = options.unwrap_or(&DEFAULTS);
+        let o = struct_of(options)?;
         if o.sector_bytes != 0 || !o.key.is_null() {
             return Err(invalid("a clone has the sector size and the key of its source"));
         }
-        let [exist_ok] = flags_of(o.flags, [OGEE_EXIST_OK])?;
+        if !o.limits.is_null() {
+            return Err(invalid("set the limits of a clone with ogee_set_limits"));
+        }
+        let [exist_ok, no_wait] = flags_of(o.flags, [OGEE_EXIST_OK, OGEE_NO_WAIT])?;
         let options = CloneOptions::new()
+            .wait(!no_wait)
             .pool(optional_text(o.pool)?.unwrap_or_default())
             .exist_ok(exist_ok)
             .size_bytes((size_bytes > 0).then_some(size_bytes))
@@ -243,8 +261,27 @@ pub unsafe extern "C" fn ogee_snapshot(
     })
 }
 
+/// Takes up to 64 snapshots, each "VOLUME@name", at one moment: all or none. Then the callback,
+/// unless it is NULL, gets each.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_snapshot_group(
+    client: Option<&ogee_client>,
+    snapshots: *const *const c_char,
+    callback: ogee_info_callback,
+    context: *mut c_void,
+) -> c_int {
+    guarded(|| {
+        let made = given(client)?.0.create_snapshot_group(&array_of(snapshots)?)?;
+        if callback.is_none() {
+            return Ok(0);
+        }
+        visit(&made, callback, context, snapshot_info)
+    })
+}
+
 /// Moves a volume or a snapshot to the trash. Clones keep their data, and snapshots outlive their
-/// volume. Flags: OGEE_PERMANENTLY, OGEE_FORCE, OGEE_WITH_SNAPSHOTS.
+/// volume. Flags: OGEE_PERMANENTLY, OGEE_FORCE, OGEE_WITH_SNAPSHOTS. Returns 1 if it took the
+/// volume from a writer, and some replicas are down and do not know that yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_delete(
     client: Option<&ogee_client>,
@@ -256,46 +293,49 @@ pub unsafe extern "C" fn ogee_delete(
             flags_of(flags, [OGEE_PERMANENTLY, OGEE_FORCE, OGEE_WITH_SNAPSHOTS])?;
         let options =
             DeleteOptions::new().permanently(permanently).force(force).with_snapshots(all);
-        match text(name)? {
+        let deleted = match text(name)? {
             snapshot if snapshot.contains('@') => {
                 given(client)?.0.delete_snapshot(snapshot, &options)?
             }
             volume => given(client)?.0.delete_volume(volume, &options)?,
         };
-        Ok(0)
+        Ok(deleted.unfenced.into())
     })
 }
 
-/// Gives a volume the content and size of its snapshot. Flags: OGEE_FORCE, OGEE_WHOLE_GROUP.
+/// Gives up to 64 volumes the content and size of these snapshots: all or none. What they held
+/// goes to the trash. Flags: OGEE_FORCE, OGEE_WHOLE_GROUP.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_rollback(
     client: Option<&ogee_client>,
-    snapshot: *const c_char,
+    snapshots: *const *const c_char,
     flags: u32,
 ) -> c_int {
     guarded(|| {
         let [force, all] = flags_of(flags, [OGEE_FORCE, OGEE_WHOLE_GROUP])?;
         let options = RollbackOptions::new().force(force).whole_group(all);
-        given(client)?.0.rollback(&[text(snapshot)?.into()], &options).map(|_| 0)
+        given(client)?.0.rollback(&array_of(snapshots)?, &options).map(|_| 0)
     })
 }
 
 /// Queues a restore as a task of snapclone, which knows `repository` by this name. `backup` is an
-/// id, or a volume for its newest backup. Flags: OGEE_LAZY, OGEE_REPLACE. `pool` may be NULL.
+/// id, or a volume for its newest backup. Flags: OGEE_LAZY, OGEE_REPLACE. `options` may be NULL.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_start_restore(
     client: Option<&ogee_client>,
     repository: *const c_char,
     backup: *const c_char,
     volume: *const c_char,
-    pool: *const c_char,
+    options: *const ogee_restore_options,
     flags: u32,
     task: Option<&mut u64>,
 ) -> c_int {
     guarded(|| {
         let [lazy, replace] = flags_of(flags, [OGEE_LAZY, OGEE_REPLACE])?;
-        let pool = optional_text(pool)?.unwrap_or_default();
-        let options = RestoreOptions::new().lazy(lazy).replace(replace).pool(pool);
+        let o = struct_of(options)?;
+        let pool = optional_text(o.pool)?.unwrap_or_default();
+        let options =
+            RestoreOptions::new().lazy(lazy).replace(replace).pool(pool).throttle(o.throttle);
         let client = &given(client)?.0;
         let made = client.start_restore(text(repository)?, text(backup)?, text(volume)?, &options);
         Ok(give(made?, task))
@@ -350,74 +390,57 @@ pub unsafe extern "C" fn ogee_flatten(
     guarded(|| given(client)?.0.flatten(text(volume)?).map(|_| 0))
 }
 
-/// Sets a label of a volume or snapshot. A NULL `value` removes it.
+/// Stops a flatten, if one runs. The next one does not copy the same data again.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_set_label(
-    client: Option<&ogee_client>,
-    name: *const c_char,
-    key: *const c_char,
-    value: *const c_char,
-) -> c_int {
-    guarded(|| {
-        let key = text(key)?.to_owned();
-        let set =
-            Labels::from_iter(optional_text(value)?.map(|value| (key.clone(), value.to_owned())));
-        given(client)?.0.set_labels(text(name)?, &set, &[key]).map(|()| 0)
-    })
-}
-
-/// Looks up one volume or snapshot.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_stat(
-    client: Option<&ogee_client>,
-    name: *const c_char,
-    callback: ogee_info_callback,
-    context: *mut c_void,
-) -> c_int {
-    guarded(|| {
-        let visitor = Visitor(given(callback)?, context);
-        Ok(match text(name)? {
-            snapshot if snapshot.contains('@') => {
-                visitor.snapshot(&given(client)?.0.snapshot(snapshot)?)
-            }
-            volume => visitor.volume(&given(client)?.0.volume(volume)?),
-        })
-    })
-}
-
-/// Lists the volumes below a folder that have all these labels. Both may be NULL.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_list_volumes(
-    client: Option<&ogee_client>,
-    folder: *const c_char,
-    labels: *const *const c_char,
-    callback: ogee_info_callback,
-    context: *mut c_void,
-) -> c_int {
-    guarded(|| {
-        let visitor = Visitor(given(callback)?, context);
-        let options = ListOptions::new()
-            .folder(optional_text(folder)?.unwrap_or_default())
-            .labels(labels_of(labels)?);
-        let all = given(client)?.0.list_volumes(&options)?.volumes;
-        Ok(all.iter().map(|v| visitor.volume(v)).find(|stop| *stop != 0).unwrap_or(0))
-    })
-}
-
-/// Lists the snapshots of a volume, oldest first. With NULL, those of all volumes.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_list_snapshots(
+pub unsafe extern "C" fn ogee_cancel_flatten(
     client: Option<&ogee_client>,
     volume: *const c_char,
-    callback: ogee_info_callback,
-    context: *mut c_void,
+) -> c_int {
+    guarded(|| given(client)?.0.cancel_flatten(text(volume)?).map(|_| 0))
+}
+
+/// Removes the labels of a volume or snapshot whose keys are in `remove`, and then sets some. The
+/// others stay. Both arrays may be NULL.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_set_labels(
+    client: Option<&ogee_client>,
+    name: *const c_char,
+    set: *const *const c_char,
+    remove: *const *const c_char,
 ) -> c_int {
     guarded(|| {
-        let visitor = Visitor(given(callback)?, context);
-        let all = match optional_text(volume)? {
-            Some(volume) => given(client)?.0.snapshots(volume)?,
-            None => given(client)?.0.list_snapshots(&Labels::new(), 0, usize::MAX)?,
-        };
-        Ok(all.iter().map(|s| visitor.snapshot(s)).find(|stop| *stop != 0).unwrap_or(0))
+        given(client)?.0.set_labels(text(name)?, &labels_of(set)?, &array_of(remove)?).map(|()| 0)
+    })
+}
+
+/// Takes a volume from a writer that is gone, or with OGEE_FORCE from any. That writer can never
+/// write again. Returns 1 if there was one. After -EHOSTUNREACH, repeat the call.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_detach(
+    client: Option<&ogee_client>,
+    volume: *const c_char,
+    flags: u32,
+) -> c_int {
+    guarded(|| {
+        let [force] = flags_of(flags, [OGEE_FORCE])?;
+        Ok(given(client)?.0.detach_volume(text(volume)?, force)?.is_some().into())
+    })
+}
+
+/// Changes the key that opens an encrypted volume. This rewrites no data. For as long as the trash
+/// would keep the volume, the former key is enough for another rekey, unless an admin gives
+/// OGEE_PERMANENTLY.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_rekey(
+    client: Option<&ogee_client>,
+    volume: *const c_char,
+    key: *const c_char,
+    flags: u32,
+) -> c_int {
+    guarded(|| {
+        let [permanently] = flags_of(flags, [OGEE_PERMANENTLY])?;
+        let client = given(client)?;
+        let [volume, key] = [text(volume)?, text(key)?];
+        without_signals(|| client.0.rekey_volume(volume, key, permanently)).map(|_| 0)
     })
 }

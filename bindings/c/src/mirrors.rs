@@ -1,10 +1,12 @@
 //! Mirrored volumes: their lag, failovers and rehearsals.
 
 use crate::border::{
-    c_string, flags_of, given, guarded, invalid, optional_text, text, without_signals,
+    array_of, flags_of, given, guarded, invalid, limit_of, optional_text, struct_of, text,
+    without_signals,
 };
-use crate::client::{OGEE_ACCEPT_DAMAGE, OGEE_ALL, OGEE_DRY_RUN, OGEE_FORCE, ogee_client};
-use ogee_sdk::{MirrorAction, MirrorChange, MirrorInfo, MirrorOptions, MirrorSelection};
+use crate::client::{OGEE_ACCEPT_DAMAGE, OGEE_ALL, OGEE_DRY_RUN, OGEE_FORCE, give, ogee_client};
+use crate::results::{Arena, visit};
+use ogee_sdk::{MirrorAction, MirrorInfo, MirrorOptions, MirrorSelection, Result};
 use std::ffi::{c_char, c_int, c_void};
 use std::time::Duration;
 
@@ -22,7 +24,7 @@ pub const OGEE_MIRROR_REHEARSE: u32 = 5;
 /// Make them ordinary volumes. A mirror that has not ended needs OGEE_FORCE.
 pub const OGEE_MIRROR_STOP: u32 = 6;
 
-/// A mirrored volume. Later versions may add fields at the end.
+/// A mirrored volume.
 #[repr(C)]
 pub struct ogee_mirror {
     /// Its path here.
@@ -43,74 +45,94 @@ pub struct ogee_mirror {
     pub skipped: *const c_char,
     /// A rehearsal's clone, or the name of a resync's snapshot. Otherwise empty.
     pub made: *const c_char,
+    /// All that is known about it.
+    pub json: *const c_char,
 }
 
-/// Which mirrors to change, and how. A volume must meet every condition that is not NULL.
+/// Which mirrors a call means. A volume must meet every condition that is not NULL.
 #[repr(C)]
-pub struct ogee_mirror_options {
-    /// It is this volume, or below this folder.
-    pub path: *const c_char,
+pub struct ogee_mirror_selection {
+    /// Set by OGEE_INIT.
+    pub struct_size: usize,
+    /// It is one of these volumes, or below one of these folders.
+    pub paths: *const *const c_char,
     /// It is mirrored to or from this peer.
     pub peer: *const c_char,
     /// This policy of the source mirrors it.
     pub policy: *const c_char,
+}
+
+/// How to change mirrors.
+#[repr(C)]
+pub struct ogee_mirror_options {
+    /// Set by OGEE_INIT.
+    pub struct_size: usize,
     /// The name of a rehearsal. NULL is "rehearsal".
     pub rehearsal: *const c_char,
     /// OGEE_ALL, OGEE_FORCE, OGEE_DRY_RUN, OGEE_ACCEPT_DAMAGE.
     pub flags: u32,
     /// The longest wait for the other site; 0 is no limit. After -ETIMEDOUT nothing has changed.
     pub timeout_ms: u32,
+    /// Point it at a 0, and a repeat after -ETIMEDOUT continues the wait. The call keeps there when
+    /// the wait began, and 0 once it is done.
+    pub since_unix_ms: *mut u64,
 }
 
 /// Gets one mirrored volume.
 pub type ogee_mirror_callback =
     Option<unsafe extern "C" fn(mirror: *const ogee_mirror, context: *mut c_void) -> c_int>;
 
-/// Calls `body` with a mirror as C reads it.
-fn with_mirror(
-    info: &MirrorInfo,
-    change: Option<&MirrorChange>,
-    body: impl FnOnce(&ogee_mirror) -> c_int,
-) -> c_int {
-    let skipped = change.and_then(|change| change.skipped.as_deref()).unwrap_or_default();
-    let made = change.and_then(|change| change.made.as_deref()).unwrap_or_default();
-    body(&ogee_mirror {
-        volume: c_string(&info.volume).as_ptr(),
+fn mirror_info(info: &MirrorInfo, arena: &mut Arena) -> ogee_mirror {
+    ogee_mirror {
+        volume: arena.text(&info.volume),
         volume_id: info.volume_id,
-        peer: c_string(&info.peer).as_ptr(),
-        role: c_string(info.role.as_str()).as_ptr(),
-        state: c_string(info.state.as_str()).as_ptr(),
-        detail: c_string(&info.detail).as_ptr(),
+        peer: arena.text(&info.peer),
+        role: arena.text(info.role.as_str()),
+        state: arena.text(info.state.as_str()),
+        detail: arena.text(&info.detail),
         lag_ms: info.lag_ms.unwrap_or(u64::MAX),
-        skipped: c_string(skipped).as_ptr(),
-        made: c_string(made).as_ptr(),
-    })
+        skipped: c"".as_ptr(),
+        made: c"".as_ptr(),
+        json: arena.json(info),
+    }
 }
 
-/// Lists the mirror of a volume, or those below a folder. With NULL, all.
+unsafe fn selection_of(which: *const ogee_mirror_selection, all: bool) -> Result<MirrorSelection> {
+    let which = struct_of(which)?;
+    let paths: Vec<String> = array_of(which.paths)?;
+    if paths.is_empty() && !which.paths.is_null() {
+        return Err(invalid("the array of paths is empty"));
+    }
+    let selection = MirrorSelection::new().all(all).paths(paths);
+    Ok(selection.peer(optional_text(which.peer)?).policy(optional_text(which.policy)?))
+}
+
+/// Lists the selected mirrors by the ids of their volumes. With NULL, all.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_list_mirrors(
     client: Option<&ogee_client>,
-    path: *const c_char,
+    which: *const ogee_mirror_selection,
+    after_id: u64,
+    limit: usize,
     callback: ogee_mirror_callback,
     context: *mut c_void,
 ) -> c_int {
     guarded(|| {
-        let callback = given(callback)?;
-        let selection = MirrorSelection::new().all(true).paths(optional_text(path)?);
-        let all = given(client)?.0.mirrors(&selection)?;
-        let visit = |info| with_mirror(info, None, |mirror| callback(mirror, context));
-        Ok(all.iter().map(visit).find(|stop| *stop != 0).unwrap_or(0))
+        let selection = selection_of(which, true)?;
+        let all = given(client)?.0.list_mirrors(&selection, after_id, limit_of(limit))?;
+        visit(&all, callback, context, mirror_info)
     })
 }
 
 /// Does one of the OGEE_MIRROR_ actions. All but a stop also apply to the rest of each group. Then
 /// the callback, unless it is NULL, gets each volume as it was just before. Check its `skipped`.
+/// `options` may be NULL, and with OGEE_ALL so may `which`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_change_mirrors(
     client: Option<&ogee_client>,
     action: u32,
-    options: Option<&ogee_mirror_options>,
+    which: *const ogee_mirror_selection,
+    options: *const ogee_mirror_options,
     callback: ogee_mirror_callback,
     context: *mut c_void,
 ) -> c_int {
@@ -125,26 +147,31 @@ pub unsafe extern "C" fn ogee_change_mirrors(
             _ => return Err(invalid(format!("{action} is no OGEE_MIRROR_ action"))),
         };
         let client = given(client)?;
-        let o = given(options)?;
+        let o = struct_of(options)?;
         let [all, force, dry_run, accept_damage] =
             flags_of(o.flags, [OGEE_ALL, OGEE_FORCE, OGEE_DRY_RUN, OGEE_ACCEPT_DAMAGE])?;
-        let selection = MirrorSelection::new()
-            .all(all)
-            .paths(optional_text(o.path)?)
-            .peer(optional_text(o.peer)?)
-            .policy(optional_text(o.policy)?);
+        let selection = selection_of(which, all)?;
         let options = MirrorOptions::new()
             .force(force)
             .dry_run(dry_run)
+            .since(o.since_unix_ms.as_ref().copied().unwrap_or(0))
             .accept_damage(accept_damage)
             .name(optional_text(o.rehearsal)?.unwrap_or_default())
             .timeout((o.timeout_ms > 0).then(|| Duration::from_millis(o.timeout_ms.into())));
-        let changes = without_signals(|| client.0.change_mirrors(action, &selection, &options))?;
-        let Some(callback) = callback else { return Ok(0) };
-        let visit = |change: &MirrorChange| {
-            with_mirror(&change.mirror, Some(change), |mirror| callback(mirror, context))
-        };
-        Ok(changes.iter().map(visit).find(|stop| *stop != 0).unwrap_or(0))
+        let outcome =
+            without_signals(|| client.0.try_change_mirrors(action, &selection, &options))?;
+        // With an old time, the next sync would accept a round from before its call.
+        let since = if outcome.waits_for.is_some() { outcome.since_unix_ms } else { 0 };
+        give(since, o.since_unix_ms.as_mut());
+        let changes = outcome.done()?;
+        if callback.is_none() {
+            return Ok(0);
+        }
+        visit(&changes, callback, context, |change, arena| ogee_mirror {
+            skipped: arena.text(change.skipped.as_deref().unwrap_or_default()),
+            made: arena.text(change.made.as_deref().unwrap_or_default()),
+            ..mirror_info(&change.mirror, arena)
+        })
     })
 }
 

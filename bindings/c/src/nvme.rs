@@ -1,17 +1,28 @@
 //! Exports over NVMe/TCP.
 
 use crate::border::{
-    c_string, flags_of, given, guarded, list_of, optional_text, text, without_signals,
+    c_string, flags_of, given, guarded, limit_of, list_of, optional_struct, text, without_signals,
 };
-use crate::client::{OGEE_EXIST_OK, OGEE_FORCE, give, ogee_client};
-use ogee_sdk::{NvmeExportChanges, NvmeExportInfo, NvmeExportOptions, NvmeGatewayInfo};
+use crate::client::{OGEE_CHAP, OGEE_EXIST_OK, OGEE_FORCE, OGEE_SHARED, give, ogee_client};
+use crate::results::{Arena, visit};
+use ogee_sdk::{NvmeExportChanges, NvmeExportInfo, NvmeExportOptions};
 use std::ffi::{c_char, c_int, c_void};
 use std::time::Duration;
 
-/// Let several hosts write to an export. They must coordinate their writes themselves.
-pub const OGEE_SHARED: u32 = 2048;
-/// These hosts must prove a secret with DH-HMAC-CHAP. The cluster makes it.
-pub const OGEE_CHAP: u32 = 4096;
+/// Changes to an export. What is NULL stays as it is.
+#[repr(C)]
+pub struct ogee_nvme_changes {
+    /// Set by OGEE_INIT.
+    pub struct_size: usize,
+    /// More hosts: "NQN,...". One that is allowed already keeps its secrets.
+    pub allow: *const c_char,
+    /// Hosts that lose the disk, even if they use it: "NQN,...".
+    pub disallow: *const c_char,
+    /// Replaces its gateways: "NAME,...". Hosts do not connect to new ones by themselves.
+    pub gateways: *const c_char,
+    /// Whether a volume may have several hosts.
+    pub shared: *const bool,
+}
 
 /// One gateway of an export.
 #[repr(C)]
@@ -26,7 +37,7 @@ pub struct ogee_nvme_path {
     pub owner: bool,
 }
 
-/// An export. Later versions may add fields at the end.
+/// An export.
 #[repr(C)]
 pub struct ogee_nvme_info {
     /// Calls take "export:ID" in the place of what is exported.
@@ -40,7 +51,7 @@ pub struct ogee_nvme_info {
     /// The hosts that may connect: "NQN,...".
     pub hosts: *const c_char,
     /// A host should connect to all of these.
-    pub paths: *const ogee_nvme_path,
+    pub paths: *const *const ogee_nvme_path,
     /// Their number.
     pub path_count: usize,
     /// Whether several hosts may write.
@@ -49,6 +60,8 @@ pub struct ogee_nvme_info {
     pub serving: bool,
     /// What is wrong, or empty.
     pub problem: *const c_char,
+    /// All that is known about it.
+    pub json: *const c_char,
 }
 
 /// What one host needs to attach an export.
@@ -62,7 +75,7 @@ pub struct ogee_nvme_connection {
     pub controller_secret: *const c_char,
 }
 
-/// A host daemon that serves NVMe/TCP. Later versions may add fields at the end.
+/// A host daemon that serves NVMe/TCP.
 #[repr(C)]
 pub struct ogee_nvme_gateway {
     /// Its name.
@@ -77,6 +90,8 @@ pub struct ogee_nvme_gateway {
     pub exports: u32,
     /// How many of them it owns.
     pub owned: u32,
+    /// All that is known about it.
+    pub json: *const c_char,
 }
 
 /// Gets one gateway.
@@ -128,35 +143,26 @@ pub unsafe extern "C" fn ogee_wait_for_nvme_export(
     })
 }
 
-/// Allows and disallows hosts. Each list is "NQN,..." or NULL. Flags: OGEE_CHAP. Only a success
-/// proves that no write of a disallowed host can land. It is safe to repeat. If a former host gets
-/// the disk back from another, the export may get a new `nqn` and `uuid`.
+/// Changes an export's hosts or gateways. Flags: OGEE_CHAP. Only a success proves that no write of
+/// a disallowed host can land. It is safe to repeat. If a former host gets the disk back from
+/// another, the export may get a new `nqn` and `uuid`.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_nvme_change_hosts(
+pub unsafe extern "C" fn ogee_nvme_change(
     client: Option<&ogee_client>,
     what: *const c_char,
-    allow: *const c_char,
-    disallow: *const c_char,
+    changes: *const ogee_nvme_changes,
     flags: u32,
 ) -> c_int {
     guarded(|| {
         let [chap] = flags_of(flags, [OGEE_CHAP])?;
-        let allow = list_of(allow)?;
-        let changes =
-            NvmeExportChanges { allow, chap, disallow: list_of(disallow)?, ..Default::default() };
-        given(client)?.0.nvme_change(text(what)?, &changes).map(|_| 0)
-    })
-}
-
-/// Says whether a volume may have several hosts. Disallow all but one before you end that.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_nvme_set_shared(
-    client: Option<&ogee_client>,
-    what: *const c_char,
-    shared: bool,
-) -> c_int {
-    guarded(|| {
-        let changes = NvmeExportChanges { shared: Some(shared), ..Default::default() };
+        let changes = given(optional_struct(changes)?)?;
+        let changes = NvmeExportChanges {
+            allow: list_of(changes.allow)?,
+            chap,
+            disallow: list_of(changes.disallow)?,
+            shared: changes.shared.as_ref().copied(),
+            gateways: list_of(changes.gateways)?,
+        };
         given(client)?.0.nvme_change(text(what)?, &changes).map(|_| 0)
     })
 }
@@ -174,50 +180,52 @@ pub unsafe extern "C" fn ogee_nvme_unexport(
     })
 }
 
-fn with_info(export: &NvmeExportInfo, body: impl FnOnce(&ogee_nvme_info) -> c_int) -> c_int {
+fn export_info(export: &NvmeExportInfo, arena: &mut Arena) -> ogee_nvme_info {
     let hosts = Vec::from_iter(export.hosts.iter().map(|host| host.nqn.as_str())).join(",");
-    let [name, nqn, uuid, hosts, problem] =
-        [&export.name(), &export.nqn, &export.uuid, &hosts, &export.problem].map(|it| c_string(it));
-    let addresses: Vec<_> = export.paths.iter().map(|path| c_string(&path.address)).collect();
-    let paths: Vec<_> = std::iter::zip(&export.paths, &addresses)
-        .map(|(path, address)| ogee_nvme_path {
-            address: address.as_ptr(),
-            port: path.port,
-            up: path.up,
-            owner: path.owner,
-        })
-        .collect();
-    body(&ogee_nvme_info {
+    let paths = Vec::from_iter(export.paths.iter().map(|path| {
+        let address = arena.text(&path.address);
+        arena.one(ogee_nvme_path { address, port: path.port, up: path.up, owner: path.owner })
+    }));
+    ogee_nvme_info {
         id: export.id,
-        name: name.as_ptr(),
-        nqn: nqn.as_ptr(),
-        uuid: uuid.as_ptr(),
-        hosts: hosts.as_ptr(),
-        paths: paths.as_ptr(),
-        path_count: paths.len(),
+        name: arena.text(&export.name()),
+        nqn: arena.text(&export.nqn),
+        uuid: arena.text(&export.uuid),
+        hosts: arena.text(&hosts),
+        paths: arena.array(paths),
+        path_count: export.paths.len(),
         shared: export.shared,
         serving: export.serving,
-        problem: problem.as_ptr(),
-    })
+        problem: arena.text(&export.problem),
+        json: arena.json(export),
+    }
 }
 
-/// Shows the export of `what`, or all exports if that is NULL.
+/// Looks up one export.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_list_nvme_exports(
+pub unsafe extern "C" fn ogee_stat_nvme_export(
     client: Option<&ogee_client>,
     what: *const c_char,
     callback: ogee_nvme_callback,
     context: *mut c_void,
 ) -> c_int {
     guarded(|| {
-        let callback = given(callback)?;
-        let client = &given(client)?.0;
-        let exports = match optional_text(what)? {
-            Some(what) => vec![client.nvme_export_info(what)?],
-            None => client.nvme_exports(0, usize::MAX)?,
-        };
-        let visit = |export| with_info(export, |info| callback(info, context));
-        Ok(exports.iter().map(visit).find(|stop| *stop != 0).unwrap_or(0))
+        visit(&[given(client)?.0.nvme_export_info(text(what)?)?], callback, context, export_info)
+    })
+}
+
+/// Lists the exports, oldest first.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_list_nvme_exports(
+    client: Option<&ogee_client>,
+    after_id: u64,
+    limit: usize,
+    callback: ogee_nvme_callback,
+    context: *mut c_void,
+) -> c_int {
+    guarded(|| {
+        let all = given(client)?.0.nvme_exports(after_id, limit_of(limit))?;
+        visit(&all, callback, context, export_info)
     })
 }
 
@@ -253,15 +261,17 @@ pub unsafe extern "C" fn ogee_list_nvme_gateways(
     context: *mut c_void,
 ) -> c_int {
     guarded(|| {
-        let callback = given(callback)?;
-        let visit = |NvmeGatewayInfo { name, address, port, up, exports, owned, .. }| {
-            let texts = [c_string(&name), c_string(&address)];
-            let [name, address] = texts.each_ref().map(|text| text.as_ptr());
-            let gateway = ogee_nvme_gateway { name, address, port, up, exports, owned };
-            callback(&raw const gateway, context)
-        };
-        let gateways = given(client)?.0.nvme_gateways()?;
-        Ok(gateways.into_iter().map(visit).find(|stop| *stop != 0).unwrap_or(0))
+        visit(&given(client)?.0.nvme_gateways()?, callback, context, |it, arena| {
+            ogee_nvme_gateway {
+                name: arena.text(&it.name),
+                address: arena.text(&it.address),
+                port: it.port,
+                up: it.up,
+                exports: it.exports,
+                owned: it.owned,
+                json: arena.json(it),
+            }
+        })
     })
 }
 

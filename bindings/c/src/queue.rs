@@ -4,7 +4,7 @@
 //! thread, and never after the queue is freed. Invariant: the descriptor is readable whenever a
 //! completion waits.
 
-use crate::border::{given, guarded, report, start_of};
+use crate::border::{check_struct_size, given, guarded, report, start_of};
 use crate::volume::{ogee_volume, sources, targets};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -51,6 +51,8 @@ pub struct ogee_completion {
     pub tag: u64,
     /// 0, or a negative errno.
     pub result: c_int,
+    /// 0.
+    pub reserved: u32,
 }
 
 impl ogee_queue {
@@ -116,15 +118,18 @@ pub unsafe extern "C" fn ogee_queue_fd(queue: Option<&ogee_queue>) -> c_int {
 }
 
 /// Stores up to `max` completions and returns their number, which may be 0. It never waits.
+/// `struct_size` is sizeof(ogee_completion).
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_queue_reap(
     queue: Option<&ogee_queue>,
     completions: *mut ogee_completion,
     max: usize,
+    struct_size: usize,
 ) -> c_int {
     guarded(|| {
         let queue = given(queue)?;
         queue.check_process()?;
+        check_struct_size(struct_size)?;
         let completions = start_of(completions.cast_const(), max)?;
         let mut in_flight = queue.in_flight.lock();
         // Clear the signal first: what completes from here on sets it again, or is seen below.
@@ -135,7 +140,10 @@ pub unsafe extern "C" fn ogee_queue_reap(
             let next = in_flight.poll_next_unpin(&mut Context::from_waker(&queue.waker));
             let Poll::Ready(Some((tag, result))) = next else { return Ok(count) };
             let result = result.map_or_else(|error| report(&error), |()| 0);
-            completions.add(slot).write(ogee_completion { tag, result });
+            let ours = ogee_completion { tag, result, reserved: 0 };
+            let theirs = completions.cast::<u8>().add(slot * struct_size);
+            theirs.write_bytes(0, struct_size);
+            theirs.copy_from((&raw const ours).cast(), struct_size.min(size_of_val(&ours)));
             count += 1;
         }
         if !in_flight.is_empty() {
@@ -163,7 +171,7 @@ pub unsafe extern "C" fn ogee_aio_readv(
     })
 }
 
-/// Starts ogee_writev on a copy of the data. Overlapping writes take effect in the order of starting.
+/// Starts ogee_writev on a copy of the data. Overlapping writes take effect as they were started.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_aio_writev(
     queue: Option<&ogee_queue>,

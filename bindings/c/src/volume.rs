@@ -58,6 +58,18 @@ pub unsafe extern "C" fn ogee_close(volume: Option<Box<ogee_volume>>) -> c_int {
     guarded(|| volume.map_or(Ok(0), |volume| volume.0.close().map(|()| 0)))
 }
 
+/// The id of the volume; for a snapshot, that of its volume.
+#[unsafe(no_mangle)]
+pub extern "C" fn ogee_volume_id(volume: Option<&ogee_volume>) -> u64 {
+    volume.map_or(0, |volume| volume.0.id())
+}
+
+/// Like ogee_resize, and waits until this handle can write to the new part.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_grow(volume: Option<&ogee_volume>, size_bytes: u64) -> c_int {
+    guarded(|| given(volume)?.0.resize(size_bytes).map(|()| 0))
+}
+
 /// The size.
 #[unsafe(no_mangle)]
 pub extern "C" fn ogee_size(volume: Option<&ogee_volume>) -> u64 {

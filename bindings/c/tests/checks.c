@@ -1,12 +1,9 @@
 // What the examples do not reach. testing/process/tests/process/sdk.rs runs it under valgrind.
-#include <assert.h>
-#include <errno.h>
-#include <ogee.h>
+#include "expect.h"
 #include <poll.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
 #include <sys/stat.h>
 
 static int is_named(const ogee_info *info, void *name) {
@@ -29,7 +26,7 @@ static void check_encryption(ogee_client *client) {
     ogee_volume *disk;
     char written[512] = "secret", found[512];
     write_key(1);
-    assert(ogee_create(client, "e", 8192, &(ogee_options){.key = "k"}, NULL) == 0);
+    assert(ogee_create(client, "e", 8192, NEW(ogee_options, .key = "k"), NULL) == 0);
     assert(ogee_open(client, "e", OGEE_WRITE, &disk) == 0);
     assert(ogee_write(disk, written, 512, 512) == 0 && ogee_read(disk, found, 512, 512) == 0);
     assert(!memcmp(written, found, 512) && !strcmp(found, "secret") && ogee_close(disk) == 0);
@@ -39,22 +36,22 @@ static void check_encryption(ogee_client *client) {
 }
 
 int main(void) {
-    setenv("OGEE_KEY_DIR", ".", 1);
     signal(SIGABRT, print_last_error);
     ogee_client *client;
     ogee_volume *disk, *second;
     ogee_queue *queue;
     const char *labels[] = {"k=v", NULL};
     char page[4096], head[100], *tail = malloc(sizeof page - sizeof head);
-    assert(ogee_connect("no port", 0, &client) == -EINVAL);
-    assert(ogee_connect(NULL, 0, &client) == 0);
+    assert(ogee_connect(NEW(ogee_config, .mds = "no port"), &client) == -EINVAL);
+    assert(ogee_connect(NEW(ogee_config, .key_dir = "."), &client) == 0);
     assert(ogee_create(client, NULL, 8192, NULL, NULL) == -EINVAL);
-    assert(ogee_create(client, "c", 8192, &(ogee_options){.labels = labels}, NULL) == 0);
+    assert(ogee_create(client, "c", 8192, NEW(ogee_options, .labels = labels), NULL) == 0);
     assert(ogee_create(client, "c", 8192, NULL, NULL) == -EEXIST);
-    assert(ogee_create(client, "e", 8192, &(ogee_options){.key = "missing"}, NULL) == -ENOKEY);
-    assert(ogee_list_volumes(client, NULL, labels, is_named, "c") == 1);
+    assert(ogee_create(client, "e", 8192, NEW(ogee_options, .key = "missing"), NULL) == -ENOKEY);
+    assert(ogee_list_volumes(client, NEW(ogee_list_options, .labels = labels), is_named, "c") == 1);
     uint64_t task;
-    assert(ogee_start_restore(client, "main", "c", "back", NULL, OGEE_LAZY, &task) == 0);
+    ogee_restore_options *slowly = NEW(ogee_restore_options, .throttle = 1);
+    assert(ogee_start_restore(client, "main", "c", "back", slowly, OGEE_LAZY, &task) == 0);
     assert(ogee_cancel_task(client, task) == 0);
     assert(ogee_wait_for_restore(client, task, NULL) == -EIO);
     assert(ogee_open(client, "c", OGEE_WRITE, &disk) == 0);
@@ -73,7 +70,7 @@ int main(void) {
     for (int seen = 0; seen != (1 << 22) - 1;) {
         ogee_completion ended;
         poll(&(struct pollfd){ogee_queue_fd(queue), POLLIN}, 1, -1);
-        if (ogee_queue_reap(queue, &ended, 1) == 0) continue;
+        if (ogee_queue_reap(queue, &ended, 1, sizeof ended) == 0) continue;
         assert(ended.result == (ended.tag == 20 ? -ERANGE : 0) && !(seen >> ended.tag & 1));
         seen |= 1 << ended.tag;
     }
@@ -87,12 +84,12 @@ int main(void) {
     free(tail);
 
     assert(ogee_snapshot(client, "c", "s", 0, NULL) == 0);
-    assert(ogee_set_label(client, "c@s", "k", "v") == 0);
+    assert(ogee_set_labels(client, "c@s", labels, NULL) == 0);
     assert(ogee_rename(client, "c", "d") == 0 && ogee_resize(client, "d", 8704) == 0);
     assert(ogee_list_snapshots(client, "d", is_named, "d@s") == 1);
-    assert(ogee_rollback(client, "d@s", 0) == -EBUSY);
+    assert(ogee_rollback(client, LIST("d@s"), 0) == -EBUSY);
     assert(ogee_close(disk) == 0);
-    assert(ogee_rollback(client, "d@s", 0) == 0 && ogee_flatten(client, "d") == 0);
+    assert(ogee_rollback(client, LIST("d@s"), 0) == 0 && ogee_flatten(client, "d") == 0);
     assert(ogee_delete(client, "d", OGEE_WITH_SNAPSHOTS) == 0);
     assert(ogee_stat(client, "d", is_named, "d") == -ENOENT);
     check_encryption(client);

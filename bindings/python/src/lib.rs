@@ -1,73 +1,58 @@
-//! The native part of the Python package. `ogee/__init__.py` is its only caller, and adds types,
-//! defaults and documentation. Descriptions of volumes cross the border as JSON.
+//! The native part of the Python package, which adds types, defaults and documentation. Whatever
+//! may wait returns a `Call`. Descriptions of volumes cross the border as JSON.
 //!
-//! Invariants: no call holds the GIL while it waits, and each lets Python handle signals meanwhile.
-//! Only the collection of a writer that was never closed keeps the GIL while it detaches.
+//! Only the collection of a writer that was never closed keeps the GIL while it waits.
 
 // PyO3 hands over owned values, and Python has keyword arguments instead of option structs.
 #![allow(clippy::needless_pass_by_value, clippy::too_many_arguments)]
 
+mod call;
+
+use call::{Call, Wakeups, raised};
+use futures_util::lock::Mutex;
 use ogee_sdk::{
-    Access, CloneOptions, Config, CreateOptions, DeleteOptions, Labels, ListOptions, MirrorOptions,
-    MirrorSelection, RestoreOptions, RollbackOptions, Selector, TrashKind,
+    Access, CloneOptions, Config, CreateOptions, DeleteOptions, Labels, Limits, ListOptions,
+    MirrorAction, MirrorOptions, MirrorPolicy, MirrorSelection, NvmeExportChanges,
+    NvmeExportOptions, Owner, Quota, RestoreOptions, RollbackOptions, Selector, StandbyChanges,
+    TrashKind,
 };
 use ogee_snapclone::{Repositories, service::chain};
 use pyo3::buffer::PyBuffer;
-use pyo3::exceptions::PyValueError;
+use pyo3::exceptions::{PyMemoryError, PyValueError};
 use pyo3::prelude::*;
-use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
 use std::time::Duration;
-
-/// How soon a waiting call notices Ctrl-C.
-const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-fn wait<T>(py: Python<'_>, call: impl Future<Output = ogee_sdk::Result<T>>) -> PyResult<T> {
-    let mut call = std::pin::pin!(call);
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    loop {
-        match call.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(Ok(value)) => return Ok(value),
-            Poll::Ready(Err(error)) => {
-                let arguments = (error.kind().as_str(), error.to_string());
-                return Err(PyErr::from_value(
-                    py.import("ogee")?.call_method1("_error", arguments)?,
-                ));
-            }
-            Poll::Pending => py.detach(|| thread::park_timeout(SIGNAL_INTERVAL)),
-        }
-        py.check_signals()?;
-    }
-}
 
 fn invalid(why: impl ToString) -> PyErr {
     PyValueError::new_err(why.to_string())
-}
-
-fn json<T: Serialize>(
-    py: Python<'_>,
-    call: impl Future<Output = ogee_sdk::Result<T>>,
-) -> PyResult<String> {
-    serde_json::to_string(&wait(py, call)?).map_err(invalid)
 }
 
 fn selectors(names: Vec<String>) -> Vec<Selector> {
     names.into_iter().map(Selector::from).collect()
 }
 
-fn trash_kind(kind: &str) -> PyResult<TrashKind> {
-    serde_json::from_value(kind.into()).map_err(invalid)
+/// An argument that `json.dumps` can write.
+struct Json<T>(T);
+
+impl<'py, T: DeserializeOwned> FromPyObject<'_, 'py> for Json<T> {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        let text: String = value.py().import("json")?.call_method1("dumps", (value,))?.extract()?;
+        serde_json::from_str(&text).map(Self).map_err(invalid)
+    }
+}
+
+struct Seconds(Duration);
+
+impl<'py> FromPyObject<'_, 'py> for Seconds {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
+        Duration::try_from_secs_f64(value.extract::<f64>()?).map(Self).map_err(invalid)
+    }
 }
 
 /// The dictionary of `_mirror_selection`.
@@ -87,411 +72,235 @@ impl Conditions {
     }
 }
 
+#[pyfunction]
+fn connect(
+    mds: Option<&str>,
+    dev_dir: Option<PathBuf>,
+    tls_dir: Option<PathBuf>,
+    io_timeout: Option<Seconds>,
+    repo_config: Option<PathBuf>,
+    keys: Vec<(String, String)>,
+    key_dir: Option<PathBuf>,
+    key_command: Option<&str>,
+) -> PyResult<Call> {
+    let mut config = Config::new().io_timeout(io_timeout.map(|timeout| timeout.0));
+    if let Some(mds) = mds {
+        config = config.mds(mds);
+    }
+    if let Some(dir) = dev_dir {
+        config = config.dev_dir(dir);
+    }
+    if let Some(dir) = tls_dir {
+        config = config.tls_dir(dir);
+    }
+    if let Some(dir) = key_dir {
+        config = config.key_dir(dir);
+    }
+    if let Some(command) = key_command {
+        config = config.key_command(command);
+    }
+    let file = repo_config.or_else(|| std::env::var_os("OGEE_REPO_CONFIG").map(PathBuf::from));
+    if let Some(file) = file.filter(|file| !file.as_os_str().is_empty()) {
+        let unusable = |e| invalid(format!("{}: {}", file.display(), chain(&e)));
+        config = config.repositories(Repositories::load(&file).map_err(unusable)?);
+    }
+    Ok(Call::new(async move {
+        let mut client = ogee_sdk::Client::connect(&config).await?;
+        for (name, text) in keys {
+            client = client.with_key(&name, &text)?;
+        }
+        Ok(Client(client))
+    }))
+}
+
 #[pyclass(frozen)]
 struct Client(ogee_sdk::Client);
 
-#[pymethods]
-impl Client {
-    #[new]
-    fn new(
-        py: Python<'_>,
-        mds: Option<&str>,
-        dev_dir: Option<PathBuf>,
-        tls_dir: Option<PathBuf>,
-        io_timeout: Option<f64>,
-        repo_config: Option<PathBuf>,
-        keys: Vec<(String, String)>,
-    ) -> PyResult<Self> {
-        let timeout = io_timeout.map(Duration::try_from_secs_f64).transpose().map_err(invalid)?;
-        let mut config = Config::new().io_timeout(timeout);
-        if let Some(mds) = mds {
-            config = config.mds(mds);
+/// Each entry is a call whose result is JSON: `name(Python's arguments) => (the SDK's arguments);`.
+/// The other calls are here too, because a class has only one block of methods.
+macro_rules! client_calls {
+    ($($name:ident($($argument:ident: $type:ty),*) => ($($value:expr),*);)+) => {
+        #[pymethods]
+        impl Client {
+            fn with_key(&self, py: Python<'_>, name: &str, text: &str) -> PyResult<Self> {
+                self.0.with_key(name, text).map(Self).map_err(|error| raised(py, &error))
+            }
+
+            fn open(&self, what: String, write: bool, force: bool) -> Call {
+                let access = match (write, force) {
+                    (false, _) => Access::Read,
+                    (true, false) => Access::Write,
+                    (true, true) => Access::Steal,
+                };
+                let client = self.0.clone();
+                Call::new(async move { client.open(what, access).await.map(Volume) })
+            }
+
+            fn resolve_disk(&self, id: String) -> Call {
+                let client = self.0.clone();
+                let work = async move { client.resolve_disk(&id).await };
+                Call::then(work, |_, found| Ok(found.map(|found| found.to_string())))
+            }
+
+            $(fn $name(&self, $($argument: $type),*) -> Call {
+                let client = self.0.clone();
+                let work = async move { client.$name($($value),*).await };
+                Call::then(work, |_, result| serde_json::to_string(&result).map_err(invalid))
+            })+
         }
-        if let Some(dir) = dev_dir {
-            config = config.dev_dir(dir);
-        }
-        if let Some(dir) = tls_dir {
-            config = config.tls_dir(dir);
-        }
-        if let Some(file) = repo_config {
-            let unusable = |e| invalid(format!("{}: {}", file.display(), chain(&e)));
-            config = config.repositories(Repositories::load(&file).map_err(unusable)?);
-        }
-        let connect = async {
-            let client = ogee_sdk::Client::connect(&config).await?;
-            keys.into_iter().try_fold(client, |client, (name, text)| client.with_key(&name, &text))
-        };
-        wait(py, connect).map(Self)
-    }
+    };
+}
 
-    fn open(&self, py: Python<'_>, what: &str, write: bool, force: bool) -> PyResult<Volume> {
-        let access = match (write, force) {
-            (false, _) => Access::Read,
-            (true, false) => Access::Write,
-            (true, true) => Access::Steal,
-        };
-        wait(py, self.0.open(what, access)).map(Volume)
-    }
+client_calls! {
+    cluster_id() => ();
+    volume(volume: String) => (volume);
+    list_volumes(
+        folder: String, shallow: bool, labels: Labels, after: String, limit: Option<usize>
+    ) => (
+        &ListOptions::new().folder(folder).shallow(shallow).labels(labels).after(after).limit(limit)
+    );
 
-    fn list_volumes(&self, py: Python<'_>, folder: &str, labels: Labels) -> PyResult<String> {
-        let options = ListOptions::new().folder(folder).labels(labels);
-        json(py, async { Ok(self.0.list_volumes(&options).await?.volumes) })
-    }
+    create_volume(
+        path: String, size: u64, pool: String, sector: u32, key: Option<String>,
+        limits: Json<Limits>, labels: Labels, exist_ok: bool
+    ) => (
+        &path,
+        size,
+        &CreateOptions::new().pool(pool).sector_bytes(sector).encrypt(key.as_deref())
+            .limits(limits.0).labels(labels).exist_ok(exist_ok)
+    );
 
-    fn create_volume(
-        &self,
-        py: Python<'_>,
-        path: &str,
-        size: u64,
-        pool: &str,
-        sector: u32,
-        key: Option<&str>,
-        labels: Labels,
-        exist_ok: bool,
-    ) -> PyResult<String> {
-        let options = CreateOptions::new()
-            .pool(pool)
-            .sector_bytes(sector)
-            .encrypt(key)
-            .labels(labels)
-            .exist_ok(exist_ok);
-        json(py, self.0.create_volume(path, size, &options))
-    }
+    clone_volume(
+        source: String, path: String, size: Option<u64>, pool: String, wait: bool, labels: Labels,
+        exist_ok: bool
+    ) => (
+        source,
+        &path,
+        &CloneOptions::new().size_bytes(size).pool(pool).wait(wait).labels(labels)
+            .exist_ok(exist_ok)
+    );
 
-    fn rekey_volume(
-        &self,
-        py: Python<'_>,
-        volume: &str,
-        key: &str,
-        permanently: bool,
-    ) -> PyResult<String> {
-        json(py, self.0.rekey_volume(volume, key, permanently))
-    }
+    rekey_volume(volume: String, key: String, permanently: bool) => (volume, &key, permanently);
+    resize_volume(volume: String, size: u64) => (volume, size);
+    rename_volume(volume: String, path: String) => (volume, &path);
+    flatten(volume: String) => (volume);
+    cancel_flatten(volume: String) => (volume);
+    set_limits(volume: String, limits: Json<Limits>) => (volume, limits.0);
+    set_labels(what: String, set: Labels, remove: Vec<String>) => (what, &set, &remove);
+    detach_volume(volume: String, force: bool) => (volume, force);
+    delete_volume(volume: String, permanently: bool, force: bool, all: bool) => (
+        volume, &DeleteOptions::new().permanently(permanently).force(force).with_snapshots(all)
+    );
 
-    fn clone_volume(
-        &self,
-        py: Python<'_>,
-        source: &str,
-        path: &str,
-        size: Option<u64>,
-        pool: &str,
-        wait: bool,
-        labels: Labels,
-        exist_ok: bool,
-    ) -> PyResult<String> {
-        let options = CloneOptions::new()
-            .size_bytes(size)
-            .pool(pool)
-            .wait(wait)
-            .labels(labels)
-            .exist_ok(exist_ok);
-        json(py, self.0.clone_volume(source, path, &options))
-    }
+    create_snapshot(volume: String, name: String) => (volume, &name);
+    ensure_snapshot(volume: String, name: String) => (volume, &name);
+    create_snapshot_group(snapshots: Vec<String>) => (&selectors(snapshots));
+    snapshot(snapshot: String) => (snapshot);
+    snapshots(volume: String) => (volume);
+    list_snapshots(labels: Labels, after_id: u64, limit: Option<usize>)
+        => (&labels, after_id, limit.unwrap_or(usize::MAX));
+    delete_snapshot(snapshot: String, permanently: bool)
+        => (snapshot, &DeleteOptions::new().permanently(permanently));
 
-    fn delete_volume(
-        &self,
-        py: Python<'_>,
-        volume: &str,
-        permanently: bool,
-        force: bool,
-        all: bool,
-    ) -> PyResult<String> {
-        let options =
-            DeleteOptions::new().permanently(permanently).force(force).with_snapshots(all);
-        json(py, self.0.delete_volume(volume, &options))
-    }
+    rollback(snapshots: Vec<String>, force: bool, whole_group: bool)
+        => (&selectors(snapshots), &RollbackOptions::new().force(force).whole_group(whole_group));
+    trash() => ();
+    restore_from_trash(kind: Json<TrashKind>, id: u64, name: Option<String>)
+        => (kind.0, id, name.as_deref());
+    purge_from_trash(kind: Json<TrashKind>, id: u64) => (kind.0, id);
 
-    fn delete_snapshot(
-        &self,
-        py: Python<'_>,
-        snapshot: &str,
-        permanently: bool,
-    ) -> PyResult<String> {
-        json(py, self.0.delete_snapshot(snapshot, &DeleteOptions::new().permanently(permanently)))
-    }
+    tenants() => ();
+    set_tenant(name: String, quota: Json<Quota>) => (&name, quota.0);
+    remove_tenant(name: String) => (&name);
+    invitations() => ();
+    cancel_invitation(id: String) => (&id);
+    assign_volume(volume: String, add: Vec<String>, remove: Vec<String>) => (volume, &add, &remove);
+    evict_host(volume: String, host: String) => (volume, &host);
+    share_snapshot(snapshot: String, shared: bool) => (snapshot, shared);
+    hand_over(volume: String, to: Json<Option<Owner>>) => (volume, to.0.as_ref());
+    ensure_owner(volume: String, owner: Json<Owner>) => (volume, &owner.0);
 
-    fn rollback(
-        &self,
-        py: Python<'_>,
-        snapshots: Vec<String>,
-        force: bool,
-        whole_group: bool,
-    ) -> PyResult<String> {
-        let options = RollbackOptions::new().force(force).whole_group(whole_group);
-        json(py, self.0.rollback(&selectors(snapshots), &options))
-    }
+    start_restore(
+        repository: String, backup: String, volume: String, lazy: bool, replace: bool, pool: String,
+        throttle: u64
+    ) => (
+        &repository,
+        &backup,
+        volume,
+        &RestoreOptions::new().lazy(lazy).replace(replace).pool(pool).throttle(throttle)
+    );
+    wait_for_restore(task: u64) => (task);
+    pools() => ();
+    plan_move(volume: String, pool: String) => (volume, &pool);
+    start_move(volume: String, pool: String, throttle: u64) => (volume, &pool, throttle);
+    wait_for_move(task: u64) => (task);
+    task_progress(task: u64) => (task);
+    cancel_task(task: u64) => (task);
 
-    fn start_restore(
-        &self,
-        py: Python<'_>,
-        repository: &str,
-        backup: &str,
-        volume: &str,
-        lazy: bool,
-        replace: bool,
-        pool: &str,
-        throttle: u64,
-    ) -> PyResult<String> {
-        let options =
-            RestoreOptions::new().lazy(lazy).replace(replace).pool(pool).throttle(throttle);
-        json(py, self.0.start_restore(repository, backup, volume, &options))
-    }
+    nvme_export(what: String, options: Json<NvmeExportOptions>) => (what, &options.0);
+    nvme_export_info(export: String) => (export);
+    wait_for_nvme_export(export: String, timeout: Seconds) => (export, timeout.0);
+    nvme_exports(after_id: u64, limit: Option<usize>) => (after_id, limit.unwrap_or(usize::MAX));
+    nvme_change(export: String, changes: Json<NvmeExportChanges>) => (export, &changes.0);
+    nvme_unexport(export: String, force: bool) => (export, force);
+    nvme_connection(export: String, host: String) => (export, &host);
+    nvme_gateways() => ();
+    forget_nvme_gateway(name: String) => (&name);
 
-    fn wait_for_restore(&self, py: Python<'_>, task: u64) -> PyResult<String> {
-        json(py, self.0.wait_for_restore(task))
-    }
+    peers() => ();
+    invite_peer(name: String, advertised: Vec<String>) => (&name, &advertised);
+    add_peer(name: String, token: String, addresses: Vec<String>, advertised: Vec<String>)
+        => (&name, &token, &addresses, &advertised);
+    wait_for_peer(name: String) => (&name);
+    set_peer(name: String, addresses: Option<Vec<String>>, advertised: Option<Vec<String>>)
+        => (&name, addresses.as_deref(), advertised.as_deref());
+    revoke_peer(name: String) => (&name);
+    remove_peer(name: String) => (&name);
 
-    fn cancel_task(&self, py: Python<'_>, task: u64) -> PyResult<String> {
-        json(py, self.0.cancel_task(task))
-    }
-
-    fn volume(&self, py: Python<'_>, what: &str) -> PyResult<String> {
-        json(py, self.0.volume(what))
-    }
-
-    fn resolve_disk(&self, py: Python<'_>, disk_id: &str) -> PyResult<Option<String>> {
-        Ok(wait(py, self.0.resolve_disk(disk_id))?.map(|found| found.to_string()))
-    }
-
-    fn cluster_id(&self, py: Python<'_>) -> PyResult<String> {
-        wait(py, self.0.cluster_id())
-    }
-
-    fn snapshot(&self, py: Python<'_>, what: &str) -> PyResult<String> {
-        json(py, self.0.snapshot(what))
-    }
-
-    fn snapshots(&self, py: Python<'_>, what: &str) -> PyResult<String> {
-        json(py, self.0.snapshots(what))
-    }
-
-    fn flatten(&self, py: Python<'_>, what: &str) -> PyResult<String> {
-        json(py, self.0.flatten(what))
-    }
-
-    fn rename_volume(&self, py: Python<'_>, volume: &str, name: &str) -> PyResult<String> {
-        json(py, self.0.rename_volume(volume, name))
-    }
-
-    fn create_snapshot(&self, py: Python<'_>, volume: &str, name: &str) -> PyResult<String> {
-        json(py, self.0.create_snapshot(volume, name))
-    }
-
-    fn ensure_snapshot(&self, py: Python<'_>, volume: &str, name: &str) -> PyResult<String> {
-        json(py, self.0.ensure_snapshot(volume, name))
-    }
-
-    fn resize_volume(&self, py: Python<'_>, volume: &str, size: u64) -> PyResult<String> {
-        json(py, self.0.resize_volume(volume, size))
-    }
-
-    fn detach_volume(&self, py: Python<'_>, volume: &str, force: bool) -> PyResult<String> {
-        json(py, self.0.detach_volume(volume, force))
-    }
-
-    fn set_limits(&self, py: Python<'_>, volume: &str, limits: &str) -> PyResult<String> {
-        json(py, self.0.set_limits(volume, serde_json::from_str(limits).map_err(invalid)?))
-    }
-
-    fn set_labels(
-        &self,
-        py: Python<'_>,
-        what: &str,
-        set: Labels,
-        remove: Vec<String>,
-    ) -> PyResult<String> {
-        json(py, self.0.set_labels(what, &set, &remove))
-    }
-
-    fn create_snapshot_group(&self, py: Python<'_>, snapshots: Vec<String>) -> PyResult<String> {
-        json(py, self.0.create_snapshot_group(&selectors(snapshots)))
-    }
-
-    fn list_snapshots(&self, py: Python<'_>, labels: Labels) -> PyResult<String> {
-        json(py, self.0.list_snapshots(&labels, 0, usize::MAX))
-    }
-
-    fn plan_move(&self, py: Python<'_>, volume: &str, pool: &str) -> PyResult<String> {
-        json(py, self.0.plan_move(volume, pool))
-    }
-
-    fn start_move(
-        &self,
-        py: Python<'_>,
-        volume: &str,
-        pool: &str,
-        throttle: u64,
-    ) -> PyResult<String> {
-        json(py, self.0.start_move(volume, pool, throttle))
-    }
-
-    fn wait_for_move(&self, py: Python<'_>, task: u64) -> PyResult<String> {
-        json(py, self.0.wait_for_move(task))
-    }
-
-    fn task_progress(&self, py: Python<'_>, task: u64) -> PyResult<String> {
-        json(py, self.0.task_progress(task))
-    }
-
-    fn peers(&self, py: Python<'_>) -> PyResult<String> {
-        json(py, self.0.peers())
-    }
-
-    fn nvme_export(&self, py: Python<'_>, what: &str, options: &str) -> PyResult<String> {
-        json(py, self.0.nvme_export(what, &serde_json::from_str(options).map_err(invalid)?))
-    }
-
-    fn nvme_export_info(&self, py: Python<'_>, export: &str) -> PyResult<String> {
-        json(py, self.0.nvme_export_info(export))
-    }
-
-    fn wait_for_nvme_export(&self, py: Python<'_>, export: &str, timeout: f64) -> PyResult<String> {
-        let timeout = Duration::try_from_secs_f64(timeout).map_err(invalid)?;
-        json(py, self.0.wait_for_nvme_export(export, timeout))
-    }
-
-    fn nvme_exports(&self, py: Python<'_>) -> PyResult<String> {
-        json(py, self.0.nvme_exports(0, usize::MAX))
-    }
-
-    fn nvme_change(&self, py: Python<'_>, export: &str, changes: &str) -> PyResult<String> {
-        json(py, self.0.nvme_change(export, &serde_json::from_str(changes).map_err(invalid)?))
-    }
-
-    fn nvme_unexport(&self, py: Python<'_>, export: &str, force: bool) -> PyResult<String> {
-        json(py, self.0.nvme_unexport(export, force))
-    }
-
-    fn nvme_connection(&self, py: Python<'_>, export: &str, host: &str) -> PyResult<String> {
-        json(py, self.0.nvme_connection(export, host))
-    }
-
-    fn nvme_gateways(&self, py: Python<'_>) -> PyResult<String> {
-        json(py, self.0.nvme_gateways())
-    }
-
-    fn forget_nvme_gateway(&self, py: Python<'_>, name: &str) -> PyResult<String> {
-        json(py, self.0.forget_nvme_gateway(name))
-    }
-
-    fn invite_peer(&self, py: Python<'_>, name: &str, advertised: Vec<String>) -> PyResult<String> {
-        json(py, self.0.invite_peer(name, &advertised))
-    }
-
-    fn add_peer(
-        &self,
-        py: Python<'_>,
-        name: &str,
-        token: &str,
-        addresses: Vec<String>,
-        advertised: Vec<String>,
-    ) -> PyResult<String> {
-        json(py, self.0.add_peer(name, token, &addresses, &advertised))
-    }
-
-    fn wait_for_peer(&self, py: Python<'_>, name: &str) -> PyResult<String> {
-        json(py, self.0.wait_for_peer(name))
-    }
-
-    fn set_peer(
-        &self,
-        py: Python<'_>,
-        name: &str,
-        addresses: Option<Vec<String>>,
-        advertised: Option<Vec<String>>,
-    ) -> PyResult<String> {
-        json(py, self.0.set_peer(name, addresses.as_deref(), advertised.as_deref()))
-    }
-
-    fn revoke_peer(&self, py: Python<'_>, name: &str) -> PyResult<String> {
-        json(py, self.0.revoke_peer(name))
-    }
-
-    fn remove_peer(&self, py: Python<'_>, name: &str) -> PyResult<String> {
-        json(py, self.0.remove_peer(name))
-    }
-
-    fn mirror_policies(&self, py: Python<'_>) -> PyResult<String> {
-        json(py, self.0.mirror_policies())
-    }
-
-    fn create_mirror_policy(&self, py: Python<'_>, policy: &str) -> PyResult<String> {
-        json(py, self.0.create_mirror_policy(&serde_json::from_str(policy).map_err(invalid)?))
-    }
-
-    fn replace_mirror_policy(&self, py: Python<'_>, policy: &str) -> PyResult<String> {
-        json(py, self.0.replace_mirror_policy(&serde_json::from_str(policy).map_err(invalid)?))
-    }
-
-    fn remove_mirror_policy(&self, py: Python<'_>, name: &str) -> PyResult<String> {
-        json(py, self.0.remove_mirror_policy(name))
-    }
-
-    fn standby_settings(&self, py: Python<'_>) -> PyResult<String> {
-        json(py, self.0.standby_settings())
-    }
-
-    fn set_standby(&self, py: Python<'_>, peer: &str, changes: &str) -> PyResult<String> {
-        json(py, self.0.set_standby(peer, &serde_json::from_str(changes).map_err(invalid)?))
-    }
-
-    fn mirrors(&self, py: Python<'_>, which: Conditions) -> PyResult<String> {
-        json(py, self.0.mirrors(&which.selection()))
-    }
-
-    fn change_mirrors(
-        &self,
-        py: Python<'_>,
-        action: &str,
-        which: Conditions,
-        force: bool,
-        dry_run: bool,
-        accept_damage: bool,
-        name: &str,
-        timeout: Option<f64>,
-    ) -> PyResult<String> {
-        let action = serde_json::from_value(action.into()).map_err(invalid)?;
-        let options = MirrorOptions::new()
-            .force(force)
-            .dry_run(dry_run)
-            .accept_damage(accept_damage)
-            .name(name)
-            .timeout(timeout.map(Duration::try_from_secs_f64).transpose().map_err(invalid)?);
-        json(py, self.0.change_mirrors(action, &which.selection(), &options))
-    }
-
-    fn end_rehearsal(&self, py: Python<'_>, name: &str, force: bool) -> PyResult<String> {
-        json(py, self.0.end_rehearsal(name, force))
-    }
-
-    fn pools(&self, py: Python<'_>) -> PyResult<String> {
-        json(py, self.0.pools())
-    }
-
-    fn trash(&self, py: Python<'_>) -> PyResult<String> {
-        json(py, self.0.trash())
-    }
-
-    fn restore_from_trash(
-        &self,
-        py: Python<'_>,
-        kind: &str,
-        id: u64,
-        name: Option<&str>,
-    ) -> PyResult<String> {
-        json(py, self.0.restore_from_trash(trash_kind(kind)?, id, name))
-    }
-
-    fn purge_from_trash(&self, py: Python<'_>, kind: &str, id: u64) -> PyResult<String> {
-        json(py, self.0.purge_from_trash(trash_kind(kind)?, id))
-    }
+    mirror_policies() => ();
+    create_mirror_policy(policy: Json<MirrorPolicy>) => (&policy.0);
+    replace_mirror_policy(policy: Json<MirrorPolicy>) => (&policy.0);
+    remove_mirror_policy(name: String) => (&name);
+    standby_settings() => ();
+    set_standby(peer: String, changes: Json<StandbyChanges>) => (&peer, &changes.0);
+    list_mirrors(which: Conditions, after_id: u64, limit: Option<usize>)
+        => (&which.selection(), after_id, limit.unwrap_or(usize::MAX));
+    try_change_mirrors(
+        action: Json<MirrorAction>, which: Conditions, force: bool, dry_run: bool,
+        accept_damage: bool, name: String, timeout: Option<Seconds>, since: u64
+    ) => (
+        action.0,
+        &which.selection(),
+        &MirrorOptions::new().force(force).dry_run(dry_run).accept_damage(accept_damage).name(name)
+            .timeout(timeout.map(|timeout| timeout.0)).since(since)
+    );
+    end_rehearsal(name: String, force: bool) => (&name, force);
 }
 
 #[pyclass(frozen)]
 struct Volume(ogee_sdk::Volume);
 
+impl Volume {
+    fn reading(
+        &self,
+        len: usize,
+        offset: u64,
+    ) -> PyResult<impl Future<Output = ogee_sdk::Result<Vec<u8>>> + use<>> {
+        // An absurd length must not abort the interpreter.
+        let mut data = Vec::new();
+        data.try_reserve_exact(len).map_err(|error| PyMemoryError::new_err(error.to_string()))?;
+        data.resize(len, 0_u8);
+        let volume = self.0.clone();
+        Ok(async move { volume.read_at(&mut data, offset).await.map(|()| data) })
+    }
+}
+
 #[pymethods]
 impl Volume {
+    fn id(&self) -> u64 {
+        self.0.id()
+    }
+
     fn size_bytes(&self) -> u64 {
         self.0.size_bytes()
     }
@@ -500,53 +309,75 @@ impl Volume {
         self.0.sector_bytes()
     }
 
-    /// Other Python threads may use the buffer while this waits, so it reads into its own.
-    fn read_into(&self, py: Python<'_>, buffer: PyBuffer<u8>, offset: u64) -> PyResult<()> {
-        let mut data = vec![0; buffer.len_bytes()];
-        wait(py, self.0.read_at(&mut data, offset))?;
-        buffer.copy_from_slice(py, &data)
+    fn read(&self, len: usize, offset: u64) -> PyResult<Call> {
+        Ok(Call::new(self.reading(len, offset)?))
     }
 
-    fn write(&self, py: Python<'_>, data: PyBuffer<u8>, offset: u64) -> PyResult<()> {
-        wait(py, self.0.write_bytes_at(data.to_vec(py)?.into(), offset))
+    /// Python may use the buffer while this waits, so it is filled in one step at the end.
+    fn read_into(&self, buffer: PyBuffer<u8>, offset: u64) -> PyResult<Call> {
+        let work = self.reading(buffer.len_bytes(), offset)?;
+        Ok(Call::then(work, move |py, data| buffer.copy_from_slice(py, &data)))
     }
 
-    fn discard(&self, py: Python<'_>, offset: u64, len: u64) -> PyResult<()> {
-        wait(py, self.0.discard(offset, len))
+    fn write(&self, py: Python<'_>, data: PyBuffer<u8>, offset: u64) -> PyResult<Call> {
+        let data = data.to_vec(py)?;
+        let volume = self.0.clone();
+        Ok(Call::new(async move { volume.write_bytes_at(data.into(), offset).await }))
     }
 
-    fn resize(&self, py: Python<'_>, size: u64) -> PyResult<()> {
-        wait(py, self.0.resize(size))
+    fn discard(&self, offset: u64, len: u64) -> Call {
+        let volume = self.0.clone();
+        Call::new(async move { volume.discard(offset, len).await })
     }
 
-    fn flush(&self, py: Python<'_>) -> PyResult<()> {
-        wait(py, self.0.flush())
+    fn resize(&self, size: u64) -> Call {
+        let volume = self.0.clone();
+        Call::new(async move { volume.resize(size).await })
     }
 
-    fn close(&self, py: Python<'_>) -> PyResult<()> {
-        wait(py, self.0.close())
+    fn flush(&self) -> Call {
+        let volume = self.0.clone();
+        Call::new(async move { volume.flush().await })
+    }
+
+    fn close(&self) -> Call {
+        let volume = self.0.clone();
+        Call::new(async move { volume.close().await })
     }
 
     fn allocated(&self) -> Extents {
-        Extents(self.0.allocated())
+        Extents::new(self.0.allocated())
     }
 
-    fn changes_since(&self, py: Python<'_>, snapshot: &str) -> PyResult<Extents> {
-        wait(py, self.0.changes_since(snapshot)).map(Extents)
+    fn changes_since(&self, snapshot: String) -> Call {
+        let volume = self.0.clone();
+        Call::new(async move { volume.changes_since(snapshot).await.map(Extents::new) })
     }
 }
 
-#[pyclass]
-struct Extents(ogee_sdk::Extents);
+#[pyclass(frozen)]
+struct Extents(Arc<Mutex<ogee_sdk::Extents>>);
+
+impl Extents {
+    fn new(extents: ogee_sdk::Extents) -> Self {
+        Self(Arc::new(Mutex::new(extents)))
+    }
+}
 
 #[pymethods]
 impl Extents {
-    fn next(&mut self, py: Python<'_>) -> PyResult<Option<(u64, u64, bool)>> {
-        Ok(wait(py, self.0.next())?.map(|e| (e.offset, e.len, e.is_zero)))
+    fn next(&self) -> Call {
+        let extents = Arc::clone(&self.0);
+        Call::new(async move {
+            let next = extents.lock().await.next().await?;
+            Ok(next.map(|extent| (extent.offset, extent.len, extent.is_zero)))
+        })
     }
 }
 
 #[pymodule]
 fn _ogee(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_class::<Client>()
+    module.add_function(wrap_pyfunction!(connect, module)?)?;
+    module.add_class::<Client>()?;
+    module.add_class::<Wakeups>()
 }

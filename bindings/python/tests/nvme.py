@@ -24,6 +24,9 @@ client.nvme_set_shared(volume, True)
 client.nvme_allow(volume, ["nqn.a", "nqn.b"])
 assert client.nvme_connection(first, "nqn.a").secret == connection.secret
 assert [host.nqn for host in client.nvme_disallow("p", ["nqn.a"]).hosts] == ["nqn.b"]
+client.nvme_change(first, allow="nqn.c", disallow="nqn.b")
+assert [host.nqn for host in client.wait_for_nvme_export(first).hosts] == ["nqn.c"]
+assert kind_of(client.forget_nvme_gateway, "none") == "not-found"
 
 # A repeated call must not hit the volume's next export.
 client.nvme_unexport(first)
@@ -33,6 +36,7 @@ assert client.nvme_export_info(volume).nqn == second.nqn != first.nqn
 
 client.nvme_export(client.create_snapshot(volume, "s"), ["nqn.a", "nqn.b"])
 assert [(e.snapshot, e.read_only) for e in client.nvme_exports()] == [(None, False), ("s", True)]
+assert [e.snapshot for e in client.nvme_exports(after_id=second.id, limit=1)] == ["s"]
 
 # An exported snapshot stops the whole deletion before it begins.
 assert kind_of(client.delete_volume, volume, force=True, with_snapshots=True) == "attached"

@@ -29,13 +29,17 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
         assert (copy.pool, copy.moving_to) == ("default", None), copy
 
     peer = west.add_peer("east", east.invite_peer("west"))
+    assert west.wait_for_peer("east").state == peer.state == "paired"
     assert [it.fingerprint for it in east.peers()] == [peer.fingerprint]
     assert west.set_peer("east", addresses=peer.addresses).addresses == peer.addresses
     assert [west.set_standby("east", keep={"last": 5})] == west.standby_settings()
     policy = east.create_mirror_policy(ogee.MirrorPolicy("dr", "west", {"folders": ["prod"]}))
     east.replace_mirror_policy(replace(policy, interval_seconds=600))
     assert [it.interval_seconds for it in east.mirror_policies()] == [600]
-    east.change_mirrors("sync", volume)
+    begun = east.try_change_mirrors("sync", volume, timeout=0)
+    ended = east.try_change_mirrors("sync", volume, since_unix_ms=begun.since_unix_ms)
+    assert begun.waits_for and not ended.waits_for
+    assert east.mirrors(after_id=volume.id) == []
     assert [(it.role, it.disk_id) for it in west.mirrors()] == [("standby", volume.disk_id)]
     [change] = west.change_mirrors("rehearse", all=True)
     with west.open(change.made, write=True) as disk:
@@ -44,6 +48,8 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
     west.set_labels(west.create_volume("other", 512), {"ogee-rehearsal": "rehearsal"})
     assert [it.path for it in west.end_rehearsal()] == [change.made]
     refused("invalid-argument", east.change_mirrors, "demote")
+    refused("not-found", east.revoke_peer, "north")
+    refused("not-found", east.remove_mirror_policy, "none")
     refused("in-use", east.remove_peer, "west")
     east.change_mirrors("demote", policy="dr")
     assert east.volume(volume).mirror_role == "demoted"

@@ -6,8 +6,8 @@ use crate::{
     Access, Assigned, Bytes, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Extent,
     InvitationInfo, Labels, Limits, ListOptions, MirrorAction, MirrorChange, MirrorInfo,
     MirrorOptions, MirrorOutcome, MirrorPolicy, MirrorSelection, MovePlan, NvmeConnection,
-    NvmeExportChanges, NvmeExportInfo, NvmeExportOptions, NvmeGatewayInfo, PeerInfo, PoolInfo,
-    Quota, RestoreOptions, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo,
+    NvmeExportChanges, NvmeExportInfo, NvmeExportOptions, NvmeGatewayInfo, Owner, PeerInfo,
+    PoolInfo, Quota, RestoreOptions, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo,
     StandbyChanges, StandbySettings, TaskProgress, TenantInfo, TrashItem, TrashKind, VolumeInfo,
     VolumePage,
 };
@@ -63,6 +63,9 @@ impl Client {
         resize_volume(volume: impl Into<Selector>, size_bytes: u64) -> VolumeInfo;
         rename_volume(volume: impl Into<Selector>, new_path: &str) -> VolumeInfo;
         rekey_volume(volume: impl Into<Selector>, key: &str, permanently: bool) -> VolumeInfo;
+        cluster_id() -> String;
+        hand_over(volume: impl Into<Selector>, to: Option<&Owner>) -> VolumeInfo;
+        ensure_owner(volume: impl Into<Selector>, owner: &Owner) -> VolumeInfo;
         tenants() -> Vec<TenantInfo>;
         set_tenant(name: &str, quota: Quota) -> TenantInfo;
         invitations() -> Vec<InvitationInfo>;

@@ -146,6 +146,32 @@ fn python_copes_with_forks_signals_and_any_buffer() -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
+fn asyncio_copes_with_cancellations_closed_loops_and_forks() -> Result<()> {
+    let cluster = with_libraries(Cluster::start("sdk-aio", 1, 1)?)?;
+    let said = shell(&cluster, "python3 \"$BINDINGS/python/examples/many.py\"")?;
+    assert_eq!(said, "131072 bytes of data\n");
+    shell(&cluster, "python3 \"$BINDINGS/python/tests/aio.py\"")?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn c_and_python_manage_tenants_hosts_owners_and_keys() -> Result<()> {
+    const RUN: &str = r#"
+        cc -o manage "$BINDINGS/c/tests/manage.c" -Wall -Werror $(pkg-config --cflags --libs ogee)
+        ./manage
+        python3 "$BINDINGS/python/tests/manage.py""#;
+    let cluster = with_libraries(Cluster::start("sdk-manage", 1, 1)?)?;
+    cluster.join("host h1")?;
+    for name in ["carol", "paula"] {
+        cluster.ok(&["access", "invite", "operator", name])?;
+    }
+    shell(&cluster, RUN)?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
 fn c_and_python_read_a_volume_during_its_lazy_restore() -> Result<()> {
     const RUN: &str = r#"
         export OGEE_REPO_CONFIG=s.toml
