@@ -274,9 +274,8 @@ torture: deps programs ## real processes under random faults, then the other lon
 	OGEE_FUZZ_ROUNDS=20 $(CARGO) test $(DEV) --test corpus
 
 # PACKAGE=file tests that package, and nothing is compiled. SOAK_ARGS='--minutes 10 --hold'
-soak: $(if $(PACKAGE),,release) ## the package on three hosts for two hours, a fault each minute (root)
+soak: $(if $(PACKAGE),,release) ## the package as a small fleet, under users and faults for two hours (root)
 	@.ci/install-deps.sh soak
-	python3 -B -m doctest testing/soak/record.py
 	$(SUDO) testing/soak/soak.py $(or $(PACKAGE),"$(DIST)"/ogee_*.deb) $(SOAK_ARGS)
 
 # make operator SEED=7 STEPS=2000; the same seed types the same commands.

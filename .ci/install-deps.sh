@@ -47,8 +47,7 @@ tests=(
     # The S3 server and the console's browser.
     python3-venv: chromium:chromium curl:curl ca-certificates:
 )
-soak=(debootstrap:debootstrap systemd-container:systemd-nspawn iproute2:ip nftables:nft
-    procps:pgrep xfsprogs:mkfs.xfs python3-libnbd:nbdsh python3-matplotlib:)
+soak=(xfsprogs:mkfs.xfs python3-fusepy: python3-libnbd:nbdsh python3-matplotlib:)
 rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:pgrep gcc:gcc
     libc6-dev: python3:python3 python3-venv: kmod:modprobe)
 nvme=(debian-archive-keyring: iproute2:ip kmod:modprobe nftables:nft python3:python3)
@@ -57,7 +56,7 @@ packers=(g++-11:g++-11 dpkg:dpkg-deb rpm:rpmbuild python3-wheel: mmdebstrap:mmde
 case ${1:-test} in
     build) needed=("${build[@]}") ;;
     demo) needed=("${build[@]}" "${demo[@]}") ;;
-    soak) needed=("${demo[@]}" "${soak[@]}") ;;
+    soak) needed=("${demo[@]}" "${rig[@]}" "${nvme[@]}" "${soak[@]}") ;;
     rig) needed=("${demo[@]}" "${rig[@]}") ;;
     nvme) needed=("${demo[@]}" "${nvme[@]}") ;;
     image) needed=(mmdebstrap:mmdebstrap umoci:umoci) ;;

@@ -10,7 +10,7 @@
     s3          starts MinIO with a locked bucket, and talks to it
     cli         runs `ogee`
     cluster     starts a cluster of plain processes
-    containers  starts a cluster from the Debian package, under systemd
+    containers  boots hosts as containers, under systemd
 
 Each folder of tests has a symbolic link to this package, so that its scripts run from any
 directory, and under sudo, without PYTHONPATH.

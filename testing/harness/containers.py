@@ -1,13 +1,12 @@
-"""Hosts as containers, each with a systemd and the package, set up as the guide says.
+"""Hosts as containers, each with a systemd and the package.
 
 The caller runs in namespaces of its own, so nothing here outlives it.
 """
 
 import json
-import re
 from pathlib import Path
 
-from .commands import capture, run
+from .commands import capture
 from .daemons import Daemon
 from .debian import overlay
 from .faults import LoopDisk
@@ -71,13 +70,6 @@ class Container:
     def ogee(self, line):
         return json.loads(self.run(f"ogee --json {line}"))
 
-    def task(self, line):
-        """Has snapclone run a command of `ogee backup`, and waits for it."""
-        self.run(f"ogee task watch {self.ogee(f'{line} --repo main --detach')['task']}")
-
-    def journal(self):
-        return run(f"journalctl -D {self.root}/var/log/journal -o short-iso -u 'ogee-*'")
-
 
 def in_own_cgroup(name, command):
     """Containers in one cgroup would take each other's units for their own, and kill them."""
@@ -86,13 +78,3 @@ def in_own_cgroup(name, command):
     join = "".join(f"""[ ! -d {group} ] || find {group} -depth -type d -delete
         mkdir {group}; echo $$ >{group}/cgroup.procs\n""" for group in groups)
     return ["sh", "-ec", f'{join}exec "$@"', "sh", *command]
-
-
-def set_up_cluster(hosts):
-    """Makes a cluster of three containers with `ogee setup`."""
-    first, token = hosts[0], ""
-    for host in hosts:
-        disks = " ".join(f"--disk /srv/{disk.name}" for disk in host.disks)
-        said = host.run(f"ogee setup {host.ip} {disks} --start {token}")
-        token = re.search(r"--token \S+", said)[0]
-    wait_for("three MDS nodes", lambda: "1 more may fail" in first.attempt("ogee mds ls").stdout)

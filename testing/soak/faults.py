@@ -1,86 +1,283 @@
-"""The faults of the soak test. Each lasts as long as its `with` block, and yields its victim.
+"""The faults of the soak test, and the rolling upgrade.
 
-No process of the first host is ever restarted, because a restart would hide a leak.
+A fault *claims* what it uses up: a pool's spare replica, the MDS's spare node, or a part of the
+fleet. Faults overlap only if their claims differ. So Ogee promises to serve guests throughout.
+
+No fault restarts a daemon of node1 or hv1, because a restart would hide a leak.
 """
 
-import os
+import contextlib
 import signal
-from contextlib import contextmanager
+import time
+from collections import namedtuple
 
+from fleet import CONFLICT, POOLS, Shell
 from harness.faults import dropped
 
+REBUILD_SECONDS = 900
+# Well below the 64 at which Ogee gives a disk up.
+BAD_SECTORS = 24
 
-def server_of(host, rng):
-    return rng.choice(["ogee-mds", *(disk.unit for disk in host.disks)])
-
-
-@contextmanager
-def killed_server(hosts, rng):
-    host = rng.choice(hosts[1:])
-    unit = server_of(host, rng)
-    host.run(f"systemctl kill --signal KILL {unit}")
-    yield f"{host.name} {unit}"
+# `name` is how status names it. `part` is a Disk or a Host.
+Victim = namedtuple("Victim", "name part claims")
+# It lasts as long as `with lasting(fleet, part, rng)`. Status must show one of `problems`.
+Fault = namedtuple("Fault", "name lasting victims problems")
+ALL = []
 
 
-@contextmanager
-def killed_vhost_daemon(hosts, _rng):
-    hosts[1].run("systemctl kill --signal KILL ogee-host")
-    yield hosts[1].name
+def fault(victims, *problems):
+    def register(function):
+        ALL.append(Fault(function.__name__, contextlib.contextmanager(function), victims, problems))
+    return register
 
 
-@contextmanager
-def stopped_server(hosts, rng):
-    host = rng.choice(hosts[1:])
-    unit = server_of(host, rng)
+def draw(fleet, deck, rng):
+    """Takes up to four faults from a deck that may overlap, and chooses their victims."""
+    episode, claimed = [], set()
+    for kind in deck[:]:
+        free = [victim for victim in kind.victims(fleet) if not victim.claims & claimed]
+        if free and len(episode) < 4:
+            episode.append((kind, rng.choice(free)))
+            claimed |= episode[-1][1].claims
+            deck.remove(kind)
+    return episode
+
+
+def disks(fleet):
+    return [Victim(str(disk), disk, {disk.pool}) for disk in fleet.disks]
+
+
+def restartable_disks(fleet):
+    return [it for it in disks(fleet) if it.part.host is not fleet.nodes[0]]
+
+
+def replaceable_disks(fleet):
+    return [it._replace(claims=it.claims | {"spare drive"}) for it in restartable_disks(fleet)]
+
+
+def mds_nodes(fleet):
+    return [Victim(node.ip, node, {"mds"}) for node in fleet.nodes]
+
+
+def restartable_mds_nodes(fleet):
+    return mds_nodes(fleet)[1:]
+
+
+def nodes(fleet):
+    return [Victim(it.name, it, {*POOLS, "mds", "links", "worker"}) for it in fleet.nodes]
+
+
+def restartable_nodes(fleet):
+    return nodes(fleet)[1:]
+
+
+def workers(fleet):
+    return [Victim(it.name, it, {"worker"}) for it in [*fleet.nodes[1:], fleet.west.host]]
+
+
+def hypervisors(fleet):
+    return [Victim(it.name, it, {"hypervisor", "links"}) for it in fleet.hypervisors]
+
+
+def stopped(host, unit):
     host.run(f"systemctl stop {unit}")
-    yield f"{host.name} {unit}"
+    yield
     host.run(f"systemctl start {unit}")
 
 
-@contextmanager
-def hung_server(hosts, rng):
-    host = rng.choice(hosts)
-    unit = server_of(host, rng)
+def hung(host, unit):
     host.run(f"systemctl kill --signal STOP {unit}")
-    yield f"{host.name} {unit}"
+    yield
     host.run(f"systemctl kill --signal CONT {unit}")
 
 
-@contextmanager
-def crashed_host(hosts, _rng):
-    """The page cache survives. `make power-cuts` covers its loss."""
-    host = hosts[2]
-    os.kill(host.pid, signal.SIGKILL)
-    host.nspawn.wait()
-    yield host.name
-    host.boot()
+def kill(host, unit):
+    """systemd starts it again."""
+    host.run(f"systemctl kill --kill-whom main --signal KILL {unit}")
 
 
-@contextmanager
-def hung_disk(hosts, rng):
-    disk = rng.choice([disk for host in hosts for disk in host.disks])
-    with disk.hung():
-        yield disk.path.name
+# Daemons
+
+@fault(restartable_disks)
+def killed_chunkserver(_fleet, disk, _rng):
+    yield kill(disk.host, disk.unit)
 
 
-@contextmanager
-def lost_packets(host, packets):
-    with dropped(host, packets):
-        yield f"{host.name} {packets}"
+@fault(restartable_disks, "chunkserver-silent")
+def stopped_chunkserver(_fleet, disk, _rng):
+    yield from stopped(disk.host, disk.unit)
 
 
-def isolated_host(hosts, rng):
-    return lost_packets(rng.choice(hosts[1:]), "")
+@fault(disks, "chunkserver-silent")
+def hung_chunkserver(_fleet, disk, _rng):
+    yield from hung(disk.host, disk.unit)
 
 
-def cut_link(hosts, rng):
-    host, peer = rng.sample(hosts, 2)
-    return lost_packets(host, f"ip saddr {peer.ip}")
+@fault(restartable_mds_nodes)
+def killed_mds(_fleet, node, _rng):
+    yield kill(node, "ogee-mds")
 
 
-def wrong_mtu(hosts, _rng):
-    return lost_packets(hosts[2], "ip length > 1400")
+@fault(mds_nodes, "mds-at-risk")
+def hung_mds(_fleet, node, _rng):
+    yield from hung(node, "ogee-mds")
 
 
-ALL = [killed_server, killed_vhost_daemon, stopped_server, hung_server, crashed_host, hung_disk,
-       isolated_host, cut_link, wrong_mtu]
+@fault(workers)
+def killed_snapclone(_fleet, host, _rng):
+    yield kill(host, "ogee-snapclone")
+
+
+@fault(workers)
+def hung_snapclone(_fleet, host, _rng):
+    yield from hung(host, "ogee-snapclone")
+
+
+@fault(lambda fleet: [Victim("hv2", fleet.hv2, {"hypervisor"})])
+def killed_host_daemon(_fleet, host, _rng):
+    yield kill(host, "ogee-host")
+
+
+# Disks
+
+@fault(disks, "disk-hung")
+def hung_disk(_fleet, disk, _rng):
+    disk.drive.send_signal(signal.SIGSTOP)
+    yield
+    disk.drive.send_signal(signal.SIGCONT)
+
+
+def spoilt(fleet, disk, rng, unreadable):
+    """Guests may meet the damage first, and a scrub finds the rest. The last scrub checks that."""
+    def finished_scrub():
+        [it] = [it for it in fleet.admin("scrub status") if it["chunkserver"] == disk.id]
+        if it["state"] in ("done", "never") and it["started_unix_ms"] < began_ms:
+            # Only the MDS leader knows of an order, and another fault may hit that.
+            fleet.admin(f"scrub start {disk.id}")
+            return None
+        return it["state"] == "done" and it
+
+    disk.spoil(BAD_SECTORS, rng, unreadable)
+    began_ms = 1000 * time.time()
+    yield
+    fleet.within(REBUILD_SECONDS, f"the scrub of {disk}", finished_scrub)
+    fleet.within(60, f"the list to show bad pages on {disk}",
+                 lambda: fleet.listed(disk)["bad_pages"])
+    disk.set_unreadable([])
+
+
+@fault(disks)
+def bad_sectors(fleet, disk, rng):
+    before = disk.drive.said()
+    yield from spoilt(fleet, disk, rng, unreadable=True)
+    assert disk.drive.said() != before, f"nobody has read a bad sector of {disk}"
+
+
+@fault(disks)
+def rotten_sectors(fleet, disk, rng):
+    yield from spoilt(fleet, disk, rng, unreadable=False)
+
+
+def replace(fleet, disk, rng):
+    """As docs/guide/disks.md says. The new chunkserver crashes once while it is filled."""
+    new = fleet.new_disk(disk.host, disk.pool)
+    fleet.add_disk(new)
+    fleet.admin(f"cluster out {disk.id}")
+    time.sleep(rng.uniform(0, 20))
+    kill(new.host, new.unit)
+    fleet.within(REBUILD_SECONDS, f"all replicas to leave {disk} for {new}",
+                 lambda: not fleet.listed(disk)["copysets"])
+    fleet.disks.remove(disk)
+    # Both refuse for a while: until guests can spare it, and until it has been silent.
+    for shell, line in [(Shell(fleet, disk.host), f"setup --remove-disk /srv/{disk.name}"),
+                        (fleet.admin, f"cluster rm {disk.id}")]:
+        fleet.within(300, f"`ogee {line}` to agree", lambda: shell(line, may_end=[CONFLICT]))
+    disk.pull()
+
+
+@fault(replaceable_disks, "disk-failed")
+def dead_disk(fleet, disk, rng):
+    fleet.dead_units.add(f"{disk.unit}.service")
+    disk.drive.kill()
+    yield
+    replace(fleet, disk, rng)
+
+
+@fault(replaceable_disks)
+def drained_disk(fleet, disk, rng):
+    yield replace(fleet, disk, rng)
+
+
+# Hosts and links
+
+@fault(restartable_nodes, "chunkserver-silent")
+def crashed_host(_fleet, node, _rng):
+    node.power_off()
+    yield
+    node.boot()
+
+
+@fault(nodes, "chunkserver-silent")
+def isolated_host(_fleet, node, _rng):
+    with dropped(node, ""):
+        yield
+
+
+@fault(nodes, "link-broken", "chunkserver-silent")
+def cut_between_nodes(fleet, node, rng):
+    peer = rng.choice([it for it in fleet.nodes if it is not node])
+    with dropped(node, f"ip saddr {peer.ip}"):
+        yield
+
+
+@fault(nodes, "link-broken", "chunkserver-silent")
+def wrong_mtu(_fleet, node, _rng):
+    with dropped(node, "ip length > 1400"):
+        yield
+
+
+@fault(nodes, "link-lossy")
+def lossy_link(_fleet, node, _rng):
+    with dropped(node, "numgen random mod 100 < 8"):
+        yield
+
+
+@fault(hypervisors)
+def hypervisor_misses_a_node(fleet, host, rng):
+    with dropped(host, f"ip saddr {rng.choice(fleet.nodes).ip}"):
+        yield
+
+
+@fault(lambda fleet: [Victim(it.name, it, {"hypervisor"}) for it in fleet.hypervisors])
+def cut_nvme_path(_fleet, host, _rng):
+    with dropped(host, "tcp dport 4420"):
+        yield
+
+
+@fault(lambda fleet: [Victim("west", fleet.west.host, {"west"})])
+def cut_between_sites(_fleet, host, _rng):
+    with dropped(host, ""):
+        yield
+
+
+def upgrade(fleet):
+    """As docs/guide/upgrade.md says. Without an older release, the package replaces itself."""
+    for host in fleet.hosts:
+        daemons = {disk.unit: disk.id for disk in fleet.disks if disk.host is host}
+        daemons |= {"ogee-mds": f"--mds-node {it['id']}" for it in fleet.admin("status")["mds"]
+                    if it["addr"].startswith(f"{host.ip}:")}
+        with fleet.changing:
+            fleet.upgrades += 1
+            host.run("dpkg -i /share/ogee.deb")
+        for unit in fleet.units_of(host):
+            if unit in daemons:
+                line = f"cluster ok-to-stop {daemons[unit]}"
+                fleet.within(300, f"`ogee {line}` to agree",
+                             lambda: fleet.admin(line, may_end=[CONFLICT]))
+            if unit != "ogee-host":
+                with fleet.changing:
+                    fleet.upgrades += 1
+                    host.run(f"systemctl restart {unit}")
+            program = host.run(f"readlink /proc/{host.pid_of(unit)}/exe").strip()
+            assert program == "/usr/bin/ogee", f"{unit} on {host.name} still runs {program}"
+    fleet.admin("cluster upgrade --finalize")

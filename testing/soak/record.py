@@ -9,24 +9,31 @@ import re
 import shutil
 import statistics
 import sys
-from collections import defaultdict
+import time
+from collections import defaultdict, namedtuple
+from http.client import HTTPConnection
 from pathlib import Path
 
-MIB = 1 << 20
+from harness import MIB
+
 MEMORY, DESCRIPTORS, THREADS = "memory (MiB)", "descriptors", "threads"
-# What `df` shows of a host's disks includes the free blocks of their block pools. DISK does not.
-DISK, DF, LATENCY = "disk use (MiB)", "df (MiB)", "latency (ms)"
+DATA, FILES, FILL = "data blocks (MiB)", "other files (MiB)", "fill (%)"
+LATENCY, FAULTS, CPU = "latency (ms)", "faults", "busy CPU (%)"
 # Growth from the second quarter of a run to its last that counts as noise.
-TOLERANCE = {MEMORY: 16, DESCRIPTORS: 8, THREADS: 4, DISK: 128}
+TOLERANCE = {MEMORY: 16, DESCRIPTORS: 8, THREADS: 4, DATA: 64, FILES: 64}
 # In a shorter run, logs and caches are still filling in the second quarter.
-JUDGED_FROM_SECONDS = 7000
+JUDGED_FROM_MINUTES = 120
+
+# In bytes.
+BlockPool = namedtuple("BlockPool", "data size")
 
 
-def daemons_of(host):
-    """Yields the name and the folder in /proc of each daemon."""
-    for unit in ("ogee-mds", host.disks[0].unit, "ogee-host", "ogee-snapclone"):
-        pid = int(host.run(f"systemctl show --value -p MainPID {unit}"))
-        yield unit.removeprefix("ogee-").split("@")[0], host.path(f"/proc/{pid}")
+def block_pool(disk):
+    connection = HTTPConnection(disk.host.ip, disk.port + 200, timeout=10)
+    connection.request("GET", "/metrics")
+    page = connection.getresponse().read().decode()
+    found = dict(re.findall(r"^ogee_store_(\w+)_block_bytes (\d+)", page, re.MULTILINE))
+    return BlockPool(int(found["used"]), sum(int(found[it]) for it in ("used", "released", "free")))
 
 
 def folder_mib(folder):
@@ -39,28 +46,68 @@ def folder_mib(folder):
     return sum(blocks(Path(at, name)) for at, _, names in os.walk(folder) for name in names) / 2048
 
 
-def measure(hosts, daemons, latencies):
-    """Yields (quantity, subject, value). Fails if one of `daemons` has ended."""
-    for name, process in daemons:
-        status = dict(re.findall(r"(\w+):\s+(\d+)", (process / "status").read_text()))
-        yield MEMORY, name, (int(status["RssAnon"]) + int(status["VmSwap"])) / 1024
-        yield THREADS, name, int(status["Threads"])
-        yield DESCRIPTORS, name, len(os.listdir(process / "fd"))
-    chunkservers = hosts[0].ogee("cluster chunkservers")
-    for host in hosts:
-        own = [c for c in chunkservers if c["host"] == host.name]
-        # A new MDS leader shows no free space on a disk that has not reported to it. One such
-        # sample would lift the bound of `exceeds_block_pool` above the disk's size.
-        if all(c["free_bytes"] for c in own):
-            yield DISK, host.name, sum(c["capacity_bytes"] - c["free_bytes"] for c in own) / MIB
-        yield DF, host.name, sum(shutil.disk_usage(disk.path).used for disk in host.disks) / MIB
-    yield DISK, "mds", folder_mib(hosts[0].path("/var/lib/ogee/mds"))
-    yield DISK, "backups", folder_mib(hosts[0].path("/srv/backup"))
-    for wanted in ("read", "write"):
-        if times := [seconds for kind, seconds in latencies if kind == wanted]:
-            yield LATENCY, f"median {wanted}", 1000 * statistics.median(times)
-    if latencies:
-        yield LATENCY, "longest", 1000 * max(seconds for _, seconds in latencies)
+def cpu_ticks():
+    """Of the whole machine: all, and the idle ones."""
+    ticks = list(map(int, Path("/proc/stat").read_text().split()[1:9]))
+    return sum(ticks), ticks[3] + ticks[4]
+
+
+class Recorder:
+    """Appends rows of second, quantity, subject and value to a file."""
+
+    def __init__(self, fleet, path):
+        self.fleet, self.path, self.began = fleet, path, time.monotonic()
+        self.latencies, self.pids, self.ticks = [], {}, cpu_ticks()
+
+    def write(self, rows):
+        second = round(time.monotonic() - self.began)
+        rows = [(second, quantity, subject, round(value, 2)) for quantity, subject, value in rows]
+        with open(self.path, "a") as file:
+            csv.writer(file).writerows(rows)
+
+    def daemons(self):
+        """Those that only the upgrade restarts."""
+        fleet, first = self.fleet, self.fleet.nodes[0]
+        for host, unit in [(first, "ogee-mds"), (first, fleet.disks[0].unit),
+                           (first, "ogee-snapclone"), (fleet.hv1, "ogee-host")]:
+            if (unit, fleet.upgrades) not in self.pids:
+                self.pids[unit, fleet.upgrades] = host.pid_of(unit)
+            process = host.path(f"/proc/{self.pids[unit, fleet.upgrades]}")
+            assert process.exists(), f"{unit} on {host.name} has ended"
+            name = unit.removeprefix("ogee-").split("@")[0]
+            status = dict(re.findall(r"(\w+):\s+(\d+)", (process / "status").read_text()))
+            yield MEMORY, name, (int(status["RssAnon"]) + int(status["VmSwap"])) / 1024
+            yield THREADS, name, int(status["Threads"])
+            yield DESCRIPTORS, name, len(os.listdir(process / "fd"))
+
+    def sample(self, faults):
+        with self.fleet.changing:
+            rows = list(self.daemons())
+        before, self.ticks = self.ticks, cpu_ticks()
+        ticks, idle = (now - then for now, then in zip(self.ticks, before))
+        busy_percent = 100 - 100 * idle / max(ticks, 1)
+        rows += [(CPU, "machine", busy_percent), (FAULTS, "at once", faults)]
+        taken = [self.latencies.pop() for _ in range(len(self.latencies))]
+        for wanted in "read", "write":
+            if times := [seconds for kind, seconds in taken if kind == wanted]:
+                rows.append((LATENCY, f"median {wanted}", 1000 * statistics.median(times)))
+                rows.append((LATENCY, f"longest {wanted}", 1000 * max(times)))
+        self.write(rows)
+
+    def space(self):
+        """It needs all disks, so it is sampled between the faults."""
+        fleet, data = self.fleet, defaultdict(list)
+        for disk in fleet.disks:
+            pool, usage = block_pool(disk), shutil.disk_usage(disk.path)
+            name = f"{disk.host.name} {disk.pool}"
+            data[disk.pool].append(pool.data)
+            yield FILL, name, 100 - 100 * (usage.free + pool.size - pool.data) / usage.total
+            yield FILES, name, (usage.used - pool.size) / MIB
+        # Volumes move between the pools, so only the sum is steady.
+        yield DATA, "east", sum(map(max, data.values())) / MIB
+        yield DATA, "west", block_pool(fleet.west_disk).data / MIB
+        yield FILES, "mds", folder_mib(fleet.nodes[0].path("/var/lib/ogee/mds"))
+        yield FILES, "backups", folder_mib("share/backup")
 
 
 def read(path):
@@ -102,35 +149,23 @@ def keeps_growing(values, tolerance):
     return last - second > tolerance and min(third - second, last - third) > tolerance / 4
 
 
-def exceeds_block_pool(df, used):
-    """Whether `df` shows more than the block pool may take: twice the most that was in use.
-
-    The pool approaches this bound for an hour or more, so its trend says nothing.
-
-    >>> exceeds_block_pool([110, 150, 190], [90, 100, 90])
-    False
-    >>> exceeds_block_pool([110, 160, 210], [90, 100, 90])
-    True
-    """
-    return max(df) > 2 * max(used)
-
-
 def report(samples, picture):
     """Prints a table and draws the plots. Returns what keeps growing."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(9, 13), layout="constrained")
-    plots = dict(zip([*TOLERANCE, DF, LATENCY], figure.subplots(6, sharex=True)))
+    figure = Figure(figsize=(9, 16), layout="constrained")
+    plots = dict(zip([*TOLERANCE, FILL, FAULTS, CPU, LATENCY], figure.subplots(9, sharex=True)))
     growing = []
     series = read(samples)
     print("The lowest decile of each quarter, and the maximum:")
     for (quantity, subject), points in sorted(series.items()):
         seconds, values = zip(*points)
         plots[quantity].plot([s / 60 for s in seconds], values, label=subject, linewidth=0.8)
-        print(f"{quantity:15}{subject:13}", *(f"{v:8.1f}" for v in [*quarters(values), max(values)]))
+        if len(values) < 4:
+            continue
+        print(f"{quantity:18}{subject:14}",
+              *(f"{v:8.1f}" for v in [*quarters(values), max(values)]))
         if quantity in TOLERANCE and keeps_growing(values, TOLERANCE[quantity]):
-            growing.append(f"{quantity} of {subject}")
-        if quantity == DF and exceeds_block_pool(values, [v for _, v in series[DISK, subject]]):
             growing.append(f"{quantity} of {subject}")
     for quantity, plot in plots.items():
         plot.set_ylabel(quantity)

@@ -1,11 +1,11 @@
 #!/usr/bin/python3 -B
-"""Runs the Debian package for hours, under guests and faults: docs/internals/soak.md."""
+"""Runs the Debian package as a small fleet, under users and faults: docs/internals/soak.md."""
 
 import argparse
-import csv
+import doctest
+import logging
 import os
 import random
-import re
 import shutil
 import signal
 import sys
@@ -13,193 +13,347 @@ import threading
 import time
 import traceback
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
-import faults
-import loads
-import record
-import systems
-from harness import TIMEOUT_SECONDS
-from harness.commands import run
-from harness.containers import Container, set_up_cluster
-from harness.namespaces import interrupt_on, make_lan, run_isolated, try_lock
-from harness.waiting import wait_for
+from harness import ROOT
 
-# The file systems of each host's disks.
-DISKS = [["ext4"], ["xfs", "ext4"], ["xfs"]]
-FAULT_SECONDS = 25
-# What no fault excuses: a panic, or a unit that fails other than by our SIGKILL.
-BAD_LINE = re.compile(r"panicked at|Main process exited(?!.*status=9/KILL)|timed out\. Killing")
+# Both have a module `rig`. We need the one of NVMe.
+sys.path += [str(ROOT / "vm-tests/nvme"), str(ROOT / "testing/libvirt")]
+
+import checks
+import faults
+import guests
+import hosts
+import record
+import users
+import volumes
+from fleet import POOLS, TENANTS, Fleet
+from harness.namespaces import is_isolated, run_isolated, try_lock
+
+MACHINES = {"vms": guests.Vms, "nvme": guests.NvmeHost}
+PARTS = ["faults", "upgrade", "tenants", *MACHINES]
+STEPS = [step.__name__ for kind in [users.Tenant, *MACHINES.values()] for step in kind.STEPS]
+FAULTS = [fault.name for fault in faults.ALL]
+FREE_GB = 15
+# Saved after a failure.
+EVIDENCE = ["status", "cluster chunkservers", "cluster copysets", "cluster moves", "task ls",
+            "mirror status", "policy ls", "volume ls --recursive", "trash ls", "events -n 1000"]
 
 
 def say(text):
     """With the time of day, as in the hosts' journals."""
-    print(time.strftime("%H:%M:%S"), text, flush=True)
+    line = f"{time.strftime('%H:%M:%S')} {text}"
+    logging.info("==== %s", text)
+    print(f"{line}\n", end="", flush=True)
+    with open("../steps.log", "a") as log:
+        print(line, file=log)
 
 
-class Activities:
-    """Threads that each repeat one step. The first failure ends the run."""
+class Soak:
+    """Each activity is a thread. The first failure in any of them ends the run."""
 
-    def __init__(self):
-        self.over, self.threads, self.failures, self.steps = threading.Event(), [], [], Counter()
+    def __init__(self, args):
+        self.args, self.fleet = args, Fleet(args.slowness)
+        self.aged, self.tenants, self.machines = [], [], {}
+        self.status = checks.StatusWatch(self.fleet, self.volumes)
+        self.recorder = record.Recorder(self.fleet, "../samples.csv")
+        self.ended, self.failures = threading.Event(), []
+        self.steps_over, self.io_over = threading.Event(), threading.Event()
+        # For each load, how often it has gone on. For each step and fault, how often it has passed.
+        self.progress, self.passed = {}, Counter()
+        # What each thread does, and the faults of the moment.
+        self.doing, self.faults = {}, []
 
-    def repeat(self, name, period, step):
-        def loop():
-            due = 0
+    def rng(self, name):
+        return random.Random(f"{self.args.seed} {name}")
+
+    def has(self, name):
+        return name not in self.args.without
+
+    def volumes(self):
+        return [*self.aged, *(it for tenant in self.tenants for it in tenant.volumes)]
+
+    def begin(self, what):
+        name = threading.current_thread().name
+        self.doing[name] = what
+        say(f"{name}: {what}")
+
+    def spawn(self, name, work, *arguments):
+        def guarded():
             try:
-                while not self.over.wait(max(0, due - time.monotonic())):
-                    due = time.monotonic() + period
-                    step()
-                    self.steps[name] += 1
-            except Exception:
-                self.failures.append(f"{name}: {traceback.format_exc()}")
-                self.over.set()
+                work(*arguments)
+                self.doing.pop(name, None)
+            except Exception as error:
+                logging.exception("failed")
+                self.failures.append(self.explain(name, error))
+                self.ended.set()
+                # Whoever waits for this thread must not go on.
+                threading.Event().wait()
 
-        self.threads.append(threading.Thread(target=loop, name=name, daemon=True))
-        self.threads[-1].start()
+        thread = threading.Thread(target=guarded, name=name, daemon=True)
+        thread.start()
+        return thread
+
+    def repeat(self, name, pause, over, work):
+        def loop():
+            while not over.is_set() and not self.ended.is_set():
+                work()
+                if name in self.progress:
+                    self.progress[name] += 1
+                over.wait(pause)
+
+        return self.spawn(name, loop)
+
+    def explain(self, name, error):
+        frames = traceback.extract_tb(error.__traceback__)[1:]
+        asked, status = self.status.latest
+        age = f"{time.monotonic() - asked:.0f} s ago"
+        return "\n  ".join([
+            f"FAILED in {name}: {type(error).__name__}: {str(error).strip()}",
+            f"at {' '.join(f'{Path(it.filename).name}:{it.lineno}' for it in frames)}",
+            *(f"{who}: {what}" for who, what in list(self.doing.items())),
+            *(f"status {age}: {it['kind']}: {it['text']}" for it in status["problems"]),
+            f"load {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores; --seed {self.args.seed}"])
+
+    def set_up(self):
+        fleet = self.fleet
+        self.begin("install the package on six hosts")
+        fleet.start(self.args.package)
+        for name, kind in MACHINES.items():
+            if self.has(name):
+                self.begin(f"boot {name}")
+                self.machines[name] = kind(fleet, self.rng(name))
+        if self.has("tenants"):
+            self.tenants = [users.Tenant(fleet, name, self.rng(name)) for name in TENANTS]
+        users.protect(fleet)
+        self.repeat("waits", 1, self.ended, self.status.check_waits)
+        self.begin(f"fill the pools to {self.args.fill} %, and age them")
+        self.aged = [users.filling_volume(fleet, pool, self.args.fill) for pool in POOLS]
+        for thread in [self.spawn(it.name, users.age, it) for it in self.aged]:
+            thread.join()
+
+    def steps(self, name, kinds):
+        """Yields steps from a shuffled deck, so that each kind comes soon."""
+        rng, kinds = self.rng(f"steps of {name}"), [it for it in kinds if self.has(it.__name__)]
+        while kinds:
+            for step in rng.sample(kinds, len(kinds)):
+                if self.ended.is_set() or (self.steps_over.is_set() and not self.args.once):
+                    return
+                self.begin(step.__name__)
+                yield step
+                self.passed[step.__name__] += 1
+                self.doing[name] = f"after {step.__name__}"
+            if self.args.once:
+                return
+
+    def run_tenant(self, tenant):
+        # With --once, the two share the deck.
+        kinds = tenant.STEPS[self.tenants.index(tenant)::2] if self.args.once else tenant.STEPS
+        for step in self.steps(tenant.name, kinds):
+            tenant.take(step)
+            self.steps_over.wait(tenant.rng.uniform(0, 5))
+
+    def run_machine(self, name):
+        def watch(seconds):
+            end = time.monotonic() + seconds
+            while time.monotonic() < end and not self.steps_over.wait(3):
+                machine.check()
+                self.progress[name] += 1
+
+        machine, rng = self.machines[name], self.rng(f"pauses of {name}")
+        for step in self.steps(name, machine.STEPS):
+            step(machine)
+            watch(rng.uniform(5, 90))
+        watch(float("inf"))
+
+    def wait_for_io(self):
+        """Each load must begin and end some work."""
+        for name, before in list(self.progress.items()):
+            goal = before + (2 if name in MACHINES else 30)
+            self.fleet.within(180, f"{name} to go on", lambda: self.progress[name] >= goal)
+
+    def run_fault(self, kind, victim, rng):
+        time.sleep(rng.uniform(0, 10))
+        self.begin(f"hits {victim.name}")
+        self.faults.append(kind)
+        with kind.lasting(self.fleet, victim.part, rng):
+            end = time.monotonic() + (0 if self.args.once else rng.uniform(10, 40))
+            if kind.problems:
+                self.status.wait_to_name(kind.problems, victim.name)
+            self.wait_for_io()
+            time.sleep(max(0, end - time.monotonic()))
+            if self.ended.is_set():
+                # With --hold, the fleet stays as it was at the failure.
+                threading.Event().wait()
+            self.begin(f"ends on {victim.name}")
+        self.faults.remove(kind)
+        self.passed[kind.name] += 1
+
+    def run_episodes(self):
+        """The upgrade comes early, because growth is judged from the second quarter on."""
+        rng, kinds = self.rng("faults"), [it for it in faults.ALL if self.has(it.name)]
+        kinds = kinds if self.has("faults") else []
+        deck, began = rng.sample(kinds, len(kinds)), time.monotonic()
+        seconds, upgrades = 0 if self.args.once else 60 * self.args.minutes, self.has("upgrade")
+        while not self.ended.is_set():
+            self.recorder.write(self.recorder.space())
+            elapsed = time.monotonic() - began
+            if upgrades and elapsed >= seconds / 20:
+                self.begin("rolling upgrade")
+                upgrades, work = False, [("upgrade", faults.upgrade, self.fleet)]
+            elif elapsed >= seconds and not (self.args.once and deck):
+                return
+            else:
+                if not self.args.once:
+                    # What has not fitted into an episode stays on top.
+                    deck += [it for it in rng.sample(kinds, len(kinds)) if it not in deck]
+                work = [(kind.name, self.run_fault, kind, victim, self.rng(rng.random()))
+                        for kind, victim in faults.draw(self.fleet, deck, rng)]
+            if names := ", ".join(it[0] for it in work):
+                with self.fleet.disturbed():
+                    for thread in [self.spawn(*it) for it in work]:
+                        thread.join()
+                    self.begin(f"await the repairs after {names}")
+                    self.status.wait_until_repaired()
+                say(f"all is repaired in minute {(time.monotonic() - began) / 60:.0f}")
+                self.doing["soak"] = f"the episode before had {names}"
+            time.sleep(0 if self.args.once else 15)
+
+    def run_loads(self):
+        def probe(volume):
+            self.recorder.latencies.append(volume.do_io())
+
+        self.begin("run the loads")
+        self.recorder.began = time.monotonic()
+        ios = {f"IO of {it.name}": partial(probe, it) for it in self.aged}
+        ios |= {f"IO of {it.name}": it.do_io for it in self.tenants}
+        self.progress = dict.fromkeys([*ios, *self.machines], 0)
+        pause = 0.05 * self.args.slowness
+        io = [self.repeat(name, pause, self.io_over, work) for name, work in ios.items()]
+        self.repeat("status", 3, self.ended, self.status.poll)
+        self.repeat("samples", 10, self.io_over, lambda: self.recorder.sample(len(self.faults)))
+        steps = [self.spawn(it.name, self.run_tenant, it) for it in self.tenants]
+        steps += [self.spawn(name, self.run_machine, name) for name in self.machines]
+        steps.append(self.repeat("admin", 193, self.steps_over, lambda: users.tidy_up(self.fleet)))
+        self.run_episodes()
+        for over, threads in (self.steps_over, steps), (self.io_over, io):
+            over.set()
+            for thread in threads:
+                thread.join()
 
     def finish(self):
-        self.over.set()
-        for thread in self.threads:
-            wait_for(f"the end of {thread.name}", lambda: self.failures or not thread.is_alive())
-        assert not self.failures, self.failures[0]
+        self.begin("check all data")
+        for machine in self.machines.values():
+            say(machine.finish())
+        for tenant in self.tenants:
+            tenant.audit()
+            tenant.read_standby()
+        for volume in self.volumes():
+            volume.check()
+            volume.detach()
+        self.status.wait_until_repaired()
+        checks.scrub(self.fleet)
+        self.begin("delete everything")
+        checks.delete_everything(self.fleet)
+        checks.check_journals(self.fleet)
+
+    def story(self):
+        self.set_up()
+        self.run_loads()
+        self.finish()
+        self.ended.set()
+
+    def save_evidence(self):
+        shell = getattr(self.fleet, "admin", None)
+        with open("../cluster.txt", "w") as file:
+            for line in EVIDENCE if shell else []:
+                done = shell.host.attempt(f"timeout 10 ogee {shell.options} {line}")
+                print(f"$ ogee {line}\n{done.stdout}{done.stderr}", file=file)
+
+    def verdict(self):
+        """Prints what has run, and returns the exit code."""
+        counts = {**self.passed, **self.progress, "repeated commands": self.fleet.repeated_commands}
+        say(", ".join(f"{name} {count:,}" for name, count in sorted(counts.items())))
+        growing = os.path.exists(self.recorder.path) and record.report(
+            self.recorder.path, "../soak.svg")
+        missing = [it for it in STEPS + FAULTS if not self.passed[it]]
+        is_long = self.args.minutes >= record.JUDGED_FROM_MINUTES and not self.args.once
+        if self.failures:
+            say(self.failures[0])
+        elif is_long and growing:
+            say(f"FAILED: still growing: {', '.join(growing)}")
+        else:
+            say(("passed" if is_long else "passed, but too short to judge growth")
+                + (f"; never ran: {', '.join(missing)}" if missing else ""))
+            return 0
+        return 1
 
 
-def wait_until_whole(host):
-    """Waits until the last fault has healed. Moves may run: the next fault should meet them."""
-    def is_whole():
-        # On a busy machine a disk may really be slow.
-        problems = [p for p in host.ogee("status")["problems"] if p["kind"] != "disk-slow"]
-        with open("problems.log", "a") as log:
-            print(time.strftime("%H:%M:%S"), problems, file=log)
-        # Our own faults add up against a disk.
-        for disk in host.ogee("cluster chunkservers") if problems else []:
-            if disk["disk_error"].startswith(("its process has crashed", "it has failed")):
-                host.ogee(f"cluster in {disk['id']}")
-        return not problems
-
-    wait_for("a whole cluster; see problems.log", is_whole, pause=1)
-
-
-def soak(args, hosts):
-    first, rng, activities = hosts[0], random.Random(args.seed), Activities()
-    guests = {"postgres": first, "files": hosts[1]}
-    guests = {load: loads.Guest(host, load, args.dir) for load, host in guests.items()}
-    volume = loads.full_volume(first, "model")
-    daemons = list(record.daemons_of(first))
-    latencies, pending_faults = [], []
-    began = time.monotonic()
-
-    def sample():
-        taken = [latencies.pop() for _ in range(len(latencies))]
-        second = round(time.monotonic() - began)
-        with open("samples.csv", "a") as file:
-            for quantity, subject, value in record.measure(hosts, daemons, taken):
-                csv.writer(file).writerow([second, quantity, subject, round(value, 2)])
-
-    def fault():
-        if not pending_faults:
-            pending_faults.extend(rng.sample(faults.ALL, len(faults.ALL)))
-        kind = pending_faults.pop()
-        wait_until_whole(first)
-        with kind(hosts, rng) as victim:
-            say(f"minute {(time.monotonic() - began) / 60:.0f}: {kind.__name__} {victim}")
-            time.sleep(FAULT_SECONDS)
-            # The fault stays until IO has shown that it goes on in spite of it.
-            goal = activities.steps["IOs"] + 100
-            wait_for(f"IO during {kind.__name__}",
-                     lambda: activities.steps["IOs"] > goal or activities.over.is_set())
-
-    for load, guest in guests.items():
-        activities.repeat(f"rounds of {load}", 0, guest.step)
-    activities.repeat("IOs", 0.025, lambda: latencies.append(volume.step()))
-    # These periods drift against the faults, so that a fault meets each phase of the work.
-    activities.repeat("clones", 47, lambda: loads.clone(volume))
-    activities.repeat("group snapshots", 131, lambda: loads.snapshot_guests(first))
-    activities.repeat("backups and lazy restores", 193, lambda: loads.back_up_and_restore(volume))
-    activities.repeat("scrubs", 431, lambda: first.run("ogee scrub start"))
-    activities.repeat("drained disks", 557, lambda: loads.move_replicas(first, hosts[1]))
-    activities.repeat("faults", 60, fault)
-    activities.repeat("samples", 10, sample)
-    activities.over.wait(60 * args.minutes)
-    activities.finish()
-
-    say("checking all data")
-    wait_until_whole(first)
-    signal.alarm(TIMEOUT_SECONDS)
-    volume.compare_all()
-    signal.alarm(0)
-    first.run("ogee cluster rebalance --watch")
-    say(first.run("ogee scrub start --watch"))
-    for name in ("model", *guests):
-        first.run(f"ogee verify volume {name}")
-    say(", ".join(f"{count:,} {name}" for name, count in activities.steps.items()))
-    bad = [line for host in hosts for line in host.journal().splitlines() if BAD_LINE.search(line)]
-    assert not bad, "\n".join(bad)
-    growing = record.report("samples.csv", "soak.svg")
-    if 60 * args.minutes < record.JUDGED_FROM_SECONDS:
-        say(f"passed, but too short to judge growth; still growing: {growing}")
-    else:
-        assert not growing, f"still growing: {growing}"
-        say("passed")
-
-
-def run_in_namespaces(args):
-    interrupt_on(signal.SIGTERM, signal.SIGHUP, signal.SIGALRM)
-    run("mount -t tmpfs none /run")
-    hosts = []
+def inside(args, logs):
+    os.chdir(logs / "fleet")
+    os.umask(0o022)
+    # Ctrl-C must not reach the hosts and their drives. The parent deletes `on` instead.
+    os.setsid()
+    logging.basicConfig(filename=logs / "commands.log", level=logging.INFO,
+                        format="%(asctime)s [%(threadName)s] %(message).3000s")
+    say(f"--seed {args.seed}; logs go to {logs}; for a shell on a host, type {logs}/on node1")
+    soak = Soak(args)
     try:
-        make_lan()
-        layers = [Path("package").absolute(), args.dir / "base"]
-        hosts = [Container(number, layers, disks) for number, disks in enumerate(DISKS, 1)]
-        set_up_cluster(hosts)
-        loads.prepare(hosts)
-        soak(args, hosts)
-    except Exception:
-        say(f"FAILED: {traceback.format_exc()}")
-        if args.hold:
-            say("the hosts keep running until Ctrl-C")
-            signal.pause()
-        sys.exit(1)
+        soak.spawn("soak", soak.story)
+        while not soak.ended.wait(1):
+            if not (logs / "on").exists():
+                soak.failures.append(soak.explain("soak", InterruptedError("stopped on request")))
+                soak.ended.set()
+        if soak.failures:
+            soak.save_evidence()
+        code = soak.verdict()
+        if code and args.hold:
+            say(f"the fleet stays up until you type Ctrl-C or delete {logs}/on")
+            while (logs / "on").exists():
+                time.sleep(1)
     finally:
-        # A process that waits for a frozen disk could not even be killed.
-        run("for drive in *.drive; do fsfreeze --unfreeze $drive || true; done")
-        for host in hosts:
-            Path(f"{host.name}-journal.log").write_text(host.journal())
+        soak.fleet.stop(logs)
+    # Other threads may still be in libnbd.
+    os._exit(code)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("package", type=Path, help="the file that `make deb` made")
-    parser.add_argument("--minutes", type=int, default=120)
-    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="of the faults")
-    parser.add_argument("--dir", type=Path, default="/var/tmp/ogee-soak", help="needs 30 GB")
-    parser.add_argument("--hold", action="store_true", help="keep the hosts after a failure")
-    parser.add_argument("--stage", help=argparse.SUPPRESS)
+    add, names = parser.add_argument, PARTS + STEPS + FAULTS
+    add("package", type=os.path.abspath, help="the Debian package of Ogee")
+    add("--minutes", type=int, default=120, help="without the set-up and the last checks")
+    add("--once", action="store_true", help="instead, run each step and each fault once")
+    add("--seed", type=int, default=random.randrange(10**6), help="of the steps and faults")
+    add("--fill", type=int, default=80, choices=range(86), metavar="PERCENT", help="of the disks")
+    add("--without", nargs="+", default=[], choices=names, metavar="NAME", help=", ".join(names))
+    add("--slowness", type=int, default=1, choices=range(1, 21), metavar="N",
+        help="for a slow build or machine: N times less IO, and N times as long to wait")
+    add("--dir", type=Path, default="/var/tmp/ogee-soak", help=f"needs {FREE_GB} GB")
+    add("--hold", action="store_true", help="keep the fleet running after a failure")
     args = parser.parse_args()
-    args.dir, args.package = args.dir.resolve(), args.package.resolve()
-    work = args.dir / "last-run"
-    if args.stage == "prepare":
-        return systems.prepare(args.dir, work, args.package)
-    if args.stage == "run":
-        os.chdir(work)
-        say(f"seed {args.seed}")
-        return run_in_namespaces(args)
-    if os.geteuid() != 0 or not args.package.is_file() or args.minutes < 1:
-        parser.error("it needs root, a package and at least a minute; type: make soak")
+    logs = args.dir.resolve() / "last-run"
+    if is_isolated():
+        return inside(args, logs)
+    if os.geteuid() != 0 or not os.path.isfile(args.package):
+        parser.error("it needs root and a package; type: make soak")
     if not try_lock(args.dir):
         parser.error(f"another run uses {args.dir}; wait for its end")
-    shutil.rmtree(work, ignore_errors=True)
-    work.mkdir()
-    say(f"installing Debian and the package; logs, samples and plots go to {work}")
-    # Ctrl-C reaches the stage too, which must get the time to thaw its disks.
-    signal.signal(signal.SIGINT, lambda *_: None)
-    for stage in "prepare", "run":
-        if code := run_isolated("--stage", stage, own_network=stage == "run", tied=False):
-            sys.exit(code)
-    for image in work.glob("*.img"):
-        image.unlink()
+    if any(doctest.testmod(module).failed for module in (record, volumes)):
+        return 1
+    shutil.rmtree(logs, ignore_errors=True)
+    if shutil.disk_usage(args.dir).free < FREE_GB * 10**9:
+        parser.error(f"{args.dir} has less than {FREE_GB} GB free; name another with --dir")
+    (logs / "fleet").mkdir(parents=True)
+    guests.download()
+    (logs / "on").write_text(hosts.ENTER.format(folder=logs / "fleet"))
+    (logs / "on").chmod(0o755)
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, lambda *_: (logs / "on").unlink(missing_ok=True))
+    code = run_isolated(reap=True, tied=False)
+    shutil.rmtree(logs / "fleet")
+    return code
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

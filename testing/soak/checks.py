@@ -1,0 +1,126 @@
+"""What must hold for the cluster as a whole: status is true, repairs end, and nothing is left."""
+
+import contextlib
+import re
+import time
+
+import record
+from harness import MIB, Failure
+
+# The guide promises that status is not OK after 15 s. No single fault may cost nearly a minute.
+WAIT_SHOWN_SECONDS, WAIT_SECONDS_MAX = 15, 60
+REPAIR_SECONDS = 600
+# No fault of this test may cause these problems.
+NEVER = {"data-lost", "pages-lost", "reads-fail", "replicas-differ", "metadata-outdated", "orphans",
+         "backup-damaged", "disk-lost", "disk-full", "disk-full-degraded"}
+# These are true of a small, busy and well filled fleet.
+USUAL = {"disk-slow", "link-full", "disk-nearly-full", "volumes-uncovered"}
+# What no fault excuses: a panic, or a unit that fails other than by our SIGKILL.
+BAD_LINE = r"panicked at|Main process exited(?!.*status=9/KILL)|timed out\. Killing"
+# An empty block pool keeps twice its headroom of 8 MiB, in slabs of 4 MiB.
+EMPTY_POOL_BYTES = 32 * MIB
+# If the receiver of a rebuild has died, the sender holds its blocks for ten minutes.
+FREE_SECONDS = 660
+
+
+class StatusWatch:
+    """One thread calls `poll`, and the others read its results. `volumes()` are those in use."""
+
+    def __init__(self, fleet, volumes):
+        self.fleet, self.volumes = fleet, volumes
+        # When it was asked for, and the answer.
+        self.latest = 0, {"problems": []}
+
+    def waits(self):
+        """The requests that are under way: (volume, since when)."""
+        return {(it, since) for it in self.volumes() if (since := it.waits_since)}
+
+    def check_waits(self):
+        for volume, since in self.waits():
+            seconds = time.monotonic() - since
+            assert seconds < WAIT_SECONDS_MAX * self.fleet.slowness, (
+                f"an IO of {volume.name} has waited for {seconds:.0f} s")
+
+    def poll(self):
+        asked, before = time.monotonic(), self.waits()
+        status = self.fleet.admin("status")
+        self.latest = asked, status
+        for problem in status["problems"]:
+            assert problem["kind"] not in NEVER, f"status says: {problem['text']}"
+        for volume, since in before & self.waits():
+            if status["health"] == "served" and volume.shell.host is self.fleet.hv1:
+                assert asked - since < WAIT_SHOWN_SECONDS * self.fleet.slowness, (
+                    f"status is OK, but an IO of {volume.name} has waited {asked - since:.0f} s")
+
+    def wait_for(self, seconds, what, condition):
+        began = time.monotonic()
+        self.fleet.within(seconds, what,
+                          lambda: self.latest[0] > began and condition(self.latest[1]))
+
+    def wait_to_name(self, kinds, victim):
+        self.wait_for(90, f"status to name {victim} as {' or '.join(kinds)}", lambda status: any(
+            it["kind"] in kinds and victim in it["text"] for it in status["problems"]))
+
+    def wait_until_repaired(self):
+        """Also waits for the tasks that are open now. The load goes on meanwhile."""
+        fleet = self.fleet
+
+        def is_whole(status):
+            kinds = {it["kind"] for it in status["problems"]}
+            if "disk-flapping" in kinds:
+                forgive_disks(fleet)
+            return kinds <= USUAL and not any(
+                status[count] for count in ("copysets_degraded", "moves", "moves_waiting"))
+
+        def open_tasks():
+            return {it["task"] for it in fleet.admin("task ls --open")}
+
+        tasks = open_tasks()
+        self.wait_for(REPAIR_SECONDS, "all repairs to end, and status to be OK", is_whole)
+        fleet.within(REPAIR_SECONDS, f"the tasks {tasks} to end", lambda: not tasks & open_tasks())
+        forgive_disks(fleet)
+        failed = [it for it in fleet.admin("task ls") if it["state"] == "failed"]
+        assert not failed, f"a task has failed: {failed[0]}"
+        check_journals(fleet)
+
+
+def forgive_disks(fleet):
+    """Our faults add up against a disk, until Ogee would give it up."""
+    fleet.admin(f"cluster in {' '.join(str(disk.id) for disk in fleet.disks)}")
+
+
+def check_journals(fleet):
+    for host in fleet.hosts:
+        new = host.run("journalctl -q -u 'ogee-*' --cursor-file /root/cursor >/root/new; "
+                       f"grep -P '{BAD_LINE}' /root/new || [ $? = 1 ]")
+        for line in new.splitlines():
+            ended = re.search(r"(\S+): Main process exited, code=exited", line)
+            assert ended and ended[1] in fleet.dead_units, f"a daemon has failed: {line}"
+
+
+def scrub(fleet):
+    """All damage was repaired before, and all replicas are equal."""
+    for shell in fleet.admin, fleet.west:
+        for it in shell("scrub start --watch"):
+            assert not it["bad_pages"], f"the last scrub has found bad pages: {it}"
+
+
+def delete_everything(fleet):
+    """Then no block may be in use, and the block pools must shrink."""
+    def is_empty(disk):
+        pool = record.block_pool(disk)
+        return pool.data == 0 and pool.size <= EMPTY_POOL_BYTES
+
+    admin = fleet.admin
+    admin("mirror policy rm dr")
+    for policy in admin("policy ls"):
+        admin(f"policy rm id:{policy['id']}")
+    fleet.within(300, "the last tasks", lambda: not admin("task ls --open"))
+    for volume in admin("volume ls --recursive"):
+        if not volume["folder"]:
+            admin(f"volume rm {volume['path']} --with-snapshots --now")
+    admin("trash empty --yes")
+    for disk in fleet.disks:
+        with contextlib.suppress(Failure):
+            fleet.within(FREE_SECONDS, "an empty disk", lambda: is_empty(disk))
+        assert is_empty(disk), f"no volume is left, but {disk} has {record.block_pool(disk)}"
