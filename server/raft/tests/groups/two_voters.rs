@@ -99,3 +99,24 @@ fn only_the_partner_of_a_hung_disk_asks_to_go_on() {
         assert!(hung.is_zero() && partner > Duration::from_secs(4), "{hung:?} {partner:?}");
     }
 }
+
+/// Plain Raft would allow this change in one step. A failover needs the joint membership.
+#[test]
+fn a_leader_cannot_drop_its_partner_unnoticed() {
+    let cluster = RaftHarness::start(pair());
+    let old = cluster.leader(1);
+    let sole = 3 - old;
+    propose_all(&cluster, old, &numbered(0..5));
+    cluster.net.isolate(old, [sole]);
+    let node = cluster.node(old);
+    let group = node.group(1);
+    let change = async move { group.change_voters([replica(1, old)].into()).await };
+    node.run(async move { drop(tokio::spawn(change)) });
+    let write = node.submit(1, "alone".into());
+    advance(Duration::from_secs(5));
+    fail_over(&cluster, sole).expect("granted");
+    propose_all(&cluster, cluster.leader_among(1, &[sole]), &numbered(5..9));
+    assert_eq!(cluster.node(sole).commands(1), numbered(0..9));
+    let is_acknowledged = write.is_finished() && node.run(write).expect("no panic").is_ok();
+    assert!(!is_acknowledged, "the sole replica lacks an acknowledged write");
+}
