@@ -145,7 +145,7 @@ pack_wheels() {
 # Debian 12, because a newer mkfs makes file systems that older kernels cannot mount.
 pack_image() {
 	local packages=ca-certificates,e2fsprogs,libssl3,mount,xfsprogs base=$root/base.tar
-	local mirror=${DEBIAN_MIRROR:-http://deb.debian.org/debian} image=$root/oci:$repository:$version
+	local mirror=${DEBIAN_MIRROR:-} image=$root/oci:$repository:$version
 	# A release always gets today's security updates.
 	[ -z "$trial" ] || base=${OGEE_CACHE:-$HOME/.cache/ogee-vm}/image/$packages.tar
 	if [ ! -e "$base" ]; then
@@ -154,7 +154,7 @@ pack_image() {
 			--aptopt="Acquire::Retries 3;$(apt-config dump Acquire::Check-Valid-Until)" \
 			--customize-hook='cd "$1" && find usr/share/doc -type f ! -name copyright -delete &&
 				rm -rf etc/hostname etc/resolv.conf usr/share/info usr/share/locale usr/share/man' \
-			bookworm - "deb $mirror bookworm main" "deb $mirror-security bookworm-security main" \
+			bookworm - ${mirror:+"$mirror" "deb $mirror-security bookworm-security main"} \
 			</dev/null >"$root/new.tar"
 		mkdir -p "${base%/*}"
 		mv "$root/new.tar" "$base"
