@@ -175,6 +175,8 @@ fn an_upgrade_keeps_the_only_path_and_a_standby_reports_a_missing_key() -> Resul
     let mut c = Cluster::start("nvme-upgrade", 3, 1)?;
     c.logs().expect("the upgrade failed");
     c.logs().expect("cannot serve an export");
+    // The host may come before the new daemon has its exports. It must try again, and lose no IO.
+    c.logs().expect("does not serve that subsystem");
     let mut a = Gateway::new(&mut c, "a")?;
     let mut b = Gateway::new(&mut c, "b")?;
     let old = a.start(&c, "vault")?;
