@@ -123,6 +123,7 @@ struct PartialScript<'a> {
 /// # Errors
 /// A violation.
 pub(crate) fn run(
+    seed: u64,
     world: &mut World,
     faults: &mut Faults,
     rng: &mut StdRng,
@@ -148,20 +149,24 @@ pub(crate) fn run(
         has_full_disk: false,
         are_copysets_whole: true,
     };
-    script.run().with_context(|| {
+    script.run(seed).with_context(|| {
         format!("at {} ms, status said {:#?}", script.now(), script.seen.lock().status.problems)
     })
 }
 
 impl PartialScript<'_> {
-    fn run(&mut self) -> Result<()> {
+    fn run(&mut self, seed: u64) -> Result<()> {
         self.survey();
         // Until then no daemon is steady, and `ok-to-stop` always says no.
         let calm_ms = self.rng.random_range(10_000..12_000);
         self.pass(calm_ms)?;
         self.wait_until_ok()?;
-        for _ in 0..self.rng.random_range(1..=3) {
-            self.break_something()?;
+        if seed.is_multiple_of(5) {
+            self.wrong_mtu_after_an_outage()?;
+        } else {
+            for _ in 0..self.rng.random_range(1..=3) {
+                self.break_something()?;
+            }
         }
         self.survey();
         let end = self.now() + FAULTS_LAST_MS;
@@ -224,6 +229,30 @@ impl PartialScript<'_> {
                 let net = &self.world.hosts.net;
                 if only_large { net.hold_large(from, to) } else { net.hold(from, to) }
             }
+        }
+        Ok(())
+    }
+
+    /// A disk is isolated, and its links return one after the other. Then another disk loses large
+    /// packets. What a replica has concluded in between must not keep a leader on that disk.
+    fn wrong_mtu_after_an_outage(&mut self) -> Result<()> {
+        let first = self.rng.random_range(0..3);
+        let [away, narrow, third] = [0, 1, 2].map(|n| DISKS[(first + n) % 3]);
+        for (missed, ms) in [(vec![narrow, third], 9_000), (vec![narrow], 2_000), (vec![], 2_000)] {
+            self.faults.note(self.now(), "cut off", &(away, &missed));
+            let net = &self.world.hosts.net;
+            net.mend();
+            for other in missed {
+                net.hold(away, other);
+                net.hold(other, away);
+            }
+            self.survey();
+            self.pass(ms)?;
+        }
+        self.faults.note(self.now(), "wrong MTU", &narrow);
+        for other in GUESTS.into_iter().chain([away, third]) {
+            self.world.hosts.net.hold_large(narrow, other);
+            self.world.hosts.net.hold_large(other, narrow);
         }
         Ok(())
     }

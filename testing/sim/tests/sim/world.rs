@@ -418,7 +418,12 @@ fn faults_and_races(
 }
 
 /// Replaces the administrator with two guests and an observer, and runs their script.
-fn partial_failures(world: &mut World, faults: &mut Faults, rng: &mut StdRng) -> Result<()> {
+fn partial_failures(
+    seed: u64,
+    world: &mut World,
+    faults: &mut Faults,
+    rng: &mut StdRng,
+) -> Result<()> {
     world.shared.admin_stop.store(true, Ordering::Relaxed);
     world.until("end the administrator", |w| w.shared.admin_done.load(Ordering::Relaxed))?;
     let boards: [Arc<TaskBoard>; 2] = Default::default();
@@ -440,7 +445,7 @@ fn partial_failures(world: &mut World, faults: &mut Faults, rng: &mut StdRng) ->
         1.0,
         Box::new(move |_| Box::pin(partial::observer(mds.clone(), shared.clone()))),
     )?;
-    partial::run(world, faults, rng, seen, boards)
+    partial::run(seed, world, faults, rng, seen, boards)
 }
 
 /// Runs the world of a seed to its end, on this thread, which must be a fresh one.
@@ -512,7 +517,7 @@ pub(crate) fn run(
     if profile == Profile::Faults {
         faults_and_races(&mut world, &plan, faults, &mut rng)?;
     } else if profile == Profile::Partial {
-        partial_failures(&mut world, faults, &mut rng)?;
+        partial_failures(seed, &mut world, faults, &mut rng)?;
     } else {
         DisasterScript { world: &mut world, faults, rng: &mut rng }.run(profile)?;
     }
