@@ -33,6 +33,9 @@ pub(super) async fn connect(
         Ok(stream)
     };
     let result = connected.await;
+    if result.is_err() && keyring.has_just_ended(pairing).await {
+        return Err(PeerError::Unpaired);
+    }
     keyring.note_contact(pairing, result.as_ref().err());
     result
 }

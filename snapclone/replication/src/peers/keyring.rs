@@ -172,6 +172,15 @@ impl Keyring {
         Ok(())
     }
 
+    /// Whether our own MDS has dropped a pairing that has just failed. That is no fault of the peer.
+    /// Our keys lag behind, so the first failure after a success asks the MDS.
+    pub(super) async fn has_just_ended(&self, pairing: &Pairing) -> bool {
+        let key = pairing.own_public;
+        let has_worked = self.contacts.lock().get(&key).is_some_and(|last| last.error.is_empty());
+        let is_gone = || self.known(|it| it.own_public == key).is_none();
+        (has_worked || is_gone()) && self.refresh().await.is_ok() && is_gone()
+    }
+
     /// Notes how an attempt to connect has ended.
     pub(super) fn note_contact(&self, pairing: &Pairing, error: Option<&PeerError>) {
         let contact = m::PeerContact {

@@ -173,6 +173,14 @@ async fn a_revocation_ends_streams_and_a_new_pairing_keeps_the_id() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn our_own_revocation_is_no_failure_of_the_peer() {
+    let (a, b, _) = pair().await;
+    a.call(&b).await;
+    a.mds.revoke_peer(m::PeerRequest { name: "other".into() }).await.expect("revoked");
+    assert!(matches!(a.connect().await, Err(PeerError::Unpaired)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn old_keys_work_until_the_new_ones_do() {
     let (a, b, _) = pair().await;
     let token = a.invite().await;
