@@ -277,7 +277,7 @@ impl RaftProcess {
                 heartbeats: HeartbeatCount::default(),
                 quorum_seen: parking_lot::Mutex::new(None),
                 stalled: parking_lot::Mutex::default(),
-                tolerant_until: parking_lot::Mutex::new(now),
+                tolerance: parking_lot::Mutex::default(),
                 previous_commit: AtomicU64::new(0),
                 gone: net.gone,
                 catch_up: net.catch_up,
@@ -311,7 +311,12 @@ impl RaftProcess {
             Some(replica) if opcode != Opcode::FetchPages && replica.ignores(from) => {
                 responder.status(Status::NotReady);
             }
-            Some(replica) => inbound::dispatch(&replica, opcode, head, frame.payload(), responder),
+            Some(replica) => {
+                if opcode == Opcode::RaftPreVote {
+                    replica.heard_candidate(from);
+                }
+                inbound::dispatch(&replica, opcode, head, frame.payload(), responder);
+            }
             None => {
                 let key = (head.group, head.target);
                 let closed = self.closed.lock().get(&key).and_then(Weak::upgrade);

@@ -11,6 +11,7 @@ use crate::election::grants::{Arrival, LeaseGrants, PendingVote};
 use crate::election::heartbeat_count::HeartbeatCount;
 use crate::election::lease::LeaseClock;
 use crate::election::timer::{ElectionTimer, Tick};
+use crate::election::tolerance::Tolerance;
 use crate::hung_disk::DiskHealth;
 use crate::poll_once;
 use crate::read_lease::{GrantedLeases, HeldLease};
@@ -40,9 +41,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// See [`Replica::ignores`]. Several elections fit into the first.
-const IGNORE_WITHOUT_QUORUM: Duration = Duration::from_secs(6);
-const TOLERATE_FOR: Duration = Duration::from_secs(60);
 /// How long replicas stay in step after one has fetched from another.
 const IN_STEP_FOR: Duration = Duration::from_secs(1);
 
@@ -94,8 +92,7 @@ pub(crate) struct Replica {
     pub(crate) quorum_seen: Mutex<Option<Instant>>,
     /// See [`crate::RaftGroup::stalled`].
     pub(crate) stalled: Mutex<Duration>,
-    /// Until then it ignores no process.
-    pub(crate) tolerant_until: Mutex<Instant>,
+    pub(crate) tolerance: Mutex<Tolerance>,
     /// The commit index at the time of the previous heartbeat.
     pub(crate) previous_commit: AtomicU64,
     /// The replica grants no vote before this time: it may have granted a lease before restarting.
@@ -219,8 +216,7 @@ impl Replica {
     ///
     /// Behind a closed port or a wrong MTU, a leader can still send heartbeats, and would stay
     /// leader while no client reaches it. So a replica neither follows nor elects a process that it
-    /// cannot reach itself, unless it has no majority otherwise (ADR 0026). The processes that it
-    /// does reach may have no working replica, so it gives in for a while if no leader emerges.
+    /// cannot reach itself, unless it has no majority otherwise or has given in ([`Tolerance`]).
     ///
     /// On a hung disk it ignores everybody ([`crate::hung_disk`]).
     pub(crate) fn ignores(&self, process: u32) -> bool {
@@ -228,25 +224,29 @@ impl Replica {
             return true;
         }
         let unreachable = self.links.unreachable.lock();
-        if !unreachable.contains(&process) {
+        if !unreachable.contains(&process) || !self.is_majority(|p| !unreachable.contains(&p)) {
             return false;
         }
+        let quorum_seen = *self.quorum_seen.lock();
+        self.tolerance.lock().ignores(clock::now(), quorum_seen)
+    }
+
+    /// Records the arrival of a pre-vote request.
+    pub(crate) fn heard_candidate(&self, process: u32) {
+        if !self.links.unreachable.lock().contains(&process) {
+            self.tolerance.lock().heard_candidate(process, |candidates| {
+                self.is_majority(|p| p == self.links.process() || candidates.contains(&p))
+            });
+        }
+    }
+
+    /// Whether the voters in the chosen processes form a majority.
+    fn is_majority(&self, is_chosen: impl Fn(u32) -> bool) -> bool {
         let metrics = self.metrics.borrow_watched();
         let members = &metrics.membership_config;
-        let is_reached =
-            |id: &&u64| members.get_node(id).is_some_and(|n| !unreachable.contains(&n.process));
-        let configs = members.get_joint_config();
-        if !configs.iter().all(|voters| 2 * voters.iter().filter(is_reached).count() > voters.len())
-        {
-            return false;
-        }
-        let now = clock::now();
-        let mut tolerant_until = self.tolerant_until.lock();
-        let quorum_seen = self.quorum_seen.lock().unwrap_or(self.votes_from);
-        if now > quorum_seen.max(*tolerant_until) + IGNORE_WITHOUT_QUORUM {
-            *tolerant_until = now + TOLERATE_FOR;
-        }
-        now >= *tolerant_until
+        let counts = |id: &&u64| members.get_node(id).is_some_and(|node| is_chosen(node.process));
+        let mut configs = members.get_joint_config().iter();
+        configs.all(|voters| 2 * voters.iter().filter(counts).count() > voters.len())
     }
 
     /// Unless this replica refuses `heartbeat`, it grants the leader a lease from `now`.

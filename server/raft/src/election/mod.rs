@@ -4,3 +4,4 @@ pub(crate) mod grants;
 pub(crate) mod heartbeat_count;
 pub(crate) mod lease;
 pub(crate) mod timer;
+pub(crate) mod tolerance;
