@@ -44,6 +44,13 @@ def _mirror_selection(
     return {"paths": list(map(_select, paths)), "peer": peer, "policy": policy, "all": everything}
 
 
+def _policy(policy: MirrorPolicy) -> dict[str, Any]:
+    """A variable that happens to be empty must not let the peer read all volumes."""
+    if policy.filter and (policy.filter.get("tenant") == "" or not any(policy.filter.values())):
+        raise _error("invalid-argument", "a condition of the filter is empty; give it a value")
+    return asdict(policy)
+
+
 class VolumeProperties:
     """What an open volume knows without a call."""
 
@@ -469,11 +476,11 @@ class ClientCalls:
 
     async def create_mirror_policy(self, policy: MirrorPolicy) -> MirrorPolicy:
         """Lets a peer pull volumes."""
-        return MirrorPolicy._of(await self._call("create_mirror_policy", asdict(policy)))
+        return MirrorPolicy._of(await self._call("create_mirror_policy", _policy(policy)))
 
     async def replace_mirror_policy(self, policy: MirrorPolicy) -> MirrorPolicy:
         """Replaces the policy of the same name and peer."""
-        return MirrorPolicy._of(await self._call("replace_mirror_policy", asdict(policy)))
+        return MirrorPolicy._of(await self._call("replace_mirror_policy", _policy(policy)))
 
     async def remove_mirror_policy(self, name: str) -> None:
         """Ends the mirrors that no other policy selects. The peer keeps what it has."""

@@ -223,6 +223,12 @@ class MirrorPolicy(_Info):
     flatten_clones: bool = False
     selected: int = 0
 
+    @classmethod
+    def _of(cls, values: dict[str, Any]) -> Self:
+        found = values["filter"]
+        conditions = found and {name: value for name, value in found.items() if value}
+        return super()._of(values | {"filter": conditions})
+
 
 @dataclass(frozen=True)
 class StandbySettings(_Info):

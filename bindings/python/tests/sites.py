@@ -34,6 +34,8 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
     assert west.set_peer("east", addresses=peer.addresses).addresses == peer.addresses
     assert [west.set_standby("east", keep={"last": 5})] == west.standby_settings()
     policy = east.create_mirror_policy(ogee.MirrorPolicy("dr", "west", {"folders": ["prod"]}))
+    for empty in {"folders": []}, {"tenant": "", "labels": {"a": "b"}}:
+        refused("invalid-argument", east.replace_mirror_policy, replace(policy, filter=empty))
     east.replace_mirror_policy(replace(policy, interval_seconds=600))
     assert [it.interval_seconds for it in east.mirror_policies()] == [600]
     begun = east.try_change_mirrors("sync", volume, timeout=0)
