@@ -22,6 +22,8 @@ class AlreadyExistsError(Error, FileExistsError):
     """The name is taken."""
 
 
+# The native part reads these three too.
+_EIO = errno.EIO
 _ERRNO = {
     "not-found": errno.ENOENT, "already-exists": errno.EEXIST, "invalid-argument": errno.EINVAL,
     "misaligned": errno.EINVAL, "out-of-range": errno.ERANGE, "attached": errno.EBUSY,
@@ -36,7 +38,7 @@ _CLASSES: dict[str, type[Error]] = {
 
 
 def _error(kind: str, message: str) -> Error:
-    error = _CLASSES.get(kind, Error)(_ERRNO.get(kind, errno.EIO), message)
+    error = _CLASSES.get(kind, Error)(_ERRNO.get(kind, _EIO), message)
     error.kind = kind
     return error
 

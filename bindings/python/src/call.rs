@@ -22,9 +22,18 @@ const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
 
 type Work = BoxFuture<'static, PyResult<Py<PyAny>>>;
 
+/// Like `_error` in `_types.py`, but it runs no Python code. Such code may release the GIL. An
+/// exiting interpreter then ends a daemon thread by unwinding our frames, and the process crashes.
 pub(crate) fn raised(py: Python<'_>, error: &ogee_sdk::Error) -> PyErr {
-    let arguments = (error.kind().as_str(), error.to_string());
-    let made = py.import("ogee._types").and_then(|types| types.call_method1("_error", arguments));
+    let kind = error.kind().as_str();
+    let made = py.import("ogee._types").and_then(|types| {
+        let errno = types.getattr("_ERRNO")?.call_method1("get", (kind, types.getattr("_EIO")?))?;
+        let base = types.getattr("Error")?;
+        let class = types.getattr("_CLASSES")?.call_method1("get", (kind, base))?;
+        let exception = class.call1((errno, error.to_string()))?;
+        exception.setattr("kind", kind)?;
+        Ok(exception)
+    });
     made.map_or_else(|failure| failure, PyErr::from_value)
 }
 

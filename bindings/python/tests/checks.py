@@ -1,8 +1,10 @@
 """What the examples do not reach. testing/process/tests/process/sdk.rs runs it on a cluster."""
 
 import array
+import gc
 import multiprocessing
 import signal
+import sys
 import threading
 import time
 
@@ -21,6 +23,15 @@ def is_type_error(call, *arguments):
         call(*arguments)
     except TypeError:
         return True
+
+
+def functions_run_by(call, *arguments):
+    events = []
+    gc.collect()
+    sys.setprofile(lambda frame, event, _: events.append((event, frame.f_code.co_name)))
+    kind_of(call, *arguments)
+    sys.setprofile(None)
+    return [name for event, name in events if event == "call"]
 
 
 def in_a_child(name):
@@ -49,6 +60,8 @@ disk.write(numbers, 512)
 disk.readinto(copy, 512)
 assert copy == numbers
 assert kind_of(disk.write, b"x", 0) == "misaligned"
+# Python code inside a native call can crash a daemon thread when the interpreter exits.
+assert functions_run_by(disk.read, 1, 0) == ["kind_of", "read"]
 assert kind_of(client.delete_volume, volume) == "attached"
 assert is_type_error(disk.read, bytes(512), 0)
 assert is_type_error(client.create_snapshot_group, "p", "letters")
