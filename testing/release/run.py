@@ -102,7 +102,8 @@ def wheels():
 def old_glibc():
     """With the oldest glibc that we promise, the program starts and every symbol is found."""
     [loader] = TOOLS.glob("*/sysroot/lib64/ld-linux*")
-    old = f"LD_BIND_NOW=1 {loader} --library-path {loader.parent}"
+    # Debian's own libgcc_s needs glibc 2.35.
+    old = f"LD_BIND_NOW=1 {loader} --library-path {loader.parent}:{TOOLS}/lib"
     assert f"{loader.parent}/libc.so.6" in run(f"{old} --list shared/bin/ogee")
     run(f"{old} shared/bin/ogee --version")
     run(f"{old} --preload shared/lib/libogee.so.0 shared/bin/ogee --version")
@@ -144,9 +145,11 @@ def download():
     if not BASE.exists():
         debian.bootstrap(BASE, "trixie", PACKAGES.split())
     run(f"systemctl --root {BASE} enable systemd-networkd")
-    if not (TOOLS / "complete").exists():
+    if not (TOOLS / "complete-with-libgcc").exists():
+        shutil.rmtree(TOOLS, ignore_errors=True)
         run(f"""micromamba create --yes --prefix {TOOLS} --override-channels --channel conda-forge \
-            kubernetes-helm sysroot_linux-64=2.34; touch {TOOLS}/complete""", timeout=None)
+            kubernetes-helm libgcc sysroot_linux-64=2.34
+            touch {TOOLS}/complete-with-libgcc""", timeout=None)
 
 
 CASES = {case.__name__: case for case in (sbom, chart, old_glibc, image, deb, rpm, tarball, wheels)}
