@@ -108,7 +108,7 @@ def start_plugins(n1, n2):
         return []
     write_kubeconfig("sidecars", run("kubectl -n ogee-csi create token ogee-controller"))
     return [Daemon(f"logs/{one['name']}", [
-        f"{SIDECARS}/csi-{one['name']}", *one["args"], f"--csi-address={n1.address}:3",
+        f"{SIDECARS}/csi-{one['name']}", *one["args"], f"--csi-address={os.getcwd()}/csi.sock",
         "--kubeconfig=sidecars", "--leader-election-namespace=ogee-csi"]) for one in sidecars]
 
 
@@ -212,6 +212,8 @@ def scenario(n1, n2):
     wait_for("the nodes", lambda: succeeds("kubectl get node n1 n2"), pause=2)
     create_secret()
     n1.start("forward", "socat TCP-LISTEN:3,fork UNIX:/run/controller")
+    # The sidecars refuse a TCP address.
+    Daemon("logs/forward", f"socat UNIX-LISTEN:csi.sock,fork TCP:{n1.address}:3")
     sidecars = start_plugins(n1, n2)
     registrar = start_registrar()
     for node in n1, n2:
