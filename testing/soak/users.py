@@ -7,6 +7,7 @@ so the next steps meet them. No name is used twice.
 import itertools
 import time
 
+from faults import REBUILD_SECONDS
 from fleet import CONFLICT, DENIED, NOT_FOUND, POOLS, TENANTS
 from harness import MIB
 from record import folder_mib
@@ -141,10 +142,9 @@ class Tenant:
         return self.add(name, self.restored(backup, history, name, f"--pool {pool}"))
 
     def remove_backup(self, backup):
-        """Its pin goes with the task that hydrates from it."""
-        for task in self.ogee("task ls --open"):
-            if task["kind"] == "hydrate":
-                self.ogee(f"task watch {task['task']}")
+        """Its pin goes with the task that hydrates from it. That task waits for all replicas."""
+        self.fleet.within(REBUILD_SECONDS, f"the hydrations of {self.name} to end", lambda: all(
+            it["kind"] != "hydrate" for it in self.ogee("task ls --open")))
         self.fleet.admin.task(f"backup rm {backup}", "remove", backup)
 
     # The steps
