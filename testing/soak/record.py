@@ -102,7 +102,9 @@ class Recorder:
             name = f"{disk.host.name} {disk.pool}"
             data[disk.pool].append(pool.data)
             yield FILL, name, 100 - 100 * (usage.free + pool.size - pool.data) / usage.total
-            yield FILES, name, (usage.used - pool.size) / MIB
+            # The other disks are replaced at random, and a new disk's log grows again.
+            if disk.host is fleet.nodes[0]:
+                yield FILES, name, (usage.used - pool.size) / MIB
         # Volumes move between the pools, so only the sum is steady.
         yield DATA, "east", sum(map(max, data.values())) / MIB
         yield DATA, "west", block_pool(fleet.west_disk).data / MIB
