@@ -45,6 +45,7 @@ class Load(NamedTuple):
     depth: int
     cache: str = ""
     delayed: bool = False
+    scattered: bool = False
     variants: tuple = ("ogee", "ceph")
 
 
@@ -60,7 +61,7 @@ LOADS = {
     "write-4k-1ms": Load("4 KiB random writes, depth 32, hosts 1 ms apart",
                          "randwrite", "4k", 32, delayed=True),
     "read-scattered": Load("1 MiB sequential reads, depth 16, scattered, from disk",
-                           "read", "1M", 16, "cold"),
+                           "read", "1M", 16, "cold", scattered=True),
 }
 
 
@@ -167,6 +168,10 @@ def measure(options, systems, name, variant, number):
     with system.serve(variant):
         if load.cache == "warm":
             warm_up(options)
+        if load.scattered:
+            # Ogee's cleaner has put in order what the round before has read.
+            generate(options, f"--rw randwrite --bs 4k --iodepth 32 --runtime {options.seconds} "
+                              f"--seed {seed}")
         idle = settle()
         with contextlib.ExitStack() as conditions:
             if load.cache == "cold":

@@ -6,7 +6,7 @@ never at a speed. BENCHMARKS.md states it: keep that true, and never change it t
 
 ROUNDS = 5
 REPEATS = 2
-REPEAT_UNTIL_SECONDS = 30 * 60
+REPEAT_UNTIL_SECONDS = 45 * 60
 # Of the whole machine, in the second before a measurement.
 IDLE_LIMITS = {"idle_cpu_share": 0.15, "idle_disk_mib": 4}
 LIMITS = {**IDLE_LIMITS, "stolen_share": 0.05, "extra_round_trip_ms": 0.5}
