@@ -37,6 +37,8 @@ LAN_RATE, WAN_RATE = "500mbit", "50mbit"
 REPO_CONFIG = "--repo-config /etc/ogee/snapclone.toml"
 # Exit codes: docs/guide/scripts.md.
 NOT_FOUND, CONFLICT, UNAVAILABLE, DENIED = 3, 4, 5, 10
+# Why `mirror promote` refuses with code 4 while the other site is away.
+SILENT_PEER = "may lack writes, and"
 
 
 def install(package):
@@ -112,10 +114,13 @@ class Shell:
             if done.returncode in may_end:
                 return None
             seconds = time.monotonic() - began
-            is_excused = done.returncode == UNAVAILABLE and self.fleet.was_disturbed_since(began)
-            if not is_excused or seconds > TIMEOUT_SECONDS:
-                raise Failure(f"{self.host.name}# ogee {self.options} {line}\n"
-                              f"exit code {done.returncode} after {seconds:.0f} s: {done.stderr}")
+            is_unanswered = done.returncode == UNAVAILABLE or SILENT_PEER in done.stderr
+            failure = (f"{self.host.name}# ogee {self.options} {line}\n"
+                       f"exit code {done.returncode} after {seconds:.0f} s: {done.stderr}")
+            if seconds > TIMEOUT_SECONDS:
+                raise Failure(failure)
+            if not (is_unanswered and self.fleet.was_disturbed_since(began)):
+                self.fleet.command_failed(failure)
             self.fleet.repeated_commands += 1
             may_end = {*may_end, *if_repeated}
             time.sleep(1)
@@ -138,7 +143,8 @@ class Shell:
 class Fleet:
     """Two sites. `admin` and `west` are the shells of their admins. `disks` are those of east."""
 
-    def __init__(self, slowness):
+    def __init__(self, slowness, command_failed):
+        self.command_failed = command_failed
         self.slowness, self.hosts, self.disks, self.vms = slowness, [], [], []
         self.disk_numbers, self.repeated_commands = itertools.count(1), 0
         self.calm_since, self.dead_units = 0, set()

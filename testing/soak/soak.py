@@ -16,7 +16,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from harness import ROOT
+from harness import ROOT, Failure
 
 # Both have a module `rig`. We need the one of NVMe.
 sys.path += [str(ROOT / "vm-tests/nvme"), str(ROOT / "testing/libvirt")]
@@ -54,7 +54,7 @@ class Soak:
     """Each activity is a thread. The first failure in any of them ends the run."""
 
     def __init__(self, args):
-        self.args, self.fleet = args, Fleet(args.slowness)
+        self.args, self.fleet = args, Fleet(args.slowness, self.command_failed)
         self.aged, self.tenants, self.machines = [], [], {}
         self.status = checks.StatusWatch(self.fleet, self.volumes)
         self.recorder = record.Recorder(self.fleet, "../samples.csv")
@@ -104,6 +104,13 @@ class Soak:
                 over.wait(pause)
 
         return self.spawn(name, loop)
+
+    def command_failed(self, text):
+        if not self.args.keep_going:
+            raise Failure(text)
+        self.failures.append(f"FAILED: {text.strip()}")
+        say(self.failures[-1])
+        time.sleep(10)
 
     def explain(self, name, error):
         frames = traceback.extract_tb(error.__traceback__)[1:]
@@ -280,7 +287,7 @@ class Soak:
         missing = [it for it in STEPS + FAULTS if not self.passed[it]]
         is_long = self.args.minutes >= record.JUDGED_FROM_MINUTES and not self.args.once
         if self.failures:
-            say(self.failures[0])
+            say("\n".join(self.failures if self.args.keep_going else self.failures[:1]))
         elif is_long and growing:
             say(f"FAILED: still growing: {', '.join(growing)}")
         else:
@@ -330,6 +337,7 @@ def main():
     add("--slowness", type=int, default=1, choices=range(1, 21), metavar="N",
         help="for a slow build or machine: N times less IO, and N times as long to wait")
     add("--dir", type=Path, default="/var/tmp/ogee-soak", help=f"needs {FREE_GB} GB")
+    add("--keep-going", action="store_true", help="repeat a failed command, and fail at the end")
     add("--hold", action="store_true", help="keep the fleet running after a failure")
     args = parser.parse_args()
     logs = args.dir.resolve() / "last-run"
