@@ -32,9 +32,14 @@ def fault(victims, *problems):
 
 
 def draw(fleet, deck, rng):
-    """Takes up to four faults from a deck that may overlap, and chooses their victims."""
+    """Takes up to four faults from a deck that may overlap, and chooses their victims.
+
+    The first comes from near the top, so that no kind waits long. The others come from anywhere, or
+    the same faults would always meet.
+    """
     episode, claimed = [], set()
-    for kind in deck[:]:
+    first = rng.sample(deck[:3], min(1, len(deck)))
+    for kind in first + [it for it in rng.sample(deck, len(deck)) if it not in first]:
         free = [victim for victim in kind.victims(fleet) if not victim.claims & claimed]
         if free and len(episode) < 4:
             episode.append((kind, rng.choice(free)))
