@@ -21,7 +21,7 @@ use crate::attachment::Attachment;
 use crate::attachment::admission::UnsettledAttempts;
 use crate::attachment::layout::LayoutQuery;
 use crate::block_device::IoErrorKind;
-use crate::cluster::routing::{HintSource, LeaderTarget};
+use crate::cluster::routing::{HintSource, LeaderTarget, RouteTable};
 use crate::failure::{IoFailure, Result};
 use crate::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use crate::path::request::{CopysetAction, Request, RequestOutcome, verified};
@@ -37,6 +37,7 @@ use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkserverId, CopysetId, VolumeSeq};
 use ogee_common::rng;
 use ogee_proto::data::{Frame, Opcode, Status};
+use ogee_proto::link::LinkError;
 use ogee_proto::mds::RequestTimes;
 use ogee_proto::net::RETRANSMISSION_DELAY;
 use std::ops::Range;
@@ -270,11 +271,10 @@ impl<'a> DataPath<'a> {
         let mut pauses = RetryBackoff::new();
         loop {
             self.at.admission.check()?;
-            if let Some(target) = resolve(&self.at.cluster, self.session, copyset).await {
-                let Err(error) = session.revoke(target.replica()).await else { return Ok(()) };
-                let chunkserver = target.chunkserver;
-                tracing::debug!(target: "datapath", %chunkserver, %error, "revoke a connection");
-                self.at.cluster.routes.forget(copyset, &target);
+            if let Some(target) = resolve(&self.at.cluster, self.session, copyset).await
+                && self.greet(copyset, &target, session.revoke(target.replica())).await.is_some()
+            {
+                return Ok(());
             }
             self.refuse_lost(copyset)?;
             pauses.pause().await;
@@ -294,17 +294,28 @@ impl<'a> DataPath<'a> {
         if let Some(connection) = self.session.link(&target) {
             return Some((target, connection));
         }
-        let mut connect = Box::pin(self.session.connect(target.replica()));
-        if let Err(error) =
-            while_leader(self.at, self.session, copyset, &target, connect.as_mut()).await?
-        {
-            tracing::debug!(target: "datapath", chunkserver = %target.chunkserver, %error, "connect");
-            routes.forget(copyset, &target);
-            return None;
-        }
+        Box::pin(self.greet(copyset, &target, self.session.connect(target.replica()))).await?;
         // Look again: the leader or the term may have changed during the await.
         let target = routes.target(copyset)?;
         self.session.link(&target).map(|connection| (target, connection))
+    }
+
+    /// Waits for a new connection to the leader. Unless that succeeds, the next IO asks who leads.
+    async fn greet<T>(
+        &self,
+        copyset: CopysetId,
+        target: &LeaderTarget,
+        hello: impl Future<Output = std::result::Result<T, LinkError>>,
+    ) -> Option<T> {
+        let routes = &self.at.cluster.routes;
+        let mut doubt = ForgetOnDrop { routes, copyset, target: Some(target) };
+        let greeted = while_leader(self.at, self.session, copyset, target, pin!(hello)).await?;
+        let chunkserver = target.chunkserver;
+        match &greeted {
+            Ok(_) => doubt.target = None,
+            Err(error) => tracing::debug!(target: "datapath", %chunkserver, %error, "connect"),
+        }
+        greeted.ok()
     }
 
     /// Acts on a failed attempt before the next one. Returns an error if the failure is final.
@@ -406,6 +417,22 @@ struct ReplyError {
 #[derive(Debug, thiserror::Error)]
 #[error("all replicas of {0} are lost")]
 struct CopysetLost(CopysetId);
+
+/// Forgets a leader even if the IO is cancelled. Otherwise callers with a short timeout would try a
+/// dead one for ever.
+struct ForgetOnDrop<'a> {
+    routes: &'a RouteTable,
+    copyset: CopysetId,
+    target: Option<&'a LeaderTarget>,
+}
+
+impl Drop for ForgetOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(target) = self.target {
+            self.routes.forget(self.copyset, target);
+        }
+    }
+}
 
 struct RetryBackoff {
     next: Duration,

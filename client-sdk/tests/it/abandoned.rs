@@ -122,3 +122,28 @@ async fn a_cancelled_write_does_not_undo_one_of_the_next_attach() {
     within(v.detach()).await.expect("detached");
     overwrite_stays(&f, &f.open().await, 4096).await;
 }
+
+/// No single IO lives long enough to doubt the leader, as with an NVMe host's short timeout.
+#[tokio::test(start_paused = true)]
+async fn impatient_callers_find_the_successor_of_a_hung_leader() {
+    for must_revoke in [false, true] {
+        let f = Fixture::new().await;
+        let v = f.open().await;
+        write(&v, 0, pattern(0, 4096)).await;
+        if must_revoke {
+            cancel_write(&f.data, &v, 0, 4096).await;
+        }
+        let _listener = f.data.hang(2).await;
+        for copyset in f.data.state().copysets.values_mut() {
+            copyset.leader = 3;
+            copyset.term += 1;
+        }
+        let mut is_done = vec![];
+        for _ in 0..3 {
+            let handle = v.for_thread();
+            let io = tokio::time::timeout(ATTEMPT_TIMEOUT / 4, handle.write(0, pattern(2, 4096)));
+            is_done.push(matches!(Box::pin(io).await, Ok(Ok(()))));
+        }
+        assert_eq!(is_done, [false, true, true], "must_revoke: {must_revoke}");
+    }
+}
