@@ -124,7 +124,14 @@ async fn find(client: &Client, which: &WhichArgs) -> Result<TrashItem> {
         (item.name() == name || has_id(item)) && which.id.is_none_or(|id| id == item.id)
     };
     let found = client.trash().await?.into_iter().rfind(fits);
-    found.ok_or_else(|| fail::not_found(format!("{name} is not in the trash; see: ogee trash ls")))
+    // The advice after a rollback has two commands, and the second one may have failed.
+    let is_back = found.is_none()
+        && which.id.is_none()
+        && which.what.snapshot.is_some()
+        && client.snapshot(name.as_str()).await.is_ok();
+    let advice =
+        if is_back { ", but exists; you can use it as it is" } else { "; see: ogee trash ls" };
+    found.ok_or_else(|| fail::not_found(format!("{name} is not in the trash{advice}")))
 }
 
 pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> {

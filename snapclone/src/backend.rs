@@ -158,7 +158,7 @@ impl Backend {
                 if let Err(error) = dir.check_mounted() {
                     return error;
                 }
-                "repository not found; if it is on a separate disk, check that the disk is mounted"
+                "repository not found; check that this is the right host, and that its disk is mounted"
             }
             BackendKind::S3(_) => {
                 "repository not found; check the server, the bucket and the prefix. If it was deleted \

@@ -66,7 +66,8 @@ def life_cycle(host, install, upgrade, remove):
     host.wait(f"! {connected}")
     host.run(remove)
     assert host.attempt("command -v ogee || systemctl is-active ogee-mds").returncode
-    host.run(f"{install}; {setup}")
+    [advice] = [it for it in host.run(f"{install} 2>&1").splitlines() if "to start them: " in it]
+    host.run(f"{advice.split('to start them: ')[1]}; systemctl is-active ogee-renew.timer")
     host.wait("ogee checksum vm@v1 | grep $(sha256sum image | cut -c -64)")
     host.run("systemctl stop 'ogee-*'")
 

@@ -64,7 +64,7 @@ pub async fn join_into(dir: &Path, invitation: &Invitation) -> Result<()> {
 /// Uses up an invitation. The MDS never sees the new key.
 pub async fn join(invitation: &Invitation) -> Result<Credentials> {
     if invitation.has_expired() {
-        return Err(fail::usage("the token has expired; make a new one: ogee access invite"));
+        return Err(fail::usage("the token has expired; make a new one: ogee access invite ROLE"));
     }
     let network = Network::invited(invitation).or_usage("read the token")?;
     let config = ClusterConfig { mds: invitation.mds.clone(), network, ..Default::default() };

@@ -197,7 +197,8 @@ pub(crate) fn name_of(context: &Context, given: &RepoLocation) -> Result<String>
 
 fn configured(context: &Context, name: &str) -> Result<RepoLocation> {
     let no_config = format!(
-        "--repo {name} is not a URL (file:///folder or s3://bucket/prefix); to use a name, add --repo-config FILE"
+        "--repo {name} is not a URL (file:///folder or s3://bucket/prefix); to use a name, add \
+         --repo-config FILE, usually /etc/ogee/snapclone.toml"
     );
     let all = context.repositories()?.ok_or_else(|| fail::usage(no_config))?;
     let names = joined(all.names(), ", ");

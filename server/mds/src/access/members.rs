@@ -226,7 +226,7 @@ impl Members {
         // The connection may have outlasted it.
         let (Holder::Invited(who), false) = (&invitation.holder, invitation.life.left().is_zero())
         else {
-            let why = "has expired; make a new one: ogee access invite";
+            let why = "has expired; make a new one: ogee access invite ROLE";
             return Err(CommandRefusal::denied(&"this token", why).into());
         };
         self.lead_to_admit(who).await?;

@@ -263,8 +263,8 @@ impl HealthFacts {
         }
         if client.presence == Presence::Silent {
             let text = format!(
-                "{name} of {} does not report: it is dead or cut off (if it is dead: ogee volume \
-                 detach VOLUME)",
+                "{name} of {} does not report: it is stopped or cut off (if its guest is dead \
+                 too: ogee volume detach VOLUME)",
                 self.paths_of(&client.volumes)
             );
             let volumes = client.volumes.clone();
