@@ -157,12 +157,25 @@ test-bench: ## the rule and the tables of `make bench`, with made-up figures
 test-doc: compilers ## doctests
 	@$(PHASE) doctests $(CARGO) test $(ALL) --doc
 
+# With these, CI would come too close to its limit on two slow cores. ONLY still selects them.
+LONG_TESTS := test(=migrate::a_verifying_guest_moves_there_and_back) \
+	| test(/^(migrate_nbd|mapped_device)::/) \
+	| test(=nvme::linux_loses_neither_data_nor_a_disk_over_nvme) \
+	| test(=a_site_comes_back_from_minio_after_ransomware) \
+	| test(=a_first_year_of_maintenance_loses_no_write) \
+	| test(=operator::injected_bugs_are_found) \
+	| test(=finds_bug::skip_lease_wait)
+
 test-system: deps compilers ## the simulation, real processes, mounts, guests and scenarios (root)
 	@$(PHASE) "compile system tests" \
 		$(CARGO) build $(DEV) --lib --bins --examples $(addprefix --test ,$(SYSTEM_TESTS))
 	@$(AS_ROOT) $(PHASE) "run system tests" \
 		$(CARGO) nextest run $(ALL) --cargo-profile dev $(addprefix --test ,$(SYSTEM_TESTS)) \
-		--profile system --run-ignored all --test-threads $$((3 * $$(nproc))) $(ONLY) $(SKIP_MINIO)
+		--profile system --run-ignored all --test-threads $$((3 * $$(nproc))) \
+		$(or $(ONLY),-E 'not ($(LONG_TESTS))') $(SKIP_MINIO)
+
+test-long: ## the system tests that are too long for CI (root)
+	@$(MAKE) --no-print-directory test-system ONLY="-E '$(LONG_TESTS)'"
 
 # make power-cuts CUTS=20 SEED=7 ONLY=xfs
 CUTS ?= 150

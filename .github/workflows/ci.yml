@@ -13,6 +13,10 @@ permissions:
 
 jobs:
   test:
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [.ci/run, make test-long]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -31,11 +35,11 @@ jobs:
         with:
           tool: cargo-nextest
       - run: rustup component add clippy rustfmt && apt-get update
-      - run: .ci/run
+      - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v4
         if: failure()
         with:
-          name: logs
+          name: logs-${{ strategy.job-index }}
           path: /var/tmp/cache/logs
 
   dependencies:
