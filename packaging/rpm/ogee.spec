@@ -41,7 +41,7 @@ set -- remove
 
 %postun
 [ "$1" = 0 ] || exit 0
-set -- purge
+set -- remove
 %include %{ogee_scripts}/postrm
 
 %files

@@ -41,7 +41,7 @@ if [ "$*" = --remove ]; then
 	system/prerm remove
 	each_file remove
 	ldconfig
-	system/postrm purge
+	system/postrm remove
 else
 	version=$(bin/ogee --version) || die "the program does not run on this host; nothing was changed"
 	if [ -e /usr/local/bin/ogee ]; then older=older; else older=; fi
