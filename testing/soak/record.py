@@ -17,10 +17,16 @@ from pathlib import Path
 from harness import MIB
 
 MEMORY, DESCRIPTORS, THREADS = "memory (MiB)", "descriptors", "threads"
+C_HEAP = "C heap (MiB)"
 DATA, FILES, FILL = "data blocks (MiB)", "other files (MiB)", "fill (%)"
 LATENCY, FAULTS, CPU = "latency (ms)", "faults", "busy CPU (%)"
 # Growth from the second quarter of a run to its last that counts as noise.
 TOLERANCE = {MEMORY: 16, DESCRIPTORS: 8, THREADS: 4, DATA: 64, FILES: 64}
+# RocksDB's cache and write buffers, and the noise. They fill for hours, so the servers' C heap is
+# judged by this limit instead of its growth.
+C_HEAP_MIB_MAX = 32 + 2 * 16 + TOLERANCE[MEMORY]
+# On x86-64, mimalloc asks for addresses below this one, and the kernel chooses only higher ones.
+RUST_HEAP_END = 1 << 45
 # In a shorter run, logs and caches are still filling in the second quarter.
 JUDGED_FROM_MINUTES = 120
 
@@ -44,6 +50,25 @@ def folder_mib(folder):
             return 0
 
     return sum(blocks(Path(at, name)) for at, _, names in os.walk(folder) for name in names) / 2048
+
+
+def heaps_mib(smaps):
+    r"""Returns the anonymous memory of Rust's allocator, and all other.
+
+    >>> heaps_mib("39282000000-39283600000 rw-p\nAnonymous: 2048 kB\nSwap: 1024 kB\n"
+    ...           "562a675e2000-562a6878c000 rw-p\nAnonymous: 512 kB\nSwap: 0 kB\n")
+    (3.0, 0.5)
+    """
+    rust = other = 0
+    mappings = r"(?ms)^([0-9a-f]+)-.*?^Anonymous: +(\d+).*?^Swap: +(\d+)"
+    for start, resident, swapped in re.findall(mappings, smaps):
+        mib = (int(resident) + int(swapped)) / 1024
+        if int(start, 16) < RUST_HEAP_END:
+            rust += mib
+        else:
+            other += mib
+    assert rust and other, "the heaps are not where RUST_HEAP_END expects them"
+    return rust, other
 
 
 def cpu_ticks():
@@ -75,9 +100,13 @@ class Recorder:
             process = host.path(f"/proc/{self.pids[unit, fleet.upgrades]}")
             assert process.exists(), f"{unit} on {host.name} has ended"
             name = unit.removeprefix("ogee-").split("@")[0]
-            status = dict(re.findall(r"(\w+):\s+(\d+)", (process / "status").read_text()))
-            yield MEMORY, name, (int(status["RssAnon"]) + int(status["VmSwap"])) / 1024
-            yield THREADS, name, int(status["Threads"])
+            rust, other = heaps_mib((process / "smaps").read_text())
+            if name in ("mds", "chunkserver"):
+                yield MEMORY, name, rust
+                yield C_HEAP, name, other
+            else:
+                yield MEMORY, name, rust + other
+            yield THREADS, name, len(os.listdir(process / "task"))
             yield DESCRIPTORS, name, len(os.listdir(process / "fd"))
 
     def sample(self, faults):
@@ -155,8 +184,9 @@ def report(samples, picture):
     """Prints a table and draws the plots. Returns what keeps growing."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(9, 16), layout="constrained")
-    plots = dict(zip([*TOLERANCE, FILL, FAULTS, CPU, LATENCY], figure.subplots(9, sharex=True)))
+    quantities = [C_HEAP, *TOLERANCE, FILL, FAULTS, CPU, LATENCY]
+    figure = Figure(figsize=(9, 18), layout="constrained")
+    plots = dict(zip(quantities, figure.subplots(len(quantities), sharex=True)))
     growing = []
     series = read(samples)
     print("The lowest decile of each quarter, and the maximum:")
@@ -167,7 +197,8 @@ def report(samples, picture):
             continue
         print(f"{quantity:18}{subject:14}",
               *(f"{v:8.1f}" for v in [*quarters(values), max(values)]))
-        if quantity in TOLERANCE and keeps_growing(values, TOLERANCE[quantity]):
+        if (quantity in TOLERANCE and keeps_growing(values, TOLERANCE[quantity])
+                or quantity == C_HEAP and max(values) > C_HEAP_MIB_MAX):
             growing.append(f"{quantity} of {subject}")
     for quantity, plot in plots.items():
         plot.set_ylabel(quantity)
