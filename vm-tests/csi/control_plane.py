@@ -23,18 +23,18 @@ def resource(kind, name, **spec):
     return {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
-def write_kubeconfig(path, token):
-    with open(path, "w") as file:
+def write_kubeconfig():
+    with open("kubeconfig", "w") as file:
         server = {"server": "https://127.0.0.1:6443", "insecure-skip-tls-verify": True}
         json.dump({"clusters": [{"name": "c", "cluster": server}],
-                   "users": [{"name": "u", "user": {"token": token}}],
+                   "users": [{"name": "u", "user": {"token": "test"}}],
                    "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
                    "current-context": "c"}, file)
 
 
 def start_api_server():
     os.environ["KUBECONFIG"] = os.path.abspath("kubeconfig")
-    write_kubeconfig("kubeconfig", "test")
+    write_kubeconfig()
     run("openssl genrsa -out accounts.key; echo test,admin,1,system:masters >tokens")
     Daemon("logs/etcd", "etcd --data-dir /dev/shm/etcd")
     Daemon("logs/apiserver", "kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir certs "

@@ -1,9 +1,11 @@
 #!/usr/bin/python3 -B
 """The chart on Kubernetes, with two nodes that have kernels of their own:  kubernetes.py OGEE IMAGE
 
-No package has the sidecars, so this file makes their calls. If the folder OGEE_CSI_SIDECARS has
-csi-provisioner, csi-attacher and csi-resizer, they run instead: outside the pod, but with its
-arguments and rights.
+No package has the sidecars, so this file makes their calls, and takes no snapshots. To run the real
+ones in the chart's pods, let OGEE_CSI_SIDECARS name a folder with:
+
+- the five programs, statically linked, and named like their images in values.yaml;
+- snapshot-controller, and its resource definitions in crds/.
 """
 import hashlib
 import json
@@ -15,10 +17,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
+import yaml
 
-from control_plane import (API, CHART, apply, create_secret, get, resource, start_api_server,
-                           write_kubeconfig)
-from harness import MIB
+from control_plane import API, CHART, apply, create_secret, get, resource, start_api_server
+from harness import MIB, ROOT
+from harness.cli import ogee
 from harness.commands import run, succeeds
 from harness.daemons import Daemon
 from harness.waiting import say, wait_for
@@ -51,19 +54,34 @@ def start_control_plane():
     Daemon("logs/manager", f"kube-controller-manager {common} --flex-volume-plugin-dir flex "
            "--root-ca-file certs/apiserver.crt")
     Daemon("logs/scheduler", f"kube-scheduler {common}")
+    if SIDECARS:
+        run(f"""kubectl create -f '{SIDECARS}/crds'
+            kubectl wait --for condition=established crd --all""")
+        Daemon("logs/snapshots", [f"{SIDECARS}/snapshot-controller", "--kubeconfig=kubeconfig",
+                                  "--feature-gates=CSIVolumeGroupSnapshot=true"])
 
 
-def make_pause_image():
-    run("""mkdir image
-        echo 'int pause(); int main() { pause(); }' | cc -static -x c -o pause -
-        tar -cf image/layer.tar pause""")
+def pack_image(program, name):
+    """Makes an image of one program, which the nodes import."""
+    program = Path(program).absolute()
+    run(f"mkdir image; tar -chf image/layer.tar -C '{program.parent}' {program.name}")
     layer = hashlib.sha256(Path("image/layer.tar").read_bytes()).hexdigest()
     Path("image/config.json").write_text(json.dumps({
-        "architecture": "amd64", "os": "linux", "config": {"Entrypoint": ["/pause"]},
+        "architecture": "amd64", "os": "linux", "config": {"Entrypoint": [f"/{program.name}"]},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{layer}"]}}))
     Path("image/manifest.json").write_text(json.dumps([
-        {"Config": "config.json", "RepoTags": ["test.example/pause:1"], "Layers": ["layer.tar"]}]))
-    run("cd image && tar -cf ../pause.tar *")
+        {"Config": "config.json", "RepoTags": [f"test.example/{name}"], "Layers": ["layer.tar"]}]))
+    run(f"(cd image && tar -cf ../{program.name}.tar *); rm -r image")
+
+
+def pack_images():
+    run("echo 'int pause(); int main() { pause(); }' | cc -static -x c -o pause -")
+    pack_image("pause", "pause:1")
+    if SIDECARS:
+        values = yaml.safe_load((ROOT / "packaging/helm/ogee/values.yaml").read_text())["sidecars"]
+        for sidecar in "provisioner", "attacher", "resizer", "snapshotter", "registrar":
+            name = values[sidecar]
+            pack_image(Path(SIDECARS, Path(name).name.split(":")[0]), name)
 
 
 def image_name():
@@ -72,44 +90,48 @@ def image_name():
 
 
 def adapt(pod):
-    """Fits a pod to nodes without a network for pods. Removes its sidecars, and returns them."""
-    pod["containers"], sidecars = pod["containers"][:1], pod["containers"][1:]
+    """Fits a pod to nodes without a network for pods, and perhaps without sidecars."""
+    if not SIDECARS:
+        del pod["containers"][1:]
     pod["hostNetwork"] = True
-    variables = API | {"GLIBC_TUNABLES": TUNABLES}
-    for container in pod["containers"] + pod.get("initContainers", []):
+    for container in pod["containers"][:1] + pod.get("initContainers", []):
         container["image"] = image_name()
-        container.setdefault("env", []).extend({"name": n, "value": v} for n, v in variables.items())
-    return sidecars
+    variables = [{"name": n, "value": v} for n, v in (API | {"GLIBC_TUNABLES": TUNABLES}).items()]
+    for container in pod["containers"] + pod.get("initContainers", []):
+        container.setdefault("env", []).extend(variables)
 
 
 def install():
-    """No pod starts before it is adapted. Returns the controller's sidecars."""
-    run(f"helm install ogee {CHART} --set controller.replicas=0,node.nodeSelector.not=yet")
+    """No pod starts before it is adapted."""
+    snapshots = "--set snapshots.enabled=true,snapshots.groups=true" if SIDECARS else ""
+    run(f"helm install ogee {CHART} --set controller.replicas=0,node.nodeSelector.not=yet "
+        + snapshots)
     node = get("-n ogee-csi daemonset/ogee-node")["spec"]
     adapt(node["template"]["spec"])
     node["template"]["spec"]["nodeSelector"]["not"] = None
     patch("-n ogee-csi daemonset/ogee-node", {"spec": node})
     controller = get("-n ogee-csi deployment/ogee-controller")["spec"]
-    sidecars = adapt(controller["template"]["spec"])
+    adapt(controller["template"]["spec"])
     controller["template"]["spec"]["nodeSelector"]["kubernetes.io/hostname"] = "n1"
     patch("-n ogee-csi deployment/ogee-controller", {"spec": controller | {"replicas": 1}})
-    return sidecars
 
 
 def start_plugins(n1, n2):
-    """Returns the processes of the real sidecars, if there are any."""
-    sidecars = install()
+    install()
     for node in n1, n2:
         node.connect_to_plugin()
     find = "ls /var/lib/kubelet/pods/*/volumes/*/socket/csi.sock"
     wait_for("the controller", lambda: n1.succeeds(find), pause=2)
     n1.run(f"ln -sf $({find}) /run/controller")
-    if not SIDECARS:
-        return []
-    write_kubeconfig("sidecars", run("kubectl -n ogee-csi create token ogee-controller"))
-    return [Daemon(f"logs/{one['name']}", [
-        f"{SIDECARS}/csi-{one['name']}", *one["args"], f"--csi-address={os.getcwd()}/csi.sock",
-        "--kubeconfig=sidecars", "--leader-election-namespace=ogee-csi"]) for one in sidecars]
+
+
+def check_plugins():
+    """No container has ended, and no sidecar has lacked a right."""
+    for pod in get("-n ogee-csi pod")["items"]:
+        for container in pod["status"]["containerStatuses"]:
+            same((container["name"], container["restartCount"]), (container["name"], 0))
+        log = run(f"kubectl -n ogee-csi logs --all-containers {pod['metadata']['name']}")
+        same([line for line in log.splitlines() if "forbidden" in line], [])
 
 
 def start_registrar():
@@ -146,6 +168,14 @@ def attacher(controller):
         time.sleep(2)
 
 
+def claim(name, kind, mode, size, **more):
+    """Returns the handle of its volume."""
+    apply(resource("PersistentVolumeClaim", name, storageClassName=kind, volumeMode=mode, **more,
+                   accessModes=["ReadWriteOnce"], resources={"requests": {"storage": size}}))
+    bound = wait_for("a volume", lambda: get(f"pvc/{name}")["spec"].get("volumeName"), pause=2)
+    return get(f"pv/{bound}")["spec"]["csi"]["volumeHandle"]
+
+
 def provision(controller, name, mode, capability, key=None):
     """Makes a class and a claim of this name, and returns the handle of its volume."""
     kind = get("storageclass/ogee") | {"metadata": {"name": name}}
@@ -158,22 +188,21 @@ def provision(controller, name, mode, capability, key=None):
         kind["parameters"] |= encryption["parameters"] | {
             f"csi.storage.k8s.io/{user}-secret-{field}": secret[field]
             for user in ("provisioner", "node-stage") for field in secret}
-    common = {"accessModes": ["ReadWriteOnce"], "storageClassName": name, "volumeMode": mode}
-    size = {"storage": "32Mi"}
     if not SIDECARS:
         made = controller.CreateVolume(name=name, range={"min": 32 * MIB},
                                        capabilities=[capability], **encryption)
-        apply(resource("PersistentVolume", name, capacity=size, mountOptions=kind["mountOptions"],
-                       csi={**csi, "volumeHandle": made.volume.id}, **common))
-    apply(kind, resource("PersistentVolumeClaim", name, resources={"requests": size}, **common))
-    bound = wait_for("a volume", lambda: get(f"pvc/{name}")["spec"].get("volumeName"), pause=2)
-    return get(f"pv/{bound}")["spec"]["csi"]["volumeHandle"]
+        apply(resource("PersistentVolume", name, storageClassName=name, volumeMode=mode,
+                       accessModes=["ReadWriteOnce"], capacity={"storage": "32Mi"},
+                       mountOptions=kind["mountOptions"],
+                       csi={**csi, "volumeHandle": made.volume.id}))
+    apply(kind)
+    return claim(name, name, mode, "32Mi")
 
 
 class Writer:
     """A pod with both volumes. It must find all that the pod `after` has reported."""
 
-    def __init__(self, name, node, after=None):
+    def __init__(self, name, node, after=None, claims="{}"):
         self.node = node
         self.report = f"/run/{name}"
         container = {
@@ -181,7 +210,8 @@ class Writer:
             "volumeMounts": [{"name": "files", "mountPath": "/data"},
                              {"name": "report", "mountPath": "/report"}],
             "volumeDevices": [{"name": "raw", "devicePath": "/dev/volume"}]}
-        volumes = [{"name": n, "persistentVolumeClaim": {"claimName": n}} for n in ("files", "raw")]
+        volumes = [{"name": n, "persistentVolumeClaim": {"claimName": claims.format(n)}}
+                   for n in ("files", "raw")]
         volumes.append({"name": "report", "hostPath": {"path": self.report}})
         pod = resource("Pod", name, containers=[container], volumes=volumes, restartPolicy="Never",
                        nodeSelector={"kubernetes.io/hostname": node.name})
@@ -190,8 +220,12 @@ class Writer:
         apply(pod)
         self.goes_on()
         if after:
-            in_file, in_device = map(int, node.run(f"cat {self.report}/found").split())
+            in_file, in_device = self.found()
             assert after.written() <= in_device <= in_file <= after.written() + 1
+
+    def found(self):
+        """The last numbers in the file and on the device, when the pod started."""
+        return map(int, self.node.run(f"cat {self.report}/found").split())
 
     def written(self):
         return int(self.node.run(f"tail -n 1 {self.report}/written"))
@@ -207,18 +241,62 @@ def capacity_seen_by_kubelet(node):
     return sum(one["capacityBytes"] for one in volumes if one["name"] == "files")
 
 
+def check_log(handle, count):
+    """The volume's file system is sound, and its log has at least so many numbers."""
+    run(f"""rm -f files.raw; ogee export {by_id(handle)} files.raw
+        e2fsck -p -E journal_only files.raw; e2fsck -fn files.raw""")
+    same(run("debugfs -R 'cat log' files.raw").split()[:count], [str(n + 1) for n in range(count)])
+
+
+def take_snapshot(kind, name, api, **spec):
+    apply(resource(kind, name, **spec) | {"apiVersion": api})
+    wait_for(f"the {kind}", lambda: get(f"{kind}/{name}").get("status", {}).get("readyToUse"),
+             pause=2)
+
+
+def copies(writer, node):
+    def from_snapshot(name):
+        return {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": name}
+
+    say("a snapshot is restored, and a claim is cloned")
+    before = writer.written()
+    take_snapshot("VolumeSnapshot", "one", "snapshot.storage.k8s.io/v1",
+                  volumeSnapshotClassName="ogee", source={"persistentVolumeClaimName": "files"})
+    sources = {"restored": from_snapshot("one"),
+               "clone": {"kind": "PersistentVolumeClaim", "name": "files"}}
+    for name, source in sources.items():
+        check_log(claim(name, "files", "Filesystem", "96Mi", dataSource=source), before)
+    run("kubectl delete volumesnapshot/one pvc/restored pvc/clone")
+
+    say("a group snapshot holds one moment of both volumes")
+    run("kubectl label pvc files raw app=writer")
+    before = writer.written()
+    take_snapshot("VolumeGroupSnapshot", "both", "groupsnapshot.storage.k8s.io/v1beta1",
+                  volumeGroupSnapshotClassName="ogee",
+                  source={"selector": {"matchLabels": {"app": "writer"}}})
+    members = {one["spec"]["source"]["persistentVolumeClaimName"]: one["metadata"]["name"]
+               for one in get("volumesnapshots")["items"]}
+    for name, mode, size in ("files", "Filesystem", "96Mi"), ("raw", "Block", "32Mi"):
+        claim(f"{name}-copy", name, mode, size, dataSource=from_snapshot(members[name]))
+    run("kubectl delete volumegroupsnapshot both")
+    in_file, in_device = Writer("copy", node, claims="{}-copy").found()
+    assert before <= in_device <= in_file <= in_device + 1
+    run("kubectl delete pod/copy pvc/files-copy pvc/raw-copy")
+    wait_for("the copies are deleted", lambda: len(get("pv")["items"]) == 2, pause=2)
+    wait_for("the snapshots are deleted", lambda: not ogee("snapshot ls"), pause=2)
+
+
 def scenario(n1, n2):
     say("the chart starts the plugins, and the nodes enroll")
     wait_for("the nodes", lambda: succeeds("kubectl get node n1 n2"), pause=2)
     create_secret()
     n1.start("forward", "socat TCP-LISTEN:3,fork UNIX:/run/controller")
-    # The sidecars refuse a TCP address.
-    Daemon("logs/forward", f"socat UNIX-LISTEN:csi.sock,fork TCP:{n1.address}:3")
-    sidecars = start_plugins(n1, n2)
+    start_plugins(n1, n2)
     registrar = start_registrar()
     for node in n1, n2:
-        node.start("registrar", "socat UNIX-LISTEN:/var/lib/kubelet/plugins_registry/ogee,fork "
-                   "TCP:127.0.0.1:3")
+        if not SIDECARS:
+            node.start("registrar", "socat UNIX-LISTEN:/var/lib/kubelet/plugins_registry/ogee,fork "
+                       "TCP:127.0.0.1:3")
         wait_for("the registration",
                  lambda: get(f"csinode/{node.name}")["spec"]["drivers"], pause=2)
     controller = Plugin(f"{n1.address}:3")
@@ -249,10 +327,12 @@ def scenario(n1, n2):
     wait_for("the claim's size", lambda: get("pvc/files")["status"]["capacity"] == size, pause=2)
     wait_for("the statistics", lambda: capacity_seen_by_kubelet(n1) > 80 * MIB, pause=3)
 
+    if SIDECARS:
+        copies(first, n2)
+    check_plugins()
+
     say("the chart is uninstalled, and the mappings stay")
     before = n1.mappings()
-    for sidecar in sidecars:
-        sidecar.kill()
     run("helm uninstall -n ogee-csi ogee")
     wait_for("the plugins end", lambda: not get("-n ogee-csi pod")["items"], pause=2)
     first.goes_on()
@@ -279,17 +359,19 @@ def scenario(n1, n2):
     third.goes_on()
     run("kubectl delete pod third")
     wait_for("the volumes are free", lambda: not get("volumeattachments")["items"], pause=2)
-    run(f"ogee export {by_id(files)} files.raw && e2fsck -fn files.raw")
-    same(run("debugfs -R 'cat log' files.raw").split()[:third.written()],
-         [str(n + 1) for n in range(third.written())])
-    for volume in files, raw:
-        controller.DeleteVolume(id=volume)
+    check_log(files, third.written())
+    if SIDECARS:
+        run("kubectl delete pvc files raw")
+    else:
+        for volume in files, raw:
+            controller.DeleteVolume(id=volume)
+    wait_for("the volumes are deleted", lambda: not controller.ListVolumes().entries, pause=2)
     registrar.stop(None)
 
 
 def test():
     os.symlink(sys.argv[2], "ogee.tar")
-    make_pause_image()
+    pack_images()
     start_control_plane()
     run(f"cp '{HERE}/node-kubelet' bin")
     nodes = [Node(number, "2800M", enrolls=True) for number in (1, 2)]
