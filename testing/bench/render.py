@@ -245,8 +245,7 @@ def main():
         readme = speed(data["run"], loads)
     else:
         missing = "No full run on an idle machine is recorded yet, so we publish no figures."
-        page = [wrap(f"{missing} `make bench` fills this section. Its alternating rounds have not "
-                     "run with Ceph yet."),
+        page = [wrap(f"{missing} `make bench` fills this section."),
                 "### Where others are better",
                 wrap("In a single, partly disturbed run of an earlier build, Ceph was faster at "
                      "large writes, and much faster at large reads of scattered data.")]
