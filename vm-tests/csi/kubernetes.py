@@ -241,10 +241,12 @@ def capacity_seen_by_kubelet(node):
     return sum(one["capacityBytes"] for one in volumes if one["name"] == "files")
 
 
-def check_log(handle, count):
+def check_log(handle, count, was_mounted=False):
     """The volume's file system is sound, and its log has at least so many numbers."""
-    run(f"""rm -f files.raw; ogee export {by_id(handle)} files.raw
-        e2fsck -p -E journal_only files.raw; e2fsck -fn files.raw""")
+    run(f"rm -f files.raw; ogee export {by_id(handle)} files.raw")
+    if was_mounted:
+        run("e2fsck -p -E journal_only files.raw")
+    run("e2fsck -fn files.raw")
     same(run("debugfs -R 'cat log' files.raw").split()[:count], [str(n + 1) for n in range(count)])
 
 
@@ -265,7 +267,8 @@ def copies(writer, node):
     sources = {"restored": from_snapshot("one"),
                "clone": {"kind": "PersistentVolumeClaim", "name": "files"}}
     for name, source in sources.items():
-        check_log(claim(name, "files", "Filesystem", "96Mi", dataSource=source), before)
+        copy = claim(name, "files", "Filesystem", "96Mi", dataSource=source)
+        check_log(copy, before, was_mounted=True)
     run("kubectl delete volumesnapshot/one pvc/restored pvc/clone")
 
     say("a group snapshot holds one moment of both volumes")
