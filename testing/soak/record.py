@@ -11,22 +11,21 @@ import statistics
 import sys
 import time
 from collections import defaultdict, namedtuple
-from http.client import HTTPConnection
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 from harness import MIB
+from harness.cluster import MDS_PORT
 
 MEMORY, DESCRIPTORS, THREADS = "memory (MiB)", "descriptors", "threads"
-C_HEAP = "C heap (MiB)"
+ROCKSDB = "RocksDB (MiB)"
 DATA, FILES, FILL = "data blocks (MiB)", "other files (MiB)", "fill (%)"
 LATENCY, FAULTS, CPU = "latency (ms)", "faults", "busy CPU (%)"
 # Growth from the second quarter of a run to its last that counts as noise.
 TOLERANCE = {MEMORY: 16, DESCRIPTORS: 8, THREADS: 4, DATA: 64, FILES: 64}
-# RocksDB's cache and write buffers, and the noise. They fill for hours, so the servers' C heap is
-# judged by this limit instead of its growth.
-C_HEAP_MIB_MAX = 32 + 2 * 16 + TOLERANCE[MEMORY]
-# On x86-64, mimalloc asks for addresses below this one, and the kernel chooses only higher ones.
-RUST_HEAP_END = 1 << 45
+# Its cache, two write buffers, and the indexes. They fill for hours, so this limit judges them.
+ROCKSDB_MIB_MAX = 32 + 2 * 16 + 4
 # In a shorter run, logs and caches are still filling in the second quarter.
 JUDGED_FROM_MINUTES = 120
 
@@ -34,10 +33,24 @@ JUDGED_FROM_MINUTES = 120
 BlockPool = namedtuple("BlockPool", "data size")
 
 
+def metrics(host, port, timeout=10):
+    """The page of the server that listens at that port."""
+    with closing(HTTPConnection(host.ip, port + 200, timeout=timeout)) as connection:
+        connection.request("GET", "/metrics")
+        return connection.getresponse().read().decode()
+
+
+def rocksdb_mib(host, port):
+    """None if the server hangs, is cut off, or has just started."""
+    try:
+        page = metrics(host, port, timeout=2)
+    except (OSError, HTTPException):
+        return None
+    return int(re.search(r"(?m)^ogee_meta_memory_bytes (\d+)", page)[1]) / MIB
+
+
 def block_pool(disk):
-    connection = HTTPConnection(disk.host.ip, disk.port + 200, timeout=10)
-    connection.request("GET", "/metrics")
-    page = connection.getresponse().read().decode()
+    page = metrics(disk.host, disk.port)
     found = dict(re.findall(r"^ogee_store_(\w+)_block_bytes (\d+)", page, re.MULTILINE))
     return BlockPool(int(found["used"]), sum(int(found[it]) for it in ("used", "released", "free")))
 
@@ -52,23 +65,12 @@ def folder_mib(folder):
     return sum(blocks(Path(at, name)) for at, _, names in os.walk(folder) for name in names) / 2048
 
 
-def heaps_mib(smaps):
-    r"""Returns the anonymous memory of Rust's allocator, and all other.
-
-    >>> heaps_mib("39282000000-39283600000 rw-p\nAnonymous: 2048 kB\nSwap: 1024 kB\n"
-    ...           "562a675e2000-562a6878c000 rw-p\nAnonymous: 512 kB\nSwap: 0 kB\n")
-    (3.0, 0.5)
+def anonymous_mib(status):
+    r"""
+    >>> anonymous_mib("RssAnon:\t    2048 kB\nRssFile:\t 900 kB\nVmSwap:\t 1024 kB\n")
+    3.0
     """
-    rust = other = 0
-    mappings = r"(?ms)^([0-9a-f]+)-.*?^Anonymous: +(\d+).*?^Swap: +(\d+)"
-    for start, resident, swapped in re.findall(mappings, smaps):
-        mib = (int(resident) + int(swapped)) / 1024
-        if int(start, 16) < RUST_HEAP_END:
-            rust += mib
-        else:
-            other += mib
-    assert rust and other, "the heaps are not where RUST_HEAP_END expects them"
-    return rust, other
+    return sum(map(int, re.findall(r"(?m)^(?:RssAnon|VmSwap):\s+(\d+)", status))) / 1024
 
 
 def cpu_ticks():
@@ -83,6 +85,8 @@ class Recorder:
     def __init__(self, fleet, path):
         self.fleet, self.path, self.began = fleet, path, time.monotonic()
         self.latencies, self.pids, self.ticks = [], {}, cpu_ticks()
+        # By process. malloc keeps what RocksDB frees, so the most that it has held counts.
+        self.rocksdb_peaks = defaultdict(float)
 
     def write(self, rows):
         second = round(time.monotonic() - self.began)
@@ -93,19 +97,20 @@ class Recorder:
     def daemons(self):
         """Those that only the upgrade restarts."""
         fleet, first = self.fleet, self.fleet.nodes[0]
-        for host, unit in [(first, "ogee-mds"), (first, fleet.disks[0].unit),
-                           (first, "ogee-snapclone"), (fleet.hv1, "ogee-host")]:
+        disk = fleet.disks[0]
+        for host, unit, port in [(first, "ogee-mds", MDS_PORT), (first, disk.unit, disk.port),
+                                 (first, "ogee-snapclone", None), (fleet.hv1, "ogee-host", None)]:
             if (unit, fleet.upgrades) not in self.pids:
                 self.pids[unit, fleet.upgrades] = host.pid_of(unit)
-            process = host.path(f"/proc/{self.pids[unit, fleet.upgrades]}")
+            pid = self.pids[unit, fleet.upgrades]
+            process = host.path(f"/proc/{pid}")
             assert process.exists(), f"{unit} on {host.name} has ended"
             name = unit.removeprefix("ogee-").split("@")[0]
-            rust, other = heaps_mib((process / "smaps").read_text())
-            if name in ("mds", "chunkserver"):
-                yield MEMORY, name, rust
-                yield C_HEAP, name, other
-            else:
-                yield MEMORY, name, rust + other
+            memory = anonymous_mib((process / "status").read_text())
+            if port and (held := rocksdb_mib(host, port)):
+                self.rocksdb_peaks[unit, pid] = max(self.rocksdb_peaks[unit, pid], held)
+                yield ROCKSDB, name, held
+            yield MEMORY, name, memory - self.rocksdb_peaks[unit, pid]
             yield THREADS, name, len(os.listdir(process / "task"))
             yield DESCRIPTORS, name, len(os.listdir(process / "fd"))
 
@@ -184,7 +189,7 @@ def report(samples, picture):
     """Prints a table and draws the plots. Returns what keeps growing."""
     from matplotlib.figure import Figure
 
-    quantities = [C_HEAP, *TOLERANCE, FILL, FAULTS, CPU, LATENCY]
+    quantities = [ROCKSDB, *TOLERANCE, FILL, FAULTS, CPU, LATENCY]
     figure = Figure(figsize=(9, 18), layout="constrained")
     plots = dict(zip(quantities, figure.subplots(len(quantities), sharex=True)))
     growing = []
@@ -198,7 +203,7 @@ def report(samples, picture):
         print(f"{quantity:18}{subject:14}",
               *(f"{v:8.1f}" for v in [*quarters(values), max(values)]))
         if (quantity in TOLERANCE and keeps_growing(values, TOLERANCE[quantity])
-                or quantity == C_HEAP and max(values) > C_HEAP_MIB_MAX):
+                or quantity == ROCKSDB and max(values) > ROCKSDB_MIB_MAX):
             growing.append(f"{quantity} of {subject}")
     for quantity, plot in plots.items():
         plot.set_ylabel(quantity)

@@ -7,6 +7,7 @@ use crate::core::Core;
 use crate::service::subjects::Subjects;
 use ogee_common::clock;
 use ogee_common::id::ChunkserverId;
+use ogee_disk::MetaStore;
 use ogee_mds_machine::events::Severity;
 use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, MetricsRow, SnapshotRow, TaskRow};
 use ogee_mds_planners::health::ProblemKind;
@@ -18,6 +19,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Each raises an alert, and an outage hits thousands.
 const OVERDUE_MAX: usize = 10;
@@ -28,6 +30,7 @@ pub(crate) struct Metrics {
     pub(crate) subjects: Arc<Subjects>,
     pub(crate) group: RaftGroup,
     pub(crate) wal: Wal,
+    pub(crate) meta: Arc<dyn MetaStore>,
 }
 
 /// Serves metrics whenever they are wanted, until the future is dropped.
@@ -56,6 +59,10 @@ impl MetricSource for Metrics {
         page.counter("wal_flushes", "Durable writes of the log, one batch each", log.flushes)?;
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
         page.counter("wal_entries", "Raft entries in durable batches", log.entries)?;
+        if let Some(meta) = self.meta.counters() {
+            let bytes = meta.memory_bytes.load(Ordering::Relaxed);
+            page.gauge("meta_memory_bytes", "Memory of the metadata store", bytes)?;
+        }
         self.subjects.core.nodes.jobs.fill(page)?;
         let shared = &self.subjects.core.shared;
         let volumes = Ok(shared.volume_totals(|totals| totals.count as u64));

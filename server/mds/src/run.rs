@@ -221,6 +221,7 @@ struct Node {
     raft: Arc<RaftProcess>,
     group: RaftGroup,
     wal: Wal,
+    store: Arc<dyn MetaStore>,
     shared: Arc<SharedRows>,
     network: Network,
     nodes: Arc<RosterStore>,
@@ -242,7 +243,7 @@ impl Node {
         let cluster = link_identity(&config.cluster, &nodes.own.instance);
         let own = Identity { process: number, role: Role::Mds, cluster, network: network.clone() };
         let raft = RaftProcess::new(own, wal.clone(), nodes.clone(), tuning);
-        let shared = SharedRows::new(store);
+        let shared = SharedRows::new(store.clone());
         let machine = MdsMachine::new(shared.clone());
         let group = raft.open_group(GROUP, replica(number), machine, shared.clone()).await;
         let group = group.map_err(MdsError::at(Stage::Join))?;
@@ -252,7 +253,7 @@ impl Node {
             let members: Members = known.nodes.keys().map(|n| (replica(*n), *n)).collect();
             group.initialize(members).await.map_err(MdsError::at(Stage::Join))?;
         }
-        Ok(Self { raft, group, wal, shared, network, nodes, dir })
+        Ok(Self { raft, group, wal, store, shared, network, nodes, dir })
     }
 
     /// Serves until told to stop or until something fails.
@@ -319,6 +320,7 @@ impl Node {
             subjects: subjects.clone(),
             group: self.group.clone(),
             wal: self.wal.clone(),
+            meta: self.store.clone(),
         }
     }
 

@@ -95,6 +95,7 @@ impl Metrics {
         let Some(meta) = self.meta.counters() else { return Ok(()) };
         page.counter("meta_batches", "Batches applied to the metadata store", get(&meta.batches))?;
         page.counter("meta_batch_bytes", "Bytes of these batches", get(&meta.batch_bytes))?;
+        page.gauge("meta_memory_bytes", "Memory of the metadata store", get(&meta.memory_bytes))?;
         page.counter("meta_syncs", "Durable writes of the metadata store", get(&meta.syncs))
     }
 

@@ -49,7 +49,7 @@ use ogee_common::checksum::crc32c;
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, Direction, ErrorKind,
-    IteratorMode, Options, ReadOptions, WriteBatch,
+    IteratorMode, Options, ReadOptions, WriteBatch, properties,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -89,7 +89,7 @@ const FUTILE_REPAIRS_MAX: u32 = 3;
 const NEW_STORE: &str = "rescue-new";
 const OLD_STORE: &str = "rescue-old";
 
-/// Monotonic counters of a store since it was opened.
+/// What a store has done since it was opened, and what it holds.
 #[derive(Debug, Default)]
 pub struct MetaCounters {
     /// Batches applied.
@@ -100,6 +100,9 @@ pub struct MetaCounters {
     pub syncs: AtomicU64,
     /// Writes that found the disk full.
     pub no_space_errors: AtomicU64,
+    /// Bytes of memory in write buffers, the block cache, indexes and filters. A thread renews it
+    /// each second, so a scrape takes no lock. It stays 0 in a store that is open for reading only.
+    pub memory_bytes: AtomicU64,
 }
 
 /// The kind of operation that has met damage.
@@ -129,7 +132,7 @@ pub struct RocksStore {
     watermark: Option<Watermark>,
     /// What the watermark holds.
     synced: Mutex<SyncPoint>,
-    counters: MetaCounters,
+    counters: Arc<MetaCounters>,
     faults: Faults,
 }
 
@@ -143,9 +146,10 @@ impl RocksStore {
         let (stop, stopped) = mpsc::sync_channel(0);
         let db = Arc::clone(&store.db);
         let tables = Arc::clone(&store.tables);
+        let counters = Arc::clone(&store.counters);
         let thread = std::thread::Builder::new()
             .name("meta-parity".to_owned())
-            .spawn(move || keep_parity(&db, &tables, &stopped))
+            .spawn(move || keep_parity(&db, &tables, &counters, &stopped))
             .map_err(|e| StoreError::new(StoreErrorKind::Io, "open", e.into()))?;
         store.parity_thread = Some((stop, thread));
         Ok(store)
@@ -230,7 +234,7 @@ impl RocksStore {
             repairs: 0.into(),
             futile_repairs: Mutex::default(),
             mended_errors: 0.into(),
-            counters: MetaCounters::default(),
+            counters: Arc::default(),
             faults: crate::simulated::faults(),
         }
     }
@@ -396,11 +400,25 @@ fn live_tables(db: &DB) -> Result<BTreeSet<u64>> {
     Ok(files.iter().filter_map(|file| table_named_in(&file.name)).collect())
 }
 
-/// Gives new tables parity and verifies old ones, until the sender of `stop` is dropped.
-fn keep_parity(db: &RwLock<Option<DB>>, tables: &Mutex<TableFiles>, stop: &mpsc::Receiver<()>) {
+fn memory_bytes(db: &DB) -> u64 {
+    use properties::{BLOCK_CACHE_USAGE, ESTIMATE_TABLE_READERS_MEM, SIZE_ALL_MEM_TABLES};
+    let parts = [SIZE_ALL_MEM_TABLES, BLOCK_CACHE_USAGE, ESTIMATE_TABLE_READERS_MEM];
+    parts.into_iter().filter_map(|part| db.property_int_value(part).ok()?).sum()
+}
+
+/// Gives new tables parity and verifies old ones, until the sender of `stop` is dropped. It also
+/// renews [`MetaCounters::memory_bytes`].
+fn keep_parity(
+    db: &RwLock<Option<DB>>,
+    tables: &Mutex<TableFiles>,
+    counters: &MetaCounters,
+    stop: &mpsc::Receiver<()>,
+) {
     let mut verified = 0;
     for round in 1u64.. {
         let is_last = stop.recv_timeout(PARITY_INTERVAL) != Err(mpsc::RecvTimeoutError::Timeout);
+        let bytes = db.read_recursive().as_ref().map_or(0, memory_bytes);
+        counters.memory_bytes.store(bytes, Ordering::Relaxed);
         let tables = tables.lock();
         let Some(Ok(live)) = db.read_recursive().as_ref().map(live_tables) else { return };
         if round.is_multiple_of(VERIFY_INTERVALS)
@@ -866,6 +884,25 @@ mod tests {
             (0..100).for_each(|n| assert!(store.get(TABLE, &long_key(n * 50)).unwrap().is_some()));
             assert_eq!(counts.metric(PerfMetric::BlockReadCount), 100);
         }
+    }
+
+    #[test]
+    fn its_memory_includes_indexes_cached_blocks_and_write_buffers() {
+        let folder = tempfile::tempdir().unwrap();
+        write_table(folder.path(), 5000);
+        let store = RocksStore::open(folder.path()).unwrap();
+        let mib = || memory_bytes(&store.db().unwrap()) as f64 / f64::from(1 << 20);
+        // One whole key of 2 KB for 16 blocks.
+        let indexed = mib();
+        assert!((0.5..2.0).contains(&indexed), "{indexed}");
+        (0..2000).for_each(|n| assert!(store.get(TABLE, &long_key(n)).unwrap().is_some()));
+        let cached = mib();
+        assert!((5.0..9.0).contains(&(cached - indexed)), "{indexed} {cached}");
+        let mut batch = Batch::new();
+        (0..2000).for_each(|number| batch.put(TABLE, &long_key(number), &[2; 1100]));
+        store.write(batch, Durability::Deferred).unwrap();
+        let buffered = mib();
+        assert!((5.0..9.0).contains(&(buffered - cached)), "{cached} {buffered}");
     }
 
     #[test]

@@ -278,6 +278,9 @@ fn bench(cluster: &Cluster) {
     );
     wait::until("three chunkservers", || metric(&scrape("mds-1"), "ogee_mds_chunkservers_up") == 3);
     assert!(metric(&page, "ogee_mds_commands_total") > commands);
+    for daemon in ["mds-1", "cs-1"] {
+        wait::until("RocksDB's memory", || metric(&scrape(daemon), "ogee_meta_memory_bytes") > 0);
+    }
     let before = CHUNKSERVERS.map(scrape);
     let load =
         ["--rw", "randrw", "--rwmixread", "30", "--iodepth", "8", "--numjobs", "2", "--size", "8M"];
