@@ -56,6 +56,8 @@ stage() {
 
 	install -D -m 644 -t "$doc/examples" packaging/examples/* integrations/libvirt/apparmor/*
 	install -m 644 -t "$doc" LICENSE packaging/debian/copyright docs/guide/*.{md,png}
+	install -m 644 SECURITY.md "$doc"
+	sed -i -e 's#](\.\./\.\./SECURITY#](SECURITY#g' -e 's#](docs/guide/#](#g' "$doc"/*.md
 	gzip -9n <CHANGELOG.md >"$doc/NEWS.gz"
 	scripts/sbom.py "$work/sbom.json" "$work/THIRD-PARTY"
 	gzip -9n <"$work/THIRD-PARTY" >"$doc/THIRD-PARTY.gz"
