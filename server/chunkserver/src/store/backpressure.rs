@@ -104,6 +104,7 @@ impl CopysetStore {
             tokio::spawn(async move {
                 // A failed disk is noted. On a full one the pages stay buffered.
                 let _ = process.on_pool(|pool| pool.write_back().and(pool.top_up())).await;
+                process.note_written();
                 process.is_writing_back.store(false, Ordering::Relaxed);
             });
         }

@@ -23,6 +23,7 @@ use super::running_reads::RunningReads;
 use super::state::{CopysetState, RowStamp, Version, rows_of};
 use super::throttle::Throttle;
 use super::transfers::Transfers;
+use ogee_common::clock;
 use ogee_common::id::{CopysetId, LayerId, Term};
 use ogee_common::limits::{COPYSETS_PER_CHUNKSERVER_MAX, PAGES_PER_ROW};
 use ogee_proto::data::{DropVersionHeader, LayerHeader};
@@ -212,7 +213,11 @@ impl CopysetStore {
 
     /// Records what the MDS says of the copyset's room. Returns whether it changed.
     pub fn note_copyset_space(&self, space: SpaceState) -> bool {
-        std::mem::replace(&mut *self.copyset_space.lock(), space) != space
+        let has_changed = std::mem::replace(&mut *self.copyset_space.lock(), space) != space;
+        if has_changed {
+            self.room.lock().full_since = (space == SpaceState::Full).then(clock::now);
+        }
+        has_changed
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, CopysetState> {

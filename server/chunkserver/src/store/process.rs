@@ -341,6 +341,12 @@ impl ChunkStore {
         Ok(*space)
     }
 
+    /// Checks free space after data was written. Between two periodic checks, a fast writer could
+    /// use up the reserve. Those report a disk that cannot be measured.
+    pub(super) fn note_written(&self) {
+        let _ = self.refresh_space();
+    }
+
     /// What a full disk with `free_bytes` must gain to leave that state.
     pub(crate) fn lacking_bytes(&self, free_bytes: u64) -> u64 {
         let reserve = self.tuning.space_reserve_bytes;

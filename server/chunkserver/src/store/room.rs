@@ -2,7 +2,8 @@
 //!
 //! Invariants: entries that add no data are never refused. A replica that its copyset can spare
 //! leaves the reserve alone. Only an entry that cannot commit otherwise is taken without the blocks
-//! to apply it, because all deletions would wait behind it.
+//! to apply it, because all deletions would wait behind it. The reserve is not opened before the
+//! leader has stopped accepting new data, or a fast writer would use it up.
 
 use super::copyset_store::CopysetStore;
 use super::pages::PageSet;
@@ -10,6 +11,7 @@ use super::process::SpaceState;
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
 use ogee_common::clock::{self, Instant};
+use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_proto::data::Command;
 use ogee_raft::api::RoomCheck;
 use std::collections::BTreeMap;
@@ -18,6 +20,8 @@ use std::time::Duration;
 /// A group that commits nothing for this long after a refusal needs this replica. The MDS may be
 /// away, and cannot say so.
 const NEEDED_AFTER: Duration = Duration::from_secs(2);
+/// What the MDS has told this replica, it has told the leader within this time.
+const LEADER_HEARS_WITHIN: Duration = HEARTBEAT_INTERVAL.saturating_mul(4);
 
 /// What a replica does while its disk is full. The MDS decides.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -27,7 +31,7 @@ pub enum FullDiskRole {
     Spared,
     /// Like `Spared`, but it takes a Raft snapshot, which will not make it larger.
     Fitting,
-    /// Its leader accepts no more new data. The reserve takes what it has accepted.
+    /// Its leader will accept no more new data. Then the reserve takes what it has accepted.
     Needed,
 }
 
@@ -38,6 +42,8 @@ pub(super) struct FollowerRoom {
     promised: BTreeMap<u64, u64>,
     /// The commit index at the last refusal of an uncommitted entry, and when it was first seen.
     blocked: Option<(u64, Instant)>,
+    /// Since when the MDS says that the copyset takes no new data.
+    pub(super) full_since: Option<Instant>,
 }
 
 /// The most blocks that a command's data takes.
@@ -97,9 +103,15 @@ impl RoomCheck for CopysetStore {
         let is_needed = self.room.lock().role == FullDiskRole::Needed;
         let blocked = self.room.lock().blocked.filter(|(index, _)| *index == committed);
         let holds_up = blocked.is_some_and(|(_, since)| since.elapsed() >= NEEDED_AFTER);
-        let may_grow = |index: u64| match is_needed {
-            true => fits || index > committed,
-            false => fits && (holds_up || space != SpaceState::Full),
+        let full_since = self.room.lock().full_since;
+        let leader_knows = full_since.is_some_and(|since| since.elapsed() >= LEADER_HEARS_WITHIN);
+        let is_full = space == SpaceState::Full;
+        let may_grow = |index: u64| match (is_needed, index > committed, is_full) {
+            (false, ..) => fits && (holds_up || !is_full),
+            (true, false, _) => fits,
+            // No order comes for a disk that is only low, however small its reserve is.
+            (true, true, false) => leader_knows || fits || holds_up,
+            (true, true, true) => leader_knows || (fits && holds_up),
         };
         if commands.iter().any(|(index, command)| !may_grow(*index) && self.adds_data(command)) {
             if blocked.is_none() && commands.iter().any(|(index, _)| *index > committed) {

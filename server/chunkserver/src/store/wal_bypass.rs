@@ -131,6 +131,7 @@ impl ChunkStore {
             Ok(written) => written.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(Arc::new(error)); senders.len()],
         };
+        self.note_written();
         for (done, outcome) in senders.into_iter().zip(outcomes) {
             // Only the end of the process cancels a shadow write.
             let _ = done.send(outcome);

@@ -14,6 +14,7 @@ use ogee_test_support::wait;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use support::neighbour::Neighbour;
 use support::ops::{at, entry, open, with_pages, write, zero};
 use support::replica::{Replica, tiny};
@@ -201,7 +202,6 @@ fn a_full_disk_takes_only_overwrites() {
         replica.apply(&open()).await;
         replica.apply(&write(1, 0, vec![7; 8192])).await;
         let process = Arc::clone(&replica.parts().process);
-        assert_eq!(process.space_state(), SpaceState::Available, "nobody has looked yet");
         assert_eq!(process.refresh_space().expect("usage"), SpaceState::Full);
         let store = replica.store();
         assert!(!store.needs_space(&at(1, 0, 8192)), "an overwrite");
@@ -233,6 +233,8 @@ fn a_full_follower_refuses_new_data_unless_its_copyset_needs_it() {
         let store = replica.store();
         let takes =
             |command: Command| store.takes_entries(&mut [(9, &command.encode())].into_iter(), 8);
+        store.note_copyset_space(SpaceState::Full);
+        tokio::time::sleep(Duration::from_secs(2)).await;
         for role in [Spared, Fitting, Needed] {
             store.set_full_disk_role(role);
             assert!(takes(write(1, 0, vec![8; 4096])) && takes(zero(1, 0, 4096)));
@@ -240,8 +242,62 @@ fn a_full_follower_refuses_new_data_unless_its_copyset_needs_it() {
             assert_eq!(store.takes_snapshot(), role != Spared);
         }
         store.set_full_disk_role(Spared);
-        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
         assert!(takes(write(1, 4096, vec![8; 4096])), "nothing has committed without it");
+    });
+}
+
+/// An entry beyond the reserve cannot be applied, and neither can the deletions behind it.
+#[test]
+fn a_needed_follower_keeps_its_reserve_until_its_leader_has_stopped() {
+    use ogee_raft::api::RoomCheck as _;
+    run(async {
+        let tuning = StoreTuning { space_reserve_bytes: u64::MAX, ..tiny() };
+        let mut replica = Replica::new(tuning).await;
+        replica.apply(&open()).await;
+        replica.parts().process.refresh_space().expect("usage");
+        let store = replica.store();
+        store.set_full_disk_role(ogee_chunkserver::store::FullDiskRole::Needed);
+        let new_data = write(1, 0, vec![8; 4096]).encode();
+        let takes = |index, committed| {
+            store.takes_entries(&mut [(index, &new_data)].into_iter(), committed)
+        };
+        let pause = || tokio::time::sleep(Duration::from_secs(2));
+
+        store.note_copyset_space(SpaceState::Low);
+        assert!(!takes(9, 8), "the MDS has not heard of the full disk");
+        assert!(takes(9, 9), "it follows what has committed without it");
+        assert!(!takes(10, 9));
+        pause().await;
+        assert!(takes(10, 9) && !takes(11, 10), "without the MDS, one request after each pause");
+
+        store.note_copyset_space(SpaceState::Full);
+        assert!(!takes(11, 10), "the leader may not have heard yet");
+        pause().await;
+        store.note_copyset_space(SpaceState::Full);
+        assert!(takes(11, 10) && takes(12, 11), "all that the leader has accepted");
+
+        store.note_copyset_space(SpaceState::Available);
+        assert!(!takes(13, 12), "the leader accepts new data again");
+    });
+}
+
+#[test]
+fn a_disk_notices_as_it_writes_that_it_is_full() {
+    run(async {
+        for bypass_bytes_min in [Some(0), None] {
+            let (space_reserve_bytes, writeback_bytes) = (u64::MAX, 4096);
+            let tuning =
+                StoreTuning { space_reserve_bytes, writeback_bytes, bypass_bytes_min, ..tiny() };
+            let mut replica = Replica::new(tuning).await;
+            replica.apply(&open()).await;
+            let store = replica.store();
+            assert_eq!(store.space_state(), SpaceState::Available, "nobody has looked yet");
+            let command = write(1, 0, vec![7; 8192]);
+            assert_eq!(replica.append_next(&command).await.is_some(), bypass_bytes_min.is_some());
+            replica.apply(&command).await;
+            wait::until_async("a full disk", || store.space_state() == SpaceState::Full).await;
+        }
     });
 }
 

@@ -40,6 +40,29 @@ async fn fill(cluster: &Cluster, volume: &Volume, mut offset: u64, piece: &Bytes
     }
 }
 
+/// Writes new data at full speed while no leader can hear of a full disk. It uses many chunks,
+/// because a leader whose own disk is full stops by itself.
+async fn write_without_mds(cluster: &Cluster, volume: &Volume, piece: &Bytes) -> Result<()> {
+    const CHUNK: u64 = ogee_common::limits::CHUNK_BYTES as u64;
+    cluster.pause("mds-1")?;
+    let mut workers = tokio::task::JoinSet::new();
+    for chunk in 32..44 {
+        let (volume, piece) = (volume.for_thread(), piece.clone());
+        workers.spawn(async move {
+            for at in (chunk * CHUNK..(chunk + 1) * CHUNK).step_by(PIECE) {
+                volume.write(at, piece.clone()).await?;
+            }
+            Ok::<_, IoError>(())
+        });
+    }
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    while let Some(worker) = workers.try_join_next() {
+        worker??;
+    }
+    workers.shutdown().await;
+    cluster.resume("mds-1")
+}
+
 async fn write_when_accepted(volume: &Volume, offset: u64, piece: &Bytes) -> Result<()> {
     let write = Box::pin(volume.write(offset, piece.clone()));
     Ok(wait::watched("new data to be accepted", write).await?)
@@ -115,10 +138,16 @@ async fn new_data_goes_on_without_one_full_disk_and_deletions_heal_two() -> Resu
     overwrite(&kept, 2).await?;
 
     disks[1].leave(40 << 20)?;
+    write_without_mds(&cluster, &large, &piece).await?;
     let written = fill(&cluster, &large, PIECES * PIECE as u64, &piece).await?;
     wait_for_problem(&cluster, "disk-full", true)?;
     overwrite(&kept, 3).await?;
+    let pauses = cluster.disk_metric(3, "ogee_store_no_space_pauses_total")?;
+    ensure!(pauses == 0, "the second disk took more than it can apply, so deletions may wait too");
     cluster.ok(&["snapshot", "rm", "large@s", "--now"])?;
+    write_when_accepted(&large, written, &piece).await?;
+    // The reserve may have taken that piece already. The next one is new for sure.
+    let written = written + PIECE as u64;
     write_when_accepted(&large, written, &piece).await?;
     for at in (0..=written).step_by(PIECE) {
         ensure!(
