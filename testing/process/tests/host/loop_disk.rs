@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 /// Commands that make a file system with few inodes, and without a reserve for root.
 pub(crate) const EXT4: &[&str] = &["mkfs.ext4", "-q", "-F", "-b4096", "-m0", "-N1024"];
 pub(crate) const XFS: &[&str] = &["mkfs.xfs", "-q", "-i", "maxpct=1,size=2048"];
-pub(crate) const BTRFS: &[&str] = &["mkfs.btrfs", "-q", "-m", "single"];
+/// So small a btrfs gets only 8 MiB for metadata. With nodes of 16 KiB, Linux 6.18 then creates no
+/// file once data has taken the rest, even after deletions (`findings/btrfs-stays-full.sh`).
+pub(crate) const BTRFS: &[&str] = &["mkfs.btrfs", "-q", "-m", "single", "--nodesize", "4096"];
 
 /// Unmounted when dropped.
 pub(crate) struct LoopDisk {

@@ -41,12 +41,13 @@ async fn fill(cluster: &Cluster, volume: &Volume, mut offset: u64, piece: &Bytes
 }
 
 /// Writes new data at full speed while no leader can hear of a full disk. It uses many chunks,
-/// because a leader whose own disk is full stops by itself.
+/// because a leader whose own disk is full stops by itself. The reserve must hold three rounds of
+/// these writers: one before the disk notices, one after a pause, and one that the leaders keep.
 async fn write_without_mds(cluster: &Cluster, volume: &Volume, piece: &Bytes) -> Result<()> {
     const CHUNK: u64 = ogee_common::limits::CHUNK_BYTES as u64;
     cluster.pause("mds-1")?;
     let mut workers = tokio::task::JoinSet::new();
-    for chunk in 32..44 {
+    for chunk in 32..40 {
         let (volume, piece) = (volume.for_thread(), piece.clone());
         workers.spawn(async move {
             for at in (chunk * CHUNK..(chunk + 1) * CHUNK).step_by(PIECE) {
