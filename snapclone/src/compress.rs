@@ -26,7 +26,7 @@ static IDLE: Mutex<Vec<Compressor<'static>>> = Mutex::new(Vec::new());
 pub(crate) async fn on_a_core<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    tokio::task::spawn_blocking(move || {
+    ogee_common::sim::spawn_blocking(move || {
         let _turn = CoreTurn::take();
         work()
     })

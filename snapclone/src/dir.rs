@@ -73,7 +73,7 @@ impl DirBackend {
         work: impl FnOnce(&Path) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let root = self.root.clone();
-        let done = tokio::task::spawn_blocking(move || work(&root)).await;
+        let done = ogee_common::sim::spawn_blocking(move || work(&root)).await;
         done.map_err(|e| RepoError::thread("use", "repository", e))?
     }
 

@@ -208,7 +208,7 @@ impl Repository {
             object => object?,
         };
         let codec = self.codec.clone();
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = ogee_common::sim::spawn_blocking(move || {
             let content = codec.decode(&name, &object, len)?;
             if content.len() != len || codec.address(&[&content]) != block.address {
                 return Err(RepoError::corrupt(&name, "its content does not match its hash"));

@@ -170,7 +170,7 @@ async fn is_equal<D: BlockDevice>(
 ) -> Result<bool, TransferError> {
     let data = device.read(i * u64::from(index.block_bytes), index.block_len(i)).await?;
     let codec = repo.codec.clone();
-    let compared = tokio::task::spawn_blocking(move || {
+    let compared = ogee_common::sim::spawn_blocking(move || {
         let content = data.to_vec();
         if block.is_zeros() {
             is_zero(&content)

@@ -253,7 +253,7 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         }
         let content = sectors.slice(..len);
         let codec = self.repo.codec.clone();
-        let address = tokio::task::spawn_blocking(move || codec.address(&[&content])).await;
+        let address = ogee_common::sim::spawn_blocking(move || codec.address(&[&content])).await;
         let address = address.map_err(|e| RepoError::thread("compare", &block.stored.key(), e))?;
         Ok(address == block.stored.address)
     }

@@ -88,10 +88,27 @@ impl Service {
     /// Prepares an instance. An unreachable MDS or repository is not an error: the service waits
     /// for it. The caller serves the APIs that `config` asks for.
     pub fn new(config: SnapcloneConfig) -> Result<Self, ServiceError> {
+        let tls_dir = config.tls.clone().map(|tls| tls.dir);
+        let discovery = Discovery { mds: config.mds.clone(), dev_dir: None, tls_dir };
+        let client = ClusterConfig {
+            network: discovery.network()?,
+            zone: discovery.zone()?,
+            description: format!("{} snapclone {}", host_name(), std::process::id()),
+            ..ClusterConfig::default()
+        };
+        Self::with_client(config, client)
+    }
+
+    /// Like [`Service::new`], but takes the network, the zone and the description from `client`
+    /// instead of looking at the settings of this host.
+    pub fn with_client(
+        config: SnapcloneConfig,
+        client: ClusterConfig,
+    ) -> Result<Self, ServiceError> {
         Ok(Self {
             metrics_addr: config.metrics.clone(),
             mirror_listen: config.mirror_listen.clone().map_or(Listen::Default, Listen::At),
-            daemon: Daemon::new(config)?,
+            daemon: Daemon::new(config, client)?,
         })
     }
 
@@ -158,20 +175,18 @@ struct Daemon {
 }
 
 impl Daemon {
-    fn new(config: SnapcloneConfig) -> Result<Self, ServiceError> {
+    fn new(config: SnapcloneConfig, client: ClusterConfig) -> Result<Self, ServiceError> {
         let locations: BTreeMap<String, RepoLocation> =
             config.repositories.into_iter().map(|r| (r.name, r.location)).collect();
         let room = |name: &String| (name.clone(), Semaphore::new(OUTAGE_TASKS_MAX));
         let waiting_room = locations.keys().map(room).collect();
         let slots = Slots::new(config.tasks);
         let hydrations = hydrate::Hydrations::new(Repositories::new(locations.clone()));
-        let tls_dir = config.tls.map(|tls| tls.dir);
-        let discovery = Discovery { mds: config.mds.clone(), dev_dir: None, tls_dir };
         let client = ClusterConfig {
             mds: config.mds,
-            network: discovery.network()?,
-            zone: discovery.zone()?,
-            description: format!("{} snapclone {}", host_name(), std::process::id()),
+            network: client.network,
+            zone: client.zone,
+            description: client.description,
             io_timeout: Some(IO_TIMEOUT),
             workload: Workload::Bulk,
             // Needed to back up a volume whose parent is a backup.
