@@ -110,7 +110,7 @@ fn unsafe_code_is_contained() {
         // A handler for SIGBUS: docs/internals/guest-memory.md.
         "vhost-blk/src/memory_guard.rs",
         "vhost-blk/tests/it/independent_driver.rs",
-        "testing/sim/tests/sim/entropy.rs",
+        "testing/sim/tests/sim/cluster/entropy.rs",
     ];
     let allows = |text: &str| {
         let allowing = |l: &str| {

@@ -1,54 +1,47 @@
-//! Deterministic simulation of a whole cluster: MDS, chunkservers, clients and an administrator in
-//! one thread, on a simulated network, clock and disk, repeatable by seed.
+//! Deterministic simulation of whole clusters: the real daemons and clients run in one thread, on a
+//! simulated network, clock and disk, and a seed determines everything that happens.
 //!
-//! | file | what |
+//! There is one simulated cluster, in `cluster/`. A *profile* describes the cluster that it needs,
+//! adds actors, and runs a script. Most profiles are presets that aim faults at one mechanism.
+//!
+//! | file | contents |
 //! | --- | --- |
-//! | `world.rs` | what a seed asks for, from start to judgement |
-//! | `hosts.rs` | processes on paused clocks, killing and power |
-//! | `net.rs` | connections, delays, holds, cuts |
-//! | `links.rs` | bandwidth and queues |
-//! | `entropy.rs` | random bytes and time of day |
-//! | `faults.rs` | what goes wrong by chance |
-//! | `races.rs`, `race_clients.rs` | what goes wrong by plan |
-//! | `disasters.rs`, `operator.rs` | disks that come back old, empty or twice; replicas that move |
-//! | `partial.rs` | half-broken links and full disks; whether status tells the truth |
-//! | `healing/` | damage that meets repairs; whether healing harms, and whether it ends |
-//! | `ownership/` | a VM that migrates, is saved and is started twice; who gets its volume |
-//! | `lazy/` | lazy restores as clones; what they read, and what they hold in the end |
-//! | `copying/` | copies between any two snapshots; what they write, and what they cost |
-//! | `pool_moves/` | a volume moves between pools under its guest; faults in holds and switches |
-//! | `nvme/` | hosts behind NVMe/TCP gateways; late writes, failovers, removals |
-//! | `two_hosts/` | two replicas and an arbiter; who goes on, and how soon |
-//! | `mirror/` | two sites; what a standby shows, failovers and split brains |
-//! | `overload/` | more load than links and disks carry; throughput, fairness and stability |
-//! | `invariants/` | what must hold |
-//! | `runs.rs` | many seeds, each in a process of its own; injected bugs; what CI runs |
+//! | `runs.rs`, `profiles.rs` | the command line, the tests, and the injected bugs |
+//! | `workload.rs`, `operator.rs` | actors that several presets share |
+//! | `races.rs`, `race_clients.rs` | `faults`: random faults, and races with old leaders and slow writes |
+//! | `disasters.rs` | disks that come back outdated, empty or twice; replicas that move |
+//! | `partial.rs` | half-broken links and full disks, and whether status tells the truth |
+//! | `healing/` | damage during repairs |
+//! | `ownership/` | a VM that migrates, is saved and is started twice |
+//! | `lazy/` | lazy restores as clones |
+//! | `copying/` | copies between any two snapshots, and their cost |
+//! | `pool_moves/` | faults during the last second of a move between pools |
+//! | `nvme/` | late writes, failovers and removals behind NVMe/TCP gateways |
+//! | `two_hosts/` | two replicas and an arbiter |
+//! | `mirror/` | failovers and split brains between two sites |
+//! | `overload/` | more load than links and disks can carry |
 //!
-//! It has a `main` of its own because each seed gets a fresh process (this program again): counters
-//! that a process has once, tokio's among them, would else carry over from one seed to the next.
+//! The program has its own `main` because each seed needs a fresh process. Otherwise counters that
+//! exist once per process, such as those of tokio, would carry over from one seed to the next.
 
+mod cluster;
 mod copying;
 mod disasters;
-mod entropy;
-mod faults;
 mod healing;
-mod hosts;
-mod invariants;
 mod lazy;
-mod links;
 mod mirror;
-mod net;
 mod nvme;
 mod operator;
 mod overload;
 mod ownership;
 mod partial;
 mod pool_moves;
+mod profiles;
 mod race_clients;
 mod races;
 mod runs;
 mod two_hosts;
-mod world;
+mod workload;
 
 /// As in the daemons.
 #[global_allocator]

@@ -7,7 +7,8 @@
 //! it wrote there is read until the end. A refused call is no error; one that was answered is never
 //! taken back. A new task ends the one before.
 
-use crate::net::Host;
+use crate::cluster::{Host, SimCluster};
+use crate::workload::mds_addresses;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster, ClusterConfig, MdsCallError, OpenMode, Volume};
@@ -138,6 +139,19 @@ pub(crate) struct OperatorArgs {
     pub(crate) chunkservers: u32,
     /// What is to be done.
     pub(crate) tasks: Arc<TaskBoard>,
+}
+
+/// The arguments of a new operator or guest in the first site.
+pub(crate) fn args(cluster: &mut SimCluster, tasks: Arc<TaskBoard>) -> Result<OperatorArgs> {
+    let (number, file) = cluster.control.histories.file();
+    Ok(OperatorArgs {
+        number,
+        mds: mds_addresses(&cluster.control),
+        seed: cluster.rng.random(),
+        file,
+        chunkservers: u32::try_from(cluster.control.site(0).chunkservers().len())?,
+        tasks,
+    })
 }
 
 pub(crate) fn connect(mds: Vec<String>, description: &str) -> Result<Cluster> {

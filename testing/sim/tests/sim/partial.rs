@@ -9,27 +9,28 @@
 //! - After a yes of `ok-to-stop` the host loses power, and the guests go on.
 //! - When all is mended, status becomes OK again.
 
-use crate::faults::Faults;
-use crate::net::Host;
+use crate::cluster::{
+    ClusterSpec, DEFAULT_POOL, Host, PoolSpec, Scenario, Setup, SimCluster, SiteSpec,
+};
 use crate::operator::{self, Task, TaskBoard};
-use crate::world::World;
+use crate::workload::{Workload, mds_addresses};
 use anyhow::{Context, Result, ensure};
 use ogee_client::MdsClient;
 use ogee_common::clock::unix_ms;
+use ogee_common::sim::SimEvent;
 use ogee_proto::mds as m;
 use ogee_proto::mds::Severity;
 use rand::RngExt;
-use rand::rngs::StdRng;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const NODES: [Host; 3] = [1, 2, 3];
 /// Each shares a machine with the MDS node of the same index.
 const DISKS: [Host; 3] = [11, 12, 13];
-pub(crate) const GUESTS: [Host; 2] = [52, 53];
+const GUESTS: [Host; 2] = [52, 53];
 /// This one needs new space all the time. The other only overwrites.
-pub(crate) const GROWING_GUEST: Host = 53;
-pub(crate) const OBSERVER: Host = 51;
+const GROWING_GUEST: Host = 53;
+const OBSERVER: Host = 51;
 
 const SERVED_WITHIN_MS: u64 = 10_000;
 const NOT_OK_AFTER_MS: u64 = 15_000;
@@ -39,7 +40,7 @@ const POLL: Duration = Duration::from_millis(500);
 
 /// What the script and the observer tell each other.
 #[derive(Debug, Default)]
-pub(crate) struct Observations(Mutex<ObservationState>);
+struct Observations(Mutex<ObservationState>);
 
 #[derive(Debug, Default)]
 struct ObservationState {
@@ -58,7 +59,7 @@ impl Observations {
 }
 
 /// The whole main of the observer.
-pub(crate) async fn observer(mds: Vec<String>, seen: Arc<Observations>) -> Result<()> {
+async fn observer(mds: Vec<String>, seen: Arc<Observations>) -> Result<()> {
     let cluster = operator::connect(mds, "observer")?;
     tokio::select! {
         never = watch_status(cluster.mds(), &seen) => never,
@@ -105,10 +106,8 @@ struct WatchedGuest {
     can_report: bool,
 }
 
-struct PartialScript<'a> {
-    world: &'a mut World,
-    faults: &'a mut Faults,
-    rng: &'a mut StdRng,
+struct PartialScript {
+    cluster: SimCluster,
     seen: Arc<Observations>,
     guests: Vec<WatchedGuest>,
     /// When something last broke or was mended.
@@ -118,31 +117,33 @@ struct PartialScript<'a> {
     are_copysets_whole: bool,
 }
 
-/// Breaks the world once, mends it, and ends the guests. `boards` belong to [`GUESTS`].
-///
-/// # Errors
-/// A violation.
-pub(crate) fn run(
-    seed: u64,
-    world: &mut World,
-    faults: &mut Faults,
-    rng: &mut StdRng,
-    seen: Arc<Observations>,
-    boards: [Arc<TaskBoard>; 2],
-) -> Result<()> {
-    let guest = |(host, tasks)| WatchedGuest {
-        host,
-        tasks,
-        requests: 0,
-        served_ms: world.hosts.now / 1_000_000,
-        must_be_served: false,
-        can_report: false,
-    };
-    let guests = GUESTS.into_iter().zip(boards).map(guest).collect();
+/// Runs one seed of the profile, which breaks the cluster once and then repairs it.
+pub(crate) fn run(setup: Setup) -> Result<()> {
+    let seed = setup.seed;
+    let site = SiteSpec::new(&NODES, vec![PoolSpec::replicated_on(DEFAULT_POOL, 2, &DISKS)]);
+    let spec = ClusterSpec { has_clock_drift: true, ..ClusterSpec::of(site) };
+    let mut cluster = SimCluster::start(setup, spec)?;
+    let mut workload = Workload::start(&mut cluster)?;
+    workload.stop_admin(&mut cluster)?;
+    let mut guests = vec![];
+    for host in GUESTS {
+        let tasks = Arc::default();
+        // Partial failures last long, so they also show with few requests.
+        let guest = move |args| operator::guest(args, 300, host == GROWING_GUEST);
+        workload.add_actor(&mut cluster, host, &tasks, guest)?;
+        guests.push(WatchedGuest {
+            host,
+            tasks,
+            requests: 0,
+            served_ms: cluster.now(),
+            must_be_served: false,
+            can_report: false,
+        });
+    }
+    let seen = Arc::<Observations>::default();
+    cluster.spawn_once(OBSERVER, observer(mds_addresses(&cluster.control), seen.clone()))?;
     let mut script = PartialScript {
-        world,
-        faults,
-        rng,
+        cluster,
         seen,
         guests,
         changed_ms: 0,
@@ -151,50 +152,45 @@ pub(crate) fn run(
     };
     script.run(seed).with_context(|| {
         format!("at {} ms, status said {:#?}", script.now(), script.seen.lock().status.problems)
-    })
+    })?;
+    workload.finish(script.cluster, &[])
 }
 
-impl PartialScript<'_> {
+impl PartialScript {
     fn run(&mut self, seed: u64) -> Result<()> {
         self.survey();
         // Until then no daemon is steady, and `ok-to-stop` always says no.
-        let calm_ms = self.rng.random_range(10_000..12_000);
+        let calm_ms = self.cluster.rng.random_range(10_000..12_000);
         self.pass(calm_ms)?;
         self.wait_until_ok()?;
         if seed.is_multiple_of(5) {
             self.wrong_mtu_after_an_outage()?;
         } else {
-            for _ in 0..self.rng.random_range(1..=3) {
+            for _ in 0..self.cluster.rng.random_range(1..=3) {
                 self.break_something()?;
             }
         }
         self.survey();
         let end = self.now() + FAULTS_LAST_MS;
-        if self.rng.random_bool(0.5) {
+        if self.cluster.rng.random_bool(0.5) {
             self.pass(FAULTS_LAST_MS)?;
             self.reattach()?;
         }
         self.stop_a_machine_if_allowed()?;
         self.pass(end.saturating_sub(self.now()))?;
-        self.mend()?;
-        for guest in &self.guests {
-            guest.tasks.ask(Task::End);
-        }
-        self.world
-            .until("end the guests", |world| !GUESTS.iter().any(|g| world.hosts.is_up(*g)))?;
-        self.world.hosts.kill(OBSERVER)
+        self.mend()
     }
 
-    fn now(&self) -> u64 {
-        self.world.hosts.now / 1_000_000
+    const fn now(&self) -> u64 {
+        self.cluster.now()
     }
 
     fn break_something(&mut self) -> Result<()> {
-        let machine = self.rng.random_range(0..3);
-        let other = (machine + self.rng.random_range(1..3)) % 3;
+        let machine = self.cluster.rng.random_range(0..3);
+        let other = (machine + self.cluster.rng.random_range(1..3)) % 3;
         let here = vec![NODES[machine], DISKS[machine]];
-        let guest = GUESTS[self.rng.random_range(0..2)];
-        let (near, far) = match self.rng.random_range(0..12) {
+        let guest = GUESTS[self.cluster.rng.random_range(0..2)];
+        let (near, far) = match self.cluster.rng.random_range(0..12) {
             0..=2 => (vec![guest], here),
             3 => (vec![guest], vec![DISKS[machine], DISKS[other]]),
             4 => (vec![guest], DISKS.into()),
@@ -207,26 +203,26 @@ impl PartialScript<'_> {
                 (all.filter(|host| !here.contains(host)).collect(), here)
             }
             9 | 10 => {
-                let host = here[self.rng.random_range(0..2)];
-                self.faults.note(self.now(), "closed port", &host);
-                self.world.hosts.net.close_port(host);
+                let host = here[self.cluster.rng.random_range(0..2)];
+                self.cluster.control.note("closed port", host);
+                self.cluster.hosts.net.close_port(host);
                 return Ok(());
             }
             _ => {
-                self.faults.note(self.now(), "full disk", &DISKS[machine]);
-                self.world.hosts.faults(DISKS[machine])?.set_full(true);
+                self.cluster.control.note("full disk", DISKS[machine]);
+                self.cluster.hosts.faults(DISKS[machine])?.set_full(true);
                 self.has_full_disk = true;
                 return Ok(());
             }
         };
-        let only_large = self.rng.random_bool(0.4);
+        let only_large = self.cluster.rng.random_bool(0.4);
         let ways = [(&near, &far), (&far, &near)];
-        let ways = [&ways[..], &ways[..1], &ways[1..]][self.rng.random_range(0..3)];
+        let ways = [&ways[..], &ways[..1], &ways[1..]][self.cluster.rng.random_range(0..3)];
         for (senders, receivers) in ways {
             let kind = if only_large { "large packets lost" } else { "all packets lost" };
-            self.faults.note(self.now(), kind, &(senders, receivers));
+            self.cluster.control.note(kind, (senders, receivers));
             for (from, to) in senders.iter().flat_map(|a| receivers.iter().map(move |b| (*a, *b))) {
-                let net = &self.world.hosts.net;
+                let net = &self.cluster.hosts.net;
                 if only_large { net.hold_large(from, to) } else { net.hold(from, to) }
             }
         }
@@ -236,11 +232,11 @@ impl PartialScript<'_> {
     /// A disk is isolated, and its links return one after the other. Then another disk loses large
     /// packets. What a replica has concluded in between must not keep a leader on that disk.
     fn wrong_mtu_after_an_outage(&mut self) -> Result<()> {
-        let first = self.rng.random_range(0..3);
+        let first = self.cluster.rng.random_range(0..3);
         let [away, narrow, third] = [0, 1, 2].map(|n| DISKS[(first + n) % 3]);
         for (missed, ms) in [(vec![narrow, third], 9_000), (vec![narrow], 2_000), (vec![], 2_000)] {
-            self.faults.note(self.now(), "cut off", &(away, &missed));
-            let net = &self.world.hosts.net;
+            self.cluster.control.note("cut off", (away, &missed));
+            let net = &self.cluster.hosts.net;
             net.mend();
             for other in missed {
                 net.hold(away, other);
@@ -249,10 +245,10 @@ impl PartialScript<'_> {
             self.survey();
             self.pass(ms)?;
         }
-        self.faults.note(self.now(), "wrong MTU", &narrow);
+        self.cluster.control.note("wrong MTU", narrow);
         for other in GUESTS.into_iter().chain([away, third]) {
-            self.world.hosts.net.hold_large(narrow, other);
-            self.world.hosts.net.hold_large(other, narrow);
+            self.cluster.hosts.net.hold_large(narrow, other);
+            self.cluster.hosts.net.hold_large(other, narrow);
         }
         Ok(())
     }
@@ -260,7 +256,7 @@ impl PartialScript<'_> {
     /// Derives from the true network what must hold from now on.
     fn survey(&mut self) {
         self.changed_ms = self.now();
-        let hosts = &self.world.hosts;
+        let hosts = &self.cluster.hosts;
         let reaches = |from, to| hosts.is_up(to) && hosts.net.works(from, to);
         let connected_pairs = |[a, b, c]: [Host; 3]| {
             [(a, b), (a, c), (b, c)]
@@ -283,12 +279,12 @@ impl PartialScript<'_> {
         let able = self.guests.iter().find(|guest| guest.must_be_served && guest.can_report);
         let Some(tasks) = able.map(|guest| guest.tasks.clone()) else { return Ok(()) };
         let number = tasks.ask(Task::Reattach);
-        self.until("a guest attaches again", |_| tasks.is_done(number))
+        self.wait_for("a guest to attach again", |_| tasks.is_done(number))
     }
 
     /// A machine that is the only way between the two others, or from a guest to any disk.
     fn bridge(&self) -> Option<usize> {
-        let net = &self.world.hosts.net;
+        let net = &self.cluster.hosts.net;
         let linked = |a, b| net.works(a, b) && net.works(b, a);
         (0..3).find(|machine| {
             let [own, a, b] = [0, 1, 2].map(|n| DISKS[(machine + n) % 3]);
@@ -300,22 +296,22 @@ impl PartialScript<'_> {
 
     /// Asks first about the machine whose stop would hurt most, and then about any.
     fn stop_a_machine_if_allowed(&mut self) -> Result<()> {
-        let any = self.rng.random_range(0..3);
+        let any = self.cluster.rng.random_range(0..3);
         for machine in self.bridge().filter(|bridge| *bridge != any).into_iter().chain([any]) {
             self.seen.lock().question = Some(machine);
-            self.until("ok-to-stop answers", |seen| seen.may_stop.is_some())?;
+            self.wait_for("an answer of ok-to-stop", |seen| seen.may_stop.is_some())?;
             if self.seen.lock().may_stop.take() == Some(true) {
                 return self.stop_machine(machine);
             }
-            self.faults.note(self.now(), "not ok to stop", &DISKS[machine]);
+            self.cluster.control.note("not ok to stop", DISKS[machine]);
         }
         Ok(())
     }
 
     fn stop_machine(&mut self, machine: usize) -> Result<()> {
-        self.faults.note(self.now(), "ok to stop", &DISKS[machine]);
+        self.cluster.control.note("ok to stop", DISKS[machine]);
         for host in [NODES[machine], DISKS[machine]] {
-            self.world.hosts.power_off(host, &mut |n| self.rng.random_range(0..=n))?;
+            self.cluster.power_off(host)?;
         }
         self.survey();
         for guest in &mut self.guests {
@@ -327,11 +323,11 @@ impl PartialScript<'_> {
     }
 
     fn mend(&mut self) -> Result<()> {
-        self.faults.note(self.now(), "mended", &());
-        self.world.hosts.net.mend();
+        self.cluster.control.note("mended", ());
+        self.cluster.hosts.net.mend();
         for host in NODES.into_iter().chain(DISKS) {
-            self.world.hosts.faults(host)?.set_full(false);
-            self.world.hosts.start(host)?;
+            self.cluster.hosts.faults(host)?.set_full(false);
+            self.cluster.hosts.start(host)?;
         }
         self.has_full_disk = false;
         self.survey();
@@ -340,26 +336,22 @@ impl PartialScript<'_> {
 
     fn wait_until_ok(&mut self) -> Result<()> {
         let now = self.now();
-        self.until("status is OK", |seen| {
+        self.wait_for("status to be OK", |seen| {
             seen.asked_ms > now && seen.status.health() == Severity::Served
         })
     }
 
-    fn until(&mut self, what: &str, done: impl Fn(&ObservationState) -> bool) -> Result<()> {
-        let end = self.now() + TIMEOUT_MS;
-        while !done(&self.seen.lock()) {
-            ensure!(self.now() < end, "{what}: not within {TIMEOUT_MS} ms");
-            self.step()?;
-        }
-        Ok(())
+    fn wait_for(&mut self, what: &str, done: impl Fn(&ObservationState) -> bool) -> Result<()> {
+        self.until(what, TIMEOUT_MS, |script| done(&script.seen.lock()))
+    }
+}
+
+impl Scenario for PartialScript {
+    fn cluster(&mut self) -> &mut SimCluster {
+        &mut self.cluster
     }
 
-    fn pass(&mut self, ms: u64) -> Result<()> {
-        (0..ms).try_for_each(|_| self.step())
-    }
-
-    fn step(&mut self) -> Result<()> {
-        self.world.step()?;
+    fn after_step(&mut self, _events: &[SimEvent]) -> Result<()> {
         let now = self.now();
         let seen = self.seen.lock();
         for guest in &mut self.guests {

@@ -6,7 +6,8 @@
 //! happens in the volume follows from the step and the seed; an error that the promises allow is
 //! recorded and life goes on, any other ends the process; the reader ends with reading everything.
 
-use crate::races::{RaceKind, RaceStep, Script};
+use crate::cluster::FaultBias;
+use crate::races::{RaceStep, Script};
 use anyhow::{Context, Result, bail, ensure};
 use ogee_client::{Cluster, ClusterConfig, IoError, IoErrorKind, OpenMode, Volume};
 use ogee_common::clock;
@@ -85,7 +86,7 @@ pub(crate) async fn reader(args: ActorArgs) -> Result<()> {
     actor.script.until(|race_step| race_step == RaceStep::Rest).await?;
     while actor.script.race_step() != RaceStep::Over {
         match actor.script.race_kind {
-            RaceKind::OldLeaders => actor.watch().await?,
+            FaultBias::OldLeaders => actor.watch().await?,
             _ => actor.snapshot().await?,
         }
     }
@@ -99,7 +100,7 @@ pub(crate) async fn reader(args: ActorArgs) -> Result<()> {
 pub(crate) async fn writer(args: ActorArgs) -> Result<()> {
     let mut actor = Actor::enter(args)?;
     actor.script.until(|race_step| race_step == RaceStep::Made).await?;
-    if actor.script.race_kind == RaceKind::SlowClients {
+    if actor.script.race_kind == FaultBias::SlowClients {
         return actor.write_in_lanes().await;
     }
     actor.script.advance(RaceStep::Made, RaceStep::Rest);

@@ -1,4 +1,6 @@
-//! Scripted races: links that are held at the one moment that matters, which chance alone hardly
+//! The profile `faults`: random faults under the torture test's load, and scripted races.
+//!
+//! A race consists of links that are held at the one moment that matters, which chance alone hardly
 //! ever meets. Half of the worlds have one of two kinds; faults by chance go on between the races.
 //!
 //! | race | what the driver does | what it is for |
@@ -19,13 +21,13 @@
 //! is injected while one runs; everything it holds is let go at its end. So what makes a race come
 //! out is the protocol, not luck.
 
-use crate::faults::Faults;
-use crate::hosts::Hosts;
-use crate::net::Host;
-use crate::world::Plan;
+use crate::cluster::{ClusterSpec, DEFAULT_POOL, FaultBias, FaultSchedule, FaultTargets, Host};
+use crate::cluster::{PoolSpec, Scenario, Setup, SimCluster, SiteSpec};
+use crate::race_clients::{self, ActorArgs};
+use crate::workload::{self, ADMIN, CLIENTS, Workload, mds_addresses};
 use anyhow::{Context, Result};
+use ogee_common::sim::SimEvent;
 use rand::RngExt;
-use rand::rngs::StdRng;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -36,26 +38,51 @@ const CALM_MS: u64 = 500;
 /// A race that cannot begin by then is put off.
 const TIMEOUT_MS: u64 = 7_000;
 
-/// What a world has more of than others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RaceKind {
-    /// Nothing.
-    Plain,
-    /// Leaders that are cut off from all but a client that hears of no takeover.
-    OldLeaders,
-    /// Requests of a client that are long on their way, while it hears and answers the MDS.
-    SlowClients,
+const READER: Host = 41;
+const WRITER: Host = 42;
+
+/// Runs one seed of the profile.
+pub(crate) fn run(mut setup: Setup) -> Result<()> {
+    let rng = &mut setup.rng;
+    let mds: &[Host] = if rng.random_bool(0.4) { &[1] } else { &[1, 2, 3] };
+    let disks: &[Host] = if rng.random_bool(0.7) { &[11, 12, 13] } else { &[11, 12, 13, 14] };
+    let bias = match rng.random_range(0..4) {
+        0 => FaultBias::OldLeaders,
+        1 => FaultBias::SlowClients,
+        _ => FaultBias::None,
+    };
+    let site = SiteSpec::new(mds, vec![PoolSpec::new(DEFAULT_POOL, 3, 3, disks)]);
+    let spec = ClusterSpec { has_clock_drift: true, ..ClusterSpec::of(site) };
+    let mut cluster = SimCluster::start(setup, spec)?;
+    let mut workload = Workload::start(&mut cluster)?;
+    let script = Arc::new(Script::new(bias));
+    let racers: &[Host] = if bias == FaultBias::None { &[] } else { &[READER, WRITER] };
+    if !racers.is_empty() {
+        start_racers(&mut cluster, &script)?;
+    }
+    workload.add_clients(&mut cluster, ogee_torture::client::WORKERS)?;
+    cluster.faults.targets =
+        FaultTargets { clients: CLIENTS.into(), operators: vec![ADMIN], bias, spares_mds: false };
+    cluster.faults.schedule = FaultSchedule::Always;
+    cluster.faults.slow_down_some_flushes(&mut cluster.hosts)?;
+    let length_ms = cluster.rng.random_range(8_000..16_000);
+    let mut races = Races::new(cluster, script);
+    races.pass(length_ms)?;
+    workload.finish(races.end(), racers)
 }
 
-impl RaceKind {
-    /// That of a seed.
-    pub(crate) fn draw(rng: &mut StdRng) -> Self {
-        match rng.random_range(0..4) {
-            0 => Self::OldLeaders,
-            1 => Self::SlowClients,
-            _ => Self::Plain,
-        }
-    }
+/// Starts the reader and the writer, and waits until both have their volume.
+fn start_racers(cluster: &mut SimCluster, script: &Arc<Script>) -> Result<()> {
+    let [reader, writer] = [READER, WRITER].map(|_| {
+        let (number, file) = cluster.control.histories.file();
+        let mds = mds_addresses(&cluster.control);
+        ActorArgs { number, mds, seed: cluster.rng.random(), file, script: script.clone() }
+    });
+    cluster.spawn_once(READER, race_clients::reader(reader))?;
+    cluster.spawn_once(WRITER, race_clients::writer(writer))?;
+    cluster.until("the volume of the races", workload::TIMEOUT_MS, |_| {
+        !matches!(script.race_step(), RaceStep::Begin | RaceStep::Made)
+    })
 }
 
 /// See the module's drawing.
@@ -85,13 +112,13 @@ pub(crate) enum RaceStep {
 #[derive(Debug)]
 pub(crate) struct Script {
     /// Which race.
-    pub(crate) race_kind: RaceKind,
+    pub(crate) race_kind: FaultBias,
     race_step: watch::Sender<RaceStep>,
 }
 
 impl Script {
     /// The script of a world.
-    pub(crate) fn new(race_kind: RaceKind) -> Self {
+    pub(crate) fn new(race_kind: FaultBias) -> Self {
         Self { race_kind, race_step: watch::Sender::new(RaceStep::Begin) }
     }
 
@@ -152,9 +179,9 @@ enum Phase {
     Ends { timeout: u64 },
 }
 
-/// The driver of the races of one world.
-#[derive(Debug)]
-pub(crate) struct Races {
+/// Runs races between the random faults.
+struct Races {
+    cluster: SimCluster,
     script: Arc<Script>,
     phase: Phase,
     /// Held by the present race.
@@ -163,78 +190,78 @@ pub(crate) struct Races {
     heard: BTreeMap<Host, u64>,
 }
 
-impl Races {
-    /// The driver; the first race comes soon.
-    pub(crate) fn new(script: Arc<Script>, now: u64, rng: &mut StdRng) -> Self {
-        Self {
-            script,
-            phase: Phase::Chance { until: now + rng.random_range(100..1_000) },
-            links: vec![],
-            heard: BTreeMap::new(),
-        }
+impl Scenario for Races {
+    fn cluster(&mut self) -> &mut SimCluster {
+        &mut self.cluster
     }
 
-    /// Does what is due.
-    pub(crate) fn step(
-        &mut self,
-        hosts: &mut Hosts,
-        plan: &Plan,
-        faults: &mut Faults,
-        rng: &mut StdRng,
-    ) -> Result<()> {
-        let Some([reader, writer]) = plan.actors else { return Ok(()) };
-        let now = hosts.now / 1_000_000;
+    fn after_step(&mut self, _events: &[SimEvent]) -> Result<()> {
+        let now = self.cluster.now();
         match self.phase {
+            _ if self.script.race_kind == FaultBias::None => {}
             Phase::Chance { until } if now >= until => {
-                faults.rest();
-                self.calm(hosts, plan, reader, now + TIMEOUT_MS);
+                self.cluster.faults.rest();
+                self.calm(now + TIMEOUT_MS);
             }
-            Phase::Calm { timeout, .. } if now >= timeout => self.give_way(faults, now, rng),
+            Phase::Calm { timeout, .. } if now >= timeout => self.give_way(),
             Phase::Calm { timeout, .. }
-                if faults.is_open() || self.script.race_step() != RaceStep::Ready =>
+                if self.cluster.faults.is_open() || self.script.race_step() != RaceStep::Ready =>
             {
-                self.calm(hosts, plan, reader, timeout)
+                self.calm(timeout)
             }
             Phase::Calm { since, .. } if now >= since + CALM_MS => match self.script.race_kind {
-                RaceKind::OldLeaders => self.part(hosts, plan, faults, rng)?,
+                FaultBias::OldLeaders => self.part()?,
                 _ => {
                     self.script.advance(RaceStep::Ready, RaceStep::Warm);
-                    self.phase = Phase::Warms { until: now + rng.random_range(30..120) };
+                    self.phase = Phase::Warms { until: self.soon(30..120) };
                 }
             },
             Phase::Warms { until } if now >= until => {
-                faults.note(now, "race: slow writes", &writer);
-                self.hold(hosts, plan.chunkservers.iter().map(|c| (writer, *c)));
-                self.phase = Phase::Piles { until: now + rng.random_range(40..90) };
+                self.cluster.control.note("race: slow writes", WRITER);
+                self.hold(self.chunkservers().into_iter().map(|disk| (WRITER, disk)));
+                self.phase = Phase::Piles { until: self.soon(40..90) };
             }
-            _ => self.go_on(hosts, faults, now, rng),
+            _ => self.continue_race(now),
         }
         Ok(())
     }
+}
+
+impl Races {
+    fn new(mut cluster: SimCluster, script: Arc<Script>) -> Self {
+        let phase = Phase::Chance { until: cluster.now() + cluster.rng.random_range(100..1_000) };
+        Self { cluster, script, phase, links: vec![], heard: BTreeMap::new() }
+    }
+
+    /// A time that is a random number of milliseconds from now.
+    fn soon(&mut self, ms: std::ops::Range<u64>) -> u64 {
+        self.cluster.now() + self.cluster.rng.random_range(ms)
+    }
+
+    fn chunkservers(&self) -> Vec<Host> {
+        self.cluster.control.site(0).chunkservers()
+    }
 
     /// The later phases of a race.
-    fn go_on(&mut self, hosts: &Hosts, faults: &mut Faults, now: u64, rng: &mut StdRng) {
+    fn continue_race(&mut self, now: u64) {
         let race_step = self.script.race_step();
         match self.phase {
             Phase::Apart { until } if now >= until => {
-                self.release(hosts);
+                self.release();
                 self.script.advance(RaceStep::Run, RaceStep::Rest);
-                self.give_way(faults, now, rng);
+                self.give_way();
             }
             Phase::Piles { until } if now >= until => {
                 self.script.advance(RaceStep::Warm, RaceStep::Run);
-                // A quiesce that waits for these writes ends well when they come within its 2 s;
-                // sometimes it is to end otherwise.
-                let longest = if rng.random_bool(0.7) {
-                    rng.random_range(900..1_400)
-                } else {
-                    rng.random_range(1_400..3_000)
-                };
-                self.phase = Phase::Taken { until: now + longest };
+                // A quiesce that waits for these writes succeeds if they arrive within its 2 s.
+                // Sometimes it must time out instead.
+                let is_in_time = self.cluster.rng.random_bool(0.7);
+                let until = self.soon(if is_in_time { 900..1_400 } else { 1_400..3_000 });
+                self.phase = Phase::Taken { until };
             }
             Phase::Taken { until } if now >= until || race_step != RaceStep::Run => {
-                self.release(hosts);
-                self.phase = Phase::Lands { until: now + rng.random_range(60..300) };
+                self.release();
+                self.phase = Phase::Lands { until: self.soon(60..300) };
             }
             Phase::Lands { until } if now >= until => {
                 self.script.advance(RaceStep::RunSummary, RaceStep::Again);
@@ -248,70 +275,61 @@ impl Races {
                 // The snapshot came after the writes, as it should.
                 RaceStep::RunSummary => self.script.set(RaceStep::Again),
                 RaceStep::Run | RaceStep::Again => {}
-                _ => self.give_way(faults, now, rng),
+                _ => self.give_way(),
             },
             _ => {}
         }
     }
 
     /// Cuts off the chunkserver that serves the reader, together with the reader.
-    fn part(
-        &mut self,
-        hosts: &Hosts,
-        plan: &Plan,
-        faults: &mut Faults,
-        rng: &mut StdRng,
-    ) -> Result<()> {
-        let Some([reader, writer]) = plan.actors else { return Ok(()) };
-        let now = hosts.now / 1_000_000;
-        let status = |c: &Host| {
-            hosts.net.carried(*c, reader).saturating_sub(self.heard.get(c).copied().unwrap_or(0))
+    fn part(&mut self) -> Result<()> {
+        let net = &self.cluster.hosts.net;
+        let served = |disk: &Host| {
+            net.carried(*disk, READER).saturating_sub(self.heard.get(disk).copied().unwrap_or(0))
         };
-        let leader = *plan
-            .chunkservers
-            .iter()
-            .max_by_key(|c| status(c))
-            .context("a world without chunkservers")?;
-        let servers: Vec<Host> =
-            plan.mds.iter().chain(&plan.chunkservers).copied().filter(|s| *s != leader).collect();
-        let others = servers.iter().chain(&plan.clients).copied().chain([plan.admin, writer]);
-        let apart = others.map(|o| (leader, o)).chain(servers.iter().map(|s| (reader, *s)));
-        let both: Vec<(Host, Host)> = apart.flat_map(|(a, b)| [(a, b), (b, a)]).collect();
-        faults.note(now, "race: old leader", &leader);
-        self.hold(hosts, both.into_iter());
+        let leader =
+            self.chunkservers().into_iter().max_by_key(served).context("no chunkservers")?;
+        let mut servers = [self.cluster.control.site(0).mds, self.chunkservers()].concat();
+        servers.retain(|server| *server != leader);
+        let others = servers.iter().chain(&CLIENTS).copied().chain([ADMIN, WRITER]);
+        let apart = others.map(|o| (leader, o)).chain(servers.iter().map(|s| (READER, *s)));
+        self.cluster.control.note("race: old leader", leader);
+        self.hold(apart.flat_map(|(a, b)| [(a, b), (b, a)]));
         self.script.advance(RaceStep::Ready, RaceStep::Run);
-        self.phase = Phase::Apart { until: now + rng.random_range(4_500..6_500) };
+        self.phase = Phase::Apart { until: self.soon(4_500..6_500) };
         Ok(())
     }
 
-    fn calm(&mut self, hosts: &Hosts, plan: &Plan, reader: Host, timeout: u64) {
-        self.heard =
-            plan.chunkservers.iter().map(|c| (*c, hosts.net.carried(*c, reader))).collect();
-        self.phase = Phase::Calm { since: hosts.now / 1_000_000, timeout };
+    fn calm(&mut self, timeout: u64) {
+        let heard = |disk| (disk, self.cluster.hosts.net.carried(disk, READER));
+        self.heard = self.chunkservers().into_iter().map(heard).collect();
+        self.phase = Phase::Calm { since: self.cluster.now(), timeout };
     }
 
-    /// Leaves the field to chance for a while.
-    fn give_way(&mut self, faults: &mut Faults, now: u64, rng: &mut StdRng) {
-        faults.resume(now + rng.random_range(50..1_000));
-        self.phase = Phase::Chance { until: now + rng.random_range(1_000..3_000) };
+    /// Lets random faults happen for a while.
+    fn give_way(&mut self) {
+        let next_fault = self.soon(50..1_000);
+        self.cluster.faults.resume(next_fault);
+        self.phase = Phase::Chance { until: self.soon(1_000..3_000) };
     }
 
-    fn hold(&mut self, hosts: &Hosts, links: impl Iterator<Item = (Host, Host)>) {
+    fn hold(&mut self, links: impl Iterator<Item = (Host, Host)>) {
         for (from, to) in links {
-            hosts.net.hold(from, to);
+            self.cluster.hosts.net.hold(from, to);
             self.links.push((from, to));
         }
     }
 
-    fn release(&mut self, hosts: &Hosts) {
+    fn release(&mut self) {
         for (from, to) in self.links.drain(..) {
-            hosts.net.release(from, to);
+            self.cluster.hosts.net.release(from, to);
         }
     }
 
-    /// Ends what goes on; the actors finish.
-    pub(crate) fn end(&mut self, hosts: &Hosts) {
-        self.release(hosts);
+    /// Ends the present race, and tells the reader and the writer to finish.
+    fn end(mut self) -> SimCluster {
+        self.release();
         self.script.set(RaceStep::Over);
+        self.cluster
     }
 }

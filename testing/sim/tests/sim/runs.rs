@@ -6,11 +6,9 @@
 //!
 //! An injected bug has a default profile, in which the code that it breaks matters.
 
-use crate::disasters::Profile;
-use crate::faults::Faults;
-use crate::healing;
-use crate::invariants::{FOLLOWER_READS, flushed};
-use crate::{links, overload, world};
+use crate::cluster::invariants::{FOLLOWER_READS, flushed};
+use crate::cluster::{Coverage, Setup, links};
+use crate::{healing, overload, profiles};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use libtest_mimic::{Arguments, Trial};
@@ -26,63 +24,64 @@ const SEEDS: u64 = 200;
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, Profile); 36] = [
-    ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
-    ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
-    ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
-    ("early-block-reuse", InjectedBug::EarlyBlockReuse, Profile::Faults),
-    ("ignore-lease", InjectedBug::IgnoreLease, Profile::Faults),
-    ("skip-lease-wait", InjectedBug::SkipLeaseWait, Profile::Faults),
-    ("ignore-read-index", InjectedBug::IgnoreReadIndex, Profile::Faults),
-    ("stale-vote", InjectedBug::StaleVote, Profile::Faults),
-    ("unflushed-copy", InjectedBug::UnflushedCopy, Profile::Faults),
-    ("early-quiesce-ack", InjectedBug::EarlyQuiesceAck, Profile::Faults),
-    ("ignore-newer-metadata", InjectedBug::IgnoreNewerMetadata, Profile::Disasters),
-    ("empty-voter", InjectedBug::EmptyVoter, Profile::Disasters),
-    ("cloned-identity", InjectedBug::ClonedIdentity, Profile::Disasters),
-    ("status-ignores-clients", InjectedBug::StatusIgnoresClients, Profile::Partial),
-    ("stop-ignores-links", InjectedBug::StopIgnoresLinks, Profile::Partial),
-    ("install-drops-good-pages", InjectedBug::InstallDropsGoodPages, Profile::Healing),
-    ("trim-during-install", InjectedBug::TrimDuringInstall, Profile::Healing),
-    ("ignore-keep-alives", InjectedBug::IgnoreKeepAlives, Profile::Ownership),
-    ("ignore-migration", InjectedBug::IgnoreMigration, Profile::Ownership),
-    ("broken-hold", InjectedBug::BrokenHold, Profile::PoolMoves),
-    ("stale-failover", InjectedBug::StaleFailover, Profile::TwoHosts),
-    ("trust-older-node", InjectedBug::TrustOlderNode, Profile::TwoHosts),
-    ("double-failover", InjectedBug::DoubleFailover, Profile::TwoHosts),
-    ("trust-lazy-parent", InjectedBug::TrustLazyParent, Profile::Lazy),
-    ("show-parent-under-zeros", InjectedBug::ShowParentUnderZeros, Profile::Lazy),
-    ("commit-half-round", InjectedBug::CommitHalfRound, Profile::Mirror),
-    ("promote-half-round", InjectedBug::PromoteHalfRound, Profile::Mirror),
-    ("nvme-shared-epoch", InjectedBug::NvmeSharedEpoch, Profile::Nvme),
-    ("nvme-lazy-fence", InjectedBug::NvmeLazyFence, Profile::Nvme),
-    ("nvme-no-succession", InjectedBug::NvmeNoSuccession, Profile::Nvme),
-    ("nvme-old-connections", InjectedBug::NvmeOldConnections, Profile::Nvme),
-    ("nvme-reused-nqn", InjectedBug::NvmeReusedNqn, Profile::Nvme),
-    ("nvme-stale-size", InjectedBug::NvmeStaleSize, Profile::Nvme),
-    ("nvme-final-refusal", InjectedBug::NvmeFinalRefusal, Profile::Nvme),
-    ("nvme-early-removal", InjectedBug::NvmeEarlyRemoval, Profile::Nvme),
-    ("nvme-stale-reads", InjectedBug::NvmeStaleReads, Profile::Nvme),
+const BUGS: [(&str, InjectedBug, &str); 36] = [
+    ("ack-before-flush", InjectedBug::AckBeforeFlush, "faults"),
+    ("skip-fence", InjectedBug::SkipFence, "faults"),
+    ("forget-row", InjectedBug::ForgetRow, "faults"),
+    ("early-block-reuse", InjectedBug::EarlyBlockReuse, "faults"),
+    ("ignore-lease", InjectedBug::IgnoreLease, "faults"),
+    ("skip-lease-wait", InjectedBug::SkipLeaseWait, "faults"),
+    ("ignore-read-index", InjectedBug::IgnoreReadIndex, "faults"),
+    ("stale-vote", InjectedBug::StaleVote, "faults"),
+    ("unflushed-copy", InjectedBug::UnflushedCopy, "faults"),
+    ("early-quiesce-ack", InjectedBug::EarlyQuiesceAck, "faults"),
+    ("ignore-newer-metadata", InjectedBug::IgnoreNewerMetadata, "disasters"),
+    ("empty-voter", InjectedBug::EmptyVoter, "disasters"),
+    ("cloned-identity", InjectedBug::ClonedIdentity, "disasters"),
+    ("status-ignores-clients", InjectedBug::StatusIgnoresClients, "partial"),
+    ("stop-ignores-links", InjectedBug::StopIgnoresLinks, "partial"),
+    ("install-drops-good-pages", InjectedBug::InstallDropsGoodPages, "healing"),
+    ("trim-during-install", InjectedBug::TrimDuringInstall, "healing"),
+    ("ignore-keep-alives", InjectedBug::IgnoreKeepAlives, "ownership"),
+    ("ignore-migration", InjectedBug::IgnoreMigration, "ownership"),
+    ("broken-hold", InjectedBug::BrokenHold, "pool-moves"),
+    ("stale-failover", InjectedBug::StaleFailover, "two-hosts"),
+    ("trust-older-node", InjectedBug::TrustOlderNode, "two-hosts"),
+    ("double-failover", InjectedBug::DoubleFailover, "two-hosts"),
+    ("trust-lazy-parent", InjectedBug::TrustLazyParent, "lazy"),
+    ("show-parent-under-zeros", InjectedBug::ShowParentUnderZeros, "lazy"),
+    ("commit-half-round", InjectedBug::CommitHalfRound, "mirror"),
+    ("promote-half-round", InjectedBug::PromoteHalfRound, "mirror"),
+    ("nvme-shared-epoch", InjectedBug::NvmeSharedEpoch, "nvme"),
+    ("nvme-lazy-fence", InjectedBug::NvmeLazyFence, "nvme"),
+    ("nvme-no-succession", InjectedBug::NvmeNoSuccession, "nvme"),
+    ("nvme-old-connections", InjectedBug::NvmeOldConnections, "nvme"),
+    ("nvme-reused-nqn", InjectedBug::NvmeReusedNqn, "nvme"),
+    ("nvme-stale-size", InjectedBug::NvmeStaleSize, "nvme"),
+    ("nvme-final-refusal", InjectedBug::NvmeFinalRefusal, "nvme"),
+    ("nvme-early-removal", InjectedBug::NvmeEarlyRemoval, "nvme"),
+    ("nvme-stale-reads", InjectedBug::NvmeStaleReads, "nvme"),
 ];
 
-/// Profile and bug of a world, from their names in any order; without a profile that of the
-/// bug.
-fn parse_names(names: &[&str]) -> Result<(Profile, Option<InjectedBug>)> {
+/// The profile and the injected bug that `names` select, in any order. Without a profile, that of
+/// the bug is used.
+fn parse_names(names: &[&str]) -> Result<(&'static str, Option<InjectedBug>)> {
     let mut profile = None;
     let mut injected = None;
     for name in names {
-        match BUGS.iter().find(|(known, ..)| known == name) {
-            Some(bug) => injected = Some(bug),
-            None => {
-                let known = BUGS.map(|(n, ..)| n);
-                let found = Profile::parse(name).with_context(|| {
-                    format!("unknown bug or profile {name:?}; injected bugs are {known:?}")
-                })?;
-                profile = Some(found);
-            }
+        if let Some(bug) = BUGS.iter().find(|(known, ..)| known == name) {
+            injected = Some(bug);
+        } else if let Some(known) = profiles::names().find(|known| known == name) {
+            profile = Some(known);
+        } else {
+            bail!(
+                "unknown bug or profile {name:?}\nprofiles: {}\ninjected bugs: {}",
+                Vec::from_iter(profiles::names()).join(", "),
+                BUGS.map(|(bug, ..)| bug).join(", ")
+            );
         }
     }
-    let own = injected.map_or(Profile::Faults, |(_, _, own)| *own);
+    let own = injected.map_or(profiles::DEFAULT, |(_, _, own)| *own);
     Ok((profile.unwrap_or(own), injected.map(|(_, bug, _)| *bug)))
 }
 
@@ -139,19 +138,18 @@ fn trial(name: &str, test: impl FnOnce() -> Result<()> + Send + 'static) -> Tria
 fn trials() -> Vec<Trial> {
     let mut system_tests = vec![];
     for (profile, batches, seeds) in [
-        (Profile::Faults, 6, FAULT_SEEDS),
-        (Profile::Disasters, 4, DISASTER_SEEDS),
-        (Profile::Partial, 3, FAULT_SEEDS),
-        (Profile::Healing, 4, FAULT_SEEDS),
-        (Profile::Ownership, 2, FAULT_SEEDS),
-        (Profile::Copying, 2, DISASTER_SEEDS),
-        (Profile::TwoHosts, 1, FAULT_SEEDS),
-        (Profile::Lazy, 2, DISASTER_SEEDS),
-        (Profile::Mirror, 2, DISASTER_SEEDS),
-        (Profile::PoolMoves, 1, FAULT_SEEDS),
-        (Profile::Nvme, 1, FAULT_SEEDS),
+        ("faults", 6, FAULT_SEEDS),
+        ("disasters", 4, DISASTER_SEEDS),
+        ("partial", 3, FAULT_SEEDS),
+        ("healing", 4, FAULT_SEEDS),
+        ("ownership", 2, FAULT_SEEDS),
+        ("copying", 2, DISASTER_SEEDS),
+        ("two-hosts", 1, FAULT_SEEDS),
+        ("lazy", 2, DISASTER_SEEDS),
+        ("mirror", 2, DISASTER_SEEDS),
+        ("pool-moves", 1, FAULT_SEEDS),
+        ("nvme", 1, FAULT_SEEDS),
     ] {
-        let profile = profile.name();
         for from in (0..batches).map(|batch| 1 + batch * seeds) {
             let name = format!("{profile}::seeds_{from}_to_{}", from + seeds - 1);
             system_tests
@@ -166,10 +164,10 @@ fn trials() -> Vec<Trial> {
         }));
     }
     system_tests.push(trial("failover::a_guest_waits_only_briefly", || {
-        run_seeds(1, DISASTER_SEEDS, 1, &[Profile::Failover.name()]).map(drop)
+        run_seeds(1, DISASTER_SEEDS, 1, &["failover"]).map(drop)
     }));
     system_tests.push(trial("copying::the_cost_follows_the_changes_and_not_the_size", || {
-        run_seeds(0, 1, 1, &[Profile::Copying.name()]).map(drop)
+        run_seeds(0, 1, 1, &["copying"]).map(drop)
     }));
     for scenario in overload::names() {
         system_tests.push(trial(&format!("overload::{scenario}"), move || {
@@ -191,7 +189,7 @@ fn trials() -> Vec<Trial> {
 }
 
 /// One world, in this process.
-fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> {
+fn one(seed: u64, (profile, bug): (&'static str, Option<InjectedBug>)) -> Result<()> {
     let filter = std::env::var("RUST_LOG").is_ok();
     if filter {
         tracing_subscriber::fmt()
@@ -204,33 +202,36 @@ fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> 
     let root =
         tempfile::Builder::new().prefix("ogee-sim-").tempdir_in(parent).context("make a folder")?;
     let path = root.path().to_owned();
-    let thread = std::thread::Builder::new().name("sim".to_owned()).stack_size(64 << 20).spawn(
-        move || {
-            let mut faults = Faults::default();
-            let result = world::run(seed, profile, bug, &path, &mut faults);
-            (result, faults.log)
-        },
-    )?;
-    let Ok((result, log)) = thread.join() else { bail!("the simulation itself panicked") };
-    if !log.is_empty() && (filter || result.is_err()) {
-        println!("faults:\n  {}", log.join("\n  "));
+    let thread = std::thread::Builder::new().name("sim".to_owned()).stack_size(64 << 20);
+    let thread = thread.spawn(move || simulate(Setup::new(seed, bug, &path), profile, filter))?;
+    let result = thread.join().unwrap_or_else(|_| bail!("the simulation itself panicked"));
+    if result.is_err() && std::env::var("OGEE_SIM_KEEP").is_ok() {
+        println!("kept {}", root.keep().display());
     }
-    match result {
-        Ok(summary) => {
-            println!("follower reads {}", FOLLOWER_READS.load(Ordering::Relaxed));
-            println!(
-                "trace {:016x} operations {} snapshots {} ms {} faults {:?}",
-                summary.trace, summary.operations, summary.snapshots, summary.steps, summary.faults
-            );
-            Ok(())
-        }
-        Err(error) => {
-            if std::env::var("OGEE_SIM_KEEP").is_ok() {
-                println!("kept {}", root.keep().display());
-            }
-            Err(error)
-        }
+    result
+}
+
+/// Runs a profile, checks the history, and prints the summary that [`run_seeds`] parses.
+fn simulate(setup: Setup, profile: &str, prints_log: bool) -> Result<()> {
+    let control = setup.control.clone();
+    let result = match (profiles::run(profile, setup), control.histories.check()) {
+        (Ok(()), checked) => checked,
+        (Err(error), Ok(_)) => Err(error),
+        // Wrong data often makes a script fail later, and the history shows the cause.
+        (Err(error), Err(violation)) => Err(violation.context(format!("{error:#}"))),
+    };
+    if prints_log || result.is_err() {
+        println!("log:\n  {}", control.logged().join("\n  "));
     }
+    let Coverage { operations, snapshots } = result?;
+    println!("follower reads {}", FOLLOWER_READS.load(Ordering::Relaxed));
+    println!(
+        "trace {:016x} operations {operations} snapshots {snapshots} ms {} counts {:?}",
+        control.net.trace(),
+        control.elapsed_ms(),
+        control.counts()
+    );
+    Ok(())
 }
 
 /// Runs a seed in a process of its own, with the named profile and bug: whether it passed, and
@@ -323,7 +324,7 @@ fn run_seeds(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMa
     let failed: Vec<u64> =
         failed.into_inner().unwrap_or_else(PoisonError::into_inner).into_keys().collect();
     ensure!(failed.is_empty(), "{} of {seeds} seeds failed: {failed:?}", failed.len());
-    if seeds >= FAULT_SEEDS && parse_names(names)?.0 == Profile::Faults {
+    if seeds >= FAULT_SEEDS && parse_names(names)?.0 == "faults" {
         ensure!(2 * with_follower_reads.into_inner() > seeds, "followers hardly served reads");
     }
     println!("{seeds} seeds from {from}: no violation in {} operations", operations.into_inner());
@@ -350,11 +351,7 @@ fn find_bug(names: &[&str], from: u64, seeds: u64, jobs: u64) -> Result<()> {
     let found = found.into_inner().unwrap_or_else(PoisonError::into_inner);
     let seed = found.with_context(|| format!("bug {} was not found by {seeds} seeds", names[0]))?;
     // The same profile, without the bug.
-    let profile = BUGS
-        .iter()
-        .find(|(known, ..)| *known == names[0])
-        .map_or("faults", |(_, _, profile)| profile.name());
-    let (passed, text) = start(seed, &[names.get(1).copied().unwrap_or(profile)])?;
+    let (passed, text) = start(seed, &[parse_names(names)?.0])?;
     ensure!(passed, "seed {seed} fails without the bug {} as well\n{text}", names[0]);
     println!("bug {}: found by seed {seed}", names[0]);
     Ok(())

@@ -1,7 +1,7 @@
 //! What a copy costs, in bytes on the client's link. It must not depend on the volume's size.
 
 use super::{CLIENT, DISKS, MDS, PAGE, create, reader, snapshot};
-use crate::net::Net;
+use crate::cluster::Net;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};

@@ -6,109 +6,57 @@
 mod costs;
 mod trees;
 
-use crate::faults::Faults;
-use crate::hosts::{Hosts, address};
-use crate::links::Links;
-use crate::net::{Host, Net};
+use crate::cluster::{ClusterSpec, Control, DEFAULT_POOL, FaultSchedule, FaultTargets, Host};
+use crate::cluster::{PoolSpec, Scenario, Setup, SimCluster, SiteSpec};
 use crate::operator::open_with_retries;
-use crate::races::RaceKind;
-use crate::world::{Plan, RunSummary, chunkserver_config, mds_config};
 use anyhow::{Result, ensure};
 use futures_util::{StreamExt, TryStreamExt};
 use ogee_client::{BlockDevice, Cluster, ClusterConfig, MdsCallError, OpenMode, Volume, Workload};
-use ogee_common::sim;
 use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_replication::copy::{Base, Batch, CopyError, Progress, apply, changes};
-use rand::RngExt;
-use rand::rngs::StdRng;
-use std::future::pending;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::sleep;
 
 const MDS: Host = 1;
 const DISKS: [Host; 3] = [11, 12, 13];
-/// Takes the faults that would kill a client.
-const BYSTANDER: Host = 21;
 const CLIENT: Host = 31;
-/// In each period, faults come only at the end. Otherwise no flatten would ever finish.
-const PERIOD_MS: u64 = 6_000;
-const FAULTS_MS: u64 = 1_500;
+const FAULTS: FaultSchedule = FaultSchedule::Bursts { period_ms: 6_000, burst_ms: 1_500 };
 const TIMEOUT_MS: u64 = 600_000;
 const POLL: Duration = Duration::from_millis(100);
 const WRITER: OpenMode = OpenMode::ReadWrite { steal: true };
 const PAGE: u64 = 4096;
 
-/// Runs one world to its end. Fails with a violation.
-pub(crate) fn run(
-    root: &Path,
-    faults: &mut Faults,
-    seed: u64,
-    mut rng: StdRng,
-) -> Result<RunSummary> {
-    let mut hosts = Hosts::new(Net::new(rng.random()), root.to_owned());
-    sim::set_ns(hosts.now);
-    if seed == 0 {
-        sim::use_real_sizes();
-        hosts.net.set_links(Links::new(0));
-    }
-    let config = mds_config(root, &[MDS], MDS, 0);
-    let run = async |config| Ok(ogee_mds::run(config, pending()).await?);
-    hosts.add(MDS, 1.0, Box::new(move |_| Box::pin(run(config.clone()))))?;
-    for host in DISKS {
-        let config = chunkserver_config(root, &[MDS], host);
-        let run = async |config| Ok(ogee_chunkserver::run(config, pending()).await?);
-        hosts.add(host, 1.0, Box::new(move |_| Box::pin(run(config.clone()))))?;
-    }
-    hosts.add(BYSTANDER, 1.0, Box::new(|_| Box::pin(pending())))?;
-    let net = hosts.net.clone();
-    hosts.add(CLIENT, 1.0, Box::new(move |_| Box::pin(client(net.clone(), seed))))?;
-    let victims = Plan {
-        mds: vec![],
-        chunkservers: DISKS.into(),
-        clients: vec![BYSTANDER],
-        admin: CLIENT,
-        race_kind: RaceKind::Plain,
-        actors: None,
-        operator_and_guest: None,
-        copysets: 2,
+/// Runs one seed of the profile.
+pub(crate) fn run(setup: Setup) -> Result<()> {
+    let seed = setup.seed;
+    let measures_costs = seed == 0;
+    let spec = ClusterSpec {
+        sites: vec![SiteSpec::new(&[MDS], vec![PoolSpec::replicated_on(DEFAULT_POOL, 2, &DISKS)])],
+        has_real_sizes: measures_costs,
+        link_queue_ms: measures_costs.then_some(0),
+        ..ClusterSpec::default()
     };
-    let mut steps = 0;
-    while hosts.is_up(CLIENT) {
-        steps += 1;
-        ensure!(steps < TIMEOUT_MS, "the script does not end");
-        if seed != 0 && steps % PERIOD_MS >= PERIOD_MS - FAULTS_MS {
-            faults.step(&mut hosts, &victims, &mut rng)?;
-        } else if faults.is_open() {
-            faults.heal(&mut hosts, &victims)?;
-        }
-        hosts.step()?;
-        drop(sim::take_events());
+    let mut cluster = SimCluster::boot(setup, spec)?;
+    if !measures_costs {
+        cluster.faults.schedule = FAULTS;
+        cluster.faults.targets =
+            FaultTargets { spares_mds: true, operators: vec![CLIENT], ..Default::default() };
     }
-    let faults = std::mem::take(&mut faults.counts);
-    Ok(RunSummary {
-        trace: hosts.net.trace(),
-        operations: trees::STEPS,
-        snapshots: 0,
-        steps,
-        faults,
-    })
+    cluster.spawn_once(CLIENT, client(cluster.control.clone(), seed))?;
+    cluster.join("the end of the script", TIMEOUT_MS, &[CLIENT])
 }
 
-async fn client(net: Net, seed: u64) -> Result<()> {
-    let config = ClusterConfig { mds: vec![address(MDS)], ..ClusterConfig::default() };
+async fn client(control: Control, seed: u64) -> Result<()> {
     let workload = if seed == 0 { Workload::Bulk } else { Workload::Guest };
-    let cluster = Cluster::connect_lazy(ClusterConfig { workload, ..config })?;
-    while cluster.mds().list_chunkservers().await?.chunkservers.len() < DISKS.len() {
-        sleep(POLL).await;
+    let config = ClusterConfig { workload, ..control.client_config(0, "copier") };
+    let cluster = Cluster::connect_lazy(config)?;
+    if seed == 0 {
+        return Box::pin(costs::run(&cluster, &control.net)).await;
     }
-    let pool = m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: 2 };
-    cluster.mds().create_pool(pool).await?;
-    match seed {
-        0 => Box::pin(costs::run(&cluster, &net)).await,
-        _ => Box::pin(trees::run(cluster, seed)).await,
-    }
+    Box::pin(trees::run(cluster, seed)).await?;
+    control.histories.count(trees::STEPS, 0);
+    Ok(())
 }
 
 /// Repeats a call while faults hinder it.

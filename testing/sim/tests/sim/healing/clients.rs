@@ -8,8 +8,8 @@ use super::model::{
     Change, Content, HOT_PAGES, Model, Page, ROW_PAGES, ROWS, SECTOR, VOLUME, VOLUME_BYTES, View,
 };
 use super::{LINK_BYTES_PER_SECOND, MDS, NO_HARM};
-use crate::hosts::address;
-use crate::net::Host;
+use crate::cluster::Host;
+use crate::cluster::address;
 use crate::operator::{connect, host_of, open_with_retries};
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Cluster, MdsClient, OpenMode, Volume};
@@ -291,7 +291,6 @@ pub(super) async fn reader(board: Board) -> Result<()> {
 
 #[derive(Debug, Clone)]
 pub(super) enum Command {
-    CreatePool,
     CreateVolume,
     DeleteSnapshot(String),
     Out(Host),
@@ -319,12 +318,6 @@ async fn ids_of(mds: &MdsClient, hosts: &[Host]) -> Result<Vec<u32>> {
 async fn attempt(mds: &MdsClient, board: &Board, command: Command) -> Result<()> {
     let path = VOLUME.to_owned();
     match command {
-        Command::CreatePool => {
-            // The script must know which replica leaves.
-            mds.pause_rebalance(m::PauseRebalanceRequest { paused: true }).await?;
-            let name = "default".to_owned();
-            mds.create_pool(m::CreatePoolRequest { name, replicas: 3, copysets: 1 }).await?;
-        }
         Command::CreateVolume => {
             let size_bytes = VOLUME_BYTES;
             mds.create_volume(m::CreateVolumeRequest { path, size_bytes, ..Default::default() })

@@ -9,12 +9,12 @@
 //! Only a lost page and a declared loss break these rules, and they tell the model what they cost.
 
 use super::clients::{Command, Request};
-use super::cluster::ScaleModel;
 use super::disk::COPYSET;
 use super::model::{Change, Content, Page};
+use super::scale_model::ScaleModel;
 use super::script::{Absence, Damage, Record, Step};
 use super::{DISK_BYTES, NO_HARM};
-use crate::net::Host;
+use crate::cluster::{Host, Scenario};
 use anyhow::{Context, Result, ensure};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -96,8 +96,8 @@ impl<'a> Injector<'a> {
         for host in self.world.hosts_where(|_| true) {
             self.world.disks[&host].device.leave_free(DISK_BYTES);
             if self.unaware.contains(&host) {
-                self.world.hosts.kill(host)?;
-                self.world.hosts.start(host)?;
+                self.world.cluster.hosts.kill(host)?;
+                self.world.cluster.hosts.start(host)?;
             }
             self.bring_back(host)?;
         }
@@ -122,7 +122,7 @@ impl<'a> Injector<'a> {
         if !self.world.away.insert(host) {
             return Ok(false);
         }
-        let hosts = &mut self.world.hosts;
+        let hosts = &mut self.world.cluster.hosts;
         match how {
             Absence::Killed => hosts.kill(host)?,
             Absence::PowerCut => hosts.power_off(host, &mut |n| self.rng.random_range(0..=n))?,
@@ -141,7 +141,7 @@ impl<'a> Injector<'a> {
         if !self.world.away.remove(&host) {
             return Ok(false);
         }
-        let hosts = &mut self.world.hosts;
+        let hosts = &mut self.world.cluster.hosts;
         hosts.net.isolate(host, false);
         for other in self.world.away.iter().filter(|other| hosts.is_up(**other)) {
             hosts.net.isolate(*other, true);
@@ -196,7 +196,7 @@ impl<'a> Injector<'a> {
         let Some(block) = disk.survey.block_of(page, content) else { return Ok(false) };
         disk.damage_block(block, damage)?;
         self.hits.push((page, content.stamp));
-        self.world.hosts.machine(host)?.has_damaged_data = true;
+        self.world.cluster.hosts.machine(host)?.has_damaged_data = true;
         self.world.survey_after_fault(host);
         Ok(true)
     }
@@ -236,8 +236,8 @@ impl<'a> Injector<'a> {
         let Some((_, row, block)) = copies.choose(&mut self.rng) else { return Ok(false) };
         disk.damage_record(row, block, record, damage);
         self.unaware.insert(host);
-        self.unaware.retain(|host| self.world.hosts.is_up(*host));
-        let machine = self.world.hosts.machine(host)?;
+        self.unaware.retain(|host| self.world.cluster.hosts.is_up(*host));
+        let machine = self.world.cluster.hosts.machine(host)?;
         machine.has_damaged_index = true;
         machine.may_refuse = true;
         self.world.survey_after_fault(host);
@@ -299,13 +299,13 @@ impl<'a> Injector<'a> {
         let mut lost = self.world.hosts_where(|_| true);
         lost.retain(|host| *host != survivor);
         self.has_lost_majority = true;
-        self.world.hosts.kill(self.world.guest)?;
+        self.world.cluster.hosts.kill(self.world.guest)?;
         lost.iter().try_for_each(|host| self.world.destroy(*host))?;
         self.bring_back(survivor)?;
         self.world.command(Command::DeclareLost(lost))?;
         let is_lost = self.world.board.lock().is_copyset_lost;
         ensure!(!is_lost, "{NO_HARM}: the MDS gave up the replica of host {survivor}");
-        self.world.invariants.salvage(COPYSET.0.into());
+        self.world.cluster.invariants[0].salvage(COPYSET.0.into());
         self.go_back_to(survivor);
         for _ in 0..2 {
             self.world.add_disk(DISK_BYTES)?;

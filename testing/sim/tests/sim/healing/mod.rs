@@ -7,32 +7,27 @@
 //! | --- | --- |
 //! | `script.rs`, `injector.rs` | the faults of a seed; which of them are fair |
 //! | `model.rs`, `clients.rs` | what was written; the guest and the operator |
-//! | `disk.rs`, `group.rs`, `cluster.rs` | ground truth: what disks hold, and what replicas applied |
+//! | `disk.rs`, `group.rs`, `scale_model.rs` | ground truth: what disks hold, and what replicas applied |
 //! | `oracles.rs` | "No harm" and "Progress" |
 
 mod clients;
-mod cluster;
 mod disk;
 mod group;
 mod injector;
 mod model;
 mod oracles;
+mod scale_model;
 mod script;
 
-use crate::faults::Faults;
-use crate::hosts::Hosts;
-use crate::net::{Host, Net};
-use crate::world::RunSummary;
+use crate::cluster::{Host, Scenario, Setup};
 use anyhow::{Context, Result, bail, ensure};
 use clients::{Board, Command, WrongBytes};
-use cluster::ScaleModel;
 use injector::Injector;
 use model::Model;
-use ogee_common::sim;
-use rand::RngExt;
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use scale_model::ScaleModel;
 use script::{FaultKind, Step};
-use std::path::Path;
 
 /// Each violation begins with the name of its oracle.
 pub(crate) const NO_HARM: &str = "No harm";
@@ -47,83 +42,69 @@ const DISK_BYTES: u64 = 64 << 20;
 const TIGHT_BYTES: u64 = 8 << 20;
 const SET_UP_MS: u64 = 20_000;
 
-/// Runs one world to its end.
-///
-/// # Errors
-/// A violation, with the story of its page and the state of all replicas.
-pub(crate) fn run(root: &Path, faults: &mut Faults, mut rng: StdRng) -> Result<RunSummary> {
+/// Runs one seed of the profile. A violation comes with the story of its page and the state of all
+/// replicas.
+pub(crate) fn run(mut setup: Setup) -> Result<()> {
     let left_out = FaultKind::left_out()?;
     let has = |kind| !left_out.contains(&kind);
-    let hosts = Hosts::new(Net::new(rng.random()).with_local_clients(), root.to_owned());
-    sim::set_ns(hosts.now);
+    let mut rng = StdRng::seed_from_u64(setup.rng.random());
     let model = Model::new(rng.random_bool(0.5) && has(FaultKind::EqualChecksums));
     let board = Board::new(model, has(FaultKind::LargeWrites));
-    let mut world = ScaleModel::new(hosts, root, board)?;
-    let began = world.now();
-    if let Err(error) = play(&mut world, faults, rng, &has) {
+    let mut world = ScaleModel::new(setup, board)?;
+    if let Err(error) = play(&mut world, rng, &has) {
         let story = error.downcast_ref().map(|wrong: &WrongBytes| world.story_of(wrong.page));
         bail!("{error:#}{}{}", story.unwrap_or_default(), world.describe()?);
     }
-    faults.counts.insert("installs", world.group.installs);
     let board = world.board.lock();
-    Ok(RunSummary {
-        trace: world.hosts.net.trace(),
-        operations: board.writes,
-        snapshots: board.model.views.len() - 1,
-        faults: std::mem::take(&mut faults.counts),
-        steps: world.now() - began,
-    })
+    world.cluster.control.histories.count(board.writes, board.model.views.len() - 1);
+    Ok(())
 }
 
-fn play(
-    world: &mut ScaleModel,
-    faults: &mut Faults,
-    mut rng: StdRng,
-    has: &dyn Fn(FaultKind) -> bool,
-) -> Result<()> {
+fn play(world: &mut ScaleModel, mut rng: StdRng, has: &dyn Fn(FaultKind) -> bool) -> Result<()> {
+    let control = world.cluster.control.clone();
     let mut members = [0; 3];
     let has_little_room = rng.random_bool(0.3) && has(FaultKind::FullDisks);
     for member in &mut members {
         let is_tight = rng.random_bool(0.6) && has_little_room;
         *member = world.add_disk(if is_tight { TIGHT_BYTES } else { DISK_BYTES })?;
         if is_tight {
-            faults.note(world.now(), "tight disk", member);
+            control.note("tight disk", member);
         }
     }
     fill(world, rng.random()).context("set up")?;
     if has(FaultKind::Bandwidth) {
-        world.hosts.net.set_bandwidth(LINK_BYTES_PER_SECOND);
+        world.cluster.hosts.net.set_bandwidth(LINK_BYTES_PER_SECOND);
         world.disk_bytes_per_second = DISK_BYTES_PER_SECOND;
         world.disks.values().for_each(|disk| disk.device.set_bandwidth(DISK_BYTES_PER_SECOND));
     }
     members.sort_by_key(|host| world.disks[host].survey.replica != Some(world.group.leader));
-    faults.log.push(format!("{} host {} leads", world.now(), members[0]));
+    control.log(format_args!("host {} leads", members[0]));
     let steps = script::draw(&mut rng, members, world.next_disk);
     let mut injector = Injector::new(world, rng);
     for step in steps.into_iter().filter(|step| step.kind().is_none_or(|(kind, _)| has(kind))) {
         if !matches!(step, Step::Pass(_) | Step::AwaitWrites(_)) {
-            faults.log.push(format!("{} {step:?}", injector.world.now()));
+            control.log(format_args!("{step:?}"));
         }
         if !injector.take(step)? {
-            faults.log.pop();
+            control.log("that step was left out");
         } else if let Some((_, name)) = step.kind() {
-            *faults.counts.entry(name).or_default() += 1;
+            control.count(name);
         }
     }
-    faults.log.push(format!("{} faults stop", injector.world.now()));
+    control.log("faults stop");
     injector.stop()?;
     oracles::judge(world)
 }
 
 /// Makes the volume, and waits until every checkpoint has all its pages.
 fn fill(world: &mut ScaleModel, seed: u64) -> Result<()> {
-    world.command(Command::CreatePool)?;
+    world.create_pools()?;
     world.command(Command::CreateVolume)?;
     world.start_guest(seed)?;
     ensure!(world.within(SET_UP_MS, |world| world.board.lock().is_filled)?, "no writes");
     let filled = world.group.committed();
     let is_stored =
-        |world: &ScaleModel| world.disks.values().all(|d| d.survey.checkpoint >= filled);
+        |world: &mut ScaleModel| world.disks.values().all(|d| d.survey.checkpoint >= filled);
     ensure!(world.within(SET_UP_MS, is_stored)?, "no checkpoints");
     Ok(())
 }

@@ -9,11 +9,11 @@
 //! alone have destroyed it. The injector makes sure that they have not.
 
 use super::clients::{self, Command, Unreadable};
-use super::cluster::{SURVEY_MS, ScaleModel};
 use super::disk::Held;
 use super::model::{HOT_PAGES, Page};
+use super::scale_model::{SURVEY_MS, ScaleModel};
 use super::{NO_HARM, PROGRESS};
-use crate::net::Host;
+use crate::cluster::{Host, Scenario};
 use anyhow::{Result, bail, ensure};
 use ogee_chunkserver::store::check::check;
 
@@ -52,7 +52,7 @@ pub(super) fn judge(world: &mut ScaleModel) -> Result<()> {
         bail!(stuck);
     }
     for host in world.hosts_where(|_| true) {
-        world.hosts.kill(host)?;
+        world.cluster.hosts.kill(host)?;
         let disk = &world.disks[&host];
         // The kill has checked all other disks.
         if !disk.hit_chunks.is_empty() && disk.survey.unreadable_chunks.is_empty() {
@@ -102,7 +102,9 @@ fn flaw(world: &ScaleModel, writes: usize) -> Option<Flaw> {
     }
     for host in &voters {
         let replica = world.disks[host].survey.replica;
-        if !world.hosts.is_up(*host) || !replica.is_some_and(|r| world.group.has_caught_up(r)) {
+        if !world.cluster.hosts.is_up(*host)
+            || !replica.is_some_and(|r| world.group.has_caught_up(r))
+        {
             return Some(Flaw::plain(format!("host {host} has not caught up")));
         }
     }
@@ -144,12 +146,12 @@ fn flaw_on_disk(world: &ScaleModel, host: Host) -> Option<Flaw> {
 /// Ends the load, and reads all views. Returns the violation, if there is one.
 fn read_everything(world: &mut ScaleModel) -> Result<Option<String>> {
     world.board.lock().stops = true;
-    world.hosts.net.set_bandwidth(usize::MAX);
+    world.cluster.hosts.net.set_bandwidth(usize::MAX);
     world.disks.values().for_each(|disk| disk.device.set_bandwidth(0));
-    world.within(DRAIN_MS, |world| !world.hosts.is_up(world.guest))?;
-    world.hosts.kill(world.guest)?;
+    world.within(DRAIN_MS, |world| !world.cluster.hosts.is_up(world.guest))?;
+    world.cluster.hosts.kill(world.guest)?;
     let reader = world.start(clients::reader)?;
-    world.join(reader, "reading everything")?;
+    world.wait_for_exit(reader, "reading everything")?;
     let Some(Unreadable { view, page, why }) = world.board.lock().unreadable.take() else {
         return Ok(None);
     };

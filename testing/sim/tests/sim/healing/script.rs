@@ -4,7 +4,7 @@
 //! removes its steps and changes no others.
 
 use super::model::{Change, HOT_PAGES, Page, ROW_PAGES, ROWS};
-use crate::net::Host;
+use crate::cluster::Host;
 use anyhow::{Result, anyhow};
 use clap::ValueEnum;
 use rand::RngExt;

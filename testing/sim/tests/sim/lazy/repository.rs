@@ -2,7 +2,7 @@
 
 use super::image::Image;
 use super::{Board, MDS};
-use crate::hosts::address;
+use crate::cluster::address;
 use crate::operator::connect;
 use anyhow::Result;
 use bytes::Bytes;
@@ -107,9 +107,8 @@ pub(super) async fn hydrate(board: Board) -> Result<()> {
         let request =
             m::CompleteBackupParentRequest { layer: backup.layer.0, salvages: layer.salvages() };
         if cluster.mds().complete_backup_parent(request).await.is_ok() {
-            let mut board = board.lock();
-            board.backups.remove(&backup.backup);
-            board.steps.push(format!("backup {} is complete", backup.backup));
+            board.lock().backups.remove(&backup.backup);
+            board.control.log(format!("backup {} is complete", backup.backup));
         }
     }
 }

@@ -6,9 +6,9 @@
 //! - In the end a restored clone holds exactly the pages that differ from its parent.
 
 use super::image::{BLOCK, Image, PAGE, SECTOR};
-use super::{Board, CUT_OFF_MS, DISKS, MDS};
+use super::{Board, GUESTS, MDS};
+use crate::cluster::address;
 use crate::copying::{at_last, copy_with_cuts, create};
-use crate::hosts::address;
 use crate::operator::open_with_retries;
 use anyhow::{Context, Result, ensure};
 use ogee_client::{
@@ -30,6 +30,8 @@ use tokio::time::sleep;
 
 const STEPS: usize = 120;
 const VOLUMES_MAX: usize = 7;
+/// For so long the guests hear nothing of the MDS.
+const CUT_OFF_FOR: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(100);
 const WRITER: OpenMode = OpenMode::ReadWrite { steal: true };
 
@@ -130,11 +132,6 @@ pub(super) async fn run(board: Board, seed: u64) -> Result<()> {
         ..ClusterConfig::default()
     })?;
     let mds = cluster.mds().clone();
-    while mds.list_chunkservers().await?.chunkservers.len() < DISKS.len() {
-        sleep(POLL).await;
-    }
-    mds.create_pool(m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: 1 })
-        .await?;
     let mut script = Script {
         copy: create(&cluster, "copy", 2 << 20).await?,
         copied: 0,
@@ -151,7 +148,7 @@ pub(super) async fn run(board: Board, seed: u64) -> Result<()> {
     script.restore(None).await?;
     let template = script.snapshot(0).await?;
     script.restore(Some(template)).await?;
-    script.board.lock().wants_faults = true;
+    script.board.control.pause_faults(false);
     let rebuild_at = script.rng.random_range(0..STEPS);
     for step in 0..STEPS {
         if step == rebuild_at {
@@ -166,7 +163,7 @@ pub(super) async fn run(board: Board, seed: u64) -> Result<()> {
 
 impl Script {
     fn note(&self, step: String) {
-        self.board.lock().steps.push(step);
+        self.board.control.log(step);
     }
 
     fn new_name(&mut self) -> String {
@@ -221,7 +218,7 @@ impl Script {
         if self.rng.random_bool(0.4) {
             let end = disk.image.0.len().min(sectors.end + 2 * PAGE);
             disk.check(sectors.start.saturating_sub(2 * PAGE)..end).await?;
-            self.board.lock().checks += 1;
+            self.board.control.histories.count(1, 0);
         }
         sleep(self.rng.random_range(Duration::ZERO..2 * POLL)).await;
         Ok(())
@@ -231,7 +228,7 @@ impl Script {
         for since in self.snapshots.iter().filter(|s| disk.volume.can_compare(s.position())) {
             disk.check_extents(since).await?;
         }
-        self.board.lock().checks += 1;
+        self.board.control.histories.count(1, 0);
         disk.check(0..disk.image.0.len()).await
     }
 
@@ -348,8 +345,14 @@ impl Script {
         self.board.lock().to_hydrate.extend(self.lazy_layers.choose(&mut self.rng));
         if self.rng.random_bool(0.3) {
             self.note("cut off from the MDS".to_owned());
-            self.board.lock().cut_off_ms = CUT_OFF_MS;
-            while self.board.lock().cut_off_ms > 0 {
+            let net = self.board.control.net.clone();
+            net.hold(MDS, GUESTS);
+            // An IO may need the MDS, so the link must return while the script waits for it.
+            let cut = tokio::spawn(async move {
+                sleep(CUT_OFF_FOR).await;
+                net.release(MDS, GUESTS);
+            });
+            while !cut.is_finished() {
                 self.use_volume().await?;
             }
         }
@@ -357,7 +360,7 @@ impl Script {
     }
 
     async fn finish(&mut self) -> Result<()> {
-        self.board.lock().wants_faults = false;
+        self.board.control.pause_faults(true);
         self.board.lock().to_hydrate.extend(self.lazy_layers.iter().rev());
         while !self.board.lock().to_hydrate.is_empty() {
             self.use_volume().await?;

@@ -6,10 +6,11 @@
 //! - If only the promoted site was written, a demotion is enough to fail back.
 
 use super::guest::{Content, Guest, REGION_STRIDE, REGIONS_PER_DISK, Writer};
-use super::site::{DATA_KEYS, PEER, POLL, Site, at_last, request};
+use super::site::{DATA_KEYS, PEER, POLL, Site, pair, request};
 use super::timeline::{Point, Timeline};
-use super::{Board, CHUNKSERVERS, MDS, Sabotage, WORKERS};
-use crate::hosts::address;
+use super::{CHUNKSERVERS, Sabotage, WORKERS};
+use crate::cluster::Control;
+use crate::operator::at_last;
 use anyhow::{Context, Result, ensure};
 use ogee_client::OpenMode;
 use ogee_common::clock;
@@ -48,7 +49,7 @@ struct Saved {
 }
 
 struct Script {
-    board: Board,
+    control: Control,
     rng: StdRng,
     timeline: Timeline,
     sites: [Site; 2],
@@ -61,12 +62,12 @@ struct Script {
 }
 
 /// The whole main of the script's host.
-pub(super) async fn run(board: Board, recorder: Recorder, seed: u64) -> Result<()> {
+pub(super) async fn run(control: Control, seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut script = Script {
-        timeline: Timeline::new(recorder, board.clone())?,
-        board,
-        sites: [Site::set_up(MDS[0]).await?, Site::set_up(MDS[1]).await?],
+        timeline: Timeline::new(control.histories.clone())?,
+        sites: [Site::connect(&control, 0)?, Site::connect(&control, 1)?],
+        control,
         primary: rng.random_range(0..2),
         rng,
         disk_ids: Default::default(),
@@ -74,13 +75,16 @@ pub(super) async fn run(board: Board, recorder: Recorder, seed: u64) -> Result<(
         saved: None,
         names: 0,
     };
-    Box::pin(script.pair()).await?;
+    pair(&script.control, script.sites.each_ref().map(Site::mds)).await?;
+    for site in &script.sites {
+        site.limit(THIN_LINK).await?;
+    }
     Box::pin(script.create_vm()).await?;
     Box::pin(script.first_copy()).await?;
     for _ in 0..STEPS {
         Box::pin(script.step()).await?;
     }
-    script.board.lock().wants_faults = false;
+    script.control.pause_faults(true);
     script.shut_down().await?;
     Box::pin(script.strand_a_worker()).await?;
     Box::pin(script.sync()).await
@@ -102,11 +106,11 @@ impl Script {
 
     fn note(&self, step: &'static str) {
         let detail = format!("site {} has layer {}", self.primary, self.timeline.layer());
-        self.board.lock().steps.push((step, detail));
+        self.control.note(step, format_args!("{detail}"));
     }
 
     fn sabotage(&self, what: Sabotage) {
-        self.board.lock().sabotage.push(what);
+        what.apply(&self.control);
     }
 
     fn new_name(&mut self) -> String {
@@ -116,22 +120,6 @@ impl Script {
 
     async fn pause(&mut self, millis_max: u64) {
         sleep(Duration::from_millis(self.rng.random_range(0..millis_max))).await;
-    }
-
-    async fn pair(&self) -> Result<()> {
-        let [first, second] = WORKERS.map(|hosts| hosts.iter().copied().map(address).collect());
-        let invite = m::InvitePeerRequest { name: PEER.into(), advertised: first };
-        let token = at_last(|| self.sites[0].mds().invite_peer(invite.clone())).await?.token;
-        let add =
-            m::AddPeerRequest { name: PEER.into(), token, advertised: second, addresses: vec![] };
-        at_last(|| self.sites[1].mds().add_peer(add.clone())).await?;
-        for site in &self.sites {
-            while site.mds().list_peers().await?.peers[0].state() != m::PeerState::Paired {
-                sleep(POLL).await;
-            }
-            site.limit(THIN_LINK).await?;
-        }
-        Ok(())
     }
 
     /// The first disk is a clone of a snapshot, and the second one of a live, encrypted volume.
@@ -200,7 +188,7 @@ impl Script {
             ..Default::default()
         });
         mds.set_mirror_policy(m::SetMirrorPolicyRequest { policy, replace: false }).await?;
-        self.board.lock().wants_faults = true;
+        self.control.pause_faults(false);
         self.note("first copy");
         if self.rng.random_bool(0.3) {
             self.pause(4_000).await;

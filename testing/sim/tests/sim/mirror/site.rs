@@ -1,40 +1,43 @@
 //! What an admin does at one site. Calls are repeated while faults hinder them.
 
 use super::guest::Disks;
-use crate::hosts::address;
-use crate::net::Host;
+use crate::cluster::{Control, address};
+use crate::operator::at_last;
 use anyhow::{Context, Result, ensure};
-use ogee_client::{Cluster, ClusterConfig, MdsCallError, MdsClient, OpenError, OpenMode, Volume};
+use ogee_client::{Cluster, MdsClient, OpenError, OpenMode, Volume};
 use ogee_common::clock;
 use ogee_common::name::{VolumeRef, id_text};
 use ogee_proto::mds::{self as m, MirrorAction};
 use std::time::Duration;
 use tokio::time::sleep;
 
-pub(super) const COPYSETS: u32 = 2;
 /// What each site calls the other.
-pub(super) const PEER: &str = "other";
+pub(crate) const PEER: &str = "other";
 /// The second disk counts as encrypted. Nobody in this world has its key.
 pub(super) const DATA_KEYS: [u64; 2] = [0, 7];
 pub(super) const POLL: Duration = Duration::from_millis(200);
 /// Whatever an admin waits for must happen within this time.
 const PATIENCE: Duration = Duration::from_secs(180);
 
-pub(super) async fn at_last<T, F>(call: impl Fn() -> F) -> Result<T, MdsCallError>
-where
-    F: Future<Output = Result<T, MdsCallError>>,
-{
-    loop {
-        match call().await {
-            Err(error) if error.kind.passes() => sleep(POLL).await,
-            other => return other,
-        }
-    }
-}
-
 pub(super) fn request(action: MirrorAction, force: bool) -> m::ChangeMirrorsRequest {
     let selection = Some(m::MirrorSelection { peer: PEER.into(), ..Default::default() });
     m::ChangeMirrorsRequest { action: action.into(), selection, force, ..Default::default() }
+}
+
+/// Pairs the two sites, which call each other [`PEER`].
+pub(crate) async fn pair(control: &Control, sites: [&MdsClient; 2]) -> Result<()> {
+    let [first, second] =
+        [0, 1].map(|site| control.site(site).workers.into_iter().map(address).collect());
+    let invite = m::InvitePeerRequest { name: PEER.into(), advertised: first };
+    let token = at_last(|| sites[0].invite_peer(invite.clone())).await?.token;
+    let add = m::AddPeerRequest { name: PEER.into(), token, advertised: second, addresses: vec![] };
+    at_last(|| sites[1].add_peer(add.clone())).await?;
+    for mds in sites {
+        while mds.list_peers().await?.peers[0].state() != m::PeerState::Paired {
+            sleep(POLL).await;
+        }
+    }
+    Ok(())
 }
 
 pub(super) struct Site {
@@ -42,15 +45,8 @@ pub(super) struct Site {
 }
 
 impl Site {
-    pub(super) async fn set_up(mds: Host) -> Result<Self> {
-        let config = ClusterConfig { mds: vec![address(mds)], ..ClusterConfig::default() };
-        let site = Self { cluster: Cluster::connect_lazy(config)? };
-        while site.mds().list_chunkservers().await?.chunkservers.is_empty() {
-            sleep(POLL).await;
-        }
-        let pool = m::CreatePoolRequest { name: "default".into(), replicas: 1, copysets: COPYSETS };
-        site.mds().create_pool(pool).await?;
-        Ok(site)
+    pub(super) fn connect(control: &Control, site: usize) -> Result<Self> {
+        Ok(Self { cluster: control.connect(site, "admin")? })
     }
 
     pub(super) fn mds(&self) -> &MdsClient {

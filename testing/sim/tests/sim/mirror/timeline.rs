@@ -4,8 +4,8 @@
 //! rollback or a forced promotion forks a new one. What a standby shows is a snapshot that was taken
 //! no earlier than its status claims.
 
-use super::Board;
 use super::guest::{Content, Disks, SECTORS};
+use crate::cluster::Histories;
 use anyhow::{Context, Result, ensure};
 use ogee_history::{Action, Event, HistoryOp, Layer, Outcome, Recorder, Run, Target, Value};
 
@@ -28,7 +28,7 @@ pub(super) struct Point {
 
 pub(super) struct Timeline {
     pub(super) recorder: Recorder,
-    board: Board,
+    histories: Histories,
     eras: Vec<Era>,
 }
 
@@ -37,9 +37,14 @@ fn outcome_of(content: &Content) -> Outcome {
 }
 
 impl Timeline {
-    pub(super) fn new(recorder: Recorder, board: Board) -> Result<Self> {
+    pub(super) fn new(histories: Histories) -> Result<Self> {
+        let recorder = histories.recorder();
         recorder.layer(1, Layer { volume: 1, sectors: SECTORS, parent: None })?;
-        Ok(Self { recorder, board, eras: vec![Era { layer: 1, initial: vec![], ended_ms: None }] })
+        Ok(Self {
+            recorder,
+            histories,
+            eras: vec![Era { layer: 1, initial: vec![], ended_ms: None }],
+        })
     }
 
     /// The primary's layer.
@@ -82,21 +87,20 @@ impl Timeline {
 
     /// Records that `layer` had this content at one instant since `as_of_ms`.
     pub(super) fn snapshot_of(&self, layer: u64, content: Content, as_of_ms: u64) -> Result<Point> {
-        let mut board = self.board.lock();
-        // The recorder's ids are far higher.
-        let op = board.backdated.len() as u64 + 1;
-        board.backdated.push(Event::Invoke(HistoryOp {
-            id: op,
-            client: 0,
-            action: Action::Snapshot,
-            target: Target::Layer(layer),
-            epoch: 0,
-            first: 0,
-            count: 0,
-            invoked: as_of_ms * 1_000_000,
-            completed: None,
-            found: vec![],
-        }));
+        let op = self.histories.backdate(|id| {
+            Event::Invoke(HistoryOp {
+                id,
+                client: 0,
+                action: Action::Snapshot,
+                target: Target::Layer(layer),
+                epoch: 0,
+                first: 0,
+                count: 0,
+                invoked: as_of_ms * 1_000_000,
+                completed: None,
+                found: vec![],
+            })
+        });
         self.recorder.complete(op, Outcome::Ok(vec![]))?;
         let read = self.recorder.invoke(Action::Read, Target::Snapshot(op), 0, (0, SECTORS))?;
         self.recorder.complete(read, outcome_of(&content))?;

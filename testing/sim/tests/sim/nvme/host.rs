@@ -6,7 +6,7 @@
 
 use super::areas::{AREA_SECTORS, Areas, HOST_SECTORS};
 use super::{Board, HOSTS, POLL};
-use crate::net::{Host, addr};
+use crate::cluster::{Host, addr};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use ogee_common::rng;

@@ -2,8 +2,8 @@
 
 use super::areas::{AREA_SECTORS, AREAS_MAX, Areas, HOST_SECTORS};
 use super::host::{DiskReport, Session, Standing, first_sector};
-use super::{Board, OTHER_DISK, Order, POLL, POOLS, gateway_name};
-use crate::net::Host;
+use super::{Board, POLL, POOLS};
+use crate::cluster::{Host, gateway_name};
 use crate::operator::{at_last, made, open_with_retries};
 use anyhow::{Context, Result, bail, ensure};
 use ogee_client::{Cluster, OpenMode, Volume};
@@ -31,9 +31,9 @@ fn name_of(export: &m::NvmeExport) -> m::NvmeExportName {
 }
 
 impl Operator {
-    /// Makes the pool and the volume, and exports it to the hosts.
+    /// Creates the volume, and exports it to the hosts.
     pub(super) async fn set_up(board: Arc<Board>) -> Result<Self> {
-        let cluster = Cluster::connect_lazy(board.client())?;
+        let cluster = board.control.connect(0, "operator")?;
         let mut rng = StdRng::seed_from_u64(rng::nonzero_u64());
         let mut operator = Self {
             cluster: cluster.clone(),
@@ -43,7 +43,6 @@ impl Operator {
             volume: m::Volume::default(),
             export: m::NvmeExport::default(),
         };
-        operator.create_pool(POOLS[0], board.disks.len()).await?;
         let request = m::CreateVolumeRequest {
             path: "db".into(),
             size_bytes: SEGMENT_BYTES,
@@ -51,22 +50,8 @@ impl Operator {
             ..Default::default()
         };
         operator.set_head(cluster.mds().create_volume(request).await?, None)?;
-        while cluster.mds().list_nvme_gateways().await?.gateways.len() < board.gateways.len() {
-            sleep(POLL).await;
-        }
         operator.export_volume().await?;
         Ok(operator)
-    }
-
-    async fn create_pool(&self, name: &str, disks: usize) -> Result<()> {
-        let mds = self.cluster.mds();
-        let all_disks = self.board.disks.len() + usize::from(name == POOLS[1]);
-        while at_last(|| mds.list_chunkservers()).await?.chunkservers.len() < all_disks {
-            sleep(POLL).await;
-        }
-        let replicas = u32::try_from(disks)?;
-        let request = m::CreatePoolRequest { name: name.into(), replicas, copysets: 2 };
-        made(at_last(|| mds.create_pool(request.clone())).await)
     }
 
     fn set_head(&mut self, volume: m::Volume, parent: Option<u64>) -> Result<()> {
@@ -319,9 +304,6 @@ impl Operator {
     async fn move_to_other_pool(&mut self) -> Result<()> {
         let pool = POOLS[usize::from(self.volume.pool_name == POOLS[0])];
         self.board.note("pool move", pool);
-        self.board.order(&[OTHER_DISK], Order::Run);
-        self.create_pool(POOLS[1], 1).await?;
-        let worker = tokio::spawn(crate::pool_moves::work(self.board.client()));
         let mds = self.cluster.mds();
         let request = m::PoolMoveRequest { path: self.path(), pool: pool.into(), throttle: 0 };
         let task =
@@ -335,7 +317,6 @@ impl Operator {
                 _ => sleep(4 * POLL).await,
             }
         }
-        worker.abort();
         self.volume.pool_name = pool.into();
         Ok(())
     }

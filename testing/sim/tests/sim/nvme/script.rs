@@ -7,7 +7,7 @@ use super::host::{Session, Standing};
 use super::operator::Operator;
 use super::strikes::{Outlook, Strikes};
 use super::{Board, HOSTS, Order, POLL};
-use crate::net::Host;
+use crate::cluster::Host;
 use anyhow::{Result, bail, ensure};
 use ogee_common::{clock, rng};
 use ogee_test_initiator::PathState;
@@ -93,7 +93,7 @@ impl Script {
     /// Waits until all is well, and returns the owner.
     async fn settle(&self) -> Result<Host> {
         let began = clock::now();
-        while !self.board.lock().leaving.is_empty() {
+        while self.board.control.is_any_gateway_stopping() {
             ensure!(began.elapsed() < PATIENCE, "a gateway does not finish its stop");
             sleep(POLL).await;
         }

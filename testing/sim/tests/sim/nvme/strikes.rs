@@ -1,7 +1,7 @@
 //! The faults of a world with gateways. Each lasts until [`Strikes::heal`].
 
 use super::{Board, OTHER_DISK, Order};
-use crate::net::Host;
+use crate::cluster::Host;
 use ogee_common::rng;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

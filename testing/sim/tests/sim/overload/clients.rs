@@ -3,7 +3,7 @@
 //! Each request in flight has a range of its own, and each write gives its pages new content. So
 //! the model knows exactly what a read must return. A guest never gets an error.
 
-use crate::net::Host;
+use crate::cluster::Host;
 use crate::operator::open_with_retries;
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Cluster, OpenMode, Volume, Workload};

@@ -13,15 +13,9 @@ mod clients;
 mod scenarios;
 mod testbed;
 
-use crate::hosts::Hosts;
-use crate::net::Net;
-use crate::world::RunSummary;
+use crate::cluster::Setup;
 use anyhow::{Context, Result};
-use ogee_common::sim;
-use rand::RngExt;
-use rand::rngs::StdRng;
 use scenarios::SCENARIOS;
-use std::path::Path;
 use testbed::Testbed;
 
 /// How long the queue of a full link takes to drain. Seeds take these in turn.
@@ -36,13 +30,8 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
 ///
 /// # Errors
 /// Wrong data, or all bounds that the figures have missed.
-pub(crate) fn run(
-    root: &Path,
-    name: Option<&str>,
-    seed: u64,
-    mut rng: StdRng,
-) -> Result<RunSummary> {
-    let seed = usize::try_from(seed)?;
+pub(crate) fn run(setup: Setup, name: Option<&str>) -> Result<()> {
+    let seed = usize::try_from(setup.seed)?;
     let (index, round) = match name {
         Some(name) => (names().position(|known| known == name).context("no such scenario")?, seed),
         None => (seed % SCENARIOS.len(), seed / SCENARIOS.len()),
@@ -50,12 +39,9 @@ pub(crate) fn run(
     let (name, scenario) = SCENARIOS[index];
     let queue_ms = QUEUE_MS[round % QUEUE_MS.len()];
     println!("{name}, with queues of {queue_ms} ms");
-    let hosts = Hosts::new(Net::new(rng.random()), root.to_owned());
-    sim::set_ns(hosts.now);
-    sim::use_real_sizes();
     // As in `ogee host`. Each simulated process is another client, so it has its own connections.
     ogee_client::share_connections_on_this_thread();
-    let mut testbed = Testbed::new(hosts, root, queue_ms);
+    let mut testbed = Testbed::new(setup, queue_ms)?;
     scenario(&mut testbed)?;
     testbed.finish()
 }

@@ -6,7 +6,7 @@
 use super::clients::Load;
 use super::testbed::Bottleneck::{self, ClientLink, Disks, ServerLinks, ThinFollower, ThreeHosts};
 use super::testbed::{DISKS, GUESTS, POLL, SENT_RATIO_MAX, Testbed};
-use crate::net::Host;
+use crate::cluster::{Host, Scenario as _};
 use crate::operator::host_of;
 use anyhow::{Context, Result};
 use ogee_client::{Cluster, Workload};
@@ -118,7 +118,7 @@ fn more_load(
     let mut best = 0.0_f64;
     for loads in runs {
         bed.begin(bottleneck, rate, loads)?;
-        let offered = bed.pass(OFFER_MS)?;
+        let offered = bed.window(OFFER_MS)?;
         let is_drained = bed.drain(capacity)?;
         let done = bed.completions();
         let window = if is_drained { done.span() } else { offered.start..bed.now() };
@@ -139,7 +139,7 @@ fn link_shrinks(bed: &mut Testbed) -> Result<()> {
     bed.begin(ClientLink, 16 * rate, &[WRITE])?;
     bed.pass(1_000)?;
     bed.limit(ClientLink, rate);
-    let offered = bed.pass(OFFER_MS)?;
+    let offered = bed.window(OFFER_MS)?;
     bed.drain(rate)?;
     let useful = bed.completions().rate(0, &(offered.start..bed.now()));
     bed.at_least("utilisation", useful / rate as f64, UTILISATION_MIN);
@@ -155,7 +155,7 @@ fn small_beside_bulk(bed: &mut Testbed, bottleneck: Bottleneck, host: Host) -> R
     bed.boot(bottleneck, 3)?;
     bed.begin(bottleneck, rate, &[WRITE])?;
     bed.pass(WARM_UP_MS)?;
-    let window = bed.pass(WINDOW_MS)?;
+    let window = bed.window(WINDOW_MS)?;
     let alone = bed.completions().rate(0, &window);
     // If a client shares its link with a leader, the capacity depends on the mix of copysets.
     let capacity = if bottleneck == ThreeHosts { rate * 2 / 3 } else { rate };
@@ -164,7 +164,7 @@ fn small_beside_bulk(bed: &mut Testbed, bottleneck: Bottleneck, host: Host) -> R
 
     bed.begin(bottleneck, rate, &[WRITE, Load { host, depth: 3, copysets: 3, ..SMALL_ONE }])?;
     bed.pass(WARM_UP_MS)?;
-    let window = bed.pass(WINDOW_MS)?;
+    let window = bed.window(WINDOW_MS)?;
     let is_drained = bed.drain(capacity)?;
     let done = bed.completions();
     let small = done.of(1).filter(|write| write.ended_ms >= window.start);
@@ -192,7 +192,7 @@ fn two_volumes(
     bed.boot(bottleneck, 3)?;
     bed.begin(bottleneck, rate, &[sized(WRITE, 256, 12), Load { host, workload, ..WRITE }])?;
     bed.pass(WARM_UP_MS)?;
-    let window = bed.pass(2 * WINDOW_MS)?;
+    let window = bed.window(2 * WINDOW_MS)?;
     let [modest, greedy] = [0, 1].map(|load| bed.completions().rate(load, &window));
     let [modest_min, greedy_min] = match workload {
         Workload::Guest => [EVEN_SHARE_MIN; 2],
@@ -216,16 +216,16 @@ fn rebuild(bed: &mut Testbed, rate: u64, guest: Option<Load>) -> Result<()> {
     bed.add_disk(DISKS[3])?;
     bed.prepare(&[DATA])?;
     bed.begin(ServerLinks, rate, guest.as_slice())?;
-    let began = bed.pass(WARM_UP_MS)?.end;
+    let began = bed.window(WARM_UP_MS)?.end;
     let leaving = bed.members[1];
     bed.spawn(MOVER, Workload::Guest, move |cluster, _| empty_disk(cluster, leaving))?;
     let share_min = if guest.is_some() { BACKGROUND_SHARE_MIN } else { UTILISATION_MIN };
     let ms_max = (1000 * bytes / rate) as f64 / share_min + OVERHEAD_MS as f64;
-    let received = |bed: &Testbed| bed.hosts.net.sent(&DISKS, &DISKS[3..]);
+    let received = |bed: &Testbed| bed.cluster.hosts.net.sent(&DISKS, &DISKS[3..]);
     // The time in which the data flows.
     let mut copying = began..began;
-    while bed.hosts.is_up(MOVER) && (bed.now() - began) as f64 <= ms_max {
-        let now = bed.pass(10)?.end;
+    while bed.cluster.hosts.is_up(MOVER) && (bed.now() - began) as f64 <= ms_max {
+        let now = bed.window(10)?.end;
         if received(bed) < bytes / 100 {
             copying.start = now;
         }
@@ -273,9 +273,9 @@ fn hung_leader(bed: &mut Testbed, bottleneck: Bottleneck, loads: &[Load]) -> Res
     bed.boot(bottleneck, 3)?;
     bed.begin(bottleneck, THIN, loads)?;
     bed.pass(OFFER_MS)?;
-    bed.hosts.machine(bed.members[0])?.frozen = true;
-    let hung = bed.pass(WINDOW_MS)?;
-    bed.hosts.machine(bed.members[0])?.frozen = false;
+    bed.cluster.hosts.machine(bed.members[0])?.frozen = true;
+    let hung = bed.window(WINDOW_MS)?;
+    bed.cluster.hosts.machine(bed.members[0])?.frozen = false;
     let mut times = vec![hung.start];
     times.extend(bed.completions().of(0).map(|done| done.ended_ms).filter(|at| hung.contains(at)));
     times.push(hung.end);

@@ -4,33 +4,24 @@
 //! once. A missed bound is only noted, so that a scenario prints all its figures.
 
 use super::clients::{self, Board, Completion, Load};
-use crate::hosts::{Hosts, STEP_NS, address};
-use crate::invariants::{self, Invariants};
-use crate::links::Links;
-use crate::net::Host;
+use crate::cluster::links::Links;
+use crate::cluster::{ClusterSpec, DEFAULT_POOL, DiskSpec, Host, PoolSpec, Scenario, SimCluster};
+use crate::cluster::{Setup, SiteSpec};
 use crate::operator::host_of;
-use crate::world::{RunSummary, chunkserver_config, mds_config};
 use anyhow::{Context, Result, ensure};
-use ogee_chunkserver::{ChunkserverConfig, LARGE_WRITE_KIB};
 use ogee_client::{Cluster, ClusterConfig, Workload};
-use ogee_common::sim::{self, SimEvent};
+use ogee_common::sim::SimEvent;
 use ogee_disk::SimulatedDevice;
-use ogee_proto::mds as m;
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::pending;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 const NODES: [Host; 3] = [1, 2, 3];
 /// The last one is a spare, for rebuilds.
 pub(super) const DISKS: [Host; 4] = [11, 12, 13, 14];
 pub(super) const GUESTS: [Host; 4] = [21, 22, 23, 24];
-const OPERATOR: Host = 31;
 const OBSERVER: Host = 32;
 
 pub(super) const POLL: Duration = Duration::from_millis(100);
@@ -89,14 +80,11 @@ struct Counters {
 }
 
 pub(super) struct Testbed {
-    pub(super) hosts: Hosts,
+    pub(super) cluster: SimCluster,
     pub(super) queue_ms: u64,
     /// The hosts of the first copyset when the run began, the leader first.
     pub(super) members: Vec<Host>,
-    root: PathBuf,
-    invariants: Invariants,
     board: Board,
-    nodes: &'static [Host],
     devices: BTreeMap<Host, Arc<SimulatedDevice>>,
     has_slow_disks: bool,
     /// Each group and term that had a leader.
@@ -106,20 +94,39 @@ pub(super) struct Testbed {
     loads: Vec<Load>,
     before_run: Counters,
     missed: Vec<String>,
-    summary: RunSummary,
+}
+
+impl Scenario for Testbed {
+    fn cluster(&mut self) -> &mut SimCluster {
+        &mut self.cluster
+    }
+
+    fn after_step(&mut self, events: &[SimEvent]) -> Result<()> {
+        if self.has_slow_disks {
+            self.devices.values().for_each(|device| device.drop_caches());
+        }
+        for event in events {
+            if let SimEvent::Leads { group, term, .. } = *event {
+                self.terms.insert((group, term));
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Testbed {
-    pub(super) fn new(hosts: Hosts, root: &Path, queue_ms: u64) -> Self {
-        hosts.net.set_links(Links::new(queue_ms));
-        Self {
-            hosts,
+    /// A cluster without any site yet, because that depends on the scenario.
+    pub(super) fn new(setup: Setup, queue_ms: u64) -> Result<Self> {
+        let spec = ClusterSpec {
+            has_real_sizes: true,
+            link_queue_ms: Some(queue_ms),
+            ..ClusterSpec::default()
+        };
+        Ok(Self {
+            cluster: SimCluster::start(setup, spec)?,
             queue_ms,
             members: vec![],
-            root: root.to_owned(),
-            invariants: Invariants::default(),
             board: Board::default(),
-            nodes: &[],
             devices: BTreeMap::new(),
             has_slow_disks: false,
             terms: BTreeSet::new(),
@@ -127,20 +134,18 @@ impl Testbed {
             loads: vec![],
             before_run: Counters::default(),
             missed: vec![],
-            summary: RunSummary::default(),
-        }
+        })
     }
 
-    /// Starts a cluster with up to three copysets, and waits until no host leads two.
+    /// Starts a site with up to three copysets, and waits until no host leads two.
     pub(super) fn boot(&mut self, bottleneck: Bottleneck, copysets: u32) -> Result<()> {
-        self.nodes = if bottleneck == Bottleneck::ThreeHosts { &NODES } else { &NODES[..1] };
-        for &host in self.nodes {
-            let config = mds_config(&self.root, self.nodes, host, 0);
-            let run = async |config| Ok(ogee_mds::run(config, pending()).await?);
-            self.hosts.add(host, 1.0, Box::new(move |_| Box::pin(run(config.clone()))))?;
-        }
-        DISKS[..3].iter().try_for_each(|host| self.add_disk(*host))?;
-        self.operate("make the pool", move |cluster, _| create_pool(cluster, copysets))?;
+        let nodes = if bottleneck == Bottleneck::ThreeHosts { &NODES } else { &NODES[..1] };
+        let disks = DISKS[..3].iter().map(|host| self.new_disk(*host)).collect();
+        let pool = PoolSpec { name: DEFAULT_POOL, replicas: 3, copysets, disks };
+        let site = SiteSpec { is_rebalance_paused: true, ..SiteSpec::new(nodes, vec![pool]) };
+        self.cluster.add_site(&site)?;
+        self.create_pools()?;
+        self.operate(0, "even leadership", move |client| spread_leaders(client, copysets))?;
         self.pass(1_000)?;
         let before = self.counters().replica_bytes;
         self.pass(2_000)?;
@@ -148,78 +153,38 @@ impl Testbed {
         self.spawn(OBSERVER, Workload::Guest, clients::observe)
     }
 
-    pub(super) fn add_disk(&mut self, host: Host) -> Result<()> {
-        let usual = chunkserver_config(&self.root, self.nodes, host);
-        let config = ChunkserverConfig { large_write_kib: LARGE_WRITE_KIB, ..usual };
-        let run = async |config| Ok(ogee_chunkserver::run(config, pending()).await?);
-        self.hosts.add_stopped(host, 1.0, Box::new(move |_| Box::pin(run(config.clone()))));
+    fn new_disk(&mut self, host: Host) -> DiskSpec {
         let device = Arc::new(SimulatedDevice::new(1 << 40));
-        self.hosts.use_device(host, device.clone())?;
-        self.devices.insert(host, device);
-        self.hosts.start(host)
+        self.devices.insert(host, device.clone());
+        DiskSpec { device: Some(device), ..DiskSpec::new(host) }
+    }
+
+    pub(super) fn add_disk(&mut self, host: Host) -> Result<()> {
+        let disk = self.new_disk(host);
+        self.cluster.add_disk(0, 0, disk)
     }
 
     /// Starts a client process.
-    pub(super) fn spawn<F: Future<Output = Result<()>> + Send + 'static>(
+    pub(super) fn spawn<F: Future<Output = Result<()>> + 'static>(
         &mut self,
         host: Host,
         workload: Workload,
-        main: impl FnOnce(Cluster, Board) -> F + Send + 'static,
+        main: impl FnOnce(Cluster, Board) -> F + 'static,
     ) -> Result<()> {
-        let mds = self.nodes.iter().map(|node| address(*node)).collect();
-        let description = format!("host-{host}");
-        let config = ClusterConfig { mds, description, workload, ..ClusterConfig::default() };
+        let usual = self.cluster.control.client_config(0, &format!("host-{host}"));
+        let config = ClusterConfig { workload, ..usual };
         let board = self.board.clone();
-        let process = async move { main(Cluster::connect_lazy(config)?, board).await };
-        let process = Cell::new(Some(Box::pin(process)));
-        self.hosts.add(host, 1.0, Box::new(move |_| process.take().expect("it starts once")))
-    }
-
-    /// Runs a client process to its end.
-    fn operate<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
-        &mut self,
-        what: &'static str,
-        main: impl FnOnce(Cluster, Board) -> F + Send + 'static,
-    ) -> Result<T> {
-        let (sender, mut result) = oneshot::channel();
-        self.spawn(OPERATOR, Workload::Guest, move |cluster, board| async move {
-            drop(sender.send(main(cluster, board).await.context(what)?));
-            Ok(())
-        })?;
-        self.within(TIMEOUT_MS, |bed| !bed.hosts.is_up(OPERATOR))?;
-        result.try_recv().with_context(|| format!("{what}: not within {TIMEOUT_MS} ms"))
+        self.cluster.spawn_once(host, async { main(Cluster::connect_lazy(config)?, board).await })
     }
 
     pub(super) const fn now(&self) -> u64 {
-        self.hosts.now / STEP_NS
+        self.cluster.now()
     }
 
     /// Lets time pass, and returns that time.
-    pub(super) fn pass(&mut self, ms: u64) -> Result<Range<u64>> {
-        for _ in 0..ms {
-            if self.has_slow_disks {
-                self.devices.values().for_each(|device| device.drop_caches());
-            }
-            self.hosts.step()?;
-            for event in sim::take_events() {
-                self.hosts.net.note(invariants::parts(&event));
-                self.invariants.record(event)?;
-                if let SimEvent::Leads { group, term, .. } = event {
-                    self.terms.insert((group, term));
-                }
-            }
-        }
-        self.summary.steps += ms;
+    pub(super) fn window(&mut self, ms: u64) -> Result<Range<u64>> {
+        self.pass(ms)?;
         Ok(self.now() - ms..self.now())
-    }
-
-    /// Lets time pass until something is true; false if that takes too long.
-    pub(super) fn within(&mut self, ms: u64, done: impl Fn(&Self) -> bool) -> Result<bool> {
-        let end = self.now() + ms;
-        while !done(self) && self.now() < end {
-            self.pass(10)?;
-        }
-        Ok(done(self))
     }
 
     /// Limits each link or disk of the bottleneck to `rate` bytes per second.
@@ -240,31 +205,36 @@ impl Testbed {
                 self.devices.values().for_each(|device| device.set_bandwidth(rate));
             }
         }
-        self.hosts.net.set_links(links);
+        self.cluster.hosts.net.set_links(links);
     }
 
     /// Lifts all limits, and ends the guests.
     fn relax(&mut self) -> Result<()> {
-        self.hosts.net.set_links(Links::new(self.queue_ms));
+        self.cluster.hosts.net.set_links(Links::new(self.queue_ms));
         self.has_slow_disks = false;
         self.devices.values().for_each(|device| device.set_bandwidth(0));
         self.board.lock().stops = true;
-        ensure!(self.within(TIMEOUT_MS, Self::is_drained)?, "requests hang without a bottleneck");
-        self.summary.operations += std::mem::take(&mut self.board.lock().completions).len();
+        ensure!(
+            self.within(TIMEOUT_MS, |bed| bed.is_drained())?,
+            "requests hang without a bottleneck"
+        );
+        let completions = std::mem::take(&mut self.board.lock().completions);
+        self.cluster.control.histories.count(completions.len(), 0);
         Ok(())
     }
 
     fn is_drained(&self) -> bool {
-        !GUESTS.iter().any(|host| self.hosts.is_up(*host))
+        !GUESTS.iter().any(|host| self.cluster.hosts.is_up(*host))
     }
 
     /// Ends the last run, and writes what these loads would read.
     pub(super) fn prepare(&mut self, loads: &[Load]) -> Result<()> {
         self.relax()?;
         let loads = loads.to_vec();
-        self.operate("prepare", move |cluster, board| clients::prepare(cluster, board, loads))?;
-        self.members = self.operate("find the leader", |cluster, _| members(cluster))?;
-        self.pass(50).map(drop)
+        let board = self.board.clone();
+        self.operate(0, "prepare", move |cluster| clients::prepare(cluster, board, loads))?;
+        self.members = self.operate(0, "find the leader", members)?;
+        self.pass(50)
     }
 
     /// Begins a run.
@@ -283,7 +253,7 @@ impl Testbed {
         let names: Vec<String> = loads.iter().map(|l| format!("{l} on {}", l.host)).collect();
         print!("  {bottleneck:?} {} KiB/s, {}\n    ", rate >> 10, names.join(" + "));
         for &Load { host, workload, .. } in loads {
-            if !self.hosts.is_up(host) {
+            if !self.cluster.hosts.is_up(host) {
                 let loads = loads.to_vec();
                 let main = move |cluster, board| clients::guests(cluster, board, host, loads);
                 self.spawn(host, workload, main)?;
@@ -302,11 +272,11 @@ impl Testbed {
     pub(super) fn drain(&mut self, capacity: u64) -> Result<bool> {
         self.board.lock().stops = true;
         let in_flight: u64 = self.loads.iter().map(|l| u64::from(l.bytes * l.depth)).sum();
-        self.within(1000 + 2000 * in_flight / capacity, Self::is_drained)
+        self.within(1000 + 2000 * in_flight / capacity, |bed| bed.is_drained())
     }
 
     fn counters(&self) -> Counters {
-        let net = &self.hosts.net;
+        let net = &self.cluster.hosts.net;
         Counters {
             at_ms: self.now(),
             client_bytes: net.sent(&GUESTS, &DISKS) + net.sent(&DISKS, &GUESTS),
@@ -375,23 +345,18 @@ impl Testbed {
     }
 
     /// Checks all data, and then fails if a bound was missed.
-    pub(super) fn finish(mut self) -> Result<RunSummary> {
+    pub(super) fn finish(mut self) -> Result<()> {
         self.relax()?;
-        self.operate("verify", clients::verify)?;
-        // That runs the offline check.
-        self.devices.keys().try_for_each(|host| self.hosts.kill(*host))?;
+        let board = self.board.clone();
+        self.operate(0, "verify", move |cluster| clients::verify(cluster, board))?;
+        self.cluster.shut_down()?;
         ensure!(self.missed.is_empty(), "overload: {}", self.missed.join(", "));
-        Ok(RunSummary { trace: self.hosts.net.trace(), ..self.summary })
+        Ok(())
     }
 }
 
-async fn create_pool(cluster: Cluster, copysets: u32) -> Result<()> {
+async fn spread_leaders(cluster: Cluster, copysets: u32) -> Result<()> {
     let mds = cluster.mds();
-    mds.pause_rebalance(m::PauseRebalanceRequest { paused: true }).await?;
-    let request = m::CreatePoolRequest { name: "default".to_owned(), replicas: 3, copysets };
-    while mds.create_pool(request.clone()).await.is_err() {
-        sleep(POLL).await;
-    }
     loop {
         let disks = mds.list_chunkservers().await?.chunkservers;
         if disks.iter().filter(|disk| disk.leaders == 1).count() == copysets as usize {

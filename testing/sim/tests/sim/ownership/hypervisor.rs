@@ -1,8 +1,8 @@
 //! A hypervisor with room for one guest. Its process plays the host's daemon, and may be killed at
 //! any moment. The [`Guest`] outlives it, like QEMU and the daemon's state file.
 
-use crate::hosts::address;
-use crate::net::Host;
+use crate::cluster::Host;
+use crate::cluster::address;
 use anyhow::{Result, ensure};
 use ogee_client::{
     AttachOptions, BlockDevice, Cluster, ClusterConfig, IoError, OpenError, OpenMode, Volume,

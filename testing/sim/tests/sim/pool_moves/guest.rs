@@ -1,9 +1,9 @@
 //! A host's daemon and its guest. Any IO error is a violation, unless the guest was robbed.
 
 use super::{Board, FIRST_SECTOR, SECTORS, Tenure};
-use crate::net::Host;
+use crate::cluster::Host;
 use anyhow::{Result, ensure};
-use ogee_client::{AttachOptions, Cluster, OpenError, OpenMode, Volume};
+use ogee_client::{AttachOptions, OpenError, OpenMode, Volume};
 use ogee_common::{clock, rng};
 use ogee_history::{Recorded, Target};
 use rand::rngs::StdRng;
@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 pub(super) async fn run(board: Arc<Board>, host: Host) -> Result<()> {
-    let cluster = Cluster::connect_lazy(board.client())?;
-    let recorder = board.recorder()?;
+    let cluster = board.control.connect(0, "guest")?;
+    let recorder = board.control.histories.recorder();
     loop {
         sleep(Duration::from_millis(20)).await;
         let Some(tenure) = board.lock().tenure.filter(|it| it.host == host) else { continue };

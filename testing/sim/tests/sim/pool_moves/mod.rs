@@ -8,22 +8,12 @@ mod guest;
 mod script;
 mod strikes;
 
-use crate::faults::Faults;
-use crate::hosts::{Hosts, ProcessMain, STEP_NS, address};
-use crate::invariants::{self, Invariants};
-use crate::net::{Host, Net};
-use crate::world::{RunSummary, chunkserver_config, mds_config};
-use anyhow::{Result, anyhow, ensure};
-use ogee_chunkserver::ChunkserverConfig;
-use ogee_client::{Cluster, ClusterConfig, Workload};
+use crate::cluster::{ClusterSpec, Control, DEFAULT_POOL, Host, PoolSpec, Scenario, Setup};
+use crate::cluster::{SimCluster, SiteSpec};
+use anyhow::Result;
 use ogee_common::id::AttachEpoch;
 use ogee_common::owner::DiskId;
-use ogee_common::sim::{self, SimEvent};
-use ogee_history::{History, Recorder};
 use rand::RngExt;
-use rand::rngs::StdRng;
-use std::future::pending;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use strikes::Strikes;
@@ -31,7 +21,7 @@ use strikes::Strikes;
 const GUEST_HOSTS: [Host; 2] = [21, 22];
 const WORKERS: [Host; 2] = [31, 32];
 const OPERATOR: Host = 41;
-const POOLS: [&str; 2] = ["default", "other"];
+const POOLS: [&str; 2] = [DEFAULT_POOL, "other"];
 const VOLUME: &str = "db";
 /// The sectors in use. They lie in two chunks.
 const FIRST_SECTOR: u32 = (16 << 20) / 512 - SECTORS / 2;
@@ -57,16 +47,12 @@ struct BoardState {
     /// Counts down.
     strikes_wanted: u32,
     is_broken: bool,
-    recorders: Vec<Recorder>,
-    steps: Vec<String>,
 }
 
-/// What the driver and the hosts share.
+/// What the faults, the operator and the guest share.
 #[derive(Debug)]
 struct Board {
-    mds: Vec<Host>,
-    /// By pool. Each has a replica of every copyset.
-    disks: [Vec<Host>; 2],
+    control: Control,
     state: Mutex<BoardState>,
 }
 
@@ -74,99 +60,27 @@ impl Board {
     fn lock(&self) -> MutexGuard<'_, BoardState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn client(&self) -> ClusterConfig {
-        ClusterConfig { mds: self.mds.iter().copied().map(address).collect(), ..Default::default() }
-    }
-
-    fn recorder(&self) -> Result<Recorder> {
-        let recorders = &mut self.lock().recorders;
-        let new = Recorder::in_memory(u32::try_from(recorders.len())? + 1);
-        recorders.push(new.clone());
-        Ok(new)
-    }
 }
 
-/// The worker of pool moves.
-pub(crate) async fn work(client: ClusterConfig) -> Result<()> {
-    let io_timeout = Some(Duration::from_secs(30));
-    let config = ClusterConfig { workload: Workload::Bulk, io_timeout, ..client };
-    let (_running, stop) = tokio::sync::watch::channel(false);
-    ogee_replication::pool_move::serve(Cluster::connect_lazy(config)?, stop).await;
-    Ok(())
-}
-
-fn start(hosts: &mut Hosts, root: &Path, board: &Arc<Board>) -> Result<()> {
-    for &host in &board.mds {
-        let configs = [0, 1].map(|begun| mds_config(root, &board.mds, host, begun));
-        let run = async |config| Ok(ogee_mds::run(config, pending()).await?);
-        let config = move |begun: u32| configs[usize::from(begun > 0)].clone();
-        hosts.add(host, 1.0, Box::new(move |begun| Box::pin(run(config(begun)))))?;
-    }
-    for (pool, disks) in POOLS.into_iter().zip(&board.disks) {
-        for &host in disks {
-            let config = chunkserver_config(root, &board.mds, host);
-            let config = ChunkserverConfig { pool: pool.to_owned(), ..config };
-            let run = async |config| Ok(ogee_chunkserver::run(config, pending()).await?);
-            hosts.add(host, 1.0, Box::new(move |_| Box::pin(run(config.clone()))))?;
-        }
-    }
-    let mut add = |host, main: fn(Arc<Board>, Host) -> ProcessMain| {
-        let board = board.clone();
-        hosts.add_stopped(host, 1.0, Box::new(move |_| main(board.clone(), host)));
+/// Runs one seed of the profile.
+pub(crate) fn run(mut setup: Setup) -> Result<()> {
+    let mut one_or_three = |first: Host| {
+        Vec::from_iter((first..).take(if setup.rng.random_bool(0.3) { 3 } else { 1 }))
     };
-    for (guest, worker) in GUEST_HOSTS.into_iter().zip(WORKERS) {
-        add(guest, |board, host| Box::pin(guest::run(board, host)));
-        add(worker, |board, _| Box::pin(work(board.client())));
+    let pools = vec![
+        PoolSpec::replicated_on(POOLS[0], 2, &one_or_three(11)),
+        PoolSpec::replicated_on(POOLS[1], 2, &[14]),
+    ];
+    let site = SiteSpec { workers: vec![WORKERS[0]], ..SiteSpec::new(&one_or_three(1), pools) };
+    let mut cluster = SimCluster::boot(setup, ClusterSpec::of(site))?;
+    let board = Arc::new(Board { control: cluster.control.clone(), state: Mutex::default() });
+    // The second worker and the second guest host start only when a fault replaces the first.
+    cluster.install_worker(0, WORKERS[1]);
+    for host in GUEST_HOSTS {
+        let board = board.clone();
+        cluster.install(host, move || guest::run(board.clone(), host));
     }
-    add(OPERATOR, |board, _| Box::pin(script::run(board)));
-    [GUEST_HOSTS[0], WORKERS[0], OPERATOR].into_iter().try_for_each(|host| hosts.start(host))
-}
-
-/// Runs one world to its end.
-///
-/// # Errors
-/// A violation.
-pub(crate) fn run(root: &Path, faults: &mut Faults, mut rng: StdRng) -> Result<RunSummary> {
-    let mut hosts = Hosts::new(Net::new(rng.random()).with_local_clients(), root.to_owned());
-    sim::set_ns(hosts.now);
-    let mut one_or_three =
-        |first: Host| (first..).take(if rng.random_bool(0.3) { 3 } else { 1 }).collect();
-    let board = Arc::new(Board {
-        mds: one_or_three(1),
-        disks: [one_or_three(11), vec![14]],
-        state: Mutex::default(),
-    });
-    start(&mut hosts, root, &board)?;
-    let mut strikes = Strikes::new(board.clone(), rng);
-    let mut invariants = Invariants::default();
-    let mut steps = 0;
-    while hosts.is_up(OPERATOR) {
-        steps += 1;
-        ensure!(steps < TIMEOUT_MS, "the script does not end");
-        strikes.step(&mut hosts, faults)?;
-        let stepped = hosts.step();
-        let now = hosts.now / STEP_NS;
-        faults.log.extend(board.lock().steps.drain(..).map(|step| format!("{now}   {step}")));
-        stepped?;
-        for event in sim::take_events() {
-            if let SimEvent::Hold { is_vouched } = event {
-                faults.note(now, if is_vouched { "(switch)" } else { "(hold)" }, &());
-                strikes.aim(now, is_vouched);
-            }
-            hosts.net.note(invariants::parts(&event));
-            invariants.record(event)?;
-        }
-    }
-    let history = History::new(board.lock().recorders.iter().flat_map(Recorder::events))?;
-    let checked = invariants::history::explained(|| {
-        ogee_history::check(&history).map_err(|violations| anyhow!("{}", violations[0]))
-    })?;
-    Ok(RunSummary {
-        trace: hosts.net.trace(),
-        operations: checked.operations,
-        snapshots: checked.snapshots,
-        steps,
-        faults: std::mem::take(&mut faults.counts),
-    })
+    cluster.hosts.start(GUEST_HOSTS[0])?;
+    cluster.spawn_once(OPERATOR, script::run(board.clone()))?;
+    Strikes::new(cluster, board).join("the end of the script", TIMEOUT_MS, &[OPERATOR])
 }

@@ -38,9 +38,9 @@ async fn read_all(reader: &Recorded<Volume>) -> Result<()> {
 
 pub(super) async fn run(board: Arc<Board>) -> Result<()> {
     let mut script = Script {
-        cluster: Cluster::connect_lazy(board.client())?,
+        cluster: board.control.connect(0, "operator")?,
         rng: StdRng::seed_from_u64(rng::nonzero_u64()),
-        recorder: board.recorder()?,
+        recorder: board.control.histories.recorder(),
         board,
         snapshots: vec![],
         readers: vec![],
@@ -56,20 +56,11 @@ pub(super) async fn run(board: Arc<Board>) -> Result<()> {
 
 impl Script {
     fn note(&self, step: impl Into<String>) {
-        self.board.lock().steps.push(step.into());
+        self.board.control.log(step.into());
     }
 
     async fn set_up(&mut self) -> Result<()> {
         let mds = self.cluster.mds();
-        let disks = self.board.disks.concat().len();
-        while at_last(|| mds.list_chunkservers()).await?.chunkservers.len() < disks {
-            sleep(POLL).await;
-        }
-        for (name, disks) in POOLS.into_iter().zip(&self.board.disks) {
-            let replicas = u32::try_from(disks.len())?;
-            let pool = m::CreatePoolRequest { name: name.into(), replicas, copysets: 2 };
-            mds.create_pool(pool).await?;
-        }
         let request = m::CreateVolumeRequest {
             path: VOLUME.into(),
             size_bytes: u64::from(FIRST_SECTOR + SECTORS) * 512,

@@ -19,13 +19,10 @@ mod rivals;
 mod testbed;
 
 use self::testbed::{ARBITER, Testbed};
-use crate::faults::Faults;
-use crate::world::RunSummary;
+use crate::cluster::Setup;
 use anyhow::{Result, ensure};
 use ogee_proto::mds as m;
 use rand::RngExt;
-use rand::rngs::StdRng;
-use std::path::Path;
 
 const FAILOVER_MS: u64 = 15_000;
 /// The guests of the losing machine must also find a relay.
@@ -35,7 +32,7 @@ const STALE_MS: u64 = 10_000;
 /// The MDS can tell an image of this age from the node itself.
 const IMAGE_AGE_MS: u64 = 23_000;
 
-type Story = fn(&mut Testbed<'_>, usize) -> Result<()>;
+type Story = fn(&mut Testbed, usize) -> Result<()>;
 
 /// Each story, and whether it needs two disks on each machine.
 const STORIES: [(Story, bool); 11] = [
@@ -52,25 +49,20 @@ const STORIES: [(Story, bool); 11] = [
     (arbiter_forgets, false),
 ];
 
-/// Runs one world. Fails with a violation.
-pub(crate) fn run(
-    root: &Path,
-    seed: u64,
-    faults: &mut Faults,
-    mut rng: StdRng,
-) -> Result<RunSummary> {
-    let (story, needs_spares) = STORIES[usize::try_from(seed)? % STORIES.len()];
-    let disks = if needs_spares || rng.random_bool(0.2) { 4 } else { 2 };
-    let victim = rng.random_range(0..2);
-    let mut bed = Testbed::start(root, disks, faults, rng)?;
-    if bed.rng.random_bool(0.5) {
+/// Runs one seed of the profile.
+pub(crate) fn run(mut setup: Setup) -> Result<()> {
+    let (story, needs_spares) = STORIES[usize::try_from(setup.seed)? % STORIES.len()];
+    let disks = if needs_spares || setup.rng.random_bool(0.2) { 4 } else { 2 };
+    let victim = setup.rng.random_range(0..2);
+    let mut bed = Testbed::start(setup, disks)?;
+    if bed.cluster.rng.random_bool(0.5) {
         bed.add_rivals()?;
     }
     story(&mut bed, victim)?;
     bed.finish()
 }
 
-fn alternating_deaths(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+fn alternating_deaths(bed: &mut Testbed, victim: usize) -> Result<()> {
     bed.break_machine(victim)?;
     bed.served_within(FAILOVER_MS)?;
     bed.add_guest(1 - victim)?;
@@ -81,58 +73,58 @@ fn alternating_deaths(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
     bed.served_within(FAILOVER_MS)
 }
 
-fn stale_replica_returns(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+fn stale_replica_returns(bed: &mut Testbed, victim: usize) -> Result<()> {
     bed.stop_machine(victim)?;
     bed.served_within(FAILOVER_MS)?;
     bed.wait_for_problem(m::ProblemKind::OneCopy)?;
     bed.stop_machine(1 - victim)?;
-    bed.pass(200..300)?;
+    bed.pause(200..300)?;
     let before = bed.requests();
     bed.revive(victim)?;
-    bed.pass(STALE_MS..STALE_MS + 1)?;
+    bed.pause(STALE_MS..STALE_MS + 1)?;
     ensure!(bed.requests() == before, "a stale replica has served a guest");
     bed.wait_for_problem(m::ProblemKind::OnlyCopyDown)
 }
 
-fn arbiter_forgets(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+fn arbiter_forgets(bed: &mut Testbed, victim: usize) -> Result<()> {
     let image = bed.image_of_arbiter()?;
-    bed.pass(IMAGE_AGE_MS..IMAGE_AGE_MS + 1)?;
+    bed.pause(IMAGE_AGE_MS..IMAGE_AGE_MS + 1)?;
     bed.stop_machine(victim)?;
     bed.served_within(FAILOVER_MS)?;
     bed.stop_machine(1 - victim)?;
-    bed.pass(200..300)?;
+    bed.pause(200..300)?;
     let before = bed.requests();
     bed.restore_arbiter(&image)?;
     bed.revive(victim)?;
-    bed.pass(FAILOVER_MS..FAILOVER_MS + 1)?;
+    bed.pause(FAILOVER_MS..FAILOVER_MS + 1)?;
     ensure!(bed.requests() == before, "a stale replica has served a guest");
     Ok(())
 }
 
-fn cut_between_machines(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+fn cut_between_machines(bed: &mut Testbed, victim: usize) -> Result<()> {
     bed.cut(victim, 1 - victim);
     bed.served_within(CUT_MS)?;
-    bed.pass(500..2_000)
+    bed.pause(500..2_000)
 }
 
-fn death_during_catch_up(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+fn death_during_catch_up(bed: &mut Testbed, victim: usize) -> Result<()> {
     bed.stop_machine(victim)?;
     bed.served_within(FAILOVER_MS)?;
-    bed.pass(0..3_000)?;
+    bed.pause(0..3_000)?;
     bed.mend()?;
     bed.pass_until_members_change()?;
-    if bed.rng.random_bool(0.5) {
+    if bed.cluster.rng.random_bool(0.5) {
         bed.stop_machine(victim)?;
         return bed.served_within(FAILOVER_MS);
     }
     // The victim may go on only if the MDS has heard of its return.
     bed.stop_machine(1 - victim)?;
-    bed.pass(6_000..STALE_MS)
+    bed.pause(6_000..STALE_MS)
 }
 
-fn stale_disk_is_replaced(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+fn stale_disk_is_replaced(bed: &mut Testbed, victim: usize) -> Result<()> {
     let disk = bed.disks_of(victim)[0];
-    bed.hosts.kill(disk)?;
+    bed.cluster.hosts.kill(disk)?;
     bed.served_within(FAILOVER_MS)?;
     bed.take_out(disk)?;
     bed.wait_until_whole()?;
@@ -140,59 +132,59 @@ fn stale_disk_is_replaced(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
     bed.served_within(FAILOVER_MS)
 }
 
-fn death_during_moves(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
-    if bed.rng.random_bool(0.3) {
+fn death_during_moves(bed: &mut Testbed, victim: usize) -> Result<()> {
+    if bed.cluster.rng.random_bool(0.3) {
         bed.set_replicas(1)?;
-        bed.pass(500..2_500)?;
+        bed.pause(500..2_500)?;
         bed.set_replicas(2)?;
     } else {
-        let machine = bed.rng.random_range(0..2);
+        let machine = bed.cluster.rng.random_range(0..2);
         bed.take_out(bed.disks_of(machine)[0])?;
     }
-    for _ in 0..bed.rng.random_range(1..=3) {
+    for _ in 0..bed.cluster.rng.random_range(1..=3) {
         bed.pass_until_members_change()?;
     }
     bed.break_machine(victim)?;
-    bed.pass(5_000..STALE_MS)
+    bed.pause(5_000..STALE_MS)
 }
 
-fn survivor_restarts(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+fn survivor_restarts(bed: &mut Testbed, victim: usize) -> Result<()> {
     bed.stop_machine(victim)?;
     bed.pass_until_members_change()?;
     bed.stop_machine(1 - victim)?;
-    bed.pass(0..1_000)?;
+    bed.pause(0..1_000)?;
     bed.revive(1 - victim)?;
     bed.served_within(FAILOVER_MS)
 }
 
-fn death_during_growth(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+fn death_during_growth(bed: &mut Testbed, victim: usize) -> Result<()> {
     bed.give_the_arbiter_a_disk()?;
     bed.set_replicas(3)?;
-    if bed.rng.random_bool(0.5) {
+    if bed.cluster.rng.random_bool(0.5) {
         bed.stop_machine(victim)?;
         return bed.served_within(FAILOVER_MS);
     }
     // This may hit the change of voters, which needs both old ones.
-    for _ in 0..bed.rng.random_range(1..=3) {
+    for _ in 0..bed.cluster.rng.random_range(1..=3) {
         bed.pass_until_members_change()?;
     }
     bed.break_machine(victim)?;
-    bed.pass(5_000..STALE_MS)
+    bed.pause(5_000..STALE_MS)
 }
 
-fn any_order(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
+fn any_order(bed: &mut Testbed, victim: usize) -> Result<()> {
     bed.break_machine(victim)?;
     for _ in 0..4 {
-        if bed.rng.random_bool(0.5) {
+        if bed.cluster.rng.random_bool(0.5) {
             bed.pass_until_members_change()?;
         } else {
-            bed.pass(500..6_000)?;
+            bed.pause(500..6_000)?;
         }
-        if bed.rng.random_bool(0.6) {
+        if bed.cluster.rng.random_bool(0.6) {
             bed.mend()?;
         }
-        let machine = bed.rng.random_range(0..2);
-        match bed.rng.random_range(0..7) {
+        let machine = bed.cluster.rng.random_range(0..2);
+        match bed.cluster.rng.random_range(0..7) {
             0 => bed.stop_machine(ARBITER)?,
             1 => bed.cut(machine, ARBITER),
             2 => bed.cut(machine, 1 - machine),
@@ -200,5 +192,5 @@ fn any_order(bed: &mut Testbed<'_>, victim: usize) -> Result<()> {
             _ => bed.break_machine(machine)?,
         }
     }
-    bed.pass(3_000..7_000)
+    bed.pause(3_000..7_000)
 }

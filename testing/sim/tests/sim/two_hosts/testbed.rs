@@ -3,24 +3,16 @@
 //! A guest shares its machine's links, but outlives it. So each fault meets requests in flight.
 
 use super::rivals;
+use crate::cluster::{ClusterSpec, DEFAULT_POOL, DiskCopy, DiskSpec, Host, Net, PoolSpec};
+use crate::cluster::{Scenario, Setup, SimCluster, SiteSpec, address};
 use crate::disasters::MDS_GROUP;
-use crate::faults::Faults;
-use crate::hosts::{DiskCopy, Hosts, address};
-use crate::invariants::{self, Invariants, history};
-use crate::net::{Host, Net};
-use crate::operator::{self, OperatorArgs, Task, TaskBoard};
-use crate::world::{RunSummary, chunkserver_config, mds_config};
+use crate::operator::{self, Task, TaskBoard};
 use anyhow::{Context, Result, ensure};
-use ogee_chunkserver::ChunkserverConfig;
-use ogee_client::Cluster;
-use ogee_common::sim::{self, SimEvent};
+use ogee_common::sim::SimEvent;
 use ogee_disk::{DiskOp, Fault, FaultRule};
 use ogee_proto::mds as m;
 use rand::RngExt;
-use rand::rngs::StdRng;
-use std::future::pending;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -32,7 +24,6 @@ const NODES: [Host; 3] = [1, 2, 3];
 const FIRST_DISK: Host = 11;
 const ARBITER_DISK: Host = 16;
 const FIRST_GUEST: Host = 21;
-const OPERATOR: Host = 31;
 const GUEST_PAUSE_MS: u64 = 300;
 const DISK_HANGS_FOR: Duration = Duration::from_secs(16);
 const STATUS_POLL: Duration = Duration::from_millis(300);
@@ -42,104 +33,62 @@ struct Guest {
     host: Host,
     machine: usize,
     tasks: Arc<TaskBoard>,
-    history: PathBuf,
     /// It may be fenced, so nobody counts its requests.
     is_rival: bool,
 }
 
-pub(super) struct Testbed<'a> {
-    pub(super) hosts: Hosts,
-    pub(super) rng: StdRng,
-    faults: &'a mut Faults,
-    root: PathBuf,
-    invariants: Invariants,
-    disks: Vec<Host>,
+pub(super) struct Testbed {
+    pub(super) cluster: SimCluster,
     guests: Vec<Guest>,
     rivals_stop: Arc<AtomicBool>,
     /// Membership entries that replicas have appended.
     memberships: u64,
     /// Only `ogee mds recover` would make the cluster whole again.
     has_lost_metadata: bool,
-    steps: u64,
 }
 
-fn machine_of(disk: Host) -> usize {
-    if disk == ARBITER_DISK { ARBITER } else { usize::from((disk - FIRST_DISK) % 2) }
+fn disk_on(machine: usize, host: Host) -> DiskSpec {
+    DiskSpec { machine: NODES[machine], ..DiskSpec::new(host) }
 }
 
-impl<'a> Testbed<'a> {
+impl Scenario for Testbed {
+    fn cluster(&mut self) -> &mut SimCluster {
+        &mut self.cluster
+    }
+
+    fn after_step(&mut self, events: &[SimEvent]) -> Result<()> {
+        for event in events {
+            self.memberships += u64::from(matches!(event, SimEvent::MembersAppended { .. }));
+        }
+        Ok(())
+    }
+}
+
+impl Testbed {
     /// A whole cluster, with a guest on each storage machine.
-    pub(super) fn start(
-        root: &Path,
-        disks: Host,
-        faults: &'a mut Faults,
-        mut rng: StdRng,
-    ) -> Result<Self> {
-        let hosts = Hosts::new(Net::new(rng.random()).with_local_clients(), root.to_owned());
-        sim::set_ns(hosts.now);
+    pub(super) fn start(setup: Setup, disks: Host) -> Result<Self> {
+        let disks = (0..disks).map(|n| disk_on(usize::from(n % 2), FIRST_DISK + n)).collect();
+        let pool = PoolSpec { name: DEFAULT_POOL, replicas: 2, copysets: 2, disks };
+        let site = SiteSpec::new(&NODES, vec![pool]);
+        let spec = ClusterSpec { has_clock_drift: true, ..ClusterSpec::of(site) };
         let mut bed = Self {
-            hosts,
-            rng,
-            faults,
-            root: root.to_owned(),
-            invariants: Invariants::default(),
-            disks: (FIRST_DISK..FIRST_DISK + disks).collect(),
+            cluster: SimCluster::boot(setup, spec)?,
             guests: vec![],
             rivals_stop: Arc::default(),
             memberships: 0,
             has_lost_metadata: false,
-            steps: 0,
         };
-        (0..NODES.len()).try_for_each(|machine| bed.add_machine(machine))?;
-        bed.wait_for_disks()?;
-        bed.operate("make the pool", |cluster| async move {
-            let request = m::CreatePoolRequest { name: "default".into(), replicas: 2, copysets: 2 };
-            Ok(cluster.mds().create_pool(request).await.map(drop)?)
-        })?;
         (0..ARBITER).try_for_each(|machine| bed.add_guest(machine))?;
         bed.served_within(TIMEOUT_MS)?;
         bed.wait_until_whole()?;
-        bed.pass(0..500)?;
+        bed.pause(0..500)?;
         Ok(bed)
     }
 
-    fn add_machine(&mut self, machine: usize) -> Result<()> {
-        let clock_rate = self.rng.random_range(0.98..1.02);
-        let root = self.root.clone();
-        self.hosts.add(
-            NODES[machine],
-            clock_rate,
-            Box::new(move |begun| {
-                let config = mds_config(&root, &NODES, NODES[machine], begun);
-                Box::pin(async { Ok(ogee_mds::run(config, pending()).await?) })
-            }),
-        )?;
-        self.disks_of(machine).into_iter().try_for_each(|disk| self.add_disk(disk, clock_rate))
-    }
-
-    fn add_disk(&mut self, disk: Host, clock_rate: f64) -> Result<()> {
-        let root = self.root.clone();
-        self.hosts.add(
-            disk,
-            clock_rate,
-            Box::new(move |_| {
-                let host = format!("host-{}", machine_of(disk));
-                let usual = chunkserver_config(&root, &NODES, disk);
-                let config = ChunkserverConfig { zone: host.clone(), host, ..usual };
-                Box::pin(async { Ok(ogee_chunkserver::run(config, pending()).await?) })
-            }),
-        )
-    }
-
     pub(super) fn give_the_arbiter_a_disk(&mut self) -> Result<()> {
-        self.disks.push(ARBITER_DISK);
-        self.add_disk(ARBITER_DISK, 1.0)?;
-        self.wait_for_disks()
-    }
-
-    fn wait_for_disks(&mut self) -> Result<()> {
-        let disks = u32::try_from(self.disks.len())?;
-        self.wait_for_status("all disks are up", move |status| status.chunkservers_up == disks)
+        self.cluster.add_disk(0, 0, disk_on(ARBITER, ARBITER_DISK))?;
+        let disks = u32::try_from(self.cluster.control.site(0).chunkservers().len())?;
+        self.wait_for_status("all disks to be up", move |status| status.chunkservers_up == disks)
     }
 
     /// Starts a guest, which makes its own volume.
@@ -149,73 +98,52 @@ impl<'a> Testbed<'a> {
 
     /// Starts a rival on each storage machine.
     pub(super) fn add_rivals(&mut self) -> Result<()> {
-        self.operate("make the rivals' volume", |cluster| async move {
+        self.operate(0, "make the rivals' volume", async move |cluster| {
             let path = rivals::VOLUME.to_owned();
             let size_bytes = u64::from(rivals::SECTORS) * 512;
             let request = m::CreateVolumeRequest { path, size_bytes, ..Default::default() };
             Ok(cluster.mds().create_volume(request).await.map(drop)?)
         })?;
         (0..ARBITER).try_for_each(|machine| self.add_client(machine, true))?;
-        self.pass(200..1_000)
+        self.pause(200..1_000)
     }
 
     fn add_client(&mut self, machine: usize, is_rival: bool) -> Result<()> {
         let stop = self.rivals_stop.clone();
         let host = FIRST_GUEST + Host::try_from(self.guests.len())?;
         let tasks = Arc::<TaskBoard>::default();
-        let history = self.root.join(format!("history-{host}"));
-        self.guests.push(Guest {
-            host,
-            machine,
-            tasks: tasks.clone(),
-            history: history.clone(),
-            is_rival,
-        });
-        let seed = self.rng.random();
-        self.hosts.add(
-            host,
-            1.0,
-            Box::new(move |_| {
-                let args = OperatorArgs {
-                    number: host.into(),
-                    mds: NODES.map(address).into(),
-                    seed,
-                    file: history.clone(),
-                    chunkservers: 0,
-                    tasks: tasks.clone(),
-                };
-                let stop = stop.clone();
-                Box::pin(async move {
-                    match is_rival {
-                        true => rivals::run(args, machine == 0, stop).await,
-                        false => operator::guest(args, GUEST_PAUSE_MS, true).await,
-                    }
-                })
-            }),
-        )
+        self.guests.push(Guest { host, machine, tasks: tasks.clone(), is_rival });
+        let args = operator::args(&mut self.cluster, tasks)?;
+        self.cluster.spawn_once(host, async move {
+            match is_rival {
+                true => rivals::run(args, machine == 0, stop).await,
+                false => operator::guest(args, GUEST_PAUSE_MS, true).await,
+            }
+        })
     }
 
     pub(super) fn disks_of(&self, machine: usize) -> Vec<Host> {
-        self.disks.iter().copied().filter(|disk| machine_of(*disk) == machine).collect()
+        let disks = self.cluster.control.site(0).pools.remove(0).disks;
+        disks.iter().filter(|disk| disk.machine == NODES[machine]).map(|disk| disk.host).collect()
     }
 
     fn daemons_of(&self, machine: usize) -> Vec<Host> {
         [vec![NODES[machine]], self.disks_of(machine)].concat()
     }
 
-    fn note(&mut self, kind: &'static str, whom: &dyn std::fmt::Debug) {
-        self.faults.note(self.hosts.now / 1_000_000, kind, whom);
+    fn note(&self, kind: &'static str, whom: &dyn std::fmt::Debug) {
+        self.cluster.control.note(kind, whom);
     }
 
     /// Ends or hangs all daemons of a machine.
     pub(super) fn stop_machine(&mut self, machine: usize) -> Result<()> {
-        let how = self.rng.random_range(0..3);
+        let how = self.cluster.rng.random_range(0..3);
         self.note(["power", "kill", "freeze"][how], &machine);
         for host in self.daemons_of(machine) {
             match how {
-                0 => self.hosts.power_off(host, &mut |n| self.rng.random_range(0..=n))?,
-                1 => self.hosts.kill(host)?,
-                _ => self.hosts.machine(host)?.frozen = true,
+                0 => self.cluster.power_off(host)?,
+                1 => self.cluster.hosts.kill(host)?,
+                _ => self.cluster.hosts.machine(host)?.frozen = true,
             }
         }
         Ok(())
@@ -224,14 +152,14 @@ impl<'a> Testbed<'a> {
     /// Stops a storage machine, or leaves it half alive.
     pub(super) fn break_machine(&mut self, machine: usize) -> Result<()> {
         let disk = self.disks_of(machine)[0];
-        match self.rng.random_range(0..6) {
+        match self.cluster.rng.random_range(0..6) {
             0 => {
                 self.note("dead disk", &disk);
-                self.hosts.kill(disk)?;
+                self.cluster.hosts.kill(disk)?;
             }
             1 => {
                 self.note("hung disk", &disk);
-                self.hosts.faults(disk)?.add(FaultRule {
+                self.cluster.hosts.faults(disk)?.add(FaultRule {
                     op: DiskOp::Sync,
                     path_contains: "segment-".to_owned(),
                     skip: 0,
@@ -258,8 +186,8 @@ impl<'a> Testbed<'a> {
             let guests = self.guests.iter().filter(|guest| guest.machine == machine);
             Vec::from_iter(guests.map(|guest| guest.host).chain(self.daemons_of(machine)))
         });
-        let only_large = self.rng.random_bool(0.3);
-        let ways = self.rng.random_range(1..=2);
+        let only_large = self.cluster.rng.random_bool(0.3);
+        let ways = self.cluster.rng.random_range(1..=2);
         for (senders, receivers) in [(&near, &far), (&far, &near)].into_iter().take(ways) {
             let kind = if only_large { "large packets lost" } else { "all packets lost" };
             self.note(kind, &(senders, receivers));
@@ -269,68 +197,50 @@ impl<'a> Testbed<'a> {
 
     fn hold(&self, senders: &[Host], receivers: &[Host], how: fn(&Net, Host, Host)) {
         for from in senders {
-            receivers.iter().for_each(|to| how(&self.hosts.net, *from, *to));
+            receivers.iter().for_each(|to| how(&self.cluster.hosts.net, *from, *to));
         }
     }
 
     pub(super) fn image_of_arbiter(&mut self) -> Result<DiskCopy> {
-        self.hosts.copy_disk(NODES[ARBITER])
+        self.cluster.hosts.copy_disk(NODES[ARBITER])
     }
 
     pub(super) fn restore_arbiter(&mut self, image: &DiskCopy) -> Result<()> {
         self.note("older image", &ARBITER);
-        self.hosts.kill(NODES[ARBITER])?;
-        self.hosts.replace_disk(NODES[ARBITER], Some(image))?;
-        self.invariants.forget(MDS_GROUP);
+        self.cluster.hosts.kill(NODES[ARBITER])?;
+        self.cluster.hosts.replace_disk(NODES[ARBITER], Some(image))?;
+        self.cluster.invariants[0].forget(MDS_GROUP);
         self.has_lost_metadata = true;
         self.revive(ARBITER)
     }
 
     pub(super) fn revive(&mut self, machine: usize) -> Result<()> {
         for host in self.daemons_of(machine) {
-            self.hosts.machine(host)?.frozen = false;
-            self.hosts.faults(host)?.clear();
-            self.hosts.start(host)?;
+            self.cluster.hosts.machine(host)?.frozen = false;
+            self.cluster.hosts.faults(host)?.clear();
+            self.cluster.hosts.start(host)?;
         }
         Ok(())
     }
 
     pub(super) fn mend(&mut self) -> Result<()> {
         self.note("mended", &());
-        self.hosts.net.mend();
+        self.cluster.hosts.net.mend();
         (0..NODES.len()).try_for_each(|machine| self.revive(machine))
     }
 
-    fn step(&mut self) -> Result<()> {
-        self.steps += 1;
-        self.hosts.step()?;
-        for event in sim::take_events() {
-            self.memberships += u64::from(matches!(event, SimEvent::MembersAppended { .. }));
-            self.hosts.net.note(invariants::parts(&event));
-            self.invariants.record(event)?;
-        }
-        Ok(())
-    }
-
-    pub(super) fn pass(&mut self, ms: Range<u64>) -> Result<()> {
-        (0..self.rng.random_range(ms)).try_for_each(|_| self.step())
-    }
-
-    /// Whether `is_done` became true in time.
-    fn until(&mut self, limit_ms: u64, is_done: impl Fn(&Self) -> bool) -> Result<bool> {
-        let end = self.steps + limit_ms;
-        while self.steps < end && !is_done(self) {
-            self.step()?;
-        }
-        Ok(is_done(self))
+    /// Lets a random number of milliseconds pass.
+    pub(super) fn pause(&mut self, ms: Range<u64>) -> Result<()> {
+        let ms = self.cluster.rng.random_range(ms);
+        self.pass(ms)
     }
 
     /// Stops within the next change of members or just after it, if one comes soon.
     pub(super) fn pass_until_members_change(&mut self) -> Result<()> {
         let before = self.memberships;
-        self.until(7_000, |bed| bed.memberships > before)?;
-        let longest = [2, 15, 700][self.rng.random_range(0..3)];
-        self.pass(0..longest)
+        self.within(7_000, |bed| bed.memberships > before)?;
+        let longest = [2, 15, 700][self.cluster.rng.random_range(0..3)];
+        self.pause(0..longest)
     }
 
     /// How many requests of each guest were answered.
@@ -342,45 +252,26 @@ impl<'a> Testbed<'a> {
     pub(super) fn served_within(&mut self, limit_ms: u64) -> Result<()> {
         let mut longest = 0;
         for _ in 0..6 {
-            let began = self.steps;
+            let began = self.cluster.now();
             let before = self.requests();
-            let is_served = |bed: &Self| bed.requests().iter().zip(&before).all(|(a, b)| a > b);
-            ensure!(self.until(limit_ms, is_served)?, "a guest has waited for {limit_ms} ms");
-            longest = longest.max(self.steps - began);
+            let is_served = |bed: &mut Self| bed.requests().iter().zip(&before).all(|(a, b)| a > b);
+            ensure!(self.within(limit_ms, is_served)?, "a guest has waited for {limit_ms} ms");
+            longest = longest.max(self.cluster.now() - began);
         }
         self.note("served after", &longest);
-        Ok(())
-    }
-
-    /// Runs an operator's command to its end, on a machine with good links.
-    fn operate<F>(
-        &mut self,
-        what: &str,
-        command: impl Fn(Cluster) -> F + Copy + Send + 'static,
-    ) -> Result<()>
-    where
-        F: Future<Output = Result<()>> + Send + 'static,
-    {
-        let main = move || async move {
-            let work = command(operator::connect(NODES.map(address).into(), "operator")?);
-            work.await
-        };
-        self.hosts.add(OPERATOR, 1.0, Box::new(move |_| Box::pin(main())))?;
-        let has_ended = self.until(2 * TIMEOUT_MS, |bed| !bed.hosts.is_up(OPERATOR));
-        ensure!(has_ended.with_context(|| what.to_owned())?, "{what}: it does not end");
         Ok(())
     }
 
     fn wait_for_status(
         &mut self,
         what: &str,
-        is_so: impl Fn(&m::ClusterStatusReply) -> bool + Copy + Send + 'static,
+        is_so: impl Fn(&m::ClusterStatusReply) -> bool + 'static,
     ) -> Result<()> {
-        self.operate(what, move |cluster| async move {
+        self.operate(0, what, async move |cluster| {
             let began = ogee_common::clock::now();
             loop {
                 let status = cluster.mds().cluster_status().await;
-                if status.as_ref().is_ok_and(is_so) {
+                if status.as_ref().is_ok_and(&is_so) {
                     return Ok(());
                 }
                 ensure!(began.elapsed() < Duration::from_millis(TIMEOUT_MS), "{status:?}");
@@ -405,7 +296,7 @@ impl<'a> Testbed<'a> {
 
     pub(super) fn take_out(&mut self, disk: Host) -> Result<()> {
         self.note("out", &disk);
-        self.operate("take a disk out", move |cluster| async move {
+        self.operate(0, "take a disk out", async move |cluster| {
             let all = cluster.mds().list_chunkservers().await?.chunkservers;
             let chunkserver = all.iter().find(|it| it.addr == address(disk)).context("no disk")?.id;
             Ok(cluster
@@ -418,7 +309,7 @@ impl<'a> Testbed<'a> {
 
     pub(super) fn set_replicas(&mut self, count: u32) -> Result<()> {
         self.note("replicas", &count);
-        self.operate("change the pool", move |cluster| async move {
+        self.operate(0, "change the pool", async move |cluster| {
             let name = "default".into();
             let request = m::SetPoolRequest { name, replicas: Some(count), copysets: None };
             Ok(cluster.mds().set_pool(request).await.map(drop)?)
@@ -433,28 +324,18 @@ impl<'a> Testbed<'a> {
         for guest in &self.guests {
             guest.tasks.ask(Task::End);
         }
-        let have_ended = |bed: &Self| bed.guests.iter().all(|guest| !bed.hosts.is_up(guest.host));
-        ensure!(self.until(TIMEOUT_MS, have_ended)?, "a guest does not end");
-        self.operate("compare the replicas", |cluster| async move {
-            ogee_torture::replicas::compare(&cluster).await.map(drop)
+        let guests = Vec::from_iter(self.guests.iter().map(|guest| guest.host));
+        self.join("the guests to exit", TIMEOUT_MS, &guests)?;
+        self.operate(0, "compare the replicas", async |client| {
+            ogee_torture::replicas::compare(&client).await.map(drop)
         })
     }
 
-    /// Heals the cluster if it can, and checks the history.
-    pub(super) fn finish(mut self) -> Result<RunSummary> {
+    /// Heals the cluster if it can, and checks all data.
+    pub(super) fn finish(mut self) -> Result<()> {
         if !self.has_lost_metadata {
             self.heal()?;
         }
-        self.guests.iter().try_for_each(|guest| self.hosts.kill(guest.host))?;
-        NODES.into_iter().chain(self.disks.clone()).try_for_each(|host| self.hosts.kill(host))?;
-        let histories: Vec<_> = self.guests.into_iter().map(|guest| guest.history).collect();
-        let checked = history::explained(|| ogee_torture::check_files(&histories))?;
-        Ok(RunSummary {
-            trace: self.hosts.net.trace(),
-            operations: checked.operations,
-            snapshots: checked.snapshots,
-            faults: std::mem::take(&mut self.faults.counts),
-            steps: self.steps,
-        })
+        self.cluster.shut_down()
     }
 }

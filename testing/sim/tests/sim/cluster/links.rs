@@ -4,7 +4,7 @@
 //! evenly, and what one cannot use goes to the others (max-min fairness). Senders fill the link's
 //! queue, so on a full link every byte waits that long. Nothing is lost.
 
-use crate::net::Host;
+use super::net::Host;
 use anyhow::{Result, ensure};
 use std::collections::BTreeMap;
 

@@ -6,11 +6,12 @@
 //! was not flushed. Clocks of hosts run at slightly different rates. A disk can be copied at any
 //! moment, since nobody runs then, and put back while its host is down.
 
-use crate::net::{self, Host, Net};
+use super::net::{self, Host, Net};
 use anyhow::{Context, Result, ensure};
 use ogee_chunkserver::store::{BLOCKS_FOLDER, check};
-use ogee_common::sim;
+use ogee_common::sim::{self, SimEvent};
 use ogee_disk::{DataDir, FaultPlan, MemStore, SimulatedDevice, SimulatedDisk};
+use send_wrapper::SendWrapper;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -24,10 +25,14 @@ use tokio::time::Instant;
 /// One step of time.
 pub(crate) const STEP_NS: u64 = 1_000_000;
 
-/// The main future of a process.
-pub(crate) type ProcessMain = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
+/// The time at which a simulation starts. It is well after 0, so that the initial lease of a fresh
+/// replica has already expired.
+pub(super) const START_NS: u64 = 1_000_000_000_000;
 
-/// What it needs to know to begin one: how often it has begun before.
+/// The main future of a process.
+pub(crate) type ProcessMain = Pin<Box<dyn Future<Output = Result<()>>>>;
+
+/// Creates the main future of a process, given how often its host has started before.
 pub(crate) type Begin = Box<dyn Fn(u32) -> ProcessMain>;
 
 struct Running {
@@ -79,6 +84,8 @@ pub(crate) struct Hosts {
     /// Where the folders of all hosts lie, and copies of them.
     root: PathBuf,
     copies: u32,
+    /// What the processes have recorded since the last [`Hosts::take_events`].
+    events: Vec<(Host, SimEvent)>,
 }
 
 fn new_plan(device: Option<Arc<SimulatedDevice>>) -> Arc<FaultPlan> {
@@ -90,18 +97,11 @@ fn new_plan(device: Option<Arc<SimulatedDevice>>) -> Arc<FaultPlan> {
 impl Hosts {
     /// None yet.
     pub(crate) fn new(net: Net, root: PathBuf) -> Self {
-        // Some time after the epoch: the first lease lies in the past of a fresh replica.
-        Self { net, now: 1_000_000_000_000, machines: BTreeMap::new(), root, copies: 0 }
-    }
-
-    /// Adds a host and starts it.
-    pub(crate) fn add(&mut self, host: Host, clock_rate: f64, begin: Begin) -> Result<()> {
-        self.add_stopped(host, clock_rate, begin);
-        self.start(host)
+        Self { net, now: START_NS, machines: BTreeMap::new(), root, copies: 0, events: vec![] }
     }
 
     /// Adds a host with an empty disk that is not started.
-    pub(crate) fn add_stopped(&mut self, host: Host, clock_rate: f64, begin: Begin) {
+    pub(super) fn add(&mut self, host: Host, clock_rate: f64, begin: Begin) {
         let disk = SimulatedDisk { faults: new_plan(None), meta: Arc::new(MemStore::new()) };
         let frozen = false;
         let may_end = false;
@@ -124,16 +124,17 @@ impl Hosts {
         self.machines.insert(host, machine);
     }
 
-    /// Puts the files of a host that has not started yet on a device. Returns its metadata store.
-    pub(crate) fn use_device(
-        &mut self,
-        host: Host,
-        device: Arc<SimulatedDevice>,
-    ) -> Result<Arc<MemStore>> {
+    /// Puts the files of a host that has not started yet on a device.
+    pub(super) fn use_device(&mut self, host: Host, device: Arc<SimulatedDevice>) -> Result<()> {
         let machine = self.machine(host)?;
         machine.device = Some(device);
         machine.disk.faults = new_plan(machine.device.clone());
-        Ok(machine.disk.meta.clone())
+        Ok(())
+    }
+
+    /// The store that replaces RocksDB on a host.
+    pub(crate) fn metadata_store(&mut self, host: Host) -> Result<Arc<MemStore>> {
+        Ok(self.machine(host)?.disk.meta.clone())
     }
 
     /// Copies a host's disk as a process that was killed now would leave it.
@@ -186,10 +187,12 @@ impl Hosts {
         machine.frozen = false;
         machine.may_end = false;
         let main = inside(wire, &machine.disk.clone(), || {
-            let main = (machine.begin)(begun);
+            // All runtimes share this thread, so a process need not be `Send`.
+            let main = SendWrapper::new((machine.begin)(begun));
             runtime.block_on(async { (tokio::spawn(main), Instant::now()) })
         });
         machine.running = Some(Running { runtime, main: main.0, start: main.1, steps: 0 });
+        collect_events(&mut self.events, host);
         Ok(())
     }
 
@@ -202,6 +205,7 @@ impl Hosts {
         inside(wire, &disk, || drop(running));
         // Failures were of that run.
         machine.disk.faults.clear();
+        collect_events(&mut self.events, host);
         self.check_chunk_store(host)
     }
 
@@ -242,7 +246,7 @@ impl Hosts {
     ///
     /// # Errors
     /// A process ended that had no reason.
-    pub(crate) fn step(&mut self) -> Result<()> {
+    pub(super) fn step(&mut self) -> Result<()> {
         self.now += STEP_NS;
         sim::set_ns(self.now);
         self.net.step(self.now);
@@ -269,11 +273,17 @@ impl Hosts {
                     running.runtime.block_on(async { tokio::time::sleep_until(until).await });
                 }
             });
+            collect_events(&mut self.events, *host);
             if running.main.is_finished() {
                 ended.push(*host);
             }
         }
         ended.into_iter().try_for_each(|host| self.ended(host))
+    }
+
+    /// Takes the recorded events, each with the host whose process recorded it.
+    pub(super) fn take_events(&mut self) -> Vec<(Host, SimEvent)> {
+        std::mem::take(&mut self.events)
     }
 
     fn ended(&mut self, host: Host) -> Result<()> {
@@ -297,6 +307,10 @@ impl Hosts {
     pub(crate) fn faults(&mut self, host: Host) -> Result<Arc<FaultPlan>> {
         Ok(self.machine(host)?.disk.faults.clone())
     }
+}
+
+fn collect_events(events: &mut Vec<(Host, SimEvent)>, host: Host) {
+    events.extend(sim::take_events().into_iter().map(|event| (host, event)));
 }
 
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // a small whole number

@@ -5,17 +5,12 @@ use super::disk::{Disk, Survey};
 use super::group::Group;
 use super::model::{Content, Page};
 use super::{DISK_BYTES, MDS, PROGRESS};
-use crate::hosts::{Hosts, STEP_NS, folder};
-use crate::invariants::{self, Invariants};
-use crate::net::Host;
-use crate::world::{chunkserver_config, mds_config};
+use crate::cluster::{ClusterSpec, DEFAULT_POOL, DiskSpec, Host, PoolSpec, Scenario, Setup};
+use crate::cluster::{SimCluster, SiteSpec};
 use anyhow::{Context, Result, ensure};
-use ogee_chunkserver::ChunkserverConfig;
-use ogee_common::sim;
+use ogee_common::sim::SimEvent;
 use ogee_disk::SimulatedDevice;
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::pending;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const FIRST_DISK: Host = 11;
@@ -38,8 +33,7 @@ struct CopyChange {
 }
 
 pub(super) struct ScaleModel {
-    pub(super) hosts: Hosts,
-    pub(super) invariants: Invariants,
+    pub(super) cluster: SimCluster,
     pub(super) board: Board,
     pub(super) group: Group,
     /// Without those that were destroyed.
@@ -52,19 +46,43 @@ pub(super) struct ScaleModel {
     pub(super) disk_bytes_per_second: u64,
     pub(super) guest: Host,
     next_client: Host,
-    root: PathBuf,
     changes: BTreeMap<Page, Vec<CopyChange>>,
 }
 
+impl Scenario for ScaleModel {
+    fn cluster(&mut self) -> &mut SimCluster {
+        &mut self.cluster
+    }
+
+    fn after_step(&mut self, events: &[SimEvent]) -> Result<()> {
+        let now = self.now();
+        for event in events {
+            self.group.record(now, *event);
+        }
+        if now.is_multiple_of(SURVEY_MS) {
+            self.survey_changed();
+        }
+        if now.is_multiple_of(RESTART_MS) {
+            for host in self.disks.keys().filter(|host| !self.away.contains(host)) {
+                if !self.cluster.hosts.is_up(*host) {
+                    self.group.note_disturbance();
+                    self.cluster.hosts.start(*host)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
 impl ScaleModel {
-    /// Starts the MDS.
-    pub(super) fn new(mut hosts: Hosts, root: &Path, board: Board) -> Result<Self> {
-        let config = mds_config(root, &[MDS], MDS, 0);
-        let run = async |config| Ok(ogee_mds::run(config, pending()).await?);
-        hosts.add(MDS, 1.0, Box::new(move |_| Box::pin(run(config.clone()))))?;
+    /// Starts the MDS. The pool's disks are added later.
+    pub(super) fn new(setup: Setup, board: Board) -> Result<Self> {
+        let site = SiteSpec {
+            is_rebalance_paused: true,
+            ..SiteSpec::new(&[MDS], vec![PoolSpec::new(DEFAULT_POOL, 3, 1, &[])])
+        };
         Ok(Self {
-            hosts,
-            invariants: Invariants::default(),
+            cluster: SimCluster::start(setup, ClusterSpec::of(site))?,
             board,
             group: Group::default(),
             disks: BTreeMap::new(),
@@ -74,40 +92,38 @@ impl ScaleModel {
             disk_bytes_per_second: 0,
             guest: 0,
             next_client: FIRST_CLIENT,
-            root: root.to_owned(),
             changes: BTreeMap::new(),
         })
     }
 
     pub(super) const fn now(&self) -> u64 {
-        self.hosts.now / STEP_NS
+        self.cluster.now()
     }
 
     /// Starts a chunkserver on a new disk.
     pub(super) fn add_disk(&mut self, free_bytes: u64) -> Result<Host> {
         let host = self.next_disk;
         self.next_disk += 1;
-        let usual = chunkserver_config(&self.root, &[MDS], host);
-        let config = ChunkserverConfig { capacity_bytes: None, ..usual };
-        let run = async |config| Ok(ogee_chunkserver::run(config, pending()).await?);
-        self.hosts.add_stopped(host, 1.0, Box::new(move |_| Box::pin(run(config.clone()))));
         let device = Arc::new(SimulatedDevice::new(DISK_BYTES));
         device.leave_free(free_bytes);
         device.set_bandwidth(self.disk_bytes_per_second);
-        let meta = self.hosts.use_device(host, device.clone())?;
-        self.disks.insert(host, Disk::new(&folder(&self.root, host), device, meta));
-        self.hosts.start(host).map(|()| host)
+        let spec =
+            DiskSpec { device: Some(device.clone()), capacity_bytes: None, ..DiskSpec::new(host) };
+        self.cluster.add_disk(0, 0, spec)?;
+        let meta = self.cluster.hosts.metadata_store(host)?;
+        self.disks.insert(host, Disk::new(&self.cluster.folder_of(host), device, meta));
+        Ok(host)
     }
 
     /// Starts a client on a new host.
     pub(super) fn start<F>(&mut self, main: impl Fn(Board) -> F + 'static) -> Result<Host>
     where
-        F: Future<Output = Result<()>> + Send + 'static,
+        F: Future<Output = Result<()>> + 'static,
     {
         let host = self.next_client;
         self.next_client += 1;
         let board = self.board.clone();
-        self.hosts.add(host, 1.0, Box::new(move |_| Box::pin(main(board.clone())))).map(|()| host)
+        self.cluster.spawn(host, move || main(board.clone())).map(|()| host)
     }
 
     pub(super) fn start_guest(&mut self, seed: u64) -> Result<()> {
@@ -116,9 +132,9 @@ impl ScaleModel {
     }
 
     /// Waits until a client has ended.
-    pub(super) fn join(&mut self, client: Host, what: &str) -> Result<()> {
+    pub(super) fn wait_for_exit(&mut self, client: Host, what: &str) -> Result<()> {
         ensure!(
-            self.within(CLIENT_LIMIT_MS, |world| !world.hosts.is_up(client))?,
+            self.within(CLIENT_LIMIT_MS, |world| !world.cluster.hosts.is_up(client))?,
             "{PROGRESS}: {what} does not end; the last refusal was {:?}",
             self.board.lock().said
         );
@@ -128,42 +144,7 @@ impl ScaleModel {
     pub(super) fn command(&mut self, command: Command) -> Result<()> {
         let what = format!("the command {command:?}");
         let operator = self.start(move |board| clients::operator(board, command.clone()))?;
-        self.join(operator, &what)
-    }
-
-    /// Lets time pass until something is true; false if that takes too long.
-    pub(super) fn within(&mut self, ms: u64, done: impl Fn(&Self) -> bool) -> Result<bool> {
-        let end = self.now() + ms;
-        while !done(self) {
-            if self.now() >= end {
-                return Ok(false);
-            }
-            self.pass(10)?;
-        }
-        Ok(true)
-    }
-
-    pub(super) fn pass(&mut self, ms: u64) -> Result<()> {
-        for _ in 0..ms {
-            self.hosts.step()?;
-            for event in sim::take_events() {
-                self.hosts.net.note(invariants::parts(&event));
-                self.invariants.record(event)?;
-                self.group.record(self.now(), event);
-            }
-            if self.now().is_multiple_of(SURVEY_MS) {
-                self.survey_changed();
-            }
-            if self.now().is_multiple_of(RESTART_MS) {
-                for host in self.disks.keys().filter(|host| !self.away.contains(host)) {
-                    if !self.hosts.is_up(*host) {
-                        self.group.note_disturbance();
-                        self.hosts.start(*host)?;
-                    }
-                }
-            }
-        }
-        Ok(())
+        self.wait_for_exit(operator, &what)
     }
 
     pub(super) fn hosts_where(&self, is_meant: impl Fn(&Disk) -> bool) -> Vec<Host> {
@@ -200,7 +181,7 @@ impl ScaleModel {
     }
 
     pub(super) fn destroy(&mut self, host: Host) -> Result<()> {
-        self.hosts.power_off(host, &mut |_| 0)?;
+        self.cluster.destroy_disk(host)?;
         self.away.remove(&host);
         let disk = self.disks.remove(&host).context("no such disk")?;
         self.note_changes(host, &disk.survey, "was destroyed with");
@@ -268,7 +249,7 @@ impl ScaleModel {
                 let applied = self.group.applied(replica);
                 format!("replica {replica}, applied {applied}, checkpoint {}", survey.checkpoint)
             });
-            if let Some(error) = &self.hosts.machine(*host)?.last_error {
+            if let Some(error) = &self.cluster.hosts.machine(*host)?.last_error {
                 text += &format!("; its process last ended with: {error}");
             }
         }

@@ -2,17 +2,16 @@
 //!
 //! | invariant | source | file |
 //! | --- | --- | --- |
-//! | the history is explained: linearizable sectors, fences, durable acknowledgements over power cuts, exact snapshots, forks | promises in `testing/history/src` | `history.rs` |
+//! | the history is explained: linearizable sectors, fences, durable acknowledgements over power cuts, exact snapshots, forks | promises in `testing/history/src` | `../history.rs` |
 //! | one leader per term and group | Raft, election safety | `one_leader.rs` |
 //! | what is applied at an index is the same on all replicas and for ever | Raft, state machine safety | `committed.rs` |
 //! | an entry is applied only after a majority has flushed it | Raft, commit rule | `flushed.rs` |
 //! | no replica that votes in its group is deleted, unless it is damaged | `docs/internals/invariants.md`, "unknown is not garbage" | `needed.rs` |
 //! | replicas are equal at the end | `server/chunkserver/src/store/mod.rs` | compared by the administrator (`testing/torture/src/replicas.rs`) |
-//! | a process ends only for a reason; none panics | STYLE | `hosts.rs` |
+//! | a process ends only for a reason; none panics | STYLE | `../hosts.rs` |
 
 pub(crate) mod committed;
 pub(crate) mod flushed;
-pub(crate) mod history;
 pub(crate) mod needed;
 pub(crate) mod one_leader;
 

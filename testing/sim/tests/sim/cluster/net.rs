@@ -9,7 +9,7 @@
 //! that down. After [`Net::set_links`], bytes wait in bounded socket buffers, and arrive bit by bit
 //! as the links carry them.
 
-use crate::links::{Flow, Links};
+use super::links::{Flow, Links};
 use bytes::{Buf, Bytes};
 use ogee_proto::net::{Connecting, Pipe, Port, Wire};
 use rand::rngs::StdRng;
@@ -236,9 +236,8 @@ impl Net {
 
     /// Each client takes one of the first three chunkservers to be on its own host, and reads from
     /// it. Their link can still fail like any other.
-    pub(crate) fn with_local_clients(self) -> Self {
+    pub(crate) fn enable_local_reads(&self) {
         self.lock().has_local_clients = true;
-        self
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -261,7 +260,7 @@ impl Net {
     }
 
     /// Time passes: what is due arrives.
-    pub(crate) fn step(&self, now: u64) {
+    pub(super) fn step(&self, now: u64) {
         let mut state = self.lock();
         state.now = now;
         let state = &mut *state;
