@@ -2,11 +2,13 @@
 //! simulated network, clock and disk, and a seed determines everything that happens.
 //!
 //! There is one simulated cluster, in `cluster/`. A *profile* describes the cluster that it needs,
-//! adds actors, and runs a script. Most profiles are presets that aim faults at one mechanism.
+//! adds actors, and runs a script. The default profile, `mixed`, draws its features from the
+//! seed. The others are presets that aim faults at one mechanism.
 //!
 //! | file | contents |
 //! | --- | --- |
 //! | `runs.rs`, `profiles.rs` | the command line, the tests, and the injected bugs |
+//! | `mixed/` | all features together, with an oracle for the full contents of every copy |
 //! | `workload.rs`, `operator.rs` | actors that several presets share |
 //! | `races.rs`, `race_clients.rs` | `faults`: random faults, and races with old leaders and slow writes |
 //! | `disasters.rs` | disks that come back outdated, empty or twice; replicas that move |
@@ -30,6 +32,7 @@ mod disasters;
 mod healing;
 mod lazy;
 mod mirror;
+mod mixed;
 mod nvme;
 mod operator;
 mod overload;

@@ -1,16 +1,17 @@
 //! The profiles by name. Each describes a cluster, adds actors, and runs a script on it.
 
 use crate::cluster::Setup;
-use crate::{copying, disasters, healing, lazy, mirror, nvme, overload, ownership};
+use crate::{copying, disasters, healing, lazy, mirror, mixed, nvme, overload, ownership};
 use crate::{partial, pool_moves, races, two_hosts};
 use anyhow::Result;
 
 /// The profile that runs unless another one is named.
-pub(crate) const DEFAULT: &str = "faults";
+pub(crate) const DEFAULT: &str = "mixed";
 
 type Run = fn(Setup) -> Result<()>;
 
-const PROFILES: [(&str, Run); 13] = [
+const PROFILES: [(&str, Run); 14] = [
+    ("mixed", mixed::run),
     ("faults", races::run),
     ("disasters", |setup| disasters::run(setup, None)),
     ("failover", disasters::run_failover),

@@ -8,9 +8,9 @@
 
 use crate::cluster::invariants::{FOLLOWER_READS, flushed};
 use crate::cluster::{Coverage, Setup, links};
-use crate::{healing, overload, profiles};
-use anyhow::{Context, Result, bail, ensure};
-use clap::Parser;
+use crate::{healing, mixed, overload, profiles};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::{Parser, ValueEnum};
 use libtest_mimic::{Arguments, Trial};
 use ogee_common::sim::InjectedBug;
 use std::collections::BTreeMap;
@@ -23,6 +23,9 @@ const SEEDS: u64 = 200;
 /// Each test runs this many seeds; `make sim` runs more.
 const FAULT_SEEDS: u64 = 10;
 const DISASTER_SEEDS: u64 = 3;
+const MIXED_SEEDS: u64 = 10;
+/// Enough seeds of the mixed profile to include every action.
+const QUICK_SEEDS: u64 = 50;
 /// The injected bugs: name, and the profile in which they are looked for.
 const BUGS: [(&str, InjectedBug, &str); 36] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, "faults"),
@@ -85,6 +88,18 @@ fn parse_names(names: &[&str]) -> Result<(&'static str, Option<InjectedBug>)> {
     Ok((profile.unwrap_or(own), injected.map(|(_, bug, _)| *bug)))
 }
 
+/// The values that an environment variable lists, separated by commas.
+pub(crate) fn names_in<T: ValueEnum>(variable: &str) -> Result<Vec<T>> {
+    let parse = |name| {
+        T::from_str(name, false).map_err(|_| {
+            let all = T::value_variants().iter().filter_map(T::to_possible_value);
+            let all = Vec::from_iter(all.map(|value| value.get_name().to_owned()));
+            anyhow!("{variable} contains {name:?}; choose from {}", all.join(","))
+        })
+    };
+    std::env::var(variable).unwrap_or_default().split_terminator(',').map(parse).collect()
+}
+
 /// Reads the command line and does it.
 ///
 /// # Errors
@@ -124,9 +139,7 @@ struct SeedRange {
     /// Inject this bug, and succeed once a seed finds it
     #[arg(long)]
     bug: Option<String>,
-    /// faults, disasters, failover, partial, healing, ownership, two-hosts,
-    /// lazy, copying, mirror, pool-moves, nvme, overload, or the name of
-    /// one disaster or overload scenario
+    /// Run this profile instead of the default one; an unknown name lists all names
     #[arg(long)]
     profile: Option<String>,
 }
@@ -135,33 +148,52 @@ fn trial(name: &str, test: impl FnOnce() -> Result<()> + Send + 'static) -> Tria
     Trial::test(name.replace('-', "_"), || test().map_err(|error| format!("{error:#}").into()))
 }
 
+/// Each profile, with the number of its tests in `make test-system` and of the seeds in each test.
+const BATCHES: [(&str, u64, u64); 12] = [
+    ("mixed", 6, MIXED_SEEDS),
+    ("faults", 6, FAULT_SEEDS),
+    ("disasters", 4, DISASTER_SEEDS),
+    ("partial", 3, FAULT_SEEDS),
+    ("healing", 4, FAULT_SEEDS),
+    ("ownership", 2, FAULT_SEEDS),
+    ("copying", 2, DISASTER_SEEDS),
+    ("two-hosts", 1, FAULT_SEEDS),
+    ("lazy", 2, DISASTER_SEEDS),
+    ("mirror", 2, DISASTER_SEEDS),
+    ("pool-moves", 1, FAULT_SEEDS),
+    ("nvme", 1, FAULT_SEEDS),
+];
+
+/// The tests of `make test`, whose names begin with `quick::`.
+fn quick_trials() -> Vec<Trial> {
+    let mut trials = vec![trial("quick::mixed_seeds_take_every_action", || {
+        // Other seeds than those of `make test-system`.
+        let summaries =
+            run_seeds(1001, QUICK_SEEDS, 1, &["mixed"])?.into_values().collect::<String>();
+        let is_missing = |name: &&str| !summaries.contains(&format!("{name:?}:"));
+        let missing = Vec::from_iter(mixed::action_names().filter(is_missing));
+        ensure!(missing.is_empty(), "no seed has carried out {missing:?}");
+        Ok(())
+    })];
+    for (profile, ..) in BATCHES {
+        trials.push(trial(&format!("quick::{profile}_passes_and_repeats_itself"), move || {
+            let seeds = if profile == "mixed" { 5 } else { 1 };
+            let [first, second] = [(); 2].map(|()| run_seeds(1, seeds, 1, &[profile]));
+            ensure!(first? == second?, "two runs of the same seed differ");
+            Ok(())
+        }));
+    }
+    trials
+}
+
 fn trials() -> Vec<Trial> {
-    let mut system_tests = vec![];
-    for (profile, batches, seeds) in [
-        ("faults", 6, FAULT_SEEDS),
-        ("disasters", 4, DISASTER_SEEDS),
-        ("partial", 3, FAULT_SEEDS),
-        ("healing", 4, FAULT_SEEDS),
-        ("ownership", 2, FAULT_SEEDS),
-        ("copying", 2, DISASTER_SEEDS),
-        ("two-hosts", 1, FAULT_SEEDS),
-        ("lazy", 2, DISASTER_SEEDS),
-        ("mirror", 2, DISASTER_SEEDS),
-        ("pool-moves", 1, FAULT_SEEDS),
-        ("nvme", 1, FAULT_SEEDS),
-    ] {
+    let mut system_tests = quick_trials();
+    for (profile, batches, seeds) in BATCHES {
         for from in (0..batches).map(|batch| 1 + batch * seeds) {
             let name = format!("{profile}::seeds_{from}_to_{}", from + seeds - 1);
             system_tests
                 .push(trial(&name, move || run_seeds(from, seeds, 1, &[profile]).map(drop)));
         }
-        system_tests.push(trial(&format!("{profile}::a_seed_repeats_itself"), move || {
-            ensure!(
-                run_seeds(1, 1, 1, &[profile])? == run_seeds(1, 1, 1, &[profile])?,
-                "the traces differ"
-            );
-            Ok(())
-        }));
     }
     system_tests.push(trial("failover::a_guest_waits_only_briefly", || {
         run_seeds(1, DISASTER_SEEDS, 1, &["failover"]).map(drop)
@@ -183,6 +215,7 @@ fn trials() -> Vec<Trial> {
     }
     let unit_tests = [
         trial("the_majority_check_is_exact", flushed::test_the_check),
+        trial("the_timeline_rejects_wrong_copies", mixed::test_the_oracle),
         trial("connections_share_links_evenly", links::test_the_sharing),
     ];
     system_tests.into_iter().map(|test| test.with_ignored_flag(true)).chain(unit_tests).collect()
@@ -256,9 +289,9 @@ fn start(seed: u64, names: &[&str]) -> Result<(bool, String)> {
     Ok((done.status.success(), text))
 }
 
-fn trace_of(text: &str) -> Option<u64> {
-    let line = text.lines().find(|line| line.starts_with("trace "))?;
-    u64::from_str_radix(line.split(' ').nth(1)?, 16).ok()
+/// The line with a run's trace hash and its counts.
+fn summary_of(text: &str) -> Option<String> {
+    text.lines().find(|line| line.starts_with("trace ")).map(str::to_owned)
 }
 
 /// Runs seeds until all are done or one of them ends the search.
@@ -290,15 +323,15 @@ fn for_each_seed(
     })
 }
 
-/// Runs seeds that must hold; the traces by seed.
-fn run_seeds(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMap<u64, u64>> {
+/// Runs seeds that must pass, and returns the summary of each.
+fn run_seeds(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMap<u64, String>> {
     let failed = Mutex::new(BTreeMap::new());
     let traces = Mutex::new(BTreeMap::new());
     let operations = AtomicU64::new(0);
     let done = AtomicU64::new(0);
     let with_follower_reads = AtomicU64::new(0);
     for_each_seed(from, seeds, jobs, names, &|seed, passed, text| {
-        if let Some(trace) = trace_of(text).filter(|_| passed) {
+        if let Some(trace) = summary_of(text).filter(|_| passed) {
             traces.lock().unwrap_or_else(PoisonError::into_inner).insert(seed, trace);
             let count = text
                 .split("operations ")

@@ -19,7 +19,7 @@ use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What the cluster shall do with a process.
+/// What the cluster shall do with the process of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Order {
     Kill,
@@ -27,14 +27,24 @@ pub(crate) enum Order {
     Freeze,
     /// Kills the process and loses a random part of what it had not flushed.
     PowerOff,
-    /// Starts the process once, unless it is running.
+    /// Thaws the process, or starts it once.
     Start,
     /// Thaws or starts the process, and starts it again whenever it exits by itself.
     Run,
     /// Like SIGTERM. Only gateways support it.
     Stop,
+    /// Makes each of the next `count` flushes of its log take `ms` milliseconds longer.
+    DelayFlushes {
+        ms: u64,
+        count: u64,
+    },
     /// Powers a chunkserver off and removes it from the cluster permanently.
     Destroy,
+    /// Tells the invariants that this chunkserver will soon form the copyset alone, under a new
+    /// replica id, and will then commit whatever it has flushed.
+    ExpectSalvage {
+        copyset: u32,
+    },
     /// Adds a chunkserver with an empty disk on this host.
     AddDisk {
         site: usize,

@@ -312,16 +312,16 @@ impl Faults {
     /// wait for the leader's flush.
     pub(crate) fn slow_down_some_flushes(&self, hosts: &mut Hosts) -> Result<()> {
         for (order, host) in (1..).zip(self.victims().chunkservers) {
-            hosts.faults(host)?.add(FaultRule {
-                op: DiskOp::Sync,
-                path_contains: "segment-".to_owned(),
-                skip: 20 * order,
-                times: 8,
-                fault: Fault::Delay(Duration::from_millis(15)),
-            });
+            hosts.faults(host)?.add(delayed_flushes(20 * order, 8, 15));
         }
         Ok(())
     }
+}
+
+/// A rule that delays `times` flushes of a server's log by `ms` each, after skipping the first ones.
+pub(super) fn delayed_flushes(skip: u64, times: u64, ms: u64) -> FaultRule {
+    let fault = Fault::Delay(Duration::from_millis(ms));
+    FaultRule { op: DiskOp::Sync, path_contains: "segment-".to_owned(), skip, times, fault }
 }
 
 fn undo(hosts: &mut Hosts, what: Later) -> Result<()> {

@@ -27,8 +27,8 @@ mod net;
 mod scenario;
 mod spec;
 
-pub(crate) use control::{Control, Order};
-pub(crate) use daemons::gateway_name;
+pub(crate) use control::{Control, Order, wrapping_key};
+pub(crate) use daemons::{REPOSITORY, gateway_name};
 pub(crate) use faults::{FaultBias, FaultSchedule, FaultTargets, Faults};
 pub(crate) use history::{Coverage, Histories};
 pub(crate) use hosts::{DiskCopy, Hosts, address, folder};
@@ -243,7 +243,13 @@ impl SimCluster {
             Order::Kill => self.hosts.kill(host)?,
             Order::Freeze => self.hosts.machine(host)?.frozen = true,
             Order::PowerOff => self.power_off(host)?,
-            Order::Start => self.hosts.start(host)?,
+            Order::Start => {
+                self.hosts.machine(host)?.frozen = false;
+                self.hosts.start(host)?;
+            }
+            Order::DelayFlushes { ms, count } => {
+                self.hosts.faults(host)?.add(faults::delayed_flushes(0, count, ms));
+            }
             Order::Stop => self.control.lock().asked_to_stop.extend([host]),
             Order::Run => {
                 self.control.lock().asked_to_stop.remove(&host);
@@ -251,6 +257,9 @@ impl SimCluster {
                 self.supervised.insert(host);
             }
             Order::Destroy => self.destroy_disk(host)?,
+            Order::ExpectSalvage { copyset } => {
+                self.invariants[self.sites[&host]].salvage_without_loss(copyset.into());
+            }
             Order::AddDisk { site, pool } => self.add_disk(site, pool, DiskSpec::new(host))?,
         }
         Ok(())

@@ -45,7 +45,7 @@ const SET_UP_MS: u64 = 20_000;
 /// Runs one seed of the profile. A violation comes with the story of its page and the state of all
 /// replicas.
 pub(crate) fn run(mut setup: Setup) -> Result<()> {
-    let left_out = FaultKind::left_out()?;
+    let left_out: Vec<FaultKind> = crate::runs::names_in("OGEE_SIM_WITHOUT")?;
     let has = |kind| !left_out.contains(&kind);
     let mut rng = StdRng::seed_from_u64(setup.rng.random());
     let model = Model::new(rng.random_bool(0.5) && has(FaultKind::EqualChecksums));

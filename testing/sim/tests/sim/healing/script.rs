@@ -5,15 +5,12 @@
 
 use super::model::{Change, HOT_PAGES, Page, ROW_PAGES, ROWS};
 use crate::cluster::Host;
-use anyhow::{Result, anyhow};
 use clap::ValueEnum;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-/// Names the kinds to leave out, separated by commas.
-const WITHOUT_VARIABLE: &str = "OGEE_SIM_WITHOUT";
-
+/// `OGEE_SIM_WITHOUT` names the kinds to leave out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum FaultKind {
     Bandwidth,
@@ -31,20 +28,6 @@ pub(super) enum FaultKind {
     Moves,
     DeadDisks,
     Losses,
-}
-
-impl FaultKind {
-    pub(super) fn left_out() -> Result<Vec<Self>> {
-        let parse = |name| {
-            Self::from_str(name, false).map_err(|_| {
-                let all = Self::value_variants().iter().filter_map(Self::to_possible_value);
-                let all: Vec<String> = all.map(|kind| kind.get_name().to_owned()).collect();
-                anyhow!("{WITHOUT_VARIABLE} has {name:?}; choose from {}", all.join(","))
-            })
-        };
-        let names = std::env::var(WITHOUT_VARIABLE).unwrap_or_default();
-        names.split_terminator(',').map(parse).collect()
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

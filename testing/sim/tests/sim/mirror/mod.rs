@@ -9,6 +9,8 @@ mod script;
 mod site;
 mod timeline;
 
+pub(crate) use site::{PEER, pair};
+
 use crate::cluster::{ClusterSpec, Control, DEFAULT_POOL, FaultSchedule, FaultTargets, Host};
 use crate::cluster::{Order, PoolSpec, Scenario, Setup, SimCluster, SiteSpec};
 use anyhow::Result;

@@ -52,6 +52,11 @@ impl Invariants {
         self.flushed.salvage(group);
     }
 
+    /// Like [`Invariants::salvage`], for a survivor that has every committed entry.
+    pub(crate) fn salvage_without_loss(&mut self, group: u64) {
+        self.flushed.salvage(group);
+    }
+
     /// The disks of all replicas of a group were exchanged: it has another past now.
     pub(crate) fn forget(&mut self, group: u64) {
         self.leaders.forget(group);

@@ -1,0 +1,111 @@
+//! Changes to the disks of the default pool.
+
+use super::super::operator::{Operator, POLL, TIMEOUT};
+use super::{Outcome, mirrors, unless_in_use};
+use crate::cluster::{DEFAULT_POOL, Host, Order};
+use crate::operator::{at_last, host_of};
+use anyhow::{Result, ensure};
+use ogee_common::clock;
+use ogee_proto::mds as m;
+use rand::RngExt;
+use rand::seq::SliceRandom;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Long enough for an election, and for the remaining follower to catch up.
+const CATCH_UP: Duration = Duration::from_secs(4);
+
+async fn set_pool(op: &Operator, site: usize, replicas: usize) -> Result<Option<m::Pool>> {
+    let (mds, replicas) = (op.mds(site), Some(u32::try_from(replicas)?));
+    let request = m::SetPoolRequest { name: DEFAULT_POOL.into(), replicas, copysets: None };
+    op.control.log(format_args!("{request:?} at site {site}"));
+    unless_in_use(op, at_last(|| mds.set_pool(request.clone())).await)
+}
+
+/// Begins to add or remove replicas, and does not wait for that.
+pub(super) async fn set_replicas(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let site = op.rng.random_range(0..op.clients.len());
+    let replicas = op.rng.random_range(1..=op.control.site(site).pools[0].disks.len());
+    Ok(set_pool(op, site, replicas).await?.into())
+}
+
+/// Waits until every chunkserver of the default pool has a current replica of each of its copysets.
+async fn wait_until_replicated(op: &Operator, site: usize, disks: &[Host]) -> Result<()> {
+    let (mds, began) = (op.mds(site), clock::now());
+    set_pool(op, site, disks.len()).await?;
+    loop {
+        let status = at_last(|| mds.cluster_status()).await?;
+        let pools = at_last(|| mds.list_pools()).await?.pools;
+        if status.moves + status.moves_waiting + status.copysets_degraded == 0
+            && status.copysets_with_leader == status.copysets
+            && pools.iter().all(|pool| pool.copysets_changing == 0)
+        {
+            return Ok(());
+        }
+        ensure!(began.elapsed() < TIMEOUT, "the pool does not recover: {:#?}", status.problems);
+        sleep(POLL).await;
+    }
+}
+
+/// Destroys all disks of the default pool but one, declares them lost, and replaces them.
+///
+/// The disks die one after the other, so every committed write is on the survivor, and all data must
+/// be intact. Ogee cannot know that, and must take all precautions of a real loss, while moves,
+/// syncs and backups are running. The preset `healing` covers survivors that are behind.
+pub(super) async fn declare_loss(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let site = op.rng.random_range(0..op.clients.len());
+    let mds = op.mds(site);
+    let mut disks = op.control.site(site).pools[0].chunkservers();
+    op.control.pause_faults(true);
+    // A declared loss ends all attaches.
+    for vm in op.live_vms() {
+        if op.vms[vm].site == site {
+            op.shut_down(vm).await?;
+        }
+    }
+    // Status takes a moment to notice what the last faults have done.
+    sleep(CATCH_UP).await;
+    wait_until_replicated(op, site, &disks).await?;
+    disks.shuffle(&mut op.rng);
+    let lost = disks.split_off(1);
+    for host in &lost {
+        op.control.note("destroy", host);
+        op.control.order(&[*host], Order::Destroy);
+        sleep(CATCH_UP).await;
+    }
+    op.excuse_tasks(|task| task.site == site);
+    let known = at_last(|| mds.list_chunkservers()).await?.chunkservers;
+    let is_lost = |it: &&m::Chunkserver| host_of(&it.addr).is_some_and(|host| lost.contains(&host));
+    let chunkservers = known.iter().filter(is_lost).map(|it| it.id).collect();
+    for copyset in at_last(|| mds.list_copysets()).await?.copysets {
+        if copyset.replicas.iter().any(|replica| host_of(&replica.addr) == Some(disks[0])) {
+            op.control.order(&disks, Order::ExpectSalvage { copyset: copyset.id });
+        }
+    }
+    let request = m::DeclareLostRequest { chunkservers, ..Default::default() };
+    let began = clock::now();
+    // The MDS refuses until the disks have been silent for long enough.
+    let reply = loop {
+        match mds.declare_lost(request.clone()).await {
+            Ok(reply) => break reply,
+            Err(error) => ensure!(began.elapsed() < TIMEOUT, "declare the loss: {error}"),
+        }
+        sleep(POLL).await;
+    };
+    ensure!(reply.lost.is_empty(), "copysets {:?} were given up despite a survivor", reply.lost);
+    for _ in &lost {
+        op.control.order(&[op.next_disk], Order::AddDisk { site, pool: 0 });
+        disks.push(op.next_disk);
+        op.next_disk += 1;
+    }
+    // A secondary that the loss may have damaged cannot be promoted until it was copied again.
+    for vm in op.live_vms() {
+        if op.vms[vm].is_mirrored() {
+            mirrors::sync(op, vm).await?;
+        }
+        op.audit_again(vm).await?;
+    }
+    sleep(CATCH_UP).await;
+    op.control.pause_faults(false);
+    Ok(Outcome::Done)
+}
