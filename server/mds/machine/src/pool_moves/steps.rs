@@ -158,11 +158,14 @@ fn keep_copy(
 }
 
 /// Gives the target the layer and the size for a copy of `snapshot`.
+///
+/// A layer of the target must never shrink. No copy reaches beyond the end of its snapshot, so the
+/// old data there would remain, and would reappear when the volume grows. The volume's own layers can
+/// shrink, because a mirror zeroes the end of a secondary after a rollback at the primary.
 fn prepare_target(tx: &mut Tx<'_>, row: &mut PoolMoveRow, snapshot: &SnapshotRow) -> Step<()> {
-    if row.layer.replace(snapshot.layer).is_some_and(|layer| layer != snapshot.layer) {
-        // A restore in place may have zeroed what lies behind its end, and no copy reaches there.
-        let parent = copied_before(tx, snapshot, row.target)?
-            .filter(|(_, copy)| copy.size_bytes <= snapshot.size_bytes);
+    let shrinks = snapshot.size_bytes < tx.expect::<VolumeRow>(&row.target)?.size_bytes;
+    if row.layer.replace(snapshot.layer).is_some_and(|layer| layer != snapshot.layer || shrinks) {
+        let parent = copied_before(tx, snapshot, row.target)?;
         let old = match &parent {
             Some((original, copy)) => {
                 pin(tx, *original)?;
@@ -185,8 +188,8 @@ fn prepare_target(tx: &mut Tx<'_>, row: &mut PoolMoveRow, snapshot: &SnapshotRow
     Ok(())
 }
 
-/// The nearest snapshot that `snapshot` descends from and that `target` has, and its copy. That is
-/// mostly its layer's parent. But the snapshots of a former standby alternate between layers.
+/// The nearest ancestor of `snapshot` that is no larger and that `target` has, and its copy. This is
+/// usually the parent of its layer, but the snapshots of a former secondary alternate between layers.
 fn copied_before(
     tx: &Tx<'_>,
     snapshot: &SnapshotRow,
@@ -197,8 +200,10 @@ fn copied_before(
     let parent = tx.expect::<LayerRow>(&snapshot.layer)?.parent;
     let parent = parent.map(|at| tx.expect::<LayerSnapshotRow>(&(at.layer, at.seq))).transpose()?;
     for LayerSnapshotRow(original) in earlier.chain(parent) {
-        if let Some(SnapshotCopyRow(copy)) = tx.get(&original)? {
-            let copy: SnapshotRow = tx.expect(&copy)?;
+        if let Some(SnapshotCopyRow(copy)) = tx.get(&original)?
+            && let copy = tx.expect::<SnapshotRow>(&copy)?
+            && copy.size_bytes <= snapshot.size_bytes
+        {
             // A template may be moving too.
             return Ok((copy.volume == target).then_some((original, copy)));
         }

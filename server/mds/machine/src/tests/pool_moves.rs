@@ -191,6 +191,28 @@ fn snapshots_that_alternate_between_layers_are_not_copied_in_full() {
 }
 
 #[test]
+fn a_smaller_snapshot_is_not_copied_over_a_larger_one_of_the_same_layer() {
+    let (mut b, large) = two_pools();
+    // This is what a mirror does to a secondary whose primary was rolled back to a smaller size.
+    let mut tx = Tx::new(&*b.store);
+    let (volume, row) = b.row("t/a");
+    tx.put(&volume, &VolumeRow { size_bytes: GIB / 2, ..row });
+    b.store.write(tx.into_batch(), Durability::Deferred).expect("written");
+    let small = b.ready_snapshot("t/a", Some("small"));
+    b.run(Command::ExtendVolume { path: "t/a".into(), size_bytes: GIB }).expect("grown");
+    let grown = b.ready_snapshot("t/a", Some("grown"));
+
+    let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+    let steps = [0, large.0, small.0].map(|copied| {
+        let step = worker.advance(&mut b, copied, None);
+        ((step.snapshot, step.base), MoveWorker::target(&b, &step).layer)
+    });
+    assert_eq!(steps.map(|(copy, _)| copy), [(large.0, 0), (small.0, 0), (grown.0, small.0)]);
+    let [large_layer, small_layer, grown_layer] = steps.map(|(_, layer)| layer);
+    assert!(large_layer != small_layer && small_layer == grown_layer);
+}
+
+#[test]
 fn only_a_worker_attaches_the_target() {
     let (mut b, _) = two_pools();
     MoveWorker::start(&mut b, "t/a", "q");
