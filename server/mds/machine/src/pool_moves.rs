@@ -316,9 +316,9 @@ pub(crate) fn follow(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> St
     }
     for id in Vec::from_iter(tx.changed_keys::<mirrors::MirrorRow>()) {
         if let Some(row) = tx.get::<PoolMoveRow>(&id)?
-            && mirrors::is_standby(tx, id)?
+            && let Some(why) = conflict_with_mirror(tx, id, &row)?
         {
-            fail(tx, &row, &PoolMoveRefusal::Standby.to_string(), now_unix_ms)?;
+            fail(tx, &row, &why, now_unix_ms)?;
         }
     }
     // An old wrapping of the key must not live on in the target.
@@ -342,6 +342,22 @@ pub(crate) fn follow(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> St
         }
     }
     Ok(())
+}
+
+/// Why a move cannot continue after the volume's mirror has changed, if there is a reason.
+fn conflict_with_mirror(tx: &Tx<'_>, id: VolumeId, row: &PoolMoveRow) -> Step<Option<String>> {
+    let Some(mirror) = tx.get::<mirrors::MirrorRow>(&id)? else { return Ok(None) };
+    if mirror.is_standby() {
+        return Ok(Some(PoolMoveRefusal::Standby.to_string()));
+    }
+    // The leader's lock on the volume normally prevents this, but not across a change of leaders.
+    for point in &mirror.points {
+        if steps::has_skipped(tx, row, point.snapshot)? {
+            let why = "its mirror needs a snapshot that was not copied; start the move again";
+            return Ok(Some(why.to_owned()));
+        }
+    }
+    Ok(None)
 }
 
 /// Fails the moves of which either side may have lost writes. A salvage marks all such layers.

@@ -57,13 +57,22 @@ pub fn is_only_head_left(tx: &Tx<'_>, volume: VolumeId, row: &PoolMoveRow) -> St
     Ok(row.copying.is_none() && pending(tx, volume, row)?.is_empty())
 }
 
-/// Whether the base is a snapshot of the head, with its present size. Only then can the head be
-/// copied: a later step would not undo a copy on any other base.
+/// Whether the base is the newest snapshot of the head, and has its present size.
+///
+/// Only then may the head be copied, because a failed switch leaves the head's pages in the target,
+/// and only the copy of a snapshot that is newer than those pages overwrites them all. Hidden
+/// snapshots count even if nothing needs them yet, since a mirror may pin one at any time.
 pub fn is_based_on_head(tx: &Tx<'_>, volume: VolumeId, row: &PoolMoveRow) -> Step<bool> {
     let Some(base) = row.base else { return Ok(false) };
     let base: SnapshotRow = tx.expect(&base)?;
     let volume: VolumeRow = tx.expect(&volume)?;
-    Ok(base.layer == volume.layer && base.size_bytes == volume.size_bytes)
+    let newest = tx.under::<LayerSnapshotRow>(&volume.layer)?.pop().map(|(position, _)| position);
+    Ok(newest == Some((base.layer, base.seq)) && base.size_bytes == volume.size_bytes)
+}
+
+/// Whether the move has already passed a snapshot without keeping a copy of it.
+pub(super) fn has_skipped(tx: &Tx<'_>, row: &PoolMoveRow, id: VolumeSnapshotId) -> Step<bool> {
+    Ok(id <= row.last && !tx.has::<SnapshotCopyRow>(&id)?)
 }
 
 pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> Step {

@@ -63,9 +63,14 @@ fn run(bench: &mut Bench, second: u64, command: PeerCommand) -> Result<(), PeerR
     })
 }
 
+/// Invites a peer, which gets the id 1.
+pub(super) fn invite(bench: &mut Bench) {
+    run(bench, 0, open(1, invitation(10))).unwrap();
+}
+
 fn invited() -> Bench {
     let mut bench = Bench::with_pool(1);
-    run(&mut bench, 0, open(1, invitation(10))).unwrap();
+    invite(&mut bench);
     bench
 }
 

@@ -2,8 +2,9 @@
 
 use crate::bench::{Bench, GIB, MoveWorker, open, set_tenant};
 use crate::command::{Command, Envelope};
+use crate::mirrors::{MirrorCommand, MirrorPolicyRow, MirrorTerms};
 use crate::namespace::VolumeSelector;
-use crate::pool_moves::steps::Advance;
+use crate::pool_moves::steps::{self, Advance};
 use crate::pool_moves::switch::Finish;
 use crate::pool_moves::{self, PoolMoveCommand, PoolMoveRefusal};
 use crate::pools::PoolCommand;
@@ -16,7 +17,7 @@ use crate::tenants::TenantRow;
 use crate::trash::TrashCommand;
 use crate::tx::Tx;
 use crate::{attach, info};
-use ogee_common::id::{AttachEpoch, CopysetId, ServiceTaskId, VolumeId, VolumeSnapshotId};
+use ogee_common::id::{AttachEpoch, CopysetId, PeerId, ServiceTaskId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::id_text;
 use ogee_disk::meta::{Durability, MetaStore};
 use ogee_proto::MdsErrorKind;
@@ -210,6 +211,41 @@ fn a_smaller_snapshot_is_not_copied_over_a_larger_one_of_the_same_layer() {
     assert_eq!(steps.map(|(copy, _)| copy), [(large.0, 0), (small.0, 0), (grown.0, small.0)]);
     let [large_layer, small_layer, grown_layer] = steps.map(|(_, layer)| layer);
     assert!(large_layer != small_layer && small_layer == grown_layer);
+}
+
+#[test]
+fn the_head_is_not_copied_while_a_hidden_snapshot_is_newer_than_the_base() {
+    let (mut b, _) = two_pools();
+    let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+    let before = worker.reach_head(&mut b);
+    assert_eq!((before.snapshot, &before.waits_for[..]), (0, ""));
+    // Nothing needs this snapshot yet, but a mirror may be about to pin it.
+    b.ready_snapshot("t/a", None);
+    let epoch = MoveWorker::target(&b, &before).epoch;
+    let step = b.read(|tx| steps::next(tx, worker.holder, epoch));
+    assert!(step.is_attached && !step.waits_for.is_empty(), "{step:?}");
+    let after = worker.reach_head(&mut b);
+    worker.finish(&mut b, &after).expect("a newer base lets the move finish");
+}
+
+#[test]
+fn a_move_fails_if_a_mirror_pins_a_snapshot_that_the_move_has_skipped() {
+    for is_skipped in [false, true] {
+        let (mut b, _) = two_pools();
+        super::peers::invite(&mut b);
+        let (volumes, terms) = (vec![b.row("t/a").0], MirrorTerms::default());
+        let row = MirrorPolicyRow { peer: PeerId(1), filter: None, volumes, terms };
+        let policy = MirrorCommand::SetPolicy { name: "dr".into(), row, replace: false };
+        b.run(Command::Mirror(Box::new(policy))).expect("a policy");
+        let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+        let snapshots = vec![b.ready_snapshot("t/a", None)];
+        if is_skipped {
+            worker.reach_head(&mut b);
+        }
+        let pin = MirrorCommand::AddPoint { point: 1, unix_ms: 1, snapshots };
+        b.run(Command::Mirror(Box::new(pin))).expect("pinned");
+        assert_eq!(state(&b, &worker) == ServiceTaskState::Failed, is_skipped);
+    }
 }
 
 #[test]
