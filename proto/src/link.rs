@@ -550,7 +550,7 @@ pub struct Responder {
     opcode: Opcode,
     request: u64,
     received: Instant,
-    has_neighbours: bool,
+    backpressure: bool,
     /// `None` after the reply.
     permit: Option<Permit>,
     reserved: Option<Permit>,
@@ -579,10 +579,10 @@ impl Responder {
         Ok(())
     }
 
-    /// Sets [`crate::data::FrameHeader::has_neighbours`] of the reply.
+    /// Sets [`crate::data::FrameHeader::backpressure`] of the reply.
     #[must_use]
-    pub fn with_neighbours(mut self, has_neighbours: bool) -> Self {
-        self.has_neighbours = has_neighbours;
+    pub fn with_backpressure(mut self, backpressure: bool) -> Self {
+        self.backpressure = backpressure;
         self
     }
 
@@ -593,8 +593,7 @@ impl Responder {
 
     fn reply(&mut self, status: Status, op_header: &[u8], payload: Bytes) {
         let took = ServiceTime::from_micros(clock::micros(self.received.elapsed()));
-        let reply =
-            Some(ReplyFields { status, service: took, has_neighbours: self.has_neighbours });
+        let reply = Some(ReplyFields { status, service: took, backpressure: self.backpressure });
         let payload = smallvec::smallvec![payload];
         let frame = OutFrame::build(self.opcode, reply, self.request, op_header, payload);
         let permits = [self.permit.take(), self.reserved.take()];
@@ -751,7 +750,7 @@ async fn serve_requests<H: Handler>(
             opcode,
             request,
             received,
-            has_neighbours: false,
+            backpressure: false,
             permit,
             reserved: None,
         };
@@ -798,7 +797,7 @@ mod tests {
             opcode: Opcode::Read,
             request: 1,
             received: clock::now(),
-            has_neighbours: false,
+            backpressure: false,
             permit: queue.try_take(Resource::Requests, 1),
             reserved: None,
         }

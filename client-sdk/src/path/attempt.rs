@@ -174,7 +174,7 @@ impl<'a> DataPath<'a> {
         reply: &Frame,
         retries: Range<Instant>,
     ) {
-        if reply.header.has_neighbours {
+        if reply.header.backpressure {
             self.at.windows.note_neighbours();
         }
         let round_trip = clock::micros(retries.end.elapsed());

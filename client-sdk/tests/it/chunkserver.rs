@@ -474,7 +474,7 @@ impl Conn {
             payload[0] ^= 1;
         }
         if let Some(responder) = responder {
-            let responder = responder.with_neighbours(self.all.state().has_neighbours);
+            let responder = responder.with_backpressure(self.all.state().has_neighbours);
             responder.send(status, &header, Bytes::from(payload));
         }
     }

@@ -100,6 +100,8 @@ opcodes! {
     FetchPages = 0x25,
     /// Heartbeats of all groups between two processes.
     RaftHeartbeat = 0x26,
+    /// Raft AppendEntries that a follower with a full disk should store in its reserve.
+    RaftAppendToReserve = 0x27,
     /// A follower asks its leader for a read lease.
     RaftReadLease = 0x2A,
     /// A leader raises the floor of a read lease.
@@ -113,8 +115,9 @@ pub struct FrameHeader {
     pub opcode: Opcode,
     /// Whether this answers a request.
     pub is_reply: bool,
-    /// In a reply: several volumes use the chunkserver, so the client should keep queues short.
-    pub has_neighbours: bool,
+    /// In a reply: the caller should hold back. To a client it means that several volumes use the
+    /// chunkserver, and to a Raft replica that the sender's disk has no room for new data.
+    pub backpressure: bool,
     /// [`Status`] of a reply; 0 in a request.
     pub status: u16,
     /// In a reply, how long the server had the request. Zero in requests.
@@ -154,7 +157,7 @@ impl FrameHeader {
         let mut b = &mut out[..];
         b.put_u16_le(MAGIC);
         b.put_u8(VERSION);
-        let flags = (u8::from(self.is_reply) << 7) | (u8::from(self.has_neighbours) << 6);
+        let flags = (u8::from(self.is_reply) << 7) | (u8::from(self.backpressure) << 6);
         b.put_u8(self.opcode as u8 | flags);
         b.put_u16_le(self.status);
         b.put_u16_le(self.service.0);
@@ -185,7 +188,7 @@ impl FrameHeader {
         let header = Self {
             opcode: Opcode::parse(op & 0x3f)?,
             is_reply: op & 0x80 != 0,
-            has_neighbours: op & 0x40 != 0,
+            backpressure: op & 0x40 != 0,
             status: r.u16("status")?,
             service: ServiceTime(r.u16("service time")?),
             request: r.u64("request")?,
@@ -231,7 +234,7 @@ impl Frame {
 pub(crate) struct ReplyFields {
     pub(crate) status: Status,
     pub(crate) service: ServiceTime,
-    pub(crate) has_neighbours: bool,
+    pub(crate) backpressure: bool,
 }
 
 /// A frame to send: both headers in one buffer, the payload apart, so that it is never copied.
@@ -258,7 +261,7 @@ impl OutFrame {
         payload: Bytes,
     ) -> Self {
         let reply =
-            Some(ReplyFields { status, service: ServiceTime::default(), has_neighbours: false });
+            Some(ReplyFields { status, service: ServiceTime::default(), backpressure: false });
         Self::build(opcode, reply, request, op_header, smallvec![payload])
     }
 
@@ -276,7 +279,7 @@ impl OutFrame {
         let header = FrameHeader {
             opcode,
             is_reply: reply.is_some(),
-            has_neighbours: reply.is_some_and(|reply| reply.has_neighbours),
+            backpressure: reply.is_some_and(|reply| reply.backpressure),
             status: reply.map_or(0, |reply| reply.status.code()),
             service: reply.map(|reply| reply.service).unwrap_or_default(),
             request,

@@ -195,6 +195,7 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
     ];
     for (name, opcode) in [
         ("raft_append", Opcode::RaftAppend),
+        ("raft_append_to_reserve", Opcode::RaftAppendToReserve),
         ("raft_vote", Opcode::RaftVote),
         ("raft_pre_vote", Opcode::RaftPreVote),
         ("raft_snapshot", Opcode::RaftSnapshot),
@@ -566,7 +567,7 @@ fn lengths_beyond_the_limit_are_refused_before_allocation() {
     let mut header = FrameHeader {
         opcode: Opcode::Write,
         is_reply: false,
-        has_neighbours: false,
+        backpressure: false,
         status: 0,
         service: Default::default(),
         request: 0,

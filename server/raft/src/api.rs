@@ -146,12 +146,17 @@ pub trait WalBypass: Send + Sync + 'static {
 /// lost request, so any answer is safe.
 pub trait RoomCheck: Send + Sync + 'static {
     /// Whether to append these commands, each with its index. The group has committed the log up to
-    /// `committed`.
+    /// `committed`. With `is_needed`, the leader cannot commit without this replica, and has
+    /// stopped accepting new data ([`crate::RaftGroup::needs_full_follower`]).
     fn takes_entries(
         &self,
         commands: &mut dyn Iterator<Item = (u64, &Bytes)>,
         committed: u64,
+        is_needed: bool,
     ) -> bool;
+
+    /// Whether the disk has no room for new data. Every reply reports this, so it must be cheap.
+    fn is_full(&self) -> bool;
 
     /// Whether to begin the install of a Raft snapshot, or to go on with it.
     fn takes_snapshot(&self) -> bool;

@@ -198,6 +198,13 @@ impl RaftGroup {
         answering.into_iter().map(ReplicaId).collect()
     }
 
+    /// Whether this replica leads, and cannot commit without a follower whose disk is full
+    /// ([`crate::RoomCheck::is_full`]). The caller must then propose no commands that add data,
+    /// because that follower stores them in its reserve.
+    pub fn needs_full_follower(&self) -> bool {
+        self.0.full_followers.needs(|_| true)
+    }
+
     /// How long this replica has been waiting for the other of two voters. Zero if the group
     /// works, or if [`RaftGroup::fail_over`] would not help.
     pub fn stalled(&self) -> Duration {

@@ -73,6 +73,7 @@ async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingHeartbeat>) {
     for (position, (replica, heartbeat)) in (0..).zip(&lines) {
         if refused.binary_search(&position).is_err() {
             let Heartbeat { term, target, committed, .. } = *heartbeat;
+            replica.full_followers.note_reply(target, frame.header.backpressure);
             if behind.binary_search(&position).is_err() {
                 replica.lease.heartbeat_accepted(term, target, sent, committed);
                 continue;
@@ -97,8 +98,11 @@ pub(crate) fn receive(replicas: &Replicas, from: u32, message: &[u8], responder:
     let now = clock::now();
     let mut refused: Vec<u32> = Vec::new();
     let mut behind: Vec<u32> = Vec::new();
+    // The replicas of a process share one disk, so one flag is enough.
+    let mut is_full = false;
     for (position, heartbeat) in (0..).zip(&heartbeats) {
         let replica = replicas.get(heartbeat.group).filter(|replica| !replica.ignores(from));
+        is_full = is_full || replica.as_ref().is_some_and(|replica| replica.machine.room.is_full());
         match replica.map(|replica| replica.accept_heartbeat(heartbeat, now)) {
             Some(HeartbeatAnswer::Accepted) => {}
             Some(HeartbeatAnswer::Behind) => behind.push(position),
@@ -106,5 +110,6 @@ pub(crate) fn receive(replicas: &Replicas, from: u32, message: &[u8], responder:
         }
     }
     let behind = codec::encode_heartbeats_reply(&behind);
-    responder.send(Status::Ok, &codec::encode_heartbeats_reply(&refused), behind);
+    let refused = codec::encode_heartbeats_reply(&refused);
+    responder.with_backpressure(is_full).send(Status::Ok, &refused, behind);
 }

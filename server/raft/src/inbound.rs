@@ -6,7 +6,8 @@
 //! - No vote request reaches openraft while a leader may rely on a lease grant that openraft does
 //!   not know: one made before a restart or in reply to a heartbeat ([`crate::election::grants`]).
 //! - Entries that do not fit on a full disk are refused, and the leader resends them. An append
-//!   that waited for space would block the purges that free it.
+//!   that waited for space would block the purges that free it. Replies to appends and votes say
+//!   whether the disk is full ([`crate::transport::full_followers`]).
 
 use crate::api::{FETCH_REPLY_BYTES_MAX, FetchHandler};
 use crate::codec;
@@ -36,19 +37,26 @@ pub(crate) fn dispatch(
     }
     let bypass = replica.bypass.as_deref();
     match opcode {
-        Opcode::RaftAppend => match codec::decode_append(&head.message, &payload, bypass) {
-            Ok(request) if has_no_room(replica, &request, payload.len()) => {
-                replica.heard(&request.vote);
-                responder.status(Status::NoSpace);
+        Opcode::RaftAppend | Opcode::RaftAppendToReserve => {
+            match codec::decode_append(&head.message, &payload, bypass) {
+                Ok(request) => {
+                    let is_needed = opcode == Opcode::RaftAppendToReserve;
+                    let is_refused = has_no_room(replica, &request, is_needed, payload.len());
+                    let responder = responder.with_backpressure(replica.machine.room.is_full());
+                    if is_refused {
+                        replica.heard(&request.vote);
+                        return responder.status(Status::NoSpace);
+                    }
+                    append(replica, request, responder);
+                }
+                Err(codec::CodecError::Checksum) => {
+                    let group = replica.group;
+                    tracing::warn!(target: "datapath", group, "the leader's entries arrived damaged");
+                    responder.status(Status::PayloadChecksum);
+                }
+                Err(error) => refuse(replica, opcode, &error, responder),
             }
-            Ok(request) => append(replica, request, responder),
-            Err(codec::CodecError::Checksum) => {
-                let group = replica.group;
-                tracing::warn!(target: "datapath", group, "the leader's entries arrived damaged");
-                responder.status(Status::PayloadChecksum);
-            }
-            Err(error) => refuse(replica, opcode, &error, responder),
-        },
+        }
         Opcode::RaftVote => vote(replica, &head.message, VoteKind::Binding, responder),
         Opcode::RaftPreVote => vote(replica, &head.message, VoteKind::Probe, responder),
         Opcode::RaftTransfer => transfer(replica, &head.message, responder),
@@ -94,11 +102,11 @@ fn answer<T, E>(responder: Responder, result: Result<T, E>, encode: fn(&T) -> By
 }
 
 /// Whether the log or the state machine lacks the space for these entries.
-fn has_no_room(replica: &Replica, request: &AppendRequest, bytes: usize) -> bool {
+fn has_no_room(replica: &Replica, request: &AppendRequest, is_needed: bool, bytes: usize) -> bool {
     let log_end = || replica.wal.group(replica.group).last.map_or(0, |last| last.index);
     !request.entries.is_empty()
         && (replica.wal.admit(bytes).is_err_and(|e| e.kind() == WalErrorKind::NoSpace)
-            || replica.machine.room.refuses(request, log_end))
+            || replica.machine.room.refuses(request, is_needed, log_end))
 }
 
 fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) {
@@ -154,6 +162,7 @@ fn vote(replica: &Arc<Replica>, message: &[u8], kind: VoteKind, responder: Respo
         Ok(request) => request,
         Err(error) => return refuse(replica, Opcode::RaftVote, &error, responder),
     };
+    let responder = responder.with_backpressure(replica.machine.room.is_full());
     let now = clock::now();
     // A transfer is exempt: the leader that holds the lease grant requested it.
     if !request.leadership_transfer && now < replica.votes_from {

@@ -7,6 +7,7 @@
 
 use crate::api::{AddressBook, FetchHandler, StateMachine};
 use crate::election::heartbeat_count::HeartbeatCount;
+use crate::election::lease::LeaseClock;
 use crate::election::timer::{ElectionTimer, ReplicaStart};
 use crate::group::RaftGroup;
 use crate::heartbeat;
@@ -28,6 +29,7 @@ use crate::storage::machine::{ApplyObserver, MachineAdapter, SharedMachine};
 use crate::storage::repair::RepairError;
 use crate::storage::restart::{self, Restart};
 use crate::ticker::Ticker;
+use crate::transport::full_followers::FullFollowers;
 use crate::transport::links::{Identity, LinkEvents, Links};
 use crate::transport::peer::GroupNetwork;
 use crate::tuning::{RaftTuning, TuningError};
@@ -220,13 +222,15 @@ impl RaftProcess {
             let proposals = fast_path.reserved_slots.then(|| {
                 Arc::new(Proposals::new(id.0, self.links.process(), log.clone(), lazy.clone()))
             });
+            let lease = Arc::<LeaseClock>::default();
             let net = GroupNetwork {
                 links: self.links.clone(),
                 group,
                 replica: id.0,
                 machine: machine.clone(),
                 timer: Arc::new(ElectionTimer::new(&self.tuning, started)),
-                lease: Arc::default(),
+                full_followers: Arc::new(FullFollowers::new(published.clone(), lease.clone())),
+                lease,
                 // Tolerate one lost or late coalesced heartbeat before all groups fall back to
                 // their own heartbeats.
                 fresh: self.tuning.heartbeat * 3,
@@ -270,6 +274,7 @@ impl RaftProcess {
                 timer: net.timer,
                 tuning: self.tuning.clone(),
                 lease: net.lease,
+                full_followers: net.full_followers,
                 grants: Arc::default(),
                 granted_leases: Default::default(),
                 held_lease: Default::default(),
@@ -301,7 +306,8 @@ impl RaftProcess {
         if opcode == Opcode::RaftHeartbeat {
             return heartbeat::receive(&self.groups, from, frame.op_header(), responder);
         }
-        self.appends.fetch_add(u64::from(opcode == Opcode::RaftAppend), Ordering::Relaxed);
+        let is_append = matches!(opcode, Opcode::RaftAppend | Opcode::RaftAppendToReserve);
+        self.appends.fetch_add(u64::from(is_append), Ordering::Relaxed);
         let head = frame.body.slice(..frame.op_header().len());
         let head = match RaftHeader::decode(&head) {
             Ok(head) => head,
@@ -346,6 +352,7 @@ impl RaftProcess {
         matches!(
             opcode,
             Opcode::RaftAppend
+                | Opcode::RaftAppendToReserve
                 | Opcode::RaftVote
                 | Opcode::RaftPreVote
                 | Opcode::RaftSnapshot

@@ -21,6 +21,7 @@ use crate::steady::lazy::LazyReplication;
 use crate::steady::proposals::Proposals;
 use crate::storage::catch_up::CatchUp;
 use crate::storage::machine::{MachineAdapter, SharedMachine};
+use crate::transport::full_followers::FullFollowers;
 use crate::transport::links::Links;
 use crate::transport::log_reversion::LogReversions;
 use crate::tuning::RaftTuning;
@@ -73,6 +74,7 @@ pub(crate) struct Replica {
     pub(crate) state: watch::Sender<GroupState>,
     pub(crate) timer: Arc<ElectionTimer>,
     pub(crate) lease: Arc<LeaseClock>,
+    pub(crate) full_followers: Arc<FullFollowers>,
     pub(crate) grants: Arc<LeaseGrants>,
     pub(crate) granted_leases: GrantedLeases,
     pub(crate) held_lease: Mutex<HeldLease>,
@@ -292,6 +294,7 @@ impl Replica {
         if !leads || !alive {
             return;
         }
+        self.full_followers.sample(&metrics);
         // Send the commit index as of the previous heartbeat. Followers learn of commits slightly
         // late and would be behind the current one.
         let committed = self

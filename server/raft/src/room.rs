@@ -20,7 +20,12 @@ impl RoomGate {
         Self { check, passed: AtomicU64::new(0) }
     }
 
-    pub(crate) fn refuses(&self, request: &AppendRequest, log_end: impl FnOnce() -> u64) -> bool {
+    pub(crate) fn refuses(
+        &self,
+        request: &AppendRequest,
+        is_needed: bool,
+        log_end: impl FnOnce() -> u64,
+    ) -> bool {
         let (Some(check), Some(last)) = (&self.check, request.entries.last()) else { return false };
         let prev = request.prev_log_id.map_or(0, |id| id.index);
         if prev > self.passed.load(Ordering::Relaxed) && prev > log_end() {
@@ -30,11 +35,16 @@ impl RoomGate {
             EntryPayload::Normal(command) => Some((entry.log_id.index, &command.bytes)),
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         });
-        if !check.takes_entries(&mut commands, request.leader_commit.map_or(0, |id| id.index)) {
+        let committed = request.leader_commit.map_or(0, |id| id.index);
+        if !check.takes_entries(&mut commands, committed, is_needed) {
             return true;
         }
         self.passed.store(last.log_id.index, Ordering::Relaxed);
         false
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.check.as_ref().is_some_and(|check| check.is_full())
     }
 
     pub(crate) fn refuses_snapshot(&self) -> bool {

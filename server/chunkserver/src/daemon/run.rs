@@ -203,6 +203,8 @@ impl Process {
             moves: Arc::default(),
             tasks: Default::default(),
         });
+        // The first reply to a leader must already say whether the disk is full.
+        control.refresh_space();
         control.bad_rows.refresh(&control.copysets).await;
         let metrics = Metrics {
             control: control.clone(),

@@ -23,7 +23,6 @@ use super::running_reads::RunningReads;
 use super::state::{CopysetState, RowStamp, Version, rows_of};
 use super::throttle::Throttle;
 use super::transfers::Transfers;
-use ogee_common::clock;
 use ogee_common::id::{CopysetId, LayerId, Term};
 use ogee_common::limits::{COPYSETS_PER_CHUNKSERVER_MAX, PAGES_PER_ROW};
 use ogee_proto::data::{DropVersionHeader, LayerHeader};
@@ -206,18 +205,14 @@ impl CopysetStore {
         &self.process
     }
 
-    /// Whether new data may be proposed. That needs room here and on a majority.
+    /// The room on this disk, or on the copyset's other disks if the MDS reports less there.
     pub fn space_state(&self) -> SpaceState {
         self.process.space_state().max(*self.copyset_space.lock())
     }
 
     /// Records what the MDS says of the copyset's room. Returns whether it changed.
     pub fn note_copyset_space(&self, space: SpaceState) -> bool {
-        let has_changed = std::mem::replace(&mut *self.copyset_space.lock(), space) != space;
-        if has_changed {
-            self.room.lock().full_since = (space == SpaceState::Full).then(clock::now);
-        }
-        has_changed
+        std::mem::replace(&mut *self.copyset_space.lock(), space) != space
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, CopysetState> {

@@ -1,27 +1,18 @@
 //! What a follower takes from its leader when its disk runs out (`docs/internals/full-disks.md`).
 //!
 //! Invariants: entries that add no data are never refused. A replica that its copyset can spare
-//! leaves the reserve alone. Only an entry that cannot commit otherwise is taken without the blocks
-//! to apply it, because all deletions would wait behind it. The reserve is not opened before the
-//! leader has stopped accepting new data, or a fast writer would use it up.
+//! leaves the reserve alone. An entry is taken without the blocks to apply it only if it cannot
+//! commit otherwise and the leader has stopped accepting new data, because all deletions would wait
+//! behind it.
 
 use super::copyset_store::CopysetStore;
 use super::pages::PageSet;
 use super::process::SpaceState;
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
-use ogee_common::clock::{self, Instant};
-use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_proto::data::Command;
 use ogee_raft::api::RoomCheck;
 use std::collections::BTreeMap;
-use std::time::Duration;
-
-/// A group that commits nothing for this long after a refusal needs this replica. The MDS may be
-/// away, and cannot say so.
-const NEEDED_AFTER: Duration = Duration::from_secs(2);
-/// What the MDS has told this replica, it has told the leader within this time.
-const LEADER_HEARS_WITHIN: Duration = HEARTBEAT_INTERVAL.saturating_mul(4);
 
 /// What a replica does while its disk is full. The MDS decides.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -31,7 +22,7 @@ pub enum FullDiskRole {
     Spared,
     /// Like `Spared`, but it takes a Raft snapshot, which will not make it larger.
     Fitting,
-    /// Its leader will accept no more new data. Then the reserve takes what it has accepted.
+    /// It stays in step for as long as the new data fits into its reserve.
     Needed,
 }
 
@@ -40,10 +31,9 @@ pub(super) struct FollowerRoom {
     role: FullDiskRole,
     /// The blocks that entries in the log may still take, by index.
     promised: BTreeMap<u64, u64>,
-    /// The commit index at the last refusal of an uncommitted entry, and when it was first seen.
-    blocked: Option<(u64, Instant)>,
-    /// Since when the MDS says that the copyset takes no new data.
-    pub(super) full_since: Option<Instant>,
+    /// The end of the last request, if its data did not fit. Until that entry is applied, the free
+    /// space does not show that the disk is used up.
+    overdrawn_until: u64,
 }
 
 /// The most blocks that a command's data takes.
@@ -83,6 +73,7 @@ impl RoomCheck for CopysetStore {
         &self,
         commands: &mut dyn Iterator<Item = (u64, &Bytes)>,
         committed: u64,
+        is_needed: bool,
     ) -> bool {
         let process = &self.process;
         if process.space_state() == SpaceState::Available {
@@ -100,27 +91,27 @@ impl RoomCheck for CopysetStore {
         let blocks = commands.iter().map(|(index, command)| (*index, blocks_of(command)));
         let promised: u64 = process.open_copysets().iter().map(|c| c.promised_blocks()).sum();
         let fits = promised + blocks.clone().map(|(_, count)| count).sum::<u64>() <= room;
-        let is_needed = self.room.lock().role == FullDiskRole::Needed;
-        let blocked = self.room.lock().blocked.filter(|(index, _)| *index == committed);
-        let holds_up = blocked.is_some_and(|(_, since)| since.elapsed() >= NEEDED_AFTER);
-        let full_since = self.room.lock().full_since;
-        let leader_knows = full_since.is_some_and(|since| since.elapsed() >= LEADER_HEARS_WITHIN);
-        let is_full = space == SpaceState::Full;
-        let may_grow = |index: u64| match (is_needed, index > committed, is_full) {
-            (false, ..) => fits && (holds_up || !is_full),
-            (true, false, _) => fits,
-            // No order comes for a disk that is only low, however small its reserve is.
-            (true, true, false) => leader_knows || fits || holds_up,
-            (true, true, true) => leader_knows || (fits && holds_up),
-        };
+        let last = commands.last().map_or(0, |(index, _)| *index);
+        self.room.lock().overdrawn_until = if fits { 0 } else { last };
+        let may_use_reserve = is_needed || self.room.lock().role == FullDiskRole::Needed;
+        let has_room = fits && (space != SpaceState::Full || may_use_reserve);
+        let may_grow = |index: u64| has_room || (is_needed && index > committed);
         if commands.iter().any(|(index, command)| !may_grow(*index) && self.adds_data(command)) {
-            if blocked.is_none() && commands.iter().any(|(index, _)| *index > committed) {
-                self.room.lock().blocked = Some((committed, clock::now()));
-            }
             return false;
         }
         self.room.lock().promised.extend(blocks);
         true
+    }
+
+    fn is_full(&self) -> bool {
+        match self.process.space_state() {
+            SpaceState::Available => false,
+            SpaceState::Low => {
+                let applied = self.state().applied_index();
+                applied < self.room.lock().overdrawn_until
+            }
+            SpaceState::Full => true,
+        }
     }
 
     fn takes_snapshot(&self) -> bool {

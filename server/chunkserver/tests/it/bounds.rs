@@ -14,7 +14,6 @@ use ogee_test_support::wait;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use support::neighbour::Neighbour;
 use support::ops::{at, entry, open, with_pages, write, zero};
 use support::replica::{Replica, tiny};
@@ -231,54 +230,54 @@ fn a_full_follower_refuses_new_data_unless_its_copyset_needs_it() {
         replica.apply(&write(1, 0, vec![7; 4096])).await;
         replica.parts().process.refresh_space().expect("usage");
         let store = replica.store();
-        let takes =
-            |command: Command| store.takes_entries(&mut [(9, &command.encode())].into_iter(), 8);
-        store.note_copyset_space(SpaceState::Full);
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        let takes = |command: Command, is_needed| {
+            store.takes_entries(&mut [(9, &command.encode())].into_iter(), 8, is_needed)
+        };
+        assert!(store.is_full());
         for role in [Spared, Fitting, Needed] {
             store.set_full_disk_role(role);
-            assert!(takes(write(1, 0, vec![8; 4096])) && takes(zero(1, 0, 4096)));
-            assert_eq!(takes(write(1, 4096, vec![8; 4096])), role == Needed);
+            assert!(takes(write(1, 0, vec![8; 4096]), false) && takes(zero(1, 0, 4096), false));
+            assert_eq!(takes(write(1, 4096, vec![8; 4096]), false), role == Needed);
+            assert!(takes(write(1, 4096, vec![8; 4096]), true), "the leader needs no MDS to ask");
             assert_eq!(store.takes_snapshot(), role != Spared);
         }
-        store.set_full_disk_role(Spared);
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        assert!(takes(write(1, 4096, vec![8; 4096])), "nothing has committed without it");
     });
 }
 
 /// An entry beyond the reserve cannot be applied, and neither can the deletions behind it.
 #[test]
-fn a_needed_follower_keeps_its_reserve_until_its_leader_has_stopped() {
+fn a_follower_takes_more_than_fits_only_from_a_leader_that_has_stopped() {
     use ogee_raft::api::RoomCheck as _;
     run(async {
-        let tuning = StoreTuning { space_reserve_bytes: u64::MAX, ..tiny() };
-        let mut replica = Replica::new(tuning).await;
+        let mut replica =
+            Replica::new(StoreTuning { space_reserve_bytes: 1 << 20, ..tiny() }).await;
         replica.apply(&open()).await;
-        replica.parts().process.refresh_space().expect("usage");
+        replica.apply(&write(1, 0, vec![7; 4096])).await;
+        replica.fill_pool().await;
+        // A large write tries to grow the pool, which thereby learns that it cannot.
+        replica.append_and_apply(&write(1, 0, vec![7; 4096])).await;
+        replica.apply(&zero(1, 1 << 20, 2 << 20)).await;
+        assert_eq!(replica.parts().process.refresh_space().expect("usage"), SpaceState::Low);
         let store = replica.store();
         store.set_full_disk_role(ogee_chunkserver::store::FullDiskRole::Needed);
-        let new_data = write(1, 0, vec![8; 4096]).encode();
-        let takes = |index, committed| {
-            store.takes_entries(&mut [(index, &new_data)].into_iter(), committed)
+        let first = replica.next_index() as u64;
+        let new_data = write(9, 0, vec![8; 1 << 20]).encode();
+        let takes = |committed, is_needed| {
+            let mut entries = (first..first + 3).map(|index| (index, &new_data));
+            store.takes_entries(&mut entries, committed, is_needed)
         };
-        let pause = || tokio::time::sleep(Duration::from_secs(2));
 
-        store.note_copyset_space(SpaceState::Low);
-        assert!(!takes(9, 8), "the MDS has not heard of the full disk");
-        assert!(takes(9, 9), "it follows what has committed without it");
-        assert!(!takes(10, 9));
-        pause().await;
-        assert!(takes(10, 9) && !takes(11, 10), "without the MDS, one request after each pause");
+        assert!(!store.is_full());
+        assert!(!takes(first - 1, false), "the leader may still accept new data");
+        assert!(store.is_full(), "the leader must hear of it, although the disk is only low");
+        assert!(!takes(first + 2, true), "the entries have committed without this replica");
+        assert!(takes(first - 1, true) && store.is_full());
 
-        store.note_copyset_space(SpaceState::Full);
-        assert!(!takes(11, 10), "the leader may not have heard yet");
-        pause().await;
-        store.note_copyset_space(SpaceState::Full);
-        assert!(takes(11, 10) && takes(12, 11), "all that the leader has accepted");
-
-        store.note_copyset_space(SpaceState::Available);
-        assert!(!takes(13, 12), "the leader accepts new data again");
+        for _ in 0..3 {
+            replica.apply(&write(1, 0, vec![8; 4096])).await;
+        }
+        assert_eq!(store.space_state(), SpaceState::Low);
+        assert!(!store.is_full(), "the free space now accounts for those entries");
     });
 }
 

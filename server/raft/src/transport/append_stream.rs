@@ -108,7 +108,9 @@ where
         let payload = frame.payload.clone();
         let head = self.peer.head(std::mem::take(&mut frame.message));
         let sent = clock::now();
-        let answer = Box::pin(self.link.call(Opcode::RaftAppend, &head, payload));
+        let is_needed = self.peer.net.full_followers.needs(|id| id == self.peer.target);
+        let opcode = if is_needed { Opcode::RaftAppendToReserve } else { Opcode::RaftAppend };
+        let answer = Box::pin(self.link.call(opcode, &head, payload));
         self.in_flight_bytes += frame.payload_bytes;
         self.in_flight.push_back(InFlightFrame { answer, sent, frame });
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod append_stream;
 mod core_heartbeat;
+pub(crate) mod full_followers;
 pub(crate) mod links;
 pub(crate) mod log_reversion;
 mod matching;

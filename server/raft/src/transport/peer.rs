@@ -7,6 +7,7 @@ use crate::steady::lazy::LazyReplication;
 use crate::steady::proposals::Proposals;
 use crate::storage::catch_up::CatchUp;
 use crate::storage::machine::SharedMachine;
+use crate::transport::full_followers::FullFollowers;
 use crate::transport::links::{Lane, Links};
 use crate::transport::log_reversion::LogReversions;
 use crate::types::{AppendRequest, CoreMetrics, LogId, RpcError, TypeConfig, matching};
@@ -55,6 +56,7 @@ pub(crate) struct GroupNetwork {
     pub(crate) timer: Arc<ElectionTimer>,
     /// Records replies to AppendEntries.
     pub(crate) lease: Arc<LeaseClock>,
+    pub(crate) full_followers: Arc<FullFollowers>,
     /// An accepted coalesced heartbeat up to this age counts as a heartbeat reply.
     pub(crate) fresh: Duration,
     pub(crate) published: CoreMetrics,
@@ -119,10 +121,21 @@ impl PeerClient {
         );
     }
 
-    /// Returns the reply frame if its status is `Ok`.
+    /// Returns the reply frame if its status is `Ok`, and records whether the target is full.
     pub(crate) fn answer(&self, result: Result<Frame, LinkError>) -> Result<Frame> {
         let frame = result.map_err(|e| unreachable(&e))?;
-        match Status::parse(frame.header.status) {
+        let status = Status::parse(frame.header.status);
+        let reports_room = matches!(
+            frame.header.opcode,
+            Opcode::RaftAppend
+                | Opcode::RaftAppendToReserve
+                | Opcode::RaftVote
+                | Opcode::RaftPreVote
+        );
+        if reports_room && matches!(status, Status::Ok | Status::NoSpace) {
+            self.net.full_followers.note_reply(self.target, frame.header.backpressure);
+        }
+        match status {
             Status::Ok => Ok(frame),
             status => Err(unreachable(&PeerRefused::Status { target: self.target, status })),
         }

@@ -5,6 +5,7 @@ mod failover;
 mod fast_path;
 mod follower_reads;
 mod frames;
+mod full_disks;
 mod harness;
 mod hung_disk;
 mod many_groups;

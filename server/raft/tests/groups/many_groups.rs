@@ -52,7 +52,12 @@ fn a_group_that_is_closed_while_it_opens_ends_up_closed() {
     let watched = std::sync::Arc::new(Watched::default());
     let raft = node.raft.clone();
     let parts = std::sync::Arc::new(Parts(watched.clone()));
-    let machine = Machine { watched, file: cluster.dirs[0].path().join("second"), bypass: None };
+    let machine = Machine {
+        watched,
+        file: cluster.dirs[0].path().join("second"),
+        disk: Default::default(),
+        bypass: None,
+    };
     let is_open = node.run(async move {
         let opening = raft.open_group(2, crate::harness::replica(2, 1), machine, parts);
         let (opened, ()) = tokio::join!(biased; opening, raft.close_group(2));

@@ -482,7 +482,13 @@ fn a_group_is_open_once_and_can_be_closed() {
     let raft = node.raft.clone();
     let parts = std::sync::Arc::new(Parts(watched.clone()));
     let opened = node.run(async move {
-        raft.open_group(1, replica(1, 1), Machine { watched, file, bypass: None }, parts).await
+        raft.open_group(
+            1,
+            replica(1, 1),
+            Machine { watched, file, disk: Default::default(), bypass: None },
+            parts,
+        )
+        .await
     });
     assert!(matches!(opened, Err(ogee_raft::OpenError::AlreadyOpen(1))));
     let raft = node.raft.clone();
@@ -559,7 +565,13 @@ fn a_log_that_begins_after_its_checkpoint_is_refused() {
     let parts = std::sync::Arc::new(Parts(watched.clone()));
     let id = replica(1, leader);
     let opened = node.run(async move {
-        raft.open_group(1, id, Machine { watched, file, bypass: None }, parts).await
+        raft.open_group(
+            1,
+            id,
+            Machine { watched, file, disk: Default::default(), bypass: None },
+            parts,
+        )
+        .await
     });
     let error = opened.expect_err("the log and the checkpoint do not belong together");
     let source = std::error::Error::source(&error).expect("it says why").to_string();

@@ -40,10 +40,14 @@ async fn fill(cluster: &Cluster, volume: &Volume, mut offset: u64, piece: &Bytes
     }
 }
 
-/// Writes new data at full speed while no leader can hear of a full disk. It uses many chunks,
-/// because a leader whose own disk is full stops by itself. The reserve must hold three rounds of
-/// these writers: one before the disk notices, one after a pause, and one that the leaders keep.
-async fn write_without_mds(cluster: &Cluster, volume: &Volume, piece: &Bytes) -> Result<()> {
+/// Writes new data at full speed while the MDS is paused, and then overwrites `kept`. It uses many
+/// chunks, because a leader whose own disk is full stops by itself.
+async fn write_without_mds(
+    cluster: &Cluster,
+    volume: &Volume,
+    kept: &Volume,
+    piece: &Bytes,
+) -> Result<()> {
     const CHUNK: u64 = ogee_common::limits::CHUNK_BYTES as u64;
     cluster.pause("mds-1")?;
     let mut workers = tokio::task::JoinSet::new();
@@ -57,6 +61,7 @@ async fn write_without_mds(cluster: &Cluster, volume: &Volume, piece: &Bytes) ->
         });
     }
     tokio::time::sleep(Duration::from_secs(3)).await;
+    wait::watched("overwrites without the MDS", Box::pin(overwrite(kept, 2))).await?;
     while let Some(worker) = workers.try_join_next() {
         worker??;
     }
@@ -139,7 +144,7 @@ async fn new_data_goes_on_without_one_full_disk_and_deletions_heal_two() -> Resu
     overwrite(&kept, 2).await?;
 
     disks[1].leave(40 << 20)?;
-    write_without_mds(&cluster, &large, &piece).await?;
+    write_without_mds(&cluster, &large, &kept, &piece).await?;
     let written = fill(&cluster, &large, PIECES * PIECE as u64, &piece).await?;
     wait_for_problem(&cluster, "disk-full", true)?;
     overwrite(&kept, 3).await?;

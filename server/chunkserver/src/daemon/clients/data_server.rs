@@ -132,6 +132,9 @@ impl Connection {
 
     /// Whether the copyset has space for new data of this caller.
     fn may_allocate(&self, hosted: &HostedReplica) -> bool {
+        if hosted.group.needs_full_follower() {
+            return false;
+        }
         if !self.is_bulk {
             return hosted.store.space_state() != SpaceState::Full;
         }
@@ -370,7 +373,7 @@ fn note_sender(
     epoch: AttachEpoch,
     responder: Responder,
 ) -> Responder {
-    responder.with_neighbours(hosted.store.process().neighbours.note(layer, epoch, clock::now()))
+    responder.with_backpressure(hosted.store.process().neighbours.note(layer, epoch, clock::now()))
 }
 
 /// The state machine's reply is the status (2 bytes) and the head of the reply.

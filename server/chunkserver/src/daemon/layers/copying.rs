@@ -242,7 +242,9 @@ impl Copying {
         turn: &mut FlattenTurn<'a>,
     ) -> Option<PageSet> {
         let goes_on = || self.goes_on(hosted, task);
-        let has_room = || hosted.store.may_flatten(self.is_salvage(task));
+        let has_room = || {
+            hosted.store.may_flatten(self.is_salvage(task)) && !hosted.group.needs_full_follower()
+        };
         while goes_on() {
             match hosted.store.flatten_pages(order, chunk, row, &hosted.group.others()).await {
                 Ok(pages) if pages.is_empty() || has_room() => return Some(pages),

@@ -6,9 +6,10 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use ogee_common::id::Term;
 use ogee_raft::{
-    Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, RaftSnapshot, SnapshotSource,
+    Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, RaftSnapshot, RoomCheck, SnapshotSource,
     StateMachine, StateMachineError, WalBypass,
 };
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -81,6 +82,45 @@ impl Watched {
     }
 }
 
+/// The only command that needs room on a [`Disk`].
+pub const NEW_DATA: &[u8] = b"new data";
+
+/// The free space of a process. It outlives a restart.
+#[derive(Debug, Default)]
+pub struct Disk {
+    pub is_full: AtomicBool,
+    /// Makes it refuse all entries, without reporting a full disk.
+    pub refuses_all: AtomicBool,
+    /// The indexes of the new data that it has stored while it was full.
+    pub reserve_used: Mutex<BTreeSet<u64>>,
+}
+
+impl RoomCheck for Disk {
+    fn takes_entries(
+        &self,
+        commands: &mut dyn Iterator<Item = (u64, &Bytes)>,
+        _committed: u64,
+        is_needed: bool,
+    ) -> bool {
+        if self.refuses_all.load(Ordering::Relaxed) {
+            return false;
+        }
+        let mut new_data = commands.filter(|(_, it)| *it == NEW_DATA).map(|(index, _)| index);
+        if self.is_full() && is_needed {
+            self.reserve_used.lock().expect("lock").extend(&mut new_data);
+        }
+        !self.is_full() || new_data.next().is_none()
+    }
+
+    fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
+    }
+
+    fn takes_snapshot(&self) -> bool {
+        !self.is_full()
+    }
+}
+
 /// Breaks the machine unless it is forgotten.
 struct BreakOnDrop<'a>(&'a AtomicBool);
 
@@ -94,6 +134,7 @@ impl Drop for BreakOnDrop<'_> {
 pub struct Machine {
     pub watched: Arc<Watched>,
     pub file: PathBuf,
+    pub disk: Arc<Disk>,
     /// Where large commands are written.
     pub bypass: Option<Arc<FileBypass>>,
 }
@@ -161,6 +202,10 @@ impl Machine {
 }
 
 impl StateMachine for Machine {
+    fn room_check(&self) -> Option<Arc<dyn RoomCheck>> {
+        Some(self.disk.clone())
+    }
+
     fn wal_bypass(&self) -> Option<Arc<dyn WalBypass>> {
         self.bypass.clone().map(|bypass| bypass as Arc<dyn WalBypass>)
     }

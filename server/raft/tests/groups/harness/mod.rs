@@ -8,7 +8,7 @@ mod time;
 
 use bypass::FileBypass;
 use bytes::Bytes;
-use machine::{Machine, Parts, Watched};
+use machine::{Disk, Machine, Parts, Watched};
 use ogee_common::id::{ReplicaId, Term};
 use ogee_disk::{DataDir, FaultPlan, LogEngine};
 use ogee_proto::data::{Frame, Opcode, Role, Status};
@@ -124,6 +124,12 @@ impl Node {
         tokio::spawn(self.group(group).propose(command, None))
     }
 
+    /// [`RaftGroup::needs_full_follower`] on the node's own clock. No time passes.
+    pub fn needs_full_follower(&self, group: u64) -> bool {
+        let _inside = self.host.runtime.enter();
+        self.group(group).needs_full_follower()
+    }
+
     pub fn group(&self, group: u64) -> RaftGroup {
         self.groups[&group].clone()
     }
@@ -190,6 +196,7 @@ pub struct RaftHarness {
     pub setup: Setup,
     pub net: Arc<Net>,
     pub dirs: Vec<tempfile::TempDir>,
+    pub disks: BTreeMap<u32, Arc<Disk>>,
     pub nodes: BTreeMap<u32, Node>,
     pub faults: Arc<FaultPlan>,
     /// The process whose disk asks the plan.
@@ -219,7 +226,8 @@ impl RaftHarness {
         let net = Arc::default();
         let nodes = BTreeMap::new();
         let faults = FaultPlan::new();
-        Self { setup, net, dirs, nodes, faults, faulty: 0 }
+        let disks = (1..=setup.processes).map(|process| (process, Arc::default())).collect();
+        Self { setup, net, dirs, disks, nodes, faults, faulty: 0 }
     }
 
     pub fn all(&self) -> Vec<u32> {
@@ -243,12 +251,14 @@ impl RaftHarness {
     /// Starts a process on its directory.
     pub fn boot(&mut self, process: u32) {
         let dir = self.dirs[process as usize - 1].path().to_owned();
+        let disk = self.disks[&process].clone();
         let faults = (process == self.faulty).then(|| self.faults.clone());
         let net = self.net.clone();
         let setup = self.setup.clone();
         self.setup.restart = None;
         let host = VirtualProcess::start(process);
-        let (raft, wal, groups, watched) = host.run(start_node(process, dir, faults, net, setup));
+        let (raft, wal, groups, watched) =
+            host.run(start_node(process, dir, disk, faults, net, setup));
         self.nodes.insert(process, Node { process, raft, wal, groups, watched, host });
     }
 
@@ -309,6 +319,7 @@ fn identity(process: u32) -> Identity {
 async fn start_node(
     process: u32,
     dir: std::path::PathBuf,
+    disk: Arc<Disk>,
     faults: Option<Arc<FaultPlan>>,
     net: Arc<Net>,
     setup: Setup,
@@ -329,6 +340,7 @@ async fn start_node(
         let machine = Machine {
             watched: seen.clone(),
             file: dir.join(format!("checkpoint-{group}")),
+            disk: disk.clone(),
             bypass,
         };
         let fetch = Arc::new(Parts(seen.clone()));
