@@ -305,7 +305,9 @@ impl Admission {
         let mut state = self.state.lock();
         // Before the quiesce ends, so that no write enters with the old seq.
         if state.quiesce.is_some_and(|quiesce| quiesce.acknowledged) {
-            // No write is in flight, so the floor can stay.
+            let is_drained = state.inflight == 0 || sim::injected(InjectedBug::EarlyQuiesceAck);
+            assert!(is_drained, "no write is in flight during an acknowledged quiesce");
+            // The floor can therefore stay.
             self.seq.fetch_max(seq.0, Ordering::SeqCst);
         } else {
             self.raise_seq(seq);

@@ -134,7 +134,7 @@ impl QueuedWrite {
 impl Drop for QueuedWrite {
     fn drop(&mut self) {
         let entry = self.order.0.lock().active.remove(&self.number);
-        drop(entry);
+        assert!(entry.is_some(), "a write keeps its place in the order until it is dropped");
     }
 }
 

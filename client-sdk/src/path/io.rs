@@ -77,6 +77,7 @@ impl ChunkDevice for DataPath<'_> {
         span: ChunkSpan,
         data: Bytes,
     ) -> Result<()> {
+        assert_eq!(data.len(), span.len as usize, "a write has the data of its span");
         let data = &data;
         let write = |room: WindowPermit| async move {
             let piece = piece_of(span, &room);

@@ -33,11 +33,13 @@ impl DataPath<'_> {
         range: Range<u32>,
         send: impl Fn(WindowPermit) -> F,
     ) -> Result<Pieces<T>> {
-        let end = range.end;
-        match self.enter_window(traffic, copyset, follower, range) {
-            WindowEntry::Whole(room) => Ok(smallvec![send(room).await?]),
+        match self.enter_window(traffic, copyset, follower, range.clone()) {
+            WindowEntry::Whole(room) => {
+                assert_eq!(room.piece, range, "an IO that need not queue is sent whole");
+                Ok(smallvec![send(room).await?])
+            }
             // Boxed to keep an IO's future small.
-            WindowEntry::Queued(queued) => Box::pin(self.send_queued(queued, end, send)).await,
+            WindowEntry::Queued(queued) => Box::pin(self.send_queued(queued, range, send)).await,
         }
     }
 
@@ -64,7 +66,7 @@ impl DataPath<'_> {
     async fn send_queued<T, F: Future<Output = Result<T>>>(
         &self,
         queued: QueuedIo,
-        end: u32,
+        mut unsent: Range<u32>,
         send: impl Fn(WindowPermit) -> F,
     ) -> Result<Pieces<T>> {
         let began = clock::now();
@@ -78,7 +80,9 @@ impl DataPath<'_> {
                 Some((start, result)) = running.next() => drop(results.insert(start, result)),
                 room = queued.next() => {
                     let start = room.piece.start;
-                    is_all_sent = room.piece.end == end;
+                    assert_eq!(start, unsent.start, "pieces neither overlap nor leave a gap");
+                    unsent.start = room.piece.end;
+                    is_all_sent = unsent.is_empty();
                     running.push(send(room).inspect_ok(note).map(move |result| (start, result)));
                 }
             }
@@ -100,12 +104,15 @@ pub(crate) const fn range_of(span: ChunkSpan) -> Range<u32> {
 /// The part of `span` that there is `room` for.
 pub(crate) fn piece_of(span: ChunkSpan, room: &WindowPermit) -> ChunkSpan {
     let Range { start, end } = room.piece;
+    assert!(span.offset <= start && end <= span.offset + span.len, "a piece lies within its span");
     let buffer_offset = span.buffer_offset + u64::from(start - span.offset);
     ChunkSpan { chunk: span.chunk, offset: start, len: end - start, buffer_offset }
 }
 
 /// Joins the pieces of a read of `len` bytes. A single one is not copied.
 pub(crate) fn joined(mut pieces: Pieces<ReadPiece>, len: u32) -> ReadPiece {
+    let total: usize = pieces.iter().map(ReadPiece::len).sum();
+    assert_eq!(total, len as usize, "the pieces of a read add up to its length");
     if pieces.len() == 1 {
         return pieces.remove(0);
     }

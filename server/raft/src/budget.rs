@@ -34,8 +34,9 @@ pub(crate) struct ProposalPermit {
 
 impl Drop for ProposalPermit {
     fn drop(&mut self) {
-        self.budget.requests.fetch_sub(1, Ordering::AcqRel);
-        self.budget.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
+        let requests = self.budget.requests.fetch_sub(1, Ordering::AcqRel);
+        let bytes = self.budget.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
+        assert!(requests > 0 && bytes >= self.bytes, "a permit returns only what it took");
     }
 }
 

@@ -28,7 +28,7 @@ pub struct Command {
 }
 
 /// What a [`Command`] holds. Replicas send each other only whole commands.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CommandForm {
     /// The command itself.
     #[default]

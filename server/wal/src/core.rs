@@ -359,6 +359,8 @@ impl WalCore {
 
     /// Makes an empty segment the tail.
     pub(super) fn roll(&mut self, number: u64, file: Arc<LogFile>) {
+        let is_newest = self.segments.back().is_none_or(|last| last.number < number);
+        assert!(is_newest, "segments are written in the order of their numbers");
         self.segments.push_back(Segment { number, file: Arc::clone(&file), live: 0, excess: 0 });
         self.tail = Some(Tail { number, file, offset: 0, outside: 0 });
     }
@@ -388,6 +390,7 @@ impl WalCore {
         if buf.capacity() < bytes.next_multiple_of(ALIGN) {
             *buf = AlignedBuf::in_huge_pages(bytes);
         }
+        assert_eq!(self.durable_sequence, self.sequence, "at most one batch is in flight");
         self.sequence += 1;
         let id = BatchId { log: self.log, segment: number, sequence: self.sequence };
         let mut batch = BatchEncoder::new(buf, id);
@@ -408,6 +411,7 @@ impl WalCore {
             flight.done.extend(item.done);
         }
         batch.finish();
+        assert!(count == 0 || buf.len() <= room, "a batch ends within its segment");
         if let Some(tail) = &mut self.tail {
             tail.offset = start + buf.len() as u64;
         }
@@ -431,15 +435,21 @@ impl WalCore {
 
     /// Accounts for a record that was added to a batch.
     fn encoded(&mut self, item: &QueuedRecord, location: Location, flight: &mut InFlightBatch) {
+        assert!(!item.held, "a record waits until its bypassed data is durable");
         flight.records += 1;
         note_logged(&mut self.logged, item.group, &item.record);
         if let WalRecord::Entry { point, .. } = item.record {
             flight.entries += 1;
+            assert!(
+                item.stamp > flight.stamp,
+                "entries reach the disk in the order of their stamps"
+            );
             flight.stamp = item.stamp;
             let slot = self.groups.get_mut(&item.group).and_then(|g| g.slot_mut(point.index));
             // An entry that was truncated or purged while it was queued is written, but it is not
             // live.
             if let Some(slot) = slot.filter(|s| s.stamp == item.stamp) {
+                assert!(slot.location.is_none(), "an entry is written once");
                 slot.location = Some(location);
                 let bypassed = slot.len.saturating_sub(slot.stored) as u64;
                 let counted =
@@ -448,6 +458,10 @@ impl WalCore {
                     tail.outside += counted;
                 }
                 if let Some(segment) = self.segments.back_mut() {
+                    assert_eq!(
+                        segment.number, location.segment,
+                        "only the last segment is written"
+                    );
                     segment.live += 1;
                     segment.excess += bypassed - counted;
                 }
@@ -458,6 +472,9 @@ impl WalCore {
     /// Finishes a durable batch: applies its releases, frees segments and returns its callbacks.
     pub(super) fn completed(&mut self, flight: InFlightBatch) -> Vec<Completion> {
         self.note_progress();
+        assert!(flight.stamp >= self.durable_stamp, "a durable entry stays durable");
+        let is_idle = !self.has_work() && !self.is_waiting();
+        assert!(!is_idle || self.queue_bytes == 0, "an empty queue has no bytes");
         self.durable_stamp = flight.stamp;
         // One write is in flight at a time, so it was the last batch that was encoded.
         self.durable_sequence = self.sequence;

@@ -99,7 +99,7 @@ impl GroupLog {
 
     /// Appends an entry at [`GroupLog::next`].
     pub(super) fn push(&mut self, index: u64, slot: Slot) {
-        debug_assert!(self.next().is_none_or(|next| next == index), "logs have no holes");
+        assert!(self.next().is_none_or(|next| next == index), "logs have no holes");
         self.base.get_or_insert(index);
         self.slots.push_back(slot);
     }

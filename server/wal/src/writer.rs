@@ -291,6 +291,7 @@ impl WalWriter {
     }
 
     fn start_prepare(&mut self, shared: &WalShared) {
+        assert!(self.job.is_none() && self.ready.is_none(), "one segment is prepared at a time");
         let freed = shared.lock().freed.pop_front();
         let segments = self.segments.clone();
         let number = self.next_number;

@@ -171,6 +171,8 @@ impl CopysetMachine {
         if self.ahead().is_some_and(|installed| entry.pos > installed) {
             return Err(self.store.diverged());
         }
+        let applied = self.store.state().applied.pos;
+        assert!(applied.is_none_or(|at| at.index < entry.pos.index), "an entry is applied once");
         let reply = match entry.kind {
             EntryKind::Blank => {
                 self.store.state().note_applied(entry.pos);

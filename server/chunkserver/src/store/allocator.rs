@@ -141,7 +141,8 @@ impl Allocator {
     pub(crate) fn remove_empty_slab(&mut self) -> Option<u64> {
         let (_, slab) = *self.by_use.range(..(1, 0)).next_back()?;
         self.unlist(slab, &SlabBits::default());
-        self.slabs.remove(&slab);
+        let used = self.slabs.remove(&slab);
+        assert!(used.is_some_and(|used| used.count() == 0), "only an empty slab is given back");
         self.holes.insert(slab);
         Some(slab)
     }
@@ -262,7 +263,12 @@ impl Allocator {
 
     fn take(&mut self, gap: &Extent, blocks_max: u64) -> Extent {
         let extent = gap.start..gap.end.min(gap.start + blocks_max);
-        self.change(gap.start / SLAB_BLOCKS, |used| extent.clone().for_each(|b| used.insert(b)));
+        let slab = extent.start / SLAB_BLOCKS;
+        assert!(extent.end <= (slab + 1) * SLAB_BLOCKS, "an extent never leaves its slab");
+        let used_before = self.used_blocks;
+        self.change(slab, |used| extent.clone().for_each(|block| used.insert(block)));
+        let taken = self.used_blocks - used_before;
+        assert_eq!(taken, block_count(&extent), "a block is handed out only while it is free");
         extent
     }
 

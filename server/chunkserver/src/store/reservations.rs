@@ -119,7 +119,9 @@ impl Reservations {
     }
 
     pub(crate) fn note_applied(&mut self, shadow: Arc<ShadowWrite>) {
-        self.0.insert(shadow.pos, Reservation::Applied(shadow));
+        let before = self.0.insert(shadow.pos, Reservation::Applied(shadow));
+        let was_written = matches!(before, Some(Reservation::Written(_)));
+        assert!(was_written, "a shadow write is applied once, while its blocks are reserved");
     }
 
     /// The completed shadow write of an entry.

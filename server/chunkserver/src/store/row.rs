@@ -326,6 +326,7 @@ impl Row {
 
     /// Changes a page and returns the block that it had. Panics for [`PageState::Absent`].
     pub fn write(&mut self, page: u32, state: PageState, birth: u64) -> Option<u64> {
+        assert!(page < PAGES_PER_ROW, "a page number is relative to its row");
         self.set_birth(page, birth);
         let old = self.block(page);
         let before = page.checked_sub(1).and_then(|before| self.block(before));
@@ -538,6 +539,7 @@ fn set_value<A: smallvec::Array>(
         }
         (false, None) => {}
     }
+    assert_eq!(values.len(), pages.len(), "each page of the set has one value");
 }
 
 /// Appends a length byte, then the page numbers or, from 32 pages on, the bitmap.

@@ -293,7 +293,12 @@ impl CopysetState {
 
     /// Makes a dirty row clean. A load that began before may have read its old record.
     pub(super) fn note_stored(&mut self, key: RowKey) {
-        self.take_dirty_row(key);
+        let stored = self.take_dirty_row(key);
+        assert!(stored.is_some(), "only a dirty row becomes clean");
+        assert!(
+            !self.dirty_rows.is_empty() || self.dirty_bytes == 0,
+            "only dirty rows count as dirty bytes"
+        );
         self.clock += 1;
         let stamp = RowStamp(self.clock);
         self.version_mut(key.version).expect("a dirty row has a version").stamp = stamp;

@@ -56,6 +56,7 @@ impl ShadowJob {
                 pool.files.write_direct(extent.start, bytes)?;
             }
         }
+        assert!(rest.is_empty(), "a shadow write has a block for each page");
         Ok(())
     }
 }

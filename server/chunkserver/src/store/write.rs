@@ -279,7 +279,9 @@ impl CopysetStore {
                 NewPage::Zero => PageState::Zero,
                 NewPage::Damaged => PageState::Damaged,
             };
-            pages.iter().map(|(page, new)| (*page, store(*new))).collect()
+            let states = pages.iter().map(|(page, new)| (*page, store(*new))).collect();
+            assert!(blocks.next().is_none(), "each fresh block goes to a page");
+            states
         };
         let mut state = self.state();
         state.taken.extend(fresh.into_extents());
@@ -339,6 +341,13 @@ impl CopysetStore {
         let mut old_blocks = SmallVec::<[Extent; 4]>::new();
         for (row, in_row) in by_row(pages) {
             let key = target.row(row);
+            // Otherwise the change would start from an empty row, and drop all its other pages.
+            assert!(
+                state.dirty_rows.contains_key(&key)
+                    || loaded.contains_key(&key)
+                    || state.version(target).is_none_or(|it| it.record.rows >> row & 1 == 0),
+                "an existing row is loaded before it is changed"
+            );
             let clean = || self.take_clean_row(loaded, key);
             state.change_row(key, clean, |row: &mut Row| {
                 row.changed_by(index);

@@ -77,6 +77,7 @@ impl WriteBuffer {
     }
 
     pub(crate) fn end_writeback(&mut self) {
-        self.writing = None;
+        let written = self.writing.take();
+        assert!(written.is_some(), "only a write-back that has begun can end");
     }
 }

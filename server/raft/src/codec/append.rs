@@ -14,7 +14,9 @@ use super::reader::{
 };
 use crate::api::WalBypass;
 use crate::limits::RAFT_APPEND_BYTES_MAX;
-use crate::types::{AppendRequest, AppendResponse, Command, Entry, LogId, PeerNode};
+use crate::types::{
+    AppendRequest, AppendResponse, Command, CommandForm, Entry, LogId, PeerNode, form_of,
+};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::{crc32c, crc32c_append};
 use ogee_wal::is_large_entry;
@@ -61,6 +63,10 @@ pub(crate) fn encode_append(
             if !part.admits(bytes.len()) {
                 break;
             }
+            let next = part.last.or(prev).map_or(0, |id| id.index + 1);
+            assert_eq!(entry.log_id.index, next, "a frame's entries follow `prev` without gaps");
+            let is_whole = form_of(entry).is_none_or(|form| form == CommandForm::Whole);
+            assert!(is_whole, "neither a reference nor a reserved slot is sent");
             let is_large = is_large_entry(bytes.len());
             part.crc = continue_crc(part.crc, entry, bypass);
             part.push(entry.log_id, kind, bytes);

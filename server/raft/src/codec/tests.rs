@@ -309,7 +309,10 @@ fn what_no_leader_sends_is_refused() {
     refused(|r| r.vote = Vote::new_committed(u64::MAX, 3));
     refused(|r| r.prev_log_id = Some(id(8, 41)));
     refused(|r| r.prev_log_id = Some(id(7, 41)));
-    refused(|r| r.prev_log_id = Some(id(5, u64::MAX - 10)));
+    refused(|r| {
+        r.prev_log_id = Some(id(5, u64::MAX - 10));
+        r.entries.clear();
+    });
     refused(|r| r.leader_commit = Some(id(8, 41)));
     refused(|r| r.entries[2].log_id = id(5, 44));
     let stray: Membership =

@@ -86,6 +86,7 @@ impl BypassWriter {
 
     fn next(&self, bytes_max: usize) -> Option<Vec<HeldEntry>> {
         let mut queue = self.queue.lock();
+        assert!(queue.is_served, "one task at a time drains the queue");
         queue.is_served = !queue.held.is_empty();
         let mut bytes = 0;
         let fitting = queue.held.iter().take_while(|held| {

@@ -67,7 +67,10 @@ fn log_id(point: LogPoint) -> LogId {
 fn encode(entry: Entry) -> io::Result<LogEntry> {
     let (kind, payload) = match entry.payload {
         EntryPayload::Blank => (EntryKind::Blank, Bytes::new()),
-        EntryPayload::Normal(command) => (EntryKind::Command, command.bytes),
+        EntryPayload::Normal(command) => {
+            assert_eq!(command.form, CommandForm::Whole, "only a whole command is appended");
+            (EntryKind::Command, command.bytes)
+        }
         EntryPayload::Membership(members) => {
             let bytes = postcard::to_allocvec(&members).map_err(io::Error::other)?;
             (EntryKind::Membership, Bytes::from(bytes))
@@ -207,7 +210,8 @@ impl LogStore {
             if !self.wal.holds(self.group, point(&last.log_id)) {
                 return Err(io::Error::other(StaleCore("append")));
             }
-            self.deferred.fetch_sub(logged.len(), Ordering::AcqRel);
+            let deferred = self.deferred.fetch_sub(logged.len(), Ordering::AcqRel);
+            assert!(deferred >= logged.len(), "openraft appends a deferred entry once");
             if new.is_empty() {
                 return Ok(self.wal.when_durable(self.group, last.log_id.index, done)?);
             }
@@ -238,6 +242,8 @@ impl LogStore {
         }
         let indexes: Vec<u64> = held.iter().map(|h| h.pos.index).collect();
         let appended = self.wal.append_held(self.group, entries, &indexes, done);
+        let has_all_stamps = appended.iter().all(|stamps| stamps.len() == held.len());
+        assert!(has_all_stamps, "each held entry can be released");
         held.iter_mut()
             .zip(appended.iter().flatten())
             .for_each(|(held, stamp)| held.stamp = *stamp);

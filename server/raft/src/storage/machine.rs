@@ -264,7 +264,14 @@ impl SharedMachine {
             EntryPayload::Normal(command) if command.form == CommandForm::Reference => {
                 EntryKind::Reference(command.bytes)
             }
-            EntryPayload::Normal(command) => EntryKind::Command(command.bytes),
+            EntryPayload::Normal(command) => {
+                assert_eq!(
+                    command.form,
+                    CommandForm::Whole,
+                    "a slot is filled before it is applied"
+                );
+                EntryKind::Command(command.bytes)
+            }
             EntryPayload::Membership(members) => {
                 sim::record(|| sim::SimEvent::Members {
                     group: self.name.0,

@@ -105,6 +105,8 @@ where
 {
     /// Sends entries that openraft's replication task has read from the log.
     fn send(&mut self, mut frame: AppendFrame) {
+        assert!(self.in_flight.len() < RAFT_PIPELINE_FRAMES_MAX, "the pipeline is bounded");
+        assert!(!self.failed, "the first error ends the stream");
         let payload = frame.payload.clone();
         let head = self.peer.head(std::mem::take(&mut frame.message));
         let sent = clock::now();
