@@ -14,7 +14,8 @@ pub const REPORT_GAP: Duration = Duration::from_secs(3);
 pub const SILENCE: Duration = Duration::from_secs(4);
 /// The time that gateways get to find a new leader.
 pub const LEADER_SEARCH: Duration = Duration::from_secs(10);
-/// A gateway that could not serve an export gets it again after this time.
+/// For this long, a gateway that could not serve an export is the last choice for it. It still gets
+/// the export if it reports no problem and the owner leaves a host waiting.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Only a gateway that has run for this long gets exports for the sake of balance.
 const PROVEN_AFTER: Duration = Duration::from_mins(5);
@@ -147,12 +148,8 @@ pub fn hand_over(
     }
     // What follows rests on a fresh report.
     own.heard_for?;
-    let has_more_hosts = |path: &PathFacts| {
-        // An owner without hosts serves nobody, so even a gateway that has just failed is better.
-        (path.is_sound() || own.hosts.is_empty())
-            && has_all_hosts(path)
-            && path.hosts.len() > own.hosts.len()
-    };
+    let has_more_hosts =
+        |path: &PathFacts| has_all_hosts(path) && path.hosts.len() > own.hosts.len();
     let is_idler = |path: &PathFacts| {
         path.heard_for >= Some(PROVEN_AFTER)
             && path.failed_ago.is_none()
@@ -162,7 +159,7 @@ pub fn hand_over(
     let is_attaching = *state == TenureState::Attaching;
     let is_lagging = awaited.is_some_and(|what| what == Awaited::Drain || !is_attaching);
     to_other(Reason::Stopping, own.is_stopping, &|_| true)
-        .or_else(|| to_other(Reason::Failing, own.has_problem, &PathFacts::is_sound))
+        .or_else(|| to_other(Reason::Failing, own.has_problem, &|_| true))
         .or_else(|| is_lagging.then(|| (Reason::Lagging, best(&|_| true))))
         .or_else(|| to_other(Reason::HostsElsewhere, true, &has_more_hosts))
         .or_else(|| to_other(Reason::NotAttaching, is_attaching, &PathFacts::is_sound))
@@ -174,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gateway_that_has_just_recovered_takes_over_only_from_an_owner_without_hosts() {
+    fn a_gateway_that_has_just_recovered_takes_over_from_an_owner_that_lacks_a_host() {
         let plan = |owner_hosts: &[u64], has_problem| {
             let path = |id, hosts: &[u64]| PathFacts {
                 gateway: NvmeGatewayId(id),
@@ -192,11 +189,10 @@ mod tests {
                 PathFacts { failed_ago: Some(Duration::ZERO), has_problem, ..path(2, &[7, 8]) };
             hand_over(Some(&owner), &[owner.path.clone(), other])
         };
-        assert_eq!(
-            plan(&[], false),
-            Some((HandOverReason::HostsElsewhere, Some(NvmeGatewayId(2))))
-        );
+        let takes_over = Some((HandOverReason::HostsElsewhere, Some(NvmeGatewayId(2))));
+        assert_eq!(plan(&[], false), takes_over);
+        assert_eq!(plan(&[7], false), takes_over);
         assert_eq!(plan(&[], true), None);
-        assert_eq!(plan(&[7], false), None);
+        assert_eq!(plan(&[7, 8], false), None);
     }
 }

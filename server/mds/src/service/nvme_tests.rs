@@ -225,6 +225,36 @@ async fn an_export_leaves_an_owner_that_cannot_serve_its_host_and_then_stays() {
     }
 }
 
+/// The first fault is the stall of seed 1693 in the simulation's `nvme` profile.
+#[tokio::test(start_paused = true)]
+async fn an_export_returns_to_a_gateway_that_has_just_recovered_if_a_host_waits() {
+    let faults: [fn(&mut Gateway); 3] =
+        [|it| it.has_no_hosts = true, |it| it.lacks_a_host = true, |it| it.problem = "cut off"];
+    for (number, fault) in faults.into_iter().enumerate() {
+        let mut rig = Rig::new(1).await;
+        let mut r = m::CreateNvmeExportRequest { shared: true, exist_ok: true, ..creation("v0") };
+        r.hosts[0].nqn = "nqn.other".into();
+        rig.s.nvme_exports.create_nvme_export(None, r).await.unwrap();
+        rig.gateways[0].problem = "cut off";
+        assert_eq!(rig.owner_after(4).await, Some(1));
+
+        fault(&mut rig.gateways[1]);
+        assert!(rig.is_calm_for(6).await, "the first gateway still reports its problem");
+        rig.gateways[0].problem = "";
+        assert_eq!(rig.owner_after(5).await, Some(0), "fault {number}");
+        assert!(rig.is_calm_for(60).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_successor_of_an_owner_that_was_slow_to_attach_gets_more_time() {
+    let mut rig = Rig::new(1).await;
+    rig.gateways.iter_mut().for_each(|gateway| gateway.is_attaching = true);
+    assert_eq!(rig.owner_after(16).await, Some(1));
+    assert!(rig.is_calm_for(40).await);
+    assert_eq!(rig.owner_after(10).await, Some(0));
+}
+
 #[tokio::test(start_paused = true)]
 async fn neither_a_new_leader_nor_a_frozen_one_moves_an_export() {
     for is_new in [true, false] {
