@@ -46,11 +46,23 @@ pub struct Bench {
 
 impl Bench {
     pub fn empty() -> Self {
-        let store = Arc::new(MemStore::new());
+        Self::on(MemStore::new(), vec![])
+    }
+
+    /// An independent machine with the same rows. This is faster than repeating the commands.
+    #[must_use]
+    pub fn copy(&self) -> Self {
+        let mut copy = Self::on(self.store.copy(), self.log.clone());
+        copy.machine.applied = self.machine.applied.clone();
+        copy
+    }
+
+    fn on(store: MemStore, log: Vec<ApplyEntry>) -> Self {
+        let store = Arc::new(store);
         let shared = SharedRows::new(store.clone());
         shared.load_resident().expect("load");
         let machine = MdsMachine::new(shared.clone());
-        Self { store, shared, machine, log: vec![] }
+        Self { store, shared, machine, log }
     }
 
     /// A formed cluster with a pool `p` of `copysets` copysets over three chunkservers in three

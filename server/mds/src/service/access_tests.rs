@@ -23,7 +23,7 @@ use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{self as m, CertificateLife};
 use ogee_proto::net::{Network, Peer, TlsConfig};
 use ogee_proto::{PRINCIPAL_METADATA, Work};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use tonic::{Code, Request, Status};
 
 /// Tenants. Each has a volume `v` with a snapshot `s`, and only that of the last is shared.
@@ -230,6 +230,12 @@ pub(super) fn trash(path: &str) -> Command {
 }
 
 pub(super) fn three_tenants() -> Bench {
+    // The test of the access table needs thousands of them.
+    static ORIGINAL: LazyLock<Bench> = LazyLock::new(create_three_tenants);
+    ORIGINAL.copy()
+}
+
+fn create_three_tenants() -> Bench {
     let mut b = Bench::with_pool(1);
     for folder in FOLDERS {
         change(&mut b, set_tenant(folder, [None; 3]));
