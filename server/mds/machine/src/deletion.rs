@@ -20,7 +20,7 @@ use ogee_common::id::{DirectoryId, LayerId, VolumeId};
 use ogee_common::name::{id_text, policy_of_snapshot};
 
 /// The folder of deleted volumes. No path resolves to it.
-const DELETED: DirectoryId = DirectoryId(0);
+pub(crate) const DELETED: DirectoryId = DirectoryId(0);
 /// That folder's name in messages.
 const DELETED_NAME: &str = "(deleted)";
 

@@ -33,6 +33,7 @@
 //! | `peers` | other clusters, and the keys for them |
 //! | `nodes` | MDS membership |
 //! | `resident` | what readers find in memory |
+//! | `relations` | checking indexes, counts and references in tests |
 
 #![allow(missing_docs, reason = "only the MDS uses this crate, and many fields explain themselves")]
 #![allow(rustdoc::private_intra_doc_links, reason = "invariants name private limits")]
@@ -82,6 +83,7 @@ pub mod pool_moves;
 pub mod pools;
 pub mod recovery;
 pub mod refusal;
+pub mod relations;
 pub mod replacement;
 pub mod resident;
 pub mod rounds;
@@ -101,6 +103,7 @@ pub mod tx;
 pub mod version;
 
 use self::command::{CommandOutcome, Envelope, encode_answer};
+use self::relations::Checker;
 use self::resident::{ChunkserverAddresses, Resident, ResidentUpdate, VolumeTotals};
 use self::row::{
     AppliedRow, ClusterRow, CounterRow, LeadRow, LevelRow, MetadataVersion, Row, VersionRow,
@@ -286,12 +289,13 @@ fn failed(
 pub struct MdsMachine {
     shared: Arc<SharedRows>,
     applied: AppliedRow,
+    checker: Option<Checker>,
 }
 
 impl MdsMachine {
     /// The caller must call [`StateMachine::load`] next.
     pub fn new(shared: Arc<SharedRows>) -> Self {
-        Self { shared, applied: AppliedRow::default() }
+        Self { shared, applied: AppliedRow::default(), checker: Checker::if_enabled() }
     }
 
     /// Applies one entry and returns its encoded answer.
@@ -313,6 +317,9 @@ impl MdsMachine {
                 let answer = apply::apply(&mut tx, &envelope)?;
                 if answer.is_err() {
                     tx = Tx::new(&*shared.store);
+                }
+                if let Some(checker) = &mut self.checker {
+                    checker.after_command(&tx, &envelope.command);
                 }
                 if let (Some(who), true) = (&envelope.caller, tx.changed() > 0) {
                     let command = crate::audit::brief(&envelope.command);
@@ -418,6 +425,7 @@ impl StateMachine for MdsMachine {
             *resident = Resident::load(&*shared.store)?;
             Tx::new(&*shared.store).expect::<AppliedRow>(&())
         });
+        self.checker = Checker::if_enabled();
         self.applied = row.await?;
         Ok(())
     }

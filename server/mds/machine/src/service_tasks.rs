@@ -252,7 +252,7 @@ pub(crate) fn cancel_of_tenant(tx: &mut Tx<'_>, tenant: &str, now_unix_ms: u64) 
     Ok(())
 }
 
-fn queue_key(task: ServiceTaskId, row: &ServiceTaskRow) -> String {
+pub(crate) fn queue_key(task: ServiceTaskId, row: &ServiceTaskRow) -> String {
     format!("{}{:016x}", Lane::of(&row.work).queue(&row.repository), task.0)
 }
 

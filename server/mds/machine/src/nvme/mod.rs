@@ -39,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Allowed hosts of one export.
 pub const HOSTS_MAX: usize = 64;
 /// The tenure of an export that has no owner.
-const VACANT: u64 = u64::MAX;
+pub(crate) const VACANT: u64 = u64::MAX;
 
 /// Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -73,7 +73,9 @@ fn no_deletion_goes_on_after_a_failed_read() {
         let entry = ApplyEntry { pos, kind: EntryKind::Command(envelope.encode().into()) };
         for fails in 0.. {
             let store = Arc::new(FlakyStore { rows: bench.store.copy(), reads: 0.into(), fails });
-            let applied = MdsMachine::new(SharedRows::new(store.clone())).apply_entry(&entry);
+            // The checker's reads are not the command's, and it ignores their failures.
+            let machine = MdsMachine::new(SharedRows::new(store.clone()));
+            let applied = MdsMachine { checker: None, ..machine }.apply_entry(&entry);
             let has_failed = store.reads.load(Relaxed) > fails;
             assert_eq!(applied.is_err(), has_failed, "read {fails} of {:?}", envelope.command);
             if !has_failed {

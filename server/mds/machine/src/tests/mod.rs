@@ -23,6 +23,7 @@ mod peers;
 mod policies;
 mod pool_moves;
 mod pools;
+mod relations;
 mod replacement;
 mod replay;
 mod rules;
