@@ -7,6 +7,7 @@
 //! | `NAME=return(kill)` | the process sends itself SIGKILL |
 //! | `NAME=return(kill:FOLDER)` | the same, if it can delete a file in `FOLDER`; see [`hit_with`] |
 //! | `NAME=1*return(pause:FILE)` | the thread creates `FILE` and blocks until it is deleted |
+//! | `NAME=return(trigger:FOLDER)` | [`is_triggered`] is true if it can delete a file in `FOLDER` |
 //! | `NAME=sleep(25)` | the thread sleeps for 25 ms |
 //!
 //! Invariant: without the feature `test-hooks`, a failpoint is empty and the variable is not read.
@@ -38,6 +39,17 @@ pub async fn hit_async(name: &str) {
     actions::pause_task(name).await;
 }
 
+/// Whether the caller should commit the fault `name`, so that a test can see it detected. Its one
+/// action is `trigger:FOLDER`. Each file in that folder triggers it once, and is then deleted.
+#[inline]
+#[cfg_attr(not(feature = "test-hooks"), expect(unused_variables))]
+pub fn is_triggered(name: &str) -> bool {
+    #[cfg(feature = "test-hooks")]
+    return actions::take_trigger(name);
+    #[cfg(not(feature = "test-hooks"))]
+    false
+}
+
 #[cfg(feature = "test-hooks")]
 mod actions {
     use rustix::process::{Signal, getpid, kill_process};
@@ -63,6 +75,13 @@ mod actions {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
+    }
+
+    pub(super) fn take_trigger(name: &str) -> bool {
+        let Some(action) = action_at(name) else { return false };
+        let folder = action.strip_prefix("trigger:").expect("this failpoint can only trigger");
+        let mut files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+        files.any(|file| std::fs::remove_file(file.path()).is_ok())
     }
 
     pub(super) fn run(name: &str, operation: &dyn Debug) {

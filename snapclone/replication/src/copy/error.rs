@@ -11,6 +11,12 @@ pub enum CopyError {
     /// An IO of the target failed.
     #[error("write the copy")]
     Write(#[source] IoError),
+    /// A comparison could not read the copy.
+    #[error("read the copy")]
+    ReadCopy(#[source] IoError),
+    /// A comparison could not find out which pages to read.
+    #[error("list the pages to compare")]
+    Scan(#[source] IoError),
     /// A batch is damaged, invalid or out of order. None of it was written.
     #[error("the source sent invalid changes: {0}")]
     BadBatch(&'static str),
@@ -29,7 +35,9 @@ impl CopyError {
     /// The kind of the failed IO, on either side.
     pub const fn io_kind(&self) -> Option<IoErrorKind> {
         match self {
-            Self::Read(error) | Self::Write(error) => Some(error.kind),
+            Self::Read(error) | Self::Write(error) | Self::ReadCopy(error) | Self::Scan(error) => {
+                Some(error.kind)
+            }
             _ => None,
         }
     }

@@ -14,16 +14,22 @@
 //!   [`Base::Unknown`], and so is a target after a salvage.
 //! - During the copy, the target is at least as large as the source and the base.
 //! - After its first whole copy, a layer gets the mark of [`Volume::mark_filled`].
+//!
+//! [`compare`] checks a finished copy by reading both sides.
 
 mod batch;
+mod compare;
 mod error;
 mod plan;
+mod scan;
 mod source;
 mod target;
 
 pub use batch::{Batch, ENCODED_BYTES_MAX, fuzz_batch};
+pub use compare::{Differences, Scope, compare};
 pub use error::CopyError;
 pub use plan::Base;
+pub use scan::PageSet;
 pub use source::{changes, differs, measure};
 pub use target::{Progress, apply};
 

@@ -15,7 +15,7 @@ use std::ops::Range;
 
 /// Chunks whose page maps are fetched at once. Each such group ends a batch, so that the receiver
 /// sees progress even where nothing differs.
-const CHUNKS_PARALLEL: usize = 64;
+pub(super) const CHUNKS_PARALLEL: usize = 64;
 /// Each page of data may become a run of its own when it is read.
 const STEPS_MAX: usize = RUNS_MAX - (REQUEST_BYTES_MAX / PAGE_BYTES) as usize;
 /// In a simulation, even a few pages take several batches.
@@ -178,7 +178,10 @@ impl<'a> Planner<'a> {
 }
 
 /// The newest position that two chains of positions both descend from.
-fn fork(one: &[SnapshotPosition], other: &[SnapshotPosition]) -> Option<SnapshotPosition> {
+pub(super) fn fork(
+    one: &[SnapshotPosition],
+    other: &[SnapshotPosition],
+) -> Option<SnapshotPosition> {
     one.iter().find_map(|own| {
         let shared = other.iter().find(|position| position.layer == own.layer)?;
         Some(SnapshotPosition { layer: own.layer, seq: own.seq.min(shared.seq) })

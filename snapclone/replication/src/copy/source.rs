@@ -123,7 +123,7 @@ async fn read_step(
     Ok(Run::differences(range.start, &read(source, &range).await?, old.as_deref()))
 }
 
-async fn read(volume: &Volume, range: &Range<u64>) -> Result<Bytes, IoError> {
+pub(super) async fn read(volume: &Volume, range: &Range<u64>) -> Result<Bytes, IoError> {
     let len = u32::try_from(range.end - range.start).expect("a batch is bounded");
     let data = volume.read(range.start, len).await?;
     Ok(match &data.pieces[..] {

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, FuturesOrdered};
 use futures_util::{StreamExt, TryStreamExt};
 use ogee_client::{BlockDevice, IoError, IoFuture, Volume};
+use ogee_common::failpoint;
 use ogee_common::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use std::ops::Range;
 
@@ -87,6 +88,9 @@ fn write_batch(target: &Volume, batch: Batch) -> IoFuture<'_, Progress> {
         let Batch { range, is_full_copy, data_bytes, mut runs } = batch;
         if is_full_copy {
             runs = differing_runs(target, range.clone(), runs).await?;
+        }
+        if !runs.is_empty() && failpoint::is_triggered("copy-loses-batch") {
+            runs.clear();
         }
         let write = |Run { range, data }| match data {
             Some(data) => target.write(range.start, data),

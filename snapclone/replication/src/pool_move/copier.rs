@@ -2,10 +2,11 @@
 //!
 //! Invariants: it writes only what the MDS has named for its present attach. It writes a page of
 //! the live head only if every snapshot that is still to be copied will write that page again.
+//! It reports a snapshot as copied only after it has read the copy back and found it equal.
 
 use super::pacer::{Pacer, Round};
 use crate::Throttle;
-use crate::copy::{self, Base, CopyError, Progress};
+use crate::copy::{self, Base, CopyError, Differences, PageSet, Progress, Scope};
 use futures_util::{StreamExt, TryStreamExt};
 use ogee_client::{BlockDevice, Cluster, IoErrorKind, MdsCallError, OpenError, OpenMode, Volume};
 use ogee_common::backoff::Backoff;
@@ -13,6 +14,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_common::name::id_text;
 use ogee_common::owner::DiskId;
+use ogee_common::size::ByteLen;
 use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::Mutex;
 use std::error::Error;
@@ -29,6 +31,8 @@ const SHORT_ROUND: Duration = Duration::from_secs(3);
 const LONG_WAIT: Duration = Duration::from_secs(30);
 /// Batches of the head that are checked at once.
 const CHECKS_PARALLEL: usize = 16;
+/// A comparison that takes longer is shown in the task, because its progress stands still.
+const LONG_COMPARISON: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MoveError {
@@ -40,6 +44,14 @@ pub(super) enum MoveError {
     Copy(#[from] CopyError),
     #[error("the volume has a new snapshot or head")]
     Overtaken,
+    #[error(
+        "the copy of {name} differs from the original in {}, first at byte {}; the copy was \
+         deleted, and the original is unchanged. Check it with `ogee verify volume {path}`, and \
+         start the move again. If the difference comes back, report it as a bug",
+        ByteLen(found.bytes),
+        found.first_offset
+    )]
+    Differs { path: String, name: String, found: Differences },
 }
 
 impl From<MdsCallError> for MoveError {
@@ -57,6 +69,7 @@ impl MoveError {
     pub(super) fn is_final(&self) -> bool {
         use IoErrorKind::{Corrupt, Lost, NoSpace};
         matches!(self, Self::Mds(error) if error.kind == MdsErrorKind::NoSpace)
+            || matches!(self, Self::Differs { .. })
             || matches!(self.io_kind(), Some(NoSpace | Corrupt | Lost))
     }
 
@@ -73,17 +86,24 @@ impl MoveError {
 
 type Result<T> = std::result::Result<T, MoveError>;
 
-/// How much of a snapshot the target has. As `SNAPSHOT OFFSET` it is the task's note.
+/// How far a step has come. As `SNAPSHOT COPIED COMPARED` it is the task's note.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ResumePoint {
     snapshot: u64,
-    offset: u64,
+    /// The target has the snapshot's content below this offset.
+    copied: u64,
+    /// The comparison that follows the copy has found no difference below this offset.
+    compared: u64,
 }
 
 impl ResumePoint {
     fn parse(note: &str) -> Option<Self> {
-        let (snapshot, offset) = note.split_once(' ')?;
-        Some(Self { snapshot: snapshot.parse().ok()?, offset: offset.parse().ok()? })
+        let mut numbers = note.split(' ').map(|number| number.parse().ok());
+        Some(Self {
+            snapshot: numbers.next()??,
+            copied: numbers.next()??,
+            compared: numbers.next()??,
+        })
     }
 }
 
@@ -99,9 +119,19 @@ pub(super) struct MoveStatus {
     guest_rate: u64,
     /// From an IO error until the next progress, because each try may hang for its whole timeout.
     is_stuck: bool,
+    comparing_since: Option<Instant>,
 }
 
 impl MoveStatus {
+    /// What users are told that the task waits for.
+    pub(super) fn shown_wait(&self) -> String {
+        let is_comparing = self.comparing_since.is_some_and(|it| it.elapsed() > LONG_COMPARISON);
+        match is_comparing && self.waits_for.is_empty() {
+            true => "the comparison of the copy with the original".to_owned(),
+            false => self.waits_for.clone(),
+        }
+    }
+
     fn wait_for(&mut self, what: &str) {
         if !what.is_empty() || !self.is_stuck {
             what.clone_into(&mut self.waits_for);
@@ -157,7 +187,7 @@ impl MoveTask {
         let MoveStatus { done_bytes, total_bytes, resume, .. } = self.status.lock().clone();
         let request = m::NoteServiceTaskRequest {
             holder: Some(self.holder),
-            note: format!("{} {}", resume.snapshot, resume.offset),
+            note: format!("{} {} {}", resume.snapshot, resume.copied, resume.compared),
             done: done_bytes,
             total: total_bytes,
         };
@@ -167,7 +197,7 @@ impl MoveTask {
     }
 
     async fn open(&self, step: &m::PoolMoveStep, volume: u64, snapshot: u64) -> Result<Volume> {
-        let is_target = volume == step.target;
+        let is_target = volume == step.target && snapshot == 0;
         let mode = if is_target { OpenMode::ReadWrite { steal: true } } else { OpenMode::ReadOnly };
         let snapshot = (snapshot != 0).then_some(VolumeSnapshotId(snapshot));
         let name = DiskId { cluster: 0, volume: VolumeId(volume), snapshot }.numbers();
@@ -208,6 +238,10 @@ pub(super) struct Copier<'a> {
     /// The round ends with this snapshot or a newer one.
     round_end: Option<u64>,
     overtaken: u32,
+    /// Whether this worker has compared all data of a recent snapshot.
+    has_compared_all: bool,
+    /// The pages that attempts to switch have written since the last comparison.
+    written_ahead: Mutex<PageSet>,
 }
 
 impl<'a> Copier<'a> {
@@ -224,6 +258,8 @@ impl<'a> Copier<'a> {
             copied_at: clock::now(),
             round_end: None,
             overtaken: 0,
+            has_compared_all: false,
+            written_ahead: Mutex::default(),
         }
     }
 
@@ -279,9 +315,12 @@ impl<'a> Copier<'a> {
             Some(target) => {
                 self.overtaken += u32::from(self.round_end.is_none() && !request.catch_up);
                 let round_end = *self.round_end.get_or_insert(step.newest);
-                self.copy_snapshot(&step, &target).await?;
+                let ends_round = step.snapshot >= round_end;
+                let (source, base) = task.open_source(&step).await?;
+                self.copy_snapshot(&step, &source, &base, &target).await?;
+                self.verify(&step, [&source, &target], base, ends_round).await?;
                 self.report.copied = step.snapshot;
-                if step.snapshot >= round_end {
+                if ends_round {
                     self.end_round();
                 }
             }
@@ -289,21 +328,26 @@ impl<'a> Copier<'a> {
         Ok(false)
     }
 
-    async fn copy_snapshot(&mut self, step: &m::PoolMoveStep, target: &Volume) -> Result<()> {
+    async fn copy_snapshot(
+        &mut self,
+        step: &m::PoolMoveStep,
+        source: &Volume,
+        base: &Base,
+        target: &Volume,
+    ) -> Result<()> {
         let task = self.task;
         if self.copied_at.elapsed() > LONG_WAIT {
             self.pacer.start_over();
             task.status.lock().guest_rate = 0;
         }
-        let (source, base) = task.open_source(step).await?;
         // Only the first round gives way to guests. Later ones must outrun this one.
-        for volume in [&source, target] {
+        for volume in [source, target] {
             volume.set_urgent(self.pacer.last_round().is_some());
         }
         let MoveStatus { resume, done_bytes, .. } = task.status.lock().clone();
-        let from = if resume.snapshot == step.snapshot { resume.offset } else { 0 };
+        let from = if resume.snapshot == step.snapshot { resume.copied } else { 0 };
         if from == 0 {
-            let end_bytes = done_bytes + copy::measure(&source, &base).await?;
+            let end_bytes = done_bytes + copy::measure(source, base).await?;
             let planned_bytes = self.planned_bytes.unwrap_or(0);
             let mut status = task.status.lock();
             status.total_bytes = end_bytes.max(planned_bytes);
@@ -313,18 +357,68 @@ impl<'a> Copier<'a> {
         task.pace().await?;
         let on_progress = |Progress { offset, data_bytes }| {
             let mut status = task.status.lock();
-            status.resume = ResumePoint { snapshot: step.snapshot, offset };
+            status.resume = ResumePoint { snapshot: step.snapshot, copied: offset, compared: 0 };
             status.done_bytes = done_bytes + data_bytes;
             if data_bytes > 0 {
                 status.note_progress();
             }
         };
         let began = clock::now();
-        let done = copy::copy(&source, &base, target, from, &self.throttle, &on_progress).await?;
+        let done = copy::copy(source, base, target, from, &self.throttle, &on_progress).await?;
         self.copied_at = clock::now();
         self.round.bytes += done.data_bytes;
         self.round.copying_took += began.elapsed();
         Ok(())
+    }
+
+    /// Fails unless the target equals the snapshot that was just copied. No guest waits for this.
+    async fn verify(
+        &mut self,
+        step: &m::PoolMoveStep,
+        pair: [&Volume; 2],
+        base: Base,
+        ends_round: bool,
+    ) -> Result<()> {
+        let task = self.task;
+        // One full comparison catches what the records of changes have missed. A new worker also
+        // needs it if no snapshot of the target reveals what its predecessor has written there.
+        let compares_all =
+            !self.has_compared_all && (ends_round || (step.base != 0 && step.base_copy == 0));
+        let scope = if compares_all { Scope::Everything } else { self.scope(step, base).await? };
+        let on_progress = |offset| {
+            let mut status = task.status.lock();
+            status.resume.compared = offset;
+            status.note_progress();
+        };
+        let from = task.status.lock().resume.compared;
+        task.status.lock().comparing_since = Some(clock::now());
+        let found = copy::compare(pair, &scope, from, &self.throttle, &on_progress).await;
+        task.status.lock().comparing_since = None;
+        let found = found?;
+        if found.bytes > 0 {
+            let path = pair[0].attach_info().name.path.to_string();
+            let name = match &step.snapshot_name[..] {
+                "" => path.clone(),
+                snapshot => format!("{path}@{snapshot}"),
+            };
+            return Err(MoveError::Differs { path, name, found });
+        }
+        task.status.lock().resume.compared = 0;
+        self.has_compared_all |= compares_all;
+        self.written_ahead = Mutex::default();
+        self.copied_at = clock::now();
+        Ok(())
+    }
+
+    /// What must be compared, given that the step before this one was verified.
+    async fn scope(&self, step: &m::PoolMoveStep, base: Base) -> Result<Scope> {
+        let Base::Snapshot(base) = base else { return Ok(Scope::Everything) };
+        let base_copy = match step.base_copy {
+            0 => None,
+            copy => Some(self.task.open(step, step.target, copy).await?),
+        };
+        let written = self.written_ahead.lock().clone();
+        Ok(Scope::Since { base, base_copy, written })
     }
 
     fn end_round(&mut self) {
@@ -392,7 +486,8 @@ impl<'a> Copier<'a> {
         let batches = copy::changes(head, base, 0)
             .map_err(MoveError::Copy)
             .map_ok(|batch| async move { task.require_same_head(step).await.map(|()| batch) })
-            .try_buffered(CHECKS_PARALLEL);
+            .try_buffered(CHECKS_PARALLEL)
+            .inspect_ok(|batch| self.written_ahead.lock().add(batch));
         let done = copy::apply(target, 0..head.info().size_bytes, batches.boxed(), &drop).await?;
         let copied_bytes = task.status.lock().done_bytes + done.data_bytes;
         let epoch = target.attach_info().epoch.0;

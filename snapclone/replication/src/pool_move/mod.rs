@@ -118,7 +118,7 @@ async fn renew_until_lost(task: &MoveTask) {
             holder: Some(task.holder),
             done: status.done_bytes,
             total: status.total_bytes,
-            waits_for: status.waits_for,
+            waits_for: status.shown_wait(),
         };
         let renewed = task.cluster.mds().renew_service_task(request).await;
         if renewed.is_err_and(|e| matches!(e.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound)) {

@@ -25,7 +25,7 @@ const LAST_HALVINGS: u32 = 4;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Round {
     pub(super) bytes: u64,
-    /// With the waits for snapshots.
+    /// With the waits for snapshots, and the comparison of the copy.
     pub(super) took: Duration,
     pub(super) copying_took: Duration,
 }

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Volume};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::second_pool::SecondPool;
+use rustix::process::Signal;
 
 fn ok(cluster: &Cluster, command: &str) -> Result<String> {
     cluster.ok(&Vec::from_iter(command.split(' ')))
@@ -84,6 +85,76 @@ async fn a_worker_that_hangs_under_its_hold_puts_no_later_write_into_a_snapshot(
     let sums = || -> Result<_> { Ok([cluster.checksum("v@s")?, cluster.checksum("v")?]) };
     let before = sums()?;
     std::fs::remove_file(&paused)?;
+    ok(&cluster, "volume move v --pool fast")?;
+    ensure!(pool_of(&cluster, "v")? == "fast" && sums()? == before);
+    volume.detach().await?;
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts a cluster"]
+async fn a_move_whose_copy_differs_fails_and_leaves_the_volume_as_it_was() -> Result<()> {
+    let mut cluster = Cluster::start("moves-differ", 1, 1)?;
+    let SecondPool { disks: _disks, worker } = SecondPool::start(&mut cluster, "fast", 1)?;
+    drop(worker);
+    let [triggers, gate] = ["triggers", "gate"].map(|folder| cluster.path(folder));
+    std::fs::create_dir(&triggers)?;
+    let failpoints = format!(
+        "copy-loses-batch=return(trigger:{});move-held=return(pause:{}/paused)",
+        triggers.display(),
+        gate.display()
+    );
+    let arguments = ["snapclone", "--config", "worker.toml"];
+    let start_worker = || cluster.spawn_with(&arguments, &[("FAILPOINTS", &failpoints)]);
+    let worker = start_worker()?;
+    let lose_next_batch = || std::fs::write(triggers.join("next"), "");
+    let start = |throttle: &str| -> Result<String> {
+        let line = ["volume", "move", "v", "--pool", "fast", "--no-wait", "--throttle", throttle];
+        Ok(cluster.json(&line)?["task"].to_string())
+    };
+    let fails = |task: String, name: &str, page: u64| -> Result<()> {
+        let said = format!("{:#}", cluster.ok(&["task", "watch", &task]).expect_err("it differs"));
+        let offset = page * 4096;
+        let expected =
+            format!("of {name} differs from the original in 4 KiB, first at byte {offset};");
+        ensure!(said.contains(&expected) && pool_of(&cluster, "v")? == "default", "{said}");
+        Ok(())
+    };
+    ok(&cluster, "volume create v --size 32M")?;
+    let volume = cluster.attach("v").await?;
+    write(&volume, 5000).await?;
+    lose_next_batch()?;
+    // The copy of one page uses up the throttle, so the comparison has to wait for a new worker.
+    let task = start("1B")?;
+    worker.wait_until("the comparison", || {
+        ok(&cluster, "task ls").is_ok_and(|said| said.contains("waits for the comparison"))
+    })?;
+    worker.signal(Signal::TERM)?;
+    worker.wait_exit()?;
+    let worker = start_worker()?;
+    fails(task, "v", 5000)?;
+
+    // A snapshot that is taken during the move is compared only where something has changed. In the
+    // second pass, the copy keeps a page that the guest has discarded.
+    ok(&cluster, "snapshot create v@first")?;
+    for (name, page) in [("written", 7), ("discarded", 5000)] {
+        std::fs::create_dir(&gate)?;
+        let task = start("0")?;
+        worker.wait_until("the hold", || gate.join("paused").exists())?;
+        match name {
+            "written" => write(&volume, page).await?,
+            _ => volume.discard(page * 4096, 4096).await?,
+        }
+        ok(&cluster, &format!("snapshot create v@{name}"))?;
+        lose_next_batch()?;
+        std::fs::remove_dir_all(&gate)?;
+        fails(task, &format!("v@{name}"), page)?;
+    }
+
+    let sums = || -> Result<Vec<_>> {
+        ["v@first", "v@written", "v"].iter().map(|it| cluster.checksum(it)).collect()
+    };
+    let before = sums()?;
     ok(&cluster, "volume move v --pool fast")?;
     ensure!(pool_of(&cluster, "v")? == "fast" && sums()? == before);
     volume.detach().await?;

@@ -238,7 +238,11 @@ pub fn next(tx: &Tx<'_>, holder: ServiceTaskHolder, epoch: AttachEpoch) -> Step<
         () if taking::is_unfenced(tx, row.target)? => "all copysets of the new pool to answer",
         () => "",
     };
+    let base_copy = row.base.map(|base| tx.get::<SnapshotCopyRow>(&base)).transpose()?.flatten();
+    let copying = row.copying.map(|id| tx.expect::<SnapshotRow>(&id)).transpose()?;
     Ok(PoolMoveStep {
+        base_copy: base_copy.map_or(0, |SnapshotCopyRow(copy)| copy.0),
+        snapshot_name: copying.filter(|it| !it.hidden).map(|it| it.name).unwrap_or_default(),
         target: row.target.0,
         data_key: data_key_of(encryption::key_of(tx, id)?.as_ref()),
         is_attached: is_attached(tx, &row, epoch)?,
