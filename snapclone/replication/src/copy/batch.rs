@@ -135,7 +135,7 @@ impl Batch {
     }
 }
 
-fn off_thread<T: Send + 'static>(
+pub(super) fn off_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> BoxFuture<'static, T> {
     Box::pin(async move {

@@ -15,10 +15,11 @@
 //! - During the copy, the target is at least as large as the source and the base.
 //! - After its first whole copy, a layer gets the mark of [`Volume::mark_filled`].
 //!
-//! [`compare`] checks a finished copy by reading both sides.
+//! [`compare`] checks a finished copy by reading both sides, and [`Digests`] does so between sites.
 
 mod batch;
 mod compare;
+mod digest;
 mod error;
 mod plan;
 mod scan;
@@ -27,6 +28,7 @@ mod target;
 
 pub use batch::{Batch, ENCODED_BYTES_MAX, fuzz_batch};
 pub use compare::{Differences, Scope, compare};
+pub use digest::{ComparedRange, Digests};
 pub use error::CopyError;
 pub use plan::Base;
 pub use scan::PageSet;
