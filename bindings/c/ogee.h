@@ -91,7 +91,8 @@
 // Make primaries read-only. With OGEE_FORCE, take them from their writers.
 #define OGEE_MIRROR_DEMOTE 2
 
-// Let the other site's content replace that of demoted volumes. Theirs stays as a snapshot.
+// Let the other site's content replace that of demoted volumes, and of standbys that are known to
+// differ. Theirs stays as a snapshot. With OGEE_FORCE, copy all data, known to differ or not.
 #define OGEE_MIRROR_RESYNC 3
 
 // Run a round now, and wait for it.
@@ -102,6 +103,10 @@
 
 // Make them ordinary volumes. A mirror that has not ended needs OGEE_FORCE.
 #define OGEE_MIRROR_STOP 6
+
+// Compare standbys with their sources, and wait. The `json` of each has the result in
+// "verification".
+#define OGEE_MIRROR_VERIFY 7
 
 // A deleted volume.
 #define OGEE_TRASH_VOLUME 1

@@ -15,7 +15,8 @@ use std::time::Duration;
 pub const OGEE_MIRROR_PROMOTE: u32 = 1;
 /// Make primaries read-only. With OGEE_FORCE, take them from their writers.
 pub const OGEE_MIRROR_DEMOTE: u32 = 2;
-/// Let the other site's content replace that of demoted volumes. Theirs stays as a snapshot.
+/// Let the other site's content replace that of demoted volumes, and of standbys that are known to
+/// differ. Theirs stays as a snapshot. With OGEE_FORCE, copy all data, known to differ or not.
 pub const OGEE_MIRROR_RESYNC: u32 = 3;
 /// Run a round now, and wait for it.
 pub const OGEE_MIRROR_SYNC: u32 = 4;
@@ -23,6 +24,9 @@ pub const OGEE_MIRROR_SYNC: u32 = 4;
 pub const OGEE_MIRROR_REHEARSE: u32 = 5;
 /// Make them ordinary volumes. A mirror that has not ended needs OGEE_FORCE.
 pub const OGEE_MIRROR_STOP: u32 = 6;
+/// Compare standbys with their sources, and wait. The `json` of each has the result in
+/// "verification".
+pub const OGEE_MIRROR_VERIFY: u32 = 7;
 
 /// A mirrored volume.
 #[repr(C)]
@@ -144,6 +148,7 @@ pub unsafe extern "C" fn ogee_change_mirrors(
             OGEE_MIRROR_SYNC => MirrorAction::Sync,
             OGEE_MIRROR_REHEARSE => MirrorAction::Rehearse,
             OGEE_MIRROR_STOP => MirrorAction::Stop,
+            OGEE_MIRROR_VERIFY => MirrorAction::Verify,
             _ => return Err(invalid(format!("{action} is no OGEE_MIRROR_ action"))),
         };
         let client = given(client)?;

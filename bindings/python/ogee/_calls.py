@@ -23,7 +23,7 @@ _native: Any = import_module("._ogee", __package__)
 
 _Path = str | os.PathLike[str] | None
 _Export = str | VolumeInfo | SnapshotInfo | NvmeExportInfo
-_MirrorAction = Literal["promote", "demote", "resync", "sync", "rehearse", "stop"]
+_MirrorAction = Literal["promote", "demote", "resync", "sync", "rehearse", "stop", "verify"]
 
 
 def _names(names: Iterable[str]) -> list[str]:

@@ -269,6 +269,7 @@ class MirrorInfo(_Info):
     done_bytes: int
     total_bytes: int
     rounds: int
+    verification: dict[str, int | None]
 
 
 @dataclass(frozen=True)

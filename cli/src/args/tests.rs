@@ -259,6 +259,7 @@ fn the_commands_that_take_volumes_are_known() {
         "ogee key create --force",
         "ogee key rotate --force",
         "ogee mirror promote --force",
+        "ogee mirror resync --force",
         "ogee mirror stop --force",
         "ogee nbd unmap --force",
         "ogee policy run --detach",

@@ -1,4 +1,4 @@
-//! `ogee mirror promote`, `demote`, `resync`, `sync`, `rehearse` and `stop`.
+//! `ogee mirror promote`, `demote`, `resync`, `sync`, `verify`, `rehearse` and `stop`.
 //!
 //! The MDS stores no wish for a promotion. So a command that ends while it waits changes nothing.
 
@@ -10,6 +10,7 @@ use ogee_cli_support::duration::timeout_seconds;
 use ogee_cli_support::fail;
 use ogee_cli_support::work::across_outage;
 use ogee_common::clock;
+use ogee_common::size::ByteLen;
 use ogee_sdk::{MirrorAction, MirrorChange, MirrorOptions, MirrorRole, MirrorState};
 use std::time::Duration;
 
@@ -52,7 +53,8 @@ pub(super) async fn run(
     options: MirrorOptions,
     force: bool,
 ) -> Result<()> {
-    if args.conditions.is_empty() && !args.all && action != MirrorAction::Sync {
+    let is_harmless = matches!(action, MirrorAction::Sync | MirrorAction::Verify);
+    if args.conditions.is_empty() && !args.all && !is_harmless {
         return Err(fail::usage("name volumes or folders, or give --peer, --policy or --all"));
     }
     let options = options.force(force).dry_run(args.dry_run);
@@ -62,8 +64,17 @@ pub(super) async fn run(
     let missed = changes
         .iter()
         .filter(|it| it.skipped.is_some() && is_needed(action, it.mirror.role, it.mirror.state));
+    let differing = changes.iter().filter(|it| it.skipped.is_none() && differs(it)).count();
     match missed.count() {
+        _ if action == MirrorAction::Verify && !args.dry_run && differing > 0 => {
+            let what = format!("the two sites differ in {}", counted(differing, "volume"));
+            Err(fail::failure(what).with_advice("to repair that, see: ogee mirror verify --help"))
+        }
         0 => Ok(()),
+        count if action == MirrorAction::Verify => Err(fail::failure(format!(
+            "could not verify {}; see: ogee mirror status",
+            counted(count, "standby")
+        ))),
         count => Err(fail::conflict(format!(
             "no guest can start here on {}; see: ogee mirror status",
             counted(count, "skipped volume")
@@ -71,12 +82,16 @@ pub(super) async fn run(
     }
 }
 
+const fn differs(change: &MirrorChange) -> bool {
+    change.mirror.verification.differing_bytes > 0
+}
+
 /// Whether the command has failed if it skips such a volume. A script would start its guest next.
 fn is_needed(action: MirrorAction, role: MirrorRole, state: MirrorState) -> bool {
     match action {
         _ if state == MirrorState::Ended => false,
         MirrorAction::Promote => role != MirrorRole::Primary,
-        MirrorAction::Rehearse => role == MirrorRole::Standby,
+        MirrorAction::Rehearse | MirrorAction::Verify => role == MirrorRole::Standby,
         _ => false,
     }
 }
@@ -104,11 +119,15 @@ async fn wait(
             context.out.warn(&format!("it waits for {what}"));
             explained = (what, clock::now());
         }
-        let left = |it: &MirrorChange| it.mirror.total_bytes.saturating_sub(it.mirror.done_bytes);
+        let is_verify = action == MirrorAction::Verify;
+        let left = |MirrorChange { mirror, .. }: &MirrorChange| match is_verify {
+            true => mirror.verification.total_bytes.saturating_sub(mirror.verification.done_bytes),
+            false => mirror.total_bytes.saturating_sub(mirror.done_bytes),
+        };
         let left: u64 = outcome.changes.iter().map(left).sum();
         if left > 0 {
-            bar.get_or_insert_with(|| Progress::new("round", left, context.out.json))
-                .set_left(left);
+            let label = if is_verify { "verify" } else { "round" };
+            bar.get_or_insert_with(|| Progress::new(label, left, context.out.json)).set_left(left);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         let again = &options.clone().since(outcome.since_unix_ms);
@@ -126,6 +145,7 @@ fn text(action: MirrorAction, changes: &[MirrorChange], args: &ChangeArgs, force
         MirrorAction::Demote => ("demote", "demoted"),
         MirrorAction::Resync => ("resync", "began to resync"),
         MirrorAction::Sync => ("sync", "synced"),
+        MirrorAction::Verify => ("verify", "compared"),
         MirrorAction::Rehearse => ("clone", "cloned"),
         MirrorAction::Stop => ("stop mirroring", "stopped mirroring"),
     };
@@ -145,6 +165,9 @@ fn text(action: MirrorAction, changes: &[MirrorChange], args: &ChangeArgs, force
     let sequel = match action {
         MirrorAction::Promote if force => loss(&done),
         MirrorAction::Promote => "; nothing is lost".to_owned(),
+        MirrorAction::Verify if !dry_run && !done.iter().any(|it| differs(it)) => {
+            "; found no difference".to_owned()
+        }
         MirrorAction::Demote | MirrorAction::Resync if !dry_run => {
             "; see: ogee mirror status".to_owned()
         }
@@ -165,6 +188,12 @@ fn rows(action: MirrorAction, done: &[&MirrorChange]) -> String {
         MirrorAction::Rehearse => rows.column("CLONE", made).column("AS OF", as_of),
         MirrorAction::Resync => rows.column("KEPT AS SNAPSHOT", made),
         MirrorAction::Sync => rows.column("AS OF", as_of),
+        MirrorAction::Verify => rows
+            .column("VERIFIED", |it| or_dash(it.mirror.verification.finished_unix_ms.map(date)))
+            .column("DIFFERS WITHIN", |it| {
+                or_dash(differs(it).then_some(ByteLen(it.mirror.verification.differing_bytes)))
+            })
+            .column("FROM BYTE", |it| or_dash(it.mirror.verification.first_difference)),
         MirrorAction::Demote | MirrorAction::Stop => rows.column("PEER", |it| &it.mirror.peer),
     };
     rows.to_string()

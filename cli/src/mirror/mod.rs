@@ -46,6 +46,21 @@ pub(crate) enum MirrorCommand {
     /// Run a round now, and wait until the standby has all writes so far; at either site
     #[command(after_help = "Example:\n  ogee mirror sync prod --timeout 10m")]
     Sync(ChangeArgs),
+    /// At the standby: compare its data with the source's, and report differences
+    #[command(after_help = "Example:\n  ogee mirror verify prod
+
+It reads all data at both sites and changes nothing. If you interrupt it, the comparison
+continues, and `ogee mirror status` shows the result.
+Exit code: 1 if the sites differ or a standby could not be verified.
+
+Either site may be the wrong one, so check the data before you repair it. Both repairs keep the
+overwritten content as a snapshot. If the standby is wrong:
+  west$ ogee mirror resync prod/db
+If the primary is wrong, stop its guest and fail over first:
+  east$ ogee mirror demote prod/db
+  west$ ogee mirror promote prod/db
+  east$ ogee mirror resync prod/db --force")]
+    Verify(ChangeArgs),
     /// Make primaries read-only, so that the other site can take over
     #[command(after_help = "Example:\n  ogee mirror demote prod
 
@@ -72,9 +87,15 @@ The rest of each group is promoted too.")]
         #[command(flatten)]
         damage: Damage,
     },
-    /// Give demoted volumes the other site's content; theirs stays as a snapshot
+    /// Give demoted or differing volumes the other site's content; theirs stays as a snapshot
     #[command(after_help = "Example:\n  ogee mirror resync prod")]
-    Resync(ChangeArgs),
+    Resync {
+        #[command(flatten)]
+        args: ChangeArgs,
+        /// Copy all data, even if no verification has found a difference
+        #[arg(long)]
+        force: bool,
+    },
     /// Clone the last whole round of standbys for a test, while mirroring goes on
     #[command(after_help = "Example:\n  ogee mirror rehearse prod --name drill")]
     Rehearse {
@@ -149,7 +170,10 @@ pub(crate) async fn run(context: &Context, command: MirrorCommand) -> Result<()>
             context.out.result(&clones, |_| text)
         }
         MirrorCommand::Sync(args) => change(MirrorAction::Sync, args, plain, false).await,
-        MirrorCommand::Resync(args) => change(MirrorAction::Resync, args, plain, false).await,
+        MirrorCommand::Verify(args) => change(MirrorAction::Verify, args, plain, false).await,
+        MirrorCommand::Resync { args, force } => {
+            change(MirrorAction::Resync, args, plain, force).await
+        }
         MirrorCommand::Demote { args, force } => {
             change(MirrorAction::Demote, args, plain, force).await
         }

@@ -3,6 +3,7 @@
 use super::Conditions;
 use crate::output::{counted, joined, or_dash, span, table};
 use crate::{Context, Result};
+use ogee_common::clock;
 use ogee_common::size::ByteLen;
 use ogee_reports::mirrors::MirrorSummaryView;
 use ogee_sdk::MirrorInfo;
@@ -35,8 +36,20 @@ fn listing(mirrors: &[MirrorInfo]) -> String {
         .column("STATE", |it| it.state)
         .column("LAG", |it| or_dash(it.lag_ms.map(span)))
         .column("EVERY", |it| span(u64::from(it.interval_seconds) * 1000))
+        .column("VERIFIED", verified)
         .column("ROUND", round);
     format!("{}{}", rows.counted("mirrored volume"), details(mirrors))
+}
+
+fn verified(MirrorInfo { verification, .. }: &MirrorInfo) -> String {
+    match verification.done_bytes.saturating_mul(100).checked_div(verification.total_bytes) {
+        Some(percent) => format!("at {} %", percent.min(100)),
+        None => or_dash(
+            verification
+                .finished_unix_ms
+                .map(|then| format!("{} ago", span(clock::unix_ms().saturating_sub(then)))),
+        ),
+    }
 }
 
 fn round(mirror: &MirrorInfo) -> String {

@@ -48,7 +48,7 @@ pub use mirrors::peers::PeerInfo;
 pub use mirrors::settings::{MirrorPolicy, StandbyChanges, StandbySettings};
 pub use mirrors::{
     MirrorAction, MirrorChange, MirrorInfo, MirrorOptions, MirrorOutcome, MirrorRoundStats,
-    MirrorSelection,
+    MirrorSelection, MirrorVerification,
 };
 pub use moves::MovePlan;
 pub use nvme::{

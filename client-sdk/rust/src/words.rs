@@ -77,6 +77,8 @@ words! {
         Damaged,
         /// Both sites are standbys.
         NoPrimary,
+        /// Rounds arrive in time, but a verification has found that the two sites differ.
+        Differs,
     }
 }
 

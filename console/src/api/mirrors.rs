@@ -67,7 +67,8 @@ pub(super) struct MirrorRequest {
     policy: Option<String>,
     /// Needed if there is no condition.
     all: bool,
-    /// Promote without the other site, demote under a guest, or stop a mirror that has not ended.
+    /// Promote without the other site, demote under a guest, stop a mirror that has not ended, or
+    /// resync by copying all data.
     force: bool,
     /// Only check, and show what would change.
     dry_run: bool,
@@ -77,11 +78,11 @@ pub(super) struct MirrorRequest {
     name: String,
     /// How long to wait for the other site: 0 to 30, the default.
     wait_seconds: Option<u32>,
-    /// From the answer 202 to a sync, to wait on for the same round.
+    /// From the answer 202 to a sync or a verification, to continue that wait.
     since_unix_ms: u64,
 }
 
-/// Promotes, demotes, resyncs, syncs, rehearses or stops mirrors.
+/// Promotes, demotes, resyncs, syncs, rehearses, stops or verifies mirrors.
 ///
 /// If a promotion still waits for the other site at the end, it fails with `in-use` and has changed
 /// nothing. Repeat it.
@@ -89,7 +90,8 @@ pub(super) struct MirrorRequest {
     params(("action" = inline(MirrorAction), Path, description = "what to do")),
     request_body = MirrorRequest,
     responses((status = 200, description = "done", body = MirrorOutcome),
-        (status = 202, description = "only for a sync: its round is not here yet", body = MirrorOutcome)))]
+        (status = 202, description = "a sync or a verification has not ended yet",
+            body = MirrorOutcome)))]
 pub(super) async fn change_mirrors(
     api: Shared,
     Parted(action): Parted<MirrorAction>,
@@ -99,9 +101,10 @@ pub(super) async fn change_mirrors(
     if wait > WAIT_SECONDS_MAX {
         return Err(Problem::invalid(format!("wait_seconds: expected 0 to {WAIT_SECONDS_MAX}")));
     }
+    let continues = matches!(action, MirrorAction::Sync | MirrorAction::Verify);
     // An old time would let a promotion trust old news of the other site.
-    if request.since_unix_ms != 0 && action != MirrorAction::Sync {
-        return Err(Problem::invalid("since_unix_ms is only for a sync"));
+    if request.since_unix_ms != 0 && !continues {
+        return Err(Problem::invalid("since_unix_ms is only for a sync or a verification"));
     }
     let selection = MirrorSelection::new()
         .all(request.all)
@@ -118,7 +121,7 @@ pub(super) async fn change_mirrors(
     let outcome = api.client.try_change_mirrors(action, &selection, &options).await?;
     match &outcome.waits_for {
         None => Ok(Json::ok(outcome)),
-        Some(_) if action == MirrorAction::Sync => Ok(Json::accepted(outcome)),
+        Some(_) if continues => Ok(Json::accepted(outcome)),
         Some(what) => {
             let why = format!("nothing was changed, so try again; it waits for {what}");
             Err(Problem::new(ProblemKind::InUse, why))

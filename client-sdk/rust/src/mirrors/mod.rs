@@ -63,6 +63,37 @@ pub struct MirrorInfo {
     pub last_round: Option<MirrorRoundStats>,
     /// At the standby: the rounds so far, with those that found no change.
     pub rounds: u64,
+    /// What comparing the content of the two sites has found.
+    pub verification: MirrorVerification,
+}
+
+/// What comparing a standby with its source has found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[non_exhaustive]
+pub struct MirrorVerification {
+    /// When the whole volume was last compared, by the standby's clock.
+    pub finished_unix_ms: Option<u64>,
+    /// The total size of the blocks of 1 MiB that are known to differ.
+    pub differing_bytes: u64,
+    /// The offset of the first such block.
+    pub first_difference: Option<u64>,
+    /// At the standby: the offset that a running comparison has reached.
+    pub done_bytes: u64,
+    /// Where that comparison ends; 0 if none runs.
+    pub total_bytes: u64,
+}
+
+impl MirrorVerification {
+    fn of(found: m::MirrorVerification) -> Self {
+        Self {
+            finished_unix_ms: Some(found.finished_unix_ms).filter(|then| *then != 0),
+            differing_bytes: found.differing_bytes,
+            first_difference: (found.differing_bytes > 0).then_some(found.first_difference),
+            done_bytes: found.done_bytes,
+            total_bytes: found.total_bytes,
+        }
+    }
 }
 
 /// What one round has cost.
@@ -104,6 +135,7 @@ impl MirrorInfo {
             total_bytes: mirror.total_bytes,
             last_round: mirror.last_round.map(stats),
             rounds: mirror.rounds,
+            verification: MirrorVerification::of(mirror.verification.unwrap_or_default()),
         }
     }
 }
@@ -177,7 +209,8 @@ pub enum MirrorAction {
     Promote,
     /// Makes primaries read-only. With `force`, it takes them from their clients.
     Demote,
-    /// Lets the peer's content replace that of demoted volumes. Theirs stays as a snapshot.
+    /// Lets the peer's content replace that of demoted volumes, and of standbys that are known to
+    /// differ. Theirs stays as a snapshot. With `force`, it copies all data, known to differ or not.
     Resync,
     /// Has a round begin now, and waits for it. On either site.
     Sync,
@@ -185,6 +218,9 @@ pub enum MirrorAction {
     Rehearse,
     /// Makes them ordinary volumes. A mirror that has not ended needs `force`.
     Stop,
+    /// Compares standbys with their sources, and waits for the end. It changes no data. Differences
+    /// are not an error, so check each [`MirrorInfo::verification`].
+    Verify,
 }
 
 impl MirrorAction {
@@ -196,6 +232,7 @@ impl MirrorAction {
             Self::Sync => m::MirrorAction::Sync,
             Self::Rehearse => m::MirrorAction::Rehearse,
             Self::Stop => m::MirrorAction::Stop,
+            Self::Verify => m::MirrorAction::Verify,
         }
     }
 }
@@ -256,7 +293,8 @@ impl MirrorOptions {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct MirrorChange {
-    /// As it was just before, so its lag is what a forced promotion has lost.
+    /// As it was just before, so its lag is what a forced promotion has lost. After a verification,
+    /// it has the result.
     pub mirror: MirrorInfo,
     /// Why nothing was done to it.
     pub skipped: Option<String>,

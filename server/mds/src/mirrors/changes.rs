@@ -17,6 +17,7 @@ use ogee_common::{clock, rng};
 use ogee_mds_machine::apply::apply;
 use ogee_mds_machine::command::{Command, Envelope};
 use ogee_mds_machine::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange, rehearsal_path};
+use ogee_mds_machine::mirrors::verification::is_comparable;
 use ogee_mds_machine::mirrors::{self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow};
 use ogee_mds_machine::peers::PeerRow;
 use ogee_mds_machine::row::VolumeRow;
@@ -27,6 +28,8 @@ use std::sync::Arc;
 const GROUPS_PER_COMMAND: usize = 32;
 /// Replies that wait for a retry. Only the first reply knows what a forced promotion has lost.
 const REPLIES_KEPT: usize = 16;
+/// What a verification waits for.
+const COMPARISON: &str = "the comparison with the other site";
 
 /// What an action means for one volume.
 enum Verdict {
@@ -47,16 +50,19 @@ struct Case<'a> {
     request: &'a mds::ChangeMirrorsRequest,
     /// Its mirror has ended, and it only happens to be among the selected volumes.
     is_left_over: bool,
+    /// The caller repeats its request to wait for the end.
+    is_repeated: bool,
 }
 
 impl Case<'_> {
     fn verdict(&self, link: &mut PeerLink) -> Result<Verdict, MirrorRefusal> {
-        use MirrorAction::{Demote, Promote, Rehearse, Resync, Stop, Sync};
+        use MirrorAction::{Demote, Promote, Rehearse, Resync, Stop, Sync, Verify};
         use MirrorRole::{Demoted, Primary, Standby};
         let Self { row, request, .. } = self;
         let path = self.shown.path.clone();
         Ok(match (request.action(), row.role) {
             (Sync, _) => self.sync(link)?,
+            (Verify, _) => self.verify(link)?,
             (Promote, Primary) => Verdict::Skip("it is primary already"),
             (Promote, _) if !request.force => self.planned_promotion(link)?,
             (Promote | Rehearse, Standby) if self.is_left_over => Verdict::Skip(
@@ -66,7 +72,18 @@ impl Case<'_> {
                 Verdict::Unfit(MirrorRefusal::NoRound { path })
             }
             (Demote, Demoted) => Verdict::Skip("it is demoted already"),
-            (Demote | Resync, Standby) => Verdict::Skip("it is a standby already"),
+            (Demote, Standby) => Verdict::Skip("it is a standby already"),
+            (Resync, _) if row.needs_full_copy => {
+                Verdict::Skip("it is being copied in full already")
+            }
+            (Resync, Standby) if row.points.is_empty() || row.has_ended => {
+                Verdict::Skip("it is a standby that has no whole round, or whose mirror has ended")
+            }
+            (Resync, Standby) if row.verification.known.bytes == 0 && !request.force => {
+                Verdict::Skip("it is a standby already, and is not known to differ")
+            }
+            // The round that an earlier resync has allowed may be under way as a copy of changes.
+            (Resync, Demoted) if row.may_be_replaced && request.force => self.waits_for_round(link),
             (Resync, Demoted) if row.may_be_replaced => Verdict::Skip("it is resynced already"),
             (Resync, Primary) => Verdict::Unfit(MirrorRefusal::IsPrimary { path }),
             (Rehearse, Primary | Demoted) => Verdict::Unfit(MirrorRefusal::NotStandby { path }),
@@ -86,12 +103,18 @@ impl Case<'_> {
         let Self { row, shown, request, .. } = self;
         let blocked = |why: &str| MirrorRefusal::blocked(&shown.path, why);
         let since = request.since_unix_ms;
-        let is_current = shown.as_of_unix_ms.is_some_and(|as_of| as_of >= since);
+        let is_current =
+            shown.as_of_unix_ms.is_some_and(|as_of| as_of >= since) && !row.needs_full_copy;
         // What is known of the peer may be from before an admin has mended it.
         let is_known = link.fetched.as_ref().is_some_and(|(asked, _)| *asked > since);
         match shown.state() {
             _ if request.dry_run => return Ok(Verdict::Change(None)),
-            MirrorState::Ok | MirrorState::HandedOver | MirrorState::Late if is_current => {
+            MirrorState::Ok
+            | MirrorState::Differs
+            | MirrorState::HandedOver
+            | MirrorState::Late
+                if is_current =>
+            {
                 return Ok(Verdict::Change(None));
             }
             MirrorState::Ended if is_known => return Ok(Verdict::Unfit(blocked(&shown.detail))),
@@ -108,6 +131,39 @@ impl Case<'_> {
             group.attempts = 0;
         }
         Ok(self.waits_for_round(link))
+    }
+
+    fn verify(&self, link: &PeerLink) -> Result<Verdict, MirrorRefusal> {
+        let Self { row, shown, peer, .. } = self;
+        let path = shown.path.clone();
+        let refusal =
+            |why: &str| MirrorRefusal::NotVerifiable { path: path.clone(), why: why.into() };
+        let state = &row.verification;
+        Ok(match &peer.obstacle {
+            _ if !row.is_standby() => Verdict::Unfit(MirrorRefusal::NotStandby { path }),
+            _ if row.points.is_empty() => Verdict::Unfit(MirrorRefusal::NoRound { path }),
+            _ if row.has_ended => Verdict::Unfit(refusal(&shown.detail)),
+            _ if self.is_repeated && !state.is_requested => match state.finished_unix_ms {
+                0 => Verdict::Unfit(refusal("it was copied anew meanwhile; try again")),
+                _ => Verdict::Change(None),
+            },
+            Some(obstacle) => return Err(refusal(obstacle)),
+            None if needs_admin(shown.state()) => return Err(refusal(&shown.detail)),
+            None if peer.is_paused => {
+                let advice =
+                    format!("it is paused; run: ogee mirror standby {} --resume", peer.name);
+                return Err(refusal(&advice));
+            }
+            None if !self.is_repeated => Verdict::Change(None),
+            None if !is_comparable(row) => self.waits_for_round(link),
+            None => {
+                let failure = link.verifying.failure(VolumeId(shown.volume));
+                let cause = failure.map(|(why, _)| why.to_owned());
+                let cause = cause.or_else(|| Some(link.cause(peer, row)?.0));
+                let cause = cause.map(|why| format!(" ({path}: {why})")).unwrap_or_default();
+                Verdict::Wait(format!("{COMPARISON}{cause}"))
+            }
+        })
     }
 
     fn planned_promotion(&self, link: &PeerLink) -> Result<Verdict, MirrorRefusal> {
@@ -143,7 +199,7 @@ impl Case<'_> {
             return Err(MirrorRefusal::blocked(&shown.path, &shown.detail[..]));
         }
         let is_sound = shown.state() != MirrorState::Damaged || request.accept_damage;
-        if is_handed_over(row, entry) && is_sound {
+        if is_handed_over(row, entry) && is_sound && !row.needs_full_copy {
             return Ok(Verdict::Change(Some(entry.point)));
         }
         if peer.is_paused {
@@ -173,7 +229,7 @@ pub(crate) struct MirrorChanges {
     pub(crate) replies: tokio::sync::Mutex<VecDeque<(RequestId, mds::ChangeMirrorsReply)>>,
 }
 
-/// `None` for a sync, which changes no row.
+/// `None` for a request that only waits, and changes no row.
 fn change_of(r: &mds::ChangeMirrorsRequest) -> Result<Option<RoleChange>> {
     let accept_damage = r.accept_damage;
     Ok(Some(match r.action() {
@@ -181,12 +237,15 @@ fn change_of(r: &mds::ChangeMirrorsRequest) -> Result<Option<RoleChange>> {
             return Err(CallError::Argument { what: "action", wanted: "a known one" });
         }
         MirrorAction::Sync => return Ok(None),
+        MirrorAction::Verify if r.since_unix_ms != 0 => return Ok(None),
+        MirrorAction::Verify => RoleChange::Verify,
         MirrorAction::Promote => RoleChange::Promote { accept_damage },
         MirrorAction::Demote => RoleChange::Demote { takes: r.force },
         MirrorAction::Stop => RoleChange::Stop { accept_damage },
-        MirrorAction::Resync => {
-            RoleChange::Resync { name: format!("diverged-{}", date(clock::unix_ms())) }
-        }
+        MirrorAction::Resync => RoleChange::Resync {
+            name: format!("diverged-{}", date(clock::unix_ms())),
+            is_full: r.force,
+        },
         MirrorAction::Rehearse => {
             let name = if r.name.is_empty() { "rehearsal" } else { &r.name };
             RoleChange::Rehearse { name: names::name("name", name)?, accept_damage }
@@ -222,17 +281,16 @@ impl MirrorChanges {
     ) -> Result<mds::ChangeMirrorsReply> {
         let change = change_of(&request)?;
         self.mirror_views.settle().await?;
-        if request.since_unix_ms == 0 {
+        let is_sync = request.action() == MirrorAction::Sync;
+        let is_repeated = request.since_unix_ms != 0;
+        if !is_repeated {
             request.since_unix_ms = clock::unix_ms();
         }
         let since_unix_ms = request.since_unix_ms;
         let mut reply = mds::ChangeMirrorsReply { since_unix_ms, ..Default::default() };
         let selection = self.mirror_views.selection(request.selection.clone())?;
         let groups = self.groups(&selection, request.action()).await?;
-        if groups.is_empty()
-            && change.is_none()
-            && self.may_get_first_volumes(since_unix_ms).await?
-        {
+        if groups.is_empty() && is_sync && self.may_get_first_volumes(since_unix_ms).await? {
             "the first volumes from the other site".clone_into(&mut reply.waits_for);
             return Ok(reply);
         }
@@ -252,8 +310,14 @@ impl MirrorChanges {
                     shown.set_state(MirrorState::Ok);
                 }
                 let is_left_over = !have_all_ended && is_left_over(row, rows, &selection);
-                let case =
-                    Case { row, shown: &shown, peer: &facts, request: &request, is_left_over };
+                let case = Case {
+                    row,
+                    shown: &shown,
+                    peer: &facts,
+                    request: &request,
+                    is_left_over,
+                    is_repeated,
+                };
                 let mut result = mds::MirrorChange::default();
                 match self.mirror_views.with_link(*peer, |link| case.verdict(link))? {
                     Verdict::Change(point) => {
@@ -273,10 +337,9 @@ impl MirrorChanges {
                 changed.push(ChangedGroup { point: rng::nonzero_u64(), members });
             }
         }
-        let needs_all =
-            change.is_none() || request.action() == MirrorAction::Promote && !request.force;
+        let needs_all = is_sync || request.action() == MirrorAction::Promote && !request.force;
         if needs_all && reply.waits_for.is_empty() && !changed.is_empty() {
-            reply.waits_for = self.newcomer(&groups, &selection, change.is_none())?;
+            reply.waits_for = self.newcomer(&groups, &selection, is_sync)?;
         }
         if unfit.len() == reply.changes.len() {
             let nothing = MirrorRefusal::NotMirrored { what: "this".to_owned() };
@@ -288,6 +351,9 @@ impl MirrorChanges {
         }
         if let Some(change) = change.filter(|_| reply.waits_for.is_empty()) {
             self.carry_out(id, &change, &changed, request.dry_run).await?;
+            if change == RoleChange::Verify && !request.dry_run {
+                COMPARISON.clone_into(&mut reply.waits_for);
+            }
         }
         Ok(reply)
     }
@@ -412,7 +478,7 @@ impl MirrorChanges {
 
     fn made(&self, change: Option<&RoleChange>, id: VolumeId) -> Result<String> {
         match change {
-            Some(RoleChange::Resync { name }) => Ok(name.clone()),
+            Some(RoleChange::Resync { name, .. }) => Ok(name.clone()),
             Some(RoleChange::Rehearse { name, .. }) => {
                 self.core.read(|tx| rehearsal_path(tx, id, name))
             }

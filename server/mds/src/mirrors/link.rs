@@ -4,9 +4,11 @@
 //! something is unknown, nothing is overwritten and no promotion counts as planned.
 
 use super::untrusted::PeerCatalog;
+use super::verification::{self, VerificationQueue};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::name::id_text;
+use ogee_common::size::ByteLen;
 use ogee_mds_machine::mirrors::{MirrorPoint, MirrorRole, MirrorRow, PointHealth};
 use ogee_proto::mds::{self, MirrorEntry, MirrorRole as Theirs, MirrorState as State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +34,7 @@ pub(super) struct PeerLink {
     pub(super) running: BTreeSet<u64>,
     /// The worker's latest answers.
     pub(super) checked: BTreeMap<VolumeId, mds::MirrorCheck>,
+    pub(super) verifying: VerificationQueue,
     /// The standbys that the peer has made here.
     pub(super) received: usize,
     /// Some volume here is demoted, or is a standby of the peer.
@@ -67,6 +70,7 @@ impl Default for PeerLink {
             due: vec![],
             running: BTreeSet::new(),
             checked: BTreeMap::new(),
+            verifying: VerificationQueue::default(),
             received: 0,
             is_receiving: false,
         }
@@ -211,8 +215,47 @@ impl PeerLink {
         Some((format!("at {}: {}", peer.name, trouble.text), trouble.is_lasting))
     }
 
+    /// What the comparisons of the two sites have found. They run at the standby.
+    pub(super) fn findings(&self, row: &MirrorRow) -> Option<mds::MirrorVerification> {
+        verification::findings(row).or_else(|| self.entry(row)?.verification)
+    }
+
     /// A mirror's state, and what to tell people. `path` is that of its volume.
     pub(super) fn state(
+        &self,
+        peer: &PeerFacts,
+        id: VolumeId,
+        row: &MirrorRow,
+        path: &str,
+    ) -> (State, String) {
+        let (state, detail) = self.state_of_rounds(peer, id, row, path);
+        let found = self.findings(row).filter(|found| found.differing_bytes > 0);
+        let remark = match (found, self.verifying.failure(id)) {
+            _ if state == State::Ended => None,
+            _ if row.needs_full_copy => Some("a resync is copying all its data".to_owned()),
+            (Some(found), _) => {
+                let advice = match row.is_standby() {
+                    true => {
+                        format!("if the data at {} is right: ogee mirror resync {path}", peer.name)
+                    }
+                    false => format!("to repair it, see at {}: ogee mirror status", peer.name),
+                };
+                Some(format!(
+                    "the two sites differ within {}, from byte {}; {advice}; either site may be \
+                     wrong, so first read: ogee mirror verify --help",
+                    ByteLen(found.differing_bytes),
+                    found.first_difference
+                ))
+            }
+            (None, Some((why, true))) => Some(format!("it cannot be verified: {why}")),
+            (None, _) => None,
+        };
+        let parts = [detail].into_iter().filter(|detail| !detail.is_empty()).chain(remark);
+        let state = if state == State::Ok && found.is_some() { State::Differs } else { state };
+        (state, Vec::from_iter(parts).join("; "))
+    }
+
+    fn state_of_rounds(
         &self,
         peer: &PeerFacts,
         id: VolumeId,

@@ -9,6 +9,7 @@
 //! | `settings` | policies and the standby's settings |
 //! | `source` | offers rounds to a peer, and decides what it may read |
 //! | `standby` | plans, begins and commits rounds |
+//! | `verification` | which part of which standby is compared with its source next |
 //! | `changes` | promote, demote and the other actions |
 
 pub(crate) mod changes;
@@ -18,6 +19,7 @@ pub(crate) mod settings;
 pub(crate) mod source;
 pub(crate) mod standby;
 mod untrusted;
+mod verification;
 pub(crate) mod views;
 
 use crate::call::error::CallError;

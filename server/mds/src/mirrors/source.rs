@@ -202,6 +202,13 @@ fn exposed(tx: &Tx<'_>, peer: PeerId, id: VolumeId) -> Step<Option<MirrorRow>> {
     Ok(tx.get::<MirrorRow>(&id)?.filter(|row| is_named && row.peer == peer && !row.is_standby()))
 }
 
+/// The id of the snapshot that a mirrored disk has for a point. [`readable`] must still allow it.
+fn snapshot_at(tx: &Tx<'_>, peer: PeerId, disk: &str, point: u64) -> Step<u64> {
+    let disk = disk.parse().map_err(|_| MirrorRefusal::NotOffered)?;
+    let (_, row) = mirrors::by_disk(tx, peer, disk)?.ok_or(MirrorRefusal::NotOffered)?;
+    Ok(row.point(point).ok_or(MirrorRefusal::NotOffered)?.snapshot.0)
+}
+
 /// A damaged point may be a base, because the copy then ignores it.
 fn readable(tx: &Tx<'_>, peer: PeerId, id: u64, is_base: bool) -> Step<mds::Snapshot> {
     let id = VolumeSnapshotId(id);
@@ -240,8 +247,13 @@ impl MirrorSources {
         r: mds::OpenMirrorReadRequest,
     ) -> Result<mds::MirrorSource> {
         let peer = self.mirror_views.paired(r.peer).await?;
-        let read = r.read.unwrap_or_default();
         self.core.read(|tx| {
+            let read = match r.read {
+                Some(read) => read,
+                None => {
+                    mds::MirrorRead { snapshot: snapshot_at(tx, peer, &r.disk, r.point)?, base: 0 }
+                }
+            };
             let snapshot = readable(tx, peer, read.snapshot, false)?;
             Ok(mds::MirrorSource {
                 data_key: data_key_of(encryption::key_of(tx, VolumeId(snapshot.volume))?.as_ref()),

@@ -72,7 +72,9 @@ fn claim(link: &mut PeerLink, worker: u64) -> bool {
 /// When a standby needs its next round, by this site's clock. `None`: it has everything.
 fn due_unix_ms(row: &MirrorRow, entry: &mds::MirrorEntry, sync_unix_ms: u64) -> Option<u64> {
     let good = row.points.last().filter(|last| last.health == PointHealth::Good);
-    let Some(last) = good.filter(|_| row.is_standby()) else { return Some(0) };
+    let Some(last) = good.filter(|_| row.is_standby() && !row.needs_full_copy) else {
+        return Some(0);
+    };
     if is_handed_over(row, entry) {
         return None;
     }
@@ -167,9 +169,9 @@ fn next_groups(link: &mut PeerLink, room: usize) -> Vec<(u64, bool)> {
 }
 
 fn copy_message(copy: &RoundCopy) -> mds::MirrorCopy {
-    let &RoundCopy { volume, snapshot, base, size_bytes, data_key, offset } = copy;
+    let &RoundCopy { volume, snapshot, base, size_bytes, data_key, offset, is_full } = copy;
     let read = Some(mds::MirrorRead { snapshot, base });
-    mds::MirrorCopy { volume: volume.0, read, size_bytes, data_key, offset }
+    mds::MirrorCopy { volume: volume.0, read, size_bytes, data_key, offset, is_full }
 }
 
 impl Standbys {
@@ -205,6 +207,11 @@ impl Standbys {
                 link.groups.entry(group).or_default().fail(untrusted::line(&text));
             }
         });
+        let answered =
+            |slice| self.mirror_views.with_link(peer, |link| link.verifying.answered(&slice));
+        if let Some(slice) = r.verified.and_then(answered) {
+            self.core.propose(command(MirrorCommand::Verified(slice))).await?;
+        }
         let fetched = match r.catalog.map(untrusted::catalog) {
             Some(checked) => Some(checked.map(Arc::new).map_err(|error| error.to_string())),
             None => (!r.failure.is_empty()).then(|| Err(untrusted::line(&r.failure))),
@@ -222,7 +229,10 @@ impl Standbys {
                 let unix_ms = clock::unix_ms();
                 plan.rounds.push(mds::MirrorRoundRequest { group, holdings, unix_ms });
             }
-            plan.more = !link.due.is_empty();
+            if r.may_verify {
+                plan.slice = self.core.read(|tx| link.verifying.next(tx))?;
+            }
+            plan.more = !link.due.is_empty() || !link.verifying.is_empty();
             Ok(plan)
         })
     }
@@ -246,6 +256,7 @@ impl Standbys {
                 Err(why) => link.groups.entry(0).or_default().fail(why.clone()),
                 Ok(catalog) => {
                     link.hear(catalog.clone());
+                    link.verifying.refill(&rows, catalog);
                     let next = find_due(link, catalog, &rows, &behind);
                     wait_ms = next.saturating_sub(clock::unix_ms()).clamp(wait_ms / 2, wait_ms);
                     for (id, row) in rows.iter().filter(|(_, row)| row.is_standby()) {

@@ -5,7 +5,7 @@
 
 use super::link::{GRACE, PeerFacts, PeerLink};
 use super::untrusted::TROUBLES_MAX;
-use super::{SENT_MAX, command};
+use super::{SENT_MAX, command, verification};
 use crate::access::peers::Peers;
 use crate::call::caller::Caller;
 use crate::call::error::Result;
@@ -214,6 +214,7 @@ impl MirrorViews {
                 is_written: link.entry(row).and_then(|e| link.is_written(*id, row, e))
                     == Some(true),
                 is_paused: is_paused && row.role != MirrorRole::Primary,
+                verification: verification::findings(row),
             };
             let troubles = link.groups.iter().filter_map(|(group, memory)| {
                 let (text, since) = memory.failure.clone()?;
@@ -251,6 +252,11 @@ impl MirrorViews {
         Ok(Some(self.with_link(row.peer, |link| {
             let (state, detail) = link.state(peer, id, row, &path);
             let as_of_unix_ms = link.as_of_unix_ms(row);
+            let mut verification = link.findings(row).unwrap_or_default();
+            let pass = &row.verification;
+            let is_running = row.is_standby() && (pass.is_requested || pass.offset > 0);
+            (verification.done_bytes, verification.total_bytes) =
+                if is_running { (pass.offset, size_bytes) } else { (0, 0) };
             mds::Mirror {
                 volume: id.0,
                 path,
@@ -274,6 +280,7 @@ impl MirrorViews {
                 total_bytes,
                 last_round: last.map(|_| row.received.stats),
                 rounds: row.received.rounds,
+                verification: Some(verification),
             }
         })))
     }
@@ -331,6 +338,10 @@ impl MirrorViews {
             summary.standbys += u32::from(row.is_standby());
             summary.primaries += u32::from(!row.is_standby());
             *summary.volumes_by_state.entry(mirror.state).or_default() += 1;
+            let differs = mirror.verification.is_some_and(|found| found.differing_bytes > 0);
+            if differs && mirror.state() != MirrorState::Ended {
+                facts.differing.push(mirror.path.clone());
+            }
             match mirror.state() {
                 MirrorState::Ended | MirrorState::HandedOver => continue,
                 MirrorState::Late | MirrorState::Damaged => {

@@ -17,7 +17,7 @@ use ogee_mds_machine::tx::{ROWS_DECODED, Tx};
 use ogee_mds_machine::{Step, attach, info};
 use ogee_proto::MdsErrorKind::{Denied, Fenced, InUse, InvalidArgument};
 use ogee_proto::access::PeerKey;
-use ogee_proto::mds::MirrorAction::{Demote, Promote, Rehearse, Resync, Stop};
+use ogee_proto::mds::MirrorAction::{Demote, Promote, Rehearse, Resync, Stop, Verify};
 use ogee_proto::mds::{self as m, MirrorRole, MirrorState};
 use std::cell::Cell;
 use std::sync::Arc;
@@ -262,7 +262,8 @@ impl Site {
     }
 
     async fn read(&self, read: m::MirrorRead) -> Result<()> {
-        let request = m::OpenMirrorReadRequest { peer: PEER, read: Some(read) };
+        let request =
+            m::OpenMirrorReadRequest { peer: PEER, read: Some(read), ..Default::default() };
         self.mds.mirror_sources.open_mirror_read(request).await.map(drop)
     }
 
@@ -981,4 +982,204 @@ async fn a_forced_promotion_names_a_volume_whose_copy_is_in_the_trash() {
     let changes = b.mds.mirror_changes.change_mirrors(None, request).await.unwrap().changes;
     let skipped = Vec::from_iter(changes.iter().map(|it| it.skipped.as_str()));
     assert_eq!(skipped, ["", "it is in the trash here; see: ogee trash ls"]);
+}
+
+const MIB: u64 = 1 << 20;
+
+/// A worker's answer: it has compared `slice` up to `end`, and its last MiB `differs` or not.
+fn compared(slice: &m::MirrorSlice, end: u64, differs: bool) -> m::MirrorSlice {
+    let (differing_bytes, first_difference) = if differs { (MIB, end - MIB) } else { (0, 0) };
+    m::MirrorSlice { end, differing_bytes, first_difference, ..slice.clone() }
+}
+
+impl Site {
+    /// Reports a slice, and returns the next one.
+    async fn next_slice(&self, verified: Option<m::MirrorSlice>) -> Option<m::MirrorSlice> {
+        let request =
+            message!(PlanMirrorRoundsRequest { peer: PEER, worker: 1, may_verify: true, verified });
+        self.mds.standbys.plan_mirror_rounds(request).await.unwrap().slice
+    }
+
+    async fn due_slice(&self, source: &Self) -> Option<m::MirrorSlice> {
+        self.plan(source).await;
+        self.next_slice(None).await
+    }
+
+    /// Does the pass that is due in one slice.
+    async fn verify_once(&self, source: &Self, differs: bool) {
+        let slice = self.due_slice(source).await.unwrap();
+        self.next_slice(Some(compared(&slice, GIB, differs))).await;
+    }
+
+    async fn read_point(&self, disk: &str, point: u64) -> Result<()> {
+        let request = message!(OpenMirrorReadRequest { peer: PEER, disk: disk.into(), point });
+        self.mds.mirror_sources.open_mirror_read(request).await.map(drop)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_periodic_pass_continues_across_rounds_and_only_reports_what_it_finds() {
+    let (a, b) = sites(&["vms/x"]).await;
+    assert_eq!(b.due_slice(&a).await, None);
+    b.pull(&a).await;
+    let first = b.due_slice(&a).await.unwrap();
+    assert_eq!((first.offset, first.is_requested), (0, false));
+    b.next_slice(Some(compared(&first, 8 * MIB, true))).await;
+    // A repeated report must not count twice.
+    b.next_slice(Some(compared(&first, 8 * MIB, true))).await;
+    assert_eq!(full_copies(&b.pull(&a).await), 0);
+
+    let second = b.due_slice(&a).await.unwrap();
+    assert_eq!(second.offset, 8 * MIB);
+    assert_ne!(second.point, first.point);
+    assert_eq!(b.next_slice(Some(compared(&second, GIB, true))).await, None);
+    b.pull(&a).await;
+    for site in [&a, &b] {
+        let mirror = site.mirror("vms/x").await;
+        let found = mirror.verification.unwrap();
+        assert_eq!(mirror.state(), MirrorState::Differs);
+        assert_eq!((found.differing_bytes, found.first_difference), (2 * MIB, 7 * MIB));
+        site.problems().await;
+        assert_eq!(site.mds.mirror_views.census().facts[0].differing, ["vms/x"]);
+    }
+
+    pass(6 * 86_400).await;
+    assert_eq!(b.due_slice(&a).await, None);
+    pass(86_400).await;
+    b.pull(&a).await;
+    let again = b.due_slice(&a).await.unwrap();
+    let rest = b.next_slice(Some(compared(&again, 8 * MIB, false))).await.unwrap();
+    assert_eq!(b.mirror("vms/x").await.state(), MirrorState::Differs);
+    b.next_slice(Some(compared(&rest, GIB, false))).await;
+    assert_eq!(b.mirror("vms/x").await.state(), MirrorState::Ok);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_requested_verification_starts_over_goes_first_and_outlasts_a_failure() {
+    let (a, b) = sites(&["vms/x", "vms/y"]).await;
+    b.pull(&a).await;
+    assert_eq!(a.act(Verify, "vms/y", false).await.unwrap_err().kind(), InUse);
+    b.verify_once(&a, false).await;
+    let early = b.due_slice(&a).await.unwrap();
+    let [x, y] = [b.stat("vms/x").await.id, b.stat("vms/y").await.id];
+    let [done, running] = if early.volume == y { ["vms/x", "vms/y"] } else { ["vms/y", "vms/x"] };
+    let since_unix_ms = b.act(Verify, running, false).await.unwrap().since_unix_ms;
+    let waits_for = async |path| {
+        let (action, selection) = (Verify.into(), paths(&[path]));
+        let request = message!(ChangeMirrorsRequest { action, selection, since_unix_ms });
+        b.mds.mirror_changes.change_mirrors(None, request).await.unwrap().waits_for
+    };
+    // This slice was read before the admin asked.
+    let slice = b.next_slice(Some(compared(&early, GIB, false))).await.unwrap();
+    assert_eq!((slice.volume, slice.offset, slice.is_requested), (early.volume, 0, true));
+    let failed = m::MirrorSlice { failure: "no route".into(), ..slice };
+    assert_eq!(b.next_slice(Some(failed)).await, None);
+    assert!(waits_for(running).await.contains("no route"));
+    b.verify_once(&a, false).await;
+    assert_eq!(waits_for(running).await, "");
+
+    // The periodic pass of the other volume is older, but no admin waits for it.
+    pass(8 * 86_400).await;
+    b.pull(&a).await;
+    assert_eq!(b.due_slice(&a).await.unwrap().volume, x + y - early.volume, "{done}");
+    assert_ne!(b.act(Verify, running, false).await.unwrap().waits_for, "");
+    assert_eq!(b.due_slice(&a).await.unwrap().volume, early.volume);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slice_of_a_round_that_has_expired_meanwhile_does_not_count() {
+    let (a, b) = sites(&["vms/x"]).await;
+    let keep = Some(message!(Keep { last: 1 }));
+    let settings = message!(SetStandbySettingsRequest { peer: "other".into(), keep });
+    b.mds.mirror_settings.set_standby_settings(settings).await.unwrap();
+    b.pull(&a).await;
+    let slice = b.due_slice(&a).await.unwrap();
+    b.pull(&a).await;
+    assert_eq!(b.next_slice(Some(compared(&slice, GIB, true))).await.unwrap().offset, 0);
+    assert_eq!(b.mirror("vms/x").await.state(), MirrorState::Ok);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_gets_digests_only_of_the_points_that_it_may_read() {
+    let (a, b) = sites(&["vms/x", "private"]).await;
+    b.pull(&a).await;
+    let m::MirrorSlice { disk, point, .. } = b.due_slice(&a).await.unwrap();
+    a.read_point(&disk, point).await.unwrap();
+    let private = a.stat("private").await.disk().to_string();
+    // The source must not learn the standby's content in this way either.
+    for (site, disk, point) in
+        [(&a, &disk[..], point ^ 1), (&a, &private, point), (&a, "", 0), (&b, &disk, point)]
+    {
+        assert_eq!(site.read_point(disk, point).await.unwrap_err().kind(), Denied);
+    }
+    a.rename("vms/x", "elsewhere").await.unwrap();
+    assert_eq!(a.read_point(&disk, point).await.unwrap_err().kind(), Denied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resync_copies_a_differing_standby_in_full_and_keeps_what_it_held() {
+    for is_idle in [false, true] {
+        let (a, b) = sites(&["vms/x"]).await;
+        b.pull(&a).await;
+        assert_ne!(b.act(Resync, "vms/x", false).await.unwrap().changes[0].skipped, "");
+        b.verify_once(&a, true).await;
+        a.is_written.set(!is_idle);
+        let before = b.chain("vms/x", None).unwrap();
+        let begun = b.begin_next(&a).await;
+        let copies = begun.copies.iter().map(|copy| m::MirrorCopy { offset: MIB, ..*copy });
+        let note = m::NoteMirrorRoundRequest { tenure: begun.tenure, copies: copies.collect() };
+        assert_eq!(b.mds.standbys.note_mirror_round(note).await.is_err(), is_idle);
+
+        let kept = b.act(Resync, "vms/x", false).await.unwrap().changes.remove(0).made;
+        assert_eq!(b.commit(&begun).await.unwrap_err().kind(), Fenced);
+        assert_eq!(b.due_slice(&a).await, None);
+        let repair = b.begin_next(&a).await;
+        assert_eq!((repair.copies[0].is_full, repair.copies[0].offset), (true, 0));
+        assert_eq!(b.mirror("vms/x").await.state(), MirrorState::Differs);
+        b.commit(&repair).await.unwrap();
+        assert_eq!(b.mirror("vms/x").await.state(), MirrorState::Ok);
+        assert_eq!(b.due_slice(&a).await.unwrap().offset, 0, "the repair is verified");
+
+        a.is_written.set(true);
+        for _ in 0..40 {
+            pass(86_400).await;
+            let round = b.begin_next(&a).await;
+            assert!(!round.copies[0].is_full);
+            b.commit(&round).await.unwrap();
+        }
+        assert_eq!(b.chain("vms/x", Some(&kept)).unwrap()[1..], before);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_primary_is_repaired_after_a_failover_whether_or_not_it_follows_already() {
+    for follows in [false, true] {
+        let (a, b) = sites(&["vms/x"]).await;
+        b.pull(&a).await;
+        assert_eq!(a.act(Resync, "vms/x", true).await.unwrap_err().kind(), InUse);
+        a.act(Demote, "vms/x", false).await.unwrap();
+        b.take_over(&a, "vms/x").await.unwrap();
+        if follows {
+            a.pull(&b).await;
+        }
+        let kept = a.act(Resync, "vms/x", true).await.unwrap().changes.remove(0).made;
+        assert!(a.begin_next(&b).await.copies[0].is_full);
+        assert!(a.snapshots("vms/x").contains(&kept));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_planned_promotion_waits_for_a_repair() {
+    let (a, b) = sites(&["vms/x"]).await;
+    a.act(Demote, "vms/x", false).await.unwrap();
+    b.pull(&a).await;
+    b.act(Resync, "vms/x", true).await.unwrap();
+    let since_unix_ms = b.act(Promote, "vms/x", false).await.unwrap().since_unix_ms;
+    let repair = b.begin_next(&a).await;
+    let (action, selection) = (Promote.into(), paths(&["vms/x"]));
+    let request = message!(ChangeMirrorsRequest { action, selection, since_unix_ms });
+    let promote = async || b.mds.mirror_changes.change_mirrors(None, request.clone()).await;
+    assert_ne!(promote().await.unwrap().waits_for, "");
+    b.commit(&repair).await.unwrap();
+    assert_eq!(promote().await.unwrap().waits_for, "");
 }

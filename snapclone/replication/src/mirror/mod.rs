@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `standby.rs` | claims a peer, and starts what the MDS plans |
 //! | `round.rs` | one round of one group |
+//! | `verify.rs` | compares a part of a standby with its source |
 //! | `remote.rs` | calls to the other site |
 //! | `source.rs` | answers such calls |
 //! | `wire.rs` | frames, their limits and timeouts |
@@ -16,6 +17,7 @@ mod remote;
 mod round;
 mod source;
 mod standby;
+mod verify;
 mod wire;
 
 pub use wire::fuzzing::fuzz_frames;

@@ -94,7 +94,12 @@ impl RemoteSite {
                     (wire, body)
                 }
                 None => {
-                    let request = ReadRequest { read: copy.read, offset, bandwidth: pace.rate() };
+                    let request = ReadRequest {
+                        read: copy.read,
+                        offset,
+                        bandwidth: pace.rate(),
+                        is_full: copy.is_full,
+                    };
                     self.begin(&request, FrameKind::Batch, pace).await?
                 }
             };

@@ -5,8 +5,8 @@
 
 use super::error::{MirrorError, Result};
 use super::local;
-use super::wire::{FrameKind, Pace, ReadRequest, Wire};
-use crate::copy::{self, Base, Batch, CopyError};
+use super::wire::{DigestRequest, FrameKind, Pace, ReadRequest, Wire};
+use crate::copy::{self, Base, Batch, CopyError, Digests};
 use crate::peers::{PeerStream, Peers};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -39,6 +39,7 @@ struct PeerService {
     pace: Pace,
     offers: Arc<Semaphore>,
     catalogs: Arc<Semaphore>,
+    digests: Arc<Semaphore>,
 }
 
 pub(super) async fn serve(cluster: &Cluster, peers: &Peers) -> Infallible {
@@ -54,6 +55,7 @@ pub(super) async fn serve(cluster: &Cluster, peers: &Peers) -> Infallible {
             pace: Pace::default(),
             offers: Arc::new(Semaphore::new(MDS_CALLS_MAX)),
             catalogs: Arc::new(Semaphore::new(1)),
+            digests: Arc::new(Semaphore::new(1)),
         });
         let answering = Box::pin(service.clone().answer_all(Wire::new(stream)));
         connections.spawn(async move {
@@ -85,6 +87,11 @@ impl PeerService {
                     let request: ReadRequest = wire.decode(&body)?;
                     self.pace.set_rate(request.bandwidth);
                     Box::pin(self.send_changes(&mut wire, &request)).await?;
+                }
+                FrameKind::Verify => {
+                    let request = wire.decode(&body)?;
+                    let digests = wire.prepare(Box::pin(self.digests(request))).await?;
+                    wire.send(&digests).await?;
                 }
                 _ => return Err(MirrorError::Protocol("a frame out of turn")),
             }
@@ -120,7 +127,11 @@ impl PeerService {
     }
 
     async fn permit(&self, request: &ReadRequest) -> Result<m::MirrorSource> {
-        let request = m::OpenMirrorReadRequest { peer: self.peer.0, read: request.read };
+        let request = m::OpenMirrorReadRequest {
+            peer: self.peer.0,
+            read: request.read,
+            ..Default::default()
+        };
         Ok(self.cluster.mds().open_mirror_read(request).await?)
     }
 
@@ -128,10 +139,24 @@ impl PeerService {
         local::reader(&self.cluster, local::by_id(snapshot.volume, &snapshot.name), data_key).await
     }
 
+    async fn digests(&self, request: DigestRequest) -> Result<Digests> {
+        let _turn = self.digests.acquire().await;
+        let DigestRequest { disk, point, offset, end, read_bytes_max } = request;
+        let open = m::OpenMirrorReadRequest { peer: self.peer.0, read: None, disk, point };
+        let permitted = self.cluster.mds().open_mirror_read(open.clone()).await?;
+        let snapshot = permitted.snapshot.ok_or(MirrorError::Unsettled)?;
+        let source = self.open(&snapshot, permitted.data_key).await?;
+        let digests = Digests::of(&source, offset..end, read_bytes_max).await?;
+        // Reads of a snapshot that was deleted or salvaged meanwhile would show false differences.
+        self.cluster.mds().open_mirror_read(open).await?;
+        Ok(digests)
+    }
+
     async fn changes(&self, request: &ReadRequest) -> Result<EncodedBatches> {
         let m::MirrorSource { snapshot, base, data_key } = self.permit(request).await?;
         let source = self.open(&snapshot.ok_or(MirrorError::Unsettled)?, data_key).await?;
         let base = match base {
+            _ if request.is_full => Base::Unknown,
             Some(base) => Base::Snapshot(self.open(&base, data_key).await?),
             None => Base::Empty,
         };

@@ -7,7 +7,9 @@ use super::error::{MirrorError, Result};
 use super::local;
 use super::remote::RemoteSite;
 use super::round::{Puller, Round};
+use super::verify::{PERIODIC_RATE, verify};
 use super::wire::Pace;
+use crate::Throttle;
 use crate::peers::Peers;
 use ogee_client::{AbortOnDrop, Cluster};
 use ogee_common::id::PeerId;
@@ -75,6 +77,7 @@ pub(super) async fn release(cluster: &Cluster, worker: u64) -> Result<()> {
 enum Finished {
     Round { group: u64, result: Result<()> },
     Check { check: m::MirrorCheck, differs: Result<bool> },
+    Slice(m::MirrorSlice),
 }
 
 struct PeerWorker {
@@ -86,11 +89,14 @@ struct PeerWorker {
     stop_rounds: watch::Sender<()>,
     running_groups: BTreeSet<u64>,
     checking_volumes: BTreeSet<u64>,
+    is_verifying: bool,
+    verify_throttle: Arc<Throttle>,
     has_timed_out: bool,
     rested: Option<clock::Instant>,
     /// For the next plan.
     failures: Vec<m::MirrorFailure>,
     checked: Vec<m::MirrorCheck>,
+    verified: Option<m::MirrorSlice>,
 }
 
 impl PeerWorker {
@@ -110,10 +116,13 @@ impl PeerWorker {
             stop_rounds: watch::Sender::new(()),
             running_groups: BTreeSet::new(),
             checking_volumes: BTreeSet::new(),
+            is_verifying: false,
+            verify_throttle: Arc::new(Throttle::new(PERIODIC_RATE)),
             has_timed_out: false,
             rested: None,
             failures: vec![],
             checked: vec![],
+            verified: None,
         }
     }
 
@@ -146,6 +155,7 @@ impl PeerWorker {
             self.collect();
             self.failures.clear();
             self.checked.clear();
+            self.verified = None;
             return Ok(());
         }
         let theirs = self.exchange(&claim.catalog.unwrap_or_default()).await;
@@ -183,6 +193,8 @@ impl PeerWorker {
             room: u32::try_from(ROUNDS_MAX.saturating_sub(self.running_groups.len())).unwrap_or(0),
             failures: std::mem::take(&mut self.failures),
             checked: std::mem::take(&mut self.checked),
+            may_verify: !self.is_verifying,
+            verified: self.verified.take(),
             ..exchanged
         };
         let plan = self.puller.cluster.mds().plan_mirror_rounds(request).await?;
@@ -219,6 +231,12 @@ impl PeerWorker {
                 self.tasks.spawn(async move { Finished::Round { group, result: running.await } });
             }
         }
+        if let Some(slice) = plan.slice {
+            self.is_verifying = true;
+            let (puller, throttle) = (self.puller.clone(), self.verify_throttle.clone());
+            self.tasks
+                .spawn(async move { Finished::Slice(verify(&puller, slice, &throttle).await) });
+        }
         for check in plan.checks {
             if self.checking_volumes.len() < CHECKS_MAX
                 && self.checking_volumes.insert(check.volume)
@@ -251,6 +269,14 @@ impl PeerWorker {
                     tracing::info!(target: "controlpath", peer, group, why = text, "a mirror round has failed");
                     self.failures.push(m::MirrorFailure { group, text });
                 }
+            }
+            Finished::Slice(slice) => {
+                self.is_verifying = false;
+                if !slice.failure.is_empty() {
+                    tracing::info!(target: "controlpath", volume = slice.volume, why = slice.failure,
+                        "cannot verify a standby");
+                }
+                self.verified = Some(slice);
             }
             Finished::Check { check, differs } => {
                 self.checking_volumes.remove(&check.volume);

@@ -6,7 +6,7 @@
 
 use super::error::{MirrorError, Result};
 use crate::Throttle;
-use crate::copy::ENCODED_BYTES_MAX;
+use crate::copy::{Digests, ENCODED_BYTES_MAX};
 use bytes::{BufMut, Bytes};
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_proto::mds as m;
@@ -49,12 +49,14 @@ pub(super) enum FrameKind {
     Batch = 5,
     Busy = 6,
     Failure = 7,
+    Verify = 8,
+    Digests = 9,
 }
 
 impl FrameKind {
     fn parse(byte: u8) -> Option<Self> {
-        use FrameKind::{Batch, Busy, Catalog, Failure, Offer, Read, Round};
-        let all = [Catalog, Round, Offer, Read, Batch, Busy, Failure];
+        use FrameKind::{Batch, Busy, Catalog, Digests, Failure, Offer, Read, Round, Verify};
+        let all = [Catalog, Round, Offer, Read, Batch, Busy, Failure, Verify, Digests];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
@@ -69,6 +71,24 @@ pub(super) struct ReadRequest {
     /// Bytes per second for all reads of this peer; 0 is no limit.
     #[prost(uint64, tag = "3")]
     pub(super) bandwidth: u64,
+    /// The standby's content is unknown, so it needs all data whatever the base is.
+    #[prost(bool, tag = "4")]
+    pub(super) is_full: bool,
+}
+
+/// Asks for the [`Digests`] of a volume at a point. The source may stop before `end`.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct DigestRequest {
+    #[prost(string, tag = "1")]
+    pub(super) disk: String,
+    #[prost(fixed64, tag = "2")]
+    pub(super) point: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) offset: u64,
+    #[prost(uint64, tag = "4")]
+    pub(super) end: u64,
+    #[prost(uint64, tag = "5")]
+    pub(super) read_bytes_max: u64,
 }
 
 impl ReadRequest {
@@ -138,6 +158,22 @@ impl SiteMessage for ReadRequest {
 
     fn is_bounded(_: &[u8]) -> bool {
         true
+    }
+}
+
+impl SiteMessage for DigestRequest {
+    const KIND: FrameKind = FrameKind::Verify;
+
+    fn is_bounded(_: &[u8]) -> bool {
+        true
+    }
+}
+
+impl SiteMessage for Digests {
+    const KIND: FrameKind = FrameKind::Digests;
+
+    fn is_bounded(bytes: &[u8]) -> bool {
+        has_few_fields(bytes, Self::FIELDS_MAX)
     }
 }
 

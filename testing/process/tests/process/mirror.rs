@@ -195,3 +195,92 @@ fn a_round_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
     east.shut_down()?;
     west.shut_down()
 }
+
+/// Returns the bytes that differ and the first such offset, and checks the exit code.
+fn verify(standby: &Cluster) -> Result<(u64, Option<u64>)> {
+    let done = standby.ogee(&split("mirror verify disk --json"))?;
+    let changes: serde_json::Value =
+        serde_json::from_str(&done.stdout).with_context(|| format!("{done:?}"))?;
+    let found = &changes[0]["mirror"]["verification"];
+    let bytes = found["differing_bytes"].as_u64().context("a result")?;
+    ensure!(done.code == i32::from(bytes > 0), "{done:?}");
+    Ok((bytes, found["first_difference"].as_u64()))
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> Result<()> {
+    const MIB: u64 = 1 << 20;
+    // Beyond the first slice of a comparison.
+    const FAR: u64 = 700 << 30;
+    let mut east = Cluster::start("verify-east", 1, 1)?;
+    let mut west = Cluster::start("verify-west", 1, 1)?;
+    let triggers = west.path("triggers");
+    std::fs::create_dir(&triggers)?;
+    let lose_next_batch = || std::fs::write(triggers.join("next"), "");
+    let failpoint = format!("copy-loses-batch=return(trigger:{})", triggers.display());
+    let source = start_worker(&mut east, &[])?;
+    let puller = start_worker(&mut west, &[("FAILPOINTS", &failpoint)])?;
+    let fill = |name: &str, offset: u64, byte: u8| -> Result<()> {
+        let volume = connect(&east)?.open(name, Access::Write)?;
+        volume.write_at(&[byte; 4096], offset)?;
+        Ok(volume.close()?)
+    };
+    let byte_at = |cluster: &Cluster, name: &str, offset: u64| -> Result<u8> {
+        let mut page = [0; 4096];
+        connect(cluster)?.open(name, Access::Read)?.read_at(&mut page, offset)?;
+        Ok(page[0])
+    };
+    // The source is a clone, and its standby is a full copy that has a hole for the page of zeros.
+    east.ok(&split("volume create golden --size 1T"))?;
+    fill("golden", 3 * MIB, 1)?;
+    east.ok(&split("snapshot create golden@v1"))?;
+    east.ok(&split("clone golden@v1 disk"))?;
+    fill("disk", FAR + MIB, 0)?;
+    pair(&east, &west)?;
+    lose_next_batch()?;
+    mirror(&east, "policy create dr --peer west --volume disk --flatten-clones --every 1h")?;
+
+    // Nobody has asked for this comparison, and further rounds do not repair anything.
+    wait_for(&west, "disk", 1, "state", "differs")?;
+    wait_for(&east, "disk", 1, "state", "differs")?;
+    puller.wait_until("the problem in status", || {
+        west.ogee(&["status"]).is_ok_and(|done| done.stdout.contains("different data"))
+    })?;
+    east.refused(&split("mirror verify disk"))?;
+    fill("disk", FAR, 2)?;
+    mirror(&west, "sync")?;
+    assert_eq!(verify(&west)?, (MIB, Some(3 * MIB)));
+
+    let resync = |cluster: &Cluster, words: &str| -> Result<String> {
+        let kept = mirror(cluster, words)?;
+        mirror(cluster, "sync")?;
+        assert_eq!(verify(cluster)?, (0, None));
+        Ok(format!("disk@{}", kept[0]["made"].as_str().context("a snapshot")?))
+    };
+    let kept = resync(&west, "resync disk")?;
+    assert_eq!([byte_at(&west, "disk", 3 * MIB)?, byte_at(&west, &kept, 3 * MIB)?], [1, 0]);
+    wait_for(&east, "disk", 1, "state", "ok")?;
+
+    // West has no key for this volume.
+    east.ok(&split("key create main"))?;
+    std::fs::write(east.path("image"), vec![9; 1 << 20])?;
+    east.ok(&split("image import image secret --format raw --encrypt main"))?;
+    mirror(&east, "policy set dr --volume disk --volume secret")?;
+    mirror(&east, "sync")?;
+    let said = west.ok(&split("mirror verify"))?;
+    ensure!(said.contains("compared 2 volumes; found no difference"), "{said}");
+
+    // This time the admin decides that the standby has the right data.
+    fill("disk", FAR, 3)?;
+    lose_next_batch()?;
+    mirror(&west, "sync")?;
+    assert_eq!(verify(&west)?, (MIB, Some(FAR)));
+    mirror(&east, "demote disk")?;
+    mirror(&west, "promote disk")?;
+    let kept = resync(&east, "resync disk --force")?;
+    assert_eq!([byte_at(&east, "disk", FAR)?, byte_at(&east, &kept, FAR)?], [2, 3]);
+    drop((source, puller));
+    east.shut_down()?;
+    west.shut_down()
+}

@@ -23,6 +23,7 @@ pub mod rounds;
 mod rows;
 pub mod selection;
 pub mod templates;
+pub mod verification;
 
 pub use refusal::MirrorRefusal;
 pub use rows::*;
@@ -96,6 +97,8 @@ pub enum MirrorCommand {
         unused: Vec<(VolumeSnapshotId, PeerId)>,
         unfinished: Vec<VolumeId>,
     },
+    /// Records a part of the comparison of a standby with its source.
+    Verified(verification::VerifiedSlice),
 }
 
 pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
@@ -134,6 +137,7 @@ pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
         MirrorCommand::Change { change, groups } => {
             groups.iter().try_for_each(|group| roles::change(tx, change, group, now_unix_ms))?;
         }
+        MirrorCommand::Verified(slice) => verification::record(tx, slice, now_unix_ms)?,
         MirrorCommand::DropTemplates { unused, unfinished } => {
             for (snapshot, peer) in unused {
                 if templates::is_unused(tx, *snapshot, *peer, now_unix_ms)? {

@@ -78,6 +78,8 @@ pub enum MirrorRefusal {
          mirror that too, or --flatten-clones to send full copies"
     )]
     ParentNotSelected { path: String, parent: String },
+    #[error("{path} cannot be verified now: {why}")]
+    NotVerifiable { path: String, why: String },
 }
 
 impl MirrorRefusal {
@@ -105,6 +107,7 @@ impl MirrorRefusal {
             | Self::NotEnded { .. }
             | Self::Damaged { .. }
             | Self::NotHandedOver { .. }
+            | Self::NotVerifiable { .. }
             | Self::Blocked { .. } => MdsErrorKind::InUse,
         }
     }

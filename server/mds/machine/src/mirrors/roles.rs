@@ -1,4 +1,4 @@
-//! What admins do to mirrors: promote, demote, resync, rehearse and stop.
+//! What admins do to mirrors: promote, demote, resync, rehearse, stop and verify.
 //!
 //! The leader has checked what depends on the peer. Invariants: a volume that becomes writable
 //! holds exactly its newest point. No guest from before, on either site, resumes on it.
@@ -6,8 +6,11 @@
 use super::{MirrorRefusal, MirrorRole, MirrorRow, PointHealth, StandbyHead, points, rounds};
 use crate::namespace::{self, NewVolume};
 use crate::origins::{self, LIVE};
-use crate::row::{VolumeOptionsRow, VolumeRow};
-use crate::{Step, Tx, access, clones, deletion, migration, taking, tenants, unless_refused};
+use crate::row::{Consistency, VolumeOptionsRow, VolumeRow};
+use crate::snapshots::{self, NewSnapshot};
+use crate::{
+    Step, Tx, access, attach, clones, deletion, migration, taking, tenants, unless_refused,
+};
 use ogee_common::id::{AttachEpoch, PoolId, VolumeId};
 use ogee_common::name::{REHEARSAL_LABEL, id_text};
 use ogee_common::owner::{DiskId, Origin, OwnerKind};
@@ -27,9 +30,11 @@ pub enum RoleChange {
     Demote {
         takes: bool,
     },
-    /// `name` is that of the snapshot that keeps the content.
+    /// `name` is that of the snapshot that keeps the content. With `is_full`, and for a standby,
+    /// the next round copies all data.
     Resync {
         name: String,
+        is_full: bool,
     },
     Rehearse {
         name: String,
@@ -38,6 +43,8 @@ pub enum RoleChange {
     Stop {
         accept_damage: bool,
     },
+    /// Begins a new pass of a standby's comparison with its source.
+    Verify,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,10 +89,20 @@ pub(super) fn change(
                 super::put(tx, id, &MirrorRow { role: MirrorRole::Demoted, ..super::of(tx, id)? })?;
                 taken.push(snapshot);
             }
-            RoleChange::Resync { name } => {
+            RoleChange::Resync { name, .. } if row.is_standby() => {
+                repair(tx, id, row, name, now_unix_ms)?;
+            }
+            RoleChange::Resync { name, is_full } => {
                 let last = row.points.last().filter(|_| role == MirrorRole::Demoted);
                 points::show(tx, last.ok_or(MirrorRefusal::Changed)?.snapshot, name)?;
-                super::put(tx, id, &MirrorRow { may_be_replaced: true, ..row })?;
+                super::put(
+                    tx,
+                    id,
+                    &MirrorRow { may_be_replaced: true, needs_full_copy: *is_full, ..row },
+                )?;
+            }
+            RoleChange::Verify => {
+                tx.put(&id, &MirrorRow { verification: row.verification.restarted(true), ..row });
             }
             RoleChange::Rehearse { name, accept_damage } => {
                 require_sound(tx, id, *accept_damage)?;
@@ -106,6 +123,18 @@ pub(super) fn change(
     points::tie(tx, &taken)
 }
 
+/// Keeps a standby's last round in an ordinary snapshot, which no retention deletes, and has the
+/// next round copy all data.
+fn repair(tx: &mut Tx<'_>, id: VolumeId, row: MirrorRow, name: &str, now_unix_ms: u64) -> Step<()> {
+    let expected = attach::expected(tx, &tx.expect(&id)?)?;
+    let consistency = Consistency::Detached;
+    let new = NewSnapshot { volume: id, name: Some(name), expected, consistency, now_unix_ms };
+    snapshots::create(tx, &new)?;
+    // A round that has begun as a copy of changes must neither commit nor resume as the full copy.
+    let head = if row.tenure().is_some() { StandbyHead::Dirty } else { row.head };
+    super::put(tx, id, &MirrorRow { head, needs_full_copy: true, ..row })
+}
+
 pub(super) fn promoted(row: MirrorRow) -> MirrorRow {
     MirrorRow {
         role: MirrorRole::Primary,
@@ -114,6 +143,7 @@ pub(super) fn promoted(row: MirrorRow) -> MirrorRow {
         // The policies are asked again. Only an undone demotion still depends on them.
         is_selected: row.is_selected && !row.is_standby(),
         may_be_replaced: false,
+        needs_full_copy: false,
         has_ended: false,
         // If it gives way later, it takes the peer's wrapping, whatever it has by then.
         received: super::rows::Received { key: None, ..row.received },

@@ -54,6 +54,8 @@ pub struct RoundCopy {
     pub size_bytes: u64,
     pub data_key: u64,
     pub offset: u64,
+    /// The volume may differ from the base, so the source must send all data.
+    pub is_full: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +98,8 @@ pub(super) fn begin(tx: &mut Tx<'_>, round: &NewRound, now_unix_ms: u64) -> Step
             None => create(tx, header, source, base, now_unix_ms)?,
         };
         become_standby(tx, id, header, source.base, now_unix_ms)?;
-        if source.base != header.point || super::of(tx, id)?.current() != header.point {
+        let row = super::of(tx, id)?;
+        if source.base != header.point || row.current() != header.point || row.needs_full_copy {
             copies.push(prepare(tx, id, source, base, *tenure, header.point)?);
         }
         source.templates.iter().try_for_each(|it| templates::reunite(tx, header.peer, it))?;
@@ -322,7 +325,8 @@ fn become_standby(
     // Its head may have live readers, who must not see the rounds that come.
     let head = StandbyHead::Dirty;
     let role = MirrorRole::Standby;
-    super::put(tx, id, &MirrorRow { role, head, may_be_replaced: false, ..row })
+    let verification = row.verification.reset().restarted(false);
+    super::put(tx, id, &MirrorRow { role, head, may_be_replaced: false, verification, ..row })
 }
 
 fn keep(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, interval_seconds: u32, unix_ms: u64) {
@@ -397,6 +401,7 @@ fn prepare(
         base.map(|id| tx.expect::<SnapshotRow>(&id)).transpose()?.map(|s| s.size_bytes);
     take_head(tx, id, source.size_bytes.max(base_bytes.unwrap_or(0)))?;
     let head = StandbyHead::Receiving { tenure, point, base, offset };
+    let is_full = row.needs_full_copy;
     super::put(tx, id, &MirrorRow { head, ..row })?;
     Ok(RoundCopy {
         volume: id,
@@ -405,6 +410,7 @@ fn prepare(
         size_bytes: source.size_bytes,
         data_key: data_key_of(source.options.key.as_ref()),
         offset,
+        is_full,
     })
 }
 
@@ -490,6 +496,9 @@ fn publish(
                 && (source.went_back || source.base != last.id)
             {
                 keep_longer(tx, *id, last, now_unix_ms)?;
+            }
+            if std::mem::take(&mut row.needs_full_copy) || source.base == 0 {
+                row.verification = row.verification.reset();
             }
             taken.push(point.snapshot);
             row.head = StandbyHead::Clean;

@@ -1,5 +1,6 @@
 //! The rows of mirrors. Invariants and format as in [`crate::row`].
 
+use super::verification::Verification;
 use crate::row::{ParentRef, VolumeOptionsRow};
 use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::Labels;
@@ -119,6 +120,10 @@ pub struct MirrorRow {
     /// The source offers this standby no more.
     pub has_ended: bool,
     pub received: Received,
+    /// An admin has asked for a repair, so the next round must not trust what this volume holds.
+    pub needs_full_copy: bool,
+    /// It has a meaning only for a standby.
+    pub verification: Verification,
 }
 
 /// What a standby remembers of its last round.
@@ -152,6 +157,8 @@ impl MirrorRow {
             may_be_replaced: false,
             has_ended: false,
             received: Received::default(),
+            needs_full_copy: false,
+            verification: Verification::default(),
         }
     }
 

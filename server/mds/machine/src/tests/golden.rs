@@ -747,6 +747,15 @@ fn mirror_rows(l: &mut Lines) {
         }],
         head: StandbyHead::Receiving { tenure: 8, point: 9, base: Some(snapshot), offset: 10 },
         received: Received { rounds: 11, offer_unix_ms: 12, stats, ..Default::default() },
+        needs_full_copy: true,
+        verification: verification::Verification {
+            pass: 16,
+            is_requested: true,
+            offset: 17,
+            found: verification::Differences { bytes: 18, first_offset: 19 },
+            known: verification::Differences { bytes: 20, first_offset: 21 },
+            finished_unix_ms: 22,
+        },
         ..MirrorRow::new(MIRROR_PEER, disk, MirrorRole::Standby)
     };
     l.row(&volume, &row);
@@ -801,10 +810,19 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
         SetEnded { volumes: vec![(volume, true)] },
         change(RoleChange::Promote { accept_damage: true }),
         change(RoleChange::Demote { takes: true }),
-        change(RoleChange::Resync { name: "n".into() }),
+        change(RoleChange::Resync { name: "n".into(), is_full: true }),
         change(RoleChange::Rehearse { name: "n".into(), accept_damage: false }),
         change(RoleChange::Stop { accept_damage: false }),
         DropTemplates { unused: vec![(snapshot, MIRROR_PEER)], unfinished: vec![volume] },
+        change(RoleChange::Verify),
+        Verified(mirrors::verification::VerifiedSlice {
+            volume,
+            snapshot,
+            pass: 4,
+            offset: 5,
+            end: 6,
+            found: mirrors::verification::Differences { bytes: 7, first_offset: 8 },
+        }),
     ]
 }
 

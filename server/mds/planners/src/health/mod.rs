@@ -262,6 +262,8 @@ pub struct MirrorFacts {
     /// Why one of them is late.
     pub cause: Option<String>,
     pub conflicts: Vec<String>,
+    /// A verification has found that their content differs between the sites.
+    pub differing: Vec<String>,
 }
 
 /// Empty in a cluster without policies.

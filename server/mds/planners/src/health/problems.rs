@@ -98,6 +98,7 @@ kinds! {
     BackupDamaged AtRisk,
     BackupsFailing AtRisk,
     MirrorConflict AtRisk,
+    MirrorDiffers AtRisk,
     MirrorLate AtRisk,
     Maintenance Served,
     CopysetsDegraded Served,
@@ -465,10 +466,16 @@ impl HealthFacts {
     }
 
     fn check_mirrors(&self, found: &mut Vec<Problem>) {
-        for super::MirrorFacts { peer, late, cause, conflicts } in self.mirrors.iter() {
+        for super::MirrorFacts { peer, late, cause, conflicts, differing } in self.mirrors.iter() {
             let cause = cause.as_ref().map_or(String::new(), |why| format!("; {why}"));
             for (kind, what, volumes, cause) in [
                 (ProblemKind::MirrorConflict, "waits for an admin's choice", conflicts, ""),
+                (
+                    ProblemKind::MirrorDiffers,
+                    "has left different data at the two sites",
+                    differing,
+                    "",
+                ),
                 (ProblemKind::MirrorLate, "is late", late, &cause[..]),
             ] {
                 let names = listed(volumes);

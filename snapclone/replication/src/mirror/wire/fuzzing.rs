@@ -1,6 +1,6 @@
 //! The fuzz target for the frames between two sites.
 
-use super::{FrameKind, Pace, ReadRequest, SiteMessage, Wire, compress, m};
+use super::{DigestRequest, Digests, FrameKind, Pace, ReadRequest, SiteMessage, Wire, compress, m};
 use tokio::io::{Join, Sink, join, sink};
 
 type Recorded<'a> = Wire<Join<&'a [u8], Sink>>;
@@ -18,6 +18,8 @@ pub fn fuzz_frames(input: &[u8]) {
                 FrameKind::Round => decode::<m::MirrorRoundRequest>(&mut wire, &body),
                 FrameKind::Offer => decode::<m::MirrorOffer>(&mut wire, &body),
                 FrameKind::Read => decode::<ReadRequest>(&mut wire, &body),
+                FrameKind::Verify => decode::<DigestRequest>(&mut wire, &body),
+                FrameKind::Digests => decode::<Digests>(&mut wire, &body),
                 // Batches have a target of their own.
                 FrameKind::Batch | FrameKind::Busy | FrameKind::Failure => {}
             }

@@ -89,7 +89,7 @@ fn a_message_is_not_decompressed_beyond_its_limit() {
 #[tokio::test]
 async fn bad_frames_give_one_harmless_line() {
     let cases: [(&[u8], &str); 7] = [
-        (b"\x09\0\0\0\0", "an unknown frame"),
+        (b"\x0a\0\0\0\0", "an unknown frame"),
         (b"\x01\x01\0\x40\0", "too large a frame"),
         (b"\x05\0\0\0\0", "out of turn"),
         (b"\x01\x02\0\0\0no", "malformed"),

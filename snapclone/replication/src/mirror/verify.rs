@@ -1,0 +1,65 @@
+//! Compares one slice of a standby with the same sync at the source.
+//!
+//! The MDS names the slices and keeps the results. Invariant: a slice that fails reports nothing
+//! but its error, so it neither hides a difference nor makes one up.
+
+use super::error::Result;
+use super::local;
+use super::round::Puller;
+use super::wire::DigestRequest;
+use crate::Throttle;
+use crate::copy::{ComparedRange, Digests};
+use ogee_client::BlockDevice;
+use ogee_proto::mds as m;
+
+/// Bytes per second that periodic verification reads at each site, for all volumes of one peer.
+pub(super) const PERIODIC_RATE: u64 = 8 << 20;
+/// What one periodic slice reads. Each slice costs an entry in the MDS's log, so even an empty one
+/// is charged the minimum.
+const PERIODIC_BYTES_MIN: u64 = PERIODIC_RATE / 2;
+const PERIODIC_BYTES_MAX: u64 = 4 * PERIODIC_RATE;
+
+/// Returns the slice with its result filled in. `periodic` paces it unless an admin waits.
+pub(super) async fn verify(
+    puller: &Puller,
+    slice: m::MirrorSlice,
+    periodic: &Throttle,
+) -> m::MirrorSlice {
+    let read_bytes_max = if slice.is_requested { u64::MAX } else { PERIODIC_BYTES_MAX };
+    if !slice.is_requested {
+        periodic.settle().await;
+    }
+    let compared = Box::pin(compare(puller, &slice, read_bytes_max)).await;
+    if !slice.is_requested {
+        // The source reports its own reads, so it must not be able to claim arbitrarily many.
+        let read_bytes = compared.as_ref().map_or(0, |compared| compared.read_bytes);
+        periodic.pass(read_bytes.clamp(PERIODIC_BYTES_MIN, 2 * PERIODIC_BYTES_MAX)).await;
+    }
+    match compared {
+        Ok(ComparedRange { end, found, .. }) => m::MirrorSlice {
+            end,
+            differing_bytes: found.bytes,
+            first_difference: found.first_offset,
+            ..slice
+        },
+        Err(error) => m::MirrorSlice { failure: error.line(), ..slice },
+    }
+}
+
+async fn compare(
+    puller: &Puller,
+    slice: &m::MirrorSlice,
+    read_bytes_max: u64,
+) -> Result<ComparedRange> {
+    let name = local::by_id(slice.volume, &ogee_common::name::id_text(slice.snapshot));
+    let own = local::reader(&puller.cluster, name, slice.data_key).await?;
+    let request = DigestRequest {
+        disk: slice.disk.clone(),
+        point: slice.point,
+        offset: slice.offset,
+        end: own.info().size_bytes,
+        read_bytes_max,
+    };
+    let (theirs, _): (Digests, _) = puller.source.call(&request).await?;
+    Ok(theirs.compare(&own, slice.offset, read_bytes_max).await?)
+}
