@@ -4,12 +4,13 @@
 #
 #   .ci/install-deps.sh build   compilers
 #   .ci/install-deps.sh demo    also QEMU and the tools that make a guest image
-#   .ci/install-deps.sh soak    what `make soak` needs
-#   .ci/install-deps.sh rig     what `make test-libvirt`, `test-microvm` and `test-cinder` need
-#   .ci/install-deps.sh image   what packs the image for `make test-csi`
-#   .ci/install-deps.sh nvme    what `make test-nvme` needs
+#   .ci/install-deps.sh test    what `make test` needs
+#   .ci/install-deps.sh system  also what `make test-system` needs (the default)
+#   .ci/install-deps.sh rig     what the suites with containers need, such as libvirt and cinder
+#   .ci/install-deps.sh nvme    what the suites nvme and nvme-fleet need
+#   .ci/install-deps.sh soak    what the suite soak needs
+#   .ci/install-deps.sh image   what packs the OCI image
 #   .ci/install-deps.sh release what `make release` needs
-#   .ci/install-deps.sh         everything that `make test` needs
 #
 # When nothing is missing it touches neither the network nor apt's locks. It does not install Rust.
 set -euo pipefail
@@ -24,14 +25,20 @@ build=(gcc:gcc g++:g++ clang:clang libclang-dev: libssl-dev: pkg-config:pkg-conf
 demo=(qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img fdisk:sfdisk
     dosfstools:mkfs.vfat mtools:mcopy syslinux:syslinux syslinux-common: e2fsprogs:mke2fs
     cpio:cpio gzip:gzip xz-utils:xz zstd:zstd)
-tests=(
+# Debian's pytest runs under /usr/bin/python3, which also sees libnbd and the other Debian modules.
+pytest=(python3-pytest: python3-pytest-xdist:)
+quick=(fio:fio xfsprogs:mkfs.xfs git:git
+    # Compressed images.
+    bzip2:bzip2
+    # The S3 servers.
+    python3-venv: curl:curl ca-certificates: iproute2:ip
+)
+system=(
     # libvirtd alone: libvirt-daemon-system would bring a firewall and a network.
     libvirt-daemon:libvirtd libvirt-daemon-driver-qemu: libvirt-clients:virsh
     # NBD clients, and file systems on them.
-    libnbd-bin:nbdinfo python3-libnbd:nbdsh nbd-client:nbd-client fio:fio xfsprogs:mkfs.xfs
+    libnbd-bin:nbdinfo python3-libnbd:nbdsh nbd-client:nbd-client
     acl:setfacl attr:setfattr user-mode-linux:linux.uml kmod:modprobe dmsetup:dmsetup
-    # Compressed images.
-    bzip2:bzip2
     # The Proxmox plugin.
     perl:perl libjson-perl: swtpm:swtpm
     # Callers of the CSI plugin.
@@ -41,11 +48,11 @@ tests=(
     # Full disks under chunkservers.
     btrfs-progs:mkfs.btrfs
     # Network namespaces, and clocks that jump.
-    iproute2:ip nftables:nft mount:mount libfaketime:
+    nftables:nft mount:mount libfaketime:
     # The packaging tests verify the units.
     systemd:systemd-analyze
-    # The S3 server and the console's browser.
-    python3-venv: chromium:chromium curl:curl ca-certificates:
+    # The console's browser.
+    chromium:chromium
 )
 soak=(xfsprogs:mkfs.xfs python3-fusepy: python3-libnbd:nbdsh python3-matplotlib:)
 rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:pgrep gcc:gcc
@@ -53,19 +60,20 @@ rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:p
 nvme=(debian-archive-keyring: iproute2:ip kmod:modprobe nftables:nft python3:python3)
 packers=(g++-11:g++-11 dpkg:dpkg-deb rpm:rpmbuild python3-wheel: mmdebstrap:mmdebstrap
     uidmap:newuidmap umoci:umoci)
-case ${1:-test} in
+case ${1:-system} in
     build) needed=("${build[@]}") ;;
     demo) needed=("${build[@]}" "${demo[@]}") ;;
-    soak) needed=("${demo[@]}" "${rig[@]}" "${nvme[@]}" "${soak[@]}") ;;
-    rig) needed=("${demo[@]}" "${rig[@]}") ;;
-    nvme) needed=("${demo[@]}" "${nvme[@]}") ;;
+    soak) needed=("${demo[@]}" "${pytest[@]}" "${rig[@]}" "${nvme[@]}" "${soak[@]}") ;;
+    rig) needed=("${demo[@]}" "${pytest[@]}" "${rig[@]}") ;;
+    nvme) needed=("${demo[@]}" "${pytest[@]}" "${nvme[@]}") ;;
     image) needed=(mmdebstrap:mmdebstrap umoci:umoci) ;;
     release)
         grep -qx VERSION_CODENAME=bookworm /etc/os-release ||
             die "a release is built on Debian 12; use a container, or: make install install-units"
         needed=("${build[@]}" "${packers[@]}") ;;
-    test) needed=("${build[@]}" "${demo[@]}" "${tests[@]}") ;;
-    *) die "unknown job $1; type build, demo, soak, rig, nvme, image, release or test" ;;
+    test) needed=("${build[@]}" "${demo[@]}" "${pytest[@]}" "${quick[@]}") ;;
+    system) needed=("${build[@]}" "${demo[@]}" "${pytest[@]}" "${quick[@]}" "${system[@]}") ;;
+    *) die "unknown job $1; use build, demo, test, system, rig, nvme, soak, image or release" ;;
 esac
 
 command -v cargo >/dev/null || die "cargo is missing; install Rust 1.95 or later with rustup"
@@ -91,7 +99,7 @@ if [ ! -e /etc/debian_version ] || ! command -v apt-get >/dev/null; then
         fi
     done
     echo "install-deps: cannot check for these libraries (Debian's names): ${unchecked[*]}" >&2
-    [ "${1:-test}" = build ] || command -v apt-get >/dev/null ||
+    [ "${1:-system}" = build ] || command -v apt-get >/dev/null ||
         echo "install-deps: the demo and some system tests unpack Debian packages, and will fail" \
             "without apt-get; run those in a Debian container" >&2
     [ ${#missing[@]} -eq 0 ] || die "missing tools: ${missing[*]}; install them and run make again"

@@ -1,5 +1,6 @@
 #!/bin/bash
-# Ceph's S3 gateway on loopback, from Debian's packages, over the small cluster that testing/bench/ceph.sh makes. For `make test-radosgw`.
+# Ceph's S3 gateway on loopback, from Debian's packages, over the small cluster that
+# testing/bench/ceph.sh makes. For `make test-all ONLY=radosgw`.
 #
 #   radosgw.sh run DIR COMMAND...   start it, run the command with OGEE_TEST_S3=HOST:PORT and OGEE_TEST_S3_KEYS=ID:SECRET, remove it all
 #   radosgw.sh up DIR               start it and leave it running; prints the variables

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tries the source as a stranger would: scripts/try-fresh.sh [COMMAND]. Needs mmdebstrap, and root
-# or sudo. The default command is `make demo test`, which takes over an hour.
+# or sudo. The default command is `make demo test test-system`, which takes over an hour.
 #
 # An ordinary user runs it in a clone of HEAD, on a new Debian 13 that has only Rust, git, make and
 # sudo. That system shares this machine's kernel, devices and network, so it is no sandbox.
@@ -10,7 +10,7 @@ script=$(realpath "${BASH_SOURCE[0]}")
 cd "${script%/*}/.."
 say() { echo "try-fresh: $*" >&2; }
 die() { say "$*"; exit 1; }
-command=${*:-make demo test}
+command=${*:-make demo test test-system}
 home=/home/stranger
 
 make_system() {

@@ -16,7 +16,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [.ci/run, make test-long]
+        command:
+          - .ci/run
+          - make test-system
+          - make test-all ONLY=system-long
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:

@@ -179,30 +179,6 @@ fn no_top_level_folders_depend_on_each_other_in_a_circle() {
     report("folders in a circle", &bad);
 }
 
-/// A program of tests that the Makefile does not name in the right list never runs.
-#[test]
-fn the_makefile_names_every_program_of_tests() {
-    let makefile = fs::read_to_string(root().join("Makefile")).expect("a Makefile");
-    let of_system_tests = ["cli", "testing/process", "testing/sim", "testing/torture", "vm-tests"];
-    let mut bad = vec![];
-    for (path, _) in sources() {
-        let Some((package, file)) = path.split_once("/tests/") else { continue };
-        let name = file.trim_end_matches("/main.rs").trim_end_matches(".rs");
-        if name.contains('/') || package.contains("/src") {
-            continue;
-        }
-        let list =
-            if of_system_tests.contains(&package) { "SYSTEM_TESTS :=" } else { "UNIT_TESTS :=" };
-        let list = makefile.lines().find(|line| line.starts_with(list)).expect("a list of tests");
-        if !list.split(' ').any(|listed| listed == name)
-            && !makefile.contains(&format!("\ntest-{name}:"))
-        {
-            bad.push(path);
-        }
-    }
-    report("tests that the Makefile does not name", &bad);
-}
-
 /// A file in a tree of tests that is no module of it is never compiled.
 #[test]
 fn every_file_of_a_tree_of_tests_is_in_it() {

@@ -1,6 +1,6 @@
 #!/bin/bash
-# A Ceph cluster for `make bench` and `make test-radosgw`: one monitor, one manager, and three OSDs
-# on plain files.
+# A Ceph cluster for `make bench` and `make test-all ONLY=radosgw`: one monitor, one manager, and
+# three OSDs on plain files.
 #
 #   ceph.sh up DIR         make it and leave it running; clients use DIR/ceph.conf
 #   ceph.sh purge DIR      stop it and remove DIR

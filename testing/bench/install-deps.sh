@@ -2,8 +2,9 @@
 # Installs the Debian packages that the benchmarks need. `make test` does not run this script.
 #
 #   testing/bench/install-deps.sh            for `make bench`, which gets its Ceph in a chroot
-#   testing/bench/install-deps.sh --network  for `make bench-network`
-#   testing/bench/install-deps.sh --radosgw  for `make test-radosgw`: Ceph and its S3 gateway
+#   testing/bench/install-deps.sh --network  for `make bench ONLY=network`
+#   testing/bench/install-deps.sh --radosgw  for `make test-all ONLY=radosgw`: Ceph and its S3
+# gateway
 #
 # If nothing is missing, it uses neither the network nor apt's locks. Debian's Ceph packages start
 # no daemon without a configuration in /etc/ceph.

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures a round of mirroring beside rbd-mirror in snapshot mode. `make bench-mirror`.
+"""Measures a round of mirroring beside rbd-mirror in snapshot mode. `make bench ONLY=mirror`.
 
 Each site is a network namespace with a whole cluster. docs/internals/copying.md has the method.
 The run fails if a copy is wrong, or if Ogee sends more than its targets allow.
@@ -197,7 +197,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=5, help="for each line of the table")
     options = parser.parse_args()
     if os.geteuid() != 0 or "OGEE_BIN" not in os.environ:
-        sys.exit("bench: this needs root and OGEE_BIN; type `make bench-mirror`")
+        sys.exit("bench: this needs root and OGEE_BIN; type `make bench ONLY=mirror`")
     if options.rounds < 1:
         sys.exit("bench: give at least --rounds 1")
     use_binary(binary())

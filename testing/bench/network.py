@@ -315,7 +315,7 @@ def parse_options():
     if "uplink-backups" in chosen and not MOTO.exists():
         raise Failure(f"{MOTO} is missing; run scripts/moto.sh")
     if os.geteuid() != 0:
-        raise Failure("namespaces need root; type `make bench-network`, which uses sudo")
+        raise Failure("namespaces need root; type `make bench ONLY=network`, which uses sudo")
     return options
 
 

@@ -1,4 +1,4 @@
-"""Folders with a Debian release each, in which the rows of `make compat` run their programs.
+"""Folders with a Debian release each, in which the rows of the suite `compat` run their programs.
 
 They are made by mmdebstrap and kept in ~/.cache/ogee-compat. A chroot gets the packages of a row
 when the row first needs them. The mounts belong to this process's mount namespace (compat.py makes

@@ -1,4 +1,4 @@
-"""Rows of `make compat` in which other programs use an Ogee volume: NBD clients and libblkio.
+"""Rows in which other programs use an Ogee volume: NBD clients and libblkio.
 
 Each gets an empty volume, writes an image into it, and reads it back. At the end the volume must
 hold the image.

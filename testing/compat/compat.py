@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""`make compat`: runs other people's programs on Ogee volumes, and writes down what came of it.
+"""Runs other people's programs on Ogee volumes, and records the results.
 
     compat.py --ogee BINARY [--list] [--keep] [ROW...]
 
@@ -34,7 +34,7 @@ from harness.namespaces import is_isolated, run_isolated, try_lock
 
 TABLE = ROOT / "docs/guide/compatibility.md"
 # What comes after this line of the page is written here.
-BEGIN = "<!-- written by `make compat` -->"
+BEGIN = "<!-- written by `make test-all ONLY=compat` -->"
 
 
 @dataclass

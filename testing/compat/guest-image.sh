@@ -1,5 +1,5 @@
 #!/bin/bash
-# Makes the disks that the guests of `make compat` boot from, from Debian's packages.
+# Makes the disks that the guests of `make test-all ONLY=compat` boot from, from Debian's packages.
 #
 #   guest-image.sh OUT ARCHITECTURE...
 #

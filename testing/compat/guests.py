@@ -1,4 +1,4 @@
-"""Rows of `make compat` that boot a virtual machine from an Ogee volume.
+"""Rows of the suite `compat` that boot a virtual machine from an Ogee volume.
 
 A guest reads a marker from its disk, writes 4 MiB and reads them back (guest-init). Then the
 machine is reset and does it again, as firmware and drivers find other rings after a reset. At the

@@ -1,6 +1,6 @@
 """Sends an image through ovirt-imageio's daemon to an NBD server, and reads it back.
 
-It runs in the chroot, for the row `nbd-imageio` of `make compat`: imageio.py NBD-URI IMAGE
+It runs in the chroot, for the row `nbd-imageio` of the suite `compat`: imageio.py NBD-URI IMAGE
 """
 
 import http.client

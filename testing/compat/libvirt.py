@@ -1,4 +1,4 @@
-"""The row `libvirt` of `make compat`: `virsh start` on a host set up as docs/guide/libvirt.md says.
+"""The row `libvirt`: `virsh start` on a host set up as docs/guide/libvirt.md says.
 
 The chroot is the host: it has the host's daemon, libvirtd and the hook. There is no systemd and no
 AppArmor in it.

@@ -1,4 +1,4 @@
-"""How the rows of `make compat` serve a volume, and read what it holds afterwards."""
+"""How the rows of the suite `compat` serve a volume, and read what it holds afterwards."""
 
 import contextlib
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Boots Firecracker or Cloud Hypervisor from a clone, twice. Needs root; see `make test-microvm`.
+"""Boots Firecracker or Cloud Hypervisor from a clone, twice. Needs root.
 
 The root file system is on one clone, and its verify.c writes to a second volume. The first guest
 lives through an upgrade of the daemon, and is killed. The second must find what the first wrote.

@@ -2,7 +2,7 @@
 """Types docs/guide/quick-start.md on three containers: quick_start.py /path/to/ogee.deb
 
 Each command must succeed, and print the lines that the page shows. `adapted` has all that differs
-from the page. Needs root; `make test-quick-start` runs it.
+from the page. Needs root; `make test-all ONLY=quick-start` runs it.
 """
 
 import logging
@@ -134,7 +134,7 @@ def follow_page(package):
 
 def main():
     if len(sys.argv) != 2 or not os.path.isabs(sys.argv[1]) or os.geteuid() != 0:
-        sys.exit("quick_start: type make test-quick-start PACKAGE=/path/to/ogee.deb")
+        sys.exit("quick_start: run make test-all ONLY=quick-start")
     if not is_isolated():
         # These need the network.
         images.host_system()

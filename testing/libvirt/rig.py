@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tests Ogee under libvirt on two hypervisors: the cases of cases.py, then walk.py's random steps.
 
-Needs root. `make test-libvirt` runs it; docs/internals/testing.md says more.
+Needs root. `make test-all ONLY=libvirt` runs it; docs/internals/testing.md says more.
 """
 
 import argparse
@@ -45,7 +45,7 @@ def parse_arguments():
     if not os.access(args.ogee, os.X_OK):
         parser.error(f"{args.ogee} is not a program")
     if os.geteuid() != 0:
-        parser.error("it needs root; type make test-libvirt")
+        parser.error("it needs root; type make test-all ONLY=libvirt")
     return args
 
 

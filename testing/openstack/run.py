@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""`make test-cinder`: the driver under real OpenStack services. Needs root.
+"""`make test-all ONLY=cinder`: the driver under real OpenStack services. Needs root.
 
 It installs them into ~/.cache, and runs them in namespaces of their own.
 """

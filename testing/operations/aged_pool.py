@@ -1,6 +1,6 @@
 """A benchmark: the device requests of large IO on an old, nearly full disk, and after a deletion.
 
-Usage: aged_pool.py [ext4|xfs|btrfs]. One chunkserver on a loop device. `make bench-aged`.
+Usage: aged_pool.py [ext4|xfs|btrfs]. One chunkserver on a loop device. `make bench ONLY=aged`.
 """
 
 import os

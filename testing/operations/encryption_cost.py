@@ -1,4 +1,4 @@
-"""A benchmark: the share of its IOPS that an encrypted volume keeps. `make bench-encryption`.
+"""A benchmark: the share of its IOPS that an encrypted volume keeps. `make bench ONLY=encryption`.
 
 Usage: encryption_cost.py [ROUNDS [SECONDS]]. A plain and an encrypted volume take turns, and the
 result is the median of the rounds. Reads come from the cache, where the cipher weighs most.

@@ -1,6 +1,6 @@
 """A benchmark: what a catch-up and a rebuild send, counted on the receiver's link with TLS.
 
-Usage: healing_cost.py [MIB]. The volume has that size, 1024 by default. `make bench-healing`.
+Usage: healing_cost.py [MIB]. The volume has that size, 1024 by default. `make bench ONLY=healing`.
 """
 
 import json

@@ -1,6 +1,6 @@
 """A benchmark: what a start, small IO and a deletion cost a chunkserver with a full disk of 8 TB.
 
-Usage: large_disk.py [GIB]. The volume has that size, 6300 by default. `make bench-large-disk`.
+Usage: large_disk.py [GIB]. The volume has that size, 6300 by default. `make bench ONLY=large-disk`.
 FILL_DISK names the program `fill-disk`. The disk is a sparse file, and takes 1.2 GiB for each TiB.
 """
 

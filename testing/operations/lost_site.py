@@ -1,7 +1,7 @@
 """A drill: one policy protects a fleet, ransomware strikes, and one command brings the site back.
 
-Usage: lost_site.py [CLONES DAYS]. `make test-long` runs the default size, and
-`make test-lost-site` the full one.
+Usage: lost_site.py [CLONES DAYS]. The suite `system-long` runs the default size, and
+the suite `lost-site` the full one.
 A day is one round of the policy. The bucket is on MinIO, versioned and locked, and its users have
 the policies of the guide. Checksums are compared with a model, not with the lost cluster.
 """

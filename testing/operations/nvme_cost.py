@@ -1,4 +1,4 @@
-"""A benchmark: the CPU per IO of an NVMe/TCP gateway, beside NBD over TCP. `make bench-nvme`.
+"""A benchmark: the CPU per IO of an NVMe/TCP gateway, beside NBD over TCP. `make bench ONLY=nvme`.
 
 Usage: nvme_cost.py [ROUNDS [SECONDS]]. The two servers take turns, and the result is the median of
 the rounds. It counts the user and system time of the whole server process.

@@ -1,6 +1,6 @@
 """A drill: gateways with a thousand exports are killed, frozen, stopped and upgraded.
 
-Usage: nvme_fleet.py [EXPORTS [CONNECTED [COPYSETS]]], or `make test-nvme-fleet`. It prints how long
+Usage: nvme_fleet.py [EXPORTS [CONNECTED [COPYSETS]]]. It prints how long
 the hosts wait. It fails on a wrong byte, on an IO error, and if exports move back and forth.
 """
 

@@ -1,6 +1,6 @@
 """A drill: bad and greedy NVMe/TCP hosts beside a verifying neighbour, and a thin link.
 
-Usage: nvme_rough.py [SCENE...], or `make test-nvme-fleet`. The neighbour must keep its paths and
+Usage: nvme_rough.py [SCENE...]. The neighbour must keep its paths and
 its data, and no export may change its owner.
 """
 

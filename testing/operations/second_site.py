@@ -1,4 +1,4 @@
-"""PostgreSQL on two volumes fails over to a second site and back: `make test-second-site`.
+"""PostgreSQL on two volumes fails over to a second site and back: `make test-all ONLY=second-site`.
 
 Each site has three hosts from `ogee setup`, with TLS and no edited file. Only port 7400 is open
 between the sites. The tables are on one volume and their log on the other. The argument is the

@@ -116,7 +116,7 @@ def image_name():
 
 
 def image():
-    """`make test-csi` runs such an image in pods."""
+    """`make test-all ONLY=csi` runs such an image in pods."""
     run(f"""mkdir oci; tar xf {DIST}/*-image-*.tar -C oci
         umoci unpack --image oci:{image_name()} bundle
         mount -t proc proc bundle/rootfs/proc""")

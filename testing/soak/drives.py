@@ -1,7 +1,7 @@
 """Disks that can hang, die and get bad sectors, without a kernel module or a hook in Ogee.
 
 Each is a loop device on a FUSE file, which this program serves: `drives.py IMAGE FILE`.
-A drive ignores flushes, because it never loses power. `make power-cuts` covers that.
+A drive ignores flushes, because it never loses power. `make test-all ONLY=power-cuts` covers that.
 """
 
 import errno

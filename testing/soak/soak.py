@@ -344,7 +344,7 @@ def main():
     if is_isolated():
         return inside(args, logs)
     if os.geteuid() != 0 or not os.path.isfile(args.package):
-        parser.error("it needs root and a package; type: make soak")
+        parser.error("it needs root and a package; run: make test-all ONLY=soak")
     if not try_lock(args.dir):
         parser.error(f"another run uses {args.dir}; wait for its end")
     if any(doctest.testmod(module).failed for module in (record, volumes)):

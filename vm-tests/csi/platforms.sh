@@ -1,5 +1,5 @@
 #!/bin/bash
-# `make test-csi`:  platforms.sh TOOLS OGEE
+# `make test-all ONLY=csi`:  platforms.sh TOOLS OGEE
 # Unpacks Kubernetes and Nomad into the folder TOOLS, so that no service is installed, and runs
 # their tests. Needs Debian and micromamba, and uses sudo when not root.
 # OGEE_IMAGE may name the image of a release. Otherwise this packs one from the folder of OGEE.

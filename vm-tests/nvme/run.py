@@ -77,7 +77,7 @@ def story():
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("cases", nargs="*", help=f"by default all: {', '.join(CASES)}")
-parser.add_argument("--quick", action="store_true", help="the cases of `make test-long`")
+parser.add_argument("--quick", action="store_true", help="the cases of the suite `system-long`")
 parser.add_argument("--kernel", action="append", choices=KERNELS, help="by default all")
 parser.add_argument("--faults", type=int, default=50, help="of the drill, for each kernel")
 parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="of the drill")

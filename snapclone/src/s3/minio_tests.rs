@@ -1,4 +1,5 @@
-//! Versions, locks and restricted users on a real server: MinIO, or radosgw (`make test-radosgw`).
+//! Versions, locks and restricted users on a real server: MinIO, or radosgw
+//! (`make test-all ONLY=radosgw`).
 
 #[path = "../../tests/it/support/locked.rs"]
 pub(crate) mod locked;

@@ -1,5 +1,5 @@
 //! What operations cost in requests and bytes, with few backups in the repository and with many.
-//! `make bench-backups` runs this with 10,000 backups (`OGEE_BACKUPS`) and prints the table.
+//! `make bench ONLY=backups` runs this with 10,000 backups (`OGEE_BACKUPS`) and prints the table.
 
 use crate::incremental::Disk;
 use crate::support::{BLOCK, open, source};

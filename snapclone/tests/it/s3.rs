@@ -2,9 +2,9 @@
 //!
 //! The server is moto's (`make moto` installs it), one for each test, on a port that the system
 //! chooses; or the one that `OGEE_TEST_S3` names (`HOST:PORT`, with a bucket named `bucket`, and
-//! `OGEE_TEST_S3_KEYS`, `ID:SECRET`), as for `make test-radosgw`. Broken and slow servers are
-//! played: here by answers that are always the same, in `s3/faults.rs` by a proxy. `s3/fitness.rs`
-//! is about servers that lack what backups need.
+//! `OGEE_TEST_S3_KEYS`, `ID:SECRET`), as for `make test-all ONLY=radosgw`. Broken and slow servers
+//! are played: here by answers that are always the same, in `s3/faults.rs` by a proxy.
+//! `s3/fitness.rs` is about servers that lack what backups need.
 
 mod faults;
 mod fitness;

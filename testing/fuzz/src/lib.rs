@@ -1,9 +1,9 @@
 //! Fuzz targets for every decoder of the workspace. Each target checks that, for any input, the
 //! decoder does not panic or allocate by an unchecked length, and that decoded values round-trip.
 //!
-//! `make fuzz` runs the targets under libFuzzer (`testing/fuzz/libfuzzer`). In CI, the test
-//! `corpus` replays libFuzzer's corpora (`testing/fuzz/corpus`) and seeded mutations of them.
-//! Each crate exposes its private decoders through its `fuzzing` module.
+//! `make test-all ONLY=fuzz` runs the targets under libFuzzer (`testing/fuzz/libfuzzer`). In CI,
+//! the test `corpus` replays libFuzzer's corpora (`testing/fuzz/corpus`) and seeded mutations of
+//! them. Each crate exposes its private decoders through its `fuzzing` module.
 
 mod config;
 mod frames;

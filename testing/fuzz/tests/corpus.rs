@@ -1,5 +1,5 @@
 //! Every fuzz target over its corpus and over changes of it, by seed: a smoke run for CI.
-//! `make fuzz` looks for new paths.
+//! `make test-all ONLY=fuzz` looks for new paths.
 
 use ogee_fuzz::{TARGETS, Target};
 use rand::rngs::StdRng;
@@ -47,7 +47,7 @@ fn change(input: &mut Vec<u8>, other: &[u8], rng: &mut StdRng) {
 
 #[test]
 fn no_target_panics() {
-    // `make torture` asks for more.
+    // The suite `fuzz` asks for more.
     let rounds: u32 = std::env::var("OGEE_FUZZ_ROUNDS").map_or(2, |n| n.parse().expect("a number"));
     let mut broken = vec![];
     for target in TARGETS {

@@ -1,4 +1,5 @@
-//! Runs `vm-tests/csi/contract.py`, which shares its nodes and gRPC client with `make test-csi`.
+//! Runs `vm-tests/csi/contract.py`, which shares its nodes and gRPC client with
+//! `make test-all ONLY=csi`.
 
 use anyhow::{Result, ensure};
 use ogee_testkit::cluster::binary;

@@ -1,4 +1,5 @@
-//! Runs the quick cases of `vm-tests/nvme` on one kernel. `make test-nvme` runs all, on three.
+//! Runs the quick cases of `vm-tests/nvme` on one kernel. `make test-all ONLY=nvme` runs all, on
+//! three.
 
 use anyhow::{Result, ensure};
 use ogee_testkit::cluster::binary;

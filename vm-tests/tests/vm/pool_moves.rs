@@ -1,6 +1,7 @@
 //! A volume moves between two pools under a guest that verifies what it writes.
 //!
-//! `make test-pool-moves` runs the drill. `OGEE_MOVES` is its number of moves; by default 20.
+//! `make test-all ONLY=pool-moves` runs the drill. `OGEE_MOVES` is its number of moves; by default
+//! 20.
 
 use crate::migrate::cluster_with_guest;
 use anyhow::{Result, ensure};

@@ -1,5 +1,5 @@
 //! Two storage hosts die in turn under a guest that verifies what it writes. The third MDS node is
-//! their arbiter. Only `make test-two-hosts` runs this.
+//! their arbiter. Only `make test-all ONLY=two-hosts` runs this.
 
 use anyhow::Result;
 use ogee_test_support::wait;

@@ -1,5 +1,6 @@
 //! Very many layers, alive or deleted, on real files and a real RocksDB.
-//! `OGEE_CLONE_CYCLES` sets the number of clones that come and go (`make clone-cycles`).
+//! `OGEE_CLONE_CYCLES` sets the number of clones that come and go
+//! (`make test-all ONLY=clone-cycles`).
 
 use crate::support::ops::{Other, at, merge_chunk};
 use crate::support::replica::{Replica, end_process, reader, status_of, tiny};

@@ -3,7 +3,7 @@
 //! restored.
 //!
 //! In CI a proxy takes the header away from moto. With `OGEE_TEST_S3_UNFIT` the server that
-//! `OGEE_TEST_S3` names is one (`make test-s3-servers`).
+//! `OGEE_TEST_S3` names is one (`make test-all ONLY=s3-servers`).
 
 use super::support::faulty::{Fault, Faulty};
 use super::support::{BLOCK, back_up, device, open, patterned, restored, source};

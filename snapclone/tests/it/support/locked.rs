@@ -1,7 +1,8 @@
 //! A new bucket with versions and Object Lock on a real server, and restricted users of it.
 //!
-//! The server is a MinIO that ends with the test, or the radosgw of `make test-radosgw`. The path of
-//! a test that uses it must contain `minio`: make skips those if it cannot install the server.
+//! The server is a MinIO that ends with the test, or the radosgw of `make test-all ONLY=radosgw`.
+//! The path of a test that uses it must contain `minio`: make skips those if it cannot install the
+//! server.
 
 #![allow(dead_code)] // each test uses a part of it
 

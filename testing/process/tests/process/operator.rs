@@ -1,5 +1,5 @@
-//! A short run of the random operator, and two injected bugs that it must find. `make operator`
-//! runs it for longer.
+//! A short run of the random operator, and two injected bugs that it must find.
+//! `make test-all ONLY=operator` runs it for longer.
 
 use anyhow::{Result, ensure};
 use ogee_torture::operator::{InjectedBug, Plan, run};

@@ -1,5 +1,5 @@
-//! Makes the only volume of a stopped cluster look fully written, for `make bench-large-disk`. It
-//! writes the index and reserves the blocks, but writes no data.
+//! Makes the only volume of a stopped cluster look fully written, for `make bench ONLY=large-disk`.
+//! It writes the index and reserves the blocks, but writes no data.
 //!
 //! Real checksums do not compress, so ours are random. **Only the first page of each MiB can be
 //! read**: it has the checksum of zeros. Never use this on a cluster that you need.

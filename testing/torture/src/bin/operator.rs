@@ -1,5 +1,5 @@
 //! `operator [SEED [STEPS]]`: the random operator of `ogee_torture::operator`, for
-//! `make operator`.
+//! `make test-all ONLY=operator`.
 
 use anyhow::{Context, Result};
 use ogee_torture::operator::{Plan, run};

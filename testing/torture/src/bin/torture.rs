@@ -1,5 +1,5 @@
-//! The program behind `make torture`; see [`ogee_torture`]. It needs root, and an `ogee` with the
-//! feature `test-hooks` in the same folder or in `OGEE_BIN`.
+//! The program behind `make test-all ONLY=torture`; see [`ogee_torture`]. It needs root, and an
+//! `ogee` with the feature `test-hooks` in the same folder or in `OGEE_BIN`.
 
 use anyhow::Result;
 use clap::Parser;

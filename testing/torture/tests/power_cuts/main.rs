@@ -1,4 +1,5 @@
-//! Power cuts on real file systems: `make power-cuts`. It needs root, FUSE and loop devices.
+//! Power cuts on real file systems: `make test-all ONLY=power-cuts`. It needs root, FUSE and loop
+//! devices.
 //!
 //! Three MDS nodes and three chunkservers each have their own disk with a volatile write cache. All
 //! disks lose power at one instant, while a client writes, volumes are created and a deleted

@@ -1,5 +1,5 @@
 //! Clones that come and go leave nothing in the metadata but spans of deleted ids.
-//! `OGEE_CLONE_CYCLES` sets their number (`make clone-cycles`).
+//! `OGEE_CLONE_CYCLES` sets their number (`make test-all ONLY=clone-cycles`).
 
 use crate::bench::{Bench, GIB};
 use crate::command::Command;

@@ -1,4 +1,5 @@
-//! `make mds-load`: three real MDS nodes under the calls of a large cluster that is not there.
+//! `make bench ONLY=mds-load`: three real MDS nodes under the calls of a large cluster that is not
+//! there.
 //!
 //! It prints the CPU, memory and latencies of each phase (`docs/guide/sizing.md`). It fails when
 //! the MDS gives way: a call fails, the leader changes by itself, a living chunkserver counts as
