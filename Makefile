@@ -143,4 +143,5 @@ sim: compilers ## simulate seed after seed, without end unless SEEDS= is given
 	$(CARGO) test $(DEV) --test sim -- $(if $(SEED),one $(SEED) $(BUG) $(PROFILE),$(SEED_RANGE))
 
 pictures: deps programs ## renew the guide's pictures of the console (root)
-	scripts/as-root.sh env OGEE_BIN="$(DEV_DIR)/ogee" python3 -B testing/operations/pictures.py
+	scripts/as-root.sh env OGEE_BIN="$(DEV_DIR)/ogee" PYTHONPATH="$(CURDIR)/testing" \
+		/usr/bin/python3 -B testing/operations/pictures.py

@@ -6,7 +6,8 @@ set -euo pipefail
 version=1.66.1
 venv=${OGEE_PLAYWRIGHT:-$HOME/.cache/ogee-playwright}
 compgen -G "$venv/lib/*/site-packages/playwright-$version.dist-info" >/dev/null && exit 0
-python3 -c 'import venv, ensurepip' 2>/dev/null ||
+# The test imports it into the system's Python, so its compiled modules must fit that.
+/usr/bin/python3 -c 'import venv, ensurepip' 2>/dev/null ||
     { echo "playwright.sh: python3-venv is missing; run: make deps" >&2; exit 1; }
-python3 -m venv "$venv"
+/usr/bin/python3 -m venv "$venv"
 "$venv/bin/pip" install --quiet --disable-pip-version-check "playwright==$version"

@@ -1,4 +1,5 @@
-# The rules with their real durations, on made-up series. testing/operations/alerts.py runs this.
+# The rules with their real durations, on made-up series. testing/operations/test_alerts.py runs
+# this.
 rule_files: [ogee.rules.yml]
 evaluation_interval: 1m
 tests:

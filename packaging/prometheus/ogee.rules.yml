@@ -1,5 +1,5 @@
 # Alerts for Prometheus; docs/guide/monitoring.md says how to use them.
-# testing/operations/alerts.py makes the faults of most alerts. Every action is safe to follow.
+# testing/operations/test_alerts.py makes the faults of most alerts. Every action is safe to follow.
 # "page": somebody gets up. "ticket": somebody looks at it today.
 # A test of the health model checks that every kind of problem has a rule.
 groups:

@@ -1,14 +1,13 @@
 """Processes in the background, and their logs."""
 
-import functools
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
 from . import TIMEOUT_SECONDS, Failure
 from .commands import words
+from .logs import log_check
 from .waiting import wait_for
 
 
@@ -67,15 +66,6 @@ class Daemon(subprocess.Popen):
             raise self.failure(f"ended with exit code {code}")
 
 
-def save_logs(name):
-    """Copies the logs of the current folder for testing/process/tests/operations.rs to check."""
-    if parent := os.environ.get("OGEE_LOGS"):
-        Path(parent, name).mkdir(parents=True)
-        for log in Path().glob("*.log"):
-            shutil.copy(log, Path(parent, name))
-
-
-@functools.cache
 def begin_faults():
-    """Until the first call, no daemon may log a warning or an error."""
-    save_logs("before-faults")
+    """Announces the first fault. Until then, no daemon of a scenario may log a warning."""
+    log_check.begin_faults()

@@ -7,7 +7,6 @@ import socket
 import sys
 import time
 import traceback
-from pathlib import Path
 
 from . import TIMEOUT_SECONDS, Failure
 
@@ -22,9 +21,15 @@ def start_watchdog():
     feed_watchdog()
 
 
+def stop_watchdog():
+    signal.alarm(0)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+
+
 def on_watchdog(*_):
+    # Not a Failure, which some callers catch in order to try again.
     sys.exit(f"no progress for {WATCHDOG_SECONDS} s; waiting for {awaited} in:\n"
-             + "".join(traceback.format_stack()))
+             + "".join(traceback.format_stack(limit=6)))
 
 
 def feed_watchdog():
@@ -35,7 +40,7 @@ def feed_watchdog():
 
 def say(text):
     feed_watchdog()
-    print(f"{Path(sys.argv[0]).stem} {time.monotonic() - BEGAN:4.0f} s: {text}", flush=True)
+    print(f"{time.monotonic() - BEGAN:4.0f} s: {text}", flush=True)
 
 
 def cpu_seconds():

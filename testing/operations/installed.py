@@ -9,9 +9,9 @@ from pathlib import Path
 from harness.cli import command
 from harness.commands import capture, run
 from harness.daemons import Daemon, begin_faults
+from harness.lan import PREFILL
 from harness.namespaces import SUBNET, add_host, on_host
 from harness.waiting import feed_watchdog, wait_for
-from scenario import PREFILL
 
 CONFLICT = 4  # An exit code.
 USERS = ("ogee", "ogee-host", "ogee-service")

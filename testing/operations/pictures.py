@@ -5,11 +5,12 @@ import socket
 import time
 from pathlib import Path
 
-from console import CHROMIUM, FLAGS, OK, TIMEOUT_MS, User, expect, start_console, sync_playwright
 from harness import ROOT
 from harness.cli import command, ogee
 from harness.daemons import Daemon
-from scenario import Guest, cluster, isolate_from_load, scenario
+from harness.lan import Guest, cluster, isolate_from_load, run_script
+from operations.test_console import (CHROMIUM, FLAGS, OK, TIMEOUT_MS, User, expect, start_console,
+                                     sync_playwright)
 
 VOLUMES = "shop/db shop/web1 shop/web2 shop/cache office/mail office/wiki ci/runner1 ci/runner2"
 IOPS = {"shop/db": 60, "shop/web1": 20, "office/mail": 10}
@@ -65,4 +66,4 @@ def story():
 
 
 if __name__ == "__main__":
-    scenario(story)
+    run_script(story)

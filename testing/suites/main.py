@@ -135,9 +135,14 @@ class Fields:
         return f"sudo true && CARGO_TARGET_{triple}_RUNNER={self.sudo}"
 
     @property
+    def python(self):
+        # Only the system's Python sees Debian's packages. sudo would drop PYTHONPATH.
+        path = shlex.quote(str(ROOT / "testing"))
+        return f"{self.sudo} env PYTHONPATH={path} /usr/bin/python3 -B"
+
+    @property
     def pytest(self):
-        # Only the system's Python sees Debian's packages.
-        return f"{self.sudo} /usr/bin/python3 -B -m pytest -p no:cacheprovider"
+        return f"{self.python} -m pytest --suite={self.suite.name}"
 
     @property
     def unit_programs(self):
@@ -275,13 +280,13 @@ def run_suites(suites, runner, results, resume, may_skip):
     for suite in suites:
         before = Checkout(ROOT)
         if resume and not runner.overrides and results.has_passed(suite, before):
-            summary.append(f"{suite.name:16}has already passed on this code; AGAIN=1 repeats it")
+            summary.append(f"{suite.name:17}has already passed on this code; AGAIN=1 repeats it")
             continue
         print(f"\n==== {suite.name}: {suite.about}", flush=True)
         began = time.time()
         outcome, reason = runner.run(suite)
         seconds = round(time.time() - began)
-        summary.append(f"{suite.name:16}{outcome:8}{seconds / 60:6.1f} min  {reason}".rstrip())
+        summary.append(f"{suite.name:17}{outcome:8}{seconds / 60:6.1f} min  {reason}".rstrip())
         summary += slowest_tests(began)
         print(f"==== {suite.name}: {outcome} {reason}", flush=True)
         is_well &= outcome != FAILED and (outcome != SKIPPED or may_skip)
@@ -316,7 +321,7 @@ def describe():
         print(f"\n{title}:")
         for suite in SUITES + BENCHMARKS:
             if suite.tier == tier:
-                print(f"  {suite.name:15}{suite.about}{' (root)' * ('root' in suite.needs)}")
+                print(f"  {suite.name:17}{suite.about}{' (root)' * ('root' in suite.needs)}")
 
 
 def main(command):

@@ -91,10 +91,10 @@ class Results:
         return is_current and result.outcome == PASSED
 
     def table(self, suites, checkout):
-        rows = [f"{'suite':16}{'make':13}{'result':20}{'commit':10}{'date':12}minutes"]
+        rows = [f"{'suite':17}{'make':13}{'result':20}{'commit':10}{'date':12}minutes"]
         for suite in suites:
             result, is_current = self.latest(suite, checkout)
-            row = f"{suite.name:16}{suite.tier:13}"
+            row = f"{suite.name:17}{suite.tier:13}"
             if result is None:
                 rows.append(f"{row}never run")
                 continue

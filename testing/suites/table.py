@@ -5,7 +5,8 @@ A step is a line of shell, or a `Nextest`. In a line, main.py fills in these fie
     {cargo}     cargo with a ready RocksDB
     {all}       cargo's options that select the workspace; {dev} adds the profile of system tests
     {sudo}      the words before a command that needs root; {as_root} before cargo, for its tests
-    {pytest}    pytest, with the tests of this suite selected
+    {pytest}    pytest, with the tests of this suite selected; harness/rig.py assigns them
+    {python}    Python, for a script that imports the harness
     {target}    the build folder; {dist} is the folder with the files of a release
     {args}      the user's ARGS; {args_or:WORDS} has a default
 
@@ -49,8 +50,6 @@ RULES = [
     Rule("system-long", "vm", "mapped_device::.*"),
     Rule("system-long", "vm", "nvme::.*"),
     Rule("system-long", "process", "operator::injected_bugs_are_found"),
-    Rule("system-long", "operations", "a_site_comes_back_from_minio_after_ransomware"),
-    Rule("system-long", "operations", "a_first_year_of_maintenance_loses_no_write"),
     Rule("two-hosts", "vm", "two_hosts::drill_.*"),
     Rule("pool-moves", "vm", "pool_moves::drill_.*"),
     Rule("postgres", "postgres", ".*"),
@@ -92,8 +91,13 @@ def cargo_test(words):
     return "{cargo} test {dev} " + words + " {args}"
 
 
-def script(name):
-    return "{sudo} /usr/bin/python3 -B testing/" + name + " {args}"
+def pytest(folder, options="-sv"):
+    """By default it shows the output at once, because these tests take minutes or hours."""
+    return f"{{pytest}} testing/{folder} {options} {{args}}"
+
+
+def benchmark(name, options=""):
+    return f"{{python}} testing/bench/{name}.py {options} {{args}}"
 
 
 QUICK_DEPS, ALL_DEPS = "make -s deps-quick", "make -s deps"
@@ -102,10 +106,10 @@ UNIT = "{all} --lib --bins {unit_programs}"
 
 SUITES = [
     Suite("documents", QUICK, "the rules of the repository, and the tables of the benchmark",
-          ["{cargo} test {all} --test tidy -- {args}", "python3 -B testing/bench/checks.py"],
-          install=packages("build"), build="compilers", reads="*"),
+          ["{cargo} test {all} --test tidy -- {args}", "{pytest} -q testing/bench"],
+          install=packages("test"), build="compilers", reads="*"),
     Suite("scripts", QUICK, "unit tests of the Python code that runs the other suites",
-          ["{pytest} testing/suites {args}"], install=packages("test")),
+          ["{pytest} -q testing/suites testing/harness {args}"], install=packages("test")),
     Suite("unit", QUICK, "unit, property and component tests, and the fuzzers' corpora",
           ["{cargo} test " + UNIT + " --no-run",
            "OGEE_ALL_HISTORIES=1 {cargo} nextest run " + UNIT
@@ -122,12 +126,18 @@ SUITES = [
           ["{cargo} build {dev} --lib --bins --examples", Nextest()],
           needs="root", install=ALL_DEPS, build="compilers", wants_minio=True,
           reads="docs/guide/move-a-disk.md"),
+    Suite("operations", SYSTEM, "scenarios with several hosts: maintenance, faults, the console",
+          [pytest("operations", "-v --durations 5 --numprocesses $((2 * $(nproc)))")],
+          needs="root", install=ALL_DEPS, build="programs"),
 
     Suite("lint", LONG, "rustfmt, clippy and rustdoc", ["make lint"]),
     Suite("deny", LONG, "licences, sources and advisories of the dependencies", ["make deny"]),
     Suite("system-long", LONG, "the system tests that take five minutes or more each",
           ["{cargo} build {dev} --lib --bins --examples", Nextest()],
-          needs="root", install=ALL_DEPS, build="compilers", wants_minio=True),
+          needs="root", install=ALL_DEPS, build="compilers"),
+    Suite("operations-long", LONG, "a first year of maintenance; a small site after ransomware",
+          [pytest("operations", "-v --numprocesses 2")],
+          needs="root minio", install=ALL_DEPS, build="programs"),
     Suite("sim", LONG, "2,000 seeds of the simulation, each with its own mix of features",
           ["{cargo} test {dev} --test sim -- --jobs $(nproc) "
            "{args_or:--seeds 2000 --profile mixed}"],
@@ -166,7 +176,7 @@ SUITES = [
     Suite("postgres", LONG, "PostgreSQL on a mounted volume while daemons are killed",
           [Nextest("--no-capture")], needs="root postgresql", install=ALL_DEPS, build="programs"),
     Suite("two-hosts", LONG, "twenty alternating deaths of two hosts, under a writer and a guest",
-          ["{sudo} /usr/bin/python3 -B testing/operations/two_hosts.py 20", Nextest()],
+          ["{pytest} testing/operations -sv", Nextest()],
           needs="root", install=ALL_DEPS, build="programs"),
     Suite("pool-moves", LONG, "twenty pool moves under a verifying guest, with its longest pause",
           [Nextest("--no-capture")], install=ALL_DEPS, build="programs"),
@@ -177,17 +187,17 @@ SUITES = [
           ["OGEE_MIGRATIONS=50 " + cargo_test("--test vm -- --ignored migrate_nbd::")],
           install=ALL_DEPS, build="programs"),
     Suite("lost-site", LONG, "a fleet of 2,000 clones is restored after ransomware (hours)",
-          ["{sudo} python3 -B testing/operations/lost_site.py {args_or:2000 30}"],
+          [pytest("operations")],
           needs="root minio", install=ALL_DEPS, build="programs"),
     Suite("second-site", LONG, "PostgreSQL fails over to a second site and back",
-          [script("operations/second_site.py")],
+          [pytest("operations")],
           needs="root postgresql", install=ALL_DEPS, build="programs"),
     Suite("nvme", LONG, "NVMe/TCP against three Linux kernels, each with 50 faults under ext4",
           ["{sudo} rm -rf {target}/nvme-logs",
            "{sudo} env OGEE_LOGS={target}/nvme-logs python3 -B vm-tests/nvme/run.py {args}"],
           needs="root", install=packages("nvme"), build="programs"),
     Suite("nvme-fleet", LONG, "NVMe/TCP gateways with bad hosts, a thin link and 1,000 exports",
-          [script("operations/nvme_rough.py"), script("operations/nvme_fleet.py")],
+          [pytest("nvme_fleet")],
           needs="root", install=packages("nvme"), build="build"),
     Suite("libvirt", LONG, "two libvirt hosts: the usual mistakes, and 200 random steps",
           ['{sudo} testing/libvirt/rig.py --ogee "$OGEE_BIN" {args}'],
@@ -225,24 +235,24 @@ SUITES = [
 
 BENCHMARKS = [
     Suite("ceph", BENCH, "Ogee beside Ceph RBD; writes BENCHMARKS.md (the default)",
-          ['{sudo} python3 -B testing/bench/bench.py --ogee "$OGEE_BIN" '
-           '--build "$BENCH_BUILD" {args}', "python3 -B testing/bench/render.py"],
+          [benchmark("bench", '--ogee "$OGEE_BIN" --build "$BENCH_BUILD"'),
+           "python3 -B testing/bench/render.py"],
           needs="root", install=BENCH_DEPS, build="build"),
     Suite("network", BENCH, "this build and OLD=PATH on thin links and beside neighbours",
-          ['{sudo} python3 -B testing/bench/network.py ${{OLD:+"$OLD"}} "$OGEE_BIN" {args}'],
+          [benchmark("network", '${{OLD:+"$OLD"}} "$OGEE_BIN"')],
           needs="root", install=f"{BENCH_DEPS} --network && scripts/moto.sh", build="build"),
     Suite("mirror", BENCH, "one sync of a mirror, beside rbd-mirror",
-          [script("bench/mirroring.py")], needs="root", install=BENCH_DEPS, build="build"),
+          [benchmark("mirroring")], needs="root", install=BENCH_DEPS, build="build"),
     Suite("encryption", BENCH, "4 KiB IO with and without encryption",
-          ["python3 -B testing/operations/encryption_cost.py {args}"], build="build"),
+          [benchmark("encryption_cost")], build="build"),
     Suite("nvme", BENCH, "the CPU time per IO of an NVMe/TCP gateway, beside NBD",
-          ["python3 -B testing/operations/nvme_cost.py {args}"], build="build"),
+          [benchmark("nvme_cost")], build="build"),
     Suite("healing", BENCH, "the bytes that a catch-up and a rebuild send",
-          [script("operations/healing_cost.py")], needs="root", install=ALL_DEPS, build="programs"),
+          [benchmark("healing_cost")], needs="root", install=ALL_DEPS, build="programs"),
     Suite("aged", BENCH, "device requests and free space of an old, nearly full disk",
-          [script("operations/aged_pool.py")], needs="root", install=ALL_DEPS, build="programs"),
+          [benchmark("aged_pool")], needs="root", install=ALL_DEPS, build="programs"),
     Suite("large-disk", BENCH, "small IO and a deletion on a full disk of 8 TB (needs 8 GiB)",
-          ["FILL_DISK={target}/debug/fill-disk " + script("operations/large_disk.py")],
+          ["FILL_DISK={target}/debug/fill-disk " + benchmark("large_disk")],
           needs="root", install=f"{ALL_DEPS} && make -s programs", build="programs"),
     Suite("backups", BENCH, "requests and bytes of a backup, with 10 and 10,000 backups present",
           ["OGEE_BACKUPS=10000 {cargo} test {all} --test it costs:: -- --nocapture"],

@@ -2,6 +2,8 @@
 //!
 //! A test names the complaints that it provokes. From its first injected fault on, any complaint is
 //! allowed. A panic never is.
+//!
+//! `testing/harness/logs.py` reads the lists named `ABOUT_*` from this file.
 
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
