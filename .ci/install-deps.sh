@@ -57,7 +57,8 @@ system=(
 soak=(xfsprogs:mkfs.xfs python3-fusepy: python3-libnbd:nbdsh python3-matplotlib:)
 rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:pgrep gcc:gcc
     libc6-dev: python3:python3 python3-venv: kmod:modprobe)
-nvme=(debian-archive-keyring: iproute2:ip kmod:modprobe nftables:nft python3:python3)
+nvme=(debian-archive-keyring: iproute2:ip kmod:modprobe nftables:nft python3:python3 gcc:gcc
+    libc6-dev:)
 packers=(g++-11:g++-11 dpkg:dpkg-deb rpm:rpmbuild python3-wheel: mmdebstrap:mmdebstrap
     uidmap:newuidmap umoci:umoci)
 case ${1:-system} in

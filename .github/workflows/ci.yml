@@ -19,7 +19,7 @@ jobs:
         command:
           - .ci/run
           - make test-system
-          - make test-all ONLY='system-long operations-long'
+          - make test-all ONLY='system-long operations-long nvme-quick'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:

@@ -38,7 +38,7 @@ set -e
 /busybox mkdir -p /bin /new; /busybox --install -s /bin; mount -t devtmpfs none /dev
 for module in /*.ko; do insmod $module; done
 mount -t ext4 /dev/vda /new; cd /new; mkdir -p usr/lib/modules etc/nvme mnt
-mount -t ext4 /dev/vdb usr/lib/modules
+mount -t ext4 /dev/vdb usr/lib/modules; cp /verify usr/bin
 mount -t proc none proc; mount -t sysfs none sys; mount -t tmpfs none run; mount --move /dev dev
 ln -s /proc/self/fd dev/fd; mkdir dev/shm
 echo {host_id} >etc/nvme/hostid; echo {nqn} >etc/nvme/hostnqn; hostname {name}
@@ -96,6 +96,16 @@ class Apt:
                 dpkg-deb --fsys-tarfile $package |
                     tar x --keep-directory-symlink --exclude=./usr/share/{{doc,man,locale}}
             done""", timeout=None)
+
+
+def verifier():
+    """The path of the verifying writer for guests. Every `Linux` has it as `verify`."""
+    source = Path(__file__).with_name("verify.c")
+
+    def make(new, _):
+        run(["gcc", "-O2", "-Wall", "-static", "-s", "-pthread", "-o", new / "verify", source])
+
+    return cached(f"verify-{hashlib.sha256(source.read_bytes()).hexdigest()[:12]}", make) / "verify"
 
 
 def make_image(folder, file):
@@ -159,7 +169,7 @@ class Linux:
         mac = f"02:00:{socket.inet_aton(lan_ip or LOOPBACK).hex(':')}"
         with tempfile.TemporaryDirectory() as scratch:
             run(f"""mkdir {scratch}/boot; cd {scratch}/boot; cat >init; chmod +x init
-                cp {files}/*.ko {system().with_name("busybox")} .
+                cp {files}/*.ko {system().with_name("busybox")} {verifier()} .
                 ls | cpio -o -H newc >../initrd""", INIT.format(network=network, **vars(self)))
             # One thread for all CPUs: see vm-tests/src/qemu.rs.
             command = f"""setpriv --pdeathsig KILL qemu-system-x86_64 -nodefaults -display none

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from harness.commands import run
 from harness.debian import bootstrap
+from harness.linux import verifier
 
 HERE = Path(__file__).resolve().parent
 CACHE = Path(os.environ.get("OGEE_LIBVIRT_CACHE", Path.home() / ".cache/ogee-libvirt"))
@@ -72,14 +73,10 @@ def kernel():
     return folder
 
 
-def compile_verifier(path):
-    run(["gcc", "-O2", "-static", "-s", "-pthread", "-o", path, HERE / "verify.c"])
-
-
 def verifying_guest(folder):
     """Puts `vmlinux` and `initrd` into a folder."""
     with tempfile.TemporaryDirectory() as tree:
-        compile_verifier(f"{tree}/init")
+        shutil.copy(verifier(), f"{tree}/init")
         run(f"""cd {tree}; cp {kernel()}/virtio_blk.ko .; cp {kernel()}/vmlinux {folder}
             ls | cpio --quiet -o -H newc >{folder}/initrd""")
 

@@ -22,6 +22,7 @@ import images
 from harness import cli, cluster
 from harness.commands import capture, run
 from harness.daemons import Daemon
+from harness.linux import verifier
 from harness.namespaces import add_host, isolate_in_scratch_folder, make_lan
 from harness.waiting import say, wait_for
 from vms import Console
@@ -54,7 +55,7 @@ def make_cluster():
         run(f"ip link set node{number} master lan")
     cluster.listed([cluster.Host(number, mds_nodes=1).start() for number in (1, 2, 3)])
     run("mkdir -p image/dev")
-    images.compile_verifier("image/verify")
+    run(["cp", verifier(), "image/verify"])
     run("mke2fs -q -t ext4 -d image image.raw 16M")
     for line in ("pool create default", "image import image.raw image", "snapshot create image@v1",
                  "clone image@v1 root", "volume create data --size 32M"):

@@ -1,4 +1,4 @@
-"""The emulated machines: two VMs of testing/libvirt, and the NVMe host of vm-tests/nvme.
+"""The emulated machines: two VMs of testing/libvirt, and the NVMe host of testing/nvme.
 
 They check their own data. Their volumes are encrypted, backed up and mirrored.
 """
@@ -6,12 +6,12 @@ They check their own data. Their volumes are encrypted, backed up and mirrored.
 import time
 from pathlib import Path
 
-import drill
 import images
-import rig
 import vms
 from harness import linux
 from harness.namespaces import SUBNET
+from nvme.rig import Disk
+from nvme.writer import Writer
 from users import PROTECTED, start_move
 
 OPTIONS = f"--encrypt fleet {PROTECTED}"
@@ -23,7 +23,6 @@ def download():
     images.kernel()
     linux.kernel("trixie")
     linux.system()
-    linux.system("python3")
 
 
 class Vms:
@@ -70,16 +69,16 @@ class Vms:
     STEPS = [migrate, move_vm_disk]
 
 
-class NvmeHost(rig.Disk):
+class NvmeHost(Disk):
     """Linux with ext4 on an export, and a path to each hypervisor."""
 
     def __init__(self, fleet, _rng):
         self.fleet, self.volume = fleet, "nvme"
-        self.linux = linux.Linux(root=linux.system("python3"), lan_ip=f"{SUBNET}.21")
+        self.linux = linux.Linux(lan_ip=f"{SUBNET}.21")
         fleet.admin(f"volume create nvme --size 64M {OPTIONS}")
         self.export = fleet.admin(f"nvme export nvme --host {self.linux.nqn} --chap")
         self.nqn, [self.printed] = self.export["nqn"], self.export["connect"]
-        self.writer = drill.Writer(self.connect_as_printed())
+        self.writer = Writer(self.connect_as_printed())
         # The writer would take a whole core.
         fleet.admin("volume set nvme --iops 20")
 

@@ -18,8 +18,7 @@ from pathlib import Path
 
 from harness import ROOT, Failure
 
-# Both have a module `rig`. We need the one of NVMe.
-sys.path += [str(ROOT / "vm-tests/nvme"), str(ROOT / "testing/libvirt")]
+sys.path += [str(ROOT / "testing/libvirt"), str(ROOT / "testing")]
 
 import checks
 import faults

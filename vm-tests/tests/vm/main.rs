@@ -13,7 +13,6 @@ mod libvirt;
 mod mapped_device;
 mod migrate;
 mod migrate_nbd;
-mod nvme;
 mod pool_moves;
 mod proxmox;
 mod renewal;

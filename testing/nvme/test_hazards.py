@@ -7,17 +7,15 @@ import contextlib
 import re
 import time
 
+import pytest
+
 from harness import MIB
 from harness.cli import attempt, ogee
 from harness.cluster import DISK_PORT, MDS_PORT
 from harness.waiting import wait_for
-from relay import CONTROLLER, CONTROLLER_LIMITS, NAMESPACE, Relay
-from rig import PORT, Disk, frozen
-
-# How long harm gets to show, where no event says that it is over. Too short a time hides harm; it
-# cannot fail a test.
-HARM_SECONDS = 2
-STRANGER = "nqn.2014-08.org.example:stranger"
+from nvme import quick
+from nvme.relay import CONTROLLER, CONTROLLER_LIMITS, NAMESPACE, Relay
+from nvme.rig import HARM_SECONDS, PORT, STRANGER, Disk, frozen
 
 
 def start_stuck_write(disk, owner, port):
@@ -33,7 +31,8 @@ def check_no_late_copy(disk):
         assert disk.read() == "new", "the late copy has landed after the volume came back"
 
 
-def late_write_in_a_frozen_gateway(rig):
+@quick
+def test_late_write_in_a_frozen_gateway(rig):
     """The woken gateway closes its connections. Linux overlooks that while it resets or connects a
     path, and waits 60 s for an answer. So the relay keeps the guest away until then."""
     disk = rig.disk()
@@ -53,7 +52,7 @@ def late_write_in_a_frozen_gateway(rig):
         check_no_late_copy(disk)
 
 
-def late_write_on_its_way_to_a_chunkserver(rig):
+def test_late_write_on_its_way_to_a_chunkserver(rig):
     """The old owner must also give up its path: of two usable ones, Linux keeps to the first."""
     disk = rig.disk().connect("--nr-io-queues=1")
     owner, _ = disk.gateways()
@@ -64,7 +63,8 @@ def late_write_on_its_way_to_a_chunkserver(rig):
     check_no_late_copy(disk)
 
 
-def late_write_on_its_way_to_the_gateway(rig, faulty=False):
+@quick
+def test_late_write_on_its_way_to_the_gateway(rig, faulty=False):
     """The volume does not move, so no new attach epoch helps."""
     disk = rig.disk(export=f"--shared --host {STRANGER}")
     owner, _ = disk.gateways()
@@ -83,7 +83,8 @@ def late_write_on_its_way_to_the_gateway(rig, faulty=False):
         assert disk.read() == "new", "the late copy has landed"
 
 
-def queued_write_after_a_rollback(rig, faulty=False):
+@quick
+def test_queued_write_after_a_rollback(rig, faulty=False):
     old = rig.disk(export=f"--gateway {rig.gateways[0].name}")
     gateway = rig.gateways[0]
     with Relay(gateway) as relay:
@@ -104,7 +105,8 @@ def queued_write_after_a_rollback(rig, faulty=False):
     assert wait_for("the write's end", write.exit_code) != "0", "a lost write was acknowledged"
 
 
-def long_write_zeroes(rig, faulty=False):
+@quick
+def test_long_write_zeroes(rig, faulty=False):
     """One command can name 65,536 sectors."""
     for sector in 512, 4096:
         limit = 65536 * sector
@@ -126,7 +128,8 @@ def long_write_zeroes(rig, faulty=False):
             disk.disconnect()
 
 
-def reconnect_to_a_gateway_without_the_mds(rig, faulty=False):
+@quick
+def test_reconnect_to_a_gateway_without_the_mds(rig, faulty=False):
     gateway = rig.gateways[0]
     disk = rig.disk(export=f"--gateway {gateway.name}")
 
@@ -148,7 +151,8 @@ def reconnect_to_a_gateway_without_the_mds(rig, faulty=False):
         assert disk.read() == "waited"
 
 
-def standby_that_missed_growth(rig, faulty=False):
+@quick
+def test_standby_that_missed_growth(rig, faulty=False):
     disk = rig.disk()
     _, standby = disk.gateways()
     with Relay(standby) as relay:
@@ -171,7 +175,7 @@ def standby_that_missed_growth(rig, faulty=False):
         assert disk.read(127 * MIB) == "grown"
 
 
-def takeover_by_a_standby_that_missed_growth(rig):
+def test_takeover_by_a_standby_that_missed_growth(rig):
     """Linux uses no path whose size differs from the disk's."""
     disk = rig.disk().connect()
     owner, standby = disk.gateways()
@@ -187,25 +191,19 @@ def takeover_by_a_standby_that_missed_growth(rig):
 
 # What each case must say about a faulty target.
 HARMS = {
-    late_write_on_its_way_to_the_gateway: "the late copy has landed",
-    queued_write_after_a_rollback: "the queued write has landed",
-    long_write_zeroes: "data is left",
-    reconnect_to_a_gateway_without_the_mds: "Linux has removed a path",
-    standby_that_missed_growth: "the disk has shrunk",
+    test_late_write_on_its_way_to_the_gateway: "the late copy has landed",
+    test_queued_write_after_a_rollback: "the queued write has landed",
+    test_long_write_zeroes: "data is left",
+    test_reconnect_to_a_gateway_without_the_mds: "Linux has removed a path",
+    test_standby_that_missed_growth: "the disk has shrunk",
 }
 
 
-def faulty_targets_are_noticed(rig):
-    for case, harm in HARMS.items():
-        # Linux 6.1 ignores "do not retry" when it reconnects.
-        if case is reconnect_to_a_gateway_without_the_mds and rig.suite == "bookworm":
-            continue
-        rig.wait_for_gateways()
-        try:
-            case(rig, faulty=True)
-        except AssertionError as error:
-            if str(error) != harm:
-                raise
-        else:
-            raise AssertionError(f"{case.__name__} passes with a faulty target")
-        rig.clean_up()
+@pytest.mark.parametrize("case", HARMS, ids=lambda case: case.__name__.removeprefix("test_"))
+def test_control_a_faulty_target_is_noticed(rig, case):
+    if case is test_reconnect_to_a_gateway_without_the_mds and rig.suite == "bookworm":
+        pytest.skip('Linux 6.1 ignores "do not retry" when it reconnects')
+    with pytest.raises(AssertionError) as raised:
+        case(rig, faulty=True)
+    # pytest adds the values of a failed assertion after the first line.
+    assert str(raised.value).splitlines()[0] == HARMS[case]

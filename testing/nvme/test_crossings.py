@@ -6,15 +6,15 @@ import signal
 import time
 from pathlib import Path
 
-from drill import Writer
+from harness import MIB
 from harness.cli import attempt, command, ogee
 from harness.cluster import DISK_PORT, MDS_PORT, certify, listed, second_site
 from harness.commands import run
 from harness.daemons import Daemon, begin_faults
+from harness.lan import PREFILL, LanHost
 from harness.waiting import eventually, say, wait_for
-from hazards import STRANGER
-from rig import PORT, SNAPCLONE_CONFIG, Disk, frozen, numbers
-from scenario import PREFILL, LanHost
+from nvme.rig import PORT, SNAPCLONE_CONFIG, STRANGER, Disk, frozen, numbers
+from nvme.writer import Writer
 
 REPOSITORY = f"--repo main --repo-config {SNAPCLONE_CONFIG}"
 spare_hosts = itertools.count(31)
@@ -58,7 +58,7 @@ def pool_of_two_replicas():
         eventually(lambda host=host: ogee(f"cluster rm {host.name}"))
 
 
-def move_to_two_replicas_and_back(rig):
+def test_move_to_two_replicas_and_back(rig):
     disk = rig.disk().connect_as_printed()
     writer = Writer(disk)
     with snapclone(), pool_of_two_replicas() as pair:
@@ -76,7 +76,7 @@ def move_to_two_replicas_and_back(rig):
         writer.finish()
 
 
-def policy_and_lazy_restore(rig):
+def test_policy_and_lazy_restore(rig):
     disk = rig.disk().connect_as_printed()
     writer = Writer(disk)
     if not Path("repository").exists():
@@ -105,7 +105,7 @@ def policy_and_lazy_restore(rig):
         run("mv away repository")
 
 
-def flatten_of_a_tenants_clone(rig):
+def test_flatten_of_a_tenants_clone(rig):
     tenant = f"tenant{next(numbers)}"
     golden, clone = f"{tenant}-golden", f"{tenant}/clone"
     ogee(f"tenant set {tenant} --size 1G --iops 500")
@@ -131,7 +131,7 @@ def flatten_of_a_tenants_clone(rig):
     writer.finish()
 
 
-def rekey_that_the_standby_cannot_follow(rig):
+def test_rekey_that_the_standby_cannot_follow(rig):
     key = f"key{next(numbers)}"
 
     def give_key(gateway):
@@ -159,7 +159,7 @@ def rekey_that_the_standby_cannot_follow(rig):
     writer.finish()
 
 
-def mirror_that_fails_over_and_back(rig):
+def test_mirror_that_fails_over_and_back(rig):
     disk = rig.disk().connect_as_printed()
     volume, peer = disk.volume, f"west{next(numbers)}"
     writer = Writer(disk)
@@ -193,7 +193,7 @@ def mirror_that_fails_over_and_back(rig):
     west("dev down")
 
 
-def host_that_returns_to_a_shared_disk(rig):
+def test_host_that_returns_to_a_shared_disk(rig):
     disk = rig.disk(export=f"--shared --host {STRANGER}").connect()
     disk.write("kept")
     ogee(f"nvme disallow {disk.volume} --host {rig.linux.nqn}")
@@ -208,7 +208,7 @@ def host_that_returns_to_a_shared_disk(rig):
     assert disk.read() == "new"
 
 
-def owner_that_reaches_only_a_minority(rig):
+def test_owner_that_reaches_only_a_minority(rig):
     """The MDS hears everybody, and the one chunkserver within reach cannot relay."""
     disk = rig.disk().connect()
     disk.write("before")
@@ -227,7 +227,7 @@ def owner_that_reaches_only_a_minority(rig):
         run([*side.in_network, "nft", "delete table ip cut"])
 
 
-def recovery_from_before_a_takeover(rig):
+def test_recovery_from_before_a_takeover(rig):
     disk = rig.disk().connect()
     disk.write("first")
     rig.mds.stop()

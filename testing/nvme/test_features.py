@@ -2,7 +2,8 @@
 
 import json
 import time
-from unittest import SkipTest
+
+import pytest
 
 from harness import MIB
 from harness.cli import attempt, ogee
@@ -10,8 +11,8 @@ from harness.cluster import DISK_PORT, MDS_PORT
 from harness.linux import Linux
 from harness.namespaces import SUBNET
 from harness.waiting import wait_for
-from hazards import HARM_SECONDS, STRANGER
-from rig import PORT, Disk, frozen
+from nvme import quick
+from nvme.rig import HARM_SECONDS, PORT, STRANGER, Disk, frozen
 
 AS_STRANGER = f"--hostnqn={STRANGER} --hostid=11111111-2222-4333-8444-555555555555"
 # Twice the kernel's time-out for IO, and a little.
@@ -28,7 +29,8 @@ def write_all_sizes(disk, sector=512):
     disk.compare_with_cluster()
 
 
-def discovery_and_allowed_hosts(rig):
+@quick
+def test_discovery_and_allowed_hosts(rig):
     disk = rig.disk()
     portal = f"-t tcp -a {rig.gateways[0].ip} -s {PORT}"
 
@@ -46,7 +48,8 @@ def discovery_and_allowed_hosts(rig):
     assert disk.read() == "found"
 
 
-def digests_and_discard(rig):
+@quick
+def test_digests_and_discard(rig):
     disk = rig.disk("--size 6M").connect("--hdr-digest --data-digest")
     write_all_sizes(disk)
     for at in 2 * MIB - 4096, 4 * MIB:
@@ -56,7 +59,8 @@ def digests_and_discard(rig):
     assert disk.read(2 * MIB - 4096) == disk.read(4 * MIB) == "kept"
 
 
-def read_only_snapshot(rig):
+@quick
+def test_read_only_snapshot(rig):
     disk = rig.disk().connect()
     disk.write("then")
     ogee(f"snapshot create {disk.volume}@then")
@@ -70,7 +74,7 @@ def read_only_snapshot(rig):
     assert (snapshot.read(), disk.read()) == ("then", "now")
 
 
-def snapshot_path_that_is_cut_from_the_cluster(rig):
+def test_snapshot_path_that_is_cut_from_the_cluster(rig):
     disk = rig.disk().connect()
     disk.write("then")
     ogee(f"snapshot create {disk.volume}@then")
@@ -80,9 +84,10 @@ def snapshot_path_that_is_cut_from_the_cluster(rig):
     snapshot.wait_for_paths()
 
 
-def chap(rig):
+@quick
+def test_chap(rig):
     if rig.suite == "bookworm":
-        raise SkipTest("Debian builds this kernel without DH-HMAC-CHAP")
+        pytest.skip("Debian builds this kernel without DH-HMAC-CHAP")
     disk = rig.disk(export="--chap")
     owner, _ = disk.gateways()
     host, controller = disk.printed["secret"], disk.printed["controller_secret"]
@@ -97,9 +102,9 @@ def chap(rig):
     assert "controller authenticated" in disk.run("dmesg")
 
 
-def chap_again_on_a_live_path(rig):
+def test_chap_again_on_a_live_path(rig):
     if rig.suite == "bookworm":
-        raise SkipTest("Debian builds this kernel without DH-HMAC-CHAP")
+        pytest.skip("Debian builds this kernel without DH-HMAC-CHAP")
     disk = rig.disk(export="--chap").connect_as_printed()
     owner, _ = disk.gateways()
     file = f"/sys/class/nvme/{disk.controller(owner)['name']}/dhchap_secret"
@@ -112,7 +117,7 @@ def chap_again_on_a_live_path(rig):
     disk.wait_for_paths()
 
 
-def sector_sizes_and_queue_options(rig):
+def test_sector_sizes_and_queue_options(rig):
     for sector, options in [(4096, ""), (512, "--hdr-digest --queue-size=16 --nr-io-queues=1"),
                             (4096, "--data-digest --nr-write-queues=2 --nr-poll-queues=1"),
                             (512, "--disable-sqflow --queue-size=1024")]:
@@ -121,7 +126,7 @@ def sector_sizes_and_queue_options(rig):
         write_all_sizes(disk, sector)
 
 
-def everyday_commands(rig):
+def test_everyday_commands(rig):
     disk = rig.disk().connect_as_printed()
     disk.write("kept")
     # Boot scripts and people repeat the line.
@@ -139,7 +144,7 @@ def everyday_commands(rig):
     assert disk.read() == "kept"
 
 
-def growth_and_rename_under_ext4(rig):
+def test_growth_and_rename_under_ext4(rig):
     disk = rig.disk().connect_as_printed()
     disk.run("mkfs.ext4 -q -b 4096 $D; mount $D /mnt; cp /bin/bash /mnt")
     ogee(f"volume rename {disk.volume} {disk.volume}-renamed")
@@ -150,7 +155,7 @@ def growth_and_rename_under_ext4(rig):
         e2fsck -fn $D; mount $D /mnt; cmp /bin/bash /mnt/bash; umount /mnt""")
 
 
-def shared_disk_and_a_removed_host(rig):
+def test_shared_disk_and_a_removed_host(rig):
     first = rig.disk().connect_as_printed()
     with Linux(rig.suite, "second", lan_ip=f"{SUBNET}.22") as linux:
         assert attempt(f"nvme allow {first.volume} --host {linux.nqn}").returncode != 0
@@ -173,13 +178,13 @@ def shared_disk_and_a_removed_host(rig):
         assert first.wait_for_paths().read() == "alone", "a removed host has written"
 
 
-def host_that_reaches_only_the_standby(rig):
+def test_host_that_reaches_only_the_standby(rig):
     disk = rig.disk()
     disk.connect(gateways=disk.gateways()[1:]).write("moved")
     assert disk.read() == "moved"
 
 
-def printed_line_while_a_gateway_is_down(rig):
+def test_printed_line_while_a_gateway_is_down(rig):
     disk = rig.disk()
     with rig.gateways[0].ended():
         disk.type_printed_line()
@@ -190,7 +195,7 @@ def printed_line_while_a_gateway_is_down(rig):
     assert disk.wait_for_paths().read() == "one"
 
 
-def io_and_reconnects_without_the_mds(rig):
+def test_io_and_reconnects_without_the_mds(rig):
     disk = rig.disk().connect_as_printed()
     gateways = disk.gateways()
     disk.write("before")
@@ -205,7 +210,7 @@ def io_and_reconnects_without_the_mds(rig):
     disk.wait_for_paths()
 
 
-def full_pool(rig):
+def test_full_pool(rig):
     """A write waits past the kernel's time-out. Reads go on, and no path is reset."""
     disk = rig.disk().connect()
     disk.write("old")

@@ -13,12 +13,16 @@ from harness.cli import command, ogee
 from harness.cluster import mds
 from harness.commands import run
 from harness.daemons import Daemon, begin_faults
+from harness.lan import cluster
 from harness.namespaces import SUBNET, add_host, on_host
 from harness.waiting import wait_for
-from scenario import cluster
 
 PORT = 4420
 SNAPCLONE_CONFIG = "snapclone.toml"
+# How long harm gets to show, where no event says that it is over. Too short a time hides harm; it
+# cannot fail a test.
+HARM_SECONDS = 2
+STRANGER = "nqn.2014-08.org.example:stranger"
 numbers = itertools.count(1)
 
 

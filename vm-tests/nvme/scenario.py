@@ -1,1 +1,0 @@
-../../testing/operations/scenario.py
