@@ -23,7 +23,7 @@ from _pytest.runner import runtestprotocol
 
 from suites.table import SUITES
 
-from . import Failure, cli
+from . import Failure
 from .commands import capture
 from .logs import log_check
 from .namespaces import make_lan
@@ -62,8 +62,10 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    if binary := os.environ.get("OGEE_BIN"):
-        cli.use_binary(binary)
+    # Tests run in another folder.
+    for name in ("OGEE_BIN", "OGEE_IMAGE", "PACKAGE", "DIST", "HYPERVISOR"):
+        if os.environ.get(name):
+            os.environ[name] = os.path.abspath(os.environ[name])
     config.pluginmanager.register(Isolation(config), "isolation")
 
 
@@ -82,8 +84,8 @@ def pytest_collection_modifyitems(config, items):
         others = [item for item in items if wanted not in rig_of(item).suites.split()]
         config.hook.pytest_deselected(items=others)
         items[:] = [item for item in items if item not in others]
-    # They go first, when the other workers have the least to finish.
-    items.sort(key=lambda item: not rig_of(item).alone)
+    # They go last, because they must wait until all other workers are idle.
+    items.sort(key=lambda item: rig_of(item).alone)
 
 
 class Isolation:
@@ -214,6 +216,14 @@ def checked_logs():
 def logs_folder(pytestconfig):
     """A folder for evidence, which remains after the test."""
     return pytestconfig.pluginmanager.get_plugin("isolation").logs
+
+
+@pytest.fixture(scope="session")
+def package():
+    """The path of the Debian package under test."""
+    path = os.environ.get("PACKAGE", "")
+    assert os.path.isfile(path), "PACKAGE must name a Debian package; `make test-all` sets it"
+    return path
 
 
 @pytest.fixture

@@ -10,12 +10,12 @@ import os
 import signal
 from pathlib import Path
 
-import images
 from harness import ROOT
 from harness.commands import capture, run
 from harness.containers import Container
-from harness.namespaces import SUBNET, make_lan
+from harness.namespaces import SUBNET
 from harness.waiting import wait_for
+from libvirt import images
 
 NUMBERS = {"node1": 1, "hv1": 11, "hv2": 12}
 # Selectors of `ip rule` for what a hypervisor sends to the storage host.
@@ -77,7 +77,6 @@ def prepare_machine():
     # Debian 13's systemd needs cgroups of version 2, whatever this machine uses.
     os.environ.update(SYSTEMD_NSPAWN_UNIFIED_HIERARCHY="1", SYSTEMD_SECCOMP="0")
     run("mount -t tmpfs run /run; umount -l /sys/fs/cgroup; mount -t cgroup2 x /sys/fs/cgroup")
-    make_lan()
 
 
 def power_off(host):

@@ -16,10 +16,10 @@ import uuid
 from collections import namedtuple
 from pathlib import Path
 
-import images
 from harness import TIMEOUT_SECONDS
 from harness.daemons import Daemon
 from harness.waiting import wait_for
+from libvirt import images
 
 PROTOCOLS = ["vhost-user", "nbd"]
 MEMORY_MIB = 96

@@ -14,8 +14,8 @@ import threading
 import time
 from pathlib import Path
 
-import hosts
-import images
+from libvirt import hosts
+from libvirt import images
 from drives import Disk
 from harness import MIB, TIMEOUT_SECONDS, Failure
 from harness.cluster import DISK_PORT

@@ -6,8 +6,8 @@ They check their own data. Their volumes are encrypted, backed up and mirrored.
 import time
 from pathlib import Path
 
-import images
-import vms
+from libvirt import images
+from libvirt import vms
 from harness import linux
 from harness.namespaces import SUBNET
 from nvme.rig import Disk

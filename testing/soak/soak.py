@@ -18,12 +18,12 @@ from pathlib import Path
 
 from harness import ROOT, Failure
 
-sys.path += [str(ROOT / "testing/libvirt"), str(ROOT / "testing")]
+sys.path += [str(ROOT / "testing")]
 
 import checks
 import faults
 import guests
-import hosts
+from libvirt import hosts
 import record
 import users
 import volumes

@@ -9,8 +9,8 @@ import time
 from collections import Counter
 
 from harness.waiting import say
-from hosts import LINKS
-from vms import Vm, new_name
+from libvirt.hosts import LINKS
+from libvirt.vms import Vm, new_name
 
 # The weights of the steps for a VM that has a QEMU, and for one that has none.
 WHILE_ACTIVE = dict(migrate=16, abort_migration=4, migrate_to_cut_host=1, pause_or_resume=10,
@@ -216,3 +216,7 @@ class Walk:
         for victim in victims:
             if not victim.host:
                 victim.start(host)
+
+
+def test_random_steps(rig, protocols, seed, pytestconfig):
+    Walk(rig, protocols, seed).run(pytestconfig.getoption("steps"))

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Boots Firecracker or Cloud Hypervisor from a clone, twice. Needs root.
+"""Boots Firecracker or Cloud Hypervisor from a clone, twice. HYPERVISOR names the program.
 
 The root file system is on one clone, and its verify.c writes to a second volume. The first guest
 lives through an upgrade of the daemon, and is killed. The second must find what the first wrote.
@@ -8,24 +7,22 @@ Both hypervisors need KVM. Without it, they and their daemons run inside an emul
 CPU has AMD's virtualization.
 """
 
-import argparse
 import json
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
-sys.dont_write_bytecode = True
+import pytest
 
-import images
 from harness import cli, cluster
 from harness.commands import capture, run
 from harness.daemons import Daemon
 from harness.linux import verifier
-from harness.namespaces import add_host, isolate_in_scratch_folder, make_lan
+from harness.namespaces import add_host
 from harness.waiting import say, wait_for
-from vms import Console
+from libvirt import images
+from libvirt.vms import Console
 
 VOLUMES = ["root", "data"]
 GUEST_INIT = """#!/busybox sh
@@ -49,7 +46,6 @@ def write_script(path, text):
 
 
 def make_cluster():
-    make_lan()
     for number in (1, 2, 3):
         add_host(number)
         run(f"ip link set node{number} master lan")
@@ -150,35 +146,18 @@ def boot_twice(host, hypervisor):
     say("a second guest has found the last write of the first")
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("hypervisor", type=os.path.abspath, help="its program")
-    parser.add_argument("--ogee", required=True, type=os.path.abspath, help="the program to test")
-    args = parser.parse_args()
-    version = run([args.hypervisor, "--version"]).partition("\n")[0]
-    if not re.match("firecracker|cloud-hypervisor", version.lower()):
-        parser.error(f"{args.hypervisor} is neither Firecracker nor Cloud Hypervisor")
-    # These need the network.
-    images.host_system()
-    images.kernel()
-    # The script starts again in another folder.
-    sys.argv[1:] = [args.hypervisor, "--ogee", args.ogee]
-    isolate_in_scratch_folder()
+@pytest.mark.rig(suites="microvm", isolation="test")
+def test_a_second_guest_finds_what_the_first_wrote():
+    program = os.environ["HYPERVISOR"]
+    version = run([program, "--version"]).partition("\n")[0]
+    is_known = re.match("firecracker|cloud-hypervisor", version.lower())
+    assert is_known, f"{program} is neither Firecracker nor Cloud Hypervisor"
     # Some clouds offer a /dev/kvm without the CPU's help, which cannot run an ordinary kernel.
     has_kvm = (Path("/dev/kvm").exists()
                and re.search(r"\b(vmx|svm)\b", Path("/proc/cpuinfo").read_text()))
     say(f"{version}, {'with KVM' if has_kvm else 'inside an emulated guest'}")
-    cli.use_binary(args.ogee)
     make_cluster()
-    make_host_tree(args.hypervisor)
+    make_host_tree(program)
     hypervisor = hypervisor_line(version)
     with start_host(emulated=not has_kvm) as host:
-        try:
-            boot_twice(host, hypervisor)
-        except BaseException:
-            print(host.said()[-5000:])
-            raise
-
-
-if __name__ == "__main__":
-    main()
+        boot_twice(host, hypervisor)

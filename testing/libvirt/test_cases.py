@@ -9,27 +9,17 @@ import time
 import uuid
 from pathlib import Path
 
-import images
+import pytest
+
 from harness.commands import run
 from harness.waiting import wait_for
-from hosts import AS_OPERATOR, METRICS
-from vms import BLANK, MEMORY_MIB, Vm, new_volume
+from libvirt import download, images
+from libvirt.hosts import AS_OPERATOR, METRICS
+from libvirt.vms import BLANK, MEMORY_MIB, Vm, new_volume
 
-# By name: a function of the rig and a list of protocols, and whether one call takes them all.
-CASES = {}
 VIRT_INSTALL = ("--virt-type qemu --osinfo linux2022 --vcpus 1 --cpu qemu64 --network none "
                 "--graphics none --controller usb,model=none --channel none --memballoon none "
                 "--controller pci,num_pcie_root_ports=5 --serial stdio --noautoconsole")
-
-
-def case(function):
-    """It runs once for each protocol."""
-    CASES[function.__name__] = (lambda rig, protocols: function(rig, *protocols), False)
-
-
-def long_case(function):
-    """It gets a list of protocols, so that their VMs share its waits."""
-    CASES[function.__name__] = (function, True)
 
 
 def running(rig, protocol):
@@ -54,17 +44,8 @@ def check_held(vm, snapshot):
     vm.rig.storage.refuses(f"ogee rollback {vm.volume}@{snapshot.name}")
 
 
-@long_case
-def guest_notices(rig, _protocols):
-    """Tests the rig: on a plain file, nothing protects the guest from an old state of its disk."""
-    def notices(what, step):
-        try:
-            step()
-        except AssertionError as error:
-            assert what in str(error), error
-        else:
-            raise AssertionError(f"nobody said {what!r}")
-
+def test_control_a_stale_disk_is_noticed(rig):
+    """On a plain file, nothing protects the guest from an old state of its disk."""
     vm = Vm(rig, "vhost-user").define()
     rig.hv1.run(f"""truncate -s 32M /share/plain; virsh detach-disk {vm.name} vda --config
         virsh attach-disk {vm.name} /share/plain vda --config""")
@@ -73,15 +54,16 @@ def guest_notices(rig, _protocols):
     vm.resume()
     vm.pause()
     run("cp share/stale share/plain")
-    notices("wrong data", vm.resume)
+    with pytest.raises(AssertionError, match="wrong data"):
+        vm.resume()
     rig.hv1.run(f"virsh destroy {vm.name}; cp /share/stale /share/plain")
     vm.consoles[rig.hv1].new_reports()
-    notices("another state", lambda: vm.start(rig.hv1))
+    with pytest.raises(AssertionError, match="another state"):
+        vm.start(rig.hv1)
     rig.vms.remove(vm)
 
 
-@case
-def ordinary(rig, protocol):
+def test_ordinary(rig, protocol):
     """Migrations of all kinds, with a second disk that was plugged in."""
     vm = running(rig, protocol)
     second = plug(vm, vm.nbd_option)
@@ -115,8 +97,7 @@ def ordinary(rig, protocol):
         rig.storage.refuses(f"ogee volume resize {second} --size 64M")
 
 
-@case
-def unassigned(rig, protocol):
+def test_unassigned(rig, protocol):
     """The destination may not attach the volume. The refusal says what to type."""
     vm = Vm(rig, protocol, new_volume(rig, assign="hv1")).define().start(rig.hv1)
     reason = vm.cannot_migrate()
@@ -129,8 +110,7 @@ def unassigned(rig, protocol):
     assert "did not answer" not in said, said
 
 
-@case
-def renamed(rig, protocol):
+def test_renamed(rig, protocol):
     """Another volume has got the name of the guest's."""
     vm = running(rig, protocol)
     vm.rename_volume()
@@ -142,8 +122,7 @@ def renamed(rig, protocol):
     vm.start(rig.hv1)
 
 
-@case
-def paused(rig, protocol):
+def test_paused(rig, protocol):
     """A paused guest hops twice, and holds its volume all the time."""
     vm = running(rig, protocol)
     snapshot = vm.snapshot()
@@ -155,8 +134,7 @@ def paused(rig, protocol):
     vm.resume()
 
 
-@case
-def cloned(rig, protocol):
+def test_cloned(rig, protocol):
     """A copy of the domain does not get the original's volume, until that is handed over."""
     vm = running(rig, protocol)
     vm.destroy()
@@ -174,8 +152,7 @@ def cloned(rig, protocol):
     vm.cannot_start(rig.hv1)
 
 
-@long_case
-def unheard(rig, protocols):
+def test_unheard(rig, protocols):
     """A second start, while the first host reaches the chunkservers but not the MDS."""
     vms = [running(rig, protocol) for protocol in protocols]
     # No IO shows that this one lives.
@@ -187,8 +164,7 @@ def unheard(rig, protocols):
     vms[0].resume()
 
 
-@case
-def taken(rig, protocol):
+def test_taken(rig, protocol):
     """A second start, while the first host's daemon is stopped."""
     vm = running(rig, protocol)
     rig.hv1.run("systemctl stop ogee-host")
@@ -198,8 +174,7 @@ def taken(rig, protocol):
     rig.hv1.make_ready()
 
 
-@long_case
-def autostart(rig, protocols):
+def test_autostart(rig, protocols):
     """After a power cut, the hypervisor is up long before it reaches the storage."""
     vms = [running(rig, protocol) for protocol in protocols]
     for vm in vms:
@@ -217,8 +192,7 @@ def autostart(rig, protocols):
         vm.booted_on(rig.hv1)
 
 
-@case
-def unreachable(rig, protocol):
+def test_unreachable(rig, protocol):
     """The destination reaches the MDS, but no chunkserver."""
     vm = running(rig, protocol)
     with rig.hv2.cut_from("chunkservers"):
@@ -227,8 +201,7 @@ def unreachable(rig, protocol):
     vm.migrate()
 
 
-@case
-def shared_snapshot(rig, protocol):
+def test_shared_snapshot(rig, protocol):
     """Two VMs of one host read the same snapshot, and leave one by one."""
     writer = running(rig, protocol)
     snapshot = writer.snapshot()
@@ -243,8 +216,7 @@ def shared_snapshot(rig, protocol):
     first.destroy()
 
 
-@case
-def second_qemu(rig, protocol):
+def test_second_qemu(rig, protocol):
     """A QEMU by hand on the socket of a running VM gets no disk, and does not wait silently."""
     vm = running(rig, protocol)
     socket = re.search(r"/run/ogee/[^']+", rig.hv1.run(f"virsh dumpxml {vm.name}"))[0]
@@ -257,8 +229,7 @@ def second_qemu(rig, protocol):
     assert done.returncode == 1, f"exit code {done.returncode}: {line}"
 
 
-@case
-def unplugged(rig, protocol):
+def test_unplugged(rig, protocol):
     """virsh moves a disk from one running VM to another. It runs no hook for that."""
     owner, other = running(rig, protocol), running(rig, protocol)
     volume = plug(owner, owner.nbd_option)
@@ -273,8 +244,7 @@ def unplugged(rig, protocol):
     rig.hv1.run(f"virsh attach-device {owner.name} /share/disk.xml; virsh destroy {owner.name}")
 
 
-@case
-def left_behind(rig, protocol):
+def test_left_behind(rig, protocol):
     """A migration brings the XML of an earlier source, as a QEMU that was left there would."""
     vm = running(rig, protocol)
     rig.hv1.run(f"virsh dumpxml --migratable {vm.name} >/share/source.xml")
@@ -284,8 +254,7 @@ def left_behind(rig, protocol):
     vm.migrate()
 
 
-@case
-def saved(rig, protocol):
+def test_saved(rig, protocol):
     """A saved guest continues on any host, but only once, and only on the disk as it left it."""
     def is_stale(file):
         for host in rig.hypervisors:
@@ -310,8 +279,7 @@ def saved(rig, protocol):
     vm.start(rig.hv1)
 
 
-@case
-def odd_starts(rig, protocol):
+def test_odd_starts(rig, protocol):
     """Boots that look like arrivals, an arrival that fails late, a reset, a restart of libvirt."""
     vm = running(rig, protocol)
     rig.hv1.run(vm.migration(rig.hv2, "--persistent").replace("--live", "--offline"))
@@ -337,8 +305,7 @@ def odd_starts(rig, protocol):
     vm.booted_on(rig.hv1)
 
 
-@case
-def boot_as_migration(rig, protocol):
+def test_boot_as_migration(rig, protocol):
     """A boot has the nonce of an offline migration, whose definition is gone."""
     vm = running(rig, protocol)
     rig.hv1.run(vm.migration(rig.hv2, "--persistent").replace("--live", "--offline"))
@@ -348,8 +315,7 @@ def boot_as_migration(rig, protocol):
     vm.migrate()
 
 
-@case
-def stolen(rig, protocol):
+def test_stolen(rig, protocol):
     """--steal takes a volume from a guest that runs, but not for another VM."""
     vm = running(rig, protocol)
     rig.hv2.refuses(f"ogee host attach {vm.volume} --steal --guest x --guest-id {uuid.uuid4()}")
@@ -359,8 +325,7 @@ def stolen(rig, protocol):
     rig.hv1.upgrade_daemon()
 
 
-@long_case
-def zombie(rig, protocols):
+def test_zombie(rig, protocols):
     """A host that was cut off comes back after a takeover. Its guests are fenced for good."""
     vms = [running(rig, protocol) for protocol in protocols]
     began = time.monotonic()
@@ -379,8 +344,7 @@ def zombie(rig, protocols):
         vm.start(rig.hv2)
 
 
-@long_case
-def death(rig, protocols):
+def test_death(rig, protocols):
     """A host dies. Its VMs start elsewhere after the takeover time, and it takes nothing back."""
     vms = [running(rig, protocol) for protocol in protocols]
     began = time.monotonic()
@@ -393,8 +357,7 @@ def death(rig, protocols):
         vm.migrate()
 
 
-@long_case
-def outage(rig, protocols):
+def test_outage(rig, protocols):
     """The storage and the daemon are away for longer than the takeover time. Guests only wait."""
     vms = [running(rig, protocol) for protocol in protocols]
     rig.storage.power_off()
@@ -406,8 +369,7 @@ def outage(rig, protocols):
         vm.cannot_start(rig.hv2)
 
 
-@case
-def cut_in_migration(rig, protocol):
+def test_cut_in_migration(rig, protocol):
     """While memory is copied, first the destination loses the MDS, and then the source."""
     vm = running(rig, protocol)
     with vm.copying_memory() as virsh, rig.hv2.cut_from("mds"):
@@ -421,8 +383,7 @@ def cut_in_migration(rig, protocol):
     vm.migrate()
 
 
-@case
-def death_in_migration(rig, protocol):
+def test_death_in_migration(rig, protocol):
     """First the destination dies while memory is copied, and then the source."""
     vm = running(rig, protocol)
     with vm.migrating(succeeds=False):
@@ -436,8 +397,7 @@ def death_in_migration(rig, protocol):
     vm.take_over(rig.hv2, began)
 
 
-@case
-def upgrade(rig, protocol):
+def test_upgrade(rig, protocol):
     """A live upgrade needs no hypervisor that reconnects, and does not disturb a migration."""
     vm = Vm(rig, protocol).define()
     rig.hv1.run(f"sed 's/<reconnect[^>]*>//' /share/{vm.name}.xml | virsh define /dev/stdin")
@@ -459,8 +419,7 @@ def create_line(vm, image, options, for_virt_install):
             f"-- {VIRT_INSTALL} {for_virt_install}")
 
 
-@case
-def vm_commands(rig, protocol):
+def test_vm_commands(rig, protocol):
     """`ogee vm`, on a domain with two disks."""
     def everything():
         return rig.volumes(), host.run("virsh list --all --name; ls /var/lib/libvirt/images")
@@ -531,14 +490,18 @@ def cloud_init(rig, protocol, firmware, options):
     rig.hv1.run(f"virsh destroy {vm.name}; {AS_OPERATOR} vm rm {vm.name}")
 
 
-# These boots are dear, so they use only the first protocol.
-@long_case
-def cloud_init_seabios(rig, protocols):
+def download_cloud_image(_config):
+    images.cloud_image()
+
+
+# These boots are slow, so they use only the first protocol.
+@pytest.mark.rig(downloads=[download, download_cloud_image])
+def test_cloud_init_seabios(rig, protocols):
     cloud_init(rig, protocols[0], "SeaBIOS", "")
 
 
-@long_case
-def cloud_init_ovmf(rig, protocols):
+@pytest.mark.rig(downloads=[download, download_cloud_image])
+def test_cloud_init_ovmf(rig, protocols):
     # The image's GRUB is not signed.
     cloud_init(rig, protocols[0], "OVMF", "--tpm none --boot uefi,"
                "firmware.feature0.name=secure-boot,firmware.feature0.enabled=no")

@@ -1,30 +1,28 @@
-#!/usr/bin/env python3
-"""Types docs/guide/quick-start.md on three containers: quick_start.py /path/to/ogee.deb
+"""Runs the commands of docs/guide/quick-start.md on three containers, with a package.
 
 Each command must succeed, and print the lines that the page shows. `adapted` has all that differs
-from the page. Needs root; `make test-all ONLY=quick-start` runs it.
+from the page.
 """
 
-import logging
 import os
 import re
 import shutil
 import sys
 from pathlib import Path
 
-sys.dont_write_bytecode = True
+import pytest
 
-import images
-from harness import ROOT, Failure
+from harness import ROOT
 from harness.commands import run
 from harness.containers import Container
 from harness.daemons import Daemon
-from harness.namespaces import OWN_IP, is_isolated, isolate_in_scratch_folder
+from harness.namespaces import OWN_IP
 from harness.waiting import say, wait_for
-from hosts import NSPAWN_OPTIONS, configure, prepare_machine, stop_hosts
+from libvirt import images
+from libvirt.hosts import NSPAWN_OPTIONS, configure, prepare_machine, stop_hosts
 
 PAGE = (ROOT / "docs/guide/quick-start.md").read_text()
-GUEST, LOGS = images.CACHE / "small-guest", images.CACHE / "quick-start.logs"
+GUEST = images.CACHE / "small-guest"
 # QEMU writes it from the first byte, also while nobody is at the console.
 CONSOLE_LOG = "/var/log/libvirt/qemu/console.log"
 EMULATED = ("--virt-type qemu --cpu qemu64 --vcpus 1 --memory 256 --network none "
@@ -106,8 +104,14 @@ class Reader:
         return said
 
 
-def follow_page(package):
-    os.umask(0o022)
+def download(_config):
+    images.host_system()
+    run([ROOT / "vm-tests/scripts/mkimage.sh", GUEST])
+
+
+@pytest.mark.rig(suites="quick-start", isolation="test", needs_binary=False,
+                 downloads=[download])
+def test_the_page_works_as_written(package, logs_folder, request):
     prepare_machine()
     serve_image()
     layer = Path("layer").absolute()
@@ -116,40 +120,15 @@ def follow_page(package):
     run(f"cd {layer}; mkdir -p root etc/dpkg/dpkg.cfg.d; : >etc/dpkg/dpkg.cfg.d/small")
     shutil.copy(package, layer / "root")
     hosts = []
-    try:
-        for n in 1, 2, 3:
-            hosts.append(Container(n, [layer, images.host_system()], ["ext4"], f"node{n}",
-                                   Path.cwd().name, NSPAWN_OPTIONS))
-        reader = Reader(hosts)
-        for place, line, expected in steps():
-            say(f"{place}$ {line}")
-            said = reader.type(place, line)
-            assert set(expected) <= set(said.splitlines()), f"expected {expected}, got:\n{said}"
-        assert reader.boots == 2, "the page no longer boots a VM before and after its restore"
-        # Root has used the repository of a service, which must still work the next night.
-        reader.type("node1", "ogee policy run nightly")
-    finally:
-        stop_hosts(hosts, LOGS)
-
-
-def main():
-    if len(sys.argv) != 2 or not os.path.isabs(sys.argv[1]) or os.geteuid() != 0:
-        sys.exit("quick_start: run make test-all ONLY=quick-start")
-    if not is_isolated():
-        # These need the network.
-        images.host_system()
-        run([ROOT / "vm-tests/scripts/mkimage.sh", GUEST])
-        shutil.rmtree(LOGS, ignore_errors=True)
-        LOGS.mkdir()
-    isolate_in_scratch_folder(reap=True)
-    logging.basicConfig(filename=LOGS / "commands.log", level=logging.INFO,
-                        format="%(asctime)s %(message)s")
-    try:
-        follow_page(sys.argv[1])
-    except (AssertionError, Failure) as error:
-        sys.exit(f"quick_start: {error}\nthe commands, journals and the console are in {LOGS}")
-    say("passed")
-
-
-if __name__ == "__main__":
-    main()
+    request.addfinalizer(lambda: stop_hosts(hosts, logs_folder))
+    for n in 1, 2, 3:
+        hosts.append(Container(n, [layer, images.host_system()], ["ext4"], f"node{n}",
+                               Path.cwd().name, NSPAWN_OPTIONS))
+    reader = Reader(hosts)
+    for place, line, expected in steps():
+        say(f"{place}$ {line}")
+        said = reader.type(place, line)
+        assert set(expected) <= set(said.splitlines()), f"expected {expected}, got:\n{said}"
+    assert reader.boots == 2, "the page no longer boots a VM before and after its restore"
+    # Root has used the repository of a service, which must still work the next night.
+    reader.type("node1", "ogee policy run nightly")
