@@ -1,8 +1,8 @@
 """Folders with a Debian release each, in which the rows of the suite `compat` run their programs.
 
 They are made by mmdebstrap and kept in ~/.cache/ogee-compat. A chroot gets the packages of a row
-when the row first needs them. The mounts belong to this process's mount namespace (compat.py makes
-it), so they are gone when it ends, however it ends.
+when the row first needs them. The mounts belong to the test's mount namespace, so they
+disappear when it exits.
 """
 
 import os
@@ -110,5 +110,5 @@ def guest_images(run_dir):
     chroot.run([f"{INSIDE}/guest-image.sh", f"{INSIDE}/images", *GUESTS], 1200)
     (new / "made-from").write_text(made_from)
     shutil.rmtree(images, ignore_errors=True)
-    new.rename(images)
+    shutil.move(new, images)
     return images

@@ -8,8 +8,8 @@ import random
 import shutil
 from pathlib import Path
 
-import volumes
-from chroots import INSIDE
+from compat import volumes
+from compat.chroots import INSIDE
 from harness import Failure, cli
 
 SIZE = 64 * 2**20

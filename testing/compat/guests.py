@@ -13,8 +13,8 @@ import socket
 import time
 from dataclasses import dataclass, replace
 
-import volumes
-from chroots import INSIDE, KnownFailure
+from compat import volumes
+from compat.chroots import INSIDE, KnownFailure
 from harness import Failure, cli
 from harness.daemons import Daemon
 

@@ -7,9 +7,9 @@ AppArmor in it.
 import re
 import time
 
-import volumes
-from chroots import INSIDE
-from guests import Console, check, clone
+from compat import volumes
+from compat.chroots import INSIDE
+from compat.guests import Console, check, clone
 from harness import ROOT, Failure, cli
 from harness.cluster import mds
 from harness.commands import run

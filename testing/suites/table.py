@@ -214,7 +214,7 @@ SUITES = [
           needs="root", install=packages("rig"), build="libraries",
           reads="docs/guide/openstack.md"),
     Suite("compat", LONG, "QEMU, libvirt and NBD clients of three Debian releases",
-          ['{sudo} testing/compat/compat.py --ogee "$OGEE_BIN" {args}'],
+          [pytest("compat")],
           needs="root", install=packages("rig"), build="programs", reads="docs/guide/libvirt.md"),
     Suite("release", LONG, "installs or runs each file of a release",
           ["{sudo} testing/release/run.py {dist} {args}"], needs="root micromamba",
