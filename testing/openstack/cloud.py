@@ -10,13 +10,13 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-import system
 from harness import ROOT, TIMEOUT_SECONDS, Failure, cli, cluster
 from harness.cli import ogee
 from harness.commands import run
 from harness.daemons import Daemon
 from harness.namespaces import OWN_IP
 from harness.waiting import listens, say, wait_for
+from openstack import system
 
 KEYSTONE, GLANCE, CINDER = (f"http://{OWN_IP}:{end}" for end in ("5000/v3", "9292", "8776/v3"))
 PASSWORD = "trial"

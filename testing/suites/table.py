@@ -210,7 +210,7 @@ SUITES = [
           ['vm-tests/csi/platforms.sh ~/.cache/ogee-csi "$OGEE_BIN"'], needs="root micromamba",
           install=f"{ALL_DEPS} && {packages('image')}", build="libraries"),
     Suite("cinder", LONG, "the Cinder driver under Tempest, and with os-brick in guests",
-          ['{sudo} testing/openstack/run.py "$OGEE_BIN" {args}'],
+          [pytest("openstack")],
           needs="root", install=packages("rig"), build="libraries",
           reads="docs/guide/openstack.md"),
     Suite("compat", LONG, "QEMU, libvirt and NBD clients of three Debian releases",

@@ -8,13 +8,15 @@ import uuid
 from pathlib import Path
 from xmlrpc.client import ServerProxy
 
-import system
-from cloud import GLANCE
+import pytest
+
 from harness import MIB, TIMEOUT_SECONDS, Failure
 from harness.cli import attempt, ogee
 from harness.linux import Linux
 from harness.namespaces import SUBNET
 from harness.waiting import listens, wait_for
+from openstack import system
+from openstack.cloud import GLANCE
 
 GIB = 1 << 30
 
@@ -147,7 +149,15 @@ class Attachment:
         self.delete()
 
 
-def images(cloud):
+def test_control_data_that_changed_behind_cinder_is_noticed(cloud):
+    volume = Volume(cloud)
+    volume.check(b"")
+    ogee(f"bench {volume.disk} --rw write --bs 4k --runtime 1 --number-ios 1")
+    with pytest.raises(Failure, match="but wanted"):
+        volume.check(b"")
+
+
+def test_images(cloud):
     """The image cache, a new image, a revert, clones and an upload have the right bytes."""
     old, new = os.urandom(5 * MIB) + bytes(MIB) + os.urandom(512), bytes(MIB) + os.urandom(512)
     fields = {"imageRef": cloud.add_image(old), "volume_type": make_type(cloud, "default")}
@@ -167,7 +177,7 @@ def images(cloud):
     Volume(cloud, imageRef=image).check(old)
 
 
-def pools(cloud):
+def test_pools(cloud):
     """Retypes and migrations move a volume inside Ogee, and its limits follow its type."""
     stats = cloud.cinder("scheduler-stats/get_pools?detail=true")["pools"]
     stats = [each for each in stats if "@ogee#" in each["name"]]
@@ -190,7 +200,7 @@ def pools(cloud):
     same((volume.info()["pool"], volume.record()["migration_status"]), ("default", "success"))
 
 
-def records(cloud):
+def test_records(cloud):
     """Cinder's records of hosts are stale, mistyped or forgotten. Only the right host may write."""
     def connector(name):
         return {"host": name, "nqn": f"nqn.2026-01.example:{name}"}
@@ -217,7 +227,7 @@ def records(cloud):
     same(volume.hosts(), [connector("backup")["nqn"]])
 
 
-def swap(cloud):
+def test_swap(cloud):
     """After a copy between backends, Cinder swaps two records. Only the source is deleted."""
     volume = Volume(cloud)
     for copy in Volume(cloud), Volume(cloud):
@@ -230,7 +240,7 @@ def swap(cloud):
         same(volume.info()["size_bytes"], 2 * GIB)
 
 
-def attach(cloud):
+def test_attach(cloud):
     """A host attaches and grows a volume, and keeps it through a retype and a gateway's death."""
     guest, volume = host(1), Volume(cloud, volume_type=make_type(cloud, "default"))
     disk = Attachment(volume, guest)
@@ -252,7 +262,7 @@ def attach(cloud):
     volume.check(first)
 
 
-def sharing(cloud):
+def test_sharing(cloud):
     """A host keeps its disk if its other attachment ends, or if another host is refused."""
     volume = Volume(cloud, volume_type=make_type(cloud, "default", multiattach="<is> True"))
     one, two = Attachment(volume, host(1)), Attachment(volume, host(1))
@@ -265,7 +275,7 @@ def sharing(cloud):
     same(volume.info()["attached"], False)
 
 
-def migration(cloud):
+def test_migration(cloud):
     """A server migrates back and forth, and is then evacuated from a host that still writes."""
     volume = Volume(cloud)
     destination = Attachment(volume, host(1))
@@ -289,7 +299,7 @@ def migration(cloud):
     volume.check(data)
 
 
-def backup(cloud):
+def test_backup(cloud):
     """cinder-backup, in a guest, saves an attached volume and restores it."""
     guest, volume = host(2), Volume(cloud)
     guest.run("cp -r /usr/local/etc/cinder /etc")
@@ -305,7 +315,7 @@ def backup(cloud):
     Volume(cloud, backup_id=saved).check(data)
 
 
-def crash(cloud):
+def test_crash(cloud):
     """cinder-volume is killed while it copies an image. A second copy works, and so does delete."""
     slow = make_type(cloud, "default", {"write_bytes_sec": "65536"})
     volume, data = Volume(cloud, volume_type=slow), os.urandom(512)
@@ -323,7 +333,7 @@ def crash(cloud):
     wait_for("the deletion", volume.is_gone, pause=1)
 
 
-def outage(cloud):
+def test_outage(cloud):
     """A cinder-volume that starts before Ogee serves as soon as Ogee does."""
     def capacities():
         stats = cloud.cinder("scheduler-stats/get_pools?detail=true")["pools"]

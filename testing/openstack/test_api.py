@@ -3,16 +3,19 @@
 import collections
 import os
 import re
+import shlex
 import shutil
 from pathlib import Path
 
-from cloud import KEYSTONE, PASSWORD, write
 from harness import MIB, Failure
 from harness.commands import capture
+from openstack.cloud import KEYSTONE, PASSWORD, write
 
 
-def tempest(cloud):
-    """Tempest's volume API tests. ONLY in the environment is a regular expression for some."""
+def test_tempest(simple_cloud, pytestconfig):
+    """It must run before test_driver.py, because Tempest expects a volume's host to stay the same.
+    With a second cinder-volume, Cinder names either of the two."""
+    cloud, pattern = simple_cloud, shlex.quote(pytestconfig.getoption("tempest"))
     write("tempest.conf", f"""[DEFAULT]
         log_file = tempest.log
         [oslo_concurrency]
@@ -43,10 +46,10 @@ def tempest(cloud):
         manage_volume = true
         volume_revert = true""")
     os.mkdir("suite")
-    shutil.copy(Path(__file__).with_name("test_suite.py"), "suite")
+    shutil.copy(Path(__file__).with_name("tempest_suite.py"), "suite/test_suite.py")
     write(".stestr.conf", "[DEFAULT]\ntest_path = suite\ntop_dir = suite\nparallel_class = true")
     done = capture(f"""set -o pipefail; {cloud.inside} TEMPEST_CONFIG_DIR=$PWD \
-        stestr run --concurrency 3 "${{ONLY:-.}}" |& tee results.log""", timeout=7200)
+        stestr run --concurrency 3 {pattern} |& tee results.log""", timeout=7200)
     results = re.findall(r"^\{\d\} (.*) \.\.\. (.*)$", done.stdout, re.MULTILINE)
     for result, count in collections.Counter(result for _, result in results).most_common():
         print(f"{count:5} {result}")
