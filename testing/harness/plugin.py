@@ -137,7 +137,10 @@ class Isolation:
             self.take_turn(item, rig.alone)
         sharing = [it for it in item.session.items if sandbox_name(it) == name]
         for download in dict.fromkeys(f for it in sharing for f in rig_of(it).downloads):
-            download(self.config)
+            try:
+                download(self.config)
+            except (AssertionError, OSError) as error:
+                raise Failure(f"cannot prepare the test: {error}") from error
         # The sandbox that replaces a failed one must not overwrite its logs.
         self.used_names.append(name)
         self.logs = LOGS / (name + f"-{self.used_names.count(name)}").removesuffix("-1")

@@ -116,8 +116,8 @@ class Fields:
     cargo = f"scripts/with-rocksdb.sh {os.environ.get('ROCKSDB', 'conda')} cargo"
     target = shlex.quote(str(TARGET))
 
-    def __init__(self, suite, args, dist):
-        self.suite, self.args, self.dist = suite, args, shlex.quote(str(dist))
+    def __init__(self, suite, args):
+        self.suite, self.args = suite, args
         self.is_elevated = "root" in suite.needs.split() and os.geteuid() != 0
         self.sudo = shlex.quote(str(ROOT / "scripts/as-root.sh")) if self.is_elevated else ""
         self.args_or = ArgsOr(args)
@@ -220,6 +220,7 @@ class Runner:
         if build in ("programs", "libraries", "build"):
             env["OGEE_BIN"] = str(TARGET / ("release" if build == "build" else "debug") / "ogee")
             env.setdefault("BENCH_BUILD", f"{Checkout(ROOT).commit}, make {build}")
+        env["DIST"] = str(self.dist)
         if suite.build == "release" and not env.get("PACKAGE"):
             packages = list(self.dist.glob("ogee_*.deb"))
             if len(packages) != 1:
@@ -247,7 +248,7 @@ class Runner:
         """Returns the outcome and its reason."""
         try:
             env = self.prepare(suite)
-            fields = Fields(suite, self.args, self.dist)
+            fields = Fields(suite, self.args)
             for step in suite.steps:
                 if isinstance(step, Nextest):
                     self.nextest(step, fields, env)

@@ -7,10 +7,10 @@ A step is a line of shell, or a `Nextest`. In a line, main.py fills in these fie
     {sudo}      the words before a command that needs root; {as_root} before cargo, for its tests
     {pytest}    pytest, with the tests of this suite selected; harness/rig.py assigns them
     {python}    Python, for a script that imports the harness
-    {target}    the build folder; {dist} is the folder with the files of a release
+    {target}    the build folder
     {args}      the user's ARGS; {args_or:WORDS} has a default
 
-Steps find the program under test in $OGEE_BIN, and the Debian package in $PACKAGE.
+Steps find the program under test in $OGEE_BIN, a release in $DIST, and its package in $PACKAGE.
 """
 
 from dataclasses import dataclass
@@ -217,7 +217,7 @@ SUITES = [
           [pytest("compat")],
           needs="root", install=packages("rig"), build="programs", reads="docs/guide/libvirt.md"),
     Suite("release", LONG, "installs or runs each file of a release",
-          ["{sudo} testing/release/run.py {dist} {args}"], needs="root micromamba",
+          [pytest("release")], needs="root micromamba",
           install=f"{packages('rig')} && {packages('image')}", build="release"),
     Suite("deb", LONG, "follows the guide with the package on Debian 12 and 13",
           [f'{{sudo}} scripts/try-{where}.sh "$PACKAGE" {debian}'

@@ -128,7 +128,7 @@ def test_the_suites_partition_the_system_tests():
 
 @pytest.mark.parametrize("suite", SUITES + BENCHMARKS, ids=lambda suite: suite.name)
 def test_every_step_is_valid_shell(suite):
-    fields = main.Fields(suite, "", "dist")
+    fields = main.Fields(suite, "")
     lines = [step.format_map(fields) for step in suite.steps if isinstance(step, str)]
     subprocess.run(["bash", "-n"], input="\n".join([suite.install, *lines]), text=True, check=True)
     for need in set(suite.needs.split()) - {"root"}:

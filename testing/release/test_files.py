@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Installs or runs each file of a release: run.py DIST [CASE...]. Needs root and micromamba.
+"""Installs or runs each file of a release. Needs micromamba.
 
 Hosts are containers of Debian 13, also for the RPM. The tools stay in ~/.cache/ogee-vm/release.
 """
@@ -7,19 +6,48 @@ Hosts are containers of Debian 13, also for the RPM. The tools stay in ~/.cache/
 import json
 import os
 import shutil
-import sys
 from pathlib import Path
 
-from harness import ROOT, debian, namespaces
+import pytest
+
+from harness import ROOT, debian
 from harness.commands import run, succeeds
 from harness.containers import Container
-from harness.waiting import say, wait_for
+from harness.waiting import wait_for
 
 CACHE = Path(os.environ.get("OGEE_CACHE", Path.home() / ".cache/ogee-vm"), "release")
+DIST = Path(os.environ.get("DIST", ""))
 BASE, TOOLS = CACHE / "base", CACHE / "tools"
 PACKAGES = "systemd-sysv dbus iproute2 rpm python3-venv"
 GUEST = """perl -MSocket -e 'socket S, AF_UNIX, SOCK_STREAM, 0;
     connect S, pack_sockaddr_un "/run/ogee/vm.sock" or die; sleep'"""
+
+
+def download(_config):
+    is_complete = succeeds(f"cd {DIST}; sha256sum ogee[-_]* | cmp - SHA256SUMS")
+    assert is_complete, f"DIST={DIST} is no complete release; run: make release"
+    for tool in ("micromamba", "umoci"):
+        assert shutil.which(tool), f"install {tool} first"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    if not BASE.exists():
+        debian.bootstrap(BASE, "trixie", PACKAGES.split())
+    run(f"systemctl --root {BASE} enable systemd-networkd")
+    if not (TOOLS / "complete-with-libgcc").exists():
+        shutil.rmtree(TOOLS, ignore_errors=True)
+        run(f"""micromamba create --yes --prefix {TOOLS} --override-channels --channel conda-forge \
+            kubernetes-helm libgcc sysroot_linux-64=2.34
+            touch {TOOLS}/complete-with-libgcc""", timeout=None)
+
+
+pytestmark = pytest.mark.rig(downloads=[download])
+
+
+@pytest.fixture(scope="session", autouse=True)
+def unpacked_tarball():
+    """The folder `shared` has the tarball's files, and a C program that is linked against them."""
+    run(f"""mkdir shared; tar xf {DIST}/*.tar.gz --strip-components 1 -C shared
+        cc -o shared/first {ROOT}/bindings/c/examples/first.c \
+            -Ishared/include -Lshared/lib -logee""")
 
 
 class Host(Container):
@@ -72,25 +100,32 @@ def life_cycle(host, install, upgrade, remove):
     host.run("systemctl stop 'ogee-*'")
 
 
-def deb():
+def test_deb():
     life_cycle(Host(1), "apt-get -y install /dist/ogee_*.deb", "dpkg -i /dist/ogee_*.deb",
                "apt-get -y remove ogee")
     # It installs only on Proxmox VE. vm-tests/proxmox runs its content.
     assert "OgeePlugin.pm" in run(f"dpkg-deb --contents {DIST}/ogee-proxmox_*.deb")
 
 
-def rpm():
+def test_rpm():
     # Debian's packages are not in the database of rpm.
     install = "rpm --upgrade --nodeps /dist/*.rpm"
     life_cycle(Host(2), install, f"{install} --replacepkgs", "rpm --erase ogee")
 
 
-def tarball():
+def test_tarball():
     install = "tar xf /dist/*.tar.gz; ogee-*/install.sh"
     life_cycle(Host(3), install, install, "ogee-*/install.sh --remove")
 
 
-def wheels():
+def test_control_an_upgrade_that_keeps_the_old_daemon_is_noticed():
+    host = Host(5)
+    with pytest.raises(AssertionError, match="only ogee-host must change"):
+        life_cycle(host, "tar xf /dist/*.tar.gz; ogee-*/install.sh", upgrade="true", remove="false")
+    host.run("systemctl stop guest 'ogee-*'")
+
+
+def test_wheels():
     host = Host(4)
     shutil.copy(ROOT / "bindings/python/examples/first.py", "shared")
     assert "4096 bytes changed" in host.run(f"""/shared/install.sh
@@ -100,7 +135,7 @@ def wheels():
         systemctl stop 'ogee-*'""")
 
 
-def old_glibc():
+def test_old_glibc():
     """With the oldest glibc that we promise, the program starts and every symbol is found."""
     [loader] = TOOLS.glob("*/sysroot/lib64/ld-linux*")
     # Debian's own libgcc_s needs glibc 2.35.
@@ -115,7 +150,7 @@ def image_name():
     return index["manifests"][0]["annotations"]["org.opencontainers.image.ref.name"]
 
 
-def image():
+def test_image():
     """`make test-all ONLY=csi` runs such an image in pods."""
     run(f"""mkdir oci; tar xf {DIST}/*-image-*.tar -C oci
         umoci unpack --image oci:{image_name()} bundle
@@ -126,47 +161,12 @@ def image():
             type ogee-on-host e2fsck mkfs.ext4 mkfs.xfs mount nsenter resize2fs xfs_growfs'""")
 
 
-def chart():
+def test_chart():
     rendered = run(f"{TOOLS}/bin/helm template {DIST}/*.tgz --set sidecars.registry=localhost")
     assert f'image: "{image_name()}"' in rendered
 
 
-def sbom():
+def test_sbom():
     [file] = DIST.glob("*.cdx.json")
     names = {part["name"] for part in json.loads(file.read_text())["components"]}
     assert names > {"librocksdb-sys", "openraft", "preact", "pyo3"} and "proptest" not in names
-
-
-def download():
-    """Runs before the network is gone."""
-    for tool in ("micromamba", "umoci"):
-        if not shutil.which(tool):
-            sys.exit(f"test-release: install {tool} first")
-    CACHE.mkdir(parents=True, exist_ok=True)
-    if not BASE.exists():
-        debian.bootstrap(BASE, "trixie", PACKAGES.split())
-    run(f"systemctl --root {BASE} enable systemd-networkd")
-    if not (TOOLS / "complete-with-libgcc").exists():
-        shutil.rmtree(TOOLS, ignore_errors=True)
-        run(f"""micromamba create --yes --prefix {TOOLS} --override-channels --channel conda-forge \
-            kubernetes-helm libgcc sysroot_linux-64=2.34
-            touch {TOOLS}/complete-with-libgcc""", timeout=None)
-
-
-CASES = {case.__name__: case for case in (sbom, chart, old_glibc, image, deb, rpm, tarball, wheels)}
-if len(sys.argv) < 2 or set(sys.argv[2:]) - CASES.keys():
-    sys.exit(f"usage: run.py DIST [{'|'.join(CASES)}]...")
-# The isolated script gets these arguments, but another current folder.
-sys.argv[1] = os.path.abspath(sys.argv[1])
-DIST = Path(sys.argv[1])
-if not namespaces.is_isolated():
-    if not succeeds(f"cd {DIST}; sha256sum ogee[-_]* | cmp - SHA256SUMS"):
-        sys.exit(f"test-release: {DIST} has no complete release; type: make release")
-    download()
-namespaces.isolate_in_scratch_folder(reap=True)
-namespaces.make_lan()
-run(f"""mkdir shared; tar xf {DIST}/*.tar.gz --strip-components 1 -C shared
-    cc -o shared/first {ROOT}/bindings/c/examples/first.c -Ishared/include -Lshared/lib -logee""")
-for name in sys.argv[2:] or CASES:
-    CASES[name]()
-    say(f"{name} passed")
