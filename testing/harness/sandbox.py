@@ -22,7 +22,7 @@ from .commands import run
 CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWPID, CLONE_NEWNET = 0x20000, 0x4000000, 0x20000000, 0x40000000
 PR_SET_PDEATHSIG = 1
 # How long an interrupted worker may take to clean up.
-GRACE_SECONDS = 120
+GRACE_SECONDS = 300
 libc = ctypes.CDLL(None, use_errno=True)
 
 

@@ -4,8 +4,8 @@ import contextlib
 import re
 import time
 
-import record
 from harness import MIB, Failure
+from soak import record
 
 # The guide promises that status is not OK after 15 s. No single fault may cost nearly a minute.
 WAIT_SHOWN_SECONDS, WAIT_SECONDS_MAX = 15, 60

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import fusepy
 
+from harness import ROOT
 from harness.commands import run
 from harness.daemons import Daemon
 from harness.waiting import wait_for
@@ -64,7 +65,8 @@ class Disk:
         stem = f"{host.name}-{name}"
         self.image, self.file = Path(f"{stem}.img"), Path(f"{stem}.fuse")
         run(f"truncate -s {mib}M {self.image}; {MKFS[file_system]} {self.image}; touch {self.file}")
-        self.drive = Daemon(stem, [sys.executable, "-B", __file__, self.image, self.file])
+        self.drive = Daemon(stem, [sys.executable, "-B", __file__, self.image, self.file],
+                            env={"PYTHONPATH": str(ROOT / "testing")})
         wait_for(f"the drive of {self}",
                  lambda: self.drive.check_running() or self.file.stat().st_size)
         run(f"mkdir {self.path}; mount -o loop {self.file} {self.path}")

@@ -11,8 +11,8 @@ import signal
 import time
 from collections import namedtuple
 
-from fleet import CONFLICT, POOLS, Shell
 from harness.faults import dropped
+from soak.fleet import CONFLICT, POOLS, Shell
 
 REBUILD_SECONDS = 900
 # Well below the 64 at which Ogee gives a disk up.

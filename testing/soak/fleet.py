@@ -7,23 +7,20 @@ import contextlib
 import itertools
 import json
 import math
-import os
 import re
 import signal
 import threading
 import time
 from pathlib import Path
 
-from libvirt import hosts
-from libvirt import images
-from drives import Disk
 from harness import MIB, TIMEOUT_SECONDS, Failure
 from harness.cluster import DISK_PORT
-from harness.commands import capture, run
+from harness.commands import run
 from harness.containers import Container
 from harness.debian import overlay
-from harness.namespaces import make_lan
 from harness.waiting import wait_for
+from libvirt import hosts, images
+from soak.drives import Disk
 
 NUMBERS = {**hosts.NUMBERS, "node2": 2, "node3": 3, "west": 31}
 # The file system of each pool's disk on each host. A pool has a replica on each of its disks.
@@ -152,10 +149,7 @@ class Fleet:
         self.changing, self.upgrades = threading.Lock(), 0
 
     def start(self, package):
-        # Debian 13's systemd needs cgroups of version 2, whatever this machine uses.
-        os.environ.update(SYSTEMD_NSPAWN_UNIFIED_HIERARCHY="1", SYSTEMD_SECCOMP="0")
-        run("mount -t tmpfs run /run; umount -l /sys/fs/cgroup; mount -t cgroup2 x /sys/fs/cgroup")
-        make_lan()
+        hosts.prepare_machine()
         run("mkdir share keys")
         layers = install(package)
         for name in sorted(NUMBERS, key=NUMBERS.get):
@@ -255,4 +249,3 @@ class Fleet:
         for disk in self.disks:
             disk.drive.send_signal(signal.SIGCONT)
         hosts.Rig.stop(self, logs)
-        capture(f"cp *.log {logs}")

@@ -6,18 +6,17 @@ They check their own data. Their volumes are encrypted, backed up and mirrored.
 import time
 from pathlib import Path
 
-from libvirt import images
-from libvirt import vms
 from harness import linux
 from harness.namespaces import SUBNET
+from libvirt import images, vms
 from nvme.rig import Disk
 from nvme.writer import Writer
-from users import PROTECTED, start_move
+from soak.users import PROTECTED, start_move
 
 OPTIONS = f"--encrypt fleet {PROTECTED}"
 
 
-def download():
+def download(_config):
     """Fills the caches, which needs the network."""
     images.host_system()
     images.kernel()

@@ -7,11 +7,11 @@ so the next steps meet them. No name is used twice.
 import itertools
 import time
 
-from faults import REBUILD_SECONDS
-from fleet import CONFLICT, DENIED, NOT_FOUND, POOLS, TENANTS
 from harness import MIB
-from record import folder_mib
-from volumes import CHUNK, WINDOW, Volume, compare, exported
+from soak.faults import REBUILD_SECONDS
+from soak.fleet import CONFLICT, DENIED, NOT_FOUND, POOLS, TENANTS
+from soak.record import folder_mib
+from soak.volumes import CHUNK, WINDOW, Volume, compare, exported
 
 # These bounds keep the tenants within the room that is left on the disks.
 VOLUMES_MAX, SNAPSHOTS_MAX, CHUNKS_MAX = 3, 2, 4

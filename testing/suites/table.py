@@ -228,7 +228,7 @@ SUITES = [
           [pytest("libvirt")], needs="root",
           install=packages("rig"), build="release", reads="docs/guide/quick-start.md"),
     Suite("soak", LONG, "the package as a small fleet, under users and faults for two hours",
-          ['{sudo} testing/soak/soak.py "$PACKAGE" {args}'],
+          [pytest("soak")],
           needs="root", install=packages("soak"), build="release"),
     Suite("fresh", LONG, "`make demo test test-system` as an ordinary user of a new Debian 13",
           ["scripts/try-fresh.sh {args}"], needs="root", install=packages("image")),

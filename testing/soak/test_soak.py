@@ -1,14 +1,10 @@
-#!/usr/bin/python3 -B
 """Runs the Debian package as a small fleet, under users and faults: docs/internals/soak.md."""
 
-import argparse
 import doctest
 import logging
 import os
 import random
 import shutil
-import signal
-import sys
 import threading
 import time
 import traceback
@@ -16,19 +12,12 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from harness import ROOT, Failure
+import pytest
 
-sys.path += [str(ROOT / "testing")]
-
-import checks
-import faults
-import guests
+from harness import Failure
 from libvirt import hosts
-import record
-import users
-import volumes
-from fleet import POOLS, TENANTS, Fleet
-from harness.namespaces import is_isolated, run_isolated, try_lock
+from soak import checks, faults, guests, record, users
+from soak.fleet import POOLS, TENANTS, Fleet
 
 MACHINES = {"vms": guests.Vms, "nvme": guests.NvmeHost}
 PARTS = ["faults", "upgrade", "tenants", *MACHINES]
@@ -45,18 +34,19 @@ def say(text):
     line = f"{time.strftime('%H:%M:%S')} {text}"
     logging.info("==== %s", text)
     print(f"{line}\n", end="", flush=True)
-    with open("../steps.log", "a") as log:
+    with open("steps.log", "a") as log:
         print(line, file=log)
 
 
 class Soak:
     """Each activity is a thread. The first failure in any of them ends the run."""
 
-    def __init__(self, args):
+    def __init__(self, args, package, logs):
+        self.package, self.logs = package, logs
         self.args, self.fleet = args, Fleet(args.slowness, self.command_failed)
         self.aged, self.tenants, self.machines = [], [], {}
         self.status = checks.StatusWatch(self.fleet, self.volumes)
-        self.recorder = record.Recorder(self.fleet, "../samples.csv")
+        self.recorder = record.Recorder(self.fleet, logs / "samples.csv")
         self.ended, self.failures = threading.Event(), []
         self.steps_over, self.io_over = threading.Event(), threading.Event()
         # For each load, how often it has gone on. For each step and fault, how often it has passed.
@@ -125,7 +115,7 @@ class Soak:
     def set_up(self):
         fleet = self.fleet
         self.begin("install the package on six hosts")
-        fleet.start(self.args.package)
+        fleet.start(self.package)
         for name, kind in MACHINES.items():
             if self.has(name):
                 self.begin(f"boot {name}")
@@ -257,6 +247,7 @@ class Soak:
             tenant.read_standby()
         for volume in self.volumes():
             volume.check()
+            volume.check_that_damage_is_noticed()
             volume.detach()
         self.status.wait_until_repaired()
         checks.scrub(self.fleet)
@@ -272,95 +263,67 @@ class Soak:
 
     def save_evidence(self):
         shell = getattr(self.fleet, "admin", None)
-        with open("../cluster.txt", "w") as file:
+        with open(self.logs / "cluster.txt", "w") as file:
             for line in EVIDENCE if shell else []:
                 done = shell.host.attempt(f"timeout 10 ogee {shell.options} {line}")
                 print(f"$ ogee {line}\n{done.stdout}{done.stderr}", file=file)
 
     def verdict(self):
-        """Prints what has run, and returns the exit code."""
+        """Prints what has run, and fails the test if anything went wrong."""
         counts = {**self.passed, **self.progress, "repeated commands": self.fleet.repeated_commands}
         say(", ".join(f"{name} {count:,}" for name, count in sorted(counts.items())))
         growing = os.path.exists(self.recorder.path) and record.report(
-            self.recorder.path, "../soak.svg")
+            self.recorder.path, self.logs / "soak.svg")
         missing = [it for it in STEPS + FAULTS if not self.passed[it]]
         is_long = self.args.minutes >= record.JUDGED_FROM_MINUTES and not self.args.once
         if self.failures:
-            say("\n".join(self.failures if self.args.keep_going else self.failures[:1]))
-        elif is_long and growing:
-            say(f"FAILED: still growing: {', '.join(growing)}")
-        else:
-            say(("passed" if is_long else "passed, but too short to judge growth")
-                + (f"; never ran: {', '.join(missing)}" if missing else ""))
-            return 0
-        return 1
+            pytest.fail("\n".join(self.failures if self.args.keep_going else self.failures[:1]),
+                        pytrace=False)
+        assert not (is_long and growing), f"still growing: {', '.join(growing)}"
+        say(("passed" if is_long else "passed, but too short to judge growth")
+            + (f"; never ran: {', '.join(missing)}" if missing else ""))
+
+    def run(self, story):
+        self.spawn("soak", story)
+        try:
+            self.ended.wait()
+        except KeyboardInterrupt:
+            self.failures.append(self.explain("soak", InterruptedError("stopped on request")))
+            self.ended.set()
+        if self.failures:
+            self.save_evidence()
+        self.verdict()
 
 
-def inside(args, logs):
-    os.chdir(logs / "fleet")
-    os.umask(0o022)
-    # Ctrl-C must not reach the hosts and their drives. The parent deletes `on` instead.
-    os.setsid()
-    logging.basicConfig(filename=logs / "commands.log", level=logging.INFO,
-                        format="%(asctime)s [%(threadName)s] %(message).3000s")
-    say(f"--seed {args.seed}; logs go to {logs}; for a shell on a host, type {logs}/on node1")
-    soak = Soak(args)
-    try:
-        soak.spawn("soak", soak.story)
-        while not soak.ended.wait(1):
-            if not (logs / "on").exists():
-                soak.failures.append(soak.explain("soak", InterruptedError("stopped on request")))
-                soak.ended.set()
-        if soak.failures:
-            soak.save_evidence()
-        code = soak.verdict()
-        if code and args.hold:
-            say(f"the fleet stays up until you type Ctrl-C or delete {logs}/on")
-            while (logs / "on").exists():
-                time.sleep(1)
-    finally:
-        soak.fleet.stop(logs)
-    # Other threads may still be in libnbd.
-    os._exit(code)
+@pytest.fixture
+def soak(pytestconfig, package, logs_folder):
+    names = PARTS + STEPS + FAULTS
+    assert set(pytestconfig.option.without) <= set(names), f"--without takes: {', '.join(names)}"
+    free = shutil.disk_usage(".").free
+    assert free >= FREE_GB * 10**9, f"it needs {FREE_GB} GB; name a folder with OGEE_TEST_DIR"
+    (logs_folder / "on").write_text(hosts.ENTER.format(folder=Path.cwd()))
+    (logs_folder / "on").chmod(0o755)
+    say(f"--seed {pytestconfig.option.seed}; for a shell on a host, run {logs_folder}/on node1")
+    soak = Soak(pytestconfig.option, package, logs_folder)
+    yield soak
+    soak.fleet.stop(logs_folder)
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    add, names = parser.add_argument, PARTS + STEPS + FAULTS
-    add("package", type=os.path.abspath, help="the Debian package of Ogee")
-    add("--minutes", type=int, default=120, help="without the set-up and the last checks")
-    add("--once", action="store_true", help="instead, run each step and each fault once")
-    add("--seed", type=int, default=random.randrange(10**6), help="of the steps and faults")
-    add("--fill", type=int, default=80, choices=range(86), metavar="PERCENT", help="of the disks")
-    add("--without", nargs="+", default=[], choices=names, metavar="NAME", help=", ".join(names))
-    add("--slowness", type=int, default=1, choices=range(1, 21), metavar="N",
-        help="for a slow build or machine: N times less IO, and N times as long to wait")
-    add("--dir", type=Path, default="/var/tmp/ogee-soak", help=f"needs {FREE_GB} GB")
-    add("--keep-going", action="store_true", help="repeat a failed command, and fail at the end")
-    add("--hold", action="store_true", help="keep the fleet running after a failure")
-    args = parser.parse_args()
-    logs = args.dir.resolve() / "last-run"
-    if is_isolated():
-        return inside(args, logs)
-    if os.geteuid() != 0 or not os.path.isfile(args.package):
-        parser.error("it needs root and a package; run: make test-all ONLY=soak")
-    if not try_lock(args.dir):
-        parser.error(f"another run uses {args.dir}; wait for its end")
-    if any(doctest.testmod(module).failed for module in (record, volumes)):
-        return 1
-    shutil.rmtree(logs, ignore_errors=True)
-    if shutil.disk_usage(args.dir).free < FREE_GB * 10**9:
-        parser.error(f"{args.dir} has less than {FREE_GB} GB free; name another with --dir")
-    (logs / "fleet").mkdir(parents=True)
-    guests.download()
-    (logs / "on").write_text(hosts.ENTER.format(folder=logs / "fleet"))
-    (logs / "on").chmod(0o755)
-    for number in signal.SIGINT, signal.SIGTERM:
-        signal.signal(number, lambda *_: (logs / "on").unlink(missing_ok=True))
-    code = run_isolated(reap=True, tied=False)
-    shutil.rmtree(logs / "fleet")
-    return code
+def test_the_examples_of_growth_are_judged_correctly():
+    results = doctest.testmod(record)
+    assert results.attempted and not results.failed
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def test_control_a_failure_in_any_thread_fails_the_run(pytestconfig, logs_folder):
+    """The run itself ends with another control, which changes a byte of each volume."""
+    def fail():
+        raise Failure("planted")
+
+    soak = Soak(pytestconfig.option, None, logs_folder)
+    with pytest.raises(pytest.fail.Exception, match="FAILED in load: Failure: planted"):
+        soak.run(lambda: soak.spawn("load", fail).join())
+
+
+@pytest.mark.rig(downloads=[guests.download])
+def test_the_fleet_survives_its_users_and_faults(soak):
+    soak.run(soak.story)
