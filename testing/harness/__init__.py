@@ -1,19 +1,22 @@
-"""What all Python tests share. It needs only the standard library.
+"""What all Python tests and benchmarks share. Only plugin.py needs pytest.
 
+    plugin      the pytest plugin: isolates tests, checks their logs, and provides fixtures
+    rig         describes how the tests of a folder are run
+    sandbox     forks a test into namespaces of its own
+    logs        finds panics and unexpected warnings in the daemons' logs
+    writer      the verifying writer for hosts; verify.c is the one for guests
     commands    runs a command to its end
     waiting     waits for a condition, and turns a hang into an error
     daemons     runs a process in the background, with a log
-    namespaces  isolates a test from the machine, and gives it a network
+    namespaces  gives a test a network of hosts, and isolates a benchmark
     faults      drops packets, hangs disks and starves processes
     debian      installs Debian into a folder
     linux       boots an emulated machine with one of Debian's kernels
     s3          starts MinIO with a locked bucket, and talks to it
     cli         runs `ogee`
     cluster     starts a cluster of plain processes
+    lan         starts such a cluster on hosts with network namespaces, and its guests
     containers  boots hosts as containers, under systemd
-
-Each folder of tests has a symbolic link to this package, so that its scripts run from any
-directory, and under sudo, without PYTHONPATH.
 """
 
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Isolates a test from the machine, and gives it a network of hosts. Needs root.
+"""Gives a test a network of hosts, and isolates a benchmark from the machine. Needs root.
 
 A script starts itself again in namespaces of its own. There it may use fixed addresses and ports,
 and no process or mount outlives it. Host number N is called nodeN, and has the address 10.0.0.N.

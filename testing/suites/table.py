@@ -128,6 +128,8 @@ SUITES = [
     Suite("operations", SYSTEM, "scenarios with several hosts: maintenance, faults, the console",
           [pytest("operations", "-v --durations 5 --numprocesses $((2 * $(nproc)))")],
           needs="root", install=ALL_DEPS, build="programs"),
+    Suite("csi-quick", SYSTEM, "the main calls of the CSI plugin, on two nodes with real kernels",
+          [pytest("csi", "-v")], needs="root", install=ALL_DEPS, build="programs"),
 
     Suite("lint", LONG, "rustfmt, clippy and rustdoc", ["make lint"]),
     Suite("deny", LONG, "licences, sources and advisories of the dependencies", ["make deny"]),
@@ -207,7 +209,7 @@ SUITES = [
           [pytest("libvirt")],
           needs="root hypervisor", install=packages("rig"), build="programs"),
     Suite("csi", LONG, "the CSI plugin under Kubernetes and Nomad",
-          ['vm-tests/csi/platforms.sh ~/.cache/ogee-csi "$OGEE_BIN"'], needs="root micromamba",
+          ["testing/csi/platforms.sh ~/.cache/ogee-csi " + pytest("csi")], needs="root micromamba",
           install=f"{ALL_DEPS} && {packages('image')}", build="libraries"),
     Suite("cinder", LONG, "the Cinder driver under Tempest, and with os-brick in guests",
           [pytest("openstack")],

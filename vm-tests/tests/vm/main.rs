@@ -4,7 +4,6 @@ mod bare_host;
 mod boot_and_survive;
 mod chunkserver_killed;
 mod clone_isolation;
-mod csi;
 mod domain_snapshot;
 mod harness_selftest;
 mod host_daemon;

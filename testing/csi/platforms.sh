@@ -1,8 +1,8 @@
 #!/bin/bash
-# `make test-all ONLY=csi`:  platforms.sh TOOLS OGEE
-# Unpacks Kubernetes and Nomad into the folder TOOLS, so that no service is installed, and runs
-# their tests. Needs Debian and micromamba, and uses sudo when not root.
-# OGEE_IMAGE may name the image of a release. Otherwise this packs one from the folder of OGEE.
+# Runs a command with Kubernetes, Nomad and Ogee's image at hand:  platforms.sh TOOLS COMMAND...
+# It unpacks them into the folder TOOLS, so that no service is installed. Needs Debian and
+# micromamba, and uses sudo when not root. OGEE_IMAGE may name the image of a release. Otherwise the
+# script packs one from the folder of OGEE_BIN.
 set -euo pipefail
 tools=$(realpath -m "$1")
 if [ ! -e "$tools/complete-with-helm" ]; then
@@ -19,12 +19,7 @@ as_root=()
 if [ -z "${OGEE_IMAGE:-}" ]; then
     "${as_root[@]}" rm -rf "$tools/dist"
     "${as_root[@]}" env PATH="$PATH" TRIAL=1 "$(dirname "$0")/../../scripts/pack.sh" \
-        "$(dirname "$2")" "$tools/dist" image
+        "$(dirname "$OGEE_BIN")" "$tools/dist" image
     OGEE_IMAGE=$(echo "$tools"/dist/*-image-*.tar)
 fi
-run() {
-    "${as_root[@]}" env PATH="$tools/conda/bin:$tools/usr/bin:$tools/usr/sbin:$PATH" \
-        "$(dirname "$0")/$1.py" "${@:2}"
-}
-for test in contract nomad enrollment; do run $test "$2"; done
-for test in image kubernetes; do run $test "$2" "$(realpath "$OGEE_IMAGE")"; done
+OGEE_IMAGE=$OGEE_IMAGE PATH=$tools/conda/bin:$tools/usr/bin:$tools/usr/sbin:$PATH exec "${@:2}"

@@ -1,22 +1,20 @@
-#!/usr/bin/python3 -B
-"""A mounted volume outlives the plugin's container and its image:  image.py OGEE IMAGE
+"""A mounted volume outlives the plugin's container and its image.
 
 runc starts the chart's containers on one node, without Kubernetes.
 """
 import json
 import os
-import sys
 from pathlib import Path
 
 import yaml
 
-from control_plane import CHART
+from csi.control_plane import CHART
+from csi.nodes import EXT4, IMAGE, TUNABLES, Node, Plugin, by_id, join, same
 from harness import MIB
 from harness.cluster import mds
 from harness.commands import run
 from harness.daemons import Daemon
 from harness.waiting import say, wait_for
-from nodes import EXT4, TUNABLES, Node, Plugin, by_id, join, main, same
 
 STAGING = "/var/lib/kubelet/staged"
 
@@ -67,8 +65,8 @@ def start_pod(node, image):
     return install
 
 
-def test():
-    run(f"mkdir oci; tar -xf '{sys.argv[2]}' -C oci; cp $(command -v runc) bin")
+def test_a_mounted_volume_outlives_the_image():
+    run(f"mkdir oci; tar -xf '{IMAGE}' -C oci; cp $(command -v runc) bin")
     operator = join("operator", "controller", "--tenant k8s")
     Daemon("logs/controller", f"ogee csi controller --endpoint csi.sock --tls-dir {operator}")
     controller = Plugin("unix:csi.sock")
@@ -111,6 +109,3 @@ def test():
     run(f"""umask 077; mkdir keys; echo {secrets['team']} >keys/team.key
         ogee export {by_id(volume)} v.raw --key-dir keys; e2fsck -fn v.raw""")
     same(run("debugfs -R 'cat log' v.raw").split(), ["alone", "upgraded"])
-
-
-main(test)

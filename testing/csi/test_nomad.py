@@ -1,16 +1,15 @@
-#!/usr/bin/python3 -B
-"""Nomad starts the controller and makes its calls:  nomad.py OGEE"""
+"""Nomad starts the controller and makes its calls."""
 import json
 import os
 from pathlib import Path
 
+from csi.nodes import join, same
 from harness import MIB
 from harness.cli import ogee
 from harness.cluster import mds
 from harness.commands import run, succeeds
 from harness.daemons import Daemon
 from harness.waiting import say, wait_for
-from nodes import join, main, same
 
 
 def create(name, mib, source=""):
@@ -34,7 +33,7 @@ def create(name, mib, source=""):
     return volume
 
 
-def test():
+def test_nomad_manages_volumes_and_snapshots():
     certificate = join("operator", "controller", "--tenant k8s")
     # Keep Nomad away from the machine's control groups.
     run("umount --recursive --lazy /sys/fs/cgroup || true; mount -t tmpfs memory /run")
@@ -83,6 +82,3 @@ def test():
         assert not succeeds(f"ogee volume info k8s/{name}")
     run(f"nomad volume snapshot delete ogee {snapshot['ID']}")
     same(ogee("snapshot ls"), [])
-
-
-main(test)

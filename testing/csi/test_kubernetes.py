@@ -1,5 +1,4 @@
-#!/usr/bin/python3 -B
-"""The chart on Kubernetes, with two nodes that have kernels of their own:  kubernetes.py OGEE IMAGE
+"""The chart on Kubernetes, with two nodes that have kernels of their own.
 
 No package has the sidecars, so this file makes their calls, and takes no snapshots. To run the real
 ones in the chart's pods, let OGEE_CSI_SIDECARS name a folder with:
@@ -10,7 +9,6 @@ ones in the chart's pods, let OGEE_CSI_SIDECARS name a folder with:
 import hashlib
 import json
 import os
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -19,13 +17,13 @@ from pathlib import Path
 import grpc
 import yaml
 
-from control_plane import API, CHART, apply, create_secret, get, resource, start_api_server
+from csi.control_plane import API, CHART, apply, create_secret, get, resource, start_api_server
+from csi.nodes import BLOCK, EXT4, HERE, IMAGE, TUNABLES, Node, Plugin, by_id, same
 from harness import MIB, ROOT
 from harness.cli import ogee
 from harness.commands import run, succeeds
 from harness.daemons import Daemon
 from harness.waiting import say, wait_for
-from nodes import BLOCK, EXT4, HERE, TUNABLES, Node, Plugin, by_id, main, same
 
 SIDECARS = os.environ.get("OGEE_CSI_SIDECARS")
 # Appends the next number to a file and to a device, and then reports it.
@@ -372,8 +370,8 @@ def scenario(n1, n2):
     registrar.stop(None)
 
 
-def test():
-    os.symlink(sys.argv[2], "ogee.tar")
+def test_a_pod_keeps_its_data_on_kubernetes():
+    os.symlink(IMAGE, "ogee.tar")
     pack_images()
     start_control_plane()
     run(f"cp '{HERE}/node-kubelet' bin")
@@ -384,6 +382,3 @@ def test():
         scenario(*nodes)
     finally:
         succeeds("kubectl get events,pods -A >logs/events.log")
-
-
-main(test)

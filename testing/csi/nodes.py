@@ -1,29 +1,23 @@
-"""A secure cluster, nodes with real kernels, and a CSI client, for the tests in this folder.
-
-A test runs in namespaces of its own. Its first argument is the program `ogee`.
-"""
-import contextlib
+"""Nodes with real kernels, and a CSI client."""
 import importlib
 import json
 import os
 import signal
 import socket
 import subprocess
-import sys
-import traceback
 from pathlib import Path
 
 import grpc
 
-from harness import ROOT, TIMEOUT_SECONDS
-from harness.cli import binary, ogee, use_binary
-from harness.cluster import dev_up
+from harness import TIMEOUT_SECONDS
+from harness.cli import ogee
 from harness.commands import run
 from harness.daemons import Daemon
-from harness.namespaces import interrupt_on, is_isolated, isolate_in_scratch_folder
-from harness.waiting import listens, say, wait_for
+from harness.waiting import listens, wait_for
 
 HERE = Path(__file__).resolve().parent
+# The archive of the OCI image, which platforms.sh provides.
+IMAGE = os.environ.get("OGEE_IMAGE")
 # For containers; node-init says why.
 TUNABLES = "glibc.cpu.hwcaps=-AVX512F,-AVX512VL"
 EXT4 = {"mount": {"fs_type": "ext4", "flags": ["noatime"]}, "mode": {"code": 1}}
@@ -146,42 +140,3 @@ class Node:
 
     def reconnect(self):
         run(f"nft delete table ip {self.name}")
-
-
-def main(test):
-    """Runs `test` in a scratch folder, with a cluster that has the tenant `k8s`."""
-    if not is_isolated():
-        use_binary(Path(sys.argv[1]).resolve())
-    isolate_in_scratch_folder()
-    interrupt_on(signal.SIGINT, signal.SIGTERM)
-    folder = os.getcwd()
-    sys.path.append(folder)
-    for name in list(os.environ):
-        if name.lower().endswith("_proxy"):
-            del os.environ[name]
-    os.environ.update(HOME=folder, PATH=f"{folder}/bin:{os.environ['PATH']}:/usr/sbin")
-    try:
-        run(f"""mkdir bin logs
-            '{ROOT}/scripts/copy-program.sh' '{binary()}' bin
-            cp '{HERE}/node-init' bin
-            ip link set lo up
-            mount -t tmpfs -o size=6G guests /dev/shm
-            protoc -I '{ROOT}/integrations/csi' --python_out . csi.proto
-            cc -O2 -shared -fPIC -Wl,-z,now -o xstate.so '{ROOT}/vm-tests/scripts/uml-xstate.c'""")
-        # A build may replace the original while the test runs.
-        use_binary("bin/ogee")
-        dev_up("ogee-dev", "--chunkservers", 3, "--mds", 1)
-        ogee("tenant set k8s --size 20G")
-        test()
-        same(run("grep -r --include '*.log' panicked . || true"), "")
-        say("passed")
-    except BaseException:
-        traceback.print_exc()
-        for node in Node.booted:
-            with contextlib.suppress(OSError):
-                node.attempt("tail -n 200 /run/ogee/nbd/*.log /var/log/pods/*/*/*.log "
-                             f">/run/logs/{node.name}-inside.log")
-        run("find ogee-dev -name '*.log' -exec cp --parents -t logs {} + || true")
-        os.rename("logs", f"{folder}-logs")
-        print(f"the logs are in {folder}-logs")
-        sys.exit(1)

@@ -1,5 +1,4 @@
-#!/usr/bin/python3 -B
-"""Nodes get their certificates through a real API server:  enrollment.py OGEE
+"""Nodes get their certificates through a real API server.
 
 No kubelet runs. The programs run here, with the arguments, tokens and rights of the chart's pods.
 """
@@ -8,12 +7,12 @@ import json
 import os
 from pathlib import Path
 
-from control_plane import API, CHART, apply, create_secret, get, resource, start_api_server
+from csi.control_plane import API, CHART, apply, create_secret, get, resource, start_api_server
+from csi.nodes import same
 from harness.cli import ogee
 from harness.commands import capture, run, succeeds
 from harness.daemons import Daemon
 from harness.waiting import say
-from nodes import main, same
 
 
 def account(folder, name, node=None):
@@ -54,7 +53,7 @@ def is_member(node):
     return succeeds(f"ogee volume ls --tls-dir {node}/tls")
 
 
-def test():
+def test_nodes_enroll_and_strangers_do_not():
     os.environ.update(API)
     start_api_server()
     create_secret()
@@ -107,6 +106,3 @@ def test():
     assert is_member("n1")
     ogee("access revoke csi_prod --with-invited")
     assert not is_member("n1")
-
-
-main(test)

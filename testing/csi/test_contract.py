@@ -1,19 +1,20 @@
-#!/usr/bin/python3 -B
-"""The CSI calls, against a secure cluster and two kernels:  contract.py OGEE [--quick | CASE...]"""
+"""The CSI calls, against a secure cluster and two kernels."""
 import os
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
+from csi.nodes import BLOCK, EXT4, MIGRATING, XFS, Node, Plugin, by_id, join, refused, same
 from harness import MIB
 from harness.cli import ogee
 from harness.cluster import mds, second_site
 from harness.commands import run, succeeds
 from harness.daemons import Daemon
 from harness.waiting import say, wait_for
-from nodes import BLOCK, EXT4, MIGRATING, XFS, Node, Plugin, by_id, join, main, refused, same
 
+quick = pytest.mark.rig(suites="csi csi-quick")
 controller = None
 FOR_MACHINES = {"liveMigration": "true"}
 
@@ -104,7 +105,49 @@ class Use:
         return self.node.run(f"dd if={self.file()} bs=4k count=1 iflag=direct").split("\n")[0]
 
 
-def volumes_and_snapshots():
+@pytest.fixture(scope="module", autouse=True)
+def started_controller(cluster):
+    global controller
+    operator = Path("secret")
+    operator.mkdir()
+    for name, text in ogee("csi secret prod --tenant k8s")["items"][0]["stringData"].items():
+        (operator / name).write_text(text)
+    run(f"openssl x509 -in secret/cert.pem -checkend {20 * 365 * 86400}")
+    assert not succeeds("ogee csi probe --endpoint csi.sock")
+    Daemon("logs/controller", f"ogee csi controller --endpoint csi.sock --tls-dir {operator}")
+    controller = Plugin("unix:csi.sock")
+    same(controller.GetPluginInfo().name, "csi.ogee")
+    run("ogee csi probe --endpoint csi.sock")
+    wide = join("host", "wide", "--all-volumes")
+    assert succeeds(f"ogee csi node --endpoint x --tls-dir {wide} 2>&1 | grep 'does not fit'")
+
+
+def check_that_nothing_is_mapped():
+    for node in Node.booted:
+        same(node.mappings(), [])
+        assert "/nbd1" not in node.run("cat /proc/self/mountinfo")
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    with ThreadPoolExecutor() as threads:
+        booted = list(threads.map(lambda number: start_plugin(Node(number, "512M")), (1, 2)))
+    yield booted
+    check_that_nothing_is_mapped()
+
+
+@pytest.fixture
+def n1(nodes):
+    return nodes[0]
+
+
+@pytest.fixture
+def n2(nodes):
+    return nodes[1]
+
+
+@quick
+def test_volumes_and_snapshots():
     c = controller
     volume = create("../größe @1", 8, parameters={"iops": "500"})
     same(ogee(f"volume info {by_id(volume)}")["limits"]["iops"]["rate"], 500)
@@ -173,7 +216,9 @@ def volumes_and_snapshots():
     c.DeleteVolume(id=clone)
 
 
-def access_modes():
+@pytest.mark.usefixtures("nodes")
+@quick
+def test_access_modes():
     c = controller
     assert "liveMigration" in refused("INVALID_ARGUMENT", create, "modes", 8, MIGRATING)
     for value in "false", "yes":
@@ -198,7 +243,8 @@ def access_modes():
         c.ControllerUnpublishVolume(volume=volume)
 
 
-def group_snapshots():
+@quick
+def test_group_snapshots():
     c = controller
     take, get, delete = (getattr(c, f"{verb}VolumeGroupSnapshot")
                          for verb in ("Create", "Get", "Delete"))
@@ -229,11 +275,29 @@ def group_snapshots():
     same(take(name="g", volumes=[a, b]).group, newer)
 
 
+@quick
+def test_control_a_leftover_mapping_and_a_lost_write_are_noticed(n1):
+    volume = create("control", 8)
+    ogee(f"snapshot create {by_id(volume)}@empty")
+    use = Use(n1, volume, BLOCK).up()
+    use.write("kept")
+    with pytest.raises(AssertionError):
+        check_that_nothing_is_mapped()
+    use.down()
+    ogee(f"rollback {by_id(volume)}@empty")
+    use = Use(n1, volume, BLOCK).up()
+    assert "kept" not in use.read(), "the read came from a cache"
+    use.down()
+    ogee(f"snapshot rm {by_id(volume)}@empty --now")
+    controller.DeleteVolume(id=volume)
+
+
 def first_bytes(volume):
     return run(f"ogee export {by_id(volume)} - | head -c 8 | tr -cd '[:print:]'")
 
 
-def an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_source(n1, _):
+@quick
+def test_an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_source(n1):
     use = Use(n1, create("xfs", 2048, EXT4), EXT4)
     # The format is far from its end when we see the marker.
     ogee(f"volume set {by_id(use.volume)} --write-iops 1")
@@ -253,7 +317,8 @@ def an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_sour
     run(f"ogee export {by_id(clone.volume)} xfs.raw && xfs_repair -n xfs.raw")
 
 
-def one_byte_of_data_prevents_a_format(n1, _):
+@quick
+def test_one_byte_of_data_prevents_a_format(n1):
     run("truncate -s 20M byte.raw && printf x >>byte.raw && truncate -s 32M byte.raw")
     ogee("image import byte.raw k8s/byte --format raw")
     use = Use(n1, ogee("volume info k8s/byte")["disk_id"], EXT4)
@@ -263,7 +328,7 @@ def one_byte_of_data_prevents_a_format(n1, _):
     run("ogee export k8s/byte - | cmp - byte.raw")
 
 
-def a_handle_reaches_the_restored_volume_that_has_adopted_it(n1, _):
+def test_a_handle_reaches_the_restored_volume_that_has_adopted_it(n1):
     repo = f"--repo file://{os.getcwd()}/repo"
     use = Use(n1, create("lost", 8), BLOCK).up()
     use.write("kept")
@@ -281,7 +346,7 @@ def a_handle_reaches_the_restored_volume_that_has_adopted_it(n1, _):
     twice(controller.DeleteVolume, id=use.volume)
 
 
-def a_handle_of_another_site_reaches_its_standby_only_after_a_promotion(n1, _):
+def test_a_handle_of_another_site_reaches_its_standby_only_after_a_promotion(n1):
     west = second_site("west")
     west("tenant set k8s")
     Path("far.raw").write_bytes(b"far\n".ljust(8 * MIB, b"\0"))
@@ -304,7 +369,7 @@ def a_handle_of_another_site_reaches_its_standby_only_after_a_promotion(n1, _):
     west("dev down")
 
 
-def data_that_cannot_be_read_prevents_a_format(n1, _):
+def test_data_that_cannot_be_read_prevents_a_format(n1):
     """Zeros replace the data on all replicas, so only its checksums show that there was any."""
     page = os.urandom(4096)
     Path("rot.raw").write_bytes(page * 256 + bytes(31 * MIB))
@@ -327,7 +392,8 @@ def data_that_cannot_be_read_prevents_a_format(n1, _):
     ogee("volume rm k8s/rot --now")
 
 
-def a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1, n2):
+@quick
+def test_a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1, n2):
     old = Use(n1, create("ext4", 32, EXT4), EXT4).up().up()
     refused("FAILED_PRECONDITION", Use, n2, old.volume, EXT4)
     refused("NOT_FOUND", n2.plugin.NodeStageVolume, staging="/run/x", **old.fields)
@@ -369,7 +435,8 @@ def a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1, n2):
     run(f"ogee export {by_id(old.volume)} ext4.raw && e2fsck -fn ext4.raw")
 
 
-def a_block_volume_migrates(n1, n2):
+@quick
+def test_a_block_volume_migrates(n1, n2):
     source = Use(n1, create("vm", 8, MIGRATING, parameters=FOR_MACHINES), MIGRATING).up().up()
     refused("INVALID_ARGUMENT", source.publish, read_only=True)
     source.grow(16)
@@ -393,7 +460,8 @@ def a_block_volume_migrates(n1, n2):
     target.down()
 
 
-def an_encrypted_volume_needs_its_secret_only_to_be_made_and_staged(n1, _):
+@quick
+def test_an_encrypted_volume_needs_its_secret_only_to_be_made_and_staged(n1):
     secret, parameters = {"team": "ab" * 32}, {"encryptionKey": "team"}
     refused("PERMISSION_DENIED", create, "secret", 16, parameters=parameters)
     refused("INVALID_ARGUMENT", create, "secret", 16, parameters=parameters, secrets=secret,
@@ -415,7 +483,7 @@ def an_encrypted_volume_needs_its_secret_only_to_be_made_and_staged(n1, _):
     assert not succeeds(f"grep -r {secret['team']} logs")
 
 
-def the_plugin_repairs_mappings_without_being_called(n1, n2):
+def test_the_plugin_repairs_mappings_without_being_called(n1, n2):
     source = Use(n1, create("repaired", 8, MIGRATING, parameters=FOR_MACHINES), MIGRATING).up()
     target = Use(n2, source.volume, MIGRATING).up()
     # A new supervisor goes on waiting.
@@ -447,7 +515,7 @@ def crashed_copy(node, name, capability, **fields):
     return copy
 
 
-def readers_on_two_nodes_find_what_was_only_in_the_journal(n1, n2):
+def test_readers_on_two_nodes_find_what_was_only_in_the_journal(n1, n2):
     secrets = {"readers": "ef" * 32}
     encrypted = {"parameters": {"encryptionKey": "readers"}, "secrets": secrets}
     for name, capability, fields in ("dirty-ext4", EXT4, encrypted), ("dirty-xfs", XFS, {}):
@@ -467,7 +535,7 @@ def readers_on_two_nodes_find_what_was_only_in_the_journal(n1, n2):
     same(ogee("volume info k8s/blank")["allocated_segments"], 0)
 
 
-def a_reader_that_has_missed_a_writer_reaches_no_new_pod(n1, n2):
+def test_a_reader_that_has_missed_a_writer_reaches_no_new_pod(n1, n2):
     volume = crashed_copy(n2, "missed", EXT4)
     reader = Use(n1, volume, reading(EXT4)).up()
     cached = f"head -n 1 {reader.file()}"
@@ -489,7 +557,7 @@ def a_reader_that_has_missed_a_writer_reaches_no_new_pod(n1, n2):
     reader.down()
 
 
-def a_raw_reader_outlives_its_plugin_but_not_a_writer_from_outside(n1, n2):
+def test_a_raw_reader_outlives_its_plugin_but_not_a_writer_from_outside(n1, n2):
     reader = Use(n1, create("raw", 8), reading(BLOCK)).up()
     twice(reader.publish, read_only=True)
     assert not n1.succeeds(reader.write_command("no"))
@@ -522,14 +590,14 @@ def damaged_ext4(name, damage):
         printf '{damage}\\nssv state 3\\n' | debugfs -w -f - image""")
 
 
-def a_reader_gets_harmless_damage_repaired(n1, _):
+def test_a_reader_gets_harmless_damage_repaired(n1):
     use = Use(n1, damaged_ext4("harmless", "sif file links_count 5"), reading(EXT4)).up()
     same(n1.run(f"stat -c %h {use.file()}"), "1")
     assert not n1.succeeds(use.write_command("no"))
     use.down()
 
 
-def serious_damage_waits_for_a_person(n1, _):
+def test_serious_damage_waits_for_a_person(n1):
     xfs = """truncate -s 300M image
         printf 'x\\n0 0\\nd--755 0 0\\nfile ---644 0 0 tree/file\\n$\\n' >p
         mkfs.xfs -q -p p image; xfs_db -x -c 'agi 0' -c 'write -d magicnum 0' image"""
@@ -546,7 +614,7 @@ def serious_damage_waits_for_a_person(n1, _):
         use.down()
 
 
-def a_group_snapshot_keeps_the_order_of_writes(n1, _):
+def test_a_group_snapshot_keeps_the_order_of_writes(n1):
     uses = [Use(n1, create(name, 8), BLOCK).up() for name in ("log", "table")]
     writes = "; ".join(use.write_command("$n") for use in uses)
     n1.run(f"n=0; {writes}")
@@ -565,7 +633,7 @@ def a_group_snapshot_keeps_the_order_of_writes(n1, _):
         use.down()
 
 
-def a_probe_fails_for_a_fault_of_the_node_but_not_of_the_cluster(n1, _):
+def test_a_probe_fails_for_a_fault_of_the_node_but_not_of_the_cluster(n1):
     Daemon("logs/lonely", "ogee csi controller --endpoint lonely.sock --tls-dir secret "
            "--mds 127.0.0.1:1")
     Plugin("unix:lonely.sock").Probe()
@@ -581,7 +649,7 @@ def a_probe_fails_for_a_fault_of_the_node_but_not_of_the_cluster(n1, _):
     n1.plugin.Probe()
 
 
-def a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
+def test_a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
     dead = Use(n2, create("vm2", 8, MIGRATING, parameters=FOR_MACHINES), MIGRATING).up()
     dead.write("last")
     n2.cut_power()
@@ -591,57 +659,3 @@ def a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
     dead.evict()
     same(new.up().read(), "last")
     new.down()
-
-
-def test():
-    global controller
-    operator = Path("secret")
-    operator.mkdir()
-    for name, text in ogee("csi secret prod --tenant k8s")["items"][0]["stringData"].items():
-        (operator / name).write_text(text)
-    run(f"openssl x509 -in secret/cert.pem -checkend {20 * 365 * 86400}")
-    assert not succeeds("ogee csi probe --endpoint csi.sock")
-    Daemon("logs/controller", f"ogee csi controller --endpoint csi.sock --tls-dir {operator}")
-    controller = Plugin("unix:csi.sock")
-    same(controller.GetPluginInfo().name, "csi.ogee")
-    run("ogee csi probe --endpoint csi.sock")
-    wide = join("host", "wide", "--all-volumes")
-    assert succeeds(f"ogee csi node --endpoint x --tls-dir {wide} 2>&1 | grep 'does not fit'")
-    say("volumes and snapshots")
-    with ThreadPoolExecutor() as threads:
-        booting = threads.map(lambda number: start_plugin(Node(number, "512M")), (1, 2))
-        volumes_and_snapshots()
-        group_snapshots()
-        nodes = list(booting)
-    access_modes()
-    quick = [
-        an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its_source,
-        one_byte_of_data_prevents_a_format,
-        a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off,
-        a_block_volume_migrates,
-        an_encrypted_volume_needs_its_secret_only_to_be_made_and_staged,
-    ]
-    slow = [
-        a_handle_reaches_the_restored_volume_that_has_adopted_it,
-        a_handle_of_another_site_reaches_its_standby_only_after_a_promotion,
-        data_that_cannot_be_read_prevents_a_format,
-        the_plugin_repairs_mappings_without_being_called,
-        readers_on_two_nodes_find_what_was_only_in_the_journal,
-        a_reader_that_has_missed_a_writer_reaches_no_new_pod,
-        a_raw_reader_outlives_its_plugin_but_not_a_writer_from_outside,
-        a_reader_gets_harmless_damage_repaired,
-        serious_damage_waits_for_a_person,
-        a_group_snapshot_keeps_the_order_of_writes,
-        a_probe_fails_for_a_fault_of_the_node_but_not_of_the_cluster,
-        a_machine_starts_elsewhere_once_its_dead_node_is_fenced,
-    ]
-    cases = {case.__name__: case for case in quick + slow}
-    for case in quick if "--quick" in sys.argv else [cases[name] for name in sys.argv[2:] or cases]:
-        say(case.__name__.replace("_", " "))
-        case(*nodes)
-    for node in Node.booted:
-        same(node.mappings(), [])
-        assert "/nbd1" not in node.run("cat /proc/self/mountinfo")
-
-
-main(test)
