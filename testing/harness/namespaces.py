@@ -23,15 +23,14 @@ def is_isolated():
     return ISOLATED_VARIABLE in os.environ
 
 
-def run_isolated(*arguments, cwd=None, own_network=True, reap=False, tied=True):
+def run_isolated(*arguments, cwd=None, reap=False):
     """Runs this script again in new namespaces, with more arguments. Returns its exit code.
 
     With `reap`, a shell is the first process, and collects the orphans that end.
-    With `tied`, the end of this process kills everything inside.
+    Everything inside is killed when this process exits.
     """
-    command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--kill-child"] if tied else ["unshare"]
-    command += ["--pid", "--fork", "--mount-proc", "--uts"]
-    command += ["--net"] if own_network else []
+    command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--kill-child"]
+    command += ["--pid", "--fork", "--mount-proc", "--uts", "--net"]
     command += ["sh", "-c", '"$@"; exit $?', "sh"] if reap else []
     command += [sys.executable, "-B", os.path.abspath(sys.argv[0]), *sys.argv[1:], *arguments]
     return subprocess.run(command, cwd=cwd, env=os.environ | {ISOLATED_VARIABLE: "1"}).returncode
