@@ -152,6 +152,10 @@ class Fields:
     def skip_minio(self):
         return "" if has_minio() else "-- --skip minio"
 
+    @property
+    def deselect_minio(self):
+        return "" if has_minio() else "-k 'not minio'"
+
 
 class ArgsOr:
     """Makes the field {args_or:DEFAULT} the user's ARGS, or else the default."""

@@ -10,6 +10,8 @@ A step is a line of shell, or a `Nextest`. In a line, main.py fills in these fie
     {target}    the build folder
     {args}      the user's ARGS; {args_or:WORDS} has a default
 
+The class Fields in main.py has the few others.
+
 Steps find the program under test in $OGEE_BIN, a release in $DIST, and its package in $PACKAGE.
 """
 
@@ -137,8 +139,8 @@ SUITES = [
           ["{cargo} build {dev} --lib --bins --examples", Nextest()],
           needs="root", install=ALL_DEPS, build="compilers"),
     Suite("operations-long", LONG, "a first year of maintenance; a small site after ransomware",
-          [pytest("operations", "-v --numprocesses 2")],
-          needs="root minio", install=ALL_DEPS, build="programs"),
+          [pytest("operations", "-v --numprocesses 2 {deselect_minio}")],
+          needs="root", install=ALL_DEPS, build="programs", wants_minio=True),
     Suite("sim", LONG, "2,000 seeds of the simulation, each with its own mix of features",
           ["{cargo} test {dev} --test sim -- --jobs $(nproc) "
            "{args_or:--seeds 2000 --profile mixed}"],
