@@ -46,6 +46,9 @@ pub struct AttachOptions {
     /// The tenure's last known epoch, or 0. By it the MDS knows a late request, and after a
     /// recovery the tenure. A resume then also restores the volume's boot epoch from `boot`.
     pub last_epoch: AttachEpoch,
+    /// For the worker of a mirror. The MDS refuses (`fenced`) the open unless `tenure` identifies a
+    /// sync that is still running, so that a late worker cannot write to a promoted volume.
+    pub for_mirror: bool,
 }
 
 /// Why a volume could not be opened.

@@ -135,6 +135,7 @@ impl OpenedVolume {
                 migrations: options.migrations,
                 last_epoch: options.last_epoch.0,
                 resume: mode == OpenMode::Resume,
+                for_mirror: options.for_mirror,
                 client: cluster.0.client,
                 description: cluster.0.config.description.clone(),
                 reads_backups: cluster.0.config.backups.is_some(),

@@ -67,6 +67,7 @@ impl Tenure {
             boot,
             migrations: self.migrations,
             last_epoch: self.epoch,
+            for_mirror: false,
         }
     }
 

@@ -165,6 +165,9 @@ impl Attaches {
     ) -> Result<AttachWay> {
         let boot = r.boot_epoch.map(AttachEpoch);
         let (volume, row) = self.core.read(|tx| which.find_to_attach(tx))?;
+        if r.for_mirror {
+            self.core.read(|tx| mirrors::require_running_sync(tx, volume, applicant.tenure))?;
+        }
         self.core.read(|tx| mirrors::require_writable(tx, volume, Some(applicant.tenure)))?;
         // A client's first request names no key. That must not cost an entry of the log.
         self.core.read(|tx| encryption::require(tx, volume, r.data_key))?;
@@ -177,6 +180,9 @@ impl Attaches {
             && self.clients.is_connected(volume, own.epoch)
         {
             return Err(CommandRefusal::MaybeAttached { by: own.holder() }.into());
+        }
+        if r.for_mirror {
+            return Ok(AttachWay::MirrorSync);
         }
         if r.take_over {
             return Ok(AttachWay::TakeOver);

@@ -1,7 +1,7 @@
 //! Attaching for writing: the epochs that fence older writers, and segment placement on first
 //! write.
 //!
-//! `docs/internals/ownership.md` explains the three ways to attach, and who may use which.
+//! `docs/internals/ownership.md` explains the ways to attach, and who may use which.
 //!
 //! Invariants: each epoch is issued once and is higher than all earlier ones (INV). Only the
 //! current epoch may place segments. If an attach ends without a detach, or its client abandoned
@@ -55,6 +55,9 @@ pub enum AttachWay {
         boot: Option<AttachEpoch>,
     },
     TakeOver,
+    /// For the worker that writes a mirror sync into a secondary. An ordinary open would also
+    /// succeed after a promotion, and the worker would then overwrite the new primary.
+    MirrorSync,
 }
 
 /// Attaches a volume for writing. Fails with `InUse` if it has another owner, and with `Attached`
@@ -126,6 +129,10 @@ fn begin_tenure(
             migration::refuse(volume)?;
             volume.boot = epoch;
             attached.as_ref().is_none_or(|other| Some(other.epoch) == ends)
+        }
+        AttachWay::MirrorSync => {
+            volume.boot = epoch;
+            attached.is_none()
         }
         AttachWay::Resume { last, boot } => {
             volume.boot = boot.filter(|boot| *boot <= last).unwrap_or(volume.boot);

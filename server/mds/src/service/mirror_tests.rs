@@ -7,9 +7,11 @@ use crate::call::error::Result;
 use ogee_common::id::{AttachEpoch, CopysetId, PeerId, SegmentIndex, VolumeId};
 use ogee_common::{clock, sim};
 use ogee_disk::meta::{Durability, MemStore, MetaStore as _};
+use ogee_mds_machine::attach::{Applicant, AttachWay};
 use ogee_mds_machine::bench::{Bench, GIB, set_tenant};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::mirrors::{self, MirrorRow};
+use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::peers::{Pairing, PeerCommand, PeerKeysRow, PeerRow};
 use ogee_mds_machine::row::{ClusterRow, LayerRow, SnapshotRow, TaskTodoRow, VolumeRow};
 use ogee_mds_machine::salvage::SalvageCommand;
@@ -333,6 +335,32 @@ async fn nobody_sees_a_half_copied_round_and_a_forced_promotion_drops_it() {
     let [old, new] = [a.stat("vms/y").await, b.stat("vms/y").await];
     assert_eq!((new.disk(), new.owner), (old.disk(), old.owner));
     assert_eq!(b.stat("rehearsal/vms/y").await.origin, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_worker_cannot_attach_a_volume_that_has_become_writable() {
+    for action in [Promote, Stop] {
+        let (a, b) = sites(&["vms/x"]).await;
+        b.pull(&a).await;
+        let tenure = b.begin_next(&a).await.tenure;
+        let request = message!(AttachVolumeRequest {
+            path: "vms/x".into(),
+            client: 1,
+            tenure,
+            for_mirror: true
+        });
+        b.mds.attaches.attach_volume(None, request.clone()).await.unwrap();
+        b.act(action, "vms/x", true).await.unwrap();
+        let late = b.mds.attaches.attach_volume(None, request).await;
+        assert_eq!(late.unwrap_err().kind(), Fenced);
+        // The leader may also have checked the request just before the volume became writable.
+        let volume = VolumeSelector::Path("vms/x".into());
+        let applicant = Applicant { tenure, ..ogee_mds_machine::bench::tool(1) };
+        let late = b.run(Command::AttachVolume { volume, applicant, way: AttachWay::MirrorSync });
+        assert_eq!(late.await.unwrap_err().kind(), Fenced);
+        // Nothing else would have stopped the worker.
+        b.attach("vms/x", tenure).await.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]

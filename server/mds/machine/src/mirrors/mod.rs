@@ -29,6 +29,7 @@ pub use refusal::MirrorRefusal;
 pub use rows::*;
 
 use crate::access::SharedRow;
+use crate::attach::AttachWay;
 use crate::command::{Command, CommandOutcome};
 use crate::peers::PeerRow;
 use crate::row::{LayerRow, ParentRef, SnapshotRow, TemporaryRow, VolumeRow};
@@ -305,13 +306,22 @@ pub fn is_pinned(tx: &Tx<'_>, volume: VolumeId, id: VolumeSnapshotId) -> Step<bo
     Ok(tx.has_under::<TemplateRow>(&id)?)
 }
 
+fn is_running_sync(tx: &Tx<'_>, row: &MirrorRow, tenure: u64) -> Step<bool> {
+    Ok(row.tenure() == Some(tenure) && tx.has::<OpenRoundRow>(&tenure)?)
+}
+
+/// Fails with `Fenced` unless `tenure` identifies the sync that is now writing to this secondary.
+pub fn require_running_sync(tx: &Tx<'_>, id: VolumeId, tenure: u64) -> Step<()> {
+    match tx.get::<MirrorRow>(&id)? {
+        Some(row) if is_running_sync(tx, &row, tenure)? => Ok(()),
+        _ => Err(MirrorRefusal::Fenced.into()),
+    }
+}
+
 /// Fails with `InUse` if the volume is demoted or a standby, unless `tenure` is that of its round.
 pub fn require_writable(tx: &Tx<'_>, id: VolumeId, tenure: Option<u64>) -> Step<()> {
     let Some(row) = tx.get::<MirrorRow>(&id)? else { return Ok(()) };
-    let is_worker = match row.tenure() {
-        Some(own) => tenure == Some(own) && tx.has::<OpenRoundRow>(&own)?,
-        None => false,
-    };
+    let is_worker = tenure.map_or(Ok(false), |tenure| is_running_sync(tx, &row, tenure))?;
     match row.role {
         MirrorRole::Demoted => Err(MirrorRefusal::IsDemoted { path: path_of(tx, id)? }.into()),
         MirrorRole::Standby if !is_worker => {
@@ -343,6 +353,9 @@ pub(crate) fn admit(tx: &Tx<'_>, command: &Command) -> Step<()> {
         Command::ReplaceContent(wanted) => {
             require_writable(tx, wanted.volume, None)?;
             require_writable(tx, wanted.source, None)
+        }
+        Command::AttachVolume { volume, applicant, way: AttachWay::MirrorSync } => {
+            require_running_sync(tx, volume.find_to_attach(tx)?.0, applicant.tenure)
         }
         Command::AttachVolume { volume, applicant, .. } => {
             require_writable(tx, volume.find_to_attach(tx)?.0, Some(applicant.tenure))
