@@ -389,3 +389,19 @@ pub fn remove(tx: &mut Tx<'_>, name: &String, now_unix_ms: u64) -> Step<()> {
     tx.put(name, &FormerTenantRow { removed_unix_ms: now_unix_ms });
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_trash_may_hold_exactly_its_allowance() {
+        let quota = Quota { bytes: Some(100), volumes: Some(1), ..Quota::default() };
+        let is_over = |bytes, items| {
+            let trash = TrashUsage { bytes, items };
+            TenantRow { quota, trash, ..TenantRow::default() }.trash_excess().is_some()
+        };
+        let items = 1 + SPARE_ROWS;
+        assert!(!is_over(100, items) && is_over(101, items) && is_over(100, items + 1));
+    }
+}

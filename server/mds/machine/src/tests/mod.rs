@@ -13,6 +13,7 @@ mod groups;
 mod holds;
 mod host_groups;
 mod life_cycle;
+mod mirrors;
 mod moves;
 mod nodes;
 mod nvme;

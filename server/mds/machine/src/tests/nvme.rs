@@ -11,8 +11,10 @@ use crate::refusal::CommandRefusal;
 use crate::row::{Consistency, Row as _};
 use crate::salvage::SalvageCommand;
 use crate::trash::TrashCommand;
+use crate::tx::Tx;
 use ogee_common::id::{CopysetId, NvmeExportId, NvmeGatewayId, VolumeId, VolumeSnapshotId};
 use ogee_common::nvme::ChapSecrets;
+use ogee_disk::meta::{Durability, MetaStore};
 use ogee_proto::MdsErrorKind;
 
 const EXPORT: NvmeExportId = NvmeExportId(1);
@@ -268,6 +270,70 @@ fn paths_follow_the_rights_of_gateways() {
     b.run(Command::Access(AccessCommand::Revoke { name: "g".into() })).unwrap();
     assert_eq!((paths(&b), export(&b).owner), (vec![4], None));
     assert!(resume(&mut b, 70).is_err());
+}
+
+#[test]
+fn a_gateway_that_returns_with_fewer_rights_loses_its_paths() {
+    let mut b = exported();
+    let row = gateway("g", "host:g");
+    run(&mut b, NvmeCommand::Register { instead_of: row.incarnation, row }).unwrap();
+    assert_eq!((export(&b).paths.len(), export(&b).owner), (0, None));
+}
+
+fn pin(gateways: impl IntoIterator<Item = u64>) -> NvmeCommand {
+    let gateways = gateways.into_iter().map(NvmeGatewayId).collect();
+    NvmeCommand::Change(EXPORT, NvmeChange { gateways, ..Default::default() })
+}
+
+#[test]
+fn the_advice_to_assign_a_volume_is_given_only_where_it_helps() {
+    let mut b = exported();
+    run(&mut b, register("h", "host:h")).unwrap();
+    let advice = |b: &mut Bench| run(b, pin([2])).unwrap_err().to_string();
+    assert!(advice(&mut b).ends_with("ogee volume assign v h"));
+    b.run(Command::Access(AccessCommand::Revoke { name: "h".into() })).unwrap();
+    assert!(advice(&mut b).ends_with("ogee nvme gateways"));
+}
+
+#[test]
+fn an_export_takes_exactly_its_limits_of_gateways_and_hosts() {
+    let mut b = exported();
+    for n in 0..PATHS_MAX {
+        run(&mut b, register(&n.to_string(), "admin:a")).unwrap();
+    }
+    run(&mut b, pin(1..=PATHS_MAX as u64)).unwrap();
+    assert_eq!(
+        run(&mut b, pin(1..=PATHS_MAX as u64 + 1)),
+        Err(CommandRefusal::Nvme(NvmeRefusal::TooManyPaths))
+    );
+    let mut add = |n| {
+        let change = NvmeChange { shared: Some(true), ..allow(&format!("nqn.{n}")) };
+        run(&mut b, NvmeCommand::Change(EXPORT, change))
+    };
+    (1..HOSTS_MAX).try_for_each(&mut add).unwrap();
+    assert_eq!(add(HOSTS_MAX), Err(CommandRefusal::Nvme(NvmeRefusal::TooManyHosts)));
+}
+
+#[test]
+fn a_salvage_spares_the_export_of_a_snapshot_without_data_in_its_copysets() {
+    let mut b = exported();
+    let volume = b.create("empty", GIB).unwrap().id;
+    let snapshot = b.ready_snapshot("empty", Some("s"));
+    let NvmeCommand::Create(new, hosts) = create(Some(snapshot)) else { unreachable!() };
+    run(&mut b, NvmeCommand::Create(NewNvmeExport { volume, ..new }, hosts)).unwrap();
+    b.run(salvage()).unwrap();
+    assert_eq!(Vec::from_iter(b.shared.nvme().exports.values().map(|row| row.volume)), [volume]);
+}
+
+#[test]
+fn after_a_recovery_an_export_changes_only_if_all_its_hosts_are_named_again() {
+    let mut b = exported();
+    let mut tx = Tx::new(&*b.store);
+    after_recovery(&mut tx, |_| false).unwrap();
+    b.store.write(tx.into_batch(), Durability::Deferred).unwrap();
+    assert_eq!(run(&mut b, pin([1])), Err(CommandRefusal::Nvme(NvmeRefusal::InDoubt("v".into()))));
+    run(&mut b, NvmeCommand::Change(EXPORT, allow("nqn.b"))).unwrap();
+    assert_eq!(Vec::from_iter(export(&b).hosts.keys().map(ToString::to_string)), ["nqn.b"]);
 }
 
 fn secrets() -> ChapSecrets {

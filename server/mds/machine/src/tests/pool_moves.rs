@@ -1,6 +1,7 @@
 //! The rules of moves between pools. `oracle` checks what they do to the data.
 
-use crate::bench::{Bench, GIB, MoveWorker, open, set_tenant};
+use crate::attach::{Applicant, AttachWay};
+use crate::bench::{Bench, GIB, MoveWorker, open, set_tenant, tool};
 use crate::command::{Command, Envelope};
 use crate::mirrors::{MirrorCommand, MirrorPolicyRow, MirrorTerms};
 use crate::namespace::VolumeSelector;
@@ -9,7 +10,7 @@ use crate::pool_moves::switch::Finish;
 use crate::pool_moves::{self, PoolMoveCommand, PoolMoveRefusal};
 use crate::pools::PoolCommand;
 use crate::refusal::CommandRefusal;
-use crate::row::{Consistency, FilledRow, LayerRow, ServiceTaskState, VolumeRow};
+use crate::row::{Consistency, FilledRow, LayerRow, ServiceTaskState, VolumeOptionsRow, VolumeRow};
 use crate::salvage::SalvageCommand;
 use crate::service_tasks::{self, ServiceTaskHolder};
 use crate::snapshots::{self, NewSnapshot};
@@ -246,6 +247,39 @@ fn a_move_fails_if_a_mirror_pins_a_snapshot_that_the_move_has_skipped() {
         b.run(Command::Mirror(Box::new(pin))).expect("pinned");
         assert_eq!(state(&b, &worker) == ServiceTaskState::Failed, is_skipped);
     }
+}
+
+#[test]
+fn the_target_inherits_nothing_of_a_migrating_guest() {
+    let (mut b, _) = two_pools();
+    let volume = VolumeId(1);
+    let applicant = Applicant { migrations: 3, ..tool(7) };
+    let way = AttachWay::TakeOver;
+    b.run(Command::AttachVolume { volume: VolumeSelector::Number(volume), applicant, way })
+        .expect("attached");
+    b.run(Command::BeginMigration { volume, to: tool(8), boot: None, replaces: None })
+        .expect("begun");
+    MoveWorker::start(&mut b, "t/a", "q");
+    let target: VolumeRow = b.read(|tx| Ok(tx.expect(&VolumeId(2))?));
+    assert_eq!((target.attached, target.migration, target.migrations), (None, None, 0));
+}
+
+#[test]
+fn the_target_has_the_sector_size_and_the_current_key_of_its_volume() {
+    let mut b = Bench::with_pool(1);
+    let with_key = |fingerprint| VolumeOptionsRow {
+        sector_bytes: 4096,
+        key: Some(super::encryption::wrapped(1, fingerprint)),
+        ..Default::default()
+    };
+    super::options::create_with(&mut b, "a", with_key(1));
+    b.add_second_pool(1);
+    MoveWorker::start(&mut b, "a", "q");
+    let of_target = |b: &Bench| b.read(|tx| crate::options::of(tx, VolumeId(2)));
+    assert_eq!(of_target(&b), with_key(1));
+    let key = with_key(2).key.expect("a key");
+    b.run(Command::Rekey { volume: VolumeId(1), key, keep_ms: None }).expect("rekeyed");
+    assert_eq!(of_target(&b), with_key(2));
 }
 
 #[test]
