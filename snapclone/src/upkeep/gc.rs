@@ -467,3 +467,17 @@ fn lost(id: BackupId) -> RepoError {
         ran, try again; otherwise check the storage: ogee backup verify";
     RepoError::new(RepoErrorKind::Unavailable, "collect", format!("backup {id}"), why)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobody_is_told_to_remove_a_damaged_backup_that_is_removed_already() {
+        let advice = |is_removed| {
+            let cause = RepoError::new(RepoErrorKind::Corrupt, "read", "a leaf", "bad checksum");
+            unreadable(BackupId(1), is_removed, cause).why
+        };
+        assert!(advice(false).contains("ogee backup rm") && advice(true).contains("--trust"));
+    }
+}

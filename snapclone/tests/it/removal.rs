@@ -8,7 +8,7 @@ use ogee_snapclone::{
     export_guarded,
 };
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::slice;
 use std::task::Poll;
@@ -212,6 +212,99 @@ async fn forged_copies_records_and_releases_cost_no_backup() {
     fs::File::open(&blocks).and_then(|empty| empty.set_modified(UNIX_EPOCH)).expect("dated");
     collect(&repo, HOUR).await.expect("collected");
     assert!(!blocks.exists(), "empty folders would pile up");
+}
+
+/// Writes an object that is older than any grace period.
+fn plant(folder: &Path, key: &str) -> PathBuf {
+    let path = folder.join(key);
+    fs::create_dir_all(path.parent().expect("a folder")).expect("made");
+    fs::File::create(&path).and_then(|file| file.set_modified(UNIX_EPOCH)).expect("written");
+    path
+}
+
+#[tokio::test]
+async fn a_collection_deletes_stray_links_and_files_but_no_tombstone_or_damage_mark() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let repo = repository(folder.path()).await;
+    let key = back_up(&repo, source(1, "s")).await.key();
+    repo.mark_damaged(&key).await;
+    let (mark, _) = support::files(&folder.path().join("damaged")).remove(0);
+    fs::File::open(&mark).and_then(|file| file.set_modified(UNIX_EPOCH)).expect("dated");
+    // The tombstone of an abandoned run is all that keeps the run from publishing.
+    let abandoned = BackupKey { id: BackupId(9), ..key };
+    plant(folder.path(), &format!("runs/{}/{abandoned}", key.disk));
+    assert_eq!(collect(&repo, HOUR).await.expect("collected").runs_given_up, 1);
+    let tombstone = folder.path().join(format!("index/{}", abandoned.id));
+
+    let misdated = BackupKey { snapshot_unix_ms: 5, ..key };
+    let strays = [format!("catalog/all/{misdated}"), format!("catalog/all/{abandoned}")];
+    let strays = strays.map(|link| plant(folder.path(), &link));
+    plant(folder.path(), "tmp/0123456789abcdef");
+    assert_eq!(collect(&repo, HOUR).await.expect("collected").temporary, 1);
+    assert_eq!(strays.map(|link| link.exists()), [false, false]);
+
+    plant(folder.path(), &format!("removed/{}", abandoned.id));
+    collect(&repo, HOUR).await.expect("collected");
+    assert!(tombstone.exists() && mark.exists());
+}
+
+/// Deletes a backup's index, or the copy of a removed and pinned one, after each step of a
+/// collection in turn. Returns how often the collection has noticed that.
+async fn collections_that_miss_an_object(is_copy: bool) -> usize {
+    let mut noticed = 0;
+    for steps in 0.. {
+        let folder = tempfile::tempdir().expect("a folder");
+        let repo = repository(folder.path()).await;
+        let id = back_up(&repo, source(1, "s")).await.id;
+        if is_copy {
+            repo.pin(id, &[1; 16]).await.expect("pinned");
+            repo.remove(id).await.expect("removed");
+        }
+        let mut collection = pin!(collect(&repo, HOUR));
+        for _ in 0..steps {
+            // While the IO thread is held, a poll cannot get past the next file operation.
+            let (hold, released) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || released.recv());
+            if std::future::poll_fn(|cx| Poll::Ready(collection.as_mut().poll(cx))).await.is_ready()
+            {
+                return noticed;
+            }
+            drop(hold);
+            support::finish_io().await;
+        }
+        let prefix = if is_copy { "removed" } else { "index" };
+        fs::remove_file(folder.path().join(format!("{prefix}/{id}"))).expect("deleted");
+        if let Err(error) = collection.await {
+            assert_eq!(error.kind, RepoErrorKind::Unavailable, "{error:?}");
+            assert_ne!(support::files(&folder.path().join("blocks")), []);
+            noticed += 1;
+        }
+    }
+    unreachable!("a collection ends")
+}
+
+#[test]
+fn a_collection_stops_if_an_object_that_it_has_listed_disappears() {
+    support::with_ordered_io(async {
+        for is_copy in [false, true] {
+            assert_ne!(Box::pin(collections_that_miss_an_object(is_copy)).await, 0, "{is_copy}");
+        }
+    });
+}
+
+#[tokio::test]
+async fn a_collection_of_a_healthy_repository_reads_each_index_and_leaf_once() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let backend = Backend::directory(folder.path());
+    let repo = open(backend.clone(), None).await.expect("opened");
+    let mut reads = vec![];
+    for volume in 1..=2 {
+        support::back_up(&repo, &device(&[volume; 4096]), volume.into(), "s").await;
+        let before = backend.traffic();
+        collect(&repo, HOUR).await.expect("collected");
+        reads.push(backend.traffic().since(&before).reads);
+    }
+    assert_eq!(reads[1] - reads[0], 2);
 }
 
 #[tokio::test]
