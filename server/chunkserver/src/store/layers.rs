@@ -145,11 +145,6 @@ impl LayerTable {
         self.layers.iter().map(|(id, info)| (*id, info))
     }
 
-    /// Whether no layer is known.
-    pub fn is_empty(&self) -> bool {
-        self.layers.is_empty()
-    }
-
     /// A layer's parents, nearest first; none if the layer is unknown.
     pub(crate) fn chain(&self, layer: LayerId) -> Arc<[Ancestor]> {
         self.get(layer).map(|info| Arc::clone(&info.chain)).unwrap_or_default()
@@ -451,6 +446,15 @@ mod tests {
             let spans = deleted.iter().filter(|id| !deleted.contains(&(*id + 1))).count();
             prop_assert_eq!(stored.keys().filter(|id| deleted.contains(&id.0)).count(), spans);
         }
+    }
+
+    #[test]
+    fn a_fence_alone_needs_a_checkpoint() {
+        let mut table = LayerTable::default();
+        table.fence(LayerId(7), AttachEpoch(2)).unwrap();
+        assert!(table.is_dirty());
+        table.take_dirty();
+        assert!(!table.is_dirty());
     }
 
     fn at(epoch: u64, seq: u64, term: u64) -> LayerHeader {

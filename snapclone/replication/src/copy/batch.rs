@@ -253,7 +253,7 @@ mod tests {
             Batch { range: 512..8193, ..sample() },
             Batch { range: 512..VOLUME_BYTES_MAX + 512, ..sample() },
             Batch { range: 512..512, runs: vec![], ..sample() },
-            Batch { data_bytes: 0, ..sample() },
+            Batch { data_bytes: 511, ..sample() },
             Batch { data_bytes: DATA_BYTES_MAX + 1, ..sample() },
             Batch { runs: vec![zeros(1024..u64::MAX)], ..sample() },
             Batch { runs: vec![Run { range: 512..1024, data: Some(noise(8)) }], ..sample() },

@@ -246,6 +246,19 @@ mod tests {
     }
 
     #[test]
+    fn a_chunk_begins_where_the_one_before_it_ends() {
+        let [start, end] = [3, 4].map(|chunk| start_of(ChunkIndex(chunk)));
+        assert_eq!((chunks_of(&(start..end)), chunks_of(&(start - 1..end + 1))), (3..4, 2..5));
+    }
+
+    #[test]
+    fn a_batch_is_filled_to_its_last_page() {
+        let step = |page: u64| Step { range: page * 4096..(page + 1) * 4096, action: Action::Copy };
+        let plans = into_plans(0..DATA_BYTES_MAX, (0..DATA_BYTES_MAX / 4096).map(step));
+        assert_eq!(Vec::from_iter(plans.iter().map(|plan| plan.data_bytes)), [DATA_BYTES_MAX]);
+    }
+
+    #[test]
     fn plans_tile_their_range_and_fit_a_batch() {
         let range = 8192..10_000 * 4096 + 512;
         for (action, stride, count, pages) in

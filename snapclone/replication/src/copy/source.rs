@@ -142,8 +142,26 @@ pub(super) async fn read_if_intact(
     if range.is_empty() {
         return Ok(None);
     }
-    match read(volume, &range).await {
+    unless_corrupt(read(volume, &range).await)
+}
+
+fn unless_corrupt(read: Result<Bytes, IoError>) -> Result<Option<Bytes>, IoError> {
+    match read {
         Err(error) if error.kind == IoErrorKind::Corrupt => Ok(None),
         read => read.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corruption_is_the_only_error_that_a_copy_overlooks_in_old_content() {
+        let failed = |kind| Err(IoError { kind, verb: "read", offset: 0, len: 512, source: None });
+        assert_eq!(unless_corrupt(Ok("old".into())).unwrap(), Some("old".into()));
+        assert_eq!(unless_corrupt(failed(IoErrorKind::Corrupt)).unwrap(), None);
+        let error = unless_corrupt(failed(IoErrorKind::TimedOut)).unwrap_err();
+        assert_eq!(error.kind, IoErrorKind::TimedOut);
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Makes the wall clock and the MDS's disk follow tokio's paused clock.
-fn use_virtual_time() {
+pub(crate) fn use_virtual_time() {
     use_memory_network();
     let began = clock::now();
     let tick = move || {
