@@ -142,6 +142,10 @@ SEED_RANGE := --from $(FROM) --seeds $(SEEDS) --jobs $(JOBS) \
 sim: compilers ## simulate seed after seed, without end unless SEEDS= is given
 	$(CARGO) test $(DEV) --test sim -- $(if $(SEED),one $(SEED) $(BUG) $(PROFILE),$(SEED_RANGE))
 
+mutants: compilers ## mutation testing of a random sample (SEED=), or of your changes (DIFF=main)
+	scripts/with-rocksdb.sh $(ROCKSDB) scripts/mutants.py \
+		$(if $(SEED),--seed $(SEED)) $(if $(DIFF),--diff $(DIFF)) $(ARGS)
+
 pictures: deps programs ## renew the guide's pictures of the console (root)
 	scripts/as-root.sh env OGEE_BIN="$(DEV_DIR)/ogee" PYTHONPATH="$(CURDIR)/testing" \
 		/usr/bin/python3 -B testing/operations/pictures.py
