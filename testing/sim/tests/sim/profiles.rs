@@ -10,7 +10,7 @@ pub(crate) const DEFAULT: &str = "mixed";
 
 type Run = fn(Setup) -> Result<()>;
 
-const PROFILES: [(&str, Run); 14] = [
+const PROFILES: [(&str, Run); 15] = [
     ("mixed", mixed::run),
     ("faults", races::run),
     ("disasters", |setup| disasters::run(setup, None)),
@@ -23,6 +23,7 @@ const PROFILES: [(&str, Run); 14] = [
     ("two-hosts", two_hosts::run),
     ("pool-moves", pool_moves::run),
     ("nvme", nvme::run),
+    ("nvme-successor", nvme::run_failing_successor),
     ("copying", copying::run),
     ("overload", |setup| overload::run(setup, None)),
 ];

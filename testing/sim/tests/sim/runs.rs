@@ -201,6 +201,9 @@ fn trials() -> Vec<Trial> {
     system_tests.push(trial("copying::the_cost_follows_the_changes_and_not_the_size", || {
         run_seeds(0, 1, 1, &["copying"]).map(drop)
     }));
+    system_tests.push(trial("nvme::a_successor_that_fails_at_once_gives_the_volume_back", || {
+        run_seeds(1, 3, 1, &["nvme-successor"]).map(drop)
+    }));
     for scenario in overload::names() {
         system_tests.push(trial(&format!("overload::{scenario}"), move || {
             let (passed, figures) = start(1, &[scenario])?;

@@ -105,7 +105,30 @@ impl Board {
 
 /// Runs one seed of the profile.
 pub(crate) fn run(mut setup: Setup) -> Result<()> {
-    let board = Arc::new(Board::draw(setup.control.clone(), &mut setup.rng));
+    let board = Board::draw(setup.control.clone(), &mut setup.rng);
+    run_script(setup, board, script::run)
+}
+
+/// Runs one scripted sequence: a gateway takes over from a failing owner, and then fails itself.
+pub(crate) fn run_failing_successor(mut setup: Setup) -> Result<()> {
+    let drawn = Board::draw(setup.control.clone(), &mut setup.rng);
+    let board = Board {
+        gateways: drawn.gateways[..2].to_vec(),
+        hosts: HOSTS.into(),
+        // Only keep-alives tell an owner that a host has left.
+        keep_alive: Duration::from_secs(2),
+        timeouts: Timeouts { io: Duration::from_secs(1), ..drawn.timeouts },
+        ..drawn
+    };
+    let seed = setup.seed;
+    run_script(setup, board, move |board| script::failing_successor(board, seed))
+}
+
+fn run_script<F>(setup: Setup, board: Board, script: impl FnOnce(Arc<Board>) -> F) -> Result<()>
+where
+    F: Future<Output = Result<()>> + 'static,
+{
+    let board = Arc::new(board);
     let pools = vec![
         PoolSpec::replicated_on(POOLS[0], 2, &board.disks),
         PoolSpec::replicated_on(POOLS[1], 2, &[OTHER_DISK]),
@@ -116,7 +139,7 @@ pub(crate) fn run(mut setup: Setup) -> Result<()> {
         ..SiteSpec::new(&board.mds, pools)
     };
     let spec = ClusterSpec { has_clock_drift: true, ..ClusterSpec::of(site) };
-    let mut cluster = SimCluster::boot(setup, spec)?;
+    let mut cluster = SimCluster::boot(setup, &spec)?;
     let Board { mds, disks, gateways, hosts, keep_alive, timeouts, .. } = &*board;
     let machines = [mds, disks, gateways, hosts];
     cluster.control.log(format_args!("{machines:?} keep-alive {keep_alive:?} {timeouts:?}"));
@@ -124,6 +147,6 @@ pub(crate) fn run(mut setup: Setup) -> Result<()> {
         let board = board.clone();
         cluster.spawn(host, move || host::run(board.clone(), host))?;
     }
-    cluster.spawn_once(OPERATOR, script::run(board))?;
+    cluster.spawn_once(OPERATOR, script(board))?;
     cluster.join("the end of the script", TIMEOUT_MS, &[OPERATOR])
 }

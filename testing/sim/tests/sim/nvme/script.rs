@@ -29,12 +29,7 @@ struct Script {
 }
 
 pub(super) async fn run(board: Arc<Board>) -> Result<()> {
-    let mut script = Script {
-        rng: StdRng::seed_from_u64(rng::nonzero_u64()),
-        operator: Operator::set_up(board.clone()).await?,
-        strikes: Strikes::new(board.clone()),
-        board,
-    };
+    let mut script = Script::set_up(board).await?;
     for _ in 0..EPISODES {
         let owner = script.settle().await?;
         let has_keep_alives = !script.board.keep_alive.is_zero();
@@ -52,11 +47,48 @@ pub(super) async fn run(board: Arc<Board>) -> Result<()> {
     script.settle().await.map(drop)
 }
 
+/// The owner loses its chunkservers and is replaced. It recovers, and at once its successor loses
+/// all hosts, one host or the chunkservers, depending on `seed`. The former owner has only just
+/// failed, but must get the volume back without the delay that protects a new owner from flapping.
+pub(super) async fn failing_successor(board: Arc<Board>, seed: u64) -> Result<()> {
+    const RECOVERS_WITHIN: Duration = Duration::from_secs(20);
+    let mut script = Script::set_up(board.clone()).await?;
+    let cut_off = |gateway, others: &[Host]| {
+        board.note("cut off", (gateway, others));
+        for &other in others {
+            board.net.hold(gateway, other);
+            board.net.hold(other, gateway);
+        }
+    };
+    let first = script.settle().await?;
+    let successor = script.strikes.standbys(first)[0];
+    cut_off(first, &board.disks);
+    script.progress(&HOSTS).await?;
+    ensure!(script.operator.owner().await? == Some(successor), "the successor does not serve");
+    board.net.mend();
+    cut_off(successor, [&HOSTS[..], &HOSTS[..1], &board.disks][usize::try_from(seed % 3)?]);
+    let began = clock::now();
+    script.progress(&HOSTS).await?;
+    board.note("(IO continues after)", began.elapsed());
+    ensure!(began.elapsed() < RECOVERS_WITHIN, "IO has waited for {:?}", began.elapsed());
+    script.heal_and_look().await?;
+    script.settle().await.map(drop)
+}
+
 fn pause(rng: &mut StdRng, ms_max: u64) -> tokio::time::Sleep {
     sleep(Duration::from_millis(rng.random_range(0..ms_max)))
 }
 
 impl Script {
+    async fn set_up(board: Arc<Board>) -> Result<Self> {
+        Ok(Self {
+            rng: StdRng::seed_from_u64(rng::nonzero_u64()),
+            operator: Operator::set_up(board.clone()).await?,
+            strikes: Strikes::new(board.clone()),
+            board,
+        })
+    }
+
     /// Waits until something holds for each allowed session, given with its index.
     async fn until(&self, what: &str, holds: impl Fn(usize, &Session) -> bool) -> Result<()> {
         let began = clock::now();
