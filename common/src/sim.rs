@@ -86,6 +86,12 @@ pub enum InjectedBug {
     NvmeStaleReads,
     /// A new owner serves hosts after it has fenced the old one in only one copyset.
     NvmeLazyFence,
+    /// A pool move copies a smaller snapshot over a larger one in the same layer.
+    MoveShrinksLayer,
+    /// A pool move copies the head although a hidden snapshot is newer than its base.
+    MoveIgnoresHiddenSnapshot,
+    /// A mirror's worker attaches its volume as any other writer would.
+    LateMirrorWorker,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused
@@ -186,6 +192,7 @@ thread_local! {
     static NOW: Cell<Option<u64>> = const { Cell::new(None) };
     static BUG: Cell<Option<InjectedBug>> = const { Cell::new(None) };
     static HAS_REAL_SIZES: Cell<bool> = const { Cell::new(false) };
+    static STALL_SHARE: Cell<f64> = const { Cell::new(0.0) };
     static BLOCKED_FOR: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static EVENTS: RefCell<Vec<SimEvent>> = const { RefCell::new(vec![]) };
 }
@@ -236,6 +243,21 @@ pub fn inject(bug: InjectedBug) {
 #[inline]
 pub fn injected(bug: InjectedBug) -> bool {
     running() && BUG.get() == Some(bug)
+}
+
+/// Makes this share of the calls of [`maybe_stall`] wait, from 0 (the default) to 1.
+#[cfg(feature = "test-hooks")]
+pub fn set_stall_share(share: f64) {
+    STALL_SHARE.set(share);
+}
+
+/// In a simulation that asks for it, sometimes delays the calling task by up to a second while all
+/// other tasks continue. Between two steps of an operation, this exposes races with other operations
+/// that a slow disk or network cannot, because those delay every task alike.
+pub async fn maybe_stall() {
+    if running() && STALL_SHARE.get() > 0.0 && crate::rng::share() < STALL_SHARE.get() {
+        tokio::time::sleep(Duration::from_secs_f64(crate::rng::share().powi(2))).await;
+    }
 }
 
 /// Records a replica event. Does nothing outside a simulation.

@@ -47,6 +47,7 @@ RULES = [
     Rule("smoke", "process", "nvme_gateways::a_host_keeps_its_disk_when_owners_stop_and_die.*"),
     Rule("smoke", "ogee", "backup::volumes_are_backed_up_and_restored"),
     Rule("system-long", "sim", "finds_bug::skip_lease_wait"),
+    Rule("system-long", "sim", "finds_bug::(move_ignores_hidden_snapshot|late_mirror_worker)"),
     Rule("system-long", "vm", "migrate::a_verifying_guest_moves_there_and_back"),
     Rule("system-long", "vm", "migrate_nbd::.*"),
     Rule("system-long", "vm", "mapped_device::.*"),

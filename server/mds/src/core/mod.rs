@@ -200,6 +200,7 @@ impl Core {
         request: RequestId,
         command: Command,
     ) -> Result<CommandOutcome> {
+        ogee_common::sim::maybe_stall().await;
         if version::is_of_client(&command) {
             self.lead().await?;
         }

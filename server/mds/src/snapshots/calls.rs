@@ -40,7 +40,10 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    tokio::spawn(Caller::current().runs(work)).await.unwrap_or(Err(CallError::Ending))
+    let result = tokio::spawn(Caller::current().runs(work)).await;
+    // The work has released its locks, so other operations may run before the caller continues.
+    ogee_common::sim::maybe_stall().await;
+    result.unwrap_or(Err(CallError::Ending))
 }
 
 /// Refuses a request that names a volume twice, by path or by id: it would wait for its own lock.

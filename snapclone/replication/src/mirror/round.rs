@@ -132,7 +132,8 @@ impl Round {
         let copy = &round.copies[index];
         let name = local::by_id(copy.volume, "");
         let tenure = NonZeroU64::new(round.tenure);
-        let options = AttachOptions { tenure, for_mirror: true, ..Default::default() };
+        let for_mirror = !sim::injected(InjectedBug::LateMirrorWorker);
+        let options = AttachOptions { tenure, for_mirror, ..Default::default() };
         let mode = OpenMode::ReadWrite { steal: false };
         let target = Volume::open_stored_as(cluster, &name, mode, copy.data_key, &options).await?;
         self.attached.lock().insert(copy.volume, target.clone());

@@ -128,7 +128,7 @@ impl DisasterScript {
     fn start(setup: Setup, pool: PoolSpec) -> Result<Self> {
         let site = SiteSpec::new(&NODES, vec![pool]);
         let spec = ClusterSpec { has_clock_drift: true, ..ClusterSpec::of(site) };
-        let mut cluster = SimCluster::start(setup, spec)?;
+        let mut cluster = SimCluster::start(setup, &spec)?;
         let mut workload = Workload::start(&mut cluster)?;
         let tasks = Arc::default();
         workload.add_actor(&mut cluster, OPERATOR, &tasks, operator::operator)?;

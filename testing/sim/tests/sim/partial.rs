@@ -122,7 +122,7 @@ pub(crate) fn run(setup: Setup) -> Result<()> {
     let seed = setup.seed;
     let site = SiteSpec::new(&NODES, vec![PoolSpec::replicated_on(DEFAULT_POOL, 2, &DISKS)]);
     let spec = ClusterSpec { has_clock_drift: true, ..ClusterSpec::of(site) };
-    let mut cluster = SimCluster::start(setup, spec)?;
+    let mut cluster = SimCluster::start(setup, &spec)?;
     let mut workload = Workload::start(&mut cluster)?;
     workload.stop_admin(&mut cluster)?;
     let mut guests = vec![];

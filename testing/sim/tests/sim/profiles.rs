@@ -10,8 +10,9 @@ pub(crate) const DEFAULT: &str = "mixed";
 
 type Run = fn(Setup) -> Result<()>;
 
-const PROFILES: [(&str, Run); 15] = [
+const PROFILES: [(&str, Run); 16] = [
     ("mixed", mixed::run),
+    ("mirrors-and-moves", mixed::run_mirrors_and_moves),
     ("faults", races::run),
     ("disasters", |setup| disasters::run(setup, None)),
     ("failover", disasters::run_failover),

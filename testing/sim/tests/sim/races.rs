@@ -53,7 +53,7 @@ pub(crate) fn run(mut setup: Setup) -> Result<()> {
     };
     let site = SiteSpec::new(mds, vec![PoolSpec::new(DEFAULT_POOL, 3, 3, disks)]);
     let spec = ClusterSpec { has_clock_drift: true, ..ClusterSpec::of(site) };
-    let mut cluster = SimCluster::start(setup, spec)?;
+    let mut cluster = SimCluster::start(setup, &spec)?;
     let mut workload = Workload::start(&mut cluster)?;
     let script = Arc::new(Script::new(bias));
     let racers: &[Host] = if bias == FaultBias::None { &[] } else { &[READER, WRITER] };

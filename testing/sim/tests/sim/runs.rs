@@ -27,7 +27,7 @@ const MIXED_SEEDS: u64 = 10;
 /// Enough seeds of the mixed profile to include every action.
 const QUICK_SEEDS: u64 = 50;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, &str); 36] = [
+const BUGS: [(&str, InjectedBug, &str); 39] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, "faults"),
     ("skip-fence", InjectedBug::SkipFence, "faults"),
     ("forget-row", InjectedBug::ForgetRow, "faults"),
@@ -64,6 +64,9 @@ const BUGS: [(&str, InjectedBug, &str); 36] = [
     ("nvme-final-refusal", InjectedBug::NvmeFinalRefusal, "nvme"),
     ("nvme-early-removal", InjectedBug::NvmeEarlyRemoval, "nvme"),
     ("nvme-stale-reads", InjectedBug::NvmeStaleReads, "nvme"),
+    ("move-shrinks-layer", InjectedBug::MoveShrinksLayer, "mirrors-and-moves"),
+    ("move-ignores-hidden-snapshot", InjectedBug::MoveIgnoresHiddenSnapshot, "mirrors-and-moves"),
+    ("late-mirror-worker", InjectedBug::LateMirrorWorker, "mirrors-and-moves"),
 ];
 
 /// The profile and the injected bug that `names` select, in any order. Without a profile, that of

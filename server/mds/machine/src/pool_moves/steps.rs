@@ -15,6 +15,7 @@ use crate::service_tasks::{self, Requester, ServiceTaskHolder};
 use crate::snapshots::{self, NewSnapshot};
 use crate::{CommandOutcome, Step, Tx, attach, backups, clones, encryption, namespace, taking};
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::Work;
 use ogee_proto::key::data_key_of;
 use ogee_proto::mds::{HydrateTask, MoveTask, PoolMoveStep};
@@ -67,7 +68,9 @@ pub fn is_based_on_head(tx: &Tx<'_>, volume: VolumeId, row: &PoolMoveRow) -> Ste
     let base: SnapshotRow = tx.expect(&base)?;
     let volume: VolumeRow = tx.expect(&volume)?;
     let newest = tx.under::<LayerSnapshotRow>(&volume.layer)?.pop().map(|(position, _)| position);
-    Ok(newest == Some((base.layer, base.seq)) && base.size_bytes == volume.size_bytes)
+    let is_newest = newest == Some((base.layer, base.seq))
+        || base.layer == volume.layer && sim::injected(InjectedBug::MoveIgnoresHiddenSnapshot);
+    Ok(is_newest && base.size_bytes == volume.size_bytes)
 }
 
 /// Whether the move has already passed a snapshot without keeping a copy of it.
@@ -172,7 +175,8 @@ fn keep_copy(
 /// old data there would remain, and would reappear when the volume grows. The volume's own layers can
 /// shrink, because a mirror zeroes the end of a secondary after a rollback at the primary.
 fn prepare_target(tx: &mut Tx<'_>, row: &mut PoolMoveRow, snapshot: &SnapshotRow) -> Step<()> {
-    let shrinks = snapshot.size_bytes < tx.expect::<VolumeRow>(&row.target)?.size_bytes;
+    let shrinks = snapshot.size_bytes < tx.expect::<VolumeRow>(&row.target)?.size_bytes
+        && !sim::injected(InjectedBug::MoveShrinksLayer);
     if row.layer.replace(snapshot.layer).is_some_and(|layer| layer != snapshot.layer || shrinks) {
         let parent = copied_before(tx, snapshot, row.target)?;
         let old = match &parent {

@@ -84,14 +84,14 @@ pub(crate) struct SimCluster {
 
 impl SimCluster {
     /// Starts all daemons and creates the pools.
-    pub(crate) fn boot(setup: Setup, spec: ClusterSpec) -> Result<Self> {
+    pub(crate) fn boot(setup: Setup, spec: &ClusterSpec) -> Result<Self> {
         let mut cluster = Self::start(setup, spec)?;
         cluster.create_pools()?;
         Ok(cluster)
     }
 
     /// Starts all daemons without letting any time pass. See [`Scenario::create_pools`].
-    pub(crate) fn start(setup: Setup, spec: ClusterSpec) -> Result<Self> {
+    pub(crate) fn start(setup: Setup, spec: &ClusterSpec) -> Result<Self> {
         let Setup { rng, control, .. } = setup;
         let hosts = Hosts::new(control.net.clone(), control.root.clone());
         sim::set_ns(hosts.now);

@@ -37,7 +37,7 @@ pub(crate) fn run(setup: Setup) -> Result<()> {
         link_queue_ms: measures_costs.then_some(0),
         ..ClusterSpec::default()
     };
-    let mut cluster = SimCluster::boot(setup, spec)?;
+    let mut cluster = SimCluster::boot(setup, &spec)?;
     if !measures_costs {
         cluster.faults.schedule = FAULTS;
         cluster.faults.targets =

@@ -82,7 +82,7 @@ impl ScaleModel {
             ..SiteSpec::new(&[MDS], vec![PoolSpec::new(DEFAULT_POOL, 3, 1, &[])])
         };
         Ok(Self {
-            cluster: SimCluster::start(setup, ClusterSpec::of(site))?,
+            cluster: SimCluster::start(setup, &ClusterSpec::of(site))?,
             board,
             group: Group::default(),
             disks: BTreeMap::new(),

@@ -47,7 +47,7 @@ impl Board {
 /// Runs one seed of the profile.
 pub(crate) fn run(setup: Setup) -> Result<()> {
     let site = SiteSpec::new(&[MDS], vec![PoolSpec::new(DEFAULT_POOL, 3, 1, &DISKS)]);
-    let mut cluster = SimCluster::boot(setup, ClusterSpec::of(site))?;
+    let mut cluster = SimCluster::boot(setup, &ClusterSpec::of(site))?;
     cluster.control.pause_faults(true);
     cluster.faults.schedule = FAULTS;
     cluster.faults.targets = FaultTargets {

@@ -64,7 +64,7 @@ pub(crate) fn run(setup: Setup) -> Result<()> {
         SiteSpec { workers: WORKERS[site].into(), ..SiteSpec::new(&[MDS[site]], vec![pool]) }
     };
     let spec = ClusterSpec { sites: vec![site(0), site(1)], ..ClusterSpec::default() };
-    let mut cluster = SimCluster::boot(setup, spec)?;
+    let mut cluster = SimCluster::boot(setup, &spec)?;
     cluster.control.pause_faults(true);
     cluster.faults.schedule = FAULTS;
     cluster.faults.targets =

@@ -32,7 +32,7 @@ pub(super) enum Feature {
     Hardware,
     /// The cluster's random faults.
     Faults,
-    /// Slow disks and hanging guests, which widen the windows of races.
+    /// Slow disks and hanging processes, which widen the windows of races.
     Delays,
 }
 
@@ -57,6 +57,13 @@ const SHARES: [(Feature, f64); 12] = [
 pub(super) struct Mix {
     features: BTreeSet<Feature>,
     pub(super) layout: Layout,
+    /// Whether a move starts before nearly every action. The last second of a move is its most
+    /// delicate part, so some seeds should have many of them.
+    pub(super) keeps_moving: bool,
+    /// Whether secondaries ask for a sync every second, and not only at their policy's interval.
+    pub(super) syncs_often: bool,
+    /// The share of the MDS's operations that stall between two steps, with [`Feature::Delays`].
+    pub(super) stall_share: f64,
 }
 
 impl Mix {
@@ -64,14 +71,23 @@ impl Mix {
     /// name, which focuses a search. Fails if one of them has an unknown name.
     pub(super) fn draw(rng: &mut StdRng) -> Result<Self> {
         let chosen = SHARES.into_iter().filter(|(_, share)| rng.random_bool(*share));
-        let mut features = BTreeSet::from_iter(chosen.map(|(feature, _)| feature));
-        features.extend(names_in::<Feature>("OGEE_SIM_WITH")?);
-        for feature in names_in("OGEE_SIM_WITHOUT")? {
-            features.remove(&feature);
-        }
+        let features = chosen.map(|(feature, _)| feature).collect();
         let stride = if rng.random_bool(0.3) { CHUNK_BYTES } else { BACKUP_BLOCK_BYTES_MIN };
         let sector_bytes = if rng.random_bool(0.15) { 4096 } else { 512 };
-        Ok(Self { features, layout: Layout { stride_bytes: stride.into(), sector_bytes } })
+        let mut mix = Self {
+            features,
+            layout: Layout { stride_bytes: stride.into(), sector_bytes },
+            keeps_moving: rng.random_bool(0.2),
+            syncs_often: rng.random_bool(0.5),
+            stall_share: [0.0, 0.1, 0.25, 0.4][rng.random_range(0..4)],
+        };
+        mix.adjust(&names_in("OGEE_SIM_WITH")?, &names_in("OGEE_SIM_WITHOUT")?);
+        Ok(mix)
+    }
+
+    pub(super) fn adjust(&mut self, with: &[Feature], without: &[Feature]) {
+        self.features.extend(with);
+        self.features.retain(|feature| !without.contains(feature));
     }
 
     pub(super) fn has(&self, feature: Feature) -> bool {

@@ -129,7 +129,7 @@ impl Guest {
     async fn run_nvme(&self, site: usize, subsystems: &[String]) -> Result<()> {
         let gateways = self.control.site(site).gateways;
         let host =
-            HostConfig { keep_alive: Duration::from_secs(2), ..HostConfig::new(&self.host_nqn()) };
+            HostConfig { keep_alive: Duration::from_secs(2), ..HostConfig::new(self.host_nqn()) };
         let mut disks = vec![];
         for nqn in subsystems {
             let portals = gateways.iter().map(|gateway| Portal::tcp(addr(*gateway)));

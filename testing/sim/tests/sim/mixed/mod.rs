@@ -45,8 +45,22 @@ const TIMEOUT_MS: u64 = 1_200_000;
 /// Runs one seed of the profile.
 pub(crate) fn run(mut setup: Setup) -> Result<()> {
     let mix = Mix::draw(&mut setup.rng)?;
+    run_mix(setup, mix)
+}
+
+/// Like [`run`], but always with the features and settings that the injected bugs of this profile need, and
+/// without those that would only make the search for them slower.
+pub(crate) fn run_mirrors_and_moves(mut setup: Setup) -> Result<()> {
+    use Feature::{Backups, Delays, Faults, Hardware, Mirrors, Nvme, PoolMoves};
+    let mut mix = Mix::draw(&mut setup.rng)?;
+    mix.adjust(&[Mirrors, PoolMoves, Delays], &[Backups, Nvme, Hardware, Faults]);
+    (mix.keeps_moving, mix.syncs_often, mix.stall_share) = (true, true, 0.4);
+    run_mix(setup, mix)
+}
+
+fn run_mix(mut setup: Setup, mix: Mix) -> Result<()> {
     let spec = mix.cluster(&mut setup.rng);
-    let mut cluster = SimCluster::boot(setup, spec.clone())?;
+    let mut cluster = SimCluster::boot(setup, &spec)?;
     cluster.control.log(format_args!("{mix:?}"));
     let mut clients = GUEST_HOSTS.to_vec();
     for site in &spec.sites {

@@ -118,8 +118,13 @@ impl Operator {
     pub(super) async fn run(mut self) -> Result<()> {
         actions::set_up(&mut self).await.context("set up")?;
         let weighted = actions::draw(&self.mix, &mut self.rng);
+        let keeps_moving = self.mix.has(Feature::PoolMoves) && self.mix.keeps_moving;
         self.control.pause_faults(false);
         for _ in 0..STEPS {
+            if keeps_moving {
+                let vm = self.choose_vm();
+                actions::start_move(&mut self, vm).await.context("an additional move")?;
+            }
             let (action, _) = *weighted.choose_weighted(&mut self.rng, |(_, weight)| *weight)?;
             let vm = self.choose_vm();
             self.step(action, vm).await.with_context(|| format!("{} of VM {vm}", action.name))?;
@@ -300,10 +305,16 @@ impl Operator {
                     self.check_promise(&open).await.with_context(|| format!("after {open:?}"))?;
                 }
                 _ if open.may_fail => {}
+                // A group snapshot can bypass only one client that hangs or has been killed.
+                _ if task.result.contains("do not answer") && self.may_lose_guests() => {}
                 _ => bail!("{open:?} has failed: {}", task.result),
             }
         }
         Ok(())
+    }
+
+    fn may_lose_guests(&self) -> bool {
+        self.mix.has(Feature::Faults) || self.mix.has(Feature::Delays)
     }
 
     async fn check_promise(&mut self, task: &OpenTask) -> Result<()> {

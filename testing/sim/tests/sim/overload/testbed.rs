@@ -123,7 +123,7 @@ impl Testbed {
             ..ClusterSpec::default()
         };
         Ok(Self {
-            cluster: SimCluster::start(setup, spec)?,
+            cluster: SimCluster::start(setup, &spec)?,
             queue_ms,
             members: vec![],
             board: Board::default(),

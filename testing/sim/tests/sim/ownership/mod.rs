@@ -53,7 +53,7 @@ pub(crate) fn run(setup: Setup) -> Result<()> {
         ..SiteSpec::new(&[MDS], vec![PoolSpec::replicated_on(DEFAULT_POOL, 1, &DISKS)])
     };
     let mut script = OwnershipScript {
-        cluster: SimCluster::boot(setup, ClusterSpec::of(site))?,
+        cluster: SimCluster::boot(setup, &ClusterSpec::of(site))?,
         guests: HYPERVISORS.map(|host| (host, SharedGuest::default())).into(),
         order: HYPERVISORS,
     };

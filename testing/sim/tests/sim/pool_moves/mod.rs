@@ -72,7 +72,7 @@ pub(crate) fn run(mut setup: Setup) -> Result<()> {
         PoolSpec::replicated_on(POOLS[1], 2, &[14]),
     ];
     let site = SiteSpec { workers: vec![WORKERS[0]], ..SiteSpec::new(&one_or_three(1), pools) };
-    let mut cluster = SimCluster::boot(setup, ClusterSpec::of(site))?;
+    let mut cluster = SimCluster::boot(setup, &ClusterSpec::of(site))?;
     let board = Arc::new(Board { control: cluster.control.clone(), state: Mutex::default() });
     // The second worker and the second guest host start only when a fault replaces the first.
     cluster.install_worker(0, WORKERS[1]);

@@ -72,7 +72,7 @@ impl Testbed {
         let site = SiteSpec::new(&NODES, vec![pool]);
         let spec = ClusterSpec { has_clock_drift: true, ..ClusterSpec::of(site) };
         let mut bed = Self {
-            cluster: SimCluster::boot(setup, spec)?,
+            cluster: SimCluster::boot(setup, &spec)?,
             guests: vec![],
             rivals_stop: Arc::default(),
             memberships: 0,

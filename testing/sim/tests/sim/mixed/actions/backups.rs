@@ -72,7 +72,7 @@ fn choose_backup(op: &mut Operator, vm: usize) -> Option<KnownBackup> {
     op.audit.backups.iter().filter(is_kept).choose(&mut op.rng).cloned()
 }
 
-/// Restores a backup, lazily or completely, and waits until the volume is usable.
+/// Restores a backup, lazily or completely, and returns whether the volume is usable now.
 async fn restore_to(
     op: &mut Operator,
     site: usize,
@@ -81,12 +81,17 @@ async fn restore_to(
 ) -> Result<bool> {
     let backup = backup.index.id.to_string();
     let task = m::RestoreTask { backup, lazy: op.rng.random_bool(0.6), ..task };
+    let is_moving = |open: &OpenTask| matches!(open.promise, Promise::Moved { .. });
+    let may_be_overtaken = task.replace && op.tasks.iter().any(is_moving);
     let Some(id) = start(op, site, &Work::Restore(task)).await? else { return Ok(false) };
     let began = clock::now();
     loop {
         if let Some(task) = op.ended_task(site, id).await? {
-            ensure!(task.state() == TaskState::Done, "the restore has failed: {}", task.result);
-            return Ok(true);
+            // A restore in place cannot complete once a move has taken the volume to another pool.
+            let is_overtaken = may_be_overtaken && task.result.contains("in another pool");
+            let is_done = task.state() == TaskState::Done;
+            ensure!(is_done || is_overtaken, "the restore has failed: {}", task.result);
+            return Ok(is_done);
         }
         ensure!(began.elapsed() < TIMEOUT, "the restore does not end");
         tokio::time::sleep(POLL).await;
@@ -115,7 +120,7 @@ pub(super) async fn restore_in_place(op: &mut Operator, vm: usize) -> Result<Out
     let volume = id_text(op.vms[vm].disks()[backup.disk]);
     let task = m::RestoreTask { volume, replace: true, ..Default::default() };
     if !restore_to(op, site, &backup, task).await? {
-        return Ok(Outcome::Skipped);
+        return op.require_current(vm, site).await.map(|()| Outcome::Skipped);
     }
     op.vms[vm].guest.timeline.borrow_mut().replace(&[(backup.disk, backup.content)]);
     op.require_current(vm, site).await.map(|()| Outcome::Done)

@@ -16,17 +16,6 @@ fn delay_flushes(op: &mut Operator, hosts: &[Host]) -> Outcome {
     Outcome::Done
 }
 
-/// Gives some sites slow disks for their metadata, until a fault restarts the MDS.
-pub(super) fn choose_metadata_disks(op: &mut Operator) {
-    for site in 0..op.clients.len() {
-        if op.rng.random_bool(0.5) {
-            let order = Order::DelayFlushes { ms: op.rng.random_range(10..60), count: u64::MAX };
-            op.control.log(format_args!("{order:?} on the MDS of site {site}"));
-            op.control.order(&op.control.site(site).mds, order);
-        }
-    }
-}
-
 /// Makes the next commands of the VM's MDS take long to commit.
 pub(super) async fn slow_metadata(op: &mut Operator, vm: usize) -> Result<Outcome> {
     let nodes = op.control.site(op.vms[vm].site).mds;
@@ -44,12 +33,25 @@ pub(super) async fn hang_guest(op: &mut Operator, vm: usize) -> Result<Outcome> 
     if !op.vms[vm].guest.is_running() {
         return Ok(Outcome::Skipped);
     }
-    let (control, host) = (op.control.clone(), op.vms[vm].guest.host);
-    let length = Duration::from_millis(op.rng.random_range(500..5_000));
+    Ok(hang(op, op.vms[vm].guest.host, 5_000))
+}
+
+/// Freezes a worker at either site, sometimes until another one has taken over its tasks.
+pub(super) async fn hang_worker(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let workers = op.control.site(op.rng.random_range(0..op.clients.len())).workers;
+    let longest_ms = if workers.len() > 1 { 25_000 } else { 3_000 };
+    let worker = workers[op.rng.random_range(0..workers.len())];
+    Ok(hang(op, worker, longest_ms))
+}
+
+fn hang(op: &mut Operator, host: Host, longest_ms: u64) -> Outcome {
+    let control = op.control.clone();
+    let length = Duration::from_millis(op.rng.random_range(500..longest_ms));
+    control.log(format_args!("host {host} hangs for {length:?}"));
     control.order(&[host], Order::Freeze);
     tokio::spawn(async move {
         tokio::time::sleep(length).await;
         control.order(&[host], Order::Start);
     });
-    Ok(Outcome::Done)
+    Outcome::Done
 }

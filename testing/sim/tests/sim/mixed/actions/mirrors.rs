@@ -9,7 +9,7 @@ use ogee_client::MdsClient;
 use ogee_common::clock;
 use ogee_common::name::id_text;
 use ogee_proto::MdsErrorKind;
-use ogee_proto::mds::MirrorAction::{Demote, Promote, Resync, Sync};
+use ogee_proto::mds::MirrorAction::{Demote, Promote, Resync, Sync, Verify};
 use ogee_proto::mds::{self as m, MirrorAction, MirrorRole};
 use rand::RngExt;
 use std::time::Duration;
@@ -22,7 +22,6 @@ const ROUNDING_MS: u64 = 2;
 
 pub(super) async fn pair_sites(op: &mut Operator) -> Result<()> {
     pair(&op.control, [op.clients[0].mds(), op.clients[1].mds()]).await?;
-    let syncs_often = op.rng.random_bool(0.5);
     for site in 0..2 {
         let request = m::SetStandbySettingsRequest {
             peer: PEER.into(),
@@ -31,22 +30,26 @@ pub(super) async fn pair_sites(op: &mut Operator) -> Result<()> {
             ..Default::default()
         };
         op.mds(site).set_standby_settings(request).await?;
-        if syncs_often {
+        if op.mix.syncs_often {
             tokio::spawn(request_syncs(op.mds(site)));
         }
     }
     Ok(())
 }
 
+/// Asks for a sync of all secondary volumes of a site.
+fn sync_request() -> m::ChangeMirrorsRequest {
+    let selection = Some(m::MirrorSelection { peer: PEER.into(), ..Default::default() });
+    m::ChangeMirrorsRequest { action: Sync.into(), selection, ..Default::default() }
+}
+
 /// Keeps a site syncing, so that syncs overlap with other actions far more often than the shortest
 /// interval of a policy would allow.
 async fn request_syncs(mds: MdsClient) {
-    let selection = Some(m::MirrorSelection { peer: PEER.into(), ..Default::default() });
-    let request = m::ChangeMirrorsRequest { action: Sync.into(), selection, ..Default::default() };
     loop {
         sleep(ogee_common::rng::jitter(Duration::from_secs(1))).await;
         // A site without secondary volumes refuses, and nothing depends on the answer.
-        drop(mds.change_mirrors(request.clone()).await);
+        drop(mds.change_mirrors(sync_request()).await);
     }
 }
 
@@ -204,11 +207,31 @@ pub(super) async fn planned_failover(op: &mut Operator, vm: usize) -> Result<Out
     require_equal_sites(op, vm).await.map(|()| Outcome::Done)
 }
 
+/// Asks for a sync, and usually returns soon after it has begun to copy.
+async fn begin_sync(op: &mut Operator, vm: usize) -> Result<()> {
+    const LOOK_EVERY: Duration = Duration::from_millis(40);
+    let secondary = 1 - op.vms[vm].site;
+    // The site may refuse, for example because it is not yet the secondary again.
+    drop(op.mds(secondary).change_mirrors(sync_request()).await);
+    for _ in 0..50 {
+        if mirrors_of(op, vm, secondary).await?.iter().any(|mirror| mirror.total_bytes > 0) {
+            break;
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    let longest_ms = [1, 30, 500][op.rng.random_range(0..3)];
+    sleep(Duration::from_millis(op.rng.random_range(0..longest_ms))).await;
+    Ok(())
+}
+
 /// Promotes the secondary while the guest may still be writing at the old primary, and then
 /// abandons those writes.
 pub(super) async fn forced_failover(op: &mut Operator, vm: usize) -> Result<Outcome> {
     protect(op, vm).await?;
     let old = op.vms[vm].site;
+    if op.rng.random_bool(0.7) {
+        begin_sync(op, vm).await?;
+    }
     let changes = change(op, vm, 1 - old, Promote, true).await?;
     let as_of = changes.iter().filter_map(|change| change.mirror.as_ref()?.as_of_unix_ms).min();
     op.shut_down(vm).await?;
@@ -227,6 +250,23 @@ pub(super) async fn forced_failover(op: &mut Operator, vm: usize) -> Result<Outc
     change(op, vm, old, Resync, false).await?;
     op.shut_down(vm).await?;
     require_equal_sites(op, vm).await.map(|()| Outcome::Done)
+}
+
+/// Has Ogee compare the sites, which must not find a difference.
+pub(super) async fn verify(op: &mut Operator, vm: usize) -> Result<Outcome> {
+    protect(op, vm).await?;
+    for change in change(op, vm, 1 - op.vms[vm].site, Verify, false).await? {
+        let found = change.mirror.and_then(|mirror| mirror.verification).unwrap_or_default();
+        ensure!(found.finished_unix_ms > 0 && found.differing_bytes == 0, "{found:?}");
+    }
+    Ok(Outcome::Done)
+}
+
+/// Has all data copied into the secondary again, as after a difference was found.
+pub(super) async fn repair(op: &mut Operator, vm: usize) -> Result<Outcome> {
+    protect(op, vm).await?;
+    change(op, vm, 1 - op.vms[vm].site, Resync, true).await?;
+    if op.rng.random_bool(0.5) { sync(op, vm).await } else { Ok(Outcome::Done) }
 }
 
 pub(super) async fn limit_bandwidth(op: &mut Operator, vm: usize) -> Result<Outcome> {

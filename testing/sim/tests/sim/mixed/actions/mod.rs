@@ -14,6 +14,7 @@ mod nvme;
 mod volumes;
 
 pub(super) use mirrors::require_equal_sites;
+pub(super) use moves::start_move;
 pub(super) use nvme::{export, unexport};
 pub(super) use volumes::grow_fully;
 
@@ -74,6 +75,8 @@ const ACTIONS: &[Action] = &[
     action!(Mirrors, 0.5, 1, mirrors::forced_failover),
     action!(Mirrors, 0.5, 2, mirrors::limit_bandwidth),
     action!(Mirrors, 0.3, 1, mirrors::break_link),
+    action!(Mirrors, 0.4, 1, mirrors::verify),
+    action!(Mirrors, 0.3, 1, mirrors::repair),
     action!(Backups, 1.0, 3, backups::back_up),
     action!(Backups, 0.5, 2, backups::run_policy),
     action!(Backups, 0.7, 2, backups::restore),
@@ -83,6 +86,7 @@ const ACTIONS: &[Action] = &[
     action!(Delays, 0.8, 2, delays::slow_metadata),
     action!(Delays, 0.5, 2, delays::slow_disk),
     action!(Delays, 0.5, 2, delays::hang_guest),
+    action!(Delays, 0.5, 2, delays::hang_worker),
 ];
 
 /// The names of all actions, under which a run's summary counts those that were carried out.
@@ -110,7 +114,7 @@ pub(super) async fn set_up(operator: &mut Operator) -> Result<()> {
         backups::create_repository(operator).await?;
     }
     if operator.mix.has(Delays) {
-        delays::choose_metadata_disks(operator);
+        ogee_common::sim::set_stall_share(operator.mix.stall_share);
     }
     let vm = volumes::create_vm(operator).await?;
     operator.boot(vm).await?;

@@ -16,7 +16,7 @@ fn moved_volume(task: &OpenTask) -> Option<(usize, u64)> {
     if let Promise::Moved { volume, .. } = task.promise { Some((task.site, volume)) } else { None }
 }
 
-pub(super) async fn start_move(op: &mut Operator, vm: usize) -> Result<Outcome> {
+pub(in super::super) async fn start_move(op: &mut Operator, vm: usize) -> Result<Outcome> {
     op.check_ended_tasks().await?;
     let (mds, site, (_, volume)) = (op.mds_of(vm), op.vms[vm].site, op.choose_disk(vm));
     if op.tasks.iter().any(|task| moved_volume(task) == Some((site, volume))) {
