@@ -89,6 +89,9 @@ pub fn compare<'a>(
         };
         let scan = Scan::new(scope.probes(source, copy), extra, from..end);
         let mut scan = scan.await.map_err(CopyError::Scan)?;
+        if matches!(scope, Scope::Since { .. }) {
+            scan.skip_holes_of([source, copy]);
+        }
         let mut found = Differences::default();
         while let Some(blocks) = scan.next().await.map_err(CopyError::Scan)? {
             throttle.pass(blocks.iter().map(Block::data_bytes).sum()).await;

@@ -1,13 +1,14 @@
 //! Finds and reads the pages that a comparison must look at.
 //!
 //! Metadata only decides which pages are read, and never whether they are equal. Invariant: every
-//! page that a probe reports, or that the caller adds, is part of exactly one block. Blocks ascend.
+//! page that a probe reports, or that the caller adds, is part of exactly one block, unless the caller
+//! asks to skip holes. Blocks ascend.
 
 use super::batch::Batch;
 use super::plan::{CHUNKS_PARALLEL, chunks_of, fork, start_of};
 use super::source::{REQUESTS_PER_BATCH, read};
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{try_join, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{IoError, SnapshotPosition, Volume};
 use ogee_common::id::ChunkIndex;
@@ -126,6 +127,8 @@ pub(super) struct Scan<'a> {
     /// Each with the chunks that it has listed, in order.
     probes: Vec<(Probe<'a>, Vec<ChunkIndex>)>,
     extra: &'a PageSet,
+    /// If set, pages that are holes in both volumes are left out.
+    sides: Option<[&'a Volume; 2]>,
     range: Range<u64>,
     /// The chunks that have not been turned into blocks yet.
     chunks: VecDeque<ChunkIndex>,
@@ -144,7 +147,14 @@ impl<'a> Scan<'a> {
         chunks.sort_unstable();
         chunks.dedup();
         let probes = probes.into_iter().zip(lists).collect();
-        Ok(Self { probes, extra, range, chunks: chunks.into(), blocks: VecDeque::new() })
+        let chunks = chunks.into();
+        Ok(Self { probes, extra, sides: None, range, chunks, blocks: VecDeque::new() })
+    }
+
+    /// Leaves out the pages that hold no data in either volume. Discarded pages count as changed,
+    /// so after a guest's `fstrim` a scan for changes would otherwise read all of its free space.
+    pub(super) const fn skip_holes_of(&mut self, sides: [&'a Volume; 2]) {
+        self.sides = Some(sides);
     }
 
     /// The next blocks to read together. It may be empty; `None` marks the end of the range.
@@ -182,6 +192,10 @@ impl<'a> Scan<'a> {
             if listed.binary_search(&chunk).is_ok() {
                 pages = pages.union(&probe.pages(chunk).await?);
             }
+        }
+        if let Some([first, second]) = self.sides {
+            let maps = try_join(first.page_map(chunk, None), second.page_map(chunk, None)).await?;
+            pages = pages.intersection(&maps.0.data.union(&maps.1.data));
         }
         Ok(blocks_of(chunk, &pages, &self.range))
     }

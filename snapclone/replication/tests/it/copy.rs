@@ -4,11 +4,12 @@
 use crate::peers::use_virtual_time;
 use futures_util::{StreamExt, stream};
 use ogee_chunkserver::ChunkserverConfig;
-use ogee_client::{Cluster, ClusterConfig, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_mds::MdsConfig;
 use ogee_proto::mds as m;
-use ogee_replication::copy::{CopyError, apply, differs};
+use ogee_replication::Throttle;
+use ogee_replication::copy::{CopyError, PageSet, Scope, apply, compare, differs};
 use ogee_test_network::new_address;
 use ogee_test_support::wait;
 use std::future::pending;
@@ -73,4 +74,29 @@ async fn a_copy_may_resume_at_its_end_but_not_beyond() {
     let resume = |from| apply::<CopyError>(&target, from..SIZE, stream::empty().boxed(), &|_| ());
     assert_eq!(resume(SIZE).await.expect("nothing is left").offset, SIZE);
     assert!(matches!(resume(SIZE + 512).await, Err(CopyError::Mismatch(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_comparison_reads_discarded_pages_only_where_the_copy_still_has_data() {
+    const MIB: u64 = 1 << 20;
+    let folder = tempfile::tempdir().expect("a folder");
+    let cluster = cluster(folder.path()).await;
+    let writer = open(&cluster, "v", OpenMode::ReadWrite { steal: false }).await;
+    let snapshot = async |name: &str| {
+        let request = m::CreateSnapshotRequest { path: "v".into(), name: name.into() };
+        cluster.mds().create_snapshot(request).await.expect("taken");
+        open(&cluster, &format!("v@{name}"), OpenMode::ReadOnly).await
+    };
+    writer.write(MIB, vec![1; 4096].into()).await.expect("written");
+    let base = snapshot("base").await;
+    writer.discard(0, 15 * MIB).await.expect("discarded");
+    let source = snapshot("trimmed").await;
+    let scope = Scope::Since { base: base.clone(), base_copy: None, written: PageSet::default() };
+    // The base stands for a copy that has missed the discard.
+    for (copy, differing_bytes) in [(&source, 0), (&base, 4096)] {
+        let (throttle, began) = (Throttle::new(MIB), ogee_common::clock::now());
+        let found = compare([&source, copy], &scope, 0, &throttle, &|_| ()).await;
+        assert_eq!(found.expect("compared").bytes, differing_bytes);
+        assert!(began.elapsed().as_secs() < 1, "holes were read for {:?}", began.elapsed());
+    }
 }
