@@ -160,8 +160,11 @@ impl Operator {
 
     async fn finish(&mut self) -> Result<()> {
         let began = clock::now();
-        while !self.tasks.is_empty() {
-            ensure!(began.elapsed() < TIMEOUT, "these tasks do not end: {:?}", self.tasks);
+        while let Some(&OpenTask { site, id, .. }) = self.tasks.first() {
+            if began.elapsed() > TIMEOUT {
+                let task = self.mds(site).stat_service_task(m::ServiceTaskRequest { id }).await?;
+                bail!("a task at site {site} does not end: {task:#?}");
+            }
             sleep(POLL).await;
             self.check_ended_tasks().await?;
         }

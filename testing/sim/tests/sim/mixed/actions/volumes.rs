@@ -4,10 +4,9 @@ use super::super::audit::{KnownSnapshot, observations};
 use super::super::content::STRIDES_MAX;
 use super::super::operator::{Operator, POLL, TIMEOUT};
 use super::{Feature, Outcome, unless_gone, unless_in_use};
-use crate::cluster::{DEFAULT_POOL, wrapping_key};
+use crate::cluster::DEFAULT_POOL;
 use crate::operator::{at_last, made};
 use anyhow::{Context, Result, ensure};
-use ogee_client::encryption::DataKey;
 use ogee_common::clock;
 use ogee_common::name::id_text;
 use ogee_proto::{MdsErrorKind, mds as m};
@@ -26,6 +25,19 @@ pub(super) async fn create_tenant(op: &Operator) -> Result<()> {
     Ok(())
 }
 
+/// A data key under the cluster's wrapping key. It is fixed, because new keys come from the kernel
+/// and would make two runs of a seed differ.
+fn wrapped_key() -> m::WrappedKey {
+    let wrapped = "200a762ede4ab88f0b637e3553c396eed0acfdd7d86db332b2c16051047cf818fe710de5\
+                   dcd892ab6361b5c7089a20101a3f3d6a8c058a31ba687219e24a7015d1779293d77df15b";
+    m::WrappedKey {
+        name: "main".into(),
+        fingerprint: 0x3159_2b65_dcaa_b6b1,
+        data_key: 0xb559_8fc5_8486_8ca1,
+        wrapped: wrapped.into(),
+    }
+}
+
 pub(super) async fn create_vm(op: &mut Operator) -> Result<usize> {
     let site = op.rng.random_range(0..op.clients.len());
     let vm = op.plan_vm(site).context("there is no room for a VM")?;
@@ -38,7 +50,7 @@ pub(super) async fn create_vm(op: &mut Operator) -> Result<usize> {
             create_parents: true,
             pool: DEFAULT_POOL.into(),
             sector_bytes: op.mix.layout.sector_bytes,
-            key: is_encrypted.then(|| wrapping_key().wrap(&DataKey::random())),
+            key: is_encrypted.then(wrapped_key),
             ..Default::default()
         };
         op.mds(site).create_volume(request).await?;
