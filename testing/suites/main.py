@@ -11,6 +11,7 @@ ONLY selects suites by name, ARGS goes to their test runner, and AGAIN=1 repeats
 passed. A run that differs from the standard one, through ARGS or a variable, is not recorded.
 """
 
+import argparse
 import functools
 import glob
 import json
@@ -65,6 +66,19 @@ def select(suite, tests):
         if rule not in used and suite in (rule.suite, DEFAULT_SUITE):
             raise Failed(f"no test matches {rule}; correct testing/suites/table.py")
     return [test for test, (owner, _) in assigned.items() if owner == suite]
+
+
+def nextest_arguments(tests, user_args):
+    """The arguments that make nextest run these tests, narrowed down by the user's ARGS.
+
+    nextest runs the union of all filter expressions. The user's expression is therefore added to
+    each of ours, because by itself it would widen the selection instead of narrowing it.
+    """
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("-E", "--filterset", action="append", default=[])
+    chosen, others = parser.parse_known_args(shlex.split(user_args))
+    narrowed = f" & ({' | '.join(chosen.filterset)})" if chosen.filterset else ""
+    return [f"-Ebinary(={program}) & test(={name}){narrowed}" for program, name, _ in tests] + others
 
 
 @functools.cache
@@ -242,11 +256,10 @@ class Runner:
         tests = [(program["binary-name"], name, test["ignored"])
                  for program in json.loads(listing)["rust-suites"].values()
                  for name, test in program["testcases"].items()]
-        filters = [f"-Ebinary(={program}) & test(={name})"
-                   for program, name, _ in select(suite, tests)]
+        arguments = nextest_arguments(select(suite, tests), fields.args)
         skip = fields.skip_minio if fields.suite.wants_minio else ""
         self.shell(f'{fields.as_root} {fields.cargo} nextest run {scope} {step.options} "$@" '
-                   f"{fields.args} {skip}", env, filters)
+                   f"{skip}", env, arguments)
 
     def run(self, suite):
         """Returns the outcome and its reason."""

@@ -126,6 +126,13 @@ def test_the_suites_partition_the_system_tests():
         main.select("system", tests[:1] + tests[2:])
 
 
+def test_a_filter_expression_narrows_a_suite():
+    tests = [("vm", "a", True)]
+    assert main.nextest_arguments(tests, "crash::") == ["-Ebinary(=vm) & test(=a)", "crash::"]
+    narrowed = main.nextest_arguments(tests, "-E 'test(b) | test(c)' --no-capture")
+    assert narrowed == ["-Ebinary(=vm) & test(=a) & (test(b) | test(c))", "--no-capture"]
+
+
 @pytest.mark.parametrize("suite", SUITES + BENCHMARKS, ids=lambda suite: suite.name)
 def test_every_step_is_valid_shell(suite):
     fields = main.Fields(suite, "")
