@@ -31,7 +31,7 @@ use crate::retention::Retention;
 use crate::succession::{RunGuard, bury, forget, published};
 use ogee_common::failpoint;
 use ogee_common::name::{TASK_SNAPSHOT, id_text, parse_id, policy_of_snapshot, policy_snapshot};
-use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
+use ogee_proto::MdsErrorKind::{AlreadyExists, InUse, NotFound};
 use ogee_proto::mds::{self as m, BackupTask, GroupTask, PolicyRun};
 use ogee_replication::Throttle;
 use parking_lot::Mutex;
@@ -164,6 +164,11 @@ impl<'a> BackupJob<'a> {
                 Err(BackupError::Call { error, .. }) if error.kind == AlreadyExists => {}
                 Err(BackupError::Call { error, .. }) => {
                     let action = format!("create snapshot of {}", self.volumes.join(", "));
+                    // The MDS refuses a group while several of its clients do not answer, which
+                    // happens whenever the host daemon of a VM with several disks hangs or restarts.
+                    if error.kind == InUse {
+                        return Err(TaskFailure::Passing(format!("{action}: {}", error.message)));
+                    }
                     return Err(TaskFailure::call(&action, &error));
                 }
                 taken => {

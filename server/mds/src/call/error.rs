@@ -88,8 +88,9 @@ pub(crate) enum CallError {
     TimedOut { what: &'static str, limit: Duration },
     /// Two or more clients of a group did not quiesce, so they have no consistency point.
     #[error(
-        "the clients of {} do not answer; a group can go round one such client only: stop or restart the others, or \
-         leave their volumes out; for a client that is dead: ogee volume detach VOLUME",
+        "the clients of {} do not answer; a group snapshot can bypass only one such client: stop or \
+         restart the others, or leave their volumes out; for a client that is dead: ogee volume \
+         detach VOLUME",
         list(volumes.iter().map(|path| format!("{path:?}")))
     )]
     Unreachable { volumes: Vec<String> },

@@ -308,16 +308,10 @@ impl Operator {
                     self.check_promise(&open).await.with_context(|| format!("after {open:?}"))?;
                 }
                 _ if open.may_fail => {}
-                // A group snapshot can bypass only one client that hangs or has been killed.
-                _ if task.result.contains("do not answer") && self.may_lose_guests() => {}
                 _ => bail!("{open:?} has failed: {}", task.result),
             }
         }
         Ok(())
-    }
-
-    fn may_lose_guests(&self) -> bool {
-        self.mix.has(Feature::Faults) || self.mix.has(Feature::Delays)
     }
 
     async fn check_promise(&mut self, task: &OpenTask) -> Result<()> {
