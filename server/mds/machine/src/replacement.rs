@@ -179,7 +179,10 @@ fn check_source(
         (tx.has_under::<SnapshotNameRow>(&wanted.source)?, "has snapshots or clones"),
         (source.size_bytes < wanted.size_bytes, "is too small"),
         (tenants::of(tx, source)? != tenants::of(tx, volume)?, "belongs to another tenant"),
-        (source.pool != volume.pool, "is in another pool"),
+        (
+            source.pool != volume.pool,
+            "is in another pool; if the volume was moved during a restore, run the restore again",
+        ),
         (sector_bytes(wanted.source)? != sector_bytes(wanted.volume)?, "has another sector size"),
         (data_key(wanted.source)? != data_key(wanted.volume)?, "is encrypted differently"),
     ];

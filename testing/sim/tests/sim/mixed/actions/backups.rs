@@ -88,7 +88,7 @@ async fn restore_to(
     loop {
         if let Some(task) = op.ended_task(site, id).await? {
             // A restore in place cannot complete once a move has taken the volume to another pool.
-            let is_overtaken = may_be_overtaken && task.result.contains("in another pool");
+            let is_overtaken = may_be_overtaken && task.result.contains("run the restore again");
             let is_done = task.state() == TaskState::Done;
             ensure!(is_done || is_overtaken, "the restore has failed: {}", task.result);
             return Ok(is_done);
