@@ -11,9 +11,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::slice;
-use std::task::Poll;
 use std::time::{Duration, UNIX_EPOCH};
-use support::{device, listed, open, restored, source};
+use support::{device, for_polls, listed, open, restored, source};
 use tokio::sync::Barrier;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -41,22 +40,6 @@ fn without_grace(repo: &Repository) -> Upkeep<'_> {
 async fn assert_whole(repo: &Repository, id: BackupId) {
     let index = repo.backing_index(id).await.expect("found");
     assert!(restored(repo, &index).await.expect("restored") == CONTENT);
-}
-
-/// Lets a future run for so many polls at most; `None` if it was not over.
-async fn for_polls<T>(
-    polls: usize,
-    mut work: std::pin::Pin<&mut impl Future<Output = T>>,
-) -> Option<T> {
-    let mut left = polls;
-    std::future::poll_fn(|cx| {
-        if left == 0 {
-            return Poll::Ready(None);
-        }
-        left -= 1;
-        work.as_mut().poll(cx).map(Some)
-    })
-    .await
 }
 
 async fn leaves_nothing(repo: &Repository, folder: &Path) {
@@ -261,17 +244,10 @@ async fn collections_that_miss_an_object(is_copy: bool) -> usize {
             repo.remove(id).await.expect("removed");
         }
         let mut collection = pin!(collect(&repo, HOUR));
-        for _ in 0..steps {
-            // While the IO thread is held, a poll cannot get past the next file operation.
-            let (hold, released) = std::sync::mpsc::channel::<()>();
-            tokio::task::spawn_blocking(move || released.recv());
-            if std::future::poll_fn(|cx| Poll::Ready(collection.as_mut().poll(cx))).await.is_ready()
-            {
-                return noticed;
-            }
-            drop(hold);
-            support::finish_io().await;
+        if for_polls(steps, collection.as_mut()).await.is_some() {
+            return noticed;
         }
+        support::finish_io().await;
         let prefix = if is_copy { "removed" } else { "index" };
         fs::remove_file(folder.path().join(format!("{prefix}/{id}"))).expect("deleted");
         if let Err(error) = collection.await {

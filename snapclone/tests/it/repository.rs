@@ -8,14 +8,13 @@ use ogee_snapclone::{
     Throttle, collect, compare, export, restore, verify,
 };
 use std::fs::Permissions;
-use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 use support::{
-    BLOCK, back_up, content, device, files, open, patterned, random_page_changes, restored, source,
+    BLOCK, back_up, content, device, files, for_polls, open, patterned, random_page_changes,
+    restored, source,
 };
 
 /// What becomes of an object; the second is another object of its kind.
@@ -27,20 +26,6 @@ fn folder() -> tempfile::TempDir {
 
 async fn repository(folder: &Path, key: Option<[u8; 32]>) -> Repository {
     open(Backend::directory(folder), key).await.expect("opened")
-}
-
-/// Lets a future run for so many polls at most; `None` if it was not over.
-async fn for_polls<T>(polls: usize, work: impl Future<Output = T>) -> Option<T> {
-    let mut work = pin!(work);
-    let mut left = polls;
-    std::future::poll_fn(|cx| {
-        if left == 0 {
-            return Poll::Ready(None);
-        }
-        left -= 1;
-        work.as_mut().poll(cx).map(Some)
-    })
-    .await
 }
 
 #[tokio::test]

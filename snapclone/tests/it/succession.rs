@@ -9,11 +9,9 @@ use ogee_snapclone::{
     Backend, BackupKey, Index, RepoError, Repository, RunGuard, Throttle, TransferError, bury,
     collect, export_guarded, forget, published,
 };
-use std::pin::Pin;
 use std::sync::Mutex;
-use std::task::Poll;
 use std::time::Duration;
-use support::{BLOCK, device, files, open, patterned, restored, source};
+use support::{BLOCK, device, files, for_polls, open, patterned, restored, source};
 
 /// What the MDS keeps of the task: the fence and the runs that were noted.
 #[derive(Default)]
@@ -90,19 +88,6 @@ async fn own(
     }
 }
 
-/// Lets a future run for so many polls at most; what came of it, if it was over.
-async fn for_polls<T>(polls: u64, work: &mut Pin<Box<impl Future<Output = T>>>) -> Option<T> {
-    let mut left = polls;
-    std::future::poll_fn(|cx| {
-        if left == 0 {
-            return Poll::Ready(None);
-        }
-        left -= 1;
-        work.as_mut().poll(cx).map(Some)
-    })
-    .await
-}
-
 #[test]
 fn one_backup_comes_of_a_task_whoever_sleeps_or_dies() {
     support::with_ordered_io(async {
@@ -118,7 +103,7 @@ fn one_backup_comes_of_a_task_whoever_sleeps_or_dies() {
             let mut results = vec![];
             for throw in dice.chunks(3).take(4) {
                 let mut owner = Box::pin(own(&repo, &device, &journal, throw[0] % 2 == 0));
-                match for_polls(u64::from(throw[1] % 48), &mut owner).await {
+                match for_polls(usize::from(throw[1] % 48), &mut owner).await {
                     Some(result) => results.push(result),
                     // It dies, or it sleeps and knows nothing of those after it.
                     None if throw[2] % 3 == 0 => drop(owner),

@@ -15,6 +15,8 @@ use ogee_snapclone::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 /// Bytes of a block of the repositories here.
@@ -29,6 +31,25 @@ pub(crate) fn with_ordered_io(test: impl Future<Output = ()>) {
 /// Waits for the file operations that a dropped future has left queued. Needs [`with_ordered_io`].
 pub(crate) async fn finish_io() {
     tokio::task::spawn_blocking(|| ()).await.expect("ran");
+}
+
+/// Polls `work` at most `polls` times, and returns its result if it has completed by then.
+///
+/// The IO thread is held during each poll. Otherwise a fast file operation could complete within the
+/// poll that started it, and a test could never interrupt the work there. Needs [`with_ordered_io`].
+pub(crate) async fn for_polls<T>(polls: usize, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = pin!(work);
+    let mut left = polls;
+    std::future::poll_fn(|cx| {
+        if left == 0 {
+            return Poll::Ready(None);
+        }
+        left -= 1;
+        let (_hold, released) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || released.recv());
+        work.as_mut().poll(cx).map(Some)
+    })
+    .await
 }
 
 /// Opens or makes.
