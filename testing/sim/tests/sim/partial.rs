@@ -7,7 +7,7 @@
 //! - Status is not OK while a guest has waited for 15 s.
 //! - Status does not say "stalled" while guests and copysets work.
 //! - After a yes of `ok-to-stop` the host loses power, and the guests go on.
-//! - When all is mended, status becomes OK again.
+//! - When all faults have ended, status becomes OK again.
 
 use crate::cluster::{
     ClusterSpec, DEFAULT_POOL, Host, PoolSpec, Scenario, Setup, SimCluster, SiteSpec,
@@ -110,7 +110,7 @@ struct PartialScript {
     cluster: SimCluster,
     seen: Arc<Observations>,
     guests: Vec<WatchedGuest>,
-    /// When something last broke or was mended.
+    /// When something last broke or was repaired.
     changed_ms: u64,
     has_full_disk: bool,
     /// Every replica reaches the others.
@@ -178,7 +178,7 @@ impl PartialScript {
         }
         self.stop_a_machine_if_allowed()?;
         self.pass(end.saturating_sub(self.now()))?;
-        self.mend()
+        self.end_faults()
     }
 
     const fn now(&self) -> u64 {
@@ -237,7 +237,7 @@ impl PartialScript {
         for (missed, ms) in [(vec![narrow, third], 9_000), (vec![narrow], 2_000), (vec![], 2_000)] {
             self.cluster.control.note("cut off", (away, &missed));
             let net = &self.cluster.hosts.net;
-            net.mend();
+            net.restore_links();
             for other in missed {
                 net.hold(away, other);
                 net.hold(other, away);
@@ -322,9 +322,9 @@ impl PartialScript {
         Ok(())
     }
 
-    fn mend(&mut self) -> Result<()> {
-        self.cluster.control.note("mended", ());
-        self.cluster.hosts.net.mend();
+    fn end_faults(&mut self) -> Result<()> {
+        self.cluster.control.note("faults ended", ());
+        self.cluster.hosts.net.restore_links();
         for host in NODES.into_iter().chain(DISKS) {
             self.cluster.hosts.faults(host)?.set_full(false);
             self.cluster.hosts.start(host)?;

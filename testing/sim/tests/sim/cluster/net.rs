@@ -348,7 +348,7 @@ impl Net {
     }
 
     /// Holds what some hosts send to others on the open connections that `choose` picks, until
-    /// [`Net::mend`]. Other connections work, as when one of several routes fails.
+    /// [`Net::restore_links`]. Other connections work, as when one of several routes fails.
     pub(crate) fn hold_connections(
         &self,
         from: &[Host],
@@ -363,7 +363,7 @@ impl Net {
         }
     }
 
-    /// Nobody learns that these hosts have closed a connection, until [`Net::mend`].
+    /// Nobody learns that these hosts have closed a connection, until [`Net::restore_links`].
     pub(crate) fn hold_ends(&self, hosts: &[Host]) {
         self.lock().held_ends.extend(hosts);
     }
@@ -378,8 +378,8 @@ impl Net {
         self.lock().closed.insert(host);
     }
 
-    /// Lets all links go, and opens all ports.
-    pub(crate) fn mend(&self) {
+    /// Ends every fault of a link or a connection, and opens all ports.
+    pub(crate) fn restore_links(&self) {
         let mut state = self.lock();
         state.held.clear();
         state.narrow.clear();

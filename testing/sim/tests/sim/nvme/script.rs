@@ -65,7 +65,7 @@ pub(super) async fn failing_successor(board: Arc<Board>, seed: u64) -> Result<()
     cut_off(first, &board.disks);
     script.progress(&HOSTS).await?;
     ensure!(script.operator.owner().await? == Some(successor), "the successor does not serve");
-    board.net.mend();
+    board.net.restore_links();
     cut_off(successor, [&HOSTS[..], &HOSTS[..1], &board.disks][usize::try_from(seed % 3)?]);
     let began = clock::now();
     script.progress(&HOSTS).await?;
@@ -173,7 +173,7 @@ impl Script {
         // A gateway drops the commands that arrive together with the end of their connection.
         self.board.net.hold_ends(&HOSTS);
         sleep(2 * POLL).await;
-        self.board.net.mend();
+        self.board.net.restore_links();
         self.board.lock().idle_lanes.clear();
         self.progress(&HOSTS).await?;
         self.board.lock().only_reading.clear();
@@ -241,7 +241,7 @@ impl Script {
         self.progress(&HOSTS).await?;
         self.board.lock().only_reading = HOSTS.to_vec();
         self.progress(&HOSTS).await?;
-        net.mend();
+        net.restore_links();
         HOSTS.into_iter().for_each(|host| net.hold(host, owner));
         self.strikes.order("standbys stop", &self.strikes.standbys(owner), Order::Stop);
         let began = clock::now();

@@ -31,7 +31,7 @@ impl Strikes {
 
     pub(super) fn heal(&mut self) {
         self.board.note("(heal)", ());
-        self.board.net.mend();
+        self.board.net.restore_links();
         self.board.order(&std::mem::take(&mut self.victims), Order::Run);
     }
 

@@ -103,7 +103,7 @@ impl OwnershipScript {
                 DISKS.into_iter().for_each(|disk| self.cluster.hosts.net.hold(next, disk));
                 let guest = self.guest(home).clone();
                 self.refused(next, Stage::Announced, guest, "a migration without a data path")?;
-                self.cluster.hosts.net.mend();
+                self.cluster.hosts.net.restore_links();
             }
             _ => {
                 self.note("name reused", home);
@@ -150,7 +150,7 @@ impl OwnershipScript {
             _ => {}
         }
         self.intrude()?;
-        self.cluster.hosts.net.mend();
+        self.cluster.hosts.net.restore_links();
         self.cluster.hosts.start(host)?;
         // Two short absences must not add up to a long one.
         self.cluster.pass(1000)

@@ -35,7 +35,7 @@ impl Scenario for Strikes {
             }
         }
         if self.heals.take_if(|at| *at <= now).is_some() {
-            self.cluster.hosts.net.mend();
+            self.cluster.hosts.net.restore_links();
             for host in self.victims.drain(..) {
                 self.cluster.hosts.machine(host)?.frozen = false;
                 self.cluster.hosts.start(host)?;

@@ -67,7 +67,7 @@ fn alternating_deaths(bed: &mut Testbed, victim: usize) -> Result<()> {
     bed.served_within(FAILOVER_MS)?;
     bed.add_guest(1 - victim)?;
     bed.served_within(FAILOVER_MS)?;
-    bed.mend()?;
+    bed.end_faults()?;
     bed.wait_until_whole()?;
     bed.break_machine(1 - victim)?;
     bed.served_within(FAILOVER_MS)
@@ -111,7 +111,7 @@ fn death_during_catch_up(bed: &mut Testbed, victim: usize) -> Result<()> {
     bed.stop_machine(victim)?;
     bed.served_within(FAILOVER_MS)?;
     bed.pause(0..3_000)?;
-    bed.mend()?;
+    bed.end_faults()?;
     bed.pass_until_members_change()?;
     if bed.cluster.rng.random_bool(0.5) {
         bed.stop_machine(victim)?;
@@ -181,7 +181,7 @@ fn any_order(bed: &mut Testbed, victim: usize) -> Result<()> {
             bed.pause(500..6_000)?;
         }
         if bed.cluster.rng.random_bool(0.6) {
-            bed.mend()?;
+            bed.end_faults()?;
         }
         let machine = bed.cluster.rng.random_range(0..2);
         match bed.cluster.rng.random_range(0..7) {

@@ -223,9 +223,9 @@ impl Testbed {
         Ok(())
     }
 
-    pub(super) fn mend(&mut self) -> Result<()> {
-        self.note("mended", &());
-        self.cluster.hosts.net.mend();
+    pub(super) fn end_faults(&mut self) -> Result<()> {
+        self.note("faults ended", &());
+        self.cluster.hosts.net.restore_links();
         (0..NODES.len()).try_for_each(|machine| self.revive(machine))
     }
 
@@ -318,7 +318,7 @@ impl Testbed {
 
     /// Mends everything, reads everything and compares the replicas.
     fn heal(&mut self) -> Result<()> {
-        self.mend()?;
+        self.end_faults()?;
         self.wait_until_whole()?;
         self.rivals_stop.store(true, Ordering::Relaxed);
         for guest in &self.guests {
