@@ -7,7 +7,7 @@
 //! An injected bug has a default profile, in which the code that it breaks matters.
 
 use crate::cluster::invariants::{FOLLOWER_READS, flushed};
-use crate::cluster::{Coverage, Setup, links};
+use crate::cluster::{CORRUPT_PAGES, Coverage, Setup, links};
 use crate::{healing, mixed, overload, profiles};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Parser, ValueEnum};
@@ -174,7 +174,8 @@ fn quick_trials() -> Vec<Trial> {
         let summaries =
             run_seeds(1001, QUICK_SEEDS, 1, &["mixed"])?.into_values().collect::<String>();
         let is_missing = |name: &&str| !summaries.contains(&format!("{name:?}:"));
-        let missing = Vec::from_iter(mixed::action_names().filter(is_missing));
+        let missing =
+            Vec::from_iter(mixed::action_names().chain([CORRUPT_PAGES]).filter(is_missing));
         ensure!(missing.is_empty(), "no seed has carried out {missing:?}");
         Ok(())
     })];

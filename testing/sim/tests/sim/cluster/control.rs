@@ -38,6 +38,8 @@ pub(crate) enum Order {
         ms: u64,
         count: u64,
     },
+    /// Flips one bit in a random half of the pages that a chunkserver has checkpointed.
+    CorruptPages,
     /// Powers a chunkserver off and removes it from the cluster permanently.
     Destroy,
     /// Tells the invariants that this chunkserver will soon form the copyset alone, under a new

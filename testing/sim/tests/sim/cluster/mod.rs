@@ -12,10 +12,11 @@
 //! | `hosts.rs` | processes on paused clocks; kills and power cuts |
 //! | `net.rs`, `links.rs` | connections, delays and partitions; bandwidth and queues |
 //! | `entropy.rs` | random bytes and the time of day |
-//! | `faults.rs` | random faults |
+//! | `faults.rs`, `corruption.rs` | random faults; flipped bits on a disk |
 //! | `invariants/`, `history.rs` | what is checked after every step, and at the end |
 
 mod control;
+mod corruption;
 mod daemons;
 pub(crate) mod entropy;
 mod faults;
@@ -28,6 +29,7 @@ mod scenario;
 mod spec;
 
 pub(crate) use control::{Control, Order, wrapping_key};
+pub(crate) use corruption::{CORRUPT_PAGES, flip_bit};
 pub(crate) use daemons::{REPOSITORY, gateway_name};
 pub(crate) use faults::{FaultBias, FaultSchedule, FaultTargets, Faults};
 pub(crate) use history::{Coverage, Histories};
@@ -256,6 +258,7 @@ impl SimCluster {
                 self.hosts.machine(host)?.frozen = false;
                 self.supervised.insert(host);
             }
+            Order::CorruptPages => self.corrupt_pages(host)?,
             Order::Destroy => self.destroy_disk(host)?,
             Order::ExpectSalvage { copyset } => {
                 self.invariants[self.sites[&host]].salvage_without_loss(copyset.into());

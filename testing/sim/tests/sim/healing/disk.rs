@@ -5,7 +5,8 @@
 
 use super::model::{Content, Page, ROW_PAGES, ROWS};
 use super::script::{Damage, Record};
-use anyhow::{Context, Result};
+use crate::cluster::flip_bit;
+use anyhow::Result;
 use ogee_chunkserver::store::extent::SLAB_BLOCKS;
 use ogee_chunkserver::store::key::{TABLE_BITMAP, TABLE_ROW, TABLE_VERSION};
 use ogee_chunkserver::store::record::VersionRecord;
@@ -88,6 +89,7 @@ impl Survey {
 pub(super) struct Disk {
     pub(super) device: Arc<SimulatedDevice>,
     pub(super) meta: Arc<MemStore>,
+    folder: PathBuf,
     /// A simulated disk needs only the first block file.
     blocks: PathBuf,
     pub(super) survey: Survey,
@@ -105,6 +107,7 @@ impl Disk {
         Self {
             device,
             meta,
+            folder: folder.to_owned(),
             blocks: folder.join(block_location(0).0),
             survey: Survey::default(),
             surveyed_batches: 0,
@@ -176,11 +179,7 @@ impl Disk {
             self.device.break_sector(&self.blocks, offset);
             return Ok(());
         }
-        let file = File::options().read(true).write(true).open(&self.blocks)?;
-        let middle = offset + PAGE as u64 / 2;
-        let mut byte = [0];
-        file.read_exact_at(&mut byte, middle)?;
-        file.write_all_at(&[byte[0] ^ 1], middle).context("flip a bit")
+        flip_bit(&self.folder, block)
     }
 
     /// Damages a record that the page in `block` of `row` depends on.

@@ -28,7 +28,7 @@ pub(super) enum Feature {
     Backups,
     /// Two gateways at each site, through which some guests attach their disks.
     Nvme,
-    /// Replaced disks, declared losses, and changes of the replica count.
+    /// Corrupt pages, replaced disks, declared losses, and changes of the replica count.
     Hardware,
     /// The cluster's random faults.
     Faults,

@@ -89,6 +89,8 @@ pub(super) struct Operator {
     pub(super) audit: Audit,
     /// The host of the next replacement disk.
     pub(super) next_disk: Host,
+    /// The one chunkserver of each site that may have corrupt pages.
+    pub(super) corrupt_disks: [Option<Host>; 2],
     guests: Vec<Rc<Guest>>,
     names: u32,
 }
@@ -110,6 +112,7 @@ impl Operator {
             tasks: vec![],
             audit: Audit::default(),
             next_disk: 200,
+            corrupt_disks: [None; 2],
             guests,
             names: 0,
         })

@@ -4,7 +4,7 @@ use super::super::operator::{Operator, POLL, TIMEOUT};
 use super::{Outcome, mirrors, unless_in_use};
 use crate::cluster::{DEFAULT_POOL, Host, Order};
 use crate::operator::{at_last, host_of};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use ogee_proto::mds as m;
 use rand::RngExt;
@@ -25,6 +25,7 @@ async fn set_pool(op: &Operator, site: usize, replicas: usize) -> Result<Option<
 /// Begins to add or remove replicas, and does not wait for that.
 pub(super) async fn set_replicas(op: &mut Operator, _vm: usize) -> Result<Outcome> {
     let site = op.rng.random_range(0..op.clients.len());
+    scrub(op, site).await?;
     let replicas = op.rng.random_range(1..=op.control.site(site).pools[0].disks.len());
     Ok(set_pool(op, site, replicas).await?.into())
 }
@@ -32,7 +33,10 @@ pub(super) async fn set_replicas(op: &mut Operator, _vm: usize) -> Result<Outcom
 /// Waits until every chunkserver of the default pool has a current replica of each of its copysets.
 async fn wait_until_replicated(op: &Operator, site: usize, disks: &[Host]) -> Result<()> {
     let (mds, began) = (op.mds(site), clock::now());
-    set_pool(op, site, disks.len()).await?;
+    while set_pool(op, site, disks.len()).await?.is_none() {
+        ensure!(began.elapsed() < TIMEOUT, "the MDS keeps refusing to add replicas");
+        sleep(POLL).await;
+    }
     loop {
         let status = at_last(|| mds.cluster_status()).await?;
         let pools = at_last(|| mds.list_pools()).await?.pools;
@@ -44,6 +48,51 @@ async fn wait_until_replicated(op: &Operator, site: usize, disks: &[Host]) -> Re
         }
         ensure!(began.elapsed() < TIMEOUT, "the pool does not recover: {:#?}", status.problems);
         sleep(POLL).await;
+    }
+}
+
+/// Corrupts many pages on one of three replicas. Whatever reads them, be it a guest, a backup, a
+/// move or a mirror, must get the right data from another replica.
+pub(super) async fn corrupt_pages(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let site = op.rng.random_range(0..op.clients.len());
+    let disks = op.control.site(site).pools[0].chunkservers();
+    // With two replicas, a fault could take away the only good copy.
+    if disks.len() < 3 {
+        return Ok(Outcome::Skipped);
+    }
+    if op.corrupt_disks[site].is_none() {
+        op.control.pause_faults(true);
+        sleep(CATCH_UP).await;
+        wait_until_replicated(op, site, &disks).await?;
+        op.control.pause_faults(false);
+    }
+    let host = *op.corrupt_disks[site].get_or_insert(disks[op.rng.random_range(0..disks.len())]);
+    op.control.note("corrupt", host);
+    op.control.order(&[host], Order::CorruptPages);
+    Ok(Outcome::Done)
+}
+
+/// Scrubs the corrupt disk of a site until it has no bad page, so that any replica may remain alone.
+async fn scrub(op: &mut Operator, site: usize) -> Result<()> {
+    let Some(host) = op.corrupt_disks[site].take() else { return Ok(()) };
+    let (mds, began) = (op.mds(site), clock::now());
+    let known = at_last(|| mds.list_chunkservers()).await?.chunkservers;
+    let disk = known.iter().find(|it| host_of(&it.addr) == Some(host)).context("no such disk")?.id;
+    let request = m::OrderScrubRequest { chunkservers: vec![disk], ..Default::default() };
+    loop {
+        // A fault may interrupt the scrub or make it skip a copyset, so it may take several orders.
+        let order = at_last(|| mds.order_scrub(request.clone())).await?.order;
+        sleep(CATCH_UP).await;
+        let scrubs = at_last(|| mds.list_scrubs()).await?.scrubs;
+        let report = scrubs.into_iter().find(|it| it.chunkserver == disk).and_then(|it| it.report);
+        let is_clean = |it: &m::ScrubReport| {
+            let has_ended = it.order == order && it.finished_unix_ms >= it.started_unix_ms;
+            has_ended && !it.running && it.skipped == 0 && it.bad == 0
+        };
+        if report.as_ref().is_some_and(is_clean) {
+            return Ok(());
+        }
+        ensure!(began.elapsed() < TIMEOUT, "scrubs do not repair the disk: {report:?}");
     }
 }
 
@@ -66,6 +115,7 @@ pub(super) async fn declare_loss(op: &mut Operator, _vm: usize) -> Result<Outcom
     // Status takes a moment to notice what the last faults have done.
     sleep(CATCH_UP).await;
     wait_until_replicated(op, site, &disks).await?;
+    scrub(op, site).await?;
     disks.shuffle(&mut op.rng);
     let lost = disks.split_off(1);
     for host in &lost {

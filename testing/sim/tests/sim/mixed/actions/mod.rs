@@ -83,6 +83,7 @@ const ACTIONS: &[Action] = &[
     action!(Backups, 0.7, 2, backups::restore_in_place),
     action!(Hardware, 0.7, 1, hardware::declare_loss),
     action!(Hardware, 0.7, 1, hardware::set_replicas),
+    action!(Hardware, 0.8, 3, hardware::corrupt_pages),
     action!(Delays, 0.8, 2, delays::slow_metadata),
     action!(Delays, 0.5, 2, delays::slow_disk),
     action!(Delays, 0.5, 2, delays::hang_guest),
