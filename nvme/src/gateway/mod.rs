@@ -275,6 +275,9 @@ impl NvmeGateway {
             let kept: BTreeSet<_> = all.ids.into_iter().map(NvmeExportId).collect();
             let gone = Vec::from_iter(table.by_id.keys().copied().filter(|id| !kept.contains(id)));
             gone.into_iter().for_each(|id| table.remove(id));
+            if !changes.more {
+                self.target.enable_discovery();
+            }
         }
     }
 

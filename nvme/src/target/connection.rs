@@ -177,6 +177,9 @@ impl<'a> Connection<'a> {
         self.names = format!(" of {} to {}", connect.host, connect.subsystem);
         self.transport.set_queue(connect.queue_id, connect.queue_entries);
         if connect.is_discovery() {
+            if !self.target.directory.lock().is_complete {
+                return Err(self.refuse(cid, ConnectRefusal::DiscoveryNotReady));
+            }
             self.transport.complete(cid, Status::SUCCESS, DISCOVERY_CONTROLLER_ID.into());
             return Ok((connect, None));
         }
@@ -272,6 +275,8 @@ impl<'a> Connection<'a> {
         let mut stats = self.target.resources.stats.lock();
         match end {
             ConnectionEnd::HostLeft | ConnectionEnd::ControllerEnded => return,
+            // This is normal at a start. If it lasts, the gateway warns that it lacks the MDS.
+            ConnectionEnd::Refused(ConnectRefusal::DiscoveryNotReady) => return,
             ConnectionEnd::Protocol(_) | ConnectionEnd::Terminated(_) => stats.protocol_errors += 1,
             ConnectionEnd::Refused(_) => stats.connects_refused += 1,
             ConnectionEnd::Authentication(_) => stats.authentication_failures += 1,

@@ -15,6 +15,8 @@ type Listing = BTreeMap<Nqn, Vec<(SocketAddr, u16)>>;
 #[derive(Default)]
 pub(super) struct Directory {
     pub(super) subsystems: BTreeMap<Nqn, Arc<SharedSubsystem>>,
+    /// Whether `subsystems` is the whole list, so that hosts may use discovery.
+    pub(super) is_complete: bool,
     /// Wakes the discovery controllers.
     pub(super) events: watch::Sender<()>,
     by_host: BTreeMap<Nqn, Listing>,

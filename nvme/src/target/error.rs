@@ -40,6 +40,8 @@ pub(super) enum ConnectRefusal {
     DataParameter(u16),
     #[error("this gateway does not serve that subsystem")]
     UnknownSubsystem,
+    #[error("this gateway has not received its list of exports from the MDS yet")]
+    DiscoveryNotReady,
     #[error("the host is not allowed")]
     UnknownHost,
     #[error("Connect names a controller that its host does not have")]
@@ -81,9 +83,10 @@ impl ConnectRefusal {
             Self::UnknownController => (invalid, in_data(connect_field::DATA_CONTROLLER_ID)),
             Self::UnknownHost => (Status::CONNECT_INVALID_HOST, 0),
             Self::OutOfSequence => (Status::COMMAND_SEQUENCE_ERROR, 0),
-            Self::NameInUse(_) | Self::NoControllerId | Self::TooManyConnections => {
-                (Status::CONNECT_CONTROLLER_BUSY, 0)
-            }
+            Self::DiscoveryNotReady
+            | Self::NameInUse(_)
+            | Self::NoControllerId
+            | Self::TooManyConnections => (Status::CONNECT_CONTROLLER_BUSY, 0),
         }
     }
 }

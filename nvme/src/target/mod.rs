@@ -51,7 +51,7 @@ pub struct TargetConfig {
 pub struct Target(Arc<SharedTarget>);
 
 impl Target {
-    /// A target without subsystems.
+    /// A target without subsystems. It refuses discovery until [`Target::enable_discovery`].
     pub fn new(TargetConfig { io_queues, connections_max }: TargetConfig) -> Self {
         let resources = Resources::new(connections_max);
         let directory = Mutex::default();
@@ -65,6 +65,14 @@ impl Target {
         let shared = Arc::new(SharedSubsystem::new(config, size_check, self.0.changes.clone()));
         self.0.directory.lock().insert(&shared);
         Subsystem { target: self.0.clone(), shared }
+    }
+
+    /// Lets hosts connect to the discovery controller. Call it once all subsystems are added.
+    ///
+    /// Hosts take a discovery log as the whole truth. For example, nvme-stas 2.4.1 disconnects a
+    /// mounted disk that the log omits, whereas it retries a refused connection.
+    pub fn enable_discovery(&self) {
+        self.0.directory.lock().is_complete = true;
     }
 
     /// Accepts connections for ever, and serves them on `threads` or else on this runtime. Dropping

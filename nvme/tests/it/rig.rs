@@ -99,6 +99,7 @@ pub(crate) struct Rig {
 impl Rig {
     pub(crate) fn standby(config: SubsystemConfig, size_check: Option<SizeCheck>) -> Self {
         let target = Target::new(TargetConfig { io_queues: 2, connections_max: 256 });
+        target.enable_discovery();
         let memory = MemoryDevice::with_sectors(SIZE_BYTES, config.sector_bytes);
         Self {
             device: TestDevice {

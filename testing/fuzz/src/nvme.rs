@@ -89,6 +89,7 @@ impl Rig {
         let device = MemoryDevice::with_sectors(SIZE_BYTES as usize, 512);
         let subsystem = target.add(config, None);
         subsystem.begin_tenure(AnyDevice::new(device.clone()));
+        target.enable_discovery();
         Self { target, subsystem, device }
     }
 }

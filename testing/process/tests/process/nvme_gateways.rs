@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::BlockDevice;
-use ogee_test_initiator::{Disk, HostConfig, PathState, Portal, Timeouts};
+use ogee_test_initiator::{Disk, HostConfig, PathState, Portal, Timeouts, discover};
 use ogee_test_support::wait::{self, watched};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::metrics;
@@ -167,6 +167,35 @@ impl Gateway {
             Ok(Some(exports[0].clone()).filter(|export| export["state"] == state))
         })
     }
+}
+
+/// nvme-stas 2.4.1 disconnects every disk that a discovery log omits, even if it is mounted.
+#[test]
+#[ignore = "system test"]
+fn a_gateway_refuses_discovery_until_it_knows_its_exports() -> Result<()> {
+    let mut c = Cluster::start("nvme-discovery", 3, 1)?;
+    let mut gateway = Gateway::new(&mut c, "gw")?;
+    let portal = Portal::tcp(gateway.nvme.split(' ').nth(1).context("an address")?.parse()?);
+    let runtime = Runtime::new()?;
+    let count = || {
+        let log = runtime.block_on(watched("discovery", discover(&portal, &HostConfig::new(HOST))));
+        log.map(|entries| entries.len()).ok()
+    };
+    let process = gateway.start(&c, "keys")?;
+    wait_until("an empty list, which is the truth so far", || Ok(count() == Some(0)))?;
+    ogee(&c, "volume create v --size 8M")?;
+    ogee(&c, &format!("nvme export v --host {HOST}"))?;
+    wait_until("the export", || Ok(count() == Some(1)))?;
+
+    c.kill("mds-1")?;
+    drop(process);
+    let process = gateway.start(&c, "keys")?;
+    let without_mds = count();
+    ensure!(without_mds.is_none(), "discovery listed {without_mds:?} exports without the MDS");
+    c.revive()?;
+    ensure!(wait::for_value("discovery", || Ok(count()))? == 1, "the first answer is complete");
+    drop(process);
+    c.shut_down()
 }
 
 #[test]
