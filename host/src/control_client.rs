@@ -19,13 +19,28 @@ use tokio::net::UnixStream;
 /// has no leader.
 const VHOST_CONTROL_REPLY_LIMIT: Duration = Duration::from_secs(60);
 
+/// Pause between attempts to connect while the daemon's backlog is full.
+const BACKLOG_PAUSE: Duration = Duration::from_millis(50);
+
+/// Waits for room in the backlog, because a non-blocking connect to a UNIX socket fails without it.
+async fn connect(control: &Path) -> io::Result<UnixStream> {
+    loop {
+        match UnixStream::connect(control).await {
+            Err(error) if error.kind() == IoKind::WouldBlock => {
+                tokio::time::sleep(BACKLOG_PAUSE).await;
+            }
+            connected => return connected,
+        }
+    }
+}
+
 /// Sends one request to the daemon and returns its reply.
 pub fn ask(control: &Path, request: Request) -> BoxFuture<'_, Result<Reply>> {
     Box::pin(async move {
         let line = request_line(request)?;
         let failed = |source| HostError::AskDaemon { control: control.to_owned(), source };
         let answer = async {
-            let mut stream = UnixStream::connect(control).await?;
+            let mut stream = connect(control).await?;
             // Read even if the write fails: a daemon that rejects us may reply and close early.
             let sent = stream.write_all(line.as_bytes()).await;
             let mut answer = vec![];

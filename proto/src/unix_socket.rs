@@ -67,8 +67,9 @@ fn io_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Socket
     move |source| SocketError::Io { verb, path: path.to_owned(), source }
 }
 
-/// Connections that wait to be accepted, as in the standard library.
-const BACKLOG: i32 = 128;
+/// Connections that may wait to be accepted. All VMs of a host may start at once, and each of its
+/// up to 1,024 volumes then needs a control connection. Linux caps this at `net.core.somaxconn`.
+const BACKLOG: i32 = 4096;
 
 /// A socket that is bound to its path but not yet listening.
 #[derive(Debug)]

@@ -2,11 +2,11 @@
 //!
 //! The socket's mode and group are the only access control: 0600, or 0660 with `--control-group`.
 //! The daemon creates it under a umask, so the mode is never wider. Any peer has the daemon's full
-//! access to volumes. Invariants: there are at most `VHOST_CONTROL_CONNECTIONS_MAX` connections;
-//! an idle one is closed after `VHOST_CONTROL_IDLE`; a line uses at most
-//! `VHOST_CONTROL_LINE_BYTES_MAX` bytes of memory; every line gets a one-line reply. An overlong
-//! line closes the connection, because the start of the next line is unknown. Other invalid
-//! requests do not.
+//! access to volumes. Invariants: at most `VHOST_CONTROL_CONNECTIONS_MAX` connections are served at
+//! once, while further ones wait in the listener's backlog; an idle one is closed after
+//! `VHOST_CONTROL_IDLE`; a line uses at most `VHOST_CONTROL_LINE_BYTES_MAX` bytes of memory; every
+//! line gets a one-line reply. An overlong line closes the connection, because the start of the
+//! next line is unknown. Other invalid requests do not.
 
 use super::operations::Daemon;
 use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
@@ -17,7 +17,7 @@ use ogee_proto::unix_socket::BoundSocket;
 use rustix::net::{RecvFlags, recv};
 use std::convert::Infallible;
 use std::fs::Permissions;
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
@@ -29,7 +29,7 @@ use tokio::sync::{RwLock, RwLockWriteGuard};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Concurrent connections to a control socket. Further ones get an error and are closed.
+/// Connections to a control socket that are served at once. Further ones wait for their turn.
 const VHOST_CONTROL_CONNECTIONS_MAX: usize = 32;
 /// A control connection is closed if it sends no complete line, or reads no reply, for this long.
 const VHOST_CONTROL_IDLE: Duration = Duration::from_secs(30);
@@ -125,8 +125,9 @@ impl ControlSocket {
                     drop(copy);
                 });
             }
+            let has_room = self.tasks.len() < VHOST_CONTROL_CONNECTIONS_MAX;
             let accepted = tokio::select! {
-                accepted = self.listener.accept() => accepted,
+                accepted = self.listener.accept(), if has_room => accepted,
                 Some(ended) = self.tasks.join_next() => {
                     if ended.is_err() {
                         tracing::error!(target: "controlpath", "a control connection's task panicked");
@@ -135,27 +136,13 @@ impl ControlSocket {
                 }
             };
             match accepted {
-                Ok((stream, _)) if self.tasks.len() < VHOST_CONTROL_CONNECTIONS_MAX => {
-                    self.unserved.push(stream);
-                }
-                Ok((stream, _)) => turn_away(stream),
+                Ok((stream, _)) => self.unserved.push(stream),
                 Err(error) => {
                     tracing::warn!(target: "controlpath", %error, "accept a control connection");
                     tokio::time::sleep(VHOST_CONTROL_ACCEPT_PAUSE).await;
                 }
             }
         }
-    }
-}
-
-/// Rejects a connection over the limit. Sends the reason only if that does not block.
-fn turn_away(stream: UnixStream) {
-    let text =
-        format!("{VHOST_CONTROL_CONNECTIONS_MAX} control connections are open, which is the limit");
-    let line = reply_line(Reply::Error(ControlRefusal::new(ErrorKind::Unavailable, text)));
-    let said = stream.into_std().and_then(|mut stream| stream.write_all(line.as_bytes()));
-    if let Err(error) = said {
-        tracing::debug!(target: "controlpath", %error, "failed to send a refusal on a control connection");
     }
 }
 

@@ -366,22 +366,21 @@ fn hostile_lines(host: &HostDaemon<'_>) -> Result<()> {
     ensure!(answers.next().context("an error")??.contains("\"error\""), "the first line");
     ensure!(answers.next().context("a list")??.contains("\"list\""), "the second line");
     drop((answers, stream));
-    // More connections than there may be: some are turned away, and room is found when they are
-    // gone. One of those above may still be counted when these come, and leave its place to the
-    // next one; then more of them take it.
-    let mut open = vec![];
-    let refused = wait::for_value("no room for a connection", || {
-        for _ in 0..40 {
-            open.push(UnixStream::connect(&host.control)?);
-        }
-        let done = host.cluster.ogee(&host.arguments(&["ls"]))?;
-        Ok((done.code != 0).then_some(done))
-    })?;
-    ensure!(refused.code == 5 && refused.stderr.contains("limit"), "{refused:?}");
-    drop(open);
-    wait::for_value("room for a connection", || {
-        Ok((host.cluster.ogee(&host.arguments(&["ls"]))?.code == 0).then_some(()))
-    })
+    Ok(())
+}
+
+/// Far more clients than the daemon serves at once all get their answer, as at the boot of a host.
+fn clients_wait_for_their_turn(host: &HostDaemon<'_>) -> Result<()> {
+    let connect = |_| UnixStream::connect(&host.control);
+    let streams = (0..120).map(connect).collect::<std::io::Result<Vec<_>>>()?;
+    for (number, mut stream) in streams.into_iter().enumerate() {
+        stream.set_read_timeout(Some(wait::WATCHDOG))?;
+        let mut answer = String::new();
+        stream.write_all(b"{\"version\":1,\"request\":\"list\"}\n")?;
+        BufReader::new(stream).read_line(&mut answer)?;
+        ensure!(answer.contains("\"list\""), "client {number}: {answer}");
+    }
+    Ok(())
 }
 
 #[test]
@@ -522,6 +521,7 @@ fn daemon_under_load(
     host.cluster.logs().expect("broken virtqueue");
     break_ring(&host.socket("v6"))?;
     hostile_lines(host)?;
+    clients_wait_for_their_turn(host)?;
     all_go_on(others)?;
     let guest = Guest::new();
     let mut front = driver::connect(&host.socket("v6"), &guest, VERSION_1);
