@@ -81,4 +81,4 @@ pub use path::space::VolumeSpace;
 pub use send_queue::SendQueue;
 pub use session::share_connections_on_this_thread;
 pub use stats::{LATENCY_BUCKETS, OpStats, VolumeStats};
-pub use volume::{DetachError, Volume, serial};
+pub use volume::{DetachError, Volume};

@@ -41,7 +41,6 @@ use crate::volume::renew::Renewal;
 use crate::volume::succession::{AttachedLayer, Succession};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_common::owner::DiskId;
 use ogee_common::qos::VolumeLimits;
@@ -107,7 +106,7 @@ impl BlockDevice for Volume {
     }
 
     fn info(&self) -> DeviceInfo {
-        let own = || serial(self.at.info.disk.volume);
+        let own = || self.at.info.disk.serial();
         DeviceInfo {
             size_bytes: self.size(),
             read_only: self.at.is_read_only(),
@@ -577,9 +576,4 @@ impl Volume {
         timer.done(len);
         Ok(value)
     }
-}
-
-/// The default serial number that guests see for the volume number in a disk id.
-pub fn serial(volume: VolumeId) -> String {
-    format!("ogee{:016x}", volume.0)
 }

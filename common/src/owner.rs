@@ -99,6 +99,20 @@ impl DiskId {
         text.strip_prefix("disk:")?.parse().ok().filter(|disk: &Self| disk.snapshot.is_none())
     }
 
+    /// The serial number that guests see: 20 hexadecimal digits, the most that virtio-blk allows.
+    ///
+    /// udev names `/dev/disk/by-id` links after it, so it must differ between any two disks of a
+    /// guest. It is the cluster's id times 65,536 plus the volume's number, which is unique within
+    /// a cluster. Cluster ids are random, so the ranges of two clusters practically never meet. A
+    /// snapshot has its own number, counted from the opposite half of the ids.
+    pub fn serial(self) -> String {
+        let (start, number) = match self.snapshot {
+            None => (self.cluster, self.volume.0),
+            Some(snapshot) => (self.cluster ^ (1 << 63), snapshot.0),
+        };
+        format!("{:020x}", ((u128::from(start) << 16) + u128::from(number)) % (1 << 80))
+    }
+
     /// `id:12` or `id:12@id:7`. Only for a native id does that mean the same disk.
     pub fn numbers(self) -> VolumeRef {
         let path = VolumePath::parse(&id_text(self.volume.0)).expect("an id is a path");
@@ -178,6 +192,16 @@ impl TryFrom<String> for DiskId {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disks_of_two_clusters_and_their_snapshots_have_different_serials() {
+        let serial = |text: &str| text.parse::<DiskId>().unwrap().serial();
+        assert_eq!(serial("3f9a1c2e77b04d15-12"), "3f9a1c2e77b04d15000c");
+        assert_eq!(serial("3f9a1c2e77b04d15-65548"), "3f9a1c2e77b04d16000c");
+        assert_eq!(serial("3f9a1c2e77b04d15-12@12"), "bf9a1c2e77b04d15000c");
+        assert_eq!(serial("0d41c07a5be2f968-12"), "0d41c07a5be2f968000c");
+        assert_eq!(serial("ffffffffffffffff-65537"), "00000000000000000001");
+    }
 
     #[test]
     fn a_disk_has_exactly_one_text() {

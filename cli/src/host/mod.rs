@@ -188,7 +188,7 @@ pub(crate) struct AttachArgs {
     /// Refuse writes; a volume or snapshot can be attached read-only on any number of sockets
     #[arg(long)]
     read_only: bool,
-    /// The disk serial shown to the guest, at most 20 characters; by default ogee and the volume id
+    /// The disk serial shown to the guest, at most 20 characters; by default from the disk id
     #[arg(long, value_name = "TEXT", value_parser = serial)]
     serial: Option<String>,
     /// Take the volume from the client that has it attached

@@ -48,7 +48,7 @@ pub(crate) struct VhostBlkArgs {
     /// Refuse writes; any number of daemons can serve a volume or snapshot read-only
     #[arg(long)]
     read_only: bool,
-    /// The disk serial shown to the guest, at most 20 characters; by default ogee and the volume id
+    /// The disk serial shown to the guest, at most 20 characters; by default from the disk id
     #[arg(long, value_name = "TEXT", value_parser = serial)]
     serial: Option<String>,
     /// Take the volume from the client that has it attached

@@ -224,7 +224,7 @@ async fn large_sectors_are_enforced_and_odd_ones_refused() {
         );
     }
     assert_eq!(v.clone().with_serial("SN-1").for_thread().info().serial, "SN-1");
-    assert_eq!(v.info().serial, "ogee000000000000000b");
+    assert_eq!(v.info().serial, "0707070707070707000b");
     sectors(1024);
     let name = VolumeRef::parse("vol").expect("a name");
     let refused = Volume::open(&f.cluster, &name, OpenMode::ReadOnly).await;

@@ -4,10 +4,9 @@
 //! Invariants: a disk id means at most one volume. It passes on only when that volume is purged,
 //! and only to a restored copy. No guest that ran before an adoption can resume after it.
 
-use super::row::{Counter, CounterRow, PurgedVolumeRow, SnapshotRow, VolumeRow};
+use super::row::{PurgedVolumeRow, SnapshotRow, VolumeRow};
 use super::{CommandOutcome, CommandRefusal, Step, Tx, info, migration, namespace};
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
-use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_common::owner::{DiskId, Origin};
 use serde::{Deserialize, Serialize};
 
@@ -91,7 +90,6 @@ pub fn adopt(tx: &mut Tx<'_>, id: VolumeId, disk: DiskId, now_unix_ms: u64) -> S
     let mut row: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     if !check(tx, id, disk)? {
         give(tx, id, None, disk)?;
-        reserve_serial(tx, disk.volume)?;
         if row.attached.is_none() {
             // The old volume's epochs are unknown, and a saved guest may hold any. They began at 0
             // or at the time of an earlier adoption, and rose more slowly than the clock.
@@ -129,14 +127,5 @@ fn give(
     let row: OriginRow = tx.expect(&key)?;
     tx.put(&key, &OriginRow { adopted: Some(disk), ..row });
     tx.put(&disk.to_string(), &AdopterRow { volume, snapshot });
-    Ok(())
-}
-
-/// Guests see the volume number of a disk id as its serial number, so no new volume may get that.
-/// The counter never jumps further than a recovery from an older copy would skip.
-fn reserve_serial(tx: &mut Tx<'_>, number: VolumeId) -> Step<()> {
-    if (tx.last_id(Counter::Volume)?..RECOVERY_IDS_SKIPPED / 2).contains(&number.0) {
-        tx.put(&(Counter::Volume as u8), &CounterRow { last: number.0 });
-    }
     Ok(())
 }

@@ -297,7 +297,7 @@ fn sectors_serials_and_shared_read_only_disks() -> Result<()> {
             "a write to {socket:?}"
         );
         ensure!(ring.call(GET_ID, 0, &[(ring.data(), 20, WRITE)], false).0 == 0, "the serial");
-        ensure!(guest.bytes(ring.data(), 4) == b"ogee", "its own serial");
+        ensure!(guest.bytes(ring.data(), 20).iter().all(u8::is_ascii_hexdigit), "its own serial");
     }
     ensure!(read(&mut ring, &guest, 8) == (0, vec![8; 4096]), "the writer goes on");
     drop(front);

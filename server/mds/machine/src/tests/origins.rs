@@ -46,7 +46,6 @@ fn a_disk_id_passes_only_to_a_copy_and_only_when_its_holder_is_gone() {
 
     let own = DiskId { cluster: stranger.cluster, volume: stranger.id, snapshot: None };
     let copy = restore(b, "copy", own);
-    assert!(copy > OLD.volume, "it would have the serial number of an adopted disk");
     assert_eq!(adopt(b, copy, own), Err(InUse));
     b.delete("stranger").unwrap();
     adopt(b, copy, own).unwrap();
