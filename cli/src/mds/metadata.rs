@@ -185,13 +185,18 @@ impl RecoveryView {
 pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> {
     let mds = context.mds()?;
     let action = "recover the metadata";
+    // Check the file first. Otherwise "up to date" would seem to confirm a missing or damaged copy.
+    let copy = args.from.as_deref().map(|file| read_copy(file).map(|bytes| (file, bytes)));
+    let copy = copy.transpose()?;
     let state = begin(&mds).await.context(action)?;
     if !state.outdated {
-        let text = "the metadata is up to date: there is nothing to recover";
-        return context.out.result(&serde_json::json!({"outdated": false}), |_| text.to_owned());
+        let unused = copy.map(|(file, _)| format!(", so {} was not used", file.display()));
+        let unused = unused.unwrap_or_default();
+        let text = format!("the metadata is up to date: there is nothing to recover{unused}");
+        return context.out.result(&serde_json::json!({"outdated": false}), |_| text);
     }
-    if let Some(file) = &args.from {
-        offer(&mds, state.recovery, file).await?;
+    if let Some((file, bytes)) = &copy {
+        offer(&mds, state.recovery, file, bytes).await?;
     }
     let state = gather(context, &mds, state.recovery, &args).await?;
     let finish = |dry_run| {
@@ -239,10 +244,15 @@ async fn begin(mds: &Mds) -> Result<m::RecoveryState> {
     }
 }
 
-async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<()> {
+/// Reads a file that `ogee mds backup` wrote, and checks that it is intact.
+fn read_copy(file: &Path) -> Result<Bytes> {
     let bytes = Bytes::from(std::fs::read(file).on_file("read", file)?);
+    MetadataCopy::decode(&bytes).or_usage(format!("use {}", file.display()))?;
+    Ok(bytes)
+}
+
+async fn offer(mds: &Mds, recovery: u64, file: &Path, bytes: &Bytes) -> Result<()> {
     let action = || format!("use {}", file.display());
-    MetadataCopy::decode(&bytes).or_usage(action())?;
     for offset in (0..bytes.len()).step_by(PIECE_BYTES) {
         let end = (offset + PIECE_BYTES).min(bytes.len());
         let last = end == bytes.len();

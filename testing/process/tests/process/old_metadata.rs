@@ -423,6 +423,13 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
 fn a_recovery_that_no_chunkserver_answers_fails() -> Result<()> {
     let cluster = Cluster::start_with("nobody-answers", 3, 1, &["--copysets", "1"])?;
     ensure!(cluster.ok(&["mds", "recover"])?.contains("up to date"));
+    std::fs::write(cluster.path("damaged.copy"), "not a copy")?;
+    for file in ["missing.copy", "damaged.copy"] {
+        ensure!(cluster.refused(&["mds", "recover", "--from", file])?.contains(file));
+    }
+    cluster.ok(&["mds", "backup", "good.copy"])?;
+    let said = cluster.ok(&["mds", "recover", "--from", "good.copy"])?;
+    ensure!(said.contains("good.copy was not used"), "{said}");
     for daemon in ["cs-1", "cs-2", "cs-3"] {
         cluster.kill(daemon)?;
     }
