@@ -135,7 +135,8 @@ impl Service {
             let _metrics = metrics_addr.and_then(|addr| daemon.metrics.serve(addr));
             let mut background = JoinSet::new();
             for (name, location) in daemon.locations.clone() {
-                background.spawn(watch_repository(name, location, daemon.metrics.clone()));
+                let mds = daemon.cluster.mds().clone();
+                background.spawn(watch_repository(name, location, daemon.metrics.clone(), mds));
             }
             let peers = daemon.peers.run(self.mirror_listen);
             background.spawn(async { match peers.await {} });

@@ -1,11 +1,13 @@
 //! Reads a repository's indexes in turn, so that a damaged one shows before a restore needs it.
+//! It also reads the damage marks, because a command on another host may have left them without
+//! telling this cluster.
 //!
 //! Invariants: a round costs a bounded number of requests and bytes, and writes nothing. A finding
-//! stands until that index is gone or readable.
+//! stands until that index is gone or readable, or until the mark is gone.
 
 use crate::error::{RepoErrorKind, Result};
 use crate::index::BackupId;
-use crate::layout::{INDEXES, index_key, parse_index_key};
+use crate::layout::{BackupKey, DAMAGED, INDEXES, index_key, parse_index_key};
 use crate::repository::{BACKUP_INDEX_BYTES_MAX, Repository};
 use ogee_common::rng;
 use std::collections::BTreeSet;
@@ -23,14 +25,52 @@ pub(super) struct IndexPatrol {
     spent_bytes: u64,
     /// The storage has failed to deliver it. Every round tries it, so the job keeps failing.
     unreadable: Option<BackupId>,
-    pub(super) damaged: BTreeSet<BackupId>,
+    /// The backups whose indexes are damaged.
+    damaged: BTreeSet<BackupId>,
+    /// The key of the damage mark that was read last; `None` to begin with the first.
+    after_mark: Option<String>,
+    /// Existing backups that somebody has marked as damaged.
+    marked: BTreeSet<BackupKey>,
 }
 
 impl IndexPatrol {
     /// Begins anywhere, so that a daemon which often restarts still reads all.
     pub(super) fn new() -> Self {
         let after = index_key(BackupId(rng::nonzero_u64()));
-        Self { after, spent_bytes: 0, unreadable: None, damaged: BTreeSet::new() }
+        Self {
+            after,
+            spent_bytes: 0,
+            unreadable: None,
+            damaged: BTreeSet::new(),
+            after_mark: None,
+            marked: BTreeSet::new(),
+        }
+    }
+
+    /// The backups that are known to be damaged, up to a limit.
+    pub(super) fn findings(&self) -> BTreeSet<BackupId> {
+        self.marked.iter().map(|key| key.id).chain(self.damaged.iter().copied()).collect()
+    }
+
+    /// Reads the next page of damage marks, and returns those whose backups still exist.
+    pub(super) async fn read_marks(&mut self, repo: &Repository) -> Result<Vec<BackupKey>> {
+        for key in self.marked.clone() {
+            if !repo.is_damaged(&key).await? || !repo.backend.exists(&index_key(key.id)).await? {
+                self.marked.remove(&key);
+            }
+        }
+        let after = self.after_mark.as_deref();
+        let page = repo.backend.page(DAMAGED, after, INDEXES_PER_ROUND).await?;
+        let mut found = vec![];
+        // A mark outlives its backup.
+        for key in page.iter().filter_map(|object| BackupKey::parse(&object.key)) {
+            if repo.backend.exists(&index_key(key.id)).await? {
+                self.marked.extend((self.marked.len() < DAMAGED_MAX).then_some(key));
+                found.push(key);
+            }
+        }
+        self.after_mark = page.get(INDEXES_PER_ROUND - 1).map(|object| object.key.clone());
+        Ok(found)
     }
 
     pub(super) async fn round(&mut self, repo: &Repository) -> Result<()> {
@@ -85,6 +125,32 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let url = format!("file://{}/repo", folder.path().display());
         (folder, RepoLocation { url, ..RepoLocation::default() }.create(None).await.unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_marked_backup_is_found_among_old_marks_and_stands_until_it_is_removed() {
+        let (_folder, repo) = empty().await;
+        let key = |id| BackupKey {
+            snapshot_unix_ms: 1000 - id,
+            generation: 1,
+            disk: "00000000000000ab-1".parse().unwrap(),
+            reason: crate::index::BackupReason::Manual,
+            point: 0,
+            id: BackupId(id),
+        };
+        for id in 1..=40 {
+            repo.try_mark_damaged(&key(id)).await.unwrap();
+        }
+        let index = index_key(BackupId(40));
+        repo.backend.create(&index, "an index".into()).await.unwrap();
+        let mut patrol = IndexPatrol::new();
+        for expected in [vec![], vec![key(40)], vec![]] {
+            assert_eq!(patrol.read_marks(&repo).await.unwrap(), expected);
+        }
+        assert_eq!(patrol.findings(), BTreeSet::from([BackupId(40)]));
+        repo.backend.delete(&index).await.unwrap();
+        patrol.read_marks(&repo).await.unwrap();
+        assert!(patrol.findings().is_empty());
     }
 
     #[tokio::test]

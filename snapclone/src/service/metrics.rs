@@ -9,6 +9,7 @@ use super::index_patrol::IndexPatrol;
 use crate::backend::{Backend, RepoLocation};
 use crate::error::RepoError;
 use crate::repository::Repository;
+use ogee_client::MdsClient;
 use ogee_common::rng;
 use ogee_jobs::Jobs;
 use ogee_metrics::{MetricSource, MetricsServer, Page};
@@ -121,6 +122,7 @@ pub(super) async fn watch_repository(
     name: String,
     location: RepoLocation,
     metrics: Arc<ServiceMetrics>,
+    mds: MdsClient,
 ) {
     let mut repository = WatchedRepository::from((name, location));
     let mut patrol = IndexPatrol::new();
@@ -130,10 +132,16 @@ pub(super) async fn watch_repository(
         metrics.repository(name, opened.is_some());
         if let Some(repo) = opened {
             let step = metrics.jobs.begin(&format!("indexes-{name}")).may_take(WATCH_EVERY * 15);
-            let _ = step.end(Box::pin(patrol.round(&repo)).await);
-            let ids = patrol.damaged.iter().map(ToString::to_string);
+            let indexes = Box::pin(patrol.round(&repo)).await;
+            let marks = Box::pin(patrol.read_marks(&repo)).await;
+            let marked = marks.as_ref().cloned().unwrap_or_default();
+            let _ = step.end(indexes.and(marks));
+            let ids = patrol.findings().into_iter().map(|id| id.to_string());
             let damaged = ids.map(|backup| DamagedBackup { repository: name.clone(), backup });
             metrics.damaged.lock().insert(name.clone(), damaged.collect());
+            for key in &marked {
+                repo.report_loss(key, &mds, name).await;
+            }
         }
         tokio::time::sleep(rng::jitter(WATCH_EVERY)).await;
     }

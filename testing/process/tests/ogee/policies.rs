@@ -105,6 +105,34 @@ fn the_clock_begins_rounds(cluster: &Cluster) {
 
 #[test]
 #[ignore = "system test"]
+fn status_learns_of_damage_that_another_host_has_found() {
+    let cluster = support::start("found-elsewhere", 1);
+    let repo = format!("--repo {}", cluster.repo_url());
+    ogee(&cluster, &format!("backup init {repo}"));
+    ogee(&cluster, "volume create vm --size 1M");
+    ogee(&cluster, &format!("backup create vm {repo}"));
+    let good = last_good(&cluster, "vm");
+    ogee(&cluster, "bench vm --rw write --runtime 1");
+    ogee(&cluster, &format!("backup create vm --full {repo}"));
+    let bad = last_good(&cluster, "vm").as_str().expect("an id").to_owned();
+    let blocks = std::fs::read_dir(cluster.path("repo/blocks").join(&bad)).expect("listed");
+    let data = blocks.flatten().max_by_key(|file| file.metadata().expect("found").len());
+    std::fs::remove_file(data.expect("a block").path()).expect("removed");
+    let elsewhere = format!("--dir no-cluster backup gc {repo}");
+    assert!(cluster.run(&Vec::from_iter(elsewhere.split(' '))).status.success());
+    assert_eq!(last_good(&cluster, "vm"), bad[..], "that host cannot tell the cluster");
+
+    let snapclone = cluster.snapclone();
+    let words = format!("backup {bad} in repository main cannot be restored");
+    let problems = || ogee(&cluster, "status")["problems"].to_string();
+    wait::until("the problem", || problems().contains(&words));
+    wait::until("the last good backup", || last_good(&cluster, "vm") == good);
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
 fn a_damaged_backup_is_not_the_last_good_one() {
     let cluster = support::start("last-good", 1);
     let repo = format!("--repo {}", cluster.repo_url());

@@ -519,8 +519,8 @@ impl HealthFacts {
         }
         for (repository, ids) in damaged {
             let text = format!(
-                "backup {} in repository {repository} cannot be restored, because its index is \
-                 damaged, or newer than snapclone (ogee backup verify --help)",
+                "backup {} in repository {repository} cannot be restored, because it is damaged, \
+                 or newer than snapclone (ogee backup verify --help)",
                 listed(ids)
             );
             found.push(ProblemKind::BackupDamaged.about(repository, text));
