@@ -5,19 +5,22 @@ use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use ogee_client::RenewalError;
-use ogee_proto::access::{Invitation, Principal, Role, Scope};
+use ogee_client::discovery::DiscoveryError;
+use ogee_proto::access::{Invitation, Principal, Role, Scope, TLS_ROOT};
 use ogee_proto::mds as m;
 use ogee_proto::net::KEY_FILE;
 use ogee_setup::tls::{folder_of, new_storage_host};
 use serde::Serialize;
 use serde_json::json;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const DAY_SECONDS: u64 = 86_400;
 /// How long a command may take longer to renew its certificate.
 const RENEWAL_LIMIT: Duration = Duration::from_secs(3);
+/// In a folder that `join --out` has filled, the MDS addresses of the certificate's cluster.
+const MDS_FILE: &str = "mds";
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -93,6 +96,7 @@ pub(crate) enum AccessCommand {
     },
     /// Renew this host's certificates if they are due; daemons and ogee-renew.timer do so anyway
     #[command(after_help = "Example:\n  ogee access renew\n\n\
+        It covers every folder in /etc/ogee/tls, also those of other clusters from `join --out`.\n\
         A storage host can also renew what has expired. Any other machine then needs a new token:\n\
         ogee access invite, with the same name as before.")]
     Renew,
@@ -332,7 +336,7 @@ async fn join(
     context: &Context,
     invitation: &Invitation,
     out: Option<PathBuf>,
-    root: &std::path::Path,
+    root: &Path,
 ) -> Result<()> {
     let who = &invitation.principal;
     if who.role == Role::Storage {
@@ -343,6 +347,8 @@ async fn join(
             let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
             let dir = made.and_then(|()| dir.canonicalize()).on_file("create", &dir)?;
             ogee_setup::tls::join_into(&dir, invitation).await?;
+            let file = dir.join(MDS_FILE);
+            std::fs::write(&file, invitation.mds.join(",") + "\n").on_file("write", &file)?;
             let next = format!(
                 "export OGEE_MDS={} OGEE_TLS_DIR={}",
                 invitation.mds.join(","),
@@ -426,16 +432,54 @@ pub(crate) async fn renew_in_passing(context: &Context) {
     let _ = tokio::time::timeout(RENEWAL_LIMIT, renew(context)).await;
 }
 
+/// The MDS addresses that `join --out` has recorded in a folder, if it has.
+fn recorded_addresses(dir: &Path) -> Option<Vec<String>> {
+    let text = std::fs::read_to_string(dir.join(MDS_FILE)).ok()?;
+    Some(text.trim().split(',').map(str::to_owned).collect())
+}
+
+/// The folders with a key directly below `/etc/ogee/tls`, without those that are unreadable.
+fn folders_of_host() -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(TLS_ROOT).into_iter().flatten().flatten();
+    let mut folders = Vec::from_iter(entries.map(|entry| entry.path()));
+    folders.retain(|dir| dir.join(KEY_FILE).exists());
+    folders.sort();
+    folders
+}
+
 async fn renew_all(context: &Context) -> Result<()> {
-    let own = context.discovery().network()?.tls_dir().map(PathBuf::from);
-    let own =
-        own.ok_or_else(|| fail::usage("no certificate is in use; name one: --tls-dir DIR"))?;
-    let of_host = Role::ALL.map(folder_of);
-    let is_of_host = of_host.contains(&own);
-    let folders = if is_of_host { of_host.to_vec() } else { vec![own] };
+    let of_roles = Role::ALL.map(folder_of);
+    let own = context.discovery().network().map(|network| network.tls_dir().map(PathBuf::from));
+    let is_of_host = matches!(&own, Ok(Some(own)) if of_roles.contains(own));
+    let folders = match own {
+        Ok(Some(own)) if !is_of_host => vec![own],
+        Ok(Some(_)) => folders_of_host(),
+        // A host may have no cluster of its own, and only certificates from `join --out`.
+        Ok(None) | Err(DiscoveryError::Unspecified) if !context.names_cluster() => {
+            folders_of_host()
+        }
+        other => other.map(|_| vec![])?,
+    };
+    if folders.is_empty() {
+        return Err(fail::usage("no certificate is in use; name one: --tls-dir DIR"));
+    }
+    // With a single folder, --mds and OGEE_MDS can override addresses that are out of date.
+    let has_addresses = !context.global.mds.is_empty() || std::env::var_os("OGEE_MDS").is_some();
     let mut results = vec![];
-    for dir in folders.into_iter().filter(|dir| dir.join(KEY_FILE).exists()) {
+    for dir in folders {
         let mut context = context.clone();
+        match recorded_addresses(&dir) {
+            Some(addresses) if is_of_host || !has_addresses => context.global.mds = addresses,
+            None if is_of_host && !of_roles.contains(&dir) => {
+                let dir = dir.display();
+                context.out.warn(&format!(
+                    "{dir} is not renewed, because its cluster is unknown; write that cluster's \
+                     MDS addresses into {dir}/{MDS_FILE}"
+                ));
+                continue;
+            }
+            _ => {}
+        }
         context.global.tls_dir = Some(dir.clone());
         let dir = dir.display().to_string();
         let left = renew(&context).await.context(&dir);

@@ -152,3 +152,15 @@ def test_hosts_are_serviced_regrouped_and_renumbered_without_editing_a_file():
     renumber(hosts, hypervisor)
     switch_metrics(hosts)
     assert three.checksum("data") == content
+
+
+def test_renewal_covers_the_certificate_of_a_second_cluster():
+    east, west, hypervisor, _ = prepare()
+    for site in (east, west):
+        site.ogee(site.setup)
+        site.boot()
+        wait_for("its disk", lambda: disks(site))
+    hypervisor.ogee(f"access join {invite(east, 'host node3')}")
+    hypervisor.ogee(f"access join {invite(west, 'host node3')} --out /etc/ogee/tls/west")
+    renewed = hypervisor.ogee("access renew")["days_left"]
+    assert set(renewed) == {"/etc/ogee/tls/host", "/etc/ogee/tls/west"}, renewed

@@ -522,7 +522,8 @@ async fn a_cluster_warns_of_old_certificates_and_comes_back_after_their_end() ->
     .await;
     drop(host);
     cluster.redate(&dir, 70 * DAY, 90 * DAY)?;
-    let said = run(&cluster, "--tls-dir hv1 access renew")?;
+    // It must find the cluster from the folder alone, as on a host that belongs to another one.
+    let said = run(&cluster, "--dir elsewhere --tls-dir hv1 access renew")?;
     ensure!(said.contains("90 days") || said.contains("89 days"), "{said}");
 
     cluster.kill_all()?;
