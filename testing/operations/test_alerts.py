@@ -183,7 +183,7 @@ def backup_faults(alerts, snapclone):
     assert query('ALERTS{alertname="OgeeBackupOverdue", volume="archive"}')
     os.rename("backups", "unmounted")
     snapclone = start_snapclone()
-    text("policy set often --volume archive")
+    text("policy set often --remove-filter --volume archive")
     text("backup verify archive --repo main --detach")
     alerts.expect("BackupOverdue PolicyFailing RepositoryUnusable BackupsFail VolumesUncovered")
     text("policy rm often")

@@ -2,7 +2,7 @@
 //! of the policy as it is.
 
 use crate::output::{joined, span, table};
-use crate::policy::{VolumeChoice, filter_text, policies_counted};
+use crate::policy::{Removals, VolumeChoice, filter_text, policies_counted};
 use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
 use ogee_cli_support::duration::SECONDS;
@@ -31,14 +31,18 @@ Select the parents of clones too, such as with --volume golden. Or send full cop
         settings: Settings,
     },
     /// Change a policy; what you do not name stays
-    #[command(after_help = "Example:\n  ogee mirror policy set dr --every 5m
+    #[command(after_help = "Examples:
+  ogee mirror policy set dr --every 5m
+  ogee mirror policy set dr --volume wiki --remove-folder test
 
---all, --folder, --label, --tenant and --volume replace the whole selection.")]
+--folder, --volume and the labels add to what the policy has.")]
     Set {
         /// The policy
         name: String,
         #[command(flatten)]
         settings: Settings,
+        #[command(flatten)]
+        removals: Removals,
     },
     /// List the policies
     #[command(after_help = "Example:\n  ogee mirror policy ls")]
@@ -67,10 +71,10 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    async fn applied_to(self, context: &Context, old: MirrorPolicy) -> Result<MirrorPolicy> {
+    async fn applied_to(self, context: &Context, removals: &Removals, old: MirrorPolicy) -> Result<MirrorPolicy> {
         let mut filter = old.filter.map(Into::into);
         let mut volumes = old.volumes;
-        self.choice.select(&context.mds()?, &mut filter, &mut volumes).await?;
+        self.choice.apply(removals, &context.mds()?, &mut filter, &mut volumes).await?;
         Ok(MirrorPolicy {
             filter: filter.map(Into::into),
             volumes,
@@ -89,14 +93,14 @@ pub(super) async fn run(context: &Context, command: MirrorPolicyCommand) -> Resu
             settings.choice.require(&format!("create mirror policy {name}"))?;
             let interval_seconds = INTERVAL_SECONDS_DEFAULT;
             let new = MirrorPolicy { name, peer, interval_seconds, ..MirrorPolicy::default() };
-            let new = settings.applied_to(context, new).await?;
+            let new = settings.applied_to(context, &Removals::default(), new).await?;
             show_changed(context, &client.create_mirror_policy(&new).await?)
         }
-        MirrorPolicyCommand::Set { name, settings } => {
+        MirrorPolicyCommand::Set { name, settings, removals } => {
             let missing = format!("there is no mirror policy {name:?}; see: ogee mirror policy ls");
             let old = client.mirror_policies().await?.into_iter().find(|it| it.name == name);
             let old = old.ok_or_else(|| fail::not_found(missing))?;
-            let new = settings.applied_to(context, old).await?;
+            let new = settings.applied_to(context, &removals, old).await?;
             show_changed(context, &client.replace_mirror_policy(&new).await?)
         }
         MirrorPolicyCommand::Ls => context.out.result(&client.mirror_policies().await?, |all| {

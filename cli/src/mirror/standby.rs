@@ -1,12 +1,11 @@
 //! `ogee mirror standby`: what this site does with the volumes of a peer.
 
 use crate::output::{or_dash, table};
-use crate::policy::{keep_text, parse_keep};
+use crate::policy::{KeepChange, keep_text};
 use crate::{Context, Result, names};
 use clap::Args;
 use ogee_cli_support::fail;
 use ogee_common::size::{ByteLen, parse_rate};
-use ogee_proto::mds::Keep;
 use ogee_sdk::{StandbyChanges, StandbySettings};
 
 #[derive(Debug, Clone, Args)]
@@ -14,9 +13,9 @@ pub(crate) struct StandbyArgs {
     /// The peer that the volumes come from
     #[arg(value_parser = names::plain)]
     peer: Option<String>,
-    /// Keep these rounds as snapshots, and delete the others: last=N,hourly=N,daily=N,weekly=N,...
-    #[arg(long, value_name = "RULES", value_parser = parse_keep, requires = "peer")]
-    keep: Option<Keep>,
+    /// Rounds to keep as snapshots: last=N,hourly=N,...; other rules stay, and 0 removes one
+    #[arg(long, value_name = "RULES", value_parser = KeepChange::parse, requires = "peer")]
+    keep: Option<KeepChange>,
     /// Bytes per second on the link, such as 20M; 0 means no limit
     #[arg(long, value_name = "BYTES", value_parser = parse_rate, requires = "peer")]
     bandwidth: Option<u64>,
@@ -40,12 +39,14 @@ pub(super) async fn run(context: &Context, args: StandbyArgs) -> Result<()> {
     let Some(peer) = peer else {
         return context.out.result(&client.standby_settings().await?, |all| listing(all));
     };
+    let missing = format!("there is no peer {peer:?}; see: ogee mirror peer ls");
+    let old = client.standby_settings().await?.into_iter().find(|it| it.peer == peer);
+    let old = old.ok_or_else(|| fail::not_found(missing))?;
+    let keep = keep.map(|change| change.applied_to(old.keep.into()).into());
     let paused = (pause || resume).then_some(pause);
-    let changes = StandbyChanges { folder, pool, keep: keep.map(Into::into), bandwidth, paused };
+    let changes = StandbyChanges { folder, pool, keep, bandwidth, paused };
     let settings = if changes == StandbyChanges::default() {
-        let missing = format!("there is no peer {peer:?}; see: ogee mirror peer ls");
-        let found = client.standby_settings().await?.into_iter().find(|it| it.peer == peer);
-        found.ok_or_else(|| fail::not_found(missing))?
+        old
     } else {
         client.set_standby(&peer, &changes).await?
     };

@@ -1,9 +1,11 @@
 //! `ogee policy`: periodic snapshots and backups, and how well each volume is protected.
 
+mod selection;
 mod settings;
 mod text;
 
-pub(crate) use settings::{VolumeChoice, rules as parse_keep};
+pub(crate) use selection::{Removals, VolumeChoice};
+pub(crate) use settings::{KeepChange, rules as parse_keep};
 pub(crate) use text::{filter as filter_text, policies_counted, rules as keep_text, summary};
 
 use self::settings::Settings;
@@ -38,15 +40,19 @@ A policy named TENANT/NAME belongs to that tenant, whose operators can change it
         paused: bool,
     },
     /// Change a policy; what you do not name stays
-    #[command(after_help = "Example:\n  ogee policy set nightly --at 03:30 --bandwidth 200M
+    #[command(after_help = "Examples:
+  ogee policy set nightly --at 03:30 --bandwidth 200M
+  ogee policy set nightly --keep daily=14,yearly=0        # the other rules stay; 0 removes one
+  ogee policy set nightly --volume wiki --remove-folder test
 
---all, --folder, --label, --tenant and --volume replace the whole selection. --keep replaces all
-rules, and the next round removes the backups that the new ones do not keep.")]
+--folder, --volume and the labels add to what the policy has.")]
     Set {
         /// The policy
         name: String,
         #[command(flatten)]
         settings: Settings,
+        #[command(flatten)]
+        removals: Removals,
         /// Give it another name
         #[arg(long, value_name = "NAME")]
         rename: Option<String>,
@@ -120,13 +126,13 @@ pub(crate) async fn run(context: &Context, command: PolicyCommand) -> Result<()>
             let action = format!("create policy {name}");
             settings.choice.require(&action)?;
             let mut spec = m::PolicySpec { name, paused, ..m::PolicySpec::default() };
-            settings.apply(context, mds, &mut spec).await?;
+            settings.apply(context, mds, &Removals::default(), &mut spec).await?;
             show_changed(context, mds, mds.create_policy(spec).await.context(action)?.into()).await
         }
-        PolicyCommand::Set { name, settings, rename } => {
+        PolicyCommand::Set { name, settings, removals, rename } => {
             let policy = stat(mds, &name).await?;
             let mut spec = m::PolicySpec::from(policy.spec.clone());
-            settings.apply(context, mds, &mut spec).await?;
+            settings.apply(context, mds, &removals, &mut spec).await?;
             spec.name = rename.unwrap_or(spec.name);
             show_changed(context, mds, update(mds, &policy, spec).await?).await
         }

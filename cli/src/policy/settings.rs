@@ -1,39 +1,15 @@
 //! The options of `ogee policy create` and `ogee policy set`. An option that is not given leaves
 //! its part of the policy as it is. The MDS validates the result.
 
+use super::selection::{Removals, VolumeChoice};
+use crate::Result;
 use crate::backup::repo_args::name_of;
 use crate::connect::{Context, Mds};
-use crate::{Result, names};
 use clap::Args;
 use ogee_cli_support::fail;
-use ogee_cli_support::lookup::stat;
-use ogee_common::name::VolumePath;
 use ogee_common::size::parse_rate;
-use ogee_proto::mds::{Keep, PolicySpec, VolumeFilter};
+use ogee_proto::mds::{Keep, PolicySpec};
 use ogee_snapclone::RepoLocation;
-
-// The options that select volumes. Mirror policies have them too.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct VolumeChoice {
-    /// Select all volumes, also those that are made later
-    #[arg(long, conflicts_with_all = ["folder", "label", "tenant"])]
-    all: bool,
-    /// Select the volumes in or below this folder; may be repeated
-    #[arg(long)]
-    folder: Vec<String>,
-    /// Select only volumes with this label; if repeated, they need all
-    #[arg(long, value_name = "KEY=VALUE", value_parser = names::label)]
-    label: Vec<(String, String)>,
-    /// Select only this tenant's volumes
-    #[arg(long, value_parser = names::plain)]
-    tenant: Option<String>,
-    /// Leave out the volumes with this label; may be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = names::label)]
-    except_label: Vec<(String, String)>,
-    /// Also select this volume, whatever it is called later; may be repeated
-    #[arg(long, value_parser = VolumePath::parse)]
-    volume: Vec<VolumePath>,
-}
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Settings {
@@ -55,11 +31,11 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "URL|NAME")]
     repo: Option<String>,
     /// Make backups, and keep these: last=N,hourly=N,daily=N,weekly=N,monthly=N,yearly=N; or off
-    #[arg(long, value_name = "RULES", value_parser = rules)]
-    keep: Option<Keep>,
+    #[arg(long, value_name = "RULES", value_parser = KeepChange::parse)]
+    keep: Option<KeepChange>,
     /// Take snapshots, and keep these; rules as for --keep
-    #[arg(long, value_name = "RULES", value_parser = rules)]
-    keep_snapshots: Option<Keep>,
+    #[arg(long, value_name = "RULES", value_parser = KeepChange::parse)]
+    keep_snapshots: Option<KeepChange>,
     /// How many backups may run at once, and how many tasks for snapshots [default: 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     parallel: Option<u32>,
@@ -78,28 +54,41 @@ fn daily_at(text: &str) -> Result<String, &'static str> {
     pattern().ok_or("write a time from 00:00 to 23:59")
 }
 
-/// `off` is the only way to get rules that keep nothing.
+/// The argument of `--keep`: a new count for each rule that it names, in the order of
+/// [`Keep::rules`]. A count of 0 removes its rule, and `off` removes all rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct KeepChange([Option<u32>; 6]);
+
+impl KeepChange {
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
+        const WANTED: &str = "write for example last=3,daily=7; the rules are last, hourly, daily, \
+            weekly, monthly and yearly, each once";
+        if text == "off" {
+            return Ok(Self([Some(0); 6]));
+        }
+        let mut counts = [None; 6];
+        for rule in text.split(',') {
+            let (word, count) = rule.trim().split_once('=').ok_or(WANTED)?;
+            let place = Keep::default().rules().iter().position(|(known, _)| *known == word);
+            let count = count.parse().map_err(|_| WANTED)?;
+            if counts[place.ok_or(WANTED)?].replace(count).is_some() {
+                return Err(WANTED);
+            }
+        }
+        Ok(Self(counts))
+    }
+
+    /// The rules that it does not name keep their old counts.
+    pub(crate) fn applied_to(self, old: Keep) -> Keep {
+        let [last, hourly, daily, weekly, monthly, yearly] =
+            std::array::from_fn(|place| self.0[place].unwrap_or(old.rules()[place].1));
+        Keep { last, hourly, daily, weekly, monthly, yearly }
+    }
+}
+
+/// Parses a complete set of rules.
 pub(crate) fn rules(text: &str) -> Result<Keep, &'static str> {
-    const WANTED: &str = "write for example last=3,daily=7; the rules are last, hourly, daily, \
-        weekly, monthly and yearly, each once and at least 1";
-    let mut keep = Keep::default();
-    if text == "off" {
-        return Ok(keep);
-    }
-    for rule in text.split(',') {
-        let (word, count) = rule.trim().split_once('=').ok_or(WANTED)?;
-        let field = match word {
-            "last" => &mut keep.last,
-            "hourly" => &mut keep.hourly,
-            "daily" => &mut keep.daily,
-            "weekly" => &mut keep.weekly,
-            "monthly" => &mut keep.monthly,
-            "yearly" => &mut keep.yearly,
-            _ => return Err(WANTED),
-        };
-        *field = count.parse().ok().filter(|count| *count > 0 && *field == 0).ok_or(WANTED)?;
-    }
-    Ok(keep)
+    KeepChange::parse(text).map(|change| change.applied_to(Keep::default()))
 }
 
 impl Settings {
@@ -108,14 +97,16 @@ impl Settings {
         self,
         context: &Context,
         mds: &Mds,
+        removals: &Removals,
         spec: &mut PolicySpec,
     ) -> Result<()> {
-        self.choice.select(mds, &mut spec.filter, &mut spec.volumes).await?;
-        if let Some(keep) = self.keep {
-            spec.keep_backups = Some(keep).filter(Keep::keeps_any);
-        }
-        if let Some(keep) = self.keep_snapshots {
-            spec.keep_snapshots = Some(keep).filter(Keep::keeps_any);
+        self.choice.apply(removals, mds, &mut spec.filter, &mut spec.volumes).await?;
+        for (change, keep) in
+            [(self.keep, &mut spec.keep_backups), (self.keep_snapshots, &mut spec.keep_snapshots)]
+        {
+            if let Some(change) = change {
+                *keep = Some(change.applied_to(keep.unwrap_or_default())).filter(Keep::keeps_any);
+            }
         }
         if let Some(url) = self.repo {
             spec.repository = name_of(context, &RepoLocation { url, ..Default::default() })?;
@@ -133,65 +124,6 @@ impl Settings {
         spec.bandwidth = self.bandwidth.unwrap_or(spec.bandwidth);
         lacks(spec).map_or(Ok(()), |what| Err(fail::usage(format!("policy {}: {what}", spec.name))))
     }
-}
-
-impl VolumeChoice {
-    const fn has_filter(&self) -> bool {
-        self.all || !self.folder.is_empty() || !self.label.is_empty() || self.tenant.is_some()
-    }
-
-    const fn has_selection(&self) -> bool {
-        self.has_filter() || !self.volume.is_empty()
-    }
-
-    /// A new policy must select something.
-    pub(crate) fn require(&self, action: &str) -> Result<()> {
-        if self.has_selection() {
-            return Ok(());
-        }
-        let how = "select its volumes: --all, --folder, --label, --tenant or --volume";
-        Err(fail::usage(format!("{action}: {how}")))
-    }
-
-    /// Replaces what the options name.
-    pub(crate) async fn select(
-        &self,
-        mds: &Mds,
-        filter: &mut Option<VolumeFilter>,
-        volumes: &mut Vec<u64>,
-    ) -> Result<()> {
-        if self.has_selection() {
-            let new = VolumeFilter {
-                folders: self.folder.clone(),
-                labels: unique(&self.label)?,
-                tenant: self.tenant.clone().unwrap_or_default(),
-                ..VolumeFilter::default()
-            };
-            *filter = self.has_filter().then_some(new);
-            volumes.clear();
-            for path in &self.volume {
-                volumes.push(stat(mds, path).await?.id);
-            }
-        }
-        if !self.except_label.is_empty() {
-            let alone = || fail::usage("--except-label needs --all, --folder, --label or --tenant");
-            filter.as_mut().ok_or_else(alone)?.except_labels = unique(&self.except_label)?;
-        }
-        Ok(())
-    }
-}
-
-/// A second value for a key must not silently replace the first.
-fn unique(pairs: &[(String, String)]) -> Result<ogee_sdk::Labels> {
-    let mut labels = ogee_sdk::Labels::new();
-    for (key, value) in pairs {
-        if labels.insert(key.clone(), value.clone()).is_some() {
-            return Err(fail::usage(format!(
-                "label {key} is given twice; a policy takes one value"
-            )));
-        }
-    }
-    Ok(labels)
 }
 
 const fn lacks(spec: &PolicySpec) -> Option<&'static str> {
@@ -213,9 +145,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_change_of_retention_keeps_the_rules_that_it_does_not_name() {
+        let old = Keep { daily: 2, monthly: 12, ..Keep::default() };
+        let after = |text| KeepChange::parse(text).unwrap().applied_to(old);
+        assert_eq!(after("daily=3"), Keep { daily: 3, ..old });
+        assert_eq!(after("monthly=0,last=1"), Keep { last: 1, monthly: 0, ..old });
+        assert_eq!(after("off"), Keep::default());
+    }
+
+    #[test]
     fn rules_and_times_are_read_strictly() {
         assert_eq!(rules("last=3,yearly=2"), Ok(Keep { last: 3, yearly: 2, ..Keep::default() }));
-        for bad in ["", "7", "last=0", "last=-1", "daily=1,daily=2", "days=7", "last=3,"] {
+        for bad in ["", "7", "last=-1", "daily=1,daily=2", "days=7", "last=3,"] {
             assert!(rules(bad).is_err(), "{bad}");
         }
         assert_eq!(daily_at("02:05").as_deref(), Ok("5 2 * * *"));

@@ -184,7 +184,7 @@ fn a_round_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
     // A first copy does not hold up a promotion, but a script must learn that a volume is missing.
     mirror(&west, "standby east --bandwidth 1K")?;
     mirror(&west, "sync")?;
-    mirror(&east, "policy set dr --volume disk")?;
+    mirror(&east, "policy set dr --remove-filter --volume disk")?;
     east.ok(&split("image import image late --format raw"))?;
     mirror(&east, "policy set dr --all")?;
     wait_for(&west, "late", 1, "state", "first-copy")?;
@@ -266,7 +266,7 @@ fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> 
     east.ok(&split("key create main"))?;
     std::fs::write(east.path("image"), vec![9; 1 << 20])?;
     east.ok(&split("image import image secret --format raw --encrypt main"))?;
-    mirror(&east, "policy set dr --volume disk --volume secret")?;
+    mirror(&east, "policy set dr --volume secret")?;
     mirror(&east, "sync")?;
     let said = west.ok(&split("mirror verify"))?;
     ensure!(said.contains("compared 2 volumes; found no difference"), "{said}");

@@ -65,7 +65,7 @@ impl Operator {
             cluster.ok(&["tenant", "set", tenant])?;
         }
         sites::pair(&self.cluster, &cluster)?;
-        sites::mirror(&cluster, "standby east --keep last=1000")?;
+        sites::mirror(&cluster, "standby east --keep last=1000,hourly=0,daily=0")?;
         sites::mirror(&self.cluster, "policy create all --peer west --all --every 10s")?;
         let config = ClusterConfig { keys: self.sdk.keys().clone(), ..cluster.client_config()? };
         let sdk = Sdk::connect(config).await?;
