@@ -7,6 +7,7 @@
 //     ENOSPC  no space              EDQUOT     a limit is reached     EIO      data lost, or a bug
 //     ETIMEDOUT  the IO timeout     EHOSTUNREACH  the cluster does not answer
 //     ENOKEY  the key of an encrypted volume is missing or wrong
+//     ECANCELED  the change would delete copies or end mirrors, and needs OGEE_CONFIRM
 //   After ETIMEDOUT and EHOSTUNREACH, the call may have taken effect.
 // - A volume is "folder/name" or "id:12". A snapshot is "VOLUME@name" or "VOLUME@id:7".
 // - Sizes, offsets and lengths are in bytes, and in whole sectors.
@@ -83,6 +84,9 @@
 
 // Clones arrive as full copies, so the peer cannot read what they were cloned from.
 #define OGEE_FLATTEN_CLONES 65536
+
+// Make a change that ends mirrors or deletes their snapshots. Without this it gives -ECANCELED.
+#define OGEE_CONFIRM 131072
 
 // Make standbys primary, once the other site is demoted and all its writes are here.
 // With OGEE_FORCE: at once, on the last whole round.
@@ -918,17 +922,21 @@ int ogee_list_mirror_policies(const ogee_client *client,
                               void *context);
 
 // Creates a mirror policy, or with OGEE_REPLACE replaces one. For admins of the source.
+// A change that ends mirrors needs OGEE_CONFIRM.
 int ogee_set_mirror_policy(const ogee_client *client,
                            const ogee_mirror_policy *policy,
                            uint32_t flags);
 
 // Ends the mirrors that no other policy selects. The peer keeps what it has. For admins.
-int ogee_remove_mirror_policy(const ogee_client *client, const char *name);
+// It needs OGEE_CONFIRM if there are such mirrors.
+int ogee_remove_mirror_policy(const ogee_client *client, const char *name, uint32_t flags);
 
 // Changes what this site does with the volumes of a peer. For admins of the standby.
+// Lowering a rule of `keep` needs OGEE_CONFIRM.
 int ogee_set_standby(const ogee_client *client,
                      const char *peer,
-                     const ogee_standby_changes *changes);
+                     const ogee_standby_changes *changes,
+                     uint32_t flags);
 
 // Lists what this site does with the volumes of each peer.
 int ogee_list_standby_settings(const ogee_client *client,

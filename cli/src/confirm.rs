@@ -5,6 +5,7 @@
 use crate::Result;
 use clap::Args;
 use ogee_cli_support::fail::{self, OrError};
+use ogee_proto::MdsErrorKind;
 use std::io::{self, IsTerminal, Write};
 
 #[derive(Debug, Clone, Copy, Args)]
@@ -15,6 +16,22 @@ pub(crate) struct Confirm {
 }
 
 impl Confirm {
+    /// Makes a change whose cost the MDS works out. `change` gets whether it is confirmed. If the
+    /// MDS refuses it as unconfirmed, this shows the cost, asks, and repeats the change.
+    pub(crate) async fn ask_if_needed<T, F: Future<Output = Result<T>>>(
+        self,
+        change: impl Fn(bool) -> F,
+    ) -> Result<T> {
+        let reason = MdsErrorKind::NeedsConfirmation.as_str();
+        match change(self.yes).await {
+            Err(error) if error.reason() == Some(reason) => {
+                self.ask(&error.chain()).map_err(|refusal| refusal.with_reason(reason))?;
+                change(true).await
+            }
+            done => done,
+        }
+    }
+
     /// `effect` is one line, such as `this deletes 3 volumes for good`. Blocks.
     pub(crate) fn ask(self, effect: &str) -> Result<()> {
         if self.yes {

@@ -34,7 +34,7 @@ rpcs! {
     /// Creates or replaces a policy that mirrors volumes to a peer.
     pub set_mirror_policy(m::SetMirrorPolicyRequest) -> m::MirrorPolicy;
     /// Deletes a mirror policy. The peer keeps what it has.
-    pub delete_mirror_policy(m::PolicyRequest) -> m::Empty;
+    pub delete_mirror_policy(m::DeletePolicyRequest) -> m::Empty;
     /// Promotes, demotes, rehearses and so on. Repeat it while the reply waits for something.
     pub change_mirrors(m::ChangeMirrorsRequest) -> m::ChangeMirrorsReply;
     /// Prepares the standbys for an offer, and fences earlier workers.
@@ -309,7 +309,7 @@ rpcs! {
     /// has changed it meanwhile.
     pub update_policy(m::UpdatePolicyRequest) -> m::Policy;
     /// Deletes a policy and cancels its tasks. Its snapshots and backups stay. Errors: `not-found`.
-    pub delete_policy(m::PolicyRequest) -> m::Empty;
+    pub delete_policy(m::DeletePolicyRequest) -> m::Empty;
     /// Begins a round of a policy now. Errors: `not-found`.
     pub run_policy(m::PolicyRequest) -> m::Policy;
     /// Makes a pool and its copysets.

@@ -31,7 +31,10 @@ export async function request(path, options) {
   }
   if (response.ok) return answer;
   const { status } = response;
-  if (status !== 401) throw failure(answer.detail ?? `HTTP ${status}`, status);
+  if (status !== 401) {
+    const needsConfirmation = answer.type === "urn:ogee:problem:needs-confirmation";
+    throw Object.assign(failure(answer.detail ?? `HTTP ${status}`, status), { needsConfirmation });
+  }
   const detail = "this token is not known";
   dispatchEvent(new CustomEvent("signout", { detail }));
   throw failure(detail, status);

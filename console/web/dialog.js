@@ -1,10 +1,11 @@
 // The dialog of an action (action.js). The server checks roles and values; the dialog shows its
-// refusals word for word.
+// refusals word for word. If the server asks for confirmation, the dialog shows what would be lost,
+// and offers a checkbox that holds only until the user changes another field.
 //
 // A bulk action is one request for each item, and no transaction. Its items are fixed when the
 // dialog opens. An item that has succeeded is never sent again, and closing stops the rest.
 
-import { Field } from "./action.js";
+import { Check, Field } from "./action.js";
 import { change, refresh } from "./api.js";
 import { Bar, html, number, Problem } from "./ui.js";
 
@@ -30,6 +31,7 @@ async function sendAll(jobs, isWanted, progress) {
         job.answer = await change(...job.request);
       } catch (error) {
         job.error = error.message;
+        job.needsConfirmation = error.needsConfirmation;
         isDown ||= error.isOutage;
       }
       progress();
@@ -64,7 +66,7 @@ function Many({ jobs, name, danger, busy }) {
 export function ActionDialog({ action, onClose, tell }) {
   const { label, title, danger, send, then, children, each = [undefined] } = action;
   const dialog = useRef(), [jobs] = useState(() => each.map((item) => ({ item })));
-  const [{ busy, error }, setState] = useState({});
+  const [{ busy, error, asks }, setState] = useState({});
   const isOpen = () => dialog.current?.open;
   useLayoutEffect(() => {
     tell({});
@@ -76,7 +78,11 @@ export function ActionDialog({ action, onClose, tell }) {
     const fields = Object.fromEntries(new FormData(event.target));
     const left = jobs.filter((j) => !j.answer);
     try {
-      for (const job of left) Object.assign(job, { request: send(fields, job.item), error: "" });
+      for (const job of left) {
+        const [method, path, body] = send(fields, job.item);
+        const request = [method, fields.confirmed ? `${path}?confirm=true` : path, body];
+        Object.assign(job, { request, error: "" });
+      }
     } catch ({ message }) {
       return setState({ error: message });
     }
@@ -84,7 +90,8 @@ export function ActionDialog({ action, onClose, tell }) {
     await sendAll(left, isOpen, () => setState({ busy: true }));
     if (!jobs.every((job) => job.answer)) {
       const error = jobs.length > 1 ? tally(jobs) : jobs[0].error;
-      return isOpen() ? setState({ error }) : tell({ error: `${title}: ${error}` });
+      const asks = jobs.length === 1 && jobs[0].needsConfirmation;
+      return isOpen() ? setState({ error, asks }) : tell({ error: `${title}: ${error}` });
     }
     const warning = jobs.map((job) => trouble(job.answer)).findLast(Boolean);
     tell(warning ? { error: `${title}: ${warning}` }
@@ -96,10 +103,12 @@ export function ActionDialog({ action, onClose, tell }) {
   // "Close" comes first: without fields it has the focus, so a stray Enter changes nothing.
   return html`
     <dialog ref=${dialog} onClose=${onClose} aria-label=${title}>
-      <form class="stack" onSubmit=${submit}>
+      <form class="stack" onSubmit=${submit}
+        onInput=${({ target }) => asks && target.name !== "confirmed" && setState({})}>
         <h2>${title}</h2>${children}
         ${jobs.length > 1 && html`<${Many} name=${action.name} ...${{ jobs, danger, busy }} />`}
         <${Problem} text=${error} />
+        ${asks && html`<${Check} name="confirmed" required label="I accept this" />`}
         <div class="buttons end">
           <button type="button" onClick=${() => dialog.current.close()}>
             ${busy && jobs.length > 1 ? "Stop" : "Close"}

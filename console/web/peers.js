@@ -20,7 +20,6 @@ function PeerActions({ name, standby }) {
   const toggle = standby.paused ? "Resume" : "Pause";
   return html`
     <${Action} needs="admin" label="Edit" title="Volumes from ${name}" send=${edit}>
-      <p>This site deletes the rounds that the new rules do not keep.</p>
       <${Field} label="Rounds to keep" name="keep" defaultValue=${pairs(standby.keep)} />
       <${Optional} label="Bytes per second" name="bandwidth" placeholder="no limit"
         defaultValue=${standby.bandwidth ? exactBytes(standby.bandwidth) : ""} />

@@ -90,7 +90,7 @@ function PolicyActions({ policy: { id, revision, spec } }) {
       send=${() => ["POST", `${path}/run`]} />
     <${Action} needs=${needs} label="Edit" title="Edit ${spec.name}"
       send=${(fields) => put(changed(spec, fields))}>
-      <p>The next round deletes what the new rules do not keep.</p><${SpecFields} spec=${spec} />
+      <${SpecFields} spec=${spec} />
     <//>
     <${Action} needs=${needs} label=${toggle} title="${toggle} ${spec.name}"
       send=${() => put({ ...spec, paused: !spec.paused })} />

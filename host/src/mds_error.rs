@@ -22,7 +22,7 @@ pub fn advice(kind: MdsErrorKind, message: &str) -> (ErrorKind, &'static str) {
         | MdsErrorKind::InUse
         | MdsErrorKind::Fenced => (ErrorKind::Conflict, ""),
         MdsErrorKind::Denied | MdsErrorKind::NeedsKey => (ErrorKind::Denied, ""),
-        MdsErrorKind::InvalidArgument => (ErrorKind::Usage, ""),
+        MdsErrorKind::InvalidArgument | MdsErrorKind::NeedsConfirmation => (ErrorKind::Usage, ""),
         MdsErrorKind::NoSpace | MdsErrorKind::Limit => (ErrorKind::NoSpace, ""),
         // A node has answered, and the message says what is wrong with a certificate.
         MdsErrorKind::Unavailable if message.contains(": TLS: ") => (ErrorKind::Denied, ""),

@@ -101,6 +101,9 @@ error_kinds! {
     Denied = "denied",
     /// The volume is encrypted, and the caller lacks its key. Or the caller has the key of another.
     NeedsKey = "needs-key",
+    /// The change would delete copies or end a protection. The message says which, and the caller
+    /// may repeat the call with `confirm`.
+    NeedsConfirmation = "needs-confirmation",
     /// Too few zones, chunkservers or bytes.
     NoSpace = "no-space",
     /// A limit of the system is reached (ancestry depth, path length).

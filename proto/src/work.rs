@@ -137,6 +137,12 @@ impl Keep {
         ]
     }
 
+    /// The rules that keep less in `new`, each with its word, its old count and its new count.
+    pub fn lowered_in(&self, new: &Self) -> impl Iterator<Item = (&'static str, u32, u32)> + use<> {
+        let pairs = self.rules().into_iter().zip(new.rules());
+        pairs.filter_map(|((word, old), (_, new))| (new < old).then_some((word, old, new)))
+    }
+
     /// Whether the rules keep at least one backup or snapshot.
     pub fn keeps_any(&self) -> bool {
         *self != Self::default()

@@ -87,7 +87,7 @@ def test_policy_and_lazy_restore(rig):
         for freeze in False, True:
             with takeover(writer, freeze):
                 ogee("policy run often")
-        ogee("policy rm often")
+        ogee("policy rm often --yes")
         writer.finish()
 
         restored = f"{disk.volume}-lazy"
@@ -189,7 +189,7 @@ def test_mirror_that_fails_over_and_back(rig):
         assert Disk(rig, volume).connect_as_printed().read() == "last"
         disk.disconnect()
         assert wait_for("the write's end", write.exit_code) != "0", "a lost write was acknowledged"
-        ogee(f"mirror policy rm {peer}")
+        ogee(f"mirror policy rm {peer} --yes")
     west("dev down")
 
 

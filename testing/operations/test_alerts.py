@@ -171,7 +171,7 @@ def start_mirror():
 def mirror_faults(alerts, west):
     west("mirror promote archive --force")
     alerts.expect("MirrorConflict")
-    ogee("mirror policy rm dr")
+    ogee("mirror policy rm dr --yes")
     ogee("mirror peer rm west")
     west("dev down")
 
@@ -183,10 +183,10 @@ def backup_faults(alerts, snapclone):
     assert query('ALERTS{alertname="OgeeBackupOverdue", volume="archive"}')
     os.rename("backups", "unmounted")
     snapclone = start_snapclone()
-    text("policy set often --remove-filter --volume archive")
+    text("policy set often --remove-filter --volume archive --yes")
     text("backup verify archive --repo main --detach")
     alerts.expect("BackupOverdue PolicyFailing RepositoryUnusable BackupsFail VolumesUncovered")
-    text("policy rm often")
+    text("policy rm often --yes")
     snapclone.kill()
 
 

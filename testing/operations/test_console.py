@@ -126,6 +126,13 @@ class User:
         self.submit(action, within, **fields)
         expect(self.dialog).to_have_count(0)
 
+    def confirm(self, action, effect):
+        """Reads what the open dialog says would be lost, and accepts that."""
+        expect(self.dialog).to_contain_text(effect)
+        self.dialog.get_by_label("I accept this").check()
+        self.dialog.get_by_role("button", name=action).click()
+        expect(self.dialog).to_have_count(0)
+
     def press(self, keys):
         for key in keys.split():
             self.page.keyboard.press(key)
@@ -329,11 +336,15 @@ def an_admin_limits_backs_up_deletes_and_restores(user):
     user.visit("Policies", "uncovered")
     user.act("New policy", name="leap", cron="0 2 29 2 *", repository="main", backups="daily=7")
     user.sees("daily=7")
-    user.act("Edit", backups="yearly=3", except_labels="backup=no")
+    user.submit("Edit", backups="yearly=3", except_labels="backup=no")
+    expect(user.dialog).to_contain_text("lowers daily from 7 to 0")
+    assert ogee("policy show leap")["spec"]["keep_backups"]["daily"] == 7
+    user.confirm("Edit", "permanently deletes the backups")
     user.sees("all volumes except backup=no")
     assert ogee("policy show leap")["spec"]["keep_backups"]["yearly"] == 3
     user.check_layout("policies")
-    user.act("Remove")
+    user.submit("Remove")
+    user.confirm("Remove", "would no longer be backed up")
     user.sees("No policies")
     user.visit("Backups", "mail")
     search = user.page.get_by_label("Backups of one volume")
@@ -748,7 +759,8 @@ def an_admin_mirrors_a_volume_and_fails_back(user):
     user.visit("Mirrors", "handed-over")
     user.act("Promote")
     assert ogee("volume info prod/db")["mirror_role"] == "primary"
-    user.act("Remove")
+    user.submit("Remove")
+    user.confirm("Remove", "would no longer be mirrored")
     user.act("Revoke")
     user.sees("unpaired")
     west("dev down")

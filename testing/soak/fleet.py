@@ -195,8 +195,8 @@ class Fleet:
         for tenant in TENANTS:
             west(f"tenant set {tenant} --size 10G")
         west(f"mirror peer add east {self.admin('mirror peer invite west')['token']}")
-        west("mirror standby east --keep last=2,hourly=0,daily=0")
-        self.admin("mirror standby west --keep last=1,hourly=0,daily=0")
+        west("mirror standby east --keep last=2,hourly=0,daily=0 --yes")
+        self.admin("mirror standby west --keep last=1,hourly=0,daily=0 --yes")
 
     def member(self, role, name, options=""):
         token = self.admin(f"access invite {role} {name} {options}")["token"]

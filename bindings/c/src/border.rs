@@ -27,6 +27,7 @@ pub(crate) fn report(error: &Error) -> c_int {
         ErrorKind::Attached | ErrorKind::InUse => libc::EBUSY,
         ErrorKind::Denied => libc::EACCES,
         ErrorKind::NeedsKey => libc::ENOKEY,
+        ErrorKind::NeedsConfirmation => libc::ECANCELED,
         ErrorKind::ReadOnly => libc::EROFS,
         ErrorKind::Fenced => libc::ESTALE,
         ErrorKind::Closed | ErrorKind::Forked => libc::EBADF,

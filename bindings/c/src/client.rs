@@ -50,6 +50,8 @@ pub const OGEE_SHALLOW: u32 = 16384;
 pub const OGEE_TOGETHER: u32 = 32768;
 /// Clones arrive as full copies, so the peer cannot read what they were cloned from.
 pub const OGEE_FLATTEN_CLONES: u32 = 65536;
+/// Make a change that ends mirrors or deletes their snapshots. Without this it gives -ECANCELED.
+pub const OGEE_CONFIRM: u32 = 131_072;
 
 /// A connection to a cluster.
 pub struct ogee_client(pub(crate) Client);

@@ -5,7 +5,8 @@ use crate::border::{
     optional_text, start_of, struct_of, text, without_signals,
 };
 use crate::client::{
-    OGEE_ALL, OGEE_FLATTEN_CLONES, OGEE_REPLACE, OGEE_TOGETHER, ogee_client, ogee_text_callback,
+    OGEE_ALL, OGEE_CONFIRM, OGEE_FLATTEN_CLONES, OGEE_REPLACE, OGEE_TOGETHER, ogee_client,
+    ogee_text_callback,
 };
 use crate::results::{Arena, visit};
 use ogee_sdk::{Keep, MirrorPolicy, Result, StandbyChanges, VolumeFilter};
@@ -300,6 +301,7 @@ pub unsafe extern "C" fn ogee_list_mirror_policies(
 }
 
 /// Creates a mirror policy, or with OGEE_REPLACE replaces one. For admins of the source.
+/// A change that ends mirrors needs OGEE_CONFIRM.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_set_mirror_policy(
     client: Option<&ogee_client>,
@@ -308,31 +310,39 @@ pub unsafe extern "C" fn ogee_set_mirror_policy(
 ) -> c_int {
     guarded(|| {
         let policy = policy_of(&struct_of(policy)?)?;
-        match flags_of(flags, [OGEE_REPLACE])? {
-            [true] => given(client)?.0.replace_mirror_policy(&policy)?,
-            [false] => given(client)?.0.create_mirror_policy(&policy)?,
+        match flags_of(flags, [OGEE_REPLACE, OGEE_CONFIRM])? {
+            [true, confirm] => given(client)?.0.replace_mirror_policy(&policy, confirm)?,
+            [false, _] => given(client)?.0.create_mirror_policy(&policy)?,
         };
         Ok(0)
     })
 }
 
 /// Ends the mirrors that no other policy selects. The peer keeps what it has. For admins.
+/// It needs OGEE_CONFIRM if there are such mirrors.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_remove_mirror_policy(
     client: Option<&ogee_client>,
     name: *const c_char,
+    flags: u32,
 ) -> c_int {
-    guarded(|| given(client)?.0.remove_mirror_policy(text(name)?).map(|()| 0))
+    guarded(|| {
+        let [confirm] = flags_of(flags, [OGEE_CONFIRM])?;
+        given(client)?.0.remove_mirror_policy(text(name)?, confirm).map(|()| 0)
+    })
 }
 
 /// Changes what this site does with the volumes of a peer. For admins of the standby.
+/// Lowering a rule of `keep` needs OGEE_CONFIRM.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_set_standby(
     client: Option<&ogee_client>,
     peer: *const c_char,
     changes: *const ogee_standby_changes,
+    flags: u32,
 ) -> c_int {
     guarded(|| {
+        let [confirm] = flags_of(flags, [OGEE_CONFIRM])?;
         let changes = struct_of(changes)?;
         let keep = |keep: &ogee_keep| {
             let ogee_keep { last, hourly, daily, weekly, monthly, yearly, .. } = *keep;
@@ -345,7 +355,7 @@ pub unsafe extern "C" fn ogee_set_standby(
             bandwidth: changes.bandwidth.as_ref().copied(),
             paused: changes.paused.as_ref().copied(),
         };
-        given(client)?.0.set_standby(text(peer)?, &changes).map(|_| 0)
+        given(client)?.0.set_standby(text(peer)?, &changes, confirm).map(|_| 0)
     })
 }
 

@@ -105,10 +105,11 @@ int main(int argc, char **argv) {
     } while (synced != 0 && usleep(100000) == 0);
     ogee_standby_changes *changes =
         NEW(ogee_standby_changes, .keep = NEW(ogee_keep, .last = 2), .paused = &(bool){true});
-    EXPECT(0, ogee_set_standby(west, "east", changes));
+    EXPECT(-ECANCELED, ogee_set_standby(west, "east", changes, 0));
+    EXPECT(0, ogee_set_standby(west, "east", changes, OGEE_CONFIRM));
     EXPECT(2, ogee_list_standby_settings(west, rounds_kept, NULL));
     EXPECT(1, ogee_list_mirrors(west, labelled, 0, 0, is_paused, NULL));
-    EXPECT(0, ogee_remove_mirror_policy(east, "c"));
+    EXPECT(0, ogee_remove_mirror_policy(east, "c", OGEE_CONFIRM));
     EXPECT(-EBUSY, ogee_remove_peer(west, "east"));
     EXPECT(0, ogee_revoke_peer(west, "east"));
     ogee_disconnect(east);

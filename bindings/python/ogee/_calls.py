@@ -478,13 +478,18 @@ class ClientCalls:
         """Lets a peer pull volumes."""
         return MirrorPolicy._of(await self._call("create_mirror_policy", _policy(policy)))
 
-    async def replace_mirror_policy(self, policy: MirrorPolicy) -> MirrorPolicy:
-        """Replaces the policy of the same name and peer."""
-        return MirrorPolicy._of(await self._call("replace_mirror_policy", _policy(policy)))
+    async def replace_mirror_policy(
+        self, policy: MirrorPolicy, *, confirm: bool = False,
+    ) -> MirrorPolicy:
+        """Replaces the policy of the same name and peer. Ending mirrors needs `confirm`."""
+        return MirrorPolicy._of(await self._call("replace_mirror_policy", _policy(policy), confirm))
 
-    async def remove_mirror_policy(self, name: str) -> None:
-        """Ends the mirrors that no other policy selects. The peer keeps what it has."""
-        await self._call("remove_mirror_policy", name)
+    async def remove_mirror_policy(self, name: str, *, confirm: bool = False) -> None:
+        """Ends the mirrors that no other policy selects, which needs `confirm` if there are any.
+
+        The peer keeps what it has.
+        """
+        await self._call("remove_mirror_policy", name, confirm)
 
     async def standby_settings(self) -> list[StandbySettings]:
         """What this site does with the volumes of each peer."""
@@ -493,10 +498,14 @@ class ClientCalls:
     async def set_standby(
         self, peer: str, *, keep: dict[str, int] | None = None, bandwidth: int | None = None,
         pool: str | None = None, folder: str | None = None, paused: bool | None = None,
+        confirm: bool = False,
     ) -> StandbySettings:
-        """Changes what is given. `keep` is like {"hourly": 24}, `bandwidth` in bytes per second."""
+        """Changes what is given. `bandwidth` is in bytes per second.
+
+        `keep` replaces all rules, and is like {"hourly": 24}. Lowering a rule needs `confirm`.
+        """
         changes = dict(keep=keep, bandwidth=bandwidth, pool=pool, folder=folder, paused=paused)
-        return StandbySettings._of(await self._call("set_standby", peer, changes))
+        return StandbySettings._of(await self._call("set_standby", peer, changes, confirm))
 
     async def mirrors(
         self, *paths: str | VolumeInfo, peer: str | None = None, policy: str | None = None,

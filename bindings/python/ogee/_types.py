@@ -31,6 +31,7 @@ _ERRNO = {
     "fenced": errno.ESTALE, "closed": errno.EBADF, "forked": errno.EBADF, "limit": errno.EDQUOT,
     "no-space": errno.ENOSPC, "timed-out": errno.ETIMEDOUT, "unavailable": errno.EHOSTUNREACH,
     "outdated": errno.EHOSTUNREACH, "needs-key": errno.ENOKEY,
+    "needs-confirmation": errno.ECANCELED,
 }
 _CLASSES: dict[str, type[Error]] = {
     "not-found": NotFoundError, "already-exists": AlreadyExistsError,

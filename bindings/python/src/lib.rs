@@ -259,10 +259,11 @@ client_calls! {
 
     mirror_policies() => ();
     create_mirror_policy(policy: Json<MirrorPolicy>) => (&policy.0);
-    replace_mirror_policy(policy: Json<MirrorPolicy>) => (&policy.0);
-    remove_mirror_policy(name: String) => (&name);
+    replace_mirror_policy(policy: Json<MirrorPolicy>, confirm: bool) => (&policy.0, confirm);
+    remove_mirror_policy(name: String, confirm: bool) => (&name, confirm);
     standby_settings() => ();
-    set_standby(peer: String, changes: Json<StandbyChanges>) => (&peer, &changes.0);
+    set_standby(peer: String, changes: Json<StandbyChanges>, confirm: bool)
+        => (&peer, &changes.0, confirm);
     list_mirrors(which: Conditions, after_id: u64, limit: Option<usize>)
         => (&which.selection(), after_id, limit.unwrap_or(usize::MAX));
     try_change_mirrors(

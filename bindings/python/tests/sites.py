@@ -52,6 +52,7 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
     refused("invalid-argument", east.change_mirrors, "demote")
     refused("not-found", east.revoke_peer, "north")
     refused("not-found", east.remove_mirror_policy, "none")
+    refused("needs-confirmation", east.remove_mirror_policy, "dr")
     refused("in-use", east.remove_peer, "west")
     east.change_mirrors("demote", policy="dr")
     assert east.volume(volume).mirror_role == "demoted"

@@ -1,6 +1,7 @@
 //! `ogee mirror policy`: which volumes a peer may pull. An option that is not given leaves its part
 //! of the policy as it is.
 
+use crate::confirm::Confirm;
 use crate::output::{joined, span, table};
 use crate::policy::{Removals, VolumeChoice, filter_text, policies_counted};
 use crate::{Context, Result, names};
@@ -35,7 +36,8 @@ Select the parents of clones too, such as with --volume golden. Or send full cop
   ogee mirror policy set dr --every 5m
   ogee mirror policy set dr --volume wiki --remove-folder test
 
---folder, --volume and the labels add to what the policy has.")]
+--folder, --volume and the labels add to what the policy has. The command asks before a change that
+ends mirrors.")]
     Set {
         /// The policy
         name: String,
@@ -43,6 +45,8 @@ Select the parents of clones too, such as with --volume golden. Or send full cop
         settings: Settings,
         #[command(flatten)]
         removals: Removals,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// List the policies
     #[command(after_help = "Example:\n  ogee mirror policy ls")]
@@ -52,6 +56,8 @@ Select the parents of clones too, such as with --volume golden. Or send full cop
     Rm {
         /// The policy
         name: String,
+        #[command(flatten)]
+        confirm: Confirm,
     },
 }
 
@@ -71,7 +77,12 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    async fn applied_to(self, context: &Context, removals: &Removals, old: MirrorPolicy) -> Result<MirrorPolicy> {
+    async fn applied_to(
+        self,
+        context: &Context,
+        removals: &Removals,
+        old: MirrorPolicy,
+    ) -> Result<MirrorPolicy> {
         let mut filter = old.filter.map(Into::into);
         let mut volumes = old.volumes;
         self.choice.apply(removals, &context.mds()?, &mut filter, &mut volumes).await?;
@@ -87,7 +98,7 @@ impl Settings {
 }
 
 pub(super) async fn run(context: &Context, command: MirrorPolicyCommand) -> Result<()> {
-    let client = context.client()?;
+    let client = &context.client()?;
     match command {
         MirrorPolicyCommand::Create { name, peer, settings } => {
             settings.choice.require(&format!("create mirror policy {name}"))?;
@@ -96,18 +107,21 @@ pub(super) async fn run(context: &Context, command: MirrorPolicyCommand) -> Resu
             let new = settings.applied_to(context, &Removals::default(), new).await?;
             show_changed(context, &client.create_mirror_policy(&new).await?)
         }
-        MirrorPolicyCommand::Set { name, settings, removals } => {
+        MirrorPolicyCommand::Set { name, settings, removals, confirm } => {
             let missing = format!("there is no mirror policy {name:?}; see: ogee mirror policy ls");
             let old = client.mirror_policies().await?.into_iter().find(|it| it.name == name);
             let old = old.ok_or_else(|| fail::not_found(missing))?;
-            let new = settings.applied_to(context, &removals, old).await?;
-            show_changed(context, &client.replace_mirror_policy(&new).await?)
+            let new = &settings.applied_to(context, &removals, old).await?;
+            let change = |yes| async move { Ok(client.replace_mirror_policy(new, yes).await?) };
+            show_changed(context, &confirm.ask_if_needed(change).await?)
         }
         MirrorPolicyCommand::Ls => context.out.result(&client.mirror_policies().await?, |all| {
             format!("{}{}", listing(all), policies_counted(all.len()))
         }),
-        MirrorPolicyCommand::Rm { name } => {
-            client.remove_mirror_policy(&name).await?;
+        MirrorPolicyCommand::Rm { name, confirm } => {
+            let name = &name;
+            let remove = |yes| async move { Ok(client.remove_mirror_policy(name, yes).await?) };
+            confirm.ask_if_needed(remove).await?;
             let text = format!("removed mirror policy {name}; the peer keeps what it has");
             context.out.result(&serde_json::json!({"removed": name}), |_| text)
         }

@@ -1,5 +1,6 @@
 //! `ogee mirror standby`: what this site does with the volumes of a peer.
 
+use crate::confirm::Confirm;
 use crate::output::{or_dash, table};
 use crate::policy::{KeepChange, keep_text};
 use crate::{Context, Result, names};
@@ -31,11 +32,13 @@ pub(crate) struct StandbyArgs {
     /// Pull again; at the site that made the token, begin to take the peer's volumes
     #[arg(long, requires = "peer")]
     resume: bool,
+    #[command(flatten)]
+    confirm: Confirm,
 }
 
 pub(super) async fn run(context: &Context, args: StandbyArgs) -> Result<()> {
     let client = context.client()?;
-    let StandbyArgs { peer, keep, bandwidth, pool, folder, pause, resume } = args;
+    let StandbyArgs { peer, keep, bandwidth, pool, folder, pause, resume, confirm } = args;
     let Some(peer) = peer else {
         return context.out.result(&client.standby_settings().await?, |all| listing(all));
     };
@@ -48,7 +51,9 @@ pub(super) async fn run(context: &Context, args: StandbyArgs) -> Result<()> {
     let settings = if changes == StandbyChanges::default() {
         old
     } else {
-        client.set_standby(&peer, &changes).await?
+        let (client, peer, changes) = (&client, &peer, &changes);
+        let change = |yes| async move { Ok(client.set_standby(peer, changes, yes).await?) };
+        confirm.ask_if_needed(change).await?
     };
     context.out.result(&settings, |settings| listing(std::slice::from_ref(settings)))
 }

@@ -10,6 +10,7 @@ pub(crate) use text::{filter as filter_text, policies_counted, rules as keep_tex
 
 use self::settings::Settings;
 use crate::Result;
+use crate::confirm::Confirm;
 use crate::connect::{Context, Mds};
 use crate::output::Progress;
 use clap::{Args, Subcommand};
@@ -45,7 +46,8 @@ A policy named TENANT/NAME belongs to that tenant, whose operators can change it
   ogee policy set nightly --keep daily=14,yearly=0        # the other rules stay; 0 removes one
   ogee policy set nightly --volume wiki --remove-folder test
 
---folder, --volume and the labels add to what the policy has.")]
+--folder, --volume and the labels add to what the policy has. The command asks before a change that
+deletes backups or snapshots, or that leaves volumes without them.")]
     Set {
         /// The policy
         name: String,
@@ -56,6 +58,8 @@ A policy named TENANT/NAME belongs to that tenant, whose operators can change it
         /// Give it another name
         #[arg(long, value_name = "NAME")]
         rename: Option<String>,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// List the policies
     #[command(after_help = "Example:\n  ogee policy ls")]
@@ -89,6 +93,8 @@ A policy named TENANT/NAME belongs to that tenant, whose operators can change it
     Rm {
         /// The policy
         name: String,
+        #[command(flatten)]
+        confirm: Confirm,
     },
 }
 
@@ -129,12 +135,13 @@ pub(crate) async fn run(context: &Context, command: PolicyCommand) -> Result<()>
             settings.apply(context, mds, &Removals::default(), &mut spec).await?;
             show_changed(context, mds, mds.create_policy(spec).await.context(action)?.into()).await
         }
-        PolicyCommand::Set { name, settings, removals, rename } => {
+        PolicyCommand::Set { name, settings, removals, rename, confirm } => {
             let policy = stat(mds, &name).await?;
             let mut spec = m::PolicySpec::from(policy.spec.clone());
             settings.apply(context, mds, &removals, &mut spec).await?;
             spec.name = rename.unwrap_or(spec.name);
-            show_changed(context, mds, update(mds, &policy, spec).await?).await
+            let change = |confirmed| update(mds, &policy, spec.clone(), confirmed);
+            show_changed(context, mds, confirm.ask_if_needed(change).await?).await
         }
         PolicyCommand::Ls => out.result(&list(mds).await?, |list| text::policies(list)),
         PolicyCommand::Show { name } => out.result(&stat(mds, &name).await?, text::policy),
@@ -142,9 +149,13 @@ pub(crate) async fn run(context: &Context, command: PolicyCommand) -> Result<()>
         PolicyCommand::Run { name, detach } => run_round(context, mds, &name, detach).await,
         PolicyCommand::Pause(args) => set_paused(context, mds, args, true).await,
         PolicyCommand::Resume(args) => set_paused(context, mds, args, false).await,
-        PolicyCommand::Rm { name } => {
-            let gone = mds.delete_policy(m::PolicyRequest { name: name.clone() }).await;
-            gone.context(format!("remove policy {name}"))?;
+        PolicyCommand::Rm { name, confirm } => {
+            let name = &name;
+            let remove = |confirm| async move {
+                let request = m::DeletePolicyRequest { name: name.clone(), confirm };
+                mds.delete_policy(request).await.context(format!("remove policy {name}"))
+            };
+            confirm.ask_if_needed(remove).await?;
             out.result(&serde_json::json!({"removed": name}), |_| {
                 format!("removed policy {name}; its snapshots and backups stay")
             })
@@ -161,8 +172,14 @@ async fn list(mds: &Mds) -> Result<Vec<PolicyView>> {
     Ok(mds.policies().await.context("list policies")?.into_iter().map(Into::into).collect())
 }
 
-async fn update(mds: &Mds, old: &PolicyView, spec: m::PolicySpec) -> Result<PolicyView> {
-    let request = m::UpdatePolicyRequest { id: old.id, revision: old.revision, spec: Some(spec) };
+async fn update(
+    mds: &Mds,
+    old: &PolicyView,
+    spec: m::PolicySpec,
+    confirm: bool,
+) -> Result<PolicyView> {
+    let request =
+        m::UpdatePolicyRequest { id: old.id, revision: old.revision, spec: Some(spec), confirm };
     Ok(mds.update_policy(request).await.context(format!("change policy {}", old.spec.name))?.into())
 }
 
@@ -218,8 +235,8 @@ async fn set_paused(context: &Context, mds: &Mds, args: NamesArgs, paused: bool)
     policies.sort_by_key(|policy| policy.id);
     policies.dedup_by_key(|policy| policy.id);
     for policy in policies.iter_mut().filter(|policy| policy.spec.paused != paused) {
-        *policy =
-            update(mds, policy, m::PolicySpec { paused, ..policy.spec.clone().into() }).await?;
+        let spec = m::PolicySpec { paused, ..policy.spec.clone().into() };
+        *policy = update(mds, policy, spec, false).await?;
     }
     let verb = if paused { "paused" } else { "resumed" };
     context.out.result(&policies, |all| format!("{verb} {}", text::policies_counted(all.len())))

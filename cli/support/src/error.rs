@@ -52,6 +52,12 @@ impl CliError {
         Self { reason: self.reason, ..Self::caused(self.kind, context, self) }
     }
 
+    /// The MDS's more specific error code, if there is one.
+    #[must_use]
+    pub const fn reason(&self) -> Option<&'static str> {
+        self.reason
+    }
+
     /// Adds the MDS's more specific error code, shown as `reason` in JSON.
     #[must_use]
     pub const fn with_reason(mut self, reason: &'static str) -> Self {

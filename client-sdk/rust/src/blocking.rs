@@ -121,10 +121,10 @@ impl Client {
         remove_peer(name: &str) -> ();
         mirror_policies() -> Vec<MirrorPolicy>;
         create_mirror_policy(policy: &MirrorPolicy) -> MirrorPolicy;
-        replace_mirror_policy(policy: &MirrorPolicy) -> MirrorPolicy;
-        remove_mirror_policy(name: &str) -> ();
+        replace_mirror_policy(policy: &MirrorPolicy, confirm: bool) -> MirrorPolicy;
+        remove_mirror_policy(name: &str, confirm: bool) -> ();
         standby_settings() -> Vec<StandbySettings>;
-        set_standby(peer: &str, changes: &StandbyChanges) -> StandbySettings;
+        set_standby(peer: &str, changes: &StandbyChanges, confirm: bool) -> StandbySettings;
         mirrors(selection: &MirrorSelection) -> Vec<MirrorInfo>;
         list_mirrors(selection: &MirrorSelection, after_id: u64, limit: usize) -> Vec<MirrorInfo>;
         change_mirrors(action: MirrorAction, selection: &MirrorSelection, options: &MirrorOptions)

@@ -48,6 +48,9 @@ kinds! {
     Denied = "denied", PermissionDenied;
     /// The key of an encrypted volume is missing or wrong.
     NeedsKey = "needs-key", PermissionDenied;
+    /// The change would delete copies or end a protection, and was not made. The message says
+    /// which. Repeat the call with `confirm` to make it anyway.
+    NeedsConfirmation = "needs-confirmation", Other;
     /// The volume was opened for reading.
     ReadOnly = "read-only", ReadOnlyFilesystem;
     /// Somebody took the volume. This handle can never write again.
@@ -110,6 +113,7 @@ impl Error {
             MdsErrorKind::InUse => ErrorKind::InUse,
             MdsErrorKind::Denied => ErrorKind::Denied,
             MdsErrorKind::NeedsKey => ErrorKind::NeedsKey,
+            MdsErrorKind::NeedsConfirmation => ErrorKind::NeedsConfirmation,
             MdsErrorKind::NoSpace => ErrorKind::NoSpace,
             MdsErrorKind::Limit => ErrorKind::Limit,
             MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => ErrorKind::Unavailable,

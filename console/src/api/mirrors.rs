@@ -4,6 +4,7 @@
 
 use super::Shared;
 use super::input::{Body, Filter, Parted, after_id, page_limit};
+use super::policies::ConfirmQuery;
 use super::problem::{Problem, ProblemKind};
 use super::views::{Answer, Json, PageView};
 use axum::http::StatusCode;
@@ -170,28 +171,30 @@ pub(super) async fn create_mirror_policy(
 
 /// Replaces a mirror policy. Its name and its peer stay. For admins.
 #[utoipa::path(put, path = "/v1/mirror-policies/{policy}", tag = "mirrors",
-    params(("policy" = String, Path, description = "its name")),
+    params(("policy" = String, Path, description = "its name"), ConfirmQuery),
     request_body = MirrorPolicy,
     responses((status = 200, description = "as it is now", body = MirrorPolicy)))]
 pub(super) async fn replace_mirror_policy(
     api: Shared,
     Parted(name): Parted<String>,
+    Filter(ConfirmQuery { confirm }): Filter<ConfirmQuery>,
     Body(new): Body<MirrorPolicy>,
 ) -> Answer<MirrorPolicy> {
     if new.name != name {
         return Err(Problem::invalid("a mirror policy keeps its name"));
     }
-    Ok(Json::ok(api.client.replace_mirror_policy(&new).await?))
+    Ok(Json::ok(api.client.replace_mirror_policy(&new, confirm).await?))
 }
 
 /// Removes a mirror policy. The peer keeps what it has. For admins.
 #[utoipa::path(delete, path = "/v1/mirror-policies/{policy}", tag = "mirrors",
-    params(("policy" = String, Path, description = "its name")),
+    params(("policy" = String, Path, description = "its name"), ConfirmQuery),
     responses((status = 204, description = "done")))]
 pub(super) async fn remove_mirror_policy(
     api: Shared,
     Parted(name): Parted<String>,
+    Filter(ConfirmQuery { confirm }): Filter<ConfirmQuery>,
 ) -> Result<StatusCode, Problem> {
-    api.client.remove_mirror_policy(&name).await?;
+    api.client.remove_mirror_policy(&name, confirm).await?;
     Ok(StatusCode::NO_CONTENT)
 }

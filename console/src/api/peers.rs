@@ -1,7 +1,8 @@
 //! Routes for peers, and for what this site does with their volumes. Each is one call of the SDK.
 
 use super::Shared;
-use super::input::{Body, Parted};
+use super::input::{Body, Filter, Parted};
+use super::policies::ConfirmQuery;
 use super::problem::Problem;
 use super::views::{Answer, Json, PageView};
 use axum::http::StatusCode;
@@ -120,13 +121,14 @@ pub(super) async fn list_standby_settings(api: Shared) -> Answer<PageView<Standb
 
 /// Sets retention, bandwidth, pool and folder for the volumes of a peer, or pauses. For admins.
 #[utoipa::path(patch, path = "/v1/standby/{peer}", tag = "mirrors",
-    params(("peer" = String, Path, description = "its name")),
+    params(("peer" = String, Path, description = "its name"), ConfirmQuery),
     request_body = StandbyChanges,
     responses((status = 200, description = "as they are now", body = StandbySettings)))]
 pub(super) async fn set_standby(
     api: Shared,
     Parted(peer): Parted<String>,
+    Filter(ConfirmQuery { confirm }): Filter<ConfirmQuery>,
     Body(changes): Body<StandbyChanges>,
 ) -> Answer<StandbySettings> {
-    Ok(Json::ok(api.client.set_standby(&peer, &changes).await?))
+    Ok(Json::ok(api.client.set_standby(&peer, &changes, confirm).await?))
 }

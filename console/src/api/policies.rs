@@ -39,6 +39,16 @@ pub(super) struct ProtectionQuery {
     state: Option<String>,
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ConfirmQuery {
+    /// Make the change even if it deletes copies or ends a protection. Without this, such a change
+    /// fails with `needs-confirmation`, and `detail` says what would be lost.
+    #[serde(default)]
+    pub(super) confirm: bool,
+}
+
 fn named(policy: &str) -> Result<m::PolicyRequest, Problem> {
     Ok(m::PolicyRequest { name: volume_path("policy", policy)? })
 }
@@ -86,31 +96,36 @@ pub(super) async fn get(api: Shared, Parted(policy): Parted<String>) -> Answer<P
 /// Changes, pauses or resumes a policy.
 #[utoipa::path(put, operation_id = "set_policy", path = "/v1/policies/{policy}", tag = "policies",
     request_body = PolicyChange,
-    params(("policy" = String, Path, description = "its name with %2F for a slash, or id:N")),
+    params(("policy" = String, Path, description = "its name with %2F for a slash, or id:N"),
+        ConfirmQuery),
     responses((status = 200, description = "as it is now", body = PolicyView)))]
 pub(super) async fn set(
     api: Shared,
     Parted(policy): Parted<String>,
+    Filter(ConfirmQuery { confirm }): Filter<ConfirmQuery>,
     Body(PolicyChange { revision, spec }): Body<PolicyChange>,
 ) -> Answer<PolicyView> {
     let old = api.mds.stat_policy(named(&policy)?).await.context("look up the policy")?;
     if !spec.repository.is_empty() && spec.repository != old.spec.unwrap_or_default().repository {
         api.location(&spec.repository)?;
     }
-    let request = m::UpdatePolicyRequest { id: old.id, revision, spec: Some(spec.into()) };
+    let request = m::UpdatePolicyRequest { id: old.id, revision, spec: Some(spec.into()), confirm };
     Ok(Json::ok(api.mds.update_policy(request).await.context("change the policy")?.into()))
 }
 
 /// Deletes a policy and cancels its tasks. Its snapshots and backups stay.
 #[utoipa::path(delete, operation_id = "delete_policy", path = "/v1/policies/{policy}",
     tag = "policies",
-    params(("policy" = String, Path, description = "its name with %2F for a slash, or id:N")),
+    params(("policy" = String, Path, description = "its name with %2F for a slash, or id:N"),
+        ConfirmQuery),
     responses((status = 204, description = "deleted")))]
 pub(super) async fn delete(
     api: Shared,
     Parted(policy): Parted<String>,
+    Filter(ConfirmQuery { confirm }): Filter<ConfirmQuery>,
 ) -> Result<StatusCode, Problem> {
-    api.mds.delete_policy(named(&policy)?).await.context("remove the policy")?;
+    let request = m::DeletePolicyRequest { name: named(&policy)?.name, confirm };
+    api.mds.delete_policy(request).await.context("remove the policy")?;
     Ok(StatusCode::NO_CONTENT)
 }
 

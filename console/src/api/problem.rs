@@ -56,6 +56,8 @@ problem_kinds! {
     AlreadyExists = "already-exists", CONFLICT, "The name is taken";
     Attached = "attached", CONFLICT, "The volume is attached";
     InUse = "in-use", CONFLICT, "Still in use";
+    /// `detail` says what would be lost. Repeat the request with `?confirm=true`.
+    NeedsConfirmation = "needs-confirmation", CONFLICT, "The change needs confirmation";
     KeyReused = "idempotency-key-reused", UNPROCESSABLE_ENTITY, "The idempotency key was used for another request";
     TooLarge = "body-too-large", PAYLOAD_TOO_LARGE, "The body is too long";
     MediaType = "unsupported-media-type", UNSUPPORTED_MEDIA_TYPE, "The body must be application/json";
@@ -130,6 +132,7 @@ impl From<ogee_sdk::Error> for Problem {
             ErrorKind::InvalidArgument => ProblemKind::InvalidArgument,
             ErrorKind::Attached => ProblemKind::Attached,
             ErrorKind::InUse => ProblemKind::InUse,
+            ErrorKind::NeedsConfirmation => ProblemKind::NeedsConfirmation,
             ErrorKind::NoSpace => ProblemKind::NoSpace,
             ErrorKind::Limit => ProblemKind::Limit,
             ErrorKind::Denied | ErrorKind::Fenced => ProblemKind::Forbidden,

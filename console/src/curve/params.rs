@@ -128,7 +128,7 @@ impl Code {
         match error.kind {
             MdsErrorKind::NotFound => Self::NoFile,
             MdsErrorKind::AlreadyExists => Self::FileExists,
-            MdsErrorKind::InvalidArgument => Self::BadRequest,
+            MdsErrorKind::InvalidArgument | MdsErrorKind::NeedsConfirmation => Self::BadRequest,
             MdsErrorKind::Attached => Self::FileStatus,
             MdsErrorKind::InUse => Self::InUse,
             MdsErrorKind::Denied | MdsErrorKind::NeedsKey => Self::InvalidUser,

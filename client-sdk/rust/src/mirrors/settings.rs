@@ -115,23 +115,40 @@ impl Client {
     /// # Errors
     /// [`crate::ErrorKind::AlreadyExists`].
     pub async fn create_mirror_policy(&self, policy: &MirrorPolicy) -> Result<MirrorPolicy> {
-        self.set_mirror_policy(policy, false).await
+        self.set_mirror_policy(policy, false, false).await
     }
 
     /// Replaces the policy of the same name. For admins.
-    pub async fn replace_mirror_policy(&self, policy: &MirrorPolicy) -> Result<MirrorPolicy> {
-        self.set_mirror_policy(policy, true).await
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NeedsConfirmation`] if that would end mirrors, unless you `confirm` it.
+    pub async fn replace_mirror_policy(
+        &self,
+        policy: &MirrorPolicy,
+        confirm: bool,
+    ) -> Result<MirrorPolicy> {
+        self.set_mirror_policy(policy, true, confirm).await
     }
 
-    async fn set_mirror_policy(&self, new: &MirrorPolicy, replace: bool) -> Result<MirrorPolicy> {
-        let request = m::SetMirrorPolicyRequest { policy: Some(new.clone().message()), replace };
+    async fn set_mirror_policy(
+        &self,
+        new: &MirrorPolicy,
+        replace: bool,
+        confirm: bool,
+    ) -> Result<MirrorPolicy> {
+        let policy = Some(new.clone().message());
+        let request = m::SetMirrorPolicyRequest { policy, replace, confirm };
         let done = self.mds()?.set_mirror_policy(request).await;
         done.context(format!("mirror policy {}", new.name)).map(MirrorPolicy::of)
     }
 
     /// Ends the mirrors that no other policy selects. The peer keeps what it has. For admins.
-    pub async fn remove_mirror_policy(&self, name: &str) -> Result<()> {
-        let done = self.mds()?.delete_mirror_policy(m::PolicyRequest { name: name.into() }).await;
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NeedsConfirmation`] if there are such mirrors, unless you `confirm` it.
+    pub async fn remove_mirror_policy(&self, name: &str, confirm: bool) -> Result<()> {
+        let request = m::DeletePolicyRequest { name: name.into(), confirm };
+        let done = self.mds()?.delete_mirror_policy(request).await;
         done.context(format!("remove mirror policy {name}")).map(drop)
     }
 
@@ -142,16 +159,21 @@ impl Client {
     }
 
     /// Changes what this site does with the volumes of a peer. For admins of the standby.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NeedsConfirmation`] if `keep` lowers a rule, unless you `confirm` it.
     pub async fn set_standby(
         &self,
         peer: &str,
         changes: &StandbyChanges,
+        confirm: bool,
     ) -> Result<StandbySettings> {
         let StandbyChanges { folder, pool, keep, bandwidth, paused } = changes.clone();
         let action = format!("change the standby of {peer}");
         let keep = keep.map(Into::into);
         let peer = peer.to_owned();
-        let request = m::SetStandbySettingsRequest { peer, folder, pool, keep, bandwidth, paused };
+        let request =
+            m::SetStandbySettingsRequest { peer, folder, pool, keep, bandwidth, paused, confirm };
         self.mds()?.set_standby_settings(request).await.context(action).map(StandbySettings::of)
     }
 }

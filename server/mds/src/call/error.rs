@@ -8,7 +8,7 @@
 //! | attached | FAILED_PRECONDITION | | not-leader | FAILED_PRECONDITION |
 //! | fenced | ABORTED | | wrong-cluster | UNAUTHENTICATED |
 //! | in-use | FAILED_PRECONDITION | | unavailable | UNAVAILABLE |
-//! | outdated | FAILED_PRECONDITION | | | |
+//! | outdated | FAILED_PRECONDITION | | needs-confirmation | FAILED_PRECONDITION |
 //!
 //! Invariants: every error carries its machine-readable kind in [`ERROR_METADATA`]. A follower also
 //! sends the leader's address, empty if unknown. The message is the human-readable chain of causes.
@@ -46,6 +46,9 @@ pub(crate) enum CallError {
     HostNqn(#[source] ogee_common::nvme::NqnError),
     #[error("bad {what}: {wanted}")]
     Argument { what: &'static str, wanted: &'static str },
+    /// Holds what the change would cost, as [`crate::policies::losses::Losses`] has worded it.
+    #[error("{0}")]
+    NeedsConfirmation(String),
     #[error("volume {path:?} is named twice")]
     Twice { path: String },
     #[error("at most {max} {what} in one call")]
@@ -294,6 +297,7 @@ impl CallError {
             | Self::Held { .. }
             | Self::Connected { .. }
             | Self::DestinationLives { .. } => MdsErrorKind::Attached,
+            Self::NeedsConfirmation(_) => MdsErrorKind::NeedsConfirmation,
             Self::RivalDisk(_) => MdsErrorKind::WrongCluster,
             Self::MaybeHeard { .. } | Self::CannotFence { .. } => MdsErrorKind::Unavailable,
             Self::Unreachable { .. }
@@ -350,6 +354,7 @@ const fn code(kind: MdsErrorKind) -> Code {
         MdsErrorKind::InvalidArgument => Code::InvalidArgument,
         MdsErrorKind::Attached
         | MdsErrorKind::InUse
+        | MdsErrorKind::NeedsConfirmation
         | MdsErrorKind::NotLeader
         | MdsErrorKind::Outdated => Code::FailedPrecondition,
         MdsErrorKind::Fenced => Code::Aborted,
@@ -362,7 +367,7 @@ const fn code(kind: MdsErrorKind) -> Code {
 }
 
 /// Joins the first few items.
-fn list(items: impl ExactSizeIterator<Item: ToString>) -> String {
+pub(crate) fn list(items: impl ExactSizeIterator<Item: ToString>) -> String {
     let more = items.len() > USERS_SHOWN_MAX;
     let shown: Vec<String> = items.take(USERS_SHOWN_MAX).map(|item| item.to_string()).collect();
     refusal::list(&shown, more)

@@ -5,15 +5,18 @@ use super::{command, untrusted};
 use crate::call::error::Result;
 use crate::call::names;
 use crate::core::{Core, RequestId};
+use crate::policies::losses::Losses;
 use crate::policies::spec::{BANDWIDTH_MIN, NAMED_VOLUMES_MAX, SNAPSHOTS_KEPT_MAX, checked_filter};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_mds_machine::mirrors::{
-    MirrorCommand, MirrorPolicyRow, MirrorRefusal, MirrorTerms, StandbyRow, selection,
+    MirrorCommand, MirrorPolicyRow, MirrorRefusal, MirrorTerms, MirroredDiskRow, StandbyRow,
+    selection,
 };
 use ogee_mds_machine::namespace::{self, VolumeSelector};
 use ogee_mds_machine::peers::{self, PeerRow};
 use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::VolumeRow;
 use ogee_mds_machine::tenants::TenantRow;
 use ogee_proto::mds;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,11 +50,41 @@ impl MirrorSettings {
             next = self.core.read(|tx| selection::check_parents(tx, &row, after))?;
             tokio::task::yield_now().await;
         }
+        if r.replace && !r.confirm {
+            self.refuse_to_end_mirrors(&name, Some(&row)).await?;
+        }
         let set = MirrorCommand::SetPolicy { name: name.clone(), row, replace: r.replace };
         self.core.propose_once(id, command(set)).await?;
         self.mirror_views.settle().await?;
         let mut all = self.list_mirror_policies().await?.policies.into_iter();
         Ok(all.find(|policy| policy.name == name).ok_or(MirrorRefusal::NoSuchPolicy { name })?)
+    }
+
+    /// Fails with `NeedsConfirmation` if replacing a policy by `new`, or removing it, ends mirrors.
+    async fn refuse_to_end_mirrors(
+        &self,
+        name: &String,
+        new: Option<&MirrorPolicyRow>,
+    ) -> Result<()> {
+        self.mirror_views.settle().await?;
+        let Some(old) = self.core.row::<MirrorPolicyRow>(name)? else { return Ok(()) };
+        let mut others = self.core.rows::<MirrorPolicyRow>()?;
+        others.retain(|(other, row)| other != name && row.peer == old.peer);
+        let mut ending = vec![];
+        for (id, mirror) in self.mirror_views.all(&Selection::of_peer(old.peer)).await? {
+            tokio::task::consume_budget().await;
+            let volume = self.core.row::<VolumeRow>(&id)?;
+            let Some(volume) = volume.filter(|_| mirror.is_selected) else { continue };
+            let path = self.core.read(|tx| namespace::path_of(tx, &volume))?;
+            let selects = |policy: &MirrorPolicyRow| policy.selects(id, &path, &volume.labels);
+            let stays = others.iter().map(|(_, row)| row).chain(new).any(selects);
+            if selects(&old) && !stays {
+                ending.push(path);
+            }
+        }
+        let mut losses = Losses::default();
+        losses.add_volumes(&ending, "be mirrored");
+        losses.refuse()
     }
 
     fn checked(&self, policy: mds::MirrorPolicy) -> Result<MirrorPolicyRow> {
@@ -84,9 +117,12 @@ impl MirrorSettings {
     pub(crate) async fn delete_mirror_policy(
         &self,
         id: RequestId,
-        r: mds::PolicyRequest,
+        r: mds::DeletePolicyRequest,
     ) -> Result<mds::Empty> {
         let name = names::name("policy name", &r.name)?;
+        if !r.confirm {
+            self.refuse_to_end_mirrors(&name, None).await?;
+        }
         self.core.propose_once(id, command(MirrorCommand::DeletePolicy { name })).await?;
         self.mirror_views.settle().await.map(|()| mds::Empty {})
     }
@@ -139,6 +175,12 @@ impl MirrorSettings {
         names::require((1..=SNAPSHOTS_KEPT_MAX).contains(&kept), "retention", "1 to 1,024 rounds")?;
         let is_usable = !(1..BANDWIDTH_MIN).contains(&row.bandwidth);
         names::require(is_usable, "bandwidth", "at least 1 KiB per second, or 0 for no limit")?;
+        // The first setup replaces default rules, under which nothing has been kept yet.
+        if !r.confirm && self.core.read(|tx| Ok(tx.has_under::<MirroredDiskRow>(&peer)?))? {
+            let mut losses = Losses::default();
+            losses.add_retention(&old.keep, &row.keep, "mirror snapshots");
+            losses.refuse()?;
+        }
         self.core.propose(command(MirrorCommand::SetStandby { peer, row: row.clone() })).await?;
         // The new settings may have mended what failed.
         self.mirror_views.with_link(peer, |link| {

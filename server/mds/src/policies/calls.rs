@@ -3,6 +3,7 @@
 //! Invariant: leaders need no coordination. Each proposes rounds by its own clock, and the state
 //! machine begins one for each timer ([`ogee_mds_machine::rounds`]).
 
+use super::losses::Losses;
 use super::selection::{Candidate, Grouping, Selectors};
 use super::spec::{self, Timetable};
 use crate::call::caller::Caller;
@@ -189,21 +190,69 @@ impl Policies {
         let spec = Box::new(spec::checked(r.spec.unwrap_or_default())?);
         let timer = Timetable::of(&spec)?.timer(clock::unix_ms())?;
         let policy = PolicyId(r.id);
+        self.core.lead().await?;
+        // With another revision, the request is a repetition or the state machine refuses it.
+        let old = self.core.row::<PolicyRow>(&policy)?.filter(|old| old.revision == r.revision);
+        if let Some(old) = old.filter(|_| !r.confirm) {
+            self.refuse_losses(policy, &old.spec, Some(&spec)).await?;
+        }
         self.change(id, PolicyCommand::Update { policy, revision: r.revision, spec, timer }).await
     }
 
     pub(crate) async fn delete_policy(
         &self,
         id: RequestId,
-        r: mds::PolicyRequest,
+        r: mds::DeletePolicyRequest,
     ) -> Result<Empty> {
         let name = names::path("policy name", &r.name)?;
         self.core.lead().await?;
         if self.core.answered(id)?.is_none() {
-            let (policy, _) = self.core.read(|tx| policies::find(tx, &name))?;
+            let (policy, old) = self.core.read(|tx| policies::find(tx, &name))?;
+            // A paused policy protects nothing, and status has said so since it was paused.
+            if !r.confirm && !old.spec.paused {
+                self.refuse_losses(policy, &old.spec, None).await?;
+            }
             self.core.propose_once(id, Command::Policy(PolicyCommand::Delete { policy })).await?;
         }
         Ok(Empty {})
+    }
+
+    /// Fails with `NeedsConfirmation` if replacing a policy by `new`, or removing it, would delete
+    /// copies, or would leave a volume without any policy for its backups or for its snapshots.
+    async fn refuse_losses(
+        &self,
+        id: PolicyId,
+        old: &PolicySpec,
+        new: Option<&PolicySpec>,
+    ) -> Result<()> {
+        let mut losses = Losses::default();
+        if let Some(new) = new {
+            losses.add_rules(old, new);
+        }
+        let mut others = self.core.rows::<PolicyRow>()?;
+        others.retain(|(other, row)| *other != id && !row.spec.paused);
+        let remaining = Vec::from_iter(others.iter().map(|(_, row)| &row.spec).chain(new));
+        let before = Selectors::new([old].into_iter());
+        let after = Selectors::new(remaining.iter().copied());
+        let mut dropped = Track::both(id).map(|track| (track, vec![]));
+        let mut cursor = Some(VolumeId(0));
+        while cursor.is_some() {
+            let mut page = self.core.read(|tx| Candidate::page(tx, &mut cursor))?;
+            page.retain(|volume| !before.coverage(volume).policies.is_empty());
+            for volume in page {
+                let covering = after.coverage(&volume).policies;
+                for (track, paths) in dropped.iter_mut().filter(|(it, _)| it.is_used_by(old)) {
+                    if !covering.iter().any(|at| track.is_used_by(remaining[*at])) {
+                        paths.push(volume.path.clone());
+                    }
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        let [(_, without_snapshots), (_, without_backups)] = dropped;
+        losses.add_volumes(&without_backups, "be backed up");
+        losses.add_volumes(&without_snapshots, "get snapshots");
+        losses.refuse()
     }
 
     pub(crate) async fn stat_policy(&self, r: mds::PolicyRequest) -> Result<mds::Policy> {

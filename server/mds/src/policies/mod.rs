@@ -5,9 +5,11 @@
 //! | `spec` | what a valid policy is, and when it is due |
 //! | `selection` | which volumes it covers, and in which groups |
 //! | `calls` | changing and showing policies; beginning rounds |
+//! | `losses` | which changes need a confirmation |
 //! | `protection` | the state of each volume, and the census for status and metrics |
 
 pub(crate) mod calls;
+pub(crate) mod losses;
 pub(crate) mod protection;
 mod selection;
 pub(crate) mod spec;

@@ -138,6 +138,7 @@ samples! { s;
     GetNvmeSecretsRequest { export: Some(About::about(s)) }
     NvmeExportName { path: s.path.clone() }
     PolicyRequest { name: format!("{}/v", s.folder) }
+    DeletePolicyRequest { name: format!("{}/v", s.folder) }
     PolicySpec { name: s.new_path() }
     PoolMoveRequest { path: s.path.clone(), pool: "default".into() }
     PurgeTrashRequest { volume: s.volume }
@@ -551,7 +552,12 @@ async fn a_tenants_policies_reach_no_further_than_itself() {
     for spec in [foreign, eager, slow, m::PolicySpec { parallel: 9, ..policy("p") }] {
         assert!(is_denied(&create(who, spec).await));
     }
-    let moved = m::UpdatePolicyRequest { id: 1, revision: 1, spec: Some(policy("foreign/p")) };
+    let moved = m::UpdatePolicyRequest {
+        id: 1,
+        revision: 1,
+        spec: Some(policy("foreign/p")),
+        confirm: true,
+    };
     assert!(s.update_policy(from("admin:x", moved)).await.is_err());
     for n in 2..=17 {
         assert_eq!(create(who, policy(&format!("p{n}"))).await.is_ok(), n <= 16);

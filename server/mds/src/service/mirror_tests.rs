@@ -101,8 +101,14 @@ impl Site {
             filter: Some(message!(VolumeFilter { folders: vec!["vms".into()] })),
             ..message!(MirrorPolicy { interval_seconds: 10, flatten_clones })
         });
-        let request = m::SetMirrorPolicyRequest { policy, replace: flatten_clones };
+        let request = m::SetMirrorPolicyRequest { policy, replace: flatten_clones, confirm: false };
         self.mds.mirror_settings.set_mirror_policy(None, request).await.unwrap();
+    }
+
+    async fn keep_last(&self, last: u32, confirm: bool) -> Result<()> {
+        let keep = Some(message!(Keep { last }));
+        let request = message!(SetStandbySettingsRequest { peer: "other".into(), keep, confirm });
+        self.mds.mirror_settings.set_standby_settings(request).await.map(drop)
     }
 
     async fn create(&self, path: &str) {
@@ -470,7 +476,7 @@ async fn a_template_crosses_once_in_either_direction_and_goes_with_its_last_clon
         let read = m::MirrorRead { snapshot: template.id, base: 0 };
         assert_eq!(a.read(read).await.unwrap_err().kind(), Denied);
 
-        let policy = m::PolicyRequest { name: "dr".into() };
+        let policy = m::DeletePolicyRequest { name: "dr".into(), confirm: true };
         b.mds.mirror_settings.delete_mirror_policy(None, policy).await.unwrap();
         b.act(Stop, "vms", true).await.unwrap();
         drop(b.run(Command::DeleteSnapshot { path: golden.into(), name: "v1".into() }).await);
@@ -640,7 +646,7 @@ async fn a_new_policy_must_say_what_becomes_of_an_unselected_parent() {
         let create = |volumes, flatten_clones| {
             let usual = message!(MirrorPolicy { interval_seconds: 10, volumes, flatten_clones });
             let policy = Some(m::MirrorPolicy { name: "w".into(), peer: "other".into(), ..usual });
-            let request = m::SetMirrorPolicyRequest { policy, replace: false };
+            let request = m::SetMirrorPolicyRequest { policy, replace: false, confirm: false };
             a.mds.mirror_settings.set_mirror_policy(None, request)
         };
         let why = create(vec![web], false).await.unwrap_err();
@@ -1210,4 +1216,31 @@ async fn a_planned_promotion_waits_for_a_repair() {
     assert_ne!(promote().await.unwrap().waits_for, "");
     b.commit(&repair).await.unwrap();
     assert_eq!(promote().await.unwrap().waits_for, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn ending_a_mirror_or_keeping_fewer_snapshots_needs_confirmation() {
+    let (a, b) = sites(&["vms/x", "vms/y"]).await;
+    b.pull(&a).await;
+    b.plan(&a).await;
+    let settings = &a.mds.mirror_settings;
+    let old = settings.list_mirror_policies().await.unwrap().policies.remove(0);
+    let volumes = vec![a.stat("vms/x").await.id];
+    let policy = Some(m::MirrorPolicy { filter: None, volumes, ..old });
+    let narrow = |confirm| {
+        let request = m::SetMirrorPolicyRequest { policy: policy.clone(), replace: true, confirm };
+        settings.set_mirror_policy(None, request)
+    };
+    let refusal = narrow(false).await.unwrap_err().to_string();
+    assert_eq!(refusal, "1 volume would no longer be mirrored: vms/y");
+    assert_eq!(a.mirror("vms/y").await.state(), MirrorState::Ok);
+    assert_eq!(narrow(true).await.unwrap().selected, 1);
+    let remove = m::DeletePolicyRequest { name: "dr".into(), confirm: false };
+    let refusal = settings.delete_mirror_policy(None, remove).await.unwrap_err();
+    assert_eq!(refusal.kind(), ogee_proto::MdsErrorKind::NeedsConfirmation);
+
+    let refusal = b.keep_last(1, false).await.unwrap_err().to_string();
+    assert!(refusal.contains("last from 6 to 1 and hourly from 24 to 0"), "{refusal}");
+    b.keep_last(1, true).await.unwrap();
+    b.keep_last(2, false).await.unwrap();
 }

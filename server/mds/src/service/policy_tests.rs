@@ -318,3 +318,44 @@ async fn a_failed_snapshot_makes_no_backup_overdue() {
         assert_eq!(site.0.protection.census().ages[0].is_overdue, is_backup);
     }
 }
+
+#[tokio::test]
+async fn a_change_that_costs_copies_or_protection_needs_confirmation() {
+    let keep = |daily, monthly| Some(m::Keep { daily, monthly, ..Default::default() });
+    let in_folder = |name, folder: &str| PolicySpec {
+        keep_backups: keep(2, 12),
+        ..filtered(name, |filter| filter.folders = vec![folder.into()])
+    };
+    let old = in_folder("nightly", "prod");
+    let paused = PolicySpec { paused: true, ..in_folder("paused", "prod") };
+    let policies = [old.clone(), in_folder("other", "prod/twice"), paused];
+    let narrow = in_folder("nightly", "prod/db");
+    for (new, effect) in [
+        (PolicySpec { keep_backups: keep(3, 12), ..old.clone() }, None),
+        (PolicySpec { keep_backups: keep(3, 0), ..old.clone() }, Some("monthly from 12 to 0")),
+        (PolicySpec { zone: "Asia/Tokyo".into(), ..old.clone() }, Some("time zone")),
+        (PolicySpec { paused: true, ..old.clone() }, None),
+        (narrow, Some("1 volume would no longer be backed up: prod/web")),
+    ] {
+        let site = Site::new(["prod/db/a", "prod/twice/b", "prod/web"], policies.clone()).await;
+        let update = |confirm| {
+            let spec = Some(new.clone());
+            let request = m::UpdatePolicyRequest { id: 1, revision: 1, spec, confirm };
+            site.0.policies.update_policy(None, request)
+        };
+        if let Some(effect) = effect {
+            let error = update(false).await.unwrap_err();
+            assert_eq!(error.kind(), ogee_proto::MdsErrorKind::NeedsConfirmation);
+            assert!(error.to_string().contains(effect), "{error}");
+        }
+        assert_eq!(update(effect.is_some()).await.unwrap().revision, 2);
+    }
+
+    let site = Site::new(["prod/twice/b"], policies).await;
+    let remove = |name: &str, confirm| {
+        site.0.policies.delete_policy(None, m::DeletePolicyRequest { name: name.into(), confirm })
+    };
+    remove("other", false).await.unwrap();
+    assert!(remove("nightly", false).await.unwrap_err().to_string().contains("prod/twice/b"));
+    remove("nightly", true).await.unwrap();
+}

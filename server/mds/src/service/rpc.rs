@@ -528,7 +528,7 @@ calls! {
         once policies.create_policy(PolicySpec) -> Policy: MANAGE, Some(|c, r| c.new_policy(r));
         once policies.update_policy(UpdatePolicyRequest) -> Policy: MANAGE,
             Some(|c, r| c.policy_update(r));
-        once policies.delete_policy(PolicyRequest) -> Empty: MANAGE,
+        once policies.delete_policy(DeletePolicyRequest) -> Empty: MANAGE,
             Some(|c, r| c.own_policy(&mut r.name));
         plain policies.stat_policy(PolicyRequest) -> Policy: LOOK,
             Some(|c, r| c.policy(&mut r.name).map(drop));
@@ -543,7 +543,7 @@ calls! {
 
     MirrorService {
         once mirror_settings.set_mirror_policy(SetMirrorPolicyRequest) -> MirrorPolicy: ADMIN, None;
-        once mirror_settings.delete_mirror_policy(PolicyRequest) -> Empty: ADMIN, None;
+        once mirror_settings.delete_mirror_policy(DeletePolicyRequest) -> Empty: ADMIN, None;
         bare mirror_settings.list_mirror_policies(Empty) -> MirrorPolicyList: LOOK,
             Some(|c, _| c.all_volumes());
         plain mirror_settings.set_standby_settings(SetStandbySettingsRequest) -> StandbySettings:

@@ -81,6 +81,10 @@ fn mistakes_change_nothing(cluster: &Cluster) {
         ("create nobody/p --all --at 03:00 --keep-snapshots last=1", 3, "tenant"),
         ("set fleet --zone Berlin", 2, "Europe/Berlin"),
         ("set fleet --keep off", 2, "--keep-snapshots"),
+        ("set extra --keep last=1", 2, "lowers last from 2 to 1, and permanently deletes"),
+        ("set fleet --remove-folder vms --volume stray", 2, "no longer be backed up: vms/root"),
+        ("set fleet --remove-folder vms", 2, "would select no volume"),
+        ("set fleet --remove-volume vms/root", 2, "--except-label"),
         ("set fleet --rename extra", 4, "exists already"),
         ("resume fleet typo", 3, "ogee policy ls"),
     ] {

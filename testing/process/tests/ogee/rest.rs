@@ -497,7 +497,9 @@ fn policies(api: Api) {
         assert_eq!(problem["type"], format!("urn:ogee:problem:{word}"), "{problem}");
     }
     let change = json!({"revision": 1, "spec": spec("filter", json!({"folders": ["empty"]}))});
-    assert_eq!(api.put("PUT", "/v1/policies/a", 200, &change)["revision"], 2);
+    let unconfirmed = api.put("PUT", "/v1/policies/a", 409, &change);
+    assert_eq!(unconfirmed["type"], "urn:ogee:problem:needs-confirmation", "{unconfirmed}");
+    assert_eq!(api.put("PUT", "/v1/policies/a?confirm=true", 200, &change)["revision"], 2);
     api.put("PUT", "/v1/policies/a", 409, &change);
     assert_eq!(api.post("/v1/policies/a/run", 202, &json!({}))["ended_round"]["total"], 0);
     let covered = api.pages("/v1/protection?state=paused", 1);

@@ -101,7 +101,8 @@ pub fn is_below(path: &str, folder: &str) -> bool {
 }
 
 impl MirrorPolicyRow {
-    fn selects(&self, id: VolumeId, path: &str, labels: &Labels) -> bool {
+    /// Whether the policy selects the volume with this id, path and labels.
+    pub fn selects(&self, id: VolumeId, path: &str, labels: &Labels) -> bool {
         let has = |(key, value)| labels.get::<String>(key) == Some(value);
         let passes = self.filter.as_ref().is_some_and(|filter| {
             (filter.tenant.is_empty() || is_below(path, &filter.tenant))

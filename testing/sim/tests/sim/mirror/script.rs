@@ -187,7 +187,8 @@ impl Script {
             interval_seconds: 10,
             ..Default::default()
         });
-        mds.set_mirror_policy(m::SetMirrorPolicyRequest { policy, replace: false }).await?;
+        mds.set_mirror_policy(m::SetMirrorPolicyRequest { policy, replace: false, confirm: false })
+            .await?;
         self.control.pause_faults(false);
         self.note("first copy");
         if self.rng.random_bool(0.3) {

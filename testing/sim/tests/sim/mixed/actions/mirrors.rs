@@ -83,7 +83,7 @@ async fn protect(op: &mut Operator, vm: usize) -> Result<()> {
     };
     let create = async |flatten_clones| {
         let policy = Some(m::MirrorPolicy { flatten_clones, ..policy.clone() });
-        let request = m::SetMirrorPolicyRequest { policy, replace: false };
+        let request = m::SetMirrorPolicyRequest { policy, replace: false, confirm: false };
         at_last(|| mds.set_mirror_policy(request.clone())).await
     };
     match create(op.rng.random_bool(0.2)).await {

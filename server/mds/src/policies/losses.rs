@@ -1,0 +1,64 @@
+//! Describes what a change of a policy would cost, so that the caller can be asked to confirm it.
+//!
+//! The check is in the MDS so that the command line, the console and the SDKs all get it. It guards
+//! against mistakes and is not an access control, so it need not be atomic with the change.
+
+use crate::call::error::{CallError, Result, list};
+use ogee_proto::mds::{Keep, PolicySpec};
+
+/// The effects of one change that need confirmation, each as a clause for the user.
+#[derive(Default)]
+pub(crate) struct Losses(Vec<String>);
+
+impl Losses {
+    /// Notes the rules that keep less than before. `copies` names what they keep, in the plural.
+    pub(crate) fn add_retention(&mut self, old: &Keep, new: &Keep, copies: &str) {
+        let change = |(rule, old, new)| format!("{rule} from {old} to {new}");
+        let lowered = Vec::from_iter(old.lowered_in(new).map(change)).join(" and ");
+        if !lowered.is_empty() {
+            self.0.push(format!(
+                "this lowers {lowered}, and permanently deletes the {copies} that no rule keeps \
+                 then"
+            ));
+        }
+    }
+
+    /// Notes the copies that the new rules of a snapshot or backup policy would delete.
+    ///
+    /// Nothing is deleted if the policy stops making a kind of copy, or changes its repository,
+    /// because it applies its rules only where it makes new copies.
+    pub(super) fn add_rules(&mut self, old: &PolicySpec, new: &PolicySpec) {
+        let backups = new.keep_backups.filter(|_| old.repository == new.repository);
+        for (kept, copies) in [
+            (old.keep_backups.zip(backups), "backups"),
+            (old.keep_snapshots.zip(new.keep_snapshots), "snapshots"),
+        ] {
+            let Some((old_keep, new_keep)) = kept else { continue };
+            self.add_retention(&old_keep, &new_keep, copies);
+            if old.zone != new.zone && (Keep { last: 0, ..new_keep }).keeps_any() {
+                self.0.push(format!(
+                    "where the new time zone puts two kept {copies} into one period, this \
+                     permanently deletes the older one"
+                ));
+            }
+        }
+    }
+
+    /// Notes the volumes, if any, that would no longer `benefit`, such as "be backed up".
+    pub(crate) fn add_volumes(&mut self, paths: &[String], benefit: &str) {
+        let noun = if paths.len() == 1 { "volume" } else { "volumes" };
+        if !paths.is_empty() {
+            let (count, names) = (paths.len(), list(paths.iter()));
+            self.0.push(format!("{count} {noun} would no longer {benefit}: {names}"));
+        }
+    }
+
+    /// Fails with `NeedsConfirmation` if any loss was noted.
+    pub(crate) fn refuse(self) -> Result<()> {
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            Err(CallError::NeedsConfirmation(self.0.join("; ")))
+        }
+    }
+}
