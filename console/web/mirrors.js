@@ -40,10 +40,14 @@ function Change({ mirrors, label, verb = label, children, ...action }) {
 
 function age(mirrors) {
   const lags = mirrors.map((m) => m.lag_ms).filter((ms) => ms != null);
-  const unready = mirrors.length - lags.length;
+  const undated = mirrors.filter((m) => m.lag_ms == null && m.last_round).length;
+  const unready = mirrors.length - lags.length - undated;
   return html`
     ${lags.length > 0 && html`
       <p><b>The last whole round is up to ${lag(Math.max(...lags))} old.</b></p>`}
+    ${undated > 0 && html`
+      <p><b>The age of ${counted(undated, "volume")} is unknown,</b> because this site's clock has
+        gone back.</p>`}
     ${unready > 0 && html`
       <p><b>There is no whole round of ${counted(unready, "volume")} yet.</b></p>`}`;
 }

@@ -202,6 +202,11 @@ fn rows(action: MirrorAction, done: &[&MirrorChange]) -> String {
 /// What a forced promotion lacks of the other site's writes.
 fn loss(done: &[&MirrorChange]) -> String {
     let behind = done.iter().map(|it| &it.mirror).filter(|it| it.role == MirrorRole::Standby);
+    if behind.clone().any(|it| it.lag_ms.is_none()) {
+        return "; the data lacks the other site's later writes, and its age is unknown, because \
+                this site's clock has gone back"
+            .to_owned();
+    }
     behind.filter_map(|it| it.lag_ms).max().map_or_else(String::new, |lag| {
         format!("; the data is up to {} old, and lacks the other site's later writes", span(lag))
     })

@@ -51,7 +51,8 @@ pub struct MirrorInfo {
     pub interval_seconds: u32,
     /// The standby has all writes from before this time, by this site's clock.
     pub as_of_unix_ms: Option<u64>,
-    /// How long ago that is. A forced promotion loses the writes of this time.
+    /// How long ago that is. A forced promotion loses the writes of this time. Both are `None`
+    /// before the first sync, and while a step of this site's clock has made them unknown.
     pub lag_ms: Option<u64>,
     /// At the standby: the name of the snapshot with the last whole round.
     pub snapshot: Option<String>,
@@ -309,7 +310,7 @@ pub struct MirrorChange {
 pub struct MirrorOutcome {
     /// If present, the action is not done. Repeat it with `since_unix_ms`.
     pub waits_for: Option<String>,
-    /// When the wait began.
+    /// Identifies the start of the wait. It may be ahead of the wall clock.
     pub since_unix_ms: u64,
     /// One for each volume.
     pub changes: Vec<MirrorChange>,

@@ -28,6 +28,7 @@ use super::identity::NodeMarksRow;
 use super::invitations::{InvitationRow, InvitersRow};
 use super::key::KeyPart;
 use super::maintenance::MaintenanceRow;
+use super::mirrors::clock::MirrorClockRow;
 use super::mirrors::{
     KeptRoundRow, MirrorGroupRow, MirrorPolicyRow, MirrorRow, MirrorSweepRow, MirroredDiskRow,
     OpenRoundRow, RoundAliasRow, StandbyRow, TemplateIdRow, TemplateRow,
@@ -177,6 +178,7 @@ tables! {
     TemplateRow = 193 "templates" key (VolumeSnapshotId, PeerId),
     TemplateIdRow = 194 "templates by id" key (PeerId, String),
     RoundAliasRow = 195 "snapshots of standbys" key VolumeSnapshotId,
+    MirrorClockRow = 196 "clock of mirrors" key (),
     PoolMoveRow = 200 "pool moves" key VolumeId,
     MoveTargetRow = 201 "targets of pool moves" key VolumeId,
     SnapshotCopyRow = 202 "copies of snapshots" key VolumeSnapshotId,

@@ -7,7 +7,7 @@
 use super::link::{PeerFacts, PeerLink, is_downstream, is_handed_over};
 use super::standby::Standbys;
 use super::views::{MirrorRows, MirrorViews, Selection, needs_admin};
-use super::{command, date};
+use super::{command, date, now_ms};
 use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
@@ -103,8 +103,8 @@ impl Case<'_> {
         let Self { row, shown, request, .. } = self;
         let blocked = |why: &str| MirrorRefusal::blocked(&shown.path, why);
         let since = request.since_unix_ms;
-        let is_current =
-            shown.as_of_unix_ms.is_some_and(|as_of| as_of >= since) && !row.needs_full_copy;
+        let as_of = shown.as_of_unix_ms.map(|then| self.peer.clock.mirror_ms(then));
+        let is_current = as_of.is_some_and(|as_of| as_of >= since) && !row.needs_full_copy;
         // What is known of the peer may be from before an admin has mended it.
         let is_known = link.fetched.as_ref().is_some_and(|(asked, _)| *asked > since);
         match shown.state() {
@@ -284,7 +284,7 @@ impl MirrorChanges {
         let is_sync = request.action() == MirrorAction::Sync;
         let is_repeated = request.since_unix_ms != 0;
         if !is_repeated {
-            request.since_unix_ms = clock::unix_ms();
+            request.since_unix_ms = now_ms(&self.mirror_views.clock()?);
         }
         let since_unix_ms = request.since_unix_ms;
         let mut reply = mds::ChangeMirrorsReply { since_unix_ms, ..Default::default() };

@@ -3,12 +3,14 @@
 //! A new leader begins with nothing, and learns it again with the next catalog. Invariant: where
 //! something is unknown, nothing is overwritten and no promotion counts as planned.
 
+use super::now_ms;
 use super::untrusted::PeerCatalog;
 use super::verification::{self, VerificationQueue};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::name::id_text;
 use ogee_common::size::ByteLen;
+use ogee_mds_machine::mirrors::clock::MirrorClockRow;
 use ogee_mds_machine::mirrors::{MirrorPoint, MirrorRole, MirrorRow, PointHealth};
 use ogee_proto::mds::{self, MirrorEntry, MirrorRole as Theirs, MirrorState as State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +22,7 @@ const CLAIM_LASTS: Duration = Duration::from_secs(15);
 /// How long anything may be wrong before it is a problem.
 pub(super) const GRACE: Duration = Duration::from_secs(60);
 
+/// All times in milliseconds are by this site's [`MirrorClockRow`].
 pub(super) struct PeerLink {
     pub(super) claim: Option<(u64, Instant)>,
     /// The peer's latest catalog, whichever site has connected.
@@ -80,6 +83,8 @@ impl Default for PeerLink {
 /// What the rows say about a peer.
 pub(super) struct PeerFacts {
     pub(super) name: String,
+    /// This site's clock for mirrors.
+    pub(super) clock: MirrorClockRow,
     pub(super) is_paused: bool,
     /// Why no round can run in either direction.
     pub(super) obstacle: Option<String>,
@@ -174,15 +179,27 @@ impl PeerLink {
         catalog.entries.get(&row.disk).filter(|it| is_handed_over(row, it)).map_or(0, |_| *asked)
     }
 
-    /// The standby has all writes from before this time, by this site's clock.
-    pub(super) fn as_of_unix_ms(&self, row: &MirrorRow) -> Option<u64> {
-        let now = clock::unix_ms();
+    /// The time that the standby's next round must reach, for the catalog; 0 if nobody waits.
+    pub(super) fn wanted_sync_ms(&self, clock: &MirrorClockRow, row: &MirrorRow) -> u64 {
+        let offered = self.entry(row).map_or(0, |entry| entry.offer_unix_ms);
+        // The standby quotes a time from before our clock went back. Only a new round replaces it.
+        if offered > now_ms(clock) || (1..=clock.unknown_until_ms).contains(&offered) {
+            return u64::MAX;
+        }
+        self.groups.get(&row.group).map_or(0, |group| group.sync_unix_ms)
+    }
+
+    /// The standby has all writes from before this mirror time. How long ago that was is unknown
+    /// unless it is after [`MirrorClockRow::unknown_until_ms`].
+    pub(super) fn as_of_ms(&self, clock: &MirrorClockRow, row: &MirrorRow) -> Option<u64> {
+        let now = now_ms(clock);
         let then = match self.entry(row) {
             _ if row.is_standby() => row.points.last()?.unix_ms.max(self.handed_over_unix_ms(row)),
             Some(entry) if is_handed_over(row, entry) => now,
             Some(entry) if entry.role() == Theirs::Standby => {
                 let known = common(row, entry).map_or(0, |point| point.unix_ms);
-                Some(known.max(entry.offer_unix_ms)).filter(|_| entry.point != 0)?
+                let offered = if entry.offer_unix_ms <= now { entry.offer_unix_ms } else { 0 };
+                Some(known.max(offered)).filter(|_| entry.point != 0)?
             }
             Some(entry) => common(row, entry)?.unix_ms,
             None if self.catalog.is_some() => return None,
@@ -288,7 +305,8 @@ impl PeerLink {
             _ => entry.is_some_and(|entry| entry.is_paused),
         };
         let allowed = GRACE + 3 * Duration::from_secs(row.terms.interval_seconds.into());
-        let lag = self.as_of_unix_ms(row).map(|then| clock::unix_ms().saturating_sub(then));
+        let as_of = self.as_of_ms(&peer.clock, row);
+        let lag = as_of.map(|then| now_ms(&peer.clock).saturating_sub(then));
         // The rows of an idle primary do not show that the standby is current.
         let is_known = row.is_standby() || self.catalog.is_some() || has_lasted;
         let state = match lag.map(Duration::from_millis) {
@@ -299,7 +317,11 @@ impl PeerLink {
             Some(_) => State::Ok,
         };
         let remark = || row.is_standby().then(|| row.received.remark.clone());
-        (state, cause.or_else(remark).unwrap_or_default())
+        let unknown = as_of.filter(|then| *then <= peer.clock.unknown_until_ms).map(
+            |_| "its lag is unknown until the next sync, because this site's clock has gone back",
+        );
+        let parts = cause.or_else(remark).into_iter().chain(unknown.map(str::to_owned));
+        (state, Vec::from_iter(parts.filter(|part| !part.is_empty())).join("; "))
     }
 
     /// A state that only an admin can end.

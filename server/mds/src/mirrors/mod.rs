@@ -5,6 +5,7 @@
 //! | `untrusted` | validates what comes from a peer |
 //! | `link` | what the leader remembers of one peer, and the state of a mirror that follows |
 //! | `retention` | which rounds a standby keeps |
+//! | `steps` | notices when the wall clock steps back |
 //! | `views` | holds that memory; catalogs, listings, and the census for status and metrics |
 //! | `settings` | policies and the standby's settings |
 //! | `source` | offers rounds to a peer, and decides what it may read |
@@ -18,12 +19,14 @@ mod retention;
 pub(crate) mod settings;
 pub(crate) mod source;
 pub(crate) mod standby;
+mod steps;
 mod untrusted;
 mod verification;
 pub(crate) mod views;
 
 use crate::call::error::CallError;
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::mirrors::clock::MirrorClockRow;
 use ogee_mds_machine::mirrors::{MirrorCommand, MirrorRefusal};
 use ogee_mds_machine::refusal::CommandRefusal;
 
@@ -38,6 +41,11 @@ impl From<MirrorRefusal> for CallError {
 
 fn command(command: MirrorCommand) -> Command {
     Command::Mirror(Box::new(command))
+}
+
+/// The present mirror time.
+fn now_ms(clock: &MirrorClockRow) -> u64 {
+    clock.mirror_ms(ogee_common::clock::unix_ms())
 }
 
 fn utc(unix_ms: u64) -> jiff::civil::DateTime {

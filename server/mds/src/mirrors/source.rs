@@ -4,9 +4,9 @@
 //! templates. It causes at most one snapshot of a group each second, and holds only a few. All
 //! volumes of an offer have its point.
 
-use super::command;
 use super::untrusted::{self, Holdings};
 use super::views::{MirrorRows, MirrorViews};
+use super::{command, now_ms};
 use crate::call::convert;
 use crate::call::error::Result;
 use crate::core::Core;
@@ -16,7 +16,8 @@ use crate::snapshots::groups::SnapshotGroups;
 use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::id_text;
-use ogee_common::{clock, rng};
+use ogee_common::rng;
+use ogee_mds_machine::mirrors::clock::MirrorClockRow;
 use ogee_mds_machine::mirrors::rounds::spare_suffix;
 use ogee_mds_machine::mirrors::selection::disk_of;
 use ogee_mds_machine::mirrors::{
@@ -74,8 +75,9 @@ fn choose(
     members: &MirrorRows,
     holdings: &Holdings,
     checked: &[mds::MirrorCheck],
+    clock: &MirrorClockRow,
 ) -> Step<Choice> {
-    let now = clock::unix_ms();
+    let now = now_ms(clock);
     let as_taken = |point: &MirrorPoint| {
         let unix_ms = point.unix_ms.min(now);
         Choice::Known { point: point.id, unix_ms, age_ms: now - unix_ms }
@@ -109,8 +111,8 @@ fn choose(
     }
     let are_fetched = primaries.iter().all(|(_, row)| is_fetched(row));
     let is_new = !are_fetched && !first.is_shared;
-    let mut is_fresh =
-        now.abs_diff(first.unix_ms) < if is_new { UNFETCHED_FRESH_MS } else { FRESH_MS };
+    let mut is_fresh = first.unix_ms > clock.unknown_until_ms
+        && now.abs_diff(first.unix_ms) < if is_new { UNFETCHED_FRESH_MS } else { FRESH_MS };
     for point in &latest {
         is_fresh |= !is_ready(tx, point)?;
     }
@@ -280,7 +282,8 @@ impl MirrorSources {
             return Err(MirrorRefusal::Changed.into());
         }
         self.acknowledge(&members, &holdings).await?;
-        let choice = self.core.read(|tx| choose(tx, &members, &holdings, &r.checked))?;
+        let clock = self.mirror_views.clock()?;
+        let choice = self.core.read(|tx| choose(tx, &members, &holdings, &r.checked, &clock))?;
         let mut offer = match choice {
             Choice::Compare(checks) => {
                 return Ok(mds::OfferMirrorRoundReply { offer: None, checks });
@@ -334,7 +337,7 @@ impl MirrorSources {
             Err(MirrorRefusal::blocked(&id_text(turn.volume().0), why).into())
         })?;
         let point = rng::nonzero_u64();
-        let unix_ms = clock::unix_ms();
+        let unix_ms = now_ms(&self.mirror_views.clock()?);
         let snapshots = self.groups.take_hidden(turns).await?;
         self.core.propose(command(MirrorCommand::AddPoint { point, unix_ms, snapshots })).await?;
         Ok(mds::MirrorOffer { point, unix_ms, age_ms: 0, volumes: vec![] })

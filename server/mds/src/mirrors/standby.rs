@@ -6,7 +6,7 @@
 use super::link::{PeerLink, check_of, is_handed_over};
 use super::untrusted::{self, PeerCatalog};
 use super::views::{MirrorRows, MirrorViews, Selection};
-use super::{SENT_MAX, command, date, retention};
+use super::{SENT_MAX, command, date, now_ms, retention};
 use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
@@ -17,6 +17,7 @@ use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::owner::DiskId;
 use ogee_common::rng;
 use ogee_mds_machine::command::CommandOutcome;
+use ogee_mds_machine::mirrors::clock::MirrorClockRow;
 use ogee_mds_machine::mirrors::rounds::{self, BegunRound, NewRound, RoundCopy};
 use ogee_mds_machine::mirrors::{
     self, KeptRoundRow, MirrorCommand, MirrorRefusal, MirrorRow, OpenRoundRow, PointHealth,
@@ -69,8 +70,13 @@ fn claim(link: &mut PeerLink, worker: u64) -> bool {
     is_granted
 }
 
-/// When a standby needs its next round, by this site's clock. `None`: it has everything.
-fn due_unix_ms(row: &MirrorRow, entry: &mds::MirrorEntry, sync_unix_ms: u64) -> Option<u64> {
+/// When a standby needs its next round, in mirror time. `None`: it has everything.
+fn due_unix_ms(
+    clock: &MirrorClockRow,
+    row: &MirrorRow,
+    entry: &mds::MirrorEntry,
+    sync_unix_ms: u64,
+) -> Option<u64> {
     let good = row.points.last().filter(|last| last.health == PointHealth::Good);
     let Some(last) = good.filter(|_| row.is_standby() && !row.needs_full_copy) else {
         return Some(0);
@@ -81,7 +87,8 @@ fn due_unix_ms(row: &MirrorRow, entry: &mds::MirrorEntry, sync_unix_ms: u64) -> 
     let is_urgent = entry.role() == mds::MirrorRole::Demoted
         || entry.group != row.group
         || entry.sync_unix_ms > row.received.offer_unix_ms
-        || !(sync_unix_ms..=clock::unix_ms()).contains(&last.unix_ms);
+        || last.unix_ms <= clock.unknown_until_ms
+        || !(sync_unix_ms..=now_ms(clock)).contains(&last.unix_ms);
     Some(if is_urgent { 0 } else { last.unix_ms + u64::from(entry.interval_seconds) * 1000 })
 }
 
@@ -91,6 +98,7 @@ fn find_due(
     catalog: &PeerCatalog,
     rows: &MirrorRows,
     behind: &BTreeSet<VolumeId>,
+    clock: &MirrorClockRow,
 ) -> u64 {
     let by_disk: BTreeMap<_, _> = rows.iter().map(|(id, row)| (row.disk, (*id, row))).collect();
     let own: BTreeSet<_> = rows.iter().map(|(_, row)| row.group).collect();
@@ -101,7 +109,7 @@ fn find_due(
     });
     link.received = rows.iter().filter(|(_, row)| row.is_from_peer).count();
     link.is_receiving = rows.iter().any(|(_, row)| row.role != mirrors::MirrorRole::Primary);
-    let now = clock::unix_ms();
+    let now = now_ms(clock);
     let mut next = u64::MAX;
     let mut due = vec![];
     for (group, disks) in &catalog.offered {
@@ -127,8 +135,9 @@ fn find_due(
         }
         memory.sync_unix_ms = memory.sync_unix_ms.min(now);
         memory.is_first_copy = known.iter().all(|((_, row), _)| row.points.is_empty());
-        let times =
-            known.iter().filter_map(|((_, row), e)| due_unix_ms(row, e, memory.sync_unix_ms));
+        let times = known
+            .iter()
+            .filter_map(|((_, row), e)| due_unix_ms(clock, row, e, memory.sync_unix_ms));
         match times.chain((known.len() < disks.len()).then_some(0)).min() {
             // Those that fail go behind the others.
             Some(time) if time <= now => due.push((time, memory.planned, *group)),
@@ -184,7 +193,8 @@ impl Standbys {
             return Ok(mds::MirrorClaim::default());
         }
         let catalog = Some(self.mirror_views.catalog(peer).await?);
-        Ok(mds::MirrorClaim { granted: true, catalog, unix_ms: clock::unix_ms() })
+        let unix_ms = now_ms(&self.mirror_views.clock()?);
+        Ok(mds::MirrorClaim { granted: true, catalog, unix_ms })
     }
 
     async fn claimed(&self, peer: u64, worker: u64) -> Result<PeerId> {
@@ -219,6 +229,7 @@ impl Standbys {
         if let Some(fetched) = fetched {
             self.survey(peer, r.claim_unix_ms, fetched, &mut plan).await?;
         }
+        let unix_ms = now_ms(&self.mirror_views.clock()?);
         self.mirror_views.with_link(peer, |link| {
             let Some((_, Ok(catalog))) = link.fetched.clone().filter(|_| !paused) else {
                 return Ok(plan);
@@ -226,7 +237,6 @@ impl Standbys {
             for (group, resumes) in next_groups(link, r.room as usize) {
                 let disks = catalog.offered.get(&group).map_or(&[][..], Vec::as_slice);
                 let holdings = self.holdings(peer, disks, resumes)?;
-                let unix_ms = clock::unix_ms();
                 plan.rounds.push(mds::MirrorRoundRequest { group, holdings, unix_ms });
             }
             if r.may_verify {
@@ -247,6 +257,7 @@ impl Standbys {
     ) -> Result<()> {
         let rows = self.mirror_views.all(&Selection::of_peer(peer)).await?;
         let behind = self.core.read(tasks::behind_with_merges)?;
+        let clock = self.mirror_views.clock()?;
         let mut volumes = vec![];
         // Large catalogs are exchanged less often.
         let mut wait_ms = (1000 + 2 * rows.len() as u64).min(10_000);
@@ -257,8 +268,8 @@ impl Standbys {
                 Ok(catalog) => {
                     link.hear(catalog.clone());
                     link.verifying.refill(&rows, catalog);
-                    let next = find_due(link, catalog, &rows, &behind);
-                    wait_ms = next.saturating_sub(clock::unix_ms()).clamp(wait_ms / 2, wait_ms);
+                    let next = find_due(link, catalog, &rows, &behind, &clock);
+                    wait_ms = next.saturating_sub(now_ms(&clock)).clamp(wait_ms / 2, wait_ms);
                     for (id, row) in rows.iter().filter(|(_, row)| row.is_standby()) {
                         let has_ended = !catalog.entries.contains_key(&row.disk);
                         volumes.extend((has_ended != row.has_ended).then_some((*id, has_ended)));
@@ -373,7 +384,7 @@ impl Standbys {
                 unix_ms,
                 offer_unix_ms: offer.unix_ms,
                 // Admins pick a round from before an attack by its name, so the source has no say.
-                date: date(request.unix_ms),
+                date: date(self.mirror_views.clock()?.unix_ms(request.unix_ms)),
             },
             volumes: untrusted::volumes(offer)?,
             expected: holdings.iter().map(|(disk, held)| (*disk, held.current)).collect(),

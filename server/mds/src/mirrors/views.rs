@@ -4,8 +4,9 @@
 //! than one page of mirrors, because commands wait meanwhile.
 
 use super::link::{GRACE, PeerFacts, PeerLink};
+use super::steps::StepDetector;
 use super::untrusted::TROUBLES_MAX;
-use super::{SENT_MAX, command, verification};
+use super::{SENT_MAX, command, now_ms, verification};
 use crate::access::peers::Peers;
 use crate::call::caller::Caller;
 use crate::call::error::Result;
@@ -13,6 +14,7 @@ use crate::call::names;
 use crate::core::Core;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{PeerId, Term, VolumeId};
+use ogee_mds_machine::mirrors::clock::MirrorClockRow;
 use ogee_mds_machine::mirrors::selection::is_below;
 use ogee_mds_machine::mirrors::{
     self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow, MirrorSweepRow, StandbyHead,
@@ -45,6 +47,7 @@ pub(crate) struct MirrorMemory {
     term: Term,
     links: BTreeMap<PeerId, PeerLink>,
     census: Arc<MirrorCensus>,
+    steps: StepDetector,
 }
 
 /// A validated [`mds::MirrorSelection`].
@@ -94,9 +97,21 @@ impl MirrorViews {
         work(self.memory().links.entry(peer).or_default())
     }
 
-    /// Checks the lead, and applies changed policies to all volumes.
+    /// The clock for all times of mirrors. It includes a step that has only just happened.
+    pub(super) fn clock(&self) -> Result<MirrorClockRow> {
+        let stored = self.core.read(mirrors::clock::of)?;
+        Ok(self.memory().steps.observe(&stored, clock::now(), clock::unix_ms()))
+    }
+
+    /// Checks the lead, records a step of the clock, and applies changed policies to all volumes.
     pub(crate) async fn settle(&self) -> Result<()> {
         self.core.lead().await?;
+        if self.core.read(|tx| Ok(tx.has_under::<PeerRow>(&())?))? {
+            let observed = self.clock()?;
+            if observed.ahead_ms > self.core.read(mirrors::clock::of)?.ahead_ms {
+                self.core.propose(command(MirrorCommand::AdvanceClock(observed))).await?;
+            }
+        }
         while self.core.row::<MirrorSweepRow>(&())?.is_some() {
             self.core.propose(command(MirrorCommand::Sweep)).await?;
         }
@@ -118,6 +133,7 @@ impl MirrorViews {
         let no_worker = || self.peers.lacks_worker().then(|| PeerRefusal::NoWorker.to_string());
         Ok(PeerFacts {
             name: row.name,
+            clock: self.clock()?,
             is_paused: self.core.row::<StandbyRow>(&peer)?.is_some_and(|row| row.paused),
             obstacle: unpaired.map(|why| why.to_string()).or_else(no_worker),
         })
@@ -199,7 +215,7 @@ impl MirrorViews {
         let mut rows = self.all(&Selection::of_peer(peer)).await?;
         // A flood of new volumes must not stop the old ones. The peer reports that it has too many.
         rows.truncate(2 * SENT_MAX as usize);
-        let is_paused = self.peer_facts(peer)?.is_paused;
+        let PeerFacts { is_paused, clock, .. } = self.peer_facts(peer)?;
         Ok(self.with_link(peer, |link| {
             let entry = |(id, row): &(VolumeId, MirrorRow)| mds::MirrorEntry {
                 disk: row.disk.to_string(),
@@ -210,7 +226,7 @@ impl MirrorViews {
                 point: if row.role == MirrorRole::Primary { 0 } else { row.current() },
                 points: row.points.iter().rev().map(|point| point.id).collect(),
                 offer_unix_ms: row.received.offer_unix_ms,
-                sync_unix_ms: link.groups.get(&row.group).map_or(0, |group| group.sync_unix_ms),
+                sync_unix_ms: link.wanted_sync_ms(&clock, row),
                 is_written: link.entry(row).and_then(|e| link.is_written(*id, row, e))
                     == Some(true),
                 is_paused: is_paused && row.role != MirrorRole::Primary,
@@ -251,7 +267,8 @@ impl MirrorViews {
         };
         Ok(Some(self.with_link(row.peer, |link| {
             let (state, detail) = link.state(peer, id, row, &path);
-            let as_of_unix_ms = link.as_of_unix_ms(row);
+            let as_of_ms = link.as_of_ms(&peer.clock, row);
+            let as_of_ms = as_of_ms.filter(|then| *then > peer.clock.unknown_until_ms);
             let mut verification = link.findings(row).unwrap_or_default();
             let pass = &row.verification;
             let is_running = row.is_standby() && (pass.is_requested || pass.offset > 0);
@@ -269,8 +286,8 @@ impl MirrorViews {
                 state: state.into(),
                 detail,
                 interval_seconds: row.terms.interval_seconds,
-                as_of_unix_ms,
-                lag_ms: as_of_unix_ms.map(|then| clock::unix_ms().saturating_sub(then)),
+                as_of_unix_ms: as_of_ms.map(|then| peer.clock.unix_ms(then)),
+                lag_ms: as_of_ms.map(|then| now_ms(&peer.clock).saturating_sub(then)),
                 snapshot: snapshot
                     .flatten()
                     .filter(|s| !s.hidden)

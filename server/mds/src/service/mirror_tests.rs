@@ -1244,3 +1244,54 @@ async fn ending_a_mirror_or_keeping_fewer_snapshots_needs_confirmation() {
     b.keep_last(1, true).await.unwrap();
     b.keep_last(2, false).await.unwrap();
 }
+
+/// Lets two hours pass, and then sets the wall clock of both sites back to where it was.
+async fn step_clock_back() {
+    tokio::time::advance(Duration::from_secs(7200)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_clock_that_steps_back_neither_hides_the_lag_nor_satisfies_a_sync() {
+    let (a, b) = sites(&["vms/x"]).await;
+    b.pull(&a).await;
+    b.plan(&a).await;
+    step_clock_back().await;
+    for site in [&a, &b] {
+        assert_eq!(site.mirror("vms/x").await.lag_ms, Some(7_210_000));
+    }
+    let reply = b.act(Promote, "vms/x", true).await.unwrap();
+    assert_eq!(reply.changes[0].mirror.as_ref().unwrap().lag_ms, Some(7_210_000));
+    let stored = b.mds.core.read(mirrors::clock::of).unwrap();
+    assert_eq!(stored.ahead_ms, 7_200_000, "the next leader must know of the step");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_that_no_leader_has_seen_makes_the_lag_unknown_until_the_next_sync() {
+    let (a, b) = sites(&["vms/x"]).await;
+    b.pull(&a).await;
+    for site in [&a, &b] {
+        // This is what a leader whose clock was two hours ahead has left behind.
+        let id = VolumeId(site.stat("vms/x").await.id);
+        site.edit(|tx| {
+            let mut row: MirrorRow = tx.expect(&id)?;
+            row.points[0].unix_ms += 7_200_000;
+            row.points[0].is_shared = true;
+            row.received.offer_unix_ms += 7_200_000;
+            let latest_ms = row.points[0].unix_ms;
+            tx.put(&id, &row);
+            tx.put(&(), &mirrors::clock::MirrorClockRow { latest_ms, ..Default::default() });
+            Ok(())
+        });
+    }
+    let shown = b.mirror("vms/x").await;
+    assert!(shown.lag_ms.is_none() && shown.detail.contains("clock has gone back"), "{shown:?}");
+    for site in [&a, &b] {
+        let reply = site.act(m::MirrorAction::Sync, "vms/x", false).await.unwrap();
+        assert_ne!(reply.waits_for, "");
+    }
+    assert_eq!(b.pull(&a).await.len(), 1);
+    b.plan(&a).await;
+    for site in [&a, &b] {
+        assert_eq!(site.mirror("vms/x").await.lag_ms, Some(10_000));
+    }
+}

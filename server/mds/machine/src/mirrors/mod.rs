@@ -15,6 +15,7 @@
 //! - A point's snapshot exists as long as the point. Deleting it only hides it.
 //! - Nothing from a peer changes a primary, or a volume that is not mirrored with that peer.
 
+pub mod clock;
 pub mod damage;
 pub mod points;
 mod refusal;
@@ -100,6 +101,8 @@ pub enum MirrorCommand {
     },
     /// Records a part of the comparison of a standby with its source.
     Verified(verification::VerifiedSlice),
+    /// Records that the wall clock has stepped back.
+    AdvanceClock(clock::MirrorClockRow),
 }
 
 pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
@@ -139,6 +142,7 @@ pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
             groups.iter().try_for_each(|group| roles::change(tx, change, group, now_unix_ms))?;
         }
         MirrorCommand::Verified(slice) => verification::record(tx, slice, now_unix_ms)?,
+        MirrorCommand::AdvanceClock(observed) => clock::advance(tx, observed)?,
         MirrorCommand::DropTemplates { unused, unfinished } => {
             for (snapshot, peer) in unused {
                 if templates::is_unused(tx, *snapshot, *peer, now_unix_ms)? {

@@ -38,6 +38,7 @@ pub(super) fn add(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId, id: u64, unix_ms:
     if row.role != MirrorRole::Primary || row.points.iter().any(|p| p.snapshot >= snapshot) {
         return Err(MirrorRefusal::Changed.into());
     }
+    super::clock::note_point(tx, unix_ms)?;
     let health = PointHealth::Good;
     row.points.push(MirrorPoint { id, snapshot, unix_ms, health, is_shared: false });
     if row.points.len() > POINTS_MAX {

@@ -85,7 +85,8 @@ pub(super) fn change(
             RoleChange::Demote { takes } => {
                 end_guest(tx, id, *takes)?;
                 let snapshot = points::take(tx, id, now_unix_ms)?;
-                points::add(tx, snapshot, group.point, now_unix_ms)?;
+                let now_ms = super::clock::of(tx)?.mirror_ms(now_unix_ms);
+                points::add(tx, snapshot, group.point, now_ms)?;
                 super::put(tx, id, &MirrorRow { role: MirrorRole::Demoted, ..super::of(tx, id)? })?;
                 taken.push(snapshot);
             }

@@ -478,13 +478,15 @@ fn publish(
 ) -> Step<()> {
     let header = &round.header;
     let name = format!("{ROUND_PREFIX}{}-{}", header.date, tx.last_id(Counter::Snapshot)? + 1);
+    super::clock::note_point(tx, header.unix_ms)?;
+    let clock = super::clock::of(tx)?;
     let mut taken = vec![];
     for (id, source) in &round.volumes {
         let mut row = tx.get(id)?.filter(MirrorRow::is_standby).ok_or(MirrorRefusal::Fenced)?;
         let point = if row.tenure() == Some(tenure) {
             let point = MirrorPoint {
                 id: header.point,
-                snapshot: seal(tx, *id, source.size_bytes, header.unix_ms)?,
+                snapshot: seal(tx, *id, source.size_bytes, clock.unix_ms(header.unix_ms))?,
                 unix_ms: header.unix_ms,
                 health: PointHealth::Good,
                 is_shared: true,

@@ -80,7 +80,7 @@ pub enum PointHealth {
 pub struct MirrorPoint {
     pub id: u64,
     pub snapshot: VolumeSnapshotId,
-    /// It has all writes from before this time, by this site's clock.
+    /// It has all writes from before this time, by this site's [mirror clock](super::clock).
     pub unix_ms: u64,
     pub health: PointHealth,
     /// The peer is known to have had it.
@@ -265,7 +265,7 @@ pub struct RoundHeader {
     pub peer: PeerId,
     pub group: u64,
     pub point: u64,
-    /// By this site's clock, and by the source's.
+    /// By this site's mirror clock, and by the source's.
     pub unix_ms: u64,
     pub offer_unix_ms: u64,
     /// When this site asked for the round, as part of a snapshot's name.

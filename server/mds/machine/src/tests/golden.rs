@@ -763,6 +763,7 @@ fn mirror_rows(l: &mut Lines) {
     l.row(&(MIRROR_PEER, 5, volume), &MirrorGroupRow);
     l.row(&"dr".to_owned(), &mirror_policy());
     l.row(&(), &MirrorSweepRow(volume));
+    l.row(&(), &clock::MirrorClockRow { ahead_ms: 1, latest_ms: 2, unknown_until_ms: 3 });
     l.row(&MIRROR_PEER, &StandbyRow { folder: "f".into(), bandwidth: 4, ..Default::default() });
     l.row(&8, &mirror_round());
     l.row(&snapshot, &RoundAliasRow(ParentRef { layer: LayerId(4), seq: VolumeSeq(5) }));
@@ -823,6 +824,7 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
             end: 6,
             found: mirrors::verification::Differences { bytes: 7, first_offset: 8 },
         }),
+        AdvanceClock(Default::default()),
     ]
 }
 
