@@ -1295,3 +1295,15 @@ async fn a_step_that_no_leader_has_seen_makes_the_lag_unknown_until_the_next_syn
         assert_eq!(site.mirror("vms/x").await.lag_ms, Some(10_000));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_of_a_lagging_standby_has_the_date_of_its_data() {
+    let (a, b) = sites(&["vms/x"]).await;
+    b.pull(&a).await;
+    let synced = clock::unix_ms();
+    pass(3 * 86_400).await;
+    assert_eq!(b.snapshot("vms/x", "lagging").await.created_unix_ms, synced);
+    a.is_written.set(false);
+    b.pull(&a).await;
+    assert_eq!(b.snapshot("vms/x", "idle").await.created_unix_ms, clock::unix_ms());
+}

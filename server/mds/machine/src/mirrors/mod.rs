@@ -278,6 +278,13 @@ pub fn last_round(tx: &Tx<'_>, id: VolumeId) -> Step<Option<(VolumeSnapshotId, S
     }
 }
 
+/// The wall-clock time of a standby's data; `None` for any other volume.
+pub(crate) fn standby_as_of_unix_ms(tx: &Tx<'_>, id: VolumeId) -> Step<Option<u64>> {
+    let row = tx.get(&id)?.filter(MirrorRow::is_standby);
+    let Some(last) = row.and_then(|mut row| row.points.pop()) else { return Ok(None) };
+    Ok(Some(clock::of(tx)?.unix_ms(last.unix_ms)))
+}
+
 /// The size of a standby's last whole round. Its head may have that of a half-copied one.
 pub(crate) fn visible_size(tx: &Tx<'_>, id: VolumeId) -> Step<Option<u64>> {
     let row = tx.get(&id)?.filter(MirrorRow::is_standby);
