@@ -848,8 +848,13 @@ async fn the_last_round_from_before_a_loss_at_the_source_outlasts_the_retention(
         }
         assert!(b.snapshots("vms/x").contains(&good));
         assert!(b.mirror("vms/x").await.detail.contains(&good));
-        pass(8 * 86_400).await;
+        pass(400 * 86_400).await;
         b.pull(&a).await;
+        assert!(b.snapshots("vms/x").contains(&good), "the clock may have jumped");
+        for _ in 0..8 {
+            pass(86_400).await;
+            b.pull(&a).await;
+        }
         assert!(!b.snapshots("vms/x").contains(&good));
     }
 }

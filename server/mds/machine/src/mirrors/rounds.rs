@@ -29,6 +29,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const DAY_MS: u64 = 86_400_000;
 /// How long a round stays that may be better than the ones after it.
 const PRECIOUS_MS: u64 = 7 * DAY_MS;
+/// Twice the longest interval between syncs.
+const USUAL_GAP_MS_MAX: u64 = 2 * DAY_MS;
 /// Ends the name of the snapshot that keeps what a demoted volume held.
 const DEMOTED_SUFFIX: &str = "-demoted";
 
@@ -348,6 +350,22 @@ fn keep_longer(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, now_unix_ms: 
     Ok(())
 }
 
+/// Extends the retention of the rounds from before a data loss by a long gap between two syncs.
+/// Such a round may be the only copy of some writes, and the gap may be a jump of the clock.
+fn discount_gap(tx: &mut Tx<'_>, id: VolumeId, last_unix_ms: u64, now_unix_ms: u64) -> Step<()> {
+    let gap_ms = now_unix_ms.saturating_sub(last_unix_ms);
+    if gap_ms <= USUAL_GAP_MS_MAX {
+        return Ok(());
+    }
+    for (key, row) in tx.under::<KeptRoundRow>(&id)? {
+        if row.until_unix_ms > last_unix_ms {
+            let until_unix_ms = (row.until_unix_ms + gap_ms).min(now_unix_ms + PRECIOUS_MS);
+            tx.put(&key, &KeptRoundRow { until_unix_ms, ..row });
+        }
+    }
+    Ok(())
+}
+
 /// Fences a worker that has the volume, and sets the volume's size.
 fn take_head(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64) -> Step<()> {
     let mut volume = VolumeRow { size_bytes, ..tx.expect(&id)? };
@@ -483,6 +501,9 @@ fn publish(
     let mut taken = vec![];
     for (id, source) in &round.volumes {
         let mut row = tx.get(id)?.filter(MirrorRow::is_standby).ok_or(MirrorRefusal::Fenced)?;
+        if let Some(last) = row.points.last() {
+            discount_gap(tx, *id, clock.unix_ms(last.unix_ms), now_unix_ms)?;
+        }
         let point = if row.tenure() == Some(tenure) {
             let point = MirrorPoint {
                 id: header.point,
