@@ -37,6 +37,14 @@ pub(super) fn kept(rounds: &[KeptRoundRow], keep: &Keep, now_unix_ms: u64) -> BT
     kept
 }
 
+/// How far the rules reach back, in milliseconds, if syncs are `interval_seconds` apart.
+pub(super) fn reach_ms(keep: &Keep, interval_seconds: u32) -> u64 {
+    const DAY: u64 = 86_400;
+    let periods = [interval_seconds.into(), 3600, DAY, 7 * DAY, 31 * DAY, 366 * DAY];
+    let rules = keep.rules().into_iter().zip(periods);
+    rules.map(|((_, count), seconds)| u64::from(count) * seconds * 1000).max().unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

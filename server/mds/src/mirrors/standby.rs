@@ -23,8 +23,9 @@ use ogee_mds_machine::mirrors::{
     self, KeptRoundRow, MirrorCommand, MirrorRefusal, MirrorRow, OpenRoundRow, PointHealth,
     RoundHeader, StandbyHead, StandbyRow, TemplateRow, points, templates,
 };
-use ogee_mds_machine::row::VolumeRow;
-use ogee_mds_machine::{encryption, tasks};
+use ogee_mds_machine::row::{SnapshotRow, VolumeRow};
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::{Step, encryption, tasks};
 use ogee_proto::key::data_key_of;
 use ogee_proto::mds;
 use parking_lot::Mutex;
@@ -44,12 +45,21 @@ const ITEMS_MAX: usize = 64;
 const RECHECK_MS: u64 = 5000;
 /// How long an expired round stays for somebody who has opened the standby itself.
 const READER_HOLD: Duration = Duration::from_secs(6 * 3600);
+/// Each expiry is a merge on the disks, and too many of those would hold up the next round.
+const EXPIRIES_PER_VOLUME: usize = 3;
+/// The pause between two passes of [`Standbys::expire_without_syncs`] while there is more to do.
+const EXPIRY_PAUSE: Duration = Duration::from_secs(2);
+const HOUR_MS: u64 = 3_600_000;
 const TIDY_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct StandbyMemory {
     readers: BTreeMap<VolumeSnapshotId, Instant>,
     tidied: Option<Instant>,
+    /// When the last pass of [`Standbys::expire_without_syncs`] ended.
+    expired: Option<Instant>,
+    /// The hour and the rules for which such a pass has found nothing left to do.
+    retained_for: Option<(u64, Vec<(PeerId, mds::Keep)>)>,
 }
 
 /// Serves the workers that pull from peers.
@@ -175,6 +185,38 @@ fn next_groups(link: &mut PeerLink, room: usize) -> Vec<(u64, bool)> {
         false
     });
     taken
+}
+
+/// The rounds of a volume that the present rules do not keep, oldest first.
+///
+/// Time counts only up to the last successful sync, in either direction, so that a mirror which
+/// fails never ages its good copies out. The points stay, because a failback needs one as its base.
+fn expired_without_sync(
+    tx: &Tx<'_>,
+    id: VolumeId,
+    row: &MirrorRow,
+    clock: &MirrorClockRow,
+) -> Step<Vec<VolumeSnapshotId>> {
+    let keep = tx.get::<StandbyRow>(&row.peer)?.unwrap_or_default().keep;
+    let all = tx.under::<KeptRoundRow>(&id)?.into_iter().filter(|(_, round)| !round.is_held);
+    let (keys, rounds): (Vec<_>, Vec<_>) = all.unzip();
+    let Some(newest) = rounds.last() else { return Ok(vec![]) };
+    let kept = retention::kept(&rounds, &keep, newest.unix_ms);
+    // A primary gets no new rounds that could displace the old ones, so those expire by their age.
+    let sent = row.points.iter().rfind(|point| point.is_shared && !row.is_standby());
+    let sent_unix_ms = sent.map_or(0, |point| clock.unix_ms(point.unix_ms));
+    let mut expired = vec![];
+    for (at, ((_, snapshot), round)) in keys.into_iter().zip(&rounds).enumerate() {
+        let reach_ms = retention::reach_ms(&keep, round.interval_seconds);
+        let is_old = sent_unix_ms > round.until_unix_ms.max(round.unix_ms + reach_ms);
+        let is_from_before_loss = round.until_unix_ms > newest.unix_ms
+            && !tx.expect::<SnapshotRow>(&snapshot)?.name.ends_with(rounds::DEMOTED_SUFFIX);
+        let is_point = row.points.iter().any(|point| point.snapshot == snapshot);
+        if (is_old || !kept.contains(&at)) && !is_from_before_loss && !is_point {
+            expired.push(snapshot);
+        }
+    }
+    Ok(expired)
 }
 
 fn copy_message(copy: &RoundCopy) -> mds::MirrorCopy {
@@ -476,28 +518,72 @@ impl Standbys {
         });
     }
 
-    /// Applies the retention. Only a whole round does, so nothing expires while the source is away.
+    /// Applies the retention after a whole round.
     async fn finish(&self, header: &RoundHeader, volumes: &[VolumeId]) -> Result<()> {
         self.progressed(header);
         self.mirror_views.with_link(header.peer, |link| link.due.retain(|it| *it != header.group));
         let keep = self.core.row::<StandbyRow>(&header.peer)?.unwrap_or_default().keep;
-        let is_read = |id: &VolumeSnapshotId| self.memory.lock().readers.contains_key(id);
         let mut rounds = vec![];
         for volume in volumes {
             self.dismiss(*volume)?;
             let all = self.core.read(|tx| Ok(tx.under::<KeptRoundRow>(volume)?))?;
             let (held, shown): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, it)| it.is_held);
-            rounds.extend(held.iter().map(|((_, id), _)| *id).filter(|id| !is_read(id)));
+            rounds.extend(held.iter().map(|((_, id), _)| *id).filter(|id| !self.is_read(id)));
             let (keys, shown): (Vec<_>, Vec<_>) = shown.into_iter().unzip();
             let kept = retention::kept(&shown, &keep, clock::unix_ms());
             let expired = keys.iter().enumerate().filter(|(at, _)| !kept.contains(at));
-            // Each is a merge on the disks, and too many of those would hold up the next round.
-            rounds.extend(expired.map(|(_, (_, id))| *id).take(3));
+            rounds.extend(expired.map(|(_, (_, id))| *id).take(EXPIRIES_PER_VOLUME));
         }
+        self.expire(&rounds).await
+    }
+
+    fn is_read(&self, round: &VolumeSnapshotId) -> bool {
+        self.memory.lock().readers.contains_key(round)
+    }
+
+    async fn expire(&self, rounds: &[VolumeSnapshotId]) -> Result<()> {
         if !rounds.is_empty() {
-            let held = rounds.iter().copied().filter(is_read).collect();
+            let held = rounds.iter().copied().filter(|id| self.is_read(id)).collect();
+            let rounds = rounds.to_vec();
             self.core.propose(command(MirrorCommand::Expire { rounds, held })).await?;
         }
+        Ok(())
+    }
+
+    /// Applies the retention where no sync will: at once after the rules have changed, because the
+    /// site may be too full to sync, and every hour for volumes that have been promoted.
+    async fn expire_without_syncs(&self) -> Result<()> {
+        let settings = self.core.rows::<StandbyRow>()?;
+        let rules = Vec::from_iter(settings.into_iter().map(|(peer, row)| (peer, row.keep)));
+        let occasion = Some((clock::unix_ms() / HOUR_MS, rules));
+        {
+            let memory = self.memory.lock();
+            let rests = memory.expired.is_some_and(|then| then.elapsed() < EXPIRY_PAUSE);
+            if rests || memory.retained_for == occasion {
+                return Ok(());
+            }
+        }
+        let behind = self.core.read(tasks::behind_with_merges)?;
+        let clock = self.mirror_views.clock()?;
+        let mut is_done = true;
+        for page in self.mirror_views.all(&Selection::default()).await?.chunks(ITEMS_MAX) {
+            let mut rounds = vec![];
+            for (id, row) in page {
+                let mut expired =
+                    self.core.read(|tx| expired_without_sync(tx, *id, row, &clock))?;
+                // Only a sync releases a round that is held for a reader, so leave it for later.
+                expired.retain(|round| !self.is_read(round));
+                is_done &= expired.is_empty();
+                if !behind.contains(id) {
+                    rounds.extend(expired.into_iter().take(EXPIRIES_PER_VOLUME));
+                }
+            }
+            self.expire(&rounds).await?;
+            tokio::task::yield_now().await;
+        }
+        let mut memory = self.memory.lock();
+        memory.expired = Some(clock::now());
+        memory.retained_for = occasion.filter(|_| is_done);
         Ok(())
     }
 
@@ -506,8 +592,9 @@ impl Standbys {
         self.memory.lock().readers.insert(round, clock::now());
     }
 
-    /// A job of the leader: gives up the templates that nothing needs.
+    /// A job of the leader: gives up the rounds and the templates that nothing needs.
     pub(crate) async fn tidy(&self) -> Result<()> {
+        self.expire_without_syncs().await?;
         {
             let mut memory = self.memory.lock();
             if memory.tidied.is_some_and(|then| then.elapsed() < TIDY_INTERVAL) {

@@ -111,6 +111,14 @@ impl Site {
         self.mds.mirror_settings.set_standby_settings(request).await.map(drop)
     }
 
+    /// Runs the leader's job for mirrors until it has nothing left to do.
+    async fn tidy(&self) {
+        for _ in 0..4 {
+            pass(31).await;
+            self.mds.standbys.tidy().await.unwrap();
+        }
+    }
+
     async fn create(&self, path: &str) {
         let key = path.ends_with("secret").then(|| wrapping(1));
         let usual = message!(CreateVolumeRequest { size_bytes: GIB, create_parents: true, key });
@@ -1311,4 +1319,43 @@ async fn a_snapshot_of_a_lagging_standby_has_the_date_of_its_data() {
     a.is_written.set(false);
     b.pull(&a).await;
     assert_eq!(b.snapshot("vms/x", "idle").await.created_unix_ms, clock::unix_ms());
+}
+
+#[tokio::test(start_paused = true)]
+async fn shorter_rules_apply_without_a_sync_but_time_alone_expires_nothing() {
+    let (a, b) = sites(&["vms/x"]).await;
+    for _ in 0..6 {
+        b.pull(&a).await;
+    }
+    let all = b.snapshots("vms/x");
+    pass(400 * 86_400).await;
+    b.tidy().await;
+    assert_eq!((b.snapshots("vms/x"), all.len()), (all.clone(), 6));
+    b.keep_last(2, true).await.unwrap();
+    b.tidy().await;
+    assert_eq!(b.snapshots("vms/x"), all[4..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_rounds_of_a_promoted_volume_expire_once_the_other_site_has_newer_data() {
+    for has_lost_writes in [false, true] {
+        let (a, b) = sites(&["vms/x"]).await;
+        b.pull(&a).await;
+        let first = b.snapshots("vms/x");
+        if has_lost_writes {
+            a.edit(|tx| mirrors::damage::after_recovery(tx, |_| true, |_| AttachEpoch(0)));
+        }
+        b.pull(&a).await;
+        a.act(Demote, "vms/x", false).await.unwrap();
+        b.take_over(&a, "vms/x").await.unwrap();
+        pass(30 * 86_400).await;
+        b.tidy().await;
+        assert_eq!(b.snapshots("vms/x").len(), 3, "the other site has nothing newer yet");
+        for _ in 0..2 {
+            assert_eq!(full_copies(&a.pull(&b).await), 0);
+        }
+        pass(3600).await;
+        b.tidy().await;
+        assert_eq!(b.snapshots("vms/x"), if has_lost_writes { first } else { vec![] });
+    }
 }

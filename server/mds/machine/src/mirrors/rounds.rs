@@ -32,7 +32,7 @@ const PRECIOUS_MS: u64 = 7 * DAY_MS;
 /// Twice the longest interval between syncs.
 const USUAL_GAP_MS_MAX: u64 = 2 * DAY_MS;
 /// Ends the name of the snapshot that keeps what a demoted volume held.
-const DEMOTED_SUFFIX: &str = "-demoted";
+pub const DEMOTED_SUFFIX: &str = "-demoted";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewRound {
