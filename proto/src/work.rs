@@ -149,6 +149,18 @@ impl Keep {
     }
 }
 
+impl crate::mds::VolumeFilter {
+    /// The filter in protobuf's encoding.
+    pub fn encoded(&self) -> Vec<u8> {
+        prost::Message::encode_to_vec(self)
+    }
+
+    /// The reverse of [`Self::encoded`]; `None` if the bytes are malformed.
+    pub fn decoded(bytes: &[u8]) -> Option<Self> {
+        prost::Message::decode(bytes).ok()
+    }
+}
+
 impl ProtectionSummary {
     /// Every state, with its number of volumes.
     pub fn counts(&self) -> impl Iterator<Item = (ProtectionState, u32)> {

@@ -53,7 +53,8 @@ impl MirrorSettings {
         if r.replace && !r.confirm {
             self.refuse_to_end_mirrors(&name, Some(&row)).await?;
         }
-        let set = MirrorCommand::SetPolicy { name: name.clone(), row, replace: r.replace };
+        let set =
+            MirrorCommand::SetPolicy { name: name.clone(), row: row.into(), replace: r.replace };
         self.core.propose_once(id, command(set)).await?;
         self.mirror_views.settle().await?;
         let mut all = self.list_mirror_policies().await?.policies.into_iter();
@@ -97,7 +98,9 @@ impl MirrorSettings {
         let most = if policy.together { SNAPSHOT_GROUP_VOLUMES_MAX } else { NAMED_VOLUMES_MAX };
         names::at_most(most, "volumes", volumes.len())?;
         names::require(filter.is_some() || !volumes.is_empty(), "policy", "select some volumes")?;
-        let old = self.core.row::<MirrorPolicyRow>(&policy.name)?.map(|old| old.volumes);
+        let old = self.core.row::<MirrorPolicyRow>(&policy.name)?;
+        let inherited_after = old.as_ref().and_then(|old| old.inherited_after);
+        let old = old.map(|old| old.volumes);
         for id in volumes.iter().filter(|id| !old.iter().flatten().any(|old| old == *id)) {
             self.core.read(|tx| VolumeSelector::Number(*id).find(tx))?;
         }
@@ -110,7 +113,9 @@ impl MirrorSettings {
                 interval_seconds: untrusted::interval(policy.interval_seconds)?,
                 together: policy.together,
                 flatten_clones: policy.flatten_clones,
+                selected_by: None,
             },
+            inherited_after,
         })
     }
 
@@ -138,7 +143,7 @@ impl MirrorSettings {
             let mut policies = vec![];
             for (name, row) in tx.all::<MirrorPolicyRow>()? {
                 policies.push(mds::MirrorPolicy {
-                    selected: selected.get(&name).copied().unwrap_or(0),
+                    selected: selected.get(&row.terms.policy).copied().unwrap_or(0),
                     name,
                     peer: tx.expect::<PeerRow>(&row.peer)?.name,
                     filter: row.filter,

@@ -189,6 +189,7 @@ fn describe(
         interval_seconds: row.terms.interval_seconds,
         together: row.terms.together,
         flatten_clones: row.terms.flatten_clones,
+        selected_by: row.terms.selected_by.as_ref().map(|filter| filter.encoded().into()),
         generation: row.generation,
         snapshot: snapshot.0,
         base: base.map_or(0, |base| base.id),

@@ -20,8 +20,8 @@ use ogee_mds_machine::command::CommandOutcome;
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
 use ogee_mds_machine::mirrors::rounds::{self, BegunRound, NewRound, RoundCopy};
 use ogee_mds_machine::mirrors::{
-    self, KeptRoundRow, MirrorCommand, MirrorRefusal, MirrorRow, OpenRoundRow, PointHealth,
-    RoundHeader, StandbyHead, StandbyRow, TemplateRow, points, templates,
+    self, KeptRoundRow, MirrorCommand, MirrorPolicyRow, MirrorRefusal, MirrorRow, OpenRoundRow,
+    PointHealth, RoundHeader, StandbyHead, StandbyRow, TemplateRow, inheritance, points, templates,
 };
 use ogee_mds_machine::row::{SnapshotRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
@@ -592,7 +592,8 @@ impl Standbys {
         self.memory.lock().readers.insert(round, clock::now());
     }
 
-    /// A job of the leader: gives up the rounds and the templates that nothing needs.
+    /// A job of the leader: gives up the rounds, templates and inherited policies that nothing
+    /// needs.
     pub(crate) async fn tidy(&self) -> Result<()> {
         self.expire_without_syncs().await?;
         {
@@ -602,6 +603,11 @@ impl Standbys {
             }
             memory.tidied = Some(clock::now());
             memory.readers.retain(|_, opened| opened.elapsed() < READER_HOLD);
+        }
+        for (_, policy) in self.core.rows::<MirrorPolicyRow>()? {
+            if self.core.read(|tx| inheritance::is_obsolete(tx, &policy))? {
+                self.core.propose(command(MirrorCommand::DropObsoletePolicies)).await?;
+            }
         }
         let now = clock::unix_ms();
         let mut unused = vec![];

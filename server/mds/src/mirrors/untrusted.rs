@@ -3,6 +3,7 @@
 use super::SENT_MAX;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
+use crate::policies::spec::checked_filter;
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::{REHEARSAL_LABEL, is_staging};
 use ogee_common::owner::{DiskId, Owner};
@@ -14,6 +15,8 @@ use ogee_proto::mds;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const TROUBLES_MAX: usize = 64;
+/// Each standby stores the filter that has selected it.
+const FILTER_BYTES_MAX: usize = 2048;
 const TEXT_CHARS_MAX: usize = 400;
 
 /// A validated [`mds::MirrorCatalog`].
@@ -114,6 +117,7 @@ fn volume(v: &mds::OfferedVolume) -> Result<SourceVolume> {
             interval_seconds: interval(v.interval_seconds)?,
             together: v.together,
             flatten_clones: v.flatten_clones,
+            selected_by: v.selected_by.as_deref().and_then(filter),
         },
         generation: v.generation,
         snapshot: v.snapshot,
@@ -122,6 +126,14 @@ fn volume(v: &mds::OfferedVolume) -> Result<SourceVolume> {
         base_snapshot: v.base_snapshot,
         templates: v.templates.iter().map(template).collect::<Result<_>>()?,
     })
+}
+
+/// `None` for a filter that is too large or invalid. The volume is mirrored all the same, but its
+/// promotion makes no policy.
+fn filter(encoded: &[u8]) -> Option<mds::VolumeFilter> {
+    let bounded = Some(encoded).filter(|bytes| bytes.len() <= FILTER_BYTES_MAX)?;
+    let filter = checked_filter(mds::VolumeFilter::decoded(bounded)?, None).ok()?;
+    (filter.folders.len() <= 1).then_some(filter)
 }
 
 fn template(t: &mds::OfferedTemplate) -> Result<SourceTemplate> {

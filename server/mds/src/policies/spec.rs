@@ -7,6 +7,7 @@ use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use ogee_common::limits::{NAME_BYTES_MAX, SNAPSHOT_GROUP_VOLUMES_MAX};
+use ogee_mds_machine::mirrors::inheritance::FOLDERS_MAX;
 use ogee_mds_machine::row::PolicyTimer;
 use ogee_proto::access::top_folder;
 use ogee_proto::mds::{PolicySpec, VolumeFilter};
@@ -15,7 +16,6 @@ const PARALLEL_DEFAULT: u32 = 4;
 const PARALLEL_MAX: u32 = 256;
 /// Each task reads its policy's row. Folders and labels select any number of volumes.
 pub(crate) const NAMED_VOLUMES_MAX: usize = 256;
-const FOLDERS_MAX: usize = 64;
 /// A quarter of what one volume can have, because several policies may cover it.
 pub(crate) const SNAPSHOTS_KEPT_MAX: u64 = 1024;
 /// A lower limit is a forgotten unit.

@@ -475,7 +475,6 @@ async fn a_template_crosses_once_in_either_direction_and_goes_with_its_last_clon
         assert_eq!(b.stat("vms/x").await.parent == "vms/golden@v1", golden == "vms/golden");
 
         b.act(Promote, "vms/x", true).await.unwrap();
-        b.select(false).await;
         b.clone_to("vms/x", "", "vms/z").await;
         assert_eq!(full_copies(&a.pull(&b).await), 0);
         assert_eq!(a.chain("vms/z", None).unwrap().last(), Some(&(template.layer, template.seq)));
@@ -484,7 +483,7 @@ async fn a_template_crosses_once_in_either_direction_and_goes_with_its_last_clon
         let read = m::MirrorRead { snapshot: template.id, base: 0 };
         assert_eq!(a.read(read).await.unwrap_err().kind(), Denied);
 
-        let policy = m::DeletePolicyRequest { name: "dr".into(), confirm: true };
+        let policy = m::DeletePolicyRequest { name: "dr.from-other".into(), confirm: true };
         b.mds.mirror_settings.delete_mirror_policy(None, policy).await.unwrap();
         b.act(Stop, "vms", true).await.unwrap();
         drop(b.run(Command::DeleteSnapshot { path: golden.into(), name: "v1".into() }).await);
@@ -1358,4 +1357,35 @@ async fn the_rounds_of_a_promoted_volume_expire_once_the_other_site_has_newer_da
         b.tidy().await;
         assert_eq!(b.snapshots("vms/x"), if has_lost_writes { first } else { vec![] });
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_policy_follows_a_promotion_and_brings_new_volumes_home() {
+    let (a, b) = sites(&["vms/root"]).await;
+    let policies = async |site: &Site| {
+        let all = site.mds.mirror_settings.list_mirror_policies().await.unwrap().policies;
+        Vec::from_iter(all.into_iter().map(|policy| policy.name))
+    };
+    a.give_to_vm(&["vms/root"]).await;
+    b.create("vms/local").await;
+    b.pull(&a).await;
+    a.act(Demote, "vms", false).await.unwrap();
+    b.take_over(&a, "vms").await.unwrap();
+    for path in ["vms/data", "elsewhere"] {
+        b.create(path).await;
+    }
+    b.give_to_vm(&["vms/data"]).await;
+    b.tidy().await;
+    assert_eq!(policies(&b).await, ["dr.from-other"]);
+    assert_eq!(b.mirror("vms/data").await.group, b.mirror("vms/root").await.group);
+
+    a.pull(&b).await;
+    b.act(Demote, "vms", false).await.unwrap();
+    a.take_over(&b, "vms").await.unwrap();
+    let arrived = ["vms/data", "vms/local", "elsewhere"].map(|path| a.mds.core.volume_at(path));
+    assert_eq!(arrived.map(|found| found.is_ok()), [true, false, false]);
+    assert_eq!(a.mirror("vms/data").await.role(), MirrorRole::Primary);
+    b.pull(&a).await;
+    b.tidy().await;
+    assert_eq!((policies(&a).await, policies(&b).await), (vec!["dr".to_owned()], vec![]));
 }

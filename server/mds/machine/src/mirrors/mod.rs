@@ -17,6 +17,7 @@
 
 pub mod clock;
 pub mod damage;
+pub mod inheritance;
 pub mod points;
 mod refusal;
 pub mod roles;
@@ -46,7 +47,7 @@ use serde::{Deserialize, Serialize};
 pub enum MirrorCommand {
     SetPolicy {
         name: String,
-        row: MirrorPolicyRow,
+        row: Box<MirrorPolicyRow>,
         replace: bool,
     },
     DeletePolicy {
@@ -103,6 +104,8 @@ pub enum MirrorCommand {
     Verified(verification::VerifiedSlice),
     /// Records that the wall clock has stepped back.
     AdvanceClock(clock::MirrorClockRow),
+    /// Deletes the inherited policies whose volumes have all failed back.
+    DropObsoletePolicies,
 }
 
 pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
@@ -142,6 +145,7 @@ pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
             groups.iter().try_for_each(|group| roles::change(tx, change, group, now_unix_ms))?;
         }
         MirrorCommand::Verified(slice) => verification::record(tx, slice, now_unix_ms)?,
+        MirrorCommand::DropObsoletePolicies => inheritance::drop_obsolete(tx)?,
         MirrorCommand::AdvanceClock(observed) => clock::advance(tx, observed)?,
         MirrorCommand::DropTemplates { unused, unfinished } => {
             for (snapshot, peer) in unused {
@@ -236,6 +240,7 @@ pub(crate) fn before_purge(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
 
 /// Prepares the removal of a peer. Fails with `InUse` while a policy or a mirror needs it.
 pub(crate) fn release_peer(tx: &mut Tx<'_>, peer: PeerId) -> Step<()> {
+    inheritance::drop_obsolete(tx)?;
     if let Some((name, _)) = tx.all::<MirrorPolicyRow>()?.into_iter().find(|(_, p)| p.peer == peer)
     {
         return Err(MirrorRefusal::PeerHasPolicy { name }.into());

@@ -80,6 +80,7 @@ pub(super) fn change(
                 make_writable(tx, id, *accept_damage, now_unix_ms)?;
                 adopt(tx, id, row.disk, now_unix_ms)?;
                 assign(tx, id, &row)?;
+                super::inheritance::inherit(tx, id, &row)?;
                 super::put(tx, id, &promoted(row))?;
             }
             RoleChange::Demote { takes } => {
@@ -111,7 +112,9 @@ pub(super) fn change(
             }
             RoleChange::Stop { .. } if role == MirrorRole::Primary && row.is_selected => {
                 let path = super::path_of(tx, id)?;
-                return Err(MirrorRefusal::IsSelected { path, policy: row.terms.policy }.into());
+                let policy =
+                    super::selection::policy_for(tx, id, row.peer)?.unwrap_or(row.terms.policy);
+                return Err(MirrorRefusal::IsSelected { path, policy }.into());
             }
             RoleChange::Stop { .. } if role == MirrorRole::Primary => super::end(tx, id)?,
             RoleChange::Stop { .. } if row.points.is_empty() => discard(tx, id)?,

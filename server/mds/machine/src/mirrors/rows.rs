@@ -34,6 +34,9 @@ pub struct MirrorTerms {
     pub interval_seconds: u32,
     pub together: bool,
     pub flatten_clones: bool,
+    /// In a mirror's row: the policy's filter, with only the folder that holds this volume. `None`
+    /// if the policy selects the volume by its id. The other site inherits it at a promotion.
+    pub selected_by: Option<VolumeFilter>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +45,9 @@ pub struct MirrorPolicyRow {
     pub filter: Option<VolumeFilter>,
     pub volumes: Vec<VolumeId>,
     pub terms: MirrorTerms,
+    /// Set if a promotion has made the policy. Its filter then selects only the volumes that were
+    /// created after this one. See [`super::inheritance`].
+    pub inherited_after: Option<VolumeId>,
 }
 
 /// The policies have changed, and are not yet applied to the volumes after this one.

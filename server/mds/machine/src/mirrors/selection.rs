@@ -12,11 +12,12 @@ use crate::{Step, Tx, info, layers, namespace};
 use ogee_common::id::{PeerId, VolumeId};
 use ogee_common::name::{Labels, REHEARSAL_LABEL, is_staging};
 use ogee_common::owner::{DiskId, OwnerKind};
+use ogee_proto::mds::VolumeFilter;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 
 /// Each new volume is compared with all policies.
-const POLICIES_MAX: u32 = 256;
+pub(super) const POLICIES_MAX: u32 = 256;
 const VOLUMES_AT_ONCE: usize = 256;
 
 type Policies = [(String, MirrorPolicyRow)];
@@ -34,6 +35,13 @@ pub(super) fn set(
         None if replace => MirrorRefusal::NoSuchPolicy { name: name.clone() },
         None if tx.all::<MirrorPolicyRow>()?.len() >= POLICIES_MAX as usize => {
             MirrorRefusal::TooMany { what: "mirror policies".to_owned(), max: POLICIES_MAX }
+        }
+        // An edit must not make an inherited policy select older volumes, or split its group.
+        Some(old) if old.inherited_after.is_some() => {
+            let terms = MirrorTerms { policy: old.terms.policy, ..row.terms.clone() };
+            let inherited_after = old.inherited_after;
+            tx.put(name, &MirrorPolicyRow { terms, inherited_after, ..row.clone() });
+            return begin_sweep(tx);
         }
         _ => {
             tx.put(name, row);
@@ -103,25 +111,44 @@ pub fn is_below(path: &str, folder: &str) -> bool {
 impl MirrorPolicyRow {
     /// Whether the policy selects the volume with this id, path and labels.
     pub fn selects(&self, id: VolumeId, path: &str, labels: &Labels) -> bool {
+        let is_temporary = is_staging(path) || labels.contains_key(REHEARSAL_LABEL);
+        let passes = self.passed_filter(path, labels).is_some() && Some(id) > self.inherited_after;
+        !is_temporary && (passes || self.volumes.contains(&id))
+    }
+
+    fn passed_filter(&self, path: &str, labels: &Labels) -> Option<&VolumeFilter> {
         let has = |(key, value)| labels.get::<String>(key) == Some(value);
-        let passes = self.filter.as_ref().is_some_and(|filter| {
+        self.filter.as_ref().filter(|filter| {
             (filter.tenant.is_empty() || is_below(path, &filter.tenant))
                 && (filter.folders.is_empty() || filter.folders.iter().any(|f| is_below(path, f)))
                 && filter.labels.iter().all(has)
                 && !filter.except_labels.iter().any(has)
+        })
+    }
+
+    /// The terms for one volume that the policy selects.
+    fn terms_for(&self, path: &str, labels: &Labels) -> MirrorTerms {
+        let selected_by = self.passed_filter(path, labels).map(|filter| {
+            let folder = filter.folders.iter().find(|folder| is_below(path, folder));
+            VolumeFilter { folders: Vec::from_iter(folder.cloned()), ..filter.clone() }
         });
-        let is_temporary = is_staging(path) || labels.contains_key(REHEARSAL_LABEL);
-        !is_temporary && (passes || self.volumes.contains(&id))
+        MirrorTerms { selected_by, ..self.terms.clone() }
     }
 }
 
 /// Whether a policy for this peer selects a volume. A deleted one goes by the path that it had.
 pub(super) fn is_selected_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<bool> {
-    let Some(volume) = tx.get::<VolumeRow>(&id)? else { return Ok(false) };
+    Ok(policy_for(tx, id, peer)?.is_some())
+}
+
+/// The name of such a policy.
+pub(super) fn policy_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<Option<String>> {
+    let Some(volume) = tx.get::<VolumeRow>(&id)? else { return Ok(None) };
     let path =
         if volume.is_deleted() { volume.name.clone() } else { namespace::path_of(tx, &volume)? };
-    let policies = tx.all::<MirrorPolicyRow>()?;
-    Ok(policies.iter().any(|(_, it)| it.peer == peer && it.selects(id, &path, &volume.labels)))
+    let mut policies = tx.all::<MirrorPolicyRow>()?.into_iter();
+    let found = policies.find(|(_, it)| it.peer == peer && it.selects(id, &path, &volume.labels));
+    Ok(found.map(|(name, _)| name))
 }
 
 /// Refuses a policy that would turn a clone into a full copy without having been told to. Checks a
@@ -187,7 +214,7 @@ fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
     };
     if let Some(policy) = policy_for(row.peer) {
         row.is_selected = true;
-        row.terms = policy.terms.clone();
+        row.terms = policy.terms_for(&path, &volume.labels);
     }
     row.group = group_of(tx, &volume, disk, &row.terms)?;
     if known.as_ref() == Some(&row) { Ok(()) } else { super::put(tx, id, &row) }

@@ -690,9 +690,11 @@ fn mirror_policy() -> mirrors::MirrorPolicyRow {
         interval_seconds: 10,
         together: true,
         flatten_clones: false,
+        selected_by: Some(Default::default()),
     };
     let filter = Some(Default::default());
-    mirrors::MirrorPolicyRow { peer: MIRROR_PEER, filter, volumes: vec![VolumeId(2)], terms }
+    let (volumes, inherited_after) = (vec![VolumeId(2)], Some(VolumeId(3)));
+    mirrors::MirrorPolicyRow { peer: MIRROR_PEER, filter, volumes, terms, inherited_after }
 }
 
 fn mirror_round() -> mirrors::OpenRoundRow {
@@ -797,7 +799,7 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
     let groups = || vec![ChangedGroup { point: 9, members: vec![member] }];
     let change = |change| Change { change, groups: groups() };
     vec![
-        SetPolicy { name: "dr".into(), row: mirror_policy(), replace: true },
+        SetPolicy { name: "dr".into(), row: mirror_policy().into(), replace: true },
         DeletePolicy { name: "dr".into() },
         Sweep,
         SetStandby { peer: MIRROR_PEER, row: Default::default() },
@@ -825,6 +827,7 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
             found: mirrors::verification::Differences { bytes: 7, first_offset: 8 },
         }),
         AdvanceClock(Default::default()),
+        DropObsoletePolicies,
     ]
 }
 

@@ -251,8 +251,14 @@ fn no_policy_selects_a_staging_volume_or_a_rehearsal() {
     b.run(Command::SetLabels { path: "rehearsed".into(), snapshot: None, set, remove: vec![] })
         .unwrap();
     let filter = Some(VolumeFilter::default());
-    let row = MirrorPolicyRow { peer: PEER, filter, volumes: vec![], terms: Default::default() };
-    run(&mut b, MirrorCommand::SetPolicy { name: "all".into(), row, replace: false });
+    let row = MirrorPolicyRow {
+        peer: PEER,
+        filter,
+        volumes: vec![],
+        terms: Default::default(),
+        inherited_after: None,
+    };
+    run(&mut b, MirrorCommand::SetPolicy { name: "all".into(), row: row.into(), replace: false });
     let mirrored = b.read(|tx| Ok(tx.all::<MirrorRow>()?));
     assert_eq!(Vec::from_iter(mirrored.into_iter().map(|(id, _)| id)), [ordinary]);
 }

@@ -235,8 +235,15 @@ fn a_move_fails_if_a_mirror_pins_a_snapshot_that_the_move_has_skipped() {
         let (mut b, _) = two_pools();
         super::peers::invite(&mut b);
         let (volumes, terms) = (vec![b.row("t/a").0], MirrorTerms::default());
-        let row = MirrorPolicyRow { peer: PeerId(1), filter: None, volumes, terms };
-        let policy = MirrorCommand::SetPolicy { name: "dr".into(), row, replace: false };
+        let row = MirrorPolicyRow {
+            peer: PeerId(1),
+            filter: None,
+            volumes,
+            terms,
+            inherited_after: None,
+        };
+        let policy =
+            MirrorCommand::SetPolicy { name: "dr".into(), row: row.into(), replace: false };
         b.run(Command::Mirror(Box::new(policy))).expect("a policy");
         let mut worker = MoveWorker::start(&mut b, "t/a", "q");
         let snapshots = vec![b.ready_snapshot("t/a", None)];

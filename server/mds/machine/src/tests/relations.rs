@@ -71,8 +71,14 @@ fn cluster_with_every_feature() -> Bench {
 
     write(&b, |tx| tx.put(&PEER, &PeerRow::default()));
     let terms = MirrorTerms::default();
-    let row = MirrorPolicyRow { peer: PEER, filter: None, volumes: vec![MIRRORED], terms };
-    let select = MirrorCommand::SetPolicy { name: "m".into(), row, replace: false };
+    let row = MirrorPolicyRow {
+        peer: PEER,
+        filter: None,
+        volumes: vec![MIRRORED],
+        terms,
+        inherited_after: None,
+    };
+    let select = MirrorCommand::SetPolicy { name: "m".into(), row: row.into(), replace: false };
     let point = MirrorCommand::AddPoint { point: 1, unix_ms: 1, snapshots: vec![POINT] };
     b.snapshot("mirrored", None, Consistency::Detached).unwrap();
     for command in [select, MirrorCommand::Sweep, point] {

@@ -1,0 +1,92 @@
+//! Lets a mirror policy follow its volumes to the other site.
+//!
+//! After a failover, admins keep creating volumes in the same folders, for example a second disk
+//! for a VM. Those must be mirrored too, or a failback would leave them behind. So a promotion
+//! gives this site a policy with the source's filter, named `POLICY.from-PEER`.
+//!
+//! Invariants: the filter comes from the peer, which may be hostile, so an inherited policy never
+//! selects a volume that existed before the promotion. It lasts only while some volume of the
+//! original policy is primary or demoted here.
+
+use super::selection::{self, POLICIES_MAX};
+use super::{MirrorPolicyRow, MirrorRow, MirrorTerms, MirroredDiskRow, StandbyRow};
+use crate::row::{Counter, VolumeRow};
+use crate::{Step, Tx};
+use ogee_common::id::VolumeId;
+use ogee_proto::mds::VolumeFilter;
+
+/// The most folders in the filter of a policy.
+pub const FOLDERS_MAX: usize = 64;
+
+/// Creates or extends the inherited policy for a standby that is being promoted.
+pub(super) fn inherit(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
+    let Some(filter) = row.terms.selected_by.clone().filter(|_| row.is_standby()) else {
+        return Ok(());
+    };
+    if row.has_ended || selection::is_selected_for(tx, id, row.peer)? {
+        return Ok(());
+    }
+    let folder = tx.get::<StandbyRow>(&row.peer)?.unwrap_or_default().folder;
+    let filter = if row.is_from_peer { below(&folder, filter) } else { filter };
+    let peer = super::require_peer(tx, row.peer)?.name;
+    let name = format!("{:.100}.from-{peer:.100}", row.terms.policy);
+    let mut policy = match tx.get::<MirrorPolicyRow>(&name)? {
+        Some(known) if known.peer == row.peer && known.inherited_after.is_some() => known,
+        None if tx.all::<MirrorPolicyRow>()?.len() < POLICIES_MAX as usize => MirrorPolicyRow {
+            peer: row.peer,
+            filter: Some(filter.clone()),
+            volumes: vec![],
+            terms: MirrorTerms { selected_by: None, ..row.terms.clone() },
+            inherited_after: Some(VolumeId(tx.last_id(Counter::Volume)?)),
+        },
+        // A failover must not fail for this. Status names the disks of VMs that are left out.
+        _ => return Ok(()),
+    };
+    if let Some(own) = policy.filter.as_mut().filter(|own| !own.folders.is_empty()) {
+        for folder in filter.folders {
+            if own.folders.len() < FOLDERS_MAX && !own.folders.contains(&folder) {
+                own.folders.push(folder);
+            }
+        }
+    }
+    // No sweep is needed, because the policy is for volumes that are created from now on.
+    tx.put(&name, &policy);
+    Ok(())
+}
+
+/// Translates the source's filter for a site that puts the peer's volumes below `folder`.
+fn below(folder: &str, filter: VolumeFilter) -> VolumeFilter {
+    if folder.is_empty() {
+        return filter;
+    }
+    let top = filter.folders.first().or(Some(&filter.tenant).filter(|name| !name.is_empty()));
+    let folders = vec![top.map_or(folder.to_owned(), |top| format!("{folder}/{top}"))];
+    VolumeFilter { folders, tenant: String::new(), ..filter }
+}
+
+/// Whether a policy is inherited, and all its volumes have failed back or are mirrored no more.
+pub fn is_obsolete(tx: &Tx<'_>, policy: &MirrorPolicyRow) -> Step<bool> {
+    if policy.inherited_after.is_none() {
+        return Ok(false);
+    }
+    for (_, MirroredDiskRow(id)) in tx.under::<MirroredDiskRow>(&policy.peer)? {
+        let row = super::of(tx, id)?;
+        if !row.is_standby()
+            && row.terms.policy == policy.terms.policy
+            && !tx.expect::<VolumeRow>(&id)?.is_deleted()
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Deletes the inherited policies that are obsolete.
+pub(super) fn drop_obsolete(tx: &mut Tx<'_>) -> Step<()> {
+    for (name, policy) in tx.all::<MirrorPolicyRow>()? {
+        if is_obsolete(tx, &policy)? {
+            selection::delete(tx, &name)?;
+        }
+    }
+    Ok(())
+}
