@@ -66,7 +66,7 @@ groups:
           max by (kind) (ogee_mds_problems{
             kind=~"link-broken|client-silent|guest-refused|shared-failure-domain|clock-skew"}
             or ogee_mds_problems{kind=~"replicas-differ|io-slow|link-lossy|backup-damaged"}
-            or ogee_mds_problems{kind="mirror-differs"}
+            or ogee_mds_problems{kind=~"mirror-differs|mirror-incomplete"}
             or ogee_mds_problems{kind=~"no-disks|no-copysets|too-few-replicas|no-arbiter"}
             or ogee_mds_problems{kind=~"disk-hung|disk-missing|chunkserver-failed"}
             or ogee_mds_problems{kind=~"disk-flapping|disk-worn|disk-drained"}

@@ -61,9 +61,7 @@ pub(super) async fn run(
     let mut changes = wait(context, action, args, options).await?;
     changes.sort_by(|a, b| a.mirror.volume.cmp(&b.mirror.volume));
     context.out.result(&changes, |changes| text(action, changes, args, force))?;
-    let missed = changes
-        .iter()
-        .filter(|it| it.skipped.is_some() && is_needed(action, it.mirror.role, it.mirror.state));
+    let missed = changes.iter().filter(|it| is_missed(action, it));
     let differing = changes.iter().filter(|it| it.skipped.is_none() && differs(it)).count();
     match missed.count() {
         _ if action == MirrorAction::Verify && !args.dry_run && differing > 0 => {
@@ -84,6 +82,10 @@ pub(super) async fn run(
 
 const fn differs(change: &MirrorChange) -> bool {
     change.mirror.verification.differing_bytes > 0
+}
+
+fn is_missed(action: MirrorAction, change: &MirrorChange) -> bool {
+    change.skipped.is_some() && is_needed(action, change.mirror.role, change.mirror.state)
 }
 
 /// Whether the command has failed if it skips such a volume. A script would start its guest next.
@@ -164,6 +166,7 @@ fn text(action: MirrorAction, changes: &[MirrorChange], args: &ChangeArgs, force
     }
     let sequel = match action {
         MirrorAction::Promote if force => loss(&done),
+        MirrorAction::Promote if changes.iter().any(|it| is_missed(action, it)) => String::new(),
         MirrorAction::Promote => "; nothing is lost".to_owned(),
         MirrorAction::Verify if !dry_run && !done.iter().any(|it| differs(it)) => {
             "; found no difference".to_owned()

@@ -297,7 +297,8 @@ pub struct MirrorChange {
     /// As it was just before, so its lag is what a forced promotion has lost. After a verification,
     /// it has the result.
     pub mirror: MirrorInfo,
-    /// Why nothing was done to it.
+    /// Why nothing was done to it. A demotion or promotion also lists the volumes that stay behind
+    /// because they have no mirror. Of those, `mirror` has only the path.
     pub skipped: Option<String>,
     /// The path of a rehearsal's clone, or the name of a resync's snapshot.
     pub made: Option<String>,

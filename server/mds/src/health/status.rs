@@ -413,6 +413,7 @@ impl ClusterHealth {
                 mds::ProblemKind::IdentityAtLimit,
                 mds::ProblemKind::TenantBackupsFailing,
                 mds::ProblemKind::VolumesUncovered,
+                mds::ProblemKind::MirrorIncomplete,
             ];
             status.mirrors.clear();
             status.problems.retain(|problem| !kinds.contains(&problem.kind()));

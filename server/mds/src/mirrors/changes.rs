@@ -7,7 +7,7 @@
 use super::link::{PeerFacts, PeerLink, is_downstream, is_handed_over};
 use super::standby::Standbys;
 use super::views::{MirrorRows, MirrorViews, Selection, needs_admin};
-use super::{command, date, now_ms};
+use super::{SENT_MAX, command, date, now_ms};
 use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
@@ -17,6 +17,7 @@ use ogee_common::{clock, rng};
 use ogee_mds_machine::apply::apply;
 use ogee_mds_machine::command::{Command, Envelope};
 use ogee_mds_machine::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange, rehearsal_path};
+use ogee_mds_machine::mirrors::selection::is_below;
 use ogee_mds_machine::mirrors::verification::is_comparable;
 use ogee_mds_machine::mirrors::{self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow};
 use ogee_mds_machine::peers::PeerRow;
@@ -350,6 +351,7 @@ impl MirrorChanges {
             reply.changes.extend(self.absent(&groups, &selection)?);
         }
         if let Some(change) = change.filter(|_| reply.waits_for.is_empty()) {
+            reply.changes.extend(self.left_behind(&change, &groups, &selection).await?);
             self.carry_out(id, &change, &changed, request.dry_run).await?;
             if change == RoleChange::Verify && !request.dry_run {
                 COMPARISON.clone_into(&mut reply.waits_for);
@@ -452,6 +454,48 @@ impl MirrorChanges {
             }
         }
         Ok(absent)
+    }
+
+    /// The volumes that do not take part in a failover, because they have no mirror. A demotion
+    /// names them from this site's rows, and a promotion from the peer's last catalog.
+    async fn left_behind(
+        &self,
+        change: &RoleChange,
+        groups: &Groups,
+        selection: &Selection,
+    ) -> Result<Vec<mds::MirrorChange>> {
+        let mut left = vec![];
+        match change {
+            RoleChange::Demote { .. } => {
+                for volume in self.mirror_views.find_unmirrored(&selection.folders).await? {
+                    if volume.group.is_some_and(|group| groups.contains_key(&group))
+                        || selection.folders.iter().any(|folder| is_below(&volume.path, folder))
+                    {
+                        left.push((volume.path, "it is not mirrored, and stays here".to_owned()));
+                    }
+                }
+            }
+            RoleChange::Promote { .. } => {
+                for ((peer, _), rows) in groups {
+                    let Some((_, row)) = rows.iter().find(|(_, row)| row.is_standby()) else {
+                        continue;
+                    };
+                    let name = self.mirror_views.peer_facts(*peer)?.name;
+                    let why = format!("this disk of a VM is not mirrored, and stays at {name}");
+                    self.mirror_views.with_link(*peer, |link| {
+                        left.extend(link.left_behind(row).map(|path| (path.clone(), why.clone())));
+                    });
+                }
+            }
+            _ => {}
+        }
+        let change = |(path, skipped)| mds::MirrorChange {
+            mirror: Some(mds::Mirror { path, ..Default::default() }),
+            skipped,
+            made: String::new(),
+        };
+        // The reply must fit into one message.
+        Ok(left.into_iter().take(SENT_MAX as usize).map(change).collect())
     }
 
     /// Whether a peer may have volumes of which this site has not yet made any.

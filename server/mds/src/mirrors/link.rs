@@ -6,6 +6,7 @@
 use super::now_ms;
 use super::untrusted::PeerCatalog;
 use super::verification::{self, VerificationQueue};
+use crate::call::error::list;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::name::id_text;
@@ -38,6 +39,8 @@ pub(super) struct PeerLink {
     /// The worker's latest answers.
     pub(super) checked: BTreeMap<VolumeId, mds::MirrorCheck>,
     pub(super) verifying: VerificationQueue,
+    /// This site's disks without a mirror, whose VMs have other disks mirrored to the peer.
+    pub(super) unmirrored: Vec<mds::UnmirroredDisk>,
     /// The standbys that the peer has made here.
     pub(super) received: usize,
     /// Some volume here is demoted, or is a standby of the peer.
@@ -74,6 +77,7 @@ impl Default for PeerLink {
             running: BTreeSet::new(),
             checked: BTreeMap::new(),
             verifying: VerificationQueue::default(),
+            unmirrored: vec![],
             received: 0,
             is_receiving: false,
         }
@@ -232,6 +236,17 @@ impl PeerLink {
         Some((format!("at {}: {}", peer.name, trouble.text), trouble.is_lasting))
     }
 
+    /// The paths of the disks that a failover of this mirror's group would leave behind.
+    pub(super) fn left_behind(&self, row: &MirrorRow) -> impl Iterator<Item = &String> {
+        let disks = match &self.catalog {
+            _ if !row.is_standby() => &self.unmirrored[..],
+            Some(catalog) => &catalog.unmirrored[..],
+            None => &[],
+        };
+        let group = row.group;
+        disks.iter().filter(move |disk| disk.group == group).map(|disk| &disk.path)
+    }
+
     /// What the comparisons of the two sites have found. They run at the standby.
     pub(super) fn findings(&self, row: &MirrorRow) -> Option<mds::MirrorVerification> {
         verification::findings(row).or_else(|| self.entry(row)?.verification)
@@ -267,7 +282,11 @@ impl PeerLink {
             (None, Some((why, true))) => Some(format!("it cannot be verified: {why}")),
             (None, _) => None,
         };
-        let parts = [detail].into_iter().filter(|detail| !detail.is_empty()).chain(remark);
+        let left = Vec::from_iter(self.left_behind(row));
+        let left = (!left.is_empty() && state != State::Ended).then(|| {
+            format!("its VM also has disks that are not mirrored: {}", list(left.into_iter()))
+        });
+        let parts = [detail].into_iter().filter(|it| !it.is_empty()).chain(remark).chain(left);
         let state = if state == State::Ok && found.is_some() { State::Differs } else { state };
         (state, Vec::from_iter(parts).join("; "))
     }

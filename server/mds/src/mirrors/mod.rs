@@ -11,6 +11,7 @@
 //! | `source` | offers rounds to a peer, and decides what it may read |
 //! | `standby` | plans, begins and commits rounds |
 //! | `verification` | which part of which standby is compared with its source next |
+//! | `unmirrored` | which volumes a failover would leave behind |
 //! | `changes` | promote, demote and the other actions |
 
 pub(crate) mod changes;
@@ -20,6 +21,7 @@ pub(crate) mod settings;
 pub(crate) mod source;
 pub(crate) mod standby;
 mod steps;
+mod unmirrored;
 mod untrusted;
 mod verification;
 pub(crate) mod views;

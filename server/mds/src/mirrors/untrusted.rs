@@ -15,6 +15,7 @@ use ogee_proto::mds;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const TROUBLES_MAX: usize = 64;
+pub(super) const UNMIRRORED_MAX: usize = 256;
 /// Each standby stores the filter that has selected it.
 const FILTER_BYTES_MAX: usize = 2048;
 const TEXT_CHARS_MAX: usize = 400;
@@ -26,6 +27,8 @@ pub(super) struct PeerCatalog {
     /// The volumes that the peer offers, by group.
     pub(super) offered: BTreeMap<u64, Vec<DiskId>>,
     pub(super) troubles: BTreeMap<u64, mds::MirrorTrouble>,
+    /// Disks that the peer does not mirror, although it mirrors other disks of their VMs.
+    pub(super) unmirrored: Vec<mds::UnmirroredDisk>,
 }
 
 /// A text that is safe to print.
@@ -60,6 +63,9 @@ pub(super) fn catalog(message: mds::MirrorCatalog) -> Result<PeerCatalog> {
     for trouble in message.troubles.into_iter().take(TROUBLES_MAX) {
         let text = line(&trouble.text);
         catalog.troubles.insert(trouble.group, mds::MirrorTrouble { text, ..trouble });
+    }
+    for disk in message.unmirrored.into_iter().take(UNMIRRORED_MAX) {
+        catalog.unmirrored.push(mds::UnmirroredDisk { path: line(&disk.path), ..disk });
     }
     Ok(catalog)
 }

@@ -5,7 +5,8 @@
 
 use super::link::{GRACE, PeerFacts, PeerLink};
 use super::steps::StepDetector;
-use super::untrusted::TROUBLES_MAX;
+use super::unmirrored::UnmirroredVolume;
+use super::untrusted::{self, TROUBLES_MAX, UNMIRRORED_MAX};
 use super::{SENT_MAX, command, now_ms, verification};
 use crate::access::peers::Peers;
 use crate::call::caller::Caller;
@@ -54,7 +55,7 @@ pub(crate) struct MirrorMemory {
 #[derive(Default)]
 pub(super) struct Selection {
     pub(super) volumes: BTreeSet<VolumeId>,
-    folders: Vec<String>,
+    pub(super) folders: Vec<String>,
     peer: Option<PeerId>,
     policy: String,
     /// Also the templates that are partly copied. Their clones do not exist yet.
@@ -243,6 +244,7 @@ impl MirrorViews {
             mds::MirrorCatalog {
                 entries: rows.iter().map(entry).collect(),
                 troubles: troubles.take(TROUBLES_MAX).collect(),
+                unmirrored: link.unmirrored.clone(),
             }
         }))
     }
@@ -317,6 +319,23 @@ impl MirrorViews {
         Ok(mds::MirrorList { mirrors, next_after: cursor.map(|id| id.0) })
     }
 
+    /// Searches for volumes without a mirror, as [`MirrorViews::unmirrored`] does, and remembers
+    /// the disks of VMs among them for status and for the catalogs.
+    pub(super) async fn find_unmirrored(
+        &self,
+        folders: &[String],
+    ) -> Result<Vec<UnmirroredVolume>> {
+        let found = self.unmirrored(folders).await?;
+        for (peer, _) in self.core.rows::<PeerRow>()? {
+            let disks = found.iter().filter_map(|volume| {
+                let (_, group) = volume.group.filter(|(own, _)| *own == peer)?;
+                Some(mds::UnmirroredDisk { group, path: untrusted::line(&volume.path) })
+            });
+            self.with_link(peer, |link| link.unmirrored = disks.take(UNMIRRORED_MAX).collect());
+        }
+        Ok(found)
+    }
+
     pub(crate) fn census(&self) -> Arc<MirrorCensus> {
         self.memory().census.clone()
     }
@@ -330,6 +349,7 @@ impl MirrorViews {
         }
         let peers = BTreeMap::from_iter(self.core.rows::<PeerRow>()?);
         self.memory().links.retain(|peer, _| peers.contains_key(peer));
+        self.find_unmirrored(&[]).await?;
         let mut summaries = vec![];
         let mut facts = vec![];
         for peer in peers.into_keys() {
@@ -372,8 +392,11 @@ impl MirrorViews {
             }
             summary.lag_ms = summary.lag_ms.max(mirror.lag_ms);
         }
-        // A volume that cannot even be made here has no row.
         self.with_link(id, |link| {
+            let theirs = link.catalog.iter().flat_map(|catalog| &catalog.unmirrored);
+            facts.unmirrored.extend(link.unmirrored.iter().map(|disk| disk.path.clone()));
+            facts.unmirrored.extend(theirs.map(|disk| format!("{} at {}", disk.path, peer.name)));
+            // A volume that cannot even be made here has no row.
             for (disk, entry) in link.catalog.iter().flat_map(|catalog| &catalog.entries) {
                 let failure = link.groups.get(&entry.group).and_then(|it| it.failure.as_ref());
                 if let Some((why, _)) = failure.filter(|(_, since)| since.elapsed() > GRACE)

@@ -1389,3 +1389,26 @@ async fn a_policy_follows_a_promotion_and_brings_new_volumes_home() {
     b.tidy().await;
     assert_eq!((policies(&a).await, policies(&b).await), (vec!["dr".to_owned()], vec![]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn status_and_a_failover_name_the_disk_of_a_vm_that_is_not_mirrored() {
+    let (a, b) = sites(&["vms/root", "data", "unrelated"]).await;
+    let unmirrored = async |site: &Site| {
+        site.problems().await;
+        site.mds.mirror_views.census().facts[0].unmirrored.clone()
+    };
+    let skipped = |reply: m::ChangeMirrorsReply| {
+        let skipped = reply.changes.into_iter().filter(|change| !change.skipped.is_empty());
+        Vec::from_iter(skipped.map(|change| change.mirror.unwrap().path))
+    };
+    a.give_to_vm(&["vms/root"]).await;
+    assert!(unmirrored(&a).await.is_empty());
+    b.pull(&a).await;
+    a.give_to_vm(&["data"]).await;
+    assert_eq!(unmirrored(&a).await, ["data"]);
+    b.pull(&a).await;
+    assert_eq!(unmirrored(&b).await, ["data at other"]);
+    assert!(b.mirror("vms/root").await.detail.contains("not mirrored: data"));
+    assert_eq!(skipped(a.act(Demote, "vms/root", false).await.unwrap()), ["data"]);
+    assert_eq!(skipped(b.take_over(&a, "vms/root").await.unwrap()), ["data"]);
+}

@@ -264,6 +264,8 @@ pub struct MirrorFacts {
     pub conflicts: Vec<String>,
     /// A verification has found that their content differs between the sites.
     pub differing: Vec<String>,
+    /// They have no mirror, although other disks of their VMs have one.
+    pub unmirrored: Vec<String>,
 }
 
 /// Empty in a cluster without policies.

@@ -115,6 +115,7 @@ kinds! {
     TenantClientTrouble Served,
     TenantBackupsFailing Served,
     VolumesUncovered Served,
+    MirrorIncomplete Served,
     Orphans Served,
     Upgrading Served,
 }
@@ -466,7 +467,8 @@ impl HealthFacts {
     }
 
     fn check_mirrors(&self, found: &mut Vec<Problem>) {
-        for super::MirrorFacts { peer, late, cause, conflicts, differing } in self.mirrors.iter() {
+        for facts in self.mirrors.iter() {
+            let super::MirrorFacts { peer, late, cause, conflicts, differing, unmirrored } = facts;
             let cause = cause.as_ref().map_or(String::new(), |why| format!("; {why}"));
             for (kind, what, volumes, cause) in [
                 (ProblemKind::MirrorConflict, "waits for an admin's choice", conflicts, ""),
@@ -477,6 +479,7 @@ impl HealthFacts {
                     "",
                 ),
                 (ProblemKind::MirrorLate, "is late", late, &cause[..]),
+                (ProblemKind::MirrorIncomplete, "leaves out disks of its VMs", unmirrored, ""),
             ] {
                 let names = listed(volumes);
                 let text =

@@ -68,7 +68,7 @@ async fn lists_are_counted_before_they_are_decoded() {
     assert!(!arrives(catalog).await);
 
     let troubles = vec![Default::default(); ENTRIES_MAX + 1];
-    assert!(!arrives(m::MirrorCatalog { troubles, entries: vec![] }).await);
+    assert!(!arrives(m::MirrorCatalog { troubles, ..Default::default() }).await);
     let mut with_hosts = offer(1, 0);
     with_hosts.volumes[0].hosts.resize(VOLUME_FIELDS_MAX + 1, String::new());
     assert!(!arrives(with_hosts).await);
