@@ -1317,7 +1317,14 @@ async fn a_snapshot_of_a_lagging_standby_has_the_date_of_its_data() {
     assert_eq!(b.snapshot("vms/x", "lagging").await.created_unix_ms, synced);
     a.is_written.set(false);
     b.pull(&a).await;
-    assert_eq!(b.snapshot("vms/x", "idle").await.created_unix_ms, clock::unix_ms());
+    let synced = clock::unix_ms();
+    assert_eq!(b.snapshot("vms/x", "idle").await.created_unix_ms, synced);
+
+    a.is_written.set(true);
+    let request = b.plan(&a).await.remove(0);
+    let backdated = m::MirrorOffer { age_ms: 90 * 86_400_000, ..a.offer(&request).await };
+    b.commit(&b.begin(&request, &backdated).await.unwrap()).await.unwrap();
+    assert_eq!(b.snapshot("vms/x", "hostile").await.created_unix_ms, synced);
 }
 
 #[tokio::test(start_paused = true)]

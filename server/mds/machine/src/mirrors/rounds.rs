@@ -504,11 +504,14 @@ fn publish(
         if let Some(last) = row.points.last() {
             discount_gap(tx, *id, clock.unix_ms(last.unix_ms), now_unix_ms)?;
         }
+        // Backups get this date. A hostile source must not move it into an earlier period, where
+        // its data would take the place of a good backup.
+        let unix_ms = row.points.last().map_or(header.unix_ms, |it| it.unix_ms.max(header.unix_ms));
         let point = if row.tenure() == Some(tenure) {
             let point = MirrorPoint {
                 id: header.point,
-                snapshot: seal(tx, *id, source.size_bytes, clock.unix_ms(header.unix_ms))?,
-                unix_ms: header.unix_ms,
+                snapshot: seal(tx, *id, source.size_bytes, clock.unix_ms(unix_ms))?,
+                unix_ms,
                 health: PointHealth::Good,
                 is_shared: true,
             };
@@ -534,7 +537,7 @@ fn publish(
                 row.head = StandbyHead::Dirty;
             }
             row.received.stats = MirrorRoundStats::default();
-            MirrorPoint { unix_ms: header.unix_ms, is_shared: true, ..same }
+            MirrorPoint { unix_ms, is_shared: true, ..same }
         };
         row.points = vec![point];
         row.group = header.group;
