@@ -56,10 +56,12 @@ Exit code: 1 if the sites differ or a standby could not be verified.
 Either site may be the wrong one, so check the data before you repair it. Both repairs keep the
 overwritten content as a snapshot. If the standby is wrong:
   west$ ogee mirror resync prod/db
-If the primary is wrong, stop its guest and fail over first:
+  west$ ogee mirror sync prod/db
+If the primary is wrong, stop every guest that uses a volume of its group, and fail over first:
   east$ ogee mirror demote prod/db
   west$ ogee mirror promote prod/db
-  east$ ogee mirror resync prod/db --force")]
+  east$ ogee mirror resync prod/db --force
+  east$ ogee mirror sync prod/db")]
     Verify(ChangeArgs),
     /// Make primaries read-only, so that the other site can take over
     #[command(after_help = "Example:\n  ogee mirror demote prod
