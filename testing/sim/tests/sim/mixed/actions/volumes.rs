@@ -8,7 +8,7 @@ use crate::cluster::DEFAULT_POOL;
 use crate::operator::{at_last, made};
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
-use ogee_common::name::id_text;
+use ogee_common::name::{TASK_SNAPSHOT, id_text};
 use ogee_proto::{MdsErrorKind, mds as m};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
@@ -168,6 +168,10 @@ pub(super) async fn delete_snapshot(op: &mut Operator, vm: usize) -> Result<Outc
     let request =
         m::DeleteSnapshotRequest { path: id_text(listed.volume), name: id_text(listed.id) };
     op.control.log(format_args!("{request:?} at site {site}"));
+    // A backup cannot complete without the temporary snapshot that it reads.
+    op.excuse_tasks(|task| {
+        task.site == site && listed.name == format!("{TASK_SNAPSHOT}{}", task.id)
+    });
     Ok(unless_gone(op, at_last(|| mds.trash_snapshot(request.clone())).await)?.into())
 }
 
