@@ -311,6 +311,10 @@ impl Operator {
                     self.check_promise(&open).await.with_context(|| format!("after {open:?}"))?;
                 }
                 _ if open.may_fail => {}
+                // A move gives up when its new pool is full, and a fault can make a disk full.
+                _ if matches!(open.promise, Promise::Moved { .. })
+                    && task.result.contains("low on space")
+                    && self.control.counts().contains_key("ENOSPC") => {}
                 _ => bail!("{open:?} has failed: {}", task.result),
             }
         }
