@@ -141,7 +141,8 @@ impl PoolMoves {
             detached(async move {
                 let turn = this.turn(volume).await;
                 let copied = (r.copied != 0).then_some(VolumeSnapshotId(r.copied));
-                let report = Advance { holder, epoch, copied, catch_up: None };
+                let mark_filled = r.mark_filled;
+                let report = Advance { holder, epoch, copied, catch_up: None, mark_filled };
                 this.advance(&turn.op_guard, report, r.catch_up).await?;
                 if r.delay_snapshots {
                     this.keep(turn);

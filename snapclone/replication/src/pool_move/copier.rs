@@ -446,6 +446,13 @@ impl<'a> Copier<'a> {
         if !self.pacer.should_switch(left_bytes) {
             return Ok(false);
         }
+        if !step.is_marked {
+            // The mark says that the copy is complete, so it comes as late as possible. The
+            // copysets need a heartbeat to record it, which is too long to wait under the hold.
+            self.report.catch_up = false;
+            self.report.mark_filled = true;
+            return Ok(false);
+        }
         let task = self.task;
         task.require_same_head(step).await?;
         let limit = self.pacer.hold();

@@ -65,7 +65,15 @@ impl MoveWorker {
 
     pub fn report(&self, b: &mut Bench, copied: u64, catch_up: Option<VolumeSnapshotId>) {
         let &Self { holder, epoch, .. } = self;
-        let report = Advance { holder, epoch, copied: Some(VolumeSnapshotId(copied)), catch_up };
+        let copied = Some(VolumeSnapshotId(copied));
+        let report = Advance { holder, epoch, copied, catch_up, mark_filled: false };
+        b.run(Command::PoolMove(PoolMoveCommand::Advance(report))).expect("advanced");
+    }
+
+    /// Asks for the marks that a switch requires. The copysets have yet to record them.
+    pub fn mark_filled(&self, b: &mut Bench) {
+        let &Self { holder, epoch, .. } = self;
+        let report = Advance { holder, epoch, copied: None, catch_up: None, mark_filled: true };
         b.run(Command::PoolMove(PoolMoveCommand::Advance(report))).expect("advanced");
     }
 
@@ -103,13 +111,21 @@ impl MoveWorker {
     }
 
     /// Does all steps but the last.
-    pub fn reach_head(&mut self, b: &mut Bench) -> PoolMoveStep {
+    pub fn copy_snapshots(&mut self, b: &mut Bench) -> PoolMoveStep {
         let catch_up = Some(b.ready_snapshot(&id_text(self.volume.0), None));
         let mut step = self.advance(b, 0, catch_up);
         while step.snapshot != 0 {
             self.place(b, &step);
             step = self.advance(b, step.snapshot, catch_up);
         }
+        step
+    }
+
+    /// Does all steps but the last, and everything else that the switch waits for.
+    pub fn reach_head(&mut self, b: &mut Bench) -> PoolMoveStep {
+        let step = self.copy_snapshots(b);
+        self.mark_filled(b);
+        b.finish_tasks();
         step
     }
 

@@ -6,21 +6,25 @@
 //! - A worker writes only after it has shown the task's fence together with its attach, and every
 //!   copyset refuses earlier attaches. So a worker that was replaced never writes a later step.
 
-use super::{PoolMoveRow, SnapshotCopyRow, empty_head, fail, held, pin, switch, unpin};
+use super::{
+    PoolMoveRow, SnapshotCopyRow, empty_head, fail, held, pin, snapshots_of, switch, unpin,
+};
 use crate::row::{
-    Consistency, LayerRow, LayerSnapshotRow, ServiceTaskKeyRow, SnapshotNameRow, SnapshotRow,
-    SnapshotState, VolumeRow,
+    Consistency, FilledRow, LayerRow, LayerSnapshotRow, ServiceTaskKeyRow, SnapshotNameRow,
+    SnapshotRow, SnapshotState, VolumeRow,
 };
 use crate::service_tasks::{self, Requester, ServiceTaskHolder};
 use crate::snapshots::{self, NewSnapshot};
-use crate::{CommandOutcome, Step, Tx, attach, backups, clones, encryption, namespace, taking};
-use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
+use crate::{
+    CommandOutcome, Step, Tx, attach, backups, clones, encryption, filled, namespace, taking,
+};
+use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::Work;
 use ogee_proto::key::data_key_of;
 use ogee_proto::mds::{HydrateTask, MoveTask, PoolMoveStep};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A worker's report. It has no write in flight. Idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +36,8 @@ pub struct Advance {
     pub copied: Option<VolumeSnapshotId>,
     /// A new hidden snapshot, to copy if only the head is left.
     pub catch_up: Option<VolumeSnapshotId>,
+    /// Whether to mark the target's layers as filled, if only the head is left to copy.
+    pub mark_filled: bool,
 }
 
 fn is_attached(tx: &Tx<'_>, row: &PoolMoveRow, epoch: AttachEpoch) -> Step<bool> {
@@ -102,9 +108,33 @@ pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> St
             prepare_target(tx, &mut row, &snapshot)?;
             tx.put(&volume, &row);
         }
+        if report.mark_filled && is_only_head_left(tx, volume, &row)? {
+            for (layer, size_bytes) in unmarked_layers(tx, row.target)? {
+                filled::mark(tx, layer, size_bytes)?;
+            }
+        }
         hydrate_source(tx, &row, now_unix_ms)?;
     }
     Ok(CommandOutcome::Done)
+}
+
+/// The target's layers that are not marked as [`filled`] yet, with their sizes in bytes.
+///
+/// If a salvage takes a copyset back to the middle of the copy, its missing pages must not read as
+/// zeros, so a copyset without the mark treats every page that it lacks as damaged. The switch
+/// releases the source, and therefore waits until the copysets have recorded the marks. Otherwise a
+/// survivor that has the whole copy would turn the volume's holes into IO errors.
+fn unmarked_layers(tx: &Tx<'_>, target: VolumeId) -> Step<BTreeMap<LayerId, u64>> {
+    let head: VolumeRow = tx.expect(&target)?;
+    // A layer of the target only grows, so its last size is its largest.
+    let sizes = snapshots_of(tx, target)?.into_values().map(|row| (row.layer, row.size_bytes));
+    let mut unmarked = BTreeMap::new();
+    for (layer, size_bytes) in sizes.chain([(head.layer, head.size_bytes)]) {
+        if !tx.has::<FilledRow>(&layer)? {
+            unmarked.insert(layer, size_bytes);
+        }
+    }
+    Ok(unmarked)
 }
 
 /// A worker reads no backups, and the restore's own hydrate task may have ended or never existed. So
@@ -239,7 +269,9 @@ pub fn next(tx: &Tx<'_>, holder: ServiceTaskHolder, epoch: AttachEpoch) -> Step<
     let waits_for = match () {
         () if backups::below(tx, layer)?.is_some() => "the volume's hydrate task",
         () if !is_ready => "a snapshot of the volume to become ready",
-        () if taking::is_unfenced(tx, row.target)? => "all copysets of the new pool to answer",
+        () if taking::is_unfenced(tx, row.target)? || !filled::is_recorded(tx, row.target)? => {
+            "all copysets of the new pool to answer"
+        }
         () => "",
     };
     let base_copy = row.base.map(|base| tx.get::<SnapshotCopyRow>(&base)).transpose()?.flatten();
@@ -250,6 +282,7 @@ pub fn next(tx: &Tx<'_>, holder: ServiceTaskHolder, epoch: AttachEpoch) -> Step<
         target: row.target.0,
         data_key: data_key_of(encryption::key_of(tx, id)?.as_ref()),
         is_attached: is_attached(tx, &row, epoch)?,
+        is_marked: row.copying.is_none() && unmarked_layers(tx, row.target)?.is_empty(),
         waits_for: waits_for.to_owned(),
         snapshot: row.copying.map_or(0, |id| id.0),
         base: row.base.map_or(0, |id| id.0),

@@ -13,7 +13,7 @@ use crate::row::{
     SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
 };
 use crate::service_tasks::{self, ServiceTaskHolder};
-use crate::{CommandOutcome, Step, Tx, filled, holds, namespace, snapshots};
+use crate::{CommandOutcome, Step, Tx, holds, namespace, snapshots};
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSeq, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +38,7 @@ pub(super) fn finish(tx: &mut Tx<'_>, report: &Finish, now_unix_ms: u64) -> Step
     let (id, row) = held(tx, report.holder)?;
     let step = steps::next(tx, report.holder, report.epoch)?;
     let is_last = step.is_attached && step.waits_for.is_empty() && step.snapshot == 0;
-    if !is_last || row.base != Some(report.base) {
+    if !is_last || !step.is_marked || row.base != Some(report.base) {
         return PoolMoveRefusal::Changed.refuse();
     }
     let mut volume: VolumeRow = tx.expect(&id)?;
@@ -47,7 +47,6 @@ pub(super) fn finish(tx: &mut Tx<'_>, report: &Finish, now_unix_ms: u64) -> Step
     volume.layer = holds::switch(tx, &mut volume, report.token, new_head, WORKER_EPOCH_MAX)?;
     tx.put(&id, &volume);
     exchange(tx, id, &row)?;
-    mark_filled(tx, id)?;
     end_task(tx, id, &row, report.copied_bytes, now_unix_ms)?;
     Ok(CommandOutcome::Done)
 }
@@ -177,18 +176,6 @@ fn inherit_salvage(tx: &mut Tx<'_>, original: &SnapshotRow, copy: &SnapshotRow) 
         let layer: LayerRow = tx.expect(&copy.layer)?;
         let salvaged_at = layer.salvaged_at.max(VolumeSeq(copy.seq.0 + 1));
         tx.put(&copy.layer, &LayerRow { salvaged_at, ..layer });
-    }
-    Ok(())
-}
-
-/// If a copyset goes back to the middle of the copy, its missing pages must not read as zeros.
-fn mark_filled(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
-    let volume: VolumeRow = tx.expect(&id)?;
-    // A layer only grows, so its last size is its largest.
-    let sizes = snapshots_of(tx, id)?.into_values().map(|row| (row.layer, row.size_bytes));
-    let sizes = sizes.chain([(volume.layer, volume.size_bytes)]);
-    for (layer, size_bytes) in std::collections::BTreeMap::from_iter(sizes) {
-        filled::mark(tx, layer, size_bytes)?;
     }
     Ok(())
 }

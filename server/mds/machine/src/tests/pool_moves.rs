@@ -17,7 +17,7 @@ use crate::snapshots::{self, NewSnapshot};
 use crate::tenants::TenantRow;
 use crate::trash::TrashCommand;
 use crate::tx::Tx;
-use crate::{attach, info};
+use crate::{attach, filled, info};
 use ogee_common::id::{AttachEpoch, CopysetId, PeerId, ServiceTaskId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::id_text;
 use ogee_disk::meta::{Durability, MetaStore};
@@ -30,7 +30,13 @@ pub(super) fn golden_commands() -> [PoolMoveCommand; 4] {
     [
         PoolMoveCommand::Start { volume: VolumeId(2), pool: "q".into(), throttle: 1000 },
         clone_into(base, "q"),
-        PoolMoveCommand::Advance(Advance { holder, epoch, copied: Some(base), catch_up: None }),
+        PoolMoveCommand::Advance(Advance {
+            holder,
+            epoch,
+            copied: Some(base),
+            catch_up: None,
+            mark_filled: true,
+        }),
         PoolMoveCommand::Finish(Finish { holder, token: 8, epoch, base, copied_bytes: 1000 }),
     ]
 }
@@ -90,6 +96,21 @@ fn a_tenant_at_its_quota_moves_a_volume_with_its_trash_and_leaves_nothing() {
     assert!(b.read(|tx| Ok(tx.has::<FilledRow>(&row.layer)?)));
     assert_eq!((state(&b, &worker), volume_rows(&b)), (ServiceTaskState::Done, 1));
     remove_pool(&mut b, "p").expect("nothing is left there");
+}
+
+#[test]
+fn the_source_is_released_only_after_the_new_copysets_know_that_their_copy_is_complete() {
+    let (mut b, _) = two_pools();
+    let mut worker = MoveWorker::start(&mut b, "t/a", "q");
+    let step = worker.copy_snapshots(&mut b);
+    let too_early = Err(CommandRefusal::PoolMove(PoolMoveRefusal::Changed));
+    assert_eq!(worker.finish(&mut b, &step), too_early, "without a mark");
+    worker.mark_filled(&mut b);
+    assert_eq!(worker.finish(&mut b, &step), too_early, "the mark is not recorded yet");
+    b.finish_tasks();
+    worker.finish(&mut b, &step).expect("the switch");
+    let (id, row) = b.row("t/a");
+    assert!(b.read(|tx| Ok(tx.has::<FilledRow>(&row.layer)? && filled::is_recorded(tx, id)?)));
 }
 
 #[test]

@@ -40,7 +40,8 @@ impl World {
                 return;
             }
             if may_copy && step.snapshot == 0 {
-                self.do_tasks(1, u32::MAX);
+                worker.mark_filled(&mut self.bench);
+                while self.do_tasks(1, u32::MAX) {}
                 worker.finish(&mut self.bench, &step).expect("the switch");
                 return self.switched(id, row.pool);
             }
