@@ -65,6 +65,9 @@ fn about(task: &TaskView) -> String {
         Some(Work::Move(task)) => format!("{} to {}", task.volume, task.pool),
         Some(Work::Remove(task)) => task.backup.clone(),
         Some(Work::Verify(task)) => task.backup.clone(),
+        Some(Work::Prune(m::PruneTask { policy: Some(policy), .. })) => {
+            format!("policy {}", policy.name)
+        }
         Some(Work::Gc(_) | Work::Prune(_) | Work::Lock(_) | Work::Init(_) | Work::Site(_))
         | None => String::new(),
     }

@@ -46,6 +46,7 @@ impl Work {
         match self {
             Self::Backup(task) => task.policy.as_ref(),
             Self::Group(task) => task.policy.as_ref(),
+            Self::Prune(task) => task.policy.as_ref(),
             _ => None,
         }
     }
@@ -228,7 +229,7 @@ mod tests {
             Work::Gc(GcTask { abandon_after_seconds: 3600, ..GcTask::default() }),
             Work::Init(InitTask { block_bytes: None }),
             Work::Site(SiteTask {}),
-            Work::Prune(PruneTask { grace_seconds: Some(0) }),
+            Work::Prune(PruneTask { grace_seconds: Some(0), policy: None }),
             Work::Lock(LockTask::default()),
             Work::Move(crate::mds::MoveTask { volume: "b".into(), pool: "p".into(), throttle: 5 }),
         ];

@@ -221,7 +221,7 @@ async fn with_upkeep<T>(
 
 pub(crate) async fn prune(context: &Context, args: &PruneArgs) -> Result<()> {
     if args.rules.detach {
-        let work = Work::Prune(PruneTask { grace_seconds: args.rules.grace });
+        let work = Work::Prune(PruneTask { grace_seconds: args.rules.grace, policy: None });
         return task::leave(context, &work, args.repo.name(context)?).await;
     }
     let repo = args.repo.open_for_upkeep(context).await?;

@@ -67,7 +67,8 @@ impl<'a> BackupJob<'a> {
     pub(super) async fn make(self, is_last_attempt: bool) -> Result<Value> {
         if let Some(PolicyRun { keep_snapshots: Some(keep), zone, .. }) = self.policy {
             for new in &self.snapshots().await? {
-                self.thin_snapshots(new, &Retention::new(keep, zone)).await?;
+                let all = list_snapshots(self.job, new.volume, &new.volume_path).await?;
+                thin_snapshots(self.job, &all, new, &Retention::new(keep, zone)).await?;
             }
             return Ok(json!({"snapshot": self.snapshot_name()}));
         }
@@ -206,21 +207,6 @@ impl<'a> BackupJob<'a> {
         Err(TaskFailure::Final(why))
     }
 
-    /// Deletes the policy's snapshots that `new` has displaced. Their clones keep their data.
-    async fn thin_snapshots(&self, new: &m::Snapshot, retention: &Retention) -> Result<()> {
-        let mds = self.job.cluster.mds();
-        let path = id_text(new.volume);
-        let action = format!("delete expired snapshots of {}", new.volume_path);
-        let all = mds.list_snapshots(m::ListSnapshotsRequest { path: path.clone() }).await;
-        let all = all.map_err(|e| TaskFailure::call(&action, &e))?.snapshots;
-        for id in displaced(&all, new, retention) {
-            self.job.lease.check().await?;
-            let request = m::DeleteSnapshotRequest { path: path.clone(), name: id_text(id) };
-            tolerate(mds.delete_snapshot(request).await, NotFound, &action)?;
-        }
-        Ok(())
-    }
-
     async fn delete_temporary(&self) -> Result<()> {
         if self.named.is_some() || self.keeping_policy().is_some() {
             return Ok(());
@@ -357,13 +343,66 @@ impl<'a> BackupJob<'a> {
     }
 }
 
+/// Applies lowered rules to the snapshots that a policy has taken of the volumes that it covers.
+pub(super) async fn prune_snapshots(
+    job: &Job<'_>,
+    policy: u64,
+    retention: &Retention,
+) -> Result<Value> {
+    let mut removed = 0;
+    let mut next = Some(0);
+    while let Some(after) = next {
+        let request =
+            m::ListProtectionRequest { after, policy: id_text(policy), ..Default::default() };
+        let page = job.cluster.mds().list_protection(request).await;
+        let page = page.map_err(|e| TaskFailure::call("list the policy's volumes", &e))?;
+        for volume in &page.volumes {
+            let all = list_snapshots(job, volume.volume, &volume.path).await?;
+            if let Some(newest) = all.iter().rfind(|it| is_taken_by(it, policy)) {
+                removed += thin_snapshots(job, &all, newest, retention).await?;
+            }
+        }
+        next = page.next_after;
+    }
+    Ok(json!({"removed": removed}))
+}
+
+/// A volume's snapshots, oldest first. A volume that has been deleted meanwhile has none.
+async fn list_snapshots(job: &Job<'_>, volume: u64, path: &str) -> Result<Vec<m::Snapshot>> {
+    let request = m::ListSnapshotsRequest { path: id_text(volume) };
+    let action = format!("list the snapshots of {path}");
+    let list = tolerate(job.cluster.mds().list_snapshots(request).await, NotFound, &action)?;
+    Ok(list.map(|list| list.snapshots).unwrap_or_default())
+}
+
+/// Deletes the policy's snapshots that `new` has displaced, and returns their number. Their clones
+/// keep their data.
+async fn thin_snapshots(
+    job: &Job<'_>,
+    all: &[m::Snapshot],
+    new: &m::Snapshot,
+    retention: &Retention,
+) -> Result<usize> {
+    let action = format!("delete expired snapshots of {}", new.volume_path);
+    let expired = displaced(all, new, retention);
+    for id in &expired {
+        job.lease.check().await?;
+        let request = m::DeleteSnapshotRequest { path: id_text(new.volume), name: id_text(*id) };
+        tolerate(job.cluster.mds().delete_snapshot(request).await, NotFound, &action)?;
+    }
+    Ok(expired.len())
+}
+
+/// Whether that policy of this cluster took the snapshot. A restored one only has such a name.
+fn is_taken_by(snapshot: &m::Snapshot, policy: u64) -> bool {
+    policy_of_snapshot(&snapshot.name) == Some(policy) && snapshot.origin.is_none()
+}
+
 /// The ids of the expired snapshots among `all`, which are oldest first. Only those count that the
 /// policy of `new` has taken before it, in this cluster. A shared one stays.
 fn displaced(all: &[m::Snapshot], new: &m::Snapshot, retention: &Retention) -> Vec<u64> {
     let policy = policy_of_snapshot(&new.name).expect("a policy has named it");
-    let is_own = |old: &&m::Snapshot| {
-        policy_of_snapshot(&old.name) == Some(policy) && old.id <= new.id && old.origin.is_none()
-    };
+    let is_own = |old: &&m::Snapshot| is_taken_by(old, policy) && old.id <= new.id;
     // One that is not ready may never be readable, so it displaces nothing yet.
     let own: Vec<_> = all.iter().rev().filter(is_own).filter(|old| old.ready).collect();
     let times: Vec<_> = own.iter().map(|old| old.created_unix_ms).collect();

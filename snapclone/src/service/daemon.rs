@@ -403,7 +403,7 @@ pub(super) struct Job<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) repository: &'a str,
     pub(super) lease: &'a Lease,
-    work: &'a Work,
+    pub(super) work: &'a Work,
     /// The ids of [`Work::sources`]; 0 for a volume that did not exist.
     pub(super) sources: &'a [u64],
     /// The id of the snapshot that the work names, or 0.

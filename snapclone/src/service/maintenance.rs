@@ -4,6 +4,7 @@
 //! Invariants: a task notes the resolved backup id before it acts, so the next owner acts on the
 //! same backup. Work that nobody asked for never fails because the keys are append-only.
 
+use super::backup::prune_snapshots;
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
 use super::task::ABANDON_AFTER_SECONDS;
@@ -11,15 +12,16 @@ use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, Index};
 use crate::pin::BackupDependents;
 use crate::repository::Repository;
-use crate::resolve::Asker;
-use crate::upkeep::{GRACE_SECONDS, PruneReport, Upkeep, UpkeepRules};
+use crate::resolve::{Asker, cluster_of};
+use crate::retention::Retention;
+use crate::upkeep::{GRACE_SECONDS, PolicyRef, PruneReport, Upkeep, UpkeepRules};
 use crate::verify::verify;
 use ogee_common::clock;
 use ogee_common::failpoint;
 use ogee_proto::Work;
 use ogee_proto::mds::{
-    Deletion, DeletionKind, GcTask, ListBackupParentsRequest, LockTask, PruneTask, RemoveTask,
-    VerifyTask,
+    Deletion, DeletionKind, GcTask, ListBackupParentsRequest, LockTask, PolicyRun, PruneTask,
+    RemoveTask, VerifyTask,
 };
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -90,27 +92,38 @@ pub(super) async fn record_deletion(job: &Job<'_>, kind: DeletionKind, text: Str
 /// that a volume depends on wait for a later pass. With append-only keys, all wait for a prune.
 pub(super) async fn apply_retention(job: &Job<'_>, repo: &Repository, new: &[Index]) -> Result<()> {
     for key in repo.displaced_by(new).await? {
-        let id = key.id;
-        if repo.why_needed(id, Some(job.cluster.mds())).await?.is_some() {
+        if repo.why_needed(key.id, Some(job.cluster.mds())).await?.is_some() {
             continue;
         }
-        job.lease.check().await?;
         let volume = new.iter().find(|index| index.disk == key.disk).map_or("", |i| &i.volume);
-        let text = format!(
-            "backup {id} of {volume} in repository {}: its policy no longer keeps it (task {})",
-            job.repository,
-            job.lease.task()
-        );
-        record_deletion(job, DeletionKind::BackupRemoved, text).await?;
-        match repo.remove(id).await {
-            Ok(_) => {}
-            // An operator or another pass has removed it.
-            Err(e) if e.kind == RepoErrorKind::NotFound => {}
-            Err(e) if e.kind == RepoErrorKind::Denied => break,
-            Err(e) => return Err(e.into()),
+        if !remove_expired(job, repo, key.id, volume).await? {
+            break;
         }
     }
     Ok(())
+}
+
+/// Removes a backup that its policy no longer keeps. Returns false if the keys may not delete.
+async fn remove_expired(
+    job: &Job<'_>,
+    repo: &Repository,
+    id: BackupId,
+    volume: &str,
+) -> Result<bool> {
+    job.lease.check().await?;
+    let text = format!(
+        "backup {id} of {volume} in repository {}: its policy no longer keeps it (task {})",
+        job.repository,
+        job.lease.task()
+    );
+    record_deletion(job, DeletionKind::BackupRemoved, text).await?;
+    match repo.remove(id).await {
+        Ok(_) => Ok(true),
+        // An operator or another pass has removed it.
+        Err(e) if e.kind == RepoErrorKind::NotFound => Ok(true),
+        Err(e) if e.kind == RepoErrorKind::Denied => Ok(false),
+        Err(e) => Err(e.into()),
+    }
 }
 
 /// Removes a backup. A damaged one must be named by its full id.
@@ -224,8 +237,44 @@ fn counts(mut report: Value) -> Value {
 }
 
 pub(super) async fn prune(job: &Job<'_>, task: &PruneTask) -> Result<Value> {
+    if let Some(policy) = &task.policy {
+        return Box::pin(apply_lowered_rules(job, policy)).await;
+    }
     let repo = open(job).await?;
     Ok(counts(json!(prune_with_event(job, &upkeep(job, &repo, task.grace_seconds)).await?)))
+}
+
+/// Deletes the copies that a policy no longer keeps, now that an operator has confirmed its new
+/// rules, and frees their space. The rules count only copies that exist, so the newest good one
+/// stays however long the policy has been failing.
+async fn apply_lowered_rules(job: &Job<'_>, policy: &PolicyRun) -> Result<Value> {
+    let Some(keep) = policy.keep_backups else {
+        let retention = Retention::new(&policy.keep_snapshots.unwrap_or_default(), &policy.zone);
+        return prune_snapshots(job, policy.id, &retention).await;
+    };
+    let repo = job.open().await?;
+    let upkeep = upkeep(job, &repo, None);
+    let cluster = cluster_of(Some(job.cluster.mds()), job.repository).await?;
+    let expired = upkeep.expired_by(PolicyRef::new(cluster, policy.id), keep).await?;
+    let mut removed = 0;
+    for id in expired {
+        let Some(index) = repo.index(id).await? else { continue };
+        if !remove_expired(job, &repo, id, &index.volume).await? {
+            let why = "the keys may not delete; with other keys, run ogee backup prune --keep";
+            return Ok(json!({"skipped": why}));
+        }
+        removed += 1;
+    }
+    // A collection reads the whole repository, so a tenant must not be able to cause one at will.
+    if job.work.is_of_tenant_policy() {
+        return Ok(json!({"removed": removed}));
+    }
+    let task = GcTask { abandon_after_seconds: ABANDON_AFTER_SECONDS, ..GcTask::default() };
+    let collected = match upkeep.check_may_purge().await {
+        Err(e) if e.kind == RepoErrorKind::Denied => skipped(&e, "ogee backup gc"),
+        _ => gc(job, &task).await?,
+    };
+    Ok(json!({"removed": removed, "collected": collected}))
 }
 
 async fn prune_with_event(job: &Job<'_>, upkeep: &Upkeep<'_>) -> Result<PruneReport> {

@@ -168,7 +168,7 @@ fn arguments(work: &Work) -> Value {
         Work::Verify(t) => json!({"backup": t.backup, "sample": t.sample, "tenant": t.tenant}),
         Work::Gc(t) => json!({"abandon_after_seconds": t.abandon_after_seconds}),
         Work::Site(_) => json!({}),
-        Work::Prune(t) => json!({"grace_seconds": t.grace_seconds}),
+        Work::Prune(t) => json!({"grace_seconds": t.grace_seconds, "policy": policy}),
         Work::Lock(t) => json!({"seconds": t.seconds, "grace_seconds": t.grace_seconds}),
         Work::Init(t) => json!({"block_bytes": t.block_bytes}),
     };

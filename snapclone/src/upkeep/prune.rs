@@ -1,7 +1,7 @@
 //! Retention for a whole repository: removes the backups that have expired.
 
 use super::survey::Survey;
-use super::verdict::Verdict;
+use super::verdict::{PolicyRef, UpkeepRules, Verdict};
 use super::{PARALLEL, Upkeep};
 use crate::error::{Result, if_found};
 use crate::index::BackupId;
@@ -10,6 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_proto::mds::Keep;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The result of [`Upkeep::prune`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -27,7 +28,7 @@ pub struct PruneReport {
 /// What a prune does to the backups of one policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct PolicySummary {
-    /// The text of its [`PolicyRef`](super::PolicyRef).
+    /// The text of its [`PolicyRef`].
     pub policy: String,
     /// The rules that apply to some of its backups.
     pub keep: Vec<Keep>,
@@ -42,12 +43,7 @@ impl Upkeep<'_> {
     /// interrupted, and run beside everything else. A dry run changes nothing.
     pub fn prune(&self, is_dry_run: bool) -> BoxFuture<'_, Result<PruneReport>> {
         Box::pin(async move {
-            let mut survey = self.survey().await?;
-            // An open run may be about to name one of its bases as its parent.
-            let open = self.open_runs(&mut survey).await?;
-            let records = open.into_iter().filter_map(|run| run.record);
-            let bases: Vec<BackupId> = records.flat_map(|record| record.bases).collect();
-            self.add_new_slots(&mut survey).await?;
+            let (survey, bases) = self.survey_with_bases().await?;
             let verdict = self.verdict(&survey, &bases).await?;
             let report = self.summarise(&survey, &verdict);
             if !is_dry_run {
@@ -60,6 +56,29 @@ impl Upkeep<'_> {
             }
             Ok(report)
         })
+    }
+
+    /// The backups of one policy that `keep` does not keep, and that nothing else needs. There is no
+    /// grace period, because the rules come from the cluster and not from the repository.
+    pub(crate) async fn expired_by(&self, policy: PolicyRef, keep: Keep) -> Result<Vec<BackupId>> {
+        let rules = UpkeepRules::new(Duration::ZERO);
+        let rules = UpkeepRules { keep: Some(keep), policy: Some(policy), ..rules };
+        let this = Upkeep { rules, ..*self };
+        let (survey, mut needed) = this.survey_with_bases().await?;
+        // All other backups stay, and so must their parents.
+        let others = survey.backups().filter(|backup| backup.facts.policy() != Some(policy));
+        needed.extend(others.map(|backup| backup.facts.key.id));
+        Ok(Vec::from_iter(this.verdict(&survey, &needed).await?.expired))
+    }
+
+    /// Also returns the bases of open runs, each of which may be about to name one as its parent.
+    async fn survey_with_bases(&self) -> Result<(Survey, Vec<BackupId>)> {
+        let mut survey = self.survey().await?;
+        let open = self.open_runs(&mut survey).await?;
+        let records = open.into_iter().filter_map(|run| run.record);
+        let bases = records.flat_map(|record| record.bases).collect();
+        self.add_new_slots(&mut survey).await?;
+        Ok((survey, bases))
     }
 
     fn summarise(&self, survey: &Survey, verdict: &Verdict) -> PruneReport {

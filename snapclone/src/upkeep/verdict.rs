@@ -27,6 +27,14 @@ pub struct PolicyRef {
     id: u64,
 }
 
+impl PolicyRef {
+    /// The policy with this id in that cluster.
+    #[must_use]
+    pub const fn new(cluster: u64, id: u64) -> Self {
+        Self { cluster, id }
+    }
+}
+
 /// A text is not a [`PolicyRef`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected CLUSTER-ID; see: ogee backup prune --dry-run")]

@@ -6,6 +6,8 @@
 //! - A timer begins at most one round, however often that is proposed. It waits until every group
 //!   of the last round has had its turn, so no volume starves. It does not wait for open tasks, so
 //!   one large volume delays no other. Several missed times result in one round.
+//! - Lowered retention rules take effect at once, through a prune task. Other tasks wait for it,
+//!   because a full repository has no room for them until it has ended.
 //! - A site task is made after every round that has made a backup.
 
 use super::row::{
@@ -18,7 +20,7 @@ use super::{CommandOutcome, Step, Tx, namespace, service_tasks};
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
 use ogee_proto::Work;
 use ogee_proto::access::top_folder;
-use ogee_proto::mds::{BackupTask, GroupTask, PolicyRun, PolicySpec, SiteTask};
+use ogee_proto::mds::{BackupTask, GroupTask, PolicyRun, PolicySpec, PruneTask, SiteTask};
 use serde::{Deserialize, Serialize};
 
 const GROUPS_PER_PAGE: u32 = 64;
@@ -134,7 +136,8 @@ impl Rounds<'_, '_> {
         let progress = tx.expect(&track)?;
         let mut rounds = Rounds { tx, track, spec, progress, now_unix_ms };
         change(&mut rounds)?;
-        while rounds.progress.tasks.len() < rounds.spec.parallel as usize
+        while rounds.progress.pruning.is_none()
+            && rounds.progress.tasks.len() < rounds.spec.parallel as usize
             && let Some(group) = rounds.next_group()?
         {
             rounds.start(&group)?;
@@ -172,7 +175,8 @@ impl Rounds<'_, '_> {
         if let Some(text) = &new.failure {
             self.progress.fail(number, text.clone());
         }
-        Ok(())
+        // An earlier prune may have failed.
+        self.prune_if_lowered()
     }
 
     /// Follows an update. A task that has not begun is made again, so that it has the new rules.
@@ -191,6 +195,11 @@ impl Rounds<'_, '_> {
                 self.defer(task);
             }
         }
+        if self.track.retention(old) != self.track.retention(&self.spec) {
+            // Its rules are outdated, and might delete what the operator now wants to keep.
+            self.cancel_pruning()?;
+            self.prune_if_lowered()?;
+        }
         let spec = &self.spec;
         if !self.track.has_timer(old)
             || spec.paused
@@ -202,8 +211,28 @@ impl Rounds<'_, '_> {
         if spec.paused && !old.paused { self.drop_waiting() } else { Ok(()) }
     }
 
+    /// Starts a prune if the rules keep less than those that last applied to the existing copies.
+    fn prune_if_lowered(&mut self) -> Step<()> {
+        let Some((repository, keep)) = self.track.retention(&self.spec) else { return Ok(()) };
+        let applied = self.progress.applied_rules.get(repository);
+        let is_lowered = applied.is_some_and(|applied| applied.lowered_in(&keep).next().is_some());
+        if is_lowered && self.progress.pruning.is_none() {
+            let work = Work::Prune(PruneTask { grace_seconds: None, policy: Some(self.run()) });
+            self.progress.pruning = Some(self.create_task(&work, vec![])?);
+        }
+        Ok(())
+    }
+
+    fn cancel_pruning(&mut self) -> Step<()> {
+        if let Some(id) = self.progress.pruning.take() {
+            service_tasks::cancel(self.tx, id, self.now_unix_ms)?;
+        }
+        Ok(())
+    }
+
     /// Cancels all work.
     pub(crate) fn abandon(&mut self) -> Step<()> {
+        self.cancel_pruning()?;
         for id in std::mem::take(&mut self.progress.tasks).into_keys() {
             service_tasks::cancel(self.tx, id, self.now_unix_ms)?;
         }
@@ -266,31 +295,30 @@ impl Rounds<'_, '_> {
             return Ok(());
         }
         let task = RoundTask { round, volumes };
-        let PolicySpec { keep_snapshots, keep_backups, .. } = self.spec;
-        if keep_snapshots.is_some() && self.is_over_quota()? {
+        if self.spec.keep_snapshots.is_some() && self.is_over_quota()? {
             self.progress.fail(round, OVER_QUOTA.to_owned());
             return self.record(&task, Some(OVER_QUOTA));
         }
-        let name = self.spec.name.clone();
-        let zone = self.spec.zone.clone();
-        let policy =
-            Some(PolicyRun { id: self.track.policy.0, name, zone, keep_snapshots, keep_backups });
+        let policy = Some(self.run());
         let work = match <[String; 1]>::try_from(paths) {
             Ok([volume]) => Work::Backup(BackupTask { volume, policy, ..BackupTask::default() }),
             Err(volumes) => Work::Group(GroupTask { volumes, policy, ..GroupTask::default() }),
         };
-        let sources = task.volumes.clone();
-        let repository = &self.spec.repository;
-        let id = service_tasks::create(
-            self.tx,
-            &work,
-            sources,
-            repository,
-            Default::default(),
-            self.now_unix_ms,
-        )?;
+        let id = self.create_task(&work, task.volumes.clone())?;
         self.progress.tasks.insert(id, task);
         Ok(())
+    }
+
+    /// What the track's tasks need to know of the policy.
+    fn run(&self) -> PolicyRun {
+        let PolicySpec { name, zone, keep_snapshots, keep_backups, .. } = self.spec.clone();
+        PolicyRun { id: self.track.policy.0, name, zone, keep_snapshots, keep_backups }
+    }
+
+    fn create_task(&mut self, work: &Work, sources: Vec<VolumeId>) -> Step<ServiceTaskId> {
+        let repository = &self.spec.repository;
+        let requester = Default::default();
+        service_tasks::create(self.tx, work, sources, repository, requester, self.now_unix_ms)
     }
 
     /// Snapclone may exceed a quota of snapshots, so a tenant's own policy needs this check. An
@@ -307,8 +335,17 @@ impl Rounds<'_, '_> {
     }
 
     fn task_ended(&mut self, id: ServiceTaskId, row: &ServiceTaskRow) -> Step<()> {
-        let Some(task) = self.progress.tasks.remove(&id) else { return Ok(()) };
         let failure = failure_of(id, row);
+        if self.progress.pruning == Some(id) || self.progress.tasks.contains_key(&id) {
+            self.note_applied_rules(row);
+        }
+        if self.progress.pruning.take_if(|pruning| *pruning == id).is_some() {
+            if let Some(why) = failure {
+                self.progress.fail(self.progress.latest, format!("retention: {why}"));
+            }
+            return Ok(());
+        }
+        let Some(task) = self.progress.tasks.remove(&id) else { return Ok(()) };
         if let Some(why) = &failure {
             let (survivors, paths) = self.survivors(&task.volumes)?;
             // A deleted disk must not cost a VM the backup of its others.
@@ -319,6 +356,16 @@ impl Rounds<'_, '_> {
             self.progress.fail(task.round, format!("{}: {why}", paths[0]));
         }
         self.record(&task, failure.as_deref())
+    }
+
+    /// A task that has failed applies no rules, but may have made the first copies in its repository.
+    fn note_applied_rules(&mut self, ended: &ServiceTaskRow) {
+        let Some(run) = ended.work.policy() else { return };
+        let keep = run.keep_backups.or(run.keep_snapshots).unwrap_or_default();
+        let applied = self.progress.applied_rules.entry(ended.repository.clone()).or_insert(keep);
+        if ended.state == ServiceTaskState::Done {
+            *applied = keep;
+        }
     }
 
     fn record(&mut self, task: &RoundTask, failure: Option<&str>) -> Step<()> {

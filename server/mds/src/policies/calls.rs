@@ -227,7 +227,10 @@ impl Policies {
     ) -> Result<()> {
         let mut losses = Losses::default();
         if let Some(new) = new {
-            losses.add_rules(old, new);
+            for track in Track::both(id).into_iter().rev() {
+                let progress = self.core.row::<PolicyProgressRow>(&track)?.unwrap_or_default();
+                losses.add_rules(track, &progress, old, new);
+            }
         }
         let mut others = self.core.rows::<PolicyRow>()?;
         others.retain(|(other, row)| *other != id && !row.spec.paused);

@@ -4,6 +4,7 @@
 //! against mistakes and is not an access control, so it need not be atomic with the change.
 
 use crate::call::error::{CallError, Result, list};
+use ogee_mds_machine::row::{PolicyProgressRow, Track, TrackKind};
 use ogee_proto::mds::{Keep, PolicySpec};
 
 /// The effects of one change that need confirmation, each as a clause for the user.
@@ -25,15 +26,26 @@ impl Losses {
 
     /// Notes the copies that the new rules of a snapshot or backup policy would delete.
     ///
-    /// Nothing is deleted if the policy stops making a kind of copy, or changes its repository,
-    /// because it applies its rules only where it makes new copies.
-    pub(super) fn add_rules(&mut self, old: &PolicySpec, new: &PolicySpec) {
-        let backups = new.keep_backups.filter(|_| old.repository == new.repository);
-        for (kept, copies) in [
-            (old.keep_backups.zip(backups), "backups"),
-            (old.keep_snapshots.zip(new.keep_snapshots), "snapshots"),
-        ] {
-            let Some((old_keep, new_keep)) = kept else { continue };
+    /// A policy applies its rules only where it makes new copies, so nothing is deleted if it stops
+    /// making a kind of copy or leaves a repository. If it returns there later, the new rules are
+    /// compared with those that it last applied there.
+    pub(super) fn add_rules(
+        &mut self,
+        track: Track,
+        progress: &PolicyProgressRow,
+        old: &PolicySpec,
+        new: &PolicySpec,
+    ) {
+        let Some((repository, new_keep)) = track.retention(new) else { return };
+        let old_keep = match track.retention(old) {
+            Some((old_repository, keep)) if old_repository == repository => Some(keep),
+            _ => progress.applied_rules.get(repository).copied(),
+        };
+        let copies = match track.kind {
+            TrackKind::Snapshots => "snapshots",
+            TrackKind::Backups => "backups",
+        };
+        if let Some(old_keep) = old_keep {
             self.add_retention(&old_keep, &new_keep, copies);
             if old.zone != new.zone && (Keep { last: 0, ..new_keep }).keeps_any() {
                 self.0.push(format!(

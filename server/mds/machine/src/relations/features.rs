@@ -115,6 +115,7 @@ pub(super) fn policies(rows: &Rows<'_>) -> Checked {
     }
     for (track, progress) in rows.all::<PolicyProgressRow>()? {
         rows.get::<PolicyRow>(&track.policy, track)?;
+        progress.pruning.map_or(Ok(()), |id| open_task(rows, id, track))?;
         for (id, task) in &progress.tasks {
             open_task(rows, *id, track)?;
             let is_open = progress.open_rounds.contains_key(&task.round);

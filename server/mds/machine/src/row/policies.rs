@@ -3,7 +3,7 @@
 
 use crate::key::KeyPart;
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
-use ogee_proto::mds::{LastBackup, PolicyRun, PolicySpec};
+use ogee_proto::mds::{Keep, LastBackup, PolicyRun, PolicySpec};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -51,6 +51,15 @@ impl Track {
         match self.kind {
             TrackKind::Snapshots => spec.keep_snapshots.is_some(),
             TrackKind::Backups => spec.keep_backups.is_some(),
+        }
+    }
+
+    /// The repository of the track's copies and the rules that keep them, if the policy uses the
+    /// track. For snapshots the repository's name is empty.
+    pub fn retention(self, spec: &PolicySpec) -> Option<(&str, Keep)> {
+        match self.kind {
+            TrackKind::Snapshots => Some(("", spec.keep_snapshots?)),
+            TrackKind::Backups => Some((&spec.repository, spec.keep_backups?)),
         }
     }
 
@@ -127,6 +136,11 @@ pub struct PolicyProgressRow {
     pub failure: Option<RoundFailure>,
     /// When the last round that has succeeded began; 0 if none has.
     pub succeeded_unix_ms: u64,
+    /// The open task that applies lowered retention rules. No other task starts until it has ended.
+    pub pruning: Option<ServiceTaskId>,
+    /// For each repository in which the track has made copies, the rules that last applied there.
+    /// Snapshots have the empty name.
+    pub applied_rules: BTreeMap<String, Keep>,
 }
 
 /// A page of the groups of a track's latest round.

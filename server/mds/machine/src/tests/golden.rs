@@ -397,6 +397,8 @@ fn policy_rows(l: &mut Lines) {
         ended_round: Some(round),
         failure: Some(RoundFailure { round: 6, text: "x".into() }),
         succeeded_unix_ms: 300,
+        pruning: Some(ServiceTaskId(5)),
+        applied_rules: [("main".into(), Keep { last: 2, ..Default::default() })].into(),
     };
     let site = SiteTasksRow {
         open: Some(ServiceTaskId(4)),

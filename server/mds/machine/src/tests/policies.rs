@@ -77,6 +77,7 @@ impl Fleet {
     fn open(&self) -> String {
         let brief = |(_, row): (_, ServiceTaskRow)| match row.work {
             Work::Site(_) => "site".to_owned(),
+            Work::Prune(_) => "prune".to_owned(),
             _ if row.repository.is_empty() => row
                 .sources
                 .iter()
@@ -216,6 +217,42 @@ fn a_corrected_policy_corrects_its_queued_tasks_and_nothing_overwrites_it() {
     assert_eq!(fleet.0.run(stale).unwrap_err().kind(), MdsErrorKind::InUse);
     let second = fleet.0.run(create_policy(policy("p")));
     assert_eq!(second.unwrap_err().kind(), MdsErrorKind::AlreadyExists);
+}
+
+fn keep_last(last: u32) -> impl FnOnce(&mut PolicySpec) {
+    move |spec| spec.keep_backups = Some(Keep { last, ..Keep::default() })
+}
+
+#[test]
+fn lowered_rules_are_applied_before_the_next_backup_and_again_after_a_failure() {
+    let mut fleet = Fleet::new(policy("p"));
+    fleet.update(keep_last(2));
+    assert_eq!(fleet.open(), "", "there are no backups yet");
+    fleet.begin(None, &[&[1]]);
+    fleet.finish();
+    fleet.update(keep_last(9));
+    assert_eq!(fleet.open(), "");
+
+    fleet.update(keep_last(1));
+    assert_eq!(fleet.end(0, TaskEnd::Failed), "");
+    assert!(fleet.progress().failure.unwrap().text.starts_with("retention: "));
+    fleet.begin(None, &[&[1]]);
+    assert_eq!(fleet.open(), "prune");
+    assert_eq!(fleet.end(0, TaskEnd::Done), "1");
+    fleet.finish();
+    fleet.begin(None, &[&[1]]);
+    assert_eq!((&fleet.open()[..], fleet.progress().failure), ("1", None));
+}
+
+#[test]
+fn undoing_a_change_of_the_rules_cancels_its_prune() {
+    let mut fleet = Fleet::new(policy("p"));
+    fleet.begin(None, &[&[1]]);
+    fleet.finish();
+    fleet.update(keep_last(1));
+    assert_eq!(fleet.open(), "prune");
+    fleet.update(keep_last(3));
+    assert_eq!(fleet.open(), "");
 }
 
 #[test]

@@ -62,6 +62,16 @@ pub(super) async fn run_policy(op: &mut Operator, vm: usize) -> Result<Outcome> 
         ..Default::default()
     };
     made(at_last(|| mds.create_policy(spec.clone())).await)?;
+    if op.rng.random_bool(0.5) {
+        // Lowered rules delete copies at once, while the earlier runs may still be at work.
+        let keep = Some(m::Keep { last: op.rng.random_range(1..=3), ..Default::default() });
+        let now = at_last(|| mds.stat_policy(m::PolicyRequest { name: name.clone() })).await?;
+        let spec =
+            now.spec.map(|it| m::PolicySpec { keep_snapshots: keep, keep_backups: keep, ..it });
+        let update =
+            m::UpdatePolicyRequest { id: now.id, revision: now.revision, spec, confirm: true };
+        at_last(|| mds.update_policy(update.clone())).await?;
+    }
     at_last(|| mds.run_policy(m::PolicyRequest { name: name.clone() })).await?;
     Ok(Outcome::Done)
 }
