@@ -33,6 +33,8 @@ pub(crate) const HEARTBEATS: &str = "heartbeats/";
 pub(crate) const RUNS: &str = "runs/";
 /// Prefix of boot profiles, followed by the backup's run.
 pub(crate) const PROFILES: &str = "profiles/";
+/// Filler that is deleted when a full repository needs room to delete backups.
+pub(crate) const RESERVE: &str = "reserve";
 /// The object that tests a server for create-if-absent. It stays.
 pub(crate) const PROBE: &str = "probes/create";
 

@@ -53,6 +53,7 @@ mod pin;
 mod profile;
 mod removal;
 mod repository;
+mod reserve;
 mod resolve;
 mod restore;
 mod retention;

@@ -128,7 +128,7 @@ impl Repository {
     pub(crate) async fn copy_index(&self, id: BackupId, index: Option<&Index>) -> Result<()> {
         let object = encode_index(&self.codec, &index_key(id), index);
         let key = removed_key(id);
-        if !self.backend.create(&key, object.clone()).await?
+        if !self.backend.create_from_reserve(&key, object.clone()).await?
             && index.is_some()
             && self.removed_index(id).await.ok().flatten().as_ref() != index
         {

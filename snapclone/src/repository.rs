@@ -85,6 +85,7 @@ impl Repository {
             if !is_made && backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await? != description {
                 return Err(exists());
             }
+            backend.restore_reserve().await;
             Self::open(backend, new.key).await
         })
     }

@@ -129,6 +129,7 @@ impl Upkeep<'_> {
             Box::pin(collection.sweep_small_objects()).await?;
             collection.delete_dead_copies().await?;
             let temporary = self.repo.backend.sweep(abandon_after).await?;
+            self.repo.backend.restore_reserve().await;
             if *collection.live_found.get_mut() != live.len() {
                 let marked = Box::pin(self.mark_incomplete(&collection.survey, live)).await?;
                 collection.report.get_mut().damaged = marked;
@@ -225,7 +226,8 @@ impl Collection<'_> {
             }
             let key = index_key(run.id);
             // If the key exists, the run has just published or was already abandoned.
-            let is_given_up = backend.create(&key, encode_index(codec, &key, None)).await?;
+            let is_given_up =
+                backend.create_from_reserve(&key, encode_index(codec, &key, None)).await?;
             self.report.get_mut().runs_given_up += u64::from(is_given_up);
             has_ended_any = true;
         }
@@ -375,7 +377,7 @@ impl Collection<'_> {
             if let Some(key) = BackupKey::parse(link)
                 && backend.exists(&index_key(key.id)).await?
             {
-                backend.create(link, Vec::new()).await?;
+                backend.create_from_reserve(link, Vec::new()).await?;
             }
         }
         backend.settle().await
@@ -435,7 +437,7 @@ impl Collection<'_> {
             return Ok(());
         }
         let receipt = format!("{RECEIPTS}{:016x}", rng::nonzero_u64());
-        upkeep.repo.backend.create(&receipt, Vec::new()).await?;
+        upkeep.repo.backend.create_from_reserve(&receipt, Vec::new()).await?;
         let forget = |copy: History| async move {
             let is_dead = copy.id_below(REMOVED).is_some_and(|id| dead.contains(&id));
             if is_dead && upkeep.purge(&copy).await? {

@@ -133,7 +133,7 @@ async fn append_only_keys_remove_nothing_and_other_keys_free_all_versions() {
     upkeep.rules.trusts_all = true;
     upkeep.collect(DAY).await.unwrap();
     let staying = at.count(PROBE).await + at.count(RECEIPTS).await;
-    assert_eq!(at.count("").await - staying, 2, "a description and a site record");
+    assert_eq!(at.count("").await - staying, 3, "a description, the reserve and a site record");
 }
 
 /// That is how an expiry rule deletes in a versioned bucket.

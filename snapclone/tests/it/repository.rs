@@ -447,6 +447,7 @@ async fn golden_repositories_are_read() {
             let _ = std::fs::remove_dir_all(&root);
             let repo = repository(&root, key).await;
             back_up(&repo, &device(&bytes), 1, "s").await;
+            std::fs::remove_file(root.join("reserve")).expect("removed");
         }
         let repo = Repository::open(Backend::directory(&root), key.map(|k| KeyFile::new(&k)))
             .await

@@ -142,14 +142,16 @@ pub(crate) async fn restored(repo: &Repository, index: &Index) -> Result<Vec<u8>
     Ok(bytes)
 }
 
-/// The files below a folder, in order.
+/// The files below a folder, in order, except a repository's reserve, which holds nothing.
 pub(crate) fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut found = vec![];
     for entry in std::fs::read_dir(folder).into_iter().flatten() {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             found.extend(files(&path));
-        } else if let Ok(bytes) = std::fs::read(&path) {
+        } else if !path.ends_with("reserve")
+            && let Ok(bytes) = std::fs::read(&path)
+        {
             found.push((path, bytes));
         }
     }

@@ -1,9 +1,16 @@
 //! Policies, from the command line to the repository. The MDS's own tests cover their rounds.
 
 use crate::support::{self, Cli};
+use bytes::Bytes;
+use ogee_client::{BlockDevice as _, OpenMode, Volume};
+use ogee_common::name::VolumeRef;
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::nbd::client;
 use serde_json::{Value, json};
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 
 fn ogee(cluster: &Cluster, line: &str) -> Value {
     cluster.answer(&Vec::from_iter(line.split(' ')))
@@ -177,6 +184,90 @@ fn a_damaged_backup_is_not_the_last_good_one() {
     std::fs::write(cluster.path("repo/index").join(&unreadable), "rot").expect("written");
     ogee(&cluster, &format!("backup rm {unreadable} {repo}"));
     assert_eq!(last_good(&cluster, "vm"), good);
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+/// A small tmpfs, which is unmounted when dropped.
+struct SmallFileSystem(PathBuf);
+
+impl SmallFileSystem {
+    fn mount(folder: PathBuf, size: &str) -> Self {
+        fs::create_dir_all(&folder).expect("a mount point");
+        let options = format!("size={size}");
+        let point = folder.display().to_string();
+        client("mount", &["-t", "tmpfs", "-o", &options, "tmpfs", &point]).expect("mounted");
+        Self(folder)
+    }
+
+    /// Takes every free byte, as another program might.
+    fn fill(&self) {
+        let mut file = fs::File::create(self.0.join("other")).expect("a file");
+        while file.write_all(&[1; 4096]).is_ok() {}
+    }
+}
+
+impl Drop for SmallFileSystem {
+    fn drop(&mut self) {
+        if let Err(error) = client("umount", &[Path::new("--lazy"), &self.0]) {
+            eprintln!("{error:#}");
+        }
+    }
+}
+
+/// Replaces the content of the volume `vm` by 3 MiB that no backup has.
+fn rewrite(cluster: &Cluster, seed: u64) {
+    let data = Bytes::from(support::noise(3 << 20, seed));
+    let write = async {
+        let sdk = cluster.connect().await?;
+        let volume =
+            Volume::open(&sdk, &VolumeRef::parse("vm")?, OpenMode::ReadWrite { steal: false })
+                .await?;
+        volume.write(0, data).await?;
+        anyhow::Ok(volume.detach().await?)
+    };
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(write).expect("written");
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_shorter_retention_frees_a_full_repository_at_once() {
+    let cluster = support::start("full-repository", 1);
+    cluster.logs().begin_faults().expect("clean logs");
+    let disk = SmallFileSystem::mount(cluster.path("repo"), "15M");
+    ogee(&cluster, &format!("backup init --repo {}", cluster.repo_url()));
+    ogee(&cluster, "volume create vm --size 4M");
+    let snapclone = cluster.snapclone();
+    let rules = "--keep last=9 --keep-snapshots last=9";
+    ogee(&cluster, &format!("policy create nightly --paused --all --at 02:00 --repo main {rules}"));
+    let mut made = vec![];
+    for seed in 1..=4 {
+        rewrite(&cluster, seed);
+        ogee(&cluster, "policy run nightly");
+        made.push(last_good(&cluster, "vm"));
+    }
+    let is_idle = || ogee(&cluster, "task ls --open") == json!([]);
+    wait::until("all tasks to end", is_idle);
+    disk.fill();
+    rewrite(&cluster, 5);
+    for _ in 0..2 {
+        assert!(cluster.fails(&["policy", "run", "nightly"], 1).contains("full"));
+    }
+    assert_eq!(cluster.backups().len(), 4, "failing runs expire nothing");
+
+    ogee(&cluster, "policy set nightly --keep last=2 --keep-snapshots last=1 --yes");
+    wait::until("all tasks to end", is_idle);
+    let mut left = Vec::from_iter(cluster.backups().iter().map(|it| it["backup"].clone()));
+    left.sort_by_key(|id| made.iter().position(|known| known == id));
+    assert_eq!(left, made[2..]);
+    assert_eq!(column(&ogee(&cluster, "snapshot ls"), "volume"), json!(["vm"]));
+    assert!(disk.0.join("reserve").exists(), "the collection has put the reserve back");
+    ogee(&cluster, "policy run nightly");
+
+    // The backups stay while the policy makes none, so turning them on again can cost some.
+    ogee(&cluster, "policy set nightly --keep off --yes");
+    let again = ["policy", "set", "nightly", "--repo", "main", "--keep", "last=1"];
+    assert!(cluster.fails(&again, 2).contains("lowers last from 2 to 1"));
     drop(snapclone);
     cluster.shut_down().expect("a clean shutdown");
 }
