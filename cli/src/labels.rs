@@ -1,6 +1,7 @@
 //! `--label`, `ogee volume label` and `ogee snapshot label`.
 
 use crate::output::{joined, or_dash};
+use crate::policy::coverage::Coverage;
 use crate::{Context, Result, names};
 use clap::Args;
 use ogee_common::name::VolumeRef;
@@ -23,7 +24,10 @@ pub(crate) async fn run(context: &Context, args: LabelArgs) -> Result<()> {
     let client = context.client()?;
     let what = args.what.to_string();
     if !args.set.is_empty() || !args.remove.is_empty() {
+        let is_volume = args.what.snapshot.is_none();
+        let coverage = if is_volume { Coverage::of(context, &what).await } else { None };
         client.set_labels(&what, &Labels::from_iter(args.set), &args.remove).await?;
+        Coverage::warn_of_losses(coverage, context).await;
     }
     let labels = match args.what.snapshot {
         Some(_) => client.snapshot(&what).await?.labels,

@@ -4,6 +4,7 @@ use crate::error::CliError;
 use crate::key;
 use crate::labels::{self, LabelArgs};
 use crate::output::{Output, Progress, counted, date, fields, or_dash};
+use crate::policy::coverage::Coverage;
 use crate::qos::{self, LimitArgs, SetArgs};
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
@@ -308,10 +309,12 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
             };
             out.result(&serde_json::json!({"volume": path, "task": task}), |_| text)
         }
-        VolumeCommand::Rename { volume, new_name } => out
-            .result(&client.rename_volume(volume.as_str(), new_name.as_str()).await?, |v| {
-                format!("{volume} is now {}", v.path)
-            }),
+        VolumeCommand::Rename { volume, new_name } => {
+            let coverage = Coverage::of(context, volume.as_str()).await;
+            let renamed = client.rename_volume(volume.as_str(), new_name.as_str()).await?;
+            Coverage::warn_of_losses(coverage, context).await;
+            out.result(&renamed, |v| format!("{volume} is now {}", v.path))
+        }
     }
 }
 

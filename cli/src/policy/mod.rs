@@ -1,5 +1,6 @@
 //! `ogee policy`: periodic snapshots and backups, and how well each volume is protected.
 
+pub(crate) mod coverage;
 mod selection;
 mod settings;
 mod text;
