@@ -20,7 +20,15 @@ pub fn start_worker(cluster: &mut Cluster, environment: &[(&str, &str)]) -> Resu
 
 /// Pairs two clusters whose workers may still be starting.
 pub fn pair(east: &Cluster, west: &Cluster) -> Result<()> {
-    let invite = ["mirror", "peer", "invite", "west"];
+    pair_as((east, "east"), (west, "west"))
+}
+
+/// Like [`pair`], for clusters with other names. The first one makes the token.
+pub fn pair_as(
+    (east, east_name): (&Cluster, &str),
+    (west, west_name): (&Cluster, &str),
+) -> Result<()> {
+    let invite = ["mirror", "peer", "invite", west_name];
     let config: toml::Table = std::fs::read_to_string(east.path(CONFIG))?.parse()?;
     let address = Value::from(config["mirror_listen"].as_str());
     // Until the worker has reported, a token may name only a snapclone that has just been killed.
@@ -29,7 +37,8 @@ pub fn pair(east: &Cluster, west: &Cluster) -> Result<()> {
     let invited =
         wait::for_value("the worker of east", || Ok(east.json(&invite).ok().filter(names_worker)))?;
     let token = invited["token"].as_str().context("a token")?;
-    mirror(west, &format!("peer add east {token} --timeout {}", WATCHDOG.as_secs())).map(drop)
+    mirror(west, &format!("peer add {east_name} {token} --timeout {}", WATCHDOG.as_secs()))
+        .map(drop)
 }
 
 /// Runs `ogee mirror` with these words, and returns its JSON.

@@ -301,7 +301,7 @@ impl PeerLink {
         let entry = self.entry(row);
         let name = &peer.name;
         if let Some(conflict) = entry.and_then(|entry| self.conflict(name, id, row, entry, path)) {
-            return conflict;
+            return self.unless_unreachable(name, conflict);
         }
         if row.has_ended {
             let text =
@@ -341,6 +341,21 @@ impl PeerLink {
         );
         let parts = cause.or_else(remark).into_iter().chain(unknown.map(str::to_owned));
         (state, Vec::from_iter(parts.filter(|part| !part.is_empty())).join("; "))
+    }
+
+    /// Corrects a conflict between two primaries if the peer does not answer. It may have been
+    /// destroyed, and the usual advice could then only be followed here, on the only live copy.
+    fn unless_unreachable(&self, peer: &str, (state, advice): (State, String)) -> (State, String) {
+        let is_silent = self.heard.elapsed() > GRACE;
+        let is_unreachable = is_silent || matches!(self.fetched, Some((_, Err(_))));
+        if !is_unreachable || !matches!(state, State::TwoPrimaries | State::SplitBrain) {
+            return (state, advice);
+        }
+        let advice = format!(
+            "{peer} does not answer, and was also primary when it last did; fail back when it \
+             returns, or if it is permanently gone: ogee mirror stop --peer {peer}"
+        );
+        (if is_silent { State::Late } else { state }, advice)
     }
 
     /// A state that only an admin can end.

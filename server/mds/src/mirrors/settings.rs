@@ -45,9 +45,10 @@ impl MirrorSettings {
         let name = names::name("policy name", &policy.name)?;
         self.core.lead().await?;
         let row = self.checked(policy)?;
-        let mut next = (!row.terms.flatten_clones).then_some(VolumeId(0));
+        let old = self.core.row::<MirrorPolicyRow>(&name)?;
+        let mut next = Some(VolumeId(0));
         while let Some(after) = next {
-            next = self.core.read(|tx| selection::check_parents(tx, &row, after))?;
+            next = self.core.read(|tx| selection::check_volumes(tx, &row, old.as_ref(), after))?;
             tokio::task::yield_now().await;
         }
         if r.replace && !r.confirm {

@@ -4,8 +4,9 @@ use crate::libvirt_hook::{Host, domain};
 use anyhow::{Context, Result, ensure};
 use ogee_sdk::blocking::Client;
 use ogee_sdk::{Access, Config};
+use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::sites::{mirror, pair, start_worker, wait_for};
+use ogee_testkit::sites::{mirror, pair, pair_as, start_worker, wait_for};
 use ogee_testkit::vhost::VhostBackend;
 
 const DISKS: [&str; 2] = ["prod/data", "prod/root"];
@@ -282,5 +283,74 @@ fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> 
     assert_eq!([byte_at(&east, "disk", FAR)?, byte_at(&east, &kept, FAR)?], [2, 3]);
     drop((source, puller));
     east.shut_down()?;
+    west.shut_down()
+}
+
+/// Follows `docs/guide/going-home.md`.
+#[test]
+#[ignore = "system test"]
+fn a_vm_goes_home_as_clones_to_a_site_that_was_rebuilt() -> Result<()> {
+    let mut east = Cluster::start("home-east", 1, 1)?;
+    let mut west = Cluster::start("home-west", 1, 1)?;
+    let burnt = start_worker(&mut east, &[])?;
+    let worker = start_worker(&mut west, &[])?;
+    let xml = define_vm(&east)?;
+    write(&east, 1)?;
+    pair(&east, &west)?;
+    mirror(&east, "policy create dr --peer west --folder prod --every 1h")?;
+    mirror(&east, "sync prod")?;
+    west.logs().begin_faults()?;
+    drop(burnt);
+    east.shut_down()?;
+    mirror(&west, "promote --peer east --force")?;
+    // To demote here, as for other conflicts, would stop the only copy that is left.
+    wait::for_value("advice for a lost site", || {
+        Ok(west.ok(&split("mirror status"))?.contains("mirror stop --peer east").then_some(()))
+    })?;
+    write(&west, 2)?;
+    west.ok(&split("volume create prod/new --size 1M"))?;
+
+    let mut home = Cluster::start("home-new", 1, 1)?;
+    home.logs().begin_faults()?;
+    let home_worker = start_worker(&mut home, &[])?;
+    pair_as((&west, "west"), (&home, "home"))?;
+    let create = split("mirror policy create home --peer home --folder prod --every 10s");
+    let advice = west.refused(&create)?;
+    ensure!(advice.contains("ogee mirror stop --peer east"), "{advice}");
+    let advice = west.refused(&split("mirror stop --peer east"))?;
+    ensure!(advice.contains("ogee mirror policy rm dr.from-east"), "{advice}");
+    mirror(&west, "policy rm dr.from-east --yes")?;
+    mirror(&west, "stop --peer east")?;
+    mirror(&west, "peer rm east")?;
+    west.ok(&create)?;
+    mirror(&west, "sync prod")?;
+    mirror(&west, "demote prod")?;
+    mirror(&home, "promote prod")?;
+
+    assert_eq!(read(&home, DISKS)?, [2, 2]);
+    for disk in DISKS {
+        assert_eq!(home.checksum(disk)?, west.checksum(disk)?);
+        assert_ne!(home.json(&["volume", "info", disk])?["parent"], "", "{disk} is a full copy");
+    }
+    let (host, daemon) = hypervisor(&home, "home-host")?;
+    boots(&host, &xml)?;
+
+    // West protects the new site from now on, also the volumes that are created there later.
+    mirror(&west, "standby home --resume")?;
+    mirror(&home, "policy create dr --peer west --folder prod --every 10s")?;
+    mirror(&west, "policy rm home --yes")?;
+    mirror(&home, "policy rm home.from-west --yes")?;
+    home.ok(&split("volume create prod/later --size 1M"))?;
+    write(&home, 3)?;
+    mirror(&home, "sync prod")?;
+    wait_for(&west, "prod", 4, "role", "standby")?;
+    assert_eq!(read(&west, DISKS)?, [3, 3]);
+
+    // A new name takes a volume out of the policy, which must not go unnoticed.
+    let renamed = home.command(&split("volume rename prod/later later --json")).output()?;
+    let warning = String::from_utf8_lossy(&renamed.stderr);
+    ensure!(warning.contains("later is no longer mirrored to west"), "{warning}");
+    drop((daemon, home_worker, worker));
+    home.shut_down()?;
     west.shut_down()
 }

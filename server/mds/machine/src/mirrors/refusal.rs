@@ -21,7 +21,7 @@ pub enum MirrorRefusal {
     PolicyChangesPeer,
     #[error("there are at most {max} {what}")]
     TooMany { what: String, max: u32 },
-    #[error("mirror policy {name} needs it; see: ogee mirror policy ls")]
+    #[error("mirror policy {name} needs it; first run: ogee mirror policy rm {name}")]
     PeerHasPolicy { name: String },
     #[error("{path} is mirrored with it; see: ogee mirror status, ogee mirror stop --help")]
     PeerHasMirror { path: String },
@@ -41,7 +41,8 @@ pub enum MirrorRefusal {
     #[error("no mirrored volume matches {what}; see: ogee mirror status")]
     NotMirrored { what: String },
     #[error(
-        "mirror policy {policy} selects {path}; change or remove it: ogee mirror policy --help"
+        "mirror policy {policy} selects {path}; change that policy, or remove it: ogee mirror \
+         policy rm {policy}"
     )]
     IsSelected { path: String, policy: String },
     #[error(
@@ -80,6 +81,12 @@ pub enum MirrorRefusal {
     ParentNotSelected { path: String, parent: String },
     #[error("{path} cannot be verified now: {why}")]
     NotVerifiable { path: String, why: String },
+    #[error(
+        "{path} was promoted here and is still mirrored with {peer}, and a volume has only one \
+         mirror; leave it out, or if {peer} is permanently lost, first run: ogee mirror stop \
+         --peer {peer}"
+    )]
+    HasOtherPeer { path: String, peer: String },
 }
 
 impl MirrorRefusal {
@@ -107,6 +114,7 @@ impl MirrorRefusal {
             | Self::NotEnded { .. }
             | Self::Damaged { .. }
             | Self::NotHandedOver { .. }
+            | Self::HasOtherPeer { .. }
             | Self::NotVerifiable { .. }
             | Self::Blocked { .. } => MdsErrorKind::InUse,
         }

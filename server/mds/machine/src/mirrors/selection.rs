@@ -151,33 +151,57 @@ pub(super) fn policy_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<Option
     Ok(found.map(|(name, _)| name))
 }
 
-/// Refuses a policy that would turn a clone into a full copy without having been told to. Checks a
-/// page of volumes, and returns where the next begins.
-pub fn check_parents(
+/// Refuses a policy that would not do what it seems to do for a volume that it selects. `old` is the
+/// policy that it replaces. Checks a page of volumes, and returns where the next begins.
+pub fn check_volumes(
     tx: &Tx<'_>,
     policy: &MirrorPolicyRow,
+    old: Option<&MirrorPolicyRow>,
     after: VolumeId,
 ) -> Step<Option<VolumeId>> {
     let page = tx.scan::<VolumeRow>(&(), Some(&after), VOLUMES_AT_ONCE)?;
-    for (id, clone) in page.iter().filter(|(_, volume)| !volume.is_deleted()) {
-        let path = namespace::path_of(tx, clone)?;
-        if !policy.selects(*id, &path, &clone.labels) || tx.has::<MirrorRow>(id)? {
-            continue;
-        }
-        let Some(at) = layers::cloned_from(tx, clone.layer)? else { continue };
-        let LayerSnapshotRow(snapshot) = tx.expect(&(at.layer, at.seq))?;
-        let parent_id = tx.expect::<SnapshotRow>(&snapshot)?.volume;
-        // Nobody can select a deleted volume.
-        let row = tx.get::<VolumeRow>(&parent_id)?.filter(|row| !row.is_deleted());
-        let Some(row) = row else { continue };
-        let parent = namespace::path_of(tx, &row)?;
-        if !policy.selects(parent_id, &parent, &row.labels)
-            && !super::templates::may_travel(tx, snapshot, policy.peer)?
-        {
-            return Err(MirrorRefusal::ParentNotSelected { path, parent }.into());
+    for (id, volume) in page.iter().filter(|(_, volume)| !volume.is_deleted()) {
+        let path = namespace::path_of(tx, volume)?;
+        let selects = |policy: &MirrorPolicyRow| policy.selects(*id, &path, &volume.labels);
+        match tx.get::<MirrorRow>(id)? {
+            _ if !selects(policy) => {}
+            None if !policy.terms.flatten_clones => check_parent(tx, policy, volume, path)?,
+            // No policy can end the mirror of a promoted volume, so this one would never take over.
+            Some(row)
+                if row.role == MirrorRole::Primary
+                    && !row.is_selected
+                    && row.peer != policy.peer
+                    && !old.is_some_and(selects) =>
+            {
+                let peer = super::require_peer(tx, row.peer)?.name;
+                return Err(MirrorRefusal::HasOtherPeer { path, peer }.into());
+            }
+            _ => {}
         }
     }
     Ok(page.get(VOLUMES_AT_ONCE - 1).map(|(last, _)| *last))
+}
+
+/// Refuses to turn a clone into a full copy without having been told to.
+fn check_parent(
+    tx: &Tx<'_>,
+    policy: &MirrorPolicyRow,
+    clone: &VolumeRow,
+    path: String,
+) -> Step<()> {
+    let Some(at) = layers::cloned_from(tx, clone.layer)? else { return Ok(()) };
+    let LayerSnapshotRow(snapshot) = tx.expect(&(at.layer, at.seq))?;
+    let parent_id = tx.expect::<SnapshotRow>(&snapshot)?.volume;
+    // Nobody can select a deleted volume.
+    let row = tx.get::<VolumeRow>(&parent_id)?.filter(|row| !row.is_deleted());
+    let Some(row) = row else { return Ok(()) };
+    let parent = namespace::path_of(tx, &row)?;
+    if !policy.selects(parent_id, &parent, &row.labels)
+        && !super::templates::may_travel(tx, snapshot, policy.peer)?
+    {
+        return Err(MirrorRefusal::ParentNotSelected { path, parent }.into());
+    }
+    Ok(())
 }
 
 /// Begins, updates or ends the mirror of a volume. One in the trash keeps its points, so that it

@@ -54,12 +54,23 @@ pub fn of(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Vec<VolumeSnapshotId>
 
 /// Whether a peer may read a snapshot for the sake of its clones. To select a clone is not enough,
 /// because its guest may have erased secrets that the snapshot still holds.
+///
+/// A template that arrived without its volume has already been released for mirroring by its
+/// source, and nobody here can select or share it. It may travel to any peer, so that its clones
+/// are still clones at a site that replaces the source.
 pub fn may_travel(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId) -> Step<bool> {
     let volume = tx.expect::<SnapshotRow>(&id)?.volume;
     Ok(tx.has::<SharedRow>(&id)?
+        || is_purged_carrier(tx, volume)?
         || tx.get::<TemplateRow>(&(id, peer))?.is_some_and(|row| row.received_unix_ms > 0)
         || tx.get::<MirrorRow>(&volume)?.is_some_and(|mirror| mirror.peer == peer)
         || super::selection::is_selected_for(tx, volume, peer)?)
+}
+
+/// Whether a volume exists only to hold a template that has arrived from a peer.
+fn is_purged_carrier(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
+    Ok(tx.has::<PurgedVolumeRow>(&volume)?
+        && tx.expect::<VolumeRow>(&volume)?.name.starts_with(CARRIER_PREFIX))
 }
 
 fn has_mirrored_clone(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId) -> Step<bool> {
@@ -154,10 +165,7 @@ pub(super) fn reunite(tx: &mut Tx<'_>, peer: PeerId, template: &SourceTemplate) 
     let mut row: SnapshotRow = tx.expect(&id)?;
     let carrier = row.volume;
     let layer: LayerRow = tx.expect(&row.layer)?;
-    let is_carried = tx.has::<PurgedVolumeRow>(&carrier)?
-        && tx.expect::<VolumeRow>(&carrier)?.name.starts_with(CARRIER_PREFIX)
-        && row.hidden
-        && layer.snapshots == 1;
+    let is_carried = is_purged_carrier(tx, carrier)? && row.hidden && layer.snapshots == 1;
     let fits = mirror.is_standby()
         && tx.expect::<VolumeRow>(&home)?.pool == layer.pool
         && is_like(tx, home, &options::of(tx, carrier)?)?;
