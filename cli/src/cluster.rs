@@ -92,7 +92,7 @@ pub(crate) enum ClusterCommand {
     #[command(
         after_help = "Examples:\n  ogee cluster ok-to-stop 4             # chunkserver 4\n  \
         ogee cluster ok-to-stop --host node2  # all its disks, and its node of the MDS\n  \
-        until ogee cluster ok-to-stop 4; do sleep 5; done; systemctl restart ogee-chunkserver@disk1"
+        ogee cluster ok-to-stop 4 --wait 1h && systemctl restart ogee-chunkserver@disk1"
     )]
     OkToStop(ok_to_stop::OkToStopArgs),
     /// Show how replicas are spread over the disks; the cluster balances them automatically

@@ -36,18 +36,25 @@ pub(crate) enum PoolCommand {
     Ls,
     /// Change the number of replicas or copysets while guests run
     #[command(
-        after_help = "Examples:\n  ogee pool set default --replicas 3\n  ogee pool set default --copysets 64"
+        after_help = "Examples:\n  ogee pool set default --replicas 3\n  ogee pool set default --copysets 64\n  ogee pool set scratch --accept-risk"
     )]
     Set {
         /// The pool
         #[arg(value_parser = names::plain)]
         name: String,
         /// Replicas of each chunk, each in a different zone; 1 survives no failure, 2 need an arbiter
-        #[arg(long, required_unless_present = "copysets")]
+        #[arg(long, required_unless_present_any = ["copysets", "accept_risk", "no_accept_risk"])]
         replicas: Option<u32>,
         /// Number of copysets, which can only rise; with 0 it follows the number of disks
         #[arg(long)]
         copysets: Option<u32>,
+        /// Accept that a pool of one replica survives no failure: the status no longer reports it,
+        /// and its IO may pause for the maintenance of a host
+        #[arg(long)]
+        accept_risk: bool,
+        /// Undo --accept-risk
+        #[arg(long, conflicts_with = "accept_risk")]
+        no_accept_risk: bool,
     },
     /// Remove a pool that has no volumes, not even in the trash
     #[command(after_help = "Example:\n  ogee pool rm scratch")]
@@ -66,6 +73,8 @@ fn note(view: &PoolInfo) -> String {
     } else if view.copysets_wanted > view.copysets {
         let wanted = view.copysets_wanted;
         format!("grows to {wanted} copysets when balanced: ogee cluster rebalance")
+    } else if view.risk_accepted {
+        "survives no failure (risk accepted)".to_owned()
     } else if view.failures_survived == 0 {
         "survives no failure".to_owned()
     } else if view.replicas == 2 {
@@ -87,8 +96,9 @@ pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
             context.out.result(&look_up(context, &name).await?, text)
         }
         PoolCommand::Ls => list(context).await,
-        PoolCommand::Set { name, replicas, copysets } => {
-            let request = m::SetPoolRequest { name: name.clone(), replicas, copysets };
+        PoolCommand::Set { name, replicas, copysets, accept_risk, no_accept_risk } => {
+            let accept_risk = (accept_risk || no_accept_risk).then_some(accept_risk);
+            let request = m::SetPoolRequest { name: name.clone(), replicas, copysets, accept_risk };
             let pool = context.mds()?.set_pool(request).await;
             let pool = pool.context(format!("change pool {name}"))?;
             warn_if_fragile(context.out, &pool);
@@ -128,6 +138,7 @@ async fn look_up(context: &Context, name: &str) -> Result<PoolInfo> {
 
 fn warn_if_fragile(out: Output, pool: &m::Pool) {
     let why = match pool.replicas {
+        _ if pool.risk_accepted => return,
         1 => "survives no failure: the data of a lost disk is gone",
         2 => "has only one copy while a disk is down, and needs MDS nodes on three machines",
         _ => return,

@@ -56,19 +56,34 @@ function Drain({ name, path, out }) {
     <//>`;
 }
 
+/** The checks before a maintenance, and what it means to override each. */
+const STOP_CHECKS = Object.entries({
+  redundancy: "the cluster has too few replicas or MDS nodes to spare any host",
+  replicas: "other replicas are down or behind",
+  mds: "other MDS nodes are down or behind",
+  space: "a disk is full",
+  clients: "a client waits or does not report",
+  nvme: "an NVMe host has no other path",
+});
+const skipped = (fields) => STOP_CHECKS.map(([check]) => check).filter((check) => fields[check]);
+
 function hostActions({ name, maintenance_seconds_left: left, ...h }) {
   const path = `cluster/hosts/${encodeURIComponent(name)}`, hasBegun = left != null;
   return html`
     <${Action} needs="admin" label=${hasBegun ? "Extend" : "Start maintenance"} goesOn
-      title="Maintenance of ${name}" send=${({ minutes, force }) =>
-        ["PUT", `${path}/maintenance`, { seconds: 60 * minutes, force: !!force }]}>
+      title="Maintenance of ${name}" send=${({ minutes, ...fields }) =>
+        ["PUT", `${path}/maintenance`, { seconds: 60 * minutes, skip: skipped(fields) }]}>
       <p>Ogee checks that the cluster can spare this host, and moves its leaders away.</p>
       <p>Its replicas are not rebuilt elsewhere until the time is over.</p>
       ${h.attached_volumes > 0 && html`
         <p><b>It has ${counted(h.attached_volumes, "volume")} attached. Move those guests.</b></p>`}
       <${Field} label="Minutes from now" name="minutes" type="number" min="1"
         defaultValue=${60 + Math.ceil((left ?? 0) / 60)} />
-      <${Check} name="force" label="Skip the checks, even if guests may stall" />
+      ${!hasBegun && html`
+        <details><summary>Skip a check, although IO may pause</summary>
+          ${STOP_CHECKS.map(([check, what]) => html`
+            <${Check} key=${check} name=${check} label="${check}: ${what}" />`)}
+        </details>`}
     <//>
     ${hasBegun && html`
       <${Action} needs="admin" label="End maintenance" title="End the maintenance of ${name}"

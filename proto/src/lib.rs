@@ -22,6 +22,7 @@ pub mod per_identity;
 mod qos;
 mod room;
 pub mod service_manager;
+mod stop;
 pub mod unix_socket;
 mod words;
 mod work;

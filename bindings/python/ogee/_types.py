@@ -132,6 +132,7 @@ class PoolInfo(_Info):
     name: str
     replicas: int
     failures_survived: int
+    risk_accepted: bool
     capacity_bytes: int
     free_bytes: int
     available_bytes: int

@@ -87,16 +87,16 @@ async fn objections(root: &Path, running: &[String]) -> Result<Vec<String>> {
     let stop = CheckStopRequest {
         chunkservers: disks.map(|disk| disk.id).collect(),
         mds_nodes: nodes.map(|node| node.id).collect(),
-        hosts: vec![],
+        ..Default::default()
     };
     if stop == CheckStopRequest::default() {
         return Ok(vec![]);
     }
     let deadline = now() + PATIENCE;
     loop {
-        let objections = mds.check_stop(stop.clone()).await.context(action)?.objections;
-        if objections.is_empty() || now() >= deadline {
-            return Ok(objections);
+        let reply = mds.check_stop(stop.clone()).await.context(action)?;
+        if reply.objections.is_empty() || reply.is_final() || now() >= deadline {
+            return Ok(reply.objections);
         }
         tokio::time::sleep(PAUSE).await;
     }

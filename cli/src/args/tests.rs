@@ -254,7 +254,6 @@ fn the_commands_that_take_volumes_are_known() {
         "ogee backup rm --detach",
         "ogee backup rm --force",
         "ogee backup verify --detach",
-        "ogee cluster maintenance start --force",
         "ogee export --force",
         "ogee key create --force",
         "ogee key rotate --force",

@@ -1,6 +1,7 @@
 //! `ogee cluster maintenance`: prepares a host for a stop, and takes it back.
 
 use super::hosts::{self, time_left};
+use super::ok_to_stop::SkippedChecks;
 use crate::output::counted;
 use crate::{Context, Result};
 use clap::Subcommand;
@@ -31,9 +32,8 @@ pub(crate) enum MaintenanceCommand {
         /// When the maintenance ends by itself, at most 7d. Repeat the command for more time
         #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = seconds)]
         seconds: u64,
-        /// Neither check nor wait. Guests may stall when the host stops
-        #[arg(long)]
-        force: bool,
+        #[command(flatten)]
+        skip: SkippedChecks,
     },
     /// Let a host lead again
     End {
@@ -52,9 +52,10 @@ fn seconds(text: &str) -> Result<u64, &'static str> {
 pub(super) async fn run(context: &Context, command: MaintenanceCommand) -> Result<()> {
     let mds = context.mds()?;
     match command {
-        MaintenanceCommand::Start { host, seconds, force } => {
+        MaintenanceCommand::Start { host, seconds, skip } => {
             let host = find(&mds, &host).await?.name;
-            start(context, &mds, m::BeginMaintenanceRequest { host, seconds, force }).await
+            let request = m::BeginMaintenanceRequest { host, seconds, skip: skip.to_wire() };
+            start(context, &mds, request).await
         }
         MaintenanceCommand::End { host } => {
             let request = m::EndMaintenanceRequest { host: find(&mds, &host).await?.name };
@@ -76,15 +77,12 @@ async fn start(
     mds: &MdsClient,
     request: m::BeginMaintenanceRequest,
 ) -> Result<()> {
-    let force = request.force;
+    let skip = request.skip.clone();
     let mut host = mds.begin_maintenance(request).await.context("start the maintenance")?;
     let mut verdict = "";
-    if !force && host.chunkservers_up > 0 {
-        host = wait_until_idle(mds, host).await?;
+    if host.chunkservers_up > 0 {
+        host = wait_until_idle(context, mds, host, skip).await?;
         verdict = ", and may stop now";
-        if host.leaders > 0 || host.leads_mds {
-            context.out.warn("some leaders could not move, so its stop causes a short pause");
-        }
     }
     if host.attached_volumes > 0 {
         let volumes = counted(host.attached_volumes, "volume");
@@ -106,21 +104,32 @@ async fn start(
 
 /// Waits until the leaders have left, and checks again that the host may stop. A new MDS leader
 /// cannot say yes at once.
-async fn wait_until_idle(mds: &MdsClient, mut host: m::StorageHost) -> Result<m::StorageHost> {
+async fn wait_until_idle(
+    context: &Context,
+    mds: &MdsClient,
+    mut host: m::StorageHost,
+    skip: Vec<i32>,
+) -> Result<m::StorageHost> {
     let name = host.name.clone();
-    let leads = |host: &m::StorageHost| host.leaders + u32::from(host.leads_mds);
+    let stop = m::CheckStopRequest { hosts: vec![name.clone()], skip, ..Default::default() };
+    let nodes = mds.list_mds_nodes().await.context("list the MDS nodes")?.nodes;
+    let mds_can_move = nodes
+        .iter()
+        .any(|node| node.role() == m::MdsRole::Voter && !host.mds_nodes.contains(&node.id));
+    let leads = |host: &m::StorageHost| host.leaders + u32::from(host.leads_mds && mds_can_move);
     let mut deadline = now() + PATIENCE;
     loop {
         let is_late = now() >= deadline;
-        let mut may_stop = false;
+        // Set if the host may stop.
+        let mut warnings = None;
         if leads(&host) == 0 || is_late {
-            let stop = m::CheckStopRequest { hosts: vec![name.clone()], ..Default::default() };
-            let objections = mds.check_stop(stop).await.context("check the stop")?.objections;
-            may_stop = objections.is_empty();
-            if is_late && !may_stop {
-                let why = objections.join("; ");
+            let reply = mds.check_stop(stop.clone()).await.context("check the stop")?;
+            if reply.objections.is_empty() {
+                warnings = Some(reply.warnings);
+            } else if is_late || reply.is_final() {
                 return Err(fail::conflict(format!(
-                    "{name} is in maintenance, but do not stop it now: {why}; see: ogee status"
+                    "{name} is in maintenance, but do not stop it now: {}",
+                    reply.refusal()
                 )));
             }
         }
@@ -130,7 +139,11 @@ async fn wait_until_idle(mds: &MdsClient, mut host: m::StorageHost) -> Result<m:
                 "the maintenance of {name} has ended already; start it with a longer --for"
             )));
         }
-        if may_stop && (leads(&host) == 0 || is_late) {
+        if let Some(warnings) = warnings.filter(|_| leads(&host) == 0 || is_late) {
+            warnings.iter().for_each(|warning| context.out.warn(warning));
+            if leads(&host) > 0 {
+                context.out.warn("some leaders could not move, so its stop causes a short pause");
+            }
             return Ok(host);
         }
         if leads(&host) < leads(&before) {

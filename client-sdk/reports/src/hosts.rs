@@ -14,7 +14,7 @@ pub struct HostView {
     pub chunkservers_up: u32,
     pub chunkservers_out: u32,
     pub mds_nodes: Vec<u32>,
-    /// How many copysets it leads.
+    /// How many copysets it leads, among those that have a replica on another host.
     pub leaders: u32,
     pub leads_mds: bool,
     /// How many volumes the clients on this host have attached for writing.

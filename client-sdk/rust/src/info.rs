@@ -376,6 +376,9 @@ pub struct PoolInfo {
     /// Zones that may fail without stopping IO, once no copyset is changing. With two replicas,
     /// the MDS must survive the failure too.
     pub failures_survived: u32,
+    /// An admin has accepted that its one replica survives no failure. The status then does not
+    /// report that, and the pool does not prevent the maintenance of a host.
+    pub risk_accepted: bool,
     /// The size of its disks that are in use.
     pub capacity_bytes: u64,
     /// The free space on them.
@@ -408,6 +411,7 @@ impl PoolInfo {
             copysets: p.copysets,
             copysets_wanted: p.copysets_wanted,
             copysets_changing: p.copysets_changing,
+            risk_accepted: p.risk_accepted,
             chunkservers: p.chunkservers,
             zones: p.zones,
             failures_survived: if p.replicas == 2 { 1 } else { p.replicas.saturating_sub(1) / 2 },

@@ -3,7 +3,7 @@
 use super::Shared;
 use super::cluster::{DiskChange, DiskChanged};
 use super::input::{Body, Parted};
-use super::problem::MdsResult;
+use super::problem::{MdsResult, Problem, ProblemKind};
 use super::views::{Answer, Json, PageView};
 use ogee_proto::mds as m;
 use ogee_reports::hosts::HostView;
@@ -39,9 +39,10 @@ pub(super) async fn set_host_out(
 pub(super) struct NewMaintenance {
     /// It ends by itself so long from now.
     seconds: u64,
-    /// Begin even if guests would stall without this host.
+    /// The checks to override, although IO may then pause: `redundancy`, `replicas`, `mds`, `space`,
+    /// `clients` or `nvme`. All other checks still apply.
     #[serde(default)]
-    force: bool,
+    skip: Vec<String>,
 }
 
 /// Begins a host's maintenance, or sets its end anew. For admins.
@@ -55,10 +56,17 @@ pub(super) struct NewMaintenance {
 pub(super) async fn begin_maintenance(
     api: Shared,
     Parted(host): Parted<String>,
-    Body(NewMaintenance { seconds, force }): Body<NewMaintenance>,
+    Body(NewMaintenance { seconds, skip }): Body<NewMaintenance>,
 ) -> Answer<HostView> {
     let action = format!("start the maintenance of {host}");
-    let request = m::BeginMaintenanceRequest { host, seconds, force };
+    let check = |word: &String| {
+        m::StopCheck::parse(word).map(i32::from).ok_or_else(|| {
+            let all = Vec::from_iter(m::StopCheck::ALL.iter().map(|check| check.as_str()));
+            Problem::new(ProblemKind::InvalidArgument, format!("skip takes: {}", all.join(", ")))
+        })
+    };
+    let skip = skip.iter().map(check).collect::<Result<_, _>>()?;
+    let request = m::BeginMaintenanceRequest { host, seconds, skip };
     Ok(Json::ok(api.mds.begin_maintenance(request).await.context(&action)?.into()))
 }
 

@@ -56,6 +56,9 @@ pub(super) struct PoolChange {
     replicas: Option<u32>,
     /// Their number can only rise. With 0 it grows with the disks.
     copysets: Option<u32>,
+    /// Accepts that a pool of one replica survives no failure. The status then does not report
+    /// that, and its IO may pause for the maintenance of a host. More replicas reset it.
+    accept_risk: Option<bool>,
 }
 
 /// Changes a pool while guests run. It is done when `copysets_changing` is 0. For admins.
@@ -66,10 +69,11 @@ pub(super) struct PoolChange {
 pub(super) async fn set_pool(
     api: Shared,
     Parted(name): Parted<String>,
-    Body(PoolChange { replicas, copysets }): Body<PoolChange>,
+    Body(PoolChange { replicas, copysets, accept_risk }): Body<PoolChange>,
 ) -> Answer<PoolInfo> {
     let action = format!("change pool {name}");
-    let changed = api.mds.set_pool(m::SetPoolRequest { name, replicas, copysets }).await;
+    let changed =
+        api.mds.set_pool(m::SetPoolRequest { name, replicas, copysets, accept_risk }).await;
     Ok(Json::ok(look_up(&api, changed.context(&action)?.id).await?))
 }
 

@@ -17,6 +17,10 @@ use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// An admin has accepted that a pool survives no failure. Only pools of one replica have this row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcceptedRiskRow;
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PoolCommand {
     /// Creates a pool with these copysets.
@@ -27,6 +31,8 @@ pub enum PoolCommand {
     Grow { pool: PoolId, present: u32, copysets: Vec<Vec<ChunkserverId>> },
     /// Deletes a pool without volumes, and retires its replicas.
     Remove { name: String },
+    /// Accepts the risk of a pool with one replica, or withdraws that. Other pools ignore it.
+    AcceptRisk { name: String, is_accepted: bool },
 }
 
 pub fn run(tx: &mut Tx<'_>, command: &PoolCommand) -> Step {
@@ -49,10 +55,22 @@ pub fn run(tx: &mut Tx<'_>, command: &PoolCommand) -> Step {
             row.replicas = replicas.unwrap_or(row.replicas);
             row.copysets_wanted = copysets_wanted.unwrap_or(row.copysets_wanted);
             tx.put(&pool, &row);
+            if row.replicas > 1 {
+                tx.clear::<AcceptedRiskRow>(&pool)?;
+            }
             Ok(CommandOutcome::Done)
         }
         PoolCommand::Grow { pool, present, ref copysets } => grow(tx, pool, present, copysets),
         PoolCommand::Remove { ref name } => remove(tx, name),
+        PoolCommand::AcceptRisk { ref name, is_accepted } => {
+            let pool = namespace::pool(tx, name)?;
+            if is_accepted && tx.expect::<PoolRow>(&pool)?.replicas == 1 {
+                tx.put(&pool, &AcceptedRiskRow);
+            } else {
+                tx.clear::<AcceptedRiskRow>(&pool)?;
+            }
+            Ok(CommandOutcome::Done)
+        }
     }
 }
 
@@ -103,6 +121,7 @@ fn remove(tx: &mut Tx<'_>, name: &str) -> Step {
         tx.delete::<CopysetRow>(&id);
     }
     tx.delete::<PoolNameRow>(&name.to_owned());
+    tx.clear::<AcceptedRiskRow>(&pool)?;
     tx.delete::<PoolRow>(&pool);
     Ok(CommandOutcome::Done)
 }

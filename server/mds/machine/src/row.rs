@@ -37,6 +37,7 @@ use super::nvme::{ExportedRow, NvmeExportRow, NvmeGatewayRow};
 use super::origins::{AdopterRow, OriginRow};
 use super::peers::{PeerKeysRow, PeerRow};
 use super::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
+use super::pools::AcceptedRiskRow;
 use super::scrubs::ScrubOrderRow;
 use super::tenants::{FormerTenantRow, TenantRow};
 use crate::refusal::CommandRefusal;
@@ -186,6 +187,7 @@ tables! {
     NvmeExportRow = 220 "nvme exports" key NvmeExportId,
     ExportedRow = 221 "nvme exports by content" key (VolumeId, VolumeSnapshotId),
     NvmeGatewayRow = 222 "nvme gateways" key NvmeGatewayId,
+    AcceptedRiskRow = 223 "accepted risks of pools" key PoolId,
 }
 
 /// How far the log is applied. Written in the batch of every entry.

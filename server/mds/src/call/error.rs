@@ -129,8 +129,8 @@ pub(crate) enum CallError {
     NeedsMdsNode { node: u32, missing: Vec<u32> },
     #[error("no chunkserver found on {0}; see: ogee cluster hosts")]
     NoSuchHost(String),
-    #[error("do not stop {host} now: {}; see: ogee status", objections.join("; "))]
-    NeedsHost { host: String, objections: Vec<String> },
+    #[error("do not stop {host} now: {refusal}")]
+    NeedsHost { host: String, refusal: String },
     #[error(
         "it still runs; first stop it for good, on {host}: ogee setup --remove-disk MOUNT-POINT"
     )]

@@ -59,11 +59,12 @@ impl Hosts {
         let found = self.find(&r.host).await?;
         let known: Vec<String> =
             self.core.rows::<MaintenanceRow>()?.into_iter().map(|(host, _)| host).collect();
-        if !r.force && !known.contains(&r.host) {
-            let stop = mds::CheckStopRequest { hosts: vec![r.host.clone()], ..Default::default() };
-            let objections = self.health.check_stop(stop).await?.objections;
-            if !objections.is_empty() {
-                return Err(CallError::NeedsHost { host: r.host, objections });
+        if !known.contains(&r.host) {
+            let hosts = vec![r.host.clone()];
+            let stop = mds::CheckStopRequest { hosts, skip: r.skip, ..Default::default() };
+            let reply = self.health.check_stop(stop).await?;
+            if !reply.objections.is_empty() {
+                return Err(CallError::NeedsHost { host: r.host, refusal: reply.refusal() });
             }
         }
         let begin = MaintenanceCommand::Begin { host: r.host, seconds, known };

@@ -25,6 +25,7 @@ use ogee_mds_machine::events::{
 };
 use ogee_mds_machine::maintenance::MaintenanceRow;
 use ogee_mds_machine::pool_moves::MoveTargetRow;
+use ogee_mds_machine::pools::AcceptedRiskRow;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{
     ChunkserverRow, ClusterRow, LostChunkserverRow, LostCopysetRow, OutReason, OutRow, OutdatedRow,
@@ -34,8 +35,8 @@ use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, access, info, namespace, salvage, snapshots};
 use ogee_mds_planners::health::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
-    Presence, ProblemKind, ReplicaState, UnreadableData, describe_unreadable, unreadable,
-    worst_severity,
+    Objection, Presence, ProblemKind, ReplicaState, UnreadableData, describe_unreadable,
+    unreadable, verdict, worst_severity,
 };
 use ogee_mds_planners::rebuild::ClusterScene;
 use ogee_proto::access::Principal;
@@ -202,6 +203,7 @@ impl ClusterHealth {
             let disk = DiskFacts {
                 host: row.host,
                 zone: row.zone,
+                pool: row.pool,
                 is_out: known.out,
                 is_lost: self.core.row::<LostChunkserverRow>(&id)?.is_some(),
                 is_nearly_full: known.up && known.room.is_some_and(|room| room.is_nearly_full()),
@@ -211,6 +213,8 @@ impl ClusterHealth {
         }
         let pools: BTreeMap<_, _> = self.core.rows::<PoolRow>()?.into_iter().collect();
         let salvages: HashMap<_, _> = self.core.rows::<SalvageRow>()?.into_iter().collect();
+        let accepted: BTreeMap<_, _> = self.core.rows::<AcceptedRiskRow>()?.into_iter().collect();
+        let volume_bytes = self.core.shared.volume_totals(|totals| totals.bytes.clone());
         let mut copysets = vec![];
         for (id, row) in &scene.copysets {
             let Some(pool) = pools.get(&row.pool) else { continue };
@@ -221,6 +225,9 @@ impl ClusterHealth {
                 is_new: !self.live.has_applied(*id).unwrap_or(is_created),
                 failover: self.core.row(id)?,
                 is_being_salvaged: salvages.contains_key(id),
+                is_unused: pool.replicas == 1
+                    && volume_bytes.get(&row.pool).is_none_or(|n| *n == 0),
+                is_risk_accepted: accepted.contains_key(&row.pool),
                 pool: pool.name.clone(),
                 wanted: pool.replicas as usize,
                 members: row.replicas.clone(),
@@ -447,6 +454,8 @@ impl ClusterHealth {
         let copysets =
             |test: fn(&CopysetHealth) -> bool| count_of(health.iter().filter(|h| test(h)).count());
         let replicas = health.iter().filter(|h| h.is_serving).flat_map(|h| &h.replicas);
+        let used = facts.copysets.iter().zip(&health).filter(|(copyset, _)| !copyset.is_unused);
+        let stopped = used.filter(|(_, health)| health.state == CopysetState::Stopped);
         let rooms = || scene.chunkservers.values().filter(|c| !c.out).filter_map(|c| c.room);
         let encrypted =
             scene.chunkservers.keys().filter(|id| self.live.encrypted(**id) == Some(true));
@@ -477,7 +486,7 @@ impl ClusterHealth {
             copysets: count_of(health.len()),
             copysets_with_leader: copysets(|h| h.is_serving),
             copysets_degraded: copysets(|h| h.lacks_replicas),
-            copysets_stopped: copysets(|h| h.state == CopysetState::Stopped),
+            copysets_stopped: count_of(stopped.count()),
             copysets_at_risk: copysets(|h| h.is_at_risk),
             replicas_stuck: count_of(replicas.filter(|r| **r == ReplicaState::Stuck).count()),
             chunkservers: count_of(scene.chunkservers.len()),
@@ -497,17 +506,19 @@ impl ClusterHealth {
     }
 
     pub(crate) async fn check_stop(&self, r: mds::CheckStopRequest) -> Result<mds::CheckStopReply> {
-        let mut objections = self.objections(&r).await?;
-        if objections.is_empty() {
+        let skip = Vec::from_iter(r.skip());
+        let mut reply = verdict(self.objections(&r).await?, &skip);
+        let skips_all = mds::StopCheck::ALL.iter().all(|check| skip.contains(check));
+        if reply.objections.is_empty() && !skips_all {
             // A client does not notice a broken link to a follower by itself.
             self.memory.probe_round.store(rng::nonzero_u64(), Ordering::Relaxed);
             tokio::time::sleep(OBSERVATION).await;
-            objections = self.objections(&r).await?;
+            reply = verdict(self.objections(&r).await?, &skip);
         }
-        Ok(mds::CheckStopReply { objections })
+        Ok(reply)
     }
 
-    async fn objections(&self, r: &mds::CheckStopRequest) -> Result<Vec<String>> {
+    async fn objections(&self, r: &mds::CheckStopRequest) -> Result<Vec<Objection>> {
         let chunkservers: BTreeSet<_> = r.chunkservers.iter().copied().map(ChunkserverId).collect();
         let nodes: BTreeSet<u32> = r.mds_nodes.iter().copied().collect();
         let hosts = Vec::from_iter(BTreeSet::from_iter(r.hosts.iter().cloned()));
@@ -537,11 +548,12 @@ impl ClusterHealth {
             let disks = self.core.rows::<ChunkserverRow>()?;
             let disks = disks.iter().filter(|(_, row)| stopped.contains(&&row.host));
             let ips = Vec::from_iter(disks.filter_map(|(_, row)| ip_of(&row.addr)));
-            objections.extend(self.nvme_owners.objection(|gateway| {
+            let lost_paths = self.nvme_owners.objection(|gateway| {
                 let holder = gateway.principal.as_ref().map(|who| &who.name);
                 stopped.iter().any(|host| **host == gateway.name || Some(*host) == holder)
                     || ip_of(&gateway.addr).is_some_and(|ip| ips.contains(&ip))
-            }));
+            });
+            objections.extend(lost_paths.map(|text| Objection::new(mds::StopCheck::Nvme, text)));
         }
         Ok(objections)
     }

@@ -10,7 +10,7 @@ use crate::core::{Core, RequestId};
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::rng;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::pools::PoolCommand;
+use ogee_mds_machine::pools::{AcceptedRiskRow, PoolCommand};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{CopysetRow, OutRow, PoolNameRow, PoolRow};
 use ogee_mds_machine::{namespace, topology};
@@ -59,27 +59,39 @@ impl Pools {
     ) -> Result<mds::Pool> {
         let name = names::name("pool", &r.name)?;
         self.core.lead().await?;
-        if self.core.answered(id)?.is_some() {
-            return self.pool(name);
+        if self.core.answered(id)?.is_none() {
+            self.set_shape(id, &name, &r).await?;
         }
+        // A retry repeats this, because the call may have ended between the two commands.
+        if let Some(is_accepted) = r.accept_risk {
+            let command = PoolCommand::AcceptRisk { name: name.clone(), is_accepted };
+            self.core.propose(Command::Pool(command)).await?;
+        }
+        self.pool(name)
+    }
+
+    /// Checks the whole request, and sets the numbers of replicas and copysets.
+    async fn set_shape(&self, id: RequestId, name: &str, r: &mds::SetPoolRequest) -> Result<()> {
         let (pool, row) = self.core.read(|tx| {
-            let pool = namespace::pool(tx, &name)?;
+            let pool = namespace::pool(tx, name)?;
             Ok((pool, tx.expect::<PoolRow>(&pool)?))
         })?;
         let replicas = r.replicas.unwrap_or(row.replicas);
+        let wanted = "only a pool with one replica has a risk to accept";
+        names::require(replicas == 1 || !r.accept_risk(), "option", wanted)?;
         if !(1..=row.replicas).contains(&replicas) || r.copysets > Some(row.copysets) {
             // A new pool of this shape must be possible.
             let copysets = r.copysets.unwrap_or(row.copysets_wanted).max(row.copysets);
-            self.plan_pool(&name, replicas, copysets)?;
+            self.plan_pool(name, replicas, copysets)?;
             self.check_room_for_replicas(pool, replicas)?;
         }
         let command = PoolCommand::Set {
-            name: name.clone(),
+            name: name.to_owned(),
             replicas: r.replicas,
             copysets_wanted: r.copysets,
         };
         self.core.propose_once(id, Command::Pool(command)).await?;
-        self.pool(name)
+        Ok(())
     }
 
     pub(crate) async fn remove_pool(
@@ -159,6 +171,7 @@ impl Pools {
                     zones: count_of(zones.len()),
                     copysets_wanted: row.copysets_wanted,
                     copysets_changing: count_of(changing),
+                    risk_accepted: tx.has::<AcceptedRiskRow>(&id)?,
                 });
             }
             Ok(pools)

@@ -360,7 +360,7 @@ async fn neither_lies_nor_silence_of_a_tenants_host_change_the_verdicts_of_other
         assert_eq!(problem_kinds(&s, "admin:ann").await, noted);
         assert_eq!(problem_kinds(&s, "viewer:x@foreign").await, before);
         assert!(problem_kinds(&s, BOB).await.contains(&own));
-        assert_eq!(objections(), [""; 0]);
+        assert_eq!(objections(), []);
         tokio::time::advance(Duration::from_mins(1)).await;
     }
     s.report_client(from("host:x", m::ClientReport { client: 8, ..lies })).await.unwrap();

@@ -436,7 +436,7 @@ fn a_new_chunkserver_gets_its_share_when_the_operator_lets_it() {
 }
 
 async fn maintain(c: &Client, n: u32, seconds: u64) -> Result<(), tonic::Status> {
-    let request = m::BeginMaintenanceRequest { host: format!("h{n}"), seconds, force: false };
+    let request = m::BeginMaintenanceRequest { host: format!("h{n}"), seconds, skip: vec![] };
     c.clone().begin_maintenance(request).await.map(drop)
 }
 

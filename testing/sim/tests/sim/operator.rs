@@ -397,14 +397,18 @@ impl Operator {
         let mds = self.cluster.mds();
         let hosts = mds.list_hosts().await.map(|list| list.hosts).unwrap_or_default();
         if let Some(host) = hosts.into_iter().find(|it| it.chunkservers.contains(&chunkserver)) {
-            let request = m::BeginMaintenanceRequest { host: host.name, seconds: 5, force: true };
+            let skip = m::StopCheck::ALL.iter().copied().map(i32::from).collect();
+            let request = m::BeginMaintenanceRequest { host: host.name, seconds: 5, skip };
             self.tasks.note(&mds.begin_maintenance(request).await);
         }
     }
 
     async fn set_replicas(&self, count: u32) {
-        let request =
-            m::SetPoolRequest { name: "default".into(), replicas: Some(count), copysets: None };
+        let request = m::SetPoolRequest {
+            name: "default".into(),
+            replicas: Some(count),
+            ..Default::default()
+        };
         loop {
             match self.cluster.mds().set_pool(request.clone()).await {
                 Ok(pool) if pool.copysets_changing == 0 => return,

@@ -86,9 +86,9 @@ async fn answer_questions(mds: &MdsClient, seen: &Observations) -> Result<()> {
         let Some(machine) = seen.lock().question.take() else { continue };
         let disk = disks.iter().find(|disk| operator::host_of(&disk.addr) == Some(DISKS[machine]));
         let request = m::CheckStopRequest {
-            hosts: vec![],
             chunkservers: vec![disk.context("an unknown disk")?.id],
             mds_nodes: vec![NODES[machine].into()],
+            ..Default::default()
         };
         let may_stop = mds.check_stop(request).await.is_ok_and(|reply| reply.objections.is_empty());
         seen.lock().may_stop = Some(may_stop);

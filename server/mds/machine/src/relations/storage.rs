@@ -126,6 +126,7 @@ pub(super) fn replicas(rows: &Rows<'_>) -> Checked {
     rows.belong_to::<OutRow, ChunkserverRow>()?;
     rows.belong_to::<MoveRow, CopysetRow>()?;
     rows.belong_to::<FailoverRow, CopysetRow>()?;
+    rows.belong_to::<crate::pools::AcceptedRiskRow, crate::row::PoolRow>()?;
     rows.belong_to::<SalvageRow, CopysetRow>()?;
     // A metadata recovery takes the members from replicas that may be behind, and those members
     // may be on chunkservers that the copy does not know.

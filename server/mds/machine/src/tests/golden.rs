@@ -278,6 +278,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&"h".to_owned(), &MaintenanceRow { until_unix_ms: 1000 });
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(&(), &MetricsRow(true));
+    l.row(&PoolId(1), &crate::pools::AcceptedRiskRow);
     let (peer, keys) = super::peers::golden_rows();
     l.row(&ogee_common::id::PeerId(300), &peer);
     l.row(&ogee_common::id::PeerId(300), &keys);
@@ -550,6 +551,7 @@ fn commands() -> Vec<Command> {
         }),
         Command::Pool(PoolCommand::Grow { pool: PoolId(1), present: 2, copysets: vec![] }),
         Command::Pool(PoolCommand::Remove { name: "p".into() }),
+        Command::Pool(PoolCommand::AcceptRisk { name: "p".into(), is_accepted: true }),
         Command::StartRemoval { copyset: CopysetId(1), conf_epoch: 2, removed: ReplicaId(3) },
         Command::FinishRemoval { copyset: CopysetId(1), conf_epoch: 2, removed: ReplicaId(3) },
         Command::CreateGroup { parts },

@@ -2,9 +2,11 @@
 //!
 //! A host is the chunkservers with one host name, and the MDS nodes at their IP addresses.
 
-use super::{DaemonFacts, DiskFacts, HealthFacts, Presence, Problem, ProblemKind};
+use super::{
+    CopysetFacts, DaemonFacts, DiskFacts, HealthFacts, Objection, Presence, Problem, ProblemKind,
+};
 use ogee_common::id::ChunkserverId;
-use ogee_proto::mds::StorageHost;
+use ogee_proto::mds::{StopCheck, StorageHost};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -49,6 +51,14 @@ impl HealthFacts {
             |disk: &DiskFacts| disk.daemon.presence != Presence::Silent && disk.error.is_empty();
         let nodes = self.mds.nodes.iter().filter(|(_, node)| is_here(node));
         let clients = self.clients.iter().filter(|c| c.description.split(' ').next() == Some(name));
+        // A leader without a replica on another host cannot move, so nobody should wait for it.
+        let can_hand_over = |copyset: &&CopysetFacts| {
+            chunkservers.contains(&copyset.leader.0)
+                && copyset
+                    .members
+                    .iter()
+                    .any(|member| !chunkservers.contains(&member.chunkserver.0))
+        };
         StorageHost {
             name: name.to_owned(),
             zones: zones.into_iter().cloned().collect(),
@@ -56,7 +66,7 @@ impl HealthFacts {
             chunkservers_up: count(disks.iter().filter(|disk| is_up(disk))),
             chunkservers_out: count(disks.iter().filter(|disk| disk.is_out)),
             mds_nodes: nodes.map(|(id, _)| *id).collect(),
-            leaders: count(self.copysets.iter().filter(|c| chunkservers.contains(&c.leader.0))),
+            leaders: count(self.copysets.iter().filter(can_hand_over)),
             leads_mds: false,
             attached_volumes: count(clients.flat_map(|client| &client.volumes)),
             maintenance_seconds_left: self.maintenance.get(name).map(Duration::as_secs),
@@ -98,7 +108,7 @@ impl HealthFacts {
         mut chunkservers: BTreeSet<ChunkserverId>,
         mut nodes: BTreeSet<u32>,
         hosts: &[String],
-    ) -> Vec<String> {
+    ) -> Vec<Objection> {
         for host in hosts.iter().map(|name| self.storage_host(name)) {
             chunkservers.extend(host.chunkservers.into_iter().map(ChunkserverId));
             nodes.extend(host.mds_nodes);
@@ -116,13 +126,18 @@ impl HealthFacts {
         {
             let text = "an MDS node that must not stop may be on that host (see ogee mds ls, and \
                         ask ok-to-stop with chunkserver ids and --mds-node)";
-            objections.push(text.into());
+            let check =
+                if self.mds.nodes.len() < 3 { StopCheck::Redundancy } else { StopCheck::Mds };
+            objections.push(Objection::new(check, text));
         }
-        if !objections.is_empty() {
+        // This only explains an objection, so it is skipped together with that one.
+        let lacking = [Some(StopCheck::Replicas), Some(StopCheck::Mds)];
+        if let Some(check) = objections.iter().map(|it| it.check).find(|it| lacking.contains(it)) {
             let others = self.maintenance.keys().filter(|name| !hosts.contains(name));
-            objections.extend(
-                others.map(|name| format!("{name} is in maintenance, and counts as stopped")),
-            );
+            objections.extend(others.map(|name| Objection {
+                check,
+                text: format!("{name} is in maintenance, and counts as stopped"),
+            }));
         }
         objections
     }

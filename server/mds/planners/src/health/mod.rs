@@ -28,7 +28,7 @@ mod unreadable;
 
 pub use self::copysets::CopysetHealth;
 pub use self::problems::{Problem, ProblemKind, worst_severity};
-pub use self::stop::{OBSERVATION, SILENCE_MAX};
+pub use self::stop::{OBSERVATION, Objection, SILENCE_MAX, verdict};
 pub use self::unreadable::{UnreadableData, describe_unreadable, unreadable};
 pub use ogee_proto::mds::{CopysetState, ReplicaState};
 
@@ -107,6 +107,7 @@ pub struct DiskFacts {
     pub daemon: DaemonFacts,
     pub host: String,
     pub zone: String,
+    pub pool: String,
     /// Empty if the disk works.
     pub error: String,
     pub is_out: bool,
@@ -163,6 +164,11 @@ pub struct CopysetFacts {
     /// It has gone back in time, and refuses clients until it has caught up with the metadata.
     pub is_being_salvaged: bool,
     pub failover: Option<FailoverRow>,
+    /// Its pool has one replica and no volumes, so nobody is affected when it stops. An empty pool
+    /// with more replicas still counts, because it promises to be ready for volumes after a failure.
+    pub is_unused: bool,
+    /// Its pool has one replica, and an admin has accepted that.
+    pub is_risk_accepted: bool,
 }
 
 impl CopysetFacts {

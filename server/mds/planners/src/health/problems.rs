@@ -312,6 +312,7 @@ impl HealthFacts {
         let mut check = |kind: ProblemKind, what: &str, test: fn(&CopysetHealth) -> bool| {
             // A single copy has a problem of its own.
             let all = self.copysets.iter().zip(health);
+            let all = all.filter(|(c, h)| !(c.is_unused && h.state == CopysetState::Stopped));
             let count =
                 all.filter(|(c, h)| test(h) && super::pairs::single_copy(c, h).is_none()).count();
             if count > 0 {
@@ -396,7 +397,9 @@ impl HealthFacts {
         let mut domains: BTreeMap<String, usize> = BTreeMap::new();
         for copyset in &self.copysets {
             if copyset.wanted < 2 {
-                thin_pools.insert(&copyset.pool);
+                if !copyset.is_unused && !copyset.is_risk_accepted {
+                    thin_pools.insert(&copyset.pool);
+                }
             } else if let Some(host) = self.vital_domain(copyset, |disk| &disk.host) {
                 *domains.entry(format!("host {host}")).or_default() += 1;
             } else if let Some(zone) = self.vital_domain(copyset, |disk| &disk.zone) {
@@ -418,10 +421,15 @@ impl HealthFacts {
             found.push(ProblemKind::NoCopysets.about(pool, text));
         }
         for pool in thin_pools {
-            let text = format!(
-                "pool {pool} has 1 replica and survives no failure (ogee pool set {pool} \
-                 --replicas 3)"
-            );
+            let disks = self.disks.values().filter(|disk| disk.pool == *pool && !disk.is_out);
+            let accept = format!("ogee pool set {pool} --accept-risk");
+            let advice = match BTreeSet::from_iter(disks.map(|disk| &disk.zone)).len().min(3) {
+                0 | 1 => format!("add disks in other zones, or accept that: {accept}"),
+                zones => {
+                    format!("ogee pool set {pool} --replicas {zones}, or accept that: {accept}")
+                }
+            };
+            let text = format!("pool {pool} has 1 replica and survives no failure ({advice})");
             found.push(ProblemKind::TooFewReplicas.about(pool, text));
         }
         for (domain, count) in domains {

@@ -4,12 +4,17 @@
 //! is steady, current and connected, and that every client can reach. Guests that wait already, or
 //! whose state is unknown, make it no. So a script that restarts one host after the other waits
 //! long enough. One of two replicas may stop if the MDS will be there to fail over to the other.
+//!
+//! Each objection belongs to one [`StopCheck`], so that an operator can override it and keep the rest.
 
 use super::problems::listed;
-use super::{ClientFacts, DaemonFacts, HealthFacts, ReplicaState, is_majority, misses};
+use super::{
+    ClientFacts, CopysetFacts, DaemonFacts, HealthFacts, ReplicaState, is_majority, misses,
+};
 use ogee_common::id::ChunkserverId;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::row::ReplicaRow;
+use ogee_proto::mds::{CheckStopReply, StopCheck};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -25,20 +30,69 @@ fn is_dependable(daemon: &DaemonFacts) -> bool {
     daemon.reports() && !daemon.in_maintenance && daemon.is_steady && daemon.silent <= SILENCE_MAX
 }
 
+/// One reason not to stop some daemons.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Objection {
+    /// The check that has failed. `None` if an admin has accepted the risk, so it is only a warning.
+    pub check: Option<StopCheck>,
+    /// For people.
+    pub text: String,
+}
+
+impl Objection {
+    pub fn new(check: StopCheck, text: impl Into<String>) -> Self {
+        Self { check: Some(check), text: text.into() }
+    }
+}
+
+/// The answer to a caller who skips some checks. All other checks still apply.
+pub fn verdict(objections: Vec<Objection>, skip: &[StopCheck]) -> CheckStopReply {
+    let mut reply = CheckStopReply::default();
+    let mut failed = BTreeSet::new();
+    for Objection { check, text } in objections {
+        match check.filter(|check| !skip.contains(check)) {
+            Some(check) => {
+                failed.insert(i32::from(check));
+                reply.objections.push(text);
+            }
+            None => reply.warnings.push(text),
+        }
+    }
+    CheckStopReply { failed: failed.into_iter().collect(), ..reply }
+}
+
+fn objection_of_single_replica(copyset: &CopysetFacts) -> Objection {
+    let pool = &copyset.pool;
+    let text = format!("pool {pool} has only one replica, so its IO would pause");
+    if copyset.is_risk_accepted {
+        return Objection { check: None, text };
+    }
+    let text = format!("{text} (to always allow that: ogee pool set {pool} --accept-risk)");
+    Objection::new(StopCheck::Redundancy, text)
+}
+
 impl HealthFacts {
-    /// The reasons not to stop these chunkservers and MDS nodes, for people. Empty means yes.
+    /// The reasons not to stop these chunkservers and MDS nodes. See [`verdict`].
     pub fn objections(
         &self,
         chunkservers: &BTreeSet<ChunkserverId>,
         nodes: &BTreeSet<u32>,
-    ) -> Vec<String> {
-        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    ) -> Vec<Objection> {
         let flaw_of_mds = |voters: &BTreeSet<u32>| {
             let left = voters.difference(nodes).filter(|node| self.mds.caught_up.contains(node));
             self.flaw_of(left.filter_map(|node| self.mds.nodes.get(node)), voters.len())
         };
         let keeps_mds = self.mds.quorums.iter().all(|voters| flaw_of_mds(voters).is_none());
-        for copyset in &self.copysets {
+        let touched = || self.mds.quorums.iter().filter(|voters| !voters.is_disjoint(nodes));
+        let other_nodes = self.mds.nodes.keys().filter(|node| !nodes.contains(node)).count();
+        let lacks_nodes = !keeps_mds
+            && touched().next().is_some()
+            && !is_majority(other_nodes, self.mds.nodes.len());
+
+        let mut single_replicas = BTreeSet::new();
+        let mut counts: BTreeMap<(StopCheck, String), usize> = BTreeMap::new();
+        let used = || self.copysets.iter().filter(|copyset| !copyset.is_unused);
+        for copyset in used() {
             let state = |member: &ReplicaRow| self.replica_state(copyset, member);
             let is_stopped = |member: &ReplicaRow| chunkservers.contains(&member.chunkserver);
             let is_current = |member: &ReplicaRow| {
@@ -48,30 +102,49 @@ impl HealthFacts {
             };
             let check = |members: &Vec<ReplicaRow>| {
                 members.iter().find(|member| is_stopped(member))?;
-                let left = members.iter().filter(|m| !is_stopped(m) && is_current(m));
-                let left = left.filter_map(|member| Some(&self.disk_of(member)?.daemon));
+                let others = members.iter().filter(|member| !is_stopped(member));
                 if copyset.sole().is_some_and(is_stopped) {
-                    return Some("lose their only current copy".into());
+                    return Some((StopCheck::Replicas, "lose their only current copy".into()));
                 }
                 let is_pair = copyset.next_members.is_none() && copyset.can_fail_over();
                 // A replica that is catching up may become a voter just before it stops.
-                let one_is_enough = keeps_mds && (is_pair || copyset.sole().is_some());
-                self.flaw_of(left, if one_is_enough { 1 } else { members.len() })
+                let may_go_alone = is_pair || copyset.sole().is_some();
+                let size = |has_mds| if has_mds && may_go_alone { 1 } else { members.len() };
+                let is_complete = copyset.next_members.is_none() && members.len() == copyset.wanted;
+                if is_complete && !is_majority(others.clone().count(), size(!lacks_nodes)) {
+                    return Some((StopCheck::Redundancy, "have too few replicas left".into()));
+                }
+                let left = others.filter(|member| is_current(member));
+                let left = left.filter_map(|member| Some(&self.disk_of(member)?.daemon));
+                Some((StopCheck::Replicas, self.flaw_of(left, size(keeps_mds))?))
             };
-            if let Some(flaw) =
-                check(&copyset.members).or_else(|| check(copyset.next_members.as_ref()?))
-            {
-                *counts.entry(flaw).or_default() += 1;
+            match check(&copyset.members).or_else(|| check(copyset.next_members.as_ref()?)) {
+                Some(_) if copyset.wanted == 1 => {
+                    single_replicas.insert(objection_of_single_replica(copyset));
+                }
+                Some(flaw) => *counts.entry(flaw).or_default() += 1,
+                None => {}
             }
         }
+
         let all = self.copysets.len();
-        let describe = |(flaw, count)| format!("{count} of {all} copysets would {flaw}");
-        let mut objections: Vec<String> = counts.into_iter().map(describe).collect();
-        let mut touched = self.mds.quorums.iter().filter(|voters| !voters.is_disjoint(nodes));
-        let flaw = touched.find_map(flaw_of_mds);
-        objections.extend(flaw.map(|flaw| format!("the MDS would {flaw}")));
-        if self.copysets.iter().any(|copyset| self.is_full(copyset)) {
-            objections.push("a disk is full, so writes of new data wait".into());
+        let mut objections = Vec::from_iter(single_replicas);
+        objections.extend(counts.into_iter().map(|((check, flaw), count)| {
+            Objection::new(check, format!("{count} of {all} copysets would {flaw}"))
+        }));
+        if lacks_nodes {
+            objections.push(Objection::new(
+                StopCheck::Redundancy,
+                "the MDS would have too few nodes left",
+            ));
+        } else if let Some(flaw) = touched().find_map(flaw_of_mds) {
+            objections.push(Objection::new(StopCheck::Mds, format!("the MDS would {flaw}")));
+        }
+        if used().any(|copyset| self.is_full(copyset)) {
+            objections.push(Objection::new(
+                StopCheck::Space,
+                "a disk is full, so writes of new data wait",
+            ));
         }
         objections.extend(self.objection_of("IO waits already at", |c| !c.waiting.is_empty()));
         let is_unheard = |client: &ClientFacts| !client.volumes.is_empty() && !client.is_steady;
@@ -79,11 +152,11 @@ impl HealthFacts {
         objections
     }
 
-    fn objection_of(&self, what: &str, test: fn(&ClientFacts) -> bool) -> Option<String> {
+    fn objection_of(&self, what: &str, test: fn(&ClientFacts) -> bool) -> Option<Objection> {
         let mut clients = self.clients.iter().filter(|client| test(client)).peekable();
         clients.peek()?;
         let names = listed(clients.map(|client| format!("client \"{}\"", client.description)));
-        Some(format!("{what} {names}"))
+        Some(Objection::new(StopCheck::Clients, format!("{what} {names}")))
     }
 
     /// Why these members of a group of `size` could not serve on their own.

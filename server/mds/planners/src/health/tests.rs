@@ -2,6 +2,7 @@
 
 use super::*;
 use ogee_mds_machine::events::Severity;
+use ogee_proto::mds::StopCheck;
 
 fn daemon(addr: String) -> DaemonFacts {
     DaemonFacts { addr, presence: Presence::Reporting, is_steady: true, ..Default::default() }
@@ -315,6 +316,80 @@ fn what_one_failure_would_stop_is_never_ok() {
     assert_eq!(facts.may_stop(), [2, 3]);
 }
 
+/// Adds the pool `scratch`, whose only replica is on chunkserver 1.
+fn with_scratch_pool() -> HealthFacts {
+    let mut facts = healthy();
+    let replica = ReplicaId(9);
+    let serving = ReplicaFacts { has_quorum: true, ..Default::default() };
+    facts.disk(1).replicas.insert(replica, serving);
+    facts.copysets.push(CopysetFacts {
+        pool: "scratch".into(),
+        wanted: 1,
+        members: vec![ReplicaRow { replica, ..member(1) }],
+        leader: ChunkserverId(1),
+        ..Default::default()
+    });
+    facts
+}
+
+/// The checks that refuse a stop of chunkserver 1 and MDS node 1.
+fn failed_checks(facts: &HealthFacts, skip: &[StopCheck]) -> Vec<StopCheck> {
+    let objections = facts.objections(&[ChunkserverId(1)].into(), &[1].into());
+    verdict(objections, skip).failed().collect()
+}
+
+#[test]
+fn a_pool_of_one_replica_counts_only_with_volumes_and_until_its_risk_is_accepted() {
+    let mut facts = with_scratch_pool();
+    facts.assert_says(Severity::AtRisk, "ogee pool set scratch --accept-risk");
+    assert_eq!(failed_checks(&facts, &[]), [StopCheck::Redundancy]);
+    assert_eq!(facts.storage_host("h1").leaders, 1, "the other leader cannot move");
+    for (is_unused, is_risk_accepted) in [(true, false), (false, true)] {
+        let mut facts = facts.clone();
+        facts.copysets[1] =
+            CopysetFacts { is_unused, is_risk_accepted, ..facts.copysets[1].clone() };
+        assert_eq!(facts.problems(&facts.copyset_health()), []);
+        let reply = verdict(facts.objections(&[ChunkserverId(1)].into(), &[].into()), &[]);
+        assert_eq!((reply.objections.len(), reply.warnings.len()), (0, usize::from(!is_unused)));
+    }
+
+    facts.silence(1);
+    facts.clients[0].broken_links = vec![link_to(1)];
+    facts.assert_says(Severity::Stalled, "1 of 2 copysets have no leader");
+    facts.copysets[1].is_unused = true;
+    facts.assert_says(Severity::AtRisk, "down or cut off");
+}
+
+#[test]
+fn skipping_one_check_leaves_the_others() {
+    use StopCheck::{Clients, Mds, Redundancy, Replicas};
+    let mut facts = with_scratch_pool();
+    assert_eq!(failed_checks(&facts, &[Redundancy]), []);
+    facts.disk(2).daemon.in_maintenance = true;
+    assert_eq!(failed_checks(&facts, &[Redundancy]), [Replicas]);
+    facts.mds.nodes.get_mut(&2).unwrap().in_maintenance = true;
+    facts.clients[0].is_steady = false;
+    assert_eq!(failed_checks(&facts, &[Redundancy, Replicas]), [Mds, Clients]);
+}
+
+#[test]
+fn only_an_objection_that_cannot_pass_is_about_redundancy() {
+    let mut one_node = healthy();
+    one_node.mds.nodes.retain(|id, _| *id == 1);
+    one_node.mds.quorums = vec![[1].into()];
+    assert_eq!(failed_checks(&one_node, &[]), [StopCheck::Redundancy]);
+
+    let mut growing = healthy();
+    growing.copysets[0].members.truncate(1);
+    assert_eq!(failed_checks(&growing, &[]), [StopCheck::Replicas]);
+
+    let mut arbiter_down = two_hosts();
+    arbiter_down.mds.nodes.get_mut(&3).unwrap().presence = Presence::Silent;
+    assert_eq!(failed_checks(&arbiter_down, &[]), [StopCheck::Replicas, StopCheck::Mds]);
+    let no_arbiter = HealthFacts { mds: one_node.mds, ..two_hosts() };
+    assert_eq!(failed_checks(&no_arbiter, &[]), [StopCheck::Redundancy]);
+}
+
 /// Two storage hosts, and MDS node 3 as their arbiter.
 fn two_hosts() -> HealthFacts {
     let mut facts = healthy();
@@ -336,7 +411,7 @@ fn two_hosts_are_healthy_only_with_an_arbiter_on_a_third() {
     let mut facts = two_hosts();
     assert_eq!(facts.problems(&facts.copyset_health()), []);
     assert!(may_stop(&facts, "h1") && may_stop(&facts, "h2"));
-    assert_ne!(facts.objections(&[1, 2].map(ChunkserverId).into(), &[].into()), [""; 0]);
+    assert_ne!(facts.objections(&[1, 2].map(ChunkserverId).into(), &[].into()), []);
 
     facts.mds.nodes.get_mut(&3).unwrap().presence = Presence::Silent;
     facts.assert_says(Severity::AtRisk, "no arbiter: guests of pool default may wait");

@@ -494,6 +494,7 @@ fn members(
         let name = &wanted.name;
         found.changes.push(format!("pool {name}: it has {replicas} replicas now, as {id} has"));
         tx.put(&pool, &PoolRow { replicas, ..wanted });
+        tx.clear::<pools::AcceptedRiskRow>(&pool)?;
     }
     for gone in old.replicas.iter().filter(|r| !voters.contains_key(&r.replica)) {
         // The committed membership lacks this replica, which proves that it was replaced.

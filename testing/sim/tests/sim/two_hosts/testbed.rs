@@ -311,7 +311,7 @@ impl Testbed {
         self.note("replicas", &count);
         self.operate(0, "change the pool", async move |cluster| {
             let name = "default".into();
-            let request = m::SetPoolRequest { name, replicas: Some(count), copysets: None };
+            let request = m::SetPoolRequest { name, replicas: Some(count), ..Default::default() };
             Ok(cluster.mds().set_pool(request).await.map(drop)?)
         })
     }

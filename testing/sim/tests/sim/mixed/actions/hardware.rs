@@ -17,7 +17,7 @@ const CATCH_UP: Duration = Duration::from_secs(4);
 
 async fn set_pool(op: &Operator, site: usize, replicas: usize) -> Result<Option<m::Pool>> {
     let (mds, replicas) = (op.mds(site), Some(u32::try_from(replicas)?));
-    let request = m::SetPoolRequest { name: DEFAULT_POOL.into(), replicas, copysets: None };
+    let request = m::SetPoolRequest { name: DEFAULT_POOL.into(), replicas, ..Default::default() };
     op.control.log(format_args!("{request:?} at site {site}"));
     unless_in_use(op, at_last(|| mds.set_pool(request.clone())).await)
 }
