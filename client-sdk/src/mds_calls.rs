@@ -327,6 +327,9 @@ rpcs! {
     /// Puts a host into maintenance, which takes six seconds, or sets a new end.
     /// Errors: `not-found`, `invalid-argument`, `in-use` if guests need the host.
     pub begin_maintenance(m::BeginMaintenanceRequest) -> m::StorageHost;
+    /// Prepares all hosts for a shutdown, and lists them. Errors: `invalid-argument`, and `in-use`
+    /// if volumes are attached or a pool of two replicas has only one current copy.
+    pub begin_shutdown(m::BeginShutdownRequest) -> m::HostList;
     /// Whether guests and the MDS would go on without some daemons. A yes takes six seconds.
     pub check_stop(m::CheckStopRequest) -> m::CheckStopReply;
     /// Watches the IO of a volume at its client and at the chunkservers for a few seconds.

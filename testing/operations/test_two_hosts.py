@@ -215,3 +215,33 @@ def test_two_hosts_fail_over_after_one_of_them_and_the_arbiter_were_replaced(dea
         grow_to_three_hosts(one, arbiter, guest)
     guest.stop()
     one.ogee("verify volume vm1")
+
+
+def test_after_a_planned_shutdown_the_host_that_stopped_first_starts_alone():
+    one, two, arbiter, hypervisor = (InstalledHost(number) for number in (1, 2, 3, 4))
+    install(one, two, arbiter, hypervisor)
+    guest = Guest(hypervisor, "vm1", 1)
+    shutdown = "cluster maintenance start --all"
+    one.refuses(shutdown, "volumes are still attached")
+    guest.detach()
+    content = one.checksum("vm1")
+
+    begin_faults()
+    wait_for("the shutdown", lambda: one.attempt(shutdown).returncode == 0, pause=1)
+    one.disk.stop()
+    one.mds.stop()
+    # The MDS calls a chunkserver down only after the time in which it would fail over.
+    wait_for_status(two, "1 of 2 up", "have no leader", "maintenance end --all")
+    for daemon in (two.disk, two.mds, arbiter.mds):
+        daemon.stop()
+
+    arbiter.start_mds()
+    one.boot()
+    wait_for_status(one, "AT RISK: pool default has only one copy")
+    assert one.checksum("vm1") == content
+    newer = one.fill("vm2")
+    one.refuses(shutdown, "not all replicas of pool default are current")
+    two.boot()
+    wait_for_health(one)
+    assert all(host["maintenance_seconds_left"] is None for host in one.ogee("cluster hosts"))
+    assert two.checksum("vm2") == newer

@@ -21,6 +21,7 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   ogee cluster maintenance start node2 --for 2h     # then reboot or repair it
   ogee cluster maintenance end node2
+  ogee cluster maintenance start --all              # then shut all hosts down
   ogee cluster hosts                                # shows who is in maintenance";
 
 #[derive(Debug, Clone, Subcommand)]
@@ -28,7 +29,12 @@ pub(crate) enum MaintenanceCommand {
     /// Check that guests can do without a host, move its leaders away, and hold its rebuilds
     Start {
         /// Its name or address; see: ogee cluster hosts
-        host: String,
+        #[arg(required_unless_present = "all")]
+        host: Option<String>,
+        /// Prepare a shutdown of the whole cluster, after which either of two hosts can start
+        /// alone. Each host's maintenance ends when it starts again
+        #[arg(long, conflicts_with = "host")]
+        all: bool,
         /// When the maintenance ends by itself, at most 7d. Repeat the command for more time
         #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = seconds)]
         seconds: u64,
@@ -38,7 +44,11 @@ pub(crate) enum MaintenanceCommand {
     /// Let a host lead again
     End {
         /// Its name or address
-        host: String,
+        #[arg(required_unless_present = "all")]
+        host: Option<String>,
+        /// End the maintenance of all hosts, which cancels a shutdown
+        #[arg(long, conflicts_with = "host")]
+        all: bool,
     },
 }
 
@@ -52,20 +62,46 @@ fn seconds(text: &str) -> Result<u64, &'static str> {
 pub(super) async fn run(context: &Context, command: MaintenanceCommand) -> Result<()> {
     let mds = context.mds()?;
     match command {
-        MaintenanceCommand::Start { host, seconds, skip } => {
+        MaintenanceCommand::Start { host: None, seconds, skip, .. } => {
+            let request = m::BeginShutdownRequest { seconds, skip: skip.to_wire() };
+            let hosts = mds.begin_shutdown(request).await.context("prepare the shutdown")?.hosts;
+            context.out.result(&Vec::from_iter(hosts.into_iter().map(HostView::from)), |_| {
+                format!(
+                    "shut all hosts down within {}, in any order; each is in service again when it \
+                     starts\nto cancel: ogee cluster maintenance end --all",
+                    time_left(seconds)
+                )
+            })
+        }
+        MaintenanceCommand::Start { host: Some(host), seconds, skip, .. } => {
             let host = find(&mds, &host).await?.name;
             let request = m::BeginMaintenanceRequest { host, seconds, skip: skip.to_wire() };
             start(context, &mds, request).await
         }
-        MaintenanceCommand::End { host } => {
-            let request = m::EndMaintenanceRequest { host: find(&mds, &host).await?.name };
-            let host = mds.end_maintenance(request).await.context("end the maintenance")?;
-            if (host.chunkservers_up as usize) < host.chunkservers.len() {
-                context.out.warn("not all its disks are up, so a rebuild may begin: ogee status");
+        MaintenanceCommand::End { host: None, .. } => {
+            let mut hosts = vec![];
+            for host in hosts::all(&mds).await? {
+                hosts.push(end(context, &mds, host).await?);
             }
-            context.out.result(&HostView::from(host), |host| format!("{} is in service", host.name))
+            context.out.result(&hosts, |_| "all hosts are in service".to_owned())
+        }
+        MaintenanceCommand::End { host: Some(host), .. } => {
+            let host = end(context, &mds, find(&mds, &host).await?).await?;
+            context.out.result(&host, |host| format!("{} is in service", host.name))
         }
     }
+}
+
+async fn end(context: &Context, mds: &MdsClient, host: m::StorageHost) -> Result<HostView> {
+    let request = m::EndMaintenanceRequest { host: host.name };
+    let host = mds.end_maintenance(request).await.context("end the maintenance")?;
+    if (host.chunkservers_up as usize) < host.chunkservers.len() {
+        let name = &host.name;
+        context
+            .out
+            .warn(&format!("not all disks of {name} are up, so a rebuild may begin: ogee status"));
+    }
+    Ok(host.into())
 }
 
 async fn find(mds: &MdsClient, name: &str) -> Result<m::StorageHost> {

@@ -94,6 +94,9 @@ fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step {
     if row.incarnation != claim.instead_of && row.incarnation != claim.incarnation {
         return Err(CommandRefusal::PlanOutdated.into());
     }
+    if row.incarnation != claim.incarnation {
+        crate::maintenance::note_start(tx, &claim.registration.host)?;
+    }
     let known = row.high_water_mark.max(claim.remembered);
     let older_than = if claim.high_water_mark < known { known } else { 0 };
     let high_water_mark = known.max(claim.high_water_mark);

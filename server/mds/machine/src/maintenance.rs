@@ -3,12 +3,16 @@
 //!
 //! Invariant: a maintenance does not begin if another one has begun since the leader checked it.
 
+use super::row::ChunkserverRow;
 use super::{CommandOutcome, CommandRefusal, Step, Tx};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MaintenanceRow {
     pub until_unix_ms: u64,
+    /// The whole cluster is being shut down. The host's replicas must not go on alone, and the
+    /// maintenance ends when one of its chunkservers starts again.
+    pub is_shutdown: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,18 +28,29 @@ pub enum MaintenanceCommand {
     },
     /// Ends all whose time is over.
     Expire,
+    /// Begins the shutdown of all hosts that have a chunkserver.
+    BeginShutdown {
+        seconds: u32,
+    },
 }
 
 /// Carries out a command. Fails with `PlanOutdated`.
 pub fn run(tx: &mut Tx<'_>, command: &MaintenanceCommand, now_unix_ms: u64) -> Step {
     let present = tx.all::<MaintenanceRow>()?;
+    let after = |seconds: u32| now_unix_ms.saturating_add(u64::from(seconds) * 1000);
     match command {
         MaintenanceCommand::Begin { host, seconds, known } => {
             if present.iter().any(|(other, _)| other != host && !known.contains(other)) {
                 return Err(CommandRefusal::PlanOutdated.into());
             }
-            let until_unix_ms = now_unix_ms.saturating_add(u64::from(*seconds) * 1000);
-            tx.put(host, &MaintenanceRow { until_unix_ms });
+            let is_shutdown = is_shutting_down(tx, host)?;
+            tx.put(host, &MaintenanceRow { until_unix_ms: after(*seconds), is_shutdown });
+        }
+        MaintenanceCommand::BeginShutdown { seconds } => {
+            let row = MaintenanceRow { until_unix_ms: after(*seconds), is_shutdown: true };
+            for (_, disk) in tx.all::<ChunkserverRow>()? {
+                tx.put(&disk.host, &row);
+            }
         }
         MaintenanceCommand::End { host } => tx.delete::<MaintenanceRow>(host),
         MaintenanceCommand::Expire => {
@@ -45,6 +60,19 @@ pub fn run(tx: &mut Tx<'_>, command: &MaintenanceCommand, now_unix_ms: u64) -> S
         }
     }
     Ok(CommandOutcome::Done)
+}
+
+/// Whether a host is part of a shutdown, and has not started again yet.
+pub fn is_shutting_down(tx: &Tx<'_>, host: &String) -> Step<bool> {
+    Ok(tx.get::<MaintenanceRow>(host)?.is_some_and(|row| row.is_shutdown))
+}
+
+/// Ends the shutdown of a host, because one of its chunkservers has started.
+pub(crate) fn note_start(tx: &mut Tx<'_>, host: &String) -> Step<()> {
+    if is_shutting_down(tx, host)? {
+        tx.delete::<MaintenanceRow>(host);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -46,6 +46,8 @@ pub struct Partner {
     /// Its chunkserver has yet to create it.
     pub is_new: bool,
     pub in_maintenance: bool,
+    /// The asking replica is about to stop too. A failover would only make its partner stale.
+    pub is_shutdown: bool,
     /// It wins if both ask. All copysets must agree on the host.
     pub is_preferred: bool,
     /// How long the probes from the asking replica to it have failed.
@@ -62,7 +64,9 @@ impl Partner {
         let is_out_of_reach = self.cut_for >= WAIT_FOR_ABSENT
             && (self.own_reach, self.reach) == (Reach::Reached, Reach::Missed)
             && !self.is_new;
-        if self.is_damaged || is_out_of_reach {
+        if self.is_shutdown {
+            self.is_damaged
+        } else if self.is_damaged || is_out_of_reach {
             true
         } else if self.silent >= SILENCE_MAX {
             waited >= if self.in_maintenance { WAIT_FOR_STOPPED } else { WAIT_FOR_ABSENT }
@@ -261,6 +265,16 @@ mod tests {
         assert!(Partner { silent: SILENCE_MAX, ..preferred }.is_given_up(WAIT_FOR_ABSENT));
         let cut_off_from_mds = Partner { silent: long, ..Partner::default() };
         assert!(!cut_off_from_mds.is_given_up(Duration::ZERO));
+    }
+
+    #[test]
+    fn during_a_shutdown_only_a_damaged_partner_is_given_up() {
+        let long = Duration::from_secs(600);
+        let stopped = Partner { silent: long, in_maintenance: true, ..Partner::default() };
+        assert!(stopped.is_given_up(long));
+        let in_shutdown = Partner { is_shutdown: true, ..stopped };
+        assert!(!in_shutdown.is_given_up(long));
+        assert!(Partner { is_damaged: true, ..in_shutdown }.is_given_up(long));
     }
 
     #[test]

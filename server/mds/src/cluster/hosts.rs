@@ -12,13 +12,20 @@ use ogee_mds_machine::command::Command;
 use ogee_mds_machine::maintenance::{MaintenanceCommand, MaintenanceRow};
 use ogee_mds_machine::moves;
 use ogee_mds_machine::row::{ChunkserverRow, OutReason, OutRow};
-use ogee_mds_planners::health::HealthFacts;
+use ogee_mds_planners::health::{HealthFacts, verdict};
 use ogee_metrics::usual_address;
 use ogee_proto::mds::{self, StorageHost};
 use std::sync::Arc;
 
 /// A host that is away for longer than a week should be drained.
 const MAINTENANCE_SECONDS_MAX: u32 = 7 * 86_400;
+
+fn maintenance_seconds(asked: u64) -> Result<u32> {
+    let seconds = u32::try_from(asked).unwrap_or(u32::MAX);
+    let is_valid = (1..=MAINTENANCE_SECONDS_MAX).contains(&seconds);
+    names::require(is_valid, "duration", "1 second to 7 days")?;
+    Ok(seconds)
+}
 
 pub(crate) struct Hosts {
     pub(crate) core: Arc<Core>,
@@ -53,9 +60,7 @@ impl Hosts {
         &self,
         r: mds::BeginMaintenanceRequest,
     ) -> Result<StorageHost> {
-        let seconds = u32::try_from(r.seconds).unwrap_or(u32::MAX);
-        let is_valid = (1..=MAINTENANCE_SECONDS_MAX).contains(&seconds);
-        names::require(is_valid, "duration", "1 second to 7 days")?;
+        let seconds = maintenance_seconds(r.seconds)?;
         let found = self.find(&r.host).await?;
         let known: Vec<String> =
             self.core.rows::<MaintenanceRow>()?.into_iter().map(|(host, _)| host).collect();
@@ -70,6 +75,26 @@ impl Hosts {
         let begin = MaintenanceCommand::Begin { host: r.host, seconds, known };
         self.core.propose(Command::Maintenance(begin)).await?;
         Ok(StorageHost { maintenance_seconds_left: Some(r.seconds), ..found })
+    }
+
+    pub(crate) async fn begin_shutdown(
+        &self,
+        r: mds::BeginShutdownRequest,
+    ) -> Result<mds::HostList> {
+        let seconds = maintenance_seconds(r.seconds)?;
+        self.core.lead().await?;
+        let objections = self.health.health_facts()?.objections_to_shutdown();
+        let reply = verdict(objections, &Vec::from_iter(r.skip()));
+        if !reply.objections.is_empty() {
+            return Err(CallError::NeedsHost {
+                host: "the cluster".into(),
+                refusal: reply.refusal(),
+            });
+        }
+        self.core
+            .propose(Command::Maintenance(MaintenanceCommand::BeginShutdown { seconds }))
+            .await?;
+        self.list_hosts().await
     }
 
     pub(crate) async fn end_maintenance(

@@ -274,9 +274,11 @@ impl ClusterHealth {
             backups: self.protection.census().facts.clone(),
             daemons_to_upgrade: (self.core.level()? < feature_level()).then(|| older.count()),
             maintenance: BTreeMap::new(),
+            shutting_down: BTreeSet::new(),
         };
         for (host, row) in self.core.rows::<MaintenanceRow>()? {
             let left_ms = row.until_unix_ms.saturating_sub(clock::unix_ms());
+            facts.shutting_down.extend(row.is_shutdown.then(|| host.clone()));
             facts.note_maintenance(host, Duration::from_millis(left_ms));
         }
         Ok(facts)

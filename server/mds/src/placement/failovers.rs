@@ -15,7 +15,7 @@ use ogee_mds_machine::Step;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::failover::{self, FailoverChange, FailoverRow, FailoverStep};
 use ogee_mds_machine::identity::NodeMarksRow;
-use ogee_mds_machine::maintenance::MaintenanceRow;
+use ogee_mds_machine::maintenance::{self, MaintenanceRow};
 use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, PoolRow, ReplicaRow};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_planners::failover::{PairState, Partner, Reach};
@@ -175,6 +175,8 @@ impl Failovers {
                 is_damaged: self.is_damaged(state, other),
                 is_new: !other.created,
                 in_maintenance: tx.has::<MaintenanceRow>(&disk.host)?,
+                is_shutdown: state.failover.is_none()
+                    && maintenance::is_shutting_down(tx, &own_disk.host)?,
                 is_preferred: state.failover.is_none() && rank(&disk, other.chunkserver) > own_rank,
                 cut_for: cut.unwrap_or_default(),
                 reach,

@@ -185,6 +185,7 @@ samples! { s;
     ListBackupParentsRequest {} ListEventsRequest {} ListPoliciesRequest {} ListProtectionRequest {}
     ListServiceTasksRequest {} MeetMdsRequest {} NoteServiceTaskRequest {} OrderScrubRequest {}
     Orphan {} PauseRebalanceRequest {} RecoveryFacts {} RegisterChunkserverRequest {}
+    BeginShutdownRequest {}
     BeginMaintenanceRequest {} EndMaintenanceRequest {} SetHostOutRequest {} SetMetricsRequest {}
     RemoveChunkserverRequest {} RemoveMdsNodeRequest {} RemovePoolRequest {} RemoveTenantRequest {}
     RenewServiceTaskRequest {} RevokeRequest {} SalvageTasksRequest {} SetOutRequest {}

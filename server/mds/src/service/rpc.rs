@@ -388,6 +388,7 @@ calls! {
         plain hosts.set_host_out(SetHostOutRequest) -> StorageHost: ADMIN, None;
         bare hosts.list_hosts(Empty) -> HostList: LOOK, Some(|c, _| c.all_volumes());
         plain hosts.begin_maintenance(BeginMaintenanceRequest) -> StorageHost: ADMIN, None;
+        plain hosts.begin_shutdown(BeginShutdownRequest) -> HostList: ADMIN, None;
         plain hosts.end_maintenance(EndMaintenanceRequest) -> StorageHost: ADMIN, None;
         plain hosts.set_metrics(SetMetricsRequest) -> MetricsTargets: ADMIN_IN_PERSON, None;
         plain hosts.remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;

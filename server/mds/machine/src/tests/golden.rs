@@ -275,7 +275,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&ChunkserverId(1), &IdentityRow { incarnation: 77, high_water_mark: 300 });
     version_rows(l);
     l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
-    l.row(&"h".to_owned(), &MaintenanceRow { until_unix_ms: 1000 });
+    l.row(&"h".to_owned(), &MaintenanceRow { until_unix_ms: 1000, is_shutdown: true });
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(&(), &MetricsRow(true));
     l.row(&PoolId(1), &crate::pools::AcceptedRiskRow);
@@ -610,6 +610,7 @@ fn other_commands() -> impl Iterator<Item = Command> {
                 },
                 MaintenanceCommand::End { host: "h".into() },
                 MaintenanceCommand::Expire,
+                MaintenanceCommand::BeginShutdown { seconds: 300 },
             ]
             .map(Command::Maintenance),
         )

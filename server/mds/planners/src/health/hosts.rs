@@ -91,9 +91,15 @@ impl HealthFacts {
     pub(super) fn check_maintenance(&self, found: &mut Vec<Problem>) {
         for (name, left) in &self.maintenance {
             let host = self.storage_host(name);
+            let next = match self.shutting_down.contains(name) && host.chunkservers_up > 0 {
+                true => {
+                    "it does not fail over before a shutdown; to cancel that: ogee cluster \
+                         maintenance end --all"
+                }
+                false => "ogee cluster hosts",
+            };
             let text = format!(
-                "{name} is in maintenance for {} more min; {} of its {} disks are up (ogee cluster \
-                 hosts)",
+                "{name} is in maintenance for {} more min; {} of its {} disks are up ({next})",
                 left.as_secs().div_ceil(60),
                 host.chunkservers_up,
                 host.chunkservers.len()

@@ -315,6 +315,8 @@ pub struct HealthFacts {
     pub daemons_to_upgrade: Option<usize>,
     /// The hosts in maintenance, and the time that they have left.
     pub maintenance: BTreeMap<String, Duration>,
+    /// Those among them that wait for a shutdown of the cluster, or have not started since.
+    pub shutting_down: BTreeSet<String>,
 }
 
 impl HealthFacts {

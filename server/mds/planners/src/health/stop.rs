@@ -9,10 +9,12 @@
 
 use super::problems::listed;
 use super::{
-    ClientFacts, CopysetFacts, DaemonFacts, HealthFacts, ReplicaState, is_majority, misses,
+    ClientFacts, CopysetFacts, DaemonFacts, HealthFacts, Presence, ReplicaState, is_majority,
+    misses,
 };
 use ogee_common::id::ChunkserverId;
 use ogee_common::sim::{self, InjectedBug};
+use ogee_mds_machine::failover::PAIR;
 use ogee_mds_machine::row::ReplicaRow;
 use ogee_proto::mds::{CheckStopReply, StopCheck};
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,6 +151,30 @@ impl HealthFacts {
         objections.extend(self.objection_of("IO waits already at", |c| !c.waiting.is_empty()));
         let is_unheard = |client: &ClientFacts| !client.volumes.is_empty() && !client.is_steady;
         objections.extend(self.objection_of("recent reports are missing from", is_unheard));
+        objections
+    }
+
+    /// The reasons not to shut the whole cluster down now. See [`verdict`].
+    pub fn objections_to_shutdown(&self) -> Vec<Objection> {
+        let is_whole = |copyset: &CopysetFacts| {
+            let is_current = |member| self.replica_state(copyset, member) == ReplicaState::Current;
+            copyset.can_fail_over()
+                && copyset.next_members.is_none()
+                && copyset.members.iter().all(is_current)
+        };
+        let pairs = self.copysets.iter().filter(|copyset| copyset.wanted == PAIR as usize);
+        let pools = BTreeSet::from_iter(pairs.filter(|c| !is_whole(c)).map(|c| &c.pool));
+        let mut objections = Vec::from_iter(pools.into_iter().map(|pool| {
+            let text = format!(
+                "not all replicas of pool {pool} are current, so it may need both hosts to start again"
+            );
+            Objection::new(StopCheck::Replicas, text)
+        }));
+        // A silent client has no guest that we could stall.
+        let writes = |client: &ClientFacts| {
+            !client.volumes.is_empty() && client.presence != Presence::Silent
+        };
+        objections.extend(self.objection_of("volumes are still attached at", writes));
         objections
     }
 

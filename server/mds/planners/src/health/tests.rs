@@ -404,6 +404,19 @@ fn two_hosts() -> HealthFacts {
 }
 
 #[test]
+fn a_shutdown_needs_stopped_guests_and_two_current_replicas() {
+    let failed =
+        |facts: &HealthFacts| Vec::from_iter(verdict(facts.objections_to_shutdown(), &[]).failed());
+    let mut facts = two_hosts();
+    assert_eq!(failed(&facts), [StopCheck::Clients]);
+    facts.clients.clear();
+    assert_eq!(failed(&facts), []);
+    let sole = Some(ReplicaId(1));
+    facts.copysets[0].failover = Some(FailoverRow { sole, term: 2048, since_unix_ms: 0 });
+    assert_eq!(failed(&facts), [StopCheck::Replicas]);
+}
+
+#[test]
 fn two_hosts_are_healthy_only_with_an_arbiter_on_a_third() {
     let may_stop = |facts: &HealthFacts, host: &str| {
         facts.objections_with_hosts([].into(), [].into(), &[host.into()]).is_empty()
