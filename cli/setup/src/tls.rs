@@ -63,15 +63,21 @@ pub async fn join_into(dir: &Path, invitation: &Invitation) -> Result<()> {
 
 /// Uses up an invitation. The MDS never sees the new key.
 pub async fn join(invitation: &Invitation) -> Result<Credentials> {
-    if invitation.has_expired() {
-        return Err(fail::usage("the token has expired; make a new one: ogee access invite ROLE"));
-    }
     let network = Network::invited(invitation).or_usage("read the token")?;
     let config = ClusterConfig { mds: invitation.mds.clone(), network, ..Default::default() };
     let cluster = Cluster::connect_lazy(config).context("join")?;
     let key = NewKey::generate().or_failure("make a key")?;
     let request = JoinRequest { public_key: key.public().to_vec().into() };
-    let issued = cluster.mds().join(request).await.context("join")?;
+    let issued = match cluster.mds().join(request).await {
+        // Only the MDS decides whether it is too late, because this host's clock may be ahead.
+        Err(_) if invitation.has_expired() => {
+            return Err(fail::usage(
+                "the token has expired by this host's clock; if `timedatectl` shows the right time, \
+                 make a new one: ogee access invite ROLE",
+            ));
+        }
+        issued => issued.context("join")?,
+    };
     Ok(Credentials {
         authority: issued.authority,
         authority_key: issued.authority_key,

@@ -78,7 +78,8 @@ fn describe(params: &mut CertificateParams, name: &str, life: CertificateLife) {
     let at = |unix_s| UNIX_EPOCH + Duration::from_secs(unix_s);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (at(life.issued_unix_s) - BACKDATED).into();
+    // A clock may have been reset to 1970, and a certificate from before that could not be parsed.
+    params.not_before = at(life.issued_unix_s.saturating_sub(BACKDATED.as_secs())).into();
     params.not_after = at(life.expires_unix_s).into();
     params.serial_number = Some(random_secret().to_vec().into());
 }

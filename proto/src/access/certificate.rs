@@ -9,8 +9,9 @@ use x509_cert::der::Decode;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
-/// Certificates are valid from this long before they are issued, because clocks differ.
-pub(super) const BACKDATED: Duration = Duration::from_hours(1);
+/// Certificates are valid from this long before they are issued. A host whose clock is behind by
+/// less can still connect, so that it keeps serving and the MDS can report its clock.
+pub(super) const BACKDATED: Duration = Duration::from_hours(30 * 24);
 
 /// For whom a certificate is. A URI among its alternative names says that.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,6 +16,7 @@
 
 use super::delays::{SLACK_MAX, slack_for};
 use super::relay::{ECHO, PacketCounts, ask};
+use super::tls::DateError;
 use super::{Network, Plane, RETRANSMISSION_DELAY, Stream};
 use crate::mds::BrokenLink;
 use ogee_common::clock::{self, Instant};
@@ -46,6 +47,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 enum LinkFault {
     Unreachable,
     DropsLargePackets,
+    ClocksDiffer,
 }
 
 /// The link to one address, while a task probes it.
@@ -135,6 +137,7 @@ impl Network {
             Some(BrokenLink {
                 addr: addr.clone(),
                 passes_small_packets: link.fault? == LinkFault::DropsLargePackets,
+                clocks_differ: link.fault? == LinkFault::ClocksDiffer,
                 seconds: link.since.elapsed().as_secs(),
                 relay: link.relay.as_deref().unwrap_or_default().to_owned(),
             })
@@ -190,6 +193,8 @@ async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
             }
             if second.awaits_large_echo.load(Ordering::Relaxed) {
                 fault = LinkFault::DropsLargePackets;
+            } else if [&first, &second].iter().any(|it| it.clocks_differ.load(Ordering::Relaxed)) {
+                fault = LinkFault::ClocksDiffer;
             }
         }
         drop(timing);
@@ -226,6 +231,8 @@ struct ProbeProgress {
     slowest_echo: Mutex<Duration>,
     /// The small echo was quick, and the large one has not returned.
     awaits_large_echo: AtomicBool,
+    /// The handshake has failed on the dates of a certificate.
+    clocks_differ: AtomicBool,
 }
 
 impl ProbeProgress {
@@ -259,7 +266,12 @@ fn start_probe(
         let began = clock::now();
         let mut stream = match old {
             Some(stream) => stream,
-            None => network.connect_host(&addr, Plane::Relay).await.ok()?,
+            None => {
+                let connected = network.connect_host(&addr, Plane::Relay).await;
+                let clocks_differ = connected.as_ref().is_err_and(DateError::is_cause_of);
+                progress.clocks_differ.store(clocks_differ, Ordering::Relaxed);
+                connected.ok()?
+            }
         };
         let small = progress.small_echo(&mut stream).await?;
         // If even the small echo is slow, the cause is a busy peer, not the size of the packets.
@@ -351,6 +363,9 @@ fn log_change(peer: &str, fault: Option<LinkFault>, relay: Option<&str>) {
         None => tracing::info!(peer, "the peer can be reached again"),
         Some(LinkFault::DropsLargePackets) => {
             tracing::warn!(peer, relay, "small packets pass, but large ones do not; check the MTU");
+        }
+        Some(LinkFault::ClocksDiffer) => {
+            tracing::warn!(peer, "certificates are refused for their dates; check both clocks");
         }
         Some(LinkFault::Unreachable) if relay.is_some() => {
             tracing::warn!(peer, relay, "cannot reach the peer directly; using a relay");

@@ -295,11 +295,62 @@ impl Tls {
     }
 }
 
+/// A certificate was refused for its dates. Storage hosts renew their certificates by their own
+/// clocks, so between two of them this means that a clock is wrong by weeks or more.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DateError {
+    #[error(
+        "TLS: this host's clock is behind the peer's by more than {days} days, so the peer's \
+         certificate is not valid yet; check both clocks: timedatectl"
+    )]
+    PeerNotYetValid { days: u64 },
+    #[error(
+        "TLS: by this host's clock, the peer's certificate expired {days} days ago; check both \
+         clocks: timedatectl"
+    )]
+    PeerExpired { days: u64 },
+    #[error(
+        "TLS: our certificate has expired, or a clock is wrong; check both clocks with \
+         timedatectl, then see: ogee access renew --help"
+    )]
+    OwnRefused,
+}
+
+impl DateError {
+    fn of(error: &rustls::Error) -> Option<Self> {
+        let days =
+            |from: &UnixTime, to: &UnixTime| to.as_secs().saturating_sub(from.as_secs()) / 86_400;
+        match error {
+            rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
+                time,
+                not_before,
+            }) => Some(Self::PeerNotYetValid { days: days(time, not_before) }),
+            rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
+                time,
+                not_after,
+            }) => Some(Self::PeerExpired { days: days(not_after, time) }),
+            // The peer sends this alert also for a certificate that is not valid yet.
+            rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
+                Some(Self::OwnRefused)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a connection has failed for this reason.
+    pub(super) fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|inner| inner.is::<Self>())
+    }
+}
+
 /// Turns the most common TLS errors into clear messages.
 pub(super) fn explain(error: io::Error) -> io::Error {
     let Some(inner) = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) else {
         return error;
     };
+    if let Some(error) = DateError::of(inner) {
+        return io::Error::new(io::ErrorKind::InvalidData, error);
+    }
     let text = match inner {
         rustls::Error::InvalidMessage(_) => {
             "TLS: the peer does not speak TLS; configure it there as well".to_owned()
@@ -310,10 +361,6 @@ pub(super) fn explain(error: io::Error) -> io::Error {
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
         ) => "TLS: the peer's certificate is not signed by an authority in ca.pem".to_owned(),
-        rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
-            "TLS: our certificate has expired, or a clock is wrong; see: ogee access renew --help"
-                .to_owned()
-        }
         rustls::Error::AlertReceived(alert) => {
             format!("TLS: the peer refused the connection: {alert:?}")
         }

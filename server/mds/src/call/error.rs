@@ -84,6 +84,13 @@ pub(crate) enum CallError {
         list(missing.iter())
     )]
     NoMajority { node: u32, missing: Vec<String> },
+    /// The other nodes run, so a recovery would be the wrong advice.
+    #[error(
+        "the MDS has no majority: the clocks of node {node} and {} differ by weeks or more, so \
+         certificates are refused; on the host whose clock is wrong: timedatectl set-ntp true",
+        list(others.iter())
+    )]
+    ClocksDiffer { node: u32, others: Vec<String> },
     /// Raft did not accept or finish the command.
     #[error("replicate the command")]
     Raft(#[source] RaftError),
@@ -319,6 +326,7 @@ impl CallError {
             | Self::RoomUnknown
             | Self::FormerMdsRuns(_)
             | Self::NoMajority { .. }
+            | Self::ClocksDiffer { .. }
             | Self::UnreachableNode { .. }
             | Self::FreshnessUnknown
             | Self::WorkersAwaited
@@ -338,7 +346,10 @@ impl CallError {
         matches!(self.kind(), MdsErrorKind::NotLeader | MdsErrorKind::Outdated)
             || matches!(
                 self,
-                Self::NoMajority { .. } | Self::FreshnessUnknown | Self::Raft(RaftError::NoQuorum)
+                Self::NoMajority { .. }
+                    | Self::ClocksDiffer { .. }
+                    | Self::FreshnessUnknown
+                    | Self::Raft(RaftError::NoQuorum)
             )
     }
 

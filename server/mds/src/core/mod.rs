@@ -136,23 +136,33 @@ impl Core {
         Ok(self.shared.addresses()?.all.len().saturating_sub(self.rows::<OutRow>()?.len()))
     }
 
-    /// The voters that this node cannot reach, if it knows no leader and lacks a majority.
-    fn missing_majority(&self) -> Option<Vec<String>> {
+    /// Says which voters this node cannot reach, if it knows no leader and lacks a majority.
+    fn missing_majority(&self) -> Option<CallError> {
         let voters = self.log.group().filter(|group| !group.has_quorum())?.members();
         let broken = self.nodes.callers.network.broken_links();
-        let describe = |node: &u32| {
-            let addr = self.nodes.addr(*node)?.to_string();
-            broken.iter().any(|link| link.addr == addr).then(|| format!("node {node} at {addr}"))
+        let voters_behind = |test: fn(&ogee_proto::mds::BrokenLink) -> bool| {
+            let describe = |node: &u32| {
+                let addr = self.nodes.addr(*node)?.to_string();
+                let is_hit = broken.iter().any(|link| link.addr == addr && test(link));
+                is_hit.then(|| format!("node {node} at {addr}"))
+            };
+            Vec::from_iter(voters.values().filter_map(describe))
         };
-        let missing: Vec<String> = voters.values().filter_map(describe).collect();
-        (!missing.is_empty() && 2 * missing.len() >= voters.len()).then_some(missing)
+        let node = self.nodes.own.number;
+        let missing = voters_behind(|_| true);
+        let others = voters_behind(|link| link.clocks_differ);
+        if missing.is_empty() || 2 * missing.len() < voters.len() {
+            None
+        } else if others.is_empty() {
+            Some(CallError::NoMajority { node, missing })
+        } else {
+            Some(CallError::ClocksDiffer { node, others })
+        }
     }
 
     fn raft_error(&self, error: RaftError) -> CallError {
         let hint = match (error, self.missing_majority()) {
-            (RaftError::NotLeader(_) | RaftError::NoQuorum, Some(missing)) => {
-                return CallError::NoMajority { node: self.nodes.own.number, missing };
-            }
+            (RaftError::NotLeader(_) | RaftError::NoQuorum, Some(error)) => return error,
             (RaftError::NotLeader(hint), None) => hint,
             (error, _) => return CallError::Raft(error),
         };

@@ -8,6 +8,7 @@
 //!                          +-- problems.rs -- status, outage, why, metrics, console, events
 //!                          +-- links.rs ----- whose link is bad, and who should lead instead
 //!                          +-- disks.rs ----- which drive is bad, and why
+//!                          +-- clocks.rs ---- whose wall clock is wrong
 //!                          +-- pairs.rs ----- pools of two replicas, and their arbiter
 //!                          +-- stop.rs ------ ok-to-stop
 //! ```
@@ -15,6 +16,7 @@
 //! well. What was not observed is never good. A client's report never changes the state of a
 //! replica, so one bad client cannot move a leader.
 
+mod clocks;
 mod copysets;
 mod disks;
 mod hosts;

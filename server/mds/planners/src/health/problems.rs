@@ -3,6 +3,7 @@
 //! Invariants: kind and subject identify a problem for as long as it lasts, while its text may
 //! change. The list stays short in a cluster of any size. `docs/guide/problems.md` has each kind.
 
+use super::clocks::SET_CLOCK;
 use super::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DaemonFacts, DiskFacts, HealthFacts,
     Presence, ReplicaState, describe_unreadable, is_majority,
@@ -17,8 +18,6 @@ use std::fmt::Display;
 
 /// More problems of one kind, or more names in one text, are only counted.
 const SHOWN_MAX: usize = 8;
-/// Far more than a report is on its way.
-const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 
 impl From<Problem> for RecordedProblem {
     fn from(Problem { kind, subject, text, .. }: Problem) -> Self {
@@ -184,6 +183,7 @@ impl HealthFacts {
             None => {
                 self.check_links(&daemons, &mut found);
                 check_daemons(&daemons, &mut found);
+                self.check_clocks(&daemons, &mut found);
                 check_limits(&daemons, &mut found);
                 self.check_drives(&mut found);
                 self.check_disks(&mut found);
@@ -281,7 +281,7 @@ impl HealthFacts {
         let mut check = |kind: ProblemKind,
                          what: &str,
                          next: &str,
-                         test: fn(&DiskFacts) -> bool| {
+                         test: &dyn Fn(&DiskFacts) -> bool| {
             let mut by_host: BTreeMap<&str, Vec<String>> = BTreeMap::new();
             for (id, disk) in self.disks.iter().filter(|(id, d)| used.contains(id) && test(d)) {
                 let how = if disk.was_stopped() { ", which was stopped" } else { "" };
@@ -290,7 +290,7 @@ impl HealthFacts {
             for (number, (host, names)) in by_host.into_iter().enumerate() {
                 // A clue takes a pass over all copysets.
                 let clue = match kind {
-                    ProblemKind::ChunkserverSilent if number < SHOWN_MAX => {
+                    ProblemKind::ChunkserverSilent if number < SHOWN_MAX && next != SET_CLOCK => {
                         self.clue_to_silence(host)
                     }
                     _ => "",
@@ -298,14 +298,22 @@ impl HealthFacts {
                 found.push(kind.about(host, format!("{what}: {}{clue} ({next})", listed(names))));
             }
         };
+        let has_wrong_clock = self.cut_off_by_clock();
+        let what = "cut off by a wrong clock";
+        check(ProblemKind::ChunkserverSilent, what, SET_CLOCK, &|disk| {
+            has_wrong_clock(&disk.daemon)
+        });
         let what = "down or cut off from the MDS";
-        check(ProblemKind::ChunkserverSilent, what, "ogee cluster chunkservers", |disk| {
-            let is_explained = disk.is_lost || disk.has_cause() || disk.daemon.in_maintenance;
+        check(ProblemKind::ChunkserverSilent, what, "ogee cluster chunkservers", &|disk| {
+            let is_explained = disk.is_lost
+                || disk.has_cause()
+                || disk.daemon.in_maintenance
+                || has_wrong_clock(&disk.daemon);
             disk.daemon.presence == Presence::Silent && !is_explained
         });
         let what = "a scrub found that replicas differ";
         let next = "compare again: ogee scrub start --watch";
-        check(ProblemKind::ReplicasDiffer, what, next, |disk| disk.different_records > 0);
+        check(ProblemKind::ReplicasDiffer, what, next, &|disk| disk.different_records > 0);
     }
 
     fn check_copysets(&self, health: &[CopysetHealth], found: &mut Vec<Problem>) {
@@ -465,11 +473,16 @@ impl HealthFacts {
                 (ProblemKind::MdsAtRisk, "; if one more fails, nothing can be created or attached")
             }
         };
+        let has_wrong_clock = self.cut_off_by_clock();
         for (id, node) in nodes.iter().filter(|(id, _)| is_silent(id)) {
             if node.in_maintenance && kind == ProblemKind::MdsNodeSilent {
                 continue;
             }
-            let text = format!("MDS node {id} at {} is down{effect} (ogee mds ls)", node.addr);
+            let (what, next) = match has_wrong_clock(node) {
+                true => ("cut off by a wrong clock", SET_CLOCK),
+                false => ("down", "ogee mds ls"),
+            };
+            let text = format!("MDS node {id} at {} is {what}{effect} ({next})", node.addr);
             found.push(kind.about(id, text));
         }
     }
@@ -571,15 +584,6 @@ fn catch_up_problem(name: &str, copy: &mds::CopyProgress) -> Problem {
 fn check_daemons(daemons: &DaemonsByAddr<'_>, found: &mut Vec<Problem>) {
     for NamedDaemon { name, facts } in daemons.values().filter(|daemon| daemon.facts.reports()) {
         found.extend(facts.failing_jobs.iter().map(|job| job_problem(name, job)));
-        let skew_ms = facts.clock_skew_ms.unsigned_abs();
-        if skew_ms > CLOCK_SKEW_MAX_MS {
-            let way = if facts.clock_skew_ms > 0 { "ahead of" } else { "behind" };
-            let text = format!(
-                "the clock of {name} is {} s {way} the MDS leader's (on both: timedatectl)",
-                skew_ms / 1000
-            );
-            found.push(ProblemKind::ClockSkew.about(name, text));
-        }
     }
 }
 

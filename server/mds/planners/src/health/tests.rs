@@ -517,6 +517,32 @@ fn a_wrong_clock_is_named() {
 }
 
 #[test]
+fn the_leader_is_named_if_its_own_clock_is_the_wrong_one() {
+    let mut facts = healthy();
+    for n in 2..=3 {
+        facts.disk(n).daemon.clock_skew_ms = 7_199_990;
+        facts.mds.nodes.get_mut(&n).unwrap().clock_skew_ms = 7_199_980;
+    }
+    facts.assert_says(Severity::Served, "the clock of chunkserver 1 on h1 is 2 h behind");
+    assert_eq!(facts.problems(&facts.copyset_health()).len(), 1);
+}
+
+#[test]
+fn a_host_whose_certificates_are_refused_for_their_dates_is_not_called_down() {
+    let mut facts = healthy();
+    facts.silence(3);
+    facts.replica(1).followers.pop();
+    facts.mds.nodes.get_mut(&3).unwrap().presence = Presence::Silent;
+    facts.disk(1).daemon.broken_links = vec![link_to(3)];
+    facts.assert_says(Severity::AtRisk, "down or cut off");
+    facts.disk(1).daemon.broken_links[0].clocks_differ = true;
+    facts.assert_says(Severity::AtRisk, "cut off by a wrong clock: chunkserver 3 on h3");
+    facts.assert_says(Severity::AtRisk, "the clock of chunkserver 3 on h3 is wrong");
+    let problems = facts.problems(&facts.copyset_health());
+    assert!(problems.iter().all(|problem| !problem.text.contains("down")), "{problems:?}");
+}
+
+#[test]
 fn a_thousand_silent_clients_make_a_short_list_that_still_has_all_volumes() {
     let mut facts = healthy();
     facts.clients[0].presence = Presence::Silent;
