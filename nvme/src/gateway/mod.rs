@@ -275,7 +275,9 @@ impl NvmeGateway {
             let kept: BTreeSet<_> = all.ids.into_iter().map(NvmeExportId).collect();
             let gone = Vec::from_iter(table.by_id.keys().copied().filter(|id| !kept.contains(id)));
             gone.into_iter().for_each(|id| table.remove(id));
-            if !changes.more {
+            // The MDS lists an export that is in doubt after a recovery, but does not send it. Its
+            // hosts may have it mounted, and we do not know who they are, so all must wait.
+            if !changes.more && kept.iter().all(|id| table.by_id.contains_key(id)) {
                 self.target.enable_discovery();
             }
         }

@@ -275,7 +275,7 @@ impl<'a> Connection<'a> {
         let mut stats = self.target.resources.stats.lock();
         match end {
             ConnectionEnd::HostLeft | ConnectionEnd::ControllerEnded => return,
-            // This is normal at a start. If it lasts, the gateway warns that it lacks the MDS.
+            // This is normal at a start. If it lasts, the MDS is away or status reports an export.
             ConnectionEnd::Refused(ConnectRefusal::DiscoveryNotReady) => return,
             ConnectionEnd::Protocol(_) | ConnectionEnd::Terminated(_) => stats.protocol_errors += 1,
             ConnectionEnd::Refused(_) => stats.connects_refused += 1,

@@ -1,5 +1,6 @@
 //! NVMe gateways as real daemons: signals, upgrades, keys and metrics, under a host with two paths.
 
+use crate::old_metadata::{lose_metadata, wait_for_copies};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::BlockDevice;
@@ -194,6 +195,22 @@ fn a_gateway_refuses_discovery_until_it_knows_its_exports() -> Result<()> {
     ensure!(without_mds.is_none(), "discovery listed {without_mds:?} exports without the MDS");
     c.revive()?;
     ensure!(wait::for_value("discovery", || Ok(count()))? == 1, "the first answer is complete");
+
+    // Without its owner, the export is in doubt after a recovery, and the MDS does not send it.
+    wait_for_copies(&c)?;
+    drop(process);
+    lose_metadata(&mut c)?;
+    ogee(&c, "mds recover")?;
+    c.revive()?;
+    let process = gateway.start(&c, "keys")?;
+    wait_until("the gateway", || Ok(ogee(&c, "nvme gateways")?[0]["up"] == true))?;
+    ogee(&c, "volume create later --size 8M")?;
+    // This waits for the gateway, which has therefore received its list.
+    ogee(&c, &format!("nvme export later --host {HOST}"))?;
+    let in_doubt = count();
+    ensure!(in_doubt.is_none(), "discovery listed {in_doubt:?} of 2 exports");
+    ogee(&c, &format!("nvme allow v --host {HOST}"))?;
+    wait_until("both exports", || Ok(count() == Some(2)))?;
     drop(process);
     c.shut_down()
 }
