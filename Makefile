@@ -75,7 +75,7 @@ install-libogee: libogee ## put it, ogee.h and ogee.pc below $(PREFIX)
 DISTRO ?= debian
 SYSTEM := $(DESTDIR)/usr/lib
 OF_PREFIX := sed 's\#/usr/local/bin/\#$(PREFIX)/bin/\#'
-install-units: ## put the systemd units, their user, the folder of sockets and the hook of libvirt in place (DISTRO=debian or fedora)
+install-units: ## put the systemd units, their user, the folder of sockets, the udev rule and the hook of libvirt in place (DISTRO=debian or fedora)
 	@test -f packaging/systemd/ogee-host.service.d/$(DISTRO).conf || { echo "install-units: DISTRO is debian or fedora" >&2; exit 2; }
 	install -d "$(SYSTEM)/systemd/system" "$(DESTDIR)/etc/libvirt/hooks/qemu.d"
 	for unit in packaging/systemd/*.service packaging/systemd/*.timer; do \
@@ -85,6 +85,7 @@ install-units: ## put the systemd units, their user, the folder of sockets and t
 	install -D -m 644 packaging/sysusers.d/ogee.conf "$(SYSTEM)/sysusers.d/ogee.conf"
 	install -m 644 packaging/sysusers.d/$(DISTRO).conf "$(SYSTEM)/sysusers.d/ogee-qemu.conf"
 	install -D -m 644 packaging/tmpfiles.d/ogee.conf "$(SYSTEM)/tmpfiles.d/ogee.conf"
+	install -D -m 644 packaging/udev/70-ogee-nvme.rules "$(SYSTEM)/udev/rules.d/70-ogee-nvme.rules"
 	$(OF_PREFIX) integrations/libvirt/hook >"$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 	chmod 755 "$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 

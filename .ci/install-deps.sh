@@ -49,8 +49,8 @@ system=(
     btrfs-progs:mkfs.btrfs
     # Network namespaces, and clocks that jump.
     nftables:nft mount:mount libfaketime:
-    # The packaging tests verify the units.
-    systemd:systemd-analyze
+    # The packaging tests verify the units and the udev rule.
+    systemd:systemd-analyze udev:udevadm
     # The console's browser.
     chromium:chromium
 )

@@ -54,6 +54,7 @@ set -- remove
 /usr/lib/systemd/system/*
 /usr/lib/sysusers.d/*
 /usr/lib/tmpfiles.d/*
+/usr/lib/udev/rules.d/*
 /usr/lib64/libogee.*
 /usr/lib64/pkgconfig/*
 /usr/share/bash-completion/completions/*

@@ -90,7 +90,7 @@ fn log2(power_of_two: u32) -> u8 {
 }
 
 fn controller(data: &mut [u8], view: &View<'_>, id: u16) {
-    data.set_text(24, 40, "Ogee"); // MN
+    data.set_text(24, 40, "Ogee"); // MN, which packaging/udev/70-ogee-nvme.rules matches
     data.set_text(64, 8, FIRMWARE); // FR
     data[77] = log2(TRANSFER_BYTES_MAX / MEMORY_PAGE_BYTES); // MDTS
     data.set_u16(78, id); // CNTLID
