@@ -172,11 +172,17 @@ fn mds(view: &StatusView) -> String {
     if tells { format!("{nodes}; {}", margin(view.counts.mds_may_fail)) } else { nodes }
 }
 
-fn capacity(view: &StatusView) -> String {
-    let m::ClusterStatusReply { capacity_bytes, free_bytes, provisioned_bytes, .. } = view.counts;
-    let used = ByteLen(capacity_bytes.saturating_sub(free_bytes));
-    let [all, free, provisioned] = [capacity_bytes, free_bytes, provisioned_bytes].map(ByteLen);
-    format!("{used} of {all} used, {free} free; {provisioned} provisioned to volumes")
+fn usable_capacity(view: &StatusView) -> String {
+    let free = ByteLen(view.counts.available_bytes);
+    let all = ByteLen(view.counts.usable_capacity_bytes);
+    format!("{free} free for volumes, of {all} usable")
+}
+
+fn raw_capacity(view: &StatusView) -> String {
+    let counts = &view.counts;
+    let used = ByteLen(counts.raw_capacity_bytes.saturating_sub(counts.raw_free_bytes));
+    let [all, provisioned] = [counts.raw_capacity_bytes, counts.provisioned_bytes].map(ByteLen);
+    format!("{used} of {all} used; full volumes would take {provisioned}, replicas included")
 }
 
 fn degraded(view: &StatusView) -> String {
@@ -222,7 +228,8 @@ pub(crate) fn text(view: &StatusView) -> String {
         ("degraded", degraded(view)),
         ("volumes", view.counts.volumes.to_string()),
         ("backups", crate::policy::summary(&view.protection)),
-        ("capacity", capacity(view)),
+        ("capacity", usable_capacity(view)),
+        ("raw", raw_capacity(view)),
         ("space", crate::space::describe(view.space.as_ref())),
         ("at rest", encrypted_at_rest(view)),
         ("access", crate::access::describe(view.counts.certificate_seconds_left)),
@@ -337,7 +344,7 @@ async fn chunkservers(context: &Context) -> Result<()> {
             .column("ZONE", |c| &c.zone)
             .column("HOST", |c| &c.host)
             .column("DISK", |c| disks::cell(c.path()))
-            .column("FREE", |c| or_dash(c.free_bytes.map(ByteLen)))
+            .column("FREE", |c| or_dash(c.is_in_service().then(|| ByteLen(c.free_bytes()))))
             .column("CAPACITY", |c| ByteLen(c.capacity_bytes))
             .column("COPYSETS", |c| c.copysets)
             .column("LEADS", |c| c.leaders)

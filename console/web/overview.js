@@ -70,15 +70,15 @@ function Outage() {
     <//><//>`;
 }
 
-function Capacity({ capacity_bytes: all, free_bytes: free, provisioned_bytes: provisioned }) {
-  const share = (part) => `${number(Math.round((100 * part) / (all || Infinity)))} %`;
-  const used = all - free;
+function Capacity(status) {
+  const { available_bytes: free, usable_capacity_bytes: usable, raw_capacity_bytes: raw } = status;
+  const rawUsed = raw - status.raw_free_bytes;
+  const label = `Raw, replicas included: ${bytes(rawUsed)} of ${bytes(raw)} used; `
+    + `full volumes would take ${bytes(status.provisioned_bytes)}`;
   return html`
-    <${Card} title="Capacity" aside="replicas included">
-      <${Facts} big
-        of=${{ Used: bytes(used), Free: bytes(free), Provisioned: bytes(provisioned) }} />
-      <${Bar} value=${used} max=${all}
-        label="${share(used)} of ${bytes(all)} used; full volumes would take ${share(provisioned)}" />
+    <${Card} title="Capacity" aside="for volumes, after replication">
+      <${Facts} big of=${{ Free: bytes(free), Used: bytes(usable - free), Usable: bytes(usable) }} />
+      <${Bar} value=${usable - free} max=${usable} label=${label} />
     <//>`;
 }
 

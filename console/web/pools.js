@@ -34,7 +34,7 @@ function state({ replicas, copysets_changing: changing, failures_survived: failu
   return `the loss of ${counted(failures, "zone")}`;
 }
 
-const used = (p) => p.capacity_bytes - p.free_bytes;
+const used = (p) => p.raw_capacity_bytes - p.raw_free_bytes;
 const COLUMNS = [
   {
     name: "Pool", by: (p) => p.name, cell: (p) => html`
@@ -42,11 +42,11 @@ const COLUMNS = [
       <small><a href=${searchLink("volumes", "pool", p.name)}>its volumes</a></small>`,
   },
   { name: "Survives", by: (p) => p.failures_survived, cell: state },
-  {
-    name: "Used on the disks", by: (p) => used(p) / (p.capacity_bytes || 1),
-    cell: (p) => html`<${Usage} used=${used(p)} max=${p.capacity_bytes} />`,
-  },
   figure("Left for volumes", (p) => p.available_bytes, bytes),
+  {
+    name: "Raw space used", by: (p) => used(p) / (p.raw_capacity_bytes || 1),
+    cell: (p) => html`<${Usage} used=${used(p)} max=${p.raw_capacity_bytes} />`,
+  },
   figure("Replicas", (p) => p.replicas),
   figure("Disks", (p) => p.chunkservers, (n, p) =>
     html`<a href=${searchLink("hosts", "pool", p.name)}>${n}</a>`),

@@ -285,7 +285,7 @@ sub status ($class, $storeid, $scfg, @) {
     # This is the only call that Proxmox makes regularly.
     end_dead_exports(%options);
 
-    my $total = int($pool->{capacity_bytes} / $pool->{replicas});
+    my $total = $pool->{usable_capacity_bytes};
     my $free = $pool->{available_bytes};
     # Show the limit that is nearer.
     my $quota = $tenant && $tenant->{quota}{bytes};

@@ -24,8 +24,8 @@ tests:
       - {series: 'ogee_mds_replicas_stuck{instance="a"}', values: '0x180'}
       - {series: 'ogee_mds_nodes_down{instance="a"}', values: '0x180'}
       - {series: 'ogee_mds_outdated{instance="a"}', values: '0x180'}
-      - {series: 'ogee_mds_used_bytes{instance="a"}', values: '300+1x180'}
-      - {series: 'ogee_mds_free_bytes{instance="a"}', values: '700-1x180'}
+      - {series: 'ogee_mds_raw_used_bytes{instance="a"}', values: '300+1x180'}
+      - {series: 'ogee_mds_raw_free_bytes{instance="a"}', values: '700-1x180'}
       - {series: 'ogee_store_corrupt_pages_total{instance="c"}', values: '3x180'}
       - {series: 'ogee_scrub_bad_pages_total{instance="c"}', values: '3x180'}
       - {series: 'ogee_snapclone_tasks_ended_total{kind="backup",end="failed"}', values: '2x180'}
@@ -92,8 +92,8 @@ tests:
       - {series: 'ogee_backup_volumes{state="paused"}', values: '3x180'}
       - {series: 'ogee_mds_policies', values: '1x180'}
       - {series: 'ogee_mds_problems{kind="backups-failing"}', values: '1x180'}
-      - {series: 'ogee_mds_used_bytes', values: '750+0.1x180'}
-      - {series: 'ogee_mds_free_bytes', values: '250-0.1x180'}
+      - {series: 'ogee_mds_raw_used_bytes', values: '750+0.1x180'}
+      - {series: 'ogee_mds_raw_free_bytes', values: '250-0.1x180'}
       - {series: 'ogee_store_corrupt_pages_total', values: '0x150 2x30'}
       - series: 'ogee_snapclone_tasks_ended_total{kind="backup",end="failed"}'
         values: '0x150 1x30'
@@ -121,10 +121,10 @@ tests:
     interval: 1m
     input_series:
       # A byte a minute. Nobody leads in minute 101. In minute 102, b has heard of no disk yet.
-      - {series: 'ogee_mds_used_bytes{instance="a"}', values: '9000+1x100 stale'}
-      - {series: 'ogee_mds_free_bytes{instance="a"}', values: '1000-1x100 stale'}
-      - {series: 'ogee_mds_used_bytes{instance="b"}', values: '_x102 0 9103+1x20'}
-      - {series: 'ogee_mds_free_bytes{instance="b"}', values: '_x102 0 897-1x20'}
+      - {series: 'ogee_mds_raw_used_bytes{instance="a"}', values: '9000+1x100 stale'}
+      - {series: 'ogee_mds_raw_free_bytes{instance="a"}', values: '1000-1x100 stale'}
+      - {series: 'ogee_mds_raw_used_bytes{instance="b"}', values: '_x102 0 9103+1x20'}
+      - {series: 'ogee_mds_raw_free_bytes{instance="b"}', values: '_x102 0 897-1x20'}
       - {series: 'ogee_disk_up{instance="b"}', values: '_x102 1x21'}
       - {series: 'ogee_disk_free_bytes{instance="b"}', values: '_x103 897-1x20'}
     promql_expr_test:
@@ -137,16 +137,16 @@ tests:
   - name: a new disk does not hide the growth
     interval: 1m
     input_series:
-      - {series: 'ogee_mds_used_bytes', values: '9000+1x60'}
-      - {series: 'ogee_mds_free_bytes', values: '1000-1x29 5970-1x30'}
+      - {series: 'ogee_mds_raw_used_bytes', values: '9000+1x60'}
+      - {series: 'ogee_mds_raw_free_bytes', values: '1000-1x29 5970-1x30'}
     promql_expr_test:
       - {expr: 'round(ogee:days_until_full * 1440)', eval_time: 1h, exp_samples: [{value: 5940}]}
 
   - name: a cluster that does not grow lasts a year or more
     interval: 1m
     input_series:
-      - {series: 'ogee_mds_used_bytes', values: '9000x30 9000-1x30'}
-      - {series: 'ogee_mds_free_bytes', values: '1000x30 1000+1x30'}
+      - {series: 'ogee_mds_raw_used_bytes', values: '9000x30 9000-1x30'}
+      - {series: 'ogee_mds_raw_free_bytes', values: '1000x30 1000+1x30'}
     promql_expr_test:
       - {expr: 'max(ogee:days_until_full)', eval_time: 30m, exp_samples: [{value: 365}]}
       - {expr: 'max(ogee:days_until_full)', eval_time: 1h, exp_samples: [{value: 365}]}

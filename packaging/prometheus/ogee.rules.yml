@@ -8,9 +8,11 @@ groups:
       # Without the label `instance`, the history goes on when another MDS node leads. A new
       # leader's sums are too small until all disks have reported, so these rules skip them.
       - record: ogee:used_bytes
-        expr: max(ogee_mds_used_bytes) unless on () (ogee_disk_up == 1 unless ogee_disk_free_bytes)
+        expr: >-
+          max(ogee_mds_raw_used_bytes) unless on () (ogee_disk_up == 1 unless ogee_disk_free_bytes)
       - record: ogee:free_bytes
-        expr: max(ogee_mds_free_bytes) unless on () (ogee_disk_up == 1 unless ogee_disk_free_bytes)
+        expr: >-
+          max(ogee_mds_raw_free_bytes) unless on () (ogee_disk_up == 1 unless ogee_disk_free_bytes)
       # At the rate of the last day; 365 means a year or more. The rate is that of the used bytes,
       # because the free bytes jump when a disk is added.
       - record: ogee:days_until_full

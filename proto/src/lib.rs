@@ -20,7 +20,7 @@ mod nvme;
 mod owner;
 pub mod per_identity;
 mod qos;
-mod room;
+pub mod room;
 pub mod service_manager;
 mod stop;
 pub mod unix_socket;

@@ -1,34 +1,119 @@
-//! How much more data a pool takes, before replication. Listings, moves and restores all ask here.
+//! How much more data a pool takes. Status, listings, moves and restores all ask here.
 //!
-//! A pool that has lost a zone goes on with fewer replicas, so the zones that are left have room.
+//! *Raw* bytes are those of the disks. *Usable* bytes are what volumes can store, after replicas
+//! and reserves. Both count only disks that are in service, and count a file system once, however
+//! many chunkservers share it. A pool that has lost a zone continues with fewer replicas, so the
+//! remaining zones still have room as long as they are enough to accept writes.
 
-use crate::mds::{Chunkserver, Pool};
+use crate::mds::{Chunkserver, ChunkserverState, Pool};
 use ogee_common::limits::BULK_RESERVE_FACTOR;
 use std::collections::BTreeMap;
 
+/// The space of one pool or of a whole cluster, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Capacity {
+    /// What volumes could store if the disks were empty.
+    pub usable_capacity_bytes: u64,
+    /// What volumes can still write, provided that it spreads evenly within each zone.
+    pub available_bytes: u64,
+    /// The size of the disks.
+    pub raw_capacity_bytes: u64,
+    /// The free space on the disks, including their reserves.
+    pub raw_free_bytes: u64,
+}
+
+impl Capacity {
+    /// The space of all pools together. Disks whose pool does not exist count only as raw space.
+    pub fn of_cluster(pools: &[Pool], disks: &[Chunkserver]) -> Self {
+        Self::of(pools, &shares(disks.iter()))
+    }
+
+    fn of(pools: &[Pool], shares: &[DiskShare<'_>]) -> Self {
+        let raw = |bytes: DiskBytes| {
+            shares.iter().map(|share| share.of(bytes)).fold(0, u64::saturating_add)
+        };
+        let usable = |bytes: DiskBytes| {
+            pools.iter().map(|pool| pool.replicated(shares, bytes)).fold(0, u64::saturating_add)
+        };
+        Self {
+            usable_capacity_bytes: usable(|d| d.capacity_bytes.saturating_sub(d.reserve_bytes)),
+            available_bytes: usable(|disk| free_above(1, disk)),
+            raw_capacity_bytes: raw(|disk| disk.capacity_bytes),
+            raw_free_bytes: raw(Chunkserver::free_bytes),
+        }
+    }
+}
+
+impl Chunkserver {
+    /// Whether new data can go to it: it has reported its space, and is not out, down or failed.
+    pub fn is_in_service(&self) -> bool {
+        use ChunkserverState::{Down, Failed, Hung};
+        self.out.is_none()
+            && self.free_bytes.is_some()
+            && !matches!(self.state(), Down | Failed | Hung)
+    }
+}
+
+/// Selects one figure of a disk.
+type DiskBytes = fn(&Chunkserver) -> u64;
+
+/// The free bytes of a disk beyond so many times its reserve.
+fn free_above(reserves: u64, disk: &Chunkserver) -> u64 {
+    let above = disk.free_bytes().saturating_sub(disk.reserve_bytes.saturating_mul(reserves));
+    if disk.full { 0 } else { above }
+}
+
+/// A chunkserver in service, which gets an equal part of its file system.
+struct DiskShare<'a> {
+    disk: &'a Chunkserver,
+    /// The number of chunkservers on that file system; at least 1.
+    sharers: u64,
+}
+
+impl DiskShare<'_> {
+    fn of(&self, bytes: DiskBytes) -> u64 {
+        bytes(self.disk) / self.sharers
+    }
+}
+
+fn shares<'a>(disks: impl Iterator<Item = &'a Chunkserver>) -> Vec<DiskShare<'a>> {
+    let disks: Vec<_> = disks.filter(|disk| disk.is_in_service()).collect();
+    let mut sharers = BTreeMap::<u64, u64>::new();
+    for disk in disks.iter().filter(|disk| disk.file_system_id != 0) {
+        *sharers.entry(disk.file_system_id).or_default() += 1;
+    }
+    let sharers_of = |disk: &Chunkserver| sharers.get(&disk.file_system_id).copied().unwrap_or(1);
+    disks.into_iter().map(|disk| DiskShare { disk, sharers: sharers_of(disk) }).collect()
+}
+
 impl Pool {
-    /// What fits into the free space of its disks. `disks` may include those of other pools.
-    pub fn available_bytes(&self, disks: &[Chunkserver]) -> u64 {
-        self.bytes_above(0, disks)
+    /// Its space if no other pool grows. `disks` may include those of other pools.
+    pub fn capacity(&self, disks: &[Chunkserver]) -> Capacity {
+        Capacity::of(std::slice::from_ref(self), &self.own_shares(disks))
     }
 
-    /// The part of [`Self::available_bytes`] that moves and restores may fill.
+    /// The part of [`Capacity::available_bytes`] that moves and restores may fill.
     pub fn bulk_room_bytes(&self, disks: &[Chunkserver]) -> u64 {
-        self.bytes_above(BULK_RESERVE_FACTOR, disks)
+        self.replicated(&self.own_shares(disks), |disk| free_above(BULK_RESERVE_FACTOR, disk))
     }
 
-    /// What fits if each disk keeps so many times its reserve.
-    fn bytes_above(&self, reserves: u64, disks: &[Chunkserver]) -> u64 {
+    fn own_shares<'a>(&self, disks: &'a [Chunkserver]) -> Vec<DiskShare<'a>> {
+        shares(disks.iter().filter(|disk| disk.pool == self.name))
+    }
+
+    /// How much data fits into these bytes of its disks, with each replica in another zone.
+    fn replicated(&self, shares: &[DiskShare<'_>], bytes: DiskBytes) -> u64 {
         let mut zones = BTreeMap::<&str, u64>::new();
-        for disk in disks.iter().filter(|disk| disk.pool == self.name && disk.out.is_none()) {
-            if let Some(free_bytes) = disk.free_bytes {
-                let kept_bytes = disk.reserve_bytes.saturating_mul(reserves);
-                *zones.entry(&disk.zone).or_default() += free_bytes.saturating_sub(kept_bytes);
-            }
+        for share in shares.iter().filter(|share| share.disk.pool == self.name) {
+            *zones.entry(&share.disk.zone).or_default() += share.of(bytes);
         }
         let mut zones = Vec::from_iter(zones.into_values());
         zones.sort_unstable_by(|a, b| b.cmp(a));
         let replicas = zones.len().min(self.replicas as usize);
+        // Writes need a majority, except that one of two replicas can continue alone.
+        if self.replicas > 2 && 2 * replicas <= self.replicas as usize {
+            return 0;
+        }
         // The largest zones take one replica each, so the others must take the rest.
         let without =
             |largest: usize| zones[largest..].iter().sum::<u64>() / (replicas - largest) as u64;
@@ -56,12 +141,48 @@ mod tests {
         free.iter().enumerate().map(disk).collect()
     }
 
+    fn available(replicas: u32, disks: &[Chunkserver]) -> u64 {
+        pool(replicas).capacity(disks).available_bytes
+    }
+
     #[test]
     fn a_large_zone_does_not_make_up_for_small_ones() {
-        assert_eq!(pool(3).available_bytes(&zones(&[10, 900, 900])), 10);
-        assert_eq!(pool(2).available_bytes(&zones(&[10, 900, 20])), 30);
-        assert_eq!(pool(3).available_bytes(&zones(&[30; 4])), 40);
-        assert_eq!(pool(1).available_bytes(&[]), 0);
+        assert_eq!(available(3, &zones(&[20, 900, 900])), 10);
+        assert_eq!(available(2, &zones(&[20, 900, 30])), 30);
+        assert_eq!(available(3, &zones(&[40; 4])), 40);
+        assert_eq!(available(1, &[]), 0);
+    }
+
+    #[test]
+    fn disks_that_are_not_in_service_have_no_space() {
+        for state in [ChunkserverState::Down, ChunkserverState::Failed, ChunkserverState::Hung] {
+            let mut disks = zones(&[310; 4]);
+            assert_eq!(available(3, &disks), 400);
+            disks[0].set_state(state);
+            let expected = Capacity {
+                usable_capacity_bytes: 990,
+                available_bytes: 300,
+                raw_capacity_bytes: 3000,
+                raw_free_bytes: 930,
+            };
+            assert_eq!(pool(3).capacity(&disks), expected);
+            disks[1].set_out(OutReason::Lost);
+            assert_eq!(available(3, &disks), 300, "two replicas accept writes");
+            disks[2].set_state(state);
+            assert_eq!(available(3, &disks), 0, "one does not");
+        }
+    }
+
+    #[test]
+    fn a_shared_file_system_counts_once() {
+        let mut disks = zones(&[610; 4]);
+        disks.iter_mut().for_each(|disk| disk.file_system_id = 7);
+        disks[3].pool = "scratch".into();
+        let pools = [pool(3), Pool { name: "scratch".into(), ..pool(1) }];
+        let alone = pools.each_ref().map(|pool| pool.capacity(&disks).available_bytes);
+        assert_eq!(alone, [200, 600]);
+        let all = Capacity::of_cluster(&pools, &disks);
+        assert_eq!((all.available_bytes, all.raw_capacity_bytes), (150 + 150, 1000));
     }
 
     #[test]
@@ -76,6 +197,6 @@ mod tests {
     fn one_of_two_hosts_has_room_while_the_other_is_out() {
         let mut disks = zones(&[100, 200]);
         disks[0].set_out(OutReason::Silent);
-        assert_eq!((pool(2).available_bytes(&disks), pool(2).bulk_room_bytes(&disks)), (200, 160));
+        assert_eq!((available(2, &disks), pool(2).bulk_room_bytes(&disks)), (190, 160));
     }
 }

@@ -182,7 +182,7 @@ def test_pools(cloud):
     stats = cloud.cinder("scheduler-stats/get_pools?detail=true")["pools"]
     stats = [each for each in stats if "@ogee#" in each["name"]]
     same({each["name"]: each["capabilities"]["total_capacity_gb"] for each in stats},
-         {f"both@ogee#{each['name']}": round(each["capacity_bytes"] / each["replicas"] / GIB, 2)
+         {f"both@ogee#{each['name']}": round(each["usable_capacity_bytes"] / GIB, 2)
           for each in ogee("pool ls")})
     data = os.urandom(MIB)
     plain, limited = make_type(cloud, "default"), make_type(cloud, "fast", {"read_iops_sec": "500"})

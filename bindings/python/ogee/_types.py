@@ -133,9 +133,10 @@ class PoolInfo(_Info):
     replicas: int
     failures_survived: int
     risk_accepted: bool
-    capacity_bytes: int
-    free_bytes: int
     available_bytes: int
+    usable_capacity_bytes: int
+    raw_capacity_bytes: int
+    raw_free_bytes: int
     id: int
     copysets: int
     copysets_wanted: int

@@ -112,12 +112,13 @@ impl Sampler {
         let busy: Vec<u64> = self.usage.loads.keys().copied().collect();
         let all = self.usage.of_all(&busy);
         format!(
-            "{health}: {} of {} busy, {} IOPS, {}/s read, {}/s written",
+            "{health}: {} of {} busy, {} IOPS, {}/s read, {}/s written, {} free",
             busy.len(),
             counted(self.volumes.len(), "volume"),
             all.iops(),
             ByteLen(all.read_bytes_per_second),
-            ByteLen(all.write_bytes_per_second)
+            ByteLen(all.write_bytes_per_second),
+            ByteLen(status.available_bytes)
         )
     }
 

@@ -113,8 +113,15 @@ struct StatusCounts {
     daemons_older: u32,
     /// Life left of the certificate in use that expires first; null in a cluster without TLS.
     certificate_seconds_left: Option<u64>,
-    capacity_bytes: u64,
-    free_bytes: u64,
+    /// What volumes can still write in all pools together, after replicas and reserves. Like the
+    /// next three fields, it leaves out disks that are down, failed or marked out.
+    available_bytes: u64,
+    /// What volumes could store if the disks were empty.
+    usable_capacity_bytes: u64,
+    /// The size of the disks, before replication.
+    raw_capacity_bytes: u64,
+    /// The free space on them, before replication.
+    raw_free_bytes: u64,
     /// What all volumes would take if they were full, replicas included.
     provisioned_bytes: u64,
     /// Chunkservers that report a data folder on dm-crypt.

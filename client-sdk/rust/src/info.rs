@@ -379,13 +379,16 @@ pub struct PoolInfo {
     /// An admin has accepted that its one replica survives no failure. The status then does not
     /// report that, and the pool does not prevent the maintenance of a host.
     pub risk_accepted: bool,
-    /// The size of its disks that are in use.
-    pub capacity_bytes: u64,
-    /// The free space on them.
-    pub free_bytes: u64,
-    /// How much more volumes can write at most, given the replicas and the zones. The disks'
-    /// reserves and an uneven spread within a zone come out of it.
+    /// How much more its volumes can write, after replicas, uneven zones and the disks' reserves.
+    /// Like the next three fields, it leaves out disks that are down, failed or marked out. Pools
+    /// that share a file system each count all of it, so do not add them up.
     pub available_bytes: u64,
+    /// How much its volumes could store if the disks were empty.
+    pub usable_capacity_bytes: u64,
+    /// The size of its disks, before replication.
+    pub raw_capacity_bytes: u64,
+    /// The free space on them, before replication.
+    pub raw_free_bytes: u64,
     /// Its replication groups.
     pub copysets: u32,
     /// How many the operator has asked for. 0: the number grows with the disks.
@@ -400,10 +403,7 @@ pub struct PoolInfo {
 
 impl PoolInfo {
     pub(crate) fn of(p: m::Pool, disks: &[m::Chunkserver]) -> Self {
-        let own = || disks.iter().filter(|disk| disk.pool == p.name && disk.out.is_none());
-        let capacity_bytes = own().map(|disk| disk.capacity_bytes).sum();
-        let free_bytes = own().map(m::Chunkserver::free_bytes).sum();
-        let available_bytes = p.available_bytes(disks);
+        let capacity = p.capacity(disks);
         Self {
             id: p.id,
             name: p.name,
@@ -415,9 +415,10 @@ impl PoolInfo {
             chunkservers: p.chunkservers,
             zones: p.zones,
             failures_survived: if p.replicas == 2 { 1 } else { p.replicas.saturating_sub(1) / 2 },
-            capacity_bytes,
-            free_bytes,
-            available_bytes,
+            available_bytes: capacity.available_bytes,
+            usable_capacity_bytes: capacity.usable_capacity_bytes,
+            raw_capacity_bytes: capacity.raw_capacity_bytes,
+            raw_free_bytes: capacity.raw_free_bytes,
         }
     }
 }

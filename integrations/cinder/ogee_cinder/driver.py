@@ -137,7 +137,7 @@ class OgeeDriver(driver.VolumeDriver):
         }
 
     def _pool_stats(self, name, pool, location):
-        total = pool.capacity_bytes / pool.replicas if pool else 0
+        total = pool.usable_capacity_bytes if pool else 0
         return {
             "pool_name": name,
             "ogee_pool": name,

@@ -153,11 +153,19 @@ impl Metrics {
         count("mds_nodes_may_fail", "Nodes of the MDS that may still fail", status.mds_may_fail)?;
         let outdated = status.outdated_by > 0;
         page.gauge("mds_outdated", "1 if the metadata is older than the cluster", outdated.into())?;
-        let capacity = status.capacity_bytes;
-        let free = status.free_bytes;
-        page.gauge("mds_capacity_bytes", "Bytes of all disks that are in use", capacity)?;
-        page.gauge("mds_free_bytes", "Bytes that are free on them", free)?;
-        page.gauge("mds_used_bytes", "Bytes that are not", capacity.saturating_sub(free))?;
+        let meaning = "Bytes that volumes can still write, after replicas and reserves";
+        page.gauge("mds_available_bytes", meaning, status.available_bytes)?;
+        let meaning = "Bytes that volumes could store on empty disks";
+        page.gauge("mds_usable_capacity_bytes", meaning, status.usable_capacity_bytes)?;
+        if let Ok((pools, disks)) = self.subjects.health.pools_and_disks(&scene) {
+            let each = pools.iter().map(|p| (&p.name[..], p.capacity(&disks).available_bytes));
+            page.gauges("pool_available_bytes", "Bytes that its volumes can write", "pool", each)?;
+        }
+        let capacity = status.raw_capacity_bytes;
+        let free = status.raw_free_bytes;
+        page.gauge("mds_raw_capacity_bytes", "Raw bytes of all disks in service", capacity)?;
+        page.gauge("mds_raw_free_bytes", "Raw bytes that are free on them", free)?;
+        page.gauge("mds_raw_used_bytes", "Raw bytes that are not", capacity.saturating_sub(free))?;
         let provisioned = status.provisioned_bytes;
         let left = self.subjects.moves.moves_of(&scene).bytes_left;
         page.gauge("mds_provisioned_bytes", "Sizes of all volumes, times replicas", provisioned)?;

@@ -41,6 +41,7 @@ use ogee_mds_planners::health::{
 use ogee_mds_planners::rebuild::ClusterScene;
 use ogee_proto::access::Principal;
 use ogee_proto::mds::event::Change;
+use ogee_proto::room::Capacity;
 use ogee_proto::{feature_level, mds};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -440,6 +441,38 @@ impl ClusterHealth {
         Ok(status)
     }
 
+    /// The pools and the disks in service, with only the fields that [`Capacity`] needs.
+    pub(crate) fn pools_and_disks(
+        &self,
+        scene: &ClusterScene,
+    ) -> Result<(Vec<mds::Pool>, Vec<mds::Chunkserver>)> {
+        let pools = scene.pools.values().map(|row| mds::Pool {
+            name: row.name.clone(),
+            replicas: row.replicas,
+            ..Default::default()
+        });
+        let mut disks = vec![];
+        for (id, row) in self.core.rows::<ChunkserverRow>()? {
+            let is_in_use = scene.chunkservers.get(&id).is_some_and(|disk| disk.up && !disk.out);
+            let Some(vitals) = self.live.vitals(id).0.filter(|_| is_in_use) else { continue };
+            let record = self.core.row::<DiskRow>(&id)?.unwrap_or_default();
+            if (DiskFacts { record, ..Default::default() }).has_cause() {
+                continue;
+            }
+            disks.push(mds::Chunkserver {
+                pool: row.pool,
+                zone: row.zone,
+                capacity_bytes: vitals.capacity_bytes,
+                free_bytes: Some(vitals.free_bytes),
+                reserve_bytes: vitals.reserve_bytes,
+                file_system_id: vitals.file_system.id,
+                full: vitals.full,
+                ..Default::default()
+            });
+        }
+        Ok((pools.collect(), disks))
+    }
+
     /// The status as this node knows it, without a check that it still leads.
     pub(crate) fn known_status(&self, scene: &ClusterScene) -> Result<mds::ClusterStatusReply> {
         let cluster = self.core.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?;
@@ -458,7 +491,8 @@ impl ClusterHealth {
         let replicas = health.iter().filter(|h| h.is_serving).flat_map(|h| &h.replicas);
         let used = facts.copysets.iter().zip(&health).filter(|(copyset, _)| !copyset.is_unused);
         let stopped = used.filter(|(_, health)| health.state == CopysetState::Stopped);
-        let rooms = || scene.chunkservers.values().filter(|c| !c.out).filter_map(|c| c.room);
+        let (pools, disks) = self.pools_and_disks(scene)?;
+        let capacity = Capacity::of_cluster(&pools, &disks);
         let encrypted =
             scene.chunkservers.keys().filter(|id| self.live.encrypted(**id) == Some(true));
         Ok(mds::ClusterStatusReply {
@@ -496,8 +530,10 @@ impl ClusterHealth {
             reports_awaited: count_of(facts.awaited()),
             chunkservers_full: count_of(self.live.full().len()),
             chunkservers_encrypted: count_of(encrypted.count()),
-            capacity_bytes: rooms().map(|room| room.capacity_bytes).sum(),
-            free_bytes: rooms().map(|room| room.free_bytes).sum(),
+            usable_capacity_bytes: capacity.usable_capacity_bytes,
+            available_bytes: capacity.available_bytes,
+            raw_capacity_bytes: capacity.raw_capacity_bytes,
+            raw_free_bytes: capacity.raw_free_bytes,
             moves: count_of(scene.moves.len()),
             moves_waiting: count_of(scene.waiting()),
             orphans: count_of(facts.orphans),

@@ -111,6 +111,7 @@ impl Topology {
                         .as_ref()
                         .map_or(row.capacity_bytes, |v| v.capacity_bytes),
                     reserve_bytes: vitals.as_ref().map_or(0, |v| v.reserve_bytes),
+                    file_system_id: vitals.as_ref().map_or(0, |v| v.file_system.id),
                     free_bytes: vitals.map(|v| v.free_bytes),
                     state: state.into(),
                     copysets: count_of(copysets),

@@ -31,6 +31,7 @@ impl PoolRoom {
         for (id, row) in topology::chunkservers_of(tx, &pool.name)? {
             // A new leader must not fail moves for the disks that it has yet to hear.
             let vitals = self.live.vitals(id).0.filter(|v| v.capacity_bytes > 0);
+            let file_system_id = vitals.as_ref().map_or(0, |v| v.file_system.id);
             let (free_bytes, reserve_bytes) =
                 vitals.map_or((row.capacity_bytes, 0), |v| (v.free_bytes, v.reserve_bytes));
             if !tx.has::<OutRow>(&id)? {
@@ -39,6 +40,7 @@ impl PoolRoom {
                     zone: row.zone,
                     free_bytes: Some(free_bytes),
                     reserve_bytes,
+                    file_system_id,
                     ..Default::default()
                 });
             }

@@ -13,6 +13,7 @@ use rustix::fs::{StatVfsMountFlags, statvfs};
 use std::error::Error;
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// What a broken device or file system answers. ext4 and XFS use the last two for corruption.
@@ -48,7 +49,16 @@ pub(super) fn measure(data_dir: &Path) -> io::Result<FileSystemUse> {
         // btrfs has no fixed number of inodes, and reports none.
         lacks_inodes: stat.f_files > 0 && stat.f_favail < FREE_INODES_MIN,
         is_ballast_spent: Ballast::FOLDERS.iter().any(|part| !data_dir.join(part).exists()),
+        id: file_system_id(data_dir).unwrap_or(0),
     })
+}
+
+/// Identifies a mounted file system among those of all hosts. Its UUID would not, because hosts that
+/// were cloned from one image have the same.
+fn file_system_id(data_dir: &Path) -> Option<u64> {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let random = u64::from_str_radix(boot_id.replace('-', "").get(..16)?, 16).ok()?;
+    Some(random ^ data_dir.metadata().ok()?.dev())
 }
 
 /// What the MDS should know of an error that ends the process. `None` if another process runs here.

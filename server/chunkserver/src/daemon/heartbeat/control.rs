@@ -245,6 +245,11 @@ impl Control {
         // Nothing counts as free until the ballast is back.
         let owed = if free == 0 { self.dir.withheld_bytes() } else { 0 };
         let capacity = self.capacity_bytes.unwrap_or(total);
+        let mut file_system = self.monitor.file_system();
+        if self.capacity_bytes.is_some() {
+            // The operator has divided the file system, so the MDS must not divide it again.
+            file_system.id = 0;
+        }
         let disk_error = match (&usage, self.copysets.stopped()) {
             (Err(e), _) => with_causes(e),
             (_, n) if n > 0 => format!("{n} copyset replicas stopped"),
@@ -268,7 +273,7 @@ impl Control {
             failed: self.copysets.damaged(),
             scrub: Some(self.scrub.report()),
             verify: Some(self.verify.report()),
-            file_system: Some(self.monitor.file_system()),
+            file_system: Some(file_system),
             different_records: different_records([&self.scrub, &self.compare, &self.verify]),
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
