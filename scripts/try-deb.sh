@@ -212,12 +212,11 @@ try_hosts() {
 
 	say "the third host gets a new disk in its place"
 	in_host 3 bash -c 'mkdir /var/new-disk && mount --bind /var/new-disk /srv/disk1'
-	type_in 3 "ogee setup 10.0.0.3 --disk /srv/disk1"
-	in_host 3 timeout -s INT 15 $(grep '^runuser' $guide) >"$dir/new-disk.log" 2>&1 || true
-	grep -q 'chunkserver serves' "$dir/new-disk.log" ||
-		die "it does not start; see $dir/new-disk.log"
-	within 30 3 "systemctl is-active ogee-chunkserver@disk1"
-	within 30 3 "ogee cluster chunkservers | grep '10.0.0.3:7100 *up '"
+	local dead
+	dead=$(in_host 3 ogee cluster chunkservers | awk '$2 == "10.0.0.3:7100" { print $1 }')
+	type_in 3 "ogee disk replace $dead /srv/disk1"
+	in_host 3 systemctl is-active ogee-chunkserver@disk1
+	in_host 3 ogee cluster chunkservers | grep '10.0.0.3:7101 *up '
 
 	say "the package is removed and purged"
 	in_host 3 bash -c 'apt-get -y remove ogee && apt-get -y purge ogee' >"$dir/purge.log" 2>&1 ||

@@ -93,6 +93,9 @@ pub(crate) enum Command {
     /// Chunkservers, copysets and pools of the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Add, list, replace and remove the drives of storage hosts
+    #[command(subcommand, after_help = crate::disk::EXAMPLES)]
+    Disk(crate::disk::DiskCommand),
     /// Verify all data on chunkservers and repair any damage
     #[command(subcommand)]
     Scrub(scrub::ScrubCommand),
@@ -246,6 +249,8 @@ fn refuse_unused_globals(cli: &Cli) -> Result<()> {
         Command::Mds(mds::MdsArgs { command: None, .. }) | Command::Chunkserver(_) => {
             (&[], IN_FILE)
         }
+        Command::Disk(crate::disk::DiskCommand::Ls) => return Ok(()),
+        Command::Disk(_) => (&[], "this command changes this host, in the cluster of /etc/ogee"),
         Command::Snapclone(_) => (&["--tls-dir"], IN_FILE),
         Command::Dev(dev::DevCommand::Up(_)) => (&["--dir", "--mds"], IN_FOLDER),
         Command::Dev(_) => (&["--dir"], IN_FOLDER),

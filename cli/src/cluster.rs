@@ -1,6 +1,6 @@
 //! `ogee status` and `ogee cluster`: the cluster's members and health.
 
-mod disks;
+pub(crate) mod disks;
 mod drain;
 mod hosts;
 mod lost;
@@ -57,7 +57,7 @@ pub(crate) enum ClusterCommand {
     In(hosts::Targets),
     /// Remove chunkservers or hosts that are drained and stopped
     #[command(after_help = "Examples:\n  ogee cluster rm 4\n  ogee cluster rm node2\n\n\
-        First stop each chunkserver, on its host: ogee setup --remove-disk /srv/disk1")]
+        On the disk's own host, `ogee disk rm 4` also stops and unmounts it.")]
     Rm(hosts::Targets),
     /// Give up chunkservers that never come back; copysets without a majority go on and may lose data
     #[command(

@@ -7,6 +7,7 @@
 //! | `setup.rs` | `setup`: the configuration of a host |
 //! | `manual.rs` | the man pages and shell completion, for packages |
 //! | `cluster.rs` | `status`, `cluster` |
+//! | `disk.rs` | `disk` |
 //! | `pool.rs` | `pool` |
 //! | `mds` | `mds ls`, `rm`, `backup`, `recover` |
 //! | `volume.rs`, `snapshot.rs` | `volume`; `snapshot`, `clone`, `rollback` |
@@ -51,6 +52,7 @@ mod console;
 mod csi;
 mod daemon;
 mod dev;
+mod disk;
 mod domain;
 mod encrypted_copy;
 mod events;
@@ -173,6 +175,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Tenant(command) => tenant::run(c, command).await,
         Command::Status(args) => cluster::status(c, args).await,
         Command::Cluster(command) => cluster::run(c, command).await,
+        Command::Disk(command) => Box::pin(disk::run(c, command)).await,
         Command::Scrub(command) => scrub::run(c, command).await,
         Command::Verify(command) => verify::run(c, command).await,
         Command::Pool(command) => pool::run(c, command).await,

@@ -18,14 +18,14 @@ use std::path::PathBuf;
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee setup 10.0.0.1 --one-host --start             # a cluster on one host, in three folders
-  ogee setup 10.0.0.1 --disk /srv/disk1 --start      # the first of several hosts
-  ogee setup 10.0.0.2 --disk /srv/disk1 --token ogee1.AQ4xMC4w --start
+  ogee setup 10.0.0.1 --disk /dev/sdb --start        # the first of several hosts
+  ogee setup 10.0.0.2 --disk /dev/sdb --token ogee1.AQ4xMC4w --start
   ogee setup 10.0.0.3 --arbiter --token ogee1.AQ4xMC4w --start   # beside only two storage hosts
 
 Later, on a host that is set up (the guide has all steps: hosts.md):
-  ogee setup --disk /srv/disk2 --start               # one more disk, new or from another host
-  ogee setup --disk /srv/hdd1 --pool slow --start    # a disk for another pool
-  ogee setup --remove-disk /srv/disk2                # before you pull it
+  ogee disk add /dev/sdc                             # one more disk; see: ogee disk --help
+  ogee setup --disk /srv/hdd1 --pool slow --start    # give a disk to another pool
+  ogee setup --remove-disk /srv/disk2                # before you move it to another host
   ogee setup --nvme-gateway 10.0.0.1 --start         # serve NVMe/TCP; see: ogee nvme --help
   ogee setup --zone rack1 --start
   ogee setup 10.1.0.2 --change-address --start
@@ -61,10 +61,14 @@ pub(crate) struct SetupArgs {
     /// The name or IP address at which other hosts reach this one; needed only the first time
     #[arg(value_name = "ADDRESS", value_parser = mds_on)]
     address: Option<Address>,
-    /// Mount point of a disk for Ogee, which gets its own chunkserver; may be repeated. If no disk
-    /// is ever given, data is stored in folders under /var/lib/ogee
-    #[arg(long = "disk", value_name = "DIR")]
+    /// A disk for Ogee, which gets its own chunkserver: an empty block device to format and mount,
+    /// or a mount point; may be repeated. If no disk is ever given, data is stored in folders under
+    /// /var/lib/ogee
+    #[arg(long = "disk", value_name = "DEVICE|FOLDER")]
     disks: Vec<PathBuf>,
+    /// Erase what is on these devices, unless one is in use or a cluster still needs it
+    #[arg(long, requires = "disks")]
+    wipe: bool,
     /// The pool of these disks; by default the one that they were in, or `default`
     #[arg(long, value_name = "NAME", value_parser = crate::names::plain, requires = "disks")]
     pool: Option<String>,
@@ -211,6 +215,7 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         address: args.address,
         host: host_name(),
         disks: &args.disks,
+        wipe: args.wipe,
         join: &args.join,
         invitation: invitation.as_ref(),
         new_mds: args.new_mds,
@@ -224,6 +229,9 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         root: &args.root,
     })
     .await?;
+    for (named, at) in args.disks.iter().zip(&report.disks).filter(|(named, at)| named != at) {
+        context.out.note(&format!("{} is mounted at {}", named.display(), at.display()));
+    }
     for unit in &report.failed {
         context.out.warn(&format!("another disk did not start; see: journalctl -n 5 -u {unit}"));
     }

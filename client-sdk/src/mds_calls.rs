@@ -322,6 +322,8 @@ rpcs! {
     /// Deletes a pool without volumes.
     /// Errors: `not-found`, `in-use`, `unavailable`.
     pub remove_pool(m::RemovePoolRequest) -> m::Empty;
+    /// Says whether the cluster still needs the data of a chunkserver. Errors: `not-found`.
+    pub check_erase(m::CheckEraseRequest) -> m::CheckEraseReply;
     /// Forgets a chunkserver that is out, empty and stopped. Errors: `not-found`, `in-use`.
     pub remove_chunkserver(m::RemoveChunkserverRequest) -> m::Empty;
     /// Puts a host into maintenance, which takes six seconds, or sets a new end.

@@ -15,6 +15,7 @@ Release: 1
 Summary: Replicated block storage for virtual machines
 License: Apache-2.0
 Requires: systemd
+Recommends: e2fsprogs, util-linux
 Requires(post,preun,postun): coreutils, findutils, grep, sed, systemd
 Suggests: libvirt-daemon, qemu-img, smartmontools, virt-install, xorriso
 

@@ -88,7 +88,7 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
     sick.disk.start()
     sick.listed()
     assert f"bad pages: chunkserver 3 on node3:{path}" in text("scrub start --watch")
-    expect("disk-failing", "pages had read errors", "add one in zone node3")
+    expect("disk-failing", "pages had read errors", "on node3: ogee disk replace 3 DEVICE")
     assert not sick.listed()["out"]
     # Nobody knows yet that the failing disk has the only good copy of a page.
     for host in (one, two):
@@ -97,7 +97,7 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
         host.disk.start()
         host.listed()
     LanHost(4, 1, "2G").start()
-    expect("disk-drained", "ogee cluster rm 3")
+    expect("disk-drained", "on node3: ogee disk rm 3")
     assert (sick.listed()["out"], sick.listed()["copysets"]) == ("failing", 0)
     sick.disk.stop()
     two.disk.stop()

@@ -5,9 +5,11 @@ use crate::plan::SetupRequest;
 use ogee_chunkserver::daemon::UsedDisk;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_client::discovery::{Discovery, with_later_nodes};
-use ogee_client::{Cluster, ClusterConfig};
+use ogee_client::{Cluster, ClusterConfig, MdsClient};
 use ogee_common::clock::now;
-use ogee_proto::mds::{CheckStopRequest, Chunkserver, MdsRole, OutReason, Pool};
+use ogee_proto::mds::{
+    CheckEraseReply, CheckEraseRequest, CheckStopRequest, Chunkserver, MdsRole, OutReason, Pool,
+};
 use ogee_proto::net::Address;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -20,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Connects to the cluster in `client.conf`, whichever one the environment names.
-fn connect(root: &Path) -> Result<Cluster> {
+pub(crate) fn connect(root: &Path) -> Result<Cluster> {
     let nodes = crate::plan::client_nodes(&crate::read_client_file(root)?.unwrap_or_default());
     let mds = with_later_nodes(nodes.iter().map(ToString::to_string).collect());
     if mds.is_empty() {
@@ -37,6 +39,23 @@ pub(crate) fn listener_at(addr: &Address) -> Option<String> {
     TcpListener::bind(addr)
         .is_err_and(|e| e.kind() == ErrorKind::AddrInUse)
         .then(|| addr.to_string())
+}
+
+pub(crate) async fn chunkservers(mds: &MdsClient) -> Result<Vec<Chunkserver>> {
+    Ok(mds.list_chunkservers().await.context("list chunkservers")?.chunkservers)
+}
+
+/// Asks whether the cluster needs the data of a chunkserver. After an election in the MDS, this waits
+/// a few seconds, until each disk has reported or is overdue.
+pub(crate) async fn check_erase(mds: &MdsClient, chunkserver: u32) -> Result<CheckEraseReply> {
+    loop {
+        let reply = mds.check_erase(CheckEraseRequest { chunkserver }).await;
+        let reply = reply.context(format!("check chunkserver {chunkserver}"))?;
+        if !reply.is_provisional {
+            return Ok(reply);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
 }
 
 /// The addresses of all MDS nodes.

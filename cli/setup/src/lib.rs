@@ -6,14 +6,20 @@
 //! mount point and only this command creates it, so the daemon cannot start without its disk.
 
 mod cluster;
+mod device;
+mod disks;
+mod fstab;
+mod new_disk;
 mod nvme;
 mod plan;
 mod reuse;
 pub mod tls;
 mod units;
 
+pub use disks::{AddedChunkserver, DiskPlace, DiskSource, HostDisks, RemovedChunkserver};
 pub use nvme::{nvme_address, nvme_start_command, set_nvme_gateway};
 
+use self::new_disk::{DiskCheck, NewDisk};
 use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
 use self::units::systemctl;
 use error::CliError;
@@ -52,8 +58,10 @@ pub struct HostOptions<'a> {
     pub changes_address: bool,
     /// The host name.
     pub host: String,
-    /// Mount points of its disks.
+    /// Its disks: mount points, or block devices that are to be formatted and mounted.
     pub disks: &'a [PathBuf],
+    /// Allows erasing other data on those devices, but never data that a cluster needs.
+    pub wipe: bool,
     /// Other hosts that run an MDS node.
     pub join: &'a [Address],
     /// Lets this host into a cluster with TLS, and names its MDS nodes.
@@ -81,6 +89,8 @@ pub struct HostOptions<'a> {
 pub struct SetupReport {
     /// Files that were written or changed.
     pub written: Vec<String>,
+    /// The mount points of the disks that were named.
+    pub disks: Vec<PathBuf>,
     /// The units of this host.
     pub units: Vec<String>,
     /// Whether one of them is new.
@@ -106,22 +116,64 @@ pub fn start_command(units: &str) -> String {
 
 /// Writes the configuration of this host, and starts its units if asked to.
 pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
+    let _lock = (!args.disks.is_empty()).then(|| new_disk::lock_host(args.root)).transpose()?;
+    let joins = args.invitation.is_some() || !args.join.is_empty() || args.new_mds;
+    let check = DiskCheck {
+        root: args.root,
+        host: &args.host,
+        wipe: args.wipe,
+        has_cluster: joins
+            || read_client_file(args.root)?
+                .is_some_and(|text| !plan::client_nodes(&text).is_empty()),
+        replaced: None,
+    };
+    let mut disks = vec![];
+    for path in args.disks {
+        disks.push(NewDisk::check(path, check).await?);
+    }
+    set_up_with(args, &disks, None).await
+}
+
+/// What `ogee disk` knows about the disk that it adds to a host.
+struct AddedDisk<'a> {
+    /// The ports of this host's chunkservers that the cluster knows.
+    taken_ports: Vec<u16>,
+    /// Its mount point, if it needs one and this one is free.
+    preferred: Option<&'a Path>,
+}
+
+/// [`set_up`] with `disks` in place of `args.disks`. The caller holds the host's lock.
+async fn set_up_with(
+    args: HostOptions<'_>,
+    disks: &[NewDisk],
+    added: Option<AddedDisk<'_>>,
+) -> Result<SetupReport> {
     let config_dir = args.root.join(CONFIG_DIR);
     let files = HostFiles::read(&config_dir)?;
+    let preferred = added.as_ref().and_then(|added| added.preferred);
+    let mount_points = new_disk::mount_points(args.root, disks, &files, preferred)?;
+    let args = HostOptions { disks: &mount_points, ..args };
     let nodes_file = within(args.root, Path::new(NODES_FILE));
     let published = read_if_exists(&nodes_file)?.unwrap_or_default();
     let published: Vec<Address> = published.lines().skip(1).flat_map(str::parse).collect();
     let mut request = request_of(&args, &files, &published)?;
     let is_running =
         files.mds_config()?.and_then(|mds| cluster::listener_at(&mds.listen)).is_some();
-    if is_running && request.disks.iter().any(|disk| disk.former.is_none()) {
+    if let Some(added) = &added {
+        request.registered_ports.clone_from(&added.taken_ports);
+        request.keeps_other_zones = true;
+    } else if is_running && request.disks.iter().any(|disk| disk.former.is_none()) {
         request.registered_ports = cluster::registered_ports(args.root, &request.address).await;
     }
     let mut plan =
         plan::plan(&request, &files).context(format!("set up {}", config_dir.display()))?;
     plan.former_nodes.extend(published);
     let owner = user_ids(args.root, USER)?;
-    reuse::check(args.root, &request, &plan, owner.0).await?;
+    let is_used = |disk: &Disk| UsedDisk::peek(&within(args.root, &disk.data_dir)).is_some();
+    // That check reads all disks of the host, and an empty one may be replacing one that hangs.
+    if added.is_none() || request.disks.iter().any(is_used) {
+        reuse::check(args.root, &request, &plan, owner.0).await?;
+    }
     cluster::check_pool(args.root, &request).await?;
     cluster::check_zones(args.root, &plan.new_zones).await?;
     let outdated = units::outdated(args.root, &plan.units)?;
@@ -158,6 +210,9 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         written.extend(made.iter().map(|dir| dir.display().to_string()));
         units.push(RENEWAL_TIMER.to_owned());
     }
+    for (disk, at) in disks.iter().zip(&mount_points) {
+        disk.mount(args.root, at)?;
+    }
     for folder in folders {
         make_folder(args.root, &folder, 0o700, owner)?;
     }
@@ -175,6 +230,7 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     Ok(SetupReport {
         restarts,
         written,
+        disks: mount_points.clone(),
         units,
         new_units,
         new_mds: args.new_mds,
@@ -210,8 +266,7 @@ fn request_of(
     if args.root == Path::new("/") {
         join = check_addresses(&address, &join)?;
     }
-    let mut disks =
-        args.disks.iter().map(|dir| disk(args.root, dir)).collect::<Result<Vec<_>, _>>()?;
+    let mut disks = args.disks.iter().map(|dir| disk(dir)).collect::<Result<Vec<_>, _>>()?;
     for disk in &mut disks {
         disk.former =
             UsedDisk::peek(&within(args.root, &disk.data_dir)).and_then(|used| used.placement);
@@ -222,6 +277,7 @@ fn request_of(
         changes_address: args.changes_address,
         host: args.host.clone(),
         zone: args.zone.clone(),
+        keeps_other_zones: false,
         pool: args.pool.clone(),
         one_host: args.one_host,
         arbiter: args.arbiter,
@@ -396,22 +452,25 @@ fn check_addresses(own: &Address, join: &[Address]) -> Result<Vec<Address>> {
     Ok(others)
 }
 
-/// Validates a `--disk` argument, which must be a mount point.
-fn disk(root: &Path, dir: &Path) -> Result<Disk> {
-    let refused = |why: &str| fail::usage(format!("--disk {}: {why}", dir.display()));
-    if !dir.is_absolute() {
-        return Err(refused("expected an absolute path"));
-    }
+/// The chunkserver for a mount point, which gives it its name.
+fn disk(dir: &Path) -> Result<Disk> {
+    Disk::mounted(dir).ok_or_else(|| {
+        let why = "the folder's name may contain only letters, digits, '.', '_' and '-'";
+        fail::usage(format!("{}: {why}", dir.display()))
+    })
+}
+
+/// Validates a folder that was named as a disk.
+fn require_mounted(root: &Path, dir: &Path) -> Result<()> {
     let mount_point = within(root, dir);
-    match is_mount_point(&mount_point) {
-        Ok(true) => Disk::mounted(dir).ok_or_else(|| {
-            refused("the folder's name may contain only letters, digits, '.', '_' and '-'")
-        }),
-        Ok(false) => {
-            Err(refused("no disk is mounted there; mount one first, and add it to /etc/fstab"))
-        }
-        Err(e) => Err(CliError::file("open", &mount_point, e)),
+    if is_mount_point(&mount_point).on_file("open", &mount_point)? {
+        return disk(dir).map(drop);
     }
+    Err(fail::usage(format!(
+        "{}: no disk is mounted there; name an empty block device, or mount a disk first and add it \
+         to /etc/fstab",
+        dir.display()
+    )))
 }
 
 fn is_mount_point(dir: &Path) -> io::Result<bool> {

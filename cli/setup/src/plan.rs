@@ -66,6 +66,8 @@ pub(super) struct SetupRequest {
     pub(super) host: String,
     /// The host's zone, if it was named.
     pub(super) zone: Option<String>,
+    /// `zone` is only that of `disks`, even if the host's other disks share one.
+    pub(super) keeps_other_zones: bool,
     /// The pool of `disks`, if it was named.
     pub(super) pool: Option<String>,
     /// The MDS would take an empty disk at such a port for an old one that is not mounted.
@@ -126,6 +128,18 @@ pub(super) struct SetupPlan {
 impl HostFiles {
     pub(super) fn mds_config(&self) -> Result<Option<MdsConfig>> {
         self.mds.as_deref().map(read_mds).transpose()
+    }
+
+    /// The configurations of all chunkservers, by instance name.
+    pub(super) fn chunkserver_configs(&self) -> Result<BTreeMap<String, ChunkserverConfig>> {
+        let read = |(name, text): (&String, &String)| {
+            Ok((name.clone(), read_chunkserver(&chunkserver_path(name), text)?))
+        };
+        self.chunkservers.iter().map(read).collect()
+    }
+
+    pub(super) fn has_chunkserver_named(&self, name: &std::ffi::OsStr) -> bool {
+        name.to_str().is_some_and(|name| self.chunkservers.contains_key(name))
     }
 
     /// The instance name and configuration of the disk with this mount point or data folder.
@@ -196,10 +210,7 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
     let mut restarts: Vec<_> =
         changed.map(|old| (MDS_UNIT.to_owned(), old.listen.clone())).collect();
 
-    let mut known = BTreeMap::new();
-    for (name, text) in &files.chunkservers {
-        known.insert(name.clone(), read_chunkserver(&chunkserver_path(name), text)?);
-    }
+    let mut known = files.chunkserver_configs()?;
     let has_one_zone = zones_of(&known).len() == 1;
     let mut new_zones = vec![];
     for (name, config) in &mut known {
@@ -439,8 +450,8 @@ fn changed_chunkserver(
 ) -> ChunkserverConfig {
     let is_named = request.disks.iter().any(|disk| disk.data_dir == old.data_dir);
     // On a host with several zones, `--disk` with `--zone` is only about that disk.
-    let zone =
-        request.zone.as_ref().filter(|_| is_named || has_one_zone || request.disks.is_empty());
+    let is_for_all = !request.keeps_other_zones && (has_one_zone || request.disks.is_empty());
+    let zone = request.zone.as_ref().filter(|_| is_named || is_for_all);
     ChunkserverConfig {
         listen: request.listen_for(&old.listen),
         metrics: request.beside(&old.listen, old.metrics.as_ref()),

@@ -7,7 +7,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Images", &["image", "export", "import-diff", "checksum"]),
     ("Backups and mirrors", &["backup", "restore", "policy", "task", "mirror"]),
     ("Use volumes", &["vm", "host", "nbd", "nvme", "csi", "vhost-blk", "libvirt-xml"]),
-    ("Run the cluster", &["cluster", "pool", "scrub", "verify", "bench"]),
+    ("Run the cluster", &["cluster", "disk", "pool", "scrub", "verify", "bench"]),
     ("Tenants and access", &["tenant", "access", "key", "tls"]),
     ("Daemons", &["mds", "chunkserver", "snapclone"]),
 ];

@@ -24,7 +24,7 @@ pub(super) fn causes(disks: &[m::Chunkserver]) -> String {
     disks.iter().filter_map(line).collect()
 }
 
-pub(super) async fn run(context: &Context) -> Result<()> {
+pub(crate) async fn run(context: &Context) -> Result<()> {
     let mut disks = context.mds()?.list_chunkservers().await.context("list disks")?.chunkservers;
     disks.sort_by(|a, b| (&a.host, a.path()).cmp(&(&b.host, b.path())));
     let list: Vec<_> = disks.iter().cloned().map(ChunkserverView::from).collect();

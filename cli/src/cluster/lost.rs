@@ -92,7 +92,9 @@ impl LossView {
                 format!("Nothing was changed. To do it, for good: ogee cluster declare-lost {ids}")
             }
             false => {
-                format!("Declared lost: {ids}. Replace the disks, then: ogee cluster moves --watch")
+                format!(
+                    "Declared lost: {ids}. Replace each on its host: ogee disk replace ID DEVICE"
+                )
             }
         });
         lines.join("\n")

@@ -48,6 +48,14 @@ impl Output {
         Ok(())
     }
 
+    /// Reports a step of a long command on standard error, except with `--json`.
+    pub(crate) fn note(self, line: &str) {
+        if !self.json {
+            // Drop the note if standard error is closed.
+            let _ = writeln!(std::io::stderr(), "{}", printable(line));
+        }
+    }
+
     /// Prints a warning on standard error, except with `--json`.
     pub(crate) fn warn(self, line: &str) {
         if !self.json {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 const ENCRYPTING: [&str; 3] = ["CRYPT-LUKS1-", "CRYPT-LUKS2-", "CRYPT-PLAIN-"];
 
 /// Always false on btrfs and ZFS, whose files do not name a block device.
-pub(crate) fn is_on_dm_crypt(folder: &Path) -> bool {
+pub fn is_on_dm_crypt(folder: &Path) -> bool {
     fs::metadata(folder).is_ok_and(|metadata| {
         let number = format!("{}:{}", major(metadata.dev()), minor(metadata.dev()));
         is_encrypted(&Path::new("/sys/dev/block").join(number))
@@ -20,7 +20,7 @@ pub(crate) fn is_on_dm_crypt(folder: &Path) -> bool {
 }
 
 /// `device` is a block device's folder in sysfs, or a link to it.
-fn is_encrypted(device: &Path) -> bool {
+pub fn is_encrypted(device: &Path) -> bool {
     if device.join("partition").exists() {
         return is_encrypted(&device.join(".."));
     }

@@ -14,7 +14,7 @@ pub mod cold_reads;
 pub mod data_dir;
 pub mod data_file;
 mod device;
-mod encryption;
+pub mod encryption;
 pub mod error;
 pub mod fault;
 pub mod fault_file;

@@ -13,6 +13,7 @@ fn request(address: &str, disks: &[&str]) -> SetupRequest {
         address: on(address),
         host,
         zone: None,
+        keeps_other_zones: false,
         pool: None,
         registered_ports: vec![],
         changes_address: false,

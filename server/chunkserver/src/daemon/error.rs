@@ -101,9 +101,10 @@ struct FullDisk(String);
 /// What to do with a damaged disk. Its files may hold the last copy of some data, so this deletes
 /// nothing.
 pub const REPLACE_DISK_ADVICE: &str = "\
-    start all other chunkservers; if `ogee status` then shows a leader for every copyset, type \
-    `ogee cluster out ID` (see: ogee cluster chunkservers), move all files out of the data \
-    directory and start once with --new-disk; keep them until the status is OK";
+    start all other chunkservers, then replace the drive with `ogee disk replace ID DEVICE` (see: \
+    ogee disk ls); or, if `ogee status` shows a leader for every copyset, run `ogee cluster out \
+    ID`, move all files out of the data directory and start once with --new-disk; keep them until \
+    the status is OK";
 
 /// The disk has lost something that it acknowledged.
 #[derive(Debug, thiserror::Error)]

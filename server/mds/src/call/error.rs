@@ -64,7 +64,7 @@ pub(crate) enum CallError {
     RevokesStorage(String),
     #[error("plan copysets")]
     Placement(#[source] PlacementError),
-    #[error("the new replicas need {}, and the other zones lack the room; add disks first", ByteLen(*bytes))]
+    #[error("the new replicas need {}, and the other zones lack the room; first run: ogee disk add DEVICE", ByteLen(*bytes))]
     NoRoomForReplicas { bytes: u64 },
     #[error("not all of its disks have reported their space; start any that are down, and retry")]
     RoomUnknown,

@@ -10,8 +10,9 @@ use ogee_common::id::ChunkserverId;
 use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, HEARTBEAT_INTERVAL};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::maintenance::{MaintenanceCommand, MaintenanceRow};
-use ogee_mds_machine::moves;
-use ogee_mds_machine::row::{ChunkserverRow, OutReason, OutRow};
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::row::{ChunkserverRow, Counter, OutReason, OutRow};
+use ogee_mds_machine::{moves, topology};
 use ogee_mds_planners::health::{HealthFacts, verdict};
 use ogee_metrics::usual_address;
 use ogee_proto::mds::{self, StorageHost};
@@ -154,6 +155,22 @@ impl Hosts {
             self.core.propose(Command::RemoveChunkserver { chunkserver }).await?;
         }
         Ok(mds::Empty {})
+    }
+
+    pub(crate) async fn check_erase(
+        &self,
+        r: mds::CheckEraseRequest,
+    ) -> Result<mds::CheckEraseReply> {
+        let id = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
+        // Outdated metadata lists the wrong replicas, so this needs a current leader.
+        self.core.lead().await?;
+        let hosted = self.core.read(|tx| {
+            if u64::from(id.0) > tx.last_id(Counter::Chunkserver)? {
+                return Err(CommandRefusal::NoSuchChunkserver(id).into());
+            }
+            Ok(topology::hosted(tx, id)?.len())
+        })?;
+        Ok(self.health.health_facts()?.check_erase(id, hosted))
     }
 
     /// Waits for a heartbeat, because a chunkserver counts as up for seconds after its end.

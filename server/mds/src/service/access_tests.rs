@@ -177,7 +177,7 @@ samples! { s;
     CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
     Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
-    DiskReport {}
+    DiskReport {} CheckEraseRequest {}
     AddPeerRequest {} GreetPeerRequest {} InvitePeerRequest {} PeerRequest {} PeersReport {}
     SetPeerRequest {}
     GatherRecoveryRequest {} GetCopysetsRequest {} HeartbeatRequest {} InviteRequest {}

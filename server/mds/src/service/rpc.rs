@@ -391,6 +391,7 @@ calls! {
         plain hosts.begin_shutdown(BeginShutdownRequest) -> HostList: ADMIN, None;
         plain hosts.end_maintenance(EndMaintenanceRequest) -> StorageHost: ADMIN, None;
         plain hosts.set_metrics(SetMetricsRequest) -> MetricsTargets: ADMIN_IN_PERSON, None;
+        plain hosts.check_erase(CheckEraseRequest) -> CheckEraseReply: ADMIN, None;
         plain hosts.remove_chunkserver(RemoveChunkserverRequest) -> Empty: ADMIN_IN_PERSON, None;
         plain salvages.declare_lost(DeclareLostRequest) -> DeclareLostReply: ADMIN_IN_PERSON, None;
         once pools.create_pool(CreatePoolRequest) -> Pool: ADMIN, None;

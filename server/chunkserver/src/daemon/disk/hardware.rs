@@ -55,8 +55,13 @@ pub(super) fn locate(root: &Path, data_dir: &Path) -> DiskLocation {
     let by_number = Some(root.join("sys/dev/block").join(&mount.majmin)).filter(|at| at.exists());
     // btrfs has a device number of its own.
     let device = by_number.or_else(|| device_named(root, &location.device));
-    location.drives = device.iter().flat_map(|at| drives_below(at)).map(|at| drive(&at)).collect();
+    location.drives = device.iter().flat_map(|at| drives_of(at)).collect();
     location
+}
+
+/// The drives below the block device with this folder in sysfs, without their SMART data.
+pub fn drives_of(device: &Path) -> Vec<Drive> {
+    drives_below(device).iter().map(|at| drive(at)).collect()
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {

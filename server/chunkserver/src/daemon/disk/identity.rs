@@ -55,7 +55,9 @@ enum RegistrationRefusal {
     SameAddress { addr: String },
     #[error(
         "{id} (host {host}) served at {addr}, but this folder is empty. Is its disk mounted? Mount it and start again. Only if that disk is \
-         gone for good, start a new chunkserver in its place, once, with: {command} --new-disk"
+         permanently gone, run: ogee disk replace {} DEVICE-OR-MOUNT-POINT (on a host without `ogee setup`, start once with: {command} \
+         --new-disk)",
+        id.0
     )]
     Empty { id: ChunkserverId, addr: String, host: String, command: String },
     #[error(

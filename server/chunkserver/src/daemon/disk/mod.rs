@@ -7,7 +7,7 @@ pub(super) mod ballast_keeping;
 pub(super) mod block_keeping;
 pub(super) mod damage;
 pub(super) mod deleting;
-mod hardware;
+pub(super) mod hardware;
 pub(super) mod identity;
 pub(super) mod monitor;
 pub(super) mod older_copy;

@@ -3,12 +3,15 @@
 //! Invariant: only the problem `disk-drained` says that a drive may be pulled.
 
 use super::problems::listed;
-use super::{DiskFacts, HealthFacts, Presence, Problem, ProblemKind};
+use super::{
+    CopysetFacts, DiskFacts, HealthFacts, Presence, Problem, ProblemKind, ReplicaState, is_majority,
+};
 use crate::failing::DrainObstacle;
 use ogee_common::id::ChunkserverId;
 use ogee_common::size::ByteLen;
 use ogee_mds_machine::disks::{BAD_PAGES_MAX, FAILURES_MAX};
-use ogee_proto::mds::DiskFaultKind;
+use ogee_mds_machine::row::ReplicaRow;
+use ogee_proto::mds::{CheckEraseReply, DiskFaultKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A drive is worn when it has used this much of its rated endurance.
@@ -75,23 +78,20 @@ impl DiskFacts {
 
     /// How it gets replaced.
     fn replacement(&self, id: u32) -> String {
-        let zone = &self.zone;
-        match self.drain_obstacle {
-            _ if self.is_out => "it is out; keep it until status says that it is drained".into(),
-            Some(DrainObstacle::NoRoom) => format!(
-                "no other disk can take its replicas: add one in zone {zone}, and they move by \
-                 themselves"
-            ),
-            Some(DrainObstacle::MostDisksUnwell) => format!(
-                "it stays, because most disks of its pool are unwell: look for a common cause, or \
-                 add a disk in zone {zone}, then ogee cluster out {id}"
-            ),
-            Some(DrainObstacle::OtherDrain(other)) => {
-                format!("it is drained after chunkserver {}", other.0)
+        let outlook = match self.drain_obstacle {
+            _ if self.is_out => "it is out; keep it until status says that it is drained; ".into(),
+            Some(DrainObstacle::NoRoom) => "no other disk can take its replicas; ".into(),
+            Some(DrainObstacle::MostDisksUnwell) => {
+                "it stays, because most disks of its pool are unwell: look for a common cause; "
+                    .into()
             }
-            Some(DrainObstacle::Maintenance) => "it is drained after the maintenance".into(),
-            None => format!("to replace it: add a disk in zone {zone}, then ogee cluster out {id}"),
-        }
+            Some(DrainObstacle::OtherDrain(other)) => {
+                format!("it is drained after chunkserver {}; ", other.0)
+            }
+            Some(DrainObstacle::Maintenance) => "it is drained after the maintenance; ".into(),
+            None => String::new(),
+        };
+        format!("{outlook}to replace it, run on {}: ogee disk replace {id} DEVICE", self.host)
     }
 
     fn log(&self) -> String {
@@ -118,12 +118,11 @@ impl DiskFacts {
             let why = self.why_failing().or_else(|| Some(of_drive?.1.to_owned()));
             let why = why.or_else(|| self.is_out_as_failing.then(|| "it was stuck".into()));
             let why = why.or_else(|| self.why_worn())?;
-            let stop = match &location.unit[..] {
-                "" => "stop it".into(),
-                _ => format!("there: ogee setup --remove-disk {}", location.path()),
-            };
-            let next =
-                format!("{stop}; then ogee cluster rm {id}, unmount and pull the drive; {undo}");
+            let next = format!(
+                "before you pull the drive, run on {}: ogee disk rm {id}, or with a new drive: ogee \
+                 disk replace {id} DEVICE; {undo}",
+                self.host
+            );
             return problem(ProblemKind::DiskDrained, "a failed disk is drained", &why, &next);
         }
         let replace = self.replacement(id);
@@ -140,7 +139,8 @@ impl DiskFacts {
                 }
                 // The messages of the others contain their advice.
                 DiskFaultKind::Damaged => {
-                    return problem(ProblemKind::DiskFailed, headline(kind), why, &self.log());
+                    let next = format!("{}; {replace}", self.log());
+                    return problem(ProblemKind::DiskFailed, headline(kind), why, &next);
                 }
                 _ => {
                     let what = headline(kind);
@@ -202,6 +202,65 @@ impl HealthFacts {
         }
     }
 
+    /// Whether some pages are unreadable on all replicas that answer, so that any other copy counts.
+    fn lacks_pages(&self) -> bool {
+        !self.unreadable.lost.is_empty() || !self.unreadable.waiting.is_empty()
+    }
+
+    /// Why a disk that is a member of no copyset may still hold the last good copy of a page.
+    fn reason_to_keep(&self, disk: &DiskFacts) -> Option<&'static str> {
+        let serves = disk.daemon.reports() && !disk.has_cause();
+        if disk.daemon.presence == Presence::Awaited {
+            Some("it has not reported to the new leader of the MDS yet")
+        } else if serves && disk.keeps_replicas {
+            Some("it keeps former replicas until their successors are complete, or it has orphans")
+        } else if !serves && self.lacks_pages() {
+            Some("it may have pages that are unreadable on all other disks")
+        } else {
+            None
+        }
+    }
+
+    /// Whether the other members of a copyset can rebuild the replica on chunkserver `id`.
+    fn can_rebuild_without(&self, copyset: &CopysetFacts, id: ChunkserverId) -> bool {
+        let works = |member: &ReplicaRow| {
+            let state = self.replica_state(copyset, member);
+            member.chunkserver != id
+                && matches!(state, ReplicaState::Current | ReplicaState::Stuck)
+                && self
+                    .disk_of(member)
+                    .is_some_and(|disk| disk.daemon.reports() && !disk.has_cause())
+        };
+        let working = copyset.members.iter().filter(|member| works(member)).count();
+        match copyset.sole() {
+            Some(sole) => works(sole),
+            None if copyset.can_fail_over() => working > 0,
+            None => is_majority(working, copyset.members.len()),
+        }
+    }
+
+    /// Whether the cluster needs the data of a chunkserver. `hosted` is the number of copysets that
+    /// have a replica on it or are moving one there. A disk that was removed or declared lost is not
+    /// needed, because the cluster does not use its data again.
+    pub fn check_erase(&self, id: ChunkserverId, hosted: usize) -> CheckEraseReply {
+        let Some(disk) = self.disks.get(&id).filter(|disk| !disk.is_lost) else {
+            return CheckEraseReply::default();
+        };
+        let own = self.copysets.iter().filter(|c| c.members.iter().any(|m| m.chunkserver == id));
+        let irreplaceable = own.filter(|copyset| !self.can_rebuild_without(copyset, id)).count();
+        let objection = match (irreplaceable, hosted) {
+            (0, 0) => self.reason_to_keep(disk).unwrap_or_default().to_owned(),
+            (0, _) => format!("{hosted} copysets have a replica on it"),
+            _ => format!("{irreplaceable} copysets cannot be rebuilt without it"),
+        };
+        CheckEraseReply {
+            objection,
+            irreplaceable_copysets: u32::try_from(irreplaceable).unwrap_or(u32::MAX),
+            may_have_last_pages: self.lacks_pages(),
+            is_provisional: self.disks.values().any(|d| d.daemon.presence == Presence::Awaited),
+        }
+    }
+
     /// One problem for each sick disk. Those of space and speed are joined for each host.
     pub(super) fn check_drives(&self, found: &mut Vec<Problem>) {
         let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
@@ -212,13 +271,16 @@ impl HealthFacts {
         let mut by_host: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for (id, disk) in &self.disks {
             if !disk.is_lost {
-                // A retired replica may have the last good copy of a page.
-                let is_needed = used.contains(id)
-                    || disk.daemon.presence == Presence::Awaited
-                    || (disk.keeps_replicas && !disk.has_cause())
-                    || !self.unreadable.lost.is_empty()
-                    || !self.unreadable.waiting.is_empty();
+                let is_needed = used.contains(id) || self.reason_to_keep(disk).is_some();
                 found.extend(disk.sickness(id.0, is_needed));
+            } else if used.contains(id) {
+                let text = format!(
+                    "declared lost and not replaced yet: {} (run on {}: ogee disk replace {} DEVICE)",
+                    self.disk_name(*id),
+                    disk.host,
+                    id.0
+                );
+                found.push(ProblemKind::DiskLost.about(id.0, text));
             }
             let mut add = |applies: bool, kind, what, details: &dyn Fn() -> String, next| {
                 // A lack of room may be the reason why a disk is unused.
@@ -228,7 +290,7 @@ impl HealthFacts {
                 }
             };
             let space = || disk.space_details();
-            let next = "add a disk, move away files that are not Ogee's, or delete volumes or snapshots with --now";
+            let next = "run ogee disk add DEVICE there, move away files that are not Ogee's, or delete volumes or snapshots with --now";
             let (kind, what) = match blocking.contains(id) {
                 true => (ProblemKind::DiskFull, "FULL, writes of new data wait"),
                 false => (
@@ -237,14 +299,12 @@ impl HealthFacts {
                 ),
             };
             add(disk.is_full, kind, what, &space, next);
-            let next = "add a disk, move away files that are not Ogee's, or see what the trash holds: ogee trash ls";
+            let next = "run ogee disk add DEVICE there, move away files that are not Ogee's, or see what the trash holds: ogee trash ls";
             let what = "low on space, imports and restores fail, flattens and lazy restores pause";
             add(disk.is_low && !disk.is_full, ProblemKind::DiskLow, what, &space, next);
             let is_tight = disk.is_nearly_full || disk.file_system.lacks_inodes;
             let is_tight = !disk.is_out && if disk.is_full { !used.contains(id) } else { is_tight };
             add(is_tight, ProblemKind::DiskNearlyFull, "nearly full", &space, next);
-            let what = "declared lost and not replaced yet";
-            add(disk.is_lost, ProblemKind::DiskLost, what, &String::new, "ogee cluster moves");
             let is_slow = disk.slow.is_some() && !disk.has_cause();
             let how = || format!(": {}", disk.slow.as_deref().unwrap_or_default());
             add(is_slow, ProblemKind::DiskSlow, "slower than peers", &how, "ogee cluster disks");

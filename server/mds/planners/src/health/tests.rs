@@ -166,6 +166,30 @@ fn a_worn_drive_is_drained_only_when_it_has_said_that_it_keeps_no_replica() {
 }
 
 #[test]
+fn a_disk_is_irreplaceable_if_the_others_cannot_rebuild_its_replica() {
+    let irreplaceable =
+        |facts: &HealthFacts| facts.check_erase(ChunkserverId(3), 1).irreplaceable_copysets;
+    let mut facts = healthy();
+    facts.silence(3);
+    assert_eq!(irreplaceable(&facts), 0);
+    assert!(!facts.check_erase(ChunkserverId(3), 1).objection.is_empty(), "it is still a member");
+    facts.silence(2);
+    assert_eq!(irreplaceable(&facts), 1, "one of three is no majority");
+
+    facts.copysets[0].members.remove(1);
+    facts.copysets[0].wanted = 2;
+    assert_eq!(irreplaceable(&facts), 0, "one of two has all acknowledged writes");
+    let sole = Some(member(3).replica);
+    facts.copysets[0].failover = Some(FailoverRow { sole, term: 1024, since_unix_ms: 0 });
+    assert_eq!(irreplaceable(&facts), 1, "unless the other has continued alone");
+
+    facts.copysets[0] = CopysetFacts { wanted: 1, members: vec![member(3)], ..Default::default() };
+    assert_eq!(irreplaceable(&facts), 1);
+    facts.disk(3).is_lost = true;
+    assert_eq!(facts.check_erase(ChunkserverId(3), 1), Default::default());
+}
+
+#[test]
 fn a_hung_leader_hands_over_even_to_disks_that_flap() {
     use ogee_proto::mds::{DiskFault, DiskFaultKind};
     let mut facts = healthy();

@@ -1,0 +1,387 @@
+//! Turns a disk that the user names, by its block device or its mount point, into a mounted file
+//! system (`docs/adr/0056-disk-commands.md`).
+//!
+//! Invariants: [`NewDisk::check`] changes nothing. A device is erased only if nothing uses it and
+//! the cluster needs nothing on it, whatever the options are. The steps run in the order format,
+//! fstab, mount, and each leaves a trace by which a repeated command skips it.
+
+use crate::device::{self, BLANK_MIB, BlockDevice, Content, run_tool};
+use crate::fstab::{self, Fstab};
+use crate::plan::HostFiles;
+use crate::{CONFIG_DIR, Result, cluster, is_mount_point, within};
+use ogee_chunkserver::daemon::drives_of;
+use ogee_cli_support::fail::{self, ErrorContext, OnFile};
+use ogee_proto::mds::{Chunkserver, ChunkserverState, Drive};
+use std::path::{Path, PathBuf};
+
+/// The circumstances under which a disk is checked.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DiskCheck<'a> {
+    pub(crate) root: &'a Path,
+    /// The name under which this host's chunkservers register.
+    pub(crate) host: &'a str,
+    /// The user allows erasing other data.
+    pub(crate) wipe: bool,
+    /// The host belongs to a cluster or is joining one, so the device may have served there.
+    pub(crate) has_cluster: bool,
+    /// The mount point of the disk that is being replaced. Its line in fstab is no obstacle.
+    pub(crate) replaced: Option<&'a Path>,
+}
+
+/// A disk that has passed its checks.
+#[derive(Debug)]
+pub(crate) enum NewDisk {
+    /// A mount point: the user has named it, or an earlier run has mounted the device there.
+    Mounted(PathBuf),
+    /// An earlier run has formatted the device, and has given it this mount point in fstab.
+    Formatted(BlockDevice, PathBuf),
+    /// The device may be erased.
+    Erasable(BlockDevice),
+}
+
+impl NewDisk {
+    /// Fails with `Conflict` if a device must not be erased, and with `Usage` if `path` is neither
+    /// a block device nor a mount point. The caller must hold the host's lock.
+    pub(crate) async fn check(path: &Path, check: DiskCheck<'_>) -> Result<Self> {
+        let shown = path.display();
+        if !path.is_absolute() {
+            return Err(fail::usage(format!("{shown}: expected an absolute path")));
+        }
+        let Some(device) = BlockDevice::at(&within(check.root, path))? else {
+            return crate::require_mounted(check.root, path).map(|()| Self::Mounted(path.into()));
+        };
+        device::end_inspection()?;
+        let fstab = Fstab::read(check.root)?;
+        let assigned = device.own_uuid()?.and_then(|uuid| fstab.mount_point_of(&uuid));
+        if let Some(at) = &assigned
+            && device.mount_points()?.contains(&within(check.root, at))
+        {
+            return Ok(Self::Mounted(at.clone()));
+        }
+        device.require_unused()?;
+        let contents = device.contents(check.wipe)?;
+        if let Some(at) = assigned.filter(|_| contents.is_empty())
+            && !is_mount_point(&within(check.root, &at)).unwrap_or(false)
+        {
+            return Ok(Self::Formatted(device, at));
+        }
+        refuse_if_needed(&device, &contents, check).await?;
+        refuse_if_in_fstab(&device, &fstab, check.replaced)?;
+        if !contents.is_empty() && !check.wipe {
+            let mut kinds = vec![];
+            for part in device.parts()? {
+                kinds.extend(part.signatures()?.into_iter().map(|signature| signature.kind));
+            }
+            kinds.dedup();
+            return Err(fail::conflict(format!(
+                "{shown} is not empty (it has {}); to erase everything on it, add --wipe",
+                kinds.join(", ")
+            )));
+        }
+        run_tool("mkfs.ext4 -V", &[]).map_err(|error| error.followed_by("install e2fsprogs"))?;
+        Ok(Self::Erasable(device))
+    }
+
+    pub(crate) const fn device(&self) -> Option<&BlockDevice> {
+        match self {
+            Self::Mounted(_) => None,
+            Self::Formatted(device, _) | Self::Erasable(device) => Some(device),
+        }
+    }
+
+    /// Its mount point, unless that is still to be chosen.
+    pub(crate) fn mount_point(&self) -> Option<&Path> {
+        match self {
+            Self::Mounted(at) | Self::Formatted(_, at) => Some(at),
+            Self::Erasable(_) => None,
+        }
+    }
+
+    /// Formats the device if necessary, and mounts it at `at`, now and at each boot.
+    pub(crate) fn mount(&self, root: &Path, at: &Path) -> Result<()> {
+        let Some(device) = self.device() else { return Ok(()) };
+        let dir = within(root, at);
+        crate::make_folder(root, at, 0o755, (0, 0))?;
+        if matches!(self, Self::Erasable(_)) {
+            let uuid = device.format()?;
+            let mut fstab = Fstab::read(root)?;
+            fstab.add(&uuid, at);
+            fstab.write(root)?;
+        }
+        fstab::reload(root)?;
+        // systemd may have mounted it by now.
+        if !device.mount_points()?.contains(&dir) {
+            run_tool("mount -t ext4 -o noatime", &[&device.path, &dir])?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the mount point of each disk. A new device gets `preferred` if that is free, and otherwise
+/// the first free `/srv/diskN`. Fails with `Usage` if two devices overlap.
+pub(crate) fn mount_points(
+    root: &Path,
+    disks: &[NewDisk],
+    files: &HostFiles,
+    preferred: Option<&Path>,
+) -> Result<Vec<PathBuf>> {
+    let devices = Vec::from_iter(disks.iter().filter_map(NewDisk::device));
+    for (at, device) in devices.iter().enumerate() {
+        if devices[..at].iter().any(|other| other.overlaps(device)) {
+            return Err(fail::usage(format!("{} is named twice", device.path.display())));
+        }
+    }
+    let fstab = Fstab::read(root)?;
+    let named = Vec::from_iter(disks.iter().filter_map(NewDisk::mount_point));
+    let is_free = |at: &PathBuf| {
+        let dir = within(root, at);
+        // The folder is read last, because a disk that is mounted there may hang.
+        !files.has_chunkserver_named(at.file_name().unwrap_or_default())
+            && named.iter().all(|other| other.file_name() != at.file_name())
+            && fstab.entries().all(|(_, other)| other != *at)
+            && !is_mount_point(&dir).unwrap_or(false)
+            && dir.read_dir().map_or_else(|_| !dir.exists(), |mut files| files.next().is_none())
+    };
+    let numbered = (1..).map(|number| PathBuf::from(format!("/srv/disk{number}")));
+    let mut free = preferred.map(Path::to_owned).into_iter().chain(numbered).filter(is_free);
+    let choose = |disk: &NewDisk| disk.mount_point().map(Path::to_owned).or_else(|| free.next());
+    Ok(disks.iter().filter_map(choose).collect())
+}
+
+/// A line for a file system that no longer exists could keep the host from booting.
+fn refuse_if_in_fstab(device: &BlockDevice, fstab: &Fstab, except: Option<&Path>) -> Result<()> {
+    let parts = device.parts()?;
+    let mut tags = vec![];
+    for part in &parts {
+        for signature in part.signatures()? {
+            tags.extend(signature.uuid.map(|uuid| format!("UUID={uuid}")));
+            tags.extend(signature.label.map(|label| format!("LABEL={label}")));
+        }
+    }
+    for (source, at) in fstab.entries().filter(|(_, at)| Some(at.as_path()) != except) {
+        let link = source
+            .replace("PARTUUID=", "/dev/disk/by-partuuid/")
+            .replace("PARTLABEL=", "/dev/disk/by-partlabel/");
+        let node =
+            link.starts_with("/dev/").then(|| Path::new(&link).canonicalize().ok()).flatten();
+        if tags.contains(&source) || parts.iter().any(|part| Some(&part.path) == node.as_ref()) {
+            return Err(fail::conflict(format!(
+                "/etc/fstab mounts {} at {}; if that is obsolete, first delete the line",
+                device.path.display(),
+                at.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a device that holds, or may hold, data that a cluster needs.
+async fn refuse_if_needed(
+    device: &BlockDevice,
+    contents: &[Content],
+    check: DiskCheck<'_>,
+) -> Result<()> {
+    let shown = device.path.display();
+    let by_hand = advice_to_erase(device);
+    for content in contents {
+        let Content::Chunkserver { id, cluster } = *content else { continue };
+        let holds = format!("{shown} holds the data of chunkserver {id}");
+        let asked = async {
+            let client = cluster::connect(check.root)?;
+            let own = client.mds().cluster_status().await.context("ask the MDS")?.cluster;
+            if own != cluster[..] {
+                return Ok(None);
+            }
+            cluster::check_erase(client.mds(), id).await.map(Some)
+        };
+        let why = match asked.await {
+            Ok(Some(reply)) if reply.objection.is_empty() => continue,
+            Ok(Some(reply)) => format!(
+                ", which the cluster still needs: {}; to use it again, mount it and run: ogee setup \
+                 --disk MOUNT-POINT --start; to give its data up, see: ogee cluster declare-lost \
+                 {id} --dry-run",
+                reply.objection
+            ),
+            Ok(None) => format!(" of another cluster; if that cluster no longer exists, {by_hand}"),
+            Err(error) => format!(
+                ", and its cluster cannot be asked whether it needs that ({}); try again when `ogee \
+                 status` answers; if that cluster no longer exists, {by_hand}",
+                error.chain()
+            ),
+        };
+        return Err(fail::conflict(holds + &why));
+    }
+    if check.has_cluster { refuse_if_suspect(device, contents, check).await } else { Ok(()) }
+}
+
+fn advice_to_erase(device: &BlockDevice) -> String {
+    let shown = device.path.display();
+    format!(
+        "erase it yourself: wipefs --all {shown} && blkdiscard --zeroout --length {BLANK_MIB}M \
+         {shown}"
+    )
+}
+
+/// How well a device could hide the data of a chunkserver from the search in [`BlockDevice`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Visibility {
+    /// It is blank, or all its content was identified.
+    Clear,
+    /// It has other files, or data without a signature, which a damaged file system also has.
+    Cluttered,
+    /// It has a layer such as LUKS or LVM that is not active.
+    Layered,
+    /// It has a file system that cannot be read.
+    Unreadable,
+}
+
+impl Visibility {
+    fn of(device: &BlockDevice, contents: &[Content]) -> Result<Self> {
+        Ok(if contents.contains(&Content::Unreadable) {
+            Self::Unreadable
+        } else if contents.contains(&Content::Container) {
+            Self::Layered
+        } else if contents.contains(&Content::Other)
+            || (device.signatures()?.is_empty() && !device.is_blank()?)
+        {
+            Self::Cluttered
+        } else {
+            Self::Clear
+        })
+    }
+
+    const fn is_opaque(self) -> bool {
+        matches!(self, Self::Layered | Self::Unreadable)
+    }
+}
+
+/// Refuses a device that shows no chunkserver, but may be the drive of one that does not run.
+///
+/// A drive that was used elsewhere is a normal replacement for a dead one. So a device that can be
+/// read is refused only if the suspected chunkserver has data that no other disk can supply.
+async fn refuse_if_suspect(
+    device: &BlockDevice,
+    contents: &[Content],
+    check: DiskCheck<'_>,
+) -> Result<()> {
+    let drives = drives_of(&device.sysfs);
+    let visibility = Visibility::of(device, contents)?;
+    if visibility == Visibility::Clear && drives.iter().all(|drive| drive.serial.is_empty()) {
+        return Ok(());
+    }
+    let asked = async {
+        let client = cluster::connect(check.root)?;
+        for disk in cluster::chunkservers(client.mds()).await? {
+            if !may_be_on(&disk, check.host, &drives, visibility) || is_running_here(&disk) {
+                continue;
+            }
+            let reply = cluster::check_erase(client.mds(), disk.id).await?;
+            if reply.irreplaceable_copysets > 0
+                || (visibility.is_opaque() && !reply.objection.is_empty())
+            {
+                return Ok::<_, crate::CliError>(Some((disk, reply.objection)));
+            }
+        }
+        Ok(None)
+    };
+    let (shown, by_hand) = (device.path.display(), advice_to_erase(device));
+    let error = match asked.await {
+        Ok(None) => return Ok(()),
+        Ok(Some((disk, objection))) => {
+            return Err(fail::conflict(format!(
+                "{shown} may be the drive of {}, which the cluster still needs: {objection}; to \
+                 give its data up, see: ogee cluster declare-lost {} --dry-run; if it is another \
+                 drive, {by_hand}",
+                disk.name(),
+                disk.id
+            )));
+        }
+        Err(error) => error,
+    };
+    // A host must be able to add a disk before its MDS runs, as long as it misses none of its own.
+    let own = HostFiles::read(&check.root.join(CONFIG_DIR))?.chunkserver_configs()?;
+    let misses_disk = || own.values().any(|disk| !within(check.root, &disk.data_dir).exists());
+    if visibility.is_opaque() || (visibility == Visibility::Cluttered && misses_disk()) {
+        return Err(fail::conflict(format!(
+            "{shown} may hold the data of a chunkserver, and the cluster cannot be asked ({}); try \
+             again when `ogee status` answers; if Ogee has never used it, {by_hand}",
+            error.chain()
+        )));
+    }
+    Ok(())
+}
+
+/// Whether a chunkserver serves on this host, so that its device is in use and cannot be the one
+/// that is being checked. The MDS alone cannot tell, because it notices a stop only after seconds.
+fn is_running_here(disk: &Chunkserver) -> bool {
+    disk.state() == ChunkserverState::Up
+        && disk.addr.parse().is_ok_and(|addr| cluster::listener_at(&addr).is_some())
+}
+
+/// Whether the data of `disk` may be on these drives of `host`, although the search has not found
+/// it. Device names prove nothing to the contrary, because a reboot may change them.
+fn may_be_on(disk: &Chunkserver, host: &str, drives: &[Drive], visibility: Visibility) -> bool {
+    let location = disk.location.clone().unwrap_or_default();
+    let pairs = || location.drives.iter().flat_map(|old| drives.iter().map(move |new| (old, new)));
+    let have_serials =
+        |(old, new): (&Drive, &Drive)| !old.serial.is_empty() && !new.serial.is_empty();
+    if pairs().any(|(old, new)| have_serials((old, new)) && old.serial == new.serial) {
+        // Virtual disks of different hosts often have the same serial number.
+        return disk.host == host || disk.state() != ChunkserverState::Up;
+    }
+    let is_other_drive = pairs().next().is_some()
+        && pairs().all(|(old, new)| have_serials((old, new)) && old.device != new.device);
+    let could_hide_it = match visibility {
+        Visibility::Clear => false,
+        Visibility::Layered => location.drives.iter().all(|drive| drive.device != location.device),
+        Visibility::Cluttered | Visibility::Unreadable => true,
+    };
+    disk.host == host && could_hide_it && !is_other_drive
+}
+
+/// Holds the lock that keeps two commands from choosing the same mount point or port.
+pub(crate) fn lock_host(root: &Path) -> Result<std::fs::File> {
+    // A lock on the folder leaves no file behind after a refused command.
+    let path = root.join("etc");
+    let folder = std::fs::File::open(&path).on_file("open", &path)?;
+    folder.lock().on_file("lock", &path)?;
+    Ok(folder)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_proto::mds::DiskLocation;
+
+    #[test]
+    fn a_drive_that_cannot_be_read_is_suspected_unless_it_is_known_to_be_another() {
+        let drive = |device: &str, serial: &str| Drive {
+            device: device.into(),
+            serial: serial.into(),
+            ..Drive::default()
+        };
+        let dead = |mounted: &str| Chunkserver {
+            host: "node1".into(),
+            state: ChunkserverState::Failed.into(),
+            location: Some(DiskLocation {
+                device: mounted.into(),
+                drives: vec![drive("/dev/sdb", "A")],
+                ..DiskLocation::default()
+            }),
+            ..Chunkserver::default()
+        };
+        for (mounted, host, serial, visibility, expected) in [
+            ("/dev/sdb", "node2", "A", Visibility::Clear, true),
+            ("/dev/sdb", "node1", "", Visibility::Clear, false),
+            ("/dev/sdb", "node1", "", Visibility::Cluttered, true),
+            ("/dev/sdb", "node1", "", Visibility::Unreadable, true),
+            ("/dev/sdb", "node2", "", Visibility::Unreadable, false),
+            ("/dev/sdb", "node1", "B", Visibility::Unreadable, false),
+            ("/dev/sdb", "node1", "", Visibility::Layered, false),
+            ("/dev/mapper/luks", "node1", "", Visibility::Layered, true),
+        ] {
+            let found = may_be_on(&dead(mounted), host, &[drive("/dev/sdc", serial)], visibility);
+            assert_eq!(found, expected, "{mounted} {host} {serial} {visibility:?}");
+        }
+    }
+}
