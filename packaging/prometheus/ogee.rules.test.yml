@@ -36,6 +36,19 @@ tests:
         eval_time: 3h
         exp_samples: [{value: 0}]
 
+  - name: logs fill the system disks
+    interval: 1m
+    input_series:
+      - {series: 'ogee_mds_problems{kind="mds-disk-low"}', values: '0x9 3x19 0x30'}
+      - {series: 'ogee_mds_problems{kind="mds-disk-full"}', values: '0x29 3x30'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertname=~"OgeeMdsDisk.*", alertstate="firing"})'
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="OgeeMdsDiskLow"}', value: 1}]
+      - expr: 'count by (alertname) (ALERTS{alertname=~"OgeeMdsDisk.*", alertstate="firing"})'
+        eval_time: 32m
+        exp_samples: [{labels: '{alertname="OgeeMdsDiskFull"}', value: 1}]
+
   - name: two of three hosts are dead
     interval: 1m
     input_series:

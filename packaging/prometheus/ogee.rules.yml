@@ -180,6 +180,20 @@ groups:
         annotations:
           summary: "{{ $value }} nodes of the MDS are down"
           action: "ogee mds ls"
+      - alert: OgeeMdsDiskLow
+        expr: max(ogee_mds_problems{kind="mds-disk-low"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The file systems of {{ $value }} MDS nodes are nearly full"
+          action: "ogee status names the hosts and folders. Delete or move other files there"
+      - alert: OgeeMdsDiskFull
+        expr: max(ogee_mds_problems{kind="mds-disk-full"}) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The file systems of {{ $value }} MDS nodes are full, and their reserve runs out"
+          action: "ogee status names the hosts and folders. Delete or move other files there"
       - alert: OgeeDataDamaged
         expr: >-
           increase(ogee_store_corrupt_pages_total[1h]) > 0

@@ -86,6 +86,8 @@ class Alerts:
         self.unseen = set(re.findall(r"alert: Ogee(\w+)", rules)) - {"CertificateExpiring"}
         # They cover these too. The tests rot.rs and jobs.rs make real daemons raise the metrics.
         self.unseen -= {"ReadsFail", "RepairWaits", "JobFailing", "ProblemLasts", "StateUnknown"}
+        # test_full_system_disk.py makes real nodes report these problems.
+        self.unseen -= {"MdsDiskLow", "MdsDiskFull"}
         # A mirror takes 90 s to be late.
         self.unseen -= {"MirrorLate", "MirrorStuck"}
         self.before, self.since = set(), time.time()

@@ -57,6 +57,11 @@ impl Ballast {
         Ok(!self.has_room(METADATA_ROOM_BYTES / 2 + self.compaction_bytes, PART_FILES / 2)?)
     }
 
+    /// The bytes that [`Ballast::release`] would free.
+    pub const fn releasable_bytes(&self) -> u64 {
+        self.run.bytes
+    }
+
     /// Releases the part for a running process, if it is held.
     pub fn release(&mut self) -> Result<()> {
         if self.run.bytes == 0 {

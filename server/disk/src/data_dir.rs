@@ -291,6 +291,14 @@ impl DataDir {
         })
     }
 
+    /// The figures that `df` shows, and the number of free inodes if the file system limits them.
+    pub fn file_system_usage(&self) -> Result<(DiskUsage, Option<u64>)> {
+        let stat = self.stat()?;
+        let [total_bytes, free_bytes] =
+            [stat.f_blocks, stat.f_bavail].map(|blocks| blocks.saturating_mul(stat.f_frsize));
+        Ok((DiskUsage { total_bytes, free_bytes }, (stat.f_files > 0).then_some(stat.f_favail)))
+    }
+
     /// The bytes of released [`crate::Ballast`].
     pub fn withheld_bytes(&self) -> u64 {
         self.inner.withheld_bytes.load(Ordering::Relaxed)

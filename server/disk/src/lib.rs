@@ -37,8 +37,8 @@ pub use fault::{DiskOp, Fault, FaultPlan, FaultRule};
 pub use io::release_pages;
 pub use log_file::{LogEngine, LogFile, LogWriter};
 pub use meta::{
-    Batch, Durability, KeyValue, MemStore, MetaCounters, MetaStore, RocksStore, Row, RowSink,
-    StoreError, StoreErrorKind, Table,
+    Batch, Durability, KeyValue, MemStore, MetaCounters, MetaStore, OverflowStore, RocksStore, Row,
+    RowSink, StoreError, StoreErrorKind, Table,
 };
 pub use running_io::{IoGuard, RunningIo};
 pub use simulated::{SimulatedDisk, open_meta, require_meta, rewrite_meta, simulate};

@@ -24,6 +24,7 @@
 //! | `snapshots`, `volumes` | snapshots, clones and rollback; names and the trash |
 //! | `placement`, `cluster` | pools, segments, moves and space; MDS nodes and upgrades |
 //! | `core` | checks the lead, reads rows, proposes commands |
+//! | `reserve` | what keeps a node running on a full file system |
 //! | `nodes`, `memory` | how nodes find each other; what the leader remembers outside the rows |
 //! | `call` | callers, validation, errors, the audit log |
 //! | `identity`, `error`, `config` | what a node needs to start |
@@ -54,6 +55,7 @@ mod placement;
 mod policies;
 mod pool_moves;
 mod recovery;
+mod reserve;
 mod run;
 mod service;
 mod snapshots;

@@ -63,6 +63,14 @@ impl MetricSource for Metrics {
             let bytes = meta.memory_bytes.load(Ordering::Relaxed);
             page.gauge("meta_memory_bytes", "Memory of the metadata store", bytes)?;
         }
+        let disk = self.subjects.core.nodes.disk.lock().clone();
+        if let Some(disk) = disk {
+            let meaning = "Size of the file system that holds this node's data folder";
+            page.gauge("mds_disk_capacity_bytes", meaning, disk.capacity_bytes)?;
+            page.gauge("mds_disk_free_bytes", "Free on that file system", disk.free_bytes)?;
+            let meaning = "Bytes that this node can still log if its file system is full";
+            page.gauge("mds_disk_reserve_bytes", meaning, disk.reserve_bytes)?;
+        }
         self.subjects.core.nodes.jobs.fill(page)?;
         let shared = &self.subjects.core.shared;
         let volumes = Ok(shared.volume_totals(|totals| totals.count as u64));

@@ -6,6 +6,7 @@
 //! | `roster` | all nodes of the MDS and where they listen (`nodes::roster_store`) |
 //! | `wal/` | the Raft log |
 //! | `meta/` | the rows (RocksDB) |
+//! | `ballast-run/`, `ballast-start/` | space for the day when the file system is full (`reserve`) |
 //!
 //! Invariants: the node serves nothing until it has verified that it owns the directory. It purges
 //! the log only up to a checkpoint of the rows. A disk failure stops it. On shutdown it closes its
@@ -23,13 +24,15 @@ use crate::metrics::{self, Metrics};
 use crate::nodes::own::OwnLog;
 use crate::nodes::roster_store::{RosterStore, link_identity};
 use crate::nodes::{bootstrap, published, replica};
+use crate::reserve::Reserve;
 use crate::service::leader_tasks;
 use crate::service::rpc::{MdsService, class_of_path};
 use crate::service::subjects::{Settings, Subjects};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::{clock, sim};
-use ogee_disk::{DataDir, MetaStore};
+use ogee_disk::{Ballast, DataDir, OverflowStore};
 use ogee_jobs::Jobs;
+use ogee_mds_machine::row::TABLES;
 use ogee_mds_machine::{MdsMachine, SharedRows};
 use ogee_proto::data::Role;
 use ogee_proto::grpc::MdsServer;
@@ -105,9 +108,12 @@ async fn bootstrap_and_serve(
         let (config, network) = claimed;
         let dir = DataDir::open(&config.data_dir).map_err(MdsError::at(Stage::DataDir))?;
         let (identity, roster_store) = bootstrap::open(&dir, &config, addrs.public, &network)?;
-        Ok((dir, identity, roster_store))
+        // A simulation has no ballast, because the real file system does not follow from its seed.
+        let ballast = (!sim::running()).then(|| Ballast::open(dir.clone())).transpose();
+        Ok((dir, identity, roster_store, ballast.map_err(MdsError::at(Stage::DataDir))?))
     });
-    let (dir, identity, mut roster_store) = opened.await.map_err(MdsError::at(Stage::Store))??;
+    let (dir, identity, mut roster_store, ballast) =
+        opened.await.map_err(MdsError::at(Stage::Store))??;
     if identity.node != 0 {
         require_stores(&dir)?;
     }
@@ -123,7 +129,12 @@ async fn bootstrap_and_serve(
     roster_store.jobs = jobs;
     roster_store.log = Some(OwnLog::new(&wal));
     let node = Node::start(&config, dir, store, wal, Arc::new(roster_store), network).await?;
+    if let Some(ballast) = ballast {
+        let (dir, store, wal) = (node.dir.clone(), node.store.clone(), node.wal.clone());
+        upkeep.spawn(Reserve { dir, ballast, store, wal }.run(node.nodes.clone()));
+    }
     let result = node.serve(listener, addrs, &config, shutdown).await;
+    upkeep.shutdown().await;
     node.stop().await;
     result
 }
@@ -163,10 +174,11 @@ async fn watch_stores(dir: &DataDir) -> Result<(), MdsError> {
     }
 }
 
-async fn open_stores(dir: &DataDir) -> Result<(Arc<dyn MetaStore>, Wal), MdsError> {
+async fn open_stores(dir: &DataDir) -> Result<(Arc<OverflowStore>, Wal), MdsError> {
     let path = dir.path("meta");
     let opened = sim::spawn_blocking(move || ogee_disk::open_meta(&path)).await;
     let store = opened.map_err(MdsError::at(Stage::Store))?.map_err(MdsError::at(Stage::Store))?;
+    let store = Arc::new(OverflowStore::new(store, TABLES));
     let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
     Ok((store, Wal::open(dir, "wal", options).await.map_err(MdsError::at(Stage::Log))?))
 }
@@ -221,7 +233,7 @@ struct Node {
     raft: Arc<RaftProcess>,
     group: RaftGroup,
     wal: Wal,
-    store: Arc<dyn MetaStore>,
+    store: Arc<OverflowStore>,
     shared: Arc<SharedRows>,
     network: Network,
     nodes: Arc<RosterStore>,
@@ -232,7 +244,7 @@ impl Node {
     async fn start(
         config: &MdsConfig,
         dir: DataDir,
-        store: Arc<dyn MetaStore>,
+        store: Arc<OverflowStore>,
         wal: Wal,
         nodes: Arc<RosterStore>,
         network: Network,
@@ -286,7 +298,12 @@ impl Node {
         tasks.spawn(metrics::serve(self.metrics(addrs.metrics, &subjects)));
         tasks.spawn(leader_tasks::run(subjects.clone()));
         tasks.spawn(published::run(self.nodes.clone(), config.clone()));
-        tasks.spawn(checkpoints(self.group.clone(), self.raft.clone(), self.nodes.jobs.clone()));
+        tasks.spawn(checkpoints(
+            self.group.clone(),
+            self.raft.clone(),
+            self.store.clone(),
+            self.nodes.jobs.clone(),
+        ));
         let (stop, stopped) = oneshot::channel::<()>();
         let service = MdsService { subjects: Some(subjects.clone()), nodes: self.nodes.clone() };
         let mut server = tokio::spawn(serve_calls(service, incoming, stopped));
@@ -372,19 +389,26 @@ impl Node {
 }
 
 /// Makes checkpoints as the log grows, and keeps it short.
-async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>, jobs: Jobs) {
+async fn checkpoints(
+    group: RaftGroup,
+    raft: Arc<RaftProcess>,
+    store: Arc<OverflowStore>,
+    jobs: Jobs,
+) {
     let mut done = group.applied_index();
     let mut at = clock::now();
     loop {
         tokio::time::sleep(CHECKPOINT_POLL_INTERVAL).await;
         let step = jobs.begin("checkpoints");
         let applied = group.applied_index();
+        // A log that cannot grow must reuse its old segments.
+        let log_bytes_max = if raft.wal().pressure().no_space { 0 } else { LOG_BYTES_MAX };
         // Each start begins a new segment. So a node that restarts often would fill its disk before
         // time or entries call for a checkpoint.
-        let is_log_too_long = !raft.trim_log(LOG_BYTES_MAX).await.is_empty();
+        let is_log_too_long = !raft.trim_log(log_bytes_max).await.is_empty();
         let due = is_log_too_long
             || applied - done.min(applied) >= CHECKPOINT_ENTRIES
-            || (applied > done && at.elapsed() >= CHECKPOINT_INTERVAL);
+            || ((applied > done || store.is_overflowing()) && at.elapsed() >= CHECKPOINT_INTERVAL);
         if !due {
             step.succeed();
             continue;
@@ -396,6 +420,6 @@ async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>, jobs: Jobs) {
         done = applied;
         at = clock::now();
         // Entries that cannot be purged yet go after the next checkpoint.
-        let _ = raft.trim_log(LOG_BYTES_MAX).await;
+        let _ = raft.trim_log(log_bytes_max).await;
     }
 }

@@ -186,7 +186,9 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Like [`StateMachine::checkpoint`], but the future runs while further entries are applied. It
     /// covers at least the entries that are applied now. Returns `None` (the default) if that is
-    /// not possible; apply then waits for the checkpoint.
+    /// not possible; apply then waits for the checkpoint. A machine without
+    /// [`StateMachine::term_ends`] may also resolve to [`Applied::default`] to say that nothing more
+    /// can be purged yet, for example because its disk is full.
     fn background_checkpoint(&self) -> Option<BoxFuture<'static, Result<Applied>>> {
         None
     }

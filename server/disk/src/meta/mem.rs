@@ -1,4 +1,4 @@
-//! [`MemStore`]: an in-memory metadata store for tests and simulation.
+//! [`MemStore`]: an in-memory metadata store for tests and simulation, and for a full disk.
 //!
 //! Invariant: after [`MemStore::power_cut`] it holds every synced batch and a prefix of the
 //! deferred ones, and no partial batch.

@@ -9,12 +9,14 @@
 //! - A key whose value is damaged gives `Corrupt`, never an older value.
 
 mod mem;
+mod overflow;
 mod parity;
 mod rocks;
 #[cfg(test)]
 mod tests;
 
 pub use mem::MemStore;
+pub use overflow::OverflowStore;
 pub use rocks::{MetaCounters, RocksStore};
 
 use std::error::Error;

@@ -115,7 +115,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use ogee_common::id::Term;
 use ogee_common::sim;
-use ogee_disk::meta::{Durability, MetaStore, StoreError, Table};
+use ogee_disk::meta::{Durability, MetaStore, StoreError, StoreErrorKind, Table};
 use ogee_raft::{
     Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, RaftSnapshot, SnapshotSource,
     StateMachine, StateMachineError,
@@ -392,6 +392,20 @@ impl StateMachine for MdsMachine {
         let shared = self.shared.clone();
         blocking("checkpoint metadata", move || Ok(shared.store.sync()?)).await?;
         Ok(self.applied.to_raft())
+    }
+
+    fn background_checkpoint(
+        &self,
+    ) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>> {
+        let shared = self.shared.clone();
+        let applied = self.applied.to_raft();
+        let sync = move || match shared.store.sync() {
+            Ok(()) => Ok(applied),
+            // The log keeps its entries until a later checkpoint finds room.
+            Err(error) if error.kind() == StoreErrorKind::NoSpace => Ok(Applied::default()),
+            Err(error) => Err(error.into()),
+        };
+        Some(blocking("checkpoint metadata", sync).boxed())
     }
 
     async fn snapshot(&mut self) -> Result<RaftSnapshot, StateMachineError> {

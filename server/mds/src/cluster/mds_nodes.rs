@@ -166,6 +166,12 @@ impl MdsNodes {
                 node.presence = Presence::Silent;
             }
             node.addr = rows.get(&id).map(|row| row.addr.clone()).unwrap_or_default();
+            let disk = match node.presence {
+                _ if id == scene.own => self.core.nodes.disk.lock().clone(),
+                Presence::Reporting => self.watch.disk(id),
+                Presence::Awaited | Presence::Silent => None,
+            };
+            facts.disks.extend(disk.map(|disk| (id, disk)));
             facts.nodes.insert(id, node);
             facts.caught_up.extend(health.caught_up.then_some(id));
         }

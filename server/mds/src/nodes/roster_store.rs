@@ -20,7 +20,7 @@ use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::net::Address;
 use ogee_proto::{BUILD_VERSION, feature_level, mds};
 use ogee_raft::AddressBook;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -139,6 +139,8 @@ pub(crate) struct RosterStore {
     pub(crate) jobs: Jobs,
     /// `None` until this node is a member.
     pub(crate) log: Option<OwnLog>,
+    /// The file system of its data folder, as [`crate::reserve`] last measured it.
+    pub(crate) disk: Mutex<Option<mds::MdsDisk>>,
     dir: Option<DataDir>,
     state: RwLock<RosterState>,
 }
@@ -159,6 +161,7 @@ impl RosterStore {
             callers,
             jobs: Jobs::default(),
             log: None,
+            disk: Mutex::default(),
             dir,
             state: RwLock::new(state),
         }
@@ -283,6 +286,7 @@ impl RosterStore {
             encrypted: self.is_encrypted(),
             failing_jobs: self.jobs.failing(),
             log: self.log.as_ref().map(OwnLog::mark),
+            disk: self.disk.lock().clone(),
         }
     }
 

@@ -8,7 +8,9 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
 use ogee_mds_machine::nodes::Roster;
 use ogee_mds_planners::health::{DaemonFacts, Presence};
-use ogee_proto::mds::{BrokenLink, DaemonVersion, FailingJob, LogMark, LossyLink, MeetMdsReply};
+use ogee_proto::mds::{
+    BrokenLink, DaemonVersion, FailingJob, LogMark, LossyLink, MdsDisk, MeetMdsReply,
+};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -51,6 +53,7 @@ struct ProbeAnswer {
     failing_jobs: Vec<FailingJob>,
     encrypted: Option<bool>,
     log: Option<LogMark>,
+    disk: Option<MdsDisk>,
 }
 
 #[derive(Debug, Default)]
@@ -92,6 +95,7 @@ impl NodeWatch {
             failing_jobs: vec![],
             encrypted,
             log: None,
+            disk: None,
         };
         answers.insert(node, answer);
     }
@@ -105,6 +109,7 @@ impl NodeWatch {
             answer.clock_skew_ms = clock_skew_ms(reply.unix_ms);
             answer.encrypted = Some(reply.encrypted);
             answer.log = reply.log;
+            answer.disk.clone_from(&reply.disk);
         }
     }
 
@@ -137,6 +142,10 @@ impl NodeWatch {
 
     pub(crate) fn log(&self, node: u32) -> Option<LogMark> {
         self.0.lock().answers.get(&node).and_then(|answer| answer.log)
+    }
+
+    pub(crate) fn disk(&self, node: u32) -> Option<MdsDisk> {
+        self.0.lock().answers.get(&node).and_then(|answer| answer.disk.clone())
     }
 
     pub(crate) fn note_checked(&self, term: Term) {

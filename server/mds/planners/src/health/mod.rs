@@ -21,6 +21,7 @@ mod copysets;
 mod disks;
 mod hosts;
 mod links;
+mod mds_disks;
 mod pairs;
 mod problems;
 mod stop;
@@ -198,6 +199,8 @@ pub struct MdsFacts {
     pub quorums: Vec<BTreeSet<u32>>,
     /// The nodes that have the log, or nearly all of it.
     pub caught_up: BTreeSet<u32>,
+    /// The file systems of the nodes that answer.
+    pub disks: BTreeMap<u32, ogee_proto::mds::MdsDisk>,
 }
 
 impl MdsFacts {

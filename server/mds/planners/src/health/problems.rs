@@ -89,6 +89,8 @@ kinds! {
     SharedFailureDomain AtRisk,
     NoArbiter AtRisk,
     MdsAtRisk AtRisk,
+    MdsDiskFull AtRisk,
+    MdsDiskLow AtRisk,
     NvmePathDown AtRisk,
     ClientSilent AtRisk,
     IoSlow AtRisk,
@@ -192,6 +194,7 @@ impl HealthFacts {
                 self.check_unreadable(&mut found);
                 self.check_placement(&mut found);
                 self.check_mds(&mut found);
+                self.check_mds_disks(&mut found);
                 self.check_maintenance(&mut found);
                 self.check_tenant_clients(&mut found);
                 self.check_mirrors(&mut found);
