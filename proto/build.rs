@@ -25,6 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "peers",
         "mirror",
         "nvme",
+        "notify",
     ];
     let files = protox::compile(subjects.map(|name| format!("{name}.proto")), ["protos"])?;
     std::fs::write(std::env::var("OUT_DIR")? + "/services.rs", services_of(&files))?;
@@ -47,6 +48,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("VolumeFilter", SERDE)
         .type_attribute("WrappedKey", SERDE)
         .skip_debug(["NvmeSecrets", "PeerSecret", "WrappedKey"])
+        .skip_debug(["MailEndpoint", "WebhookEndpoint"])
         .type_attribute("Keep", SERDE)
         .type_attribute("MirrorRoundStats", SERDE)
         .type_attribute("Quota", SERDE)

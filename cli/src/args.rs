@@ -78,6 +78,9 @@ pub(crate) enum Command {
     /// When each problem began and ended, and what the cluster deleted by itself
     #[command(after_help = "Examples:\n  ogee events\n  ogee events --after 120 --json")]
     Events(crate::events::EventsArgs),
+    /// Have problems and failed backups sent to a webhook or by mail
+    #[command(subcommand)]
+    Notify(crate::notify::NotifyCommand),
     /// Why is this disk slow? Watch a volume's IO, and say where the time goes
     #[command(after_help = "Example:\n  ogee why vm1")]
     Why(why::WhyArgs),

@@ -22,6 +22,7 @@
 //! | `nvme.rs` | `nvme` |
 //! | `tls.rs` | `tls`: certificates |
 //! | `why.rs`, `events.rs` | `why`, `events` |
+//! | `notify.rs` | `notify` |
 //! | `top/`, `volume_list.rs`, `usage.rs` | `top`, `volume ls`, and the columns that they share |
 //! | `bundle/` | `support-bundle` |
 //! | `bench.rs`, `console.rs`, `csi.rs` | start the crates of the same names |
@@ -68,6 +69,7 @@ mod mds;
 mod mirror;
 mod names;
 mod nbd;
+mod notify;
 mod nvme;
 mod output;
 mod policy;
@@ -200,6 +202,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Csi(command) => csi::run(c, command).await,
         Command::Bench(args) => ogee_bench::run(c, *args).await,
         Command::Events(args) => events::run(c, args).await,
+        Command::Notify(command) => notify::run(c, command).await,
         Command::Top(args) => Box::pin(top::run(c, args)).await,
         Command::SupportBundle(args) => Box::pin(bundle::run(c, args)).await,
         Command::Why(args) => why::run(c, args).await,

@@ -44,7 +44,19 @@ rpcs! {
 }
 
 rpcs! {
+    Once:
+    /// Adds a webhook or mail target. Errors: `already-exists`, `invalid-argument`, `limit`.
+    pub add_notify_target(m::AddNotifyTargetRequest) -> m::Empty;
+    /// Removes a notification target. Errors: `not-found`.
+    pub remove_notify_target(m::NotifyTargetRequest) -> m::Empty;
+    /// Sends a test message, which takes up to six seconds. A retry of the call sends another.
+    pub test_notify_target(m::NotifyTargetRequest) -> m::TestNotifyTargetReply;
+}
+
+rpcs! {
     Idempotent:
+    /// All notification targets, by name, without their secrets.
+    pub list_notify_targets() -> m::NotifyTargetList;
     /// All mirror policies, by name.
     pub list_mirror_policies() -> m::MirrorPolicyList;
     /// What this site does with the volumes of each peer.

@@ -16,6 +16,7 @@ pub mod load;
 pub mod metadata_copy;
 pub mod neighbours;
 pub mod net;
+mod notify;
 mod nvme;
 mod owner;
 pub mod per_identity;

@@ -13,6 +13,7 @@
     debian      installs Debian into a folder
     linux       boots an emulated machine with one of Debian's kernels
     s3          starts MinIO with a locked bucket, and talks to it
+    receivers   runs a webhook and a mail server for notifications
     cli         runs `ogee`
     cluster     starts a cluster of plain processes
     lan         starts such a cluster on hosts with network namespaces, and its guests

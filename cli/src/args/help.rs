@@ -2,7 +2,10 @@
 
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["dev", "setup"]),
-    ("See what goes on", &["status", "top", "why", "events", "console", "support-bundle"]),
+    (
+        "See what goes on",
+        &["status", "top", "why", "events", "notify", "console", "support-bundle"],
+    ),
     ("Volumes", &["volume", "snapshot", "clone", "rollback", "trash"]),
     ("Images", &["image", "export", "import-diff", "checksum"]),
     ("Backups and mirrors", &["backup", "restore", "policy", "task", "mirror"]),

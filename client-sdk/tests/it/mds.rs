@@ -597,5 +597,6 @@ impl TaskService for Node {}
 impl PeerService for Node {}
 impl PolicyService for Node {}
 impl PoolMoveService for Node {}
+impl NotifyService for Node {}
 impl NvmeService for Node {}
 impl MirrorService for Node {}

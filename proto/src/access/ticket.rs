@@ -153,6 +153,13 @@ impl TicketKey {
         Self(key.expect("one block is not too long").into())
     }
 
+    /// A key for another purpose, which reveals nothing about this one.
+    pub fn subkey(&self, purpose: &str) -> [u8; 32] {
+        // Neither a ticket nor an extension begins like this.
+        let tag = hmac::sign(&self.0, format!("ogee subkey for {purpose}").as_bytes());
+        tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
     /// Encodes and authenticates a ticket.
     pub fn seal(&self, ticket: &Ticket) -> Bytes {
         let mut bytes = postcard::to_stdvec(ticket).expect("plain data always encodes");

@@ -16,6 +16,7 @@
 //! | `service` | creates the subjects; the table of calls; the leader's background work |
 //! | `chunkservers` | registration and heartbeats |
 //! | `recovery` | lost or outdated metadata; lost majorities |
+//! | `notify` | notifications by webhook and mail |
 //! | `health` | status, events, listings, scrubs |
 //! | `nvme` | NVMe/TCP exports, their gateways and owners |
 //! | `attach`, `mirrors` | clients; mirroring to and from peers |
@@ -50,6 +51,7 @@ mod memory;
 mod metrics;
 mod mirrors;
 mod nodes;
+mod notify;
 mod nvme;
 mod placement;
 mod policies;

@@ -297,6 +297,8 @@ impl Node {
         tasks.spawn(subjects.members.clone().follow_revocations());
         tasks.spawn(metrics::serve(self.metrics(addrs.metrics, &subjects)));
         tasks.spawn(leader_tasks::run(subjects.clone()));
+        tasks.spawn(subjects.notifier.clone().watch_cluster());
+        tasks.spawn(subjects.notifier.clone().watch_majority());
         tasks.spawn(published::run(self.nodes.clone(), config.clone()));
         tasks.spawn(checkpoints(
             self.group.clone(),

@@ -252,6 +252,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
             tx.put(&(), &MetricsRow(*on));
             Ok(CommandOutcome::Done)
         }
+        Command::Notify(command) => super::notify::run(tx, command),
         Command::Disk(command) => super::disks::run(tx, command, now_unix_ms),
         Command::RecordProblems { problems } => events::record(tx, problems, now_unix_ms),
         Command::RecordDeletion(deletion) => events::record_reported(tx, deletion, now_unix_ms),

@@ -275,6 +275,8 @@ pub enum Command {
     Mirror(Box<super::mirrors::MirrorCommand>),
     /// See [`super::nvme`].
     Nvme(Box<super::nvme::NvmeCommand>),
+    /// See [`super::notify`].
+    Notify(Box<super::notify::NotifyCommand>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -94,6 +94,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::Policy(_)
         | C::Mirror(_)
         | C::Nvme(_)
+        | C::Notify(_)
         | C::CreateLazyVolume { .. }
         | C::CompleteBackup { .. }
         | C::BeginLead { .. }

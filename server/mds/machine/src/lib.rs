@@ -31,6 +31,7 @@
 //! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
 //! | `access`, `tenants` | members, assignments, withdrawals; quotas |
 //! | `peers` | other clusters, and the keys for them |
+//! | `notify` | notification targets, and what they have been told |
 //! | `nodes` | MDS membership |
 //! | `resident` | what readers find in memory |
 //! | `relations` | checking indexes, counts and references in tests |
@@ -73,6 +74,7 @@ pub mod mirrors;
 pub mod moves;
 pub mod namespace;
 pub mod nodes;
+pub mod notify;
 pub mod nvme;
 pub mod options;
 pub mod origins;

@@ -252,6 +252,8 @@ pub enum CommandRefusal {
     Mirror(crate::mirrors::MirrorRefusal),
     #[error(transparent)]
     Nvme(crate::nvme::NvmeRefusal),
+    #[error(transparent)]
+    Notify(crate::notify::NotifyRefusal),
 }
 
 /// Joins names, and marks that there are `more`.
@@ -292,6 +294,7 @@ impl CommandRefusal {
             Self::PoolMove(refusal) => refusal.kind(),
             Self::Mirror(refusal) => refusal.kind(),
             Self::Nvme(refusal) => refusal.kind(),
+            Self::Notify(refusal) => refusal.kind(),
             Self::Peer(why) => why.kind(),
             Self::PathTaken { .. }
             | Self::SnapshotTaken { .. }

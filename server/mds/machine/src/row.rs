@@ -33,6 +33,7 @@ use super::mirrors::{
     KeptRoundRow, MirrorGroupRow, MirrorPolicyRow, MirrorRow, MirrorSweepRow, MirroredDiskRow,
     OpenRoundRow, RoundAliasRow, StandbyRow, TemplateIdRow, TemplateRow,
 };
+use super::notify::{FailedBackupsRow, NotifyTargetRow};
 use super::nvme::{ExportedRow, NvmeExportRow, NvmeGatewayRow};
 use super::origins::{AdopterRow, OriginRow};
 use super::peers::{PeerKeysRow, PeerRow};
@@ -163,6 +164,8 @@ tables! {
     MaintenanceRow = 150 "hosts in maintenance" key String,
     FailoverRow = 210 "failovers" key CopysetId,
     NodeMarksRow = 211 "node marks" key (),
+    NotifyTargetRow = 212 "notification targets" key String,
+    FailedBackupsRow = 213 "failed backups" key (),
     ScrubOrderRow = 160 "scrub orders" key ChunkserverId,
     MetricsRow = 151 "metrics" key (),
     FormerKeysRow = 130 "former keys" key VolumeId,

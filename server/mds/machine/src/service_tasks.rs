@@ -361,6 +361,7 @@ pub(crate) fn ended(
     now_unix_ms: u64,
 ) -> Step<()> {
     super::pool_moves::task_ends(tx, task, &row)?;
+    super::notify::task_ends(tx, task, &row)?;
     let lane = Lane::of(&row.work) as u8;
     tx.delete::<QueuedTaskRow>(&queue_key(task, &row));
     tx.put(&task, &ServiceTaskRow { ended_unix_ms: now_unix_ms, ..row });

@@ -9,6 +9,7 @@
 //! | [`failover`] | which of two replicas goes on alone |
 //! | [`balance`] | which replicas lead |
 //! | [`health`], [`slow`] | what is wrong, and whether a daemon may stop |
+//! | [`announcer`] | what a notification target is told, and when |
 //! | [`nvme`] | which gateway owns an NVMe export |
 //! | [`voters`] | which MDS nodes vote |
 //! | [`recovery`] | how to go on after the loss of the metadata, or of a majority |
@@ -19,6 +20,7 @@
 #![allow(missing_docs, reason = "only the MDS uses this crate, and many fields explain themselves")]
 #![allow(rustdoc::private_intra_doc_links, reason = "invariants name private limits")]
 
+pub mod announcer;
 pub mod balance;
 pub mod failing;
 pub mod failover;

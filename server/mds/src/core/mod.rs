@@ -137,7 +137,7 @@ impl Core {
     }
 
     /// Says which voters this node cannot reach, if it knows no leader and lacks a majority.
-    fn missing_majority(&self) -> Option<CallError> {
+    pub(crate) fn missing_majority(&self) -> Option<CallError> {
         let voters = self.log.group().filter(|group| !group.has_quorum())?.members();
         let broken = self.nodes.callers.network.broken_links();
         let voters_behind = |test: fn(&ogee_proto::mds::BrokenLink) -> bool| {

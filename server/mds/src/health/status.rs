@@ -35,7 +35,7 @@ use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, access, info, namespace, salvage, snapshots};
 use ogee_mds_planners::health::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
-    Objection, Presence, ProblemKind, ReplicaState, UnreadableData, describe_unreadable,
+    Objection, Presence, Problem, ProblemKind, ReplicaState, UnreadableData, describe_unreadable,
     unreadable, verdict, worst_severity,
 };
 use ogee_mds_planners::rebuild::ClusterScene;
@@ -112,6 +112,7 @@ pub(crate) struct HealthMemory {
     to_probe: Mutex<Vec<String>>,
     /// The problems of a second ago.
     previous: Mutex<Vec<RecordedProblem>>,
+    failing_targets: Mutex<Vec<Problem>>,
 }
 
 fn message(problem: RecordedProblem, volumes: Vec<u64>) -> mds::Problem {
@@ -190,6 +191,11 @@ impl ClusterHealth {
             record,
             ..self.live.disk_facts(id, addr)
         })
+    }
+
+    /// Replaces the problems of notification targets.
+    pub(crate) fn note_failing_targets(&self, problems: Vec<Problem>) {
+        *self.memory.failing_targets.lock() = problems;
     }
 
     /// Changes with each `ok-to-stop`. Chunkservers then probe their disks.
@@ -272,6 +278,7 @@ impl ClusterHealth {
                 .collect(),
             mirrors: self.mirror_views.census().facts.clone(),
             nvme: self.nvme_owners.problems(),
+            failing_targets: self.memory.failing_targets.lock().clone(),
             backups: self.protection.census().facts.clone(),
             daemons_to_upgrade: (self.core.level()? < feature_level()).then(|| older.count()),
             maintenance: BTreeMap::new(),

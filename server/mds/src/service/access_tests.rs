@@ -178,6 +178,7 @@ samples! { s;
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
     Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
     DiskReport {} CheckEraseRequest {}
+    AddNotifyTargetRequest {} NotifyTargetRequest {}
     AddPeerRequest {} GreetPeerRequest {} InvitePeerRequest {} PeerRequest {} PeersReport {}
     SetPeerRequest {}
     GatherRecoveryRequest {} GetCopysetsRequest {} HeartbeatRequest {} InviteRequest {}

@@ -457,6 +457,14 @@ calls! {
         plain samples.report_io(ClientSample) -> Empty: USE, None;
     }
 
+    NotifyService {
+        once notifier.add_notify_target(AddNotifyTargetRequest) -> Empty: ADMIN_IN_PERSON, None;
+        once notifier.remove_notify_target(NotifyTargetRequest) -> Empty: ADMIN_IN_PERSON, None;
+        bare notifier.list_notify_targets(Empty) -> NotifyTargetList: ADMIN_LOOK, None;
+        plain notifier.test_notify_target(NotifyTargetRequest)
+            -> TestNotifyTargetReply: ADMIN_IN_PERSON, None;
+    }
+
     ChunkserverService {
         plain registrar.register_chunkserver(RegisterChunkserverRequest)
             -> RegisterChunkserverReply: STORAGE, None;

@@ -34,6 +34,7 @@ use crate::mirrors::standby::Standbys;
 use crate::mirrors::views::MirrorViews;
 use crate::nodes::roster_store::RosterStore;
 use crate::nodes::watch::NodeWatch;
+use crate::notify::notifier::Notifier;
 use crate::nvme::exports::NvmeExports;
 use crate::nvme::gateways::NvmeGateways;
 use crate::nvme::owners::NvmeOwners;
@@ -117,6 +118,7 @@ pub(crate) struct Subjects {
     pub(crate) protection: Arc<Protection>,
     pub(crate) loads: Arc<VolumeLoads>,
     pub(crate) health: Arc<ClusterHealth>,
+    pub(crate) notifier: Arc<Notifier>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) hosts: Arc<Hosts>,
     pub(crate) samples: Arc<IoSamples>,
@@ -226,6 +228,7 @@ impl Subjects {
             core, live, mds_nodes, upgrades, scenes, members, protection, mirror_views, loads,
             nvme_owners; memory: Default::default()
         );
+        let notifier = subject!(Notifier: core, health; outbox: Default::default());
         let hosts = subject!(Hosts: core, live, health);
         let topology = subject!(Topology: core, live, observed_replicas, health);
         let samples = subject!(IoSamples: core, clients, live, volumes, health, topology);
@@ -283,6 +286,7 @@ impl Subjects {
             protection,
             loads,
             health,
+            notifier,
             topology,
             hosts,
             samples,

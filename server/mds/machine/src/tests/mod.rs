@@ -16,6 +16,7 @@ mod life_cycle;
 mod mirrors;
 mod moves;
 mod nodes;
+mod notify;
 mod nvme;
 mod options;
 mod oracle;

@@ -30,7 +30,7 @@ mod tests;
 mod unreadable;
 
 pub use self::copysets::CopysetHealth;
-pub use self::problems::{Problem, ProblemKind, worst_severity};
+pub use self::problems::{Problem, ProblemKind, SUMMARY_SUBJECT, worst_severity};
 pub use self::stop::{OBSERVATION, Objection, SILENCE_MAX, verdict};
 pub use self::unreadable::{UnreadableData, describe_unreadable, unreadable};
 pub use ogee_proto::mds::{CopysetState, ReplicaState};
@@ -314,6 +314,8 @@ pub struct HealthFacts {
     pub mirrors: Arc<Vec<MirrorFacts>>,
     /// Of NVMe exports and gateways.
     pub nvme: Vec<Problem>,
+    /// Of notification targets.
+    pub failing_targets: Vec<Problem>,
     /// Running principals that have long failed to renew, and the time that they have left.
     pub certificates_overdue: Vec<(String, Duration)>,
     /// During an upgrade: how many daemons still run the old version.

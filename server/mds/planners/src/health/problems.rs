@@ -18,6 +18,8 @@ use std::fmt::Display;
 
 /// More problems of one kind, or more names in one text, are only counted.
 const SHOWN_MAX: usize = 8;
+/// The subject of the problem that counts them.
+pub const SUMMARY_SUBJECT: &str = "others";
 
 impl From<Problem> for RecordedProblem {
     fn from(Problem { kind, subject, text, .. }: Problem) -> Self {
@@ -96,6 +98,7 @@ kinds! {
     IoSlow AtRisk,
     CertificateExpiring AtRisk,
     JobFailing AtRisk,
+    NotifyFailing AtRisk,
     BackupDamaged AtRisk,
     BackupsFailing AtRisk,
     MirrorConflict AtRisk,
@@ -199,6 +202,7 @@ impl HealthFacts {
                 self.check_tenant_clients(&mut found);
                 self.check_mirrors(&mut found);
                 found.extend(self.nvme.iter().cloned());
+                found.extend(self.failing_targets.iter().cloned());
                 self.check_chores(&mut found);
             }
         }
@@ -627,7 +631,7 @@ fn shortened(mut found: Vec<Problem>) -> Vec<Problem> {
             let text = describe_unreadable(kind.to_wire(), &unreadable)
                 .unwrap_or_else(|| format!("{} more of the kind {}", rest.len(), kind.as_str()));
             let volumes = rest.iter().flat_map(|problem| &problem.volumes).copied().collect();
-            shown.push(Problem { volumes, unreadable, ..kind.about("others", text) });
+            shown.push(Problem { volumes, unreadable, ..kind.about(SUMMARY_SUBJECT, text) });
         }
     }
     shown
