@@ -21,6 +21,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "recovery",
         "tasks",
         "policies",
+        "repositories",
         "pool_moves",
         "peers",
         "mirror",
@@ -55,6 +56,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("VolumeLimits", SERDE)
         .type_attribute("RateLimit", SERDE)
         .type_attribute("LastBackup", SERDE)
+        .type_attribute("RepositorySpec", SERDE)
+        .type_attribute("RepositorySecrets", SERDE)
+        .skip_debug(["RepositorySecrets"])
         .type_attribute("DiskReport", SERDE)
         .type_attribute("DiskFault", SERDE)
         .type_attribute("DiskLocation", SERDE)

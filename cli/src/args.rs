@@ -139,6 +139,9 @@ pub(crate) enum Command {
     /// Bring back what was deleted or rolled back, or delete it for good
     #[command(subcommand, after_help = trash::EXAMPLES)]
     Trash(trash::TrashCommand),
+    /// Add, list, change and remove the folders and buckets that hold backups
+    #[command(subcommand)]
+    Repo(Box<crate::repo::RepoCommand>),
     /// Back volumes up to a folder or to S3; list, verify and remove backups
     #[command(subcommand)]
     Backup(backup::BackupCommand),

@@ -34,8 +34,8 @@ pub(crate) struct GlobalArgs {
     /// Folder with your certificate; by default the host's in /etc/ogee/tls [env: OGEE_TLS_DIR]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub tls_dir: Option<PathBuf>,
-    /// snapclone's configuration, or just its [[repository]] tables; needed for lazily restored
-    /// volumes [env: OGEE_REPO_CONFIG]
+    /// File with repositories to use besides those of the cluster: a recovery file, or snapclone's
+    /// configuration [env: OGEE_REPO_CONFIG]
     #[arg(long, global = true, value_name = "FILE", help_heading = "Global options")]
     pub repo_config: Option<PathBuf>,
     /// Folder with the keys of encrypted volumes; by default /etc/ogee/keys [env: OGEE_KEY_DIR]
@@ -142,7 +142,7 @@ impl Context {
         let description = format!("{} ogee {}", host_name(), std::process::id());
         let mds = self.discovery().mds_addrs()?;
         let network = self.discovery().network()?;
-        let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
+        let backups = Some(Arc::new(self.repositories()?) as Arc<dyn BackupOpener>);
         let io_timeout = Some(COMMAND_IO_TIMEOUT);
         Ok(ClusterConfig {
             mds,
@@ -162,15 +162,15 @@ impl Context {
         Ok(self.discovery().keyring(self.global.key_dir.clone(), None)?)
     }
 
-    /// Loads the repositories available to this process; `None` if no file is configured.
-    pub(crate) fn repositories(&self) -> Result<Option<Repositories>> {
+    /// Loads the repositories of `--repo-config`. Those of the cluster are fetched when needed.
+    pub(crate) fn repositories(&self) -> Result<Repositories> {
         let named = path_variable("OGEE_REPO_CONFIG").filter(|path| !path.as_os_str().is_empty());
         let mut path = self.global.repo_config.clone().or(named);
         if path.is_none() {
             path = self.discovery().host_setting("OGEE_REPO_CONFIG")?.map(PathBuf::from);
         }
-        let Some(path) = path else { return Ok(None) };
-        Repositories::load(&path).or_usage(format!("repositories of {}", path.display())).map(Some)
+        let Some(path) = path else { return Ok(Repositories::default()) };
+        Repositories::load(&path).or_usage(format!("repositories of {}", path.display()))
     }
 
     /// An MDS client for commands that open no volume.

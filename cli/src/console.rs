@@ -59,7 +59,7 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     }
     context.out.result(&serde_json::json!({"url": url}), |_| format!("open {url}"))?;
     let (stop, stopped) = watch::channel(false);
-    let router = with_page(rest_api(cluster, repositories.as_ref(), tokens));
+    let router = with_page(rest_api(cluster, repositories, tokens));
     tokio::join!(listener.serve(router, stopped), async {
         signals.wait().await;
         stop.send_replace(true);

@@ -76,6 +76,7 @@ mod policy;
 mod pool;
 mod pool_move;
 mod qos;
+mod repo;
 mod scrub;
 mod setup;
 mod snapshot;
@@ -172,6 +173,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Setup(args) => setup::run(c, args).await,
         Command::Access(command) => access::run(c, command).await,
         Command::Policy(command) => policy::run(c, command).await,
+        Command::Repo(command) => repo::run(c, *command).await,
         Command::Mirror(command) => Box::pin(mirror::run(c, *command)).await,
         Command::Key(command) => key::run(c, command).await,
         Command::Tenant(command) => tenant::run(c, command).await,

@@ -4,6 +4,7 @@
 //! calls them and adds caching and retries. Invariants: a source returns verified content or an
 //! error. Backups are immutable, so a block's content never changes.
 
+use crate::mds_client::{MdsCallError, MdsClient};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::LayerId;
@@ -152,6 +153,22 @@ pub struct UnknownRepository(pub String);
 pub trait BackupOpener: Debug + Send + Sync {
     /// Creates a source for a backup without contacting the repository.
     fn open(&self, parent: &BackupParent) -> Result<Arc<dyn BackupSource>, UnknownRepository>;
+
+    /// Whether this process was configured with repositories. If not, an attach calls
+    /// [`BackupOpener::fetch`] only after the MDS has said that the volume needs a backup.
+    fn is_configured(&self) -> bool {
+        true
+    }
+
+    /// Asks the cluster for access to a repository, unless this process is configured with it.
+    /// Fails as [`MdsClient::get_repository_access`] does.
+    fn fetch<'a>(
+        &'a self,
+        _mds: &'a MdsClient,
+        _repository: &'a str,
+    ) -> BoxFuture<'a, Result<(), MdsCallError>> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 /// Checks that this process has access to the backup's repository.

@@ -317,6 +317,8 @@ rpcs! {
     /// Creates a policy.
     /// Errors: `already-exists`, `not-found` (tenant or volume), `invalid-argument`, `limit`.
     pub create_policy(m::PolicySpec) -> m::Policy;
+    /// Like [`MdsClient::create_policy`], but the policy is paused and its repository may be unknown.
+    pub restore_policy(m::PolicySpec) -> m::Policy;
     /// Changes a policy. Fails like [`MdsClient::create_policy`], or with `in-use` if somebody else
     /// has changed it meanwhile.
     pub update_policy(m::UpdatePolicyRequest) -> m::Policy;
@@ -424,6 +426,33 @@ rpcs! {
     pub assign_volume(m::AssignVolumeRequest) -> m::Withdrawn;
     /// Changes a group's hosts. Errors: `attached` if one would lose a volume that it uses.
     pub change_host_group(m::ChangeHostGroupRequest) -> m::Withdrawn;
+}
+
+rpcs! {
+    Once:
+    /// Gives a repository a name in the cluster. Errors: `already-exists`, `limit`.
+    pub add_repository(m::RepositoryAccess) -> m::Empty;
+    /// Replaces a repository's settings and secrets. Errors: `not-found`, `needs-confirmation`,
+    /// `in-use` after a concurrent change, `invalid-argument` for a different repository.
+    pub set_repository(m::SetRepositoryRequest) -> m::Empty;
+    /// Forgets a repository. Errors: `not-found`, `needs-confirmation`, `in-use` during a lazy
+    /// restore.
+    pub remove_repository(m::RemoveRepositoryRequest) -> m::Empty;
+}
+
+rpcs! {
+    Idempotent:
+    /// A repository's settings and secrets. Errors: `not-found`, `denied`, `needs-key` if a
+    /// recovery of the metadata has lost the secrets.
+    pub get_repository_access(m::RepositoryRequest) -> m::RepositoryAccess;
+    /// Says which repositories a snapclone can open, and fetches all of them with their secrets.
+    pub report_repositories(m::RepositoriesReport) -> m::RepositoryAccessList;
+}
+
+rpcs! {
+    Idempotent:
+    /// All repositories by name, without secrets.
+    pub list_repositories() -> m::RepositoryList;
 }
 
 rpcs! {

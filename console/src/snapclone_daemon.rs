@@ -59,7 +59,8 @@ async fn run(
     let stop = watch::Sender::new(false);
     let mut serving = JoinSet::new();
     if let Some((listener, tokens)) = api_listener {
-        let api = Api::new(cluster.clone(), service.locations().clone(), tokens, metrics.clone());
+        let api =
+            Api::new(cluster.clone(), service.repositories().clone(), tokens, metrics.clone());
         let router = cross_site::guard(api::router(Arc::new(api)), local_api, &[]);
         serving.spawn(listener.serve(router, stop.subscribe()));
     }

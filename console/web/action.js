@@ -51,7 +51,7 @@ export function Choice({ label, name, path, none }) {
 export const PoolChoice = () => html`
   <${Choice} label="Pool" name="pool" path="pools" none="There is no pool: ogee pool create" />`;
 
-export const NO_REPOSITORY = "This console knows no repository. Start it with --repo-config FILE.";
+export const NO_REPOSITORY = "The cluster has no backup repository. Add one with: ogee repo add";
 
 export const RepositoryChoice = () => html`
   <${Choice} label="Repository" name="repository" path="repositories" none=${NO_REPOSITORY} />`;

@@ -21,6 +21,7 @@ mod nvme;
 mod owner;
 pub mod per_identity;
 mod qos;
+mod repository;
 pub mod room;
 pub mod service_manager;
 mod stop;

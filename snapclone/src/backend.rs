@@ -6,6 +6,7 @@
 //! changed ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)). A view of the past changes
 //! nothing.
 
+use crate::access::{KeyRenewal, S3Keys, Secret};
 use crate::codec::KeyFile;
 use crate::dir::DirBackend;
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
@@ -18,7 +19,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use ogee_client::Urgency;
 use ogee_common::clock;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -458,16 +459,18 @@ impl Backend {
     }
 }
 
-/// A repository's location and access options, from the command line or the service configuration.
+/// A repository's location and access options, from the command line, a file or the cluster.
 ///
 /// Invariant: invalid options are rejected before any server is contacted.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RepoLocation {
     /// `file:///folder` or `s3://bucket/prefix`.
     pub url: String,
     /// Key file of an encrypted repository: 64 hexadecimal digits.
     pub key_file: Option<PathBuf>,
+    /// The key itself, in place of `key_file`.
+    pub key: Option<Secret>,
     /// S3 server, `http(s)://host:port`; by default Amazon's.
     pub endpoint: Option<String>,
     /// S3 region; by default `AWS_REGION` or `us-east-1`.
@@ -477,43 +480,113 @@ pub struct RepoLocation {
     pub virtual_hosts: bool,
     /// CA certificates (PEM) to verify the S3 server with, instead of the system's.
     pub ca: Option<PathBuf>,
+    /// The certificates themselves, in place of `ca`.
+    pub ca_pem: Option<String>,
     /// Credentials file; by default the environment's keys, `~/.aws/credentials`, or the role of the
     /// pod or instance.
     pub credentials: Option<PathBuf>,
     /// Profile in the credentials file.
     pub profile: Option<String>,
+    /// The credentials themselves, in place of `credentials` and `profile`.
+    pub s3_keys: Option<S3Keys>,
+    /// The id that the cluster has recorded. A repository with another id is refused.
+    #[serde(skip)]
+    pub id: Option<String>,
+    /// The repository's name, if a recovery of the metadata has lost its secrets.
+    #[serde(skip)]
+    pub lost_secrets_of: Option<String>,
+    /// Where newer `s3_keys` come from.
+    #[serde(skip)]
+    pub renewal: Option<KeyRenewal>,
 }
 
 impl RepoLocation {
     /// Opens the repository. Fails like [`RepoLocation::backend`] and [`Repository::open`].
     pub async fn open(&self) -> Result<Repository> {
-        Repository::open(self.backend()?, self.key()?).await
+        self.open_on(self.backend()?).await
+    }
+
+    /// Opens the repository on a backend of this location, and checks its id.
+    pub(crate) async fn open_on(&self, backend: Backend) -> Result<Repository> {
+        let opened = Repository::open(backend, self.key()?).await;
+        let Some(id) = &self.id else { return opened };
+        match opened {
+            Ok(repo) if repo.id() != id => {
+                let why = "this is a different repository than the one that was added to the \
+                    cluster; check that the right disk is mounted, and that all hosts share it";
+                Err(RepoError::new(RepoErrorKind::Unusable, "open", &self.url, why))
+            }
+            // The repository has existed, so nobody must be advised to create it.
+            Err(e) if e.kind == RepoErrorKind::NoRepository => {
+                Err(RepoError { kind: RepoErrorKind::NoStorage, ..e })
+            }
+            opened => opened,
+        }
     }
 
     /// Opens the repository as it was at `unix_ms` (see [`Backend::as_of`]), or as it is.
     pub async fn open_as_of(&self, unix_ms: Option<u64>) -> Result<Repository> {
         let Some(unix_ms) = unix_ms else { return self.open().await };
-        Repository::open(self.backend()?.as_of(unix_ms).await?, self.key()?).await
+        self.open_on(self.backend()?.as_of(unix_ms).await?).await
     }
 
     /// Creates the repository. Fails like [`RepoLocation::backend`] and [`Repository::create`].
     pub async fn create(&self, block_bytes: Option<u32>) -> Result<Repository> {
+        if self.id.is_some() {
+            let why = "it was created when it was added to the cluster; to start anew, remove its \
+                name and add it again: ogee repo rm --help";
+            let kind = RepoErrorKind::RepositoryExists;
+            return Err(RepoError::new(kind, "create a repository at", &self.url, why));
+        }
         let new = NewRepository { key: self.key()?, block_bytes };
         Repository::create(self.backend()?, new).await
     }
 
+    /// Creates a missing folder so that the daemons can use it. With `lacks_bucket`, it creates the
+    /// bucket, without versioning or Object Lock; that needs credentials that allow it.
+    pub async fn create_storage(&self, lacks_bucket: bool) -> Result<()> {
+        match self.backend()?.kind {
+            BackendKind::Dir(dir) => dir.create_for_daemons(),
+            BackendKind::S3(s3) if lacks_bucket => s3.create_bucket().await,
+            BackendKind::S3(_) => Ok(()),
+        }
+    }
+
     pub(crate) fn key(&self) -> Result<Option<KeyFile>> {
-        self.key_file.as_deref().map(KeyFile::read).transpose()
+        match &self.key {
+            Some(digits) => KeyFile::parse(digits, &format!("of {}", self.url)).map(Some),
+            None => self.key_file.as_deref().map(KeyFile::read).transpose(),
+        }
+    }
+
+    /// The folder of a `file://` location.
+    pub fn folder(&self) -> Option<&Path> {
+        self.url.strip_prefix("file://").map(Path::new)
     }
 
     /// Builds the storage backend without contacting a server. Fails if the location is invalid
     /// ([`RepoErrorKind::Unusable`]), or a file that it names is unreadable.
     pub fn backend(&self) -> Result<Backend> {
+        if let Some(name) = &self.lost_secrets_of {
+            let why = "its keys were lost in a recovery of the metadata";
+            let advice =
+                format!("supply the file that you saved: ogee repo set {name} --from FILE");
+            let error = RepoError::new(RepoErrorKind::WrongKey, "use", &self.url, why);
+            return Err(error.because(std::io::Error::other(advice)));
+        }
+        match self.s3_options()? {
+            Some(options) => Backend::s3(&options),
+            None => Ok(Backend::directory(self.folder().expect("it is no bucket"))),
+        }
+    }
+
+    /// Validates the location. `None` for a folder.
+    pub(crate) fn s3_options(&self) -> Result<Option<S3Options>> {
         let bad = |what: &str, why| RepoError::new(RepoErrorKind::Unusable, "use", what, why);
-        if let Some(path) = self.url.strip_prefix("file://") {
-            let absolute = Path::new(path).is_absolute();
-            let path = absolute.then(|| Backend::directory(Path::new(path)));
-            return path.ok_or_else(|| bad(&self.url, "the path must be absolute: file:///folder"));
+        if let Some(path) = self.folder() {
+            let absolute = path.is_absolute().then_some(None);
+            return absolute
+                .ok_or_else(|| bad(&self.url, "the path must be absolute: file:///folder"));
         }
         let wanted = "expected file:///folder or s3://bucket/prefix";
         let rest = self.url.strip_prefix("s3://").ok_or_else(|| bad(&self.url, wanted))?;
@@ -525,7 +598,7 @@ impl RepoLocation {
         if let Some(e) = self.endpoint.as_deref().filter(|e| !is_http(e)) {
             return Err(bad(e, "expected http://host:port or https://host:port"));
         }
-        Backend::s3(&S3Options {
+        Ok(Some(S3Options {
             bucket: bucket.to_owned(),
             prefix: prefix.trim_matches('/').to_owned(),
             endpoint: self.endpoint.clone(),
@@ -534,7 +607,10 @@ impl RepoLocation {
             ca: self.ca.clone(),
             credentials: self.credentials.clone(),
             profile: self.profile.clone(),
-        })
+            ca_pem: self.ca_pem.clone(),
+            keys: self.s3_keys.clone(),
+            renewal: self.renewal.clone(),
+        }))
     }
 }
 

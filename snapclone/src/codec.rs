@@ -15,6 +15,7 @@
 //! key, derived from its name and a random 256-bit salt, so a fixed nonce is safe. The tag covers
 //! the header and, through the key, the name.
 
+use crate::access::Secret;
 use crate::compress::compress;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::layout::{Address, unhex};
@@ -171,14 +172,23 @@ impl KeyFile {
     /// Reads a key file. Fails if it cannot be read, is open to all users, or is not a key
     /// ([`RepoErrorKind::WrongKey`]).
     pub fn read(path: &Path) -> Result<Self> {
+        Self::parse(&Self::read_secret(path)?, &path.display().to_string())
+    }
+
+    /// Like [`KeyFile::read`], but returns the digits.
+    pub(crate) fn read_secret(path: &Path) -> Result<Secret> {
         let name = path.display().to_string();
         let unreadable = |e| RepoError::file("read key file", name.clone(), e);
         let text = read_secret(path, "read key file", unreadable)?;
+        let digits = Secret(text.trim().to_ascii_lowercase());
+        Self::parse(&digits, &name).map(|_| digits)
+    }
+
+    /// `name` says in an error where the digits are from.
+    pub(crate) fn parse(digits: &Secret, name: &str) -> Result<Self> {
         let why = "invalid key: expected 64 hexadecimal digits, as from openssl rand -hex 32";
-        let bytes = unhex::<32>(&text.trim().to_ascii_lowercase());
-        let bytes = bytes
-            .ok_or_else(|| RepoError::new(RepoErrorKind::WrongKey, "read key file", name, why))?;
-        Ok(Self::new(&bytes))
+        let invalid = || RepoError::new(RepoErrorKind::WrongKey, "read key file", name, why);
+        Ok(Self::new(&unhex::<32>(&digits.0.to_ascii_lowercase()).ok_or_else(invalid)?))
     }
 
     /// Derives the keys from 256 random bits.

@@ -12,14 +12,14 @@
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::layout::{BLOCKS, REPOSITORY};
 use crate::object::{ListedObject, PAGE_KEYS, Traffic};
-use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
+use nix::unistd::{Gid, Group, Uid, User, setfsgid, setfsuid};
 use ogee_common::{clock, rng};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{Advice, fadvise, syncfs};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
@@ -66,6 +66,26 @@ impl DirBackend {
         let Some(point) = self.mounts.missing(&self.root) else { return Ok(()) };
         let why = "/etc/fstab lists a disk there, but it is not mounted; mount it first";
         Err(RepoError::new(RepoErrorKind::NoStorage, "use", point.display().to_string(), why))
+    }
+
+    /// Creates the directory for the users of the package's units: snapclone writes to it, and the
+    /// host daemon reads through its group. Does nothing unless it is missing or empty, those users
+    /// exist, and this process runs as root.
+    pub(crate) fn create_for_daemons(&self) -> Result<()> {
+        self.check_mounted()?;
+        let user = User::from_name("ogee-service").ok().flatten();
+        let group = Group::from_name("ogee-host").ok().flatten();
+        let root = self.root.as_path();
+        let is_used = fs::read_dir(root).is_ok_and(|mut entries| entries.next().is_some());
+        let Some((user, group)) =
+            user.zip(group).filter(|_| Uid::effective().is_root() && !is_used)
+        else {
+            return Ok(());
+        };
+        fs::create_dir_all(root)
+            .and_then(|()| chown(root, Some(user.uid.as_raw()), Some(group.gid.as_raw())))
+            .and_then(|()| fs::set_permissions(root, fs::Permissions::from_mode(0o2750)))
+            .map_err(|e| RepoError::file("create", root.display().to_string(), e))
     }
 
     async fn work<T: Send + 'static>(

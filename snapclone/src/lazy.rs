@@ -22,13 +22,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
 use ogee_client::{
-    BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest, MdsClient,
-    UnknownRepository, Urgency,
+    BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
+    MdsCallError, MdsClient, UnknownRepository, Urgency,
 };
 use ogee_common::id::LayerId;
 use ogee_proto::mds;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use tokio::sync::OnceCell;
@@ -37,10 +37,12 @@ use tokio::sync::OnceCell;
 /// 256 KiB.
 const LAZY_LEAVES_MAX: usize = 256;
 
-/// The repositories that a process has access to, by name.
+/// The repositories that a process has access to, by name: those of its own configuration, and
+/// those that it has fetched from the cluster. Its own take precedence. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub struct Repositories {
-    locations: BTreeMap<String, RepoLocation>,
+    local: Arc<BTreeMap<String, RepoLocation>>,
+    of_cluster: Arc<Mutex<BTreeMap<String, RepoLocation>>>,
     /// Backups that volumes are currently using.
     opened: Arc<Mutex<Vec<Weak<RepositoryBackup>>>>,
 }
@@ -48,7 +50,7 @@ pub struct Repositories {
 impl Repositories {
     /// Takes pairs of name and location.
     pub fn new(locations: impl IntoIterator<Item = (String, RepoLocation)>) -> Self {
-        Self { locations: locations.into_iter().collect(), opened: Arc::default() }
+        Self { local: Arc::new(locations.into_iter().collect()), ..Self::default() }
     }
 
     /// Reads the repositories of snapclone's configuration file. Fails if that is invalid.
@@ -57,15 +59,44 @@ impl Repositories {
         Ok(Self::new(all.into_iter().map(|named| (named.name, named.location))))
     }
 
-    /// Looks up a repository's location.
+    /// Looks up a repository's location, without asking the cluster.
     #[must_use]
-    pub fn location(&self, name: &str) -> Option<&RepoLocation> {
-        self.locations.get(name)
+    pub fn location(&self, name: &str) -> Option<RepoLocation> {
+        let of_cluster = self.of_cluster.lock().get(name).cloned();
+        let Some(local) = self.local.get(name) else { return of_cluster };
+        // A host may have its own way to a repository, but it must arrive at the same one.
+        Some(RepoLocation { id: of_cluster.and_then(|known| known.id), ..local.clone() })
     }
 
-    /// The names of all repositories.
-    pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.locations.keys().map(String::as_str)
+    /// Looks up a repository's location, and asks the cluster for it unless it is local.
+    /// Fails as [`MdsClient::get_repository_access`] does.
+    pub async fn find(&self, mds: &MdsClient, name: &str) -> Result<RepoLocation, MdsCallError> {
+        if let Some(local) = self.location(name).filter(|_| self.is_local(name)) {
+            return Ok(local);
+        }
+        let access = mds.get_repository_access(mds::RepositoryRequest { name: name.to_owned() });
+        let location = RepoLocation::of_cluster(&access.await?, Some(mds));
+        self.of_cluster.lock().insert(name.to_owned(), location.clone());
+        Ok(location)
+    }
+
+    /// Whether the configuration of this process defines the name.
+    pub fn is_local(&self, name: &str) -> bool {
+        self.local.contains_key(name)
+    }
+
+    /// The repositories that the configuration of this process defines.
+    pub fn local(&self) -> &BTreeMap<String, RepoLocation> {
+        &self.local
+    }
+
+    /// The names of the repositories that are known without asking the cluster.
+    pub(crate) fn names(&self) -> BTreeSet<String> {
+        self.local.keys().chain(self.of_cluster.lock().keys()).cloned().collect()
+    }
+
+    pub(crate) fn replace_those_of_cluster(&self, locations: BTreeMap<String, RepoLocation>) {
+        *self.of_cluster.lock() = locations;
     }
 
     /// The source for a backup. Does no IO.
@@ -81,6 +112,9 @@ impl Repositories {
         opened.retain(|backup| backup.strong_count() > 0);
         let mut repository = Arc::default();
         for other in opened.iter().filter_map(Weak::upgrade) {
+            if other.location != location {
+                continue;
+            }
             if other.parent == parent {
                 return Ok(other);
             }
@@ -91,7 +125,8 @@ impl Repositories {
             }
         }
         let backup = Arc::new(RepositoryBackup {
-            location: location.clone(),
+            location,
+            known: self.clone(),
             parent,
             repository,
             opened: OnceCell::new(),
@@ -106,6 +141,18 @@ impl Repositories {
 impl BackupOpener for Repositories {
     fn open(&self, parent: &BackupParent) -> Result<Arc<dyn BackupSource>, UnknownRepository> {
         Ok(self.source(parent)?)
+    }
+
+    fn is_configured(&self) -> bool {
+        !self.local.is_empty()
+    }
+
+    fn fetch<'a>(
+        &'a self,
+        mds: &'a MdsClient,
+        repository: &'a str,
+    ) -> BoxFuture<'a, Result<(), MdsCallError>> {
+        Box::pin(async move { self.find(mds, repository).await.map(drop) })
     }
 }
 
@@ -161,7 +208,10 @@ struct LeafCache {
 /// A backup that is a volume's parent. It is opened on first use.
 #[derive(Debug)]
 pub(crate) struct RepositoryBackup {
+    /// As it was when the volume was opened.
     location: RepoLocation,
+    /// Has the current location, which may open although the former one did not.
+    known: Repositories,
     parent: BackupParent,
     /// Shared with the other open backups in it, and so are its connections and credentials.
     repository: Arc<OnceCell<Repository>>,
@@ -180,7 +230,9 @@ impl RepositoryBackup {
     pub(crate) async fn open(&self) -> Result<&(Repository, Index), BackupError> {
         // Boxed because the future is large and runs only once per volume.
         let open = Box::pin(async {
-            let open = || self.location.open_as_of(self.parent.as_of_unix_ms);
+            let current = self.known.location(&self.parent.repository);
+            let location = current.as_ref().unwrap_or(&self.location);
+            let open = || location.open_as_of(self.parent.as_of_unix_ms);
             let mut repo =
                 self.repository.get_or_try_init(open).await.map_err(unavailable)?.clone();
             repo.backend = repo.backend.for_task();

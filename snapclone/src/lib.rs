@@ -6,6 +6,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `backend.rs`, `dir.rs`, `s3.rs` | a repository's location and storage: a local directory, S3 |
+//! | `access.rs` | a location as the cluster and a recovery file hold it |
 //! | `object.rs`, `view.rs` | versions and locks of objects; the repository as it was |
 //! | `codec.rs`, `compress.rs` | object encoding: compression, encryption, content addresses |
 //! | `secret_file.rs` | refuses keys that other users can read |
@@ -31,6 +32,7 @@
 //! once, under a unique key; an object that an index or an open run refers to is never deleted.
 //! Placement is left to the MDS and policy to the caller.
 
+mod access;
 mod backend;
 mod backup;
 mod catalog;
@@ -67,6 +69,7 @@ mod upkeep;
 mod verify;
 mod view;
 
+pub use access::{KeyRenewal, S3Keys, Secret};
 pub use backend::{Backend, RepoLocation};
 pub use backup::{
     Backup, BackupError, BackupProgress, delete_snapshot, find_snapshot, renew_snapshots,

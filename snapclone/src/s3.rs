@@ -22,6 +22,7 @@ use self::credentials::KeySource;
 pub(crate) use self::fitness::CreateRule;
 use self::http::{RequestWatch, ServerClock};
 use self::window::{Requester, Slot, TransferWindow};
+use crate::access::{KeyRenewal, S3Keys};
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::layout::{BLOCKS, INDEXES, REPOSITORY};
 use crate::object::{ListedObject, ObjectVersion, PAGE_KEYS, Traffic, created_version};
@@ -72,6 +73,7 @@ const S3_FIRST_ATTEMPTS: u32 = 6;
 const S3_RETRY_MIN: Duration = Duration::from_millis(100);
 /// Longest such pause.
 const S3_RETRY_MAX: Duration = Duration::from_secs(3);
+const DEFAULT_REGION: &str = "us-east-1";
 /// Keys are renewed this long before they expire.
 const S3_KEYS_RENEWAL: Duration = Duration::from_secs(60);
 /// The label of objects that were created under [`CreateRule::FirstVersionWins`].
@@ -97,6 +99,24 @@ pub struct S3Options {
     /// Profile in it; `None` is `AWS_PROFILE` or `default`. With neither a file nor a profile, the
     /// environment's keys come first, and the role of the pod or instance last.
     pub profile: Option<String>,
+    /// The certificates themselves, in place of `ca`.
+    pub ca_pem: Option<String>,
+    /// The credentials themselves. With these, no other source is used.
+    pub keys: Option<S3Keys>,
+    /// Where newer `keys` come from.
+    pub renewal: Option<KeyRenewal>,
+}
+
+impl S3Options {
+    fn region(&self) -> String {
+        let region = self.region.clone().or_else(|| variable("AWS_REGION"));
+        region.unwrap_or_else(|| DEFAULT_REGION.to_owned())
+    }
+}
+
+/// The credentials that requests would use, unless they are temporary.
+pub(crate) async fn lasting_keys(options: &S3Options) -> Result<Option<S3Keys>> {
+    KeySource::new(options, Region::new(options.region()))?.lasting().await
 }
 
 #[derive(Debug, Clone)]
@@ -184,8 +204,7 @@ const STALLED: &str = "the request timed out, after all retries";
 
 impl S3Backend {
     pub(crate) fn new(options: &S3Options) -> Result<Self> {
-        let region = options.region.clone().or_else(|| variable("AWS_REGION"));
-        let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+        let region = options.region();
         let path = ServerPath::to(options.endpoint.as_ref().unwrap_or(&region));
         let region = Region::new(region);
         let clock = ServerClock::default();
@@ -202,7 +221,7 @@ impl S3Backend {
             // A locked bucket demands a checksum with each put. Reads are proved by their content.
             .request_checksum_calculation(RequestChecksumCalculation::WhenSupported)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
-            .http_client(http::client(options.ca.as_deref(), clock.clone())?);
+            .http_client(http::client(options, clock.clone())?);
         builder.set_endpoint_url(options.endpoint.clone());
         let prefix =
             if options.prefix.is_empty() { String::new() } else { format!("{}/", options.prefix) };
@@ -210,6 +229,30 @@ impl S3Backend {
         let (retry_policy, requester, facts) = Default::default();
         let bucket = options.bucket.clone();
         Ok(Self { client, bucket, prefix, retry_policy, path, requester, clock, facts })
+    }
+
+    /// Makes one attempt. It is no error that these credentials have created the bucket before.
+    pub(crate) async fn create_bucket(&self) -> Result<()> {
+        use aws_sdk_s3::types::{BucketLocationConstraint, CreateBucketConfiguration};
+        // Amazon refuses a request that names the default region.
+        let region = self.client.config().region().map(Region::as_ref);
+        let place = region.filter(|region| *region != DEFAULT_REGION).map(|region| {
+            let region = BucketLocationConstraint::from(region);
+            CreateBucketConfiguration::builder().location_constraint(region).build()
+        });
+        let request =
+            self.client.create_bucket().bucket(&self.bucket).set_create_bucket_configuration(place);
+        let verb = "create bucket";
+        match tokio::time::timeout(S3_CALL_TIMEOUT, request.send()).await {
+            Ok(Err(e)) if code(&e) != Some("BucketAlreadyOwnedByYou") => {
+                Err(failed(verb, &self.bucket, e))
+            }
+            Ok(_) => Ok(()),
+            Err(_) => {
+                let why = "the request timed out";
+                Err(RepoError::new(RepoErrorKind::Unavailable, verb, &self.bucket, why))
+            }
+        }
     }
 
     pub(crate) fn take_own_turns(&mut self) {

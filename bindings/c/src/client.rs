@@ -153,6 +153,7 @@ pub unsafe extern "C" fn ogee_connect(
         }
         let file = optional_text(c.repo_config)?.map(std::ffi::OsString::from);
         let file = file.or_else(|| std::env::var_os("OGEE_REPO_CONFIG"));
+        config = config.repositories(Repositories::default());
         if let Some(file) = file.filter(|file| !file.is_empty()) {
             let unusable = |e| invalid(format!("{}: {}", file.display(), chain(&e)));
             config = config.repositories(Repositories::load(file.as_ref()).map_err(unusable)?);

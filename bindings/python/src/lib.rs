@@ -100,6 +100,7 @@ fn connect(
         config = config.key_command(command);
     }
     let file = repo_config.or_else(|| std::env::var_os("OGEE_REPO_CONFIG").map(PathBuf::from));
+    config = config.repositories(Repositories::default());
     if let Some(file) = file.filter(|file| !file.as_os_str().is_empty()) {
         let unusable = |e| invalid(format!("{}: {}", file.display(), chain(&e)));
         config = config.repositories(Repositories::load(&file).map_err(unusable)?);

@@ -8,7 +8,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Volumes", &["volume", "snapshot", "clone", "rollback", "trash"]),
     ("Images", &["image", "export", "import-diff", "checksum"]),
-    ("Backups and mirrors", &["backup", "restore", "policy", "task", "mirror"]),
+    ("Backups and mirrors", &["repo", "backup", "restore", "policy", "task", "mirror"]),
     ("Use volumes", &["vm", "host", "nbd", "nvme", "csi", "vhost-blk", "libvirt-xml"]),
     ("Run the cluster", &["cluster", "disk", "pool", "scrub", "verify", "bench"]),
     ("Tenants and access", &["tenant", "access", "key", "tls"]),

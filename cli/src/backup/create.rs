@@ -39,7 +39,7 @@ pub(crate) struct CreateArgs {
     /// the repository
     #[arg(long)]
     full: bool,
-    /// Run in the background as a snapclone task; --repo names a repository in its configuration
+    /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
     #[arg(long)]
     detach: bool,
     #[command(flatten)]

@@ -51,7 +51,7 @@ pub(crate) struct DrillArgs {
     sector_size: Option<u32>,
     #[command(flatten)]
     boot: BootArgs,
-    /// The repository, or its name in --repo-config
+    /// The repository's name or URL
     #[command(flatten)]
     repo: ReadArgs,
 }
@@ -156,7 +156,7 @@ async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) ->
     }
     let (repo, index) = args.repo.find(context, &args.backup).await?;
     let name = if is_url(&args.repo.repo) { UNNAMED } else { &args.repo.repo }.to_owned();
-    let repositories = Repositories::new([(name.clone(), args.repo.location(context)?)]);
+    let repositories = Repositories::new([(name.clone(), args.repo.location(context).await?)]);
     report.describe(&index);
     let cluster = context.copying_cluster_with(repositories)?;
     // The comparison needs no key, and may take hours.

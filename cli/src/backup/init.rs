@@ -1,6 +1,6 @@
 //! `ogee backup init`: creates a repository.
 //!
-//! Invariant: no other command, service or API creates one. Otherwise a backup to an unmounted disk
+//! Invariant: only this command and `ogee repo add` create one. Otherwise a backup to an unmounted disk
 //! would create a repository under the mount point and report success.
 
 use super::repo_args::{RepoArgs, repo_failed};
@@ -13,7 +13,7 @@ use ogee_proto::mds::InitTask;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InitArgs {
-    /// Run in the background as a snapclone task; --repo names a repository in its configuration
+    /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
     #[arg(long)]
     detach: bool,
     /// 256K, 512K or 1M (the default). Smaller blocks compress about 4 % worse, but make backups of
@@ -30,12 +30,13 @@ pub(crate) async fn run(context: &Context, args: &InitArgs) -> Result<()> {
         let work = Work::Init(InitTask { block_bytes: args.block_size });
         return task::leave(context, &work, args.repo.name(context)?).await;
     }
-    let repo = args.repo.location(context)?.create(args.block_size).await.map_err(repo_failed)?;
+    let repo =
+        args.repo.location(context).await?.create(args.block_size).await.map_err(repo_failed)?;
     let view = serde_json::json!({"repository": args.repo.repo, "id": repo.id()});
     context.out.result(&view, |_| format!("made repository {}", args.repo.repo))
 }
 
-fn block_size(text: &str) -> Result<u32, &'static str> {
+pub(crate) fn block_size(text: &str) -> Result<u32, &'static str> {
     let bytes = parse_bytes(text).ok().and_then(|bytes| u32::try_from(bytes).ok());
     let sizes = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
     bytes.filter(|n| n.is_power_of_two() && sizes.contains(n)).ok_or("give 256K, 512K or 1M")

@@ -33,7 +33,7 @@ pub(crate) struct OneArgs {
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
     one: OneArgs,
-    /// Run in the background as a snapclone task; --repo names a repository in its configuration
+    /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
     #[arg(long, conflicts_with = "as_of")]
     detach: bool,
     /// Check every Nth block only

@@ -26,6 +26,7 @@ mod restore;
 mod site;
 mod upkeep;
 
+pub(crate) use init::block_size;
 pub(crate) use restore::{RestoreArgs, run as run_restore};
 
 use crate::{Context, Result};
@@ -33,11 +34,11 @@ use clap::Subcommand;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Create a repository; needed once before the first backup
+    /// Create a repository without adding it to a cluster; see also: ogee repo add
     #[command(after_help = "Examples:\n  ogee backup init --repo file:///srv/backup\n  \
         ogee backup init --repo s3://backup/a --endpoint http://10.0.0.9:9000 --key-file k\n  \
         ogee backup init --repo main --detach       # one of snapclone's configuration\n\n\
-        No other command makes one: a backup to a disk that is not mounted fails.")]
+        A backup never creates one, so that a backup to a disk that is not mounted fails.")]
     Init(init::InitArgs),
     /// Back up a snapshot or a volume's current state; sends only data the repository lacks
     #[command(
@@ -77,7 +78,7 @@ pub(crate) enum BackupCommand {
     /// boot it, and remove the volume
     #[command(
         after_help = "Examples:\n  ogee backup drill vm1 --repo file:///srv/backup --report /var/log/drills/vm1.json\n  \
-        ogee backup drill vm1 --repo main --repo-config /etc/ogee/snapclone.toml --boot --expect 'login:'\n\n\
+        ogee backup drill vm1 --repo main --boot --expect 'login:'\n\n\
         The volume is there at once and depends on the backup; all of it is read through the cluster and compared with what was\n\
         backed up. It is removed whatever happens; only kill -9 leaves it, as drill-...: ogee volume rm --force."
     )]

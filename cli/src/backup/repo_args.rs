@@ -2,7 +2,7 @@
 
 use crate::error::{CliError, ErrorKind};
 use crate::output::joined;
-use crate::sdk_error::io_failed;
+use crate::sdk_error::{call_failed, io_failed};
 use crate::{Context, Result};
 use clap::Args;
 use jiff::Timestamp;
@@ -11,6 +11,7 @@ use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::clock;
 use ogee_common::name::check_name;
 use ogee_os::process::shell_words;
+use ogee_proto::MdsErrorKind;
 use ogee_snapclone::{RepoError, RepoErrorKind, RepoLocation, Repository, TransferError};
 use std::error::Error;
 use std::ops::Deref;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 /// Options that name a repository.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RepoArgs {
-    /// file:///folder, s3://bucket/prefix, or a name from --repo-config
+    /// A name from ogee repo ls or --repo-config; or file:///folder or s3://bucket/prefix
     #[arg(long, env = "OGEE_REPO", value_name = "URL|NAME", help_heading = "Repository")]
     pub repo: String,
     /// Key file of an encrypted repository: 64 hexadecimal digits, as from openssl rand -hex 32
@@ -71,7 +72,8 @@ impl ReadArgs {
         if self.as_of.is_none() {
             return self.present.open(context).await;
         }
-        let opened = self.location(context)?.open_as_of(self.as_of).await.map_err(repo_failed);
+        let opened =
+            self.location(context).await?.open_as_of(self.as_of).await.map_err(repo_failed);
         opened.context(format!("open repository {}", self.repo))
     }
 }
@@ -93,12 +95,12 @@ pub(crate) fn past_time(text: &str) -> std::result::Result<u64, &'static str> {
 
 impl RepoArgs {
     pub(crate) async fn open(&self, context: &Context) -> Result<Repository> {
-        self.location(context)?.open().await.map_err(|e| self.not_opened(e))
+        self.location(context).await?.open().await.map_err(|e| self.not_opened(e))
     }
 
     /// Opens it even after an attack.
     pub(crate) async fn open_for_upkeep(&self, context: &Context) -> Result<Repository> {
-        self.location(context)?.open_for_upkeep().await.map_err(|e| self.not_opened(e))
+        self.location(context).await?.open_for_upkeep().await.map_err(|e| self.not_opened(e))
     }
 
     fn not_opened(&self, error: RepoError) -> CliError {
@@ -130,12 +132,12 @@ impl RepoArgs {
         format!("{}{hosts}", given.collect::<String>())
     }
 
-    /// Where the repository is. The configuration knows that for a name.
-    pub(crate) fn location(&self, context: &Context) -> Result<RepoLocation> {
+    /// Where the repository is. For a name, `--repo-config` knows that, or else the cluster.
+    pub(crate) async fn location(&self, context: &Context) -> Result<RepoLocation> {
         if is_url(&self.repo) {
             return Ok(self.given());
         }
-        configured(context, &self.name(context)?)
+        configured(context, &self.name(context)?).await
     }
 
     fn given(&self) -> RepoLocation {
@@ -148,6 +150,7 @@ impl RepoArgs {
             ca: self.ca.clone(),
             credentials: self.credentials.clone(),
             profile: self.profile.clone(),
+            ..RepoLocation::default()
         }
     }
 
@@ -156,7 +159,7 @@ impl RepoArgs {
         let plain = RepoLocation { url: self.repo.clone(), ..RepoLocation::default() };
         if !is_url(&self.repo) && self.given() != plain {
             let text = format!(
-                "--repo {} is a name in snapclone's configuration; omit the other repository \
+                "--repo {} is a name, which has its own settings; omit the other repository \
                  options, and unset OGEE_S3_ENDPOINT, OGEE_S3_CA and OGEE_REPO_KEY_FILE",
                 self.repo
             );
@@ -182,28 +185,36 @@ pub(crate) fn name_of(context: &Context, given: &RepoLocation) -> Result<String>
             && (given.endpoint.is_none() || known.endpoint == given.endpoint)
     };
     let all = context.repositories()?;
-    let names: Vec<&str> = all
-        .iter()
-        .flat_map(|all| all.names().filter(|name| all.location(name).is_some_and(is_same)))
-        .collect();
+    let names = Vec::from_iter(all.local().iter().filter(|(_, known)| is_same(known)));
     match names[..] {
-        [name] => Ok(name.to_owned()),
+        [(name, _)] => Ok(name.clone()),
         _ => Err(fail::usage(format!(
-            "daemons know repositories by name; give the name that {url} has in snapclone's \
-             configuration, or that file: --repo-config FILE"
+            "daemons know repositories by name; give the name of {url} (ogee repo ls), or add it \
+             first: ogee repo add NAME {url}"
         ))),
     }
 }
 
-fn configured(context: &Context, name: &str) -> Result<RepoLocation> {
-    let no_config = format!(
-        "--repo {name} is not a URL (file:///folder or s3://bucket/prefix); to use a name, add \
-         --repo-config FILE, usually /etc/ogee/snapclone.toml"
-    );
-    let all = context.repositories()?.ok_or_else(|| fail::usage(no_config))?;
-    let names = joined(all.names(), ", ");
-    let unknown = format!("unknown repository {name:?} in the configuration, which has: {names}");
-    all.location(name).cloned().ok_or_else(|| fail::usage(unknown))
+async fn configured(context: &Context, name: &str) -> Result<RepoLocation> {
+    let all = context.repositories()?;
+    if let Some(local) = all.location(name) {
+        return Ok(local);
+    }
+    let elsewhere = match joined(all.local().keys(), ", ") {
+        none if none.is_empty() => "a file that describes it works too: --repo-config FILE".into(),
+        names => format!("--repo-config has: {names}"),
+    };
+    if !context.names_cluster() {
+        return Err(fail::usage(format!(
+            "--repo {name} is not a URL (file:///folder or s3://bucket/prefix), and there is no \
+             cluster to ask for that name; {elsewhere}"
+        )));
+    }
+    all.find(&*context.mds()?, name).await.map_err(|error| {
+        let failed = call_failed(&format!("look up repository {name}"), &error);
+        let is_unknown = error.kind == MdsErrorKind::NotFound;
+        if is_unknown || error.kind.passes() { failed.with_advice(&elsewhere) } else { failed }
+    })
 }
 
 pub(crate) fn repo_failed(error: RepoError) -> CliError {

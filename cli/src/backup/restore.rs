@@ -46,14 +46,14 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_parser = parse_rate, value_name = "BYTES")]
     pub(super) throttle: Option<u64>,
     /// Make the volume usable immediately: reads fetch from the backup on demand, and a task copies
-    /// the rest. --repo is the repository's name in --repo-config; until the volume is complete,
-    /// every client that opens it needs that name in its configuration
+    /// the rest. --repo must be a name (ogee repo ls); until the volume is complete, every client
+    /// that opens it reads from the repository
     #[arg(long)]
     pub(super) lazy: bool,
     /// With --lazy: do not submit the task; see ogee volume hydrate
     #[arg(long, requires = "lazy", conflicts_with = "detach")]
     pub(super) no_hydrate: bool,
-    /// Run in the background as a snapclone task; --repo names a repository in its configuration
+    /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
     #[arg(long, conflicts_with = "all")]
     detach: bool,
     /// Restore an existing volume in place, fetching only what differs. It must not be in use. It

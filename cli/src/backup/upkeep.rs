@@ -26,7 +26,7 @@ const IDS_SHOWN: usize = 5;
 pub(crate) struct RmArgs {
     /// A backup's id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
     backup: String,
-    /// Run in the background as a snapclone task; --repo names a repository in its configuration
+    /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
     #[arg(long)]
     detach: bool,
     /// Skip the check for lazily restored volumes that depend on the backup; they lose all data
@@ -57,7 +57,7 @@ struct RuleArgs {
     /// removed before the grace period
     #[arg(long, value_name = "ID|all", value_delimiter = ',', value_parser = trusted)]
     trust: Vec<Trusted>,
-    /// Run in the background as a snapclone task; --repo names a repository in its configuration
+    /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
     #[arg(long, conflicts_with_all = ["instead", "trust"])]
     detach: bool,
 }

@@ -27,7 +27,7 @@ pub(crate) struct Settings {
     /// Time zone of the times and of retention, such as Europe/Berlin [default: UTC]
     #[arg(long)]
     zone: Option<String>,
-    /// The repository's name in snapclone's configuration, or its URL there
+    /// The repository's name; see: ogee repo ls
     #[arg(long, value_name = "URL|NAME")]
     repo: Option<String>,
     /// Make backups, and keep these: last=N,hourly=N,daily=N,weekly=N,monthly=N,yearly=N; or off

@@ -14,7 +14,10 @@ use crate::cluster::Cluster;
 use crate::session::ClientSession;
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
-use ogee_proto::mds::{AttachGrant, DetachVolumeRequest, FindVolumeRequest, StatVolumeRequest};
+use ogee_proto::MdsErrorKind;
+use ogee_proto::mds::{
+    self, AttachGrant, DetachVolumeRequest, FindVolumeRequest, StatVolumeRequest,
+};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -46,8 +49,27 @@ pub(crate) async fn check_before_attach(
         None => cluster.mds().stat_volume(StatVolumeRequest { path: name.path.to_string() }).await,
     };
     let found = found.map_err(|source| OpenError::Attach { volume: name.to_string(), source })?;
+    fetch_access(cluster, found.backup.as_ref(), &name.to_string()).await?;
     let readable = found.backup.as_ref().map_or(Ok(()), |message| can_read(opener, message));
     readable.map_err(|source| OpenError::NoRepository { volume: name.to_string(), source })
+}
+
+/// Asks the cluster for access to a backup's repository. It is no error here that the cluster does
+/// not know the name, because opening the backup then reports that.
+pub(crate) async fn fetch_access(
+    cluster: &Cluster,
+    backup: Option<&mds::BackupParent>,
+    name: &str,
+) -> OpenResult<()> {
+    let Some((opener, backup)) = cluster.0.config.backups.as_ref().zip(backup) else {
+        return Ok(());
+    };
+    match opener.fetch(cluster.mds(), &backup.repository).await {
+        Err(source) if source.kind != MdsErrorKind::NotFound => {
+            Err(OpenError::Attach { volume: name.to_owned(), source })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Opens the backup below a granted volume, if there is one.

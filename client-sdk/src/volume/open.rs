@@ -122,6 +122,7 @@ impl OpenedVolume {
             if wanted.snapshot.is_some() && mode != OpenMode::ReadOnly {
                 return Err(OpenError::SnapshotIsReadOnly { volume: name });
             }
+            let opener = cluster.0.config.backups.as_ref();
             let request = AttachVolumeRequest {
                 path: wanted.path.to_string(),
                 snapshot: wanted.snapshot.clone().unwrap_or_default(),
@@ -138,14 +139,35 @@ impl OpenedVolume {
                 for_mirror: options.for_mirror,
                 client: cluster.0.client,
                 description: cluster.0.config.description.clone(),
-                reads_backups: cluster.0.config.backups.is_some(),
+                reads_backups: opener.is_some_and(|opener| opener.is_configured()),
                 volume: number.map_or(0, |number| number.0),
                 data_key: 0,
             };
-            if mode != OpenMode::ReadOnly {
+            if mode != OpenMode::ReadOnly && request.reads_backups {
                 backup_attach::check_before_attach(cluster, number, volume).await?;
             }
-            let (grant, key) = ask(cluster, request, key, &name).await?;
+            let mut answer = ask(cluster, request.clone(), key, &name).await;
+            // This is how the MDS refuses a lazily restored volume to a client without backups.
+            let may_need_backup = matches!(&answer, Err(OpenError::Attach { source, .. })
+                if source.kind == MdsErrorKind::InvalidArgument);
+            if may_need_backup && opener.is_some() && !request.reads_backups {
+                match backup_attach::check_before_attach(cluster, number, volume).await {
+                    // The first refusal says what to do.
+                    Err(OpenError::NoRepository { .. }) => {}
+                    Err(error) => return Err(error),
+                    Ok(()) => {
+                        let request = AttachVolumeRequest { reads_backups: true, ..request };
+                        answer = ask(cluster, request, key, &name).await;
+                    }
+                }
+            }
+            let (grant, key) = answer?;
+            // A snapshot may have another backup than its volume.
+            let fetched = backup_attach::fetch_access(cluster, grant.backup.as_ref(), &name).await;
+            if let Err(error) = fetched {
+                backup_attach::release_grant(cluster, &grant).await;
+                return Err(error);
+            }
             let name = &called_now(wanted, volume, &grant);
             let opened = Self::start(cluster, disk, name, mode, &grant, None);
             if matches!(opened, Err(OpenError::NoRepository { .. })) {

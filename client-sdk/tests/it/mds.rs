@@ -595,6 +595,7 @@ impl RecoveryService for Node {}
 
 impl TaskService for Node {}
 impl PeerService for Node {}
+impl RepositoryService for Node {}
 impl PolicyService for Node {}
 impl PoolMoveService for Node {}
 impl NotifyService for Node {}

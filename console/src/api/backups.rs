@@ -100,9 +100,7 @@ pub(super) struct NewCollection {
 }
 
 async fn open(api: &Api, repository: &str) -> Result<Repository, Problem> {
-    // Only the MDS knows whether the token's name is revoked.
-    api.client.tenants().await?;
-    let opened = api.location(repository)?.open().await;
+    let opened = api.location(repository).await?.open().await;
     opened.map_err(|e| Problem { detail: not_opened(repository, &e), ..Problem::repo(&e) })
 }
 
@@ -117,7 +115,7 @@ fn backup_name(text: &str) -> Result<String, Problem> {
 #[utoipa::path(get, operation_id = "list_repositories", path = "/v1/repositories", tag = "backups",
     responses((status = 200, description = "their names", body = RepositoriesView)))]
 pub(super) async fn repositories(api: Shared) -> Answer<RepositoriesView> {
-    Ok(Json::ok(RepositoriesView { items: api.locations.keys().cloned().collect() }))
+    Ok(Json::ok(RepositoriesView { items: api.repository_names().await?.into_iter().collect() }))
 }
 
 /// Lists backups, the newest snapshot first.
@@ -180,7 +178,7 @@ pub(super) async fn create(
     caller: Caller,
     Body(new): Body<NewBackup>,
 ) -> Answer<TaskView> {
-    api.location(&repository)?;
+    api.require_repository(&repository).await?;
     let NewBackup { volume, snapshot, throttle, full } = new;
     let (volume, snapshot) = match snapshot {
         Some(name) => api
@@ -203,7 +201,7 @@ pub(super) async fn remove(
     Parted((repository, backup)): Parted<(String, String)>,
     caller: Caller,
 ) -> Answer<TaskView> {
-    api.location(&repository)?;
+    api.require_repository(&repository).await?;
     let work = Work::Remove(RemoveTask { backup: backup_name(&backup)? });
     make(&api, &work, repository, &caller).await
 }
@@ -218,7 +216,7 @@ pub(super) async fn verify(
     caller: Caller,
     Body(new): Body<NewCheck>,
 ) -> Answer<TaskView> {
-    api.location(&repository)?;
+    api.require_repository(&repository).await?;
     let sample = new.sample.unwrap_or(1);
     if sample == 0 {
         return Err(Problem::invalid("sample: 1 reads every block, 2 every second one"));
@@ -237,7 +235,7 @@ pub(super) async fn gc(
     caller: Caller,
     Body(new): Body<NewCollection>,
 ) -> Answer<TaskView> {
-    api.location(&repository)?;
+    api.require_repository(&repository).await?;
     let abandon_after_seconds = new.abandon_after_seconds.unwrap_or(ABANDON_AFTER_SECONDS);
     let work = Work::Gc(GcTask { abandon_after_seconds, ..GcTask::default() });
     make(&api, &work, repository, &caller).await
@@ -253,7 +251,7 @@ pub(super) async fn restore(
     caller: Caller,
     Body(new): Body<NewRestore>,
 ) -> Answer<TaskView> {
-    api.location(&repository)?;
+    api.require_repository(&repository).await?;
     if new.replace && (new.pool.is_some() || new.sector_bytes.is_some()) {
         return Err(Problem::invalid("replace keeps the pool and sector_bytes; omit them"));
     }

@@ -42,7 +42,7 @@ pub use openapi::openapi_json;
 pub(super) use router::router;
 pub use tokens::{Tokens, TokensError};
 
-use self::problem::{Problem, ProblemKind};
+use self::problem::{MdsResult as _, Problem, ProblemKind};
 use axum::extract::State;
 use ogee_client::{Cluster, MdsClient};
 use ogee_common::clock::Instant;
@@ -52,7 +52,7 @@ use ogee_snapclone::RepoLocation;
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::ServiceMetrics;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// State shared by all handlers.
@@ -63,7 +63,7 @@ pub(super) struct Api {
     /// The cluster's IO of the last minutes, oldest first.
     load: Mutex<VecDeque<cluster::LoadSample>>,
     mds: MdsClient,
-    locations: BTreeMap<String, RepoLocation>,
+    repositories: Repositories,
     /// `None` disables authentication.
     tokens: Option<Tokens>,
     metrics: Arc<ServiceMetrics>,
@@ -76,7 +76,7 @@ pub(super) struct Api {
 impl Api {
     pub(super) fn new(
         cluster: Cluster,
-        locations: BTreeMap<String, RepoLocation>,
+        repositories: Repositories,
         tokens: Option<Tokens>,
         metrics: Arc<ServiceMetrics>,
     ) -> Self {
@@ -85,7 +85,7 @@ impl Api {
             client: Client::from_engine(cluster.clone()),
             cluster,
             load: Mutex::default(),
-            locations,
+            repositories,
             tokens,
             metrics,
             health: Mutex::new(None),
@@ -93,25 +93,34 @@ impl Api {
         }
     }
 
-    /// The location of a repository that the configuration names.
-    fn location(&self, repository: &str) -> Result<&RepoLocation, Problem> {
-        self.locations.get(repository).ok_or_else(|| {
-            let why = format!("repository {repository:?} is not configured");
-            Problem::new(ProblemKind::UnknownRepository, why)
-        })
+    /// The repositories of the cluster, and those of this instance's configuration.
+    async fn repository_names(&self) -> Result<BTreeSet<String>, Problem> {
+        let listed = self.mds.list_repositories().await.context("list the repositories")?;
+        let of_cluster = listed.repositories.into_iter().map(|repository| repository.name);
+        Ok(of_cluster.chain(self.repositories.local().keys().cloned()).collect())
+    }
+
+    async fn require_repository(&self, name: &str) -> Result<(), Problem> {
+        if self.repository_names().await?.contains(name) {
+            return Ok(());
+        }
+        let why = format!("there is no repository {name:?}; see: ogee repo ls");
+        Err(Problem::new(ProblemKind::UnknownRepository, why))
+    }
+
+    /// Fails if the repository is unknown, or if the token's name is revoked.
+    async fn location(&self, name: &str) -> Result<RepoLocation, Problem> {
+        self.require_repository(name).await?;
+        let (all, mds, name) = (self.repositories.clone(), self.mds.clone(), name.to_owned());
+        // No token may have the secrets. A new task calls in this instance's own name.
+        let found = tokio::spawn(async move { all.find(&mds, &name).await });
+        found.await.expect("it is never aborted").context("get access to the repository")
     }
 }
 
 /// The REST API without a worker for tasks, as the console serves it. Call it within a runtime.
-pub fn rest_api(
-    cluster: Cluster,
-    repositories: Option<&Repositories>,
-    tokens: Tokens,
-) -> axum::Router {
-    let located = |name: &str| Some((name.to_owned(), repositories?.location(name)?.clone()));
-    let locations =
-        repositories.into_iter().flat_map(Repositories::names).filter_map(located).collect();
-    router(Arc::new(Api::new(cluster, locations, Some(tokens), Arc::default())))
+pub fn rest_api(cluster: Cluster, repositories: Repositories, tokens: Tokens) -> axum::Router {
+    router(Arc::new(Api::new(cluster, repositories, Some(tokens), Arc::default())))
 }
 
 /// How a handler gets the [`Api`].

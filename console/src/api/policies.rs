@@ -62,7 +62,7 @@ pub(super) async fn create(api: Shared, Body(spec): Body<SpecView>) -> Answer<Po
         return Err(Problem::invalid("give volumes or a filter; an empty filter selects all"));
     }
     if !spec.repository.is_empty() {
-        api.location(&spec.repository)?;
+        api.require_repository(&spec.repository).await?;
     }
     Ok(Json::created(api.mds.create_policy(spec.into()).await.context("create the policy")?.into()))
 }
@@ -107,7 +107,7 @@ pub(super) async fn set(
 ) -> Answer<PolicyView> {
     let old = api.mds.stat_policy(named(&policy)?).await.context("look up the policy")?;
     if !spec.repository.is_empty() && spec.repository != old.spec.unwrap_or_default().repository {
-        api.location(&spec.repository)?;
+        api.require_repository(&spec.repository).await?;
     }
     let request = m::UpdatePolicyRequest { id: old.id, revision, spec: Some(spec.into()), confirm };
     Ok(Json::ok(api.mds.update_policy(request).await.context("change the policy")?.into()))

@@ -22,6 +22,7 @@
 //! | `attach`, `mirrors` | clients; mirroring to and from peers |
 //! | `access`, `tasks` | members and tickets; service tasks |
 //! | `policies` | periodic snapshots and backups |
+//! | `repositories` | the names and secrets of backup repositories |
 //! | `snapshots`, `volumes` | snapshots, clones and rollback; names and the trash |
 //! | `placement`, `cluster` | pools, segments, moves and space; MDS nodes and upgrades |
 //! | `core` | checks the lead, reads rows, proposes commands |
@@ -58,6 +59,7 @@ mod policies;
 mod pool_moves;
 mod recovery;
 mod reserve;
+mod repositories;
 mod run;
 mod service;
 mod snapshots;

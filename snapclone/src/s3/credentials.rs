@@ -1,30 +1,42 @@
 //! Finds the keys for S3, as Amazon's tools do.
 //!
-//! A named file or profile is the only source. Otherwise the first of these counts: the environment,
+//! Keys that the cluster or a recovery file holds, or else a named file or profile, are the only
+//! source. Otherwise the first of these counts: the environment,
 //! the default profile, a web identity token, the container's role, the instance's role. The S3
 //! client asks again before keys expire, and every 15 minutes for keys that never do. Files are
 //! read anew each time, so keys can be rotated without a restart.
 
 use super::{S3Options, http, variable};
+use crate::access::{S3Keys, Secret};
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::secret_file::read_secret;
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::profile::ProfileFileCredentialsProvider;
 use aws_config::provider_config::ProviderConfig;
+use aws_credential_types::Credentials;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_credential_types::provider::{self, ProvideCredentials, future};
 use aws_sdk_s3::config::{BehaviorVersion, Region};
+use ogee_common::clock;
+use parking_lot::Mutex;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, UNIX_EPOCH};
 
 const VERB: &str = "read credentials";
+/// The S3 client asks for the cluster's keys again before they are this old.
+const CLUSTER_KEYS_LIFE: Duration = Duration::from_mins(5);
+/// Requests wait for a renewal, so an MDS that is away must not delay it for long.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct KeySource {
     options: S3Options,
     region: Region,
     has_loaded: AtomicBool,
+    /// The newest version of [`S3Options::keys`].
+    given: Mutex<Option<S3Keys>>,
 }
 
 impl KeySource {
@@ -32,15 +44,45 @@ impl KeySource {
     pub(super) fn new(options: &S3Options, region: Region) -> Result<Self> {
         let uses_default = options.profile.is_some() || variable("AWS_ACCESS_KEY_ID").is_none();
         let default = default_file().filter(|file| uses_default && file.exists());
-        if let Some(file) = options.credentials.clone().or(default) {
+        if let Some(file) = options.credentials.clone().or(default)
+            && options.keys.is_none()
+        {
             read_file(&file)?;
         }
-        Ok(Self { options: options.clone(), region, has_loaded: AtomicBool::new(false) })
+        let given = Mutex::new(options.keys.clone());
+        Ok(Self { options: options.clone(), region, has_loaded: AtomicBool::new(false), given })
+    }
+
+    /// The keys, or `None` if they are temporary.
+    pub(super) async fn lasting(&self) -> Result<Option<S3Keys>> {
+        let keys = Box::pin(self.load()).await;
+        let keys = keys.map_err(|e| failure(&e).expect("it is an error about credentials"))?;
+        Ok(keys.session_token().is_none().then(|| S3Keys {
+            access_key_id: Secret(keys.access_key_id().to_owned()),
+            secret_access_key: Secret(keys.secret_access_key().to_owned()),
+        }))
+    }
+
+    /// The keys that were given, or their successors.
+    async fn given(&self) -> Option<Credentials> {
+        let renewal = self.options.renewal.as_ref().filter(|_| self.options.keys.is_some());
+        if let Some(renewal) = renewal.filter(|_| self.has_loaded.load(Relaxed))
+            && let Ok(Some(newer)) = tokio::time::timeout(RENEWAL_TIMEOUT, renewal.0()).await
+        {
+            *self.given.lock() = Some(newer);
+        }
+        let S3Keys { access_key_id, secret_access_key } = self.given.lock().clone()?;
+        let expiry = renewal
+            .map(|_| UNIX_EPOCH + Duration::from_millis(clock::unix_ms()) + CLUSTER_KEYS_LIFE);
+        Some(Credentials::new(access_key_id.0, secret_access_key.0, None, expiry, "ogee"))
     }
 
     async fn load(&self) -> provider::Result {
-        let S3Options { credentials, profile, ca, .. } = &self.options;
-        let client = http::role_client(ca.as_deref());
+        if let Some(given) = self.given().await {
+            return Ok(given);
+        }
+        let S3Options { credentials, profile, .. } = &self.options;
+        let client = http::role_client(&self.options);
         let config = ProviderConfig::without_region()
             .with_region(Some(self.region.clone()))
             .with_behavior_version(Some(BehaviorVersion::latest()))
@@ -113,4 +155,31 @@ fn read_file(file: &Path) -> Result<String> {
         let name = file.display().to_string();
         RepoError::new(RepoErrorKind::Denied, VERB, name, "cannot read the file").because(e)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::KeyRenewal;
+    use std::sync::Arc;
+
+    fn keys(id: &str) -> S3Keys {
+        S3Keys { access_key_id: Secret(id.into()), secret_access_key: Secret("s".into()) }
+    }
+
+    #[tokio::test]
+    async fn the_keys_of_the_cluster_are_renewed_and_outlast_its_outage() {
+        let answers = Mutex::new(vec![None, Some(keys("new")), None]);
+        let renewal = KeyRenewal(Arc::new(move || {
+            Box::pin(std::future::ready(answers.lock().pop().expect("an answer")))
+        }));
+        let options =
+            S3Options { keys: Some(keys("old")), renewal: Some(renewal), ..S3Options::default() };
+        let source = KeySource::new(&options, Region::new("r")).unwrap();
+        for expected in ["old", "old", "new", "new"] {
+            let provided = source.provide_credentials().await.unwrap();
+            assert_eq!(provided.access_key_id(), expected);
+            assert!(provided.expiry().is_some(), "the S3 client must ask again");
+        }
+    }
 }

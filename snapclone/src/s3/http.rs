@@ -4,6 +4,7 @@
 //! only the kernel knows whether an upload moves. Invariant: a connection carries one request at a
 //! time (HTTP/1.1), so its counters are those of that request.
 
+use super::S3Options;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use aws_sdk_s3::config::SharedHttpClient;
 use aws_sdk_s3::config::http::{HttpRequest, HttpResponse};
@@ -29,7 +30,6 @@ use rustls::{ClientConfig, RootCertStore};
 use std::error::Error;
 use std::io::{self, IoSlice};
 use std::net::Shutdown;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock, Weak};
 use std::task::{Context, Poll};
@@ -99,16 +99,16 @@ impl ServerClock {
     }
 }
 
-/// Builds a client that trusts the certificates in the file `ca`, or else the system's.
-pub(super) fn client(ca: Option<&Path>, clock: ServerClock) -> Result<SharedHttpClient> {
-    Ok(client_with(roots(ca)?, clock))
+/// Builds a client that trusts the certificates in `options`, or else the system's.
+pub(super) fn client(options: &S3Options, clock: ServerClock) -> Result<SharedHttpClient> {
+    Ok(client_with(own_roots(options)?.unwrap_or_else(system_roots), clock))
 }
 
 /// Builds a client for the services that hand out keys. They may be Amazon's or the site's own.
-pub(super) fn role_client(ca: Option<&Path>) -> Result<SharedHttpClient> {
-    let mut both = roots(None)?;
-    if ca.is_some() {
-        Arc::make_mut(&mut both).extend(roots(ca)?.roots.iter().cloned());
+pub(super) fn role_client(options: &S3Options) -> Result<SharedHttpClient> {
+    let mut both = system_roots();
+    if let Some(own) = own_roots(options)? {
+        Arc::make_mut(&mut both).extend(own.roots.iter().cloned());
     }
     Ok(client_with(both, ServerClock::default()))
 }
@@ -154,17 +154,27 @@ pub(super) fn is_untrusted(error: &(dyn Error + 'static)) -> bool {
         || error.source().is_some_and(is_untrusted)
 }
 
-fn roots(ca: Option<&Path>) -> Result<Arc<RootCertStore>> {
+fn system_roots() -> Arc<RootCertStore> {
     static SYSTEM: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
         let mut roots = RootCertStore::empty();
         // Unreadable certificates are skipped; servers that need them fail verification.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         Arc::new(roots)
     });
-    let Some(path) = ca else { return Ok(SYSTEM.clone()) };
-    let name = path.display().to_string();
+    SYSTEM.clone()
+}
+
+fn own_roots(options: &S3Options) -> Result<Option<Arc<RootCertStore>>> {
+    let (name, pem) = match (&options.ca_pem, &options.ca) {
+        (Some(pem), _) => ("of the S3 server".to_owned(), pem.clone().into_bytes()),
+        (None, Some(path)) => {
+            let name = path.display().to_string();
+            let pem = std::fs::read(path);
+            (name.clone(), pem.map_err(|e| RepoError::file("read certificates", name, e))?)
+        }
+        (None, None) => return Ok(None),
+    };
     let unusable = |why| RepoError::new(RepoErrorKind::Unusable, "read certificates", &name, why);
-    let pem = std::fs::read(path).map_err(|e| RepoError::file("read certificates", &name, e))?;
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&pem) {
         let certificate = certificate.map_err(|e| unusable("invalid PEM").because(e))?;
@@ -173,7 +183,7 @@ fn roots(ca: Option<&Path>) -> Result<Arc<RootCertStore>> {
     if roots.is_empty() {
         return Err(unusable("no PEM certificate found"));
     }
-    Ok(Arc::new(roots))
+    Ok(Some(Arc::new(roots)))
 }
 
 type Socket = Mutex<TokioIo<TcpStream>>;

@@ -13,6 +13,7 @@ use ogee_common::name::{NameError, check_name};
 use ogee_proto::net::{Address, TlsConfig};
 use serde::Deserialize;
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The port that `ogee setup --metrics` opens.
@@ -20,6 +21,9 @@ const METRICS_PORT: u16 = 9300;
 
 /// Concurrent tasks per snapclone. Each keeps 16 blocks in memory.
 const SNAPCLONE_TASKS_MAX: usize = 64;
+
+/// An instance names its own and the cluster's repositories in one call, and each get half of it.
+const REPOSITORIES_MAX: usize = SERVICE_TASK_CHOICES_MAX / 2;
 
 /// The configuration of one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -31,7 +35,7 @@ pub struct SnapcloneConfig {
     /// Maximum number of concurrent tasks. As many restores may run beside them. Default: 4.
     #[serde(default = "default_tasks")]
     pub tasks: usize,
-    /// The repositories that this instance can reach. It ignores tasks for other repositories.
+    /// Repositories besides those of the cluster, or this host's own way to one of those.
     #[serde(rename = "repository", default)]
     pub repositories: Vec<RepositoryConfig>,
     /// TLS to the cluster, with a client certificate. Off by default. See [`TlsConfig`].
@@ -115,7 +119,7 @@ pub enum ConfigProblem {
     #[error("tasks = {0}: expected 1 to {SNAPCLONE_TASKS_MAX}")]
     Tasks(usize),
     /// There are too many repositories.
-    #[error("[[repository]]: found {0}, expected at most {SERVICE_TASK_CHOICES_MAX}")]
+    #[error("[[repository]]: found {0}, expected at most {REPOSITORIES_MAX}")]
     Repositories(usize),
     /// A malformed name.
     #[error("repository name = {0:?}: {1}")]
@@ -126,6 +130,9 @@ pub enum ConfigProblem {
     /// A repository's location is invalid.
     #[error("repository {0:?}: {text}", text = chain(.1))]
     RepoLocation(String, RepoError),
+    /// The file holds secrets that all users can read.
+    #[error("it holds keys, and every user of this host has access to it; run chmod o= on it")]
+    PublicSecrets,
     /// A relative path.
     #[error("{0} = {1:?}: expected an absolute path")]
     RelativePath(&'static str, PathBuf),
@@ -150,7 +157,7 @@ pub enum ConfigProblem {
 impl SnapcloneConfig {
     /// Reads and validates a configuration file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let mut config: Self = ogee_config::load(path, |_| Ok(()))?;
+        let mut config = Self::read(path)?;
         config.mds = match config.mds.is_empty() {
             true => Discovery::default().mds_addrs().unwrap_or_default(),
             false => with_later_nodes(config.mds),
@@ -161,11 +168,32 @@ impl SnapcloneConfig {
 
     /// Reads and validates only the repositories of a file. Other keys may be missing.
     pub fn load_repositories(path: &Path) -> Result<Vec<RepositoryConfig>, ConfigError> {
-        let validate = |config: &Self| {
-            let problems = config.repository_problems();
-            if problems.is_empty() { Ok(()) } else { Err(ConfigError::Invalid(problems)) }
-        };
-        Ok(ogee_config::load(path, validate)?.repositories)
+        let config = Self::read(path)?;
+        let problems = config.repository_problems();
+        if problems.is_empty() {
+            Ok(config.repositories)
+        } else {
+            Err(ConfigError::Invalid(problems))
+        }
+    }
+
+    /// Parses a file. It may hold secrets only if other users have no access to it.
+    fn read(path: &Path) -> Result<Self, ConfigError> {
+        let is_public =
+            std::fs::metadata(path).is_ok_and(|it| it.is_file() && it.mode() & 0o006 != 0);
+        match ogee_config::load::<Self, _>(path, |_| Ok(())) {
+            // The error would quote a line, and errors are logged.
+            Err(ConfigError::Syntax(mut error)) if !is_public => {
+                error.set_input(None);
+                Err(ConfigError::Syntax(error))
+            }
+            Ok(config)
+                if is_public && config.repositories.iter().any(|r| r.location.has_secrets()) =>
+            {
+                Err(ConfigError::Invalid(vec![ConfigProblem::PublicSecrets]))
+            }
+            read => read,
+        }
     }
 
     /// Validates the configuration and reports all problems in one [`ConfigError::Invalid`].
@@ -192,7 +220,7 @@ impl SnapcloneConfig {
 
     fn repository_problems(&self) -> Vec<ConfigProblem> {
         let mut problems = vec![];
-        if self.repositories.len() > SERVICE_TASK_CHOICES_MAX {
+        if self.repositories.len() > REPOSITORIES_MAX {
             problems.push(ConfigProblem::Repositories(self.repositories.len()));
         }
         let mut names = BTreeSet::new();

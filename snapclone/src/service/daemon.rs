@@ -18,11 +18,13 @@ use super::backup::BackupJob;
 use super::config::SnapcloneConfig;
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
-use super::metrics::{ServiceMetrics, watch_repository};
+use super::metrics::ServiceMetrics;
+use super::repositories::RepositoryWatch;
 use super::slots::{Slot, SlotKind, Slots};
 use super::task::{TaskError, TaskNote};
 use super::{hydrate, maintenance, restore, site};
 use crate::backend::{Backend, RepoLocation};
+use crate::error::RepoError;
 use crate::lazy::Repositories;
 use crate::limits::{SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_TAKES_MAX};
 use crate::repository::Repository;
@@ -40,8 +42,7 @@ use ogee_proto::service_manager::notify_ready;
 use ogee_replication::peers::{Listen, Peers};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -117,9 +118,9 @@ impl Service {
         &self.daemon.cluster
     }
 
-    /// Its repositories, by name.
-    pub fn locations(&self) -> &BTreeMap<String, RepoLocation> {
-        &self.daemon.locations
+    /// Its repositories.
+    pub const fn repositories(&self) -> &Repositories {
+        &self.daemon.repositories
     }
 
     /// Its metrics, in which the APIs count their requests.
@@ -134,10 +135,14 @@ impl Service {
             let metrics_addr = Address::local_if_any(self.metrics_addr.as_ref()).await;
             let _metrics = metrics_addr.and_then(|addr| daemon.metrics.serve(addr));
             let mut background = JoinSet::new();
-            for (name, location) in daemon.locations.clone() {
-                let mds = daemon.cluster.mds().clone();
-                background.spawn(watch_repository(name, location, daemon.metrics.clone(), mds));
-            }
+            let watch = RepositoryWatch {
+                repositories: daemon.repositories.clone(),
+                metrics: daemon.metrics.clone(),
+                mds: daemon.cluster.mds().clone(),
+                owner: daemon.owner,
+                host: host_name(),
+            };
+            background.spawn(watch.run());
             let peers = daemon.peers.run(self.mirror_listen);
             background.spawn(async { match peers.await {} });
             let mirrors = ogee_replication::mirror::run(
@@ -147,7 +152,7 @@ impl Service {
             );
             background.spawn(async { match mirrors.await {} });
             background.spawn(report_jobs(daemon.cluster.clone(), daemon.metrics.clone()));
-            tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
+            tracing::info!(target: "controlpath", owner = daemon.owner, "snapclone serves");
             notify_ready();
             LocalSet::new().run_until(daemon.clone().serve(shutdown)).await;
             background.shutdown().await;
@@ -163,11 +168,12 @@ struct Daemon {
     /// Moves and mirrors must be faster than their guests, so a volume's limits do not bind them.
     unlimited: Cluster,
     peers: Peers,
-    locations: BTreeMap<String, RepoLocation>,
-    /// By repository. Tasks share their connections and credentials.
-    backends: Mutex<HashMap<String, Backend>>,
+    repositories: Repositories,
+    /// By repository, with the location that each was built from. Tasks share their connections and
+    /// credentials.
+    backends: Mutex<HashMap<String, (RepoLocation, Backend)>>,
     /// By repository: a permit for each task that may still wait for it.
-    waiting_room: HashMap<String, Semaphore>,
+    waiting_rooms: Mutex<HashMap<String, Arc<Semaphore>>>,
     slots: Slots,
     hydrations: hydrate::Hydrations,
     owner: u64,
@@ -177,12 +183,10 @@ struct Daemon {
 
 impl Daemon {
     fn new(config: SnapcloneConfig, client: ClusterConfig) -> Result<Self, ServiceError> {
-        let locations: BTreeMap<String, RepoLocation> =
-            config.repositories.into_iter().map(|r| (r.name, r.location)).collect();
-        let room = |name: &String| (name.clone(), Semaphore::new(OUTAGE_TASKS_MAX));
-        let waiting_room = locations.keys().map(room).collect();
+        let repositories =
+            Repositories::new(config.repositories.into_iter().map(|r| (r.name, r.location)));
         let slots = Slots::new(config.tasks);
-        let hydrations = hydrate::Hydrations::new(Repositories::new(locations.clone()));
+        let hydrations = hydrate::Hydrations::new(repositories.clone());
         let client = ClusterConfig {
             mds: config.mds,
             network: client.network,
@@ -191,7 +195,7 @@ impl Daemon {
             io_timeout: Some(IO_TIMEOUT),
             workload: Workload::Bulk,
             // Needed to back up a volume whose parent is a backup.
-            backups: Some(Arc::new(Repositories::new(locations.clone()))),
+            backups: Some(Arc::new(repositories.clone())),
             ..ClusterConfig::default()
         };
         let cluster = Cluster::connect_lazy(client.clone())?;
@@ -202,15 +206,20 @@ impl Daemon {
             })?,
             peers: Peers::new(cluster.mds().clone()),
             cluster,
-            locations,
+            repositories,
             backends: Mutex::default(),
-            waiting_room,
+            waiting_rooms: Mutex::default(),
             slots,
             hydrations,
             owner: rng::nonzero_u64(),
             upkeep_days: Mutex::default(),
             metrics: Arc::default(),
         })
+    }
+
+    fn waiting_room(&self, repository: &str) -> Arc<Semaphore> {
+        let new = || Arc::new(Semaphore::new(OUTAGE_TASKS_MAX));
+        self.waiting_rooms.lock().entry(repository.to_owned()).or_insert_with(new).clone()
     }
 
     async fn serve(self: Rc<Self>, shutdown: impl Future<Output = ()>) {
@@ -260,9 +269,9 @@ impl Daemon {
             slot.suits(**kind) && (**kind != TaskKind::Hydrate || self.hydrations.has_room())
         };
         let kinds = TaskKind::ALL.iter().filter(is_wanted).map(|&kind| kind.into()).collect();
-        let with_room = self.waiting_room.iter().filter(|(_, room)| room.available_permits() > 0);
-        let offered = with_room.filter(|_| slot.kind != SlotKind::Snapshot);
-        let repositories = offered.map(|(name, _)| name.clone()).collect();
+        let names = self.repositories.names().into_iter();
+        let with_room = names.filter(|name| self.waiting_room(name).available_permits() > 0);
+        let repositories = with_room.filter(|_| slot.kind != SlotKind::Snapshot).collect();
         let request = m::TakeServiceTaskRequest {
             owner: self.owner,
             kinds,
@@ -449,26 +458,24 @@ impl Job<'_> {
     /// Opens the task's repository.
     pub(super) async fn open(&self) -> Result<Repository> {
         let location = self.location_of(self.repository)?;
-        let backend = self.backend_of(self.repository)?;
-        let open = async { Repository::open(backend, location.key()?).await };
+        let open = async { location.open_on(self.backend_at(&location)?).await };
         open.await.map_err(|e| TaskFailure::repository(self.repository, &e))
     }
 
-    /// A repository's storage, with the connections and credentials that all tasks share.
-    fn backend_of(&self, repository: &str) -> Result<Backend> {
-        match self.daemon.backends.lock().entry(repository.to_owned()) {
-            Entry::Occupied(known) => Ok(known.get().for_task()),
-            Entry::Vacant(place) => {
-                let new = self.location_of(repository)?.backend();
-                let new = new.map_err(|e| TaskFailure::repository(repository, &e))?;
-                Ok(place.insert(new).for_task())
-            }
+    /// The repository's storage, with the connections and credentials that all tasks share.
+    fn backend_at(&self, location: &RepoLocation) -> Result<Backend, RepoError> {
+        let mut backends = self.daemon.backends.lock();
+        if let Some((_, known)) = backends.get(self.repository).filter(|(old, _)| old == location) {
+            return Ok(known.for_task());
         }
+        let new = location.backend()?;
+        backends.insert(self.repository.to_owned(), (location.clone(), new.clone()));
+        Ok(new.for_task())
     }
 
-    /// Looks up a repository in this instance's configuration.
-    pub(super) fn location_of(&self, repository: &str) -> Result<&RepoLocation> {
-        self.daemon.locations.get(repository).ok_or_else(|| {
+    /// Looks up the current location of a repository.
+    pub(super) fn location_of(&self, repository: &str) -> Result<RepoLocation> {
+        self.daemon.repositories.location(repository).ok_or_else(|| {
             TaskFailure::Final(format!("this snapclone does not know repository {repository:?}"))
         })
     }
@@ -543,7 +550,7 @@ impl Job<'_> {
     /// Waits, however long, until the repository answers again. Other tasks work meanwhile.
     async fn wait_out(&self, mut why: String, pause: &mut Duration) {
         tracing::warn!(target: "controlpath", task = self.lease.task(), why, "the task waits for its repository");
-        let _place = self.daemon.waiting_room.get(self.repository).map(Semaphore::try_acquire);
+        let _place = self.daemon.waiting_room(self.repository).try_acquire_owned();
         self.release_slot();
         loop {
             self.lease.wait_for(bounded(why));

@@ -1,16 +1,9 @@
 //! The metrics at `/metrics`: tasks by kind and outcome, requests by route and status, and
 //! repository health.
 //!
-//! Invariants: labels come from the code or the configuration, never from a client, so cardinality
-//! is bounded. They contain no volume names or tokens.
+//! Invariants: labels come from the code or are names of repositories, so cardinality is
+//! bounded. They contain no volume names or tokens.
 
-use super::failure::not_opened;
-use super::index_patrol::IndexPatrol;
-use crate::backend::{Backend, RepoLocation};
-use crate::error::RepoError;
-use crate::repository::Repository;
-use ogee_client::MdsClient;
-use ogee_common::rng;
 use ogee_jobs::Jobs;
 use ogee_metrics::{MetricSource, MetricsServer, Page};
 use ogee_proto::mds::{DamagedBackup, TaskEnd, TaskKind};
@@ -19,7 +12,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The counters of one instance.
 #[derive(Debug, Default)]
@@ -70,6 +62,14 @@ impl ServiceMetrics {
         self.usable.lock().insert(name.to_owned(), is_usable);
     }
 
+    /// Forgets what was found about a repository that was removed, or whose settings have changed.
+    pub(super) fn forget_repository(&self, name: &str) {
+        self.usable.lock().remove(name);
+        self.damaged.lock().remove(name);
+        self.jobs.rest(&format!("repository-{name}"));
+        self.jobs.rest(&format!("indexes-{name}"));
+    }
+
     /// Starts the metrics server. A failure is logged but does not stop the service.
     pub(super) fn serve(self: &Arc<Self>, addr: SocketAddr) -> Option<MetricsServer> {
         let started = MetricsServer::start(addr, self.clone());
@@ -112,85 +112,6 @@ impl MetricSource for ServiceMetrics {
     }
 }
 
-const WATCH_EVERY: Duration = Duration::from_secs(60);
-
-/// Checks every minute that a repository can accept backups, and reads some indexes. Runs forever.
-///
-/// This reveals an unmounted disk, a deleted bucket or wrong credentials before a backup fails.
-/// Invariant: the check writes nothing except the S3 probe, once per process.
-pub(super) async fn watch_repository(
-    name: String,
-    location: RepoLocation,
-    metrics: Arc<ServiceMetrics>,
-    mds: MdsClient,
-) {
-    let mut repository = WatchedRepository::from((name, location));
-    let mut patrol = IndexPatrol::new();
-    loop {
-        let opened = repository.look(&metrics.jobs).await;
-        let name = &repository.name;
-        metrics.repository(name, opened.is_some());
-        if let Some(repo) = opened {
-            let step = metrics.jobs.begin(&format!("indexes-{name}")).may_take(WATCH_EVERY * 15);
-            let indexes = Box::pin(patrol.round(&repo)).await;
-            let marks = Box::pin(patrol.read_marks(&repo)).await;
-            let marked = marks.as_ref().cloned().unwrap_or_default();
-            let _ = step.end(indexes.and(marks));
-            let ids = patrol.findings().into_iter().map(|id| id.to_string());
-            let damaged = ids.map(|backup| DamagedBackup { repository: name.clone(), backup });
-            metrics.damaged.lock().insert(name.clone(), damaged.collect());
-            for key in &marked {
-                repo.report_loss(key, &mds, name).await;
-            }
-        }
-        tokio::time::sleep(rng::jitter(WATCH_EVERY)).await;
-    }
-}
-
-struct WatchedRepository {
-    name: String,
-    location: RepoLocation,
-    /// Cached, so that the S3 server is probed only once.
-    backend: Option<Backend>,
-    was_usable: bool,
-}
-
-impl From<(String, RepoLocation)> for WatchedRepository {
-    fn from((name, location): (String, RepoLocation)) -> Self {
-        Self { name, location, backend: None, was_usable: true }
-    }
-}
-
-impl WatchedRepository {
-    /// Returns the repository if it is usable, and logs each change.
-    async fn look(&mut self, jobs: &Jobs) -> Option<Repository> {
-        let step = jobs.begin(&format!("repository-{}", self.name));
-        let found = step.end(Box::pin(self.open()).await);
-        let name = &self.name;
-        match &found {
-            Err(error) if self.was_usable => {
-                let why = not_opened(name, error);
-                tracing::warn!(target: "controlpath", why, "no backup can be made");
-            }
-            Ok(_) if !self.was_usable => {
-                tracing::info!(target: "controlpath", name, "backups can be made again");
-            }
-            _ => {}
-        }
-        self.was_usable = found.is_ok();
-        found.ok()
-    }
-
-    async fn open(&mut self) -> Result<Repository, RepoError> {
-        let backend = match &self.backend {
-            Some(backend) => backend.clone(),
-            None => self.backend.insert(self.location.backend()?).clone(),
-        };
-        let repo = Repository::open(backend.clone(), self.location.key()?).await?;
-        backend.is_fit().await.map(|()| repo)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -218,22 +139,5 @@ mod tests {
             assert!(text.contains(line), "{line}: {text}");
         }
         drop(running);
-    }
-
-    #[tokio::test]
-    async fn a_repository_that_is_away_shows_and_is_not_made() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let repo = folder.path().join("repo");
-        let away = folder.path().join("away");
-        let location =
-            RepoLocation { url: format!("file://{}", repo.display()), ..RepoLocation::default() };
-        let mut watched = WatchedRepository::from(("main".to_owned(), location.clone()));
-        assert!(watched.look(&Jobs::default()).await.is_none() && !repo.exists());
-        location.create(None).await.expect("made");
-        assert!(watched.look(&Jobs::default()).await.is_some());
-        std::fs::rename(&repo, &away).expect("taken away");
-        assert!(watched.look(&Jobs::default()).await.is_none());
-        std::fs::rename(&away, &repo).expect("brought back");
-        assert!(watched.look(&Jobs::default()).await.is_some());
     }
 }

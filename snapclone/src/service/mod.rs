@@ -10,7 +10,8 @@
 //! | `failure.rs` | failure classes: lease lost, transient, permanent |
 //! | `backup.rs`, `restore.rs`, `hydrate.rs`, `maintenance.rs` | the tasks and their undo |
 //! | `congestion.rs` | a hydrator's congestion control |
-//! | `metrics.rs` | metrics; repository health checks |
+//! | `metrics.rs` | metrics |
+//! | `repositories.rs` | follows the cluster's repositories, and checks them |
 //!
 //! Invariants: an owner checks its lease with the MDS before each externally visible step, and
 //! stops at once if it is lost. Everything a step creates is named after the task or first noted in
@@ -29,6 +30,7 @@ mod lease;
 mod listen_addr;
 mod maintenance;
 mod metrics;
+mod repositories;
 mod restore;
 mod site;
 mod slots;

@@ -220,8 +220,7 @@ impl SiteRestore<'_> {
 
     async fn create_policy(&self, plan: &SitePlan, old: &m::PolicySpec) -> Result<()> {
         let volumes = old.volumes.iter().filter_map(|id| plan.present.get(id)).copied().collect();
-        match self.mds().create_policy(m::PolicySpec { volumes, paused: true, ..old.clone() }).await
-        {
+        match self.mds().restore_policy(m::PolicySpec { volumes, ..old.clone() }).await {
             Err(e) if e.kind == MdsErrorKind::AlreadyExists => Ok(()),
             made => made.context("create the policy").map(drop),
         }

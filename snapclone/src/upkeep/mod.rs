@@ -66,7 +66,7 @@ impl RepoLocation {
     /// as deleted.
     pub async fn open_for_upkeep(&self) -> Result<Repository> {
         let backend = self.backend()?;
-        let mut repo = Repository::open(backend.originals(), self.key()?).await?;
+        let mut repo = self.open_on(backend.originals()).await?;
         repo.backend = backend;
         Ok(repo)
     }

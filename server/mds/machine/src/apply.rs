@@ -193,6 +193,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         Command::Mirror(command) => mirrors::run(tx, command, now_unix_ms),
         Command::Nvme(command) => super::nvme::run(tx, command, tenant.is_some(), now_unix_ms),
         Command::Peer(command) => super::peers::run(tx, command, now_unix_ms),
+        Command::Repository(command) => super::repositories::run(tx, command, now_unix_ms),
         Command::Pool(command) => pools::run(tx, command),
         Command::PoolMove(command) => pool_moves::run(tx, command, tenant, now_unix_ms),
         Command::SetOut { chunkserver, reason } => {

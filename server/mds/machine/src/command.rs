@@ -277,6 +277,8 @@ pub enum Command {
     Nvme(Box<super::nvme::NvmeCommand>),
     /// See [`super::notify`].
     Notify(Box<super::notify::NotifyCommand>),
+    /// See [`super::repositories`].
+    Repository(Box<super::repositories::RepositoryCommand>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

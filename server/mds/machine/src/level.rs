@@ -64,6 +64,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::Rekey { .. }
         | C::Access(_)
         | C::Peer(_)
+        | C::Repository(_)
         | C::AttachVolume { .. }
         | C::DetachVolume { .. }
         | C::TakeVolume { .. }

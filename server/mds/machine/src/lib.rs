@@ -32,6 +32,7 @@
 //! | `access`, `tenants` | members, assignments, withdrawals; quotas |
 //! | `peers` | other clusters, and the keys for them |
 //! | `notify` | notification targets, and what they have been told |
+//! | `repositories` | backup repositories, and their secrets |
 //! | `nodes` | MDS membership |
 //! | `resident` | what readers find in memory |
 //! | `relations` | checking indexes, counts and references in tests |
@@ -87,6 +88,7 @@ pub mod recovery;
 pub mod refusal;
 pub mod relations;
 pub mod replacement;
+pub mod repositories;
 pub mod resident;
 pub mod rounds;
 pub mod row;

@@ -42,6 +42,8 @@ const FORGOTTEN: &[Table] = &[
     InvitationRow::TABLE,
     // They may have been revoked since. This also keeps them out of metadata copies.
     super::peers::PeerKeysRow::TABLE,
+    // Metadata copies are on every data disk and in files, and must not open the backups.
+    super::repositories::RepositorySecretsRow::TABLE,
     // It may have ended since, and must not hold the rebuild of a host that is now lost.
     MaintenanceRow::TABLE,
     LeadRow::TABLE,

@@ -157,9 +157,9 @@ pub enum CommandRefusal {
     )]
     Hydrating { repository: String, backup: u64 },
     #[error(
-        "it has a backing backup in repository {repository:?}, and this client cannot read backups: \
-         set OGEE_REPO_CONFIG, or add --repo-config FILE; for ogee-host, add that to \
-         OGEE_HOST_OPTIONS in /etc/ogee/host.conf and type: systemctl reload ogee-host"
+        "it has a backing backup in repository {repository:?}, which this client cannot read: \
+         add the repository to the cluster (ogee repo add --help), or name a file that describes \
+         it with --repo-config FILE or OGEE_REPO_CONFIG"
     )]
     NeedsBackup { repository: String },
     #[error(
@@ -254,6 +254,7 @@ pub enum CommandRefusal {
     Nvme(crate::nvme::NvmeRefusal),
     #[error(transparent)]
     Notify(crate::notify::NotifyRefusal),
+    Repository(crate::repositories::RepositoryRefusal),
 }
 
 /// Joins names, and marks that there are `more`.
@@ -296,6 +297,7 @@ impl CommandRefusal {
             Self::Nvme(refusal) => refusal.kind(),
             Self::Notify(refusal) => refusal.kind(),
             Self::Peer(why) => why.kind(),
+            Self::Repository(why) => why.kind(),
             Self::PathTaken { .. }
             | Self::SnapshotTaken { .. }
             | Self::PoolTaken { .. }

@@ -39,6 +39,7 @@ use super::origins::{AdopterRow, OriginRow};
 use super::peers::{PeerKeysRow, PeerRow};
 use super::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
 use super::pools::AcceptedRiskRow;
+use super::repositories::{RepositoryRow, RepositorySecretsRow};
 use super::scrubs::ScrubOrderRow;
 use super::tenants::{FormerTenantRow, TenantRow};
 use crate::refusal::CommandRefusal;
@@ -187,6 +188,8 @@ tables! {
     MoveTargetRow = 201 "targets of pool moves" key VolumeId,
     SnapshotCopyRow = 202 "copies of snapshots" key VolumeSnapshotId,
     MovePinRow = 203 "snapshots of pool moves" key VolumeSnapshotId,
+    RepositoryRow = 204 "repositories" key String,
+    RepositorySecretsRow = 205 "secrets of repositories" key String,
     NvmeExportRow = 220 "nvme exports" key NvmeExportId,
     ExportedRow = 221 "nvme exports by content" key (VolumeId, VolumeSnapshotId),
     NvmeGatewayRow = 222 "nvme gateways" key NvmeGatewayId,

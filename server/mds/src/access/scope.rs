@@ -21,7 +21,8 @@ use ogee_mds_machine::row::{
 use ogee_mds_machine::tenants::TenantRow;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{
-    Step, backups, host_groups, namespace, policies, service_tasks, snapshots, unless_refused,
+    Step, backups, host_groups, namespace, policies, repositories, service_tasks, snapshots,
+    unless_refused,
 };
 use ogee_proto::access::{GROUP_PREFIX, Principal, Role, Scope, top_folder};
 use ogee_proto::{Work, mds};
@@ -79,6 +80,30 @@ impl ScopeCheck<'_> {
             return Err(CommandRefusal::denied(self.who, why).into());
         }
         self.require(|_| Ok(true))
+    }
+
+    /// Of the roles that are not trusted with everything, only hosts that need them get the secrets.
+    pub(crate) fn repository_secrets(&self, name: &str) -> Result<()> {
+        self.core.read(|tx| {
+            let spec = repositories::find(tx, name)?.spec;
+            let why = if self.who.role != Role::Host {
+                format!("may not have the keys of repository {name}; add --detach, or ask an admin")
+            } else if repositories::is_needed_by(tx, &spec, self.who)? {
+                return Ok(());
+            } else if self.who.tenant().is_some() || self.who.enrollment().is_some() {
+                format!(
+                    "may not have the keys of repository {name}; wait until the volume's hydrate \
+                     task is done (ogee task ls)"
+                )
+            } else {
+                format!(
+                    "gets the keys of repository {name} only for an assigned volume that is being \
+                     restored lazily; for a tenant's volume, wait for its hydrate task, or run: \
+                     ogee repo set {name} --for-tenant-volumes true"
+                )
+            };
+            Err(CommandRefusal::denied(self.who, &why).into())
+        })
     }
 
     /// For an option that only admins have.

@@ -224,7 +224,7 @@ pub(crate) enum CallError {
         "it is not known yet whether this metadata is as new as the cluster; ask again in a moment"
     )]
     FreshnessUnknown,
-    #[error("no snapclone has reported its address yet; see: systemctl status ogee-snapclone")]
+    #[error("no snapclone has reported yet; see: systemctl status ogee-snapclone")]
     WorkersAwaited,
     #[error("this copy of the metadata is not there any more; begin again")]
     CopyGone,

@@ -11,6 +11,7 @@ use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
 use crate::memory::leases::Leases;
+use crate::repositories::Repositories;
 use ogee_common::clock;
 use ogee_common::id::{PolicyId, VolumeId};
 use ogee_common::limits::API_PAGE_MAX;
@@ -133,6 +134,7 @@ fn lost_race(refusal: &CommandRefusal) -> bool {
 pub(crate) struct Policies {
     pub(crate) core: Arc<Core>,
     pub(crate) leases: Arc<Leases>,
+    pub(crate) repositories: Arc<Repositories>,
 }
 
 impl Policies {
@@ -178,6 +180,26 @@ impl Policies {
 
     pub(crate) async fn create_policy(&self, id: RequestId, r: PolicySpec) -> Result<mds::Policy> {
         let spec = Box::new(spec::checked(r)?);
+        self.check_repository(&spec, None).await?;
+        self.create(id, spec).await
+    }
+
+    /// A new cluster may not have all repositories of the lost one yet. Resuming checks that.
+    pub(crate) async fn restore_policy(&self, id: RequestId, r: PolicySpec) -> Result<mds::Policy> {
+        self.create(id, Box::new(spec::checked(PolicySpec { paused: true, ..r })?)).await
+    }
+
+    /// Fails with `NotFound` if a policy gets an unknown repository, or is resumed with one.
+    async fn check_repository(&self, new: &PolicySpec, old: Option<&PolicySpec>) -> Result<()> {
+        let is_as_before =
+            old.is_some_and(|old| old.repository == new.repository && (new.paused || !old.paused));
+        if new.repository.is_empty() || is_as_before {
+            return Ok(());
+        }
+        self.repositories.require_known(&new.repository).await
+    }
+
+    async fn create(&self, id: RequestId, spec: Box<PolicySpec>) -> Result<mds::Policy> {
         let timer = Timetable::of(&spec)?.timer(clock::unix_ms())?;
         self.change(id, PolicyCommand::Create { spec, timer }).await
     }
@@ -193,6 +215,9 @@ impl Policies {
         self.core.lead().await?;
         // With another revision, the request is a repetition or the state machine refuses it.
         let old = self.core.row::<PolicyRow>(&policy)?.filter(|old| old.revision == r.revision);
+        if let Some(old) = &old {
+            self.check_repository(&spec, Some(&old.spec)).await?;
+        }
         if let Some(old) = old.filter(|_| !r.confirm) {
             self.refuse_losses(policy, &old.spec, Some(&spec)).await?;
         }

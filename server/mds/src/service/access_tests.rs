@@ -181,6 +181,8 @@ samples! { s;
     AddNotifyTargetRequest {} NotifyTargetRequest {}
     AddPeerRequest {} GreetPeerRequest {} InvitePeerRequest {} PeerRequest {} PeersReport {}
     SetPeerRequest {}
+    RemoveRepositoryRequest {} RepositoriesReport {} RepositoryAccess {} SetRepositoryRequest {}
+    RepositoryRequest { name: "main".into() }
     GatherRecoveryRequest {} GetCopysetsRequest {} HeartbeatRequest {} InviteRequest {}
     JobsReport {} JoinMdsRequest {} LimitRebalanceRequest {} ListAllSnapshotsRequest {}
     ListBackupParentsRequest {} ListEventsRequest {} ListPoliciesRequest {} ListProtectionRequest {}
@@ -319,6 +321,7 @@ async fn cell(
     by_id: bool,
 ) -> String {
     let mut bench = three_tenants();
+    bench.run(super::repository_tests::add("main")).unwrap();
     if let Some(principal) = caller.strip_prefix("invited:") {
         let peer = from(caller, ()).extensions().get::<Peer>().unwrap().clone();
         let id = Invitation::id_of(&peer.certificate.unwrap());

@@ -20,6 +20,8 @@ mod nvme_tests;
 mod ownership_tests;
 #[cfg(test)]
 mod policy_tests;
+#[cfg(test)]
+mod repository_tests;
 pub(crate) mod rpc;
 #[cfg(test)]
 mod scale_tests;

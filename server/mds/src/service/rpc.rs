@@ -382,6 +382,18 @@ calls! {
         plain peers.greet_peer(GreetPeerRequest) -> Empty: WORKER, None;
     }
 
+    RepositoryService {
+        once repositories.add_repository(RepositoryAccess) -> Empty: ADMIN_IN_PERSON, None;
+        once repositories.set_repository(SetRepositoryRequest) -> Empty: ADMIN_IN_PERSON, None;
+        once repositories.remove_repository(RemoveRepositoryRequest) -> Empty: ADMIN_IN_PERSON,
+            None;
+        bare repositories.list_repositories(Empty) -> RepositoryList: LOOK, filtered();
+        plain repositories.get_repository_access(RepositoryRequest) -> RepositoryAccess: ATTACH,
+            Some(|c, r| c.repository_secrets(&r.name));
+        plain repositories.report_repositories(RepositoriesReport) -> RepositoryAccessList: WORKER,
+            None;
+    }
+
     TopologyService {
         bare topology.list_chunkservers(Empty) -> ChunkserverList: LOOK, None;
         plain moves.set_out(SetOutRequest) -> Empty: ADMIN, None;
@@ -536,6 +548,8 @@ calls! {
 
     PolicyService {
         once policies.create_policy(PolicySpec) -> Policy: MANAGE, Some(|c, r| c.new_policy(r));
+        once policies.restore_policy(PolicySpec) -> Policy: MANAGE,
+            Some(|c, r| c.all_volumes().and_then(|()| c.new_policy(r)));
         once policies.update_policy(UpdatePolicyRequest) -> Policy: MANAGE,
             Some(|c, r| c.policy_update(r));
         once policies.delete_policy(DeletePolicyRequest) -> Empty: MANAGE,

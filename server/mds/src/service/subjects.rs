@@ -52,6 +52,7 @@ use crate::pool_moves::PoolMoves;
 use crate::recovery::copies::MetadataCopies;
 use crate::recovery::metadata::MetadataRecovery;
 use crate::recovery::salvage::Salvages;
+use crate::repositories::Repositories;
 use crate::snapshots::calls::Snapshots;
 use crate::snapshots::for_backups::BackupSnapshots;
 use crate::snapshots::groups::SnapshotGroups;
@@ -101,6 +102,7 @@ pub(crate) struct Subjects {
     pub(crate) groups: Arc<SnapshotGroups>,
     pub(crate) members: Arc<Members>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) repositories: Arc<Repositories>,
     pub(crate) mirror_views: Arc<MirrorViews>,
     pub(crate) mirror_settings: Arc<MirrorSettings>,
     pub(crate) mirror_sources: Arc<MirrorSources>,
@@ -173,6 +175,7 @@ impl Subjects {
         let core = Arc::new(Core::new(shared, log, nodes, Box::new(enter_term)));
 
         let peers = subject!(Peers: core, leases; reports: Default::default());
+        let repositories = subject!(Repositories: core, leases; reports: Default::default());
         let mds_nodes = subject!(MdsNodes: core, clients, watch);
         let upgrades = subject!(Upgrades: core, clients, live, watch, mds_nodes);
         let usage = subject!(SpaceUsage: core, spaces);
@@ -216,12 +219,13 @@ impl Subjects {
         );
         let nvme_exports = subject!(NvmeExports: core, clients, takeovers, nvme_owners);
         let nvme_gateways = subject!(NvmeGateways: core, nvme_reports, nvme_owners);
-        let service_tasks = subject!(ServiceTasks: core, leases; queues: Default::default());
+        let service_tasks =
+            subject!(ServiceTasks: core, leases, repositories; queues: Default::default());
         let copies = subject!(MetadataCopies: core; memory: Default::default());
         let pool_moves = subject!(PoolMoves:
             core, ops, pool_room, quiescer, holds, service_tasks, copies; turns: Default::default()
         );
-        let policies = subject!(Policies: core, leases);
+        let policies = subject!(Policies: core, leases, repositories);
         let protection = subject!(Protection: core, leases; memory: Default::default());
         let loads = subject!(VolumeLoads: core; reports: Default::default());
         let health = subject!(ClusterHealth:
@@ -269,6 +273,7 @@ impl Subjects {
             groups,
             members,
             peers,
+            repositories,
             mirror_views,
             mirror_settings,
             mirror_sources,

@@ -12,6 +12,7 @@ use crate::call::names;
 use crate::core::Core;
 use crate::limits::SERVICE_TASKS_LISTED_MAX;
 use crate::memory::leases::{Leases, TaskProgress};
+use crate::repositories::Repositories;
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SERVICE_TASK_TEXT_BYTES_MAX};
 use ogee_mds_machine::command::{Command, CommandOutcome};
@@ -74,6 +75,7 @@ fn choices<T: Eq + Hash>(what: &'static str, list: Vec<T>) -> Result<HashSet<T>>
 pub(crate) struct ServiceTasks {
     pub(crate) core: Arc<Core>,
     pub(crate) leases: Arc<Leases>,
+    pub(crate) repositories: Arc<Repositories>,
     pub(crate) queues: Mutex<Queues>,
 }
 
@@ -129,6 +131,10 @@ impl ServiceTasks {
         names::require(work.policy().is_none(), "task", "for that of a policy: ogee policy run")?;
         names::require(!matches!(work, Work::Move(_)), "task", "for a move: ogee volume move")?;
         let repository = names::name("repository", &r.repository)?;
+        // A hydrate task has the name from its volume, whose restore has opened the repository.
+        if !matches!(work, Work::Hydrate(_)) {
+            self.repositories.require_known(&repository).await?;
+        }
         let command = ServiceTaskCommand::Create { work, repository, key };
         self.shown(self.change(command).await?)
     }
@@ -201,6 +207,9 @@ impl ServiceTasks {
         let owner = names::id("owner", r.owner)?;
         let kinds = choices("kinds", r.kinds)?;
         let mut repositories = choices("repositories", r.repositories)?;
+        for name in self.repositories.better_elsewhere(owner) {
+            repositories.remove(&name);
+        }
         repositories.insert(String::new());
         let running = r.running.into_iter().collect();
         let is_nearly_full = r.is_nearly_full;

@@ -88,7 +88,7 @@ fn volumes_are_backed_up_and_restored() {
     std::fs::write(cluster.path("disk.raw"), &image).expect("written");
     cluster.answer(&["image", "import", "disk.raw", "golden", "--format", "raw"]);
     repository_is_made_by_one_command(&cluster, repo);
-    cluster.fails(&["backup", "create", "golden", "--repo", "nowhere"], 2);
+    cluster.fails(&["backup", "create", "golden", "--repo", "nowhere"], 3);
     cluster.fails(&["backup", "create", "nobody@s", "--repo", repo], 3);
 
     cluster.answer(&["snapshot", "create", "golden@one"]);

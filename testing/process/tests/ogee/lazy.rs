@@ -34,7 +34,7 @@ const OUTAGE: Duration = Duration::from_secs(30);
 const IMAGE: usize = (40 << 20) + 8192;
 
 /// A backup repository that outlives clusters: a folder, or a bucket of moto's S3 server.
-struct Repository {
+pub(crate) struct Repository {
     /// The S3 server and its port.
     s3: Option<(Process, Port)>,
     scratch: Reaper,
@@ -45,7 +45,7 @@ impl Repository {
         Self { s3: None, scratch: paths::scratch().expect("a folder") }
     }
 
-    fn in_bucket() -> Self {
+    pub(crate) fn in_bucket() -> Self {
         let cache =
             std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/ogee-moto"));
         let venv = std::env::var_os("OGEE_MOTO").map(PathBuf::from).or(cache).expect("a home");
@@ -65,7 +65,12 @@ impl Repository {
         Self { s3: Some((moto, port)), scratch }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    /// The address of the S3 server.
+    pub(crate) fn endpoint(&self) -> String {
+        format!("http://{}", self.s3.as_ref().expect("a bucket").1.addr)
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.scratch.path().join(name)
     }
 

@@ -17,6 +17,7 @@ mod offline;
 mod packaging;
 mod peers;
 mod policies;
+mod repos;
 mod rest;
 mod s3_roles;
 mod site;

@@ -100,6 +100,7 @@ fn a_size_that_ends_within_a_page_survives_every_kind_of_copy() -> Result<()> {
             ensure!(content(&format!("{v}{copy}"))? == image, "{v}{copy} differs");
         }
     }
+    // Without any repository or snapclone, the MDS cannot know that the name is wrong.
     let said = run(&cluster, "backup create a --repo typo --detach")?;
     ensure!(said.contains("waits for a snapclone with repository \"typo\""), "{said}");
     cluster.shut_down()

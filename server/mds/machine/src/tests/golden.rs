@@ -30,6 +30,7 @@ use crate::policies::PolicyCommand;
 use crate::pools::PoolCommand;
 use crate::recovery::RecoveryCommand;
 use crate::refusal::CommandRefusal;
+use crate::repositories::{RepositoryCommand, RepositoryRow, RepositorySecretsRow};
 use crate::rounds::NewRound;
 use crate::row::*;
 use crate::salvage::{DeadCopyset, SalvageCommand};
@@ -44,7 +45,9 @@ use ogee_common::id::{
 };
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
-use ogee_proto::mds::{Keep, LastBackup, PolicySpec, VolumeFilter};
+use ogee_proto::mds::{
+    Keep, LastBackup, PolicySpec, RepositorySecrets, RepositorySpec, VolumeFilter,
+};
 use proptest::prelude::*;
 use std::fmt::{Debug, Write as _};
 
@@ -432,6 +435,7 @@ fn rows_have_their_golden_bytes() {
     mirror_rows(&mut lines);
     access_rows(&mut lines);
     policy_rows(&mut lines);
+    repository_rows(&mut lines);
     for table in TABLES {
         assert!(
             lines.0.lines().any(|l| l.starts_with(&format!("{} ", table.number))),
@@ -634,6 +638,7 @@ fn other_commands() -> impl Iterator<Item = Command> {
         .chain(mirror_commands().into_iter().map(|command| Command::Mirror(command.into())))
         .chain(super::nvme::golden_commands().map(|command| Command::Nvme(command.into())))
         .chain(super::peers::golden_commands().map(|command| Command::Peer(command.into())))
+        .chain(repository_commands().map(|command| Command::Repository(command.into())))
         .chain([Command::RecordProblems { problems: vec![problem()] }])
         .chain([Command::RecordDeletion(RecordedDeletion { kind: "k".into(), text: "t".into() })])
         .chain([Command::Trash(TrashCommand::Evict {
@@ -837,6 +842,41 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
         }),
         AdvanceClock(Default::default()),
         DropObsoletePolicies,
+    ]
+}
+
+fn repository() -> (RepositorySpec, RepositorySecrets) {
+    let spec = RepositorySpec {
+        name: "main".into(),
+        id: "i".into(),
+        url: "u".into(),
+        endpoint: "e".into(),
+        region: "r".into(),
+        virtual_hosts: true,
+        ca_pem: "c".into(),
+        key_file: "k".into(),
+        credentials_file: "f".into(),
+        profile: "p".into(),
+        stores_key: false,
+        stores_credentials: true,
+        for_tenant_volumes: false,
+    };
+    let [key, access_key_id, secret_access_key] = ["k", "a", "s"].map(String::from);
+    (spec, RepositorySecrets { key, access_key_id, secret_access_key })
+}
+
+fn repository_rows(l: &mut Lines) {
+    let (spec, secrets) = repository();
+    l.row(&"main".to_owned(), &RepositoryRow { spec, revision: 300 });
+    l.row(&"main".to_owned(), &RepositorySecretsRow(secrets));
+}
+
+fn repository_commands() -> [RepositoryCommand; 3] {
+    let (spec, secrets) = repository();
+    [
+        RepositoryCommand::Add { spec: spec.clone(), secrets: secrets.clone() },
+        RepositoryCommand::Set { spec, secrets, revision: 300 },
+        RepositoryCommand::Remove { name: "main".into() },
     ]
 }
 
