@@ -275,6 +275,35 @@ fn the_table_of_contents_lists_every_page_of_the_guide() {
     assert!(pages.is_empty(), "SUMMARY.md lacks {pages:?}");
 }
 
+/// A row names a file and a test function in it, or says why there can be no test.
+#[test]
+fn every_kind_of_problem_has_a_test_of_its_remedy() {
+    let read = |path: &str| fs::read_to_string(root().join(path));
+    let guide = read("docs/guide/problems.md").expect("the guide");
+    let mut kinds: BTreeSet<_> = guide.lines().filter_map(|l| l.strip_prefix("### ")).collect();
+    assert!(kinds.len() > 50, "found only {} kinds", kinds.len());
+    let table = read("docs/internals/remedy-tests.md").expect("the table");
+    let mut bad = vec![];
+    for row in table.lines().filter(|line| line.starts_with("| `")) {
+        let cells: Vec<_> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
+        let ["", kind, file, test, remarks, ""] = cells[..] else {
+            bad.push(format!("not four columns: {row}"));
+            continue;
+        };
+        if !kinds.remove(kind) {
+            bad.push(format!("{kind} is not a kind, or has two rows"));
+        }
+        let definitions = [format!("def {test}("), format!("fn {test}(")];
+        let exists = read(file).is_ok_and(|text| definitions.iter().any(|d| text.contains(d)));
+        let has_reason = test.is_empty() && remarks.starts_with("Cannot be automated, because ");
+        if !exists && !has_reason {
+            bad.push(format!("{kind}: {file:?} has no test {test:?}"));
+        }
+    }
+    bad.extend(kinds.iter().map(|kind| format!("{kind} has no row")));
+    report("mistakes in docs/internals/remedy-tests.md", &bad);
+}
+
 /// The system tests run the examples, so the programs in the guide and the README work.
 #[test]
 fn the_documents_show_the_examples_of_the_sdk() {

@@ -1,6 +1,7 @@
 """Faults of networks, disks and hosts. Each lasts as long as its `with` block."""
 
 import contextlib
+import functools
 import signal
 import threading
 import time
@@ -11,14 +12,18 @@ from .daemons import begin_faults
 
 @contextlib.contextmanager
 def dropped(host, packets):
-    """A Host or a Container drops the packets from other hosts that match an nftables rule."""
+    """A Host or a Container drops the packets from other hosts that match an nftables rule.
+
+    Yields a function that removes the rule before the block ends.
+    """
     begin_faults()
     nft = [*host.in_network, "nft"]
     run([*nft, f"""add table ip fault
         add chain ip fault in {{ type filter hook input priority 0; }}
         add rule ip fault in iifname != lo {packets} drop"""])
-    yield
-    run([*nft, "delete table ip fault"])
+    repair = functools.cache(lambda: run([*nft, "delete table ip fault"]))  # It runs only once.
+    yield repair
+    repair()
 
 
 class LoopDisk:

@@ -141,6 +141,9 @@ class Isolation:
                 download(self.config)
             except (AssertionError, OSError) as error:
                 raise Failure(f"cannot prepare the test: {error}") from error
+        # Each worker has a sandbox of its own for the tests that share one.
+        if rig.isolation != "test" and (worker := os.environ.get("PYTEST_XDIST_WORKER")):
+            name += f"-{worker}"
         # The sandbox that replaces a failed one must not overwrite its logs.
         self.used_names.append(name)
         self.logs = LOGS / (name + f"-{self.used_names.count(name)}").removesuffix("-1")

@@ -9,6 +9,7 @@ from harness.faults import dropped
 from harness.lan import Guest, cluster, leaders
 from harness.namespaces import OWN_IP
 from harness.waiting import say, wait_for
+from operations.remedies import problem
 
 
 def use_every_copyset(guest, segment):
@@ -36,12 +37,16 @@ def test_guests_go_on_over_half_broken_links():
 
     wait_for("a leader on each host", lambda: all(leaders(hosts)))
     victim = next(hosts[node["id"] - 1] for node in ogee("status")["mds"] if node["leader"])
-    with dropped(victim, f"ip saddr {OWN_IP}"):
+    with dropped(victim, f"ip saddr {OWN_IP}") as repair:
         use_every_copyset(guest, 1)
         wait_for_words("status", "client", "cannot reach", victim.ip, "uses a relay")
         wait_for_words("why vm1 --seconds 1", "A link is broken", victim.ip)
         assert [volume["volume"] for volume in ogee("cluster outage")] == ["vm1"]
         assert "using a relay" in guest.server.said()
+        with problem("link-broken", victim.ip) as remedy:
+            remedy.run("ip route get ADDRESS", ADDRESS=victim.ip)
+            assert f"{OWN_IP} drop" in remedy.run("nft list ruleset", on=victim.in_network)
+            repair()
 
     victim = busiest()
     with dropped(victim, "ip length > 1400"):

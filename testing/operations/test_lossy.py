@@ -9,6 +9,7 @@ from harness.daemons import Daemon, begin_faults
 from harness.faults import dropped
 from harness.lan import Guest, cluster, isolate_from_load, leaders
 from harness.waiting import say, wait_for
+from operations.remedies import problem
 
 # Sends 3.8 Mbit/s.
 FLOOD = """import socket, sys, time
@@ -39,8 +40,12 @@ def full_link(guest):
 def flooded_link(source, target):
     """Foreign traffic overflows a switch port, which drops about as much as the lossy link did."""
     run(f"tc qdisc add dev {target.name} root tbf rate 4mbit burst 8k latency 15ms")
-    Daemon("flood", [*source.in_network, sys.executable, "-c", FLOOD, target.ip])
-    wait_for_line("status", f"the link of {target.name}", "is full")
+    flood = Daemon("flood", [*source.in_network, sys.executable, "-c", FLOOD, target.ip])
+    with problem("link-full", f"the link of {target.name}") as remedy:
+        remedy.run("ogee cluster moves")
+        assert "tbf" in remedy.run("tc qdisc")
+        remedy.says("look for other traffic")
+        flood.kill()
 
 
 def test_a_lossy_link_is_named_and_avoided():
@@ -59,7 +64,7 @@ def test_a_lossy_link_is_named_and_avoided():
     wait_for("a leader on each host", lambda: all(leaders(hosts)))
     victim = mds_leader()
     link = f"the link of {victim.name} at {victim.ip} loses"
-    with dropped(victim, "numgen random mod 100 < 10"):
+    with dropped(victim, "numgen random mod 100 < 10") as repair:
         wait_for_line("status", link, "packets to it")
         wait_for("its leaders to leave", lambda: mds_leader() != victim
                  and sum(leaders([host for host in hosts if host != victim])) == 3)
@@ -68,6 +73,10 @@ def test_a_lossy_link_is_named_and_avoided():
         other.disk.stop()
         wait_for_line("why vm1", "IO waits for lost packets", link)
         other.disk.start()
+        with problem("link-lossy", link) as remedy:
+            remedy.run("ip -s link", on=victim.in_network)
+            assert "drop" in remedy.run("nft list ruleset", on=victim.in_network)
+            repair()
     wait_for("the end of all problems", lambda: not ogee("status")["problems"])
     flooded_link(victim, other)
     guest.stop()

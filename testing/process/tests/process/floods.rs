@@ -133,5 +133,9 @@ async fn a_tenant_at_its_limits_keeps_nobody_else_out() -> Result<()> {
     drop(held);
     let again = async { while greedy.connect_host(&disks[0].addr, Plane::Data).await.is_err() {} };
     wait::watched("room for a connection", again).await;
+    // Closing the connections is the remedy that status prints.
+    wait::for_value("the end of the problem", || {
+        Ok((!cluster.ok(&["status"])?.contains("is at its limit")).then_some(()))
+    })?;
     cluster.shut_down()
 }

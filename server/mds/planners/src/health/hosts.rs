@@ -92,11 +92,10 @@ impl HealthFacts {
         for (name, left) in &self.maintenance {
             let host = self.storage_host(name);
             let next = match self.shutting_down.contains(name) && host.chunkservers_up > 0 {
-                true => {
-                    "it does not fail over before a shutdown; to cancel that: ogee cluster \
+                true => "it does not fail over before a shutdown; to cancel that: ogee cluster \
                          maintenance end --all"
-                }
-                false => "ogee cluster hosts",
+                    .to_owned(),
+                false => format!("afterwards: ogee cluster maintenance end {name}"),
             };
             let text = format!(
                 "{name} is in maintenance for {} more min; {} of its {} disks are up ({next})",

@@ -229,6 +229,14 @@ impl HealthFacts {
         listed(volumes.iter().map(path))
     }
 
+    /// The operand of a command that takes one volume: its path, if there is no choice.
+    fn volume_operand(&self, volumes: &[u64]) -> &str {
+        match volumes {
+            [only] => self.paths.get(only).map_or("VOLUME", String::as_str),
+            _ => "VOLUME",
+        }
+    }
+
     /// One problem for each tenant. It repeats no name that the tenant's clients have sent.
     fn check_tenant_clients(&self, found: &mut Vec<Problem>) {
         for (tenant, clients) in &self.tenant_clients {
@@ -258,7 +266,8 @@ impl HealthFacts {
             let Some(seconds) = ios().map(|io| io.seconds).max() else { continue };
             let volumes: Vec<u64> = ios().map(|io| io.volume).collect();
             let paths = self.paths_of(&volumes);
-            let text = format!("IO of {paths} {what} {seconds} s at {name} (ogee why VOLUME)");
+            let operand = self.volume_operand(&volumes);
+            let text = format!("IO of {paths} {what} {seconds} s at {name} (ogee why {operand})");
             found.push(Problem { volumes, ..kind.about(&name, text) });
         }
         if !client.refused.is_empty() {
@@ -273,8 +282,9 @@ impl HealthFacts {
         if client.presence == Presence::Silent {
             let text = format!(
                 "{name} of {} does not report: it is stopped or cut off (if its guest is dead \
-                 too: ogee volume detach VOLUME)",
-                self.paths_of(&client.volumes)
+                 too: ogee volume detach {})",
+                self.paths_of(&client.volumes),
+                self.volume_operand(&client.volumes)
             );
             let volumes = client.volumes.clone();
             found.push(Problem { volumes, ..ProblemKind::ClientSilent.about(&name, text) });
@@ -431,7 +441,7 @@ impl HealthFacts {
         for pool in &self.pools_without_copysets {
             let text = format!(
                 "pool {pool} has no copyset, and takes no data until it has enough disks in \
-                 different zones (ogee pool ls)"
+                 different zones (add them with --pool {pool}; see: ogee pool ls)"
             );
             found.push(ProblemKind::NoCopysets.about(pool, text));
         }
