@@ -254,6 +254,7 @@ pub enum CommandRefusal {
     Nvme(crate::nvme::NvmeRefusal),
     #[error(transparent)]
     Notify(crate::notify::NotifyRefusal),
+    #[error(transparent)]
     Repository(crate::repositories::RepositoryRefusal),
 }
 
