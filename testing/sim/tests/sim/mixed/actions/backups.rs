@@ -11,7 +11,7 @@ use ogee_common::limits::BACKUP_BLOCK_BYTES_MIN;
 use ogee_common::name::id_text;
 use ogee_proto::Work;
 use ogee_proto::mds::{self as m, TaskState};
-use ogee_snapclone::{NewRepository, Repository};
+use ogee_snapclone::{NewRepository, RepoLocation, Repository};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
@@ -19,6 +19,23 @@ pub(super) async fn create_repository(op: &Operator) -> Result<()> {
     let new = NewRepository { key: None, block_bytes: Some(BACKUP_BLOCK_BYTES_MIN) };
     Repository::create(op.control.repository().backend()?, new).await?;
     Ok(())
+}
+
+/// Hands the repository to a site's MDS, or changes its settings there, while tasks may be using it.
+/// The workers then check the repository again, and get no tasks while others are ahead with that.
+pub(super) async fn edit_repository(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let site = op.rng.random_range(0..op.clients.len());
+    let mds = op.mds(site);
+    // The real folder differs from run to run, which would show in the trace. All processes have
+    // their own definition of the name, so they take only the repository's id from the MDS.
+    let location = RepoLocation { url: "file:///repository".into(), ..RepoLocation::default() };
+    let access = location.for_cluster(REPOSITORY, op.control.repository().open().await?.id());
+    made(at_last(|| mds.add_repository(access.clone())).await)?;
+    let name = m::RepositoryRequest { name: REPOSITORY.into() };
+    let mut access = at_last(|| mds.get_repository_access(name.clone())).await?;
+    access.spec.get_or_insert_default().for_tenant_volumes = op.rng.random();
+    let change = m::SetRepositoryRequest { access: Some(access), confirm: true };
+    Ok(unless_in_use(op, at_last(|| mds.set_repository(change.clone())).await)?.into())
 }
 
 /// Returns the id of the task, unless the MDS refuses it.

@@ -30,6 +30,31 @@ pub(super) async fn set_replicas(op: &mut Operator, _vm: usize) -> Result<Outcom
     Ok(set_pool(op, site, replicas).await?.into())
 }
 
+/// Prepares a shutdown of a site, and then cuts the power of its disks one after the other.
+///
+/// All checks are skipped and the guests keep writing, because an admin who overrides the checks may
+/// cause a pause, but must not lose data.
+pub(super) async fn power_cycle(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let site = op.rng.random_range(0..op.clients.len());
+    let mds = op.mds(site);
+    op.control.pause_faults(true);
+    let skip = m::StopCheck::ALL.iter().copied().map(i32::from).collect();
+    let request = m::BeginShutdownRequest { seconds: 20, skip };
+    at_last(|| mds.begin_shutdown(request.clone())).await?;
+    let mut disks = op.control.site(site).pools[0].chunkservers();
+    for order in [Order::PowerOff, Order::Start] {
+        disks.shuffle(&mut op.rng);
+        for host in &disks {
+            op.control.log(format_args!("{order:?} on {host}"));
+            op.control.order(&[*host], order);
+            sleep(Duration::from_millis(op.rng.random_range(100..2_000))).await;
+        }
+    }
+    sleep(CATCH_UP).await;
+    op.control.pause_faults(false);
+    Ok(Outcome::Done)
+}
+
 /// Waits until every chunkserver of the default pool has a current replica of each of its copysets.
 async fn wait_until_replicated(op: &Operator, site: usize, disks: &[Host]) -> Result<()> {
     let (mds, began) = (op.mds(site), clock::now());
