@@ -51,8 +51,15 @@ use ogee_proto::mds::{
 use proptest::prelude::*;
 use std::fmt::{Debug, Write as _};
 
-const ROWS: &str = include_str!("../../tests/golden/rows.txt");
-const COMMANDS: &str = include_str!("../../tests/golden/commands.txt");
+/// Compares `text` with a file in `tests/golden`, or writes that file if `OGEE_BLESS` is set.
+fn assert_golden(name: &str, text: &str) {
+    let path = format!("{}/tests/golden/{name}", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var_os("OGEE_BLESS").is_some() {
+        std::fs::write(&path, text).expect("written");
+    }
+    let pinned = std::fs::read_to_string(&path).expect("a golden file");
+    assert_eq!(text, pinned, "review what OGEE_BLESS=1 writes to {name}");
+}
 
 struct Lines(String);
 
@@ -443,7 +450,7 @@ fn rows_have_their_golden_bytes() {
             table.name
         );
     }
-    assert_eq!(lines.0, ROWS, "rows.txt would be:\n{}", lines.0);
+    assert_golden("rows.txt", &lines.0);
 }
 
 fn commands() -> Vec<Command> {
@@ -1128,7 +1135,7 @@ fn commands_have_their_golden_bytes() {
         let word = debug.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
         writeln!(text, "{word} | {}", hex::encode(&bytes)).expect("text");
     }
-    assert_eq!(text, COMMANDS, "commands.txt would be:\n{text}");
+    assert_golden("commands.txt", &text);
 }
 
 proptest! {
