@@ -1,7 +1,7 @@
 //! `ogee mirror status`, and the lines about mirrors in `ogee status`.
 
 use super::Conditions;
-use crate::output::{counted, joined, or_dash, span, table};
+use crate::output::{counted, date, joined, or_dash, span, table};
 use crate::{Context, Result};
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
@@ -44,11 +44,11 @@ fn listing(mirrors: &[MirrorInfo]) -> String {
 fn verified(MirrorInfo { verification, .. }: &MirrorInfo) -> String {
     match verification.done_bytes.saturating_mul(100).checked_div(verification.total_bytes) {
         Some(percent) => format!("at {} %", percent.min(100)),
-        None => or_dash(
-            verification
-                .finished_unix_ms
-                .map(|then| format!("{} ago", span(clock::unix_ms().saturating_sub(then)))),
-        ),
+        None => or_dash(verification.finished_unix_ms.map(|then| {
+            // After a clock has stepped back the age is unknown, and zero would understate it.
+            let age = clock::unix_ms().checked_sub(then);
+            age.map_or_else(|| date(then), |age| format!("{} ago", span(age)))
+        })),
     }
 }
 
