@@ -122,16 +122,16 @@ pub(crate) async fn run(context: &Context, args: MoveArgs) -> Result<()> {
         }
         return show_plan(context, path, &plan);
     }
-    if volume.move_task == 0 {
-        notices(path, &plan).iter().for_each(|line| context.out.warn(line));
-    } else if args.throttle.is_some() {
-        context.out.warn(&format!("{path} is moving already, and keeps the throttle of that move"));
-    }
     let task = match mds.start_pool_move(request).await {
         // Its move has just ended.
         Err(error) if error.kind == MdsErrorKind::AlreadyExists => return already_there(),
         started => started.context(action())?,
     };
+    if volume.move_task == 0 {
+        notices(path, &plan).iter().for_each(|line| context.out.warn(line));
+    } else if args.throttle.is_some() {
+        context.out.warn(&format!("{path} is moving already, and keeps the throttle of that move"));
+    }
     let id = task.id;
     if args.no_wait {
         if !task.waits_for.is_empty() {
