@@ -436,7 +436,7 @@ rpcs! {
     /// `in-use` after a concurrent change, `invalid-argument` for a different repository.
     pub set_repository(m::SetRepositoryRequest) -> m::Empty;
     /// Forgets a repository. Errors: `not-found`, `needs-confirmation`, `in-use` during a lazy
-    /// restore.
+    /// restore or while an active policy uses it.
     pub remove_repository(m::RemoveRepositoryRequest) -> m::Empty;
 }
 

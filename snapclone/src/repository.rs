@@ -135,6 +135,12 @@ impl Repository {
         self.backend.as_of_unix_ms()
     }
 
+    /// Checks that the storage accepts backups with these credentials. On S3 this writes a probe.
+    /// Fails with [`RepoErrorKind::Denied`] if the credentials may only read.
+    pub async fn check_writable(&self) -> Result<()> {
+        self.backend.is_fit().await
+    }
+
     /// The repository's identity.
     pub fn id(&self) -> &str {
         &self.id

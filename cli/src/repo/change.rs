@@ -120,6 +120,10 @@ pub(super) async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(
     let location = RepoLocation { url, ..before.clone() };
     let location = settings.apply(location, is_host_local, false).await?;
     let repo = location.open().await.map_err(repo_failed)?;
+    if location != before {
+        // Credentials that may only read would make the next backups fail.
+        repo.check_writable().await.map_err(repo_failed)?;
+    }
     if settings.from.is_some() || location != before {
         require_saving(name, settings, &location, Some(&before))?;
     }

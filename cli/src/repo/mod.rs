@@ -13,6 +13,7 @@ mod settings;
 mod view;
 
 use self::view::RepoView;
+use crate::backup::repo_args::repo_failed;
 use crate::confirm::Confirm;
 use crate::connect::{Context, Mds};
 use crate::{Result, names};
@@ -87,7 +88,13 @@ pub(crate) async fn run(context: &Context, command: RepoCommand) -> Result<()> {
         RepoCommand::Show { name, save } => {
             let mut view = RepoView::from(find(mds, &name).await?);
             if let Some(path) = save {
-                recovery_file::write(&path, &name, &stored_location(mds, &name).await?).await?;
+                let location = stored_location(mds, &name).await?;
+                // This host's own key file may be wrong, and the recovery file would be useless.
+                if location.key_file.is_some() || location.credentials.is_some() {
+                    let opened = location.open().await.map_err(repo_failed);
+                    opened.context(format!("check this host's keys for repository {name}"))?;
+                }
+                recovery_file::write(&path, &name, &location).await?;
                 view.saved = Some(path);
             }
             out.result(&view, RepoView::text)

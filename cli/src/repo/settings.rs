@@ -85,7 +85,9 @@ impl Settings {
         location.load_key().map_err(repo_failed)?;
         let names_source = location.credentials.is_some() || location.profile.is_some();
         if names_source || self.default_credentials || needs_credentials {
-            location.load_s3_keys().await.map_err(repo_failed)?;
+            let advice = "to give credentials, use --credentials FILE or set AWS_ACCESS_KEY_ID and \
+                          AWS_SECRET_ACCESS_KEY";
+            location.load_s3_keys().await.map_err(|e| repo_failed(e).with_advice(advice))?;
         }
         Ok(location)
     }

@@ -124,7 +124,7 @@ impl SettingsView {
             lines.push(("credentials", credentials));
         }
         lines.extend(self.profile.clone().map(|profile| ("profile", profile)));
-        lines.push(("encryption key", key));
+        lines.push(("key", key));
         if self.for_tenant_volumes {
             lines.push(("hypervisors", "get the keys also for tenants' volumes".to_owned()));
         }

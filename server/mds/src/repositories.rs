@@ -208,7 +208,7 @@ impl Repositories {
         self.core.lead().await?;
         if !r.confirm && self.core.answered(id)?.is_none() {
             let old = self.core.read(|tx| repositories::find(tx, &name))?;
-            self.core.read(|tx| repositories::refuse_hydrating(tx, &name))?;
+            self.core.read(|tx| repositories::refuse_in_use(tx, &name))?;
             refuse_losses(&self.losses_of_removal(&old.spec)?)?;
         }
         self.change(id, RepositoryCommand::Remove { name }).await
@@ -218,7 +218,8 @@ impl Repositories {
         let mut losses = vec![];
         let policies = self.policies_of(&old.name)?;
         if !policies.is_empty() {
-            losses.push(format!("this stops the backups of {}", policies.join(", ")));
+            losses
+                .push(format!("these paused policies cannot be resumed: {}", policies.join(", ")));
         }
         let mut tasks = 0;
         for (task, _) in self.core.rows::<OpenServiceTaskRow>()? {

@@ -1,9 +1,10 @@
 //! Backup repositories that the cluster knows by name (ADR 0057).
 //!
 //! Invariants: a name means the same repository until it is removed, and it is not removed while a
-//! lazy restore reads from it. The secrets have a row of their own, which no metadata copy holds.
+//! lazy restore or an active policy uses it. The secrets have a row of their own, which no metadata
+//! copy holds.
 
-use super::row::{BackupRow, LayerRow, VolumeRow};
+use super::row::{BackupRow, LayerRow, PolicyRow, VolumeRow};
 use super::{CommandOutcome, CommandRefusal, Step, Tx, access, backups, tenants};
 use ogee_common::id::LayerId;
 use ogee_proto::MdsErrorKind;
@@ -61,6 +62,11 @@ pub enum RepositoryRefusal {
          you saved: ogee repo set {0} --from FILE"
     )]
     SecretsLost(String),
+    #[error(
+        "policy {0} makes backups there; first change its --repo, remove it, or pause it: ogee \
+         policy pause {0}"
+    )]
+    UsedByPolicy(String),
 }
 
 fn choices(known: &[String]) -> String {
@@ -76,7 +82,7 @@ impl RepositoryRefusal {
             Self::Unknown { .. } => MdsErrorKind::NotFound,
             Self::Taken(_) => MdsErrorKind::AlreadyExists,
             Self::TooMany => MdsErrorKind::Limit,
-            Self::Changed | Self::Hydrating(_) => MdsErrorKind::InUse,
+            Self::Changed | Self::Hydrating(_) | Self::UsedByPolicy(_) => MdsErrorKind::InUse,
             Self::OtherRepository(_) => MdsErrorKind::InvalidArgument,
             Self::SecretsLost(_) => MdsErrorKind::NeedsKey,
         }
@@ -135,12 +141,16 @@ pub fn is_needed_by(tx: &Tx<'_>, spec: &RepositorySpec, host: &Principal) -> Ste
     Ok(false)
 }
 
-/// Fails with `InUse` while a lazy restore reads from the repository.
-pub fn refuse_hydrating(tx: &Tx<'_>, name: &str) -> Step<()> {
-    if lazy_layers(tx, name)?.is_empty() {
-        Ok(())
-    } else {
-        refuse(RepositoryRefusal::Hydrating(name.to_owned()))
+/// Fails with `InUse` while a lazy restore reads from the repository, or an active policy uses it.
+/// Status would call such a policy healthy until its next run is overdue.
+pub fn refuse_in_use(tx: &Tx<'_>, name: &str) -> Step<()> {
+    if !lazy_layers(tx, name)?.is_empty() {
+        return refuse(RepositoryRefusal::Hydrating(name.to_owned()));
+    }
+    let mut policies = tx.all::<PolicyRow>()?.into_iter().map(|(_, row)| row.spec);
+    match policies.find(|spec| spec.repository == name && !spec.paused) {
+        Some(spec) => refuse(RepositoryRefusal::UsedByPolicy(spec.name)),
+        None => Ok(()),
     }
 }
 
@@ -167,7 +177,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &RepositoryCommand, now_unix_ms: u64
         }
         RepositoryCommand::Remove { name } => {
             find(tx, name)?;
-            refuse_hydrating(tx, name)?;
+            refuse_in_use(tx, name)?;
             tx.delete::<RepositoryRow>(name);
             tx.delete::<RepositorySecretsRow>(name);
         }

@@ -9,7 +9,7 @@ use ogee_mds_machine::bench::{Bench, GIB, backup_of, policy};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::recovery::is_taken;
 use ogee_mds_machine::repositories::{RepositoryCommand, RepositoryRow, RepositorySecretsRow};
-use ogee_mds_machine::row::{BackupRow, Row as _, VolumeOptionsRow};
+use ogee_mds_machine::row::{BackupRow, PolicyRow, Row as _, VolumeOptionsRow};
 use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{self as m, RepositorySecrets, RepositorySpec};
 use ogee_proto::{ERROR_METADATA, MdsErrorKind, REQUEST_METADATA};
@@ -172,12 +172,19 @@ async fn a_change_or_a_removal_that_costs_protection_is_refused_or_needs_confirm
     set(&s, false, |spec, _| spec.url += "2").await.unwrap();
     let why = refusal(set(&s, false, |_, secrets| secrets.key.clear()).await, NeedsConfirmation);
     assert!(why.contains("encryption key"), "{why}");
+    assert!(refusal(s.remove_repository(remove(true)).await, InUse).contains("policy pause"));
+    let core = &s.subjects.as_ref().unwrap().core;
+    for (id, row) in core.rows::<PolicyRow>().unwrap() {
+        let spec = Some(m::PolicySpec { paused: true, ..row.spec });
+        let pause =
+            m::UpdatePolicyRequest { id: id.0, revision: row.revision, spec, confirm: true };
+        s.update_policy(admin(pause)).await.unwrap();
+    }
     let why = refusal(s.remove_repository(remove(false)).await, NeedsConfirmation);
     for cost in ["own/v", "unfinished tasks", "encryption key"] {
         assert!(why.contains(cost), "{why}");
     }
     s.remove_repository(remove(true)).await.unwrap();
-    let core = &s.subjects.as_ref().unwrap().core;
     assert!(core.rows::<RepositorySecretsRow>().unwrap().is_empty());
 }
 

@@ -152,10 +152,11 @@ impl<'a> PausedTasks<'a> {
     fn queue(&mut self, name: &str, step: &str, args: &[&str], how: &[&str]) {
         let config = config_of(name);
         self.cluster.configure(&config, name, "tasks = 1");
-        let task = self.cluster.answer(&[args, &["--repo", name], how].concat());
-        self.tasks.push(task["task"].to_string());
         let file = self.cluster.path("paused").join(name);
         self.snapclones.push((self.cluster.snapclone_pausing_at(&config, step, &file), file));
+        wait::until("its report", || self.cluster.ok(&["repo", "show", name]).is_ok());
+        let task = self.cluster.answer(&[args, &["--repo", name], how].concat());
+        self.tasks.push(task["task"].to_string());
     }
 
     /// Waits until all are at their steps.

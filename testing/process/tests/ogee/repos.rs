@@ -112,14 +112,16 @@ fn two_commands_set_up_backups_and_the_saved_file_restores_a_lost_site() {
     assert_eq!(fs::metadata(&saved).expect("saved").permissions().mode() & 0o077, 0);
     let key = file.lines().find_map(|line| line.strip_prefix("key = ")).expect("it is encrypted");
     assert_hidden(&old, &snapclones, [key.trim_matches('"'), S3_SECRET]);
-    assert!(old.fails(&words("repo rm main"), 2).contains("stops the backups of nightly"));
+    assert!(old.fails(&words("repo rm main --yes"), 4).contains("ogee policy pause nightly"));
     drop(snapclones);
     old.shut_down().expect("a clean shutdown");
 
     let new = Cluster::start("cli-repo-new", 3, 1).expect("a cluster");
     ogee(&new, &format!("restore --all --repo main --repo-config {saved}"));
     assert_eq!(new.sha256("vm"), content);
-    assert!(new.fails(&words("policy resume --all"), 3).contains("ogee repo add"));
+    // Without any repository or snapclone, the MDS could not tell that a name is unknown.
+    ogee(&new, &format!("repo add other {} --no-encryption", new.repo_url()));
+    assert!(new.fails(&words("policy resume --all"), 3).contains("the cluster has: other"));
     ogee(&new, &format!("repo add main --from {saved}"));
     ogee(&new, "policy resume --all");
 
@@ -134,6 +136,7 @@ fn two_commands_set_up_backups_and_the_saved_file_restores_a_lost_site() {
     let task = ogee(&new, "volume hydrate lazy")["task"].to_string();
     assert_eq!(new.ended(&task)["state"], "done");
     new.fails(&words("backup ls --repo main --tls-dir hv1"), 10);
+    ogee(&new, "policy pause nightly");
     ogee(&new, "repo rm main --yes");
     new.shut_down().expect("a clean shutdown");
 }
@@ -142,6 +145,7 @@ fn two_commands_set_up_backups_and_the_saved_file_restores_a_lost_site() {
 #[ignore = "system test"]
 fn a_host_with_the_wrong_key_is_reported_and_gets_no_task() {
     let cluster = Cluster::start("cli-repo-key", 3, 1).expect("a cluster");
+    cluster.logs().expect("wrong key for this repository");
     let url = cluster.repo_url();
     let [right, wrong] = ["1", "2"].map(|digit| digit.repeat(64));
     write_private(&cluster.path("right.key"), &right);
@@ -166,6 +170,9 @@ fn a_host_with_the_wrong_key_is_reported_and_gets_no_task() {
     write_private(&own_key, &right);
     wait_for_status(&cluster, "wrong key", false);
     wait_for_hosts(&cluster, &["ok", "ok"]);
+    write_private(&cluster.path("right.key"), &wrong);
+    assert!(!cluster.run(&words("repo show main --save useless.toml")).status.success());
+    assert!(!cluster.path("useless.toml").exists());
     drop(snapclones);
     cluster.shut_down().expect("a clean shutdown");
 }
@@ -179,7 +186,10 @@ fn after_a_recovery_of_the_metadata_status_asks_for_the_saved_file() {
     ogee(&cluster, "mds backup metadata.copy");
     cluster.kill("mds-1").expect("killed");
     fs::remove_dir_all(cluster.path("cluster/mds-1/data")).expect("removed");
-    cluster.revive().expect("restarted");
+    let config = cluster.path("cluster/mds-1/mds.toml");
+    let text = fs::read_to_string(&config).expect("read");
+    fs::write(&config, text.replace("bootstrap = false", "bootstrap = true")).expect("written");
+    assert!(cluster.revive().is_err(), "an empty MDS must not look well");
     cluster.ok(&words("mds recover --from metadata.copy")).expect("recovered");
     cluster.revive().expect("restarted");
 

@@ -624,8 +624,11 @@ fn job_problem(daemon: &str, job: &FailingJob) -> Problem {
         Some(error) => format!("has been failing{item} for {} s: {error}", job.seconds),
         None => format!("has been stuck{item} for {} s", job.seconds),
     };
-    let advice =
-        "read its log; before you restart a storage daemon: ogee cluster ok-to-stop --help";
+    let advice = match job.name.strip_prefix("repository-") {
+        Some(repository) => format!("ogee repo show {repository}"),
+        None => "read its log; before you restart a storage daemon: ogee cluster ok-to-stop --help"
+            .to_owned(),
+    };
     ProblemKind::JobFailing.about(&subject, format!("{subject} {what} ({advice})"))
 }
 
