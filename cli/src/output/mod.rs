@@ -56,6 +56,16 @@ impl Output {
         }
     }
 
+    /// Prints a warning that scripts must not miss either. With `--json`, it is an object with the
+    /// field `warning`, on standard error.
+    pub(crate) fn warn_of_loss(self, line: &str) {
+        if self.json {
+            // Drop the warning if standard error is closed.
+            let _ = writeln!(std::io::stderr(), "{}", serde_json::json!({"warning": line}));
+        }
+        self.warn(line);
+    }
+
     /// Prints a warning on standard error, except with `--json`.
     pub(crate) fn warn(self, line: &str) {
         if !self.json {

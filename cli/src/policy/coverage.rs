@@ -36,14 +36,14 @@ impl Coverage {
         let Some(now) = Self::of(context, &id_text(before.volume)).await else { return };
         let path = &now.path;
         for policy in before.policies.iter().filter(|policy| !now.policies.contains(policy)) {
-            context.out.warn(&format!(
+            context.out.warn_of_loss(&format!(
                 "policy {policy} no longer covers {path}; to keep it covered, run: ogee policy \
                  set {policy} --volume {path}"
             ));
         }
         let stays = |peer: &String| now.mirror.as_ref().is_some_and(|(now, _)| now == peer);
         if let Some((peer, policy)) = before.mirror.filter(|(peer, _)| !stays(peer)) {
-            context.out.warn(&format!(
+            context.out.warn_of_loss(&format!(
                 "{path} is no longer mirrored to {peer}; to mirror it again, run: ogee mirror \
                  policy set {policy} --volume {path}"
             ));
