@@ -26,7 +26,8 @@ const FAILING_AFTER: Duration = Duration::from_secs(20);
 /// A success ends a series of failures only this long after the last one. Some jobs have nothing to
 /// do in most steps, and fail in all others.
 const RECOVERED_AFTER: Duration = Duration::from_secs(15);
-/// An item that has not failed again for this long is done or gone.
+/// An item that has not failed again for this long is done or gone. So is the trouble of a job whose
+/// last step has succeeded.
 const ITEM_FORGOTTEN_AFTER: Duration = Duration::from_secs(40);
 /// A step that takes this long is stuck, unless it has called [`JobStep::may_take`].
 const STUCK_AFTER: Duration = Duration::from_secs(60);
@@ -63,6 +64,8 @@ struct Failures {
     error: String,
     /// Only a restart tries again.
     is_final: bool,
+    /// A step has succeeded since the last failure.
+    has_succeeded: bool,
 }
 
 impl Failures {
@@ -74,7 +77,8 @@ impl Failures {
 impl JobState {
     fn forget_old_items(&mut self) {
         self.failures.retain(|item, series| {
-            item.is_empty()
+            // A job that runs on demand may take no further step after its first success.
+            (item.is_empty() && !series.has_succeeded)
                 || series.is_final
                 || series.last.elapsed() < ITEM_FORGOTTEN_AFTER
                 || self.running.values().any(|step| step.item == *item)
@@ -181,8 +185,9 @@ impl JobStep {
     pub fn succeed(self) {
         self.with_job(|job| {
             let item = &job.running[&self.number].item;
-            let is_over = |series: &Failures| series.last.elapsed() >= RECOVERED_AFTER;
-            if job.failures.get(item).is_some_and(is_over) {
+            let Some(series) = job.failures.get_mut(item) else { return };
+            series.has_succeeded = true;
+            if series.last.elapsed() >= RECOVERED_AFTER {
                 job.failures.remove(item);
             }
         });
@@ -211,6 +216,7 @@ impl JobStep {
                 count: before.as_ref().map_or(0, |series| series.count) + 1,
                 error: error[..error.floor_char_boundary(ERROR_BYTES_MAX)].to_owned(),
                 is_final,
+                has_succeeded: false,
             };
             let is_news = series.is_lasting() && !before.is_some_and(|series| series.is_lasting());
             job.failures.insert(item.clone(), series);
@@ -259,7 +265,7 @@ mod tests {
             advance(10 * SECOND).await;
             jobs.begin("trash").succeed();
         }
-        advance(ITEM_FORGOTTEN_AFTER).await;
+        advance(RECOVERED_AFTER).await;
         assert_eq!(jobs.failing()[0].error.as_deref(), Some("no room"));
         jobs.begin("trash").succeed();
         assert_eq!(jobs.failing(), []);
@@ -289,6 +295,21 @@ mod tests {
         let stuck = FailingJob { name: "checkpoints".into(), seconds: 60, ..Default::default() };
         assert_eq!(jobs.failing(), [stuck]);
         drop(step);
+        assert_eq!(jobs.failing(), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_that_succeeds_once_and_then_has_nothing_to_do_recovers() {
+        let jobs = Jobs::default();
+        for _ in 0..30 {
+            jobs.begin("copy").fail(&"refused");
+            tokio::time::sleep(SECOND).await;
+        }
+        tokio::time::sleep(10 * ITEM_FORGOTTEN_AFTER).await;
+        assert_eq!(jobs.failing().len(), 1, "time alone proves nothing");
+        jobs.begin("copy").fail(&"refused");
+        jobs.begin("copy").succeed();
+        tokio::time::sleep(ITEM_FORGOTTEN_AFTER).await;
         assert_eq!(jobs.failing(), []);
     }
 }
