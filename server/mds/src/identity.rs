@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! offset size field
-//! 0      8    magic "OGEEMDS;" (its last byte is '0' plus the version)
+//! 0      8    magic "OGEEMDS<" (its last byte is '0' plus the version)
 //! 8      4    node number, u32 little-endian; 0: not a member yet
 //! 12     4    `node` of the configuration that it was made with, u32 little-endian
 //! 16     16   instance, random
@@ -26,7 +26,7 @@ use ogee_disk::DataDir;
 const NAME: &str = "identity";
 const MAGIC: &[u8; 7] = b"OGEEMDS";
 /// Stored as an ASCII digit.
-pub(crate) const FORMAT: u8 = 11;
+pub(crate) const FORMAT: u8 = 12;
 /// Maximum file size: enough for the fields and a 255-byte name.
 const BYTES_MAX: u64 = 512;
 
@@ -171,7 +171,7 @@ mod tests {
         let identity =
             Identity { node: 3, configured: 1, instance: [7; 16], cluster: "dev".into() };
         let bytes = identity.encode();
-        assert_eq!(bytes[..37], *b"OGEEMDS;\x03\0\0\0\x01\0\0\0\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x03\0dev");
+        assert_eq!(bytes[..37], *b"OGEEMDS<\x03\0\0\0\x01\0\0\0\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x03\0dev");
         assert_eq!(bytes.len(), 41);
     }
 
@@ -208,7 +208,7 @@ mod tests {
             claim(&dir, &config(2, true)),
             Err(MdsError::OtherIdentity { node: 4, .. })
         ));
-        dir.write_small(NAME, b"OGEEMDS;").expect("write");
+        dir.write_small(NAME, b"OGEEMDS<").expect("write");
         assert!(matches!(claim(&dir, &config(1, true)), Err(MdsError::Damaged { .. })));
         dir.unlink(NAME).expect("unlink");
         dir.create_dir("wal").expect("a log");
