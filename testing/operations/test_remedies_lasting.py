@@ -133,7 +133,8 @@ def test_a_nearly_full_disk_gets_a_neighbour():
     ogee(f"bench data {PREFILL}")
     hosts[2].fill_disk(88)
     with problem("disk-low", "on node3"), problem("disk-nearly-full", "on node3") as remedy:
-        assert "balanced" in remedy.run("ogee cluster rebalance")
+        # A new cluster plans no moves until its disks have been up for a while.
+        wait_for("its plan", lambda: "balanced" in remedy.run("ogee cluster rebalance"))
         remedy.run("ogee disk add DEVICE", on=hosts[2].enter,
                    DEVICE=Chosen(hosts[2].mount_disk("disk2")))
     wait_for_no_problems()
