@@ -319,4 +319,4 @@ def test_a_mirror_whose_other_site_is_down():
     text("dev down")
     west("mirror promote db --force")
     with problem("mirror-late", at=WEST) as remedy:
-        remedy.run("ogee mirror stop", "db")
+        remedy.run_printed("ogee mirror stop --peer east")
