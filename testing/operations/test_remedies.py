@@ -259,7 +259,8 @@ def test_a_guest_that_writes_faster_than_its_link(hosts):
     bench = "bench vm1 --rw randwrite --bs 256k --iodepth 64 --runtime 3600"
     with Daemon("load", command(bench)) as load:
         with problem("io-slow", "ogee why vm1") as remedy:
-            assert "link" in remedy.run("ogee why VOLUME", VOLUME="vm1")
+            # The first IOs on the newly thin link are retried, and a sample of those blames that.
+            wait_for("the diagnosis", lambda: "link" in remedy.run("ogee why VOLUME", VOLUME="vm1"))
             for host in hosts:
                 run(f"tc qdisc del dev {host.name} root")
         load.terminate()
