@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MaintenanceRow {
     pub until_unix_ms: u64,
-    /// The whole cluster is being shut down. The host's replicas must not go on alone, and the
+    /// The whole cluster is being shut down. The host's replicas must not serve alone, and the
     /// maintenance ends when one of its chunkservers starts again.
     pub is_shutdown: bool,
 }
