@@ -1,7 +1,8 @@
 //! Compiles the gRPC messages. The parser is a Rust crate, so users of the SDK need no `protoc`.
 
 use heck::ToSnakeCase;
-use protox::prost_reflect::prost_types::FileDescriptorSet;
+use protox::prost_reflect::prost_types::method_options::IdempotencyLevel;
+use protox::prost_reflect::{DescriptorPool, MethodDescriptor};
 use std::collections::BTreeSet;
 
 /// For messages that rows and site records hold.
@@ -10,26 +11,16 @@ const SERDE: &str =
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=protos");
-    let subjects = [
-        "volumes",
-        "access",
-        "topology",
-        "attach",
-        "nodes",
-        "health",
-        "chunkservers",
-        "recovery",
-        "tasks",
-        "policies",
-        "repositories",
-        "pool_moves",
-        "peers",
-        "mirror",
-        "nvme",
-        "notify",
-    ];
-    let files = protox::compile(subjects.map(|name| format!("{name}.proto")), ["protos"])?;
-    std::fs::write(std::env::var("OUT_DIR")? + "/services.rs", services_of(&files))?;
+    let mut paths = vec![];
+    for entry in std::fs::read_dir("protos")? {
+        paths.push(entry?.path());
+    }
+    paths.sort();
+    let mut compiler = protox::Compiler::new(["protos"])?;
+    compiler.include_source_info(true).open_files(paths)?;
+    let files = compiler.file_descriptor_set();
+    let services = services_of(&compiler.descriptor_pool());
+    std::fs::write(std::env::var("OUT_DIR")? + "/services.rs", services)?;
     let mut words = String::new();
     for of in files.file.iter().flat_map(|file| &file.enum_type) {
         let values: Vec<&str> = of.value.iter().map(|value| value.name()).collect();
@@ -85,27 +76,60 @@ fn words_of(name: &str, values: &[&str]) -> Option<String> {
     Some(format!("words!({name}: {});\n", pairs.join(", ")))
 }
 
-/// The calls of `messages!` and `services!`. See `src/grpc.rs`.
-fn services_of(files: &FileDescriptorSet) -> String {
+/// The calls of `messages!` and `services!`, and the macro `for_each_rpc!`. See `src/grpc.rs`.
+fn services_of(pool: &DescriptorPool) -> String {
+    let slow = pool.get_extension_by_name("ogee.mds.v1.slow").expect("common.proto has it");
     let mut messages = BTreeSet::new();
     let mut services = String::new();
-    for file in &files.file {
-        for service in &file.service {
-            let mut unary = String::new();
-            let mut streaming = String::new();
-            for method in &service.method {
-                assert!(!method.client_streaming(), "src/grpc.rs has no streams of requests");
-                let [request, reply] = [method.input_type(), method.output_type()]
-                    .map(|full_name| full_name.rsplit('.').next().unwrap_or_default());
-                messages.extend([request, reply]);
-                let name = method.name().to_snake_case();
-                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let list = if method.server_streaming() { &mut streaming } else { &mut unary };
-                *list += &format!("{name} {path:?} {request} {reply};\n");
+    let mut signatures = String::new();
+    for service in pool.services() {
+        let mut unary = String::new();
+        let mut streaming = String::new();
+        for method in service.methods() {
+            assert!(!method.is_client_streaming(), "src/grpc.rs has no streams of requests");
+            let [request, reply] = [method.input(), method.output()].map(|it| it.name().to_owned());
+            let name = method.name().to_snake_case();
+            let path = format!("/{}/{}", service.full_name(), method.name());
+            if method.is_server_streaming() {
+                streaming += &format!("{name} {path:?} {request} {reply};\n");
+            } else {
+                let effect = effect_of(&method);
+                let is_slow = effect == "Once" || method.options().has_extension(&slow);
+                unary += &format!("{name} {path:?} {request} {reply} {effect} {is_slow};\n");
+                let argument = if request == "Empty" { "" } else { &request };
+                signatures += &format!("{:?} {name}({argument}) {reply};\n", comment_of(&method));
             }
-            let name = service.name();
-            services += &format!("{name} {{ unary {{\n{unary}}} streaming {{\n{streaming}}} }}\n");
+            messages.extend([request, reply]);
         }
+        let name = service.name();
+        services += &format!("{name} {{ unary {{\n{unary}}} streaming {{\n{streaming}}} }}\n");
     }
-    format!("messages!({});\nservices! {{\n{services}}}\n", Vec::from_iter(messages).join(" "))
+    let messages = Vec::from_iter(messages).join(" ");
+    format!(
+        "messages!({messages});
+        services! {{\n{services}}}
+        /// Calls a macro with `\"comment\" name(Request) Reply;` for each rpc that does not stream.
+        #[macro_export]
+        macro_rules! for_each_rpc {{ ($then:ident) => {{ $then! {{\n{signatures}}} }} }}\n"
+    )
+}
+
+/// The name of a variant of `grpc::Effect`.
+fn effect_of(method: &MethodDescriptor) -> &'static str {
+    let options = method.method_descriptor_proto().options.clone().unwrap_or_default();
+    match options.idempotency_level() {
+        IdempotencyLevel::NoSideEffects => "ReadOnly",
+        IdempotencyLevel::Idempotent => "Idempotent",
+        IdempotencyLevel::IdempotencyUnknown => "Once",
+    }
+}
+
+/// The comment above an rpc, or its name if it has none.
+fn comment_of(method: &MethodDescriptor) -> String {
+    let file = method.parent_file();
+    let locations =
+        file.file_descriptor_proto().source_code_info.iter().flat_map(|it| &it.location);
+    let mut own = locations.filter(|location| location.path == method.path());
+    let comment = own.find_map(|location| location.leading_comments.clone());
+    comment.unwrap_or_else(|| format!("Calls `{}`.", method.name()))
 }

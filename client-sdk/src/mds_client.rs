@@ -2,7 +2,7 @@
 //!
 //! Invariants: no attempt starts after [`MDS_CALL_TIMEOUT`]. A refusal by the leader is returned
 //! immediately and never retried. A call with an unknown outcome is retried: MDS operations are
-//! idempotent, or the MDS recognises the retry by its number (see `mds_calls.rs`). All calls run on
+//! idempotent, or the MDS recognises the retry by its number (see [`Effect`]). All calls run on
 //! the control thread, so any runtime can await them.
 
 use crate::control::AbortOnDrop;
@@ -13,7 +13,7 @@ use ogee_common::backoff::Backoff;
 use ogee_common::limits::{MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, MDS_NODES_MAX, QUIESCE_TIMEOUT};
 use ogee_common::{clock, rng};
 use ogee_proto::access::Principal;
-use ogee_proto::grpc::{Call, MdsStub, Method, RpcMessage};
+use ogee_proto::grpc::{Call, Effect, MdsStub, Method, RpcMessage};
 use ogee_proto::mds::{AttachEvent, WatchAttachRequest};
 use ogee_proto::net::{Network, channel};
 use ogee_proto::{
@@ -50,24 +50,19 @@ pub struct MdsCallError {
     pub rpc: &'static str,
     /// A human-readable message from the MDS.
     pub message: String,
-    /// Whether an attempt may have been carried out although the call failed.
+    /// Whether the call may have changed something although it failed.
     pub outcome_unknown: bool,
 }
 
 impl MdsCallError {
-    /// Whether the call may have changed something although it failed.
-    pub fn may_have_acted(&self) -> bool {
-        let only_asks = ["stat_", "list_", "get_", "cluster_status", "connect"];
-        self.outcome_unknown && !only_asks.iter().any(|start| self.rpc.starts_with(start))
-    }
-
     /// The error of a call that may have been carried out.
-    fn unknown(rpc: &'static str, message: &str) -> Self {
-        Self { outcome_unknown: true, ..Self::new(MdsErrorKind::Unavailable, rpc, message.into()) }
+    fn unknown(rpc: Rpc, message: &str) -> Self {
+        let outcome_unknown = rpc.effect != Effect::ReadOnly;
+        Self { outcome_unknown, ..Self::new(MdsErrorKind::Unavailable, rpc.name, message.into()) }
     }
 
     /// The error of a call that was not carried out.
-    pub(crate) fn new(kind: MdsErrorKind, rpc: &'static str, message: String) -> Self {
+    pub fn new(kind: MdsErrorKind, rpc: &'static str, message: String) -> Self {
         Self { kind, rpc, message, outcome_unknown: false }
     }
 }
@@ -84,13 +79,12 @@ pub async fn on_behalf_of<T>(principal: Principal, work: impl Future<Output = T>
     PRINCIPAL.scope(principal, work).await
 }
 
-/// How the MDS treats the attempts of a call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Attempts {
-    /// It carries out each of them, and answers at once.
-    Idempotent,
-    /// They share a request number, and a retry gets the reply of the first. That may take seconds.
-    Once,
+/// What the retries need to know of a [`Method`], without its types.
+#[derive(Debug, Clone, Copy)]
+struct Rpc {
+    name: &'static str,
+    effect: Effect,
+    is_slow: bool,
 }
 
 #[derive(Debug)]
@@ -243,23 +237,22 @@ impl MdsClient {
     pub(crate) async fn call<Q: RpcMessage, A: RpcMessage>(
         &self,
         method: Method<Q, A>,
-        attempts: Attempts,
         request: impl Fn() -> Q + Send + 'static,
     ) -> MdsResult<A> {
         let encoded = Box::new(move || request().to_bytes());
-        let reply = self.call_encoded(method.name, method.path, attempts, encoded).await?;
-        A::from_bytes(reply).map_err(|status| MdsCallError::unknown(method.name, status.message()))
+        let rpc = Rpc { name: method.name, effect: method.effect, is_slow: method.is_slow };
+        let reply = self.call_encoded(rpc, method.path, encoded).await?;
+        A::from_bytes(reply).map_err(|status| MdsCallError::unknown(rpc, status.message()))
     }
 
     /// Boxed and not generic, so that all calls of all crates share one copy of what follows.
     fn call_encoded(
         &self,
-        rpc: &'static str,
+        rpc: Rpc,
         path: &'static str,
-        attempts: Attempts,
         encoded: Box<dyn Fn() -> Bytes + Send>,
     ) -> BoxFuture<'_, MdsResult<Bytes>> {
-        Box::pin(self.on_control_thread(rpc, attempts, move |mut stub, empty| {
+        Box::pin(self.on_control_thread(rpc, move |mut stub, empty| {
             let request = empty.map(|()| encoded());
             Box::pin(async move { stub.call_encoded(path, request).await })
         }))
@@ -270,7 +263,8 @@ impl MdsClient {
         &self,
         message: WatchAttachRequest,
     ) -> MdsResult<Streaming<AttachEvent>> {
-        self.on_control_thread("watch_attach", Attempts::Idempotent, move |mut stub, empty| {
+        let rpc = Rpc { name: "watch_attach", effect: Effect::ReadOnly, is_slow: false };
+        self.on_control_thread(rpc, move |mut stub, empty| {
             let request = empty.map(|()| message.clone());
             Box::pin(async move { stub.watch_attach(request).await })
         })
@@ -280,24 +274,20 @@ impl MdsClient {
     /// Runs all attempts of a call. `ask` makes one, from a request that has only its metadata.
     async fn on_control_thread<T: Send + 'static>(
         &self,
-        rpc: &'static str,
-        attempts: Attempts,
+        rpc: Rpc,
         ask: impl Fn(MdsStub, Request<()>) -> Call<'static, T> + Send + 'static,
     ) -> MdsResult<T> {
         let mut metadata = MetadataMap::new();
         if let Ok(principal) = PRINCIPAL.try_with(ToString::to_string) {
-            let bad =
-                |_| MdsCallError::new(MdsErrorKind::InvalidArgument, rpc, "bad principal".into());
+            let bad = |_| {
+                MdsCallError::new(MdsErrorKind::InvalidArgument, rpc.name, "bad principal".into())
+            };
             metadata.insert(PRINCIPAL_METADATA, principal.parse().map_err(bad)?);
         }
-        let attempt = match attempts {
-            Attempts::Idempotent => MDS_ATTEMPT_TIMEOUT,
-            Attempts::Once => {
-                let digits = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64());
-                metadata.insert(REQUEST_METADATA, digits.parse().expect("hex digits are ASCII"));
-                MDS_SLOW_ATTEMPT_TIMEOUT
-            }
-        };
+        if rpc.effect == Effect::Once {
+            let digits = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64());
+            metadata.insert(REQUEST_METADATA, digits.parse().expect("hex digits are ASCII"));
+        }
         let ask = move |channel, limit| {
             // Some replies grow with the cluster: the trash, the findings of a recovery.
             let stub = MdsStub::new(channel).with_unlimited_replies().with_timeout(limit);
@@ -306,8 +296,7 @@ impl MdsClient {
         let this = self.clone();
         // The call ends when its caller is dropped. Otherwise a retry could acknowledge a quiesce
         // that has already ended.
-        let mut task =
-            AbortOnDrop(self.0.control.spawn(async move { this.run(rpc, attempt, ask).await }));
+        let mut task = AbortOnDrop(self.0.control.spawn(async move { this.run(rpc, ask).await }));
         (&mut task.0)
             .await
             .unwrap_or_else(|_| Err(MdsCallError::unknown(rpc, "the control thread has ended")))
@@ -315,10 +304,10 @@ impl MdsClient {
 
     async fn run<T>(
         &self,
-        rpc: &'static str,
-        attempt: Duration,
+        rpc: Rpc,
         ask: impl Fn(Channel, Duration) -> Call<'static, T>,
     ) -> MdsResult<T> {
+        let attempt = if rpc.is_slow { MDS_SLOW_ATTEMPT_TIMEOUT } else { MDS_ATTEMPT_TIMEOUT };
         let deadline = clock::now() + MDS_CALL_TIMEOUT;
         let mut unknown = false;
         let mut redirects = 0;
@@ -382,7 +371,8 @@ impl MdsClient {
             backoff.wait().await;
         };
         let message = answers.into_message(&self.0.configured);
-        Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown })
+        let outcome_unknown = unknown && rpc.effect != Effect::ReadOnly;
+        Err(MdsCallError { outcome_unknown, ..MdsCallError::new(kind, rpc.name, message) })
     }
 
     async fn answer_of<T>(&self, addr: &str, call: impl Future<Output = T>) -> T {
@@ -525,13 +515,27 @@ mod tests {
         assert_eq!(client.addrs(), ["b:1", "d:1", "a:1"]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn only_a_call_that_changes_something_has_an_unknown_outcome() {
+        let client = MdsClient::new(Handle::current(), &["a:1".to_owned()], Network::default());
+        let lost = |_, _| -> Call<'static, ()> { Box::pin(async { Err(Status::unavailable("")) }) };
+        for (name, effect, is_unknown) in [
+            ("find_volume", ogee_proto::grpc::methods::find_volume.effect, false),
+            ("set_tenant", ogee_proto::grpc::methods::set_tenant.effect, true),
+        ] {
+            let error = client.run(Rpc { name, effect, is_slow: false }, lost).await.unwrap_err();
+            assert_eq!(error.outcome_unknown, is_unknown, "{name}");
+        }
+    }
+
     #[tokio::test]
     async fn impatient_callers_do_not_stay_with_a_hung_node() {
         let addrs = ["a:1", "b:1", "c:1"].map(str::to_owned);
         let client = MdsClient::new(Handle::current(), &addrs, Network::default());
+        let rpc = Rpc { name: "any", effect: Effect::ReadOnly, is_slow: false };
         let give_up = || {
             let hung = |_, _| -> Call<'static, ()> { Box::pin(std::future::pending()) };
-            tokio::time::timeout(2 * ABANDONED_AFTER, client.run("any", MDS_ATTEMPT_TIMEOUT, hung))
+            tokio::time::timeout(2 * ABANDONED_AFTER, client.run(rpc, hung))
         };
         let (first, second) = tokio::join!(give_up(), give_up());
         assert!(first.is_err() && second.is_err());

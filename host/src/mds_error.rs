@@ -9,7 +9,7 @@ use ogee_proto::MdsErrorKind;
 pub fn describe(error: &MdsCallError) -> String {
     let (_, hint) = advice(error.kind, &error.message);
     let unknown =
-        if error.may_have_acted() { "; the operation may still have succeeded" } else { "" };
+        if error.outcome_unknown { "; the operation may still have succeeded" } else { "" };
     format!("{}{unknown}{hint}", error.message)
 }
 

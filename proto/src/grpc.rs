@@ -38,6 +38,18 @@ pub trait RpcMessage: Sized {
     fn from_bytes(bytes: Bytes) -> Result<Self, Status>;
 }
 
+/// What a method does to the cluster, which decides how it is retried. `protos/common.proto`
+/// explains how an rpc declares it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// It changes nothing.
+    ReadOnly,
+    /// The MDS may carry out every attempt.
+    Idempotent,
+    /// All attempts share a request number, and a retry gets the reply of the attempt that ran.
+    Once,
+}
+
 /// A method with one request `Q` and one reply `A`. They are all in [`methods`].
 #[derive(Debug)]
 pub struct Method<Q, A> {
@@ -45,6 +57,10 @@ pub struct Method<Q, A> {
     pub name: &'static str,
     /// `/package.Service/Method`.
     pub path: &'static str,
+    /// How it is retried.
+    pub effect: Effect,
+    /// Whether its answer may take seconds.
+    pub is_slow: bool,
     messages: PhantomData<fn(Q) -> A>,
 }
 
@@ -191,7 +207,7 @@ macro_rules! messages {
 
 macro_rules! services {
     ($($service:ident {
-        unary { $($name:ident $path:literal $request:ident $reply:ident;)* }
+        unary { $($name:ident $path:literal $request:ident $reply:ident $effect:ident $slow:literal;)* }
         streaming { $($stream:ident $stream_path:literal $stream_request:ident $item:ident;)* }
     })+) => {
         /// One trait for each service; `protos/` describes the methods. A method that a server does
@@ -220,10 +236,15 @@ macro_rules! services {
         /// The [`Method`]s, under the names of their functions.
         #[allow(missing_docs, non_upper_case_globals)]
         pub mod methods {
-            use super::{Method, PhantomData, mds};
+            use super::{Effect, Method, PhantomData, mds};
 
-            $($(pub const $name: Method<mds::$request, mds::$reply> =
-                Method { name: stringify!($name), path: $path, messages: PhantomData };)*)+
+            $($(pub const $name: Method<mds::$request, mds::$reply> = Method {
+                name: stringify!($name),
+                path: $path,
+                effect: Effect::$effect,
+                is_slow: $slow,
+                messages: PhantomData,
+            };)*)+
 
             /// The name of the method at a [`Method::path`], also of one that streams.
             pub fn name_at(path: &str) -> Option<&'static str> {

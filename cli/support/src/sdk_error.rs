@@ -94,14 +94,13 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_is_reported_only_of_changes() {
-        let reported = |rpc| {
-            refusal(MdsErrorKind::Unavailable, rpc, true)
+    fn an_unknown_outcome_is_reported() {
+        let reported = |outcome_unknown| {
+            refusal(MdsErrorKind::Unavailable, "create_volume", outcome_unknown)
                 .chain()
                 .contains("may still have succeeded")
         };
-        assert!(reported("create_volume") && reported("rollback_volume"));
-        assert!(!reported("stat_volume") && !reported("cluster_status"));
+        assert!(reported(true) && !reported(false));
     }
 
     #[test]

@@ -465,7 +465,7 @@ impl Client {
             (true, false) => mds
                 .delete_volume(m::DeleteVolumeRequest { path })
                 .await
-                .map(|()| m::Trashed::default()),
+                .map(|_| m::Trashed::default()),
         };
         let m::Trashed { until_unix_ms, unfenced } = done.context(action)?;
         Ok(Deleted { until_unix_ms, unfenced })
@@ -570,7 +570,7 @@ impl Client {
         let action = format!("delete snapshot {path}@{name}");
         let request = m::DeleteSnapshotRequest { path, name };
         let until = if options.permanently {
-            self.mds()?.delete_snapshot(request).await.map(|()| 0)
+            self.mds()?.delete_snapshot(request).await.map(|_| 0)
         } else {
             self.mds()?.trash_snapshot(request).await.map(|done| done.until_unix_ms)
         };

@@ -121,7 +121,7 @@ impl Error {
             MdsErrorKind::WrongCluster => ErrorKind::Internal,
         };
         let doubt =
-            if error.may_have_acted() { "; the operation may still have succeeded" } else { "" };
+            if error.outcome_unknown { "; the operation may still have succeeded" } else { "" };
         Self::new(kind, format!("{action}: {}{doubt}", error.message))
     }
 
