@@ -15,7 +15,7 @@ use ogee_common::{clock, rng};
 use ogee_proto::access::Principal;
 use ogee_proto::grpc::{Call, Effect, MdsStub, Method, RpcMessage};
 use ogee_proto::mds::{AttachEvent, WatchAttachRequest};
-use ogee_proto::net::{Network, channel};
+use ogee_proto::net::{Network, channel, is_tls_failure};
 use ogee_proto::{
     ERROR_METADATA, LEADER_METADATA, MdsErrorKind, PRINCIPAL_METADATA, REQUEST_METADATA,
 };
@@ -52,6 +52,8 @@ pub struct MdsCallError {
     pub message: String,
     /// Whether the call may have changed something although it failed.
     pub outcome_unknown: bool,
+    /// Whether nodes were reached, but every TLS handshake failed. The message says why.
+    pub is_tls_failure: bool,
 }
 
 impl MdsCallError {
@@ -63,7 +65,7 @@ impl MdsCallError {
 
     /// The error of a call that was not carried out.
     pub fn new(kind: MdsErrorKind, rpc: &'static str, message: String) -> Self {
-        Self { kind, rpc, message, outcome_unknown: false }
+        Self { kind, rpc, message, outcome_unknown: false, is_tls_failure: false }
     }
 }
 
@@ -141,16 +143,11 @@ impl NodeAnswers {
             self.said = Some(status.message().to_owned());
             return;
         }
-        let is_quota = |cause: &&(dyn Error + 'static)| {
-            cause
-                .downcast_ref::<io::Error>()
-                .is_some_and(|e| e.kind() == io::ErrorKind::QuotaExceeded)
-        };
-        if let Some(why) = causes(status).map(ToString::to_string).find(|e| e.starts_with("TLS: "))
-        {
+        let io_errors = || causes(status).filter_map(|cause| cause.downcast_ref::<io::Error>());
+        if let Some(why) = io_errors().find(|error| is_tls_failure(error)) {
             self.untrusted.insert(addr.to_owned());
             self.said.get_or_insert(format!("{addr}: {why}"));
-        } else if let Some(why) = causes(status).find(is_quota) {
+        } else if let Some(why) = io_errors().find(|e| e.kind() == io::ErrorKind::QuotaExceeded) {
             self.is_admitted = true;
             self.said = Some(format!("{addr}: {why}"));
         } else {
@@ -370,9 +367,10 @@ impl MdsClient {
             redirects = 0;
             backoff.wait().await;
         };
+        let is_tls_failure = !answers.is_admitted && !answers.untrusted.is_empty();
         let message = answers.into_message(&self.0.configured);
         let outcome_unknown = unknown && rpc.effect != Effect::ReadOnly;
-        Err(MdsCallError { outcome_unknown, ..MdsCallError::new(kind, rpc.name, message) })
+        Err(MdsCallError { kind, rpc: rpc.name, message, outcome_unknown, is_tls_failure })
     }
 
     async fn answer_of<T>(&self, addr: &str, call: impl Future<Output = T>) -> T {
@@ -551,7 +549,9 @@ mod tests {
             let mut answers = NodeAnswers::default();
             for (addr, node) in nodes.char_indices() {
                 let status = match node {
-                    'r' => Status::from_error(io::Error::other("TLS: our name is revoked").into()),
+                    'r' => Status::from_error(
+                        ogee_proto::net::tls_refusal("our name is revoked").into(),
+                    ),
                     'd' => Status::from_error(io::Error::other("connection refused").into()),
                     _ => status(Code::FailedPrecondition, Some("not-leader"), None),
                 };

@@ -203,7 +203,7 @@ impl HostError {
             },
             Self::Mds { error, .. }
             | Self::ListSnapshots { error, .. }
-            | Self::AttachedElsewhere { error, .. } => advice(error.kind, &error.message).0,
+            | Self::AttachedElsewhere { error, .. } => advice(error.kind, error.is_tls_failure).0,
             Self::End { why, .. }
             | Self::GuestMustStop { why, .. }
             | Self::NameUnresolved { why } => why.kind(),
@@ -438,7 +438,10 @@ mod tests {
         let name = VolumeRef::parse("vm1").unwrap();
         let is_gone = |kind| {
             let message = "node1:7000: TLS: our certificate has expired".to_owned();
-            let error = MdsCallError { kind, rpc: "stat_volume", message, outcome_unknown: false };
+            let error = MdsCallError {
+                is_tls_failure: true,
+                ..MdsCallError::new(kind, "stat_volume", message)
+            };
             HostError::mds(VolumeStep::Open, &name, error).is_disk_gone()
         };
         assert_eq!([NotFound, Denied].map(is_gone), [true; 2]);

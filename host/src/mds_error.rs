@@ -7,14 +7,14 @@ use ogee_proto::MdsErrorKind;
 
 /// The MDS's message, whether the call may have succeeded anyway, and advice.
 pub fn describe(error: &MdsCallError) -> String {
-    let (_, hint) = advice(error.kind, &error.message);
+    let (_, hint) = advice(error.kind, error.is_tls_failure);
     let unknown =
         if error.outcome_unknown { "; the operation may still have succeeded" } else { "" };
     format!("{}{unknown}{hint}", error.message)
 }
 
 /// Returns the error kind, and advice that the MDS cannot give itself.
-pub fn advice(kind: MdsErrorKind, message: &str) -> (ErrorKind, &'static str) {
+pub fn advice(kind: MdsErrorKind, is_tls_failure: bool) -> (ErrorKind, &'static str) {
     match kind {
         MdsErrorKind::NotFound => (ErrorKind::NotFound, ""),
         MdsErrorKind::AlreadyExists
@@ -25,7 +25,7 @@ pub fn advice(kind: MdsErrorKind, message: &str) -> (ErrorKind, &'static str) {
         MdsErrorKind::InvalidArgument | MdsErrorKind::NeedsConfirmation => (ErrorKind::Usage, ""),
         MdsErrorKind::NoSpace | MdsErrorKind::Limit => (ErrorKind::NoSpace, ""),
         // A node has answered, and the message says what is wrong with a certificate.
-        MdsErrorKind::Unavailable if message.contains(": TLS: ") => (ErrorKind::Denied, ""),
+        MdsErrorKind::Unavailable if is_tls_failure => (ErrorKind::Denied, ""),
         MdsErrorKind::NotLeader | MdsErrorKind::Unavailable => (
             ErrorKind::Unavailable,
             " (is the cluster running? see: systemctl status ogee-mds; a cluster in ./ogee-dev \

@@ -10,7 +10,7 @@ use ogee_proto::MdsErrorKind;
 /// Converts a failed MDS call. `action` names the operation and its object: `create volume golden`.
 #[must_use]
 pub fn call_failed(action: &str, error: &MdsCallError) -> CliError {
-    let (kind, _) = advice(error.kind, &error.message);
+    let (kind, _) = advice(error.kind, error.is_tls_failure);
     let text = format!("{action}: {}", describe(error));
     CliError::new(kind, text).with_reason(error.kind.as_str())
 }
@@ -19,7 +19,7 @@ impl From<ogee_sdk::Error> for CliError {
     fn from(error: ogee_sdk::Error) -> Self {
         let reason = error.kind().as_str();
         let (kind, hint) = MdsErrorKind::parse(reason)
-            .map_or((ErrorKind::Failure, ""), |kind| advice(kind, &error.to_string()));
+            .map_or((ErrorKind::Failure, ""), |kind| advice(kind, error.is_tls_failure()));
         Self::new(kind, format!("{error}{hint}")).with_reason(reason)
     }
 }
@@ -66,7 +66,7 @@ mod tests {
     fn refusal(kind: MdsErrorKind, rpc: &'static str, outcome_unknown: bool) -> CliError {
         call_failed(
             "doing it",
-            &MdsCallError { kind, rpc, message: "because".to_owned(), outcome_unknown },
+            &MdsCallError { outcome_unknown, ..MdsCallError::new(kind, rpc, "because".to_owned()) },
         )
     }
 

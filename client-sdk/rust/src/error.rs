@@ -83,17 +83,24 @@ kinds! {
 pub struct Error {
     kind: ErrorKind,
     message: String,
+    is_tls_failure: bool,
 }
 
 impl Error {
     /// An error with this message, for wrappers of the SDK.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self { kind, message: message.into(), is_tls_failure: false }
     }
 
     /// Why the call failed.
     pub const fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    /// Whether the cluster is [unavailable](ErrorKind::Unavailable) because it refuses our
+    /// certificate, or because we refuse its own. Waiting rarely helps then.
+    pub const fn is_tls_failure(&self) -> bool {
+        self.is_tls_failure
     }
 
     pub(crate) fn caused(kind: ErrorKind, error: &dyn std::error::Error) -> Self {
@@ -122,7 +129,8 @@ impl Error {
         };
         let doubt =
             if error.outcome_unknown { "; the operation may still have succeeded" } else { "" };
-        Self::new(kind, format!("{action}: {}{doubt}", error.message))
+        let message = format!("{action}: {}{doubt}", error.message);
+        Self { kind, message, is_tls_failure: error.is_tls_failure }
     }
 
     pub(crate) fn of_open(error: OpenError) -> Self {

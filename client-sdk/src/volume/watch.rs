@@ -122,7 +122,7 @@ impl AttachWatcher {
                 }
                 Err(error) => {
                     tracing::debug!(target: "controlpath", volume = self.request.volume, %error, "watch attach");
-                    if error.message.contains(": TLS: ")
+                    if error.is_tls_failure
                         && ogee_proto::net::is_new_refusal(error.message.clone())
                     {
                         tracing::warn!(target: "controlpath", %error, "the MDS refuses this host");

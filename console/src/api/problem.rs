@@ -194,6 +194,7 @@ mod tests {
             rpc: "clone_volume",
             message: "m".to_owned(),
             outcome_unknown: true,
+            is_tls_failure: false,
         };
         let problem = Problem::call("clone", &error(MdsErrorKind::InUse));
         assert_eq!(

@@ -86,7 +86,7 @@ impl AsyncRead for GrpcStream {
         }
         if !std::mem::replace(&mut self.has_read, true) && buf.filled().starts_with(&TLS_ALERT) {
             let why = "you need a certificate for this cluster; see: ogee access join --help";
-            return Poll::Ready(Err(super::tls::refusal(why)));
+            return Poll::Ready(Err(super::tls::tls_refusal(why)));
         }
         self.note_bytes();
         Poll::Ready(Ok(()))

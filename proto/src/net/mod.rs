@@ -44,7 +44,7 @@ pub use quotas::IDENTITY_CONNECTIONS_MAX;
 pub use serve::{ClientProof, ServerTls, ServerTlsStream, TlsRefused};
 pub use stream::{Peer, ReadHalf, Stream, WriteHalf};
 pub use tcp_info::tcp_info;
-pub use tls::{TlsConfig, crypto_provider};
+pub use tls::{TlsConfig, crypto_provider, is_tls_failure, tls_refusal};
 pub use upkeep::UPKEEP_INTERVAL;
 pub use wire::{Connecting, Pipe, Port, Wire, use_wire};
 

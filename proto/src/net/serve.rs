@@ -67,8 +67,8 @@ impl ServerTls {
             .and_then(|der| Certificate::parse(der))
             .is_some_and(|c| c.holder != Holder::Outsider)
         {
-            let why = "TLS: this certificate is only for the cluster; make one: ogee tls client";
-            let error = io::Error::new(io::ErrorKind::InvalidData, why);
+            let why = "this certificate is only for the cluster; make one: ogee tls client";
+            let error = super::tls_refusal(why);
             return Err(TlsRefused { error, io: stream.into_inner().0 });
         }
         Ok(stream)

@@ -89,8 +89,19 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-pub(super) fn refusal(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("TLS: {why}"))
+/// The TLS handshake has failed because of the peer's certificate or ours.
+#[derive(Debug, thiserror::Error)]
+#[error("TLS: {0}")]
+struct HandshakeError(String);
+
+/// The error of a TLS handshake that has failed for this reason.
+pub fn tls_refusal(why: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, HandshakeError(why.to_owned()))
+}
+
+/// Whether a connection reached its peer, but failed in the TLS handshake.
+pub fn is_tls_failure(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|inner| inner.is::<HandshakeError>() || inner.is::<DateError>())
 }
 
 /// The rustls configurations built from the certificate files.
@@ -120,7 +131,7 @@ impl Presented {
 
     fn of_peer(session: &CommonState) -> io::Result<Self> {
         let first = session.peer_certificates().and_then(<[_]>::first);
-        first.and_then(Self::new).ok_or_else(|| refusal("the peer's certificate is malformed"))
+        first.and_then(Self::new).ok_or_else(|| tls_refusal("the peer's certificate is malformed"))
     }
 
     fn is_storage(&self) -> bool {
@@ -210,11 +221,13 @@ impl Tls {
             TlsConnector::from(config.clone()).connect(name, stream).await.map_err(explain)?;
         let peer = Presented::of_peer(stream.get_ref().1)?;
         if !peer.is_storage() {
-            return Err(refusal("the server's certificate is not that of a storage host"));
+            return Err(tls_refusal("the server's certificate is not that of a storage host"));
         }
         let certificate = Some(peer.content.clone());
-        let session =
-            self.sessions.open(peer, &loaded).ok_or_else(|| refusal("the server is revoked"))?;
+        let session = self
+            .sessions
+            .open(peer, &loaded)
+            .ok_or_else(|| tls_refusal("the server is revoked"))?;
         match stream.read_u8().await.map_err(explain)? {
             verdict if verdict == Verdict::Admitted as u8 => {
                 let mut stream = wrap(TlsStream::Client(stream))
@@ -225,14 +238,14 @@ impl Tls {
                 }
                 Ok(stream)
             }
-            verdict if verdict == Verdict::Revoked as u8 => Err(refusal(
+            verdict if verdict == Verdict::Revoked as u8 => Err(tls_refusal(
                 "our name is revoked; join under another one: ogee access invite --help",
             )),
             verdict if verdict == Verdict::TooManyConnections as u8 => Err(io::Error::new(
                 io::ErrorKind::QuotaExceeded,
                 "our name or tenant has too many connections there; end some of its programs",
             )),
-            _ => Err(refusal(
+            _ => Err(tls_refusal(
                 "our certificate has no role in the cluster; get one: ogee access invite --help",
             )),
         }
@@ -254,7 +267,7 @@ impl Tls {
             Some(ALPN_DATA) => Plane::Data,
             Some(ALPN_CONTROL) => Plane::Control,
             Some(ALPN_RELAY) => Plane::Relay,
-            _ => return Err(refusal("the client names no protocol (ALPN)")),
+            _ => return Err(tls_refusal("the client names no protocol (ALPN)")),
         };
         let peer = Presented::of_peer(stream.get_ref().1)?;
         let certificate = peer.content.clone();
@@ -289,8 +302,10 @@ impl Tls {
                 let why = format!("{peer} or its tenant has too many connections");
                 Err(io::Error::new(io::ErrorKind::QuotaExceeded, why))
             }
-            Verdict::Revoked => Err(refusal(&format!("{peer} is revoked"))),
-            Verdict::Outsider => Err(refusal("the peer's certificate has no role in the cluster")),
+            Verdict::Revoked => Err(tls_refusal(&format!("{peer} is revoked"))),
+            Verdict::Outsider => {
+                Err(tls_refusal("the peer's certificate has no role in the cluster"))
+            }
         }
     }
 }
@@ -353,20 +368,18 @@ pub(super) fn explain(error: io::Error) -> io::Error {
     }
     let text = match inner {
         rustls::Error::InvalidMessage(_) => {
-            "TLS: the peer does not speak TLS; configure it there as well".to_owned()
+            "the peer does not speak TLS; configure it there as well".to_owned()
         }
-        rustls::Error::NoCertificatesPresented => {
-            "TLS: the peer presented no certificate".to_owned()
-        }
+        rustls::Error::NoCertificatesPresented => "the peer presented no certificate".to_owned(),
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => "TLS: the peer's certificate is not signed by an authority in ca.pem".to_owned(),
+        ) => "the peer's certificate is not signed by an authority in ca.pem".to_owned(),
         rustls::Error::AlertReceived(alert) => {
-            format!("TLS: the peer refused the connection: {alert:?}")
+            format!("the peer refused the connection: {alert:?}")
         }
-        other => format!("TLS: {other}"),
+        other => other.to_string(),
     };
-    io::Error::new(io::ErrorKind::InvalidData, text)
+    tls_refusal(&text)
 }
 
 impl LoadedConfigs {

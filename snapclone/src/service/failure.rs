@@ -167,6 +167,7 @@ mod tests {
                 rpc: "stat_volume",
                 message: "m".to_owned(),
                 outcome_unknown: false,
+                is_tls_failure: false,
             };
             TaskFailure::call("look", &error)
         };
