@@ -109,7 +109,6 @@ book: ## build the guide with mdBook: $(CARGO_TARGET_DIR)/book/index.html
 # With --examples, rustdoc gives the dependencies the same features as clippy, and reuses its work.
 lint: compilers ## rustfmt, clippy and rustdoc, without warnings
 	cargo fmt --all --check
-	python3 bindings/drift.py
 	$(CARGO) clippy $(ALL) --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(ALL) --no-deps --lib --examples
 

@@ -68,11 +68,6 @@ pub(crate) unsafe fn text<'a>(text: *const c_char) -> Result<&'a str> {
     given(optional_text(text)?)
 }
 
-/// Splits "a,b". NULL is the empty list.
-pub(crate) unsafe fn list_of(list: *const c_char) -> Result<Vec<String>> {
-    Ok(optional_text(list)?.into_iter().flat_map(|it| it.split(',')).map(String::from).collect())
-}
-
 /// An array that ends with NULL. NULL itself is the empty one.
 pub(crate) unsafe fn array_of<T: From<String>>(mut next: *const *const c_char) -> Result<Vec<T>> {
     let mut all = vec![];
@@ -110,7 +105,7 @@ pub(crate) fn check_struct_size(size: usize) -> Result<()> {
 /// and so is all of it for NULL. What this library lacks must be zero, so no option is ignored.
 ///
 /// `T` begins with `struct_size`, and all zeros are a valid `T`. It has no padding, or a later
-/// field could get an old program's garbage: `bindings/drift.py` checks that.
+/// field could get an old program's garbage: `tests/manage.c` checks that.
 pub(crate) unsafe fn struct_of<T>(theirs: *const T) -> Result<T> {
     let mut ours = std::mem::MaybeUninit::<T>::zeroed();
     if !theirs.is_null() {

@@ -1,19 +1,17 @@
 //! Connections, and the life cycle of volumes and snapshots.
 
 use crate::border::{
-    LAST_ERROR, array_of, flags_of, given, guarded, invalid, labels_of, optional_text, struct_of,
-    text, without_signals,
+    LAST_ERROR, array_of, c_string, flags_of, given, guarded, invalid, labels_of, optional_text,
+    struct_of, text, without_signals,
 };
 use crate::limits::{limits_of, ogee_limits};
 use crate::lookups::{ogee_info_callback, snapshot_info};
 use crate::results::visit;
 use ogee_sdk::blocking::Client;
-use ogee_sdk::{
-    CloneOptions, Config, CreateOptions, DeleteOptions, RestoreOptions, RollbackOptions,
-};
+use ogee_sdk::{CloneOptions, Config, CreateOptions, DeleteOptions, RollbackOptions};
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::chain;
-use std::ffi::{c_char, c_int, c_void};
+use std::ffi::{CString, c_char, c_int, c_void};
 use std::time::Duration;
 
 /// A creation succeeds if exactly that volume or snapshot exists already.
@@ -28,31 +26,10 @@ pub const OGEE_WITH_SNAPSHOTS: u32 = 8;
 pub const OGEE_WHOLE_GROUP: u32 = 16;
 /// Open for writing.
 pub const OGEE_WRITE: u32 = 32;
-/// Make a restored volume usable at once, and copy its data in the background.
-pub const OGEE_LAZY: u32 = 64;
-/// Restore an existing volume in place. Its former content goes to the trash. Or replace a policy.
-pub const OGEE_REPLACE: u32 = 128;
-/// Select all mirrors or volumes, if there is no other condition.
-pub const OGEE_ALL: u32 = 256;
-/// Only check, and report what would change.
-pub const OGEE_DRY_RUN: u32 = 512;
-/// Use a standby even if a loss at this site has spoilt its last round.
-pub const OGEE_ACCEPT_DAMAGE: u32 = 1024;
-/// Let several hosts write to an export. They must coordinate their writes themselves.
-pub const OGEE_SHARED: u32 = 2048;
-/// These hosts must prove a secret with DH-HMAC-CHAP. The cluster makes it.
-pub const OGEE_CHAP: u32 = 4096;
 /// Do not wait until a clone has moved to its pool. It is usable at once.
-pub const OGEE_NO_WAIT: u32 = 8192;
+pub const OGEE_NO_WAIT: u32 = 64;
 /// Leave out the contents of subfolders.
-pub const OGEE_SHALLOW: u32 = 16384;
-/// All volumes of a policy share one consistency point. The disks of one VM always do.
-pub const OGEE_TOGETHER: u32 = 32768;
-/// Clones arrive as full copies, so the peer cannot read what they were cloned from.
-pub const OGEE_FLATTEN_CLONES: u32 = 65536;
-/// Make a change that ends mirrors or deletes their snapshots. Without this it gives -ECANCELED.
-pub const OGEE_CONFIRM: u32 = 131_072;
-
+pub const OGEE_SHALLOW: u32 = 128;
 /// A connection to a cluster.
 pub struct ogee_client(pub(crate) Client);
 
@@ -101,18 +78,7 @@ pub struct ogee_options {
     pub limits: *const ogee_limits,
 }
 
-/// Options of a restore.
-#[repr(C)]
-pub struct ogee_restore_options {
-    /// Set by OGEE_INIT.
-    pub struct_size: usize,
-    /// The pool of a new volume.
-    pub pool: *const c_char,
-    /// The most bytes per second to read from the repository; 0 is no limit.
-    pub throttle: u64,
-}
-
-pub(crate) fn give(id: u64, place: Option<&mut u64>) -> c_int {
+fn give(id: u64, place: Option<&mut u64>) -> c_int {
     if let Some(place) = place {
         *place = id;
     }
@@ -188,6 +154,38 @@ pub unsafe extern "C" fn ogee_disconnect(client: Option<Box<ogee_client>>) -> c_
         drop(client);
         Ok(0)
     })
+}
+
+/// Makes any management call by its name. docs/guide/calls.md lists them, for example "set_tenant"
+/// with the `arguments` {"name": "acme", "volumes": 10}. NULL stands for {}. Unless `result` is NULL,
+/// it gets the result as JSON, or NULL after an error. Free that with ogee_free.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_call(
+    client: Option<&ogee_client>,
+    name: *const c_char,
+    arguments: *const c_char,
+    mut result: Option<&mut *mut c_char>,
+) -> c_int {
+    if let Some(result) = &mut result {
+        **result = std::ptr::null_mut();
+    }
+    guarded(|| {
+        let client = given(client)?;
+        let [name, arguments] = [text(name)?, optional_text(arguments)?.unwrap_or("{}")];
+        let json = without_signals(|| client.0.call(name, arguments))?;
+        if let Some(result) = result {
+            *result = c_string(&json).into_raw();
+        }
+        Ok(0)
+    })
+}
+
+/// Frees a result of ogee_call, or NULL.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ogee_free(result: *mut c_char) {
+    if !result.is_null() {
+        drop(CString::from_raw(result));
+    }
 }
 
 /// Creates a volume that reads as zeros. `options` and `id` may be NULL.
@@ -319,49 +317,6 @@ pub unsafe extern "C" fn ogee_rollback(
         let options = RollbackOptions::new().force(force).whole_group(all);
         given(client)?.0.rollback(&array_of(snapshots)?, &options).map(|_| 0)
     })
-}
-
-/// Queues a restore as a task of snapclone, which knows `repository` by this name. `backup` is an
-/// id, or a volume for its newest backup. Flags: OGEE_LAZY, OGEE_REPLACE. `options` may be NULL.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_start_restore(
-    client: Option<&ogee_client>,
-    repository: *const c_char,
-    backup: *const c_char,
-    volume: *const c_char,
-    options: *const ogee_restore_options,
-    flags: u32,
-    task: Option<&mut u64>,
-) -> c_int {
-    guarded(|| {
-        let [lazy, replace] = flags_of(flags, [OGEE_LAZY, OGEE_REPLACE])?;
-        let o = struct_of(options)?;
-        let pool = optional_text(o.pool)?.unwrap_or_default();
-        let options =
-            RestoreOptions::new().lazy(lazy).replace(replace).pool(pool).throttle(o.throttle);
-        let client = &given(client)?.0;
-        let made = client.start_restore(text(repository)?, text(backup)?, text(volume)?, &options);
-        Ok(give(made?, task))
-    })
-}
-
-/// Waits until the volume of a restore is usable. `id` gets the volume's id, and may be NULL.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_wait_for_restore(
-    client: Option<&ogee_client>,
-    task: u64,
-    id: Option<&mut u64>,
-) -> c_int {
-    guarded(|| {
-        let client = given(client)?;
-        Ok(give(without_signals(|| client.0.wait_for_restore(task))?.id, id))
-    })
-}
-
-/// Asks a task to stop and to undo its work. It may still complete.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ogee_cancel_task(client: Option<&ogee_client>, task: u64) -> c_int {
-    guarded(|| given(client)?.0.cancel_task(task).map(|()| 0))
 }
 
 /// Grows a volume. Its writer sees the size a moment later.

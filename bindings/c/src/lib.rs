@@ -11,14 +11,8 @@ mod border;
 pub mod client;
 pub mod limits;
 pub mod lookups;
-pub mod mirrors;
-pub mod nvme;
-pub mod peers;
-pub mod pools;
 pub mod queue;
 mod results;
-pub mod tenants;
-pub mod trash;
 pub mod volume;
 
 #[cfg(test)]

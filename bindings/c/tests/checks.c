@@ -49,11 +49,11 @@ int main(void) {
     assert(ogee_create(client, "c", 8192, NULL, NULL) == -EEXIST);
     assert(ogee_create(client, "e", 8192, NEW(ogee_options, .key = "missing"), NULL) == -ENOKEY);
     assert(ogee_list_volumes(client, NEW(ogee_list_options, .labels = labels), is_named, "c") == 1);
-    uint64_t task;
-    ogee_restore_options *slowly = NEW(ogee_restore_options, .throttle = 1);
-    assert(ogee_start_restore(client, "main", "c", "back", slowly, OGEE_LAZY, &task) == 0);
-    assert(ogee_cancel_task(client, task) == 0);
-    assert(ogee_wait_for_restore(client, task, NULL) == -EIO);
+    assert(call(client, "start_restore",
+                "{'repository': 'main', 'backup': 'c', 'volume': 'back', 'lazy': true}") == 0);
+    long task = atol(result);
+    assert(call(client, "cancel_task", "{'task': %ld}", task) == 0);
+    assert(call(client, "wait_for_restore", "{'task': %ld}", task) == -EIO);
     assert(ogee_open(client, "c", OGEE_WRITE, &disk) == 0);
     assert(ogee_open(client, "c", OGEE_WRITE, &second) == -EBUSY);
     assert(ogee_read(disk, page, 512, 1) == -EINVAL && strstr(ogee_last_error(), "multiples"));

@@ -1,6 +1,5 @@
-// Tenants, owners, keys, listings and the trash. The cluster has a host h1, and has invited carol.
+// Tenants, owners, keys, listings and the trash. The cluster has a host h1.
 #include "expect.h"
-#include <stdio.h>
 
 #define SECRET "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"
 // Expects a call to show exactly these names, each with a space after it.
@@ -32,41 +31,38 @@ static int resolve(const ogee_info *info, void *unused) {
     return ogee_resolve_disk(client, info->disk_id, note, NULL);
 }
 
-static int has_quota(const ogee_tenant *tenant, void *name) {
-    const ogee_quota *quota = tenant->quota;
-    return !strcmp(tenant->name, name) && *quota->volumes == 1 && !quota->bytes &&
-           quota->ceiling->iops->burst == 900;
-}
-
-static int cancel(const ogee_invitation *invitation, void *name) {
-    return strstr(invitation->principal, name) && !ogee_cancel_invitation(client, invitation->id);
-}
-
-static int note_item(const ogee_trash_item *item, void *unused) {
-    return note(item->kind == OGEE_TRASH_VOLUME ? item->name : "?", NULL);
-}
-
 static void check_tenants_and_trash(void) {
     uint64_t id;
     ogee_rate *rate = NEW(ogee_rate, .rate = 500, .burst = 900, .burst_seconds = 2);
     ogee_limits *limits = NEW(ogee_limits, .iops = rate);
-    ogee_quota *quota = NEW(ogee_quota, .volumes = &(uint64_t){1}, .ceiling = limits);
-    EXPECT(0, ogee_set_tenant(client, "t", quota));
-    EXPECT(1, ogee_list_tenants(client, has_quota, "t"));
+    EXPECT(0, call(client, "set_tenant", "{'name': 't', 'volumes': 1}"));
+    EXPECT(0, ogee_call(client, "tenants", NULL, NULL));
+    EXPECT(0, call(client, "tenants", "{}"));
+    assert(strstr(result, "\"name\":\"t\"") && strstr(result, "\"volumes\":1"));
     EXPECT(0, ogee_create(client, "t/a", 512, NEW(ogee_options, .limits = limits), &id));
     EXPECT(-EDQUOT, ogee_create(client, "t/b", 512, NULL, NULL));
     EXPECT(500, ogee_stat(client, "t/a", iops, NULL));
     EXPECT(0, ogee_set_limits(client, "t/a", NEW(ogee_limits, .iops = NEW(ogee_rate, .rate = 0))));
     EXPECT(0, ogee_stat(client, "t/a", iops, NULL));
     EXPECT(0, ogee_delete(client, "t/a", 0));
-    EXPECT(0, ogee_restore_from_trash(client, OGEE_TRASH_VOLUME, id, "t/b"));
+    EXPECT(0, call(client, "restore_from_trash", "{'kind': 'volume', 'id': %lu, 'name': 't/b'}", id));
+    assert(!strcmp(result, "\"t/b\""));
     EXPECT(0, ogee_delete(client, "t/b", 0));
-    SHOWS("t/b ", ogee_list_trash(client, note_item, NULL));
-    EXPECT(-EBUSY, ogee_remove_tenant(client, "t"));
-    EXPECT(0, ogee_purge_from_trash(client, OGEE_TRASH_VOLUME, id));
-    EXPECT(0, ogee_remove_tenant(client, "t"));
-    EXPECT(1, ogee_list_invitations(client, cancel, "carol"));
-    EXPECT(0, ogee_list_invitations(client, cancel, "carol"));
+    EXPECT(-EBUSY, call(client, "remove_tenant", "{'name': 't'}"));
+    assert(!result);
+    EXPECT(0, call(client, "purge_from_trash", "{'kind': 'volume', 'id': %lu}", id));
+    EXPECT(0, call(client, "remove_tenant", "{'name': 't'}"));
+    assert(!strcmp(result, "null"));
+}
+
+// A mistake in a call must be refused, and must not be taken for a default.
+static void check_wrong_calls(void) {
+    EXPECT(-EINVAL, call(client, "no_such_call", "{}"));
+    for (const char **json = LIST("", "[]", "['t']", "{}", "{'name': 1}"); *json; json++)
+        EXPECT(-EINVAL, call(client, "remove_tenant", "%s", *json));
+    EXPECT(-EINVAL, call(client, "set_tenant", "{'name': 't', 'volume': 1}"));
+    assert(strstr(ogee_last_error(), "unknown field `volume`"));
+    EXPECT(-EINVAL, call(client, "hand_over", "{'volume': 'v'}"));
 }
 
 static void check_listings(void) {
@@ -85,7 +81,7 @@ static void check_listings(void) {
     SHOWS("c/b@y ", ogee_find_snapshots(client, LIST("k=v"), 0, 0, note_name, NULL));
     EXPECT(0, ogee_set_labels(client, "c/b@y", NULL, LIST("k")));
     SHOWS("", ogee_find_snapshots(client, LIST("k=v"), 0, 0, note_name, NULL));
-    EXPECT(0, ogee_share_snapshot(client, "c/a@x", true));
+    EXPECT(0, call(client, "share_snapshot", "{'snapshot': 'c/a@x', 'shared': true}"));
     EXPECT(1, ogee_stat(client, "c/a@x", says, "\"shared\":true"));
     EXPECT(0, ogee_cancel_flatten(client, "c/a"));
     EXPECT(32, ogee_cluster_id(client, length, NULL));
@@ -97,11 +93,11 @@ static void check_hosts_and_owners(void) {
     char sector[512] = "data", name[32];
     EXPECT(0, ogee_connect(NEW(ogee_config, .tls_dir = "h1"), &host));
     EXPECT(-EACCES, ogee_open(host, "c/a", OGEE_WRITE, &disk));
-    EXPECT(true, ogee_assign(client, "c/a", LIST("h1"), NULL) >= 0);
+    EXPECT(0, call(client, "assign_volume", "{'volume': 'c/a', 'add': ['h1']}"));
     SHOWS("h1 ", ogee_stat(client, "c/a", note_host, NULL));
     EXPECT(0, ogee_open(host, "c/a", OGEE_WRITE, &disk));
-    EXPECT(-EBUSY, ogee_assign(client, "c/a", NULL, LIST("h1")));
-    EXPECT(true, ogee_evict_host(client, "c/a", "h1") >= 0);
+    EXPECT(-EBUSY, call(client, "assign_volume", "{'volume': 'c/a', 'remove': ['h1']}"));
+    EXPECT(0, call(client, "evict_host", "{'volume': 'c/a', 'host': 'h1'}"));
     SHOWS("- ", ogee_stat(client, "c/a", note_host, NULL));
     ogee_close(disk);
     ogee_disconnect(host);
@@ -114,14 +110,6 @@ static void check_hosts_and_owners(void) {
     EXPECT(1, ogee_detach(client, "c/b", OGEE_FORCE));
     EXPECT(-ESTALE, ogee_write(disk, sector, 512, 0));
     EXPECT(0, ogee_close(disk));
-
-    ogee_owner *one = NEW(ogee_owner, .kind = "claim", .id = "1", .name = "one");
-    ogee_owner *two = NEW(ogee_owner, .kind = "claim", .id = "2", .name = "two");
-    EXPECT(0, ogee_hand_over(client, "c/b", one));
-    EXPECT(-EBUSY, ogee_ensure_owner(client, "c/b", two));
-    EXPECT(0, ogee_hand_over(client, "c/b", NULL));
-    EXPECT(0, ogee_ensure_owner(client, "c/b", two));
-    EXPECT(1, ogee_stat(client, "c/b", says, "\"name\":\"two\""));
 }
 
 static void check_keys(void) {
@@ -135,6 +123,15 @@ static void check_keys(void) {
     EXPECT(1, ogee_stat(client, "e", says, "\"key\":\"new\""));
     ogee_disconnect(keyed);
 }
+
+// A later field could get an old program's garbage from the padding at the end of a struct.
+#define ENDS_WITH(type, last) \
+    static_assert(offsetof(type, last) + sizeof((type){0}.last) == sizeof(type), #type)
+ENDS_WITH(ogee_config, io_timeout_ms);
+ENDS_WITH(ogee_options, limits);
+ENDS_WITH(ogee_list_options, flags);
+ENDS_WITH(ogee_limits, write_bytes);
+ENDS_WITH(ogee_rate, burst_seconds);
 
 static void check_other_versions_of_structs(void) {
     EXPECT(-EINVAL, ogee_create(client, "old", 512, &(ogee_options){.key = "k"}, NULL));
@@ -160,6 +157,7 @@ static void check_other_versions_of_structs(void) {
 int main(void) {
     EXPECT(0, ogee_connect(NULL, &client));
     check_tenants_and_trash();
+    check_wrong_calls();
     check_listings();
     check_hosts_and_owners();
     check_keys();

@@ -10,51 +10,26 @@ interrupts may still take effect. Handles do not survive a fork: connect again i
 
 from __future__ import annotations
 
-import functools
 import weakref
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self
 
-from ._calls import ClientCalls, VolumeProperties, _native, _Path, _select
-from ._types import (
-    AlreadyExistsError, Assigned, Deleted, Error, Extent, InvitationInfo, MirrorChange, MirrorInfo,
-    MirrorOutcome, MirrorPolicy, MovePlan, NotFoundError, NvmeConnection, NvmeExportInfo,
-    NvmeGatewayInfo, NvmeHost, NvmePath, PeerInfo, PoolInfo, RolledBack, SnapshotInfo,
-    StandbySettings, TaskProgress, TenantInfo, TrashItem, VolumeInfo,
-)
+from . import _results
+from ._calls import VolumeProperties, _native, _Path, _select
+from ._clients import BlockingCalls, ClientCalls
+from ._results import *
+from ._types import AlreadyExistsError, Error, Extent, NotFoundError
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
-__all__ = [
-    "AlreadyExistsError", "Assigned", "Client", "Deleted", "Error", "Extent", "InvitationInfo",
-    "MirrorChange", "MirrorInfo", "MirrorOutcome", "MirrorPolicy", "MovePlan", "NotFoundError",
-    "NvmeConnection", "NvmeExportInfo", "NvmeGatewayInfo", "NvmeHost", "NvmePath", "PeerInfo",
-    "PoolInfo", "RolledBack", "SnapshotInfo", "StandbySettings", "TaskProgress", "TenantInfo",
-    "TrashItem", "Volume", "VolumeInfo",
-]
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
+__all__ = ["AlreadyExistsError", "Client", "Error", "Extent", "NotFoundError", "Volume"]
+__all__ += _results.__all__
 
 
 async def _block(call: Any) -> Any:
     return call.wait()
-
-
-def _blocking(
-    method: Callable[Concatenate[ClientCalls, _P], Coroutine[Any, Any, _T]],
-) -> Callable[Concatenate[Client, _P], _T]:
-    @functools.wraps(method)
-    def run(self: Client, /, *arguments: _P.args, **options: _P.kwargs) -> _T:
-        try:
-            method(self._calls, *arguments, **options).send(None)
-        except StopIteration as end:
-            return cast(_T, end.value)
-        raise AssertionError("a blocking call was suspended")
-
-    return run
 
 
 def _extents(native: Any) -> Iterator[Extent]:
@@ -108,7 +83,7 @@ class Volume(VolumeProperties):
         self.close()
 
 
-class Client:
+class Client(BlockingCalls):
     """A connection. Without `mds` ("host:port,...") it finds the cluster as `ogee` does.
 
     Without `io_timeout` (seconds), IO waits for lost replicas and for space.
@@ -158,78 +133,3 @@ class Client:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    create_volume = _blocking(ClientCalls.create_volume)
-    rekey_volume = _blocking(ClientCalls.rekey_volume)
-    clone_volume = _blocking(ClientCalls.clone_volume)
-    volume = _blocking(ClientCalls.volume)
-    resolve_disk = _blocking(ClientCalls.resolve_disk)
-    cluster_id = _blocking(ClientCalls.cluster_id)
-    list_volumes = _blocking(ClientCalls.list_volumes)
-    list_folders = _blocking(ClientCalls.list_folders)
-    resize_volume = _blocking(ClientCalls.resize_volume)
-    rename_volume = _blocking(ClientCalls.rename_volume)
-    flatten = _blocking(ClientCalls.flatten)
-    cancel_flatten = _blocking(ClientCalls.cancel_flatten)
-    set_limits = _blocking(ClientCalls.set_limits)
-    set_labels = _blocking(ClientCalls.set_labels)
-    detach_volume = _blocking(ClientCalls.detach_volume)
-    delete_volume = _blocking(ClientCalls.delete_volume)
-    create_snapshot = _blocking(ClientCalls.create_snapshot)
-    create_snapshot_group = _blocking(ClientCalls.create_snapshot_group)
-    snapshot = _blocking(ClientCalls.snapshot)
-    snapshots = _blocking(ClientCalls.snapshots)
-    list_snapshots = _blocking(ClientCalls.list_snapshots)
-    delete_snapshot = _blocking(ClientCalls.delete_snapshot)
-    rollback = _blocking(ClientCalls.rollback)
-    trash = _blocking(ClientCalls.trash)
-    start_restore = _blocking(ClientCalls.start_restore)
-    wait_for_restore = _blocking(ClientCalls.wait_for_restore)
-    cancel_task = _blocking(ClientCalls.cancel_task)
-    restore_from_trash = _blocking(ClientCalls.restore_from_trash)
-    purge_from_trash = _blocking(ClientCalls.purge_from_trash)
-    tenants = _blocking(ClientCalls.tenants)
-    set_tenant = _blocking(ClientCalls.set_tenant)
-    remove_tenant = _blocking(ClientCalls.remove_tenant)
-    invitations = _blocking(ClientCalls.invitations)
-    cancel_invitation = _blocking(ClientCalls.cancel_invitation)
-    assign_volume = _blocking(ClientCalls.assign_volume)
-    evict_host = _blocking(ClientCalls.evict_host)
-    share_snapshot = _blocking(ClientCalls.share_snapshot)
-    hand_over = _blocking(ClientCalls.hand_over)
-    ensure_owner = _blocking(ClientCalls.ensure_owner)
-    pools = _blocking(ClientCalls.pools)
-    plan_move = _blocking(ClientCalls.plan_move)
-    start_move = _blocking(ClientCalls.start_move)
-    wait_for_move = _blocking(ClientCalls.wait_for_move)
-    task_progress = _blocking(ClientCalls.task_progress)
-    nvme_export = _blocking(ClientCalls.nvme_export)
-    wait_for_nvme_export = _blocking(ClientCalls.wait_for_nvme_export)
-    nvme_export_info = _blocking(ClientCalls.nvme_export_info)
-    nvme_exports = _blocking(ClientCalls.nvme_exports)
-    nvme_change = _blocking(ClientCalls.nvme_change)
-    nvme_allow = _blocking(ClientCalls.nvme_allow)
-    nvme_disallow = _blocking(ClientCalls.nvme_disallow)
-    nvme_set_shared = _blocking(ClientCalls.nvme_set_shared)
-    nvme_set_gateways = _blocking(ClientCalls.nvme_set_gateways)
-    nvme_unexport = _blocking(ClientCalls.nvme_unexport)
-    nvme_connection = _blocking(ClientCalls.nvme_connection)
-    nvme_gateways = _blocking(ClientCalls.nvme_gateways)
-    forget_nvme_gateway = _blocking(ClientCalls.forget_nvme_gateway)
-    peers = _blocking(ClientCalls.peers)
-    invite_peer = _blocking(ClientCalls.invite_peer)
-    add_peer = _blocking(ClientCalls.add_peer)
-    wait_for_peer = _blocking(ClientCalls.wait_for_peer)
-    set_peer = _blocking(ClientCalls.set_peer)
-    revoke_peer = _blocking(ClientCalls.revoke_peer)
-    remove_peer = _blocking(ClientCalls.remove_peer)
-    mirror_policies = _blocking(ClientCalls.mirror_policies)
-    create_mirror_policy = _blocking(ClientCalls.create_mirror_policy)
-    replace_mirror_policy = _blocking(ClientCalls.replace_mirror_policy)
-    remove_mirror_policy = _blocking(ClientCalls.remove_mirror_policy)
-    standby_settings = _blocking(ClientCalls.standby_settings)
-    set_standby = _blocking(ClientCalls.set_standby)
-    mirrors = _blocking(ClientCalls.mirrors)
-    change_mirrors = _blocking(ClientCalls.change_mirrors)
-    try_change_mirrors = _blocking(ClientCalls.try_change_mirrors)
-    end_rehearsal = _blocking(ClientCalls.end_rehearsal)

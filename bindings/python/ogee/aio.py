@@ -20,8 +20,10 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Self
 
-from ._calls import ClientCalls, VolumeProperties, _native, _Path, _select
-from ._types import Extent, SnapshotInfo, VolumeInfo, _error
+from ._calls import VolumeProperties, _native, _Path, _select
+from ._clients import ClientCalls
+from ._results import SnapshotInfo, VolumeInfo
+from ._types import Extent, _error
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer

@@ -19,11 +19,11 @@ assert client.volume(volume).nvme_export == first.id
 connection = client.nvme_connection(first, "nqn.a")
 assert connection.secret in connection.command and "DHHC" not in repr((connection, first))
 
-assert len(client.nvme_set_gateways(first, names).paths) == 2
-client.nvme_set_shared(volume, True)
-client.nvme_allow(volume, ["nqn.a", "nqn.b"])
+assert len(client.nvme_change(first, gateways=names).paths) == 2
+client.nvme_change(volume, shared=True)
+client.wait_for_nvme_export(client.nvme_change(volume, allow=["nqn.a", "nqn.b"]))
 assert client.nvme_connection(first, "nqn.a").secret == connection.secret
-assert [host.nqn for host in client.nvme_disallow("p", ["nqn.a"]).hosts] == ["nqn.b"]
+assert [host.nqn for host in client.nvme_change("p", disallow="nqn.a").hosts] == ["nqn.b"]
 client.nvme_change(first, allow="nqn.c", disallow="nqn.b")
 assert [host.nqn for host in client.wait_for_nvme_export(first).hosts] == ["nqn.c"]
 assert kind_of(client.forget_nvme_gateway, "none") == "not-found"

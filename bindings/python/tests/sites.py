@@ -1,4 +1,4 @@
-"""Moves a volume, mirrors it to the dev cluster in argv[1], and demotes it. sites.c goes on."""
+"""Moves a volume, mirrors it to the dev cluster in argv[1], and fails over."""
 
 import sys
 from dataclasses import replace
@@ -38,17 +38,17 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
         refused("invalid-argument", east.replace_mirror_policy, replace(policy, filter=empty))
     east.replace_mirror_policy(replace(policy, interval_seconds=600))
     assert [it.interval_seconds for it in east.mirror_policies()] == [600]
-    begun = east.try_change_mirrors("sync", volume, timeout=0)
-    ended = east.try_change_mirrors("sync", volume, since_unix_ms=begun.since_unix_ms)
+    begun = east.try_change_mirrors("sync", paths=[volume], timeout=0)
+    ended = east.try_change_mirrors("sync", paths=[volume], since_unix_ms=begun.since_unix_ms)
     assert begun.waits_for and not ended.waits_for
     assert east.mirrors(after_id=volume.id) == []
     assert [(it.role, it.disk_id) for it in west.mirrors()] == [("standby", volume.disk_id)]
     [change] = west.change_mirrors("rehearse", all=True)
     with west.open(change.made, write=True) as disk:
         assert disk.read(4096, 0) == b"x" * 4096
-        refused("attached", west.end_rehearsal)
+        refused("attached", west.end_rehearsal, "rehearsal")
     west.set_labels(west.create_volume("other", 512), {"ogee-rehearsal": "rehearsal"})
-    assert [it.path for it in west.end_rehearsal()] == [change.made]
+    assert [it.path for it in west.end_rehearsal("rehearsal")] == [change.made]
     refused("invalid-argument", east.change_mirrors, "demote")
     refused("not-found", east.revoke_peer, "north")
     refused("not-found", east.remove_mirror_policy, "none")
@@ -56,3 +56,11 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
     refused("in-use", east.remove_peer, "west")
     east.change_mirrors("demote", policy="dr")
     assert east.volume(volume).mirror_role == "demoted"
+    assert [it.mirror.role for it in west.change_mirrors("promote", "prod")] == ["standby"]
+    assert [it.role for it in west.mirrors()] == ["primary"]
+
+    assert west.add_peer("east", east.invite_peer("west")).state == "paired"
+    assert not west.set_peer("east", addresses=[]).fixed_addresses
+    refused("needs-confirmation", west.set_standby, "east", keep={"last": 2})
+    assert west.set_standby("east", keep={"last": 2}, paused=True, confirm=True).paused
+    assert west.revoke_peer("east").state == "unpaired"

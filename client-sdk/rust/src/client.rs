@@ -8,8 +8,8 @@ use crate::error::Context;
 use crate::info::has_all;
 use crate::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, Deleted, Error, ErrorKind, Labels,
-    Limits, ListOptions, PoolInfo, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo,
-    TrashItem, TrashKind, Volume, VolumeInfo, VolumePage,
+    Limits, ListOptions, Result, RollbackOptions, RolledBack, Selector, SnapshotInfo, TrashItem,
+    TrashKind, Volume, VolumeInfo, VolumePage,
 };
 use futures_util::future::BoxFuture;
 use ogee_client::discovery::host_name;
@@ -49,6 +49,7 @@ impl Drop for Client {
     }
 }
 
+#[ogee_sdk_macros::calls("volumes")]
 impl Client {
     /// Finds the cluster and waits for its answer.
     ///
@@ -115,11 +116,12 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::NeedsKey`].
+    #[call]
     pub async fn create_volume(
         &self,
         path: &str,
         size_bytes: u64,
-        options: &CreateOptions,
+        #[call(flatten)] options: &CreateOptions,
     ) -> Result<VolumeInfo> {
         self.create_volume_boxed(path, size_bytes, options).await
     }
@@ -169,11 +171,12 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Limit`] for a very long chain of clones.
+    #[call]
     pub async fn clone_volume(
         &self,
         source: impl Into<Selector>,
         path: &str,
-        options: &CloneOptions,
+        #[call(flatten)] options: &CloneOptions,
     ) -> Result<VolumeInfo> {
         self.clone_volume_boxed(source.into(), path, options).await
     }
@@ -239,6 +242,7 @@ impl Client {
     }
 
     /// Looks up a volume.
+    #[call(get = "/v1/volumes/{volume}")]
     pub async fn volume(&self, volume: impl Into<Selector>) -> Result<VolumeInfo> {
         let path = volume.into().volume()?;
         let action = format!("volume {path}");
@@ -251,6 +255,7 @@ impl Client {
 
     /// The volume or snapshot that a disk id means here; it may be deleted. Returns `None` for an
     /// id of another cluster that nothing here has adopted.
+    #[call]
     pub async fn resolve_disk(&self, disk_id: &str) -> Result<Option<Selector>> {
         let request = m::GetNativeDiskRequest { disk: disk_id.to_owned() };
         let found =
@@ -260,7 +265,8 @@ impl Client {
 
     /// Lists volumes. A long listing is not one moment: a volume that is renamed meanwhile may
     /// appear twice or not at all. A filter by labels still reads every volume of the folder.
-    pub async fn list_volumes(&self, options: &ListOptions) -> Result<VolumePage> {
+    #[call]
+    pub async fn list_volumes(&self, #[call(flatten)] options: &ListOptions) -> Result<VolumePage> {
         self.list_volumes_boxed(options).await
     }
 
@@ -303,6 +309,7 @@ impl Client {
     /// Grows a volume to whole sectors. Its present size is no error, but a smaller one is an
     /// [`ErrorKind::InvalidArgument`]. Its writer learns the size a moment later; [`Volume::resize`]
     /// waits for that. Readers keep the size that they opened.
+    #[call(post = "/v1/volumes/{volume}/resize")]
     pub async fn resize_volume(
         &self,
         volume: impl Into<Selector>,
@@ -318,23 +325,25 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`].
+    #[call(post = "/v1/volumes/{volume}/rename")]
     pub async fn rename_volume(
         &self,
         volume: impl Into<Selector>,
-        new_path: &str,
+        path: &str,
     ) -> Result<VolumeInfo> {
-        let path = volume.into().volume()?;
-        let action = format!("rename volume {path}");
+        let old = volume.into().volume()?;
+        let action = format!("rename volume {old}");
         let request =
-            m::RenameVolumeRequest { path, new_path: new_path.to_owned(), create_parents: true };
+            m::RenameVolumeRequest { path: old, new_path: path.to_owned(), create_parents: true };
         self.mds()?.rename_volume(request).await.context(action).map(VolumeInfo::of)
     }
 
     /// Changes rate limits. The volume's writer obeys at once.
+    #[call(patch = "/v1/volumes/{volume}/limits")]
     pub async fn set_limits(
         &self,
         volume: impl Into<Selector>,
-        limits: Limits,
+        #[call(flatten)] limits: Limits,
     ) -> Result<VolumeInfo> {
         let path = volume.into().volume()?;
         let action = format!("set volume {path}");
@@ -346,11 +355,12 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::Limit`].
+    #[call]
     pub async fn set_labels(
         &self,
         what: impl Into<Selector>,
-        set: &Labels,
-        remove: &[String],
+        #[call(default)] set: &Labels,
+        #[call(default)] remove: &[String],
     ) -> Result<()> {
         let what = what.into().either()?;
         let action = format!("label {what}");
@@ -368,11 +378,13 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::Limit`] while many run; [`ErrorKind::InUse`] while it reads from a backup.
+    #[call(post = "/v1/volumes/{volume}/flatten", status = 202)]
     pub async fn flatten(&self, volume: impl Into<Selector>) -> Result<VolumeInfo> {
         self.flatten_or_cancel(volume.into().volume()?, false).await
     }
 
     /// Stops a flatten, if one runs. The next one does not copy the same data again.
+    #[call(delete = "/v1/volumes/{volume}/flatten", status = 202)]
     pub async fn cancel_flatten(&self, volume: impl Into<Selector>) -> Result<VolumeInfo> {
         self.flatten_or_cancel(volume.into().volume()?, true).await
     }
@@ -389,10 +401,11 @@ impl Client {
     /// # Errors
     /// [`ErrorKind::Attached`] without `force`. [`ErrorKind::Unavailable`] also if some replicas are
     /// down and do not refuse that writer yet: repeat the call.
+    #[call(post = "/v1/volumes/{volume}/detach", status = 204)]
     pub async fn detach_volume(
         &self,
         volume: impl Into<Selector>,
-        force: bool,
+        #[call(default)] force: bool,
     ) -> Result<Option<String>> {
         let path = volume.into().volume()?;
         let request = m::TakeVolumeRequest { path: path.clone(), force, ..Default::default() };
@@ -413,10 +426,11 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::Attached`], [`ErrorKind::Denied`]; [`ErrorKind::InUse`] for a folder.
+    #[call(delete = "/v1/volumes/{volume}")]
     pub async fn delete_volume(
         &self,
         volume: impl Into<Selector>,
-        options: &DeleteOptions,
+        #[call(flatten)] options: &DeleteOptions,
     ) -> Result<Deleted> {
         self.delete_volume_boxed(volume.into(), options).await
     }
@@ -476,6 +490,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Limit`] at 4,096 snapshots.
+    #[call]
     pub async fn create_snapshot(
         &self,
         volume: impl Into<Selector>,
@@ -488,6 +503,7 @@ impl Client {
     }
 
     /// Like [`Client::create_snapshot`], but returns the volume's existing snapshot of this name.
+    #[call]
     pub async fn ensure_snapshot(
         &self,
         volume: impl Into<Selector>,
@@ -507,6 +523,7 @@ impl Client {
     ///
     /// # Errors
     /// As for one snapshot, and [`ErrorKind::InUse`] if several writers do not answer.
+    #[call(post = "/v1/snapshot-groups", status = 201)]
     pub async fn create_snapshot_group(&self, snapshots: &[Selector]) -> Result<Vec<SnapshotInfo>> {
         let mut members = vec![];
         for snapshot in snapshots {
@@ -520,6 +537,7 @@ impl Client {
     }
 
     /// Looks up a snapshot.
+    #[call(get = "/v1/volumes/{volume}/snapshots/{snapshot}")]
     pub async fn snapshot(&self, snapshot: impl Into<Selector>) -> Result<SnapshotInfo> {
         let (path, name) = snapshot.into().snapshot()?;
         let all = self.snapshots(&path).await?;
@@ -533,6 +551,7 @@ impl Client {
     }
 
     /// The snapshots of a volume, oldest first.
+    #[call]
     pub async fn snapshots(&self, volume: impl Into<Selector>) -> Result<Vec<SnapshotInfo>> {
         let path = volume.into().volume()?;
         let action = format!("list snapshots of {path}");
@@ -542,11 +561,12 @@ impl Client {
 
     /// The first `limit` snapshots that have all these labels and an id above `after_id`. This
     /// covers all volumes, also deleted ones.
+    #[call]
     pub async fn list_snapshots(
         &self,
-        labels: &Labels,
-        after_id: u64,
-        limit: usize,
+        #[call(default)] labels: &Labels,
+        #[call(default)] after_id: u64,
+        #[call(default = usize::MAX)] limit: usize,
     ) -> Result<Vec<SnapshotInfo>> {
         let mut found = vec![];
         let mut next = Some(after_id);
@@ -561,10 +581,11 @@ impl Client {
 
     /// Moves a snapshot to the trash. Data that its clones read stays until the last one is deleted
     /// or flattened.
+    #[call(delete = "/v1/volumes/{volume}/snapshots/{snapshot}", status = 204)]
     pub async fn delete_snapshot(
         &self,
         snapshot: impl Into<Selector>,
-        options: &DeleteOptions,
+        #[call(flatten)] options: &DeleteOptions,
     ) -> Result<Deleted> {
         let (path, name) = snapshot.into().snapshot()?;
         let action = format!("delete snapshot {path}@{name}");
@@ -582,10 +603,11 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::Attached`]; [`ErrorKind::NotFound`] also if a part of a whole group is deleted.
+    #[call]
     pub async fn rollback(
         &self,
         snapshots: &[Selector],
-        options: &RollbackOptions,
+        #[call(flatten)] options: &RollbackOptions,
     ) -> Result<Vec<RolledBack>> {
         self.rollback_boxed(snapshots, options).await
     }
@@ -640,47 +662,40 @@ impl Client {
     }
 
     /// What is in the trash, oldest first.
+    #[call(get = "/v1/trash")]
     pub async fn trash(&self) -> Result<Vec<TrashItem>> {
         let reply = self.mds()?.list_trash().await.context("list the trash")?;
         Ok(reply.items.into_iter().map(TrashItem::of).collect())
     }
 
-    /// Brings an item back from the trash, and returns its name. `new_name` is a path for a volume,
+    /// Brings an item back from the trash, and returns its name. `name` is a path for a volume,
     /// and the part after the `@` for a snapshot.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`], [`ErrorKind::Limit`].
+    #[call(post = "/v1/trash/{kind}/{id}/restore", field = "restored")]
     pub async fn restore_from_trash(
         &self,
         kind: TrashKind,
         id: u64,
-        new_name: Option<&str>,
+        name: Option<&str>,
     ) -> Result<String> {
         let m::PurgeTrashRequest { volume, snapshot } = trash_ids(kind, id)?;
-        let request = m::RecoverTrashRequest {
-            volume,
-            snapshot,
-            name: new_name.unwrap_or_default().to_owned(),
-        };
+        let request =
+            m::RecoverTrashRequest { volume, snapshot, name: name.unwrap_or_default().to_owned() };
         let m::RecoverTrashReply { path, name } =
             self.mds()?.recover_trash(request).await.context("restore from the trash")?;
         Ok(if name.is_empty() { path } else { format!("{path}@{name}") })
     }
 
     /// Deletes an item in the trash for good. Does nothing if it is not there.
+    #[call(delete = "/v1/trash/{kind}/{id}")]
     pub async fn purge_from_trash(&self, kind: TrashKind, id: u64) -> Result<()> {
         self.mds()?
             .purge_trash(trash_ids(kind, id)?)
             .await
             .context("delete from the trash")
             .map(drop)
-    }
-
-    /// The pools, with their capacity.
-    pub async fn pools(&self) -> Result<Vec<PoolInfo>> {
-        let pools = self.mds()?.list_pools().await.context("list pools")?.pools;
-        let disks = self.mds()?.list_chunkservers().await.context("list pools")?.chunkservers;
-        Ok(pools.into_iter().map(|pool| PoolInfo::of(pool, &disks)).collect())
     }
 }
 

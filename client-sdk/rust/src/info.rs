@@ -22,8 +22,7 @@ pub(crate) fn unless_empty<T: Default + PartialEq>(value: T) -> Option<T> {
 }
 
 /// What a volume was restored or mirrored from.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct Origin {
     /// The disk id that the original had.
@@ -49,8 +48,7 @@ impl std::fmt::Display for Origin {
 }
 
 /// A volume, as it was at the time of the call.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Volume))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct VolumeInfo {
     /// Survives renames and rollbacks, and is never used again.
@@ -190,7 +188,7 @@ impl VolumeInfo {
 }
 
 /// A part of a listing, in the order of paths.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct VolumePage {
     /// The volumes.
@@ -202,8 +200,7 @@ pub struct VolumePage {
 }
 
 /// A snapshot of a volume. Its content never changes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Snapshot))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct SnapshotInfo {
     /// Later snapshots have higher ids. An id is never used again.
@@ -273,8 +270,7 @@ impl SnapshotInfo {
 }
 
 /// The result of a deletion.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Deleted))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct Deleted {
     /// Until when the trash keeps it; 0 if it is gone for good.
@@ -284,8 +280,7 @@ pub struct Deleted {
 }
 
 /// The result of a rollback, for one volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = RolledBack))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct RolledBack {
     /// The volume as it is now. It has the snapshot's size again.
@@ -295,8 +290,7 @@ pub struct RolledBack {
 }
 
 /// What an item in the trash is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum TrashKind {
     /// A deleted volume.
@@ -308,8 +302,7 @@ pub enum TrashKind {
 }
 
 /// A volume or snapshot that can be restored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = TrashItem))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct TrashItem {
     /// The id of the volume or snapshot.
@@ -363,8 +356,7 @@ impl TrashItem {
 }
 
 /// A pool of disks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Pool))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct PoolInfo {
     /// Its id.
@@ -435,8 +427,9 @@ pub struct Extent {
 }
 
 /// The most IOs or bytes in a second. The default is no limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema,
+)]
 #[serde(deny_unknown_fields)]
 pub struct RateLimit {
     /// The sustained rate; 0 is no limit. For bytes at least 65,536.
@@ -454,8 +447,9 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
 }
 
 /// The rate limits of a volume. In a change, an absent limit stays as it is.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema,
+)]
 #[serde(deny_unknown_fields)]
 pub struct Limits {
     /// All IOs.

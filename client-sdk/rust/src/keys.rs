@@ -14,6 +14,7 @@ fn key_failed(action: &str, error: &KeyError) -> Error {
     Error::new(kind, format!("{action}: {}", Error::caused(kind, error)))
 }
 
+#[ogee_sdk_macros::calls("volumes")]
 impl Client {
     /// The same connection with one more key, which the original does not get. `text` is what the
     /// key's file would hold: a line of 64 hexadecimal digits for each version, the newest first.
@@ -36,11 +37,12 @@ impl Client {
     /// # Errors
     /// [`ErrorKind::NeedsKey`]. [`ErrorKind::InvalidArgument`] if the volume is not encrypted.
     /// [`ErrorKind::Limit`] if it has eight former wrappings.
+    #[call]
     pub async fn rekey_volume(
         &self,
         volume: impl Into<Selector>,
         key: &str,
-        permanently: bool,
+        #[call(default)] permanently: bool,
     ) -> Result<VolumeInfo> {
         self.rekey_boxed(volume.into(), key, permanently).await
     }

@@ -19,6 +19,7 @@
 //! - Handles do not survive `fork`: in the child they fail with [`ErrorKind::Forked`].
 
 pub mod blocking;
+pub mod calls;
 mod client;
 mod cursor;
 mod error;
@@ -29,6 +30,7 @@ mod moves;
 mod nvme;
 mod options;
 mod owner;
+mod pools;
 mod restore;
 mod selection;
 mod selector;
@@ -59,6 +61,7 @@ pub use options::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, ListOptions, RollbackOptions,
 };
 pub use owner::{Migration, Owner};
+pub use pools::PoolChanges;
 pub use restore::RestoreOptions;
 pub use selection::{Keep, VolumeFilter};
 pub use selector::Selector;

@@ -6,8 +6,7 @@ use ogee_proto::mds as m;
 use serde::Serialize;
 
 /// What a move would do. Bytes are estimates from the disks' last counts, without replicas.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MovePlan {
     /// The volume.
@@ -34,8 +33,10 @@ pub struct MovePlan {
     pub clones: u32,
 }
 
+#[ogee_sdk_macros::calls("pools")]
 impl Client {
     /// What moving a volume to `pool` would do. This changes nothing. A lack of room is no error.
+    #[call(get = "/v1/volumes/{volume}/move-plan")]
     pub async fn plan_move(&self, volume: impl Into<Selector>, pool: &str) -> Result<MovePlan> {
         let path = volume.into().volume()?;
         let action = format!("move {path} to pool {pool}");
@@ -63,11 +64,12 @@ impl Client {
     /// # Errors
     /// [`crate::ErrorKind::AlreadyExists`] if it is in that pool; [`crate::ErrorKind::NoSpace`];
     /// [`crate::ErrorKind::InUse`] while it moves elsewhere; [`crate::ErrorKind::Limit`].
+    #[call]
     pub async fn start_move(
         &self,
         volume: impl Into<Selector>,
         pool: &str,
-        throttle: u64,
+        #[call(default)] throttle: u64,
     ) -> Result<u64> {
         let path = volume.into().volume()?;
         let action = format!("move {path} to pool {pool}");
@@ -81,6 +83,7 @@ impl Client {
     /// [`crate::ErrorKind::TaskFailed`]: the volume stays in its old pool.
     /// [`crate::ErrorKind::Unavailable`] also if no snapclone runs for a minute; the task then
     /// stays queued.
+    #[call]
     pub async fn wait_for_move(&self, task: u64) -> Result<VolumeInfo> {
         let done = self.wait_for_task(task, m::TaskKind::Move).await?;
         self.volume(Selector::volume_id(done.sources.first().copied().unwrap_or(0))).await

@@ -15,8 +15,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// A volume or snapshot that hosts may attach over NVMe/TCP: one subsystem with one namespace.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = NvmeExport))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct NvmeExportInfo {
     /// Calls take it as `export:ID`.
@@ -55,8 +54,7 @@ pub struct NvmeExportInfo {
 }
 
 /// One gateway of an export.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct NvmePath {
     /// The gateway's name.
@@ -72,8 +70,7 @@ pub struct NvmePath {
 }
 
 /// A host that may connect to an export.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct NvmeHost {
     /// What `nvme show-hostnqn` prints there.
@@ -87,8 +84,7 @@ pub struct NvmeHost {
 }
 
 /// A host daemon that serves NVMe/TCP.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = NvmeGateway))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct NvmeGatewayInfo {
     /// It stays through restarts.
@@ -108,18 +104,20 @@ pub struct NvmeGatewayInfo {
 }
 
 /// What one host needs to attach an export. With CHAP, keep it secret.
-#[derive(Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct NvmeConnection {
     /// The host's NQN.
     pub host: String,
     /// One line for a root shell on that host. It connects all paths that are missing, and
     /// succeeds if the host then has at least one.
+    #[schema(format = Password)]
     pub command: String,
     /// For `nvme connect --dhchap-secret`.
+    #[schema(format = Password)]
     pub secret: Option<String>,
     /// For `nvme connect --dhchap-ctrl-secret`.
+    #[schema(format = Password)]
     pub controller_secret: Option<String>,
 }
 
@@ -130,8 +128,7 @@ impl fmt::Debug for NvmeConnection {
 }
 
 /// How to export a volume or snapshot.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NvmeExportOptions {
     /// The NQNs of the hosts that may connect.
@@ -147,8 +144,7 @@ pub struct NvmeExportOptions {
 }
 
 /// Changes to an export. What is absent or empty stays as it is.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NvmeExportChanges {
     /// The NQNs of more hosts. One that is allowed already keeps its secrets.
@@ -260,6 +256,7 @@ impl SnapshotInfo {
     }
 }
 
+#[ogee_sdk_macros::calls("nvme")]
 impl Client {
     /// Exports a volume, or a snapshot for reading. The volume is attached until
     /// [`Client::nvme_unexport`]. Hosts can connect after [`Client::wait_for_nvme_export`].
@@ -267,12 +264,13 @@ impl Client {
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Attached`] if it has a writer;
     /// [`ErrorKind::Limit`]. It also fails if no gateway may serve it.
+    #[call(post = "/v1/nvme-exports/{export}", status = 201)]
     pub async fn nvme_export(
         &self,
-        what: impl Into<Selector>,
-        options: &NvmeExportOptions,
+        export: impl Into<Selector>,
+        #[call(flatten)] options: &NvmeExportOptions,
     ) -> Result<NvmeExportInfo> {
-        let what = what.into().either()?;
+        let what = export.into().either()?;
         let request = m::CreateNvmeExportRequest {
             path: what.path.to_string(),
             snapshot: what.snapshot.clone().unwrap_or_default(),
@@ -286,6 +284,7 @@ impl Client {
     }
 
     /// Looks up an export, by its id or by what it exports.
+    #[call(get = "/v1/nvme-exports/{export}")]
     pub async fn nvme_export_info(&self, export: impl Into<Selector>) -> Result<NvmeExportInfo> {
         let export = export.into();
         let found = self.mds()?.stat_nvme_export(export.nvme_export()?).await;
@@ -296,6 +295,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::TimedOut`], with the reason. The export stays.
+    #[call]
     pub async fn wait_for_nvme_export(
         &self,
         export: impl Into<Selector>,
@@ -318,7 +318,12 @@ impl Client {
     }
 
     /// Up to `limit` exports with ids above `after_id`, in that order.
-    pub async fn nvme_exports(&self, after_id: u64, limit: usize) -> Result<Vec<NvmeExportInfo>> {
+    #[call]
+    pub async fn nvme_exports(
+        &self,
+        #[call(default)] after_id: u64,
+        #[call(default = usize::MAX)] limit: usize,
+    ) -> Result<Vec<NvmeExportInfo>> {
         let mut found: Vec<m::NvmeExport> = vec![];
         while found.len() < limit {
             let start_after = found.last().map_or(after_id, |last| last.id);
@@ -339,10 +344,11 @@ impl Client {
     /// # Errors
     /// After [`ErrorKind::Unavailable`] such a host may still write, even if it is not listed.
     /// [`ErrorKind::InvalidArgument`] if you disallow a host that the export has never had.
+    #[call(patch = "/v1/nvme-exports/{export}")]
     pub async fn nvme_change(
         &self,
         export: impl Into<Selector>,
-        changes: &NvmeExportChanges,
+        #[call(flatten)] changes: &NvmeExportChanges,
     ) -> Result<NvmeExportInfo> {
         let export = export.into();
         let request = m::ChangeNvmeExportRequest {
@@ -360,7 +366,12 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::InUse`] while a host is connected, unless you `force` it.
-    pub async fn nvme_unexport(&self, export: impl Into<Selector>, force: bool) -> Result<()> {
+    #[call(delete = "/v1/nvme-exports/{export}")]
+    pub async fn nvme_unexport(
+        &self,
+        export: impl Into<Selector>,
+        #[call(default)] force: bool,
+    ) -> Result<()> {
         let export = export.into();
         let request = m::DeleteNvmeExportRequest { export: Some(export.nvme_export()?), force };
         let deleted = self.mds()?.delete_nvme_export(request).await;
@@ -368,6 +379,7 @@ impl Client {
     }
 
     /// The command and the secrets with which an allowed `host`, an NQN, attaches an export.
+    #[call(post = "/v1/nvme-exports/{export}/connection")]
     pub async fn nvme_connection(
         &self,
         export: impl Into<Selector>,
@@ -388,6 +400,7 @@ impl Client {
     }
 
     /// The gateways that the caller may use, by name.
+    #[call(get = "/v1/nvme-gateways")]
     pub async fn nvme_gateways(&self) -> Result<Vec<NvmeGatewayInfo>> {
         let list = self.mds()?.list_nvme_gateways().await.context("list NVMe gateways")?;
         let gateway = |m::NvmeGateway { id, name, addr, up, exports, owned }| {
@@ -402,6 +415,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::InUse`] while it runs.
+    #[call(delete = "/v1/nvme-gateways/{name}")]
     pub async fn forget_nvme_gateway(&self, name: &str) -> Result<()> {
         let request = m::ForgetNvmeGatewayRequest { name: name.to_owned() };
         let forgotten = self.mds()?.forget_nvme_gateway(request).await;

@@ -75,14 +75,17 @@ impl Config {
 }
 
 /// For [`crate::Client::create_volume`].
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
 #[must_use]
 pub struct CreateOptions {
     pub(crate) pool: String,
     pub(crate) sector_bytes: Option<u32>,
     pub(crate) limits: Limits,
+    #[schema(value_type = BTreeMap<String, String>)]
     pub(crate) labels: Labels,
     pub(crate) exist_ok: bool,
+    #[serde(rename = "encrypt")]
     pub(crate) key: Option<String>,
 }
 
@@ -136,12 +139,14 @@ impl CreateOptions {
 }
 
 /// For [`crate::Client::clone_volume`].
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
 #[must_use]
 pub struct CloneOptions {
     pub(crate) pool: String,
     pub(crate) no_wait: bool,
     pub(crate) size_bytes: Option<u64>,
+    #[schema(value_type = BTreeMap<String, String>)]
     pub(crate) labels: Labels,
     pub(crate) exist_ok: bool,
 }
@@ -192,7 +197,8 @@ impl CloneOptions {
 }
 
 /// For [`crate::Client::delete_volume`] and [`crate::Client::delete_snapshot`].
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
 #[must_use]
 pub struct DeleteOptions {
     pub(crate) permanently: bool,
@@ -227,7 +233,8 @@ impl DeleteOptions {
 }
 
 /// For [`crate::Client::rollback`].
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
 #[must_use]
 pub struct RollbackOptions {
     pub(crate) force: bool,
@@ -254,11 +261,13 @@ impl RollbackOptions {
 }
 
 /// For [`crate::Client::list_volumes`].
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
 #[must_use]
 pub struct ListOptions {
     pub(crate) folder: String,
     pub(crate) shallow: bool,
+    #[schema(value_type = BTreeMap<String, String>)]
     pub(crate) labels: Labels,
     pub(crate) after: String,
     pub(crate) limit: Option<usize>,

@@ -10,8 +10,7 @@ const KINDS: [(m::OwnerKind, &str); 3] =
     [(m::OwnerKind::Vm, "vm"), (m::OwnerKind::Claim, "claim"), (m::OwnerKind::Mapping, "mapping")];
 
 /// The owner of a volume. No other owner can attach that volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Owner {
@@ -66,8 +65,7 @@ impl fmt::Display for Owner {
 }
 
 /// A live migration in progress. Meanwhile nobody else attaches, deletes or rolls back the volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct Migration {
     /// The destination's host, program and process id.
@@ -76,8 +74,10 @@ pub struct Migration {
     pub from_epoch: u64,
 }
 
+#[ogee_sdk_macros::calls("volumes")]
 impl Client {
     /// The cluster's identity: 32 hexadecimal digits. Its disk ids begin with the first 16.
+    #[call]
     pub async fn cluster_id(&self) -> Result<String> {
         let status = self.mds()?.cluster_status().await.context("get the cluster's identity")?;
         Ok(format!("{:x}", status.cluster))
@@ -87,15 +87,17 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::Attached`] while it is attached or migrating.
+    #[call(post = "/v1/volumes/{volume}/hand-over")]
     pub async fn hand_over(
         &self,
         volume: impl Into<Selector>,
-        to: Option<&Owner>,
+        #[call(required)] to: Option<&Owner>,
     ) -> Result<VolumeInfo> {
         self.set_owner(volume.into().volume()?, to, false).await
     }
 
     /// Like [`Client::hand_over`], but fails with [`ErrorKind::InUse`] if it has another owner.
+    #[call]
     pub async fn ensure_owner(
         &self,
         volume: impl Into<Selector>,

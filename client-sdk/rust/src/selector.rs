@@ -21,7 +21,10 @@ const EXPORT_PREFIX: &str = "export:";
 /// ```
 /// assert_eq!(ogee_sdk::Selector::snapshot_id(12, 7).to_string(), "id:12@id:7");
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize, utoipa::ToSchema,
+)]
+#[schema(description = "`folder/name`, `id:12`, `VOLUME@name` or `VOLUME@id:7`.")]
 pub struct Selector(String);
 
 impl Selector {

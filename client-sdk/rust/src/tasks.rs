@@ -11,7 +11,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) const UNSERVED_MAX: Duration = Duration::from_secs(60);
 
 /// How far a move or a restore is.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct TaskProgress {
     /// Whether it still runs.
@@ -24,8 +24,10 @@ pub struct TaskProgress {
     pub waits_for: String,
 }
 
+#[ogee_sdk_macros::calls("tasks")]
 impl Client {
     /// How far a task is.
+    #[call]
     pub async fn task_progress(&self, task: u64) -> Result<TaskProgress> {
         let found = self.stat_task(task).await?;
         Ok(TaskProgress {
@@ -37,6 +39,7 @@ impl Client {
     }
 
     /// Asks a task to stop and to undo its work. It may still complete, or have ended already.
+    #[call]
     pub async fn cancel_task(&self, task: u64) -> Result<()> {
         let asked = self.mds()?.cancel_service_task(m::ServiceTaskRequest { id: task }).await;
         asked.context(format!("cancel task {task}")).map(drop)

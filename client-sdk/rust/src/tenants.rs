@@ -6,8 +6,7 @@ use ogee_proto::mds as m;
 use serde::{Deserialize, Serialize};
 
 /// The most that a tenant may have. `None` is no limit, unless a field says otherwise.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Quota {
     /// The sum of the volumes' sizes, whatever is written to them.
@@ -27,8 +26,7 @@ pub struct Quota {
 }
 
 /// A top folder with a quota. Certificates and tokens can be limited to it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Tenant))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct TenantInfo {
     /// The folder's name.
@@ -62,8 +60,7 @@ impl TenantInfo {
 }
 
 /// An invitation with which somebody can still join.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Invitation))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct InvitationInfo {
     /// For cancelling it. This is no secret.
@@ -77,16 +74,17 @@ pub struct InvitationInfo {
 }
 
 /// The result of [`Client::assign_volume`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct Assigned {
     /// Chunkservers that may still serve a removed host, until they reach the MDS again.
     pub unconfirmed: Vec<u32>,
 }
 
+#[ogee_sdk_macros::calls("tenants")]
 impl Client {
     /// All tenants, or the caller's own.
+    #[call(get = "/v1/tenants")]
     pub async fn tenants(&self) -> Result<Vec<TenantInfo>> {
         let list = self.mds()?.list_tenants().await.context("list tenants")?;
         Ok(list.tenants.into_iter().map(TenantInfo::of).collect())
@@ -94,7 +92,12 @@ impl Client {
 
     /// Makes a top folder a tenant, with all that is in it, or replaces its quota. For admins. A
     /// quota below the present use only stops further growth.
-    pub async fn set_tenant(&self, name: &str, quota: Quota) -> Result<TenantInfo> {
+    #[call(put = "/v1/tenants/{name}")]
+    pub async fn set_tenant(
+        &self,
+        name: &str,
+        #[call(flatten)] quota: Quota,
+    ) -> Result<TenantInfo> {
         let Quota { bytes, volumes, snapshots, trash_bytes, tasks, ceiling } = quota;
         let ceiling = Some(ceiling.message());
         let quota = Some(m::Quota { bytes, volumes, snapshots, trash_bytes, tasks, ceiling });
@@ -107,6 +110,7 @@ impl Client {
     ///
     /// # Errors
     /// [`crate::ErrorKind::InUse`] while it has volumes or snapshots, also in the trash.
+    #[call(delete = "/v1/tenants/{name}")]
     pub async fn remove_tenant(&self, name: &str) -> Result<()> {
         let done =
             self.mds()?.remove_tenant(m::RemoveTenantRequest { name: name.to_owned() }).await;
@@ -114,6 +118,7 @@ impl Client {
     }
 
     /// The open invitations, oldest first, without the tokens of `ogee setup`. For admins.
+    #[call(get = "/v1/invitations")]
     pub async fn invitations(&self) -> Result<Vec<InvitationInfo>> {
         let list = self.mds()?.list_invitations().await.context("list invitations")?;
         let info = |m::OpenInvitation { id, principal, invited_by, expires_unix_ms }| {
@@ -126,6 +131,7 @@ impl Client {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if it was used or cancelled before.
+    #[call(delete = "/v1/invitations/{id}")]
     pub async fn cancel_invitation(&self, id: &str) -> Result<()> {
         let request = m::CancelInvitationsRequest { id: id.to_owned(), all: false };
         self.mds()?.cancel_invitations(request).await.context("cancel the invitation").map(drop)
@@ -137,11 +143,12 @@ impl Client {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if no host has joined under one of the names;
     /// [`crate::ErrorKind::Attached`] if a host to remove has the volume attached.
+    #[call(patch = "/v1/volumes/{volume}/hosts")]
     pub async fn assign_volume(
         &self,
         volume: impl Into<Selector>,
-        add: &[String],
-        remove: &[String],
+        #[call(default)] add: &[String],
+        #[call(default)] remove: &[String],
     ) -> Result<Assigned> {
         let path = volume.into().volume()?;
         let action = format!("change the hosts of {path}");
@@ -163,6 +170,7 @@ impl Client {
     /// # Errors
     /// Those of [`Client::assign_volume`] and [`Client::detach_volume`].
     /// [`crate::ErrorKind::InUse`] if it is assigned to a group, which might let the host in again.
+    #[call]
     pub async fn evict_host(&self, volume: impl Into<Selector>, host: &str) -> Result<Assigned> {
         let found = self.volume(volume).await?;
         if let Some(group) = found.groups().next() {
@@ -189,6 +197,7 @@ impl Client {
     ///
     /// # Errors
     /// [`crate::ErrorKind::InUse`] while it depends on a backup.
+    #[call(put = "/v1/volumes/{volume}/snapshots/{snapshot}/sharing")]
     pub async fn share_snapshot(
         &self,
         snapshot: impl Into<Selector>,

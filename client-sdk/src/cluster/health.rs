@@ -7,7 +7,6 @@
 
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;
-use crate::mds_client::Attempts;
 use futures_util::future::join_all;
 use ogee_common::clock;
 use ogee_common::limits::CLIENT_REPORT_INTERVAL;
@@ -54,8 +53,7 @@ fn report_of(cluster: &ClusterState) -> ClientReport {
 /// Tries to report now. A command may exit before its first regular report.
 pub(crate) async fn report_once(cluster: &ClusterState) {
     let report = report_of(cluster);
-    let call =
-        cluster.mds.call(methods::report_client, Attempts::Idempotent, move || report.clone());
+    let call = cluster.mds.call(methods::report_client, move || report.clone());
     let _ = tokio::time::timeout(CLIENT_REPORT_INTERVAL, call).await;
 }
 
@@ -75,7 +73,7 @@ pub(crate) async fn report(weak: Weak<ClusterState>) {
         let source = weak.clone();
         let report =
             move || source.upgrade().map(|cluster| report_of(&cluster)).unwrap_or_default();
-        let answer = mds.call(methods::report_client, Attempts::Idempotent, report).await;
+        let answer = mds.call(methods::report_client, report).await;
         if let (Ok(reply), Some(cluster)) = (&answer, weak.upgrade()) {
             *cluster.silent.lock() = reply.silent.iter().cloned().collect();
             cluster.contact.answered();

@@ -79,7 +79,7 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<Body<T>, Problem> {
     serde_json::from_slice(bytes).map(Body).map_err(|e| malformed("the body", e))
 }
 
-fn malformed(what: &str, why: impl std::fmt::Display) -> Problem {
+pub(super) fn malformed(what: &str, why: impl std::fmt::Display) -> Problem {
     Problem::new(ProblemKind::Malformed, format!("{what}: {why}"))
 }
 

@@ -1,17 +1,12 @@
-//! Routes for mirrors, their policies and rehearsals.
+//! The routes that list and change mirrors.
 //!
 //! Invariant: a promotion answers with a success only when it is done. It never goes on later.
 
 use super::Shared;
 use super::input::{Body, Filter, Parted, after_id, page_limit};
-use super::policies::ConfirmQuery;
 use super::problem::{Problem, ProblemKind};
 use super::views::{Answer, Json, PageView};
-use axum::http::StatusCode;
-use ogee_sdk::{
-    MirrorAction, MirrorInfo, MirrorOptions, MirrorOutcome, MirrorPolicy, MirrorSelection,
-    VolumeInfo,
-};
+use ogee_sdk::{MirrorAction, MirrorInfo, MirrorOptions, MirrorOutcome, MirrorSelection};
 use serde::Deserialize;
 use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
@@ -128,73 +123,4 @@ pub(super) async fn change_mirrors(
             Err(Problem::new(ProblemKind::InUse, why))
         }
     }
-}
-
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct EndQuery {
-    /// Take the clones from their guests.
-    #[serde(default)]
-    force: bool,
-}
-
-/// Moves the clones of a rehearsal to the trash, and lists them.
-#[utoipa::path(delete, path = "/v1/rehearsals/{rehearsal}", tag = "mirrors",
-    params(("rehearsal" = String, Path, description = "its name"), EndQuery),
-    responses((status = 200, description = "done", body = PageView<VolumeInfo>)))]
-pub(super) async fn end_rehearsal(
-    api: Shared,
-    Parted(name): Parted<String>,
-    Filter(query): Filter<EndQuery>,
-) -> Answer<PageView<VolumeInfo>> {
-    Ok(Json::ok(PageView::whole(api.client.end_rehearsal(&name, query.force).await?)))
-}
-
-/// Lists the policies that mirror this site's volumes.
-#[utoipa::path(get, path = "/v1/mirror-policies", tag = "mirrors",
-    responses((status = 200, description = "done", body = PageView<MirrorPolicy>)))]
-pub(super) async fn list_mirror_policies(api: Shared) -> Answer<PageView<MirrorPolicy>> {
-    Ok(Json::ok(PageView::whole(api.client.mirror_policies().await?)))
-}
-
-/// Lets a peer pull volumes. For admins.
-#[utoipa::path(post, path = "/v1/mirror-policies", tag = "mirrors",
-    request_body = MirrorPolicy,
-    responses((status = 201, description = "created", body = MirrorPolicy)))]
-pub(super) async fn create_mirror_policy(
-    api: Shared,
-    Body(new): Body<MirrorPolicy>,
-) -> Answer<MirrorPolicy> {
-    Ok(Json::created(api.client.create_mirror_policy(&new).await?))
-}
-
-/// Replaces a mirror policy. Its name and its peer stay. For admins.
-#[utoipa::path(put, path = "/v1/mirror-policies/{policy}", tag = "mirrors",
-    params(("policy" = String, Path, description = "its name"), ConfirmQuery),
-    request_body = MirrorPolicy,
-    responses((status = 200, description = "as it is now", body = MirrorPolicy)))]
-pub(super) async fn replace_mirror_policy(
-    api: Shared,
-    Parted(name): Parted<String>,
-    Filter(ConfirmQuery { confirm }): Filter<ConfirmQuery>,
-    Body(new): Body<MirrorPolicy>,
-) -> Answer<MirrorPolicy> {
-    if new.name != name {
-        return Err(Problem::invalid("a mirror policy keeps its name"));
-    }
-    Ok(Json::ok(api.client.replace_mirror_policy(&new, confirm).await?))
-}
-
-/// Removes a mirror policy. The peer keeps what it has. For admins.
-#[utoipa::path(delete, path = "/v1/mirror-policies/{policy}", tag = "mirrors",
-    params(("policy" = String, Path, description = "its name"), ConfirmQuery),
-    responses((status = 204, description = "done")))]
-pub(super) async fn remove_mirror_policy(
-    api: Shared,
-    Parted(name): Parted<String>,
-    Filter(ConfirmQuery { confirm }): Filter<ConfirmQuery>,
-) -> Result<StatusCode, Problem> {
-    api.client.remove_mirror_policy(&name, confirm).await?;
-    Ok(StatusCode::NO_CONTENT)
 }

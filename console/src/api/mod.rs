@@ -9,7 +9,8 @@
 //! | `input.rs` | paths, queries, bodies, idempotency keys, cursors |
 //! | `views.rs` | responses, and objects as JSON |
 //! | `openapi.rs` | generates `docs/openapi.json` from the handlers |
-//! | the others | the handlers |
+//! | `calls.rs` | the routes that are derived from the calls of the SDK |
+//! | the others | the handlers that are written by hand |
 //!
 //! Invariants: instances are stateless apart from metrics and charts, so any of them can serve
 //! any request.
@@ -18,6 +19,7 @@
 //! `super::listen`.
 
 mod backups;
+mod calls;
 mod cluster;
 pub(super) mod cross_site;
 mod hosts;
@@ -25,15 +27,12 @@ mod input;
 mod mirrors;
 mod nvme;
 mod openapi;
-mod peers;
 mod policies;
 mod pool_moves;
-mod pools;
 mod problem;
 mod router;
 mod snapshots;
 mod tasks;
-mod tenants;
 mod tokens;
 mod views;
 mod volumes;

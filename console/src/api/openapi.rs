@@ -1,99 +1,52 @@
-//! The OpenAPI 3.1 document of the REST API, made from the handlers and views.
+//! The OpenAPI 3.1 document of the REST API, made from the handlers and the calls of the SDK.
 //!
 //! `docs/openapi.json` is the same document, checked in; the test below fails when they differ, and
 //! writes it with `OGEE_UPDATE_OPENAPI=1`.
 
 use super::problem::PROBLEM_JSON;
-use super::{
-    backups, cluster, hosts, mirrors, nvme, peers, policies, pool_moves, pools, router, snapshots,
-    tasks, tenants, volumes,
-};
-use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{Content, Ref, ResponseBuilder};
-use utoipa::openapi::{RefOr, Required, Schema};
-use utoipa::{Modify, OpenApi};
-
-#[derive(OpenApi)]
-#[openapi(
-    info(
-        title = "Ogee", version = "1", license(name = "Apache-2.0", identifier = "Apache-2.0"),
-        description = "Volumes, snapshots, clones, backups and the cluster. docs/guide/rest-api.md says what is promised.",
-    ),
-    paths(
-        router::health,
-        volumes::list_volumes, volumes::create_volume, volumes::create_clone, volumes::get_volume,
-        volumes::delete_volume, volumes::resize_volume, volumes::rename_volume, volumes::set_limits,
-        volumes::label_volume, volumes::detach_volume, volumes::flatten_volume,
-        volumes::hand_over_volume,
-        volumes::stop_flatten, volumes::list_trash, volumes::restore_from_trash,
-        volumes::purge_from_trash, snapshots::create_snapshot,
-        snapshots::create_snapshot_group, snapshots::list_snapshots, snapshots::list_all_snapshots,
-        snapshots::get_snapshot, snapshots::label_snapshot, snapshots::delete_snapshot,
-        snapshots::rollback_volume, cluster::get_load, cluster::get_me, cluster::get_status,
-        cluster::get_outage, cluster::list_events, cluster::list_chunkservers, cluster::set_out,
-        cluster::get_moves, cluster::get_rebalance, cluster::set_rebalance, cluster::get_versions,
-        cluster::get_space, cluster::watch_io, cluster::list_usage,
-        hosts::list_hosts, hosts::set_host_out, hosts::begin_maintenance, hosts::end_maintenance,
-        backups::repositories, backups::list, backups::create, backups::get, backups::remove, backups::verify, backups::gc, backups::restore,
-        tenants::list_tenants, tenants::set_tenant, tenants::remove_tenant, tenants::assign_volume,
-        tenants::share_snapshot, tenants::list_invitations, tenants::cancel_invitation,
-        pools::list_pools, pools::create_pool, pools::set_pool, pools::remove_pool,
-        tasks::list, tasks::get, tasks::cancel,
-        policies::create, policies::list, policies::get, policies::set, policies::delete,
-        policies::run, policies::protection,
-        pool_moves::plan_move, pool_moves::move_volume,
-        peers::list_peers, peers::invite_peer, peers::add_peer, peers::set_peer, peers::revoke_peer,
-        peers::remove_peer, peers::list_standby_settings, peers::set_standby,
-        mirrors::list_mirror_policies, mirrors::create_mirror_policy,
-        mirrors::replace_mirror_policy, mirrors::remove_mirror_policy,
-        mirrors::list_mirrors, mirrors::change_mirrors, mirrors::end_rehearsal,
-        nvme::list_nvme_exports, nvme::create_nvme_export, nvme::get_nvme_export,
-        nvme::change_nvme_export, nvme::delete_nvme_export, nvme::get_nvme_connection,
-        nvme::list_nvme_gateways, nvme::forget_nvme_gateway,
-    ),
-    modifiers(&Common),
-    security(("token" = [])),
-)]
-struct Document;
-
-/// Adds what all operations share: the bearer token, and problems.
-struct Common;
-
-impl Modify for Common {
-    fn modify(&self, openapi: &mut utoipa::openapi::OpenApi) {
-        let content = Content::new(Some(Ref::from_schema_name("Problem")));
-        let problem =
-            ResponseBuilder::new().description("a problem").content(PROBLEM_JSON, content).build();
-        let components = openapi.components.get_or_insert_default();
-        for path in openapi.paths.paths.values_mut() {
-            let all =
-                [&mut path.get, &mut path.post, &mut path.put, &mut path.patch, &mut path.delete];
-            for operation in all.into_iter().flatten() {
-                operation.responses.responses.insert("default".to_owned(), problem.clone().into());
-                if let Some(RefOr::T(body)) = &mut operation.request_body
-                    && body.content.values().all(|content| may_be_empty(content, components))
-                {
-                    body.required = Some(Required::False);
-                }
-            }
-        }
-        components
-            .add_security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-    }
-}
-
-/// Whether a body has no required field. It can then be left out, which counts as `{}`.
-fn may_be_empty(content: &RefOr<Content>, components: &utoipa::openapi::Components) -> bool {
-    let RefOr::T(Content { schema: Some(RefOr::Ref(to)), .. }) = content else { return false };
-    let schema = to.ref_location.rsplit('/').next().and_then(|name| components.schemas.get(name));
-    matches!(schema, Some(RefOr::T(Schema::Object(object))) if object.required.is_empty())
-}
+use super::{calls, router};
+use serde_json::{Value, json};
 
 /// Renders the OpenAPI document, with a trailing newline.
 #[must_use]
 pub fn openapi_json() -> String {
-    let json = Document::openapi().to_pretty_json().expect("the document is text");
-    format!("{json}\n")
+    let handlers = router::handlers().into_openapi();
+    let mut document = serde_json::to_value(handlers).expect("the document is JSON");
+    calls::describe(&mut document);
+    document["info"] = json!({
+        "title": "Ogee",
+        "version": "1",
+        "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        "description": "Volumes, snapshots, clones, backups and the cluster. \
+            docs/guide/rest-api.md says what is promised.",
+    });
+    document["security"] = json!([{"token": []}]);
+    document["components"]["securitySchemes"]["token"] =
+        json!({"type": "http", "scheme": "bearer"});
+    let types = document["components"]["schemas"].clone();
+    for path in members(&mut document["paths"]) {
+        members(path).for_each(|operation| complete(operation, &types));
+    }
+    format!("{document:#}\n")
+}
+
+fn members(object: &mut Value) -> impl Iterator<Item = &mut Value> {
+    object.as_object_mut().into_iter().flat_map(|members| members.values_mut())
+}
+
+/// Adds what all operations share: each can answer with a problem, and a body without a required
+/// field can be left out, which counts as `{}`.
+fn complete(operation: &mut Value, types: &Value) {
+    operation["responses"]["default"] = json!({
+        "description": "a problem",
+        "content": {PROBLEM_JSON: {"schema": {"$ref": "#/components/schemas/Problem"}}},
+    });
+    if let Some(body) = operation.get_mut("requestBody") {
+        let schema = &body["content"]["application/json"]["schema"];
+        let schema = ogee_sdk::calls::type_name(schema).map_or(schema, |name| &types[name]);
+        let is_required = schema["required"].as_array().is_some_and(|names| !names.is_empty());
+        body["required"] = is_required.into();
+    }
 }
 
 #[cfg(test)]

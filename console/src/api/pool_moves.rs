@@ -1,35 +1,13 @@
 //! Routes that move a volume to another pool. The routes for tasks follow and cancel a move.
 
 use super::Shared;
-use super::input::{Body, Filter, Parted, volume_path};
+use super::input::{Body, Parted, volume_path};
 use super::problem::MdsResult;
 use super::views::{Answer, Json};
 use ogee_proto::mds as m;
-use ogee_sdk::MovePlan;
 use ogee_snapclone::service::TaskView;
 use serde::Deserialize;
-use utoipa::{IntoParams, ToSchema};
-
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct PlanQuery {
-    /// The pool to which it would move.
-    pool: String,
-}
-
-/// Shows what a move would copy, whether that fits, and what sharing a clone would lose.
-#[utoipa::path(get, path = "/v1/volumes/{volume}/move-plan", tag = "volumes",
-    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N"),
-        PlanQuery),
-    responses((status = 200, description = "done", body = MovePlan)))]
-pub(super) async fn plan_move(
-    api: Shared,
-    Parted(volume): Parted<String>,
-    Filter(query): Filter<PlanQuery>,
-) -> Answer<MovePlan> {
-    Ok(Json::ok(api.client.plan_move(volume, &query.pool).await?))
-}
+use utoipa::ToSchema;
 
 /// Where to move a volume.
 #[derive(Debug, Deserialize, ToSchema)]

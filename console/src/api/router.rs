@@ -1,14 +1,14 @@
 //! Routes, and the middleware for authentication, timeouts and metrics.
 //!
 //! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a viewer
-//! reaches no handler that changes anything; metric labels are the route patterns below. Handlers
+//! reaches no handler that changes anything; metric labels are the patterns of the routes. Handlers
 //! call on behalf of the token, so the MDS applies the same rules as to a certificate.
 
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::views::{Answer, HealthView, Json};
 use super::{
-    Api, Principal, backups, cluster, hosts, mirrors, nvme, openapi, peers, policies, pool_moves,
-    pools, snapshots, tasks, tenants, volumes,
+    Api, Principal, backups, calls, cluster, hosts, mirrors, nvme, openapi, policies, pool_moves,
+    snapshots, tasks, volumes,
 };
 use crate::limits::API_REQUEST_TIMEOUT;
 use axum::Router;
@@ -16,12 +16,14 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get, patch, post, put};
+use axum::routing::get;
 use ogee_common::clock;
 use ogee_proto::access::{Role, Scope};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
 /// Paths that need no token.
 const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];
@@ -32,105 +34,58 @@ const HEALTH_EVERY: Duration = Duration::from_secs(1);
 /// The MDS counts as down if it takes longer to answer.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The routes that are written by hand, with their descriptions. The handlers of one path share a
+/// line.
+pub(super) fn handlers() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new()
+        .routes(routes!(health))
+        .routes(routes!(volumes::list_volumes, volumes::create_volume))
+        .routes(routes!(volumes::create_clone))
+        .routes(routes!(volumes::label_volume))
+        .routes(routes!(pool_moves::move_volume))
+        .routes(routes!(snapshots::create_snapshot, snapshots::list_snapshots))
+        .routes(routes!(snapshots::list_all_snapshots))
+        .routes(routes!(snapshots::label_snapshot))
+        .routes(routes!(snapshots::rollback_volume))
+        .routes(routes!(cluster::get_load))
+        .routes(routes!(cluster::get_me))
+        .routes(routes!(cluster::get_status))
+        .routes(routes!(cluster::get_outage))
+        .routes(routes!(cluster::list_events))
+        .routes(routes!(cluster::list_chunkservers))
+        .routes(routes!(cluster::set_out))
+        .routes(routes!(cluster::get_moves))
+        .routes(routes!(cluster::get_rebalance, cluster::set_rebalance))
+        .routes(routes!(cluster::get_versions))
+        .routes(routes!(cluster::list_usage))
+        .routes(routes!(cluster::get_space))
+        .routes(routes!(cluster::watch_io))
+        .routes(routes!(hosts::list_hosts))
+        .routes(routes!(hosts::set_host_out))
+        .routes(routes!(hosts::begin_maintenance, hosts::end_maintenance))
+        .routes(routes!(backups::repositories))
+        .routes(routes!(backups::list, backups::create))
+        .routes(routes!(backups::get, backups::remove))
+        .routes(routes!(backups::verify))
+        .routes(routes!(backups::gc))
+        .routes(routes!(backups::restore))
+        .routes(routes!(tasks::list))
+        .routes(routes!(tasks::get))
+        .routes(routes!(tasks::cancel))
+        .routes(routes!(policies::list, policies::create))
+        .routes(routes!(policies::get, policies::set, policies::delete))
+        .routes(routes!(policies::run))
+        .routes(routes!(policies::protection))
+        .routes(routes!(mirrors::list_mirrors))
+        .routes(routes!(mirrors::change_mirrors))
+        .routes(routes!(nvme::list_nvme_exports))
+}
+
 pub(crate) fn router(api: Arc<Api>) -> Router {
     tokio::spawn(cluster::record_load(Arc::downgrade(&api)));
-    Router::new()
-        .route("/healthz", get(health))
+    Router::from(handlers())
+        .merge(calls::routes())
         .route("/openapi.json", get(document))
-        .route("/v1/volumes", get(volumes::list_volumes).post(volumes::create_volume))
-        .route("/v1/clones", post(volumes::create_clone))
-        .route("/v1/volumes/{volume}", get(volumes::get_volume).delete(volumes::delete_volume))
-        .route("/v1/volumes/{volume}/resize", post(volumes::resize_volume))
-        .route("/v1/volumes/{volume}/rename", post(volumes::rename_volume))
-        .route("/v1/volumes/{volume}/limits", patch(volumes::set_limits))
-        .route("/v1/volumes/{volume}/labels", patch(volumes::label_volume))
-        .route("/v1/volumes/{volume}/detach", post(volumes::detach_volume))
-        .route("/v1/volumes/{volume}/hand-over", post(volumes::hand_over_volume))
-        .route(
-            "/v1/volumes/{volume}/flatten",
-            post(volumes::flatten_volume).delete(volumes::stop_flatten),
-        )
-        .route("/v1/volumes/{volume}/move-plan", get(pool_moves::plan_move))
-        .route("/v1/volumes/{volume}/move", post(pool_moves::move_volume))
-        .route("/v1/trash", get(volumes::list_trash))
-        .route("/v1/trash/{kind}/{id}/restore", post(volumes::restore_from_trash))
-        .route("/v1/trash/{kind}/{id}", delete(volumes::purge_from_trash))
-        .route("/v1/pools", get(pools::list_pools).post(pools::create_pool))
-        .route("/v1/pools/{pool}", patch(pools::set_pool).delete(pools::remove_pool))
-        .route(
-            "/v1/volumes/{volume}/snapshots",
-            post(snapshots::create_snapshot).get(snapshots::list_snapshots),
-        )
-        .route("/v1/snapshot-groups", post(snapshots::create_snapshot_group))
-        .route("/v1/snapshots", get(snapshots::list_all_snapshots))
-        .route(
-            "/v1/volumes/{volume}/snapshots/{snapshot}",
-            get(snapshots::get_snapshot).delete(snapshots::delete_snapshot),
-        )
-        .route("/v1/volumes/{volume}/snapshots/{snapshot}/labels", patch(snapshots::label_snapshot))
-        .route("/v1/volumes/{volume}/rollback", post(snapshots::rollback_volume))
-        .route("/v1/cluster/load", get(cluster::get_load))
-        .route("/v1/me", get(cluster::get_me))
-        .route("/v1/cluster/status", get(cluster::get_status))
-        .route("/v1/cluster/outage", get(cluster::get_outage))
-        .route("/v1/cluster/events", get(cluster::list_events))
-        .route("/v1/cluster/chunkservers", get(cluster::list_chunkservers))
-        .route("/v1/cluster/chunkservers/{chunkserver}", patch(cluster::set_out))
-        .route("/v1/cluster/hosts", get(hosts::list_hosts))
-        .route("/v1/cluster/hosts/{host}", patch(hosts::set_host_out))
-        .route(
-            "/v1/cluster/hosts/{host}/maintenance",
-            put(hosts::begin_maintenance).delete(hosts::end_maintenance),
-        )
-        .route("/v1/cluster/moves", get(cluster::get_moves))
-        .route("/v1/cluster/rebalance", get(cluster::get_rebalance).patch(cluster::set_rebalance))
-        .route("/v1/cluster/versions", get(cluster::get_versions))
-        .route("/v1/usage", get(cluster::list_usage))
-        .route("/v1/volumes/{volume}/space", get(cluster::get_space))
-        .route("/v1/volumes/{volume}/io", get(cluster::watch_io))
-        .route("/v1/repositories", get(backups::repositories))
-        .route("/v1/repositories/{repository}/backups", get(backups::list).post(backups::create))
-        .route(
-            "/v1/repositories/{repository}/backups/{backup}",
-            get(backups::get).delete(backups::remove),
-        )
-        .route("/v1/repositories/{repository}/backups/{backup}/verify", post(backups::verify))
-        .route("/v1/repositories/{repository}/gc", post(backups::gc))
-        .route("/v1/repositories/{repository}/restores", post(backups::restore))
-        .route("/v1/tenants", get(tenants::list_tenants))
-        .route("/v1/tenants/{tenant}", put(tenants::set_tenant).delete(tenants::remove_tenant))
-        .route("/v1/invitations", get(tenants::list_invitations))
-        .route("/v1/invitations/{invitation}", delete(tenants::cancel_invitation))
-        .route("/v1/volumes/{volume}/hosts", patch(tenants::assign_volume))
-        .route("/v1/volumes/{volume}/snapshots/{snapshot}/sharing", put(tenants::share_snapshot))
-        .route("/v1/tasks", get(tasks::list))
-        .route("/v1/tasks/{task}", get(tasks::get))
-        .route("/v1/tasks/{task}/cancel", post(tasks::cancel))
-        .route("/v1/policies", get(policies::list).post(policies::create))
-        .route(
-            "/v1/policies/{policy}",
-            get(policies::get).put(policies::set).delete(policies::delete),
-        )
-        .route("/v1/policies/{policy}/run", post(policies::run))
-        .route("/v1/protection", get(policies::protection))
-        .route("/v1/peer-tokens", post(peers::invite_peer))
-        .route("/v1/peers", get(peers::list_peers).post(peers::add_peer))
-        .route("/v1/peers/{peer}", patch(peers::set_peer).delete(peers::remove_peer))
-        .route("/v1/peers/{peer}/revoke", post(peers::revoke_peer))
-        .route("/v1/standby", get(peers::list_standby_settings))
-        .route("/v1/standby/{peer}", patch(peers::set_standby))
-        .route(
-            "/v1/mirror-policies",
-            get(mirrors::list_mirror_policies).post(mirrors::create_mirror_policy),
-        )
-        .route(
-            "/v1/mirror-policies/{policy}",
-            put(mirrors::replace_mirror_policy).delete(mirrors::remove_mirror_policy),
-        )
-        .route("/v1/mirrors", get(mirrors::list_mirrors))
-        .route("/v1/mirrors/{action}", post(mirrors::change_mirrors))
-        .route("/v1/rehearsals/{rehearsal}", delete(mirrors::end_rehearsal))
-        .merge(nvme::routes())
         .method_not_allowed_fallback(Problem::new(ProblemKind::NoMethod, "see /openapi.json"))
         .fallback(Problem::new(ProblemKind::NoRoute, "see /openapi.json"))
         .layer(from_fn_with_state(api.clone(), attend))

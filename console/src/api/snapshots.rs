@@ -1,4 +1,4 @@
-//! Routes for snapshots and rollbacks. Each is one call of the SDK.
+//! The routes for snapshots and rollbacks that differ from their calls in the SDK.
 
 use super::Shared;
 use super::input::{Body, Filter, Parted, after_id, labels, page_limit};
@@ -6,7 +6,7 @@ use super::problem::Problem;
 use super::views::{Answer, Json, PageView};
 use super::volumes::{LabelChanges, PageQuery};
 use axum::http::StatusCode;
-use ogee_sdk::{DeleteOptions, RollbackOptions, RolledBack, Selector, SnapshotInfo};
+use ogee_sdk::{RollbackOptions, RolledBack, SnapshotInfo};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -14,10 +14,6 @@ const LIST: &str = "snapshots";
 
 fn page(rest: impl IntoIterator<Item = SnapshotInfo>, limit: usize) -> PageView<SnapshotInfo> {
     PageView::first(LIST, rest.into_iter(), limit, |s: &SnapshotInfo| s.id.to_string())
-}
-
-fn selectors(names: Vec<String>) -> Vec<Selector> {
-    names.into_iter().map(Selector::from).collect()
 }
 
 /// A snapshot to take.
@@ -47,27 +43,6 @@ pub(super) async fn create_snapshot(
         api.client.create_snapshot(volume, &new.name).await
     };
     Ok(Json::created(made?))
-}
-
-/// Snapshots to take at one moment.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct NewGroup {
-    /// Each is `volume@name`.
-    snapshots: Vec<String>,
-}
-
-/// Takes snapshots of several volumes at one moment: all or none.
-#[utoipa::path(post, path = "/v1/snapshot-groups", tag = "snapshots",
-    request_body = NewGroup,
-    responses((status = 201, description = "created", body = PageView<SnapshotInfo>)))]
-pub(super) async fn create_snapshot_group(
-    api: Shared,
-    Body(new): Body<NewGroup>,
-) -> Answer<PageView<SnapshotInfo>> {
-    Ok(Json::created(PageView::whole(
-        api.client.create_snapshot_group(&selectors(new.snapshots)).await?,
-    )))
 }
 
 /// Lists the snapshots of a volume, oldest first.
@@ -112,18 +87,6 @@ pub(super) async fn list_all_snapshots(
     Ok(Json::ok(page(api.client.list_snapshots(&labels, last, limit + 1).await?, limit)))
 }
 
-/// Shows a snapshot.
-#[utoipa::path(get, path = "/v1/volumes/{volume}/snapshots/{snapshot}", tag = "snapshots",
-    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N"),
-        ("snapshot" = String, Path, description = "its name, or id:N")),
-    responses((status = 200, description = "done", body = SnapshotInfo)))]
-pub(super) async fn get_snapshot(
-    api: Shared,
-    Parted((volume, snapshot)): Parted<(String, String)>,
-) -> Answer<SnapshotInfo> {
-    Ok(Json::ok(api.client.snapshot(format!("{volume}@{snapshot}")).await?))
-}
-
 /// Changes a snapshot's labels.
 #[utoipa::path(patch, path = "/v1/volumes/{volume}/snapshots/{snapshot}/labels", tag = "snapshots",
     params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N"),
@@ -136,31 +99,6 @@ pub(super) async fn label_snapshot(
     Body(new): Body<LabelChanges>,
 ) -> Result<StatusCode, Problem> {
     api.client.set_labels(format!("{volume}@{snapshot}"), &new.set, &new.remove).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct DeleteQuery {
-    /// Bypass the trash. For admins.
-    #[serde(default)]
-    permanently: bool,
-}
-
-/// Moves a snapshot to the trash. Its clones keep their data.
-#[utoipa::path(delete, path = "/v1/volumes/{volume}/snapshots/{snapshot}", tag = "snapshots",
-    params(("volume" = String, Path, description = "its path with %2F for slashes, or id:N"),
-        ("snapshot" = String, Path, description = "its name, or id:N"),
-        DeleteQuery),
-    responses((status = 204, description = "done")))]
-pub(super) async fn delete_snapshot(
-    api: Shared,
-    Parted((volume, snapshot)): Parted<(String, String)>,
-    Filter(query): Filter<DeleteQuery>,
-) -> Result<StatusCode, Problem> {
-    let options = DeleteOptions::new().permanently(query.permanently);
-    api.client.delete_snapshot(format!("{volume}@{snapshot}"), &options).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

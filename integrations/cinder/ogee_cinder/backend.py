@@ -239,7 +239,7 @@ class Backend:
         else:
             for host in hosts:
                 try:
-                    self.client.nvme_disallow(export, [host])
+                    self.client.nvme_change(export, disallow=[host])
                 except ogee.Error as error:
                     # A forced detach ends an export, but Cinder keeps the other attachments.
                     if error.kind != "invalid-argument" or host not in recorded:

@@ -23,8 +23,7 @@ use std::time::Duration;
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A mirrored volume, as this site knows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Mirror))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MirrorInfo {
     /// Its path here.
@@ -69,8 +68,7 @@ pub struct MirrorInfo {
 }
 
 /// What comparing a standby with its source has found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MirrorVerification {
     /// When the whole volume was last compared, by the standby's clock.
@@ -98,8 +96,7 @@ impl MirrorVerification {
 }
 
 /// What one round has cost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MirrorRoundStats {
     /// The changed pages.
@@ -143,7 +140,8 @@ impl MirrorInfo {
 
 /// Which mirrored volumes a call means. A volume must meet every condition. Without any, or with an
 /// empty name, the call fails with [`ErrorKind::InvalidArgument`].
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
 #[must_use]
 pub struct MirrorSelection {
     all: bool,
@@ -201,8 +199,7 @@ impl MirrorSelection {
 }
 
 /// What to do with mirrored volumes. All but `Stop` also apply to the rest of each group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MirrorAction {
     /// Makes standbys primary, once the peer is demoted and all its writes are here. With `force`:
@@ -239,11 +236,16 @@ impl MirrorAction {
 }
 
 /// For [`Client::change_mirrors`].
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Deserialize, utoipa::ToSchema)]
+#[serde(default, deny_unknown_fields)]
 #[must_use]
 pub struct MirrorOptions {
-    request: m::ChangeMirrorsRequest,
-    timeout: Option<Duration>,
+    force: bool,
+    dry_run: bool,
+    accept_damage: bool,
+    name: String,
+    since_unix_ms: u64,
+    timeout: Option<crate::calls::Seconds>,
 }
 
 impl MirrorOptions {
@@ -254,44 +256,43 @@ impl MirrorOptions {
 
     /// See each [`MirrorAction`].
     pub fn force(mut self, force: bool) -> Self {
-        self.request.force = force;
+        self.force = force;
         self
     }
 
     /// Only checks, and returns what would change.
     pub fn dry_run(mut self, dry_run: bool) -> Self {
-        self.request.dry_run = dry_run;
+        self.dry_run = dry_run;
         self
     }
 
     /// Promotes, rehearses or stops even in the state [`MirrorState::Damaged`].
     pub fn accept_damage(mut self, accept_damage: bool) -> Self {
-        self.request.accept_damage = accept_damage;
+        self.accept_damage = accept_damage;
         self
     }
 
     /// The name of a rehearsal, and the folder of its clones. If empty, `rehearsal`.
     pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.request.name = name.into();
+        self.name = name.into();
         self
     }
 
     /// The longest wait for the other site. By default there is no limit.
     pub fn timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
-        self.timeout = timeout.into();
+        self.timeout = timeout.into().map(crate::calls::Seconds);
         self
     }
 
     /// Continues a wait: [`MirrorOutcome::since_unix_ms`] of the previous call.
     pub fn since(mut self, unix_ms: u64) -> Self {
-        self.request.since_unix_ms = unix_ms;
+        self.since_unix_ms = unix_ms;
         self
     }
 }
 
 /// What an action did to one volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MirrorChange {
     /// As it was just before, so its lag is what a forced promotion has lost. After a verification,
@@ -305,8 +306,7 @@ pub struct MirrorChange {
 }
 
 /// What came of an action that may have to wait for the other site.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MirrorOutcome {
     /// If present, the action is not done. Repeat it with `since_unix_ms`.
@@ -338,18 +338,24 @@ impl MirrorOutcome {
     }
 }
 
+#[ogee_sdk_macros::calls("mirrors")]
 impl Client {
     /// The selected mirrors, by rising id of their volumes.
-    pub async fn mirrors(&self, selection: &MirrorSelection) -> Result<Vec<MirrorInfo>> {
+    #[call]
+    pub async fn mirrors(
+        &self,
+        #[call(flatten)] selection: &MirrorSelection,
+    ) -> Result<Vec<MirrorInfo>> {
         self.list_mirrors(selection, 0, usize::MAX).await
     }
 
     /// The first `limit` selected mirrors whose volumes have an id above `after_id`.
+    #[call]
     pub async fn list_mirrors(
         &self,
-        selection: &MirrorSelection,
-        after_id: u64,
-        limit: usize,
+        #[call(flatten)] selection: &MirrorSelection,
+        #[call(default)] after_id: u64,
+        #[call(default = usize::MAX)] limit: usize,
     ) -> Result<Vec<MirrorInfo>> {
         let mut found = vec![];
         let mut next = Some(after_id);
@@ -370,33 +376,39 @@ impl Client {
     /// # Errors
     /// [`ErrorKind::InUse`] if a mirror's state does not allow it; [`ErrorKind::Attached`];
     /// [`ErrorKind::TimedOut`] after [`MirrorOptions::timeout`], with nothing changed.
+    #[call]
     pub async fn change_mirrors(
         &self,
         action: MirrorAction,
-        selection: &MirrorSelection,
-        options: &MirrorOptions,
+        #[call(flatten)] selection: &MirrorSelection,
+        #[call(flatten)] options: &MirrorOptions,
     ) -> Result<Vec<MirrorChange>> {
         self.try_change_mirrors(action, selection, options).await?.done()
     }
 
     /// Like [`Client::change_mirrors`], but after the timeout it returns what it waits for.
+    #[call]
     pub async fn try_change_mirrors(
         &self,
         action: MirrorAction,
-        selection: &MirrorSelection,
-        options: &MirrorOptions,
+        #[call(flatten)] selection: &MirrorSelection,
+        #[call(flatten)] options: &MirrorOptions,
     ) -> Result<MirrorOutcome> {
         let began = clock::now();
         let action = action.message();
         let mut request = m::ChangeMirrorsRequest {
             action: action.into(),
             selection: Some(selection.message()?),
-            ..options.request.clone()
+            force: options.force,
+            dry_run: options.dry_run,
+            accept_damage: options.accept_damage,
+            name: options.name.clone(),
+            since_unix_ms: options.since_unix_ms,
         };
         loop {
             let reply =
                 self.mds()?.change_mirrors(request.clone()).await.context(action.as_str())?;
-            let is_over = options.timeout.is_some_and(|timeout| began.elapsed() >= timeout);
+            let is_over = options.timeout.is_some_and(|timeout| began.elapsed() >= timeout.0);
             if reply.waits_for.is_empty() || is_over {
                 return Ok(MirrorOutcome::of(reply));
             }
@@ -411,7 +423,12 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is no such clone; [`ErrorKind::Attached`].
-    pub async fn end_rehearsal(&self, name: &str, force: bool) -> Result<Vec<VolumeInfo>> {
+    #[call(delete = "/v1/rehearsals/{name}")]
+    pub async fn end_rehearsal(
+        &self,
+        name: &str,
+        #[call(default)] force: bool,
+    ) -> Result<Vec<VolumeInfo>> {
         let fail =
             |kind, why: &str| Err(Error::new(kind, format!("end rehearsal {name:?}: {why}")));
         let labelled = ListOptions::new().labels([(REHEARSAL_LABEL, name)]);

@@ -8,8 +8,7 @@ use ogee_proto::mds as m;
 use serde::Serialize;
 
 /// Another cluster, to or from which volumes are mirrored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Peer))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct PeerInfo {
     /// Survives a new pairing, and is never used again.
@@ -61,8 +60,10 @@ impl From<m::MirrorPeer> for PeerInfo {
     }
 }
 
+#[ogee_sdk_macros::calls("mirrors")]
 impl Client {
     /// All peers.
+    #[call(get = "/v1/peers")]
     pub async fn peers(&self) -> Result<Vec<PeerInfo>> {
         let list = self.mds()?.list_peers().await.context("list peers")?;
         Ok(list.peers.into_iter().map(Into::into).collect())
@@ -72,7 +73,12 @@ impl Client {
     /// an hour. `advertised` says where that cluster reaches this one; if it is empty, at the
     /// addresses of our snapclones. An existing peer is paired anew, and keeps its mirrors. For
     /// admins.
-    pub async fn invite_peer(&self, name: &str, advertised: &[String]) -> Result<String> {
+    #[call(post = "/v1/peer-tokens", status = 201, field = "token")]
+    pub async fn invite_peer(
+        &self,
+        name: &str,
+        #[call(default)] advertised: &[String],
+    ) -> Result<String> {
         let request = m::InvitePeerRequest { name: name.into(), advertised: advertised.into() };
         let made = self.mds()?.invite_peer(request).await.context(format!("invite peer {name}"))?;
         Ok(made.token.unwrap_or_default().text)
@@ -80,12 +86,13 @@ impl Client {
 
     /// Starts to pair with the cluster that has made `token`; see [`Client::wait_for_peer`].
     /// `addresses`, unless empty, replace those in the token. For admins.
+    #[call(post = "/v1/peers", status = 202)]
     pub async fn add_peer(
         &self,
         name: &str,
         token: &str,
-        addresses: &[String],
-        advertised: &[String],
+        #[call(default)] addresses: &[String],
+        #[call(default)] advertised: &[String],
     ) -> Result<PeerInfo> {
         let request = m::AddPeerRequest {
             name: name.into(),
@@ -101,6 +108,7 @@ impl Client {
     /// # Errors
     /// [`ErrorKind::Denied`] if the token is used or has expired. [`ErrorKind::Unavailable`] after
     /// a minute; the cluster then keeps trying.
+    #[call]
     pub async fn wait_for_peer(&self, name: &str) -> Result<PeerInfo> {
         let fail = |kind, why: &str| Error::new(kind, format!("peer {name}: {why}"));
         let began = clock::now();
@@ -126,6 +134,7 @@ impl Client {
 
     /// Changes where we reach a peer, and where it reaches us. `None` changes nothing, and an
     /// empty list means automatic. For admins.
+    #[call(patch = "/v1/peers/{name}")]
     pub async fn set_peer(
         &self,
         name: &str,
@@ -140,6 +149,7 @@ impl Client {
     }
 
     /// Locks a peer out. Its mirrors stay, and go on after a new pairing. For admins.
+    #[call(post = "/v1/peers/{name}/revoke")]
     pub async fn revoke_peer(&self, name: &str) -> Result<PeerInfo> {
         let done = self.mds()?.revoke_peer(m::PeerRequest { name: name.into() }).await;
         done.context(format!("revoke peer {name}")).map(Into::into)
@@ -149,6 +159,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorKind::InUse`] while a mirror or a policy needs it.
+    #[call(delete = "/v1/peers/{name}")]
     pub async fn remove_peer(&self, name: &str) -> Result<()> {
         let done = self.mds()?.remove_peer(m::PeerRequest { name: name.into() }).await;
         done.context(format!("remove peer {name}")).map(drop)

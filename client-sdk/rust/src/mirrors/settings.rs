@@ -6,8 +6,7 @@ use ogee_proto::mds as m;
 use serde::{Deserialize, Serialize};
 
 /// Which volumes a peer may pull, and how often.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MirrorPolicy {
     /// Its name.
@@ -61,8 +60,7 @@ impl MirrorPolicy {
 }
 
 /// What this site does with the volumes of one peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct StandbySettings {
     /// The peer's name.
@@ -87,8 +85,7 @@ impl StandbySettings {
 }
 
 /// Changes to the settings of a standby. What is absent stays as it is.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StandbyChanges {
     /// Comes before the paths of the peer's volumes; may be empty.
@@ -103,8 +100,10 @@ pub struct StandbyChanges {
     pub paused: Option<bool>,
 }
 
+#[ogee_sdk_macros::calls("mirrors")]
 impl Client {
     /// All mirror policies, by name.
+    #[call(get = "/v1/mirror-policies")]
     pub async fn mirror_policies(&self) -> Result<Vec<MirrorPolicy>> {
         let list = self.mds()?.list_mirror_policies().await.context("list mirror policies")?;
         Ok(list.policies.into_iter().map(MirrorPolicy::of).collect())
@@ -114,7 +113,11 @@ impl Client {
     ///
     /// # Errors
     /// [`crate::ErrorKind::AlreadyExists`].
-    pub async fn create_mirror_policy(&self, policy: &MirrorPolicy) -> Result<MirrorPolicy> {
+    #[call(post = "/v1/mirror-policies", status = 201)]
+    pub async fn create_mirror_policy(
+        &self,
+        #[call(flatten)] policy: &MirrorPolicy,
+    ) -> Result<MirrorPolicy> {
         self.set_mirror_policy(policy, false, false).await
     }
 
@@ -122,10 +125,11 @@ impl Client {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NeedsConfirmation`] if that would end mirrors, unless you `confirm` it.
+    #[call(put = "/v1/mirror-policies/{name}")]
     pub async fn replace_mirror_policy(
         &self,
-        policy: &MirrorPolicy,
-        confirm: bool,
+        #[call(flatten)] policy: &MirrorPolicy,
+        #[call(default, query)] confirm: bool,
     ) -> Result<MirrorPolicy> {
         self.set_mirror_policy(policy, true, confirm).await
     }
@@ -146,13 +150,19 @@ impl Client {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NeedsConfirmation`] if there are such mirrors, unless you `confirm` it.
-    pub async fn remove_mirror_policy(&self, name: &str, confirm: bool) -> Result<()> {
+    #[call(delete = "/v1/mirror-policies/{name}")]
+    pub async fn remove_mirror_policy(
+        &self,
+        name: &str,
+        #[call(default)] confirm: bool,
+    ) -> Result<()> {
         let request = m::DeletePolicyRequest { name: name.into(), confirm };
         let done = self.mds()?.delete_mirror_policy(request).await;
         done.context(format!("remove mirror policy {name}")).map(drop)
     }
 
     /// What this site does with the volumes of each peer.
+    #[call(get = "/v1/standby")]
     pub async fn standby_settings(&self) -> Result<Vec<StandbySettings>> {
         let list = self.mds()?.list_standby_settings().await.context("list standby settings")?;
         Ok(list.peers.into_iter().map(StandbySettings::of).collect())
@@ -162,11 +172,12 @@ impl Client {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NeedsConfirmation`] if `keep` lowers a rule, unless you `confirm` it.
+    #[call(patch = "/v1/standby/{peer}")]
     pub async fn set_standby(
         &self,
         peer: &str,
-        changes: &StandbyChanges,
-        confirm: bool,
+        #[call(flatten)] changes: &StandbyChanges,
+        #[call(default, query)] confirm: bool,
     ) -> Result<StandbySettings> {
         let StandbyChanges { folder, pool, keep, bandwidth, paused } = changes.clone();
         let action = format!("change the standby of {peer}");

@@ -43,7 +43,7 @@ fn with_libraries(cluster: Cluster) -> Result<Cluster> {
         cp -r "$BINDINGS/python/ogee" usr/
         cp "$BUILT/lib_ogee.so" usr/ogee/_ogee.abi3.so
         flags="-Wall -Werror $(pkg-config --cflags --libs ogee)"
-        for name in examples/first examples/backup examples/iops tests/checks tests/sites; do
+        for name in examples/first examples/backup examples/iops tests/checks; do
             cc -o "${name#*/}" "$BINDINGS/c/$name.c" $flags
         done
         cc -shared -fPIC -o plugin.so "$BINDINGS/c/examples/nbdkit.c" $flags"#;
@@ -163,9 +163,7 @@ fn c_and_python_manage_tenants_hosts_owners_and_keys() -> Result<()> {
         python3 "$BINDINGS/python/tests/manage.py""#;
     let cluster = with_libraries(Cluster::start("sdk-manage", 1, 1)?)?;
     cluster.join("host h1")?;
-    for name in ["carol", "paula"] {
-        cluster.ok(&["access", "invite", "operator", name])?;
-    }
+    cluster.ok(&["access", "invite", "operator", "paula"])?;
     shell(&cluster, RUN)?;
     cluster.shut_down()
 }
@@ -196,18 +194,17 @@ fn c_and_python_read_a_volume_during_its_lazy_restore() -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
-fn c_and_python_move_and_mirror_volumes() -> Result<()> {
+fn python_moves_and_mirrors_volumes() -> Result<()> {
     let mut east = with_libraries(Cluster::start("sdk-east", 1, 1)?)?;
     let mut west = Cluster::start("sdk-west", 1, 1)?;
     let daemons = (start_worker(&mut west, &[])?, SecondPool::start(&mut east, "fast", 1)?);
     let dir = west.path("cluster");
     // Each client must find the certificates of its own cluster.
     let python = "env -u OGEE_MDS -u OGEE_TLS_DIR OGEE_DIR=cluster python3";
-    shell(&east, &format!(r#"{python} "$BINDINGS/python/tests/sites.py" {dir:?}"#))?;
-    // The C program revokes a peer.
+    // The program revokes a peer in the end.
     east.logs().begin_faults()?;
     west.logs().begin_faults()?;
-    shell(&east, &format!("./sites {dir:?}"))?;
+    shell(&east, &format!(r#"{python} "$BINDINGS/python/tests/sites.py" {dir:?}"#))?;
     drop(daemons);
     east.shut_down()?;
     west.shut_down()
@@ -215,14 +212,10 @@ fn c_and_python_move_and_mirror_volumes() -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
-fn c_and_python_export_volumes_over_nvme() -> Result<()> {
-    const RUN: &str = r#"
-        cc -o nvme "$BINDINGS/c/tests/nvme.c" -Wall -Werror $(pkg-config --cflags --libs ogee)
-        ./nvme
-        python3 "$BINDINGS/python/tests/nvme.py""#;
+fn python_exports_volumes_over_nvme() -> Result<()> {
     let mut cluster = with_libraries(Cluster::start("sdk-nvme", 1, 1)?)?;
     cluster.start_nvme_gateways(2)?;
-    shell(&cluster, RUN)?;
+    shell(&cluster, "python3 \"$BINDINGS/python/tests/nvme.py\"")?;
     cluster.shut_down()
 }
 

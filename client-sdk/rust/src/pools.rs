@@ -1,0 +1,77 @@
+//! Pools of chunkservers.
+
+use crate::error::Context;
+use crate::{Client, Error, ErrorKind, PoolInfo, Result};
+use ogee_common::limits::REPLICAS_DEFAULT;
+use ogee_proto::mds as m;
+use serde::Deserialize;
+
+/// Changes to a pool. What is absent stays as it is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PoolChanges {
+    /// Copies of all data, each in another zone. 2 need an arbiter to survive a failure.
+    pub replicas: Option<u32>,
+    /// Their number can only rise. With 0 it grows with the disks.
+    pub copysets: Option<u32>,
+    /// Accepts that a pool of one replica survives no failure. The status then does not report
+    /// that, and its IO may pause for the maintenance of a host. More replicas reset it.
+    pub accept_risk: Option<bool>,
+}
+
+#[ogee_sdk_macros::calls("pools")]
+impl Client {
+    /// The pools, with their capacity.
+    #[call(get = "/v1/pools")]
+    pub async fn pools(&self) -> Result<Vec<PoolInfo>> {
+        let pools = self.mds()?.list_pools().await.context("list pools")?.pools;
+        let disks = self.mds()?.list_chunkservers().await.context("list pools")?.chunkservers;
+        Ok(pools.into_iter().map(|pool| PoolInfo::of(pool, &disks)).collect())
+    }
+
+    /// Creates a pool from the disks that were set up for its name. It has 3 `replicas` by default.
+    /// With 0 `copysets`, the default, their number grows with the disks. For admins.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::NoSpace`] if there are too few zones or disks.
+    #[call(post = "/v1/pools", status = 201)]
+    pub async fn create_pool(
+        &self,
+        name: &str,
+        #[call(default = REPLICAS_DEFAULT)] replicas: u32,
+        #[call(default)] copysets: u32,
+    ) -> Result<PoolInfo> {
+        let request = m::CreatePoolRequest { name: name.to_owned(), replicas, copysets };
+        let made = self.mds()?.create_pool(request).await.context(format!("create pool {name}"))?;
+        self.pool(made.id).await
+    }
+
+    /// Changes a pool while guests run. The change is complete when `copysets_changing` is 0. For
+    /// admins.
+    #[call(patch = "/v1/pools/{name}")]
+    pub async fn set_pool(
+        &self,
+        name: &str,
+        #[call(flatten)] changes: PoolChanges,
+    ) -> Result<PoolInfo> {
+        let PoolChanges { replicas, copysets, accept_risk } = changes;
+        let request = m::SetPoolRequest { name: name.to_owned(), replicas, copysets, accept_risk };
+        let changed = self.mds()?.set_pool(request).await.context(format!("change pool {name}"))?;
+        self.pool(changed.id).await
+    }
+
+    /// Removes a pool. For admins.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InUse`] while it has volumes, also in the trash.
+    #[call(delete = "/v1/pools/{name}")]
+    pub async fn remove_pool(&self, name: &str) -> Result<()> {
+        let removed = self.mds()?.remove_pool(m::RemovePoolRequest { name: name.into() }).await;
+        removed.context(format!("remove pool {name}")).map(drop)
+    }
+
+    async fn pool(&self, id: u32) -> Result<PoolInfo> {
+        let found = self.pools().await?.into_iter().find(|pool| pool.id == id);
+        found.ok_or_else(|| Error::new(ErrorKind::NotFound, "the pool was removed meanwhile"))
+    }
+}
