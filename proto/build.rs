@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 /// For messages that rows and site records hold.
 const SERDE: &str =
     "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, deny_unknown_fields)]";
+/// For messages that the SDK offers as they are.
+const SCHEMA: &str = "#[derive(utoipa::ToSchema)]";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=protos");
@@ -37,6 +39,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map("except_labels")
         .btree_map("volumes_by_state")
         .type_attribute("PolicySpec", SERDE)
+        .type_attribute("MirrorSpec", SERDE)
         .type_attribute("VolumeFilter", SERDE)
         .type_attribute("WrappedKey", SERDE)
         .skip_debug(["NvmeSecrets", "PeerSecret", "WrappedKey"])
@@ -59,6 +62,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute("DiskLocation", "#[derive(Eq)]")
         .type_attribute("PolicySpec", "#[derive(Eq)]")
         .type_attribute("VolumeFilter", "#[derive(Eq)]")
+        .type_attribute("PolicySpec", SCHEMA)
+        .type_attribute("MirrorSpec", SCHEMA)
+        .type_attribute("VolumeFilter", SCHEMA)
+        .type_attribute("Keep", SCHEMA)
         .compile_fds(files)?;
     Ok(())
 }

@@ -1,11 +1,11 @@
 // Policies, and how well each volume is protected.
 
-import { Action, Field, Optional, Session } from "./action.js";
+import { Action, Check, Field, Optional, Session } from "./action.js";
 import { RARELY, usePoll } from "./api.js";
 import { searchLink, volumeLink } from "./route.js";
 import { actions, Table } from "./table.js";
 import {
-  Bar, Card, date, exactBytes, html, Live, number, parseBytes, parsePairs, split, Tag,
+  Bar, Card, date, duration, exactBytes, html, Live, number, parseBytes, parsePairs, split, Tag,
 } from "./ui.js";
 
 const { useContext } = preactHooks;
@@ -13,7 +13,7 @@ const TONES = {
   ok: "good", running: "busy", pending: "busy", paused: "warn", uncovered: "warn", late: "bad",
   failing: "bad", failed: "bad",
 };
-export const NEW_FILTER = { folders: [], labels: {}, except_labels: {}, tenant: "" };
+const NEW_FILTER = { folders: [], labels: {}, except_labels: {}, tenant: "" };
 const NEW = {
   name: "", filter: NEW_FILTER, cron: "0 2 * * *",
   zone: Intl.DateTimeFormat().resolvedOptions().timeZone, parallel: 4, bandwidth: 0,
@@ -23,7 +23,7 @@ const State = ({ state }) => html`<${Tag} tone=${TONES[state]}>${state}<//>`;
 export const pairs = (object) => Object.entries(object ?? {})
   .filter(([, value]) => value !== 0).map((pair) => pair.join("=")).join(", ");
 
-export const FilterFields = ({ filter }) => html`
+const FilterFields = ({ filter }) => html`
   <${Optional} label="Folders" name="folders" placeholder="all"
     defaultValue=${filter.folders.join(", ")} />
   <${Optional} label="Tenant" name="tenant" placeholder="any" defaultValue=${filter.tenant} />
@@ -33,7 +33,7 @@ export const FilterFields = ({ filter }) => html`
     defaultValue=${pairs(filter.except_labels)} />`;
 
 /** A filter, or none, with what the user has changed in its `FilterFields`. */
-export function changedFilter(old, fields) {
+function changedFilter(old, fields) {
   // A label's value may hold a comma, so parse only what was edited.
   const labels = (name) =>
     (fields[name] === pairs(old[name]) ? old[name] : parsePairs(fields[name]));
@@ -51,7 +51,9 @@ function changed(old, fields) {
     ...old, name, cron, zone, repository, parallel: +fields.parallel,
     bandwidth: parseBytes(fields.bandwidth || "0"),
     keep_backups: keep(fields.backups), keep_snapshots: keep(fields.snapshots),
-    filter: changedFilter(old.filter, fields),
+    filter: changedFilter(old.filter, fields), together: !!fields.together,
+    mirror: fields.peer
+      ? { ...old.mirror, peer: fields.peer, interval_seconds: +fields.interval } : null,
   };
 }
 
@@ -60,7 +62,7 @@ const SpecFields = ({ spec, spec: { filter } }) => html`
     <${Field} label="Name" name="name" defaultValue=${spec.name} />
     <${Optional} label="Repository" name="repository" defaultValue=${spec.repository} />
     ${filter && html`<${FilterFields} filter=${filter} />`}
-    <${Field} label="When (cron)" name="cron" defaultValue=${spec.cron} />
+    <${Optional} label="When (cron)" name="cron" defaultValue=${spec.cron} />
     <${Field} label="Time zone" name="zone" defaultValue=${spec.zone} />
     <${Optional} label="Backups to keep" name="backups" placeholder="e.g. daily=7, yearly=2"
       defaultValue=${pairs(spec.keep_backups)} />
@@ -70,9 +72,15 @@ const SpecFields = ({ spec, spec: { filter } }) => html`
       defaultValue=${spec.parallel} />
     <${Optional} label="Bytes per second" name="bandwidth" placeholder="no limit"
       defaultValue=${spec.bandwidth ? exactBytes(spec.bandwidth) : ""} />
-  </div>`;
+    <${Optional} label="Mirror to peer" name="peer" placeholder="none"
+      defaultValue=${spec.mirror?.peer} />
+    <${Field} label="Seconds between syncs" name="interval" type="number" min="10" max="86400"
+      defaultValue=${spec.mirror?.interval_seconds ?? 60} />
+  </div>
+  <${Check} name="together" defaultChecked=${spec.together}
+    label="Take all at one instant, and not only the disks of each VM" />`;
 
-export function selection({ spec: { name, filter }, volume_paths: paths }) {
+function selection({ spec: { name, filter }, volume_paths: paths }) {
   const parts = filter && Object.entries({
     "of tenant": name.includes("/") ? name.split("/")[0] : filter.tenant,
     in: filter.folders.join(" or "), with: pairs(filter.labels),
@@ -86,17 +94,19 @@ function PolicyActions({ policy: { id, revision, spec } }) {
   const put = (spec) => ["PUT", path, { revision, spec }];
   const toggle = spec.paused ? "Resume" : "Pause";
   return html`
-    <${Action} needs=${needs} label="Run" title="Run ${spec.name} now" goesOn
-      send=${() => ["POST", `${path}/run`]} />
+    ${spec.cron && html`
+      <${Action} needs=${needs} label="Run" title="Run ${spec.name} now" goesOn
+        send=${() => ["POST", `${path}/run`]} />`}
     <${Action} needs=${needs} label="Edit" title="Edit ${spec.name}"
       send=${(fields) => put(changed(spec, fields))}>
       <${SpecFields} spec=${spec} />
     <//>
-    <${Action} needs=${needs} label=${toggle} title="${toggle} ${spec.name}"
-      send=${() => put({ ...spec, paused: !spec.paused })} />
+    ${spec.cron && html`
+      <${Action} needs=${needs} label=${toggle} title="${toggle} ${spec.name}"
+        send=${() => put({ ...spec, paused: !spec.paused })} />`}
     <${Action} needs=${needs} label="Remove" title="Remove ${spec.name}" danger
       send=${() => ["DELETE", path]}>
-      <p>This cancels its tasks. Its snapshots and backups stay.</p>
+      <p>This cancels its tasks and ends its mirrors. Its snapshots and backups stay.</p>
     <//>`;
 }
 
@@ -122,10 +132,13 @@ const COLUMNS = [
       html`${next ? date(next) : "–"}<small>${spec.cron} ${spec.zone}</small>`,
   },
   {
-    name: "Keeps", cell: ({ spec }) => html`
+    name: "Keeps", cell: ({ spec, mirrored }) => html`
       ${spec.keep_backups && html`
         backups in ${spec.repository}<small>${pairs(spec.keep_backups)}</small>`}
-      ${spec.keep_snapshots && html`snapshots<small>${pairs(spec.keep_snapshots)}</small>`}`,
+      ${spec.keep_snapshots && html`snapshots<small>${pairs(spec.keep_snapshots)}</small>`}
+      ${spec.mirror && html`
+        <a href=${searchLink("mirrors", "policy", spec.name)}>mirrors at ${spec.mirror.peer}</a>
+        <small>${number(mirrored)}, every ${duration(spec.mirror.interval_seconds)}</small>`}`,
   },
   { name: "State", by: (p) => p.state, cell: progress },
   actions((policy) => html`<${PolicyActions} policy=${policy} />`),

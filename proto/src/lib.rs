@@ -20,6 +20,7 @@ mod notify;
 mod nvme;
 mod owner;
 pub mod per_identity;
+pub mod policy;
 mod qos;
 mod repository;
 pub mod room;

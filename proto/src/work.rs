@@ -6,8 +6,8 @@
 
 use crate::Work;
 use crate::mds::{
-    CreateServiceTaskRequest, Keep, PolicyRun, ProtectionState, ProtectionSummary, RestoreTask,
-    TaskKind, TaskState, TaskWork,
+    CreateServiceTaskRequest, PolicyRun, ProtectionState, ProtectionSummary, RestoreTask, TaskKind,
+    TaskState, TaskWork,
 };
 use ogee_common::rng;
 use prost::Message;
@@ -122,43 +122,6 @@ impl<'de> Deserialize<'de> for Work {
         let message = TaskWork::decode(&bytes[..]).map_err(D::Error::custom)?;
         Self::from_wire(Some(TaskWork { work_bytes: bytes.len() as u64, ..message }))
             .ok_or_else(|| D::Error::custom("unknown task kind or argument"))
-    }
-}
-
-impl Keep {
-    /// Each rule's word and count.
-    pub const fn rules(&self) -> [(&'static str, u32); 6] {
-        [
-            ("last", self.last),
-            ("hourly", self.hourly),
-            ("daily", self.daily),
-            ("weekly", self.weekly),
-            ("monthly", self.monthly),
-            ("yearly", self.yearly),
-        ]
-    }
-
-    /// The rules that keep less in `new`, each with its word, its old count and its new count.
-    pub fn lowered_in(&self, new: &Self) -> impl Iterator<Item = (&'static str, u32, u32)> + use<> {
-        let pairs = self.rules().into_iter().zip(new.rules());
-        pairs.filter_map(|((word, old), (_, new))| (new < old).then_some((word, old, new)))
-    }
-
-    /// Whether the rules keep at least one backup or snapshot.
-    pub fn keeps_any(&self) -> bool {
-        *self != Self::default()
-    }
-}
-
-impl crate::mds::VolumeFilter {
-    /// The filter in protobuf's encoding.
-    pub fn encoded(&self) -> Vec<u8> {
-        prost::Message::encode_to_vec(self)
-    }
-
-    /// The reverse of [`Self::encoded`]; `None` if the bytes are malformed.
-    pub fn decoded(bytes: &[u8]) -> Option<Self> {
-        prost::Message::decode(bytes).ok()
     }
 }
 

@@ -4,9 +4,9 @@
 //! repeated. The newest always stays. Neither a higher count nor a backup that stops counting ever
 //! makes another one expire.
 
-use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use ogee_proto::mds::Keep;
+use ogee_proto::policy::{Periods, periods};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -63,23 +63,6 @@ impl Retention {
     }
 }
 
-/// A number for the period that a time is in, for each of [`Keep::rules`].
-type Periods = [i64; 6];
-
-/// `None` beyond the year 9999. For the rule `last`, each `place` is a period of its own.
-fn periods(place: i64, unix_ms: u64, zone: &TimeZone) -> Option<Periods> {
-    let time = Timestamp::from_millisecond(i64::try_from(unix_ms).ok()?).ok()?;
-    let local_seconds = time.as_second() + i64::from(zone.to_offset(time).seconds());
-    // The instant at which the hour began: at the end of summer time, one hour comes twice.
-    let hour = time.as_second() - local_seconds.rem_euclid(3600);
-    let day = local_seconds.div_euclid(86_400);
-    // 1970-01-01 was three days after a Monday.
-    let week = (day + 3).div_euclid(7);
-    let date = zone.to_datetime(time);
-    let year = i64::from(date.year());
-    Some([place, hour, day, week, year * 12 + i64::from(date.month()), year])
-}
-
 /// The periods that each rule has filled.
 #[derive(Default)]
 struct Tally([BTreeSet<i64>; 6]);
@@ -101,6 +84,7 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use jiff::Timestamp;
     use proptest::prelude::*;
 
     fn rules([last, hourly, daily, weekly, monthly, yearly]: [u32; 6], zone: &str) -> Retention {

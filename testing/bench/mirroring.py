@@ -79,7 +79,7 @@ class Ogee:
 
     def create(self, volume):
         self.ask(SOURCE, f"volume create {volume} --size {SIZES[volume]}")
-        self.ask(SOURCE, f"mirror policy create {volume} --peer b --volume {volume} --every 24h")
+        self.ask(SOURCE, f"policy create {volume} --mirror-to b --volume {volume} --mirror-every 24h")
         eventually(lambda: self.round(volume))
 
     def write(self, volume, options):

@@ -353,7 +353,7 @@ def test_a_handle_of_another_site_reaches_its_standby_only_after_a_promotion(n1)
     west("image import far.raw k8s/far --format raw")
     handle = west("volume info k8s/far")["disk_id"]
     ogee(f"mirror peer add west {west('mirror peer invite east')['token']}")
-    west("mirror policy create dr --peer east --tenant k8s")
+    west("policy create dr --mirror-to east --tenant k8s")
     west("mirror sync")
     ogee("mirror rehearse k8s")
     assert "mirror promote" in refused("FAILED_PRECONDITION", Use, n1, handle, BLOCK)

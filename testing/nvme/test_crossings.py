@@ -166,7 +166,7 @@ def test_mirror_that_fails_over_and_back(rig):
     west = second_site(peer)
     with snapclone():
         west(f"mirror peer add east {ogee(f'mirror peer invite {peer}')['token']}")
-        ogee(f"mirror policy create {peer} --peer {peer} --volume {volume} --every 10s")
+        ogee(f"policy create {peer} --mirror-to {peer} --volume {volume} --mirror-every 10s")
         wait_for("the standby", lambda: west("mirror status"))
         for freeze in False, True:
             with takeover(writer, freeze):
@@ -189,7 +189,7 @@ def test_mirror_that_fails_over_and_back(rig):
         assert Disk(rig, volume).connect_as_printed().read() == "last"
         disk.disconnect()
         assert wait_for("the write's end", write.exit_code) != "0", "a lost write was acknowledged"
-        ogee(f"mirror policy rm {peer} --yes")
+        ogee(f"policy rm {peer} --yes")
     west("dev down")
 
 

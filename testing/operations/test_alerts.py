@@ -166,14 +166,14 @@ def disk_faults(alerts, host, archived):
 def start_mirror():
     west = second_site("west")
     west(f"mirror peer add east {ogee('mirror peer invite west')['token']} --timeout 2m")
-    ogee("mirror policy create dr --peer west --volume archive")
+    ogee("policy create dr --mirror-to west --volume archive")
     return west
 
 
 def mirror_faults(alerts, west):
     west("mirror promote archive --force")
     alerts.expect("MirrorConflict")
-    ogee("mirror policy rm dr --yes")
+    ogee("policy rm dr --yes")
     ogee("mirror peer rm west")
     west("dev down")
 

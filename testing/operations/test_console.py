@@ -180,8 +180,8 @@ def the_api_checks_roles(user):
     # Without its parameters, a change that is allowed gets 400 or 404.
     for method, routes, expected in [
         ("GET", "cluster/status cluster/hosts volumes usage trash", [401, 200, 200, 200]),
-        ("GET", "mirrors mirror-policies peers standby", [401, 200, 200, 200]),
-        ("DELETE", "peers/x mirror-policies/x", [401, 403, 403, 404]),
+        ("GET", "mirrors peers standby", [401, 200, 200, 200]),
+        ("DELETE", "peers/x policies/x", [401, 403, 403, 404]),
         ("POST", "mirrors/promote mirrors/typo peer-tokens volumes/x/move", [401, 403, 400, 400]),
         ("GET", "invitations", [401, 403, 403, 200]),
         ("PUT", "cluster/hosts/x/maintenance", [401, 403, 403, 404]),
@@ -732,9 +732,12 @@ def an_admin_mirrors_a_volume_and_fails_back(user):
     ogee("volume create prod/db --size 1M")
     west(f"mirror peer add east {post('peer-tokens', name='west').json()['token']} --timeout 2m")
     user.visit("Mirrors", "paired")
-    user.act("New policy", name="dr", folders="prod", interval="600")
-    user.act("Edit", user.card("Mirror policies"), interval="900")
-    assert [(p["selected"], p["interval_seconds"]) for p in ogee("mirror policy ls")] == [(1, 900)]
+    user.visit("Policies", "Protection")
+    user.act("New policy", name="dr", folders="prod", peer="west", interval="600")
+    user.act("Edit", user.page.get_by_role("row", name="mirrors at west"), interval="900")
+    policy = ogee("policy show dr")
+    assert (policy["mirrored"], policy["spec"]["mirror"]["interval_seconds"]) == (1, 900)
+    user.visit("Mirrors", "paired")
     user.act("Edit", user.card("Peers"), bandwidth="20M")
     assert ogee("mirror standby west")["bandwidth"] == 20 << 20
     user.act("Demote")

@@ -271,7 +271,7 @@ def mirrored_sites(west_failpoints=""):
     west(f"mirror peer add east {ogee('mirror peer invite west')['token']} --timeout 2m")
     ogee("volume create db --size 2M")
     ogee(f"bench db {PREFILL}")
-    ogee("mirror policy create dr --peer west --volume db --every 10s")
+    ogee("policy create dr --mirror-to west --volume db --mirror-every 10s")
     wait_for("the standby", lambda: west("mirror status"))
     return west
 
@@ -293,8 +293,8 @@ def test_mirrors_differ_conflict_and_lack_a_disk():
         ogee(f"host detach {volume} --control host.control")
     host.stop()
     with problem("mirror-incomplete", at=WEST), problem("mirror-incomplete") as remedy:
-        remedy.run("ogee mirror policy ls")
-        remedy.run("ogee mirror policy set POLICY --volume VOLUME", POLICY="dr", VOLUME="log")
+        remedy.run("ogee policy ls")
+        remedy.run("ogee policy set POLICY --volume VOLUME", POLICY="dr", VOLUME="log")
 
     west(f"mirror sync --timeout {TIMEOUT_SECONDS}")
     west("mirror promote db --force")

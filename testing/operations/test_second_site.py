@@ -266,7 +266,7 @@ def test_postgresql_fails_over_and_back(pytestconfig):
     for disk in DISKS:
         berlin.ogee(f"volume create db/{disk} --size 256M")
     database = Database(berlin, is_new=True)
-    berlin.ogee("mirror policy create db --peer paris --folder db --together --every 10s")
+    berlin.ogee("policy create db --mirror-to paris --folder db --together --mirror-every 10s")
     paris.wait_until("standby", "ok")
     say("the first copy has arrived")
     for _ in range(pytestconfig.getoption("rounds")):

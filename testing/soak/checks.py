@@ -112,7 +112,7 @@ def delete_everything(fleet):
         return pool.data == 0 and pool.size <= EMPTY_POOL_BYTES
 
     admin = fleet.admin
-    admin("mirror policy rm dr --yes")
+    admin("policy rm dr --yes")
     for policy in admin("policy ls"):
         admin(f"policy rm id:{policy['id']} --yes")
     fleet.within(300, "the last tasks", lambda: not admin("task ls --open"))

@@ -43,7 +43,7 @@ def age(volume):
 def protect(fleet):
     """Backs up and mirrors all volumes with the label."""
     fleet.admin(f"policy create backups {PROTECTED} --cron '*/2 * * * *' --repo main --keep last=4")
-    fleet.admin(f"mirror policy create dr --peer west {PROTECTED} --every 30s")
+    fleet.admin(f"policy create dr --mirror-to west {PROTECTED} --mirror-every 30s")
 
 
 def start_move(shell, name, options=""):

@@ -17,8 +17,8 @@ from importlib import import_module
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from ._results import (
-    MirrorAction, MirrorChange, MirrorInfo, NvmeExportInfo, PeerInfo, RolledBack,
-    SnapshotInfo, TrashItem, VolumeInfo, VolumePage,
+    MirrorAction, MirrorChange, MirrorInfo, NvmeExportInfo, PeerInfo, PolicyInfo,
+    RolledBack, SnapshotInfo, TrashItem, VolumeInfo, VolumePage,
 )
 from ._types import _error
 
@@ -205,6 +205,17 @@ class BaseCalls:
         """Waits until it serves. After `timeout` seconds this fails, and the export stays."""
         arguments = {"export": export, "timeout": timeout}
         return await self._call("wait_for_nvme_export", NvmeExportInfo, arguments)
+
+    async def create_policy(self, **spec: Any) -> PolicyInfo:
+        """Creates a policy. The arguments are the fields of a PolicySpec.
+
+        A `filter` of {} selects all volumes. One whose conditions are empty is refused, because
+        a variable that happens to be empty must not let a peer read everything.
+        """
+        conditions = spec.get("filter")
+        if conditions and (conditions.get("tenant") == "" or not any(conditions.values())):
+            raise _error("invalid-argument", "a condition of the filter is empty; give it a value")
+        return await self._call("create_policy", PolicyInfo, spec)
 
     async def add_peer(
         self, name: str, token: str, *, addresses: Iterable[str] = (),

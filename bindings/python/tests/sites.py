@@ -1,7 +1,6 @@
 """Moves a volume, mirrors it to the dev cluster in argv[1], and fails over."""
 
 import sys
-from dataclasses import replace
 
 import ogee
 
@@ -33,11 +32,13 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
     assert [it.fingerprint for it in east.peers()] == [peer.fingerprint]
     assert west.set_peer("east", addresses=peer.addresses).addresses == peer.addresses
     assert [west.set_standby("east", keep={"last": 5})] == west.standby_settings()
-    policy = east.create_mirror_policy(ogee.MirrorPolicy("dr", "west", {"folders": ["prod"]}))
+    mirror = {"peer": "west", "interval_seconds": 600}
     for empty in {"folders": []}, {"tenant": "", "labels": {"a": "b"}}:
-        refused("invalid-argument", east.replace_mirror_policy, replace(policy, filter=empty))
-    east.replace_mirror_policy(replace(policy, interval_seconds=600))
-    assert [it.interval_seconds for it in east.mirror_policies()] == [600]
+        refused("invalid-argument", east.create_policy, name="dr", filter=empty, mirror=mirror)
+    policy = east.create_policy(name="dr", filter={"folders": ["prod"]}, mirror={"peer": "west"})
+    east.set_policy("dr", policy.revision, policy.spec | {"mirror": mirror})
+    [policy] = east.policies()
+    assert (policy.mirrored, policy.spec["mirror"]["interval_seconds"]) == (1, 600)
     begun = east.try_change_mirrors("sync", paths=[volume], timeout=0)
     ended = east.try_change_mirrors("sync", paths=[volume], since_unix_ms=begun.since_unix_ms)
     assert begun.waits_for and not ended.waits_for
@@ -51,8 +52,8 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
     assert [it.path for it in west.end_rehearsal("rehearsal")] == [change.made]
     refused("invalid-argument", east.change_mirrors, "demote")
     refused("not-found", east.revoke_peer, "north")
-    refused("not-found", east.remove_mirror_policy, "none")
-    refused("needs-confirmation", east.remove_mirror_policy, "dr")
+    refused("not-found", east.remove_policy, "none")
+    refused("needs-confirmation", east.remove_policy, "dr")
     refused("in-use", east.remove_peer, "west")
     east.change_mirrors("demote", policy="dr")
     assert east.volume(volume).mirror_role == "demoted"

@@ -2,7 +2,6 @@
 
 mod change;
 mod peer;
-mod policy;
 mod standby;
 mod status;
 
@@ -18,7 +17,7 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   east$ ogee mirror peer invite west                    # prints a token
   west$ ogee mirror peer add east TOKEN
-  east$ ogee mirror policy create dr --peer west --folder prod --every 1m
+  east$ ogee policy create dr --mirror-to west --folder prod --mirror-every 1m
   west$ ogee mirror status
 
 A planned failover, once the guests are off:
@@ -32,9 +31,6 @@ pub(crate) enum MirrorCommand {
     /// Pair this cluster with another one
     #[command(subcommand)]
     Peer(peer::PeerCommand),
-    /// At the source: choose the volumes that a peer may pull, and how often
-    #[command(subcommand)]
-    Policy(policy::MirrorPolicyCommand),
     /// At the standby: show or set retention, bandwidth, pool and folder; pause and resume
     #[command(after_help = "Examples:
   ogee mirror standby
@@ -163,7 +159,6 @@ pub(crate) async fn run(context: &Context, command: MirrorCommand) -> Result<()>
     };
     match command {
         MirrorCommand::Peer(command) => peer::run(context, command).await,
-        MirrorCommand::Policy(command) => policy::run(context, command).await,
         MirrorCommand::Standby(args) => standby::run(context, args).await,
         MirrorCommand::Status(conditions) => status::run(context, &conditions).await,
         MirrorCommand::EndRehearsal { name, force } => {

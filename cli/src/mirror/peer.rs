@@ -20,7 +20,7 @@ pub(crate) enum PeerCommand {
     #[command(after_help = "Examples:\n  ogee mirror peer invite paris\n  \
         ogee mirror peer invite paris --advertise gateway.example:17400\n\n\
         Then type the printed command on the other cluster. It must reach TCP port 7400 here.\n\
-        A peer sees no volume until a mirror policy selects it.\n\
+        A peer sees no volume until a policy mirrors it.\n\
         To replace a peer's keys, or to restore them after `revoke` or `ogee mds recover`, pair\n\
         again under the same names. The mirrors go on.")]
     Invite {
@@ -126,7 +126,7 @@ pub(crate) async fn run(context: &Context, command: PeerCommand) -> Result<()> {
             let peer = add(&mds, args).await.context(action)?;
             let text = format!(
                 "paired with {}, which is cluster {}\n\
-                 next, where the volumes are: ogee mirror policy --help",
+                 next, where the volumes are: ogee policy --help",
                 peer.name, peer.cluster
             );
             context.out.result(&PeerInfo::from(peer), |_| text)

@@ -17,6 +17,9 @@ pub(crate) struct StandbyArgs {
     /// Rounds to keep as snapshots: last=N,hourly=N,...; other rules stay, and 0 removes one
     #[arg(long, value_name = "RULES", value_parser = KeepChange::parse, requires = "peer")]
     keep: Option<KeepChange>,
+    /// The time zone in which the periods of --keep begin, such as Europe/Berlin [default: UTC]
+    #[arg(long, value_name = "ZONE", requires = "peer")]
+    time_zone: Option<String>,
     /// Bytes per second on the link, such as 20M; 0 means no limit
     #[arg(long, value_name = "BYTES", value_parser = parse_rate, requires = "peer")]
     bandwidth: Option<u64>,
@@ -38,16 +41,17 @@ pub(crate) struct StandbyArgs {
 
 pub(super) async fn run(context: &Context, args: StandbyArgs) -> Result<()> {
     let client = context.client()?;
-    let StandbyArgs { peer, keep, bandwidth, pool, folder, pause, resume, confirm } = args;
+    let StandbyArgs { peer, keep, time_zone, bandwidth, pool, folder, pause, resume, confirm } =
+        args;
     let Some(peer) = peer else {
         return context.out.result(&client.standby_settings().await?, |all| listing(all));
     };
     let missing = format!("there is no peer {peer:?}; see: ogee mirror peer ls");
     let old = client.standby_settings().await?.into_iter().find(|it| it.peer == peer);
     let old = old.ok_or_else(|| fail::not_found(missing))?;
-    let keep = keep.map(|change| change.applied_to(old.keep.into()).into());
+    let keep = keep.map(|change| change.applied_to(old.keep));
     let paused = (pause || resume).then_some(pause);
-    let changes = StandbyChanges { folder, pool, keep, bandwidth, paused };
+    let changes = StandbyChanges { folder, pool, keep, time_zone, bandwidth, paused };
     let settings = if changes == StandbyChanges::default() {
         old
     } else {
@@ -63,6 +67,7 @@ fn listing(all: &[StandbySettings]) -> String {
     table(all)
         .column("PEER", |it| &it.peer)
         .column("KEEP", |it| dashed(&keep_text(it.keep)))
+        .column("TIME ZONE", |it| &it.time_zone)
         .column("BANDWIDTH", |it| {
             or_dash((it.bandwidth > 0).then(|| format!("{}/s", ByteLen(it.bandwidth))))
         })

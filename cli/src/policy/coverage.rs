@@ -1,4 +1,4 @@
-//! Warns when a new name or label takes a volume out of a backup policy or ends its mirror.
+//! Warns when a new name or label takes a volume out of a policy or ends its mirror.
 //!
 //! Policies select volumes by folder and label, so these changes can cost a volume its protection
 //! without mentioning any policy. They delete no copy and can be undone, so a warning is enough.
@@ -12,7 +12,7 @@ pub(crate) struct Coverage {
     volume: u64,
     path: String,
     policies: Vec<String>,
-    /// The peer and the mirror policy.
+    /// The peer and the policy that mirrors it.
     mirror: Option<(String, String)>,
 }
 
@@ -44,8 +44,8 @@ impl Coverage {
         let stays = |peer: &String| now.mirror.as_ref().is_some_and(|(now, _)| now == peer);
         if let Some((peer, policy)) = before.mirror.filter(|(peer, _)| !stays(peer)) {
             context.out.warn_of_loss(&format!(
-                "{path} is no longer mirrored to {peer}; to mirror it again, run: ogee mirror \
-                 policy set {policy} --volume {path}"
+                "{path} is no longer mirrored to {peer}; to mirror it again, run: ogee policy set \
+                 {policy} --volume {path}"
             ));
         }
     }

@@ -1,14 +1,14 @@
-//! `ogee policy`: periodic snapshots and backups, and how well each volume is protected.
+//! `ogee policy`: periodic snapshots, backups and mirrors, and how well each volume is protected.
 
 pub(crate) mod coverage;
 mod selection;
 mod settings;
 mod text;
 
-pub(crate) use selection::{Removals, VolumeChoice};
 pub(crate) use settings::{KeepChange, rules as parse_keep};
-pub(crate) use text::{filter as filter_text, policies_counted, rules as keep_text, summary};
+pub(crate) use text::{rules as keep_text, summary};
 
+use self::selection::Removals;
 use self::settings::Settings;
 use crate::Result;
 use crate::confirm::Confirm;
@@ -19,7 +19,8 @@ use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::work::across_outage;
 use ogee_common::name::id_text;
 use ogee_proto::mds::{self as m, ProtectionState};
-use ogee_reports::policies::{PolicyView, ProtectionView, RoundView};
+use ogee_reports::policies::ProtectionView;
+use ogee_sdk::{PolicyInfo, PolicyRound};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -30,7 +31,9 @@ pub(crate) enum PolicyCommand {
     #[command(after_help = "Examples:
   ogee policy create nightly --all --at 02:00 --zone Europe/Berlin --repo main --keep daily=7
   ogee policy create hourly --label tier=gold --cron @hourly --keep-snapshots hourly=24
+  ogee policy create dr --folder prod --mirror-to west --mirror-every 30s
 
+One policy can do all three. To mirror clones, select their parents too, or use --flatten-clones.
 A policy named TENANT/NAME belongs to that tenant, whose operators can change it.")]
     Create {
         /// The new policy's name
@@ -48,7 +51,7 @@ A policy named TENANT/NAME belongs to that tenant, whose operators can change it
   ogee policy set nightly --volume wiki --remove-folder test
 
 --folder, --volume and the labels add to what the policy has. The command asks before a change that
-deletes backups or snapshots, or that leaves volumes without them.")]
+deletes backups or snapshots, that leaves volumes without them, or that ends mirrors.")]
     Set {
         /// The policy
         name: String,
@@ -83,13 +86,13 @@ deletes backups or snapshots, or that leaves volumes without them.")]
         #[arg(long)]
         detach: bool,
     },
-    /// Start no more tasks; those that run go on
+    /// Start no more snapshots and backups; running ones and mirrors continue
     #[command(after_help = "Example:\n  ogee policy pause nightly")]
     Pause(NamesArgs),
     /// Let paused policies run again, from their next time
     #[command(after_help = "Example:\n  ogee policy resume --all")]
     Resume(NamesArgs),
-    /// Remove a policy and cancel its tasks; its snapshots and backups stay
+    /// Remove a policy and end its mirrors; its snapshots and backups stay
     #[command(after_help = "Example:\n  ogee policy rm nightly")]
     Rm {
         /// The policy
@@ -117,7 +120,7 @@ pub(crate) struct VolumesArgs {
     /// Only the volumes that this policy covers
     #[arg(long, value_name = "NAME")]
     policy: Option<String>,
-    /// Only the volumes without a policy, or with paused ones
+    /// Only the volumes of which no active policy takes snapshots or backups
     #[arg(long)]
     uncovered: bool,
     /// Only the volumes whose last task failed, or that are late
@@ -138,7 +141,7 @@ pub(crate) async fn run(context: &Context, command: PolicyCommand) -> Result<()>
         }
         PolicyCommand::Set { name, settings, removals, rename, confirm } => {
             let policy = stat(mds, &name).await?;
-            let mut spec = m::PolicySpec::from(policy.spec.clone());
+            let mut spec = policy.spec.clone();
             settings.apply(context, mds, &removals, &mut spec).await?;
             spec.name = rename.unwrap_or(spec.name);
             let change = |confirmed| update(mds, &policy, spec.clone(), confirmed);
@@ -164,28 +167,28 @@ pub(crate) async fn run(context: &Context, command: PolicyCommand) -> Result<()>
     }
 }
 
-async fn stat(mds: &Mds, name: &str) -> Result<PolicyView> {
+async fn stat(mds: &Mds, name: &str) -> Result<PolicyInfo> {
     let found = mds.stat_policy(m::PolicyRequest { name: name.to_owned() }).await;
     Ok(found.context(format!("policy {name}"))?.into())
 }
 
-async fn list(mds: &Mds) -> Result<Vec<PolicyView>> {
+async fn list(mds: &Mds) -> Result<Vec<PolicyInfo>> {
     Ok(mds.policies().await.context("list policies")?.into_iter().map(Into::into).collect())
 }
 
 async fn update(
     mds: &Mds,
-    old: &PolicyView,
+    old: &PolicyInfo,
     spec: m::PolicySpec,
     confirm: bool,
-) -> Result<PolicyView> {
+) -> Result<PolicyInfo> {
     let request =
         m::UpdatePolicyRequest { id: old.id, revision: old.revision, spec: Some(spec), confirm };
     Ok(mds.update_policy(request).await.context(format!("change policy {}", old.spec.name))?.into())
 }
 
 /// Also warns if the policy covers nothing, which is most often a typing error.
-async fn show_changed(context: &Context, mds: &Mds, policy: PolicyView) -> Result<()> {
+async fn show_changed(context: &Context, mds: &Mds, policy: PolicyInfo) -> Result<()> {
     context.out.result(&policy, text::policy)?;
     if context.out.json || policy.spec.filter.is_none() {
         return Ok(());
@@ -215,12 +218,14 @@ async fn protection(
 }
 
 async fn volumes(context: &Context, mds: &Mds, args: VolumesArgs) -> Result<()> {
-    let uncovered = args.uncovered.then_some([ProtectionState::Uncovered, ProtectionState::Paused]);
-    let failing = args.failing.then_some([ProtectionState::Failed, ProtectionState::Late]);
+    let without_copies =
+        [ProtectionState::Uncovered, ProtectionState::Paused, ProtectionState::MirrorOnly];
+    let uncovered = args.uncovered.then_some(&without_copies[..]);
+    let failing = args.failing.then_some(&[ProtectionState::Failed, ProtectionState::Late][..]);
     let request = m::ListProtectionRequest {
         path: args.volume.unwrap_or_default(),
         policy: args.policy.unwrap_or_default(),
-        states: uncovered.into_iter().chain(failing).flatten().map(Into::into).collect(),
+        states: uncovered.into_iter().chain(failing).flatten().map(|it| (*it).into()).collect(),
         ..Default::default()
     };
     let mut list = protection(mds, request, usize::MAX).await?;
@@ -230,13 +235,14 @@ async fn volumes(context: &Context, mds: &Mds, args: VolumesArgs) -> Result<()> 
 
 async fn set_paused(context: &Context, mds: &Mds, args: NamesArgs, paused: bool) -> Result<()> {
     let mut policies = if args.all { list(mds).await? } else { vec![] };
+    policies.retain(|policy| policy.spec.has_schedule());
     for name in &args.names {
         policies.push(stat(mds, name).await?);
     }
     policies.sort_by_key(|policy| policy.id);
     policies.dedup_by_key(|policy| policy.id);
     for policy in policies.iter_mut().filter(|policy| policy.spec.paused != paused) {
-        let spec = m::PolicySpec { paused, ..policy.spec.clone().into() };
+        let spec = m::PolicySpec { paused, ..policy.spec.clone() };
         *policy = update(mds, policy, spec, false).await?;
     }
     let verb = if paused { "paused" } else { "resumed" };
@@ -245,7 +251,7 @@ async fn set_paused(context: &Context, mds: &Mds, args: NamesArgs, paused: bool)
 
 async fn run_round(context: &Context, mds: &Mds, name: &str, detach: bool) -> Result<()> {
     let begun = mds.run_policy(m::PolicyRequest { name: name.to_owned() }).await;
-    let mut policy = PolicyView::from(begun.context(format!("run policy {name}"))?);
+    let mut policy = PolicyInfo::from(begun.context(format!("run policy {name}"))?);
     if detach {
         let text = format!("a round has begun; see: ogee policy show {name}");
         return context.out.result(&policy, |_| text);
@@ -265,8 +271,8 @@ async fn run_round(context: &Context, mds: &Mds, name: &str, detach: bool) -> Re
 async fn wait_for_round(
     context: &Context,
     mds: &Mds,
-    policy: &mut PolicyView,
-) -> Result<RoundView> {
+    policy: &mut PolicyInfo,
+) -> Result<PolicyRound> {
     let id = id_text(policy.id);
     let repository = policy.spec.repository.clone();
     let (number, total) = policy.latest_round().map_or((0, 0), |round| (round.number, round.total));
@@ -278,13 +284,13 @@ async fn wait_for_round(
             let is_complete = round.done + round.failed == round.total;
             round.number >= number && (is_complete || policy.open_rounds.is_empty())
         }));
-        let awaits_site = |round: &RoundView| {
+        let awaits_site = |round: &PolicyRound| {
             let has_news = round.done > 0 || (round.total == 0 && policy.site_unix_ms > 0);
             let has_site_task = !repository.is_empty() && has_news;
             let is_pending = policy.site_unix_ms < round.ended_unix_ms;
             has_site_task && is_pending && policy.spec.repository == repository
         };
-        let awaits_snapshots = |round: &RoundView| {
+        let awaits_snapshots = |round: &PolicyRound| {
             policy.snapshot_round.is_some_and(|open| open.began_unix_ms <= round.began_unix_ms)
         };
         if let Some(round) = ended.filter(|round| !awaits_site(round) && !awaits_snapshots(round)) {

@@ -1,7 +1,7 @@
-//! The options that select volumes, for backup policies and for mirror policies.
+//! The options that select volumes for a policy.
 //!
 //! Invariant: an option changes only what it names. Removing a condition never turns a policy into
-//! one for all volumes, because a mirror policy would then hand them all to its peer.
+//! one for all volumes, because it might then hand them all to its peer.
 
 use crate::connect::Mds;
 use crate::{Result, names};
@@ -188,7 +188,7 @@ mod tests {
             let edit = Edit::parse_from(["ogee"].into_iter().chain(edit.split(' ')));
             filter = edit.choice.changed_filter(&edit.removals, filter)?;
         }
-        Ok(filter.map_or("none".to_owned(), |it| crate::policy::filter_text("p", &it.into())))
+        Ok(filter.map_or("none".to_owned(), |it| crate::policy::text::filter("p", &it)))
     }
 
     #[test]

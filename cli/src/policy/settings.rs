@@ -6,6 +6,7 @@ use crate::Result;
 use crate::backup::repo_args::name_of;
 use crate::connect::{Context, Mds};
 use clap::Args;
+use ogee_cli_support::duration::SECONDS;
 use ogee_cli_support::fail;
 use ogee_common::size::parse_rate;
 use ogee_proto::mds::{Keep, PolicySpec};
@@ -42,6 +43,15 @@ pub(crate) struct Settings {
     /// Bytes per second for all its backups together, such as 100M; 0 means no limit
     #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
     bandwidth: Option<u64>,
+    /// Mirror the volumes to this peer, or off; see: ogee peer ls
+    #[arg(long, value_name = "PEER", value_parser = crate::names::plain)]
+    mirror_to: Option<String>,
+    /// The time between syncs, from 10s to 1d [default: 1m]
+    #[arg(long, value_name = "DURATION", value_parser = SECONDS.parser::<u32>(10..=86_400))]
+    mirror_every: Option<u32>,
+    /// Mirror all clones as full copies, even if their parents are selected or shared
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    flatten_clones: Option<bool>,
 }
 
 /// The cron pattern for a time of day.
@@ -113,11 +123,24 @@ impl Settings {
         } else if spec.keep_backups.is_none() {
             spec.repository.clear();
         }
-        if let Some(cron) = self.at.or(self.cron) {
-            spec.cron = cron;
+        match self.at.or(self.cron) {
+            Some(cron) => spec.cron = cron,
+            None if !spec.has_schedule() => spec.cron.clear(),
+            None => {}
         }
         if let Some(zone) = self.zone {
             spec.zone = zone;
+        }
+        match self.mirror_to {
+            Some(off) if off == "off" => spec.mirror = None,
+            Some(peer) => spec.mirror.get_or_insert_default().peer = peer,
+            None => {}
+        }
+        if let Some(mirror) = &mut spec.mirror {
+            mirror.interval_seconds = self.mirror_every.unwrap_or(mirror.interval_seconds);
+            mirror.flatten_clones = self.flatten_clones.unwrap_or(mirror.flatten_clones);
+        } else if self.mirror_every.is_some() || self.flatten_clones.is_some() {
+            return Err(fail::usage(format!("policy {}: add --mirror-to PEER", spec.name)));
         }
         spec.together = self.together.unwrap_or(spec.together);
         spec.parallel = self.parallel.unwrap_or(spec.parallel);
@@ -127,13 +150,18 @@ impl Settings {
 }
 
 const fn lacks(spec: &PolicySpec) -> Option<&'static str> {
-    if spec.cron.is_empty() {
-        Some("say when it runs: --at 02:00, or --cron PATTERN")
-    } else if spec.keep_backups.is_some() == spec.repository.is_empty() {
+    if spec.keep_backups.is_some() == spec.repository.is_empty() {
         Some("backups need a repository and a retention: --repo NAME --keep daily=7")
-    } else if spec.keep_backups.is_none() && spec.keep_snapshots.is_none() {
+    } else if spec.has_schedule() && spec.cron.is_empty() {
+        Some("say when it runs: --at 02:00, or --cron PATTERN")
+    } else if spec.has_schedule() {
+        None
+    } else if !spec.cron.is_empty() {
+        Some("say what it keeps: --repo NAME --keep daily=7, or --keep-snapshots hourly=24")
+    } else if spec.mirror.is_none() {
         Some(
-            "say what it keeps: --repo NAME --keep daily=7, or --keep-snapshots hourly=24, or both",
+            "it would do nothing; give it --repo NAME --keep daily=7, --keep-snapshots hourly=24 or \
+             --mirror-to PEER, or remove it: ogee policy rm NAME",
         )
     } else {
         None

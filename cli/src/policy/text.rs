@@ -1,12 +1,11 @@
 //! Policies and the protection of volumes, as people read them.
 
 use crate::labels;
-use crate::output::{date, fields, joined, or_dash, table};
+use crate::output::{date, fields, joined, or_dash, span, table};
 use ogee_common::size::ByteLen;
 use ogee_proto::mds::{Keep, ProtectionState};
-use ogee_reports::policies::{
-    PolicyView, ProtectionSummaryView, ProtectionView, RoundView, SpecView,
-};
+use ogee_reports::policies::{ProtectionSummaryView, ProtectionView};
+use ogee_sdk::{PolicyInfo, PolicyRound, PolicySpec};
 
 pub(crate) fn policies_counted(count: usize) -> String {
     format!("{count} {}", if count == 1 { "policy" } else { "policies" })
@@ -26,37 +25,45 @@ pub(crate) fn filter(policy: &str, filter: &ogee_sdk::VolumeFilter) -> String {
     joined(parts.into_iter().flatten(), " ")
 }
 
-fn selection(policy: &PolicyView) -> String {
+fn selection(policy: &PolicyInfo) -> String {
     let filtered = policy.spec.filter.iter().map(|view| filter(&policy.spec.name, view));
     let parts = filtered.chain(policy.volume_paths.iter().cloned());
     let together = if policy.spec.together { " (together)" } else { "" };
     format!("{}{together}", joined(parts, ", "))
 }
 
-fn times(SpecView { cron, zone, .. }: &SpecView) -> String {
+fn times(PolicySpec { cron, zone, .. }: &PolicySpec) -> String {
     let daily = || {
         let (minute, hour) = cron.strip_suffix(" * * *")?.split_once(' ')?;
         Some(format!("{:02}:{:02}", hour.parse::<u8>().ok()?, minute.parse::<u8>().ok()?))
     };
-    format!("{} {zone}", daily().as_ref().unwrap_or(cron))
+    or_dash((!cron.is_empty()).then(|| format!("{} {zone}", daily().as_ref().unwrap_or(cron))))
 }
 
 /// As `--keep` takes them.
-pub(crate) fn rules(keep: ogee_sdk::Keep) -> String {
-    let used = Keep::from(keep).rules().into_iter().filter(|(_, count)| *count > 0);
+pub(crate) fn rules(keep: Keep) -> String {
+    let used = keep.rules().into_iter().filter(|(_, count)| *count > 0);
     joined(used.map(|(word, count)| format!("{word}={count}")), ",")
 }
 
-fn backups(spec: &SpecView) -> String {
+fn backups(spec: &PolicySpec) -> String {
     or_dash(spec.keep_backups.map(|keep| format!("{} in {}", rules(keep), spec.repository)))
 }
 
-pub(super) fn progress(RoundView { total, done, failed, .. }: &RoundView) -> String {
+fn mirror(policy: &PolicyInfo) -> String {
+    or_dash(policy.spec.mirror.as_ref().map(|mirror| {
+        let every = span(u64::from(mirror.interval_seconds) * 1000);
+        let flat = if mirror.flatten_clones { " (clones flattened)" } else { "" };
+        format!("{} to {} every {every}{flat}", policy.mirrored, mirror.peer)
+    }))
+}
+
+pub(super) fn progress(PolicyRound { total, done, failed, .. }: &PolicyRound) -> String {
     let failed = if *failed > 0 { format!(", {failed} failed") } else { String::new() };
     format!("{done} of {total} done{failed}")
 }
 
-pub(super) fn policy(policy: &PolicyView) -> String {
+pub(super) fn policy(policy: &PolicyInfo) -> String {
     let spec = &policy.spec;
     let bandwidth = (spec.bandwidth > 0).then(|| format!(", {}/s", ByteLen(spec.bandwidth)));
     let mut lines = vec![
@@ -65,6 +72,7 @@ pub(super) fn policy(policy: &PolicyView) -> String {
         ("when", times(spec)),
         ("backups", backups(spec)),
         ("snapshots", or_dash(spec.keep_snapshots.map(rules))),
+        ("mirrors", mirror(policy)),
         ("limits", format!("{} at once{}", spec.parallel, bandwidth.unwrap_or_default())),
         ("state", policy.state.to_string()),
         ("next", date(policy.next_due_unix_ms)),
@@ -75,21 +83,24 @@ pub(super) fn policy(policy: &PolicyView) -> String {
     }
     lines.extend(policy.snapshot_round.map(|round| ("new snapshots", progress(&round))));
     lines.extend([("failure", policy.failure.clone()), ("waits for", policy.waits_for.clone())]);
-    lines.retain(|(_, value)| !value.is_empty());
+    let is_idle =
+        |name| !spec.has_schedule() && ["when", "limits", "state", "next"].contains(&name);
+    lines.retain(|(name, value)| !value.is_empty() && !is_idle(*name));
     fields(&lines)
 }
 
-pub(super) fn policies(list: &[PolicyView]) -> String {
+pub(super) fn policies(list: &[PolicyInfo]) -> String {
     let mut text = table(list)
         .column("NAME", |p| &p.spec.name)
         .column("VOLUMES", selection)
         .column("WHEN", |p| times(&p.spec))
         .column("BACKUPS", |p| backups(&p.spec))
         .column("SNAPSHOTS", |p| or_dash(p.spec.keep_snapshots.map(rules)))
+        .column("MIRRORS", mirror)
         .column("STATE", |p| p.state)
         .column("ROUND", |p| or_dash(p.latest_round().map(progress)))
         .to_string();
-    for PolicyView { spec, failure, waits_for, open_rounds, .. } in list {
+    for PolicyInfo { spec, failure, waits_for, open_rounds, .. } in list {
         if !failure.is_empty() {
             text += &format!("{}: {failure}\n", spec.name);
         }

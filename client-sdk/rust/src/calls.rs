@@ -38,6 +38,7 @@ pub fn all() -> impl Iterator<Item = &'static Call> {
         crate::keys::CALLS,
         crate::owner::CALLS,
         crate::restore::CALLS,
+        crate::policies::CALLS,
         crate::pools::CALLS,
         crate::moves::CALLS,
         crate::tasks::CALLS,

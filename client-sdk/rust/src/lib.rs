@@ -30,9 +30,9 @@ mod moves;
 mod nvme;
 mod options;
 mod owner;
+mod policies;
 mod pools;
 mod restore;
-mod selection;
 mod selector;
 mod tasks;
 mod tenants;
@@ -47,7 +47,7 @@ pub use info::{
     TrashItem, TrashKind, VolumeInfo, VolumePage,
 };
 pub use mirrors::peers::PeerInfo;
-pub use mirrors::settings::{MirrorPolicy, StandbyChanges, StandbySettings};
+pub use mirrors::settings::{StandbyChanges, StandbySettings};
 pub use mirrors::{
     MirrorAction, MirrorChange, MirrorInfo, MirrorOptions, MirrorOutcome, MirrorRoundStats,
     MirrorSelection, MirrorVerification,
@@ -57,15 +57,16 @@ pub use nvme::{
     NvmeConnection, NvmeExportChanges, NvmeExportInfo, NvmeExportOptions, NvmeGatewayInfo,
     NvmeHost, NvmePath,
 };
+pub use ogee_proto::mds::{Keep, MirrorSpec, PolicySpec, VolumeFilter};
 pub use options::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, ListOptions, RollbackOptions,
 };
 pub use owner::{Migration, Owner};
+pub use policies::{PolicyInfo, PolicyRound};
 pub use pools::PoolChanges;
 pub use restore::RestoreOptions;
-pub use selection::{Keep, VolumeFilter};
 pub use selector::Selector;
 pub use tasks::TaskProgress;
 pub use tenants::{Assigned, InvitationInfo, Quota, TenantInfo};
 pub use volume::{Extents, Volume};
-pub use words::{MirrorRole, MirrorState, PeerState, TaskState};
+pub use words::{MirrorRole, MirrorState, PeerState, PolicyState, TaskState};

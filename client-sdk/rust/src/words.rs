@@ -112,3 +112,19 @@ words! {
         Cancelled,
     }
 }
+
+words! {
+    /// How the snapshots and backups of a policy are doing.
+    PolicyState {
+        /// Nothing runs, and nothing has failed.
+        Ok,
+        /// It takes snapshots or makes backups now.
+        Running,
+        /// It starts no tasks.
+        Paused,
+        /// A round is unfinished although the next is due.
+        Late,
+        /// No round has succeeded since a task failed.
+        Failing,
+    }
+}

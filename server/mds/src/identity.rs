@@ -26,7 +26,7 @@ use ogee_disk::DataDir;
 const NAME: &str = "identity";
 const MAGIC: &[u8; 7] = b"OGEEMDS";
 /// Stored as an ASCII digit.
-pub(crate) const FORMAT: u8 = 12;
+pub(crate) const FORMAT: u8 = 13;
 /// Maximum file size: enough for the fields and a 255-byte name.
 const BYTES_MAX: u64 = 512;
 

@@ -106,7 +106,10 @@ impl SiteRecord {
             });
         }
         let groups = site.host_groups.into_iter().filter(|group| group.name != ALL_HOSTS);
-        let policy = |m::Policy { id, spec, .. }| Some(RecordedPolicy { id, spec: spec? });
+        // A restored cluster has no peers, so a policy that only mirrors would have nothing to do.
+        let policy = |m::Policy { id, spec, .. }| {
+            Some(RecordedPolicy { id, spec: spec.filter(m::PolicySpec::has_schedule)? })
+        };
         Self {
             cluster: site.cluster,
             taken_unix_ms: site.unix_ms,

@@ -24,7 +24,7 @@ use ogee_common::id::{
 };
 use ogee_disk::meta::{MemStore, MetaStore};
 use ogee_proto::Work;
-use ogee_proto::mds::{BackupTask, Keep, PolicySpec, VolumeFilter};
+use ogee_proto::mds::{BackupTask, Keep, MirrorSpec, PolicySpec, VolumeFilter};
 use ogee_raft::{ApplyEntry, EntryKind, LogPos};
 use std::sync::Arc;
 
@@ -301,6 +301,17 @@ pub fn policy(name: &str) -> PolicySpec {
         keep_backups: Some(Keep { last: 3, ..Keep::default() }),
         repository: "main".into(),
         parallel: 2,
+        ..PolicySpec::default()
+    }
+}
+
+/// A policy that only mirrors these volumes to the peer of this name.
+pub fn mirror_policy(name: &str, peer: &str, volumes: &[VolumeId]) -> PolicySpec {
+    let mirror = MirrorSpec { peer: peer.into(), interval_seconds: 10, flatten_clones: false };
+    PolicySpec {
+        name: name.into(),
+        volumes: volumes.iter().map(|id| id.0).collect(),
+        mirror: Some(mirror),
         ..PolicySpec::default()
     }
 }

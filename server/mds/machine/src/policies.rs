@@ -1,9 +1,11 @@
-//! Policies, and each volume's last good backup. [`super::rounds`] makes their tasks.
+//! Policies, and each volume's last good backup. [`super::rounds`] makes their tasks,
+//! and [`super::mirrors::selection`] their mirrors.
 //!
 //! Invariants: a policy never replaces another, and an update never overwrites one that it has not
 //! seen. A policy named `TENANT/NAME` names only that tenant's volumes, never leaves the tenant,
 //! and is deleted with it. The service has validated everything that needs no rows.
 
+use super::mirrors::selection::follow_policy;
 use super::rounds::{NewRound, Rounds};
 use super::row::{
     Counter, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Track,
@@ -82,6 +84,37 @@ fn at_revision(tx: &Tx<'_>, policy: PolicyId, revision: u64) -> Step<PolicyRow> 
 
 fn create(tx: &mut Tx<'_>, spec: &PolicySpec, timer: PolicyTimer, now: u64) -> Step<PolicyId> {
     check_references(tx, spec, &[])?;
+    let id = insert(tx, spec, timer, now)?;
+    follow_policy(tx, None, Some(spec))?;
+    Ok(id)
+}
+
+/// Stores the policy that a promotion has inherited, or extends its filter. The caller has stored
+/// its `MirrorPolicyRow`.
+pub(crate) fn put_inherited(tx: &mut Tx<'_>, spec: PolicySpec, now_unix_ms: u64) -> Step<()> {
+    let Some(PolicyNameRow(id)) = tx.get(&spec.name)? else {
+        return insert(tx, &spec, PolicyTimer::default(), now_unix_ms).map(drop);
+    };
+    let mut row: PolicyRow = tx.expect(&id)?;
+    if row.spec.filter != spec.filter {
+        row.spec.filter = spec.filter;
+        row.revision += 1;
+        tx.put(&id, &row);
+    }
+    Ok(())
+}
+
+/// Makes a policy stop mirroring, and deletes it if it does nothing else.
+pub(crate) fn end_mirror(tx: &mut Tx<'_>, name: &str) -> Step<()> {
+    let (id, row) = find(tx, name)?;
+    if row.spec.has_schedule() {
+        update(tx, id, row.revision, &PolicySpec { mirror: None, ..row.spec }).map(drop)
+    } else {
+        remove_rows(tx, id, &row.spec.name)
+    }
+}
+
+fn insert(tx: &mut Tx<'_>, spec: &PolicySpec, timer: PolicyTimer, now: u64) -> Step<PolicyId> {
     let id = PolicyId(tx.next_id(Counter::Policy)?);
     take_name(tx, id, &spec.name)?;
     tx.put(&id, &PolicyRow { spec: spec.clone(), revision: 1, created_unix_ms: now });
@@ -102,13 +135,20 @@ fn update(tx: &mut Tx<'_>, id: PolicyId, revision: u64, spec: &PolicySpec) -> St
     tx.delete::<PolicyNameRow>(&old.spec.name);
     take_name(tx, id, &spec.name)?;
     tx.put(&id, &PolicyRow { spec: spec.clone(), revision: revision + 1, ..old });
+    follow_policy(tx, Some(&old.spec.name), Some(spec))?;
     Ok(old.spec)
 }
 
 pub(crate) fn delete(tx: &mut Tx<'_>, id: PolicyId, now_unix_ms: u64) -> Step<()> {
     let (_, row) = find(tx, &id_text(id.0))?;
     Rounds::change_both(tx, id, now_unix_ms, |rounds| rounds.abandon())?;
-    tx.delete::<PolicyNameRow>(&row.spec.name);
+    remove_rows(tx, id, &row.spec.name)
+}
+
+/// Deletes a policy that has no tasks.
+fn remove_rows(tx: &mut Tx<'_>, id: PolicyId, name: &String) -> Step<()> {
+    follow_policy(tx, Some(name), None)?;
+    tx.delete::<PolicyNameRow>(name);
     tx.delete::<PolicyRow>(&id);
     for track in Track::both(id) {
         tx.delete::<PolicyProgressRow>(&track);

@@ -17,12 +17,12 @@ use ogee_common::{clock, rng};
 use ogee_mds_machine::apply::apply;
 use ogee_mds_machine::command::{Command, Envelope};
 use ogee_mds_machine::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange, rehearsal_path};
-use ogee_mds_machine::mirrors::selection::is_below;
 use ogee_mds_machine::mirrors::verification::is_comparable;
 use ogee_mds_machine::mirrors::{self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow};
 use ogee_mds_machine::peers::PeerRow;
 use ogee_mds_machine::row::VolumeRow;
 use ogee_proto::mds::{self, MirrorAction, MirrorState};
+use ogee_proto::policy::is_below;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 

@@ -16,6 +16,7 @@
 
 pub(crate) mod changes;
 mod link;
+mod policies;
 mod retention;
 pub(crate) mod settings;
 pub(crate) mod source;

@@ -3,17 +3,20 @@
 //! Invariant: only time on the standby's clock expires a round. However many rounds the source
 //! sends, the content from the end of each kept period stays.
 
-use super::utc;
-use jiff::civil::DateTime;
-use ogee_mds_machine::mirrors::KeptRoundRow;
+use jiff::tz::TimeZone;
+use ogee_mds_machine::mirrors::{KeptRoundRow, StandbyRow};
 use ogee_proto::mds::Keep;
+use ogee_proto::policy::periods;
 use std::collections::BTreeSet;
 
-/// Equal for all times of one period.
-type Period = fn(DateTime) -> [i16; 3];
-
 /// The positions of the rounds that stay. `rounds` has the oldest first.
-pub(super) fn kept(rounds: &[KeptRoundRow], keep: &Keep, now_unix_ms: u64) -> BTreeSet<usize> {
+pub(super) fn kept(
+    rounds: &[KeptRoundRow],
+    StandbyRow { keep, time_zone, .. }: &StandbyRow,
+    now_unix_ms: u64,
+) -> BTreeSet<usize> {
+    // As for backups, nothing expires if this build does not know the zone.
+    let Ok(zone) = TimeZone::get(time_zone) else { return (0..rounds.len()).collect() };
     let last = keep.last.max(1);
     let mut kept: BTreeSet<usize> = (0..rounds.len()).rev().take(last as usize).collect();
     kept.extend((0..rounds.len()).filter(|at| now_unix_ms < rounds[*at].until_unix_ms));
@@ -22,15 +25,10 @@ pub(super) fn kept(rounds: &[KeptRoundRow], keep: &Keep, now_unix_ms: u64) -> BT
         let lasts_ms = u64::from(last - 1) * u64::from(round.interval_seconds) * 1000;
         kept.extend((now_unix_ms.saturating_sub(next.unix_ms) < lasts_ms).then_some(at));
     }
-    let periods: [(u32, Period); 5] = [
-        (keep.hourly, |t| [t.year(), t.day_of_year(), t.hour().into()]),
-        (keep.daily, |t| [t.year(), t.day_of_year(), 0]),
-        (keep.weekly, |t| [t.iso_week_date().year(), t.iso_week_date().week().into(), 0]),
-        (keep.monthly, |t| [t.year(), t.month().into(), 0]),
-        (keep.yearly, |t| [t.year(), 0, 0]),
-    ];
-    for (count, period) in periods {
-        let ends = pairs().filter(|(_, (a, b))| period(utc(a.unix_ms)) != period(utc(b.unix_ms)));
+    let periods = Vec::from_iter(rounds.iter().map(|round| periods(0, round.unix_ms, &zone)));
+    for (rule, (_, count)) in keep.rules().into_iter().enumerate().skip(1) {
+        let period = |at: usize| periods[at].map(|periods| periods[rule]);
+        let ends = pairs().filter(|(at, _)| period(*at) != period(at + 1));
         // A young mirror keeps its first round in the place of the periods that it lacks.
         kept.extend(ends.map(|(at, _)| at).rev().chain([0]).take(count as usize));
     }
@@ -51,6 +49,11 @@ mod tests {
 
     /// Commits rounds at these seconds, and returns those that are left.
     fn after(keep: Keep, rounds: impl Iterator<Item = (u64, u32)>) -> Vec<u64> {
+        after_in("UTC", keep, rounds)
+    }
+
+    fn after_in(zone: &str, keep: Keep, rounds: impl Iterator<Item = (u64, u32)>) -> Vec<u64> {
+        let settings = StandbyRow { keep, time_zone: zone.to_owned(), ..StandbyRow::default() };
         let mut left = vec![];
         for (second, interval_seconds) in rounds {
             let unix_ms = second * 1000;
@@ -61,7 +64,7 @@ mod tests {
                 until_unix_ms: 0,
                 is_held: false,
             });
-            left = kept(&left, &keep, unix_ms).into_iter().map(|at| left[at]).collect();
+            left = kept(&left, &settings, unix_ms).into_iter().map(|at| left[at]).collect();
         }
         left.iter().map(|round| round.unix_ms / 1000).collect()
     }
@@ -71,6 +74,14 @@ mod tests {
         let keep = Keep { last: 3, hourly: 2, ..Keep::default() };
         let left = after(keep, (0..=21).map(|n| (n * 600, 600)));
         assert_eq!(left, [6600, 10_200, 11_400, 12_000, 12_600]);
+    }
+
+    #[test]
+    fn a_day_ends_at_midnight_in_the_time_zone() {
+        let daily = Keep { daily: 1, ..Keep::default() };
+        let hours = || (0..30).map(|hour| (hour * 3600, 3600));
+        assert_eq!(after_in("UTC", daily, hours()), [23 * 3600, 29 * 3600]);
+        assert_eq!(after_in("Asia/Tokyo", daily, hours()), [14 * 3600, 29 * 3600]);
     }
 
     #[test]

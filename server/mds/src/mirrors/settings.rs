@@ -1,25 +1,16 @@
-//! The source's policies, and the standby's settings for each peer.
+//! What this site does with the volumes of each peer.
 
-use super::views::{MirrorViews, Selection};
-use super::{command, untrusted};
+use super::command;
+use super::views::MirrorViews;
 use crate::call::error::Result;
 use crate::call::names;
-use crate::core::{Core, RequestId};
+use crate::core::Core;
 use crate::policies::losses::Losses;
-use crate::policies::spec::{BANDWIDTH_MIN, NAMED_VOLUMES_MAX, SNAPSHOTS_KEPT_MAX, checked_filter};
-use ogee_common::id::VolumeId;
-use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
-use ogee_mds_machine::mirrors::{
-    MirrorCommand, MirrorPolicyRow, MirrorRefusal, MirrorTerms, MirroredDiskRow, StandbyRow,
-    selection,
-};
-use ogee_mds_machine::namespace::{self, VolumeSelector};
+use crate::policies::spec::{self, BANDWIDTH_MIN, SNAPSHOTS_KEPT_MAX};
+use ogee_mds_machine::mirrors::{MirrorCommand, MirroredDiskRow, StandbyRow};
+use ogee_mds_machine::namespace;
 use ogee_mds_machine::peers::{self, PeerRow};
-use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::VolumeRow;
-use ogee_mds_machine::tenants::TenantRow;
 use ogee_proto::mds;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Changes and lists what admins have decided.
@@ -31,133 +22,19 @@ pub(crate) struct MirrorSettings {
 }
 
 fn standby_message(peer: PeerRow, row: StandbyRow) -> mds::StandbySettings {
-    let StandbyRow { folder, pool, keep, bandwidth, paused } = row;
-    mds::StandbySettings { peer: peer.name, folder, pool, keep: Some(keep), bandwidth, paused }
+    let StandbyRow { folder, pool, keep, time_zone, bandwidth, paused } = row;
+    mds::StandbySettings {
+        peer: peer.name,
+        folder,
+        pool,
+        keep: Some(keep),
+        time_zone,
+        bandwidth,
+        paused,
+    }
 }
 
 impl MirrorSettings {
-    pub(crate) async fn set_mirror_policy(
-        &self,
-        id: RequestId,
-        r: mds::SetMirrorPolicyRequest,
-    ) -> Result<mds::MirrorPolicy> {
-        let policy = r.policy.unwrap_or_default();
-        let name = names::name("policy name", &policy.name)?;
-        self.core.lead().await?;
-        let row = self.checked(policy)?;
-        let old = self.core.row::<MirrorPolicyRow>(&name)?;
-        let mut next = Some(VolumeId(0));
-        while let Some(after) = next {
-            next = self.core.read(|tx| selection::check_volumes(tx, &row, old.as_ref(), after))?;
-            tokio::task::yield_now().await;
-        }
-        if r.replace && !r.confirm {
-            self.refuse_to_end_mirrors(&name, Some(&row)).await?;
-        }
-        let set =
-            MirrorCommand::SetPolicy { name: name.clone(), row: row.into(), replace: r.replace };
-        self.core.propose_once(id, command(set)).await?;
-        self.mirror_views.settle().await?;
-        let mut all = self.list_mirror_policies().await?.policies.into_iter();
-        Ok(all.find(|policy| policy.name == name).ok_or(MirrorRefusal::NoSuchPolicy { name })?)
-    }
-
-    /// Fails with `NeedsConfirmation` if replacing a policy by `new`, or removing it, ends mirrors.
-    async fn refuse_to_end_mirrors(
-        &self,
-        name: &String,
-        new: Option<&MirrorPolicyRow>,
-    ) -> Result<()> {
-        self.mirror_views.settle().await?;
-        let Some(old) = self.core.row::<MirrorPolicyRow>(name)? else { return Ok(()) };
-        let mut others = self.core.rows::<MirrorPolicyRow>()?;
-        others.retain(|(other, row)| other != name && row.peer == old.peer);
-        let mut ending = vec![];
-        for (id, mirror) in self.mirror_views.all(&Selection::of_peer(old.peer)).await? {
-            tokio::task::consume_budget().await;
-            let volume = self.core.row::<VolumeRow>(&id)?;
-            let Some(volume) = volume.filter(|_| mirror.is_selected) else { continue };
-            let path = self.core.read(|tx| namespace::path_of(tx, &volume))?;
-            let selects = |policy: &MirrorPolicyRow| policy.selects(id, &path, &volume.labels);
-            let stays = others.iter().map(|(_, row)| row).chain(new).any(selects);
-            if selects(&old) && !stays {
-                ending.push(path);
-            }
-        }
-        let mut losses = Losses::default();
-        losses.add_volumes(&ending, "be mirrored");
-        losses.refuse()
-    }
-
-    fn checked(&self, policy: mds::MirrorPolicy) -> Result<MirrorPolicyRow> {
-        let filter = policy.filter.map(|filter| checked_filter(filter, None)).transpose()?;
-        if let Some(tenant) = filter.as_ref().map(|it| &it.tenant).filter(|it| !it.is_empty()) {
-            let missing = CommandRefusal::NoSuchTenant(tenant.clone());
-            self.core.row::<TenantRow>(tenant)?.ok_or(missing)?;
-        }
-        let volumes: BTreeSet<_> = policy.volumes.into_iter().map(VolumeId).collect();
-        let most = if policy.together { SNAPSHOT_GROUP_VOLUMES_MAX } else { NAMED_VOLUMES_MAX };
-        names::at_most(most, "volumes", volumes.len())?;
-        names::require(filter.is_some() || !volumes.is_empty(), "policy", "select some volumes")?;
-        let old = self.core.row::<MirrorPolicyRow>(&policy.name)?;
-        let inherited_after = old.as_ref().and_then(|old| old.inherited_after);
-        let old = old.map(|old| old.volumes);
-        for id in volumes.iter().filter(|id| !old.iter().flatten().any(|old| old == *id)) {
-            self.core.read(|tx| VolumeSelector::Number(*id).find(tx))?;
-        }
-        Ok(MirrorPolicyRow {
-            peer: self.core.read(|tx| peers::by_name(tx, &policy.peer))?.0,
-            filter,
-            volumes: volumes.into_iter().collect(),
-            terms: MirrorTerms {
-                policy: policy.name,
-                interval_seconds: untrusted::interval(policy.interval_seconds)?,
-                together: policy.together,
-                flatten_clones: policy.flatten_clones,
-                selected_by: None,
-            },
-            inherited_after,
-        })
-    }
-
-    pub(crate) async fn delete_mirror_policy(
-        &self,
-        id: RequestId,
-        r: mds::DeletePolicyRequest,
-    ) -> Result<mds::Empty> {
-        let name = names::name("policy name", &r.name)?;
-        if !r.confirm {
-            self.refuse_to_end_mirrors(&name, None).await?;
-        }
-        self.core.propose_once(id, command(MirrorCommand::DeletePolicy { name })).await?;
-        self.mirror_views.settle().await.map(|()| mds::Empty {})
-    }
-
-    pub(crate) async fn list_mirror_policies(&self) -> Result<mds::MirrorPolicyList> {
-        self.core.lead().await?;
-        let mut selected: BTreeMap<String, u32> = BTreeMap::new();
-        for (_, row) in self.mirror_views.all(&Selection::default()).await? {
-            *selected.entry(row.terms.policy.clone()).or_default() +=
-                u32::from(row.is_selected && !row.is_standby());
-        }
-        self.core.read(|tx| {
-            let mut policies = vec![];
-            for (name, row) in tx.all::<MirrorPolicyRow>()? {
-                policies.push(mds::MirrorPolicy {
-                    selected: selected.get(&row.terms.policy).copied().unwrap_or(0),
-                    name,
-                    peer: tx.expect::<PeerRow>(&row.peer)?.name,
-                    filter: row.filter,
-                    volumes: row.volumes.iter().map(|id| id.0).collect(),
-                    together: row.terms.together,
-                    interval_seconds: row.terms.interval_seconds,
-                    flatten_clones: row.terms.flatten_clones,
-                });
-            }
-            Ok(mds::MirrorPolicyList { policies })
-        })
-    }
-
     pub(crate) async fn set_standby_settings(
         &self,
         r: mds::SetStandbySettingsRequest,
@@ -173,9 +50,11 @@ impl MirrorSettings {
             folder: names::folder(&r.folder.unwrap_or(old.folder))?,
             pool: r.pool.unwrap_or(old.pool),
             keep: r.keep.unwrap_or(old.keep),
+            time_zone: r.time_zone.unwrap_or(old.time_zone.clone()),
             bandwidth: r.bandwidth.unwrap_or(old.bandwidth),
             paused: r.paused.unwrap_or(old.paused),
         };
+        spec::time_zone(&row.time_zone)?;
         names::require(!row.folder.contains(':'), "folder", "a path, and not an id")?;
         let kept: u64 = row.keep.rules().iter().map(|(_, count)| u64::from(*count)).sum();
         names::require((1..=SNAPSHOTS_KEPT_MAX).contains(&kept), "retention", "1 to 1,024 rounds")?;
@@ -185,6 +64,7 @@ impl MirrorSettings {
         if !r.confirm && self.core.read(|tx| Ok(tx.has_under::<MirroredDiskRow>(&peer)?))? {
             let mut losses = Losses::default();
             losses.add_retention(&old.keep, &row.keep, "mirror snapshots");
+            losses.add_time_zone(&old.time_zone, &row.time_zone, &row.keep, "mirror snapshots");
             losses.refuse()?;
         }
         self.core.propose(command(MirrorCommand::SetStandby { peer, row: row.clone() })).await?;

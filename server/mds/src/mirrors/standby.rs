@@ -197,17 +197,17 @@ fn expired_without_sync(
     row: &MirrorRow,
     clock: &MirrorClockRow,
 ) -> Step<Vec<VolumeSnapshotId>> {
-    let keep = tx.get::<StandbyRow>(&row.peer)?.unwrap_or_default().keep;
+    let settings = tx.get::<StandbyRow>(&row.peer)?.unwrap_or_default();
     let all = tx.under::<KeptRoundRow>(&id)?.into_iter().filter(|(_, round)| !round.is_held);
     let (keys, rounds): (Vec<_>, Vec<_>) = all.unzip();
     let Some(newest) = rounds.last() else { return Ok(vec![]) };
-    let kept = retention::kept(&rounds, &keep, newest.unix_ms);
+    let kept = retention::kept(&rounds, &settings, newest.unix_ms);
     // A primary gets no new rounds that could displace the old ones, so those expire by their age.
     let sent = row.points.iter().rfind(|point| point.is_shared && !row.is_standby());
     let sent_unix_ms = sent.map_or(0, |point| clock.unix_ms(point.unix_ms));
     let mut expired = vec![];
     for (at, ((_, snapshot), round)) in keys.into_iter().zip(&rounds).enumerate() {
-        let reach_ms = retention::reach_ms(&keep, round.interval_seconds);
+        let reach_ms = retention::reach_ms(&settings.keep, round.interval_seconds);
         let is_old = sent_unix_ms > round.until_unix_ms.max(round.unix_ms + reach_ms);
         let is_from_before_loss = round.until_unix_ms > newest.unix_ms
             && !tx.expect::<SnapshotRow>(&snapshot)?.name.ends_with(rounds::DEMOTED_SUFFIX);
@@ -522,7 +522,7 @@ impl Standbys {
     async fn finish(&self, header: &RoundHeader, volumes: &[VolumeId]) -> Result<()> {
         self.progressed(header);
         self.mirror_views.with_link(header.peer, |link| link.due.retain(|it| *it != header.group));
-        let keep = self.core.row::<StandbyRow>(&header.peer)?.unwrap_or_default().keep;
+        let settings = self.core.row::<StandbyRow>(&header.peer)?.unwrap_or_default();
         let mut rounds = vec![];
         for volume in volumes {
             self.dismiss(*volume)?;
@@ -530,7 +530,7 @@ impl Standbys {
             let (held, shown): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, it)| it.is_held);
             rounds.extend(held.iter().map(|((_, id), _)| *id).filter(|id| !self.is_read(id)));
             let (keys, shown): (Vec<_>, Vec<_>) = shown.into_iter().unzip();
-            let kept = retention::kept(&shown, &keep, clock::unix_ms());
+            let kept = retention::kept(&shown, &settings, clock::unix_ms());
             let expired = keys.iter().enumerate().filter(|(at, _)| !kept.contains(at));
             rounds.extend(expired.map(|(_, (_, id))| *id).take(EXPIRIES_PER_VOLUME));
         }

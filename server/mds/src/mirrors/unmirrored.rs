@@ -6,10 +6,10 @@ use ogee_common::id::{PeerId, VolumeId};
 use ogee_common::name::{Labels, is_staging};
 use ogee_common::owner::OwnerKind;
 use ogee_mds_machine::mirrors::MirrorRow;
-use ogee_mds_machine::mirrors::selection::is_below;
 use ogee_mds_machine::row::VolumeRow;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, namespace, tenants};
+use ogee_proto::policy::is_below;
 use std::collections::BTreeMap;
 
 /// Commands wait while the leader reads this many volumes.

@@ -16,7 +16,6 @@ use crate::core::Core;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{PeerId, Term, VolumeId};
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
-use ogee_mds_machine::mirrors::selection::is_below;
 use ogee_mds_machine::mirrors::{
     self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow, MirrorSweepRow, StandbyHead,
     StandbyRow,
@@ -26,6 +25,7 @@ use ogee_mds_machine::row::{SnapshotRow, VolumeRow};
 use ogee_mds_machine::{namespace, unless_refused};
 use ogee_mds_planners::health::MirrorFacts;
 use ogee_proto::mds::{self, MirrorState};
+use ogee_proto::policy::is_below;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

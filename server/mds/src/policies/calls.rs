@@ -11,6 +11,7 @@ use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
 use crate::memory::leases::Leases;
+use crate::mirrors::views::MirrorViews;
 use crate::repositories::Repositories;
 use ogee_common::clock;
 use ogee_common::id::{PolicyId, VolumeId};
@@ -40,7 +41,7 @@ const PAGE_BYTES: usize = 1 << 20;
 pub(super) struct LoadedPolicy {
     pub(super) id: PolicyId,
     pub(super) row: PolicyRow,
-    /// The one or two that it uses. That of backups is first.
+    /// Those that it uses, which is none if it only mirrors. That of backups is first.
     pub(super) tracks: Vec<(Track, PolicyProgressRow)>,
     site: SiteTasksRow,
 }
@@ -63,6 +64,9 @@ impl LoadedPolicy {
 
     /// What its oldest task waits for, or what a new one would wait for.
     fn waits_for(&self, tx: &Tx<'_>, leases: &Leases) -> Step<Option<String>> {
+        if self.tracks.is_empty() {
+            return Ok(None);
+        }
         let site = self.site.open.filter(|_| Caller::current().limited().is_none());
         let oldest = self.progress().find_map(|track| track.tasks.keys().next());
         Ok(match oldest.or(site.as_ref()) {
@@ -134,6 +138,7 @@ fn lost_race(refusal: &CommandRefusal) -> bool {
 pub(crate) struct Policies {
     pub(crate) core: Arc<Core>,
     pub(crate) leases: Arc<Leases>,
+    pub(crate) mirror_views: Arc<MirrorViews>,
     pub(crate) repositories: Arc<Repositories>,
 }
 
@@ -142,7 +147,8 @@ impl Policies {
         let policy = LoadedPolicy::find(tx, name)?;
         let LoadedPolicy { id, row, site, .. } = &policy;
         let mut tracks = policy.progress();
-        let progress = tracks.next().expect("a policy keeps something");
+        let idle = PolicyProgressRow::default();
+        let progress = tracks.next().unwrap_or(&idle);
         let snapshot_round = tracks.next().and_then(|track| track.open_rounds.values().next());
         let path = |id: &u64| match tx.get::<VolumeRow>(&VolumeId(*id))? {
             Some(volume) => namespace::selector_of(tx, VolumeId(*id), &volume),
@@ -168,12 +174,30 @@ impl Policies {
             waits_for: policy.waits_for(tx, &self.leases)?.unwrap_or_default(),
             succeeded_unix_ms: progress.succeeded_unix_ms,
             site_unix_ms: site.served_unix_ms,
+            mirrored: 0,
         })
+    }
+
+    /// Fills in how many volumes each of these policies mirrors.
+    async fn count_mirrors(&self, policies: &mut [mds::Policy]) -> Result<()> {
+        if policies.iter().flat_map(|policy| &policy.spec).any(|spec| spec.mirror.is_some()) {
+            let counts = self.mirror_views.counts_by_policy().await?;
+            for mds::Policy { spec, mirrored, .. } in policies {
+                *mirrored = spec.as_ref().and_then(|it| counts.get(&it.name).copied()).unwrap_or(0);
+            }
+        }
+        Ok(())
+    }
+
+    async fn show(&self, name: &str) -> Result<mds::Policy> {
+        let mut policy = self.core.read(|tx| self.shown(tx, name))?;
+        self.count_mirrors(std::slice::from_mut(&mut policy)).await?;
+        Ok(policy)
     }
 
     async fn change(&self, request: RequestId, command: PolicyCommand) -> Result<mds::Policy> {
         match self.core.propose_once(request, Command::Policy(command)).await? {
-            CommandOutcome::Policy(id) => self.core.read(|tx| self.shown(tx, &id_text(id.0))),
+            CommandOutcome::Policy(id) => self.show(&id_text(id.0)).await,
             _ => Err(CallError::OTHER_OUTCOME),
         }
     }
@@ -181,12 +205,16 @@ impl Policies {
     pub(crate) async fn create_policy(&self, id: RequestId, r: PolicySpec) -> Result<mds::Policy> {
         let spec = Box::new(spec::checked(r)?);
         self.check_repository(&spec, None).await?;
+        self.core.lead().await?;
+        self.mirror_views.check_policy(None, &spec).await?;
         self.create(id, spec).await
     }
 
     /// A new cluster may not have all repositories of the lost one yet. Resuming checks that.
+    /// It is not paired with the lost one's peers either, so the policy does not mirror.
     pub(crate) async fn restore_policy(&self, id: RequestId, r: PolicySpec) -> Result<mds::Policy> {
-        self.create(id, Box::new(spec::checked(PolicySpec { paused: true, ..r })?)).await
+        self.create(id, Box::new(spec::checked(PolicySpec { paused: true, mirror: None, ..r })?))
+            .await
     }
 
     /// Fails with `NotFound` if a policy gets an unknown repository, or is resumed with one.
@@ -200,7 +228,7 @@ impl Policies {
     }
 
     async fn create(&self, id: RequestId, spec: Box<PolicySpec>) -> Result<mds::Policy> {
-        let timer = Timetable::of(&spec)?.timer(clock::unix_ms())?;
+        let timer = spec::first_timer(&spec, clock::unix_ms())?;
         self.change(id, PolicyCommand::Create { spec, timer }).await
     }
 
@@ -210,13 +238,14 @@ impl Policies {
         r: mds::UpdatePolicyRequest,
     ) -> Result<mds::Policy> {
         let spec = Box::new(spec::checked(r.spec.unwrap_or_default())?);
-        let timer = Timetable::of(&spec)?.timer(clock::unix_ms())?;
+        let timer = spec::first_timer(&spec, clock::unix_ms())?;
         let policy = PolicyId(r.id);
         self.core.lead().await?;
         // With another revision, the request is a repetition or the state machine refuses it.
         let old = self.core.row::<PolicyRow>(&policy)?.filter(|old| old.revision == r.revision);
         if let Some(old) = &old {
             self.check_repository(&spec, Some(&old.spec)).await?;
+            self.mirror_views.check_policy(Some(&old.spec.name), &spec).await?;
         }
         if let Some(old) = old.filter(|_| !r.confirm) {
             self.refuse_losses(policy, &old.spec, Some(&spec)).await?;
@@ -233,17 +262,19 @@ impl Policies {
         self.core.lead().await?;
         if self.core.answered(id)?.is_none() {
             let (policy, old) = self.core.read(|tx| policies::find(tx, &name))?;
-            // A paused policy protects nothing, and status has said so since it was paused.
-            if !r.confirm && !old.spec.paused {
+            if !r.confirm {
                 self.refuse_losses(policy, &old.spec, None).await?;
             }
             self.core.propose_once(id, Command::Policy(PolicyCommand::Delete { policy })).await?;
+            if old.spec.mirror.is_some() {
+                self.mirror_views.settle().await?;
+            }
         }
         Ok(Empty {})
     }
 
     /// Fails with `NeedsConfirmation` if replacing a policy by `new`, or removing it, would delete
-    /// copies, or would leave a volume without any policy for its backups or for its snapshots.
+    /// copies, end mirrors, or leave a volume without any policy for its backups or its snapshots.
     async fn refuse_losses(
         &self,
         id: PolicyId,
@@ -263,7 +294,9 @@ impl Policies {
         let before = Selectors::new([old].into_iter());
         let after = Selectors::new(remaining.iter().copied());
         let mut dropped = Track::both(id).map(|track| (track, vec![]));
-        let mut cursor = Some(VolumeId(0));
+        // A paused policy takes no copies, and status has said so since it was paused.
+        let takes_copies = old.has_schedule() && (new.is_some() || !old.paused);
+        let mut cursor = takes_copies.then_some(VolumeId(0));
         while cursor.is_some() {
             let mut page = self.core.read(|tx| Candidate::page(tx, &mut cursor))?;
             page.retain(|volume| !before.coverage(volume).policies.is_empty());
@@ -280,13 +313,14 @@ impl Policies {
         let [(_, without_snapshots), (_, without_backups)] = dropped;
         losses.add_volumes(&without_backups, "be backed up");
         losses.add_volumes(&without_snapshots, "get snapshots");
+        losses.add_volumes(&self.mirror_views.ending_mirrors(&old.name, new).await?, "be mirrored");
         losses.refuse()
     }
 
     pub(crate) async fn stat_policy(&self, r: mds::PolicyRequest) -> Result<mds::Policy> {
         let name = names::path("policy name", &r.name)?;
         self.core.lead().await?;
-        self.core.read(|tx| self.shown(tx, &name))
+        self.show(&name).await
     }
 
     pub(crate) async fn list_policies(
@@ -313,8 +347,10 @@ impl Policies {
                 bytes += policy.to_bytes().len();
                 list.policies.push(policy);
             }
-            Ok(list)
-        })
+            Ok(())
+        })?;
+        self.count_mirrors(&mut list.policies).await?;
+        Ok(list)
     }
 
     pub(crate) async fn run_policy(
@@ -325,6 +361,8 @@ impl Policies {
         let name = names::path("policy name", &r.name)?;
         self.core.lead().await?;
         let policy = self.core.read(|tx| LoadedPolicy::find(tx, &name))?;
+        let wanted = "it only mirrors; to sync now, run: ogee mirror sync --policy NAME";
+        names::require(policy.row.spec.has_schedule(), "policy", wanted)?;
         let groupings = self.select(std::slice::from_ref(&policy)).await?;
         self.change(id, policy.begin_round(&groupings[0], false)?).await
     }

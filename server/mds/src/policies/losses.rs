@@ -47,12 +47,17 @@ impl Losses {
         };
         if let Some(old_keep) = old_keep {
             self.add_retention(&old_keep, &new_keep, copies);
-            if old.zone != new.zone && (Keep { last: 0, ..new_keep }).keeps_any() {
-                self.0.push(format!(
-                    "where the new time zone puts two kept {copies} into one period, this \
-                     permanently deletes the older one"
-                ));
-            }
+            self.add_time_zone(&old.zone, &new.zone, &new_keep, copies);
+        }
+    }
+
+    /// Notes a change of the time zone in which the periods of `keep` begin.
+    pub(crate) fn add_time_zone(&mut self, old: &str, new: &str, keep: &Keep, copies: &str) {
+        if old != new && (Keep { last: 0, ..*keep }).keeps_any() {
+            self.0.push(format!(
+                "where the new time zone puts two kept {copies} into one period, this permanently \
+                 deletes the older one"
+            ));
         }
     }
 

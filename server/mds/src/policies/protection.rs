@@ -76,7 +76,7 @@ impl Census {
         });
     }
 
-    fn add_volume(&mut self, volume: Candidate, verdict: &Verdict) {
+    fn add_volume(&mut self, volume: Candidate, verdict: &Verdict, expects_copies: bool) {
         let &Verdict { ref protection, is_backed_up, is_overdue } = verdict;
         let state = protection.state();
         let last = protection.last_backup.as_ref().filter(|_| is_backed_up);
@@ -89,7 +89,9 @@ impl Census {
         if is_backed_up {
             let since_unix_ms = last.unwrap_or(volume.created_unix_ms);
             self.ages.push(BackupAge { path: volume.path, since_unix_ms, is_overdue });
-        } else if matches!(state, State::Uncovered | State::Paused) {
+        } else if expects_copies
+            && [State::Uncovered, State::Paused, State::MirrorOnly].contains(&state)
+        {
             Arc::make_mut(&mut self.facts).uncovered_volumes.push(volume.path);
         }
     }
@@ -114,7 +116,8 @@ fn judge(
     policies: &[LoadedPolicy],
 ) -> Verdict {
     let covering = || coverage.policies.iter().map(|at| &policies[*at]);
-    let active = || covering().filter(|policy| !policy.row.spec.paused);
+    let scheduled = || covering().filter(|policy| policy.row.spec.has_schedule());
+    let active = || scheduled().filter(|policy| !policy.row.spec.paused);
     let backs_up = |policy: &LoadedPolicy| policy.row.spec.keep_backups.is_some();
     let tracks = || active().flat_map(|policy| &policy.tracks);
     let is_late = |(track, progress): &(Track, PolicyProgressRow)| {
@@ -132,6 +135,8 @@ fn judge(
     let failure = tracks().find_map(failure_in);
     let state = if coverage.policies.is_empty() {
         if coverage.is_excluded { State::Excluded } else { State::Uncovered }
+    } else if scheduled().next().is_none() {
+        State::MirrorOnly
     } else if failure.is_some() {
         State::Failed
     } else if tracks().any(is_late) {
@@ -204,13 +209,15 @@ impl Protection {
         let selectors = Selectors::new(policies.iter().map(|policy| &policy.row.spec));
         policies.iter().for_each(|policy| census.add_policy(policy));
         let mut cursor = (!policies.is_empty()).then_some(VolumeId(0));
+        // A cluster whose policies only mirror gets no warning about volumes without backups.
+        let expects_copies = policies.iter().any(|policy| policy.row.spec.has_schedule());
         let mut worked = began.elapsed();
         while cursor.is_some() {
             let page_began = clock::now();
             for volume in self.core.read(|tx| Candidate::page(tx, &mut cursor))? {
                 let row = self.core.row(&volume.id)?.unwrap_or_default();
                 let verdict = judge(&volume, row, &selectors.coverage(&volume), &policies);
-                census.add_volume(volume, &verdict);
+                census.add_volume(volume, &verdict, expects_copies);
             }
             worked += page_began.elapsed();
             tokio::task::yield_now().await;

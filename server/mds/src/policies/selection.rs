@@ -51,14 +51,6 @@ impl Candidate {
         *cursor = rows.get(VOLUMES_AT_ONCE - 1).map(|(id, _)| *id);
         rows.into_iter().filter_map(|(id, row)| Self::of(tx, id, row).transpose()).collect()
     }
-
-    fn has_label(&self, (key, value): (&String, &String)) -> bool {
-        self.labels.get(key) == Some(value)
-    }
-
-    fn is_below(&self, folder: &str) -> bool {
-        self.path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
-    }
 }
 
 /// What the policies say about one volume.
@@ -109,12 +101,10 @@ impl<'a> Selectors<'a> {
         let tops = BTreeSet::from([None, top_folder(&volume.path)]);
         let by_top_folder: &BTreeMap<Option<&str>, _> = &self.by_top_folder;
         for (position, filter) in tops.iter().filter_map(|top| by_top_folder.get(top)).flatten() {
-            let is_inside = filter.folders.is_empty()
-                || filter.folders.iter().any(|folder| volume.is_below(folder));
-            if !is_inside || !filter.labels.iter().all(|label| volume.has_label(label)) {
+            if !filter.includes(&volume.path, &volume.labels) {
                 continue;
             }
-            if filter.except_labels.iter().any(|label| volume.has_label(label)) {
+            if filter.excludes(&volume.labels) {
                 coverage.is_excluded = true;
             } else {
                 coverage.policies.insert(*position);

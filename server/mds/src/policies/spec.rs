@@ -13,9 +13,10 @@ use ogee_proto::access::top_folder;
 use ogee_proto::mds::{PolicySpec, VolumeFilter};
 
 const PARALLEL_DEFAULT: u32 = 4;
+const INTERVAL_SECONDS_DEFAULT: u32 = 60;
 const PARALLEL_MAX: u32 = 256;
 /// Each task reads its policy's row. Folders and labels select any number of volumes.
-pub(crate) const NAMED_VOLUMES_MAX: usize = 256;
+const NAMED_VOLUMES_MAX: usize = 256;
 /// A quarter of what one volume can have, because several policies may cover it.
 pub(crate) const SNAPSHOTS_KEPT_MAX: u64 = 1024;
 /// A lower limit is a forgotten unit.
@@ -33,6 +34,19 @@ pub(super) fn checked(mut spec: PolicySpec) -> Result<PolicySpec> {
     let most = if spec.together { SNAPSHOT_GROUP_VOLUMES_MAX } else { NAMED_VOLUMES_MAX };
     names::at_most(most, "volumes", spec.volumes.len())?;
     check_retention(&spec)?;
+    if let Some(mirror) = &mut spec.mirror {
+        // Operators of a tenant can change its policies, but only admins may send data to a peer.
+        let wanted = "a tenant's own policy cannot mirror; select its volumes with --tenant";
+        names::require(owner.is_none(), "policy name", wanted)?;
+        if mirror.interval_seconds == 0 {
+            mirror.interval_seconds = INTERVAL_SECONDS_DEFAULT;
+        }
+    }
+    if !spec.has_schedule() {
+        let wanted = "one that only mirrors is paused at its peer: ogee peer set NAME --pause";
+        names::require(!spec.paused, "policy", wanted)?;
+        spec.cron.clear();
+    }
     if spec.zone.is_empty() {
         "UTC".clone_into(&mut spec.zone);
     }
@@ -66,7 +80,8 @@ pub(crate) fn checked_filter(filter: VolumeFilter, owner: Option<&str>) -> Resul
 
 fn check_retention(spec: &PolicySpec) -> Result<()> {
     let keeps = Vec::from_iter(spec.keep_backups.iter().chain(&spec.keep_snapshots));
-    names::require(!keeps.is_empty(), "policy", "it must keep backups, snapshots or both")?;
+    let does_anything = spec.has_schedule() || spec.mirror.is_some();
+    names::require(does_anything, "policy", "it must keep backups or snapshots, or mirror")?;
     let keeps_any = keeps.iter().all(|keep| keep.keeps_any());
     names::require(keeps_any, "retention", "keep at least one, as with last=1")?;
     let rules = spec.keep_snapshots.unwrap_or_default().rules();
@@ -78,6 +93,22 @@ fn check_retention(spec: &PolicySpec) -> Result<()> {
     if has_repository { names::name("repository", &spec.repository).map(drop) } else { Ok(()) }
 }
 
+/// The zone with this IANA name. Fails with `InvalidArgument`.
+pub(crate) fn time_zone(name: &str) -> Result<TimeZone> {
+    let wanted = "a name such as Europe/Berlin; see: timedatectl list-timezones";
+    let zone = TimeZone::get(name).ok().filter(|zone| !zone.is_unknown());
+    zone.ok_or(CallError::Argument { what: "time zone", wanted })
+}
+
+/// When a new or changed policy is first due. One without a schedule ignores its timer.
+pub(super) fn first_timer(spec: &PolicySpec, now_unix_ms: u64) -> Result<PolicyTimer> {
+    if spec.has_schedule() {
+        Timetable::of(spec)?.timer(now_unix_ms)
+    } else {
+        time_zone(&spec.zone).map(|_| PolicyTimer::default())
+    }
+}
+
 /// The times of a policy.
 pub(super) struct Timetable {
     cron: Cron,
@@ -87,9 +118,7 @@ pub(super) struct Timetable {
 impl Timetable {
     /// Fails with `InvalidArgument`.
     pub(super) fn of(spec: &PolicySpec) -> Result<Self> {
-        let wanted = "a name such as Europe/Berlin; see: timedatectl list-timezones";
-        let zone = TimeZone::get(&spec.zone).ok().filter(|zone| !zone.is_unknown());
-        let zone = zone.ok_or(CallError::Argument { what: "time zone", wanted })?;
+        let zone = time_zone(&spec.zone)?;
         // By default, "30 2,14 * * *" would lose a round when the clocks go forward.
         let rule = FixedTimeRule::NoWildcard;
         let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(rule).build();
@@ -162,6 +191,7 @@ mod tests {
             |spec| spec.keep_backups = None,
             |spec| spec.keep_backups = Some(Keep::default()),
             |spec| spec.keep_snapshots = Some(Keep { last: u32::MAX, daily: 1, ..Keep::default() }),
+            |spec| spec.mirror = Some(Default::default()),
             |spec| spec.parallel = 257,
             |spec| spec.bandwidth = 100,
             |spec| spec.filter.get_or_insert_default().folders = vec!["ab".into()],

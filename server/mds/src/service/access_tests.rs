@@ -173,7 +173,7 @@ samples! { s;
     BeginMirrorRoundRequest {} ChangeMirrorsRequest {} ClaimMirrorPeerRequest {}
     CommitMirrorRoundRequest {} ExchangeMirrorCatalogsRequest {} ListMirrorsRequest {}
     NoteMirrorRoundRequest {} OfferMirrorRoundRequest {} OpenMirrorReadRequest {}
-    PlanMirrorRoundsRequest {} SetMirrorPolicyRequest {} SetStandbySettingsRequest {}
+    PlanMirrorRoundsRequest {} SetStandbySettingsRequest {}
     CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
     Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
@@ -550,6 +550,9 @@ async fn a_tenants_policies_reach_no_further_than_itself() {
     assert!(is_denied(&create("operator:x", policy("more")).await));
     let by_id = m::PolicyRequest { name: id_text(theirs.id) };
     assert!(is_denied(&s.run_policy(from(who, by_id)).await));
+    let mirror = Some(m::MirrorSpec { peer: "west".into(), ..Default::default() });
+    let refusal = create(who, m::PolicySpec { mirror, ..policy("p") }).await.unwrap_err();
+    assert!(refusal.message().contains("cannot mirror"), "{refusal}");
     let foreign = m::PolicySpec { volumes: vec![3], ..policy("own/p") };
     assert!(create("admin:x", foreign.clone()).await.is_err());
     let eager = m::PolicySpec { cron: "* * * * * *".into(), ..policy("p") };

@@ -64,6 +64,12 @@ fn wrapping(fingerprint: u64) -> m::WrappedKey {
     m::WrappedKey { name: "k".into(), fingerprint, data_key: 9, wrapped: "ab".repeat(72) }
 }
 
+/// A policy that mirrors to the other site, and selects nothing yet.
+fn mirroring(name: &str, flatten_clones: bool) -> m::PolicySpec {
+    let mirror = m::MirrorSpec { peer: "other".into(), interval_seconds: 10, flatten_clones };
+    message!(PolicySpec { name: name.into(), mirror: Some(mirror) })
+}
+
 impl Site {
     fn new(number: u8) -> Self {
         let bench = Bench::with_pool(1);
@@ -95,14 +101,24 @@ impl Site {
     }
 
     async fn select(&self, flatten_clones: bool) {
-        let policy = Some(m::MirrorPolicy {
-            name: "dr".into(),
-            peer: "other".into(),
-            filter: Some(message!(VolumeFilter { folders: vec!["vms".into()] })),
-            ..message!(MirrorPolicy { interval_seconds: 10, flatten_clones })
-        });
-        let request = m::SetMirrorPolicyRequest { policy, replace: flatten_clones, confirm: false };
-        self.mds.mirror_settings.set_mirror_policy(None, request).await.unwrap();
+        let filter = Some(message!(VolumeFilter { folders: vec!["vms".into()] }));
+        let spec = m::PolicySpec { filter, ..mirroring("dr", flatten_clones) };
+        if flatten_clones {
+            self.change_policy(spec, false).await.unwrap();
+        } else {
+            self.mds.policies.create_policy(None, spec).await.unwrap();
+        }
+    }
+
+    async fn policies(&self) -> Vec<m::Policy> {
+        self.mds.policies.list_policies(Default::default()).await.unwrap().policies
+    }
+
+    async fn change_policy(&self, spec: m::PolicySpec, confirm: bool) -> Result<m::Policy> {
+        let name = m::PolicyRequest { name: spec.name.clone() };
+        let m::Policy { id, revision, .. } = self.mds.policies.stat_policy(name).await?;
+        let request = m::UpdatePolicyRequest { id, revision, spec: Some(spec), confirm };
+        self.mds.policies.update_policy(None, request).await
     }
 
     async fn keep_last(&self, last: u32, confirm: bool) -> Result<()> {
@@ -484,7 +500,7 @@ async fn a_template_crosses_once_in_either_direction_and_goes_with_its_last_clon
         assert_eq!(a.read(read).await.unwrap_err().kind(), Denied);
 
         let policy = m::DeletePolicyRequest { name: "dr.from-other".into(), confirm: true };
-        b.mds.mirror_settings.delete_mirror_policy(None, policy).await.unwrap();
+        b.mds.policies.delete_policy(None, policy).await.unwrap();
         b.act(Stop, "vms", true).await.unwrap();
         drop(b.run(Command::DeleteSnapshot { path: golden.into(), name: "v1".into() }).await);
         for (id, row) in b.mds.core.rows::<VolumeRow>().unwrap() {
@@ -651,10 +667,8 @@ async fn a_new_policy_must_say_what_becomes_of_an_unselected_parent() {
         a.clone_to("golden", "v1", "web").await;
         let [golden, web] = [a.stat("golden").await.id, a.stat("web").await.id];
         let create = |volumes, flatten_clones| {
-            let usual = message!(MirrorPolicy { interval_seconds: 10, volumes, flatten_clones });
-            let policy = Some(m::MirrorPolicy { name: "w".into(), peer: "other".into(), ..usual });
-            let request = m::SetMirrorPolicyRequest { policy, replace: false, confirm: false };
-            a.mds.mirror_settings.set_mirror_policy(None, request)
+            let spec = m::PolicySpec { volumes, ..mirroring("w", flatten_clones) };
+            a.mds.policies.create_policy(None, spec)
         };
         let why = create(vec![web], false).await.unwrap_err();
         assert!(why.to_string().contains("add --volume golden"), "{why}");
@@ -828,8 +842,8 @@ async fn a_recovery_that_has_forgotten_a_promotion_does_not_overwrite_the_guest(
 async fn a_policy_reaches_many_volumes_and_a_round_reads_only_its_own_rows() {
     let names = Vec::from_iter((0..600).map(|n| format!("vms/{n}")));
     let (a, b) = sites(&Vec::from_iter(names.iter().map(String::as_str))).await;
-    let policies = a.mds.mirror_settings.list_mirror_policies().await.unwrap().policies;
-    assert_eq!(policies[0].selected, 600);
+    let policies = a.policies().await;
+    assert_eq!(policies[0].mirrored, 600);
     let requests = b.plan(&a).await;
     assert_eq!(requests.len(), 4, "first copies leave room for other rounds");
     let before = ROWS_DECODED.get();
@@ -1235,20 +1249,15 @@ async fn ending_a_mirror_or_keeping_fewer_snapshots_needs_confirmation() {
     let (a, b) = sites(&["vms/x", "vms/y"]).await;
     b.pull(&a).await;
     b.plan(&a).await;
-    let settings = &a.mds.mirror_settings;
-    let old = settings.list_mirror_policies().await.unwrap().policies.remove(0);
     let volumes = vec![a.stat("vms/x").await.id];
-    let policy = Some(m::MirrorPolicy { filter: None, volumes, ..old });
-    let narrow = |confirm| {
-        let request = m::SetMirrorPolicyRequest { policy: policy.clone(), replace: true, confirm };
-        settings.set_mirror_policy(None, request)
-    };
+    let spec = m::PolicySpec { volumes, ..mirroring("dr", false) };
+    let narrow = |confirm| a.change_policy(spec.clone(), confirm);
     let refusal = narrow(false).await.unwrap_err().to_string();
     assert_eq!(refusal, "1 volume would no longer be mirrored: vms/y");
     assert_eq!(a.mirror("vms/y").await.state(), MirrorState::Ok);
-    assert_eq!(narrow(true).await.unwrap().selected, 1);
+    assert_eq!(narrow(true).await.unwrap().mirrored, 1);
     let remove = m::DeletePolicyRequest { name: "dr".into(), confirm: false };
-    let refusal = settings.delete_mirror_policy(None, remove).await.unwrap_err();
+    let refusal = a.mds.policies.delete_policy(None, remove).await.unwrap_err();
     assert_eq!(refusal.kind(), ogee_proto::MdsErrorKind::NeedsConfirmation);
 
     let refusal = b.keep_last(1, false).await.unwrap_err().to_string();
@@ -1370,8 +1379,8 @@ async fn the_rounds_of_a_promoted_volume_expire_once_the_other_site_has_newer_da
 async fn a_policy_follows_a_promotion_and_brings_new_volumes_home() {
     let (a, b) = sites(&["vms/root"]).await;
     let policies = async |site: &Site| {
-        let all = site.mds.mirror_settings.list_mirror_policies().await.unwrap().policies;
-        Vec::from_iter(all.into_iter().map(|policy| policy.name))
+        let all = site.policies().await;
+        Vec::from_iter(all.into_iter().map(|policy| policy.spec.unwrap().name))
     };
     a.give_to_vm(&["vms/root"]).await;
     b.create("vms/local").await;
@@ -1418,4 +1427,29 @@ async fn status_and_a_failover_name_the_disk_of_a_vm_that_is_not_mirrored() {
     assert!(b.mirror("vms/root").await.detail.contains("not mirrored: data"));
     assert_eq!(skipped(a.act(Demote, "vms/root", false).await.unwrap()), ["data"]);
     assert_eq!(skipped(b.take_over(&a, "vms/root").await.unwrap()), ["data"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_policy_takes_snapshots_and_mirrors_and_each_part_ends_by_itself() {
+    let (a, b) = sites(&["vms/x"]).await;
+    b.pull(&a).await;
+    let only_mirror = a.policies().await.remove(0).spec.unwrap();
+    let pause = a.change_policy(m::PolicySpec { paused: true, ..only_mirror.clone() }, true).await;
+    assert!(pause.unwrap_err().to_string().contains("paused at its peer"));
+
+    let keep_snapshots = Some(message!(Keep { last: 1 }));
+    let both = m::PolicySpec { keep_snapshots, cron: "0 2 * * *".into(), ..only_mirror };
+    assert_ne!(a.change_policy(both.clone(), false).await.unwrap().next_due_unix_ms, 0);
+    let paused = m::PolicySpec { paused: true, ..both.clone() };
+    assert_eq!(a.change_policy(paused, false).await.unwrap().mirrored, 1);
+    assert_eq!(a.mirror("vms/x").await.state(), MirrorState::Ok);
+    let remove = m::DeletePolicyRequest { name: "dr".into(), confirm: false };
+    let refusal = a.mds.policies.delete_policy(None, remove).await.unwrap_err();
+    assert_eq!(refusal.to_string(), "1 volume would no longer be mirrored: vms/x");
+
+    let only_snapshots = m::PolicySpec { mirror: None, ..both };
+    let refusal = a.change_policy(only_snapshots.clone(), false).await.unwrap_err();
+    assert_eq!(refusal.to_string(), "1 volume would no longer be mirrored: vms/x");
+    assert_ne!(a.change_policy(only_snapshots, true).await.unwrap().next_due_unix_ms, 0);
+    assert_eq!(a.stat("vms/x").await.mirror_role(), m::MirrorRole::Unspecified);
 }

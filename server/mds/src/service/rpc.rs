@@ -566,10 +566,6 @@ calls! {
     }
 
     MirrorService {
-        once mirror_settings.set_mirror_policy(SetMirrorPolicyRequest) -> MirrorPolicy: ADMIN, None;
-        once mirror_settings.delete_mirror_policy(DeletePolicyRequest) -> Empty: ADMIN, None;
-        bare mirror_settings.list_mirror_policies(Empty) -> MirrorPolicyList: LOOK,
-            Some(|c, _| c.all_volumes());
         plain mirror_settings.set_standby_settings(SetStandbySettingsRequest) -> StandbySettings:
             ADMIN, None;
         bare mirror_settings.list_standby_settings(Empty) -> StandbySettingsList: LOOK,

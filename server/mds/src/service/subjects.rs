@@ -225,7 +225,7 @@ impl Subjects {
         let pool_moves = subject!(PoolMoves:
             core, ops, pool_room, quiescer, holds, service_tasks, copies; turns: Default::default()
         );
-        let policies = subject!(Policies: core, leases, repositories);
+        let policies = subject!(Policies: core, leases, mirror_views, repositories);
         let protection = subject!(Protection: core, leases; memory: Default::default());
         let loads = subject!(VolumeLoads: core; reports: Default::default());
         let health = subject!(ClusterHealth:

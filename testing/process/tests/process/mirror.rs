@@ -314,11 +314,11 @@ fn a_vm_goes_home_as_clones_to_a_site_that_was_rebuilt() -> Result<()> {
     home.logs().begin_faults()?;
     let home_worker = start_worker(&mut home, &[])?;
     pair_as((&west, "west"), (&home, "home"))?;
-    let create = split("mirror policy create home --peer home --folder prod --every 10s");
+    let create = split("policy create home --mirror-to home --folder prod --mirror-every 10s");
     let advice = west.refused(&create)?;
     ensure!(advice.contains("ogee mirror stop --peer east"), "{advice}");
     let advice = west.refused(&split("mirror stop --peer east"))?;
-    ensure!(advice.contains("ogee mirror policy rm dr.from-east"), "{advice}");
+    ensure!(advice.contains("ogee policy rm dr.from-east"), "{advice}");
     mirror(&west, "policy rm dr.from-east --yes")?;
     mirror(&west, "stop --peer east")?;
     mirror(&west, "peer rm east")?;

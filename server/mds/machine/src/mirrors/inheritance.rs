@@ -1,4 +1,4 @@
-//! Lets a mirror policy follow its volumes to the other site.
+//! Lets a policy follow its volumes to the other site.
 //!
 //! After a failover, admins keep creating volumes in the same folders, for example a second disk
 //! for a VM. Those must be mirrored too, or a failback would leave them behind. So a promotion
@@ -10,16 +10,21 @@
 
 use super::selection::{self, POLICIES_MAX};
 use super::{MirrorPolicyRow, MirrorRow, MirrorTerms, MirroredDiskRow, StandbyRow};
-use crate::row::{Counter, VolumeRow};
-use crate::{Step, Tx};
+use crate::row::{Counter, PolicyNameRow, VolumeRow};
+use crate::{Step, Tx, policies};
 use ogee_common::id::VolumeId;
-use ogee_proto::mds::VolumeFilter;
+use ogee_proto::mds::{MirrorSpec, PolicySpec, VolumeFilter};
 
 /// The most folders in the filter of a policy.
 pub const FOLDERS_MAX: usize = 64;
 
 /// Creates or extends the inherited policy for a standby that is being promoted.
-pub(super) fn inherit(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
+pub(super) fn inherit(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    row: &MirrorRow,
+    now_unix_ms: u64,
+) -> Step<()> {
     let Some(filter) = row.terms.selected_by.clone().filter(|_| row.is_standby()) else {
         return Ok(());
     };
@@ -30,9 +35,10 @@ pub(super) fn inherit(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()
     let filter = if row.is_from_peer { below(&folder, filter) } else { filter };
     let peer = super::require_peer(tx, row.peer)?.name;
     let name = format!("{:.100}.from-{peer:.100}", row.terms.policy);
+    let has_room = tx.all::<MirrorPolicyRow>()?.len() < POLICIES_MAX as usize;
     let mut policy = match tx.get::<MirrorPolicyRow>(&name)? {
         Some(known) if known.peer == row.peer && known.inherited_after.is_some() => known,
-        None if tx.all::<MirrorPolicyRow>()?.len() < POLICIES_MAX as usize => MirrorPolicyRow {
+        None if has_room && !tx.has::<PolicyNameRow>(&name)? => MirrorPolicyRow {
             peer: row.peer,
             filter: Some(filter.clone()),
             volumes: vec![],
@@ -51,7 +57,16 @@ pub(super) fn inherit(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()
     }
     // No sweep is needed, because the policy is for volumes that are created from now on.
     tx.put(&name, &policy);
-    Ok(())
+    let MirrorTerms { interval_seconds, together, flatten_clones, .. } = policy.terms;
+    let spec = PolicySpec {
+        name,
+        filter: policy.filter,
+        together,
+        mirror: Some(MirrorSpec { peer, interval_seconds, flatten_clones }),
+        zone: "UTC".to_owned(),
+        ..PolicySpec::default()
+    };
+    policies::put_inherited(tx, spec, now_unix_ms)
 }
 
 /// Translates the source's filter for a site that puts the peer's volumes below `folder`.
@@ -81,11 +96,12 @@ pub fn is_obsolete(tx: &Tx<'_>, policy: &MirrorPolicyRow) -> Step<bool> {
     Ok(true)
 }
 
-/// Deletes the inherited policies that are obsolete.
+/// Deletes the inherited policies that are obsolete. One to which an admin has added snapshots or
+/// backups only stops mirroring.
 pub(super) fn drop_obsolete(tx: &mut Tx<'_>) -> Step<()> {
     for (name, policy) in tx.all::<MirrorPolicyRow>()? {
         if is_obsolete(tx, &policy)? {
-            selection::delete(tx, &name)?;
+            policies::end_mirror(tx, &name)?;
         }
     }
     Ok(())

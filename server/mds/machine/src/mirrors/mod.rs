@@ -45,14 +45,6 @@ use serde::{Deserialize, Serialize};
 /// Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MirrorCommand {
-    SetPolicy {
-        name: String,
-        row: Box<MirrorPolicyRow>,
-        replace: bool,
-    },
-    DeletePolicy {
-        name: String,
-    },
     /// Applies changed policies to the next page of volumes.
     Sweep,
     SetStandby {
@@ -110,8 +102,6 @@ pub enum MirrorCommand {
 
 pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
     match command {
-        MirrorCommand::SetPolicy { name, row, replace } => selection::set(tx, name, row, *replace)?,
-        MirrorCommand::DeletePolicy { name } => selection::delete(tx, name)?,
         MirrorCommand::Sweep => selection::sweep(tx)?,
         MirrorCommand::SetStandby { peer, row } => {
             require_peer(tx, *peer)?;

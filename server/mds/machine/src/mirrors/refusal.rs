@@ -13,15 +13,14 @@ pub enum MirrorRefusal {
     Changed,
     #[error("another worker has taken over, or a volume of this round has changed")]
     Fenced,
-    #[error("there is no mirror policy {name:?}; see: ogee mirror policy ls")]
-    NoSuchPolicy { name: String },
-    #[error("mirror policy {name:?} exists already; see: ogee mirror policy ls")]
-    PolicyTaken { name: String },
-    #[error("a mirror policy keeps its peer; remove it, and create another")]
+    #[error("a policy keeps its peer; remove it, or first end its mirrors with --mirror-to off")]
     PolicyChangesPeer,
     #[error("there are at most {max} {what}")]
     TooMany { what: String, max: u32 },
-    #[error("mirror policy {name} needs it; first run: ogee mirror policy rm {name}")]
+    #[error(
+        "policy {name} mirrors to it; first run: ogee policy rm {name}, or to keep its snapshots and \
+         backups: ogee policy set {name} --mirror-to off"
+    )]
     PeerHasPolicy { name: String },
     #[error("{path} is mirrored with it; see: ogee mirror status, ogee mirror stop --help")]
     PeerHasMirror { path: String },
@@ -41,8 +40,7 @@ pub enum MirrorRefusal {
     #[error("no mirrored volume matches {what}; see: ogee mirror status")]
     NotMirrored { what: String },
     #[error(
-        "mirror policy {policy} selects {path}; change that policy, or remove it: ogee mirror \
-         policy rm {policy}"
+        "policy {policy} mirrors {path}; change that policy, or remove it: ogee policy rm {policy}"
     )]
     IsSelected { path: String, policy: String },
     #[error(
@@ -94,8 +92,8 @@ impl MirrorRefusal {
         match self {
             Self::Changed => MdsErrorKind::Unavailable,
             Self::Fenced => MdsErrorKind::Fenced,
-            Self::NoSuchPolicy { .. } | Self::NotMirrored { .. } => MdsErrorKind::NotFound,
-            Self::PolicyTaken { .. } | Self::RehearsalTaken { .. } => MdsErrorKind::AlreadyExists,
+            Self::NotMirrored { .. } => MdsErrorKind::NotFound,
+            Self::RehearsalTaken { .. } => MdsErrorKind::AlreadyExists,
             Self::PolicyChangesPeer | Self::ParentNotSelected { .. } => {
                 MdsErrorKind::InvalidArgument
             }

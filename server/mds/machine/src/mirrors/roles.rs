@@ -80,7 +80,7 @@ pub(super) fn change(
                 make_writable(tx, id, *accept_damage, now_unix_ms)?;
                 adopt(tx, id, row.disk, now_unix_ms)?;
                 assign(tx, id, &row)?;
-                super::inheritance::inherit(tx, id, &row)?;
+                super::inheritance::inherit(tx, id, &row, now_unix_ms)?;
                 super::put(tx, id, &promoted(row))?;
             }
             RoleChange::Demote { takes } => {

@@ -39,6 +39,8 @@ pub struct MirrorTerms {
     pub selected_by: Option<VolumeFilter>,
 }
 
+/// An index of the policies that mirror, by name, because each new volume is compared with all of
+/// them. [`super::selection::row_for`] derives it from the policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorPolicyRow {
     pub peer: PeerId,
@@ -61,6 +63,8 @@ pub struct StandbyRow {
     pub folder: String,
     pub pool: String,
     pub keep: Keep,
+    /// The IANA zone in which the periods of `keep` begin.
+    pub time_zone: String,
     pub bandwidth: u64,
     pub paused: bool,
 }
@@ -68,7 +72,14 @@ pub struct StandbyRow {
 impl Default for StandbyRow {
     fn default() -> Self {
         let keep = Keep { last: 6, hourly: 24, daily: 7, ..Keep::default() };
-        Self { folder: String::new(), pool: String::new(), keep, bandwidth: 0, paused: false }
+        Self {
+            folder: String::new(),
+            pool: String::new(),
+            keep,
+            time_zone: "UTC".to_owned(),
+            bandwidth: 0,
+            paused: false,
+        }
     }
 }
 

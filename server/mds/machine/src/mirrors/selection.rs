@@ -1,4 +1,4 @@
-//! Which volumes the mirror policies select, and which of them share their rounds.
+//! Which volumes the policies mirror, and which of them share their rounds.
 //!
 //! Invariant: the command that renames, labels or attaches a volume also updates its mirror, so a
 //! peer loses its access at once. A changed policy reaches the volumes page by page. No peer is
@@ -8,11 +8,12 @@ use super::{MirrorPolicyRow, MirrorRefusal, MirrorRole, MirrorRow, MirrorSweepRo
 use crate::origins::{self, LIVE, OriginRow};
 use crate::row::{LayerSnapshotRow, SnapshotRow, VolumeRow};
 use crate::tenants::{self, TenantRow};
-use crate::{Step, Tx, info, layers, namespace};
+use crate::{Step, Tx, info, layers, namespace, peers};
 use ogee_common::id::{PeerId, VolumeId};
 use ogee_common::name::{Labels, REHEARSAL_LABEL, is_staging};
 use ogee_common::owner::{DiskId, OwnerKind};
-use ogee_proto::mds::VolumeFilter;
+use ogee_proto::mds::{PolicySpec, VolumeFilter};
+use ogee_proto::policy::is_below;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 
@@ -22,39 +23,57 @@ const VOLUMES_AT_ONCE: usize = 256;
 
 type Policies = [(String, MirrorPolicyRow)];
 
-pub(super) fn set(
+/// Updates the [`MirrorPolicyRow`] of a policy that is created, changed or deleted. `old` is the
+/// name that it had, and `new` is what it has become.
+pub(crate) fn follow_policy(
     tx: &mut Tx<'_>,
-    name: &String,
-    row: &MirrorPolicyRow,
-    replace: bool,
+    old: Option<&String>,
+    new: Option<&PolicySpec>,
 ) -> Step<()> {
-    super::require_peer(tx, row.peer)?;
-    let refusal = match tx.get::<MirrorPolicyRow>(name)? {
-        Some(_) if !replace => MirrorRefusal::PolicyTaken { name: name.clone() },
-        Some(old) if old.peer != row.peer => MirrorRefusal::PolicyChangesPeer,
-        None if replace => MirrorRefusal::NoSuchPolicy { name: name.clone() },
-        None if tx.all::<MirrorPolicyRow>()?.len() >= POLICIES_MAX as usize => {
-            MirrorRefusal::TooMany { what: "mirror policies".to_owned(), max: POLICIES_MAX }
+    let before = old.map(|name| tx.get::<MirrorPolicyRow>(name)).transpose()?.flatten();
+    let after = new.map(|spec| row_for(tx, spec, before.as_ref())).transpose()?.flatten();
+    if before == after && (before.is_none() || old == new.map(|spec| &spec.name)) {
+        return Ok(());
+    }
+    if let Some(name) = old {
+        tx.clear::<MirrorPolicyRow>(name)?;
+    }
+    if let Some((spec, row)) = new.zip(after) {
+        if tx.all::<MirrorPolicyRow>()?.len() >= POLICIES_MAX as usize {
+            let what = "policies that mirror".to_owned();
+            return Err(MirrorRefusal::TooMany { what, max: POLICIES_MAX }.into());
         }
-        // An edit must not make an inherited policy select older volumes, or split its group.
-        Some(old) if old.inherited_after.is_some() => {
-            let terms = MirrorTerms { policy: old.terms.policy, ..row.terms.clone() };
-            let inherited_after = old.inherited_after;
-            tx.put(name, &MirrorPolicyRow { terms, inherited_after, ..row.clone() });
-            return begin_sweep(tx);
-        }
-        _ => {
-            tx.put(name, row);
-            return begin_sweep(tx);
-        }
-    };
-    Err(refusal.into())
+        tx.put(&spec.name, &row);
+    }
+    begin_sweep(tx)
 }
 
-pub(super) fn delete(tx: &mut Tx<'_>, name: &String) -> Step<()> {
-    tx.get::<MirrorPolicyRow>(name)?.ok_or(MirrorRefusal::NoSuchPolicy { name: name.clone() })?;
-    tx.delete::<MirrorPolicyRow>(name);
-    begin_sweep(tx)
+/// The row for a policy, or `None` if it mirrors nothing. `old` is the row that it replaces.
+pub fn row_for(
+    tx: &Tx<'_>,
+    spec: &PolicySpec,
+    old: Option<&MirrorPolicyRow>,
+) -> Step<Option<MirrorPolicyRow>> {
+    let Some(mirror) = &spec.mirror else { return Ok(None) };
+    let (peer, _) = peers::by_name(tx, &mirror.peer)?;
+    if old.is_some_and(|old| old.peer != peer) {
+        return Err(MirrorRefusal::PolicyChangesPeer.into());
+    }
+    // An edit must not make an inherited policy select older volumes, or split its group.
+    let inherited = old.filter(|old| old.inherited_after.is_some());
+    Ok(Some(MirrorPolicyRow {
+        peer,
+        filter: spec.filter.clone(),
+        volumes: spec.volumes.iter().copied().map(VolumeId).collect(),
+        terms: MirrorTerms {
+            policy: inherited.map_or(&spec.name, |old| &old.terms.policy).clone(),
+            interval_seconds: mirror.interval_seconds,
+            together: spec.together,
+            flatten_clones: mirror.flatten_clones,
+            selected_by: None,
+        },
+        inherited_after: inherited.and_then(|old| old.inherited_after),
+    }))
 }
 
 fn begin_sweep(tx: &mut Tx<'_>) -> Step<()> {
@@ -104,10 +123,6 @@ pub fn disk_of(tx: &Tx<'_>, volume: VolumeId) -> Step<DiskId> {
     Ok(origins::adopted(tx, volume, LIVE)?.unwrap_or(native))
 }
 
-pub fn is_below(path: &str, folder: &str) -> bool {
-    path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
-}
-
 impl MirrorPolicyRow {
     /// Whether the policy selects the volume with this id, path and labels.
     pub fn selects(&self, id: VolumeId, path: &str, labels: &Labels) -> bool {
@@ -117,13 +132,7 @@ impl MirrorPolicyRow {
     }
 
     fn passed_filter(&self, path: &str, labels: &Labels) -> Option<&VolumeFilter> {
-        let has = |(key, value)| labels.get::<String>(key) == Some(value);
-        self.filter.as_ref().filter(|filter| {
-            (filter.tenant.is_empty() || is_below(path, &filter.tenant))
-                && (filter.folders.is_empty() || filter.folders.iter().any(|f| is_below(path, f)))
-                && filter.labels.iter().all(has)
-                && !filter.except_labels.iter().any(has)
-        })
+        self.filter.as_ref().filter(|filter| filter.selects(path, labels))
     }
 
     /// The terms for one volume that the policy selects.

@@ -109,6 +109,9 @@ pub(super) fn policies(rows: &Rows<'_>) -> Checked {
         if let Some(tenant) = top_folder(&policy.spec.name) {
             rows.get::<TenantRow>(&tenant.to_owned(), id)?;
         }
+        if policy.spec.mirror.is_some() {
+            rows.get::<MirrorPolicyRow>(&policy.spec.name, id)?;
+        }
         for track in Track::both(*id) {
             rows.get::<PolicyProgressRow>(&track, id)?;
         }
@@ -178,7 +181,11 @@ pub(super) fn mirrors(rows: &Rows<'_>) -> Checked {
             .map(|((snapshot, peer), row)| ((*peer, row.id.to_string()), TemplateIdRow(*snapshot))),
     )?;
     for (name, policy) in rows.all::<MirrorPolicyRow>()? {
-        rows.get::<PeerRow>(&policy.peer, name)?;
+        let peer = rows.get::<PeerRow>(&policy.peer, name)?;
+        let PolicyNameRow(id) = rows.get::<PolicyNameRow>(name, policy.peer)?;
+        let spec = &rows.get::<PolicyRow>(id, name)?.spec;
+        let has_peer = spec.mirror.as_ref().is_some_and(|mirror| mirror.peer == peer.name);
+        require!(has_peer && spec.filter == policy.filter, "policy {name} differs from its index");
     }
     rows.belong_to::<StandbyRow, PeerRow>()?;
     rows.belong_to::<PeerKeysRow, PeerRow>()

@@ -81,7 +81,7 @@ impl KeyPart for Track {
 
 /// When a policy's next round is due. The leader works that out, so the nodes need not agree about
 /// time zones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyTimer {
     /// The leader's clock when it set the timer.
     pub set_unix_ms: u64,

@@ -373,6 +373,7 @@ fn policy_spec() -> PolicySpec {
         filter: Some(filter),
         volumes: vec![3],
         together: true,
+        mirror: crate::bench::mirror_policy("p", "west", &[]).mirror,
         keep_snapshots: Some(Keep {
             last: 1,
             hourly: 2,
@@ -820,8 +821,6 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
     let groups = || vec![ChangedGroup { point: 9, members: vec![member] }];
     let change = |change| Change { change, groups: groups() };
     vec![
-        SetPolicy { name: "dr".into(), row: mirror_policy().into(), replace: true },
-        DeletePolicy { name: "dr".into() },
         Sweep,
         SetStandby { peer: MIRROR_PEER, row: Default::default() },
         AddPoint { point: 6, unix_ms: 7, snapshots: vec![snapshot] },

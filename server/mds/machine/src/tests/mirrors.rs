@@ -251,14 +251,9 @@ fn no_policy_selects_a_staging_volume_or_a_rehearsal() {
     b.run(Command::SetLabels { path: "rehearsed".into(), snapshot: None, set, remove: vec![] })
         .unwrap();
     let filter = Some(VolumeFilter::default());
-    let row = MirrorPolicyRow {
-        peer: PEER,
-        filter,
-        volumes: vec![],
-        terms: Default::default(),
-        inherited_after: None,
-    };
-    run(&mut b, MirrorCommand::SetPolicy { name: "all".into(), row: row.into(), replace: false });
+    let peer = b.read(|tx| Ok(tx.expect::<crate::peers::PeerRow>(&PEER)?)).name;
+    let spec = crate::bench::mirror_policy("all", &peer, &[]);
+    b.run(crate::bench::create_policy(ogee_proto::mds::PolicySpec { filter, ..spec })).unwrap();
     let mirrored = b.read(|tx| Ok(tx.all::<MirrorRow>()?));
     assert_eq!(Vec::from_iter(mirrored.into_iter().map(|(id, _)| id)), [ordinary]);
 }

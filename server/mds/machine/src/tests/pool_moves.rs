@@ -3,7 +3,7 @@
 use crate::attach::{Applicant, AttachWay};
 use crate::bench::{Bench, GIB, MoveWorker, open, set_tenant, tool};
 use crate::command::{Command, Envelope};
-use crate::mirrors::{MirrorCommand, MirrorPolicyRow, MirrorTerms};
+use crate::mirrors::MirrorCommand;
 use crate::namespace::VolumeSelector;
 use crate::pool_moves::steps::{self, Advance};
 use crate::pool_moves::switch::Finish;
@@ -255,17 +255,9 @@ fn a_move_fails_if_a_mirror_pins_a_snapshot_that_the_move_has_skipped() {
     for is_skipped in [false, true] {
         let (mut b, _) = two_pools();
         super::peers::invite(&mut b);
-        let (volumes, terms) = (vec![b.row("t/a").0], MirrorTerms::default());
-        let row = MirrorPolicyRow {
-            peer: PeerId(1),
-            filter: None,
-            volumes,
-            terms,
-            inherited_after: None,
-        };
-        let policy =
-            MirrorCommand::SetPolicy { name: "dr".into(), row: row.into(), replace: false };
-        b.run(Command::Mirror(Box::new(policy))).expect("a policy");
+        let peer = b.read(|tx| Ok(tx.expect::<crate::peers::PeerRow>(&PeerId(1))?)).name;
+        let policy = crate::bench::mirror_policy("dr", &peer, &[b.row("t/a").0]);
+        b.run(crate::bench::create_policy(policy)).expect("a policy");
         let mut worker = MoveWorker::start(&mut b, "t/a", "q");
         let snapshots = vec![b.ready_snapshot("t/a", None)];
         if is_skipped {

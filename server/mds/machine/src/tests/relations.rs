@@ -70,18 +70,10 @@ fn cluster_with_every_feature() -> Bench {
     b.run(Command::Trash(trash)).unwrap();
 
     write(&b, |tx| tx.put(&PEER, &PeerRow::default()));
-    let terms = MirrorTerms::default();
-    let row = MirrorPolicyRow {
-        peer: PEER,
-        filter: None,
-        volumes: vec![MIRRORED],
-        terms,
-        inherited_after: None,
-    };
-    let select = MirrorCommand::SetPolicy { name: "m".into(), row: row.into(), replace: false };
+    b.run(crate::bench::create_policy(crate::bench::mirror_policy("m", "", &[MIRRORED]))).unwrap();
     let point = MirrorCommand::AddPoint { point: 1, unix_ms: 1, snapshots: vec![POINT] };
     b.snapshot("mirrored", None, Consistency::Detached).unwrap();
-    for command in [select, MirrorCommand::Sweep, point] {
+    for command in [MirrorCommand::Sweep, point] {
         b.run(Command::Mirror(command.into())).unwrap();
     }
 

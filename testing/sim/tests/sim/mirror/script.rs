@@ -178,17 +178,14 @@ impl Script {
         }
         self.boot().await?;
         self.save().await?;
-        let policy = Some(m::MirrorPolicy {
+        mds.create_policy(m::PolicySpec {
             name: "dr".into(),
-            peer: PEER.into(),
             filter: Some(m::VolumeFilter { folders: vec!["vm".into()], ..Default::default() }),
             together,
-            flatten_clones,
-            interval_seconds: 10,
+            mirror: Some(m::MirrorSpec { peer: PEER.into(), interval_seconds: 10, flatten_clones }),
             ..Default::default()
-        });
-        mds.set_mirror_policy(m::SetMirrorPolicyRequest { policy, replace: false, confirm: false })
-            .await?;
+        })
+        .await?;
         self.control.pause_faults(false);
         self.note("first copy");
         if self.rng.random_bool(0.3) {

@@ -73,18 +73,17 @@ async fn protect(op: &mut Operator, vm: usize) -> Result<()> {
     }
     let (mds, site) = (op.mds_of(vm), op.vms[vm].site);
     let folders = vec![op.vms[vm].folder.clone()];
-    let policy = m::MirrorPolicy {
+    let policy = m::PolicySpec {
         name: op.new_name(),
-        peer: PEER.into(),
         filter: Some(m::VolumeFilter { folders, ..Default::default() }),
         together: true,
-        interval_seconds: 10,
         ..Default::default()
     };
     let create = async |flatten_clones| {
-        let policy = Some(m::MirrorPolicy { flatten_clones, ..policy.clone() });
-        let request = m::SetMirrorPolicyRequest { policy, replace: false, confirm: false };
-        at_last(|| mds.set_mirror_policy(request.clone())).await
+        let mirror =
+            Some(m::MirrorSpec { peer: PEER.into(), interval_seconds: 10, flatten_clones });
+        at_last(|| mds.create_policy(m::PolicySpec { mirror: mirror.clone(), ..policy.clone() }))
+            .await
     };
     match create(op.rng.random_bool(0.2)).await {
         // The VM is a clone of a volume that the peer may not read.

@@ -1,0 +1,168 @@
+//! Policies, which take snapshots and backups of the volumes that they select, and mirror them.
+
+use crate::error::Context;
+use crate::{Client, Error, ErrorKind, PolicySpec, PolicyState, Result};
+use ogee_proto::mds as m;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// One pass over a policy's volumes. The counts are of volumes.
+#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct PolicyRound {
+    /// Counts from 1.
+    pub number: u64,
+    /// When it began.
+    pub began_unix_ms: u64,
+    /// 0 while it is open.
+    pub ended_unix_ms: u64,
+    /// The volumes that it covers.
+    pub total: u32,
+    /// The volumes that have succeeded.
+    pub done: u32,
+    /// The volumes that have failed.
+    pub failed: u32,
+}
+
+#[doc(hidden)]
+impl From<m::PolicyRound> for PolicyRound {
+    fn from(round: m::PolicyRound) -> Self {
+        let m::PolicyRound { number, began_unix_ms, ended_unix_ms, total, done, failed } = round;
+        Self { number, began_unix_ms, ended_unix_ms, total, done, failed }
+    }
+}
+
+/// A policy, and what it is doing.
+#[derive(Debug, Clone, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct PolicyInfo {
+    /// It is never reused.
+    pub id: u64,
+    /// Raised by every change.
+    pub revision: u64,
+    /// What it is to do.
+    pub spec: PolicySpec,
+    /// The present paths of `spec.volumes`; `id:N` for a deleted volume.
+    pub volume_paths: Vec<String>,
+    /// The number of volumes that it mirrors now. Their states are those of the mirrors.
+    pub mirrored: u32,
+    /// How its snapshots and backups are doing.
+    pub state: PolicyState,
+    /// Stays until a later round has succeeded; otherwise empty.
+    pub failure: String,
+    /// What its tasks wait for, or would wait for now; otherwise empty.
+    pub waits_for: String,
+    /// Oldest first.
+    pub open_rounds: Vec<PolicyRound>,
+    /// Of the rounds that have ended, the one that began last.
+    pub ended_round: Option<PolicyRound>,
+    /// If it keeps both: the oldest open round of snapshots. The others are those of backups.
+    pub snapshot_round: Option<PolicyRound>,
+    /// When it was created.
+    pub created_unix_ms: u64,
+    /// 0 while it is paused.
+    pub next_due_unix_ms: u64,
+    /// When the last round without a failure began; 0 if there is none.
+    pub succeeded_unix_ms: u64,
+    /// A site task has run after the rounds that had ended by then.
+    pub site_unix_ms: u64,
+}
+
+impl PolicyInfo {
+    /// The round that began last.
+    pub fn latest_round(&self) -> Option<&PolicyRound> {
+        self.open_rounds.iter().chain(&self.ended_round).max_by_key(|round| round.number)
+    }
+}
+
+#[doc(hidden)]
+impl From<m::Policy> for PolicyInfo {
+    fn from(policy: m::Policy) -> Self {
+        Self {
+            state: PolicyState::of(policy.state()),
+            mirrored: policy.mirrored,
+            id: policy.id,
+            revision: policy.revision,
+            spec: policy.spec.unwrap_or_default(),
+            volume_paths: policy.volume_paths,
+            failure: policy.failure,
+            waits_for: policy.waits_for,
+            open_rounds: policy.open_rounds.into_iter().map(Into::into).collect(),
+            ended_round: policy.ended_round.map(Into::into),
+            snapshot_round: policy.snapshot_round.map(Into::into),
+            created_unix_ms: policy.created_unix_ms,
+            next_due_unix_ms: policy.next_due_unix_ms,
+            succeeded_unix_ms: policy.succeeded_unix_ms,
+            site_unix_ms: policy.site_unix_ms,
+        }
+    }
+}
+
+#[ogee_sdk_macros::calls("policies")]
+impl Client {
+    /// All policies that the caller may see, by name.
+    #[call]
+    pub async fn policies(&self) -> Result<Vec<PolicyInfo>> {
+        let all = self.mds()?.policies().await.context("list policies")?;
+        Ok(all.into_iter().map(Into::into).collect())
+    }
+
+    /// Looks up a policy by its name, or by `id:N`.
+    #[call(get = "/v1/policies/{name}")]
+    pub async fn policy(&self, name: &str) -> Result<PolicyInfo> {
+        let found = self.mds()?.stat_policy(m::PolicyRequest { name: name.into() }).await;
+        found.context(format!("policy {name}")).map(Into::into)
+    }
+
+    /// Creates a policy. Operators can create only those of a tenant, which cannot mirror.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::NotFound`] for its repository, peer or volumes.
+    #[call(post = "/v1/policies", status = 201)]
+    pub async fn create_policy(&self, #[call(flatten)] spec: &PolicySpec) -> Result<PolicyInfo> {
+        let action = format!("create policy {}", spec.name);
+        if spec.filter.is_none() && spec.volumes.is_empty() {
+            let text = format!("{action}: give volumes or a filter; an empty filter selects all");
+            return Err(Error::new(ErrorKind::InvalidArgument, text));
+        }
+        self.mds()?.create_policy(spec.clone()).await.context(action).map(Into::into)
+    }
+
+    /// Replaces what a policy does. `revision` is the one that you have read.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InUse`] if somebody has changed it meanwhile. [`ErrorKind::NeedsConfirmation`]
+    /// if the change deletes copies or ends a protection, unless you `confirm` it.
+    #[call(put = "/v1/policies/{name}")]
+    pub async fn set_policy(
+        &self,
+        name: &str,
+        revision: u64,
+        spec: &PolicySpec,
+        #[call(default, query)] confirm: bool,
+    ) -> Result<PolicyInfo> {
+        let old = self.policy(name).await?;
+        let request =
+            m::UpdatePolicyRequest { id: old.id, revision, spec: Some(spec.clone()), confirm };
+        let changed = self.mds()?.update_policy(request).await;
+        changed.context(format!("change policy {}", old.spec.name)).map(Into::into)
+    }
+
+    /// Removes a policy, cancels its tasks and ends its mirrors. Its snapshots and backups stay, and
+    /// the peer keeps what it has.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NeedsConfirmation`] if volumes lose a protection, unless you `confirm` it.
+    #[call(delete = "/v1/policies/{name}")]
+    pub async fn remove_policy(&self, name: &str, #[call(default)] confirm: bool) -> Result<()> {
+        let request = m::DeletePolicyRequest { name: name.into(), confirm };
+        self.mds()?.delete_policy(request).await.context(format!("remove policy {name}")).map(drop)
+    }
+
+    /// Starts to take the snapshots and backups of a policy now, even if it is paused.
+    #[call(post = "/v1/policies/{name}/run", status = 202)]
+    pub async fn run_policy(&self, name: &str) -> Result<PolicyInfo> {
+        let begun = self.mds()?.run_policy(m::PolicyRequest { name: name.into() }).await;
+        begun.context(format!("run policy {name}")).map(Into::into)
+    }
+}
