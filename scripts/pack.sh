@@ -64,7 +64,7 @@ stage() {
 	install -D -m 644 -t "$share/ogee/prometheus" packaging/prometheus/ogee.rules.yml
 	install -D -m 644 -t "$share/ogee/grafana" packaging/grafana/ogee.json
 
-	"$staged/bin/ogee" manual "$work/manual" >/dev/null
+	"$staged/bin/ogee" admin manual "$work/manual" >/dev/null
 	gzip -9n "$work"/manual/man1/*
 	mv "$work/manual/man1" "$share/man"
 	install -D -m 644 "$work/manual/ogee.bash" "$share/bash-completion/completions/ogee"

@@ -20,7 +20,7 @@ for line in "volume create v --size 1M" "snapshot create v@s" "clone v@s k" "rol
 done
 port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
 mkfifo said
-"$ogee" console --listen "127.0.0.1:$port" >said 2>console.log &
+"$ogee" daemon console --listen "127.0.0.1:$port" >said 2>console.log &
 read -r line <said
 # The schema gives types, and the MDS has further rules for names and sizes. So it may refuse what
 # the schema allows. A deleted volume's snapshots stay, which looks like a use after free.

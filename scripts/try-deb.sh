@@ -186,7 +186,7 @@ try_hosts() {
 	boot 2
 	boot 3
 	follow "Three hosts"
-	within 60 2 "ogee mds ls | grep '1 more may fail'"
+	within 60 2 "ogee admin mds ls | grep '1 more may fail'"
 	same 3
 	type_in 1 "$(grep '^ogee setup --remove-disk' $guide)"
 	say "the first host loses its power"

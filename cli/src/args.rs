@@ -3,11 +3,11 @@
 mod help;
 
 use crate::connect::{GlobalArgs, cluster_arguments};
-use crate::daemon::chunkserver::ChunkserverArgs;
+use crate::daemon::DaemonCommand;
 use crate::{
-    Result, access, backup, checksum, cluster, console, daemon, dev, domain, export, host, image,
-    import_diff, libvirt, manual, mds, nbd, policy, scrub, setup, snapshot, task, tenant, tls,
-    trash, verify, volume, why,
+    Result, access, admin, backup, checksum, cluster, daemon, dev, domain, export, host, image,
+    import_diff, libvirt, nbd, policy, scrub, setup, snapshot, task, tenant, tls, trash, verify,
+    volume, why,
 };
 use clap::error::ErrorKind as ClapKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -48,7 +48,7 @@ Try it:
   ogee image import debian-12.qcow2 golden
   ogee snapshot create golden@v1
   ogee clone golden@v1 vm1
-  ogee vhost-blk vm1 --socket /tmp/vm1.sock";
+  ogee daemon vhost-blk vm1 --socket /tmp/vm1.sock";
 
 /// Replicated block storage for virtual machines.
 #[derive(Debug, Parser)]
@@ -90,9 +90,6 @@ pub(crate) enum Command {
     /// Pack status, events, versions and this host's logs into a file, without secrets
     #[command(after_help = crate::bundle::HELP)]
     SupportBundle(crate::bundle::BundleArgs),
-    /// Serve the web console and the REST API, in the foreground
-    #[command(after_help = console::EXAMPLES)]
-    Console(console::ConsoleArgs),
     /// Chunkservers, copysets and pools of the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -167,9 +164,6 @@ pub(crate) enum Command {
     /// The daemon that serves all disks of this host, over vhost-user or NBD
     #[command(subcommand)]
     Host(Box<host::HostCommand>),
-    /// Serve one volume to a virtual machine on a vhost-user socket, in the foreground
-    #[command(after_help = host::EXAMPLES)]
-    VhostBlk(Box<host::single::VhostBlkArgs>),
     /// Print the libvirt XML for a volume: a disk element or a whole domain
     #[command(after_help = libvirt::EXAMPLES)]
     LibvirtXml(libvirt::LibvirtXmlArgs),
@@ -179,9 +173,6 @@ pub(crate) enum Command {
     /// Export volumes over NVMe/TCP, to Linux hosts without Ogee's software
     #[command(subcommand, after_help = crate::nvme::EXAMPLES)]
     Nvme(crate::nvme::NvmeCommand),
-    /// Run the storage plugin for Kubernetes and Nomad, in the foreground
-    #[command(subcommand)]
-    Csi(crate::csi::CsiCommand),
     /// Benchmark volumes and report throughput, latency and resource usage
     #[command(after_help = ogee_bench::EXAMPLES)]
     Bench(Box<BenchArgs>),
@@ -197,18 +188,12 @@ pub(crate) enum Command {
     /// Create certificates by hand, for HTTPS and NBD
     #[command(subcommand)]
     Tls(tls::TlsCommand),
-    /// Run a metadata server; list and remove its nodes; back up and recover metadata
-    #[command(after_help = mds::EXAMPLES)]
-    Mds(mds::MdsArgs),
-    /// Run a chunkserver in the foreground, or check the disk of a stopped one
-    #[command(after_help = "Example:\n  ogee chunkserver --config /etc/ogee/chunkserver.toml")]
-    Chunkserver(ChunkserverArgs),
-    /// Run a worker for tasks submitted with --detach, in the foreground
-    #[command(after_help = "Example:\n  ogee snapclone --config /etc/ogee/snapclone.toml")]
-    Snapclone(daemon::DaemonArgs),
-    /// Write the man pages and the shell completion into a folder, for packages
-    #[command(hide = true, after_help = "Example:\n  ogee manual /tmp/manual")]
-    Manual(manual::ManualArgs),
+    /// Run a daemon or a hook in the foreground; systemd and libvirt do this
+    #[command(subcommand)]
+    Daemon(Box<daemon::DaemonCommand>),
+    /// For experts: copysets, MDS nodes, and recovery from disasters
+    #[command(subcommand)]
+    Admin(admin::AdminCommand),
 }
 
 #[derive(Debug)]
@@ -252,15 +237,19 @@ fn refuse_unused_globals(cli: &Cli) -> Result<()> {
         Command::Setup(_) => {
             (&[], "setup writes to /etc/ogee, and --token or --join names the cluster")
         }
-        Command::Mds(mds::MdsArgs { command: None, .. }) | Command::Chunkserver(_) => {
-            (&[], IN_FILE)
-        }
+        Command::Daemon(daemon) => match **daemon {
+            DaemonCommand::Mds(_) | DaemonCommand::Chunkserver(_) => (&[], IN_FILE),
+            DaemonCommand::Snapclone(_) => (&["--tls-dir"], IN_FILE),
+            _ => return Ok(()),
+        },
+        Command::Admin(admin::AdminCommand::CheckDisk(_)) => (&[], IN_FILE),
         Command::Disk(crate::disk::DiskCommand::Ls) => return Ok(()),
         Command::Disk(_) => (&[], "this command changes this host, in the cluster of /etc/ogee"),
-        Command::Snapclone(_) => (&["--tls-dir"], IN_FILE),
         Command::Dev(dev::DevCommand::Up(_)) => (&["--dir", "--mds"], IN_FOLDER),
         Command::Dev(_) => (&["--dir"], IN_FOLDER),
-        Command::Tls(_) | Command::Manual(_) => (&[], "this command uses no cluster"),
+        Command::Tls(_) | Command::Admin(admin::AdminCommand::Manual(_)) => {
+            (&[], "this command uses no cluster")
+        }
         _ => return Ok(()),
     };
     let mut given = cluster_arguments(&cli.global).into_iter().step_by(2);

@@ -3,12 +3,12 @@
 pub(crate) mod disks;
 mod drain;
 mod hosts;
-mod lost;
+pub(crate) mod lost;
 mod maintenance;
 mod metrics;
 mod moves;
 mod ok_to_stop;
-mod orphans;
+pub(crate) mod orphans;
 mod outage;
 mod rebalance;
 mod upgrade;
@@ -41,8 +41,6 @@ pub(crate) enum ClusterCommand {
     /// Switch the Prometheus metrics of all MDS nodes and chunkservers on or off
     #[command(after_help = metrics::EXAMPLES)]
     Metrics(metrics::MetricsArgs),
-    /// Copysets: replicas and leaders, as last reported
-    Copysets,
     /// Pools (the same as: ogee pool ls)
     Pools,
     /// Drain chunkservers or hosts: their replicas move to others, and they get no new ones
@@ -59,23 +57,6 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Examples:\n  ogee cluster rm 4\n  ogee cluster rm node2\n\n\
         On the disk's own host, `ogee disk rm 4` also stops and unmounts it.")]
     Rm(hosts::Targets),
-    /// Give up chunkservers that never come back; copysets without a majority go on and may lose data
-    #[command(
-        after_help = "Examples:\n  ogee cluster declare-lost 2 3 --dry-run   # which volumes would lose data\n  \
-        ogee cluster declare-lost 2 3\n\n\
-        This cannot be undone. Power the lost hosts off first. If one of the disks can be brought\n\
-        back, do that instead: then nothing is lost."
-    )]
-    DeclareLost(lost::DeclareLostArgs),
-    /// Replicas on disk that are unknown to the metadata; they are kept until you delete them
-    #[command(
-        after_help = "Examples:\n  ogee cluster orphans\n  ogee cluster orphans --delete 5:17   # replica 17 on chunkserver 5"
-    )]
-    Orphans {
-        /// Delete this orphan, identified as in the list
-        #[arg(long, value_name = "CHUNKSERVER:REPLICA", value_parser = orphans::parse)]
-        delete: Option<(u32, u64)>,
-    },
     /// Replicas that are being rebuilt, moved, added or removed
     #[command(
         after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --watch   # until all is done, with ETA"
@@ -305,7 +286,6 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
         ClusterCommand::Status(args) => status(context, args).await,
         ClusterCommand::Chunkservers => chunkservers(context).await,
         ClusterCommand::Disks => disks::run(context).await,
-        ClusterCommand::Copysets => copysets(context).await,
         ClusterCommand::Pools => crate::pool::list(context).await,
         ClusterCommand::Hosts => hosts::list(context).await,
         ClusterCommand::Maintenance(command) => maintenance::run(context, command).await,
@@ -313,8 +293,6 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
         ClusterCommand::Out(targets) => drain::set_out(context, targets, true).await,
         ClusterCommand::In(targets) => drain::set_out(context, targets, false).await,
         ClusterCommand::Rm(targets) => drain::remove(context, targets).await,
-        ClusterCommand::DeclareLost(args) => lost::run(context, args).await,
-        ClusterCommand::Orphans { delete } => orphans::run(context, delete).await,
         ClusterCommand::Moves { watch } => moves::run(context, watch).await,
         ClusterCommand::Outage => outage::run(context).await,
         ClusterCommand::OkToStop(args) => ok_to_stop::run(context, args).await,
@@ -355,7 +333,7 @@ async fn chunkservers(context: &Context) -> Result<()> {
     })
 }
 
-async fn copysets(context: &Context) -> Result<()> {
+pub(crate) async fn copysets(context: &Context) -> Result<()> {
     let reply = context.mds()?.list_copysets().await.context("list copysets")?;
     let list: Vec<CopysetView> = reply.copysets.into_iter().map(CopysetView::from).collect();
     context.out.result(&list, |list| {

@@ -1,4 +1,4 @@
-//! `ogee console`: serves [`ogee_console`] until it is told to stop.
+//! `ogee daemon console`: serves [`ogee_console`] until it is told to stop.
 
 use crate::Result;
 use crate::connect::Context;
@@ -14,8 +14,8 @@ use tokio::sync::watch;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  ogee console        # for you alone: prints an address that signs you in
-  ogee console --listen 10.0.0.1:7080 --tokens /etc/ogee/tokens --https-dir /etc/ogee/api-tls";
+  ogee daemon console        # for you alone: prints an address that signs you in
+  ogee daemon console --listen 10.0.0.1:7080 --tokens /etc/ogee/tokens --https-dir /etc/ogee/api-tls";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsoleArgs {

@@ -1,4 +1,4 @@
-//! `ogee csi`: checks the certificate, opens the socket and starts [`ogee_csi`]. It also makes the
+//! `ogee daemon csi`: checks the certificate, opens the socket and starts [`ogee_csi`]. It also makes the
 //! objects that the Helm chart needs.
 
 use crate::connect::{Context, GlobalArgs, cluster_arguments};
@@ -21,7 +21,7 @@ use tokio::net::UnixListener;
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum CsiCommand {
     /// Print the Secret for the Helm chart, and a ConfigMap with the addresses of the MDS
-    #[command(after_help = "Example:\n  ogee csi secret prod --tenant k8s\n\n\
+    #[command(after_help = "Example:\n  ogee daemon csi secret prod --tenant k8s\n\n\
         Pipe it into: kubectl -n ogee-csi create -f -\n\
         It works until you revoke the name csi_prod.")]
     Secret {
@@ -33,7 +33,7 @@ pub(crate) enum CsiCommand {
         tenant: String,
     },
     /// Create, delete, grow, snapshot and assign volumes; needs an operator's certificate
-    #[command(after_help = "Example:\n  ogee csi controller --endpoint /csi/csi.sock")]
+    #[command(after_help = "Example:\n  ogee daemon csi controller --endpoint /csi/csi.sock")]
     Controller {
         #[command(flatten)]
         socket: SocketArgs,
@@ -47,7 +47,7 @@ pub(crate) enum CsiCommand {
         api: ApiArgs,
     },
     /// Map and mount volumes on this machine; needs root, and a host's certificate
-    #[command(after_help = "Example:\n  ogee csi node --endpoint /csi/csi.sock")]
+    #[command(after_help = "Example:\n  ogee daemon csi node --endpoint /csi/csi.sock")]
     Node {
         #[command(flatten)]
         socket: SocketArgs,
@@ -56,7 +56,7 @@ pub(crate) enum CsiCommand {
         map_with: Option<PathBuf>,
     },
     /// In a pod: get its node a certificate from the controller, unless it has one
-    #[command(after_help = "Example:\n  ogee csi enroll node1 --out /var/lib/ogee-csi/tls")]
+    #[command(after_help = "Example:\n  ogee daemon csi enroll node1 --out /var/lib/ogee-csi/tls")]
     Enroll {
         /// The name of this node in Kubernetes
         node: String,
@@ -67,7 +67,7 @@ pub(crate) enum CsiCommand {
         api: ApiArgs,
     },
     /// Check that a running plugin answers
-    #[command(after_help = "Example:\n  ogee csi probe --endpoint /csi/csi.sock")]
+    #[command(after_help = "Example:\n  ogee daemon csi probe --endpoint /csi/csi.sock")]
     Probe(SocketArgs),
 }
 

@@ -9,7 +9,7 @@
 //! | `cluster.rs` | `status`, `cluster` |
 //! | `disk.rs` | `disk` |
 //! | `pool.rs` | `pool` |
-//! | `mds` | `mds ls`, `rm`, `backup`, `recover` |
+//! | `mds` | `admin mds ls`, `rm`, `backup`, `recover` |
 //! | `volume.rs`, `snapshot.rs` | `volume`; `snapshot`, `clone`, `rollback` |
 //! | `domain/` | `vm`; calling `virsh` |
 //! | `trash.rs` | `trash` |
@@ -18,7 +18,7 @@
 //! | `mirror/` | `mirror` |
 //! | `vhost/` | `vhost-blk` and its commands |
 //! | `libvirt.rs` | `libvirt-xml` |
-//! | `nbd/`, `socket_access.rs` | `nbd serve`, `map`, `unmap`, `ls`; mode and group of sockets |
+//! | `nbd/`, `socket_access.rs` | `daemon nbd`, `map`, `unmap`, `ls`; mode and group of sockets |
 //! | `nvme.rs` | `nvme` |
 //! | `tls.rs` | `tls`: certificates |
 //! | `why.rs`, `events.rs` | `why`, `events` |
@@ -40,6 +40,7 @@
 //! in the SDK, not here.
 
 mod access;
+mod admin;
 mod adopt;
 mod args;
 mod backup;
@@ -97,7 +98,6 @@ mod why;
 use args::{Command, Parsed};
 use connect::Context;
 use error::CliError;
-use mds::MdsArgs;
 use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::{error, open, sdk_error};
 use ogee_os::logging;
@@ -134,40 +134,30 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<()> {
         Parsed::Run(cli) => *cli,
     };
     let context = Context { out: Output { json: cli.global.json }, global: cli.global };
-    if matches!(cli.command, Command::Mds(_) | Command::Chunkserver(_)) {
-        // As in the packaged units: their files hold the data of guests, and the key for tickets.
-        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    }
     match cli.command {
+        Command::Daemon(command) => daemon::run(&context, *command),
+        Command::Admin(command) => admin::run(&context, command),
         Command::Tls(command) => tls::run(&context, command),
-        Command::Manual(args) => manual::run(&context, &args),
-        Command::Mds(args) if args.command.is_none() => mds::run_daemon(&args),
-        Command::Chunkserver(args) => daemon::chunkserver::run(&context, &args),
-        Command::Snapclone(args) => daemon::run_snapclone(&args, context.global.tls_dir),
-        // These must not wait for the cluster, not even to renew a certificate.
-        Command::Nbd(nbd::NbdCommand::AtShutdown(args)) => args.run(),
-        Command::Vm(domain::VmCommand::FreezeGuard(args)) => {
-            two_threads()?.block_on(domain::freeze::run_guard(&args))
+        command => context.as_client(act_as_client(&context, command)),
+    }
+}
+
+impl Context {
+    /// Runs a command that talks to a cluster, and then renews the certificate if that is due.
+    fn as_client(&self, work: impl Future<Output = Result<()>>) -> Result<()> {
+        logging::start_for_command();
+        let runtime = two_threads()?;
+        let done = runtime.block_on(Box::pin(work));
+        if done.is_ok() {
+            runtime.block_on(access::renew_in_passing(self));
         }
-        Command::Host(command) if command.is_for_libvirt() => {
-            two_threads()?.block_on(Box::pin(host::run(&context, *command)))
-        }
-        command => {
-            logging::start_for_command();
-            let runtime = two_threads()?;
-            let done = runtime.block_on(act_as_client(context.clone(), command));
-            if done.is_ok() {
-                runtime.block_on(access::renew_in_passing(&context));
-            }
-            runtime.shutdown_timeout(BLOCKING_END_LIMIT);
-            done
-        }
+        runtime.shutdown_timeout(BLOCKING_END_LIMIT);
+        done
     }
 }
 
 /// Commands that talk to a cluster.
-async fn act_as_client(context: Context, command: Command) -> Result<()> {
-    let c = &context;
+async fn act_as_client(c: &Context, command: Command) -> Result<()> {
     match command {
         Command::Dev(command) => dev::run(c, command).await,
         Command::Setup(args) => setup::run(c, args).await,
@@ -198,18 +188,14 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Host(command) => Box::pin(host::run(c, *command)).await,
         Command::Vm(command) => Box::pin(domain::run(c, command)).await,
         Command::LibvirtXml(args) => libvirt::run(c, &args).await,
-        Command::VhostBlk(args) => Box::pin(host::single::run(c, &args)).await,
         Command::Nbd(command) => nbd::run(c, command).await,
         Command::Nvme(command) => Box::pin(nvme::run(c, command)).await,
-        Command::Csi(command) => csi::run(c, command).await,
         Command::Bench(args) => ogee_bench::run(c, *args).await,
         Command::Events(args) => events::run(c, args).await,
         Command::Notify(command) => notify::run(c, command).await,
         Command::Top(args) => Box::pin(top::run(c, args)).await,
         Command::SupportBundle(args) => Box::pin(bundle::run(c, args)).await,
         Command::Why(args) => why::run(c, args).await,
-        Command::Console(args) => console::run(c, args).await,
-        Command::Mds(MdsArgs { command: Some(command), .. }) => mds::run(c, command).await,
         _ => Err(fail::failure("this command does not use a cluster")),
     }
 }

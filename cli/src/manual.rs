@@ -1,4 +1,4 @@
-//! `ogee manual DIR`: generates man pages and shell completion from the clap definition.
+//! `ogee admin manual DIR`: generates man pages and shell completion from the clap definition.
 //!
 //! This hidden command is for packaging. Each command gets a page like `man1/ogee-volume-create.1`.
 

@@ -103,7 +103,7 @@ pub(crate) struct SetupArgs {
     /// cluster is created
     #[arg(long, conflicts_with_all = ["one_host", "insecure"])]
     token: Option<String>,
-    /// Most MDS nodes are lost for good: give this host a new, empty MDS for ogee mds recover
+    /// Most MDS nodes are lost for good: give this host a new, empty MDS for ogee admin mds recover
     #[arg(long, conflicts_with_all = ["token", "join"])]
     new_mds: bool,
     /// No TLS: whoever can connect may read and delete everything
@@ -165,7 +165,9 @@ fn text(report: &SetupReport) -> String {
         lines.push(RELOAD_CLIENTS.to_owned());
     }
     if report.new_mds {
-        lines.push("let all hosts with old disks join; then type: ogee mds recover".to_owned());
+        lines.push(
+            "let all hosts with old disks join; then type: ogee admin mds recover".to_owned(),
+        );
     }
     lines.join("\n")
 }

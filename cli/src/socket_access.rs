@@ -1,4 +1,4 @@
-//! Clap parsers for a UNIX socket's mode and group, used by `vhost-blk` and `nbd serve`.
+//! Clap parsers for a UNIX socket's mode and group, used by `vhost-blk` and `daemon nbd`.
 //!
 //! A group is a number or a name from the local group files. Directory services are not queried,
 //! because hypervisors run in local groups.

@@ -37,7 +37,7 @@ function SignIn({ error, signIn }) {
   return html`
     <main class="sign-in"><form class="card" onSubmit=${submit}>
       <h1><${Brand} /></h1>
-      <p class="quiet">Enter your token, or open the address that “ogee console” printed.</p>
+      <p class="quiet">Enter your token, or open the address that “ogee daemon console” printed.</p>
       <${Field} label="Token" name="token" type="password" autocomplete="current-password" />
       <${Problem} text=${error} />
       <button class="primary">Sign in</button>

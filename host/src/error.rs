@@ -344,7 +344,7 @@ fn stop_guest_advice(socket: &Path, control: Option<&Path>) -> String {
 fn control_advice(error: &io::Error) -> (ErrorKind, &'static str) {
     match error.kind() {
         io::ErrorKind::NotFound => {
-            (ErrorKind::NotFound, " (is it running? see: ogee host serve --help)")
+            (ErrorKind::NotFound, " (is it running? see: ogee daemon host --help)")
         }
         io::ErrorKind::ConnectionRefused => (ErrorKind::Unavailable, " (nothing is listening)"),
         _ => (ErrorKind::Failure, ""),
@@ -356,7 +356,7 @@ fn kernel_advice(error: &KernelError) -> (ErrorKind, &'static str) {
         KernelError::NoModule => (
             ErrorKind::Failure,
             "; load it: modprobe nbd; without the module use nbdfuse and a loop device \
-             (docs/guide/bare-host.md), or ogee vhost-blk for a virtual machine",
+             (docs/guide/bare-host.md), or ogee daemon vhost-blk for a virtual machine",
         ),
         KernelError::InUse { .. } => {
             (ErrorKind::Conflict, "; choose another one, or omit --device")

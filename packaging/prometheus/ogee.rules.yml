@@ -103,7 +103,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "The MDS has no leader: guests go on, but nothing can be attached or made"
-          action: "ogee mds ls, then start the nodes that are down"
+          action: "ogee admin mds ls, then start the nodes that are down"
       - alert: OgeeMetadataOutdated
         expr: max(ogee_mds_outdated) > 0
         labels: {severity: page}
@@ -111,7 +111,7 @@ groups:
           summary: >-
             The metadata is older than the cluster: guests go on, but nothing can be attached or
             made
-          action: "ogee mds recover --dry-run"
+          action: "ogee admin mds recover --dry-run"
       - alert: OgeeNextFailureStopsIo
         expr: max(ogee_mds_copysets_at_risk) > 0
         for: 20m
@@ -180,7 +180,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} nodes of the MDS are down"
-          action: "ogee mds ls"
+          action: "ogee admin mds ls"
       - alert: OgeeMdsDiskLow
         expr: max(ogee_mds_problems{kind="mds-disk-low"}) > 0
         for: 5m

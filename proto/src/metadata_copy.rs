@@ -1,4 +1,4 @@
-//! File format for a copy of the metadata. `ogee mds backup` writes one, and every chunkserver
+//! File format for a copy of the metadata. `ogee admin mds backup` writes one, and every chunkserver
 //! keeps one.
 //!
 //! | bytes | field |

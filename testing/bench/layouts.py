@@ -76,7 +76,7 @@ class Cluster:
             text("pool create default")
         if layout.has_daemon:
             # Builds before 0.1.0 have the other name.
-            self.daemon = "host" if attempt("host serve --help").returncode == 0 else "vhost-blk"
+            self.daemon = "host" if attempt("daemon host --help").returncode == 0 else "vhost-blk"
             self.start("host", f"{self.daemon} serve --control {self.home}/control")
         eventually(self.check_balance)
 

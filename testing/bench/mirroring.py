@@ -66,7 +66,7 @@ class Ogee:
             settings = Path(f"ogee{site}/snapclone-1/snapclone.toml").read_text()
             listen = f'mirror_listen = "{SUBNET}.{site}:7400"'
             Path(f"site{site}.toml").write_text(re.sub("mirror_listen = .*", listen, settings))
-            snapclone = self.command(site, f"snapclone --config site{site}.toml")
+            snapclone = self.command(site, f"daemon snapclone --config site{site}.toml")
             cleanup.enter_context(Daemon(f"snapclone{site}", snapclone))
         token = self.ask(SOURCE, f"mirror peer invite b --advertise {SUBNET}.{SOURCE}")["token"]
         self.ask(STANDBY, f"mirror peer add a {token} --advertise {SUBNET}.{STANDBY}")
@@ -83,7 +83,7 @@ class Ogee:
         eventually(lambda: self.round(volume))
 
     def write(self, volume, options):
-        serve = self.command(SOURCE, f"nbd serve {volume} --socket {WORK}/nbd")
+        serve = self.command(SOURCE, f"daemon nbd {volume} --socket {WORK}/nbd")
         with Daemon("nbd", serve) as server:
             server.wait_to_say("ready:")
             fio(f"--ioengine=nbd --uri=nbd+unix:///{volume}?socket={WORK}/nbd {options}")

@@ -170,7 +170,7 @@ def measure(folder):
         ogee(f"bench {volume} --rw randread --runtime 1 --prefill")
     export = ogee(f"nvme export nvme --host {HOST}")
     [gateway] = [it for it in ogee("dev status")["daemons"] if it["name"] == "nvme-1"]
-    with Daemon(f"{folder}/nbd", command("nbd serve nbd --listen 127.0.0.1:0")) as nbd:
+    with Daemon(f"{folder}/nbd", command("daemon nbd nbd --listen 127.0.0.1:0")) as nbd:
         nbd.wait_to_say("ready")
         nbd_port = int(re.search(r"ready.*?127\.0\.0\.1:(\d+)", nbd.said(), re.DOTALL)[1])
         nvme_port = export["paths"][0]["port"]

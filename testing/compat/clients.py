@@ -154,7 +154,7 @@ def use(row, chroot, _images):
         make_image(image)
     cli.text(["volume", "create", row.name, "--size", SIZE])
     path = chroot.run_dir / f"{row.name}.sock"
-    command = ["vhost-blk"] if row.kind == "libblkio" else ["nbd", "serve"]
+    command = ["daemon", "vhost-blk"] if row.kind == "libblkio" else ["daemon", "nbd"]
     inside = f"{INSIDE}/{path.name}"
     address = inside if row.kind == "libblkio" else f"nbd+unix:///{row.name}?socket={inside}"
     with volumes.served(row, chroot.run_dir, cli.command([*command, row.name, "--socket", path])):

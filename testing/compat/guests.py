@@ -79,7 +79,7 @@ MACHINES = {
         known_sign="virtioblk_transfer failed",
         advice="When GRUB opens the disk, SLOF takes back DRIVER_OK, and QEMU stops every "
         "vhost-user disk for good, also that of its own qemu-storage-daemon. Load the kernel by "
-        "QEMU's `-kernel`, or serve the volume by `ogee nbd serve` to QEMU's own virtio-blk."),
+        "QEMU's `-kernel`, or serve the volume by `ogee daemon nbd` to QEMU's own virtio-blk."),
     "s390x": Machine(
         "s390x, virtio-pci", "s390x", "qemu-system-s390x", "-M s390-ccw-virtio",
         ["qemu-system-s390x"], "vhost-user-blk-pci,num-queues=2",
@@ -179,7 +179,7 @@ def boot(row, chroot, images):
     clone(row.name, machine.architecture, images)
     end = time.monotonic() + row.limit
     path = chroot.run_dir / f"{row.name}.sock"
-    serve = cli.command(["vhost-blk", row.name, "--socket", path])
+    serve = cli.command(["daemon", "vhost-blk", row.name, "--socket", path])
     with volumes.served(row, chroot.run_dir, serve) as daemon:
         with Guest(chroot, machine, path.name, chroot.run_dir / f"{row.name}-console") as guest:
             try:

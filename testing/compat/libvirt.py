@@ -60,7 +60,7 @@ def start(row, chroot, images):
     chroot.ready([package])
     row.versions = chroot.version(package)
     clone(row.name, "amd64", images)
-    serve = ogee("host", "serve")
+    serve = ogee("daemon", "host")
     serve += ["--control", CONTROL, "--socket-mode", "660", "--socket-group", "libvirt-qemu"]
     libvirtd = ["libvirtd", "-f", f"{INSIDE}/libvirtd.conf", "-p", f"{INSIDE}/libvirtd.pid"]
     with volumes.served(row, chroot.run_dir, chroot.command(serve)), \

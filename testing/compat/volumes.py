@@ -10,7 +10,7 @@ START_SECONDS, STOP_SECONDS = 60, 30
 
 @contextlib.contextmanager
 def served(row, run_dir, command):
-    """Runs a daemon, such as `ogee vhost-blk VOLUME`. Its complaints become notes of the row."""
+    """Runs a daemon, such as `ogee daemon vhost-blk VOLUME`. Its complaints become notes of the row."""
     with Daemon(run_dir / row.name, command) as daemon:
         daemon.wait_to_say("ready", START_SECONDS)
         yield daemon

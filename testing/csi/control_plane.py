@@ -49,4 +49,4 @@ def start_api_server():
 def create_secret():
     run("""kubectl create namespace ogee-csi
         kubectl label namespace ogee-csi pod-security.kubernetes.io/enforce=privileged
-        ogee csi secret prod --tenant k8s | kubectl -n ogee-csi create -f -""")
+        ogee daemon csi secret prod --tenant k8s | kubectl -n ogee-csi create -f -""")

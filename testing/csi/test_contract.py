@@ -35,7 +35,7 @@ def reading(capability):
 
 
 def start_plugin(node):
-    node.pid = node.start("plugin", f"ogee csi node --mds {mds()} --tls-dir {node.certificate} "
+    node.pid = node.start("plugin", f"ogee daemon csi node --mds {mds()} --tls-dir {node.certificate} "
                           "--endpoint unix:///var/lib/kubelet/plugins/csi.ogee/csi.sock")
     node.connect_to_plugin()
     return node
@@ -110,16 +110,16 @@ def started_controller(cluster):
     global controller
     operator = Path("secret")
     operator.mkdir()
-    for name, text in ogee("csi secret prod --tenant k8s")["items"][0]["stringData"].items():
+    for name, text in ogee("daemon csi secret prod --tenant k8s")["items"][0]["stringData"].items():
         (operator / name).write_text(text)
     run(f"openssl x509 -in secret/cert.pem -checkend {20 * 365 * 86400}")
-    assert not succeeds("ogee csi probe --endpoint csi.sock")
-    Daemon("logs/controller", f"ogee csi controller --endpoint csi.sock --tls-dir {operator}")
+    assert not succeeds("ogee daemon csi probe --endpoint csi.sock")
+    Daemon("logs/controller", f"ogee daemon csi controller --endpoint csi.sock --tls-dir {operator}")
     controller = Plugin("unix:csi.sock")
     same(controller.GetPluginInfo().name, "csi.ogee")
-    run("ogee csi probe --endpoint csi.sock")
+    run("ogee daemon csi probe --endpoint csi.sock")
     wide = join("host", "wide", "--all-volumes")
-    assert succeeds(f"ogee csi node --endpoint x --tls-dir {wide} 2>&1 | grep 'does not fit'")
+    assert succeeds(f"ogee daemon csi node --endpoint x --tls-dir {wide} 2>&1 | grep 'does not fit'")
 
 
 def check_that_nothing_is_mapped():
@@ -302,7 +302,7 @@ def test_an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its
     # The format is far from its end when we see the marker.
     ogee(f"volume set {by_id(use.volume)} --write-iops 1")
     refused("DEADLINE_EXCEEDED", use.stage, timeout=1)
-    wait_for("the marker", lambda: first_bytes(use.volume) == "ogee csi", pause=0.25)
+    wait_for("the marker", lambda: first_bytes(use.volume) == "ogee daemon csi", pause=0.25)
     refused("ABORTED", use.unstage)
     kill(n1, n1.pid)
     ogee(f"volume set {by_id(use.volume)} --write-iops none")
@@ -567,7 +567,7 @@ def test_a_raw_reader_outlives_its_plugin_but_not_a_writer_from_outside(n1, n2):
     assert not ogee("volume info k8s/raw")["attached"]
     reader.up().read()
 
-    writer = Daemon("logs/outside", "ogee nbd serve k8s/raw --socket outside.sock")
+    writer = Daemon("logs/outside", "ogee daemon nbd k8s/raw --socket outside.sock")
     wait_for("the disconnection", lambda: not n1.mappings(), pause=1)
     late = Use(n2, reader.volume, reading(BLOCK))
     assert "readers wait" in refused("UNAVAILABLE", late.stage)
@@ -634,7 +634,7 @@ def test_a_group_snapshot_keeps_the_order_of_writes(n1):
 
 
 def test_a_probe_fails_for_a_fault_of_the_node_but_not_of_the_cluster(n1):
-    Daemon("logs/lonely", "ogee csi controller --endpoint lonely.sock --tls-dir secret "
+    Daemon("logs/lonely", "ogee daemon csi controller --endpoint lonely.sock --tls-dir secret "
            "--mds 127.0.0.1:1")
     Plugin("unix:lonely.sock").Probe()
     n1.cut_off()

@@ -40,7 +40,7 @@ def start_controller(name):
 
 
 def enroll(node, pod=None):
-    return f"ogee csi enroll {node} --out {pod or node}/tls --api-account {pod or node}"
+    return f"ogee daemon csi enroll {node} --out {pod or node}/tls --api-account {pod or node}"
 
 
 def fails(command, text):
@@ -77,8 +77,8 @@ def test_nodes_enroll_and_strangers_do_not():
         assert is_member("n1") and is_member("n2")
         same([one["status"]["conditions"][-1]["type"] for one in get("csr")["items"]],
              ["Failed"] * 60 + ["Approved"] * 2)
-        run("ogee csi probe --endpoint first/csi.sock")
-    fails("ogee csi probe --endpoint first/csi.sock", "probe")
+        run("ogee daemon csi probe --endpoint first/csi.sock")
+    fails("ogee daemon csi probe --endpoint first/csi.sock", "probe")
 
     say("a node that has its certificate needs no controller")
     same(run(enroll("n1")), "this node is host:csi_prod_n1")
@@ -101,7 +101,7 @@ def test_nodes_enroll_and_strangers_do_not():
     print(run("ogee access ls"))
 
     say("a node outlives the secret, unless both are revoked")
-    run("ogee csi secret prod2 --tenant k8s | kubectl -n ogee-csi replace -f -")
+    run("ogee daemon csi secret prod2 --tenant k8s | kubectl -n ogee-csi replace -f -")
     ogee("access revoke csi_prod")
     assert is_member("n1")
     ogee("access revoke csi_prod --with-invited")

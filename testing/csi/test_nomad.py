@@ -54,7 +54,7 @@ def test_nomad_manages_volumes_and_snapshots():
             driver = "raw_exec"
             config {{
               command = "{os.getcwd()}/bin/ogee"
-              args = ["csi", "controller", "--mds={mds()}", "--tls-dir={certificate}"]
+              args = ["daemon", "csi", "controller", "--mds={mds()}", "--tls-dir={certificate}"]
             }}
             csi_plugin {{
               id = "ogee"

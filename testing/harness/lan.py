@@ -101,13 +101,13 @@ def cluster(hosts=3, mds_nodes=1, size=None, copysets=16, reserve=None):
 
 
 class Guest:
-    """Serves a volume with `ogee nbd serve`. After `start`, a verifying writer uses it."""
+    """Serves a volume with `ogee daemon nbd`. After `start`, a verifying writer uses it."""
 
     def __init__(self, volume, *options):
         self.volume, self.name = volume, volume.replace("/", "-")
         socket = Path.cwd() / f"{self.name}.sock"
         self.uri = f"nbd+unix:///{volume}?socket={socket}"
-        command = [binary(), "nbd", "serve", volume, "--socket", socket, *options]
+        command = [binary(), "daemon", "nbd", volume, "--socket", socket, *options]
         self.server = Daemon(self.name, command)
         self.server.wait_to_say("ready:")
         wait_for("the attach", lambda: ogee(f"volume info {volume}")["attached"])

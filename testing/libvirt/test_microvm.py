@@ -115,7 +115,7 @@ def boot_twice(host, hypervisor):
 
     def serve(name, options=""):
         ready = host.said().count(f"ready: {name}")
-        type_line(f"ogee vhost-blk {name} --socket /run/{name}.sock {options} &")
+        type_line(f"ogee daemon vhost-blk {name} --socket /run/{name}.sock {options} &")
         wait_for(f"the daemon of {name}", lambda: host.said().count(f"ready: {name}") > ready)
 
     def after_writes(count):

@@ -53,7 +53,7 @@ class Gateway:
         self.start()
 
     def start(self, options=""):
-        serve = command(f"""host serve --control {self.name}.control --tls-dir {self.tls}
+        serve = command(f"""daemon host --control {self.name}.control --tls-dir {self.tls}
             --key-dir {self.keys} --repo-config {SNAPCLONE_CONFIG}
             --nvme {self.ip}:{PORT} --nvme-name {self.name} {options}""")
         self.process = Daemon(f"{self.name}-gateway", [*self.in_network, *serve])

@@ -22,7 +22,7 @@ spare_hosts = itertools.count(31)
 
 def snapclone():
     tls = certify(Path.cwd(), "service:snapclone", "snapclone-tls")
-    return Daemon("snapclone", command(f"snapclone --config {SNAPCLONE_CONFIG} --tls-dir {tls}"))
+    return Daemon("daemon", "snapclone", command(f"daemon snapclone --config {SNAPCLONE_CONFIG} --tls-dir {tls}"))
 
 
 @contextlib.contextmanager
@@ -247,8 +247,8 @@ def test_recovery_from_before_a_takeover(rig):
         run([*nft, "delete table ip cut"])
         run(f"rm -r {rig.mds.data}; mv old-mds {rig.mds.data}")
         rig.mds.start()
-        wait_for("the recovery", lambda: attempt("mds recover --dry-run").returncode == 0)
-        assert "a newer client" in str(ogee("mds recover"))
+        wait_for("the recovery", lambda: attempt("admin mds recover --dry-run").returncode == 0)
+        assert "a newer client" in str(ogee("admin mds recover"))
         wait_for("the export", lambda: ogee(f"nvme info {disk.volume}")["serving"])
         assert disk.read() == "second"
         disk.write("third")

@@ -45,7 +45,7 @@ class Gateway:
         self.process.wait_to_say("ready")
 
     def start(self, options=""):
-        serve = command(f"""host serve --control {self.name}.control
+        serve = command(f"""daemon host --control {self.name}.control
             --nvme {self.ip}:{PORT} --nvme-name {self.name} {options}""")
         self.process = Daemon(f"{self.name}-gateway", [*self.in_network, *serve])
 

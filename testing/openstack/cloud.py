@@ -96,7 +96,7 @@ class Cloud:
             zone = 'fast'
             host = 'fast'
             tls.dir = '{here}/cluster/tls/storage'""")
-        disk = Daemon("fast", cli.command("chunkserver --config fast.toml"))
+        disk = Daemon("fast", cli.command("daemon chunkserver --config fast.toml"))
         wait_for("a disk", lambda: disk.check_running() or len(ogee("cluster chunkservers")) == 4)
         ogee("pool create fast --replicas 1 --copysets 2")
         ogee("tenant set cinder")
@@ -106,7 +106,7 @@ class Cloud:
             self.start_gateway(name)
 
     def start_gateway(self, name):
-        line = f"host serve --control {name}.sock --nvme {OWN_IP}:442{name[-1]} --nvme-name {name}"
+        line = f"daemon host --control {name}.sock --nvme {OWN_IP}:442{name[-1]} --nvme-name {name}"
         self.daemons[name] = Daemon(name, cli.command(line))
 
     def start_databases(self):

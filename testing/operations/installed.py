@@ -107,7 +107,7 @@ class InstalledHost:
         version = slice(24, 56)  # proto/src/metadata_copy.rs
 
         def is_current():
-            self.ogee("mds backup /var/lib/metadata")
+            self.ogee("admin mds backup /var/lib/metadata")
             now = (self.root / "var/lib/metadata").read_bytes()
             return copy.exists() and copy.read_bytes()[version] == now[version]
         wait_for("a copy of the metadata", is_current, pause=1)

@@ -33,7 +33,7 @@ class ManagedHost(InstalledHost):
     def join_and_start(self, options="--disk /srv/disk1"):
         token = ogee("access invite storage")["token"]
         self.ogee(f"setup {self.ip} {options} --start --token {token}")
-        wait_for("its MDS node", lambda: self.ip in text("mds ls"))
+        wait_for("its MDS node", lambda: self.ip in text("admin mds ls"))
         if "--disk" in options:
             self.chunkserver_id()
 
@@ -104,4 +104,4 @@ def make_repository():
 
 
 def start_snapclone():
-    return Daemon("snapclone", command("snapclone --config snapclone.toml"))
+    return Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))

@@ -142,7 +142,7 @@ def start_snapclone():
     Path("snapclone.toml").write_text(f"""mds = {json.dumps(mds().split(","))}
         metrics = "{SNAPCLONE}"
         repository = [{{ name = "main", url = "file://{Path.cwd()}/backups" }}]\n""")
-    return Daemon("snapclone", command("snapclone --config snapclone.toml"))
+    return Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
 
 
 def first_data(host):
@@ -270,7 +270,7 @@ def mds_faults(alerts, hosts):
     start_all()
     alerts.expect("MetadataOutdated", may="NoMdsLeader MdsNodeDown")
     alerts.expect("MetadataOutdated")
-    text("mds recover --dry-run")
+    text("admin mds recover --dry-run")
 
 
 @pytest.mark.rig(downloads=[unpack_prometheus])
@@ -289,7 +289,7 @@ def test_alerts_fire_after_their_faults_and_at_no_other_time():
     policy = "policy create often --all --except-label backup=no --repo main --keep last=100"
     text([*policy.split(), "--cron", "*/10 * * * * *"])
     guest = Guest("vm1", "--metrics", GUEST).start(iops=10)
-    serve = f"host serve --control gateway.control --nvme 127.0.0.1:4420 --metrics {GATEWAY}"
+    serve = f"daemon host --control gateway.control --nvme 127.0.0.1:4420 --metrics {GATEWAY}"
     gateway = Daemon("gateway", command(serve))
     wait_for("the gateway", lambda: ogee("nvme gateways"))
     west = start_mirror()

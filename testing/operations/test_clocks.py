@@ -67,6 +67,6 @@ def test_clock_skew_is_named_and_ends_when_the_clock_is_set():
         lines = wait_for_output(one, "cut off by a wrong clock: chunkserver 3",
                                 "is cut off by a wrong clock", "wrong by weeks or more", REMEDY)
         assert "down" not in lines, lines
-        assert "mds recover" not in wait_for_output(three, "clock", "timedatectl")
+        assert "admin mds recover" not in wait_for_output(three, "clock", "timedatectl")
         three.set_clock(0)
         wait_for_recovery(one)

@@ -1,4 +1,4 @@
-"""`ogee console` in a real Chromium, on a real cluster. The command line checks each action.
+"""`ogee daemon console` in a real Chromium, on a real cluster. The command line checks each action.
 
 Needs chromium on PATH, and scripts/playwright.sh. `--pictures=DIR` writes screenshots, and also
 tries the console with 2,000 real volumes.
@@ -792,7 +792,7 @@ def a_clone_moves_after_a_warning(user):
 def a_volume_is_exported_and_only_a_click_shows_its_secret(user):
     nqn = "nqn.2014-08.org.nvmexpress:uuid:11111111-2222-4333-8444-555555555555"
     ogee("volume create bare --size 1G")
-    with Daemon("gateway", command(f"host serve --control gateway --nvme {OWN_IP}:4420")):
+    with Daemon("gateway", command(f"daemon host --control gateway --nvme {OWN_IP}:4420")):
         user.visit("NVMe", f"{OWN_IP}:4420")
         user.open_volume("bare")
         user.button("Export").click()
@@ -824,7 +824,7 @@ def start_console():
              ("tina", "operator", TENANT_TOKEN, "db")]
     Path("tokens").touch(0o600)
     Path("tokens").write_text("".join(" ".join(line) + "\n" for line in users))
-    console = Daemon("console", command("console --tokens tokens --repo-config snapclone.toml"))
+    console = Daemon("daemon", "console", command("daemon console --tokens tokens --repo-config snapclone.toml"))
     wait_for("the console", lambda: listens(ADDRESS))
     return console
 
@@ -834,7 +834,7 @@ def start_snapclone():
         curve = {{ listen = "0.0.0.0:{CURVE_PORT}", trust_network = true }}
         repository = [{{ name = "main", url = "file://{Path.cwd()}/backups" }}]""")
     ogee(f"backup init --repo file://{Path.cwd()}/backups")
-    Daemon("snapclone", command("snapclone --config snapclone.toml"))
+    Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
 
 
 def populate():

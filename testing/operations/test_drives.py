@@ -175,7 +175,7 @@ def test_dead_missing_and_lost_drives_are_replaced_at_their_mount_point(new_driv
 
     # Nothing on the second drive is needed any more, so it can replace the third.
     host.systemctl("stop")
-    wait_for("its silence", lambda: host.attempt("cluster declare-lost 5 --yes").returncode == 0)
+    wait_for("its silence", lambda: host.attempt("admin declare-lost 5 --yes").returncode == 0)
     remedy = host.remedy("disk-lost")
     host.refuses(f"{remedy} {second}", "add --wipe")
     say(host.attempt(f"{remedy} {second} --wipe"))

@@ -60,7 +60,7 @@ class Cluster:
 
     def check_disks(self):
         """Reads each disk's last checkpoint. A running cluster would hide a bad replica."""
-        command = "chunkserver check --data --config"
+        command = "admin check-disk --data --config"
         reports = [ogee(f"{command} {host.disk.name}.toml") for host in self.hosts]
         assert all(r["used_blocks"] and not r["marked_pages"] for r in reports), reports
         return reports

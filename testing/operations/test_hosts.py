@@ -49,13 +49,13 @@ def service_the_first_host(one, two, hypervisor):
     assert not listed["leaders"] and not listed["leads_mds"], listed
     two.refuses(f"{start} {two.ip}", "node1 is in maintenance")
     stop(one, "mds")
-    assert one.ogee("volume ls") and hypervisor.ogee("mds ls"), "they find the later nodes"
+    assert one.ogee("volume ls") and hypervisor.ogee("admin mds ls"), "they find the later nodes"
     shutil.rmtree(one.root / "var/lib/ogee/mds")
     shutil.copy(one.root / "etc/ogee/chunkserver/disk1.toml", "left-behind.toml")
     one.ogee("setup --remove-disk /srv/disk1")
     one.ogee("setup --start")
-    wait_for("its new MDS node", lambda: len(two.ogee("mds ls")) == 4)
-    two.ogee("mds rm 1")
+    wait_for("its new MDS node", lambda: len(two.ogee("admin mds ls")) == 4)
+    two.ogee("admin mds rm 1")
     one.ogee("cluster maintenance end node1")
 
 
@@ -65,7 +65,7 @@ def move_its_disk(one, two):
     two.refuses("setup --disk /srv/disk2 --pool slow --start", "ogee cluster out 1")
     two.ogee("setup --disk /srv/disk2 --start")
     wait_for("the warning", lambda: "if host node2 fails" in two.attempt("status").stdout)
-    old = one.attempt("chunkserver --config left-behind.toml")
+    old = one.attempt("daemon chunkserver --config left-behind.toml")
     assert old.returncode == 2 and "--remove-disk" in old.stderr and not one.data.exists(), old
     one.ogee("setup --disk /srv/disk1 --start")
     wait_for("the replicas to move apart", lambda: disks(one).get(4, {}).get("copysets") == 3)
@@ -111,7 +111,7 @@ def renumber(hosts, hypervisor):
     hosts[0].wait_for_health()
     assert [host["zones"] for host in hosts[0].ogee("cluster hosts")] == [
         [f"rack-{host.name}"] for host in hosts]
-    assert hypervisor.ogee("mds ls")
+    assert hypervisor.ogee("admin mds ls")
 
 
 def switch_metrics(hosts):

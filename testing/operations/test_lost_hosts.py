@@ -23,9 +23,9 @@ def two_hosts_burn(lost, survivor):
     run(f"cd {survivor.name}/var/lib/ogee; mv -T mds mds.old")
     survivor.ogee(new_mds)
     survivor.start_mds()
-    survivor.refuses("mds recover --without 1,2", "add --accept-zeros")
-    assert survivor.ogee("mds recover --without 1,2 --accept-zeros")["volumes"] == 2
-    survivor.ogee("cluster declare-lost 1 2 --yes")
+    survivor.refuses("admin mds recover --without 1,2", "add --accept-zeros")
+    assert survivor.ogee("admin mds recover --without 1,2 --accept-zeros")["volumes"] == 2
+    survivor.ogee("admin declare-lost 1 2 --yes")
     for disk in (1, 2):
         survivor.ogee(f"cluster rm {disk}")
     for host in lost:
@@ -42,9 +42,9 @@ def all_are_reinstalled(hosts):
         host.reinstall()
     first.ogee(f"{first.setup} --new-mds")
     first.boot()
-    wait_for("the advice", lambda: "ogee mds recover" in first.attempt("status").stdout)
+    wait_for("the advice", lambda: "ogee admin mds recover" in first.attempt("status").stdout)
     token = add(hosts[1:], to=first)
-    assert first.ogee("mds recover")["unknown"] == []
+    assert first.ogee("admin mds recover")["unknown"] == []
     thief = InstalledHost(4)
     assert "used already" in thief.attempt(f"{thief.setup} --token {token}").stderr
     first.wait_for_health()

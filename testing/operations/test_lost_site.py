@@ -109,7 +109,7 @@ class Fleet:
         """Writes a few pages of each, into the gap before the first partition."""
         for first in range(0, len(names), 32):
             batch = names[first:first + 32]
-            with Daemon("nbd", command(["nbd", "serve", "--socket", "nbd.sock", *batch])) as server:
+            with Daemon("nbd", command(["daemon", "nbd", "--socket", "nbd.sock", *batch])) as server:
                 server.wait_to_say("ready:")
                 for name in batch:
                     pages = {at: new_page() for at in rng.sample(range(PAGE, MIB, PAGE), 3)}
@@ -183,7 +183,7 @@ def new_site(bucket):
 
 
 def start_snapclone():
-    return Daemon("snapclone", command("snapclone --config snapclone.toml"))
+    return Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
 
 
 def back_up(bucket, day):

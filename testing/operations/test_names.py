@@ -51,5 +51,5 @@ def test_a_cluster_follows_its_host_names():
         server.start()
     for number, host in enumerate(hosts, 11):
         wait_for("the disk", lambda: host.listed()["addr"].startswith(f"10.0.0.{number}:"))
-        wait_for("the node", lambda: f"10.0.0.{number}:" in text("mds ls"))
+        wait_for("the node", lambda: f"10.0.0.{number}:" in text("admin mds ls"))
     assert ogee("checksum data")["sha256"] == content

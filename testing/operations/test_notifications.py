@@ -64,7 +64,7 @@ def check_mail_logins(tls):
 
 
 def check_secrets(host):
-    text("mds backup metadata")
+    text("admin mds backup metadata")
     text("support-bundle bundle.tar.gz")
     with tarfile.open("bundle.tar.gz") as bundle:
         shown = [bundle.extractfile(file).read() for file in bundle if file.isfile()]
@@ -101,7 +101,7 @@ def test_failed_backups_and_failing_targets_are_reported():
     ogee("snapshot create vm1@gone")
     ogee("backup create vm1@gone --repo main --detach")
     ogee("snapshot rm vm1@gone")
-    Daemon("snapclone", command("snapclone --config snapclone.toml"))
+    Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
     wait_for("mail about the backup", lambda: mailed("Backup of vm1 to main failed"))
     (failing,) = wait_for("status to name the target", lambda: problems("notify-failing"))
     wait_for("mail about the webhook", lambda: mailed("notifications to chat have failed"))

@@ -10,7 +10,7 @@ from harness.faults import dropped
 from harness.waiting import say, wait_for
 from operations.installed import InstalledHost, three_hosts
 
-RECOVER_ALONE = "mds recover --without 2,3 --accept-zeros"
+RECOVER_ALONE = "admin mds recover --without 2,3 --accept-zeros"
 
 
 @contextlib.contextmanager
@@ -24,11 +24,11 @@ def as_rival(host):
 
 def rejoin(host, others):
     host.reinstall()
-    nodes = others[0].ogee("mds ls")
+    nodes = others[0].ogee("admin mds ls")
     old = max(node["id"] for node in nodes if node["addr"].startswith(f"{host.ip}:"))
     host.join(others)
     host.start_mds()
-    others[0].ogee(f"mds rm {old}")
+    others[0].ogee(f"admin mds rm {old}")
     return host.start_disk()
 
 
@@ -69,11 +69,11 @@ def test_a_reinstalled_host_does_its_cluster_no_harm():
     with as_rival(one):
         one.ogee(RECOVER_ALONE)
         one.wait_for_copy()
-    one.refuses("cluster declare-lost 2 3", "is not lost")
+    one.refuses("admin declare-lost 2 3", "is not lost")
     disk = rejoin(one, [two, three])
     assert disk.wait() == 1 and "set aside" in disk.said(), disk.said()
     assert "has served another MDS" in two.attempt("status").stdout
-    assert two.ogee("mds recover") == {"outdated": False}
+    assert two.ogee("admin mds recover") == {"outdated": False}
     two.ogee("cluster out 1")
     one.data.rename(one.data.with_name("aside"))
     one.start_disk("--new-disk").wait_to_say("chunkserver serves")

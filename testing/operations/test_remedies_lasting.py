@@ -91,7 +91,7 @@ def test_two_hosts_lack_an_arbiter_and_then_each_other():
     wait_for_no_problems()
     arbiter.stop("ogee-mds")
     with problem("no-arbiter") as remedy:
-        wait_for("its silence", lambda: re.search(f"{arbiter.ip}.* down", remedy.run("ogee mds ls")))
+        wait_for("its silence", lambda: re.search(f"{arbiter.ip}.* down", remedy.run("ogee admin mds ls")))
         remedy.run("systemctl start ogee-mds", on=arbiter.enter)
 
     ogee("volume create vm1 --size 32M")
@@ -170,7 +170,7 @@ def test_the_only_replica_of_a_volume_is_lost():
     ogee("backup create cache --repo main")
     ogee("snapshot create cache@monday")
     hosts[2].kill("ogee-chunkserver@disk2")
-    wait_for("its silence", lambda: attempt("cluster declare-lost 4 --yes").returncode == 0)
+    wait_for("its silence", lambda: attempt("admin declare-lost 4 --yes").returncode == 0)
     with problem("data-lost") as remedy:
         remedy.run("ogee restore VOLUME NEW-NAME --repo REPOSITORY",
                    VOLUME="cache", NEW_NAME=Chosen("restored"), REPOSITORY=Chosen("main"))
@@ -199,8 +199,8 @@ def test_the_metadata_goes_back_in_time():
     os.rename("yesterday", one.mds.data)
     one.mds.start()
     with problem("metadata-outdated") as remedy:
-        remedy.run("ogee mds recover --dry-run")
-        remedy.run("ogee mds recover")
+        remedy.run("ogee admin mds recover --dry-run")
+        remedy.run("ogee admin mds recover")
     wait_for_no_problems()
     assert ogee("checksum data")["sha256"] == content
 
@@ -222,11 +222,11 @@ def test_a_disk_returns_after_a_recovery_without_it():
     one.mds.stop()
     shutil.rmtree(one.mds.data)
     one.start()
-    wait_for("the recovery", lambda: attempt("mds recover --without 2").returncode == 0)
+    wait_for("the recovery", lambda: attempt("admin mds recover --without 2").returncode == 0)
     two.start()
     with problem("orphans") as remedy:
-        disk, replica, _ = remedy.run("ogee cluster orphans").splitlines()[1].split()
-        remedy.run("ogee cluster orphans --delete CHUNKSERVER:REPLICA",
+        disk, replica, _ = remedy.run("ogee admin orphans").splitlines()[1].split()
+        remedy.run("ogee admin orphans --delete CHUNKSERVER:REPLICA",
                    CHUNKSERVER=disk, REPLICA=replica)
 
 
@@ -254,7 +254,7 @@ def test_a_daemon_cannot_store_its_renewed_certificate():
     text("tls member admin:hv1 --authority ca --out hv1 --life 3m")
     read_only = ["unshare", "--mount", "sh", "-ec", 'mount -o bind,ro hv1 hv1; exec "$@"', "sh"]
     begin_faults()
-    serve = command("nbd serve vm1 --socket vm1.sock --tls-dir hv1")
+    serve = command("daemon nbd vm1 --socket vm1.sock --tls-dir hv1")
     daemon = Daemon("vm1", [*read_only, *serve])
     with problem("certificate-expiring", "admin:hv1") as remedy:
         remedy.run("ogee access renew", on=["env", "OGEE_TLS_DIR=hv1"])
@@ -286,7 +286,7 @@ def test_mirrors_differ_conflict_and_lack_a_disk():
     assert west("checksum db")["sha256"] == ogee("checksum db")["sha256"]
 
     ogee("volume create log --size 1M")
-    host = Daemon("host", command("host serve --control host.control"))
+    host = Daemon("host", command("daemon host --control host.control"))
     for volume in ("db", "log"):
         attach = f"host attach {volume} --guest vm1 --control host.control"
         wait_for("the attach", lambda: attempt(attach).returncode == 0)

@@ -38,7 +38,7 @@ class SiteHost(InstalledHost):
     def boot(self):
         self.start_mds()
         self.start_disk()
-        self.worker = self.start("snapclone", "snapclone.toml --tls-dir /etc/ogee/tls/service")
+        self.worker = self.start("daemon", "snapclone", "snapclone.toml --tls-dir /etc/ogee/tls/service")
 
     def power_off(self):
         super().power_off()
@@ -96,7 +96,7 @@ class Database:
         self.servers, self.bench = [], None
         for disk in DISKS:
             socket = Path(f"{site.name}-{disk}.sock").absolute()
-            line = f"nbd serve {folder}/{disk} --socket {socket}"
+            line = f"daemon nbd {folder}/{disk} --socket {socket}"
             self.servers.append(Daemon(f"{site.name}-{disk}", [*site.first.enter, *command(line)]))
             self.servers[-1].wait_to_say("ready:")
             run(f"mkdir {home}/{disk} {home}/{disk}.fuse")

@@ -25,7 +25,7 @@ class Guest(Writer):
     def __init__(self, host, volume, mib):
         host.ogee(f"volume create {volume} --size {mib}M")
         socket = str(Path(f"{volume}.sock").absolute())
-        serve = command(f"nbd serve {volume} --socket {socket}")
+        serve = command(f"daemon nbd {volume} --socket {socket}")
         self.server = Daemon(volume, [*host.enter, *serve])
         self.server.wait_to_say("ready:")
         disk = Volume(volume, bytearray(mib * MIB)).connect(f"nbd+unix:///{volume}?socket={socket}")
@@ -173,8 +173,8 @@ def replace_the_arbiter(arbiter, host):
     wait_for_status(host, "no arbiter")
     arbiter.install()
     add_arbiter(arbiter, to=host)
-    wait_for("the new node", lambda: len(host.ogee("mds ls")) == 4)
-    host.ogee("mds rm 3")
+    wait_for("the new node", lambda: len(host.ogee("admin mds ls")) == 4)
+    host.ogee("admin mds rm 3")
     wait_for_health(host)
 
 
@@ -187,7 +187,7 @@ def replace_the_second_host(one, two, guest):
     two.start_mds()
     two.start_disk("--new-disk").wait_to_say("chunkserver serves")
     wait_for("the rebuild", lambda: one.attempt("cluster rm 2").returncode == 0, pause=1)
-    one.ogee("mds rm 2")
+    one.ogee("admin mds rm 2")
     wait_for_health(one)
 
 

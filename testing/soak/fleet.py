@@ -170,7 +170,7 @@ class Fleet:
             node.run("ogee setup --start")
             if node.name in POOLS["pair"]:
                 self.add_disk(self.new_disk(node, "pair"))
-        first.wait_until("ogee mds ls | grep '1 more may fail'")
+        first.wait_until("ogee admin mds ls | grep '1 more may fail'")
         for pool, disks in POOLS.items():
             self.admin(f"pool create {pool} --replicas {len(disks)} --copysets 8")
         self.admin("cluster metrics on")

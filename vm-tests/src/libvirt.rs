@@ -184,7 +184,7 @@ impl Libvirt {
         self.scratch.path()
     }
 
-    /// Arguments for `ogee vhost-blk` that open the socket to libvirtd's group only.
+    /// Arguments for `ogee daemon vhost-blk` that open the socket to libvirtd's group only.
     #[must_use]
     pub fn socket_access(&self) -> [String; 4] {
         let group = if getuid().is_root() { NOBODY } else { getgid().as_raw() };

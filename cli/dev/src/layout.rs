@@ -28,13 +28,13 @@ const MDS_IDENTITY: &str = "identity";
 /// What a daemon is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// `ogee mds`.
+    /// `ogee daemon mds`.
     Mds,
-    /// `ogee chunkserver`.
+    /// `ogee daemon chunkserver`.
     Chunkserver,
-    /// `ogee snapclone`, which runs moves, mirrors and other tasks.
+    /// `ogee daemon snapclone`, which runs moves, mirrors and other tasks.
     Snapclone,
-    /// `ogee host serve --nvme`.
+    /// `ogee daemon host --nvme`.
     NvmeGateway,
 }
 
@@ -86,10 +86,10 @@ impl DaemonSpec {
     pub(crate) fn arguments(&self) -> Vec<OsString> {
         let command = self.role.command();
         if self.role != Role::NvmeGateway {
-            return vec![command.into(), "--config".into(), self.config().into()];
+            return vec!["daemon".into(), command.into(), "--config".into(), self.config().into()];
         }
         let Self { addr, name, .. } = self;
-        let words = format!("{command} serve --control control --nvme {addr} --nvme-name {name}");
+        let words = format!("daemon {command} --control control --nvme {addr} --nvme-name {name}");
         words.split(' ').map(OsString::from).chain(["--dir".into(), self.root().into()]).collect()
     }
 

@@ -210,7 +210,7 @@ async fn look(
     goal: Goal,
 ) -> Result<Option<String>> {
     if mds.cluster_status().await.is_ok_and(|status| status.outdated_by != 0) {
-        let text = "the metadata is older than the cluster; running guests continue, and everything else waits for: ogee mds recover";
+        let text = "the metadata is older than the cluster; running guests continue, and everything else waits for: ogee admin mds recover";
         return Err(fail::unavailable(text));
     }
     let Some(known) = answer(mds.list_chunkservers().await, "list chunkservers")? else {

@@ -243,7 +243,7 @@ impl<'a> HostDisks<'a> {
         } else {
             let file = plan::chunkserver_path(&local.name);
             (self.say)(&format!(
-                "this host has no systemd, so start the chunkserver yourself: ogee chunkserver \
+                "this host has no systemd, so start the chunkserver yourself: ogee daemon chunkserver \
                  --config /{CONFIG_DIR}/{file}"
             ));
         }
@@ -337,7 +337,7 @@ impl<'a> HostDisks<'a> {
             return Err(fail::conflict(format!(
                 "{} copysets cannot be rebuilt without {}; keep its drive, and first bring it or \
                  their other disks back (see: ogee status); only if that is impossible, see: ogee \
-                 cluster declare-lost {id} --dry-run",
+                 admin declare-lost {id} --dry-run",
                 need.irreplaceable_copysets,
                 old.name()
             )));

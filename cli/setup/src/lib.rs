@@ -95,7 +95,7 @@ pub struct SetupReport {
     pub units: Vec<String>,
     /// Whether one of them is new.
     pub new_units: bool,
-    /// Whether the MDS is empty, and needs `ogee mds recover`.
+    /// Whether the MDS is empty, and needs `ogee admin mds recover`.
     pub new_mds: bool,
     /// Whether they were started.
     pub started: bool,

@@ -198,7 +198,7 @@ async fn refuse_if_needed(
             Ok(Some(reply)) if reply.objection.is_empty() => continue,
             Ok(Some(reply)) => format!(
                 ", which the cluster still needs: {}; to use it again, mount it and run: ogee setup \
-                 --disk MOUNT-POINT --start; to give its data up, see: ogee cluster declare-lost \
+                 --disk MOUNT-POINT --start; to give its data up, see: ogee admin declare-lost \
                  {id} --dry-run",
                 reply.objection
             ),
@@ -290,7 +290,7 @@ async fn refuse_if_suspect(
         Ok(Some((disk, objection))) => {
             return Err(fail::conflict(format!(
                 "{shown} may be the drive of {}, which the cluster still needs: {objection}; to \
-                 give its data up, see: ogee cluster declare-lost {} --dry-run; if it is another \
+                 give its data up, see: ogee admin declare-lost {} --dry-run; if it is another \
                  drive, {by_hand}",
                 disk.name(),
                 disk.id

@@ -85,7 +85,7 @@ async fn refuse_running(request: &SetupRequest, plan: &SetupPlan, old: &[Address
         false => "omit --new-mds".to_owned(),
     };
     Err(fail::conflict(format!(
-        "an MDS node runs at {addr}; if `ogee mds ls` answers there, {instead}; otherwise first \
+        "an MDS node runs at {addr}; if `ogee admin mds ls` answers there, {instead}; otherwise first \
          stop it: systemctl stop ogee-mds"
     )))
 }

@@ -2,17 +2,14 @@
 
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["dev", "setup"]),
-    (
-        "See what goes on",
-        &["status", "top", "why", "events", "notify", "console", "support-bundle"],
-    ),
+    ("See what goes on", &["status", "top", "why", "events", "notify", "support-bundle"]),
     ("Volumes", &["volume", "snapshot", "clone", "rollback", "trash"]),
     ("Images", &["image", "export", "import-diff", "checksum"]),
     ("Backups and mirrors", &["repo", "backup", "restore", "policy", "task", "mirror"]),
-    ("Use volumes", &["vm", "host", "nbd", "nvme", "csi", "vhost-blk", "libvirt-xml"]),
+    ("Use volumes", &["vm", "host", "nbd", "nvme", "libvirt-xml"]),
     ("Run the cluster", &["cluster", "disk", "pool", "scrub", "verify", "bench"]),
     ("Tenants and access", &["tenant", "access", "key", "tls"]),
-    ("Daemons", &["mds", "chunkserver", "snapclone"]),
+    ("Rarely typed", &["daemon", "admin"]),
 ];
 
 pub(super) fn with_groups(top: clap::Command) -> clap::Command {

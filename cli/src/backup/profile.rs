@@ -14,13 +14,13 @@ use std::path::PathBuf;
 pub(crate) enum ProfileCommand {
     /// Store a recorded profile with a backup, replacing any existing one
     #[command(
-        after_help = "Example:\n  ogee vhost-blk vm1 --socket /run/vm1.sock --record-profile vm1.profile\n  \
+        after_help = "Example:\n  ogee daemon vhost-blk vm1 --socket /run/vm1.sock --record-profile vm1.profile\n  \
         ogee backup profile record golden --from vm1.profile --repo file:///srv/backup"
     )]
     Record {
         /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
         backup: String,
-        /// A file written by `ogee vhost-blk --record-profile`
+        /// A file written by `ogee daemon vhost-blk --record-profile`
         #[arg(long, value_name = "FILE")]
         from: PathBuf,
         #[command(flatten)]

@@ -13,7 +13,7 @@ async fn chunkservers(mds: &MdsClient) -> Result<Vec<m::Chunkserver>> {
     Ok(mds.list_chunkservers().await.context("list chunkservers")?.chunkservers)
 }
 
-pub(super) async fn set_out(context: &Context, targets: Targets, out: bool) -> Result<()> {
+pub(crate) async fn set_out(context: &Context, targets: Targets, out: bool) -> Result<()> {
     let mds = context.mds()?;
     let selection = targets.select(&mds, only).await?;
     let known = chunkservers(&mds).await?;
@@ -49,7 +49,7 @@ pub(super) async fn set_out(context: &Context, targets: Targets, out: bool) -> R
     context.out.result(&view, |_| lines.join("\n"))
 }
 
-pub(super) async fn remove(context: &Context, targets: Targets) -> Result<()> {
+pub(crate) async fn remove(context: &Context, targets: Targets) -> Result<()> {
     let mds = context.mds()?;
     let selection = targets.select(&mds, only).await?;
     let known = chunkservers(&mds).await?;
@@ -68,7 +68,10 @@ pub(super) async fn remove(context: &Context, targets: Targets) -> Result<()> {
     }
     for host in &selection.hosts {
         if let [node] = host.mds_nodes[..] {
-            lines.push(format!("to retire the MDS node of {} too: ogee mds rm {node}", host.name));
+            lines.push(format!(
+                "to retire the MDS node of {} too: ogee admin mds rm {node}",
+                host.name
+            ));
         }
     }
     context.out.result(&json!({"removed": selection.chunkservers()}), |_| lines.join("\n"))

@@ -96,7 +96,7 @@ pub(super) fn time_left(seconds: u64) -> String {
     humantime::format_duration(Duration::from_secs(rounded)).to_string()
 }
 
-pub(super) async fn list(context: &Context) -> Result<()> {
+pub(crate) async fn list(context: &Context) -> Result<()> {
     let hosts: Vec<_> = all(&*context.mds()?).await?.into_iter().map(HostView::from).collect();
     let mds_nodes = |host: &HostView| {
         let nodes = joined(&host.mds_nodes, ",") + if host.leads_mds { " (leader)" } else { "" };

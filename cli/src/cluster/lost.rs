@@ -1,4 +1,4 @@
-//! `ogee cluster declare-lost`: goes on without chunkservers, and says which volumes lose data.
+//! `ogee admin declare-lost`: goes on without chunkservers, and says which volumes lose data.
 
 use crate::confirm::Confirm;
 use crate::output::{counted, joined, or_dash, table};
@@ -79,7 +79,7 @@ impl LossView {
             let on = joined(&self.remains_on, ", ");
             let next = match self.dry_run {
                 true => "If a disk was restored, first start it with --accept-older-copy.",
-                false => "They are kept: ogee cluster orphans",
+                false => "They are kept: ogee admin orphans",
             };
             lines.push(format!("Chunkserver {on}: damaged, incomplete or older replicas. {next}"));
         }
@@ -89,7 +89,7 @@ impl LossView {
         let ids = joined(&self.chunkservers, " ");
         lines.push(match self.dry_run {
             true => {
-                format!("Nothing was changed. To do it, for good: ogee cluster declare-lost {ids}")
+                format!("Nothing was changed. To do it, for good: ogee admin declare-lost {ids}")
             }
             false => {
                 format!(
@@ -101,7 +101,7 @@ impl LossView {
     }
 }
 
-pub(super) async fn run(context: &Context, args: DeclareLostArgs) -> Result<()> {
+pub(crate) async fn run(context: &Context, args: DeclareLostArgs) -> Result<()> {
     let DeclareLostArgs { chunkservers, dry_run, confirm } = args;
     if !dry_run && !confirm.yes {
         let plan = declare(context, chunkservers.clone(), true).await?;

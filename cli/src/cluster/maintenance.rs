@@ -17,7 +17,7 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) const EXAMPLES: &str = "\
+pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee cluster maintenance start node2 --for 2h     # then reboot or repair it
   ogee cluster maintenance end node2
@@ -59,7 +59,7 @@ fn seconds(text: &str) -> Result<u64, &'static str> {
         .map_err(|_| "expected a time such as 30m or 2h")
 }
 
-pub(super) async fn run(context: &Context, command: MaintenanceCommand) -> Result<()> {
+pub(crate) async fn run(context: &Context, command: MaintenanceCommand) -> Result<()> {
     let mds = context.mds()?;
     match command {
         MaintenanceCommand::Start { host: None, seconds, skip, .. } => {

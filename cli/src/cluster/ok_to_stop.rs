@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct OkToStopArgs {
     #[command(flatten)]
     targets: Targets,
-    /// MDS nodes to stop, beside those on the hosts; see: ogee mds ls
+    /// MDS nodes to stop, beside those on the hosts; see: ogee admin mds ls
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     mds_node: Vec<u32>,
     /// Ask again for up to this long, such as 1h. It still fails at once if waiting cannot help

@@ -1,4 +1,4 @@
-//! `ogee cluster orphans`: replicas on disks that the metadata does not know.
+//! `ogee admin orphans`: replicas on disks that the metadata does not know.
 
 use crate::output::table;
 use crate::{Context, Result};
@@ -14,12 +14,12 @@ struct OrphanView {
 }
 
 /// Reads `CHUNKSERVER:REPLICA`.
-pub(super) fn parse(text: &str) -> Result<(u32, u64), String> {
+pub(crate) fn parse(text: &str) -> Result<(u32, u64), String> {
     let parts = text.split_once(':').and_then(|(c, r)| Some((c.parse().ok()?, r.parse().ok()?)));
     parts.ok_or_else(|| "expected CHUNKSERVER:REPLICA, for example 5:17".to_owned())
 }
 
-pub(super) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result<()> {
+pub(crate) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result<()> {
     let mds = context.mds()?;
     let list = mds.list_orphans().await.context("list orphans")?.orphans;
     let view =
@@ -36,7 +36,7 @@ pub(super) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result
     };
     let action = format!("delete orphan {chunkserver}:{replica}");
     let orphan = list.into_iter().find(|o| (o.chunkserver, o.replica) == (chunkserver, replica));
-    let none = || fail::not_found(format!("{action}: not found; see: ogee cluster orphans"));
+    let none = || fail::not_found(format!("{action}: not found; see: ogee admin orphans"));
     let orphan = orphan.ok_or_else(none)?;
     mds.delete_orphan(orphan).await.context(&action)?;
     context.out.result(&view(orphan), |o| {

@@ -13,7 +13,7 @@ pub(super) async fn run(context: &Context) -> Result<()> {
         }
         let way_out = match found[0].state {
             Trouble::Copyset(CopysetState::Stopped) => {
-                "\nif the disks will never come back: ogee cluster declare-lost --help"
+                "\nif the disks will never come back: ogee admin declare-lost --help"
             }
             _ => "",
         };

@@ -1,4 +1,4 @@
-//! `ogee chunkserver check`: the offline check of one disk.
+//! `ogee admin check-disk`: the offline check of one disk.
 
 use super::{DaemonArgs, allow_many_files};
 use crate::error::{CliError, ErrorKind};
@@ -16,7 +16,7 @@ use serde::Serialize;
 use std::path::Path;
 
 #[derive(Debug, Clone, Args)]
-pub(super) struct CheckArgs {
+pub(crate) struct CheckArgs {
     #[command(flatten)]
     daemon: DaemonArgs,
     /// Also read every page and verify its checksum
@@ -40,7 +40,7 @@ struct CheckView {
     bitmap_rebuilt: bool,
 }
 
-pub(super) fn run(context: &Context, args: &CheckArgs) -> Result<()> {
+pub(crate) fn run(context: &Context, args: &CheckArgs) -> Result<()> {
     allow_many_files();
     let file = args.daemon.config.display();
     let action = format!("check chunkserver {file}");
@@ -48,7 +48,7 @@ pub(super) fn run(context: &Context, args: &CheckArgs) -> Result<()> {
     let data = if args.data { " --data" } else { "" };
     let rebuild = if args.rebuild_bitmap { " --rebuild-bitmap" } else { "" };
     let rescue = if args.rescue { " --rescue" } else { "" };
-    let command = format!("ogee chunkserver check --config {file}{data}{rebuild}{rescue}");
+    let command = format!("ogee admin check-disk --config {file}{data}{rebuild}{rescue}");
     refuse_root_on(&config.data_dir, &command)?;
     let view = inspect(context, args, &config.data_dir).map_err(|error| {
         let kind = match error.kind {

@@ -1,4 +1,4 @@
-//! `ogee chunkserver`.
+//! `ogee daemon chunkserver`.
 
 use super::check::{self, CheckArgs};
 use super::{DaemonArgs, allow_many_files, on_one_thread};
@@ -12,16 +12,9 @@ use ogee_os::process::detach_if_asked;
 use ogee_setup::refuse_root_on;
 
 #[derive(Debug, Clone, Args)]
-#[command(
-    args_conflicts_with_subcommands = true,
-    subcommand_negates_reqs = true,
-    disable_help_subcommand = true
-)]
 pub(crate) struct ChunkserverArgs {
-    #[command(subcommand)]
-    command: Option<ChunkserverCommand>,
     #[command(flatten)]
-    daemon: Option<DaemonArgs>,
+    daemon: DaemonArgs,
     /// Confirm that the data folder is empty because the disk is new, not unmounted, and start a
     /// new chunkserver in place of the old one. Needed only once
     #[arg(long)]
@@ -32,35 +25,19 @@ pub(crate) struct ChunkserverArgs {
     accept_older_copy: bool,
 }
 
-#[derive(Debug, Clone, Subcommand)]
-enum ChunkserverCommand {
-    /// Check the disk of a stopped chunkserver for leaked, doubly used and damaged blocks
-    #[command(after_help = "Example:\n  \
-        ogee chunkserver check --config /etc/ogee/chunkserver/disk1.toml --data\n\n\
-        It needs no cluster. If it finds something, it says what to do and exits with 1.")]
-    Check(CheckArgs),
-}
-
-pub(crate) fn run(context: &Context, args: &ChunkserverArgs) -> Result<()> {
-    match &args.command {
-        Some(ChunkserverCommand::Check(args)) => check::run(context, args),
-        None => run_daemon(args),
-    }
-}
-
 /// The command to start this chunkserver by hand. It switches to the systemd unit's user, if any,
 /// who owns the data.
 fn own_command(file: &str, unit_user: Option<String>) -> String {
-    let command = format!("ogee chunkserver --config {file}");
+    let command = format!("ogee daemon chunkserver --config {file}");
     unit_user.map_or_else(|| command.clone(), |user| format!("runuser -u {user} -- {command}"))
 }
 
 /// Runs a chunkserver until SIGINT or SIGTERM. The runtime is single-threaded, so a request never
 /// changes threads.
-fn run_daemon(args: &ChunkserverArgs) -> Result<()> {
+pub(super) fn run(args: &ChunkserverArgs) -> Result<()> {
     detach_if_asked();
     allow_many_files();
-    let missing = "chunkserver: use --config FILE; see: ogee chunkserver --help";
+    let missing = "chunkserver: use --config FILE; see: ogee daemon chunkserver --help";
     let file = &args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?.config;
     let action = format!("chunkserver {}", file.display());
     let unit_user = std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok());
@@ -72,7 +49,7 @@ fn run_daemon(args: &ChunkserverArgs) -> Result<()> {
     let config = ChunkserverConfig::load(file).or_usage(&action)?;
     let flags = [(args.new_disk, " --new-disk"), (args.accept_older_copy, " --accept-older-copy")];
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
-    let command = format!("ogee chunkserver --config {}{flags}", file.display());
+    let command = format!("ogee daemon chunkserver --config {}{flags}", file.display());
     refuse_root_on(&config.data_dir, &command)?;
     let is_final = |error: &DaemonError| {
         matches!(error.kind, DaemonErrorKind::DeclaredLost | DaemonErrorKind::Config)
@@ -88,8 +65,8 @@ mod tests {
 
     #[test]
     fn advice_leaves_the_data_to_their_user() {
-        assert_eq!(own_command("a.toml", None), "ogee chunkserver --config a.toml");
+        assert_eq!(own_command("a.toml", None), "ogee daemon chunkserver --config a.toml");
         let of_unit = own_command("a.toml", Some("ogee".to_owned()));
-        assert_eq!(of_unit, "runuser -u ogee -- ogee chunkserver --config a.toml");
+        assert_eq!(of_unit, "runuser -u ogee -- ogee daemon chunkserver --config a.toml");
     }
 }

@@ -1,11 +1,12 @@
-//! `ogee mds`, `ogee chunkserver` and `ogee snapclone`: run a daemon in the foreground until SIGINT
+//! `ogee daemon`: the daemons, and the hooks that libvirt and systemd run.
 //! or SIGTERM. A panic aborts them.
 
-mod check;
+pub(crate) mod check;
 pub(crate) mod chunkserver;
 
 use crate::Result;
-use clap::Args;
+use crate::{Context, console, csi, domain, host, nbd};
+use clap::{Args, Subcommand};
 use ogee_cli_support::fail::OrError;
 use ogee_mds::{MdsConfig, MdsError};
 use ogee_os::logging;
@@ -27,12 +28,97 @@ pub(crate) struct DaemonArgs {
 }
 
 /// Runs an MDS until SIGINT or SIGTERM, on a single-threaded runtime.
-pub(crate) fn run_mds(args: &DaemonArgs) -> Result<()> {
+#[derive(Debug, Subcommand)]
+pub(crate) enum DaemonCommand {
+    /// Run a node of the metadata service; a new node joins the cluster that its file names
+    #[command(after_help = "Example:\n  ogee daemon mds --config /etc/ogee/mds.toml")]
+    Mds(DaemonArgs),
+    /// Run the chunkserver of one disk
+    #[command(
+        after_help = "Example:\n  ogee daemon chunkserver --config /etc/ogee/chunkserver.toml"
+    )]
+    Chunkserver(chunkserver::ChunkserverArgs),
+    /// Run a worker for backups, restores, mirrors and pool moves
+    #[command(after_help = "Example:\n  ogee daemon snapclone --config /etc/ogee/snapclone.toml")]
+    Snapclone(DaemonArgs),
+    /// Serve the web console and the REST API
+    #[command(after_help = console::EXAMPLES)]
+    Console(console::ConsoleArgs),
+    /// Serve all volumes that are attached on this host, and NVMe/TCP exports
+    #[command(after_help = host::SERVE_EXAMPLES)]
+    Host(host::ServeArgs),
+    /// Serve one volume to a virtual machine on a vhost-user socket
+    #[command(after_help = host::EXAMPLES)]
+    VhostBlk(host::single::VhostBlkArgs),
+    /// Serve volumes and snapshots over NBD, to other hosts and backup tools
+    #[command(after_help = nbd::SERVE_EXAMPLES)]
+    Nbd(nbd::ServeArgs),
+    /// Run the storage plugin for Kubernetes and Nomad
+    #[command(subcommand)]
+    Csi(csi::CsiCommand),
+    /// Run by libvirt to attach a virtual machine's volumes at start and detach them at stop
+    #[command(after_help = host::HOOK_HELP)]
+    LibvirtHook(host::hook::HookArgs),
+    /// Note in a running libvirt domain which state of its volumes the guest knows
+    #[command(
+        after_help = "Example:\n  ogee daemon record-boot vm1\n\nThe hook and `volume attach` do this by themselves."
+    )]
+    RecordBoot(host::hook::boot_record::RecordBootArgs),
+    /// Start a domain when the storage is back; for `libvirt-hook`
+    #[command(hide = true)]
+    StartLater(host::hook::autostart::StartLaterArgs),
+    /// Keep a guest frozen until standard input ends; for `vm snapshot`
+    #[command(hide = true)]
+    FreezeGuard(domain::freeze::GuardArgs),
+    /// Take mappings down if the host is shutting down; for the systemd units
+    #[command(hide = true)]
+    NbdShutdown(nbd::map::ShutdownArgs),
+}
+
+pub(crate) fn run(context: &Context, command: DaemonCommand) -> Result<()> {
+    match command {
+        DaemonCommand::Mds(args) => {
+            keep_files_private();
+            run_mds(&args)
+        }
+        DaemonCommand::Chunkserver(args) => {
+            keep_files_private();
+            chunkserver::run(&args)
+        }
+        DaemonCommand::Snapclone(args) => run_snapclone(&args, context.global.tls_dir.clone()),
+        DaemonCommand::Console(args) => context.as_client(console::run(context, args)),
+        DaemonCommand::Host(args) => context.as_client(host::serve(context, &args)),
+        DaemonCommand::VhostBlk(args) => context.as_client(host::single::run(context, &args)),
+        DaemonCommand::Nbd(args) => context.as_client(nbd::serve(context, args)),
+        DaemonCommand::Csi(command) => context.as_client(csi::run(context, command)),
+        // The rest must not wait for the cluster, not even to renew a certificate.
+        DaemonCommand::LibvirtHook(args) => locally(host::hook::run(&args)),
+        DaemonCommand::RecordBoot(args) => locally(host::hook::boot_record::run(context, &args)),
+        DaemonCommand::StartLater(args) => locally(host::hook::autostart::start_later(&args)),
+        DaemonCommand::FreezeGuard(args) => locally(domain::freeze::run_guard(&args)),
+        DaemonCommand::NbdShutdown(args) => args.run(),
+    }
+}
+
+fn locally(work: impl Future<Output = Result<()>>) -> Result<()> {
+    crate::two_threads()?.block_on(Box::pin(work))
+}
+
+/// Sets the umask of the packaged units, because the files of the MDS and of a chunkserver hold the
+/// data of guests and the key for tickets.
+pub(crate) fn keep_files_private() {
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+}
+
+fn run_mds(args: &DaemonArgs) -> Result<()> {
     detach_if_asked();
     allow_many_files();
     let action = format!("mds {}", args.config.display());
     let config = MdsConfig::load(&args.config).or_usage(&action)?;
-    refuse_root_on(&config.data_dir, &format!("ogee mds --config {}", args.config.display()))?;
+    refuse_root_on(
+        &config.data_dir,
+        &format!("ogee daemon mds --config {}", args.config.display()),
+    )?;
     let is_final = |error: &MdsError| matches!(error, MdsError::Removed { .. });
     on_one_thread(action, is_final, async |mut signals| {
         ogee_mds::run(config, async move { signals.wait().await }).await
@@ -40,7 +126,7 @@ pub(crate) fn run_mds(args: &DaemonArgs) -> Result<()> {
 }
 
 /// Runs snapclone until SIGINT or SIGTERM, then releases its unfinished tasks.
-pub(crate) fn run_snapclone(args: &DaemonArgs, tls_dir: Option<PathBuf>) -> Result<()> {
+fn run_snapclone(args: &DaemonArgs, tls_dir: Option<PathBuf>) -> Result<()> {
     detach_if_asked();
     allow_many_files();
     let action = || format!("snapclone {}", args.config.display());

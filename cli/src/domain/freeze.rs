@@ -66,7 +66,7 @@ impl FrozenGuest {
     /// Waits up to `seconds` for the freeze, which then lasts for at most as long.
     pub(super) async fn freeze(uuid: &str, seconds: u64) -> Result<Self> {
         let mut command = Command::new(program());
-        command.args(["vm", "freeze-guard", uuid, &seconds.to_string()]);
+        command.args(["daemon", "freeze-guard", uuid, &seconds.to_string()]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut guard = command.spawn().or_failure("start the process that thaws")?;
         let stdout = guard.stdout.take().ok_or(fail::failure("no pipe to the new process"))?;

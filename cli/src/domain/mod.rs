@@ -64,9 +64,6 @@ pub(crate) enum VmCommand {
     /// List the VMs of all hosts, where they run, and their volumes
     #[command(after_help = "Example:\n  ogee vm ls --json")]
     Ls(ControlArgs),
-    /// Keep a guest frozen until standard input ends; for `vm snapshot`
-    #[command(hide = true)]
-    FreezeGuard(freeze::GuardArgs),
 }
 
 #[derive(Debug, Clone, Args)]
@@ -108,7 +105,7 @@ fn refuse_host(context: &Context) -> Result<()> {
 }
 
 pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<()> {
-    if !matches!(command, VmCommand::Ls(_) | VmCommand::FreezeGuard(_)) {
+    if !matches!(command, VmCommand::Ls(_)) {
         refuse_host(context)?;
     }
     match command {
@@ -128,6 +125,5 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<()> {
             volumes::remove(context, &vm).await.context(format!("remove VM {}", vm.name))
         }
         VmCommand::Ls(control) => list::run(context, &control).await.context("list VMs"),
-        VmCommand::FreezeGuard(args) => freeze::run_guard(&args).await,
     }
 }

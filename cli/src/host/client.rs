@@ -69,7 +69,7 @@ pub(super) async fn spec_of(
     Ok(Spec { disk, protocol, ..Spec::named(name, absolute(socket.unwrap_or(&default))?) })
 }
 
-pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
+pub(crate) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
     let spec = Spec {
         read_only: args.read_only,
         incoming: args.incoming,
@@ -138,7 +138,7 @@ pub(crate) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
     context.out.result(&detached, |_| format!("detached: {what}"))
 }
 
-pub(super) async fn list(context: &Context, args: &LsArgs) -> Result<()> {
+pub(crate) async fn list(context: &Context, args: &LsArgs) -> Result<()> {
     let control = &args.control.control;
     if args.nvme {
         let exports = nvme_exports(control).await.context("list NVMe exports")?;
@@ -171,7 +171,7 @@ pub(crate) async fn served(control: &Path) -> Result<Vec<Listed>> {
     }
 }
 
-pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<()> {
+pub(crate) async fn stats(context: &Context, args: &ControlArgs) -> Result<()> {
     match ask(&args.control, Request::Stats).await.context("get statistics")? {
         Reply::Stats(volumes) => context.out.result(&volumes, |volumes| stats_table(volumes)),
         _ => Err(not_asked_for()),

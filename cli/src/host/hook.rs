@@ -1,4 +1,4 @@
-//! `ogee host libvirt-hook`: attaches a VM's volumes at start and detaches them at stop.
+//! `ogee daemon libvirt-hook`: attaches a VM's volumes at start and detaches them at stop.
 //!
 //! libvirt runs the hook synchronously with the event, and passes the domain's XML on standard
 //! input. `docs/internals/libvirt.md` has the events and the argument.
@@ -8,8 +8,8 @@
 //! it had. The hook never waits for libvirt, which would deadlock.
 
 mod arrival;
-pub(super) mod autostart;
-pub(super) mod boot_record;
+pub(crate) mod autostart;
+pub(crate) mod boot_record;
 
 use super::ControlArgs;
 use super::client::served;
@@ -63,7 +63,7 @@ struct Hook<'a> {
     notes: ArrivalNotes<'a>,
 }
 
-pub(super) async fn run(args: &HookArgs) -> Result<()> {
+pub(crate) async fn run(args: &HookArgs) -> Result<()> {
     if !["migrate", "restore", "prepare", "started", "release"].contains(&&*args.operation) {
         return Ok(());
     }
@@ -182,7 +182,7 @@ impl Hook<'_> {
             (Some(Arrival::Restore), Some(had)) => Some(self.notes.boot_after(spec.disk, *had)),
             (Some(arrival), None) => {
                 let advice = if arrival == Arrival::Migration {
-                    format!("type on the source: ogee host record-boot {name}")
+                    format!("type on the source: ogee daemon record-boot {name}")
                 } else {
                     format!("boot it without its saved memory: virsh start {name} --force-boot")
                 };
@@ -261,10 +261,10 @@ impl Hook<'_> {
         done
     }
 
-    /// Runs a command of `ogee host` that calls libvirt. libvirt would wait for our pipes.
+    /// Runs a command of `ogee daemon` that calls libvirt. libvirt would wait for our pipes.
     fn in_background(&self, words: &[&str]) -> Result<()> {
         let mut command = Command::new(program());
-        command.arg("host").args(words).arg("--control").arg(self.control);
+        command.arg("daemon").args(words).arg("--control").arg(self.control);
         command.env("LIBVIRT_DEFAULT_URI", &self.args.connect).process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         command.spawn().map(drop).or_failure("start a background process")

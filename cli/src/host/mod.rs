@@ -1,4 +1,4 @@
-//! `ogee host` and `ogee vhost-blk`. The daemon itself is [`ogee_host::daemon`].
+//! `ogee host` and `ogee daemon vhost-blk`. The daemon itself is [`ogee_host::daemon`].
 //!
 //! | file | what |
 //! | --- | --- |
@@ -7,7 +7,7 @@
 //! | `hook.rs`, `plug.rs` | libvirt: VM start and stop; disk hotplug |
 
 pub(crate) mod client;
-mod hook;
+pub(crate) mod hook;
 mod plug;
 mod serve;
 pub(crate) mod single;
@@ -25,16 +25,16 @@ use std::path::PathBuf;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  ogee vhost-blk vm1 --socket /run/ogee/vm1.sock --queues 4
-  ogee vhost-blk golden@v1 --socket /run/ogee/v1.sock --read-only
+  ogee daemon vhost-blk vm1 --socket /run/ogee/vm1.sock --queues 4
+  ogee daemon vhost-blk golden@v1 --socket /run/ogee/v1.sock --read-only
 
 It prints `ready` and what QEMU and libvirt need. SIGTERM and SIGINT end it: requests in flight are answered first.
 
-For many volumes in one daemon, see: ogee host --help";
+For many volumes in one daemon, see: ogee daemon host --help";
 
-const SERVE_EXAMPLES: &str = "\
+pub(crate) const SERVE_EXAMPLES: &str = "\
 Example:
-  ogee host serve --control /run/ogee/host.control --state /var/lib/ogee-host/host.state --socket-mode 660 \\
+  ogee daemon host --control /run/ogee/host.control --state /var/lib/ogee-host/host.state --socket-mode 660 \\
     --socket-group libvirt-qemu --metrics 127.0.0.1:9200
 
 Anyone who can write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.
@@ -52,9 +52,9 @@ Examples:
 
 When it returns the socket can be connected to. `ogee libvirt-xml` prints the XML for libvirt.";
 
-const HOOK_HELP: &str = "\
+pub(crate) const HOOK_HELP: &str = "\
 Set-up, once per host (`make install-units` does it): a file in /etc/libvirt/hooks/qemu.d with
-  exec ogee host libvirt-hook --control /run/ogee/host.control \"$@\"
+  exec ogee daemon libvirt-hook --control /run/ogee/host.control \"$@\"
 
 A disk whose socket lies beside the control socket is served, if it is named as by `ogee libvirt-xml`. See docs/guide/libvirt.md";
 
@@ -69,9 +69,6 @@ When it returns requests in flight were answered, the socket is gone and the vol
 /// Many volumes in one daemon.
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
-    /// Serve any number of volumes in one foreground daemon, managed through a control socket
-    #[command(after_help = SERVE_EXAMPLES)]
-    Serve(ServeArgs),
     /// Attach a volume to a running daemon and serve it
     #[command(after_help = ATTACH_EXAMPLES)]
     Attach(AttachArgs),
@@ -87,24 +84,6 @@ pub(crate) enum HostCommand {
     /// Show each volume's statistics since it was attached: IOs, errors, bytes, latency
     #[command(after_help = "Example:\n  ogee host stats --json")]
     Stats(ControlArgs),
-    /// Run by libvirt to attach a virtual machine's volumes at start and detach them at stop
-    #[command(after_help = HOOK_HELP)]
-    LibvirtHook(hook::HookArgs),
-    /// Note in a running libvirt domain which state of its volumes the guest knows
-    #[command(
-        after_help = "Example:\n  ogee host record-boot vm1\n\nThe hook and `plug` do this by themselves."
-    )]
-    RecordBoot(hook::boot_record::RecordBootArgs),
-    /// Start a domain when the storage is back; for `libvirt-hook`
-    #[command(hide = true)]
-    StartLater(hook::autostart::StartLaterArgs),
-}
-
-impl HostCommand {
-    /// Whether it runs on libvirt's behalf, and talks only to the daemon.
-    pub(crate) const fn is_for_libvirt(&self) -> bool {
-        matches!(self, Self::LibvirtHook(_) | Self::RecordBoot(_) | Self::StartLater(_))
-    }
 }
 
 #[derive(Debug, Clone, Args)]
@@ -270,19 +249,17 @@ pub(crate) struct DetachArgs {
     force: bool,
 }
 
+pub(crate) async fn serve(context: &Context, args: &ServeArgs) -> Result<()> {
+    let action = format!("serve volumes with control socket {}", args.control.display());
+    serve::run(context, args).await.context(action)
+}
+
 pub(crate) async fn run(context: &Context, command: HostCommand) -> Result<()> {
     match command {
-        HostCommand::Serve(args) => {
-            let action = format!("serve volumes with control socket {}", args.control.display());
-            serve::run(context, &args).await.context(action)
-        }
         HostCommand::Attach(args) => client::attach(context, args).await,
         HostCommand::Plug(args) => plug::run(context, &args).await,
         HostCommand::Detach(args) => client::detach(context, args).await,
         HostCommand::Ls(args) => client::list(context, &args).await,
         HostCommand::Stats(args) => client::stats(context, &args).await,
-        HostCommand::LibvirtHook(args) => hook::run(&args).await,
-        HostCommand::RecordBoot(args) => hook::boot_record::run(context, &args).await,
-        HostCommand::StartLater(args) => hook::autostart::start_later(&args).await,
     }
 }

@@ -19,7 +19,7 @@ use ogee_host::daemon::protocol::{Attach, Detach, Request, Which};
 use ogee_host::daemon::spec::Spec;
 use ogee_vhost_blk::LibvirtDisk;
 
-pub(super) const EXAMPLES: &str = "\
+pub(crate) const EXAMPLES: &str = "\
 Example:
   ogee host plug data1 --guest vm1
 
@@ -49,7 +49,7 @@ pub(crate) struct PlugArgs {
     control: ControlArgs,
 }
 
-pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<()> {
+pub(crate) async fn run(context: &Context, args: &PlugArgs) -> Result<()> {
     plug(context, args).await.context(format!("add {} to {}", args.volume, args.guest))
 }
 

@@ -1,4 +1,4 @@
-//! `ogee host serve`: starts the host's daemon ([`serve`]) and prints that it is ready.
+//! `ogee daemon host`: starts the host's daemon ([`serve`]) and prints that it is ready.
 
 use super::ServeArgs;
 use crate::daemon::allow_many_files;
@@ -92,7 +92,7 @@ fn nvme_options(args: &ServeArgs) -> Result<Option<NvmeOptions>> {
     Ok(Some(NvmeOptions { name, listen, advertise }))
 }
 
-pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<()> {
+pub(crate) async fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     ogee_os::process::detach_if_asked();
     // A volume in use needs several file descriptors per queue.
     allow_many_files();

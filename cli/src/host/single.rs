@@ -1,4 +1,4 @@
-//! `ogee vhost-blk VOLUME`: its arguments and what it prints. The daemon is [`single`].
+//! `ogee daemon vhost-blk VOLUME`: its arguments and what it prints. The daemon is [`single`].
 
 use crate::socket_access::{socket_group, socket_mode};
 use crate::{Context, Result};

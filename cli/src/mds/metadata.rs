@@ -1,4 +1,4 @@
-//! `ogee mds backup` and `ogee mds recover`.
+//! `ogee admin mds backup` and `ogee admin mds recover`.
 
 use crate::Result;
 use crate::connect::{Context, Mds};
@@ -23,7 +23,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for their first heartbeats.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be recovered. Name a copy that \
-    `ogee mds backup` wrote: ogee mds recover --from FILE";
+    `ogee admin mds backup` wrote: ogee admin mds recover --from FILE";
 const VOLUMES_NAMED_MAX: usize = 10;
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -35,7 +35,7 @@ pub(crate) struct RecoverArgs {
     /// Only show what would be recovered
     #[arg(long)]
     dry_run: bool,
-    /// A copy that `ogee mds backup` wrote; it is used if no chunkserver has a newer one
+    /// A copy that `ogee admin mds backup` wrote; it is used if no chunkserver has a newer one
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
     /// Continue without these lost chunkservers; anything that only they know is not recovered
@@ -63,7 +63,9 @@ impl RecoverArgs {
         let zeros = if self.accept_zeros { " --accept-zeros" } else { "" };
         let errors = if self.accept_errors { " --accept-errors" } else { "" };
         let silent = joined(silent, ",");
-        format!("ogee mds recover{dry_run}{from}{without_copy}{zeros}{errors} --without {silent}")
+        format!(
+            "ogee admin mds recover{dry_run}{from}{without_copy}{zeros}{errors} --without {silent}"
+        )
     }
 
     /// Refuses a plan that loses more than the operator has accepted.
@@ -244,7 +246,7 @@ async fn begin(mds: &Mds) -> Result<m::RecoveryState> {
     }
 }
 
-/// Reads a file that `ogee mds backup` wrote, and checks that it is intact.
+/// Reads a file that `ogee admin mds backup` wrote, and checks that it is intact.
 fn read_copy(file: &Path) -> Result<Bytes> {
     let bytes = Bytes::from(std::fs::read(file).on_file("read", file)?);
     MetadataCopy::decode(&bytes).or_usage(format!("use {}", file.display()))?;
@@ -353,7 +355,7 @@ mod tests {
         let state = m::RecoveryState { members, ..Default::default() };
         let text = no_report(&[&state.members[2]], &state, &args).to_string();
         assert!(
-            text.ends_with("ogee mds recover --dry-run --from '/srv/a copy' --without 4,5"),
+            text.ends_with("ogee admin mds recover --dry-run --from '/srv/a copy' --without 4,5"),
             "{text}"
         );
     }

@@ -1,64 +1,48 @@
-//! `ogee mds`: runs an MDS node with `--config`; otherwise manages the nodes and their metadata.
+//! `ogee admin mds`: manages the MDS nodes and their metadata.
 
 mod metadata;
 
 use self::metadata::RecoverArgs;
-use crate::daemon::{self, DaemonArgs};
 use crate::output::{counted, or_dash, span, table};
 use crate::{Context, Result};
-use clap::{Args, Subcommand};
-use ogee_cli_support::fail::{self, ErrorContext};
+use clap::Subcommand;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_proto::mds as m;
 use ogee_reports::status::MdsNodeView;
 use std::path::PathBuf;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  ogee mds --config /etc/ogee/mds.toml     # runs a node; a new one joins the cluster that it names
-  ogee mds ls
-  ogee mds rm 3                            # its machine is dead, or to be retired
-  ogee mds backup /srv/backup/metadata
-  ogee mds recover                         # when `ogee status` says so";
-
-/// Arguments of `ogee mds`: the configuration of a node to run, or a command.
-#[derive(Debug, Clone, Args)]
-#[command(
-    args_conflicts_with_subcommands = true,
-    subcommand_negates_reqs = true,
-    disable_help_subcommand = true
-)]
-pub(crate) struct MdsArgs {
-    #[command(subcommand)]
-    pub(crate) command: Option<MdsCommand>,
-    #[command(flatten)]
-    pub(crate) daemon: Option<DaemonArgs>,
-}
+  ogee admin mds ls
+  ogee admin mds rm 3                            # its machine is dead, or to be retired
+  ogee admin mds backup /srv/backup/metadata
+  ogee admin mds recover                         # when `ogee status` says so";
 
 /// Commands about the nodes of the MDS.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum MdsCommand {
     /// List the MDS nodes with their address, role and state
-    #[command(after_help = "Example:\n  ogee mds ls --json\n\n\
+    #[command(after_help = "Example:\n  ogee admin mds ls --json\n\n\
         The leader and the voters decide; a standby has all metadata and takes the vote of one that is removed or lost.")]
     Ls,
     /// Remove a node permanently; its id is never reused
-    #[command(after_help = "Example:\n  ogee mds rm 3\n\n\
+    #[command(after_help = "Example:\n  ogee admin mds rm 3\n\n\
         It is refused while the others would have no majority. The process of the node ends by itself.")]
     Rm {
-        /// Node id; see: ogee mds ls
+        /// Node id; see: ogee admin mds ls
         #[arg(value_parser = clap::value_parser!(u32).range(1..))]
         node: u32,
     },
     /// Write a copy of the metadata to a file while the cluster runs
-    #[command(after_help = "Example:\n  ogee mds backup /srv/backup/ogee-metadata\n\n\
-        Every chunkserver keeps a copy as well, at most seconds old; `ogee mds recover` finds them by itself.")]
+    #[command(after_help = "Example:\n  ogee admin mds backup /srv/backup/ogee-metadata\n\n\
+        Every chunkserver keeps a copy as well, at most seconds old; `ogee admin mds recover` finds them by itself.")]
     Backup {
         /// The file; an older copy of the same cluster is replaced
         file: PathBuf,
     },
     /// Rebuild the metadata from its newest copy and the chunkservers' state
     #[command(
-        after_help = "Examples:\n  ogee mds recover --dry-run    # what would be recovered, and what not\n  ogee mds recover\n\n\
+        after_help = "Examples:\n  ogee admin mds recover --dry-run    # what would be recovered, and what not\n  ogee admin mds recover\n\n\
         For metadata that is lost, or older than the cluster: `ogee status` says so. Guests keep running meanwhile.\n\
         \nIf most MDS nodes are lost for good, first stop the others. Then, on one of their hosts:\n  \
         mv -T /var/lib/ogee/mds /var/lib/ogee/mds.old\n  \
@@ -68,17 +52,12 @@ pub(crate) enum MdsCommand {
     Recover(RecoverArgs),
 }
 
-pub(crate) fn run_daemon(args: &MdsArgs) -> Result<()> {
-    let missing = "mds: use --config FILE to run a node, or a command; see: ogee mds --help";
-    daemon::run_mds(args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?)
-}
-
-/// The STATE column of `mds ls`.
+/// The STATE column of `admin mds ls`.
 fn state(view: &MdsNodeView) -> String {
     match (view.role, view.up) {
         (m::MdsRole::Removed, _) => "-".to_owned(),
         (m::MdsRole::OlderCopy, _) => format!(
-            "its disk is an older copy: ogee mds rm {}, then start it with an empty data_dir",
+            "its disk is an older copy: ogee admin mds rm {}, then start it with an empty data_dir",
             view.id
         ),
         (_, true) => "up".to_owned(),

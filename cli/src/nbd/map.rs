@@ -76,7 +76,7 @@ pub(crate) struct UnmapArgs {
     /// The device or volume to unmap
     #[arg(value_name = "DEVICE|VOLUME", required_unless_present = "all")]
     target: Option<String>,
-    /// Unmap everything that is mapped here, except the devices of `ogee csi`
+    /// Unmap everything that is mapped here, except the devices of `ogee daemon csi`
     #[arg(long, conflicts_with = "target")]
     all: bool,
     /// Unmap even if the device is in use or its server does not answer; unwritten data is lost,
@@ -284,7 +284,7 @@ async fn unmap_all(context: &Context, args: &UnmapArgs, mapped: Vec<MappingRecor
     for record in mapped.into_iter().rev() {
         let device = mapping::device_path(record.index);
         if ogee_csi::owns_mapping(&device, &record.volume) {
-            context.out.warn(&format!("{} stays: it belongs to ogee csi", device.display()));
+            context.out.warn(&format!("{} stays: it belongs to ogee daemon csi", device.display()));
             continue;
         }
         let done = mapping::unmap(&args.dir.socket_dir, record, args.force).await;

@@ -1,7 +1,7 @@
 //! `ogee nbd`. This file has `serve`, which starts the daemon ([`serve`]) and prints that it is
 //! ready. `map.rs` has the other commands, `options.rs` and `nbdtab.rs` the options of a mapping.
 
-mod map;
+pub(crate) mod map;
 mod nbdtab;
 mod options;
 
@@ -27,11 +27,11 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const SERVE_EXAMPLES: &str = "\
+pub(crate) const SERVE_EXAMPLES: &str = "\
 Examples:
-  ogee nbd serve vm1 --socket /run/ogee/nbd.sock
-  ogee nbd serve vm1 golden@v1 --listen 127.0.0.1:10809
-  ogee nbd serve team/db --listen 10.0.0.5:10809 --tls /etc/ogee/tls
+  ogee daemon nbd vm1 --socket /run/ogee/nbd.sock
+  ogee daemon nbd vm1 golden@v1 --listen 127.0.0.1:10809
+  ogee daemon nbd team/db --listen 10.0.0.5:10809 --tls /etc/ogee/tls
 
 An export has the name it has here: nbd://127.0.0.1:10809/golden@v1. With one volume the empty name is that one too.
 Snapshots are read-only, volumes with --read-only. What changed since an earlier snapshot of the volume, as of the start, is in
@@ -46,15 +46,12 @@ Examples:
   ogee nbd attach vm1 --incoming   # on the destination of a live migration
   ogee nbd attach golden@v1
 
-The daemon is `ogee host serve`, and `ogee host ls` lists its volumes. The command is safe
+The daemon is `ogee daemon host`, and `ogee host ls` lists its volumes. The command is safe
 to repeat. Give QEMU a long reconnect-delay: a restart of the daemon closes the connection, and so
 does growing the volume.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NbdCommand {
-    /// Serve volumes and snapshots, in the foreground
-    #[command(after_help = SERVE_EXAMPLES)]
-    Serve(ServeArgs),
     /// Let this host's daemon serve a volume on a UNIX socket, for a virtual machine
     #[command(after_help = ATTACH_EXAMPLES)]
     Attach(NbdAttachArgs),
@@ -70,9 +67,6 @@ pub(crate) enum NbdCommand {
     /// List the devices mapped on this host
     #[command(after_help = "Example:\n  ogee nbd ls --json")]
     Ls(map::DirArgs),
-    /// Take mappings down if the host is shutting down; for the systemd units
-    #[command(hide = true)]
-    AtShutdown(map::ShutdownArgs),
 }
 
 #[derive(Debug, Clone, Args)]
@@ -166,20 +160,20 @@ enum TlsModeArg {
     Allowed,
 }
 
+pub(crate) async fn serve(context: &Context, args: ServeArgs) -> Result<()> {
+    let io_timeout = args.io_timeout.map(Duration::from_secs);
+    let names: Vec<_> = args.volumes.iter().map(ToString::to_string).collect();
+    ogee_os::panics::abort_on_panic();
+    let served = serve::run(&NbdServeLauncher { context, io_timeout }, &args.into()).await;
+    served.context(format!("serve {} over NBD", names.join(", ")))
+}
+
 pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<()> {
     match command {
-        NbdCommand::Serve(args) => {
-            let io_timeout = args.io_timeout.map(Duration::from_secs);
-            let names: Vec<_> = args.volumes.iter().map(ToString::to_string).collect();
-            ogee_os::panics::abort_on_panic();
-            let served = serve::run(&NbdServeLauncher { context, io_timeout }, &args.into()).await;
-            served.context(format!("serve {} over NBD", names.join(", ")))
-        }
         NbdCommand::Attach(args) => client::attach_nbd(context, args).await,
         NbdCommand::Detach(args) => client::detach(context, args).await,
         NbdCommand::Map(args) => map::map(context, args).await,
         NbdCommand::Unmap(args) => map::unmap(context, &args).await,
-        NbdCommand::AtShutdown(args) => args.run(),
         NbdCommand::Ls(args) => map::ls(context, &args),
     }
 }

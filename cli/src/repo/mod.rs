@@ -54,7 +54,7 @@ this site, because the backups cannot be restored without it once the cluster is
     #[command(after_help = "Examples:
   ogee repo set main --credentials new-credentials --save main.toml
   ogee repo set main --endpoint https://s3.example.net --save main.toml
-  ogee repo set main --from main.toml                      # after ogee mds recover
+  ogee repo set main --from main.toml                      # after ogee admin mds recover
 
 The command refuses settings with which it cannot open the same repository as before.")]
     Set(change::SetArgs),

@@ -45,7 +45,7 @@ pub fn io_failed(error: IoError) -> CliError {
         ),
         IoErrorKind::Fenced | IoErrorKind::ReadOnly => (ErrorKind::Conflict, "IO failed"),
         IoErrorKind::TimedOut => {
-            (ErrorKind::Unavailable, "too few replicas answer (see: ogee cluster copysets)")
+            (ErrorKind::Unavailable, "too few replicas answer (see: ogee admin copysets)")
         }
         IoErrorKind::Lost => (
             ErrorKind::Failure,

@@ -1,4 +1,4 @@
-//! A daemon whose volumes are named on its command line: `ogee vhost-blk`, `ogee nbd serve`, and the
+//! A daemon whose volumes are named on its command line: `ogee daemon vhost-blk`, `ogee daemon nbd`, and the
 //! server of a mapping. This file decides which disks those names mean after a restart.
 //!
 //! ```text

@@ -1,4 +1,4 @@
-//! Runs an NVMe gateway within `ogee host serve`.
+//! Runs an NVMe gateway within `ogee daemon host`.
 //!
 //! It shares only the cluster client with the daemon's other volumes. Its control work has a thread
 //! of its own, so a slow state file cannot make the MDS give it up. An upgrade restarts it: no

@@ -39,7 +39,7 @@ use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
 
 /// How long a listing waits for the volumes' current names.
 pub(super) const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
-/// Concurrent attaches per `ogee host serve`, so that startup does not flood the MDS.
+/// Concurrent attaches per `ogee daemon host`, so that startup does not flood the MDS.
 pub(super) const VHOST_ATTACHES_PARALLEL: usize = 16;
 
 /// How the daemon is told what to serve.

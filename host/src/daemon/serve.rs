@@ -1,4 +1,4 @@
-//! `ogee host serve`: startup and shutdown of the multi-volume daemon.
+//! `ogee daemon host`: startup and shutdown of the multi-volume daemon.
 //!
 //! The daemon locks and binds the control socket, starts attaching the state file's volumes, and
 //! serves requests. It reports `ready` after one attempt per volume. On SIGINT or SIGTERM it closes
@@ -30,7 +30,7 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Options of `ogee host serve`.
+/// Options of `ogee daemon host`.
 #[derive(Debug, Clone)]
 pub struct ServeConfig {
     /// The control socket.
@@ -57,7 +57,7 @@ impl ServeConfig {
         let state = self.state.as_ref().and_then(|path| std::path::absolute(path).ok());
         let state = state.map(|path| format!(" --state {}", path.display()));
         let group = self.control_group.map(|group| format!(" --control-group {group}"));
-        format!("ogee host serve{}{}", state.unwrap_or_default(), group.unwrap_or_default())
+        format!("ogee daemon host{}{}", state.unwrap_or_default(), group.unwrap_or_default())
     }
 
     fn mode(&self) -> DaemonMode {
@@ -70,7 +70,7 @@ impl ServeConfig {
     }
 }
 
-/// Runs `ogee host serve`. Fails if the control socket or metrics address cannot be bound, the
+/// Runs `ogee daemon host`. Fails if the control socket or metrics address cannot be bound, the
 /// state file is invalid, or a detach fails at shutdown.
 pub fn run<'a>(
     launcher: &'a dyn Launcher,

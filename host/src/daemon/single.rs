@@ -1,4 +1,4 @@
-//! `ogee vhost-blk VOLUME`: the daemon with one volume and no control socket.
+//! `ogee daemon vhost-blk VOLUME`: the daemon with one volume and no control socket.
 //!
 //! SIGINT or SIGTERM drains the volume, and detaches it unless a guest needs it. A second signal
 //! exits immediately, which loses no acknowledged write. After a hand-over, the daemon exits
@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Options of `ogee vhost-blk VOLUME`.
+/// Options of `ogee daemon vhost-blk VOLUME`.
 #[derive(Debug, Clone)]
 pub struct SingleConfig {
     /// From [`Spec::named`]. The socket's path may be relative.
@@ -50,7 +50,7 @@ impl SingleConfig {
         let Spec { volume, queues, read_only, serial, .. } = &self.spec;
         let mode = if *read_only { " --read-only" } else { "" };
         let serial = serial.as_ref().map_or(String::new(), |serial| format!(" --serial {serial}"));
-        format!("ogee vhost-blk {volume} --queues {queues}{mode}{serial}")
+        format!("ogee daemon vhost-blk {volume} --queues {queues}{mode}{serial}")
     }
 
     fn mode(&self) -> DaemonMode {

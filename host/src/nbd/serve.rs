@@ -1,4 +1,4 @@
-//! `ogee nbd serve`: the host's daemon with the exports of its command line, which share a server.
+//! `ogee daemon nbd`: the host's daemon with the exports of its command line, which share a server.
 //!
 //! It listens, checks every volume, attaches them all, reports `ready` and serves. On SIGINT or
 //! SIGTERM it completes the requests in flight and exits with 0. A second signal exits immediately,
@@ -44,7 +44,7 @@ pub trait NbdLauncher {
     fn resized(&self, size_bytes: u64);
 }
 
-/// Options of `ogee nbd serve`.
+/// Options of `ogee daemon nbd`.
 #[derive(Debug, Clone)]
 pub struct NbdServeConfig {
     /// What to export.
@@ -392,7 +392,7 @@ fn ready_view(
     NbdReadyView { ready: true, socket: socket.clone(), listen: listen.to_vec(), exports, metrics }
 }
 
-/// TLS options of `ogee nbd serve`.
+/// TLS options of `ogee daemon nbd`.
 ///
 /// These are server certificates (`ogee tls server`), separate from the client certificates for the
 /// cluster (`--tls-dir`). With them, every client must by default use TLS and present a

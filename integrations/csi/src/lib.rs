@@ -1,4 +1,4 @@
-//! `ogee csi`: the plugin for the Container Storage Interface. `docs/adr/0031-csi.md` has the
+//! `ogee daemon csi`: the plugin for the Container Storage Interface. `docs/adr/0031-csi.md` has the
 //! design.
 //!
 //! | file | what |

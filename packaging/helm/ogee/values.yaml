@@ -1,4 +1,4 @@
-# The chart needs the output of `ogee csi secret` in its namespace: docs/guide/kubernetes.md.
+# The chart needs the output of `ogee daemon csi secret` in its namespace: docs/guide/kubernetes.md.
 
 image:
   repository: localhost/ogee

@@ -342,7 +342,7 @@ impl Cluster {
         self.serve_with(volume, socket, &[])
     }
 
-    /// As [`Cluster::serve_on`], with more arguments for `ogee vhost-blk`.
+    /// As [`Cluster::serve_on`], with more arguments for `ogee daemon vhost-blk`.
     pub fn serve_with(
         &mut self,
         volume: &str,
@@ -352,7 +352,8 @@ impl Cluster {
         self.sockets += 1;
         let log = format!("{}-vhost-{}", self.name, self.sockets);
         let socket_text = socket.to_string_lossy();
-        let arguments = [&["vhost-blk", volume, "--socket", &socket_text], options].concat();
+        let arguments =
+            [&["daemon", "vhost-blk", volume, "--socket", &socket_text], options].concat();
         self.start_server(&log, socket, &arguments)
     }
 

@@ -11,7 +11,7 @@
 //! | [`load`] | verified load through the SDK |
 //! | [`logs`] | finds warnings and errors that a test did not expect |
 //! | [`metrics`] | reads a daemon's metrics |
-//! | [`nbd`] | a running `ogee nbd serve`, and NBD clients |
+//! | [`nbd`] | a running `ogee daemon nbd`, and NBD clients |
 //! | [`second_pool`] | another pool, and a worker for moves |
 //! | [`sites`] | two clusters that mirror volumes |
 //! | [`vhost`] | a process that serves a disk on a vhost-user socket |

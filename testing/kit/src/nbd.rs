@@ -1,4 +1,4 @@
-//! `ogee nbd serve` for one test, and the clients that talk to it.
+//! `ogee daemon nbd` for one test, and the clients that talk to it.
 //!
 //! A client that hangs is killed by the watchdog. If a client fails, the error includes its output.
 
@@ -29,7 +29,7 @@ impl NbdServer {
             &socket,
             Readiness::ReadyLine,
             |command| {
-                command.envs(cluster.environment()).args(["nbd", "serve", "--json", "--listen"]);
+                command.envs(cluster.environment()).args(["daemon", "nbd", "--json", "--listen"]);
                 command.args(["127.0.0.1:0", "--socket"]).arg(&socket).args(arguments);
             },
         )?;
@@ -108,7 +108,7 @@ impl HostDaemon {
         self.starts += 1;
         let log = format!("{}-{}", self.name, self.starts);
         let state = format!("--state={}/state", self.folder.display());
-        let words = ["host", "serve", &self.control(), &state];
+        let words = ["daemon", "host", &self.control(), &state];
         self.process = Some(cluster.start_server(&log, &self.folder.join("control"), &words)?);
         Ok(())
     }

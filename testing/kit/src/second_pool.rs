@@ -37,7 +37,7 @@ fn start_disk(cluster: &mut Cluster, pool: &str, number: u32) -> Result<Process>
     let file = format!("{name}.toml");
     std::fs::create_dir(cluster.path(&name)).context("make a disk's folder")?;
     std::fs::write(cluster.path(&file), config).context("configure a disk")?;
-    let disk = cluster.spawn(&["chunkserver", "--config", &file])?;
+    let disk = cluster.spawn(&["daemon", "chunkserver", "--config", &file])?;
     wait::for_value("a disk of the second pool", || {
         Ok(cluster.ok(&["cluster", "chunkservers", "--json"])?.contains(&listen).then_some(()))
     })?;

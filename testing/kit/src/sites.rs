@@ -15,7 +15,7 @@ pub fn start_worker(cluster: &mut Cluster, environment: &[(&str, &str)]) -> Resu
         let config = format!("mds = {:?}\nmirror_listen = '{listen}'\n", cluster.mds());
         std::fs::write(cluster.path(CONFIG), config).context("configure a worker")?;
     }
-    cluster.spawn_with(&["snapclone", "--config", CONFIG], environment)
+    cluster.spawn_with(&["daemon", "snapclone", "--config", CONFIG], environment)
 }
 
 /// Pairs two clusters whose workers may still be starting.

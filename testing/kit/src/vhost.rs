@@ -1,4 +1,4 @@
-//! A foreground process that serves a disk on a vhost-user socket: `ogee vhost-blk`, or a stand-in
+//! A foreground process that serves a disk on a vhost-user socket: `ogee daemon vhost-blk`, or a stand-in
 //! such as `qemu-storage-daemon` against which the harness itself is tested.
 
 use crate::console::Console;

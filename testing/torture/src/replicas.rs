@@ -119,7 +119,7 @@ impl Peer {
 /// arguments. Fails on any finding, and returns the number of blocks checked.
 pub fn check_offline(mut ogee: Command, config: &Path) -> Result<u64> {
     let done =
-        ogee.args(["chunkserver", "check", "--data", "--json", "--config"]).arg(config).output()?;
+        ogee.args(["admin", "check-disk", "--data", "--json", "--config"]).arg(config).output()?;
     let [said, error] = [&done.stdout, &done.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     ensure!(done.status.success(), "the offline check ended with {}: {said}{error}", done.status);
     let report: serde_json::Value = serde_json::from_str(&said)?;

@@ -121,7 +121,7 @@ fn a_disk_moves_in_and_snapshots_of_its_domain_always_thaw_the_guest() -> Result
     let control = libvirt.folder().join("host.control");
     let access = libvirt.socket_access();
     let serve = format!(
-        "host serve --control {0} --state {0}.state --tls-dir {1} {2} --control-group {3}",
+        "daemon host --control {0} --state {0}.state --tls-dir {1} {2} --control-group {3}",
         control.display(),
         cluster.join("host hv1")?.display(),
         access.join(" "),

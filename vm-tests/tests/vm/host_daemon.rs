@@ -34,7 +34,7 @@ impl Host<'_> {
             |command| {
                 command
                     .envs(self.cluster.environment())
-                    .args(["host", "serve", "--control"])
+                    .args(["daemon", "host", "--control"])
                     .arg(&control);
                 command
                     .arg("--state")

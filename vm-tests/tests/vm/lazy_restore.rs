@@ -115,7 +115,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
         .context("make a log")?;
     let mut snapclone = tied(binary()?);
     snapclone
-        .args(["snapclone", "--config", text(&config)?, "--tls-dir"])
+        .args(["daemon", "snapclone", "--config", text(&config)?, "--tls-dir"])
         .arg(cluster.join("service backups")?)
         .stdin(Stdio::null())
         .stdout(Stdio::null())

@@ -1,4 +1,4 @@
-//! `ogee vhost-blk` is killed or upgraded under a guest that verifies what it writes.
+//! `ogee daemon vhost-blk` is killed or upgraded under a guest that verifies what it writes.
 
 use anyhow::{Context, Result, ensure};
 use ogee_test_support::wait::Watchdog;

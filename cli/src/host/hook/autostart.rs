@@ -1,7 +1,7 @@
 //! Starts the VMs of a host that has booted before its storage.
 //!
 //! libvirt tries each autostart domain once, one after the other, and serves nobody meanwhile. So
-//! the hook gives up early, and leaves `ogee host start-later` behind. That process lives as long
+//! the hook gives up early, and leaves `ogee daemon start-later` behind. That process lives as long
 //! as its marker, a file beside the sockets.
 //!
 //! Invariant: it waits only for a daemon or a cluster that is unavailable. Any other answer is
@@ -109,7 +109,7 @@ async fn probe(control: &ControlArgs, disk: DiskId, patience: Duration) -> Resul
 }
 
 /// libvirt logs why a start has failed, so nobody needs our result.
-pub(in crate::host) async fn start_later(args: &StartLaterArgs) -> Result<()> {
+pub(crate) async fn start_later(args: &StartLaterArgs) -> Result<()> {
     let path = marker(&args.control.folder()?, &args.uuid);
     let marker = File::open(&path).on_file("open", &path)?;
     if !try_lock(&marker, &path)? {

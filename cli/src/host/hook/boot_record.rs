@@ -1,4 +1,4 @@
-//! `ogee host record-boot`: writes a running guest's boot epochs into its live domain.
+//! `ogee daemon record-boot`: writes a running guest's boot epochs into its live domain.
 //!
 //! libvirt then carries them with the guest's memory, to another host or into a saved file.
 //! Invariant: they come from this host's daemon, never from the MDS. A guest that has lost its
@@ -27,7 +27,7 @@ pub(crate) struct RecordBootArgs {
     retry: bool,
 }
 
-pub(in crate::host) async fn run(context: &Context, args: &RecordBootArgs) -> Result<()> {
+pub(crate) async fn run(context: &Context, args: &RecordBootArgs) -> Result<()> {
     let vm = &args.vm;
     // For the hook, we want to be first in libvirt's queue when the start ends.
     let uuid = uuid(&vm.name).or_else(|_| vm.domain().map(|domain| domain.uuid))?;

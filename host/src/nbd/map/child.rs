@@ -1,4 +1,4 @@
-//! The processes of a mapping: the server (`ogee nbd serve`) and the supervisor (`ogee nbd map
+//! The processes of a mapping: the server (`ogee daemon nbd`) and the supervisor (`ogee nbd map
 //! --foreground`). Both run this executable and write to the mapping's log. Each signals readiness
 //! with one line of JSON on stdout.
 //!
@@ -163,7 +163,7 @@ pub(crate) fn end_server(files: &MappingFiles) -> Result<()> {
 }
 
 fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {
-    arguments.starts_with(&[&b"nbd"[..], b"serve"])
+    arguments.starts_with(&[&b"daemon"[..], b"nbd"])
         && arguments.windows(2).any(|pair| *pair == [&b"--socket"[..], socket])
 }
 
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn processes_are_known_by_their_arguments() {
-        let server: [&[u8]; 5] = [b"nbd", b"serve", b"vm1", b"--socket", b"/run/s"];
+        let server: [&[u8]; 5] = [b"daemon", b"nbd", b"vm1", b"--socket", b"/run/s"];
         assert!(is_server(&server, b"/run/s"));
         assert!(
             !is_server(&server, b"/run/other")

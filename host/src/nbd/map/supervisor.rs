@@ -338,7 +338,7 @@ impl Supervisor<'_> {
         let volume = volume.to_string();
         let connections = SERVER_CONNECTIONS.to_string();
         let mut arguments =
-            Vec::from(["nbd", "serve", &volume, "--mapped", "--socket"].map(OsString::from));
+            Vec::from(["daemon", "nbd", &volume, "--mapped", "--socket"].map(OsString::from));
         arguments.push(files.socket().into());
         arguments
             .extend(["--socket-mode", "600", "--connections", &connections].map(OsString::from));

@@ -132,7 +132,7 @@ pub(crate) enum DaemonErrorReason {
     DamagedTable,
     #[error(
         "the whole index of copyset {copyset} is unreadable; if `ogee status` shows a leader for \
-         every copyset, give up such replicas with: ogee chunkserver check --config FILE --rescue"
+         every copyset, give up such replicas with: ogee admin check-disk --config FILE --rescue"
     )]
     ReplicaUnreadable { copyset: u32 },
     /// An incompatible version of Ogee wrote the data directory. Nothing in it was changed.

@@ -1,4 +1,4 @@
-//! [`OfflineStore`]: the data directory of a stopped chunkserver, for `ogee chunkserver check`.
+//! [`OfflineStore`]: the data directory of a stopped chunkserver, for `ogee admin check-disk`.
 //!
 //! Invariant: it creates no part of a data directory, because a new part would hide a loss.
 

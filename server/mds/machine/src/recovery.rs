@@ -1,4 +1,4 @@
-//! Replaces the metadata with recovered rows: the last step of `ogee mds recover`.
+//! Replaces the metadata with recovered rows: the last step of `ogee admin mds recover`.
 //!
 //! The leader builds the new rows. They do not fit into one command, so it
 //! stages them page by page, and a final command installs them atomically on every node.

@@ -164,12 +164,12 @@ pub enum CommandRefusal {
     NeedsBackup { repository: String },
     #[error(
         "the metadata is older than the cluster: {chunkserver} has seen newer; until it is recovered nothing is made, attached \
-         or deleted, and running guests go on: ogee mds recover"
+         or deleted, and running guests go on: ogee admin mds recover"
     )]
     Outdated { chunkserver: ChunkserverId },
     #[error("{replica} belongs to {copyset}, which needs it")]
     ReplicaNeeded { copyset: CopysetId, replica: ReplicaId },
-    #[error("the recovery was given up or has another number; begin again: ogee mds recover")]
+    #[error("the recovery was given up or has another number; begin again: ogee admin mds recover")]
     RecoveryGone,
     #[error("the metadata is as new as the cluster: there is nothing to recover")]
     NotOutdated,
@@ -177,13 +177,13 @@ pub enum CommandRefusal {
         "{addr} is the address of {id} (host {host}), and this one comes with an empty data folder: is its disk mounted?"
     )]
     AddressTaken { id: ChunkserverId, addr: String, host: String },
-    #[error("there is no MDS node {0}; see: ogee mds ls")]
+    #[error("there is no MDS node {0}; see: ogee admin mds ls")]
     NoSuchMdsNode(u32),
     #[error("MDS node {0} was removed from the cluster")]
     MdsNodeRemoved(u32),
     #[error("MDS node {0} is the last one")]
     LastMdsNode(u32),
-    #[error("there are {MDS_NODES_MAX} MDS nodes already; remove one first: ogee mds rm")]
+    #[error("there are {MDS_NODES_MAX} MDS nodes already; remove one first: ogee admin mds rm")]
     TooManyMdsNodes,
     #[error("it is not in the trash; see: ogee trash ls")]
     NotInTrash,

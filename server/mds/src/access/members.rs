@@ -151,7 +151,7 @@ impl Members {
         if !who.name.starts_with(CSI_PREFIX) {
             return Ok(());
         }
-        let why = "those that begin with csi_ are for `ogee csi secret`; choose another";
+        let why = "those that begin with csi_ are for `ogee daemon csi secret`; choose another";
         names::require(who.enrolls_nodes(), "name", why)?;
         let is_free = self.members()?.keys().all(|other| other.name != who.name || other == who);
         names::require(is_free, "name", "another tenant's controller has it; choose another")

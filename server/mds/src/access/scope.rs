@@ -76,7 +76,7 @@ impl ScopeCheck<'_> {
     /// A CSI controller whose tenant still exists.
     pub(crate) fn controller(&self) -> Result<()> {
         if !self.who.enrolls_nodes() {
-            let why = "may not enroll nodes; see: ogee csi secret --help";
+            let why = "may not enroll nodes; see: ogee daemon csi secret --help";
             return Err(CommandRefusal::denied(self.who, why).into());
         }
         self.require(|_| Ok(true))

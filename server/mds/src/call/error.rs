@@ -80,7 +80,7 @@ pub(crate) enum CallError {
     NotLeader { leader: String },
     #[error(
         "the MDS has no majority: node {node} cannot reach {}; start them, or if they are lost \
-         for good, see: ogee mds recover --help",
+         for good, see: ogee admin mds recover --help",
         list(missing.iter())
     )]
     NoMajority { node: u32, missing: Vec<String> },
@@ -130,7 +130,7 @@ pub(crate) enum CallError {
     )]
     UnreachableNode { addr: String },
     #[error(
-        "without node {node} the MDS would have no majority: {} down or not caught up; start or remove {} first: ogee mds ls",
+        "without node {node} the MDS would have no majority: {} down or not caught up; start or remove {} first: ogee admin mds ls",
         numbers(missing), if missing.len() == 1 { "it" } else { "these" }
     )]
     NeedsMdsNode { node: u32, missing: Vec<u32> },
@@ -161,7 +161,7 @@ pub(crate) enum CallError {
     #[error(
         "nothing was changed: chunkservers {} have served another MDS than chunkservers {}, so \
          their metadata cannot be merged; stop the group that has not served your guests, and \
-         check the result first: ogee mds recover --dry-run --without IDS",
+         check the result first: ogee admin mds recover --dry-run --without IDS",
         list(.0.iter()), list(.1.iter())
     )]
     TwoHistories(Vec<u32>, Vec<u32>),
@@ -171,7 +171,7 @@ pub(crate) enum CallError {
     )]
     ForeignCopy(String),
     #[error(
-        "chunkserver {} has served another MDS since an `ogee mds recover`, so this MDS refuses \
+        "chunkserver {} has served another MDS since an `ogee admin mds recover`, so this MDS refuses \
          it; the disk is set aside, and nothing on it is deleted; do not empty it: it may hold the \
          only current data, even if `ogee status` says OK; if hosts that were given up as lost run \
          again, turn them off and start this chunkserver again; otherwise see \"A second cluster \
@@ -181,7 +181,7 @@ pub(crate) enum CallError {
     RivalDisk(ChunkserverId),
     #[error("this disk is left to the MDS at {0}, which has run since before this one's recovery")]
     FormerMdsRuns(String),
-    #[error("MDS node {node} not found; see: ogee mds ls")]
+    #[error("MDS node {node} not found; see: ogee admin mds ls")]
     NoSuchNode { node: u32 },
     #[error("this quiesce is not in progress")]
     NoSuchQuiesce,
@@ -217,7 +217,7 @@ pub(crate) enum CallError {
     #[error("read the answer of the log")]
     Answer(#[from] DecodeError),
     /// No chunkserver reports this replica, or it is not an orphan.
-    #[error("{chunkserver} has no orphan {replica}; see: ogee cluster orphans")]
+    #[error("{chunkserver} has no orphan {replica}; see: ogee admin orphans")]
     NoSuchOrphan { chunkserver: ChunkserverId, replica: ogee_common::id::ReplicaId },
     /// The leader is new, and too few chunkservers have reported.
     #[error(

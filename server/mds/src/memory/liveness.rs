@@ -207,7 +207,7 @@ impl Liveness {
         if orphans.is_empty() {
             state.orphans.remove(&id);
         } else if state.orphans.insert(id, orphans.to_vec()).as_deref() != Some(orphans) {
-            tracing::warn!(target: "controlpath", chunkserver = %id, ?orphans, "replicas that nobody knows are kept: ogee cluster orphans");
+            tracing::warn!(target: "controlpath", chunkserver = %id, ?orphans, "replicas that nobody knows are kept: ogee admin orphans");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Metadata copies for `ogee mds backup` and for chunkservers, which keep the newest one.
+//! Metadata copies for `ogee admin mds backup` and for chunkservers, which keep the newest one.
 //!
 //! Invariants: a copy is a point-in-time view. The MDS serves copies only while its metadata is
 //! current, so a chunkserver's copy never goes back in time. Copying takes at most a few percent of

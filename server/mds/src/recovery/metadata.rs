@@ -1,4 +1,4 @@
-//! The leader's side of `ogee mds recover`: gathers chunkserver reports and replaces the metadata.
+//! The leader's side of `ogee admin mds recover`: gathers chunkserver reports and replaces the metadata.
 //!
 //! ```text
 //!   GatherRecovery ──> heartbeats ask every chunkserver ──> ReportToRecovery, OfferCopy ──> FinishRecovery
@@ -374,7 +374,7 @@ impl MetadataRecovery {
             if self.core.read(|tx| version::is_news(tx, &seen))? {
                 tracing::error!(
                     target: "controlpath", chunkserver = %id, ?seen, cluster = ?own,
-                    "this metadata is older than the cluster: no orders, no changes; mend it with: ogee mds recover"
+                    "this metadata is older than the cluster: no orders, no changes; mend it with: ogee admin mds recover"
                 );
                 self.core.propose(Command::NoteOutdated { chunkserver: id, seen }).await?;
             }

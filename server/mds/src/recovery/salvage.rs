@@ -1,4 +1,4 @@
-//! `ogee cluster declare-lost`, and the MDS's side of a salvage (`docs/internals/salvage.md`).
+//! `ogee admin declare-lost`, and the MDS's side of a salvage (`docs/internals/salvage.md`).
 //!
 //! Invariant: survivors are chosen only from heartbeats that arrived after the call began.
 

@@ -49,7 +49,7 @@ fn restored_metadata_gives_no_number_out_a_second_time() {
             }
         })
         .await;
-        assert!(text.contains("ogee mds recover"), "{text}");
+        assert!(text.contains("ogee admin mds recover"), "{text}");
         refused(c.attach_volume(attach("a", 8, true)).await);
         let watch = crate::harness::watch(&guest, 7);
         let (kind, _) = refused(c.watch_attach(watch).await.map(|_| tonic::Response::new(())));

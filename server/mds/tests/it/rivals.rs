@@ -72,7 +72,7 @@ async fn cluster(nodes: u32) -> (MdsGroup, Client, Vec<Disk>) {
     (group, c, disks)
 }
 
-/// `ogee mds recover`, without all other disks.
+/// `ogee admin mds recover`, without all other disks.
 async fn recover(
     c: &mut Client,
     disks: &mut [Disk],

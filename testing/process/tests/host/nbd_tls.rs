@@ -322,7 +322,7 @@ fn modes_and_bad_certificates() -> Result<()> {
     let socket = cluster.folder().join("s");
     let serve = |more: &[&'static str], dir: &str| -> Result<String> {
         let arguments =
-            [&["nbd", "serve", "disk", "--socket", text(&socket)][..], more, &[dir]].concat();
+            [&["daemon", "nbd", "disk", "--socket", text(&socket)][..], more, &[dir]].concat();
         cluster.refused(&arguments)
     };
     for (dir, word) in

@@ -63,7 +63,8 @@ fn a_backup_waits_for_its_repository_and_snapshots_go_on_meanwhile() {
     std::fs::write(cluster.path("down.toml"), down).expect("written");
     let task = cluster.queue(&["backup", "create", "vm"]);
     let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
-    let waiter = cluster.spawn_with(&["snapclone", "--config", "down.toml"], &keys).expect("runs");
+    let waiter =
+        cluster.spawn_with(&["daemon", "snapclone", "--config", "down.toml"], &keys).expect("runs");
     cluster.wait_task("the outage", &task, |task| {
         task["state"] == "running" && task["waits_for"].to_string().contains("repository main")
     });

@@ -1,4 +1,4 @@
-//! Curve's API of a real `ogee snapclone`: what a Cinder driver of Curve does with snapshots and
+//! Curve's API of a real `ogee daemon snapclone`: what a Cinder driver of Curve does with snapshots and
 //! clones, step by step, and every error code that has a case here.
 //!
 //! One test, because a cluster takes seconds to start; its steps are functions. The requests are

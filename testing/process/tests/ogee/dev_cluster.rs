@@ -370,12 +370,14 @@ fn bench(cluster: &Cluster) {
 fn serve(cluster: &Cluster) {
     let socket = cluster.path("vm.sock");
     let path = socket.to_str().expect("UTF-8");
-    cluster.fails(&["vhost-blk", "nobody", "--socket", path], 3);
-    cluster.fails(&["vhost-blk", "golden@v1", "--socket", path], 2);
-    let line = cluster.fails(&["vhost-blk", "vms/vm2", "--socket", "/var/tmp/no/such/folder/s"], 3);
+    cluster.fails(&["daemon", "vhost-blk", "nobody", "--socket", path], 3);
+    cluster.fails(&["daemon", "vhost-blk", "golden@v1", "--socket", path], 2);
+    let line = cluster
+        .fails(&["daemon", "vhost-blk", "vms/vm2", "--socket", "/var/tmp/no/such/folder/s"], 3);
     assert!(line.contains("no such directory"), "{line}");
     let server = cluster
         .spawn(&[
+            "daemon",
             "vhost-blk",
             "vms/vm2",
             "--socket",
@@ -424,7 +426,9 @@ fn serve(cluster: &Cluster) {
         "{page}"
     );
     assert!(
-        cluster.fails(&["vhost-blk", "vms/vm2", "--socket", "other.sock"], 4).contains("--steal")
+        cluster
+            .fails(&["daemon", "vhost-blk", "vms/vm2", "--socket", "other.sock"], 4)
+            .contains("--steal")
     );
     assert!(cluster.fails(&["volume", "rm", "vms/vm2"], 4).contains("vms/vm2"));
     server.signal(Signal::TERM).expect("sent");

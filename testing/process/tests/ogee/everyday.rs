@@ -50,7 +50,7 @@ fn an_operator_looks_around_tidies_up_and_leaks_nothing() {
 
 fn other_users_read_no_data(cluster: &Cluster) {
     let script = "umask 022; mkdir out; export OGEE_REPO=file://$PWD/out/repo; {
-        $OGEE mds backup out/metadata
+        $OGEE admin mds backup out/metadata
         $OGEE export rival/full out/a.raw
         $OGEE export rival/full out/a.vmdk --format vmdk
         $OGEE backup init

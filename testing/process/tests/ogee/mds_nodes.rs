@@ -24,7 +24,7 @@ impl Node {
         let config = format!("{config}tls.dir = {:?}\n", cluster.path("cluster/tls/storage"));
         let file = cluster.path(&format!("{name}.toml"));
         std::fs::write(&file, config).expect("written");
-        let process = cluster.spawn(&["mds", "--config", file.to_str().expect("text")]);
+        let process = cluster.spawn(&["daemon", "mds", "--config", file.to_str().expect("text")]);
         Self { addr, _process: process.expect("ogee runs") }
     }
 }
@@ -46,7 +46,7 @@ fn a_cluster_outlives_the_node_that_it_began_with() {
     let nodes = ["second", "third"].map(|name| Node::join(&mut cluster, name));
     let all = format!("{},{},{}", cluster.mds()[0], nodes[0].addr, nodes[1].addr);
     wait::until("three voters", || {
-        votes(&cluster.answer(&["mds", "ls", "--mds", &all])).len() == 3
+        votes(&cluster.answer(&["admin", "mds", "ls", "--mds", &all])).len() == 3
     });
     // A voter counts once it has caught up.
     wait::until("1 more may fail", || {
@@ -55,16 +55,18 @@ fn a_cluster_outlives_the_node_that_it_began_with() {
     });
     cluster
         .fails(&["cluster", "ok-to-stop", "--mds-node", "1", "--mds-node", "2", "--mds", &all], 4);
-    assert!(cluster.fails(&["mds", "rm", "9", "--mds", &all], 3).contains("ogee mds ls"));
-    assert_eq!(cluster.answer(&["mds", "rm", "1", "--mds", &all])["removed"], 1);
+    assert!(
+        cluster.fails(&["admin", "mds", "rm", "9", "--mds", &all], 3).contains("ogee admin mds ls")
+    );
+    assert_eq!(cluster.answer(&["admin", "mds", "rm", "1", "--mds", &all])["removed"], 1);
     assert_eq!(
-        cluster.answer(&["mds", "rm", "1", "--mds", &all])["removed"],
+        cluster.answer(&["admin", "mds", "rm", "1", "--mds", &all])["removed"],
         1,
         "it may be repeated"
     );
     let new = format!("{},{}", nodes[0].addr, nodes[1].addr);
     wait::until("one voter and a standby", || {
-        votes(&cluster.answer(&["mds", "ls", "--mds", &new])).len() == 1
+        votes(&cluster.answer(&["admin", "mds", "ls", "--mds", &new])).len() == 1
     });
     wait::until("the first node to end", || {
         let daemons = cluster.answer(&["dev", "status"])["daemons"].clone();

@@ -76,7 +76,7 @@ fn assert_hidden(cluster: &Cluster, snapclones: &[Process], secrets: [&str; 2]) 
     for line in ["repo ls", "repo show main", "events", "status", "task ls", "policy ls"] {
         texts.push(ogee(cluster, line).to_string().into_bytes());
     }
-    ogee(cluster, "mds backup metadata.copy");
+    ogee(cluster, "admin mds backup metadata.copy");
     texts.push(fs::read(cluster.path("metadata.copy")).expect("a copy"));
     assert!(has(&texts[6], "s3://new-bucket/ogee"), "the search can find a setting in the copy");
     texts.push(fs::read(cluster.path("cluster/mds-1/log")).expect("a log"));
@@ -183,14 +183,14 @@ fn after_a_recovery_of_the_metadata_status_asks_for_the_saved_file() {
     let mut cluster = Cluster::start("cli-repo-recover", 3, 1).expect("a cluster");
     import(&cluster, "vm");
     ogee(&cluster, &format!("repo add main {} --save main.toml", cluster.repo_url()));
-    ogee(&cluster, "mds backup metadata.copy");
+    ogee(&cluster, "admin mds backup metadata.copy");
     cluster.kill("mds-1").expect("killed");
     fs::remove_dir_all(cluster.path("cluster/mds-1/data")).expect("removed");
     let config = cluster.path("cluster/mds-1/mds.toml");
     let text = fs::read_to_string(&config).expect("read");
     fs::write(&config, text.replace("bootstrap = false", "bootstrap = true")).expect("written");
     assert!(cluster.revive().is_err(), "an empty MDS must not look well");
-    cluster.ok(&words("mds recover --from metadata.copy")).expect("recovered");
+    cluster.ok(&words("admin mds recover --from metadata.copy")).expect("recovered");
     cluster.revive().expect("restarted");
 
     let snapclone = snapclone(&cluster, "a", "");

@@ -1,4 +1,4 @@
-//! The REST API of real `ogee snapclone` processes: every route, who is let in, what is refused and
+//! The REST API of real `ogee daemon snapclone` processes: every route, who is let in, what is refused and
 //! how, pages, filters, idempotency keys over two instances.
 //!
 //! One test, because a cluster takes seconds to start; its steps are functions.
@@ -179,7 +179,7 @@ fn unfinished_requests(api: Api) {
 /// An instance that would let everybody in, or whose tokens are of no use, ends with one line.
 fn will_not_start(cluster: &Cluster) {
     cluster.configure("open.toml", "main", "[api]\nlisten = \"0.0.0.0:0\"\n");
-    let done = cluster.run(&["snapclone", "--config", "open.toml"]);
+    let done = cluster.run(&["daemon", "snapclone", "--config", "open.toml"]);
     let stderr = String::from_utf8_lossy(&done.stderr);
     assert_eq!((done.status.code(), stderr.lines().count()), (Some(2), 1), "{stderr}");
     assert!(stderr.contains("api.tokens"), "{stderr}");
@@ -190,7 +190,7 @@ fn will_not_start(cluster: &Cluster) {
             "main",
             &format!("[api]\nlisten = \"127.0.0.1:0\"\ntokens = \"{path}\"\n"),
         );
-        let done = cluster.run(&["snapclone", "--config", "tokens.toml"]);
+        let done = cluster.run(&["daemon", "snapclone", "--config", "tokens.toml"]);
         let stderr = String::from_utf8_lossy(&done.stderr);
         assert!(!done.status.success() && stderr.contains("tokens file"), "{stderr}");
     }

@@ -115,7 +115,7 @@ pub(crate) trait Cli {
         if !failpoints.is_empty() {
             require_test_hooks(cluster.program()).expect("failpoints");
         }
-        let args = ["snapclone", "--config", config];
+        let args = ["daemon", "snapclone", "--config", config];
         cluster.spawn_with(&args, &[("FAILPOINTS", failpoints)]).expect("start a snapclone")
     }
 

@@ -1,4 +1,4 @@
-//! Real `ogee snapclone` processes are killed at every step of a task, and others finish it.
+//! Real `ogee daemon snapclone` processes are killed at every step of a task, and others finish it.
 //!
 //! One test, because a cluster takes seconds to start; its steps are functions. A snapclone dies at
 //! a failpoint, or is killed in the middle of a copy. `kills.rs` kills the other daemons.
@@ -165,9 +165,9 @@ fn invalid_requests_are_refused(cluster: &Cluster) {
     cluster.fails(&["restore", "x", "golden", "--repo", "main", "--detach"], 4);
     cluster.fails(&["task", "show", "77"], 3);
     std::fs::write(cluster.path("bad.toml"), "mds = [\"nowhere\"]\ntasks = 0\n").expect("written");
-    let error = cluster.fails(&["snapclone", "--config", "bad.toml"], 2);
+    let error = cluster.fails(&["daemon", "snapclone", "--config", "bad.toml"], 2);
     assert!(error.contains("mds") && error.contains("tasks"), "{error}");
-    cluster.fails(&["snapclone", "--config", "missing.toml"], 2);
+    cluster.fails(&["daemon", "snapclone", "--config", "missing.toml"], 2);
 }
 
 /// Only an `init` task creates the repository, and only once, even if its snapclone dies.

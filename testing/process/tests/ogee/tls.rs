@@ -145,7 +145,7 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
     let service = cluster.join("service backups").expect("joined");
     let open = format!("[api]\nlisten = \"{}\"\n", port.addr);
     cluster.configure("open.toml", "main", &open);
-    let refusal = cluster.fails(&words("snapclone --config open.toml --tls-dir backups"), 1);
+    let refusal = cluster.fails(&words("daemon snapclone --config open.toml --tls-dir backups"), 1);
     assert!(refusal.contains("api.tokens"));
     let tokens = cluster.path("tokens");
     std::fs::write(&tokens, format!("portal operator {TOKEN} acme\n")).expect("written");

@@ -1,4 +1,4 @@
-//! What `ogee vhost-blk` tells libvirt, and whom it lets connect to its socket.
+//! What `ogee daemon vhost-blk` tells libvirt, and whom it lets connect to its socket.
 
 use crate::support::{Cli, start};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::process::{Child, Stdio};
 
-/// A running `ogee vhost-blk`; killed when dropped.
+/// A running `ogee daemon vhost-blk`; killed when dropped.
 struct Served(Child);
 
 impl Drop for Served {
@@ -26,6 +26,7 @@ fn a_socket_has_the_mode_and_the_group_it_was_given() {
     let cluster = start("vhost-socket", 1);
     cluster.answer(&["volume", "create", "a", "--size", "64M"]);
     let mut command = cluster.command(&[
+        "daemon",
         "vhost-blk",
         "a",
         "--json",

@@ -405,6 +405,7 @@ async fn an_old_ticket_changes_no_snapshot_and_ends_with_the_assignment() -> Res
     for name in ["cs-1", "cs-2", "cs-3"] {
         cluster.kill(name)?;
         restarted.push(cluster.spawn(&[
+            "daemon",
             "chunkserver",
             "--config",
             &format!("cluster/{name}/chunkserver.toml"),
@@ -532,7 +533,7 @@ async fn a_cluster_warns_of_old_certificates_and_comes_back_after_their_end() ->
     }
     cluster.revive()?;
     wait::for_value("all nodes", || {
-        Ok(run(&cluster, "mds ls")?.contains("1 more may fail").then_some(()))
+        Ok(run(&cluster, "admin mds ls")?.contains("1 more may fail").then_some(()))
     })?;
     let said = cluster.refused(&["--tls-dir", "hv1", "checksum", "a"])?;
     ensure!(said.contains("our certificate has expired") && !said.contains("running?"), "{said}");

@@ -80,8 +80,10 @@ async fn a_catch_up_shows_its_progress_and_its_replica_can_be_the_survivor() -> 
     let pause = cluster.path("pause");
     let failpoints = format!("install-delta=1*off->1*return(pause:{})", pause.display());
     let config = config_of(&cluster, 3).display().to_string();
-    let survivor = cluster
-        .spawn_with(&["chunkserver", "--config", &config], &[("FAILPOINTS", &failpoints)])?;
+    let survivor = cluster.spawn_with(
+        &["daemon", "chunkserver", "--config", &config],
+        &[("FAILPOINTS", &failpoints)],
+    )?;
     survivor.wait_until("the second chunk", || pause.exists())?;
     wait::for_value("the progress", || {
         let shown = &cluster.json(&["cluster", "moves"])?["moves"][0];
@@ -93,7 +95,7 @@ async fn a_catch_up_shows_its_progress_and_its_replica_can_be_the_survivor() -> 
     drop(leader);
     std::fs::remove_file(&pause)?;
 
-    let declare = ["cluster", "declare-lost", &lost[0], &lost[1], "--yes", "--dry-run"];
+    let declare = ["admin", "declare-lost", &lost[0], &lost[1], "--yes", "--dry-run"];
     wait::for_value("the MDS to miss both disks", || Ok(cluster.ok(&declare).ok()))?;
     cluster.ok(&declare[..5])?;
     let volume = cluster.attach("disk").await?;

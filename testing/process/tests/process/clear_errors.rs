@@ -17,12 +17,12 @@ fn wrong_sockets_unknown_volumes_and_unwritable_targets_are_named() -> Result<()
     let occupied = occupied.to_string_lossy().into_owned();
 
     let cases: &[(&[&str], &str)] = &[
-        (&["vhost-blk", "disk", "--socket", &socket], "no-such-folder"),
-        (&["vhost-blk", "disk", "--socket", &occupied], "occupied"),
-        (&["vhost-blk", "nobody", "--socket", &fine], "nobody"),
-        (&["vhost-blk", "disk@nowhere", "--socket", &fine], "nowhere"),
-        (&["vhost-blk", "nobody", "--socket", &fine, "--incoming"], "nobody"),
-        (&["vhost-blk", "disk@nowhere", "--socket", &fine, "--incoming"], "disk@nowhere"),
+        (&["daemon", "vhost-blk", "disk", "--socket", &socket], "no-such-folder"),
+        (&["daemon", "vhost-blk", "disk", "--socket", &occupied], "occupied"),
+        (&["daemon", "vhost-blk", "nobody", "--socket", &fine], "nobody"),
+        (&["daemon", "vhost-blk", "disk@nowhere", "--socket", &fine], "nowhere"),
+        (&["daemon", "vhost-blk", "nobody", "--socket", &fine, "--incoming"], "nobody"),
+        (&["daemon", "vhost-blk", "disk@nowhere", "--socket", &fine, "--incoming"], "disk@nowhere"),
         (&["volume", "info", "nobody"], "nobody"),
         (&["clone", "nobody", "copy"], "nobody"),
         (&["clone", "disk@nowhere", "copy"], "nowhere"),

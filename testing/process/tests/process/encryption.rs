@@ -89,7 +89,7 @@ fn backups_restores_and_recovery_need_no_key_and_reveal_nothing() -> Result<()> 
     fs::remove_file(c.path("vault/a.key"))?;
     wait_for_copies(&c)?;
     lose_metadata(&mut c)?;
-    ogee(&c, "mds recover")?;
+    ogee(&c, "admin mds recover")?;
     c.revive()?;
     refused(&c, &format!("checksum t/db {KEYS}"), 10, "vault/a.key")?;
     exports_image(&c, &format!("export t/clone {KEYS}"))?;
@@ -179,7 +179,7 @@ fn a_host_without_the_key_disturbs_no_guest_and_goes_on_when_it_gets_it() -> Res
         refused(&c, &format!("nbd attach vm {how} {}", b.control()), 10, "with key a (")?;
     }
     let state = format!("--state={}", c.path("crypt-a/state").display());
-    let upgrade = ["host", "serve", "--upgrade", &a.control(), &state];
+    let upgrade = ["daemon", "host", "--upgrade", &a.control(), &state];
     ensure!(c.ogee(&upgrade)?.stderr.contains("with key a ("));
     source.write(1)?;
     show_keys()?;

@@ -340,7 +340,7 @@ fn a_server_of_its_own_keeps_its_disk_and_gives_a_fenced_client_none() -> Result
     let socket = cluster.path("gd-serve.nbd");
     let serve = |words: &[&str]| NbdServer::start(&cluster, "gd-serve", words);
     let refused = |words: &str, why| {
-        refuses(&cluster, &format!("nbd serve {words} --socket {}", socket.display()), why)
+        refuses(&cluster, &format!("daemon nbd {words} --socket {}", socket.display()), why)
     };
     let server = serve(&["nbd", &pins])?;
     let mut waiting = Client::connect(&socket)?;

@@ -1,4 +1,4 @@
-//! `ogee host serve --upgrade` under clients of both protocols, none of which ever reconnects.
+//! `ogee daemon host --upgrade` under clients of both protocols, none of which ever reconnects.
 
 use crate::vhost_killed::{FEATURES, QUEUES, connect, freeze_daemon, under_load};
 use anyhow::{Context, Result, ensure};
@@ -44,7 +44,7 @@ impl<'a> Host<'a> {
     fn start(&self) -> Result<VhostBackend> {
         let log = format!("{}-{}", self.name, self.starts.fetch_add(1, Ordering::Relaxed));
         let control = self.control();
-        let words = [&["host", "serve", "--upgrade", &control], self.options].concat();
+        let words = [&["daemon", "host", "--upgrade", &control], self.options].concat();
         self.cluster.start_server(&log, &self.path("control"), &words)
     }
 
@@ -52,7 +52,7 @@ impl<'a> Host<'a> {
     fn refused(&self, options: &[&str]) -> Result<String> {
         let control = self.control();
         let next =
-            self.cluster.spawn(&[&["host", "serve", "--upgrade", &control], options].concat())?;
+            self.cluster.spawn(&[&["daemon", "host", "--upgrade", &control], options].concat())?;
         let has_line = |said: &String| said.ends_with('\n');
         let said = wait::for_value("its first line", || Ok(Some(next.output()?).filter(has_line)))?;
         ensure!(said.starts_with("ogee:"), "it took over with {options:?}: {said}");
@@ -206,9 +206,9 @@ fn guests_and_control_requests_notice_neither_upgrades_nor_their_failures() -> R
     })?;
     ensure!(ogee_testkit::metrics::scrape(&metrics)?.contains("vhost"));
     let control = host.control();
-    ensure!(cluster.refused(&["host", "serve", "--upgrade", &control])?.contains("--state"));
+    ensure!(cluster.refused(&["daemon", "host", "--upgrade", &control])?.contains("--state"));
     let other = format!("{control}2");
-    ensure!(cluster.ogee(&["host", "serve", &other, &state])?.code == 4, "the lock has passed on");
+    ensure!(cluster.ogee(&["daemon", "host", &other, &state])?.code == 4, "the lock has passed on");
 
     // The old daemon dies in the middle, and its successor too.
     let successor = freeze_daemon(&host.path("control"))?;
@@ -416,7 +416,7 @@ fn stuck_requests_outlast_two_successors_at_once_and_a_stop_takes_none_along() -
     let (status, _) = vm.ring.submit(1, 0, &[(data, 512, 0)], false);
     vm.ring.kick_if_wanted();
 
-    let words = ["host", "serve", "--upgrade", &host.control()];
+    let words = ["daemon", "host", "--upgrade", &host.control()];
     let patience = WATCHDOG.as_secs().to_string();
     let spawn = || cluster.spawn_with(&words, &[("OGEE_TEST_HAND_OVER_SECONDS", &patience)]);
     let mut first = spawn()?;

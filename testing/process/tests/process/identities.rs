@@ -19,7 +19,9 @@ const SIZE: u64 = 64 << 20;
 
 /// Starts a chunkserver by hand, as an operator would.
 pub(crate) fn start(cluster: &Cluster, config: &Path, options: &[&str]) -> Result<Process> {
-    cluster.spawn(&[&["chunkserver", "--config", &config.to_string_lossy()], options].concat())
+    cluster.spawn(
+        &[&["daemon", "chunkserver", "--config", &config.to_string_lossy()], options].concat(),
+    )
 }
 
 /// Waits for a chunkserver to exit with an error, and returns its last line.
@@ -138,7 +140,7 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
     std::fs::create_dir(&mounted)?;
     let line = refusal(start(&cluster, &config_of(&cluster, 3), &[])?)?;
     let advice =
-        format!("ogee chunkserver --config {} --new-disk", config_of(&cluster, 3).display());
+        format!("ogee daemon chunkserver --config {} --new-disk", config_of(&cluster, 3).display());
     ensure!(line.contains("Is its disk mounted?") && line.contains(&advice), "{line}");
     ensure!(std::fs::read_dir(&mounted)?.next().is_none(), "the folder was touched");
     ensure!(cluster.revive().is_err(), "it starts without its disk");
@@ -356,7 +358,7 @@ async fn older_copies_give_errors_for_what_they_lack_of_a_restore() -> Result<()
     kill_chunkservers(&cluster)?;
     (1..=3).try_for_each(|n| copy(&data(&cluster, n), &copy_of(&cluster, n)))?;
     cluster.revive()?;
-    let hydrator = cluster.spawn(&["snapclone", "--config", "s.toml"])?;
+    let hydrator = cluster.spawn(&["daemon", "snapclone", "--config", "s.toml"])?;
     for task in 1..=1 + on_parent.len() {
         run(&cluster, &format!("task watch {task}"))?;
     }

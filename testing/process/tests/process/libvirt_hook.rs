@@ -20,7 +20,7 @@ impl Host<'_> {
     pub(super) fn event(&self, event: &str, xml: &str) -> Result<String> {
         let input = self.folder.join("input");
         std::fs::write(&input, xml.replace("/run/ogee", &self.folder.to_string_lossy()))?;
-        let mut command = self.cluster.command(&["host", "libvirt-hook", &self.control()]);
+        let mut command = self.cluster.command(&["daemon", "libvirt-hook", &self.control()]);
         command.args(["--connect=test:///default", "--domains"]).arg(&self.folder);
         let done = command.args(["one", event]).stdin(std::fs::File::open(input)?).output()?;
         ensure!(done.status.success(), "{event}: {}", String::from_utf8_lossy(&done.stderr));
@@ -64,7 +64,7 @@ fn a_guest_gets_its_disks_only_in_the_state_that_it_knows() -> Result<()> {
     let mut daemons = vec![];
     for (name, host) in [("libvirt-hook-a", &a), ("libvirt-hook-b", &b)] {
         std::fs::create_dir(&host.folder)?;
-        let serve = ["host", "serve", &host.control()];
+        let serve = ["daemon", "host", &host.control()];
         daemons.push(cluster.start_server(name, &host.folder.join("control"), &serve)?);
     }
     let mut disks = String::new();
@@ -123,7 +123,7 @@ fn no_boot_passes_for_a_migration(to: &Host<'_>, defined: &str, running: &str) -
     to.event("prepare", &aborted)?;
     to.event("release", &aborted)?;
     to.refuses(&aborted, "attached")?;
-    to.refuses(&to.event("migrate", defined)?, "ogee host record-boot one")
+    to.refuses(&to.event("migrate", defined)?, "ogee daemon record-boot one")
 }
 
 fn a_save_is_restored_once(a: &Host<'_>, b: &Host<'_>, defined: &str, saved: &str) -> Result<()> {

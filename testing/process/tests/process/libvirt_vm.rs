@@ -78,7 +78,7 @@ fn vm_commands_touch_all_of_their_vm_and_nothing_else() -> Result<()> {
 
     // libvirt refuses a disk for a running guest.
     let control = cluster.path("host/control");
-    let serve = ["host", "serve", &format!("--control={}", control.display())];
+    let serve = ["daemon", "host", &format!("--control={}", control.display())];
     let daemon = cluster.start_server("libvirt-vm-host", &control, &serve)?;
     let live = format!("<domain id='1'><name>live</name><uuid>{UUID}</uuid></domain>");
     std::fs::write(cluster.path("host/live.xml"), live)?;

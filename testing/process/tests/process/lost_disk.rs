@@ -14,7 +14,7 @@ const SIZE: u64 = 64 << 20;
 const WORKERS: usize = 4;
 
 fn hosts(cluster: &Cluster) -> Result<Vec<BTreeSet<u64>>> {
-    let list = cluster.json(&["cluster", "copysets", "--json"])?;
+    let list = cluster.json(&["admin", "copysets", "--json"])?;
     let of = |c: &Value| {
         let replicas = c["replicas"].as_array().context("replicas")?;
         replicas.iter().map(|r| r["chunkserver"].as_u64().context("a chunkserver")).collect()

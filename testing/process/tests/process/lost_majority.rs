@@ -1,4 +1,4 @@
-//! `ogee cluster declare-lost`: copysets go on from a survivor, or give errors without one.
+//! `ogee admin declare-lost`: copysets go on from a survivor, or give errors without one.
 
 use crate::identities::{config_of, refusal, start};
 use anyhow::{Result, ensure};
@@ -57,7 +57,7 @@ fn wait_tasks(cluster: &Cluster) -> Result<()> {
 async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()> {
     let mut cluster = Cluster::start_with("survivor", 3, 1, &["--copysets", "2"])?;
     let lost = [id_of(&cluster, 2)?.to_string(), id_of(&cluster, 3)?.to_string()];
-    let declare = ["cluster", "declare-lost", &lost[0], &lost[1], "--yes", "--json", "--dry-run"];
+    let declare = ["admin", "declare-lost", &lost[0], &lost[1], "--yes", "--json", "--dry-run"];
     let sdk = cluster.connect().await?;
     create(&cluster, &sdk, "golden", 1).await?.detach().await?;
     cluster.ok(&["snapshot", "create", "golden@s"])?;
@@ -91,7 +91,10 @@ async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()
     let failpoints = format!("salvage=return(kill:{})", kills.display());
     let config = config_of(&cluster, 1).display().to_string();
     let run = || {
-        cluster.spawn_with(&["chunkserver", "--config", &config], &[("FAILPOINTS", &failpoints)])
+        cluster.spawn_with(
+            &["daemon", "chunkserver", "--config", &config],
+            &[("FAILPOINTS", &failpoints)],
+        )
     };
     std::fs::write(kills.join("renamed"), "")?;
     let survivor = run()?;
@@ -157,7 +160,7 @@ async fn ranges_without_a_survivor_give_errors_and_the_rest_works() -> Result<()
             cluster.kill(&format!("cs-{n}"))?;
         }
     }
-    let said = cluster.ok(&["cluster", "declare-lost", &id.to_string(), "--yes"])?;
+    let said = cluster.ok(&["admin", "declare-lost", &id.to_string(), "--yes"])?;
     ensure!(said.contains("1 volume") && said.contains("without a survivor"), "{said}");
 
     let left = contents(&guest).await;
@@ -203,7 +206,7 @@ async fn a_guest_goes_on_after_one_of_two_replicas_is_lost() -> Result<()> {
     let guest = create(&cluster, &cluster.connect().await?, "disk", 1).await?;
     let id = id_of(&cluster, 1)?.to_string();
     cluster.kill("cs-1")?;
-    ensure!(cluster.ok(&["cluster", "declare-lost", &id])?.contains("no data is lost"));
+    ensure!(cluster.ok(&["admin", "declare-lost", &id])?.contains("no data is lost"));
     assert_eq!(contents(&guest).await, [Ok(1); 4]);
     fill(&guest, 2).await?;
     cluster.shut_down()
@@ -226,7 +229,7 @@ async fn a_stale_replica_serves_only_after_the_sole_one_is_declared_lost() -> Re
     cluster.kill("cs-2")?;
     let stale = start(&cluster, &config_of(&cluster, 1), &[])?;
     stale.wait_output("chunkserver serves")?;
-    let declare = ["cluster", "declare-lost", &sole, "--yes"];
+    let declare = ["admin", "declare-lost", &sole, "--yes"];
     let said = wait::for_value("the survivor", || Ok(cluster.ok(&declare).ok()))?;
     ensure!(said.contains("1 volume"), "it must admit the loss: {said}");
     assert_eq!(write_error(&guest, 0).await, Some(IoErrorKind::Fenced));

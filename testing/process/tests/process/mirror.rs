@@ -45,7 +45,7 @@ fn hypervisor<'a>(cluster: &'a Cluster, name: &str) -> Result<(Host<'a>, VhostBa
     let host = Host { cluster, folder: cluster.path("run") };
     std::fs::create_dir(&host.folder)?;
     let tls = format!("--tls-dir={}", cluster.join(&format!("host {name}"))?.display());
-    let serve = ["host", "serve", &host.control(), &tls];
+    let serve = ["daemon", "host", &host.control(), &tls];
     let daemon = cluster.start_server(name, &host.folder.join("control"), &serve)?;
     Ok((host, daemon))
 }

@@ -1,4 +1,4 @@
-//! Real NBD clients against `ogee nbd serve` over a real cluster: libnbd's tools and its Python
+//! Real NBD clients against `ogee daemon nbd` over a real cluster: libnbd's tools and its Python
 //! module, QEMU's tools, fio, nbd-client.
 //!
 //! `docs/guide/nbd.md` names the versions that passed.
@@ -250,7 +250,7 @@ fn sockets_of_systemd_are_served_and_stay() -> Result<()> {
         Readiness::ReadyLine,
         |command| {
             command.envs(cluster.environment()).arg(script("with-listen-fds.py")).arg(&socket);
-            command.arg(binary().expect("the cluster runs it")).args(["nbd", "serve", "disk"]);
+            command.arg(binary().expect("the cluster runs it")).args(["daemon", "nbd", "disk"]);
         },
     )?;
     cluster.logs().watch(ogee_testkit::paths::logs()?.join("nbd-activation.log"));
@@ -269,18 +269,18 @@ fn refusals_are_one_line_that_says_what_to_do() -> Result<()> {
     let socket = cluster.folder().join("s");
     let socket = text(&socket);
     for (arguments, word) in [
-        (&["nbd", "serve", "disk"][..], "--socket PATH"),
-        (&["nbd", "serve", "none", "--socket", socket], "none"),
-        (&["nbd", "serve", "disk", "disk", "--socket", socket], "twice"),
-        (&["nbd", "serve", "disk", "--socket", "/nowhere/s"], "/nowhere/s"),
-        (&["nbd", "serve", "disk", "--socket", socket, "--threads", "0"], "threads"),
-        (&["nbd", "serve", "disk", "--listen", "127.0.0.1"], "127.0.0.1"),
+        (&["daemon", "nbd", "disk"][..], "--socket PATH"),
+        (&["daemon", "nbd", "none", "--socket", socket], "none"),
+        (&["daemon", "nbd", "disk", "disk", "--socket", socket], "twice"),
+        (&["daemon", "nbd", "disk", "--socket", "/nowhere/s"], "/nowhere/s"),
+        (&["daemon", "nbd", "disk", "--socket", socket, "--threads", "0"], "threads"),
+        (&["daemon", "nbd", "disk", "--listen", "127.0.0.1"], "127.0.0.1"),
     ] {
         let line = cluster.refused(arguments)?;
         ensure!(line.contains(word), "{arguments:?}: {line}");
     }
     let server = NbdServer::start(&cluster, "nbd-refusals", &["disk"])?;
-    let line = cluster.refused(&["nbd", "serve", "disk", "--socket", socket])?;
+    let line = cluster.refused(&["daemon", "nbd", "disk", "--socket", socket])?;
     ensure!(line.contains("--steal"), "{line}");
     // Killed, it leaves its volume attached; the next one takes it after a moment.
     server.kill();

@@ -1,5 +1,5 @@
 //! What real NBD clients learn about a volume's pages: which hold anything, and which changed since
-//! a snapshot. nbdinfo, libnbd and qemu-img against `ogee nbd serve` over a real cluster.
+//! a snapshot. nbdinfo, libnbd and qemu-img against `ogee daemon nbd` over a real cluster.
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;

@@ -160,7 +160,8 @@ fn an_idle_guest_gets_its_volume_and_an_outdated_one_does_not() -> Result<()> {
 
     // There is one destination at a time, and a thief ends its right.
     let mut late = open(&cluster, &a, "attach vm --incoming")?;
-    let refusal = cluster.refused(&["nbd", "serve", "vm", "--incoming", "--listen=127.0.0.1:0"])?;
+    let refusal =
+        cluster.refused(&["daemon", "nbd", "vm", "--incoming", "--listen=127.0.0.1:0"])?;
     ensure!(refusal.contains("is migrating"), "{refusal}");
     let thief = NbdServer::start(&cluster, "nbd-idle-d", &["vm", "--steal"])?;
     let third = NbdServer::start(&cluster, "nbd-idle-c", &["vm", "--incoming"])?;

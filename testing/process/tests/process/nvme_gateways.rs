@@ -143,7 +143,7 @@ impl Gateway {
     fn new(c: &mut Cluster, name: &'static str) -> Result<Self> {
         let metrics = c.reserve_addr()?;
         let control = c.path(name).display().to_string();
-        let common = format!("host serve --upgrade --control {control} --metrics {metrics}");
+        let common = format!("daemon host --upgrade --control {control} --metrics {metrics}");
         let nvme = format!("--nvme {} --nvme-name {name}", c.reserve_addr()?);
         Ok(Self { name, common, nvme, metrics, starts: 0 })
     }
@@ -200,7 +200,7 @@ fn a_gateway_refuses_discovery_until_it_knows_its_exports() -> Result<()> {
     wait_for_copies(&c)?;
     drop(process);
     lose_metadata(&mut c)?;
-    ogee(&c, "mds recover")?;
+    ogee(&c, "admin mds recover")?;
     c.revive()?;
     let process = gateway.start(&c, "keys")?;
     wait_until("the gateway", || Ok(ogee(&c, "nvme gateways")?[0]["up"] == true))?;

@@ -1,4 +1,4 @@
-//! `ogee chunkserver check` finds planted damage, and its advice mends it.
+//! `ogee admin check-disk` finds planted damage, and its advice mends it.
 
 use crate::blocks::stored_pages;
 use crate::verify::with_one_row;
@@ -11,7 +11,7 @@ use ogee_testkit::corrupt::data;
 
 /// Checks cs-1, and requires this exit code and these texts.
 fn check(cluster: &Cluster, options: &[&str], code: i32, texts: &[&str]) -> Result<()> {
-    let command = ["chunkserver", "check", "--config", "cluster/cs-1/chunkserver.toml"];
+    let command = ["admin", "check-disk", "--config", "cluster/cs-1/chunkserver.toml"];
     let done = cluster.ogee(&[&command, options].concat())?;
     let said = done.stdout + &done.stderr;
     println!("{said}");

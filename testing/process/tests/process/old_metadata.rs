@@ -30,7 +30,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 /// Chunkservers that have the replicas of the only copyset.
 fn hosts(cluster: &Cluster) -> Result<Vec<String>> {
-    let list = cluster.json(&["cluster", "copysets", "--json"])?;
+    let list = cluster.json(&["admin", "copysets", "--json"])?;
     let replicas = list[0]["replicas"].as_array().context("replicas")?;
     replicas
         .iter()
@@ -50,7 +50,7 @@ pub(crate) fn wait_for_copies(cluster: &Cluster) -> Result<()> {
         if backup.exists() {
             std::fs::remove_file(&backup)?;
         }
-        cluster.ok(&["mds", "backup", &backup.display().to_string()])?;
+        cluster.ok(&["admin", "mds", "backup", &backup.display().to_string()])?;
         let newest = std::fs::read(&backup)?;
         let copy = std::fs::read(&kept).unwrap_or_default();
         Ok((copy.get(version.clone()) == newest.get(version.clone())).then_some(()))
@@ -70,7 +70,7 @@ pub(crate) fn lose_metadata(cluster: &mut Cluster) -> Result<()> {
 }
 
 fn recover(cluster: &Cluster, volumes: u64) -> Result<Value> {
-    let done = cluster.json(&["mds", "recover", "--json"])?;
+    let done = cluster.json(&["admin", "mds", "recover", "--json"])?;
     ensure!(
         done["volumes"] == volumes && done["unknown"].as_array().is_some_and(Vec::is_empty),
         "{done}"
@@ -113,7 +113,7 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
     copy(&old, &folder)?;
     ensure!(cluster.revive().is_err(), "a cluster with metadata from the past must not look well");
     let refused = cluster.refused(&["volume", "create", "new", "--size", "16M"])?;
-    ensure!(refused.contains("ogee mds recover"), "{refused}");
+    ensure!(refused.contains("ogee admin mds recover"), "{refused}");
     load.goes_on(&running, 100).await?;
 
     recover(&cluster, 2)?;
@@ -248,14 +248,14 @@ async fn an_old_copy_finds_the_snapshots_around_a_recovery_and_drops_a_removed_p
         cluster.checksum("disk")
     };
     wait_for_copies(&cluster)?;
-    cluster.ok(&["mds", "backup", &empty])?;
+    cluster.ok(&["admin", "mds", "backup", &empty])?;
     cluster.ok(&["volume", "create", "disk", "--size", "1M"])?;
     let before = write(&cluster, 1).await?;
-    cluster.ok(&["mds", "backup", &old])?;
+    cluster.ok(&["admin", "mds", "backup", &old])?;
     cluster.ok(&["snapshot", "create", "disk@before"])?;
     wait_for_copies(&cluster)?;
     lose_metadata(&mut cluster)?;
-    cluster.ok(&["mds", "recover"])?;
+    cluster.ok(&["admin", "mds", "recover"])?;
     cluster.revive()?;
     let after = write(&cluster, 2).await?;
     cluster.ok(&["snapshot", "create", "disk@after"])?;
@@ -263,7 +263,7 @@ async fn an_old_copy_finds_the_snapshots_around_a_recovery_and_drops_a_removed_p
     crate::flatten::no_tasks(&cluster)?;
 
     lose_every_copy(&mut cluster)?;
-    cluster.ok(&["mds", "recover", "--from", &old])?;
+    cluster.ok(&["admin", "mds", "recover", "--from", &old])?;
     cluster.revive()?;
     let listed = cluster.ok(&["snapshot", "ls", "disk"])?;
     let mut found = vec![];
@@ -283,7 +283,7 @@ async fn an_old_copy_finds_the_snapshots_around_a_recovery_and_drops_a_removed_p
         })?;
     }
     lose_every_copy(&mut cluster)?;
-    let said = cluster.ok(&["mds", "recover", "--from", &empty])?;
+    let said = cluster.ok(&["admin", "mds", "recover", "--from", &empty])?;
     ensure!(said.contains("pool default: it was removed"), "{said}");
     cluster.revive()?;
     cluster.ok(&["volume", "create", "disk", "--size", "1M"])?;
@@ -299,12 +299,13 @@ fn without_copy_and_catalog_a_recovery_changes_nothing_and_asks_for_a_backup() -
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
     wait_for_copies(&cluster)?;
     lose_every_copy(&mut cluster)?;
-    let refused = cluster.refused(&["mds", "recover"])?;
+    let refused = cluster.refused(&["admin", "mds", "recover"])?;
     ensure!(
         refused.contains("nothing was changed") && refused.contains("--from FILE"),
         "{refused}"
     );
     cluster.ok(&[
+        "admin",
         "mds",
         "recover",
         "--from",
@@ -342,7 +343,7 @@ async fn a_snapshot_that_left_no_trace_hides_no_later_write() -> Result<()> {
 
 /// Starts one MDS node by hand, because `dev up` would start all.
 fn start_node(cluster: &Cluster, node: u32) -> Result<Process> {
-    cluster.spawn(&["mds", "--config", &format!("cluster/mds-{node}/mds.toml")])
+    cluster.spawn(&["daemon", "mds", "--config", &format!("cluster/mds-{node}/mds.toml")])
 }
 
 /// It knows more than the other two, so Raft would let it lead, and with it the time before the
@@ -392,7 +393,7 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     })?;
     recover(&cluster, 6)?;
     // While the voters change, the second would elect the third.
-    let nodes = cluster.json(&["mds", "ls", "--json"])?;
+    let nodes = cluster.json(&["admin", "mds", "ls", "--json"])?;
     let mut roles: Vec<&str> =
         nodes.as_array().into_iter().flatten().filter_map(|n| n["role"].as_str()).collect();
     roles.sort_unstable();
@@ -407,7 +408,7 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     std::fs::write(&config, text)?;
     running.push(start_node(&cluster, 3)?);
     wait::for_value("three voters again", || {
-        let nodes = cluster.json(&["mds", "ls", "--json"]).unwrap_or_default();
+        let nodes = cluster.json(&["admin", "mds", "ls", "--json"]).unwrap_or_default();
         let votes = |n: &&Value| n["up"] == true && (n["role"] == "voter" || n["role"] == "leader");
         Ok((nodes.as_array().into_iter().flatten().filter(votes).count() == 3).then_some(()))
     })?;
@@ -422,22 +423,22 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
 #[ignore = "system test"]
 fn a_recovery_that_no_chunkserver_answers_fails() -> Result<()> {
     let cluster = Cluster::start_with("nobody-answers", 3, 1, &["--copysets", "1"])?;
-    ensure!(cluster.ok(&["mds", "recover"])?.contains("up to date"));
+    ensure!(cluster.ok(&["admin", "mds", "recover"])?.contains("up to date"));
     std::fs::write(cluster.path("damaged.copy"), "not a copy")?;
     for file in ["missing.copy", "damaged.copy"] {
-        ensure!(cluster.refused(&["mds", "recover", "--from", file])?.contains(file));
+        ensure!(cluster.refused(&["admin", "mds", "recover", "--from", file])?.contains(file));
     }
-    cluster.ok(&["mds", "backup", "good.copy"])?;
-    let said = cluster.ok(&["mds", "recover", "--from", "good.copy"])?;
+    cluster.ok(&["admin", "mds", "backup", "good.copy"])?;
+    let said = cluster.ok(&["admin", "mds", "recover", "--from", "good.copy"])?;
     ensure!(said.contains("good.copy was not used"), "{said}");
     for daemon in ["cs-1", "cs-2", "cs-3"] {
         cluster.kill(daemon)?;
     }
     cluster.stop("mds-1")?;
     let config = metadata(&cluster)?.with_file_name("mds.toml");
-    let mds = cluster.spawn(&["mds", "--config", &config.to_string_lossy()])?;
+    let mds = cluster.spawn(&["daemon", "mds", "--config", &config.to_string_lossy()])?;
     mds.wait_output("the MDS node serves")?;
-    let refused = cluster.refused(&["mds", "recover"])?;
+    let refused = cluster.refused(&["admin", "mds", "recover"])?;
     ensure!(refused.contains("too few chunkservers report"), "{refused}");
     drop(mds);
     cluster.shut_down()

@@ -76,7 +76,7 @@ async fn a_worker_that_hangs_under_its_hold_puts_no_later_write_into_a_snapshot(
 
     let paused = cluster.path("paused");
     let failpoint = format!("move-held=1*return(pause:{})", paused.display());
-    let arguments = ["snapclone", "--config", "worker.toml"];
+    let arguments = ["daemon", "snapclone", "--config", "worker.toml"];
     let worker = cluster.spawn_with(&arguments, &[("FAILPOINTS", &failpoint)])?;
     ok(&cluster, "volume move v --pool fast --no-wait")?;
     worker.wait_until("the hold", || paused.exists())?;
@@ -104,7 +104,7 @@ async fn a_move_whose_copy_differs_fails_and_leaves_the_volume_as_it_was() -> Re
         triggers.display(),
         gate.display()
     );
-    let arguments = ["snapclone", "--config", "worker.toml"];
+    let arguments = ["daemon", "snapclone", "--config", "worker.toml"];
     let start_worker = || cluster.spawn_with(&arguments, &[("FAILPOINTS", &failpoints)]);
     let worker = start_worker()?;
     let lose_next_batch = || std::fs::write(triggers.join("next"), "");

@@ -11,7 +11,7 @@ fn set_replicas(cluster: &Cluster, replicas: usize) -> Result<()> {
     ensure!(set.code == 0, "{set:?}");
     ensure!(set.stderr.contains("survives no failure") == (replicas == 1), "{set:?}");
     cluster.ok(&["cluster", "moves", "--watch"])?;
-    let list = cluster.json(&["cluster", "copysets"])?;
+    let list = cluster.json(&["admin", "copysets"])?;
     for copyset in list.as_array().context("a list")? {
         ensure!(copyset["replicas"].as_array().map(Vec::len) == Some(replicas), "{copyset}");
     }
@@ -20,7 +20,7 @@ fn set_replicas(cluster: &Cluster, replicas: usize) -> Result<()> {
 
 /// Moves all replicas off a chunkserver that has some.
 fn drain_one(cluster: &Cluster) -> Result<()> {
-    let id = cluster.json(&["cluster", "copysets"])?[0]["replicas"][0]["chunkserver"].to_string();
+    let id = cluster.json(&["admin", "copysets"])?[0]["replicas"][0]["chunkserver"].to_string();
     cluster.ok(&["cluster", "out", &id])?;
     cluster.ok(&["cluster", "moves", "--watch"])?;
     cluster.ok(&["cluster", "in", &id]).map(drop)
@@ -46,7 +46,7 @@ async fn a_pool_changes_under_load_and_goes_when_it_is_empty() -> Result<()> {
     set_replicas(&cluster, 3)?;
     cluster.ok(&["pool", "set", "default", "--copysets", "3"])?;
     wait::for_value("a new copyset with a leader", || {
-        Ok((cluster.json(&["cluster", "copysets"])?[2]["leader"].as_u64() > Some(0)).then_some(()))
+        Ok((cluster.json(&["admin", "copysets"])?[2]["leader"].as_u64() > Some(0)).then_some(()))
     })?;
     wait_rebuilt(&cluster)?;
     cluster.kill("cs-1")?;

@@ -197,7 +197,7 @@ async fn an_attached_client_follows_changes_of_its_limits() -> Result<()> {
 
 fn serve(cluster: &Cluster, volume: &str, socket: &Path, more: &[&str]) -> Result<VhostBackend> {
     let name = socket.file_stem().and_then(|name| name.to_str()).context("a name")?;
-    let arguments = ["vhost-blk", volume, "--socket", socket.to_str().context("UTF-8")?];
+    let arguments = ["daemon", "vhost-blk", volume, "--socket", socket.to_str().context("UTF-8")?];
     cluster.start_server(&format!("qos-{name}"), socket, &[&arguments, more].concat())
 }
 

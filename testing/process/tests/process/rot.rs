@@ -151,7 +151,8 @@ async fn partial_writes_around_a_restart_do_not_hide_rot() -> Result<()> {
     // Only cs-1 and cs-3 have the whole log, and cs-3 stays away. So cs-1 must lead.
     write_sector(&volume, 3).await?;
     cluster.kill("cs-3")?;
-    let second = cluster.spawn(&["chunkserver", "--config", "cluster/cs-2/chunkserver.toml"])?;
+    let second =
+        cluster.spawn(&["daemon", "chunkserver", "--config", "cluster/cs-2/chunkserver.toml"])?;
     for page in 0..4 {
         check_page(&volume, page).await?;
     }

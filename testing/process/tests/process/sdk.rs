@@ -186,7 +186,7 @@ fn c_and_python_read_a_volume_during_its_lazy_restore() -> Result<()> {
     cluster.ok(&["image", "import", "image", "v", "--format", "raw"])?;
     cluster.ok(&["backup", "init", "--repo", &url])?;
     cluster.ok(&["backup", "create", "v", "--repo", &url])?;
-    let snapclone = cluster.spawn(&["snapclone", "--config", "s.toml"])?;
+    let snapclone = cluster.spawn(&["daemon", "snapclone", "--config", "s.toml"])?;
     shell(&cluster, RUN)?;
     drop(snapclone);
     cluster.shut_down()

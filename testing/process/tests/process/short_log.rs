@@ -44,7 +44,7 @@ async fn a_truncated_newest_log_segment_is_refused() -> Result<()> {
     ensure!(volume.read(0, 4096).await?.to_vec() == [2; 4096], "an acknowledged write is lost");
 
     let said = start_truncated(&mut cluster, "mds-1")?;
-    ensure!(said.contains("truncated log") && said.contains("ogee mds recover"), "{said}");
+    ensure!(said.contains("truncated log") && said.contains("ogee admin mds recover"), "{said}");
     cluster.shut_down()
 }
 
@@ -56,7 +56,7 @@ async fn a_lost_part_of_a_folder_is_not_made_anew() -> Result<()> {
     cluster.attach("disk").await?.write(0, vec![1; 4096].into()).await?;
     cluster.ok(&["verify", "volume", "disk"])?;
     for (name, identity, advice) in
-        [("cs-1", "superblock", "--new-disk"), ("mds-1", "identity", "ogee mds rm")]
+        [("cs-1", "superblock", "--new-disk"), ("mds-1", "identity", "ogee admin mds rm")]
     {
         let folder = cluster.daemon(name)?.log.with_file_name("data");
         let away = cluster.folder().to_owned();

@@ -162,41 +162,59 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
         &cluster,
         &writer,
         &[
-            (&["vhost-blk", "guest", "--steal", "--socket", socket], "another process serves"),
-            (&["vhost-blk", "guest", "--steal", "--socket", file], "not a socket"),
-            (&["vhost-blk", "guest", "--steal", "--socket", nowhere], "no such directory"),
             (
-                &["vhost-blk", "guest", "--steal", "--socket", free, "--queues", "65"],
+                &["daemon", "vhost-blk", "guest", "--steal", "--socket", socket],
+                "another process serves",
+            ),
+            (&["daemon", "vhost-blk", "guest", "--steal", "--socket", file], "not a socket"),
+            (
+                &["daemon", "vhost-blk", "guest", "--steal", "--socket", nowhere],
+                "no such directory",
+            ),
+            (
+                &["daemon", "vhost-blk", "guest", "--steal", "--socket", free, "--queues", "65"],
                 "number of queues 65",
             ),
-            (&["vhost-blk", "guest", "--steal", "--socket", free, "--metrics", address], "metrics"),
-            (&["vhost-blk", "guest", "--socket", free], "attached by"),
-            (&["vhost-blk", "guest@s", "--steal", "--socket", free], "snapshot"),
+            (
+                &[
+                    "daemon",
+                    "vhost-blk",
+                    "guest",
+                    "--steal",
+                    "--socket",
+                    free,
+                    "--metrics",
+                    address,
+                ],
+                "metrics",
+            ),
+            (&["daemon", "vhost-blk", "guest", "--socket", free], "attached by"),
+            (&["daemon", "vhost-blk", "guest@s", "--steal", "--socket", free], "snapshot"),
         ],
     )?;
     check(
         &cluster,
         &writer,
         &[
-            (&["nbd", "serve", "guest", "nobody", "--steal", "--socket", free], "no volume"),
-            (&["nbd", "serve", "guest", "other@none", "--steal", "--socket", free], "no snapshot"),
-            (&["nbd", "serve", "guest", "guest", "--steal", "--socket", free], "twice"),
-            (&["nbd", "serve", "guest", "--steal", "--socket", socket], "another process serves"),
-            (&["nbd", "serve", "guest", "--steal", "--socket", file], "not a socket"),
-            (&["nbd", "serve", "guest", "--steal", "--socket", nowhere], "no such directory"),
-            (&["nbd", "serve", "guest", "--steal", "--listen", address], "in use"),
+            (&["daemon", "nbd", "guest", "nobody", "--steal", "--socket", free], "no volume"),
+            (&["daemon", "nbd", "guest", "other@none", "--steal", "--socket", free], "no snapshot"),
+            (&["daemon", "nbd", "guest", "guest", "--steal", "--socket", free], "twice"),
+            (&["daemon", "nbd", "guest", "--steal", "--socket", socket], "another process serves"),
+            (&["daemon", "nbd", "guest", "--steal", "--socket", file], "not a socket"),
+            (&["daemon", "nbd", "guest", "--steal", "--socket", nowhere], "no such directory"),
+            (&["daemon", "nbd", "guest", "--steal", "--listen", address], "in use"),
             (
-                &["nbd", "serve", "guest", "--steal", "--socket", free, "--metrics", address],
+                &["daemon", "nbd", "guest", "--steal", "--socket", free, "--metrics", address],
                 "metrics",
             ),
-            (&["nbd", "serve", "guest", "--steal", "--socket", free, "--threads", "0"], "threads"),
+            (&["daemon", "nbd", "guest", "--steal", "--socket", free, "--threads", "0"], "threads"),
             (
-                &["nbd", "serve", "guest", "--steal", "--socket", free, "--connections", "0"],
+                &["daemon", "nbd", "guest", "--steal", "--socket", free, "--connections", "0"],
                 "connections",
             ),
-            (&["nbd", "serve", "guest", "--steal", "--socket", free, "--tls", nowhere], "nowhere"),
-            (&["nbd", "serve", "guest", "--steal"], "LISTEN_FDS"),
-            (&["nbd", "serve", "other", "guest", "--socket", free], "attached by"),
+            (&["daemon", "nbd", "guest", "--steal", "--socket", free, "--tls", nowhere], "nowhere"),
+            (&["daemon", "nbd", "guest", "--steal"], "LISTEN_FDS"),
+            (&["daemon", "nbd", "other", "guest", "--socket", free], "attached by"),
             // Without the kernel's module this is refused earlier.
             (&["nbd", "map", "guest", "--steal", "--socket-dir", file], ""),
         ],
@@ -225,7 +243,7 @@ async fn steal_two(cluster: &Cluster, writer: &Writer, socket: &str) -> Result<(
     cluster.ok(&["volume", "create", "second", "--size", "64M"])?;
     let second = Writer::start(cluster, "second").await?;
     second.goes_on()?;
-    let words = ["nbd", "serve", "guest", "other", "second", "--steal", "--socket", socket];
+    let words = ["daemon", "nbd", "guest", "other", "second", "--steal", "--socket", socket];
     check(cluster, writer, &[(&words, "takes only one volume")])?;
     second.goes_on()?;
     second.stop().await

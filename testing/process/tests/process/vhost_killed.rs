@@ -1,4 +1,4 @@
-//! `ogee vhost-blk` is killed or upgraded with requests in flight, and the next daemon completes
+//! `ogee daemon vhost-blk` is killed or upgraded with requests in flight, and the next daemon completes
 //! each of them exactly once. The front end has no guest and records every ring entry.
 //!
 //! `OGEE_VHOST_KILLS` (default 50) and `OGEE_VHOST_UPGRADES` (default 20) set the number of rounds.
@@ -374,16 +374,29 @@ fn an_upgrade_that_fails_leaves_the_old_daemon_serving() -> Result<()> {
         let path = socket.to_string_lossy();
         let refused = [
             (
-                vec!["vhost-blk", "other", "--socket", &path, "--upgrade"],
+                vec!["daemon", "vhost-blk", "other", "--socket", &path, "--upgrade"],
                 7,
                 "serves something else",
             ),
             (
-                vec!["vhost-blk", "disk", "--socket", &path, "--upgrade", "--queues", "3"],
+                vec![
+                    "daemon",
+                    "vhost-blk",
+                    "disk",
+                    "--socket",
+                    &path,
+                    "--upgrade",
+                    "--queues",
+                    "3",
+                ],
                 7,
                 "--queues 8",
             ),
-            (vec!["vhost-blk", "disk", "--socket", &path], 4, "another process serves this socket"),
+            (
+                vec!["daemon", "vhost-blk", "disk", "--socket", &path],
+                4,
+                "another process serves this socket",
+            ),
         ];
         for (args, code, words) in refused {
             let done = cluster.ogee(&args)?;

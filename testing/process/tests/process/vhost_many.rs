@@ -1,4 +1,4 @@
-//! `ogee host serve`: one daemon with many volumes and a control socket. Front ends verify
+//! `ogee daemon host`: one daemon with many volumes and a control socket. Front ends verify
 //! every byte while volumes come and go, the daemon is killed, and others send it invalid input.
 
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
@@ -584,7 +584,7 @@ fn thief(cluster: &Cluster, name: &str, volume: &str) -> Result<VhostBackend> {
     cluster.start_server(
         name,
         &socket,
-        &["vhost-blk", volume, "--steal", "--socket", &socket.to_string_lossy()],
+        &["daemon", "vhost-blk", volume, "--steal", "--socket", &socket.to_string_lossy()],
     )
 }
 
@@ -763,8 +763,14 @@ fn a_daemon_with_one_volume_follows_it_until_it_has_detached_it() -> Result<()> 
     cluster.ok(&["volume", "rename", "vm1", "old"])?;
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     daemon.kill();
-    let said =
-        cluster.refused(&["vhost-blk", "vm1", "--steal", "--socket", &socket.to_string_lossy()])?;
+    let said = cluster.refused(&[
+        "daemon",
+        "vhost-blk",
+        "vm1",
+        "--steal",
+        "--socket",
+        &socket.to_string_lossy(),
+    ])?;
     ensure!(said.contains("is called old now"), "{said}");
     let daemon = cluster.serve_on("vm1", &socket)?;
     ensure!(
@@ -842,7 +848,7 @@ fn guests_go_on_when_their_daemon_is_restarted_after_a_recovery_of_the_metadata(
     let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
     crate::old_metadata::wait_for_copies(&cluster)?;
     crate::old_metadata::lose_metadata(&mut cluster)?;
-    cluster.ok(&["mds", "recover"])?;
+    cluster.ok(&["admin", "mds", "recover"])?;
     cluster.revive()?;
     daemon.stop()?;
     let mut host = HostDaemon::new(&cluster, "vhost-recovered-after");

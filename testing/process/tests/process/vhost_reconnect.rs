@@ -138,7 +138,8 @@ fn a_saved_or_suspended_guest_resumes_only_with_the_volume_as_it_left_it() -> Re
         daemon.stop()?;
         change(&mut cluster)?;
         let path = socket.to_string_lossy();
-        let said = cluster.refused(&["vhost-blk", "disk", "--socket", &path, "--incoming"])?;
+        let said =
+            cluster.refused(&["daemon", "vhost-blk", "disk", "--socket", &path, "--incoming"])?;
         ensure!(said.contains("none can migrate"), "{said}");
         for _ in 0..2 {
             daemon = cluster.serve_on("disk", &socket)?;

@@ -201,7 +201,7 @@ impl Operator {
         self.dead = None;
         self.revive_pair()?;
         self.history.push("all daemons run, and a snapclone hydrates".to_owned());
-        let _snapclone = self.cluster.spawn(&["snapclone", "--config", CONFIG])?;
+        let _snapclone = self.cluster.spawn(&["daemon", "snapclone", "--config", CONFIG])?;
         let watchdog = Watchdog::new("the hydration");
         let mds = self.sdk.mds();
         while !mds.list_backup_parents(Default::default()).await?.parents.is_empty() {

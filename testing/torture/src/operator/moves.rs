@@ -56,7 +56,7 @@ impl Operator {
     }
 
     fn start_mover(&self) -> Result<Process> {
-        self.cluster.spawn(&["snapclone", "--config", super::backups::CONFIG])
+        self.cluster.spawn(&["daemon", "snapclone", "--config", super::backups::CONFIG])
     }
 
     /// Returns whether the move has ended in the new pool.

@@ -18,7 +18,7 @@ pub(super) struct DiskPair {
 }
 
 fn start_disk(cluster: &Cluster, number: usize) -> Result<Process> {
-    cluster.spawn(&["chunkserver", "--config", &format!("pair{number}.toml")])
+    cluster.spawn(&["daemon", "chunkserver", "--config", &format!("pair{number}.toml")])
 }
 
 impl DiskPair {

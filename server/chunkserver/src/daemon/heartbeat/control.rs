@@ -216,7 +216,7 @@ impl Control {
         }
         if reply.outdated {
             return Err(tonic::Status::unavailable(
-                "its metadata is older than the cluster; its orders are ignored; run: ogee mds recover",
+                "its metadata is older than the cluster; its orders are ignored; run: ogee admin mds recover",
             ));
         }
         let jobs = &self.copysets.jobs;

@@ -129,7 +129,7 @@ impl HealthFacts {
             && stopped.len() > self.mds.may_fail()
             && self.mds.nodes.values().any(is_elsewhere)
         {
-            let text = "an MDS node that must not stop may be on that host (see ogee mds ls, and \
+            let text = "an MDS node that must not stop may be on that host (see ogee admin mds ls, and \
                         ask ok-to-stop with chunkserver ids and --mds-node)";
             let check =
                 if self.mds.nodes.len() < 3 { StopCheck::Redundancy } else { StopCheck::Mds };

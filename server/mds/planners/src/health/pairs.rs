@@ -85,7 +85,7 @@ impl HealthFacts {
         if !paired.is_empty() && missed.is_empty() && !self.has_arbiter() {
             let text = format!(
                 "no arbiter: guests of pool {} may wait if a host fails, because a failover needs \
-                 the MDS, which can spare no host (ogee mds ls)",
+                 the MDS, which can spare no host (ogee admin mds ls)",
                 listed(paired.iter())
             );
             found.push(ProblemKind::NoArbiter.about("", text));

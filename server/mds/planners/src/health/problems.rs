@@ -181,7 +181,7 @@ impl HealthFacts {
                 let text = format!(
                     "the metadata is older than the cluster (chunkserver {witness} has seen \
                      newer): nothing can be created, attached or deleted until it is recovered: \
-                     ogee mds recover"
+                     ogee admin mds recover"
                 );
                 found.push(ProblemKind::MetadataOutdated.about("", text));
             }
@@ -389,7 +389,7 @@ impl HealthFacts {
         if !behind.is_empty() {
             let text = format!(
                 "replicas of {} are behind or cut off from their leaders \
-                 (ogee cluster copysets)",
+                 (ogee admin copysets)",
                 listed(behind.into_iter().map(|id| self.disk_name(id)))
             );
             found.push(ProblemKind::ReplicasStuck.about("", text));
@@ -497,7 +497,7 @@ impl HealthFacts {
             }
             let (what, next) = match has_wrong_clock(node) {
                 true => ("cut off by a wrong clock", SET_CLOCK),
-                false => ("down", "ogee mds ls"),
+                false => ("down", "ogee admin mds ls"),
             };
             let text = format!("MDS node {id} at {} is {what}{effect} ({next})", node.addr);
             found.push(kind.about(id, text));
@@ -549,7 +549,7 @@ impl HealthFacts {
         let paths = &self.backups.uncovered_volumes;
         let what = format!("no active policy: {} (ogee policy volumes --uncovered)", listed(paths));
         check(ProblemKind::VolumesUncovered, paths.len(), "volume has", "volumes have", &what);
-        let what = "unknown to the metadata and kept (ogee cluster orphans)";
+        let what = "unknown to the metadata and kept (ogee admin orphans)";
         check(ProblemKind::Orphans, self.orphans, "replica is", "replicas are", what);
         let mut damaged: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for report in &self.service_reports {

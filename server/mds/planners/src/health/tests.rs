@@ -222,7 +222,7 @@ fn a_client_that_waits_outweighs_healthy_daemons() {
     facts.clients[0].waiting[0].is_moving = false;
     facts.assert_says(Severity::Stalled, "IO of vm1 has waited for 9 s");
     facts.outdated_by = Some(ChunkserverId(1));
-    facts.assert_says(Severity::Stalled, "ogee mds recover");
+    facts.assert_says(Severity::Stalled, "ogee admin mds recover");
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub(super) struct Testbed {
     rivals_stop: Arc<AtomicBool>,
     /// Membership entries that replicas have appended.
     memberships: u64,
-    /// Only `ogee mds recover` would make the cluster whole again.
+    /// Only `ogee admin mds recover` would make the cluster whole again.
     has_lost_metadata: bool,
 }
 

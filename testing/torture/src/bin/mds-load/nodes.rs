@@ -1,4 +1,4 @@
-//! The real `ogee mds` processes, and what they cost.
+//! The real `ogee daemon mds` processes, and what they cost.
 
 use anyhow::{Context as _, Result};
 use ogee_testkit::ports::Port;
@@ -50,7 +50,7 @@ impl MdsNodes {
         self.running.retain(|node, _| !nodes.contains(node));
         for &node in nodes {
             let mut command = tied(cluster::binary()?);
-            command.args(["mds", "--config"]).arg(self.path(node, "toml"));
+            command.args(["daemon", "mds", "--config"]).arg(self.path(node, "toml"));
             let log = paths::logs()?.join(format!("mds-load-{node}.log"));
             self.running.insert(node, (Process::spawn(&mut command, &log)?, 0));
         }
