@@ -100,12 +100,12 @@ within() { # SECONDS HOST COMMAND: repeats it until it succeeds
 try_services() {
 	say "a disk for a virtual machine"
 	type_in 1 "systemctl enable --now ogee-host"
-	within 20 1 "ogee host attach vm1 --socket /run/ogee/vm1.sock"
+	within 20 1 "ogee volume attach vm1 --socket /run/ogee/vm1.sock"
 	in_host 1 stat -c %U:%G:%a /run/ogee/vm1.sock | grep -x ogee-host:libvirt-qemu:660 ||
 		die "wrong permissions of the socket"
 	in_host 1 perl -MSocket -e 'socket S, AF_UNIX, SOCK_STREAM, 0;
 		connect S, pack_sockaddr_un $ARGV[0] or die $!; sleep' /run/ogee/vm1.sock &
-	local guest=$! list="ogee host ls --control /run/ogee/host.control"
+	local guest=$! list="ogee volume attached --control /run/ogee/host.control"
 	within 20 1 "$list --json | grep '\"connected\":true'"
 	# Twice, because the second time a reload has started the running daemon.
 	local old main="systemctl show --value -p MainPID ogee-host"
@@ -139,11 +139,11 @@ try_services() {
 # The gateway comes and goes with a reload, within the limits of the unit.
 try_nvme_gateway() {
 	type_in 1 "ogee setup --nvme-gateway 10.0.0.1 --start"
-	within 20 1 "ogee nvme gateways | grep '10.0.0.1:4420 *up '"
-	type_in 1 "ogee volume create db --size 1G && ogee nvme export db --host nqn.a --chap"
-	type_in 1 ": </dev/tcp/10.0.0.1/4420 && ogee nvme unexport db"
+	within 20 1 "ogee nvme gateway ls | grep '10.0.0.1:4420 *up '"
+	type_in 1 "ogee volume create db --size 1G && ogee nvme create db --host nqn.a --chap"
+	type_in 1 ": </dev/tcp/10.0.0.1/4420 && ogee nvme rm db"
 	type_in 1 "ogee setup --no-nvme-gateway --start"
-	within 30 1 "ogee nvme forget-gateway node-1"
+	within 30 1 "ogee nvme gateway rm node-1"
 }
 
 # The guide's steps, but with certificates of one minute, which the confined units must renew.
@@ -151,10 +151,10 @@ try_new_authority() {
 	say "the authority is replaced"
 	local host role tls=/etc/ogee/tls
 	for host in 1 2 3; do in_host $host bash -c "systemctl stop 'ogee-*'; rm -r $tls"; done
-	type_in 1 "mkdir $tls; ogee tls authority $tls/storage"
+	type_in 1 "mkdir $tls; ogee access tls authority $tls/storage"
 	for host in 2 3; do in_host 1 tar -cP $tls | in_host $host tar -xP; done
 	for role in storage:node-1:ogee 'host:node-1@*:ogee-host' service:node-1:ogee-service; do
-		in_host 1 bash -ec "ogee tls member '${role%:*}' --life 1m --authority $tls/storage --out /new
+		in_host 1 bash -ec "ogee access tls member '${role%:*}' --life 1m --authority $tls/storage --out /new
 			rm -rf $tls/${role%%:*}; chown -R ${role##*:}: /new; mv /new $tls/${role%%:*}"
 	done
 	for host in 1 2 3; do
@@ -175,10 +175,10 @@ try_hosts() {
 	within 10 1 "journalctl -u ogee-chunkserver@disk1 | grep 'ring=true direct=true'"
 	in_host 1 bash -c 'head -c 64M /dev/urandom >/root/image'
 	in_host 1 ogee image import /root/image golden --format raw
-	in_host 1 bash -c 'ogee snapshot create golden@v1 && ogee clone golden@v1 vm1'
+	in_host 1 bash -c 'ogee snapshot create golden@v1 && ogee volume clone golden@v1 vm1'
 	local sum
 	sum=$(in_host 1 sha256sum /root/image | cut -c1-64)
-	same() { within 60 "$1" "ogee checksum golden@v1 | grep -q $sum"; }
+	same() { within 60 "$1" "ogee volume verify --sha256 golden@v1 | grep -q $sum"; }
 	same 1
 	try_services
 	try_nvme_gateway
@@ -197,7 +197,7 @@ try_hosts() {
 	wait_end 1
 	boot 1
 	within 120 1 "ogee status --exit-code"
-	within 60 1 "ogee host ls --control /run/ogee/host.control | grep vm1.sock"
+	within 60 1 "ogee volume attached --control /run/ogee/host.control | grep vm1.sock"
 	in_host 1 ogee status
 
 	try_new_authority
@@ -213,10 +213,10 @@ try_hosts() {
 	say "the third host gets a new disk in its place"
 	in_host 3 bash -c 'mkdir /var/new-disk && mount --bind /var/new-disk /srv/disk1'
 	local dead
-	dead=$(in_host 3 ogee cluster chunkservers | awk '$2 == "10.0.0.3:7100" { print $1 }')
+	dead=$(in_host 3 ogee disk ls | awk '$2 == "10.0.0.3:7100" { print $1 }')
 	type_in 3 "ogee disk replace $dead /srv/disk1"
 	in_host 3 systemctl is-active ogee-chunkserver@disk1
-	in_host 3 ogee cluster chunkservers | grep '10.0.0.3:7101 *up '
+	in_host 3 ogee disk ls | grep '10.0.0.3:7101 *up '
 
 	say "the package is removed and purged"
 	in_host 3 bash -c 'apt-get -y remove ogee && apt-get -y purge ogee' >"$dir/purge.log" 2>&1 ||

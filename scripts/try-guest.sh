@@ -74,11 +74,11 @@ fi
 # One host is always at risk, so the exit code is of no use.
 eventually "ogee status | grep '^degraded  *none'"
 eventually "ogee status | grep '^at rest  *1 of 4 chunkservers and 0 of 1 MDS'"
-type_in "ogee export vm1 - | cmp - image"
+type_in "ogee image export vm1 - | cmp - image"
 type_in "systemctl enable --now ogee-host ogee-mds ogee-console"
 # A unit that crashes again and again never counts as failed.
 sleep 15
-type_in "ogee host ls | grep vm1.sock || ogee host attach vm1 --socket /run/ogee/vm1.sock"
+type_in "ogee volume attached | grep vm1.sock || ogee volume attach vm1 --socket /run/ogee/vm1.sock"
 type_in "stat -c %U:%G:%a /run/ogee/vm1.sock | grep -x ogee-host:libvirt-qemu:660"
 type_in "journalctl -b -u ogee-chunkserver@disk1 | grep ring=true"
 for unit in ogee-{mds,chunkserver@disk{1,2,3},host,console}; do

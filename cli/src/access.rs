@@ -100,6 +100,9 @@ pub(crate) enum AccessCommand {
         A storage host can also renew what has expired. Any other machine then needs a new token:\n\
         ogee access invite, with the same name as before.")]
     Renew,
+    /// Create certificates by hand, for HTTPS and NBD
+    #[command(subcommand)]
+    Tls(crate::tls::TlsCommand),
 }
 
 const GROUP_EXAMPLES: &str = "\
@@ -232,6 +235,7 @@ pub(crate) async fn run(context: &Context, command: AccessCommand) -> Result<()>
             revoke(context, m::RevokeRequest { name, even_if_unknown: unlisted, with_invited })
                 .await
         }
+        AccessCommand::Tls(command) => crate::tls::run(context, command),
         AccessCommand::Renew => renew_all(context).await,
     }
 }

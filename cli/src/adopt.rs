@@ -134,7 +134,7 @@ async fn plan_named(mds: &MdsClient, args: &AdoptArgs) -> Result<Vec<Adoption>> 
             return Err(fail::conflict(format!("{path} is incomplete; let its restore finish")));
         }
         let source = if args.from.is_some() { " in that cluster" } else { "" };
-        let text = format!("{path} has no origin{source}; see: ogee volume info {path}");
+        let text = format!("{path} has no origin{source}; see: ogee volume show {path}");
         let adoption = Adoption::of(&stat(mds, path).await?, args.from);
         plan.push(adoption.ok_or_else(|| fail::usage(text))?);
     }

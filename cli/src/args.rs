@@ -5,13 +5,11 @@ mod help;
 use crate::connect::{GlobalArgs, cluster_arguments};
 use crate::daemon::DaemonCommand;
 use crate::{
-    Result, access, admin, backup, checksum, cluster, daemon, dev, domain, export, host, image,
-    import_diff, libvirt, nbd, policy, scrub, setup, snapshot, task, tenant, tls, trash, verify,
-    volume, why,
+    Result, access, admin, backup, cluster, daemon, dev, domain, image, policy, setup, snapshot,
+    task, tenant, trash, volume,
 };
 use clap::error::ErrorKind as ClapKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use ogee_bench::BenchArgs;
 use ogee_cli_support::fail;
 use std::ffi::OsString;
 
@@ -47,7 +45,7 @@ Try it:
   ogee dev up
   ogee image import debian-12.qcow2 golden
   ogee snapshot create golden@v1
-  ogee clone golden@v1 vm1
+  ogee volume clone golden@v1 vm1
   ogee daemon vhost-blk vm1 --socket /tmp/vm1.sock";
 
 /// Replicated block storage for virtual machines.
@@ -78,81 +76,40 @@ pub(crate) enum Command {
     /// When each problem began and ended, and what the cluster deleted by itself
     #[command(after_help = "Examples:\n  ogee events\n  ogee events --after 120 --json")]
     Events(crate::events::EventsArgs),
-    /// Have problems and failed backups sent to a webhook or by mail
-    #[command(subcommand)]
-    Notify(crate::notify::NotifyCommand),
-    /// Why is this disk slow? Watch a volume's IO, and say where the time goes
-    #[command(after_help = "Example:\n  ogee why vm1")]
-    Why(why::WhyArgs),
     /// The busiest and largest volumes, tenants, hosts and disks, live
     #[command(after_help = crate::top::HELP)]
     Top(crate::top::TopArgs),
-    /// Pack status, events, versions and this host's logs into a file, without secrets
-    #[command(after_help = crate::bundle::HELP)]
-    SupportBundle(crate::bundle::BundleArgs),
-    /// Chunkservers, copysets and pools of the cluster
+    /// Rebalancing, upgrades, notifications and support bundles
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Add, list, replace and remove the drives of storage hosts
+    /// The disks of storage hosts: list, add, drain, replace and scrub them
     #[command(subcommand, after_help = crate::disk::EXAMPLES)]
     Disk(crate::disk::DiskCommand),
-    /// Verify all data on chunkservers and repair any damage
-    #[command(subcommand)]
-    Scrub(scrub::ScrubCommand),
-    /// Verify every replica of a volume and repair any damage
-    #[command(subcommand)]
-    Verify(verify::VerifyCommand),
     /// Create, list, change and remove pools of chunkservers
     #[command(subcommand)]
     Pool(crate::pool::PoolCommand),
-    /// Create volumes from image files
+    /// Import, export and list disk images
     #[command(subcommand)]
     Image(image::ImageCommand),
-    /// Write a volume or a snapshot to an image file, a block device or a pipe
-    #[command(after_help = export::EXAMPLES)]
-    Export(export::ExportArgs),
-    /// Apply a diff from `ogee export --since` or `rbd export-diff`
-    #[command(after_help = import_diff::EXAMPLES)]
-    ImportDiff(import_diff::ImportDiffArgs),
-    /// SHA-256 of the content of a volume or a snapshot
-    #[command(
-        after_help = "Examples:\n  ogee checksum golden@v1\n  ogee checksum archive@2026 --tree"
-    )]
-    Checksum(checksum::ChecksumArgs),
-    /// Create, list, show, delete, grow and rename volumes
+    /// Virtual disks: create, clone, attach, resize, move and remove them
     #[command(subcommand)]
-    Volume(volume::VolumeCommand),
-    /// Create, list and delete snapshots
+    Volume(Box<volume::VolumeCommand>),
+    /// Take, list and remove snapshots, and roll volumes back
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Create a volume that shares all data with a snapshot; instant at any size
-    #[command(after_help = "Examples:\n  ogee clone golden@v1 vm1\n  ogee clone golden vm2")]
-    Clone(snapshot::CloneArgs),
-    /// Roll a volume back to one of its snapshots; instant at any size
-    #[command(
-        after_help = "Examples:\n  ogee rollback vm1@before-upgrade\n  ogee rollback db/data@nightly --group"
-    )]
-    Rollback(snapshot::RollbackArgs),
-    /// Bring back what was deleted or rolled back, or delete it for good
+    /// Bring back what was deleted or rolled back, or delete it permanently
     #[command(subcommand, after_help = trash::EXAMPLES)]
     Trash(trash::TrashCommand),
     /// Add, list, change and remove the folders and buckets that hold backups
     #[command(subcommand)]
     Repo(Box<crate::repo::RepoCommand>),
-    /// Back volumes up to a folder or to S3; list, verify and remove backups
+    /// Back volumes up to a folder or to S3, and restore them
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Restore a volume from a backup, or a whole site
-    #[command(
-        after_help = "Examples:\n  ogee restore vm1@nightly vm1-old --repo file:///srv/backup\n  \
-        ogee restore vm1@nightly vm1 --replace --repo file:///srv/backup       roll vm1 back to a backup\n  \
-        ogee restore --all --dry-run --repo file:///srv/backup"
-    )]
-    Restore(backup::RestoreArgs),
-    /// Take snapshots and backups periodically, and see which volumes have none
+    /// Take snapshots, make backups and mirror volumes automatically
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
-    /// Manage snapclone's background backups and restores: list, show, watch, cancel
+    /// Backups, restores and moves that run in the background
     #[command(subcommand)]
     Task(task::TaskCommand),
     /// Mirror volumes to a second cluster; fail over and back
@@ -161,21 +118,9 @@ pub(crate) enum Command {
     /// Create, clone, snapshot, roll back, remove and list libvirt's virtual machines
     #[command(subcommand, after_help = domain::HELP)]
     Vm(domain::VmCommand),
-    /// The daemon that serves all disks of this host, over vhost-user or NBD
-    #[command(subcommand)]
-    Host(Box<host::HostCommand>),
-    /// Print the libvirt XML for a volume: a disk element or a whole domain
-    #[command(after_help = libvirt::EXAMPLES)]
-    LibvirtXml(libvirt::LibvirtXmlArgs),
-    /// Serve volumes over NBD, to bare-metal hosts and backup tools
-    #[command(subcommand)]
-    Nbd(nbd::NbdCommand),
     /// Export volumes over NVMe/TCP, to Linux hosts without Ogee's software
     #[command(subcommand, after_help = crate::nvme::EXAMPLES)]
     Nvme(crate::nvme::NvmeCommand),
-    /// Benchmark volumes and report throughput, latency and resource usage
-    #[command(after_help = ogee_bench::EXAMPLES)]
-    Bench(Box<BenchArgs>),
     /// Let hosts and people join, list them, and lock them out
     #[command(subcommand, after_help = access::EXAMPLES)]
     Access(access::AccessCommand),
@@ -185,15 +130,18 @@ pub(crate) enum Command {
     /// Keys for encrypted volumes
     #[command(subcommand, after_help = crate::key::EXAMPLES)]
     Key(crate::key::KeyCommand),
-    /// Create certificates by hand, for HTTPS and NBD
-    #[command(subcommand)]
-    Tls(tls::TlsCommand),
     /// Run a daemon or a hook in the foreground; systemd and libvirt do this
     #[command(subcommand)]
     Daemon(Box<daemon::DaemonCommand>),
     /// For experts: copysets, MDS nodes, and recovery from disasters
     #[command(subcommand)]
     Admin(admin::AdminCommand),
+    /// Storage hosts: list them, prepare their maintenance, drain and remove them
+    #[command(subcommand)]
+    Host(cluster::hosts::HostCommand),
+    /// The other clusters with which this one mirrors volumes
+    #[command(subcommand)]
+    Peer(Box<crate::mirror::peer::PeerCommand>),
 }
 
 #[derive(Debug)]
@@ -243,13 +191,13 @@ fn refuse_unused_globals(cli: &Cli) -> Result<()> {
             _ => return Ok(()),
         },
         Command::Admin(admin::AdminCommand::CheckDisk(_)) => (&[], IN_FILE),
-        Command::Disk(crate::disk::DiskCommand::Ls) => return Ok(()),
-        Command::Disk(_) => (&[], "this command changes this host, in the cluster of /etc/ogee"),
+        Command::Disk(command) if command.changes_this_host() => {
+            (&[], "this command changes this host, in the cluster of /etc/ogee")
+        }
         Command::Dev(dev::DevCommand::Up(_)) => (&["--dir", "--mds"], IN_FOLDER),
         Command::Dev(_) => (&["--dir"], IN_FOLDER),
-        Command::Tls(_) | Command::Admin(admin::AdminCommand::Manual(_)) => {
-            (&[], "this command uses no cluster")
-        }
+        Command::Access(access::AccessCommand::Tls(_))
+        | Command::Admin(admin::AdminCommand::Manual(_)) => (&[], "this command uses no cluster"),
         _ => return Ok(()),
     };
     let mut given = cluster_arguments(&cli.global).into_iter().step_by(2);

@@ -1,4 +1,4 @@
-//! `ogee bench`: connects [`ogee_bench`] to the command line's cluster and output.
+//! `ogee volume bench`: connects [`ogee_bench`] to the command line's cluster and output.
 
 use crate::{Context, Result};
 use ogee_bench::{BenchContext, Process, Report};

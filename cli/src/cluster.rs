@@ -1,8 +1,8 @@
 //! `ogee status` and `ogee cluster`: the cluster's members and health.
 
 pub(crate) mod disks;
-mod drain;
-mod hosts;
+pub(crate) mod drain;
+pub(crate) mod hosts;
 pub(crate) mod lost;
 mod maintenance;
 mod metrics;
@@ -25,38 +25,9 @@ use serde::Serialize;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// The cluster at a glance (the same as: ogee status)
-    Status(StatusArgs),
-    /// Chunkservers: state, location, space
-    #[command(after_help = "Example:\n  ogee cluster chunkservers --json")]
-    Chunkservers,
-    /// Drives: mount point, device, model, serial number, SMART health and wear
-    #[command(after_help = "Example:\n  ogee cluster disks")]
-    Disks,
-    /// Storage hosts: zones, daemons, maintenance
-    Hosts,
-    /// Prepare a host for a reboot or a repair, and take it back afterwards
-    #[command(subcommand, after_help = maintenance::EXAMPLES)]
-    Maintenance(maintenance::MaintenanceCommand),
     /// Switch the Prometheus metrics of all MDS nodes and chunkservers on or off
     #[command(after_help = metrics::EXAMPLES)]
     Metrics(metrics::MetricsArgs),
-    /// Pools (the same as: ogee pool ls)
-    Pools,
-    /// Drain chunkservers or hosts: their replicas move to others, and they get no new ones
-    #[command(
-        visible_alias = "drain",
-        after_help = "Examples:\n  ogee cluster out 4          # its disk is dead: rebuild now, do not wait\n  \
-        ogee cluster out node2      # drain all its disks before the host is retired\n\n\
-        The replicas are copied from the others of their copysets. See: ogee cluster moves --watch"
-    )]
-    Out(hosts::Targets),
-    /// Return chunkservers or hosts that were marked out to service
-    In(hosts::Targets),
-    /// Remove chunkservers or hosts that are drained and stopped
-    #[command(after_help = "Examples:\n  ogee cluster rm 4\n  ogee cluster rm node2\n\n\
-        On the disk's own host, `ogee disk rm 4` also stops and unmounts it.")]
-    Rm(hosts::Targets),
     /// Replicas that are being rebuilt, moved, added or removed
     #[command(
         after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --watch   # until all is done, with ETA"
@@ -89,6 +60,12 @@ pub(crate) enum ClusterCommand {
         ogee cluster upgrade --finalize   # everything works: keep the new version, and use what it adds"
     )]
     Upgrade(UpgradeArgs),
+    /// Have problems and failed backups sent to a webhook or by mail
+    #[command(subcommand)]
+    Notify(crate::notify::NotifyCommand),
+    /// Pack status, events, versions and this host's logs into a file, without secrets
+    #[command(after_help = crate::bundle::HELP)]
+    SupportBundle(crate::bundle::BundleArgs),
 }
 
 #[derive(Debug, Clone, Copy, Args)]
@@ -140,7 +117,7 @@ fn headline(view: &StatusView) -> String {
 
 fn up(view: &StatusView) -> String {
     let up = format!("{} of {} up", view.counts.chunkservers_up, view.counts.chunkservers);
-    let problem = "FULL (ogee cluster chunkservers)";
+    let problem = "FULL (ogee disk ls)";
     match view.counts.chunkservers_full {
         0 => up,
         n => format!("{up}, {n} {problem}"),
@@ -283,17 +260,10 @@ impl From<m::Copyset> for CopysetView {
 
 pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()> {
     match command {
-        ClusterCommand::Status(args) => status(context, args).await,
-        ClusterCommand::Chunkservers => chunkservers(context).await,
-        ClusterCommand::Disks => disks::run(context).await,
-        ClusterCommand::Pools => crate::pool::list(context).await,
-        ClusterCommand::Hosts => hosts::list(context).await,
-        ClusterCommand::Maintenance(command) => maintenance::run(context, command).await,
         ClusterCommand::Metrics(args) => metrics::run(context, args).await,
-        ClusterCommand::Out(targets) => drain::set_out(context, targets, true).await,
-        ClusterCommand::In(targets) => drain::set_out(context, targets, false).await,
-        ClusterCommand::Rm(targets) => drain::remove(context, targets).await,
         ClusterCommand::Moves { watch } => moves::run(context, watch).await,
+        ClusterCommand::Notify(command) => crate::notify::run(context, command).await,
+        ClusterCommand::SupportBundle(args) => Box::pin(crate::bundle::run(context, args)).await,
         ClusterCommand::Outage => outage::run(context).await,
         ClusterCommand::OkToStop(args) => ok_to_stop::run(context, args).await,
         ClusterCommand::Rebalance(args) => rebalance::run(context, args).await,
@@ -310,7 +280,7 @@ pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<()> {
     Ok(())
 }
 
-async fn chunkservers(context: &Context) -> Result<()> {
+pub(crate) async fn chunkservers(context: &Context) -> Result<()> {
     let reply = context.mds()?.list_chunkservers().await.context("list chunkservers")?;
     let list: Vec<_> = reply.chunkservers.iter().cloned().map(ChunkserverView::from).collect();
     context.out.result(&list, |_| {

@@ -1,5 +1,6 @@
 //! `ogee disk`: adds, lists, replaces and removes the drives of a storage host.
 
+use crate::cluster::{self, drain, hosts::Targets};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_setup::{AddedChunkserver, DiskPlace, DiskSource, HostDisks, RemovedChunkserver};
@@ -12,12 +13,25 @@ Examples:
   ogee disk add /dev/sdc              # format it, mount it, and start its chunkserver
   ogee disk add /srv/disk2            # a file system that you have mounted yourself
   ogee disk replace 3 /dev/sdc        # for a dead, missing, failing or worn drive
-  ogee cluster out 3; ogee disk rm 3  # retire a drive without a replacement
+  ogee disk drain 3; ogee disk rm 3  # retire a drive without a replacement
 
 Run add, replace and rm as root on the disk's host. If one is interrupted, run it again.";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum DiskCommand {
+    /// List the disks of all hosts with their state and space
+    #[command(after_help = "Examples:\n  ogee disk ls\n  ogee disk ls --drives")]
+    Ls {
+        /// Show the hardware instead: mount point, device, serial number, SMART health and wear
+        #[arg(long)]
+        drives: bool,
+    },
+    /// Show the hardware and the health of one disk
+    #[command(after_help = "Example:\n  ogee disk show 4")]
+    Show {
+        /// Its id, as in `ogee disk ls`
+        id: u32,
+    },
     /// Format and mount a drive, and start its chunkserver
     #[command(after_help = "Example:\n  ogee disk add /dev/sdc --pool slow")]
     Add {
@@ -33,9 +47,6 @@ pub(crate) enum DiskCommand {
         #[arg(long, conflicts_with = "zone")]
         one_host: bool,
     },
-    /// List all drives: mount point, device, serial number, SMART health and wear
-    #[command(after_help = "Example:\n  ogee disk ls --json")]
-    Ls,
     /// Add a new drive, wait until the old one's replicas have moved, and remove the old one
     #[command(after_help = "Example:\n  ogee disk replace 3 /dev/sdc\n\n\
         The old drive is never erased. If it still works, it serves until its replicas have moved.")]
@@ -48,12 +59,30 @@ pub(crate) enum DiskCommand {
         #[arg(long)]
         allow_unencrypted: bool,
     },
-    /// Wait until a disk that is marked out is drained; then stop, unmount and remove it
-    #[command(after_help = "Example:\n  ogee cluster out 3 && ogee disk rm 3")]
+    /// Move all replicas off disks, and give them no new ones
+    #[command(
+        alias = "out",
+        after_help = "Example:\n  ogee disk drain 4   # it is dead: rebuild now, do not wait\n\n\
+        The replicas are copied from the others of their copysets. See: ogee cluster moves --watch"
+    )]
+    Drain(DiskIds),
+    /// Return drained disks to service
+    #[command(alias = "in", after_help = "Example:\n  ogee disk undrain 4")]
+    Undrain(DiskIds),
+    /// On a disk's own host: wait until it is drained, and then stop, unmount and remove it
+    #[command(
+        after_help = "Examples:\n  ogee disk rm 4\n  ogee disk rm --forget 4   # from any host"
+    )]
     Rm {
-        /// Its chunkserver, as in `ogee disk ls`
-        id: u32,
+        #[command(flatten)]
+        disks: DiskIds,
+        /// Only remove it from the cluster; it must be drained and stopped already
+        #[arg(long)]
+        forget: bool,
     },
+    /// Verify all data on disks, and repair any damage
+    #[command(subcommand)]
+    Scrub(crate::scrub::ScrubCommand),
 }
 
 #[derive(Debug, Clone, Args)]
@@ -86,12 +115,40 @@ fn removed_text(removed: &RemovedChunkserver) -> String {
     format!("removed chunkserver {}{drives}", removed.chunkserver)
 }
 
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DiskIds {
+    /// Their ids, as in `ogee disk ls`
+    #[arg(value_name = "ID", required = true, value_parser = disk_id)]
+    ids: Vec<u32>,
+}
+
+fn disk_id(text: &str) -> Result<u32, &'static str> {
+    let wanted = "ids begin at 1; see: ogee disk ls, or for a whole host: ogee host --help";
+    text.parse().ok().filter(|id| *id > 0).ok_or(wanted)
+}
+
+impl DiskCommand {
+    /// Whether it works on this host's own drives and configuration.
+    pub(crate) const fn changes_this_host(&self) -> bool {
+        matches!(self, Self::Add { .. } | Self::Replace { .. } | Self::Rm { forget: false, .. })
+    }
+}
+
 pub(crate) async fn run(context: &Context, command: DiskCommand) -> Result<()> {
     let out = context.out;
     let say = |line: &str| out.note(line);
     let host = || HostDisks::new(Path::new("/"), &say, out.json);
     match command {
-        DiskCommand::Ls => crate::cluster::disks::run(context).await,
+        DiskCommand::Ls { drives: false } => cluster::chunkservers(context).await,
+        DiskCommand::Ls { drives: true } => cluster::disks::run(context, None).await,
+        DiskCommand::Show { id } => cluster::disks::run(context, Some(id)).await,
+        DiskCommand::Drain(disks) => {
+            drain::set_out(context, Targets::disks(&disks.ids), true).await
+        }
+        DiskCommand::Undrain(disks) => {
+            drain::set_out(context, Targets::disks(&disks.ids), false).await
+        }
+        DiskCommand::Scrub(command) => crate::scrub::run(context, command).await,
         DiskCommand::Add { source, pool, zone, one_host } => {
             let added = host()?.add(source.source(), DiskPlace { pool, zone, one_host }).await?;
             out.result(&added, added_text)
@@ -101,6 +158,12 @@ pub(crate) async fn run(context: &Context, command: DiskCommand) -> Result<()> {
             let view = json!({"added": added, "removed": removed});
             out.result(&view, |_| format!("{}\n{}", added_text(&added), removed_text(&removed)))
         }
-        DiskCommand::Rm { id } => out.result(&host()?.remove(id).await?, removed_text),
+        DiskCommand::Rm { disks, forget: true } => {
+            drain::remove(context, Targets::disks(&disks.ids)).await
+        }
+        DiskCommand::Rm { disks, forget: false } => match disks.ids[..] {
+            [id] => out.result(&host()?.remove(id).await?, removed_text),
+            _ => Err(ogee_cli_support::fail::usage("remove one disk at a time, or use --forget")),
+        },
     }
 }

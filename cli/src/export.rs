@@ -1,4 +1,4 @@
-//! The command `ogee export`.
+//! The command `ogee image export`.
 
 use crate::connect::{Context, end_reading, open_for_reading};
 use crate::output::{Progress, bytes_per_second, elapsed_seconds};
@@ -17,11 +17,11 @@ use std::path::{Path, PathBuf};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  ogee export golden@v1 golden.raw
-  ogee export vm1@backup vm1.qcow2 --format qcow2 --compress
-  ogee export vm1@backup - | zstd >vm1.raw.zst
-  ogee export vm1@backup /dev/sdb --force
-  ogee export vm1@tuesday - --since monday | ssh other ogee import-diff vm1 -
+  ogee image export golden@v1 golden.raw
+  ogee image export vm1@backup vm1.qcow2 --format qcow2 --compress
+  ogee image export vm1@backup - | zstd >vm1.raw.zst
+  ogee image export vm1@backup /dev/sdb --force
+  ogee image export vm1@tuesday - --since monday | ssh other ogee image import-diff vm1 -
 
 With - the disk goes to standard output, and messages to standard error. A shell learns
 that an export in a pipe failed only with `set -o pipefail`. A block device must not be in use; what
@@ -34,7 +34,7 @@ pub(crate) struct ExportArgs {
     source: VolumeRef,
     #[command(flatten)]
     image: ImageArgs,
-    /// Write only what changed since this snapshot, as an rbd-diff for `ogee import-diff`
+    /// Write only what changed since this snapshot, as an rbd-diff for `ogee image import-diff`
     #[arg(long, value_name = "SNAPSHOT", value_parser = names::name_or_id)]
     since: Option<String>,
 }

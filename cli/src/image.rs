@@ -8,6 +8,7 @@ use crate::open::grow_volume;
 use crate::output::{Progress, bytes_per_second, elapsed_seconds};
 use crate::volume::{sector_size, volume_size};
 use crate::{Context, Result, names};
+use crate::{export, import_diff};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::ErrorContext;
 use ogee_cli_support::staging::{
@@ -24,6 +25,7 @@ use ogee_image::import::{
 };
 use ogee_os::signals::StopSignals;
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 /// Suffix of the volume's name until the import is complete.
@@ -45,6 +47,17 @@ pub(crate) enum ImageCommand {
     /// Create a volume from a disk image; holes and zeros take no space
     #[command(after_help = IMPORT_EXAMPLES)]
     Import(ImportArgs),
+    /// Write a volume or a snapshot to an image file, a block device or a pipe
+    #[command(after_help = export::EXAMPLES)]
+    Export(export::ExportArgs),
+    /// Apply a diff from `ogee image export --since` or `rbd export-diff`
+    #[command(after_help = import_diff::EXAMPLES)]
+    ImportDiff(import_diff::ImportDiffArgs),
+    /// List the imported volumes, and those whose snapshots are shared or have clones
+    #[command(
+        after_help = "Example:\n  ogee image ls\n\nAn image is an ordinary volume; see: ogee volume --help"
+    )]
+    Ls,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -96,11 +109,64 @@ struct ImportView {
     bytes_per_second: u64,
 }
 
-/// A failure leaves at most an `.importing` volume, which the error mentions.
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<()> {
-    let ImageCommand::Import(args) = command;
-    let action = format!("import {} as {}", args.file.display(), args.volume);
-    import(context, args).await.context(action)
+    match command {
+        ImageCommand::Import(args) => {
+            let action = format!("import {} as {}", args.file.display(), args.volume);
+            import(context, args).await.context(action)
+        }
+        ImageCommand::Export(args) => export::run(context, args).await,
+        ImageCommand::ImportDiff(args) => Box::pin(import_diff::run(context, args)).await,
+        ImageCommand::Ls => list(context).await,
+    }
+}
+
+/// Marks a volume that was imported from an image file.
+const IMAGE_LABEL: &str = "ogee-image";
+
+#[derive(Debug, Serialize)]
+struct ImageView {
+    image: String,
+    size_bytes: u64,
+    /// Those that are shared or have clones. Of an imported volume, all.
+    snapshots: Vec<String>,
+    clones: u32,
+    shared: bool,
+}
+
+async fn list(context: &Context) -> Result<()> {
+    let client = context.client()?;
+    let imported = ogee_sdk::ListOptions::new().labels([(IMAGE_LABEL, "imported")]);
+    let new = |image: &String, size_bytes| ImageView {
+        image: image.clone(),
+        size_bytes,
+        snapshots: vec![],
+        clones: 0,
+        shared: false,
+    };
+    let mut images = BTreeMap::new();
+    for volume in client.list_volumes(&imported).await?.volumes {
+        images.insert(volume.path.clone(), new(&volume.path, volume.size_bytes));
+    }
+    let imported = BTreeSet::from_iter(images.keys().cloned());
+    for snapshot in client.list_snapshots(&Default::default(), 0, usize::MAX).await? {
+        if snapshot.shared || snapshot.clones > 0 || imported.contains(&snapshot.volume) {
+            let empty = new(&snapshot.volume, snapshot.size_bytes);
+            let image = images.entry(snapshot.volume).or_insert(empty);
+            image.snapshots.push(snapshot.name);
+            image.clones += snapshot.clones;
+            image.shared |= snapshot.shared;
+        }
+    }
+    context.out.result(&Vec::from_iter(images.into_values()), |images| {
+        crate::output::table(images)
+            .column("IMAGE", |it| &it.image)
+            .column("SIZE", |it| ogee_common::size::ByteLen(it.size_bytes))
+            .column("SNAPSHOTS", |it| it.snapshots.join(", "))
+            .column("CLONES", |it| it.clones)
+            .column("SHARED", |it| if it.shared { "yes" } else { "no" })
+            .counted("image")
+    })
 }
 
 async fn import(context: &Context, args: ImportArgs) -> Result<()> {
@@ -121,7 +187,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
         size_bytes,
         pool: &args.pool,
         key,
-        labels: Default::default(),
+        labels: [(IMAGE_LABEL.to_owned(), "imported".to_owned())].into(),
         sector_bytes,
     };
     for warning in warnings(&image)? {

@@ -1,4 +1,4 @@
-//! `ogee import-diff`: advances a copy of a volume from one snapshot to the next.
+//! `ogee image import-diff`: advances a copy of a volume from one snapshot to the next.
 
 use crate::output::elapsed_seconds;
 use crate::{Context, Result};
@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee volume create copy --size 64G
-  ogee export vm1@monday - --format rbd-diff | ssh other ogee import-diff copy -
-  ogee export vm1@tuesday - --since monday | ssh other ogee import-diff copy -
+  ogee image export vm1@monday - --format rbd-diff | ssh other ogee image import-diff copy -
+  ogee image export vm1@tuesday - --since monday | ssh other ogee image import-diff copy -
 
 The volume must be as it was at the snapshot that the diff starts from, and nobody may use it.
 Afterwards it has the snapshot that the diff ends at. If the command was killed half way,

@@ -327,7 +327,8 @@ pub(crate) async fn rekey(context: &Context, client: &Client, args: &RekeyArgs) 
             None => client.volume(path.as_str()).await?.id,
         };
         let Some(key) = client.key_name(id).await? else {
-            let advice = format!("copy it: ogee clone {path}@SNAPSHOT NEW_VOLUME --encrypt KEY");
+            let advice =
+                format!("copy it: ogee volume clone {path}@SNAPSHOT NEW_VOLUME --encrypt KEY");
             return Err(fail::usage(format!("{path} is not encrypted")).with_advice(&advice));
         };
         chosen.insert(id, key);

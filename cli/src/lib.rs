@@ -1,34 +1,16 @@
 //! The `ogee` command: parses the arguments, runs one command and reports the result.
 //!
+//! Each noun of `ogee NOUN VERB` has the file or folder of its name, with its arguments. Besides:
+//!
 //! | file or folder | what |
 //! | --- | --- |
-//! | `args.rs` | the command line as a whole; arguments of a group are in the group's file |
+//! | `args.rs` | the command line as a whole, its synonyms and its hints |
 //! | `connect.rs` | cluster selection |
-//! | `setup.rs` | `setup`: the configuration of a host |
-//! | `manual.rs` | the man pages and shell completion, for packages |
-//! | `cluster.rs` | `status`, `cluster` |
-//! | `disk.rs` | `disk` |
-//! | `pool.rs` | `pool` |
-//! | `mds` | `admin mds ls`, `rm`, `backup`, `recover` |
-//! | `volume.rs`, `snapshot.rs` | `volume`; `snapshot`, `clone`, `rollback` |
+//! | `cluster/` | also `status`, `host`, and parts of `disk` and `admin` |
 //! | `domain/` | `vm`; calling `virsh` |
-//! | `trash.rs` | `trash` |
-//! | `image.rs`, `export.rs`, `import_diff.rs`, `checksum.rs` | `image import`, `export`, `import-diff`, `checksum` |
-//! | `backup/` | `backup`, `restore` |
-//! | `mirror/` | `mirror` |
-//! | `vhost/` | `vhost-blk` and its commands |
-//! | `libvirt.rs` | `libvirt-xml` |
-//! | `nbd/`, `socket_access.rs` | `daemon nbd`, `map`, `unmap`, `ls`; mode and group of sockets |
-//! | `nvme.rs` | `nvme` |
-//! | `tls.rs` | `tls`: certificates |
-//! | `why.rs`, `events.rs` | `why`, `events` |
-//! | `notify.rs` | `notify` |
-//! | `top/`, `volume_list.rs`, `usage.rs` | `top`, `volume ls`, and the columns that they share |
-//! | `bundle/` | `support-bundle` |
-//! | `bench.rs`, `console.rs`, `csi.rs` | start the crates of the same names |
-//! | `dev.rs` | `dev`: a cluster on this machine |
-//! | `daemon/` | `mds`, `chunkserver`, `snapclone` |
-//! | `task.rs` | `task`; submitting tasks to snapclone |
+//! | `attach.rs`, `host/`, `nbd/` | `volume attach` and `map`, and the daemons behind them |
+//! | `mirror/` | also `peer` |
+//! | `manual.rs` | the man pages, the shell completion and the reference of commands |
 //! | `output/`, `names.rs` | tables, JSON; names |
 //!
 //! The hosts' daemons are in [`ogee_host`], and the commands' errors in [`ogee_cli_support`]. The
@@ -43,6 +25,7 @@ mod access;
 mod admin;
 mod adopt;
 mod args;
+mod attach;
 mod backup;
 mod bench;
 mod bundle;
@@ -137,7 +120,7 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<()> {
     match cli.command {
         Command::Daemon(command) => daemon::run(&context, *command),
         Command::Admin(command) => admin::run(&context, command),
-        Command::Tls(command) => tls::run(&context, command),
+        Command::Access(access::AccessCommand::Tls(command)) => tls::run(&context, command),
         command => context.as_client(act_as_client(&context, command)),
     }
 }
@@ -168,34 +151,21 @@ async fn act_as_client(c: &Context, command: Command) -> Result<()> {
         Command::Key(command) => key::run(c, command).await,
         Command::Tenant(command) => tenant::run(c, command).await,
         Command::Status(args) => cluster::status(c, args).await,
-        Command::Cluster(command) => cluster::run(c, command).await,
+        Command::Cluster(command) => Box::pin(cluster::run(c, command)).await,
         Command::Disk(command) => Box::pin(disk::run(c, command)).await,
-        Command::Scrub(command) => scrub::run(c, command).await,
-        Command::Verify(command) => verify::run(c, command).await,
         Command::Pool(command) => pool::run(c, command).await,
-        Command::Image(command) => image::run(c, command).await,
-        Command::Export(args) => export::run(c, args).await,
-        Command::ImportDiff(args) => Box::pin(import_diff::run(c, args)).await,
-        Command::Checksum(args) => checksum::run(c, args).await,
-        Command::Volume(command) => volume::run(c, command).await,
+        Command::Image(command) => Box::pin(image::run(c, command)).await,
+        Command::Volume(command) => Box::pin(volume::run(c, *command)).await,
         Command::Snapshot(command) => snapshot::run(c, command).await,
-        Command::Clone(args) => snapshot::clone_volume(c, args).await,
-        Command::Rollback(args) => snapshot::rollback(c, args).await,
         Command::Trash(command) => trash::run(c, command).await,
         Command::Backup(command) => Box::pin(backup::run(c, command)).await,
-        Command::Restore(args) => Box::pin(backup::run_restore(c, args)).await,
         Command::Task(command) => task::run(c, command).await,
-        Command::Host(command) => Box::pin(host::run(c, *command)).await,
+        Command::Host(command) => cluster::hosts::run(c, command).await,
+        Command::Peer(command) => Box::pin(mirror::peer::run(c, *command)).await,
         Command::Vm(command) => Box::pin(domain::run(c, command)).await,
-        Command::LibvirtXml(args) => libvirt::run(c, &args).await,
-        Command::Nbd(command) => nbd::run(c, command).await,
         Command::Nvme(command) => Box::pin(nvme::run(c, command)).await,
-        Command::Bench(args) => ogee_bench::run(c, *args).await,
         Command::Events(args) => events::run(c, args).await,
-        Command::Notify(command) => notify::run(c, command).await,
         Command::Top(args) => Box::pin(top::run(c, args)).await,
-        Command::SupportBundle(args) => Box::pin(bundle::run(c, args)).await,
-        Command::Why(args) => why::run(c, args).await,
         _ => Err(fail::failure("this command does not use a cluster")),
     }
 }

@@ -1,4 +1,4 @@
-//! `ogee libvirt-xml`: prints the libvirt XML for a volume.
+//! `ogee volume libvirt-xml`: prints the libvirt XML for a volume.
 //!
 //! It asks the cluster for the volume's disk id, which names the socket. With `--socket`, it needs
 //! no cluster. [`ogee_vhost_blk`] generates the XML; this file has the arguments, defaults and three
@@ -30,10 +30,10 @@ const MEMORY_MIN: u64 = 32 << 20;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  ogee libvirt-xml vm1                                    # what to add to a domain, and where
-  ogee libvirt-xml vm1 --domain --memory 4G --vcpus 4 >vm1.xml && virsh define vm1.xml
-  ogee libvirt-xml data1 --device --target vdb             # a running machine: ogee host plug
-  ogee libvirt-xml team/db --device --nbd
+  ogee volume libvirt-xml vm1                                    # what to add to a domain, and where
+  ogee volume libvirt-xml vm1 --domain --memory 4G --vcpus 4 >vm1.xml && virsh define vm1.xml
+  ogee volume libvirt-xml data1 --device --target vdb             # a running machine: ogee volume attach
+  ogee volume libvirt-xml team/db --device --nbd
 
 The socket is named by the volume's id, so a rename changes nothing; `ogee vm ls` shows the names.
 Nothing is served by this: the host's daemon does that when the domain starts (docs/guide/libvirt.md).";

@@ -1,4 +1,4 @@
-//! `ogee notify`: the webhooks and mail addresses to which the cluster reports its problems.
+//! `ogee cluster notify`: the webhooks and mail addresses to which the cluster reports its problems.
 
 use crate::output::{date, or_dash, table};
 use crate::{Context, Result, names};
@@ -22,23 +22,23 @@ const SECRET_BYTES_MAX: u64 = 16 << 10;
 pub(crate) enum NotifyCommand {
     /// Send problems and failed backups to a webhook or by mail from now on
     #[command(after_help = "Examples:\n  \
-        ogee notify add chat --webhook-file url.txt\n  \
-        ogee notify add ops --mail ops@example.org --from ogee@example.org --smtp smtp.example.org \
+        ogee cluster notify add chat --webhook-file url.txt\n  \
+        ogee cluster notify add ops --mail ops@example.org --from ogee@example.org --smtp smtp.example.org \
         --smtp-user ogee --smtp-password-file password.txt\n\n\
         The cluster stores the URL or password encrypted, so you can delete the file afterwards.")]
     Add(Box<AddArgs>),
     /// List the targets, and whether their last delivery failed
-    #[command(after_help = "Example:\n  ogee notify ls --json")]
+    #[command(after_help = "Example:\n  ogee cluster notify ls --json")]
     Ls,
     /// Have the MDS leader send a test message now
-    #[command(after_help = "Example:\n  ogee notify test chat")]
+    #[command(after_help = "Example:\n  ogee cluster notify test chat")]
     Test {
         /// The target
         #[arg(value_parser = names::plain)]
         name: String,
     },
     /// Remove a target
-    #[command(after_help = "Example:\n  ogee notify rm chat")]
+    #[command(after_help = "Example:\n  ogee cluster notify rm chat")]
     Rm {
         /// The target
         #[arg(value_parser = names::plain)]
@@ -130,7 +130,8 @@ pub(crate) async fn run(context: &Context, command: NotifyCommand) -> Result<()>
             let name = args.name.clone();
             let added = mds.add_notify_target(args.request()?).await;
             added.context(format!("add notification target {name}"))?;
-            let text = format!("added {name}; to check that it works: ogee notify test {name}");
+            let text =
+                format!("added {name}; to check that it works: ogee cluster notify test {name}");
             context.out.result(&json!({"added": name}), |_| text)
         }
         NotifyCommand::Ls => {
@@ -146,7 +147,7 @@ pub(crate) async fn run(context: &Context, command: NotifyCommand) -> Result<()>
             if let Some(why) = reply.error {
                 return Err(fail::failure(format!(
                     "{what}: the MDS leader on {sender} could not deliver the message: {why}; fix \
-                     the receiver, or remove the target with `ogee notify rm {name}` and add it \
+                     the receiver, or remove the target with `ogee cluster notify rm {name}` and add it \
                      again"
                 )));
             }

@@ -25,9 +25,9 @@ const LONG_WAIT: Duration = Duration::from_secs(55);
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee setup --nvme-gateway 10.0.0.1 --start         # once, on two or more hosts of the cluster
-  ogee nvme export db --host nqn.2014-08.org.example:web1
+  ogee nvme create db --host nqn.2014-08.org.example:web1
   ogee nvme ls
-  ogee nvme unexport db
+  ogee nvme rm db
 
 `nvme show-hostnqn` prints a host's NQN. The traffic between host and gateway is not encrypted.
 The guide has all steps: nvme.md";
@@ -36,12 +36,12 @@ The guide has all steps: nvme.md";
 pub(crate) enum NvmeCommand {
     /// Export a volume, or a snapshot read-only, and print the line to type on the host
     #[command(after_help = "Example:\n  \
-        ogee nvme export db --host nqn.2014-08.org.example:web1 --chap\n\n\
+        ogee nvme create db --host nqn.2014-08.org.example:web1 --chap\n\n\
         Until you unexport the volume, nobody else can write, roll back or delete it.")]
-    Export(ExportArgs),
+    Create(ExportArgs),
     /// End an export for good; the data stays
-    #[command(after_help = "Example:\n  ogee nvme unexport db")]
-    Unexport {
+    #[command(after_help = "Example:\n  ogee nvme rm db")]
+    Rm {
         #[command(flatten)]
         export: ExportName,
         /// Although hosts are connected: they lose the disk, and what they have not written yet
@@ -86,8 +86,8 @@ pub(crate) enum NvmeCommand {
     #[command(after_help = "Example:\n  ogee nvme ls --json")]
     Ls,
     /// Show an export with its paths and hosts
-    #[command(after_help = "Example:\n  ogee nvme info db")]
-    Info(ExportName),
+    #[command(after_help = "Example:\n  ogee nvme show db")]
+    Show(ExportName),
     /// Print only the line to type on a host, with its secrets
     #[command(after_help = "Example:\n  ogee nvme connect-command db | ssh root@web1 sh")]
     ConnectCommand {
@@ -97,13 +97,20 @@ pub(crate) enum NvmeCommand {
         #[arg(long, value_name = "NQN", value_parser = host_nqn)]
         host: Option<String>,
     },
+    /// The host daemons that serve exports
+    #[command(subcommand)]
+    Gateway(GatewayCommand),
+}
+
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum GatewayCommand {
     /// List the gateways
-    #[command(after_help = "Example:\n  ogee nvme gateways")]
-    Gateways,
+    #[command(after_help = "Example:\n  ogee nvme gateway ls")]
+    Ls,
     /// Take a gateway that is gone for good out of all exports
-    #[command(after_help = "Example:\n  ogee nvme forget-gateway node3")]
-    ForgetGateway {
-        /// Its name; see: ogee nvme gateways
+    #[command(after_help = "Example:\n  ogee nvme gateway rm node3")]
+    Rm {
+        /// Its name; see: ogee nvme gateway ls
         #[arg(value_parser = names::plain)]
         name: String,
     },
@@ -155,7 +162,7 @@ pub(crate) async fn run(context: &Context, command: NvmeCommand) -> Result<()> {
     let client = context.client()?;
     let out = context.out;
     match command {
-        NvmeCommand::Export(ExportArgs { what, new, shared, gateways, exist_ok }) => {
+        NvmeCommand::Create(ExportArgs { what, new, shared, gateways, exist_ok }) => {
             let hosts = new.hosts.clone();
             let options = NvmeExportOptions { hosts, chap: new.chap, shared, gateways, exist_ok };
             let export = client.nvme_export(what.to_string(), &options).await?;
@@ -177,7 +184,7 @@ pub(crate) async fn run(context: &Context, command: NvmeCommand) -> Result<()> {
             let changes = NvmeExportChanges { shared, gateways, ..Default::default() };
             out.result(&client.nvme_change(export.name, &changes).await?, describe)
         }
-        NvmeCommand::Unexport { export, force } => {
+        NvmeCommand::Rm { export, force } => {
             let export = match client.nvme_export_info(export.name.clone()).await {
                 // An earlier attempt may have ended the export, but not yet fenced its owner.
                 Err(gone) if gone.kind() == ErrorKind::NotFound => {
@@ -200,7 +207,7 @@ pub(crate) async fn run(context: &Context, command: NvmeCommand) -> Result<()> {
             all.sort_by_cached_key(NvmeExportInfo::name);
             out.result(&all, |all| listing(all))
         }
-        NvmeCommand::Info(export) => {
+        NvmeCommand::Show(export) => {
             out.result(&client.nvme_export_info(export.name).await?, describe)
         }
         NvmeCommand::ConnectCommand { export, host } => {
@@ -208,8 +215,10 @@ pub(crate) async fn run(context: &Context, command: NvmeCommand) -> Result<()> {
             let host = host.map_or_else(|| only_host(&export), Ok)?;
             out.result(&client.nvme_connection(&export, &host).await?, |it| it.command.clone())
         }
-        NvmeCommand::Gateways => out.result(&client.nvme_gateways().await?, |all| gateways(all)),
-        NvmeCommand::ForgetGateway { name } => {
+        NvmeCommand::Gateway(GatewayCommand::Ls) => {
+            out.result(&client.nvme_gateways().await?, |all| gateways(all))
+        }
+        NvmeCommand::Gateway(GatewayCommand::Rm { name }) => {
             client.forget_nvme_gateway(&name).await?;
             out.result(&json!({"forgotten": name}), |_| format!("forgot gateway {name}"))
         }
@@ -234,7 +243,7 @@ fn only_host(export: &NvmeExportInfo) -> Result<String> {
         [only] => Ok(only.nqn.clone()),
         [] => Err(fail::not_found(no_host(&name))),
         _ => Err(fail::usage(format!(
-            "{name} has several hosts; add --host NQN, from: ogee nvme info {name}"
+            "{name} has several hosts; add --host NQN, from: ogee nvme show {name}"
         ))),
     }
 }
@@ -258,7 +267,7 @@ async fn disallow(
                 disconnect_command(&after.nqn)
             )
         }
-        false => format!("{nqn} was not among the hosts; see: ogee nvme info {name}"),
+        false => format!("{nqn} was not among the hosts; see: ogee nvme show {name}"),
     };
     let lines = joined(changes.disallow.iter().map(outcome), "\n");
     let left = counted(after.hosts.len(), "host");
@@ -381,7 +390,7 @@ fn listing(exports: &[NvmeExportInfo]) -> String {
         .counted("export");
     match exports.iter().find(|export| !export.problem.is_empty()) {
         Some(first) => {
-            format!("{text}; for the reason of a state: ogee nvme info {}", first.name())
+            format!("{text}; for the reason of a state: ogee nvme show {}", first.name())
         }
         None => text,
     }

@@ -34,6 +34,12 @@ pub(crate) enum PoolCommand {
     },
     /// List the pools
     Ls,
+    /// Show one pool
+    #[command(after_help = "Example:\n  ogee pool show default --json")]
+    Show {
+        /// The pool
+        name: String,
+    },
     /// Change the number of replicas or copysets while guests run
     #[command(
         after_help = "Examples:\n  ogee pool set default --replicas 3\n  ogee pool set default --copysets 64\n  ogee pool set scratch --accept-risk"
@@ -95,7 +101,8 @@ pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
             let text = |p: &PoolInfo| format!("created pool {name} with {} copysets", p.copysets);
             context.out.result(&look_up(context, &name).await?, text)
         }
-        PoolCommand::Ls => list(context).await,
+        PoolCommand::Ls => list(context, None).await,
+        PoolCommand::Show { name } => list(context, Some(&name)).await,
         PoolCommand::Set { name, replicas, copysets, accept_risk, no_accept_risk } => {
             let accept_risk = (accept_risk || no_accept_risk).then_some(accept_risk);
             let request = m::SetPoolRequest { name: name.clone(), replicas, copysets, accept_risk };
@@ -114,9 +121,16 @@ pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
     }
 }
 
-pub(crate) async fn list(context: &Context) -> Result<()> {
-    let pools = context.client()?.pools().await?;
-    context.out.result(&pools, |pools| {
+async fn list(context: &Context, name: Option<&str>) -> Result<()> {
+    let mut pools = context.client()?.pools().await?;
+    if let Some(name) = name {
+        pools.retain(|pool| pool.name == name);
+        if pools.is_empty() {
+            let text = format!("there is no pool {name:?}; see: ogee pool ls");
+            return Err(ogee_cli_support::fail::not_found(text));
+        }
+    }
+    context.out.one_or_all(&pools, name.is_some(), |pools| {
         table(pools)
             .column("NAME", |p| &p.name)
             .column("REPLICAS", |p| p.replicas)

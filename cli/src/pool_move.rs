@@ -1,4 +1,4 @@
-//! `ogee volume move`, and the wait of `ogee clone --pool`.
+//! `ogee volume move`, and the wait of `ogee volume clone --pool`.
 //!
 //! Invariant: the command only starts and watches a task. If it is interrupted, the move goes on.
 

@@ -1,4 +1,4 @@
-//! `ogee scrub`: tells chunkservers to verify all their data, and shows their progress.
+//! `ogee disk scrub`: tells chunkservers to verify all their data, and shows their progress.
 
 use crate::Result;
 use crate::connect::{Context, Mds};
@@ -22,8 +22,8 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 pub(crate) enum ScrubCommand {
     /// Verify all data now, and repair any damage from other replicas
     #[command(
-        after_help = "Examples:\n  ogee scrub start --watch       # every chunkserver\n  ogee scrub start 3 4\n  \
-        ogee scrub start --pool fast\n\nWithout it every chunkserver scrubs once a week (scrub_interval_hours).\n\
+        after_help = "Examples:\n  ogee disk scrub start --watch       # every chunkserver\n  ogee disk scrub start 3 4\n  \
+        ogee disk scrub start --pool fast\n\nWithout it every chunkserver scrubs once a week (scrub_interval_hours).\n\
         Exit code of --watch: 1 if anything bad was found that could not be repaired, replicas differ or were not compared, \
         or a scrub did not finish."
     )]
@@ -35,20 +35,20 @@ pub(crate) enum ScrubCommand {
         watch: bool,
     },
     /// Show each chunkserver's scrub progress and latest results
-    #[command(after_help = "Examples:\n  ogee scrub status\n  ogee scrub status --json")]
+    #[command(after_help = "Examples:\n  ogee disk scrub status\n  ogee disk scrub status --json")]
     Status {
         /// Wait until no scrub is running; fails if a chunkserver stays down in the middle of one
         #[arg(long)]
         watch: bool,
     },
     /// Stop scrubs that are running
-    #[command(after_help = "Example:\n  ogee scrub cancel 3")]
+    #[command(after_help = "Example:\n  ogee disk scrub cancel 3")]
     Cancel(WhichArgs),
 }
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WhichArgs {
-    /// Chunkserver ids, by default all; see: ogee cluster chunkservers
+    /// Chunkserver ids, by default all; see: ogee disk ls
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     ids: Vec<u32>,
     /// Only chunkservers in this pool
@@ -253,7 +253,7 @@ pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<()> 
             let view = order(&mds, which, false).await?;
             context.out.result(&view, |v| {
                 let servers = counted(v.chunkservers.len(), "chunkserver");
-                format!("{servers} scrub from the beginning; see: ogee scrub status --watch")
+                format!("{servers} scrub from the beginning; see: ogee disk scrub status --watch")
             })
         }
         ScrubCommand::Start { which, watch: true } => {
@@ -267,7 +267,9 @@ pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<()> 
                 return Ok(());
             }
             let names = disk_names(&mds, &ids).await;
-            Err(fail::failure(format!("scrub: {names} did not finish; see: ogee scrub status")))
+            Err(fail::failure(format!(
+                "scrub: {names} did not finish; see: ogee disk scrub status"
+            )))
         }
         ScrubCommand::Status { watch: waits } => {
             let views = if waits { watch(context, &mds, &[]).await? } else { list(&mds).await? };
@@ -278,7 +280,7 @@ pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<()> 
                     let name = disk_names(&mds, &[down.chunkserver]).await;
                     Err(fail::failure(format!(
                         "scrub: {name} is down, and resumes its scrub when it is back; see: ogee \
-                         cluster chunkservers"
+                         disk ls"
                     )))
                 }
             }

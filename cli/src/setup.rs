@@ -180,8 +180,8 @@ fn nvme_gateway(context: &Context, args: &SetupArgs) -> Result<()> {
         lines.push(format!("next: {}", nvme_start_command(listen.is_some())));
     }
     lines.push(match listen {
-        Some(listen) => format!("{listen} then appears in: ogee nvme gateways"),
-        None => "once `ogee nvme gateways` shows it as down: ogee nvme forget-gateway NAME".into(),
+        Some(listen) => format!("{listen} then appears in: ogee nvme gateway ls"),
+        None => "once `ogee nvme gateway ls` shows it as down: ogee nvme gateway rm NAME".into(),
     });
     let view = json!({"written": [file], "nvme_gateway": listen, "started": args.start});
     context.out.result(&view, |_| lines.join("\n"))

@@ -1,4 +1,4 @@
-//! `ogee snapshot`, `ogee clone` and `ogee rollback`: one metadata transaction each, whatever the
+//! `ogee snapshot`, `ogee volume clone` and `ogee snapshot rollback`: one metadata transaction each, whatever the
 //! size.
 
 use crate::encrypted_copy::EncryptedCopy;
@@ -46,6 +46,18 @@ pub(crate) enum SnapshotCommand {
         #[arg(long, value_name = "KEY=VALUE", value_parser = names::label)]
         label: Vec<(String, String)>,
     },
+    /// Show one snapshot
+    #[command(after_help = "Example:\n  ogee snapshot show golden@v1 --json")]
+    Show {
+        /// The snapshot
+        #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot)]
+        snapshot: SnapshotRef,
+    },
+    /// Roll a volume back to one of its snapshots; instant at any size
+    #[command(
+        after_help = "Examples:\n  ogee snapshot rollback vm1@before-upgrade\n  ogee snapshot rollback db/data@nightly --group"
+    )]
+    Rollback(RollbackArgs),
     /// Set, remove or show labels
     #[command(after_help = "Example:\n  ogee snapshot label golden@v1 os=debian")]
     Label(LabelArgs),
@@ -153,6 +165,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
     let out = context.out;
     let start = clock::now();
     match command {
+        SnapshotCommand::Rollback(args) => Box::pin(rollback(context, args)).await,
         SnapshotCommand::Create { snapshots, exist_ok } => match &snapshots[..] {
             [snapshot @ SnapshotRef { volume, name }] => {
                 let result = if exist_ok {
@@ -180,6 +193,10 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             };
             all.retain(|s| label.iter().all(|(key, value)| s.labels.get(key) == Some(value)));
             out.result(&all, |all| listing(all, volume.is_none()))
+        }
+        SnapshotCommand::Show { snapshot } => {
+            let found = [client.snapshot(snapshot.to_string()).await?];
+            out.one_or_all(&found, true, |found| listing(found, true))
         }
         SnapshotCommand::Label(args) => labels::run(context, args).await,
         SnapshotCommand::Share { snapshot, stop } => {
@@ -294,7 +311,8 @@ pub(crate) async fn roll_back_together(
     }
     if kept.len() == views.len() {
         let restores = joined(kept.iter().map(|name| format!("ogee trash restore {name}")), " && ");
-        lines.push(format!("to undo this: {restores} && ogee rollback {}", kept.join(" ")));
+        lines
+            .push(format!("to undo this: {restores} && ogee snapshot rollback {}", kept.join(" ")));
     }
     match &views[..] {
         [one] if !always_array => context.out.result(one, |_| lines.join("\n")),

@@ -4,13 +4,24 @@ use crate::output::table;
 use crate::qos::LimitArgs;
 use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
+use ogee_cli_support::fail;
 use ogee_common::size::{ByteLen, parse_size};
 use ogee_sdk::{Limits, Quota, TenantInfo};
 use std::fmt::Display;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TenantCommand {
-    /// Make a top folder a tenant, or change its quota
+    /// Make a top folder a tenant, with all that is in it
+    #[command(after_help = "Example:\n  ogee tenant create acme --size 2T --volumes 100")]
+    Create(Box<SetArgs>),
+    /// Show a tenant, and what it uses of its quota
+    #[command(after_help = "Example:\n  ogee tenant show acme")]
+    Show {
+        /// The tenant
+        #[arg(value_parser = names::plain)]
+        name: String,
+    },
+    /// Change the quota of a tenant; one that does not exist is created
     #[command(
         after_help = "Examples:\n  ogee tenant set acme --size 2T --volumes 100 --snapshots \
          1000\n  \
@@ -91,9 +102,24 @@ fn unless<E: Display>(
 
 pub(crate) async fn run(context: &Context, command: TenantCommand) -> Result<()> {
     let client = context.client()?;
+    let find = async |name: &str| {
+        client.tenants().await.map(|all| all.into_iter().find(|tenant| tenant.name == name))
+    };
+    let must_be_new = matches!(command, TenantCommand::Create(_));
     match command {
-        TenantCommand::Set(args) => {
-            let old = client.tenants().await?.into_iter().find(|tenant| tenant.name == args.name);
+        TenantCommand::Show { name } => {
+            let missing = format!("there is no tenant {name:?}; see: ogee tenant ls");
+            let tenant = find(&name).await?.ok_or_else(|| fail::not_found(missing))?;
+            context.out.one_or_all(&[tenant], true, listing)
+        }
+        TenantCommand::Create(args) | TenantCommand::Set(args) => {
+            let old = find(&args.name).await?;
+            if must_be_new && old.is_some() {
+                let name = &args.name;
+                return Err(fail::conflict(format!(
+                    "tenant {name} exists already; to change its quota: ogee tenant set {name} --help"
+                )));
+            }
             let quota = args.applied_to(&old.map(|tenant| tenant.quota).unwrap_or_default());
             let tenant = client.set_tenant(&args.name, quota).await?;
             context.out.result(&tenant, |tenant| listing(std::slice::from_ref(tenant)))

@@ -1,4 +1,4 @@
-//! `ogee tls`: certificates made by hand, for HTTPS, for NBD, or for a cluster without the package.
+//! `ogee access tls`: certificates made by hand, for HTTPS, for NBD, or for a cluster without the package.
 
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
@@ -20,7 +20,7 @@ const NBD_NAMES: [(&str, &str); 3] =
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TlsCommand {
     /// Create a certificate authority: its certificate and key, in a new folder
-    #[command(after_help = "Example:\n  ogee tls authority /root/ogee-ca\n\n\
+    #[command(after_help = "Example:\n  ogee access tls authority /root/ogee-ca\n\n\
         Anyone with its ca-key.pem can issue certificates.")]
     Authority {
         /// The folder to create
@@ -28,8 +28,10 @@ pub(crate) enum TlsCommand {
         folder: PathBuf,
     },
     /// Create a certificate for an HTTPS or NBD server; it opens nothing in the cluster
-    #[command(after_help = "Example:\n  ogee tls server 10.0.0.11 node-11.example --authority \
-         /root/ogee-ca --out https")]
+    #[command(
+        after_help = "Example:\n  ogee access tls server 10.0.0.11 node-11.example --authority \
+         /root/ogee-ca --out https"
+    )]
     Server {
         /// Addresses and names by which clients connect
         #[arg(required = true, value_name = "ADDRESS")]
@@ -39,16 +41,16 @@ pub(crate) enum TlsCommand {
     },
     /// Create a certificate for an NBD client; it opens nothing in the cluster
     #[command(
-        after_help = "Example:\n  ogee tls client --authority /root/ogee-ca --out backup-host\n\n\
+        after_help = "Example:\n  ogee access tls client --authority /root/ogee-ca --out backup-host\n\n\
         NBD clients that are not ours find their names in it as well:\n  \
         nbdinfo 'nbds://10.0.0.5:10809/vm1?tls-certificates=backup-host'"
     )]
     Client(IssueArgs),
     /// Create the first certificates of a cluster that is made without ogee setup
     #[command(
-        after_help = "Examples:\n  ogee tls member storage:node1 --authority /root/ogee-ca --out \
+        after_help = "Examples:\n  ogee access tls member storage:node1 --authority /root/ogee-ca --out \
          node1\n  \
-        ogee tls member admin:ann --authority /root/ogee-ca --out ann\n\n\
+        ogee access tls member admin:ann --authority /root/ogee-ca --out ann\n\n\
         The folder of a storage host gets the authority's key too. For all others: ogee access invite"
     )]
     Member {
@@ -79,7 +81,7 @@ fn issue(args: IssueArgs, holder: Holder, hosts: &[String]) -> Result<PathBuf> {
     let action = "create a certificate";
     let authority = Authority::load(&args.authority)
         .or_usage(action)
-        .map_err(|e| e.with_advice("create an authority first: ogee tls authority DIR"))?;
+        .map_err(|e| e.with_advice("create an authority first: ogee access tls authority DIR"))?;
     let usual = if holder == Holder::Outsider { OUTSIDER_LIFE } else { CERTIFICATE_LIFE };
     let life = CertificateLife::from_now(args.life.map_or(usual, Duration::from_secs));
     let new = authority.issue(holder, hosts, life).or_usage(action)?;

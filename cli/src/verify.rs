@@ -1,4 +1,4 @@
-//! `ogee verify volume`: verifies and compares all replicas of one volume, as a scrub does for a
+//! `ogee volume verify`: verifies and compares all replicas of one volume, as a scrub does for a
 //! whole disk.
 //!
 //! The MDS leader keeps the order only in memory until the chunkservers with replicas accept it. If
@@ -7,7 +7,7 @@
 use crate::Result;
 use crate::connect::{Context, Mds};
 use crate::scrub::{BEGIN_LIMIT, ScrubView, disk_names, judge, show, show_progress};
-use clap::Subcommand;
+use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup;
 use ogee_common::clock;
@@ -19,28 +19,33 @@ use std::time::Duration;
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-#[derive(Debug, Clone, Subcommand)]
-pub(crate) enum VerifyCommand {
-    /// Verify every replica of a volume or snapshot, including the parents it was cloned from
-    #[command(
-        after_help = "Examples:\n  ogee verify volume vm1\n  ogee verify volume vm1@before-upgrade --json\n  \
-        ogee verify volume vm1 --cancel\n\n\
+pub(crate) const HELP: &str = "Examples:\n  ogee volume verify vm1\n  ogee volume verify vm1@before-upgrade --json\n  \
+        ogee volume verify vm1 --cancel\n  ogee volume verify golden@v1 --sha256\n\n\
         It may be in use meanwhile. What is bad is repaired from another replica; all snapshots of the volume are read as well. The chunkservers go on\n\
         when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later request waits for its turn.\n\
-        Exit code: 1 if anything bad was found that could not be repaired, replicas differ, or a replica could not be read or compared."
-    )]
-    Volume {
-        /// What to verify
-        #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
-        source: VolumeRef,
-        /// Stop a running verification
-        #[arg(long)]
-        cancel: bool,
-    },
+        Exit code: 1 if anything bad was found that could not be repaired, replicas differ, or a replica could not be read or compared.";
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct VerifyArgs {
+    /// What to verify, together with the parents that it was cloned from
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+    source: VolumeRef,
+    /// Stop a running verification
+    #[arg(long)]
+    cancel: bool,
+    /// Read the content as a guest does and print its SHA-256, instead of comparing the replicas
+    #[arg(long, conflicts_with = "cancel")]
+    sha256: bool,
+    /// Make that a tree hash over parts of 1 MiB, as in S3 Glacier; empty space costs no time
+    #[arg(long, requires = "sha256")]
+    tree: bool,
 }
 
-pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<()> {
-    let VerifyCommand::Volume { source, cancel } = command;
+pub(crate) async fn run(context: &Context, args: VerifyArgs) -> Result<()> {
+    let VerifyArgs { source, cancel, sha256, tree } = args;
+    if sha256 {
+        return crate::checksum::run(context, source, tree).await;
+    }
     let mds = context.mds()?;
     let ordered = order(&mds, &source, cancel).await?;
     if cancel {
@@ -60,7 +65,7 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<()>
     if !absent.is_empty() {
         let names = disk_names(&mds, &absent).await;
         let what = format!("verify: the replicas of {names} were not verified");
-        return Err(fail::failure(what).with_advice("see: ogee cluster chunkservers"));
+        return Err(fail::failure(what).with_advice("see: ogee disk ls"));
     }
     judge("verify", &views)
 }
@@ -75,7 +80,7 @@ async fn check_nothing_lost(mds: &Mds, of: &VolumeRef) -> Result<()> {
     let volume = lookup::stat(mds, &of.path).await?;
     if loss.volumes.contains(&volume.id) {
         let what = format!("verify: parts of {} are lost", of.path);
-        return Err(fail::failure(what).with_advice("see: ogee restore --help"));
+        return Err(fail::failure(what).with_advice("see: ogee backup restore --help"));
     }
     Ok(())
 }
@@ -92,7 +97,7 @@ async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubR
         }
         if !std::mem::replace(&mut has_told, true) {
             eprintln!(
-                "waiting for another verification; to stop it: ogee verify volume {of} --cancel"
+                "waiting for another verification; to stop it: ogee volume verify {of} --cancel"
             );
         }
         tokio::time::sleep(POLL_INTERVAL).await;

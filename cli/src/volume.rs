@@ -3,12 +3,15 @@
 use crate::error::CliError;
 use crate::key;
 use crate::labels::{self, LabelArgs};
+use crate::nbd::map;
 use crate::output::{Output, Progress, counted, date, fields, or_dash};
 use crate::policy::coverage::Coverage;
 use crate::qos::{self, LimitArgs, SetArgs};
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
-use crate::{Context, Result, adopt, names, pool_move, task, volume_list};
+use crate::{
+    Context, Result, adopt, attach, libvirt, names, pool_move, task, verify, volume_list, why,
+};
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::stat;
@@ -29,6 +32,11 @@ pub(crate) enum VolumeCommand {
     /// Create an empty volume
     #[command(after_help = "Example:\n  ogee volume create tenant-a/web/disk0 --size 64G")]
     Create(CreateArgs),
+    /// Create a volume that shares all data with a snapshot; instant at any size
+    #[command(
+        after_help = "Examples:\n  ogee volume clone golden@v1 vm1\n  ogee volume clone golden vm2"
+    )]
+    Clone(crate::snapshot::CloneArgs),
     /// List the volumes of a folder, or the largest or busiest ones
     #[command(after_help = volume_list::HELP)]
     Ls(volume_list::LsArgs),
@@ -37,28 +45,37 @@ pub(crate) enum VolumeCommand {
     Label(LabelArgs),
     /// Show a volume and its space usage
     #[command(
-        after_help = "Examples:\n  ogee volume info tenant-a/web/disk0\n  ogee volume info tenant-a/web/disk0 --json --space-timeout 300\n\n\
+        after_help = "Examples:\n  ogee volume show tenant-a/web/disk0\n  ogee volume show tenant-a/web/disk0 --json --space-timeout 300\n\n\
         data is what the volume holds, by pages of 4 KiB: it grows by writes and shrinks by discards (fstrim). Of a clone, and after a rollback,\n\
         its own is what was written since. What only snapshots keep is not in it."
     )]
-    Info(InfoArgs),
+    Show(InfoArgs),
     /// Delete a volume that is detached; its snapshots and clones stay
     #[command(
         after_help = "Examples:\n  ogee volume rm tenant-a/web/disk0\n  ogee volume rm golden.importing --force"
     )]
     Rm(RmArgs),
-    /// Take a volume from a client that is gone, so that this client can never write to it again
-    #[command(after_help = "Example:\n  ogee volume detach tenant-a/web/disk0\n\n\
-        A client is gone once the cluster has not heard it for 5 s, or for a minute if it serves a\n\
-        VM or a claim. A guest that still runs there loses its disk. The volume keeps its owner.")]
-    Detach {
-        /// The volume
-        #[arg(value_parser = VolumePath::parse)]
-        volume: VolumePath,
-        /// Also take it from a client that is not gone, and cancel a migration
-        #[arg(long)]
-        force: bool,
-    },
+    /// Serve a volume on this host: to a libvirt VM, or on a vhost-user or NBD socket
+    #[command(after_help = attach::ATTACH_HELP)]
+    Attach(attach::AttachArgs),
+    /// Stop serving a volume on this host, or take it from a client that is gone
+    #[command(after_help = attach::DETACH_HELP)]
+    Detach(attach::DetachArgs),
+    /// List the volumes that this host serves
+    #[command(after_help = "Examples:\n  ogee volume attached\n  ogee volume attached --stats")]
+    Attached(attach::AttachedArgs),
+    /// Map a volume or snapshot to a local block device (/dev/nbdN) and keep it connected
+    #[command(after_help = map::MAP_EXAMPLES)]
+    Map(map::MapArgs),
+    /// Flush a mapped device and detach it
+    #[command(after_help = map::UNMAP_EXAMPLES)]
+    Unmap(map::UnmapArgs),
+    /// List the devices that are mapped on this host
+    #[command(alias = "showmapped", after_help = "Example:\n  ogee volume mapped")]
+    Mapped(map::DirArgs),
+    /// Print the libvirt XML for a volume: a disk element or a whole domain
+    #[command(after_help = libvirt::EXAMPLES)]
+    LibvirtXml(libvirt::LibvirtXmlArgs),
     /// Give a detached volume to another VM, or to whichever attaches it next
     #[command(after_help = "Examples:\n  ogee volume hand-over web1 --to-nobody\n  \
         ogee volume hand-over web1 --to-vm 7b1f6c0e-52a4-4d0b-9c3e-0a8d2f5e6b71 --name web2\n\n\
@@ -87,7 +104,7 @@ pub(crate) enum VolumeCommand {
         #[arg(value_parser = VolumePath::parse)]
         volume: VolumePath,
         /// The new size, or what to add: 128G, +10G
-        #[arg(long, value_parser = new_size, required_unless_present = "bare_size")]
+        #[arg(short, long, value_parser = new_size, required_unless_present = "bare_size")]
         size: Option<NewSize>,
         /// The same as --size
         #[arg(value_name = "SIZE", value_parser = new_size, conflicts_with = "size")]
@@ -127,7 +144,7 @@ pub(crate) enum VolumeCommand {
     /// Have snapclone fill a lazily restored volume, so that it no longer needs its backup
     #[command(
         after_help = "Example:\n  ogee volume hydrate tenant-a/web/disk0 --throttle 50MiB\n\n\
-        ogee restore --lazy leaves such a task itself. One more does no harm."
+        ogee backup restore --lazy leaves such a task itself. One more does no harm."
     )]
     Hydrate {
         /// The volume
@@ -137,6 +154,15 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_parser = parse_rate, value_name = "BYTES")]
         throttle: Option<u64>,
     },
+    /// Verify all replicas of a volume and repair any damage, or compute its checksum
+    #[command(after_help = verify::HELP)]
+    Verify(verify::VerifyArgs),
+    /// Why is this disk slow? Watch a volume's IO, and say where the time goes
+    #[command(after_help = "Example:\n  ogee volume why vm1")]
+    Why(why::WhyArgs),
+    /// Benchmark volumes and report throughput, latency and resource usage
+    #[command(after_help = ogee_bench::EXAMPLES)]
+    Bench(Box<ogee_bench::BenchArgs>),
 }
 
 #[derive(Debug, Clone, Args)]
@@ -145,7 +171,7 @@ pub(crate) struct CreateArgs {
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
     /// Size, for example 64G; rounded up to a sector
-    #[arg(long, value_parser = volume_size)]
+    #[arg(short, long, value_parser = volume_size)]
     size: u64,
     /// The pool of chunkservers that holds it
     #[arg(long, value_parser = names::plain, default_value = "default")]
@@ -266,6 +292,24 @@ fn new_size(text: &str) -> Result<NewSize, Box<dyn std::error::Error + Send + Sy
 }
 
 pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()> {
+    // These reach the cluster in their own way, or need only this host.
+    match command {
+        VolumeCommand::Attach(args) => Box::pin(attach::attach(context, args)).await,
+        VolumeCommand::Detach(args) => attach::detach(context, args).await,
+        VolumeCommand::Attached(args) => attach::list(context, &args).await,
+        VolumeCommand::Map(args) => map::map(context, args).await,
+        VolumeCommand::Unmap(args) => map::unmap(context, &args).await,
+        VolumeCommand::Mapped(args) => map::ls(context, &args),
+        VolumeCommand::LibvirtXml(args) => libvirt::run(context, &args).await,
+        VolumeCommand::Clone(args) => Box::pin(crate::snapshot::clone_volume(context, args)).await,
+        VolumeCommand::Verify(args) => Box::pin(verify::run(context, args)).await,
+        VolumeCommand::Why(args) => why::run(context, args).await,
+        VolumeCommand::Bench(args) => ogee_bench::run(context, *args).await,
+        command => manage(context, command).await,
+    }
+}
+
+async fn manage(context: &Context, command: VolumeCommand) -> Result<()> {
     let client = context.client()?;
     let out = context.out;
     match command {
@@ -273,15 +317,12 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         VolumeCommand::Ls(args) => volume_list::run(context, &client, args).await,
         VolumeCommand::Rekey(args) => key::rekey(context, &client, &args).await,
         VolumeCommand::Label(args) => labels::run(context, args).await,
-        VolumeCommand::Info(args) => info(context, &client, &args).await,
+        VolumeCommand::Show(args) => info(context, &client, &args).await,
         VolumeCommand::Assign(to) => assign(&client, out, &to.volume, &to.hosts, &[]).await,
         VolumeCommand::Unassign(from) => assign(&client, out, &from.volume, &[], &from.hosts).await,
         VolumeCommand::HandOver(args) => hand_over(&client, out, &args).await,
         VolumeCommand::Adopt(args) => adopt::run(context, &args).await,
         VolumeCommand::Rm(args) => remove(&client, out, args).await,
-        VolumeCommand::Detach { volume, force } => {
-            detach(&client, out, volume.as_str(), force).await
-        }
         VolumeCommand::Resize { volume, size, bare_size } => {
             let old = client.volume(volume.as_str()).await?;
             let size = match size.or(bare_size).unwrap_or(NewSize::More(0)) {
@@ -315,6 +356,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
             Coverage::warn_of_losses(coverage, context).await;
             out.result(&renamed, |v| format!("{volume} is now {}", v.path))
         }
+        _ => unreachable!("`run` handles the other commands"),
     }
 }
 
@@ -405,7 +447,7 @@ async fn kept_snapshots(client: &Client, id: Selector) -> String {
     format!("\nkept {}{until}: ogee snapshot ls {id}", counted(kept.len(), "snapshot"))
 }
 
-async fn detach(client: &Client, out: Output, path: &str, force: bool) -> Result<()> {
+pub(crate) async fn detach(client: &Client, out: Output, path: &str, force: bool) -> Result<()> {
     const FORCE: &str = "with --force, a guest that runs there loses its disk";
     let client = client.detach_volume(path, force).await.map_err(|e| match e.kind() {
         ErrorKind::Attached => CliError::from(e).with_advice(FORCE),
@@ -440,7 +482,7 @@ async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()>
         }
     }
     let text = match (volume.flatten_total, args.cancel, volume.depth) {
-        (1.., _, _) => format!("{path} is being flattened; see: ogee volume info {path}"),
+        (1.., _, _) => format!("{path} is being flattened; see: ogee volume show {path}"),
         (0, true, _) => format!("{path} is not being flattened"),
         (0, false, 0) => format!("{path} is flat: it holds all its data itself"),
         (0, false, _) => format!("{path} is no longer being flattened"),
@@ -448,12 +490,12 @@ async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()>
     out.result(&volume, |_| text)
 }
 
-/// The lines of `volume info`.
+/// The lines of `volume show`.
 pub(crate) fn describe(v: &VolumeInfo) -> String {
     let dashed = |text: &str| or_dash((!text.is_empty()).then_some(text));
     let by = dashed(&v.attached_by);
     let attached = match (v.attached, v.client_gone) {
-        _ if v.nvme_export.is_some() => format!("over NVMe/TCP; see: ogee nvme info {}", v.path),
+        _ if v.nvme_export.is_some() => format!("over NVMe/TCP; see: ogee nvme show {}", v.path),
         (false, _) => "no".to_owned(),
         (true, false) => format!("yes, by {by}"),
         (true, true) => format!("by {by}, which is gone; see: ogee volume detach --help"),

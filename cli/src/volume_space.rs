@@ -1,4 +1,4 @@
-//! `ogee volume info`: a volume's metadata from the MDS, and its usage from the chunkservers.
+//! `ogee volume show`: a volume's metadata from the MDS, and its usage from the chunkservers.
 //!
 //! Invariant: if counting fails or times out, the command prints the reason and still succeeds,
 //! because the rest of its output is valid.

@@ -1,4 +1,4 @@
-//! `ogee why`: says in plain words where the time of a volume's IO goes.
+//! `ogee volume why`: says in plain words where the time of a volume's IO goes.
 
 use crate::output::table;
 use crate::{Context, Result};

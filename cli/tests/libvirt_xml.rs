@@ -1,4 +1,4 @@
-//! What `ogee libvirt-xml` prints for a given socket. That needs no cluster.
+//! What `ogee volume libvirt-xml` prints for a given socket. That needs no cluster.
 //!
 //! Cargo builds a binary only for the tests of its own package. So this file also makes it build
 //! the `ogee` that all other system tests run.

@@ -196,7 +196,7 @@ impl Stats {
         self.queue_micros.fetch_add(clock::micros(time), Ordering::Relaxed);
     }
 
-    /// Watches the IO for `time`, for `ogee why`. Samples may overlap; do not cancel one.
+    /// Watches the IO for `time`, for `ogee volume why`. Samples may overlap; do not cancel one.
     pub(crate) async fn sample(&self, time: Duration) -> ClientSample {
         let began = clock::now();
         let before = self.snapshot();

@@ -106,7 +106,7 @@ pub const VHOST_IO_THREADS_MAX: usize = 16;
 pub const MDS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Deadline for retrying an MDS call.
 pub const MDS_CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The longest that `ogee why` watches a volume. It fits into `MDS_SLOW_ATTEMPT_TIMEOUT`.
+/// The longest that `ogee volume why` watches a volume. It fits into `MDS_SLOW_ATTEMPT_TIMEOUT`.
 pub const IO_SAMPLE_MAX: Duration = Duration::from_secs(5);
 /// A recovery of the metadata skips a multiple of this many ids and attach epochs, which may have
 /// been in use.

@@ -6,7 +6,7 @@ import { pairs } from "./policies.js";
 import { actions, figure, Table } from "./table.js";
 import { Card, exactBytes, html, Live, parseBytes, parsePairs, rate, Tag } from "./ui.js";
 
-const NO_PEER = "There is no peer. Pair with one: ogee mirror peer invite NAME";
+const NO_PEER = "There is no peer. Pair with one: ogee peer invite NAME";
 
 function PeerActions({ name, standby }) {
   const patch = (changes) => ["PATCH", `standby/${name}`, changes];

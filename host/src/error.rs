@@ -141,11 +141,11 @@ pub enum HostError {
         chain(.0)
     )]
     NoListener(NbdError),
-    #[error("set up TLS; to create a certificate: ogee tls server")]
+    #[error("set up TLS; to create a certificate: ogee access tls server")]
     NbdTls(#[source] TlsError),
     #[error(
         "running clients have {first} and {second}, and --steal takes only one volume; stop those \
-         clients first (ogee volume info {first})"
+         clients first (ogee volume show {first})"
     )]
     StealsSeveral { first: VolumeRef, second: VolumeRef },
 
@@ -154,7 +154,7 @@ pub enum HostError {
     Kernel(KernelError),
     #[error(
         "{name} was rolled back or attached by another client, so the caches of its device are \
-         outdated; drop them: ogee nbd unmap {name} --force, then unmount and map again"
+         outdated; drop them: ogee volume unmap {name} --force, then unmount and map again"
     )]
     OutdatedDevice { name: VolumeRef },
     #[error("already mapped on /dev/nbd{0}")]
@@ -165,7 +165,7 @@ pub enum HostError {
         whole >> 10
     )]
     PartialBlock { whole: u64 },
-    #[error("already mapped for writing; first: ogee nbd unmap {name}")]
+    #[error("already mapped for writing; first: ogee volume unmap {name}")]
     MappedForWriting { name: VolumeRef },
     #[error("another process supervises this mapping")]
     Supervised,
@@ -178,7 +178,7 @@ pub enum HostError {
     #[error("it is {}; stop that first, or use --force", .user.as_deref().unwrap_or("in use"))]
     DeviceInUse { user: Option<String> },
     #[error(
-        "its server is not running; ogee nbd map {volume} starts it, --force loses unwritten data"
+        "its server is not running; ogee volume map {volume} starts it, --force loses unwritten data"
     )]
     NoServer { volume: String },
     #[error("flush {device}; --force loses unwritten data")]
@@ -337,7 +337,7 @@ fn stop_guest_advice(socket: &Path, control: Option<&Path>) -> String {
     let Some(control) = control else { return format!("{stop}, then this daemon") };
     let socket = socket.to_string_lossy();
     let control = control.to_string_lossy();
-    let words = ["ogee", "host", "detach", "--socket", &socket, "--control", &control];
+    let words = ["ogee", "volume", "detach", "--socket", &socket, "--control", &control];
     format!("{stop}, then: {}", shell_words(&words.map(str::to_owned)))
 }
 

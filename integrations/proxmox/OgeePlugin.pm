@@ -389,7 +389,7 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snap = undef, @) {
     die "$volname is not encrypted, so a linked clone would not be either; make a full clone\n"
         if defined $scfg->{'ogee-key'} && !defined look_up($scfg, $volname)->{key};
     my $name = $class->find_free_diskname($storeid, $scfg, $vmid);
-    ogee(['clone', ogee_name($scfg, $volname, $snap), ogee_name($scfg, $name)]);
+    ogee(['volume', 'clone', ogee_name($scfg, $volname, $snap), ogee_name($scfg, $name)]);
     return $name;
 }
 
@@ -459,7 +459,7 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snap, @) {
 
 sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snap, @) {
     my $id = detach_everywhere($storeid, $scfg, $volname);
-    ogee(['rollback', "$id\@" . checked($snap)]);
+    ogee(['snapshot', 'rollback', "$id\@" . checked($snap)]);
     return undef;
 }
 
@@ -489,7 +489,7 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my @attach = (qw(nbd attach), ogee_name($scfg, $volname, $snap));
     # Proxmox opens a TPM's state and a cloud-init disk beside their QEMU.
     push @attach, '--socket', $socket, qw(--socket-mode 600 --shared);
-    push @attach, '--guest', owner_of($volname), '--guest-id', owner_id($volname);
+    push @attach, '--owner', owner_of($volname), '--owner-id', owner_id($volname);
     return daemon([@attach, '--read-only']) && 1 if $snap;
     if ($is_incoming) {
         my $volume = look_up($scfg, $volname);
@@ -569,7 +569,7 @@ sub volume_export ($class, $scfg, $storeid, $stream, $volname, $format, $snap, $
     $snap = snapshot_to_read($volname, $snap);
     syswrite($stream, pack('Q<', look_up($scfg, $volname, $snap)->{size_bytes}))
         or die "cannot write the stream: $!\n";
-    my @command = (@OGEE, 'export', ogee_name($scfg, $volname, $snap), '-');
+    my @command = (@OGEE, 'image', 'export', ogee_name($scfg, $volname, $snap), '-');
     PVE::Tools::run_command(\@command, output => '>&' . fileno($stream));
     return;
 }

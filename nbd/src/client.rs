@@ -1,6 +1,6 @@
 //! The client handshake for sockets handed to the kernel: fixed newstyle, GO, simple replies.
 //!
-//! The CLI's `nbd map` calls this with a local server; `wire.rs` names the specification. The
+//! The CLI's `volume map` calls this with a local server; `wire.rs` names the specification. The
 //! kernel supports neither structured replies nor metadata contexts, so we do not request them.
 //! Invariants: every wait has a timeout, but the returned socket has none, or the kernel would
 //! inherit it. Server replies are bounded and untrusted. TLS and TCP are not supported.

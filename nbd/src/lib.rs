@@ -1,6 +1,6 @@
 //! An NBD server that exports the client SDK's `BlockDevice`s over UNIX sockets and TCP.
 //!
-//! The CLI uses it for `daemon nbd`, and for `/dev/nbdN` in `nbd map`. This crate knows nothing of
+//! The CLI uses it for `daemon nbd`, and for `/dev/nbdN` in `volume map`. This crate knows nothing of
 //! chunks, copysets or Raft.
 //!
 //! | file | contents |

@@ -69,7 +69,7 @@ tests:
                 IO of some guests waits: 16 copysets have no leader or no majority of replicas
               action: >-
                 ogee cluster outage names the volumes. Start the chunkservers that are down: ogee
-                cluster chunkservers
+                disk ls
     promql_expr_test:
       - expr: 'count(ALERTS{alertname="OgeeChunkserverDown",alertstate="firing"})'
         eval_time: 20m

@@ -30,7 +30,7 @@ groups:
             IO of some guests waits: {{ $value }} copysets have no leader or no majority of replicas
           action: >-
             ogee cluster outage names the volumes. Start the chunkservers that are down: ogee
-            cluster chunkservers
+            disk ls
       # Whatever the cause is, unless another page names it.
       - alert: OgeeGuestsWait
         expr: >-
@@ -155,7 +155,7 @@ groups:
         annotations:
           summary: "Chunkserver {{ $labels.chunkserver }} is much slower than its peers"
           action: >-
-            ogee cluster chunkservers says what is slow. ogee why VOLUME says whether a guest feels
+            ogee disk ls says what is slow. ogee volume why VOLUME says whether a guest feels
             it
       - alert: OgeeReplicasStuck
         expr: max(ogee_mds_replicas_stuck) > 0
@@ -173,7 +173,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} chunkservers are down"
-          action: "ogee cluster chunkservers names them. Start them, or replace their disks"
+          action: "ogee disk ls names them. Start them, or replace their disks"
       - alert: OgeeMdsNodeDown
         expr: max(ogee_mds_nodes_down) > 0
         for: 5m
@@ -202,7 +202,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The chunkserver at {{ $labels.instance }} found damaged pages on its disk"
-          action: "ogee scrub status, and look at the health of the disk"
+          action: "ogee disk scrub status, and look at the health of the disk"
       # They are renewed with 60 of 90 days left.
       - alert: OgeeCertificateExpiring
         expr: min(ogee_mds_certificate_left_seconds) < 45 * 86400
@@ -258,7 +258,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "No gateway serves some NVMe exports, so their hosts wait"
-          action: "ogee status says why. Start the gateways that are down: ogee nvme gateways"
+          action: "ogee status says why. Start the gateways that are down: ogee nvme gateway ls"
       - alert: OgeeNvmePathDown
         expr: max(ogee_mds_problems{kind="nvme-path-down"}) > 0
         for: 5m

@@ -198,7 +198,7 @@ impl RepoLocation {
             "{RECOVERY_FILE_HEAD}#\n\
              #   ogee backup ls --repo {name} --repo-config THIS-FILE     needs no cluster\n\
              #   ogee repo add {name} --from THIS-FILE                    on a new cluster\n\
-             #   ogee restore --all --repo {name}\n\n{tables}"
+             #   ogee backup restore --all --repo {name}\n\n{tables}"
         )
     }
 

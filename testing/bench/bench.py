@@ -144,7 +144,7 @@ def describe(options):
 
 def generate(options, arguments):
     """Runs the load generator, which fails if any IO does."""
-    return json.loads(run([options.ogee, "--json", "bench", "--vhost-socket", SOCKET, "--ramp", 0,
+    return json.loads(run([options.ogee, "--json", "volume", "bench", "--vhost-socket", SOCKET, "--ramp", 0,
                            *arguments.split()], timeout=options.seconds + 600))
 
 

@@ -18,7 +18,7 @@ SHARE_MIN = 0.9
 
 
 def iops(volume, load):
-    return ogee(f"bench {volume} --bs 4k --ramp 1 --runtime {SECONDS} {load}")["iops"]
+    return ogee(f"volume bench {volume} --bs 4k --ramp 1 --runtime {SECONDS} {load}")["iops"]
 
 
 def share_kept(load):

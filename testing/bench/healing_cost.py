@@ -63,28 +63,28 @@ def rebuild(hosts, guest):
     load = Daemon("fio", f"""fio --name=guest --ioengine=nbd --uri={guest.uri} --thread --bs=4k
         --rw=randwrite --rate_iops=2000 --time_based --runtime=1h --verify=crc32c --verify_fatal=1
         --verify_state_save=0 --verify_backlog=16""".split())
-    wait_for("the guest's IO", lambda: ogee("why data --seconds 1")["causes"])
+    wait_for("the guest's IO", lambda: ogee("volume why data --seconds 1")["causes"])
 
     def new_writes():
         """The follower gets each of them once. The leader also gets requests."""
         return [received_bytes(host) for host in hosts[:2]]
 
     before, began = new_writes(), time.monotonic()
-    ogee(f"cluster out {lost}")
+    ogee(f"disk drain {lost}")
     ogee("cluster moves --watch")
     written = min(now - then for now, then in zip(new_writes(), before))
     what = f"rebuild, beside {written / MIB:.1f} MiB of new writes"
     ratio = report(what, received_bytes(new) - written, SIZE, began)
     load.check_running()
     load.kill()
-    ogee("verify volume data")
+    ogee("volume verify data")
     return ratio
 
 
 def story():
     hosts = cluster(copysets=1)
     ogee(f"volume create data --size {SIZE}")
-    ogee(f"bench data {PREFILL}")
+    ogee(f"volume bench data {PREFILL}")
     guest = Guest("data")
     wait_for_health()
     ratios = catch_up(hosts, guest), rebuild(hosts, guest)

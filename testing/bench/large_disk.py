@@ -65,7 +65,7 @@ def make_disk():
     host.start().listed()
     ogee("pool create default --copysets 16 --replicas 1")
     ogee(f"volume create large --size {SIZE_GIB}G")
-    ogee("bench large --rw write --ramp 0 --number-ios 1")
+    ogee("volume bench large --rw write --ramp 0 --number-ios 1")
     host.stop()
     signal.alarm(0)  # This takes minutes. The next step starts the watchdog again.
     run([os.environ["FILL_DISK"], SIZE_GIB, host.mds.data, host.disk.data], timeout=3600)

@@ -82,7 +82,7 @@ class Cluster:
 
     def check_balance(self):
         text("status --exit-code")
-        leaders = [disk["leaders"] for disk in json.loads(text("--json cluster chunkservers"))]
+        leaders = [disk["leaders"] for disk in json.loads(text("--json disk ls"))]
         if max(leaders) - min(leaders) > 1:
             raise Failure(f"the chunkservers lead {leaders} copysets")
 
@@ -94,18 +94,18 @@ class Cluster:
         return self.cleanup.enter_context(Daemon(name, self.client(line)))
 
     def volume(self, name, mib):
-        """Returns the arguments of `ogee bench` for a full volume. The first call makes it."""
+        """Returns the arguments of `ogee volume bench` for a full volume. The first call makes it."""
         socket = self.home / f"{name}.sock"
         if name not in self.volumes:
             self.volumes.add(name)
             text(f"volume create {name} --size {mib}M")
-            text(f"bench {name} --rw write --bs 1M --iodepth 4 --number-ios {mib} --runtime 1d")
+            text(f"volume bench {name} --rw write --bs 1M --iodepth 4 --number-ios {mib} --runtime 1d")
             if self.layout.has_daemon:
                 attach = f"attach {name} --control {self.home}/control --socket {socket}"
                 eventually(lambda: text(f"{self.daemon} {attach}"))
         if self.layout.has_daemon:
             return f"--vhost-socket {socket}"
-        # `ogee bench` finds the processes of a dev cluster by itself.
+        # `ogee volume bench` finds the processes of a dev cluster by itself.
         return name + "".join(f" --pids {server.name}={server.pid}" for server in self.servers)
 
     def import_noise(self, name, mib):

@@ -68,8 +68,8 @@ class Ogee:
             Path(f"site{site}.toml").write_text(re.sub("mirror_listen = .*", listen, settings))
             snapclone = self.command(site, f"daemon snapclone --config site{site}.toml")
             cleanup.enter_context(Daemon(f"snapclone{site}", snapclone))
-        token = self.ask(SOURCE, f"mirror peer invite b --advertise {SUBNET}.{SOURCE}")["token"]
-        self.ask(STANDBY, f"mirror peer add a {token} --advertise {SUBNET}.{STANDBY}")
+        token = self.ask(SOURCE, f"peer invite b --advertise {SUBNET}.{SOURCE}")["token"]
+        self.ask(STANDBY, f"peer add a {token} --advertise {SUBNET}.{STANDBY}")
 
     def command(self, site, line):
         return [*on_host(site), "env", "-i", f"OGEE_DIR={WORK}/ogee{site}", binary(), *line.split()]
@@ -93,7 +93,7 @@ class Ogee:
         self.ask(STANDBY, f"mirror sync {volume}")
 
     def checksum(self, site, volume):
-        return self.ask(site, f"checksum {volume}")["sha256"]
+        return self.ask(site, f"volume verify --sha256 {volume}")["sha256"]
 
 
 class Ceph:

@@ -54,8 +54,8 @@ class Load(NamedTuple):
 
 
 def generate(cluster, arguments, seconds, ramp=0, may_fail=False):
-    """Returns the report of `ogee bench`."""
-    line = f"--json bench {arguments} --runtime {seconds} --ramp {ramp}"
+    """Returns the report of `ogee volume bench`."""
+    line = f"--json volume bench {arguments} --runtime {seconds} --ramp {ramp}"
     done = capture(cluster.client(line), timeout=2 * seconds + TIMEOUT_SECONDS)
     if not done.stdout or (done.returncode != 0 and not may_fail):
         raise Failure(f"ogee {line}: {done.stderr.strip()}")
@@ -108,7 +108,7 @@ def thin_restore(cluster, options):
     cluster.import_noise("source", options.copy_mib)
     text(f"backup init {repository}")
     text(f"backup create source {repository}")
-    return copy(cluster, [f"restore source restored {repository}"], CLIENT, options.thin_mbit)
+    return copy(cluster, [f"backup restore source restored {repository}"], CLIENT, options.thin_mbit)
 
 
 def uplink_backups(cluster, options):

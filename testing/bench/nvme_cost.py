@@ -167,8 +167,8 @@ def cost_ratio(servers, verb, kib, depth):
 def measure(folder):
     for volume in "nbd", "nvme":
         ogee(f"volume create {volume} --size {VOLUME_BYTES >> 20}M")
-        ogee(f"bench {volume} --rw randread --runtime 1 --prefill")
-    export = ogee(f"nvme export nvme --host {HOST}")
+        ogee(f"volume bench {volume} --rw randread --runtime 1 --prefill")
+    export = ogee(f"nvme create nvme --host {HOST}")
     [gateway] = [it for it in ogee("dev status")["daemons"] if it["name"] == "nvme-1"]
     with Daemon(f"{folder}/nbd", command("daemon nbd nbd --listen 127.0.0.1:0")) as nbd:
         nbd.wait_to_say("ready")

@@ -201,7 +201,7 @@ def clone(volume, architecture, images):
     if golden not in cli.text(["volume", "ls"]):
         cli.text(["image", "import", images / f"{architecture}.raw", golden])
         cli.text(["snapshot", "create", f"{golden}@v1"])
-    cli.text(["clone", f"{golden}@v1", volume])
+    cli.text(["volume", "clone", f"{golden}@v1", volume])
 
 
 def check(volume, run_dir, images):

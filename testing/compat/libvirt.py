@@ -66,7 +66,7 @@ def start(row, chroot, images):
     with volumes.served(row, chroot.run_dir, chroot.command(serve)), \
             Daemon(chroot.run_dir / f"{row.name}-libvirtd", chroot.command(libvirtd)) as virtd:
         machine(row, chroot)
-        if row.name in chroot.run([OGEE, "host", "ls", "--control", CONTROL]).stdout:
+        if row.name in chroot.run([OGEE, "volume", "attached", "--control", CONTROL]).stdout:
             raise Failure("the volume is still attached after `virsh destroy`")
         virtd.stop(volumes.STOP_SECONDS)
     check(row.name, chroot.run_dir, images)
@@ -76,7 +76,7 @@ def install(row, chroot):
     """Makes and starts the domain by virt-install, with the options that the guide prints."""
     guide = (ROOT / "docs/guide/libvirt.md").read_text()
     options = re.search("```\n(--memorybacking.*?)```", guide, re.DOTALL)[1]
-    socket = re.search("/run/ogee/[^']+", chroot.run(ogee("libvirt-xml", row.name)).stdout)[0]
+    socket = re.search("/run/ogee/[^']+", chroot.run(ogee("volume", "libvirt-xml", row.name)).stdout)[0]
     options = options.replace("\\\n", "").replace("SOCKET", socket)
     options += f" --name {row.name} --memory 512 --import --osinfo linux2020 --virt-type qemu"
     options += " --vcpus 1 --cpu qemu64 --network none --graphics none --noautoconsole"
@@ -85,14 +85,14 @@ def install(row, chroot):
 
 
 def define(row, chroot):
-    """Makes and starts the domain as `ogee libvirt-xml` prints it."""
-    xml = ogee("libvirt-xml", row.name, "--domain", "--memory", "512M", "--virt-type", "qemu")
+    """Makes and starts the domain as `ogee volume libvirt-xml` prints it."""
+    xml = ogee("volume", "libvirt-xml", row.name, "--domain", "--memory", "512M", "--virt-type", "qemu")
     # The other rows run all CPUs in one thread of TCG, which libvirt cannot ask for. With two
     # threads of QEMU 10.0.13 on a busy host, a guest's first CPU once lost its timer while booting.
     said = chroot.run([*xml, "--vcpus", "1"]).stdout
     console = f"<serial type='file'><source path='{INSIDE}/{row.name}.console'/></serial>"
     if "<serial type='pty'/>" not in said:
-        raise Failure(f"`ogee libvirt-xml` prints no console: {said[-300:]}")
+        raise Failure(f"`ogee volume libvirt-xml` prints no console: {said[-300:]}")
     file = chroot.run_dir / "domain.xml"
     file.write_text(said.replace("<serial type='pty'/>", console))
     chroot.run([*VIRSH, "define", "--validate", f"{INSIDE}/domain.xml"])
@@ -115,7 +115,7 @@ def machine(row, chroot):
         chroot.run([*VIRSH, "reset", row.name])
         guest.expect(2, end)
         cli.text(["volume", "create", f"{row.name}-data", "--size", "64M"])
-        chroot.run(ogee("host", "plug", f"{row.name}-data", "--guest", row.name))
+        chroot.run(ogee("volume", "attach", f"{row.name}-data", "--vm", row.name))
     finally:
         chroot.run([*VIRSH, "destroy", row.name], check=False)
         chroot.run([*VIRSH, "undefine", row.name], check=False)

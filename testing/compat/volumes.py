@@ -19,9 +19,9 @@ def served(row, run_dir, command):
 
 
 def read(volume, offset, length, run_dir):
-    """Bytes of a volume, as `ogee export` reads them."""
+    """Bytes of a volume, as `ogee image export` reads them."""
     image = run_dir / "exported"
-    text(["export", volume, image, "--force"])
+    text(["image", "export", volume, image, "--force"])
     try:
         with image.open("rb") as file:
             file.seek(offset)

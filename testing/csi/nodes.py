@@ -121,7 +121,7 @@ class Node:
         return self.run(f"{command} >>/run/logs/{self.name}-{name}.log 2>&1 & echo $!")
 
     def mappings(self):
-        return json.loads(self.run("ogee nbd ls --json"))
+        return json.loads(self.run("ogee volume mapped --json"))
 
     def cut_power(self):
         os.killpg(self.kernel.pid, signal.SIGKILL)

@@ -150,7 +150,7 @@ def n2(nodes):
 def test_volumes_and_snapshots():
     c = controller
     volume = create("../größe @1", 8, parameters={"iops": "500"})
-    same(ogee(f"volume info {by_id(volume)}")["limits"]["iops"]["rate"], 500)
+    same(ogee(f"volume show {by_id(volume)}")["limits"]["iops"]["rate"], 500)
     refused("ALREADY_EXISTS", create, "../größe @1", 9, parameters={"iops": "500"})
     refused("ALREADY_EXISTS", create, "../größe @1", 8)
     refused("INVALID_ARGUMENT", create, "", 8)
@@ -169,7 +169,7 @@ def test_volumes_and_snapshots():
     refused("NOT_FOUND", create, "bad", 8, source={"volume": {"id": volume}},
             parameters={"pool": "nosuch"})
     clone = create("clone", 8, source={"volume": {"id": volume}}, parameters={"iops": "600"})
-    same(ogee(f"volume info {by_id(clone)}")["limits"]["iops"]["rate"], 600)
+    same(ogee(f"volume show {by_id(clone)}")["limits"]["iops"]["rate"], 600)
     snapshots = [twice(c.CreateSnapshot, volume=volume, name=name).snapshot for name in "aä"]
     assert abs(snapshots[0].created.seconds - time.time()) < 86400
     refused("ALREADY_EXISTS", c.CreateSnapshot, volume=clone, name="a")
@@ -191,7 +191,7 @@ def test_volumes_and_snapshots():
     foreign = ogee("volume create foreign --size 1M")["disk_id"]
     for one in restored, "k8s/clone", by_id(clone), f"{clone}999", foreign:
         twice(c.DeleteVolume, id=one)
-    ogee("volume info foreign")
+    ogee("volume show foreign")
     same([one.volume.id for one in c.ListVolumes().entries], [clone])
     same(len(c.ListSnapshots().entries), 0)
 
@@ -199,7 +199,7 @@ def test_volumes_and_snapshots():
     for far in "0" * 16 + clone[16:], "0" * 16 + "-999":
         refused("FAILED_PRECONDITION", c.DeleteVolume, id=far)
         refused("FAILED_PRECONDITION", c.ControllerUnpublishVolume, volume=far)
-    same(ogee("volume info k8s/clone")["owner"], {"kind": "claim", "id": "clone", "name": "clone"})
+    same(ogee("volume show k8s/clone")["owner"], {"kind": "claim", "id": "clone", "name": "clone"})
     publish = {"volume": clone, "node": "stolen", "capability": BLOCK}
     ogee(f"volume hand-over k8s/clone --to-vm {'1' * 32} --name web")
     assert "VM web" in refused("FAILED_PRECONDITION", c.ControllerPublishVolume, **publish)
@@ -284,7 +284,7 @@ def test_control_a_leftover_mapping_and_a_lost_write_are_noticed(n1):
     with pytest.raises(AssertionError):
         check_that_nothing_is_mapped()
     use.down()
-    ogee(f"rollback {by_id(volume)}@empty")
+    ogee(f"snapshot rollback {by_id(volume)}@empty")
     use = Use(n1, volume, BLOCK).up()
     assert "kept" not in use.read(), "the read came from a cache"
     use.down()
@@ -293,7 +293,7 @@ def test_control_a_leftover_mapping_and_a_lost_write_are_noticed(n1):
 
 
 def first_bytes(volume):
-    return run(f"ogee export {by_id(volume)} - | head -c 8 | tr -cd '[:print:]'")
+    return run(f"ogee image export {by_id(volume)} - | head -c 8 | tr -cd '[:print:]'")
 
 
 @quick
@@ -314,18 +314,18 @@ def test_an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its
     assert use.mib() < 2048 and clone.mib() > 2900
     use.down()
     clone.down()
-    run(f"ogee export {by_id(clone.volume)} xfs.raw && xfs_repair -n xfs.raw")
+    run(f"ogee image export {by_id(clone.volume)} xfs.raw && xfs_repair -n xfs.raw")
 
 
 @quick
 def test_one_byte_of_data_prevents_a_format(n1):
     run("truncate -s 20M byte.raw && printf x >>byte.raw && truncate -s 32M byte.raw")
     ogee("image import byte.raw k8s/byte --format raw")
-    use = Use(n1, ogee("volume info k8s/byte")["disk_id"], EXT4)
+    use = Use(n1, ogee("volume show k8s/byte")["disk_id"], EXT4)
     assert "holds data" in refused("UNAVAILABLE", use.stage)
     refused("FAILED_PRECONDITION", use.publish)
     use.down()
-    run("ogee export k8s/byte - | cmp - byte.raw")
+    run("ogee image export k8s/byte - | cmp - byte.raw")
 
 
 def test_a_handle_reaches_the_restored_volume_that_has_adopted_it(n1):
@@ -336,7 +336,7 @@ def test_a_handle_reaches_the_restored_volume_that_has_adopted_it(n1):
     ogee(f"backup init {repo}")
     ogee(f"backup create k8s/lost {repo}")
     ogee("volume rm k8s/lost --now")
-    ogee(f"restore {use.volume} k8s/lost {repo}")
+    ogee(f"backup restore {use.volume} k8s/lost {repo}")
     refused("NOT_FOUND", Use, n1, use.volume, BLOCK)
     ogee("volume adopt k8s/lost")
     same(Use(n1, use.volume, BLOCK).up().read(), "kept")
@@ -351,8 +351,8 @@ def test_a_handle_of_another_site_reaches_its_standby_only_after_a_promotion(n1)
     west("tenant set k8s")
     Path("far.raw").write_bytes(b"far\n".ljust(8 * MIB, b"\0"))
     west("image import far.raw k8s/far --format raw")
-    handle = west("volume info k8s/far")["disk_id"]
-    ogee(f"mirror peer add west {west('mirror peer invite east')['token']}")
+    handle = west("volume show k8s/far")["disk_id"]
+    ogee(f"peer add west {west('peer invite east')['token']}")
     west("policy create dr --mirror-to east --tenant k8s")
     west("mirror sync")
     ogee("mirror rehearse k8s")
@@ -361,7 +361,7 @@ def test_a_handle_of_another_site_reaches_its_standby_only_after_a_promotion(n1)
     ogee("mirror promote k8s")
     use = Use(n1, handle, BLOCK).up()
     same(use.read(), "far")
-    assert ogee("volume info k8s/far")["attached"]
+    assert ogee("volume show k8s/far")["attached"]
     use.down()
     ogee("mirror demote k8s")
     assert "demoted" in refused("FAILED_PRECONDITION", Use, n1, handle, BLOCK)
@@ -385,10 +385,10 @@ def test_data_that_cannot_be_read_prevents_a_format(n1):
         places += wait_for("the data is in the block file", find_all)
     for blocks, at in places:
         os.pwrite(blocks, bytes(len(page)), at)
-    use = Use(n1, ogee("volume info k8s/rot")["disk_id"], EXT4)
+    use = Use(n1, ogee("volume show k8s/rot")["disk_id"], EXT4)
     assert "checksum" in (why := refused("UNAVAILABLE", use.stage)), why
     use.down()
-    assert not succeeds("ogee checksum k8s/rot"), "the damaged data was overwritten"
+    assert not succeeds("ogee volume verify --sha256 k8s/rot"), "the damaged data was overwritten"
     ogee("volume rm k8s/rot --now")
 
 
@@ -432,7 +432,7 @@ def test_a_file_system_outlives_the_plugin_and_leaves_a_node_that_is_cut_off(n1,
     old.unpublish()
     same(back.up().read(), "second")
     twice(back.down)
-    run(f"ogee export {by_id(old.volume)} ext4.raw && e2fsck -fn ext4.raw")
+    run(f"ogee image export {by_id(old.volume)} ext4.raw && e2fsck -fn ext4.raw")
 
 
 @quick
@@ -445,10 +445,10 @@ def test_a_block_volume_migrates(n1, n2):
     cancelled = Use(n2, source.volume, MIGRATING).up()
     same(cancelled.read(), "one")
     cancelled.down()
-    assert not ogee("volume info k8s/vm")["migration"]
+    assert not ogee("volume show k8s/vm")["migration"]
     target = Use(n2, source.volume, MIGRATING).up()
     refused("FAILED_PRECONDITION", controller.ControllerPublishVolume, node="n3", **source.fields)
-    assert ogee("volume info k8s/vm")["migration"]
+    assert ogee("volume show k8s/vm")["migration"]
     source.write("two")
     same(target.read(), "two")
     target.write("three")
@@ -532,7 +532,7 @@ def test_readers_on_two_nodes_find_what_was_only_in_the_journal(n1, n2):
     blank = Use(n1, create("blank", 16, EXT4), reading(EXT4))
     assert "data source" in refused("UNAVAILABLE", blank.stage)
     blank.down()
-    same(ogee("volume info k8s/blank")["allocated_segments"], 0)
+    same(ogee("volume show k8s/blank")["allocated_segments"], 0)
 
 
 def test_a_reader_that_has_missed_a_writer_reaches_no_new_pod(n1, n2):
@@ -564,7 +564,7 @@ def test_a_raw_reader_outlives_its_plugin_but_not_a_writer_from_outside(n1, n2):
     kill(n1, n1.pid, n1.mappings()[0]["supervisor_pid"])
     start_plugin(n1)
     wait_for("the repair", lambda: n1.mappings()[0]["state"] == "mapped", pause=0.5)
-    assert not ogee("volume info k8s/raw")["attached"]
+    assert not ogee("volume show k8s/raw")["attached"]
     reader.up().read()
 
     writer = Daemon("logs/outside", "ogee daemon nbd k8s/raw --socket outside.sock")
@@ -581,7 +581,7 @@ def damaged(name, script):
     """Imports the file `image`, which the script makes."""
     run(f"rm -f image; {script}")
     ogee(f"image import image k8s/{name} --format raw")
-    return ogee(f"volume info k8s/{name}")["disk_id"]
+    return ogee(f"volume show k8s/{name}")["disk_id"]
 
 
 def damaged_ext4(name, damage):
@@ -653,7 +653,7 @@ def test_a_machine_starts_elsewhere_once_its_dead_node_is_fenced(n1, n2):
     dead = Use(n2, create("vm2", 8, MIGRATING, parameters=FOR_MACHINES), MIGRATING).up()
     dead.write("last")
     n2.cut_power()
-    wait_for("the MDS notices", lambda: ogee(f"volume info {by_id(dead.volume)}")["client_gone"])
+    wait_for("the MDS notices", lambda: ogee(f"volume show {by_id(dead.volume)}")["client_gone"])
     new = Use(n1, dead.volume, MIGRATING)
     assert "does not answer" in refused("UNAVAILABLE", new.stage)
     dead.evict()

@@ -107,5 +107,5 @@ def test_a_mounted_volume_outlives_the_image():
     same(node.mappings(), [])
     node.run(f"test -e {first_copy}; {install}; test ! -e {first_copy}")
     run(f"""umask 077; mkdir keys; echo {secrets['team']} >keys/team.key
-        ogee export {by_id(volume)} v.raw --key-dir keys; e2fsck -fn v.raw""")
+        ogee image export {by_id(volume)} v.raw --key-dir keys; e2fsck -fn v.raw""")
     same(run("debugfs -R 'cat log' v.raw").split(), ["alone", "upgraded"])

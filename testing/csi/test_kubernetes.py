@@ -241,7 +241,7 @@ def capacity_seen_by_kubelet(node):
 
 def check_log(handle, count, was_mounted=False):
     """The volume's file system is sound, and its log has at least so many numbers."""
-    run(f"rm -f files.raw; ogee export {by_id(handle)} files.raw")
+    run(f"rm -f files.raw; ogee image export {by_id(handle)} files.raw")
     if was_mounted:
         run("e2fsck -p -E journal_only files.raw")
     run("e2fsck -fn files.raw")

@@ -25,7 +25,7 @@ def create(name, mib, source=""):
           access_mode = "single-node-writer"
           attachment_mode = "file-system"
         }}""")
-    volume = ogee(f"volume info k8s/{name}")
+    volume = ogee(f"volume show k8s/{name}")
     known = json.loads(run(f"nomad volume status -type csi -json {name}"))
     same([volume["size_bytes"], known["Capacity"]], [mib * MIB] * 2)
     same(known["ExternalID"], volume["disk_id"])
@@ -79,6 +79,6 @@ def test_nomad_manages_volumes_and_snapshots():
     same(sorted(one["CapacityBytes"] // MIB for one in listed["Volumes"]), [64, 64, 96])
     for name in "data", "restored", "cloned":
         run(f"nomad volume delete -type csi {name}")
-        assert not succeeds(f"ogee volume info k8s/{name}")
+        assert not succeeds(f"ogee volume show k8s/{name}")
     run(f"nomad volume snapshot delete ogee {snapshot['ID']}")
     same(ogee("snapshot ls"), [])

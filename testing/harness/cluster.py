@@ -46,9 +46,9 @@ def mds():
 def certify(folder, member, name):
     """Returns the folder `name` with a member's certificate. Makes what is missing."""
     if not (folder / "ca").exists():
-        text(["tls", "authority", folder / "ca"])
+        text(["access", "tls", "authority", folder / "ca"])
     if not (folder / name).exists():
-        text(["tls", "member", member, "--authority", folder / "ca", "--out", folder / name])
+        text(["access", "tls", "member", member, "--authority", folder / "ca", "--out", folder / name])
     return str(folder / name)
 
 
@@ -119,16 +119,16 @@ class Host:
             server.stop()
 
     def listed(self):
-        """Its line of `ogee cluster chunkservers`, as soon as it is up."""
+        """Its line of `ogee disk ls`, as soon as it is up."""
         return listed([self])[0]
 
 
 def listed(hosts):
-    """Each host's line of `ogee cluster chunkservers`, as soon as all of them are up."""
+    """Each host's line of `ogee disk ls`, as soon as all of them are up."""
     names = [host.name for host in hosts]
 
     def poll():
-        disks = json.loads(attempt("--json cluster chunkservers").stdout or "[]")
+        disks = json.loads(attempt("--json disk ls").stdout or "[]")
         up = {disk["host"]: disk for disk in disks if disk["state"] == "up"}
         return up.keys() >= set(names) and [up[name] for name in names]
 

@@ -13,7 +13,7 @@ from .namespaces import add_host, isolate_in_scratch_folder, make_lan
 from .waiting import say, start_watchdog, wait_for
 from .writer import Volume, Writer
 
-# With these options, `ogee bench` fills a volume and then ends after a few reads.
+# With these options, `ogee volume bench` fills a volume and then ends after a few reads.
 PREFILL = "--prefill --rw read --bs 1M --runtime 1 --number-ios 16"
 
 
@@ -110,7 +110,7 @@ class Guest:
         command = [binary(), "daemon", "nbd", volume, "--socket", socket, *options]
         self.server = Daemon(self.name, command)
         self.server.wait_to_say("ready:")
-        wait_for("the attach", lambda: ogee(f"volume info {volume}")["attached"])
+        wait_for("the attach", lambda: ogee(f"volume show {volume}")["attached"])
 
     def qemu_io(self, commands):
         run(["qemu-io", "-f", "raw", *(f"-c{command}" for command in commands), self.uri])
@@ -118,7 +118,7 @@ class Guest:
     def start(self, iops=100):
         self.writer = Writer(Volume(self.volume, None).connect(self.uri), iops)
         wait_for("the guest's IO", lambda: self.writer.raise_error()
-                 or ogee(f"why {self.volume} --seconds 1")["causes"])
+                 or ogee(f"volume why {self.volume} --seconds 1")["causes"])
         return self
 
     def stop(self, reread=False):

@@ -134,7 +134,7 @@ class Host(Container):
         """Turns a hypervisor and its daemon on, if they are off."""
         if self.nspawn.poll() is not None:
             self.boot()
-        self.wait_until("systemctl start ogee-host libvirtd ssh; ogee host ls")
+        self.wait_until("systemctl start ogee-host libvirtd ssh; ogee volume attached")
 
     def daemon_pid(self):
         return int(self.run("systemctl show --value -p MainPID ogee-host"))
@@ -143,16 +143,16 @@ class Host(Container):
         old = self.daemon_pid()
         self.run(f"kill -9 {old}")
         wait_for("systemd to start the daemon", lambda: self.daemon_pid() not in (0, old))
-        self.wait_until("ogee host ls")
+        self.wait_until("ogee volume attached")
 
     def restart_daemon(self):
         self.run("systemctl restart ogee-host")
-        self.wait_until("ogee host ls")
+        self.wait_until("ogee volume attached")
 
     def upgrade_daemon(self):
         """Replaces the program's file and reloads the unit, as the package does."""
         self.run("cd /usr/bin; cp ogee ogee.new; mv ogee.new ogee; systemctl reload ogee-host")
-        self.run(f"test /proc/{self.daemon_pid()}/exe -ef /usr/bin/ogee; ogee host ls")
+        self.run(f"test /proc/{self.daemon_pid()}/exe -ef /usr/bin/ogee; ogee volume attached")
 
 
 class Rig:
@@ -209,7 +209,7 @@ class Rig:
 
     def check_nothing_is_served(self):
         for host in self.hypervisors:
-            served = json.dumps(host.ogee("host ls"))
+            served = json.dumps(host.ogee("volume attached"))
             assert "/run/ogee/" not in served, f"{host.name} has no VM, but serves {served}"
 
     def stop(self, logs):

@@ -34,14 +34,14 @@ def check_all(vms):
 def plug(vm, options=""):
     volume = new_volume(vm.rig)
     vm.contents["vdb"] = BLANK
-    vm.host.run(f"ogee host plug {volume} --guest {vm.name} {options}")
+    vm.host.run(f"ogee volume attach {volume} --vm {vm.name} {options}")
     vm.check()
     return volume
 
 
 def check_held(vm, snapshot):
     vm.rig.storage.refuses(f"ogee volume rm {vm.volume}")
-    vm.rig.storage.refuses(f"ogee rollback {vm.volume}@{snapshot.name}")
+    vm.rig.storage.refuses(f"ogee snapshot rollback {vm.volume}@{snapshot.name}")
 
 
 def test_control_a_stale_disk_is_noticed(rig):
@@ -233,7 +233,7 @@ def test_unplugged(rig, protocol):
     """virsh moves a disk from one running VM to another. It runs no hook for that."""
     owner, other = running(rig, protocol), running(rig, protocol)
     volume = plug(owner, owner.nbd_option)
-    rig.hv1.run(f"ogee libvirt-xml {volume} {owner.nbd_option} --device --target vdb"
+    rig.hv1.run(f"ogee volume libvirt-xml {volume} {owner.nbd_option} --device --target vdb"
                 " >/share/disk.xml")
     # Its guest loses a disk that it writes, so its reports no longer count.
     rig.vms.remove(owner)
@@ -318,7 +318,7 @@ def test_boot_as_migration(rig, protocol):
 def test_stolen(rig, protocol):
     """--steal takes a volume from a guest that runs, but not for another VM."""
     vm = running(rig, protocol)
-    rig.hv2.refuses(f"ogee host attach {vm.volume} --steal --guest x --guest-id {uuid.uuid4()}")
+    rig.hv2.refuses(f"ogee volume attach {vm.volume} --steal --owner x --owner-id {uuid.uuid4()}")
     vm.check()
     vm.steal()
     vm.wait_for_errors(rig.hv1)

@@ -54,7 +54,7 @@ def make_cluster():
     run(["cp", verifier(), "image/verify"])
     run("mke2fs -q -t ext4 -d image image.raw 16M")
     for line in ("pool create default", "image import image.raw image", "snapshot create image@v1",
-                 "clone image@v1 root", "volume create data --size 32M"):
+                 "volume clone image@v1 root", "volume create data --size 32M"):
         cli.text(line)
 
 

@@ -119,7 +119,7 @@ class Walk:
 
     def clone(self, vm):
         snapshot, volume = self.random.choice(self.snapshots[vm]), new_name("disk")
-        self.rig.storage.run(f"""ogee clone {vm.volume}@{snapshot.name} {volume}
+        self.rig.storage.run(f"""ogee volume clone {vm.volume}@{snapshot.name} {volume}
             ogee volume assign {volume} group:all""")
         copy = Vm(self.rig, vm.protocol, volume, snapshot.contents).define().start(self.any_host())
         copy.destroy()
@@ -128,7 +128,7 @@ class Walk:
     def roll_back(self, vm):
         snapshot = self.random.choice(self.snapshots[vm])
         if vm.host:
-            self.rig.storage.refuses(f"ogee rollback {vm.volume}@{snapshot.name}")
+            self.rig.storage.refuses(f"ogee snapshot rollback {vm.volume}@{snapshot.name}")
         else:
             vm.roll_back(snapshot)
             self.outdate_saved(vm)

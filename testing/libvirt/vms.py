@@ -92,7 +92,7 @@ class Vm:
 
     def domain_xml(self):
         return self.rig.hv1.run(
-            f"ogee libvirt-xml {self.volume} {self.nbd_option} --domain --name {self.name} "
+            f"ogee volume libvirt-xml {self.volume} {self.nbd_option} --domain --name {self.name} "
             f"--memory {MEMORY_MIB}M --vcpus 1 --virt-type qemu")
 
     def define(self):
@@ -211,8 +211,8 @@ class Vm:
         host = self.elsewhere
         self.has_stopped()
         self.fenced.add(self.boot)
-        host.run(f"""ogee host attach {self.volume} --steal --guest {self.name} \
-            --guest-id {self.uuid}; ogee host detach {self.volume}""")
+        host.run(f"""ogee volume attach {self.volume} --steal --owner {self.name} \
+            --owner-id {self.uuid}; ogee volume detach --local {self.volume}""")
         self.start(host)
 
     def take_over(self, host, silent_since):
@@ -300,5 +300,5 @@ class Vm:
         return Snapshot(name, contents)
 
     def roll_back(self, snapshot):
-        self.rig.storage.run(f"ogee rollback {self.volume}@{snapshot.name}")
+        self.rig.storage.run(f"ogee snapshot rollback {self.volume}@{snapshot.name}")
         self.contents = dict(snapshot.contents)

@@ -118,7 +118,7 @@ class Rig:
             for gateway in self.gateways:
                 gateway.process.check_running()
             return (all("ready" in gateway.process.said() for gateway in self.gateways)
-                    and sum(listed["up"] for listed in ogee("nvme gateways")) == len(self.gateways))
+                    and sum(listed["up"] for listed in ogee("nvme gateway ls")) == len(self.gateways))
 
         wait_for("the gateways", all_up)
 
@@ -135,9 +135,9 @@ class Rig:
         assert not bad, log
         for export in sorted(ogee("nvme ls"), key=lambda export: not export["snapshot"]):
             if export["snapshot"]:
-                ogee(f"nvme unexport {export['volume']}@{export['snapshot']} --force")
+                ogee(f"nvme rm {export['volume']}@{export['snapshot']} --force")
             else:
-                ogee(f"nvme unexport {export['volume']} --force")
+                ogee(f"nvme rm {export['volume']} --force")
                 ogee(f"volume rm {export['volume']} --now")
 
 
@@ -166,13 +166,13 @@ class Disk:
 
     def __init__(self, rig, volume, options="", linux=None):
         self.rig, self.volume, self.linux, self.device = rig, volume, linux or rig.linux, None
-        self.export = ogee(f"nvme export {volume} --host {self.linux.nqn} {options}")
+        self.export = ogee(f"nvme create {volume} --host {self.linux.nqn} {options}")
         self.nqn = self.export["nqn"]
         [self.printed] = [c for c in self.export["connect"] if c["host"] == self.linux.nqn]
 
     def gateways(self):
         """The owner, and then the standby."""
-        owner = ogee(f"nvme info {self.volume}")["owner"]
+        owner = ogee(f"nvme show {self.volume}")["owner"]
         return sorted(self.rig.gateways, key=lambda gateway: gateway.name != owner)
 
     def connect_line(self, gateway, options=""):
@@ -267,7 +267,7 @@ class Disk:
         digest = self.run("dd if=$D bs=4M iflag=direct status=none | sha256sum").split()[0]
         name = f"{self.volume}@compared{next(numbers)}"
         ogee(f"snapshot create {name}")
-        assert digest == ogee(f"checksum {name}")["sha256"], "the cluster has other bytes"
+        assert digest == ogee(f"volume verify --sha256 {name}")["sha256"], "the cluster has other bytes"
         ogee(f"snapshot rm {name} --now")
 
 

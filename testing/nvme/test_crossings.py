@@ -53,9 +53,9 @@ def pool_of_two_replicas():
     yield hosts
     eventually(lambda: ogee("pool rm pair"))
     for host in hosts:
-        ogee(f"cluster out {host.name}")
+        ogee(f"host drain {host.name}")
         host.stop()
-        eventually(lambda host=host: ogee(f"cluster rm {host.name}"))
+        eventually(lambda host=host: ogee(f"host rm {host.name}"))
 
 
 def test_move_to_two_replicas_and_back(rig):
@@ -64,8 +64,8 @@ def test_move_to_two_replicas_and_back(rig):
     with snapclone(), pool_of_two_replicas() as pair:
         ogee(f"volume move {disk.volume} --pool pair --throttle 1M --no-wait")
         with takeover(writer):
-            assert ogee(f"volume info {disk.volume}")["pool"] == "default"
-        wait_for("the move", lambda: ogee(f"volume info {disk.volume}")["pool"] == "pair")
+            assert ogee(f"volume show {disk.volume}")["pool"] == "default"
+        wait_for("the move", lambda: ogee(f"volume show {disk.volume}")["pool"] == "pair")
         # As when one of two hosts dies, with its gateway.
         with takeover(writer):
             pair[0].disk.stop(signal.SIGKILL)
@@ -91,7 +91,7 @@ def test_policy_and_lazy_restore(rig):
         writer.finish()
 
         restored = f"{disk.volume}-lazy"
-        ogee(f"restore {disk.volume} {restored} --lazy --no-hydrate {REPOSITORY}")
+        ogee(f"backup restore {disk.volume} {restored} --lazy --no-hydrate {REPOSITORY}")
         lazy = Disk(rig, restored).connect_as_printed()
         with lazy.gateways()[0].ended():
             check_crashed_ext4(lazy)
@@ -113,10 +113,10 @@ def test_flatten_of_a_tenants_clone(rig):
     ogee(f"access join {token} --out {tenant}-tls")
     as_tenant = f"--tls-dir {tenant}-tls"
     ogee(f"volume create {golden} --size 64M")
-    ogee(f"bench {golden} {PREFILL}")
+    ogee(f"volume bench {golden} {PREFILL}")
     ogee(f"snapshot create {golden}@v1")
     ogee(f"snapshot share {golden}@v1")
-    ogee(f"clone {golden}@v1 {clone} {as_tenant}")
+    ogee(f"volume clone {golden}@v1 {clone} {as_tenant}")
     disk = Disk(rig, clone, as_tenant).connect_as_printed()
     assert disk.nqn not in disk.run(f"nvme discover -t tcp -a {rig.gateways[0].ip} -s {PORT}")
     writer = Writer(disk)
@@ -146,10 +146,10 @@ def test_rekey_that_the_standby_cannot_follow(rig):
     ogee(f"key rotate {key}")
     give_key(owner)
     ogee(f"volume rekey --from {key}")
-    wait_for("a warning", lambda: key in ogee(f"nvme info {disk.volume}")["problem"])
+    wait_for("a warning", lambda: key in ogee(f"nvme show {disk.volume}")["problem"])
     writer.goes_on()
     with takeover(writer):
-        wait_for("the outage", lambda: not ogee(f"nvme info {disk.volume}")["serving"])
+        wait_for("the outage", lambda: not ogee(f"nvme show {disk.volume}")["serving"])
         give_key(standby)
     ogee(f"key rotate {key}")
     for gateway in rig.gateways:
@@ -165,7 +165,7 @@ def test_mirror_that_fails_over_and_back(rig):
     writer = Writer(disk)
     west = second_site(peer)
     with snapclone():
-        west(f"mirror peer add east {ogee(f'mirror peer invite {peer}')['token']}")
+        west(f"peer add east {ogee(f'peer invite {peer}')['token']}")
         ogee(f"policy create {peer} --mirror-to {peer} --volume {volume} --mirror-every 10s")
         wait_for("the standby", lambda: west("mirror status"))
         for freeze in False, True:
@@ -173,15 +173,15 @@ def test_mirror_that_fails_over_and_back(rig):
                 west(f"mirror sync {volume}")
         writer.finish()
 
-        assert "ogee nvme unexport" in attempt(f"mirror demote {volume}").stderr
+        assert "ogee nvme rm" in attempt(f"mirror demote {volume}").stderr
         disk.write("last")
         # The owner does not hear of the demotion, and its host goes on writing.
         with disk.gateways()[0].cut(MDS_PORT):
             ogee(f"mirror demote {volume} --force")
             west(f"mirror promote {volume}")
             write = disk.start_write("stale")
-            assert west(f"checksum {volume}")["sha256"] == ogee(f"checksum {volume}")["sha256"]
-        assert attempt(f"nvme export {volume}").returncode != 0, "a standby was exported"
+            assert west(f"volume verify --sha256 {volume}")["sha256"] == ogee(f"volume verify --sha256 {volume}")["sha256"]
+        assert attempt(f"nvme create {volume}").returncode != 0, "a standby was exported"
         ogee(f"mirror sync {volume}")
         west(f"mirror demote {volume}")
         ogee(f"mirror promote {volume}")
@@ -249,7 +249,7 @@ def test_recovery_from_before_a_takeover(rig):
         rig.mds.start()
         wait_for("the recovery", lambda: attempt("admin mds recover --dry-run").returncode == 0)
         assert "a newer client" in str(ogee("admin mds recover"))
-        wait_for("the export", lambda: ogee(f"nvme info {disk.volume}")["serving"])
+        wait_for("the export", lambda: ogee(f"nvme show {disk.volume}")["serving"])
         assert disk.read() == "second"
         disk.write("third")
     assert disk.wait_for_paths().read() == "third"

@@ -190,7 +190,7 @@ def test_printed_line_while_a_gateway_is_down(rig):
         disk.type_printed_line()
         disk.wait_for_paths(1).write("one")
     rig.wait_for_gateways()
-    wait_for("the export", lambda: ogee(f"nvme info {disk.volume}")["serving"])
+    wait_for("the export", lambda: ogee(f"nvme show {disk.volume}")["serving"])
     disk.type_printed_line()
     assert disk.wait_for_paths().read() == "one"
 

@@ -91,8 +91,8 @@ def test_queued_write_after_a_rollback(rig, faulty=False):
         old.connect(gateways=[gateway]).write("kept")
         ogee(f"snapshot create {old.volume}@before")
         old.write("undone")
-        assert attempt(f"rollback {old.volume}@before").returncode != 0, "a rollback under a host"
-        ogee(f"rollback {old.volume}@before --detach")
+        assert attempt(f"snapshot rollback {old.volume}@before").returncode != 0, "a rollback under a host"
+        ogee(f"snapshot rollback {old.volume}@before --detach")
         wait_for("the end of the path", lambda: old.controller(gateway)["state"] != "live")
         write = old.start_write("queued")
         new = Disk(rig, old.volume, f"--gateway {gateway.name}")

@@ -173,12 +173,12 @@ async def keep_growing(disk):
 async def run_scenes(scenes):
     mds = cluster()[0].mds.process
     owner, standby = gateways = Gateway(11), Gateway(12)
-    while len(await ask("nvme gateways")) < 2:
+    while len(await ask("nvme gateway ls")) < 2:
         await asyncio.sleep(0.1)
 
     async def export(name, size, first, second):
         await ask(f"volume create {name} --size {size}")
-        made = await ask(f"nvme export {name} --host {HOST} --gateway {first.name}")
+        made = await ask(f"nvme create {name} --host {HOST} --gateway {first.name}")
         await ask(f"nvme set {name} --gateway {first.name} --gateway {second.name}")
         return made["nqn"]
 

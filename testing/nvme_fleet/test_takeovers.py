@@ -51,7 +51,7 @@ class Fleet:
         async def add(number):
             async with turns:
                 await ask(f"volume create v{number} --size 1G")
-                export = await ask(f"nvme export v{number} --host {HOST}")
+                export = await ask(f"nvme create v{number} --host {HOST}")
                 disk = Disk(self.tasks, export["nqn"], self.gateways)
                 await disk.write(FIRST_WRITE)
             self.disks.append(disk)
@@ -84,7 +84,7 @@ class Fleet:
     async def strike(self, fault):
         """Hits the gateway that owns the most. The fault yields whether that must lose them all."""
         await self.wait_for_paths()
-        owned = {it["name"]: it["owned"] for it in await ask("nvme gateways")}
+        owned = {it["name"]: it["owned"] for it in await ask("nvme gateway ls")}
         gateway = max(self.gateways, key=lambda it: owned[it.name])
         before, began = self.moves(), time.monotonic()
         for disk in self.connected:

@@ -97,7 +97,7 @@ class Cloud:
             host = 'fast'
             tls.dir = '{here}/cluster/tls/storage'""")
         disk = Daemon("fast", cli.command("daemon chunkserver --config fast.toml"))
-        wait_for("a disk", lambda: disk.check_running() or len(ogee("cluster chunkservers")) == 4)
+        wait_for("a disk", lambda: disk.check_running() or len(ogee("disk ls")) == 4)
         ogee("pool create fast --replicas 1 --copysets 2")
         ogee("tenant set cinder")
         token = ogee("access invite operator cinder --tenant cinder")["token"]

@@ -74,13 +74,13 @@ class Volume:
             raise Failure(f"{action} has accepted {fields}")
 
     def info(self):
-        return ogee(f"volume info {self.disk}")
+        return ogee(f"volume show {self.disk}")
 
     def is_gone(self):
-        return attempt(f"volume info {self.disk}").returncode != 0
+        return attempt(f"volume show {self.disk}").returncode != 0
 
     def hosts(self):
-        return [each["nqn"] for each in ogee(f"nvme info {self.disk}")["hosts"]]
+        return [each["nqn"] for each in ogee(f"nvme show {self.disk}")["hosts"]]
 
     def edit(self, **fields):
         """Puts the record into a state that the API reaches only with a real host's work."""
@@ -89,7 +89,7 @@ class Volume:
 
     def check(self, data):
         """The volume must begin with these bytes, and a MiB of zeros."""
-        ogee(f"export {self.disk} copy --format raw")
+        ogee(f"image export {self.disk} copy --format raw")
         with open("copy", "rb") as copy:
             os.remove("copy")
             same(copy.read(len(data) + MIB), data + bytes(MIB))
@@ -152,7 +152,7 @@ class Attachment:
 def test_control_data_that_changed_behind_cinder_is_noticed(cloud):
     volume = Volume(cloud)
     volume.check(b"")
-    ogee(f"bench {volume.disk} --rw write --bs 4k --runtime 1 --number-ios 1")
+    ogee(f"volume bench {volume.disk} --rw write --bs 4k --runtime 1 --number-ios 1")
     with pytest.raises(Failure, match="but wanted"):
         volume.check(b"")
 
@@ -252,7 +252,7 @@ def test_attach(cloud):
     volume.act("os-retype", new_type=make_type(cloud, "fast"), migration_policy="on-demand")
     same(volume.info()["pool"], "fast")
     disk.check(first)
-    owner = ogee(f"nvme info {volume.disk}")["owner"]
+    owner = ogee(f"nvme show {volume.disk}")["owner"]
     cloud.daemons[owner].kill()
     first = disk.write()
     disk.check(last, 2047)

@@ -89,11 +89,11 @@ class InstalledHost:
     def fill(self, volume):
         """Makes a volume with data. Returns its checksum."""
         self.ogee(f"volume create {volume} --size 2M")
-        self.ogee(f"bench {volume} {PREFILL}")
+        self.ogee(f"volume bench {volume} {PREFILL}")
         return self.checksum(volume)
 
     def checksum(self, volume):
-        return self.ogee(f"checksum {volume}")["sha256"]
+        return self.ogee(f"volume verify --sha256 {volume}")["sha256"]
 
     def wait_for_health(self):
         def is_whole():

@@ -40,7 +40,7 @@ class ManagedHost(InstalledHost):
     def chunkserver_id(self):
         """The id of its first disk, as soon as that is up."""
         def ids():
-            disks = ogee("cluster chunkservers")
+            disks = ogee("disk ls")
             return [d["id"] for d in disks if d["host"] == self.name and d["state"] == "up"]
         return min(wait_for(f"the disk of {self.name}", ids))
 

@@ -26,7 +26,7 @@ def populate():
     ogee("volume resize debian --size 1G")
     ogee("snapshot create debian@v1")
     for name in VOLUMES.split():
-        ogee(f"clone debian@v1 {name}")
+        ogee(f"volume clone debian@v1 {name}")
         ogee(f"volume label {name} tier={'gold' if 'shop' in name else 'silver'}")
     ogee("snapshot create shop/db@before-upgrade")
     ogee("policy create nightly --all --at 02:00 --repo main --keep daily=7")

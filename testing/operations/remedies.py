@@ -1,7 +1,7 @@
 """Follows the advice of `ogee status`, as an operator would who knows nothing else.
 
     with problem("maintenance", at=host.enter) as remedy:
-        remedy.run("ogee cluster maintenance end HOST", HOST="node1")
+        remedy.run("ogee host maintenance end HOST", HOST="node1")
 
 The block begins when status reports the kind, and ends when status no longer does. A test fails if
 the advice stops naming a command that it runs, if the command fails, or if the problem stays.

@@ -156,7 +156,7 @@ def disk_faults(alerts, host, archived):
     with (host.disk.data / BLOCK_FILE).open("r+b") as file:
         os.pwrite(file.fileno(), bytes(len(archived)), archived.start)
     disk = str(host.listed()["id"])
-    text(f"scrub start {disk}")
+    text(f"disk scrub start {disk}")
     alerts.expect("DataDamaged", instance=f"{host.ip}:{DISK_METRICS}")
     host.disk_faults.write_text("sync segment- 0 always delay:300")
     alerts.expect("DiskSlow", chunkserver=disk)
@@ -165,7 +165,7 @@ def disk_faults(alerts, host, archived):
 
 def start_mirror():
     west = second_site("west")
-    west(f"mirror peer add east {ogee('mirror peer invite west')['token']} --timeout 2m")
+    west(f"peer add east {ogee('peer invite west')['token']} --timeout 2m")
     ogee("policy create dr --mirror-to west --volume archive")
     return west
 
@@ -174,7 +174,7 @@ def mirror_faults(alerts, west):
     west("mirror promote archive --force")
     alerts.expect("MirrorConflict")
     ogee("policy rm dr --yes")
-    ogee("mirror peer rm west")
+    ogee("peer rm west")
     west("dev down")
 
 
@@ -217,10 +217,10 @@ def host_faults(alerts, hosts):
 
 def gateway_faults(alerts, gateway):
     ogee("volume create bare --size 1M")
-    ogee("nvme export bare --host nqn.2014-08.org.example:web1")
+    ogee("nvme create bare --host nqn.2014-08.org.example:web1")
     gateway.stop()
     alerts.expect("NvmeUnserved NvmePathDown")
-    ogee("nvme unexport bare --force")
+    ogee("nvme rm bare --force")
 
 
 def space_faults(alerts, hosts):
@@ -280,7 +280,7 @@ def test_alerts_fire_after_their_faults_and_at_no_other_time():
     hosts = cluster(mds_nodes=3, size="512M", copysets=1)
     one = hosts[0]
     ogee("volume create archive --size 1M")
-    ogee(f"bench archive {PREFILL}")
+    ogee(f"volume bench archive {PREFILL}")
     # No guest writes to these, so damage stays until the scrub finds it.
     archived = wait_for("data", lambda: first_data(one))
     text(f"backup init --repo file://{Path.cwd()}/backups")
@@ -291,7 +291,7 @@ def test_alerts_fire_after_their_faults_and_at_no_other_time():
     guest = Guest("vm1", "--metrics", GUEST).start(iops=10)
     serve = f"daemon host --control gateway.control --nvme 127.0.0.1:4420 --metrics {GATEWAY}"
     gateway = Daemon("gateway", command(serve))
-    wait_for("the gateway", lambda: ogee("nvme gateways"))
+    wait_for("the gateway", lambda: ogee("nvme gateway ls"))
     west = start_mirror()
 
     targets = [f"{host.ip}:{port}" for host in hosts for port in (MDS_METRICS, DISK_METRICS)]

@@ -251,7 +251,7 @@ def the_keyboard_is_enough(user):
     user.check_layout("create")
     user.press("Enter")
     expect(user.selected).to_have_text("mail")
-    assert ogee("volume info mail")["size_bytes"] == 1 << 30
+    assert ogee("volume show mail")["size_bytes"] == 1 << 30
     for keys, name in [
         ("Home", "db/data"), ("ArrowDown", "debian"), ("ArrowRight ArrowRight", "@v1"),
         ("Enter ArrowDown", "web1"), ("ArrowLeft", "@v1"), ("ArrowLeft ArrowLeft", "debian"),
@@ -271,16 +271,16 @@ def an_operator_changes_volumes(user):
     user.button("Close").click()
     user.act("Resize", size="2GB")
     expect(user.row("mail")).to_contain_text("2 GiB")
-    assert ogee("volume info mail")["size_bytes"] == 2 << 30
+    assert ogee("volume show mail")["size_bytes"] == 2 << 30
     for source, clone, level in [("mail", "mail-copy", "2"), ("mail@new", "mail-test", "3")]:
         user.row(source).click()
         user.act("Clone", volume=clone)
         expect(user.row(clone)).to_have_attribute("aria-level", level)
-        assert ogee(f"volume info {clone}")["parent"] == source
+        assert ogee(f"volume show {clone}")["parent"] == source
     user.row("mail@new").click()
     user.act("Roll back")
     expect(user.row("mail")).to_contain_text("1 GiB")
-    assert ogee("volume info mail")["size_bytes"] == 1 << 30
+    assert ogee("volume show mail")["size_bytes"] == 1 << 30
 
 
 def a_refusal_is_that_of_the_command_line(user):
@@ -288,7 +288,7 @@ def a_refusal_is_that_of_the_command_line(user):
     user.row("web1@monday").click()
     user.submit("Roll back")
     s = ogee("snapshot ls web1")[0]
-    refusal = attempt(f"rollback id:{s['volume_id']}@id:{s['id']}").stderr
+    refusal = attempt(f"snapshot rollback id:{s['volume_id']}@id:{s['id']}").stderr
     refusal = refusal.strip().removeprefix("ogee: ")
     assert "stop that client first" in refusal, refusal
     expect(user.dialog.get_by_role("alert")).to_have_text(refusal)
@@ -308,7 +308,7 @@ def why_shows_its_answer_in_dark_mode(user):
     # every poll gets this one answer.
     headers = {"Authorization": f"Bearer {TOKENS['viewer']}"}
     why = user.page.request.get(f"{URL}v1/volumes/web1/io", headers=headers, timeout=0).json()
-    user.page.route(f"**/id:{ogee('volume info web1')['id']}/io", lambda r: r.fulfill(json=why))
+    user.page.route(f"**/id:{ogee('volume show web1')['id']}/io", lambda r: r.fulfill(json=why))
     user.row("web1").click()
     assert why["volume"] == "web1", why
     user.sees(why["answer"])
@@ -325,7 +325,7 @@ def an_admin_limits_backs_up_deletes_and_restores(user):
     user.sign_in("admin")
     user.open_volume("mail")
     user.act("Set limits", iops="500", bytes="10M")
-    assert ogee("volume info mail")["limits"] == {"iops": {"rate": 500}, "bytes": {"rate": 10 << 20}}
+    assert ogee("volume show mail")["limits"] == {"iops": {"rate": 500}, "bytes": {"rate": 10 << 20}}
     user.act("Back up")
     wait_for("the backup", lambda: ogee("task show 2")["state"] == "done")
     user.act("Restore in place", user.card("Backups in main"))
@@ -354,7 +354,7 @@ def an_admin_limits_backs_up_deletes_and_restores(user):
         user.sees(shown)
     user.act("Restore", volume="mail-back")
     user.check_layout("backups")
-    wait_for("the restore", lambda: attempt("volume info mail-back").returncode == 0)
+    wait_for("the restore", lambda: attempt("volume show mail-back").returncode == 0)
     user.open_tree("mail-back")
     user.row("mail").click()
     user.act("Delete")
@@ -364,7 +364,7 @@ def an_admin_limits_backs_up_deletes_and_restores(user):
     user.search("kind:volume")
     user.sees("1 found")
     user.act("Restore", name="post")
-    assert ogee("volume info mail-test")["parent"] == "post@new"
+    assert ogee("volume show mail-test")["parent"] == "post@new"
 
 
 def a_link_survives_a_rename_and_opens_in_a_new_tab(user):
@@ -429,7 +429,7 @@ def the_trash_tells_items_of_one_name_apart(user):
     user.tick("twin")  # The newest comes first.
     user.tick("twin@s2")
     user.act("Restore", user.bulk)
-    assert ogee("volume info twin")["size_bytes"] == 2 << 30
+    assert ogee("volume show twin")["size_bytes"] == 2 << 30
     assert [s["name"] for s in ogee("snapshot ls twin")] == ["s2"]
     user.sees("2 found")
     ogee("snapshot rm twin@s2")
@@ -456,7 +456,7 @@ def tasks_are_cancelled_together(user):
 def an_encrypted_volume_and_its_backup_name_their_key(user):
     ogee("key create vault --key-dir keys")
     ogee("volume create secrets --size 1G --encrypt vault --key-dir keys")
-    key = f"vault ({ogee('volume info secrets')['key_fingerprint']})"
+    key = f"vault ({ogee('volume show secrets')['key_fingerprint']})"
     user.open_volume("secrets")
     user.act("Back up")
     user.sees(f"needs the key {key}")
@@ -469,7 +469,7 @@ def an_encrypted_volume_and_its_backup_name_their_key(user):
 
 def a_sick_disk_shows_its_cause_and_its_drive(user):
     # These disks are in memory, so the test supplies a drive.
-    disks = ogee("cluster chunkservers")
+    disks = ogee("disk ls")
     drive = {"device": "/dev/nvme1n1", "model": "Example SSD 3.84TB", "serial": "S64HNE0T",
              "health": "failed", "wear_percent": 97, "media_errors": 12}
     disks[2] |= {"state": "hung", "disk_error": "a flush hangs", "drives": [drive]}
@@ -525,7 +525,7 @@ def a_tenant_sees_only_its_own_and_no_page_fails(user):
     assert all(answer.ok for answer in answers), [a.url for a in answers if not a.ok]
     headers = {"Authorization": f"Bearer {TENANT_TOKEN}"}
     usage = user.page.request.get(f"{URL}v1/usage", headers=headers, timeout=0)
-    assert {u["volume_id"] for u in usage.json()["items"]} <= {ogee("volume info db/data")["id"]}
+    assert {u["volume_id"] for u in usage.json()["items"]} <= {ogee("volume show db/data")["id"]}
     for method, route, body in [
         ("GET", "cluster/hosts", None), ("GET", "invitations", None),
         ("POST", "pools", {"name": "x"}), ("PATCH", "pools/default", {"replicas": 1}),
@@ -548,19 +548,19 @@ def a_browser_cannot_use_curves_api(user):
 
 
 def an_admin_puts_a_host_into_maintenance(user):
-    disk = ogee("cluster chunkservers")[0]
+    disk = ogee("disk ls")[0]
     user.visit("Hosts", f"{disk['host']}:{disk['path']}")
     user.submit("Start maintenance")  # It has the only MDS node.
     expect(user.dialog.get_by_role("alert")).to_contain_text("MDS")
     user.button("Close").click()
     user.act("Start maintenance", user.card("Storage hosts").get_by_role("row", name="node2"))
     user.sees("its leaders have moved")
-    assert [h["name"] for h in ogee("cluster hosts") if h["maintenance_seconds_left"]] == ["node2"]
+    assert [h["name"] for h in ogee("host ls") if h["maintenance_seconds_left"]] == ["node2"]
     user.check_layout("maintenance")
     user.act("Extend")
-    assert max(h["maintenance_seconds_left"] or 0 for h in ogee("cluster hosts")) > 3600
+    assert max(h["maintenance_seconds_left"] or 0 for h in ogee("host ls")) > 3600
     user.act("End maintenance")
-    assert not any(h["maintenance_seconds_left"] for h in ogee("cluster hosts"))
+    assert not any(h["maintenance_seconds_left"] for h in ogee("host ls"))
 
 
 def an_admin_balances_and_drains(user):
@@ -573,7 +573,7 @@ def an_admin_balances_and_drains(user):
     assert ogee("cluster rebalance")["limit_bytes_per_second"] == 1 << 20
     user.act("Drain", user.card("Storage hosts"))
     user.sees("out (asked)")
-    assert [c["host"] for c in ogee("cluster chunkservers") if c["out"]] == ["node1"]
+    assert [c["host"] for c in ogee("disk ls") if c["out"]] == ["node1"]
     user.check_layout("hosts")
     user.visit("Overview", re.compile(r"write [1-9]"))
     user.check_layout("overview")
@@ -585,7 +585,7 @@ def an_admin_balances_and_drains(user):
     for left in 1, 0:
         user.act("Undrain", disks)
         expect(disks.get_by_role("button", name="Undrain")).to_have_count(left)
-    assert not any(c["out"] for c in ogee("cluster chunkservers"))
+    assert not any(c["out"] for c in ogee("disk ls"))
 
 
 def ten_thousand_volumes_show_once_each_in_a_small_dom(user):
@@ -730,7 +730,7 @@ def an_admin_mirrors_a_volume_and_fails_back(user):
 
     west = second_site("west")
     ogee("volume create prod/db --size 1M")
-    west(f"mirror peer add east {post('peer-tokens', name='west').json()['token']} --timeout 2m")
+    west(f"peer add east {post('peer-tokens', name='west').json()['token']} --timeout 2m")
     user.visit("Mirrors", "paired")
     user.visit("Policies", "Protection")
     user.act("New policy", name="dr", folders="prod", peer="west", interval="600")
@@ -739,7 +739,7 @@ def an_admin_mirrors_a_volume_and_fails_back(user):
     assert (policy["mirrored"], policy["spec"]["mirror"]["interval_seconds"]) == (1, 900)
     user.visit("Mirrors", "paired")
     user.act("Edit", user.card("Peers"), bandwidth="20M")
-    assert ogee("mirror standby west")["bandwidth"] == 20 << 20
+    assert ogee("peer show west")["bandwidth"] == 20 << 20
     user.act("Demote")
     user.sees("handed-over")
     west("mirror promote prod")
@@ -761,7 +761,7 @@ def an_admin_mirrors_a_volume_and_fails_back(user):
             for action in ("promote", "sync")] in ([409, 202], [409, 200])
     user.visit("Mirrors", "handed-over")
     user.act("Promote")
-    assert ogee("volume info prod/db")["mirror_role"] == "primary"
+    assert ogee("volume show prod/db")["mirror_role"] == "primary"
     user.submit("Remove")
     user.confirm("Remove", "would no longer be mirrored")
     user.act("Revoke")
@@ -776,7 +776,7 @@ def a_clone_moves_after_a_warning(user):
     ogee("pool create fast --replicas 1 --copysets 1")
     Path("small").write_bytes(os.urandom(1 << 20))
     ogee("image import small small --format raw")
-    ogee("clone small guest")
+    ogee("volume clone small guest")
     user.open_volume("guest")
     user.button("Move").click()
     expect(user.dialog).to_contain_text("stops sharing")
@@ -784,7 +784,7 @@ def a_clone_moves_after_a_warning(user):
     user.button("Close").click()
     user.act("Move")
     expect(user.link("fast")).to_be_visible()
-    assert ogee("volume info guest")["pool"] == "fast"
+    assert ogee("volume show guest")["pool"] == "fast"
     ogee("volume rm guest --now")
     ogee("pool rm fast")
 
@@ -808,14 +808,14 @@ def a_volume_is_exported_and_only_a_click_shows_its_secret(user):
         user.act("Disallow")
         user.sees("No host may connect.")
         user.act("Allow", hosts="nqn.next")
-        assert [host["nqn"] for host in ogee("nvme info bare")["hosts"]] == ["nqn.next"]
+        assert [host["nqn"] for host in ogee("nvme show bare")["hosts"]] == ["nqn.next"]
         user.visit("NVMe", "bare")
         user.check_layout("nvme")
         user.link("bare").click()
         user.act("Unexport")
         user.sees("Nothing is exported.")
     user.act("Forget")
-    assert ogee("nvme gateways") == []
+    assert ogee("nvme gateway ls") == []
     ogee("volume rm bare --now")
 
 

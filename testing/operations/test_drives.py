@@ -48,7 +48,7 @@ class DriveHost(InstalledHost):
         self.shell(f"systemctl {verb} ogee-chunkserver@{disk}")
 
     def disks(self):
-        return {disk["id"]: disk for disk in self.ogee("disk ls")}
+        return {disk["id"]: disk for disk in self.ogee("disk ls --drives")}
 
     def mounts(self):
         """Maps mount points to devices. fstab and the chunkservers' files must agree with that."""

@@ -47,8 +47,8 @@ def test_a_first_year_of_maintenance_loses_no_write():
     hosts = cluster(mds_nodes=3, copysets=10)
     ogee("volume create vm1 --size 512M")
     ogee("volume create archive --size 320M")
-    ogee(f"bench archive {PREFILL}")
-    archive = ogee("checksum archive")["sha256"]
+    ogee(f"volume bench archive {PREFILL}")
+    archive = ogee("volume verify --sha256 archive")["sha256"]
     guest = Guest("vm1").start()
 
     rolling_restart(hosts)
@@ -63,21 +63,21 @@ def test_a_first_year_of_maintenance_loses_no_write():
     disk = hosts[1].disk
     disk.stop(signal.SIGKILL)
     run(f"rm -r {disk.data}")
-    ogee(f"cluster out {broken}")
+    ogee(f"disk drain {broken}")
     disk.start("--new-disk")
     wait_for("the new disk", lambda: hosts[1].listed()["id"] != broken)
     wait_for_balance([0] + [6] * 5)
-    ogee(f"cluster rm {broken}")
+    ogee(f"disk rm --forget {broken}")
     say("replaced a disk")
 
     retired = hosts[3].listed()["id"]
-    ogee(f"cluster out {retired}")
+    ogee(f"disk drain {retired}")
     wait_for_balance([0, 7, 7, 8, 8])
     hosts[3].stop()
-    ogee(f"cluster rm {retired}")
+    ogee(f"disk rm --forget {retired}")
     say("retired a host")
 
     guest.stop(reread=True)
-    assert ogee("checksum archive")["sha256"] == archive
-    text("verify volume vm1")
+    assert ogee("volume verify --sha256 archive")["sha256"] == archive
+    text("volume verify vm1")
     wait_for("a healthy cluster", lambda: ogee("status")["health"] == "served")

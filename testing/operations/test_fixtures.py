@@ -72,7 +72,7 @@ def digest(content):
 
 def read(name, expected):
     """Returns all bytes of a volume or snapshot, which must have this digest."""
-    text(f"export {name} exported.raw")
+    text(f"image export {name} exported.raw")
     content = bytearray(Path("exported.raw").read_bytes())
     os.remove("exported.raw")
     assert digest(content) == expected, f"{name} has wrong bytes"
@@ -112,7 +112,7 @@ def make(cluster):
         model.update({name: model[name.split("@")[0]].copy() for name in names})
 
     def clone(source, volume):
-        ogee(f"clone {source} {volume}")
+        ogee(f"volume clone {source} {volume}")
         model[volume] = model[source].copy()
 
     def back_up(volume):
@@ -147,7 +147,7 @@ def make(cluster):
     change("acme/db", "a", (0, 16 * KIB))
     snapshot("acme/db@group", "vm@group")
     change("acme/db", "undone", (8192, 16 * KIB))
-    ogee("rollback acme/db@group")
+    ogee("snapshot rollback acme/db@group")
     model["acme/db"] = model["acme/db@group"].copy()
     clone("acme/db@group", "flat")
     ogee("volume flatten flat --wait")
@@ -190,7 +190,7 @@ def check(cluster, archive):
     cluster.start()
     ogee("trash restore trashed")
     model = {name: read(name, sha256) for name, sha256 in digests.items()}
-    info = ogee("volume info acme/db")
+    info = ogee("volume show acme/db")
     assert info["sector_bytes"] == 4096 and info["labels"] == {"team": "db"}, info
     assert info["limits"]["iops"]["rate"] == 5000, info
     assert [tenant["quota"]["volumes"] for tenant in ogee("tenant ls")] == [10]
@@ -209,12 +209,12 @@ def check(cluster, archive):
         backups.append({"repository": name, "id": made["backup"], "sha256": digests["vm"]})
         ogee(f"backup gc {options}")
     for number, backup in enumerate(backups):
-        ogee(f"restore {backup['id']} restored{number} {REPOSITORIES[backup['repository']]}")
+        ogee(f"backup restore {backup['id']} restored{number} {REPOSITORIES[backup['repository']]}")
         digests[f"restored{number}"] = backup["sha256"]
 
     say("compare the replicas that replayed their logs")
     wait_for("all replicas", lambda: ogee("status")["copysets_degraded"] == 0)
-    views = ogee("verify volume vm")
+    views = ogee("volume verify vm")
     assert len(views) == 3 and all(v["pages"] and not v["bad_pages"] for v in views), views
 
     say("restart and read")

@@ -17,8 +17,8 @@ def complaints():
 def test_full_disks_give_replicas_to_new_hosts():
     hosts = cluster(size="1G", copysets=8, reserve=RESERVE)
     ogee("volume create data --size 384M")
-    ogee(f"bench data {PREFILL}")
-    content = ogee("checksum data")["sha256"]
+    ogee(f"volume bench data {PREFILL}")
+    content = ogee("volume verify --sha256 data")["sha256"]
 
     def is_all_full():
         for host in hosts:
@@ -29,7 +29,7 @@ def test_full_disks_give_replicas_to_new_hosts():
 
     wait_for("full disks and a full volume", is_all_full)
     ogee("volume create more --size 16M")
-    write = f"bench more {PREFILL}"
+    write = f"volume bench more {PREFILL}"
     assert attempt(write).returncode != 0
 
     hosts += [LanHost(number, 1, "1G", RESERVE).start() for number in (4, 5)]
@@ -58,4 +58,4 @@ def test_full_disks_give_replicas_to_new_hosts():
     # A heartbeat must report each percent before the next one comes.
     wait_for("a replica to move away", has_given_away, pause=0.5)
     say(text("cluster rebalance --watch"))
-    assert ogee("checksum data")["sha256"] == content
+    assert ogee("volume verify --sha256 data")["sha256"] == content

@@ -13,7 +13,7 @@ from operations.installed import InstalledHost
 
 
 def disks(host):
-    return {disk["id"]: disk for disk in host.ogee("cluster chunkservers")}
+    return {disk["id"]: disk for disk in host.ogee("disk ls")}
 
 
 def stop(host, unit):
@@ -43,9 +43,9 @@ def install(hosts, hypervisor):
 
 
 def service_the_first_host(one, two, hypervisor):
-    start = "cluster maintenance start"
+    start = "host maintenance start"
     wait_for("the maintenance", lambda: one.attempt(f"{start} node1").returncode == 0, pause=1)
-    listed = two.ogee("cluster hosts")[0]
+    listed = two.ogee("host ls")[0]
     assert not listed["leaders"] and not listed["leads_mds"], listed
     two.refuses(f"{start} {two.ip}", "node1 is in maintenance")
     stop(one, "mds")
@@ -56,13 +56,13 @@ def service_the_first_host(one, two, hypervisor):
     one.ogee("setup --start")
     wait_for("its new MDS node", lambda: len(two.ogee("admin mds ls")) == 4)
     two.ogee("admin mds rm 1")
-    one.ogee("cluster maintenance end node1")
+    one.ogee("host maintenance end node1")
 
 
 def move_its_disk(one, two):
     (two.root / "srv/disk2").mkdir()
     one.data.rename(two.root / "srv/disk2/ogee")
-    two.refuses("setup --disk /srv/disk2 --pool slow --start", "ogee cluster out 1")
+    two.refuses("setup --disk /srv/disk2 --pool slow --start", "ogee disk drain 1")
     two.ogee("setup --disk /srv/disk2 --start")
     wait_for("the warning", lambda: "if host node2 fails" in two.attempt("status").stdout)
     old = one.attempt("daemon chunkserver --config left-behind.toml")
@@ -72,11 +72,11 @@ def move_its_disk(one, two):
 
 
 def give_it_to_another_pool(two):
-    assert two.ogee("cluster out node2")["chunkservers"] == [1, 2]
-    two.ogee("cluster in 2")
+    assert two.ogee("host drain node2")["chunkservers"] == [1, 2]
+    two.ogee("disk undrain 2")
     wait_for("the drain", lambda: disks(two)[1]["copysets"] == 0, pause=1)
-    two.refuses("cluster rm node2", "drain it")
-    two.refuses("cluster rm 1", "it still runs")
+    two.refuses("host rm node2", "drain it")
+    two.refuses("disk rm --forget 1", "it still runs")
     two.refuses("setup --zone node3 --start", "fewer zones")
     two.ogee("setup --disk /srv/disk2 --pool slow")  # As if it was killed before the restart.
     assert two.ogee("setup --start")["restarts"] == ["ogee-chunkserver@disk2"]
@@ -87,7 +87,7 @@ def give_it_to_another_pool(two):
     (two.root / "srv/disk3").mkdir()
     two.ogee("setup --disk /srv/disk3 --pool slow --start")
     wait_for("its successor", lambda: 5 in disks(two))
-    two.ogee("cluster out 5")
+    two.ogee("disk drain 5")
     two.ogee("setup --remove-disk /srv/disk3")
 
 
@@ -106,10 +106,10 @@ def renumber(hosts, hypervisor):
         more = f"--zone rack-{host.name} --start"
         host.ogee(f"setup {host.ip} --change-address {join} {more}")
     hypervisor.ogee(f"setup --client {join}")
-    hosts[0].ogee("cluster rm 1")
-    hosts[0].ogee("cluster rm 5")
+    hosts[0].ogee("disk rm --forget 1")
+    hosts[0].ogee("disk rm --forget 5")
     hosts[0].wait_for_health()
-    assert [host["zones"] for host in hosts[0].ogee("cluster hosts")] == [
+    assert [host["zones"] for host in hosts[0].ogee("host ls")] == [
         [f"rack-{host.name}"] for host in hosts]
     assert hypervisor.ogee("admin mds ls")
 

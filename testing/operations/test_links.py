@@ -40,7 +40,7 @@ def test_guests_go_on_over_half_broken_links():
     with dropped(victim, f"ip saddr {OWN_IP}") as repair:
         use_every_copyset(guest, 1)
         wait_for_words("status", "client", "cannot reach", victim.ip, "uses a relay")
-        wait_for_words("why vm1 --seconds 1", "A link is broken", victim.ip)
+        wait_for_words("volume why vm1 --seconds 1", "A link is broken", victim.ip)
         assert [volume["volume"] for volume in ogee("cluster outage")] == ["vm1"]
         assert "using a relay" in guest.server.said()
         with problem("link-broken", victim.ip) as remedy:

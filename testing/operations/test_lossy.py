@@ -32,7 +32,7 @@ def full_link(guest):
     run("tc qdisc add dev lan root tbf rate 2mbit burst 4k latency 30ms")
     fio = Daemon("fio", f"""fio --name=bulk --ioengine=nbd --uri={guest.uri} --thread --rw=write
         --bs=64k --size=8M --iodepth=8 --time_based --runtime=1h""".split())
-    wait_for_line("why vm1", "IO waits", "the client's network link")
+    wait_for_line("volume why vm1", "IO waits", "the client's network link")
     fio.kill()
     run("tc qdisc del dev lan root")
 
@@ -71,7 +71,7 @@ def test_a_lossy_link_is_named_and_avoided():
         # Now every write needs the lossy link.
         other = next(host for host in hosts if host != victim)
         other.disk.stop()
-        wait_for_line("why vm1", "IO waits for lost packets", link)
+        wait_for_line("volume why vm1", "IO waits for lost packets", link)
         other.disk.start()
         with problem("link-lossy", link) as remedy:
             remedy.run("ip -s link", on=victim.in_network)

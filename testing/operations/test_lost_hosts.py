@@ -9,7 +9,7 @@ from operations.installed import InstalledHost, add, three_hosts
 
 
 def two_hosts_burn(lost, survivor):
-    survivor.ogee("verify volume data")
+    survivor.ogee("volume verify data")
     survivor.ogee("volume create thin --size 2M")
     survivor.wait_for_copy()
     for host in lost:
@@ -27,12 +27,12 @@ def two_hosts_burn(lost, survivor):
     assert survivor.ogee("admin mds recover --without 1,2 --accept-zeros")["volumes"] == 2
     survivor.ogee("admin declare-lost 1 2 --yes")
     for disk in (1, 2):
-        survivor.ogee(f"cluster rm {disk}")
+        survivor.ogee(f"disk rm --forget {disk}")
     for host in lost:
         run(f"ip link set {host.name} up")
     add(lost, to=survivor)
     survivor.wait_for_health()
-    survivor.ogee(f"bench thin {PREFILL}")
+    survivor.ogee(f"volume bench thin {PREFILL}")
 
 
 def all_are_reinstalled(hosts):

@@ -98,7 +98,7 @@ class Fleet:
         number, self.made = self.made, self.made + 1
         name = name or f"{'acme' if number % 3 == 2 else 'vms'}/vm{number}"
         template = "linux" if number % 100 == 0 else ("web", "db")[number % 2]
-        text(f"clone templates/{template}@v1 {name} --label number={number}")
+        text(f"volume clone templates/{template}@v1 {name} --label number={number}")
         if number % 5 == 1:
             text(f"volume set {name} --iops {5000 + number}")
         if number % 30 < 6 and name == f"vms/vm{number}":  # Some VMs, with two disks each.
@@ -136,11 +136,11 @@ class Fleet:
         self.write(rng.sample(sorted(self.disks), max(4, Scale.clones // 10)))
 
     def damage_and_restore(self, name):
-        good, disk_id = dict(self.disks[name].pages), ogee(f"volume info {name}")["disk_id"]
+        good, disk_id = dict(self.disks[name].pages), ogee(f"volume show {name}")["disk_id"]
         self.write([name])
-        text(f"restore {disk_id} {name} --replace --repo main")
+        text(f"backup restore {disk_id} {name} --replace --repo main")
         self.disks[name].pages = good
-        assert ogee(f"volume info {name}")["disk_id"] == disk_id
+        assert ogee(f"volume show {name}")["disk_id"] == disk_id
 
     def back_up_half_a_vm(self):
         """The restore must pass over this backup, and take both disks from the policy's group."""
@@ -155,7 +155,7 @@ class Fleet:
             content = bytearray(self.images[disk.template])
             for at, page in disk.pages.items():
                 content[at:at + PAGE] = page
-            assert ogee(f"checksum {name}")["sha256"] == hashlib.sha256(content).hexdigest(), name
+            assert ogee(f"volume verify --sha256 {name}")["sha256"] == hashlib.sha256(content).hexdigest(), name
 
         templates = {f"templates/{name}@v1": Disk(name) for name in self.images}
         in_parallel(check, (self.disks | templates).items())
@@ -275,7 +275,7 @@ def lazy_volumes():
 
 
 def restore_site(as_of):
-    long_step(f"restore --all --lazy --as-of {as_of} --repo main")
+    long_step(f"backup restore --all --lazy --as-of {as_of} --repo main")
     # A small site would be copied before any guest has booted.
     snapclone = Scale.is_large() and start_snapclone()
     boot(BOOT_DISK)
@@ -326,7 +326,7 @@ def lose_and_restore_the_site():
     for name in old_settings | new_settings:
         old, new = old_settings.get(name), new_settings.get(name)
         assert old == new, f"{name} was {old}, and is {new}"
-    assert ogee(f"volume info {DATA_DISK}")["owner"]["kind"] == "vm"
+    assert ogee(f"volume show {DATA_DISK}")["owner"]["kind"] == "vm"
     assert ogee("policy show fleet")["spec"]["paused"]
     say(f"every checksum is equal; {new_bytes / MIB:.1f} MiB for {old_bytes / MIB:.1f} MiB before")
     assert new_bytes <= SPACE_RATIO_MAX * old_bytes

@@ -37,8 +37,8 @@ def test_a_cluster_follows_its_host_names():
     listed(hosts)
     ogee("pool create default --copysets 2")
     ogee("volume create data --size 4M")
-    ogee(f"bench data {PREFILL}")
-    content = ogee("checksum data")["sha256"]
+    ogee(f"volume bench data {PREFILL}")
+    content = ogee("volume verify --sha256 data")["sha256"]
 
     say("new addresses")
     publish(11)
@@ -52,4 +52,4 @@ def test_a_cluster_follows_its_host_names():
     for number, host in enumerate(hosts, 11):
         wait_for("the disk", lambda: host.listed()["addr"].startswith(f"10.0.0.{number}:"))
         wait_for("the node", lambda: f"10.0.0.{number}:" in text("admin mds ls"))
-    assert ogee("checksum data")["sha256"] == content
+    assert ogee("volume verify --sha256 data")["sha256"] == content

@@ -26,7 +26,7 @@ def start(mds_nodes):
     ogee(f"pool create default --copysets 1 --replicas {mds_nodes}")
     hook = Webhook(tls, f"/hooks/{SECRET}")
     Path("url").write_text(f"{hook.url}\n")
-    ogee("notify add chat --webhook-file url --delay 1s")
+    ogee("cluster notify add chat --webhook-file url --delay 1s")
     return hosts, hook
 
 
@@ -42,7 +42,7 @@ def problems(kind):
 
 def add_mail(name, server, password, mode="starttls"):
     Path("password").write_text(password)
-    ogee(f"notify add {name} --mail ops@example.org --from ogee@example.org --delay 1s "
+    ogee(f"cluster notify add {name} --mail ops@example.org --from ogee@example.org --delay 1s "
          f"--smtp {server.address} --smtp-tls {mode} --smtp-user ann --smtp-password-file password")
 
 
@@ -50,25 +50,25 @@ def check_mail_logins(tls):
     for mode in ("starttls", "implicit"):
         server = MailServer(tls, ("ann", SECRET), mode)
         add_mail("wrong", server, f"not-{SECRET}", mode)
-        refused = attempt("notify test wrong")
+        refused = attempt("cluster notify test wrong")
         assert refused.returncode == 1 and "535" in refused.stderr and SECRET not in refused.stderr
-        ogee("notify rm wrong")
+        ogee("cluster notify rm wrong")
         add_mail("right", server, SECRET, mode)
-        ogee("notify test right")
+        ogee("cluster notify test right")
         assert any("test message" in mail["Subject"] for mail in server.messages)
-        ogee("notify rm right")
+        ogee("cluster notify rm right")
     plain = MailServer(tls, ("ann", SECRET), "off")
     add_mail("plain", plain, SECRET)
-    assert attempt("notify test plain").returncode == 1 and not plain.logins
-    ogee("notify rm plain")
+    assert attempt("cluster notify test plain").returncode == 1 and not plain.logins
+    ogee("cluster notify rm plain")
 
 
 def check_secrets(host):
     text("admin mds backup metadata")
-    text("support-bundle bundle.tar.gz")
+    text("cluster support-bundle bundle.tar.gz")
     with tarfile.open("bundle.tar.gz") as bundle:
         shown = [bundle.extractfile(file).read() for file in bundle if file.isfile()]
-    shown += [text(f"--json {line}").encode() for line in ("notify ls", "status", "events")]
+    shown += [text(f"--json {line}").encode() for line in ("cluster notify ls", "status", "events")]
     files = [Path("metadata"), host.mds.process.log, *host.mds.data.glob("wal/*")]
     shown += [file.read_bytes() for file in files]
     assert b"ops@example.org" in Path("metadata").read_bytes(), "the search would find plain text"
@@ -77,7 +77,7 @@ def check_secrets(host):
 
 def test_failed_backups_and_failing_targets_are_reported():
     (host,), hook = start(mds_nodes=1)
-    say(text("notify test chat"))
+    say(text("cluster notify test chat"))
     assert any(message["test"] for message in hook.messages)
     ogee("volume create vm1 --size 1M")
     wait_for("the problem of its pool", lambda: states(hook, "too-few-replicas"))
@@ -105,7 +105,7 @@ def test_failed_backups_and_failing_targets_are_reported():
     wait_for("mail about the backup", lambda: mailed("Backup of vm1 to main failed"))
     (failing,) = wait_for("status to name the target", lambda: problems("notify-failing"))
     wait_for("mail about the webhook", lambda: mailed("notifications to chat have failed"))
-    say(text("notify ls"))
+    say(text("cluster notify ls"))
     assert "503" in failing["text"]
     check_secrets(host)
 
@@ -129,7 +129,7 @@ def test_a_new_leader_continues_and_the_last_node_reports_the_lost_majority():
         return next(hosts[node["id"] - 1] for node in status["mds"] if node["leader"])
 
     def is_recorded():
-        delivered = ogee("notify ls")[0]["delivered_unix_ms"] or 0
+        delivered = ogee("cluster notify ls")[0]["delivered_unix_ms"] or 0
         return delivered >= hook.messages[-1]["unix_ms"]
 
     hosts[2].disk.stop()

@@ -74,9 +74,9 @@ def test_a_reinstalled_host_does_its_cluster_no_harm():
     assert disk.wait() == 1 and "set aside" in disk.said(), disk.said()
     assert "has served another MDS" in two.attempt("status").stdout
     assert two.ogee("admin mds recover") == {"outdated": False}
-    two.ogee("cluster out 1")
+    two.ogee("disk drain 1")
     one.data.rename(one.data.with_name("aside"))
     one.start_disk("--new-disk").wait_to_say("chunkserver serves")
-    wait_for("the rebuild", lambda: two.attempt("cluster rm 1").returncode == 0, pause=1)
+    wait_for("the rebuild", lambda: two.attempt("disk rm --forget 1").returncode == 0, pause=1)
     two.wait_for_health()
     assert {volume: one.checksum(volume) for volume in contents} == contents

@@ -81,11 +81,11 @@ def test_two_stopped_chunkservers(hosts):
         for host in hosts[1:]:
             host.stop()
         with problem("io-waits") as waits, problem("tenant-client-trouble", "IO waits") as trouble:
-            assert "stalled" in trouble.run("ogee why VOLUME", VOLUME="acme/web")
-            assert "stalled" in waits.run_printed("ogee why vm1")
+            assert "stalled" in trouble.run("ogee volume why VOLUME", VOLUME="acme/web")
+            assert "stalled" in waits.run_printed("ogee volume why vm1")
             waits.says("the other problems first")
             with problem("copysets-stopped") as remedy:
-                listed = remedy.run("ogee cluster chunkservers")
+                listed = remedy.run("ogee disk ls")
                 for host in hosts:
                     if re.search(f" down .* {host.name} ", listed):
                         remedy.run(START, on=host.enter)
@@ -117,7 +117,7 @@ def test_a_chunkserver_that_keeps_crashing(hosts):
         wait_for("its start", lambda: log.read_text().count("chunkserver serves") > starts)
         wait_for("its heartbeat", lambda: attempt("cluster ok-to-stop 2").returncode == 0)
     with problem("disk-flapping") as remedy:
-        remedy.run("ogee cluster in ID", ID=3)
+        remedy.run("ogee disk undrain ID", ID=3)
 
 
 def test_a_replica_that_its_leader_cannot_reach(hosts):
@@ -141,9 +141,9 @@ def test_a_stopped_mds_node(hosts):
 
 
 def test_a_host_in_maintenance(hosts):
-    wait_for("the maintenance", lambda: attempt("cluster maintenance start node2").returncode == 0)
-    with problem("maintenance", "ogee cluster maintenance end node2") as remedy:
-        remedy.run("ogee cluster maintenance end HOST", HOST="node2")
+    wait_for("the maintenance", lambda: attempt("host maintenance start node2").returncode == 0)
+    with problem("maintenance", "ogee host maintenance end node2") as remedy:
+        remedy.run("ogee host maintenance end HOST", HOST="node2")
 
 
 def test_a_job_that_cannot_write_its_file(hosts):
@@ -186,7 +186,7 @@ def test_disks_that_another_program_fills(hosts, kind, count, percent):
 
 def test_a_disk_that_the_trash_fills(hosts):
     ogee("volume create junk --size 128M")
-    ogee(f"bench junk {PREFILL}")
+    ogee(f"volume bench junk {PREFILL}")
     ogee("volume rm junk")
     fill_until("disk-low", hosts[-1:], 83)
     with problem("disk-low") as remedy:
@@ -201,7 +201,7 @@ def import_marked_volume(name):
     Path("image").write_bytes(content)
     ogee(f"image import image {name} --format raw")
     # It waits until every replica has the data.
-    wait_for("three replicas", lambda: attempt(f"verify volume {name}").returncode == 0)
+    wait_for("three replicas", lambda: attempt(f"volume verify {name}").returncode == 0)
     return content
 
 
@@ -215,15 +215,15 @@ def damage_marked_page(host):
 
 def test_a_page_whose_only_good_copy_is_down(hosts):
     import_marked_volume("vm1")
-    checksum = ogee("checksum vm1")["sha256"]
+    checksum = ogee("volume verify --sha256 vm1")["sha256"]
     for host in hosts:
         host.stop()
     for host in hosts[:2]:
         damage_marked_page(host)
         host.start_units()
-    with Daemon("reader", command("checksum vm1")) as reader:
+    with Daemon("reader", command("volume verify --sha256 vm1")) as reader:
         with problem("pages-damaged", "vm1") as remedy:
-            assert re.search(" down .* node3 ", remedy.run("ogee cluster chunkservers"))
+            assert re.search(" down .* node3 ", remedy.run("ogee disk ls"))
             remedy.run(START, on=hosts[2].enter)
         assert reader.wait() == 0 and checksum in reader.said()
 
@@ -237,12 +237,12 @@ def test_a_page_that_is_damaged_on_every_replica(hosts):
     for host in hosts:
         damage_marked_page(host)
         host.start_units()
-    assert attempt("checksum photos").returncode != 0
+    assert attempt("volume verify --sha256 photos").returncode != 0
     with problem("pages-lost", "photos@monday", "of photos,") as remedy:
-        remedy.run("ogee verify volume VOLUME", VOLUME="photos", exit_code=1)
-        remedy.run("ogee restore VOLUME NEW-NAME --repo REPOSITORY",
+        remedy.run("ogee volume verify VOLUME", VOLUME="photos", exit_code=1)
+        remedy.run("ogee backup restore VOLUME NEW-NAME --repo REPOSITORY",
                    VOLUME="photos", NEW_NAME=Chosen("restored"), REPOSITORY=Chosen("main"))
-        text("export restored restored.raw")
+        text("image export restored restored.raw")
         assert Path("restored.raw").read_bytes() == content
         # A file system writes the copy elsewhere, and fstrim discards the pages of the old file.
         remedy.says("`fstrim -a` in the guest")
@@ -256,11 +256,11 @@ def test_a_guest_that_writes_faster_than_its_link(hosts):
     ogee("volume create vm1 --size 32M")
     for host in hosts:
         run(f"tc qdisc add dev {host.name} root tbf rate 4mbit burst 16k latency 100ms")
-    bench = "bench vm1 --rw randwrite --bs 256k --iodepth 64 --runtime 3600"
+    bench = "volume bench vm1 --rw randwrite --bs 256k --iodepth 64 --runtime 3600"
     with Daemon("load", command(bench)) as load:
-        with problem("io-slow", "ogee why vm1") as remedy:
+        with problem("io-slow", "ogee volume why vm1") as remedy:
             # The first IOs on the newly thin link are retried, and a sample of those blames that.
-            wait_for("the diagnosis", lambda: "link" in remedy.run("ogee why VOLUME", VOLUME="vm1"))
+            wait_for("the diagnosis", lambda: "link" in remedy.run("ogee volume why VOLUME", VOLUME="vm1"))
             for host in hosts:
                 run(f"tc qdisc del dev {host.name} root")
         load.terminate()
@@ -276,11 +276,11 @@ def test_a_client_that_has_died(hosts):
     host = hosts[1]
     control = "--control /var/lib/host.control"
     run([*host.enter, "systemctl", "start", "ogee-host"])
-    wait_for("the attach", lambda: host.attempt(f"host attach vm1 {control}").returncode == 0)
+    wait_for("the attach", lambda: host.attempt(f"volume attach vm1 {control}").returncode == 0)
     host.kill("ogee-host")
     with problem("client-silent", "node2") as remedy:
         remedy.run("systemctl start ogee-host", on=host.enter)
-    host.ogee(f"host detach vm1 {control}")
+    host.ogee(f"volume detach --local vm1 {control}")
     host.stop("ogee-host")
 
 
@@ -288,20 +288,20 @@ def test_stopped_nvme_gateways(hosts):
     gateways = hosts[:2]
     for host in gateways:
         host.ogee(f"setup --nvme-gateway {host.ip} --start")
-    wait_for("the gateways", lambda: len(ogee("nvme gateways")) == 2)
+    wait_for("the gateways", lambda: len(ogee("nvme gateway ls")) == 2)
     ogee("volume create db --size 1M")
-    ogee("nvme export db --host nqn.2014-08.org.example:web1")
+    ogee("nvme create db --host nqn.2014-08.org.example:web1")
     for host in gateways:
         host.stop("ogee-host")
     with problem("nvme-unserved") as remedy:
-        remedy.run("ogee nvme info VOLUME", VOLUME="db")
+        remedy.run("ogee nvme show VOLUME", VOLUME="db")
         remedy.run("systemctl start ogee-host", on=hosts[0].enter)
     with problem("nvme-path-down", "gateway node2") as remedy:
         remedy.run("systemctl start ogee-host", on=hosts[1].enter)
     hosts[1].stop("ogee-host")
     with problem("nvme-path-down", "gateway node2") as remedy:
-        remedy.run("ogee nvme forget-gateway NAME", NAME="node2")
-    ogee("nvme unexport db")
+        remedy.run("ogee nvme gateway rm NAME", NAME="node2")
+    ogee("nvme rm db")
     hosts[0].stop("ogee-host")
     for host in gateways:
         host.ogee("setup --no-nvme-gateway")
@@ -356,7 +356,7 @@ def test_a_lazy_restore_from_a_damaged_backup(hosts):
     import_marked_volume("logs")
     backup = ogee("backup create logs --repo main")["backup"]
     shutil.copytree("backups", "copy")
-    ogee("restore logs lazy --lazy --repo main")
+    ogee("backup restore logs lazy --lazy --repo main")
     for block in Path("backups/blocks").rglob("*"):
         if block.is_file():
             block.write_bytes(bytes(block.stat().st_size))
@@ -364,7 +364,7 @@ def test_a_lazy_restore_from_a_damaged_backup(hosts):
     assert subprocess.run(["qemu-io", "-f", "raw", "-cread 0 4k", guest.uri]).returncode != 0
     with problem("reads-fail", "lazy") as remedy:
         assert backup in guest.server.said()
-        remedy.run("ogee volume info VOLUME", VOLUME="lazy")
+        remedy.run("ogee volume show VOLUME", VOLUME="lazy")
         remedy.run("ogee backup verify ID --repo REPOSITORY", ID=backup, REPOSITORY="main",
                    exit_code=1)
         remedy.says("Put the damaged objects back")

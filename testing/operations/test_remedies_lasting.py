@@ -53,13 +53,13 @@ def test_a_cluster_on_one_host_gets_two_more():
         two.join_and_start()
         three.join_and_start()
         remedy.run("ogee cluster rebalance --resume")
-        remedy.run_printed("ogee cluster chunkservers")
+        remedy.run_printed("ogee disk ls")
         for disk in (2, 3):
-            remedy.run("ogee cluster out ID", ID=disk)
+            remedy.run("ogee disk drain ID", ID=disk)
         remedy.run("ogee cluster moves --watch")
         remedy.run("ogee setup --zone NAME --start", on=one.enter, NAME="node1")
         for disk in (2, 3):
-            remedy.run("ogee cluster in ID", ID=disk)
+            remedy.run("ogee disk undrain ID", ID=disk)
     wait_for_balance()
     wait_for_no_problems()
     assert three.checksum("data") == content
@@ -130,7 +130,7 @@ def test_no_chunkserver_reaches_the_mds():
 def test_a_nearly_full_disk_gets_a_neighbour():
     hosts = set_up(managed_hosts(3))
     ogee("volume create data --size 256M")
-    ogee(f"bench data {PREFILL}")
+    ogee(f"volume bench data {PREFILL}")
     hosts[2].fill_disk(88)
     with problem("disk-low", "on node3"), problem("disk-nearly-full", "on node3") as remedy:
         # A new cluster plans no moves until its disks have been up for a while.
@@ -152,7 +152,7 @@ def test_a_slow_disk_is_replaced():
     begin_faults()
     faults.write_text("sync disk1/ogee 0 always delay:500")
     with problem("disk-slow", "on node3", "its disk flushes") as remedy:
-        assert "its disk flushes" in remedy.run("ogee cluster chunkservers")
+        assert "its disk flushes" in remedy.run("ogee disk ls")
         remedy.run("ogee disk replace ID DEVICE", on=slow.enter,
                    ID=3, DEVICE=Chosen(slow.mount_disk("disk2")))
     guest.stop(reread=True)
@@ -165,17 +165,17 @@ def test_the_only_replica_of_a_volume_is_lost():
     wait_for("the pool", lambda: attempt("pool create scratch --replicas 1 --copysets 1")
              .returncode == 0)
     ogee("volume create cache --size 2M --pool scratch")
-    ogee(f"bench cache {PREFILL}")
-    content = ogee("checksum cache")["sha256"]
+    ogee(f"volume bench cache {PREFILL}")
+    content = ogee("volume verify --sha256 cache")["sha256"]
     ogee("backup create cache --repo main")
     ogee("snapshot create cache@monday")
     hosts[2].kill("ogee-chunkserver@disk2")
     wait_for("its silence", lambda: attempt("admin declare-lost 4 --yes").returncode == 0)
     with problem("data-lost") as remedy:
-        remedy.run("ogee restore VOLUME NEW-NAME --repo REPOSITORY",
+        remedy.run("ogee backup restore VOLUME NEW-NAME --repo REPOSITORY",
                    VOLUME="cache", NEW_NAME=Chosen("restored"), REPOSITORY=Chosen("main"))
         remedy.run("ogee volume rm VOLUME --with-snapshots", VOLUME="cache")
-    assert ogee("checksum restored")["sha256"] == content
+    assert ogee("volume verify --sha256 restored")["sha256"] == content
     with problem("no-copysets", "pool scratch") as remedy:
         remedy.run("ogee disk add DEVICE --pool NAME", on=hosts[2].enter,
                    DEVICE=Chosen(hosts[2].mount_disk("disk3")), NAME="scratch")
@@ -185,8 +185,8 @@ def test_the_only_replica_of_a_volume_is_lost():
 def test_the_metadata_goes_back_in_time():
     one, two, three = hosts = cluster(copysets=1)
     ogee("volume create data --size 2M")
-    ogee(f"bench data {PREFILL}")
-    content = ogee("checksum data")["sha256"]
+    ogee(f"volume bench data {PREFILL}")
+    content = ogee("volume verify --sha256 data")["sha256"]
     one.mds.stop()
     shutil.copytree(one.mds.data, "yesterday")
     one.mds.start()
@@ -202,7 +202,7 @@ def test_the_metadata_goes_back_in_time():
         remedy.run("ogee admin mds recover --dry-run")
         remedy.run("ogee admin mds recover")
     wait_for_no_problems()
-    assert ogee("checksum data")["sha256"] == content
+    assert ogee("volume verify --sha256 data")["sha256"] == content
 
 
 def test_a_disk_returns_after_a_recovery_without_it():
@@ -251,7 +251,7 @@ def test_an_upgrade_is_not_finished():
 def test_a_daemon_cannot_store_its_renewed_certificate():
     cluster(copysets=1)
     ogee("volume create vm1 --size 1M")
-    text("tls member admin:hv1 --authority ca --out hv1 --life 3m")
+    text("access tls member admin:hv1 --authority ca --out hv1 --life 3m")
     read_only = ["unshare", "--mount", "sh", "-ec", 'mount -o bind,ro hv1 hv1; exec "$@"', "sh"]
     begin_faults()
     serve = command("daemon nbd vm1 --socket vm1.sock --tls-dir hv1")
@@ -268,9 +268,9 @@ def mirrored_sites(west_failpoints=""):
     os.environ["FAILPOINTS"] = west_failpoints
     west = second_site("west")
     del os.environ["FAILPOINTS"]
-    west(f"mirror peer add east {ogee('mirror peer invite west')['token']} --timeout 2m")
+    west(f"peer add east {ogee('peer invite west')['token']} --timeout 2m")
     ogee("volume create db --size 2M")
-    ogee(f"bench db {PREFILL}")
+    ogee(f"volume bench db {PREFILL}")
     ogee("policy create dr --mirror-to west --volume db --mirror-every 10s")
     wait_for("the standby", lambda: west("mirror status"))
     return west
@@ -283,14 +283,14 @@ def test_mirrors_differ_conflict_and_lack_a_disk():
     with problem("mirror-differs"), problem("mirror-differs", at=WEST) as remedy:
         remedy.run("ogee mirror status")
         remedy.run_printed("ogee mirror resync db")
-    assert west("checksum db")["sha256"] == ogee("checksum db")["sha256"]
+    assert west("volume verify --sha256 db")["sha256"] == ogee("volume verify --sha256 db")["sha256"]
 
     ogee("volume create log --size 1M")
     host = Daemon("host", command("daemon host --control host.control"))
     for volume in ("db", "log"):
-        attach = f"host attach {volume} --guest vm1 --control host.control"
+        attach = f"volume attach {volume} --owner vm1 --control host.control"
         wait_for("the attach", lambda: attempt(attach).returncode == 0)
-        ogee(f"host detach {volume} --control host.control")
+        ogee(f"volume detach --local {volume} --control host.control")
     host.stop()
     with problem("mirror-incomplete", at=WEST), problem("mirror-incomplete") as remedy:
         remedy.run("ogee policy ls")
@@ -299,13 +299,13 @@ def test_mirrors_differ_conflict_and_lack_a_disk():
     west(f"mirror sync --timeout {TIMEOUT_SECONDS}")
     west("mirror promote db --force")
     for site in (ogee, west):
-        site("bench db --rw randwrite --number-ios 4")
+        site("volume bench db --rw randwrite --number-ios 4")
     with problem("mirror-conflict", at=WEST), problem("mirror-conflict") as remedy:
         wait_for("a split brain", lambda: "split-brain" in remedy.run("ogee mirror status"))
         remedy.run_printed("ogee mirror demote db")
         remedy.run_printed("ogee mirror resync db")
     ogee("mirror sync db")
-    assert ogee("checksum db")["sha256"] == west("checksum db")["sha256"]
+    assert ogee("volume verify --sha256 db")["sha256"] == west("volume verify --sha256 db")["sha256"]
 
 
 @pytest.mark.rig(suites="operations-long")

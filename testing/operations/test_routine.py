@@ -39,7 +39,7 @@ def test_one_host_is_upgraded_and_serviced_without_waiting_for_ever():
     for daemon in ("1", "--mds-node 1"):
         host.refuses(f"cluster ok-to-stop {daemon} --wait 1h", "add --skip redundancy")
         assert host.ogee(f"cluster ok-to-stop {daemon} --wait 1h --skip redundancy")["warnings"]
-    host.refuses("cluster maintenance start node1 --skip replicas,mds", "add --skip redundancy")
-    done = host.attempt("cluster maintenance start node1 --skip redundancy")
+    host.refuses("host maintenance start node1 --skip replicas,mds", "add --skip redundancy")
+    done = host.attempt("host maintenance start node1 --skip redundancy")
     assert "may stop now" in done.stdout and "could not move" not in done.stderr, done
     assert host.checksum("data") == content

@@ -239,7 +239,7 @@ def bring_back(old, new):
     with old.deaf_to(new):
         for host in old.hosts:
             host.boot()
-        wait_for("the cluster", lambda: old.first.attempt("checksum db/wal").returncode == 0)
+        wait_for("the cluster", lambda: old.first.attempt("volume verify --sha256 db/wal").returncode == 0)
         diverged = old.checksums()
     old.wait_until("primary", "split-brain")
     old.ogee("mirror demote db --force")
@@ -261,8 +261,8 @@ def test_postgresql_fails_over_and_back(pytestconfig):
     berlin, paris = Site("berlin", (1, 2, 3)), Site("paris", (4, 5, 6))
     berlin.open_one_port_to(paris)
     paris.open_one_port_to(berlin)
-    token = berlin.ogee("mirror peer invite paris")["token"]
-    paris.ogee(f"mirror peer add berlin {token}")
+    token = berlin.ogee("peer invite paris")["token"]
+    paris.ogee(f"peer add berlin {token}")
     for disk in DISKS:
         berlin.ogee(f"volume create db/{disk} --size 256M")
     database = Database(berlin, is_new=True)

@@ -38,7 +38,7 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
     ogee("pool create default --copysets 2")
     Path("image").write_bytes(MARK + os.urandom((8 << 20) - len(MARK)))
     ogee("image import image vm1 --format raw")
-    content = ogee("checksum vm1")["sha256"]
+    content = ogee("volume verify --sha256 vm1")["sha256"]
 
     def expect(kind, *words):
         words = [f"chunkserver 3 on node3:{path}", "Acme 9 serial ZA12", *words]
@@ -66,8 +66,8 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
     one.mds.stop()
     one.mds.start()
     expect("disk-failed", "Input/output error")
-    assert ogee("cluster chunkservers")[2]["free_bytes"] is None
-    say(f"\n{text('cluster disks')}")
+    assert ogee("disk ls")[2]["free_bytes"] is None
+    say(f"\n{text('disk ls --drives')}")
 
     run(f"umount {path}")
     fails_to_start()
@@ -87,7 +87,7 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
         file.write(os.urandom(blocks.stat().st_size))
     sick.disk.start()
     sick.listed()
-    assert f"bad pages: chunkserver 3 on node3:{path}" in text("scrub start --watch")
+    assert f"bad pages: chunkserver 3 on node3:{path}" in text("disk scrub start --watch")
     expect("disk-failing", "pages had read errors", "on node3: ogee disk replace 3 DEVICE")
     assert not sick.listed()["out"]
     # Nobody knows yet that the failing disk has the only good copy of a page.
@@ -101,4 +101,4 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
     assert (sick.listed()["out"], sick.listed()["copysets"]) == ("failing", 0)
     sick.disk.stop()
     two.disk.stop()
-    assert ogee("checksum vm1")["sha256"] == content
+    assert ogee("volume verify --sha256 vm1")["sha256"] == content

@@ -143,10 +143,10 @@ def the_survivor_restarts(victim, survivor, guest):
 def the_guest_is_faster_than_the_link(victim, survivor):
     survivor.ogee("volume create busy --size 32M")
     pull_plug(victim)
-    bench = command("bench busy --rw randwrite --bs 128k --runtime 3600")
+    bench = command("volume bench busy --rw randwrite --bs 128k --runtime 3600")
     load = Daemon("load", [*survivor.enter, *bench])
     wait_for_status(survivor, "AT RISK: pool default has only one copy", "1 of 2 up")
-    wait_for("the load", lambda: survivor.ogee("why busy --seconds 1")["causes"])
+    wait_for("the load", lambda: survivor.ogee("volume why busy --seconds 1")["causes"])
     run(f"tc qdisc add dev {victim.name} root tbf rate 20mbit burst 64k latency 20ms")
     plug_in(victim)
     began = time.monotonic()
@@ -182,11 +182,11 @@ def replace_the_second_host(one, two, guest):
     two.reinstall()
     shutil.rmtree(two.data)
     guest.goes_on()
-    one.ogee("cluster out 2")
+    one.ogee("disk drain 2")
     two.join([one])
     two.start_mds()
     two.start_disk("--new-disk").wait_to_say("chunkserver serves")
-    wait_for("the rebuild", lambda: one.attempt("cluster rm 2").returncode == 0, pause=1)
+    wait_for("the rebuild", lambda: one.attempt("disk rm --forget 2").returncode == 0, pause=1)
     one.ogee("admin mds rm 2")
     wait_for_health(one)
 
@@ -214,14 +214,14 @@ def test_two_hosts_fail_over_after_one_of_them_and_the_arbiter_were_replaced(dea
     if deaths > 1:
         grow_to_three_hosts(one, arbiter, guest)
     guest.stop()
-    one.ogee("verify volume vm1")
+    one.ogee("volume verify vm1")
 
 
 def test_after_a_planned_shutdown_the_host_that_stopped_first_starts_alone():
     one, two, arbiter, hypervisor = (InstalledHost(number) for number in (1, 2, 3, 4))
     install(one, two, arbiter, hypervisor)
     guest = Guest(hypervisor, "vm1", 1)
-    shutdown = "cluster maintenance start --all"
+    shutdown = "host maintenance start --all"
     one.refuses(shutdown, "volumes are still attached")
     guest.detach()
     content = one.checksum("vm1")
@@ -243,5 +243,5 @@ def test_after_a_planned_shutdown_the_host_that_stopped_first_starts_alone():
     one.refuses(shutdown, "not all replicas of pool default are current")
     two.boot()
     wait_for_health(one)
-    assert all(host["maintenance_seconds_left"] is None for host in one.ogee("cluster hosts"))
+    assert all(host["maintenance_seconds_left"] is None for host in one.ogee("host ls"))
     assert two.checksum("vm2") == newer

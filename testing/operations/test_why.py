@@ -1,4 +1,4 @@
-"""One fault at a time: `ogee why` names it, a slow chunkserver loses its leaders, and
+"""One fault at a time: `ogee volume why` names it, a slow chunkserver loses its leaders, and
 `ogee cluster outage` names the volumes that wait."""
 
 import time
@@ -16,7 +16,7 @@ from harness.waiting import say, wait_for
 def expect_cause(cause, host=None):
     """The first answer must be right."""
     time.sleep(1)  # A sample starts at the last heartbeat, which must be later than the fault.
-    found = ogee("why vm1")
+    found = ogee("volume why vm1")
     say(found["answer"])
     culprit = found["culprit"] or {}
     assert culprit.get("cause") == cause, found
@@ -27,19 +27,19 @@ def wait_for_even_leaders(hosts):
     wait_for("even leaders", lambda: leaders(hosts) == [2, 2, 2])
 
 
-# `ogee why` must find the one process that the test starves.
+# `ogee volume why` must find the one process that the test starves.
 @pytest.mark.rig(alone=True)
 def test_why_names_each_fault():
     isolate_from_load()
     one, two, three = hosts = cluster(size="2G", copysets=6)
     ogee("volume create vm1 --size 1G")
     ogee("volume create never-written --size 1G")
-    assert "No client" in text("why vm1")
+    assert "No client" in text("volume why vm1")
     guest = Guest("vm1")
-    wait_for("an idle guest", lambda: "no IO" in text("why vm1 --seconds 1"))
+    wait_for("an idle guest", lambda: "no IO" in text("volume why vm1 --seconds 1"))
     guest.start()
     wait_for_even_leaders(hosts)
-    say(text("why vm1"))
+    say(text("volume why vm1"))
 
     ogee("volume set vm1 --iops 5")
     expect_cause("limits")
@@ -64,7 +64,7 @@ def test_why_names_each_fault():
     # The two fast disks are a majority: the slow one is reported, but guests do not wait for it.
     two.disk_faults.write_text("sync segment- 0 always delay:150")
     wait_for("no leaders", lambda: two.listed()["leaders"] == 0 and two.listed()["slow"])
-    found = ogee("why vm1")
+    found = ogee("volume why vm1")
     assert found["culprit"] != {"cause": "disk", "chunkserver": two.listed()["id"]}, found
     slow = f"node2:{two.disk.data} is slow: its disk flushes"
     assert any(slow in note for note in found["notes"]), found
@@ -73,16 +73,16 @@ def test_why_names_each_fault():
     assert wait_for("the risk", lambda: ogee("cluster outage"))[0]["state"] == "at-risk"
     # Until the client has found the new leaders, its retries are a second cause.
     wait_for("new leaders", lambda: sum(leaders([one, two])) == 6)
-    wait_for("IO without retries", lambda: (causes := ogee("why vm1")["causes"])
+    wait_for("IO without retries", lambda: (causes := ogee("volume why vm1")["causes"])
              and all(found["cause"] != "retries" for found in causes))
     expect_cause("disk", two)
-    say(text("why vm1"))
+    say(text("volume why vm1"))
 
     two.disk.stop()
     two.disk_faults.unlink()
     wait_for("the outage", lambda: ogee("status")["copysets_with_leader"] == 0)
     hit = [(v["volume"], v["state"], v["percent"]) for v in ogee("cluster outage")]
     assert hit == [("vm1", "stopped", 100)], hit
-    assert "IO is stalled" in text("why vm1 --seconds 1")
+    assert "IO is stalled" in text("volume why vm1 --seconds 1")
     two.disk.start()
     guest.stop()

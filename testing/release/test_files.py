@@ -73,9 +73,9 @@ def life_cycle(host, install, upgrade, remove):
     host.run(f"""{setup}; ogee pool create default --copysets 2
         head -c 1M /dev/urandom >image; ogee image import image vm --format raw
         ogee snapshot create vm@v1; systemctl enable --now ogee-host""")
-    host.wait("ogee host attach vm --socket /run/ogee/vm.sock")
+    host.wait("ogee volume attach vm --socket /run/ogee/vm.sock")
     host.run(f"systemd-run --unit guest {GUEST}")
-    connected = "ogee host ls --control /run/ogee/host.control --json | grep '\"connected\":true'"
+    connected = "ogee volume attached --control /run/ogee/host.control --json | grep '\"connected\":true'"
     host.wait(connected)
     # Debian does not search the RPM's folder.
     assert "4096 bytes changed" in host.run("LD_LIBRARY_PATH=/usr/lib64 /shared/first")
@@ -96,7 +96,7 @@ def life_cycle(host, install, upgrade, remove):
     assert host.attempt("command -v ogee || systemctl is-active ogee-mds").returncode
     [advice] = [it for it in host.run(f"{install} 2>&1").splitlines() if "to start them: " in it]
     host.run(f"{advice.split('to start them: ')[1]}; systemctl is-active ogee-renew.timer")
-    host.wait("ogee checksum vm@v1 | grep $(sha256sum image | cut -c -64)")
+    host.wait("ogee volume verify --sha256 vm@v1 | grep $(sha256sum image | cut -c -64)")
     host.run("systemctl stop 'ogee-*'")
 
 

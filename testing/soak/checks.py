@@ -86,7 +86,7 @@ class StatusWatch:
 
 def forgive_disks(fleet):
     """Our faults add up against a disk, until Ogee would give it up."""
-    fleet.admin(f"cluster in {' '.join(str(disk.id) for disk in fleet.disks)}")
+    fleet.admin(f"disk undrain {' '.join(str(disk.id) for disk in fleet.disks)}")
 
 
 def check_journals(fleet):
@@ -101,7 +101,7 @@ def check_journals(fleet):
 def scrub(fleet):
     """All damage was repaired before, and all replicas are equal."""
     for shell in fleet.admin, fleet.west:
-        for it in shell("scrub start --watch"):
+        for it in shell("disk scrub start --watch"):
             assert not it["bad_pages"], f"the last scrub has found bad pages: {it}"
 
 

@@ -155,10 +155,10 @@ def hung_disk(_fleet, disk, _rng):
 def spoilt(fleet, disk, rng, unreadable):
     """Guests may meet the damage first, and a scrub finds the rest. The last scrub checks that."""
     def finished_scrub():
-        [it] = [it for it in fleet.admin("scrub status") if it["chunkserver"] == disk.id]
+        [it] = [it for it in fleet.admin("disk scrub status") if it["chunkserver"] == disk.id]
         if it["state"] in ("done", "never") and it["started_unix_ms"] < began_ms:
             # Only the MDS leader knows of an order, and another fault may hit that.
-            fleet.admin(f"scrub start {disk.id}")
+            fleet.admin(f"disk scrub start {disk.id}")
             return None
         return it["state"] == "done" and it
 
@@ -187,7 +187,7 @@ def replace(fleet, disk, rng):
     """As docs/guide/disks.md says. The new chunkserver crashes once while it is filled."""
     new = fleet.new_disk(disk.host, disk.pool)
     fleet.add_disk(new)
-    fleet.admin(f"cluster out {disk.id}")
+    fleet.admin(f"disk drain {disk.id}")
     time.sleep(rng.uniform(0, 20))
     kill(new.host, new.unit)
     fleet.within(REBUILD_SECONDS, f"all replicas to leave {disk} for {new}",
@@ -195,7 +195,7 @@ def replace(fleet, disk, rng):
     fleet.disks.remove(disk)
     # Both refuse for a while: until guests can spare it, and until it has been silent.
     for shell, line in [(Shell(fleet, disk.host), f"setup --remove-disk /srv/{disk.name}"),
-                        (fleet.admin, f"cluster rm {disk.id}")]:
+                        (fleet.admin, f"disk rm --forget {disk.id}")]:
         fleet.within(300, f"`ogee {line}` to agree", lambda: shell(line, may_end=[CONFLICT]))
     disk.pull()
 

@@ -194,9 +194,9 @@ class Fleet:
         host.run("systemctl enable --now ogee-host")
         for tenant in TENANTS:
             west(f"tenant set {tenant} --size 10G")
-        west(f"mirror peer add east {self.admin('mirror peer invite west')['token']}")
-        west("mirror standby east --keep last=2,hourly=0,daily=0 --yes")
-        self.admin("mirror standby west --keep last=1,hourly=0,daily=0 --yes")
+        west(f"peer add east {self.admin('peer invite west')['token']}")
+        west("peer set east --keep last=2,hourly=0,daily=0 --yes")
+        self.admin("peer set west --keep last=1,hourly=0,daily=0 --yes")
 
     def member(self, role, name, options=""):
         token = self.admin(f"access invite {role} {name} {options}")["token"]
@@ -214,14 +214,14 @@ class Fleet:
             sed -i '1i reserve_bytes = {RESERVE_BYTES}' {disk.name}.toml
             systemctl enable --now {'ogee-mds' if first_setup else ''} {disk.unit}""")
         [listed] = wait_for(f"{disk} to join", lambda: [
-            it for it in self.admin("cluster chunkservers")
+            it for it in self.admin("disk ls")
             if it["data_dir"] == f"/srv/{disk.name}/ogee"])
         disk.id, disk.port = listed["id"], int(listed["addr"].split(":")[1])
         self.disks.append(disk)
         return report
 
     def listed(self, disk):
-        return next(it for it in self.admin("cluster chunkservers") if it["id"] == disk.id)
+        return next(it for it in self.admin("disk ls") if it["id"] == disk.id)
 
     def other(self, hypervisor):
         return self.hv2 if hypervisor is self.hv1 else self.hv1

@@ -75,7 +75,7 @@ class NvmeHost(Disk):
         self.fleet, self.volume = fleet, "nvme"
         self.linux = linux.Linux(lan_ip=f"{SUBNET}.21")
         fleet.admin(f"volume create nvme --size 64M {OPTIONS}")
-        self.export = fleet.admin(f"nvme export nvme --host {self.linux.nqn} --chap")
+        self.export = fleet.admin(f"nvme create nvme --host {self.linux.nqn} --chap")
         self.nqn, [self.printed] = self.export["nqn"], self.export["connect"]
         self.writer = Writer(self.connect_as_printed())
         # The writer would take a whole core.
@@ -91,15 +91,15 @@ class NvmeHost(Disk):
 
     def compare_with_cluster(self):
         digest = self.run("dd if=$D bs=4M iflag=direct status=none | sha256sum").split()[0]
-        is_same = digest == self.fleet.admin("checksum nvme")["sha256"]
-        assert is_same, "the NVMe host reads other bytes than `ogee checksum nvme`"
+        is_same = digest == self.fleet.admin("volume verify --sha256 nvme")["sha256"]
+        assert is_same, "the NVMe host reads other bytes than `ogee volume verify --sha256 nvme`"
 
     def finish(self):
         self.fleet.admin("volume set nvme --iops none")
         self.wait_for_paths()
         self.writer.finish()
         self.disconnect()
-        self.fleet.admin("nvme unexport nvme --force")
+        self.fleet.admin("nvme rm nvme --force")
         self.linux.qemu.kill()
         return "the NVMe host has both paths, and a clean file system"
 

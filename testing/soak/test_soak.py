@@ -25,7 +25,7 @@ STEPS = [step.__name__ for kind in [users.Tenant, *MACHINES.values()] for step i
 FAULTS = [fault.name for fault in faults.ALL]
 FREE_GB = 15
 # Saved after a failure.
-EVIDENCE = ["status", "cluster chunkservers", "admin copysets", "cluster moves", "task ls",
+EVIDENCE = ["status", "disk ls", "admin copysets", "cluster moves", "task ls",
             "mirror status", "policy ls", "volume ls --recursive", "trash ls", "events -n 1000"]
 
 

@@ -48,7 +48,7 @@ def protect(fleet):
 
 def start_move(shell, name, options=""):
     """Moves a volume to the other pool, unless it is on its way."""
-    info = shell(f"volume info {name} --space-timeout 0")
+    info = shell(f"volume show {name} --space-timeout 0")
     if not info["move_task"]:
         [pool] = set(POOLS) - {info["pool"]}
         shell(f"volume move {name} --pool {pool} --no-wait {options}")
@@ -125,7 +125,7 @@ class Tenant:
 
     def wait_until_without(self, volume, *fields):
         def is_done():
-            info = self.ogee(f"volume info {volume.name} --space-timeout 0")
+            info = self.ogee(f"volume show {volume.name} --space-timeout 0")
             return not any(info[field] for field in fields)
 
         self.fleet.within(900, f"{volume.name} to have no {' or '.join(fields)}", is_done)
@@ -146,7 +146,7 @@ class Tenant:
     def restored(self, backup, history, name, options):
         """Restores a backup, at random lazily, and returns its content."""
         options += self.rng.choice(["", " --lazy"])
-        self.ogee.task(f"restore {backup} {name} {options}", "restore", backup)
+        self.ogee.task(f"backup restore {backup} {name} {options}", "restore", backup)
         return history.check(f"{name} from backup {backup}", exported(self.ogee, name))
 
     def restore_as_new(self, backup, history):
@@ -182,7 +182,7 @@ class Tenant:
 
     def clone(self):
         (source, content), name = self.any_snapshot(self.any_volume()), self.new_name()
-        self.ogee(f"clone {source} {name}", if_repeated=[CONFLICT])
+        self.ogee(f"volume clone {source} {name}", if_repeated=[CONFLICT])
         return self.add(name, content)
 
     def flatten(self):
@@ -194,7 +194,7 @@ class Tenant:
         volume = self.any_volume()
         name, content = self.any_snapshot(volume)
         with volume.detached():
-            self.ogee(f"rollback {name}")
+            self.ogee(f"snapshot rollback {name}")
             volume.content = bytearray(content)
 
     def grow(self):
@@ -281,7 +281,7 @@ class Tenant:
 
     def trespass(self):
         [other] = set(TENANTS) - {self.name}
-        for line in f"checksum {other}/db", f"clone {other}/db {self.new_name()}":
+        for line in f"volume verify --sha256 {other}/db", f"volume clone {other}/db {self.new_name()}":
             result = self.ogee(line, may_end=[DENIED, NOT_FOUND])
             assert result is None, f"tenant {self.name} could run: ogee {line}"
 

@@ -21,9 +21,9 @@ def compare(what, found, wanted):
 
 
 def exported(shell, name):
-    """The content of a volume or snapshot, as `ogee export` reads it."""
+    """The content of a volume or snapshot, as `ogee image export` reads it."""
     file = Path(f"share/export{next(numbers)}.raw")
-    shell(f"export {name} /{file}")
+    shell(f"image export {name} /{file}")
     content = b""
     with file.open("rb") as image:
         while window := image.read(WINDOW):
@@ -45,12 +45,12 @@ class Volume(writer.Volume):
 
     def attach(self, host=None):
         self.shell = Shell(self.fleet, host or self.fleet.hv1)
-        self.socket = self.shell(f"nbd attach {self.name}")["socket"]
+        self.socket = self.shell(f"volume attach --nbd {self.name}")["socket"]
         self.connect(f"nbd+unix:///?socket={self.shell.host.path(self.socket)}")
 
     def detach(self):
         self.disconnect()
-        self.shell(f"nbd detach --socket {self.socket}", if_repeated=[NOT_FOUND])
+        self.shell(f"volume detach --local --socket {self.socket}", if_repeated=[NOT_FOUND])
 
     @contextlib.contextmanager
     def detached(self, then_on=None):

@@ -1,7 +1,7 @@
 //! Why a front end is not served, and the way out.
 //!
 //! Invariants: every refusal goes through [`Refusals::report`], which logs it and keeps it for
-//! `ogee host ls`. It stays there until a device starts anew and is served, also across
+//! `ogee volume attached`. It stays there until a device starts anew and is served, also across
 //! reconnects. No front end can make it log more than [`WARNINGS_MAX`] lines per [`QUIET_PERIOD`].
 
 use crate::dirty_log::LogError;

@@ -60,8 +60,8 @@ fn main() -> Result<()> {
         let answer = cluster.json(&["image", "import", &file, "golden", "--json"])?;
         Ok(((), import_rate(&answer)))
     })?;
-    steps.run("clone it to a boot disk: no data is copied", || {
-        let answer = cluster.json(&["clone", "golden", "vm1", "--json"])?;
+    steps.run("volume clone it to a boot disk: no data is copied", || {
+        let answer = cluster.json(&["volume", "clone", "golden", "vm1", "--json"])?;
         Ok(((), took_ms(&answer)))
     })?;
     let backend = steps.run("serve the clone on a vhost-user-blk socket", || {
@@ -87,7 +87,7 @@ fn main() -> Result<()> {
         Ok(((), String::new()))
     })?;
     steps.run("roll back", || {
-        let answer = cluster.json(&["rollback", "vm1@good", "--json"])?;
+        let answer = cluster.json(&["snapshot", "rollback", "vm1@good", "--json"])?;
         Ok(((), took_ms(&answer)))
     })?;
     let backend = cluster.serve("vm1")?;

@@ -99,7 +99,7 @@ pub fn read_ext4(
     offset_mib: u32,
     file: &str,
 ) -> Result<(bool, String)> {
-    cluster.ok(&["export", volume, "ext4.raw"])?;
+    cluster.ok(&["image", "export", volume, "ext4.raw"])?;
     let path = cluster.path("ext4.raw");
     std::fs::write(&path, &std::fs::read(&path)?[usize::try_from(offset_mib)? << 20..])?;
     let tool = |name: &str, arguments: &[&str]| {

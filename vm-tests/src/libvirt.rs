@@ -24,10 +24,10 @@ use std::process::{Child, Command, Stdio};
 
 /// The standard id of the user `nobody` and its group.
 const NOBODY: u32 = 65_534;
-/// The console of the domain that `ogee libvirt-xml` prints; the test wants it on a socket.
+/// The console of the domain that `ogee volume libvirt-xml` prints; the test wants it on a socket.
 const SERIAL: &str = "<serial type='pty'/>";
 
-/// Arguments of `ogee libvirt-xml` for a test's domain. It has one CPU, because libvirt cannot ask
+/// Arguments of `ogee volume libvirt-xml` for a test's domain. It has one CPU, because libvirt cannot ask
 /// for single-threaded TCG; see [`crate::qemu`].
 pub const DOMAIN: [&str; 7] =
     ["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "1"];
@@ -224,7 +224,7 @@ impl Libvirt {
         path.into_os_string().into_string().ok().context("the folder's name is not UTF-8")
     }
 
-    /// Defines the domain `name` from the output of `ogee libvirt-xml --domain` and validates it
+    /// Defines the domain `name` from the output of `ogee volume libvirt-xml --domain` and validates it
     /// against libvirt's schema. Only the console is changed, to a socket.
     pub fn define(&self, name: &str, xml: &str) -> Result<()> {
         let socket = self.serial(name);

@@ -1,4 +1,4 @@
-//! Arguments of `ogee bench`. They use fio's names where fio has an equivalent.
+//! Arguments of `ogee volume bench`. They use fio's names where fio has an equivalent.
 
 use super::phase::Timing;
 use super::plan::{IoKind, Mix, Order};
@@ -20,12 +20,12 @@ const BUFFER_BYTES_MAX: u64 = 4 << 30;
 /// Examples for `--help`.
 pub const EXAMPLES: &str = "\
 Examples:
-  ogee volume create b1 --size 16G && ogee bench b1 --rw randwrite --iodepth 32 --size 4G --prefill
-  ogee bench b1 --rw randread --bs 4k --iodepth 1 --runtime 30 --json
-  ogee bench b1 b2 b3 b4 --rw randrw --rwmixread 70 --iodepth 16 --numjobs 2
-  ogee bench b1 --rw write --bs 1M --iodepth 16
-  ogee bench b1 --rw randwrite --iodepth 32 --size 1G --verify --runtime 60
-  ogee bench --vhost-socket /run/ogee/vm1.sock --num-queues 4 --numjobs 4 --rw randread --iodepth 32
+  ogee volume create b1 --size 16G && ogee volume bench b1 --rw randwrite --iodepth 32 --size 4G --prefill
+  ogee volume bench b1 --rw randread --bs 4k --iodepth 1 --runtime 30 --json
+  ogee volume bench b1 b2 b3 b4 --rw randrw --rwmixread 70 --iodepth 16 --numjobs 2
+  ogee volume bench b1 --rw write --bs 1M --iodepth 16
+  ogee volume bench b1 --rw randwrite --iodepth 32 --size 1G --verify --runtime 60
+  ogee volume bench --vhost-socket /run/ogee/vm1.sock --num-queues 4 --numjobs 4 --rw randread --iodepth 32
 
 Every load except pure reads overwrites the volumes' data.
 The report includes the CPU time, memory and flushes of a dev cluster's daemons (--dir or
@@ -61,7 +61,7 @@ impl Load {
     }
 }
 
-/// Arguments of `ogee bench`.
+/// Arguments of `ogee volume bench`.
 #[derive(Debug, Clone, Args)]
 pub struct BenchArgs {
     /// Volumes to test; read-only workloads also accept snapshots

@@ -1,4 +1,4 @@
-//! `ogee bench`: puts load on volumes and reports the results.
+//! `ogee volume bench`: puts load on volumes and reports the results.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -75,7 +75,7 @@ pub trait BenchContext {
     fn print(&self, report: &Report) -> Result<(), CliError>;
 }
 
-/// Runs `ogee bench`. Failed IO and wrong data cause an error only after the report is printed.
+/// Runs `ogee volume bench`. Failed IO and wrong data cause an error only after the report is printed.
 pub fn run(
     context: &dyn BenchContext,
     args: BenchArgs,

@@ -12,7 +12,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// The JSON document of `ogee bench`. Latencies in microseconds.
+/// The JSON document of `ogee volume bench`. Latencies in microseconds.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     pub(crate) system: &'static str,

@@ -1,6 +1,6 @@
 //! Advances a copy of a volume from one snapshot to the next.
 //!
-//! The diff comes from `ogee export --since` or `rbd export-diff` (`rbd_diff.rs`). Before writing,
+//! The diff comes from `ogee image export --since` or `rbd export-diff` (`rbd_diff.rs`). Before writing,
 //! the command attaches the volume exclusively and checks that it matches the start snapshot. It
 //! creates the end snapshot last, so that snapshot exists only if the diff is fully applied.
 //!
@@ -161,7 +161,7 @@ async fn check(
     let known = find_snapshot(cluster, &volume.id, header.to.as_deref().unwrap_or_default()).await;
     if let (Some(_), Some(to)) = (known?, &header.to) {
         return Err(fail::conflict(format!(
-            "{volume}@{to} exists. If `ogee checksum {volume}@{to}` prints what it prints for this \
+            "{volume}@{to} exists. If `ogee volume verify --sha256 {volume}@{to}` prints what it prints for this \
             snapshot at the source, the diff was applied before and all is done. Otherwise: \
             ogee snapshot rm {volume}@{to}, and repeat this with --rollback"
         )));

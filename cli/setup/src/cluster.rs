@@ -136,7 +136,7 @@ pub(crate) async fn check_pool(root: &Path, request: &SetupRequest) -> Result<()
             known.iter().find(|c| Some(c.id) == id && c.copysets > 0 && c.pool != *pool)
         {
             return Err(fail::conflict(format!(
-                "{action}: it holds replicas; first drain it: ogee cluster out {}",
+                "{action}: it holds replicas; first drain it: ogee disk drain {}",
                 c.id
             )));
         }
@@ -162,7 +162,7 @@ pub(crate) async fn check_zones(root: &Path, new_zones: &[(Address, String)]) ->
         None => Ok(()),
         Some(Pool { name, replicas, .. }) => Err(fail::conflict(format!(
             "pool {name} would have fewer zones than its {replicas} replicas, so Ogee could not \
-             rebuild a lost disk; give this host a zone of its own; see: ogee cluster hosts"
+             rebuild a lost disk; give this host a zone of its own; see: ogee host ls"
         ))),
     }
 }

@@ -117,7 +117,7 @@ impl<'a> HostDisks<'a> {
             return Err(fail::conflict(
                 "this is not a storage host that `ogee setup` has configured; run the command on the \
                  disk's host; for a new host, see: ogee setup --help; for chunkservers that you start \
-                 yourself, see: ogee cluster out --help, ogee cluster rm --help",
+                 yourself, see: ogee disk drain --help, ogee disk rm --forget --help",
             ));
         }
         Ok(Self { root, client: cluster::connect(root)?, say, quiet })
@@ -512,7 +512,7 @@ impl<'a> HostDisks<'a> {
         let Some(old) = known.iter().find(|disk| disk.id == id) else { return Ok(None) };
         if old.out.is_none() {
             return Err(fail::conflict(format!(
-                "chunkserver {id} is in service; first drain it: ogee cluster out {id}"
+                "chunkserver {id} is in service; first drain it: ogee disk drain {id}"
             )));
         }
         let objection = cluster::check_erase(self.mds(), id).await?.objection;
@@ -522,21 +522,19 @@ impl<'a> HostDisks<'a> {
         let moves = self.mds().list_moves().await.context("list moves")?;
         let hosts = self.mds().list_hosts().await.context("list hosts")?.hosts;
         let host = &old.host;
-        let obstacle = if hosts
-            .iter()
-            .any(|it| it.name == *host && it.maintenance_seconds_left.is_some())
-        {
-            format!("its host gets no replicas until you run: ogee cluster maintenance end {host}")
-        } else if moves.stranded > 0 {
-            format!(
-                "no disk has room for its replicas; add one in zone {}: ogee disk add DEVICE",
-                old.zone
-            )
-        } else if objection.is_empty() {
-            "its replicas are not rebuilt yet; see: ogee status".to_owned()
-        } else {
-            format!("{objection}; see: ogee status")
-        };
+        let obstacle =
+            if hosts.iter().any(|it| it.name == *host && it.maintenance_seconds_left.is_some()) {
+                format!("its host gets no replicas until you run: ogee host maintenance end {host}")
+            } else if moves.stranded > 0 {
+                format!(
+                    "no disk has room for its replicas; add one in zone {}: ogee disk add DEVICE",
+                    old.zone
+                )
+            } else if objection.is_empty() {
+                "its replicas are not rebuilt yet; see: ogee status".to_owned()
+            } else {
+                format!("{objection}; see: ogee status")
+            };
         Ok(Some((moves, obstacle)))
     }
 

@@ -296,7 +296,7 @@ pub async fn remove_disk(root: &Path, dir: &Path) -> Result<PathBuf> {
     let files = HostFiles::read(&config_dir)?;
     let Some((name, config)) = files.disk_at(dir)? else {
         return Err(fail::not_found(format!(
-            "no chunkserver of this host uses {}; see: ogee cluster disks",
+            "no chunkserver of this host uses {}; see: ogee disk ls --drives",
             dir.display()
         )));
     };

@@ -2,13 +2,11 @@
 
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["dev", "setup"]),
-    ("See what goes on", &["status", "top", "why", "events", "notify", "support-bundle"]),
-    ("Volumes", &["volume", "snapshot", "clone", "rollback", "trash"]),
-    ("Images", &["image", "export", "import-diff", "checksum"]),
-    ("Backups and mirrors", &["repo", "backup", "restore", "policy", "task", "mirror"]),
-    ("Use volumes", &["vm", "host", "nbd", "nvme", "libvirt-xml"]),
-    ("Run the cluster", &["cluster", "disk", "pool", "scrub", "verify", "bench"]),
-    ("Tenants and access", &["tenant", "access", "key", "tls"]),
+    ("Monitor", &["status", "top", "events"]),
+    ("Use storage", &["vm", "volume", "snapshot", "image", "trash", "nvme"]),
+    ("Protect data", &["backup", "repo", "policy", "mirror", "peer", "task"]),
+    ("Run the cluster", &["cluster", "host", "disk", "pool"]),
+    ("Control access", &["tenant", "access", "key"]),
     ("Rarely typed", &["daemon", "admin"]),
 ];
 

@@ -1,4 +1,4 @@
-//! `ogee backup drill`: lazily restores a backup into a temporary volume, verifies it by reading it
+//! `ogee backup test`: lazily restores a backup into a temporary volume, verifies it by reading it
 //! like a guest, optionally boots it, and removes it.
 //!
 //! Invariants: only `kill -9` skips the removal, and the name (`drill-...`) identifies a leftover

@@ -1,4 +1,4 @@
-//! `ogee backup` and `ogee restore`: copy volumes to and from a repository.
+//! `ogee backup` and `ogee backup restore`: copy volumes to and from a repository.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -9,9 +9,9 @@
 //! | `list.rs` | `backup ls`, `show`, `verify` |
 //! | `upkeep.rs` | `backup rm`, `prune`, `gc`, `lock`, `rewind` |
 //! | `restore.rs` | `restore` |
-//! | `site.rs` | `restore --all`, `backup site` |
+//! | `site.rs` | `backup restore --all`, `backup site` |
 //! | `offline.rs` | `backup export`, `serve` |
-//! | `drill.rs` | `backup drill` |
+//! | `drill.rs` | `backup test` |
 //! | `profile.rs` | `backup profile` |
 
 mod create;
@@ -49,7 +49,14 @@ pub(crate) enum BackupCommand {
         interrupted is resumed by the next one of the same volume."
     )]
     Create(create::CreateArgs),
-    /// Record the names of all volumes, the tenants and the policies, for ogee restore --all. It
+    /// Restore a volume from a backup, or a whole site
+    #[command(
+        after_help = "Examples:\n  ogee backup restore vm1@nightly vm1-old --repo file:///srv/backup\n  \
+        ogee backup restore vm1@nightly vm1 --replace --repo file:///srv/backup       roll vm1 back to a backup\n  \
+        ogee backup restore --all --dry-run --repo file:///srv/backup"
+    )]
+    Restore(Box<RestoreArgs>),
+    /// Record the names of all volumes, the tenants and the policies, for ogee backup restore --all. It
     /// copies no data. Policies do this after each round
     #[command(after_help = "Example:\n  ogee backup site --repo file:///srv/backup")]
     Site(repo_args::RepoArgs),
@@ -77,12 +84,12 @@ pub(crate) enum BackupCommand {
     /// Restore a backup into a temporary volume, verify it by reading it like a guest, optionally
     /// boot it, and remove the volume
     #[command(
-        after_help = "Examples:\n  ogee backup drill vm1 --repo file:///srv/backup --report /var/log/drills/vm1.json\n  \
-        ogee backup drill vm1 --repo main --boot --expect 'login:'\n\n\
+        after_help = "Examples:\n  ogee backup test vm1 --repo file:///srv/backup --report /var/log/drills/vm1.json\n  \
+        ogee backup test vm1 --repo main --boot --expect 'login:'\n\n\
         The volume is there at once and depends on the backup; all of it is read through the cluster and compared with what was\n\
         backed up. It is removed whatever happens; only kill -9 leaves it, as drill-...: ogee volume rm --force."
     )]
-    Drill(Box<drill::DrillArgs>),
+    Test(Box<drill::DrillArgs>),
     /// Remove a backup; the next gc frees its space
     #[command(after_help = "Example:\n  ogee backup rm 5f3a09c2 --repo file:///srv/backup")]
     Rm(upkeep::RmArgs),
@@ -101,7 +108,7 @@ pub(crate) enum BackupCommand {
     #[command(after_help = "Example:\n  \
         ogee backup rewind 2026-03-01T12:00Z --repo s3://backup/a --dry-run\n\n\
         First revoke the stolen keys, and stop backups and gc. A rewind destroys no data.\n\
-        To restore you need none: ogee restore --as-of TIME.")]
+        To restore you need none: ogee backup restore --as-of TIME.")]
     Rewind(upkeep::RewindArgs),
     /// Manage boot profiles: the order in which a boot reads a backup, used to hydrate volumes
     #[command(subcommand)]
@@ -112,13 +119,14 @@ pub(crate) async fn run(context: &Context, command: BackupCommand) -> Result<()>
     match command {
         BackupCommand::Init(args) => init::run(context, &args).await,
         BackupCommand::Create(args) => create::run(context, args).await,
+        BackupCommand::Restore(args) => Box::pin(run_restore(context, *args)).await,
         BackupCommand::Site(args) => site::record(context, &args).await,
         BackupCommand::Ls(args) => list::ls(context, &args).await,
         BackupCommand::Show(args) => list::show(context, &args).await,
         BackupCommand::Verify(args) => list::verify(context, &args).await,
         BackupCommand::Export(args) => offline::export(context, &args).await,
         BackupCommand::Serve(args) => offline::serve(context, args).await,
-        BackupCommand::Drill(args) => drill::run(context, *args).await,
+        BackupCommand::Test(args) => drill::run(context, *args).await,
         BackupCommand::Rm(args) => upkeep::rm(context, &args).await,
         BackupCommand::Gc(args) => upkeep::gc(context, &args).await,
         BackupCommand::Prune(args) => upkeep::prune(context, &args).await,

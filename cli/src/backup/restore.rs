@@ -1,4 +1,4 @@
-//! `ogee restore`: gives a new or an existing volume the content of a backup, from this cluster or
+//! `ogee backup restore`: gives a new or an existing volume the content of a backup, from this cluster or
 //! another. [`Restore`] is the procedure; this file adds arguments, signals and the report.
 
 use super::repo_args::{ReadArgs, transfer_failed};
@@ -108,7 +108,7 @@ impl RestoreView {
             Some(None) => format!("{done}\nthe trash does not keep its former content"),
             Some(Some(undo)) => format!(
                 "{done}\nto undo this: ogee trash restore {volume}@{undo} && \
-                 ogee rollback {volume}@{undo}"
+                 ogee snapshot rollback {volume}@{undo}"
             ),
         }
     }

@@ -1,4 +1,4 @@
-//! `ogee restore --all` brings a lost site back, and `ogee backup site` writes a site record.
+//! `ogee backup restore --all` brings a lost site back, and `ogee backup site` writes a site record.
 //! [`SiteRestore`] is the procedure; this file adds arguments, signals and the report.
 
 use super::repo_args::{RepoArgs, repo_failed};
@@ -92,7 +92,7 @@ pub(super) async fn record(context: &Context, args: &RepoArgs) -> Result<()> {
     })
 }
 
-/// `ogee restore --all`.
+/// `ogee backup restore --all`.
 pub(super) async fn run(context: &Context, args: &RestoreArgs) -> Result<()> {
     let name = args.lazy.then(|| args.repo.name(context)).transpose()?;
     let cluster = context.copying_cluster()?;

@@ -1,4 +1,4 @@
-//! `ogee support-bundle`: what somebody needs to help from afar, in one archive.
+//! `ogee cluster support-bundle`: what somebody needs to help from afar, in one archive.
 //!
 //! Invariants: only the sources named here go in, never a whole folder, and all of them pass
 //! through [`Redactor`]. A source that fails or hangs is noted and skipped, because a bundle
@@ -77,8 +77,8 @@ const OF_HOST: &[(&str, &str)] = &[
 
 pub(crate) const HELP: &str = "\
 Examples:
-  sudo ogee support-bundle
-  ogee support-bundle node2.tar.gz --since 2h
+  sudo ogee cluster support-bundle
+  ogee cluster support-bundle node2.tar.gz --since 2h
 
 Logs and configuration are those of this host, so run it on each host that is involved. It also works
 while the cluster is down. The file has no data of guests, no keys and no tokens. It does have the

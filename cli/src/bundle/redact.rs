@@ -200,7 +200,7 @@ mod tests {
             "é Authorization: Basic beef",
             "sent Bearer beef",
             "the key command failed (exit status: 1): + curl -u ann:beef",
-            "ogee nbd map a --key-command 'echo beef'",
+            "ogee volume map a --key-command 'echo beef'",
             "GET https://ann:beef/@s3.example.org/b failed",
             "GET https://s3.example.org/b?sig=beef failed",
             "INFO audit: call=set_labels object=SetLabelsRequest { set: {\"pw\": \"beef\"} }",

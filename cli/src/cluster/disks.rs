@@ -1,8 +1,8 @@
-//! `ogee cluster disks`: which drive lies below each chunkserver, and how it is doing.
+//! `ogee disk ls --drives`: which drive lies below each chunkserver, and how it is doing.
 
 use crate::output::{or_dash, table};
 use crate::{Context, Result};
-use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_proto::mds as m;
 use ogee_reports::status::{ChunkserverView, DriveView};
 
@@ -24,8 +24,14 @@ pub(super) fn causes(disks: &[m::Chunkserver]) -> String {
     disks.iter().filter_map(line).collect()
 }
 
-pub(crate) async fn run(context: &Context) -> Result<()> {
+pub(crate) async fn run(context: &Context, id: Option<u32>) -> Result<()> {
     let mut disks = context.mds()?.list_chunkservers().await.context("list disks")?.chunkservers;
+    if let Some(id) = id {
+        disks.retain(|disk| disk.id == id);
+        if disks.is_empty() {
+            return Err(fail::not_found(format!("there is no disk {id}; see: ogee disk ls")));
+        }
+    }
     disks.sort_by(|a, b| (&a.host, a.path()).cmp(&(&b.host, b.path())));
     let list: Vec<_> = disks.iter().cloned().map(ChunkserverView::from).collect();
     let unknown = [DriveView::default()];
@@ -34,7 +40,7 @@ pub(crate) async fn run(context: &Context) -> Result<()> {
         let drives = if disk.drives.is_empty() { &unknown[..] } else { &disk.drives };
         rows.extend(drives.iter().map(|drive| DriveRow { disk, drive }));
     }
-    context.out.result(&list, |_| {
+    context.out.one_or_all(&list, id.is_some(), |_| {
         let drives = table(&rows)
             .column("ID", |r| r.disk.server.id)
             .column("HOST", |r| &r.disk.server.host)

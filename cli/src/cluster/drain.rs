@@ -1,4 +1,5 @@
-//! `ogee cluster out`, `in` and `rm`. Each looks at all its chunkservers before it changes one.
+//! `drain`, `undrain` and `rm` of `ogee disk` and `ogee host`.
+//! Each looks at all its chunkservers before it changes one.
 
 use super::hosts::{Targets, only};
 use super::moves;
@@ -18,9 +19,7 @@ pub(crate) async fn set_out(context: &Context, targets: Targets, out: bool) -> R
     let selection = targets.select(&mds, only).await?;
     let known = chunkservers(&mds).await?;
     if let Some(id) = selection.ids.iter().find(|id| known.iter().all(|c| c.id != **id)) {
-        return Err(fail::not_found(format!(
-            "there is no chunkserver {id}: ogee cluster chunkservers"
-        )));
+        return Err(fail::not_found(format!("there is no chunkserver {id}: ogee disk ls")));
     }
     let now = match out {
         true => "out; its replicas move elsewhere: ogee cluster moves --watch",
@@ -36,9 +35,9 @@ pub(crate) async fn set_out(context: &Context, targets: Targets, out: bool) -> R
         let request = m::SetHostOutRequest { host: name.clone(), out };
         let host = mds.set_host_out(request).await.context(name)?;
         if !out && host.chunkservers_out > 0 {
-            context.out.warn(&format!(
-                "the lost and failing disks of {name} stay out: ogee cluster chunkservers"
-            ));
+            context
+                .out
+                .warn(&format!("the lost and failing disks of {name} stay out: ogee disk ls"));
         }
         lines.push(format!("{name} (chunkserver {}) is {now}", joined(&host.chunkservers, ", ")));
     }

@@ -1,8 +1,9 @@
-//! `ogee cluster hosts`, and the arguments that name hosts or their chunkservers.
+//! `ogee host`, and the arguments that name hosts or their chunkservers.
 
+use super::{drain, maintenance};
 use crate::output::{joined, or_dash, table};
 use crate::{Context, Result};
-use clap::Args;
+use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_proto::mds::StorageHost;
@@ -11,9 +12,56 @@ use ogee_reports::hosts::HostView;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum HostCommand {
+    /// List the storage hosts with their zones, daemons and maintenance
+    #[command(after_help = "Example:\n  ogee host ls\n\nTo add a host, run this on it: ogee setup")]
+    Ls,
+    /// Show one storage host
+    #[command(after_help = "Example:\n  ogee host show node2")]
+    Show {
+        /// Its name or address
+        host: String,
+    },
+    /// Prepare a host for a reboot or a repair, and take it back afterwards
+    #[command(subcommand, after_help = maintenance::EXAMPLES)]
+    Maintenance(maintenance::MaintenanceCommand),
+    /// Move all replicas off the disks of hosts, and give them no new ones
+    #[command(
+        alias = "out",
+        after_help = "Example:\n  ogee host drain node2\n  ogee cluster moves --watch"
+    )]
+    Drain(HostNames),
+    /// Return drained hosts to service
+    #[command(alias = "in", after_help = "Example:\n  ogee host undrain node2")]
+    Undrain(HostNames),
+    /// Remove hosts that are drained and stopped
+    #[command(after_help = "Example:\n  ogee host rm node2")]
+    Rm(HostNames),
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct HostNames {
+    /// Names or addresses; see: ogee host ls
+    #[arg(value_name = "HOST", required = true)]
+    hosts: Vec<String>,
+}
+
+pub(crate) async fn run(context: &Context, command: HostCommand) -> Result<()> {
+    let targets = |HostNames { hosts }| Targets { targets: vec![], host: hosts };
+    match command {
+        HostCommand::Ls => list(context, None).await,
+        HostCommand::Show { host } => list(context, Some(&host)).await,
+        HostCommand::Maintenance(command) => maintenance::run(context, command).await,
+        HostCommand::Drain(names) => drain::set_out(context, targets(names), true).await,
+        HostCommand::Undrain(names) => drain::set_out(context, targets(names), false).await,
+        HostCommand::Rm(names) => drain::remove(context, targets(names)).await,
+    }
+}
+
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Targets {
-    /// Ids of chunkservers, or names or addresses of hosts; see: ogee cluster hosts
+    /// Ids of chunkservers, or names or addresses of hosts; see: ogee host ls
     #[arg(value_name = "ID|HOST", required_unless_present = "host")]
     targets: Vec<String>,
     /// A host, even if its name is a number
@@ -36,6 +84,11 @@ impl Selection {
 }
 
 impl Targets {
+    /// The chunkservers with these ids.
+    pub(crate) fn disks(ids: &[u32]) -> Self {
+        Self { targets: ids.iter().map(ToString::to_string).collect(), host: vec![] }
+    }
+
     /// `of_name` is [`named`] or [`only`].
     pub(super) async fn select<T: IntoIterator<Item = StorageHost>>(
         self,
@@ -46,7 +99,7 @@ impl Targets {
         let mut names = self.host;
         for target in self.targets {
             match target.parse() {
-                Ok(0) => return Err(fail::usage("ids begin at 1; see: ogee cluster chunkservers")),
+                Ok(0) => return Err(fail::usage("ids begin at 1; see: ogee disk ls")),
                 Ok(id) => selection.ids.push(id),
                 Err(_) => names.push(target),
             }
@@ -76,9 +129,7 @@ pub(super) fn named(hosts: &[StorageHost], name: &str) -> Result<Vec<StorageHost
     let found: Vec<_> = hosts.iter().filter(is_there).cloned().collect();
     if found.is_empty() {
         let name = name.escape_debug();
-        return Err(fail::not_found(format!(
-            "no chunkserver found on {name}; see: ogee cluster hosts"
-        )));
+        return Err(fail::not_found(format!("no chunkserver found on {name}; see: ogee host ls")));
     }
     Ok(found)
 }
@@ -86,7 +137,7 @@ pub(super) fn named(hosts: &[StorageHost], name: &str) -> Result<Vec<StorageHost
 /// Like [`named`], for a command that changes something: it refuses an address of several hosts.
 pub(super) fn only(hosts: &[StorageHost], name: &str) -> Result<[StorageHost; 1]> {
     named(hosts, name)?.try_into().map_err(|_| {
-        fail::usage(format!("several hosts are at {name}; give a name from: ogee cluster hosts"))
+        fail::usage(format!("several hosts are at {name}; give a name from: ogee host ls"))
     })
 }
 
@@ -96,13 +147,17 @@ pub(super) fn time_left(seconds: u64) -> String {
     humantime::format_duration(Duration::from_secs(rounded)).to_string()
 }
 
-pub(crate) async fn list(context: &Context) -> Result<()> {
-    let hosts: Vec<_> = all(&*context.mds()?).await?.into_iter().map(HostView::from).collect();
+async fn list(context: &Context, name: Option<&str>) -> Result<()> {
+    let mut hosts = all(&*context.mds()?).await?;
+    if let Some(name) = name {
+        hosts = only(&hosts, name)?.into();
+    }
+    let hosts: Vec<_> = hosts.into_iter().map(HostView::from).collect();
     let mds_nodes = |host: &HostView| {
         let nodes = joined(&host.mds_nodes, ",") + if host.leads_mds { " (leader)" } else { "" };
         or_dash((!nodes.is_empty()).then_some(nodes))
     };
-    context.out.result(&hosts, |hosts| {
+    context.out.one_or_all(&hosts, name.is_some(), |hosts| {
         table(hosts)
             .column("HOST", |h| &h.name)
             .column("ADDRESS", |h| h.ips.join(","))

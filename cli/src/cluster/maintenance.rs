@@ -1,4 +1,4 @@
-//! `ogee cluster maintenance`: prepares a host for a stop, and takes it back.
+//! `ogee host maintenance`: prepares a host for a stop, and takes it back.
 
 use super::hosts::{self, time_left};
 use super::ok_to_stop::SkippedChecks;
@@ -19,16 +19,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  ogee cluster maintenance start node2 --for 2h     # then reboot or repair it
-  ogee cluster maintenance end node2
-  ogee cluster maintenance start --all              # then shut all hosts down
-  ogee cluster hosts                                # shows who is in maintenance";
+  ogee host maintenance start node2 --for 2h     # then reboot or repair it
+  ogee host maintenance end node2
+  ogee host maintenance start --all              # then shut all hosts down
+  ogee host ls                                # shows who is in maintenance";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum MaintenanceCommand {
     /// Check that guests can do without a host, move its leaders away, and hold its rebuilds
     Start {
-        /// Its name or address; see: ogee cluster hosts
+        /// Its name or address; see: ogee host ls
         #[arg(required_unless_present = "all")]
         host: Option<String>,
         /// Prepare a shutdown of the whole cluster, after which either of two hosts can start
@@ -68,7 +68,7 @@ pub(crate) async fn run(context: &Context, command: MaintenanceCommand) -> Resul
             context.out.result(&Vec::from_iter(hosts.into_iter().map(HostView::from)), |_| {
                 format!(
                     "shut all hosts down within {}, in any order; each is in service again when it \
-                     starts\nto cancel: ogee cluster maintenance end --all",
+                     starts\nto cancel: ogee host maintenance end --all",
                     time_left(seconds)
                 )
             })
@@ -132,7 +132,7 @@ async fn start(
             let left = time_left(maintenance_seconds_left.unwrap_or(0));
             format!(
                 "{name} is in maintenance for {left}{verdict}\n\
-             afterwards: ogee cluster maintenance end {name}"
+             afterwards: ogee host maintenance end {name}"
             )
         },
     )

@@ -227,7 +227,9 @@ mod tests {
             separated("ogee vm create --vcpus=2 a --size 1G -- --cloud-init x"),
             "ogee vm create a --size 1G -- --vcpus=2 --cloud-init x"
         );
-        for same in ["ogee clone vm create --x", "ogee vm rm --x", "ogee vm create -h", "ogee"] {
+        for same in
+            ["ogee volume clone vm create --x", "ogee vm rm --x", "ogee vm create -h", "ogee"]
+        {
             assert_eq!(separated(same), same);
         }
     }

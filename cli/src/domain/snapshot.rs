@@ -79,7 +79,9 @@ async fn take(context: &Context, args: &VmSnapshotArgs) -> Result<VmSnapshotView
             let state = served.iter().find(|it| it.socket == spec.socket).map(|it| it.state);
             if state != Some(Phase::Serving) {
                 let state = state.map_or("not served by the daemon", Phase::word);
-                return Err(fail::conflict(format!("{target} is {state}; see: ogee host ls")));
+                return Err(fail::conflict(format!(
+                    "{target} is {state}; see: ogee volume attached"
+                )));
             }
         }
     } else if let Some(user) = volumes.iter().find_map(volumes::user_of).filter(|_| !args.no_freeze)

@@ -154,7 +154,7 @@ pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Res
         if !has_snapshot(volume).await? {
             return Err(fail::not_found(format!(
                 "{0}@{name} does not exist; see: ogee snapshot ls {0}; to roll back only some \
-                 disks: ogee rollback VOLUME@{name} ...",
+                 disks: ogee snapshot rollback VOLUME@{name} ...",
                 volume.path
             )));
         }
@@ -171,8 +171,8 @@ pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Res
     for volume in unlisted(&mds, &domain).await? {
         if has_snapshot(&volume).await? {
             return Err(fail::conflict(format!(
-                "{0} {UNLISTED}; if it is still its disk: ogee host plug {0} --guest {1}; to roll \
-                 back only the others: ogee rollback {2}",
+                "{0} {UNLISTED}; if it is still its disk: ogee volume attach {0} --vm {1}; to roll \
+                 back only the others: ogee snapshot rollback {2}",
                 volume.path,
                 domain.quoted(),
                 joined(volumes.iter().map(|it| format!("{}@{name}", it.path)), " ")

@@ -1,9 +1,10 @@
-//! `ogee host attach`, `detach`, `ls` and `stats`, and `ogee nbd attach` and `detach`.
+//! The requests of `ogee volume attach`, `detach` and `attached` to this host's daemon.
 //! They use only the control socket: the daemon resolves names, so they need no certificate.
 //!
 //! Paths are sent as absolute paths, because the daemon has its own working directory.
 
-use super::{AttachArgs, ControlArgs, DetachArgs, GuestArgs, LsArgs, NbdAttachArgs};
+use super::ControlArgs;
+use crate::attach::{AttachArgs, AttachedArgs, DetachArgs};
 use crate::error::CliError;
 use crate::output::{date, joined, or_dash, table};
 use crate::{Context, Result};
@@ -21,23 +22,18 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Serialize)]
-struct AttachView<'a> {
-    attached: bool,
-    disk: DiskId,
-    volume: &'a str,
-    socket: &'a Path,
-    read_only: bool,
-    queues: u16,
-}
-
-#[derive(Debug, Serialize)]
-struct NbdAttachView {
+struct AttachView {
     attached: bool,
     disk: DiskId,
     volume: String,
     socket: PathBuf,
-    uri: String,
     read_only: bool,
+    /// Only for vhost-user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queues: Option<u16>,
+    /// Only for NBD.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    uri: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -47,14 +43,6 @@ struct DetachView<'a> {
     volume: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     socket: Option<&'a Path>,
-}
-
-impl GuestArgs {
-    fn owner(self) -> Option<Owner> {
-        let name = self.guest?;
-        let id = self.guest_id.map_or_else(|| name.clone(), |id| id.to_ascii_lowercase());
-        Some(Owner { kind: OwnerKind::Vm, id, name })
-    }
 }
 
 /// Resolves the name. The default socket lies next to the control socket.
@@ -70,59 +58,36 @@ pub(super) async fn spec_of(
 }
 
 pub(crate) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
+    let AttachArgs { volume, nbd, control, socket: options, .. } = args;
+    let protocol = crate::libvirt::protocol(nbd);
     let spec = Spec {
-        read_only: args.read_only,
-        incoming: args.incoming,
-        queues: args.queues,
-        serial: args.serial,
-        socket_mode: args.access.socket_mode,
-        socket_group: args.access.socket_group,
-        ..spec_of(&args.control, &args.volume, args.socket.as_deref(), Protocol::VhostUser).await?
+        read_only: options.read_only || volume.snapshot.is_some(),
+        incoming: options.incoming,
+        queues: options.queues,
+        serial: options.serial,
+        shared: options.shared,
+        until_detached: options.until_detached,
+        socket_mode: options.socket_mode,
+        socket_group: options.socket_group,
+        ..spec_of(&control, &volume, options.socket.as_deref(), protocol).await?
     };
-    let attached = AttachView {
+    let view = AttachView {
         attached: true,
         disk: spec.disk,
-        volume: &spec.volume,
-        socket: &spec.socket,
+        volume: volume.to_string(),
+        socket: spec.socket.clone(),
         read_only: spec.read_only,
-        queues: spec.queues,
+        queues: (!nbd).then_some(spec.queues),
+        uri: nbd.then(|| socket_uri(&spec.socket)),
     };
-    let request = Request::Attach(Attach {
-        spec: spec.clone(),
-        steal: args.steal,
-        owner: args.guest.owner(),
-        boot: None,
-        migrations: 0,
+    let owner = options.owner.map(|name| {
+        let id = options.owner_id.map_or_else(|| name.clone(), |id| id.to_ascii_lowercase());
+        Owner { kind: OwnerKind::Vm, id, name }
     });
-    order(&args.control, request).await.context(format!("attach {}", spec.volume))?;
-    let text = format!("attached: {} on {}", spec.volume, spec.socket.display());
-    context.out.result(&attached, |_| text)
-}
-
-pub(crate) async fn attach_nbd(context: &Context, args: NbdAttachArgs) -> Result<()> {
-    let volume = args.volume.to_string();
-    let read_only = args.read_only || args.volume.snapshot.is_some();
-    let spec = Spec {
-        read_only,
-        incoming: args.incoming,
-        until_detached: args.until_detached,
-        shared: args.shared,
-        socket_mode: args.access.socket_mode,
-        socket_group: args.access.socket_group,
-        ..spec_of(&args.control, &args.volume, args.socket.as_deref(), Protocol::Nbd).await?
-    };
-    let Spec { disk, socket, .. } = spec.clone();
-    let request = Request::Attach(Attach {
-        spec,
-        steal: args.steal,
-        owner: args.guest.owner(),
-        boot: None,
-        migrations: 0,
-    });
-    order(&args.control, request).await.context(format!("attach {volume}"))?;
-    let view =
-        NbdAttachView { attached: true, disk, volume, uri: socket_uri(&socket), socket, read_only };
-    context.out.result(&view, |view| format!("attached: {} on {}", view.volume, view.uri))
+    let attach = Attach { spec, steal: options.steal, owner, boot: None, migrations: 0 };
+    order(&control, Request::Attach(attach)).await.context(format!("attach {volume}"))?;
+    let place = view.uri.clone().unwrap_or_else(|| view.socket.display().to_string());
+    context.out.result(&view, |_| format!("attached: {volume} on {place}"))
 }
 
 pub(crate) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
@@ -138,9 +103,9 @@ pub(crate) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
     context.out.result(&detached, |_| format!("detached: {what}"))
 }
 
-pub(crate) async fn list(context: &Context, args: &LsArgs) -> Result<()> {
+pub(crate) async fn list(context: &Context, args: &AttachedArgs) -> Result<()> {
     let control = &args.control.control;
-    if args.nvme {
+    if args.exports {
         let exports = nvme_exports(control).await.context("list NVMe exports")?;
         return context.out.result(&exports, |exports| nvme_table(exports));
     }

@@ -1,62 +1,30 @@
-//! `ogee host plug`: attaches a volume and hotplugs it into a running libvirt VM.
+//! `ogee volume attach --vm`: attaches a volume and hotplugs it into a running libvirt VM.
 //!
 //! libvirt runs no hook on hotplug, so `virsh attach-device` alone is not enough. Invariant: if
 //! libvirt rejects the disk, the volume is detached again, and a free one is free again.
 
-use super::ControlArgs;
 use super::hook::boot_record;
+use crate::attach::AttachArgs;
 use crate::domain::tools::virsh;
 use crate::domain::volumes::{claim, refuse_foreign, release};
 use crate::domain::xml::Domain;
 use crate::error::ErrorKind;
 use crate::libvirt::{find_disk, protocol};
 use crate::{Context, Result};
-use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
-use ogee_common::name::VolumeRef;
 use ogee_host::control_client::ask;
 use ogee_host::daemon::protocol::{Attach, Detach, Request, Which};
 use ogee_host::daemon::spec::Spec;
 use ogee_vhost_blk::LibvirtDisk;
 
-pub(crate) const EXAMPLES: &str = "\
-Example:
-  ogee host plug data1 --guest vm1
-
-The machine keeps the disk when it starts again. To remove it:
-  virsh detach-disk vm1 vdb --persistent && ogee host detach data1
-
-It runs virsh, which finds libvirt by LIBVIRT_DEFAULT_URI.";
-
-#[derive(Debug, Clone, Args)]
-pub(crate) struct PlugArgs {
-    /// The volume, or a snapshot, which is read-only
-    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
-    volume: VolumeRef,
-    /// The virtual machine
-    #[arg(long, value_name = "NAME")]
-    guest: String,
-    /// The disk's name in the machine; by default the first free one of vda, vdb ...
-    #[arg(long, value_name = "NAME")]
-    target: Option<String>,
-    /// Use NBD instead of vhost-user
-    #[arg(long)]
-    nbd: bool,
-    /// Only serve it to the machine, and print its XML for virsh blockcopy or attach-device
-    #[arg(long)]
-    serve_only: bool,
-    #[command(flatten)]
-    control: ControlArgs,
+pub(crate) async fn run(context: &Context, args: &AttachArgs, vm: &str) -> Result<()> {
+    plug(context, args, vm).await.context(format!("add {} to {vm}", args.volume))
 }
 
-pub(crate) async fn run(context: &Context, args: &PlugArgs) -> Result<()> {
-    plug(context, args).await.context(format!("add {} to {}", args.volume, args.guest))
-}
-
-async fn plug(context: &Context, args: &PlugArgs) -> Result<()> {
+async fn plug(context: &Context, args: &AttachArgs, vm: &str) -> Result<()> {
     let control = &args.control.control;
     let folder = args.control.folder()?;
-    let domain = Domain::load(&args.guest, &folder)?;
+    let domain = Domain::load(vm, &folder)?;
     let mds = context.mds()?;
     let (disk, volume) = find_disk(&mds, &args.volume).await?;
     if domain.specs().any(|(_, spec)| spec.disk == disk) {
@@ -116,13 +84,13 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<()> {
             _ => {}
         }
     }
-    let PlugArgs { volume, guest, .. } = args;
+    let volume = &args.volume;
     let plugged = serde_json::json!({
-        "volume": volume.to_string(), "disk": disk, "guest": guest, "target": target,
+        "volume": volume.to_string(), "disk": disk, "vm": vm, "target": target,
         "live": domain.is_active, "disk_xml": xml,
     });
     let when = if domain.is_active { "" } else { ", from its next boot on this host" };
-    let text = if args.serve_only { xml } else { format!("{volume} is {target} of {guest}{when}") };
+    let text = if args.serve_only { xml } else { format!("{volume} is {target} of {vm}{when}") };
     context.out.result(&plugged, |_| text)
 }
 

@@ -104,7 +104,7 @@ impl SingleReadyView<'_> {
         let memory: String = LIBVIRT_MEMORY_BACKING.lines().map(str::trim).collect();
         let xml = self.libvirt_xml.as_ref().map_or(String::new(), |xml| {
             format!(
-                "\n\nlibvirt (the domain also needs {memory}; see ogee libvirt-xml):\n{}",
+                "\n\nlibvirt (the domain also needs {memory}; see ogee volume libvirt-xml):\n{}",
                 xml.trim_end()
             )
         });

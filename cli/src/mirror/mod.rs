@@ -1,7 +1,7 @@
 //! `ogee mirror`: volumes at a second site. The MDS decides what is allowed, and words the advice.
 
 mod change;
-mod peer;
+pub(crate) mod peer;
 mod standby;
 mod status;
 
@@ -15,8 +15,8 @@ use ogee_sdk::{MirrorAction, MirrorOptions, MirrorSelection};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
-  east$ ogee mirror peer invite west                    # prints a token
-  west$ ogee mirror peer add east TOKEN
+  east$ ogee peer invite west                    # prints a token
+  west$ ogee peer add east TOKEN
   east$ ogee policy create dr --mirror-to west --folder prod --mirror-every 1m
   west$ ogee mirror status
 
@@ -28,16 +28,12 @@ To fail back, do the same in the other direction.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MirrorCommand {
-    /// Pair this cluster with another one
-    #[command(subcommand)]
-    Peer(peer::PeerCommand),
-    /// At the standby: show or set retention, bandwidth, pool and folder; pause and resume
-    #[command(after_help = "Examples:
-  ogee mirror standby
-  ogee mirror standby east --keep last=6,hourly=24,daily=7 --bandwidth 20M")]
-    Standby(standby::StandbyArgs),
     /// List the mirrored volumes with their roles and their lag
-    #[command(aliases = ["ls", "list"], after_help = "Example:\n  ogee mirror status prod")]
+    #[command(
+        name = "ls",
+        visible_alias = "status",
+        after_help = "Example:\n  ogee mirror status prod"
+    )]
     Status(Conditions),
     /// Run a round now, and wait until the standby has all writes so far; at either site
     #[command(after_help = "Example:\n  ogee mirror sync prod --timeout 10m")]
@@ -158,8 +154,6 @@ pub(crate) async fn run(context: &Context, command: MirrorCommand) -> Result<()>
         change::run(context, action, &args, options, force).await
     };
     match command {
-        MirrorCommand::Peer(command) => peer::run(context, command).await,
-        MirrorCommand::Standby(args) => standby::run(context, args).await,
         MirrorCommand::Status(conditions) => status::run(context, &conditions).await,
         MirrorCommand::EndRehearsal { name, force } => {
             let clones = context.client()?.end_rehearsal(&name, force).await?;

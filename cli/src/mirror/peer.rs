@@ -1,8 +1,8 @@
-//! `ogee mirror peer`: pairs this cluster with another one.
+//! `ogee peer`: pairs this cluster with another one.
 
 use crate::output::{or_dash, table};
 use crate::{Context, Result, names};
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{Args, Subcommand};
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_client::MdsClient;
@@ -17,8 +17,8 @@ const POLL: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PeerCommand {
     /// Make the token with which another cluster pairs with this one
-    #[command(after_help = "Examples:\n  ogee mirror peer invite paris\n  \
-        ogee mirror peer invite paris --advertise gateway.example:17400\n\n\
+    #[command(after_help = "Examples:\n  ogee peer invite paris\n  \
+        ogee peer invite paris --advertise gateway.example:17400\n\n\
         Then type the printed command on the other cluster. It must reach TCP port 7400 here.\n\
         A peer sees no volume until a policy mirrors it.\n\
         To replace a peer's keys, or to restore them after `revoke` or `ogee admin mds recover`, pair\n\
@@ -32,26 +32,31 @@ pub(crate) enum PeerCommand {
         advertise: Vec<String>,
     },
     /// Pair with the cluster that has made a token
-    #[command(after_help = "Example:\n  ogee mirror peer add berlin TOKEN")]
+    #[command(after_help = "Example:\n  ogee peer add berlin TOKEN")]
     Add(AddArgs),
     /// List the peers, and whether they answer
-    #[command(after_help = "Example:\n  ogee mirror peer ls --json")]
+    #[command(after_help = "Example:\n  ogee peer ls --json")]
     Ls,
-    /// Change the addresses of a pairing, or cancel its open token
-    #[command(
-        after_help = "Examples:\n  ogee mirror peer set berlin --address gateway.example\n  \
-        ogee mirror peer set berlin --address auto"
-    )]
+    /// Show a peer, and what this site does with its volumes
+    #[command(after_help = "Example:\n  ogee peer show east")]
+    Show {
+        /// The peer
+        #[arg(value_parser = names::plain)]
+        name: String,
+    },
+    /// Change its addresses, or how many syncs of its volumes are kept here; pause and resume
+    #[command(after_help = "Examples:\n  ogee peer set berlin --address gateway.example\n  \
+        ogee peer set berlin --address auto")]
     Set(SetArgs),
     /// Lock a peer out now; its mirrors wait until you pair again
-    #[command(after_help = "Example:\n  ogee mirror peer revoke paris")]
+    #[command(after_help = "Example:\n  ogee peer revoke paris")]
     Revoke {
         /// The peer
         #[arg(value_parser = names::plain)]
         name: String,
     },
     /// Remove a peer that has no mirrors and no policies
-    #[command(after_help = "Example:\n  ogee mirror peer rm paris")]
+    #[command(after_help = "Example:\n  ogee peer rm paris")]
     Rm {
         /// The peer
         #[arg(value_parser = names::plain)]
@@ -64,7 +69,7 @@ pub(crate) struct AddArgs {
     /// What you call the other cluster
     #[arg(value_parser = names::plain)]
     name: String,
-    /// From `ogee mirror peer invite` there; - reads it from standard input
+    /// From `ogee peer invite` there; - reads it from standard input
     token: String,
     /// Where this cluster reaches it; by default where it says
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
@@ -79,20 +84,21 @@ pub(crate) struct AddArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-#[command(group = ArgGroup::new("change").required(true).multiple(true))]
 pub(crate) struct SetArgs {
     /// The peer
     #[arg(value_parser = names::plain)]
     name: String,
     /// Where this cluster reaches it, or auto
-    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',', group = "change")]
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
     address: Vec<String>,
     /// Where it reaches this cluster, or auto
-    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',', group = "change")]
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
     advertise: Vec<String>,
     /// Make the open token void, and keep the present keys
-    #[arg(long, group = "change")]
+    #[arg(long)]
     cancel_token: bool,
+    #[command(flatten)]
+    incoming: super::standby::StandbyArgs,
 }
 
 /// `None` leaves the addresses as they are.
@@ -114,7 +120,7 @@ pub(crate) async fn run(context: &Context, command: PeerCommand) -> Result<()> {
             let text = format!(
                 "{name} must reach one of: {}\n\
                  type this there within an hour, with your NAME for this cluster; keep it secret:\n\
-                 ogee mirror peer add NAME {token}",
+                 ogee peer add NAME {token}",
                 made.addresses.join(", ")
             );
             let peer = PeerInfo::from(made.peer.unwrap_or_default());
@@ -141,22 +147,31 @@ pub(crate) async fn run(context: &Context, command: PeerCommand) -> Result<()> {
             let text = listing(&peers);
             context.out.result(&Vec::from_iter(peers.into_iter().map(PeerInfo::from)), |_| text)
         }
-        PeerCommand::Set(SetArgs { name, address, advertise, cancel_token }) => {
-            let request = m::SetPeerRequest {
-                name: name.clone(),
-                addresses: change_of(address),
-                advertised: change_of(advertise),
-                cancels_token: cancel_token,
-            };
-            let peer = mds.set_peer(request).await.context(format!("change peer {name}"))?;
-            let text = format!("changed {name}; see in a few seconds: ogee mirror peer ls");
-            context.out.result(&PeerInfo::from(peer), |_| text)
+        PeerCommand::Show { name } => show(context, &name).await,
+        PeerCommand::Set(SetArgs { name, address, advertise, cancel_token, incoming }) => {
+            let changes_pairing = cancel_token || !address.is_empty() || !advertise.is_empty();
+            if !incoming.is_empty() {
+                // This goes first, because the user may still decline it.
+                incoming.apply(&context.client()?, &name).await?;
+            } else if !changes_pairing {
+                return Err(fail::usage("name what to change; see: ogee peer set --help"));
+            }
+            if changes_pairing {
+                let request = m::SetPeerRequest {
+                    name: name.clone(),
+                    addresses: change_of(address),
+                    advertised: change_of(advertise),
+                    cancels_token: cancel_token,
+                };
+                mds.set_peer(request).await.context(format!("change peer {name}"))?;
+            }
+            show(context, &name).await
         }
         PeerCommand::Revoke { name } => {
             let request = m::PeerRequest { name: name.clone() };
             let peer = mds.revoke_peer(request).await.context(format!("revoke peer {name}"))?;
             let text = format!(
-                "revoked {name}; its mirrors wait until you pair again: ogee mirror peer invite {name}"
+                "revoked {name}; its mirrors wait until you pair again: ogee peer invite {name}"
             );
             context.out.result(&PeerInfo::from(peer), |_| text)
         }
@@ -190,7 +205,7 @@ async fn add(mds: &MdsClient, args: AddArgs) -> Result<m::MirrorPeer> {
             let why = if peer.error.is_empty() { "no answer yet" } else { &peer.error };
             let text = format!(
                 "{why}; the cluster keeps trying for an hour; if the address is wrong: \
-                 ogee mirror peer set {name} --address HOST"
+                 ogee peer set {name} --address HOST"
             );
             return Err(fail::unavailable(text));
         }
@@ -199,7 +214,7 @@ async fn add(mds: &MdsClient, args: AddArgs) -> Result<m::MirrorPeer> {
     }
     match peer.state() {
         PeerState::Paired => Ok(peer),
-        _ => Err(fail::conflict("the token was cancelled or has expired: ogee mirror peer ls")),
+        _ => Err(fail::conflict("the token was cancelled or has expired: ogee peer ls")),
     }
 }
 
@@ -227,6 +242,23 @@ async fn undo(mds: &MdsClient, name: String, before: Option<m::MirrorPeer>) -> R
     mds.set_peer(request).await.map(drop).context("cancel the token")
 }
 
+async fn show(context: &Context, name: &str) -> Result<()> {
+    #[derive(serde::Serialize)]
+    struct PeerView {
+        #[serde(flatten)]
+        peer: PeerInfo,
+        #[serde(flatten)]
+        settings: ogee_sdk::StandbySettings,
+    }
+    let settings = super::standby::settings_of(&context.client()?, name).await?;
+    let mut peers = context.mds()?.list_peers().await.context("list peers")?.peers;
+    peers.retain(|peer| peer.name == name);
+    let text = format!("{}\n\n", listing(&peers))
+        + &super::standby::listing(std::slice::from_ref(&settings));
+    let peer = peers.pop().unwrap_or_default().into();
+    context.out.result(&PeerView { peer, settings }, |_| text)
+}
+
 fn listing(peers: &[m::MirrorPeer]) -> String {
     let mut text = table(peers)
         .column("NAME", |it| &it.name)
@@ -249,7 +281,7 @@ fn listing(peers: &[m::MirrorPeer]) -> String {
         .counted("peer");
     for peer in peers {
         if peer.state() == PeerState::Unpaired {
-            text += &format!("\nto pair {0} again: ogee mirror peer invite {0}", peer.name);
+            text += &format!("\nto pair {0} again: ogee peer invite {0}", peer.name);
         } else if !peer.error.is_empty() {
             text += &format!("\n{}", peer.error);
         }

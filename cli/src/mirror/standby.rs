@@ -1,68 +1,71 @@
-//! `ogee mirror standby`: what this site does with the volumes of a peer.
+//! The options of `ogee peer set` that say what this site does with the volumes of a peer.
 
 use crate::confirm::Confirm;
 use crate::output::{or_dash, table};
 use crate::policy::{KeepChange, keep_text};
-use crate::{Context, Result, names};
+use crate::{Result, names};
 use clap::Args;
 use ogee_cli_support::fail;
 use ogee_common::size::{ByteLen, parse_rate};
-use ogee_sdk::{StandbyChanges, StandbySettings};
+use ogee_sdk::{Client, StandbyChanges, StandbySettings};
 
 #[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Volumes that come from the peer")]
 pub(crate) struct StandbyArgs {
-    /// The peer that the volumes come from
-    #[arg(value_parser = names::plain)]
-    peer: Option<String>,
     /// Rounds to keep as snapshots: last=N,hourly=N,...; other rules stay, and 0 removes one
-    #[arg(long, value_name = "RULES", value_parser = KeepChange::parse, requires = "peer")]
+    #[arg(long, value_name = "RULES", value_parser = KeepChange::parse)]
     keep: Option<KeepChange>,
     /// The time zone in which the periods of --keep begin, such as Europe/Berlin [default: UTC]
-    #[arg(long, value_name = "ZONE", requires = "peer")]
+    #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
     /// Bytes per second on the link, such as 20M; 0 means no limit
-    #[arg(long, value_name = "BYTES", value_parser = parse_rate, requires = "peer")]
+    #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
     bandwidth: Option<u64>,
     /// The pool of new volumes; with '', the one of the same name, or the only one
-    #[arg(long, requires = "peer")]
+    #[arg(long)]
     pool: Option<String>,
     /// Put the volumes below this folder; with '', they keep their paths
-    #[arg(long, value_parser = names::folder, requires = "peer")]
+    #[arg(long, value_parser = names::folder)]
     folder: Option<String>,
     /// Pull nothing until --resume
-    #[arg(long, requires = "peer", conflicts_with = "resume")]
+    #[arg(long, conflicts_with = "resume")]
     pause: bool,
     /// Pull again; at the site that made the token, begin to take the peer's volumes
-    #[arg(long, requires = "peer")]
+    #[arg(long)]
     resume: bool,
     #[command(flatten)]
     confirm: Confirm,
 }
 
-pub(super) async fn run(context: &Context, args: StandbyArgs) -> Result<()> {
-    let client = context.client()?;
-    let StandbyArgs { peer, keep, time_zone, bandwidth, pool, folder, pause, resume, confirm } =
-        args;
-    let Some(peer) = peer else {
-        return context.out.result(&client.standby_settings().await?, |all| listing(all));
-    };
-    let missing = format!("there is no peer {peer:?}; see: ogee mirror peer ls");
-    let old = client.standby_settings().await?.into_iter().find(|it| it.peer == peer);
-    let old = old.ok_or_else(|| fail::not_found(missing))?;
-    let keep = keep.map(|change| change.applied_to(old.keep));
-    let paused = (pause || resume).then_some(pause);
-    let changes = StandbyChanges { folder, pool, keep, time_zone, bandwidth, paused };
-    let settings = if changes == StandbyChanges::default() {
-        old
-    } else {
-        let (client, peer, changes) = (&client, &peer, &changes);
+impl StandbyArgs {
+    pub(super) const fn is_empty(&self) -> bool {
+        let Self { keep, time_zone, bandwidth, pool, folder, pause, resume, confirm: _ } = self;
+        keep.is_none()
+            && time_zone.is_none()
+            && bandwidth.is_none()
+            && pool.is_none()
+            && folder.is_none()
+            && !*pause
+            && !*resume
+    }
+
+    pub(super) async fn apply(self, client: &Client, peer: &str) -> Result<()> {
+        let old = settings_of(client, peer).await?;
+        let Self { keep, time_zone, bandwidth, pool, folder, pause, resume, confirm } = self;
+        let keep = keep.map(|change| change.applied_to(old.keep));
+        let paused = (pause || resume).then_some(pause);
+        let changes = &StandbyChanges { folder, pool, keep, time_zone, bandwidth, paused };
         let change = |yes| async move { Ok(client.set_standby(peer, changes, yes).await?) };
-        confirm.ask_if_needed(change).await?
-    };
-    context.out.result(&settings, |settings| listing(std::slice::from_ref(settings)))
+        confirm.ask_if_needed(change).await.map(drop)
+    }
 }
 
-fn listing(all: &[StandbySettings]) -> String {
+pub(super) async fn settings_of(client: &Client, peer: &str) -> Result<StandbySettings> {
+    let found = client.standby_settings().await?.into_iter().find(|it| it.peer == peer);
+    found.ok_or_else(|| fail::not_found(format!("there is no peer {peer:?}; see: ogee peer ls")))
+}
+
+pub(super) fn listing(all: &[StandbySettings]) -> String {
     let dashed = |text: &str| or_dash(Some(text).filter(|text| !text.is_empty()));
     table(all)
         .column("PEER", |it| &it.peer)

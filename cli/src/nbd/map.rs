@@ -1,4 +1,4 @@
-//! `ogee nbd map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD client.
+//! `ogee volume map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD client.
 //! The supervisor and the records of mappings are in [`ogee_host::nbd::map`].
 
 use super::nbdtab::{self, NbdtabEntry, PINS_DEFAULT, TABLE_DEFAULT};
@@ -24,11 +24,11 @@ use std::time::Duration;
 
 pub(crate) const MAP_EXAMPLES: &str = "\
 Examples:
-  ogee nbd map team/db                                  # prints the device, for example /dev/nbd0
-  ogee nbd map team/db --device /dev/nbd3 --connections 8
-  ogee nbd map golden@v1
-  ogee nbd map --all                                    # what /etc/ogee/nbdtab lists, as at boot
-  ogee nbd map team/db --foreground                     # for a systemd unit
+  ogee volume map team/db                                  # prints the device, for example /dev/nbd0
+  ogee volume map team/db --device /dev/nbd3 --connections 8
+  ogee volume map golden@v1
+  ogee volume map --all                                    # what /etc/ogee/nbdtab lists, as at boot
+  ogee volume map team/db --foreground                     # for a systemd unit
 
 It needs root and the kernel's module nbd. A server runs in the background and is started again when it dies: IO waits meanwhile.
 A volume that is mapped already stays as it is. Lines of the table: VOLUME[@SNAPSHOT] DEVICE or -, options without dashes:
@@ -36,9 +36,9 @@ A volume that is mapped already stays as it is. Lines of the table: VOLUME[@SNAP
 
 pub(crate) const UNMAP_EXAMPLES: &str = "\
 Examples:
-  ogee nbd unmap /dev/nbd0
-  ogee nbd unmap team/db
-  ogee nbd unmap --all";
+  ogee volume unmap /dev/nbd0
+  ogee volume unmap team/db
+  ogee volume unmap --all";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MapArgs {
@@ -237,7 +237,7 @@ fn check_same(device: &Path, mapped: DiskId, named: DiskId) -> Result<()> {
     let text =
         format!("it is disk {named} now; {device} is disk {mapped}, which had this name before");
     let advice =
-        format!("when that device is no longer in use: ogee nbd unmap {device}, then map again");
+        format!("when that device is no longer in use: ogee volume unmap {device}, then map again");
     Err(fail::conflict(text).with_advice(&advice))
 }
 
@@ -255,7 +255,9 @@ pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<()> {
         found => found,
     };
     let Some(found) = found else {
-        return Err(fail::not_found(format!("{target}: not mapped by ogee; see: ogee nbd ls")));
+        return Err(fail::not_found(format!(
+            "{target}: not mapped by ogee; see: ogee volume mapped"
+        )));
     };
     let record = mapped.swap_remove(found);
     let unmapped = mapping::unmap(&args.dir.socket_dir, record, args.force).await?;
@@ -273,7 +275,9 @@ async fn find_renamed(
     match ogee_host::open::resolve(&context.cluster()?, &name).await {
         Ok(disk) => Ok(mapped.iter().position(|record| record.disk == Some(disk))),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Denied) => Ok(None),
-        Err(error) => Err(CliError::from(error).with_advice("name its device; see: ogee nbd ls")),
+        Err(error) => {
+            Err(CliError::from(error).with_advice("name its device; see: ogee volume mapped"))
+        }
     }
 }
 

@@ -1,14 +1,13 @@
-//! `ogee nbd`. This file has `serve`, which starts the daemon ([`serve`]) and prints that it is
-//! ready. `map.rs` has the other commands, `options.rs` and `nbdtab.rs` the options of a mapping.
+//! `ogee daemon nbd`, which starts the daemon ([`mod@serve`]) and prints that it is
+//! ready. `map.rs` has `ogee volume map`, `options.rs` and `nbdtab.rs` the options of a mapping.
 
 pub(crate) mod map;
 mod nbdtab;
 mod options;
 
-use crate::host::{DetachArgs, NbdAttachArgs, client};
 use crate::socket_access::{socket_group, socket_mode};
 use crate::{Context, Result};
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, ValueEnum};
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::ErrorContext;
 use ogee_client::Cluster;
@@ -40,35 +39,6 @@ Without --tls whoever can connect can read and write: then serve on a UNIX socke
 
 It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flight are answered first.";
 
-const ATTACH_EXAMPLES: &str = "\
-Examples:
-  ogee nbd attach vm1              # serves nbd+unix:///?socket=/run/ogee/DISK-ID.nbd
-  ogee nbd attach vm1 --incoming   # on the destination of a live migration
-  ogee nbd attach golden@v1
-
-The daemon is `ogee daemon host`, and `ogee host ls` lists its volumes. The command is safe
-to repeat. Give QEMU a long reconnect-delay: a restart of the daemon closes the connection, and so
-does growing the volume.";
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum NbdCommand {
-    /// Let this host's daemon serve a volume on a UNIX socket, for a virtual machine
-    #[command(after_help = ATTACH_EXAMPLES)]
-    Attach(NbdAttachArgs),
-    /// Let this host's daemon stop serving a volume, and detach it
-    #[command(after_help = "Example:\n  ogee nbd detach vm1")]
-    Detach(DetachArgs),
-    /// Map a volume or snapshot to a local block device (/dev/nbdN) and keep it connected
-    #[command(after_help = map::MAP_EXAMPLES)]
-    Map(map::MapArgs),
-    /// Flush a mapped device and detach it
-    #[command(after_help = map::UNMAP_EXAMPLES)]
-    Unmap(map::UnmapArgs),
-    /// List the devices mapped on this host
-    #[command(after_help = "Example:\n  ogee nbd ls --json")]
-    Ls(map::DirArgs),
-}
-
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ServeArgs {
     /// What to export
@@ -79,7 +49,7 @@ pub(crate) struct ServeArgs {
     /// Remember in this folder which volume a name means, and keep to it after a rename; for units
     #[arg(long, value_name = "DIR")]
     pin_dir: Option<PathBuf>,
-    /// Refuse the volume if it has changed since the last server on the socket; for `nbd map`
+    /// Refuse the volume if it has changed since the last server on the socket; for `volume map`
     #[arg(long, hide = true, requires = "socket")]
     mapped: bool,
     /// A UNIX socket to serve; at most 107 bytes
@@ -126,7 +96,7 @@ pub(crate) struct ServeArgs {
 /// TLS options of an NBD server.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NbdTlsArgs {
-    /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee tls server`. Clients
+    /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee access tls server`. Clients
     /// must present a certificate issued by an authority in ca.pem
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
@@ -166,16 +136,6 @@ pub(crate) async fn serve(context: &Context, args: ServeArgs) -> Result<()> {
     ogee_os::panics::abort_on_panic();
     let served = serve::run(&NbdServeLauncher { context, io_timeout }, &args.into()).await;
     served.context(format!("serve {} over NBD", names.join(", ")))
-}
-
-pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<()> {
-    match command {
-        NbdCommand::Attach(args) => client::attach_nbd(context, args).await,
-        NbdCommand::Detach(args) => client::detach(context, args).await,
-        NbdCommand::Map(args) => map::map(context, args).await,
-        NbdCommand::Unmap(args) => map::unmap(context, &args).await,
-        NbdCommand::Ls(args) => map::ls(context, &args),
-    }
 }
 
 impl From<ServeArgs> for NbdServeConfig {

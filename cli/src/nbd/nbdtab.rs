@@ -1,7 +1,7 @@
 //! `/etc/ogee/nbdtab`: the volumes to map at boot.
 //!
 //! ```text
-//! # volume[@snapshot]   device or -   options of `ogee nbd map` without their dashes, or nothing
+//! # volume[@snapshot]   device or -   options of `ogee volume map` without their dashes, or nothing
 //! team/db               /dev/nbd0     connections=8,timeout=30
 //! golden@v1             -             read-only
 //! ```

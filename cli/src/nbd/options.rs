@@ -1,4 +1,4 @@
-//! How a volume is mapped: options of `ogee nbd map`, on the command line and in the table.
+//! How a volume is mapped: options of `ogee volume map`, on the command line and in the table.
 
 use clap::{Args, Parser};
 use ogee_cli_support::duration;

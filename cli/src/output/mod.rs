@@ -36,6 +36,19 @@ impl Output {
         print_line(&if self.json { to_json(value)? } else { printable(&text(value)) })
     }
 
+    /// Prints a listing. With `is_one`, for `show`, its JSON is the only item instead of a list.
+    pub(crate) fn one_or_all<T: Serialize>(
+        self,
+        items: &[T],
+        is_one: bool,
+        text: impl FnOnce(&[T]) -> String,
+    ) -> Result<()> {
+        match items {
+            [item] if is_one => self.result(item, |_| text(items)),
+            _ => self.result(&items, |_| text(items)),
+        }
+    }
+
     /// Like [`Output::result`], but prints to standard error because standard output carries data.
     pub(crate) fn result_beside_data<T: Serialize>(
         self,

@@ -59,7 +59,7 @@ pub fn stranded_warning(replicas: u32) -> Option<String> {
     (replicas > 0).then(|| {
         format!(
             "no disk can take {replicas} replica{plural}: each needs room in a zone that its copyset \
-             does not use; add a disk with ogee disk add, or return one to service with ogee cluster in"
+             does not use; add a disk with ogee disk add, or return one to service with ogee disk undrain"
         )
     })
 }

@@ -92,7 +92,7 @@ fn advice(cause: DelayCause, sample: &m::IoSample, volume: &m::Volume) -> String
             "Check whether the link is full, at either end.".to_owned()
         }
         DelayCause::Host(_) => "Its host is busy or swapping: run top there.".to_owned(),
-        DelayCause::Disk(id) => format!("Check the disk; to drain it: ogee cluster out {id}"),
+        DelayCause::Disk(id) => format!("Check the disk; to drain it: ogee disk drain {id}"),
     }
 }
 
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_is_busy_with_a_rebuild_is_not_to_be_drained() {
-        assert!(answer(0).answer.ends_with("ogee cluster out 1"));
+        assert!(answer(0).answer.ends_with("ogee disk drain 1"));
         let rebuilding = answer(30 << 20);
         assert!(rebuilding.answer.contains("copying replicas"), "{rebuilding:?}");
         assert!(rebuilding.notes[0].contains("10 MiB/s"), "{rebuilding:?}");

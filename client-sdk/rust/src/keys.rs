@@ -61,7 +61,8 @@ impl Client {
             let found = self.even_if_deleted(id).await?;
             let action = format!("rekey {}", found.path);
             let Some(present) = found.key else {
-                let advice = "make an encrypted copy: ogee clone VOLUME@SNAPSHOT NEW --encrypt KEY";
+                let advice =
+                    "make an encrypted copy: ogee volume clone VOLUME@SNAPSHOT NEW --encrypt KEY";
                 let text = format!("{action}: it is not encrypted; {advice}");
                 return Err(Error::new(ErrorKind::InvalidArgument, text));
             };

@@ -251,7 +251,7 @@ impl SnapshotInfo {
             return Ok(());
         }
         let name = format!("{}@{}", self.volume, self.name);
-        let advice = format!("disconnect its hosts, then: ogee nvme unexport {name}");
+        let advice = format!("disconnect its hosts, then: ogee nvme rm {name}");
         Err(Error::new(ErrorKind::Attached, format!("{name} is exported over NVMe; {advice}")))
     }
 }
@@ -306,8 +306,9 @@ impl Client {
         while !info.serving {
             if start.elapsed() >= timeout {
                 let name = info.name();
-                let why = unless_empty(info.problem)
-                    .unwrap_or_else(|| "its gateways are slow; see: ogee nvme gateways".to_owned());
+                let why = unless_empty(info.problem).unwrap_or_else(|| {
+                    "its gateways are slow; see: ogee nvme gateway ls".to_owned()
+                });
                 let text = format!("{name} is exported, but not served yet: {why}");
                 return Err(Error::new(ErrorKind::TimedOut, text));
             }

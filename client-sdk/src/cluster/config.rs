@@ -41,7 +41,7 @@ pub struct ClusterConfig {
     pub network: Network,
     /// Reads prefer replicas in this zone. A host with a chunkserver is in that one's zone anyway.
     pub zone: Option<String>,
-    /// Describes this client in `volume info`: host, program, pid.
+    /// Describes this client in `volume show`: host, program, pid.
     pub description: String,
     /// The client id; `None` picks a new one. A client can take over its own attach immediately, so
     /// set this only if the previous process with this id is known to be dead.

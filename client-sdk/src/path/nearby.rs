@@ -100,7 +100,7 @@ impl DataPath<'_> {
                 return Ok(None);
             }
         };
-        // `ogee why` must not blame the follower's disk or link for a wait for the leader.
+        // `ogee volume why` must not blame the follower's disk or link for a wait for the leader.
         let own_time =
             sent.elapsed().saturating_sub(Duration::from_micros(data.reply.waited_micros));
         if !self.leader_has_applied(request, needed, data.reply.visible).await? {

@@ -1,6 +1,6 @@
 //! Measures a volume's space by asking its copysets which pages hold data.
 //!
-//! Runs on demand (`ogee volume info`); the write path counts nothing. The result covers one
+//! Runs on demand (`ogee volume show`); the write path counts nothing. The result covers one
 //! replica and excludes data kept only by a backup or by snapshots. It is not atomic with respect
 //! to concurrent writes. A failed query is an error, not a guess.
 

@@ -801,7 +801,7 @@ fn refusal(disk: &GuestDisk, stats: &SocketStats) -> Option<String> {
     stats.refusal().or_else(|| disk.waits_for_source().then(|| WAITS_FOR_SOURCE.to_owned()))
 }
 
-/// Has the cluster's status show what `ogee host ls` lists as refused. Never returns.
+/// Has the cluster's status show what `ogee volume attached` lists as refused. Never returns.
 async fn report_refusals(context: &DaemonContext, disk: &GuestDisk, stats: &SocketStats) {
     let is_refused = || refusal(disk, stats).is_some();
     let AttachInfo { volume, name, .. } = disk.first_attach().attach_info();

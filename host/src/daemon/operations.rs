@@ -534,7 +534,7 @@ fn serves_already(
             .because(MdsErrorKind::InUse));
     }
     if connected {
-        let text = format!("a process still uses {volume} on {socket}; see: ogee host ls");
+        let text = format!("a process still uses {volume} on {socket}; see: ogee volume attached");
         return Err(conflict(text));
     }
     Ok(false)

@@ -215,7 +215,7 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
         Ok(()) => exports.serve(launcher, listening, &mut signals).await,
         Err(error) => Err(exports.with_advice(error)),
     };
-    // An interrupted `ogee nbd map` leaves no device, so no `unmap` would ever end a hold.
+    // An interrupted `ogee volume map` leaves no device, so no `unmap` would ever end a hold.
     if let Some(record) = config.record().filter(|_| !had_device && stats.now().connections == 0) {
         record.forget()?;
     }
@@ -286,7 +286,7 @@ impl Exports<'_> {
     fn with_advice(&self, error: HostError) -> HostError {
         match (&error, self.config.record()) {
             (HostError::ChangedSinceServed { .. }, Some(record)) => {
-                // Only `ogee nbd ls` reads the marker, and the next server tries again.
+                // Only `ogee volume mapped` reads the marker, and the next server tries again.
                 let _ = std::fs::write(record.marker, "");
                 HostError::OutdatedDevice { name: self.config.volumes[0].clone() }
             }
@@ -394,7 +394,7 @@ fn ready_view(
 
 /// TLS options of `ogee daemon nbd`.
 ///
-/// These are server certificates (`ogee tls server`), separate from the client certificates for the
+/// These are server certificates (`ogee access tls server`), separate from the client certificates for the
 /// cluster (`--tls-dir`). With them, every client must by default use TLS and present a
 /// certificate. Without them traffic is unencrypted, and the log warns if other hosts can connect.
 #[derive(Debug, Clone)]

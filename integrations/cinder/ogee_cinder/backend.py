@@ -206,7 +206,7 @@ class Backend:
             # Cinder forgets the connector of a failed attach, so no detach would follow.
             if not before or all(each.nqn != host for each in before.hosts):
                 self.detach(volume, [host])
-            why = export.problem or "see: ogee nvme gateways"
+            why = export.problem or "see: ogee nvme gateway ls"
             raise LookupError(f"no gateway serves {found.path}; {why}")
         paths = sorted(export.paths, key=lambda path: (not path.owner, not path.up))
         return {
@@ -252,7 +252,7 @@ class Backend:
             raise ValueError(f"{found.path} belongs to Cinder's volume {record}; only if that is "
                              f"deleted: ogee volume label {found.path} --remove {LABEL}")
         if found.attached or found.owner:
-            raise ValueError(f"{found.path} is in use; see: ogee volume info {found.path}")
+            raise ValueError(f"{found.path} is in use; see: ogee volume show {found.path}")
         if found.sector_bytes != 512:
             raise ValueError(f"{found.path} has sectors of 4 KiB; the driver needs 512 bytes")
         self._check_key(found)

@@ -34,7 +34,7 @@ pub struct MapCommand {
     pub cluster: Vec<OsString>,
 }
 
-/// A line of `ogee nbd ls`.
+/// A line of `ogee volume mapped`.
 #[derive(Deserialize)]
 struct Mapping {
     /// See [`name_of`].
@@ -86,13 +86,13 @@ impl Mappings {
 
     async fn nbd(&self, arguments: &[&str]) -> Result<Vec<u8>> {
         let mut command = Command::new(&self.command.program);
-        command.arg("nbd").args(arguments).arg("--json");
+        command.arg("volume").args(arguments).arg("--json");
         execute(command.args(&self.command.cluster)).await
     }
 
     async fn list(&self) -> Result<Vec<Mapping>> {
-        let listed = serde_json::from_slice(&self.nbd(&["ls"]).await?);
-        let mut all: Vec<Mapping> = listed.or_internal("parse `ogee nbd ls`")?;
+        let listed = serde_json::from_slice(&self.nbd(&["mapped"]).await?);
+        let mut all: Vec<Mapping> = listed.or_internal("parse `ogee volume mapped`")?;
         all.retain(|mapping| owns_mapping(&mapping.device, &mapping.volume));
         Ok(all)
     }
@@ -222,7 +222,7 @@ fn name_of(volume: &str) -> String {
     volume.parse().map(|disk: DiskId| disk.selector().to_string()).unwrap_or_default()
 }
 
-/// Whether a line of `ogee nbd ls` is the plugin's. A pod may need it although nothing has it open.
+/// Whether a line of `ogee volume mapped` is the plugin's. A pod may need it although nothing has it open.
 pub fn owns_mapping(device: &Path, volume: &str) -> bool {
     is_ours(device) && DiskId::from_path(volume).is_some()
 }

@@ -313,7 +313,7 @@ fn claim_of(volume: &VolumeInfo) -> Result<&Owner> {
 fn has_writer(volume: &VolumeInfo) -> Status {
     let path = &volume.path;
     Status::unavailable(format!(
-        "readers wait while {path} is written; see: ogee volume info {path}"
+        "readers wait while {path} is written; see: ogee volume show {path}"
     ))
 }
 

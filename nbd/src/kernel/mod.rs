@@ -1,6 +1,6 @@
 //! Controls the kernel's NBD client over generic netlink: attach, reconnect and detach `/dev/nbdN`.
 //!
-//! Called by the CLI's `nbd map`. Sources: `linux/nbd-netlink.h`, `linux/genetlink.h`,
+//! Called by the CLI's `volume map`. Sources: `linux/nbd-netlink.h`, `linux/genetlink.h`,
 //! `drivers/block/nbd.c` of Linux 6.1.
 //!
 //! ```text

@@ -67,7 +67,7 @@ impl ServerTls {
             .and_then(|der| Certificate::parse(der))
             .is_some_and(|c| c.holder != Holder::Outsider)
         {
-            let why = "this certificate is only for the cluster; make one: ogee tls client";
+            let why = "this certificate is only for the cluster; make one: ogee access tls client";
             let error = super::tls_refusal(why);
             return Err(TlsRefused { error, io: stream.into_inner().0 });
         }

@@ -322,9 +322,9 @@ impl Cluster {
         Ok(lines.concat())
     }
 
-    /// The hex SHA-256 of a volume or snapshot, from `ogee checksum`.
+    /// The hex SHA-256 of a volume or snapshot, from `ogee volume verify --sha256`.
     pub fn checksum(&self, volume: &str) -> Result<String> {
-        let answer = self.json(&["checksum", volume, "--json"])?;
+        let answer = self.json(&["volume", "verify", "--sha256", volume, "--json"])?;
         Ok(answer["sha256"]
             .as_str()
             .with_context(|| format!("no \"sha256\" in {answer}"))?

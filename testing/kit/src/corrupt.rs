@@ -44,7 +44,7 @@ pub fn flip(path: &Path, at: u64, bit: u8) -> Result<()> {
 /// address have lower ids.
 pub fn id_of(cluster: &Cluster, number: u64) -> Result<u64> {
     let addr = &cluster.daemon(&format!("cs-{number}"))?.addr;
-    let list = cluster.json(&["cluster", "chunkservers"])?;
+    let list = cluster.json(&["disk", "ls"])?;
     let at_addr = list.as_array().context("a list")?.iter().filter(|c| c["addr"] == *addr);
     at_addr.filter_map(|c| c["id"].as_u64()).max().with_context(|| format!("no {addr} in {list}"))
 }
@@ -57,7 +57,7 @@ pub fn block_file(cluster: &Cluster, number: u64) -> PathBuf {
 
 /// Scrubs one chunkserver and returns the numbers of read, bad and repaired pages.
 pub fn scrub(cluster: &Cluster, id: u64) -> Result<[u64; 3]> {
-    let views = cluster.json(&["scrub", "start", &id.to_string(), "--watch", "--json"])?;
+    let views = cluster.json(&["disk", "scrub", "start", &id.to_string(), "--watch", "--json"])?;
     let view = &views[0];
     ensure!(
         view["state"] == "done" && view["skipped_copysets"] == 0,

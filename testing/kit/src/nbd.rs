@@ -85,7 +85,7 @@ impl NbdServer {
     }
 }
 
-/// The daemon of one host, with its own folder, for `ogee nbd attach`.
+/// The daemon of one host, with its own folder, for `ogee volume attach --nbd`.
 #[derive(Debug)]
 pub struct HostDaemon {
     name: String,
@@ -143,9 +143,9 @@ impl HostDaemon {
         cluster.ok(&words).map(drop)
     }
 
-    /// The line of its first volume in `ogee host ls --json`.
+    /// The line of its first volume in `ogee volume attached --json`.
     pub fn listed(&self, cluster: &Cluster) -> Result<Value> {
-        Ok(cluster.json(&["host", "ls", "--json", &self.control()])?[0].clone())
+        Ok(cluster.json(&["volume", "attached", "--json", &self.control()])?[0].clone())
     }
 
     /// Waits until a field of that line has this value.

@@ -39,7 +39,7 @@ fn start_disk(cluster: &mut Cluster, pool: &str, number: u32) -> Result<Process>
     std::fs::write(cluster.path(&file), config).context("configure a disk")?;
     let disk = cluster.spawn(&["daemon", "chunkserver", "--config", &file])?;
     wait::for_value("a disk of the second pool", || {
-        Ok(cluster.ok(&["cluster", "chunkservers", "--json"])?.contains(&listen).then_some(()))
+        Ok(cluster.ok(&["disk", "ls", "--json"])?.contains(&listen).then_some(()))
     })?;
     Ok(disk)
 }

@@ -28,7 +28,7 @@ pub fn pair_as(
     (east, east_name): (&Cluster, &str),
     (west, west_name): (&Cluster, &str),
 ) -> Result<()> {
-    let invite = ["mirror", "peer", "invite", west_name];
+    let invite = ["peer", "invite", west_name];
     let config: toml::Table = std::fs::read_to_string(east.path(CONFIG))?.parse()?;
     let address = Value::from(config["mirror_listen"].as_str());
     // Until the worker has reported, a token may name only a snapclone that has just been killed.

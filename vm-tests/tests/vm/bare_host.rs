@@ -32,7 +32,7 @@ impl BareHost {
     /// Waits until the volume's data size satisfies `accepts`, and returns that.
     fn data_bytes(&self, accepts: impl Fn(u64) -> bool) -> Result<u64> {
         wait::for_value("the expected data size of the volume", || {
-            let info = self.cluster.json(&["volume", "info", "disk", "--json"])?;
+            let info = self.cluster.json(&["volume", "show", "disk", "--json"])?;
             Ok(info["data_bytes"].as_u64().filter(|bytes| accepts(*bytes)))
         })
     }

@@ -16,7 +16,7 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
     let mut cluster = Cluster::start("boot-and-survive", 3, 1)?;
     cluster.ok(&["image", "import", &image.qcow2.to_string_lossy(), "golden"])?;
     cluster.ok(&["snapshot", "create", "golden@released"])?;
-    cluster.ok(&["clone", "golden@released", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden@released", "vm1"])?;
 
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("boot-and-survive-1", &QemuDisk::of(&backend))?;

@@ -14,7 +14,7 @@ fn killed_chunkservers_cost_a_verifying_guest_no_error() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("chunkserver-killed", 3, 1)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
-    cluster.ok(&["clone", "golden", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("chunkserver-killed", &QemuDisk::of(&backend))?;
     let hammer = Hammer::start(&mut vm, "chunkserver-killed")?;

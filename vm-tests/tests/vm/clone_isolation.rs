@@ -19,7 +19,7 @@ fn two_clones_and_their_image_are_independent() -> Result<()> {
     ensure!(cluster.checksum("golden")? == original, "the imported volume is not the image");
     cluster.ok(&["snapshot", "create", "golden@released"])?;
     for clone in ["red", "blue"] {
-        cluster.ok(&["clone", "golden@released", clone])?;
+        cluster.ok(&["volume", "clone", "golden@released", clone])?;
         ensure!(cluster.checksum(clone)? == original, "the fresh clone {clone} is not the image");
     }
 
@@ -60,7 +60,14 @@ fn two_clones_and_their_image_are_independent() -> Result<()> {
         "the clones have the same contents"
     );
     let exported = cluster.folder().join("exported.raw");
-    cluster.ok(&["export", "golden@released", &exported.to_string_lossy(), "--format", "raw"])?;
+    cluster.ok(&[
+        "image",
+        "export",
+        "golden@released",
+        &exported.to_string_lossy(),
+        "--format",
+        "raw",
+    ])?;
     ensure!(sha256(&exported)? == original, "the exported image is not the image");
     cluster.shut_down()
 }

@@ -29,7 +29,7 @@ impl Host<'_> {
     fn script(&self, script: &str) -> Command {
         let folder = self.libvirt.folder().display().to_string();
         let script = script
-            .replace("host plug", "host plug --control /run/ogee/host.control")
+            .replace("volume attach", "volume attach --control /run/ogee/host.control")
             .replace("vm snapshot", "vm snapshot --control /run/ogee/host.control")
             .replace(">vhost.xml", "| sed 's,/run/oge[e],/run/ogee,' >vhost.xml")
             .replace("/run/ogee", &folder);
@@ -102,7 +102,8 @@ fn define(cluster: &Cluster, libvirt: &Libvirt) -> Result<()> {
     prepare.args(["-ec", script, concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/mkagent.sh")]);
     prepare.arg(cluster.join("operator anna")?).current_dir(libvirt.folder());
     run(prepare, "make the agent's disk")?;
-    let xml = cluster.ok(&[&["libvirt-xml", "boot", "--name=vm1"], &DOMAIN[..]].concat())?;
+    let xml =
+        cluster.ok(&[&["volume", "libvirt-xml", "boot", "--name=vm1"], &DOMAIN[..]].concat())?;
     let xml = xml.replace("/run/ogee", &folder.to_string());
     let devices = format!(
         "<disk type='file'><driver type='qcow2'/><source file='{folder}/agent.qcow2'/>

@@ -45,9 +45,11 @@ impl Host<'_> {
         )
     }
 
-    /// The disk of a domain, as `ogee libvirt-xml` prints it.
+    /// The disk of a domain, as `ogee volume libvirt-xml` prints it.
     fn xml(&self, volume: &str, arguments: &[&str]) -> Result<String> {
-        let xml = self.cluster.ok(&[&["libvirt-xml", volume, "--queues", "2"], arguments].concat());
+        let xml =
+            self.cluster
+                .ok(&[&["volume", "libvirt-xml", volume, "--queues", "2"], arguments].concat());
         Ok(xml?.replace("/run/ogee", &self.libvirt.folder().display().to_string()))
     }
 
@@ -61,13 +63,14 @@ impl Host<'_> {
         copy.arg(self.cluster.path("cluster/tls/admin")).current_dir(folder);
         run(copy, "copy the certificate")?;
         let tls = format!("--tls-dir={}/tls", folder.display());
-        let words = [&["host", "plug", "--guest", "one", &control, &mds, &tls], arguments].concat();
+        let words =
+            [&["volume", "attach", "--vm", "one", &control, &mds, &tls], arguments].concat();
         self.libvirt.run_client(&folder.join("ogee"), &words)
     }
 
     fn is_attached(&self, volume: &str) -> Result<bool> {
         let info =
-            self.cluster.json(&["volume", "info", volume, "--space-timeout", "0", "--json"])?;
+            self.cluster.json(&["volume", "show", volume, "--space-timeout", "0", "--json"])?;
         info["attached"].as_bool().context("attached or not")
     }
 
@@ -138,7 +141,7 @@ fn saved_over_a_rollback(host: &mut Host<'_>, daemon: VhostBackend) -> Result<Vh
     libvirt.virsh(&["managedsave", "other"])?;
     host.wait_detached("vm1")?;
     daemon.stop()?;
-    host.cluster.ok(&["rollback", "vm1@good"])?;
+    host.cluster.ok(&["snapshot", "rollback", "vm1@good"])?;
     let daemon = host.daemon()?;
     let refusal = libvirt.virsh(&["start", "other"]).err().context("restored over a rollback")?;
     let refusal = format!("{refusal:#}");
@@ -156,7 +159,7 @@ fn starting_a_domain_is_enough() -> Result<()> {
     let image = Image::golden()?;
     let cluster = Cluster::start("host-daemon", 3, 1)?;
     cluster.ok(&["image", "import", &image.qcow2.to_string_lossy(), "golden"])?;
-    cluster.ok(&["clone", "golden", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     for volume in ["team/data", "extra"] {
         cluster.ok(&["volume", "create", volume, "--size", "64M"])?;
     }

@@ -41,7 +41,7 @@ fn drill(cluster: &Cluster, access: &[&str]) -> Result<()> {
         text(&qemu.binary)?,
     ];
     let arguments =
-        [&["backup", "drill", "golden", "--repo", "main", "--json"][..], &machine, access].concat();
+        [&["backup", "test", "golden", "--repo", "main", "--json"][..], &machine, access].concat();
     let report = cluster.json(&arguments)?;
     eprintln!("drill: {report}");
     ensure!(report["result"] == "passed" && report["boot_seconds"].is_number(), "{report}");
@@ -83,11 +83,11 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     std::fs::write(&config, text_of).context("write the configuration")?;
     let access = ["--repo-config", text(&config)?];
     cluster.ok(&[
-        &["restore", "golden", "vm1", "--lazy", "--no-hydrate", "--repo", "main"][..],
+        &["backup", "restore", "golden", "vm1", "--lazy", "--no-hydrate", "--repo", "main"][..],
         &access,
     ]
     .concat())?;
-    let refused = cluster.refused(&["checksum", "vm1"])?;
+    let refused = cluster.refused(&["volume", "verify", "--sha256", "vm1"])?;
     ensure!(refused.contains("--repo-config"), "the error should say how to get access: {refused}");
 
     drill(&cluster, &access)?;

@@ -1,4 +1,4 @@
-//! libvirt runs a guest on volumes, from what `ogee libvirt-xml` prints: start, reset, reboot, a
+//! libvirt runs a guest on volumes, from what `ogee volume libvirt-xml` prints: start, reset, reboot, a
 //! second disk plugged in, grown and taken out, both daemons killed with -9 on the way, and the
 //! end.
 
@@ -44,10 +44,10 @@ impl Disk {
         self.backend.context("it is served")?.stop()
     }
 
-    /// What `ogee libvirt-xml` prints for it.
+    /// What `ogee volume libvirt-xml` prints for it.
     fn xml(&self, cluster: &Cluster, arguments: &[&str]) -> Result<String> {
         cluster.ok(&[
-            &["libvirt-xml", self.volume, "--socket", &self.socket, "--queues", "2"],
+            &["volume", "libvirt-xml", self.volume, "--socket", &self.socket, "--queues", "2"],
             arguments,
         ]
         .concat())
@@ -60,7 +60,7 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
     let image = Image::golden()?;
     let mut cluster = Cluster::start("libvirt", 3, 1)?;
     cluster.ok(&["image", "import", &image.qcow2.to_string_lossy(), "golden"])?;
-    cluster.ok(&["clone", "golden", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     cluster.ok(&["volume", "create", "data", "--size", "64M"])?;
     let libvirt = Libvirt::start("libvirt")?;
     let mut boot = Disk::serve(&mut cluster, &libvirt, "vm1")?;
@@ -151,7 +151,7 @@ fn page_survives(guest: &mut Shell, page: u64, text: &str) -> Result<()> {
 /// Reads pages of the volume `data` without any guest.
 fn check_pages(cluster: &Cluster, pages: &[(usize, &str)]) -> Result<()> {
     let file = cluster.folder().join("data.raw");
-    cluster.ok(&["export", "data", &file.to_string_lossy()])?;
+    cluster.ok(&["image", "export", "data", &file.to_string_lossy()])?;
     let bytes = std::fs::read(&file)?;
     ensure!(bytes.len() == 128 << 20, "the volume has {} bytes", bytes.len());
     for (page, text) in pages {

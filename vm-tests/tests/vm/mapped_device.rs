@@ -1,4 +1,4 @@
-//! `ogee nbd map` with the kernel's NBD driver. A file system on `/dev/nbdN` runs under verified
+//! `ogee volume map` with the kernel's NBD driver. A file system on `/dev/nbdN` runs under verified
 //! load while the server and its supervisor are killed.
 
 use anyhow::{Context, Result, ensure};
@@ -43,7 +43,7 @@ impl Guest {
 
     /// The one mapping, as `ls --json` shows it.
     fn mapping(&mut self) -> Result<Value> {
-        let listed: Value = serde_json::from_str(&self.ogee("nbd ls --json")?)?;
+        let listed: Value = serde_json::from_str(&self.ogee("volume mapped --json")?)?;
         ensure!(listed.as_array().is_some_and(|list| list.len() == 1), "one mapping: {listed}");
         Ok(listed[0].clone())
     }
@@ -70,16 +70,16 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
     let tls = cluster.path("cluster/tls/admin");
     guest.0.run_ok(&format!("export OGEE_TLS_DIR=/run/host{}", tls.display()))?;
     guest.0.run_ok(&format!("export OGEE_MDS={}", cluster.mds().join(",")))?;
-    let output = guest.refused("nbd map disk --mds 127.0.0.1:1", 1)?;
+    let output = guest.refused("volume map disk --mds 127.0.0.1:1", 1)?;
     ensure!(output.contains("modprobe nbd"), "{output}");
     guest.0.modprobe("nbd")?;
-    guest.refused("nbd map nosuch", 3)?;
+    guest.refused("volume map nosuch", 3)?;
     guest.ogee("volume create disk --size 64M")?;
 
-    guest.prints(&format!("nbd map disk {RESEND}"), "/dev/nbd0")?;
-    guest.prints("nbd map disk", "/dev/nbd0").context("mapped already: it stays")?;
-    guest.refused("nbd map disk --read-only", 4)?;
-    guest.refused("nbd map disk --mds 127.0.0.1:1", 5).context("the name cannot be checked")?;
+    guest.prints(&format!("volume map disk {RESEND}"), "/dev/nbd0")?;
+    guest.prints("volume map disk", "/dev/nbd0").context("mapped already: it stays")?;
+    guest.refused("volume map disk --read-only", 4)?;
+    guest.refused("volume map disk --mds 127.0.0.1:1", 5).context("the name cannot be checked")?;
     let first = guest.mapping()?;
     ensure!(
         first["state"] == "mapped"
@@ -91,7 +91,7 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
     ensure!(seen == "131072\nogee:disk", "{seen}");
     let made = guest.0.run("mkfs.ext4 -q /dev/nbd0 && mount -t ext4 /dev/nbd0 /mnt")?;
     ensure!(made.code == 0, "{made:?}");
-    let output = guest.refused("nbd unmap disk", 4)?;
+    let output = guest.refused("volume unmap disk", 4)?;
     ensure!(output.contains("mounted on /mnt"), "{output}");
 
     let hammer = under_kills(&mut guest)?;
@@ -101,19 +101,19 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
     hammer.stop(&mut guest.0)?;
     hammer.verify(&mut guest.0)?;
     guest.0.run_ok("umount /mnt")?;
-    guest.ogee("nbd unmap /dev/nbd0")?;
-    guest.prints("nbd ls --json", "[]")?;
+    guest.ogee("volume unmap /dev/nbd0")?;
+    guest.prints("volume mapped --json", "[]")?;
     guest.0.run_ok("test ! -e /sys/block/nbd0/pid")?;
-    guest.refused("nbd unmap /dev/nbd0", 3)?;
+    guest.refused("volume unmap /dev/nbd0", 3)?;
 
     guest.0.put_file("/tmp/nbdtab", "# mapped at boot\ndisk /dev/nbd5 connections=2\n")?;
     let all: Value =
-        serde_json::from_str(&guest.ogee("nbd map --all --table /tmp/nbdtab --json")?)?;
+        serde_json::from_str(&guest.ogee("volume map --all --table /tmp/nbdtab --json")?)?;
     ensure!(all[0]["device"] == "/dev/nbd5" && all[0]["was_mapped"] == false, "{all}");
     guest.0.run_ok("mount -t ext4 /dev/nbd5 /mnt")?;
     hammer.verify(&mut guest.0).context("after unmap and map")?;
     guest.0.run_ok("umount /mnt")?;
-    guest.ogee("nbd unmap --all")?;
+    guest.ogee("volume unmap --all")?;
     assert_eq!(guest.0.disk_errors()?, "");
     migrates_here_and_away(&mut guest, &cluster)?;
     rolled_back_under_the_device(&mut guest)?;
@@ -123,20 +123,20 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
 
 fn renamed_beside_a_device_of_csi(guest: &mut Guest) -> Result<()> {
     guest.ogee("volume create odd --size 1025K")?;
-    let output = guest.refused("nbd map odd --block-size 4096", 4)?;
+    let output = guest.refused("volume map odd --block-size 4096", 4)?;
     ensure!(output.contains("--size 1028K"), "{output}");
     guest.ogee("volume resize odd --size 1028K")?;
-    guest.ogee("nbd map odd --block-size 4096")?;
+    guest.ogee("volume map odd --block-size 4096")?;
     let disk = guest.mapping()?["disk"].as_str().context("its id")?.to_owned();
     guest.ogee("volume rename odd even")?;
-    guest.refused("nbd unmap disk", 3)?;
-    guest.ogee("nbd unmap even")?;
+    guest.refused("volume unmap disk", 3)?;
+    guest.ogee("volume unmap even")?;
 
-    guest.ogee(&format!("nbd map disk:{disk} --device nbd1000"))?;
-    guest.ogee("nbd map disk")?;
-    guest.ogee("nbd unmap --all")?;
+    guest.ogee(&format!("volume map disk:{disk} --device nbd1000"))?;
+    guest.ogee("volume map disk")?;
+    guest.ogee("volume unmap --all")?;
     assert_eq!(guest.mapping()?["device"], "/dev/nbd1000");
-    guest.ogee("nbd unmap /dev/nbd1000").map(drop)
+    guest.ogee("volume unmap /dev/nbd1000").map(drop)
 }
 
 /// A device for a migration takes the volume at its first write, whenever its server restarts.
@@ -150,7 +150,7 @@ fn migrates_here_and_away(guest: &mut Guest, cluster: &Cluster) -> Result<()> {
     cluster.logs().expect("the volume was taken by another attach");
     let mut other = HostDaemon::start(cluster, "mapped-device-other")?;
     other.nbd(cluster, "attach disk")?;
-    guest.ogee("nbd map disk --incoming --device nbd3")?;
+    guest.ogee("volume map disk --incoming --device nbd3")?;
     guest.0.run_ok("dd if=/dev/nbd3 of=/dev/null bs=4k count=1 iflag=direct")?;
     restart_server(guest)?;
     assert_eq!(other.listed(cluster)?["state"], "serving");
@@ -161,21 +161,21 @@ fn migrates_here_and_away(guest: &mut Guest, cluster: &Cluster) -> Result<()> {
 
     other.nbd(cluster, "attach disk --steal")?;
     guest.0.wait_until(&format!("! {WRITE}"))?;
-    guest.ogee("nbd unmap disk")?;
+    guest.ogee("volume unmap disk")?;
     other.stop()
 }
 
 /// A restarted server must not connect the kernel's old caches to the new content.
 fn rolled_back_under_the_device(guest: &mut Guest) -> Result<()> {
     guest.ogee("snapshot create disk@good")?;
-    guest.ogee("nbd map disk")?;
+    guest.ogee("volume map disk")?;
     let server = guest.mapping()?["server_pid"].as_u64().context("a server runs")?;
-    guest.ogee("rollback disk@good --detach")?;
+    guest.ogee("snapshot rollback disk@good --detach")?;
     guest.0.run_ok(&format!("kill -KILL {server}"))?;
-    guest.0.wait_until("grep -q 'nbd unmap disk --force' /run/ogee/nbd/*.log")?;
-    guest.ogee("nbd unmap disk --force")?;
-    guest.ogee("nbd map disk")?;
-    guest.ogee("nbd unmap disk").map(drop)
+    guest.0.wait_until("grep -q 'volume unmap disk --force' /run/ogee/nbd/*.log")?;
+    guest.ogee("volume unmap disk --force")?;
+    guest.ogee("volume map disk")?;
+    guest.ogee("volume unmap disk").map(drop)
 }
 
 /// Load on the mounted device over kills of the server, one of the supervisor, and a restart of the
@@ -195,7 +195,7 @@ fn under_kills(guest: &mut Guest) -> Result<Hammer> {
     hammer.goes_on(&mut guest.0).context("without a supervisor")?;
     let left = guest.mapping()?;
     ensure!(left["state"] == "unattended", "{left}");
-    guest.prints(&format!("nbd map disk {RESEND}"), "/dev/nbd0").context("the same device")?;
+    guest.prints(&format!("volume map disk {RESEND}"), "/dev/nbd0").context("the same device")?;
     guest.until_mapped(None)?;
     hammer.goes_on(&mut guest.0).context("with a new supervisor")?;
     flood.finish(&mut guest.0)?;

@@ -27,7 +27,7 @@ pub(crate) fn cluster_with_guest(name: &str) -> Result<Cluster> {
     cluster.logs().expect("a guest waits for its volume");
     cluster.logs().expect("the guest is not served");
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
-    cluster.ok(&["clone", "golden", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     Ok(cluster)
 }
 

@@ -47,7 +47,7 @@ fn resume(vm: &mut Vm) -> Result<()> {
 
 impl Hosts {
     fn start_destination(&mut self) -> Result<Vm> {
-        self.destination.nbd(&self.cluster, "attach vm1 --incoming --guest 100")?;
+        self.destination.nbd(&self.cluster, "attach vm1 --incoming --owner 100")?;
         self.qemus += 1;
         let disk = QemuDisk::Nbd(self.destination.socket("vm1"));
         Vm::start_with(&format!("migrate-nbd-{}", self.qemus), &disk, &["-incoming", "defer", "-S"])
@@ -118,7 +118,7 @@ fn a_verifying_guest_migrates_through_cancels_and_killed_daemons_and_its_disk_gr
     cluster.logs().expect("volume is not served");
     let source = HostDaemon::start(&cluster, "migrate-nbd-a")?;
     let destination = HostDaemon::start(&cluster, "migrate-nbd-b")?;
-    source.nbd(&cluster, "attach vm1 --guest 100")?;
+    source.nbd(&cluster, "attach vm1 --owner 100")?;
     let mut vm = Vm::boot("migrate-nbd-0", &QemuDisk::Nbd(source.socket("vm1")))?;
     let hammer = Hammer::start(&mut vm, "migrate-nbd")?;
     let flood = Flood::start(&mut vm, 3)?;

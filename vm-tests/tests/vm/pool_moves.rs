@@ -15,7 +15,7 @@ use ogee_vm_tests::vm::Vm;
 fn move_volume(cluster: &Cluster, turn: usize) -> Result<()> {
     let pool = ["fast", "default"][turn % 2];
     cluster.ok(&["volume", "move", "vm1", "--pool", pool])?;
-    ensure!(cluster.json(&["volume", "info", "vm1"])?["pool"] == pool, "move {turn} has not ended");
+    ensure!(cluster.json(&["volume", "show", "vm1"])?["pool"] == pool, "move {turn} has not ended");
     Ok(())
 }
 

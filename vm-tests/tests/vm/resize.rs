@@ -12,7 +12,7 @@ fn a_running_guest_sees_and_uses_the_new_size() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("resize", 3, 1)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
-    cluster.ok(&["clone", "golden", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("resize", &QemuDisk::of(&backend))?;
     for gib in [1_u64, 3] {

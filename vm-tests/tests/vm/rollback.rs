@@ -14,7 +14,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("rollback", 3, 1)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
-    cluster.ok(&["clone", "golden", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("rollback-1", &QemuDisk::of(&backend))?;
     vm.run_ok("echo precious >/mnt/before && sync")?;
@@ -34,7 +34,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     );
     ensure!(cluster.checksum("vm1")? != good, "the damage did not reach the volume");
 
-    cluster.ok(&["rollback", "vm1@good"])?;
+    cluster.ok(&["snapshot", "rollback", "vm1@good"])?;
     ensure!(cluster.checksum("vm1")? == good, "the volume is not the snapshot after the rollback");
 
     let backend = cluster.serve("vm1")?;
@@ -70,8 +70,11 @@ fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
     cluster.ok(&["snapshot", "create", "vm1@good"])?;
     vm.run_ok("echo late >/mnt/after && sync")?;
     backend.stop()?;
-    ensure!(cluster.refused(&["rollback", "vm1@good"])?.contains("attached by"), "no hold");
-    cluster.ok(&["rollback", "vm1@good", "--detach"])?;
+    ensure!(
+        cluster.refused(&["snapshot", "rollback", "vm1@good"])?.contains("attached by"),
+        "no hold"
+    );
+    cluster.ok(&["snapshot", "rollback", "vm1@good", "--detach"])?;
     let good = cluster.checksum("vm1")?;
 
     let backend = cluster.serve_on("vm1", &socket)?;

@@ -33,7 +33,7 @@ fn start(name: &str, volumes: &[&str], impatient: &str) -> Result<(Uml, Cluster)
     }
     host.run_ok("systemctl daemon-reload; echo 0 >/proc/sys/vm/dirty_writeback_centisecs")?;
     for (index, volume) in volumes.iter().enumerate().skip(2) {
-        host.run_ok(&format!("ogee nbd map {volume} --device /dev/nbd{index}"))?;
+        host.run_ok(&format!("ogee volume map {volume} --device /dev/nbd{index}"))?;
     }
     host.wait_until("systemctl is-active ogee-nbd-shutdown")?;
     host.run_ok("systemctl start ogee-nbd-map")?;
@@ -89,7 +89,7 @@ fn a_shutdown_writes_back_and_releases_every_volume_even_a_busy_one() -> Result<
     power_off(&mut host)?;
 
     for volume in volumes {
-        let info = cluster.json(&["volume", "info", volume, "--space-timeout", "0"])?;
+        let info = cluster.json(&["volume", "show", volume, "--space-timeout", "0"])?;
         ensure!(info["attached"] == false, "{info}");
         let is_busy = volume.starts_with("busy");
         ensure!(has_logged(&host, FORCED, volume) == is_busy, "{}", host.console().text());
@@ -115,7 +115,8 @@ fn a_shutdown_ends_although_the_cluster_is_unreachable() -> Result<()> {
     }
     cluster.logs().begin_faults()?;
     host.run_ok("ip link set eth0 down")?;
-    let mapped: serde_json::Value = serde_json::from_str(&host.run_ok("ogee nbd ls --json")?)?;
+    let mapped: serde_json::Value =
+        serde_json::from_str(&host.run_ok("ogee volume mapped --json")?)?;
     host.run_ok(&format!("kill -KILL {}", mapped[1]["server_pid"]))?;
     // No signal ends this process, so the login cannot stop.
     host.spawn("sync /manual/unsynced")?;

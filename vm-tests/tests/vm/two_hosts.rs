@@ -15,7 +15,7 @@ fn drill_twenty_deaths_cost_a_verifying_guest_no_error() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("two-hosts", 2, 3)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
-    cluster.ok(&["clone", "golden", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("two-hosts", &QemuDisk::of(&backend))?;
     let hammer = Hammer::start(&mut vm, "two-hosts")?;

@@ -16,7 +16,7 @@ fn a_verifying_guest_sees_no_error_across_kills_of_the_daemon() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("vhost-killed-guest", 3, 1)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
-    cluster.ok(&["clone", "golden", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     let socket = cluster.folder().join("vm1.sock");
     let mut backend = cluster.serve_on("vm1", &socket)?;
     let mut vm = Vm::boot("vhost-killed", &QemuDisk::of(&backend))?;
@@ -50,7 +50,7 @@ fn a_verifying_guest_sees_no_error_across_upgrades() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("vhost-upgraded-guest", 3, 1)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
-    cluster.ok(&["clone", "golden", "vm1"])?;
+    cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     let socket = cluster.folder().join("vm1.sock");
     let mut backend = cluster.serve_on("vm1", &socket)?;
     let mut vm = Vm::boot("vhost-upgraded", &QemuDisk::of(&backend))?;

@@ -1,7 +1,7 @@
 //! Writes a disk to an open file at its current position: a pipe, a redirection or a tape.
 //!
 //! Writes are sequential, and the file is never truncated, renamed or replaced. If writing starts
-//! at the end of a regular file (`ogee export vm1 - > vm1.raw`), zeros become holes.
+//! at the end of a regular file (`ogee image export vm1 - > vm1.raw`), zeros become holes.
 
 use crate::Result;
 use crate::copy_out::Sink;

@@ -63,8 +63,7 @@ impl Target {
 
     fn stream(file: File) -> Result<Self> {
         if file.is_terminal() {
-            let text =
-                "it is a terminal; name a file, or use a pipe: ogee export VOLUME - | COMMAND";
+            let text = "it is a terminal; name a file, or use a pipe: ogee image export VOLUME - | COMMAND";
             return Err(fail::usage(text));
         }
         if file.metadata().is_ok_and(|meta| meta.file_type().is_block_device())

@@ -79,7 +79,7 @@ impl ExportRequest {
         let is_diff = self.format == ExportFormat::RbdDiff;
         let has_compression = matches!(self.format, ExportFormat::Qcow2 | ExportFormat::Vmdk);
         let text = if self.compress && !has_compression {
-            let text = "--compress is for --format qcow2 and vmdk; for others: ogee export VOLUME - | zstd";
+            let text = "--compress is for --format qcow2 and vmdk; for others: ogee image export VOLUME - | zstd";
             text.to_owned()
         } else if self.since.is_some() && !is_diff {
             "--since writes a diff; omit --format".to_owned()

@@ -86,7 +86,7 @@ const PBS: &str = "is only an index of Proxmox Backup Server; get the disk with 
     proxmox-backup-client restore";
 pub(super) const ESXI_DELTA: &str = "holds only the changes since an ESXi snapshot (SEsparse or \
     VMFSsparse); merge it with its parents first: vmkfstools -i DESCRIPTOR.vmdk NEW.vmdk";
-const RBD_DIFF: &str = "is a diff, not a whole disk; see: ogee import-diff --help";
+const RBD_DIFF: &str = "is a diff, not a whole disk; see: ogee image import-diff --help";
 const RBD_V2: &str = "is in RBD's export format 2; export it again with --export-format 1";
 const ZFS_STREAM: &str = "is a stream of zfs send; run zfs receive, and import the zvol";
 const MEMORY: &str = "is the saved memory of a VM, not a disk image";

@@ -116,7 +116,7 @@ impl Client {
             let found = self.peers().await?.into_iter().find(|peer| peer.name == name);
             let peer = found.ok_or_else(|| fail(ErrorKind::NotFound, "there is no such peer"))?;
             let why = match peer.error.as_str() {
-                "" => "it is not paired; see: ogee mirror peer ls",
+                "" => "it is not paired; see: ogee peer ls",
                 error => error,
             };
             if peer.refused || peer.state == PeerState::Unpaired {

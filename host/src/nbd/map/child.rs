@@ -1,4 +1,4 @@
-//! The processes of a mapping: the server (`ogee daemon nbd`) and the supervisor (`ogee nbd map
+//! The processes of a mapping: the server (`ogee daemon nbd`) and the supervisor (`ogee volume map
 //! --foreground`). Both run this executable and write to the mapping's log. Each signals readiness
 //! with one line of JSON on stdout.
 //!
@@ -176,7 +176,7 @@ fn is_supervisor(arguments: &[&[u8]], volume: &str) -> bool {
     // A user may put options first and write the volume with a leading slash.
     let is_volume = |word: &&[u8]| word.strip_prefix(b"/").unwrap_or(word) == volume.as_bytes();
     arguments.contains(&&b"map"[..])
-        && arguments.contains(&&b"nbd"[..])
+        && arguments.contains(&&b"volume"[..])
         && arguments.iter().any(is_volume)
 }
 
@@ -193,7 +193,7 @@ mod tests {
                 && !is_server(&server[..4], b"/run/s")
                 && !is_server(&server[1..], b"/run/s")
         );
-        let supervisor: [&[u8]; 4] = [b"nbd", b"map", b"vm1", b"--foreground"];
+        let supervisor: [&[u8]; 4] = [b"volume", b"map", b"vm1", b"--foreground"];
         assert!(
             is_supervisor(&supervisor, "vm1")
                 && !is_supervisor(&supervisor, "vm")

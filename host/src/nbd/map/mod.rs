@@ -80,7 +80,7 @@ pub fn start_supervisor(plan: &MappingPlan) -> Result<Mapped> {
     KernelNbd::open().map_err(HostError::Kernel)?;
     plan.files.make_dir()?;
     let mut arguments: Vec<OsString> =
-        vec!["nbd".into(), "map".into(), volume.into(), "--foreground".into()];
+        vec!["volume".into(), "map".into(), volume.into(), "--foreground".into()];
     arguments.extend(plan.options.arguments().into_iter().map(OsString::from));
     arguments.extend([OsString::from("--socket-dir"), plan.files.dir().into()]);
     arguments.extend(plan.cluster.iter().cloned());

@@ -57,7 +57,7 @@ const EINVAL: i32 = 22;
 pub struct MappingPlan {
     /// The volume or snapshot.
     pub volume: VolumeRef,
-    /// The options of `ogee nbd map`.
+    /// The options of `ogee volume map`.
     pub options: MappingOptions,
     /// Its files.
     pub files: MappingFiles,

@@ -1,4 +1,4 @@
-//! `ogee nbd unmap`. Every step is idempotent, so an interrupted command can be run again.
+//! `ogee volume unmap`. Every step is idempotent, so an interrupted command can be run again.
 //!
 //! 1. Open the device exclusively. This fails if it is mounted, and prevents new mounts.
 //! 2. Flush the kernel's cache to the server.

@@ -102,7 +102,7 @@ struct FullDisk(String);
 /// nothing.
 pub const REPLACE_DISK_ADVICE: &str = "\
     start all other chunkservers, then replace the drive with `ogee disk replace ID DEVICE` (see: \
-    ogee disk ls); or, if `ogee status` shows a leader for every copyset, run `ogee cluster out \
+    ogee disk ls); or, if `ogee status` shows a leader for every copyset, run `ogee disk drain \
     ID`, move all files out of the data directory and start once with --new-disk; keep them until \
     the status is OK";
 

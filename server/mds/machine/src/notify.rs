@@ -96,11 +96,13 @@ pub enum NotifyCommand {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum NotifyRefusal {
-    #[error("there is no notification target {0}; see: ogee notify ls")]
+    #[error("there is no notification target {0}; see: ogee cluster notify ls")]
     NoSuchTarget(String),
-    #[error("the target exists already; to replace it, first run: ogee notify rm {0}")]
+    #[error("the target exists already; to replace it, first run: ogee cluster notify rm {0}")]
     NameTaken(String),
-    #[error("a cluster can have at most {TARGETS_MAX} notification targets; see: ogee notify ls")]
+    #[error(
+        "a cluster can have at most {TARGETS_MAX} notification targets; see: ogee cluster notify ls"
+    )]
     TooMany,
 }
 

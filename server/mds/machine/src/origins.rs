@@ -74,7 +74,7 @@ pub fn check(tx: &Tx<'_>, id: VolumeId, disk: DiskId) -> Step<bool> {
             return refuse(format!("{} has it, in the trash; see: ogee trash ls", row.name));
         }
         let path = namespace::path_of(tx, &row)?;
-        return refuse(format!("{path} has it; see --replace in: ogee restore --help"));
+        return refuse(format!("{path} has it; see --replace in: ogee backup restore --help"));
     }
     migration::refuse(&volume)?;
     // A recovery may have lost the adoption, and found the guest that has booted since.

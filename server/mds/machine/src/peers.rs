@@ -117,11 +117,11 @@ pub enum PeerCommand {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PeerRefusal {
-    #[error("there is no peer {0:?}; see: ogee mirror peer ls")]
+    #[error("there is no peer {0:?}; see: ogee peer ls")]
     NoSuchPeer(String),
-    #[error("peer {0} is not paired; see: ogee mirror peer invite --help")]
+    #[error("peer {0} is not paired; see: ogee peer invite --help")]
     Unpaired(String),
-    #[error("there are {PEERS_MAX} peers already; remove one: ogee mirror peer rm")]
+    #[error("there are {PEERS_MAX} peers already; remove one: ogee peer rm")]
     TooMany,
     #[error("the token is from this cluster; use it on the other one")]
     OwnCluster,

@@ -38,7 +38,7 @@ pub enum CommandRefusal {
     SnapshotGone,
     #[error("there is no {0}")]
     NoSuchLayer(LayerId),
-    #[error("there is no {0}: ogee cluster chunkservers")]
+    #[error("there is no {0}: ogee disk ls")]
     NoSuchChunkserver(ChunkserverId),
     #[error("there is no pool {name:?}")]
     NoSuchPool { name: String },
@@ -125,7 +125,7 @@ pub enum CommandRefusal {
     #[error("the cluster has no identity yet; try again")]
     NotFormed,
     #[error(
-        "{id} has {copysets} copysets; drain it with ogee cluster out, then wait: ogee cluster moves --watch"
+        "{id} has {copysets} copysets; drain it with ogee disk drain, then wait: ogee cluster moves --watch"
     )]
     ChunkserverInUse { id: ChunkserverId, copysets: u32 },
     #[error(

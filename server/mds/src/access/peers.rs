@@ -203,7 +203,7 @@ impl Peers {
         r: mds::AddPeerRequest,
     ) -> Result<mds::MirrorPeer> {
         let name = names::name("peer", &r.name)?;
-        let wanted = "the whole word from `ogee mirror peer invite` on the other cluster";
+        let wanted = "the whole word from `ogee peer invite` on the other cluster";
         let mut token = PeerToken::parse(&r.token.unwrap_or_default().text)
             .ok_or(CallError::Argument { what: "token", wanted })?;
         token.addresses = addresses(&token.addresses)?;

@@ -58,7 +58,7 @@ pub(crate) enum CallError {
     #[error("issue a certificate")]
     Issue(#[source] Box<ogee_proto::net::TlsError>),
     #[error(
-        "{0} is a storage host that runs; drain its disks and stop it first: ogee cluster out \
+        "{0} is a storage host that runs; drain its disks and stop it first: ogee disk drain \
          --help"
     )]
     RevokesStorage(String),
@@ -134,7 +134,7 @@ pub(crate) enum CallError {
         numbers(missing), if missing.len() == 1 { "it" } else { "these" }
     )]
     NeedsMdsNode { node: u32, missing: Vec<u32> },
-    #[error("no chunkserver found on {0}; see: ogee cluster hosts")]
+    #[error("no chunkserver found on {0}; see: ogee host ls")]
     NoSuchHost(String),
     #[error("do not stop {host} now: {refusal}")]
     NeedsHost { host: String, refusal: String },
@@ -142,7 +142,7 @@ pub(crate) enum CallError {
         "it still runs; first stop it for good, on {host}: ogee setup --remove-disk MOUNT-POINT"
     )]
     RemovalOfRunning { host: String },
-    #[error("{0} is running; move its replicas away without loss: ogee cluster out --help")]
+    #[error("{0} is running; move its replicas away without loss: ogee disk drain --help")]
     NotLost(ChunkserverId),
     #[error("{0} serves its copysets and only cannot reach the MDS; see: ogee status")]
     OnlyCutOff(ChunkserverId),

@@ -1,4 +1,4 @@
-//! Collects the facts for `ogee why`: what a volume's client and all chunkservers did during the
+//! Collects the facts for `ogee volume why`: what a volume's client and all chunkservers did during the
 //! same few seconds. It changes nothing, and draws no conclusions.
 
 use super::status::ClusterHealth;

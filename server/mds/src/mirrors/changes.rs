@@ -151,8 +151,7 @@ impl Case<'_> {
             Some(obstacle) => return Err(refusal(obstacle)),
             None if needs_admin(shown.state()) => return Err(refusal(&shown.detail)),
             None if peer.is_paused => {
-                let advice =
-                    format!("it is paused; run: ogee mirror standby {} --resume", peer.name);
+                let advice = format!("it is paused; run: ogee peer set {} --resume", peer.name);
                 return Err(refusal(&advice));
             }
             None if !self.is_repeated => Verdict::Change(None),
@@ -204,9 +203,7 @@ impl Case<'_> {
             return Ok(Verdict::Change(Some(entry.point)));
         }
         if peer.is_paused {
-            return Err(refusal(format!(
-                "lacks writes; type: ogee mirror standby {name} --resume"
-            )));
+            return Err(refusal(format!("lacks writes; type: ogee peer set {name} --resume")));
         }
         Ok(self.waits_for_round(link))
     }

@@ -224,7 +224,7 @@ impl PeerLink {
             return Some((why.clone(), is_silent));
         }
         if is_silent {
-            return Some((format!("{} is silent; see: ogee mirror peer ls", peer.name), true));
+            return Some((format!("{} is silent; see: ogee peer ls", peer.name), true));
         }
         if pulls {
             let group = entry.map_or(row.group, |entry| entry.group);

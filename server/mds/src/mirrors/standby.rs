@@ -445,7 +445,7 @@ impl Standbys {
                     None if !has_asked && !link.is_receiving => {
                         let why = format!(
                             "this site has not asked for volumes from {name}; only if you expect \
-                             them: ogee mirror standby {name} --resume"
+                             them: ogee peer set {name} --resume"
                         );
                         return Err(MirrorRefusal::blocked(&source.path, why).into());
                     }

@@ -161,7 +161,7 @@ impl Outbox {
             let failures = channel.announcer.failures();
             let why = channel.error.as_ref().filter(|_| failures >= FAILURES_SHOWN)?;
             let text = format!(
-                "notifications to {name} have failed {failures} times in a row: {why} (ogee notify \
+                "notifications to {name} have failed {failures} times in a row: {why} (ogee cluster notify \
                  test {name})"
             );
             Some(ProblemKind::NotifyFailing.about(name, text))

@@ -322,7 +322,7 @@ impl NvmeOwners {
             if view.rows.exports_at(*id).next().is_some() {
                 let NvmeGatewayRow { name, addr, .. } = gateway;
                 let text =
-                    format!("NVMe gateway {name} at {addr} does not report (ogee nvme gateways)");
+                    format!("NVMe gateway {name} at {addr} does not report (ogee nvme gateway ls)");
                 let problem = ProblemKind::NvmePathDown.about(id, text);
                 found.push((problem, gateway.tenant().map(str::to_owned)));
             }
@@ -352,7 +352,7 @@ impl NvmeOwners {
             None => (ProblemKind::NvmePathDown, export.complaint()?),
         };
         let name = self.core.read(|tx| nvme::name_of(tx, row.volume, row.snapshot)).ok()?;
-        let text = format!("NVMe export of {name}: {why} (ogee nvme info {name})");
+        let text = format!("NVMe export of {name}: {why} (ogee nvme show {name})");
         let is_our_outage = !row.is_pinned
             && !row.paths.is_empty()
             && export.gateways().all(|gateway| {

@@ -294,7 +294,7 @@ impl ExportView<'_> {
             return Some(format!("{nqn} is not connected to the owner, {}", name_of(owner)));
         }
         if self.gateways().all(|gateway| !self.all.is_up(gateway)) {
-            return Some("none of its gateways reports; see: ogee nvme gateways".to_owned());
+            return Some("none of its gateways reports; see: ogee nvme gateway ls".to_owned());
         }
         match self.row.owner {
             Some(owner) if !self.all.is_up(owner.gateway) => {

@@ -451,7 +451,7 @@ async fn nobody_outwaits_an_export_whose_gateways_are_dead() {
         rig.s.takeovers.take_volume(None, take).await.unwrap_err(),
         rig.s.volumes.delete_volume(None, delete).await.unwrap_err(),
     ] {
-        assert!(error.to_string().ends_with("ogee nvme unexport v0"), "{error}");
+        assert!(error.to_string().ends_with("ogee nvme rm v0"), "{error}");
     }
     assert_eq!(rig.unexport(false).await, Err(MdsErrorKind::InUse));
 }

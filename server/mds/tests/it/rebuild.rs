@@ -354,7 +354,7 @@ fn who_is_given_up_by_a_person_stays_so_and_is_forgotten_when_empty() {
         assert!(
             crate::harness::refused(c.remove_chunkserver(remove).await)
                 .1
-                .contains("ogee cluster out")
+                .contains("ogee disk drain")
         );
         c.set_out(m::SetOutRequest { chunkserver: victim, out: true }).await.expect("out");
         // It is there all the time, leads its groups, and hands everything over.

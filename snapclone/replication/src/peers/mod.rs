@@ -35,10 +35,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// We have no keys for it.
-    #[error("the peer is not paired; see: ogee mirror peer ls")]
+    #[error("the peer is not paired; see: ogee peer ls")]
     Unpaired,
     /// It has told us no address.
-    #[error("peer {name} has no address; give one: ogee mirror peer set {name} --address HOST")]
+    #[error("peer {name} has no address; give one: ogee peer set {name} --address HOST")]
     NoAddress {
         /// Our name for it.
         name: String,
@@ -56,7 +56,7 @@ pub enum PeerError {
     /// No server at its addresses has its key.
     #[error(
         "{address} does not know this pairing: peer {name} has ended it, the token has expired, \
-         or another cluster answers there; see: ogee mirror peer invite --help"
+         or another cluster answers there; see: ogee peer invite --help"
     )]
     Unknown {
         /// Our name for it.

@@ -46,7 +46,7 @@ pub(super) enum MoveError {
     Overtaken,
     #[error(
         "the copy of {name} differs from the original in {}, first at byte {}; the copy was \
-         deleted, and the original is unchanged. Check it with `ogee verify volume {path}`, and \
+         deleted, and the original is unchanged. Check it with `ogee volume verify {path}`, and \
          start the move again. If the difference comes back, report it as a bug",
         ByteLen(found.bytes),
         found.first_offset

@@ -1,4 +1,4 @@
-//! NBD under TLS: real clients (libnbd, its tools, QEMU's tools) with certificates of `ogee tls`,
+//! NBD under TLS: real clients (libnbd, its tools, QEMU's tools) with certificates of `ogee access tls`,
 //! and those that must not be let in.
 //!
 //! GnuTLS is on the other side, so this is also the test that our certificates suit it.
@@ -17,7 +17,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("scratch paths are plain")
 }
 
-/// Folders with certificates, made by `ogee tls`.
+/// Folders with certificates, made by `ogee access tls`.
 struct Certificates {
     /// Of the server, for 127.0.0.1.
     server: PathBuf,
@@ -36,9 +36,10 @@ impl Certificates {
         let at = |name: &str| cluster.folder().join(name);
         let [ca, other, server, good, foreign] =
             ["ca", "other", "server", "client", "foreign"].map(at);
-        cluster.ok(&["tls", "authority", text(&ca)])?;
-        cluster.ok(&["tls", "authority", text(&other)])?;
+        cluster.ok(&["access", "tls", "authority", text(&ca)])?;
+        cluster.ok(&["access", "tls", "authority", text(&other)])?;
         cluster.ok(&[
+            "access",
             "tls",
             "server",
             "127.0.0.1",
@@ -48,8 +49,16 @@ impl Certificates {
             "--out",
             text(&server),
         ])?;
-        cluster.ok(&["tls", "client", "--authority", text(&ca), "--out", text(&good)])?;
-        cluster.ok(&["tls", "client", "--authority", text(&other), "--out", text(&foreign)])?;
+        cluster.ok(&["access", "tls", "client", "--authority", text(&ca), "--out", text(&good)])?;
+        cluster.ok(&[
+            "access",
+            "tls",
+            "client",
+            "--authority",
+            text(&other),
+            "--out",
+            text(&foreign),
+        ])?;
         let mix = |name: &str, authority: &Path, own: Option<&Path>| -> Result<PathBuf> {
             let folder = at(name);
             std::fs::create_dir(&folder)?;
@@ -329,7 +338,7 @@ fn modes_and_bad_certificates() -> Result<()> {
         [(certificates.client.as_path(), "for clients"), (Path::new("/nowhere"), "/nowhere/ca.pem")]
     {
         let line = serve(&["--tls"], text(dir))?;
-        ensure!(line.contains(word) && line.contains("ogee tls server"), "{line}");
+        ensure!(line.contains(word) && line.contains("ogee access tls server"), "{line}");
     }
     // The key of another certificate.
     std::fs::copy(certificates.client.join("key.pem"), certificates.server.join("key.pem"))?;

@@ -183,7 +183,7 @@ fn ten_clones(cluster: &Cluster, write: impl Fn(&str, [(u64, usize); 5])) {
     let image = count_bytes(&folder);
     for i in 0..10 {
         let name = format!("clone{i}");
-        cluster.answer(&["clone", "golden@one", &name]);
+        cluster.answer(&["volume", "clone", "golden@one", &name]);
         // 64 MiB of the image hold data; the files begin anywhere in a block.
         let files = ((i * 5) << 20) + (i * 7 + 1) * 4096;
         let part = 200 * 4096;
@@ -211,12 +211,12 @@ fn built_on_others(
         cluster.answer(&[&["backup", "create", "vm", "--repo", repo][..], more].concat())
     };
     cluster.answer(&["snapshot", "create", "golden@late"]);
-    cluster.answer(&["clone", "golden@late", "vm"]);
+    cluster.answer(&["volume", "clone", "golden@late", "vm"]);
     let data = number(newest, "data_bytes");
     let mut made = vec![create(&[])];
     cluster.answer(&["snapshot", "create", "vm@base"]);
     assert!(change("vm") > 0);
-    cluster.answer(&["rollback", "vm@base"]);
+    cluster.answer(&["snapshot", "rollback", "vm@base"]);
     made.push(create(&[]));
     for backup in &made {
         assert_eq!(
@@ -279,7 +279,7 @@ fn drilled(cluster: &Cluster, repo: &str) {
     let written = || -> Value {
         serde_json::from_slice(&std::fs::read(&file).expect("a report")).expect("JSON")
     };
-    let drill = ["backup", "drill", "golden@one", "--repo", repo, "--report", "drill.json"];
+    let drill = ["backup", "test", "golden@one", "--repo", repo, "--report", "drill.json"];
     let report = cluster.answer(&drill);
     assert_eq!(
         (&report["result"], number(&report, "checked_bytes")),
@@ -344,17 +344,17 @@ fn at_one_moment(cluster: &Cluster, repo: &str) {
 /// A backup becomes the content of a volume, which stays itself. The trash can undo that.
 fn rolled_back(cluster: &Cluster, repo: &str, sums: &[(&str, String)]) {
     let [(one, first), (_, newest)] = sums else { panic!("two backups") };
-    cluster.fails(&["restore", one, "nobody", "--replace", "--repo", repo], 3);
+    cluster.fails(&["backup", "restore", one, "nobody", "--replace", "--repo", repo], 3);
     cluster.answer(&["volume", "set", "copy1", "--iops", "5000"]);
-    let before = cluster.answer(&["volume", "info", "copy1"]);
-    let report = cluster.answer(&["restore", one, "copy1", "--replace", "--repo", repo]);
-    let after = cluster.answer(&["volume", "info", "copy1"]);
+    let before = cluster.answer(&["volume", "show", "copy1"]);
+    let report = cluster.answer(&["backup", "restore", one, "copy1", "--replace", "--repo", repo]);
+    let after = cluster.answer(&["volume", "show", "copy1"]);
     assert_eq!([&after["id"], &after["limits"]], [&before["id"], &before["limits"]]);
     assert_eq!(&cluster.sha256("copy1"), first);
     let undo = format!("copy1@{}", report["undo"].as_str().expect("a name"));
     cluster.answer(&["trash", "restore", &undo]);
     assert_eq!(&cluster.sha256(&undo), newest);
-    cluster.fails(&["volume", "info", "copy1.restoring"], 3);
+    cluster.fails(&["volume", "show", "copy1.restoring"], 3);
 }
 
 /// What is restored equals what was backed up, here and in another cluster.
@@ -364,17 +364,19 @@ fn restored(cluster: &Cluster, repo: &str) {
     for (target, prefix) in [(cluster, "back/"), (&other, "")] {
         for (i, (backup, sum)) in sums.iter().enumerate() {
             let name = format!("{prefix}copy{i}");
-            let report = target.answer(&["restore", backup, &name, "--repo", repo]);
+            let report = target.answer(&["backup", "restore", backup, &name, "--repo", repo]);
             assert_eq!(number(&report, "size_bytes"), VOLUME);
             assert_eq!(target.sha256(&name), *sum, "{backup}");
             assert!(
-                target.fails(&["restore", backup, &name, "--repo", repo], 4).contains("exists")
+                target
+                    .fails(&["backup", "restore", backup, &name, "--repo", repo], 4)
+                    .contains("exists")
             );
         }
     }
     rolled_back(&other, repo, &sums);
     other.shut_down().expect("a clean shutdown");
-    cluster.fails(&["restore", "nobody", "copy", "--repo", repo], 3);
+    cluster.fails(&["backup", "restore", "nobody", "copy", "--repo", repo], 3);
     // A damaged block: one clear line, and no volume.
     let index = cluster.answer(&["backup", "show", "golden", "--repo", repo]);
     let own = PathBuf::from(repo.trim_start_matches("file://"))
@@ -383,11 +385,15 @@ fn restored(cluster: &Cluster, repo: &str) {
     let block = std::fs::read_dir(own).expect("a folder").flatten().next().expect("a block").path();
     let object = std::fs::read(&block).expect("read");
     std::fs::write(&block, &object[..object.len() / 2]).expect("written");
-    assert!(cluster.fails(&["restore", "golden", "bad", "--repo", repo], 1).contains("truncated"));
+    assert!(
+        cluster
+            .fails(&["backup", "restore", "golden", "bad", "--repo", repo], 1)
+            .contains("truncated")
+    );
     assert!(cluster.fails(&["backup", "verify", "golden", "--repo", repo], 1).contains("1 object"));
-    assert!(cluster.fails(&["backup", "drill", "golden", "--repo", repo], 1).contains("--full"));
-    cluster.fails(&["volume", "info", "bad"], 3);
-    cluster.fails(&["volume", "info", "bad.restoring"], 3);
+    assert!(cluster.fails(&["backup", "test", "golden", "--repo", repo], 1).contains("--full"));
+    cluster.fails(&["volume", "show", "bad"], 3);
+    cluster.fails(&["volume", "show", "bad.restoring"], 3);
     std::fs::write(&block, &object).expect("mended");
 }
 

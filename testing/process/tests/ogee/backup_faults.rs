@@ -88,7 +88,9 @@ fn a_failing_disk_costs_the_others_neither_their_backups_nor_their_last_common_p
 
     // No snapclone can read the first disk from now on.
     cluster.configure("other.toml", "other", "");
-    ogee("restore vm vm --replace --lazy --no-hydrate --repo other --repo-config other.toml");
+    ogee(
+        "backup restore vm vm --replace --lazy --no-hydrate --repo other --repo-config other.toml",
+    );
     ogee("policy run p --detach");
     cluster.crash_snapclone_at("group-noted");
     let _second = cluster.snapclone();
@@ -174,7 +176,7 @@ fn an_export_fails_if_the_disk_behind_standard_output_does() {
     cluster.answer(&["snapshot", "create", "vm@s"]);
     for format in ["raw", "rbd-diff"] {
         let device = std::fs::File::create(cluster.path("device")).expect("opened");
-        let mut export = cluster.command(&["export", "vm@s", "-", "--format", format]);
+        let mut export = cluster.command(&["image", "export", "vm@s", "-", "--format", format]);
         let done = export.stdout(device).output().expect("runs");
         let said = String::from_utf8_lossy(&done.stderr);
         assert!(!done.status.success() && said.contains("write to standard output"), "{said}");
@@ -192,7 +194,7 @@ fn a_backup_stays_while_a_volume_of_another_cluster_needs_it() {
     let lazily = ["--lazy", "--no-hydrate", "--repo", "main", "--repo-config", "snapclone.toml"];
     let volumes = ["one", "two"];
     for volume in volumes {
-        cluster.answer(&[&["restore", "vm", volume][..], &lazily].concat());
+        cluster.answer(&[&["backup", "restore", "vm", volume][..], &lazily].concat());
     }
     let other = support::start("backup_faults-other", 1);
     std::os::unix::fs::symlink(cluster.path("repo"), other.path("repo")).expect("shared");
@@ -220,7 +222,7 @@ fn a_lazy_restore_from_a_read_only_repository_works_and_warns() {
     in_repo(&cluster, &["backup", "create", "vm"]);
     disk.must("mount -o remount,ro repo");
     let lazily = ["--lazy", "--repo", "main", "--repo-config", "snapclone.toml"];
-    let done = cluster.run(&[&["restore", "vm", "back"][..], &lazily].concat());
+    let done = cluster.run(&[&["backup", "restore", "vm", "back"][..], &lazily].concat());
     let said = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success() && said.contains("other clusters can remove"), "{said}");
     drop(disk);

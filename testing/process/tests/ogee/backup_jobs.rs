@@ -26,10 +26,10 @@ fn the_parents_of_clones_are_backed_up_once_even_if_they_are_deleted() {
     ogee(&format!("backup init {REPO}"));
     std::fs::write(cluster.path("disk.raw"), noise(1 << 20, 1)).expect("written");
     ogee("image import disk.raw base --format raw");
-    ogee("clone base app");
+    ogee("volume clone base app");
     ogee("snapshot create app@v1");
     let tasks = ["a", "b", "c"].map(|name| {
-        ogee(&format!("clone app@v1 {name}"));
+        ogee(&format!("volume clone app@v1 {name}"));
         cluster.queue(&["backup", "create", name])
     });
     ogee("volume rm base --now");
@@ -95,7 +95,7 @@ fn neither_a_waiting_hydrator_nor_slow_backups_hold_up_other_tasks() {
         ogee(&format!("image import disk.raw {name} --format raw"));
     }
     let backup = ogee(&format!("backup create old {REPO}"))["backup"].clone();
-    ogee(&format!("restore old lazy --lazy {REPO}"));
+    ogee(&format!("backup restore old lazy --lazy {REPO}"));
     let index = cluster.path("repo/index").join(backup.as_str().expect("an id"));
     std::fs::rename(&index, cluster.path("hidden")).expect("moved");
     cluster.configure("two.toml", "main", "tasks = 2");
@@ -115,7 +115,10 @@ fn neither_a_waiting_hydrator_nor_slow_backups_hold_up_other_tasks() {
     wait::until("a snapshot", || snapshots(&cluster, "db").concat().contains("policy-2-"));
 
     std::fs::rename(cluster.path("hidden"), index).expect("moved");
-    assert_eq!(cluster.ended(&cluster.queue(&["restore", "old", "urgent"]))["state"], "done");
+    assert_eq!(
+        cluster.ended(&cluster.queue(&["backup", "restore", "old", "urgent"]))["state"],
+        "done"
+    );
     for task in ["2", "4"] {
         assert_eq!(cluster.task(task)["state"], "running");
     }

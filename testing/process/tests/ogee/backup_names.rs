@@ -48,8 +48,8 @@ impl Site {
     #[track_caller]
     fn refuses(&self, name: &str, choices: &[&Made]) {
         let commands: [&[&str]; 4] = [
-            &["restore", name, "copy"],
-            &["restore", name, name, "--replace"],
+            &["backup", "restore", name, "copy"],
+            &["backup", "restore", name, name, "--replace"],
             &["backup", "verify", name],
             &["backup", "rm", name],
         ];
@@ -75,7 +75,7 @@ fn a_name_gets_the_backup_of_the_right_volume_or_none() {
 
 fn a_copy_in_another_cluster_is_another_volume(production: &Site, test: &Site) {
     let own = production.back_up_new("vm1");
-    test.ask(&["restore", "vm1", "vm1"]);
+    test.ask(&["backup", "restore", "vm1", "vm1"]);
     assert_eq!(test.found("vm1"), own.id, "so far it may be a site that came back");
     let copy = test.back_up("vm1");
     assert_eq!(test.found("vm1"), copy.id);
@@ -101,7 +101,7 @@ fn a_name_follows_a_rename_until_it_is_used_again(site: &Site) {
 fn an_adopter_has_the_backups_of_its_origin_under_any_name(site: &Site) {
     let made = site.back_up_new("lost");
     site.cluster.answer(&["volume", "rm", "lost"]);
-    site.ask(&["restore", "lost", "found"]);
+    site.ask(&["backup", "restore", "lost", "found"]);
     let adopt = ["volume", "adopt", "--all", "--from", &made.disk[..16]];
     assert!(site.cluster.fails(&adopt, 4).contains("in the trash"));
     site.cluster.answer(&["trash", "rm", "lost"]);

@@ -35,7 +35,7 @@ fn wrong_usage_is_one_line_and_code_2() {
         (&["frobnicate"], "frobnicate"),
         (&["volume", "create", "a"], "--size"),
         (&["volume", "create", "a", "--size", "12Q"], "12Q"),
-        (&["volume", "info", "a b"], "' ' is not allowed"),
+        (&["volume", "show", "a b"], "' ' is not allowed"),
         (&["snapshot", "create", "a"], "volume@snapshot"),
         (&["status", "--mds", "nonsense"], "nonsense"),
         (&["status"], "ogee dev up"),
@@ -112,7 +112,7 @@ fn a_missing_or_invalid_image_is_refused_without_a_cluster() {
 
 #[test]
 fn a_dead_cluster_is_code_5_and_says_what_to_do() {
-    let line = refused(&["volume", "info", "golden", "--mds", "127.0.0.1:1"], 5);
+    let line = refused(&["volume", "show", "golden", "--mds", "127.0.0.1:1"], 5);
     assert!(line.contains("volume golden") && line.contains("ogee dev status"), "{line}");
 }
 
@@ -155,7 +155,7 @@ fn a_drill_that_cannot_begin_replaces_the_last_report() {
     let file = dir.path().join("drill.json");
     std::fs::write(&file, r#"{"result":"passed"}"#).expect("written");
     let repo = format!("file://{}/none", dir.path().display());
-    let args = ["backup", "drill", "vm", "--repo", &repo, "--report", "drill.json"];
+    let args = ["backup", "test", "vm", "--repo", &repo, "--report", "drill.json"];
     let said = one_line(&ogee(dir.path(), &args).output().expect("ogee runs"), &args, 3);
     let report: Value = serde_json::from_slice(&std::fs::read(&file).expect("read")).expect("JSON");
     assert!(report["result"] == "failed" && report["error"].is_string(), "{said}: {report}");
@@ -169,7 +169,7 @@ fn a_killed_drill_does_not_leave_the_last_report() {
     let server = TcpListener::bind("127.0.0.1:0").expect("a port");
     server.set_nonblocking(true).expect("set");
     let endpoint = format!("--endpoint=http://{}", server.local_addr().expect("an address"));
-    let args = ["backup", "drill", "vm", "--repo=s3://bucket", &endpoint, "--report=drill.json"];
+    let args = ["backup", "test", "vm", "--repo=s3://bucket", &endpoint, "--report=drill.json"];
     let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
     let mut drill = ogee(dir.path(), &args).envs(keys).spawn().expect("ogee runs");
     let request = ogee_test_support::wait::for_value("a request", || Ok(server.accept().ok()));

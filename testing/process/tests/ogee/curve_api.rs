@@ -79,7 +79,7 @@ fn the_curve_api_answers_as_its_clients_expect() {
         cluster.answer(&["tenant", "set", tenant]);
     }
     for volume in ["cinder/vm", "cinder/other"] {
-        cluster.answer(&["clone", "base", volume]);
+        cluster.answer(&["volume", "clone", "base", volume]);
         cluster.answer(&["volume", "flatten", volume, "--wait"]);
     }
     cluster.answer(&["volume", "create", "bob/disk", "--size", "4MiB"]);
@@ -140,8 +140,8 @@ fn as_cinder_does(cluster: &Cluster, curve: Curve) {
         (&true.into(), &task.clone().into(), &"cinder".into())
     );
     assert_eq!(
-        cluster.answer(&["checksum", "cinder/new"])["sha256"],
-        cluster.answer(&["checksum", "cinder/vm"])["sha256"],
+        cluster.answer(&["volume", "verify", "--sha256", "cinder/new"])["sha256"],
+        cluster.answer(&["volume", "verify", "--sha256", "cinder/vm"])["sha256"],
         "it may be used"
     );
     let refs = curve.done("GetCloneRefStatus", &format!("User=cinder&Source={snapshot}"));
@@ -326,14 +326,14 @@ fn not_lazy(cluster: &Cluster, curve: Curve) {
         (&"/cinder/whole".into(), &"".into(), &100.into()),
         "{shown}"
     );
-    assert_eq!(cluster.answer(&["volume", "info", "cinder/whole"])["depth"], 0);
+    assert_eq!(cluster.answer(&["volume", "show", "cinder/whole"])["depth"], 0);
     curve.refused("GetCloneTasks", "User=cinder&File=/cinder/whole", "-8");
 }
 
 fn recovered(cluster: &Cluster, curve: Curve) {
     let list = curve.done("GetFileSnapshotList", "File=/cinder/vm");
     let snapshot = list["Snapshots"][0]["UUID"].as_str().expect("a UUID").to_owned();
-    let before = cluster.answer(&["checksum", "cinder/vm"])["sha256"].clone();
+    let before = cluster.answer(&["volume", "verify", "--sha256", "cinder/vm"])["sha256"].clone();
     let task = curve.uuid(
         "Recover",
         &format!("User=cinder&Source={snapshot}&Destination=/cinder/vm&Lazy=false"),
@@ -344,7 +344,7 @@ fn recovered(cluster: &Cluster, curve: Curve) {
         (&1.into(), &snapshot.clone().into(), &"/cinder/vm".into()),
         "{shown}"
     );
-    assert_eq!(cluster.answer(&["checksum", "cinder/vm"])["sha256"], before);
+    assert_eq!(cluster.answer(&["volume", "verify", "--sha256", "cinder/vm"])["sha256"], before);
     curve.done("CleanCloneTask", &format!("User=cinder&UUID={task}"));
     let task = curve.uuid(
         "Recover",

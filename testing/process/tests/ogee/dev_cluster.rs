@@ -67,8 +67,8 @@ fn start(cluster: &mut Cluster) {
         status["chunkservers_up"] == 3 && status["copysets"] == status["copysets_with_leader"]
     });
     assert_eq!(cluster.answer(&["pool", "ls"])[0]["replicas"], 3);
-    assert_eq!(cluster.answer(&["cluster", "chunkservers"]).as_array().expect("a list").len(), 3);
-    assert!(cluster.answer(&["cluster", "chunkservers"])[0]["encrypted"].is_boolean());
+    assert_eq!(cluster.answer(&["disk", "ls"]).as_array().expect("a list").len(), 3);
+    assert!(cluster.answer(&["disk", "ls"])[0]["encrypted"].is_boolean());
 }
 
 fn import(cluster: &Cluster) -> String {
@@ -195,8 +195,8 @@ fn refusals(cluster: &Cluster) {
             .fails(&["image", "import", "disk.raw", "golden", "--format", "raw"], 4)
             .contains("golden already exists")
     );
-    assert!(cluster.fails(&["volume", "info", "nobody"], 3).contains("nobody"));
-    assert!(cluster.fails(&["checksum", "golden@none"], 3).contains("none"));
+    assert!(cluster.fails(&["volume", "show", "nobody"], 3).contains("nobody"));
+    assert!(cluster.fails(&["volume", "verify", "--sha256", "golden@none"], 3).contains("none"));
     assert!(cluster.fails(&["volume", "resize", "golden", "--size", "1M"], 2).contains("golden"));
     let error: Value = serde_json::from_str(
         &cluster.fails(&["volume", "create", "golden", "--size", "1G", "--json"], 4),
@@ -212,12 +212,12 @@ fn refusals(cluster: &Cluster) {
 fn clone_and_rollback(cluster: &Cluster, sum: &str) {
     cluster.answer(&["snapshot", "create", "golden@v1"]);
     cluster.fails(&["snapshot", "create", "golden@v1"], 4);
-    let clone = cluster.answer(&["clone", "golden@v1", "vms/vm1"]);
+    let clone = cluster.answer(&["volume", "clone", "golden@v1", "vms/vm1"]);
     assert!(clone["elapsed_ms"].as_f64().is_some_and(|ms| ms > 0.0), "{clone}");
     assert_eq!(clone["parent"], "golden@v1");
     assert_eq!(cluster.sha256("vms/vm1"), sum);
     cluster.answer(&["snapshot", "create", "vms/vm1@s"]);
-    assert!(cluster.answer(&["rollback", "vms/vm1@s"])["elapsed_ms"].is_number());
+    assert!(cluster.answer(&["snapshot", "rollback", "vms/vm1@s"])["elapsed_ms"].is_number());
     assert_eq!(cluster.sha256("vms/vm1"), sum);
     cluster.answer(&["volume", "rename", "vms/vm1", "vms/vm2"]);
     assert_eq!(
@@ -225,26 +225,26 @@ fn clone_and_rollback(cluster: &Cluster, sum: &str) {
         128 << 20
     );
     assert_eq!(cluster.answer(&["snapshot", "ls", "vms/vm2"])[0]["name"], "s");
-    let back = cluster.answer(&["rollback", "vms/vm2@s"]);
+    let back = cluster.answer(&["snapshot", "rollback", "vms/vm2@s"]);
     assert_eq!(
         (&back["size_bytes_before"], &back["size_bytes"]),
         (&(128 << 20).into(), &(96 << 20).into()),
         "{back}"
     );
-    let back = cluster.answer(&["rollback", "vms/vm2@s"]);
+    let back = cluster.answer(&["snapshot", "rollback", "vms/vm2@s"]);
     assert_eq!(back.get("size_bytes_before"), None, "{back}");
     cluster.answer(&["volume", "create", "empty", "--size", "2M"]);
     assert_eq!(cluster.answer(&["volume", "rm", "empty"])["deleted"], "empty");
 }
 
 fn exports_are_equal(cluster: &Cluster) {
-    cluster.answer(&["export", "golden@v1", "out.raw"]);
+    cluster.answer(&["image", "export", "golden@v1", "out.raw"]);
     assert!(
         std::fs::read(cluster.path("out.raw")).expect("read")
             == std::fs::read(cluster.path("disk.raw")).expect("read")
     );
-    cluster.fails(&["export", "golden@v1", "out.raw"], 4);
-    cluster.answer(&["export", "golden", "out.qcow2", "--format", "qcow2"]);
+    cluster.fails(&["image", "export", "golden@v1", "out.raw"], 4);
+    cluster.answer(&["image", "export", "golden", "out.qcow2", "--format", "qcow2"]);
     let raw = cluster.path("disk.raw");
     let qcow2 = cluster.path("out.qcow2");
     let raw = raw.to_str().expect("UTF-8");
@@ -253,7 +253,7 @@ fn exports_are_equal(cluster: &Cluster) {
     qemu_img(&["compare", "-f", "raw", "-F", "qcow2", raw, qcow2]);
     let out = cluster.path("out.raw");
     qemu_img(&["compare", "-f", "raw", "-F", "raw", raw, out.to_str().expect("UTF-8")]);
-    cluster.fails(&["export", "golden@v9", "none.raw"], 3);
+    cluster.fails(&["image", "export", "golden@v9", "none.raw"], 3);
     assert!(!cluster.path("none.raw").exists() && !cluster.path("none.raw.partial").exists());
 }
 
@@ -284,7 +284,9 @@ fn bench(cluster: &Cluster) {
     let before = CHUNKSERVERS.map(scrape);
     let load =
         ["--rw", "randrw", "--rwmixread", "30", "--iodepth", "8", "--numjobs", "2", "--size", "8M"];
-    let words = [&["bench", "bench", "--verify", "--prefill", "--fsync", "16"], &load[..]].concat();
+    let words =
+        [&["volume", "bench", "bench", "--verify", "--prefill", "--fsync", "16"], &load[..]]
+            .concat();
     // The checks below need a sample of some size, and a slow machine needs longer for it. The
     // report also leaves out the daemons' figures if a daemon was slow to give them.
     let mut seconds = 1;
@@ -353,16 +355,16 @@ fn bench(cluster: &Cluster) {
     wait::until("one leader for each copyset", || {
         total("ogee_raft_groups_led") == metric(&page, "ogee_mds_copysets")
     });
-    let info = cluster.answer(&["volume", "info", "bench", "--space-timeout", "180"]);
+    let info = cluster.answer(&["volume", "show", "bench", "--space-timeout", "180"]);
     assert_eq!(
         (&info["attached"], &info["data_bytes"], &info["own_bytes"]),
         (&false.into(), &(8 << 20).into(), &(8 << 20).into()),
         "{info}"
     );
-    let info = cluster.answer(&["volume", "info", "bench", "--space-timeout", "0"]);
+    let info = cluster.answer(&["volume", "show", "bench", "--space-timeout", "0"]);
     assert!(info["data_bytes"].is_null() && info["space_error"].is_string(), "{info}");
-    assert!(cluster.fails(&["bench", "nobody"], 3).contains("nobody"));
-    cluster.fails(&["bench", "bench", "--size", "17M"], 2);
+    assert!(cluster.fails(&["volume", "bench", "nobody"], 3).contains("nobody"));
+    cluster.fails(&["volume", "bench", "bench", "--size", "17M"], 2);
     cluster.answer(&["volume", "rm", "bench"]);
 }
 
@@ -400,8 +402,9 @@ fn serve(cluster: &Cluster) {
             .is_some_and(|a| a.iter().any(|w| w.as_str().is_some_and(|w| w.contains(path))))
     );
     assert!(ready["libvirt_xml"].as_str().is_some_and(|x| x.starts_with("<disk")));
-    assert_eq!(cluster.answer(&["volume", "info", "vms/vm2"])["attached"], true);
+    assert_eq!(cluster.answer(&["volume", "show", "vms/vm2"])["attached"], true);
     let report = cluster.answer(&[
+        "volume",
         "bench",
         "--vhost-socket",
         path,
@@ -434,7 +437,7 @@ fn serve(cluster: &Cluster) {
     server.signal(Signal::TERM).expect("sent");
     assert_eq!(server.wait_exit().expect("ended").0.code(), Some(0));
     assert!(!socket.exists());
-    assert_eq!(cluster.answer(&["volume", "info", "vms/vm2"])["attached"], false);
+    assert_eq!(cluster.answer(&["volume", "show", "vms/vm2"])["attached"], false);
 }
 
 fn survives_kill(cluster: &mut Cluster, sum: &str) {

@@ -51,8 +51,8 @@ fn an_operator_looks_around_tidies_up_and_leaks_nothing() {
 fn other_users_read_no_data(cluster: &Cluster) {
     let script = "umask 022; mkdir out; export OGEE_REPO=file://$PWD/out/repo; {
         $OGEE admin mds backup out/metadata
-        $OGEE export rival/full out/a.raw
-        $OGEE export rival/full out/a.vmdk --format vmdk
+        $OGEE image export rival/full out/a.raw
+        $OGEE image export rival/full out/a.vmdk --format vmdk
         $OGEE backup init
         $OGEE backup create rival/full
         $OGEE backup export rival/full out/b.qcow2
@@ -73,7 +73,7 @@ fn the_busiest_and_the_largest_come_first(cluster: &Cluster) {
     until("top --sort stored", |first| first["stored_bytes"] == 3 * (2 << 20));
     assert_eq!(paths("stored -n 1"), ["rival/full"]);
 
-    let bench = words("bench acme/busy --rw randwrite --iodepth 1 --runtime 600");
+    let bench = words("volume bench acme/busy --rw randwrite --iodepth 1 --runtime 600");
     let guest = cluster.spawn_with(&bench, &[]).expect("started");
     until("top", |first| first["name"] == "acme/busy" && first["write_iops"] != 0);
     until("top tenants", |first| first["name"] == "acme" && first["write_iops"] != 0);
@@ -110,7 +110,7 @@ fn a_bundle_has_no_secrets(cluster: &mut Cluster) {
     let pasted = format!("pasted {invitation}\n{key}\n");
     log.expect("a log").write_all(pasted.as_bytes()).expect("written");
 
-    let made = cluster.answer(&words("support-bundle up.tar.gz"));
+    let made = cluster.answer(&words("cluster support-bundle up.tar.gz"));
     let mut gaps = made["gaps"].as_object().expect("gaps").keys();
     assert!(!gaps.any(|file| file.starts_with("cluster")), "{made}");
     let all = shell(cluster, "tar -xOzf up.tar.gz");
@@ -121,10 +121,10 @@ fn a_bundle_has_no_secrets(cluster: &mut Cluster) {
     for secret in key_lines.chain([&invitation[invitation.len() - 20..], "hidden-in-a-label"]) {
         assert!(!all.contains(secret), "{secret} is in the bundle");
     }
-    cluster.fails(&words("support-bundle up.tar.gz"), 4);
+    cluster.fails(&words("cluster support-bundle up.tar.gz"), 4);
 
     cluster.down().expect("a clean shutdown");
-    let made = cluster.answer(&words("support-bundle down.tar.gz"));
+    let made = cluster.answer(&words("cluster support-bundle down.tar.gz"));
     assert!(made["gaps"]["cluster"].is_string(), "{made}");
     assert!(shell(cluster, "tar -tzf down.tar.gz").contains("/logs/mds-1.log"));
 }

@@ -1,4 +1,4 @@
-//! `ogee export` and `ogee import-diff` on a real cluster: pipes, block devices, foreign formats,
+//! `ogee image export` and `ogee image import-diff` on a real cluster: pipes, block devices, foreign formats,
 //! differences between snapshots, and disks that are nearly empty.
 
 use crate::support::{self, Cli, qemu_img, sha256};
@@ -87,7 +87,8 @@ fn volumes_are_exported_to_files_pipes_and_differences() {
 fn pipes_get_the_disk_and_nothing_else(cluster: &Cluster, raw: &[u8]) {
     for (target, force) in [("-", false), ("/dev/stdout", true), ("/dev/fd/1", true)] {
         let args =
-            [&["export", "vm@s1", target][..], if force { &["--force"] } else { &[] }].concat();
+            [&["image", "export", "vm@s1", target][..], if force { &["--force"] } else { &[] }]
+                .concat();
         let done = cluster.run(&args);
         assert!(
             done.status.success() && done.stdout == raw,
@@ -100,17 +101,19 @@ fn pipes_get_the_disk_and_nothing_else(cluster: &Cluster, raw: &[u8]) {
             "the result is said elsewhere"
         );
     }
-    let done = cluster.run(&["export", "vm@s1", "-", "--json"]);
+    let done = cluster.run(&["image", "export", "vm@s1", "-", "--json"]);
     let said: Value = serde_json::from_slice(&done.stderr).expect("one JSON document");
     assert!(done.stdout == raw && said["size_bytes"] == SIZE && said["file"] == "-", "{said}");
     assert!(!cluster.path("-").exists());
     assert!(Path::new("/dev/stdout").is_symlink(), "it is what it was");
-    assert!(cluster.fails(&["export", "vm@s1", "-", "--format", "qcow2"], 2).contains("pipe"));
-    assert!(cluster.fails(&["export", "vm@s1", "."], 2).contains("folder"));
+    assert!(
+        cluster.fails(&["image", "export", "vm@s1", "-", "--format", "qcow2"], 2).contains("pipe")
+    );
+    assert!(cluster.fails(&["image", "export", "vm@s1", "."], 2).contains("folder"));
 }
 
 fn a_closed_pipe_is_reported_in_one_line(cluster: &Cluster) {
-    let mut command = cluster.command(&["export", "vm@s1", "-"]);
+    let mut command = cluster.command(&["image", "export", "vm@s1", "-"]);
     let mut export =
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("ogee runs");
     let mut head = [1; 100];
@@ -149,13 +152,17 @@ fn block_devices_are_overwritten_only_when_forced(cluster: &Cluster, raw: &[u8])
     std::fs::write(&small, [9; 1 << 20]).expect("written");
     let device = Loop::over(&old);
     let small_device = Loop::over(&small);
-    assert!(cluster.fails(&["export", "vm@s1", &device.0], 4).contains("--force"));
-    assert!(cluster.fails(&["export", "vm@s1", &small_device.0, "--force"], 6).contains("larger"));
+    assert!(cluster.fails(&["image", "export", "vm@s1", &device.0], 4).contains("--force"));
+    assert!(
+        cluster
+            .fails(&["image", "export", "vm@s1", &small_device.0, "--force"], 6)
+            .contains("larger")
+    );
     assert!(
         std::fs::read(&old).expect("read") == noise
             && std::fs::read(&small).expect("read") == [9; 1 << 20]
     );
-    cluster.answer(&["export", "vm@s1", &device.0, "--force"]);
+    cluster.answer(&["image", "export", "vm@s1", &device.0, "--force"]);
     let now = std::fs::read(&old).expect("read");
     assert!(now[..raw.len()] == *raw && now[raw.len()..] == [9; 8192]);
     what_a_vm_uses_is_not_overwritten(cluster, &device.0, &device.0);
@@ -200,12 +207,12 @@ fn what_a_vm_uses_is_not_overwritten(cluster: &Cluster, used: &str, target: &str
         let mut vm = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("runs");
         // The prompt comes when the disk is open.
         vm.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("a prompt");
-        let said = cluster.fails(&["export", "vm@s1", target, "--force"], 4);
+        let said = cluster.fails(&["image", "export", "vm@s1", target, "--force"], 4);
         assert!(said.contains("a running VM"), "{said}");
         drop(vm.stdin.take());
         assert!(vm.wait().expect("ended").success());
     }
-    cluster.answer(&["export", "vm@s1", target, "--force"]);
+    cluster.answer(&["image", "export", "vm@s1", target, "--force"]);
 }
 
 fn a_mounted_device_is_refused(cluster: &Cluster, device: &str) {
@@ -220,8 +227,8 @@ fn a_mounted_device_is_refused(cluster: &Cluster, device: &str) {
     run("mkfs.ext4", &["-q", "-F", device]);
     run("mount", &[device, text(&mount)]);
     let refused = [
-        cluster.run(&["export", "vm@s1", device, "--force"]),
-        cluster.command(&["export", "vm@s1", "-"]).stdout(output).output().expect("runs"),
+        cluster.run(&["image", "export", "vm@s1", device, "--force"]),
+        cluster.command(&["image", "export", "vm@s1", "-"]).stdout(output).output().expect("runs"),
         cluster.run(&["image", "import", device, "mounted"]),
         cluster.command(&["image", "import", "-", "mounted"]).stdin(input).output().expect("runs"),
     ];
@@ -263,7 +270,7 @@ fn a_block_device_is_imported(cluster: &Cluster, raw: &[u8]) {
 fn other_formats_hold_the_same_disk(cluster: &Cluster) {
     for (format, compress) in [("qcow2", true), ("vmdk", false), ("vmdk", true), ("vhdx", false)] {
         let name = format!("vm-{compress}.{format}");
-        let args = ["export", "vm@s1", &name, "--format", format];
+        let args = ["image", "export", "vm@s1", &name, "--format", format];
         let said =
             cluster.answer(&[&args[..], if compress { &["--compress"] } else { &[] }].concat());
         assert_eq!(said["size_bytes"], SIZE, "{said}");
@@ -285,60 +292,66 @@ fn other_formats_hold_the_same_disk(cluster: &Cluster) {
         .expect("list")
         .map(|entry| entry.expect("an entry").file_name());
     assert_eq!(list.filter(|name| name.to_string_lossy().contains(".partial")).count(), 0);
-    assert!(cluster.fails(&["export", "vm@s1", "x", "--compress"], 2).contains("zstd"));
+    assert!(cluster.fails(&["image", "export", "vm@s1", "x", "--compress"], 2).contains("zstd"));
 }
 
 fn a_copy_follows_by_differences(cluster: &Cluster, mut raw: Vec<u8>) {
     // The copy begins with everything up to s1, as a difference from an empty disk.
-    cluster.answer(&["export", "vm@s1", "s1.diff", "--format", "rbd-diff"]);
+    cluster.answer(&["image", "export", "vm@s1", "s1.diff", "--format", "rbd-diff"]);
     cluster.answer(&["volume", "create", "copy", "--size", "1M"]);
-    assert_eq!(cluster.answer(&["import-diff", "copy", "s1.diff"])["to"], "s1");
+    assert_eq!(cluster.answer(&["image", "import-diff", "copy", "s1.diff"])["to"], "s1");
     assert_eq!((cluster.sha256("copy"), cluster.sha256("copy@s1")), (sha256(&raw), sha256(&raw)));
     // The original changes by what Ceph might have written, and grows.
     let grown = SIZE + (8 << 20);
     let changes = [(0, 4096, 1), (17 << 20, 8192, 0), (grown - 4096, 4096, 3)];
     std::fs::write(cluster.path("ceph.diff"), ceph_diff(Some("s1"), Some("s2"), grown, &changes))
         .expect("written");
-    cluster.answer(&["import-diff", "vm", "ceph.diff"]);
+    cluster.answer(&["image", "import-diff", "vm", "ceph.diff"]);
     raw.resize(usize::try_from(grown).expect("fits"), 0);
     for (offset, len, byte) in changes {
         let at = usize::try_from(offset).expect("fits");
         raw[at..at + usize::try_from(len).expect("fits")].fill(byte);
     }
     assert_eq!(cluster.sha256("vm@s2"), sha256(&raw));
-    assert!(cluster.fails(&["export", "vm", "x", "--since", "s1"], 2).contains("snapshot create"));
-    cluster.fails(&["export", "vm@s2", "x", "--since", "none"], 3);
-    cluster.answer(&["export", "vm@s2", "s2.diff", "--since", "s1"]);
+    assert!(
+        cluster
+            .fails(&["image", "export", "vm", "x", "--since", "s1"], 2)
+            .contains("snapshot create")
+    );
+    cluster.fails(&["image", "export", "vm@s2", "x", "--since", "none"], 3);
+    cluster.answer(&["image", "export", "vm@s2", "s2.diff", "--since", "s1"]);
     let diff = std::fs::read(cluster.path("s2.diff")).expect("read");
     assert!(diff.len() < 64 << 10, "{} bytes for 8 KiB of changes", diff.len());
     what_does_not_fit_changes_nothing(cluster, &diff);
-    assert_eq!(cluster.answer(&["import-diff", "copy", "s2.diff"])["data_bytes"], 8192);
+    assert_eq!(cluster.answer(&["image", "import-diff", "copy", "s2.diff"])["data_bytes"], 8192);
     assert_eq!((cluster.sha256("copy@s2"), cluster.sha256("copy")), (sha256(&raw), sha256(&raw)));
-    assert!(cluster.fails(&["import-diff", "copy", "s2.diff"], 4).contains("copy@s2 exists"));
+    assert!(
+        cluster.fails(&["image", "import-diff", "copy", "s2.diff"], 4).contains("copy@s2 exists")
+    );
 }
 
 fn what_does_not_fit_changes_nothing(cluster: &Cluster, diff: &[u8]) {
     let sum = cluster.sha256("copy");
     std::fs::write(cluster.path("short.diff"), &diff[..diff.len() - 1]).expect("written");
-    let said = cluster.fails(&["import-diff", "copy", "short.diff"], 1);
+    let said = cluster.fails(&["image", "import-diff", "copy", "short.diff"], 1);
     assert!(said.contains("truncated") && said.contains("is unchanged"), "{said}");
     assert_eq!(cluster.sha256("copy"), sum, "what was written is taken back");
-    cluster.fails(&["import-diff", "copy", "a.raw"], 1);
+    cluster.fails(&["image", "import-diff", "copy", "a.raw"], 1);
     // As if the command had died half way: changes that nobody knows of.
     std::fs::write(
         cluster.path("half.diff"),
         ceph_diff(Some("s1"), None, SIZE, &[(4096, 4096, 5)]),
     )
     .expect("written");
-    cluster.answer(&["import-diff", "copy", "half.diff"]);
-    assert!(cluster.fails(&["import-diff", "copy", "s2.diff"], 4).contains("--rollback"));
+    cluster.answer(&["image", "import-diff", "copy", "half.diff"]);
+    assert!(cluster.fails(&["image", "import-diff", "copy", "s2.diff"], 4).contains("--rollback"));
     assert_ne!(
         cluster.sha256("copy"),
         sum,
         "nothing is taken back that was not written by the command"
     );
-    cluster.answer(&["import-diff", "copy", "s2.diff", "--rollback"]);
-    cluster.answer(&["rollback", "copy@s1"]);
+    cluster.answer(&["image", "import-diff", "copy", "s2.diff", "--rollback"]);
+    cluster.answer(&["snapshot", "rollback", "copy@s1"]);
     cluster.answer(&["snapshot", "rm", "copy@s2", "--now"]);
 }
 
@@ -346,7 +359,9 @@ fn what_does_not_fit_changes_nothing(cluster: &Cluster, diff: &[u8]) {
 fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
     cluster.answer(&["volume", "create", "big", "--size", "16T"]);
     cluster.answer(&["snapshot", "create", "big@empty"]);
-    let sum = |volume| cluster.answer(&["checksum", volume, "--tree"])["sha256_tree"].clone();
+    let sum = |volume| {
+        cluster.answer(&["volume", "verify", "--sha256", volume, "--tree"])["sha256_tree"].clone()
+    };
     // The tree hash of 2^24 parts of zeros, by the definition.
     assert_eq!(
         sum("big@empty"),
@@ -357,13 +372,13 @@ fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
     let len = 128u64 << 10;
     let diff = ceph_diff(Some("empty"), Some("s"), size, &[(at, len, 7)]);
     std::fs::write(cluster.path("big.diff"), diff).expect("written");
-    cluster.answer(&["import-diff", "big", "big.diff"]);
+    cluster.answer(&["image", "import-diff", "big", "big.diff"]);
     let is_little = |said: &Value, field: &str| {
         let bytes = said[field].as_u64().expect("a number");
         assert!((1..=1 << 20).contains(&bytes), "{field}: {said}");
     };
     is_little(
-        &cluster.answer(&["export", "big@s", "big.qcow2", "--format", "qcow2"]),
+        &cluster.answer(&["image", "export", "big@s", "big.qcow2", "--format", "qcow2"]),
         "data_bytes",
     );
     // The largest file of ext4 is 4 KiB short of 16 TiB.
@@ -373,10 +388,10 @@ fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
         let diff = ceph_diff(None, None, 15 << 40, &[(at, len, 7)]);
         std::fs::write(cluster.path("less.diff"), diff).expect("written");
         cluster.answer(&["volume", "create", "less", "--size", "15T"]);
-        cluster.answer(&["import-diff", "less", "less.diff"]);
+        cluster.answer(&["image", "import-diff", "less", "less.diff"]);
         "less"
     };
-    assert_eq!(cluster.answer(&["export", source, "big.raw"])["data_bytes"], len);
+    assert_eq!(cluster.answer(&["image", "export", source, "big.raw"])["data_bytes"], len);
     let file = File::open(cluster.path("big.raw")).expect("opened");
     let mut read = vec![0; 128 << 10];
     file.read_exact_at(&mut read, at).expect("read");
@@ -384,7 +399,7 @@ fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
     let url = cluster.repo_url();
     cluster.answer(&["backup", "init", "--repo", &url]);
     is_little(&cluster.answer(&["backup", "create", "big@s", "--repo", &url]), "read_bytes");
-    let restored = cluster.answer(&["restore", "big@s", "big2", "--repo", &url]);
+    let restored = cluster.answer(&["backup", "restore", "big@s", "big2", "--repo", &url]);
     is_little(&restored, "read_bytes");
     assert!(restored["size_bytes"] == size && sum("big2") == sum("big@s"), "{restored}");
 }

@@ -30,10 +30,10 @@ impl Scene {
         s.ogee(&format!("backup init {REPO}"));
         s.ogee("volume create golden --size 8M");
         s.ogee("snapshot create golden@empty");
-        s.ogee("rollback golden@empty");
+        s.ogee("snapshot rollback golden@empty");
         s.write("golden", 0, &s.good[..4 * MIB]);
         s.ogee("snapshot create golden@v1");
-        s.ogee("clone golden@v1 t/vm");
+        s.ogee("volume clone golden@v1 t/vm");
         s.ogee("tenant set t --volumes 1");
         s.write("t/vm", 4 * MIB, &s.good[4 * MIB..]);
         s.ogee(&format!("backup create t/vm {REPO}"));
@@ -68,7 +68,7 @@ impl Scene {
 
     #[track_caller]
     fn restore(&self) -> Value {
-        let done = self.ogee(&format!("restore t/vm t/vm --replace {REPO}"));
+        let done = self.ogee(&format!("backup restore t/vm t/vm --replace {REPO}"));
         self.is_restored();
         done
     }
@@ -86,7 +86,7 @@ fn a_restore_in_place_costs_what_differs_and_a_clone_stays_a_clone() {
     assert_eq!(done["written_bytes"], 3 * 4096);
     let undo = done["undo"].as_str().expect("a snapshot");
     s.ogee(&format!("trash restore t/vm@{undo}"));
-    s.ogee(&format!("rollback t/vm@{undo}"));
+    s.ogee(&format!("snapshot rollback t/vm@{undo}"));
     assert!(s.content() == damaged, "the undo failed");
 
     s.client.resize_volume("t/vm", 9 << 20).expect("grown");
@@ -98,7 +98,7 @@ fn a_restore_in_place_costs_what_differs_and_a_clone_stays_a_clone() {
     // Ransomware: nothing of it stays below the volume, and the template is shared again.
     s.write("t/vm", 3 * MIB, &noise(5 * MIB, 2));
     assert_eq!(s.restore()["written_bytes"], 4 * MIB);
-    assert_eq!(s.ogee("volume info t/vm")["depth"], 2);
+    assert_eq!(s.ogee("volume show t/vm")["depth"], 2);
     s.cluster.shut_down().expect("a clean shutdown");
 }
 
@@ -109,7 +109,7 @@ fn a_task_restores_in_place_entirely_and_only_once() {
     s.cluster.logs().begin_faults().expect("a quiet start");
     s.write("t/vm", MIB, &[7; 4096]);
     let damaged = s.content();
-    let task = s.cluster.queue(&["restore", "t/vm", "t/vm", "--replace"]);
+    let task = s.cluster.queue(&["backup", "restore", "t/vm", "t/vm", "--replace"]);
     s.cluster.crash_snapclone_at("restore-filled");
     assert!(s.content() == damaged, "the volume has changed before the commit");
     s.ogee("volume rename t/vm t/renamed");
@@ -152,7 +152,7 @@ fn a_tenant_restores_lazily_through_the_sdk_but_only_its_own() {
     s.is_restored();
 
     s.write("t/vm", 5 * MIB, &[7; 4096]);
-    s.ogee(&format!("restore t/vm t/vm --replace --lazy --no-hydrate {REPO}"));
+    s.ogee(&format!("backup restore t/vm t/vm --replace --lazy --no-hydrate {REPO}"));
     let blind = tenant.open("t/vm", Access::Read).expect_err("it has no repositories");
     assert_eq!(blind.kind(), ErrorKind::InvalidArgument, "{blind}");
     s.is_restored();
@@ -161,7 +161,7 @@ fn a_tenant_restores_lazily_through_the_sdk_but_only_its_own() {
     let changed = s.content();
     let next = s.ogee(&format!("backup create t/vm {REPO}"));
     assert_eq!(next["read_bytes"], MIB, "it builds on the backing backup");
-    s.ogee(&format!("restore t/vm t/vm --replace {REPO}"));
+    s.ogee(&format!("backup restore t/vm t/vm --replace {REPO}"));
     assert!(s.content() == changed, "the backup of a lazy volume is wrong");
     s.cluster.shut_down().expect("a clean shutdown");
 }

@@ -94,7 +94,7 @@ impl World {
         for volume in volumes {
             assert_eq!(cluster.sha256(volume), self.sum, "{volume}");
             assert_eq!(
-                cluster.answer(&["volume", "info", volume])["backup"],
+                cluster.answer(&["volume", "show", volume])["backup"],
                 "",
                 "{volume} needs its backup still"
             );
@@ -228,7 +228,7 @@ fn pause_all<'a>(world: &'a mut World, round: &str, volumes: &mut Vec<String>) -
     }
     for step in RESTORE {
         let volume = format!("{round}/{step}");
-        paused.at(&format!("restore-{step}"), &["restore", &world.base, &volume]);
+        paused.at(&format!("restore-{step}"), &["backup", "restore", &world.base, &volume]);
         volumes.push(volume);
     }
     for step in HYDRATE {
@@ -237,7 +237,7 @@ fn pause_all<'a>(world: &'a mut World, round: &str, volumes: &mut Vec<String>) -
         paused.queue(
             &step,
             &step,
-            &["restore", &world.base, &volume],
+            &["backup", "restore", &world.base, &volume],
             &["--lazy", "--repo-config", &config_of(&step)],
         );
         volumes.push(volume);
@@ -257,6 +257,7 @@ fn leaders_die_before_they_answer(world: &mut World, volumes: &mut Vec<String>) 
     revive_until_all_died(cluster, &folder);
     let made = ["last/restored", "last/lazy"].map(str::to_owned);
     let lazy = [
+        "backup",
         "restore",
         &world.base,
         &made[1],
@@ -268,7 +269,7 @@ fn leaders_die_before_they_answer(world: &mut World, volumes: &mut Vec<String>) 
     ];
     let tasks = [
         cluster.queue(&["backup", "create", "golden", "--full"]),
-        cluster.queue(&["restore", &world.base, &made[0]]),
+        cluster.queue(&["backup", "restore", &world.base, &made[0]]),
         cluster.answer(&lazy)["task"].to_string(),
     ];
     volumes.extend(made);
@@ -283,7 +284,8 @@ fn leaders_die_before_they_answer(world: &mut World, volumes: &mut Vec<String>) 
         assert_eq!(done["state"], "done", "{done}");
     }
     // What a cancelled task began is undone, and the leader dies over that.
-    let given_up = cluster.queue(&["restore", &world.base, "last/given-up", "--throttle", "64KiB"]);
+    let given_up =
+        cluster.queue(&["backup", "restore", &world.base, "last/given-up", "--throttle", "64KiB"]);
     cluster.wait_task("the first bytes", &given_up, |t| t["done_bytes"].as_u64() > Some(0));
     std::fs::write(folder.join("DeleteVolume { takes: true"), "").expect("written");
     cluster.answer(&["task", "cancel", &given_up]);

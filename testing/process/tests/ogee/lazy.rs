@@ -118,7 +118,7 @@ impl Repository {
 
 fn restore_lazily(cluster: &Cluster, volume: &str) -> Value {
     let lazily = ["--lazy", "--no-hydrate", "--repo", "main", "--repo-config", "snapclone.toml"];
-    cluster.answer(&[&["restore", "golden", volume][..], &lazily].concat())
+    cluster.answer(&[&["backup", "restore", "golden", volume][..], &lazily].concat())
 }
 
 /// Queues a hydrate task and returns its id.
@@ -209,7 +209,7 @@ fn restore_from(repository: &Repository, name: &str) {
 async fn use_and_hydrate(cluster: &mut Cluster, repository: &Repository) {
     let made = restore_lazily(cluster, "vm/a");
     assert_eq!((made["task"].as_u64(), made["size_bytes"].as_u64()), (Some(0), Some(IMAGE as u64)));
-    let info = cluster.answer(&["volume", "info", "vm/a"]);
+    let info = cluster.answer(&["volume", "show", "vm/a"]);
     assert_eq!(
         (&info["backup"], &info["backup_repository"]),
         (&made["backup"], &Value::from("main"))
@@ -234,18 +234,20 @@ async fn use_and_hydrate(cluster: &mut Cluster, repository: &Repository) {
 
 /// A client without access to the repository gets one line, and the volume is left as it was.
 fn without_access(cluster: &Cluster) {
-    let error = cluster.refused(&["checksum", "vm/a"]).expect("refused");
+    let error = cluster.refused(&["volume", "verify", "--sha256", "vm/a"]).expect("refused");
     assert!(error.contains("--repo-config") && error.contains("\"main\""), "{error}");
     std::fs::write(
         cluster.path("other.toml"),
         "[[repository]]\nname = \"other\"\nurl = \"file:///nowhere\"\n",
     )
     .expect("written");
-    let error =
-        cluster.refused(&["checksum", "vm/a", "--repo-config", "other.toml"]).expect("refused");
+    let error = cluster
+        .refused(&["volume", "verify", "--sha256", "vm/a", "--repo-config", "other.toml"])
+        .expect("refused");
     assert!(error.contains("\"main\""), "{error}");
     cluster
         .refused(&[
+            "backup",
             "restore",
             "golden",
             "vm/b",
@@ -258,6 +260,7 @@ fn without_access(cluster: &Cluster) {
         .expect("refused");
     cluster
         .refused(&[
+            "backup",
             "restore",
             "golden",
             "vm/a",
@@ -326,7 +329,7 @@ async fn writes_to_missing_pages(a: &mut Written) {
 async fn copies(cluster: &Cluster, client: &Client, a: &mut Written) -> (Vec<u8>, Written) {
     cluster.answer(&["snapshot", "create", "vm/a@s"]);
     let taken = a.model.clone();
-    cluster.answer(&["clone", "vm/a@s", "vm/c"]);
+    cluster.answer(&["volume", "clone", "vm/a@s", "vm/c"]);
     let error = cluster.refused(&["volume", "flatten", "vm/c"]).expect("refused");
     assert!(error.contains("hydrate"), "{error}");
     // After the snapshot: it sees what the backup has there, and so does the clone.
@@ -390,7 +393,7 @@ async fn complete(
     (a, c): (Written, Written),
     (reader, snapshot): (&Volume, &[u8]),
 ) {
-    assert_eq!(cluster.answer(&["volume", "info", "vm/a"])["backup"], "");
+    assert_eq!(cluster.answer(&["volume", "show", "vm/a"])["backup"], "");
     repository.set_reachable(false);
     // That includes clients that opened the volume earlier, and ranges that were never written.
     a.is_right("without the repository").await;
@@ -400,10 +403,18 @@ async fn complete(
         written.volume.detach().await.expect("detached");
     }
     for (name, content) in [("vm/a", &a.model[..]), ("vm/c", &c.model), ("vm/a@s", snapshot)] {
-        assert_eq!(cluster.answer(&["checksum", name])["sha256"], sha256(content), "{name}");
+        assert_eq!(
+            cluster.answer(&["volume", "verify", "--sha256", name])["sha256"],
+            sha256(content),
+            "{name}"
+        );
     }
     cluster.answer(&["volume", "flatten", "vm/c", "--wait"]);
-    assert_eq!(cluster.answer(&["checksum", "vm/c"])["sha256"], sha256(&c.model), "flattened");
+    assert_eq!(
+        cluster.answer(&["volume", "verify", "--sha256", "vm/c"])["sha256"],
+        sha256(&c.model),
+        "flattened"
+    );
 }
 
 #[test]
@@ -439,13 +450,13 @@ fn hydrations_outwait_a_dead_replica_and_let_other_tasks_run() {
     let service = cluster.snapclone();
     let backup = cluster.answer(&["backup", "create", "golden", "--repo", "main", "--detach"]);
     assert_eq!(cluster.ended(&backup["task"].to_string())["state"], "done");
-    assert_ne!(cluster.answer(&["volume", "info", "a"])["backup"], "");
+    assert_ne!(cluster.answer(&["volume", "show", "a"])["backup"], "");
     cluster.revive().expect("restarted");
     for task in tasks {
         let done = cluster.ended(&task);
         assert_eq!(done["state"], "done", "{done}");
     }
-    assert_eq!(cluster.answer(&["checksum", "a"])["sha256"], sha256(&image));
+    assert_eq!(cluster.answer(&["volume", "verify", "--sha256", "a"])["sha256"], sha256(&image));
     drop(service);
     cluster.shut_down().expect("a clean shutdown");
 }
@@ -482,7 +493,7 @@ async fn lazy_clones_of_a_lazy_template_fetch_and_hold_only_what_differs() {
         std::fs::write(cluster.path("disk.raw"), content).expect("written");
         cluster.answer(&["image", "import", "disk.raw", old, "--format", "raw"]);
         run(&["backup", "create", old]);
-        run(&["restore", old, new, "--lazy", "--no-hydrate"]);
+        run(&["backup", "restore", old, new, "--lazy", "--no-hydrate"]);
     }
     let client = connect(&cluster);
     let request = m::CreateSnapshotRequest { path: "template".into(), name: "v1".into() };

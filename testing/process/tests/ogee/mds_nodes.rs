@@ -80,7 +80,10 @@ fn a_cluster_outlives_the_node_that_it_began_with() {
     wait::until("all chunkservers to report", || {
         cluster.answer(&["status", "--mds", &new])["chunkservers_up"] == 3
     });
-    assert_eq!(cluster.answer(&["checksum", "a", "--mds", &new])["sha256"], sum);
+    assert_eq!(
+        cluster.answer(&["volume", "verify", "--sha256", "a", "--mds", &new])["sha256"],
+        sum
+    );
     cluster.answer(&["volume", "create", "b", "--size", "64M", "--mds", &new]);
     cluster.shut_down().expect("a clean shutdown");
 }

@@ -1,4 +1,4 @@
-//! `ogee mirror peer` between two clusters from a plain `ogee dev up`, only one of them with TLS.
+//! `ogee peer` between two clusters from a plain `ogee dev up`, only one of them with TLS.
 
 use crate::support::Cli;
 use ogee_test_support::wait;
@@ -14,7 +14,7 @@ fn site(name: &str, options: &[&str]) -> Cluster {
 }
 
 fn peer<'a>(words: &[&'a str]) -> Vec<&'a str> {
-    [&["mirror", "peer"], words].concat()
+    [&["peer"], words].concat()
 }
 
 #[test]

@@ -123,7 +123,7 @@ fn status_learns_of_damage_that_another_host_has_found() {
     ogee(&cluster, "volume create vm --size 1M");
     ogee(&cluster, &format!("backup create vm {repo}"));
     let good = last_good(&cluster, "vm");
-    ogee(&cluster, "bench vm --rw write --runtime 1");
+    ogee(&cluster, "volume bench vm --rw write --runtime 1");
     ogee(&cluster, &format!("backup create vm --full {repo}"));
     let bad = last_good(&cluster, "vm").as_str().expect("an id").to_owned();
     let blocks = std::fs::read_dir(cluster.path("repo/blocks").join(&bad)).expect("listed");
@@ -154,7 +154,7 @@ fn a_damaged_backup_is_not_the_last_good_one() {
         last_good(&cluster, "vm").as_str().expect("an id").to_owned()
     };
     let good = back_up();
-    ogee(&cluster, "bench vm --rw write --runtime 1");
+    ogee(&cluster, "volume bench vm --rw write --runtime 1");
     let snapclone = cluster.snapclone();
     let blocks = std::fs::read_dir(cluster.path("repo/blocks").join(back_up())).expect("listed");
     // The leaf is smaller.
@@ -165,14 +165,14 @@ fn a_damaged_backup_is_not_the_last_good_one() {
     let by_hand = |line: &str| cluster.fails(&Vec::from_iter(line.split(' ')), 1);
     let watch = |task: String| cluster.ended(&task).to_string();
     let hydrate = || {
-        let restore = cluster.queue(&["restore", "vm", "lazy", "--lazy"]);
+        let restore = cluster.queue(&["backup", "restore", "vm", "lazy", "--lazy"]);
         let done = cluster.ended(&restore);
         watch(done["result"]["hydrate_task"].to_string())
     };
     let finders: [&dyn Fn() -> String; 4] = [
-        &|| by_hand(&format!("restore vm copy {repo}")),
-        &|| by_hand(&format!("backup drill vm {repo}")),
-        &|| watch(cluster.queue(&["restore", "vm", "copy"])),
+        &|| by_hand(&format!("backup restore vm copy {repo}")),
+        &|| by_hand(&format!("backup test vm {repo}")),
+        &|| watch(cluster.queue(&["backup", "restore", "vm", "copy"])),
         &hydrate,
     ];
     for find in finders {

@@ -117,7 +117,7 @@ fn two_commands_set_up_backups_and_the_saved_file_restores_a_lost_site() {
     old.shut_down().expect("a clean shutdown");
 
     let new = Cluster::start("cli-repo-new", 3, 1).expect("a cluster");
-    ogee(&new, &format!("restore --all --repo main --repo-config {saved}"));
+    ogee(&new, &format!("backup restore --all --repo main --repo-config {saved}"));
     assert_eq!(new.sha256("vm"), content);
     // Without any repository or snapclone, the MDS could not tell that a name is unknown.
     ogee(&new, &format!("repo add other {} --no-encryption", new.repo_url()));
@@ -126,11 +126,15 @@ fn two_commands_set_up_backups_and_the_saved_file_restores_a_lost_site() {
     ogee(&new, "policy resume --all");
 
     // A hypervisor has no file of its own, and gets the keys only while it needs them.
-    ogee(&new, "restore vm lazy --lazy --no-hydrate --repo main");
+    ogee(&new, "backup restore vm lazy --lazy --no-hydrate --repo main");
     new.join("host hv1").expect("joined");
     new.fails(&words("backup ls --repo main --tls-dir hv1"), 10);
     ogee(&new, "volume assign lazy hv1");
-    assert!(new.ok(&words("checksum lazy --tls-dir hv1")).expect("read").contains(&content));
+    assert!(
+        new.ok(&words("volume verify --sha256 lazy --tls-dir hv1"))
+            .expect("read")
+            .contains(&content)
+    );
     assert!(new.fails(&words("repo rm main --yes"), 4).contains("lazily restored"));
     let _snapclone = snapclone(&new, "a", "");
     let task = ogee(&new, "volume hydrate lazy")["task"].to_string();

@@ -369,7 +369,8 @@ fn snapshots_and_clones(cluster: &Cluster, api: Api) {
         404,
         "not-found",
     );
-    let sum = |volume: &str| cluster.answer(&["checksum", volume])["sha256"].clone();
+    let sum =
+        |volume: &str| cluster.answer(&["volume", "verify", "--sha256", volume])["sha256"].clone();
     assert_eq!(sum("team/vm1"), sum("team/golden"));
 }
 
@@ -437,8 +438,8 @@ fn restores(cluster: &Cluster, api: Api, backup: &str) {
     let done = api.ended(&api.post(target, 202, &lazy), "done");
     assert_eq!(cluster.ended(&done["result"]["hydrate_task"].to_string())["state"], "done");
     assert_eq!(
-        cluster.answer(&["checksum", "back"])["sha256"],
-        cluster.answer(&["checksum", "team/golden@b"])["sha256"]
+        cluster.answer(&["volume", "verify", "--sha256", "back"])["sha256"],
+        cluster.answer(&["volume", "verify", "--sha256", "team/golden@b"])["sha256"]
     );
     // The name is taken now.
     let task = api.post(target, 202, &json!({"backup": backup, "volume": "back"}));

@@ -1,4 +1,4 @@
-//! `ogee restore --all`: a cluster is backed up and destroyed, and a new one takes its place.
+//! `ogee backup restore --all`: a cluster is backed up and destroyed, and a new one takes its place.
 
 use crate::support::{self, Cli, noise, sha256};
 use ogee_sdk::blocking::Client;
@@ -69,7 +69,7 @@ impl Site {
     fn state(&self) -> Vec<Value> {
         let mut all = self.list("volume ls -r", "path");
         for path in self.cluster.volumes() {
-            let info = self.ogee(&format!("volume info {path}"));
+            let info = self.ogee(&format!("volume show {path}"));
             for field in words("size_bytes labels limits owner hosts tenant trash_hours") {
                 all.push(json!([path, field, info.get(field).expect(field)]));
             }
@@ -88,8 +88,9 @@ impl Site {
 
     fn kill_restore_at(&self, options: &str, failpoint: &str, passes: u32) {
         let setting = format!("{failpoint}={passes}*off->return(kill)");
-        let mut command =
-            self.cluster.command(&words(&format!("restore --all --parallel 1 {options} {REPO}")));
+        let mut command = self
+            .cluster
+            .command(&words(&format!("backup restore --all --parallel 1 {options} {REPO}")));
         let done = command.env("FAILPOINTS", setting).output().expect("ogee runs");
         assert_eq!(done.status.signal(), Some(9), "{failpoint}: {done:?}");
     }
@@ -108,7 +109,7 @@ impl Site {
         self.write("golden", MIB, &[2; PAGE]);
         let clones = ["golden@v1 t/a", "golden@v2 t/b", "old/template@v1 c", "c d", "golden@v1 e"];
         for (i, clone) in (1..).zip(clones) {
-            self.ogee(&format!("clone {clone} --label n={i}"));
+            self.ogee(&format!("volume clone {clone} --label n={i}"));
             self.write(words(clone)[1], i * PAGE, &[3; PAGE]);
         }
         self.cluster.join("host hv1").expect("joined");
@@ -144,7 +145,7 @@ fn restore_with_kills(name: &str, options: &str) -> (Site, Vec<Value>) {
     let before = old.state();
     let new = old.burn_down(&format!("{name}-new"));
 
-    let plan = new.ogee(&format!("restore --all --dry-run {options} {REPO}"));
+    let plan = new.ogee(&format!("backup restore --all --dry-run {options} {REPO}"));
     let clone = &plan["volumes"][3];
     assert_eq!((&clone["path"], &clone["needed_bytes"]), (&json!("t/a"), &json!(PAGE)), "{plan}");
     assert_eq!([new.ogee("volume ls"), new.ogee("tenant ls")], [json!([]), json!([])]);
@@ -152,7 +153,7 @@ fn restore_with_kills(name: &str, options: &str) -> (Site, Vec<Value>) {
     new.kill_restore_at(options, "site-snapshot", 2);
     new.kill_restore_at(options, "restore-filled", 3);
     new.kill_restore_at(options, "site-named", 1);
-    new.ogee(&format!("restore --all {options} {REPO}"));
+    new.ogee(&format!("backup restore --all {options} {REPO}"));
     assert_eq!(new.state(), before);
     assert_eq!(new.client.volume("t/b").expect("found").parent, "golden@v2");
     assert_eq!([new.ogee("trash ls"), new.ogee("snapshot ls c")], [json!([]), json!([])]);
@@ -162,7 +163,7 @@ fn restore_with_kills(name: &str, options: &str) -> (Site, Vec<Value>) {
     new.write("c", 0, &[9; PAGE]);
     new.ogee("volume rename c renamed");
     let used = new.state();
-    assert_eq!(new.ogee(&format!("restore --all {options} {REPO}"))["restored"], 0);
+    assert_eq!(new.ogee(&format!("backup restore --all {options} {REPO}"))["restored"], 0);
     assert_eq!(new.state(), used);
     (new, used)
 }
@@ -172,7 +173,7 @@ fn restore_with_kills(name: &str, options: &str) -> (Site, Vec<Value>) {
 fn a_site_comes_back_as_it_was_although_its_restore_is_killed() {
     let (new, _) = restore_with_kills("site", "");
     new.ogee(&format!("backup create golden {REPO}"));
-    let refusal = new.cluster.fails(&words(&format!("restore --all {REPO}")), 2);
+    let refusal = new.cluster.fails(&words(&format!("backup restore --all {REPO}")), 2);
     assert!(refusal.contains("--from") && refusal.contains("(1 volume, "), "{refusal}");
     new.cluster.shut_down().expect("a clean shutdown");
 }
@@ -209,10 +210,10 @@ fn a_repeated_restore_brings_deleted_volumes_back_only_on_request() {
     old.ogee(&format!("backup create kept purged trashed {REPO}"));
     old.ogee(&format!("backup site {REPO}"));
     old.ogee("volume rm kept");
-    assert_eq!(old.ogee(&format!("restore --all {REPO}"))["restored"], 1, "an original");
+    assert_eq!(old.ogee(&format!("backup restore --all {REPO}"))["restored"], 1, "an original");
 
     let new = old.burn_down("site-again-new");
-    let restore = |options: &str| new.ogee(&format!("restore --all {options} {REPO}"));
+    let restore = |options: &str| new.ogee(&format!("backup restore --all {options} {REPO}"));
     restore("");
     for line in ["adopt purged", "rm purged --now", "rm trashed"] {
         new.ogee(&format!("volume {line}"));
@@ -249,7 +250,7 @@ fn damage_that_the_restore_finds_takes_the_whole_group_back() {
     let tenants = old.list("tenant ls", "name quota volumes");
 
     let new = old.burn_down("site-damage-new");
-    let done = new.ogee(&format!("restore --all {REPO}"));
+    let done = new.ogee(&format!("backup restore --all {REPO}"));
     let kinds: Vec<_> =
         done["notes"].as_array().expect("notes").iter().map(|n| &n["kind"]).collect();
     assert_eq!(kinds, ["no-record", "newest-damaged", "not-the-newest"]);
@@ -287,7 +288,7 @@ fn snapshots_without_clones_come_back_or_are_named() {
 
     let new = old.burn_down("site-templates-new");
     let lost = json!([{"kind": "no-snapshot-backup", "path": "wiped", "snapshot": "lost"}, {"kind": "was-paused", "policy": "all"}]);
-    assert_eq!(new.ogee(&format!("restore --all {REPO}"))["notes"], lost);
+    assert_eq!(new.ogee(&format!("backup restore --all {REPO}"))["notes"], lost);
     new.ogee("volume adopt --all");
     assert_eq!(state(&new), before);
     new.cluster.shut_down().expect("a clean shutdown");
@@ -325,17 +326,17 @@ fn a_volume_that_fails_or_is_gone_fails_the_command_but_not_the_rest() {
     let restore_fails = |why: &str| {
         let done = new
             .cluster
-            .command(&words(&format!("restore --all {REPO}")))
+            .command(&words(&format!("backup restore --all {REPO}")))
             .output()
             .expect("ogee runs");
         let said = String::from_utf8_lossy(&done.stderr);
         assert!(!done.status.success() && said.contains(why), "{done:?}");
     };
     new.ogee("tenant set t --size 1M");
-    restore_fails("restore t/fails");
+    restore_fails("backup restore t/fails");
     assert_eq!(new.list("tenant ls", "name quota")[1..], tenants);
     assert_eq!(new.list("policy ls", "volume_paths"), [json!([[]])]);
-    assert_eq!(new.ogee("volume info u/claim")["hosts"], json!([]), "any node may publish it");
+    assert_eq!(new.ogee("volume show u/claim")["hosts"], json!([]), "any node may publish it");
 
     new.ogee("tenant set t --size 1G");
     restore_fails("all backups of 1 volume are damaged or removed");

@@ -49,7 +49,7 @@ fn the_next_owner_of_a_restore_skips_what_is_written() {
     let first_block = std::fs::read_dir(cluster.path("repo/blocks")).expect("listed").next();
     back_up("whole", &disk);
 
-    let task = cluster.queue(&["restore", "whole", "back"]);
+    let task = cluster.queue(&["backup", "restore", "whole", "back"]);
     cluster.crash_snapclone_at("restore-filled");
     std::fs::remove_dir_all(first_block.expect("a folder").expect("read").path()).expect("removed");
     cluster.refused(&["backup", "verify", "whole", "--repo", &url]).expect("a block is missing");
@@ -111,11 +111,12 @@ fn a_policy_and_an_owner_stay_with_their_volume_through_a_restore() {
     ogee(&format!("backup create db --repo {repo}"));
     ogee("volume rename db good");
     ogee("trash restore db");
-    let refused = cluster.fails(&["restore", "db", "db", "--replace", "--repo", &repo], 2);
+    let refused =
+        cluster.fails(&["backup", "restore", "db", "db", "--replace", "--repo", &repo], 2);
     assert!(refused.contains("several volumes have had this name"), "{refused}");
     ogee("volume hand-over db --to-vm 7B1F6C0E52A44D0B9C3E0A8D2F5E6B71 --name web");
     ogee(&format!("backup create good --repo {repo}"));
-    ogee(&format!("restore good db --replace --repo {repo}"));
+    ogee(&format!("backup restore good db --replace --repo {repo}"));
     assert_eq!(cluster.sha256("db"), cluster.sha256("good"));
     assert_eq!(ogee("volume rename db orders")["id"], id);
     assert_eq!(ogee("policy volumes orders")[0]["policies"][0], "p");
@@ -126,19 +127,19 @@ fn a_policy_and_an_owner_stay_with_their_volume_through_a_restore() {
 fn every_restore_keeps_the_sector_size(cluster: &Cluster) {
     let url = cluster.repo_url();
     let in_repo = |args: &[&str]| cluster.answer(&[args, &["--repo", &url]].concat());
-    let sector = |volume| cluster.answer(&["volume", "info", volume])["sector_bytes"].clone();
+    let sector = |volume| cluster.answer(&["volume", "show", volume])["sector_bytes"].clone();
     cluster.answer(&["volume", "create", "wide", "--size", "1M", "--sector-size", "4096"]);
     in_repo(&["backup", "create", "wide"]);
-    assert_eq!(in_repo(&["backup", "drill", "wide"])["sector_bytes"], 4096);
-    in_repo(&["restore", "wide", "plain"]);
-    in_repo(&["restore", "wide", "narrow", "--sector-size", "512"]);
+    assert_eq!(in_repo(&["backup", "test", "wide"])["sector_bytes"], 4096);
+    in_repo(&["backup", "restore", "wide", "plain"]);
+    in_repo(&["backup", "restore", "wide", "narrow", "--sector-size", "512"]);
     assert_eq!(sector("narrow"), 512);
-    cluster.fails(&["restore", "wide", "narrow", "--replace", "--repo", &url], 2);
-    in_repo(&["restore", "wide", "plain", "--replace"]);
+    cluster.fails(&["backup", "restore", "wide", "narrow", "--replace", "--repo", &url], 2);
+    in_repo(&["backup", "restore", "wide", "plain", "--replace"]);
     let lazily = ["--lazy", "--no-hydrate", "--repo", "main", "--repo-config", "snapclone.toml"];
-    cluster.answer(&[&["restore", "wide", "lazy"][..], &lazily].concat());
+    cluster.answer(&[&["backup", "restore", "wide", "lazy"][..], &lazily].concat());
     let _snapclone = cluster.snapclone();
-    cluster.answer(&["task", "watch", &cluster.queue(&["restore", "wide", "by-task"])]);
+    cluster.answer(&["task", "watch", &cluster.queue(&["backup", "restore", "wide", "by-task"])]);
     for volume in ["plain", "lazy", "by-task"] {
         assert_eq!(sector(volume), 4096, "{volume}");
     }
@@ -162,7 +163,7 @@ fn invalid_requests_are_refused(cluster: &Cluster) {
         .fails(&["backup", "create", "golden", "--repo", "main", "--key-file", "k", "--detach"], 2);
     cluster.fails(&["backup", "create", "nobody", "--repo", "main", "--detach"], 3);
     cluster.fails(&["backup", "create", "golden@nobody", "--repo", "main", "--detach"], 3);
-    cluster.fails(&["restore", "x", "golden", "--repo", "main", "--detach"], 4);
+    cluster.fails(&["backup", "restore", "x", "golden", "--repo", "main", "--detach"], 4);
     cluster.fails(&["task", "show", "77"], 3);
     std::fs::write(cluster.path("bad.toml"), "mds = [\"nowhere\"]\ntasks = 0\n").expect("written");
     let error = cluster.fails(&["daemon", "snapclone", "--config", "bad.toml"], 2);
@@ -246,7 +247,10 @@ fn killed_at_every_step(cluster: &Cluster) {
         tasks.push(orphan(&["backup", "create", "golden"], &format!("backup-{step}")));
     }
     for step in restore {
-        tasks.push(orphan(&["restore", &old, &format!("back/{step}")], &format!("restore-{step}")));
+        tasks.push(orphan(
+            &["backup", "restore", &old, &format!("back/{step}")],
+            &format!("restore-{step}"),
+        ));
     }
     let last = cluster.snapclone();
     for task in &tasks {
@@ -307,7 +311,7 @@ fn cancelled(cluster: &Cluster) {
     cluster.answer(&["image", "import", "other.raw", "other", "--format", "raw"]);
     let slow: [&[&str]; 2] = [
         &["backup", "create", "other", "--throttle", "512KiB"],
-        &["restore", "golden", "slow", "--throttle", "512KiB"],
+        &["backup", "restore", "golden", "slow", "--throttle", "512KiB"],
     ];
     for words in slow {
         let task = &cluster.queue(words);
@@ -319,7 +323,7 @@ fn cancelled(cluster: &Cluster) {
         assert!(cluster.fails(&["task", "watch", task], 4).contains("cancelled"));
     }
     assert_eq!(cluster.answer(&["snapshot", "ls", "other"]), Value::Array(vec![]));
-    cluster.fails(&["volume", "info", "slow"], 3);
+    cluster.fails(&["volume", "show", "slow"], 3);
     assert!(cluster.volumes().iter().all(|v| !v.contains(".restoring")));
     cluster.answer(&["backup", "gc", "--repo", &cluster.repo_url()]);
     assert_eq!(

@@ -32,6 +32,7 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
     // Raft among the MDS and among the chunkservers, gRPC and data all had to work for this; and
     // the data is verified.
     let row = cluster.answer(&[
+        "volume",
         "bench",
         "b",
         "--rw",
@@ -63,7 +64,7 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
         ("authority", vec!["other-ca"]),
         ("member", vec!["admin:me", "--authority", "other-ca", "--out", "other"]),
     ] {
-        let done = run_with(&cluster, &[&["tls", command], &args[..]].concat(), &[]);
+        let done = run_with(&cluster, &[&["access", "tls", command], &args[..]].concat(), &[]);
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     }
     let other = cluster.path("other");
@@ -194,7 +195,7 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
     }
 
     admin("trash empty --yes");
-    cluster.ok(&words("cluster out 1")).expect("drained");
+    cluster.ok(&words("disk drain 1")).expect("drained");
     let log = std::fs::read_to_string(cluster.path("cluster/mds-1/log")).expect("a log");
     for wanted in [
         "who=operator:ann@acme from=127.0.0.1: call=rollback_volumes result=ok",
@@ -219,10 +220,10 @@ fn as_a_tenants_operator(cluster: &Cluster) {
     };
     let watch = |task: Value| format!("task watch {}", task["task"]);
     ann("volume ls");
-    ann("clone golden@v1 acme/vm");
+    ann("volume clone golden@v1 acme/vm");
     ann("image import image acme/own --format raw");
     ann("snapshot create acme/vm@s");
-    ann("rollback acme/vm@s");
+    ann("snapshot rollback acme/vm@s");
     ann(&watch(ann("backup create acme/vm --repo main --detach")));
     for line in [
         "status",
@@ -231,19 +232,22 @@ fn as_a_tenants_operator(cluster: &Cluster) {
         "trash ls",
         "task ls",
         "tenant ls",
-        "volume info acme/vm",
+        "volume show acme/vm",
     ] {
         assert!(!ann(line).to_string().contains("rival"), "{line}");
     }
-    let stealing = ann("restore rival/secret acme/stolen --repo main --detach");
+    let stealing = ann("backup restore rival/secret acme/stolen --repo main --detach");
     assert!(refused(&watch(stealing), 1).contains("the tenant has no backup"));
-    ann(&watch(ann("restore acme/vm acme/back --repo main --detach")));
-    assert_eq!(ann("checksum acme/back")["sha256"], ann("checksum golden@v1")["sha256"]);
+    ann(&watch(ann("backup restore acme/vm acme/back --repo main --detach")));
+    assert_eq!(
+        ann("volume verify --sha256 acme/back")["sha256"],
+        ann("volume verify --sha256 golden@v1")["sha256"]
+    );
     assert!(refused("volume create acme/more --size 1M", 6).contains("quota is 3 volumes"));
     for line in [
         "volume rm rival/secret",
-        "checksum rival/secret@v1",
-        "checksum golden",
+        "volume verify --sha256 rival/secret@v1",
+        "volume verify --sha256 golden",
         "volume rm acme/vm --now",
         "backup rm rival/secret --repo main --detach",
         "tenant set acme --volumes none",

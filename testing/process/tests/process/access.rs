@@ -495,7 +495,7 @@ async fn a_revoked_host_loses_its_connections_and_gets_no_new_ones() -> Result<(
         Ok(cluster.json(&["access", "revoke", "hv2"])?["unconfirmed"][0].is_null().then_some(()))
     })?;
     ensure!(passing(&link, &grant).await.is_err() && captured.link(&addr, &grant).await.is_err());
-    ensure!(cluster.refused(&["--tls-dir", "hv2", "volume", "info", "b"])?.contains("is revoked"));
+    ensure!(cluster.refused(&["--tls-dir", "hv2", "volume", "show", "b"])?.contains("is revoked"));
     cluster.shut_down()
 }
 
@@ -595,7 +595,7 @@ async fn a_tenants_trash_counts_by_the_bytes_that_only_it_holds() -> Result<()> 
         }
     }
     guest.detach().await?;
-    run(&cluster, "rollback own/v@kept; snapshot rm own/v@deleted")?;
+    run(&cluster, "snapshot rollback own/v@kept; snapshot rm own/v@deleted")?;
     wait::for_value("the count of the trash", || {
         Ok((cluster.json(&["tenant", "ls"])?[0]["trash_bytes"] == 3 << 20).then_some(()))
     })?;

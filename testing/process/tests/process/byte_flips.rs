@@ -36,7 +36,7 @@ fn flip_pages(mut pages: Vec<StoredPage>, rng: &mut StdRng) -> Result<usize> {
 
 /// Verifies one volume on all chunkservers and gives pages read, bad, repaired.
 fn verify_volume(cluster: &Cluster, volume: &str) -> Result<[u64; 3]> {
-    let views = cluster.json(&["verify", "volume", volume, "--json"])?;
+    let views = cluster.json(&["volume", "verify", volume, "--json"])?;
     let views = views.as_array().context("a list")?;
     ensure!(
         views.iter().all(|v| v["state"] == "done"
@@ -121,7 +121,7 @@ fn kill_when_idle(cluster: &mut Cluster, number: u64) -> Result<Vec<PathBuf>> {
 /// Flips under a running chunkserver, found by verifying the volume they belong to; another volume
 /// on the same disks has nothing to do with it.
 async fn found_by_verifying(cluster: &mut Cluster, sdk: &Sdk, rng: &mut StdRng) -> Result<()> {
-    let nothing = cluster.ok(&["verify", "volume", "other"])?;
+    let nothing = cluster.ok(&["volume", "verify", "other"])?;
     ensure!(nothing.contains("nothing was ever written"), "{nothing}");
     let other =
         Volume::open(sdk, &VolumeRef::parse("other")?, OpenMode::ReadWrite { steal: false })
@@ -137,7 +137,7 @@ async fn found_by_verifying(cluster: &mut Cluster, sdk: &Sdk, rng: &mut StdRng) 
     let before = verify_volume(cluster, "disk")?;
     ensure!(before[1] == 0, "{before:?}");
     cluster.ok(&["snapshot", "create", "disk@s"])?;
-    cluster.ok(&["clone", "disk@s", "child"])?;
+    cluster.ok(&["volume", "clone", "disk@s", "child"])?;
     replicas::compare(sdk).await?;
     let flipped = flip_pages(pages_after_restart(cluster, 1)?, rng)? as u64;
     // A page of the other volume may be among them.
@@ -153,7 +153,7 @@ async fn found_by_verifying(cluster: &mut Cluster, sdk: &Sdk, rng: &mut StdRng) 
     );
     let again = verify_volume(cluster, "disk")?;
     ensure!(again[1] == 0, "something is bad still: {again:?}");
-    cluster.refused(&["verify", "volume", "nobody"])?;
+    cluster.refused(&["volume", "verify", "nobody"])?;
     Ok(())
 }
 
@@ -244,7 +244,7 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
     flip(segment, 20, 0x01)?;
     ensure!(cluster.revive().is_err(), "it starts with a damaged log");
     std::fs::remove_dir_all(&root)?;
-    cluster.ok(&["cluster", "out", &third.to_string()])?;
+    cluster.ok(&["disk", "drain", &third.to_string()])?;
     cluster.revive_on_new_disks()?;
     wait_rebuilt(&cluster)?;
     load.verify(&volume).await?;

@@ -29,8 +29,8 @@ async fn clones_and_rollbacks_copy_no_data() -> Result<()> {
     };
     wait::for_count("the write-back", 3 * SEGMENTS * 4096, written)?;
     for number in 0..5 {
-        cluster.ok(&["clone", "big@s", &format!("copy-{number}")])?;
-        cluster.ok(&["rollback", "big@s"])?;
+        cluster.ok(&["volume", "clone", "big@s", &format!("copy-{number}")])?;
+        cluster.ok(&["snapshot", "rollback", "big@s"])?;
     }
     crate::flatten::no_tasks(&cluster)?;
     wait_stored(&cluster, SEGMENTS * 4096)?;

@@ -36,7 +36,7 @@ fn a_hosts_daemon_resumes_its_volume_after_a_move() -> Result<()> {
     cluster.ok(&["volume", "create", "v", "--size", "1M"])?;
     let pool = SecondPool::start(&mut cluster, "fast", 1)?;
     let mut host = HostDaemon::start(&cluster, "host")?;
-    host.nbd(&cluster, "attach v --guest 100")?;
+    host.nbd(&cluster, "attach v --owner 100")?;
     let url = format!("nbd+unix:///?socket={}", host.socket("v").display());
     let io = |command| client("qemu-io", &["-f", "raw", "-c", command, &url]);
     io("write -P 1 0 4k")?;
@@ -72,7 +72,7 @@ fn a_rollback_outdates_a_saved_guest_but_a_move_does_not() -> Result<()> {
     move_to(&cluster, "default")?;
     cluster.serve_on("v", &socket)?.stop()?;
     ensure!(!marker.exists(), "a move counts as a change");
-    cluster.ok(&["rollback", "v@s"])?;
+    cluster.ok(&["snapshot", "rollback", "v@s"])?;
     cluster.serve_on("v", &socket)?.stop()?;
     ensure!(marker.exists(), "a rollback does not count as a change");
     cluster.shut_down()

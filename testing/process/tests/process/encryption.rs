@@ -63,27 +63,30 @@ fn disks_hold(cluster: &Cluster, text: &str) -> Result<bool> {
 #[ignore = "system test"]
 fn backups_restores_and_recovery_need_no_key_and_reveal_nothing() -> Result<()> {
     let mut c = with_volume("crypt-backups")?;
-    ogee(&c, "clone t/db@v1 t/clone")?;
+    ogee(&c, "volume clone t/db@v1 t/clone")?;
     ogee(&c, &format!("backup init {REPO}"))?;
     ogee(&c, &format!("backup create t/db t/clone {REPO}"))?;
-    ogee(&c, &format!("backup drill t/db {REPO}"))?;
-    ogee(&c, &format!("restore t/db eager {REPO}"))?;
-    ogee(&c, &format!("restore t/db lazy --lazy --no-hydrate {REPO}"))?;
-    ensure!(ogee(&c, "volume info eager")?["data_bytes"].as_u64() > Some(0));
-    for source in
-        ["export t/clone", "export eager", "export lazy", "backup export t/db --repo main"]
-    {
+    ogee(&c, &format!("backup test t/db {REPO}"))?;
+    ogee(&c, &format!("backup restore t/db eager {REPO}"))?;
+    ogee(&c, &format!("backup restore t/db lazy --lazy --no-hydrate {REPO}"))?;
+    ensure!(ogee(&c, "volume show eager")?["data_bytes"].as_u64() > Some(0));
+    for source in [
+        "image export t/clone",
+        "image export eager",
+        "image export lazy",
+        "backup export t/db --repo main",
+    ] {
         refused(&c, &format!("{source} out.raw --repo-config snapclone.toml"), 10, "with key a (")?;
         exports_image(&c, &format!("{source} {KEYS}"))?;
     }
     refused(&c, &format!("backup serve t/db --socket s {REPO}"), 10, "with key a (")?;
     ogee(&c, "volume create plain --size 4M")?;
-    refused(&c, &format!("restore t/db plain --replace {REPO}"), 2, "same data key")?;
+    refused(&c, &format!("backup restore t/db plain --replace {REPO}"), 2, "same data key")?;
 
     // An old backup needs the old key, except where the volume's new wrapping is known.
     ogee(&c, &format!("key create b {KEYS}"))?;
     ogee(&c, &format!("volume rekey t/clone --to b {KEYS}"))?;
-    ogee(&c, &format!("restore t/clone t/clone --replace --lazy --no-hydrate {REPO}"))?;
+    ogee(&c, &format!("backup restore t/clone t/clone --replace --lazy --no-hydrate {REPO}"))?;
     ogee(&c, &format!("backup site {REPO}"))?;
     ensure!(ogee(&c, &format!("backup show t/clone {REPO}"))?["key"] == "a");
     fs::remove_file(c.path("vault/a.key"))?;
@@ -91,10 +94,10 @@ fn backups_restores_and_recovery_need_no_key_and_reveal_nothing() -> Result<()> 
     lose_metadata(&mut c)?;
     ogee(&c, "admin mds recover")?;
     c.revive()?;
-    refused(&c, &format!("checksum t/db {KEYS}"), 10, "vault/a.key")?;
-    exports_image(&c, &format!("export t/clone {KEYS}"))?;
+    refused(&c, &format!("volume verify --sha256 t/db {KEYS}"), 10, "vault/a.key")?;
+    exports_image(&c, &format!("image export t/clone {KEYS}"))?;
     ogee(&c, "volume rekey eager --like t/clone")?;
-    exports_image(&c, &format!("export eager {KEYS}"))?;
+    exports_image(&c, &format!("image export eager {KEYS}"))?;
     ensure!(!disks_hold(&c, SECRET)?);
     ogee(&c, "image import image control --format raw")?;
     ensure!(disks_hold(&c, SECRET)?, "the search finds nothing at all");
@@ -104,10 +107,10 @@ fn backups_restores_and_recovery_need_no_key_and_reveal_nothing() -> Result<()> 
     for name in ["snapclone.toml", "vault"] {
         fs::rename(c.path(name), new.path(name))?;
     }
-    ogee(&new, &format!("restore --all {REPO}"))?;
-    ensure!(ogee(&new, "volume info t/clone")?["parent"] == "t/db@v1");
-    refused(&new, &format!("checksum t/db {KEYS}"), 10, "with key a (")?;
-    exports_image(&new, &format!("export t/clone {KEYS}"))?;
+    ogee(&new, &format!("backup restore --all {REPO}"))?;
+    ensure!(ogee(&new, "volume show t/clone")?["parent"] == "t/db@v1");
+    refused(&new, &format!("volume verify --sha256 t/db {KEYS}"), 10, "with key a (")?;
+    exports_image(&new, &format!("image export t/clone {KEYS}"))?;
     new.shut_down()
 }
 
@@ -120,9 +123,9 @@ async fn a_tenant_changes_its_keys_and_a_thief_of_its_certificate_destroys_none(
     ogee(&c, "image import image golden --format raw")?;
     ogee(&c, "snapshot create golden@v1")?;
     ogee(&c, "snapshot share golden@v1")?;
-    refused(&c, &format!("clone golden@v1 t/vm --encrypt b {tenant}"), 10, "vault/b.key")?;
+    refused(&c, &format!("volume clone golden@v1 t/vm --encrypt b {tenant}"), 10, "vault/b.key")?;
     refused(&c, &format!("key create a {KEYS}"), 4, "already exists")?;
-    ogee(&c, &format!("clone golden@v1 t/vm --encrypt a {tenant}"))?;
+    ogee(&c, &format!("volume clone golden@v1 t/vm --encrypt a {tenant}"))?;
     ogee(&c, "volume rm t/db --now")?;
 
     let file = c.path("vault/a.key");
@@ -133,21 +136,21 @@ async fn a_tenant_changes_its_keys_and_a_thief_of_its_certificate_destroys_none(
     ensure!(listed[0]["volumes"] == 2 && listed[1]["volumes"] == 0, "{listed}");
     let new = fs::read_to_string(&file)?.replace(&old, "");
     fs::write(&file, old)?;
-    refused(&c, &format!("checksum t/vm {KEYS}"), 10, "has another key")?;
+    refused(&c, &format!("volume verify --sha256 t/vm {KEYS}"), 10, "has another key")?;
     refused(&c, &format!("volume rekey --from a {KEYS}"), 10, "has another key")?;
     refused(&c, &format!("key rotate a {KEYS}"), 4, "this host lacks")?;
     refused(&c, "key create a", 4, "this host lacks")?;
     fs::write(&file, new)?;
-    exports_image(&c, &format!("export id:1@v1 {tenant}"))?;
+    exports_image(&c, &format!("image export id:1@v1 {tenant}"))?;
 
     let sdk = c.connect().await?;
     let vm = sdk.mds().stat_volume(m::StatVolumeRequest { path: "t/vm".into() }).await?;
     let key = vm.key.clone().map(|key| m::WrappedKey { wrapped: "0".repeat(144), ..key });
     sdk.mds().rekey_volume(m::RekeyVolumeRequest { volume: vm.id, key }).await?;
-    refused(&c, &format!("checksum t/vm {KEYS}"), 10, "damaged")?;
+    refused(&c, &format!("volume verify --sha256 t/vm {KEYS}"), 10, "damaged")?;
     refused(&c, &format!("volume rekey t/vm --to a --now {tenant}"), 10, "ann")?;
     ogee(&c, &format!("volume rekey t/vm --to a {tenant}"))?;
-    exports_image(&c, &format!("export t/vm {tenant}"))?;
+    exports_image(&c, &format!("image export t/vm {tenant}"))?;
 
     // The unit tests compare this function with QEMU.
     let command = format!("cat {}/$OGEE_KEY_NAME.key", c.path("vault").display());
@@ -176,7 +179,7 @@ fn a_host_without_the_key_disturbs_no_guest_and_goes_on_when_it_gets_it() -> Res
 
     hide_keys()?;
     for how in ["--steal", "--incoming"] {
-        refused(&c, &format!("nbd attach vm {how} {}", b.control()), 10, "with key a (")?;
+        refused(&c, &format!("volume attach --nbd vm {how} {}", b.control()), 10, "with key a (")?;
     }
     let state = format!("--state={}", c.path("crypt-a/state").display());
     let upgrade = ["daemon", "host", "--upgrade", &a.control(), &state];

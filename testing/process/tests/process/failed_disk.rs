@@ -24,7 +24,7 @@ const FAULTS: [(&str, &str); 4] = [
 
 /// What the MDS says of a chunkserver.
 fn state_of(cluster: &Cluster, id: u64) -> Result<String> {
-    let list = cluster.json(&["cluster", "chunkservers", "--json"])?;
+    let list = cluster.json(&["disk", "ls", "--json"])?;
     let own =
         list.as_array().context("a list")?.iter().find(|c| c["id"] == id).context("listed")?;
     Ok(own["state"].as_str().context("a state")?.to_owned())

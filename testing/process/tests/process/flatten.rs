@@ -53,7 +53,7 @@ pub(super) async fn open(sdk: &Sdk, name: &str) -> Result<Volume> {
 }
 
 fn progress(cluster: &Cluster) -> Result<(u64, u64)> {
-    let info = cluster.json(&["volume", "info", "clone", "--json"])?;
+    let info = cluster.json(&["volume", "show", "clone", "--json"])?;
     let number = |key: &str| info[key].as_u64().with_context(|| format!("no {key} in {info}"));
     Ok((number("flatten_done")?, number("flatten_total")?))
 }
@@ -83,7 +83,7 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     running.finish().await?;
     golden.detach().await?;
     cluster.ok(&["snapshot", "create", "golden@s"])?;
-    cluster.ok(&["clone", "golden@s", "clone"])?;
+    cluster.ok(&["volume", "clone", "golden@s", "clone"])?;
     let before_all = cluster.checksum("clone")?;
 
     let clone = open(&sdk, "clone").await?;
@@ -103,7 +103,7 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     steps.step()?;
     cluster.ok(&["volume", "flatten", "clone", "--cancel"])?;
     ensure!(progress(&cluster)? == (0, 0), "it is cancelled");
-    ensure!(cluster.json(&["volume", "info", "clone"])?["parent"] == "golden@s");
+    ensure!(cluster.json(&["volume", "show", "clone"])?["parent"] == "golden@s");
     cluster.ok(&["volume", "flatten", "clone"])?;
     for victim in ["cs-2", "cs-1"] {
         steps.step()?;

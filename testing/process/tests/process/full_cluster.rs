@@ -36,7 +36,7 @@ fn a_filling_cluster_refuses_imports_first_and_then_lets_guests_wait() -> Result
     cluster.reserve_space(200)?;
     io(&early.unix("golden")?, "write -P 2 0 1M")?;
     early.stop()?;
-    cluster.ok(&["clone", "golden@v1", "copy"])?;
+    cluster.ok(&["volume", "clone", "golden@v1", "copy"])?;
     cluster.ok(&["volume", "create", "empty", "--size", "8M"])?;
     let server = NbdServer::start(&cluster, "full-cluster-nbd", &["copy", "empty"])?;
     let uris = [server.unix("copy")?, server.unix("empty")?];

@@ -258,7 +258,7 @@ fn only_its_owner_gets_a_volume_but_all_may_share_a_snapshot() -> Result<()> {
         vm.io(Some(3))?;
         cluster.ok(&["snapshot", "create", &format!("{volume}@s")])?;
 
-        let attach = |name| b.attach(&format!("{volume}@s --read-only --guest {name}"));
+        let attach = |name| b.attach(&format!("{volume}@s --read-only --owner {name}"));
         let socket = attach("x")?;
         assert_eq!(attach("y")?, socket);
         let stop = |id| b.ask(&json!({"detach": {"of": {"socket": socket}, "owner": id}}));
@@ -301,7 +301,7 @@ fn a_stopped_daemon_holds_the_volume_and_a_fenced_guest_never_gets_it_back() -> 
 
         a.daemon.revive(cluster)?;
         a.becomes("waiting")?;
-        assert_eq!(cluster.json(&["volume", "info", volume])?["attached"], false);
+        assert_eq!(cluster.json(&["volume", "show", volume])?["attached"], false);
         Ok(())
     })
 }
@@ -378,7 +378,7 @@ fn a_server_of_its_own_keeps_its_disk_and_gives_a_fenced_client_none() -> Result
 fn a_domain_keeps_its_volume_until_its_qemu_has_ended() -> Result<()> {
     let cluster = start("gd-qemu")?;
     let mut a = host(&cluster, "gd-qemu", "host")?;
-    let socket = a.attach("host --guest one --guest-id AB-12")?;
+    let socket = a.attach("host --owner one --owner-id AB-12")?;
     let script = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); \
                   sys.stdin.read()";
     let mut qemu = std::process::Command::new("python3");
@@ -392,10 +392,10 @@ fn a_domain_keeps_its_volume_until_its_qemu_has_ended() -> Result<()> {
     cluster.logs().expect("was turned away");
     let second = Frontend::connect(&socket, 1)?;
     ensure!(second.get_features().is_err(), "it was faster than the VM's QEMU, and is served");
-    a.refuses("host --guest one --guest-id ab-12", "still uses")?;
+    a.refuses("host --guest one --owner-id ab-12", "still uses")?;
     qemu.wait()?;
     wait::for_value("the detach", || {
-        Ok((cluster.json(&["volume", "info", "host"])?["attached"] == false).then_some(()))
+        Ok((cluster.json(&["volume", "show", "host"])?["attached"] == false).then_some(()))
     })?;
     a.daemon.stop()?;
     cluster.shut_down()
@@ -408,7 +408,7 @@ fn a_second_process_gets_no_writable_nbd_disk_even_before_the_first_has_reconnec
     let cluster = start("gd-second")?;
     cluster.logs().expect("was turned away");
     let mut a = host(&cluster, "gd-second", "nbd")?;
-    let socket = a.attach("nbd --guest one")?;
+    let socket = a.attach("nbd --owner one")?;
     let uri = format!("nbd+unix:///?socket={}", socket.display());
     let second = || client("qemu-io", &["-f", "raw", "-c", "write 0 4k", &uri]);
     let mut first = Vm::connect(&socket)?;
@@ -477,7 +477,7 @@ fn a_vm_can_leave_a_host_that_cannot_write_its_state() -> Result<()> {
 fn a_mapping_that_never_got_its_device_holds_nothing() -> Result<()> {
     let cluster = start("gd-unmapped")?;
     NbdServer::start(&cluster, "gd-unmapped", &["nbd", "--mapped"])?.stop()?;
-    assert_eq!(cluster.json(&["volume", "info", "nbd"])?["attached"], false);
+    assert_eq!(cluster.json(&["volume", "show", "nbd"])?["attached"], false);
     cluster.shut_down()
 }
 
@@ -505,8 +505,8 @@ fn an_old_definition_reaches_its_restored_volume_after_each_of_two_disasters() -
         let cluster = start(&format!("gd-new{disaster}"))?;
         let mut host = host(&cluster, &format!("gd-new{disaster}"), "host")?;
         let id = backup["backup"].as_str().context("an id")?;
-        in_repo(&cluster, &format!("restore {id} web"))?;
-        in_repo(&cluster, &format!("restore {id} trial"))?;
+        in_repo(&cluster, &format!("backup restore {id} web"))?;
+        in_repo(&cluster, &format!("backup restore {id} trial"))?;
         let spec = host.spec(&listed)?;
         let attach = json!({"attach": {"spec": spec, "owner": listed["owners"][0]}});
         cluster.ok(&split("volume adopt web --dry-run"))?;
@@ -515,7 +515,7 @@ fn an_old_definition_reaches_its_restored_volume_after_each_of_two_disasters() -
 
         cluster.ok(&split("volume rm trial"))?;
         assert_eq!(cluster.json(&split("volume adopt --all"))?[0]["disk_id"], disk);
-        assert_eq!(cluster.json(&split("volume info web"))?["disk_id"], disk);
+        assert_eq!(cluster.json(&split("volume show web"))?["disk_id"], disk);
         let saved = json!({"check-restore": {"spec": spec, "boot": listed["boot"]}});
         assert_eq!(host.ask(&saved)?["error"]["kind"], "conflict");
         assert_eq!(host.ask(&attach)?, "done");
@@ -525,7 +525,10 @@ fn an_old_definition_reaches_its_restored_volume_after_each_of_two_disasters() -
         host.end(vm)?;
 
         backup = in_repo(&cluster, "backup create web")?;
-        assert_eq!(in_repo(&cluster, &format!("restore {disk} new"))?["backup"], backup["backup"]);
+        assert_eq!(
+            in_repo(&cluster, &format!("backup restore {disk} new"))?["backup"],
+            backup["backup"]
+        );
         host.daemon.stop()?;
         cluster.shut_down()?;
     }

@@ -73,7 +73,7 @@ impl<'a> Host<'a> {
     }
 
     fn listed(&self, socket: &str) -> Result<Value> {
-        let all = self.cluster.json(&["host", "ls", "--json", &self.control()])?;
+        let all = self.cluster.json(&["volume", "attached", "--json", &self.control()])?;
         let is_it = |it: &&Value| it["socket"].as_str() == self.path(socket).to_str();
         all.as_array().context("a list")?.iter().find(is_it).cloned().context("not listed")
     }
@@ -171,9 +171,9 @@ fn guests_and_control_requests_notice_neither_upgrades_nor_their_failures() -> R
     let options = [&state, "--metrics", &metrics];
     let host = Host::new(&cluster, "up-load", &options);
     let mut daemon = host.start()?;
-    let mut nbd = NbdClient::connect(&host.on("n", "nbd attach nbd")?)?;
+    let mut nbd = NbdClient::connect(&host.on("n", "volume attach --nbd nbd")?)?;
     let guest = Guest::new();
-    let mut front = connect(&host.on("v", "host attach vhost")?, &guest);
+    let mut front = connect(&host.on("v", "volume attach vhost")?, &guest);
     let _inflight = Inflight::get(&mut front, QUEUES);
     let mut version = 0;
     under_load(&mut front, &guest, &mut SmallRng::seed_from_u64(1), |load| {
@@ -181,8 +181,8 @@ fn guests_and_control_requests_notice_neither_upgrades_nor_their_failures() -> R
             let mut idle = UnixStream::connect(host.path("control"))?;
             std::thread::scope(|scope| {
                 let hook = scope.spawn(|| {
-                    host.on("h", "host attach hooked")?;
-                    host.on("h", "host detach")
+                    host.on("h", "volume attach hooked")?;
+                    host.on("h", "volume detach --local")
                 });
                 let (running, ended) = std::sync::mpsc::channel::<()>();
                 let writer = scope.spawn(|| {
@@ -237,27 +237,27 @@ fn shared_incoming_fenced_and_rolled_back_disks_stay_what_they_are() -> Result<(
     let _other = other.start()?;
     let guests = [(); 4].map(|()| Guest::new());
 
-    let mut writer = NbdClient::connect(&other.on("w", "nbd attach image")?)?;
+    let mut writer = NbdClient::connect(&other.on("w", "volume attach --nbd image")?)?;
     writer.write(1)?;
     cluster.ok(&["snapshot", "create", "image@one"])?;
     writer.write(2)?;
-    other.on("w", "nbd detach --force")?;
-    let shared = host.on("s", "host attach image@one --read-only")?;
+    other.on("w", "volume detach --local --force")?;
+    let shared = host.on("s", "volume attach image@one --read-only")?;
     let mut readers = [Vm::boot(&guests[0], &shared), Vm::boot(&guests[1], &shared)];
-    let mut outdated_vm = Vm::boot(&guests[2], &host.on("o", "host attach image --read-only")?);
-    let mut outdated = NbdClient::connect(&host.on("r", "nbd attach image --read-only")?)?;
-    cluster.ok(&["rollback", "image@one"])?;
+    let mut outdated_vm = Vm::boot(&guests[2], &host.on("o", "volume attach image --read-only")?);
+    let mut outdated = NbdClient::connect(&host.on("r", "volume attach --nbd image --read-only")?)?;
+    cluster.ok(&["snapshot", "rollback", "image@one"])?;
     let mut renewed = NbdClient::connect(&host.path("r"))?;
 
-    let mut source = NbdClient::connect(&other.on("m", "nbd attach moves")?)?;
-    let mut incoming = NbdClient::connect(&host.on("m", "nbd attach moves --incoming")?)?;
+    let mut source = NbdClient::connect(&other.on("m", "volume attach --nbd moves")?)?;
+    let mut incoming = NbdClient::connect(&host.on("m", "volume attach --nbd moves --incoming")?)?;
 
-    let mut fenced_vm = Vm::boot(&guests[3], &host.on("v", "host attach v")?);
+    let mut fenced_vm = Vm::boot(&guests[3], &host.on("v", "volume attach v")?);
     assert_eq!(UnixStream::connect(host.path("v"))?.read(&mut [0])?, 0);
     ensure!(host.listed("v")?["reason"].to_string().contains("second hypervisor"));
-    let mut fenced = NbdClient::connect(&host.on("n", "nbd attach n")?)?;
-    other.on("v", "nbd attach v --steal")?;
-    let mut thief = NbdClient::connect(&other.on("n", "nbd attach n --steal")?)?;
+    let mut fenced = NbdClient::connect(&host.on("n", "volume attach --nbd n")?)?;
+    other.on("v", "volume attach --nbd v --steal")?;
+    let mut thief = NbdClient::connect(&other.on("n", "volume attach --nbd n --steal")?)?;
 
     for version in 1..=2 {
         host.upgrade(&mut daemon)?;
@@ -297,18 +297,21 @@ fn a_successor_that_could_not_serve_does_not_take_over() -> Result<()> {
     let options = [&repos, "--metrics", &metrics];
     let host = Host::new(&cluster, "up-unfit", &options);
     let mut daemon = host.start()?;
-    NbdClient::connect(&host.on("d", "nbd attach disk")?)?.write(1)?;
-    host.on("d", "nbd detach --force")?;
-    for line in ["backup init", "backup create disk", "restore disk lazy --lazy --no-hydrate"] {
+    NbdClient::connect(&host.on("d", "volume attach --nbd disk")?)?.write(1)?;
+    host.on("d", "volume detach --local --force")?;
+    for line in
+        ["backup init", "backup create disk", "backup restore disk lazy --lazy --no-hydrate"]
+    {
         cluster.ok(&line.split(' ').chain(["--repo=r", &repos]).collect::<Vec<_>>())?;
     }
-    let mut lazy = NbdClient::connect(&host.on("l", "nbd attach lazy")?)?;
+    let mut lazy = NbdClient::connect(&host.on("l", "volume attach --nbd lazy")?)?;
     ensure!(host.refused(&[])?.contains("--repo-config"));
     ensure!(host.refused(&[&repos, "--metrics=192.0.2.1:0"])?.contains("metrics"));
 
     // A guest would lose a snapshot that is in the trash.
     cluster.ok(&["snapshot", "create", "disk@read"])?;
-    let mut reader = NbdClient::connect(&host.on("r", "nbd attach disk@read --read-only")?)?;
+    let mut reader =
+        NbdClient::connect(&host.on("r", "volume attach --nbd disk@read --read-only")?)?;
     cluster.ok(&["snapshot", "rm", "disk@read"])?;
     ensure!(host.refused(&options)?.contains("disk@read"));
     reader.read(1)?;
@@ -316,7 +319,7 @@ fn a_successor_that_could_not_serve_does_not_take_over() -> Result<()> {
 
     // An unused disk that no daemon could open does not stand in the way.
     cluster.ok(&["volume", "create", "gone", "--size", "16M"])?;
-    host.on("g", "nbd attach gone --read-only")?;
+    host.on("g", "volume attach --nbd gone --read-only")?;
     cluster.ok(&["volume", "rm", "gone"])?;
     host.upgrade(&mut daemon)?;
     lazy.read(1)?;
@@ -346,10 +349,11 @@ fn read_only_disks_that_their_guests_have_lost_do_not_prevent_an_upgrade() -> Re
     let mut readers = vec![];
     for name in names {
         cluster.ok(&["volume", "assign", name, "hv1"])?;
-        NbdClient::connect(&host.on(name, &format!("nbd attach {name}"))?)?.write(1)?;
-        host.on(name, "nbd detach --force")?;
-        readers
-            .push(NbdClient::connect(&host.on(name, &format!("nbd attach {name} --read-only"))?)?);
+        NbdClient::connect(&host.on(name, &format!("volume attach --nbd {name}"))?)?.write(1)?;
+        host.on(name, "volume detach --local --force")?;
+        readers.push(NbdClient::connect(
+            &host.on(name, &format!("volume attach --nbd {name} --read-only"))?,
+        )?);
     }
     cluster.logs().begin_faults()?;
     cluster.ok(&["volume", "rm", "purged", "--now"])?;
@@ -386,7 +390,7 @@ fn systemd_learns_of_each_successor_even_if_that_cannot_print() -> Result<()> {
     };
     let old = start("up-unit-old", "/dev/null")?;
     assert_eq!(heard()?, "READY=1");
-    let mut client = NbdClient::connect(&host.on("n", "nbd attach n")?)?;
+    let mut client = NbdClient::connect(&host.on("n", "volume attach --nbd n")?)?;
     let new = start("up-unit-new", "/dev/full")?;
     assert_eq!(heard()?, format!("MAINPID={}", new.pid()));
     old.handed_over()?;
@@ -403,10 +407,10 @@ fn stuck_requests_outlast_two_successors_at_once_and_a_stop_takes_none_along() -
     let cluster = cluster("host-upgrade-stuck", &["n", "v"])?;
     let host = Host::new(&cluster, "up-stuck", &[]);
     let old = host.start()?;
-    let mut nbd = NbdClient::connect(&host.on("n", "nbd attach n")?)?;
+    let mut nbd = NbdClient::connect(&host.on("n", "volume attach --nbd n")?)?;
     nbd.write(1)?;
     let guest = Guest::new();
-    let mut vm = Vm::boot(&guest, &host.on("v", "host attach v")?);
+    let mut vm = Vm::boot(&guest, &host.on("v", "volume attach v")?);
     cluster.logs().begin_faults()?;
     let majority = ["cs-1", "cs-2"];
     majority.iter().try_for_each(|daemon| cluster.pause(daemon))?;

@@ -86,7 +86,7 @@ fn wait_heartbeat(cluster: &Cluster, id: u32) -> Result<()> {
     let since = ogee_common::clock::now();
     wait::for_value("a heartbeat", || {
         let asked = since.elapsed().as_millis();
-        let list = cluster.json(&["cluster", "chunkservers", "--json"])?;
+        let list = cluster.json(&["disk", "ls", "--json"])?;
         let server =
             list.as_array().context("a list")?.iter().find(|c| c["id"] == id).context("known")?;
         let silent = server["silent_ms"].as_u64().context("silent_ms")?;
@@ -152,7 +152,7 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
     running.finish().await?;
     load.verify(&volume).await?;
     replicas::compare(&sdk).await?;
-    let servers = cluster.json(&["cluster", "chunkservers", "--json"])?;
+    let servers = cluster.json(&["disk", "ls", "--json"])?;
     ensure!(
         servers.as_array().is_some_and(|all| all.len() == 3),
         "somebody else was let in: {servers}"
@@ -347,9 +347,12 @@ async fn older_copies_give_errors_for_what_they_lack_of_a_restore() -> Result<()
     let disk = cluster.attach("disk").await?;
     disk.write(0, vec![1; 8192].into()).await?;
     disk.detach().await?;
-    for line in
-        ["backup init", "backup create disk", "restore disk early", "restore disk lazy --lazy"]
-    {
+    for line in [
+        "backup init",
+        "backup create disk",
+        "backup restore disk early",
+        "backup restore disk lazy --lazy",
+    ] {
         run(&cluster, &format!("{line} {repo}"))?;
     }
     let on_parent = ["thin", "flat", "gone"];
@@ -363,13 +366,13 @@ async fn older_copies_give_errors_for_what_they_lack_of_a_restore() -> Result<()
         run(&cluster, &format!("task watch {task}"))?;
     }
     drop(hydrator);
-    run(&cluster, "clone gone heir")?;
+    run(&cluster, "volume clone gone heir")?;
     run(&cluster, "volume flatten flat --wait")?;
     run(&cluster, "volume flatten heir --wait")?;
     let request = m::DeleteVolumeRequest { path: "gone".into() };
     cluster.connect().await?.mds().delete_volume(request).await?;
-    run(&cluster, &format!("restore disk full {repo}"))?;
-    run(&cluster, "clone lazy clone")?;
+    run(&cluster, &format!("backup restore disk full {repo}"))?;
+    run(&cluster, "volume clone lazy clone")?;
     kill_chunkservers(&cluster)?;
     let mut accepted = vec![];
     for n in 1..=3 {
@@ -388,7 +391,7 @@ async fn older_copies_give_errors_for_what_they_lack_of_a_restore() -> Result<()
         assert_eq!(volume.read(0, 4096).await?.to_vec(), [2; 4096]);
         volume.detach().await?;
     }
-    assert_eq!(cluster.ogee(&["verify", "volume", "lazy"])?.code, 1);
+    assert_eq!(cluster.ogee(&["volume", "verify", "lazy"])?.code, 1);
     drop(accepted);
     cluster.shut_down()
 }

@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 use std::path::PathBuf;
 
 fn stop_all(cluster: &mut Cluster) -> Result<()> {
-    cluster.ok(&["verify", "volume", "disk"])?;
+    cluster.ok(&["volume", "verify", "disk"])?;
     cluster.logs().begin_faults()?;
     (1..=3).try_for_each(|number| cluster.stop(&format!("cs-{number}")))
 }
@@ -60,7 +60,7 @@ async fn a_flipped_bit_in_a_table_of_each_disk_loses_nothing() -> Result<()> {
         let read = wait::watched("a read", volume.read(mib << 20, 1 << 20)).await?;
         ensure!(read.to_vec() == content(mib), "MiB {mib} is wrong");
     }
-    cluster.ok(&["verify", "volume", "disk"])?;
+    cluster.ok(&["volume", "verify", "disk"])?;
     for (number, rows) in [(1, 1..9), (2, 1..9), (3, 0..1)] {
         let pages = cluster.disk_metric(number, "ogee_store_repaired_pages_total")?;
         ensure!(rows.contains(&(pages / 256)), "cs-{number} has fetched {pages} pages");

@@ -45,7 +45,7 @@ impl Host<'_> {
     }
 
     pub(super) fn served(&self) -> Result<Vec<serde_json::Value>> {
-        Ok(serde_json::from_value(self.cluster.json(&["host", "ls", &self.control()])?)?)
+        Ok(serde_json::from_value(self.cluster.json(&["volume", "attached", &self.control()])?)?)
     }
 }
 
@@ -70,12 +70,12 @@ fn a_guest_gets_its_disks_only_in_the_state_that_it_knows() -> Result<()> {
     let mut disks = String::new();
     for (volume, kind) in [("first", "--nbd"), ("second", "--target=vdb")] {
         cluster.ok(&["volume", "create", volume, "--size", "1M"])?;
-        disks += &cluster.ok(&["libvirt-xml", volume, "--device", kind])?;
+        disks += &cluster.ok(&["volume", "libvirt-xml", volume, "--device", kind])?;
     }
     let xml = domain(&disks);
 
     let named = "<disk type='vhostuser'><source path='/run/ogee/first.sock'/></disk>";
-    a.refuses(&domain(named), "ogee libvirt-xml first --device")?;
+    a.refuses(&domain(named), "ogee volume libvirt-xml first --device")?;
     a.refuses(&xml.replace(".sock", "0.sock"), "vdb")?;
     ensure!(a.served()?.is_empty(), "the first disk stays attached");
     a.refuses(&domain(&disks.repeat(2)), "the same volume")?;

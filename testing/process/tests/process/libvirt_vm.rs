@@ -52,28 +52,28 @@ fn vm_commands_touch_all_of_their_vm_and_nothing_else() -> Result<()> {
 
     for step in ["virt-install", "virsh start"] {
         expect(&format!("AT='{step}' DO='exit 1' {CREATE}"), 1, "create VM web")?;
-        expect("test ! -e web.xml; ogee volume info web", 3, "")?;
+        expect("test ! -e web.xml; ogee volume show web", 3, "")?;
     }
     let hangs = "echo $$ >qemu.pid; exec timeout 60 sh -c \"sleep 60\" q -uuid $2";
     expect(&format!("AT='virsh start' DO='{hangs}' {CREATE}"), 1, "restart libvirtd")?;
     expect(&format!("! AT=virt-install DO='kill $PPID' {CREATE}"), 0, "interrupted")?;
-    expect("test ! -e web.xml; ogee volume info web", 3, "")?;
+    expect("test ! -e web.xml; ogee volume show web", 3, "")?;
     expect(&format!("AT=virt-install DO='kill -HUP $PPID' {CREATE} --uuid {UUID}"), 0, "it runs")?;
 
     expect("ogee vm snapshot web s1; sed 's/web/copy/; s/0e4f6/00000/' web.xml >copy.xml", 0, "")?;
     expect("ogee vm snapshot copy s2", 4, "belongs to VM web")?;
     expect("ogee vm rollback copy s1", 4, "belongs to VM web")?;
-    expect("ogee vm rm copy; ogee volume info web; tail -1 calls", 0, "--keep-nvram")?;
+    expect("ogee vm rm copy; ogee volume show web; tail -1 calls", 0, "--keep-nvram")?;
 
     // Another host has plugged a disk in.
     expect("ogee volume create data --size 1M; ogee snapshot create web@both data@both", 0, "")?;
     expect(&format!("ogee volume hand-over data --to-vm {UUID}"), 0, "")?;
-    expect("ogee vm rollback web both", 4, "ogee host plug data --guest web")?;
+    expect("ogee vm rollback web both", 4, "ogee volume attach data --vm web")?;
     expect("ogee vm rollback web s1", 0, "rolled web back")?;
     expect("ogee vm snapshot web s2 --json", 0, r#""unlisted":["data"]"#)?;
-    expect("ogee nvme export web", 4, "VM web")?;
-    expect("ogee nvme export web@s2; ogee vm rm web", 4, "ogee nvme unexport web@s2")?;
-    expect("ogee volume info web; ogee nvme unexport web@s2", 0, "")?;
+    expect("ogee nvme create web", 4, "VM web")?;
+    expect("ogee nvme create web@s2; ogee vm rm web", 4, "ogee nvme rm web@s2")?;
+    expect("ogee volume show web; ogee nvme rm web@s2", 0, "")?;
     expect("ogee vm rm web --json", 0, r#""kept":["data"]"#)?;
 
     // libvirt refuses a disk for a running guest.
@@ -83,10 +83,10 @@ fn vm_commands_touch_all_of_their_vm_and_nothing_else() -> Result<()> {
     let live = format!("<domain id='1'><name>live</name><uuid>{UUID}</uuid></domain>");
     std::fs::write(cluster.path("host/live.xml"), live)?;
     let plug = "AT='virsh attach-device' DO='echo no slot >&2; exit 1' \
-                ogee host plug --control control --guest live";
+                ogee volume attach --control control --vm live";
     for (volume, owner) in [("image", r#""owner":null"#), ("data", UUID)] {
         expect(&format!("{plug} {volume}"), 1, "no slot")?;
-        expect(&format!("ogee volume info {volume} --space-timeout 0 --json"), 0, owner)?;
+        expect(&format!("ogee volume show {volume} --space-timeout 0 --json"), 0, owner)?;
     }
     drop(daemon);
 

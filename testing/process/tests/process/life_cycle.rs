@@ -20,20 +20,22 @@ fn import(cluster: &Cluster, name: &str, bytes: usize) -> Result<Vec<u8>> {
 #[ignore = "system test"]
 fn a_deleted_template_serves_its_clone_and_is_freed_by_a_flatten() -> Result<()> {
     let mut cluster = Cluster::start("life-cycle", 3, 1)?;
-    for disk in cluster.json(&["cluster", "chunkservers"])?.as_array().context("a list")? {
+    for disk in cluster.json(&["disk", "ls"])?.as_array().context("a list")? {
         assert_eq!(disk["addr"], cluster.daemon(&format!("cs-{}", disk["id"]))?.addr.to_string());
     }
     import(&cluster, "tpl", 4 << 20)?;
     let content = cluster.checksum("tpl")?;
     run(&cluster, "snapshot create tpl@v1; clone tpl@v1 k; snapshot create k@s tpl@s")?;
     run(&cluster, "volume resize k +1G; volume resize tpl --size +512B")?;
-    let said = run(&cluster, "rollback k@s --group")?;
+    let said = run(&cluster, "snapshot rollback k@s --group")?;
     assert_eq!(cluster.checksum("tpl")?, content);
     let undo = said.split_once("to undo this: ogee").context("an undo")?.1;
     run(&cluster, &undo.replace("&& ogee", ";"))?;
-    assert_eq!(cluster.json(&["volume", "info", "k"])?["size_bytes"], (1 << 30) + (4 << 20));
-    run(&cluster, "rollback k@s; snapshot delete tpl@s")?;
-    ensure!(cluster.refused(&["rollback", "k@s", "--group"])?.contains("only 1 of the 2"));
+    assert_eq!(cluster.json(&["volume", "show", "k"])?["size_bytes"], (1 << 30) + (4 << 20));
+    run(&cluster, "snapshot rollback k@s; snapshot delete tpl@s")?;
+    ensure!(
+        cluster.refused(&["snapshot", "rollback", "k@s", "--group"])?.contains("only 1 of the 2")
+    );
     cluster.refused(&["snapshot", "create", "tpl@x", "id:1@y"])?;
 
     run(&cluster, "volume rm tpl --with-snapshots")?;
@@ -68,32 +70,34 @@ fn a_size_that_ends_within_a_page_survives_every_kind_of_copy() -> Result<()> {
     for (v, bytes) in [("a", 512), ("b", (1 << 20) + 4096 + 1536)] {
         let mut image = import(&cluster, v, bytes)?;
         let content = |name: &str| -> Result<Vec<u8>> {
-            run(&cluster, &format!("export {name} out --force {known}"))?;
+            run(&cluster, &format!("image export {name} out --force {known}"))?;
             Ok(std::fs::read(cluster.path("out"))?)
         };
         run(
             &cluster,
             &format!("backup create {v} --repo main {known}; restore {v} {v}1 --repo {url}"),
         )?;
-        run(&cluster, &format!("restore {v} {v}2 --lazy --repo {url} {known}"))?;
+        run(&cluster, &format!("backup restore {v} {v}2 --lazy --repo {url} {known}"))?;
         run(
             &cluster,
-            &format!("export {v} {v}.qcow2; image import {v}.qcow2 {v}3 --format qcow2"),
+            &format!("image export {v} {v}.qcow2; image import {v}.qcow2 {v}3 --format qcow2"),
         )?;
         for copy in 1..=3 {
             ensure!(content(&format!("{v}{copy}"))? == image, "{v}{copy} differs");
         }
-        run(&cluster, &format!("restore {v} {v}0 --sector-size 4096 --repo {url}"))?;
+        run(&cluster, &format!("backup restore {v} {v}0 --sector-size 4096 --repo {url}"))?;
         image.resize(bytes.next_multiple_of(4096), 0);
         ensure!(content(&format!("{v}0"))? == image, "{v}0 differs");
         image.resize(bytes + 4608, 0);
         run(
             &cluster,
-            &format!("restore {v} {v}4 --lazy --repo main {known}; volume resize {v}4 +4608B"),
+            &format!(
+                "backup restore {v} {v}4 --lazy --repo main {known}; volume resize {v}4 +4608B"
+            ),
         )?;
         run(
             &cluster,
-            &format!("clone {v} {v}5 --size {}B; volume resize {v} +4608B", image.len()),
+            &format!("volume clone {v} {v}5 --size {}B; volume resize {v} +4608B", image.len()),
         )?;
         run(&cluster, &format!("backup create {v} --repo {url}; restore {v} {v}6 --repo {url}"))?;
         for copy in 4..=6 {

@@ -24,7 +24,7 @@ fn hosts(cluster: &Cluster) -> Result<Vec<BTreeSet<u64>>> {
 
 /// How many copysets each chunkserver leads.
 fn leads(cluster: &Cluster) -> Result<Vec<u64>> {
-    let list = cluster.json(&["cluster", "chunkservers", "--json"])?;
+    let list = cluster.json(&["disk", "ls", "--json"])?;
     list.as_array()
         .context("a list")?
         .iter()
@@ -69,7 +69,7 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     cluster.ok(&["volume", "create", "rebuild", "--size", "64M"])?;
     // Logs without their beginnings: the new replicas have to be copied, not replayed.
     cluster.ok(&["volume", "create", "bulk", "--size", "256M"])?;
-    cluster.ok(&["bench", "bulk", "--prefill", "--runtime", "1"])?;
+    cluster.ok(&["volume", "bench", "bulk", "--prefill", "--runtime", "1"])?;
     let volume = cluster.attach("rebuild").await?;
     let load = Load::new(SIZE, WORKERS, 11);
     let running = load.start(&volume, 0);
@@ -84,7 +84,7 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
         Ok((!is_alive(pid)).then_some(()))
     })?;
     load.goes_on(&running, 200).await?;
-    cluster.ok(&["cluster", "out", &lost.to_string()])?;
+    cluster.ok(&["disk", "drain", &lost.to_string()])?;
     wait_rebuilt(&cluster, lost)?;
     load.goes_on(&running, 200).await?;
 
@@ -92,11 +92,11 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     cluster.revive_on_new_disks()?;
     let fresh = id_of(&cluster, 2)?;
     ensure!(fresh != lost, "an empty disk took the identity of the lost one");
-    cluster.ok(&["cluster", "rm", &lost.to_string()])?;
+    cluster.ok(&["disk", "rm", "--forget", &lost.to_string()])?;
     // A good one is drained onto it, and keeps nothing.
     let drained = id_of(&cluster, 3)?;
-    cluster.refused(&["cluster", "rm", &drained.to_string()])?;
-    cluster.ok(&["cluster", "out", &drained.to_string()])?;
+    cluster.refused(&["disk", "rm", "--forget", &drained.to_string()])?;
+    cluster.ok(&["disk", "drain", &drained.to_string()])?;
     wait_rebuilt(&cluster, drained)?;
     wait::for_value("the drained chunkserver to delete its data", || {
         Ok((cluster.stored_bytes(3)? == 0).then_some(()))
@@ -105,13 +105,13 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     load.goes_on(&running, 200).await?;
 
     // And back again: a disk that had a replica of a copyset gets another one of it.
-    cluster.ok(&["cluster", "in", &drained.to_string()])?;
-    cluster.ok(&["cluster", "out", &fresh.to_string()])?;
+    cluster.ok(&["disk", "undrain", &drained.to_string()])?;
+    cluster.ok(&["disk", "drain", &fresh.to_string()])?;
     wait_rebuilt(&cluster, fresh)?;
     load.goes_on(&running, 200).await?;
 
     // An empty disk gets its share without being asked for.
-    cluster.ok(&["cluster", "in", &fresh.to_string()])?;
+    cluster.ok(&["disk", "undrain", &fresh.to_string()])?;
     wait_balanced(&cluster)?;
     ensure!(
         hosts(&cluster)?.iter().any(|on| on.contains(&fresh)),

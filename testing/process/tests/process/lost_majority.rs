@@ -61,7 +61,7 @@ async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()
     let sdk = cluster.connect().await?;
     create(&cluster, &sdk, "golden", 1).await?.detach().await?;
     cluster.ok(&["snapshot", "create", "golden@s"])?;
-    cluster.ok(&["clone", "golden@s", "clone"])?;
+    cluster.ok(&["volume", "clone", "golden@s", "clone"])?;
     let proxy = Proxy::start(cluster.mds().remove(0)).await?;
     let mds = vec![proxy.addr.clone()];
     let config = ClusterConfig { mds, is_behind_proxy: true, ..cluster.client_config()? };
@@ -134,7 +134,7 @@ async fn a_survivor_that_lags_goes_on_and_the_lost_disks_stay_out() -> Result<()
         let (status, said) = disk.wait_exit()?;
         ensure!(said.contains("was declared lost"), "{said}");
         ensure!(status.code() == Some(2), "systemd would restart it: {status}");
-        cluster.ok(&["cluster", "rm", &id_of(&cluster, n)?.to_string()])?;
+        cluster.ok(&["disk", "rm", "--forget", &id_of(&cluster, n)?.to_string()])?;
         ensure!(refusal(start(&cluster, &config_of(&cluster, n), &[])?)?.contains("--new-disk"));
         std::fs::remove_dir_all(data(&cluster, n))?;
     }
@@ -166,7 +166,7 @@ async fn ranges_without_a_survivor_give_errors_and_the_rest_works() -> Result<()
     let left = contents(&guest).await;
     ensure!(left.contains(&Ok(1)) && left.contains(&Err(IoErrorKind::Lost)), "{left:?}");
     cluster.ok(&["snapshot", "create", "disk@s"])?;
-    cluster.ok(&["clone", "disk@s", "clone"])?;
+    cluster.ok(&["volume", "clone", "disk@s", "clone"])?;
     cluster.ok(&["volume", "flatten", "clone", "--wait"])?;
     assert_eq!(contents(&cluster.attach("clone").await?).await, left);
     for (chunk, read) in (0..).zip(left) {
@@ -177,17 +177,18 @@ async fn ranges_without_a_survivor_give_errors_and_the_rest_works() -> Result<()
     let image = cluster.path("disk.raw").display().to_string();
     let repo = format!("file://{}", cluster.path("repo").display());
     cluster.ok(&["backup", "init", "--repo", &repo])?;
-    for copy in
-        [&["export", "disk@s", &image][..], &["backup", "create", "disk@s", "--repo", &repo]]
-    {
+    for copy in [
+        &["image", "export", "disk@s", &image][..],
+        &["backup", "create", "disk@s", "--repo", &repo],
+    ] {
         let refusal = cluster.refused(copy)?;
         ensure!(refusal.contains("are lost"), "{refusal}");
     }
-    let refusal = cluster.refused(&["verify", "volume", "disk"])?;
+    let refusal = cluster.refused(&["volume", "verify", "disk"])?;
     ensure!(refusal.contains("are lost"), "{refusal}");
     create(&cluster, &sdk, "new", 2).await?.detach().await?;
     cluster.ok(&["backup", "create", "new", "--repo", &repo])?;
-    cluster.ok(&["restore", "new", "disk", "--replace", "--repo", &repo])?;
+    cluster.ok(&["backup", "restore", "new", "disk", "--replace", "--repo", &repo])?;
     let restored = cluster.attach("disk").await?;
     assert_eq!(contents(&restored).await, [Ok(2); 4]);
     restored.detach().await?;

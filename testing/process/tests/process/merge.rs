@@ -13,7 +13,7 @@ use ogee_torture::replicas;
 
 const SIZE: u64 = 64 << 20;
 
-/// The offset and checksum of each extent with data. `ogee checksum` would hash the holes too.
+/// The offset and checksum of each extent with data. `ogee volume verify --sha256` would hash the holes too.
 async fn checksums(sdk: &ogee_client::Cluster, name: &str) -> Result<Vec<(u64, u32)>> {
     let snapshot = Volume::open(sdk, &VolumeRef::parse(name)?, OpenMode::ReadOnly).await?;
     let mut walk = ExtentWalk::new(&snapshot, None);

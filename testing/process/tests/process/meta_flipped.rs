@@ -53,10 +53,10 @@ enum FlipOutcome {
 /// Scrubs a chunkserver and returns its bad pages. Fails as soon as the process ends.
 fn scrub_while_alive(cluster: &Cluster, id: u64, pid: u32) -> Result<u64> {
     let began = ogee_common::clock::unix_ms();
-    cluster.ok(&["scrub", "start", &id.to_string()])?;
+    cluster.ok(&["disk", "scrub", "start", &id.to_string()])?;
     wait::for_value("the end of the scrub", || {
         ensure!(is_alive(pid), "the chunkserver has ended");
-        let views = cluster.json(&["scrub", "status"])?;
+        let views = cluster.json(&["disk", "scrub", "status"])?;
         let own = views.as_array().context("a list")?.iter().find(|view| view["chunkserver"] == id);
         let done = own.filter(|view| view["finished_unix_ms"].as_u64() >= Some(began));
         let Some(view) = done else { return Ok(None) };
@@ -101,7 +101,7 @@ fn start_flipped(cluster: &mut Cluster) -> Result<FlipOutcome> {
 fn rebuild(cluster: &mut Cluster, id: u64) -> Result<()> {
     ensure!(cluster.revive().is_err(), "it starts although its metadata was found damaged");
     std::fs::remove_dir_all(data(cluster, VICTIM))?;
-    cluster.ok(&["cluster", "out", &id.to_string()])?;
+    cluster.ok(&["disk", "drain", &id.to_string()])?;
     cluster.revive_on_new_disks()?;
     wait_rebuilt(cluster)
 }

@@ -58,9 +58,9 @@ fn define_vm(cluster: &Cluster) -> Result<String> {
     cluster.ok(&split("snapshot share golden@v1"))?;
     let mut disks = String::new();
     for (volume, kind) in DISKS.into_iter().zip(["--nbd", "--target=vdb"]) {
-        cluster.ok(&["clone", "golden@v1", volume])?;
+        cluster.ok(&["volume", "clone", "golden@v1", volume])?;
         cluster.ok(&["volume", "assign", volume, "group:all"])?;
-        disks += &cluster.ok(&["libvirt-xml", volume, "--device", kind])?;
+        disks += &cluster.ok(&["volume", "libvirt-xml", volume, "--device", kind])?;
     }
     Ok(domain(&disks))
 }
@@ -92,7 +92,7 @@ fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain()
     mirror(&east, "policy create dr --peer west --folder prod --every 1h")?;
     mirror(&east, "sync prod")?;
     assert_eq!(west.checksum(DISKS[1])?, east.checksum(DISKS[1])?);
-    assert_ne!(west.json(&["volume", "info", DISKS[1]])?["parent"], "");
+    assert_ne!(west.json(&["volume", "show", DISKS[1]])?["parent"], "");
     puller.wait_until("the mirrors in status", || {
         west.ok(&["status"]).is_ok_and(|said| said.contains("2 volumes from east: 2 ok; lag"))
     })?;
@@ -126,7 +126,7 @@ fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain()
     let saved = east_host.start(&xml)?;
     east.refused(&split("mirror demote prod"))?;
     east.refused(&split("mirror demote prod typo --force"))?;
-    assert_eq!(east.json(&["volume", "info", DISKS[0]])?["attached"], true);
+    assert_eq!(east.json(&["volume", "show", DISKS[0]])?["attached"], true);
     east_host.event("release", &xml)?;
     mirror(&east, "demote prod")?;
     east_host.refuses(&xml, "ogee mirror")?;
@@ -236,7 +236,7 @@ fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> 
     east.ok(&split("volume create golden --size 1T"))?;
     fill("golden", 3 * MIB, 1)?;
     east.ok(&split("snapshot create golden@v1"))?;
-    east.ok(&split("clone golden@v1 disk"))?;
+    east.ok(&split("volume clone golden@v1 disk"))?;
     fill("disk", FAR + MIB, 0)?;
     pair(&east, &west)?;
     lose_next_batch()?;
@@ -330,7 +330,7 @@ fn a_vm_goes_home_as_clones_to_a_site_that_was_rebuilt() -> Result<()> {
     assert_eq!(read(&home, DISKS)?, [2, 2]);
     for disk in DISKS {
         assert_eq!(home.checksum(disk)?, west.checksum(disk)?);
-        assert_ne!(home.json(&["volume", "info", disk])?["parent"], "", "{disk} is a full copy");
+        assert_ne!(home.json(&["volume", "show", disk])?["parent"], "", "{disk} is a full copy");
     }
     let (host, daemon) = hypervisor(&home, "home-host")?;
     boots(&host, &xml)?;

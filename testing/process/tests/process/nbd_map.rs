@@ -74,7 +74,7 @@ fn allocation_and_changes_are_reported_by_page() -> Result<()> {
     io(&server, "a", &["write -P 2 4k 8k", "discard 20M 4k", "write -P 3 40M 4k"])?;
     server.stop()?;
     cluster.ok(&["snapshot", "create", "a@s2"])?;
-    cluster.ok(&["clone", "a@s2", "c"])?;
+    cluster.ok(&["volume", "clone", "a@s2", "c"])?;
 
     let server = NbdServer::start(&cluster, "nbd-map-3", &["a@s2", "a", "c", "a@s1"])?;
     io(&server, "a", &["write -P 4 50M 4k"])?;

@@ -73,7 +73,15 @@ fn open(cluster: &Cluster, host: &HostDaemon, attach: &str) -> Result<Client> {
 
 fn refuses_to_steal(cluster: &Cluster, host: &HostDaemon) -> Result<()> {
     let socket = format!("--socket={}", host.socket("vm").display());
-    let refusal = cluster.refused(&["nbd", "attach", "vm", "--steal", &socket, &host.control()])?;
+    let refusal = cluster.refused(&[
+        "volume",
+        "attach",
+        "--nbd",
+        "vm",
+        "--steal",
+        &socket,
+        &host.control(),
+    ])?;
     ensure!(refusal.contains("still uses"), "{refusal}");
     Ok(())
 }
@@ -91,7 +99,9 @@ fn only_a_write_takes_the_volume_and_the_source_never_gets_it_back() -> Result<(
     let mut a = HostDaemon::start(&cluster, "nbd-moves-a")?;
     let mut b = HostDaemon::start(&cluster, "nbd-moves-b")?;
     let mut source = open(&cluster, &a, "attach vm")?;
-    ensure!(cluster.refused(&["nbd", "attach", "vm", &b.control()])?.contains("--incoming"));
+    ensure!(
+        cluster.refused(&["volume", "attach", "--nbd", "vm", &b.control()])?.contains("--incoming")
+    );
 
     // A cancelled migration. The destination sees even a segment that is placed after its start.
     let mut waiting = open(&cluster, &b, "attach vm --incoming")?;
@@ -175,7 +185,7 @@ fn an_idle_guest_gets_its_volume_and_an_outdated_one_does_not() -> Result<()> {
     let mut late = open(&cluster, &a, "attach vm --incoming")?;
     assert_eq!(late.read()?, 5);
     cluster.ok(&["snapshot", "create", "vm@s"])?;
-    cluster.refused(&["rollback", "vm@s"])?;
+    cluster.refused(&["snapshot", "rollback", "vm@s"])?;
     cluster.ok(&["volume", "detach", "vm", "--force"])?;
     late.assert_fenced();
     drop((late, idle));
@@ -198,7 +208,7 @@ fn an_export_waits_for_its_client_through_growth_a_rename_and_a_restart() -> Res
         host.nbd(&cluster, "attach vm@s")?;
         assert_eq!(Client::connect(&host.socket("vm@s"))?.read()?, byte, "the new snapshot");
         wait::for_value("its client to be gone", || {
-            let all = cluster.json(&["host", "ls", "--json", &host.control()])?;
+            let all = cluster.json(&["volume", "attached", "--json", &host.control()])?;
             Ok((all[1]["connected"] == false).then_some(()))
         })?;
         cluster.ok(&["snapshot", "rm", "vm@s"])?;
@@ -211,7 +221,7 @@ fn an_export_waits_for_its_client_through_growth_a_rename_and_a_restart() -> Res
     cluster.ok(&["volume", "rename", "vm", "new"])?;
     host.stop()?;
     host.revive(&cluster)?;
-    let refusal = cluster.refused(&["nbd", "detach", "new", &host.control()])?;
+    let refusal = cluster.refused(&["volume", "detach", "--local", "new", &host.control()])?;
     ensure!(refusal.contains("is connected"), "{refusal}");
     let mut client = Client::connect(&host.socket("vm"))?;
     assert_eq!((client.size_bytes, client.read()?), (32 << 20, 2));

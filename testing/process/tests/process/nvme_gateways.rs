@@ -30,7 +30,7 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()>
 /// Returns the owner of `v`.
 fn wait_for_owner(cluster: &Cluster) -> Result<String> {
     wait::for_value("an owner", || {
-        let export = ogee(cluster, "nvme info v")?;
+        let export = ogee(cluster, "nvme show v")?;
         Ok(export["owner"].as_str().filter(|_| export["serving"] == true).map(str::to_owned))
     })
 }
@@ -105,7 +105,7 @@ fn a_host_keeps_its_disk_when_owners_stop_and_die_and_without_the_mds() -> Resul
     let mut c = Cluster::start("nvme-failover", 3, 1)?;
     c.start_nvme_gateways(2)?;
     ogee(&c, "volume create v --size 3G")?;
-    let mut writer = Writer::start(&ogee(&c, &format!("nvme export v --host {HOST}"))?)?;
+    let mut writer = Writer::start(&ogee(&c, &format!("nvme create v --host {HOST}"))?)?;
     ogee(&c, "snapshot create v@s")?;
     ogee(&c, "volume resize v 4G")?;
     wait_until("the growth", || Ok(writer.disk.info().size_bytes == 4 << 30))?;
@@ -164,7 +164,7 @@ impl Gateway {
 
     fn wait_for_state(&self, c: &Cluster, state: &str) -> Result<Value> {
         wait::for_value(state, || {
-            let exports = ogee(c, &format!("host ls --nvme --control {}", self.name))?;
+            let exports = ogee(c, &format!("volume attached --exports --control {}", self.name))?;
             Ok(Some(exports[0].clone()).filter(|export| export["state"] == state))
         })
     }
@@ -185,7 +185,7 @@ fn a_gateway_refuses_discovery_until_it_knows_its_exports() -> Result<()> {
     let process = gateway.start(&c, "keys")?;
     wait_until("an empty list, which is the truth so far", || Ok(count() == Some(0)))?;
     ogee(&c, "volume create v --size 8M")?;
-    ogee(&c, &format!("nvme export v --host {HOST}"))?;
+    ogee(&c, &format!("nvme create v --host {HOST}"))?;
     wait_until("the export", || Ok(count() == Some(1)))?;
 
     c.kill("mds-1")?;
@@ -203,10 +203,10 @@ fn a_gateway_refuses_discovery_until_it_knows_its_exports() -> Result<()> {
     ogee(&c, "admin mds recover")?;
     c.revive()?;
     let process = gateway.start(&c, "keys")?;
-    wait_until("the gateway", || Ok(ogee(&c, "nvme gateways")?[0]["up"] == true))?;
+    wait_until("the gateway", || Ok(ogee(&c, "nvme gateway ls")?[0]["up"] == true))?;
     ogee(&c, "volume create later --size 8M")?;
     // This waits for the gateway, which has therefore received its list.
-    ogee(&c, &format!("nvme export later --host {HOST}"))?;
+    ogee(&c, &format!("nvme create later --host {HOST}"))?;
     let in_doubt = count();
     ensure!(in_doubt.is_none(), "discovery listed {in_doubt:?} of 2 exports");
     ogee(&c, &format!("nvme allow v --host {HOST}"))?;
@@ -228,8 +228,8 @@ fn an_upgrade_keeps_the_only_path_and_a_standby_reports_a_missing_key() -> Resul
     let old = a.start(&c, "vault")?;
     ogee(&c, "key create k --key-dir vault")?;
     ogee(&c, "volume create v --size 2G --encrypt k --key-dir vault")?;
-    wait_until("a gateway", || Ok(ogee(&c, "nvme gateways")?[0]["up"] == true))?;
-    let mut writer = Writer::start(&ogee(&c, &format!("nvme export v --host {HOST}"))?)?;
+    wait_until("a gateway", || Ok(ogee(&c, "nvme gateway ls")?[0]["up"] == true))?;
+    let mut writer = Writer::start(&ogee(&c, &format!("nvme create v --host {HOST}"))?)?;
 
     a.refuses_upgrade(&c, "--key-dir vault", "the only path")?;
     a.refuses_upgrade(&c, &a.nvme, "is encrypted")?;
@@ -255,7 +255,7 @@ fn an_upgrade_keeps_the_only_path_and_a_standby_reports_a_missing_key() -> Resul
     ] {
         ensure!(metrics::value(&page, name) > Some(0), "{name}:\n{page}");
     }
-    ensure!(ogee(&c, "host stats --control a")?[0]["volume"] == "w");
+    ensure!(ogee(&c, "volume attached --stats --control a")?[0]["volume"] == "w");
     writer.finish()?;
     standby.stop()?;
     new.stop()?;

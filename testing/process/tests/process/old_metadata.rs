@@ -96,7 +96,7 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
     cluster.revive()?;
     // Every replica moves elsewhere, and volumes are made that the copy does not know.
     for host in hosts(&cluster)? {
-        cluster.ok(&["cluster", "out", &host])?;
+        cluster.ok(&["disk", "drain", &host])?;
         wait::for_value("a drained chunkserver", || {
             Ok((!hosts(&cluster)?.contains(&host)).then_some(()))
         })?;

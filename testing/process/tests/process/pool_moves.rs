@@ -11,7 +11,7 @@ fn ok(cluster: &Cluster, command: &str) -> Result<String> {
 }
 
 fn pool_of(cluster: &Cluster, volume: &str) -> Result<String> {
-    let info = cluster.json(&["volume", "info", volume, "--json"])?;
+    let info = cluster.json(&["volume", "show", volume, "--json"])?;
     Ok(info["pool"].as_str().context("a pool")?.to_owned())
 }
 
@@ -31,8 +31,8 @@ async fn a_pool_can_be_emptied_of_an_encrypted_template_its_rollbacks_and_its_cl
         "snapshot create v@a",
         "volume resize v 2M",
         "snapshot create v@b",
-        "rollback v@a",
-        "clone v c",
+        "snapshot rollback v@a",
+        "volume clone v c",
     ];
     for (page, command) in (0..).zip(steps) {
         let volume = cluster.attach("v").await?;
@@ -45,10 +45,13 @@ async fn a_pool_can_be_emptied_of_an_encrypted_template_its_rollbacks_and_its_cl
     };
     let before = sums()?;
     ensure!(ok(&cluster, "volume move c --pool default --dry-run")?.contains(" with v;"));
-    ensure!(cluster.refused(&["clone", "v@b", "d", "--pool", "nosuch"])?.contains("no pool"));
+    ensure!(
+        cluster.refused(&["volume", "clone", "v@b", "d", "--pool", "nosuch"])?.contains("no pool")
+    );
     ensure!(!ok(&cluster, "volume move v --pool default --dry-run")?.contains("about 0 B"));
     for (source, is_same) in [("v@b", true), ("v@b", true), ("v@a", false)] {
-        let made = ok(&cluster, &format!("clone {source} d --pool default --label a=b --exist-ok"));
+        let made =
+            ok(&cluster, &format!("volume clone {source} d --pool default --label a=b --exist-ok"));
         ensure!(made.is_ok() == is_same, "{source}: {made:?}");
     }
     ensure!(pool_of(&cluster, "d")? == "default" && cluster.checksum("d")? == before[0]);

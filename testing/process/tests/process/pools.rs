@@ -21,9 +21,9 @@ fn set_replicas(cluster: &Cluster, replicas: usize) -> Result<()> {
 /// Moves all replicas off a chunkserver that has some.
 fn drain_one(cluster: &Cluster) -> Result<()> {
     let id = cluster.json(&["admin", "copysets"])?[0]["replicas"][0]["chunkserver"].to_string();
-    cluster.ok(&["cluster", "out", &id])?;
+    cluster.ok(&["disk", "drain", &id])?;
     cluster.ok(&["cluster", "moves", "--watch"])?;
-    cluster.ok(&["cluster", "in", &id]).map(drop)
+    cluster.ok(&["disk", "undrain", &id]).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

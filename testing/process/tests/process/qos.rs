@@ -165,7 +165,7 @@ async fn an_attached_client_follows_changes_of_its_limits() -> Result<()> {
     wait::until("both limits", || volume.limits() == both);
     set(&["--write-iops", "1", "--write-mib", "none"])?;
     writers.wait_throttled(iops(1));
-    let info = cluster.json(&["volume", "info", "disk", "--json"])?;
+    let info = cluster.json(&["volume", "show", "disk", "--json"])?;
     ensure!(info["limits"] == json!({"write_iops": {"rate": 1}}), "{info}");
     set(&["--write-iops", "none"])?;
     wait::until("no limits", || volume.limits() == VolumeLimits::NONE);
@@ -180,7 +180,7 @@ async fn an_attached_client_follows_changes_of_its_limits() -> Result<()> {
     writers.end().await?;
     volume.detach().await?;
     ensure!(
-        cluster.json(&["volume", "info", "disk", "--json"])?["limits"] == json!({}),
+        cluster.json(&["volume", "show", "disk", "--json"])?["limits"] == json!({}),
         "nothing is left of them"
     );
     ensure!(cluster.refused(&["volume", "set", "disk"])?.contains("--iops"), "nothing to set");
@@ -310,7 +310,7 @@ fn sectors_serials_and_shared_read_only_disks() -> Result<()> {
 
 /// A clone has the sectors of its source, and NBD clients are told.
 fn nbd_reports_the_sector_size(cluster: &Cluster) -> Result<()> {
-    let clone = cluster.json(&["clone", "disk@s", "clone", "--json"])?;
+    let clone = cluster.json(&["volume", "clone", "disk@s", "clone", "--json"])?;
     ensure!(clone["sector_bytes"] == 4096, "{clone}");
     cluster.ok(&["volume", "create", "small", "--size", "64M"])?;
     let server = NbdServer::start(cluster, "qos", &["clone", "small"])?;

@@ -131,7 +131,7 @@ async fn after_a_rollback_readers_of_the_live_volume_see_what_it_brought_back_or
     for snapshot in ["disk@first", "disk@second"] {
         let reader = read_only(&sdk, "disk").await?;
         let before = reader.read(0, PIECE).await?.to_vec();
-        cluster.ok(&["rollback", snapshot])?;
+        cluster.ok(&["snapshot", "rollback", snapshot])?;
         // At once, and without a restart of the server.
         client("nbdcopy", &[&uri, copy])?;
         let copied = client("sha256sum", &[copy])?;

@@ -93,9 +93,9 @@ async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<(
         running.finish().await?;
     }
     verify_all(&load, &volume, "at the end").await?;
-    cluster.ok(&["verify", "volume", "disk"])?;
+    cluster.ok(&["volume", "verify", "disk"])?;
     // That has repaired what no read had met. No rot may be left on any replica.
-    let views = cluster.json(&["verify", "volume", "disk"])?;
+    let views = cluster.json(&["volume", "verify", "disk"])?;
     ensure!((0..3).all(|n| views[n]["bad_pages"] == 0), "{views}");
     ogee_torture::replicas::compare(&cluster.connect().await?).await?;
     volume.flush().await?;
@@ -183,7 +183,7 @@ async fn after_a_crash_of_all_replicas_rot_is_repaired_while_its_page_is_written
     }
     ensure!(!writers.iter().any(|writer| writer.is_finished()), "a write failed");
     writers.iter().for_each(|writer| writer.abort());
-    cluster.ok(&["verify", "volume", "disk"])?;
+    cluster.ok(&["volume", "verify", "disk"])?;
     cluster.shut_down()
 }
 
@@ -209,8 +209,8 @@ async fn a_page_that_is_lost_everywhere_shows_for_all_who_read_it() -> Result<()
         wait::for_value(&what, || Ok((with_lost_page(cluster)? == names).then_some(())))
     };
     cluster.ok(&["snapshot", "create", "disk@s"])?;
-    cluster.ok(&["clone", "disk@s", "clone"])?;
-    cluster.ok(&["clone", "disk@s", "flat"])?;
+    cluster.ok(&["volume", "clone", "disk@s", "clone"])?;
+    cluster.ok(&["volume", "clone", "disk@s", "flat"])?;
     for number in 1..=3 {
         cluster.stop(&format!("cs-{number}"))?;
         rot_page(&stored_pages(&cluster, number)?[1])?;

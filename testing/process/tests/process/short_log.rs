@@ -33,7 +33,7 @@ async fn a_truncated_newest_log_segment_is_refused() -> Result<()> {
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
     let volume = cluster.attach("disk").await?;
     volume.write(0, vec![1; 4096].into()).await?;
-    cluster.ok(&["verify", "volume", "disk"])?;
+    cluster.ok(&["volume", "verify", "disk"])?;
     cluster.kill("cs-3")?;
     volume.write(0, vec![2; 4096].into()).await?;
 
@@ -54,7 +54,7 @@ async fn a_lost_part_of_a_folder_is_not_made_anew() -> Result<()> {
     let mut cluster = Cluster::start_with("no-log", 3, 1, &["--copysets", "1"])?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
     cluster.attach("disk").await?.write(0, vec![1; 4096].into()).await?;
-    cluster.ok(&["verify", "volume", "disk"])?;
+    cluster.ok(&["volume", "verify", "disk"])?;
     for (name, identity, advice) in
         [("cs-1", "superblock", "--new-disk"), ("mds-1", "identity", "ogee admin mds rm")]
     {

@@ -42,7 +42,7 @@ fn wait_reported(cluster: &Cluster, trash_bytes: u64) -> Result<()> {
     let mut last = String::new();
     wait::for_value("an exact report of the space", || {
         let status = space(cluster.json(&["status"])?);
-        let info = space(cluster.json(&["volume", "info", "disk"])?);
+        let info = space(cluster.json(&["volume", "show", "disk"])?);
         let listed = cluster.json(&["trash", "ls"])?[0]["held_bytes"].as_u64().unwrap_or(0);
         last = format!("expected {expected:?}; status {status:?}, info {info:?}, trash {listed}");
         Ok((status == expected && info == expected && listed == in_trash).then_some(()))
@@ -72,7 +72,7 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
     cluster.ok(&["snapshot", "create", "disk@good"])?;
     fill(&disk, 6).await?;
     disk.detach().await?;
-    cluster.ok(&["rollback", "disk@good"])?;
+    cluster.ok(&["snapshot", "rollback", "disk@good"])?;
     ensure!(
         cluster.ok(&["trash", "ls"])?.contains("before rollback to good"),
         "a rollback cannot be taken back"
@@ -110,12 +110,12 @@ fn a_volume_may_have_its_own_trash_time() -> Result<()> {
     for (option, expected) in cases {
         cluster.ok(&["volume", "create", "before", "--size", "64M"])?;
         cluster.ok(&["trash", "keep", "before", "--hours", "5"])?;
-        ensure!(cluster.json(&["volume", "info", "before", "--json"])?["trash_hours"] == 5);
+        ensure!(cluster.json(&["volume", "show", "before", "--json"])?["trash_hours"] == 5);
         cluster.ok(&["trash", "keep", "before", option])?;
         cluster.refused(&["trash", "keep", "before", "--hours=0"])?;
         cluster.ok(&["volume", "rename", "before", "disk"])?;
         cluster.ok(&["snapshot", "create", "disk@s"])?;
-        cluster.ok(&["rollback", "disk@s"])?;
+        cluster.ok(&["snapshot", "rollback", "disk@s"])?;
         cluster.ok(&["snapshot", "rm", "disk@s"])?;
         cluster.ok(&["volume", "rm", "disk"])?;
         let listed = cluster.json(&["trash", "ls", "--json"])?;

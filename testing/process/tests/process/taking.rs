@@ -146,16 +146,16 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
         &writer,
         &[
             (
-                &["restore", "guest@s", "guest", "--repo", &repository, "--replace"],
+                &["backup", "restore", "guest@s", "guest", "--repo", &repository, "--replace"],
                 "attached by the guest",
             ),
             (&["volume", "rm", "guest"], "attached by"),
             (&["volume", "detach", "guest"], "it is connected"),
-            (&["rollback", "guest@none", "--detach"], "no snapshot"),
-            (&["rollback", "guest@s"], "attached by"),
-            (&["nvme", "export", "guest", "--exist-ok"], "attached by"),
-            (&["nvme", "unexport", "guest", "--force"], "not exported"),
-            (&["nvme", "unexport", "guest@s", "--force"], "not exported"),
+            (&["snapshot", "rollback", "guest@none", "--detach"], "no snapshot"),
+            (&["snapshot", "rollback", "guest@s"], "attached by"),
+            (&["nvme", "create", "guest", "--exist-ok"], "attached by"),
+            (&["nvme", "rm", "guest", "--force"], "not exported"),
+            (&["nvme", "rm", "guest@s", "--force"], "not exported"),
         ],
     )?;
     check(
@@ -216,15 +216,15 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
             (&["daemon", "nbd", "guest", "--steal"], "LISTEN_FDS"),
             (&["daemon", "nbd", "other", "guest", "--socket", free], "attached by"),
             // Without the kernel's module this is refused earlier.
-            (&["nbd", "map", "guest", "--steal", "--socket-dir", file], ""),
+            (&["volume", "map", "guest", "--steal", "--socket-dir", file], ""),
         ],
     )?;
     attach_to_a_daemon(&cluster, &writer, &taken)?;
     steal_two(&cluster, &writer, free).await?;
 
-    let info = cluster.json(&["volume", "info", "guest", "--json"])?;
+    let info = cluster.json(&["volume", "show", "guest", "--json"])?;
     ensure!(info["attached_by"] == "the guest" && !writer.volume.is_fenced(), "{info}");
-    let other = cluster.json(&["volume", "info", "other", "--json"])?;
+    let other = cluster.json(&["volume", "show", "other", "--json"])?;
     ensure!(other["attached"] == false, "what was attached on the way was given back: {other}");
 
     // The control: a command that succeeds does take the volume, and the writer notices.
@@ -249,7 +249,7 @@ async fn steal_two(cluster: &Cluster, writer: &Writer, socket: &str) -> Result<(
     second.stop().await
 }
 
-/// The same by `ogee host attach`, which asks a daemon with many volumes.
+/// The same by `ogee volume attach`, which asks a daemon with many volumes.
 fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Result<()> {
     let mut host = HostDaemon::new(cluster, "taking-daemon");
     let daemon = host.start()?;

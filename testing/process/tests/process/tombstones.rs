@@ -21,7 +21,7 @@ async fn tombstones_merge_across_layers_that_a_copyset_never_saw() -> Result<()>
     cluster.ok(&["snapshot", "create", "golden@v1"])?;
     let mut stale = vec![];
     for _ in 0..5 {
-        cluster.ok(&["clone", "golden@v1", "job"])?;
+        cluster.ok(&["volume", "clone", "golden@v1", "job"])?;
         let job = open(&sdk, "job").await?;
         job.write(4096, page.clone()).await?;
         job.detach().await?;

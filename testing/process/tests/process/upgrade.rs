@@ -52,7 +52,7 @@ impl Upgrade {
         let clone = format!("c{round}");
         c.ok(&["volume", "create", &volume, "--size", "16M"])?;
         let write = |name: &str| {
-            c.ok(&["bench", name, "--rw", "randwrite", "--bs", "4k", "--runtime", "1"])
+            c.ok(&["volume", "bench", name, "--rw", "randwrite", "--bs", "4k", "--runtime", "1"])
         };
         write(&volume)?;
         c.ok(&["snapshot", "create", &format!("{volume}@gone")])?;
@@ -60,7 +60,7 @@ impl Upgrade {
         c.ok(&["snapshot", "create", &format!("{volume}@kept")])?;
         write(&volume)?;
         c.ok(&["snapshot", "rm", &format!("{volume}@gone"), "--now"])?;
-        c.ok(&["clone", &format!("{volume}@kept"), &clone])?;
+        c.ok(&["volume", "clone", &format!("{volume}@kept"), &clone])?;
         write(&clone)?;
         for name in [format!("{volume}@kept"), volume, clone] {
             self.remember(&name)?;

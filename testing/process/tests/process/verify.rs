@@ -1,4 +1,4 @@
-//! `ogee verify volume` succeeds only if it has compared everything on all replicas.
+//! `ogee volume verify` succeeds only if it has compared everything on all replicas.
 
 use anyhow::{Context, Result, ensure};
 use ogee_chunkserver::store::key::TABLE_ROW;
@@ -28,7 +28,7 @@ async fn a_volume_under_constant_writes_is_compared_on_all_replicas() -> Result<
     let load = Load::new(512 << 10, 4, 1);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 100).await?;
-    let views = cluster.json(&["verify", "volume", "disk", "--json"])?;
+    let views = cluster.json(&["volume", "verify", "disk", "--json"])?;
     running.finish().await?;
     cluster.shut_down()?;
     ensure!((0..3).all(|n| views[n]["compared_records"] == 2), "one row, two peers: {views}");
@@ -40,7 +40,7 @@ async fn a_volume_under_constant_writes_is_compared_on_all_replicas() -> Result<
 async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
     let mut cluster = with_one_row("verify-differs").await?;
     cluster.logs().begin_faults()?;
-    cluster.ok(&["verify", "volume", "disk"])?;
+    cluster.ok(&["volume", "verify", "disk"])?;
     cluster.stop("cs-2")?;
     // This replica reads zeros where the others have data, and passes all its checksums.
     let meta = RocksStore::open(&data(&cluster, 2).join("meta"))?;
@@ -52,12 +52,12 @@ async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
     meta.write(batch, Durability::Synced)?;
     drop(meta);
     cluster.revive()?;
-    let said = cluster.refused(&["verify", "volume", "disk"])?;
+    let said = cluster.refused(&["volume", "verify", "disk"])?;
     ensure!(said.contains("records differ"), "{said}");
     let is_shown = || anyhow::Ok(cluster.ogee(&["status"])?.stdout.contains("replicas differ"));
     ensure!(is_shown()?);
     wait::for_value("a clean scrub after the rebuild", || {
-        Ok(cluster.ok(&["scrub", "start", "--watch"]).ok())
+        Ok(cluster.ok(&["disk", "scrub", "start", "--watch"]).ok())
     })?;
     ensure!(!is_shown()?);
     cluster.shut_down()
@@ -67,9 +67,9 @@ async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
 #[ignore = "system test"]
 async fn a_scrub_that_cannot_reach_a_replica_says_what_it_did_not_compare() -> Result<()> {
     let cluster = with_one_row("verify-absent").await?;
-    cluster.ok(&["scrub", "start", "--watch"])?;
+    cluster.ok(&["disk", "scrub", "start", "--watch"])?;
     cluster.kill("cs-3")?;
-    let said = cluster.refused(&["scrub", "start", "--watch"])?;
+    let said = cluster.refused(&["disk", "scrub", "start", "--watch"])?;
     ensure!(said.contains("were not compared"), "{said}");
     cluster.shut_down()
 }
@@ -79,13 +79,13 @@ async fn a_scrub_that_cannot_reach_a_replica_says_what_it_did_not_compare() -> R
 async fn nobody_waits_for_ever_for_a_chunkserver_that_dies_during_its_scrub() -> Result<()> {
     let cluster = with_one_row("verify-dies").await?;
     wait::for_value("all replicas to have applied the write", || {
-        let views = cluster.json(&["verify", "volume", "disk"])?;
+        let views = cluster.json(&["volume", "verify", "disk"])?;
         Ok((0..3).all(|n| views[n]["pages"] == 1).then_some(()))
     })?;
     // The scrubs of the others now wait for this replica.
     cluster.kill("cs-3")?;
-    let verify = cluster.spawn(&["verify", "volume", "disk"])?;
-    cluster.ok(&["scrub", "start"])?;
+    let verify = cluster.spawn(&["volume", "verify", "disk"])?;
+    cluster.ok(&["disk", "scrub", "start"])?;
     let sdk = cluster.connect().await?;
     wait::for_value_async("both kinds of scrub on two chunkservers", || async {
         let scrubs = sdk.mds().list_scrubs().await.ok()?.scrubs;
@@ -95,7 +95,7 @@ async fn nobody_waits_for_ever_for_a_chunkserver_that_dies_during_its_scrub() ->
     .await;
     cluster.kill("cs-2")?;
     cluster.kill("cs-1")?;
-    let (status, said) = cluster.spawn(&["scrub", "status", "--watch"])?.wait_exit()?;
+    let (status, said) = cluster.spawn(&["disk", "scrub", "status", "--watch"])?.wait_exit()?;
     ensure!(status.code() == Some(1) && said.contains("is down"), "{said}");
     let (status, said) = verify.wait_exit()?;
     ensure!(status.code() == Some(1) && said.contains("were not verified"), "{said}");
@@ -107,10 +107,10 @@ async fn nobody_waits_for_ever_for_a_chunkserver_that_dies_during_its_scrub() ->
 async fn a_scrub_that_has_not_begun_outlasts_the_mds_leader() -> Result<()> {
     let mut cluster = with_one_row("scrub-kept").await?;
     cluster.stop("cs-3")?;
-    cluster.ok(&["scrub", "start"])?;
+    cluster.ok(&["disk", "scrub", "start"])?;
     cluster.kill("mds-1")?;
     cluster.revive()?;
-    let views = cluster.json(&["scrub", "status", "--watch"])?;
+    let views = cluster.json(&["disk", "scrub", "status", "--watch"])?;
     ensure!((0..3).all(|n| views[n]["state"] == "done"), "{views}");
     cluster.shut_down()
 }
@@ -119,7 +119,7 @@ async fn a_scrub_that_has_not_begun_outlasts_the_mds_leader() -> Result<()> {
 #[ignore = "system test"]
 async fn verifications_take_turns() -> Result<()> {
     let cluster = with_one_row("verify-turns").await?;
-    for verify in [(); 3].map(|()| cluster.spawn(&["verify", "volume", "disk"])) {
+    for verify in [(); 3].map(|()| cluster.spawn(&["volume", "verify", "disk"])) {
         let (status, said) = verify?.wait_exit()?;
         ensure!(status.success(), "{said}");
     }

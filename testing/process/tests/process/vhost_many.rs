@@ -445,7 +445,7 @@ fn many_volumes_in_one_daemon() -> Result<()> {
     );
     for name in &names {
         ensure!(
-            cluster.json(&["volume", "info", name, "--json"])?["attached"] == false,
+            cluster.json(&["volume", "show", name, "--json"])?["attached"] == false,
             "{name} was given back"
         );
     }
@@ -510,7 +510,7 @@ fn daemon_under_load(
     host.json(&["detach", "v7"])?;
     ensure!(!host.socket("v7").exists() && host.listed("v7")? == Value::Null, "it is gone");
     ensure!(
-        host.cluster.json(&["volume", "info", "v7", "--json"])?["attached"] == false,
+        host.cluster.json(&["volume", "show", "v7", "--json"])?["attached"] == false,
         "and given back"
     );
     all_go_on(others)?;
@@ -630,7 +630,7 @@ fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
     let daemon = host.start()?;
     waits_because(&host, "stolen", "another client")?;
     ensure!(
-        cluster.json(&["volume", "info", "stolen", "--json"])?["attached"] == false,
+        cluster.json(&["volume", "show", "stolen", "--json"])?["attached"] == false,
         "it was not touched"
     );
     host.json(&["detach", "stolen"])?;
@@ -699,7 +699,7 @@ fn a_guest_keeps_its_volume_when_another_gets_its_name() -> Result<()> {
     waits_because(
         &host,
         "old",
-        "was deleted; stop the virtual machine that has this socket, then: ogee host detach --socket",
+        "was deleted; stop the virtual machine that has this socket, then: ogee volume detach --socket",
     )?;
     let reason = host.listed("old")?["reason"].as_str().context("a reason")?.to_owned();
     let command = reason.split("then: ogee ").nth(1).context("a command")?;
@@ -728,7 +728,7 @@ fn under_a_renamed_guest(
     host.wait_listed("old", "state", &json!("serving"))?;
     mailboxes[0].order.store(RECONNECT, Ordering::SeqCst);
     all_go_on(mailboxes).context("after a kill")?;
-    let number = host.cluster.json(&["volume", "info", "vm1", "--json"])?["attach_epoch"].clone();
+    let number = host.cluster.json(&["volume", "show", "vm1", "--json"])?["attach_epoch"].clone();
     ensure!(number == json!(0), "nobody touched the new vm1: {number}");
 
     // Whoever types the old name means the new volume, and does nothing to the guest.
@@ -737,7 +737,7 @@ fn under_a_renamed_guest(
     let taken = format!("--socket={}", host.socket("vm1").display());
     let (code, said) = host.refused(&["attach", "vm1", &taken])?;
     ensure!(code == 4 && said.contains("old on"), "{code}: {said}");
-    host.json(&["attach", "vm1", "--queues", "1", "--guest", "web"])?;
+    host.json(&["attach", "vm1", "--queues", "1", "--owner", "web"])?;
     let other = host.socket("vm1");
     let page = metrics(&daemon)?;
     ensure!(page.contains(r#"ogee_vhost_front_ends{volume="vm1",domain="web"}"#), "{page}");
@@ -755,7 +755,7 @@ fn a_daemon_with_one_volume_follows_it_until_it_has_detached_it() -> Result<()> 
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let socket = cluster.folder().join("vm1.sock");
     let is_attached = |cluster: &Cluster| -> Result<bool> {
-        Ok(cluster.json(&["volume", "info", "vm1", "--json"])?["attached"] == true)
+        Ok(cluster.json(&["volume", "show", "vm1", "--json"])?["attached"] == true)
     };
     let daemon = cluster.serve_on("vm1", &socket)?;
     let guest = Guest::new();

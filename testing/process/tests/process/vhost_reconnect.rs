@@ -60,7 +60,9 @@ fn a_guest_resumes_only_with_the_volume_as_it_left_it() -> Result<()> {
 
     // After these changes, the guest's caches no longer match the disk.
     let changes: [(&str, Change<'_>); 2] = [
-        ("a rollback", &|cluster| cluster.ok(&["rollback", "disk@clean", "--detach"]).map(drop)),
+        ("a rollback", &|cluster| {
+            cluster.ok(&["snapshot", "rollback", "disk@clean", "--detach"]).map(drop)
+        }),
         ("another client", &|cluster| {
             cluster.serve_with("disk", &elsewhere, &["--steal"])?.stop().map(drop)
         }),
@@ -69,7 +71,10 @@ fn a_guest_resumes_only_with_the_volume_as_it_left_it() -> Result<()> {
         let front = connect(&socket, &guest);
         daemon.stop()?;
         drop(front);
-        ensure!(cluster.refused(&["rollback", "disk@clean"])?.contains("attached by"), "no hold");
+        ensure!(
+            cluster.refused(&["snapshot", "rollback", "disk@clean"])?.contains("attached by"),
+            "no hold"
+        );
         change(&mut cluster)?;
         for _ in 0..2 {
             daemon = cluster.serve_on("disk", &socket)?;
@@ -126,7 +131,7 @@ fn a_saved_or_suspended_guest_resumes_only_with_the_volume_as_it_left_it() -> Re
     let socket = cluster.folder().join("disk.sock");
     let mut daemon = cluster.serve_on("disk", &socket)?;
     let changes: [(&str, Change<'_>); 3] = [
-        ("a rollback", &|cluster| cluster.ok(&["rollback", "disk@clean"]).map(drop)),
+        ("a rollback", &|cluster| cluster.ok(&["snapshot", "rollback", "disk@clean"]).map(drop)),
         ("another client", &|cluster| cluster.serve("disk")?.stop()),
         ("a replacement", &|cluster| {
             cluster.ok(&["snapshot", "rm", "disk@clean"])?;

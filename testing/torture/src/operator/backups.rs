@@ -28,7 +28,7 @@ struct RestoreKind {
 
 impl RestoreKind {
     fn command(self, backup: &Backup) -> String {
-        format!("restore {} {REPO}{}", backup.id, if self.is_lazy { " --lazy" } else { "" })
+        format!("backup restore {} {REPO}{}", backup.id, if self.is_lazy { " --lazy" } else { "" })
     }
 }
 

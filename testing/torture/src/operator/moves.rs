@@ -31,9 +31,9 @@ impl Operator {
         let pool = POOLS[usize::from(content.pool == POOLS[0])];
         let clone = self.name();
         let path = if self.rng.random_bool(0.25) && self.model.named(&clone).is_none() {
-            let text = format!("clone {source} {clone} --pool {pool} --no-wait");
+            let text = format!("volume clone {source} {clone} --pool {pool} --no-wait");
             let effect = |model: &mut Model| model.add(&clone, content.clone());
-            self.command("clone --pool", &text, expected(true), effect).await?;
+            self.command("volume clone --pool", &text, expected(true), effect).await?;
             clone
         } else {
             let text = format!("volume move {source} --pool {pool} --no-wait{}", as_owner(&source));

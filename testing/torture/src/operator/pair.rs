@@ -39,7 +39,7 @@ impl DiskPair {
             std::fs::write(cluster.path(&format!("{name}.toml")), config)?;
             *disk = Some(start_disk(cluster, number)?);
             wait::for_value("a disk of the second pool", || {
-                let listed = cluster.ok(&["cluster", "chunkservers", "--json"])?;
+                let listed = cluster.ok(&["disk", "ls", "--json"])?;
                 Ok(listed.contains(&listen).then_some(()))
             })?;
         }

@@ -117,14 +117,14 @@ impl Operator {
         let attempts = [
             format!("volume rm {volume} --force"),
             format!("volume rename {volume} {tenant}/stolen"),
-            format!("clone {volume} {tenant}/stolen"),
+            format!("volume clone {volume} {tenant}/stolen"),
             format!("snapshot create {volume}@stolen"),
             format!("snapshot rm {volume}@{name}"),
-            format!("rollback {volume}@{name} --detach"),
+            format!("snapshot rollback {volume}@{name} --detach"),
             format!("volume move {volume} --pool scratch --no-wait"),
-            format!("checksum {volume}"),
-            format!("nvme export {volume} --host nqn.thief --shared --exist-ok"),
-            format!("nvme unexport {volume} --force"),
+            format!("volume verify --sha256 {volume}"),
+            format!("nvme create {volume} --host nqn.thief --shared --exist-ok"),
+            format!("nvme rm {volume} --force"),
             format!("nvme connect-command {volume}"),
         ];
         let attempt = attempts.choose(&mut self.rng).context("a command")?;
@@ -419,7 +419,7 @@ impl Operator {
         let done = self
             .command(
                 "rollback",
-                &format!("rollback {path}@{name}{option}{}", as_owner(&path)),
+                &format!("snapshot rollback {path}@{name}{option}{}", as_owner(&path)),
                 expected(can),
                 effect,
             )
@@ -440,7 +440,7 @@ impl Operator {
         let Some(number) = self.clients.keys().next() else { return self.attach().await };
         let path = self.model.volumes[number].path.clone();
         self.take_first(&path).await?;
-        let text = format!("rollback {path}@typo --detach");
+        let text = format!("snapshot rollback {path}@typo --detach");
         self.command("rollback", &text, ExpectedResult::Refused, |_| ()).await.map(drop)
     }
 
@@ -561,7 +561,7 @@ impl Operator {
         if self.rng.random_bool(0.4) {
             let path = self.name();
             content.size_bytes += self.rng.random_range(0..20) * 512;
-            let text = format!("clone {snapshot} {path} --size {}B", content.size_bytes);
+            let text = format!("volume clone {snapshot} {path} --size {}B", content.size_bytes);
             let wanted = expected(self.model.named(&path).is_none());
             return self
                 .command("clone", &text, wanted, |model| model.add(&path, content.clone()))

@@ -190,7 +190,7 @@ impl Site {
 
     /// Replication must not hide what a single disk has lost.
     fn check_replicas(&self) -> Result<()> {
-        self.cluster.ok(&["verify", "volume", "disk"])?;
+        self.cluster.ok(&["volume", "verify", "disk"])?;
         for daemon in self.cluster.daemons() {
             let log = std::fs::read_to_string(&daemon.log)?;
             let signs = ["pages repaired", "older copy", "fault=Damaged"];

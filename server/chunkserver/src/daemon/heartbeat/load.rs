@@ -1,5 +1,5 @@
 //! What this chunkserver does and how long it takes, for the heartbeat. The MDS compares it with
-//! other chunkservers to find slow ones, and passes it on to `ogee why`.
+//! other chunkservers to find slow ones, and passes it on to `ogee volume why`.
 
 use crate::store::ChunkStore;
 use ogee_common::clock::{self, Instant};

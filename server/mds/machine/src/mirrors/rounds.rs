@@ -247,7 +247,7 @@ fn pool_for(tx: &Tx<'_>, header: &RoundHeader, source: &SourceVolume) -> Step<Po
         }
     }
     let peer = super::require_peer(tx, header.peer)?.name;
-    let why = format!("there is no pool {} here: ogee mirror standby {peer} --pool POOL", names[0]);
+    let why = format!("there is no pool {} here: ogee peer set {peer} --pool POOL", names[0]);
     Err(MirrorRefusal::blocked(&source.path, why).into())
 }
 
@@ -296,7 +296,7 @@ fn create(
         && super::path_of(tx, id)? == path
     {
         let peer = super::require_peer(tx, header.peer)?.name;
-        let why = format!("{why}; choose a place: ogee mirror standby {peer} --folder FOLDER");
+        let why = format!("{why}; choose a place: ogee peer set {peer} --folder FOLDER");
         return Err(MirrorRefusal::blocked(&source.path, why).into());
     }
     Ok(id)

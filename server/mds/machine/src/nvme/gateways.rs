@@ -51,7 +51,7 @@ pub(super) fn out_of_reach(
         Some(who) if who.tenant().is_none() && !access::is_revoked(tx, &who.name)? => {
             format!("for each gateway's host: ogee volume assign {path} {}", who.name)
         }
-        _ => "see: ogee nvme gateways".to_owned(),
+        _ => "see: ogee nvme gateway ls".to_owned(),
     };
     Ok(NvmeRefusal::OutOfReach { gateway: gateway.name.clone(), path, advice })
 }

@@ -8,19 +8,19 @@ use serde::{Deserialize, Serialize};
 /// A `name`, also as the only field, is `VOLUME` or `VOLUME@SNAPSHOT`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum NvmeRefusal {
-    #[error("{0} is exported over NVMe; disconnect its hosts, then: ogee nvme unexport {0}")]
+    #[error("{0} is exported over NVMe; disconnect its hosts, then: ogee nvme rm {0}")]
     Exported(String),
-    #[error("{0} is exported already; see: ogee nvme info {0}")]
+    #[error("{0} is exported already; see: ogee nvme show {0}")]
     Exists(String),
     #[error("{0} is not exported; see: ogee nvme ls")]
     NotExported(String),
     #[error("the export does not exist any more; see: ogee nvme ls")]
     ExportGone,
-    #[error("{host} is not allowed to use {name}; see: ogee nvme info {name}")]
+    #[error("{host} is not allowed to use {name}; see: ogee nvme show {name}")]
     NoSuchHost { name: String, host: String },
     #[error(
         "{0} can have only one host unless it is shared: two that mount an ordinary file system \
-         destroy it; disallow the others, or see --shared in: ogee nvme export --help"
+         destroy it; disallow the others, or see --shared in: ogee nvme create --help"
     )]
     NotShared(String),
     #[error(
@@ -40,7 +40,7 @@ pub enum NvmeRefusal {
     Connected { host: String, nqn: String },
     #[error("there is no NVMe gateway yet; on a host: ogee setup --nvme-gateway ADDRESS --start")]
     NoGateways,
-    #[error("there is no gateway {0:?}; see: ogee nvme gateways")]
+    #[error("there is no gateway {0:?}; see: ogee nvme gateway ls")]
     NoSuchGateway(String),
     #[error("the certificate of gateway {gateway} does not reach {path}; {advice}")]
     OutOfReach { gateway: String, path: String, advice: String },
@@ -54,11 +54,11 @@ pub enum NvmeRefusal {
     TooManyPaths,
     #[error("there are {0} exports, the limit; see: ogee nvme ls")]
     TooManyExports(u64),
-    #[error("there are {0} gateways, the limit; see: ogee nvme forget-gateway --help")]
+    #[error("there are {0} gateways, the limit; see: ogee nvme gateway rm --help")]
     TooManyGateways(u64),
     #[error(
         "the metadata was recovered, and {0} has changed hands since its copy was made; if this \
-         lasts, disconnect the hosts, and export it anew after: ogee nvme unexport {0}"
+         lasts, disconnect the hosts, and export it anew after: ogee nvme rm {0}"
     )]
     Unclaimed(String),
     #[error(
@@ -66,7 +66,7 @@ pub enum NvmeRefusal {
          and connect the host to all"
     )]
     LastPath(String),
-    #[error("nobody was disallowed, because {name} has no host {host}; see: ogee nvme info {name}")]
+    #[error("nobody was disallowed, because {name} has no host {host}; see: ogee nvme show {name}")]
     UnknownHost { name: String, host: String },
 }
 

@@ -159,7 +159,7 @@ fn an_exported_snapshot_outlives_its_volume_but_not_a_salvage() {
     let to_trash = TrashCommand::TrashSnapshot { path: "v".into(), name: "s".into(), keep_ms: 1 };
     let for_good = Command::DeleteSnapshot { path: "v".into(), name: "s".into() };
     for command in [Command::Trash(to_trash), for_good] {
-        assert!(b.run(command).unwrap_err().to_string().ends_with("ogee nvme unexport v@s"));
+        assert!(b.run(command).unwrap_err().to_string().ends_with("ogee nvme rm v@s"));
     }
     b.run(Command::DeleteVolume { path: "v".into(), takes: true }).unwrap();
     assert_eq!(b.shared.nvme().exports.len(), 1);
@@ -292,7 +292,7 @@ fn the_advice_to_assign_a_volume_is_given_only_where_it_helps() {
     let advice = |b: &mut Bench| run(b, pin([2])).unwrap_err().to_string();
     assert!(advice(&mut b).ends_with("ogee volume assign v h"));
     b.run(Command::Access(AccessCommand::Revoke { name: "h".into() })).unwrap();
-    assert!(advice(&mut b).ends_with("ogee nvme gateways"));
+    assert!(advice(&mut b).ends_with("ogee nvme gateway ls"));
 }
 
 #[test]

@@ -111,7 +111,7 @@ impl DiskFacts {
         let problem = |kind: ProblemKind, what: &str, why: &str, next: &str| {
             Some(kind.about(id, format!("{what}: {name}: {why} ({next})")))
         };
-        let undo = format!("if you have mended another cause: ogee cluster in {id}");
+        let undo = format!("if you have mended another cause: ogee disk undrain {id}");
         let fault = self.fault();
         if self.is_out && !is_needed {
             let of_drive = fault.filter(|(kind, _)| kind.is_of_drive());
@@ -153,7 +153,7 @@ impl DiskFacts {
             let next = if can_undo { format!("{replace}; {undo}") } else { replace };
             problem(ProblemKind::DiskFailing, "failing disk", &why, &next)
         } else if let Some(why) = self.why_flapping() {
-            let next = format!("{}; once that is mended: ogee cluster in {id}", self.log());
+            let next = format!("{}; once that is mended: ogee disk undrain {id}", self.log());
             problem(ProblemKind::DiskFlapping, "flapping", &why, &next)
         } else {
             problem(ProblemKind::DiskWorn, "worn drive", &self.why_worn()?, &replace)
@@ -307,7 +307,7 @@ impl HealthFacts {
             add(is_tight, ProblemKind::DiskNearlyFull, "nearly full", &space, next);
             let is_slow = disk.slow.is_some() && !disk.has_cause();
             let how = || format!(": {}", disk.slow.as_deref().unwrap_or_default());
-            add(is_slow, ProblemKind::DiskSlow, "slower than peers", &how, "ogee cluster disks");
+            add(is_slow, ProblemKind::DiskSlow, "slower than peers", &how, "ogee disk ls --drives");
         }
         for ((kind, host, what, next), names) in by_host {
             found.push(kind.about(host, format!("{what}: {} ({next})", listed(names))));

@@ -92,10 +92,10 @@ impl HealthFacts {
         for (name, left) in &self.maintenance {
             let host = self.storage_host(name);
             let next = match self.shutting_down.contains(name) && host.chunkservers_up > 0 {
-                true => "it does not fail over before a shutdown; to cancel that: ogee cluster \
+                true => "it does not fail over before a shutdown; to cancel that: ogee host \
                          maintenance end --all"
                     .to_owned(),
-                false => format!("afterwards: ogee cluster maintenance end {name}"),
+                false => format!("afterwards: ogee host maintenance end {name}"),
             };
             let text = format!(
                 "{name} is in maintenance for {} more min; {} of its {} disks are up ({next})",

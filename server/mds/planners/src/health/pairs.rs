@@ -74,7 +74,7 @@ impl HealthFacts {
         for (pool, SingleCopies { copysets, disks }) in &single {
             let text = format!(
                 "pool {pool} has only one copy of {copysets} of its {} copysets, on {} (ogee \
-                 cluster hosts)",
+                 host ls)",
                 sizes[pool],
                 names(disks)
             );

@@ -267,13 +267,14 @@ impl HealthFacts {
             let volumes: Vec<u64> = ios().map(|io| io.volume).collect();
             let paths = self.paths_of(&volumes);
             let operand = self.volume_operand(&volumes);
-            let text = format!("IO of {paths} {what} {seconds} s at {name} (ogee why {operand})");
+            let text =
+                format!("IO of {paths} {what} {seconds} s at {name} (ogee volume why {operand})");
             found.push(Problem { volumes, ..kind.about(&name, text) });
         }
         if !client.refused.is_empty() {
             let text = format!(
                 "{name} refuses the guest of {}, which hangs if it still runs (on that host: \
-                 ogee host ls)",
+                 ogee volume attached)",
                 self.paths_of(&client.refused)
             );
             let volumes = client.refused.clone();
@@ -321,7 +322,7 @@ impl HealthFacts {
             has_wrong_clock(&disk.daemon)
         });
         let what = "down or cut off from the MDS";
-        check(ProblemKind::ChunkserverSilent, what, "ogee cluster chunkservers", &|disk| {
+        check(ProblemKind::ChunkserverSilent, what, "ogee disk ls", &|disk| {
             let is_explained = disk.is_lost
                 || disk.has_cause()
                 || disk.daemon.in_maintenance
@@ -329,7 +330,7 @@ impl HealthFacts {
             disk.daemon.presence == Presence::Silent && !is_explained
         });
         let what = "a scrub found that replicas differ";
-        let next = "compare again: ogee scrub start --watch";
+        let next = "compare again: ogee disk scrub start --watch";
         check(ProblemKind::ReplicasDiffer, what, next, &|disk| disk.different_records > 0);
     }
 
@@ -358,7 +359,7 @@ impl HealthFacts {
             let volumes = self.volumes_with_losses.clone();
             let text = format!(
                 "parts of {} are lost, and IO on them fails (restore them under new names: \
-                 ogee restore --help)",
+                 ogee backup restore --help)",
                 self.paths_of(&volumes)
             );
             found.push(Problem { volumes, ..ProblemKind::DataLost.about("", text) });
@@ -460,7 +461,7 @@ impl HealthFacts {
         for (domain, count) in domains {
             let text = format!(
                 "{count} of {} copysets stop if {domain} fails, because it holds several of their \
-                 replicas (ogee cluster chunkservers)",
+                 replicas (ogee disk ls)",
                 self.copysets.len()
             );
             found.push(ProblemKind::SharedFailureDomain.about(domain, text));

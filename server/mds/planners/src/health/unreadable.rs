@@ -198,12 +198,12 @@ pub fn describe_unreadable(kind: mds::ProblemKind, hits: &[Unreadable]) -> Optio
             "lost on all replicas, and reads fail",
             match hits.iter().all(|hit| hit.snapshot != 0) {
                 true => "use another snapshot or a backup; this ends when the snapshot is deleted",
-                false => "restore the files there, or the whole volume: ogee restore --help",
+                false => "restore the files there, or the whole volume: ogee backup restore --help",
             },
         ),
         mds::ProblemKind::PagesDamaged => (
             "damaged and not repaired yet, so reads may wait",
-            "the repair needs the other replicas, and room: ogee cluster chunkservers",
+            "the repair needs the other replicas, and room: ogee disk ls",
         ),
         _ => (
             "reads failed, because a lazy restore's backup is damaged, or data changed on its way",

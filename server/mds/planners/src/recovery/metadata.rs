@@ -206,7 +206,7 @@ pub fn reconcile(
         found.changes.push(format!("task {}: this restore does not go on", task.0));
     }
     for (_, PeerRow { name, .. }) in tx.all()? {
-        let advice = format!("pair again: ogee mirror peer invite {name}");
+        let advice = format!("pair again: ogee peer invite {name}");
         found.changes.push(format!("peer {name}: no copy holds its keys; {advice}"));
     }
     finished_restores(tx, &known, &mut found)?;
