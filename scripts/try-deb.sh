@@ -140,7 +140,7 @@ try_services() {
 try_nvme_gateway() {
 	type_in 1 "ogee setup --nvme-gateway 10.0.0.1 --start"
 	within 20 1 "ogee nvme gateway ls | grep '10.0.0.1:4420 *up '"
-	type_in 1 "ogee volume create db --size 1G && ogee nvme create db --host nqn.a --chap"
+	type_in 1 "ogee volume create db --size 1G && ogee nvme create db --nqn nqn.a --chap"
 	type_in 1 ": </dev/tcp/10.0.0.1/4420 && ogee nvme rm db"
 	type_in 1 "ogee setup --no-nvme-gateway --start"
 	within 30 1 "ogee nvme gateway rm node-1"

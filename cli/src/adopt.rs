@@ -21,12 +21,12 @@ pub(crate) struct AdoptArgs {
     /// Restored volumes
     #[arg(value_name = "VOLUME", value_parser = VolumePath::parse)]
     volumes: Vec<VolumePath>,
-    /// All volumes that were restored from another cluster. If --from names this cluster: all
+    /// All volumes that were restored from another cluster. If --from-cluster names this cluster: all
     /// that replace a deleted volume of it
     #[arg(long)]
     all: bool,
     /// Take the ids that the volumes had in this cluster, not the ones that they had last
-    #[arg(long, value_name = "CLUSTER", value_parser = cluster)]
+    #[arg(long = "from-cluster", value_name = "CLUSTER", value_parser = cluster)]
     from: Option<u64>,
     /// Only check and show what would change
     #[arg(long)]

@@ -30,11 +30,11 @@ pub(crate) enum ClusterCommand {
     Metrics(metrics::MetricsArgs),
     /// Replicas that are being rebuilt, moved, added or removed
     #[command(
-        after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --watch   # until all is done, with ETA"
+        after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --wait   # until all is done, with ETA"
     )]
     Moves {
         /// Wait until nothing is left to move
-        #[arg(long)]
+        #[arg(long = "wait")]
         watch: bool,
     },
     /// Volumes that an outage hits: their IO waits, or the next failure would stop it
@@ -44,14 +44,14 @@ pub(crate) enum ClusterCommand {
     #[command(
         after_help = "Examples:\n  ogee cluster ok-to-stop 4             # chunkserver 4\n  \
         ogee cluster ok-to-stop --host node2  # all its disks, and its node of the MDS\n  \
-        ogee cluster ok-to-stop 4 --wait 1h && systemctl restart ogee-chunkserver@disk1"
+        ogee cluster ok-to-stop 4 --timeout 1h && systemctl restart ogee-chunkserver@disk1"
     )]
     OkToStop(ok_to_stop::OkToStopArgs),
     /// Show how replicas are spread over the disks; the cluster balances them automatically
     #[command(
         after_help = "Examples:\n  ogee cluster rebalance            # shares, and what is still to move\n  \
         ogee cluster rebalance --pause    # move nothing but what is lost\n  \
-        ogee cluster rebalance --resume --limit 50MiB --watch"
+        ogee cluster rebalance --resume --bandwidth 50MiB --wait"
     )]
     Rebalance(RebalanceArgs),
     /// Show each daemon's version, or finalize an upgrade, after which no daemon can be downgraded
@@ -84,13 +84,13 @@ pub(crate) struct RebalanceArgs {
     #[arg(long)]
     resume: bool,
     /// Bytes per second for balancing and draining, or 0 for no limit. Rebuilds are not limited
-    #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
+    #[arg(long = "bandwidth", value_name = "BYTES", value_parser = parse_rate)]
     limit: Option<u64>,
     /// List each planned move. To see the plan before it runs, pause before you add disks
     #[arg(long)]
     plan: bool,
     /// Wait until the cluster is balanced, with a progress bar
-    #[arg(long, conflicts_with = "pause")]
+    #[arg(long = "wait", conflicts_with = "pause")]
     watch: bool,
 }
 

@@ -33,7 +33,7 @@ pub(crate) enum CsiCommand {
         tenant: String,
     },
     /// Create, delete, grow, snapshot and assign volumes; needs an operator's certificate
-    #[command(after_help = "Example:\n  ogee daemon csi controller --endpoint /csi/csi.sock")]
+    #[command(after_help = "Example:\n  ogee daemon csi controller --csi-endpoint /csi/csi.sock")]
     Controller {
         #[command(flatten)]
         socket: SocketArgs,
@@ -47,7 +47,7 @@ pub(crate) enum CsiCommand {
         api: ApiArgs,
     },
     /// Map and mount volumes on this machine; needs root, and a host's certificate
-    #[command(after_help = "Example:\n  ogee daemon csi node --endpoint /csi/csi.sock")]
+    #[command(after_help = "Example:\n  ogee daemon csi node --csi-endpoint /csi/csi.sock")]
     Node {
         #[command(flatten)]
         socket: SocketArgs,
@@ -67,7 +67,7 @@ pub(crate) enum CsiCommand {
         api: ApiArgs,
     },
     /// Check that a running plugin answers
-    #[command(after_help = "Example:\n  ogee daemon csi probe --endpoint /csi/csi.sock")]
+    #[command(after_help = "Example:\n  ogee daemon csi probe --csi-endpoint /csi/csi.sock")]
     Probe(SocketArgs),
 }
 
@@ -95,7 +95,7 @@ impl ApiArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SocketArgs {
     /// The plugin's UNIX socket, as PATH or unix://PATH
-    #[arg(long, value_name = "PATH", env = "CSI_ENDPOINT")]
+    #[arg(long = "csi-endpoint", value_name = "PATH", env = "CSI_ENDPOINT")]
     endpoint: String,
 }
 

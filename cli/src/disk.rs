@@ -63,7 +63,7 @@ pub(crate) enum DiskCommand {
     #[command(
         alias = "out",
         after_help = "Example:\n  ogee disk drain 4   # it is dead: rebuild now, do not wait\n\n\
-        The replicas are copied from the others of their copysets. See: ogee cluster moves --watch"
+        The replicas are copied from the others of their copysets. See: ogee cluster moves --wait"
     )]
     Drain(DiskIds),
     /// Return drained disks to service

@@ -30,7 +30,7 @@ Examples:
   ogee key create team-a
   ogee volume create team-a/db --size 64G --encrypt team-a
   ogee key rotate team-a        # then copy the file to the other hosts that have it
-  ogee volume rekey --from team-a
+  ogee volume rekey --from-key team-a
 
 A key is the file NAME.key in --key-dir. If there is none, the shell runs OGEE_KEY_COMMAND, which
 prints the key that $OGEE_KEY_NAME names. Only hosts that serve or export a volume need its key.
@@ -38,12 +38,12 @@ The cluster has no copy: without the key, the volume and its backups are lost.";
 
 pub(crate) const REKEY_EXAMPLES: &str = "\
 Examples:
-  ogee volume rekey team-a/db --to team-b
-  ogee volume rekey --from team-a         # all its volumes get its newest version
+  ogee volume rekey team-a/db --to-key team-b
+  ogee volume rekey --from-key team-a         # all its volumes get its newest version
 
 First give the new key to every host that serves these volumes. Keep the old one for old backups.
 For the volume's time in the trash, the old key is enough to undo a rekey: ogee volume rekey VOLUME
---to OLD_KEY. That also mends a wrapped key that somebody has damaged.";
+--to-key OLD_KEY. That also mends a wrapped key that somebody has damaged.";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum KeyCommand {
@@ -76,10 +76,10 @@ pub(crate) struct RekeyArgs {
     #[arg(required_unless_present = "from")]
     volumes: Vec<VolumePath>,
     /// All volumes with this key, also deleted ones that still have data
-    #[arg(long, value_name = "KEY", value_parser = name, conflicts_with = "volumes")]
+    #[arg(long = "from-key", value_name = "KEY", value_parser = name, conflicts_with = "volumes")]
     from: Option<String>,
     /// The new key [default: the newest version of the present one]
-    #[arg(long, value_name = "KEY", value_parser = name)]
+    #[arg(long = "to-key", value_name = "KEY", value_parser = name)]
     to: Option<String>,
     /// Take the wrapped key of a relative, such as the volume that a backup was made of. This needs
     /// no key
@@ -146,7 +146,7 @@ pub(crate) async fn run(context: &Context, command: KeyCommand) -> Result<()> {
         }
         refuse_stale(context, &key, &versions, force).await?;
         add_version(&path).map_err(|e| CliError::file("write", &path, e))?;
-        format!("update all copies of this file, then: ogee volume rekey --from {key}")
+        format!("update all copies of this file, then: ogee volume rekey --from-key {key}")
     };
     let fingerprint = format!("{:016x}", keys.find(&key).await.map_err(failed)?.fingerprints()[0]);
     context.out.result(&json!({"key": key, "fingerprint": fingerprint, "file": path}), |_| {

@@ -32,8 +32,8 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee volume libvirt-xml vm1                                    # what to add to a domain, and where
   ogee volume libvirt-xml vm1 --domain --memory 4G --vcpus 4 >vm1.xml && virsh define vm1.xml
-  ogee volume libvirt-xml data1 --device --target vdb             # a running machine: ogee volume attach
-  ogee volume libvirt-xml team/db --device --nbd
+  ogee volume libvirt-xml data1 --disk-only --target vdb             # a running machine: ogee volume attach
+  ogee volume libvirt-xml team/db --disk-only --nbd
 
 The socket is named by the volume's id, so a rename changes nothing; `ogee vm ls` shows the names.
 Nothing is served by this: the host's daemon does that when the domain starts (docs/guide/libvirt.md).";
@@ -54,13 +54,13 @@ pub(crate) struct LibvirtXmlArgs {
     queues: u16,
     /// Boot order, from 1; defaults to 1 with --domain. Not for a domain that has <boot dev=.../>
     /// in its <os>
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long = "boot-order", value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     boot: Option<u16>,
     /// Device name in the domain: vda, vdb ...
     #[arg(long, value_name = "NAME", default_value = "vda")]
     target: String,
     /// Print only the disk element, for virsh attach-device and detach-device
-    #[arg(long, conflicts_with = "domain")]
+    #[arg(long = "disk-only", conflicts_with = "domain")]
     device: bool,
     /// Print a whole domain with this disk, for virsh define
     #[arg(long)]

@@ -23,7 +23,7 @@ pub(crate) enum NotifyCommand {
     /// Send problems and failed backups to a webhook or by mail from now on
     #[command(after_help = "Examples:\n  \
         ogee cluster notify add chat --webhook-file url.txt\n  \
-        ogee cluster notify add ops --mail ops@example.org --from ogee@example.org --smtp smtp.example.org \
+        ogee cluster notify add ops --mail ops@example.org --mail-from ogee@example.org --smtp smtp.example.org \
         --smtp-user ogee --smtp-password-file password.txt\n\n\
         The cluster stores the URL or password encrypted, so you can delete the file afterwards.")]
     Add(Box<AddArgs>),
@@ -62,7 +62,7 @@ pub(crate) struct AddArgs {
     #[arg(long, value_name = "ADDRESS", requires_all = ["from", "smtp"])]
     mail: Vec<String>,
     /// The sender's address
-    #[arg(long, value_name = "ADDRESS", conflicts_with_all = WEBHOOK)]
+    #[arg(long = "mail-from", value_name = "ADDRESS", conflicts_with_all = WEBHOOK)]
     from: Option<String>,
     /// The mail server. The default port is 587, 465 or 25, according to --smtp-tls
     #[arg(long, value_name = "HOST[:PORT]", conflicts_with_all = WEBHOOK)]

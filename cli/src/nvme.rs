@@ -25,7 +25,7 @@ const LONG_WAIT: Duration = Duration::from_secs(55);
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee setup --nvme-gateway 10.0.0.1 --start         # once, on two or more hosts of the cluster
-  ogee nvme create db --host nqn.2014-08.org.example:web1
+  ogee nvme create db --nqn nqn.2014-08.org.example:web1
   ogee nvme ls
   ogee nvme rm db
 
@@ -36,7 +36,7 @@ The guide has all steps: nvme.md";
 pub(crate) enum NvmeCommand {
     /// Export a volume, or a snapshot read-only, and print the line to type on the host
     #[command(after_help = "Example:\n  \
-        ogee nvme create db --host nqn.2014-08.org.example:web1 --chap\n\n\
+        ogee nvme create db --nqn nqn.2014-08.org.example:web1 --chap\n\n\
         Until you unexport the volume, nobody else can write, roll back or delete it.")]
     Create(ExportArgs),
     /// End an export for good; the data stays
@@ -49,7 +49,7 @@ pub(crate) enum NvmeCommand {
         force: bool,
     },
     /// Let more hosts connect, and print their lines
-    #[command(after_help = "Example:\n  ogee nvme allow db --host nqn.2014-08.org.example:web2")]
+    #[command(after_help = "Example:\n  ogee nvme allow db --nqn nqn.2014-08.org.example:web2")]
     #[command(mut_arg("hosts", |hosts| hosts.required(true)))]
     Allow {
         #[command(flatten)]
@@ -58,12 +58,12 @@ pub(crate) enum NvmeCommand {
         new: NewHosts,
     },
     /// Take the disk from hosts, even if they use it; afterwards none of their writes can land
-    #[command(after_help = "Example:\n  ogee nvme disallow db --host nqn.2014-08.org.example:web1")]
+    #[command(after_help = "Example:\n  ogee nvme disallow db --nqn nqn.2014-08.org.example:web1")]
     Disallow {
         #[command(flatten)]
         export: ExportName,
         /// The host's NQN; may be repeated
-        #[arg(long = "host", value_name = "NQN", value_parser = host_nqn, required = true)]
+        #[arg(long = "nqn", value_name = "NQN", value_parser = host_nqn, required = true)]
         hosts: Vec<String>,
     },
     /// Change an export's gateways, or whether it is shared
@@ -126,7 +126,7 @@ pub(crate) struct ExportName {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NewHosts {
     /// Allow the host on which `nvme show-hostnqn` prints this; may be repeated
-    #[arg(long = "host", value_name = "NQN", value_parser = host_nqn)]
+    #[arg(long = "nqn", value_name = "NQN", value_parser = host_nqn)]
     hosts: Vec<String>,
     /// Make secrets with which these hosts and the gateways prove who they are (DH-HMAC-CHAP)
     #[arg(long, requires = "hosts")]
@@ -234,7 +234,7 @@ fn device(export: &NvmeExportInfo) -> String {
 }
 
 fn no_host(name: &str) -> String {
-    format!("no host may connect yet; type: ogee nvme allow {name} --host NQN")
+    format!("no host may connect yet; type: ogee nvme allow {name} --nqn NQN")
 }
 
 fn only_host(export: &NvmeExportInfo) -> Result<String> {
@@ -243,7 +243,7 @@ fn only_host(export: &NvmeExportInfo) -> Result<String> {
         [only] => Ok(only.nqn.clone()),
         [] => Err(fail::not_found(no_host(&name))),
         _ => Err(fail::usage(format!(
-            "{name} has several hosts; add --host NQN, from: ogee nvme show {name}"
+            "{name} has several hosts; add --nqn NQN, from: ogee nvme show {name}"
         ))),
     }
 }

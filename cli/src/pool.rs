@@ -75,7 +75,7 @@ pub(crate) enum PoolCommand {
 fn note(view: &PoolInfo) -> String {
     if view.copysets_changing > 0 {
         let changing = counted(view.copysets_changing, "copyset");
-        format!("{changing} still to change: ogee cluster moves --watch")
+        format!("{changing} still to change: ogee cluster moves --wait")
     } else if view.copysets_wanted > view.copysets {
         let wanted = view.copysets_wanted;
         format!("grows to {wanted} copysets when balanced: ogee cluster rebalance")

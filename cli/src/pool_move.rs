@@ -32,7 +32,7 @@ pub(crate) struct MoveArgs {
     #[arg(long, value_parser = names::plain, required_unless_present = "cancel")]
     pool: Option<String>,
     /// Maximum bytes per second for the first copy, e.g. 200MiB
-    #[arg(long, value_parser = parse_rate, value_name = "BYTES")]
+    #[arg(long = "bandwidth", value_parser = parse_rate, value_name = "BYTES")]
     throttle: Option<u64>,
     /// Only say what the move would copy, and what sharing it would end
     #[arg(long)]

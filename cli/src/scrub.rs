@@ -11,7 +11,7 @@ use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Poll interval of `--watch`.
+/// Poll interval of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a chunkserver to start. It normally starts at its next heartbeat.
 pub(crate) const BEGIN_LIMIT: Duration = Duration::from_secs(30);
@@ -22,23 +22,23 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 pub(crate) enum ScrubCommand {
     /// Verify all data now, and repair any damage from other replicas
     #[command(
-        after_help = "Examples:\n  ogee disk scrub start --watch       # every chunkserver\n  ogee disk scrub start 3 4\n  \
+        after_help = "Examples:\n  ogee disk scrub start --wait       # every chunkserver\n  ogee disk scrub start 3 4\n  \
         ogee disk scrub start --pool fast\n\nWithout it every chunkserver scrubs once a week (scrub_interval_hours).\n\
-        Exit code of --watch: 1 if anything bad was found that could not be repaired, replicas differ or were not compared, \
+        Exit code of --wait: 1 if anything bad was found that could not be repaired, replicas differ or were not compared, \
         or a scrub did not finish."
     )]
     Start {
         #[command(flatten)]
         which: WhichArgs,
         /// Wait until all scrubs have finished
-        #[arg(long)]
+        #[arg(long = "wait")]
         watch: bool,
     },
     /// Show each chunkserver's scrub progress and latest results
     #[command(after_help = "Examples:\n  ogee disk scrub status\n  ogee disk scrub status --json")]
     Status {
         /// Wait until no scrub is running; fails if a chunkserver stays down in the middle of one
-        #[arg(long)]
+        #[arg(long = "wait")]
         watch: bool,
     },
     /// Stop scrubs that are running
@@ -253,7 +253,7 @@ pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<()> 
             let view = order(&mds, which, false).await?;
             context.out.result(&view, |v| {
                 let servers = counted(v.chunkservers.len(), "chunkserver");
-                format!("{servers} scrub from the beginning; see: ogee disk scrub status --watch")
+                format!("{servers} scrub from the beginning; see: ogee disk scrub status --wait")
             })
         }
         ScrubCommand::Start { which, watch: true } => {

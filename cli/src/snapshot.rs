@@ -55,7 +55,7 @@ pub(crate) enum SnapshotCommand {
     },
     /// Roll a volume back to one of its snapshots; instant at any size
     #[command(
-        after_help = "Examples:\n  ogee snapshot rollback vm1@before-upgrade\n  ogee snapshot rollback db/data@nightly --group"
+        after_help = "Examples:\n  ogee snapshot rollback vm1@before-upgrade\n  ogee snapshot rollback db/data@nightly --whole-group"
     )]
     Rollback(RollbackArgs),
     /// Set, remove or show labels
@@ -118,10 +118,10 @@ pub(crate) struct RollbackArgs {
     #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot, required = true)]
     snapshots: Vec<SnapshotRef>,
     /// Also roll back all volumes whose snapshots were taken together with this one
-    #[arg(long)]
+    #[arg(long = "whole-group")]
     group: bool,
     /// Take the volume from the client that has it attached
-    #[arg(long)]
+    #[arg(long = "steal")]
     detach: bool,
 }
 

@@ -1,4 +1,4 @@
-//! `ogee task`: manages snapclone's tasks. Commands with `--detach` submit them with [`leave`].
+//! `ogee task`: manages snapclone's tasks. Commands with `--background` submit them with [`leave`].
 //!
 //! Invariant: each request has an idempotency key, so a lost reply never creates a duplicate task.
 

@@ -143,7 +143,7 @@ pub(crate) enum VolumeCommand {
     Flatten(FlattenArgs),
     /// Have snapclone fill a lazily restored volume, so that it no longer needs its backup
     #[command(
-        after_help = "Example:\n  ogee volume hydrate tenant-a/web/disk0 --throttle 50MiB\n\n\
+        after_help = "Example:\n  ogee volume hydrate tenant-a/web/disk0 --bandwidth 50MiB\n\n\
         ogee backup restore --lazy leaves such a task itself. One more does no harm."
     )]
     Hydrate {
@@ -151,7 +151,7 @@ pub(crate) enum VolumeCommand {
         #[arg(value_parser = VolumePath::parse)]
         volume: VolumePath,
         /// Maximum bytes per second read from the repository, e.g. 50MiB
-        #[arg(long, value_parser = parse_rate, value_name = "BYTES")]
+        #[arg(long = "bandwidth", value_parser = parse_rate, value_name = "BYTES")]
         throttle: Option<u64>,
     },
     /// Verify all replicas of a volume and repair any damage, or compute its checksum

@@ -41,7 +41,7 @@ pub enum HostError {
     SecondSignal { effect: &'static str },
     #[error("serve metrics on {addr}")]
     Metrics { addr: SocketAddr, source: io::Error },
-    #[error("listen for NVMe hosts on {addr} (--nvme)")]
+    #[error("listen for NVMe hosts on {addr} (--nvme-listen)")]
     NvmeListen { addr: SocketAddr, source: io::Error },
 
     // Looking up, attaching and detaching volumes.

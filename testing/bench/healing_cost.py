@@ -71,7 +71,7 @@ def rebuild(hosts, guest):
 
     before, began = new_writes(), time.monotonic()
     ogee(f"disk drain {lost}")
-    ogee("cluster moves --watch")
+    ogee("cluster moves --wait")
     written = min(now - then for now, then in zip(new_writes(), before))
     what = f"rebuild, beside {written / MIB:.1f} MiB of new writes"
     ratio = report(what, received_bytes(new) - written, SIZE, began)

@@ -168,7 +168,7 @@ def measure(folder):
     for volume in "nbd", "nvme":
         ogee(f"volume create {volume} --size {VOLUME_BYTES >> 20}M")
         ogee(f"volume bench {volume} --rw randread --runtime 1 --prefill")
-    export = ogee(f"nvme create nvme --host {HOST}")
+    export = ogee(f"nvme create nvme --nqn {HOST}")
     [gateway] = [it for it in ogee("dev status")["daemons"] if it["name"] == "nvme-1"]
     with Daemon(f"{folder}/nbd", command("daemon nbd nbd --listen 127.0.0.1:0")) as nbd:
         nbd.wait_to_say("ready")

@@ -36,7 +36,7 @@ def reading(capability):
 
 def start_plugin(node):
     node.pid = node.start("plugin", f"ogee daemon csi node --mds {mds()} --tls-dir {node.certificate} "
-                          "--endpoint unix:///var/lib/kubelet/plugins/csi.ogee/csi.sock")
+                          "--csi-endpoint unix:///var/lib/kubelet/plugins/csi.ogee/csi.sock")
     node.connect_to_plugin()
     return node
 
@@ -113,13 +113,13 @@ def started_controller(cluster):
     for name, text in ogee("daemon csi secret prod --tenant k8s")["items"][0]["stringData"].items():
         (operator / name).write_text(text)
     run(f"openssl x509 -in secret/cert.pem -checkend {20 * 365 * 86400}")
-    assert not succeeds("ogee daemon csi probe --endpoint csi.sock")
-    Daemon("logs/controller", f"ogee daemon csi controller --endpoint csi.sock --tls-dir {operator}")
+    assert not succeeds("ogee daemon csi probe --csi-endpoint csi.sock")
+    Daemon("logs/controller", f"ogee daemon csi controller --csi-endpoint csi.sock --tls-dir {operator}")
     controller = Plugin("unix:csi.sock")
     same(controller.GetPluginInfo().name, "csi.ogee")
-    run("ogee daemon csi probe --endpoint csi.sock")
+    run("ogee daemon csi probe --csi-endpoint csi.sock")
     wide = join("host", "wide", "--all-volumes")
-    assert succeeds(f"ogee daemon csi node --endpoint x --tls-dir {wide} 2>&1 | grep 'does not fit'")
+    assert succeeds(f"ogee daemon csi node --csi-endpoint x --tls-dir {wide} 2>&1 | grep 'does not fit'")
 
 
 def check_that_nothing_is_mapped():
@@ -475,7 +475,7 @@ def test_an_encrypted_volume_needs_its_secret_only_to_be_made_and_staged(n1):
     # A server that restarts after a rekey has never seen the new key.
     run(f"umask 077; mkdir keys; echo {secret['team']} >keys/team.key")
     ogee("key rotate team --key-dir keys")
-    ogee("volume rekey --from team --key-dir keys")
+    ogee("volume rekey --from-key team --key-dir keys")
     kill(n1, n1.mappings()[0]["server_pid"])
     same(use.read(), "hidden")
     use.down()
@@ -634,7 +634,7 @@ def test_a_group_snapshot_keeps_the_order_of_writes(n1):
 
 
 def test_a_probe_fails_for_a_fault_of_the_node_but_not_of_the_cluster(n1):
-    Daemon("logs/lonely", "ogee daemon csi controller --endpoint lonely.sock --tls-dir secret "
+    Daemon("logs/lonely", "ogee daemon csi controller --csi-endpoint lonely.sock --tls-dir secret "
            "--mds 127.0.0.1:1")
     Plugin("unix:lonely.sock").Probe()
     n1.cut_off()

@@ -77,8 +77,8 @@ def test_nodes_enroll_and_strangers_do_not():
         assert is_member("n1") and is_member("n2")
         same([one["status"]["conditions"][-1]["type"] for one in get("csr")["items"]],
              ["Failed"] * 60 + ["Approved"] * 2)
-        run("ogee daemon csi probe --endpoint first/csi.sock")
-    fails("ogee daemon csi probe --endpoint first/csi.sock", "probe")
+        run("ogee daemon csi probe --csi-endpoint first/csi.sock")
+    fails("ogee daemon csi probe --csi-endpoint first/csi.sock", "probe")
 
     say("a node that has its certificate needs no controller")
     same(run(enroll("n1")), "this node is host:csi_prod_n1")

@@ -68,7 +68,7 @@ def start_pod(node, image):
 def test_a_mounted_volume_outlives_the_image():
     run(f"mkdir oci; tar -xf '{IMAGE}' -C oci; cp $(command -v runc) bin")
     operator = join("operator", "controller", "--tenant k8s")
-    Daemon("logs/controller", f"ogee daemon csi controller --endpoint csi.sock --tls-dir {operator}")
+    Daemon("logs/controller", f"ogee daemon csi controller --csi-endpoint csi.sock --tls-dir {operator}")
     controller = Plugin("unix:csi.sock")
     node = Node(1, "2000M")
     node.run(f"""mount -t cgroup2 groups /sys/fs/cgroup; mount --make-rshared /

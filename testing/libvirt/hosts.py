@@ -54,7 +54,7 @@ def make_layer(binary):
     install_program(binary, root)
     run(["make", "-C", ROOT, "install-units", f"DESTDIR={root}", "PREFIX=/usr"])
     (root / "etc/ogee").mkdir(exist_ok=True)
-    (root / "etc/ogee/host.conf").write_text(f"OGEE_HOST_OPTIONS=--metrics {METRICS}\n")
+    (root / "etc/ogee/host.conf").write_text(f"OGEE_HOST_OPTIONS=--metrics-listen {METRICS}\n")
     configure(root)
     return root
 

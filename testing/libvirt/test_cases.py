@@ -233,7 +233,7 @@ def test_unplugged(rig, protocol):
     """virsh moves a disk from one running VM to another. It runs no hook for that."""
     owner, other = running(rig, protocol), running(rig, protocol)
     volume = plug(owner, owner.nbd_option)
-    rig.hv1.run(f"ogee volume libvirt-xml {volume} {owner.nbd_option} --device --target vdb"
+    rig.hv1.run(f"ogee volume libvirt-xml {volume} {owner.nbd_option} --disk-only --target vdb"
                 " >/share/disk.xml")
     # Its guest loses a disk that it writes, so its reports no longer count.
     rig.vms.remove(owner)
@@ -415,7 +415,7 @@ def test_upgrade(rig, protocol):
 
 
 def create_line(vm, image, options, for_virt_install):
-    return (f"{AS_OPERATOR} vm create {vm.name} --from {image} {vm.nbd_option} {options} "
+    return (f"{AS_OPERATOR} vm create {vm.name} --image {image} {vm.nbd_option} {options} "
             f"-- {VIRT_INSTALL} {for_virt_install}")
 
 

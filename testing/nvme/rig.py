@@ -55,7 +55,7 @@ class Gateway:
     def start(self, options=""):
         serve = command(f"""daemon host --control {self.name}.control --tls-dir {self.tls}
             --key-dir {self.keys} --repo-config {SNAPCLONE_CONFIG}
-            --nvme {self.ip}:{PORT} --nvme-name {self.name} {options}""")
+            --nvme-listen {self.ip}:{PORT} --nvme-name {self.name} {options}""")
         self.process = Daemon(f"{self.name}-gateway", [*self.in_network, *serve])
 
     def upgrade(self):
@@ -166,7 +166,7 @@ class Disk:
 
     def __init__(self, rig, volume, options="", linux=None):
         self.rig, self.volume, self.linux, self.device = rig, volume, linux or rig.linux, None
-        self.export = ogee(f"nvme create {volume} --host {self.linux.nqn} {options}")
+        self.export = ogee(f"nvme create {volume} --nqn {self.linux.nqn} {options}")
         self.nqn = self.export["nqn"]
         [self.printed] = [c for c in self.export["connect"] if c["host"] == self.linux.nqn]
 

@@ -62,7 +62,7 @@ def test_move_to_two_replicas_and_back(rig):
     disk = rig.disk().connect_as_printed()
     writer = Writer(disk)
     with snapclone(), pool_of_two_replicas() as pair:
-        ogee(f"volume move {disk.volume} --pool pair --throttle 1M --no-wait")
+        ogee(f"volume move {disk.volume} --pool pair --bandwidth 1M --no-wait")
         with takeover(writer):
             assert ogee(f"volume show {disk.volume}")["pool"] == "default"
         wait_for("the move", lambda: ogee(f"volume show {disk.volume}")["pool"] == "pair")
@@ -145,7 +145,7 @@ def test_rekey_that_the_standby_cannot_follow(rig):
     owner, standby = disk.gateways()
     ogee(f"key rotate {key}")
     give_key(owner)
-    ogee(f"volume rekey --from {key}")
+    ogee(f"volume rekey --from-key {key}")
     wait_for("a warning", lambda: key in ogee(f"nvme show {disk.volume}")["problem"])
     writer.goes_on()
     with takeover(writer):
@@ -155,7 +155,7 @@ def test_rekey_that_the_standby_cannot_follow(rig):
     for gateway in rig.gateways:
         give_key(gateway)
     with takeover(writer, freeze=True):
-        ogee(f"volume rekey --from {key} --now")
+        ogee(f"volume rekey --from-key {key} --now")
     writer.finish()
 
 
@@ -194,12 +194,12 @@ def test_mirror_that_fails_over_and_back(rig):
 
 
 def test_host_that_returns_to_a_shared_disk(rig):
-    disk = rig.disk(export=f"--shared --host {STRANGER}").connect()
+    disk = rig.disk(export=f"--shared --nqn {STRANGER}").connect()
     disk.write("kept")
-    ogee(f"nvme disallow {disk.volume} --host {rig.linux.nqn}")
+    ogee(f"nvme disallow {disk.volume} --nqn {rig.linux.nqn}")
     write = disk.start_write("stale")
     time.sleep(2)
-    ogee(f"nvme allow {disk.volume} --host {rig.linux.nqn}")
+    ogee(f"nvme allow {disk.volume} --nqn {rig.linux.nqn}")
     assert wait_for("the old write", write.exit_code) != "0", "the old write has landed"
     disk.disconnect()
     assert disk.connect().read() == "kept"

@@ -158,20 +158,20 @@ def test_growth_and_rename_under_ext4(rig):
 def test_shared_disk_and_a_removed_host(rig):
     first = rig.disk().connect_as_printed()
     with Linux(rig.suite, "second", lan_ip=f"{SUBNET}.22") as linux:
-        assert attempt(f"nvme allow {first.volume} --host {linux.nqn}").returncode != 0
+        assert attempt(f"nvme allow {first.volume} --nqn {linux.nqn}").returncode != 0
         second = Disk(rig, first.volume, "--exist-ok --shared", linux).connect_as_printed()
         first.write("first")
         assert second.read() == "first"
         second.write("second")
         assert first.read() == "second"
 
-        assert attempt(f"nvme disallow {first.volume} --host {STRANGER}").returncode != 0, "a typo"
+        assert attempt(f"nvme disallow {first.volume} --nqn {STRANGER}").returncode != 0, "a typo"
 
         # The owner still hears the host, but not that it was removed.
         second.start(f"while dd of=$D bs=4k seek={MIB}B conv=sync oflag=direct <<<on; do :; done")
         wait_for("its writes", lambda: first.read() == "on")
         with first.gateways()[0].cut(MDS_PORT):
-            ogee(f"nvme disallow {first.volume} --host {linux.nqn}")
+            ogee(f"nvme disallow {first.volume} --nqn {linux.nqn}")
             first.write("alone")
             time.sleep(HARM_SECONDS)
             assert first.read() == "alone", "a removed host has written"

@@ -66,7 +66,7 @@ def test_late_write_on_its_way_to_a_chunkserver(rig):
 @quick
 def test_late_write_on_its_way_to_the_gateway(rig, faulty=False):
     """The volume does not move, so no new attach epoch helps."""
-    disk = rig.disk(export=f"--shared --host {STRANGER}")
+    disk = rig.disk(export=f"--shared --nqn {STRANGER}")
     owner, _ = disk.gateways()
     with Relay(owner) as relay:
         disk.connect(gateways=[owner])
@@ -92,7 +92,7 @@ def test_queued_write_after_a_rollback(rig, faulty=False):
         ogee(f"snapshot create {old.volume}@before")
         old.write("undone")
         assert attempt(f"snapshot rollback {old.volume}@before").returncode != 0, "a rollback under a host"
-        ogee(f"snapshot rollback {old.volume}@before --detach")
+        ogee(f"snapshot rollback {old.volume}@before --steal")
         wait_for("the end of the path", lambda: old.controller(gateway)["state"] != "live")
         write = old.start_write("queued")
         new = Disk(rig, old.volume, f"--gateway {gateway.name}")

@@ -46,7 +46,7 @@ class Gateway:
 
     def start(self, options=""):
         serve = command(f"""daemon host --control {self.name}.control
-            --nvme {self.ip}:{PORT} --nvme-name {self.name} {options}""")
+            --nvme-listen {self.ip}:{PORT} --nvme-name {self.name} {options}""")
         self.process = Daemon(f"{self.name}-gateway", [*self.in_network, *serve])
 
 

@@ -178,7 +178,7 @@ async def run_scenes(scenes):
 
     async def export(name, size, first, second):
         await ask(f"volume create {name} --size {size}")
-        made = await ask(f"nvme create {name} --host {HOST} --gateway {first.name}")
+        made = await ask(f"nvme create {name} --nqn {HOST} --gateway {first.name}")
         await ask(f"nvme set {name} --gateway {first.name} --gateway {second.name}")
         return made["nqn"]
 

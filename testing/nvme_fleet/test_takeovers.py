@@ -51,7 +51,7 @@ class Fleet:
         async def add(number):
             async with turns:
                 await ask(f"volume create v{number} --size 1G")
-                export = await ask(f"nvme create v{number} --host {HOST}")
+                export = await ask(f"nvme create v{number} --nqn {HOST}")
                 disk = Disk(self.tasks, export["nqn"], self.gateways)
                 await disk.write(FIRST_WRITE)
             self.disks.append(disk)

@@ -106,7 +106,7 @@ class Cloud:
             self.start_gateway(name)
 
     def start_gateway(self, name):
-        line = f"daemon host --control {name}.sock --nvme {OWN_IP}:442{name[-1]} --nvme-name {name}"
+        line = f"daemon host --control {name}.sock --nvme-listen {OWN_IP}:442{name[-1]} --nvme-name {name}"
         self.daemons[name] = Daemon(name, cli.command(line))
 
     def start_databases(self):

@@ -186,7 +186,7 @@ def backup_faults(alerts, snapclone):
     os.rename("backups", "unmounted")
     snapclone = start_snapclone()
     text("policy set often --remove-filter --volume archive --yes")
-    text("backup verify archive --repo main --detach")
+    text("backup verify archive --repo main --background")
     alerts.expect("BackupOverdue PolicyFailing RepositoryUnusable BackupsFail VolumesUncovered")
     text("policy rm often --yes")
     snapclone.kill()
@@ -217,7 +217,7 @@ def host_faults(alerts, hosts):
 
 def gateway_faults(alerts, gateway):
     ogee("volume create bare --size 1M")
-    ogee("nvme create bare --host nqn.2014-08.org.example:web1")
+    ogee("nvme create bare --nqn nqn.2014-08.org.example:web1")
     gateway.stop()
     alerts.expect("NvmeUnserved NvmePathDown")
     ogee("nvme rm bare --force")
@@ -289,7 +289,7 @@ def test_alerts_fire_after_their_faults_and_at_no_other_time():
     policy = "policy create often --all --except-label backup=no --repo main --keep last=100"
     text([*policy.split(), "--cron", "*/10 * * * * *"])
     guest = Guest("vm1", "--metrics", GUEST).start(iops=10)
-    serve = f"daemon host --control gateway.control --nvme 127.0.0.1:4420 --metrics {GATEWAY}"
+    serve = f"daemon host --control gateway.control --nvme-listen 127.0.0.1:4420 --metrics-listen {GATEWAY}"
     gateway = Daemon("gateway", command(serve))
     wait_for("the gateway", lambda: ogee("nvme gateway ls"))
     west = start_mirror()

@@ -444,7 +444,7 @@ def the_trash_tells_items_of_one_name_apart(user):
 
 
 def tasks_are_cancelled_together(user):
-    slow = "backup create debian --repo main --full --throttle 8K --detach"
+    slow = "backup create debian --repo main --full --bandwidth 8K --background"
     tasks = [ogee(slow)["task"] for _ in range(2)]
     user.visit("Tasks", f"task {tasks[1]}")
     user.search("volume:debian")
@@ -792,7 +792,7 @@ def a_clone_moves_after_a_warning(user):
 def a_volume_is_exported_and_only_a_click_shows_its_secret(user):
     nqn = "nqn.2014-08.org.nvmexpress:uuid:11111111-2222-4333-8444-555555555555"
     ogee("volume create bare --size 1G")
-    with Daemon("gateway", command(f"daemon host --control gateway --nvme {OWN_IP}:4420")):
+    with Daemon("gateway", command(f"daemon host --control gateway --nvme-listen {OWN_IP}:4420")):
         user.visit("NVMe", f"{OWN_IP}:4420")
         user.open_volume("bare")
         user.button("Export").click()
@@ -844,7 +844,7 @@ def populate():
         volume resize debian --size 1G; snapshot create debian@v1; clone debian@v1 web1
         clone debian@v1 web2; snapshot create web1@monday; volume set web1 --iops 5
         volume create db/data --size 2G
-        backup create debian --repo main --throttle 8K --detach""".replace("\n", ";").split(";"):
+        backup create debian --repo main --bandwidth 8K --background""".replace("\n", ";").split(";"):
         ogee(line)
 
 

@@ -106,7 +106,7 @@ def new_drive():
     yield create
     # A device that is still mounted is detached when the test's namespaces end.
     for device in devices:
-        capture(f"losetup --detach {device}")
+        capture(f"losetup --background {device}")
 
 
 def cluster(devices, replicas):
@@ -256,7 +256,7 @@ def test_a_device_that_is_in_use_is_refused_and_other_data_needs_wipe(new_drive)
     try:
         refuses(f"is part of {above}")
     finally:
-        run(f"losetup --detach {above}")
+        run(f"losetup --background {above}")
     run(f"mkswap {device}")
     refuses("(it has swap)", option="")
 

@@ -25,7 +25,7 @@ def rolling_restart(hosts):
 
 
 def grow(hosts):
-    ogee("cluster rebalance --pause --limit 4MiB")
+    ogee("cluster rebalance --pause --bandwidth 4MiB")
     hosts.append(LanHost(4, 3).start())
     targets = [hosts[3].listed()["id"]] * 7
     wait_for("the plan", lambda: [m["to"] for m in ogee("cluster rebalance")["plan"]] == targets)
@@ -34,7 +34,7 @@ def grow(hosts):
     ogee("cluster rebalance --resume")
     wait_for("an estimate", lambda: "ETA" in text("cluster rebalance"))
     say(text("cluster rebalance"))
-    ogee("cluster rebalance --limit 0")
+    ogee("cluster rebalance --bandwidth 0")
     wait_for_balance([7, 7, 8, 8])
     hosts.append(LanHost(5, 3).start())
     hosts[4].listed()

@@ -57,5 +57,5 @@ def test_full_disks_give_replicas_to_new_hosts():
 
     # A heartbeat must report each percent before the next one comes.
     wait_for("a replica to move away", has_given_away, pause=0.5)
-    say(text("cluster rebalance --watch"))
+    say(text("cluster rebalance --wait"))
     assert ogee("volume verify --sha256 data")["sha256"] == content

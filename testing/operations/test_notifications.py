@@ -42,7 +42,7 @@ def problems(kind):
 
 def add_mail(name, server, password, mode="starttls"):
     Path("password").write_text(password)
-    ogee(f"cluster notify add {name} --mail ops@example.org --from ogee@example.org --delay 1s "
+    ogee(f"cluster notify add {name} --mail ops@example.org --mail-from ogee@example.org --delay 1s "
          f"--smtp {server.address} --smtp-tls {mode} --smtp-user ann --smtp-password-file password")
 
 
@@ -99,7 +99,7 @@ def test_failed_backups_and_failing_targets_are_reported():
         repository = [{{ name = "main", url = "file://{Path.cwd()}/backups" }}]\n""")
     # The snapshot is gone by the time that snapclone takes the task.
     ogee("snapshot create vm1@gone")
-    ogee("backup create vm1@gone --repo main --detach")
+    ogee("backup create vm1@gone --repo main --background")
     ogee("snapshot rm vm1@gone")
     Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
     wait_for("mail about the backup", lambda: mailed("Backup of vm1 to main failed"))

@@ -290,7 +290,7 @@ def test_stopped_nvme_gateways(hosts):
         host.ogee(f"setup --nvme-gateway {host.ip} --start")
     wait_for("the gateways", lambda: len(ogee("nvme gateway ls")) == 2)
     ogee("volume create db --size 1M")
-    ogee("nvme create db --host nqn.2014-08.org.example:web1")
+    ogee("nvme create db --nqn nqn.2014-08.org.example:web1")
     for host in gateways:
         host.stop("ogee-host")
     with problem("nvme-unserved") as remedy:
@@ -348,7 +348,7 @@ def test_a_backup_whose_index_is_damaged(hosts):
             remedy.run("ogee backup verify ID --repo REPOSITORY", exit_code=1, **values)
             remedy.says("make a new backup with `--full`")
             ogee("backup create mail --repo main --full")
-            remedy.run("ogee backup rm ID --repo REPOSITORY --detach", **values)
+            remedy.run("ogee backup rm ID --repo REPOSITORY --background", **values)
         snapclone.stop()
 
 

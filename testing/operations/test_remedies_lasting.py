@@ -56,7 +56,7 @@ def test_a_cluster_on_one_host_gets_two_more():
         remedy.run_printed("ogee disk ls")
         for disk in (2, 3):
             remedy.run("ogee disk drain ID", ID=disk)
-        remedy.run("ogee cluster moves --watch")
+        remedy.run("ogee cluster moves --wait")
         remedy.run("ogee setup --zone NAME --start", on=one.enter, NAME="node1")
         for disk in (2, 3):
             remedy.run("ogee disk undrain ID", ID=disk)
@@ -76,7 +76,7 @@ def test_one_of_five_hosts_stops():
         effect.says("the disks, hosts or links that status names")
         with problem("chunkserver-silent", "on node5") as remedy:
             remedy.run(START, on=hosts[4].enter)
-        effect.run("ogee cluster moves --watch")
+        effect.run("ogee cluster moves --wait")
     wait_for_no_problems()
 
 

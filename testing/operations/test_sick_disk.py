@@ -87,7 +87,7 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
         file.write(os.urandom(blocks.stat().st_size))
     sick.disk.start()
     sick.listed()
-    assert f"bad pages: chunkserver 3 on node3:{path}" in text("disk scrub start --watch")
+    assert f"bad pages: chunkserver 3 on node3:{path}" in text("disk scrub start --wait")
     expect("disk-failing", "pages had read errors", "on node3: ogee disk replace 3 DEVICE")
     assert not sick.listed()["out"]
     # Nobody knows yet that the failing disk has the only good copy of a page.

@@ -101,7 +101,7 @@ def check_journals(fleet):
 def scrub(fleet):
     """All damage was repaired before, and all replicas are equal."""
     for shell in fleet.admin, fleet.west:
-        for it in shell("disk scrub start --watch"):
+        for it in shell("disk scrub start --wait"):
             assert not it["bad_pages"], f"the last scrub has found bad pages: {it}"
 
 

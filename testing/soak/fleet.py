@@ -133,7 +133,7 @@ class Shell:
                          and it["created_unix_ms"] >= began_ms and not it["arguments"].get("policy")
                          and about in ["", *it["arguments"].values()]), None)
 
-        task = self(f"{line} --repo main --detach", find_result=find_task)["task"]
+        task = self(f"{line} --repo main --background", find_result=find_task)["task"]
         return self(f"task watch {task}")["result"]
 
 

@@ -75,7 +75,7 @@ class NvmeHost(Disk):
         self.fleet, self.volume = fleet, "nvme"
         self.linux = linux.Linux(lan_ip=f"{SUBNET}.21")
         fleet.admin(f"volume create nvme --size 64M {OPTIONS}")
-        self.export = fleet.admin(f"nvme create nvme --host {self.linux.nqn} --chap")
+        self.export = fleet.admin(f"nvme create nvme --nqn {self.linux.nqn} --chap")
         self.nqn, [self.printed] = self.export["nqn"], self.export["connect"]
         self.writer = Writer(self.connect_as_printed())
         # The writer would take a whole core.
@@ -87,7 +87,7 @@ class NvmeHost(Disk):
                           lambda: all(a > b for a, b in zip(self.writer.progress(), before)))
 
     def move_nvme_disk(self):
-        start_move(self.fleet.admin, self.volume, "--throttle 2MiB")
+        start_move(self.fleet.admin, self.volume, "--bandwidth 2MiB")
 
     def compare_with_cluster(self):
         digest = self.run("dd if=$D bs=4M iflag=direct status=none | sha256sum").split()[0]

@@ -230,7 +230,7 @@ class Tenant:
 
     def rekey(self):
         self.ogee(f"key rotate {self.name}")
-        self.ogee(f"volume rekey --from {self.name}")
+        self.ogee(f"volume rekey --from-key {self.name}")
         # A volume keeps at most eight former keys, each for a day.
         self.fleet.admin(f"volume rekey {self.db.name} --now")
         with self.db.detached():

@@ -25,7 +25,7 @@ Examples:
   ogee volume bench b1 b2 b3 b4 --rw randrw --rwmixread 70 --iodepth 16 --numjobs 2
   ogee volume bench b1 --rw write --bs 1M --iodepth 16
   ogee volume bench b1 --rw randwrite --iodepth 32 --size 1G --verify --runtime 60
-  ogee volume bench --vhost-socket /run/ogee/vm1.sock --num-queues 4 --numjobs 4 --rw randread --iodepth 32
+  ogee volume bench --vhost-socket /run/ogee/vm1.sock --queues 4 --numjobs 4 --rw randread --iodepth 32
 
 Every load except pure reads overwrites the volumes' data.
 The report includes the CPU time, memory and flushes of a dev cluster's daemons (--dir or
@@ -72,7 +72,7 @@ pub struct BenchArgs {
     #[arg(long, value_name = "PATH", conflicts_with = "volumes")]
     pub(crate) vhost_socket: Option<PathBuf>,
     /// Number of device queues; each job needs one
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(long = "queues", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     num_queues: Option<u16>,
     /// IO pattern
     #[arg(long, value_enum, default_value = "randread")]
@@ -187,10 +187,10 @@ impl BenchArgs {
         } else if let Some((_, volume)) = twice {
             format!("{volume} is named twice; for more load on it use --numjobs")
         } else if self.vhost_socket.is_none() && self.num_queues.is_some() {
-            "--num-queues is for --vhost-socket".to_owned()
+            "--queues is for --vhost-socket".to_owned()
         } else if self.vhost_socket.is_some() && self.numjobs > self.num_queues().into() {
             let queues = self.num_queues();
-            format!("{} jobs on {queues} queues; each job needs one: --num-queues", self.numjobs)
+            format!("{} jobs on {queues} queues; each job needs one: --queues", self.numjobs)
         } else if self.verify && self.mix().change == IoKind::Discard {
             "--verify cannot check discarded blocks; use a load that writes".to_owned()
         } else if self.verify && self.is_read_only() {

@@ -34,7 +34,7 @@ pub enum Role {
     Chunkserver,
     /// `ogee daemon snapclone`, which runs moves, mirrors and other tasks.
     Snapclone,
-    /// `ogee daemon host --nvme`.
+    /// `ogee daemon host --nvme-listen`.
     NvmeGateway,
 }
 
@@ -89,7 +89,8 @@ impl DaemonSpec {
             return vec!["daemon".into(), command.into(), "--config".into(), self.config().into()];
         }
         let Self { addr, name, .. } = self;
-        let words = format!("daemon {command} --control control --nvme {addr} --nvme-name {name}");
+        let words =
+            format!("daemon {command} --control control --nvme-listen {addr} --nvme-name {name}");
         words.split(' ').map(OsString::from).chain(["--dir".into(), self.root().into()]).collect()
     }
 

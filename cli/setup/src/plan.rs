@@ -24,7 +24,7 @@ pub(super) const MDS_PORT: u16 = 7000;
 const CHUNKSERVER_PORT: u16 = 7100;
 const MDS_UNIT: &str = "ogee-mds";
 const MDS_VARIABLE: &str = "OGEE_MDS";
-/// Stands for `ogee daemon host --nvme`.
+/// Stands for `ogee daemon host --nvme-listen`.
 const NVME_VARIABLE: &str = "OGEE_NVME";
 /// Default replica count of a pool.
 const REPLICAS: usize = 3;

@@ -33,14 +33,14 @@ pub(crate) struct CreateArgs {
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required = true)]
     sources: Vec<VolumeRef>,
     /// Maximum bytes per second sent to the repository, e.g. 50MiB
-    #[arg(long, value_parser = parse_rate, value_name = "BYTES")]
+    #[arg(long = "bandwidth", value_parser = parse_rate, value_name = "BYTES")]
     throttle: Option<u64>,
     /// Read all data, even if unchanged since the last backup, and store again what is damaged in
     /// the repository
     #[arg(long)]
     full: bool,
     /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
-    #[arg(long)]
+    #[arg(long = "background")]
     detach: bool,
     #[command(flatten)]
     repo: RepoArgs,
@@ -153,7 +153,7 @@ async fn leave(context: &Context, cluster: &Cluster, mut args: CreateArgs) -> Re
             policy: None,
         }),
         several if several.iter().any(|source| source.snapshot.is_some()) => {
-            let text = "--detach backs up several volumes from one consistency point; omit the snapshot names, or run one command per snapshot";
+            let text = "--background backs up several volumes from one consistency point; omit the snapshot names, or run one command per snapshot";
             return Err(fail::usage(text));
         }
         several => {

@@ -14,7 +14,7 @@ use ogee_proto::mds::InitTask;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InitArgs {
     /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
-    #[arg(long)]
+    #[arg(long = "background")]
     detach: bool,
     /// 256K, 512K or 1M (the default). Smaller blocks compress about 4 % worse, but make backups of
     /// scattered changes smaller

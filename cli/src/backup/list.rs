@@ -34,7 +34,7 @@ pub(crate) struct VerifyArgs {
     #[command(flatten)]
     one: OneArgs,
     /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
-    #[arg(long, conflicts_with = "as_of")]
+    #[arg(long = "background", conflicts_with = "as_of")]
     detach: bool,
     /// Check every Nth block only
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), value_name = "N")]

@@ -37,7 +37,7 @@ pub(crate) enum BackupCommand {
     /// Create a repository without adding it to a cluster; see also: ogee repo add
     #[command(after_help = "Examples:\n  ogee backup init --repo file:///srv/backup\n  \
         ogee backup init --repo s3://backup/a --endpoint http://10.0.0.9:9000 --key-file k\n  \
-        ogee backup init --repo main --detach       # one of snapclone's configuration\n\n\
+        ogee backup init --repo main --background       # one of snapclone's configuration\n\n\
         A backup never creates one, so that a backup to a disk that is not mounted fails.")]
     Init(init::InitArgs),
     /// Back up a snapshot or a volume's current state; sends only data the repository lacks

@@ -43,7 +43,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "BYTES", value_parser = sector_size, conflicts_with = "all")]
     sector_size: Option<u32>,
     /// Maximum bytes per second read from the repository, e.g. 50MiB
-    #[arg(long, value_parser = parse_rate, value_name = "BYTES")]
+    #[arg(long = "bandwidth", value_parser = parse_rate, value_name = "BYTES")]
     pub(super) throttle: Option<u64>,
     /// Make the volume usable immediately: reads fetch from the backup on demand, and a task copies
     /// the rest. --repo must be a name (ogee repo ls); until the volume is complete, every client
@@ -54,7 +54,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, requires = "lazy", conflicts_with = "detach")]
     pub(super) no_hydrate: bool,
     /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
-    #[arg(long, conflicts_with = "all")]
+    #[arg(long = "background", conflicts_with = "all")]
     detach: bool,
     /// Restore an existing volume in place, fetching only what differs. It must not be in use. It
     /// keeps its id, snapshots, owner and hosts, and its former content goes to the trash

@@ -33,7 +33,7 @@ pub(crate) struct SiteArgs {
     #[arg(long)]
     pub(super) all: bool,
     /// With --all: the start of the lost cluster's id, if the repository has several
-    #[arg(long, value_name = "CLUSTER", conflicts_with = "backup")]
+    #[arg(long = "from-cluster", value_name = "CLUSTER", conflicts_with = "backup")]
     from: Option<String>,
     /// With --all: list the volumes, say whether they fit, and change nothing
     #[arg(long, conflicts_with = "backup")]
@@ -192,7 +192,7 @@ fn choose(sites: &[SiteSummary], from: Option<&str>) -> Result<u64> {
             "the repository has no backups; after an attack, use --as-of with a time before it",
         )),
         [] => Err(fail::not_found(format!("no such cluster; the repository has: {list}"))),
-        _ => Err(fail::usage(format!("name the lost cluster with --from: {list}"))),
+        _ => Err(fail::usage(format!("name the lost cluster with --from-cluster: {list}"))),
     }
 }
 
@@ -281,7 +281,7 @@ impl SiteView {
         text += "\nto give them their old disk ids, before guests start: ";
         text += "ogee volume adopt --all";
         if self.plan.same_cluster {
-            return format!("{text} --from {}", self.cluster);
+            return format!("{text} --from-cluster {}", self.cluster);
         }
         if self.plan.policies > 0 {
             text += "\nwhen you have checked the guests: ogee policy resume --all";

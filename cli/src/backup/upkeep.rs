@@ -27,7 +27,7 @@ pub(crate) struct RmArgs {
     /// A backup's id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
     backup: String,
     /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
-    #[arg(long)]
+    #[arg(long = "background")]
     detach: bool,
     /// Skip the check for lazily restored volumes that depend on the backup; they lose all data
     /// that is not hydrated yet
@@ -51,14 +51,14 @@ struct RuleArgs {
     #[arg(long, value_name = "DURATION", value_parser = seconds_with_unit, group = "instead")]
     retire_after: Option<u64>,
     /// Confine --keep and --retire-after to one policy, as prune --dry-run lists it
-    #[arg(long, value_name = "CLUSTER-ID", requires = "instead")]
+    #[arg(long = "policy-id", value_name = "CLUSTER-ID", requires = "instead")]
     policy: Option<PolicyRef>,
     /// In a versioned bucket: these backups were removed on purpose; all = every one that was
     /// removed before the grace period
     #[arg(long, value_name = "ID|all", value_delimiter = ',', value_parser = trusted)]
     trust: Vec<Trusted>,
     /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
-    #[arg(long, conflicts_with_all = ["instead", "trust"])]
+    #[arg(long = "background", conflicts_with_all = ["instead", "trust"])]
     detach: bool,
 }
 

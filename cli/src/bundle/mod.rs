@@ -43,7 +43,7 @@ const JOURNAL_LINES_MAX: u32 = 200_000;
 /// The file, and the arguments of `ogee`. None of them prints the labels of volumes.
 const OF_CLUSTER: &[(&str, &str)] = &[
     ("cluster/status.json", "status --json"),
-    ("cluster/events.txt", "events --last 10000"),
+    ("cluster/events.txt", "events --limit 10000"),
     ("cluster/versions.txt", "cluster upgrade"),
     ("cluster/mds.txt", "mds ls"),
     ("cluster/chunkservers.txt", "cluster chunkservers"),
@@ -78,7 +78,7 @@ const OF_HOST: &[(&str, &str)] = &[
 pub(crate) const HELP: &str = "\
 Examples:
   sudo ogee cluster support-bundle
-  ogee cluster support-bundle node2.tar.gz --since 2h
+  ogee cluster support-bundle node2.tar.gz --logs-for 2h
 
 Logs and configuration are those of this host, so run it on each host that is involved. It also works
 while the cluster is down. The file has no data of guests, no keys and no tokens. It does have the
@@ -89,7 +89,7 @@ pub(crate) struct BundleArgs {
     /// The archive to create [default: ogee-support-HOST-TIME.tar.gz]
     file: Option<PathBuf>,
     /// How far back the journal goes: hours, or a duration such as 1w
-    #[arg(long, value_name = "DURATION", default_value = "3d")]
+    #[arg(long = "logs-for", value_name = "DURATION", default_value = "3d")]
     #[arg(value_parser = duration::HOURS.parser::<u64>(1..=u32::MAX))]
     since: u64,
     /// Replace the file if it exists

@@ -22,7 +22,7 @@ pub(crate) async fn set_out(context: &Context, targets: Targets, out: bool) -> R
         return Err(fail::not_found(format!("there is no chunkserver {id}: ogee disk ls")));
     }
     let now = match out {
-        true => "out; its replicas move elsewhere: ogee cluster moves --watch",
+        true => "out; its replicas move elsewhere: ogee cluster moves --wait",
         false => "in use again",
     };
     let mut lines = vec![];

@@ -29,7 +29,7 @@ pub(crate) enum HostCommand {
     /// Move all replicas off the disks of hosts, and give them no new ones
     #[command(
         alias = "out",
-        after_help = "Example:\n  ogee host drain node2\n  ogee cluster moves --watch"
+        after_help = "Example:\n  ogee host drain node2\n  ogee cluster moves --wait"
     )]
     Drain(HostNames),
     /// Return drained hosts to service

@@ -22,8 +22,8 @@ use std::path::{Path, PathBuf};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  ogee vm create web1 --from debian@v1 --size 20G --cloud-init user-data
-  ogee vm create db1 --from debian@v1 --assign group:rack1 --memory 8192 --vcpus 4 --boot uefi
+  ogee vm create web1 --image debian@v1 --size 20G --cloud-init user-data
+  ogee vm create db1 --image debian@v1 --assign group:rack1 --memory 8192 --vcpus 4 --boot uefi
 
 All other options go to virt-install. Unless you say otherwise, it gets
   --memory 2048 --osinfo linux2020 --graphics none --video vga
@@ -47,7 +47,7 @@ pub(crate) struct CreateArgs {
     #[arg(value_parser = names::plain)]
     pub name: String,
     /// The image to clone
-    #[arg(long, value_name = "IMAGE[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+    #[arg(long = "image", value_name = "IMAGE[@SNAPSHOT]", value_parser = VolumeRef::parse)]
     from: VolumeRef,
     /// The disk's size, if it is to be larger than the image
     #[arg(long, value_parser = volume_size)]
@@ -219,9 +219,9 @@ mod tests {
         };
         assert_eq!(
             separated(
-                "ogee --dir vm vm create -r 9 a --autostart --from=i --nbd --boot uefi --json"
+                "ogee --dir vm vm create -r 9 a --autostart --image=i --nbd --boot uefi --json"
             ),
-            "ogee --dir vm vm create a --from=i --nbd --json -- -r 9 --autostart --boot uefi"
+            "ogee --dir vm vm create a --image=i --nbd --json -- -r 9 --autostart --boot uefi"
         );
         assert_eq!(
             separated("ogee vm create --vcpus=2 a --size 1G -- --cloud-init x"),

@@ -119,7 +119,7 @@ impl Hook<'_> {
             let nbd = if file.extension() == Some("nbd".as_ref()) { " --nbd" } else { "" };
             return Err(fail::usage(format!(
                 "{} names no disk id, and nothing serves it; with `virsh edit {}`, replace it by \
-                 the socket that this prints: ogee volume libvirt-xml {} --device{nbd}",
+                 the socket that this prints: ogee volume libvirt-xml {} --disk-only{nbd}",
                 socket.display(),
                 self.domain.quoted(),
                 file.with_extension("").display()

@@ -34,14 +34,14 @@ For many volumes in one daemon, see: ogee daemon host --help";
 pub(crate) const SERVE_EXAMPLES: &str = "\
 Example:
   ogee daemon host --control /run/ogee/host.control --state /var/lib/ogee-host/host.state --socket-mode 660 \\
-    --socket-group libvirt-qemu --metrics 127.0.0.1:9200
+    --socket-group libvirt-qemu --metrics-listen 127.0.0.1:9200
 
 Anyone who can write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.
 It prints `ready` when each volume of the state file was tried once; one that fails is tried again every second. SIGTERM and SIGINT
 end it: requests in flight are answered first, then unused volumes are detached; the state file keeps them for the next start.
 A volume that a virtual machine or a process still uses stays attached.
 
-With --nvme it also serves the cluster's NVMe exports, and hands them to other gateways before it ends. See: ogee nvme --help";
+With --nvme-listen it also serves the cluster's NVMe exports, and hands them to other gateways before it ends. See: ogee nvme --help";
 
 pub(crate) const HOOK_HELP: &str = "\
 Set-up, once per host (`make install-units` does it): a file in /etc/libvirt/hooks/qemu.d with
@@ -85,15 +85,15 @@ pub(crate) struct ServeArgs {
     #[arg(value_parser = duration::timeout_seconds)]
     io_timeout: Option<u64>,
     /// Serve per-volume Prometheus metrics (GET /metrics) on this address; off by default
-    #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
+    #[arg(long = "metrics-listen", value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
     /// Be an NVMe/TCP gateway on this address, usually with port 4420; by default $OGEE_NVME, or off
-    #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
+    #[arg(long = "nvme-listen", value_name = "ADDR", value_parser = Address::parse_local)]
     nvme: Option<SocketAddr>,
     /// The gateway's name in the cluster; by default $OGEE_NVME_NAME, or the host name
     #[arg(long, value_name = "NAME")]
     nvme_name: Option<String>,
-    /// Where hosts reach the gateway, if not at the address of --nvme
+    /// Where hosts reach the gateway, if not at the address of --nvme-listen
     #[arg(long, value_name = "IP:PORT")]
     nvme_advertise: Option<SocketAddr>,
     /// Take over from the daemon on this control socket without disconnecting its guests; if there

@@ -74,13 +74,13 @@ fn nvme_options(args: &ServeArgs) -> Result<Option<NvmeOptions>> {
         (None, Some(text)) => Address::parse_local(&text)
             .map_err(|error| fail::usage(format!("OGEE_NVME: {error}")))?,
         _ if args.nvme_name.is_none() && args.nvme_advertise.is_none() => return Ok(None),
-        _ => return Err(fail::usage("a gateway needs an address; add: --nvme IP:4420")),
+        _ => return Err(fail::usage("a gateway needs an address; add: --nvme-listen IP:4420")),
     };
     let advertise = args.nvme_advertise;
     let addr = advertise.unwrap_or(listen);
     if addr.ip().is_unspecified() || advertise.is_some_and(|addr| addr.port() == 0) {
         return Err(fail::usage(format!(
-            "hosts cannot connect to {addr}; give --nvme or --nvme-advertise an address of this \
+            "hosts cannot connect to {addr}; give --nvme-listen or --nvme-advertise an address of this \
              machine, such as 10.0.0.1:4420"
         )));
     }

@@ -73,7 +73,7 @@ pub(crate) struct VhostBlkArgs {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["incoming", "upgrade"])]
     record_profile: Option<PathBuf>,
     /// Serve the volume's Prometheus metrics (GET /metrics) on this address; off by default
-    #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
+    #[arg(long = "metrics-listen", value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
 }
 

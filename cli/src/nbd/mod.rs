@@ -30,12 +30,12 @@ pub(crate) const SERVE_EXAMPLES: &str = "\
 Examples:
   ogee daemon nbd vm1 --socket /run/ogee/nbd.sock
   ogee daemon nbd vm1 golden@v1 --listen 127.0.0.1:10809
-  ogee daemon nbd team/db --listen 10.0.0.5:10809 --tls /etc/ogee/tls
+  ogee daemon nbd team/db --listen 10.0.0.5:10809 --server-tls /etc/ogee/tls
 
 An export has the name it has here: nbd://127.0.0.1:10809/golden@v1. With one volume the empty name is that one too.
 Snapshots are read-only, volumes with --read-only. What changed since an earlier snapshot of the volume, as of the start, is in
 the metadata context qemu:dirty-bitmap:SNAPSHOT. Without --socket and --listen the sockets come from systemd (LISTEN_FDS).
-Without --tls whoever can connect can read and write: then serve on a UNIX socket, on loopback or in a private network.
+Without --server-tls whoever can connect can read and write: then serve on a UNIX socket, on loopback or in a private network.
 
 It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flight are answered first.";
 
@@ -84,12 +84,12 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
     /// Maximum concurrent connections; further ones are refused
-    #[arg(long, value_name = "N", default_value_t = NBD_CONNECTIONS_DEFAULT)]
+    #[arg(long = "max-connections", value_name = "N", default_value_t = NBD_CONNECTIONS_DEFAULT)]
     connections: usize,
     #[command(flatten)]
     tls: NbdTlsArgs,
     /// Serve Prometheus metrics (GET /metrics) on this address; off by default
-    #[arg(long, value_name = "ADDR", value_parser = Address::parse_local)]
+    #[arg(long = "metrics-listen", value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct ServeArgs {
 pub(crate) struct NbdTlsArgs {
     /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee access tls server`. Clients
     /// must present a certificate issued by an authority in ca.pem
-    #[arg(long, value_name = "DIR")]
+    #[arg(long = "server-tls", value_name = "DIR")]
     tls: Option<PathBuf>,
     /// Which clients must use TLS [default: required]
     #[arg(long, value_name = "MODE", value_enum, requires = "tls")]

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) enum PolicyCommand {
     /// Create a policy; several may cover one volume
     #[command(after_help = "Examples:
-  ogee policy create nightly --all --at 02:00 --zone Europe/Berlin --repo main --keep daily=7
+  ogee policy create nightly --all --at 02:00 --time-zone Europe/Berlin --repo main --keep daily=7
   ogee policy create hourly --label tier=gold --cron @hourly --keep-snapshots hourly=24
   ogee policy create dr --folder prod --mirror-to west --mirror-every 30s
 
@@ -83,7 +83,7 @@ deletes backups or snapshots, that leaves volumes without them, or that ends mir
         /// The policy
         name: String,
         /// Do not wait
-        #[arg(long)]
+        #[arg(long = "no-wait")]
         detach: bool,
     },
     /// Start no more snapshots and backups; running ones and mirrors continue

@@ -26,7 +26,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "PATTERN")]
     cron: Option<String>,
     /// Time zone of the times and of retention, such as Europe/Berlin [default: UTC]
-    #[arg(long)]
+    #[arg(long = "time-zone", value_name = "ZONE")]
     zone: Option<String>,
     /// The repository's name; see: ogee repo ls
     #[arg(long, value_name = "URL|NAME")]

@@ -83,7 +83,7 @@ pub enum UpgradeError {
     OtherSubject { theirs: String },
     #[error(
         "as the NVMe gateway {name} at {addr}, it is the only path of connected hosts; keep its \
-         --nvme options until they have disconnected, see: ogee volume attached --exports"
+         --nvme-listen options until they have disconnected, see: ogee volume attached --exports"
     )]
     OtherGateway { name: String, addr: SocketAddr },
     #[error(

@@ -47,7 +47,7 @@ pub fn not_opened(name: &str, error: &RepoError) -> String {
     let why = format!("repository {name}: {}", chain(error));
     match error.kind {
         RepoErrorKind::NoRepository => {
-            format!("{why}; to create a new one: ogee backup init --repo {name} --detach")
+            format!("{why}; to create a new one: ogee backup init --repo {name} --background")
         }
         _ => why,
     }
@@ -157,7 +157,7 @@ mod tests {
         let missing =
             RepoError::new(RepoErrorKind::NoRepository, "open", "file:///srv", "there is none");
         let text = "repository main: open file:///srv: there is none; \
-            to create a new one: ogee backup init --repo main --detach";
+            to create a new one: ogee backup init --repo main --background";
         assert!(
             matches!(TaskFailure::repository("main", &missing), TaskFailure::Final(said) if said == text)
         );

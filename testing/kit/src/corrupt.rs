@@ -57,7 +57,7 @@ pub fn block_file(cluster: &Cluster, number: u64) -> PathBuf {
 
 /// Scrubs one chunkserver and returns the numbers of read, bad and repaired pages.
 pub fn scrub(cluster: &Cluster, id: u64) -> Result<[u64; 3]> {
-    let views = cluster.json(&["disk", "scrub", "start", &id.to_string(), "--watch", "--json"])?;
+    let views = cluster.json(&["disk", "scrub", "start", &id.to_string(), "--wait", "--json"])?;
     let view = &views[0];
     ensure!(
         view["state"] == "done" && view["skipped_copysets"] == 0,

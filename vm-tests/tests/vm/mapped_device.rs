@@ -170,7 +170,7 @@ fn rolled_back_under_the_device(guest: &mut Guest) -> Result<()> {
     guest.ogee("snapshot create disk@good")?;
     guest.ogee("volume map disk")?;
     let server = guest.mapping()?["server_pid"].as_u64().context("a server runs")?;
-    guest.ogee("snapshot rollback disk@good --detach")?;
+    guest.ogee("snapshot rollback disk@good --steal")?;
     guest.0.run_ok(&format!("kill -KILL {server}"))?;
     guest.0.wait_until("grep -q 'volume unmap disk --force' /run/ogee/nbd/*.log")?;
     guest.ogee("volume unmap disk --force")?;

@@ -74,7 +74,7 @@ fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
         cluster.refused(&["snapshot", "rollback", "vm1@good"])?.contains("attached by"),
         "no hold"
     );
-    cluster.ok(&["snapshot", "rollback", "vm1@good", "--detach"])?;
+    cluster.ok(&["snapshot", "rollback", "vm1@good", "--steal"])?;
     let good = cluster.checksum("vm1")?;
 
     let backend = cluster.serve_on("vm1", &socket)?;

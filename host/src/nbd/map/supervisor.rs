@@ -340,8 +340,9 @@ impl Supervisor<'_> {
         let mut arguments =
             Vec::from(["daemon", "nbd", &volume, "--mapped", "--socket"].map(OsString::from));
         arguments.push(files.socket().into());
-        arguments
-            .extend(["--socket-mode", "600", "--connections", &connections].map(OsString::from));
+        arguments.extend(
+            ["--socket-mode", "600", "--max-connections", &connections].map(OsString::from),
+        );
         arguments.extend(options.read_only.then(|| OsString::from("--read-only")));
         arguments.extend(steal.then(|| OsString::from("--steal")));
         arguments.extend(options.incoming.then(|| OsString::from("--incoming")));
@@ -430,7 +431,7 @@ impl MappingOptions {
     /// The arguments that reproduce these options.
     pub fn arguments(&self) -> Vec<String> {
         let mut words = vec![
-            format!("--connections={}", self.connections),
+            format!("--max-connections={}", self.connections),
             format!("--timeout={}", self.timeout),
         ];
         words.extend(self.block_size.map(|bytes| format!("--block-size={bytes}")));

@@ -37,7 +37,7 @@ spec:
           args:
             - csi
             - controller
-            - --endpoint=/csi/csi.sock
+            - --csi-endpoint=/csi/csi.sock
             - --tls-dir=/secret
             - --enroll={{ .Release.Namespace }}:ogee-node
           envFrom: [{configMapRef: {name: ogee}}]

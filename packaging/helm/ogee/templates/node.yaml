@@ -41,7 +41,7 @@ spec:
           args:
             - csi
             - node
-            - --endpoint=/csi/csi.sock
+            - --csi-endpoint=/csi/csi.sock
             - --mds=$(OGEE_MDS)
             - --tls-dir=/var/lib/ogee-csi/tls
             - --map-with=ogee-on-host

@@ -125,7 +125,7 @@ pub enum CommandRefusal {
     #[error("the cluster has no identity yet; try again")]
     NotFormed,
     #[error(
-        "{id} has {copysets} copysets; drain it with ogee disk drain, then wait: ogee cluster moves --watch"
+        "{id} has {copysets} copysets; drain it with ogee disk drain, then wait: ogee cluster moves --wait"
     )]
     ChunkserverInUse { id: ChunkserverId, copysets: u32 },
     #[error(

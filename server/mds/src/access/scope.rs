@@ -87,7 +87,9 @@ impl ScopeCheck<'_> {
         self.core.read(|tx| {
             let spec = repositories::find(tx, name)?.spec;
             let why = if self.who.role != Role::Host {
-                format!("may not have the keys of repository {name}; add --detach, or ask an admin")
+                format!(
+                    "may not have the keys of repository {name}; add --background, or ask an admin"
+                )
             } else if repositories::is_needed_by(tx, &spec, self.who)? {
                 return Ok(());
             } else if self.who.tenant().is_some() || self.who.enrollment().is_some() {

@@ -124,7 +124,8 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
     server.stop()?;
 
     // Two exports, as the script wants it.
-    let tls = ["rw", "ro@s", "--tls", text(&certificates.server), "--metrics", "127.0.0.1:0"];
+    let tls =
+        ["rw", "ro@s", "--tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
     let server = NbdServer::start(&cluster, "nbd-tls-libnbd-2", &tls)?;
     let size = (3_u64 << 30).to_string();
     let file = script("nbd-commands.py");
@@ -170,7 +171,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     cluster.logs().expect("NBD connection closed");
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let tls = ["disk", "--tls", text(&certificates.server), "--metrics", "127.0.0.1:0"];
+    let tls = ["disk", "--tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
     let server = NbdServer::start(&cluster, "nbd-tls-strangers", &tls)?;
     let file = script("nbd-tls.py");
     let uri = server.tcp("disk")?;

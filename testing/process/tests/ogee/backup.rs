@@ -69,7 +69,7 @@ fn number(value: &Value, field: &str) -> u64 {
 /// Kills a slow backup when it has stored some blocks.
 fn kill_a_backup(cluster: &Cluster, repo: &str, blocks: &Path) -> usize {
     let before = count_files(blocks);
-    let words = ["backup", "create", "victim@v", "--repo", repo, "--throttle", "1MiB"];
+    let words = ["backup", "create", "victim@v", "--repo", repo, "--bandwidth", "1MiB"];
     let backup = cluster.spawn(&words).expect("ogee runs");
     backup.wait_until("20 blocks", || count_files(blocks) >= before + 20).expect("stored");
     drop(backup);

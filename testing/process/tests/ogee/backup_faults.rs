@@ -91,7 +91,7 @@ fn a_failing_disk_costs_the_others_neither_their_backups_nor_their_last_common_p
     ogee(
         "backup restore vm vm --replace --lazy --no-hydrate --repo other --repo-config other.toml",
     );
-    ogee("policy run p --detach");
+    ogee("policy run p --no-wait");
     cluster.crash_snapclone_at("group-noted");
     let _second = cluster.snapclone();
     let task = cluster.ended("4");
@@ -138,7 +138,9 @@ impl<'a> ThinDisk<'a> {
 
 impl Drop for ThinDisk<'_> {
     fn drop(&mut self) {
-        self.shell("set +e; umount -l repo; losetup --detach $(readlink device); umount -l pool");
+        self.shell(
+            "set +e; umount -l repo; losetup --background $(readlink device); umount -l pool",
+        );
     }
 }
 

@@ -107,11 +107,11 @@ fn neither_a_waiting_hydrator_nor_slow_backups_hold_up_other_tasks() {
     let slow = "--at 02:00 --paused --repo main --keep last=1 --bandwidth 1K";
     for (policy, what, task) in [("acme/own", "--tenant acme", "2"), ("db", "--volume db", "4")] {
         ogee(&format!("policy create {policy} {what} {slow}"));
-        ogee(&format!("policy run {policy} --detach"));
+        ogee(&format!("policy run {policy} --no-wait"));
         cluster.wait_task("a slot", task, |task| task["state"] == "running");
     }
     ogee("policy set db --keep-snapshots last=1");
-    ogee("policy run db --detach");
+    ogee("policy run db --no-wait");
     wait::until("a snapshot", || snapshots(&cluster, "db").concat().contains("policy-2-"));
 
     std::fs::rename(cluster.path("hidden"), index).expect("moved");

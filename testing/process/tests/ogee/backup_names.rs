@@ -102,7 +102,7 @@ fn an_adopter_has_the_backups_of_its_origin_under_any_name(site: &Site) {
     let made = site.back_up_new("lost");
     site.cluster.answer(&["volume", "rm", "lost"]);
     site.ask(&["backup", "restore", "lost", "found"]);
-    let adopt = ["volume", "adopt", "--all", "--from", &made.disk[..16]];
+    let adopt = ["volume", "adopt", "--all", "--from-cluster", &made.disk[..16]];
     assert!(site.cluster.fails(&adopt, 4).contains("in the trash"));
     site.cluster.answer(&["trash", "rm", "lost"]);
     assert_eq!(site.cluster.answer(&adopt)[0]["disk_id"], *made.disk);

@@ -386,7 +386,7 @@ fn serve(cluster: &Cluster) {
             path,
             "--queues",
             "2",
-            "--metrics",
+            "--metrics-listen",
             "127.0.0.1:0",
             "--json",
         ])

@@ -145,7 +145,7 @@ impl<'a> PausedTasks<'a> {
 
     /// Queues a task for its own snapclone, which pauses it at this step.
     fn at(&mut self, step: &str, args: &[&str]) {
-        self.queue(step, step, args, &["--detach"]);
+        self.queue(step, step, args, &["--background"]);
     }
 
     /// Only that snapclone knows the repository as `name`.
@@ -224,7 +224,7 @@ fn pause_all<'a>(world: &'a mut World, round: &str, volumes: &mut Vec<String>) -
     }
     for step in GROUP {
         let args = ["backup", "create", "golden", "log", "--full"];
-        paused.queue(&format!("{step}-of-two"), step, &args, &["--detach"]);
+        paused.queue(&format!("{step}-of-two"), step, &args, &["--background"]);
     }
     for step in RESTORE {
         let volume = format!("{round}/{step}");
@@ -285,7 +285,7 @@ fn leaders_die_before_they_answer(world: &mut World, volumes: &mut Vec<String>) 
     }
     // What a cancelled task began is undone, and the leader dies over that.
     let given_up =
-        cluster.queue(&["backup", "restore", &world.base, "last/given-up", "--throttle", "64KiB"]);
+        cluster.queue(&["backup", "restore", &world.base, "last/given-up", "--bandwidth", "64KiB"]);
     cluster.wait_task("the first bytes", &given_up, |t| t["done_bytes"].as_u64() > Some(0));
     std::fs::write(folder.join("DeleteVolume { takes: true"), "").expect("written");
     cluster.answer(&["task", "cancel", &given_up]);

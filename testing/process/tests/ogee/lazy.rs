@@ -366,7 +366,7 @@ async fn outage(cluster: &Cluster, repository: &Repository, a: &mut Written) {
 
 /// Hydrators die at each step, a chunkserver is killed, and somebody writes all the time.
 async fn hydrated(cluster: &mut Cluster, a: &mut Written, c: &mut Written) {
-    let task = hydrate(cluster, "vm/a", &["--throttle", "8MiB"]);
+    let task = hydrate(cluster, "vm/a", &["--bandwidth", "8MiB"]);
     let second = hydrate(cluster, "vm/a", &[]);
     for step in ["hydrate-proved", "hydrate-pass", "hydrate-completed"] {
         cluster.crash_snapclone_at(step);
@@ -448,7 +448,7 @@ fn hydrations_outwait_a_dead_replica_and_let_other_tasks_run() {
         hydrate(&cluster, volume, &[])
     });
     let service = cluster.snapclone();
-    let backup = cluster.answer(&["backup", "create", "golden", "--repo", "main", "--detach"]);
+    let backup = cluster.answer(&["backup", "create", "golden", "--repo", "main", "--background"]);
     assert_eq!(cluster.ended(&backup["task"].to_string())["state"], "done");
     assert_ne!(cluster.answer(&["volume", "show", "a"])["backup"], "");
     cluster.revive().expect("restarted");

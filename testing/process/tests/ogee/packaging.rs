@@ -61,7 +61,7 @@ fn ogee_takes(root: &Path, line: &str) {
     let missing = root.join("missing");
     let line = line
         .replace("${OGEE_SOCKET_GROUP}", "root")
-        .replace("$OGEE_HOST_OPTIONS", "--control-group root --metrics 127.0.0.1:0");
+        .replace("$OGEE_HOST_OPTIONS", "--control-group root --metrics-listen 127.0.0.1:0");
     assert!(line.contains("/run/ogee/host.control") && !line.contains(['$', '%']), "{line}");
     let line = line.replace("/run/ogee", missing.to_str().expect("UTF-8"));
     let mut ogee = Command::new(program());

@@ -86,7 +86,7 @@ fn mistakes_change_nothing(cluster: &Cluster) {
         ("create p --all --keep-snapshots last=1", 2, "--at"),
         ("create p --all --at 03:00 --repo main", 2, "--keep"),
         ("create nobody/p --all --at 03:00 --keep-snapshots last=1", 3, "tenant"),
-        ("set fleet --zone Berlin", 2, "Europe/Berlin"),
+        ("set fleet --time-zone Berlin", 2, "Europe/Berlin"),
         ("set fleet --keep off", 2, "--keep-snapshots"),
         ("set extra --keep last=1", 2, "lowers last from 2 to 1, and permanently deletes"),
         ("set fleet --remove-folder vms --volume stray", 2, "no longer be backed up: vms/root"),

@@ -102,7 +102,7 @@ fn two_commands_set_up_backups_and_the_saved_file_restores_a_lost_site() {
     assert!(added.status.success() && has(&added.stdout, "(created)"), "{added:?}");
     let policy = "policy create nightly --all --at 02:00 --keep daily=7 --repo";
     assert!(old.fails(&words(&format!("{policy} mian")), 3).contains("the cluster has: main"));
-    old.fails(&words("backup create vm --repo mian --detach"), 3);
+    old.fails(&words("backup create vm --repo mian --background"), 3);
     ogee(&old, &format!("{policy} main"));
     wait_for_hosts(&old, &["ok"; 3]);
     ogee(&old, "policy run nightly");

@@ -82,7 +82,7 @@ pub(crate) trait Cli {
 
     /// Queues a task and returns its id.
     fn queue(&self, args: &[&str]) -> String {
-        let task = self.answer(&[args, &["--repo", "main", "--detach"]].concat());
+        let task = self.answer(&[args, &["--repo", "main", "--background"]].concat());
         assert_eq!(task["state"], "queued", "{task}");
         task["task"].to_string()
     }

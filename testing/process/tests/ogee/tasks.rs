@@ -158,12 +158,15 @@ fn a_group_takes_no_second_snapshot(cluster: &Cluster) {
 }
 
 fn invalid_requests_are_refused(cluster: &Cluster) {
-    cluster.fails(&["backup", "create", "golden", "--repo", &cluster.repo_url(), "--detach"], 2);
     cluster
-        .fails(&["backup", "create", "golden", "--repo", "main", "--key-file", "k", "--detach"], 2);
-    cluster.fails(&["backup", "create", "nobody", "--repo", "main", "--detach"], 3);
-    cluster.fails(&["backup", "create", "golden@nobody", "--repo", "main", "--detach"], 3);
-    cluster.fails(&["backup", "restore", "x", "golden", "--repo", "main", "--detach"], 4);
+        .fails(&["backup", "create", "golden", "--repo", &cluster.repo_url(), "--background"], 2);
+    cluster.fails(
+        &["backup", "create", "golden", "--repo", "main", "--key-file", "k", "--background"],
+        2,
+    );
+    cluster.fails(&["backup", "create", "nobody", "--repo", "main", "--background"], 3);
+    cluster.fails(&["backup", "create", "golden@nobody", "--repo", "main", "--background"], 3);
+    cluster.fails(&["backup", "restore", "x", "golden", "--repo", "main", "--background"], 4);
     cluster.fails(&["task", "show", "77"], 3);
     std::fs::write(cluster.path("bad.toml"), "mds = [\"nowhere\"]\ntasks = 0\n").expect("written");
     let error = cluster.fails(&["daemon", "snapclone", "--config", "bad.toml"], 2);
@@ -178,7 +181,7 @@ fn repository_is_made(cluster: &Cluster) {
     let failed = cluster.ended(&backup);
     let why = failed["result"].as_str().unwrap_or_default();
     assert!(
-        failed["state"] == "failed" && why.contains("ogee backup init --repo main --detach"),
+        failed["state"] == "failed" && why.contains("ogee backup init --repo main --background"),
         "{failed}"
     );
     assert!(!cluster.path("repo").exists(), "nothing was made");
@@ -196,7 +199,7 @@ fn repository_is_made(cluster: &Cluster) {
 /// A backup whose snapclone is killed while it copies is resumed by another one.
 fn killed_in_the_middle(cluster: &Cluster) {
     let blocks = cluster.path("repo/blocks");
-    let task = cluster.queue(&["backup", "create", "golden", "--throttle", "1MiB"]);
+    let task = cluster.queue(&["backup", "create", "golden", "--bandwidth", "1MiB"]);
     let first = cluster.snapclone();
     first.wait_until("20 blocks", || count_files(&blocks) >= 20).expect("stored");
     // It must not finish before it is killed.
@@ -310,8 +313,8 @@ fn cancelled(cluster: &Cluster) {
     std::fs::write(cluster.path("other.raw"), noise(VOLUME, 2)).expect("written");
     cluster.answer(&["image", "import", "other.raw", "other", "--format", "raw"]);
     let slow: [&[&str]; 2] = [
-        &["backup", "create", "other", "--throttle", "512KiB"],
-        &["backup", "restore", "golden", "slow", "--throttle", "512KiB"],
+        &["backup", "create", "other", "--bandwidth", "512KiB"],
+        &["backup", "restore", "golden", "slow", "--bandwidth", "512KiB"],
     ];
     for words in slow {
         let task = &cluster.queue(words);

@@ -224,7 +224,7 @@ fn as_a_tenants_operator(cluster: &Cluster) {
     ann("image import image acme/own --format raw");
     ann("snapshot create acme/vm@s");
     ann("snapshot rollback acme/vm@s");
-    ann(&watch(ann("backup create acme/vm --repo main --detach")));
+    ann(&watch(ann("backup create acme/vm --repo main --background")));
     for line in [
         "status",
         "volume ls -r",
@@ -236,9 +236,9 @@ fn as_a_tenants_operator(cluster: &Cluster) {
     ] {
         assert!(!ann(line).to_string().contains("rival"), "{line}");
     }
-    let stealing = ann("backup restore rival/secret acme/stolen --repo main --detach");
+    let stealing = ann("backup restore rival/secret acme/stolen --repo main --background");
     assert!(refused(&watch(stealing), 1).contains("the tenant has no backup"));
-    ann(&watch(ann("backup restore acme/vm acme/back --repo main --detach")));
+    ann(&watch(ann("backup restore acme/vm acme/back --repo main --background")));
     assert_eq!(
         ann("volume verify --sha256 acme/back")["sha256"],
         ann("volume verify --sha256 golden@v1")["sha256"]
@@ -249,7 +249,7 @@ fn as_a_tenants_operator(cluster: &Cluster) {
         "volume verify --sha256 rival/secret@v1",
         "volume verify --sha256 golden",
         "volume rm acme/vm --now",
-        "backup rm rival/secret --repo main --detach",
+        "backup rm rival/secret --repo main --background",
         "tenant set acme --volumes none",
         "access invite admin me",
     ] {

@@ -47,7 +47,7 @@ fn a_socket_has_the_mode_and_the_group_it_was_given() {
     });
     // What it prints at its start is what `libvirt-xml` prints.
     let path = socket.to_str().expect("UTF-8");
-    let printed = cluster.run(&["volume", "libvirt-xml", "a", "--device", "--socket", path]);
+    let printed = cluster.run(&["volume", "libvirt-xml", "a", "--disk-only", "--socket", path]);
     assert!(printed.status.success() && printed.stderr.is_empty(), "{printed:?}");
     assert_eq!(ready["libvirt_xml"], String::from_utf8(printed.stdout).expect("UTF-8"));
     let metadata = std::fs::metadata(&socket).expect("the socket");

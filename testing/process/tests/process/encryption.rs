@@ -85,7 +85,7 @@ fn backups_restores_and_recovery_need_no_key_and_reveal_nothing() -> Result<()> 
 
     // An old backup needs the old key, except where the volume's new wrapping is known.
     ogee(&c, &format!("key create b {KEYS}"))?;
-    ogee(&c, &format!("volume rekey t/clone --to b {KEYS}"))?;
+    ogee(&c, &format!("volume rekey t/clone --to-key b {KEYS}"))?;
     ogee(&c, &format!("backup restore t/clone t/clone --replace --lazy --no-hydrate {REPO}"))?;
     ogee(&c, &format!("backup site {REPO}"))?;
     ensure!(ogee(&c, &format!("backup show t/clone {REPO}"))?["key"] == "a");
@@ -131,13 +131,13 @@ async fn a_tenant_changes_its_keys_and_a_thief_of_its_certificate_destroys_none(
     let file = c.path("vault/a.key");
     let old = fs::read_to_string(&file)?;
     ogee(&c, &format!("key rotate a {KEYS}"))?;
-    ogee(&c, &format!("volume rekey --from a {tenant}"))?;
+    ogee(&c, &format!("volume rekey --from-key a {tenant}"))?;
     let listed = ogee(&c, &format!("key ls {KEYS}"))?;
     ensure!(listed[0]["volumes"] == 2 && listed[1]["volumes"] == 0, "{listed}");
     let new = fs::read_to_string(&file)?.replace(&old, "");
     fs::write(&file, old)?;
     refused(&c, &format!("volume verify --sha256 t/vm {KEYS}"), 10, "has another key")?;
-    refused(&c, &format!("volume rekey --from a {KEYS}"), 10, "has another key")?;
+    refused(&c, &format!("volume rekey --from-key a {KEYS}"), 10, "has another key")?;
     refused(&c, &format!("key rotate a {KEYS}"), 4, "this host lacks")?;
     refused(&c, "key create a", 4, "this host lacks")?;
     fs::write(&file, new)?;
@@ -148,8 +148,8 @@ async fn a_tenant_changes_its_keys_and_a_thief_of_its_certificate_destroys_none(
     let key = vm.key.clone().map(|key| m::WrappedKey { wrapped: "0".repeat(144), ..key });
     sdk.mds().rekey_volume(m::RekeyVolumeRequest { volume: vm.id, key }).await?;
     refused(&c, &format!("volume verify --sha256 t/vm {KEYS}"), 10, "damaged")?;
-    refused(&c, &format!("volume rekey t/vm --to a --now {tenant}"), 10, "ann")?;
-    ogee(&c, &format!("volume rekey t/vm --to a {tenant}"))?;
+    refused(&c, &format!("volume rekey t/vm --to-key a --now {tenant}"), 10, "ann")?;
+    ogee(&c, &format!("volume rekey t/vm --to-key a {tenant}"))?;
     exports_image(&c, &format!("image export t/vm {tenant}"))?;
 
     // The unit tests compare this function with QEMU.

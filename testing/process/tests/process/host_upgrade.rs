@@ -168,7 +168,7 @@ fn guests_and_control_requests_notice_neither_upgrades_nor_their_failures() -> R
     cluster.logs().expect("the upgrade failed");
     let metrics = cluster.reserve_addr()?;
     let state = format!("--state={}", cluster.path("state").display());
-    let options = [&state, "--metrics", &metrics];
+    let options = [&state, "--metrics-listen", &metrics];
     let host = Host::new(&cluster, "up-load", &options);
     let mut daemon = host.start()?;
     let mut nbd = NbdClient::connect(&host.on("n", "volume attach --nbd nbd")?)?;
@@ -294,7 +294,7 @@ fn a_successor_that_could_not_serve_does_not_take_over() -> Result<()> {
     std::fs::write(cluster.path("r.toml"), format!("[[repository]]\nname = 'r'\nurl = {url:?}"))?;
     let repos = format!("--repo-config={}", cluster.path("r.toml").display());
     let metrics = cluster.reserve_addr()?;
-    let options = [&repos, "--metrics", &metrics];
+    let options = [&repos, "--metrics-listen", &metrics];
     let host = Host::new(&cluster, "up-unfit", &options);
     let mut daemon = host.start()?;
     NbdClient::connect(&host.on("d", "volume attach --nbd disk")?)?.write(1)?;
@@ -306,7 +306,7 @@ fn a_successor_that_could_not_serve_does_not_take_over() -> Result<()> {
     }
     let mut lazy = NbdClient::connect(&host.on("l", "volume attach --nbd lazy")?)?;
     ensure!(host.refused(&[])?.contains("--repo-config"));
-    ensure!(host.refused(&[&repos, "--metrics=192.0.2.1:0"])?.contains("metrics"));
+    ensure!(host.refused(&[&repos, "--metrics-listen=192.0.2.1:0"])?.contains("metrics"));
 
     // A guest would lose a snapshot that is in the trash.
     cluster.ok(&["snapshot", "create", "disk@read"])?;

@@ -70,12 +70,12 @@ fn a_guest_gets_its_disks_only_in_the_state_that_it_knows() -> Result<()> {
     let mut disks = String::new();
     for (volume, kind) in [("first", "--nbd"), ("second", "--target=vdb")] {
         cluster.ok(&["volume", "create", volume, "--size", "1M"])?;
-        disks += &cluster.ok(&["volume", "libvirt-xml", volume, "--device", kind])?;
+        disks += &cluster.ok(&["volume", "libvirt-xml", volume, "--disk-only", kind])?;
     }
     let xml = domain(&disks);
 
     let named = "<disk type='vhostuser'><source path='/run/ogee/first.sock'/></disk>";
-    a.refuses(&domain(named), "ogee volume libvirt-xml first --device")?;
+    a.refuses(&domain(named), "ogee volume libvirt-xml first --disk-only")?;
     a.refuses(&xml.replace(".sock", "0.sock"), "vdb")?;
     ensure!(a.served()?.is_empty(), "the first disk stays attached");
     a.refuses(&domain(&disks.repeat(2)), "the same volume")?;

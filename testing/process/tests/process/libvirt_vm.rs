@@ -23,7 +23,7 @@ esac
 exit 0
 "#;
 const UUID: &str = "0e4f6a52-1c1d-4b0e-9d57-3f1b6c8a9e21";
-const CREATE: &str = "ogee vm create web --from image@v1";
+const CREATE: &str = "ogee vm create web --image image@v1";
 
 /// Runs a shell script, which must end with this code and print this text.
 fn expect(cluster: &Cluster, script: &str, code: i32, text: &str) -> Result<()> {

@@ -27,14 +27,16 @@ fn a_deleted_template_serves_its_clone_and_is_freed_by_a_flatten() -> Result<()>
     let content = cluster.checksum("tpl")?;
     run(&cluster, "snapshot create tpl@v1; clone tpl@v1 k; snapshot create k@s tpl@s")?;
     run(&cluster, "volume resize k +1G; volume resize tpl --size +512B")?;
-    let said = run(&cluster, "snapshot rollback k@s --group")?;
+    let said = run(&cluster, "snapshot rollback k@s --whole-group")?;
     assert_eq!(cluster.checksum("tpl")?, content);
     let undo = said.split_once("to undo this: ogee").context("an undo")?.1;
     run(&cluster, &undo.replace("&& ogee", ";"))?;
     assert_eq!(cluster.json(&["volume", "show", "k"])?["size_bytes"], (1 << 30) + (4 << 20));
     run(&cluster, "snapshot rollback k@s; snapshot delete tpl@s")?;
     ensure!(
-        cluster.refused(&["snapshot", "rollback", "k@s", "--group"])?.contains("only 1 of the 2")
+        cluster
+            .refused(&["snapshot", "rollback", "k@s", "--whole-group"])?
+            .contains("only 1 of the 2")
     );
     cluster.refused(&["snapshot", "create", "tpl@x", "id:1@y"])?;
 
@@ -105,7 +107,7 @@ fn a_size_that_ends_within_a_page_survives_every_kind_of_copy() -> Result<()> {
         }
     }
     // Without any repository or snapclone, the MDS cannot know that the name is wrong.
-    let said = run(&cluster, "backup create a --repo typo --detach")?;
+    let said = run(&cluster, "backup create a --repo typo --background")?;
     ensure!(said.contains("waits for a snapclone with repository \"typo\""), "{said}");
     cluster.shut_down()
 }

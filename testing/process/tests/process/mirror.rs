@@ -60,7 +60,7 @@ fn define_vm(cluster: &Cluster) -> Result<String> {
     for (volume, kind) in DISKS.into_iter().zip(["--nbd", "--target=vdb"]) {
         cluster.ok(&["volume", "clone", "golden@v1", volume])?;
         cluster.ok(&["volume", "assign", volume, "group:all"])?;
-        disks += &cluster.ok(&["volume", "libvirt-xml", volume, "--device", kind])?;
+        disks += &cluster.ok(&["volume", "libvirt-xml", volume, "--disk-only", kind])?;
     }
     Ok(domain(&disks))
 }

@@ -153,7 +153,8 @@ fn qemu_tools_convert_compare_and_io() -> Result<()> {
 fn fio_verifies_while_chunkservers_are_killed() -> Result<()> {
     let mut cluster = Cluster::start("nbd-killed", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "256M"])?;
-    let server = NbdServer::start(&cluster, "nbd-killed", &["disk", "--metrics=127.0.0.1:0"])?;
+    let server =
+        NbdServer::start(&cluster, "nbd-killed", &["disk", "--metrics-listen=127.0.0.1:0"])?;
     let mut fio = tied("fio");
     let uri = format!("--uri={}", server.unix("disk")?);
     fio.args([

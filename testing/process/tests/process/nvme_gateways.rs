@@ -105,7 +105,7 @@ fn a_host_keeps_its_disk_when_owners_stop_and_die_and_without_the_mds() -> Resul
     let mut c = Cluster::start("nvme-failover", 3, 1)?;
     c.start_nvme_gateways(2)?;
     ogee(&c, "volume create v --size 3G")?;
-    let mut writer = Writer::start(&ogee(&c, &format!("nvme create v --host {HOST}"))?)?;
+    let mut writer = Writer::start(&ogee(&c, &format!("nvme create v --nqn {HOST}"))?)?;
     ogee(&c, "snapshot create v@s")?;
     ogee(&c, "volume resize v 4G")?;
     wait_until("the growth", || Ok(writer.disk.info().size_bytes == 4 << 30))?;
@@ -143,8 +143,9 @@ impl Gateway {
     fn new(c: &mut Cluster, name: &'static str) -> Result<Self> {
         let metrics = c.reserve_addr()?;
         let control = c.path(name).display().to_string();
-        let common = format!("daemon host --upgrade --control {control} --metrics {metrics}");
-        let nvme = format!("--nvme {} --nvme-name {name}", c.reserve_addr()?);
+        let common =
+            format!("daemon host --upgrade --control {control} --metrics-listen {metrics}");
+        let nvme = format!("--nvme-listen {} --nvme-name {name}", c.reserve_addr()?);
         Ok(Self { name, common, nvme, metrics, starts: 0 })
     }
 
@@ -185,7 +186,7 @@ fn a_gateway_refuses_discovery_until_it_knows_its_exports() -> Result<()> {
     let process = gateway.start(&c, "keys")?;
     wait_until("an empty list, which is the truth so far", || Ok(count() == Some(0)))?;
     ogee(&c, "volume create v --size 8M")?;
-    ogee(&c, &format!("nvme create v --host {HOST}"))?;
+    ogee(&c, &format!("nvme create v --nqn {HOST}"))?;
     wait_until("the export", || Ok(count() == Some(1)))?;
 
     c.kill("mds-1")?;
@@ -206,10 +207,10 @@ fn a_gateway_refuses_discovery_until_it_knows_its_exports() -> Result<()> {
     wait_until("the gateway", || Ok(ogee(&c, "nvme gateway ls")?[0]["up"] == true))?;
     ogee(&c, "volume create later --size 8M")?;
     // This waits for the gateway, which has therefore received its list.
-    ogee(&c, &format!("nvme create later --host {HOST}"))?;
+    ogee(&c, &format!("nvme create later --nqn {HOST}"))?;
     let in_doubt = count();
     ensure!(in_doubt.is_none(), "discovery listed {in_doubt:?} of 2 exports");
-    ogee(&c, &format!("nvme allow v --host {HOST}"))?;
+    ogee(&c, &format!("nvme allow v --nqn {HOST}"))?;
     wait_until("both exports", || Ok(count() == Some(2)))?;
     drop(process);
     c.shut_down()
@@ -229,7 +230,7 @@ fn an_upgrade_keeps_the_only_path_and_a_standby_reports_a_missing_key() -> Resul
     ogee(&c, "key create k --key-dir vault")?;
     ogee(&c, "volume create v --size 2G --encrypt k --key-dir vault")?;
     wait_until("a gateway", || Ok(ogee(&c, "nvme gateway ls")?[0]["up"] == true))?;
-    let mut writer = Writer::start(&ogee(&c, &format!("nvme create v --host {HOST}"))?)?;
+    let mut writer = Writer::start(&ogee(&c, &format!("nvme create v --nqn {HOST}"))?)?;
 
     a.refuses_upgrade(&c, "--key-dir vault", "the only path")?;
     a.refuses_upgrade(&c, &a.nvme, "is encrypted")?;

@@ -64,9 +64,9 @@ async fn the_offline_check_finds_damage_and_its_advice_mends_it() -> Result<()> 
 
     stored_pages(&cluster, 1)?[0].flip(100, 1)?;
     check(&cluster, &[], 0, &["not read"])?;
-    check(&cluster, &["--data"], 1, &["1 bad page", "ogee disk scrub start --watch"])?;
+    check(&cluster, &["--data"], 1, &["1 bad page", "ogee disk scrub start --wait"])?;
     cluster.revive()?;
-    cluster.ok(&["disk", "scrub", "start", "--watch"])?;
+    cluster.ok(&["disk", "scrub", "start", "--wait"])?;
     cluster.stop("cs-1")?;
     check(&cluster, &["--data"], 0, &["in 1 block", "0 bad pages"])?;
 
@@ -75,7 +75,7 @@ async fn the_offline_check_finds_damage_and_its_advice_mends_it() -> Result<()> 
     check(&cluster, &["--rebuild-bitmap"], 1, &kept)?;
     check(&cluster, &["--rescue"], 1, &["0 blocks leaked", "256 pages to repair"])?;
     cluster.revive()?;
-    cluster.ok(&["disk", "scrub", "start", "--watch"])?;
+    cluster.ok(&["disk", "scrub", "start", "--wait"])?;
     cluster.stop("cs-1")?;
     check(&cluster, &["--data"], 0, &["in 1 block", "0 bad pages"])?;
     refusals_create_nothing(&cluster)?;

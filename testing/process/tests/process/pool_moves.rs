@@ -112,7 +112,7 @@ async fn a_move_whose_copy_differs_fails_and_leaves_the_volume_as_it_was() -> Re
     let worker = start_worker()?;
     let lose_next_batch = || std::fs::write(triggers.join("next"), "");
     let start = |throttle: &str| -> Result<String> {
-        let line = ["volume", "move", "v", "--pool", "fast", "--no-wait", "--throttle", throttle];
+        let line = ["volume", "move", "v", "--pool", "fast", "--no-wait", "--bandwidth", throttle];
         Ok(cluster.json(&line)?["task"].to_string())
     };
     let fails = |task: String, name: &str, page: u64| -> Result<()> {

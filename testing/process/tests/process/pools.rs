@@ -10,7 +10,7 @@ fn set_replicas(cluster: &Cluster, replicas: usize) -> Result<()> {
     let set = cluster.ogee(&["pool", "set", "default", "--replicas", &replicas.to_string()])?;
     ensure!(set.code == 0, "{set:?}");
     ensure!(set.stderr.contains("survives no failure") == (replicas == 1), "{set:?}");
-    cluster.ok(&["cluster", "moves", "--watch"])?;
+    cluster.ok(&["cluster", "moves", "--wait"])?;
     let list = cluster.json(&["admin", "copysets"])?;
     for copyset in list.as_array().context("a list")? {
         ensure!(copyset["replicas"].as_array().map(Vec::len) == Some(replicas), "{copyset}");
@@ -22,7 +22,7 @@ fn set_replicas(cluster: &Cluster, replicas: usize) -> Result<()> {
 fn drain_one(cluster: &Cluster) -> Result<()> {
     let id = cluster.json(&["admin", "copysets"])?[0]["replicas"][0]["chunkserver"].to_string();
     cluster.ok(&["disk", "drain", &id])?;
-    cluster.ok(&["cluster", "moves", "--watch"])?;
+    cluster.ok(&["cluster", "moves", "--wait"])?;
     cluster.ok(&["disk", "undrain", &id]).map(drop)
 }
 

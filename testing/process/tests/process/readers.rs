@@ -86,7 +86,7 @@ async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup(
     let repo = &format!("file://{}", folder.display());
     cluster.ok(&["backup", "init", "--repo", repo])?;
     let backup =
-        cluster.spawn(&["backup", "create", "disk@s", "--repo", repo, "--throttle", "1MiB"])?;
+        cluster.spawn(&["backup", "create", "disk@s", "--repo", repo, "--bandwidth", "1MiB"])?;
     backup.wait_until("the first blocks of the backup", || stored(&folder.join("blocks")) > MIB)?;
     // It must not finish while the snapshot is being deleted.
     backup.signal(Signal::STOP)?;

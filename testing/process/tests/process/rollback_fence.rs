@@ -55,7 +55,7 @@ async fn a_rollback_fences_a_client_that_cannot_reach_the_mds() -> Result<()> {
     proxy.set_paused(true);
     lost.write(offset(0), block(3)).await.context("a client without an MDS goes on")?;
     lost.write(offset(1), block(3)).await.context("a client without an MDS goes on")?;
-    cluster.ok(&["snapshot", "rollback", "disk@first", "--detach"])?;
+    cluster.ok(&["snapshot", "rollback", "disk@first", "--steal"])?;
     for chunk in 0..CHUNKS {
         let late = wait::watched("a fenced write", lost.write(offset(chunk), block(4))).await;
         ensure!(late.is_err(), "chunk {chunk}: a write after the rollback succeeded");

@@ -19,7 +19,7 @@ const CHUNKSERVERS: u32 = 4;
 const NODES: u32 = 3;
 const OLD_BUILD: &[(&str, &str)] = &[("OGEE_TEST_LEVEL", "1")];
 /// Needs level 2.
-const NEW_COMMAND: &[&str] = &["cluster", "rebalance", "--limit", "1GiB"];
+const NEW_COMMAND: &[&str] = &["cluster", "rebalance", "--bandwidth", "1GiB"];
 const FINALIZE: &[&str] = &["cluster", "upgrade", "--finalize"];
 
 /// The cluster, and what its volumes must hold.

@@ -57,7 +57,7 @@ async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
     let is_shown = || anyhow::Ok(cluster.ogee(&["status"])?.stdout.contains("replicas differ"));
     ensure!(is_shown()?);
     wait::for_value("a clean scrub after the rebuild", || {
-        Ok(cluster.ok(&["disk", "scrub", "start", "--watch"]).ok())
+        Ok(cluster.ok(&["disk", "scrub", "start", "--wait"]).ok())
     })?;
     ensure!(!is_shown()?);
     cluster.shut_down()
@@ -67,9 +67,9 @@ async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
 #[ignore = "system test"]
 async fn a_scrub_that_cannot_reach_a_replica_says_what_it_did_not_compare() -> Result<()> {
     let cluster = with_one_row("verify-absent").await?;
-    cluster.ok(&["disk", "scrub", "start", "--watch"])?;
+    cluster.ok(&["disk", "scrub", "start", "--wait"])?;
     cluster.kill("cs-3")?;
-    let said = cluster.refused(&["disk", "scrub", "start", "--watch"])?;
+    let said = cluster.refused(&["disk", "scrub", "start", "--wait"])?;
     ensure!(said.contains("were not compared"), "{said}");
     cluster.shut_down()
 }
@@ -95,7 +95,7 @@ async fn nobody_waits_for_ever_for_a_chunkserver_that_dies_during_its_scrub() ->
     .await;
     cluster.kill("cs-2")?;
     cluster.kill("cs-1")?;
-    let (status, said) = cluster.spawn(&["disk", "scrub", "status", "--watch"])?.wait_exit()?;
+    let (status, said) = cluster.spawn(&["disk", "scrub", "status", "--wait"])?.wait_exit()?;
     ensure!(status.code() == Some(1) && said.contains("is down"), "{said}");
     let (status, said) = verify.wait_exit()?;
     ensure!(status.code() == Some(1) && said.contains("were not verified"), "{said}");
@@ -110,7 +110,7 @@ async fn a_scrub_that_has_not_begun_outlasts_the_mds_leader() -> Result<()> {
     cluster.ok(&["disk", "scrub", "start"])?;
     cluster.kill("mds-1")?;
     cluster.revive()?;
-    let views = cluster.json(&["disk", "scrub", "status", "--watch"])?;
+    let views = cluster.json(&["disk", "scrub", "status", "--wait"])?;
     ensure!((0..3).all(|n| views[n]["state"] == "done"), "{views}");
     cluster.shut_down()
 }

@@ -66,7 +66,8 @@ impl<'a> HostDaemon<'a> {
         self.starts += 1;
         let name = format!("{}-{}", self.name, self.starts);
         let state = self.state.to_str().context("UTF-8")?;
-        let serve = ["serve", "--metrics", "127.0.0.1:0", "--socket-mode", "600", "--state", state];
+        let serve =
+            ["serve", "--metrics-listen", "127.0.0.1:0", "--socket-mode", "600", "--state", state];
         self.cluster.start_server(&name, &self.control, &self.arguments(&serve))
     }
 

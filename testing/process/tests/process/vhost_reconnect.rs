@@ -61,7 +61,7 @@ fn a_guest_resumes_only_with_the_volume_as_it_left_it() -> Result<()> {
     // After these changes, the guest's caches no longer match the disk.
     let changes: [(&str, Change<'_>); 2] = [
         ("a rollback", &|cluster| {
-            cluster.ok(&["snapshot", "rollback", "disk@clean", "--detach"]).map(drop)
+            cluster.ok(&["snapshot", "rollback", "disk@clean", "--steal"]).map(drop)
         }),
         ("another client", &|cluster| {
             cluster.serve_with("disk", &elsewhere, &["--steal"])?.stop().map(drop)

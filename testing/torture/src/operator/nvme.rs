@@ -78,7 +78,7 @@ impl Operator {
         let content = self.content(&path, &snapshot).filter(|_| self.rng.random_bool(0.3));
         let name = if content.is_some() { format!("{path}@{snapshot}") } else { path.clone() };
         let chap = if self.rng.random_bool(0.3) { " --chap" } else { "" };
-        let text = format!("nvme create {name} --host {HOST} --no-wait{chap}{}", as_owner(&path));
+        let text = format!("nvme create {name} --nqn {HOST} --no-wait{chap}{}", as_owner(&path));
         let wanted = expected(free.is_some() || content.is_some());
         let Some(answer) = self.command("nvme create", &text, wanted, |_| ()).await? else {
             return Ok(());

@@ -120,10 +120,10 @@ impl Operator {
             format!("volume clone {volume} {tenant}/stolen"),
             format!("snapshot create {volume}@stolen"),
             format!("snapshot rm {volume}@{name}"),
-            format!("snapshot rollback {volume}@{name} --detach"),
+            format!("snapshot rollback {volume}@{name} --steal"),
             format!("volume move {volume} --pool scratch --no-wait"),
             format!("volume verify --sha256 {volume}"),
-            format!("nvme create {volume} --host nqn.thief --shared --exist-ok"),
+            format!("nvme create {volume} --nqn nqn.thief --shared --exist-ok"),
             format!("nvme rm {volume} --force"),
             format!("nvme connect-command {volume}"),
         ];
@@ -415,7 +415,7 @@ impl Operator {
         if takes {
             self.take_first(&path).await?;
         }
-        let option = if takes { " --detach" } else { "" };
+        let option = if takes { " --background" } else { "" };
         let done = self
             .command(
                 "rollback",
@@ -440,7 +440,7 @@ impl Operator {
         let Some(number) = self.clients.keys().next() else { return self.attach().await };
         let path = self.model.volumes[number].path.clone();
         self.take_first(&path).await?;
-        let text = format!("snapshot rollback {path}@typo --detach");
+        let text = format!("snapshot rollback {path}@typo --steal");
         self.command("rollback", &text, ExpectedResult::Refused, |_| ()).await.map(drop)
     }
 

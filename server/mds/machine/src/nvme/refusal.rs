@@ -25,12 +25,12 @@ pub enum NvmeRefusal {
     NotShared(String),
     #[error(
         "{host} is allowed without a secret, and would lose its disk; disconnect it, then first: \
-         ogee nvme disallow {name} --host {host}"
+         ogee nvme disallow {name} --nqn {host}"
     )]
     HasNoSecret { name: String, host: String },
     #[error(
         "the metadata was recovered, and the hosts and size of {0} may be out of date; check \
-         them, then name all hosts that may use it: ogee nvme allow {0} --host NQN"
+         them, then name all hosts that may use it: ogee nvme allow {0} --nqn NQN"
     )]
     InDoubt(String),
     #[error(
@@ -44,7 +44,7 @@ pub enum NvmeRefusal {
     NoSuchGateway(String),
     #[error("the certificate of gateway {gateway} does not reach {path}; {advice}")]
     OutOfReach { gateway: String, path: String, advice: String },
-    #[error("gateway {0} is running; stop it, or start its daemon without --nvme")]
+    #[error("gateway {0} is running; stop it, or start its daemon without --nvme-listen")]
     GatewayRuns(String),
     #[error("another gateway is called {0}; give this one another --nvme-name")]
     GatewayTaken(String),

@@ -330,7 +330,7 @@ impl HealthFacts {
             disk.daemon.presence == Presence::Silent && !is_explained
         });
         let what = "a scrub found that replicas differ";
-        let next = "compare again: ogee disk scrub start --watch";
+        let next = "compare again: ogee disk scrub start --wait";
         check(ProblemKind::ReplicasDiffer, what, next, &|disk| disk.different_records > 0);
     }
 
@@ -594,7 +594,7 @@ fn catch_up_problem(name: &str, copy: &mds::CopyProgress) -> Problem {
         seconds => format!(", about {} min", seconds / 60),
     };
     let text = format!(
-        "{name} is catching up: {copied} copied, {left} left{time} (ogee cluster moves --watch)"
+        "{name} is catching up: {copied} copied, {left} left{time} (ogee cluster moves --wait)"
     );
     ProblemKind::ReplicasStuck.about(name, text)
 }
