@@ -1,5 +1,6 @@
 //! The top-level command line. Each command group defines its arguments in its own file.
 
+mod guesses;
 mod help;
 
 use crate::connect::{GlobalArgs, cluster_arguments};
@@ -8,7 +9,7 @@ use crate::{
     Result, access, admin, backup, cluster, daemon, dev, domain, image, policy, setup, snapshot,
     task, tenant, trash, volume,
 };
-use clap::error::ErrorKind as ClapKind;
+use clap::error::{ContextKind, ErrorKind as ClapKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use ogee_cli_support::fail;
 use std::ffi::OsString;
@@ -20,6 +21,7 @@ pub(crate) const VERSION: &str = if ogee_common::TEST_HOOKS {
 };
 
 const AFTER_HELP: &str = "\
+Commands are NOUN VERB. The usual verbs are create, ls, show, set and rm.
 Names: a volume is name or folder/name; a snapshot is volume@snapshot.
 Ids work in place of names: id:12, id:12@id:7.
 Sizes are powers of two: 10G, 10Gi, 10GiB and 10GB are the same. Rates are bytes per second: 50M.
@@ -46,7 +48,7 @@ Try it:
   ogee image import debian-12.qcow2 golden
   ogee snapshot create golden@v1
   ogee volume clone golden@v1 vm1
-  ogee daemon vhost-blk vm1 --socket /tmp/vm1.sock";
+  ogee volume ls";
 
 /// Replicated block storage for virtual machines.
 #[derive(Debug, Parser)]
@@ -154,14 +156,21 @@ pub(crate) enum Parsed {
 /// Parses the arguments, starting with the program name. An error is an `ErrorKind::Usage` with
 /// one sentence that names the bad argument.
 pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Parsed> {
-    let top = help::with_groups(with_aliases(Cli::command()));
-    let arguments = arguments.into_iter().map(Into::into).collect();
+    let top = help::with_groups(guesses::with_synonyms(Cli::command()));
+    let mut arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
+    while let Some(unknown) = guesses::Unknown::find(&top, &arguments) {
+        arguments = unknown.expand(&arguments).ok_or_else(|| fail::usage(unknown.message(&top)))?;
+    }
     let arguments = domain::create::separate_options(&top, arguments);
     let matches = top.try_get_matches_from(arguments);
-    let error = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let mut error = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => return refuse_unused_globals(&cli).map(|()| Parsed::Run(Box::new(cli))),
         Err(error) => error,
     };
+    let proposal = error.get(ContextKind::SuggestedArg).map(ToString::to_string);
+    if proposal.is_some_and(|option| guesses::DANGEROUS_OPTIONS.contains(&&*option)) {
+        error.remove(ContextKind::SuggestedArg);
+    }
     match error.kind() {
         ClapKind::DisplayHelp | ClapKind::DisplayVersion => {
             Ok(Parsed::Show(error.render().to_string()))
@@ -205,16 +214,6 @@ fn refuse_unused_globals(cli: &Cli) -> Result<()> {
         Some(name) => Err(fail::usage(format!("omit {}: {why}", name.to_string_lossy()))),
         None => Ok(()),
     }
-}
-
-/// Accepts the words of other tools wherever there is an `ls` or an `rm`.
-fn with_aliases(command: clap::Command) -> clap::Command {
-    let aliases: &[&str] = match command.get_name() {
-        "ls" => &["list"],
-        "rm" => &["delete", "remove"],
-        _ => &[],
-    };
-    command.aliases(aliases.iter().copied()).mut_subcommands(with_aliases)
 }
 
 /// Reduces clap's message to one line, without the `error:` prefix and the usage text.
