@@ -139,7 +139,7 @@ impl Context {
     }
 
     fn config(&self) -> Result<ClusterConfig> {
-        let description = format!("{} ogee {}", host_name(), std::process::id());
+        let description = format!("{} (ogee, process {})", host_name(), std::process::id());
         let mds = self.discovery().mds_addrs()?;
         let network = self.discovery().network()?;
         let backups = Some(Arc::new(self.repositories()?) as Arc<dyn BackupOpener>);

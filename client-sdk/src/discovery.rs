@@ -30,7 +30,8 @@ const KEY_DIR: &str = "/etc/ogee/keys";
 pub enum DiscoveryError {
     /// Nothing names one.
     #[error(
-        "no cluster specified: use --mds HOST:PORT or set OGEE_MDS; for a local one: ogee dev up"
+        "this host belongs to no cluster yet; to create or join one: ogee setup; to try Ogee out: \
+         ogee dev up; to reach an existing cluster, use --mds HOST:PORT or set OGEE_MDS"
     )]
     Unspecified,
     /// The folder is not that of a dev cluster.

@@ -138,7 +138,11 @@ impl DraftVm {
         let Owner { id, name, .. } = &self.owner;
         let volumes = Vec::from_iter(self.volumes.iter().map(|volume| &volume.path));
         let next = if started { "it runs: virsh console" } else { "it is off: virsh start" };
-        let text = format!("created VM {name} on {}\n{next} {name}", joined(&volumes, ", "));
+        let noun = if volumes.len() == 1 { "volume" } else { "volumes" };
+        let text = format!(
+            "created VM {name} with the {noun} {}\n{next} {name}",
+            joined(&volumes, " and ")
+        );
         let result =
             serde_json::json!({"name": name, "uuid": id, "volumes": volumes, "started": started});
         self.out.result(&result, |_| text)

@@ -64,7 +64,7 @@ impl Client {
             mds: config.discovery.mds_addrs().map_err(invalid)?,
             network: config.discovery.network().map_err(invalid)?,
             zone: config.discovery.zone().map_err(invalid)?,
-            description: format!("{} {program} {}", host_name(), std::process::id()),
+            description: format!("{} ({program}, process {})", host_name(), std::process::id()),
             io_timeout: config.io_timeout,
             backups: config.repositories.clone(),
             keys: keys.map_err(invalid)?,

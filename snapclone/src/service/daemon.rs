@@ -94,7 +94,7 @@ impl Service {
         let client = ClusterConfig {
             network: discovery.network()?,
             zone: discovery.zone()?,
-            description: format!("{} snapclone {}", host_name(), std::process::id()),
+            description: format!("{} (snapclone, process {})", host_name(), std::process::id()),
             ..ClusterConfig::default()
         };
         Self::with_client(config, client)
