@@ -1,6 +1,6 @@
 #!/bin/bash
 # nbd-client 3.24 (Debian 12) offers only TLS 1.2, although its GnuTLS knows TLS 1.3. So it cannot
-# connect to a server that requires TLS 1.3, as `ogee nbd serve --tls` does.
+# connect to a server that requires TLS 1.3, as `ogee daemon nbd` does.
 #
 # Lets nbd-client list the exports of a stub server on loopback, reads its ClientHello, and fails if
 # the behaviour has changed. Needs nbd-client and python3.

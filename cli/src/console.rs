@@ -20,7 +20,7 @@ Examples:
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsoleArgs {
     /// Address to listen on. Any but loopback needs --tokens
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7080")]
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7080")]
     listen: Address,
     /// File with a line for each user: NAME viewer|operator|admin TOKEN, and perhaps a tenant
     #[arg(long, value_name = "FILE")]

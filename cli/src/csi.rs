@@ -51,7 +51,7 @@ pub(crate) enum CsiCommand {
     Node {
         #[command(flatten)]
         socket: SocketArgs,
-        /// Run `ogee nbd` through this program, so that mappings outlive the plugin's container
+        /// Run `ogee volume map` through this program, so that mappings outlive the plugin's container
         #[arg(long, value_name = "PROGRAM")]
         map_with: Option<PathBuf>,
     },

@@ -38,10 +38,10 @@ pub(crate) enum DiskCommand {
         #[command(flatten)]
         source: SourceArgs,
         /// Its pool; by default the one that it was in, or `default`
-        #[arg(long, value_name = "NAME", value_parser = crate::names::plain)]
+        #[arg(long, value_name = "POOL", value_parser = crate::names::plain)]
         pool: Option<String>,
         /// Its fault domain; by default that of the host's other disks
-        #[arg(long, value_name = "NAME", value_parser = crate::names::plain)]
+        #[arg(long, value_name = "ZONE", value_parser = crate::names::plain)]
         zone: Option<String>,
         /// Give it a zone of its own, in a cluster that has only this host
         #[arg(long, conflicts_with = "zone")]

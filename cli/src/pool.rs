@@ -29,7 +29,7 @@ pub(crate) enum PoolCommand {
         #[arg(long, default_value_t = REPLICAS_DEFAULT)]
         replicas: u32,
         /// Number of copysets; with 0 the MDS chooses, and adds more as the pool gains disks
-        #[arg(long, default_value_t = 0)]
+        #[arg(long, value_name = "N", default_value_t = 0)]
         copysets: u32,
     },
     /// List the pools
@@ -52,7 +52,7 @@ pub(crate) enum PoolCommand {
         #[arg(long, required_unless_present_any = ["copysets", "accept_risk", "no_accept_risk"])]
         replicas: Option<u32>,
         /// Number of copysets, which can only rise; with 0 it follows the number of disks
-        #[arg(long)]
+        #[arg(long, value_name = "N")]
         copysets: Option<u32>,
         /// Accept that a pool of one replica survives no failure: the status no longer reports it,
         /// and its IO may pause for the maintenance of a host

@@ -70,7 +70,7 @@ pub(crate) struct SetupArgs {
     #[arg(long, requires = "disks")]
     wipe: bool,
     /// The pool of these disks; by default the one that they were in, or `default`
-    #[arg(long, value_name = "NAME", value_parser = crate::names::plain, requires = "disks")]
+    #[arg(long, value_name = "POOL", value_parser = crate::names::plain, requires = "disks")]
     pool: Option<String>,
     /// Stop the chunkserver of this disk for good, and remove its file. Its data stays
     #[arg(long, value_name = "DIR", conflicts_with_all = FOR_SERVERS)]
@@ -120,7 +120,7 @@ pub(crate) struct SetupArgs {
     #[arg(long, conflicts_with_all = ["disks", "one_host", "zone", "new_mds"])]
     arbiter: bool,
     /// This host's fault domain, for example its rack; by default the host name
-    #[arg(long, value_name = "NAME", value_parser = crate::names::plain)]
+    #[arg(long, value_name = "ZONE", value_parser = crate::names::plain)]
     zone: Option<String>,
     /// Start the daemons now and at each boot. Restart those with new settings, if guests can spare
     /// them

@@ -72,7 +72,7 @@ pub(crate) struct IssueArgs {
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
     /// Until it expires, such as 52w; by default 90 days for a member, and else two years
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "DURATION")]
     #[arg(value_parser = duration::SECONDS.parser::<u64>(60..=LIFE_SECONDS_MAX))]
     life: Option<u64>,
 }

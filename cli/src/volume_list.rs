@@ -35,7 +35,7 @@ pub(crate) struct LsArgs {
     #[arg(long, value_name = "KEY")]
     sort: Option<SortKey>,
     /// Only the first so many
-    #[arg(long, short = 'n', value_name = "COUNT", requires = "sort")]
+    #[arg(long, short = 'n', value_name = "N", requires = "sort")]
     limit: Option<usize>,
 }
 

@@ -127,7 +127,7 @@ my sub socket_of ($scfg, $volname, $snap = undef) {
 # The volume or snapshot as `ogee` describes it.
 my sub look_up ($scfg, $volname, $snap = undef, %options) {
     my $name = ogee_name($scfg, $volname);
-    return ogee([qw(volume info), $name], %options) if !$snap;
+    return ogee([qw(volume show), $name], %options) if !$snap;
     my $found = first { $_->{name} eq $snap } ogee([qw(snapshot ls), $name], %options)->@*;
     return $found // die "$name has no snapshot '$snap'\n";
 }
@@ -166,7 +166,7 @@ my sub check_ownership ($storeid, $volname, $volume) {
 
 # Exports
 
-my sub exports (%options) { daemon([qw(host ls)], %options)->@* }
+my sub exports (%options) { daemon([qw(volume attached)], %options)->@* }
 
 my sub private_dir () {
     my $dir = "$RUN_DIR/ogee-proxmox";
@@ -202,7 +202,7 @@ my sub unmap ($socket) {
 # Ends this node's export, if there is one. Returns false if a process uses it.
 my sub end_export ($socket, %options) {
     return 0 if !unmap($socket);
-    return daemon([qw(nbd detach --socket), $socket], %options, allow => [NOT_FOUND, CONFLICT])
+    return daemon([qw(volume detach --socket), $socket], %options, allow => [NOT_FOUND, CONFLICT])
         || !any { $_->{socket} eq $socket } exports(%options);
 }
 
@@ -486,7 +486,7 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my $is_incoming = $ENV{PVE_MIGRATED_FROM};
     my $lock = lock_exports(LOCK_SH) or die "cannot lock the exports: $!\n";
     # The daemon keeps an export that is still good, and replaces one that is not.
-    my @attach = (qw(nbd attach), ogee_name($scfg, $volname, $snap));
+    my @attach = (qw(volume attach --nbd), ogee_name($scfg, $volname, $snap));
     # Proxmox opens a TPM's state and a cloud-init disk beside their QEMU.
     push @attach, '--socket', $socket, qw(--socket-mode 600 --shared);
     push @attach, '--owner', owner_of($volname), '--owner-id', owner_id($volname);

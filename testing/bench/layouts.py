@@ -75,9 +75,7 @@ class Cluster:
             listed(hosts)
             text("pool create default")
         if layout.has_daemon:
-            # Builds before 0.1.0 have the other name.
-            self.daemon = "host" if attempt("daemon host --help").returncode == 0 else "vhost-blk"
-            self.start("host", f"{self.daemon} serve --control {self.home}/control")
+            self.start("host", f"daemon host --control {self.home}/control")
         eventually(self.check_balance)
 
     def check_balance(self):
@@ -102,7 +100,7 @@ class Cluster:
             text(f"volume bench {name} --rw write --bs 1M --iodepth 4 --number-ios {mib} --runtime 1d")
             if self.layout.has_daemon:
                 attach = f"attach {name} --control {self.home}/control --socket {socket}"
-                eventually(lambda: text(f"{self.daemon} {attach}"))
+                eventually(lambda: text(f"volume {attach}"))
         if self.layout.has_daemon:
             return f"--vhost-socket {socket}"
         # `ogee volume bench` finds the processes of a dev cluster by itself.

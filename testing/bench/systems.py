@@ -62,7 +62,7 @@ class Ogee:
         text("status --exit-code")
 
     def serve(self, _variant):
-        return back_end("daemon", "vhost-blk", binary(), "vhost-blk", "data", "--socket", SOCKET)
+        return back_end("vhost-blk", binary(), "daemon", "vhost-blk", "data", "--socket", SOCKET)
 
     def uncached(self):
         return uncached(WORK / "ogee")

@@ -69,7 +69,7 @@ class Server:
             print(line, file=config)
 
     def start(self, *options):
-        command = [*self.host.in_network, binary(), self.kind, "--config", self.config, *options]
+        command = [*self.host.in_network, binary(), "daemon", self.kind, "--config", self.config, *options]
         self.process = Daemon(self.host.logs / self.name, command, env=self.env)
         return self.process
 

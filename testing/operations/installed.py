@@ -55,7 +55,7 @@ class InstalledHost:
         assert len(done.stderr.splitlines()) == 1, done
 
     def start(self, kind, config):
-        line = f"{kind} --config /etc/ogee/{config}"
+        line = f"daemon {kind} --config /etc/ogee/{config}"
         return Daemon(f"{self.name}-{kind}", [*self.enter, *command(line)])
 
     def start_mds(self):

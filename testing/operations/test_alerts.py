@@ -288,7 +288,7 @@ def test_alerts_fire_after_their_faults_and_at_no_other_time():
     ogee("volume create vm1 --size 16M --label backup=no")
     policy = "policy create often --all --except-label backup=no --repo main --keep last=100"
     text([*policy.split(), "--cron", "*/10 * * * * *"])
-    guest = Guest("vm1", "--metrics", GUEST).start(iops=10)
+    guest = Guest("vm1", "--metrics-listen", GUEST).start(iops=10)
     serve = f"daemon host --control gateway.control --nvme-listen 127.0.0.1:4420 --metrics-listen {GATEWAY}"
     gateway = Daemon("gateway", command(serve))
     wait_for("the gateway", lambda: ogee("nvme gateway ls"))

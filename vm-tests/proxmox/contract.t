@@ -55,11 +55,11 @@ sub refused ($call, $pattern, $name) { like(eval { $call->(); 'done' } // $@, $p
 # The cluster and its nodes
 
 sub admin (@arguments) { decode_json(run($binary, '--json', @arguments)) }
-sub info ($name) { admin(qw(volume info), 'pve/' . ($name =~ /(.*)/)[0]) }
+sub info ($name) { admin(qw(volume show), 'pve/' . ($name =~ /(.*)/)[0]) }
 sub control ($node) { ('--control', "$dir/$node/ogee/host.control") }
 
 sub exports ($node, $name) {
-    return grep { $_->{socket} =~ /$name/ } admin(qw(host ls), control($node))->@*;
+    return grep { $_->{socket} =~ /$name/ } admin(qw(volume attached), control($node))->@*;
 }
 
 sub wait_for_state ($node, $name, $state) {
@@ -72,7 +72,7 @@ my %daemons;
 sub ogee_as ($role, $node) { ($binary, '--mds', $mds, '--tls-dir', "$dir/$node/$role") }
 
 sub start_daemon ($node) {
-    my @serve = (qw(host serve --state), "$dir/$node/state", control($node));
+    my @serve = (qw(daemon host --state), "$dir/$node/state", control($node));
     $daemons{$node} = spawn(ogee_as('host', $node), @serve);
     wait_until('the daemon answers', sub { eval { exports($node, '.'); 1 } });
 }

@@ -104,7 +104,7 @@ pub struct BenchArgs {
     #[arg(value_parser = duration::SECONDS.parser::<u32>(0..=1_000_000))]
     ramp: u32,
     /// Bytes to use of each volume; defaults to everything from --offset on
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) size: Option<u64>,
     /// First byte to use
     #[arg(long, value_name = "BYTES", default_value = "0", value_parser = parse_bytes)]

@@ -117,7 +117,7 @@ impl<'a> HostDisks<'a> {
             return Err(fail::conflict(
                 "this is not a storage host that `ogee setup` has configured; run the command on the \
                  disk's host; for a new host, see: ogee setup --help; for chunkservers that you start \
-                 yourself, see: ogee disk drain --help, ogee disk rm --forget --help",
+                 yourself, see: ogee disk drain --help, ogee disk rm --help",
             ));
         }
         Ok(Self { root, client: cluster::connect(root)?, say, quiet })

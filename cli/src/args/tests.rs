@@ -118,21 +118,6 @@ fn documented_commands_parse() {
 }
 
 #[test]
-fn status_advises_only_commands_that_exist() {
-    let source = include_str!("../../../server/mds/planners/src/health/problems.rs");
-    let root = Cli::command();
-    for advice in source.split("ogee ").skip(1) {
-        let mut words = advice.split([' ', ')', '"', '\\', '\n']).filter(|word| !word.is_empty());
-        let mut command = &root;
-        while command.is_subcommand_required_set() {
-            let word = words.next().expect("a subcommand");
-            command = command.find_subcommand(word).unwrap_or_else(|| panic!("ogee {advice:.40}"));
-        }
-        assert_ne!(command.get_name(), root.get_name());
-    }
-}
-
-#[test]
 fn wrong_arguments_are_named() {
     for (line, word) in [
         ("ogee", "command"),
@@ -170,7 +155,8 @@ fn wrong_arguments_are_named() {
         ("ogee volume attach a --control c --steal --read-only", "--read-only"),
         ("ogee volume detach --local --control c", "VOLUME"),
         ("ogee volume detach --local a --socket s --control c", "--socket"),
-        ("ogee volume attach a", "--vm"),
+        ("ogee volume attach a --target vdb", "--vm"),
+        ("ogee volume attach a --vm b --steal", "--steal"),
         ("ogee volume bench a --vhost-socket s", "--vhost-socket"),
         ("ogee volume bench --vhost-socket s --queues 65", "65"),
         ("ogee daemon vhost-blk a --socket s --steal --read-only", "--read-only"),
@@ -182,7 +168,7 @@ fn wrong_arguments_are_named() {
         ("ogee volume libvirt-xml a --memory 1M", "32 MiB"),
         ("ogee volume libvirt-xml a --vcpus 4", "--domain"),
         ("ogee volume libvirt-xml a --domain --disk-only", "--disk-only"),
-        ("ogee mds", "--config"),
+        ("ogee daemon mds", "--config"),
         ("ogee daemon chunkserver", "--config"),
         ("ogee admin check-disk", "--config"),
     ] {
@@ -206,6 +192,85 @@ fn every_command_has_an_example_or_subcommands_and_exit_codes_are_documented() {
         let has_example = sub.get_after_help().is_some_and(|h| h.to_string().contains("Example"));
         assert!(has_example || sub.has_subcommands(), "{} has no example", sub.get_name());
     }
+    assert!(command.get_subcommands().count() <= 26, "the first screen must stay short");
+}
+
+/// Every command with its path, such as `ogee volume ls`.
+fn all_commands(command: &clap::Command, path: &str) -> Vec<(String, clap::Command)> {
+    let below = |inner: &clap::Command| all_commands(inner, &format!("{path} {}", inner.get_name()));
+    let own = (path.to_owned(), command.clone());
+    [own].into_iter().chain(command.get_subcommands().flat_map(below)).collect()
+}
+
+/// An option that is a flag here and takes a value there, or takes two kinds of value, has two
+/// meanings.
+#[test]
+fn an_option_takes_the_same_kind_of_value_everywhere() {
+    let mut top = Cli::command();
+    top.build();
+    let mut uses = std::collections::BTreeMap::<_, std::collections::BTreeMap<_, _>>::new();
+    for (path, command) in all_commands(&top, "ogee") {
+        for option in command.get_arguments().filter(|option| !option.is_hide_set()) {
+            let needs_value = option.get_num_args().is_some_and(|range| range.min_values() > 0);
+            let value = option.get_value_names().filter(|_| needs_value).map(|it| it.join(" "));
+            if let Some(long) = option.get_long() {
+                uses.entry(long.to_owned()).or_default().insert(value, path.clone());
+            }
+        }
+    }
+    uses.retain(|_, kinds| kinds.len() > 1);
+    assert!(uses.is_empty(), "{uses:#?}");
+}
+
+/// Finds each `ogee WORD WORD --option` in the sources, the messages and the documents.
+#[test]
+fn advice_and_documents_name_only_commands_and_options_that_exist() {
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut top = guesses::with_synonyms(Cli::command());
+    top.build();
+    let (mut count, mut wrong) = (0, vec![]);
+    let mut paths = vec![root.clone()];
+    while let Some(path) = paths.pop() {
+        let name = path.strip_prefix(&root).expect("below the root").to_string_lossy().into_owned();
+        if [".git", "target", "CHANGELOG.md", "cli/src/args", "docs/bench"].contains(&&*name) {
+            continue;
+        }
+        paths.extend(std::fs::read_dir(&path).into_iter().flatten().flatten().map(|it| it.path()));
+        let Ok(text) = std::fs::read_to_string(&path) else { continue };
+        let text = text.split("\\\n").map(str::trim_start).collect::<String>();
+        for start in ["`ogee ", ": ogee ", "$ ogee ", "  ogee ", "\nogee ", "/bin/ogee "] {
+            for rest in text.split(start).skip(1) {
+                let end = rest.find(['`', '"', '\n', '\\', ';', ',', '|', '&', ')', '#']);
+                let line = &rest[..end.unwrap_or(rest.len())];
+                count += 1;
+                wrong.extend(mistake(&top, line).map(|word| format!("{name}: {word} in {line}")));
+            }
+        }
+    }
+    assert!(count > 1000 && wrong.is_empty(), "of {count}: {wrong:#?}");
+}
+
+/// The first word of a command line that should be a command or an option, and is not.
+fn mistake<'a>(top: &clap::Command, line: &'a str) -> Option<&'a str> {
+    let mut command = top;
+    let mut words = line.split_whitespace().map(|word| word.trim_end_matches(['.', ':']));
+    while let Some(word) = words.next().filter(|word| !["--", "ogee"].contains(word)) {
+        let is_word = word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
+        if let Some(long) = word.strip_prefix("--").filter(|_| is_word) {
+            match command.get_arguments().find(|option| option.get_long() == Some(long)) {
+                Some(option) if option.is_global_set() && long != "json" => drop(words.next()),
+                // `vm create` passes other options on to virt-install.
+                None if !line.starts_with("vm create") => return Some(word),
+                _ => {}
+            }
+        } else if command.has_subcommands() {
+            match command.find_subcommand(word) {
+                Some(inner) => command = inner,
+                None => return is_word.then_some(word),
+            }
+        }
+    }
+    None
 }
 
 /// Who takes a volume from another client checks everything first.
@@ -213,51 +278,34 @@ fn every_command_has_an_example_or_subcommands_and_exit_codes_are_documented() {
 /// them: a new one belongs there too.
 #[test]
 fn the_commands_that_take_volumes_are_known() {
-    fn walk(command: &clap::Command, path: &str, found: &mut Vec<String>) {
-        let words = ["steal", "force", "detach", "replace", "incoming"];
-        let arguments = command
-            .get_arguments()
-            .filter_map(|argument| argument.get_long())
-            .filter(|long| words.contains(long));
-        found.extend(arguments.map(|long| format!("{path} --{long}")));
-        for inner in command.get_subcommands() {
-            walk(inner, &format!("{path} {}", inner.get_name()), found);
-        }
-    }
     let mut found = vec![];
-    walk(&Cli::command(), "ogee", &mut found);
+    for (path, command) in all_commands(&Cli::command(), "ogee") {
+        let options = command.get_arguments().filter_map(|argument| argument.get_long());
+        let taking = options.filter(|long| ["steal", "force", "replace", "incoming"].contains(long));
+        found.extend(taking.map(|long| format!("{path} --{long}")));
+    }
     let taking = [
-        "ogee mirror demote --force",
-        "ogee mirror end-rehearsal --force",
-        "ogee volume attach --nbd --incoming",
-        "ogee volume attach --nbd --steal",
-        "ogee volume detach --local --force",
-        "ogee volume map --incoming",
-        "ogee volume map --steal",
+        "ogee backup restore --replace",
         "ogee daemon nbd --incoming",
         "ogee daemon nbd --steal",
-        "ogee nvme rm --force",
-        "ogee backup restore --replace",
-        "ogee snapshot rollback --steal",
         "ogee daemon vhost-blk --incoming",
         "ogee daemon vhost-blk --steal",
+        "ogee mirror demote --force",
+        "ogee mirror end-rehearsal --force",
+        "ogee nvme rm --force",
+        "ogee snapshot rollback --steal",
         "ogee volume attach --incoming",
         "ogee volume attach --steal",
-        "ogee volume detach --local --force",
         "ogee volume detach --force",
+        "ogee volume map --incoming",
+        "ogee volume map --steal",
         "ogee volume rm --force",
     ];
-    // They leave their work to snapclone, or are about files, backups and devices of this host.
+    // They are about files, backups and devices of this host.
     let others = [
-        "ogee backup create --background",
         "ogee backup export --force",
-        "ogee backup gc --background",
-        "ogee backup init --background",
-        "ogee backup lock --background",
-        "ogee backup prune --background",
-        "ogee backup rm --background",
         "ogee backup rm --force",
-        "ogee backup verify --background",
+        "ogee cluster support-bundle --force",
         "ogee image export --force",
         "ogee key create --force",
         "ogee key rotate --force",
@@ -265,9 +313,6 @@ fn the_commands_that_take_volumes_are_known() {
         "ogee mirror resync --force",
         "ogee mirror stop --force",
         "ogee volume unmap --force",
-        "ogee policy run --no-wait",
-        "ogee backup restore --no-wait",
-        "ogee cluster support-bundle --force",
     ];
     let mut expected: Vec<&str> = taking.into_iter().chain(others).collect();
     expected.sort_unstable();

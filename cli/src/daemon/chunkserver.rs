@@ -1,12 +1,11 @@
 //! `ogee daemon chunkserver`.
 
-use super::check::{self, CheckArgs};
 use super::{DaemonArgs, allow_many_files, on_one_thread};
-use crate::{Context, Result};
-use clap::{Args, Subcommand};
+use crate::Result;
+use clap::Args;
 use ogee_chunkserver::daemon::{DaemonError, DaemonErrorKind};
 use ogee_chunkserver::{ChunkserverConfig, StartOptions};
-use ogee_cli_support::fail::{self, OrError};
+use ogee_cli_support::fail::OrError;
 use ogee_dev::NEW_DISK_VARIABLE;
 use ogee_os::process::detach_if_asked;
 use ogee_setup::refuse_root_on;
@@ -37,8 +36,7 @@ fn own_command(file: &str, unit_user: Option<String>) -> String {
 pub(super) fn run(args: &ChunkserverArgs) -> Result<()> {
     detach_if_asked();
     allow_many_files();
-    let missing = "chunkserver: use --config FILE; see: ogee daemon chunkserver --help";
-    let file = &args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?.config;
+    let file = &args.daemon.config;
     let action = format!("chunkserver {}", file.display());
     let unit_user = std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok());
     let options = StartOptions {

@@ -37,7 +37,7 @@ pub(crate) struct VmSnapshotArgs {
     #[arg(long)]
     no_freeze: bool,
     /// How long to wait for the freeze, and how long the guest may then stay frozen
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = timeout_seconds)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = timeout_seconds)]
     timeout: u64,
 }
 

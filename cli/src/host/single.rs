@@ -43,7 +43,7 @@ pub(crate) struct VhostBlkArgs {
     #[arg(long, value_name = "GROUP", value_parser = socket_group)]
     socket_group: Option<u32>,
     /// Number of queues offered, ideally one per guest CPU
-    #[arg(long, default_value_t = ogee_vhost_blk::NUM_QUEUES_DEFAULT)]
+    #[arg(long, value_name = "N", default_value_t = ogee_vhost_blk::NUM_QUEUES_DEFAULT)]
     queues: u16,
     /// Refuse writes; any number of daemons can serve a volume or snapshot read-only
     #[arg(long)]

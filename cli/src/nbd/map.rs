@@ -92,7 +92,7 @@ pub(crate) struct ShutdownArgs {
     /// What to do
     task: ShutdownTask,
     /// How long a device may stay busy, or not answer
-    #[arg(long, value_name = "TIME", env = "OGEE_NBD_SHUTDOWN_TIMEOUT")]
+    #[arg(long, value_name = "DURATION", env = "OGEE_NBD_SHUTDOWN_TIMEOUT")]
     #[arg(default_value = "90s", value_parser = timeout_seconds)]
     timeout: u64,
 }

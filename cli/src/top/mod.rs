@@ -58,7 +58,7 @@ pub(crate) struct TopArgs {
     #[arg(long)]
     once: bool,
     /// The rows of that table
-    #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 20)]
+    #[arg(long, short = 'n', value_name = "N", default_value_t = 20)]
     limit: usize,
 }
 

@@ -8,7 +8,7 @@
 //! | `controller.rs` | volumes, snapshots, and which nodes may use them |
 //! | `groups.rs` | group snapshots |
 //! | `node.rs` | staging and publishing |
-//! | `mappings.rs` | the node's devices, through `ogee nbd` |
+//! | `mappings.rs` | the node's devices, through `ogee volume map` |
 //! | `enrollment.rs`, `kubernetes.rs` | how a node gets its certificate |
 //! | `mounts.rs` | the mount table |
 //! | `file_system.rs` | making and growing ext4 and XFS |

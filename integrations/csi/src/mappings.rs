@@ -1,4 +1,4 @@
-//! The node's devices. `ogee nbd` keeps them, in processes that outlive the plugin. It may run outside
+//! The node's devices. `ogee volume map` keeps them, in processes that outlive the plugin. It may run outside
 //! our container, so we use only its command line and its JSON.
 //!
 //! Invariants: we never steal a volume. We unmap by force only when the device has lost its volume
@@ -25,7 +25,7 @@ use tonic::Status;
 const DEVICES: std::ops::Range<u32> = 1000..4096;
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How to run `ogee nbd`.
+/// How to run `ogee volume map`.
 #[derive(Debug, Clone)]
 pub struct MapCommand {
     /// `ogee`, or a program that passes its arguments on to it.
@@ -217,7 +217,7 @@ impl Mappings {
     }
 }
 
-/// What `ogee nbd` and the kernel call a handle: `disk:HANDLE`. Empty if the text is no handle.
+/// What `ogee volume map` and the kernel call a handle: `disk:HANDLE`. Empty if the text is no handle.
 fn name_of(volume: &str) -> String {
     volume.parse().map(|disk: DiskId| disk.selector().to_string()).unwrap_or_default()
 }

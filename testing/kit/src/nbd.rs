@@ -55,10 +55,10 @@ impl NbdServer {
         Ok(uri.with_context(|| format!("no URI {index} of {export} in {}", self.ready))?.to_owned())
     }
 
-    /// Fetches `/metrics`. The server must have been started with `--metrics`.
+    /// Fetches `/metrics`. The server must have been started with `--metrics-listen`.
     pub fn metrics(&self) -> Result<String> {
         let addr =
-            self.ready["metrics"].as_str().context("the server was started without --metrics")?;
+            self.ready["metrics"].as_str().context("the server was started without --metrics-listen")?;
         crate::metrics::scrape(addr)
     }
 
@@ -133,12 +133,14 @@ impl HostDaemon {
         self.folder.join(format!("{volume}.nbd"))
     }
 
-    /// Runs `ogee nbd WORDS` for this daemon, which must succeed.
+    /// Runs `ogee volume attach --nbd` or `detach --local` for this daemon,
+    /// which must succeed.
     pub fn nbd(&self, cluster: &Cluster, words: &str) -> Result<()> {
         let control = self.control();
         let volume = words.strip_prefix("attach ").and_then(|rest| rest.split(' ').next());
         let socket = volume.map(|volume| format!("--socket={}", self.socket(volume).display()));
-        let mut words: Vec<_> = ["nbd"].into_iter().chain(words.split(' ')).collect();
+        let mut words: Vec<_> = ["volume"].into_iter().chain(words.split(' ')).collect();
+        words.push(if volume.is_some() { "--nbd" } else { "--local" });
         words.extend(socket.as_deref().into_iter().chain([&*control]));
         cluster.ok(&words).map(drop)
     }

@@ -164,7 +164,7 @@ impl Fleet {
     pub(super) fn start_daemon(&mut self, name: &str) -> Result<()> {
         let kind = if name.starts_with("mds") { "mds" } else { "chunkserver" };
         let mut command = self.network.command(name, &self.binary)?;
-        command.arg(kind).arg("--config").arg(self.folder.join(format!("{name}.toml")));
+        command.args(["daemon", kind, "--config"]).arg(self.folder.join(format!("{name}.toml")));
         command
             .env(FAULTS_VARIABLE, self.faults_of(name))
             .env("LD_PRELOAD", LIBFAKETIME)

@@ -58,7 +58,7 @@ pub(crate) enum CallError {
     #[error("issue a certificate")]
     Issue(#[source] Box<ogee_proto::net::TlsError>),
     #[error(
-        "{0} is a storage host that runs; drain its disks and stop it first: ogee disk drain \
+        "{0} is a storage host that runs; drain its disks and stop it first: ogee host drain \
          --help"
     )]
     RevokesStorage(String),

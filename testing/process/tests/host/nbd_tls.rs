@@ -104,7 +104,7 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
     cluster.ok(&["volume", "create", "rw", "--size", "3G"])?;
     cluster.ok(&["volume", "create", "ro", "--size", "64M"])?;
     cluster.ok(&["snapshot", "create", "ro@s"])?;
-    let tls = ["rw", "ro@s", "ro", "--tls", text(&certificates.server)];
+    let tls = ["rw", "ro@s", "ro", "--server-tls", text(&certificates.server)];
     let server = NbdServer::start(&cluster, "nbd-tls-libnbd-1", &tls)?;
     ensure!(server.tcp("rw")?.starts_with("nbds://127.0.0.1:"), "{}", server.tcp("rw")?);
     ensure!(server.unix("rw")?.starts_with("nbds+unix:///rw?"), "{}", server.unix("rw")?);
@@ -125,7 +125,7 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
 
     // Two exports, as the script wants it.
     let tls =
-        ["rw", "ro@s", "--tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
+        ["rw", "ro@s", "--server-tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
     let server = NbdServer::start(&cluster, "nbd-tls-libnbd-2", &tls)?;
     let size = (3_u64 << 30).to_string();
     let file = script("nbd-commands.py");
@@ -171,7 +171,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     cluster.logs().expect("NBD connection closed");
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let tls = ["disk", "--tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
+    let tls = ["disk", "--server-tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
     let server = NbdServer::start(&cluster, "nbd-tls-strangers", &tls)?;
     let file = script("nbd-tls.py");
     let uri = server.tcp("disk")?;
@@ -235,7 +235,7 @@ fn qemu_tools_under_tls() -> Result<()> {
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let server =
-        NbdServer::start(&cluster, "nbd-tls-qemu", &["disk", "--tls", text(&certificates.server)])?;
+        NbdServer::start(&cluster, "nbd-tls-qemu", &["disk", "--server-tls", text(&certificates.server)])?;
     let uri = server.tcp("disk")?;
     let object =
         |folder: &Path| format!("tls-creds-x509,id=tls,endpoint=client,dir={}", text(folder));
@@ -295,7 +295,7 @@ fn modes_and_bad_certificates() -> Result<()> {
     let server = NbdServer::start(
         &cluster,
         "nbd-tls-modes-1",
-        &["disk", "--tls", folder, "--tls-mode", "tcp"],
+        &["disk", "--server-tls", folder, "--tls-mode", "tcp"],
     )?;
     let tcp = server.tcp("disk")?;
     let unix = server.unix("disk")?;
@@ -311,7 +311,7 @@ fn modes_and_bad_certificates() -> Result<()> {
     let server = NbdServer::start(
         &cluster,
         "nbd-tls-modes-2",
-        &["disk", "--tls", folder, "--tls-mode", "allowed"],
+        &["disk", "--server-tls", folder, "--tls-mode", "allowed"],
     )?;
     let clear = server.tcp("disk")?;
     for uri in [clear.clone(), certificates.shown(&clear.replace("nbd:", "nbds:"))] {
@@ -322,7 +322,7 @@ fn modes_and_bad_certificates() -> Result<()> {
     let server = NbdServer::start(
         &cluster,
         "nbd-tls-modes-3",
-        &["disk", "--tls", folder, "--tls-anonymous"],
+        &["disk", "--server-tls", folder, "--tls-anonymous"],
     )?;
     let anonymous =
         format!("{}?tls-certificates={}", server.tcp("disk")?, text(&certificates.anonymous));
@@ -338,12 +338,12 @@ fn modes_and_bad_certificates() -> Result<()> {
     for (dir, word) in
         [(certificates.client.as_path(), "for clients"), (Path::new("/nowhere"), "/nowhere/ca.pem")]
     {
-        let line = serve(&["--tls"], text(dir))?;
+        let line = serve(&["--server-tls"], text(dir))?;
         ensure!(line.contains(word) && line.contains("ogee access tls server"), "{line}");
     }
     // The key of another certificate.
     std::fs::copy(certificates.client.join("key.pem"), certificates.server.join("key.pem"))?;
-    let line = serve(&["--tls"], folder)?;
+    let line = serve(&["--server-tls"], folder)?;
     ensure!(line.contains(folder), "{line}");
     cluster.shut_down()
 }

@@ -144,7 +144,7 @@ fn dev_up_tells_whose_port_is_taken_and_leaves_nothing_running() {
 #[test]
 fn a_daemon_without_a_good_configuration_says_so() {
     for daemon in ["mds", "chunkserver"] {
-        let line = refused(&[daemon, "--config", "missing.toml"], 2);
+        let line = refused(&["daemon", daemon, "--config", "missing.toml"], 2);
         assert!(line.contains("missing.toml"), "{line}");
     }
 }

@@ -70,7 +70,8 @@ struct Host<'a> {
 
 impl Host<'_> {
     fn line(&self, words: &str) -> String {
-        format!("{} attach {words} {}", self.command, self.daemon.control())
+        let nbd = if self.command == "nbd" { " --nbd" } else { "" };
+        format!("volume attach {words}{nbd} {}", self.daemon.control())
     }
 
     /// Returns the socket.
@@ -167,7 +168,7 @@ fn on_two_hosts(
 #[ignore = "system test"]
 fn a_guest_migrates_and_is_restored_on_its_own_volume_whatever_has_the_name() -> Result<()> {
     on_two_hosts("gd-names", |cluster, a, b, volume| {
-        let mut source = a.start(&format!("{volume} --guest one"))?;
+        let mut source = a.start(&format!("{volume} --owner one"))?;
         source.io(Some(7))?;
         let listed = a.listed()?;
         let renamed = format!("{volume}-old");
@@ -214,7 +215,7 @@ fn a_guest_migrates_and_is_restored_on_its_own_volume_whatever_has_the_name() ->
 #[ignore = "system test"]
 fn a_paused_guest_holds_its_volume_at_every_moment_of_a_migration() -> Result<()> {
     on_two_hosts("gd-paused", |cluster, a, b, volume| {
-        let words = format!("{volume} --guest one");
+        let words = format!("{volume} --owner one");
         let mut source = a.start(&words)?;
         source.io(Some(1))?;
         let socket = b.attach(&format!("{words} --incoming"))?;
@@ -245,7 +246,7 @@ fn a_paused_guest_holds_its_volume_at_every_moment_of_a_migration() -> Result<()
 #[ignore = "system test"]
 fn only_its_owner_gets_a_volume_but_all_may_share_a_snapshot() -> Result<()> {
     on_two_hosts("gd-owner", |cluster, a, b, volume| {
-        let [original, copy] = ["one", "copy"].map(|name| format!("{volume} --guest {name}"));
+        let [original, copy] = ["one", "copy"].map(|name| format!("{volume} --owner {name}"));
         a.end(a.start(&original)?)?;
         b.refuses(&format!("{copy} --steal"), "belongs to VM one")?;
         a.attach(&original)?;
@@ -279,7 +280,7 @@ fn only_its_owner_gets_a_volume_but_all_may_share_a_snapshot() -> Result<()> {
 #[ignore = "system test"]
 fn a_stopped_daemon_holds_the_volume_and_a_fenced_guest_never_gets_it_back() -> Result<()> {
     on_two_hosts("gd-hold", |cluster, a, b, volume| {
-        let words = format!("{volume} --guest one");
+        let words = format!("{volume} --owner one");
         // Its QEMU has not even connected yet.
         let socket = a.attach(&words)?;
         a.daemon.stop()?;
@@ -392,7 +393,7 @@ fn a_domain_keeps_its_volume_until_its_qemu_has_ended() -> Result<()> {
     cluster.logs().expect("was turned away");
     let second = Frontend::connect(&socket, 1)?;
     ensure!(second.get_features().is_err(), "it was faster than the VM's QEMU, and is served");
-    a.refuses("host --guest one --owner-id ab-12", "still uses")?;
+    a.refuses("host --owner one --owner-id ab-12", "still uses")?;
     qemu.wait()?;
     wait::for_value("the detach", || {
         Ok((cluster.json(&["volume", "show", "host"])?["attached"] == false).then_some(()))
@@ -422,7 +423,7 @@ fn a_second_process_gets_no_writable_nbd_disk_even_before_the_first_has_reconnec
     }
     assert_eq!(Vm::connect(&socket)?.io(None)?, 1);
     second()?;
-    let shares = a.start("nbd --guest one --shared")?;
+    let shares = a.start("nbd --owner one --shared")?;
     second()?;
     a.end(shares)?;
     a.daemon.stop()?;
@@ -457,7 +458,7 @@ fn an_export_that_an_idle_guest_has_left_is_not_reused() -> Result<()> {
 fn a_vm_can_leave_a_host_that_cannot_write_its_state() -> Result<()> {
     on_two_hosts("gd-full", |cluster, a, b, volume| {
         cluster.logs().expect("failed to write the state file");
-        let words = format!("{volume} --guest one");
+        let words = format!("{volume} --owner one");
         let socket = a.attach(&words)?;
         let state = a.folder.join("state");
         // A save may come between the two.
@@ -489,7 +490,7 @@ fn an_old_definition_reaches_its_restored_volume_after_each_of_two_disasters() -
     let in_repo = |at: &Cluster, line: &str| at.json(&split(&format!("{line} {repo}")));
     let first = start("gd-lost")?;
     let mut old_host = host(&first, "gd-lost", "host")?;
-    let mut vm = old_host.start("host --guest one")?;
+    let mut vm = old_host.start("host --owner one")?;
     vm.io(Some(1))?;
     let listed = old_host.listed()?;
     let disk = listed["disk"].as_str().context("a disk id")?;

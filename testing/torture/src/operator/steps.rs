@@ -415,7 +415,7 @@ impl Operator {
         if takes {
             self.take_first(&path).await?;
         }
-        let option = if takes { " --background" } else { "" };
+        let option = if takes { " --steal" } else { "" };
         let done = self
             .command(
                 "rollback",
