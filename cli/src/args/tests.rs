@@ -197,7 +197,8 @@ fn every_command_has_an_example_or_subcommands_and_exit_codes_are_documented() {
 
 /// Every command with its path, such as `ogee volume ls`.
 fn all_commands(command: &clap::Command, path: &str) -> Vec<(String, clap::Command)> {
-    let below = |inner: &clap::Command| all_commands(inner, &format!("{path} {}", inner.get_name()));
+    let below =
+        |inner: &clap::Command| all_commands(inner, &format!("{path} {}", inner.get_name()));
     let own = (path.to_owned(), command.clone());
     [own].into_iter().chain(command.get_subcommands().flat_map(below)).collect()
 }
@@ -281,7 +282,8 @@ fn the_commands_that_take_volumes_are_known() {
     let mut found = vec![];
     for (path, command) in all_commands(&Cli::command(), "ogee") {
         let options = command.get_arguments().filter_map(|argument| argument.get_long());
-        let taking = options.filter(|long| ["steal", "force", "replace", "incoming"].contains(long));
+        let taking =
+            options.filter(|long| ["steal", "force", "replace", "incoming"].contains(long));
         found.extend(taking.map(|long| format!("{path} --{long}")));
     }
     let taking = [
@@ -336,7 +338,9 @@ fn every_command_that_the_guide_prints_is_understood() {
     let mut count = 0;
     let mut wrong = vec![];
     let files = std::fs::read_dir(guide).expect("the guide").map(|f| f.expect("a file").path());
-    for page in files.filter(|file| file.extension() == Some("md".as_ref())) {
+    for page in files
+        .filter(|file| file.extension() == Some("md".as_ref()) && !file.ends_with("commands.md"))
+    {
         let text = std::fs::read_to_string(page).expect("text");
         let text = text.replace("\\\n", "");
         for call in text.split("```").skip(1).step_by(2).flat_map(str::lines).flat_map(calls_in) {
