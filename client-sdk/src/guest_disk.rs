@@ -1,12 +1,12 @@
 //! The device behind every socket of the host's daemon: a volume whose attach may come later.
 //!
-//! The destination of a migration begins in *standby*. It opens the volume read-only, which
+//! The destination of a migration begins in *incoming disk*. It opens the volume read-only, which
 //! disturbs nobody, and later uses the same connections for writing.
 //!
 //! ```text
 //!             a migrated guest runs; a guest waits for a source that is gone;
 //!             the source has detached, and a hypervisor is here
-//!   Standby ────────────────────────────────────────────────────► Attached
+//!   Incoming disk ────────────────────────────────────────────────────► Attached
 //!      ├── the migration's record is gone ──────────────────────► Refused
 //!      └── `leave` ─────────────────────────────────────────────► Left
 //! ```
@@ -15,7 +15,7 @@
 //! - The device never opens or steals a volume. It only asks for what the MDS keeps for its tenure.
 //!   So a request is safe to repeat or to cancel, and a disk that was fenced stays so.
 //! - No write is sent before the grant, so the fence (`attachment/fence.rs`) covers them all.
-//! - No fence covers a read in standby, so the MDS confirms afterwards that the record exists.
+//! - No fence covers a read in incoming disk, so the MDS confirms afterwards that the record exists.
 //! - An attached disk returns the volume's own futures, and takes no lock.
 
 use crate::attachment::types::{AttachOptions, OpenError, OpenResult};
@@ -50,42 +50,42 @@ pub enum TakeOverAt {
 }
 
 #[derive(Debug)]
-enum StandbyEnd {
+enum IncomingEnd {
     Attached(Volume),
     Refused,
     Left,
 }
 
 #[derive(Debug, Default)]
-struct StandbyState {
-    end: Option<StandbyEnd>,
+struct IncomingState {
+    end: Option<IncomingEnd>,
     /// The guest whose IO waits.
     guest: Option<Arrival>,
     /// Whether the MDS may grant a take-over at any moment.
     is_asking: bool,
 }
 
-impl StandbyState {
+impl IncomingState {
     fn has_migrated_guest(&self) -> bool {
         self.guest == Some(Arrival::Migrated)
     }
 }
 
 #[derive(Debug)]
-struct Standby {
+struct Incoming {
     reader: Volume,
     options: AttachOptions,
     take_over_at: TakeOverAt,
-    state: watch::Sender<StandbyState>,
+    state: watch::Sender<IncomingState>,
 }
 
 /// A volume as a guest's disk. An open [`Volume`] converts into one that waits for nothing. Clones
 /// share the attach; [`BlockDevice::for_thread`] makes a handle for another thread.
 #[derive(Debug, Clone)]
 pub struct GuestDisk {
-    /// With `standby` the read-only attach, and else the only one.
+    /// With `incoming` the read-only attach, and else the only one.
     first: Volume,
-    standby: Option<Arc<Standby>>,
+    incoming: Option<Arc<Incoming>>,
     /// Ends with the last handle.
     task: Arc<OnceLock<AbortOnDrop<()>>>,
     /// This thread's handle of the later attach, created on first use.
@@ -94,14 +94,14 @@ pub struct GuestDisk {
 
 impl From<Volume> for GuestDisk {
     fn from(first: Volume) -> Self {
-        Self { first, standby: None, task: Arc::default(), granted: OnceLock::new() }
+        Self { first, incoming: None, task: Arc::default(), granted: OnceLock::new() }
     }
 }
 
 impl GuestDisk {
     /// Makes a writable disk of a volume that is open read-only, and loads its layout. It asks the
     /// MDS for no attach before [`Self::follow_migration`].
-    pub fn standby(
+    pub fn incoming(
         reader: Volume,
         options: AttachOptions,
         take_over_at: TakeOverAt,
@@ -109,65 +109,65 @@ impl GuestDisk {
         Box::pin(async move {
             reader.load_layout().await;
             let state = watch::Sender::default();
-            let standby = Standby { reader: reader.clone(), options, take_over_at, state };
-            Self { standby: Some(Arc::new(standby)), ..reader.into() }
+            let incoming = Incoming { reader: reader.clone(), options, take_over_at, state };
+            Self { incoming: Some(Arc::new(incoming)), ..reader.into() }
         })
     }
 
     /// Keeps the record of [`Volume::begin_migration`] alive, and takes over when the time has
     /// come. `is_used` says whether a hypervisor has the disk open; it must not block. Does nothing
-    /// unless the disk is in standby.
+    /// unless the disk is in incoming disk.
     pub fn follow_migration(&self, is_used: Box<dyn Fn() -> bool + Send + Sync>) {
-        let Some(standby) = self.waiting() else { return };
+        let Some(incoming) = self.waiting() else { return };
         self.spawn(async move {
-            let name = &standby.reader.attach_info().name;
+            let name = &incoming.reader.attach_info().name;
             let taken = tokio::select! {
                 biased;
-                () = standby.until(|state| state.end.is_some()) => return,
-                taken = standby.take_over(&*is_used) => taken,
+                () = incoming.until(|state| state.end.is_some()) => return,
+                taken = incoming.take_over(&*is_used) => taken,
             };
             match taken {
                 Ok(volume) => {
                     tracing::info!(target: "controlpath", volume = %name,
                         "the guest has migrated here: volume attached");
-                    standby.end(StandbyEnd::Attached(volume.clone()));
-                    standby.forward_sizes(&volume).await;
+                    incoming.end(IncomingEnd::Attached(volume.clone()));
+                    incoming.forward_sizes(&volume).await;
                 }
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
                     tracing::warn!(target: "controlpath", volume = %name, error,
                         "the volume can no longer migrate here, so its IO fails");
-                    standby.end(StandbyEnd::Refused);
+                    incoming.end(IncomingEnd::Refused);
                 }
             }
         });
     }
 
-    /// The attach with which the disk began. It is read-only if that was in standby.
+    /// The attach with which the disk began. It is read-only if that was in incoming disk.
     pub fn first_attach(&self) -> &Volume {
         &self.first
     }
 
-    /// The volume, unless the disk is in standby or has never got it.
+    /// The volume, unless the disk is in incoming disk or has never got it.
     pub fn attached(&self) -> Option<Volume> {
-        let Some(standby) = &self.standby else { return Some(self.first.clone()) };
-        match &standby.state.borrow().end {
-            Some(StandbyEnd::Attached(volume)) => Some(volume.clone()),
+        let Some(incoming) = &self.incoming else { return Some(self.first.clone()) };
+        match &incoming.state.borrow().end {
+            Some(IncomingEnd::Attached(volume)) => Some(volume.clone()),
             _ => None,
         }
     }
 
-    /// Like [`Self::attached`], but waits for the end of the standby.
+    /// Like [`Self::attached`], but waits for the end of the incoming disk.
     pub async fn decided(&self) -> Option<Volume> {
-        if let Some(standby) = &self.standby {
-            standby.until(|state| state.end.is_some()).await;
+        if let Some(incoming) = &self.incoming {
+            incoming.until(|state| state.end.is_some()).await;
         }
         self.attached()
     }
 
     /// Whether all IO fails, because the tenure has lost the volume or its right to it.
     pub fn is_fenced(&self) -> bool {
-        self.in_state(|state| matches!(state.end, Some(StandbyEnd::Refused)))
+        self.in_state(|state| matches!(state.end, Some(IncomingEnd::Refused)))
             || self.attached().is_some_and(|volume| volume.is_fenced())
     }
 
@@ -176,12 +176,12 @@ impl GuestDisk {
         self.in_state(|it| it.end.is_none() && it.guest.is_some() && !it.has_migrated_guest())
     }
 
-    fn in_state(&self, holds: impl FnOnce(&StandbyState) -> bool) -> bool {
-        self.standby.as_ref().is_some_and(|standby| holds(&standby.state.borrow()))
+    fn in_state(&self, holds: impl FnOnce(&IncomingState) -> bool) -> bool {
+        self.incoming.as_ref().is_some_and(|incoming| holds(&incoming.state.borrow()))
     }
 
-    fn waiting(&self) -> Option<Arc<Standby>> {
-        self.standby.clone().filter(|standby| standby.state.borrow().end.is_none())
+    fn waiting(&self) -> Option<Arc<Incoming>> {
+        self.incoming.clone().filter(|incoming| incoming.state.borrow().end.is_none())
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -189,8 +189,8 @@ impl GuestDisk {
     }
 
     fn set_guest(&self, guest: Option<Arrival>) {
-        if let Some(standby) = &self.standby {
-            standby.state.send_modify(|state| state.guest = guest);
+        if let Some(incoming) = &self.incoming {
+            incoming.state.send_modify(|state| state.guest = guest);
         }
     }
 
@@ -202,15 +202,15 @@ impl GuestDisk {
         len: u64,
         io: impl FnOnce(&'a Volume) -> IoFuture<'a, T> + Send + 'a,
     ) -> IoFuture<'a, T> {
-        match (&self.standby, self.granted.get()) {
+        match (&self.incoming, self.granted.get()) {
             (None, _) => io(&self.first),
             (_, Some(volume)) => io(volume),
-            (Some(standby), None) => Box::pin(async move {
-                let volume = self.admit(standby, kind, offset, len).await?;
+            (Some(incoming), None) => Box::pin(async move {
+                let volume = self.admit(incoming, kind, offset, len).await?;
                 let done = io(volume).await?;
                 if volume.at().is_read_only() && matches!(kind, IoKind::Read) {
                     let confirmed = volume.at().with_io_timeout(async {
-                        match standby.migration_state().await {
+                        match incoming.migration_state().await {
                             MigrationState::Over => Err(IoErrorKind::Fenced.into()),
                             _ => Ok(()),
                         }
@@ -225,39 +225,39 @@ impl GuestDisk {
     /// Lets an IO wait for the attach, up to the IO timeout or until its guest has left.
     async fn admit(
         &self,
-        standby: &Standby,
+        incoming: &Incoming,
         kind: IoKind,
         offset: u64,
         len: u64,
     ) -> IoResult<&Volume> {
-        if standby.take_over_at == TakeOverAt::FirstWrite && self.waiting().is_some() {
+        if incoming.take_over_at == TakeOverAt::FirstWrite && self.waiting().is_some() {
             if matches!(kind, IoKind::Read | IoKind::Flush) {
                 return Ok(&self.first);
             }
             self.set_guest(Some(Arrival::Migrated));
         }
         let admitted = self.first.at().with_io_timeout(async {
-            standby.until(|state| state.end.is_some() || state.guest.is_none()).await;
-            match &standby.state.borrow().end {
-                Some(StandbyEnd::Attached(volume)) => {
+            incoming.until(|state| state.end.is_some() || state.guest.is_none()).await;
+            match &incoming.state.borrow().end {
+                Some(IncomingEnd::Attached(volume)) => {
                     Ok(self.granted.get_or_init(|| self.first.with_attach_of(volume)))
                 }
-                Some(StandbyEnd::Refused) => Err(IoErrorKind::Fenced.into()),
-                Some(StandbyEnd::Left) | None => Err(IoErrorKind::Closed.into()),
+                Some(IncomingEnd::Refused) => Err(IoErrorKind::Fenced.into()),
+                Some(IncomingEnd::Left) | None => Err(IoErrorKind::Closed.into()),
             }
         });
         admitted.await.map_err(|failure| failure.during(kind.as_str(), offset, len))
     }
 }
 
-impl Standby {
-    async fn until(&self, holds: fn(&StandbyState) -> bool) {
+impl Incoming {
+    async fn until(&self, holds: fn(&IncomingState) -> bool) {
         // The sender is ours, so this cannot fail.
         let _ = self.state.subscribe().wait_for(holds).await;
     }
 
     /// Only the first end counts.
-    fn end(&self, end: StandbyEnd) {
+    fn end(&self, end: IncomingEnd) {
         self.state.send_modify(|state| {
             state.end.get_or_insert(end);
         });
@@ -267,7 +267,7 @@ impl Standby {
         loop {
             let is_for_guest = tokio::select! {
                 biased;
-                () = self.until(StandbyState::has_migrated_guest) => true,
+                () = self.until(IncomingState::has_migrated_guest) => true,
                 () = self.source_ended(is_used) => false,
             };
             self.state.send_modify(|state| state.is_asking = true);
@@ -354,7 +354,7 @@ impl Standby {
 impl BlockDevice for GuestDisk {
     fn info(&self) -> DeviceInfo {
         let info = self.first.info();
-        DeviceInfo { read_only: info.read_only && self.standby.is_none(), ..info }
+        DeviceInfo { read_only: info.read_only && self.incoming.is_none(), ..info }
     }
 
     fn for_thread(&self) -> Self {
@@ -399,7 +399,7 @@ impl BlockDevice for GuestDisk {
     }
 
     fn generation(&self) -> u64 {
-        if self.standby.is_some() { 0 } else { self.first.generation() }
+        if self.incoming.is_some() { 0 } else { self.first.generation() }
     }
 
     fn may_leave(&self) -> bool {
@@ -407,9 +407,9 @@ impl BlockDevice for GuestDisk {
     }
 
     fn leave(&self) {
-        if let Some(standby) = &self.standby {
-            standby.end(StandbyEnd::Left);
-            standby.reader.leave();
+        if let Some(incoming) = &self.incoming {
+            incoming.end(IncomingEnd::Left);
+            incoming.reader.leave();
         }
         if let Some(volume) = self.attached() {
             volume.leave();
@@ -418,7 +418,7 @@ impl BlockDevice for GuestDisk {
 
     fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
         Box::pin(async move {
-            match self.standby {
+            match self.incoming {
                 None => self.first.renewed().await.map(Self::from),
                 Some(_) => None,
             }

@@ -33,7 +33,7 @@ impl Migration {
         let reader = Volume::open(&cluster, &name, OpenMode::ReadOnly).await.expect("there");
         let options = AttachOptions::default();
         reader.begin_migration(&options).await.expect("recorded");
-        let disk = GuestDisk::standby(reader, options, at).await;
+        let disk = GuestDisk::incoming(reader, options, at).await;
         let is_used = Arc::new(AtomicBool::new(true));
         let flag = is_used.clone();
         disk.follow_migration(Box::new(move || flag.load(Ordering::SeqCst)));

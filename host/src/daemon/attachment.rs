@@ -685,7 +685,7 @@ impl Attachment {
         closed.map_or_else(|e| AttachmentEnd::Failed(e.into()), |()| AttachmentEnd::Released)
     }
 
-    /// Records who connects or is refused, a new name, and the attach that ends a standby.
+    /// Records who connects or is refused, a new name, and the attach that ends an incoming disk.
     pub(crate) async fn note_changes(
         &self,
         context: &DaemonContext,

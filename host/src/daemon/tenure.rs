@@ -90,11 +90,11 @@ impl Tenure {
         let begun = begun.map_err(|e| HostError::open(VolumeStep::Migrate, name, e))?;
         self.boot = Some(AttachEpoch(begun.boot_epoch));
         // Opened again, because only the record keeps size and layer from changing.
-        self.standby(cluster, spec, name).await
+        self.incoming(cluster, spec, name).await
     }
 
     /// A disk that has not attached yet.
-    pub(super) async fn standby(
+    pub(super) async fn incoming(
         &self,
         cluster: &Cluster,
         spec: &Spec,
@@ -105,7 +105,7 @@ impl Tenure {
             Protocol::VhostUser => TakeOverAt::GuestStart,
             Protocol::Nbd => TakeOverAt::FirstWrite,
         };
-        Ok(GuestDisk::standby(reader, self.options(None), take_over_at).await)
+        Ok(GuestDisk::incoming(reader, self.options(None), take_over_at).await)
     }
 
     /// Goes on where the last daemon has stopped. Returns `None` if the tenure has lost the volume.
@@ -121,7 +121,7 @@ impl Tenure {
             let checked = cluster.mds().check_migration(request).await;
             let state = checked.map_err(|e| HostError::mds(VolumeStep::Migrate, name, e))?.state();
             if matches!(state, MigrationState::SourceAttached | MigrationState::SourceDetached) {
-                return self.standby(cluster, spec, name).await.map(Some);
+                return self.incoming(cluster, spec, name).await.map(Some);
             }
         }
         let open = |mode, boot| async move {
