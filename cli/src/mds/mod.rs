@@ -23,7 +23,7 @@ Examples:
 pub(crate) enum MdsCommand {
     /// List the MDS nodes with their address, role and state
     #[command(after_help = "Example:\n  ogee admin mds ls --json\n\n\
-        The leader and the voters decide; a standby has all metadata and takes the vote of one that is removed or lost.")]
+        The leader and the voters decide; a learner has all metadata and takes the vote of one that is removed or lost.")]
     Ls,
     /// Remove a node permanently; its id is never reused
     #[command(after_help = "Example:\n  ogee admin mds rm 3\n\n\
@@ -69,7 +69,7 @@ fn state(view: &MdsNodeView) -> String {
 pub(crate) fn brief(view: &MdsNodeView) -> String {
     let notes = match (view.role, view.leader, view.up) {
         (_, true, _) => " (leader)".to_owned(),
-        (role @ (m::MdsRole::Standby | m::MdsRole::Joining), _, true) => format!(" ({role})"),
+        (role @ (m::MdsRole::Learner | m::MdsRole::Joining), _, true) => format!(" ({role})"),
         (_, _, true) => String::new(),
         (_, _, false) => format!(" (DOWN for {})", span(view.silent_ms)),
     };
@@ -135,7 +135,7 @@ mod tests {
         let brief = |peer| brief(&MdsNodeView::from(peer));
         assert_eq!(brief(peer(m::MdsRole::Leader, true, 0)), "a:1 (leader)");
         assert_eq!(brief(peer(m::MdsRole::Voter, true, 10)), "a:1");
-        assert_eq!(brief(peer(m::MdsRole::Standby, true, 10)), "a:1 (standby)");
+        assert_eq!(brief(peer(m::MdsRole::Learner, true, 10)), "a:1 (learner)");
         assert_eq!(brief(peer(m::MdsRole::Voter, false, 7000)), "a:1 (DOWN for 7s)");
     }
 }

@@ -169,7 +169,7 @@ pub struct MdsNodeView {
     pub id: u32,
     pub addr: String,
     pub leader: bool,
-    /// `leader`, `voter`, `standby`, `joining`, `older-copy` or `removed`.
+    /// `leader`, `voter`, `learner`, `joining`, `older-copy` or `removed`.
     #[schema(value_type = String)]
     pub role: m::MdsRole,
     pub up: bool,

@@ -1,7 +1,7 @@
 //! Chooses the MDS voters. Pure; [`plan`] returns the next step towards the desired membership.
 //!
 //! The voters are the largest odd number of usable nodes, at most [`VOTERS_MAX`]. The others are
-//! standbys, which only receive the log. Invariants: a node becomes a voter only once it has caught
+//! learners, which only receive the log. Invariants: a node becomes a voter only once it has caught
 //! up and every live voter has its address on disk. The leader stays a voter if possible. A change
 //! starts only if a majority of the new voters is up.
 
@@ -15,7 +15,7 @@ const VOTERS_MAX: usize = 5;
 pub struct NodeHealth {
     /// It answers.
     pub up: bool,
-    /// It has been silent for so long that a standby may replace it.
+    /// It has been silent for so long that a learner may replace it.
     pub lost: bool,
     /// It is at most a few entries behind.
     pub caught_up: bool,
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_takes_the_vote_of_who_leaves() {
+    fn a_learner_takes_the_vote_of_who_leaves() {
         let mut gone = scene(&[1, 2, 3], &[4]);
         gone.nodes.remove(&2);
         assert_eq!(plan(&gone), MembershipStep::Vote(set(&[1, 3, 4])));
@@ -220,11 +220,11 @@ mod tests {
             MembershipStep::Add(3),
             "all voters are removed, and the new node has nothing yet"
         );
-        let mut standby = scene(&[1], &[2]);
-        standby.nodes.remove(&2);
-        assert_eq!(plan(&standby), MembershipStep::Drop(2));
-        standby.settled = false;
-        assert_eq!(plan(&standby), MembershipStep::Vote(set(&[1])), "what was begun is ended");
+        let mut learner = scene(&[1], &[2]);
+        learner.nodes.remove(&2);
+        assert_eq!(plan(&learner), MembershipStep::Drop(2));
+        learner.settled = false;
+        assert_eq!(plan(&learner), MembershipStep::Vote(set(&[1])), "what was begun is ended");
     }
 
     #[test]

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 /// Time for all live nodes to answer a new leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for the voters to change and a standby to catch up.
+/// Time for the voters to change and a learner to catch up.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -118,7 +118,7 @@ impl MdsNodes {
                 _ if leader => mds::MdsRole::Leader,
                 _ if is_older => mds::MdsRole::OlderCopy,
                 Some(scene) if scene.voters.contains(&id) => mds::MdsRole::Voter,
-                Some(scene) if scene.learners.contains(&id) => mds::MdsRole::Standby,
+                Some(scene) if scene.learners.contains(&id) => mds::MdsRole::Learner,
                 _ => mds::MdsRole::Joining,
             };
             let seen = self.watch.seen(id);

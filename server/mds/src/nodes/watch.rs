@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// A node that is silent for this long is down.
 const DOWN_AFTER: Duration = Duration::from_secs(4);
-/// A node that is silent for this long may lose its vote to a standby: longer than a restart.
+/// A node that is silent for this long may lose its vote to a learner: longer than a restart.
 const LOST_AFTER: Duration = Duration::from_secs(60);
 
 /// The result of a node's last probe.

@@ -20,15 +20,15 @@ async fn listed(cluster: &MdsGroup) -> Option<m::MdsNodeList> {
 
 /// Waits until so many nodes vote and so many stand by, all of them up, and no change is in
 /// progress.
-async fn until(cluster: &MdsGroup, voters: usize, standbys: usize) -> m::MdsNodeList {
-    wait::for_value_async(&format!("{voters} voters and {standbys} standbys"), || async {
+async fn until(cluster: &MdsGroup, voters: usize, learners: usize) -> m::MdsNodeList {
+    wait::for_value_async(&format!("{voters} voters and {learners} learners"), || async {
         let list = listed(cluster).await?;
         let count = |roles: &[m::MdsRole]| {
             list.nodes.iter().filter(|n| n.up && roles.contains(&n.role())).count()
         };
         let there =
-            (count(&[m::MdsRole::Leader, m::MdsRole::Voter]), count(&[m::MdsRole::Standby]))
-                == (voters, standbys);
+            (count(&[m::MdsRole::Leader, m::MdsRole::Voter]), count(&[m::MdsRole::Learner]))
+                == (voters, learners);
         let there = there && usize::try_from(list.may_fail).expect("few") == (voters - 1) / 2;
         there.then_some(list)
     })
@@ -427,24 +427,24 @@ fn a_node_with_an_older_disk_is_named_and_replaced_as_the_list_says() {
 
 /// A removed node probes all former peers at each start.
 #[test]
-fn a_removed_standby_ends_while_another_removed_node_keeps_restarting() {
+fn a_removed_learner_ends_while_another_removed_node_keeps_restarting() {
     simulate(async {
         let mut cluster = MdsGroup::start(1);
         let _fleet = FakeChunkservers::start(&cluster, 1).await;
         let restarting = cluster.join();
-        let standby = cluster.join();
+        let learner = cluster.join();
         until(&cluster, 3, 0).await;
         remove(&cluster, number(&cluster, restarting).await).await;
         cluster.nodes[restarting].exit().await.expect_err("removed");
         until(&cluster, 1, 1).await;
-        remove(&cluster, number(&cluster, standby).await).await;
+        remove(&cluster, number(&cluster, learner).await).await;
         for _ in 0..10 {
             cluster.restart(restarting);
             cluster.nodes[restarting].exit().await.expect_err("removed");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let ended =
-            tokio::time::timeout(Duration::from_millis(1), cluster.nodes[standby].exit()).await;
+            tokio::time::timeout(Duration::from_millis(1), cluster.nodes[learner].exit()).await;
         assert!(matches!(ended, Ok(Err(MdsError::Removed { .. }))), "{ended:?}");
     });
 }

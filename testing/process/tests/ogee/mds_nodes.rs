@@ -65,7 +65,7 @@ fn a_cluster_outlives_the_node_that_it_began_with() {
         "it may be repeated"
     );
     let new = format!("{},{}", nodes[0].addr, nodes[1].addr);
-    wait::until("one voter and a standby", || {
+    wait::until("one voter and a learner", || {
         votes(&cluster.answer(&["admin", "mds", "ls", "--mds", &new])).len() == 1
     });
     wait::until("the first node to end", || {

@@ -519,7 +519,7 @@ fn the_mds_must_keep_a_majority_too() {
         facts.objections(&[].into(), &nodes.iter().copied().collect()).is_empty()
     };
     assert!(may_stop(&facts, &[1]) && !may_stop(&facts, &[1, 2]));
-    assert!(may_stop(&facts, &[1, 4]), "a standby does not vote");
+    assert!(may_stop(&facts, &[1, 4]), "a learner does not vote");
     facts.mds.nodes.get_mut(&3).unwrap().silent = Duration::from_secs(3);
     assert!(may_stop(&facts, &[3]) && !may_stop(&facts, &[1]), "one has just died");
     facts.mds.nodes.get_mut(&3).unwrap().presence = Presence::Silent;
