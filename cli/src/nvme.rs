@@ -415,7 +415,7 @@ fn describe(export: &NvmeExportInfo) -> String {
             (false, _) => "down",
             (true, true) => "owner",
             _ if export.read_only => "up",
-            _ => "standby",
+            _ => "passive",
         });
     let hosts = table(&export.hosts)
         .column("HOST", |host| &host.nqn)

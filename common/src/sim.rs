@@ -76,7 +76,7 @@ pub enum InjectedBug {
     NvmeOldConnections,
     /// All exports of a volume get the same subsystem NQN.
     NvmeReusedNqn,
-    /// A standby gateway reports the last size that it heard of.
+    /// A passive gateway reports the last size that it heard of.
     NvmeStaleSize,
     /// A gateway that does not know a subsystem yet refuses with "do not retry".
     NvmeFinalRefusal,

@@ -82,7 +82,7 @@ function Hosts({ of: e }) {
 function ExportPage({ id }) {
   const poll = usePoll(exportPath(id)), e = poll.data;
   if (poll.status === 404) return html`<p class="card empty">This export has ended.</p>`;
-  const role = (p) => (p.owner ? ["owner", "good"] : [e.read_only ? "up" : "standby"]);
+  const role = (p) => (p.owner ? ["owner", "good"] : [e.read_only ? "up" : "passive"]);
   const columns = [
     { name: "Gateway", by: (p) => p.gateway }, { name: "Address", by: endpoint },
     { name: "State", cell: (p) => tag(p.up ? role(p) : ["down", "bad"]) },

@@ -171,7 +171,7 @@ class Disk:
         [self.printed] = [c for c in self.export["connect"] if c["host"] == self.linux.nqn]
 
     def gateways(self):
-        """The owner, and then the standby."""
+        """The owner, and then the passive gateway."""
         owner = ogee(f"nvme show {self.volume}")["owner"]
         return sorted(self.rig.gateways, key=lambda gateway: gateway.name != owner)
 
@@ -217,8 +217,8 @@ class Disk:
 
     def wait_for_paths(self, count=2):
         """Waits until all paths are live, and only the owner's is usable. A snapshot has none."""
-        standbys = 0 if self.export["snapshot"] else count - 1
-        wanted = ["live inaccessible"] * standbys + ["live optimized"] * (count - standbys)
+        passive = 0 if self.export["snapshot"] else count - 1
+        wanted = ["live inaccessible"] * passive + ["live optimized"] * (count - passive)
 
         def settled():
             states = [f"{c['state']} {c['ana_state']}" for c in self.controllers().values()]

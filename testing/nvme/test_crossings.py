@@ -131,7 +131,7 @@ def test_flatten_of_a_tenants_clone(rig):
     writer.finish()
 
 
-def test_rekey_that_the_standby_cannot_follow(rig):
+def test_rekey_that_the_passive_cannot_follow(rig):
     key = f"key{next(numbers)}"
 
     def give_key(gateway):
@@ -142,7 +142,7 @@ def test_rekey_that_the_standby_cannot_follow(rig):
         give_key(gateway)
     disk = rig.disk(f"--size 64M --encrypt {key}").connect_as_printed()
     writer = Writer(disk)
-    owner, standby = disk.gateways()
+    owner, passive = disk.gateways()
     ogee(f"key rotate {key}")
     give_key(owner)
     ogee(f"volume rekey --from-key {key}")
@@ -150,7 +150,7 @@ def test_rekey_that_the_standby_cannot_follow(rig):
     writer.goes_on()
     with takeover(writer):
         wait_for("the outage", lambda: not ogee(f"nvme show {disk.volume}")["serving"])
-        give_key(standby)
+        give_key(passive)
     ogee(f"key rotate {key}")
     for gateway in rig.gateways:
         give_key(gateway)
@@ -181,7 +181,7 @@ def test_mirror_that_fails_over_and_back(rig):
             west(f"mirror promote {volume}")
             write = disk.start_write("stale")
             assert west(f"volume verify --sha256 {volume}")["sha256"] == ogee(f"volume verify --sha256 {volume}")["sha256"]
-        assert attempt(f"nvme create {volume}").returncode != 0, "a standby was exported"
+        assert attempt(f"nvme create {volume}").returncode != 0, "a passive gateway was exported"
         ogee(f"mirror sync {volume}")
         west(f"mirror demote {volume}")
         ogee(f"mirror promote {volume}")
@@ -212,7 +212,7 @@ def test_owner_that_reaches_only_a_minority(rig):
     """The MDS hears everybody, and the one chunkserver within reach cannot relay."""
     disk = rig.disk().connect()
     disk.write("before")
-    owner, standby = disk.gateways()
+    owner, passive = disk.gateways()
     near, *far = reversed(rig.hosts)
     ips = ", ".join(host.ip for host in far)
     begin_faults()
@@ -222,7 +222,7 @@ def test_owner_that_reaches_only_a_minority(rig):
             add rule ip cut out ip daddr {{ {ips} }} tcp dport {DISK_PORT} drop
             add rule ip cut out ip daddr {{ {ips} }} tcp sport {DISK_PORT} drop"""])
     disk.start_write("after").finish()
-    assert disk.gateways()[0] is standby and disk.read() == "after"
+    assert disk.gateways()[0] is passive and disk.read() == "after"
     for side in owner, near:
         run([*side.in_network, "nft", "delete table ip cut"])
 

@@ -35,18 +35,18 @@ def test_ext4_through_faults(rig, seed, pytestconfig):
     names = chance.sample(list(FAULTS), len(FAULTS))
     for number in range(pytestconfig.getoption("faults")):
         writer.goes_on()
-        name, (owner, standby) = names[number % len(names)], disk.gateways()
+        name, (owner, passive) = names[number % len(names)], disk.gateways()
         # Each fault first hits the owner for as long as a takeover needs.
-        shapes = ["owner"] * 3 + ["owner, briefly"] * 2 + ["standby", "both"]
+        shapes = ["owner"] * 3 + ["owner, briefly"] * 2 + ["passive", "both"]
         shape = "owner" if number < len(names) else chance.choice(shapes)
         say(f"fault {number + 1}: {name} ({shape})")
         with contextlib.ExitStack() as lasting:
-            for gateway in {"standby": [standby], "both": [owner, standby]}.get(shape, [owner]):
+            for gateway in {"passive": [passive], "both": [owner, passive]}.get(shape, [owner]):
                 lasting.enter_context(FAULTS[name](gateway))
-            if shape in ("owner", "standby"):
+            if shape in ("owner", "passive"):
                 say(f"  the writer went on after {writer.goes_on():.1f} s")
             if shape == "owner":
-                wait_for("the takeover", lambda: disk.gateways()[0] is standby)
+                wait_for("the takeover", lambda: disk.gateways()[0] is passive)
                 writer.goes_on()
             else:
                 # So it may end at any step of a takeover.

@@ -178,7 +178,7 @@ def test_shared_disk_and_a_removed_host(rig):
         assert first.wait_for_paths().read() == "alone", "a removed host has written"
 
 
-def test_host_that_reaches_only_the_standby(rig):
+def test_host_that_reaches_only_the_passive(rig):
     disk = rig.disk()
     disk.connect(gateways=disk.gateways()[1:]).write("moved")
     assert disk.read() == "moved"

@@ -152,35 +152,35 @@ def test_reconnect_to_a_gateway_without_the_mds(rig, faulty=False):
 
 
 @quick
-def test_standby_that_missed_growth(rig, faulty=False):
+def test_passive_that_missed_growth(rig, faulty=False):
     disk = rig.disk()
-    _, standby = disk.gateways()
-    with Relay(standby) as relay:
+    _, passive = disk.gateways()
+    with Relay(passive) as relay:
         if faulty:
             relay.identify_edits = [(NAMESPACE, 0, (64 * MIB // 512).to_bytes(8, "little"))]
         disk.connect()
-        with standby.cut(MDS_PORT):
+        with passive.cut(MDS_PORT):
             ogee(f"volume resize {disk.volume} 128M")
             wait_for("the new size", lambda: disk.size() == 128 * MIB)
-            disk.reset(standby)
+            disk.reset(passive)
             time.sleep(HARM_SECONDS)
             assert disk.size() == 128 * MIB, "the disk has shrunk"
             disk.write("grown", 127 * MIB)
         disk.wait_for_paths()
-        # This returns when the standby tells sizes again.
-        disk.run(f"nvme id-ns -n 1 /dev/{disk.controller(standby)['name']}")
+        # This returns when the passive gateway tells sizes again.
+        disk.run(f"nvme id-ns -n 1 /dev/{disk.controller(passive)['name']}")
         time.sleep(HARM_SECONDS)
         changes = re.findall(r"capacity change from (\d+) to (\d+)", disk.run("dmesg"))
         assert changes and all(int(old) < int(new) for old, new in changes), "the disk has shrunk"
         assert disk.read(127 * MIB) == "grown"
 
 
-def test_takeover_by_a_standby_that_missed_growth(rig):
+def test_takeover_by_a_passive_that_missed_growth(rig):
     """Linux uses no path whose size differs from the disk's."""
     disk = rig.disk().connect()
-    owner, standby = disk.gateways()
+    owner, passive = disk.gateways()
     with contextlib.ExitStack() as lasting:
-        with standby.cut(MDS_PORT):
+        with passive.cut(MDS_PORT):
             ogee(f"volume resize {disk.volume} 128M")
             wait_for("the new size", lambda: disk.size() == 128 * MIB)
             lasting.enter_context(owner.ended())
@@ -195,7 +195,7 @@ HARMS = {
     test_queued_write_after_a_rollback: "the queued write has landed",
     test_long_write_zeroes: "data is left",
     test_reconnect_to_a_gateway_without_the_mds: "Linux has removed a path",
-    test_standby_that_missed_growth: "the disk has shrunk",
+    test_passive_that_missed_growth: "the disk has shrunk",
 }
 
 

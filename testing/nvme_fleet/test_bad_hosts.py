@@ -172,7 +172,7 @@ async def keep_growing(disk):
 
 async def run_scenes(scenes):
     mds = cluster()[0].mds.process
-    owner, standby = gateways = Gateway(11), Gateway(12)
+    owner, passive = gateways = Gateway(11), Gateway(12)
     while len(await ask("nvme gateway ls")) < 2:
         await asyncio.sleep(0.1)
 
@@ -182,8 +182,8 @@ async def run_scenes(scenes):
         await ask(f"nvme set {name} --gateway {first.name} --gateway {second.name}")
         return made["nqn"]
 
-    good, bad = [await export(*it, owner, standby) for it in (("good", "1T"), ("bad", "64T"))]
-    await export("balance", "1G", standby, owner)
+    good, bad = [await export(*it, owner, passive) for it in (("good", "1T"), ("bad", "64T"))]
+    await export("balance", "1G", passive, owner)
     begin_faults()
     async with asyncio.TaskGroup() as tasks:
         neighbour = Disk(tasks, good, gateways)

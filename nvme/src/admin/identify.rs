@@ -77,7 +77,7 @@ pub(super) fn read(sqe: &Sqe, view: &View<'_>, controller_id: u16) -> Result<Vec
             data[1] = SHARED_NAMESPACE;
             data.set_u32(4, ANA_GROUP); // ANAGRPID
             data[8] = subsystem.read_only.into(); // NSATTR
-            // NSTAT: ready, also on a standby. Linux skips a namespace that is not.
+            // NSTAT: ready, also on a passive gateway. Linux skips a namespace that is not.
             data[14] = 1;
         }
         _ => return Err(Status::INVALID_FIELD),

@@ -3,7 +3,7 @@
 use super::*;
 use crate::wire::field;
 
-const STANDBY: SubsystemView<'static> = SubsystemView {
+const PASSIVE: SubsystemView<'static> = SubsystemView {
     namespace_id: 1,
     nqn: "nqn.2026-01.org.example:disk",
     uuid: [7; 16],
@@ -13,7 +13,7 @@ const STANDBY: SubsystemView<'static> = SubsystemView {
     accessible: false,
     totals: Totals { reads: 0, writes: 0, read_bytes: 0, written_bytes: 0 },
 };
-const OWNER: SubsystemView<'static> = SubsystemView { accessible: true, ..STANDBY };
+const OWNER: SubsystemView<'static> = SubsystemView { accessible: true, ..PASSIVE };
 const ANA_EVENT: u32 = 0x0c_0302;
 const NAMESPACE_EVENT: u32 = 0x04_0002;
 const RETAIN_EVENT: u32 = 1 << 15;
@@ -68,15 +68,15 @@ fn the_announced_write_zeroes_fits_into_one_command() {
 }
 
 #[test]
-fn a_standby_describes_the_same_disk_as_the_owner() {
-    let [mut owner, mut standby] = [OWNER, STANDBY].map(View::Subsystem).map(Controller::new);
+fn a_passive_describes_the_same_disk_as_the_owner() {
+    let [mut owner, mut passive] = [OWNER, PASSIVE].map(View::Subsystem).map(Controller::new);
     for cns in [0, 1, 2, 3, 5, 6, 7, 8] {
         let mut expected = owner.identify(cns);
         assert_eq!(expected.len(), 4096);
         if cns == 0 {
             expected.set_u64(16, 0); // its use
         }
-        assert_eq!(standby.identify(cns), expected, "CNS {cns}");
+        assert_eq!(passive.identify(cns), expected, "CNS {cns}");
     }
 }
 
@@ -96,7 +96,7 @@ fn sizes_in_bytes_do_not_depend_on_the_sector_size() {
 
 #[test]
 fn a_takeover_while_the_host_connects_is_announced_when_it_listens() {
-    let mut host = Controller::new(View::Subsystem(STANDBY));
+    let mut host = Controller::new(View::Subsystem(PASSIVE));
     assert_eq!(host.log(0x0c, 0, 52)[32], 3);
     host.view = View::Subsystem(OWNER);
     assert_eq!(host.event(), None);
@@ -110,13 +110,13 @@ fn a_takeover_while_the_host_connects_is_announced_when_it_listens() {
 
 #[test]
 fn a_masked_event_waits_for_its_log_and_delays_no_other() {
-    let mut host = Controller::new(View::Subsystem(STANDBY));
+    let mut host = Controller::new(View::Subsystem(PASSIVE));
     (0..4).for_each(|_| host.listen());
     assert_eq!(host.call(EVENT_REQUEST, 0, &[]).status, Status(0x4105));
     host.view = View::Subsystem(OWNER);
     assert_eq!(host.event(), Some(ANA_EVENT));
 
-    host.view = View::Subsystem(SubsystemView { size_bytes: 9 << 30, ..STANDBY });
+    host.view = View::Subsystem(SubsystemView { size_bytes: 9 << 30, ..PASSIVE });
     host.log(0x0c | RETAIN_EVENT, 0, 52);
     assert_eq!([host.event(), host.event()], [Some(NAMESPACE_EVENT), None]);
     assert_eq!([host.log(4, 0, 4096)[0], host.log(4, 0, 4096)[0]], [1, 0]);
@@ -126,7 +126,7 @@ fn a_masked_event_waits_for_its_log_and_delays_no_other() {
 
 fn paths() -> [DiscoveryEntry; 3] {
     ["192.0.2.1:4420", "[2001:db8::1]:8009", "[::ffff:192.0.2.3]:1"].map(|address| DiscoveryEntry {
-        nqn: STANDBY.nqn.parse().unwrap(),
+        nqn: PASSIVE.nqn.parse().unwrap(),
         address: address.parse().unwrap(),
         port_id: 1,
     })

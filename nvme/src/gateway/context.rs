@@ -28,7 +28,7 @@ pub(super) struct GatewayContext {
     pub(super) plain_attaches: Semaphore,
     /// Apart from the others, because a key command may hang.
     pub(super) encrypted_attaches: Semaphore,
-    pub(super) standby_checks: Semaphore,
+    pub(super) passive_checks: Semaphore,
     pub(super) size_queries: Semaphore,
 }
 
@@ -43,7 +43,7 @@ impl GatewayContext {
             takeovers: AtomicU64::new(0),
             plain_attaches: Semaphore::new(CALLS_PARALLEL),
             encrypted_attaches: Semaphore::new(CALLS_PARALLEL),
-            standby_checks: Semaphore::new(CALLS_PARALLEL),
+            passive_checks: Semaphore::new(CALLS_PARALLEL),
             size_queries: Semaphore::new(CALLS_PARALLEL),
         }
     }

@@ -31,7 +31,7 @@ pub enum NvmeExportPhase {
     /// Its path is "optimized".
     Serving,
     /// It is not the owner, so its path is "inaccessible".
-    Standby,
+    Passive,
     /// It is attaching the volume, or has withdrawn its path until IO is possible.
     Starting,
     /// It cannot serve, or could not if it had to.
@@ -43,7 +43,7 @@ impl NvmeExportPhase {
     pub const fn word(self) -> &'static str {
         match self {
             Self::Serving => "serving",
-            Self::Standby => "standby",
+            Self::Passive => "passive",
             Self::Starting => "starting",
             Self::Failing => "failing",
         }
@@ -267,7 +267,7 @@ impl Export {
         let state = match (&reason, self.subsystem.is_serving()) {
             (Some(_), _) => NvmeExportPhase::Failing,
             (None, true) => NvmeExportPhase::Serving,
-            _ if spec.tenure.is_none() && spec.disk.snapshot.is_none() => NvmeExportPhase::Standby,
+            _ if spec.tenure.is_none() && spec.disk.snapshot.is_none() => NvmeExportPhase::Passive,
             _ => NvmeExportPhase::Starting,
         };
         NvmeExportStatus {

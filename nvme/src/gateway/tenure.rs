@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!            a tenure                 anchored            fenced
-//!  standby ───────────► attaching ──────────────► active ────────► ended
+//!  passive gateway ───────────► attaching ──────────────► active ────────► ended
 //!     ▲                     │                       │                │
 //!     └─────────────────────┴───────────────────────┴────────────────┘  the spec's tenure changes
 //! ```
 //!
 //! Invariants: a tenure serves one attach, and is never used again. A snapshot has no owner, so
-//! every gateway serves it. A problem is reported for as long as it lasts, also by a standby.
+//! every gateway serves it. A problem is reported for as long as it lasts, also by a passive gateway.
 //! Otherwise the MDS would move the volume back and forth.
 
 use super::context::RETRY_PAUSE_MIN;
@@ -30,7 +30,7 @@ use tokio::sync::Semaphore;
 
 /// Between attempts for which a host waits.
 const ATTACH_PAUSE_MAX: Duration = Duration::from_secs(3);
-/// Between a standby's attempts to open a volume.
+/// Between a passive gateway's attempts to open a volume.
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// Serves the export until it is removed.
@@ -99,7 +99,7 @@ impl ExportTask<'_> {
         if tenure.is_none() && spec.disk.snapshot.is_none() {
             tokio::select! {
                 biased;
-                never = check_as_standby(export) => match never {},
+                never = check_as_passive(export) => match never {},
                 never = self.follow_cuts() => match never {},
             }
         }
@@ -167,7 +167,7 @@ async fn serve_volume(export: &Export, volume: &Volume) {
 }
 
 /// Finds a missing key before a failover needs it, and notices when a problem is over.
-async fn check_as_standby(export: &Export) -> Infallible {
+async fn check_as_passive(export: &Export) -> Infallible {
     loop {
         let spec = export.spec();
         // A rekey to a new version of the same key changes only the revision.
@@ -176,7 +176,7 @@ async fn check_as_standby(export: &Export) -> Infallible {
             tokio::select! {
                 biased;
                 () = changed() => {}
-                _ = open(export, None, &export.context.standby_checks, CHECK_PAUSE_MAX) => {}
+                _ = open(export, None, &export.context.passive_checks, CHECK_PAUSE_MAX) => {}
             }
         }
         changed().await;

@@ -108,8 +108,8 @@ async fn neither_another_host_nor_a_bare_connect_ends_a_controller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_runs_only_what_its_host_sent_after_hearing_of_the_takeover() {
-    let rig = Rig::standby(config(), None);
+async fn a_passive_runs_only_what_its_host_sent_after_hearing_of_the_takeover() {
+    let rig = Rig::passive(config(), None);
     let host = rig.connect(HOST).await;
     assert_eq!(host.ana_state().await, Ok(AnaState::Inaccessible));
     let in_the_socket = host.io(0).submit(write(1));
@@ -206,7 +206,7 @@ async fn a_discovery_controller_hears_only_of_its_own_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_second_machine_with_the_same_nqn_stays_out_while_the_first_is_alive() {
-    for rig in [Rig::serving(config()), Rig::standby(config(), None)] {
+    for rig in [Rig::serving(config()), Rig::passive(config(), None)] {
         let elsewhere = portal(&rig.target, 2, 8192);
         let host = HostConfig::new(HOST);
         let bare = HostConfig { io_queues: 0, ..host.clone() };
@@ -232,7 +232,7 @@ async fn a_second_machine_with_the_same_nqn_stays_out_while_the_first_is_alive()
 
 #[tokio::test(start_paused = true)]
 async fn a_host_that_never_reads_the_ana_log_gets_in_after_a_takeover() {
-    let rig = Rig::standby(config(), None);
+    let rig = Rig::passive(config(), None);
     let early = rig.connect(HOST).await;
     let bare = HostConfig { io_queues: 0, ..HostConfig::new(OTHER_HOST) };
     let connecting = Controller::connect(&rig.portal, &bare, SUBSYSTEM).await.unwrap();

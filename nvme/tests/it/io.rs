@@ -142,13 +142,13 @@ async fn only_an_error_that_no_path_can_avoid_reaches_the_application() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_tells_no_size_until_it_is_sure_and_answers_all_else() {
+async fn a_passive_tells_no_size_until_it_is_sure_and_answers_all_else() {
     let (size, sizes) = watch::channel(0);
     let check: SizeCheck = Arc::new(move || {
         let mut sizes = sizes.clone();
         Box::pin(async move { *sizes.wait_for(|size| *size > 0).await.unwrap() })
     });
-    let rig = Rig::standby(config(), Some(check));
+    let rig = Rig::passive(config(), Some(check));
     let host = rig.connect(HOST).await;
     let (namespace, ()) = tokio::join!(host.namespace(), async {
         pass(50).await;

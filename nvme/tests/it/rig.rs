@@ -97,7 +97,7 @@ pub(crate) struct Rig {
 }
 
 impl Rig {
-    pub(crate) fn standby(config: SubsystemConfig, size_check: Option<SizeCheck>) -> Self {
+    pub(crate) fn passive(config: SubsystemConfig, size_check: Option<SizeCheck>) -> Self {
         let target = Target::new(TargetConfig { io_queues: 2, connections_max: 256 });
         target.enable_discovery();
         let memory = MemoryDevice::with_sectors(SIZE_BYTES, config.sector_bytes);
@@ -115,7 +115,7 @@ impl Rig {
     }
 
     pub(crate) fn serving(config: SubsystemConfig) -> Self {
-        let rig = Self::standby(config, None);
+        let rig = Self::passive(config, None);
         rig.begin_tenure();
         rig
     }

@@ -457,7 +457,7 @@ async fn nobody_outwaits_an_export_whose_gateways_are_dead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_gets_no_size_that_the_owner_does_not_have() {
+async fn a_passive_gets_no_size_that_the_owner_does_not_have() {
     let mut rig = Rig::new(1).await;
     let size =
         async |rig: &Rig| rig.s.nvme_gateways.get_nvme_size(named("v0")).await.unwrap().size_bytes;

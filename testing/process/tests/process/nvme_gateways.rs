@@ -218,7 +218,7 @@ fn a_gateway_refuses_discovery_until_it_knows_its_exports() -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
-fn an_upgrade_keeps_the_only_path_and_a_standby_reports_a_missing_key() -> Result<()> {
+fn an_upgrade_keeps_the_only_path_and_a_passive_reports_a_missing_key() -> Result<()> {
     let mut c = Cluster::start("nvme-upgrade", 3, 1)?;
     c.logs().expect("the upgrade failed");
     c.logs().expect("cannot serve an export");
@@ -238,11 +238,11 @@ fn an_upgrade_keeps_the_only_path_and_a_standby_reports_a_missing_key() -> Resul
     old.handed_over()?;
     writer.goes_on("an upgrade")?;
 
-    let standby = b.start(&c, "copy")?;
+    let passive = b.start(&c, "copy")?;
     let failing = b.wait_for_state(&c, "failing")?;
     ensure!(failing["reason"].to_string().contains("is encrypted"), "{failing}");
     std::os::unix::fs::symlink("vault", c.path("copy"))?;
-    b.wait_for_state(&c, "standby")?;
+    b.wait_for_state(&c, "passive")?;
 
     ogee(&c, "volume rename v w")?;
     wait_until("the new name", || Ok(a.wait_for_state(&c, "serving")?["volume"] == "w"))?;
@@ -258,7 +258,7 @@ fn an_upgrade_keeps_the_only_path_and_a_standby_reports_a_missing_key() -> Resul
     }
     ensure!(ogee(&c, "volume attached --stats --control a")?[0]["volume"] == "w");
     writer.finish()?;
-    standby.stop()?;
+    passive.stop()?;
     new.stop()?;
     c.shut_down()
 }

@@ -61,7 +61,7 @@ pub(super) async fn failing_successor(board: Arc<Board>, seed: u64) -> Result<()
         }
     };
     let first = script.settle().await?;
-    let successor = script.strikes.standbys(first)[0];
+    let successor = script.strikes.passive(first)[0];
     cut_off(first, &board.disks);
     script.progress(&HOSTS).await?;
     ensure!(script.operator.owner().await? == Some(successor), "the successor does not serve");
@@ -243,7 +243,7 @@ impl Script {
         self.progress(&HOSTS).await?;
         net.restore_links();
         HOSTS.into_iter().for_each(|host| net.hold(host, owner));
-        self.strikes.order("standbys stop", &self.strikes.standbys(owner), Order::Stop);
+        self.strikes.order("passive gateways stop", &self.strikes.passive(owner), Order::Stop);
         let began = clock::now();
         while self.operator.owner().await? != Some(owner) {
             ensure!(began.elapsed() < PATIENCE, "the only gateway does not get the volume");
@@ -266,8 +266,8 @@ impl Script {
             paths.any(|(gateway, state)| *gateway != owner && *state == PathState::Optimized)
         };
         self.until("new owner", has_moved).await?;
-        for standby in self.strikes.standbys(owner) {
-            HOSTS.into_iter().for_each(|host| board.net.hold(host, standby));
+        for passive in self.strikes.passive(owner) {
+            HOSTS.into_iter().for_each(|host| board.net.hold(host, passive));
         }
         // One lane uses one copyset. In another, the old owner might learn of its successor.
         board.lock().idle_lanes = vec![0, 2];

@@ -48,7 +48,7 @@ impl Strikes {
         [self.board.mds.clone(), self.disks()].concat()
     }
 
-    pub(super) fn standbys(&self, owner: Host) -> Vec<Host> {
+    pub(super) fn passive(&self, owner: Host) -> Vec<Host> {
         self.board.gateways.iter().copied().filter(|gateway| *gateway != owner).collect()
     }
 
@@ -154,11 +154,11 @@ impl Strikes {
 
     fn strike_others(&mut self, owner: Host) -> Outlook {
         let board = self.board.clone();
-        let standby = self.one_of(&self.standbys(owner));
+        let passive = self.one_of(&self.passive(owner));
         match self.rng.random_range(0..10) {
-            0 => self.halt("standby halts", &[standby]),
-            1..=3 => self.part("standby without cluster", standby, &self.cluster()),
-            4 => self.part("standby without hosts", standby, &board.hosts),
+            0 => self.halt("passive gateway halts", &[passive]),
+            1..=3 => self.part("passive gateway without cluster", passive, &self.cluster()),
+            4 => self.part("passive gateway without hosts", passive, &board.hosts),
             5..=6 => {
                 let nodes = board.mds.iter().copied();
                 let leader = nodes.max_by_key(|node| board.net.carried(*node, owner));
