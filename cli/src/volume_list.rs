@@ -129,7 +129,7 @@ fn listing(volumes: &[Entry]) -> String {
             }
         };
         let attached = match (v.attached, v.client_gone) {
-            _ if v.mirror_role == Some(MirrorRole::Standby) => "standby",
+            _ if v.mirror_role == Some(MirrorRole::Secondary) => "secondary",
             _ if v.mirror_role == Some(MirrorRole::Demoted) => "demoted",
             _ if v.nvme_export.is_some() => "nvme",
             _ if v.migration.is_some() => "migrating",

@@ -17,7 +17,7 @@ const TONES = { ok: "good", "first-copy": "busy", "handed-over": "busy", paused:
 const tone = (state) => TONES[state] ?? "bad";
 const lag = (ms) => duration(ms / 1000);
 const State = ({ state }) => html`<${Tag} tone=${tone(state)}>${state}<//>`;
-const way = ({ role, peer }) => `${role === "standby" ? "from" : "to"} ${peer}`;
+const way = ({ role, peer }) => `${role === "secondary" ? "from" : "to"} ${peer}`;
 
 /** Few requests, because the MDS checks all volumes of one before it changes any. */
 function batches(mirrors) {
@@ -53,15 +53,15 @@ function age(mirrors) {
 }
 
 function changes(mirrors) {
-  const { primary = [], demoted = [], standby = [] } = Object.groupBy(mirrors, (m) => m.role);
+  const { primary = [], demoted = [], secondary = [] } = Object.groupBy(mirrors, (m) => m.role);
   return html`
     <${Change} label="Sync" mirrors=${mirrors.filter((m) => ["ok", "late"].includes(m.state))} />
-    <${Change} label="Rehearse" mirrors=${standby}>
-      <p>This clones the last whole round. Mirroring goes on.</p>${age(standby)}
+    <${Change} label="Rehearse" mirrors=${secondary}>
+      <p>This clones the last whole round. Mirroring goes on.</p>${age(secondary)}
       <${Field} label="Folder of the clones" name="name" defaultValue="rehearsal" />
     <//>
-    <${Change} label="Promote" mirrors=${[...standby, ...demoted]} danger>
-      <p>Demote the other site first, and nothing is lost.</p>${age(standby)}
+    <${Change} label="Promote" mirrors=${[...secondary, ...demoted]} danger>
+      <p>Demote the other site first, and nothing is lost.</p>${age(secondary)}
       <${Check} name="force" label="Go on without the other site. Its guests are off." />
     <//>
     <${Change} label="Demote" mirrors=${primary} danger>

@@ -8,23 +8,23 @@ import { Card, exactBytes, html, Live, parseBytes, parsePairs, rate, Tag } from 
 
 const NO_PEER = "There is no peer. Pair with one: ogee peer invite NAME";
 
-function PeerActions({ name, standby }) {
-  const patch = (changes) => ["PATCH", `standby/${name}`, changes];
+function PeerActions({ name, secondary }) {
+  const patch = (changes) => ["PATCH", `secondary/${name}`, changes];
   const edit = ({ keep, time_zone, bandwidth, pool, folder }) => patch({
     keep: parsePairs(keep, Number), bandwidth: parseBytes(bandwidth || "0"), time_zone, pool, folder,
   });
-  const toggle = standby.paused ? "Resume" : "Pause";
+  const toggle = secondary.paused ? "Resume" : "Pause";
   return html`
     <${Action} needs="admin" label="Edit" title="Volumes from ${name}" send=${edit}>
-      <${Field} label="Rounds to keep" name="keep" defaultValue=${pairs(standby.keep)} />
-      <${Field} label="Time zone" name="time_zone" defaultValue=${standby.time_zone} />
+      <${Field} label="Rounds to keep" name="keep" defaultValue=${pairs(secondary.keep)} />
+      <${Field} label="Time zone" name="time_zone" defaultValue=${secondary.time_zone} />
       <${Optional} label="Bytes per second" name="bandwidth" placeholder="no limit"
-        defaultValue=${standby.bandwidth ? exactBytes(standby.bandwidth) : ""} />
-      <${Optional} label="Pool" name="pool" placeholder="by name" defaultValue=${standby.pool} />
-      <${Optional} label="Folder" name="folder" placeholder="none" defaultValue=${standby.folder} />
+        defaultValue=${secondary.bandwidth ? exactBytes(secondary.bandwidth) : ""} />
+      <${Optional} label="Pool" name="pool" placeholder="by name" defaultValue=${secondary.pool} />
+      <${Optional} label="Folder" name="folder" placeholder="none" defaultValue=${secondary.folder} />
     <//>
     <${Action} needs="admin" label=${toggle} title="${toggle} the rounds from ${name}"
-      send=${() => patch({ paused: !standby.paused })} />
+      send=${() => patch({ paused: !secondary.paused })} />
     <${Action} needs="admin" label="Revoke" title="Lock ${name} out" danger
       send=${() => ["POST", `peers/${name}/revoke`]}>
       <p>Nothing is mirrored in either direction until you pair again.</p>
@@ -39,18 +39,18 @@ const PEER_COLUMNS = [
   {
     name: "State", by: (p) => p.state, cell: (p) => html`
       <${Tag} tone=${p.state === "paired" && !p.error ? "good" : "warn"}>${p.state}<//>${" "}
-      ${p.standby?.paused && html`<${Tag} tone="warn">paused<//>`}<small>${p.error}</small>`,
+      ${p.secondary?.paused && html`<${Tag} tone="warn">paused<//>`}<small>${p.error}</small>`,
   },
-  { name: "Rounds kept here", cell: (p) => pairs(p.standby?.keep) },
-  figure("Bandwidth", (p) => p.standby?.bandwidth || null, rate),
-  actions((p) => p.standby && html`<${PeerActions} ...${p} />`),
+  { name: "Rounds kept here", cell: (p) => pairs(p.secondary?.keep) },
+  figure("Bandwidth", (p) => p.secondary?.bandwidth || null, rate),
+  actions((p) => p.secondary && html`<${PeerActions} ...${p} />`),
 ];
 
 export function MirrorSettings() {
-  const peers = usePoll("peers", RARELY), standby = usePoll("standby", RARELY);
-  const withSettings = (p) => ({ ...p, standby: standby.data?.find((s) => s.peer === p.name) });
+  const peers = usePoll("peers", RARELY), secondary = usePoll("secondary", RARELY);
+  const withSettings = (p) => ({ ...p, secondary: secondary.data?.find((s) => s.peer === p.name) });
   return html`
-    <${Live} polls=${[peers, standby]}>
+    <${Live} polls=${[peers, secondary]}>
       <${Card} title="Peers">
         <${Table} items=${peers.data?.map(withSettings)} columns=${PEER_COLUMNS} order="Peer"
           none=${NO_PEER} />

@@ -31,7 +31,7 @@ from testbed import CACHE, HERE, WORK
 CHROOT = CACHE / "trixie-mirror"
 PACKAGES = ["ceph-mon", "ceph-mgr", "ceph-osd", "rbd-mirror", "fio", "iproute2"]
 IN_CHROOT = ["chroot", CHROOT, "env", "-i", "PATH=/usr/sbin:/usr/bin"]
-SOURCE, STANDBY = SITES = 1, 2
+SOURCE, SECONDARY = SITES = 1, 2
 PAGE, WRITES = 4096, 1000
 SIZES = {"1GiB": 1 << 30, "1TiB": 1 << 40}
 # Each volume starts with so many pages, evenly spread. So every GiB has data.
@@ -69,7 +69,7 @@ class Ogee:
             snapclone = self.command(site, f"daemon snapclone --config site{site}.toml")
             cleanup.enter_context(Daemon(f"snapclone{site}", snapclone))
         token = self.ask(SOURCE, f"peer invite b --advertise {SUBNET}.{SOURCE}")["token"]
-        self.ask(STANDBY, f"peer add a {token} --advertise {SUBNET}.{STANDBY}")
+        self.ask(SECONDARY, f"peer add a {token} --advertise {SUBNET}.{SECONDARY}")
 
     def command(self, site, line):
         return [*on_host(site), "env", "-i", f"OGEE_DIR={WORK}/ogee{site}", binary(), *line.split()]
@@ -90,7 +90,7 @@ class Ogee:
             server.stop()
 
     def round(self, volume):
-        self.ask(STANDBY, f"mirror sync {volume}")
+        self.ask(SECONDARY, f"mirror sync {volume}")
 
     def checksum(self, site, volume):
         return self.ask(site, f"volume verify --sha256 {volume}")["sha256"]
@@ -107,8 +107,8 @@ class Ceph:
         self.name = "rbd-mirror " + self.ask(SOURCE, "rbd --version").split()[2]
         bootstrap_peer = "rbd mirror pool peer bootstrap"
         self.ask(SOURCE, f"{bootstrap_peer} create rbd >{WORK}/token")
-        self.ask(STANDBY, f"{bootstrap_peer} import --direction rx-only rbd {WORK}/token")
-        cleanup.enter_context(Daemon("rbd-mirror", self.command(STANDBY, "exec rbd-mirror -d")))
+        self.ask(SECONDARY, f"{bootstrap_peer} import --direction rx-only rbd {WORK}/token")
+        cleanup.enter_context(Daemon("rbd-mirror", self.command(SECONDARY, "exec rbd-mirror -d")))
 
     def command(self, site, line):
         return [*on_host(site), *IN_CHROOT, f"CEPH_CONF={WORK}/ceph{site}/ceph.conf",
@@ -120,7 +120,7 @@ class Ceph:
     def create(self, volume):
         self.ask(SOURCE, f"rbd create {volume} --size {SIZES[volume] >> 20}M")
         self.ask(SOURCE, f"rbd mirror image enable {volume} snapshot")
-        eventually(lambda: self.ask(STANDBY, f"rbd info {volume}"), timeout=TIMEOUT_SECONDS)
+        eventually(lambda: self.ask(SECONDARY, f"rbd info {volume}"), timeout=TIMEOUT_SECONDS)
 
     def write(self, volume, options):
         fio(f"--ioengine=rbd --pool=rbd --rbdname={volume} {options}")
@@ -129,7 +129,7 @@ class Ceph:
         taken = int(self.ask(SOURCE, f"rbd mirror image snapshot {volume}").split()[-1])
 
         def has_arrived():
-            listed = json.loads(self.ask(STANDBY, f"rbd snap ls --all --format json {volume}"))
+            listed = json.loads(self.ask(SECONDARY, f"rbd snap ls --all --format json {volume}"))
             states = [snapshot["namespace"] for snapshot in listed]
             return any(s.get("primary_snap_id") == taken and s["complete"] for s in states)
         wait_for("rbd-mirror's round", has_arrived, pause=0.2, timeout=TIMEOUT_SECONDS)
@@ -140,9 +140,9 @@ class Ceph:
 
 def measure_round(system, volume):
     time.sleep(SETTLE_SECONDS)
-    before, began = link_bytes([STANDBY]), time.monotonic()
+    before, began = link_bytes([SECONDARY]), time.monotonic()
     system.round(volume)
-    return Round(link_bytes([STANDBY]) - before, time.monotonic() - began)
+    return Round(link_bytes([SECONDARY]) - before, time.monotonic() - began)
 
 
 def measure(system, rounds):
@@ -163,8 +163,8 @@ def measure(system, rounds):
             ratio = f"{median.link_bytes / (writes * PAGE):.2f}" if writes else ""
             print(f"| {system.name} | {volume} | {writes:,} | {median.link_bytes / 1024:,.0f} "
                   f"| {ratio} | {median.seconds:.1f} |", flush=True)
-    if system.checksum(SOURCE, "1GiB") != system.checksum(STANDBY, "1GiB"):
-        raise Failure(f"the standby of {system.name} differs from its source")
+    if system.checksum(SOURCE, "1GiB") != system.checksum(SECONDARY, "1GiB"):
+        raise Failure(f"the secondary of {system.name} differs from its source")
     return results
 
 

@@ -167,7 +167,7 @@ def test_mirror_that_fails_over_and_back(rig):
     with snapclone():
         west(f"peer add east {ogee(f'peer invite {peer}')['token']}")
         ogee(f"policy create {peer} --mirror-to {peer} --volume {volume} --mirror-every 10s")
-        wait_for("the standby", lambda: west("mirror status"))
+        wait_for("the secondary", lambda: west("mirror status"))
         for freeze in False, True:
             with takeover(writer, freeze):
                 west(f"mirror sync {volume}")

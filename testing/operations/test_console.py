@@ -180,7 +180,7 @@ def the_api_checks_roles(user):
     # Without its parameters, a change that is allowed gets 400 or 404.
     for method, routes, expected in [
         ("GET", "cluster/status cluster/hosts volumes usage trash", [401, 200, 200, 200]),
-        ("GET", "mirrors peers standby", [401, 200, 200, 200]),
+        ("GET", "mirrors peers secondary", [401, 200, 200, 200]),
         ("DELETE", "peers/x policies/x", [401, 403, 403, 404]),
         ("POST", "mirrors/promote mirrors/typo peer-tokens volumes/x/move", [401, 403, 400, 400]),
         ("GET", "invitations", [401, 403, 403, 200]),
@@ -754,7 +754,7 @@ def an_admin_mirrors_a_volume_and_fails_back(user):
     user.button("Close").click()
     user.visit("Overview", "Mirror lag")
     user.open_volume("prod/db")
-    user.sees(re.compile(r"standby, from west ok lag \d+ s"))
+    user.sees(re.compile(r"secondary, from west ok lag \d+ s"))
     west("mirror demote prod")
     # A promotion that still waits is no success.
     assert [post(f"mirrors/{action}", all=True, wait_seconds=0).status

@@ -20,7 +20,7 @@ from operations.managed import become_admin, make_repository, managed_hosts, set
 from operations.remedies import Chosen, problem, wait_for_no_problems
 
 START = "ogee setup --start"
-# The words before a command at the site of `mirrored_sites` that has the standbys.
+# The words before a command at the site of `mirrored_sites` that has the secondaries.
 WEST = ["env", "OGEE_DIR=west"]
 
 
@@ -272,7 +272,7 @@ def mirrored_sites(west_failpoints=""):
     ogee("volume create db --size 2M")
     ogee(f"volume bench db {PREFILL}")
     ogee("policy create dr --mirror-to west --volume db --mirror-every 10s")
-    wait_for("the standby", lambda: west("mirror status"))
+    wait_for("the secondary", lambda: west("mirror status"))
     return west
 
 

@@ -175,32 +175,32 @@ class Database:
             self.unmount(f"{disk}.fuse")
 
 
-def rehearse(database, standby):
+def rehearse(database, secondary):
     known = database.work()
-    standby.ogee("mirror sync db")
-    standby.ogee("mirror rehearse db")
-    copy = Database(standby, "rehearsal/db")
+    secondary.ogee("mirror sync db")
+    secondary.ogee("mirror rehearse db")
+    copy = Database(secondary, "rehearsal/db")
     assert known <= copy.transactions() <= database.transactions()
     copy.work()
-    standby.ogee("mirror sync db")
+    secondary.ogee("mirror sync db")
     copy.stop()
-    standby.ogee("mirror end-rehearsal")
+    secondary.ogee("mirror end-rehearsal")
     say("a rehearsal has passed its checks while mirroring went on")
 
 
-def lose_workers(database, primary, standby):
+def lose_workers(database, primary, secondary):
     """Whichever workers had the job, they die in one of the two turns."""
     for lost, spared in ((1, 2), (2, 1)):
-        for site in (primary, standby):
+        for site in (primary, secondary):
             site.hosts[lost].power_off()
             site.first.worker.send_signal(signal.SIGSTOP)
         database.work()
-        standby.ogee("mirror sync db")
-        say(f"{standby.hosts[spared].name} has pulled from {primary.hosts[spared].name}")
-        for site in (primary, standby):
+        secondary.ogee("mirror sync db")
+        say(f"{secondary.hosts[spared].name} has pulled from {primary.hosts[spared].name}")
+        for site in (primary, secondary):
             site.first.worker.send_signal(signal.SIGCONT)
             site.hosts[lost].boot()
-        for site in (primary, standby):
+        for site in (primary, secondary):
             site.first.wait_for_health()
 
 
@@ -212,7 +212,7 @@ def fail_over(database, old, new):
     assert new.checksums() == old.checksums()
     database = Database(new)
     assert database.transactions() == transactions
-    old.wait_until("standby", "ok")
+    old.wait_until("secondary", "ok")
     say(f"planned failover to {new.name}: all {transactions} transactions are there")
     return database
 
@@ -249,7 +249,7 @@ def bring_back(old, new):
     old.ogee("mirror sync db")
     assert old.checksums() != diverged
     assert [old.first.checksum(f"{path}@{kept[path]}") for path in sorted(kept)] == diverged
-    say(f"{old.name} is a standby again, and has kept its own writes as snapshots")
+    say(f"{old.name} is a secondary again, and has kept its own writes as snapshots")
 
 
 @pytest.mark.rig(suites="second-site", strict_logs=False)
@@ -267,7 +267,7 @@ def test_postgresql_fails_over_and_back(pytestconfig):
         berlin.ogee(f"volume create db/{disk} --size 256M")
     database = Database(berlin, is_new=True)
     berlin.ogee("policy create db --mirror-to paris --folder db --together --mirror-every 10s")
-    paris.wait_until("standby", "ok")
+    paris.wait_until("secondary", "ok")
     say("the first copy has arrived")
     for _ in range(pytestconfig.getoption("rounds")):
         rehearse(database, paris)

@@ -244,7 +244,7 @@ class Soak:
             say(machine.finish())
         for tenant in self.tenants:
             tenant.audit()
-            tenant.read_standby()
+            tenant.read_secondary()
         for volume in self.volumes():
             volume.check()
             volume.check_that_damage_is_noticed()

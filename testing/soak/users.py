@@ -261,11 +261,11 @@ class Tenant:
             backup = self.fleet.within(600, f"the policy to back up {self.db.name}", new_backup)
         self.restore_as_new(backup, history)
 
-    def read_standby(self):
+    def read_secondary(self):
         with self.db.recorded() as history:
             self.fleet.admin(f"mirror sync {self.db.name}")
             content = exported(self.fleet.west, self.db.name)
-        history.check(f"the standby of {self.db.name}", content)
+        history.check(f"the secondary of {self.db.name}", content)
 
     def fail_over_and_back(self):
         east, west, name = self.fleet.admin, self.fleet.west, self.db.name
@@ -297,5 +297,5 @@ class Tenant:
                 compare(name, exported(self.ogee, name), content)
 
     STEPS = [create, snapshot, remove_snapshot, clone, flatten, roll_back, grow, rename, undelete,
-             move, cancel_move, rekey, restore, restore_in_place, restore_from_policy, read_standby,
+             move, cancel_move, rekey, restore, restore_in_place, restore_from_policy, read_secondary,
              fail_over_and_back, trespass, audit]

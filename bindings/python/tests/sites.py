@@ -31,7 +31,7 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
     assert west.wait_for_peer("east").state == peer.state == "paired"
     assert [it.fingerprint for it in east.peers()] == [peer.fingerprint]
     assert west.set_peer("east", addresses=peer.addresses).addresses == peer.addresses
-    assert [west.set_standby("east", keep={"last": 5})] == west.standby_settings()
+    assert [west.set_secondary("east", keep={"last": 5})] == west.secondary_settings()
     mirror = {"peer": "west", "interval_seconds": 600}
     for empty in {"folders": []}, {"tenant": "", "labels": {"a": "b"}}:
         refused("invalid-argument", east.create_policy, name="dr", filter=empty, mirror=mirror)
@@ -43,7 +43,7 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
     ended = east.try_change_mirrors("sync", paths=[volume], since_unix_ms=begun.since_unix_ms)
     assert begun.waits_for and not ended.waits_for
     assert east.mirrors(after_id=volume.id) == []
-    assert [(it.role, it.disk_id) for it in west.mirrors()] == [("standby", volume.disk_id)]
+    assert [(it.role, it.disk_id) for it in west.mirrors()] == [("secondary", volume.disk_id)]
     [change] = west.change_mirrors("rehearse", all=True)
     with west.open(change.made, write=True) as disk:
         assert disk.read(4096, 0) == b"x" * 4096
@@ -57,11 +57,11 @@ with ogee.Client() as east, ogee.Client(dev_dir=sys.argv[1]) as west:
     refused("in-use", east.remove_peer, "west")
     east.change_mirrors("demote", policy="dr")
     assert east.volume(volume).mirror_role == "demoted"
-    assert [it.mirror.role for it in west.change_mirrors("promote", "prod")] == ["standby"]
+    assert [it.mirror.role for it in west.change_mirrors("promote", "prod")] == ["secondary"]
     assert [it.role for it in west.mirrors()] == ["primary"]
 
     assert west.add_peer("east", east.invite_peer("west")).state == "paired"
     assert not west.set_peer("east", addresses=[]).fixed_addresses
-    refused("needs-confirmation", west.set_standby, "east", keep={"last": 2})
-    assert west.set_standby("east", keep={"last": 2}, paused=True, confirm=True).paused
+    refused("needs-confirmation", west.set_secondary, "east", keep={"last": 2})
+    assert west.set_secondary("east", keep={"last": 2}, paused=True, confirm=True).paused
     assert west.revoke_peer("east").state == "unpaired"

@@ -71,7 +71,7 @@ pub(super) async fn run(
         0 => Ok(()),
         count if action == MirrorAction::Verify => Err(fail::failure(format!(
             "could not verify {}; see: ogee mirror status",
-            counted(count, "standby")
+            counted(count, "secondary")
         ))),
         count => Err(fail::conflict(format!(
             "no guest can start here on {}; see: ogee mirror status",
@@ -93,7 +93,7 @@ fn is_needed(action: MirrorAction, role: MirrorRole, state: MirrorState) -> bool
     match action {
         _ if state == MirrorState::Ended => false,
         MirrorAction::Promote => role != MirrorRole::Primary,
-        MirrorAction::Rehearse | MirrorAction::Verify => role == MirrorRole::Standby,
+        MirrorAction::Rehearse | MirrorAction::Verify => role == MirrorRole::Secondary,
         _ => false,
     }
 }
@@ -204,7 +204,7 @@ fn rows(action: MirrorAction, done: &[&MirrorChange]) -> String {
 
 /// What a forced promotion lacks of the other site's writes.
 fn loss(done: &[&MirrorChange]) -> String {
-    let behind = done.iter().map(|it| &it.mirror).filter(|it| it.role == MirrorRole::Standby);
+    let behind = done.iter().map(|it| &it.mirror).filter(|it| it.role == MirrorRole::Secondary);
     if behind.clone().any(|it| it.lag_ms.is_none()) {
         return "; the data lacks the other site's later writes, and its age is unknown, because \
                 this site's clock has gone back"

@@ -2,7 +2,7 @@
 
 mod change;
 pub(crate) mod peer;
-mod standby;
+mod secondary;
 mod status;
 
 pub(crate) use status::summary;
@@ -35,18 +35,18 @@ pub(crate) enum MirrorCommand {
         after_help = "Example:\n  ogee mirror status prod"
     )]
     Status(Conditions),
-    /// Run a round now, and wait until the standby has all writes so far; at either site
+    /// Run a round now, and wait until the secondary has all writes so far; at either site
     #[command(after_help = "Example:\n  ogee mirror sync prod --timeout 10m")]
     Sync(ChangeArgs),
-    /// At the standby: compare its data with the source's, and report differences
+    /// At the secondary: compare its data with the source's, and report differences
     #[command(after_help = "Example:\n  ogee mirror verify prod
 
 It reads all data at both sites and changes nothing. If you interrupt it, the comparison
 continues, and `ogee mirror status` shows the result.
-Exit code: 1 if the sites differ or a standby could not be verified.
+Exit code: 1 if the sites differ or a secondary could not be verified.
 
 Either site may be the wrong one, so check the data before you repair it. Both repairs keep the
-overwritten content as a snapshot. If the standby is wrong:
+overwritten content as a snapshot. If the secondary is wrong:
   west$ ogee mirror resync prod/db
   west$ ogee mirror sync prod/db
 If the primary is wrong, stop every guest that uses a volume of its group, and fail over first:
@@ -58,7 +58,7 @@ If the primary is wrong, stop every guest that uses a volume of its group, and f
     /// Make primaries read-only, so that the other site can take over
     #[command(after_help = "Example:\n  ogee mirror demote prod
 
-They become standbys once the other site is primary. The rest of each group is demoted too.")]
+They become secondaries once the other site is primary. The rest of each group is demoted too.")]
     Demote {
         #[command(flatten)]
         args: ChangeArgs,
@@ -66,7 +66,7 @@ They become standbys once the other site is primary. The rest of each group is d
         #[arg(long)]
         force: bool,
     },
-    /// Make standbys writable, and give them the disk ids of their sources
+    /// Make secondaries writable, and give them the disk ids of their sources
     #[command(after_help = "Examples:
   ogee mirror promote prod                            # after a demotion there; loses nothing
   ogee mirror promote --peer east --force --dry-run   # east is lost: how old is the last round?
@@ -90,7 +90,7 @@ The rest of each group is promoted too.")]
         #[arg(long)]
         force: bool,
     },
-    /// Clone the last whole round of standbys for a test, while mirroring goes on
+    /// Clone the last whole round of secondaries for a test, while mirroring goes on
     #[command(after_help = "Example:\n  ogee mirror rehearse prod --name drill")]
     Rehearse {
         #[command(flatten)]
@@ -111,7 +111,7 @@ The rest of each group is promoted too.")]
         #[arg(long)]
         force: bool,
     },
-    /// Make mirrored volumes ordinary ones; a standby keeps its last whole round
+    /// Make mirrored volumes ordinary ones; a secondary keeps its last whole round
     #[command(after_help = "Example:\n  ogee mirror stop prod/old")]
     Stop {
         #[command(flatten)]

@@ -98,7 +98,7 @@ pub(crate) struct SetArgs {
     #[arg(long)]
     cancel_token: bool,
     #[command(flatten)]
-    incoming: super::standby::StandbyArgs,
+    incoming: super::secondary::SecondaryArgs,
 }
 
 /// `None` leaves the addresses as they are.
@@ -248,13 +248,13 @@ async fn show(context: &Context, name: &str) -> Result<()> {
         #[serde(flatten)]
         peer: PeerInfo,
         #[serde(flatten)]
-        settings: ogee_sdk::StandbySettings,
+        settings: ogee_sdk::SecondarySettings,
     }
-    let settings = super::standby::settings_of(&context.client()?, name).await?;
+    let settings = super::secondary::settings_of(&context.client()?, name).await?;
     let mut peers = context.mds()?.list_peers().await.context("list peers")?.peers;
     peers.retain(|peer| peer.name == name);
     let text = format!("{}\n\n", listing(&peers))
-        + &super::standby::listing(std::slice::from_ref(&settings));
+        + &super::secondary::listing(std::slice::from_ref(&settings));
     let peer = peers.pop().unwrap_or_default().into();
     context.out.result(&PeerView { peer, settings }, |_| text)
 }

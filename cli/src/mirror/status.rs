@@ -81,7 +81,7 @@ fn details(mirrors: &[MirrorInfo]) -> String {
 
 /// `2 volumes to west: 2 ok; lag 8s`.
 pub(crate) fn summary(view: &MirrorSummaryView) -> String {
-    let ways = [(view.primaries, "to"), (view.standbys, "from")];
+    let ways = [(view.primaries, "to"), (view.secondaries, "from")];
     let ways = ways.into_iter().filter(|(count, _)| *count > 0);
     let ways = ways.map(|(count, way)| format!("{} {way}", counted(count, "volume")));
     let states = joined(view.volumes.iter().map(|(state, count)| format!("{count} {state}")), ", ");

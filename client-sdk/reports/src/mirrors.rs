@@ -12,7 +12,7 @@ pub struct MirrorSummaryView {
     pub peer: String,
     /// With demoted ones.
     pub primaries: u32,
-    pub standbys: u32,
+    pub secondaries: u32,
     /// Their number in each state that has any.
     pub volumes: BTreeMap<String, u32>,
     /// The greatest lag, without mirrors that have ended or are handed over.
@@ -25,7 +25,7 @@ impl From<&m::MirrorSummary> for MirrorSummaryView {
         for (state, count) in summary.volumes_by_state.iter().filter(|(_, count)| **count > 0) {
             *volumes.entry(m::MirrorState::from_wire(*state).to_string()).or_default() += *count;
         }
-        let m::MirrorSummary { primaries, standbys, lag_ms, .. } = *summary;
-        Self { peer: summary.peer.clone(), primaries, standbys, volumes, lag_ms }
+        let m::MirrorSummary { primaries, secondaries, lag_ms, .. } = *summary;
+        Self { peer: summary.peer.clone(), primaries, secondaries, volumes, lag_ms }
     }
 }

@@ -47,7 +47,7 @@ pub use info::{
     TrashItem, TrashKind, VolumeInfo, VolumePage,
 };
 pub use mirrors::peers::PeerInfo;
-pub use mirrors::settings::{StandbyChanges, StandbySettings};
+pub use mirrors::settings::{SecondaryChanges, SecondarySettings};
 pub use mirrors::{
     MirrorAction, MirrorChange, MirrorInfo, MirrorOptions, MirrorOutcome, MirrorRoundStats,
     MirrorSelection, MirrorVerification,

@@ -47,7 +47,7 @@ words! {
         /// Read-only, with the content that it had as the primary.
         Demoted,
         /// Read-only, with the last whole round from the peer.
-        Standby,
+        Secondary,
     }
 }
 
@@ -56,13 +56,13 @@ words! {
     MirrorState {
         /// Rounds arrive in time.
         Ok,
-        /// The standby has no whole round yet.
+        /// The secondary has no whole round yet.
         FirstCopy,
         /// The lag is above three intervals and a minute.
         Late,
-        /// The standby's admin has paused it.
+        /// The secondary's admin has paused it.
         Paused,
-        /// The primary is demoted, and the standby has all its writes.
+        /// The primary is demoted, and the secondary has all its writes.
         HandedOver,
         /// Both sites are primary. At most one is known to be written.
         TwoPrimaries,
@@ -74,7 +74,7 @@ words! {
         Ended,
         /// A salvage or a recovery at this site has spoilt the last round.
         Damaged,
-        /// Both sites are standbys.
+        /// Both sites are secondaries.
         NoPrimary,
         /// Rounds arrive in time, but a verification has found that the two sites differ.
         Differs,

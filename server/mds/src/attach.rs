@@ -7,7 +7,7 @@ use crate::call::{convert, names};
 use crate::core::{Core, RequestId};
 use crate::memory::client_registry::{ClientRegistry, EventStream, LifeSign};
 use crate::memory::liveness::Liveness;
-use crate::mirrors::standby::Standbys;
+use crate::mirrors::secondary::Secondaries;
 use crate::volumes::namespace::Volumes;
 use crate::volumes::taking::Takeovers;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
@@ -61,7 +61,7 @@ pub(crate) struct Attaches {
     pub(crate) takeovers: Arc<Takeovers>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) tickets: Arc<Tickets>,
-    pub(crate) standbys: Arc<Standbys>,
+    pub(crate) secondaries: Arc<Secondaries>,
 }
 
 impl Attaches {
@@ -85,7 +85,7 @@ impl Attaches {
             };
             let grant = self.core.read(|tx| attach::read_only(tx, &path, snapshot.as_deref()))?;
             if let Some(round) = grant.snapshot.filter(|_| snapshot.is_none()) {
-                self.standbys.note_reader(round);
+                self.secondaries.note_reader(round);
             }
             return match unreadable(&grant, r.reads_backups) {
                 Some(refusal) => Err(refusal.into()),

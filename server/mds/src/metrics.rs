@@ -110,7 +110,7 @@ impl MetricSource for Metrics {
 
 fn mirrors(peers: &[MirrorSummary], page: &mut Page<'_>) -> fmt::Result {
     let lags = peers.iter().filter_map(|of| Some((&of.peer[..], of.lag_ms? / 1000)));
-    page.gauges("mirror_lag_seconds", "The greatest lag of a standby", "peer", lags)?;
+    page.gauges("mirror_lag_seconds", "The greatest lag of a secondary", "peer", lags)?;
     let counts = peers.iter().flat_map(|of| {
         of.volumes_by_state.iter().filter_map(|(state, count)| {
             Some(([&of.peer[..], MirrorState::try_from(*state).ok()?.as_str()], (*count).into()))

@@ -48,36 +48,36 @@ pub struct MirrorInfo {
     pub detail: String,
     /// The time between rounds.
     pub interval_seconds: u32,
-    /// The standby has all writes from before this time, by this site's clock.
+    /// The secondary has all writes from before this time, by this site's clock.
     pub as_of_unix_ms: Option<u64>,
     /// How long ago that is. A forced promotion loses the writes of this time. Both are `None`
     /// before the first sync, and while a step of this site's clock has made them unknown.
     pub lag_ms: Option<u64>,
-    /// At the standby: the name of the snapshot with the last whole round.
+    /// At the secondary: the name of the snapshot with the last whole round.
     pub snapshot: Option<String>,
-    /// At the standby: the offset that a running round has reached.
+    /// At the secondary: the offset that a running round has reached.
     pub done_bytes: u64,
     /// Where that round ends; 0 if none runs.
     pub total_bytes: u64,
-    /// At the standby: the last round of its whole group.
+    /// At the secondary: the last round of its whole group.
     pub last_round: Option<MirrorRoundStats>,
-    /// At the standby: the rounds so far, with those that found no change.
+    /// At the secondary: the rounds so far, with those that found no change.
     pub rounds: u64,
     /// What comparing the content of the two sites has found.
     pub verification: MirrorVerification,
 }
 
-/// What comparing a standby with its source has found.
+/// What comparing a secondary with its source has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MirrorVerification {
-    /// When the whole volume was last compared, by the standby's clock.
+    /// When the whole volume was last compared, by the secondary's clock.
     pub finished_unix_ms: Option<u64>,
     /// The total size of the blocks of 1 MiB that are known to differ.
     pub differing_bytes: u64,
     /// The offset of the first such block.
     pub first_difference: Option<u64>,
-    /// At the standby: the offset that a running comparison has reached.
+    /// At the secondary: the offset that a running comparison has reached.
     pub done_bytes: u64,
     /// Where that comparison ends; 0 if none runs.
     pub total_bytes: u64,
@@ -202,21 +202,21 @@ impl MirrorSelection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MirrorAction {
-    /// Makes standbys primary, once the peer is demoted and all its writes are here. With `force`:
+    /// Makes secondaries primary, once the peer is demoted and all its writes are here. With `force`:
     /// at once, on the last whole round.
     Promote,
     /// Makes primaries read-only. With `force`, it takes them from their clients.
     Demote,
-    /// Lets the peer's content replace that of demoted volumes, and of standbys that are known to
+    /// Lets the peer's content replace that of demoted volumes, and of secondaries that are known to
     /// differ. Theirs stays as a snapshot. With `force`, it copies all data, known to differ or not.
     Resync,
     /// Has a round begin now, and waits for it. On either site.
     Sync,
-    /// Clones the last whole round of standbys. The clones have disk ids of their own.
+    /// Clones the last whole round of secondaries. The clones have disk ids of their own.
     Rehearse,
     /// Makes them ordinary volumes. A mirror that has not ended needs `force`.
     Stop,
-    /// Compares standbys with their sources, and waits for the end. It changes no data. Differences
+    /// Compares secondaries with their sources, and waits for the end. It changes no data. Differences
     /// are not an error, so check each [`MirrorInfo::verification`].
     Verify,
 }

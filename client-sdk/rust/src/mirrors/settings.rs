@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// What this site does with the volumes of one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
-pub struct StandbySettings {
+pub struct SecondarySettings {
     /// The peer's name.
     pub peer: String,
     /// Comes before their paths. If it is empty, they keep their paths.
@@ -25,18 +25,18 @@ pub struct StandbySettings {
     pub paused: bool,
 }
 
-impl StandbySettings {
-    fn of(settings: m::StandbySettings) -> Self {
-        let m::StandbySettings { peer, folder, pool, keep, time_zone, bandwidth, paused } =
+impl SecondarySettings {
+    fn of(settings: m::SecondarySettings) -> Self {
+        let m::SecondarySettings { peer, folder, pool, keep, time_zone, bandwidth, paused } =
             settings;
         Self { peer, folder, pool, keep: keep.unwrap_or_default(), time_zone, bandwidth, paused }
     }
 }
 
-/// Changes to the settings of a standby. What is absent stays as it is.
+/// Changes to the settings of a secondary. What is absent stays as it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct StandbyChanges {
+pub struct SecondaryChanges {
     /// Comes before the paths of the peer's volumes; may be empty.
     pub folder: Option<String>,
     /// For new volumes; empty chooses by name.
@@ -54,27 +54,28 @@ pub struct StandbyChanges {
 #[ogee_sdk_macros::calls("mirrors")]
 impl Client {
     /// What this site does with the volumes of each peer.
-    #[call(get = "/v1/standby")]
-    pub async fn standby_settings(&self) -> Result<Vec<StandbySettings>> {
-        let list = self.mds()?.list_standby_settings().await.context("list standby settings")?;
-        Ok(list.peers.into_iter().map(StandbySettings::of).collect())
+    #[call(get = "/v1/secondary")]
+    pub async fn secondary_settings(&self) -> Result<Vec<SecondarySettings>> {
+        let list =
+            self.mds()?.list_secondary_settings().await.context("list secondary settings")?;
+        Ok(list.peers.into_iter().map(SecondarySettings::of).collect())
     }
 
-    /// Changes what this site does with the volumes of a peer. For admins of the standby.
+    /// Changes what this site does with the volumes of a peer. For admins of the secondary.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NeedsConfirmation`] if `keep` lowers a rule, unless you `confirm` it.
-    #[call(patch = "/v1/standby/{peer}")]
-    pub async fn set_standby(
+    #[call(patch = "/v1/secondary/{peer}")]
+    pub async fn set_secondary(
         &self,
         peer: &str,
-        #[call(flatten)] changes: &StandbyChanges,
+        #[call(flatten)] changes: &SecondaryChanges,
         #[call(default, query)] confirm: bool,
-    ) -> Result<StandbySettings> {
-        let StandbyChanges { folder, pool, keep, time_zone, bandwidth, paused } = changes.clone();
-        let action = format!("change the standby of {peer}");
+    ) -> Result<SecondarySettings> {
+        let SecondaryChanges { folder, pool, keep, time_zone, bandwidth, paused } = changes.clone();
+        let action = format!("change the secondary of {peer}");
         let peer = peer.to_owned();
-        let request = m::SetStandbySettingsRequest {
+        let request = m::SetSecondarySettingsRequest {
             peer,
             folder,
             pool,
@@ -84,6 +85,6 @@ impl Client {
             paused,
             confirm,
         };
-        self.mds()?.set_standby_settings(request).await.context(action).map(StandbySettings::of)
+        self.mds()?.set_secondary_settings(request).await.context(action).map(SecondarySettings::of)
     }
 }

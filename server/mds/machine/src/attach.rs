@@ -263,9 +263,9 @@ pub fn writes_to(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch, layer: LayerId) 
 
 /// The preconditions for a snapshot of the volume taken now.
 pub fn expected(tx: &Tx<'_>, volume: &VolumeRow) -> Step<ExpectedHead> {
-    // A standby's snapshot is of its last round, so its worker need not be quiesced.
-    let is_standby = mirrors::is_standby(tx, tx.expect::<LayerRow>(&volume.layer)?.volume)?;
-    let attached = volume.attached.as_ref().filter(|_| !is_standby).map(|a| a.epoch);
+    // A secondary's snapshot is of its last round, so its worker need not be quiesced.
+    let is_secondary = mirrors::is_secondary(tx, tx.expect::<LayerRow>(&volume.layer)?.volume)?;
+    let attached = volume.attached.as_ref().filter(|_| !is_secondary).map(|a| a.epoch);
     Ok(ExpectedHead { layer: volume.layer, seq: namespace::head_seq(tx, volume)?, attached })
 }
 

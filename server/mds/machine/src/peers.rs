@@ -4,7 +4,7 @@
 //! token lets one key in. The old keys work until the new ones do. The keys have a row of their
 //! own, which no metadata copy holds, so a recovery never undoes a revocation.
 
-use super::mirrors::StandbyRow;
+use super::mirrors::SecondarySettingsRow;
 use super::row::ClusterRow;
 use super::{CommandOutcome, CommandRefusal, Step, Tx, access, invitations};
 use ogee_common::id::PeerId;
@@ -196,8 +196,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &PeerCommand, now_unix_ms: u64) -> S
                 let is_first = tx.expect::<PeerRow>(peer)?.cluster.is_none();
                 let opened = tx.expect::<PeerKeysRow>(peer)?.next;
                 let has_joined = opened.is_some_and(|opened| !opened.is_invitation);
-                if is_first && has_joined && !tx.has::<StandbyRow>(peer)? {
-                    tx.put(peer, &StandbyRow::default());
+                if is_first && has_joined && !tx.has::<SecondarySettingsRow>(peer)? {
+                    tx.put(peer, &SecondarySettingsRow::default());
                 }
                 tx.put(peer, &row);
                 tx.put(peer, &keys);

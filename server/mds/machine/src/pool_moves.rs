@@ -83,8 +83,8 @@ pub enum PoolMoveRefusal {
     AlreadyThere { pool: String },
     #[error("the volume is moving to pool {pool}; wait, or stop that: ogee task cancel {}", task.0)]
     Moving { pool: String, task: ServiceTaskId },
-    #[error("a mirror's standby cannot move; move it after its promotion")]
-    Standby,
+    #[error("a mirror's secondary cannot move; move it after its promotion")]
+    Secondary,
     #[error(
         "pool {pool} has room for {}, and the move needs {}; free some space or add disks, and \
          try again",
@@ -103,7 +103,7 @@ impl PoolMoveRefusal {
         match self {
             Self::AlreadyThere { .. } => MdsErrorKind::AlreadyExists,
             Self::NoRoom { .. } => MdsErrorKind::NoSpace,
-            Self::Moving { .. } | Self::Standby | Self::PoolUnfit { .. } | Self::Changed => {
+            Self::Moving { .. } | Self::Secondary | Self::PoolUnfit { .. } | Self::Changed => {
                 MdsErrorKind::InUse
             }
         }
@@ -164,7 +164,7 @@ fn start(
         None if pool == volume.pool => {
             return PoolMoveRefusal::AlreadyThere { pool: pool_name.to_owned() }.refuse();
         }
-        None if mirrors::is_standby(tx, id)? => return PoolMoveRefusal::Standby.refuse(),
+        None if mirrors::is_secondary(tx, id)? => return PoolMoveRefusal::Secondary.refuse(),
         None => backups::refuse_hydrating(tx, volume.layer)?,
     }
     let path = namespace::path_of(tx, &volume)?;
@@ -347,8 +347,8 @@ pub(crate) fn follow(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> St
 /// Why a move cannot continue after the volume's mirror has changed, if there is a reason.
 fn conflict_with_mirror(tx: &Tx<'_>, id: VolumeId, row: &PoolMoveRow) -> Step<Option<String>> {
     let Some(mirror) = tx.get::<mirrors::MirrorRow>(&id)? else { return Ok(None) };
-    if mirror.is_standby() {
-        return Ok(Some(PoolMoveRefusal::Standby.to_string()));
+    if mirror.is_secondary() {
+        return Ok(Some(PoolMoveRefusal::Secondary.to_string()));
     }
     // The leader's lock on the volume normally prevents this, but not across a change of leaders.
     for point in &mirror.points {

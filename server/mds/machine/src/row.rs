@@ -31,7 +31,7 @@ use super::maintenance::MaintenanceRow;
 use super::mirrors::clock::MirrorClockRow;
 use super::mirrors::{
     KeptRoundRow, MirrorGroupRow, MirrorPolicyRow, MirrorRow, MirrorSweepRow, MirroredDiskRow,
-    OpenRoundRow, RoundAliasRow, StandbyRow, TemplateIdRow, TemplateRow,
+    OpenRoundRow, RoundAliasRow, SecondarySettingsRow, TemplateIdRow, TemplateRow,
 };
 use super::notify::{FailedBackupsRow, NotifyTargetRow};
 use super::nvme::{ExportedRow, NvmeExportRow, NvmeGatewayRow};
@@ -177,12 +177,12 @@ tables! {
     MirrorGroupRow = 187 "mirrors by group" key (PeerId, u64, VolumeId),
     MirrorPolicyRow = 188 "mirror policies" key String,
     MirrorSweepRow = 189 "sweep of mirror policies" key (),
-    StandbyRow = 190 "standby settings" key PeerId,
+    SecondarySettingsRow = 190 "secondary settings" key PeerId,
     OpenRoundRow = 191 "open mirror rounds" key u64,
     KeptRoundRow = 192 "kept mirror rounds" key (VolumeId, VolumeSnapshotId),
     TemplateRow = 193 "templates" key (VolumeSnapshotId, PeerId),
     TemplateIdRow = 194 "templates by id" key (PeerId, String),
-    RoundAliasRow = 195 "snapshots of standbys" key VolumeSnapshotId,
+    RoundAliasRow = 195 "snapshots of secondaries" key VolumeSnapshotId,
     MirrorClockRow = 196 "clock of mirrors" key (),
     PoolMoveRow = 200 "pool moves" key VolumeId,
     MoveTargetRow = 201 "targets of pool moves" key VolumeId,

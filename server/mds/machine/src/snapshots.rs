@@ -71,9 +71,9 @@ pub fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
 /// As [`create`].
 pub fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
     let round = mirrors::last_round(tx, new.volume)?;
-    // A snapshot of a standby, and so its backup, has the date of its data. With today's date, the
+    // A snapshot of a secondary, and so its backup, has the date of its data. With today's date, the
     // backups of a stalled mirror would look current, and would make the older backups expire.
-    let as_of_unix_ms = mirrors::standby_as_of_unix_ms(tx, new.volume)?;
+    let as_of_unix_ms = mirrors::secondary_as_of_unix_ms(tx, new.volume)?;
     let now_unix_ms = as_of_unix_ms.map_or(new.now_unix_ms, |then| then.min(new.now_unix_ms));
     begin_on(tx, &NewSnapshot { now_unix_ms, ..*new }, round.as_ref().map(|(_, row)| row))
 }

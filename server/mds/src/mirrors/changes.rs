@@ -5,7 +5,7 @@
 //! wish is stored, so nothing is promoted after its caller has given up.
 
 use super::link::{PeerFacts, PeerLink, is_downstream, is_handed_over};
-use super::standby::Standbys;
+use super::secondary::Secondaries;
 use super::views::{MirrorRows, MirrorViews, Selection, needs_admin};
 use super::{SENT_MAX, command, date, now_ms};
 use crate::call::error::{CallError, Result};
@@ -58,7 +58,7 @@ struct Case<'a> {
 impl Case<'_> {
     fn verdict(&self, link: &mut PeerLink) -> Result<Verdict, MirrorRefusal> {
         use MirrorAction::{Demote, Promote, Rehearse, Resync, Stop, Sync, Verify};
-        use MirrorRole::{Demoted, Primary, Standby};
+        use MirrorRole::{Demoted, Primary, Secondary};
         let Self { row, request, .. } = self;
         let path = self.shown.path.clone();
         Ok(match (request.action(), row.role) {
@@ -66,29 +66,29 @@ impl Case<'_> {
             (Verify, _) => self.verify(link)?,
             (Promote, Primary) => Verdict::Skip("it is primary already"),
             (Promote, _) if !request.force => self.planned_promotion(link)?,
-            (Promote | Rehearse, Standby) if self.is_left_over => Verdict::Skip(
+            (Promote | Rehearse, Secondary) if self.is_left_over => Verdict::Skip(
                 "the source has deleted it, or mirrors it no more; to include it, give its name",
             ),
-            (Promote | Rehearse, Standby) if row.points.is_empty() => {
+            (Promote | Rehearse, Secondary) if row.points.is_empty() => {
                 Verdict::Unfit(MirrorRefusal::NoRound { path })
             }
             (Demote, Demoted) => Verdict::Skip("it is demoted already"),
-            (Demote, Standby) => Verdict::Skip("it is a standby already"),
+            (Demote, Secondary) => Verdict::Skip("it is a secondary already"),
             (Resync, _) if row.needs_full_copy => {
                 Verdict::Skip("it is being copied in full already")
             }
-            (Resync, Standby) if row.points.is_empty() || row.has_ended => {
-                Verdict::Skip("it is a standby that has no whole round, or whose mirror has ended")
-            }
-            (Resync, Standby) if row.verification.known.bytes == 0 && !request.force => {
-                Verdict::Skip("it is a standby already, and is not known to differ")
+            (Resync, Secondary) if row.points.is_empty() || row.has_ended => Verdict::Skip(
+                "it is a secondary that has no whole round, or whose mirror has ended",
+            ),
+            (Resync, Secondary) if row.verification.known.bytes == 0 && !request.force => {
+                Verdict::Skip("it is a secondary already, and is not known to differ")
             }
             // The round that an earlier resync has allowed may be under way as a copy of changes.
             (Resync, Demoted) if row.may_be_replaced && request.force => self.waits_for_round(link),
             (Resync, Demoted) if row.may_be_replaced => Verdict::Skip("it is resynced already"),
             (Resync, Primary) => Verdict::Unfit(MirrorRefusal::IsPrimary { path }),
-            (Rehearse, Primary | Demoted) => Verdict::Unfit(MirrorRefusal::NotStandby { path }),
-            (Stop, Standby | Demoted) if !row.has_ended && !request.force => {
+            (Rehearse, Primary | Demoted) => Verdict::Unfit(MirrorRefusal::NotSecondary { path }),
+            (Stop, Secondary | Demoted) if !row.has_ended && !request.force => {
                 return Err(MirrorRefusal::NotEnded { path });
             }
             _ => Verdict::Change(None),
@@ -119,7 +119,7 @@ impl Case<'_> {
                 return Ok(Verdict::Change(None));
             }
             MirrorState::Ended if is_known => return Ok(Verdict::Unfit(blocked(&shown.detail))),
-            MirrorState::Paused if is_known => return Err(blocked("the standby has paused it")),
+            MirrorState::Paused if is_known => return Err(blocked("the secondary has paused it")),
             state if needs_admin(state) && is_known => return Err(blocked(&shown.detail)),
             _ => {}
         }
@@ -141,7 +141,7 @@ impl Case<'_> {
             |why: &str| MirrorRefusal::NotVerifiable { path: path.clone(), why: why.into() };
         let state = &row.verification;
         Ok(match &peer.obstacle {
-            _ if !row.is_standby() => Verdict::Unfit(MirrorRefusal::NotStandby { path }),
+            _ if !row.is_secondary() => Verdict::Unfit(MirrorRefusal::NotSecondary { path }),
             _ if row.points.is_empty() => Verdict::Unfit(MirrorRefusal::NoRound { path }),
             _ if row.has_ended => Verdict::Unfit(refusal(&shown.detail)),
             _ if self.is_repeated && !state.is_requested => match state.finished_unix_ms {
@@ -192,7 +192,7 @@ impl Case<'_> {
         if !is_downstream(row, entry) {
             let why = refusal(format!("was not handed over by {name}, which may be promoted too"));
             // One that never failed over must not drive an admin to force the failback of the rest.
-            let has_stayed = entry.role() == mds::MirrorRole::Standby;
+            let has_stayed = entry.role() == mds::MirrorRole::Secondary;
             return if has_stayed { Ok(Verdict::Unfit(why)) } else { Err(why) };
         }
         if needs_admin(shown.state()) {
@@ -222,7 +222,7 @@ fn is_left_over(row: &MirrorRow, group: &MirrorRows, selection: &Selection) -> b
 pub(crate) struct MirrorChanges {
     pub(crate) core: Arc<Core>,
     pub(crate) mirror_views: Arc<MirrorViews>,
-    pub(crate) standbys: Arc<Standbys>,
+    pub(crate) secondaries: Arc<Secondaries>,
     /// Held during a call.
     pub(crate) replies: tokio::sync::Mutex<VecDeque<(RequestId, mds::ChangeMirrorsReply)>>,
 }
@@ -389,7 +389,7 @@ impl MirrorChanges {
     /// is not known here, so a wide selection waits for all volumes that are on their way.
     fn newcomer(&self, groups: &Groups, selection: &Selection, is_sync: bool) -> Result<String> {
         let mut disks: BTreeMap<PeerId, Vec<_>> = BTreeMap::new();
-        for (_, row) in groups.values().flatten().filter(|(_, row)| row.is_standby()) {
+        for (_, row) in groups.values().flatten().filter(|(_, row)| row.is_secondary()) {
             disks.entry(row.peer).or_default().push(row.disk);
         }
         for (peer, mut selected) in disks {
@@ -443,7 +443,7 @@ impl MirrorChanges {
                     path: format!("disk:{disk}"),
                     disk: disk.to_string(),
                     peer: name.clone(),
-                    role: mds::MirrorRole::Standby.into(),
+                    role: mds::MirrorRole::Secondary.into(),
                     state: MirrorState::FirstCopy.into(),
                     ..Default::default()
                 });
@@ -474,7 +474,7 @@ impl MirrorChanges {
             }
             RoleChange::Promote { .. } => {
                 for ((peer, _), rows) in groups {
-                    let Some((_, row)) = rows.iter().find(|(_, row)| row.is_standby()) else {
+                    let Some((_, row)) = rows.iter().find(|(_, row)| row.is_secondary()) else {
                         continue;
                     };
                     let name = self.mirror_views.peer_facts(*peer)?.name;
@@ -553,6 +553,6 @@ impl MirrorChanges {
             self.core.propose_once(request, command).await?;
         }
         let mut members = groups.iter().flat_map(|group| &group.members);
-        members.try_for_each(|member| self.standbys.dismiss(member.volume))
+        members.try_for_each(|member| self.secondaries.dismiss(member.volume))
     }
 }

@@ -41,9 +41,9 @@ pub(super) struct PeerLink {
     pub(super) verifying: VerificationQueue,
     /// This site's disks without a mirror, whose VMs have other disks mirrored to the peer.
     pub(super) unmirrored: Vec<mds::UnmirroredDisk>,
-    /// The standbys that the peer has made here.
+    /// The secondaries that the peer has made here.
     pub(super) received: usize,
-    /// Some volume here is demoted, or is a standby of the peer.
+    /// Some volume here is demoted, or is a secondary of the peer.
     pub(super) is_receiving: bool,
 }
 
@@ -99,11 +99,11 @@ fn common<'r>(row: &'r MirrorRow, entry: &MirrorEntry) -> Option<&'r MirrorPoint
     row.points.iter().rfind(|point| entry.point == point.id || entry.points.contains(&point.id))
 }
 
-/// Whether one site is demoted, and the other is a standby with all its writes.
+/// Whether one site is demoted, and the other is a secondary with all its writes.
 pub(super) fn is_handed_over(row: &MirrorRow, entry: &MirrorEntry) -> bool {
     let has_roles = matches!(
         (row.role, entry.role()),
-        (MirrorRole::Demoted, Theirs::Standby) | (MirrorRole::Standby, Theirs::Demoted)
+        (MirrorRole::Demoted, Theirs::Secondary) | (MirrorRole::Secondary, Theirs::Demoted)
     );
     has_roles && entry.point != 0 && entry.point == row.current()
 }
@@ -111,7 +111,7 @@ pub(super) fn is_handed_over(row: &MirrorRow, entry: &MirrorEntry) -> bool {
 /// Whether the data should flow from the peer to this site.
 pub(super) fn is_downstream(row: &MirrorRow, entry: &MirrorEntry) -> bool {
     match (row.role, entry.role()) {
-        (MirrorRole::Primary, _) | (_, Theirs::Standby) => false,
+        (MirrorRole::Primary, _) | (_, Theirs::Secondary) => false,
         (MirrorRole::Demoted, Theirs::Demoted) => {
             row.may_be_replaced || entry.generation > row.generation
         }
@@ -126,7 +126,7 @@ pub(super) fn check_of(
     row: &MirrorRow,
     entry: &MirrorEntry,
 ) -> Option<mds::MirrorCheck> {
-    let base = common(row, entry).filter(|_| entry.role() != Theirs::Standby)?;
+    let base = common(row, entry).filter(|_| entry.role() != Theirs::Secondary)?;
     let snapshot = match row.role {
         MirrorRole::Primary => String::new(),
         MirrorRole::Demoted if base.id != row.current() => id_text(row.points.last()?.snapshot.0),
@@ -163,7 +163,7 @@ impl PeerLink {
         row: &MirrorRow,
         entry: &MirrorEntry,
     ) -> Option<bool> {
-        if row.is_standby() || row.may_be_replaced || entry.role() == Theirs::Standby {
+        if row.is_secondary() || row.may_be_replaced || entry.role() == Theirs::Secondary {
             return Some(false);
         }
         match check_of(id, row, entry) {
@@ -183,24 +183,26 @@ impl PeerLink {
         catalog.entries.get(&row.disk).filter(|it| is_handed_over(row, it)).map_or(0, |_| *asked)
     }
 
-    /// The time that the standby's next round must reach, for the catalog; 0 if nobody waits.
+    /// The time that the secondary's next round must reach, for the catalog; 0 if nobody waits.
     pub(super) fn wanted_sync_ms(&self, clock: &MirrorClockRow, row: &MirrorRow) -> u64 {
         let offered = self.entry(row).map_or(0, |entry| entry.offer_unix_ms);
-        // The standby quotes a time from before our clock went back. Only a new round replaces it.
+        // The secondary quotes a time from before our clock went back. Only a new round replaces it.
         if offered > now_ms(clock) || (1..=clock.unknown_until_ms).contains(&offered) {
             return u64::MAX;
         }
         self.groups.get(&row.group).map_or(0, |group| group.sync_unix_ms)
     }
 
-    /// The standby has all writes from before this mirror time. How long ago that was is unknown
+    /// The secondary has all writes from before this mirror time. How long ago that was is unknown
     /// unless it is after [`MirrorClockRow::unknown_until_ms`].
     pub(super) fn as_of_ms(&self, clock: &MirrorClockRow, row: &MirrorRow) -> Option<u64> {
         let now = now_ms(clock);
         let then = match self.entry(row) {
-            _ if row.is_standby() => row.points.last()?.unix_ms.max(self.handed_over_unix_ms(row)),
+            _ if row.is_secondary() => {
+                row.points.last()?.unix_ms.max(self.handed_over_unix_ms(row))
+            }
             Some(entry) if is_handed_over(row, entry) => now,
-            Some(entry) if entry.role() == Theirs::Standby => {
+            Some(entry) if entry.role() == Theirs::Secondary => {
                 let known = common(row, entry).map_or(0, |point| point.unix_ms);
                 let offered = if entry.offer_unix_ms <= now { entry.offer_unix_ms } else { 0 };
                 Some(known.max(offered)).filter(|_| entry.point != 0)?
@@ -219,7 +221,7 @@ impl PeerLink {
             return Some((obstacle.clone(), is_silent));
         }
         let entry = self.entry(row);
-        let pulls = row.is_standby() || entry.is_some_and(|entry| is_downstream(row, entry));
+        let pulls = row.is_secondary() || entry.is_some_and(|entry| is_downstream(row, entry));
         if let Some((_, Err(why))) = self.fetched.as_ref().filter(|_| pulls || is_silent) {
             return Some((why.clone(), is_silent));
         }
@@ -239,7 +241,7 @@ impl PeerLink {
     /// The paths of the disks that a failover of this mirror's group would leave behind.
     pub(super) fn left_behind(&self, row: &MirrorRow) -> impl Iterator<Item = &String> {
         let disks = match &self.catalog {
-            _ if !row.is_standby() => &self.unmirrored[..],
+            _ if !row.is_secondary() => &self.unmirrored[..],
             Some(catalog) => &catalog.unmirrored[..],
             None => &[],
         };
@@ -247,7 +249,7 @@ impl PeerLink {
         disks.iter().filter(move |disk| disk.group == group).map(|disk| &disk.path)
     }
 
-    /// What the comparisons of the two sites have found. They run at the standby.
+    /// What the comparisons of the two sites have found. They run at the secondary.
     pub(super) fn findings(&self, row: &MirrorRow) -> Option<mds::MirrorVerification> {
         verification::findings(row).or_else(|| self.entry(row)?.verification)
     }
@@ -266,7 +268,7 @@ impl PeerLink {
             _ if state == State::Ended => None,
             _ if row.needs_full_copy => Some("a resync is copying all its data".to_owned()),
             (Some(found), _) => {
-                let advice = match row.is_standby() {
+                let advice = match row.is_secondary() {
                     true => {
                         format!("if the data at {} is right: ogee mirror resync {path}", peer.name)
                     }
@@ -311,23 +313,24 @@ impl PeerLink {
         let cause = self.cause(peer, row);
         let has_lasted = cause.as_ref().is_some_and(|(_, has_lasted)| *has_lasted);
         let cause = cause.map(|(why, _)| why);
-        if row.is_standby() && row.points.last().is_some_and(|p| p.health == PointHealth::Damaged) {
+        if row.is_secondary() && row.points.last().is_some_and(|p| p.health == PointHealth::Damaged)
+        {
             let usual = || "a salvage or a recovery has hit it, so it is copied anew".to_owned();
             return (State::Damaged, cause.unwrap_or_else(usual));
         }
         if entry.is_some_and(|entry| is_handed_over(row, entry)) {
-            let place = if row.is_standby() { "here".to_owned() } else { format!("at {name}") };
+            let place = if row.is_secondary() { "here".to_owned() } else { format!("at {name}") };
             return (State::HandedOver, format!("next, {place}: ogee mirror promote {path}"));
         }
         let is_paused = match row.role {
-            MirrorRole::Standby => peer.is_paused,
+            MirrorRole::Secondary => peer.is_paused,
             _ => entry.is_some_and(|entry| entry.is_paused),
         };
         let allowed = GRACE + 3 * Duration::from_secs(row.terms.interval_seconds.into());
         let as_of = self.as_of_ms(&peer.clock, row);
         let lag = as_of.map(|then| now_ms(&peer.clock).saturating_sub(then));
-        // The rows of an idle primary do not show that the standby is current.
-        let is_known = row.is_standby() || self.catalog.is_some() || has_lasted;
+        // The rows of an idle primary do not show that the secondary is current.
+        let is_known = row.is_secondary() || self.catalog.is_some() || has_lasted;
         let state = match lag.map(Duration::from_millis) {
             _ if is_paused => State::Paused,
             None if has_lasted => State::Late,
@@ -335,7 +338,7 @@ impl PeerLink {
             Some(lag) if lag > allowed && is_known => State::Late,
             Some(_) => State::Ok,
         };
-        let remark = || row.is_standby().then(|| row.received.remark.clone());
+        let remark = || row.is_secondary().then(|| row.received.remark.clone());
         let unknown = as_of.filter(|then| *then <= peer.clock.unknown_until_ms).map(
             |_| "its lag is unknown until the next sync, because this site's clock has gone back",
         );
@@ -383,8 +386,8 @@ impl PeerLink {
             Some((state, text))
         };
         match (row.role, entry.role()) {
-            (MirrorRole::Standby, Theirs::Standby) => Some((State::NoPrimary, promote)),
-            (MirrorRole::Standby, _) | (_, Theirs::Standby) => None,
+            (MirrorRole::Secondary, Theirs::Secondary) => Some((State::NoPrimary, promote)),
+            (MirrorRole::Secondary, _) | (_, Theirs::Secondary) => None,
             (MirrorRole::Primary, Theirs::Primary) if here && there => {
                 let text = format!(
                     "both sites were written, and neither is overwritten; at the one that shall \

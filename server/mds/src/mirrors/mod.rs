@@ -4,13 +4,13 @@
 //! | --- | --- |
 //! | `untrusted` | validates what comes from a peer |
 //! | `link` | what the leader remembers of one peer, and the state of a mirror that follows |
-//! | `retention` | which rounds a standby keeps |
+//! | `retention` | which rounds a secondary keeps |
 //! | `steps` | notices when the wall clock steps back |
 //! | `views` | holds that memory; catalogs, listings, and the census for status and metrics |
-//! | `settings` | policies and the standby's settings |
+//! | `settings` | policies and the secondary's settings |
 //! | `source` | offers rounds to a peer, and decides what it may read |
-//! | `standby` | plans, begins and commits rounds |
-//! | `verification` | which part of which standby is compared with its source next |
+//! | `secondary` | plans, begins and commits rounds |
+//! | `verification` | which part of which secondary is compared with its source next |
 //! | `unmirrored` | which volumes a failover would leave behind |
 //! | `changes` | promote, demote and the other actions |
 
@@ -18,9 +18,9 @@ pub(crate) mod changes;
 mod link;
 mod policies;
 mod retention;
+pub(crate) mod secondary;
 pub(crate) mod settings;
 pub(crate) mod source;
-pub(crate) mod standby;
 mod steps;
 mod unmirrored;
 mod untrusted;

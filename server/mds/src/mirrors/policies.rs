@@ -75,7 +75,7 @@ impl MirrorViews {
         let mut counts: BTreeMap<String, u32> = BTreeMap::new();
         for (_, row) in self.all(&Selection::default()).await? {
             *counts.entry(row.terms.policy.clone()).or_default() +=
-                u32::from(row.is_selected && !row.is_standby());
+                u32::from(row.is_selected && !row.is_secondary());
         }
         // The volumes of an inherited policy go by the name that it has at the other site.
         let count = |row: &MirrorPolicyRow| counts.get(&row.terms.policy).copied().unwrap_or(0);

@@ -1,10 +1,10 @@
-//! Which rounds a standby keeps. Pure.
+//! Which rounds a secondary keeps. Pure.
 //!
-//! Invariant: only time on the standby's clock expires a round. However many rounds the source
+//! Invariant: only time on the secondary's clock expires a round. However many rounds the source
 //! sends, the content from the end of each kept period stays.
 
 use jiff::tz::TimeZone;
-use ogee_mds_machine::mirrors::{KeptRoundRow, StandbyRow};
+use ogee_mds_machine::mirrors::{KeptRoundRow, SecondarySettingsRow};
 use ogee_proto::mds::Keep;
 use ogee_proto::policy::periods;
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 /// The positions of the rounds that stay. `rounds` has the oldest first.
 pub(super) fn kept(
     rounds: &[KeptRoundRow],
-    StandbyRow { keep, time_zone, .. }: &StandbyRow,
+    SecondarySettingsRow { keep, time_zone, .. }: &SecondarySettingsRow,
     now_unix_ms: u64,
 ) -> BTreeSet<usize> {
     // As for backups, nothing expires if this build does not know the zone.
@@ -53,7 +53,11 @@ mod tests {
     }
 
     fn after_in(zone: &str, keep: Keep, rounds: impl Iterator<Item = (u64, u32)>) -> Vec<u64> {
-        let settings = StandbyRow { keep, time_zone: zone.to_owned(), ..StandbyRow::default() };
+        let settings = SecondarySettingsRow {
+            keep,
+            time_zone: zone.to_owned(),
+            ..SecondarySettingsRow::default()
+        };
         let mut left = vec![];
         for (second, interval_seconds) in rounds {
             let unix_ms = second * 1000;

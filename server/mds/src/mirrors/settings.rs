@@ -7,7 +7,7 @@ use crate::call::names;
 use crate::core::Core;
 use crate::policies::losses::Losses;
 use crate::policies::spec::{self, BANDWIDTH_MIN, SNAPSHOTS_KEPT_MAX};
-use ogee_mds_machine::mirrors::{MirrorCommand, MirroredDiskRow, StandbyRow};
+use ogee_mds_machine::mirrors::{MirrorCommand, MirroredDiskRow, SecondarySettingsRow};
 use ogee_mds_machine::namespace;
 use ogee_mds_machine::peers::{self, PeerRow};
 use ogee_proto::mds;
@@ -17,13 +17,13 @@ use std::sync::Arc;
 pub(crate) struct MirrorSettings {
     pub(crate) core: Arc<Core>,
     pub(crate) mirror_views: Arc<MirrorViews>,
-    /// Held while the settings of a standby are read, changed and written.
+    /// Held while the settings of a secondary are read, changed and written.
     pub(crate) turn: tokio::sync::Mutex<()>,
 }
 
-fn standby_message(peer: PeerRow, row: StandbyRow) -> mds::StandbySettings {
-    let StandbyRow { folder, pool, keep, time_zone, bandwidth, paused } = row;
-    mds::StandbySettings {
+fn secondary_message(peer: PeerRow, row: SecondarySettingsRow) -> mds::SecondarySettings {
+    let SecondarySettingsRow { folder, pool, keep, time_zone, bandwidth, paused } = row;
+    mds::SecondarySettings {
         peer: peer.name,
         folder,
         pool,
@@ -35,18 +35,18 @@ fn standby_message(peer: PeerRow, row: StandbyRow) -> mds::StandbySettings {
 }
 
 impl MirrorSettings {
-    pub(crate) async fn set_standby_settings(
+    pub(crate) async fn set_secondary_settings(
         &self,
-        r: mds::SetStandbySettingsRequest,
-    ) -> Result<mds::StandbySettings> {
+        r: mds::SetSecondarySettingsRequest,
+    ) -> Result<mds::SecondarySettings> {
         let _turn = self.turn.lock().await;
         self.core.lead().await?;
         let (peer, named) = self.core.read(|tx| peers::by_name(tx, &r.peer))?;
         if let Some(pool) = r.pool.as_ref().filter(|pool| !pool.is_empty()) {
             self.core.read(|tx| namespace::pool(tx, pool))?;
         }
-        let old: StandbyRow = self.core.row(&peer)?.unwrap_or_default();
-        let row = StandbyRow {
+        let old: SecondarySettingsRow = self.core.row(&peer)?.unwrap_or_default();
+        let row = SecondarySettingsRow {
             folder: names::folder(&r.folder.unwrap_or(old.folder))?,
             pool: r.pool.unwrap_or(old.pool),
             keep: r.keep.unwrap_or(old.keep),
@@ -67,7 +67,7 @@ impl MirrorSettings {
             losses.add_time_zone(&old.time_zone, &row.time_zone, &row.keep, "mirror snapshots");
             losses.refuse()?;
         }
-        self.core.propose(command(MirrorCommand::SetStandby { peer, row: row.clone() })).await?;
+        self.core.propose(command(MirrorCommand::SetSecondary { peer, row: row.clone() })).await?;
         // The new settings may have mended what failed.
         self.mirror_views.with_link(peer, |link| {
             for group in link.groups.values_mut() {
@@ -75,16 +75,16 @@ impl MirrorSettings {
                 group.failure = None;
             }
         });
-        Ok(standby_message(named, row))
+        Ok(secondary_message(named, row))
     }
 
-    pub(crate) async fn list_standby_settings(&self) -> Result<mds::StandbySettingsList> {
+    pub(crate) async fn list_secondary_settings(&self) -> Result<mds::SecondarySettingsList> {
         self.core.lead().await?;
         let mut peers = vec![];
         for (id, peer) in self.core.rows::<PeerRow>()? {
-            peers.push(standby_message(peer, self.core.row(&id)?.unwrap_or_default()));
+            peers.push(secondary_message(peer, self.core.row(&id)?.unwrap_or_default()));
         }
         peers.sort_by(|a, b| a.peer.cmp(&b.peer));
-        Ok(mds::StandbySettingsList { peers })
+        Ok(mds::SecondarySettingsList { peers })
     }
 }

@@ -22,7 +22,7 @@ use ogee_mds_machine::mirrors::rounds::spare_suffix;
 use ogee_mds_machine::mirrors::selection::disk_of;
 use ogee_mds_machine::mirrors::{
     self, MirrorCommand, MirrorPoint, MirrorRefusal, MirrorRole, MirrorRow, PointHealth,
-    StandbyRow, TemplateRow, templates,
+    SecondarySettingsRow, TemplateRow, templates,
 };
 use ogee_mds_machine::row::{SnapshotRow, SnapshotState, VolumeRow};
 use ogee_mds_machine::tx::Tx;
@@ -51,7 +51,7 @@ enum Choice {
     New,
 }
 
-/// Serves the peers' standbys.
+/// Serves the peers' secondaries.
 pub(crate) struct MirrorSources {
     pub(crate) core: Arc<Core>,
     pub(crate) ops: Arc<VolumeOps>,
@@ -88,7 +88,7 @@ fn choose(
     };
     let is_good = |point: &&MirrorPoint| point.health == PointHealth::Good;
     for (_, row) in members {
-        // All that began this round must go on, or the standby would hold two instants.
+        // All that began this round must go on, or the secondary would hold two instants.
         if let Some(point) = holdings.get(&row.disk).and_then(|held| row.point(held.incoming))
             && members.iter().all(|(_, other)| match other.point(point.id) {
                 Some(own) => is_good(&own),
@@ -150,13 +150,13 @@ fn describe(
     let row = mirrors::of(tx, id)?;
     let snapshot = row.point(point).ok_or(MirrorRefusal::Changed)?.snapshot;
     let volume: VolumeRow = tx.expect(&id)?;
-    if volume.is_deleted() || row.is_standby() {
+    if volume.is_deleted() || row.is_secondary() {
         return Err(MirrorRefusal::Changed.into());
     }
     let shown = info::volume(tx, id, &volume)?;
     let options = options::of(tx, id)?;
     // What this site has added to a name does not go back.
-    let folder = tx.get::<StandbyRow>(&row.peer)?.unwrap_or_default().folder + "/";
+    let folder = tx.get::<SecondarySettingsRow>(&row.peer)?.unwrap_or_default().folder + "/";
     let path = shown.path.strip_prefix(&folder).filter(|_| row.is_from_peer).unwrap_or(&shown.path);
     let path = path.strip_suffix(&spare_suffix(id)).unwrap_or(path);
     let base = base_of(&row, holdings);
@@ -202,7 +202,7 @@ fn describe(
 /// The mirror of a volume, if the peer may read that now.
 fn exposed(tx: &Tx<'_>, peer: PeerId, id: VolumeId) -> Step<Option<MirrorRow>> {
     let is_named = tx.get::<VolumeRow>(&id)?.is_some_and(|volume| !volume.is_deleted());
-    Ok(tx.get::<MirrorRow>(&id)?.filter(|row| is_named && row.peer == peer && !row.is_standby()))
+    Ok(tx.get::<MirrorRow>(&id)?.filter(|row| is_named && row.peer == peer && !row.is_secondary()))
 }
 
 /// The id of the snapshot that a mirrored disk has for a point. [`readable`] must still allow it.
@@ -307,7 +307,7 @@ impl MirrorSources {
 
     fn members(&self, peer: PeerId, group: u64) -> Result<MirrorRows> {
         let mut members = self.core.read(|tx| mirrors::members(tx, peer, group))?;
-        members.retain(|(_, row)| !row.is_standby());
+        members.retain(|(_, row)| !row.is_secondary());
         match members.len() {
             0 => Err(MirrorRefusal::NotOffered.into()),
             1..=SNAPSHOT_GROUP_VOLUMES_MAX => Ok(members),

@@ -72,7 +72,7 @@ impl MirrorViews {
         for (id, row) in self.all(&Selection::default()).await? {
             tokio::task::consume_budget().await;
             let vm = self.core.read(|tx| match tx.get::<VolumeRow>(&id)? {
-                Some(volume) if !row.is_standby() && !volume.is_deleted() => vm_of(tx, &volume),
+                Some(volume) if !row.is_secondary() && !volume.is_deleted() => vm_of(tx, &volume),
                 _ => Ok(None),
             })?;
             let except_labels = row.terms.selected_by.unwrap_or_default().except_labels;

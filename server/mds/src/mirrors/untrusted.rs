@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const TROUBLES_MAX: usize = 64;
 pub(super) const UNMIRRORED_MAX: usize = 256;
-/// Each standby stores the filter that has selected it.
+/// Each secondary stores the filter that has selected it.
 const FILTER_BYTES_MAX: usize = 2048;
 const TEXT_CHARS_MAX: usize = 400;
 
@@ -56,7 +56,7 @@ pub(super) fn catalog(message: mds::MirrorCatalog) -> Result<PeerCatalog> {
         catalog.entries.insert(disk_id(&entry.disk, false)?, entry);
     }
     for (disk, entry) in &catalog.entries {
-        if entry.role() != mds::MirrorRole::Standby {
+        if entry.role() != mds::MirrorRole::Secondary {
             catalog.offered.entry(entry.group).or_default().push(*disk);
         }
     }

@@ -1,4 +1,4 @@
-//! Chooses the next slice that a standby's worker compares with the source. The rows keep the
+//! Chooses the next slice that a secondary's worker compares with the source. The rows keep the
 //! progress; see [`ogee_mds_machine::mirrors::verification`].
 //!
 //! A worker compares one slice at a time for each peer. Passes that an admin has asked for come
@@ -30,7 +30,7 @@ struct Failure {
     latest: Instant,
 }
 
-/// What the leader remembers about verifying the standbys of one peer.
+/// What the leader remembers about verifying the secondaries of one peer.
 #[derive(Default)]
 pub(super) struct VerificationQueue {
     due: VecDeque<VolumeId>,
@@ -56,7 +56,7 @@ impl VerificationQueue {
             found.is_ok_and(|at| is_comparable(&rows[at].1))
         });
         let is_offered = |row: &MirrorRow| {
-            catalog.entries.get(&row.disk).is_some_and(|it| it.role() != mds::MirrorRole::Standby)
+            catalog.entries.get(&row.disk).is_some_and(|it| it.role() != mds::MirrorRole::Secondary)
         };
         let due = rows.iter().filter(|(id, row)| is_offered(row) && self.is_due(*id, row));
         let mut due = Vec::from_iter(due);
@@ -116,10 +116,10 @@ impl VerificationQueue {
     }
 }
 
-/// What a standby tells users and its source. It has no progress, which only the listing adds.
+/// What a secondary tells users and its source. It has no progress, which only the listing adds.
 pub(super) fn findings(row: &MirrorRow) -> Option<mds::MirrorVerification> {
     let state = &row.verification;
-    row.is_standby().then_some(mds::MirrorVerification {
+    row.is_secondary().then_some(mds::MirrorVerification {
         finished_unix_ms: state.finished_unix_ms,
         differing_bytes: state.known.bytes,
         first_difference: state.known.first_offset,

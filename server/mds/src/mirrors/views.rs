@@ -17,8 +17,8 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{PeerId, Term, VolumeId};
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
 use ogee_mds_machine::mirrors::{
-    self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow, MirrorSweepRow, StandbyHead,
-    StandbyRow,
+    self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow, MirrorSweepRow, SecondaryHead,
+    SecondarySettingsRow,
 };
 use ogee_mds_machine::peers::{self, PeerRefusal, PeerRow};
 use ogee_mds_machine::row::{SnapshotRow, VolumeRow};
@@ -135,7 +135,7 @@ impl MirrorViews {
         Ok(PeerFacts {
             name: row.name,
             clock: self.clock()?,
-            is_paused: self.core.row::<StandbyRow>(&peer)?.is_some_and(|row| row.paused),
+            is_paused: self.core.row::<SecondarySettingsRow>(&peer)?.is_some_and(|row| row.paused),
             obstacle: unpaired.map(|why| why.to_string()).or_else(no_worker),
         })
     }
@@ -179,7 +179,7 @@ impl MirrorViews {
             *cursor = rows.get(MIRRORS_AT_ONCE - 1).map(|(id, _)| *id);
             let mut page = vec![];
             for (id, row) in rows {
-                let has_progress = matches!(row.head, StandbyHead::Receiving { offset: 1.., .. });
+                let has_progress = matches!(row.head, SecondaryHead::Receiving { offset: 1.., .. });
                 if row.is_template() && !(wanted.with_templates && has_progress)
                     || wanted.peer.is_some_and(|peer| peer != row.peer)
                     || !wanted.policy.is_empty() && wanted.policy != row.terms.policy
@@ -261,10 +261,10 @@ impl MirrorViews {
             Ok(Some((namespace::selector_of(tx, id, &volume)?, volume.size_bytes)))
         })?;
         let Some((path, size_bytes)) = found else { return Ok(None) };
-        let last = row.points.last().filter(|_| row.is_standby());
+        let last = row.points.last().filter(|_| row.is_secondary());
         let snapshot = last.map(|last| self.core.row::<SnapshotRow>(&last.snapshot)).transpose()?;
         let (done_bytes, total_bytes) = match row.head {
-            StandbyHead::Receiving { offset, .. } => (offset, size_bytes),
+            SecondaryHead::Receiving { offset, .. } => (offset, size_bytes),
             _ => (0, 0),
         };
         Ok(Some(self.with_link(row.peer, |link| {
@@ -273,7 +273,7 @@ impl MirrorViews {
             let as_of_ms = as_of_ms.filter(|then| *then > peer.clock.unknown_until_ms);
             let mut verification = link.findings(row).unwrap_or_default();
             let pass = &row.verification;
-            let is_running = row.is_standby() && (pass.is_requested || pass.offset > 0);
+            let is_running = row.is_secondary() && (pass.is_requested || pass.offset > 0);
             (verification.done_bytes, verification.total_bytes) =
                 if is_running { (pass.offset, size_bytes) } else { (0, 0) };
             mds::Mirror {
@@ -372,8 +372,8 @@ impl MirrorViews {
             tokio::task::consume_budget().await;
             let Some(mirror) = self.described(&peer, volume, &row)? else { continue };
             present.insert(row.disk);
-            summary.standbys += u32::from(row.is_standby());
-            summary.primaries += u32::from(!row.is_standby());
+            summary.secondaries += u32::from(row.is_secondary());
+            summary.primaries += u32::from(!row.is_secondary());
             *summary.volumes_by_state.entry(mirror.state).or_default() += 1;
             let differs = mirror.verification.is_some_and(|found| found.differing_bytes > 0);
             if differs && mirror.state() != MirrorState::Ended {

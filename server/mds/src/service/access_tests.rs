@@ -173,7 +173,7 @@ samples! { s;
     BeginMirrorRoundRequest {} ChangeMirrorsRequest {} ClaimMirrorPeerRequest {}
     CommitMirrorRoundRequest {} ExchangeMirrorCatalogsRequest {} ListMirrorsRequest {}
     NoteMirrorRoundRequest {} OfferMirrorRoundRequest {} OpenMirrorReadRequest {}
-    PlanMirrorRoundsRequest {} SetStandbySettingsRequest {}
+    PlanMirrorRoundsRequest {} SetSecondarySettingsRequest {}
     CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
     Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}

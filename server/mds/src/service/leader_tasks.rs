@@ -40,7 +40,7 @@ const JOBS: &[(&str, Work)] = &[
     ("policies", |s| s.policies.begin_due_rounds().boxed()),
     ("protection", |s| s.protection.take_census().boxed()),
     ("mirrors", |s| s.mirror_views.take_census().boxed()),
-    ("templates", |s| s.standbys.tidy().boxed()),
+    ("templates", |s| s.secondaries.tidy().boxed()),
     ("nvme", |s| s.nvme_owners.tend().boxed()),
     ("space", |s| async { s.usage.survey_space() }.boxed()),
 ];

@@ -82,7 +82,7 @@ impl Site {
             tx.put(&(), &ClusterRow { cluster: [number; 16], created_unix_ms: 0 });
             tx.put(&PeerId(PEER), &PeerRow { name: "other".into(), ..Default::default() });
             tx.put(&PeerId(PEER), &PeerKeysRow { current, next: None });
-            tx.put(&PeerId(PEER), &mirrors::StandbyRow::default());
+            tx.put(&PeerId(PEER), &mirrors::SecondarySettingsRow::default());
             Ok(())
         });
         site
@@ -123,15 +123,15 @@ impl Site {
 
     async fn keep_last(&self, last: u32, confirm: bool) -> Result<()> {
         let keep = Some(message!(Keep { last }));
-        let request = message!(SetStandbySettingsRequest { peer: "other".into(), keep, confirm });
-        self.mds.mirror_settings.set_standby_settings(request).await.map(drop)
+        let request = message!(SetSecondarySettingsRequest { peer: "other".into(), keep, confirm });
+        self.mds.mirror_settings.set_secondary_settings(request).await.map(drop)
     }
 
     /// Runs the leader's job for mirrors until it has nothing left to do.
     async fn tidy(&self) {
         for _ in 0..4 {
             pass(31).await;
-            self.mds.standbys.tidy().await.unwrap();
+            self.mds.secondaries.tidy().await.unwrap();
         }
     }
 
@@ -239,7 +239,7 @@ impl Site {
         let mut plan = m::MirrorPlan::default();
         for room in [0, 1000] {
             let claim = m::ClaimMirrorPeerRequest { peer: PEER, worker: 1 };
-            let claim = self.mds.standbys.claim_mirror_peer(claim).await.unwrap();
+            let claim = self.mds.secondaries.claim_mirror_peer(claim).await.unwrap();
             let ours = m::ExchangeMirrorCatalogsRequest { peer: PEER, catalog: claim.catalog };
             let theirs = source.mds.mirror_sources.exchange_mirror_catalogs(ours).await;
             let request = m::PlanMirrorRoundsRequest {
@@ -249,7 +249,7 @@ impl Site {
                 checked: self.answers(plan.checks),
                 ..message!(PlanMirrorRoundsRequest { peer: PEER, worker: 1, room })
             };
-            plan = self.mds.standbys.plan_mirror_rounds(request).await.unwrap();
+            plan = self.mds.secondaries.plan_mirror_rounds(request).await.unwrap();
         }
         plan.rounds
     }
@@ -279,7 +279,7 @@ impl Site {
             request,
             offer: Some(offer.clone()),
         };
-        self.mds.standbys.begin_mirror_round(None, call).await
+        self.mds.secondaries.begin_mirror_round(None, call).await
     }
 
     /// Begins the first round that is due.
@@ -290,7 +290,7 @@ impl Site {
 
     async fn commit(&self, round: &m::MirrorRound) -> Result<()> {
         let request = m::CommitMirrorRoundRequest { tenure: round.tenure, stats: None };
-        self.mds.standbys.commit_mirror_round(None, request).await.map(drop)
+        self.mds.secondaries.commit_mirror_round(None, request).await.map(drop)
     }
 
     async fn read(&self, read: m::MirrorRead) -> Result<()> {
@@ -401,7 +401,7 @@ async fn a_round_resumes_at_its_offset_and_a_late_offer_cannot_go_back() {
     let mut first = b.begin(&request, &offer).await.unwrap();
     first.copies[0].offset = 4096;
     let note = m::NoteMirrorRoundRequest { tenure: first.tenure, copies: first.copies.clone() };
-    b.mds.standbys.note_mirror_round(note).await.unwrap();
+    b.mds.secondaries.note_mirror_round(note).await.unwrap();
     pass(600).await;
     let again = b.begin_next(&a).await;
     assert_eq!(again.copies, first.copies);
@@ -416,8 +416,8 @@ async fn a_round_resumes_at_its_offset_and_a_late_offer_cannot_go_back() {
 async fn a_planned_failover_and_its_way_back_need_the_other_admin_and_no_full_copy() {
     let (a, b) = sites(&["vms/x"]).await;
     let settings =
-        message!(SetStandbySettingsRequest { peer: "other".into(), folder: Some("a".into()) });
-    b.mds.mirror_settings.set_standby_settings(settings).await.unwrap();
+        message!(SetSecondarySettingsRequest { peer: "other".into(), folder: Some("a".into()) });
+    b.mds.mirror_settings.set_secondary_settings(settings).await.unwrap();
     b.pull(&a).await;
     for (from, old, to, new) in [(&a, "vms/x", &b, "a/vms/x"), (&b, "a/vms/x", &a, "vms/x")] {
         assert!(to.take_over(from, new).await.unwrap_err().to_string().contains("still primary"));
@@ -429,7 +429,7 @@ async fn a_planned_failover_and_its_way_back_need_the_other_admin_and_no_full_co
         assert_eq!(reply.changes[0].mirror.as_ref().unwrap().state(), MirrorState::HandedOver);
         let reads = from.pull(to).await;
         assert_eq!((reads.len(), full_copies(&reads)), (1, 0));
-        assert_eq!(from.stat(old).await.mirror_role(), MirrorRole::Standby);
+        assert_eq!(from.stat(old).await.mirror_role(), MirrorRole::Secondary);
     }
 }
 
@@ -512,7 +512,7 @@ async fn a_template_crosses_once_in_either_direction_and_goes_with_its_last_clon
         }
         for _ in 0..2 {
             pass(2 * 86_400).await;
-            b.mds.standbys.tidy().await.unwrap();
+            b.mds.secondaries.tidy().await.unwrap();
             b.mds.snapshots.settle_snapshots().await.unwrap();
         }
         assert_eq!(b.mds.core.rows::<LayerRow>().unwrap(), []);
@@ -532,7 +532,7 @@ async fn a_volume_and_its_template_share_their_data_and_one_group_copies_it() {
     assert!(rounds[0].is_template && rounds[1].copies.is_empty());
     let copies = vec![m::MirrorCopy { offset: 4096, ..rounds[0].copies[0] }];
     let note = m::NoteMirrorRoundRequest { tenure: rounds[0].tenure, copies };
-    b.mds.standbys.note_mirror_round(note).await.unwrap();
+    b.mds.secondaries.note_mirror_round(note).await.unwrap();
     let listed = b.mds.mirror_views.list_mirrors(Default::default()).await.unwrap().mirrors;
     assert_eq!((listed[0].state(), listed[0].done_bytes), (MirrorState::FirstCopy, 4096));
     b.commit(&rounds[0]).await.unwrap();
@@ -632,10 +632,10 @@ async fn a_worker_that_stops_frees_its_claim_and_fails_no_promotion() {
     let (a, b) = sites(&["vms/x"]).await;
     b.pull(&a).await;
     let claim =
-        || b.mds.standbys.claim_mirror_peer(m::ClaimMirrorPeerRequest { peer: PEER, worker: 2 });
+        || b.mds.secondaries.claim_mirror_peer(m::ClaimMirrorPeerRequest { peer: PEER, worker: 2 });
     assert!(!claim().await.unwrap().granted);
     let last = message!(PlanMirrorRoundsRequest { peer: PEER, worker: 1, failure: "stop".into() });
-    b.mds.standbys.plan_mirror_rounds(last).await.unwrap();
+    b.mds.secondaries.plan_mirror_rounds(last).await.unwrap();
     assert_ne!(b.act(Promote, "vms", false).await.unwrap().waits_for, "");
     assert!(claim().await.unwrap().granted);
 }
@@ -678,22 +678,22 @@ async fn a_new_policy_must_say_what_becomes_of_an_unselected_parent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_sends_volumes_of_its_own_only_if_asked_or_after_a_demotion() {
+async fn a_secondary_sends_volumes_of_its_own_only_if_asked_or_after_a_demotion() {
     for demotes in [false, true] {
         let (a, b) = sites(&["vms/x"]).await;
-        a.edit(|tx| Ok(tx.clear::<mirrors::StandbyRow>(&PeerId(PEER))?));
+        a.edit(|tx| Ok(tx.clear::<mirrors::SecondarySettingsRow>(&PeerId(PEER))?));
         b.create("vms/pushed").await;
         b.select(false).await;
         let request = a.plan(&b).await.remove(0);
         let why = a.begin(&request, &b.offer(&request).await).await.unwrap_err();
-        assert!(why.to_string().ends_with("standby other --resume"), "{why}");
+        assert!(why.to_string().ends_with("secondary other --resume"), "{why}");
         assert_eq!(a.mds.core.rows::<VolumeRow>().unwrap().len(), 1);
         if demotes {
             a.act(Demote, "vms/x", false).await.unwrap();
         } else {
             let resume =
-                message!(SetStandbySettingsRequest { peer: "other".into(), paused: Some(false) });
-            a.mds.mirror_settings.set_standby_settings(resume).await.unwrap();
+                message!(SetSecondarySettingsRequest { peer: "other".into(), paused: Some(false) });
+            a.mds.mirror_settings.set_secondary_settings(resume).await.unwrap();
         }
         assert_eq!(a.pull(&b).await.len(), 1);
     }
@@ -791,7 +791,7 @@ async fn snapshots_stay_few_on_both_sites_and_silence_is_a_problem_on_both() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_salvaged_standby_is_copied_anew_and_not_promoted_unawares() {
+async fn a_salvaged_secondary_is_copied_anew_and_not_promoted_unawares() {
     let (a, b) = sites(&["vms/x"]).await;
     let round = b.begin_next(&a).await;
     let epoch = AttachEpoch(b.attach("vms/x", round.tenure).await.unwrap().epoch);
@@ -850,7 +850,7 @@ async fn a_policy_reaches_many_volumes_and_a_round_reads_only_its_own_rows() {
     a.offer(&requests[0]).await;
     assert!(ROWS_DECODED.get() - before < 300);
     let more = message!(PlanMirrorRoundsRequest { peer: PEER, worker: 1, room: 32 });
-    assert_eq!(b.mds.standbys.plan_mirror_rounds(more).await.unwrap().rounds.len(), 4);
+    assert_eq!(b.mds.secondaries.plan_mirror_rounds(more).await.unwrap().rounds.len(), 4);
 }
 
 #[tokio::test(start_paused = true)]
@@ -988,7 +988,7 @@ async fn a_failback_that_a_disk_in_the_trash_holds_up_says_what_to_type() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_shows_its_new_size_only_with_the_whole_round() {
+async fn a_secondary_shows_its_new_size_only_with_the_whole_round() {
     let (a, b) = sites(&["vms/x"]).await;
     b.pull(&a).await;
     a.run(Command::ExtendVolume { path: "vms/x".into(), size_bytes: 2 * GIB }).await.unwrap();
@@ -1057,7 +1057,7 @@ impl Site {
     async fn next_slice(&self, verified: Option<m::MirrorSlice>) -> Option<m::MirrorSlice> {
         let request =
             message!(PlanMirrorRoundsRequest { peer: PEER, worker: 1, may_verify: true, verified });
-        self.mds.standbys.plan_mirror_rounds(request).await.unwrap().slice
+        self.mds.secondaries.plan_mirror_rounds(request).await.unwrap().slice
     }
 
     async fn due_slice(&self, source: &Self) -> Option<m::MirrorSlice> {
@@ -1150,8 +1150,8 @@ async fn a_requested_verification_starts_over_goes_first_and_outlasts_a_failure(
 async fn a_slice_of_a_round_that_has_expired_meanwhile_does_not_count() {
     let (a, b) = sites(&["vms/x"]).await;
     let keep = Some(message!(Keep { last: 1 }));
-    let settings = message!(SetStandbySettingsRequest { peer: "other".into(), keep });
-    b.mds.mirror_settings.set_standby_settings(settings).await.unwrap();
+    let settings = message!(SetSecondarySettingsRequest { peer: "other".into(), keep });
+    b.mds.mirror_settings.set_secondary_settings(settings).await.unwrap();
     b.pull(&a).await;
     let slice = b.due_slice(&a).await.unwrap();
     b.pull(&a).await;
@@ -1166,7 +1166,7 @@ async fn a_peer_gets_digests_only_of_the_points_that_it_may_read() {
     let m::MirrorSlice { disk, point, .. } = b.due_slice(&a).await.unwrap();
     a.read_point(&disk, point).await.unwrap();
     let private = a.stat("private").await.disk().to_string();
-    // The source must not learn the standby's content in this way either.
+    // The source must not learn the secondary's content in this way either.
     for (site, disk, point) in
         [(&a, &disk[..], point ^ 1), (&a, &private, point), (&a, "", 0), (&b, &disk, point)]
     {
@@ -1177,7 +1177,7 @@ async fn a_peer_gets_digests_only_of_the_points_that_it_may_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_resync_copies_a_differing_standby_in_full_and_keeps_what_it_held() {
+async fn a_resync_copies_a_differing_secondary_in_full_and_keeps_what_it_held() {
     for is_idle in [false, true] {
         let (a, b) = sites(&["vms/x"]).await;
         b.pull(&a).await;
@@ -1188,7 +1188,7 @@ async fn a_resync_copies_a_differing_standby_in_full_and_keeps_what_it_held() {
         let begun = b.begin_next(&a).await;
         let copies = begun.copies.iter().map(|copy| m::MirrorCopy { offset: MIB, ..*copy });
         let note = m::NoteMirrorRoundRequest { tenure: begun.tenure, copies: copies.collect() };
-        assert_eq!(b.mds.standbys.note_mirror_round(note).await.is_err(), is_idle);
+        assert_eq!(b.mds.secondaries.note_mirror_round(note).await.is_err(), is_idle);
 
         let kept = b.act(Resync, "vms/x", false).await.unwrap().changes.remove(0).made;
         assert_eq!(b.commit(&begun).await.unwrap_err().kind(), Fenced);
@@ -1318,7 +1318,7 @@ async fn a_step_that_no_leader_has_seen_makes_the_lag_unknown_until_the_next_syn
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_of_a_lagging_standby_has_the_date_of_its_data() {
+async fn a_snapshot_of_a_lagging_secondary_has_the_date_of_its_data() {
     let (a, b) = sites(&["vms/x"]).await;
     b.pull(&a).await;
     let synced = clock::unix_ms();

@@ -566,17 +566,17 @@ calls! {
     }
 
     MirrorService {
-        plain mirror_settings.set_standby_settings(SetStandbySettingsRequest) -> StandbySettings:
+        plain mirror_settings.set_secondary_settings(SetSecondarySettingsRequest) -> SecondarySettings:
             ADMIN, None;
-        bare mirror_settings.list_standby_settings(Empty) -> StandbySettingsList: LOOK,
+        bare mirror_settings.list_secondary_settings(Empty) -> SecondarySettingsList: LOOK,
             Some(|c, _| c.all_volumes());
         plain mirror_views.list_mirrors(ListMirrorsRequest) -> MirrorList: LOOK, filtered();
         once mirror_changes.change_mirrors(ChangeMirrorsRequest) -> ChangeMirrorsReply: ADMIN, None;
-        plain standbys.claim_mirror_peer(ClaimMirrorPeerRequest) -> MirrorClaim: WORKER, None;
-        plain standbys.plan_mirror_rounds(PlanMirrorRoundsRequest) -> MirrorPlan: WORKER, None;
-        once standbys.begin_mirror_round(BeginMirrorRoundRequest) -> MirrorRound: WORKER, None;
-        plain standbys.note_mirror_round(NoteMirrorRoundRequest) -> Empty: WORKER, None;
-        once standbys.commit_mirror_round(CommitMirrorRoundRequest) -> Empty: WORKER, None;
+        plain secondaries.claim_mirror_peer(ClaimMirrorPeerRequest) -> MirrorClaim: WORKER, None;
+        plain secondaries.plan_mirror_rounds(PlanMirrorRoundsRequest) -> MirrorPlan: WORKER, None;
+        once secondaries.begin_mirror_round(BeginMirrorRoundRequest) -> MirrorRound: WORKER, None;
+        plain secondaries.note_mirror_round(NoteMirrorRoundRequest) -> Empty: WORKER, None;
+        once secondaries.commit_mirror_round(CommitMirrorRoundRequest) -> Empty: WORKER, None;
         plain mirror_sources.exchange_mirror_catalogs(ExchangeMirrorCatalogsRequest)
             -> MirrorCatalog: WORKER, None;
         plain mirror_sources.offer_mirror_round(OfferMirrorRoundRequest) -> OfferMirrorRoundReply:

@@ -28,9 +28,9 @@ use crate::memory::observed_replicas::ObservedReplicas;
 use crate::memory::ops::VolumeOps;
 use crate::memory::reported_logs::ReportedLogs;
 use crate::mirrors::changes::MirrorChanges;
+use crate::mirrors::secondary::Secondaries;
 use crate::mirrors::settings::MirrorSettings;
 use crate::mirrors::source::MirrorSources;
-use crate::mirrors::standby::Standbys;
 use crate::mirrors::views::MirrorViews;
 use crate::nodes::roster_store::RosterStore;
 use crate::nodes::watch::NodeWatch;
@@ -106,7 +106,7 @@ pub(crate) struct Subjects {
     pub(crate) mirror_views: Arc<MirrorViews>,
     pub(crate) mirror_settings: Arc<MirrorSettings>,
     pub(crate) mirror_sources: Arc<MirrorSources>,
-    pub(crate) standbys: Arc<Standbys>,
+    pub(crate) secondaries: Arc<Secondaries>,
     pub(crate) mirror_changes: Arc<MirrorChanges>,
     pub(crate) tickets: Arc<Tickets>,
     pub(crate) attaches: Arc<Attaches>,
@@ -206,12 +206,13 @@ impl Subjects {
         let mirror_settings =
             subject!(MirrorSettings: core, mirror_views; turn: Default::default());
         let mirror_sources = subject!(MirrorSources: core, ops, groups, mirror_views);
-        let standbys = subject!(Standbys: core, clients, mirror_views; memory: Default::default());
+        let secondaries =
+            subject!(Secondaries: core, clients, mirror_views; memory: Default::default());
         let mirror_changes = subject!(MirrorChanges:
-            core, mirror_views, standbys; replies: Default::default()
+            core, mirror_views, secondaries; replies: Default::default()
         );
         let attaches =
-            subject!(Attaches: core, clients, live, takeovers, volumes, tickets, standbys);
+            subject!(Attaches: core, clients, live, takeovers, volumes, tickets, secondaries);
         let holds =
             subject!(Holds: core, clients, attaches, tickets; questions: Default::default());
         let nvme_owners = subject!(NvmeOwners:
@@ -277,7 +278,7 @@ impl Subjects {
             mirror_views,
             mirror_settings,
             mirror_sources,
-            standbys,
+            secondaries,
             mirror_changes,
             tickets,
             attaches,

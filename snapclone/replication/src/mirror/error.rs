@@ -1,4 +1,4 @@
-//! Why a step of mirroring has failed. The text ends up in `ogee mirror status` at the standby.
+//! Why a step of mirroring has failed. The text ends up in `ogee mirror status` at the secondary.
 
 use crate::copy::CopyError;
 use crate::peers::PeerError;

@@ -3,9 +3,9 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `standby.rs` | claims a peer, and starts what the MDS plans |
+//! | `secondary.rs` | claims a peer, and starts what the MDS plans |
 //! | `round.rs` | one round of one group |
-//! | `verify.rs` | compares a part of a standby with its source |
+//! | `verify.rs` | compares a part of a secondary with its source |
 //! | `remote.rs` | calls to the other site |
 //! | `source.rs` | answers such calls |
 //! | `wire.rs` | frames, their limits and timeouts |
@@ -15,8 +15,8 @@ mod error;
 mod local;
 mod remote;
 mod round;
+mod secondary;
 mod source;
-mod standby;
 mod verify;
 mod wire;
 
@@ -38,7 +38,7 @@ pub fn run(cluster: Cluster, peers: Peers, worker: u64) -> BoxFuture<'static, In
     Box::pin(async move {
         tokio::select! {
             never = source::serve(&cluster, &peers) => never,
-            never = standby::pull(&cluster, &peers, worker) => never,
+            never = secondary::pull(&cluster, &peers, worker) => never,
         }
     })
 }
@@ -46,6 +46,6 @@ pub fn run(cluster: Cluster, peers: Peers, worker: u64) -> BoxFuture<'static, In
 /// Lets another worker go on at once, after [`run`] was dropped. If this fails, the claims lapse.
 pub fn release(cluster: Cluster, worker: u64) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let _ = tokio::time::timeout(RELEASE_TIMEOUT, standby::release(&cluster, worker)).await;
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT, secondary::release(&cluster, worker)).await;
     })
 }

@@ -1,4 +1,4 @@
-//! The standby's calls to the source. All of them are safe to repeat.
+//! The secondary's calls to the source. All of them are safe to repeat.
 //!
 //! Invariant: a connection is used again only after the whole answer to its last call has arrived.
 

@@ -1,4 +1,4 @@
-//! One round of one group: get an offer, copy its changes into the standbys, and commit.
+//! One round of one group: get an offer, copy its changes into the secondaries, and commit.
 //!
 //! Invariants: a round is committed only after every copy has reached its end. A noted offset has
 //! only durable writes before it. The MDS fences a round by its tenure, so it may end anywhere.

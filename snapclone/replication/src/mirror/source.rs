@@ -1,4 +1,4 @@
-//! Answers the calls of standbys.
+//! Answers the calls of secondaries.
 //!
 //! Invariant: a peer never names what this site opens. Every call goes to the MDS with the id of the
 //! authenticated peer, and only the MDS's answer is opened.
@@ -60,7 +60,7 @@ pub(super) async fn serve(cluster: &Cluster, peers: &Peers) -> Infallible {
         let answering = Box::pin(service.clone().answer_all(Wire::new(stream)));
         connections.spawn(async move {
             let Err(error) = answering.await;
-            tracing::debug!(target: "controlpath", peer = peer.0, why = error.line(), "a standby's connection ends");
+            tracing::debug!(target: "controlpath", peer = peer.0, why = error.line(), "a secondary's connection ends");
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Compares one slice of a standby with the same sync at the source.
+//! Compares one slice of a secondary with the same sync at the source.
 //!
 //! The MDS names the slices and keeps the results. Invariant: a slice that fails reports nothing
 //! but its error, so it neither hides a difference nor makes one up.

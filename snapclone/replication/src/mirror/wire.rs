@@ -23,7 +23,7 @@ use tokio::time::timeout;
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// Without a byte for so long, a connection is dead. The source closes idle ones then, too.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// A standby stops reading while its own cluster is slow. So a sender waits longer.
+/// A secondary stops reading while its own cluster is slow. So a sender waits longer.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Before and after compression. The MDS takes no larger message.
@@ -71,7 +71,7 @@ pub(super) struct ReadRequest {
     /// Bytes per second for all reads of this peer; 0 is no limit.
     #[prost(uint64, tag = "3")]
     pub(super) bandwidth: u64,
-    /// The standby's content is unknown, so it needs all data whatever the base is.
+    /// The secondary's content is unknown, so it needs all data whatever the base is.
     #[prost(bool, tag = "4")]
     pub(super) is_full: bool,
 }
@@ -310,7 +310,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         M::decode(self.last_received.as_slice()).map_err(|_| malformed())
     }
 
-    /// The source's part of [`Wire::answer`]: awaits `work`, and tells the standby if that takes long
+    /// The source's part of [`Wire::answer`]: awaits `work`, and tells the secondary if that takes long
     /// or fails.
     pub(super) async fn prepare<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let mut work = pin!(work);

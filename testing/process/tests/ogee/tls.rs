@@ -167,7 +167,7 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
         let headers = [("Authorization", bearer.as_str()), ("Content-Type", "application/json")];
         http(port.addr, method, target, &headers, body.as_bytes())
     };
-    let of_the_cluster = ["/v1/cluster/hosts", "/v1/invitations", "/v1/peers", "/v1/standby"];
+    let of_the_cluster = ["/v1/cluster/hosts", "/v1/invitations", "/v1/peers", "/v1/secondary"];
     let document = rest("GET", "/openapi.json").json();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         let path = path.replace("{export}", "{volume}");

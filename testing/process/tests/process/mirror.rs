@@ -99,7 +99,7 @@ fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain()
 
     east.logs().begin_faults()?;
     west.logs().begin_faults()?;
-    ensure!(write(&west, 7).is_err(), "a standby was written");
+    ensure!(write(&west, 7).is_err(), "a secondary was written");
     west.refused(&split("mirror promote prod"))?;
     write(&east, 2)?;
     std::fs::create_dir(&gate)?;
@@ -144,7 +144,7 @@ fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain()
     assert_eq!(read(&east, [DISKS[0], DISKS[1], &kept])?, [4, 4, 2]);
     east_host.refuses(&east_host.event("restore", &saved)?, "--force-boot")?;
     boots(&east_host, &xml)?;
-    wait_for(&west, "prod", 2, "role", "standby")?;
+    wait_for(&west, "prod", 2, "role", "secondary")?;
     drop((source, puller, east_daemon, west_daemon));
     east.shut_down()?;
     west.shut_down()
@@ -166,7 +166,7 @@ fn a_round_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
     // A token for new keys does not stop the mirrors.
     mirror(&west, "peer invite east")?;
     // What compresses arrives at once. The rest would take half an hour.
-    mirror(&west, "standby east --bandwidth 1K")?;
+    mirror(&west, "secondary east --bandwidth 1K")?;
     mirror(&east, "policy create dr --peer west --all --every 1h")?;
     workers[1].wait_until("the first part", || {
         mirror(&west, "status").is_ok_and(|all| all[0]["done_bytes"] == PLAIN_BYTES)
@@ -176,14 +176,14 @@ fn a_round_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
     west.logs().begin_faults()?;
     drop(workers);
     ensure!(read(&west, ["disk"]).is_err(), "half a round is visible");
-    mirror(&west, "standby east --bandwidth 0")?;
+    mirror(&west, "secondary east --bandwidth 0")?;
     let workers = [start_worker(&mut east, &[])?, start_worker(&mut west, &[])?];
     wait_for(&west, "disk", 1, "state", "ok")?;
     assert_eq!(mirror(&west, "status")?[0]["last_round"]["data_bytes"], RANDOM_BYTES);
     assert_eq!(west.checksum("disk")?, east.checksum("disk")?);
 
     // A first copy does not hold up a promotion, but a script must learn that a volume is missing.
-    mirror(&west, "standby east --bandwidth 1K")?;
+    mirror(&west, "secondary east --bandwidth 1K")?;
     mirror(&west, "sync")?;
     mirror(&east, "policy set dr --remove-filter --volume disk")?;
     east.ok(&split("image import image late --format raw"))?;
@@ -198,8 +198,8 @@ fn a_round_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
 }
 
 /// Returns the bytes that differ and the first such offset, and checks the exit code.
-fn verify(standby: &Cluster) -> Result<(u64, Option<u64>)> {
-    let done = standby.ogee(&split("mirror verify disk --json"))?;
+fn verify(secondary: &Cluster) -> Result<(u64, Option<u64>)> {
+    let done = secondary.ogee(&split("mirror verify disk --json"))?;
     let changes: serde_json::Value =
         serde_json::from_str(&done.stdout).with_context(|| format!("{done:?}"))?;
     let found = &changes[0]["mirror"]["verification"];
@@ -232,7 +232,7 @@ fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> 
         connect(cluster)?.open(name, Access::Read)?.read_at(&mut page, offset)?;
         Ok(page[0])
     };
-    // The source is a clone, and its standby is a full copy that has a hole for the page of zeros.
+    // The source is a clone, and its secondary is a full copy that has a hole for the page of zeros.
     east.ok(&split("volume create golden --size 1T"))?;
     fill("golden", 3 * MIB, 1)?;
     east.ok(&split("snapshot create golden@v1"))?;
@@ -272,7 +272,7 @@ fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> 
     let said = west.ok(&split("mirror verify"))?;
     ensure!(said.contains("compared 2 volumes; found no difference"), "{said}");
 
-    // This time the admin decides that the standby has the right data.
+    // This time the admin decides that the secondary has the right data.
     fill("disk", FAR, 3)?;
     lose_next_batch()?;
     mirror(&west, "sync")?;
@@ -336,14 +336,14 @@ fn a_vm_goes_home_as_clones_to_a_site_that_was_rebuilt() -> Result<()> {
     boots(&host, &xml)?;
 
     // West protects the new site from now on, also the volumes that are created there later.
-    mirror(&west, "standby home --resume")?;
+    mirror(&west, "secondary home --resume")?;
     mirror(&home, "policy create dr --peer west --folder prod --every 10s")?;
     mirror(&west, "policy rm home --yes")?;
     mirror(&home, "policy rm home.from-west --yes")?;
     home.ok(&split("volume create prod/later --size 1M"))?;
     write(&home, 3)?;
     mirror(&home, "sync prod")?;
-    wait_for(&west, "prod", 4, "role", "standby")?;
+    wait_for(&west, "prod", 4, "role", "secondary")?;
     assert_eq!(read(&west, DISKS)?, [3, 3]);
 
     // A new name takes a volume out of the policy, which must not go unnoticed.

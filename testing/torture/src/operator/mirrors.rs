@@ -65,7 +65,7 @@ impl Operator {
             cluster.ok(&["tenant", "set", tenant])?;
         }
         sites::pair(&self.cluster, &cluster)?;
-        sites::mirror(&cluster, "standby east --keep last=1000,hourly=0,daily=0")?;
+        sites::mirror(&cluster, "secondary east --keep last=1000,hourly=0,daily=0")?;
         sites::mirror(&self.cluster, "policy create all --peer west --all --every 10s")?;
         let config = ClusterConfig { keys: self.sdk.keys().clone(), ..cluster.client_config()? };
         let sdk = Sdk::connect(config).await?;
@@ -107,7 +107,7 @@ impl Operator {
             None => self.start_second_site().await?,
         };
         self.mirror_at(None, "sync")?;
-        self.compare_standbys(&mut site).await?;
+        self.compare_secondaries(&mut site).await?;
         self.forget_purged(&mut site).await?;
         let exercise = EXERCISES[site.visits % EXERCISES.len()];
         match exercise {
@@ -120,30 +120,30 @@ impl Operator {
         Ok(())
     }
 
-    async fn compare_standbys(&mut self, site: &mut SecondSite) -> Result<()> {
+    async fn compare_secondaries(&mut self, site: &mut SecondSite) -> Result<()> {
         for old in site.rounds.iter().rev().take(10) {
             self.report.pages += read_only(&site.sdk, &old.snapshot, &old.content).await?;
         }
         let [east, west] = [Client::from_engine(self.sdk.clone()), site.client()];
         for Disk { path, labels, now, .. } in self.model.volumes.values() {
             let source = east.volume(path).await?;
-            let standby = west.volume(path).await.context("at west")?;
-            let mirror = west.mirrors(&MirrorSelection::new().paths([&standby])).await?;
+            let secondary = west.volume(path).await.context("at west")?;
+            let mirror = west.mirrors(&MirrorSelection::new().paths([&secondary])).await?;
             let mirror = mirror.first().context("a mirror")?;
             let is_right = mirror.disk_id == source.disk_id
-                && standby.labels == *labels
-                && standby.limits == source.limits
-                && standby.tenant == tenant_of(path).unwrap_or_default();
-            ensure!(is_right, "{source:?} has arrived as {standby:?}, {mirror:?}");
+                && secondary.labels == *labels
+                && secondary.limits == source.limits
+                && secondary.tenant == tenant_of(path).unwrap_or_default();
+            ensure!(is_right, "{source:?} has arrived as {secondary:?}, {mirror:?}");
             self.report.pages += read_only(&site.sdk, path, now).await.context("at west")?;
             let name = mirror.snapshot.as_ref().context("a round")?;
-            let snapshot = format!("id:{}@{name}", standby.id);
+            let snapshot = format!("id:{}@{name}", secondary.id);
             site.rounds.push(OldRound { source: source.id, snapshot, content: now.clone() });
         }
         Ok(())
     }
 
-    /// Deletes the standbys of volumes that are gone for good. Their clones must not notice.
+    /// Deletes the secondaries of volumes that are gone for good. Their clones must not notice.
     async fn forget_purged(&mut self, site: &mut SecondSite) -> Result<()> {
         for mirror in site.client().mirrors(&MirrorSelection::new().all(true)).await? {
             let mut purged = self.model.purged.iter().map(|disk| disk.id);
@@ -171,7 +171,7 @@ impl Operator {
         Ok(volume.close().await?)
     }
 
-    /// The clone and the standby do not see each other's later writes.
+    /// The clone and the secondary do not see each other's later writes.
     async fn rehearse(&mut self, site: &SecondSite, number: u64) -> Result<()> {
         let Disk { path, now: mut content, .. } = self.model.volumes[&number].clone();
         let made = self.mirror_at(Some(site), &format!("rehearse {path}"))?;
@@ -216,7 +216,7 @@ impl Operator {
             let snapshots = &mut self.model.volumes.entry(number).or_default().snapshots;
             match kept[0]["made"].as_str() {
                 Some(name) => snapshots.extend([(name.to_owned(), last)]),
-                // It has become a standby by itself, which is right only if it had not changed.
+                // It has become a secondary by itself, which is right only if it had not changed.
                 None => self.report.pages += read_only(&site.sdk, &path, &last).await?,
             }
         } else {

@@ -4,7 +4,7 @@
 //! would never mend it. A head that guests may have written never passes for scratch.
 
 use super::{
-    KeptRoundRow, MirrorPoint, MirrorRole, MirrorRow, OpenRoundRow, PointHealth, StandbyHead,
+    KeptRoundRow, MirrorPoint, MirrorRole, MirrorRow, OpenRoundRow, PointHealth, SecondaryHead,
     TemplateRow, roles, templates,
 };
 use crate::row::{SnapshotRow, VolumeRow};
@@ -29,8 +29,8 @@ pub(crate) fn after_salvage(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> 
                 point.health = PointHealth::Damaged;
             }
         }
-        if row.is_standby() && is_hit(tx, tx.expect::<VolumeRow>(&id)?.layer)? {
-            row.head = StandbyHead::Dirty;
+        if row.is_secondary() && is_hit(tx, tx.expect::<VolumeRow>(&id)?.layer)? {
+            row.head = SecondaryHead::Dirty;
         }
         super::put(tx, id, &row)?;
     }
@@ -81,7 +81,7 @@ pub fn after_recovery(
             promoted.push(id);
         } else if row.role != MirrorRole::Primary && row.current() != newest {
             // Later rounds have replaced it. An older one need not fit the rest of its group.
-            row.role = MirrorRole::Standby;
+            row.role = MirrorRole::Secondary;
             row.points.clear();
             for ((_, snapshot), kept) in tx.under::<KeptRoundRow>(&id)? {
                 if exists(tx, snapshot)? {
@@ -93,8 +93,8 @@ pub fn after_recovery(
                 }
             }
         }
-        if row.is_standby() {
-            row.head = StandbyHead::Dirty;
+        if row.is_secondary() {
+            row.head = SecondaryHead::Dirty;
         }
         // Not by `put`, because a recovery itself deletes nothing.
         tx.put(&id, &row);

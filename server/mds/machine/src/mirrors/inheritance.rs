@@ -9,7 +9,7 @@
 //! original policy is primary or demoted here.
 
 use super::selection::{self, POLICIES_MAX};
-use super::{MirrorPolicyRow, MirrorRow, MirrorTerms, MirroredDiskRow, StandbyRow};
+use super::{MirrorPolicyRow, MirrorRow, MirrorTerms, MirroredDiskRow, SecondarySettingsRow};
 use crate::row::{Counter, PolicyNameRow, VolumeRow};
 use crate::{Step, Tx, policies};
 use ogee_common::id::VolumeId;
@@ -18,20 +18,20 @@ use ogee_proto::mds::{MirrorSpec, PolicySpec, VolumeFilter};
 /// The most folders in the filter of a policy.
 pub const FOLDERS_MAX: usize = 64;
 
-/// Creates or extends the inherited policy for a standby that is being promoted.
+/// Creates or extends the inherited policy for a secondary that is being promoted.
 pub(super) fn inherit(
     tx: &mut Tx<'_>,
     id: VolumeId,
     row: &MirrorRow,
     now_unix_ms: u64,
 ) -> Step<()> {
-    let Some(filter) = row.terms.selected_by.clone().filter(|_| row.is_standby()) else {
+    let Some(filter) = row.terms.selected_by.clone().filter(|_| row.is_secondary()) else {
         return Ok(());
     };
     if row.has_ended || selection::is_selected_for(tx, id, row.peer)? {
         return Ok(());
     }
-    let folder = tx.get::<StandbyRow>(&row.peer)?.unwrap_or_default().folder;
+    let folder = tx.get::<SecondarySettingsRow>(&row.peer)?.unwrap_or_default().folder;
     let filter = if row.is_from_peer { below(&folder, filter) } else { filter };
     let peer = super::require_peer(tx, row.peer)?.name;
     let name = format!("{:.100}.from-{peer:.100}", row.terms.policy);
@@ -86,7 +86,7 @@ pub fn is_obsolete(tx: &Tx<'_>, policy: &MirrorPolicyRow) -> Step<bool> {
     }
     for (_, MirroredDiskRow(id)) in tx.under::<MirroredDiskRow>(&policy.peer)? {
         let row = super::of(tx, id)?;
-        if !row.is_standby()
+        if !row.is_secondary()
             && row.terms.policy == policy.terms.policy
             && !tx.expect::<VolumeRow>(&id)?.is_deleted()
         {

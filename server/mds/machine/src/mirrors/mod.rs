@@ -5,13 +5,13 @@
 //!   ordinary ───────────────────> primary <─────────> demoted
 //!                                    ^    Promote        │
 //!                                    │ Promote           │ a round from the peer
-//!   (none) ─────────────────────> standby <──────────────┘
+//!   (none) ─────────────────────> secondary <──────────────┘
 //!            a round from the peer
 //! ```
 //!
 //! Invariants:
-//! - Only a primary has guests. Only the tenure of its open round writes a standby.
-//! - A standby's head is scratch. Everybody else sees [`last_round`].
+//! - Only a primary has guests. Only the tenure of its open round writes a secondary.
+//! - A secondary's head is scratch. Everybody else sees [`last_round`].
 //! - A point's snapshot exists as long as the point. Deleting it only hides it.
 //! - Nothing from a peer changes a primary, or a volume that is not mirrored with that peer.
 
@@ -47,9 +47,9 @@ use serde::{Deserialize, Serialize};
 pub enum MirrorCommand {
     /// Applies changed policies to the next page of volumes.
     Sweep,
-    SetStandby {
+    SetSecondary {
         peer: PeerId,
-        row: StandbyRow,
+        row: SecondarySettingsRow,
     },
     /// Makes hidden snapshots the newest point of their volumes.
     AddPoint {
@@ -79,7 +79,7 @@ pub enum MirrorCommand {
         rounds: Vec<VolumeSnapshotId>,
         held: Vec<VolumeSnapshotId>,
     },
-    /// Whether the source has ceased to offer each of these standbys.
+    /// Whether the source has ceased to offer each of these secondaries.
     SetEnded {
         volumes: Vec<(VolumeId, bool)>,
     },
@@ -92,7 +92,7 @@ pub enum MirrorCommand {
         unused: Vec<(VolumeSnapshotId, PeerId)>,
         unfinished: Vec<VolumeId>,
     },
-    /// Records a part of the comparison of a standby with its source.
+    /// Records a part of the comparison of a secondary with its source.
     Verified(verification::VerifiedSlice),
     /// Records that the wall clock has stepped back.
     AdvanceClock(clock::MirrorClockRow),
@@ -103,7 +103,7 @@ pub enum MirrorCommand {
 pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
     match command {
         MirrorCommand::Sweep => selection::sweep(tx)?,
-        MirrorCommand::SetStandby { peer, row } => {
+        MirrorCommand::SetSecondary { peer, row } => {
             require_peer(tx, *peer)?;
             tx.put(peer, row);
         }
@@ -126,7 +126,7 @@ pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
         }
         MirrorCommand::SetEnded { volumes } => {
             for &(id, has_ended) in volumes {
-                if let Some(row) = tx.get(&id)?.filter(MirrorRow::is_standby) {
+                if let Some(row) = tx.get(&id)?.filter(MirrorRow::is_secondary) {
                     put(tx, id, &MirrorRow { has_ended, ..row })?;
                 }
             }
@@ -247,47 +247,47 @@ pub(crate) fn release_peer(tx: &mut Tx<'_>, peer: PeerId) -> Step<()> {
     for (_, TemplateIdRow(snapshot)) in tx.under::<TemplateIdRow>(&peer)? {
         templates::release(tx, snapshot, peer)?;
     }
-    Ok(tx.clear::<StandbyRow>(&peer)?)
+    Ok(tx.clear::<SecondarySettingsRow>(&peer)?)
 }
 
 pub fn role_of(tx: &Tx<'_>, id: VolumeId) -> Step<Option<MirrorRole>> {
     Ok(tx.get::<MirrorRow>(&id)?.map(|row| row.role))
 }
 
-pub fn is_standby(tx: &Tx<'_>, id: VolumeId) -> Step<bool> {
-    Ok(role_of(tx, id)? == Some(MirrorRole::Standby))
+pub fn is_secondary(tx: &Tx<'_>, id: VolumeId) -> Step<bool> {
+    Ok(role_of(tx, id)? == Some(MirrorRole::Secondary))
 }
 
-/// Whether a volume is a standby that has no content yet.
+/// Whether a volume is a secondary that has no content yet.
 pub fn awaits_first_round(tx: &Tx<'_>, id: VolumeId) -> Step<bool> {
-    Ok(tx.get::<MirrorRow>(&id)?.is_some_and(|row| row.is_standby() && row.points.is_empty()))
+    Ok(tx.get::<MirrorRow>(&id)?.is_some_and(|row| row.is_secondary() && row.points.is_empty()))
 }
 
-/// The snapshot that stands for a standby's content; `None` for any other volume. Fails with
+/// The snapshot that stands for a secondary's content; `None` for any other volume. Fails with
 /// `InUse` before the first whole round.
 pub fn last_round(tx: &Tx<'_>, id: VolumeId) -> Step<Option<(VolumeSnapshotId, SnapshotRow)>> {
-    let Some(row) = tx.get(&id)?.filter(MirrorRow::is_standby) else { return Ok(None) };
+    let Some(row) = tx.get(&id)?.filter(MirrorRow::is_secondary) else { return Ok(None) };
     match row.points.last() {
         Some(point) => Ok(Some((point.snapshot, tx.expect(&point.snapshot)?))),
         None => Err(MirrorRefusal::NoRound { path: path_of(tx, id)? }.into()),
     }
 }
 
-/// The wall-clock time of a standby's data; `None` for any other volume.
-pub(crate) fn standby_as_of_unix_ms(tx: &Tx<'_>, id: VolumeId) -> Step<Option<u64>> {
-    let row = tx.get(&id)?.filter(MirrorRow::is_standby);
+/// The wall-clock time of a secondary's data; `None` for any other volume.
+pub(crate) fn secondary_as_of_unix_ms(tx: &Tx<'_>, id: VolumeId) -> Step<Option<u64>> {
+    let row = tx.get(&id)?.filter(MirrorRow::is_secondary);
     let Some(last) = row.and_then(|mut row| row.points.pop()) else { return Ok(None) };
     Ok(Some(clock::of(tx)?.unix_ms(last.unix_ms)))
 }
 
-/// The size of a standby's last whole round. Its head may have that of a half-copied one.
+/// The size of a secondary's last whole round. Its head may have that of a half-copied one.
 pub(crate) fn visible_size(tx: &Tx<'_>, id: VolumeId) -> Step<Option<u64>> {
-    let row = tx.get(&id)?.filter(MirrorRow::is_standby);
+    let row = tx.get(&id)?.filter(MirrorRow::is_secondary);
     let Some(last) = row.and_then(|mut row| row.points.pop()) else { return Ok(None) };
     Ok(tx.get::<SnapshotRow>(&last.snapshot)?.map(|round| round.size_bytes))
 }
 
-/// Where a reader finds a snapshot. A backup of a standby reads the round itself. Otherwise each
+/// Where a reader finds a snapshot. A backup of a secondary reads the round itself. Otherwise each
 /// would have a layer of its own, and the next one could not ask what has changed since.
 pub(crate) fn read_at(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<ParentRef> {
     // A flatten or a move ends the alias, and the right to a shared snapshot goes by its place.
@@ -324,14 +324,14 @@ pub fn require_running_sync(tx: &Tx<'_>, id: VolumeId, tenure: u64) -> Step<()> 
     }
 }
 
-/// Fails with `InUse` if the volume is demoted or a standby, unless `tenure` is that of its round.
+/// Fails with `InUse` if the volume is demoted or a secondary, unless `tenure` is that of its round.
 pub fn require_writable(tx: &Tx<'_>, id: VolumeId, tenure: Option<u64>) -> Step<()> {
     let Some(row) = tx.get::<MirrorRow>(&id)? else { return Ok(()) };
     let is_worker = tenure.map_or(Ok(false), |tenure| is_running_sync(tx, &row, tenure))?;
     match row.role {
         MirrorRole::Demoted => Err(MirrorRefusal::IsDemoted { path: path_of(tx, id)? }.into()),
-        MirrorRole::Standby if !is_worker => {
-            Err(MirrorRefusal::IsStandby { path: path_of(tx, id)? }.into())
+        MirrorRole::Secondary if !is_worker => {
+            Err(MirrorRefusal::IsSecondary { path: path_of(tx, id)? }.into())
         }
         _ => Ok(()),
     }

@@ -15,7 +15,7 @@ use ogee_common::id::{SnapshotGroupId, VolumeId, VolumeSnapshotId};
 
 /// The acknowledged point, and the latest ones that the peer may have.
 pub const POINTS_MAX: usize = 4;
-/// Begins the name of a round's snapshot at the standby.
+/// Begins the name of a round's snapshot at the secondary.
 pub const ROUND_PREFIX: &str = "mirror-";
 
 /// Takes a hidden snapshot of a detached volume's real head.
@@ -51,7 +51,7 @@ pub(super) fn add(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId, id: u64, unix_ms:
 pub(super) fn acknowledge(tx: &mut Tx<'_>, volume: VolumeId, point: u64) -> Step<()> {
     let mut row = super::of(tx, volume)?;
     let at = row.points.iter().rposition(|known| known.id == point);
-    let Some(at) = at.filter(|_| !row.is_standby()) else { return Ok(()) };
+    let Some(at) = at.filter(|_| !row.is_secondary()) else { return Ok(()) };
     row.points.drain(..at);
     row.points[0].is_shared = true;
     super::put(tx, volume, &row)

@@ -25,17 +25,17 @@ pub enum MirrorRefusal {
     #[error("{path} is mirrored with it; see: ogee mirror status, ogee mirror stop --help")]
     PeerHasMirror { path: String },
     #[error(
-        "{path} is a standby, and follows the other site; use a clone of it, or see promote and \
+        "{path} is a secondary, and follows the other site; use a clone of it, or see promote and \
          stop in: ogee mirror --help"
     )]
-    IsStandby { path: String },
+    IsSecondary { path: String },
     #[error("{path} is demoted, and so read-only; see: ogee mirror status {path}")]
     IsDemoted { path: String },
     #[error("{path} is primary here; stop its guest, then: ogee mirror demote {path}")]
     IsPrimary { path: String },
-    #[error("{path} is not a standby; type this at the other site")]
-    NotStandby { path: String },
-    #[error("{path} is a standby without a whole round yet; see: ogee mirror status {path}")]
+    #[error("{path} is not a secondary; type this at the other site")]
+    NotSecondary { path: String },
+    #[error("{path} is a secondary without a whole round yet; see: ogee mirror status {path}")]
     NoRound { path: String },
     #[error("no mirrored volume matches {what}; see: ogee mirror status")]
     NotMirrored { what: String },
@@ -102,10 +102,10 @@ impl MirrorRefusal {
             Self::NotOffered => MdsErrorKind::Denied,
             Self::PeerHasPolicy { .. }
             | Self::PeerHasMirror { .. }
-            | Self::IsStandby { .. }
+            | Self::IsSecondary { .. }
             | Self::IsDemoted { .. }
             | Self::IsPrimary { .. }
-            | Self::NotStandby { .. }
+            | Self::NotSecondary { .. }
             | Self::StillPrimary { .. }
             | Self::NoRound { .. }
             | Self::IsSelected { .. }

@@ -3,7 +3,7 @@
 //! The leader has checked what depends on the peer. Invariants: a volume that becomes writable
 //! holds exactly its newest point. No guest from before, on either site, resumes on it.
 
-use super::{MirrorRefusal, MirrorRole, MirrorRow, PointHealth, StandbyHead, points, rounds};
+use super::{MirrorRefusal, MirrorRole, MirrorRow, PointHealth, SecondaryHead, points, rounds};
 use crate::namespace::{self, NewVolume};
 use crate::origins::{self, LIVE};
 use crate::row::{Consistency, VolumeOptionsRow, VolumeRow};
@@ -30,7 +30,7 @@ pub enum RoleChange {
     Demote {
         takes: bool,
     },
-    /// `name` is that of the snapshot that keeps the content. With `is_full`, and for a standby,
+    /// `name` is that of the snapshot that keeps the content. With `is_full`, and for a secondary,
     /// the next round copies all data.
     Resync {
         name: String,
@@ -43,7 +43,7 @@ pub enum RoleChange {
     Stop {
         accept_damage: bool,
     },
-    /// Begins a new pass of a standby's comparison with its source.
+    /// Begins a new pass of a secondary's comparison with its source.
     Verify,
 }
 
@@ -91,7 +91,7 @@ pub(super) fn change(
                 super::put(tx, id, &MirrorRow { role: MirrorRole::Demoted, ..super::of(tx, id)? })?;
                 taken.push(snapshot);
             }
-            RoleChange::Resync { name, .. } if row.is_standby() => {
+            RoleChange::Resync { name, .. } if row.is_secondary() => {
                 repair(tx, id, row, name, now_unix_ms)?;
             }
             RoleChange::Resync { name, is_full } => {
@@ -127,7 +127,7 @@ pub(super) fn change(
     points::tie(tx, &taken)
 }
 
-/// Keeps a standby's last round in an ordinary snapshot, which no retention deletes, and has the
+/// Keeps a secondary's last round in an ordinary snapshot, which no retention deletes, and has the
 /// next round copy all data.
 fn repair(tx: &mut Tx<'_>, id: VolumeId, row: MirrorRow, name: &str, now_unix_ms: u64) -> Step<()> {
     let expected = attach::expected(tx, &tx.expect(&id)?)?;
@@ -135,7 +135,7 @@ fn repair(tx: &mut Tx<'_>, id: VolumeId, row: MirrorRow, name: &str, now_unix_ms
     let new = NewSnapshot { volume: id, name: Some(name), expected, consistency, now_unix_ms };
     snapshots::create(tx, &new)?;
     // A round that has begun as a copy of changes must neither commit nor resume as the full copy.
-    let head = if row.tenure().is_some() { StandbyHead::Dirty } else { row.head };
+    let head = if row.tenure().is_some() { SecondaryHead::Dirty } else { row.head };
     super::put(tx, id, &MirrorRow { head, needs_full_copy: true, ..row })
 }
 
@@ -143,9 +143,9 @@ pub(super) fn promoted(row: MirrorRow) -> MirrorRow {
     MirrorRow {
         role: MirrorRole::Primary,
         generation: row.generation.saturating_add(1),
-        head: StandbyHead::Clean,
+        head: SecondaryHead::Clean,
         // The policies are asked again. Only an undone demotion still depends on them.
-        is_selected: row.is_selected && !row.is_standby(),
+        is_selected: row.is_selected && !row.is_secondary(),
         may_be_replaced: false,
         needs_full_copy: false,
         has_ended: false,
@@ -170,7 +170,7 @@ fn require_sound(tx: &Tx<'_>, id: VolumeId, accept_damage: bool) -> Step<()> {
 fn make_writable(tx: &mut Tx<'_>, id: VolumeId, accept_damage: bool, now_ms: u64) -> Step<()> {
     require_sound(tx, id, accept_damage)?;
     let row = super::of(tx, id)?;
-    if row.head != StandbyHead::Clean && !sim::injected(InjectedBug::PromoteHalfRound) {
+    if row.head != SecondaryHead::Clean && !sim::injected(InjectedBug::PromoteHalfRound) {
         rounds::reset_head(tx, id, row.points.last().map(|last| last.snapshot))?;
     }
     // Only a later round would release these.
@@ -201,7 +201,7 @@ pub(super) fn adopt(tx: &mut Tx<'_>, id: VolumeId, disk: DiskId, now_unix_ms: u6
 pub(super) fn assign(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
     let mut own = access::of(tx, id)?;
     let is_claim = tx.expect::<VolumeRow>(&id)?.owner.is_some_and(|it| it.kind == OwnerKind::Claim);
-    if row.is_standby() && row.is_from_peer && own.hosts.is_empty() && !is_claim {
+    if row.is_secondary() && row.is_from_peer && own.hosts.is_empty() && !is_claim {
         own.hosts.extend(row.received.hosts.iter().cloned());
         tx.put(&id, &own);
     }
@@ -259,7 +259,7 @@ fn rehearse(tx: &mut Tx<'_>, id: VolumeId, name: &str, now_unix_ms: u64) -> Step
     clones::clone_volume(tx, snapshot, new, None).map(drop)
 }
 
-/// Purges a standby that has nothing but scratch. That also ends its mirror.
+/// Purges a secondary that has nothing but scratch. That also ends its mirror.
 pub(super) fn discard(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     deletion::delete(tx, &id_text(id.0), true, None).map(drop)
 }

@@ -1,4 +1,4 @@
-//! The standby's side of a round: prepare the heads, record progress, commit.
+//! The secondary's side of a round: prepare the heads, record progress, commit.
 //!
 //! Invariants: a head holds exactly its base when a copy begins at offset 0. Whatever takes one
 //! volume out of a round deletes the round's row, so the commit is for all volumes or none. The
@@ -8,7 +8,7 @@ use super::points::{self, ROUND_PREFIX};
 use super::templates::{self, CARRIER_PREFIX};
 use super::{
     KeptRoundRow, MirrorPoint, MirrorRefusal, MirrorRole, MirrorRow, OpenRoundRow, PointHealth,
-    RoundHeader, SourceTemplate, SourceVolume, StandbyHead, StandbyRow, TemplateRow,
+    RoundHeader, SecondaryHead, SecondarySettingsRow, SourceTemplate, SourceVolume, TemplateRow,
 };
 use crate::namespace::{self, NewVolume};
 use crate::row::{
@@ -41,7 +41,7 @@ pub struct NewRound {
     pub volumes: Vec<SourceVolume>,
     /// Their newest points before the offer was asked for. So a late offer cannot go back in time.
     pub expected: BTreeMap<DiskId, u64>,
-    /// The demoted volumes that may become standbys.
+    /// The demoted volumes that may become secondaries.
     pub following: BTreeSet<VolumeId>,
     /// The groups that the worker is copying. They keep the templates that they have begun.
     pub running: BTreeSet<u64>,
@@ -99,7 +99,7 @@ pub(super) fn begin(tx: &mut Tx<'_>, round: &NewRound, now_unix_ms: u64) -> Step
             Some((id, _)) => id,
             None => create(tx, header, source, base, now_unix_ms)?,
         };
-        become_standby(tx, id, header, source.base, now_unix_ms)?;
+        become_secondary(tx, id, header, source.base, now_unix_ms)?;
         let row = super::of(tx, id)?;
         if source.base != header.point || row.current() != header.point || row.needs_full_copy {
             copies.push(prepare(tx, id, source, base, *tenure, header.point)?);
@@ -141,7 +141,7 @@ fn check(tx: &Tx<'_>, round: &NewRound, source: &SourceVolume) -> Step<()> {
     let may_follow = match row.role {
         MirrorRole::Primary => false,
         MirrorRole::Demoted => round.following.contains(&id),
-        MirrorRole::Standby => true,
+        MirrorRole::Secondary => true,
     };
     if !may_follow || round.expected.get(&source.disk).copied().unwrap_or(0) != row.current() {
         return Err(MirrorRefusal::Fenced.into());
@@ -215,7 +215,7 @@ fn begin_template(
             return Ok(BegunRound::Waits);
         }
         let has_base = matches!(row.head,
-            StandbyHead::Receiving { base: own, .. } if own == base.map(|base| base.local));
+            SecondaryHead::Receiving { base: own, .. } if own == base.map(|base| base.local));
         if !has_base || !templates::is_like(tx, id, &source.options)? {
             super::roles::discard(tx, id)?;
         }
@@ -234,7 +234,7 @@ fn begin_template(
     Ok(BegunRound::Copy { tenure: *tenure, copies, is_template: true })
 }
 
-fn settings(tx: &Tx<'_>, header: &RoundHeader) -> Step<StandbyRow> {
+fn settings(tx: &Tx<'_>, header: &RoundHeader) -> Step<SecondarySettingsRow> {
     Ok(tx.get(&header.peer)?.unwrap_or_default())
 }
 
@@ -251,7 +251,7 @@ fn pool_for(tx: &Tx<'_>, header: &RoundHeader, source: &SourceVolume) -> Step<Po
     Err(MirrorRefusal::blocked(&source.path, why).into())
 }
 
-/// Makes a standby whose head holds `base`.
+/// Makes a secondary whose head holds `base`.
 fn create(
     tx: &mut Tx<'_>,
     header: &RoundHeader,
@@ -259,7 +259,7 @@ fn create(
     base: Option<CommonBase>,
     now_unix_ms: u64,
 ) -> Step<VolumeId> {
-    let mut row = MirrorRow::new(header.peer, source.disk, MirrorRole::Standby);
+    let mut row = MirrorRow::new(header.peer, source.disk, MirrorRole::Secondary);
     let number = tx.last_id(Counter::Volume)? + 1;
     // With the time in it, a taken name fails only one attempt.
     let path = format!("{CARRIER_PREFIX}{number}-{:08x}", header.unix_ms & 0xffff_ffff);
@@ -303,7 +303,7 @@ fn create(
 }
 
 /// A demoted volume keeps its content as a snapshot, which is its last round for now.
-fn become_standby(
+fn become_secondary(
     tx: &mut Tx<'_>,
     id: VolumeId,
     header: &RoundHeader,
@@ -311,7 +311,7 @@ fn become_standby(
     now_ms: u64,
 ) -> Step<()> {
     let mut row = super::of(tx, id)?;
-    let Some(last) = row.points.last().copied().filter(|_| !row.is_standby()) else {
+    let Some(last) = row.points.last().copied().filter(|_| !row.is_secondary()) else {
         return Ok(());
     };
     if !row.may_be_replaced {
@@ -325,8 +325,8 @@ fn become_standby(
     row.points.pop();
     row.points.push(MirrorPoint { unix_ms, ..last });
     // Its head may have live readers, who must not see the rounds that come.
-    let head = StandbyHead::Dirty;
-    let role = MirrorRole::Standby;
+    let head = SecondaryHead::Dirty;
+    let role = MirrorRole::Secondary;
     let verification = row.verification.reset().restarted(false);
     super::put(tx, id, &MirrorRow { role, head, may_be_replaced: false, verification, ..row })
 }
@@ -374,7 +374,7 @@ fn take_head(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64) -> Step<()> {
     Ok(())
 }
 
-/// Gives a standby a new head that holds `base`, or else zeros. Nothing waits for a former worker
+/// Gives a secondary a new head that holds `base`, or else zeros. Nothing waits for a former worker
 /// to be fenced, because nobody will read what it writes.
 pub(super) fn reset_head(
     tx: &mut Tx<'_>,
@@ -405,20 +405,24 @@ fn prepare(
     let row = super::of(tx, id)?;
     let base = common.map(|base| base.local);
     let offset = match row.head {
-        StandbyHead::Receiving { point: begun, base: on, offset, .. }
+        SecondaryHead::Receiving { point: begun, base: on, offset, .. }
             if (begun, on) == (point, base) =>
         {
             offset.min(source.size_bytes)
         }
         // Without a point, it was made a moment ago.
-        StandbyHead::Clean if row.points.last().is_none_or(|last| Some(last.snapshot) == base) => 0,
+        SecondaryHead::Clean
+            if row.points.last().is_none_or(|last| Some(last.snapshot) == base) =>
+        {
+            0
+        }
         _ => reset_head(tx, id, base).map(|()| 0)?,
     };
     // After a rollback to a smaller size, the copy zeroes the rest. The volume may grow again.
     let base_bytes =
         base.map(|id| tx.expect::<SnapshotRow>(&id)).transpose()?.map(|s| s.size_bytes);
     take_head(tx, id, source.size_bytes.max(base_bytes.unwrap_or(0)))?;
-    let head = StandbyHead::Receiving { tenure, point, base, offset };
+    let head = SecondaryHead::Receiving { tenure, point, base, offset };
     let is_full = row.needs_full_copy;
     super::put(tx, id, &MirrorRow { head, ..row })?;
     Ok(RoundCopy {
@@ -447,7 +451,7 @@ pub(super) fn note(
     for (id, reached) in offsets {
         let row = tx.get::<MirrorRow>(id)?.filter(|row| row.tenure() == Some(tenure));
         let mut row = row.ok_or(MirrorRefusal::Fenced)?;
-        if let StandbyHead::Receiving { offset, .. } = &mut row.head {
+        if let SecondaryHead::Receiving { offset, .. } = &mut row.head {
             *offset = (*offset).max(*reached);
         }
         if row.is_template() {
@@ -500,7 +504,7 @@ fn publish(
     let clock = super::clock::of(tx)?;
     let mut taken = vec![];
     for (id, source) in &round.volumes {
-        let mut row = tx.get(id)?.filter(MirrorRow::is_standby).ok_or(MirrorRefusal::Fenced)?;
+        let mut row = tx.get(id)?.filter(MirrorRow::is_secondary).ok_or(MirrorRefusal::Fenced)?;
         if let Some(last) = row.points.last() {
             discount_gap(tx, *id, clock.unix_ms(last.unix_ms), now_unix_ms)?;
         }
@@ -527,14 +531,14 @@ fn publish(
                 row.verification = row.verification.reset();
             }
             taken.push(point.snapshot);
-            row.head = StandbyHead::Clean;
+            row.head = SecondaryHead::Clean;
             row.received.stats = stats;
             point
         } else {
             let same = row.points.last().filter(|last| last.id == header.point);
             let same = *same.ok_or(MirrorRefusal::Fenced)?;
             if row.tenure().is_some() {
-                row.head = StandbyHead::Dirty;
+                row.head = SecondaryHead::Dirty;
             }
             row.received.stats = MirrorRoundStats::default();
             MirrorPoint { unix_ms, is_shared: true, ..same }
@@ -609,7 +613,7 @@ fn follow_settings(
     Ok(())
 }
 
-/// Ends the name of a standby whose own name is taken.
+/// Ends the name of a secondary whose own name is taken.
 pub fn spare_suffix(id: VolumeId) -> String {
     format!(".mirror-{}", id.0)
 }
@@ -619,7 +623,7 @@ fn try_rename(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<bool> {
         && unless_refused(namespace::rename(tx, &id_text(id.0), path, true))?.is_some())
 }
 
-/// Gives a standby the path that it has at the source. Says why, if it keeps another.
+/// Gives a secondary the path that it has at the source. Says why, if it keeps another.
 fn follow_name(
     tx: &mut Tx<'_>,
     id: VolumeId,
@@ -642,7 +646,7 @@ fn follow_name(
     // each site may have a volume of this name, and ours keeps it while it runs at the other.
     let gives_way = |it: MirrorRow| {
         let is_at_home = is_from_peer && !it.is_from_peer && !it.has_ended;
-        it.is_standby() && it.peer == header.peer && !is_at_home
+        it.is_secondary() && it.peer == header.peer && !is_at_home
     };
     // The name of a volume may also have become that of a folder.
     let folders = wanted.match_indices('/').map(|(slash, _)| &wanted[..slash]);
@@ -660,7 +664,7 @@ fn follow_name(
     Ok(Some(format!("the name {wanted} is not free here")))
 }
 
-/// Frees a standby's path for good. The spare suffix would not do, because a failback drops it.
+/// Frees a secondary's path for good. The spare suffix would not do, because a failback drops it.
 fn move_aside(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<()> {
     if !try_rename(tx, id, &format!("{path}.old-{}", id.0))? {
         // The name has no room for a suffix.

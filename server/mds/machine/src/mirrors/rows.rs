@@ -14,7 +14,7 @@ pub enum MirrorRole {
     /// Read-only. Its newest point is its content.
     Demoted,
     /// Read-only. Its newest point is its last whole round.
-    Standby,
+    Secondary,
 }
 
 impl MirrorRole {
@@ -22,7 +22,7 @@ impl MirrorRole {
         match self {
             Self::Primary => mds::MirrorRole::Primary,
             Self::Demoted => mds::MirrorRole::Demoted,
-            Self::Standby => mds::MirrorRole::Standby,
+            Self::Secondary => mds::MirrorRole::Secondary,
         }
     }
 }
@@ -56,10 +56,10 @@ pub struct MirrorPolicyRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorSweepRow(pub VolumeId);
 
-/// What this site does with a peer's volumes. See [`mds::StandbySettings`]. Without this row, it
+/// What this site does with a peer's volumes. See [`mds::SecondarySettings`]. Without this row, it
 /// takes new volumes only while it has failed over to the peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StandbyRow {
+pub struct SecondarySettingsRow {
     pub folder: String,
     pub pool: String,
     pub keep: Keep,
@@ -69,7 +69,7 @@ pub struct StandbyRow {
     pub paused: bool,
 }
 
-impl Default for StandbyRow {
+impl Default for SecondarySettingsRow {
     fn default() -> Self {
         let keep = Keep { last: 6, hourly: 24, daily: 7, ..Keep::default() };
         Self {
@@ -104,10 +104,10 @@ pub struct MirrorPoint {
     pub is_shared: bool,
 }
 
-/// What a standby's head holds.
+/// What a secondary's head holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StandbyHead {
-    /// The newest point. Also for volumes that are not standbys.
+pub enum SecondaryHead {
+    /// The newest point. Also for volumes that are not secondaries.
     Clean,
     /// Anything.
     Dirty,
@@ -127,23 +127,23 @@ pub struct MirrorRow {
     pub terms: MirrorTerms,
     /// Oldest first.
     pub points: Vec<MirrorPoint>,
-    pub head: StandbyHead,
-    /// It began as a standby.
+    pub head: SecondaryHead,
+    /// It began as a secondary.
     pub is_from_peer: bool,
     /// A policy of this site selects it. Otherwise a primary is mirrored because it was promoted.
     pub is_selected: bool,
     /// An admin has agreed that the peer's content replaces that of this demoted volume.
     pub may_be_replaced: bool,
-    /// The source offers this standby no more.
+    /// The source offers this secondary no more.
     pub has_ended: bool,
     pub received: Received,
     /// An admin has asked for a repair, so the next round must not trust what this volume holds.
     pub needs_full_copy: bool,
-    /// It has a meaning only for a standby.
+    /// It has a meaning only for a secondary.
     pub verification: Verification,
 }
 
-/// What a standby remembers of its last round.
+/// What a secondary remembers of its last round.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Received {
     pub rounds: u64,
@@ -168,8 +168,8 @@ impl MirrorRow {
             group: 0,
             terms: MirrorTerms::default(),
             points: vec![],
-            head: StandbyHead::Clean,
-            is_from_peer: role == MirrorRole::Standby,
+            head: SecondaryHead::Clean,
+            is_from_peer: role == MirrorRole::Secondary,
             is_selected: false,
             may_be_replaced: false,
             has_ended: false,
@@ -179,8 +179,8 @@ impl MirrorRow {
         }
     }
 
-    pub fn is_standby(&self) -> bool {
-        self.role == MirrorRole::Standby
+    pub fn is_secondary(&self) -> bool {
+        self.role == MirrorRole::Secondary
     }
 
     pub const fn is_template(&self) -> bool {
@@ -198,7 +198,7 @@ impl MirrorRow {
 
     pub const fn tenure(&self) -> Option<u64> {
         match self.head {
-            StandbyHead::Receiving { tenure, .. } => Some(tenure),
+            SecondaryHead::Receiving { tenure, .. } => Some(tenure),
             _ => None,
         }
     }
@@ -212,7 +212,7 @@ pub struct MirroredDiskRow(pub VolumeId);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorGroupRow;
 
-/// A snapshot that the standby's retention will delete.
+/// A snapshot that the secondary's retention will delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptRoundRow {
     pub point: u64,
@@ -226,7 +226,7 @@ pub struct KeptRoundRow {
     pub is_held: bool,
 }
 
-/// A snapshot of a standby: an empty layer on the round at this place.
+/// A snapshot of a secondary: an empty layer on the round at this place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundAliasRow(pub ParentRef);
 

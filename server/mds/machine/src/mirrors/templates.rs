@@ -1,7 +1,7 @@
 //! Templates: the snapshots that mirrored clones read through. Each crosses the link once.
 //!
-//! The standby receives one in a volume of its own, and then purges that volume. If the template's
-//! real volume is a standby too, the snapshot moves there. Invariant: a peer can name only the
+//! The secondary receives one in a volume of its own, and then purges that volume. If the template's
+//! real volume is a secondary too, the snapshot moves there. Invariant: a peer can name only the
 //! templates that it has sent or was offered.
 
 use super::{MirrorRefusal, MirrorRow, SourceTemplate, TemplateIdRow, TemplateRow, points};
@@ -15,7 +15,7 @@ use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::owner::DiskId;
 use ogee_proto::key::data_key_of;
 
-/// Of one volume. Each adds a layer at the standby.
+/// Of one volume. Each adds a layer at the secondary.
 pub const TEMPLATES_MAX: usize = 8;
 /// Children of a snapshot that are searched for a mirrored one.
 const CHILDREN_SEARCHED_MAX: usize = 64;
@@ -25,7 +25,7 @@ const WAITS_MS: u64 = 86_400_000;
 pub(super) const CARRIER_PREFIX: &str = ".template-";
 
 /// The templates that a mirrored snapshot reads through, nearest first. They include snapshots of
-/// its own volume, so that a template and its volume share their data at the standby too.
+/// its own volume, so that a template and its volume share their data at the secondary too.
 pub fn of(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Vec<VolumeSnapshotId>> {
     let top: SnapshotRow = tx.get(&snapshot)?.ok_or(MirrorRefusal::Changed)?;
     let mirror = super::of(tx, top.volume)?;
@@ -158,7 +158,7 @@ pub(super) fn is_like(tx: &Tx<'_>, volume: VolumeId, other: &VolumeOptionsRow) -
     Ok(format(&options::of(tx, volume)?) == format(other))
 }
 
-/// Moves a template that has arrived into the standby of its volume, if there is one.
+/// Moves a template that has arrived into the secondary of its volume, if there is one.
 pub(super) fn reunite(tx: &mut Tx<'_>, peer: PeerId, template: &SourceTemplate) -> Step<()> {
     let Some(id) = find(tx, peer, template.id)? else { return Ok(()) };
     let Some((home, mirror)) = super::by_disk(tx, peer, template.disk)? else { return Ok(()) };
@@ -166,7 +166,7 @@ pub(super) fn reunite(tx: &mut Tx<'_>, peer: PeerId, template: &SourceTemplate) 
     let carrier = row.volume;
     let layer: LayerRow = tx.expect(&row.layer)?;
     let is_carried = is_purged_carrier(tx, carrier)? && row.hidden && layer.snapshots == 1;
-    let fits = mirror.is_standby()
+    let fits = mirror.is_secondary()
         && tx.expect::<VolumeRow>(&home)?.pool == layer.pool
         && is_like(tx, home, &options::of(tx, carrier)?)?;
     if !is_carried || !fits {

@@ -1,4 +1,4 @@
-//! The progress and the findings of comparing a standby with its source.
+//! The progress and the findings of comparing a secondary with its source.
 //!
 //! A *pass* walks through a volume in slices, and each slice compares whichever sync is the latest
 //! at the time. So no snapshot has to be kept for a pass, which may take days. Invariants: a pass
@@ -12,7 +12,7 @@ use crate::{Step, Tx};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
 
-/// Where a standby differs from its source.
+/// Where a secondary differs from its source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Differences {
     /// The total size of the blocks that differ.
@@ -42,7 +42,7 @@ impl Verification {
         Self { pass: self.pass + 1, is_requested, offset: 0, found: Differences::default(), ..self }
     }
 
-    /// For a standby that was copied anew, or has just become one. A pass is then due at once.
+    /// For a secondary that was copied anew, or has just become one. A pass is then due at once.
     pub(super) fn reset(self) -> Self {
         let restarted = self.restarted(self.is_requested);
         Self { known: Differences::default(), finished_unix_ms: 0, ..restarted }
@@ -53,7 +53,7 @@ impl Verification {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifiedSlice {
     pub volume: VolumeId,
-    /// The standby's snapshot that it has read.
+    /// The secondary's snapshot that it has read.
     pub snapshot: VolumeSnapshotId,
     pub pass: u64,
     pub offset: u64,
@@ -61,11 +61,11 @@ pub struct VerifiedSlice {
     pub found: Differences,
 }
 
-/// Whether a comparison would tell anything. A standby that is about to be copied anew is not worth
+/// Whether a comparison would tell anything. A secondary that is about to be copied anew is not worth
 /// comparing.
 pub fn is_comparable(row: &MirrorRow) -> bool {
     let is_good = row.points.last().is_some_and(|last| last.health == PointHealth::Good);
-    row.is_standby() && is_good && !row.needs_full_copy && !row.has_ended
+    row.is_secondary() && is_good && !row.needs_full_copy && !row.has_ended
 }
 
 /// Ignores a slice that is not the next one of the running pass. It also ignores one whose snapshot

@@ -4,7 +4,7 @@ use super::{Checked, Counts, Rows, require};
 use crate::access::SharedRow;
 use crate::mirrors::{
     MirrorGroupRow, MirrorPolicyRow, MirrorRole, MirrorRow, MirroredDiskRow, OpenRoundRow,
-    StandbyHead, StandbyRow, TemplateIdRow, TemplateRow,
+    SecondaryHead, SecondarySettingsRow, TemplateIdRow, TemplateRow,
 };
 use crate::namespace::ROOT;
 use crate::nvme::{ExportedRow, NvmeExportRow, NvmeGatewayRow, VACANT};
@@ -149,9 +149,9 @@ pub(super) fn mirrors(rows: &Rows<'_>) -> Checked {
             let owner = rows.get::<SnapshotRow>(&point.snapshot, id)?.volume;
             require!(owner == *id, "{point:?} of {id:?} is a snapshot of {owner:?}");
         }
-        let is_clean = mirror.head == StandbyHead::Clean;
+        let is_clean = mirror.head == SecondaryHead::Clean;
         require!(
-            is_clean || mirror.is_standby(),
+            is_clean || mirror.is_secondary(),
             "{id:?} is {:?} with a partial copy",
             mirror.role
         );
@@ -161,7 +161,7 @@ pub(super) fn mirrors(rows: &Rows<'_>) -> Checked {
             MirrorRole::Primary => false,
             MirrorRole::Demoted => attach.is_some(),
             // The worker of a sync that was given up may still be attached.
-            MirrorRole::Standby => rows.has::<ExportedRow>(&(*id, LIVE))?,
+            MirrorRole::Secondary => rows.has::<ExportedRow>(&(*id, LIVE))?,
         };
         require!(!has_guest, "{id:?} is {:?}, but has {attach:?}", mirror.role);
     }
@@ -187,7 +187,7 @@ pub(super) fn mirrors(rows: &Rows<'_>) -> Checked {
         let has_peer = spec.mirror.as_ref().is_some_and(|mirror| mirror.peer == peer.name);
         require!(has_peer && spec.filter == policy.filter, "policy {name} differs from its index");
     }
-    rows.belong_to::<StandbyRow, PeerRow>()?;
+    rows.belong_to::<SecondarySettingsRow, PeerRow>()?;
     rows.belong_to::<PeerKeysRow, PeerRow>()
 }
 
@@ -205,8 +205,8 @@ pub(super) fn pool_moves(rows: &Rows<'_>) -> Checked {
         let volume = rows.get::<VolumeRow>(id, row)?;
         let target = rows.get::<VolumeRow>(&row.target, row)?;
         require!(volume.pool != target.pool, "{id:?} is moving to its own pool");
-        let is_standby = rows.all::<MirrorRow>()?.get(id).is_some_and(MirrorRow::is_standby);
-        require!(!volume.is_deleted() && !is_standby, "{id:?} is moving, but has no guests");
+        let is_secondary = rows.all::<MirrorRow>()?.get(id).is_some_and(MirrorRow::is_secondary);
+        require!(!volume.is_deleted() && !is_secondary, "{id:?} is moving, but has no guests");
         row.base.into_iter().chain(row.copying).try_for_each(|snapshot| pinned(snapshot, *id))?;
     }
     for (id, task) in rows.all::<ServiceTaskRow>()? {

@@ -769,7 +769,7 @@ fn mirror_rows(l: &mut Lines) {
             health: PointHealth::Damaged,
             is_shared: true,
         }],
-        head: StandbyHead::Receiving { tenure: 8, point: 9, base: Some(snapshot), offset: 10 },
+        head: SecondaryHead::Receiving { tenure: 8, point: 9, base: Some(snapshot), offset: 10 },
         received: Received { rounds: 11, offer_unix_ms: 12, stats, ..Default::default() },
         needs_full_copy: true,
         verification: verification::Verification {
@@ -780,7 +780,7 @@ fn mirror_rows(l: &mut Lines) {
             known: verification::Differences { bytes: 20, first_offset: 21 },
             finished_unix_ms: 22,
         },
-        ..MirrorRow::new(MIRROR_PEER, disk, MirrorRole::Standby)
+        ..MirrorRow::new(MIRROR_PEER, disk, MirrorRole::Secondary)
     };
     l.row(&volume, &row);
     l.row(&(MIRROR_PEER, disk.to_string()), &MirroredDiskRow(volume));
@@ -788,7 +788,10 @@ fn mirror_rows(l: &mut Lines) {
     l.row(&"dr".to_owned(), &mirror_policy());
     l.row(&(), &MirrorSweepRow(volume));
     l.row(&(), &clock::MirrorClockRow { ahead_ms: 1, latest_ms: 2, unknown_until_ms: 3 });
-    l.row(&MIRROR_PEER, &StandbyRow { folder: "f".into(), bandwidth: 4, ..Default::default() });
+    l.row(
+        &MIRROR_PEER,
+        &SecondarySettingsRow { folder: "f".into(), bandwidth: 4, ..Default::default() },
+    );
     l.row(&8, &mirror_round());
     l.row(&snapshot, &RoundAliasRow(ParentRef { layer: LayerId(4), seq: VolumeSeq(5) }));
     let kept = KeptRoundRow {
@@ -822,7 +825,7 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
     let change = |change| Change { change, groups: groups() };
     vec![
         Sweep,
-        SetStandby { peer: MIRROR_PEER, row: Default::default() },
+        SetSecondary { peer: MIRROR_PEER, row: Default::default() },
         AddPoint { point: 6, unix_ms: 7, snapshots: vec![snapshot] },
         Acknowledge { points: vec![(volume, 6)] },
         OfferTemplates { snapshot },

@@ -140,7 +140,7 @@ fn points(b: &Bench, id: VolumeId) -> Vec<(u64, PointHealth)> {
 }
 
 #[test]
-fn a_salvage_damages_only_the_standbys_with_data_in_its_copysets() {
+fn a_salvage_damages_only_the_secondaries_with_data_in_its_copysets() {
     let mut b = site();
     let [hit, spared] = [1, 2].map(|n: u32| {
         let source = source(n.into(), &n.to_string());
@@ -153,12 +153,12 @@ fn a_salvage_damages_only_the_standbys_with_data_in_its_copysets() {
     let copysets = [CopysetId(1)].into();
     b.run(Command::Salvage(SalvageCommand::AcceptOlder { copysets })).unwrap();
     let state = |id| (mirror(&b, id).head, points(&b, id));
-    assert_eq!(state(hit), (StandbyHead::Dirty, vec![(1, PointHealth::Damaged)]));
-    assert_eq!(state(spared), (StandbyHead::Clean, vec![(2, PointHealth::Good)]));
+    assert_eq!(state(hit), (SecondaryHead::Dirty, vec![(1, PointHealth::Damaged)]));
+    assert_eq!(state(spared), (SecondaryHead::Clean, vec![(2, PointHealth::Good)]));
 }
 
 #[test]
-fn after_a_recovery_a_standby_falls_back_only_if_its_last_sync_is_gone() {
+fn after_a_recovery_a_secondary_falls_back_only_if_its_last_sync_is_gone() {
     for (is_gone, left) in [(false, (2, PointHealth::Doubtful)), (true, (1, PointHealth::Damaged))]
     {
         let mut b = site();
@@ -172,7 +172,7 @@ fn after_a_recovery_a_standby_falls_back_only_if_its_last_sync_is_gone() {
 }
 
 #[test]
-fn a_standby_refuses_migrations_adoptions_and_restores() {
+fn a_secondary_refuses_migrations_adoptions_and_restores() {
     let mut b = site();
     let volume = sync(&mut b, 1, &source(1, "x"));
     let staged = StagedContent {
@@ -188,7 +188,7 @@ fn a_standby_refuses_migrations_adoptions_and_restores() {
         Command::AdoptDisk { volume, disk: disk(5) },
         Command::StageContent(staged),
     ] {
-        let refusal = MirrorRefusal::IsStandby { path: "x".into() };
+        let refusal = MirrorRefusal::IsSecondary { path: "x".into() };
         assert_eq!(b.run(command), Err(CommandRefusal::Mirror(refusal)));
     }
 }
@@ -197,11 +197,11 @@ fn a_standby_refuses_migrations_adoptions_and_restores() {
 fn stopping_a_mirror_drops_a_partial_sync_but_never_disturbs_a_guest() {
     let stop = || RoleChange::Stop { accept_damage: false };
     let mut b = site();
-    let standby = sync(&mut b, 1, &source(1, "standby"));
-    let (_, whole) = b.read(|tx| last_round(tx, standby)).unwrap();
-    begin_copy(&mut b, 2, &SourceVolume { base: 1, ..source(1, "standby") });
-    change(&mut b, standby, stop());
-    let head = b.row("standby").1.layer;
+    let secondary = sync(&mut b, 1, &source(1, "secondary"));
+    let (_, whole) = b.read(|tx| last_round(tx, secondary)).unwrap();
+    begin_copy(&mut b, 2, &SourceVolume { base: 1, ..source(1, "secondary") });
+    change(&mut b, secondary, stop());
+    let head = b.row("secondary").1.layer;
     assert_eq!(b.read(|tx| Ok(tx.expect::<LayerRow>(&head)?.parent)), Some(whole.as_parent()));
 
     let primary = sync(&mut b, 3, &source(2, "primary"));
@@ -229,11 +229,11 @@ fn a_demoted_volume_that_follows_its_own_last_point_shares_it_and_uses_up_the_co
     let unchanged = SourceVolume { base: last.id, ..source(1, "x") };
     assert_eq!(begin(&mut b, last.id, &unchanged, &[]), BegunRound::Unchanged(vec![id]));
     let row = mirror(&b, id);
-    assert!(row.is_standby() && row.points[0].is_shared && !row.may_be_replaced, "{row:?}");
+    assert!(row.is_secondary() && row.points[0].is_shared && !row.may_be_replaced, "{row:?}");
 }
 
 #[test]
-fn a_standby_follows_the_labels_of_its_source_and_takes_a_spare_name() {
+fn a_secondary_follows_the_labels_of_its_source_and_takes_a_spare_name() {
     let mut b = site();
     b.create("x", GIB).unwrap();
     let labels: ogee_common::name::Labels = [("team".into(), "db".into())].into();
@@ -291,7 +291,7 @@ fn a_partial_or_unused_template_is_kept_for_a_day() {
 }
 
 #[test]
-fn a_template_joins_the_volume_that_it_came_from_only_while_that_is_a_standby() {
+fn a_template_joins_the_volume_that_it_came_from_only_while_that_is_a_secondary() {
     for is_promoted in [false, true] {
         let mut b = site();
         let home = sync(&mut b, 1, &source(9, "golden"));

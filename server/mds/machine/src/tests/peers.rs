@@ -87,7 +87,10 @@ fn only_the_site_that_uses_the_first_token_asks_for_volumes() {
         }
         run(b, 2, open(1, theirs.clone())).unwrap();
         run(b, 3, greet(1, answer.clone())).unwrap();
-        assert_ne!(b.read(|tx| Ok(tx.has::<crate::mirrors::StandbyRow>(&PeerId(1))?)), has_invited);
+        assert_ne!(
+            b.read(|tx| Ok(tx.has::<crate::mirrors::SecondarySettingsRow>(&PeerId(1))?)),
+            has_invited
+        );
     }
 }
 

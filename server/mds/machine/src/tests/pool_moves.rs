@@ -194,7 +194,7 @@ fn only_snapshots_from_before_a_salvage_are_distrusted_after_a_move() {
 #[test]
 fn snapshots_that_alternate_between_layers_are_not_copied_in_full() {
     let (mut b, first) = two_pools();
-    // What a snapshot of a standby does.
+    // What a snapshot of a secondary does.
     let mut tx = Tx::new(&*b.store);
     let (volume, row) = b.row("t/a");
     let expected = attach::expected(&tx, &row).expect("a head");

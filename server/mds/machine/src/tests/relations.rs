@@ -229,7 +229,7 @@ const FAULTS: &[(&str, &[Fault])] = &[
         remove_first::<PeerRow>,
         |tx| tx.delete::<SnapshotRow>(&POINT),
         |tx| tx.put(&(PEER, "x".into()), &TemplateIdRow(PARENT)),
-        |tx| edit(tx, &MIRRORED, |row: &mut MirrorRow| row.head = StandbyHead::Dirty),
+        |tx| edit(tx, &MIRRORED, |row: &mut MirrorRow| row.head = SecondaryHead::Dirty),
         |tx| {
             let attached = tx.expect::<VolumeRow>(&CLONE).unwrap().attached;
             edit(tx, &MIRRORED, |row: &mut VolumeRow| row.attached = attached);

@@ -23,9 +23,9 @@ async fn receive<M: SiteMessage>(wire: &mut Wire<DuplexStream>) -> Result<M> {
 }
 
 async fn arrives<M: SiteMessage>(message: M) -> bool {
-    let (mut source, mut standby) = pair();
+    let (mut source, mut secondary) = pair();
     source.send(&message).await.unwrap();
-    receive::<M>(&mut standby).await.is_ok()
+    receive::<M>(&mut secondary).await.is_ok()
 }
 
 #[tokio::test]
@@ -37,13 +37,13 @@ async fn a_catalog_costs_by_what_has_changed() {
         ..Default::default()
     };
     let mut catalog = m::MirrorCatalog::default();
-    let (mut source, mut standby) = pair();
+    let (mut source, mut secondary) = pair();
     catalog.entries.extend((0..5_000).map(entry));
     for bytes in [80_000..150_000, 1..1_000, 1..1_000] {
         catalog.entries[77].point += 1;
         source.send(&catalog).await.unwrap();
-        assert!(receive::<m::MirrorCatalog>(&mut standby).await.unwrap() == catalog);
-        let carried = std::mem::take(&mut standby.carried);
+        assert!(receive::<m::MirrorCatalog>(&mut secondary).await.unwrap() == catalog);
+        let carried = std::mem::take(&mut secondary.carried);
         assert!(bytes.contains(&carried), "{carried}");
     }
 }
@@ -98,26 +98,26 @@ async fn bad_frames_give_one_harmless_line() {
         (b"\x06\0\0\0\0\x07\x07\0\0\0a\x1b[2J\nb", "says: a [2J b"),
     ];
     for (bytes, expected) in cases {
-        let (mut source, mut standby) = pair();
+        let (mut source, mut secondary) = pair();
         source.stream.write_all(bytes).await.unwrap();
         drop(source);
-        let line = receive::<m::MirrorCatalog>(&mut standby).await.unwrap_err().line();
+        let line = receive::<m::MirrorCatalog>(&mut secondary).await.unwrap_err().line();
         assert!(line.contains(expected), "{line}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_waits_for_a_busy_source_but_not_for_a_silent_one() {
-    let (mut source, mut standby) = pair();
+async fn a_secondary_waits_for_a_busy_source_but_not_for_a_silent_one() {
+    let (mut source, mut secondary) = pair();
     let slow = source.prepare(async {
         sleep(10 * SILENCE_MAX).await;
         Err::<(), _>(MirrorError::Unsettled)
     });
-    let (_, heard) = tokio::join!(slow, receive::<m::MirrorOffer>(&mut standby));
+    let (_, heard) = tokio::join!(slow, receive::<m::MirrorOffer>(&mut secondary));
     assert!(matches!(heard, Err(MirrorError::Refused { .. })));
 
     let began = clock::now();
-    assert!(matches!(receive::<m::MirrorOffer>(&mut standby).await, Err(MirrorError::Silent)));
+    assert!(matches!(receive::<m::MirrorOffer>(&mut secondary).await, Err(MirrorError::Silent)));
     assert_eq!(began.elapsed(), SILENCE_MAX);
 }
 
@@ -127,9 +127,9 @@ async fn either_end_enforces_a_shared_limit_and_no_connection_times_out() {
         let [sending, receiving] = &rates.map(limit);
         let began = clock::now();
         join_all((0..20).map(async |_| {
-            let (mut source, mut standby) = pair();
+            let (mut source, mut secondary) = pair();
             let send = source.send_frame(FrameKind::Batch, &[1; 20_000], sending);
-            tokio::try_join!(send, standby.answer(FrameKind::Batch, receiving)).unwrap();
+            tokio::try_join!(send, secondary.answer(FrameKind::Batch, receiving)).unwrap();
         }))
         .await;
         let seconds = began.elapsed().as_secs();

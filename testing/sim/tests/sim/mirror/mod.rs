@@ -2,7 +2,7 @@
 //!
 //! Each site is one MDS, one chunkserver and one or two workers. All suffer the usual faults, and the
 //! link between the sites breaks often. One host plays the guests (`guest.rs`) and both admins
-//! (`script.rs`). `timeline.rs` tells the history checker what a standby may show.
+//! (`script.rs`). `timeline.rs` tells the history checker what a secondary may show.
 
 mod guest;
 mod script;

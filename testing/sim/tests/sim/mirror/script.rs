@@ -95,7 +95,7 @@ impl Script {
         &self.sites[self.primary]
     }
 
-    fn standby(&self) -> &Site {
+    fn secondary(&self) -> &Site {
         &self.sites[1 - self.primary]
     }
 
@@ -193,9 +193,9 @@ impl Script {
             self.sabotage(Sabotage::Cut);
         }
         let has_round = |all: &[m::Mirror]| all.iter().any(|it| it.as_of_unix_ms.is_some());
-        self.standby().until("the first round", has_round).await?;
-        for path in self.standby().ids().await? {
-            let is_clone = self.standby().stat(&path).await?.parent_volume != 0;
+        self.secondary().until("the first round", has_round).await?;
+        for path in self.secondary().ids().await? {
+            let is_clone = self.secondary().stat(&path).await?.parent_volume != 0;
             ensure!(is_clone != flatten_clones, "{path} has arrived as a clone: {is_clone}");
         }
         self.look().await
@@ -245,9 +245,9 @@ impl Script {
         if let Some(guest) = &self.guest {
             guest.writer.fill().await?;
         }
-        at_last(|| self.standby().mds().change_mirrors(request(Sync, false))).await?;
+        at_last(|| self.secondary().mds().change_mirrors(request(Sync, false))).await?;
         for _ in 0..10 {
-            if self.standby().mirrors().await?.iter().any(|it| it.total_bytes > 0) {
+            if self.secondary().mirrors().await?.iter().any(|it| it.total_bytes > 0) {
                 break;
             }
             sleep(POLL).await;
@@ -258,7 +258,7 @@ impl Script {
             2..=7 => self.sabotage(Sabotage::Cut),
             8 => {
                 let bandwidth = THIN_LINK * self.rng.random_range(0..3);
-                self.standby().limit(bandwidth).await?;
+                self.secondary().limit(bandwidth).await?;
             }
             _ => {}
         }
@@ -278,11 +278,11 @@ impl Script {
         self.shut_down().await
     }
 
-    /// Reads the standby, with no round ending in between.
-    async fn read_standby(&self) -> Result<(Content, u64)> {
-        let site = self.standby();
+    /// Reads the secondary, with no round ending in between.
+    async fn read_secondary(&self) -> Result<(Content, u64)> {
+        let site = self.secondary();
         let ids = site.ids().await?;
-        ensure!(site.open(&ids, WRITER).await.is_err(), "a standby takes a writer");
+        ensure!(site.open(&ids, WRITER).await.is_err(), "a secondary takes a writer");
         loop {
             let before = site.mirrors().await?;
             let read = async { site.open(&ids, OpenMode::ReadOnly).await?.content().await }.await;
@@ -294,22 +294,22 @@ impl Script {
     }
 
     async fn look(&self) -> Result<()> {
-        let (content, as_of) = self.read_standby().await?;
+        let (content, as_of) = self.read_secondary().await?;
         self.timeline.copy(content, as_of).map(drop)
     }
 
-    /// Afterwards the standby has everything from before.
+    /// Afterwards the secondary has everything from before.
     async fn sync(&mut self) -> Result<()> {
         self.note("sync");
         let asked = clock::unix_ms();
         let site = self.rng.random_range(0..2);
         self.sites[site].change(request(Sync, false)).await?;
-        let (content, as_of) = self.read_standby().await?;
+        let (content, as_of) = self.read_secondary().await?;
         self.timeline.copy(content, as_of.max(asked))?;
         let traits = |it: m::Volume| (it.path, it.size_bytes, it.labels, it.key);
-        for (disk, copy) in self.standby().ids().await?.into_iter().enumerate() {
+        for (disk, copy) in self.secondary().ids().await?.into_iter().enumerate() {
             let original = traits(self.source().stat(&self.disk_ids[disk]).await?);
-            let copy = traits(self.standby().stat(&copy).await?);
+            let copy = traits(self.secondary().stat(&copy).await?);
             ensure!(original == copy, "{original:?} has arrived as {copy:?}");
         }
         Ok(())
@@ -384,16 +384,16 @@ impl Script {
     async fn rehearse(&mut self) -> Result<()> {
         self.note("rehearsal");
         let request = m::ChangeMirrorsRequest { name: self.new_name(), ..request(Rehearse, false) };
-        let changes = self.standby().change(request).await?;
+        let changes = self.secondary().change(request).await?;
         let as_of = as_of_change(&changes)?;
-        let disks = self.standby().open(&changes.map(|it| it.made), WRITER).await?;
+        let disks = self.secondary().open(&changes.map(|it| it.made), WRITER).await?;
         self.timeline.copy(disks.content().await?, as_of)?;
         let stranger = Writer { disks, recorder: Recorder::in_memory(2), layer: u64::MAX };
         stranger.fill().await?;
         stranger.disks.detach().await
     }
 
-    /// The standby may already count the VM as handed over.
+    /// The secondary may already count the VM as handed over.
     async fn call_off_a_failover(&mut self) -> Result<()> {
         self.note("demotion undone");
         self.shut_down().await?;
@@ -413,7 +413,7 @@ impl Script {
         self.source().change(request(Demote, self.guest.is_some())).await?;
         let writer = self.writer(&self.disk_ids).await;
         ensure!(writer.is_err(), "a demoted volume takes a writer");
-        self.standby().change(request(Promote, false)).await?;
+        self.secondary().change(request(Promote, false)).await?;
         if let Some(guest) = self.guest.take() {
             guest.until_fenced().await?;
         }
@@ -433,8 +433,8 @@ impl Script {
     }
 
     async fn until_following(&self) -> Result<()> {
-        let follows = |all: &[m::Mirror]| all.iter().all(|it| it.role() == MirrorRole::Standby);
-        self.standby().until("the demoted site to follow", follows).await
+        let follows = |all: &[m::Mirror]| all.iter().all(|it| it.role() == MirrorRole::Secondary);
+        self.secondary().until("the demoted site to follow", follows).await
     }
 
     /// The old primary lives on, and its guest may too.
@@ -448,7 +448,7 @@ impl Script {
         if self.rng.random_bool(0.7) {
             self.sabotage(Sabotage::Part);
         }
-        let as_of = as_of_change(&self.standby().change(request(Promote, true)).await?)?;
+        let as_of = as_of_change(&self.secondary().change(request(Promote, true)).await?)?;
         let old_layer = self.timeline.layer();
         let old_guest = self.guest.take();
         self.swap_sites();
@@ -463,12 +463,12 @@ impl Script {
         }
         if is_idle {
             self.note("failback without a choice");
-            self.standby().change(request(Demote, false)).await?;
+            self.secondary().change(request(Demote, false)).await?;
             self.until_following().await?;
             return self.sync().await;
         }
         if self.read_site(1 - self.primary, old_layer).await? == point.content {
-            let disks = self.standby().open(&self.disk_ids, WRITER).await?;
+            let disks = self.secondary().open(&self.disk_ids, WRITER).await?;
             let late = Writer { disks, recorder: self.timeline.recorder.clone(), layer: old_layer };
             late.fill().await?;
             late.disks.detach().await?;
@@ -476,7 +476,7 @@ impl Script {
         Box::pin(self.end_split_brain(old_layer)).await
     }
 
-    /// The site that counts as the standby has written `losing_layer`.
+    /// The site that counts as the secondary has written `losing_layer`.
     async fn end_split_brain(&mut self, mut losing_layer: u64) -> Result<()> {
         self.note("split brain");
         let is_split =
@@ -493,16 +493,16 @@ impl Script {
             losing_layer = self.timeline.layer();
             self.timeline.fork(point)?;
         }
-        self.standby().change(request(Demote, false)).await?;
+        self.secondary().change(request(Demote, false)).await?;
         // Time to overwrite it, if anything would.
         self.pause(4_000).await;
         self.read_site(1 - self.primary, losing_layer).await?;
-        let changes = self.standby().change(request(Resync, false)).await?;
+        let changes = self.secondary().change(request(Resync, false)).await?;
         self.until_following().await?;
         self.sync().await?;
-        let ids = self.standby().ids().await?;
+        let ids = self.secondary().ids().await?;
         let names = [0, 1].map(|disk| format!("{}@{}", ids[disk], changes[disk].made));
-        let kept = self.standby().open(&names, OpenMode::ReadOnly).await?;
+        let kept = self.secondary().open(&names, OpenMode::ReadOnly).await?;
         self.timeline.read(losing_layer, &kept).await.map(drop)
     }
 }

@@ -131,11 +131,11 @@ impl Site {
 
     /// Bytes per second that it pulls; 0 is no limit.
     pub(super) async fn limit(&self, bandwidth: u64) -> Result<()> {
-        let request = m::SetStandbySettingsRequest {
+        let request = m::SetSecondarySettingsRequest {
             peer: PEER.into(),
             bandwidth: Some(bandwidth),
             ..Default::default()
         };
-        Ok(at_last(|| self.mds().set_standby_settings(request.clone())).await.map(drop)?)
+        Ok(at_last(|| self.mds().set_secondary_settings(request.clone())).await.map(drop)?)
     }
 }

@@ -1,7 +1,7 @@
 //! Tells the history checker what a copy of the VM must be.
 //!
 //! A planned failover continues the same layer of the history, so a lost write is a violation. A
-//! rollback or a forced promotion forks a new one. What a standby shows is a snapshot that was taken
+//! rollback or a forced promotion forks a new one. What a secondary shows is a snapshot that was taken
 //! no earlier than its status claims.
 
 use super::guest::{Content, Disks, SECTORS};

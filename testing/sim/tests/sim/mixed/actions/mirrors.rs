@@ -23,13 +23,13 @@ const ROUNDING_MS: u64 = 2;
 pub(super) async fn pair_sites(op: &mut Operator) -> Result<()> {
     pair(&op.control, [op.clients[0].mds(), op.clients[1].mds()]).await?;
     for site in 0..2 {
-        let request = m::SetStandbySettingsRequest {
+        let request = m::SetSecondarySettingsRequest {
             peer: PEER.into(),
             keep: Some(m::Keep { last: op.rng.random_range(1..=8), ..Default::default() }),
             bandwidth: Some(if op.rng.random_bool(0.3) { THIN_LINK } else { 0 }),
             ..Default::default()
         };
-        op.mds(site).set_standby_settings(request).await?;
+        op.mds(site).set_secondary_settings(request).await?;
         if op.mix.syncs_often {
             tokio::spawn(request_syncs(op.mds(site)));
         }
@@ -171,7 +171,7 @@ pub(super) async fn sync(op: &mut Operator, vm: usize) -> Result<Outcome> {
 pub(in super::super) async fn require_equal_sites(op: &Operator, vm: usize) -> Result<()> {
     let (primary, secondary) = (op.vms[vm].site, 1 - op.vms[vm].site);
     let began = clock::now();
-    let follows = |mirror: &m::Mirror| mirror.role() == MirrorRole::Standby;
+    let follows = |mirror: &m::Mirror| mirror.role() == MirrorRole::Secondary;
     while !mirrors_of(op, vm, secondary).await?.iter().all(follows) {
         ensure!(began.elapsed() < TIMEOUT, "the demoted site does not become the secondary");
         sleep(POLL).await;
@@ -272,8 +272,8 @@ pub(super) async fn limit_bandwidth(op: &mut Operator, vm: usize) -> Result<Outc
     let mds = op.mds(1 - op.vms[vm].site);
     let bandwidth = Some(THIN_LINK * op.rng.random_range(0..3));
     let request =
-        m::SetStandbySettingsRequest { peer: PEER.into(), bandwidth, ..Default::default() };
-    at_last(|| mds.set_standby_settings(request.clone())).await?;
+        m::SetSecondarySettingsRequest { peer: PEER.into(), bandwidth, ..Default::default() };
+    at_last(|| mds.set_secondary_settings(request.clone())).await?;
     Ok(Outcome::Done)
 }
 

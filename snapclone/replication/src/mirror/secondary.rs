@@ -274,7 +274,7 @@ impl PeerWorker {
                 self.is_verifying = false;
                 if !slice.failure.is_empty() {
                     tracing::info!(target: "controlpath", volume = slice.volume, why = slice.failure,
-                        "cannot verify a standby");
+                        "cannot verify a secondary");
                 }
                 self.verified = Some(slice);
             }

@@ -7,11 +7,11 @@ use crate::{Result, names};
 use clap::Args;
 use ogee_cli_support::fail;
 use ogee_common::size::{ByteLen, parse_rate};
-use ogee_sdk::{Client, StandbyChanges, StandbySettings};
+use ogee_sdk::{Client, SecondaryChanges, SecondarySettings};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Volumes that come from the peer")]
-pub(crate) struct StandbyArgs {
+pub(crate) struct SecondaryArgs {
     /// Rounds to keep as snapshots: last=N,hourly=N,...; other rules stay, and 0 removes one
     #[arg(long, value_name = "RULES", value_parser = KeepChange::parse)]
     keep: Option<KeepChange>,
@@ -37,7 +37,7 @@ pub(crate) struct StandbyArgs {
     confirm: Confirm,
 }
 
-impl StandbyArgs {
+impl SecondaryArgs {
     pub(super) const fn is_empty(&self) -> bool {
         let Self { keep, time_zone, bandwidth, pool, folder, pause, resume, confirm: _ } = self;
         keep.is_none()
@@ -54,18 +54,18 @@ impl StandbyArgs {
         let Self { keep, time_zone, bandwidth, pool, folder, pause, resume, confirm } = self;
         let keep = keep.map(|change| change.applied_to(old.keep));
         let paused = (pause || resume).then_some(pause);
-        let changes = &StandbyChanges { folder, pool, keep, time_zone, bandwidth, paused };
-        let change = |yes| async move { Ok(client.set_standby(peer, changes, yes).await?) };
+        let changes = &SecondaryChanges { folder, pool, keep, time_zone, bandwidth, paused };
+        let change = |yes| async move { Ok(client.set_secondary(peer, changes, yes).await?) };
         confirm.ask_if_needed(change).await.map(drop)
     }
 }
 
-pub(super) async fn settings_of(client: &Client, peer: &str) -> Result<StandbySettings> {
-    let found = client.standby_settings().await?.into_iter().find(|it| it.peer == peer);
+pub(super) async fn settings_of(client: &Client, peer: &str) -> Result<SecondarySettings> {
+    let found = client.secondary_settings().await?.into_iter().find(|it| it.peer == peer);
     found.ok_or_else(|| fail::not_found(format!("there is no peer {peer:?}; see: ogee peer ls")))
 }
 
-pub(super) fn listing(all: &[StandbySettings]) -> String {
+pub(super) fn listing(all: &[SecondarySettings]) -> String {
     let dashed = |text: &str| or_dash(Some(text).filter(|text| !text.is_empty()));
     table(all)
         .column("PEER", |it| &it.peer)

@@ -1,4 +1,4 @@
-//! The standby's side: gives each peer to one worker, plans its rounds, and keeps their history.
+//! The secondary's side: gives each peer to one worker, plans its rounds, and keeps their history.
 //!
 //! A claim only saves work, and keeps the bandwidth limit exact. Safety rests on the tenure of each
 //! round, which is in the rows.
@@ -21,7 +21,8 @@ use ogee_mds_machine::mirrors::clock::MirrorClockRow;
 use ogee_mds_machine::mirrors::rounds::{self, BegunRound, NewRound, RoundCopy};
 use ogee_mds_machine::mirrors::{
     self, KeptRoundRow, MirrorCommand, MirrorPolicyRow, MirrorRefusal, MirrorRow, OpenRoundRow,
-    PointHealth, RoundHeader, StandbyHead, StandbyRow, TemplateRow, inheritance, points, templates,
+    PointHealth, RoundHeader, SecondaryHead, SecondarySettingsRow, TemplateRow, inheritance,
+    points, templates,
 };
 use ogee_mds_machine::row::{SnapshotRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
@@ -43,31 +44,31 @@ const BACKOFF_SECONDS_MAX: u32 = 15;
 const ITEMS_MAX: usize = 64;
 /// How often a primary in a conflict is compared again.
 const RECHECK_MS: u64 = 5000;
-/// How long an expired round stays for somebody who has opened the standby itself.
+/// How long an expired round stays for somebody who has opened the secondary itself.
 const READER_HOLD: Duration = Duration::from_secs(6 * 3600);
 /// Each expiry is a merge on the disks, and too many of those would hold up the next round.
 const EXPIRIES_PER_VOLUME: usize = 3;
-/// The pause between two passes of [`Standbys::expire_without_syncs`] while there is more to do.
+/// The pause between two passes of [`Secondaries::expire_without_syncs`] while there is more to do.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(2);
 const HOUR_MS: u64 = 3_600_000;
 const TIDY_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(crate) struct StandbyMemory {
+pub(crate) struct SecondaryMemory {
     readers: BTreeMap<VolumeSnapshotId, Instant>,
     tidied: Option<Instant>,
-    /// When the last pass of [`Standbys::expire_without_syncs`] ended.
+    /// When the last pass of [`Secondaries::expire_without_syncs`] ended.
     expired: Option<Instant>,
     /// The hour and the rules for which such a pass has found nothing left to do.
     retained_for: Option<(u64, Vec<(PeerId, mds::Keep)>)>,
 }
 
 /// Serves the workers that pull from peers.
-pub(crate) struct Standbys {
+pub(crate) struct Secondaries {
     pub(crate) core: Arc<Core>,
     pub(crate) clients: Arc<ClientRegistry>,
     pub(crate) mirror_views: Arc<MirrorViews>,
-    pub(crate) memory: Mutex<StandbyMemory>,
+    pub(crate) memory: Mutex<SecondaryMemory>,
 }
 
 /// Takes or renews a claim, unless another worker has it and reaches the peer.
@@ -80,7 +81,7 @@ fn claim(link: &mut PeerLink, worker: u64) -> bool {
     is_granted
 }
 
-/// When a standby needs its next round, in mirror time. `None`: it has everything.
+/// When a secondary needs its next round, in mirror time. `None`: it has everything.
 fn due_unix_ms(
     clock: &MirrorClockRow,
     row: &MirrorRow,
@@ -88,7 +89,7 @@ fn due_unix_ms(
     sync_unix_ms: u64,
 ) -> Option<u64> {
     let good = row.points.last().filter(|last| last.health == PointHealth::Good);
-    let Some(last) = good.filter(|_| row.is_standby() && !row.needs_full_copy) else {
+    let Some(last) = good.filter(|_| row.is_secondary() && !row.needs_full_copy) else {
         return Some(0);
     };
     if is_handed_over(row, entry) {
@@ -140,7 +141,7 @@ fn find_due(
             continue;
         }
         if known.iter().any(|((id, _), _)| behind.contains(id)) {
-            memory.fail("the standby's disks are still freeing its earlier rounds".to_owned());
+            memory.fail("the secondary's disks are still freeing its earlier rounds".to_owned());
             continue;
         }
         memory.sync_unix_ms = memory.sync_unix_ms.min(now);
@@ -197,13 +198,13 @@ fn expired_without_sync(
     row: &MirrorRow,
     clock: &MirrorClockRow,
 ) -> Step<Vec<VolumeSnapshotId>> {
-    let settings = tx.get::<StandbyRow>(&row.peer)?.unwrap_or_default();
+    let settings = tx.get::<SecondarySettingsRow>(&row.peer)?.unwrap_or_default();
     let all = tx.under::<KeptRoundRow>(&id)?.into_iter().filter(|(_, round)| !round.is_held);
     let (keys, rounds): (Vec<_>, Vec<_>) = all.unzip();
     let Some(newest) = rounds.last() else { return Ok(vec![]) };
     let kept = retention::kept(&rounds, &settings, newest.unix_ms);
     // A primary gets no new rounds that could displace the old ones, so those expire by their age.
-    let sent = row.points.iter().rfind(|point| point.is_shared && !row.is_standby());
+    let sent = row.points.iter().rfind(|point| point.is_shared && !row.is_secondary());
     let sent_unix_ms = sent.map_or(0, |point| clock.unix_ms(point.unix_ms));
     let mut expired = vec![];
     for (at, ((_, snapshot), round)) in keys.into_iter().zip(&rounds).enumerate() {
@@ -225,7 +226,7 @@ fn copy_message(copy: &RoundCopy) -> mds::MirrorCopy {
     mds::MirrorCopy { volume: volume.0, read, size_bytes, data_key, offset, is_full }
 }
 
-impl Standbys {
+impl Secondaries {
     pub(crate) async fn claim_mirror_peer(
         &self,
         r: mds::ClaimMirrorPeerRequest,
@@ -250,7 +251,8 @@ impl Standbys {
         r: mds::PlanMirrorRoundsRequest,
     ) -> Result<mds::MirrorPlan> {
         let peer = self.claimed(r.peer, r.worker).await?;
-        let StandbyRow { bandwidth, paused, .. } = self.core.row(&peer)?.unwrap_or_default();
+        let SecondarySettingsRow { bandwidth, paused, .. } =
+            self.core.row(&peer)?.unwrap_or_default();
         let mut plan = mds::MirrorPlan { bandwidth, paused, wait_ms: 1000, ..Default::default() };
         self.mirror_views.with_link(peer, |link| {
             link.running = r.running.into_iter().collect();
@@ -312,7 +314,7 @@ impl Standbys {
                     link.verifying.refill(&rows, catalog);
                     let next = find_due(link, catalog, &rows, &behind, &clock);
                     wait_ms = next.saturating_sub(now_ms(&clock)).clamp(wait_ms / 2, wait_ms);
-                    for (id, row) in rows.iter().filter(|(_, row)| row.is_standby()) {
+                    for (id, row) in rows.iter().filter(|(_, row)| row.is_secondary()) {
                         let has_ended = !catalog.entries.contains_key(&row.disk);
                         volumes.extend((has_ended != row.has_ended).then_some((*id, has_ended)));
                     }
@@ -368,7 +370,7 @@ impl Standbys {
                     points.extend(points::is_fit_base(tx, point)?.then_some(point.id));
                 }
                 let incoming = match row.head {
-                    StandbyHead::Receiving { point, .. } if resumes => point,
+                    SecondaryHead::Receiving { point, .. } if resumes => point,
                     _ => 0,
                 };
                 let disk = disk.to_string();
@@ -433,7 +435,7 @@ impl Standbys {
             following: BTreeSet::new(),
             running: BTreeSet::new(),
         };
-        let has_asked = self.core.row::<StandbyRow>(&peer)?.is_some();
+        let has_asked = self.core.row::<SecondarySettingsRow>(&peer)?.is_some();
         let name = self.mirror_views.peer_facts(peer)?.name;
         self.mirror_views.with_link(peer, |link| {
             for source in &round.volumes {
@@ -483,7 +485,8 @@ impl Standbys {
         for copy in r.copies {
             let id = VolumeId(copy.volume);
             let head = self.core.row::<MirrorRow>(&id)?.map(|row| row.head);
-            if matches!(head, Some(StandbyHead::Receiving { offset, .. }) if offset < copy.offset) {
+            if matches!(head, Some(SecondaryHead::Receiving { offset, .. }) if offset < copy.offset)
+            {
                 offsets.push((id, copy.offset));
             }
         }
@@ -522,7 +525,7 @@ impl Standbys {
     async fn finish(&self, header: &RoundHeader, volumes: &[VolumeId]) -> Result<()> {
         self.progressed(header);
         self.mirror_views.with_link(header.peer, |link| link.due.retain(|it| *it != header.group));
-        let settings = self.core.row::<StandbyRow>(&header.peer)?.unwrap_or_default();
+        let settings = self.core.row::<SecondarySettingsRow>(&header.peer)?.unwrap_or_default();
         let mut rounds = vec![];
         for volume in volumes {
             self.dismiss(*volume)?;
@@ -553,7 +556,7 @@ impl Standbys {
     /// Applies the retention where no sync will: at once after the rules have changed, because the
     /// site may be too full to sync, and every hour for volumes that have been promoted.
     async fn expire_without_syncs(&self) -> Result<()> {
-        let settings = self.core.rows::<StandbyRow>()?;
+        let settings = self.core.rows::<SecondarySettingsRow>()?;
         let rules = Vec::from_iter(settings.into_iter().map(|(peer, row)| (peer, row.keep)));
         let occasion = Some((clock::unix_ms() / HOUR_MS, rules));
         {
@@ -587,7 +590,7 @@ impl Standbys {
         Ok(())
     }
 
-    /// Somebody has opened a standby, and got this round.
+    /// Somebody has opened a secondary, and got this round.
     pub(crate) fn note_reader(&self, round: VolumeSnapshotId) {
         self.memory.lock().readers.insert(round, clock::now());
     }
