@@ -6,8 +6,8 @@
 
 use crate::Work;
 use crate::mds::{
-    CreateServiceTaskRequest, PolicyRun, ProtectionState, ProtectionSummary, RestoreTask, TaskKind,
-    TaskState, TaskWork,
+    CreateServiceTaskRequest, ProtectionState, ProtectionSummary, RestoreTask, TaskKind,
+    TaskPolicy, TaskState, TaskWork,
 };
 use ogee_common::rng;
 use prost::Message;
@@ -42,7 +42,7 @@ impl Work {
     }
 
     /// The policy that made the task, if one did.
-    pub const fn policy(&self) -> Option<&PolicyRun> {
+    pub const fn policy(&self) -> Option<&TaskPolicy> {
         match self {
             Self::Backup(task) => task.policy.as_ref(),
             Self::Group(task) => task.policy.as_ref(),
@@ -167,7 +167,7 @@ mod tests {
                 snapshot: None,
                 throttle: 0,
                 full: true,
-                policy: Some(PolicyRun { id: 2, ..PolicyRun::default() }),
+                policy: Some(TaskPolicy { id: 2, ..TaskPolicy::default() }),
             }),
             Work::Group(GroupTask {
                 volumes: vec!["f/a".into(), "b".into()],

@@ -32,7 +32,7 @@ use crate::succession::{RunGuard, bury, forget, published};
 use ogee_common::failpoint;
 use ogee_common::name::{TASK_SNAPSHOT, id_text, parse_id, policy_of_snapshot, policy_snapshot};
 use ogee_proto::MdsErrorKind::{AlreadyExists, InUse, NotFound};
-use ogee_proto::mds::{self as m, BackupTask, GroupTask, PolicyRun};
+use ogee_proto::mds::{self as m, BackupTask, GroupTask, TaskPolicy};
 use ogee_replication::Throttle;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -46,7 +46,7 @@ pub(super) struct BackupJob<'a> {
     named: Option<&'a str>,
     throttle: u64,
     full: bool,
-    policy: Option<&'a PolicyRun>,
+    policy: Option<&'a TaskPolicy>,
     is_group: bool,
 }
 
@@ -65,7 +65,7 @@ impl<'a> BackupJob<'a> {
 
     /// Runs the task, resuming an earlier owner's work.
     pub(super) async fn make(self, is_last_attempt: bool) -> Result<Value> {
-        if let Some(PolicyRun { keep_snapshots: Some(keep), zone, .. }) = self.policy {
+        if let Some(TaskPolicy { keep_snapshots: Some(keep), zone, .. }) = self.policy {
             for new in &self.snapshots().await? {
                 let all = list_snapshots(self.job, new.volume, &new.volume_path).await?;
                 thin_snapshots(self.job, &all, new, &Retention::new(keep, zone)).await?;
@@ -134,7 +134,7 @@ impl<'a> BackupJob<'a> {
     }
 
     /// The policy, if it keeps the task's snapshots.
-    fn keeping_policy(&self) -> Option<&PolicyRun> {
+    fn keeping_policy(&self) -> Option<&TaskPolicy> {
         self.policy.filter(|policy| policy.keep_snapshots.is_some())
     }
 
@@ -222,7 +222,7 @@ impl<'a> BackupJob<'a> {
     async fn publish_all(&self, repo: &Repository, is_last_attempt: bool) -> Result<Vec<Index>> {
         let &Job { cluster, repository, lease, .. } = self.job;
         let own_limit = Throttle::new(self.throttle);
-        let rules = |policy: &PolicyRun| Some(Retention::new(&policy.keep_backups?, &policy.zone));
+        let rules = |policy: &TaskPolicy| Some(Retention::new(&policy.keep_backups?, &policy.zone));
         let backup = Backup {
             cluster,
             repo,

@@ -20,8 +20,8 @@ use ogee_common::clock;
 use ogee_common::failpoint;
 use ogee_proto::Work;
 use ogee_proto::mds::{
-    Deletion, DeletionKind, GcTask, ListBackupParentsRequest, LockTask, PolicyRun, PruneTask,
-    RemoveTask, VerifyTask,
+    Deletion, DeletionKind, GcTask, ListBackupParentsRequest, LockTask, PruneTask, RemoveTask,
+    TaskPolicy, VerifyTask,
 };
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -247,7 +247,7 @@ pub(super) async fn prune(job: &Job<'_>, task: &PruneTask) -> Result<Value> {
 /// Deletes the copies that a policy no longer keeps, now that an operator has confirmed its new
 /// rules, and frees their space. The rules count only copies that exist, so the newest good one
 /// stays however long the policy has been failing.
-async fn apply_lowered_rules(job: &Job<'_>, policy: &PolicyRun) -> Result<Value> {
+async fn apply_lowered_rules(job: &Job<'_>, policy: &TaskPolicy) -> Result<Value> {
     let Some(keep) = policy.keep_backups else {
         let retention = Retention::new(&policy.keep_snapshots.unwrap_or_default(), &policy.zone);
         return prune_snapshots(job, policy.id, &retention).await;

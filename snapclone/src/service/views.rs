@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn arguments_leave_out_what_is_not_set() {
-        let policy = Some(m::PolicyRun { name: "p".into(), ..Default::default() });
+        let policy = Some(m::TaskPolicy { name: "p".into(), ..Default::default() });
         let work = Work::Backup(m::BackupTask { volume: "a".into(), policy, ..Default::default() });
         let shown = json!({"volume": "a", "throttle": 0, "full": false, "policy": "p"});
         assert_eq!(arguments(&work), shown);

@@ -20,7 +20,7 @@ use super::{CommandOutcome, Step, Tx, namespace, service_tasks};
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
 use ogee_proto::Work;
 use ogee_proto::access::top_folder;
-use ogee_proto::mds::{BackupTask, GroupTask, PolicyRun, PolicySpec, PruneTask, SiteTask};
+use ogee_proto::mds::{BackupTask, GroupTask, PolicySpec, PruneTask, SiteTask, TaskPolicy};
 use serde::{Deserialize, Serialize};
 
 const GROUPS_PER_PAGE: u32 = 64;
@@ -310,9 +310,9 @@ impl Rounds<'_, '_> {
     }
 
     /// What the track's tasks need to know of the policy.
-    fn run(&self) -> PolicyRun {
+    fn run(&self) -> TaskPolicy {
         let PolicySpec { name, zone, keep_snapshots, keep_backups, .. } = self.spec.clone();
-        PolicyRun { id: self.track.policy.0, name, zone, keep_snapshots, keep_backups }
+        TaskPolicy { id: self.track.policy.0, name, zone, keep_snapshots, keep_backups }
     }
 
     fn create_task(&mut self, work: &Work, sources: Vec<VolumeId>) -> Step<ServiceTaskId> {

@@ -467,7 +467,7 @@ async fn a_tenant_has_no_task_that_reaches_further_than_itself() {
         };
         s.create_service_task(from("operator:x@own", task)).await
     };
-    let run = || Some(m::PolicyRun { id: 1, ..Default::default() });
+    let run = || Some(m::TaskPolicy { id: 1, ..Default::default() });
     let backup = || m::BackupTask { volume: "own/v".into(), ..Default::default() };
     let group = || m::GroupTask { volumes: vec!["own/v".into()], ..Default::default() };
     let restore = |volume: &str, tenant: &str| {

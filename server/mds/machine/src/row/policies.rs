@@ -3,7 +3,7 @@
 
 use crate::key::KeyPart;
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
-use ogee_proto::mds::{Keep, LastBackup, PolicyRun, PolicySpec};
+use ogee_proto::mds::{Keep, LastBackup, PolicySpec, TaskPolicy};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ impl Track {
         [TrackKind::Snapshots, TrackKind::Backups].map(|kind| Self { policy, kind })
     }
 
-    pub(crate) fn of(run: &PolicyRun) -> Self {
+    pub(crate) fn of(run: &TaskPolicy) -> Self {
         let [snapshots, backups] = Self::both(PolicyId(run.id));
         if run.keep_backups.is_some() { backups } else { snapshots }
     }
