@@ -45,7 +45,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .skip_debug(["NvmeSecrets", "PeerSecret", "WrappedKey"])
         .skip_debug(["MailEndpoint", "WebhookEndpoint"])
         .type_attribute("Keep", SERDE)
-        .type_attribute("MirrorRoundStats", SERDE)
+        .type_attribute("MirrorSyncStats", SERDE)
         .type_attribute("Quota", SERDE)
         .type_attribute("VolumeLimits", SERDE)
         .type_attribute("RateLimit", SERDE)

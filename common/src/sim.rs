@@ -63,9 +63,9 @@ pub enum InjectedBug {
     /// The MDS overlooks that one of its nodes was started from an older image.
     TrustOlderNode,
     /// A mirror takes a copy whose connection broke for a complete one.
-    CommitHalfRound,
-    /// A forced promotion keeps what an unfinished round has written.
-    PromoteHalfRound,
+    CommitHalfSync,
+    /// A forced promotion keeps what an unfinished sync has written.
+    PromoteHalfSync,
     /// A client lets a pool move switch, although it has written since its hold began.
     BrokenHold,
     /// The next owner of an NVMe export writes with the attach epoch of the last one.

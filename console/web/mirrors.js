@@ -40,16 +40,16 @@ function Change({ mirrors, label, verb = label, children, ...action }) {
 
 function age(mirrors) {
   const lags = mirrors.map((m) => m.lag_ms).filter((ms) => ms != null);
-  const undated = mirrors.filter((m) => m.lag_ms == null && m.last_round).length;
+  const undated = mirrors.filter((m) => m.lag_ms == null && m.last_sync).length;
   const unready = mirrors.length - lags.length - undated;
   return html`
     ${lags.length > 0 && html`
-      <p><b>The last whole round is up to ${lag(Math.max(...lags))} old.</b></p>`}
+      <p><b>The last whole sync is up to ${lag(Math.max(...lags))} old.</b></p>`}
     ${undated > 0 && html`
       <p><b>The age of ${counted(undated, "volume")} is unknown,</b> because this site's clock has
         gone back.</p>`}
     ${unready > 0 && html`
-      <p><b>There is no whole round of ${counted(unready, "volume")} yet.</b></p>`}`;
+      <p><b>There is no whole sync of ${counted(unready, "volume")} yet.</b></p>`}`;
 }
 
 function changes(mirrors) {
@@ -57,7 +57,7 @@ function changes(mirrors) {
   return html`
     <${Change} label="Sync" mirrors=${mirrors.filter((m) => ["ok", "late"].includes(m.state))} />
     <${Change} label="Rehearse" mirrors=${secondary}>
-      <p>This clones the last whole round. Mirroring goes on.</p>${age(secondary)}
+      <p>This clones the last whole sync. Mirroring goes on.</p>${age(secondary)}
       <${Field} label="Folder of the clones" name="name" defaultValue="rehearsal" />
     <//>
     <${Change} label="Promote" mirrors=${[...secondary, ...demoted]} danger>
@@ -77,7 +77,7 @@ function changes(mirrors) {
     <//>`;
 }
 
-function round({ done_bytes: done, total_bytes: total, last_round: last }) {
+function round({ done_bytes: done, total_bytes: total, last_sync: last }) {
   if (!total) return last ? `sent ${bytes(last.wire_bytes)}` : "–";
   return html`<${Bar} value=${done} max=${total} label="${Math.floor((100 * done) / total)} %" />`;
 }
@@ -99,7 +99,7 @@ const COLUMNS = [
   },
   figure("Lag", (m) => m.lag_ms, lag),
   figure("Every", (m) => m.interval_seconds, duration),
-  { name: "Round", cell: round },
+  { name: "Sync", cell: sync },
   actions((m) => changes([m])),
 ];
 

@@ -16,14 +16,14 @@ function PeerActions({ name, secondary }) {
   const toggle = secondary.paused ? "Resume" : "Pause";
   return html`
     <${Action} needs="admin" label="Edit" title="Volumes from ${name}" send=${edit}>
-      <${Field} label="Rounds to keep" name="keep" defaultValue=${pairs(secondary.keep)} />
+      <${Field} label="Syncs to keep" name="keep" defaultValue=${pairs(secondary.keep)} />
       <${Field} label="Time zone" name="time_zone" defaultValue=${secondary.time_zone} />
       <${Optional} label="Bytes per second" name="bandwidth" placeholder="no limit"
         defaultValue=${secondary.bandwidth ? exactBytes(secondary.bandwidth) : ""} />
       <${Optional} label="Pool" name="pool" placeholder="by name" defaultValue=${secondary.pool} />
       <${Optional} label="Folder" name="folder" placeholder="none" defaultValue=${secondary.folder} />
     <//>
-    <${Action} needs="admin" label=${toggle} title="${toggle} the rounds from ${name}"
+    <${Action} needs="admin" label=${toggle} title="${toggle} the syncs from ${name}"
       send=${() => patch({ paused: !secondary.paused })} />
     <${Action} needs="admin" label="Revoke" title="Lock ${name} out" danger
       send=${() => ["POST", `peers/${name}/revoke`]}>
@@ -41,7 +41,7 @@ const PEER_COLUMNS = [
       <${Tag} tone=${p.state === "paired" && !p.error ? "good" : "warn"}>${p.state}<//>${" "}
       ${p.secondary?.paused && html`<${Tag} tone="warn">paused<//>`}<small>${p.error}</small>`,
   },
-  { name: "Rounds kept here", cell: (p) => pairs(p.secondary?.keep) },
+  { name: "Syncs kept here", cell: (p) => pairs(p.secondary?.keep) },
   figure("Bandwidth", (p) => p.secondary?.bandwidth || null, rate),
   actions((p) => p.secondary && html`<${PeerActions} ...${p} />`),
 ];

@@ -212,7 +212,7 @@ tests:
         eval_time: 370m
         exp_samples: [{value: 1}]
 
-  - name: a mirror is late, then one has no first round, then both sites are primary
+  - name: a mirror is late, then one has no first sync, then both sites are primary
     interval: 1m
     input_series:
       - {series: 'ogee_mds_leader', values: '1x50'}

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures a round of mirroring beside rbd-mirror in snapshot mode. `make bench ONLY=mirror`.
+"""Measures a sync of mirroring beside rbd-mirror in snapshot mode. `make bench ONLY=mirror`.
 
 Each site is a network namespace with a whole cluster. docs/internals/copying.md has the method.
 The run fails if a copy is wrong, or if Ogee sends more than its targets allow.
@@ -37,9 +37,9 @@ SIZES = {"1GiB": 1 << 30, "1TiB": 1 << 40}
 # Each volume starts with so many pages, evenly spread. So every GiB has data.
 FIRST_PAGES = 1024
 RATIO_MAX = 1.5
-# During a round, the sites may exchange their catalogs a few times more or less.
+# During a sync, the sites may exchange their catalogs a few times more or less.
 IDLE_NOISE_BYTES = 4096
-# Both systems clean up after a round. That must not count for the next one.
+# Both systems clean up after a sync. That must not count for the next one.
 SETTLE_SECONDS = 5
 TIMEOUT_SECONDS = 900
 
@@ -80,7 +80,7 @@ class Ogee:
     def create(self, volume):
         self.ask(SOURCE, f"volume create {volume} --size {SIZES[volume]}")
         self.ask(SOURCE, f"policy create {volume} --mirror-to b --volume {volume} --mirror-every 24h")
-        eventually(lambda: self.round(volume))
+        eventually(lambda: self.sync(volume))
 
     def write(self, volume, options):
         serve = self.command(SOURCE, f"daemon nbd {volume} --socket {WORK}/nbd")
@@ -132,33 +132,33 @@ class Ceph:
             listed = json.loads(self.ask(SECONDARY, f"rbd snap ls --all --format json {volume}"))
             states = [snapshot["namespace"] for snapshot in listed]
             return any(s.get("primary_snap_id") == taken and s["complete"] for s in states)
-        wait_for("rbd-mirror's round", has_arrived, pause=0.2, timeout=TIMEOUT_SECONDS)
+        wait_for("rbd-mirror's sync", has_arrived, pause=0.2, timeout=TIMEOUT_SECONDS)
 
     def checksum(self, site, volume):
         return self.ask(site, f"rbd export --no-progress {volume} - | sha256sum")
 
 
-def measure_round(system, volume):
+def measure_sync(system, volume):
     time.sleep(SETTLE_SECONDS)
     before, began = link_bytes([SECONDARY]), time.monotonic()
-    system.round(volume)
+    system.sync(volume)
     return Round(link_bytes([SECONDARY]) - before, time.monotonic() - began)
 
 
-def measure(system, rounds):
-    """Returns the median Round by volume and number of writes, and prints them as a table."""
+def measure(system, syncs):
+    """Returns the median Sync by volume and number of writes, and prints them as a table."""
     for volume, size in SIZES.items():
         system.create(volume)
         system.write(volume, f"--rw=write:{size // FIRST_PAGES - PAGE} --number_ios={FIRST_PAGES}")
-        system.round(volume)
+        system.sync(volume)
     results = {}
     for writes in 0, WRITES:
         for volume in SIZES:
             measured = []
-            for seed in range(1, rounds + 1):
+            for seed in range(1, syncs + 1):
                 if writes:
                     system.write(volume, f"--rw=randwrite --number_ios={writes} --randseed={seed}")
-                measured.append(measure_round(system, volume))
+                measured.append(measure_sync(system, volume))
             median = results[volume, writes] = Round(*map(statistics.median, zip(*measured)))
             ratio = f"{median.link_bytes / (writes * PAGE):.2f}" if writes else ""
             print(f"| {system.name} | {volume} | {writes:,} | {median.link_bytes / 1024:,.0f} "
@@ -172,7 +172,7 @@ def check_targets(results):
     for volume in SIZES:
         ratio = results[volume, WRITES].link_bytes / (WRITES * PAGE)
         if not 1 <= ratio <= RATIO_MAX:
-            raise Failure(f"a round of {volume} sent {ratio:.2f} times the changed bytes")
+            raise Failure(f"a sync of {volume} sent {ratio:.2f} times the changed bytes")
     if results["1TiB", 0].link_bytes > results["1GiB", 0].link_bytes + IDLE_NOISE_BYTES:
         raise Failure("an unchanged volume costs by its size")
 
@@ -194,12 +194,12 @@ def main():
     systems = {"ogee": Ogee, "ceph": Ceph}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=systems, default=list(systems))
-    parser.add_argument("--rounds", type=int, default=5, help="for each line of the table")
+    parser.add_argument("--syncs", type=int, default=5, help="for each line of the table")
     options = parser.parse_args()
     if os.geteuid() != 0 or "OGEE_BIN" not in os.environ:
         sys.exit("bench: this needs root and OGEE_BIN; type `make bench ONLY=mirror`")
-    if options.rounds < 1:
-        sys.exit("bench: give at least --rounds 1")
+    if options.syncs < 1:
+        sys.exit("bench: give at least --syncs 1")
     use_binary(binary())
     if not is_isolated() and not CHROOT.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
@@ -212,7 +212,7 @@ def main():
     try:
         for name in options.only:
             with contextlib.ExitStack() as cleanup:
-                results = measure(systems[name](cleanup), options.rounds)
+                results = measure(systems[name](cleanup), options.syncs)
             if name == "ogee":
                 check_targets(results)
     except Failure as error:

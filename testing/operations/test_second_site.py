@@ -1,8 +1,8 @@
 """PostgreSQL on two volumes fails over to a second site and back.
 
 Each site has three hosts from `ogee setup`, with TLS and no edited file. Only port 7400 is open
-between the sites. The tables are on one volume and their log on the other. `--rounds` is the
-number of rounds. Each has a rehearsal, a lost host, a planned failover and a forced one.
+between the sites. The tables are on one volume and their log on the other. `--syncs` is the
+number of syncs. Each has a rehearsal, a lost host, a planned failover and a forced one.
 """
 
 import contextlib
@@ -230,7 +230,7 @@ def lose_site(database, old, new):
     database = Database(new)
     kept = database.transactions()
     assert known <= kept < committed, (known, kept, committed)
-    say(f"forced failover to a round from {age:.0f} s ago: {kept} of {committed} transactions")
+    say(f"forced failover to a sync from {age:.0f} s ago: {kept} of {committed} transactions")
     database.work()
     return database
 
@@ -269,7 +269,7 @@ def test_postgresql_fails_over_and_back(pytestconfig):
     berlin.ogee("policy create db --mirror-to paris --folder db --together --mirror-every 10s")
     paris.wait_until("secondary", "ok")
     say("the first copy has arrived")
-    for _ in range(pytestconfig.getoption("rounds")):
+    for _ in range(pytestconfig.getoption("syncs")):
         rehearse(database, paris)
         lose_workers(database, berlin, paris)
         database = fail_over(database, berlin, paris)

@@ -54,20 +54,20 @@ def start_move(shell, name, options=""):
         shell(f"volume move {name} --pool {pool} --no-wait {options}")
 
 
-def remove_old_rounds(shell, seconds=120):
-    """A mirror keeps the round before each failover or full copy for a week."""
+def remove_old_syncs(shell, seconds=120):
+    """A mirror keeps the sync before each failover or full copy for a week."""
     for volume in [it["volume"] for it in shell("mirror status")]:
-        rounds = [it for it in shell(f"snapshot ls {volume}") if it["name"].startswith("mirror-")]
-        for it in sorted(rounds, key=lambda it: it["id"])[:-2]:
+        syncs = [it for it in shell(f"snapshot ls {volume}") if it["name"].startswith("mirror-")]
+        for it in sorted(syncs, key=lambda it: it["id"])[:-2]:
             if it["created_unix_ms"] < 1000 * (time.time() - seconds):
                 # It may just have expired.
                 shell(f"snapshot rm {volume}@{it['name']} --now", may_end=[NOT_FOUND])
 
 
 def tidy_up(fleet):
-    """Does what the days would do to the trash, and to old rounds and backups."""
-    remove_old_rounds(fleet.admin)
-    remove_old_rounds(fleet.west)
+    """Does what the days would do to the trash, and to old syncs and backups."""
+    remove_old_syncs(fleet.admin)
+    remove_old_syncs(fleet.west)
     fleet.admin("trash empty --no-tenant --yes")
     fleet.west("trash empty --yes")
     fleet.admin.task("backup prune --grace 5m", "prune")

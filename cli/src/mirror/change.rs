@@ -35,7 +35,7 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Damage {
-    /// Even if a loss at this site has spoilt the last round
+    /// Even if a loss at this site has spoilt the last sync
     #[arg(long)]
     accept_damage: bool,
 }
@@ -128,7 +128,7 @@ async fn wait(
         };
         let left: u64 = outcome.changes.iter().map(left).sum();
         if left > 0 {
-            let label = if is_verify { "verify" } else { "round" };
+            let label = if is_verify { "verify" } else { "sync" };
             bar.get_or_insert_with(|| Progress::new(label, left, context.out.json)).set_left(left);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

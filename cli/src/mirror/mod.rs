@@ -35,7 +35,7 @@ pub(crate) enum MirrorCommand {
         after_help = "Example:\n  ogee mirror status prod"
     )]
     Status(Conditions),
-    /// Run a round now, and wait until the secondary has all writes so far; at either site
+    /// Run a sync now, and wait until the secondary has all writes so far; at either site
     #[command(after_help = "Example:\n  ogee mirror sync prod --timeout 10m")]
     Sync(ChangeArgs),
     /// At the secondary: compare its data with the source's, and report differences
@@ -69,13 +69,13 @@ They become secondaries once the other site is primary. The rest of each group i
     /// Make secondaries writable, and give them the disk ids of their sources
     #[command(after_help = "Examples:
   ogee mirror promote prod                            # after a demotion there; loses nothing
-  ogee mirror promote --peer east --force --dry-run   # east is lost: how old is the last round?
+  ogee mirror promote --peer east --force --dry-run   # east is lost: how old is the last sync?
 
 The rest of each group is promoted too.")]
     Promote {
         #[command(flatten)]
         args: ChangeArgs,
-        /// Go on from the last whole round without the other site; its guests must be off
+        /// Go on from the last whole sync without the other site; its guests must be off
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -90,7 +90,7 @@ The rest of each group is promoted too.")]
         #[arg(long)]
         force: bool,
     },
-    /// Clone the last whole round of secondaries for a test, while mirroring goes on
+    /// Clone the last whole sync of secondaries for a test, while mirroring goes on
     #[command(after_help = "Example:\n  ogee mirror rehearse prod --name drill")]
     Rehearse {
         #[command(flatten)]
@@ -111,7 +111,7 @@ The rest of each group is promoted too.")]
         #[arg(long)]
         force: bool,
     },
-    /// Make mirrored volumes ordinary ones; a secondary keeps its last whole round
+    /// Make mirrored volumes ordinary ones; a secondary keeps its last whole sync
     #[command(after_help = "Example:\n  ogee mirror stop prod/old")]
     Stop {
         #[command(flatten)]

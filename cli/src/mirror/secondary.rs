@@ -12,7 +12,7 @@ use ogee_sdk::{Client, SecondaryChanges, SecondarySettings};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Volumes that come from the peer")]
 pub(crate) struct SecondaryArgs {
-    /// Rounds to keep as snapshots: last=N,hourly=N,...; other rules stay, and 0 removes one
+    /// Syncs to keep as snapshots: last=N,hourly=N,...; other rules stay, and 0 removes one
     #[arg(long, value_name = "RULES", value_parser = KeepChange::parse)]
     keep: Option<KeepChange>,
     /// The time zone in which the periods of --keep begin, such as Europe/Berlin [default: UTC]

@@ -37,7 +37,7 @@ fn listing(mirrors: &[MirrorInfo]) -> String {
         .column("LAG", |it| or_dash(it.lag_ms.map(span)))
         .column("EVERY", |it| span(u64::from(it.interval_seconds) * 1000))
         .column("VERIFIED", verified)
-        .column("ROUND", round);
+        .column("SYNC", sync);
     format!("{}{}", rows.counted("mirrored volume"), details(mirrors))
 }
 
@@ -52,11 +52,11 @@ fn verified(MirrorInfo { verification, .. }: &MirrorInfo) -> String {
     }
 }
 
-fn round(mirror: &MirrorInfo) -> String {
+fn sync(mirror: &MirrorInfo) -> String {
     if let Some(percent) = mirror.done_bytes.saturating_mul(100).checked_div(mirror.total_bytes) {
         return format!("at {percent} %");
     }
-    or_dash(mirror.last_round.map(|last| match last.wire_bytes {
+    or_dash(mirror.last_sync.map(|last| match last.wire_bytes {
         0 => "no change".to_owned(),
         bytes => format!("sent {} in {:.1} s", ByteLen(bytes), last.millis as f64 / 1000.0),
     }))

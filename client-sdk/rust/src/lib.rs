@@ -49,8 +49,8 @@ pub use info::{
 pub use mirrors::peers::PeerInfo;
 pub use mirrors::settings::{SecondaryChanges, SecondarySettings};
 pub use mirrors::{
-    MirrorAction, MirrorChange, MirrorInfo, MirrorOptions, MirrorOutcome, MirrorRoundStats,
-    MirrorSelection, MirrorVerification,
+    MirrorAction, MirrorChange, MirrorInfo, MirrorOptions, MirrorOutcome, MirrorSelection,
+    MirrorSyncStats, MirrorVerification,
 };
 pub use moves::MovePlan;
 pub use nvme::{

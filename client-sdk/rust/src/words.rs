@@ -46,7 +46,7 @@ words! {
         Primary,
         /// Read-only, with the content that it had as the primary.
         Demoted,
-        /// Read-only, with the last whole round from the peer.
+        /// Read-only, with the last whole sync from the peer.
         Secondary,
     }
 }
@@ -54,9 +54,9 @@ words! {
 words! {
     /// How the mirror of a volume is doing.
     MirrorState {
-        /// Rounds arrive in time.
+        /// Syncs arrive in time.
         Ok,
-        /// The secondary has no whole round yet.
+        /// The secondary has no whole sync yet.
         FirstCopy,
         /// The lag is above three intervals and a minute.
         Late,
@@ -72,11 +72,11 @@ words! {
         Diverged,
         /// The source has deleted it, or selects it no more.
         Ended,
-        /// A salvage or a recovery at this site has spoilt the last round.
+        /// A salvage or a recovery at this site has spoilt the last sync.
         Damaged,
         /// Both sites are secondaries.
         NoPrimary,
-        /// Rounds arrive in time, but a verification has found that the two sites differ.
+        /// Syncs arrive in time, but a verification has found that the two sites differ.
         Differs,
     }
 }

@@ -33,7 +33,7 @@ const BULK_LAYOUT_DELAY: Duration = Duration::from_secs(5);
 /// The current name of what was asked for as `wanted`. A grant has no snapshot's name.
 fn called_now(wanted: VolumeRef, last_name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
     let path = grant.volume.as_ref().and_then(|volume| VolumePath::parse(&volume.path).ok());
-    // A mirror's secondary is read as the snapshot of its last whole round.
+    // A mirror's secondary is read as the snapshot of its last whole sync.
     let round = (grant.snapshot != 0).then(|| id_text(grant.snapshot));
     VolumeRef {
         path: path.unwrap_or_else(|| last_name.path.clone()),

@@ -84,8 +84,8 @@ impl Attaches {
                 VolumeSelector::Number(id) => id_text(id.0),
             };
             let grant = self.core.read(|tx| attach::read_only(tx, &path, snapshot.as_deref()))?;
-            if let Some(round) = grant.snapshot.filter(|_| snapshot.is_none()) {
-                self.secondaries.note_reader(round);
+            if let Some(sync) = grant.snapshot.filter(|_| snapshot.is_none()) {
+                self.secondaries.note_reader(sync);
             }
             return match unreadable(&grant, r.reads_backups) {
                 Some(refusal) => Err(refusal.into()),

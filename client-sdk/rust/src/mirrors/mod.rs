@@ -36,7 +36,7 @@ pub struct MirrorInfo {
     pub peer: String,
     /// The name of the source's policy.
     pub policy: String,
-    /// Volumes with the same group and peer share their rounds. 16 hexadecimal digits.
+    /// Volumes with the same group and peer share their syncs. 16 hexadecimal digits.
     pub group: String,
     /// What it is here.
     pub role: MirrorRole,
@@ -46,23 +46,23 @@ pub struct MirrorInfo {
     pub state: MirrorState,
     /// For people: what is wrong, and what to type. May be empty.
     pub detail: String,
-    /// The time between rounds.
+    /// The time between syncs.
     pub interval_seconds: u32,
     /// The secondary has all writes from before this time, by this site's clock.
     pub as_of_unix_ms: Option<u64>,
     /// How long ago that is. A forced promotion loses the writes of this time. Both are `None`
     /// before the first sync, and while a step of this site's clock has made them unknown.
     pub lag_ms: Option<u64>,
-    /// At the secondary: the name of the snapshot with the last whole round.
+    /// At the secondary: the name of the snapshot with the last whole sync.
     pub snapshot: Option<String>,
-    /// At the secondary: the offset that a running round has reached.
+    /// At the secondary: the offset that a running sync has reached.
     pub done_bytes: u64,
-    /// Where that round ends; 0 if none runs.
+    /// Where that sync ends; 0 if none runs.
     pub total_bytes: u64,
-    /// At the secondary: the last round of its whole group.
-    pub last_round: Option<MirrorRoundStats>,
-    /// At the secondary: the rounds so far, with those that found no change.
-    pub rounds: u64,
+    /// At the secondary: the last sync of its whole group.
+    pub last_sync: Option<MirrorSyncStats>,
+    /// At the secondary: the syncs so far, with those that found no change.
+    pub syncs: u64,
     /// What comparing the content of the two sites has found.
     pub verification: MirrorVerification,
 }
@@ -95,10 +95,10 @@ impl MirrorVerification {
     }
 }
 
-/// What one round has cost.
+/// What one sync has cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
-pub struct MirrorRoundStats {
+pub struct MirrorSyncStats {
     /// The changed pages.
     pub data_bytes: u64,
     /// What they took on the link.
@@ -109,7 +109,7 @@ pub struct MirrorRoundStats {
 
 impl MirrorInfo {
     fn of(mirror: m::Mirror) -> Self {
-        let stats = |m::MirrorRoundStats { data_bytes, wire_bytes, millis }| MirrorRoundStats {
+        let stats = |m::MirrorSyncStats { data_bytes, wire_bytes, millis }| MirrorSyncStats {
             data_bytes,
             wire_bytes,
             millis,
@@ -131,8 +131,8 @@ impl MirrorInfo {
             snapshot: unless_empty(mirror.snapshot),
             done_bytes: mirror.done_bytes,
             total_bytes: mirror.total_bytes,
-            last_round: mirror.last_round.map(stats),
-            rounds: mirror.rounds,
+            last_sync: mirror.last_sync.map(stats),
+            syncs: mirror.syncs,
             verification: MirrorVerification::of(mirror.verification.unwrap_or_default()),
         }
     }
@@ -203,16 +203,16 @@ impl MirrorSelection {
 #[serde(rename_all = "kebab-case")]
 pub enum MirrorAction {
     /// Makes secondaries primary, once the peer is demoted and all its writes are here. With `force`:
-    /// at once, on the last whole round.
+    /// at once, on the last whole sync.
     Promote,
     /// Makes primaries read-only. With `force`, it takes them from their clients.
     Demote,
     /// Lets the peer's content replace that of demoted volumes, and of secondaries that are known to
     /// differ. Theirs stays as a snapshot. With `force`, it copies all data, known to differ or not.
     Resync,
-    /// Has a round begin now, and waits for it. On either site.
+    /// Has a sync begin now, and waits for it. On either site.
     Sync,
-    /// Clones the last whole round of secondaries. The clones have disk ids of their own.
+    /// Clones the last whole sync of secondaries. The clones have disk ids of their own.
     Rehearse,
     /// Makes them ordinary volumes. A mirror that has not ended needs `force`.
     Stop,
@@ -371,7 +371,7 @@ impl Client {
     /// Promotes, demotes, rehearses and so on, and waits for the other site if it must. It checks
     /// all volumes first, and then changes each group in one step. If it is interrupted, repeat it:
     /// the cluster does not go on with a promotion that nobody waits for. Check each
-    /// [`MirrorChange::skipped`]: a volume without a whole round does not hold up the others.
+    /// [`MirrorChange::skipped`]: a volume without a whole sync does not hold up the others.
     ///
     /// # Errors
     /// [`ErrorKind::InUse`] if a mirror's state does not allow it; [`ErrorKind::Attached`];

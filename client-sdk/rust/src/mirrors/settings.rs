@@ -15,7 +15,7 @@ pub struct SecondarySettings {
     pub folder: String,
     /// For new volumes. If it is empty, the pool of the same name, or the only one.
     pub pool: String,
-    /// The rounds that stay as snapshots.
+    /// The syncs that stay as snapshots.
     pub keep: Keep,
     /// The IANA zone in which the periods of `keep` begin.
     pub time_zone: String,
@@ -41,7 +41,7 @@ pub struct SecondaryChanges {
     pub folder: Option<String>,
     /// For new volumes; empty chooses by name.
     pub pool: Option<String>,
-    /// Replaces all rules. The rounds that the new ones do not keep are deleted.
+    /// Replaces all rules. The syncs that the new ones do not keep are deleted.
     pub keep: Option<Keep>,
     /// The IANA zone in which the periods of `keep` begin, such as `Europe/Berlin`.
     pub time_zone: Option<String>,

@@ -174,9 +174,9 @@ pub fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step<Grant>
     let find =
         if snapshot.is_some() { namespace::volume_even_if_deleted } else { namespace::volume };
     let (id, volume) = find(tx, path)?;
-    let round = if snapshot.is_none() { mirrors::last_round(tx, id)? } else { None };
-    let round = round.map(|(round, _)| ogee_common::name::id_text(round.0));
-    let Some(name) = snapshot.or(round.as_deref()) else {
+    let sync = if snapshot.is_none() { mirrors::last_sync(tx, id)? } else { None };
+    let sync = sync.map(|(sync, _)| ogee_common::name::id_text(sync.0));
+    let Some(name) = snapshot.or(sync.as_deref()) else {
         let seq = namespace::head_seq(tx, &volume)?;
         return grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes);
     };
@@ -263,7 +263,7 @@ pub fn writes_to(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch, layer: LayerId) 
 
 /// The preconditions for a snapshot of the volume taken now.
 pub fn expected(tx: &Tx<'_>, volume: &VolumeRow) -> Step<ExpectedHead> {
-    // A secondary's snapshot is of its last round, so its worker need not be quiesced.
+    // A secondary's snapshot is of its last sync, so its worker need not be quiesced.
     let is_secondary = mirrors::is_secondary(tx, tx.expect::<LayerRow>(&volume.layer)?.volume)?;
     let attached = volume.attached.as_ref().filter(|_| !is_secondary).map(|a| a.epoch);
     Ok(ExpectedHead { layer: volume.layer, seq: namespace::head_seq(tx, volume)?, attached })

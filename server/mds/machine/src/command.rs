@@ -318,7 +318,7 @@ pub enum CommandOutcome {
     RolledBack(Vec<(VolumeInfo, Option<String>)>),
     /// The policy that was made or changed.
     Policy(PolicyId),
-    MirrorRound(super::mirrors::rounds::BegunRound),
+    MirrorSync(super::mirrors::syncs::BegunSync),
     /// The export that was made or changed.
     NvmeExport(NvmeExportId),
 }

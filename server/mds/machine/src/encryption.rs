@@ -4,7 +4,7 @@
 //! that it reads through have the same. Only a client that names this data key gets a grant. A
 //! wrong wrapping is as bad as a purge, so a former one stays for the volume's time in the trash.
 
-use super::mirrors::KeptRoundRow;
+use super::mirrors::KeptSyncRow;
 use super::row::{Counter, VolumeOptionsRow, VolumeRow};
 use super::{CommandRefusal, Step, Tx, info, trash};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
@@ -27,7 +27,7 @@ pub struct FormerKey {
     /// By the trash clock.
     pub until_ms: u64,
     /// It also stays while the volume keeps a mirror's round up to this snapshot.
-    pub last_round: Option<VolumeSnapshotId>,
+    pub last_sync: Option<VolumeSnapshotId>,
 }
 
 /// The options of a volume, which may be deleted. A volume that is gone must not pass for plain.
@@ -70,7 +70,7 @@ pub(crate) fn rekey(tx: &mut Tx<'_>, id: VolumeId, key: &WrappedKey, keep_ms: Op
         FormerKeysRow(former) = tx.get(&id)?.unwrap_or_default();
         // The next tick may count time from before now.
         let until_ms = (trash::clock_ms(tx)? + trash::TICK_MS_MAX).saturating_add(keep_ms);
-        former.push(FormerKey { key: old, until_ms, last_round: None });
+        former.push(FormerKey { key: old, until_ms, last_sync: None });
         former.retain(|it| it.key != *key);
     }
     if former.len() > FORMER_KEYS_MAX {
@@ -81,11 +81,11 @@ pub(crate) fn rekey(tx: &mut Tx<'_>, id: VolumeId, key: &WrappedKey, keep_ms: Op
     info::volume_now(tx, id)
 }
 
-/// Keeps the newest former wrapping for as long as any round that the volume has now.
-pub(crate) fn keep_for_rounds(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
+/// Keeps the newest former wrapping for as long as any sync that the volume has now.
+pub(crate) fn keep_for_syncs(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     let FormerKeysRow(mut former) = tx.get(&id)?.unwrap_or_default();
     if let Some(newest) = former.last_mut() {
-        newest.last_round = Some(VolumeSnapshotId(tx.last_id(Counter::Snapshot)?));
+        newest.last_sync = Some(VolumeSnapshotId(tx.last_id(Counter::Snapshot)?));
     }
     put_former(tx, id, former)
 }
@@ -111,9 +111,9 @@ pub(crate) fn expire(tx: &mut Tx<'_>) -> Step<()> {
         if changed == EXPIRED_MAX || former.iter().all(|it| now_ms < it.until_ms) {
             continue;
         }
-        let oldest = tx.scan::<KeptRoundRow>(&id, None, 1)?.pop().map(|((_, round), _)| round);
+        let oldest = tx.scan::<KeptSyncRow>(&id, None, 1)?.pop().map(|((_, sync), _)| sync);
         let before = former.len();
-        former.retain(|it| now_ms < it.until_ms || (oldest.is_some() && oldest <= it.last_round));
+        former.retain(|it| now_ms < it.until_ms || (oldest.is_some() && oldest <= it.last_sync));
         if former.len() < before {
             put_former(tx, id, former)?;
             changed += 1;

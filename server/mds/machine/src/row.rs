@@ -30,8 +30,8 @@ use super::key::KeyPart;
 use super::maintenance::MaintenanceRow;
 use super::mirrors::clock::MirrorClockRow;
 use super::mirrors::{
-    KeptRoundRow, MirrorGroupRow, MirrorPolicyRow, MirrorRow, MirrorSweepRow, MirroredDiskRow,
-    OpenRoundRow, RoundAliasRow, SecondarySettingsRow, TemplateIdRow, TemplateRow,
+    KeptSyncRow, MirrorGroupRow, MirrorPolicyRow, MirrorRow, MirrorSweepRow, MirroredDiskRow,
+    OpenSyncRow, SecondarySettingsRow, SyncAliasRow, TemplateIdRow, TemplateRow,
 };
 use super::notify::{FailedBackupsRow, NotifyTargetRow};
 use super::nvme::{ExportedRow, NvmeExportRow, NvmeGatewayRow};
@@ -178,11 +178,11 @@ tables! {
     MirrorPolicyRow = 188 "mirror policies" key String,
     MirrorSweepRow = 189 "sweep of mirror policies" key (),
     SecondarySettingsRow = 190 "secondary settings" key PeerId,
-    OpenRoundRow = 191 "open mirror rounds" key u64,
-    KeptRoundRow = 192 "kept mirror rounds" key (VolumeId, VolumeSnapshotId),
+    OpenSyncRow = 191 "open mirror syncs" key u64,
+    KeptSyncRow = 192 "kept mirror syncs" key (VolumeId, VolumeSnapshotId),
     TemplateRow = 193 "templates" key (VolumeSnapshotId, PeerId),
     TemplateIdRow = 194 "templates by id" key (PeerId, String),
-    RoundAliasRow = 195 "snapshots of secondaries" key VolumeSnapshotId,
+    SyncAliasRow = 195 "snapshots of secondaries" key VolumeSnapshotId,
     MirrorClockRow = 196 "clock of mirrors" key (),
     PoolMoveRow = 200 "pool moves" key VolumeId,
     MoveTargetRow = 201 "targets of pool moves" key VolumeId,

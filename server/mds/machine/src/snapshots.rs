@@ -70,12 +70,12 @@ pub fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
 /// # Errors
 /// As [`create`].
 pub fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
-    let round = mirrors::last_round(tx, new.volume)?;
+    let sync = mirrors::last_sync(tx, new.volume)?;
     // A snapshot of a secondary, and so its backup, has the date of its data. With today's date, the
     // backups of a stalled mirror would look current, and would make the older backups expire.
     let as_of_unix_ms = mirrors::secondary_as_of_unix_ms(tx, new.volume)?;
     let now_unix_ms = as_of_unix_ms.map_or(new.now_unix_ms, |then| then.min(new.now_unix_ms));
-    begin_on(tx, &NewSnapshot { now_unix_ms, ..*new }, round.as_ref().map(|(_, row)| row))
+    begin_on(tx, &NewSnapshot { now_unix_ms, ..*new }, sync.as_ref().map(|(_, row)| row))
 }
 
 /// Like [`begin`]. With `content`, the snapshot is not of the head, but of a new, empty layer on
@@ -108,7 +108,7 @@ pub(crate) fn begin_on(
     }
     if let Some(content) = content {
         layer = LayerRow { head: false, ..clones::layer_on(tx, new.volume, content)? };
-        tx.put(&id, &mirrors::RoundAliasRow(content.as_parent()));
+        tx.put(&id, &mirrors::SyncAliasRow(content.as_parent()));
         // The volume's row is not written again.
         volume.layer = LayerId(tx.next_id(Counter::Layer)?);
         volume.size_bytes = content.size_bytes;
@@ -337,8 +337,8 @@ pub fn forget(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<
     tx.clear::<UnsettledRow>(&id)?;
     tx.delete::<GroupedRow>(&id);
     tx.clear::<TemporaryRow>(&id)?;
-    tx.clear::<mirrors::KeptRoundRow>(&(row.volume, id))?;
-    tx.clear::<mirrors::RoundAliasRow>(&id)?;
+    tx.clear::<mirrors::KeptSyncRow>(&(row.volume, id))?;
+    tx.clear::<mirrors::SyncAliasRow>(&id)?;
     tx.clear::<OriginRow>(&(row.volume, id))?;
     tx.clear::<SharedRow>(&id)?;
     tx.clear::<DeletedSnapshotRow>(&id)?;

@@ -70,21 +70,21 @@ impl Case<'_> {
                 "the source has deleted it, or mirrors it no more; to include it, give its name",
             ),
             (Promote | Rehearse, Secondary) if row.points.is_empty() => {
-                Verdict::Unfit(MirrorRefusal::NoRound { path })
+                Verdict::Unfit(MirrorRefusal::NoSync { path })
             }
             (Demote, Demoted) => Verdict::Skip("it is demoted already"),
             (Demote, Secondary) => Verdict::Skip("it is a secondary already"),
             (Resync, _) if row.needs_full_copy => {
                 Verdict::Skip("it is being copied in full already")
             }
-            (Resync, Secondary) if row.points.is_empty() || row.has_ended => Verdict::Skip(
-                "it is a secondary that has no whole round, or whose mirror has ended",
-            ),
+            (Resync, Secondary) if row.points.is_empty() || row.has_ended => {
+                Verdict::Skip("it is a secondary that has no whole sync, or whose mirror has ended")
+            }
             (Resync, Secondary) if row.verification.known.bytes == 0 && !request.force => {
                 Verdict::Skip("it is a secondary already, and is not known to differ")
             }
-            // The round that an earlier resync has allowed may be under way as a copy of changes.
-            (Resync, Demoted) if row.may_be_replaced && request.force => self.waits_for_round(link),
+            // The sync that an earlier resync has allowed may be under way as a copy of changes.
+            (Resync, Demoted) if row.may_be_replaced && request.force => self.waits_for_sync(link),
             (Resync, Demoted) if row.may_be_replaced => Verdict::Skip("it is resynced already"),
             (Resync, Primary) => Verdict::Unfit(MirrorRefusal::IsPrimary { path }),
             (Rehearse, Primary | Demoted) => Verdict::Unfit(MirrorRefusal::NotSecondary { path }),
@@ -95,9 +95,9 @@ impl Case<'_> {
         })
     }
 
-    fn waits_for_round(&self, link: &PeerLink) -> Verdict {
+    fn waits_for_sync(&self, link: &PeerLink) -> Verdict {
         let cause = link.cause(self.peer, self.row).map(|(why, _)| format!(" ({why})"));
-        Verdict::Wait(format!("a round of {}{}", self.shown.path, cause.unwrap_or_default()))
+        Verdict::Wait(format!("a sync of {}{}", self.shown.path, cause.unwrap_or_default()))
     }
 
     fn sync(&self, link: &mut PeerLink) -> Result<Verdict, MirrorRefusal> {
@@ -131,7 +131,7 @@ impl Case<'_> {
             group.sync_unix_ms = since;
             group.attempts = 0;
         }
-        Ok(self.waits_for_round(link))
+        Ok(self.waits_for_sync(link))
     }
 
     fn verify(&self, link: &PeerLink) -> Result<Verdict, MirrorRefusal> {
@@ -142,7 +142,7 @@ impl Case<'_> {
         let state = &row.verification;
         Ok(match &peer.obstacle {
             _ if !row.is_secondary() => Verdict::Unfit(MirrorRefusal::NotSecondary { path }),
-            _ if row.points.is_empty() => Verdict::Unfit(MirrorRefusal::NoRound { path }),
+            _ if row.points.is_empty() => Verdict::Unfit(MirrorRefusal::NoSync { path }),
             _ if row.has_ended => Verdict::Unfit(refusal(&shown.detail)),
             _ if self.is_repeated && !state.is_requested => match state.finished_unix_ms {
                 0 => Verdict::Unfit(refusal("it was copied anew meanwhile; try again")),
@@ -155,7 +155,7 @@ impl Case<'_> {
                 return Err(refusal(&advice));
             }
             None if !self.is_repeated => Verdict::Change(None),
-            None if !is_comparable(row) => self.waits_for_round(link),
+            None if !is_comparable(row) => self.waits_for_sync(link),
             None => {
                 let failure = link.verifying.failure(VolumeId(shown.volume));
                 let cause = failure.map(|(why, _)| why.to_owned());
@@ -205,17 +205,17 @@ impl Case<'_> {
         if peer.is_paused {
             return Err(refusal(format!("lacks writes; type: ogee peer set {name} --resume")));
         }
-        Ok(self.waits_for_round(link))
+        Ok(self.waits_for_sync(link))
     }
 }
 
 type Groups = BTreeMap<(PeerId, u64), MirrorRows>;
 
-/// Whether a mirror has ended, and its last round has no volume that is named or still mirrored.
+/// Whether a mirror has ended, and its last sync has no volume that is named or still mirrored.
 /// Its data may be months old, and a promotion would bring a deleted volume back at both sites.
 fn is_left_over(row: &MirrorRow, group: &MirrorRows, selection: &Selection) -> bool {
-    let mut round = group.iter().filter(|(_, member)| member.current() == row.current());
-    round.all(|(id, member)| member.has_ended && !selection.volumes.contains(id))
+    let mut sync = group.iter().filter(|(_, member)| member.current() == row.current());
+    sync.all(|(id, member)| member.has_ended && !selection.volumes.contains(id))
 }
 
 /// Carries out `ChangeMirrors`.
@@ -372,7 +372,7 @@ impl MirrorChanges {
         }
         for ((peer, group), rows) in groups.iter_mut().filter(|_| action != MirrorAction::Stop) {
             let mut members = self.core.read(|tx| mirrors::members(tx, *peer, *group))?;
-            // A disk that the source has deleted belongs only to those of its last round.
+            // A disk that the source has deleted belongs only to those of its last sync.
             members.retain(|(id, member)| {
                 rows.iter().any(|(selected, row)| {
                     selected == id
@@ -407,10 +407,7 @@ impl MirrorChanges {
                         let failure = self.mirror_views.with_link(peer, |link| {
                             Some(format!(" ({})", link.groups.get(group)?.failure.as_ref()?.0))
                         });
-                        return Ok(format!(
-                            "a round of disk {disk}{}",
-                            failure.unwrap_or_default()
-                        ));
+                        return Ok(format!("a sync of disk {disk}{}", failure.unwrap_or_default()));
                     }
                 }
             }

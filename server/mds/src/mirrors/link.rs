@@ -33,7 +33,7 @@ pub(super) struct PeerLink {
     /// What our worker's last exchange brought, and a time before it began.
     pub(super) fetched: Option<(u64, Result<Arc<PeerCatalog>, String>)>,
     pub(super) groups: BTreeMap<u64, GroupMemory>,
-    /// Groups whose rounds are due, most overdue first.
+    /// Groups whose syncs are due, most overdue first.
     pub(super) due: Vec<u64>,
     pub(super) running: BTreeSet<u64>,
     /// The worker's latest answers.
@@ -49,13 +49,13 @@ pub(super) struct PeerLink {
 
 #[derive(Default)]
 pub(super) struct GroupMemory {
-    /// Rounds that were planned since the last progress.
+    /// Syncs that were planned since the last progress.
     pub(super) attempts: u32,
     pub(super) planned: Option<Instant>,
     pub(super) is_first_copy: bool,
     /// The last failure, and since when it fails.
     pub(super) failure: Option<(String, Instant)>,
-    /// Somebody waits for a round that is not older than this.
+    /// Somebody waits for a sync that is not older than this.
     pub(super) sync_unix_ms: u64,
 }
 
@@ -90,7 +90,7 @@ pub(super) struct PeerFacts {
     /// This site's clock for mirrors.
     pub(super) clock: MirrorClockRow,
     pub(super) is_paused: bool,
-    /// Why no round can run in either direction.
+    /// Why no sync can run in either direction.
     pub(super) obstacle: Option<String>,
 }
 
@@ -172,7 +172,7 @@ impl PeerLink {
         }
     }
 
-    /// Whether the peer's rounds may replace this volume's content.
+    /// Whether the peer's syncs may replace this volume's content.
     pub(super) fn follows(&self, id: VolumeId, row: &MirrorRow, entry: &MirrorEntry) -> bool {
         is_downstream(row, entry) && self.is_written(id, row, entry) == Some(false)
     }
@@ -183,10 +183,10 @@ impl PeerLink {
         catalog.entries.get(&row.disk).filter(|it| is_handed_over(row, it)).map_or(0, |_| *asked)
     }
 
-    /// The time that the secondary's next round must reach, for the catalog; 0 if nobody waits.
+    /// The time that the secondary's next sync must reach, for the catalog; 0 if nobody waits.
     pub(super) fn wanted_sync_ms(&self, clock: &MirrorClockRow, row: &MirrorRow) -> u64 {
         let offered = self.entry(row).map_or(0, |entry| entry.offer_unix_ms);
-        // The secondary quotes a time from before our clock went back. Only a new round replaces it.
+        // The secondary quotes a time from before our clock went back. Only a new sync replaces it.
         if offered > now_ms(clock) || (1..=clock.unknown_until_ms).contains(&offered) {
             return u64::MAX;
         }
@@ -262,7 +262,7 @@ impl PeerLink {
         row: &MirrorRow,
         path: &str,
     ) -> (State, String) {
-        let (state, detail) = self.state_of_rounds(peer, id, row, path);
+        let (state, detail) = self.state_of_syncs(peer, id, row, path);
         let found = self.findings(row).filter(|found| found.differing_bytes > 0);
         let remark = match (found, self.verifying.failure(id)) {
             _ if state == State::Ended => None,
@@ -293,7 +293,7 @@ impl PeerLink {
         (state, Vec::from_iter(parts).join("; "))
     }
 
-    fn state_of_rounds(
+    fn state_of_syncs(
         &self,
         peer: &PeerFacts,
         id: VolumeId,

@@ -4,12 +4,12 @@
 //! | --- | --- |
 //! | `untrusted` | validates what comes from a peer |
 //! | `link` | what the leader remembers of one peer, and the state of a mirror that follows |
-//! | `retention` | which rounds a secondary keeps |
+//! | `retention` | which syncs a secondary keeps |
 //! | `steps` | notices when the wall clock steps back |
 //! | `views` | holds that memory; catalogs, listings, and the census for status and metrics |
 //! | `settings` | policies and the secondary's settings |
-//! | `source` | offers rounds to a peer, and decides what it may read |
-//! | `secondary` | plans, begins and commits rounds |
+//! | `source` | offers syncs to a peer, and decides what it may read |
+//! | `secondary` | plans, begins and commits syncs |
 //! | `verification` | which part of which secondary is compared with its source next |
 //! | `unmirrored` | which volumes a failover would leave behind |
 //! | `changes` | promote, demote and the other actions |

@@ -1,35 +1,35 @@
-//! Which rounds a secondary keeps. Pure.
+//! Which syncs a secondary keeps. Pure.
 //!
-//! Invariant: only time on the secondary's clock expires a round. However many rounds the source
+//! Invariant: only time on the secondary's clock expires a sync. However many syncs the source
 //! sends, the content from the end of each kept period stays.
 
 use jiff::tz::TimeZone;
-use ogee_mds_machine::mirrors::{KeptRoundRow, SecondarySettingsRow};
+use ogee_mds_machine::mirrors::{KeptSyncRow, SecondarySettingsRow};
 use ogee_proto::mds::Keep;
 use ogee_proto::policy::periods;
 use std::collections::BTreeSet;
 
-/// The positions of the rounds that stay. `rounds` has the oldest first.
+/// The positions of the syncs that stay. `syncs` has the oldest first.
 pub(super) fn kept(
-    rounds: &[KeptRoundRow],
+    syncs: &[KeptSyncRow],
     SecondarySettingsRow { keep, time_zone, .. }: &SecondarySettingsRow,
     now_unix_ms: u64,
 ) -> BTreeSet<usize> {
     // As for backups, nothing expires if this build does not know the zone.
-    let Ok(zone) = TimeZone::get(time_zone) else { return (0..rounds.len()).collect() };
+    let Ok(zone) = TimeZone::get(time_zone) else { return (0..syncs.len()).collect() };
     let last = keep.last.max(1);
-    let mut kept: BTreeSet<usize> = (0..rounds.len()).rev().take(last as usize).collect();
-    kept.extend((0..rounds.len()).filter(|at| now_unix_ms < rounds[*at].until_unix_ms));
-    let pairs = || rounds.iter().zip(rounds.iter().skip(1)).enumerate();
-    for (at, (round, next)) in pairs() {
-        let lasts_ms = u64::from(last - 1) * u64::from(round.interval_seconds) * 1000;
+    let mut kept: BTreeSet<usize> = (0..syncs.len()).rev().take(last as usize).collect();
+    kept.extend((0..syncs.len()).filter(|at| now_unix_ms < syncs[*at].until_unix_ms));
+    let pairs = || syncs.iter().zip(syncs.iter().skip(1)).enumerate();
+    for (at, (sync, next)) in pairs() {
+        let lasts_ms = u64::from(last - 1) * u64::from(sync.interval_seconds) * 1000;
         kept.extend((now_unix_ms.saturating_sub(next.unix_ms) < lasts_ms).then_some(at));
     }
-    let periods = Vec::from_iter(rounds.iter().map(|round| periods(0, round.unix_ms, &zone)));
+    let periods = Vec::from_iter(syncs.iter().map(|sync| periods(0, sync.unix_ms, &zone)));
     for (rule, (_, count)) in keep.rules().into_iter().enumerate().skip(1) {
         let period = |at: usize| periods[at].map(|periods| periods[rule]);
         let ends = pairs().filter(|(at, _)| period(*at) != period(at + 1));
-        // A young mirror keeps its first round in the place of the periods that it lacks.
+        // A young mirror keeps its first sync in the place of the periods that it lacks.
         kept.extend(ends.map(|(at, _)| at).rev().chain([0]).take(count as usize));
     }
     kept
@@ -47,21 +47,21 @@ pub(super) fn reach_ms(keep: &Keep, interval_seconds: u32) -> u64 {
 mod tests {
     use super::*;
 
-    /// Commits rounds at these seconds, and returns those that are left.
-    fn after(keep: Keep, rounds: impl Iterator<Item = (u64, u32)>) -> Vec<u64> {
-        after_in("UTC", keep, rounds)
+    /// Commits syncs at these seconds, and returns those that are left.
+    fn after(keep: Keep, syncs: impl Iterator<Item = (u64, u32)>) -> Vec<u64> {
+        after_in("UTC", keep, syncs)
     }
 
-    fn after_in(zone: &str, keep: Keep, rounds: impl Iterator<Item = (u64, u32)>) -> Vec<u64> {
+    fn after_in(zone: &str, keep: Keep, syncs: impl Iterator<Item = (u64, u32)>) -> Vec<u64> {
         let settings = SecondarySettingsRow {
             keep,
             time_zone: zone.to_owned(),
             ..SecondarySettingsRow::default()
         };
         let mut left = vec![];
-        for (second, interval_seconds) in rounds {
+        for (second, interval_seconds) in syncs {
             let unix_ms = second * 1000;
-            left.push(KeptRoundRow {
+            left.push(KeptSyncRow {
                 point: 1,
                 unix_ms,
                 interval_seconds,
@@ -70,11 +70,11 @@ mod tests {
             });
             left = kept(&left, &settings, unix_ms).into_iter().map(|at| left[at]).collect();
         }
-        left.iter().map(|round| round.unix_ms / 1000).collect()
+        left.iter().map(|sync| sync.unix_ms / 1000).collect()
     }
 
     #[test]
-    fn steady_rounds_leave_the_last_ones_and_the_end_of_each_hour() {
+    fn steady_syncs_leave_the_last_ones_and_the_end_of_each_hour() {
         let keep = Keep { last: 3, hourly: 2, ..Keep::default() };
         let left = after(keep, (0..=21).map(|n| (n * 600, 600)));
         assert_eq!(left, [6600, 10_200, 11_400, 12_000, 12_600]);
@@ -89,8 +89,8 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_rounds_pushes_nothing_out() {
-        let rounds = || (0..3).map(|n| (n * 3600, 3600)).chain((7201..7500).map(|n| (n, 10)));
+    fn a_flood_of_syncs_pushes_nothing_out() {
+        let syncs = || (0..3).map(|n| (n * 3600, 3600)).chain((7201..7500).map(|n| (n, 10)));
         assert_eq!(after(Keep { last: 3, ..Keep::default() }, rounds())[..3], [0, 3600, 7200]);
         assert_eq!(after(Keep { hourly: 1, ..Keep::default() }, rounds()), [3600, 7499]);
         assert_eq!(after(Keep { daily: 1, ..Keep::default() }, rounds()), [0, 7499]);

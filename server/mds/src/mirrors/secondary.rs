@@ -1,7 +1,7 @@
-//! The secondary's side: gives each peer to one worker, plans its rounds, and keeps their history.
+//! The secondary's side: gives each peer to one worker, plans its syncs, and keeps their history.
 //!
 //! A claim only saves work, and keeps the bandwidth limit exact. Safety rests on the tenure of each
-//! round, which is in the rows.
+//! sync, which is in the rows.
 
 use super::link::{PeerLink, check_of, is_handed_over};
 use super::untrusted::{self, PeerCatalog};
@@ -18,11 +18,11 @@ use ogee_common::owner::DiskId;
 use ogee_common::rng;
 use ogee_mds_machine::command::CommandOutcome;
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
-use ogee_mds_machine::mirrors::rounds::{self, BegunRound, NewRound, RoundCopy};
+use ogee_mds_machine::mirrors::syncs::{self, BegunSync, NewSync, SyncCopy};
 use ogee_mds_machine::mirrors::{
-    self, KeptRoundRow, MirrorCommand, MirrorPolicyRow, MirrorRefusal, MirrorRow, OpenRoundRow,
-    PointHealth, RoundHeader, SecondaryHead, SecondarySettingsRow, TemplateRow, inheritance,
-    points, templates,
+    self, KeptSyncRow, MirrorCommand, MirrorPolicyRow, MirrorRefusal, MirrorRow, OpenSyncRow,
+    PointHealth, SecondaryHead, SecondarySettingsRow, SyncHeader, TemplateRow, inheritance, points,
+    templates,
 };
 use ogee_mds_machine::row::{SnapshotRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
@@ -34,9 +34,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// More would leave no room for the rounds of volumes that are already protected.
+/// More would leave no room for the syncs of volumes that are already protected.
 const FIRST_COPIES_MAX: usize = 4;
-/// After this many attempts without progress, a round is given up for a newer one.
+/// After this many attempts without progress, a sync is given up for a newer one.
 const ATTEMPTS_MAX: u32 = 16;
 /// The longest pause between two attempts.
 const BACKOFF_SECONDS_MAX: u32 = 15;
@@ -44,9 +44,9 @@ const BACKOFF_SECONDS_MAX: u32 = 15;
 const ITEMS_MAX: usize = 64;
 /// How often a primary in a conflict is compared again.
 const RECHECK_MS: u64 = 5000;
-/// How long an expired round stays for somebody who has opened the secondary itself.
+/// How long an expired sync stays for somebody who has opened the secondary itself.
 const READER_HOLD: Duration = Duration::from_secs(6 * 3600);
-/// Each expiry is a merge on the disks, and too many of those would hold up the next round.
+/// Each expiry is a merge on the disks, and too many of those would hold up the next sync.
 const EXPIRIES_PER_VOLUME: usize = 3;
 /// The pause between two passes of [`Secondaries::expire_without_syncs`] while there is more to do.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(2);
@@ -81,7 +81,7 @@ fn claim(link: &mut PeerLink, worker: u64) -> bool {
     is_granted
 }
 
-/// When a secondary needs its next round, in mirror time. `None`: it has everything.
+/// When a secondary needs its next sync, in mirror time. `None`: it has everything.
 fn due_unix_ms(
     clock: &MirrorClockRow,
     row: &MirrorRow,
@@ -141,7 +141,7 @@ fn find_due(
             continue;
         }
         if known.iter().any(|((id, _), _)| behind.contains(id)) {
-            memory.fail("the secondary's disks are still freeing its earlier rounds".to_owned());
+            memory.fail("the secondary's disks are still freeing its earlier syncs".to_owned());
             continue;
         }
         memory.sync_unix_ms = memory.sync_unix_ms.min(now);
@@ -163,7 +163,7 @@ fn find_due(
     next
 }
 
-/// Takes the groups that may begin, each with whether it should resume its last round.
+/// Takes the groups that may begin, each with whether it should resume its last sync.
 fn next_groups(link: &mut PeerLink, room: usize) -> Vec<(u64, bool)> {
     let is_first = |group: &&u64| link.groups.get(group).is_some_and(|it| it.is_first_copy);
     let mut first_copies = link.running.iter().filter(is_first).count();
@@ -188,7 +188,7 @@ fn next_groups(link: &mut PeerLink, room: usize) -> Vec<(u64, bool)> {
     taken
 }
 
-/// The rounds of a volume that the present rules do not keep, oldest first.
+/// The syncs of a volume that the present rules do not keep, oldest first.
 ///
 /// Time counts only up to the last successful sync, in either direction, so that a mirror which
 /// fails never ages its good copies out. The points stay, because a failback needs one as its base.
@@ -199,19 +199,19 @@ fn expired_without_sync(
     clock: &MirrorClockRow,
 ) -> Step<Vec<VolumeSnapshotId>> {
     let settings = tx.get::<SecondarySettingsRow>(&row.peer)?.unwrap_or_default();
-    let all = tx.under::<KeptRoundRow>(&id)?.into_iter().filter(|(_, round)| !round.is_held);
-    let (keys, rounds): (Vec<_>, Vec<_>) = all.unzip();
-    let Some(newest) = rounds.last() else { return Ok(vec![]) };
-    let kept = retention::kept(&rounds, &settings, newest.unix_ms);
-    // A primary gets no new rounds that could displace the old ones, so those expire by their age.
+    let all = tx.under::<KeptSyncRow>(&id)?.into_iter().filter(|(_, sync)| !sync.is_held);
+    let (keys, syncs): (Vec<_>, Vec<_>) = all.unzip();
+    let Some(newest) = syncs.last() else { return Ok(vec![]) };
+    let kept = retention::kept(&syncs, &settings, newest.unix_ms);
+    // A primary gets no new syncs that could displace the old ones, so those expire by their age.
     let sent = row.points.iter().rfind(|point| point.is_shared && !row.is_secondary());
     let sent_unix_ms = sent.map_or(0, |point| clock.unix_ms(point.unix_ms));
     let mut expired = vec![];
-    for (at, ((_, snapshot), round)) in keys.into_iter().zip(&rounds).enumerate() {
-        let reach_ms = retention::reach_ms(&settings.keep, round.interval_seconds);
-        let is_old = sent_unix_ms > round.until_unix_ms.max(round.unix_ms + reach_ms);
-        let is_from_before_loss = round.until_unix_ms > newest.unix_ms
-            && !tx.expect::<SnapshotRow>(&snapshot)?.name.ends_with(rounds::DEMOTED_SUFFIX);
+    for (at, ((_, snapshot), sync)) in keys.into_iter().zip(&syncs).enumerate() {
+        let reach_ms = retention::reach_ms(&settings.keep, sync.interval_seconds);
+        let is_old = sent_unix_ms > sync.until_unix_ms.max(sync.unix_ms + reach_ms);
+        let is_from_before_loss = sync.until_unix_ms > newest.unix_ms
+            && !tx.expect::<SnapshotRow>(&snapshot)?.name.ends_with(syncs::DEMOTED_SUFFIX);
         let is_point = row.points.iter().any(|point| point.snapshot == snapshot);
         if (is_old || !kept.contains(&at)) && !is_from_before_loss && !is_point {
             expired.push(snapshot);
@@ -220,8 +220,8 @@ fn expired_without_sync(
     Ok(expired)
 }
 
-fn copy_message(copy: &RoundCopy) -> mds::MirrorCopy {
-    let &RoundCopy { volume, snapshot, base, size_bytes, data_key, offset, is_full } = copy;
+fn copy_message(copy: &SyncCopy) -> mds::MirrorCopy {
+    let &SyncCopy { volume, snapshot, base, size_bytes, data_key, offset, is_full } = copy;
     let read = Some(mds::MirrorRead { snapshot, base });
     mds::MirrorCopy { volume: volume.0, read, size_bytes, data_key, offset, is_full }
 }
@@ -246,9 +246,9 @@ impl Secondaries {
         if is_granted { Ok(peer) } else { Err(MirrorRefusal::Fenced.into()) }
     }
 
-    pub(crate) async fn plan_mirror_rounds(
+    pub(crate) async fn plan_mirror_syncs(
         &self,
-        r: mds::PlanMirrorRoundsRequest,
+        r: mds::PlanMirrorSyncsRequest,
     ) -> Result<mds::MirrorPlan> {
         let peer = self.claimed(r.peer, r.worker).await?;
         let SecondarySettingsRow { bandwidth, paused, .. } =
@@ -281,7 +281,7 @@ impl Secondaries {
             for (group, resumes) in next_groups(link, r.room as usize) {
                 let disks = catalog.offered.get(&group).map_or(&[][..], Vec::as_slice);
                 let holdings = self.holdings(peer, disks, resumes)?;
-                plan.rounds.push(mds::MirrorRoundRequest { group, holdings, unix_ms });
+                plan.syncs.push(mds::MirrorSyncRequest { group, holdings, unix_ms });
             }
             if r.may_verify {
                 plan.slice = self.core.read(|tx| link.verifying.next(tx))?;
@@ -385,49 +385,49 @@ impl Secondaries {
         })
     }
 
-    pub(crate) async fn begin_mirror_round(
+    pub(crate) async fn begin_mirror_sync(
         &self,
         id: RequestId,
-        r: mds::BeginMirrorRoundRequest,
-    ) -> Result<mds::MirrorRound> {
+        r: mds::BeginMirrorSyncRequest,
+    ) -> Result<mds::MirrorSync> {
         let peer = self.claimed(r.peer, r.worker).await?;
-        let round =
-            self.new_round(peer, &r.request.unwrap_or_default(), &r.offer.unwrap_or_default())?;
-        let header = round.header.clone();
-        let begin = command(MirrorCommand::Begin(Box::new(round)));
-        let CommandOutcome::MirrorRound(begun) = self.core.propose_once(id, begin).await? else {
+        let sync =
+            self.new_sync(peer, &r.request.unwrap_or_default(), &r.offer.unwrap_or_default())?;
+        let header = sync.header.clone();
+        let begin = command(MirrorCommand::Begin(Box::new(sync)));
+        let CommandOutcome::MirrorSync(begun) = self.core.propose_once(id, begin).await? else {
             return Err(CallError::OTHER_OUTCOME);
         };
         match begun {
-            BegunRound::Copy { tenure, copies, is_template } => {
+            BegunSync::Copy { tenure, copies, is_template } => {
                 copies.iter().try_for_each(|copy| self.dismiss(copy.volume))?;
                 let copies = copies.iter().map(copy_message).collect();
-                return Ok(mds::MirrorRound { tenure, copies, is_template });
+                return Ok(mds::MirrorSync { tenure, copies, is_template });
             }
-            BegunRound::Unchanged(volumes) => self.finish(&header, &volumes).await?,
-            BegunRound::Waits => {}
+            BegunSync::Unchanged(volumes) => self.finish(&header, &volumes).await?,
+            BegunSync::Waits => {}
         }
-        Ok(mds::MirrorRound::default())
+        Ok(mds::MirrorSync::default())
     }
 
-    fn new_round(
+    fn new_sync(
         &self,
         peer: PeerId,
-        request: &mds::MirrorRoundRequest,
+        request: &mds::MirrorSyncRequest,
         offer: &mds::MirrorOffer,
-    ) -> Result<NewRound> {
+    ) -> Result<NewSync> {
         // The two clocks are never compared: the source only says how old its point is.
         let unix_ms = request.unix_ms.saturating_sub(offer.age_ms);
         let holdings = untrusted::holdings(request)?;
-        let mut round = NewRound {
+        let mut sync = NewSync {
             tenure: rng::nonzero_u64(),
-            header: RoundHeader {
+            header: SyncHeader {
                 peer,
                 group: request.group,
                 point: offer.point,
                 unix_ms,
                 offer_unix_ms: offer.unix_ms,
-                // Admins pick a round from before an attack by its name, so the source has no say.
+                // Admins pick a sync from before an attack by its name, so the source has no say.
                 date: date(self.mirror_views.clock()?.unix_ms(request.unix_ms)),
             },
             volumes: untrusted::volumes(offer)?,
@@ -438,11 +438,11 @@ impl Secondaries {
         let has_asked = self.core.row::<SecondarySettingsRow>(&peer)?.is_some();
         let name = self.mirror_views.peer_facts(peer)?.name;
         self.mirror_views.with_link(peer, |link| {
-            for source in &round.volumes {
+            for source in &sync.volumes {
                 match self.core.read(|tx| mirrors::by_disk(tx, peer, source.disk))? {
                     Some((id, row)) => {
                         let follows = link.entry(&row).is_some_and(|e| link.follows(id, &row, e));
-                        round.following.extend(follows.then_some(id));
+                        sync.following.extend(follows.then_some(id));
                     }
                     None if !has_asked && !link.is_receiving => {
                         let why = format!(
@@ -458,10 +458,10 @@ impl Secondaries {
                     None => link.received += 1,
                 }
             }
-            if round.volumes.iter().any(|source| !source.templates.is_empty()) {
-                round.running.clone_from(&link.running);
+            if sync.volumes.iter().any(|source| !source.templates.is_empty()) {
+                sync.running.clone_from(&link.running);
             }
-            Ok(round)
+            Ok(sync)
         })
     }
 
@@ -474,13 +474,13 @@ impl Secondaries {
         Ok(())
     }
 
-    pub(crate) async fn note_mirror_round(
+    pub(crate) async fn note_mirror_sync(
         &self,
-        r: mds::NoteMirrorRoundRequest,
+        r: mds::NoteMirrorSyncRequest,
     ) -> Result<mds::Empty> {
         names::at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", r.copies.len())?;
         self.core.lead().await?;
-        let header = self.core.read(|tx| rounds::open(tx, r.tenure))?.header;
+        let header = self.core.read(|tx| syncs::open(tx, r.tenure))?.header;
         let mut offsets = vec![];
         for copy in r.copies {
             let id = VolumeId(copy.volume);
@@ -497,23 +497,23 @@ impl Secondaries {
         Ok(mds::Empty {})
     }
 
-    pub(crate) async fn commit_mirror_round(
+    pub(crate) async fn commit_mirror_sync(
         &self,
         id: RequestId,
-        r: mds::CommitMirrorRoundRequest,
+        r: mds::CommitMirrorSyncRequest,
     ) -> Result<mds::Empty> {
         self.core.lead().await?;
-        let round = self.core.row::<OpenRoundRow>(&r.tenure)?;
+        let sync = self.core.row::<OpenSyncRow>(&r.tenure)?;
         let commit = MirrorCommand::Commit { tenure: r.tenure, stats: r.stats.unwrap_or_default() };
         self.core.propose_once(id, command(commit)).await?;
-        if let Some(round) = round {
-            let volumes = Vec::from_iter(round.volumes.iter().map(|(id, _)| *id));
-            self.finish(&round.header, &volumes).await?;
+        if let Some(sync) = sync {
+            let volumes = Vec::from_iter(sync.volumes.iter().map(|(id, _)| *id));
+            self.finish(&sync.header, &volumes).await?;
         }
         Ok(mds::Empty {})
     }
 
-    fn progressed(&self, header: &RoundHeader) {
+    fn progressed(&self, header: &SyncHeader) {
         self.mirror_views.with_link(header.peer, |link| {
             let group = link.groups.entry(header.group).or_default();
             group.attempts = 0;
@@ -521,34 +521,34 @@ impl Secondaries {
         });
     }
 
-    /// Applies the retention after a whole round.
-    async fn finish(&self, header: &RoundHeader, volumes: &[VolumeId]) -> Result<()> {
+    /// Applies the retention after a whole sync.
+    async fn finish(&self, header: &SyncHeader, volumes: &[VolumeId]) -> Result<()> {
         self.progressed(header);
         self.mirror_views.with_link(header.peer, |link| link.due.retain(|it| *it != header.group));
         let settings = self.core.row::<SecondarySettingsRow>(&header.peer)?.unwrap_or_default();
-        let mut rounds = vec![];
+        let mut syncs = vec![];
         for volume in volumes {
             self.dismiss(*volume)?;
-            let all = self.core.read(|tx| Ok(tx.under::<KeptRoundRow>(volume)?))?;
+            let all = self.core.read(|tx| Ok(tx.under::<KeptSyncRow>(volume)?))?;
             let (held, shown): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, it)| it.is_held);
-            rounds.extend(held.iter().map(|((_, id), _)| *id).filter(|id| !self.is_read(id)));
+            syncs.extend(held.iter().map(|((_, id), _)| *id).filter(|id| !self.is_read(id)));
             let (keys, shown): (Vec<_>, Vec<_>) = shown.into_iter().unzip();
             let kept = retention::kept(&shown, &settings, clock::unix_ms());
             let expired = keys.iter().enumerate().filter(|(at, _)| !kept.contains(at));
-            rounds.extend(expired.map(|(_, (_, id))| *id).take(EXPIRIES_PER_VOLUME));
+            syncs.extend(expired.map(|(_, (_, id))| *id).take(EXPIRIES_PER_VOLUME));
         }
-        self.expire(&rounds).await
+        self.expire(&syncs).await
     }
 
-    fn is_read(&self, round: &VolumeSnapshotId) -> bool {
-        self.memory.lock().readers.contains_key(round)
+    fn is_read(&self, sync: &VolumeSnapshotId) -> bool {
+        self.memory.lock().readers.contains_key(sync)
     }
 
-    async fn expire(&self, rounds: &[VolumeSnapshotId]) -> Result<()> {
-        if !rounds.is_empty() {
-            let held = rounds.iter().copied().filter(|id| self.is_read(id)).collect();
-            let rounds = rounds.to_vec();
-            self.core.propose(command(MirrorCommand::Expire { rounds, held })).await?;
+    async fn expire(&self, syncs: &[VolumeSnapshotId]) -> Result<()> {
+        if !syncs.is_empty() {
+            let held = syncs.iter().copied().filter(|id| self.is_read(id)).collect();
+            let syncs = syncs.to_vec();
+            self.core.propose(command(MirrorCommand::Expire { syncs, held })).await?;
         }
         Ok(())
     }
@@ -570,18 +570,18 @@ impl Secondaries {
         let clock = self.mirror_views.clock()?;
         let mut is_done = true;
         for page in self.mirror_views.all(&Selection::default()).await?.chunks(ITEMS_MAX) {
-            let mut rounds = vec![];
+            let mut syncs = vec![];
             for (id, row) in page {
                 let mut expired =
                     self.core.read(|tx| expired_without_sync(tx, *id, row, &clock))?;
-                // Only a sync releases a round that is held for a reader, so leave it for later.
-                expired.retain(|round| !self.is_read(round));
+                // Only a sync releases a sync that is held for a reader, so leave it for later.
+                expired.retain(|sync| !self.is_read(sync));
                 is_done &= expired.is_empty();
                 if !behind.contains(id) {
-                    rounds.extend(expired.into_iter().take(EXPIRIES_PER_VOLUME));
+                    syncs.extend(expired.into_iter().take(EXPIRIES_PER_VOLUME));
                 }
             }
-            self.expire(&rounds).await?;
+            self.expire(&syncs).await?;
             tokio::task::yield_now().await;
         }
         let mut memory = self.memory.lock();
@@ -590,12 +590,12 @@ impl Secondaries {
         Ok(())
     }
 
-    /// Somebody has opened a secondary, and got this round.
-    pub(crate) fn note_reader(&self, round: VolumeSnapshotId) {
-        self.memory.lock().readers.insert(round, clock::now());
+    /// Somebody has opened a secondary, and got this sync.
+    pub(crate) fn note_reader(&self, sync: VolumeSnapshotId) {
+        self.memory.lock().readers.insert(sync, clock::now());
     }
 
-    /// A job of the leader: gives up the rounds, templates and inherited policies that nothing
+    /// A job of the leader: gives up the syncs, templates and inherited policies that nothing
     /// needs.
     pub(crate) async fn tidy(&self) -> Result<()> {
         self.expire_without_syncs().await?;

@@ -57,7 +57,7 @@ impl MirrorSettings {
         spec::time_zone(&row.time_zone)?;
         names::require(!row.folder.contains(':'), "folder", "a path, and not an id")?;
         let kept: u64 = row.keep.rules().iter().map(|(_, count)| u64::from(*count)).sum();
-        names::require((1..=SNAPSHOTS_KEPT_MAX).contains(&kept), "retention", "1 to 1,024 rounds")?;
+        names::require((1..=SNAPSHOTS_KEPT_MAX).contains(&kept), "retention", "1 to 1,024 syncs")?;
         let is_usable = !(1..BANDWIDTH_MIN).contains(&row.bandwidth);
         names::require(is_usable, "bandwidth", "at least 1 KiB per second, or 0 for no limit")?;
         // The first setup replaces default rules, under which nothing has been kept yet.

@@ -1,4 +1,4 @@
-//! The source's side: offers rounds to a peer, and decides what that peer may read.
+//! The source's side: offers syncs to a peer, and decides what that peer may read.
 //!
 //! Invariants: a peer reads only the points of the volumes that are mirrored to it now, and their
 //! templates. It causes at most one snapshot of a group each second, and holds only a few. All
@@ -18,8 +18,8 @@ use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::id_text;
 use ogee_common::rng;
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
-use ogee_mds_machine::mirrors::rounds::spare_suffix;
 use ogee_mds_machine::mirrors::selection::disk_of;
+use ogee_mds_machine::mirrors::syncs::spare_suffix;
 use ogee_mds_machine::mirrors::{
     self, MirrorCommand, MirrorPoint, MirrorRefusal, MirrorRole, MirrorRow, PointHealth,
     SecondarySettingsRow, TemplateRow, templates,
@@ -38,7 +38,7 @@ const FRESH_MS: u64 = 1000;
 const UNFETCHED_FRESH_MS: u64 = 60_000;
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The point that a round brings.
+/// The point that a sync brings.
 enum Choice {
     /// It has all writes from before `unix_ms`, which was `age_ms` before the peer asked.
     Known {
@@ -88,7 +88,7 @@ fn choose(
     };
     let is_good = |point: &&MirrorPoint| point.health == PointHealth::Good;
     for (_, row) in members {
-        // All that began this round must go on, or the secondary would hold two instants.
+        // All that began this sync must go on, or the secondary would hold two instants.
         if let Some(point) = holdings.get(&row.disk).and_then(|held| row.point(held.incoming))
             && members.iter().all(|(_, other)| match other.point(point.id) {
                 Some(own) => is_good(&own),
@@ -266,10 +266,10 @@ impl MirrorSources {
         })
     }
 
-    pub(crate) async fn offer_mirror_round(
+    pub(crate) async fn offer_mirror_sync(
         self: &Arc<Self>,
-        r: mds::OfferMirrorRoundRequest,
-    ) -> Result<mds::OfferMirrorRoundReply> {
+        r: mds::OfferMirrorSyncRequest,
+    ) -> Result<mds::OfferMirrorSyncReply> {
         let peer = self.mirror_views.paired(r.peer).await?;
         let request = r.request.unwrap_or_default();
         let holdings = untrusted::holdings(&request)?;
@@ -287,7 +287,7 @@ impl MirrorSources {
         let choice = self.core.read(|tx| choose(tx, &members, &holdings, &r.checked, &clock))?;
         let mut offer = match choice {
             Choice::Compare(checks) => {
-                return Ok(mds::OfferMirrorRoundReply { offer: None, checks });
+                return Ok(mds::OfferMirrorSyncReply { offer: None, checks });
             }
             Choice::Known { point, unix_ms, age_ms } => {
                 drop(turns);
@@ -302,7 +302,7 @@ impl MirrorSources {
         };
         let members = self.members(peer, request.group)?;
         offer.volumes = self.offered(&members, offer.point, &holdings).await?;
-        Ok(mds::OfferMirrorRoundReply { offer: Some(offer), checks: vec![] })
+        Ok(mds::OfferMirrorSyncReply { offer: Some(offer), checks: vec![] })
     }
 
     fn members(&self, peer: PeerId, group: u64) -> Result<MirrorRows> {
@@ -334,7 +334,7 @@ impl MirrorSources {
             let Some(turn) = turns.iter().find(|turn| behind.contains(&turn.volume())) else {
                 return Ok(());
             };
-            let why = "the source's disks are still freeing its earlier rounds";
+            let why = "the source's disks are still freeing its earlier syncs";
             Err(MirrorRefusal::blocked(&id_text(turn.volume().0), why).into())
         })?;
         let point = rng::nonzero_u64();

@@ -8,7 +8,7 @@ use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::{REHEARSAL_LABEL, is_staging};
 use ogee_common::owner::{DiskId, Owner};
 use ogee_mds_machine::limits::HOSTS_PER_VOLUME_MAX;
-use ogee_mds_machine::mirrors::points::{POINTS_MAX, ROUND_PREFIX};
+use ogee_mds_machine::mirrors::points::{POINTS_MAX, SYNC_PREFIX};
 use ogee_mds_machine::mirrors::templates::TEMPLATES_MAX;
 use ogee_mds_machine::mirrors::{MirrorTerms, SourceTemplate, SourceVolume};
 use ogee_proto::mds;
@@ -72,7 +72,7 @@ pub(super) fn catalog(message: mds::MirrorCatalog) -> Result<PeerCatalog> {
 
 pub(super) type Holdings = BTreeMap<DiskId, mds::MirrorHolding>;
 
-pub(super) fn holdings(request: &mds::MirrorRoundRequest) -> Result<Holdings> {
+pub(super) fn holdings(request: &mds::MirrorSyncRequest) -> Result<Holdings> {
     names::at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", request.holdings.len())?;
     let one = |holding: &mds::MirrorHolding| {
         names::at_most(POINTS_MAX, "points", holding.points.len())?;
@@ -146,8 +146,8 @@ fn template(t: &mds::OfferedTemplate) -> Result<SourceTemplate> {
     Ok(SourceTemplate {
         id: disk_id(&t.id, true)?,
         disk: disk_id(&t.disk, false)?,
-        // It must not pass for one of this site's rounds.
-        name: names::snapshot(&t.name).ok().filter(|name| !name.starts_with(ROUND_PREFIX)),
+        // It must not pass for one of this site's syncs.
+        name: names::snapshot(&t.name).ok().filter(|name| !name.starts_with(SYNC_PREFIX)),
         size_bytes: t.size_bytes,
         snapshot: t.snapshot,
     })

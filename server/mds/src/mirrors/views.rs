@@ -297,8 +297,8 @@ impl MirrorViews {
                     .unwrap_or_default(),
                 done_bytes,
                 total_bytes,
-                last_round: last.map(|_| row.received.stats),
-                rounds: row.received.rounds,
+                last_sync: last.map(|_| row.received.stats),
+                syncs: row.received.syncs,
                 verification: Some(verification),
             }
         })))
@@ -411,7 +411,7 @@ impl MirrorViews {
     }
 }
 
-/// Whether no round runs until an admin has chosen.
+/// Whether no sync runs until an admin has chosen.
 pub(super) const fn needs_admin(state: MirrorState) -> bool {
     use MirrorState::{Diverged, NoPrimary, SplitBrain, TwoPrimaries};
     matches!(state, TwoPrimaries | SplitBrain | Diverged | NoPrimary)

@@ -32,7 +32,7 @@ impl Candidate {
     /// `None` for a volume that is deleted, or has no content yet.
     pub(super) fn of(tx: &Tx<'_>, id: VolumeId, row: VolumeRow) -> Step<Option<Self>> {
         let path = namespace::path_of(tx, &row)?;
-        if row.is_deleted() || mirrors::awaits_first_round(tx, id)? {
+        if row.is_deleted() || mirrors::awaits_first_sync(tx, id)? {
             return Ok(None);
         }
         Ok(Some(Self {

@@ -170,10 +170,10 @@ samples! { s;
     ChangeHostGroupRequest {} ListAllVolumesRequest {}
     AdvancePoolMoveRequest {} FinishPoolMoveRequest {} HoldPoolMoveRequest {} PacePoolMoveRequest {}
     UsagePageRequest {} ForgetNvmeGatewayRequest {} ListNvmeExportsRequest {} NvmeGatewayReport {}
-    BeginMirrorRoundRequest {} ChangeMirrorsRequest {} ClaimMirrorPeerRequest {}
-    CommitMirrorRoundRequest {} ExchangeMirrorCatalogsRequest {} ListMirrorsRequest {}
-    NoteMirrorRoundRequest {} OfferMirrorRoundRequest {} OpenMirrorReadRequest {}
-    PlanMirrorRoundsRequest {} SetSecondarySettingsRequest {}
+    BeginMirrorSyncRequest {} ChangeMirrorsRequest {} ClaimMirrorPeerRequest {}
+    CommitMirrorSyncRequest {} ExchangeMirrorCatalogsRequest {} ListMirrorsRequest {}
+    NoteMirrorSyncRequest {} OfferMirrorSyncRequest {} OpenMirrorReadRequest {}
+    PlanMirrorSyncsRequest {} SetSecondarySettingsRequest {}
     CheckStopRequest {} ClientReport {} ClientSample {} CompleteBackupParentRequest {}
     CopyMetadataRequest {} CopyPiece {} CreatePoolRequest {} DeclareLostRequest {}
     Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}

@@ -230,8 +230,8 @@ impl Site {
             .collect()
     }
 
-    /// Lets an interval pass, exchanges the catalogs, and returns the rounds that are due.
-    async fn plan(&self, source: &Self) -> Vec<m::MirrorRoundRequest> {
+    /// Lets an interval pass, exchanges the catalogs, and returns the syncs that are due.
+    async fn plan(&self, source: &Self) -> Vec<m::MirrorSyncRequest> {
         pass(10).await;
         for site in [self, source] {
             site.mds.peers.report_peers(Default::default()).await.unwrap();
@@ -242,24 +242,24 @@ impl Site {
             let claim = self.mds.secondaries.claim_mirror_peer(claim).await.unwrap();
             let ours = m::ExchangeMirrorCatalogsRequest { peer: PEER, catalog: claim.catalog };
             let theirs = source.mds.mirror_sources.exchange_mirror_catalogs(ours).await;
-            let request = m::PlanMirrorRoundsRequest {
+            let request = m::PlanMirrorSyncsRequest {
                 claim_unix_ms: claim.unix_ms,
                 failure: theirs.as_ref().err().map(ToString::to_string).unwrap_or_default(),
                 catalog: theirs.ok(),
                 checked: self.answers(plan.checks),
-                ..message!(PlanMirrorRoundsRequest { peer: PEER, worker: 1, room })
+                ..message!(PlanMirrorSyncsRequest { peer: PEER, worker: 1, room })
             };
-            plan = self.mds.secondaries.plan_mirror_rounds(request).await.unwrap();
+            plan = self.mds.secondaries.plan_mirror_syncs(request).await.unwrap();
         }
-        plan.rounds
+        plan.syncs
     }
 
-    async fn offer(&self, request: &m::MirrorRoundRequest) -> m::MirrorOffer {
+    async fn offer(&self, request: &m::MirrorSyncRequest) -> m::MirrorOffer {
         let mut checked = vec![];
         loop {
             let call =
-                m::OfferMirrorRoundRequest { peer: PEER, request: Some(request.clone()), checked };
-            let reply = self.mds.mirror_sources.offer_mirror_round(call).await.unwrap();
+                m::OfferMirrorSyncRequest { peer: PEER, request: Some(request.clone()), checked };
+            let reply = self.mds.mirror_sources.offer_mirror_sync(call).await.unwrap();
             match reply.offer {
                 Some(offer) => return offer,
                 None => checked = self.answers(reply.checks),
@@ -269,28 +269,28 @@ impl Site {
 
     async fn begin(
         &self,
-        request: &m::MirrorRoundRequest,
+        request: &m::MirrorSyncRequest,
         offer: &m::MirrorOffer,
-    ) -> Result<m::MirrorRound> {
+    ) -> Result<m::MirrorSync> {
         let request = Some(request.clone());
-        let call = m::BeginMirrorRoundRequest {
+        let call = m::BeginMirrorSyncRequest {
             peer: PEER,
             worker: 1,
             request,
             offer: Some(offer.clone()),
         };
-        self.mds.secondaries.begin_mirror_round(None, call).await
+        self.mds.secondaries.begin_mirror_sync(None, call).await
     }
 
-    /// Begins the first round that is due.
-    async fn begin_next(&self, source: &Self) -> m::MirrorRound {
+    /// Begins the first sync that is due.
+    async fn begin_next(&self, source: &Self) -> m::MirrorSync {
         let request = self.plan(source).await.remove(0);
         self.begin(&request, &source.offer(&request).await).await.unwrap()
     }
 
-    async fn commit(&self, round: &m::MirrorRound) -> Result<()> {
-        let request = m::CommitMirrorRoundRequest { tenure: round.tenure, stats: None };
-        self.mds.secondaries.commit_mirror_round(None, request).await.map(drop)
+    async fn commit(&self, sync: &m::MirrorSync) -> Result<()> {
+        let request = m::CommitMirrorSyncRequest { tenure: sync.tenure, stats: None };
+        self.mds.secondaries.commit_mirror_sync(None, request).await.map(drop)
     }
 
     async fn read(&self, read: m::MirrorRead) -> Result<()> {
@@ -299,21 +299,21 @@ impl Site {
         self.mds.mirror_sources.open_mirror_read(request).await.map(drop)
     }
 
-    /// Runs the rounds that are due, and returns what they have read.
+    /// Runs the syncs that are due, and returns what they have read.
     async fn pull(&self, source: &Self) -> Vec<m::MirrorRead> {
         let mut reads = vec![];
         for request in self.plan(source).await {
             let offer = source.offer(&request).await;
             loop {
-                let round = self.begin(&request, &offer).await.unwrap();
-                for read in round.copies.iter().filter_map(|copy| copy.read) {
+                let sync = self.begin(&request, &offer).await.unwrap();
+                for read in sync.copies.iter().filter_map(|copy| copy.read) {
                     source.read(read).await.unwrap();
                     reads.push(read);
                 }
-                if !round.copies.is_empty() {
-                    self.commit(&round).await.unwrap();
+                if !sync.copies.is_empty() {
+                    self.commit(&sync).await.unwrap();
                 }
-                if !round.is_template {
+                if !sync.is_template {
                     break;
                 }
             }
@@ -333,7 +333,7 @@ fn full_copies(reads: &[m::MirrorRead]) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_sees_a_half_copied_round_and_a_forced_promotion_drops_it() {
+async fn nobody_sees_a_half_copied_sync_and_a_forced_promotion_drops_it() {
     let (a, b) = sites(&["vms/x", "vms/y"]).await;
     a.give_to_vm(&["vms/x", "vms/y"]).await;
     let first = b.begin_next(&a).await;
@@ -394,14 +394,14 @@ async fn a_late_worker_cannot_attach_a_volume_that_has_become_writable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_round_resumes_at_its_offset_and_a_late_offer_cannot_go_back() {
+async fn a_sync_resumes_at_its_offset_and_a_late_offer_cannot_go_back() {
     let (a, b) = sites(&["vms/x"]).await;
     let request = b.plan(&a).await.remove(0);
     let offer = a.offer(&request).await;
     let mut first = b.begin(&request, &offer).await.unwrap();
     first.copies[0].offset = 4096;
-    let note = m::NoteMirrorRoundRequest { tenure: first.tenure, copies: first.copies.clone() };
-    b.mds.secondaries.note_mirror_round(note).await.unwrap();
+    let note = m::NoteMirrorSyncRequest { tenure: first.tenure, copies: first.copies.clone() };
+    b.mds.secondaries.note_mirror_sync(note).await.unwrap();
     pass(600).await;
     let again = b.begin_next(&a).await;
     assert_eq!(again.copies, first.copies);
@@ -525,17 +525,17 @@ async fn a_volume_and_its_template_share_their_data_and_one_group_copies_it() {
     let (a, b) = sites(&["vms/golden"]).await;
     a.snapshot("vms/golden", "v1").await;
     a.clone_to("vms/golden", "v1", "vms/x").await;
-    let mut rounds = vec![];
+    let mut syncs = vec![];
     for request in b.plan(&a).await {
-        rounds.push(b.begin(&request, &a.offer(&request).await).await.unwrap());
+        syncs.push(b.begin(&request, &a.offer(&request).await).await.unwrap());
     }
-    assert!(rounds[0].is_template && rounds[1].copies.is_empty());
-    let copies = vec![m::MirrorCopy { offset: 4096, ..rounds[0].copies[0] }];
-    let note = m::NoteMirrorRoundRequest { tenure: rounds[0].tenure, copies };
-    b.mds.secondaries.note_mirror_round(note).await.unwrap();
+    assert!(syncs[0].is_template && syncs[1].copies.is_empty());
+    let copies = vec![m::MirrorCopy { offset: 4096, ..syncs[0].copies[0] }];
+    let note = m::NoteMirrorSyncRequest { tenure: syncs[0].tenure, copies };
+    b.mds.secondaries.note_mirror_sync(note).await.unwrap();
     let listed = b.mds.mirror_views.list_mirrors(Default::default()).await.unwrap().mirrors;
     assert_eq!((listed[0].state(), listed[0].done_bytes), (MirrorState::FirstCopy, 4096));
-    b.commit(&rounds[0]).await.unwrap();
+    b.commit(&syncs[0]).await.unwrap();
     assert_eq!(full_copies(&b.pull(&a).await), 0);
     assert_eq!(b.stat("vms/x").await.parent, "vms/golden@v1");
     assert_eq!(b.stat("vms/golden").await.parent, "");
@@ -543,7 +543,7 @@ async fn a_volume_and_its_template_share_their_data_and_one_group_copies_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_reads_only_the_rounds_of_what_is_selected_now() {
+async fn a_peer_reads_only_the_syncs_of_what_is_selected_now() {
     let (a, b) = sites(&["vms/x", "vms/y", "vms/z", "private"]).await;
     let mut reads = b.pull(&a).await;
     for path in ["vms/x", "private"] {
@@ -634,8 +634,8 @@ async fn a_worker_that_stops_frees_its_claim_and_fails_no_promotion() {
     let claim =
         || b.mds.secondaries.claim_mirror_peer(m::ClaimMirrorPeerRequest { peer: PEER, worker: 2 });
     assert!(!claim().await.unwrap().granted);
-    let last = message!(PlanMirrorRoundsRequest { peer: PEER, worker: 1, failure: "stop".into() });
-    b.mds.secondaries.plan_mirror_rounds(last).await.unwrap();
+    let last = message!(PlanMirrorSyncsRequest { peer: PEER, worker: 1, failure: "stop".into() });
+    b.mds.secondaries.plan_mirror_syncs(last).await.unwrap();
     assert_ne!(b.act(Promote, "vms", false).await.unwrap().waits_for, "");
     assert!(claim().await.unwrap().granted);
 }
@@ -700,7 +700,7 @@ async fn a_secondary_sends_volumes_of_its_own_only_if_asked_or_after_a_demotion(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hostile_source_cannot_forge_a_round_from_before_its_attack() {
+async fn a_hostile_source_cannot_forge_a_sync_from_before_its_attack() {
     let (a, b) = sites(&["vms/x"]).await;
     let request = b.plan(&a).await.remove(0);
     let mut offer = m::MirrorOffer { age_ms: 86_400_000, ..a.offer(&request).await };
@@ -750,7 +750,7 @@ async fn a_hostile_source_reaches_no_other_volume_tenant_or_key() {
     assert_eq!(b.stat("vms/secret").await.former_keys[0], wrapping(1));
     assert!(b.mirror("vms/secret").await.detail.contains("too many former keys"));
 
-    // No more rounds come, so the good ones stay for ever. They need their key.
+    // No more syncs come, so the good ones stay for ever. They need their key.
     let from_ms = u64::MAX / 2;
     let tick = || Command::Trash(ogee_mds_machine::trash::TrashCommand::Tick { from_ms, by_ms: 0 });
     b.edit(|tx| {
@@ -759,8 +759,8 @@ async fn a_hostile_source_reaches_no_other_volume_tenant_or_key() {
     });
     b.run(tick()).await.unwrap();
     assert_eq!(b.stat("vms/secret").await.former_keys[0], wrapping(1));
-    for (key, _) in b.mds.core.rows::<mirrors::KeptRoundRow>().unwrap() {
-        b.edit(|tx| Ok(tx.clear::<mirrors::KeptRoundRow>(&key)?));
+    for (key, _) in b.mds.core.rows::<mirrors::KeptSyncRow>().unwrap() {
+        b.edit(|tx| Ok(tx.clear::<mirrors::KeptSyncRow>(&key)?));
     }
     b.run(tick()).await.unwrap();
     assert_eq!(b.stat("vms/secret").await.former_keys, []);
@@ -773,10 +773,10 @@ async fn snapshots_stay_few_on_both_sites_and_silence_is_a_problem_on_both() {
         site.run(Command::Access(set_tenant("vms", [None, None, Some(0)]))).await.unwrap();
     }
     let mut read = 0;
-    for round in 0..30 {
-        a.is_written.set(round < 15);
-        assert_eq!(b.pull(&a).await.len(), usize::from(round < 15));
-        if round == 2 {
+    for sync in 0..30 {
+        a.is_written.set(sync < 15);
+        assert_eq!(b.pull(&a).await.len(), usize::from(sync < 15));
+        if sync == 2 {
             let request = message!(AttachVolumeRequest { path: "vms/x".into(), read_only: true });
             read = b.mds.attaches.attach_volume(None, request).await.unwrap().snapshot;
         }
@@ -793,23 +793,23 @@ async fn snapshots_stay_few_on_both_sites_and_silence_is_a_problem_on_both() {
 #[tokio::test(start_paused = true)]
 async fn a_salvaged_secondary_is_copied_anew_and_not_promoted_unawares() {
     let (a, b) = sites(&["vms/x"]).await;
-    let round = b.begin_next(&a).await;
-    let epoch = AttachEpoch(b.attach("vms/x", round.tenure).await.unwrap().epoch);
-    let volume = VolumeId(round.copies[0].volume);
+    let sync = b.begin_next(&a).await;
+    let epoch = AttachEpoch(b.attach("vms/x", sync.tenure).await.unwrap().epoch);
+    let volume = VolumeId(sync.copies[0].volume);
     let layer = b.mds.core.row::<VolumeRow>(&volume).unwrap().unwrap().layer;
     let copysets = vec![CopysetId(1); 64];
     b.run(Command::AllocateSegment { volume, epoch, layer, index: SegmentIndex(0), copysets })
         .await
         .unwrap();
-    b.commit(&round).await.unwrap();
+    b.commit(&sync).await.unwrap();
     let todo = b.mds.core.rows::<TaskTodoRow>().unwrap();
     let done = todo.into_iter().map(|((copyset, task), _)| (task, copyset)).collect();
     b.run(Command::TasksDone { done }).await.unwrap();
-    let round = b.begin_next(&a).await;
+    let sync = b.begin_next(&a).await;
     b.run(Command::Salvage(SalvageCommand::AcceptOlder { copysets: [CopysetId(1)].into() }))
         .await
         .unwrap();
-    assert_eq!(b.commit(&round).await.unwrap_err().kind(), Fenced);
+    assert_eq!(b.commit(&sync).await.unwrap_err().kind(), Fenced);
     assert!(
         b.act(Promote, "vms/x", true).await.unwrap_err().to_string().contains("--accept-damage")
     );
@@ -839,28 +839,28 @@ async fn a_recovery_that_has_forgotten_a_promotion_does_not_overwrite_the_guest(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_policy_reaches_many_volumes_and_a_round_reads_only_its_own_rows() {
+async fn a_policy_reaches_many_volumes_and_a_sync_reads_only_its_own_rows() {
     let names = Vec::from_iter((0..600).map(|n| format!("vms/{n}")));
     let (a, b) = sites(&Vec::from_iter(names.iter().map(String::as_str))).await;
     let policies = a.policies().await;
     assert_eq!(policies[0].mirrored, 600);
     let requests = b.plan(&a).await;
-    assert_eq!(requests.len(), 4, "first copies leave room for other rounds");
+    assert_eq!(requests.len(), 4, "first copies leave room for other syncs");
     let before = ROWS_DECODED.get();
     a.offer(&requests[0]).await;
     assert!(ROWS_DECODED.get() - before < 300);
-    let more = message!(PlanMirrorRoundsRequest { peer: PEER, worker: 1, room: 32 });
-    assert_eq!(b.mds.secondaries.plan_mirror_rounds(more).await.unwrap().rounds.len(), 4);
+    let more = message!(PlanMirrorSyncsRequest { peer: PEER, worker: 1, room: 32 });
+    assert_eq!(b.mds.secondaries.plan_mirror_syncs(more).await.unwrap().syncs.len(), 4);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_round_from_before_a_loss_at_the_source_outlasts_the_retention() {
+async fn the_last_sync_from_before_a_loss_at_the_source_outlasts_the_retention() {
     for forgets_points in [false, true] {
         let (a, b) = sites(&["vms/x"]).await;
         let mut good = String::new();
-        for round in 0..15 {
+        for sync in 0..15 {
             b.pull(&a).await;
-            if round == 2 {
+            if sync == 2 {
                 good = b.mirror("vms/x").await.snapshot;
                 a.edit(|tx| {
                     mirrors::damage::after_recovery(tx, |_| forgets_points, |_| AttachEpoch(0))
@@ -881,7 +881,7 @@ async fn the_last_round_from_before_a_loss_at_the_source_outlasts_the_retention(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sync_on_either_site_waits_for_a_round_that_began_after_it() {
+async fn a_sync_on_either_site_waits_for_a_sync_that_began_after_it() {
     let (a, b) = sites(&["vms/x"]).await;
     for site in [&b, &a, &b] {
         let mut request = message!(ChangeMirrorsRequest { action: m::MirrorAction::Sync.into() });
@@ -936,8 +936,8 @@ async fn a_failback_gives_no_name_to_a_deleted_volume_or_to_one_of_the_other_sit
             let own = to.stat("vms/x").await.id;
             to.pull(from).await;
             for request in to.plan(from).await {
-                let round = to.begin(&request, &from.offer(&request).await).await.unwrap();
-                to.commit(&round).await.unwrap();
+                let sync = to.begin(&request, &from.offer(&request).await).await.unwrap();
+                to.commit(&sync).await.unwrap();
                 assert_eq!(to.stat("vms/x").await.id, own);
             }
             from.act(Demote, "vms", false).await.unwrap();
@@ -947,7 +947,7 @@ async fn a_failback_gives_no_name_to_a_deleted_volume_or_to_one_of_the_other_sit
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failback_that_is_not_whole_is_as_old_as_the_last_common_round() {
+async fn a_failback_that_is_not_whole_is_as_old_as_the_last_common_sync() {
     let (a, b) = sites(&["vms/x"]).await;
     b.pull(&a).await;
     b.act(Promote, "vms", true).await.unwrap();
@@ -988,14 +988,14 @@ async fn a_failback_that_a_disk_in_the_trash_holds_up_says_what_to_type() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_secondary_shows_its_new_size_only_with_the_whole_round() {
+async fn a_secondary_shows_its_new_size_only_with_the_whole_sync() {
     let (a, b) = sites(&["vms/x"]).await;
     b.pull(&a).await;
     a.run(Command::ExtendVolume { path: "vms/x".into(), size_bytes: 2 * GIB }).await.unwrap();
-    let round = b.begin_next(&a).await;
-    assert_eq!(b.attach("vms/x", round.tenure).await.unwrap().size_bytes, 2 * GIB);
+    let sync = b.begin_next(&a).await;
+    assert_eq!(b.attach("vms/x", sync.tenure).await.unwrap().size_bytes, 2 * GIB);
     assert_eq!(b.stat("vms/x").await.size_bytes, GIB);
-    b.commit(&round).await.unwrap();
+    b.commit(&sync).await.unwrap();
     assert_eq!(b.stat("vms/x").await.size_bytes, 2 * GIB);
 }
 
@@ -1056,8 +1056,8 @@ impl Site {
     /// Reports a slice, and returns the next one.
     async fn next_slice(&self, verified: Option<m::MirrorSlice>) -> Option<m::MirrorSlice> {
         let request =
-            message!(PlanMirrorRoundsRequest { peer: PEER, worker: 1, may_verify: true, verified });
-        self.mds.secondaries.plan_mirror_rounds(request).await.unwrap().slice
+            message!(PlanMirrorSyncsRequest { peer: PEER, worker: 1, may_verify: true, verified });
+        self.mds.secondaries.plan_mirror_syncs(request).await.unwrap().slice
     }
 
     async fn due_slice(&self, source: &Self) -> Option<m::MirrorSlice> {
@@ -1078,7 +1078,7 @@ impl Site {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_periodic_pass_continues_across_rounds_and_only_reports_what_it_finds() {
+async fn a_periodic_pass_continues_across_syncs_and_only_reports_what_it_finds() {
     let (a, b) = sites(&["vms/x"]).await;
     assert_eq!(b.due_slice(&a).await, None);
     b.pull(&a).await;
@@ -1147,7 +1147,7 @@ async fn a_requested_verification_starts_over_goes_first_and_outlasts_a_failure(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slice_of_a_round_that_has_expired_meanwhile_does_not_count() {
+async fn a_slice_of_a_sync_that_has_expired_meanwhile_does_not_count() {
     let (a, b) = sites(&["vms/x"]).await;
     let keep = Some(message!(Keep { last: 1 }));
     let settings = message!(SetSecondarySettingsRequest { peer: "other".into(), keep });
@@ -1187,8 +1187,8 @@ async fn a_resync_copies_a_differing_secondary_in_full_and_keeps_what_it_held() 
         let before = b.chain("vms/x", None).unwrap();
         let begun = b.begin_next(&a).await;
         let copies = begun.copies.iter().map(|copy| m::MirrorCopy { offset: MIB, ..*copy });
-        let note = m::NoteMirrorRoundRequest { tenure: begun.tenure, copies: copies.collect() };
-        assert_eq!(b.mds.secondaries.note_mirror_round(note).await.is_err(), is_idle);
+        let note = m::NoteMirrorSyncRequest { tenure: begun.tenure, copies: copies.collect() };
+        assert_eq!(b.mds.secondaries.note_mirror_sync(note).await.is_err(), is_idle);
 
         let kept = b.act(Resync, "vms/x", false).await.unwrap().changes.remove(0).made;
         assert_eq!(b.commit(&begun).await.unwrap_err().kind(), Fenced);
@@ -1203,9 +1203,9 @@ async fn a_resync_copies_a_differing_secondary_in_full_and_keeps_what_it_held() 
         a.is_written.set(true);
         for _ in 0..40 {
             pass(86_400).await;
-            let round = b.begin_next(&a).await;
-            assert!(!round.copies[0].is_full);
-            b.commit(&round).await.unwrap();
+            let sync = b.begin_next(&a).await;
+            assert!(!sync.copies[0].is_full);
+            b.commit(&sync).await.unwrap();
         }
         assert_eq!(b.chain("vms/x", Some(&kept)).unwrap()[1..], before);
     }
@@ -1352,7 +1352,7 @@ async fn shorter_rules_apply_without_a_sync_but_time_alone_expires_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_rounds_of_a_promoted_volume_expire_once_the_other_site_has_newer_data() {
+async fn the_syncs_of_a_promoted_volume_expire_once_the_other_site_has_newer_data() {
     for has_lost_writes in [false, true] {
         let (a, b) = sites(&["vms/x"]).await;
         b.pull(&a).await;

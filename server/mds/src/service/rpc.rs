@@ -573,13 +573,13 @@ calls! {
         plain mirror_views.list_mirrors(ListMirrorsRequest) -> MirrorList: LOOK, filtered();
         once mirror_changes.change_mirrors(ChangeMirrorsRequest) -> ChangeMirrorsReply: ADMIN, None;
         plain secondaries.claim_mirror_peer(ClaimMirrorPeerRequest) -> MirrorClaim: WORKER, None;
-        plain secondaries.plan_mirror_rounds(PlanMirrorRoundsRequest) -> MirrorPlan: WORKER, None;
-        once secondaries.begin_mirror_round(BeginMirrorRoundRequest) -> MirrorRound: WORKER, None;
-        plain secondaries.note_mirror_round(NoteMirrorRoundRequest) -> Empty: WORKER, None;
-        once secondaries.commit_mirror_round(CommitMirrorRoundRequest) -> Empty: WORKER, None;
+        plain secondaries.plan_mirror_syncs(PlanMirrorSyncsRequest) -> MirrorPlan: WORKER, None;
+        once secondaries.begin_mirror_sync(BeginMirrorSyncRequest) -> MirrorSync: WORKER, None;
+        plain secondaries.note_mirror_sync(NoteMirrorSyncRequest) -> Empty: WORKER, None;
+        once secondaries.commit_mirror_sync(CommitMirrorSyncRequest) -> Empty: WORKER, None;
         plain mirror_sources.exchange_mirror_catalogs(ExchangeMirrorCatalogsRequest)
             -> MirrorCatalog: WORKER, None;
-        plain mirror_sources.offer_mirror_round(OfferMirrorRoundRequest) -> OfferMirrorRoundReply:
+        plain mirror_sources.offer_mirror_sync(OfferMirrorSyncRequest) -> OfferMirrorSyncReply:
             WORKER, None;
         plain mirror_sources.open_mirror_read(OpenMirrorReadRequest) -> MirrorSource: WORKER, None;
     }

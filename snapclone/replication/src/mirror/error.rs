@@ -24,7 +24,7 @@ pub(super) enum MirrorError {
     Refused { text: String },
     #[error("{}", .0.message)]
     Mds(MdsCallError),
-    #[error("the volumes changed while their round was prepared; it will begin again")]
+    #[error("the volumes changed while their sync was prepared; it will begin again")]
     Unsettled,
     #[error(transparent)]
     Open(#[from] OpenError),

@@ -4,7 +4,7 @@
 //! | file | what |
 //! | --- | --- |
 //! | `secondary.rs` | claims a peer, and starts what the MDS plans |
-//! | `round.rs` | one round of one group |
+//! | `sync.rs` | one sync of one group |
 //! | `verify.rs` | compares a part of a secondary with its source |
 //! | `remote.rs` | calls to the other site |
 //! | `source.rs` | answers such calls |
@@ -14,9 +14,9 @@
 mod error;
 mod local;
 mod remote;
-mod round;
 mod secondary;
 mod source;
+mod sync;
 mod verify;
 mod wire;
 

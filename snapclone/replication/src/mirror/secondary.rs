@@ -1,12 +1,12 @@
 //! For each peer: claims it, exchanges catalogs with it, and starts what the MDS plans.
 //!
-//! The claim only saves work, because the MDS fences each round. Invariant: a check that fails stays
+//! The claim only saves work, because the MDS fences each sync. Invariant: a check that fails stays
 //! unanswered, so it neither hides a split brain nor makes one up.
 
 use super::error::{MirrorError, Result};
 use super::local;
 use super::remote::RemoteSite;
-use super::round::{Puller, Round};
+use super::sync::{Puller, Sync};
 use super::verify::{PERIODIC_RATE, verify};
 use super::wire::Pace;
 use crate::Throttle;
@@ -35,8 +35,8 @@ const CHECK_PAUSE: Duration = Duration::from_secs(1);
 const REST: Duration = Duration::from_secs(20);
 const REST_INTERVAL_MIN: Duration = Duration::from_mins(5);
 
-/// For each peer. Rounds and copies together stay below the peer's limit of connections.
-const ROUNDS_MAX: usize = 32;
+/// For each peer. Syncs and copies together stay below the peer's limit of connections.
+const SYNCS_MAX: usize = 32;
 const COPIES_MAX: usize = 24;
 const CHECKS_MAX: usize = 64;
 
@@ -67,15 +67,15 @@ pub(super) async fn release(cluster: &Cluster, worker: u64) -> Result<()> {
     for peer in cluster.mds().list_peers().await?.peers {
         let failure = "the snapclone that pulled it has stopped".to_owned();
         let request =
-            m::PlanMirrorRoundsRequest { peer: peer.id, worker, failure, ..Default::default() };
+            m::PlanMirrorSyncsRequest { peer: peer.id, worker, failure, ..Default::default() };
         // The MDS refuses this if another worker has the claim.
-        let _ = cluster.mds().plan_mirror_rounds(request).await;
+        let _ = cluster.mds().plan_mirror_syncs(request).await;
     }
     Ok(())
 }
 
 enum Finished {
-    Round { group: u64, result: Result<()> },
+    Sync { group: u64, result: Result<()> },
     Check { check: m::MirrorCheck, differs: Result<bool> },
     Slice(m::MirrorSlice),
 }
@@ -86,7 +86,7 @@ struct PeerWorker {
     catalogs: RemoteSite,
     pace: Pace,
     tasks: JoinSet<Finished>,
-    stop_rounds: watch::Sender<()>,
+    stop_syncs: watch::Sender<()>,
     running_groups: BTreeSet<u64>,
     checking_volumes: BTreeSet<u64>,
     is_verifying: bool,
@@ -113,7 +113,7 @@ impl PeerWorker {
             catalogs: RemoteSite::new(peers, peer),
             pace: Pace::default(),
             tasks: JoinSet::new(),
-            stop_rounds: watch::Sender::new(()),
+            stop_syncs: watch::Sender::new(()),
             running_groups: BTreeSet::new(),
             checking_volumes: BTreeSet::new(),
             is_verifying: false,
@@ -129,7 +129,7 @@ impl PeerWorker {
     async fn run(mut self) -> Infallible {
         loop {
             if let Err(error) = Box::pin(self.turn()).await {
-                tracing::info!(target: "controlpath", peer = self.puller.peer.0, why = error.line(), "cannot plan mirror rounds");
+                tracing::info!(target: "controlpath", peer = self.puller.peer.0, why = error.line(), "cannot plan mirror syncs");
                 sleep(rng::jitter(POLL_INTERVAL)).await;
             }
             let may_rest = self.rested.is_none_or(|then| then.elapsed() > REST_INTERVAL_MIN);
@@ -149,7 +149,7 @@ impl PeerWorker {
     async fn turn(&mut self) -> Result<()> {
         let claim = self.claim().await?;
         if !claim.granted {
-            self.stop_rounds.send_replace(());
+            self.stop_syncs.send_replace(());
             sleep(rng::jitter(POLL_INTERVAL)).await;
             // The results would be stale by the time this worker has the claim again.
             self.collect();
@@ -159,7 +159,7 @@ impl PeerWorker {
             return Ok(());
         }
         let theirs = self.exchange(&claim.catalog.unwrap_or_default()).await;
-        let exchanged = m::PlanMirrorRoundsRequest {
+        let exchanged = m::PlanMirrorSyncsRequest {
             claim_unix_ms: claim.unix_ms,
             failure: theirs.as_ref().err().map(MirrorError::line).unwrap_or_default(),
             catalog: theirs.ok(),
@@ -184,20 +184,20 @@ impl PeerWorker {
     }
 
     /// Reports to the MDS, and starts what it plans. Without an exchange, the last one counts.
-    async fn plan(&mut self, exchanged: m::PlanMirrorRoundsRequest) -> Result<m::MirrorPlan> {
+    async fn plan(&mut self, exchanged: m::PlanMirrorSyncsRequest) -> Result<m::MirrorPlan> {
         self.collect();
-        let request = m::PlanMirrorRoundsRequest {
+        let request = m::PlanMirrorSyncsRequest {
             peer: self.puller.peer.0,
             worker: self.puller.worker,
             running: self.running_groups.iter().copied().collect(),
-            room: u32::try_from(ROUNDS_MAX.saturating_sub(self.running_groups.len())).unwrap_or(0),
+            room: u32::try_from(SYNCS_MAX.saturating_sub(self.running_groups.len())).unwrap_or(0),
             failures: std::mem::take(&mut self.failures),
             checked: std::mem::take(&mut self.checked),
             may_verify: !self.is_verifying,
             verified: self.verified.take(),
             ..exchanged
         };
-        let plan = self.puller.cluster.mds().plan_mirror_rounds(request).await?;
+        let plan = self.puller.cluster.mds().plan_mirror_syncs(request).await?;
         self.start(plan.clone());
         Ok(plan)
     }
@@ -220,15 +220,15 @@ impl PeerWorker {
     fn start(&mut self, plan: m::MirrorPlan) {
         // The source learns the limit when a read begins, so a new one restarts the reads.
         if plan.paused || plan.bandwidth != self.pace.rate() {
-            self.stop_rounds.send_replace(());
+            self.stop_syncs.send_replace(());
             self.pace.set_rate(plan.bandwidth);
         }
-        for request in plan.rounds {
+        for request in plan.syncs {
             let group = request.group;
             if self.running_groups.insert(group) {
-                let round = Round::new(self.puller.clone(), self.pace.clone());
-                let running = round.run(request, self.stop_rounds.subscribe());
-                self.tasks.spawn(async move { Finished::Round { group, result: running.await } });
+                let sync = Sync::new(self.puller.clone(), self.pace.clone());
+                let running = sync.run(request, self.stop_syncs.subscribe());
+                self.tasks.spawn(async move { Finished::Sync { group, result: running.await } });
             }
         }
         if let Some(slice) = plan.slice {
@@ -261,12 +261,12 @@ impl PeerWorker {
         let Ok(finished) = joined else { return };
         let peer = self.puller.peer.0;
         match finished {
-            Finished::Round { group, result } => {
+            Finished::Sync { group, result } => {
                 self.running_groups.remove(&group);
                 if let Err(error) = result {
                     self.has_timed_out |= error.is_io_timeout();
                     let text = error.line();
-                    tracing::info!(target: "controlpath", peer, group, why = text, "a mirror round has failed");
+                    tracing::info!(target: "controlpath", peer, group, why = text, "a mirror sync has failed");
                     self.failures.push(m::MirrorFailure { group, text });
                 }
             }
@@ -283,7 +283,7 @@ impl PeerWorker {
                 match differs {
                     Ok(differs) => self.checked.push(m::MirrorCheck { differs, ..check }),
                     Err(error) => {
-                        tracing::info!(target: "controlpath", volume = check.volume, why = error.line(), "cannot compare a volume with its last round");
+                        tracing::info!(target: "controlpath", volume = check.volume, why = error.line(), "cannot compare a volume with its last sync");
                     }
                 }
             }

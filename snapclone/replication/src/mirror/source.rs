@@ -78,7 +78,7 @@ impl PeerService {
                     drop(turn);
                     wire.send(&ours).await?;
                 }
-                FrameKind::Round => {
+                FrameKind::Sync => {
                     let request = wire.decode(&body)?;
                     let offer = wire.prepare(Box::pin(self.offer(request))).await?;
                     wire.send(&offer).await?;
@@ -103,12 +103,12 @@ impl PeerService {
         Ok(self.cluster.mds().exchange_mirror_catalogs(request).await?)
     }
 
-    async fn offer(&self, round: m::MirrorRoundRequest) -> Result<m::MirrorOffer> {
+    async fn offer(&self, sync: m::MirrorSyncRequest) -> Result<m::MirrorOffer> {
         let mut request =
-            m::OfferMirrorRoundRequest { peer: self.peer.0, request: Some(round), checked: vec![] };
+            m::OfferMirrorSyncRequest { peer: self.peer.0, request: Some(sync), checked: vec![] };
         for _ in 0..OFFER_ATTEMPTS {
             let turn = self.offers.acquire().await;
-            let reply = self.cluster.mds().offer_mirror_round(request.clone()).await?;
+            let reply = self.cluster.mds().offer_mirror_sync(request.clone()).await?;
             drop(turn);
             if let Some(offer) = reply.offer {
                 return Ok(offer);

@@ -5,7 +5,7 @@
 
 use super::error::Result;
 use super::local;
-use super::round::Puller;
+use super::sync::Puller;
 use super::wire::DigestRequest;
 use crate::Throttle;
 use crate::copy::{ComparedRange, Digests};

@@ -43,7 +43,7 @@ const HEADER_BYTES: usize = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameKind {
     Catalog = 1,
-    Round = 2,
+    Sync = 2,
     Offer = 3,
     Read = 4,
     Batch = 5,
@@ -55,8 +55,8 @@ pub(super) enum FrameKind {
 
 impl FrameKind {
     fn parse(byte: u8) -> Option<Self> {
-        use FrameKind::{Batch, Busy, Catalog, Digests, Failure, Offer, Read, Round, Verify};
-        let all = [Catalog, Round, Offer, Read, Batch, Busy, Failure, Verify, Digests];
+        use FrameKind::{Batch, Busy, Catalog, Digests, Failure, Offer, Read, Sync, Verify};
+        let all = [Catalog, Sync, Offer, Read, Batch, Busy, Failure, Verify, Digests];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
@@ -129,8 +129,8 @@ impl SiteMessage for m::MirrorCatalog {
     }
 }
 
-impl SiteMessage for m::MirrorRoundRequest {
-    const KIND: FrameKind = FrameKind::Round;
+impl SiteMessage for m::MirrorSyncRequest {
+    const KIND: FrameKind = FrameKind::Sync;
 
     fn is_bounded(bytes: &[u8]) -> bool {
         #[derive(Message)]

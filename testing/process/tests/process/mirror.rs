@@ -75,10 +75,10 @@ fn boots(host: &Host<'_>, xml: &str) -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
-fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain() -> Result<()> {
+fn a_vm_fails_over_in_the_middle_of_a_sync_and_comes_back_after_a_split_brain() -> Result<()> {
     let mut east = Cluster::start("mirror-east", 1, 1)?;
     let mut west = Cluster::start("mirror-west", 1, 1)?;
-    // Rounds pause before their commit while this folder exists.
+    // Syncs pause before their commit while this folder exists.
     let gate = west.path("gate");
     let pause = format!("mirror-before-commit=return(pause:{}/paused)", gate.display());
     let source = start_worker(&mut east, &[])?;
@@ -104,7 +104,7 @@ fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain()
     write(&east, 2)?;
     std::fs::create_dir(&gate)?;
     let sync = west.spawn(&split("mirror sync"))?;
-    puller.wait_until("a copied round", || gate.join("paused").exists())?;
+    puller.wait_until("a copied sync", || gate.join("paused").exists())?;
     drop(sync);
     assert_eq!(read(&west, DISKS)?, [1, 1]);
     mirror(&west, "rehearse prod/data --name drill")?;
@@ -112,7 +112,7 @@ fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain()
     assert_eq!(west.json(&split("volume adopt --all"))?, serde_json::json!([]));
     west_host.refuses(&xml, "ogee mirror promote")?;
 
-    // The worker wakes up after the promotion, and must not commit its round.
+    // The worker wakes up after the promotion, and must not commit its sync.
     let said = west.ok(&split("mirror promote prod/root --force"))?;
     ensure!(said.contains("promoted 2 volumes; the data is up to"), "{said}");
     std::fs::remove_dir_all(&gate)?;
@@ -134,9 +134,8 @@ fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain()
     let kept = mirror(&east, "resync prod")?;
     let kept = format!("{}@{}", DISKS[0], kept[0]["made"].as_str().context("a snapshot")?);
 
-    source
-        .wait_until("the failback's round", || read(&east, DISKS).is_ok_and(|it| it == [3, 3]))?;
-    assert_eq!(mirror(&east, "status prod")?[0]["last_round"]["data_bytes"], 2 * 4096);
+    source.wait_until("the failback's sync", || read(&east, DISKS).is_ok_and(|it| it == [3, 3]))?;
+    assert_eq!(mirror(&east, "status prod")?[0]["last_sync"]["data_bytes"], 2 * 4096);
     write(&west, 4)?;
     mirror(&west, "demote prod")?;
     let said = east.ok(&split("mirror promote --peer west"))?;
@@ -152,7 +151,7 @@ fn a_vm_fails_over_in_the_middle_of_a_round_and_comes_back_after_a_split_brain()
 
 #[test]
 #[ignore = "system test"]
-fn a_round_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
+fn a_sync_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
     const PLAIN_BYTES: usize = 4 << 20;
     const RANDOM_BYTES: usize = 2 << 20;
     let mut east = Cluster::start("resume-east", 1, 1)?;
@@ -175,11 +174,11 @@ fn a_round_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
     east.logs().begin_faults()?;
     west.logs().begin_faults()?;
     drop(workers);
-    ensure!(read(&west, ["disk"]).is_err(), "half a round is visible");
+    ensure!(read(&west, ["disk"]).is_err(), "half a sync is visible");
     mirror(&west, "secondary east --bandwidth 0")?;
     let workers = [start_worker(&mut east, &[])?, start_worker(&mut west, &[])?];
     wait_for(&west, "disk", 1, "state", "ok")?;
-    assert_eq!(mirror(&west, "status")?[0]["last_round"]["data_bytes"], RANDOM_BYTES);
+    assert_eq!(mirror(&west, "status")?[0]["last_sync"]["data_bytes"], RANDOM_BYTES);
     assert_eq!(west.checksum("disk")?, east.checksum("disk")?);
 
     // A first copy does not hold up a promotion, but a script must learn that a volume is missing.
@@ -242,7 +241,7 @@ fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> 
     lose_next_batch()?;
     mirror(&east, "policy create dr --peer west --volume disk --flatten-clones --every 1h")?;
 
-    // Nobody has asked for this comparison, and further rounds do not repair anything.
+    // Nobody has asked for this comparison, and further syncs do not repair anything.
     wait_for(&west, "disk", 1, "state", "differs")?;
     wait_for(&east, "disk", 1, "state", "differs")?;
     puller.wait_until("the problem in status", || {

@@ -1,6 +1,6 @@
 //! A second site, which pulls all volumes every 10 s while the other commands run.
 //!
-//! Invariants: after a sync it has every volume's name, tenant, labels and pages. A round keeps its
+//! Invariants: after a sync it has every volume's name, tenant, labels and pages. A sync keeps its
 //! content, whatever the source does later. A volume that fails over and back has the writes of the
 //! second site, and keeps its id and its snapshots. Neither site's worker has a key.
 
@@ -19,14 +19,14 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 
-/// Begins the name of a round's snapshot. Their number depends on time, so the model has none.
-pub(super) const ROUND_PREFIX: &str = "mirror-";
+/// Begins the name of a sync's snapshot. Their number depends on time, so the model has none.
+pub(super) const SYNC_PREFIX: &str = "mirror-";
 /// What follows a sync. They take turns.
 const EXERCISES: [&str; 3] = ["forced failover", "failover", "rehearsal"];
 const NO_KEYS: [(&str, &str); 1] = [("OGEE_KEY_DIR", "/nonexistent")];
 
-/// A round that the second site must still have.
-struct OldRound {
+/// A sync that the second site must still have.
+struct OldSync {
     /// The id of the volume at the first site.
     source: u64,
     snapshot: String,
@@ -39,7 +39,7 @@ pub(super) struct SecondSite {
     worker: Process,
     sdk: Sdk,
     cluster: Cluster,
-    rounds: Vec<OldRound>,
+    syncs: Vec<OldSync>,
     visits: usize,
 }
 
@@ -57,7 +57,7 @@ impl SecondSite {
 impl Operator {
     async fn start_second_site(&mut self) -> Result<SecondSite> {
         let mut cluster = Cluster::start(&format!("operator-{}-west", self.plan.seed), 1, 1)?;
-        // Its rounds meet the first site's faults.
+        // Its syncs meet the first site's faults.
         cluster.logs().begin_faults()?;
         let source_worker = Some(sites::start_worker(&mut self.cluster, &NO_KEYS)?);
         let worker = sites::start_worker(&mut cluster, &NO_KEYS)?;
@@ -69,7 +69,7 @@ impl Operator {
         sites::mirror(&self.cluster, "policy create all --peer west --all --every 10s")?;
         let config = ClusterConfig { keys: self.sdk.keys().clone(), ..cluster.client_config()? };
         let sdk = Sdk::connect(config).await?;
-        Ok(SecondSite { source_worker, worker, sdk, cluster, rounds: vec![], visits: 0 })
+        Ok(SecondSite { source_worker, worker, sdk, cluster, syncs: vec![], visits: 0 })
     }
 
     /// Kills the worker that serves the second site, if there is one, and starts it again.
@@ -121,7 +121,7 @@ impl Operator {
     }
 
     async fn compare_secondaries(&mut self, site: &mut SecondSite) -> Result<()> {
-        for old in site.rounds.iter().rev().take(10) {
+        for old in site.syncs.iter().rev().take(10) {
             self.report.pages += read_only(&site.sdk, &old.snapshot, &old.content).await?;
         }
         let [east, west] = [Client::from_engine(self.sdk.clone()), site.client()];
@@ -136,9 +136,9 @@ impl Operator {
                 && secondary.tenant == tenant_of(path).unwrap_or_default();
             ensure!(is_right, "{source:?} has arrived as {secondary:?}, {mirror:?}");
             self.report.pages += read_only(&site.sdk, path, now).await.context("at west")?;
-            let name = mirror.snapshot.as_ref().context("a round")?;
+            let name = mirror.snapshot.as_ref().context("a sync")?;
             let snapshot = format!("id:{}@{name}", secondary.id);
-            site.rounds.push(OldRound { source: source.id, snapshot, content: now.clone() });
+            site.syncs.push(OldSync { source: source.id, snapshot, content: now.clone() });
         }
         Ok(())
     }
@@ -154,7 +154,7 @@ impl Operator {
                 if mirror.snapshot.is_some() {
                     site.cluster.ok(&["volume", "rm", &volume, "--with-snapshots", "--now"])?;
                 }
-                site.rounds.retain(|round| round.source != source);
+                site.syncs.retain(|sync| sync.source != source);
             }
         }
         Ok(())

@@ -9,7 +9,7 @@
 //! | `backups` | backups, their removal, and restores of every kind |
 //! | `borders` | two pools and two tenants, and what must not cross between them |
 //! | `moves` | moves between those pools |
-//! | `mirrors` | a second site: rounds, rehearsals and failovers |
+//! | `mirrors` | a second site: syncs, rehearsals and failovers |
 //! | `nvme` | exports, whose hosts are clients too |
 //! | `pair` | the failovers of the pool with two replicas |
 //!

@@ -2,7 +2,7 @@
 //! was written to it; 0 means zeros.
 
 use super::client::Client;
-use super::mirrors::ROUND_PREFIX;
+use super::mirrors::SYNC_PREFIX;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, OpenMode, ReadPiece, Volume};
@@ -193,7 +193,7 @@ impl Model {
         let all = client.list_snapshots(&BTreeMap::new(), 0, usize::MAX).await?;
         let mut found: Vec<_> = all
             .iter()
-            .filter(|s| s.deleted_volume.is_some() && !s.name.starts_with(ROUND_PREFIX))
+            .filter(|s| s.deleted_volume.is_some() && !s.name.starts_with(SYNC_PREFIX))
             .map(|s| format!("{}@{}", s.volume, s.name))
             .collect();
         let wanted: Vec<_> = self.outliving().into_keys().collect();
@@ -207,7 +207,7 @@ impl Model {
                 .context("list snapshots")?;
             let mut found: Vec<_> =
                 list.snapshots.into_iter().map(|s| (s.name, s.size_bytes)).collect();
-            found.retain(|(name, _)| !name.starts_with(ROUND_PREFIX));
+            found.retain(|(name, _)| !name.starts_with(SYNC_PREFIX));
             let wanted: Vec<_> = disk
                 .snapshots
                 .iter()

@@ -1,10 +1,10 @@
 //! What a salvage and a recovery of the metadata do to mirrors.
 //!
-//! Invariants: no round is written on top of data that may have changed, because later rounds
+//! Invariants: no sync is written on top of data that may have changed, because later syncs
 //! would never mend it. A head that guests may have written never passes for scratch.
 
 use super::{
-    KeptRoundRow, MirrorPoint, MirrorRole, MirrorRow, OpenRoundRow, PointHealth, SecondaryHead,
+    KeptSyncRow, MirrorPoint, MirrorRole, MirrorRow, OpenSyncRow, PointHealth, SecondaryHead,
     TemplateRow, roles, templates,
 };
 use crate::row::{SnapshotRow, VolumeRow};
@@ -56,8 +56,8 @@ pub fn after_recovery(
     for ((snapshot, peer), _) in tx.all::<TemplateRow>()? {
         templates::release(tx, snapshot, peer)?;
     }
-    for (tenure, _) in tx.all::<OpenRoundRow>()? {
-        tx.delete::<OpenRoundRow>(&tenure);
+    for (tenure, _) in tx.all::<OpenSyncRow>()? {
+        tx.delete::<OpenSyncRow>(&tenure);
     }
     let mut promoted = vec![];
     for (id, mut row) in tx.all::<MirrorRow>()? {
@@ -80,10 +80,10 @@ pub fn after_recovery(
             row = roles::promoted(row);
             promoted.push(id);
         } else if row.role != MirrorRole::Primary && row.current() != newest {
-            // Later rounds have replaced it. An older one need not fit the rest of its group.
+            // Later syncs have replaced it. An older one need not fit the rest of its group.
             row.role = MirrorRole::Secondary;
             row.points.clear();
-            for ((_, snapshot), kept) in tx.under::<KeptRoundRow>(&id)? {
+            for ((_, snapshot), kept) in tx.under::<KeptSyncRow>(&id)? {
                 if exists(tx, snapshot)? {
                     let unix_ms = tx.expect::<SnapshotRow>(&snapshot)?.created_unix_ms;
                     let health = PointHealth::Damaged;

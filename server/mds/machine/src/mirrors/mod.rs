@@ -4,14 +4,14 @@
 //!            a policy selects it             Demote
 //!   ordinary ───────────────────> primary <─────────> demoted
 //!                                    ^    Promote        │
-//!                                    │ Promote           │ a round from the peer
+//!                                    │ Promote           │ a sync from the peer
 //!   (none) ─────────────────────> secondary <──────────────┘
-//!            a round from the peer
+//!            a sync from the peer
 //! ```
 //!
 //! Invariants:
-//! - Only a primary has guests. Only the tenure of its open round writes a secondary.
-//! - A secondary's head is scratch. Everybody else sees [`last_round`].
+//! - Only a primary has guests. Only the tenure of its open sync writes a secondary.
+//! - A secondary's head is scratch. Everybody else sees [`last_sync`].
 //! - A point's snapshot exists as long as the point. Deleting it only hides it.
 //! - Nothing from a peer changes a primary, or a volume that is not mirrored with that peer.
 
@@ -21,9 +21,9 @@ pub mod inheritance;
 pub mod points;
 mod refusal;
 pub mod roles;
-pub mod rounds;
 mod rows;
 pub mod selection;
+pub mod syncs;
 pub mod templates;
 pub mod verification;
 
@@ -39,7 +39,7 @@ use crate::trash::TrashCommand;
 use crate::{Step, Tx, namespace, snapshots, unless_refused};
 use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::owner::DiskId;
-use ogee_proto::mds::MirrorRoundStats;
+use ogee_proto::mds::MirrorSyncStats;
 use serde::{Deserialize, Serialize};
 
 /// Add new variants at the end.
@@ -65,18 +65,18 @@ pub enum MirrorCommand {
     OfferTemplates {
         snapshot: VolumeSnapshotId,
     },
-    Begin(Box<rounds::NewRound>),
+    Begin(Box<syncs::NewSync>),
     Note {
         tenure: u64,
         offsets: Vec<(VolumeId, u64)>,
     },
     Commit {
         tenure: u64,
-        stats: MirrorRoundStats,
+        stats: MirrorSyncStats,
     },
-    /// Deletes the snapshots of old rounds. Those that are `held` for a reader only get hidden.
+    /// Deletes the snapshots of old syncs. Those that are `held` for a reader only get hidden.
     Expire {
-        rounds: Vec<VolumeSnapshotId>,
+        syncs: Vec<VolumeSnapshotId>,
         held: Vec<VolumeSnapshotId>,
     },
     /// Whether the source has ceased to offer each of these secondaries.
@@ -114,15 +114,13 @@ pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
             points.iter().try_for_each(|(id, point)| points::acknowledge(tx, *id, *point))?;
         }
         MirrorCommand::OfferTemplates { snapshot } => templates::offer(tx, *snapshot)?,
-        MirrorCommand::Begin(round) => {
-            return rounds::begin(tx, round, now_unix_ms).map(CommandOutcome::MirrorRound);
+        MirrorCommand::Begin(sync) => {
+            return syncs::begin(tx, sync, now_unix_ms).map(CommandOutcome::MirrorSync);
         }
-        MirrorCommand::Note { tenure, offsets } => rounds::note(tx, *tenure, offsets, now_unix_ms)?,
-        MirrorCommand::Commit { tenure, stats } => {
-            rounds::commit(tx, *tenure, *stats, now_unix_ms)?
-        }
-        MirrorCommand::Expire { rounds, held } => {
-            rounds.iter().try_for_each(|id| points::expire(tx, *id, held.contains(id)))?;
+        MirrorCommand::Note { tenure, offsets } => syncs::note(tx, *tenure, offsets, now_unix_ms)?,
+        MirrorCommand::Commit { tenure, stats } => syncs::commit(tx, *tenure, *stats, now_unix_ms)?,
+        MirrorCommand::Expire { syncs, held } => {
+            syncs.iter().try_for_each(|id| points::expire(tx, *id, held.contains(id)))?;
         }
         MirrorCommand::SetEnded { volumes } => {
             for &(id, has_ended) in volumes {
@@ -185,7 +183,7 @@ pub fn path_of(tx: &Tx<'_>, id: VolumeId) -> Step<String> {
     namespace::selector_of(tx, id, &tx.expect(&id)?)
 }
 
-/// Writes a mirror and its indexes. Releases the points and the round that it no longer has.
+/// Writes a mirror and its indexes. Releases the points and the sync that it no longer has.
 fn put(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
     let old = tx.get::<MirrorRow>(&id)?;
     tx.put(&id, row);
@@ -199,7 +197,7 @@ fn put(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
         tx.put(&(row.peer, row.group, id), &MirrorGroupRow);
     }
     if let Some(tenure) = old.tenure().filter(|tenure| row.tenure() != Some(*tenure)) {
-        tx.clear::<OpenRoundRow>(&tenure)?;
+        tx.clear::<OpenSyncRow>(&tenure)?;
     }
     old.points.iter().try_for_each(|point| snapshots::reap(tx, point.snapshot).map(drop))
 }
@@ -211,18 +209,18 @@ fn end(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     tx.delete::<MirroredDiskRow>(&(row.peer, row.disk.to_string()));
     tx.delete::<MirrorGroupRow>(&(row.peer, row.group, id));
     if let Some(tenure) = row.tenure() {
-        tx.clear::<OpenRoundRow>(&tenure)?;
+        tx.clear::<OpenSyncRow>(&tenure)?;
     }
-    for ((_, snapshot), _) in tx.under::<KeptRoundRow>(&id)? {
+    for ((_, snapshot), _) in tx.under::<KeptSyncRow>(&id)? {
         snapshots::reap(tx, snapshot)?;
     }
     row.points.iter().try_for_each(|point| snapshots::reap(tx, point.snapshot).map(drop))
 }
 
-/// Ends the mirror of a volume that is deleted for good. The snapshots of its rounds go with it.
+/// Ends the mirror of a volume that is deleted for good. The snapshots of its syncs go with it.
 pub(crate) fn before_purge(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     end(tx, id)?;
-    for ((_, snapshot), _) in tx.under::<KeptRoundRow>(&id)? {
+    for ((_, snapshot), _) in tx.under::<KeptSyncRow>(&id)? {
         points::expire(tx, snapshot, false)?;
     }
     Ok(())
@@ -259,17 +257,17 @@ pub fn is_secondary(tx: &Tx<'_>, id: VolumeId) -> Step<bool> {
 }
 
 /// Whether a volume is a secondary that has no content yet.
-pub fn awaits_first_round(tx: &Tx<'_>, id: VolumeId) -> Step<bool> {
+pub fn awaits_first_sync(tx: &Tx<'_>, id: VolumeId) -> Step<bool> {
     Ok(tx.get::<MirrorRow>(&id)?.is_some_and(|row| row.is_secondary() && row.points.is_empty()))
 }
 
 /// The snapshot that stands for a secondary's content; `None` for any other volume. Fails with
-/// `InUse` before the first whole round.
-pub fn last_round(tx: &Tx<'_>, id: VolumeId) -> Step<Option<(VolumeSnapshotId, SnapshotRow)>> {
+/// `InUse` before the first whole sync.
+pub fn last_sync(tx: &Tx<'_>, id: VolumeId) -> Step<Option<(VolumeSnapshotId, SnapshotRow)>> {
     let Some(row) = tx.get(&id)?.filter(MirrorRow::is_secondary) else { return Ok(None) };
     match row.points.last() {
         Some(point) => Ok(Some((point.snapshot, tx.expect(&point.snapshot)?))),
-        None => Err(MirrorRefusal::NoRound { path: path_of(tx, id)? }.into()),
+        None => Err(MirrorRefusal::NoSync { path: path_of(tx, id)? }.into()),
     }
 }
 
@@ -280,23 +278,23 @@ pub(crate) fn secondary_as_of_unix_ms(tx: &Tx<'_>, id: VolumeId) -> Step<Option<
     Ok(Some(clock::of(tx)?.unix_ms(last.unix_ms)))
 }
 
-/// The size of a secondary's last whole round. Its head may have that of a half-copied one.
+/// The size of a secondary's last whole sync. Its head may have that of a half-copied one.
 pub(crate) fn visible_size(tx: &Tx<'_>, id: VolumeId) -> Step<Option<u64>> {
     let row = tx.get(&id)?.filter(MirrorRow::is_secondary);
     let Some(last) = row.and_then(|mut row| row.points.pop()) else { return Ok(None) };
-    Ok(tx.get::<SnapshotRow>(&last.snapshot)?.map(|round| round.size_bytes))
+    Ok(tx.get::<SnapshotRow>(&last.snapshot)?.map(|sync| sync.size_bytes))
 }
 
-/// Where a reader finds a snapshot. A backup of a secondary reads the round itself. Otherwise each
+/// Where a reader finds a snapshot. A backup of a secondary reads the sync itself. Otherwise each
 /// would have a layer of its own, and the next one could not ask what has changed since.
 pub(crate) fn read_at(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<ParentRef> {
     // A flatten or a move ends the alias, and the right to a shared snapshot goes by its place.
-    if let Some(RoundAliasRow(round)) = tx.get(&id)?
-        && tx.expect::<LayerRow>(&row.layer)?.parent == Some(round)
+    if let Some(SyncAliasRow(sync)) = tx.get(&id)?
+        && tx.expect::<LayerRow>(&row.layer)?.parent == Some(sync)
         && tx.has::<TemporaryRow>(&id)?
         && !tx.has::<SharedRow>(&id)?
     {
-        return Ok(round);
+        return Ok(sync);
     }
     Ok(row.as_parent())
 }
@@ -305,7 +303,7 @@ pub(crate) fn read_at(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> S
 pub fn is_pinned(tx: &Tx<'_>, volume: VolumeId, id: VolumeSnapshotId) -> Step<bool> {
     if let Some(row) = tx.get::<MirrorRow>(&volume)?
         && (row.points.iter().any(|point| point.snapshot == id)
-            || tx.get::<KeptRoundRow>(&(volume, id))?.is_some_and(|round| round.is_held))
+            || tx.get::<KeptSyncRow>(&(volume, id))?.is_some_and(|sync| sync.is_held))
     {
         return Ok(true);
     }
@@ -313,7 +311,7 @@ pub fn is_pinned(tx: &Tx<'_>, volume: VolumeId, id: VolumeSnapshotId) -> Step<bo
 }
 
 fn is_running_sync(tx: &Tx<'_>, row: &MirrorRow, tenure: u64) -> Step<bool> {
-    Ok(row.tenure() == Some(tenure) && tx.has::<OpenRoundRow>(&tenure)?)
+    Ok(row.tenure() == Some(tenure) && tx.has::<OpenSyncRow>(&tenure)?)
 }
 
 /// Fails with `Fenced` unless `tenure` identifies the sync that is now writing to this secondary.
@@ -324,7 +322,7 @@ pub fn require_running_sync(tx: &Tx<'_>, id: VolumeId, tenure: u64) -> Step<()> 
     }
 }
 
-/// Fails with `InUse` if the volume is demoted or a secondary, unless `tenure` is that of its round.
+/// Fails with `InUse` if the volume is demoted or a secondary, unless `tenure` is that of its sync.
 pub fn require_writable(tx: &Tx<'_>, id: VolumeId, tenure: Option<u64>) -> Step<()> {
     let Some(row) = tx.get::<MirrorRow>(&id)? else { return Ok(()) };
     let is_worker = tenure.map_or(Ok(false), |tenure| is_running_sync(tx, &row, tenure))?;

@@ -3,7 +3,7 @@
 //! Invariant: a source releases the last point that the peer has acknowledged only for a later
 //! acknowledged one. So the sites keep a common point through a forced promotion.
 
-use super::{KeptRoundRow, MirrorPoint, MirrorRefusal, MirrorRole, PointHealth};
+use super::{KeptSyncRow, MirrorPoint, MirrorRefusal, MirrorRole, PointHealth};
 use crate::access::SharedRow;
 use crate::command::ExpectedHead;
 use crate::row::{
@@ -15,8 +15,8 @@ use ogee_common::id::{SnapshotGroupId, VolumeId, VolumeSnapshotId};
 
 /// The acknowledged point, and the latest ones that the peer may have.
 pub const POINTS_MAX: usize = 4;
-/// Begins the name of a round's snapshot at the secondary.
-pub const ROUND_PREFIX: &str = "mirror-";
+/// Begins the name of a sync's snapshot at the secondary.
+pub const SYNC_PREFIX: &str = "mirror-";
 
 /// Takes a hidden snapshot of a detached volume's real head.
 pub(super) fn take(tx: &mut Tx<'_>, volume: VolumeId, now_unix_ms: u64) -> Step<VolumeSnapshotId> {
@@ -57,7 +57,7 @@ pub(super) fn acknowledge(tx: &mut Tx<'_>, volume: VolumeId, point: u64) -> Step
     super::put(tx, volume, &row)
 }
 
-/// Whether a round may be written on top of a point.
+/// Whether a sync may be written on top of a point.
 pub fn is_fit_base(tx: &Tx<'_>, point: &MirrorPoint) -> Step<bool> {
     let layer = tx.expect::<SnapshotRow>(&point.snapshot)?.layer;
     Ok(point.health == PointHealth::Good && backups::below(tx, layer)?.is_none())
@@ -99,13 +99,13 @@ pub(super) fn show(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<()
 pub(super) fn expire(tx: &mut Tx<'_>, id: VolumeSnapshotId, is_held: bool) -> Step<()> {
     let Some(row) = tx.get::<SnapshotRow>(&id)? else { return Ok(()) };
     let key = (row.volume, id);
-    let Some(kept) = tx.get::<KeptRoundRow>(&key)? else { return Ok(()) };
+    let Some(kept) = tx.get::<KeptSyncRow>(&key)? else { return Ok(()) };
     match is_held {
-        true => tx.put(&key, &KeptRoundRow { is_held, ..kept }),
-        false => tx.delete::<KeptRoundRow>(&key),
+        true => tx.put(&key, &KeptSyncRow { is_held, ..kept }),
+        false => tx.delete::<KeptSyncRow>(&key),
     }
     let is_used = tx.has::<SharedRow>(&id)? || tx.has::<crate::nvme::ExportedRow>(&key)?;
-    if row.name.starts_with(ROUND_PREFIX) && !is_used {
+    if row.name.starts_with(SYNC_PREFIX) && !is_used {
         snapshots::hide(tx, id, row)?;
     }
     snapshots::reap(tx, id).map(drop)

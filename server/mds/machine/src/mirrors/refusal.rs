@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub enum MirrorRefusal {
     #[error("the mirror has changed meanwhile; try again")]
     Changed,
-    #[error("another worker has taken over, or a volume of this round has changed")]
+    #[error("another worker has taken over, or a volume of this sync has changed")]
     Fenced,
     #[error("a policy keeps its peer; remove it, or first end its mirrors with --mirror-to off")]
     PolicyChangesPeer,
@@ -35,8 +35,8 @@ pub enum MirrorRefusal {
     IsPrimary { path: String },
     #[error("{path} is not a secondary; type this at the other site")]
     NotSecondary { path: String },
-    #[error("{path} is a secondary without a whole round yet; see: ogee mirror status {path}")]
-    NoRound { path: String },
+    #[error("{path} is a secondary without a whole sync yet; see: ogee mirror status {path}")]
+    NoSync { path: String },
     #[error("no mirrored volume matches {what}; see: ogee mirror status")]
     NotMirrored { what: String },
     #[error(
@@ -51,8 +51,8 @@ pub enum MirrorRefusal {
     #[error("{path} is in use by {by}; stop that first, or add --force to take it away")]
     InUse { path: String, by: String },
     #[error(
-        "a salvage or a recovery may have damaged the last round of {path}; wait for the next \
-         round, or add --accept-damage"
+        "a salvage or a recovery may have damaged the last sync of {path}; wait for the next \
+         sync, or add --accept-damage"
     )]
     Damaged { path: String },
     #[error("{path} {why}; only if its guest runs nowhere, --force promotes it as it is")]
@@ -63,7 +63,7 @@ pub enum MirrorRefusal {
         "more than {SNAPSHOT_GROUP_VOLUMES_MAX} volumes share one consistency point; select fewer"
     )]
     GroupTooLarge,
-    #[error("the peer may not read this; it is not selected, or its round is over")]
+    #[error("the peer may not read this; it is not selected, or its sync is over")]
     NotOffered,
     #[error(
         "{path} is still primary at {peer}; stop its guest, and type there: ogee mirror demote \
@@ -107,7 +107,7 @@ impl MirrorRefusal {
             | Self::IsPrimary { .. }
             | Self::NotSecondary { .. }
             | Self::StillPrimary { .. }
-            | Self::NoRound { .. }
+            | Self::NoSync { .. }
             | Self::IsSelected { .. }
             | Self::NotEnded { .. }
             | Self::Damaged { .. }

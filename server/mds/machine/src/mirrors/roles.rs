@@ -3,7 +3,7 @@
 //! The leader has checked what depends on the peer. Invariants: a volume that becomes writable
 //! holds exactly its newest point. No guest from before, on either site, resumes on it.
 
-use super::{MirrorRefusal, MirrorRole, MirrorRow, PointHealth, SecondaryHead, points, rounds};
+use super::{MirrorRefusal, MirrorRole, MirrorRow, PointHealth, SecondaryHead, points, syncs};
 use crate::namespace::{self, NewVolume};
 use crate::origins::{self, LIVE};
 use crate::row::{Consistency, VolumeOptionsRow, VolumeRow};
@@ -31,7 +31,7 @@ pub enum RoleChange {
         takes: bool,
     },
     /// `name` is that of the snapshot that keeps the content. With `is_full`, and for a secondary,
-    /// the next round copies all data.
+    /// the next sync copies all data.
     Resync {
         name: String,
         is_full: bool,
@@ -127,14 +127,14 @@ pub(super) fn change(
     points::tie(tx, &taken)
 }
 
-/// Keeps a secondary's last round in an ordinary snapshot, which no retention deletes, and has the
-/// next round copy all data.
+/// Keeps a secondary's last sync in an ordinary snapshot, which no retention deletes, and has the
+/// next sync copy all data.
 fn repair(tx: &mut Tx<'_>, id: VolumeId, row: MirrorRow, name: &str, now_unix_ms: u64) -> Step<()> {
     let expected = attach::expected(tx, &tx.expect(&id)?)?;
     let consistency = Consistency::Detached;
     let new = NewSnapshot { volume: id, name: Some(name), expected, consistency, now_unix_ms };
     snapshots::create(tx, &new)?;
-    // A round that has begun as a copy of changes must neither commit nor resume as the full copy.
+    // A sync that has begun as a copy of changes must neither commit nor resume as the full copy.
     let head = if row.tenure().is_some() { SecondaryHead::Dirty } else { row.head };
     super::put(tx, id, &MirrorRow { head, needs_full_copy: true, ..row })
 }
@@ -159,7 +159,7 @@ fn require_sound(tx: &Tx<'_>, id: VolumeId, accept_damage: bool) -> Step<()> {
     let row = super::of(tx, id)?;
     let path = super::path_of(tx, id)?;
     match row.points.last() {
-        None => Err(MirrorRefusal::NoRound { path }.into()),
+        None => Err(MirrorRefusal::NoSync { path }.into()),
         Some(last) if last.health == PointHealth::Damaged && !accept_damage => {
             Err(MirrorRefusal::Damaged { path }.into())
         }
@@ -170,11 +170,11 @@ fn require_sound(tx: &Tx<'_>, id: VolumeId, accept_damage: bool) -> Step<()> {
 fn make_writable(tx: &mut Tx<'_>, id: VolumeId, accept_damage: bool, now_ms: u64) -> Step<()> {
     require_sound(tx, id, accept_damage)?;
     let row = super::of(tx, id)?;
-    if row.head != SecondaryHead::Clean && !sim::injected(InjectedBug::PromoteHalfRound) {
-        rounds::reset_head(tx, id, row.points.last().map(|last| last.snapshot))?;
+    if row.head != SecondaryHead::Clean && !sim::injected(InjectedBug::PromoteHalfSync) {
+        syncs::reset_head(tx, id, row.points.last().map(|last| last.snapshot))?;
     }
-    // Only a later round would release these.
-    for ((_, snapshot), kept) in tx.under::<super::KeptRoundRow>(&id)? {
+    // Only a later sync would release these.
+    for ((_, snapshot), kept) in tx.under::<super::KeptSyncRow>(&id)? {
         if kept.is_held {
             points::expire(tx, snapshot, false)?;
         }
@@ -242,7 +242,7 @@ pub fn rehearsal_path(tx: &Tx<'_>, id: VolumeId, name: &str) -> Step<String> {
 }
 
 fn rehearse(tx: &mut Tx<'_>, id: VolumeId, name: &str, now_unix_ms: u64) -> Step<()> {
-    let (snapshot, _) = super::last_round(tx, id)?.ok_or(MirrorRefusal::Changed)?;
+    let (snapshot, _) = super::last_sync(tx, id)?.ok_or(MirrorRefusal::Changed)?;
     let path = rehearsal_path(tx, id, name)?;
     if unless_refused(namespace::volume(tx, &path))?.is_some() {
         return Err(MirrorRefusal::RehearsalTaken { path }.into());

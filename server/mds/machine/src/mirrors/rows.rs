@@ -5,7 +5,7 @@ use crate::row::{ParentRef, VolumeOptionsRow};
 use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::Labels;
 use ogee_common::owner::{DiskId, Owner};
-use ogee_proto::mds::{self, Keep, MirrorRoundStats, VolumeFilter, WrappedKey};
+use ogee_proto::mds::{self, Keep, MirrorSyncStats, VolumeFilter, WrappedKey};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,7 +13,7 @@ pub enum MirrorRole {
     Primary,
     /// Read-only. Its newest point is its content.
     Demoted,
-    /// Read-only. Its newest point is its last whole round.
+    /// Read-only. Its newest point is its last whole sync.
     Secondary,
 }
 
@@ -87,7 +87,7 @@ impl Default for SecondarySettingsRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PointHealth {
     Good,
-    /// Recovered metadata cannot vouch for it, so no round is written on top of it.
+    /// Recovered metadata cannot vouch for it, so no sync is written on top of it.
     Doubtful,
     Damaged,
 }
@@ -137,19 +137,19 @@ pub struct MirrorRow {
     /// The source offers this secondary no more.
     pub has_ended: bool,
     pub received: Received,
-    /// An admin has asked for a repair, so the next round must not trust what this volume holds.
+    /// An admin has asked for a repair, so the next sync must not trust what this volume holds.
     pub needs_full_copy: bool,
     /// It has a meaning only for a secondary.
     pub verification: Verification,
 }
 
-/// What a secondary remembers of its last round.
+/// What a secondary remembers of its last sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Received {
-    pub rounds: u64,
+    pub syncs: u64,
     /// By the source's clock. For a template: its last progress, by this site's.
     pub offer_unix_ms: u64,
-    pub stats: MirrorRoundStats,
+    pub stats: MirrorSyncStats,
     /// The source's wrapping. Only a change of it replaces this site's.
     pub key: Option<WrappedKey>,
     /// To which the source has assigned it.
@@ -214,7 +214,7 @@ pub struct MirrorGroupRow;
 
 /// A snapshot that the secondary's retention will delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptRoundRow {
+pub struct KeptSyncRow {
     pub point: u64,
     /// When it became whole, by this site's clock.
     pub unix_ms: u64,
@@ -226,9 +226,9 @@ pub struct KeptRoundRow {
     pub is_held: bool,
 }
 
-/// A snapshot of a secondary: an empty layer on the round at this place.
+/// A snapshot of a secondary: an empty layer on the sync at this place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoundAliasRow(pub ParentRef);
+pub struct SyncAliasRow(pub ParentRef);
 
 /// A snapshot that clones on both sites read through. The key is the snapshot and the peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -276,23 +276,23 @@ pub struct SourceVolume {
     pub templates: Vec<SourceTemplate>,
 }
 
-/// What all volumes of a round have in common.
+/// What all volumes of a sync have in common.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoundHeader {
+pub struct SyncHeader {
     pub peer: PeerId,
     pub group: u64,
     pub point: u64,
     /// By this site's mirror clock, and by the source's.
     pub unix_ms: u64,
     pub offer_unix_ms: u64,
-    /// When this site asked for the round, as part of a snapshot's name.
+    /// When this site asked for the sync, as part of a snapshot's name.
     pub date: String,
 }
 
-/// A round that is being copied. The key is its tenure.
+/// A sync that is being copied. The key is its tenure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OpenRoundRow {
-    pub header: RoundHeader,
+pub struct OpenSyncRow {
+    pub header: SyncHeader,
     pub volumes: Vec<(VolumeId, SourceVolume)>,
     /// What its only volume receives, if that is a template.
     pub template: Option<SourceTemplate>,

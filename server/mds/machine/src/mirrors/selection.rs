@@ -1,4 +1,4 @@
-//! Which volumes the policies mirror, and which of them share their rounds.
+//! Which volumes the policies mirror, and which of them share their syncs.
 //!
 //! Invariant: the command that renames, labels or attaches a volume also updates its mirror, so a
 //! peer loses its access at once. A changed policy reaches the volumes page by page. No peer is

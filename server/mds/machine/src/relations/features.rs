@@ -3,7 +3,7 @@
 use super::{Checked, Counts, Rows, require};
 use crate::access::SharedRow;
 use crate::mirrors::{
-    MirrorGroupRow, MirrorPolicyRow, MirrorRole, MirrorRow, MirroredDiskRow, OpenRoundRow,
+    MirrorGroupRow, MirrorPolicyRow, MirrorRole, MirrorRow, MirroredDiskRow, OpenSyncRow,
     SecondaryHead, SecondarySettingsRow, TemplateIdRow, TemplateRow,
 };
 use crate::namespace::ROOT;
@@ -165,7 +165,7 @@ pub(super) fn mirrors(rows: &Rows<'_>) -> Checked {
         };
         require!(!has_guest, "{id:?} is {:?}, but has {attach:?}", mirror.role);
     }
-    for (tenure, round) in rows.all::<OpenRoundRow>()? {
+    for (tenure, sync) in rows.all::<OpenSyncRow>()? {
         let receives = |id| mirrors.get(id).is_some_and(|row| row.tenure() == Some(*tenure));
         let is_received = round.volumes.iter().any(|(id, _)| receives(id));
         require!(is_received, "no volume receives the open sync {tenure}");

@@ -4,7 +4,7 @@ use super::{Checked, Counts, Rows, require};
 use crate::access::{SharedRow, VolumeAccessRow};
 use crate::deletion::DELETED;
 use crate::encryption::FormerKeysRow;
-use crate::mirrors::{KeptRoundRow, MirrorRow, RoundAliasRow, TemplateRow};
+use crate::mirrors::{KeptSyncRow, MirrorRow, SyncAliasRow, TemplateRow};
 use crate::namespace::ROOT;
 use crate::origins::{LIVE, OriginRow};
 use crate::pool_moves::{MovePinRow, MoveTargetRow};
@@ -124,8 +124,8 @@ pub(super) fn unsettled(rows: &Rows<'_>) -> Checked {
     kept.extend(rows.all::<MovePinRow>()?.keys());
     kept.extend(rows.all::<TemplateRow>()?.keys().map(|(snapshot, _)| snapshot));
     kept.extend(mirrors.values().flat_map(|row| &row.points).map(|point| &point.snapshot));
-    for ((volume, snapshot), round) in rows.all::<KeptRoundRow>()? {
-        kept.extend((round.is_held && mirrors.contains_key(volume)).then_some(snapshot));
+    for ((volume, snapshot), sync) in rows.all::<KeptSyncRow>()? {
+        kept.extend((sync.is_held && mirrors.contains_key(volume)).then_some(snapshot));
     }
     let unsettled = rows.all::<SnapshotRow>()?.iter().filter(|(id, row)| {
         let is_unused = row.hidden && row.clones + row.rollbacks == 0 && !kept.contains(id);
@@ -163,11 +163,11 @@ pub(super) fn dependents(rows: &Rows<'_>) -> Checked {
     rows.belong_to::<GroupedRow, SnapshotRow>()?;
     rows.belong_to::<TemporaryRow, SnapshotRow>()?;
     rows.belong_to::<SharedRow, SnapshotRow>()?;
-    rows.belong_to::<RoundAliasRow, SnapshotRow>()?;
+    rows.belong_to::<SyncAliasRow, SnapshotRow>()?;
     rows.belong_to::<BackupRow, LayerRow>()?;
     rows.belong_to::<FilledRow, LayerRow>()?;
     rows.belong_to::<FormerAncestryRow, LayerRow>()?;
-    for key in rows.all::<OriginRow>()?.keys().chain(rows.all::<KeptRoundRow>()?.keys()) {
+    for key in rows.all::<OriginRow>()?.keys().chain(rows.all::<KeptSyncRow>()?.keys()) {
         let (volume, snapshot) = key;
         rows.get::<VolumeRow>(volume, key)?;
         if *snapshot != LIVE {

@@ -719,7 +719,7 @@ fn mirror_policy() -> mirrors::MirrorPolicyRow {
     mirrors::MirrorPolicyRow { peer: MIRROR_PEER, filter, volumes, terms, inherited_after }
 }
 
-fn mirror_round() -> mirrors::OpenRoundRow {
+fn mirror_sync() -> mirrors::OpenSyncRow {
     let [disk, id] = ["2", "2@3"].map(|end| format!("00000000000000ab-{end}").parse().unwrap());
     let template =
         mirrors::SourceTemplate { id, disk, name: Some("v1".into()), size_bytes: 512, snapshot: 3 };
@@ -741,7 +741,7 @@ fn mirror_round() -> mirrors::OpenRoundRow {
         went_back: true,
         templates: vec![template.clone()],
     };
-    let header = mirrors::RoundHeader {
+    let header = mirrors::SyncHeader {
         peer: MIRROR_PEER,
         group: 8,
         point: 9,
@@ -749,15 +749,15 @@ fn mirror_round() -> mirrors::OpenRoundRow {
         offer_unix_ms: 11,
         date: "d".into(),
     };
-    mirrors::OpenRoundRow { header, volumes: vec![(VolumeId(2), source)], template: Some(template) }
+    mirrors::OpenSyncRow { header, volumes: vec![(VolumeId(2), source)], template: Some(template) }
 }
 
 fn mirror_rows(l: &mut Lines) {
     use mirrors::*;
     let volume = VolumeId(2);
     let snapshot = VolumeSnapshotId(3);
-    let SourceTemplate { id, disk, .. } = mirror_round().template.unwrap();
-    let stats = ogee_proto::mds::MirrorRoundStats { data_bytes: 13, wire_bytes: 14, millis: 15 };
+    let SourceTemplate { id, disk, .. } = mirror_sync().template.unwrap();
+    let stats = ogee_proto::mds::MirrorSyncStats { data_bytes: 13, wire_bytes: 14, millis: 15 };
     let row = MirrorRow {
         generation: 4,
         group: 5,
@@ -792,9 +792,9 @@ fn mirror_rows(l: &mut Lines) {
         &MIRROR_PEER,
         &SecondarySettingsRow { folder: "f".into(), bandwidth: 4, ..Default::default() },
     );
-    l.row(&8, &mirror_round());
-    l.row(&snapshot, &RoundAliasRow(ParentRef { layer: LayerId(4), seq: VolumeSeq(5) }));
-    let kept = KeptRoundRow {
+    l.row(&8, &mirror_sync());
+    l.row(&snapshot, &SyncAliasRow(ParentRef { layer: LayerId(4), seq: VolumeSeq(5) }));
+    let kept = KeptSyncRow {
         point: 6,
         unix_ms: 7,
         interval_seconds: 10,
@@ -811,10 +811,10 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
     use mirrors::MirrorCommand::*;
     use mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange};
     let snapshot = VolumeSnapshotId(3);
-    let (volume, source) = mirror_round().volumes.remove(0);
-    let round = mirrors::rounds::NewRound {
+    let (volume, source) = mirror_sync().volumes.remove(0);
+    let sync = mirrors::syncs::NewSync {
         tenure: 8,
-        header: mirror_round().header,
+        header: mirror_sync().header,
         expected: [(source.disk, 6)].into(),
         volumes: vec![source],
         following: [volume].into(),
@@ -1077,7 +1077,7 @@ fn access_rows(l: &mut Lines) {
     l.row(&snapshot, &crate::row::TemporaryRow { task: Some(ServiceTaskId(4)) });
     l.row(
         &volume,
-        &FormerKeysRow(vec![FormerKey { key: wrapped(9, 1), until_ms: 1000, last_round: None }]),
+        &FormerKeysRow(vec![FormerKey { key: wrapped(9, 1), until_ms: 1000, last_sync: None }]),
     );
 }
 

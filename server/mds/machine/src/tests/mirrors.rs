@@ -3,7 +3,7 @@
 use crate::bench::{Bench, GIB, tool};
 use crate::command::{Command, CommandOutcome, Envelope};
 use crate::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange};
-use crate::mirrors::rounds::{BegunRound, NewRound, RoundCopy};
+use crate::mirrors::syncs::{BegunSync, NewSync, SyncCopy};
 use crate::mirrors::{self, *};
 use crate::namespace::VolumeSelector;
 use crate::peers::{Pairing, PeerKeysRow, PeerRow};
@@ -84,9 +84,9 @@ fn clone_of_template(number: u64) -> SourceVolume {
 }
 
 /// Begins a sync of one volume, whose number is also its group. The `point` is also the tenure.
-fn begin(b: &mut Bench, point: u64, source: &SourceVolume, running: &[u64]) -> BegunRound {
+fn begin(b: &mut Bench, point: u64, source: &SourceVolume, running: &[u64]) -> BegunSync {
     let known = b.read(|tx| by_disk(tx, PEER, source.disk));
-    let header = RoundHeader {
+    let header = SyncHeader {
         peer: PEER,
         group: source.disk.volume.0,
         point,
@@ -94,7 +94,7 @@ fn begin(b: &mut Bench, point: u64, source: &SourceVolume, running: &[u64]) -> B
         offer_unix_ms: NOW_MS,
         date: "today".into(),
     };
-    let round = NewRound {
+    let sync = NewSync {
         tenure: point,
         header,
         volumes: vec![source.clone()],
@@ -102,15 +102,15 @@ fn begin(b: &mut Bench, point: u64, source: &SourceVolume, running: &[u64]) -> B
         following: known.iter().map(|(id, _)| *id).collect(),
         running: running.iter().copied().collect(),
     };
-    match run(b, MirrorCommand::Begin(round.into())) {
-        CommandOutcome::MirrorRound(begun) => begun,
+    match run(b, MirrorCommand::Begin(sync.into())) {
+        CommandOutcome::MirrorSync(begun) => begun,
         other => panic!("{other:?}"),
     }
 }
 
-fn begin_copy(b: &mut Bench, point: u64, source: &SourceVolume) -> RoundCopy {
+fn begin_copy(b: &mut Bench, point: u64, source: &SourceVolume) -> SyncCopy {
     match begin(b, point, source, &[]) {
-        BegunRound::Copy { copies, .. } => copies[0],
+        BegunSync::Copy { copies, .. } => copies[0],
         other => panic!("{other:?}"),
     }
 }
@@ -164,7 +164,7 @@ fn after_a_recovery_a_secondary_falls_back_only_if_its_last_sync_is_gone() {
         let mut b = site();
         let id = sync(&mut b, 1, &source(1, "x"));
         sync(&mut b, 2, &SourceVolume { base: 1, ..source(1, "x") });
-        let (_, last) = b.read(|tx| last_round(tx, id)).unwrap();
+        let (_, last) = b.read(|tx| last_sync(tx, id)).unwrap();
         let is_deleted = |row: &SnapshotRow| is_gone && *row == last;
         edit(&b, |tx| damage::after_recovery(tx, is_deleted, |_| AttachEpoch(0)));
         assert_eq!(points(&b, id), [left]);
@@ -198,7 +198,7 @@ fn stopping_a_mirror_drops_a_partial_sync_but_never_disturbs_a_guest() {
     let stop = || RoleChange::Stop { accept_damage: false };
     let mut b = site();
     let secondary = sync(&mut b, 1, &source(1, "secondary"));
-    let (_, whole) = b.read(|tx| last_round(tx, secondary)).unwrap();
+    let (_, whole) = b.read(|tx| last_sync(tx, secondary)).unwrap();
     begin_copy(&mut b, 2, &SourceVolume { base: 1, ..source(1, "secondary") });
     change(&mut b, secondary, stop());
     let head = b.row("secondary").1.layer;
@@ -227,7 +227,7 @@ fn a_demoted_volume_that_follows_its_own_last_point_shares_it_and_uses_up_the_co
     let last = *demoted.points.last().unwrap();
     assert!(!last.is_shared);
     let unchanged = SourceVolume { base: last.id, ..source(1, "x") };
-    assert_eq!(begin(&mut b, last.id, &unchanged, &[]), BegunRound::Unchanged(vec![id]));
+    assert_eq!(begin(&mut b, last.id, &unchanged, &[]), BegunSync::Unchanged(vec![id]));
     let row = mirror(&b, id);
     assert!(row.is_secondary() && row.points[0].is_shared && !row.may_be_replaced, "{row:?}");
 }
@@ -272,7 +272,7 @@ fn a_template_belongs_to_the_group_that_has_resumed_its_copy() {
     let mut b = site();
     let carrier = begin_copy(&mut b, 1, &clone_of_template(1)).volume;
     assert_eq!(begin_copy(&mut b, 2, &clone_of_template(2)).volume, carrier);
-    assert_eq!(begin(&mut b, 3, &clone_of_template(1), &[2]), BegunRound::Waits);
+    assert_eq!(begin(&mut b, 3, &clone_of_template(1), &[2]), BegunSync::Waits);
 }
 
 #[test]

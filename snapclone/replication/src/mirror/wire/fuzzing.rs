@@ -15,7 +15,7 @@ pub fn fuzz_frames(input: &[u8]) {
         while let Ok((kind, body)) = wire.receive_frame(pace).await {
             match kind {
                 FrameKind::Catalog => decode::<m::MirrorCatalog>(&mut wire, &body),
-                FrameKind::Round => decode::<m::MirrorRoundRequest>(&mut wire, &body),
+                FrameKind::Sync => decode::<m::MirrorSyncRequest>(&mut wire, &body),
                 FrameKind::Offer => decode::<m::MirrorOffer>(&mut wire, &body),
                 FrameKind::Read => decode::<ReadRequest>(&mut wire, &body),
                 FrameKind::Verify => decode::<DigestRequest>(&mut wire, &body),

@@ -60,7 +60,7 @@ async fn lists_are_counted_before_they_are_decoded() {
     assert!(!arrives(offer(1, VOLUME_FIELDS_MAX + 1)).await);
 
     let holdings = vec![Default::default(); SNAPSHOT_GROUP_VOLUMES_MAX + 1];
-    assert!(!arrives(m::MirrorRoundRequest { holdings, ..Default::default() }).await);
+    assert!(!arrives(m::MirrorSyncRequest { holdings, ..Default::default() }).await);
 
     let mut catalog = m::MirrorCatalog::default();
     assert!(arrives(catalog.clone()).await);

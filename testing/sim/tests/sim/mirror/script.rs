@@ -1,4 +1,4 @@
-//! The admins of both sites. They take random steps, while the guest writes and rounds run.
+//! The admins of both sites. They take random steps, while the guest writes and syncs run.
 //! Beyond the history, this must hold:
 //! - Only a primary takes a writer, and the guest finds it by its disk ids.
 //! - Sizes, names, labels and keys follow, and a clone arrives as a clone.
@@ -25,7 +25,7 @@ use tokio::time::sleep;
 
 const STEPS: usize = 6;
 const WRITER: OpenMode = OpenMode::ReadWrite { steal: true };
-/// Bytes per second with which a round takes about a second.
+/// Bytes per second with which a sync takes about a second.
 const THIN_LINK: u64 = 24 << 10;
 
 fn key(fingerprint: u64) -> Option<m::WrappedKey> {
@@ -35,7 +35,7 @@ fn key(fingerprint: u64) -> Option<m::WrappedKey> {
 
 /// The time that the status of a group promises.
 fn as_of<'a>(mirrors: impl IntoIterator<Item = &'a m::Mirror>) -> Result<u64> {
-    mirrors.into_iter().filter_map(|it| it.as_of_unix_ms).max().context("there is no round")
+    mirrors.into_iter().filter_map(|it| it.as_of_unix_ms).max().context("there is no sync")
 }
 
 fn as_of_change([first, second]: &[m::MirrorChange; 2]) -> Result<u64> {
@@ -192,8 +192,8 @@ impl Script {
             self.pause(4_000).await;
             self.sabotage(Sabotage::Cut);
         }
-        let has_round = |all: &[m::Mirror]| all.iter().any(|it| it.as_of_unix_ms.is_some());
-        self.secondary().until("the first round", has_round).await?;
+        let has_sync = |all: &[m::Mirror]| all.iter().any(|it| it.as_of_unix_ms.is_some());
+        self.secondary().until("the first sync", has_sync).await?;
         for path in self.secondary().ids().await? {
             let is_clone = self.secondary().stat(&path).await?.parent_volume != 0;
             ensure!(is_clone != flatten_clones, "{path} has arrived as a clone: {is_clone}");
@@ -225,7 +225,7 @@ impl Script {
             self.boot().await?;
         }
         if self.rng.random_bool(0.7) {
-            Box::pin(self.disturb_a_round()).await?;
+            Box::pin(self.disturb_a_sync()).await?;
         }
         match self.rng.random_range(0..14) {
             0 => Box::pin(self.sync()).await,
@@ -239,9 +239,9 @@ impl Script {
         }
     }
 
-    /// Asks for a round, and mostly returns while that is half copied.
-    async fn disturb_a_round(&mut self) -> Result<()> {
-        self.note("round");
+    /// Asks for a sync, and mostly returns while that is half copied.
+    async fn disturb_a_sync(&mut self) -> Result<()> {
+        self.note("sync");
         if let Some(guest) = &self.guest {
             guest.writer.fill().await?;
         }
@@ -278,7 +278,7 @@ impl Script {
         self.shut_down().await
     }
 
-    /// Reads the secondary, with no round ending in between.
+    /// Reads the secondary, with no sync ending in between.
     async fn read_secondary(&self) -> Result<(Content, u64)> {
         let site = self.secondary();
         let ids = site.ids().await?;

@@ -9,7 +9,7 @@ use crate::cluster::Histories;
 use anyhow::{Context, Result, ensure};
 use ogee_history::{Action, Event, HistoryOp, Layer, Outcome, Recorder, Run, Target, Value};
 
-/// Status rounds its times to milliseconds, on both sites.
+/// Status syncs its times to milliseconds, on both sites.
 const ROUNDING_MS: u64 = 2;
 
 /// The time in which one layer was the primary's.

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 /// Bytes per second at which a sync takes a few seconds.
 const THIN_LINK: u64 = 24 << 10;
-/// Both sites round the time of a sync to milliseconds.
+/// Both sites sync the time of a sync to milliseconds.
 const ROUNDING_MS: u64 = 2;
 
 pub(super) async fn pair_sites(op: &mut Operator) -> Result<()> {

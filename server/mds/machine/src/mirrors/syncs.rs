@@ -1,14 +1,14 @@
-//! The secondary's side of a round: prepare the heads, record progress, commit.
+//! The secondary's side of a sync: prepare the heads, record progress, commit.
 //!
 //! Invariants: a head holds exactly its base when a copy begins at offset 0. Whatever takes one
-//! volume out of a round deletes the round's row, so the commit is for all volumes or none. The
+//! volume out of a sync deletes the sync's row, so the commit is for all volumes or none. The
 //! source chooses no id, replaces no other volume, and deletes no snapshot.
 
-use super::points::{self, ROUND_PREFIX};
+use super::points::{self, SYNC_PREFIX};
 use super::templates::{self, CARRIER_PREFIX};
 use super::{
-    KeptRoundRow, MirrorPoint, MirrorRefusal, MirrorRole, MirrorRow, OpenRoundRow, PointHealth,
-    RoundHeader, SecondaryHead, SecondarySettingsRow, SourceTemplate, SourceVolume, TemplateRow,
+    KeptSyncRow, MirrorPoint, MirrorRefusal, MirrorRole, MirrorRow, OpenSyncRow, PointHealth,
+    SecondaryHead, SecondarySettingsRow, SourceTemplate, SourceVolume, SyncHeader, TemplateRow,
 };
 use crate::namespace::{self, NewVolume};
 use crate::row::{
@@ -22,12 +22,12 @@ use ogee_common::id::{LayerId, PoolId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::{Labels, VolumePath, id_text};
 use ogee_common::owner::DiskId;
 use ogee_proto::key::data_key_of;
-use ogee_proto::mds::MirrorRoundStats;
+use ogee_proto::mds::MirrorSyncStats;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DAY_MS: u64 = 86_400_000;
-/// How long a round stays that may be better than the ones after it.
+/// How long a sync stays that may be better than the ones after it.
 const PRECIOUS_MS: u64 = 7 * DAY_MS;
 /// Twice the longest interval between syncs.
 const USUAL_GAP_MS_MAX: u64 = 2 * DAY_MS;
@@ -35,9 +35,9 @@ const USUAL_GAP_MS_MAX: u64 = 2 * DAY_MS;
 pub const DEMOTED_SUFFIX: &str = "-demoted";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewRound {
+pub struct NewSync {
     pub tenure: u64,
-    pub header: RoundHeader,
+    pub header: SyncHeader,
     pub volumes: Vec<SourceVolume>,
     /// Their newest points before the offer was asked for. So a late offer cannot go back in time.
     pub expected: BTreeMap<DiskId, u64>,
@@ -49,7 +49,7 @@ pub struct NewRound {
 
 /// What the worker must copy for one volume. `snapshot` and `base` are ids at the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoundCopy {
+pub struct SyncCopy {
     pub volume: VolumeId,
     pub snapshot: u64,
     pub base: u64,
@@ -61,12 +61,12 @@ pub struct RoundCopy {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BegunRound {
-    /// No data had changed, so the round is already committed.
+pub enum BegunSync {
+    /// No data had changed, so the sync is already committed.
     Unchanged(Vec<VolumeId>),
     Copy {
         tenure: u64,
-        copies: Vec<RoundCopy>,
+        copies: Vec<SyncCopy>,
         is_template: bool,
     },
     /// Another group is copying a template that this one needs.
@@ -80,21 +80,21 @@ struct CommonBase {
     at_source: u64,
 }
 
-pub(super) fn begin(tx: &mut Tx<'_>, round: &NewRound, now_unix_ms: u64) -> Step<BegunRound> {
-    let NewRound { tenure, header, .. } = round;
+pub(super) fn begin(tx: &mut Tx<'_>, sync: &NewSync, now_unix_ms: u64) -> Step<BegunSync> {
+    let NewSync { tenure, header, .. } = sync;
     peers::require_paired(tx, header.peer)?;
-    round.volumes.iter().try_for_each(|source| check(tx, round, source))?;
+    sync.volumes.iter().try_for_each(|source| check(tx, sync, source))?;
     let mut bases = vec![];
-    for source in &round.volumes {
+    for source in &sync.volumes {
         let (base, missing) = base_for(tx, header, source)?;
         if let Some(template) = missing {
-            return begin_template(tx, round, source, template, base, now_unix_ms);
+            return begin_template(tx, sync, source, template, base, now_unix_ms);
         }
         bases.push(base);
     }
-    let mut open = OpenRoundRow { header: header.clone(), volumes: vec![], template: None };
+    let mut open = OpenSyncRow { header: header.clone(), volumes: vec![], template: None };
     let mut copies = vec![];
-    for (source, base) in round.volumes.iter().zip(bases) {
+    for (source, base) in sync.volumes.iter().zip(bases) {
         let id = match super::by_disk(tx, header.peer, source.disk)? {
             Some((id, _)) => id,
             None => create(tx, header, source, base, now_unix_ms)?,
@@ -108,18 +108,18 @@ pub(super) fn begin(tx: &mut Tx<'_>, round: &NewRound, now_unix_ms: u64) -> Step
         open.volumes.push((id, source.clone()));
     }
     if copies.is_empty() {
-        publish(tx, *tenure, &open, MirrorRoundStats::default(), now_unix_ms)?;
-        return Ok(BegunRound::Unchanged(open.volumes.iter().map(|(id, _)| *id).collect()));
+        publish(tx, *tenure, &open, MirrorSyncStats::default(), now_unix_ms)?;
+        return Ok(BegunSync::Unchanged(open.volumes.iter().map(|(id, _)| *id).collect()));
     }
     tx.put(tenure, &open);
-    Ok(BegunRound::Copy { tenure: *tenure, copies, is_template: false })
+    Ok(BegunSync::Copy { tenure: *tenure, copies, is_template: false })
 }
 
 /// Whether the peer may write this volume, or make it.
-fn check(tx: &Tx<'_>, round: &NewRound, source: &SourceVolume) -> Step<()> {
+fn check(tx: &Tx<'_>, sync: &NewSync, source: &SourceVolume) -> Step<()> {
     let blocked = |why: String| Err(MirrorRefusal::blocked(&source.path, why).into());
     namespace::check_size(0, source.size_bytes, source.options.sector_bytes)?;
-    let Some((id, row)) = super::by_disk(tx, round.header.peer, source.disk)? else {
+    let Some((id, row)) = super::by_disk(tx, sync.header.peer, source.disk)? else {
         let Some(DiskId { volume, .. }) = origins::native(tx, source.disk)? else { return Ok(()) };
         let is_alive = tx.has::<VolumeRow>(&volume)? && !tx.has::<PurgedVolumeRow>(&volume)?;
         if is_alive || volume.0 > tx.last_id(Counter::Volume)? {
@@ -140,10 +140,10 @@ fn check(tx: &Tx<'_>, round: &NewRound, source: &SourceVolume) -> Step<()> {
     }
     let may_follow = match row.role {
         MirrorRole::Primary => false,
-        MirrorRole::Demoted => round.following.contains(&id),
+        MirrorRole::Demoted => sync.following.contains(&id),
         MirrorRole::Secondary => true,
     };
-    if !may_follow || round.expected.get(&source.disk).copied().unwrap_or(0) != row.current() {
+    if !may_follow || sync.expected.get(&source.disk).copied().unwrap_or(0) != row.current() {
         return Err(MirrorRefusal::Fenced.into());
     }
     if crate::pool_moves::of(tx, id)?.is_some() {
@@ -161,7 +161,7 @@ fn check(tx: &Tx<'_>, round: &NewRound, source: &SourceVolume) -> Step<()> {
 /// The best base that is here, and the template that must arrive first, on top of that base.
 fn base_for<'s>(
     tx: &Tx<'_>,
-    header: &RoundHeader,
+    header: &SyncHeader,
     source: &'s SourceVolume,
 ) -> Step<(Option<CommonBase>, Option<&'s SourceTemplate>)> {
     let known = super::by_disk(tx, header.peer, source.disk)?;
@@ -196,13 +196,13 @@ fn base_for<'s>(
 
 fn begin_template(
     tx: &mut Tx<'_>,
-    round: &NewRound,
+    sync: &NewSync,
     clone: &SourceVolume,
     template: &SourceTemplate,
     base: Option<CommonBase>,
     now_unix_ms: u64,
-) -> Step<BegunRound> {
-    let NewRound { tenure, header, .. } = round;
+) -> Step<BegunSync> {
+    let NewSync { tenure, header, .. } = sync;
     let source = SourceVolume {
         disk: template.id,
         size_bytes: template.size_bytes,
@@ -211,8 +211,8 @@ fn begin_template(
     };
     namespace::check_size(0, source.size_bytes, source.options.sector_bytes)?;
     if let Some((id, row)) = super::by_disk(tx, header.peer, template.id)? {
-        if row.group != header.group && round.running.contains(&row.group) {
-            return Ok(BegunRound::Waits);
+        if row.group != header.group && sync.running.contains(&row.group) {
+            return Ok(BegunSync::Waits);
         }
         let has_base = matches!(row.head,
             SecondaryHead::Receiving { base: own, .. } if own == base.map(|base| base.local));
@@ -230,15 +230,15 @@ fn begin_template(
     // A template never changes, so it needs no point of its own.
     let copies = vec![prepare(tx, id, &source, base, *tenure, 0)?];
     let template = Some(template.clone());
-    tx.put(tenure, &OpenRoundRow { header: header.clone(), volumes: vec![(id, source)], template });
-    Ok(BegunRound::Copy { tenure: *tenure, copies, is_template: true })
+    tx.put(tenure, &OpenSyncRow { header: header.clone(), volumes: vec![(id, source)], template });
+    Ok(BegunSync::Copy { tenure: *tenure, copies, is_template: true })
 }
 
-fn settings(tx: &Tx<'_>, header: &RoundHeader) -> Step<SecondarySettingsRow> {
+fn settings(tx: &Tx<'_>, header: &SyncHeader) -> Step<SecondarySettingsRow> {
     Ok(tx.get(&header.peer)?.unwrap_or_default())
 }
 
-fn pool_for(tx: &Tx<'_>, header: &RoundHeader, source: &SourceVolume) -> Step<PoolId> {
+fn pool_for(tx: &Tx<'_>, header: &SyncHeader, source: &SourceVolume) -> Step<PoolId> {
     let chosen = settings(tx, header)?.pool;
     let names = if chosen.is_empty() { vec![&source.pool[..], ""] } else { vec![&chosen[..]] };
     for name in &names {
@@ -254,7 +254,7 @@ fn pool_for(tx: &Tx<'_>, header: &RoundHeader, source: &SourceVolume) -> Step<Po
 /// Makes a secondary whose head holds `base`.
 fn create(
     tx: &mut Tx<'_>,
-    header: &RoundHeader,
+    header: &SyncHeader,
     source: &SourceVolume,
     base: Option<CommonBase>,
     now_unix_ms: u64,
@@ -302,11 +302,11 @@ fn create(
     Ok(id)
 }
 
-/// A demoted volume keeps its content as a snapshot, which is its last round for now.
+/// A demoted volume keeps its content as a snapshot, which is its last sync for now.
 fn become_secondary(
     tx: &mut Tx<'_>,
     id: VolumeId,
-    header: &RoundHeader,
+    header: &SyncHeader,
     base: u64,
     now_ms: u64,
 ) -> Step<()> {
@@ -315,7 +315,7 @@ fn become_secondary(
         return Ok(());
     };
     if !row.may_be_replaced {
-        points::show(tx, last.snapshot, &format!("{ROUND_PREFIX}{}{DEMOTED_SUFFIX}", header.date))?;
+        points::show(tx, last.snapshot, &format!("{SYNC_PREFIX}{}{DEMOTED_SUFFIX}", header.date))?;
         keep(tx, id, &last, row.terms.interval_seconds, now_ms);
         keep_longer(tx, id, &last, now_ms)?;
     }
@@ -324,7 +324,7 @@ fn become_secondary(
     let unix_ms = parted.map_or(tx.expect::<VolumeRow>(&id)?.created_unix_ms, |it| it.unix_ms);
     row.points.pop();
     row.points.push(MirrorPoint { unix_ms, ..last });
-    // Its head may have live readers, who must not see the rounds that come.
+    // Its head may have live readers, who must not see the syncs that come.
     let head = SecondaryHead::Dirty;
     let role = MirrorRole::Secondary;
     let verification = row.verification.reset().restarted(false);
@@ -332,7 +332,7 @@ fn become_secondary(
 }
 
 fn keep(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, interval_seconds: u32, unix_ms: u64) {
-    let row = KeptRoundRow {
+    let row = KeptSyncRow {
         point: point.id,
         unix_ms,
         interval_seconds,
@@ -345,22 +345,22 @@ fn keep(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, interval_seconds: u3
 fn keep_longer(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, now_unix_ms: u64) -> Step<()> {
     let key = (id, point.snapshot);
     if let Some(row) = tx.get(&key)? {
-        tx.put(&key, &KeptRoundRow { until_unix_ms: now_unix_ms + PRECIOUS_MS, ..row });
+        tx.put(&key, &KeptSyncRow { until_unix_ms: now_unix_ms + PRECIOUS_MS, ..row });
     }
     Ok(())
 }
 
-/// Extends the retention of the rounds from before a data loss by a long gap between two syncs.
-/// Such a round may be the only copy of some writes, and the gap may be a jump of the clock.
+/// Extends the retention of the syncs from before a data loss by a long gap between two syncs.
+/// Such a sync may be the only copy of some writes, and the gap may be a jump of the clock.
 fn discount_gap(tx: &mut Tx<'_>, id: VolumeId, last_unix_ms: u64, now_unix_ms: u64) -> Step<()> {
     let gap_ms = now_unix_ms.saturating_sub(last_unix_ms);
     if gap_ms <= USUAL_GAP_MS_MAX {
         return Ok(());
     }
-    for (key, row) in tx.under::<KeptRoundRow>(&id)? {
+    for (key, row) in tx.under::<KeptSyncRow>(&id)? {
         if row.until_unix_ms > last_unix_ms {
             let until_unix_ms = (row.until_unix_ms + gap_ms).min(now_unix_ms + PRECIOUS_MS);
-            tx.put(&key, &KeptRoundRow { until_unix_ms, ..row });
+            tx.put(&key, &KeptSyncRow { until_unix_ms, ..row });
         }
     }
     Ok(())
@@ -401,7 +401,7 @@ fn prepare(
     common: Option<CommonBase>,
     tenure: u64,
     point: u64,
-) -> Step<RoundCopy> {
+) -> Step<SyncCopy> {
     let row = super::of(tx, id)?;
     let base = common.map(|base| base.local);
     let offset = match row.head {
@@ -425,7 +425,7 @@ fn prepare(
     let head = SecondaryHead::Receiving { tenure, point, base, offset };
     let is_full = row.needs_full_copy;
     super::put(tx, id, &MirrorRow { head, ..row })?;
-    Ok(RoundCopy {
+    Ok(SyncCopy {
         volume: id,
         snapshot: source.snapshot,
         base: common.map_or(0, |base| base.at_source),
@@ -436,8 +436,8 @@ fn prepare(
     })
 }
 
-/// Fails with `Fenced` if the round is over.
-pub fn open(tx: &Tx<'_>, tenure: u64) -> Step<OpenRoundRow> {
+/// Fails with `Fenced` if the sync is over.
+pub fn open(tx: &Tx<'_>, tenure: u64) -> Step<OpenSyncRow> {
     Ok(tx.get(&tenure)?.ok_or(MirrorRefusal::Fenced)?)
 }
 
@@ -465,14 +465,14 @@ pub(super) fn note(
 pub(super) fn commit(
     tx: &mut Tx<'_>,
     tenure: u64,
-    stats: MirrorRoundStats,
+    stats: MirrorSyncStats,
     now_unix_ms: u64,
 ) -> Step<()> {
-    let round = open(tx, tenure)?;
-    let peer = round.header.peer;
+    let sync = open(tx, tenure)?;
+    let peer = sync.header.peer;
     peers::require_paired(tx, peer)?;
-    let (Some(template), [(carrier, source)]) = (&round.template, &round.volumes[..]) else {
-        return publish(tx, tenure, &round, stats, now_unix_ms);
+    let (Some(template), [(carrier, source)]) = (&sync.template, &sync.volumes[..]) else {
+        return publish(tx, tenure, &sync, stats, now_unix_ms);
     };
     let snapshot = seal(tx, *carrier, source.size_bytes, now_unix_ms)?;
     let row = TemplateRow { id: template.id, offered_for: None, received_unix_ms: now_unix_ms };
@@ -494,16 +494,16 @@ fn seal(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64, unix_ms: u64) -> Step<Vo
 fn publish(
     tx: &mut Tx<'_>,
     tenure: u64,
-    round: &OpenRoundRow,
-    stats: MirrorRoundStats,
+    sync: &OpenSyncRow,
+    stats: MirrorSyncStats,
     now_unix_ms: u64,
 ) -> Step<()> {
-    let header = &round.header;
-    let name = format!("{ROUND_PREFIX}{}-{}", header.date, tx.last_id(Counter::Snapshot)? + 1);
+    let header = &sync.header;
+    let name = format!("{SYNC_PREFIX}{}-{}", header.date, tx.last_id(Counter::Snapshot)? + 1);
     super::clock::note_point(tx, header.unix_ms)?;
     let clock = super::clock::of(tx)?;
     let mut taken = vec![];
-    for (id, source) in &round.volumes {
+    for (id, source) in &sync.volumes {
         let mut row = tx.get(id)?.filter(MirrorRow::is_secondary).ok_or(MirrorRefusal::Fenced)?;
         if let Some(last) = row.points.last() {
             discount_gap(tx, *id, clock.unix_ms(last.unix_ms), now_unix_ms)?;
@@ -521,7 +521,7 @@ fn publish(
             };
             points::show(tx, point.snapshot, &name)?;
             keep(tx, *id, &point, source.terms.interval_seconds, now_unix_ms);
-            // The last round may have writes that the source has lost.
+            // The last sync may have writes that the source has lost.
             if let Some(last) = row.points.last().filter(|last| last.health == PointHealth::Good)
                 && (source.went_back || source.base != last.id)
             {
@@ -540,7 +540,7 @@ fn publish(
             if row.tenure().is_some() {
                 row.head = SecondaryHead::Dirty;
             }
-            row.received.stats = MirrorRoundStats::default();
+            row.received.stats = MirrorSyncStats::default();
             MirrorPoint { unix_ms, is_shared: true, ..same }
         };
         row.points = vec![point];
@@ -548,7 +548,7 @@ fn publish(
         row.terms = source.terms.clone();
         row.generation = source.generation;
         row.has_ended = false;
-        row.received.rounds += 1;
+        row.received.syncs += 1;
         row.received.hosts.clone_from(&source.hosts);
         row.received.offer_unix_ms = header.offer_unix_ms;
         let remark = follow_name(tx, *id, header, source)?;
@@ -559,9 +559,9 @@ fn publish(
     points::tie(tx, &taken)
 }
 
-/// Tells of a round that may have the only copy of some writes, before it expires.
+/// Tells of a sync that may have the only copy of some writes, before it expires.
 fn before_break(tx: &Tx<'_>, id: VolumeId, now_unix_ms: u64) -> Step<Option<String>> {
-    for ((_, snapshot), kept) in tx.under::<KeptRoundRow>(&id)? {
+    for ((_, snapshot), kept) in tx.under::<KeptSyncRow>(&id)? {
         if now_unix_ms < kept.until_unix_ms
             && let Some(SnapshotRow { name, hidden: false, .. }) = tx.get(&snapshot)?
             && !name.ends_with(DEMOTED_SUFFIX)
@@ -603,7 +603,7 @@ fn follow_settings(
     match unless_refused(encryption::rekey(tx, id, key, Some(7 * DAY_MS)))? {
         Some(_) => {
             if is_rekeyed {
-                encryption::keep_for_rounds(tx, id)?;
+                encryption::keep_for_syncs(tx, id)?;
             }
             row.received.key = Some(key.clone());
         }
@@ -627,7 +627,7 @@ fn try_rename(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<bool> {
 fn follow_name(
     tx: &mut Tx<'_>,
     id: VolumeId,
-    header: &RoundHeader,
+    header: &SyncHeader,
     source: &SourceVolume,
 ) -> Step<Option<String>> {
     let is_from_peer = super::of(tx, id)?.is_from_peer;

@@ -1,7 +1,7 @@
-//! One round of one group: get an offer, copy its changes into the secondaries, and commit.
+//! One sync of one group: get an offer, copy its changes into the secondaries, and commit.
 //!
-//! Invariants: a round is committed only after every copy has reached its end. A noted offset has
-//! only durable writes before it. The MDS fences a round by its tenure, so it may end anywhere.
+//! Invariants: a sync is committed only after every copy has reached its end. A noted offset has
+//! only durable writes before it. The MDS fences a sync by its tenure, so it may end anywhere.
 
 use super::error::{MirrorError, Result};
 use super::local;
@@ -25,10 +25,10 @@ use tokio::sync::{Semaphore, watch};
 
 /// After a kill, about this much time of a copy is repeated.
 const NOTE_INTERVAL: Duration = Duration::from_secs(2);
-/// Volumes of one round that are copied at once.
-const COPIES_PER_ROUND: usize = 4;
+/// Volumes of one sync that are copied at once.
+const COPIES_PER_SYNC: usize = 4;
 
-/// What the rounds of one peer share.
+/// What the syncs of one peer share.
 pub(super) struct Puller {
     pub(super) cluster: Cluster,
     pub(super) peer: PeerId,
@@ -38,17 +38,17 @@ pub(super) struct Puller {
     pub(super) copies: Semaphore,
 }
 
-pub(super) struct Round {
+pub(super) struct Sync {
     puller: Arc<Puller>,
     pace: Pace,
     /// What the MDS has begun, with the present offsets.
-    progress: Mutex<m::NoteMirrorRoundRequest>,
+    progress: Mutex<m::NoteMirrorSyncRequest>,
     has_news: AtomicBool,
     attached: Mutex<BTreeMap<u64, Volume>>,
     wire_bytes: AtomicU64,
 }
 
-impl Round {
+impl Sync {
     pub(super) fn new(puller: Arc<Puller>, pace: Pace) -> Self {
         Self {
             puller,
@@ -60,17 +60,17 @@ impl Round {
         }
     }
 
-    /// Runs until it is done or fails, or until `stop` changes. A later round resumes it.
+    /// Runs until it is done or fails, or until `stop` changes. A later sync resumes it.
     pub(super) async fn run(
         self,
-        request: m::MirrorRoundRequest,
+        request: m::MirrorSyncRequest,
         mut stop: watch::Receiver<()>,
     ) -> Result<()> {
         let result = tokio::select! {
             result = Box::pin(self.pull(request)) => result,
             _ = stop.changed() => Ok(()),
         };
-        // If these fail, the next round repeats some work, and ends the attaches.
+        // If these fail, the next sync repeats some work, and ends the attaches.
         let _ = self.note().await;
         let attached = std::mem::take(&mut *self.attached.lock());
         let detaches: Vec<_> = attached.values().map(Volume::detach).collect();
@@ -78,12 +78,12 @@ impl Round {
         result
     }
 
-    async fn pull(&self, request: m::MirrorRoundRequest) -> Result<()> {
+    async fn pull(&self, request: m::MirrorSyncRequest) -> Result<()> {
         let Puller { cluster, peer, worker, source, .. } = &*self.puller;
         let began = clock::now();
         let (offer, carried) = source.call(&request).await?;
         self.wire_bytes.store(carried, Ordering::Relaxed);
-        let begin = m::BeginMirrorRoundRequest {
+        let begin = m::BeginMirrorSyncRequest {
             peer: peer.0,
             worker: *worker,
             request: Some(request),
@@ -91,35 +91,35 @@ impl Round {
         };
         let mut data_bytes = 0;
         loop {
-            let round = cluster.mds().begin_mirror_round(begin.clone()).await?;
-            if round.copies.is_empty() {
+            let sync = cluster.mds().begin_mirror_sync(begin.clone()).await?;
+            if sync.copies.is_empty() {
                 return Ok(());
             }
-            data_bytes += self.copy_all(&round).await?;
+            data_bytes += self.copy_all(&sync).await?;
             failpoint::hit_async("mirror-before-commit").await;
-            let stats = m::MirrorRoundStats {
+            let stats = m::MirrorSyncStats {
                 data_bytes,
                 wire_bytes: self.wire_bytes.load(Ordering::Relaxed),
                 millis: clock::micros(began.elapsed()) / 1000,
             };
-            let commit = m::CommitMirrorRoundRequest { tenure: round.tenure, stats: Some(stats) };
-            cluster.mds().commit_mirror_round(commit).await?;
+            let commit = m::CommitMirrorSyncRequest { tenure: sync.tenure, stats: Some(stats) };
+            cluster.mds().commit_mirror_sync(commit).await?;
             self.has_news.store(false, Ordering::Relaxed);
-            if !round.is_template {
+            if !sync.is_template {
                 return Ok(());
             }
         }
     }
 
     /// Returns the bytes of data that it has written.
-    async fn copy_all(&self, round: &m::MirrorRound) -> Result<u64> {
+    async fn copy_all(&self, sync: &m::MirrorSync) -> Result<u64> {
         *self.progress.lock() =
-            m::NoteMirrorRoundRequest { tenure: round.tenure, copies: round.copies.clone() };
-        let turns = &Semaphore::new(COPIES_PER_ROUND);
-        let copies = (0..round.copies.len()).map(|index| async move {
-            let _in_round = turns.acquire().await;
+            m::NoteMirrorSyncRequest { tenure: sync.tenure, copies: sync.copies.clone() };
+        let turns = &Semaphore::new(COPIES_PER_SYNC);
+        let copies = (0..sync.copies.len()).map(|index| async move {
+            let _in_sync = turns.acquire().await;
             let _in_peer = self.puller.copies.acquire().await;
-            Box::pin(self.copy(round, index)).await
+            Box::pin(self.copy(sync, index)).await
         });
         tokio::select! {
             copied = try_join_all(copies) => Ok(copied?.into_iter().sum()),
@@ -127,11 +127,11 @@ impl Round {
         }
     }
 
-    async fn copy(&self, round: &m::MirrorRound, index: usize) -> Result<u64> {
+    async fn copy(&self, sync: &m::MirrorSync, index: usize) -> Result<u64> {
         let Puller { cluster, source, .. } = &*self.puller;
-        let copy = &round.copies[index];
+        let copy = &sync.copies[index];
         let name = local::by_id(copy.volume, "");
-        let tenure = NonZeroU64::new(round.tenure);
+        let tenure = NonZeroU64::new(sync.tenure);
         let for_mirror = !sim::injected(InjectedBug::LateMirrorWorker);
         let options = AttachOptions { tenure, for_mirror, ..Default::default() };
         let mode = OpenMode::ReadWrite { steal: false };
@@ -146,7 +146,7 @@ impl Round {
         let range = copy.offset..copy.size_bytes;
         let data_bytes = match copy::apply(&target, range, batches, &on_progress).await {
             Err(MirrorError::Link(_) | MirrorError::Connect(_))
-                if sim::injected(InjectedBug::CommitHalfRound) =>
+                if sim::injected(InjectedBug::CommitHalfSync) =>
             {
                 0
             }
@@ -170,7 +170,7 @@ impl Round {
             return Ok(());
         }
         let progress = self.progress.lock().clone();
-        match self.puller.cluster.mds().note_mirror_round(progress).await {
+        match self.puller.cluster.mds().note_mirror_sync(progress).await {
             Err(error) if !error.kind.passes() => Err(error.into()),
             _ => Ok(()),
         }
