@@ -110,13 +110,13 @@ function PolicyActions({ policy: { id, revision, spec } }) {
     <//>`;
 }
 
-function progress({ state, open_rounds: rounds, waits_for: waits, failure }) {
-  const round = rounds.at(-1);
+function progress({ state, open_runs: runs, waits_for: waits, failure }) {
+  const run = runs.at(-1);
   return html`
     <${State} state=${state} />
-    ${round && html`<${Bar} value=${round.done + round.failed} max=${round.total}
-      label="${number(round.done)} of ${number(round.total)}" />`}
-    <small>${round && waits ? `waits for ${waits}` : failure}</small>`;
+    ${run && html`<${Bar} value=${run.done + run.failed} max=${run.total}
+      label="${number(run.done)} of ${number(run.total)}" />`}
+    <small>${run && waits ? `waits for ${waits}` : failure}</small>`;
 }
 
 const policyLink = (name) => html`<a href=${searchLink("policies", "policy", name)}>${name}</a> `;
@@ -127,7 +127,7 @@ const COLUMNS = [
     cell: (p) => html`<b>${policyLink(p.spec.name)}</b><small>${selection(p)}</small>`,
   },
   {
-    name: "Next round", by: (p) => p.next_due_unix_ms || null,
+    name: "Next run", by: (p) => p.next_due_unix_ms || null,
     cell: ({ spec, next_due_unix_ms: next }) =>
       html`${next ? date(next) : "–"}<small>${spec.cron} ${spec.zone}</small>`,
   },

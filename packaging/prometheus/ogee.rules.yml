@@ -239,7 +239,7 @@ groups:
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "A policy has failed, or cannot finish a round before the next is due"
+          summary: "A policy has failed, or cannot finish a run before the next is due"
           action: "ogee policy ls"
       # A cluster without any policy is probably backed up in another way.
       - alert: OgeeVolumesUncovered

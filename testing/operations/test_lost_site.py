@@ -1,7 +1,7 @@
 """A drill: one policy protects a fleet, ransomware strikes, and one command brings the site back.
 
 The suite `operations-long` runs it with a few clones, and `lost-site` with --clones for --days.
-A day is one round of the policy. The bucket is on MinIO, versioned and locked, and its users have
+A day is one run of the policy. The bucket is on MinIO, versioned and locked, and its users have
 the policies of the guide. Checksums are compared with a model, not with the lost cluster.
 """
 
@@ -188,13 +188,13 @@ def start_snapclone():
 
 def back_up(bucket, day):
     """S3 fails every third day. Once, in a large drill, for longer than any request waits."""
-    with Daemon("round", command("policy run fleet")) as policy_round:
+    with Daemon("run", command("policy run fleet")) as policy_run:
         if day % 3 == 2:
             time.sleep(Scale.clones / 500 if Scale.is_large() else 0)
             with bucket.outage():
                 time.sleep(150 if Scale.is_large() and day == 2 else 2)
-        assert policy_round.wait(Scale.step_seconds()) == 0, policy_round.said()
-    say(f"day {day}: {policy_round.said().strip().splitlines()[-1]}")
+        assert policy_run.wait(Scale.step_seconds()) == 0, policy_run.said()
+    say(f"day {day}: {policy_run.said().strip().splitlines()[-1]}")
 
 
 def upkeep(bucket, *steps):

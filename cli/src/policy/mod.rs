@@ -20,7 +20,7 @@ use ogee_cli_support::work::across_outage;
 use ogee_common::name::id_text;
 use ogee_proto::mds::{self as m, ProtectionState};
 use ogee_reports::policies::ProtectionView;
-use ogee_sdk::{PolicyInfo, PolicyRound};
+use ogee_sdk::{PolicyInfo, PolicyRun};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,7 +40,7 @@ A policy named TENANT/NAME belongs to that tenant, whose operators can change it
         name: String,
         #[command(flatten)]
         settings: Settings,
-        /// Begin no round until it is resumed
+        /// Begin no run until it is resumed
         #[arg(long)]
         paused: bool,
     },
@@ -68,7 +68,7 @@ deletes backups or snapshots, that leaves volumes without them, or that ends mir
     /// List the policies
     #[command(after_help = "Example:\n  ogee policy ls")]
     Ls,
-    /// Show a policy and its rounds
+    /// Show a policy and its runs
     #[command(after_help = "Example:\n  ogee policy show nightly")]
     Show {
         /// The policy
@@ -77,7 +77,7 @@ deletes backups or snapshots, that leaves volumes without them, or that ends mir
     /// List the volumes, each with its policies and its last good backup
     #[command(after_help = "Examples:\n  ogee policy volumes\n  ogee policy volumes --uncovered")]
     Volumes(VolumesArgs),
-    /// Run a round now, even of a paused policy, and wait for it; fails if a volume fails
+    /// Run a run now, even of a paused policy, and wait for it; fails if a volume fails
     #[command(after_help = "Example:\n  ogee policy run nightly")]
     Run {
         /// The policy
@@ -150,7 +150,7 @@ pub(crate) async fn run(context: &Context, command: PolicyCommand) -> Result<()>
         PolicyCommand::Ls => out.result(&list(mds).await?, |list| text::policies(list)),
         PolicyCommand::Show { name } => out.result(&stat(mds, &name).await?, text::policy),
         PolicyCommand::Volumes(args) => volumes(context, mds, args).await,
-        PolicyCommand::Run { name, detach } => run_round(context, mds, &name, detach).await,
+        PolicyCommand::Run { name, detach } => run_run(context, mds, &name, detach).await,
         PolicyCommand::Pause(args) => set_paused(context, mds, args, true).await,
         PolicyCommand::Resume(args) => set_paused(context, mds, args, false).await,
         PolicyCommand::Rm { name, confirm } => {
@@ -249,57 +249,53 @@ async fn set_paused(context: &Context, mds: &Mds, args: NamesArgs, paused: bool)
     context.out.result(&policies, |all| format!("{verb} {}", text::policies_counted(all.len())))
 }
 
-async fn run_round(context: &Context, mds: &Mds, name: &str, detach: bool) -> Result<()> {
+async fn run_run(context: &Context, mds: &Mds, name: &str, detach: bool) -> Result<()> {
     let begun = mds.run_policy(m::PolicyRequest { name: name.to_owned() }).await;
     let mut policy = PolicyInfo::from(begun.context(format!("run policy {name}"))?);
     if detach {
-        let text = format!("a round has begun; see: ogee policy show {name}");
+        let text = format!("a run has begun; see: ogee policy show {name}");
         return context.out.result(&policy, |_| text);
     }
-    let round = wait_for_round(context, mds, &mut policy).await?;
-    let outcome = format!("policy {name}: {}", text::progress(&round));
-    if round.done + round.failed < round.total {
+    let run = wait_for_run(context, mds, &mut policy).await?;
+    let outcome = format!("policy {name}: {}", text::progress(&run));
+    if run.done + run.failed < run.total {
         return Err(fail::conflict(format!("{outcome}; then somebody paused it")));
     }
-    if round.failed > 0 || !policy.failure.is_empty() {
+    if run.failed > 0 || !policy.failure.is_empty() {
         return Err(fail::failure(format!("{outcome}; {}", policy.failure)));
     }
     context.out.result(&policy, |_| outcome)
 }
 
-/// Waits for the latest round, or for one that takes its place, and for its snapshots and site task.
-async fn wait_for_round(
-    context: &Context,
-    mds: &Mds,
-    policy: &mut PolicyInfo,
-) -> Result<PolicyRound> {
+/// Waits for the latest run, or for one that takes its place, and for its snapshots and site task.
+async fn wait_for_run(context: &Context, mds: &Mds, policy: &mut PolicyInfo) -> Result<PolicyRun> {
     let id = id_text(policy.id);
     let repository = policy.spec.repository.clone();
-    let (number, total) = policy.latest_round().map_or((0, 0), |round| (round.number, round.total));
+    let (number, total) = policy.latest_run().map_or((0, 0), |run| (run.number, run.total));
     let bar = Progress::items("volumes", total.into(), context.out.json);
     let mut ended = None;
     let mut has_warned = false;
     loop {
-        ended = ended.or(policy.ended_round.filter(|round| {
-            let is_complete = round.done + round.failed == round.total;
-            round.number >= number && (is_complete || policy.open_rounds.is_empty())
+        ended = ended.or(policy.ended_run.filter(|run| {
+            let is_complete = run.done + run.failed == run.total;
+            run.number >= number && (is_complete || policy.open_runs.is_empty())
         }));
-        let awaits_site = |round: &PolicyRound| {
-            let has_news = round.done > 0 || (round.total == 0 && policy.site_unix_ms > 0);
+        let awaits_site = |run: &PolicyRun| {
+            let has_news = run.done > 0 || (run.total == 0 && policy.site_unix_ms > 0);
             let has_site_task = !repository.is_empty() && has_news;
-            let is_pending = policy.site_unix_ms < round.ended_unix_ms;
+            let is_pending = policy.site_unix_ms < run.ended_unix_ms;
             has_site_task && is_pending && policy.spec.repository == repository
         };
-        let awaits_snapshots = |round: &PolicyRound| {
-            policy.snapshot_round.is_some_and(|open| open.began_unix_ms <= round.began_unix_ms)
+        let awaits_snapshots = |run: &PolicyRun| {
+            policy.snapshot_run.is_some_and(|open| open.began_unix_ms <= run.began_unix_ms)
         };
-        if let Some(round) = ended.filter(|round| !awaits_site(round) && !awaits_snapshots(round)) {
-            return Ok(round);
+        if let Some(run) = ended.filter(|run| !awaits_site(run) && !awaits_snapshots(run)) {
+            return Ok(run);
         }
         if !policy.waits_for.is_empty() && !std::mem::replace(&mut has_warned, true) {
             context.out.warn(&format!("it waits for {}", policy.waits_for));
         }
-        bar.reach(policy.latest_round().map_or(0, |round| round.done + round.failed).into());
+        bar.reach(policy.latest_run().map_or(0, |run| run.done + run.failed).into());
         tokio::time::sleep(POLL_INTERVAL).await;
         *policy = across_outage(|| stat(mds, &id)).await?;
     }

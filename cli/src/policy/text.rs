@@ -5,7 +5,7 @@ use crate::output::{date, fields, joined, or_dash, span, table};
 use ogee_common::size::ByteLen;
 use ogee_proto::mds::{Keep, ProtectionState};
 use ogee_reports::policies::{ProtectionSummaryView, ProtectionView};
-use ogee_sdk::{PolicyInfo, PolicyRound, PolicySpec};
+use ogee_sdk::{PolicyInfo, PolicyRun, PolicySpec};
 
 pub(crate) fn policies_counted(count: usize) -> String {
     format!("{count} {}", if count == 1 { "policy" } else { "policies" })
@@ -58,7 +58,7 @@ fn mirror(policy: &PolicyInfo) -> String {
     }))
 }
 
-pub(super) fn progress(PolicyRound { total, done, failed, .. }: &PolicyRound) -> String {
+pub(super) fn progress(PolicyRun { total, done, failed, .. }: &PolicyRun) -> String {
     let failed = if *failed > 0 { format!(", {failed} failed") } else { String::new() };
     format!("{done} of {total} done{failed}")
 }
@@ -77,11 +77,11 @@ pub(super) fn policy(policy: &PolicyInfo) -> String {
         ("state", policy.state.to_string()),
         ("next", date(policy.next_due_unix_ms)),
     ];
-    for round in policy.ended_round.iter().chain(&policy.open_rounds) {
-        let what = if round.ended_unix_ms == 0 { "open round" } else { "last round" };
-        lines.push((what, format!("{}, began {}", progress(round), date(round.began_unix_ms))));
+    for run in policy.ended_run.iter().chain(&policy.open_runs) {
+        let what = if run.ended_unix_ms == 0 { "open run" } else { "last run" };
+        lines.push((what, format!("{}, began {}", progress(run), date(run.began_unix_ms))));
     }
-    lines.extend(policy.snapshot_round.map(|round| ("new snapshots", progress(&round))));
+    lines.extend(policy.snapshot_run.map(|run| ("new snapshots", progress(&run))));
     lines.extend([("failure", policy.failure.clone()), ("waits for", policy.waits_for.clone())]);
     let is_idle =
         |name| !spec.has_schedule() && ["when", "limits", "state", "next"].contains(&name);
@@ -98,13 +98,13 @@ pub(super) fn policies(list: &[PolicyInfo]) -> String {
         .column("SNAPSHOTS", |p| or_dash(p.spec.keep_snapshots.map(rules)))
         .column("MIRRORS", mirror)
         .column("STATE", |p| p.state)
-        .column("ROUND", |p| or_dash(p.latest_round().map(progress)))
+        .column("RUN", |p| or_dash(p.latest_run().map(progress)))
         .to_string();
-    for PolicyInfo { spec, failure, waits_for, open_rounds, .. } in list {
+    for PolicyInfo { spec, failure, waits_for, open_runs, .. } in list {
         if !failure.is_empty() {
             text += &format!("{}: {failure}\n", spec.name);
         }
-        if !waits_for.is_empty() && !open_rounds.is_empty() {
+        if !waits_for.is_empty() && !open_runs.is_empty() {
             text += &format!("{} waits for {waits_for}\n", spec.name);
         }
     }

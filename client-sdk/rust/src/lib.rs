@@ -62,7 +62,7 @@ pub use options::{
     Access, CloneOptions, Config, CreateOptions, DeleteOptions, ListOptions, RollbackOptions,
 };
 pub use owner::{Migration, Owner};
-pub use policies::{PolicyInfo, PolicyRound};
+pub use policies::{PolicyInfo, PolicyRun};
 pub use pools::PoolChanges;
 pub use restore::RestoreOptions;
 pub use selector::Selector;

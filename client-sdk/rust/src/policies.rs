@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 /// One pass over a policy's volumes. The counts are of volumes.
 #[derive(Debug, Clone, Copy, Serialize, ToSchema)]
 #[non_exhaustive]
-pub struct PolicyRound {
+pub struct PolicyRun {
     /// Counts from 1.
     pub number: u64,
     /// When it began.
@@ -25,9 +25,9 @@ pub struct PolicyRound {
 }
 
 #[doc(hidden)]
-impl From<m::PolicyRound> for PolicyRound {
-    fn from(round: m::PolicyRound) -> Self {
-        let m::PolicyRound { number, began_unix_ms, ended_unix_ms, total, done, failed } = round;
+impl From<m::PolicyRun> for PolicyRun {
+    fn from(run: m::PolicyRun) -> Self {
+        let m::PolicyRun { number, began_unix_ms, ended_unix_ms, total, done, failed } = run;
         Self { number, began_unix_ms, ended_unix_ms, total, done, failed }
     }
 }
@@ -48,30 +48,30 @@ pub struct PolicyInfo {
     pub mirrored: u32,
     /// How its snapshots and backups are doing.
     pub state: PolicyState,
-    /// Stays until a later round has succeeded; otherwise empty.
+    /// Stays until a later run has succeeded; otherwise empty.
     pub failure: String,
     /// What its tasks wait for, or would wait for now; otherwise empty.
     pub waits_for: String,
     /// Oldest first.
-    pub open_rounds: Vec<PolicyRound>,
-    /// Of the rounds that have ended, the one that began last.
-    pub ended_round: Option<PolicyRound>,
-    /// If it keeps both: the oldest open round of snapshots. The others are those of backups.
-    pub snapshot_round: Option<PolicyRound>,
+    pub open_runs: Vec<PolicyRun>,
+    /// Of the runs that have ended, the one that began last.
+    pub ended_run: Option<PolicyRun>,
+    /// If it keeps both: the oldest open run of snapshots. The others are those of backups.
+    pub snapshot_run: Option<PolicyRun>,
     /// When it was created.
     pub created_unix_ms: u64,
     /// 0 while it is paused.
     pub next_due_unix_ms: u64,
-    /// When the last round without a failure began; 0 if there is none.
+    /// When the last run without a failure began; 0 if there is none.
     pub succeeded_unix_ms: u64,
-    /// A site task has run after the rounds that had ended by then.
+    /// A site task has run after the runs that had ended by then.
     pub site_unix_ms: u64,
 }
 
 impl PolicyInfo {
-    /// The round that began last.
-    pub fn latest_round(&self) -> Option<&PolicyRound> {
-        self.open_rounds.iter().chain(&self.ended_round).max_by_key(|round| round.number)
+    /// The run that began last.
+    pub fn latest_run(&self) -> Option<&PolicyRun> {
+        self.open_runs.iter().chain(&self.ended_run).max_by_key(|run| run.number)
     }
 }
 
@@ -87,9 +87,9 @@ impl From<m::Policy> for PolicyInfo {
             volume_paths: policy.volume_paths,
             failure: policy.failure,
             waits_for: policy.waits_for,
-            open_rounds: policy.open_rounds.into_iter().map(Into::into).collect(),
-            ended_round: policy.ended_round.map(Into::into),
-            snapshot_round: policy.snapshot_round.map(Into::into),
+            open_runs: policy.open_runs.into_iter().map(Into::into).collect(),
+            ended_run: policy.ended_run.map(Into::into),
+            snapshot_run: policy.snapshot_run.map(Into::into),
             created_unix_ms: policy.created_unix_ms,
             next_due_unix_ms: policy.next_due_unix_ms,
             succeeded_unix_ms: policy.succeeded_unix_ms,

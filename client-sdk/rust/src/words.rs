@@ -122,9 +122,9 @@ words! {
         Running,
         /// It starts no tasks.
         Paused,
-        /// A round is unfinished although the next is due.
+        /// A run is unfinished although the next is due.
         Late,
-        /// No round has succeeded since a task failed.
+        /// No run has succeeded since a task failed.
         Failing,
     }
 }

@@ -45,7 +45,7 @@ impl Setting {
         Upkeep::new(&self.repo, UpkeepRules::new(grace))
     }
 
-    /// A round of a policy that keeps two. All backups share their first block.
+    /// A run of a policy that keeps two. All backups share their first block.
     async fn round(&self, byte: u8) -> Index {
         let content = [vec![255; BLOCK as usize], vec![byte; 4096]].concat();
         let source = Source {

@@ -14,7 +14,7 @@ use super::tx::{RowError, Tx};
 use super::{
     Halt, Step, access, attach, backups, clones, deletion, events, flatten, groups, identity,
     level, migration, mirrors, moves, namespace, nodes, options, origins, owners, policies,
-    pool_moves, pools, recovery, replacement, rounds, salvage, scrubs, service_tasks, snapshots,
+    pool_moves, pools, recovery, replacement, runs, salvage, scrubs, service_tasks, snapshots,
     taking, tasks, tenants, topology, trash, version,
 };
 use ogee_common::id::PoolId;
@@ -222,7 +222,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         Command::Policy(command) => policies::run(tx, command, now_unix_ms),
         Command::ServiceTask(command) => {
             let outcome = service_tasks::run(tx, command, tenant, now_unix_ms)?;
-            rounds::follow(tx, outcome, now_unix_ms)
+            runs::follow(tx, outcome, now_unix_ms)
         }
         Command::EndMove { copyset, added } => {
             moves::end_cancelled(tx, *copyset, *added)?;

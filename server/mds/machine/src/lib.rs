@@ -22,7 +22,7 @@
 //! | `taking` | deleting a volume that is attached |
 //! | `tasks` | work for copysets |
 //! | `service_tasks` | work for daemons such as snapclone |
-//! | `policies`, `rounds` | periodic snapshots and backups |
+//! | `policies`, `runs` | periodic snapshots and backups |
 //! | `mirrors` | volumes that are mirrored to or from another cluster |
 //! | `topology`, `pools` | chunkservers, pools, copysets, replica ids |
 //! | `salvage` | chunkservers that are lost for good, and copysets that went back in time |
@@ -90,8 +90,8 @@ pub mod relations;
 pub mod replacement;
 pub mod repositories;
 pub mod resident;
-pub mod rounds;
 pub mod row;
+pub mod runs;
 pub mod salvage;
 pub mod scrubs;
 pub mod service_tasks;

@@ -1,4 +1,4 @@
-//! Policies, and each volume's last good backup. [`super::rounds`] makes their tasks,
+//! Policies, and each volume's last good backup. [`super::runs`] makes their tasks,
 //! and [`super::mirrors::selection`] their mirrors.
 //!
 //! Invariants: a policy never replaces another, and an update never overwrites one that it has not
@@ -6,11 +6,11 @@
 //! and is deleted with it. The service has validated everything that needs no rows.
 
 use super::mirrors::selection::follow_policy;
-use super::rounds::{NewRound, Rounds};
 use super::row::{
     Counter, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Track,
     VolumeRow,
 };
+use super::runs::{NewRun, Runs};
 use super::tenants::{self, TenantRow};
 use super::{CommandOutcome, CommandRefusal, Step, Tx};
 use ogee_common::id::{PolicyId, VolumeId};
@@ -28,8 +28,8 @@ pub enum PolicyCommand {
     Update { policy: PolicyId, revision: u64, spec: Box<PolicySpec>, timer: PolicyTimer },
     /// Deletes a policy, and cancels its tasks.
     Delete { policy: PolicyId },
-    /// Begins a round that the leader has planned for this revision.
-    BeginRound { policy: PolicyId, revision: u64, round: NewRound },
+    /// Begins a run that the leader has planned for this revision.
+    BeginRun { policy: PolicyId, revision: u64, run: NewRun },
     /// Records a volume's good backup, or that this one is lost.
     NoteBackup { volume: VolumeId, backup: LastBackup, is_lost: bool },
 }
@@ -41,16 +41,16 @@ pub fn run(tx: &mut Tx<'_>, command: &PolicyCommand, now_unix_ms: u64) -> Step {
         PolicyCommand::Create { ref spec, timer } => create(tx, spec, timer, now_unix_ms)?,
         PolicyCommand::Update { policy, revision, ref spec, timer } => {
             let old = update(tx, policy, revision, spec)?;
-            Rounds::change_both(tx, policy, now_unix_ms, |rounds| rounds.adapt(&old, timer))?;
+            Runs::change_both(tx, policy, now_unix_ms, |runs| runs.adapt(&old, timer))?;
             policy
         }
         PolicyCommand::Delete { policy } => {
             delete(tx, policy, now_unix_ms)?;
             return Ok(CommandOutcome::Done);
         }
-        PolicyCommand::BeginRound { policy, revision, ref round } => {
+        PolicyCommand::BeginRun { policy, revision, ref run } => {
             at_revision(tx, policy, revision)?;
-            Rounds::change_both(tx, policy, now_unix_ms, |rounds| rounds.begin(round))?;
+            Runs::change_both(tx, policy, now_unix_ms, |runs| runs.begin(run))?;
             policy
         }
         PolicyCommand::NoteBackup { volume, ref backup, is_lost } => {
@@ -141,7 +141,7 @@ fn update(tx: &mut Tx<'_>, id: PolicyId, revision: u64, spec: &PolicySpec) -> St
 
 pub(crate) fn delete(tx: &mut Tx<'_>, id: PolicyId, now_unix_ms: u64) -> Step<()> {
     let (_, row) = find(tx, &id_text(id.0))?;
-    Rounds::change_both(tx, id, now_unix_ms, |rounds| rounds.abandon())?;
+    Runs::change_both(tx, id, now_unix_ms, |runs| runs.abandon())?;
     remove_rows(tx, id, &row.spec.name)
 }
 

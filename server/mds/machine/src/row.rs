@@ -10,8 +10,8 @@ mod policies;
 mod service_tasks;
 
 pub use policies::{
-    LastTurn, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Round,
-    RoundFailure, RoundPageRow, RoundTask, SiteTasksRow, Track, TrackKind, VolumeGroup,
+    LastTurn, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Run,
+    RunFailure, RunPageRow, RunTask, SiteTasksRow, Track, TrackKind, VolumeGroup,
 };
 pub use service_tasks::{
     EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskKeyRow,
@@ -151,7 +151,7 @@ tables! {
     PolicyRow = 102 "policies" key PolicyId,
     PolicyNameRow = 103 "policies by name" key String,
     PolicyProgressRow = 104 "progress of policies" key Track,
-    RoundPageRow = 105 "groups of rounds" key (Track, u32),
+    RunPageRow = 105 "groups of runs" key (Track, u32),
     SiteTasksRow = 106 "site tasks" key String,
     ProtectionRow = 107 "protection of volumes" key VolumeId,
     OriginRow = 110 "origins" key (VolumeId, VolumeSnapshotId),

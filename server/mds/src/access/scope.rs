@@ -377,7 +377,7 @@ impl ScopeCheck<'_> {
         let has_seconds = spec.cron != old.cron && spec.cron.split_whitespace().count() > 5;
         if has_seconds || spec.parallel > TENANT_PARALLEL_MAX.max(old.parallel) {
             let why = format!(
-                "may have one round a minute, and {TENANT_PARALLEL_MAX} parallel tasks; for more, \
+                "may have one run a minute, and {TENANT_PARALLEL_MAX} parallel tasks; for more, \
                  ask an admin"
             );
             return Err(CommandRefusal::denied(self.who, &why).into());

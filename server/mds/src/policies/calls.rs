@@ -1,7 +1,7 @@
-//! Calls about policies, and the leader job that begins the rounds that are due.
+//! Calls about policies, and the leader job that begins the runs that are due.
 //!
-//! Invariant: leaders need no coordination. Each proposes rounds by its own clock, and the state
-//! machine begins one for each timer ([`ogee_mds_machine::rounds`]).
+//! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
+//! machine begins one for each timer ([`ogee_mds_machine::runs`]).
 
 use super::losses::Losses;
 use super::selection::{Candidate, Grouping, Selectors};
@@ -20,11 +20,11 @@ use ogee_common::name::id_text;
 use ogee_mds_machine::command::{Command, CommandOutcome};
 use ogee_mds_machine::policies::{self, PolicyCommand};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::rounds::NewRound;
 use ogee_mds_machine::row::{
-    PolicyNameRow, PolicyProgressRow, PolicyRow, Round, ServiceTaskRow, SiteTasksRow, Track,
+    PolicyNameRow, PolicyProgressRow, PolicyRow, Run, ServiceTaskRow, SiteTasksRow, Track,
     VolumeRow,
 };
+use ogee_mds_machine::runs::NewRun;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, namespace};
 use ogee_proto::grpc::RpcMessage as _;
@@ -32,7 +32,7 @@ use ogee_proto::mds::{self, Empty, PolicySpec, PolicyState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A round is not late until the next has been due for this long.
+/// A run is not late until the next has been due for this long.
 const GRACE_MS: u64 = 10_000;
 /// A page of policies ends once it has this many bytes.
 const PAGE_BYTES: usize = 1 << 20;
@@ -100,41 +100,41 @@ impl LoadedPolicy {
             PolicyState::Paused
         } else if self.failure().is_some() || self.site.failure.is_some() {
             PolicyState::Failing
-        } else if self.progress().any(|track| track.late_round(now_unix_ms).is_some()) {
+        } else if self.progress().any(|track| track.late_run(now_unix_ms).is_some()) {
             PolicyState::Late
-        } else if self.progress().all(|track| track.open_rounds.is_empty()) {
+        } else if self.progress().all(|track| track.open_runs.is_empty()) {
             PolicyState::Ok
         } else {
             PolicyState::Running
         }
     }
 
-    /// The command that begins a round: the one that is due, or an extra one.
-    fn begin_round(&self, grouping: &Grouping, is_due: bool) -> Result<PolicyCommand> {
+    /// The command that begins a run: the one that is due, or an extra one.
+    fn begin_run(&self, grouping: &Grouping, is_due: bool) -> Result<PolicyCommand> {
         let timetable = Timetable::of(&self.row.spec)?;
         let timer = timetable.timer(clock::unix_ms())?;
-        // An extra round may begin just before the next is due.
+        // An extra run may begin just before the next is due.
         let next = if is_due { timer.due_unix_ms } else { timetable.after(timer.due_unix_ms)? };
-        let round = NewRound {
+        let run = NewRun {
             timer: is_due.then_some(timer),
             deadline_unix_ms: next + GRACE_MS,
             groups: grouping.groups(),
             failure: grouping.failure(),
         };
-        Ok(PolicyCommand::BeginRound { policy: self.id, revision: self.row.revision, round })
+        Ok(PolicyCommand::BeginRun { policy: self.id, revision: self.row.revision, run })
     }
 }
 
-fn round_message(round: &Round) -> mds::PolicyRound {
-    let Round { number, began_unix_ms, ended_unix_ms, total, done, failed, .. } = *round;
-    mds::PolicyRound { number, began_unix_ms, ended_unix_ms, total, done, failed }
+fn run_message(run: &Run) -> mds::PolicyRun {
+    let Run { number, began_unix_ms, ended_unix_ms, total, done, failed, .. } = *run;
+    mds::PolicyRun { number, began_unix_ms, ended_unix_ms, total, done, failed }
 }
 
 fn lost_race(refusal: &CommandRefusal) -> bool {
     matches!(refusal, CommandRefusal::PolicyChanged | CommandRefusal::NoSuchPolicy { .. })
 }
 
-/// Keeps the policies, and begins their rounds.
+/// Keeps the policies, and begins their runs.
 pub(crate) struct Policies {
     pub(crate) core: Arc<Core>,
     pub(crate) leases: Arc<Leases>,
@@ -149,7 +149,7 @@ impl Policies {
         let mut tracks = policy.progress();
         let idle = PolicyProgressRow::default();
         let progress = tracks.next().unwrap_or(&idle);
-        let snapshot_round = tracks.next().and_then(|track| track.open_rounds.values().next());
+        let snapshot_run = tracks.next().and_then(|track| track.open_runs.values().next());
         let path = |id: &u64| match tx.get::<VolumeRow>(&VolumeId(*id))? {
             Some(volume) => namespace::selector_of(tx, VolumeId(*id), &volume),
             None => Ok(id_text(*id)),
@@ -166,10 +166,10 @@ impl Policies {
             volume_paths: row.spec.volumes.iter().map(path).collect::<Step<_>>()?,
             created_unix_ms: row.created_unix_ms,
             next_due_unix_ms: progress.timer.map_or(0, |timer| timer.due_unix_ms),
-            open_rounds: progress.open_rounds.values().map(round_message).collect(),
-            ended_round: progress.ended_round.as_ref().map(round_message),
+            open_runs: progress.open_runs.values().map(run_message).collect(),
+            ended_run: progress.ended_run.as_ref().map(run_message),
             state: policy.state(clock::unix_ms()).into(),
-            snapshot_round: snapshot_round.map(round_message),
+            snapshot_run: snapshot_run.map(run_message),
             failure: policy.failure().or(site_failure).unwrap_or_default(),
             waits_for: policy.waits_for(tx, &self.leases)?.unwrap_or_default(),
             succeeded_unix_ms: progress.succeeded_unix_ms,
@@ -364,7 +364,7 @@ impl Policies {
         let wanted = "it only mirrors; to sync now, run: ogee mirror sync --policy NAME";
         names::require(policy.row.spec.has_schedule(), "policy", wanted)?;
         let groupings = self.select(std::slice::from_ref(&policy)).await?;
-        self.change(id, policy.begin_round(&groupings[0], false)?).await
+        self.change(id, policy.begin_run(&groupings[0], false)?).await
     }
 
     /// The volumes of each of these policies. One pass over all volumes serves them all.
@@ -383,7 +383,7 @@ impl Policies {
         Ok(groupings)
     }
 
-    pub(crate) async fn begin_due_rounds(&self) -> Result<()> {
+    pub(crate) async fn begin_due_runs(&self) -> Result<()> {
         let now = clock::unix_ms();
         let due: Vec<LoadedPolicy> = self.core.read(|tx| {
             let due = tx.all::<PolicyProgressRow>()?.into_iter().filter(|(_, row)| row.is_due(now));
@@ -393,12 +393,12 @@ impl Policies {
         let mut result = Ok(());
         for (policy, grouping) in due.iter().zip(self.select(&due).await?) {
             let begun = async {
-                self.core.propose(Command::Policy(policy.begin_round(&grouping, true)?)).await
+                self.core.propose(Command::Policy(policy.begin_run(&grouping, true)?)).await
             };
             match begun.await {
                 Ok(_) => {
                     let policy = &policy.row.spec.name;
-                    tracing::info!(target: "controlpath", policy, "a round begins");
+                    tracing::info!(target: "controlpath", policy, "a run begins");
                 }
                 Err(error) if error.is_refusal(lost_race) => {}
                 // One that fails does not hold up the others.

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `spec` | what a valid policy is, and when it is due |
 //! | `selection` | which volumes it covers, and in which groups |
-//! | `calls` | changing and showing policies; beginning rounds |
+//! | `calls` | changing and showing policies; beginning runs |
 //! | `losses` | which changes need a confirmation |
 //! | `protection` | the state of each volume, and the census for status and metrics |
 

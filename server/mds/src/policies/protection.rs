@@ -121,11 +121,11 @@ fn judge(
     let backs_up = |policy: &LoadedPolicy| policy.row.spec.keep_backups.is_some();
     let tracks = || active().flat_map(|policy| &policy.tracks);
     let is_late = |(track, progress): &(Track, PolicyProgressRow)| {
-        let last_turn = row.turns.get(track).map_or(0, |turn| turn.round);
-        // While groups wait, the next round cannot begin for any volume.
+        let last_turn = row.turns.get(track).map_or(0, |turn| turn.run);
+        // While groups wait, the next run cannot begin for any volume.
         let is_held_up = !progress.waiting.is_empty();
-        progress.late_round(clock::unix_ms()).is_some_and(|round| {
-            last_turn < round.number || (is_held_up && round.number == progress.latest)
+        progress.late_run(clock::unix_ms()).is_some_and(|run| {
+            last_turn < run.number || (is_held_up && run.number == progress.latest)
         })
     };
     let failure_in = |(track, _): &(Track, _)| row.turns.get(track)?.failure.clone();

@@ -1,6 +1,6 @@
 //! Which policies cover a volume, and which volumes share a consistency point.
 //!
-//! Invariants: a tenant's own policy covers only that tenant's volumes. Rounds, listings and status
+//! Invariants: a tenant's own policy covers only that tenant's volumes. Runs, listings and status
 //! all ask [`Selectors`], so they agree.
 
 use ogee_common::id::VolumeId;
@@ -126,7 +126,7 @@ enum GroupKey {
     Alone(VolumeId),
 }
 
-/// Collects the volumes of a round.
+/// Collects the volumes of a run.
 #[derive(Default)]
 pub(super) struct Grouping(BTreeMap<GroupKey, VolumeGroup>);
 

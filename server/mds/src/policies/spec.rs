@@ -119,7 +119,7 @@ impl Timetable {
     /// Fails with `InvalidArgument`.
     pub(super) fn of(spec: &PolicySpec) -> Result<Self> {
         let zone = time_zone(&spec.zone)?;
-        // By default, "30 2,14 * * *" would lose a round when the clocks go forward.
+        // By default, "30 2,14 * * *" would lose a run when the clocks go forward.
         let rule = FixedTimeRule::NoWildcard;
         let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(rule).build();
         let is_plain = spec.cron.len() <= NAME_BYTES_MAX

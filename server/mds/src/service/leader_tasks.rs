@@ -37,7 +37,7 @@ const JOBS: &[(&str, Work)] = &[
     ("chains", |s| s.chains.shorten_long_chains().boxed()),
     ("trash", |s| s.trash.empty_trash().boxed()),
     ("trash-usage", |s| s.trash.measure_if_due().boxed()),
-    ("policies", |s| s.policies.begin_due_rounds().boxed()),
+    ("policies", |s| s.policies.begin_due_runs().boxed()),
     ("protection", |s| s.protection.take_census().boxed()),
     ("mirrors", |s| s.mirror_views.take_census().boxed()),
     ("templates", |s| s.secondaries.tidy().boxed()),

@@ -9,7 +9,7 @@ use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, open, policy
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::policies::PolicyCommand;
-use ogee_mds_machine::rounds::NewRound;
+use ogee_mds_machine::runs::NewRun;
 use ogee_mds_machine::service_tasks::ServiceTaskCommand;
 use ogee_mds_machine::tx::ROWS_DECODED;
 use ogee_proto::Work;
@@ -85,8 +85,8 @@ impl Site {
     }
 
     /// Runs what is due. Returns each task's policy and volumes, sorted.
-    async fn rounds(&self) -> Vec<String> {
-        self.0.policies.begin_due_rounds().await.unwrap();
+    async fn runs(&self) -> Vec<String> {
+        self.0.policies.begin_due_runs().await.unwrap();
         let mut done = vec![];
         while let Some(work) = self.work(TaskEnd::Done).await {
             done.extend(
@@ -136,13 +136,13 @@ async fn several_policies_apply_and_each_takes_a_vms_disks_together() {
         "rest: db/vm-a",
         "tenant: acme/vm+acme/gold",
     ];
-    assert_eq!(Site::new(paths, policies).await.rounds().await, expected);
+    assert_eq!(Site::new(paths, policies).await.runs().await, expected);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_group_that_is_too_large_is_backed_up_in_parts_and_reported() {
     let site = Site::new(0..65, [PolicySpec { together: true, ..policy("p") }]).await;
-    assert_eq!(site.rounds().await.len(), 2);
+    assert_eq!(site.runs().await.len(), 2);
     let [said] = &site.problems().await[..] else { panic!("expected one problem") };
     assert!(
         said.starts_with("at-risk: 1 policy is failing or late: p; p has failed with "),
@@ -167,21 +167,21 @@ async fn status_tells_what_is_not_protected() {
     assert_eq!(site.problems().await, [uncovered]);
 
     let groups = vec![vec![VolumeId(1)], vec![VolumeId(2)]];
-    let round = NewRound { timer: None, deadline_unix_ms: 1, groups, failure: None };
-    let begin = PolicyCommand::BeginRound { policy: PolicyId(1), revision: 1, round };
+    let run = NewRun { timer: None, deadline_unix_ms: 1, groups, failure: None };
+    let begin = PolicyCommand::BeginRun { policy: PolicyId(1), revision: 1, run };
     site.0.core.propose(Command::Policy(begin)).await.unwrap();
     let late = "served: 1 policy is failing or late: acme/p (ogee policy ls)";
     assert_eq!(site.problems().await, [late, uncovered]);
     site.work(TaskEnd::Failed).await;
     assert_eq!(site.states().await[..2], ["failed", "late"]);
-    assert!(site.rounds().await.contains(&"snapshots: c".to_owned()));
+    assert!(site.runs().await.contains(&"snapshots: c".to_owned()));
     assert_eq!(site.problems().await, [uncovered]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_task_costs_no_more_among_thousands_and_none_is_left_out() {
     let rows_for_a_task = async |site: &Site| {
-        site.0.policies.begin_due_rounds().await.unwrap();
+        site.0.policies.begin_due_runs().await.unwrap();
         // The leader reads each new task once.
         site.work(TaskEnd::Done).await.unwrap();
         ROWS_DECODED.set(0);
@@ -211,7 +211,7 @@ async fn a_task_costs_no_more_among_thousands_and_none_is_left_out() {
     loop {
         let page = large.0.policies.list_policies(request.clone()).await.unwrap();
         for policy in page.policies {
-            done += policy.ended_round.unwrap().done;
+            done += policy.ended_run.unwrap().done;
             request.start_after = policy.spec.unwrap().name;
         }
         if !page.more {
@@ -228,7 +228,7 @@ async fn long_hydrations_leave_workers_for_backups() {
         site.ask(Work::Hydrate(m::HydrateTask { layer, ..Default::default() })).await;
     }
     site.take().await.unwrap();
-    site.0.policies.begin_due_rounds().await.unwrap();
+    site.0.policies.begin_due_runs().await.unwrap();
     for _ in 0..5 {
         assert_eq!(site.work(TaskEnd::Done).await.unwrap().kind(), TaskKind::Backup);
     }
@@ -237,7 +237,7 @@ async fn long_hydrations_leave_workers_for_backups() {
 #[tokio::test(start_paused = true)]
 async fn a_tenant_leaves_a_slot_to_another_and_together_they_leave_one() {
     let site = Site::new(["acme/a", "beta/a", "core/a", "a"], [policy("acme/p")]).await;
-    site.0.policies.begin_due_rounds().await.unwrap();
+    site.0.policies.begin_due_runs().await.unwrap();
     site.take().await.unwrap();
     let nearly_full = m::TakeServiceTaskRequest { is_nearly_full: true, ..Default::default() };
     for (path, starts) in [("id:1", false), ("beta/a", true), ("core/a", false), ("a", true)] {
@@ -256,7 +256,7 @@ async fn tenants_take_turns_however_many_tasks_one_has_queued() {
             assert_eq!(site.work(TaskEnd::Failed).await.unwrap().sources(), [path]);
         }
     };
-    site.0.policies.begin_due_rounds().await.unwrap();
+    site.0.policies.begin_due_runs().await.unwrap();
     expect(["acme/a", "beta/a", "acme/a", "acme/a"]).await;
     for path in [&["acme/a"; 300][..], &["beta/a"; 5], &["a"]].concat() {
         site.ask(backup_of(path)).await;
@@ -311,7 +311,7 @@ async fn no_name_hides_a_volume_from_status() {
 async fn a_failed_snapshot_makes_no_backup_overdue() {
     let both = PolicySpec { keep_snapshots: policy("p").keep_backups, ..policy("p") };
     let site = Site::new(["a"], [both]).await;
-    site.0.policies.begin_due_rounds().await.unwrap();
+    site.0.policies.begin_due_runs().await.unwrap();
     for is_backup in [false, true] {
         site.work(TaskEnd::Failed).await;
         assert_eq!((site.states().await, site.problems().await.len()), (vec!["failed"], 1));

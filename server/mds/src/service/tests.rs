@@ -223,7 +223,7 @@ async fn a_leader_finishes_what_another_left_unfinished() {
 async fn a_failing_job_shows_in_status_and_starves_no_other_job_or_item() {
     let mut bench = Bench::with_pool(1);
     bench.create("a", GIB).expect("create");
-    // The rounds of the first policy have a remark about its 65 volumes.
+    // The runs of the first policy have a remark about its 65 volumes.
     for n in 0..64 {
         bench.create(&format!("v{n}"), GIB).expect("create");
     }

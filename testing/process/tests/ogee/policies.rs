@@ -1,4 +1,4 @@
-//! Policies, from the command line to the repository. The MDS's own tests cover their rounds.
+//! Policies, from the command line to the repository. The MDS's own tests cover their runs.
 
 use crate::support::{self, Cli};
 use bytes::Bytes;
@@ -38,12 +38,12 @@ fn policies_protect_present_and_future_volumes() {
     let snapclone = cluster.snapclone();
     two_policies_keep_their_own(&cluster);
     mistakes_change_nothing(&cluster);
-    the_clock_begins_rounds(&cluster);
+    the_clock_begins_runs(&cluster);
     drop(snapclone);
     cluster.shut_down().expect("a clean shutdown");
 }
 
-/// Paused, so that the time of day adds no round.
+/// Paused, so that the time of day adds no run.
 fn two_policies_keep_their_own(cluster: &Cluster) {
     let create = |rest: &str| {
         ogee(cluster, &format!("policy create --paused --at 02:00 --repo main {rest}"))["id"]
@@ -102,7 +102,7 @@ fn mistakes_change_nothing(cluster: &Cluster) {
     assert_eq!(column(&ogee(cluster, "policy ls"), "spec"), before);
 }
 
-fn the_clock_begins_rounds(cluster: &Cluster) {
+fn the_clock_begins_runs(cluster: &Cluster) {
     cluster.answer(&["policy", "set", "fleet", "--cron", "*/2 * * * * *"]);
     ogee(cluster, "policy resume fleet");
     wait::until("a backup of each", || ogee(cluster, "status")["protection"]["volumes"]["ok"] == 3);

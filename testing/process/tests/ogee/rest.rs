@@ -502,7 +502,7 @@ fn policies(api: Api) {
     assert_eq!(unconfirmed["type"], "urn:ogee:problem:needs-confirmation", "{unconfirmed}");
     assert_eq!(api.put("PUT", "/v1/policies/a?confirm=true", 200, &change)["revision"], 2);
     api.put("PUT", "/v1/policies/a", 409, &change);
-    assert_eq!(api.post("/v1/policies/a/run", 202, &json!({}))["ended_round"]["total"], 0);
+    assert_eq!(api.post("/v1/policies/a/run", 202, &json!({}))["ended_run"]["total"], 0);
     let covered = api.pages("/v1/protection?state=paused", 1);
     assert_eq!(covered, api.pages("/v1/protection?policy=b", 64));
     assert_eq!(covered[0]["policies"], json!(["b", "c"]));

@@ -13,7 +13,7 @@ use crate::peers::{PeerKeysRow, PeerRow};
 use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
 use crate::row::{
     DeletedVolumeRow, DirectoryRow, EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow,
-    PolicyNameRow, PolicyProgressRow, PolicyRow, PurgedVolumeRow, QueuedTaskRow, RoundPageRow,
+    PolicyNameRow, PolicyProgressRow, PolicyRow, PurgedVolumeRow, QueuedTaskRow, RunPageRow,
     ServiceTaskKeyRow, ServiceTaskRow, SiteTasksRow, SnapshotRow, TaskTenantRow, TenantTasksRow,
     Track, VolumeRow,
 };
@@ -121,11 +121,11 @@ pub(super) fn policies(rows: &Rows<'_>) -> Checked {
         progress.pruning.map_or(Ok(()), |id| open_task(rows, id, track))?;
         for (id, task) in &progress.tasks {
             open_task(rows, *id, track)?;
-            let is_open = progress.open_rounds.contains_key(&task.round);
+            let is_open = progress.open_runs.contains_key(&task.round);
             require!(is_open, "{id:?} belongs to a run of {track:?} that has ended");
         }
     }
-    for key @ (track, _) in rows.all::<RoundPageRow>()?.keys() {
+    for key @ (track, _) in rows.all::<RunPageRow>()?.keys() {
         let is_waiting = !rows.get::<PolicyProgressRow>(track, key)?.waiting.is_empty();
         require!(is_waiting, "no run will read the volumes in {key:?}");
     }

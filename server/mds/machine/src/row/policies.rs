@@ -1,4 +1,4 @@
-//! Rows of policies. See [`crate::policies`] and [`crate::rounds`]; invariants and format as in
+//! Rows of policies. See [`crate::policies`] and [`crate::runs`]; invariants and format as in
 //! [`super`].
 
 use crate::key::KeyPart;
@@ -28,7 +28,7 @@ pub enum TrackKind {
     Backups = 1,
 }
 
-/// A policy's snapshots, or its backups. Each has its own rounds, so that neither an outage nor a
+/// A policy's snapshots, or its backups. Each has its own runs, so that neither an outage nor a
 /// long backup delays a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Track {
@@ -79,7 +79,7 @@ impl KeyPart for Track {
     }
 }
 
-/// When a policy's next round is due. The leader works that out, so the nodes need not agree about
+/// When a policy's next run is due. The leader works that out, so the nodes need not agree about
 /// time zones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyTimer {
@@ -90,7 +90,7 @@ pub struct PolicyTimer {
 
 /// One pass over a policy's volumes. The counts are of volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Round {
+pub struct Run {
     /// From 1.
     pub number: u64,
     pub began_unix_ms: u64,
@@ -105,14 +105,14 @@ pub struct Round {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoundTask {
-    pub round: u64,
+pub struct RunTask {
+    pub run: u64,
     pub volumes: VolumeGroup,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoundFailure {
-    pub round: u64,
+pub struct RunFailure {
+    pub run: u64,
     pub text: String,
 }
 
@@ -121,20 +121,20 @@ pub struct RoundFailure {
 pub struct PolicyProgressRow {
     /// `None` while the policy is paused, or does not use the track.
     pub timer: Option<PolicyTimer>,
-    /// The number of the latest round.
+    /// The number of the latest run.
     pub latest: u64,
-    /// The positions in [`RoundPageRow`]s of the latest round's groups that have not had a turn.
+    /// The positions in [`RunPageRow`]s of the latest run's groups that have not had a turn.
     pub waiting: std::ops::Range<u32>,
-    /// Groups of the latest round that go first, once none of their volumes has an open task.
+    /// Groups of the latest run that go first, once none of their volumes has an open task.
     pub deferred: Vec<VolumeGroup>,
-    pub tasks: BTreeMap<ServiceTaskId, RoundTask>,
+    pub tasks: BTreeMap<ServiceTaskId, RunTask>,
     /// By number.
-    pub open_rounds: BTreeMap<u64, Round>,
-    /// Of the rounds that have ended, the one that began last.
-    pub ended_round: Option<Round>,
-    /// Stays until a later round has succeeded.
-    pub failure: Option<RoundFailure>,
-    /// When the last round that has succeeded began; 0 if none has.
+    pub open_runs: BTreeMap<u64, Run>,
+    /// Of the runs that have ended, the one that began last.
+    pub ended_run: Option<Run>,
+    /// Stays until a later run has succeeded.
+    pub failure: Option<RunFailure>,
+    /// When the last run that has succeeded began; 0 if none has.
     pub succeeded_unix_ms: u64,
     /// The open task that applies lowered retention rules. No other task starts until it has ended.
     pub pruning: Option<ServiceTaskId>,
@@ -143,15 +143,15 @@ pub struct PolicyProgressRow {
     pub applied_rules: BTreeMap<String, Keep>,
 }
 
-/// A page of the groups of a track's latest round.
+/// A page of the groups of a track's latest run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoundPageRow(pub Vec<VolumeGroup>);
+pub struct RunPageRow(pub Vec<VolumeGroup>);
 
 /// The site tasks of a repository. At most one is open.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteTasksRow {
     pub open: Option<ServiceTaskId>,
-    /// When a round last ended.
+    /// When a run last ended.
     pub asked_unix_ms: u64,
     /// `asked_unix_ms` when the open task was made.
     pub covers_unix_ms: u64,
@@ -164,7 +164,7 @@ pub struct SiteTasksRow {
 /// How a track's last task for a volume ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastTurn {
-    pub round: u64,
+    pub run: u64,
     pub failure: Option<String>,
 }
 

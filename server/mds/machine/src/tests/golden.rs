@@ -31,8 +31,8 @@ use crate::pools::PoolCommand;
 use crate::recovery::RecoveryCommand;
 use crate::refusal::CommandRefusal;
 use crate::repositories::{RepositoryCommand, RepositoryRow, RepositorySecretsRow};
-use crate::rounds::NewRound;
 use crate::row::*;
+use crate::runs::NewRound;
 use crate::salvage::{DeadCopyset, SalvageCommand};
 use crate::scrubs::ScrubOrderRow;
 use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
@@ -407,10 +407,10 @@ fn policy_rows(l: &mut Lines) {
         latest: 7,
         waiting: 1..2,
         deferred: vec![vec![VolumeId(5)]],
-        tasks: [(ServiceTaskId(4), RoundTask { round: 7, volumes: vec![VolumeId(3)] })].into(),
-        open_rounds: [(7, round)].into(),
-        ended_round: Some(round),
-        failure: Some(RoundFailure { round: 6, text: "x".into() }),
+        tasks: [(ServiceTaskId(4), RunTask { run: 7, volumes: vec![VolumeId(3)] })].into(),
+        open_runs: [(7, round)].into(),
+        ended_run: Some(run),
+        failure: Some(RunFailure { run: 6, text: "x".into() }),
         succeeded_unix_ms: 300,
         pruning: Some(ServiceTaskId(5)),
         applied_rules: [("main".into(), Keep { last: 2, ..Default::default() })].into(),
@@ -427,7 +427,7 @@ fn policy_rows(l: &mut Lines) {
     l.row(&id, &PolicyRow { spec: policy_spec(), revision: 3, created_unix_ms: 1000 });
     l.row(&"p".into(), &PolicyNameRow(id));
     l.row(&track, &progress);
-    l.row(&(track, 1), &RoundPageRow(vec![vec![VolumeId(3)]]));
+    l.row(&(track, 1), &RunPageRow(vec![vec![VolumeId(3)]]));
     l.row(&"main".into(), &site);
     l.row(&VolumeId(3), &ProtectionRow { last_backup: Some(last_backup()), turns });
 }
@@ -1021,7 +1021,7 @@ fn policy_commands() -> [PolicyCommand; 5] {
         PolicyCommand::Create { spec: policy_spec().into(), timer: TIMER },
         PolicyCommand::Update { policy, revision: 3, spec: policy_spec().into(), timer: TIMER },
         PolicyCommand::Delete { policy },
-        PolicyCommand::BeginRound { policy, revision: 3, round },
+        PolicyCommand::BeginRun { policy, revision: 3, run },
         PolicyCommand::NoteBackup { volume: VolumeId(3), backup: last_backup(), is_lost: true },
     ]
 }

@@ -1,11 +1,11 @@
-//! Rounds of policies, and the last good backup. The service's tests cover selection and status.
+//! Runs of policies, and the last good backup. The service's tests cover selection and status.
 
 use crate::access::AccessCommand;
 use crate::bench::{Bench, GIB, create_policy, policy, set_tenant};
 use crate::command::Command;
 use crate::policies::PolicyCommand;
-use crate::rounds::{NewRound, bandwidth_share};
 use crate::row::*;
+use crate::runs::{NewRun, bandwidth_share};
 use crate::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
 use ogee_proto::mds::{Keep, LastBackup, PolicySpec};
@@ -45,16 +45,16 @@ impl Fleet {
         self.0.read(|tx| Ok(tx.expect(&Track { policy: POLICY, kind })?))
     }
 
-    /// A leader proposes a round at this hour of its clock, or else because somebody has asked.
+    /// A leader proposes a run at this hour of its clock, or else because somebody has asked.
     fn begin(&mut self, hour: Option<u64>, groups: &[&[u64]]) {
         let timer = hour.map(|hour| PolicyTimer {
             set_unix_ms: hour * 3_600_000,
             due_unix_ms: (hour + 1) * 3_600_000,
         });
         let groups = groups.iter().map(|ids| ids.iter().copied().map(VolumeId).collect()).collect();
-        let round = NewRound { timer, deadline_unix_ms: 0, groups, failure: None };
+        let run = NewRun { timer, deadline_unix_ms: 0, groups, failure: None };
         let revision = self.row::<PolicyRow>().revision;
-        let begin = PolicyCommand::BeginRound { policy: POLICY, revision, round };
+        let begin = PolicyCommand::BeginRun { policy: POLICY, revision, run };
         self.0.run(Command::Policy(begin)).unwrap();
     }
 
@@ -110,13 +110,13 @@ impl Fleet {
         while !self.tasks().is_empty() {
             self.end(0, TaskEnd::Done);
         }
-        let round = self.progress().ended_round.unwrap();
-        [round.total, round.done, round.failed]
+        let run = self.progress().ended_run.unwrap();
+        [run.total, run.done, run.failed]
     }
 }
 
 #[test]
-fn a_round_keeps_to_its_limits_and_ends_with_a_site_task() {
+fn a_run_keeps_to_its_limits_and_ends_with_a_site_task() {
     let mut fleet = Fleet::new(PolicySpec { bandwidth: 9000, ..policy("p") });
     fleet.begin(Some(1), &[&[1, 2], &[3], &[4]]);
     assert_eq!(fleet.open(), "1+2 3");
@@ -135,18 +135,18 @@ fn a_round_keeps_to_its_limits_and_ends_with_a_site_task() {
 }
 
 #[test]
-fn a_timer_begins_one_round_whatever_the_clocks_do() {
+fn a_timer_begins_one_run_whatever_the_clocks_do() {
     let mut fleet = Fleet::new(policy("p"));
     // The clock skips some hours, then is a year ahead, and then is right again.
-    let rounds = [1, 1, 2, 9, 9, 9000, 10, 10].map(|hour| {
+    let runs = [1, 1, 2, 9, 9, 9000, 10, 10].map(|hour| {
         fleet.begin(Some(hour), &[]);
         fleet.progress().latest
     });
-    assert_eq!(rounds, [1, 1, 2, 3, 3, 4, 5, 5]);
+    assert_eq!(runs, [1, 1, 2, 3, 3, 4, 5, 5]);
 }
 
 #[test]
-fn a_slow_volume_delays_no_other_and_a_slow_round_starves_none() {
+fn a_slow_volume_delays_no_other_and_a_slow_run_starves_none() {
     let mut fleet = Fleet::new(policy("p"));
     let all: &[&[u64]] = &[&[1], &[2], &[3]];
     fleet.begin(Some(1), all);
@@ -191,7 +191,7 @@ fn a_deleted_disk_is_no_failure_and_the_others_of_its_vm_are_backed_up() {
 }
 
 #[test]
-fn a_failure_stays_until_a_whole_round_has_succeeded() {
+fn a_failure_stays_until_a_whole_run_has_succeeded() {
     let mut fleet = Fleet::new(policy("p"));
     let all: &[&[u64]] = &[&[1], &[2]];
     fleet.begin(None, all);
@@ -273,8 +273,7 @@ fn a_tenants_policy_keeps_to_its_quota_and_goes_with_it() {
     }
     // This also needs the policy's snapshot to have gone with its volume.
     fleet.0.run(Command::Access(AccessCommand::RemoveTenant { name: "a".into() })).unwrap();
-    let tables =
-        [PolicyRow::TABLE, RoundPageRow::TABLE, ProtectionRow::TABLE, QueuedTaskRow::TABLE];
+    let tables = [PolicyRow::TABLE, RunPageRow::TABLE, ProtectionRow::TABLE, QueuedTaskRow::TABLE];
     assert_eq!(tables.map(|table| fleet.0.count(table.number)), [0; 4]);
 }
 
@@ -300,7 +299,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_mixture_of_events_doubles_a_task_or_leaves_a_round_open(
+    fn no_mixture_of_events_doubles_a_task_or_leaves_a_run_open(
         events in prop::collection::vec((0..10, 0usize..6), 0..40),
     ) {
         let mut fleet = Fleet::new(policy("p"));
@@ -327,8 +326,8 @@ proptest! {
         }
         fleet.begin(None, &[&[6]]);
         prop_assert_eq!(fleet.finish(), [1, 1, 0]);
-        prop_assert!(fleet.progress().open_rounds.is_empty());
-        prop_assert!(fleet.progress_of(TrackKind::Snapshots).open_rounds.is_empty());
-        prop_assert_eq!(fleet.0.count(RoundPageRow::TABLE.number), 0);
+        prop_assert!(fleet.progress().open_runs.is_empty());
+        prop_assert!(fleet.progress_of(TrackKind::Snapshots).open_runs.is_empty());
+        prop_assert_eq!(fleet.0.count(RunPageRow::TABLE.number), 0);
     }
 }

@@ -214,9 +214,9 @@ const FAULTS: &[(&str, &[Fault])] = &[
         remove_first::<PolicyNameRow>,
         remove_first::<PolicyProgressRow>,
         remove_first::<TenantRow>,
-        |tx| tx.put(&(Track::both(PolicyId(1))[1], 0), &RoundPageRow(vec![])),
+        |tx| tx.put(&(Track::both(PolicyId(1))[1], 0), &RunPageRow(vec![])),
         |tx| edit(tx, &Track::both(PolicyId(1))[1], |row: &mut PolicyProgressRow| {
-            row.tasks.insert(MOVE_TASK, RoundTask { round: 1, volumes: vec![] });
+            row.tasks.insert(MOVE_TASK, RunTask { run: 1, volumes: vec![] });
         }),
         |tx| {
             let open = Some(ServiceTaskId(9));

@@ -1,18 +1,18 @@
-//! Rounds: how a policy works through its volumes. See ADR 0039.
+//! Runs: how a policy works through its volumes. See ADR 0039.
 //!
-//! The leader proposes a round with all its groups of volumes. From then on the state machine needs
+//! The leader proposes a run with all its groups of volumes. From then on the state machine needs
 //! no help: the command that ends one task makes the next. Invariants, for each [`Track`]:
 //! - It starts no task while it has `parallel` open ones, nor a second for one volume.
-//! - A timer begins at most one round, however often that is proposed. It waits until every group
-//!   of the last round has had its turn, so no volume starves. It does not wait for open tasks, so
-//!   one large volume delays no other. Several missed times result in one round.
+//! - A timer begins at most one run, however often that is proposed. It waits until every group
+//!   of the last run has had its turn, so no volume starves. It does not wait for open tasks, so
+//!   one large volume delays no other. Several missed times result in one run.
 //! - Lowered retention rules take effect at once, through a prune task. Other tasks wait for it,
 //!   because a full repository has no room for them until it has ended.
-//! - A site task is made after every round that has made a backup.
+//! - A site task is made after every run that has made a backup.
 
 use super::row::{
-    LastTurn, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Round, RoundFailure,
-    RoundPageRow, RoundTask, ServiceTaskRow, ServiceTaskState, SiteTasksRow, Track, TrackKind,
+    LastTurn, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Run, RunFailure,
+    RunPageRow, RunTask, ServiceTaskRow, ServiceTaskState, SiteTasksRow, Track, TrackKind,
     VolumeGroup, VolumeRow,
 };
 use super::tenants::TenantRow;
@@ -26,23 +26,23 @@ use serde::{Deserialize, Serialize};
 const GROUPS_PER_PAGE: u32 = 64;
 /// Each volume's row may hold the beginning of an error.
 const FAILURE_BYTES_MAX: usize = 400;
-/// The clocks of two leaders may differ by this much without an extra round.
+/// The clocks of two leaders may differ by this much without an extra run.
 const CLOCK_SKEW_MAX_MS: u64 = 600_000;
 const OVER_QUOTA: &str = "no snapshot was kept: the tenant is over its quota (ogee tenant ls)";
 
-/// A round as the leader has planned it.
+/// A run as the leader has planned it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewRound {
-    /// The policy's next timer. `None` if somebody has asked for this round.
+pub struct NewRun {
+    /// The policy's next timer. `None` if somebody has asked for this run.
     pub timer: Option<PolicyTimer>,
     pub deadline_unix_ms: u64,
     pub groups: Vec<VolumeGroup>,
-    /// Why the round falls short of what the policy asks for.
+    /// Why the run falls short of what the policy asks for.
     pub failure: Option<String>,
 }
 
 impl PolicyProgressRow {
-    /// Whether the timer begins a round now. One that a fast clock has set does so at once.
+    /// Whether the timer begins a run now. One that a fast clock has set does so at once.
     pub fn is_due(&self, now_unix_ms: u64) -> bool {
         let has_rung = |timer: PolicyTimer| {
             timer.due_unix_ms <= now_unix_ms
@@ -51,22 +51,22 @@ impl PolicyProgressRow {
         self.waiting.is_empty() && self.timer.is_some_and(has_rung)
     }
 
-    /// The oldest open round, if its deadline has passed.
-    pub fn late_round(&self, now_unix_ms: u64) -> Option<&Round> {
-        self.open_rounds.values().find(|round| round.deadline_unix_ms < now_unix_ms)
+    /// The oldest open run, if its deadline has passed.
+    pub fn late_run(&self, now_unix_ms: u64) -> Option<&Run> {
+        self.open_runs.values().find(|run| run.deadline_unix_ms < now_unix_ms)
     }
 
     fn is_busy_with(&self, group: &[VolumeId]) -> bool {
         self.tasks.values().flat_map(|task| &task.volumes).any(|volume| group.contains(volume))
     }
 
-    fn round(&mut self, number: u64) -> &mut Round {
-        self.open_rounds.get_mut(&number).expect("a round is open while it has groups or tasks")
+    fn run(&mut self, number: u64) -> &mut Run {
+        self.open_runs.get_mut(&number).expect("a run is open while it has groups or tasks")
     }
 
-    fn fail(&mut self, round: u64, text: String) {
-        if self.failure.as_ref().is_none_or(|known| known.round < round) {
-            self.failure = Some(RoundFailure { round, text });
+    fn fail(&mut self, run: u64, text: String) {
+        if self.failure.as_ref().is_none_or(|known| known.run < run) {
+            self.failure = Some(RunFailure { run, text });
         }
     }
 }
@@ -82,7 +82,7 @@ pub(crate) fn follow(tx: &mut Tx<'_>, outcome: CommandOutcome, now_unix_ms: u64)
         } else if let Some(track) = row.work.policy().map(Track::of)
             && tx.has::<PolicyProgressRow>(&track)?
         {
-            Rounds::change(tx, track, now_unix_ms, |rounds| rounds.task_ended(*id, row))?;
+            Runs::change(tx, track, now_unix_ms, |runs| runs.task_ended(*id, row))?;
         }
     }
     Ok(outcome)
@@ -96,8 +96,8 @@ pub fn bandwidth_share(tx: &Tx<'_>, work: &Work) -> Step<u64> {
     Ok(policy.spec.bandwidth.div_ceil(tasks.max(1) as u64))
 }
 
-/// One track's rounds, while a command changes them.
-pub(crate) struct Rounds<'a, 't> {
+/// One track's runs, while a command changes them.
+pub(crate) struct Runs<'a, 't> {
     tx: &'a mut Tx<'t>,
     track: Track,
     /// Without what belongs to the other track.
@@ -106,12 +106,12 @@ pub(crate) struct Rounds<'a, 't> {
     now_unix_ms: u64,
 }
 
-impl Rounds<'_, '_> {
+impl Runs<'_, '_> {
     pub(crate) fn change_both(
         tx: &mut Tx<'_>,
         policy: PolicyId,
         now_unix_ms: u64,
-        change: impl Fn(&mut Rounds<'_, '_>) -> Step<()>,
+        change: impl Fn(&mut Runs<'_, '_>) -> Step<()>,
     ) -> Step<()> {
         for track in Track::both(policy) {
             Self::change(tx, track, now_unix_ms, &change)?;
@@ -119,12 +119,12 @@ impl Rounds<'_, '_> {
         Ok(())
     }
 
-    /// Runs `change`. Then starts the tasks that have room, and ends the rounds that have none.
+    /// Runs `change`. Then starts the tasks that have room, and ends the runs that have none.
     fn change(
         tx: &mut Tx<'_>,
         track: Track,
         now_unix_ms: u64,
-        change: impl FnOnce(&mut Rounds<'_, '_>) -> Step<()>,
+        change: impl FnOnce(&mut Runs<'_, '_>) -> Step<()>,
     ) -> Step<()> {
         let whole = tx.expect::<PolicyRow>(&track.policy)?.spec;
         let spec = match track.kind {
@@ -134,20 +134,20 @@ impl Rounds<'_, '_> {
             TrackKind::Backups => PolicySpec { keep_snapshots: None, ..whole },
         };
         let progress = tx.expect(&track)?;
-        let mut rounds = Rounds { tx, track, spec, progress, now_unix_ms };
-        change(&mut rounds)?;
-        while rounds.progress.pruning.is_none()
-            && rounds.progress.tasks.len() < rounds.spec.parallel as usize
-            && let Some(group) = rounds.next_group()?
+        let mut runs = Runs { tx, track, spec, progress, now_unix_ms };
+        change(&mut runs)?;
+        while runs.progress.pruning.is_none()
+            && runs.progress.tasks.len() < runs.spec.parallel as usize
+            && let Some(group) = runs.next_group()?
         {
-            rounds.start(&group)?;
+            runs.start(&group)?;
         }
-        rounds.end_idle_rounds()?;
-        rounds.tx.put(&track, &rounds.progress);
+        runs.end_idle_runs()?;
+        runs.tx.put(&track, &runs.progress);
         Ok(())
     }
 
-    pub(crate) fn begin(&mut self, new: &NewRound) -> Step<()> {
+    pub(crate) fn begin(&mut self, new: &NewRun) -> Step<()> {
         if !self.track.is_used_by(&self.spec) {
             return Ok(());
         }
@@ -159,19 +159,19 @@ impl Rounds<'_, '_> {
         }
         self.drop_waiting()?;
         for (page, groups) in (0..).zip(new.groups.chunks(GROUPS_PER_PAGE as usize)) {
-            self.tx.put(&(self.track, page), &RoundPageRow(groups.to_vec()));
+            self.tx.put(&(self.track, page), &RunPageRow(groups.to_vec()));
         }
         let number = self.progress.latest + 1;
-        let round = Round {
+        let run = Run {
             number,
             began_unix_ms: self.now_unix_ms,
             deadline_unix_ms: new.deadline_unix_ms,
             total: new.groups.iter().map(|group| count(group)).sum(),
-            ..Round::default()
+            ..Run::default()
         };
         self.progress.latest = number;
         self.progress.waiting = 0..count(&new.groups);
-        self.progress.open_rounds.insert(number, round);
+        self.progress.open_runs.insert(number, run);
         if let Some(text) = &new.failure {
             self.progress.fail(number, text.clone());
         }
@@ -240,17 +240,17 @@ impl Rounds<'_, '_> {
     }
 
     fn drop_waiting(&mut self) -> Step<()> {
-        for (key, _) in self.tx.under::<RoundPageRow>(&self.track)? {
-            self.tx.delete::<RoundPageRow>(&key);
+        for (key, _) in self.tx.under::<RunPageRow>(&self.track)? {
+            self.tx.delete::<RunPageRow>(&key);
         }
         self.progress.waiting = 0..0;
         self.progress.deferred.clear();
         Ok(())
     }
 
-    /// Gives a task's volumes another turn. A later round has one for them anyway.
-    fn defer(&mut self, task: RoundTask) {
-        if task.round == self.progress.latest {
+    /// Gives a task's volumes another turn. A later run has one for them anyway.
+    fn defer(&mut self, task: RunTask) {
+        if task.run == self.progress.latest {
             self.progress.deferred.push(task.volumes);
         }
     }
@@ -262,10 +262,10 @@ impl Rounds<'_, '_> {
         }
         while let Some(position) = progress.waiting.next() {
             let key = (self.track, position / GROUPS_PER_PAGE);
-            let RoundPageRow(mut page) = self.tx.expect(&key)?;
+            let RunPageRow(mut page) = self.tx.expect(&key)?;
             let at = (position % GROUPS_PER_PAGE) as usize;
             if at + 1 == page.len() {
-                self.tx.delete::<RoundPageRow>(&key);
+                self.tx.delete::<RunPageRow>(&key);
             }
             let group = page.swap_remove(at);
             if !progress.is_busy_with(&group) {
@@ -289,14 +289,14 @@ impl Rounds<'_, '_> {
 
     fn start(&mut self, group: &[VolumeId]) -> Step<()> {
         let (volumes, paths) = self.survivors(group)?;
-        let round = self.progress.latest;
-        self.progress.round(round).total -= count(group) - count(&volumes);
+        let run = self.progress.latest;
+        self.progress.run(run).total -= count(group) - count(&volumes);
         if volumes.is_empty() {
             return Ok(());
         }
-        let task = RoundTask { round, volumes };
+        let task = RunTask { run, volumes };
         if self.spec.keep_snapshots.is_some() && self.is_over_quota()? {
-            self.progress.fail(round, OVER_QUOTA.to_owned());
+            self.progress.fail(run, OVER_QUOTA.to_owned());
             return self.record(&task, Some(OVER_QUOTA));
         }
         let policy = Some(self.run());
@@ -353,7 +353,7 @@ impl Rounds<'_, '_> {
                 self.defer(task);
                 return Ok(());
             }
-            self.progress.fail(task.round, format!("{}: {why}", paths[0]));
+            self.progress.fail(task.run, format!("{}: {why}", paths[0]));
         }
         self.record(&task, failure.as_deref())
     }
@@ -368,11 +368,11 @@ impl Rounds<'_, '_> {
         }
     }
 
-    fn record(&mut self, task: &RoundTask, failure: Option<&str>) -> Step<()> {
-        let round = self.progress.round(task.round);
-        let counter = if failure.is_some() { &mut round.failed } else { &mut round.done };
+    fn record(&mut self, task: &RunTask, failure: Option<&str>) -> Step<()> {
+        let run = self.progress.run(task.run);
+        let counter = if failure.is_some() { &mut run.failed } else { &mut run.done };
         *counter += count(&task.volumes);
-        let turn = LastTurn { round: task.round, failure: failure.map(str::to_owned) };
+        let turn = LastTurn { run: task.run, failure: failure.map(str::to_owned) };
         for volume in &task.volumes {
             if !self.tx.has::<VolumeRow>(volume)? {
                 continue;
@@ -389,27 +389,27 @@ impl Rounds<'_, '_> {
         Ok(())
     }
 
-    fn end_idle_rounds(&mut self) -> Step<()> {
+    fn end_idle_runs(&mut self) -> Step<()> {
         let progress = &mut self.progress;
         let has_groups = !progress.waiting.is_empty() || !progress.deferred.is_empty();
-        for (number, mut round) in progress.open_rounds.clone() {
-            let has_tasks = progress.tasks.values().any(|task| task.round == number);
+        for (number, mut run) in progress.open_runs.clone() {
+            let has_tasks = progress.tasks.values().any(|task| task.run == number);
             if has_tasks || (has_groups && number == progress.latest) {
                 continue;
             }
-            progress.open_rounds.remove(&number);
-            round.ended_unix_ms = self.now_unix_ms;
-            if round.done == round.total {
-                progress.failure.take_if(|failure| failure.round < number);
-                progress.succeeded_unix_ms = round.began_unix_ms;
+            progress.open_runs.remove(&number);
+            run.ended_unix_ms = self.now_unix_ms;
+            if run.done == run.total {
+                progress.failure.take_if(|failure| failure.run < number);
+                progress.succeeded_unix_ms = run.began_unix_ms;
             }
-            if progress.ended_round.is_none_or(|known| known.number < number) {
-                progress.ended_round = Some(round);
+            if progress.ended_run.is_none_or(|known| known.number < number) {
+                progress.ended_run = Some(run);
             }
             // The site record must also learn that the last volumes are gone. But a repository that
             // has never had a backup may be a typing error, and its task would wait for ever.
             let site = self.tx.get::<SiteTasksRow>(&self.spec.repository)?;
-            let has_news = round.done > 0 || (round.total == 0 && site.is_some());
+            let has_news = run.done > 0 || (run.total == 0 && site.is_some());
             if self.spec.keep_backups.is_some() && has_news {
                 let mut site = site.unwrap_or_default();
                 site.asked_unix_ms = self.now_unix_ms.max(site.asked_unix_ms + 1);
