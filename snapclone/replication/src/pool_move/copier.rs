@@ -4,7 +4,7 @@
 //! the live head only if every snapshot that is still to be copied will write that page again.
 //! It reports a snapshot as copied only after it has read the copy back and found it equal.
 
-use super::pacer::{Pacer, Round};
+use super::pacer::{Pacer, Pass};
 use crate::Throttle;
 use crate::copy::{self, Base, CopyError, Differences, PageSet, Progress, Scope};
 use futures_util::{StreamExt, TryStreamExt};
@@ -23,10 +23,10 @@ use std::time::Duration;
 /// Bounds of the pause after an error.
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// After so many rounds that new snapshots have prolonged, the MDS delays further ones.
+/// After so many passes that new snapshots have prolonged, the MDS delays further ones.
 const OVERTAKEN_MAX: u32 = 2;
-/// That helps only with rounds as short as this.
-const SHORT_ROUND: Duration = Duration::from_secs(3);
+/// That helps only with passes as short as this.
+const SHORT_PASS: Duration = Duration::from_secs(3);
 /// After so long without a copy, the pacer starts over.
 const LONG_WAIT: Duration = Duration::from_secs(30);
 /// Batches of the head that are checked at once.
@@ -114,7 +114,7 @@ pub(super) struct MoveStatus {
     pub(super) total_bytes: u64,
     pub(super) waits_for: String,
     pub(super) resume: ResumePoint,
-    /// The copy takes new space until `done_bytes` is here. Later rounds mostly overwrite.
+    /// The copy takes new space until `done_bytes` is here. Later passes mostly overwrite.
     grows_until_bytes: u64,
     guest_rate: u64,
     /// From an IO error until the next progress, because each try may hang for its whole timeout.
@@ -228,15 +228,15 @@ pub(super) struct Copier<'a> {
     target: Option<Volume>,
     /// For the MDS, in the next request.
     report: m::AdvancePoolMoveRequest,
-    /// The MDS's estimate for the first round.
+    /// The MDS's estimate for the first pass.
     planned_bytes: Option<u64>,
     throttle: Throttle,
     pacer: Pacer,
-    round: Round,
-    round_began: Instant,
+    pass: Pass,
+    pass_began: Instant,
     copied_at: Instant,
-    /// The round ends with this snapshot or a newer one.
-    round_end: Option<u64>,
+    /// The pass ends with this snapshot or a newer one.
+    pass_end: Option<u64>,
     overtaken: u32,
     /// Whether this worker has compared all data of a recent snapshot.
     has_compared_all: bool,
@@ -253,10 +253,10 @@ impl<'a> Copier<'a> {
             planned_bytes: None,
             throttle: Throttle::new(task.work.throttle),
             pacer: Pacer::default(),
-            round: Round::default(),
-            round_began: clock::now(),
+            pass: Pass::default(),
+            pass_began: clock::now(),
             copied_at: clock::now(),
-            round_end: None,
+            pass_end: None,
             overtaken: 0,
             has_compared_all: false,
             written_ahead: Mutex::default(),
@@ -287,7 +287,7 @@ impl<'a> Copier<'a> {
     /// Returns whether the volume has switched.
     async fn step(&mut self) -> Result<bool> {
         let task = self.task;
-        let is_near_end = self.pacer.last_round().is_some_and(|round| round.took < SHORT_ROUND);
+        let is_near_end = self.pacer.last_pass().is_some_and(|pass| pass.took < SHORT_PASS);
         let request = m::AdvancePoolMoveRequest {
             holder: Some(task.holder),
             epoch: self.target.as_ref().map_or(0, |target| target.attach_info().epoch.0),
@@ -301,8 +301,8 @@ impl<'a> Copier<'a> {
             let path = id_text(task.volume);
             let request = m::PoolMoveRequest { path, pool: task.work.pool.clone(), throttle: 0 };
             self.planned_bytes = Some(task.cluster.mds().plan_pool_move(request).await?.copy_bytes);
-            // The first round includes the head as it is now.
-            self.round_end = Some(step.newest + 1);
+            // The first pass includes the head as it is now.
+            self.pass_end = Some(step.newest + 1);
         }
         self.target.take_if(|_| !step.is_attached);
         match self.target.clone() {
@@ -313,15 +313,15 @@ impl<'a> Copier<'a> {
             Some(_) if !step.waits_for.is_empty() => tokio::time::sleep(RETRY_MIN).await,
             Some(target) if step.snapshot == 0 => return self.try_switch(&step, &target).await,
             Some(target) => {
-                self.overtaken += u32::from(self.round_end.is_none() && !request.catch_up);
-                let round_end = *self.round_end.get_or_insert(step.newest);
-                let ends_round = step.snapshot >= round_end;
+                self.overtaken += u32::from(self.pass_end.is_none() && !request.catch_up);
+                let pass_end = *self.pass_end.get_or_insert(step.newest);
+                let ends_pass = step.snapshot >= pass_end;
                 let (source, base) = task.open_source(&step).await?;
                 self.copy_snapshot(&step, &source, &base, &target).await?;
-                self.verify(&step, [&source, &target], base, ends_round).await?;
+                self.verify(&step, [&source, &target], base, ends_pass).await?;
                 self.report.copied = step.snapshot;
-                if ends_round {
-                    self.end_round();
+                if ends_pass {
+                    self.end_pass();
                 }
             }
         }
@@ -340,9 +340,9 @@ impl<'a> Copier<'a> {
             self.pacer.start_over();
             task.status.lock().guest_rate = 0;
         }
-        // Only the first round gives way to guests. Later ones must outrun this one.
+        // Only the first pass gives way to guests. Later ones must outrun this one.
         for volume in [source, target] {
-            volume.set_urgent(self.pacer.last_round().is_some());
+            volume.set_urgent(self.pacer.last_pass().is_some());
         }
         let MoveStatus { resume, done_bytes, .. } = task.status.lock().clone();
         let from = if resume.snapshot == step.snapshot { resume.copied } else { 0 };
@@ -366,8 +366,8 @@ impl<'a> Copier<'a> {
         let began = clock::now();
         let done = copy::copy(source, base, target, from, &self.throttle, &on_progress).await?;
         self.copied_at = clock::now();
-        self.round.bytes += done.data_bytes;
-        self.round.copying_took += began.elapsed();
+        self.pass.bytes += done.data_bytes;
+        self.pass.copying_took += began.elapsed();
         Ok(())
     }
 
@@ -377,13 +377,13 @@ impl<'a> Copier<'a> {
         step: &m::PoolMoveStep,
         pair: [&Volume; 2],
         base: Base,
-        ends_round: bool,
+        ends_pass: bool,
     ) -> Result<()> {
         let task = self.task;
         // One full comparison catches what the records of changes have missed. A new worker also
         // needs it if no snapshot of the target reveals what its predecessor has written there.
         let compares_all =
-            !self.has_compared_all && (ends_round || (step.base != 0 && step.base_copy == 0));
+            !self.has_compared_all && (ends_pass || (step.base != 0 && step.base_copy == 0));
         let scope = if compares_all { Scope::Everything } else { self.scope(step, base).await? };
         let on_progress = |offset| {
             let mut status = task.status.lock();
@@ -421,14 +421,14 @@ impl<'a> Copier<'a> {
         Ok(Scope::Since { base, base_copy, written })
     }
 
-    fn end_round(&mut self) {
-        let round = Round { took: self.round_began.elapsed(), ..std::mem::take(&mut self.round) };
-        self.pacer.end_round(round);
+    fn end_pass(&mut self) {
+        let pass = Pass { took: self.pass_began.elapsed(), ..std::mem::take(&mut self.pass) };
+        self.pacer.end_pass(pass);
         let guest_rate = self.pacer.guest_rate();
-        tracing::debug!(target: "controlpath", task = self.task.holder.id, ?round, guest_rate, "round of a move");
+        tracing::debug!(target: "controlpath", task = self.task.holder.id, ?pass, guest_rate, "pass of a move");
         self.task.status.lock().guest_rate = guest_rate;
-        self.round_began = clock::now();
-        self.round_end = None;
+        self.pass_began = clock::now();
+        self.pass_end = None;
         self.planned_bytes = Some(0);
         // With the limit, the guest would have to be slowed below it.
         self.throttle.set_rate(0);
@@ -465,7 +465,7 @@ impl<'a> Copier<'a> {
             // An outage must not pass for a slow copy, or the holds after it would be longer.
             Err(MoveError::Mds(e)) if e.kind == MdsErrorKind::InUse && began.elapsed() >= limit => {
                 tracing::info!(target: "controlpath", task = task.holder.id, left_bytes,
-                    why = e.message, "the move needs another round");
+                    why = e.message, "the move needs another pass");
             }
             done => return done.map(|()| true),
         }

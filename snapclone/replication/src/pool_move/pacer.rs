@@ -1,7 +1,7 @@
 //! [`Pacer`]: decides when a move tries its switch, and how much it slows the guest. Pure.
 //!
-//! A *round* copies what the guest wrote during the one before. Invariants: a guest is not slowed
-//! while the rounds shrink by themselves. A hold gets longer only when slowing did not help.
+//! A *pass* copies what the guest wrote during the one before. Invariants: a guest is not slowed
+//! while the passes shrink by themselves. A hold gets longer only when slowing did not help.
 
 use ogee_client::limits::SLOWDOWN_GENTLE_MIN;
 use ogee_common::limits::HOLD_MAX;
@@ -15,7 +15,7 @@ const LAST_COPY: Duration = Duration::from_millis(200);
 const LAST_COPY_IF_SLOWED: Duration = Duration::from_millis(400);
 /// So few changes are always worth a try.
 const LITTLE_BYTES: u64 = 128 << 10;
-/// Rounds slow the guest to so many bytes a second.
+/// Passes slow the guest to so many bytes a second.
 const GUEST_RATE_MIN: u64 = SLOWDOWN_GENTLE_MIN;
 /// Holds that may expire at that rate before they get longer, and the rate lower.
 const MISSES_MAX: u32 = 5;
@@ -23,7 +23,7 @@ const MISSES_MAX: u32 = 5;
 const LAST_HALVINGS: u32 = 4;
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Round {
+pub(super) struct Pass {
     pub(super) bytes: u64,
     /// With the waits for snapshots, and the comparison of the copy.
     pub(super) took: Duration,
@@ -32,11 +32,11 @@ pub(super) struct Round {
 
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
-    last: Option<Round>,
+    last: Option<Pass>,
     guest_rate: Option<u64>,
-    /// The guest wrote the present round before it got that rate.
+    /// The guest wrote the present pass before it got that rate.
     is_rate_new: bool,
-    /// Rounds do not shrink even at the lowest rate.
+    /// Passes do not shrink even at the lowest rate.
     is_stuck: bool,
     misses: u32,
 }
@@ -54,22 +54,22 @@ impl Pacer {
     }
 
     /// The move has waited for long, and the guest has written freely. A rate that was meant for
-    /// the last seconds must not last through the long rounds that follow.
+    /// the last seconds must not last through the long passes that follow.
     pub(super) fn start_over(&mut self) {
         *self = Self { last: self.last, ..Self::default() };
     }
 
-    pub(super) const fn last_round(&self) -> Option<Round> {
+    pub(super) const fn last_pass(&self) -> Option<Pass> {
         self.last
     }
 
-    pub(super) fn end_round(&mut self, round: Round) {
-        let Some(before) = self.last.replace(round) else { return };
+    pub(super) fn end_pass(&mut self, pass: Pass) {
+        let Some(before) = self.last.replace(pass) else { return };
         let lags = !std::mem::take(&mut self.is_rate_new)
-            && round.bytes > LITTLE_BYTES.max(before.bytes / 4 * 3);
+            && pass.bytes > LITTLE_BYTES.max(before.bytes / 4 * 3);
         self.is_stuck = lags && self.guest_rate == Some(GUEST_RATE_MIN);
-        if lags && !self.should_switch(round.bytes) {
-            self.halve(round.bytes, before.took);
+        if lags && !self.should_switch(pass.bytes) {
+            self.halve(pass.bytes, before.took);
         }
     }
 
@@ -80,13 +80,12 @@ impl Pacer {
         self.is_rate_new = self.guest_rate.replace(rate) != Some(rate);
     }
 
-    /// Whether `left_bytes` can probably be copied under a hold. Only a short round tells, because
+    /// Whether `left_bytes` can probably be copied under a hold. Only a short pass tells, because
     /// scattered pages take much longer than the first copy's long runs.
     pub(super) fn should_switch(&self, left_bytes: u64) -> bool {
         let time = if self.guest_rate.is_some() { LAST_COPY_IF_SLOWED } else { LAST_COPY };
-        let fits = |round: Round| {
-            round.copying_took <= HOLD
-                && left_bytes <= scaled(round.bytes, round.copying_took, time)
+        let fits = |pass: Pass| {
+            pass.copying_took <= HOLD && left_bytes <= scaled(pass.bytes, pass.copying_took, time)
         };
         left_bytes <= LITTLE_BYTES || self.is_stuck || self.last.is_some_and(fits)
     }
@@ -98,8 +97,8 @@ impl Pacer {
     /// A hold has expired.
     pub(super) fn missed(&mut self) {
         self.misses += u32::from(self.guest_rate == Some(GUEST_RATE_MIN));
-        let round = self.last.unwrap_or_default();
-        self.halve(round.bytes, round.took);
+        let pass = self.last.unwrap_or_default();
+        self.halve(pass.bytes, pass.took);
     }
 }
 
@@ -120,7 +119,7 @@ mod tests {
             let copying_took = time_for(bytes);
             let took = copying_took + SECOND;
             let rate = pacer.guest_rate.map_or(guest_wants, |rate| rate.min(guest_wants));
-            pacer.end_round(Round { bytes, took, copying_took });
+            pacer.end_pass(Pass { bytes, took, copying_took });
             bytes = scaled(rate, SECOND, took).min(size_bytes);
             if pacer.should_switch(bytes) {
                 if time_for(bytes) <= pacer.hold() {
