@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Invariants (`docs/internals/ownership.md`, ADRs 0013 and 0030):
-//! - The device never opens or steals a volume. It only asks for what the MDS keeps for its tenure.
+//! - The device never opens or steals a volume. It only asks for what the MDS keeps for its holder.
 //!   So a request is safe to repeat or to cancel, and a disk that was fenced stays so.
 //! - No write is sent before the grant, so the fence (`attachment/fence.rs`) covers them all.
 //! - No fence covers a read in incoming disk, so the MDS confirms afterwards that the record exists.
@@ -30,7 +30,7 @@ use crate::volume::Volume;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::backoff::Backoff;
-use ogee_proto::mds::{FindVolumeRequest, MigrationState, TenureRequest};
+use ogee_proto::mds::{FindVolumeRequest, HolderRequest, MigrationState};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -165,7 +165,7 @@ impl GuestDisk {
         self.attached()
     }
 
-    /// Whether all IO fails, because the tenure has lost the volume or its right to it.
+    /// Whether all IO fails, because the holder has lost the volume or its right to it.
     pub fn is_fenced(&self) -> bool {
         self.in_state(|state| matches!(state.end, Some(IncomingEnd::Refused)))
             || self.attached().is_some_and(|volume| volume.is_fenced())
@@ -307,8 +307,8 @@ impl Incoming {
     /// Asks until the MDS answers.
     async fn migration_state(&self) -> MigrationState {
         let at = self.reader.at();
-        let tenure = self.options.tenure.map_or(at.cluster.client, Into::into);
-        let request = TenureRequest { volume: at.info.volume.0, tenure };
+        let holder = self.options.holder.map_or(at.cluster.client, Into::into);
+        let request = HolderRequest { volume: at.info.volume.0, holder };
         loop {
             match at.cluster.mds.check_migration(request).await {
                 Ok(reply) => return reply.state(),

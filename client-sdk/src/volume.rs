@@ -255,7 +255,7 @@ impl Volume {
         Self::open_stored_as(cluster, volume, mode, data_key, &AttachOptions::default()).await
     }
 
-    /// Like [`Volume::open_stored`], for an owner or a tenure.
+    /// Like [`Volume::open_stored`], for an owner or a holder.
     pub async fn open_stored_as(
         cluster: &Cluster,
         volume: &VolumeRef,

@@ -72,7 +72,7 @@ pub enum InjectedBug {
     NvmeSharedEpoch,
     /// A host's new NVMe controller does not end its old one.
     NvmeNoSuccession,
-    /// A gateway that becomes the owner runs commands from connections of an earlier tenure.
+    /// A gateway that becomes the owner runs commands from connections of an earlier holder.
     NvmeOldConnections,
     /// All exports of a volume get the same subsystem NQN.
     NvmeReusedNqn,

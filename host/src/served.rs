@@ -34,7 +34,7 @@ pub(crate) struct VolumeVersion {
     /// [`AttachInfo::lineage`], mixed with the cluster's id.
     pub(crate) lineage: u64,
     pub(crate) epoch: AttachEpoch,
-    /// That of the tenure that served it, or 0.
+    /// That of the holder that served it, or 0.
     pub(crate) stamp: u64,
 }
 

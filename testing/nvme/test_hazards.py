@@ -47,7 +47,7 @@ def test_late_write_in_a_frozen_gateway(rig):
             relay.hang_up_on_guest()
             write.finish()
             disk.write("new")
-        wait_for("the end of its tenure", lambda: not owner.has_hosts())
+        wait_for("the end of its ownership period", lambda: not owner.has_hosts())
         relay.is_open = True
         check_no_late_copy(disk)
 

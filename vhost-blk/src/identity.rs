@@ -23,7 +23,7 @@ pub struct Identity {
     pub layer: u64,
     /// A random number for the attaches between which no other client wrote the volume. A guest
     /// that was served under another one is refused. 0 skips this check.
-    pub tenure: u64,
+    pub holder: u64,
 }
 
 /// Why a guest may not resume.
@@ -44,7 +44,7 @@ impl Identity {
     /// Encodes the identity for the in-flight memory.
     pub(crate) fn stamp(self) -> u64 {
         let half = |number| if number == 0 { 0 } else { 1 + number % HALF };
-        (half(self.tenure) << u32::BITS) | half(self.layer)
+        (half(self.holder) << u32::BITS) | half(self.layer)
     }
 
     /// Checks whether a guest with this stamp may resume. A stamp of 0 means unknown and passes.
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn a_guest_goes_on_only_with_what_it_left() {
-        let served = |layer, tenure| Identity { layer, tenure };
+        let served = |layer, holder| Identity { layer, holder };
         let left = served(7, u64::MAX).stamp();
         assert_eq!(served(7, u64::MAX).check(left), Ok(()), "the next daemon");
         assert_eq!(served(7, 6).check(left), Err(IdentityMismatch::Written));

@@ -19,10 +19,10 @@ pub enum OpenMode {
         /// Take it from another client that has it attached.
         steal: bool,
     },
-    /// Read and write, continuing a tenure. The MDS refuses (`attached`, `fenced`) unless that
-    /// tenure has the volume now.
+    /// Read and write, continuing a holder. The MDS refuses (`attached`, `fenced`) unless that
+    /// holder has the volume now.
     Resume,
-    /// Like `Resume`, but it also ends a migration to this tenure, and fences its source. See
+    /// Like `Resume`, but it also ends a migration to this holder, and fences its source. See
     /// [`crate::Volume::begin_migration`].
     TakeOver,
     /// Read a snapshot, or the live volume while others may write it.
@@ -36,17 +36,17 @@ pub struct AttachOptions {
     pub owner: Option<Owner>,
     /// A random id for all attaches of one guest process; by default the client's id. A daemon
     /// saves it before its first request, so that the next daemon can resume or release it.
-    pub tenure: Option<NonZeroU64>,
+    pub holder: Option<NonZeroU64>,
     /// For a guest with caches: the [`AttachInfo::boot`] that it had. The MDS refuses (`fenced`) an
     /// open or a migration if anything else may have changed the volume since.
     pub boot: Option<AttachEpoch>,
     /// How often the guest has migrated, counting the way here. With `boot`, this tells it from a
     /// source that was left behind.
     pub migrations: u64,
-    /// The tenure's last known epoch, or 0. By it the MDS knows a late request, and after a
-    /// recovery the tenure. A resume then also restores the volume's boot epoch from `boot`.
+    /// The holder's last known epoch, or 0. By it the MDS knows a late request, and after a
+    /// recovery the holder. A resume then also restores the volume's boot epoch from `boot`.
     pub last_epoch: AttachEpoch,
-    /// For the worker of a mirror. The MDS refuses (`fenced`) the open unless `tenure` identifies a
+    /// For the worker of a mirror. The MDS refuses (`fenced`) the open unless `holder` identifies a
     /// sync that is still running, so that a late worker cannot write to a promoted volume.
     pub for_mirror: bool,
 }

@@ -19,7 +19,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl Volume {
     /// Checks the data path of this newly opened, read-only volume. Then has the MDS record that it
-    /// migrates to the tenure of `options`, and returns the volume as it is now. Safe to repeat.
+    /// migrates to the holder of `options`, and returns the volume as it is now. Safe to repeat.
     ///
     /// The caller must then call [`crate::MdsClient::check_migration`] about once a second, and keep
     /// this volume open. It ends the migration with [`crate::OpenMode::TakeOver`], or with
@@ -43,7 +43,7 @@ impl Volume {
                 volume: self.at.info.volume.0,
                 client: cluster.client,
                 description: cluster.config.description.clone(),
-                tenure: options.tenure.map_or(0, Into::into),
+                holder: options.holder.map_or(0, Into::into),
                 owner: options.owner.clone().map(Into::into),
                 boot_epoch: options.boot.map(|epoch| epoch.0),
                 migrations: options.migrations,

@@ -130,7 +130,7 @@ impl OpenedVolume {
                 steal: mode == OpenMode::ReadWrite { steal: true },
                 take_over: mode == OpenMode::TakeOver,
                 cluster: native.map(|disk| disk.cluster),
-                tenure: options.tenure.map_or(0, Into::into),
+                holder: options.holder.map_or(0, Into::into),
                 owner: options.owner.clone().map(Into::into),
                 boot_epoch: options.boot.map(|epoch| epoch.0),
                 migrations: options.migrations,

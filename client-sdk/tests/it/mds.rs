@@ -439,13 +439,13 @@ impl AttachService for Node {
         })
     }
 
-    fn check_migration(&self, r: Request<TenureRequest>) -> Call<'_, CheckMigrationReply> {
+    fn check_migration(&self, r: Request<HolderRequest>) -> Call<'_, CheckMigrationReply> {
         Box::pin(async move {
             let inner = self.enter("check_migration")?;
             let v = &inner.volumes["vol"];
-            let state = match r.into_inner().tenure {
-                tenure if tenure == v.client => MigrationState::TakenOver,
-                tenure if tenure != v.destination => MigrationState::Over,
+            let state = match r.into_inner().holder {
+                holder if holder == v.client => MigrationState::TakenOver,
+                holder if holder != v.destination => MigrationState::Over,
                 _ if v.client == 0 => MigrationState::SourceDetached,
                 _ => MigrationState::SourceAttached,
             };

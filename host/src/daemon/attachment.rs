@@ -15,17 +15,17 @@
 //! After an upgrade, inherited clients wait for the attach, or get errors if their volume is lost.
 //! Invariants: volumes do not affect each other, as their tasks share only the cluster connection
 //! and the state file; a volume is stolen only on the first attempt, and only on request; a
-//! restart only resumes (`tenure.rs`); a daemon that stops under a guest does not detach; waiters
+//! restart only resumes (`holder.rs`); a daemon that stops under a guest does not detach; waiters
 //! learn that the task ended, even if it panics.
 
 use super::guests::Guest;
+use super::holder::{Holder, OpenRequest};
 use super::nbd_export::{self, NbdSocket};
 use super::operations::{DaemonContext, DaemonMode};
 use super::protocol::{ControlRefusal, DiskStats, Listed, Phase};
 use super::running::{DiskServer, ServedVolume, ServerThread, SocketStats, identity, reserve};
 use super::spec::{Protocol, Spec};
 use super::state::SavedAttachment;
-use super::tenure::{OpenRequest, Tenure};
 use super::upgrade::{DiskFacts, FrozenSocket, SocketHolder};
 use super::users::SocketUsers;
 use crate::error::{HostError, Result};
@@ -110,7 +110,7 @@ pub(crate) struct Attachment {
     /// The volume's name at the last MDS lookup.
     name: Mutex<VolumeRef>,
     /// Set while the MDS may have something for it.
-    tenure: Mutex<Option<Tenure>>,
+    holder: Mutex<Option<Holder>>,
     /// The VMs that it is for.
     pub(super) guests: Mutex<Vec<Guest>>,
     /// When a VM was last known to need it.
@@ -146,7 +146,7 @@ impl Attachment {
         Ok(Self {
             name: Mutex::new(VolumeRef::parse(&saved.name).or_else(|_| saved.spec.name())?),
             spec: saved.spec,
-            tenure: Mutex::new(saved.tenure),
+            holder: Mutex::new(saved.holder),
             guests: Mutex::new(saved.guests),
             last_needed: Mutex::new(clock::now()),
             users,
@@ -167,14 +167,14 @@ impl Attachment {
         SavedAttachment {
             spec: self.spec.clone(),
             name: self.name().to_string(),
-            tenure: self.tenure(),
+            holder: self.holder(),
             guests: self.guests(),
             users: self.users.marks(),
         }
     }
 
-    pub(super) fn tenure(&self) -> Option<Tenure> {
-        self.tenure.lock().clone()
+    pub(super) fn holder(&self) -> Option<Holder> {
+        self.holder.lock().clone()
     }
 
     pub(super) fn guests(&self) -> Vec<Guest> {
@@ -377,7 +377,7 @@ impl Attachment {
         if context.single().is_some_and(|single| single.records_reads) {
             disk.first_attach().record(BOOT_PROFILE_RECORD_BYTES);
         }
-        let identity = identity(&disk, self.tenure().as_ref());
+        let identity = identity(&disk, self.holder().as_ref());
         let server = ServerThread::listen(socket, disk.clone(), identity, &self.name())?;
         *self.socket.lock() = Some((DiskFacts::new(&disk, identity, &[]), server.holder()));
         Ok(ServedVolume { disk, server })
@@ -399,7 +399,7 @@ impl Attachment {
             return Err(HostError::ChangedSinceServed { name: self.name() });
         }
         let facts =
-            DiskFacts::new(&disk, identity(&disk, self.tenure().as_ref()), &old.changed_since());
+            DiskFacts::new(&disk, identity(&disk, self.holder().as_ref()), &old.changed_since());
         Ok(ServedVolume { server: self.resume_server(context, disk.clone(), facts).await?, disk })
     }
 
@@ -441,7 +441,7 @@ impl Attachment {
         Ok(server)
     }
 
-    /// Saves the result of an attach. Inherited guests do not wait for that: their tenure is saved
+    /// Saves the result of an attach. Inherited guests do not wait for that: their holder is saved
     /// already, and `note_changes` saves the rest.
     async fn save_attach(&self, context: &DaemonContext) {
         if self.inherited().is_none() {
@@ -466,7 +466,7 @@ impl Attachment {
         let id = native(&context.cluster, self.spec.disk, &name).await?.volume;
         let found = match look_up_known(&context.cluster, &name, id).await {
             Err(error @ HostError::Mds { .. })
-                if error.kind() == ErrorKind::NotFound && self.tenure().is_some() =>
+                if error.kind() == ErrorKind::NotFound && self.holder().is_some() =>
             {
                 return Err(HostError::Deleted { name, disk: self.spec.disk });
             }
@@ -497,7 +497,7 @@ impl Attachment {
         Ok(all)
     }
 
-    /// Resumes the tenure. Only a `request` begins a new one.
+    /// Resumes the holder. Only a `request` begins a new one.
     fn attach<'a>(
         &'a self,
         context: &'a DaemonContext,
@@ -510,12 +510,12 @@ impl Attachment {
                 self.save_attach(context).await;
                 return Ok(self.spec.with_serial(volume).into());
             }
-            if let Some(tenure) = self.tenure() {
-                if let Some(disk) = tenure.resume(&context.cluster, &self.spec, &name).await? {
-                    return self.note_grant(context, tenure, &disk, false).await.map(|()| disk);
+            if let Some(holder) = self.holder() {
+                if let Some(disk) = holder.resume(&context.cluster, &self.spec, &name).await? {
+                    return self.note_grant(context, holder, &disk, false).await.map(|()| disk);
                 }
                 // An NBD client has no stamp, so it would go on with its old caches.
-                let was_granted = tenure.boot.is_some();
+                let was_granted = holder.boot.is_some();
                 if was_granted
                     && self.spec.protocol == Protocol::Nbd
                     && self.users.are_expected(None)
@@ -525,22 +525,22 @@ impl Attachment {
             }
             let request = request.ok_or(HostError::ChangedSinceServed { name })?;
             let begun = self.begin(context, request).await;
-            // Without an MDS, the tenure stays in the state file.
+            // Without an MDS, the holder stays in the state file.
             if begun.as_ref().is_err_and(|error| error.kind() != ErrorKind::Unavailable)
                 && self.release(context).await.is_ok()
             {
-                self.forget_tenure(context).await;
+                self.forget_holder(context).await;
             }
             begun
         })
     }
 
     async fn begin(&self, context: &DaemonContext, request: &OpenRequest) -> Result<GuestDisk> {
-        let mut tenure = Tenure::new(request, self.spec.incoming);
-        *self.tenure.lock() = Some(tenure.clone());
+        let mut holder = Holder::new(request, self.spec.incoming);
+        *self.holder.lock() = Some(holder.clone());
         context.store.save().await?;
-        let disk = tenure.begin(&context.cluster, &self.spec, &self.name(), request).await?;
-        self.note_grant(context, tenure, &disk, request.boot.is_some()).await.map(|()| disk)
+        let disk = holder.begin(&context.cluster, &self.spec, &self.name(), request).await?;
+        self.note_grant(context, holder, &disk, request.boot.is_some()).await.map(|()| disk)
     }
 
     /// Decides which guests may go on, before anything is served. `is_checked` says that the MDS
@@ -548,22 +548,22 @@ impl Attachment {
     async fn note_grant(
         &self,
         context: &DaemonContext,
-        mut tenure: Tenure,
+        mut holder: Holder,
         disk: &GuestDisk,
         is_checked: bool,
     ) -> Result<()> {
         let info = disk.first_attach().attach_info();
-        match context.served_record(&self.spec).filter(|_| tenure.epoch.0 == 0) {
+        match context.served_record(&self.spec).filter(|_| holder.epoch.0 == 0) {
             // The guest does not know the volume from an earlier stay here.
-            Some(record) if is_checked || tenure.incoming => record.forget()?,
+            Some(record) if is_checked || holder.incoming => record.forget()?,
             Some(record) if self.spec.protocol == Protocol::VhostUser => {
                 let last = record.mark_if_outdated(VolumeVersion::before_open(info))?;
-                tenure.stamp = last.filter(|_| tenure.owner.is_none()).unwrap_or(tenure.id);
+                holder.stamp = last.filter(|_| holder.owner.is_none()).unwrap_or(holder.id);
             }
             _ => {}
         }
-        tenure.boot.get_or_insert(info.boot);
-        *self.tenure.lock() = Some(tenure);
+        holder.boot.get_or_insert(info.boot);
+        *self.holder.lock() = Some(holder);
         self.note_attach(context, info);
         self.save_attach(context).await;
         Ok(())
@@ -571,14 +571,14 @@ impl Attachment {
 
     /// Notes an attach for writing. A full disk must not keep a running guest from its volume.
     fn note_attach(&self, context: &DaemonContext, info: &AttachInfo) {
-        let Some(mut tenure) = self.tenure().filter(|it| it.epoch < info.epoch) else { return };
-        tenure.epoch = info.epoch;
+        let Some(mut holder) = self.holder().filter(|it| it.epoch < info.epoch) else { return };
+        holder.epoch = info.epoch;
         // After a recovery of the metadata, the MDS may not know it.
         if info.boot <= info.epoch {
-            tenure.boot = Some(info.boot);
+            holder.boot = Some(info.boot);
         }
-        let version = VolumeVersion { stamp: tenure.stamp, ..VolumeVersion::attached(info) };
-        *self.tenure.lock() = Some(tenure);
+        let version = VolumeVersion { stamp: holder.stamp, ..VolumeVersion::attached(info) };
+        *self.holder.lock() = Some(holder);
         if let Some(Err(error)) = context.served_record(&self.spec).map(|it| it.write(version)) {
             tracing::warn!(target: "controlpath", volume = %self.name(), error = error.chain(),
                 "a saved or suspended guest cannot be checked");
@@ -590,9 +590,9 @@ impl Attachment {
         leftover.release(&context.cluster).await
     }
 
-    /// The MDS has confirmed that the tenure has nothing.
-    pub(crate) async fn forget_tenure(&self, context: &DaemonContext) {
-        *self.tenure.lock() = None;
+    /// The MDS has confirmed that the holder has nothing.
+    pub(crate) async fn forget_holder(&self, context: &DaemonContext) {
+        *self.holder.lock() = None;
         context.store.save_or_warn().await;
     }
 
@@ -675,7 +675,7 @@ impl Attachment {
                 return AttachmentEnd::Held;
             }
             Some(volume) if !volume.is_fenced() => close_volume(&volume).await,
-            // A late request of the tenure itself may be what has fenced it.
+            // A late request of the holder itself may be what has fenced it.
             _ => {
                 disk.leave();
                 self.release(context).await
@@ -732,7 +732,7 @@ impl Attachment {
     pub(super) fn listed(&self) -> Listed {
         let mut listed = Listed {
             volume: self.name().to_string(),
-            boot: self.tenure().and_then(|tenure| tenure.boot),
+            boot: self.holder().and_then(|holder| holder.boot),
             connected: self.is_connected(),
             owners: self.guests().into_iter().map(|guest| guest.owner).collect(),
             ..self.spec.listed()

@@ -10,10 +10,10 @@
 //! Invariant: while one of these files knows a name, the name keeps its disk.
 
 use super::attachment::Attachment;
+use super::holder::Holder;
 use super::operations::{Daemon, DaemonMode};
 use super::spec::{Protocol, Spec};
 use super::state::{PersistentTable, SavedAttachment, SavedState, StateFile};
-use super::tenure::Tenure;
 use super::users::SocketUsers;
 use crate::error::{HostError, Result};
 use crate::open::{read_disk, resolve};
@@ -94,7 +94,7 @@ impl SocketFiles {
         Ok((Daemon::new(mode, cluster, store), attachments))
     }
 
-    /// Finds the disks, and their tenures. Releases those of the last daemon that are not wanted.
+    /// Finds the disks, and their holders. Releases those of the last daemon that are not wanted.
     pub(crate) async fn choose(
         &self,
         cluster: &Cluster,
@@ -119,10 +119,10 @@ impl SocketFiles {
             let same = before.iter().find(is_same);
             follows_any |= same.is_some();
             // A guest that boots must not find the leftover of a migration.
-            let goes_on = |it: &Tenure| is_awaited || spec.incoming || !it.awaits_guest();
-            let tenure = same.and_then(|it| it.tenure.clone()).filter(goes_on);
+            let goes_on = |it: &Holder| is_awaited || spec.incoming || !it.awaits_guest();
+            let holder = same.and_then(|it| it.holder.clone()).filter(goes_on);
             let new = SavedAttachment::new(Spec { disk, ..spec.clone() });
-            chosen.push(SavedAttachment { tenure, ..new });
+            chosen.push(SavedAttachment { holder, ..new });
         }
         // An NBD client cannot tell that it has reconnected to another disk.
         if let Some(spec) = wanted.specs.first().filter(|it| it.protocol == Protocol::Nbd)
@@ -187,12 +187,12 @@ impl SocketFiles {
         }
     }
 
-    /// Cleans up after a failed start, unless the files still know a volume or a tenure.
+    /// Cleans up after a failed start, unless the files still know a volume or a holder.
     pub(crate) fn not_started(&self) {
-        let has_no_tenure = |path: &PathBuf| {
-            SavedState::read(path).is_ok_and(|now| now.volumes.iter().all(|it| it.tenure.is_none()))
+        let has_no_holder = |path: &PathBuf| {
+            SavedState::read(path).is_ok_and(|now| now.volumes.iter().all(|it| it.holder.is_none()))
         };
-        if self.saved.volumes.is_empty() && self.state.as_ref().is_some_and(has_no_tenure) {
+        if self.saved.volumes.is_empty() && self.state.as_ref().is_some_and(has_no_holder) {
             self.remove();
         }
     }

@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | `operations.rs`, `table.rs` | attach and detach; attachments by socket |
 //! | `dedicated.rs` | volumes that are named on the command line |
-//! | `attachment.rs`, `tenure.rs` | life cycle of one volume; what it asks of the MDS |
+//! | `attachment.rs`, `holder.rs` | life cycle of one volume; what it asks of the MDS |
 //! | `running.rs`, `nbd_export.rs` | its server |
 //! | `guests.rs`, `users.rs` | the VMs that it is for; the processes on its socket |
 //! | `state.rs` | saving state for the next daemon; the state file |
@@ -26,6 +26,7 @@ pub(crate) mod attachment;
 mod control;
 pub(crate) mod dedicated;
 mod guests;
+pub(crate) mod holder;
 mod metrics;
 mod nbd_export;
 mod nvme;
@@ -38,7 +39,6 @@ pub mod spec;
 mod state;
 mod systemd;
 mod table;
-pub(crate) mod tenure;
 mod upgrade;
 mod users;
 

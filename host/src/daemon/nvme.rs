@@ -2,7 +2,7 @@
 //!
 //! It shares only the cluster client with the daemon's other volumes. Its control work has a thread
 //! of its own, so a slow state file cannot make the MDS give it up. An upgrade restarts it: no
-//! connection may outlast a tenure, so there is nothing to inherit.
+//! connection may outlast an ownership period, so there is nothing to inherit.
 
 use super::operations::{NAMES_TIMEOUT, VHOST_ATTACHES_PARALLEL};
 use super::protocol::DiskStats;

@@ -3,10 +3,11 @@
 //! The control socket, `serve.rs` and `single.rs` call them. Invariants: an attach or detach is
 //! acknowledged only after the state file is saved, so it survives a kill; only a VM that has
 //! stopped gives its volume back without that; requests for one socket take turns; a socket never
-//! gets another volume or tenure under a connected client.
+//! gets another volume or holder under a connected client.
 
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
 use super::guests::{self, Guest};
+use super::holder::OpenRequest;
 use super::nvme::HostedGateway;
 use super::protocol::{
     Attach, CheckRestore, ControlRefusal, Detach, DiskStats, Listed, Phase, Reply, Request, Which,
@@ -15,7 +16,6 @@ use super::single::SingleVolumeState;
 use super::spec::{Protocol, Spec};
 use super::state::{PersistentTable, SavedAttachment, SavedState};
 use super::table::AttachmentTable;
-use super::tenure::OpenRequest;
 use super::upgrade::InheritedSockets;
 use super::users::SocketUsers;
 use crate::error::{HostError, OnFile, Result};
@@ -419,7 +419,7 @@ impl Daemon {
         attachment.end(ResumeWhen::Asked);
         let ended = attachment.wait_ended().await;
         if ended == AttachmentEnd::Released {
-            attachment.forget_tenure(&self.context).await;
+            attachment.forget_holder(&self.context).await;
         }
         self.table().remove(attachment);
         match ended {
@@ -518,7 +518,7 @@ fn serves_already(
         None => connected || guests.is_empty(),
         // Another task of this VM may be about to connect.
         Some(_) if spec.until_detached && there.spec.until_detached => guests.iter().any(is_asker),
-        // Only a VM that runs repeats its request. One that starts gets a new tenure.
+        // Only a VM that runs repeats its request. One that starts gets a new holder.
         Some(_) => {
             let runs = connected && guests.iter().any(|it| is_asker(it) && !it.is_gone());
             runs && is_nbd && boot.is_none()

@@ -5,10 +5,10 @@
 //! after the server stops, so that late IO is not refused; a volume that cannot be served is
 //! detached.
 
+use super::holder::Holder;
 use super::nbd_export::NbdExport;
 use super::operations::{DaemonContext, DaemonMode};
 use super::spec::Spec;
-use super::tenure::Tenure;
 use super::upgrade::SocketHolder;
 use crate::error::{HostError, OrFailure, Result};
 use crate::served::VolumeVersion;
@@ -56,9 +56,9 @@ pub(super) async fn with_socket<T: Send + 'static>(
 }
 
 /// What a hypervisor that reconnects must have been served.
-pub(super) fn identity(disk: &GuestDisk, tenure: Option<&Tenure>) -> Identity {
+pub(super) fn identity(disk: &GuestDisk, holder: Option<&Holder>) -> Identity {
     let lineage = VolumeVersion::attached(disk.first_attach().attach_info()).lineage;
-    Identity { layer: lineage, tenure: tenure.map_or(0, |tenure| tenure.stamp) }
+    Identity { layer: lineage, holder: holder.map_or(0, |holder| holder.stamp) }
 }
 
 pub(super) struct ServedVolume {

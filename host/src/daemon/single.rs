@@ -7,9 +7,9 @@
 use super::Launcher;
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
 use super::dedicated::{SocketFiles, WantedVolumes};
+use super::holder::OpenRequest;
 use super::operations::{Daemon, DaemonMode};
 use super::spec::Spec;
-use super::tenure::OpenRequest;
 use super::upgrade::{self, Incumbent, Inheritance, UpgradeSocket};
 use crate::error::{HostError, Result};
 use crate::socket_lock::SocketLock;

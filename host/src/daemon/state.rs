@@ -7,14 +7,14 @@
 //!
 //! Invariants: updates are atomic and durable before they are acknowledged (write, sync, rename,
 //! sync the directory); an invalid file is never overwritten, and the daemon refuses to start on
-//! it. Each entry has its disk id and its tenure, so a guest never resumes on a different volume or
+//! it. Each entry has its disk id and its holder, so a guest never resumes on a different volume or
 //! after another writer. Without `--state` nothing is saved.
 
 use super::guests::Guest;
+use super::holder::{Holder, Leftover};
 use super::protocol::ControlRefusal;
 use super::spec::Spec;
 use super::table::AttachmentTable;
-use super::tenure::{Leftover, Tenure};
 use crate::error::{HostError, OnFile, OrFailure, Result};
 use crate::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
 use ogee_os::error::ErrorKind;
@@ -70,7 +70,7 @@ pub(crate) struct SavedAttachment {
     pub name: String,
     /// `None` for a read-only disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tenure: Option<Tenure>,
+    pub holder: Option<Holder>,
     /// The VMs that it is for. Without one, it lasts until an explicit detach.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub guests: Vec<Guest>,
@@ -81,12 +81,12 @@ pub(crate) struct SavedAttachment {
 
 impl SavedAttachment {
     pub(super) fn new(spec: Spec) -> Self {
-        Self { name: spec.volume.clone(), spec, tenure: None, guests: vec![], users: vec![] }
+        Self { name: spec.volume.clone(), spec, holder: None, guests: vec![], users: vec![] }
     }
 
     /// What remains to release if it is not served again.
     pub(super) fn leftover(&self) -> Option<Leftover> {
-        Some(Leftover { disk: self.spec.disk, tenure: self.tenure.as_ref()?.id })
+        Some(Leftover { disk: self.spec.disk, holder: self.holder.as_ref()?.id })
     }
 
     /// Whether two entries share a socket or write the same volume. Volumes are compared by id,
@@ -288,7 +288,7 @@ mod tests {
       "read_only": false,
       "queues": 2,
       "name": "team/a",
-      "tenure": {
+      "holder": {
         "id": 11,
         "stamp": 10,
         "owner": null,
@@ -326,7 +326,7 @@ mod tests {
   "leftovers": [
     {
       "disk": "00000000000000ab-7",
-      "tenure": 9
+      "holder": 9
     }
   ]
 }
@@ -344,19 +344,19 @@ mod tests {
             ..golden
         };
         let mut writer = SavedAttachment::new(spec("team/a", "/run/ogee/a.sock"));
-        writer.tenure = Some(Tenure {
+        writer.holder = Some(Holder {
             id: 11,
             stamp: 10,
             epoch: AttachEpoch(3),
             boot: Some(AttachEpoch(2)),
             migrations: 1,
-            ..Tenure::new(&crate::daemon::tenure::OpenRequest::default(), false)
+            ..Holder::new(&crate::daemon::holder::OpenRequest::default(), false)
         });
         writer.users.push("5 6 b".into());
         let owner = Owner { kind: OwnerKind::Vm, id: "u".into(), name: "web".into() };
         let mut reader = SavedAttachment::new(golden);
         reader.guests.push(Guest { host_boot: "b".into(), ..Guest::now(owner) });
-        let leftovers = vec![Leftover { disk: writer.spec.disk, tenure: 9 }];
+        let leftovers = vec![Leftover { disk: writer.spec.disk, holder: 9 }];
         SavedState { volumes: vec![writer, reader], leftovers }
     }
 

@@ -6,9 +6,9 @@
 //! entries can be detached, or are served by the next daemon. The others are saved as leftovers.
 
 use super::attachment::Attachment;
+use super::holder::Leftover;
 use super::protocol::{ControlRefusal, Which};
 use super::state::{SavedAttachment, SavedState};
-use super::tenure::Leftover;
 use crate::limits::VHOST_VOLUMES_MAX;
 use ogee_common::owner::DiskId;
 use ogee_os::error::ErrorKind;
@@ -68,7 +68,7 @@ impl AttachmentTable {
         }
     }
 
-    /// Removes this attachment, but not a different one on the same socket. A tenure that it
+    /// Removes this attachment, but not a different one on the same socket. A holder that it
     /// still has becomes a leftover.
     pub(super) fn remove(&mut self, attachment: &Arc<Attachment>) {
         let socket = &attachment.spec.socket;
@@ -162,9 +162,9 @@ impl AttachmentTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::daemon::holder::Holder;
     use crate::daemon::spec::Spec;
     use crate::daemon::spec::tests::spec;
-    use crate::daemon::tenure::Tenure;
     use ogee_common::id::VolumeId;
 
     /// An attachment whose volume id follows from its name.
@@ -176,7 +176,7 @@ mod tests {
     fn identified(spec: Spec, volume: u64) -> Arc<Attachment> {
         let saved = SavedAttachment::new(Spec { disk: disk(volume), ..spec });
         let saved = SavedAttachment {
-            tenure: Some(Tenure::new(&crate::daemon::tenure::OpenRequest::default(), false)),
+            holder: Some(Holder::new(&crate::daemon::holder::OpenRequest::default(), false)),
             ..saved
         };
         Arc::new(Attachment::new(saved, Arc::default()).expect("good"))
@@ -301,10 +301,10 @@ mod tests {
     }
 
     #[test]
-    fn a_tenure_is_saved_as_a_leftover_before_and_after_it_is_kept() {
+    fn a_holder_is_saved_as_a_leftover_before_and_after_it_is_kept() {
         let mut table = AttachmentTable::default();
         let a = attachment(spec("a", "/a"));
-        let leftover = a.kept().leftover().expect("it has a tenure");
+        let leftover = a.kept().leftover().expect("it has a holder");
         table.add(&a).expect("room");
         assert_eq!(table.kept().leftovers, [leftover]);
         table.keep(&a, true);

@@ -8,7 +8,7 @@
 //!   │◄── Estate, locks, sockets; or the reason for a refusal ───┤ freezes all servers
 //!   ├─── ACCEPTED ─────────────────────────────────────────────►│ stops its IO for good
 //!   │◄── GO ────────────────────────────────────────────────────┤ exits with 0
-//!   │ resumes each tenure, and then its connections             ╵
+//!   │ resumes each holder, and then its connections             ╵
 //! ```
 //!
 //! Invariants: before `GO`, the new daemon touches no connection, file or volume. Any failure

@@ -7,10 +7,10 @@
 
 use crate::daemon::attachment::{Attachment, AttachmentEnd};
 use crate::daemon::dedicated::{SocketFiles, WantedVolumes};
+use crate::daemon::holder::OpenRequest;
 use crate::daemon::operations::{Daemon, DaemonMode};
 use crate::daemon::running::SocketStats;
 use crate::daemon::spec::{Protocol, Spec};
-use crate::daemon::tenure::OpenRequest;
 use crate::error::{HostError, Result};
 use crate::served::{ServedRecord, VolumeVersion};
 use crate::socket_lock::SocketLock;
@@ -344,7 +344,7 @@ impl Exports<'_> {
         for (attachment, disk) in self.disks() {
             match attachment.close(context, disk, holds).await {
                 AttachmentEnd::Failed(refusal) => result = result.and(Err(refusal.into())),
-                AttachmentEnd::Released => attachment.forget_tenure(context).await,
+                AttachmentEnd::Released => attachment.forget_holder(context).await,
                 AttachmentEnd::Held => {}
             }
         }

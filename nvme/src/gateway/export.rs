@@ -1,7 +1,7 @@
 //! One export on this gateway: its subsystem, its hosts, and what the MDS is told about it.
 //!
 //! Invariants: a spec's new hosts get in, and its revision is reported, only when no write of a
-//! removed host can land in the present tenure. A reported size is one that the subsystem has.
+//! removed host can land in the present ownership period. A reported size is one that the subsystem has.
 
 use super::context::GatewayContext;
 use super::size;
@@ -70,15 +70,15 @@ pub struct NvmeExportStatus {
     /// Why the state is failing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// The IO of the present tenure.
+    /// The IO of the present ownership period.
     #[serde(skip)]
     pub io: Option<VolumeStats>,
 }
 
-/// The part of a report that `tenure.rs` decides.
+/// The part of a report that `holder.rs` decides.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct TenureState {
-    pub(super) tenure: Option<NonZeroU64>,
+pub(super) struct HolderState {
+    pub(super) holder: Option<NonZeroU64>,
     pub(super) serving: NvmeServing,
     /// Why the last attempt to open the volume failed.
     pub(super) open_error: Option<String>,
@@ -87,7 +87,7 @@ pub(super) struct TenureState {
     pub(super) stall: Option<&'static str>,
 }
 
-impl TenureState {
+impl HolderState {
     fn problem(&self) -> Option<String> {
         let stall = self.is_cut_off.then_some(CUT_OFF).or(self.stall);
         self.open_error.clone().or_else(|| stall.map(str::to_owned))
@@ -107,12 +107,12 @@ pub(super) struct Export {
     pub(super) context: Arc<GatewayContext>,
     pub(super) subsystem: Subsystem,
     pub(super) subsystem_changed: Notify,
-    /// The volume of the active tenure, also while the path is withdrawn.
+    /// The volume of the active ownership period, also while the path is withdrawn.
     pub(super) served: watch::Sender<Option<Volume>>,
     pub(super) removed: Notify,
     spec: watch::Sender<Arc<ExportSpec>>,
     applied: Mutex<AppliedSpec>,
-    tenure: Mutex<TenureState>,
+    holder: Mutex<HolderState>,
 }
 
 impl Export {
@@ -136,7 +136,7 @@ impl Export {
                 host_ids: spec.host_ids.clone(),
                 config: spec.subsystem.clone(),
             }),
-            tenure: Mutex::default(),
+            holder: Mutex::default(),
             spec: watch::Sender::new(Arc::new(spec)),
         })
     }
@@ -160,12 +160,12 @@ impl Export {
         self.removed.notify_one();
     }
 
-    pub(super) fn tenure(&self) -> TenureState {
-        self.tenure.lock().clone()
+    pub(super) fn holder(&self) -> HolderState {
+        self.holder.lock().clone()
     }
 
-    pub(super) fn note(&self, change: impl FnOnce(&mut TenureState)) {
-        let mut state = self.tenure.lock();
+    pub(super) fn note(&self, change: impl FnOnce(&mut HolderState)) {
+        let mut state = self.holder.lock();
         let before = state.clone();
         change(&mut state);
         if let Some(problem) = state.problem().filter(|_| state.problem() != before.problem()) {
@@ -222,7 +222,7 @@ impl Export {
         self.context.report(self.id);
     }
 
-    /// Waits until no write of an ended controller can land, or the tenure is over. In that case
+    /// Waits until no write of an ended controller can land, or the ownership period is over. In that case
     /// the MDS waits for its fence.
     async fn settle(&self) {
         self.subsystem.drained().await;
@@ -236,7 +236,7 @@ impl Export {
     }
 
     pub(super) fn report(&self) -> NvmeExportState {
-        let state = self.tenure();
+        let state = self.holder();
         let hosts = self.subsystem.hosts();
         let applied = self.applied.lock();
         // Until this owner is anchored, its predecessor may tell a host less.
@@ -245,7 +245,7 @@ impl Export {
         problem.truncate(problem.floor_char_boundary(PROBLEM_BYTES_MAX));
         NvmeExportState {
             export: self.id.0,
-            tenure: state.tenure.map_or(0, NonZeroU64::get),
+            holder: state.holder.map_or(0, NonZeroU64::get),
             serving: state.serving.into(),
             size_bytes: if is_active { applied.config.size_bytes } else { 0 },
             revision: applied.revision,
@@ -261,13 +261,13 @@ impl Export {
 
     pub(super) fn status(&self) -> NvmeExportStatus {
         let spec = self.spec();
-        let reason = self.tenure().problem();
+        let reason = self.holder().problem();
         let io = self.served.borrow().as_ref().map(Volume::stats);
         let size_bytes = self.applied.lock().config.size_bytes;
         let state = match (&reason, self.subsystem.is_serving()) {
             (Some(_), _) => NvmeExportPhase::Failing,
             (None, true) => NvmeExportPhase::Serving,
-            _ if spec.tenure.is_none() && spec.disk.snapshot.is_none() => NvmeExportPhase::Passive,
+            _ if spec.holder.is_none() && spec.disk.snapshot.is_none() => NvmeExportPhase::Passive,
             _ => NvmeExportPhase::Starting,
         };
         NvmeExportStatus {

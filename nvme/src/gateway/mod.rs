@@ -3,7 +3,7 @@
 //! ```text
 //!            specs                    hosts, size, device
 //!  MDS ◄────────────► mod.rs ───► export.rs (a task each) ───► Subsystem
-//!           reports                 ├ tenure.rs   attaches the volume while the MDS says so
+//!           reports                 ├ holder.rs   attaches the volume while the MDS says so
 //!                                   ├ stalls.rs   withdraws a path whose IO is stuck
 //!                                   └ size.rs     what a host may be told
 //! ```
@@ -14,10 +14,10 @@
 
 mod context;
 mod export;
+mod holder;
 mod size;
 mod spec;
 mod stalls;
-mod tenure;
 
 pub use export::{NvmeExportPhase, NvmeExportStatus};
 
@@ -128,7 +128,7 @@ impl NvmeGateway {
                 stop.await;
                 self.is_stopping.store(true, Ordering::SeqCst);
                 self.context.news.notify_one();
-                let owns = self.exports.lock().by_id.values().any(|it| it.spec().tenure.is_some());
+                let owns = self.exports.lock().by_id.values().any(|it| it.spec().holder.is_some());
                 tokio::time::sleep(if owns { HAND_OVER_LIMIT } else { FAREWELL_LIMIT }).await;
                 tracing::info!(target: "controlpath",
                     "the NVMe gateway stops without the MDS's word that its volumes have moved");
@@ -269,7 +269,7 @@ impl NvmeGateway {
             let export = Export::new(self.context.clone(), &self.target, spec);
             table.by_id.insert(id, export.clone());
             table.by_nqn.insert(nqn, export.clone());
-            tasks.spawn(tenure::serve(export));
+            tasks.spawn(holder::serve(export));
         }
         if let Some(all) = changes.all {
             let kept: BTreeSet<_> = all.ids.into_iter().map(NvmeExportId).collect();

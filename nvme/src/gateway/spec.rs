@@ -21,7 +21,7 @@ pub(super) struct ExportSpec {
     /// Only for people.
     pub(super) name: VolumeRef,
     /// Set if this process is the owner.
-    pub(super) tenure: Option<NonZeroU64>,
+    pub(super) holder: Option<NonZeroU64>,
     /// Empty unless the volume is encrypted.
     pub(super) key_name: String,
     pub(super) host_ids: HostIds,
@@ -63,7 +63,7 @@ impl ExportSpec {
             revision: message.revision,
             disk,
             name: VolumeRef::parse(&message.name).unwrap_or_else(|_| disk.numbers()),
-            tenure: NonZeroU64::new(message.tenure),
+            holder: NonZeroU64::new(message.holder),
             key_name: message.key_name,
             host_ids,
             subsystem,

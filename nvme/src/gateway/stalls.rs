@@ -23,18 +23,18 @@ const SNAPSHOT_REST: Duration = Duration::from_secs(10);
 /// Serves the volume whenever that is of use. Returns when the attach is over.
 pub(super) async fn serve_unless_stalled(export: &Export, volume: &Volume) {
     loop {
-        export.subsystem.begin_tenure(AnyDevice::new(volume.clone()));
+        export.subsystem.begin_holding(AnyDevice::new(volume.clone()));
         tokio::select! {
             biased;
             () = ended_by_target(export) => return,
             () = stalled(export, volume) => {}
         }
-        export.subsystem.end_tenure();
+        export.subsystem.end_holding();
         tracing::warn!(target: "controlpath", volume = %export.spec().name,
             "IO is stuck, so this NVMe path is inaccessible for now; check the gateway's network");
         if export.spec().disk.snapshot.is_some() {
             sleep(SNAPSHOT_REST).await;
-            while export.tenure().is_cut_off {
+            while export.holder().is_cut_off {
                 sleep(CHECK_INTERVAL).await;
             }
         }

@@ -190,14 +190,14 @@ impl<'a> AdminQueue<'a> {
         self.allow_queues();
     }
 
-    /// With `joins`, the controller joins the very tenure that the view shows.
+    /// With `joins`, the controller joins the very ownership period that the view shows.
     fn with_view<T>(&mut self, joins: bool, look: impl FnOnce(&mut Admin, &View<'_>) -> T) -> T {
         let Scope::Subsystem(subsystem) = self.scope else {
             return look(&mut self.admin, &View::Discovery(&self.discovered));
         };
         let mut state = subsystem.state.lock();
         if joins {
-            state.join_tenure(self.controller);
+            state.join_holder(self.controller);
         }
         let view = SubsystemView {
             nqn: state.config.nqn.as_str(),
@@ -206,7 +206,7 @@ impl<'a> AdminQueue<'a> {
             size_bytes: state.config.size_bytes,
             sector_bytes: state.config.sector_bytes,
             read_only: state.config.read_only,
-            accessible: state.tenure.is_some(),
+            accessible: state.holder.is_some(),
             totals: Totals {
                 reads: subsystem.reads.commands.load(Relaxed),
                 writes: subsystem.writes.commands.load(Relaxed),

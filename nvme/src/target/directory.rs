@@ -60,7 +60,7 @@ impl Directory {
         if self.update(subsystem, SubsystemConfig { hosts: BTreeMap::new(), ..config }) {
             self.subsystems.remove(&nqn);
         }
-        subsystem.state.lock().set_tenure(None);
+        subsystem.state.lock().set_holder(None);
     }
 
     pub(super) fn entries_of(&mut self, host: &Nqn) -> Arc<Vec<DiscoveryEntry>> {

@@ -100,7 +100,7 @@ pub(super) struct IoQueue<'a> {
     authentication: &'a Authentication,
     /// A host may authenticate again. Reading pauses for each step.
     authenticating: Option<BoxFuture<'static, AuthenticationStep>>,
-    /// Set once the controller has joined a tenure.
+    /// Set once the controller has joined an ownership period.
     namespace: Option<Arc<Namespace<'a>>>,
     commands: BTreeMap<u16, Unanswered>,
     /// By [`Purpose`].
@@ -265,14 +265,14 @@ impl<'a> IoQueue<'a> {
     fn namespace(&mut self) -> Option<&Namespace<'a>> {
         let must_open = self.namespace.as_ref().is_none_or(|namespace| {
             sim::injected(InjectedBug::NvmeOldConnections)
-                && !self.subsystem.state.lock().is_current(&namespace.tenure)
+                && !self.subsystem.state.lock().is_current(&namespace.holder)
         });
         if must_open {
             let mut state = self.subsystem.state.lock();
-            let tenure = state.tenure_for_io(&self.membership.controller)?;
+            let holder = state.holder_for_io(&self.membership.controller)?;
             let id = state.namespace_id(&self.membership.controller.host);
             drop(state);
-            self.namespace = Some(Arc::new(Namespace::open(self.subsystem, tenure, id)));
+            self.namespace = Some(Arc::new(Namespace::open(self.subsystem, holder, id)));
         }
         self.namespace.as_deref()
     }

@@ -59,7 +59,7 @@ impl Target {
     }
 
     /// Adds a subsystem, or replaces the one of that name. Hosts can connect at once, but find it
-    /// inaccessible until [`Subsystem::begin_tenure`].
+    /// inaccessible until [`Subsystem::begin_holding`].
     #[must_use]
     pub fn add(&self, config: SubsystemConfig, size_check: Option<SizeCheck>) -> Subsystem {
         let shared = Arc::new(SharedSubsystem::new(config, size_check, self.0.changes.clone()));
@@ -169,20 +169,20 @@ impl Subsystem {
         self.target.directory.lock().update(&self.shared, config);
     }
 
-    /// Ends any tenure, and serves `device` from now on. Connected hosts get an ANA event. The
-    /// tenure ends by itself when an IO finds the device fenced, closed or gone.
-    pub fn begin_tenure(&self, device: AnyDevice) {
-        self.shared.state.lock().set_tenure(Some(Arc::new(device)));
+    /// Ends any ownership period, and serves `device` from now on. Connected hosts get an ANA event. The
+    /// ownership period ends by itself when an IO finds the device fenced, closed or gone.
+    pub fn begin_holding(&self, device: AnyDevice) {
+        self.shared.state.lock().set_holder(Some(Arc::new(device)));
     }
 
     /// Makes the subsystem inaccessible, and ends all controllers that may have used the device.
-    pub fn end_tenure(&self) {
-        self.shared.state.lock().set_tenure(None);
+    pub fn end_holding(&self) {
+        self.shared.state.lock().set_holder(None);
     }
 
-    /// Whether a tenure has begun and not ended.
+    /// Whether an ownership period has begun and not ended.
     pub fn is_serving(&self) -> bool {
-        self.shared.state.lock().tenure.is_some()
+        self.shared.state.lock().holder.is_some()
     }
 
     /// The hosts that have an IO queue, in order.

@@ -4,7 +4,7 @@
 //! durable, so FUA needs no work. A failure that another try or another gateway may not meet gets a
 //! path-related status. Linux tries any other status six times at once, and then fails the IO.
 
-use super::subsystem::{IoCount, SharedSubsystem, Tenure};
+use super::subsystem::{Holder, IoCount, SharedSubsystem};
 use crate::limits::DISCARD_RANGES_MAX;
 use crate::wire::{Sqe, Status, field};
 use bytes::Bytes;
@@ -37,10 +37,10 @@ pub(super) enum IoCommand {
     Discard(usize),
 }
 
-/// One queue's access to the device during one tenure.
+/// One queue's access to the device during one ownership period.
 pub(super) struct Namespace<'a> {
     subsystem: &'a SharedSubsystem,
-    pub(super) tenure: Tenure,
+    pub(super) holder: Holder,
     id: u32,
     /// This thread's own handle.
     device: AnyDevice,
@@ -50,14 +50,14 @@ pub(super) struct Namespace<'a> {
 }
 
 impl<'a> Namespace<'a> {
-    pub(super) fn open(subsystem: &'a SharedSubsystem, tenure: Tenure, id: u32) -> Self {
-        let device = tenure.for_thread();
+    pub(super) fn open(subsystem: &'a SharedSubsystem, holder: Holder, id: u32) -> Self {
+        let device = holder.for_thread();
         let device_bytes = device.resized();
         let config = &subsystem.state.lock().config;
         let sector_bytes = config.sector_bytes.into();
         Self {
             subsystem,
-            tenure,
+            holder,
             id,
             device,
             device_bytes,
@@ -174,7 +174,7 @@ impl<'a> Namespace<'a> {
         if has_grown { Ok(()) } else { Err(Status::INTERNAL_PATH_ERROR) }
     }
 
-    /// The status for `error`. It ends the tenure if the device is of no further use.
+    /// The status for `error`. It ends the ownership period if the device is of no further use.
     fn failed(&self, error: &IoError, media_error: Status) -> Status {
         tracing::debug!(target: "datapath", %error, "an NVMe command failed");
         match error.kind {
@@ -185,8 +185,8 @@ impl<'a> Namespace<'a> {
             IoErrorKind::Corrupt | IoErrorKind::Lost => media_error,
             IoErrorKind::Fenced | IoErrorKind::Closed | IoErrorKind::Gone => {
                 let mut state = self.subsystem.state.lock();
-                if state.is_current(&self.tenure) {
-                    state.set_tenure(None);
+                if state.is_current(&self.holder) {
+                    state.set_holder(None);
                 }
                 Status::ANA_INACCESSIBLE
             }

@@ -1,8 +1,8 @@
-//! One subsystem's hosts, controllers and tenure, under one lock. No IO.
+//! One subsystem's hosts, controllers and ownership period, under one lock. No IO.
 //!
-//! A *tenure* is a time in which the target may use one device. Invariants, argued in
+//! A *ownership period* is a time in which the target may use one device. Invariants, argued in
 //! `docs/internals/nvme-target.md`:
-//! - A controller joins a tenure before its host hears that the path is usable, and ends with it.
+//! - A controller joins an ownership period before its host hears that the path is usable, and ends with it.
 //! - A host's IO queues belong to one controller: a newer one ends all older ones. But while
 //!   that one is in use, its host's name is refused from any other address.
 //! - A new IO queue runs nothing until all stopped queues have dropped their commands.
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 const IDLE_CONTROLLERS_MAX: usize = 4;
 /// A controller counts as in use for this long after its last traffic: twice Linux's timeout.
 const IN_USE_FOR: Duration = Duration::from_secs(10);
-/// The time in which a host should read the ANA log, after its IO was refused during a tenure.
+/// The time in which a host should read the ANA log, after its IO was refused during an ownership period.
 const ANA_READ_WITHIN: Duration = Duration::from_secs(2);
 
 /// What a subsystem knows of a host that may use it.
@@ -67,7 +67,7 @@ pub struct SubsystemConfig {
 /// it before it tells a host the size, and before it refuses IO beyond the end.
 pub type SizeCheck = Arc<dyn Fn() -> BoxFuture<'static, u64> + Send + Sync>;
 
-/// The subsystems whose connected hosts or tenure have changed.
+/// The subsystems whose connected hosts or ownership period have changed.
 #[derive(Default)]
 pub(super) struct Changes {
     pub(super) subsystems: Mutex<BTreeSet<Nqn>>,
@@ -91,11 +91,11 @@ pub(super) struct SharedSubsystem {
 }
 
 /// Compared by address.
-pub(super) type Tenure = Arc<AnyDevice>;
+pub(super) type Holder = Arc<AnyDevice>;
 
 pub(super) struct SubsystemState {
     pub(super) config: SubsystemConfig,
-    pub(super) tenure: Option<Tenure>,
+    pub(super) holder: Option<Holder>,
     /// Wakes the admin queues, which may have to send an event.
     pub(super) events: watch::Sender<()>,
     /// Oldest first.
@@ -120,8 +120,8 @@ pub(super) struct Controller {
 
 struct ControllerEntry {
     controller: Arc<Controller>,
-    is_in_tenure: bool,
-    /// When it first sent IO during a tenure that it had not joined.
+    is_held_by: bool,
+    /// When it first sent IO during an ownership period that it had not joined.
     refused_at: Option<Instant>,
     /// 0 while the controller is not enabled.
     queues_max: u16,
@@ -160,7 +160,7 @@ impl SharedSubsystem {
     ) -> Self {
         let state = Mutex::new(SubsystemState {
             config,
-            tenure: None,
+            holder: None,
             events: watch::Sender::new(()),
             controllers: vec![],
             stopping: vec![],
@@ -203,37 +203,37 @@ impl SubsystemState {
         self.events.send_replace(());
     }
 
-    pub(super) fn set_tenure(&mut self, tenure: Option<Tenure>) {
-        if self.tenure.is_none() && tenure.is_none() {
+    pub(super) fn set_holder(&mut self, holder: Option<Holder>) {
+        if self.holder.is_none() && holder.is_none() {
             return;
         }
         if !sim::injected(InjectedBug::NvmeOldConnections) {
-            self.end_where(|entry| entry.is_in_tenure);
+            self.end_where(|entry| entry.is_held_by);
         }
-        self.tenure = tenure;
+        self.holder = holder;
         self.events.send_replace(());
         self.note_change();
     }
 
-    pub(super) fn is_current(&self, tenure: &Tenure) -> bool {
-        self.tenure.as_ref().is_some_and(|current| Arc::ptr_eq(current, tenure))
+    pub(super) fn is_current(&self, holder: &Holder) -> bool {
+        self.holder.as_ref().is_some_and(|current| Arc::ptr_eq(current, holder))
     }
 
     /// Call it before the host hears the state of its path.
-    pub(super) fn join_tenure(&mut self, controller: &Arc<Controller>) {
+    pub(super) fn join_holder(&mut self, controller: &Arc<Controller>) {
         if let Some(at) = self.position(controller) {
-            self.controllers[at].is_in_tenure |= self.tenure.is_some();
+            self.controllers[at].is_held_by |= self.holder.is_some();
         }
     }
 
-    /// The tenure in which the controller's IO runs. If the host keeps sending IO and does not read
-    /// the ANA log, this ends the controller: only a new one can join the tenure.
-    pub(super) fn tenure_for_io(&mut self, controller: &Arc<Controller>) -> Option<Tenure> {
-        let tenure = self.tenure.clone()?;
+    /// The ownership period in which the controller's IO runs. If the host keeps sending IO and does not read
+    /// the ANA log, this ends the controller: only a new one can join the ownership period.
+    pub(super) fn holder_for_io(&mut self, controller: &Arc<Controller>) -> Option<Holder> {
+        let holder = self.holder.clone()?;
         let at = self.position(controller)?;
         let entry = &mut self.controllers[at];
-        if entry.is_in_tenure {
-            return Some(tenure);
+        if entry.is_held_by {
+            return Some(holder);
         }
         let now = clock::now();
         if *entry.refused_at.get_or_insert(now) + ANA_READ_WITHIN <= now {
@@ -304,7 +304,7 @@ impl SubsystemState {
         self.controllers.push(ControllerEntry {
             controller: controller.clone(),
             // It joins as late as it can: Linux needs a minute to notice an end while it connects.
-            is_in_tenure: false,
+            is_held_by: false,
             refused_at: None,
             queues_max: 0,
             queues: BTreeMap::new(),
@@ -345,8 +345,8 @@ impl SubsystemState {
         if queue_id > entry.queues_max {
             return Err(ConnectRefusal::Parameter(connect_field::QUEUE_ID));
         }
-        // Without a queue, the host cannot have sent any IO before this tenure.
-        entry.is_in_tenure |= self.tenure.is_some() && entry.queues.is_empty();
+        // Without a queue, the host cannot have sent any IO before this ownership period.
+        entry.is_held_by |= self.holder.is_some() && entry.queues.is_empty();
         let (queue, running) = watch::channel(());
         entry.queues.insert(queue_id, queue);
         let membership = QueueMembership {

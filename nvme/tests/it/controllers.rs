@@ -1,4 +1,4 @@
-//! The lives of controllers: tenures, successors, removed hosts and keep-alives.
+//! The lives of controllers: ownership periods, successors, removed hosts and keep-alives.
 
 use crate::rig::{HOST, OTHER_HOST, Rig, SUBSYSTEM, at_once, config, pass, portal, send};
 use futures_util::FutureExt;
@@ -25,7 +25,7 @@ fn without_host() -> SubsystemConfig {
 
 #[tokio::test(start_paused = true)]
 async fn no_write_outlives_its_controller() {
-    for end in ["successor", "tenure", "removal", "replacement", "reset", "shutdown", "admin queue"]
+    for end in ["successor", "holder", "removal", "replacement", "reset", "shutdown", "admin queue"]
     {
         let rig = Rig::serving(config());
         let (old, mut socket) = rig.raw_queue(HOST).await;
@@ -36,7 +36,7 @@ async fn no_write_outlives_its_controller() {
         let configure = |value| old.admin().call(Command::set_property(0x14, value));
         match end {
             "successor" => drop(rig.connect(HOST).await),
-            "tenure" => rig.begin_tenure(),
+            "holder" => rig.begin_holding(),
             "removal" => rig.subsystem.update(without_host()),
             "replacement" => drop(rig.target.add(config(), None)),
             "reset" => drop(configure(0).await.unwrap()),
@@ -113,25 +113,25 @@ async fn a_passive_runs_only_what_its_host_sent_after_hearing_of_the_takeover() 
     let host = rig.connect(HOST).await;
     assert_eq!(host.ana_state().await, Ok(AnaState::Inaccessible));
     let in_the_socket = host.io(0).submit(write(1));
-    rig.begin_tenure();
+    rig.begin_holding();
     let answer = in_the_socket.await.unwrap();
     assert_eq!((answer.status, answer.do_not_retry), (Status::ANA_INACCESSIBLE, false));
     assert_eq!(at_once(host.next_event()).await, Ok(Event::AnaChanged));
     assert_eq!(host.ana_state().await, Ok(AnaState::Optimized));
     assert_eq!(host.read(0, 1).await.unwrap(), vec![0; 512]);
-    rig.subsystem.end_tenure();
+    rig.subsystem.end_holding();
     at_once(host.closed()).await;
 }
 
 /// A frozen owner wakes up to its host's reconnect, and only then hears of the takeover.
 #[tokio::test(start_paused = true)]
-async fn a_connecting_host_outlasts_a_tenure_unless_it_has_heard_of_it() {
+async fn a_connecting_host_outlasts_a_holder_unless_it_has_heard_of_it() {
     let rig = Rig::serving(config());
     let bare = HostConfig { io_queues: 0, ..HostConfig::new(HOST) };
     let unaware = Controller::connect(&rig.portal, &bare, SUBSYSTEM).await.unwrap();
     let aware = Controller::connect(&rig.portal, &bare, SUBSYSTEM).await.unwrap();
     assert_eq!(aware.ana_state().await, Ok(AnaState::Optimized));
-    rig.subsystem.end_tenure();
+    rig.subsystem.end_holding();
     at_once(aware.closed()).await;
     assert_eq!(unaware.ana_state().await, Ok(AnaState::Inaccessible));
 }
@@ -236,7 +236,7 @@ async fn a_host_that_never_reads_the_ana_log_gets_in_after_a_takeover() {
     let early = rig.connect(HOST).await;
     let bare = HostConfig { io_queues: 0, ..HostConfig::new(OTHER_HOST) };
     let connecting = Controller::connect(&rig.portal, &bare, SUBSYSTEM).await.unwrap();
-    rig.begin_tenure();
+    rig.begin_holding();
     assert_eq!(early.io(0).submit(write(1)).await.unwrap().status, Status::ANA_INACCESSIBLE);
     pass(3).await;
     assert!(early.io(0).call(write(1)).await.is_err());

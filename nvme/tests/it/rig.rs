@@ -116,12 +116,12 @@ impl Rig {
 
     pub(crate) fn serving(config: SubsystemConfig) -> Self {
         let rig = Self::passive(config, None);
-        rig.begin_tenure();
+        rig.begin_holding();
         rig
     }
 
-    pub(crate) fn begin_tenure(&self) {
-        self.subsystem.begin_tenure(AnyDevice::new(self.device.clone()));
+    pub(crate) fn begin_holding(&self) {
+        self.subsystem.begin_holding(AnyDevice::new(self.device.clone()));
     }
 
     pub(crate) async fn connect(&self, host: &str) -> Controller {

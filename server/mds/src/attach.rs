@@ -39,14 +39,14 @@ fn unreadable(grant: &Grant, reads_backups: bool) -> Option<CommandRefusal> {
 fn applicant(
     client: u64,
     description: &str,
-    tenure: u64,
+    holder: u64,
     owner: Option<&mds::Owner>,
     migrations: u64,
 ) -> Result<Applicant> {
     Ok(Applicant {
         client: names::id("client", client)?,
         description: names::description(description)?,
-        tenure: if tenure == 0 { client } else { tenure },
+        holder: if holder == 0 { client } else { holder },
         owner: names::owner(owner)?,
         migrations,
         data_key: 0,
@@ -98,9 +98,9 @@ impl Attaches {
             self.check_reads_backups(row.layer)?;
         }
         let applicant =
-            applicant(r.client, &r.description, r.tenure, r.owner.as_ref(), r.migrations)?;
+            applicant(r.client, &r.description, r.holder, r.owner.as_ref(), r.migrations)?;
         let applicant = Applicant { data_key: r.data_key, ..applicant };
-        let _pending = self.clients.begin_attach(applicant.tenure);
+        let _pending = self.clients.begin_attach(applicant.holder);
         // Copies of a request share one epoch, or a late one would fence the client. But an attach
         // that has ended must not get a ticket.
         if let Some(CommandOutcome::Attached(grant)) = self.core.answered(id)? {
@@ -166,15 +166,15 @@ impl Attaches {
         let boot = r.boot_epoch.map(AttachEpoch);
         let (volume, row) = self.core.read(|tx| which.find_to_attach(tx))?;
         if r.for_mirror {
-            self.core.read(|tx| mirrors::require_running_sync(tx, volume, applicant.tenure))?;
+            self.core.read(|tx| mirrors::require_running_sync(tx, volume, applicant.holder))?;
         }
-        self.core.read(|tx| mirrors::require_writable(tx, volume, Some(applicant.tenure)))?;
+        self.core.read(|tx| mirrors::require_writable(tx, volume, Some(applicant.holder)))?;
         // A client's first request names no key. That must not cost an entry of the log.
         self.core.read(|tx| encryption::require(tx, volume, r.data_key))?;
-        // The tenure uses a grant that this request does not know, so it may be a late copy. A new
+        // The holder uses a grant that this request does not know, so it may be a late copy. A new
         // epoch would fence the guest. A daemon that has restarted retries until the stream ends.
-        if let Some(own) = row.attach_of(applicant.tenure)
-            && r.tenure != 0
+        if let Some(own) = row.attach_of(applicant.holder)
+            && r.holder != 0
             && r.last_epoch < own.epoch.0
             && !own.epoch.continues(AttachEpoch(r.last_epoch))
             && self.clients.is_connected(volume, own.epoch)
@@ -190,7 +190,7 @@ impl Attaches {
         if r.resume {
             return Ok(AttachWay::Resume { last: AttachEpoch(r.last_epoch), boot });
         }
-        if row.attach_of(applicant.tenure).is_some() {
+        if row.attach_of(applicant.holder).is_some() {
             return Ok(AttachWay::Open { ends: None, cancels: None, boot });
         }
         if !r.steal {
@@ -271,11 +271,11 @@ impl Attaches {
         &self,
         r: mds::BeginMigrationRequest,
     ) -> Result<mds::Volume> {
-        let to = applicant(r.client, &r.description, r.tenure, r.owner.as_ref(), r.migrations)?;
+        let to = applicant(r.client, &r.description, r.holder, r.owner.as_ref(), r.migrations)?;
         self.core.lead().await?;
         let (volume, row) =
             self.core.read(|tx| VolumeSelector::Number(VolumeId(r.volume)).find(tx))?;
-        self.takeovers.hear([LifeSign::Destination(to.tenure)]);
+        self.takeovers.hear([LifeSign::Destination(to.holder)]);
         let replaces = self.takeovers.may_cancel(&row, false);
         if replaces.is_some() {
             self.takeovers.require_hearing(&row)?;
@@ -287,14 +287,14 @@ impl Attaches {
 
     pub(crate) async fn check_migration(
         &self,
-        r: mds::TenureRequest,
+        r: mds::HolderRequest,
     ) -> Result<mds::CheckMigrationReply> {
-        let tenure = names::id("tenure", r.tenure)?;
+        let holder = names::id("holder", r.holder)?;
         self.core.lead().await?;
         let state = match self.core.row::<VolumeRow>(&VolumeId(r.volume))? {
-            Some(row) if row.attach_of(tenure).is_some() => mds::MigrationState::TakenOver,
-            Some(row) if row.migration_of(tenure).is_some() => {
-                self.takeovers.hear([LifeSign::Destination(tenure)]);
+            Some(row) if row.attach_of(holder).is_some() => mds::MigrationState::TakenOver,
+            Some(row) if row.migration_of(holder).is_some() => {
+                self.takeovers.hear([LifeSign::Destination(holder)]);
                 match row.attached {
                     Some(_) => mds::MigrationState::SourceAttached,
                     None => mds::MigrationState::SourceDetached,
@@ -324,13 +324,13 @@ impl Attaches {
         self.takeovers.with_client(convert::volume(info, options))
     }
 
-    pub(crate) async fn release_volume(&self, r: mds::TenureRequest) -> Result<mds::Empty> {
+    pub(crate) async fn release_volume(&self, r: mds::HolderRequest) -> Result<mds::Empty> {
         let volume = VolumeId(r.volume);
-        let tenure = names::id("tenure", r.tenure)?;
+        let holder = names::id("holder", r.holder)?;
         self.core.lead().await?;
         let before = self.core.row::<VolumeRow>(&volume)?;
-        self.core.propose(Command::ReleaseVolume { volume, tenure }).await?;
-        if let Some(attached) = before.as_ref().and_then(|row| row.attach_of(tenure)) {
+        self.core.propose(Command::ReleaseVolume { volume, holder }).await?;
+        if let Some(attached) = before.as_ref().and_then(|row| row.attach_of(holder)) {
             self.clients.ended(volume, attached.epoch);
         }
         Ok(mds::Empty {})

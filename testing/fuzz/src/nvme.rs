@@ -88,7 +88,7 @@ impl Rig {
         let target = Target::new(TargetConfig { io_queues: 1, connections_max: 64 });
         let device = MemoryDevice::with_sectors(SIZE_BYTES as usize, 512);
         let subsystem = target.add(config, None);
-        subsystem.begin_tenure(AnyDevice::new(device.clone()));
+        subsystem.begin_holding(AnyDevice::new(device.clone()));
         target.enable_discovery();
         Self { target, subsystem, device }
     }

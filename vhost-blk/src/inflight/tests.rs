@@ -5,7 +5,7 @@ use super::*;
 use proptest::prelude::*;
 use std::collections::VecDeque;
 
-const SEVEN: Identity = Identity { layer: 7, tenure: 0 };
+const SEVEN: Identity = Identity { layer: 7, holder: 0 };
 
 fn area(queues: u16, size: u16) -> (VhostUserInflight, File) {
     InflightArea::create(queues, size, SEVEN).expect("new memory")
@@ -146,8 +146,8 @@ fn memory_of_a_guest_that_had_something_else_is_refused() {
     let (message, file) = area(2, 8);
     let map =
         |identity| InflightArea::map(&message, file.try_clone().expect("a descriptor"), identity);
-    let served = |tenure| Identity { layer: 7, tenure };
-    let eight = Identity { layer: 8, tenure: 0 };
+    let served = |holder| Identity { layer: 7, holder };
+    let eight = Identity { layer: 8, holder: 0 };
     assert!(matches!(map(eight), Err(InflightError::Mismatch(IdentityMismatch::Layer))));
     map(Identity::default()).expect("a device that has no number");
     map(served(3)).expect("the same volume, and nothing more is known");

@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/NAME.sock          the server's socket
 //! DIR/NAME.sock.client   the client that the server attached as (socket_lock.rs)
-//! DIR/NAME.sock.state    its disk id and its tenure (daemon/dedicated.rs)
+//! DIR/NAME.sock.state    its disk id and its holder (daemon/dedicated.rs)
 //! DIR/NAME.sock.served   the state of the volume that the device knows (served.rs)
 //! DIR/NAME.sock.changed  exists once a server has found the device outdated
 //! DIR/NAME.lock          locked by the supervisor

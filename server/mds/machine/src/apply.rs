@@ -65,7 +65,7 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
         (&envelope.command, &envelope.caller)
     {
         access::require_reach(tx, caller, *volume)?;
-        migration::note_host(tx, *volume, to.tenure, &caller.name)?;
+        migration::note_host(tx, *volume, to.holder, &caller.name)?;
     }
     match envelope.command {
         // It replaces all rows, and no quota may stand in its way.
@@ -168,7 +168,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         }
         Command::BeginHold { volume, token } => super::holds::begin(tx, *volume, *token),
         Command::EndHold { volume, token } => super::holds::end(tx, *volume, *token),
-        Command::ReleaseVolume { volume, tenure } => attach::release(tx, *volume, *tenure),
+        Command::ReleaseVolume { volume, holder } => attach::release(tx, *volume, *holder),
         Command::BeginMigration { volume, to, boot, replaces } => {
             migration::begin(tx, *volume, to, *boot, *replaces)
         }

@@ -29,27 +29,27 @@ pub struct Applicant {
     pub client: u64,
     pub description: String,
     /// Not 0.
-    pub tenure: u64,
+    pub holder: u64,
     pub owner: Option<Owner>,
-    /// How often its guest has migrated, counting the way to this tenure.
+    /// How often its guest has migrated, counting the way to this holder.
     pub migrations: u64,
     /// What it encrypts its writes with; 0 for nothing.
     pub data_key: u64,
 }
 
-/// How a tenure gets a volume. One that has it already gets a new epoch, whatever the way. So a
+/// How a holder gets a volume. One that has it already gets a new epoch, whatever the way. So a
 /// request whose answer was lost is safe to repeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttachWay {
     Open {
         /// The attach whose client is gone, or is robbed.
         ends: Option<AttachEpoch>,
-        /// The same for the destination of a migration: its tenure.
+        /// The same for the destination of a migration: its holder.
         cancels: Option<u64>,
         /// Only if this is still the volume's boot epoch.
         boot: Option<AttachEpoch>,
     },
-    /// The fields replace what a recovery has lost. The tenure's last epoch then identifies it.
+    /// The fields replace what a recovery has lost. The holder's last epoch then identifies it.
     Resume {
         last: AttachEpoch,
         boot: Option<AttachEpoch>,
@@ -69,20 +69,20 @@ pub fn attach(
     applicant: &Applicant,
     way: AttachWay,
 ) -> Step {
-    let Applicant { client, description, tenure, mut owner, migrations, data_key } =
+    let Applicant { client, description, holder, mut owner, migrations, data_key } =
         applicant.clone();
     super::encryption::require(tx, id, data_key)?;
     // The MDS has ordered the fence for such an attach already.
-    let is_reserved = volume.attach_of(tenure).is_some_and(AttachRow::is_reserved);
+    let is_reserved = volume.attach_of(holder).is_some_and(AttachRow::is_reserved);
     let shares_epoch = is_reserved && sim::injected(InjectedBug::NvmeSharedEpoch);
     let epoch = AttachEpoch(volume.epoch.0 + u64::from(!shares_epoch));
     // A recovery may have lost a hand-over. The client that it has found knows better.
     if !(matches!(way, AttachWay::Resume { .. }) && volume.attach_of(0).is_some()) {
         owners::admit(id, &volume, owner.as_ref())?;
     }
-    match volume.attach_of(tenure) {
+    match volume.attach_of(holder) {
         Some(own) => owner = owner.or_else(|| own.owner.clone()),
-        None => begin_tenure(&mut volume, applicant, way, epoch)?,
+        None => begin_holding(&mut volume, applicant, way, epoch)?,
     }
     // The old client must not get a write acknowledged after one of the new client. Checked here
     // because the MDS leader that waited for the fence may have died.
@@ -93,11 +93,11 @@ pub fn attach(
     volume.epoch = epoch;
     volume.migrations = migrations;
     volume.owner = owner.clone().filter(Owner::is_lasting).or(volume.owner);
-    let new = AttachRow { epoch, client, description, tenure, owner };
+    let new = AttachRow { epoch, client, description, holder, owner };
     if let Some(old) = volume.attached.replace(new).filter(|_| !is_reserved) {
         mark_unclean(tx, volume.layer)?;
         // The new client raises the fence only in the copysets that it uses.
-        if (old.client, old.tenure) != (client, tenure) {
+        if (old.client, old.holder) != (client, holder) {
             taking::fence_older(tx, &volume)?;
         }
     }
@@ -109,10 +109,10 @@ pub fn attach(
     Ok(CommandOutcome::Attached(Box::new(Grant { epoch, ..grant })))
 }
 
-/// Checks the right of a tenure that does not have the volume, and uses that right up.
-fn begin_tenure(
+/// Checks the right of a holder that does not have the volume, and uses that right up.
+fn begin_holding(
     volume: &mut VolumeRow,
-    &Applicant { tenure, migrations, .. }: &Applicant,
+    &Applicant { holder, migrations, .. }: &Applicant,
     way: AttachWay,
     epoch: AttachEpoch,
 ) -> Result<(), CommandRefusal> {
@@ -125,7 +125,7 @@ fn begin_tenure(
             if boot.is_some() && migrations < volume.migrations {
                 return Err(CommandRefusal::StaleGuest);
             }
-            volume.migration.take_if(|record| Some(record.tenure) == cancels);
+            volume.migration.take_if(|record| Some(record.holder) == cancels);
             migration::refuse(volume)?;
             volume.boot = epoch;
             attached.as_ref().is_none_or(|other| Some(other.epoch) == ends)
@@ -140,7 +140,7 @@ fn begin_tenure(
                 .attach_of(0)
                 .is_some_and(|found| found.epoch <= last || found.epoch.continues(last))
         }
-        AttachWay::TakeOver => volume.migration.take_if(|record| record.tenure == tenure).is_some(),
+        AttachWay::TakeOver => volume.migration.take_if(|record| record.holder == holder).is_some(),
     };
     if is_allowed {
         return Ok(());
@@ -148,13 +148,13 @@ fn begin_tenure(
     Err(attached.map_or(CommandRefusal::NotAttached, AttachRow::refusal))
 }
 
-/// Ends the attach or the migration of a tenure, if it has one. Its writes may still be in flight.
-pub fn release(tx: &mut Tx<'_>, id: VolumeId, tenure: u64) -> Step {
+/// Ends the attach or the migration of a holder, if it has one. Its writes may still be in flight.
+pub fn release(tx: &mut Tx<'_>, id: VolumeId, holder: u64) -> Step {
     let mut volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
-    if let Some(attached) = volume.attach_of(tenure) {
+    if let Some(attached) = volume.attach_of(holder) {
         return detach(tx, id, attached.epoch, true);
     }
-    if volume.migration.take_if(|record| record.tenure == tenure).is_some() {
+    if volume.migration.take_if(|record| record.holder == holder).is_some() {
         tx.put(&id, &volume);
     }
     Ok(CommandOutcome::Done)

@@ -329,7 +329,7 @@ pub fn tool(client: u64) -> attach::Applicant {
         migrations: 0,
         client,
         description: format!("client {client}"),
-        tenure: client,
+        holder: client,
         owner: None,
     }
 }

@@ -136,8 +136,8 @@ pub enum Command {
     RollbackVolumes { parts: Vec<RollbackPart> },
     /// Attaches for writing.
     AttachVolume { volume: VolumeSelector, applicant: Applicant, way: AttachWay },
-    /// Ends the attach or the migration of a tenure.
-    ReleaseVolume { volume: VolumeId, tenure: u64 },
+    /// Ends the attach or the migration of a holder.
+    ReleaseVolume { volume: VolumeId, holder: u64 },
     /// Ends an attach. With `unclean`, its client abandoned writes with an unknown outcome.
     DetachVolume { volume: VolumeId, epoch: AttachEpoch, unclean: bool },
     /// Places a segment.

@@ -11,7 +11,7 @@ use super::{CommandRefusal, Step, Tx, info, owners};
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::sim::{self, InjectedBug};
 
-/// Records a migration to `to`. It replaces the record of the tenure `replaces`, whose client is
+/// Records a migration to `to`. It replaces the record of the holder `replaces`, whose client is
 /// gone. Idempotent. Fails with `Attached` during another migration or for another owner, and with
 /// `Fenced` unless the guest that migrates has the volume now.
 pub fn begin(
@@ -22,11 +22,11 @@ pub fn begin(
     replaces: Option<u64>,
 ) -> Step {
     let (id, mut volume) = VolumeSelector::Number(id).find(tx)?;
-    if volume.migration_of(to.tenure).is_some() || volume.attach_of(to.tenure).is_some() {
+    if volume.migration_of(to.holder).is_some() || volume.attach_of(to.holder).is_some() {
         return info::volume_now(tx, id);
     }
     owners::admit(id, &volume, to.owner.as_ref())?;
-    volume.migration.take_if(|record| Some(record.tenure) == replaces);
+    volume.migration.take_if(|record| Some(record.holder) == replaces);
     if let (Some(record), None) = (&volume.migration, &volume.attached) {
         // The guest has just arrived there, and its daemon is about to attach.
         return Err(CommandRefusal::MaybeAttached { by: record.description.clone() }.into());
@@ -51,7 +51,7 @@ pub fn begin(
     }
     volume.migration = Some(MigrationRow {
         from: source.epoch,
-        tenure: to.tenure,
+        holder: to.holder,
         client: to.client,
         description: to.description.clone(),
         host: None,
@@ -61,9 +61,9 @@ pub fn begin(
 }
 
 /// Completes [`begin`] with the name in the destination's certificate.
-pub(crate) fn note_host(tx: &mut Tx<'_>, id: VolumeId, tenure: u64, name: &str) -> Step<()> {
+pub(crate) fn note_host(tx: &mut Tx<'_>, id: VolumeId, holder: u64, name: &str) -> Step<()> {
     let mut volume: VolumeRow = tx.expect(&id)?;
-    if let Some(record) = volume.migration.as_mut().filter(|record| record.tenure == tenure) {
+    if let Some(record) = volume.migration.as_mut().filter(|record| record.holder == holder) {
         record.host = Some(name.to_owned());
         tx.put(&id, &volume);
     }

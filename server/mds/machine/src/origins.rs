@@ -78,7 +78,7 @@ pub fn check(tx: &Tx<'_>, id: VolumeId, disk: DiskId) -> Step<bool> {
     }
     migration::refuse(&volume)?;
     // A recovery may have lost the adoption, and found the guest that has booted since.
-    match volume.attached.filter(|attached| attached.tenure != 0) {
+    match volume.attached.filter(|attached| attached.holder != 0) {
         Some(attached) => Err(attached.refusal().into()),
         None => Ok(false),
     }

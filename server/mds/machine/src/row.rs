@@ -308,12 +308,12 @@ impl VolumeRow {
     /// The boot epoch of an attach that a recovery has found.
     pub const UNKNOWN_BOOT: AttachEpoch = AttachEpoch(u64::MAX);
 
-    pub fn attach_of(&self, tenure: u64) -> Option<&AttachRow> {
-        self.attached.as_ref().filter(|attached| attached.tenure == tenure)
+    pub fn attach_of(&self, holder: u64) -> Option<&AttachRow> {
+        self.attached.as_ref().filter(|attached| attached.holder == holder)
     }
 
-    pub fn migration_of(&self, tenure: u64) -> Option<&MigrationRow> {
-        self.migration.as_ref().filter(|record| record.tenure == tenure)
+    pub fn migration_of(&self, holder: u64) -> Option<&MigrationRow> {
+        self.migration.as_ref().filter(|record| record.holder == holder)
     }
 
     /// Uses up an epoch, so that no earlier guest can migrate or be restored.
@@ -327,12 +327,12 @@ impl VolumeRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachRow {
     pub epoch: AttachEpoch,
-    /// The SDK process. 0, like `tenure`, if a recovery has found the attach.
+    /// The SDK process. 0, like `holder`, if a recovery has found the attach.
     pub client: u64,
     /// The client's description of itself, for display.
     pub description: String,
     /// Whoever knows this may resume the attach.
-    pub tenure: u64,
+    pub holder: u64,
     /// Whom it is for; `None` for a tool.
     pub owner: Option<Owner>,
 }
@@ -340,7 +340,7 @@ pub struct AttachRow {
 impl AttachRow {
     /// Whether it keeps the volume for an NVMe export, and no gateway has resumed it yet.
     pub const fn is_reserved(&self) -> bool {
-        self.client == 0 && self.tenure != 0
+        self.client == 0 && self.holder != 0
     }
 
     /// Who has the volume, for people.
@@ -367,7 +367,7 @@ impl AttachRow {
 pub struct MigrationRow {
     /// The source's attach when the migration began. The source may have resumed it since.
     pub from: AttachEpoch,
-    pub tenure: u64,
+    pub holder: u64,
     pub client: u64,
     pub description: String,
     /// The name in its certificate.

@@ -34,7 +34,7 @@ pub(crate) fn end_attach(tx: &mut Tx<'_>, row: &mut VolumeRow) -> Step<()> {
     fence_older(tx, row)
 }
 
-/// Ends the attach `ends` and the migration to the tenure `cancels`. Returns the volume's previous
+/// Ends the attach `ends` and the migration to the holder `cancels`. Returns the volume's previous
 /// state. Fails with `NotFound`, or with `Attached` if another attach holds the volume. Without
 /// `ends`, the source of the cancelled migration keeps it.
 pub fn take(
@@ -45,7 +45,7 @@ pub fn take(
 ) -> Step {
     let (id, mut row) = namespace::VolumeSelector::Number(id).find(tx)?;
     let before = info::volume(tx, id, &row)?;
-    let cancelled = row.migration.take_if(|record| Some(record.tenure) == cancels);
+    let cancelled = row.migration.take_if(|record| Some(record.holder) == cancels);
     if ends.is_some() || cancelled.is_none() {
         if let Some(other) = row.attached.clone().filter(|a| Some(a.epoch) != ends) {
             return Err(other.refusal().into());

@@ -1,6 +1,6 @@
 //! Which gateway owns an NVMe export.
 //!
-//! Any choice is safe, because each tenure has its own attach epoch. But each one pauses the hosts.
+//! Any choice is safe, because each ownership period has its own attach epoch. But each one pauses the hosts.
 //! Invariant: an owner that reports and works loses its export only to one that all its hosts reach.
 
 use ogee_common::id::NvmeGatewayId;
@@ -53,9 +53,9 @@ impl PathFacts {
     }
 }
 
-/// How far the owner has got with its tenure.
+/// How far the owner has got with its ownership period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TenureState {
+pub enum HolderState {
     Attaching,
     Active,
     /// It has given up, or its process was replaced.
@@ -73,13 +73,13 @@ pub enum Awaited {
 #[derive(Debug, Clone)]
 pub struct OwnerFacts {
     pub path: PathFacts,
-    pub state: TenureState,
+    pub state: HolderState,
     /// Chunkservers hear it, so it may serve its hosts without the MDS.
     pub is_heard_elsewhere: bool,
     pub awaited: Option<Awaited>,
 }
 
-/// Why an export needs a new tenure.
+/// Why an export needs a new ownership period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HandOverReason {
     Vacant,
@@ -132,7 +132,7 @@ pub fn hand_over(
         best(&|path| applies && is_other(path) && is_fit(path)).map(|to| (reason, Some(to)))
     };
     let has_all_hosts = |path: &PathFacts| path.hosts.is_superset(&own.hosts);
-    if *state == TenureState::Ended {
+    if *state == HolderState::Ended {
         return Some((Reason::Vacant, best(&|_| true)));
     }
     if own.is_down {
@@ -156,7 +156,7 @@ pub fn hand_over(
             && has_all_hosts(path)
             && path.owned + 1 < own.owned
     };
-    let is_attaching = *state == TenureState::Attaching;
+    let is_attaching = *state == HolderState::Attaching;
     let is_lagging = awaited.is_some_and(|what| what == Awaited::Drain || !is_attaching);
     to_other(Reason::Stopping, own.is_stopping, &|_| true)
         .or_else(|| to_other(Reason::Failing, own.has_problem, &|_| true))
@@ -181,7 +181,7 @@ mod tests {
             };
             let owner = OwnerFacts {
                 path: path(1, owner_hosts),
-                state: TenureState::Active,
+                state: HolderState::Active,
                 is_heard_elsewhere: false,
                 awaited: None,
             };

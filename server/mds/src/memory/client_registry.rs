@@ -86,7 +86,7 @@ impl AttachSession {
 pub(crate) enum LifeSign {
     /// This client has sent a keep-alive to a chunkserver.
     KeepAlive(u64),
-    /// The destination with this tenure has asked about its migration.
+    /// The destination with this holder has asked about its migration.
     Destination(u64),
 }
 
@@ -109,20 +109,20 @@ pub(crate) struct ClientRegistry {
     opened: Notify,
     /// Addresses of the MDS nodes, included in every state event.
     nodes: Mutex<Vec<String>>,
-    /// The tenure of each [`PendingAttach`].
+    /// The holder of each [`PendingAttach`].
     attaching: Mutex<Vec<u64>>,
 }
 
 /// Covers the time in which the rows may show an attach that has no session yet.
 pub(crate) struct PendingAttach<'r> {
     registry: &'r ClientRegistry,
-    tenure: u64,
+    holder: u64,
 }
 
 impl Drop for PendingAttach<'_> {
     fn drop(&mut self) {
         let mut attaching = self.registry.attaching.lock();
-        if let Some(at) = attaching.iter().position(|tenure| *tenure == self.tenure) {
+        if let Some(at) = attaching.iter().position(|holder| *holder == self.holder) {
             attaching.swap_remove(at);
         }
     }
@@ -202,13 +202,13 @@ impl ClientRegistry {
     }
 
     /// Hold the result from before an attach is proposed until [`Self::attached`].
-    pub(crate) fn begin_attach(&self, tenure: u64) -> PendingAttach<'_> {
-        self.attaching.lock().push(tenure);
-        PendingAttach { registry: self, tenure }
+    pub(crate) fn begin_attach(&self, holder: u64) -> PendingAttach<'_> {
+        self.attaching.lock().push(holder);
+        PendingAttach { registry: self, holder }
     }
 
-    pub(crate) fn is_attaching(&self, tenure: u64) -> bool {
-        self.attaching.lock().contains(&tenure)
+    pub(crate) fn is_attaching(&self, holder: u64) -> bool {
+        self.attaching.lock().contains(&holder)
     }
 
     /// Records a new attach and tells the volume's previous client that it is detached.

@@ -1,6 +1,6 @@
 //! The secondary's side: gives each peer to one worker, plans its syncs, and keeps their history.
 //!
-//! A claim only saves work, and keeps the bandwidth limit exact. Safety rests on the tenure of each
+//! A claim only saves work, and keeps the bandwidth limit exact. Safety rests on the holder of each
 //! sync, which is in the rows.
 
 use super::link::{PeerLink, check_of, is_handed_over};
@@ -399,10 +399,10 @@ impl Secondaries {
             return Err(CallError::OTHER_OUTCOME);
         };
         match begun {
-            BegunSync::Copy { tenure, copies, is_template } => {
+            BegunSync::Copy { holder, copies, is_template } => {
                 copies.iter().try_for_each(|copy| self.dismiss(copy.volume))?;
                 let copies = copies.iter().map(copy_message).collect();
-                return Ok(mds::MirrorSync { tenure, copies, is_template });
+                return Ok(mds::MirrorSync { holder, copies, is_template });
             }
             BegunSync::Unchanged(volumes) => self.finish(&header, &volumes).await?,
             BegunSync::Waits => {}
@@ -420,7 +420,7 @@ impl Secondaries {
         let unix_ms = request.unix_ms.saturating_sub(offer.age_ms);
         let holdings = untrusted::holdings(request)?;
         let mut sync = NewSync {
-            tenure: rng::nonzero_u64(),
+            holder: rng::nonzero_u64(),
             header: SyncHeader {
                 peer,
                 group: request.group,
@@ -480,7 +480,7 @@ impl Secondaries {
     ) -> Result<mds::Empty> {
         names::at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", r.copies.len())?;
         self.core.lead().await?;
-        let header = self.core.read(|tx| syncs::open(tx, r.tenure))?.header;
+        let header = self.core.read(|tx| syncs::open(tx, r.holder))?.header;
         let mut offsets = vec![];
         for copy in r.copies {
             let id = VolumeId(copy.volume);
@@ -491,7 +491,7 @@ impl Secondaries {
             }
         }
         if !offsets.is_empty() {
-            self.core.propose(command(MirrorCommand::Note { tenure: r.tenure, offsets })).await?;
+            self.core.propose(command(MirrorCommand::Note { holder: r.holder, offsets })).await?;
             self.progressed(&header);
         }
         Ok(mds::Empty {})
@@ -503,8 +503,8 @@ impl Secondaries {
         r: mds::CommitMirrorSyncRequest,
     ) -> Result<mds::Empty> {
         self.core.lead().await?;
-        let sync = self.core.row::<OpenSyncRow>(&r.tenure)?;
-        let commit = MirrorCommand::Commit { tenure: r.tenure, stats: r.stats.unwrap_or_default() };
+        let sync = self.core.row::<OpenSyncRow>(&r.holder)?;
+        let commit = MirrorCommand::Commit { holder: r.holder, stats: r.stats.unwrap_or_default() };
         self.core.propose_once(id, command(commit)).await?;
         if let Some(sync) = sync {
             let volumes = Vec::from_iter(sync.volumes.iter().map(|(id, _)| *id));

@@ -1,7 +1,7 @@
 //! The calls of NVMe gateways, and those about them.
 //!
 //! Invariants: a gateway learns only of the exports that have a path through it. Only the process
-//! that was appointed learns a tenure.
+//! that was appointed learns an ownership period.
 
 use super::exports::export_named;
 use super::owners::NvmeOwners;
@@ -274,7 +274,7 @@ fn spec(
         portals: row.paths.keys().filter(is_shown).map(portal).collect(),
         first_controller_id,
         last_controller_id,
-        tenure: owner.map_or(0, |owner| owner.tenure),
+        holder: owner.map_or(0, |owner| owner.holder),
         name: nvme::name_of(tx, row.volume, row.snapshot)?,
         key_name: options.key.map(|key| key.name).unwrap_or_default(),
     })

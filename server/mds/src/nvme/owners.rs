@@ -19,7 +19,7 @@ use ogee_mds_machine::nvme::{
 use ogee_mds_machine::row::VolumeRow;
 use ogee_mds_planners::health::{Problem, ProblemKind};
 use ogee_mds_planners::nvme::{
-    Awaited, HandOverReason, OwnerFacts, PathFacts, REPORT_GAP, SILENCE, TenureState, hand_over,
+    Awaited, HandOverReason, HolderState, OwnerFacts, PathFacts, REPORT_GAP, SILENCE, hand_over,
 };
 use ogee_proto::mds::NvmeServing;
 use parking_lot::Mutex;
@@ -40,7 +40,7 @@ const TROUBLE_AFTER: Duration = Duration::from_secs(10);
 /// How often a call looks again at what it waits for.
 const WAIT_STEP: Duration = Duration::from_millis(50);
 
-/// A reason for a new tenure, which has to last for a while.
+/// A reason for a new ownership period, which has to last for a while.
 struct PendingHandOver {
     from: Option<NvmeOwner>,
     reason: HandOverReason,
@@ -59,7 +59,7 @@ impl AttachLines {
         for export in view.exports() {
             if let Some(owner) = export.row.owner
                 && view.is_up(owner.gateway)
-                && export.tenure_state() == Some(TenureState::Attaching)
+                && export.holder_state() == Some(HolderState::Attaching)
             {
                 lines.entry(owner.gateway).or_default().push(export.row.revision);
             }
@@ -163,7 +163,7 @@ impl NvmeOwners {
         Ok(())
     }
 
-    /// Begins the tenures that are due: for one export, or for all.
+    /// Begins the ownership periods that are due: for one export, or for all.
     pub(crate) async fn appoint(&self, only: Option<NvmeExportId>) -> Result<()> {
         let rows = self.core.shared.nvme();
         let due = self.nvme_reports.view(&rows, |view| self.plan(view, only));
@@ -243,7 +243,7 @@ impl NvmeOwners {
             let to = to.map(|gateway| {
                 *owned.entry(gateway).or_default() += 1;
                 let incarnation = view.rows.gateways[&gateway].incarnation;
-                NvmeOwner { gateway, incarnation, tenure: rng::nonzero_u64() }
+                NvmeOwner { gateway, incarnation, holder: rng::nonzero_u64() }
             });
             let revision = export.row.revision;
             let has_hosts = export.gateways().any(|it| !export.path_facts(it).hosts.is_empty());
@@ -266,7 +266,7 @@ impl NvmeOwners {
             return None;
         }
         let facts = |gateway| PathFacts { owned: owned[&gateway], ..export.path_facts(gateway) };
-        let owner = export.row.owner.zip(export.tenure_state()).map(|(owner, state)| OwnerFacts {
+        let owner = export.row.owner.zip(export.holder_state()).map(|(owner, state)| OwnerFacts {
             path: facts(owner.gateway),
             state,
             is_heard_elsewhere: self.is_owner_cut_off(export),

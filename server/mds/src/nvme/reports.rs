@@ -1,6 +1,6 @@
 //! What NVMe gateways have told this leader, and what follows from that for an export.
 //!
-//! Invariants: a report counts only for the process that sent it, and a state only for its tenure.
+//! Invariants: a report counts only for the process that sent it, and a state only for its ownership period.
 //! A late report changes nothing. A new leader starts empty.
 
 use ogee_common::clock::{self, Instant};
@@ -8,7 +8,7 @@ use ogee_common::id::{NvmeExportId, NvmeGatewayId, Term};
 use ogee_common::limits::NAME_BYTES_MAX;
 use ogee_mds_machine::nvme::{HOSTS_MAX, NvmeExportRow, NvmeRows};
 use ogee_mds_planners::nvme::{
-    Awaited, LEADER_SEARCH, PathFacts, REPORT_GAP, SILENCE, TenureState,
+    Awaited, HolderState, LEADER_SEARCH, PathFacts, REPORT_GAP, SILENCE,
 };
 use ogee_proto::mds::{NvmeExportState, NvmeGatewayReport, NvmeServing};
 use parking_lot::Mutex;
@@ -205,17 +205,17 @@ impl ExportView<'_> {
 
     fn owner_state(&self) -> Option<&NvmeExportState> {
         let owner = self.row.owner?;
-        self.last_state(owner.gateway).filter(|state| state.tenure == owner.tenure)
+        self.last_state(owner.gateway).filter(|state| state.holder == owner.holder)
     }
 
-    pub(crate) fn tenure_state(&self) -> Option<TenureState> {
+    pub(crate) fn holder_state(&self) -> Option<HolderState> {
         let owner = self.row.owner?;
         let is_replaced = self.all.rows.gateways[&owner.gateway].incarnation != owner.incarnation;
         Some(match self.owner_state().map(NvmeExportState::serving) {
-            _ if is_replaced => TenureState::Ended,
-            Some(NvmeServing::Ended) => TenureState::Ended,
-            Some(NvmeServing::Active) => TenureState::Active,
-            Some(NvmeServing::Unspecified) | None => TenureState::Attaching,
+            _ if is_replaced => HolderState::Ended,
+            Some(NvmeServing::Ended) => HolderState::Ended,
+            Some(NvmeServing::Active) => HolderState::Active,
+            Some(NvmeServing::Unspecified) | None => HolderState::Attaching,
         })
     }
 
@@ -235,11 +235,11 @@ impl ExportView<'_> {
 
     /// The state of a gateway through which IO is possible.
     pub(crate) fn active_state(&self) -> Option<&NvmeExportState> {
-        let tenure = self.row.owner.map(|owner| owner.tenure);
+        let holder = self.row.owner.map(|owner| owner.holder);
         self.states().map(|(_, state)| state).find(|state| {
             state.serving() == NvmeServing::Active
                 && state.problem.is_empty()
-                && (self.row.snapshot.is_some() || Some(state.tenure) == tenure)
+                && (self.row.snapshot.is_some() || Some(state.holder) == holder)
         })
     }
 

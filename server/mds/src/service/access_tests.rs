@@ -157,7 +157,7 @@ samples! { s;
     ShareSnapshotRequest { path: s.path.clone(), name: "s".into() }
     StatVolumeRequest { path: s.path.clone() }
     TakeVolumeRequest { path: s.path.clone() }
-    TenureRequest { volume: s.volume, tenure: 1 }
+    HolderRequest { volume: s.volume, holder: 1 }
     TrashVolumeRequest { path: s.path.clone() }
     UpdatePolicyRequest { id: s.task, spec: Some(policy("own/new")) }
     UpgradeClusterRequest { finalize: true }

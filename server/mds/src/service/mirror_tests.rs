@@ -188,8 +188,8 @@ impl Site {
         Ok(all.map(|(layer, seq)| (layer.0, seq.0)).collect())
     }
 
-    async fn attach(&self, path: &str, tenure: u64) -> Result<m::AttachGrant> {
-        let request = message!(AttachVolumeRequest { path: path.into(), client: 1, tenure });
+    async fn attach(&self, path: &str, holder: u64) -> Result<m::AttachGrant> {
+        let request = message!(AttachVolumeRequest { path: path.into(), client: 1, holder });
         self.mds.attaches.attach_volume(None, request).await
     }
 
@@ -289,7 +289,7 @@ impl Site {
     }
 
     async fn commit(&self, sync: &m::MirrorSync) -> Result<()> {
-        let request = m::CommitMirrorSyncRequest { tenure: sync.tenure, stats: None };
+        let request = m::CommitMirrorSyncRequest { holder: sync.holder, stats: None };
         self.mds.secondaries.commit_mirror_sync(None, request).await.map(drop)
     }
 
@@ -344,8 +344,8 @@ async fn nobody_sees_a_half_copied_sync_and_a_forced_promotion_drops_it() {
     let whole = b.chain("vms/y", None).unwrap();
 
     let second = b.begin_next(&a).await;
-    assert_eq!(b.attach("vms/y", first.tenure).await.unwrap_err().kind(), InUse);
-    b.attach("vms/y", second.tenure).await.unwrap();
+    assert_eq!(b.attach("vms/y", first.holder).await.unwrap_err().kind(), InUse);
+    b.attach("vms/y", second.holder).await.unwrap();
     b.snapshot("vms/y", "s").await;
     b.snapshot("vms/y", ".backup-1").await;
     assert_eq!(b.chain("vms/y", Some(".backup-1")).unwrap(), whole, "backups are incremental");
@@ -372,11 +372,11 @@ async fn a_late_worker_cannot_attach_a_volume_that_has_become_writable() {
     for action in [Promote, Stop] {
         let (a, b) = sites(&["vms/x"]).await;
         b.pull(&a).await;
-        let tenure = b.begin_next(&a).await.tenure;
+        let holder = b.begin_next(&a).await.holder;
         let request = message!(AttachVolumeRequest {
             path: "vms/x".into(),
             client: 1,
-            tenure,
+            holder,
             for_mirror: true
         });
         b.mds.attaches.attach_volume(None, request.clone()).await.unwrap();
@@ -385,11 +385,11 @@ async fn a_late_worker_cannot_attach_a_volume_that_has_become_writable() {
         assert_eq!(late.unwrap_err().kind(), Fenced);
         // The leader may also have checked the request just before the volume became writable.
         let volume = VolumeSelector::Path("vms/x".into());
-        let applicant = Applicant { tenure, ..ogee_mds_machine::bench::tool(1) };
+        let applicant = Applicant { holder, ..ogee_mds_machine::bench::tool(1) };
         let late = b.run(Command::AttachVolume { volume, applicant, way: AttachWay::MirrorSync });
         assert_eq!(late.await.unwrap_err().kind(), Fenced);
         // Nothing else would have stopped the worker.
-        b.attach("vms/x", tenure).await.unwrap();
+        b.attach("vms/x", holder).await.unwrap();
     }
 }
 
@@ -400,7 +400,7 @@ async fn a_sync_resumes_at_its_offset_and_a_late_offer_cannot_go_back() {
     let offer = a.offer(&request).await;
     let mut first = b.begin(&request, &offer).await.unwrap();
     first.copies[0].offset = 4096;
-    let note = m::NoteMirrorSyncRequest { tenure: first.tenure, copies: first.copies.clone() };
+    let note = m::NoteMirrorSyncRequest { holder: first.holder, copies: first.copies.clone() };
     b.mds.secondaries.note_mirror_sync(note).await.unwrap();
     pass(600).await;
     let again = b.begin_next(&a).await;
@@ -531,7 +531,7 @@ async fn a_volume_and_its_template_share_their_data_and_one_group_copies_it() {
     }
     assert!(syncs[0].is_template && syncs[1].copies.is_empty());
     let copies = vec![m::MirrorCopy { offset: 4096, ..syncs[0].copies[0] }];
-    let note = m::NoteMirrorSyncRequest { tenure: syncs[0].tenure, copies };
+    let note = m::NoteMirrorSyncRequest { holder: syncs[0].holder, copies };
     b.mds.secondaries.note_mirror_sync(note).await.unwrap();
     let listed = b.mds.mirror_views.list_mirrors(Default::default()).await.unwrap().mirrors;
     assert_eq!((listed[0].state(), listed[0].done_bytes), (MirrorState::FirstCopy, 4096));
@@ -794,7 +794,7 @@ async fn snapshots_stay_few_on_both_sites_and_silence_is_a_problem_on_both() {
 async fn a_salvaged_secondary_is_copied_anew_and_not_promoted_unawares() {
     let (a, b) = sites(&["vms/x"]).await;
     let sync = b.begin_next(&a).await;
-    let epoch = AttachEpoch(b.attach("vms/x", sync.tenure).await.unwrap().epoch);
+    let epoch = AttachEpoch(b.attach("vms/x", sync.holder).await.unwrap().epoch);
     let volume = VolumeId(sync.copies[0].volume);
     let layer = b.mds.core.row::<VolumeRow>(&volume).unwrap().unwrap().layer;
     let copysets = vec![CopysetId(1); 64];
@@ -993,7 +993,7 @@ async fn a_secondary_shows_its_new_size_only_with_the_whole_sync() {
     b.pull(&a).await;
     a.run(Command::ExtendVolume { path: "vms/x".into(), size_bytes: 2 * GIB }).await.unwrap();
     let sync = b.begin_next(&a).await;
-    assert_eq!(b.attach("vms/x", sync.tenure).await.unwrap().size_bytes, 2 * GIB);
+    assert_eq!(b.attach("vms/x", sync.holder).await.unwrap().size_bytes, 2 * GIB);
     assert_eq!(b.stat("vms/x").await.size_bytes, GIB);
     b.commit(&sync).await.unwrap();
     assert_eq!(b.stat("vms/x").await.size_bytes, 2 * GIB);
@@ -1187,7 +1187,7 @@ async fn a_resync_copies_a_differing_secondary_in_full_and_keeps_what_it_held() 
         let before = b.chain("vms/x", None).unwrap();
         let begun = b.begin_next(&a).await;
         let copies = begun.copies.iter().map(|copy| m::MirrorCopy { offset: MIB, ..*copy });
-        let note = m::NoteMirrorSyncRequest { tenure: begun.tenure, copies: copies.collect() };
+        let note = m::NoteMirrorSyncRequest { holder: begun.holder, copies: copies.collect() };
         assert_eq!(b.mds.secondaries.note_mirror_sync(note).await.is_err(), is_idle);
 
         let kept = b.act(Resync, "vms/x", false).await.unwrap().changes.remove(0).made;

@@ -53,8 +53,8 @@ impl Gateway {
         let allowed = Vec::from_iter(spec.hosts.iter().map(|host| host.id));
         m::NvmeExportState {
             export: spec.id,
-            tenure: spec.tenure,
-            serving: if spec.tenure == 0
+            holder: spec.holder,
+            serving: if spec.holder == 0
                 || self.is_attaching
                 || self.attached_through.is_some_and(|last| spec.revision > last)
             {
@@ -89,11 +89,11 @@ impl Gateway {
         self.report.revision = changes.revision;
         self.specs.retain(|id, _| changes.all.as_ref().is_none_or(|all| all.ids.contains(id)));
         for spec in changes.changed {
-            let m::NvmeExportSpec { volume, tenure, .. } = spec;
-            let old = self.specs.insert(spec.id, spec).map_or(0, |old| old.tenure);
-            if tenure != 0 && tenure != old {
+            let m::NvmeExportSpec { volume, holder, .. } = spec;
+            let old = self.specs.insert(spec.id, spec).map_or(0, |old| old.holder);
+            if holder != 0 && holder != old {
                 let client = self.report.client;
-                let r = m::AttachVolumeRequest { volume, tenure, client, ..Default::default() };
+                let r = m::AttachVolumeRequest { volume, holder, client, ..Default::default() };
                 let r = m::AttachVolumeRequest { resume: true, ..r };
                 s.attaches.attach_volume(None, r).await.unwrap();
             }
@@ -301,7 +301,7 @@ async fn a_host_that_was_lost_with_the_owner_does_not_keep_the_disk_from_the_oth
 #[tokio::test(start_paused = true)]
 async fn an_owner_keeps_a_long_line_of_attaches_for_as_long_as_that_moves() {
     let mut rig = Rig::new(12).await;
-    let owned = rig.gateways[0].specs.values().filter(|spec| spec.tenure != 0);
+    let owned = rig.gateways[0].specs.values().filter(|spec| spec.holder != 0);
     let line = Vec::from_iter(owned.map(|spec| spec.revision));
     for revision in &line[..4] {
         rig.gateways[0].attached_through = Some(*revision);
@@ -314,7 +314,7 @@ async fn an_owner_keeps_a_long_line_of_attaches_for_as_long_as_that_moves() {
 async fn exports_with_hosts_move_first_and_stuck_attaches_only_slow_the_others() {
     let mut rig = Rig::new(300).await;
     let left = |rig: &Rig| {
-        let owned = rig.gateways[0].specs.values().filter(|spec| spec.tenure != 0);
+        let owned = rig.gateways[0].specs.values().filter(|spec| spec.holder != 0);
         Vec::from_iter(owned.map(|spec| spec.id))
     };
     let last = *left(&rig).last().unwrap();
@@ -380,16 +380,16 @@ async fn exports_spread_again_once_a_gateway_has_long_been_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restarted_gateway_gets_a_new_tenure_and_no_namesake_displaces_it() {
+async fn a_restarted_gateway_gets_a_new_holder_and_no_namesake_displaces_it() {
     let mut rig = Rig::new(1).await;
-    let tenure = rig.gateways[0].specs[&1].tenure;
+    let holder = rig.gateways[0].specs[&1].holder;
     rig.gateways[1].is_silent = true;
     rig.pass(5).await;
     rig.gateways[0].restart();
     rig.pass(1).await;
-    assert_eq!(rig.gateways[0].specs[&1].tenure, 0);
+    assert_eq!(rig.gateways[0].specs[&1].holder, 0);
     rig.pass(1).await;
-    assert!(![0, tenure].contains(&rig.gateways[0].specs[&1].tenure));
+    assert!(![0, holder].contains(&rig.gateways[0].specs[&1].holder));
     for other in [report(0), m::NvmeGatewayReport { name: "g0".into(), ..report(7) }] {
         assert!(rig.s.nvme_gateways.poll_nvme_exports(other).await.is_err());
     }
@@ -497,12 +497,12 @@ async fn a_recovered_export_keeps_the_hosts_that_its_owner_still_has() {
         let spec = rig.gateways[0].specs.get_mut(&1).unwrap();
         // As if a removal had come after the copy.
         spec.hosts.truncate(hosts);
-        let tenure = spec.tenure;
+        let holder = spec.holder;
         rig.recover().await;
         rig.pass(3).await;
         let now = rig.stat().await;
         assert_eq!((now.serving, now.hosts.len()), (true, hosts));
-        assert_eq!(rig.gateways[0].specs[&1].tenure, tenure);
+        assert_eq!(rig.gateways[0].specs[&1].holder, holder);
     }
 }
 

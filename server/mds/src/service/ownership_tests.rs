@@ -67,7 +67,7 @@ impl Mds {
             epoch,
             client: 0,
             description: String::new(),
-            tenure: 0,
+            holder: 0,
             owner: owner.clone(),
         });
         let mut tx = Tx::new(&*bench.store);
@@ -85,17 +85,17 @@ impl Mds {
         Ok(self.0.attaches.attach_volume(None, request).await?.volume.unwrap())
     }
 
-    async fn release(&self, tenure: u64) {
-        self.0.attaches.release_volume(m::TenureRequest { volume: 1, tenure }).await.unwrap();
+    async fn release(&self, holder: u64) {
+        self.0.attaches.release_volume(m::HolderRequest { volume: 1, holder }).await.unwrap();
     }
 
     async fn begin(&self, to: Request) -> Result<m::Volume> {
-        let Request { client, description, tenure, owner, boot_epoch, migrations, .. } = to;
+        let Request { client, description, holder, owner, boot_epoch, migrations, .. } = to;
         let request = m::BeginMigrationRequest {
             volume: 1,
             client,
             description,
-            tenure,
+            holder,
             owner,
             boot_epoch,
             migrations: migrations + 1,
@@ -103,10 +103,10 @@ impl Mds {
         self.0.attaches.begin_migration(request).await
     }
 
-    async fn check(&self, tenure: u64) -> MigrationState {
+    async fn check(&self, holder: u64) -> MigrationState {
         self.0
             .attaches
-            .check_migration(m::TenureRequest { volume: 1, tenure })
+            .check_migration(m::HolderRequest { volume: 1, holder })
             .await
             .unwrap()
             .state()
@@ -180,7 +180,7 @@ async fn a_migration_holds_the_volume_after_its_source_has_left() {
     let boot = mds.begin(vm(2)).await.unwrap().boot_epoch;
     assert_eq!(refusal(mds.begin(vm(3)).await), Attached);
     mds.attach(Request { resume: true, ..vm(1) }).await.expect("the source's daemon restarts");
-    assert_eq!(refusal(mds.attach(Request { tenure: 7, ..vm(1) }).await), Attached);
+    assert_eq!(refusal(mds.attach(Request { holder: 7, ..vm(1) }).await), Attached);
     mds.release(1).await;
     mds.pass(59).await;
     assert_eq!(mds.check(2).await, MigrationState::SourceDetached);
@@ -311,9 +311,9 @@ async fn an_mds_that_is_cut_off_gives_away_no_empty_volume_and_that_of_no_tool()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_request_of_an_earlier_tenure_robs_no_guest_of_the_same_host() {
-    let mds = Mds::attached_by(Request { tenure: 8, ..vm(1) }).await;
-    let other = || mds.attach(Request { tenure: 7, ..vm(1) });
+async fn a_late_request_of_an_earlier_holder_robs_no_guest_of_the_same_host() {
+    let mds = Mds::attached_by(Request { holder: 8, ..vm(1) }).await;
+    let other = || mds.attach(Request { holder: 7, ..vm(1) });
     assert_eq!(refusal(other().await), Unavailable);
     let stream = mds.watch(1, 2).await;
     mds.pass(5).await;
@@ -325,7 +325,7 @@ async fn a_late_request_of_an_earlier_tenure_robs_no_guest_of_the_same_host() {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_copy_of_a_granted_request_does_not_fence_its_own_guest() {
-    let open = Request { tenure: 8, ..vm(1) };
+    let open = Request { holder: 8, ..vm(1) };
     let mds = Mds::attached_by(open.clone()).await;
     let _first = mds.watch(1, 2).await;
     assert_eq!(refusal(mds.attach(open.clone()).await), Unavailable);

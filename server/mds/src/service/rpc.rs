@@ -426,10 +426,10 @@ calls! {
             Some(|c, r| c.attach(r));
         plain attaches.detach_volume(DetachVolumeRequest) -> Empty: ATTACH,
             Some(|c, r| c.id(r.volume));
-        plain attaches.release_volume(TenureRequest) -> Empty: ATTACH, Some(|c, r| c.id(r.volume));
+        plain attaches.release_volume(HolderRequest) -> Empty: ATTACH, Some(|c, r| c.id(r.volume));
         plain attaches.begin_migration(BeginMigrationRequest) -> Volume: ATTACH,
             Some(|c, r| c.id(r.volume));
-        plain attaches.check_migration(TenureRequest) -> CheckMigrationReply: REPORT,
+        plain attaches.check_migration(HolderRequest) -> CheckMigrationReply: REPORT,
             Some(|c, r| c.id(r.volume));
         once attaches.hand_over_volume(HandOverVolumeRequest) -> Volume: MANAGE,
             Some(|c, r| c.path(&r.path));

@@ -95,8 +95,8 @@ impl Takeovers {
                 let is_destination = row.migration.as_ref().is_some_and(|to| is_meant(&to.host));
                 let cancels = self.may_cancel(&row, r.force).filter(|_| is_destination);
                 if !is_meant(&writer) {
-                    if let Some(tenure) = cancels {
-                        self.core.propose(Command::ReleaseVolume { volume, tenure }).await?;
+                    if let Some(holder) = cancels {
+                        self.core.propose(Command::ReleaseVolume { volume, holder }).await?;
                     }
                     return Ok(mds::TakeVolumeReply::default());
                 }
@@ -123,7 +123,7 @@ impl Takeovers {
     }
 
     fn silence(&self, volume: VolumeId, attached: &AttachRow) -> Duration {
-        if self.clients.is_attaching(attached.tenure) {
+        if self.clients.is_attaching(attached.holder) {
             return Duration::ZERO;
         }
         // A recovery does not know the client, but its stream has named it.
@@ -145,15 +145,15 @@ impl Takeovers {
             .is_some_and(|a| self.silence(volume, &a) >= self.takeover_time(a.owner.as_ref())))
     }
 
-    /// The tenure of a migration that may be cancelled: by force, or because its destination is
+    /// The holder of a migration that may be cancelled: by force, or because its destination is
     /// gone.
     pub(crate) fn may_cancel(&self, row: &VolumeRow, force: bool) -> Option<u64> {
         let record = row.migration.as_ref()?;
         let is_missing =
             |sign| self.clients.unheard(sign) >= self.takeover_time(row.owner.as_ref());
-        let is_gone = is_missing(LifeSign::Destination(record.tenure))
+        let is_gone = is_missing(LifeSign::Destination(record.holder))
             && is_missing(LifeSign::KeepAlive(record.client));
-        (force || is_gone).then_some(record.tenure)
+        (force || is_gone).then_some(record.holder)
     }
 
     /// The epoch of the volume's attach, if it has one. Fails unless that may be ended: by force,
@@ -185,11 +185,11 @@ impl Takeovers {
         }
     }
 
-    /// Whether a client may still use its attach, although it asks for another tenure. That request
+    /// Whether a client may still use its attach, although it asks for another holder. That request
     /// may be an old one.
     pub(crate) fn is_served(&self, volume: VolumeId, attached: &AttachRow) -> bool {
         let is_held = attached.owner.as_ref().is_some_and(Owner::is_lasting);
-        self.clients.is_attaching(attached.tenure)
+        self.clients.is_attaching(attached.holder)
             || self.clients.is_connected(volume, attached.epoch)
             || (is_held && self.clients.is_alive(volume, attached.epoch))
     }

@@ -1,7 +1,7 @@
 //! One sync of one group: get an offer, copy its changes into the secondaries, and commit.
 //!
 //! Invariants: a sync is committed only after every copy has reached its end. A noted offset has
-//! only durable writes before it. The MDS fences a sync by its tenure, so it may end anywhere.
+//! only durable writes before it. The MDS fences a sync by its holder, so it may end anywhere.
 
 use super::error::{MirrorError, Result};
 use super::local;
@@ -102,7 +102,7 @@ impl Sync {
                 wire_bytes: self.wire_bytes.load(Ordering::Relaxed),
                 millis: clock::micros(began.elapsed()) / 1000,
             };
-            let commit = m::CommitMirrorSyncRequest { tenure: sync.tenure, stats: Some(stats) };
+            let commit = m::CommitMirrorSyncRequest { holder: sync.holder, stats: Some(stats) };
             cluster.mds().commit_mirror_sync(commit).await?;
             self.has_news.store(false, Ordering::Relaxed);
             if !sync.is_template {
@@ -114,7 +114,7 @@ impl Sync {
     /// Returns the bytes of data that it has written.
     async fn copy_all(&self, sync: &m::MirrorSync) -> Result<u64> {
         *self.progress.lock() =
-            m::NoteMirrorSyncRequest { tenure: sync.tenure, copies: sync.copies.clone() };
+            m::NoteMirrorSyncRequest { holder: sync.holder, copies: sync.copies.clone() };
         let turns = &Semaphore::new(COPIES_PER_SYNC);
         let copies = (0..sync.copies.len()).map(|index| async move {
             let _in_sync = turns.acquire().await;
@@ -131,9 +131,9 @@ impl Sync {
         let Puller { cluster, source, .. } = &*self.puller;
         let copy = &sync.copies[index];
         let name = local::by_id(copy.volume, "");
-        let tenure = NonZeroU64::new(sync.tenure);
+        let holder = NonZeroU64::new(sync.holder);
         let for_mirror = !sim::injected(InjectedBug::LateMirrorWorker);
-        let options = AttachOptions { tenure, for_mirror, ..Default::default() };
+        let options = AttachOptions { holder, for_mirror, ..Default::default() };
         let mode = OpenMode::ReadWrite { steal: false };
         let target = Volume::open_stored_as(cluster, &name, mode, copy.data_key, &options).await?;
         self.attached.lock().insert(copy.volume, target.clone());

@@ -56,8 +56,8 @@ pub fn after_recovery(
     for ((snapshot, peer), _) in tx.all::<TemplateRow>()? {
         templates::release(tx, snapshot, peer)?;
     }
-    for (tenure, _) in tx.all::<OpenSyncRow>()? {
-        tx.delete::<OpenSyncRow>(&tenure);
+    for (holder, _) in tx.all::<OpenSyncRow>()? {
+        tx.delete::<OpenSyncRow>(&holder);
     }
     let mut promoted = vec![];
     for (id, mut row) in tx.all::<MirrorRow>()? {

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Invariants:
-//! - Only a primary has guests. Only the tenure of its open sync writes a secondary.
+//! - Only a primary has guests. Only the holder of its open sync writes a secondary.
 //! - A secondary's head is scratch. Everybody else sees [`last_sync`].
 //! - A point's snapshot exists as long as the point. Deleting it only hides it.
 //! - Nothing from a peer changes a primary, or a volume that is not mirrored with that peer.
@@ -67,11 +67,11 @@ pub enum MirrorCommand {
     },
     Begin(Box<syncs::NewSync>),
     Note {
-        tenure: u64,
+        holder: u64,
         offsets: Vec<(VolumeId, u64)>,
     },
     Commit {
-        tenure: u64,
+        holder: u64,
         stats: MirrorSyncStats,
     },
     /// Deletes the snapshots of old syncs. Those that are `held` for a reader only get hidden.
@@ -117,8 +117,8 @@ pub fn run(tx: &mut Tx<'_>, command: &MirrorCommand, now_unix_ms: u64) -> Step {
         MirrorCommand::Begin(sync) => {
             return syncs::begin(tx, sync, now_unix_ms).map(CommandOutcome::MirrorSync);
         }
-        MirrorCommand::Note { tenure, offsets } => syncs::note(tx, *tenure, offsets, now_unix_ms)?,
-        MirrorCommand::Commit { tenure, stats } => syncs::commit(tx, *tenure, *stats, now_unix_ms)?,
+        MirrorCommand::Note { holder, offsets } => syncs::note(tx, *holder, offsets, now_unix_ms)?,
+        MirrorCommand::Commit { holder, stats } => syncs::commit(tx, *holder, *stats, now_unix_ms)?,
         MirrorCommand::Expire { syncs, held } => {
             syncs.iter().try_for_each(|id| points::expire(tx, *id, held.contains(id)))?;
         }
@@ -196,8 +196,8 @@ fn put(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
         tx.delete::<MirrorGroupRow>(&(old.peer, old.group, id));
         tx.put(&(row.peer, row.group, id), &MirrorGroupRow);
     }
-    if let Some(tenure) = old.tenure().filter(|tenure| row.tenure() != Some(*tenure)) {
-        tx.clear::<OpenSyncRow>(&tenure)?;
+    if let Some(holder) = old.holder().filter(|holder| row.holder() != Some(*holder)) {
+        tx.clear::<OpenSyncRow>(&holder)?;
     }
     old.points.iter().try_for_each(|point| snapshots::reap(tx, point.snapshot).map(drop))
 }
@@ -208,8 +208,8 @@ fn end(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     tx.delete::<MirrorRow>(&id);
     tx.delete::<MirroredDiskRow>(&(row.peer, row.disk.to_string()));
     tx.delete::<MirrorGroupRow>(&(row.peer, row.group, id));
-    if let Some(tenure) = row.tenure() {
-        tx.clear::<OpenSyncRow>(&tenure)?;
+    if let Some(holder) = row.holder() {
+        tx.clear::<OpenSyncRow>(&holder)?;
     }
     for ((_, snapshot), _) in tx.under::<KeptSyncRow>(&id)? {
         snapshots::reap(tx, snapshot)?;
@@ -310,22 +310,22 @@ pub fn is_pinned(tx: &Tx<'_>, volume: VolumeId, id: VolumeSnapshotId) -> Step<bo
     Ok(tx.has_under::<TemplateRow>(&id)?)
 }
 
-fn is_running_sync(tx: &Tx<'_>, row: &MirrorRow, tenure: u64) -> Step<bool> {
-    Ok(row.tenure() == Some(tenure) && tx.has::<OpenSyncRow>(&tenure)?)
+fn is_running_sync(tx: &Tx<'_>, row: &MirrorRow, holder: u64) -> Step<bool> {
+    Ok(row.holder() == Some(holder) && tx.has::<OpenSyncRow>(&holder)?)
 }
 
-/// Fails with `Fenced` unless `tenure` identifies the sync that is now writing to this secondary.
-pub fn require_running_sync(tx: &Tx<'_>, id: VolumeId, tenure: u64) -> Step<()> {
+/// Fails with `Fenced` unless `holder` identifies the sync that is now writing to this secondary.
+pub fn require_running_sync(tx: &Tx<'_>, id: VolumeId, holder: u64) -> Step<()> {
     match tx.get::<MirrorRow>(&id)? {
-        Some(row) if is_running_sync(tx, &row, tenure)? => Ok(()),
+        Some(row) if is_running_sync(tx, &row, holder)? => Ok(()),
         _ => Err(MirrorRefusal::Fenced.into()),
     }
 }
 
-/// Fails with `InUse` if the volume is demoted or a secondary, unless `tenure` is that of its sync.
-pub fn require_writable(tx: &Tx<'_>, id: VolumeId, tenure: Option<u64>) -> Step<()> {
+/// Fails with `InUse` if the volume is demoted or a secondary, unless `holder` is that of its sync.
+pub fn require_writable(tx: &Tx<'_>, id: VolumeId, holder: Option<u64>) -> Step<()> {
     let Some(row) = tx.get::<MirrorRow>(&id)? else { return Ok(()) };
-    let is_worker = tenure.map_or(Ok(false), |tenure| is_running_sync(tx, &row, tenure))?;
+    let is_worker = holder.map_or(Ok(false), |holder| is_running_sync(tx, &row, holder))?;
     match row.role {
         MirrorRole::Demoted => Err(MirrorRefusal::IsDemoted { path: path_of(tx, id)? }.into()),
         MirrorRole::Secondary if !is_worker => {
@@ -359,10 +359,10 @@ pub(crate) fn admit(tx: &Tx<'_>, command: &Command) -> Step<()> {
             require_writable(tx, wanted.source, None)
         }
         Command::AttachVolume { volume, applicant, way: AttachWay::MirrorSync } => {
-            require_running_sync(tx, volume.find_to_attach(tx)?.0, applicant.tenure)
+            require_running_sync(tx, volume.find_to_attach(tx)?.0, applicant.holder)
         }
         Command::AttachVolume { volume, applicant, .. } => {
-            require_writable(tx, volume.find_to_attach(tx)?.0, Some(applicant.tenure))
+            require_writable(tx, volume.find_to_attach(tx)?.0, Some(applicant.holder))
         }
         _ => Ok(()),
     }

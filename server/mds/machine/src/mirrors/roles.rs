@@ -135,7 +135,7 @@ fn repair(tx: &mut Tx<'_>, id: VolumeId, row: MirrorRow, name: &str, now_unix_ms
     let new = NewSnapshot { volume: id, name: Some(name), expected, consistency, now_unix_ms };
     snapshots::create(tx, &new)?;
     // A sync that has begun as a copy of changes must neither commit nor resume as the full copy.
-    let head = if row.tenure().is_some() { SecondaryHead::Dirty } else { row.head };
+    let head = if row.holder().is_some() { SecondaryHead::Dirty } else { row.head };
     super::put(tx, id, &MirrorRow { head, needs_full_copy: true, ..row })
 }
 

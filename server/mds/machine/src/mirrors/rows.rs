@@ -112,7 +112,7 @@ pub enum SecondaryHead {
     /// Anything.
     Dirty,
     /// `base`, or else zeros, with the changes up to `point` before `offset`, and some after it.
-    Receiving { tenure: u64, point: u64, base: Option<VolumeSnapshotId>, offset: u64 },
+    Receiving { holder: u64, point: u64, base: Option<VolumeSnapshotId>, offset: u64 },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -196,9 +196,9 @@ impl MirrorRow {
         self.points.iter().rfind(|point| point.id == id)
     }
 
-    pub const fn tenure(&self) -> Option<u64> {
+    pub const fn holder(&self) -> Option<u64> {
         match self.head {
-            SecondaryHead::Receiving { tenure, .. } => Some(tenure),
+            SecondaryHead::Receiving { holder, .. } => Some(holder),
             _ => None,
         }
     }
@@ -289,7 +289,7 @@ pub struct SyncHeader {
     pub date: String,
 }
 
-/// A sync that is being copied. The key is its tenure.
+/// A sync that is being copied. The key is its holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenSyncRow {
     pub header: SyncHeader,

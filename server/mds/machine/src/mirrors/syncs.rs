@@ -36,7 +36,7 @@ pub const DEMOTED_SUFFIX: &str = "-demoted";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSync {
-    pub tenure: u64,
+    pub holder: u64,
     pub header: SyncHeader,
     pub volumes: Vec<SourceVolume>,
     /// Their newest points before the offer was asked for. So a late offer cannot go back in time.
@@ -65,7 +65,7 @@ pub enum BegunSync {
     /// No data had changed, so the sync is already committed.
     Unchanged(Vec<VolumeId>),
     Copy {
-        tenure: u64,
+        holder: u64,
         copies: Vec<SyncCopy>,
         is_template: bool,
     },
@@ -81,7 +81,7 @@ struct CommonBase {
 }
 
 pub(super) fn begin(tx: &mut Tx<'_>, sync: &NewSync, now_unix_ms: u64) -> Step<BegunSync> {
-    let NewSync { tenure, header, .. } = sync;
+    let NewSync { holder, header, .. } = sync;
     peers::require_paired(tx, header.peer)?;
     sync.volumes.iter().try_for_each(|source| check(tx, sync, source))?;
     let mut bases = vec![];
@@ -102,17 +102,17 @@ pub(super) fn begin(tx: &mut Tx<'_>, sync: &NewSync, now_unix_ms: u64) -> Step<B
         become_secondary(tx, id, header, source.base, now_unix_ms)?;
         let row = super::of(tx, id)?;
         if source.base != header.point || row.current() != header.point || row.needs_full_copy {
-            copies.push(prepare(tx, id, source, base, *tenure, header.point)?);
+            copies.push(prepare(tx, id, source, base, *holder, header.point)?);
         }
         source.templates.iter().try_for_each(|it| templates::reunite(tx, header.peer, it))?;
         open.volumes.push((id, source.clone()));
     }
     if copies.is_empty() {
-        publish(tx, *tenure, &open, MirrorSyncStats::default(), now_unix_ms)?;
+        publish(tx, *holder, &open, MirrorSyncStats::default(), now_unix_ms)?;
         return Ok(BegunSync::Unchanged(open.volumes.iter().map(|(id, _)| *id).collect()));
     }
-    tx.put(tenure, &open);
-    Ok(BegunSync::Copy { tenure: *tenure, copies, is_template: false })
+    tx.put(holder, &open);
+    Ok(BegunSync::Copy { holder: *holder, copies, is_template: false })
 }
 
 /// Whether the peer may write this volume, or make it.
@@ -202,7 +202,7 @@ fn begin_template(
     base: Option<CommonBase>,
     now_unix_ms: u64,
 ) -> Step<BegunSync> {
-    let NewSync { tenure, header, .. } = sync;
+    let NewSync { holder, header, .. } = sync;
     let source = SourceVolume {
         disk: template.id,
         size_bytes: template.size_bytes,
@@ -228,10 +228,10 @@ fn begin_template(
     row.received.offer_unix_ms = now_unix_ms;
     super::put(tx, id, &row)?;
     // A template never changes, so it needs no point of its own.
-    let copies = vec![prepare(tx, id, &source, base, *tenure, 0)?];
+    let copies = vec![prepare(tx, id, &source, base, *holder, 0)?];
     let template = Some(template.clone());
-    tx.put(tenure, &OpenSyncRow { header: header.clone(), volumes: vec![(id, source)], template });
-    Ok(BegunSync::Copy { tenure: *tenure, copies, is_template: true })
+    tx.put(holder, &OpenSyncRow { header: header.clone(), volumes: vec![(id, source)], template });
+    Ok(BegunSync::Copy { holder: *holder, copies, is_template: true })
 }
 
 fn settings(tx: &Tx<'_>, header: &SyncHeader) -> Step<SecondarySettingsRow> {
@@ -399,7 +399,7 @@ fn prepare(
     id: VolumeId,
     source: &SourceVolume,
     common: Option<CommonBase>,
-    tenure: u64,
+    holder: u64,
     point: u64,
 ) -> Step<SyncCopy> {
     let row = super::of(tx, id)?;
@@ -422,7 +422,7 @@ fn prepare(
     let base_bytes =
         base.map(|id| tx.expect::<SnapshotRow>(&id)).transpose()?.map(|s| s.size_bytes);
     take_head(tx, id, source.size_bytes.max(base_bytes.unwrap_or(0)))?;
-    let head = SecondaryHead::Receiving { tenure, point, base, offset };
+    let head = SecondaryHead::Receiving { holder, point, base, offset };
     let is_full = row.needs_full_copy;
     super::put(tx, id, &MirrorRow { head, ..row })?;
     Ok(SyncCopy {
@@ -437,19 +437,19 @@ fn prepare(
 }
 
 /// Fails with `Fenced` if the sync is over.
-pub fn open(tx: &Tx<'_>, tenure: u64) -> Step<OpenSyncRow> {
-    Ok(tx.get(&tenure)?.ok_or(MirrorRefusal::Fenced)?)
+pub fn open(tx: &Tx<'_>, holder: u64) -> Step<OpenSyncRow> {
+    Ok(tx.get(&holder)?.ok_or(MirrorRefusal::Fenced)?)
 }
 
 pub(super) fn note(
     tx: &mut Tx<'_>,
-    tenure: u64,
+    holder: u64,
     offsets: &[(VolumeId, u64)],
     now_unix_ms: u64,
 ) -> Step<()> {
-    open(tx, tenure)?;
+    open(tx, holder)?;
     for (id, reached) in offsets {
-        let row = tx.get::<MirrorRow>(id)?.filter(|row| row.tenure() == Some(tenure));
+        let row = tx.get::<MirrorRow>(id)?.filter(|row| row.holder() == Some(holder));
         let mut row = row.ok_or(MirrorRefusal::Fenced)?;
         if let SecondaryHead::Receiving { offset, .. } = &mut row.head {
             *offset = (*offset).max(*reached);
@@ -464,15 +464,15 @@ pub(super) fn note(
 
 pub(super) fn commit(
     tx: &mut Tx<'_>,
-    tenure: u64,
+    holder: u64,
     stats: MirrorSyncStats,
     now_unix_ms: u64,
 ) -> Step<()> {
-    let sync = open(tx, tenure)?;
+    let sync = open(tx, holder)?;
     let peer = sync.header.peer;
     peers::require_paired(tx, peer)?;
     let (Some(template), [(carrier, source)]) = (&sync.template, &sync.volumes[..]) else {
-        return publish(tx, tenure, &sync, stats, now_unix_ms);
+        return publish(tx, holder, &sync, stats, now_unix_ms);
     };
     let snapshot = seal(tx, *carrier, source.size_bytes, now_unix_ms)?;
     let row = TemplateRow { id: template.id, offered_for: None, received_unix_ms: now_unix_ms };
@@ -493,7 +493,7 @@ fn seal(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64, unix_ms: u64) -> Step<Vo
 
 fn publish(
     tx: &mut Tx<'_>,
-    tenure: u64,
+    holder: u64,
     sync: &OpenSyncRow,
     stats: MirrorSyncStats,
     now_unix_ms: u64,
@@ -511,7 +511,7 @@ fn publish(
         // Backups get this date. A hostile source must not move it into an earlier period, where
         // its data would take the place of a good backup.
         let unix_ms = row.points.last().map_or(header.unix_ms, |it| it.unix_ms.max(header.unix_ms));
-        let point = if row.tenure() == Some(tenure) {
+        let point = if row.holder() == Some(holder) {
             let point = MirrorPoint {
                 id: header.point,
                 snapshot: seal(tx, *id, source.size_bytes, clock.unix_ms(unix_ms))?,
@@ -537,7 +537,7 @@ fn publish(
         } else {
             let same = row.points.last().filter(|last| last.id == header.point);
             let same = *same.ok_or(MirrorRefusal::Fenced)?;
-            if row.tenure().is_some() {
+            if row.holder().is_some() {
                 row.head = SecondaryHead::Dirty;
             }
             row.received.stats = MirrorSyncStats::default();

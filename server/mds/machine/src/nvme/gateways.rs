@@ -3,7 +3,7 @@
 //! Invariants: each of them is registered, and its certificate reaches the volume. So being a
 //! gateway gives no new right. The owner is one of them.
 
-use super::{NvmeExportRow, NvmeGatewayRow, NvmeRefusal, begin_tenure, name_of, store};
+use super::{NvmeExportRow, NvmeGatewayRow, NvmeRefusal, begin_holding, name_of, store};
 use crate::row::Counter;
 use crate::{Step, Tx, access};
 use ogee_common::id::{NvmeExportId, NvmeGatewayId, VolumeId};
@@ -92,7 +92,7 @@ pub(super) fn pin_paths(
 
 fn depose_if_removed(tx: &mut Tx<'_>, row: &mut NvmeExportRow) -> Step<()> {
     match row.owner {
-        Some(owner) if !row.paths.contains_key(&owner.gateway) => begin_tenure(tx, row, None),
+        Some(owner) if !row.paths.contains_key(&owner.gateway) => begin_holding(tx, row, None),
         _ => Ok(()),
     }
 }

@@ -1,9 +1,9 @@
 //! NVMe/TCP exports. `docs/internals/nvme-ownership.md` has the argument.
 //!
 //! Invariants:
-//! - An exported volume is always attached, with the tenure of its export. The command that ends
+//! - An exported volume is always attached, with the ownership period of its export. The command that ends
 //!   this attach in any other way also ends the export ([`follow`]).
-//! - Each tenure begins with a new attach epoch, and with the order to fence the older ones.
+//! - Each ownership period begins with a new attach epoch, and with the order to fence the older ones.
 //! - Each change of an export gets a revision of its own, by which gateways find it.
 
 mod gateways;
@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Allowed hosts of one export.
 pub const HOSTS_MAX: usize = 64;
-/// The tenure of an export that has no owner.
+/// The ownership period of an export that has no owner.
 pub(crate) const VACANT: u64 = u64::MAX;
 
 /// Add new variants at the end.
@@ -85,7 +85,7 @@ pub struct NvmeChange {
     pub spare_uuid: [u8; 16],
 }
 
-/// A new tenure for an export that still has this `revision`.
+/// A new ownership period for an export that still has this `revision`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Appointment {
     pub export: NvmeExportId,
@@ -122,7 +122,7 @@ fn vouch(tx: &mut Tx<'_>, id: NvmeExportId, hosts: &BTreeSet<u64>, now_ms: u64) 
         if row.hosts.is_empty() {
             return end(tx, id, &row, "after a recovery, no gateway served its hosts", now_ms);
         }
-        begin_tenure(tx, &mut row, None)?;
+        begin_holding(tx, &mut row, None)?;
     }
     store(tx, id, row)
 }
@@ -213,7 +213,7 @@ fn create(
     let id = NvmeExportId(tx.next_id(Counter::NvmeExport)?);
     tx.put(&(volume, snapshot.unwrap_or(LIVE)), &ExportedRow(id));
     if snapshot.is_none() {
-        begin_tenure(tx, &mut row, None)?;
+        begin_holding(tx, &mut row, None)?;
     }
     change(tx, id, row, wanted, by_tenant)
 }
@@ -270,7 +270,7 @@ fn change(
         row.former_hosts
             .retain(|nqn| wanted.disallow.contains(nqn) && !wanted.allow.contains_key(nqn));
         row.has_unknown_former_hosts = false;
-        begin_tenure(tx, &mut row, None)?;
+        begin_holding(tx, &mut row, None)?;
     }
     for (nqn, secrets) in &wanted.allow {
         match row.hosts.get(nqn) {
@@ -332,14 +332,14 @@ fn appoint(tx: &mut Tx<'_>, &Appointment { export, revision, to }: &Appointment)
             && to.is_none_or(|to| row.paths.contains_key(&to.gateway))
     };
     let Some(mut row) = tx.get(&export)?.filter(is_meant) else { return Ok(()) };
-    begin_tenure(tx, &mut row, to)?;
+    begin_holding(tx, &mut row, to)?;
     store(tx, export, row)
 }
 
 /// Attaches the volume for `owner`, which then resumes that attach. The caller stores `row`.
-fn begin_tenure(tx: &mut Tx<'_>, row: &mut NvmeExportRow, owner: Option<NvmeOwner>) -> Step<()> {
+fn begin_holding(tx: &mut Tx<'_>, row: &mut NvmeExportRow, owner: Option<NvmeOwner>) -> Step<()> {
     row.owner = owner;
-    // The new owner learns of its tenure together with the present hosts.
+    // The new owner learns of its ownership period together with the present hosts.
     row.drain_revision = 0;
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
     if volume.attached.is_none() || !sim::injected(InjectedBug::NvmeSharedEpoch) {
@@ -349,7 +349,7 @@ fn begin_tenure(tx: &mut Tx<'_>, row: &mut NvmeExportRow, owner: Option<NvmeOwne
         epoch: volume.epoch,
         client: 0,
         description: "an NVMe export".to_owned(),
-        tenure: owner.map_or(VACANT, |owner| owner.tenure),
+        holder: owner.map_or(VACANT, |owner| owner.holder),
         owner: None,
     };
     let old = volume.attached.replace(reserved);
@@ -369,7 +369,7 @@ fn held_size(tx: &Tx<'_>, row: &NvmeExportRow) -> Step<Option<u64>> {
         return Ok(visible_snapshot(tx, id)?.map(|snapshot| snapshot.size_bytes));
     }
     let is_held = |volume: &VolumeRow| match row.owner {
-        Some(owner) => volume.attach_of(owner.tenure).is_some(),
+        Some(owner) => volume.attach_of(owner.holder).is_some(),
         None if row.is_unclaimed => volume.attach_of(0).is_some(),
         None => volume.attach_of(VACANT).is_some_and(AttachRow::is_reserved),
     };
@@ -421,7 +421,7 @@ fn follow_content(tx: &mut Tx<'_>, id: NvmeExportId, command: &Command, now_ms: 
         (None, Command::DetachVolume { .. } | Command::ReleaseVolume { .. })
             if !row.is_unclaimed =>
         {
-            begin_tenure(tx, &mut row, None)?;
+            begin_holding(tx, &mut row, None)?;
             store(tx, id, row)
         }
         (

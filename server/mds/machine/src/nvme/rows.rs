@@ -109,7 +109,7 @@ pub struct NvmeOwner {
     pub gateway: NvmeGatewayId,
     pub incarnation: u64,
     /// Random.
-    pub tenure: u64,
+    pub holder: u64,
 }
 
 /// The export of a snapshot, or with snapshot 0 of the volume itself.

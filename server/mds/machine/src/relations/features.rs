@@ -155,8 +155,8 @@ pub(super) fn mirrors(rows: &Rows<'_>) -> Checked {
             "{id:?} is {:?} with a partial copy",
             mirror.role
         );
-        // Tenure 0 is a client that a metadata recovery has found.
-        let attach = volume.attached.as_ref().filter(|attach| attach.tenure != 0);
+        // Holder 0 is a client that a metadata recovery has found.
+        let attach = volume.attached.as_ref().filter(|attach| attach.holder != 0);
         let has_guest = match mirror.role {
             MirrorRole::Primary => false,
             MirrorRole::Demoted => attach.is_some(),
@@ -165,10 +165,10 @@ pub(super) fn mirrors(rows: &Rows<'_>) -> Checked {
         };
         require!(!has_guest, "{id:?} is {:?}, but has {attach:?}", mirror.role);
     }
-    for (tenure, sync) in rows.all::<OpenSyncRow>()? {
-        let receives = |id| mirrors.get(id).is_some_and(|row| row.tenure() == Some(*tenure));
+    for (holder, sync) in rows.all::<OpenSyncRow>()? {
+        let receives = |id| mirrors.get(id).is_some_and(|row| row.holder() == Some(*holder));
         let is_received = round.volumes.iter().any(|(id, _)| receives(id));
-        require!(is_received, "no volume receives the open sync {tenure}");
+        require!(is_received, "no volume receives the open sync {holder}");
     }
     let templates = rows.all::<TemplateRow>()?;
     for key @ (snapshot, peer) in templates.keys() {
@@ -242,9 +242,9 @@ pub(super) fn nvme_exports(rows: &Rows<'_>) -> Checked {
             row.size_bytes
         } else {
             let vacant = if export.is_unclaimed { 0 } else { VACANT };
-            let tenure = export.owner.map_or(vacant, |owner| owner.tenure);
+            let holder = export.owner.map_or(vacant, |owner| owner.holder);
             let attach = &volume.attached;
-            require!(volume.attach_of(tenure).is_some(), "{id:?} has lost its disk to {attach:?}");
+            require!(volume.attach_of(holder).is_some(), "{id:?} has lost its disk to {attach:?}");
             require!(export.shared || export.hosts.len() <= 1, "{id:?} has several writers");
             volume.size_bytes
         };

@@ -49,9 +49,9 @@ pub(super) fn attaches(rows: &Rows<'_>) -> Checked {
     for (id, volume) in rows.all::<VolumeRow>()? {
         let Some(attach) = &volume.attached else { continue };
         require!(attach.epoch <= volume.epoch, "{id:?} never issued the epoch of {attach:?}");
-        // A metadata recovery records any client that the chunkservers have seen, with tenure 0.
+        // A metadata recovery records any client that the chunkservers have seen, with holder 0.
         let is_allowed =
-            !volume.is_deleted() || attach.tenure == 0 || rows.has::<MoveTargetRow>(id)?;
+            !volume.is_deleted() || attach.holder == 0 || rows.has::<MoveTargetRow>(id)?;
         require!(is_allowed, "{id:?} is deleted, but has {attach:?}");
     }
     Ok(())

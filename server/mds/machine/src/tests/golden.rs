@@ -109,7 +109,7 @@ fn applicant() -> Applicant {
     Applicant {
         client: 77,
         description: "vm".into(),
-        tenure: 5,
+        holder: 5,
         owner: Some(owner),
         migrations: 3,
         data_key: 9,
@@ -133,7 +133,7 @@ fn volume_row() -> VolumeRow {
         owner: applicant().owner,
         migration: Some(crate::row::MigrationRow {
             from: AttachEpoch(3),
-            tenure: 6,
+            holder: 6,
             client: 78,
             description: "next host".into(),
             host: Some("hv2".into()),
@@ -142,7 +142,7 @@ fn volume_row() -> VolumeRow {
             epoch: AttachEpoch(3),
             client: 77,
             description: "vm host".into(),
-            tenure: 5,
+            holder: 5,
             owner: applicant().owner,
         }),
     }
@@ -524,7 +524,7 @@ fn commands() -> Vec<Command> {
             applicant: applicant(),
             way: AttachWay::Resume { last: epoch, boot: Some(epoch) },
         },
-        Command::ReleaseVolume { volume, tenure: 5 },
+        Command::ReleaseVolume { volume, holder: 5 },
         Command::BeginHold { volume, token: 5 },
         Command::EndHold { volume, token: 5 },
         Command::BeginMigration { volume, to: applicant(), boot: Some(epoch), replaces: Some(6) },
@@ -769,7 +769,7 @@ fn mirror_rows(l: &mut Lines) {
             health: PointHealth::Damaged,
             is_shared: true,
         }],
-        head: SecondaryHead::Receiving { tenure: 8, point: 9, base: Some(snapshot), offset: 10 },
+        head: SecondaryHead::Receiving { holder: 8, point: 9, base: Some(snapshot), offset: 10 },
         received: Received { rounds: 11, offer_unix_ms: 12, stats, ..Default::default() },
         needs_full_copy: true,
         verification: verification::Verification {
@@ -813,7 +813,7 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
     let snapshot = VolumeSnapshotId(3);
     let (volume, source) = mirror_sync().volumes.remove(0);
     let sync = mirrors::syncs::NewSync {
-        tenure: 8,
+        holder: 8,
         header: mirror_sync().header,
         expected: [(source.disk, 6)].into(),
         volumes: vec![source],
@@ -830,8 +830,8 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
         Acknowledge { points: vec![(volume, 6)] },
         OfferTemplates { snapshot },
         Begin(round.into()),
-        Note { tenure: 8, offsets: vec![(volume, 10)] },
-        Commit { tenure: 8, stats: Default::default() },
+        Note { holder: 8, offsets: vec![(volume, 10)] },
+        Commit { holder: 8, stats: Default::default() },
         Expire { rounds: vec![snapshot], held: vec![] },
         SetEnded { volumes: vec![(volume, true)] },
         change(RoleChange::Promote { accept_damage: true }),

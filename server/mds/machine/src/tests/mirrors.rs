@@ -83,7 +83,7 @@ fn clone_of_template(number: u64) -> SourceVolume {
     SourceVolume { templates: vec![template], ..source(number, &format!("clone-{number}")) }
 }
 
-/// Begins a sync of one volume, whose number is also its group. The `point` is also the tenure.
+/// Begins a sync of one volume, whose number is also its group. The `point` is also the holder.
 fn begin(b: &mut Bench, point: u64, source: &SourceVolume, running: &[u64]) -> BegunSync {
     let known = b.read(|tx| by_disk(tx, PEER, source.disk));
     let header = SyncHeader {
@@ -95,7 +95,7 @@ fn begin(b: &mut Bench, point: u64, source: &SourceVolume, running: &[u64]) -> B
         date: "today".into(),
     };
     let sync = NewSync {
-        tenure: point,
+        holder: point,
         header,
         volumes: vec![source.clone()],
         expected: known.iter().map(|(_, row)| (source.disk, row.current())).collect(),
@@ -115,8 +115,8 @@ fn begin_copy(b: &mut Bench, point: u64, source: &SourceVolume) -> SyncCopy {
     }
 }
 
-fn commit(b: &mut Bench, tenure: u64) {
-    run(b, MirrorCommand::Commit { tenure, stats: Default::default() });
+fn commit(b: &mut Bench, holder: u64) {
+    run(b, MirrorCommand::Commit { holder, stats: Default::default() });
 }
 
 fn sync(b: &mut Bench, point: u64, source: &SourceVolume) -> VolumeId {

@@ -51,14 +51,14 @@ fn create(snapshot: Option<VolumeSnapshotId>) -> NvmeCommand {
     NvmeCommand::Create(new, allow("nqn.a"))
 }
 
-fn appoint(revision: u64, tenure: u64) -> NvmeCommand {
-    let to = Some(NvmeOwner { gateway: GATEWAY, incarnation: 5, tenure });
+fn appoint(revision: u64, holder: u64) -> NvmeCommand {
+    let to = Some(NvmeOwner { gateway: GATEWAY, incarnation: 5, holder });
     NvmeCommand::Appoint(vec![Appointment { export: EXPORT, revision, to }])
 }
 
-fn resume(b: &mut Bench, tenure: u64) -> Result<(), CommandRefusal> {
+fn resume(b: &mut Bench, holder: u64) -> Result<(), CommandRefusal> {
     let way = AttachWay::Resume { last: Default::default(), boot: None };
-    let applicant = Applicant { tenure, ..tool(6) };
+    let applicant = Applicant { holder, ..tool(6) };
     b.run(Command::AttachVolume { volume: VolumeSelector::Number(VOLUME), applicant, way })
         .map(drop)
 }
@@ -67,7 +67,7 @@ fn export(b: &Bench) -> NvmeExportRow {
     b.read(|tx| find(tx, EXPORT))
 }
 
-/// `v` has data and a snapshot `s`. Its owner has tenure 70.
+/// `v` has data and a snapshot `s`. Its owner has ownership period 70.
 fn exported() -> Bench {
     let mut b = Bench::with_pool(1);
     b.create("v", GIB).unwrap();
@@ -108,7 +108,7 @@ fn whatever_takes_the_volume_ends_its_export_with_or_without_an_owner() {
         for has_owner in [true, false] {
             let mut b = exported();
             if !has_owner {
-                b.run(Command::ReleaseVolume { volume: VOLUME, tenure: 70 }).unwrap();
+                b.run(Command::ReleaseVolume { volume: VOLUME, holder: 70 }).unwrap();
             }
             assert_eq!(export(&b).owner.is_some(), has_owner);
             assert_eq!(b.run(trash(false)).unwrap_err().kind(), MdsErrorKind::Attached);
@@ -121,7 +121,7 @@ fn whatever_takes_the_volume_ends_its_export_with_or_without_an_owner() {
 }
 
 #[test]
-fn a_new_tenure_fences_the_old_one_and_late_commands_do_nothing() {
+fn a_new_holder_fences_the_old_one_and_late_commands_do_nothing() {
     let mut b = exported();
     let epoch = b.row("v").1.epoch;
     let revision = export(&b).revision;

@@ -969,7 +969,7 @@ fn attaches(
                 "a client that attached after the copy of the metadata was made".to_owned();
             let owner = row.owner.clone();
             row.attached =
-                Some(AttachRow { epoch: fence, client: 0, description, tenure: 0, owner });
+                Some(AttachRow { epoch: fence, client: 0, description, holder: 0, owner });
             row.boot = VolumeRow::UNKNOWN_BOOT;
             row.migration = None;
             found.changes.push(format!("{}: a newer client has it attached", path(tx, id)?));

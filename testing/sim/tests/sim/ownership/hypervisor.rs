@@ -90,8 +90,8 @@ fn final_refusal(error: &OpenError) -> Option<String> {
 impl HostDaemon {
     /// Does what the guest's stage asks for, and returns the next stage if it has come.
     async fn step(&mut self, guest: &Guest) -> Result<Option<Stage>> {
-        let tenure = guest.options.tenure.map_or(0, Into::into);
-        let tenure = m::TenureRequest { volume: self.disk.volume.0, tenure };
+        let holder = guest.options.holder.map_or(0, Into::into);
+        let holder = m::HolderRequest { volume: self.disk.volume.0, holder };
         Ok(match (&guest.stage, self.volume.clone()) {
             (Stage::Absent | Stage::Refused(_) | Stage::Fenced(_), _) => None,
             (Stage::Attaching(mode), _) => match self.open(*mode, guest).await {
@@ -116,13 +116,13 @@ impl HostDaemon {
                 }
             }
             (Stage::Expected, Some(_)) => {
-                let reply = self.cluster.mds().check_migration(tenure).await;
+                let reply = self.cluster.mds().check_migration(holder).await;
                 let is_due = reply.is_ok_and(|r| r.state() != m::MigrationState::SourceAttached);
                 is_due.then_some(Stage::Attaching(OpenMode::TakeOver))
             }
             (Stage::Leaving, _) => {
                 self.volume = None;
-                self.cluster.mds().release_volume(tenure).await.ok().map(|_| Stage::Absent)
+                self.cluster.mds().release_volume(holder).await.ok().map(|_| Stage::Absent)
             }
         })
     }

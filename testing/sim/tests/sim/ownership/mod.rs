@@ -278,9 +278,9 @@ impl OwnershipScript {
             .operate(0, "a command", async move |client| Ok(call(client.mds().clone()).await))
     }
 
-    /// Begins a new tenure for a guest.
+    /// Begins a new holder for a guest.
     fn apply(&mut self, host: Host, stage: Stage, mut guest: Guest) {
-        guest.options.tenure = Some(self.cluster.rng.random());
+        guest.options.holder = Some(self.cluster.rng.random());
         guest.options.migrations += u64::from(stage == Stage::Announced);
         *self.guest(host) = Guest { stage, ..guest };
     }

@@ -30,7 +30,7 @@ const TIMEOUT_MS: u64 = 150_000;
 
 /// A guest on one host. It outlives the host's process, which plays its daemon.
 #[derive(Debug, Clone, Copy)]
-struct Tenure {
+struct Holder {
     id: u64,
     host: Host,
     disk: DiskId,
@@ -40,8 +40,8 @@ struct Tenure {
 
 #[derive(Debug, Default)]
 struct BoardState {
-    tenure: Option<Tenure>,
-    /// IOs of the present tenures.
+    holder: Option<Holder>,
+    /// IOs of the present holders.
     ios: u64,
     longest_io: Duration,
     /// Counts down.

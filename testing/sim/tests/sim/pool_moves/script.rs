@@ -3,7 +3,7 @@
 //! The first move meets no faults. It must pause the guest for under a second, and a reader of the
 //! live volume must not see stale data. Every move must end, in the pool that its task reports.
 
-use super::{Board, FIRST_SECTOR, GUEST_HOSTS, POOLS, SECTORS, Tenure, VOLUME};
+use super::{Board, FIRST_SECTOR, GUEST_HOSTS, Holder, POOLS, SECTORS, VOLUME};
 use crate::operator::{at_last, made, open_with_retries};
 use anyhow::{Context, Result, bail, ensure};
 use ogee_client::{Cluster, OpenMode, Volume};
@@ -92,8 +92,8 @@ impl Script {
     async fn guest_goes_on(&mut self) -> Result<()> {
         let disk = self.open(VOLUME, None).await?.device.attach_info().disk;
         let new =
-            Tenure { id: self.rng.random(), host: GUEST_HOSTS[0], disk, epoch: AttachEpoch(0) };
-        self.board.lock().tenure.get_or_insert(new);
+            Holder { id: self.rng.random(), host: GUEST_HOSTS[0], disk, epoch: AttachEpoch(0) };
+        self.board.lock().holder.get_or_insert(new);
         let wanted = self.board.lock().ios + 12;
         while self.board.lock().ios < wanted {
             sleep(POLL).await;
@@ -103,7 +103,7 @@ impl Script {
 
     async fn stop_guest(&self) -> Result<()> {
         self.note("stop the guest");
-        self.board.lock().tenure = None;
+        self.board.lock().holder = None;
         while self.volume().await?.attached {
             sleep(POLL).await;
         }

@@ -1,7 +1,7 @@
 //! The faults of a world with moves. Most strike just after a hold or a switch has begun, which
 //! chance alone would hardly meet. All are healed at once.
 
-use super::{Board, GUEST_HOSTS, Tenure, WORKERS};
+use super::{Board, GUEST_HOSTS, Holder, WORKERS};
 use crate::cluster::{Host, Scenario, SimCluster};
 use anyhow::Result;
 use ogee_common::id::AttachEpoch;
@@ -69,8 +69,8 @@ impl Strikes {
     }
 
     fn strike(&mut self, now: u64) -> Result<&'static str> {
-        let tenure = self.board.lock().tenure;
-        let guest = tenure.map_or(GUEST_HOSTS[0], |it| it.host);
+        let holder = self.board.lock().holder;
+        let guest = holder.map_or(GUEST_HOSTS[0], |it| it.host);
         let site = self.cluster.control.site(0);
         let mds = site.mds.clone();
         let disks = site.pools[self.cluster.rng.random_range(0..2)].chunkservers();
@@ -104,14 +104,14 @@ impl Strikes {
             8..=9 => {
                 hold(&mds, &[guest]);
                 let host = GUEST_HOSTS[usize::from(guest == GUEST_HOSTS[0])];
-                if let Some(old) = tenure.filter(|it| it.epoch.0 != 0) {
-                    let new = Tenure {
+                if let Some(old) = holder.filter(|it| it.epoch.0 != 0) {
+                    let new = Holder {
                         id: self.cluster.rng.random(),
                         host,
                         epoch: AttachEpoch(0),
                         ..old
                     };
-                    self.board.lock().tenure = Some(new);
+                    self.board.lock().holder = Some(new);
                     self.cluster.hosts.start(host)?;
                 }
                 "steal"

@@ -1,6 +1,6 @@
-//! The daemon's side of a tenure (`docs/internals/ownership.md`): begin, resume and release it.
+//! The daemon's side of a holder (`docs/internals/ownership.md`): begin, resume and release it.
 //!
-//! Invariants: the caller saves a tenure before it begins it, so the next daemon can resume or
+//! Invariants: the caller saves a holder before it begins it, so the next daemon can resume or
 //! release whatever the MDS has granted. A resume takes a volume from nobody.
 
 use super::spec::{Protocol, Spec};
@@ -14,11 +14,11 @@ use ogee_common::owner::{DiskId, Owner};
 use ogee_common::rng;
 use ogee_os::error::ErrorKind;
 use ogee_proto::MdsErrorKind;
-use ogee_proto::mds::{MigrationState, TenureRequest};
+use ogee_proto::mds::{HolderRequest, MigrationState};
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU64;
 
-/// How a new tenure gets its volume. See [`super::protocol::Attach`].
+/// How a new holder gets its volume. See [`super::protocol::Attach`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OpenRequest {
     pub steal: bool,
@@ -30,9 +30,9 @@ pub(crate) struct OpenRequest {
 /// The attaches for one guest process on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Tenure {
+pub(crate) struct Holder {
     pub id: u64,
-    /// What a reconnecting hypervisor must bring: `id`, or the stamp of the socket's last tenure if
+    /// What a reconnecting hypervisor must bring: `id`, or the stamp of the socket's last holder if
     /// this one follows that without a gap (`served.rs`).
     pub stamp: u64,
     pub owner: Option<Owner>,
@@ -47,7 +47,7 @@ pub(crate) struct Tenure {
     pub migrations: u64,
 }
 
-impl Tenure {
+impl Holder {
     pub(super) fn new(request: &OpenRequest, incoming: bool) -> Self {
         let OpenRequest { owner, migrations, .. } = request.clone();
         let id = rng::nonzero_u64();
@@ -60,10 +60,10 @@ impl Tenure {
     }
 
     fn options(&self, boot: Option<AttachEpoch>) -> AttachOptions {
-        let tenure = NonZeroU64::new(self.id);
+        let holder = NonZeroU64::new(self.id);
         AttachOptions {
             owner: self.owner.clone(),
-            tenure,
+            holder,
             boot,
             migrations: self.migrations,
             last_epoch: self.epoch,
@@ -108,7 +108,7 @@ impl Tenure {
         Ok(GuestDisk::incoming(reader, self.options(None), take_over_at).await)
     }
 
-    /// Goes on where the last daemon has stopped. Returns `None` if the tenure has lost the volume.
+    /// Goes on where the last daemon has stopped. Returns `None` if the holder has lost the volume.
     pub(super) async fn resume(
         &self,
         cluster: &Cluster,
@@ -117,7 +117,7 @@ impl Tenure {
     ) -> Result<Option<GuestDisk>> {
         if self.awaits_guest() {
             let volume = native(cluster, spec.disk, name).await?.volume.0;
-            let request = TenureRequest { volume, tenure: self.id };
+            let request = HolderRequest { volume, holder: self.id };
             let checked = cluster.mds().check_migration(request).await;
             let state = checked.map_err(|e| HostError::mds(VolumeStep::Migrate, name, e))?.state();
             if matches!(state, MigrationState::SourceAttached | MigrationState::SourceDetached) {
@@ -148,12 +148,12 @@ impl Tenure {
     }
 }
 
-/// A tenure that is not served any more, but may still have an attach or a migration at the MDS.
+/// A holder that is not served any more, but may still have an attach or a migration at the MDS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Leftover {
     pub disk: DiskId,
-    pub tenure: u64,
+    pub holder: u64,
 }
 
 impl Leftover {
@@ -161,7 +161,7 @@ impl Leftover {
     pub(super) async fn release(self, cluster: &Cluster) -> Result<()> {
         let release = async {
             let volume = cluster.mds().native_disk(self.disk).await?.volume.0;
-            cluster.mds().release_volume(TenureRequest { volume, tenure: self.tenure }).await
+            cluster.mds().release_volume(HolderRequest { volume, holder: self.holder }).await
         };
         match release.await {
             Err(error) if !matches!(error.kind, MdsErrorKind::NotFound | MdsErrorKind::Denied) => {

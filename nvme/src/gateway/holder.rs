@@ -1,13 +1,13 @@
 //! The task of one export. It attaches the volume while the MDS names this process as its owner.
 //!
 //! ```text
-//!            a tenure                 anchored            fenced
+//!            an ownership period                 anchored            fenced
 //!  passive gateway ───────────► attaching ──────────────► active ────────► ended
 //!     ▲                     │                       │                │
-//!     └─────────────────────┴───────────────────────┴────────────────┘  the spec's tenure changes
+//!     └─────────────────────┴───────────────────────┴────────────────┘  the spec's ownership period changes
 //! ```
 //!
-//! Invariants: a tenure serves one attach, and is never used again. A snapshot has no owner, so
+//! Invariants: an ownership period serves one attach, and is never used again. A snapshot has no owner, so
 //! every gateway serves it. A problem is reported for as long as it lasts, also by a passive gateway.
 //! Otherwise the MDS would move the volume back and forth.
 
@@ -39,11 +39,11 @@ pub(super) async fn serve(export: Arc<Export>) {
     tokio::select! {
         biased;
         () = export.removed.notified() => {}
-        // Before the tenures, so that none begins with the hosts of an older spec.
+        // Before the ownership periods, so that none begins with the hosts of an older spec.
         never = export.follow_specs() => match never {},
-        never = Box::pin(task.follow_tenures()) => match never {},
+        never = Box::pin(task.follow_holders()) => match never {},
     }
-    let last = task.end_tenure();
+    let last = task.end_holding();
     drop(export);
     // Usually the MDS has ended the attach already. Recovered metadata may know it without its export.
     if let Some(volume) = last
@@ -62,21 +62,21 @@ struct ExportTask<'a> {
 }
 
 impl ExportTask<'_> {
-    async fn follow_tenures(&mut self) -> Infallible {
+    async fn follow_holders(&mut self) -> Infallible {
         let export = self.export;
         loop {
             let spec = export.spec();
             export.note(|state| {
-                state.tenure = spec.tenure;
+                state.holder = spec.holder;
                 state.serving = NvmeServing::Unspecified;
             });
-            let replaced = || export.until(|now| now.tenure != spec.tenure);
+            let replaced = || export.until(|now| now.holder != spec.holder);
             tokio::select! {
                 biased;
                 () = replaced() => {}
-                () = self.take_role(spec.tenure) => {}
+                () = self.take_role(spec.holder) => {}
             }
-            if let Some(volume) = self.end_tenure() {
+            if let Some(volume) = self.end_holding() {
                 tracing::info!(target: "controlpath", volume = %export.spec().name,
                     "this NVMe gateway no longer serves the volume");
                 volume.leave();
@@ -93,10 +93,10 @@ impl ExportTask<'_> {
     }
 
     /// Returns if the attach is refused for good, or ends.
-    async fn take_role(&mut self, tenure: Option<NonZeroU64>) {
+    async fn take_role(&mut self, holder: Option<NonZeroU64>) {
         let export = self.export;
         let spec = export.spec();
-        if tenure.is_none() && spec.disk.snapshot.is_none() {
+        if holder.is_none() && spec.disk.snapshot.is_none() {
             tokio::select! {
                 biased;
                 never = check_as_passive(export) => match never {},
@@ -107,7 +107,7 @@ impl ExportTask<'_> {
             true => &export.context.plain_attaches,
             false => &export.context.encrypted_attaches,
         };
-        let Some(volume) = open(export, tenure, turns, ATTACH_PAUSE_MAX).await else { return };
+        let Some(volume) = open(export, holder, turns, ATTACH_PAUSE_MAX).await else { return };
         // A handle of its own would have its own connections to the chunkservers.
         let volume = volume.for_thread();
         self.attached = Some(volume.clone());
@@ -119,10 +119,10 @@ impl ExportTask<'_> {
         }
     }
 
-    /// Closes the connections of the tenure, and returns its volume.
-    fn end_tenure(&mut self) -> Option<Volume> {
+    /// Closes the connections of the ownership period, and returns its volume.
+    fn end_holding(&mut self) -> Option<Volume> {
         if self.export.served.send_replace(None).is_some() {
-            self.export.subsystem.end_tenure();
+            self.export.subsystem.end_holding();
         }
         self.attached.take()
     }
@@ -172,7 +172,7 @@ async fn check_as_passive(export: &Export) -> Infallible {
         let spec = export.spec();
         // A rekey to a new version of the same key changes only the revision.
         let changed = || export.until(|now| now.revision != spec.revision);
-        if !spec.key_name.is_empty() || export.tenure().open_error.is_some() {
+        if !spec.key_name.is_empty() || export.holder().open_error.is_some() {
             tokio::select! {
                 biased;
                 () = changed() => {}
@@ -183,15 +183,15 @@ async fn check_as_passive(export: &Export) -> Infallible {
     }
 }
 
-/// Opens the volume for a tenure, or else read-only. Keeps trying, unless the tenure is over.
+/// Opens the volume for an ownership period, or else read-only. Keeps trying, unless the ownership period is over.
 async fn open(
     export: &Export,
-    tenure: Option<NonZeroU64>,
+    holder: Option<NonZeroU64>,
     turns: &Semaphore,
     pause_max: Duration,
 ) -> Option<Volume> {
-    let mode = if tenure.is_some() { OpenMode::Resume } else { OpenMode::ReadOnly };
-    let options = AttachOptions { tenure, ..AttachOptions::default() };
+    let mode = if holder.is_some() { OpenMode::Resume } else { OpenMode::ReadOnly };
+    let options = AttachOptions { holder, ..AttachOptions::default() };
     let mut backoff = Backoff::new(RETRY_PAUSE_MIN, pause_max);
     loop {
         let spec = export.spec();
@@ -204,7 +204,7 @@ async fn open(
                 return Some(volume);
             }
             Err(OpenError::Attach { source, .. }) => match source.kind {
-                MdsErrorKind::Fenced | MdsErrorKind::Attached if tenure.is_some() => return None,
+                MdsErrorKind::Fenced | MdsErrorKind::Attached if holder.is_some() => return None,
                 kind if kind.passes() => None,
                 _ => Some(source.message),
             },
