@@ -16,7 +16,7 @@
 //! | `damage.rs` | marks on backups that were found damaged |
 //! | `removal.rs`, `pin.rs` | removing backups without racing lazy restores |
 //! | `retention.rs` | which backups and snapshots a policy keeps |
-//! | `upkeep/` | pruning, garbage collection, lock renewal and rewinding |
+//! | `maintenance/` | pruning, garbage collection, lock renewal and rewinding |
 //! | `run.rs` | a backup in progress: its record, deduplication, publishing |
 //! | `succession.rs` | publishing at most once when a backup changes owners |
 //! | `backup/` | backing up a cluster's volumes, and the parents of clones |
@@ -49,6 +49,7 @@ mod index;
 mod layout;
 mod lazy;
 mod limits;
+mod maintenance;
 mod object;
 mod origin;
 mod pin;
@@ -65,7 +66,6 @@ mod secret_file;
 pub mod service;
 pub mod site;
 mod succession;
-mod upkeep;
 mod verify;
 mod view;
 
@@ -83,6 +83,10 @@ pub use export::{ExportReport, Source, export, export_guarded};
 pub use index::{BackupGroup, BackupId, BackupIdError, BackupReason, Index};
 pub use layout::{BackupKey, BackupKeyError};
 pub use lazy::{Repositories, parent_of};
+pub use maintenance::{
+    GRACE_SECONDS, GcReport, LockReport, Maintenance, MaintenanceRules, PolicyRef, PolicyRefError,
+    PolicySummary, PruneReport, RewindReport, collect,
+};
 pub use object::Traffic;
 pub use ogee_replication::Throttle;
 pub use profile::BootProfile;
@@ -95,8 +99,4 @@ pub use restore::{
 pub use retention::Retention;
 pub use s3::S3Options;
 pub use succession::{RunGuard, Unguarded, bury, forget, published};
-pub use upkeep::{
-    GRACE_SECONDS, GcReport, LockReport, PolicyRef, PolicyRefError, PolicySummary, PruneReport,
-    RewindReport, Upkeep, UpkeepRules, collect,
-};
 pub use verify::{CompareReport, VerifyReport, compare, verify};

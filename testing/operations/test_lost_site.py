@@ -197,11 +197,11 @@ def back_up(bucket, day):
     say(f"day {day}: {policy_run.said().strip().splitlines()[-1]}")
 
 
-def upkeep(bucket, *steps):
+def maintenance(bucket, *steps):
     """What another host does, with other keys."""
     for step in steps:
         long_step(f"backup {step} --repo s3://{BUCKET}/{PREFIX} --endpoint http://{bucket.address} "
-                  "--key-file repository.key --credentials upkeep.keys")
+                  "--key-file repository.key --credentials maintenance.keys")
 
 
 def volumes():
@@ -289,13 +289,13 @@ def restore_site(as_of):
 def lose_and_restore_the_site():
     bucket = LockedBucket(BUCKET)
     bucket.user("backup", iam_policy("backup"))
-    bucket.user("upkeep", iam_policy("upkeep"))
+    bucket.user("maintenance", iam_policy("maintenance"))
     # More than the keys for backups may do: only the locks stop the thief.
     rights = {"Effect": "Allow", "Resource": "arn:aws:s3:::*",
               "Action": ["s3:List*", "s3:PutObject", "s3:DeleteObject", "s3:DeleteObjectVersion"]}
     thief = bucket.user("thief", {"Version": "2012-10-17", "Statement": [rights]})
     run(f"umask 077; echo {rng.randbytes(32).hex()} >repository.key")
-    upkeep(bucket, "init")
+    maintenance(bucket, "init")
     hosts = new_site(bucket)
     text(["policy", "create", "fleet", "--all", "--cron", "0 0 29 2 *", "--repo", "main",
           "--keep", f"last={max(2, Scale.days // 4)}", "--parallel", "8"])
@@ -307,9 +307,9 @@ def lose_and_restore_the_site():
                 fleet.live_a_day(day)
             back_up(bucket, day)
             if day % 10 == 0 or day == Scale.days:
-                upkeep(bucket, "prune --grace 0", "gc --grace 0")
+                maintenance(bucket, "prune --grace 0", "gc --grace 0")
             if day == min(10, Scale.days):  # The locks outlast all shortened days.
-                upkeep(bucket, "lock --for 2d")
+                maintenance(bucket, "lock --for 2d")
     fleet.back_up_half_a_vm()
     as_of = datetime.now(timezone.utc).isoformat()
     old_settings, old_bytes, old_backups = settings(), used_bytes(), backups()
@@ -333,7 +333,7 @@ def lose_and_restore_the_site():
     long_step("volume adopt --all")
     assert {path: volume["disk_id"] for path, volume in volumes().items()} == old_ids
 
-    upkeep(bucket, f"rewind {as_of}")
+    maintenance(bucket, f"rewind {as_of}")
     assert backups() == old_backups
     say(f"the same {len(old_backups)} backups are listed as before the attack")
     with start_snapclone():

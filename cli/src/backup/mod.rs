@@ -7,7 +7,7 @@
 //! | `init.rs` | `backup init` |
 //! | `create.rs` | `backup create` |
 //! | `list.rs` | `backup ls`, `show`, `verify` |
-//! | `upkeep.rs` | `backup rm`, `prune`, `gc`, `lock`, `rewind` |
+//! | `maintenance.rs` | `backup rm`, `prune`, `gc`, `lock`, `rewind` |
 //! | `restore.rs` | `restore` |
 //! | `site.rs` | `backup restore --all`, `backup site` |
 //! | `offline.rs` | `backup export`, `serve` |
@@ -19,12 +19,12 @@ mod drill;
 mod find;
 mod init;
 mod list;
+mod maintenance;
 mod offline;
 mod profile;
 pub(crate) mod repo_args;
 mod restore;
 mod site;
-mod upkeep;
 
 pub(crate) use init::block_size;
 pub(crate) use restore::{RestoreArgs, run as run_restore};
@@ -92,24 +92,24 @@ pub(crate) enum BackupCommand {
     Test(Box<drill::DrillArgs>),
     /// Remove a backup; the next gc frees its space
     #[command(after_help = "Example:\n  ogee backup rm 5f3a09c2 --repo file:///srv/backup")]
-    Rm(upkeep::RmArgs),
+    Rm(maintenance::RmArgs),
     /// Remove the backups that have expired by the rules of their policies; needs no cluster
     #[command(after_help = "Examples:\n  ogee backup prune --repo s3://backup/a --dry-run\n  \
         ogee backup prune --repo s3://backup/a --retire-after 90d   # also deleted volumes\n\n\
         Policies do this themselves, unless their keys are append-only. Manual backups stay.")]
-    Prune(upkeep::PruneArgs),
+    Prune(maintenance::PruneArgs),
     /// Delete data that no backup refers to; safe at any time, even during backups
     #[command(after_help = "Example:\n  ogee backup gc --repo file:///srv/backup")]
-    Gc(upkeep::GcArgs),
+    Gc(maintenance::GcArgs),
     /// Extend the Object Locks of all backups, and of the old blocks that they share; run it daily
     #[command(after_help = "Example:\n  ogee backup lock --repo s3://backup/a --for 30d")]
-    Lock(upkeep::LockArgs),
+    Lock(maintenance::LockArgs),
     /// After an attack, put a versioned bucket back as it was; later backups are removed
     #[command(after_help = "Example:\n  \
         ogee backup rewind 2026-03-01T12:00Z --repo s3://backup/a --dry-run\n\n\
         First revoke the stolen keys, and stop backups and gc. A rewind destroys no data.\n\
         To restore you need none: ogee backup restore --as-of TIME.")]
-    Rewind(upkeep::RewindArgs),
+    Rewind(maintenance::RewindArgs),
     /// Manage boot profiles: the order in which a boot reads a backup, used to hydrate volumes
     #[command(subcommand)]
     Profile(profile::ProfileCommand),
@@ -127,11 +127,11 @@ pub(crate) async fn run(context: &Context, command: BackupCommand) -> Result<()>
         BackupCommand::Export(args) => offline::export(context, &args).await,
         BackupCommand::Serve(args) => offline::serve(context, args).await,
         BackupCommand::Test(args) => drill::run(context, *args).await,
-        BackupCommand::Rm(args) => upkeep::rm(context, &args).await,
-        BackupCommand::Gc(args) => upkeep::gc(context, &args).await,
-        BackupCommand::Prune(args) => upkeep::prune(context, &args).await,
-        BackupCommand::Lock(args) => upkeep::lock(context, &args).await,
-        BackupCommand::Rewind(args) => upkeep::rewind(context, &args).await,
+        BackupCommand::Rm(args) => maintenance::rm(context, &args).await,
+        BackupCommand::Gc(args) => maintenance::gc(context, &args).await,
+        BackupCommand::Prune(args) => maintenance::prune(context, &args).await,
+        BackupCommand::Lock(args) => maintenance::lock(context, &args).await,
+        BackupCommand::Rewind(args) => maintenance::rewind(context, &args).await,
         BackupCommand::Profile(command) => profile::run(context, command).await,
     }
 }

@@ -99,8 +99,8 @@ impl RepoArgs {
     }
 
     /// Opens it even after an attack.
-    pub(crate) async fn open_for_upkeep(&self, context: &Context) -> Result<Repository> {
-        self.location(context).await?.open_for_upkeep().await.map_err(|e| self.not_opened(e))
+    pub(crate) async fn open_for_maintenance(&self, context: &Context) -> Result<Repository> {
+        self.location(context).await?.open_for_maintenance().await.map_err(|e| self.not_opened(e))
     }
 
     fn not_opened(&self, error: RepoError) -> CliError {

@@ -195,7 +195,7 @@ async fn find_repository(location: &RepoLocation, must_exist: bool) -> Result<Fo
         RepoErrorKind::NoRepository | RepoErrorKind::Corrupt | RepoErrorKind::WrongKey
             if must_exist =>
         {
-            let original = location.open_for_upkeep().await.map_err(|_| repo_failed(error))?;
+            let original = location.open_for_maintenance().await.map_err(|_| repo_failed(error))?;
             Ok(Found::Repository(Box::new(original)))
         }
         RepoErrorKind::NoRepository => Ok(Found::Nothing { lacks_bucket: false }),

@@ -4,7 +4,7 @@ use crate::mds_client::{MdsCallError, MdsClient};
 use futures_util::future::BoxFuture;
 use ogee_common::{rng, sim};
 use ogee_proto::access::{Holder, store_certificate};
-use ogee_proto::net::{Network, TlsError, UPKEEP_INTERVAL};
+use ogee_proto::net::{Network, RENEWAL_INTERVAL, TlsError};
 
 /// After a failure, the next attempt waits for this part of the certificate's life.
 const RETRY_PART: u32 = 1000;
@@ -42,7 +42,7 @@ pub(super) fn renew_if_due<'a>(
 /// Runs until the control thread ends.
 pub(crate) async fn keep_renewing(network: Network, mds: MdsClient) {
     while let Some(own) = network.certificate() {
-        tokio::time::sleep(UPKEEP_INTERVAL).await;
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
         if let Err(error) = renew_if_due(&network, &mds).await {
             tracing::warn!(
                 target: "controlpath",

@@ -3,7 +3,7 @@
 //!
 //! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 (`tls`). Invariants: once a
 //! certificate is configured, no plaintext passes TCP, not even on loopback. Within one host, the
-//! data plane moves to a UNIX socket after the handshake (`same_host`). `upkeep` renews
+//! data plane moves to a UNIX socket after the handshake (`same_host`). `renewal` renews
 //! certificates, and `sessions` ends the connections of revoked peers. `handshakes` and `quotas`
 //! limit how many connections a peer may have.
 //! `routes` finds broken links, and `relay` leads around them. `delays` knows the slow ones, and
@@ -21,6 +21,7 @@ mod own_address;
 mod pinned;
 mod quotas;
 mod relay;
+mod renewal;
 mod routes;
 mod same_host;
 mod serve;
@@ -28,7 +29,6 @@ mod sessions;
 mod stream;
 mod tcp_info;
 mod tls;
-mod upkeep;
 mod wire;
 
 pub use address::{Address, AddressError};
@@ -41,11 +41,11 @@ pub use loss::{QUEUE_MIN, RETRANSMISSION_DELAY};
 pub use own_address::{is_own_address, own_address_towards};
 pub use pinned::{PinnedHello, PinnedStream, connect_pinned};
 pub use quotas::IDENTITY_CONNECTIONS_MAX;
+pub use renewal::RENEWAL_INTERVAL;
 pub use serve::{ClientProof, ServerTls, ServerTlsStream, TlsRefused};
 pub use stream::{Peer, ReadHalf, Stream, WriteHalf};
 pub use tcp_info::tcp_info;
 pub use tls::{TlsConfig, crypto_provider, is_tls_failure, tls_refusal};
-pub use upkeep::UPKEEP_INTERVAL;
 pub use wire::{Connecting, Pipe, Port, Wire, use_wire};
 
 use crate::access::Invitation;

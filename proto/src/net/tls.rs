@@ -157,7 +157,7 @@ pub(super) enum Source {
     Invitation(Arc<LoadedConfigs>),
 }
 
-/// Certificates in use. `upkeep.rs` keeps them valid.
+/// Certificates in use. `renewal.rs` keeps them valid.
 #[derive(Debug)]
 pub(super) struct Tls {
     pub(super) source: Source,

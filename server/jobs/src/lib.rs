@@ -11,7 +11,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::{TEST_HOOKS, failpoint};
 use ogee_metrics::Page;
 use ogee_proto::mds::FailingJob;
-use ogee_proto::net::{Network, UPKEEP_INTERVAL};
+use ogee_proto::net::{Network, RENEWAL_INTERVAL};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -245,7 +245,7 @@ fn with_causes(error: &dyn Error) -> String {
 pub async fn renew_certificate(jobs: Jobs, network: Network) {
     while network.tls_dir().is_some() {
         let _ = jobs.begin("certificate").end(network.tend().await);
-        tokio::time::sleep(UPKEEP_INTERVAL).await;
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
     }
 }
 

@@ -100,9 +100,9 @@ async fn bootstrap_and_serve(
     let network = Network::new(config.tls.as_ref()).map_err(MdsError::at(Stage::Certificate))?;
     network.serve_as(&config.own_addr(), addrs.public).map_err(MdsError::at(Stage::Certificate))?;
     let network = network.with_probes(tokio::runtime::Handle::current());
-    let mut upkeep = JoinSet::new();
+    let mut renewal = JoinSet::new();
     let jobs = Jobs::default();
-    upkeep.spawn(ogee_jobs::renew_certificate(jobs.clone(), network.clone()));
+    renewal.spawn(ogee_jobs::renew_certificate(jobs.clone(), network.clone()));
     let claimed = (config.clone(), network.clone());
     let opened = sim::spawn_blocking(move || -> Result<_, MdsError> {
         let (config, network) = claimed;
@@ -131,10 +131,10 @@ async fn bootstrap_and_serve(
     let node = Node::start(&config, dir, store, wal, Arc::new(roster_store), network).await?;
     if let Some(ballast) = ballast {
         let (dir, store, wal) = (node.dir.clone(), node.store.clone(), node.wal.clone());
-        upkeep.spawn(Reserve { dir, ballast, store, wal }.run(node.nodes.clone()));
+        renewal.spawn(Reserve { dir, ballast, store, wal }.run(node.nodes.clone()));
     }
     let result = node.serve(listener, addrs, &config, shutdown).await;
-    upkeep.shutdown().await;
+    renewal.shutdown().await;
     node.stop().await;
     result
 }

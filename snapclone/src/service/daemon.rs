@@ -177,7 +177,7 @@ struct Daemon {
     slots: Slots,
     hydrations: hydrate::Hydrations,
     owner: u64,
-    upkeep_days: Mutex<HashMap<String, u64>>,
+    maintenance_days: Mutex<HashMap<String, u64>>,
     metrics: Arc<ServiceMetrics>,
 }
 
@@ -212,7 +212,7 @@ impl Daemon {
             slots,
             hydrations,
             owner: rng::nonzero_u64(),
-            upkeep_days: Mutex::default(),
+            maintenance_days: Mutex::default(),
             metrics: Arc::default(),
         })
     }
@@ -423,8 +423,8 @@ pub(super) struct Job<'a> {
 
 impl Job<'_> {
     /// For each repository, the last day on which this instance has queued the daily tasks.
-    pub(super) fn upkeep_days(&self) -> MutexGuard<'_, HashMap<String, u64>> {
-        self.daemon.upkeep_days.lock()
+    pub(super) fn maintenance_days(&self) -> MutexGuard<'_, HashMap<String, u64>> {
+        self.daemon.maintenance_days.lock()
     }
 
     pub(super) fn hydrations(&self) -> &hydrate::Hydrations {

@@ -10,11 +10,11 @@ use super::failure::{Result, TaskFailure, chain};
 use super::task::ABANDON_AFTER_SECONDS;
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, Index};
+use crate::maintenance::{GRACE_SECONDS, Maintenance, MaintenanceRules, PolicyRef, PruneReport};
 use crate::pin::BackupDependents;
 use crate::repository::Repository;
 use crate::resolve::{Asker, cluster_of};
 use crate::retention::Retention;
-use crate::upkeep::{GRACE_SECONDS, PolicyRef, PruneReport, Upkeep, UpkeepRules};
 use crate::verify::verify;
 use ogee_common::clock;
 use ogee_common::failpoint;
@@ -75,7 +75,7 @@ async fn release_pins(job: &Job<'_>) {
 
 /// Opens the repository even after an attack, if the keys may read old versions.
 async fn open(job: &Job<'_>) -> Result<Repository> {
-    match job.location_of(job.repository)?.open_for_upkeep().await {
+    match job.location_of(job.repository)?.open_for_maintenance().await {
         Err(e) if e.kind == RepoErrorKind::Denied => job.open().await,
         opened => opened.map_err(|e| TaskFailure::repository(job.repository, &e)),
     }
@@ -193,7 +193,7 @@ pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Valu
 /// also remembers the day. After a failure, the next round retries.
 pub(super) async fn queue_daily_tasks(job: &Job<'_>, repo: &Repository) {
     let day = clock::unix_ms() / DAY_MS;
-    if job.upkeep_days().get(job.repository) == Some(&day) {
+    if job.maintenance_days().get(job.repository) == Some(&day) {
         return;
     }
     let abandon_after_seconds = ABANDON_AFTER_SECONDS;
@@ -213,12 +213,16 @@ pub(super) async fn queue_daily_tasks(job: &Job<'_>, repo: &Repository) {
             return;
         }
     }
-    job.upkeep_days().insert(job.repository.to_owned(), day);
+    job.maintenance_days().insert(job.repository.to_owned(), day);
 }
 
-fn upkeep<'a>(job: &'a Job<'_>, repo: &'a Repository, grace_seconds: Option<u64>) -> Upkeep<'a> {
-    let rules = UpkeepRules::new(Duration::from_secs(grace_seconds.unwrap_or(GRACE_SECONDS)));
-    Upkeep { mds: Some(job.cluster.mds()), ..Upkeep::new(repo, rules) }
+fn maintenance<'a>(
+    job: &'a Job<'_>,
+    repo: &'a Repository,
+    grace_seconds: Option<u64>,
+) -> Maintenance<'a> {
+    let rules = MaintenanceRules::new(Duration::from_secs(grace_seconds.unwrap_or(GRACE_SECONDS)));
+    Maintenance { mds: Some(job.cluster.mds()), ..Maintenance::new(repo, rules) }
 }
 
 /// The result of a daily task whose keys lack the right.
@@ -241,7 +245,7 @@ pub(super) async fn prune(job: &Job<'_>, task: &PruneTask) -> Result<Value> {
         return Box::pin(apply_lowered_rules(job, policy)).await;
     }
     let repo = open(job).await?;
-    Ok(counts(json!(prune_with_event(job, &upkeep(job, &repo, task.grace_seconds)).await?)))
+    Ok(counts(json!(prune_with_event(job, &maintenance(job, &repo, task.grace_seconds)).await?)))
 }
 
 /// Deletes the copies that a policy no longer keeps, now that an operator has confirmed its new
@@ -253,9 +257,9 @@ async fn apply_lowered_rules(job: &Job<'_>, policy: &TaskPolicy) -> Result<Value
         return prune_snapshots(job, policy.id, &retention).await;
     };
     let repo = job.open().await?;
-    let upkeep = upkeep(job, &repo, None);
+    let maintenance = maintenance(job, &repo, None);
     let cluster = cluster_of(Some(job.cluster.mds()), job.repository).await?;
-    let expired = upkeep.expired_by(PolicyRef::new(cluster, policy.id), keep).await?;
+    let expired = maintenance.expired_by(PolicyRef::new(cluster, policy.id), keep).await?;
     let mut removed = 0;
     for id in expired {
         let Some(index) = repo.index(id).await? else { continue };
@@ -270,16 +274,16 @@ async fn apply_lowered_rules(job: &Job<'_>, policy: &TaskPolicy) -> Result<Value
         return Ok(json!({"removed": removed}));
     }
     let task = GcTask { abandon_after_seconds: ABANDON_AFTER_SECONDS, ..GcTask::default() };
-    let collected = match upkeep.check_may_purge().await {
+    let collected = match maintenance.check_may_purge().await {
         Err(e) if e.kind == RepoErrorKind::Denied => skipped(&e, "ogee backup gc"),
         _ => gc(job, &task).await?,
     };
     Ok(json!({"removed": removed, "collected": collected}))
 }
 
-async fn prune_with_event(job: &Job<'_>, upkeep: &Upkeep<'_>) -> Result<PruneReport> {
+async fn prune_with_event(job: &Job<'_>, maintenance: &Maintenance<'_>) -> Result<PruneReport> {
     job.lease.check().await?;
-    let report = upkeep.prune(false).await?;
+    let report = maintenance.prune(false).await?;
     if !report.removed.is_empty() {
         let text = format!(
             "{} backups in repository {}: no policy keeps them any longer (task {})",
@@ -294,19 +298,19 @@ async fn prune_with_event(job: &Job<'_>, upkeep: &Upkeep<'_>) -> Result<PruneRep
 
 pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
     let repo = open(job).await?;
-    let upkeep = upkeep(job, &repo, task.grace_seconds);
+    let maintenance = maintenance(job, &repo, task.grace_seconds);
     release_pins(job).await;
     if task.is_daily {
-        match upkeep.check_may_purge().await {
+        match maintenance.check_may_purge().await {
             Err(e) if e.kind == RepoErrorKind::Denied => {
                 return Ok(skipped(&e, "ogee backup prune and ogee backup gc"));
             }
             checked => checked?,
         }
-        prune_with_event(job, &upkeep).await?;
+        prune_with_event(job, &maintenance).await?;
     }
     job.lease.check().await?;
-    let report = upkeep.collect(Duration::from_secs(task.abandon_after_seconds)).await?;
+    let report = maintenance.collect(Duration::from_secs(task.abandon_after_seconds)).await?;
     failpoint::hit("gc-collected");
     for id in &report.damaged {
         if let Some(index) = repo.index(*id).await? {
@@ -327,8 +331,8 @@ pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
 
 pub(super) async fn lock(job: &Job<'_>, task: &LockTask) -> Result<Value> {
     let repo = open(job).await?;
-    let upkeep = upkeep(job, &repo, task.grace_seconds);
-    match upkeep.lock(task.seconds.map(Duration::from_secs)).await {
+    let maintenance = maintenance(job, &repo, task.grace_seconds);
+    match maintenance.lock(task.seconds.map(Duration::from_secs)).await {
         Err(e) if task.is_daily && e.kind == RepoErrorKind::Denied => {
             Ok(skipped(&e, "ogee backup lock"))
         }

@@ -3,9 +3,9 @@
 use crate::support;
 use ogee_proto::mds::Keep;
 use ogee_snapclone::{
-    Backend, BackupGroup, BackupId, BackupKey, BackupReason, Index, RepoErrorKind, Repository,
-    Retention, RunGuard, Source, Throttle, TransferError, Upkeep, UpkeepRules, collect, export,
-    export_guarded,
+    Backend, BackupGroup, BackupId, BackupKey, BackupReason, Index, Maintenance, MaintenanceRules,
+    RepoErrorKind, Repository, Retention, RunGuard, Source, Throttle, TransferError, collect,
+    export, export_guarded,
 };
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -33,8 +33,8 @@ fn by_policy(volume: u64, snapshot_unix_ms: u64) -> Source {
     Source { reason: BackupReason::Policy(1), retention, snapshot_unix_ms, ..source(volume, "s") }
 }
 
-fn without_grace(repo: &Repository) -> Upkeep<'_> {
-    Upkeep::new(repo, UpkeepRules::new(Duration::ZERO))
+fn without_grace(repo: &Repository) -> Maintenance<'_> {
+    Maintenance::new(repo, MaintenanceRules::new(Duration::ZERO))
 }
 
 async fn assert_whole(repo: &Repository, id: BackupId) {

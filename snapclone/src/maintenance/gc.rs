@@ -3,13 +3,13 @@
 //! It may run concurrently with backups and other collections, and may crash or pause at any point;
 //! `docs/internals/formats/backup.md` explains why. Invariants: a backup keeps its blocks while any
 //! version of its index exists. No block is deleted unless all backups were readable. The steps in
-//! [`Upkeep::collect`] keep their order. If a listed object disappears and no other object explains
+//! [`Maintenance::collect`] keep their order. If a listed object disappears and no other object explains
 //! why, the collection distrusts the storage and stops.
 
 use super::history::History;
 use super::survey::{LeafRef, LiveBlocks, SlotContent, Survey, SurveyedBackup, leaves_of};
-use super::verdict::{GRACE_SECONDS, UpkeepRules, is_older};
-use super::{PARALLEL, Upkeep};
+use super::verdict::{GRACE_SECONDS, MaintenanceRules, is_older};
+use super::{Maintenance, PARALLEL};
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::index::{BackupId, encode_index};
 use crate::layout::{
@@ -25,7 +25,7 @@ use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-/// The result of [`Upkeep::collect`].
+/// The result of [`Maintenance::collect`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct GcReport {
     /// Runs abandoned.
@@ -54,15 +54,15 @@ pub struct GcReport {
     pub temporary: u64,
 }
 
-/// [`Upkeep::collect`] with the default rules.
+/// [`Maintenance::collect`] with the default rules.
 pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcReport> {
-    let rules = UpkeepRules::new(Duration::from_secs(GRACE_SECONDS));
-    Upkeep::new(repo, rules).collect(abandon_after).await
+    let rules = MaintenanceRules::new(Duration::from_secs(GRACE_SECONDS));
+    Maintenance::new(repo, rules).collect(abandon_after).await
 }
 
 /// The state of one collection.
 struct Collection<'a> {
-    upkeep: &'a Upkeep<'a>,
+    maintenance: &'a Maintenance<'a>,
     survey: Survey,
     /// The copies of indexes, under `removed/`.
     copies: HashMap<BackupId, History>,
@@ -77,7 +77,7 @@ struct Collection<'a> {
     report: Mutex<GcReport>,
 }
 
-impl Upkeep<'_> {
+impl Maintenance<'_> {
     /// Collects garbage. Abandons runs without a heartbeat for `abandon_after`; if such a run is
     /// still alive, it fails when it publishes.
     ///
@@ -92,7 +92,7 @@ impl Upkeep<'_> {
             // 1. Find the backups whose index is gone, before looking for their users.
             let copies = self.copies().await?;
             let mut collection = Collection {
-                upkeep: self,
+                maintenance: self,
                 survey: self.survey().await?,
                 released: BTreeSet::new(),
                 dead: copies.keys().copied().collect(),
@@ -167,14 +167,18 @@ impl Upkeep<'_> {
 impl Collection<'_> {
     /// In a versioned bucket, deletes the indexes whose removal is credible, as locks allow.
     async fn purge_released_indexes(&mut self) -> Result<()> {
-        let verdict = self.upkeep.verdict(&self.survey, &[]).await?;
+        let verdict = self.maintenance.verdict(&self.survey, &[]).await?;
         let report = self.report.get_mut();
         report.distrusted.extend(verdict.distrusted);
         self.released = verdict.released;
         for (id, slot) in &self.survey.slots {
             let newest = slot.history.newest();
             if matches!(slot.content, SlotContent::Unreadable(_)) && newest.is_delete_marker {
-                if self.upkeep.rules.trusts(*id, newest.stored_unix_ms, self.survey.now_unix_ms) {
+                if self.maintenance.rules.trusts(
+                    *id,
+                    newest.stored_unix_ms,
+                    self.survey.now_unix_ms,
+                ) {
                     self.released.insert(*id);
                 } else {
                     report.distrusted.push(*id);
@@ -197,30 +201,30 @@ impl Collection<'_> {
 
     /// Returns `id` if its index is gone.
     async fn purge_index(&self, id: BackupId) -> Result<Option<BackupId>> {
-        let upkeep = self.upkeep;
-        (upkeep.progress)();
+        let maintenance = self.maintenance;
+        (maintenance.progress)();
         let mut index = None;
         if let Some(backup) = self.survey.backup(id) {
-            index = if_found(upkeep.read_index(id, &backup.version).await)?.flatten();
-            upkeep.sweep(&backup.facts.key.record(), &|_| true).await?;
+            index = if_found(maintenance.read_index(id, &backup.version).await)?.flatten();
+            maintenance.sweep(&backup.facts.key.record(), &|_| true).await?;
         }
-        upkeep.repo.copy_index(id, index.as_ref()).await?;
-        Ok(upkeep.purge(&self.survey.slots[&id].history).await?.then_some(id))
+        maintenance.repo.copy_index(id, index.as_ref()).await?;
+        Ok(maintenance.purge(&self.survey.slots[&id].history).await?.then_some(id))
     }
 
     /// Stops runs from publishing that are silent, or whose record is damaged.
     async fn give_up(&mut self, abandon_after: Duration) -> Result<()> {
-        let Repository { backend, codec, .. } = self.upkeep.repo;
+        let Repository { backend, codec, .. } = self.maintenance.repo;
         let now_unix_ms = self.survey.now_unix_ms;
         let is_recent = |unix_ms| !is_older(unix_ms, abandon_after, now_unix_ms);
         let mut alive = HashSet::new();
-        for heartbeat in self.upkeep.histories(HEARTBEATS).await? {
+        for heartbeat in self.maintenance.histories(HEARTBEATS).await? {
             if is_recent(heartbeat.newest().stored_unix_ms) {
                 alive.extend(parse_heartbeat(heartbeat.key()));
             }
         }
         let mut has_ended_any = false;
-        for run in self.upkeep.open_runs(&mut self.survey).await? {
+        for run in self.maintenance.open_runs(&mut self.survey).await? {
             if run.record.is_some() && (is_recent(run.began_unix_ms) || alive.contains(&run.id)) {
                 continue;
             }
@@ -233,14 +237,14 @@ impl Collection<'_> {
         }
         backend.settle().await?;
         if has_ended_any {
-            self.upkeep.add_new_slots(&mut self.survey).await?;
+            self.maintenance.add_new_slots(&mut self.survey).await?;
         }
         Ok(())
     }
 
     async fn spare_what_is_used(&mut self) -> Result<()> {
-        let mut used = self.upkeep.pinned(&self.survey).await?;
-        for run in self.upkeep.open_runs(&mut self.survey).await? {
+        let mut used = self.maintenance.pinned(&self.survey).await?;
+        for run in self.maintenance.open_runs(&mut self.survey).await? {
             let record = run.record.ok_or_else(|| lost(run.id))?;
             for protected in record.adopted.iter().chain([&run.id.0]) {
                 self.closed.remove(protected);
@@ -265,7 +269,7 @@ impl Collection<'_> {
         let of_copies = self.leaves_of_copies().await?;
         let of_indexes = self.survey.backups().flat_map(|backup| &backup.leaves);
         let leaves = of_copies.keys().chain(of_indexes).copied().collect();
-        let LiveBlocks { blocks, mut unreadable } = self.upkeep.live_blocks(leaves).await?;
+        let LiveBlocks { blocks, mut unreadable } = self.maintenance.live_blocks(leaves).await?;
         let mut failures = unreadable.extract_if(|_, e| e.kind != RepoErrorKind::Corrupt);
         if let Some((_, failure)) = failures.next() {
             return Err(failure);
@@ -287,7 +291,7 @@ impl Collection<'_> {
 
     /// Marks the backups that have one of the `bad` leaves. Those that are released stop nothing.
     async fn refuse_damaged_backups(&self, bad: &mut HashMap<LeafRef, RepoError>) -> Result<()> {
-        let repo = self.upkeep.repo;
+        let repo = self.maintenance.repo;
         let mut first = None;
         for SurveyedBackup { facts, leaves, .. } in self.survey.backups() {
             let Some(leaf) = leaves.iter().find(|leaf| bad.contains_key(leaf)) else { continue };
@@ -327,7 +331,7 @@ impl Collection<'_> {
                 continue;
             }
             for version in copy.contents() {
-                match self.upkeep.read_index(*id, version).await {
+                match self.maintenance.read_index(*id, version).await {
                     Err(e) if e.kind == RepoErrorKind::Corrupt => {}
                     Err(e) if e.kind == RepoErrorKind::NotFound => return Err(lost(*id)),
                     index => leaves.extend(index?.iter().flat_map(leaves_of).map(|l| (l, *id))),
@@ -343,7 +347,7 @@ impl Collection<'_> {
         *self.live_found.lock() += usize::from(is_live && !history.newest().is_delete_marker);
         if is_live || !self.closed.contains(&block.run) {
             self.report.lock().kept_blocks += 1;
-        } else if self.upkeep.purge(&history).await? {
+        } else if self.maintenance.purge(&history).await? {
             let mut report = self.report.lock();
             report.blocks += 1;
             report.freed_bytes += history.0.iter().map(|version| version.bytes).sum::<u64>();
@@ -364,15 +368,15 @@ impl Collection<'_> {
                 missing.lock().remove(&link.newest().key);
             }
             if self.is_dangling(link.key()).await? {
-                self.upkeep.purge(&link).await?;
+                self.maintenance.purge(&link).await?;
             }
             Ok(())
         };
-        self.upkeep.walk(CATALOG, visit).await?;
-        let backend = &self.upkeep.repo.backend;
+        self.maintenance.walk(CATALOG, visit).await?;
+        let backend = &self.maintenance.repo.backend;
         let missing = std::mem::take(&mut *missing.lock());
         for link in missing {
-            (self.upkeep.progress)();
+            (self.maintenance.progress)();
             // The backup may have been removed since the survey.
             if let Some(key) = BackupKey::parse(link)
                 && backend.exists(&index_key(key.id)).await?
@@ -392,39 +396,39 @@ impl Collection<'_> {
             return Ok(!self.survey.has_index(id));
         }
         // The backup may be newer than the survey.
-        Ok(!self.upkeep.repo.backend.originals().exists(&index_key(id)).await?)
+        Ok(!self.maintenance.repo.backend.originals().exists(&index_key(id)).await?)
     }
 
     async fn sweep_small_objects(&self) -> Result<()> {
-        let Self { upkeep, survey, dead, .. } = self;
+        let Self { maintenance, survey, dead, .. } = self;
         let has_ended = |id| survey.slots.contains_key(&id) || dead.contains(&id);
         let is_over = |id: Option<BackupId>, object: &History| {
             id.is_some_and(|id| has_ended(id) || object.original().is_none())
         };
         let run_of = |record: &History| BackupKey::parse(record.key()).map(|key| key.id);
-        upkeep.sweep(RUNS, &|record| is_over(run_of(record), record)).await?;
-        upkeep.sweep(HEARTBEATS, &|beat| is_over(parse_heartbeat(beat.key()), beat)).await?;
+        maintenance.sweep(RUNS, &|record| is_over(run_of(record), record)).await?;
+        maintenance.sweep(HEARTBEATS, &|beat| is_over(parse_heartbeat(beat.key()), beat)).await?;
         let is_dead =
             |prefix, object: &History| object.id_below(prefix).is_some_and(|id| dead.contains(&id));
-        upkeep.sweep(PROFILES, &|profile| is_dead(PROFILES, profile)).await?;
+        maintenance.sweep(PROFILES, &|profile| is_dead(PROFILES, profile)).await?;
         // The markers that an interrupted purge has left.
-        upkeep
+        maintenance
             .sweep(INDEXES, &|index| is_dead(INDEXES, index) && index.original().is_none())
             .await?;
         // A damage mark outlives its backup: later backups of the volume may share the damage.
         let disks: HashSet<_> = survey.backups().map(|backup| backup.facts.key.disk).collect();
         let is_useless = |mark: &History| {
-            upkeep.rules.is_settled(mark.newest().stored_unix_ms, survey.now_unix_ms)
+            maintenance.rules.is_settled(mark.newest().stored_unix_ms, survey.now_unix_ms)
                 && BackupKey::parse(mark.key()).is_some_and(|key| !disks.contains(&key.disk))
         };
-        upkeep.sweep(DAMAGED, &is_useless).await?;
-        for (pin, backup) in upkeep.pins(survey).await? {
+        maintenance.sweep(DAMAGED, &is_useless).await?;
+        for (pin, backup) in maintenance.pins(survey).await? {
             if backup.is_none() {
-                upkeep.purge(&pin).await?;
+                maintenance.purge(&pin).await?;
             }
         }
-        for record in upkeep.site_records(survey, &BTreeSet::new()).await?.superseded {
-            upkeep.purge(&record).await?;
+        for record in maintenance.site_records(survey, &BTreeSet::new()).await?.superseded {
+            maintenance.purge(&record).await?;
         }
         Ok(())
     }
@@ -432,20 +436,20 @@ impl Collection<'_> {
     /// A copy is the last trace of a backup. Other collections that are listing may then miss both
     /// that backup and the one that took over its blocks, so a receipt tells them to stop.
     async fn delete_dead_copies(&self) -> Result<()> {
-        let Self { upkeep, dead, .. } = self;
+        let Self { maintenance, dead, .. } = self;
         if dead.is_empty() {
             return Ok(());
         }
         let receipt = format!("{RECEIPTS}{:016x}", rng::nonzero_u64());
-        upkeep.repo.backend.create_from_reserve(&receipt, Vec::new()).await?;
+        maintenance.repo.backend.create_from_reserve(&receipt, Vec::new()).await?;
         let forget = |copy: History| async move {
             let is_dead = copy.id_below(REMOVED).is_some_and(|id| dead.contains(&id));
-            if is_dead && upkeep.purge(&copy).await? {
+            if is_dead && maintenance.purge(&copy).await? {
                 self.report.lock().backups += 1;
             }
             Ok(())
         };
-        upkeep.walk(REMOVED, forget).await
+        maintenance.walk(REMOVED, forget).await
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::history::History;
 use super::survey::{SlotContent, is_outage};
-use super::{Upkeep, millis};
+use super::{Maintenance, millis};
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::index::BackupId;
 use crate::layout::{BLOCKS, BlockRef, CATALOG, INDEXES, REPOSITORY};
@@ -22,7 +22,7 @@ use std::time::Duration;
 /// the blocks that they share locked for as long as their own.
 const LOCK_MARGIN: Duration = Duration::from_secs(2 * 86_400);
 
-/// The result of [`Upkeep::lock`].
+/// The result of [`Maintenance::lock`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct LockReport {
     /// Backups that are locked.
@@ -42,13 +42,13 @@ pub struct LockReport {
 }
 
 struct Renewal<'a> {
-    upkeep: &'a Upkeep<'a>,
+    maintenance: &'a Maintenance<'a>,
     lock: ObjectLock,
     report: Mutex<LockReport>,
     first_error: Mutex<Option<RepoError>>,
 }
 
-impl Upkeep<'_> {
+impl Maintenance<'_> {
     /// Locks all backups for `period` from now, except those whose removal is credible. The default
     /// is the bucket's period and two days. Takes two requests per object.
     ///
@@ -59,7 +59,7 @@ impl Upkeep<'_> {
         Box::pin(async move {
             let lock = self.wanted_lock(period).await?;
             let renewal = Renewal {
-                upkeep: self,
+                maintenance: self,
                 lock,
                 report: Mutex::default(),
                 first_error: Mutex::default(),
@@ -100,18 +100,18 @@ impl Upkeep<'_> {
 
 impl Renewal<'_> {
     async fn lock_backups(&self) -> Result<()> {
-        let upkeep = self.upkeep;
-        let survey = upkeep.survey().await?;
-        let verdict = upkeep.verdict(&survey, &[]).await?;
+        let maintenance = self.maintenance;
+        let survey = maintenance.survey().await?;
+        let verdict = maintenance.verdict(&survey, &[]).await?;
         let is_kept = |id| survey.backup(id).is_some() && !verdict.released.contains(&id);
         let kept: Vec<_> = survey.backups().filter(|backup| is_kept(backup.facts.key.id)).collect();
         let leaves = kept.iter().flat_map(|backup| &backup.leaves).copied().collect();
-        let live = upkeep.live_blocks(leaves).await?;
+        let live = maintenance.live_blocks(leaves).await?;
         let unlisted = Mutex::new(live.blocks);
         let is_live = |block| unlisted.lock().remove(&block);
         self.renew(BLOCKS, &|block| BlockRef::parse(block.key()).is_some_and(is_live)).await?;
         self.renew(INDEXES, &|index| index.id_below(INDEXES).is_some_and(is_kept)).await?;
-        let records = upkeep.site_records(&survey, &verdict.released).await?.needed;
+        let records = maintenance.site_records(&survey, &verdict.released).await?.needed;
         let mut keys: HashSet<&str> = records.iter().map(History::key).collect();
         keys.extend(kept.iter().flat_map(|backup| &backup.links).map(String::as_str));
         keys.insert(REPOSITORY);
@@ -148,7 +148,7 @@ impl Renewal<'_> {
             if !is_needed(&history) {
                 return Ok(());
             }
-            if self.upkeep.repo.backend.lock_moves_date(history.key()).await? {
+            if self.maintenance.repo.backend.lock_moves_date(history.key()).await? {
                 self.report.lock().skipped += 1;
                 return Ok(());
             }
@@ -163,11 +163,11 @@ impl Renewal<'_> {
             }
             Ok(())
         };
-        self.upkeep.walk(prefix, visit).await
+        self.maintenance.walk(prefix, visit).await
     }
 
     async fn extend(&self, version: &ObjectVersion) -> Result<()> {
-        let backend = &self.upkeep.repo.backend;
+        let backend = &self.maintenance.repo.backend;
         let present = backend.lock_of(version).await?;
         if present.is_some_and(|lock| lock.until_unix_ms >= self.lock.until_unix_ms) {
             self.report.lock().unchanged += 1;

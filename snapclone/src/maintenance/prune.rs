@@ -1,8 +1,8 @@
 //! Retention for a whole repository: removes the backups that have expired.
 
 use super::survey::Survey;
-use super::verdict::{PolicyRef, UpkeepRules, Verdict};
-use super::{PARALLEL, Upkeep};
+use super::verdict::{MaintenanceRules, PolicyRef, Verdict};
+use super::{Maintenance, PARALLEL};
 use crate::error::{Result, if_found};
 use crate::index::BackupId;
 use futures_util::future::BoxFuture;
@@ -12,7 +12,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The result of [`Upkeep::prune`].
+/// The result of [`Maintenance::prune`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct PruneReport {
     /// The backups that have expired.
@@ -38,7 +38,7 @@ pub struct PolicySummary {
     pub removed: u64,
 }
 
-impl Upkeep<'_> {
+impl Maintenance<'_> {
     /// Removes expired backups, and parents that no backup names. Manual backups stay. It may be
     /// interrupted, and run beside everything else. A dry run changes nothing.
     pub fn prune(&self, is_dry_run: bool) -> BoxFuture<'_, Result<PruneReport>> {
@@ -61,9 +61,9 @@ impl Upkeep<'_> {
     /// The backups of one policy that `keep` does not keep, and that nothing else needs. There is no
     /// grace period, because the rules come from the cluster and not from the repository.
     pub(crate) async fn expired_by(&self, policy: PolicyRef, keep: Keep) -> Result<Vec<BackupId>> {
-        let rules = UpkeepRules::new(Duration::ZERO);
-        let rules = UpkeepRules { keep: Some(keep), policy: Some(policy), ..rules };
-        let this = Upkeep { rules, ..*self };
+        let rules = MaintenanceRules::new(Duration::ZERO);
+        let rules = MaintenanceRules { keep: Some(keep), policy: Some(policy), ..rules };
+        let this = Maintenance { rules, ..*self };
         let (survey, mut needed) = this.survey_with_bases().await?;
         // All other backups stay, and so must their parents.
         let others = survey.backups().filter(|backup| backup.facts.policy() != Some(policy));

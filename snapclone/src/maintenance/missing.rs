@@ -5,7 +5,7 @@
 
 use super::history::History;
 use super::survey::{LeafRef, Survey};
-use super::{PARALLEL, Upkeep};
+use super::{Maintenance, PARALLEL};
 use crate::error::{RepoError, Result};
 use crate::index::BackupId;
 use crate::layout::{BLOCKS, BlockRef, index_key};
@@ -13,7 +13,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashSet;
 
-impl Upkeep<'_> {
+impl Maintenance<'_> {
     /// Marks and returns the backups that lack one of the `needed` blocks, if only behind a delete
     /// marker. Lists all blocks and reads all leaves, so call it only on suspicion.
     pub(super) async fn mark_incomplete(

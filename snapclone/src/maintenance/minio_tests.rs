@@ -1,4 +1,4 @@
-//! Attacks and upkeep on a real server, with the users of `docs/guide/ransomware.md`.
+//! Attacks and maintenance on a real server, with the users of `docs/guide/ransomware.md`.
 
 use super::*;
 use crate::index::encode_index;
@@ -16,7 +16,7 @@ use ogee_common::clock;
 use ogee_proto::mds::Keep;
 
 const BACKUP_POLICY: &str = include_str!("../../../docs/guide/s3-policies/backup.json");
-const UPKEEP_POLICY: &str = include_str!("../../../docs/guide/s3-policies/upkeep.json");
+const MAINTENANCE_POLICY: &str = include_str!("../../../docs/guide/s3-policies/maintenance.json");
 const BLOCK: u32 = 256 << 10;
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -24,7 +24,7 @@ struct Setting {
     bucket: LockedBucket,
     /// With the backup keys.
     writer: Repository,
-    /// With the upkeep keys.
+    /// With the maintenance keys.
     repo: Repository,
 }
 
@@ -36,13 +36,13 @@ impl Setting {
             Backend::s3(&bucket.user(&policy)).unwrap()
         };
         let new = NewRepository { key: None, block_bytes: Some(BLOCK) };
-        let repo = Repository::create(user(UPKEEP_POLICY), new).await.unwrap();
+        let repo = Repository::create(user(MAINTENANCE_POLICY), new).await.unwrap();
         let writer = Repository::open(user(BACKUP_POLICY), None).await.unwrap();
         Self { bucket, writer, repo }
     }
 
-    fn upkeep(&self, grace: Duration) -> Upkeep<'_> {
-        Upkeep::new(&self.repo, UpkeepRules::new(grace))
+    fn maintenance(&self, grace: Duration) -> Maintenance<'_> {
+        Maintenance::new(&self.repo, MaintenanceRules::new(grace))
     }
 
     /// A run of a policy that keeps two. All backups share their first block.
@@ -74,7 +74,7 @@ impl Setting {
 
     /// Versions and delete markers.
     async fn count(&self, prefix: &str) -> usize {
-        self.upkeep(DAY).histories(prefix).await.unwrap().iter().map(|key| key.0.len()).sum()
+        self.maintenance(DAY).histories(prefix).await.unwrap().iter().map(|key| key.0.len()).sum()
     }
 }
 
@@ -103,35 +103,35 @@ async fn instant() -> u64 {
 async fn append_only_keys_remove_nothing_and_other_keys_free_all_versions() {
     let at = Setting::new().await;
     let made = [at.round(1).await, at.round(2).await, at.round(3).await, at.round(4).await];
-    let weak = Upkeep::new(&at.writer, UpkeepRules::new(Duration::ZERO));
+    let weak = Maintenance::new(&at.writer, MaintenanceRules::new(Duration::ZERO));
     assert_eq!(at.writer.remove(made[3].id).await.unwrap_err().kind, RepoErrorKind::Denied);
     assert_eq!(weak.prune(false).await.unwrap_err().kind, RepoErrorKind::Denied);
     assert_eq!(weak.collect(DAY).await.unwrap_err().kind, RepoErrorKind::Denied);
-    assert_eq!(at.upkeep(DAY).prune(false).await.unwrap().waiting, 2);
+    assert_eq!(at.maintenance(DAY).prune(false).await.unwrap().waiting, 2);
     assert_has(&at.writer.backend, &made).await;
 
     let before = at.writer.backend.as_of(instant().await).await.unwrap();
-    let mut upkeep = at.upkeep(Duration::ZERO);
-    assert_eq!(upkeep.prune(false).await.unwrap().removed.len(), 2);
-    assert_eq!(at.upkeep(DAY).collect(DAY).await.unwrap().backups_waiting, 2);
+    let mut maintenance = at.maintenance(Duration::ZERO);
+    assert_eq!(maintenance.prune(false).await.unwrap().removed.len(), 2);
+    assert_eq!(at.maintenance(DAY).collect(DAY).await.unwrap().backups_waiting, 2);
     assert_has(&before, &made).await;
 
     // A lazy restore from the past holds its backup until its pin is released.
     at.writer.pin(made[0].id, &[7; 16]).await.unwrap();
-    assert_eq!(upkeep.collect(DAY).await.unwrap().backups, 1);
-    let note = format!("{}{RELEASED}", upkeep.histories(PINS).await.unwrap()[0].key());
+    assert_eq!(maintenance.collect(DAY).await.unwrap().backups, 1);
+    let note = format!("{}{RELEASED}", maintenance.histories(PINS).await.unwrap()[0].key());
     at.writer.backend.create(&note, vec![]).await.unwrap();
-    assert_eq!(upkeep.collect(DAY).await.unwrap().backups, 1);
+    assert_eq!(maintenance.collect(DAY).await.unwrap().backups, 1);
     assert_eq!((at.count(BLOCKS).await, at.count(SITES).await), (1 + 2 * 2, 3));
     assert_has(&at.writer.backend, &made[2..]).await;
 
     for index in &made[2..] {
         at.repo.remove(index.id).await.unwrap();
     }
-    let report = upkeep.collect(DAY).await.unwrap();
+    let report = maintenance.collect(DAY).await.unwrap();
     assert_eq!((report.distrusted.len(), report.blocks), (2, 0));
-    upkeep.rules.trusts_all = true;
-    upkeep.collect(DAY).await.unwrap();
+    maintenance.rules.trusts_all = true;
+    maintenance.collect(DAY).await.unwrap();
     let staying = at.count(PROBE).await + at.count(RECEIPTS).await;
     assert_eq!(at.count("").await - staying, 3, "a description, the reserve and a site record");
 }
@@ -144,7 +144,7 @@ async fn a_block_behind_a_delete_marker_is_missed_and_stored_again() {
     let old = at.round(1).await;
     let address = at.repo.codec.address(&[&vec![255; BLOCK as usize]]);
     at.repo.backend.delete(&BlockRef { run: old.id.0, address }.key()).await.unwrap();
-    let report = at.upkeep(DAY).collect(DAY).await.unwrap();
+    let report = at.maintenance(DAY).collect(DAY).await.unwrap();
     assert_eq!((report.damaged, report.blocks), (vec![old.id], 0));
     let new = at.round(1).await;
     assert_eq!(verify(&at.repo, &new, 1, |_| ()).await.unwrap().damaged, 0);
@@ -159,7 +159,7 @@ async fn a_rewind_does_not_count_rubbish_over_a_removed_backup() {
     let time = instant().await;
     let later = at.round(3).await.id;
     at.repo.backend.replace(&index_key(pruned), b"pay us".to_vec()).await.unwrap();
-    assert_eq!(at.upkeep(DAY).rewind(time, false).await.unwrap().removed, [later]);
+    assert_eq!(at.maintenance(DAY).rewind(time, false).await.unwrap().removed, [later]);
     assert_eq!(at.repo.index(pruned).await.unwrap(), None);
     assert_has(&at.writer.backend, &[kept]).await;
 }
@@ -167,7 +167,7 @@ async fn a_rewind_does_not_count_rubbish_over_a_removed_backup() {
 /// Overwrites or marks every object, and adds backups and other forgeries.
 async fn attack(at: &Setting, victim: &Index) {
     let Repository { backend, codec, .. } = &at.repo;
-    let all = at.upkeep(DAY).histories("").await.unwrap();
+    let all = at.maintenance(DAY).histories("").await.unwrap();
     for byte in 10..13 {
         at.round(byte).await;
     }
@@ -190,34 +190,38 @@ async fn attack(at: &Setting, victim: &Index) {
 
 #[tokio::test]
 #[ignore = "needs MinIO"]
-async fn after_an_attack_upkeep_destroys_nothing_and_a_rewind_makes_the_repository_usable() {
+async fn after_an_attack_maintenance_destroys_nothing_and_a_rewind_makes_the_repository_usable() {
     // Nothing is locked yet, so only distrust protects the backups.
     let at = Setting::new().await;
     let mut made = vec![at.round(1).await, at.round(2).await];
     let time = instant().await;
     attack(&at, &made[1]).await;
-    assert_eq!(at.upkeep(Duration::ZERO).collect(DAY).await.unwrap().blocks, 0, "it is obvious");
+    assert_eq!(
+        at.maintenance(Duration::ZERO).collect(DAY).await.unwrap().blocks,
+        0,
+        "it is obvious"
+    );
     at.repo.backend.delete(REPOSITORY).await.unwrap();
     let anew = Repository::create(at.repo.backend.clone(), NewRepository::default()).await;
     assert_eq!(anew.unwrap_err().kind, RepoErrorKind::Unusable);
     // A careful thief leaves the description alone.
     let description = at.repo.backend.originals().get(REPOSITORY, 999).await.unwrap();
     at.repo.backend.replace(REPOSITORY, description).await.unwrap();
-    let upkeep = at.upkeep(DAY);
-    assert_eq!(upkeep.prune(false).await.unwrap().removed, []);
-    assert_eq!(upkeep.collect(Duration::ZERO).await.unwrap().blocks, 0);
+    let maintenance = at.maintenance(DAY);
+    assert_eq!(maintenance.prune(false).await.unwrap().removed, []);
+    assert_eq!(maintenance.collect(Duration::ZERO).await.unwrap().blocks, 0);
     at.writer.backend.create(&index_key(BackupId(9)), b"junk".to_vec()).await.unwrap();
-    let locked = upkeep.lock(Some(DAY)).await.unwrap();
+    let locked = maintenance.lock(Some(DAY)).await.unwrap();
     assert_eq!((locked.backups, locked.unreadable), (5, vec![BackupId(9)]));
     assert_has(&at.writer.backend.as_of(time).await.unwrap(), &made).await;
 
-    assert_eq!(upkeep.rewind(1, false).await.unwrap_err().kind, RepoErrorKind::Unusable);
-    let plan = upkeep.rewind(time, true).await.unwrap();
-    let done = upkeep.rewind(time, false).await.unwrap();
+    assert_eq!(maintenance.rewind(1, false).await.unwrap_err().kind, RepoErrorKind::Unusable);
+    let plan = maintenance.rewind(time, true).await.unwrap();
+    let done = maintenance.rewind(time, false).await.unwrap();
     assert_eq!((done.objects_restored, done.removed.len()), (plan.objects_restored, 4));
-    assert_eq!(upkeep.rewind(time, false).await.unwrap(), RewindReport::default());
+    assert_eq!(maintenance.rewind(time, false).await.unwrap(), RewindReport::default());
     // However much time passes, the forgeries displace nothing.
-    let later = at.upkeep(Duration::ZERO);
+    let later = at.maintenance(Duration::ZERO);
     assert_eq!(later.prune(false).await.unwrap().removed, []);
     assert_eq!(later.collect(DAY).await.unwrap().distrusted.len(), 4);
     made.push(at.round(3).await);
@@ -228,19 +232,23 @@ async fn after_an_attack_upkeep_destroys_nothing_and_a_rewind_makes_the_reposito
 #[ignore = "needs MinIO"]
 async fn a_time_that_is_too_early_or_too_late_costs_no_backup() {
     let at = Setting::new().await;
-    let upkeep = at.upkeep(Duration::ZERO);
+    let maintenance = at.maintenance(Duration::ZERO);
     let mut made = vec![at.round(1).await];
     let early = instant().await;
     made.extend([at.round(2).await, at.round(3).await]);
     let right = instant().await;
-    for block in upkeep.histories(BLOCKS).await.unwrap() {
+    for block in maintenance.histories(BLOCKS).await.unwrap() {
         at.writer.backend.replace(block.key(), b"pay us".to_vec()).await.unwrap();
     }
     assert_has(&at.writer.backend.as_of(instant().await).await.unwrap(), &made).await;
-    assert_eq!(upkeep.rewind(early, false).await.unwrap().removed.len(), 2);
-    upkeep.rewind(right, false).await.unwrap();
+    assert_eq!(maintenance.rewind(early, false).await.unwrap().removed.len(), 2);
+    maintenance.rewind(right, false).await.unwrap();
     assert_has(&at.writer.backend, &made).await;
-    assert_eq!(upkeep.prune(true).await.unwrap().removed, [made[0].id], "the others count again");
+    assert_eq!(
+        maintenance.prune(true).await.unwrap().removed,
+        [made[0].id],
+        "the others count again"
+    );
 }
 
 #[tokio::test]
@@ -249,23 +257,23 @@ async fn shared_blocks_are_locked_anew_and_those_of_expired_backups_are_not() {
     let at = Setting::new().await;
     at.bucket.lock_for_a_day();
     let made = [at.round(1).await, at.round(2).await, at.round(3).await];
-    let upkeep = at.upkeep(Duration::ZERO);
-    assert_eq!(upkeep.prune(false).await.unwrap().removed, [made[0].id]);
+    let maintenance = at.maintenance(Duration::ZERO);
+    assert_eq!(maintenance.prune(false).await.unwrap().removed, [made[0].id]);
     at.repo.remove(made[2].id).await.unwrap();
-    let report = upkeep.lock(None).await.unwrap();
+    let report = maintenance.lock(None).await.unwrap();
     assert_eq!((report.backups, report.distrusted), (2, vec![made[2].id]));
     // The first run stored the shared block, its own, and a leaf.
     let first_run = format!("{BLOCKS}{}/", made[0].id);
     for (prefix, wanted) in [(first_run.as_str(), 1), (BLOCKS, 5), (INDEXES, 2)] {
         let mut renewed = 0;
-        for object in upkeep.histories(prefix).await.unwrap() {
+        for object in maintenance.histories(prefix).await.unwrap() {
             let lock = at.repo.backend.lock_of(object.original().unwrap()).await.unwrap().unwrap();
             renewed += usize::from(lock.until_unix_ms > clock::unix_ms() + millis(2 * DAY));
         }
         assert_eq!(renewed, wanted, "{prefix}");
     }
-    assert_eq!(upkeep.lock(Some(DAY)).await.unwrap().extended, 0);
-    let report = upkeep.collect(DAY).await.unwrap();
+    assert_eq!(maintenance.lock(Some(DAY)).await.unwrap().extended, 0);
+    let report = maintenance.collect(DAY).await.unwrap();
     assert_eq!((report.backups_waiting, report.kept_blocks), (1, 7));
     assert_has(&at.writer.backend, &made[1..2]).await;
 }

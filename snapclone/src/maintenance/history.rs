@@ -1,7 +1,7 @@
 //! The versions of one key, and how to walk and delete them. Storage without versions has one
 //! version for each key, so the same code serves both.
 
-use super::{PARALLEL, Upkeep};
+use super::{Maintenance, PARALLEL};
 use crate::error::Result;
 use crate::index::BackupId;
 use crate::object::ObjectVersion;
@@ -49,7 +49,7 @@ impl History {
     }
 }
 
-impl Upkeep<'_> {
+impl Maintenance<'_> {
     pub(super) async fn histories(&self, prefix: &str) -> Result<Vec<History>> {
         self.repo.backend.histories(prefix).map_ok(History).try_collect().await
     }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 const REVOKED_FOLDER: &str = "revoked";
 /// How often a running process looks at its folder.
-pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Tls {
     /// Follows changes of the folder, and renews the certificate if that is due and possible here.

@@ -30,7 +30,7 @@ pub use gc::{GcReport, collect};
 pub use lock::LockReport;
 pub use prune::{PolicySummary, PruneReport};
 pub use rewind::RewindReport;
-pub use verdict::{GRACE_SECONDS, PolicyRef, PolicyRefError, UpkeepRules};
+pub use verdict::{GRACE_SECONDS, MaintenanceRules, PolicyRef, PolicyRefError};
 
 use crate::backend::RepoLocation;
 use crate::error::Result;
@@ -42,21 +42,21 @@ use std::time::Duration;
 const PARALLEL: usize = 16;
 
 /// A repository, and what is known for work on all of it.
-pub struct Upkeep<'a> {
-    /// The repository, best from [`RepoLocation::open_for_upkeep`].
+pub struct Maintenance<'a> {
+    /// The repository, best from [`RepoLocation::open_for_maintenance`].
     pub repo: &'a Repository,
     /// What to believe.
-    pub rules: UpkeepRules,
+    pub rules: MaintenanceRules,
     /// A cluster to ask for its lazy volumes, in addition to the pins.
     pub mds: Option<&'a MdsClient>,
     /// Called for each object that is dealt with.
     pub progress: &'a (dyn Fn() + Sync),
 }
 
-impl<'a> Upkeep<'a> {
+impl<'a> Maintenance<'a> {
     /// Without a cluster or a display of progress.
     #[must_use]
-    pub fn new(repo: &'a Repository, rules: UpkeepRules) -> Self {
+    pub fn new(repo: &'a Repository, rules: MaintenanceRules) -> Self {
         Self { repo, rules, mds: None, progress: &|| () }
     }
 }
@@ -64,7 +64,7 @@ impl<'a> Upkeep<'a> {
 impl RepoLocation {
     /// Like [`RepoLocation::open`], even if the repository's description is overwritten or marked
     /// as deleted.
-    pub async fn open_for_upkeep(&self) -> Result<Repository> {
+    pub async fn open_for_maintenance(&self) -> Result<Repository> {
         let backend = self.backend()?;
         let mut repo = self.open_on(backend.originals()).await?;
         repo.backend = backend;

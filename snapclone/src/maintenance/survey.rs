@@ -4,7 +4,7 @@
 
 use super::history::History;
 use super::verdict::{BackupFacts, Verdict};
-use super::{PARALLEL, Upkeep};
+use super::{Maintenance, PARALLEL};
 use crate::catalog::Scope;
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::index::{BackupId, Index, REF_BYTES, decode_index, parse_leaf};
@@ -37,7 +37,7 @@ pub(super) fn leaves_of(index: &Index) -> Vec<LeafRef> {
     index.leaf_refs().enumerate().filter_map(leaf).collect()
 }
 
-/// What upkeep remembers of an index.
+/// What maintenance remembers of an index.
 #[derive(Debug)]
 pub(super) struct SurveyedBackup {
     pub facts: BackupFacts,
@@ -68,7 +68,7 @@ pub(super) struct Survey {
     pub slots: BTreeMap<BackupId, Slot>,
     /// Runs whose index or record was listed, but gone when it was read.
     pub vanished: HashSet<BackupId>,
-    /// See [`Upkeep::link_dates`].
+    /// See [`Maintenance::link_dates`].
     link_dates: HashMap<BackupId, u64>,
 }
 
@@ -107,7 +107,7 @@ pub(super) struct LiveBlocks {
     pub unreadable: HashMap<LeafRef, RepoError>,
 }
 
-impl Upkeep<'_> {
+impl Maintenance<'_> {
     pub(super) async fn survey(&self) -> Result<Survey> {
         let now_unix_ms = self.repo.backend.server_unix_ms().await?;
         let link_dates = self.link_dates().await?;

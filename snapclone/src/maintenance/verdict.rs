@@ -15,7 +15,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-/// The default of [`UpkeepRules::grace`]: seven days.
+/// The default of [`MaintenanceRules::grace`]: seven days.
 pub const GRACE_SECONDS: u64 = 7 * 86_400;
 /// Nothing expires in a series with more different rules. Each costs a pass over the series.
 const SERIES_RULES_MAX: usize = 64;
@@ -58,7 +58,7 @@ impl std::str::FromStr for PolicyRef {
 
 /// What the operator says. Unlike the repository, this is believed.
 #[derive(Debug, Clone)]
-pub struct UpkeepRules {
+pub struct MaintenanceRules {
     /// The time to notice an attack. What was stored within it makes nothing expire.
     pub grace: Duration,
     /// Replaces the counts that the backups have recorded.
@@ -118,7 +118,7 @@ pub(super) struct Verdict {
     pub distrusted: BTreeSet<BackupId>,
 }
 
-impl UpkeepRules {
+impl MaintenanceRules {
     /// Believes only the rules that the backups have recorded.
     #[must_use]
     pub fn new(grace: Duration) -> Self {
@@ -182,7 +182,7 @@ pub(super) fn is_older(stored_unix_ms: u64, age: Duration, now_unix_ms: u64) -> 
 
 #[derive(Clone, Copy)]
 struct Judge<'a> {
-    rules: &'a UpkeepRules,
+    rules: &'a MaintenanceRules,
     /// For this long, a removed backup is judged like a listed one.
     removal_grace: Duration,
     backups: &'a [&'a BackupFacts],
@@ -342,15 +342,15 @@ mod tests {
         days.map(|day| backup(day, day)).collect()
     }
 
-    fn week() -> UpkeepRules {
-        UpkeepRules::new(Duration::from_secs(GRACE_SECONDS))
+    fn week() -> MaintenanceRules {
+        MaintenanceRules::new(Duration::from_secs(GRACE_SECONDS))
     }
 
     fn ids<T: FromIterator<BackupId>>(ids: impl IntoIterator<Item = u64>) -> T {
         ids.into_iter().map(BackupId).collect()
     }
 
-    fn judge(rules: &UpkeepRules, backups: &[BackupFacts]) -> Verdict {
+    fn judge(rules: &MaintenanceRules, backups: &[BackupFacts]) -> Verdict {
         rules.judge(&Vec::from_iter(backups), &ids([]), &ids([]), TODAY * DAY_MS)
     }
 
@@ -368,8 +368,14 @@ mod tests {
         all[4].removed_unix_ms = Some(29 * DAY_MS);
         let verdict = judge(&week(), &all);
         assert_eq!((verdict.released, verdict.distrusted), (ids([2]), ids([1, 3, 4, 5])));
-        assert_eq!(judge(&UpkeepRules { trusted: ids([5]), ..week() }, &all).released, ids([5]));
-        assert_eq!(judge(&UpkeepRules { trusts_all: true, ..week() }, &all).released, ids(1..=4));
+        assert_eq!(
+            judge(&MaintenanceRules { trusted: ids([5]), ..week() }, &all).released,
+            ids([5])
+        );
+        assert_eq!(
+            judge(&MaintenanceRules { trusts_all: true, ..week() }, &all).released,
+            ids(1..=4)
+        );
     }
 
     #[test]
@@ -455,11 +461,11 @@ mod tests {
     #[test]
     fn only_the_operator_shortens_retention_or_retires_a_series() {
         let mut all = days(1..=3);
-        let shorter = UpkeepRules { keep: Some(daily(1)), ..week() };
+        let shorter = MaintenanceRules { keep: Some(daily(1)), ..week() };
         assert_eq!(judge(&shorter, &all).expired, ids([1, 2]));
         let policy = Some("abababababababab-2".parse().unwrap());
-        assert_eq!(judge(&UpkeepRules { policy, ..shorter }, &all), Verdict::default());
-        let retire = UpkeepRules { retire_after: Some(week().grace), ..week() };
+        assert_eq!(judge(&MaintenanceRules { policy, ..shorter }, &all), Verdict::default());
+        let retire = MaintenanceRules { retire_after: Some(week().grace), ..week() };
         assert_eq!(judge(&retire, &all), Verdict::default(), "the whole site may be lost");
         all.push(backup(20, 20));
         all[3].key.disk = disk(2);
@@ -484,7 +490,7 @@ mod tests {
                 let stored_unix_ms = stored * DAY_MS;
                 all.push(BackupFacts { stored_unix_ms, retention, ..backup(id, claimed) });
             }
-            let rules = UpkeepRules { trusts_all, ..week() };
+            let rules = MaintenanceRules { trusts_all, ..week() };
             let after = rules.judge(&Vec::from_iter(&all), &ids(damaged), &ids([]), TODAY * DAY_MS);
             prop_assert!((&after.expired | &after.released).is_subset(&ids(1..=20)));
         }

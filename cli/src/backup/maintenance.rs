@@ -14,8 +14,8 @@ use ogee_proto::Work;
 use ogee_proto::mds::{GcTask, Keep, LockTask, PruneTask, RemoveTask};
 use ogee_snapclone::service::ABANDON_AFTER_SECONDS;
 use ogee_snapclone::{
-    Asker, BackupId, BackupIdError, GRACE_SECONDS, GcReport, PolicyRef, PruneReport, RepoError,
-    Repository, Upkeep, UpkeepRules,
+    Asker, BackupId, BackupIdError, GRACE_SECONDS, GcReport, Maintenance, MaintenanceRules,
+    PolicyRef, PruneReport, RepoError, Repository,
 };
 use std::time::Duration;
 
@@ -80,12 +80,12 @@ fn seconds_with_unit(text: &str) -> std::result::Result<u64, &'static str> {
 }
 
 impl RuleArgs {
-    fn rules(&self) -> UpkeepRules {
-        let mut rules = UpkeepRules {
+    fn rules(&self) -> MaintenanceRules {
+        let mut rules = MaintenanceRules {
             keep: self.keep,
             retire_after: self.retire_after.map(Duration::from_secs),
             policy: self.policy,
-            ..UpkeepRules::new(Duration::from_secs(self.grace.unwrap_or(GRACE_SECONDS)))
+            ..MaintenanceRules::new(Duration::from_secs(self.grace.unwrap_or(GRACE_SECONDS)))
         };
         for trusted in &self.trust {
             match trusted {
@@ -197,15 +197,16 @@ fn not_checked(error: RepoError) -> CliError {
 
 /// Runs `work` with a progress display. If the command's cluster does not answer, it may be lost,
 /// and the pins alone protect lazy volumes.
-async fn with_upkeep<T>(
+async fn with_maintenance<T>(
     context: &Context,
     repo: &Repository,
-    rules: UpkeepRules,
-    work: impl AsyncFn(&Upkeep<'_>) -> std::result::Result<T, RepoError>,
+    rules: MaintenanceRules,
+    work: impl AsyncFn(&Maintenance<'_>) -> std::result::Result<T, RepoError>,
 ) -> Result<T> {
     let attempt = async |mds: Option<&MdsClient>| {
         let progress = Progress::counter("objects", context.out.json);
-        work(&Upkeep { repo, rules: rules.clone(), mds, progress: &|| progress.advance(1) }).await
+        work(&Maintenance { repo, rules: rules.clone(), mds, progress: &|| progress.advance(1) })
+            .await
     };
     if context.names_cluster() {
         if let Ok(mds) = context.mds() {
@@ -224,17 +225,17 @@ pub(crate) async fn prune(context: &Context, args: &PruneArgs) -> Result<()> {
         let work = Work::Prune(PruneTask { grace_seconds: args.rules.grace, policy: None });
         return task::leave(context, &work, args.repo.name(context)?).await;
     }
-    let repo = args.repo.open_for_upkeep(context).await?;
+    let repo = args.repo.open_for_maintenance(context).await?;
     let overrules = args.rules.keep.is_some() || args.rules.retire_after.is_some();
     // Also if nothing is due: a script should fail on its first day, not on its ninetieth.
     if overrules && !args.dry_run && !args.confirm.yes {
-        let plan = async |upkeep: &Upkeep<'_>| upkeep.prune(true).await;
-        let plan = with_upkeep(context, &repo, args.rules.rules(), plan).await?;
+        let plan = async |maintenance: &Maintenance<'_>| maintenance.prune(true).await;
+        let plan = with_maintenance(context, &repo, args.rules.rules(), plan).await?;
         let backups = counted(plan.removed.len(), "backup");
         args.confirm.ask(&format!("this overrules the policies, and removes {backups}"))?;
     }
-    let prune = async |upkeep: &Upkeep<'_>| upkeep.prune(args.dry_run).await;
-    let report = with_upkeep(context, &repo, args.rules.rules(), prune).await?;
+    let prune = async |maintenance: &Maintenance<'_>| maintenance.prune(args.dry_run).await;
+    let report = with_maintenance(context, &repo, args.rules.rules(), prune).await?;
     context.out.result(&report, |report| prune_text(report, args.dry_run))
 }
 
@@ -268,10 +269,10 @@ pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {
         });
         return task::leave(context, &work, args.repo.name(context)?).await;
     }
-    let repo = args.repo.open_for_upkeep(context).await?;
+    let repo = args.repo.open_for_maintenance(context).await?;
     let abandon_after = Duration::from_secs(args.abandon_after);
-    let collect = async |upkeep: &Upkeep<'_>| upkeep.collect(abandon_after).await;
-    let report = with_upkeep(context, &repo, args.rules.rules(), collect).await;
+    let collect = async |maintenance: &Maintenance<'_>| maintenance.collect(abandon_after).await;
+    let report = with_maintenance(context, &repo, args.rules.rules(), collect).await;
     let report = report.map_err(|e| e.within("collect garbage"))?;
     warn_of_distrusted(context, &report.distrusted);
     if let Some(first) = report.damaged.first() {
@@ -305,9 +306,11 @@ pub(crate) async fn lock(context: &Context, args: &LockArgs) -> Result<()> {
             LockTask { seconds: args.period, grace_seconds: args.rules.grace, is_daily: false };
         return task::leave(context, &Work::Lock(task), args.repo.name(context)?).await;
     }
-    let repo = args.repo.open_for_upkeep(context).await?;
-    let lock = async |upkeep: &Upkeep<'_>| upkeep.lock(args.period.map(Duration::from_secs)).await;
-    let report = with_upkeep(context, &repo, args.rules.rules(), lock).await?;
+    let repo = args.repo.open_for_maintenance(context).await?;
+    let lock = async |maintenance: &Maintenance<'_>| {
+        maintenance.lock(args.period.map(Duration::from_secs)).await
+    };
+    let report = with_maintenance(context, &repo, args.rules.rules(), lock).await?;
     warn_of_distrusted(context, &report.distrusted);
     if !report.unreadable.is_empty() {
         let backups = some_of(&report.unreadable, "damaged backup");
@@ -333,10 +336,11 @@ pub(crate) async fn lock(context: &Context, args: &LockArgs) -> Result<()> {
 }
 
 pub(crate) async fn rewind(context: &Context, args: &RewindArgs) -> Result<()> {
-    let repo = args.repo.open_for_upkeep(context).await?;
-    let rules = UpkeepRules::new(Duration::from_secs(GRACE_SECONDS));
-    let rewind = async |upkeep: &Upkeep<'_>| upkeep.rewind(args.time, args.dry_run).await;
-    let report = with_upkeep(context, &repo, rules, rewind).await?;
+    let repo = args.repo.open_for_maintenance(context).await?;
+    let rules = MaintenanceRules::new(Duration::from_secs(GRACE_SECONDS));
+    let rewind =
+        async |maintenance: &Maintenance<'_>| maintenance.rewind(args.time, args.dry_run).await;
+    let report = with_maintenance(context, &repo, rules, rewind).await?;
     context.out.result(&report, |report| {
         let verb = if args.dry_run { "would rewind" } else { "rewound" };
         let objects = counted(report.objects_restored, "object");

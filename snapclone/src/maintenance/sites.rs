@@ -3,7 +3,7 @@
 //! Those of the grace period are, and the one before it. So are the two around each backup, for a
 //! restore of the site as of that time. Like retention, this must hold by both clocks.
 
-use super::Upkeep;
+use super::Maintenance;
 use super::history::History;
 use super::survey::Survey;
 use crate::error::Result;
@@ -29,7 +29,7 @@ impl Timeline {
     }
 }
 
-impl Upkeep<'_> {
+impl Maintenance<'_> {
     /// Sorts the site records. Backups that are `released` need none.
     pub(super) async fn site_records(
         &self,

@@ -3,7 +3,7 @@
 //! Invariant: a rewind deletes no content. It removes delete markers, adds others, and stores old
 //! content again. So it works under locks, and another rewind corrects a wrong time.
 
-use super::Upkeep;
+use super::Maintenance;
 use super::history::History;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::BackupId;
@@ -22,7 +22,7 @@ use std::collections::HashMap;
 /// No object that Ogee writes is larger.
 const OBJECT_BYTES_MAX: usize = 1 << 30;
 
-/// The result of [`Upkeep::rewind`].
+/// The result of [`Maintenance::rewind`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct RewindReport {
     /// Objects that were overwritten or marked as deleted, and are back.
@@ -32,14 +32,14 @@ pub struct RewindReport {
 }
 
 struct Rewind<'a> {
-    upkeep: &'a Upkeep<'a>,
+    maintenance: &'a Maintenance<'a>,
     unix_ms: u64,
     is_dry_run: bool,
     link_dates: HashMap<BackupId, u64>,
     report: Mutex<RewindReport>,
 }
 
-impl Upkeep<'_> {
+impl Maintenance<'_> {
     /// Puts the repository back as it was at `unix_ms`, by the server's clock. It can be repeated.
     /// No collection may run meanwhile. A dry run changes nothing.
     ///
@@ -57,7 +57,7 @@ impl Upkeep<'_> {
             backend.as_of(unix_ms).await?;
             let link_dates = self.link_dates().await?;
             let report = Mutex::default();
-            let rewind = Rewind { upkeep: self, unix_ms, is_dry_run, link_dates, report };
+            let rewind = Rewind { maintenance: self, unix_ms, is_dry_run, link_dates, report };
             if !rewind.had_backups().await? {
                 return Err(refused("it had no backup then; check: ogee backup ls --as-of TIME"));
             }
@@ -87,7 +87,7 @@ impl Rewind<'_> {
 
     async fn had_backups(&self) -> Result<bool> {
         let view = PastView::AsOf(self.unix_ms);
-        let mut indexes = self.upkeep.histories(INDEXES).await?.into_iter();
+        let mut indexes = self.maintenance.histories(INDEXES).await?.into_iter();
         Ok(indexes.any(|index| !view.of(&self.with_true_dates(index).0).is_empty()))
     }
 
@@ -103,7 +103,7 @@ impl Rewind<'_> {
     }
 
     async fn restore(&self, then: &ObjectVersion, later: &[ObjectVersion]) -> Result<()> {
-        let backend = &self.upkeep.repo.backend;
+        let backend = &self.maintenance.repo.backend;
         let read = |version| backend.get_version(version, OBJECT_BYTES_MAX);
         let newest = &later[0];
         if !newest.is_delete_marker
@@ -117,7 +117,7 @@ impl Rewind<'_> {
             return Ok(());
         }
         if later.iter().all(|version| version.is_delete_marker) {
-            return self.upkeep.purge(&History(later.to_vec())).await.map(drop);
+            return self.maintenance.purge(&History(later.to_vec())).await.map(drop);
         }
         backend.replace(&then.key, read(then).await?).await
     }
@@ -133,13 +133,13 @@ impl Rewind<'_> {
         if stays || self.is_dry_run || history.newest().is_delete_marker {
             return Ok(());
         }
-        self.upkeep.repo.backend.delete(key).await
+        self.maintenance.repo.backend.delete(key).await
     }
 
     async fn remove(&self, id: BackupId, history: &History) -> Result<()> {
-        let repo = self.upkeep.repo;
+        let repo = self.maintenance.repo;
         for version in history.contents() {
-            match self.upkeep.read_index(id, version).await {
+            match self.maintenance.read_index(id, version).await {
                 Ok(Some(index)) if !self.is_dry_run => {
                     // It may be forged. With the mark, it never takes the place of a good one.
                     repo.backend.create(&index.key().damage_mark(), Vec::new()).await?;
