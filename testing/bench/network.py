@@ -71,14 +71,14 @@ def link_seconds(mib, mbit):
     return mib * MIB * 8 / (mbit * 1e6)
 
 
-def patience(mib, mbit):
+def time_limit(mib, mbit):
     """The seconds after which a copy counts as failed."""
     return 5 + round(2 * link_seconds(mib, mbit))
 
 
 def thin_io(rw, cluster, options):
     mib, mbit = options.copy_mib, options.thin_mbit
-    seconds = patience(mib, mbit)
+    seconds = time_limit(mib, mbit)
     arguments = f"{cluster.volume('thin', mib)} {Load(rw, 1024, 32)} --number-ios {mib}"
     with shaped([CLIENT], mbit, THIN_QUEUE_MS):
         before = link_bytes([CLIENT])
@@ -96,7 +96,7 @@ def copy(cluster, lines, host, mbit):
         commands = [cluster.start("copy", line) for line in lines]
         for command in commands:
             with command, contextlib.suppress(subprocess.TimeoutExpired):
-                command.wait(max(0, began + patience(mib, mbit) - time.monotonic()))
+                command.wait(max(0, began + time_limit(mib, mbit) - time.monotonic()))
         seconds = time.monotonic() - began
         failed = sum(command.returncode != 0 for command in commands)
         return {"link_share": link_seconds(mib * (1 - failed / len(lines)), mbit) / seconds,

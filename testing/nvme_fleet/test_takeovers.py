@@ -130,7 +130,7 @@ class Fleet:
         self.mds.stop(signal.SIGKILL)
         await asyncio.sleep(5)
         self.mds.start()
-        # Longer than its patience with an owner that does not attach.
+        # Longer than its timeout with an owner that does not attach.
         await asyncio.sleep(20)
         yield False
 

@@ -18,7 +18,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Long enough for the host that was restarted before this one to count as steady.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIME_LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Connects to the cluster in `client.conf`, whichever one the environment names.
@@ -111,7 +111,7 @@ async fn objections(root: &Path, running: &[String]) -> Result<Vec<String>> {
     if stop == CheckStopRequest::default() {
         return Ok(vec![]);
     }
-    let deadline = now() + PATIENCE;
+    let deadline = now() + TIME_LIMIT;
     loop {
         let reply = mds.check_stop(stop.clone()).await.context(action)?;
         if reply.objections.is_empty() || reply.is_final() || now() >= deadline {

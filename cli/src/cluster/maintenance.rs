@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// If no leader has left for so long, the rest have nowhere to go. The MDS repeats a failed
 /// transfer after 20 s.
-const PATIENCE: Duration = Duration::from_secs(45);
+const TIME_LIMIT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) const EXAMPLES: &str = "\
@@ -153,7 +153,7 @@ async fn wait_until_idle(
         .iter()
         .any(|node| node.role() == m::MdsRole::Voter && !host.mds_nodes.contains(&node.id));
     let leads = |host: &m::StorageHost| host.leaders + u32::from(host.leads_mds && mds_can_move);
-    let mut deadline = now() + PATIENCE;
+    let mut deadline = now() + TIME_LIMIT;
     loop {
         let is_late = now() >= deadline;
         // Set if the host may stop.
@@ -183,7 +183,7 @@ async fn wait_until_idle(
             return Ok(host);
         }
         if leads(&host) < leads(&before) {
-            deadline = now() + PATIENCE;
+            deadline = now() + TIME_LIMIT;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

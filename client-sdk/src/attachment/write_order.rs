@@ -72,8 +72,8 @@ impl WriteOrder {
         self.wait_below(next, |write| write.blocks_reads && write.overlaps(&range)).await;
     }
 
-    /// Whether the present writes that overlap `range`, if there are any, end within `patience`.
-    pub(crate) async fn ends_within(&self, range: &Range<u64>, patience: Duration) -> bool {
+    /// Whether the present writes that overlap `range`, if there are any, end within `time_limit`.
+    pub(crate) async fn ends_within(&self, range: &Range<u64>, time_limit: Duration) -> bool {
         let next = {
             let state = self.0.lock();
             if !state.active.values().any(|write| write.overlaps(range)) {
@@ -82,7 +82,7 @@ impl WriteOrder {
             state.next
         };
         let ended = self.wait_below(next, |write| write.overlaps(range));
-        !patience.is_zero() && tokio::time::timeout(patience, ended).await.is_ok()
+        !time_limit.is_zero() && tokio::time::timeout(time_limit, ended).await.is_ok()
     }
 
     /// Waits for all writes that are queued now. It holds up no later one.

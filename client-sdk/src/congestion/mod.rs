@@ -177,14 +177,14 @@ impl QueuedIo {
         let Place { windows, key, .. } = &self.place;
         loop {
             // If the requests in flight hang, no answer hands out their room.
-            let patience = {
+            let time_limit = {
                 let now = windows.now();
                 let mut table = windows.table.lock();
                 table.dispatch(*key, now);
                 Duration::from_micros(table.window(*key, now).stall_after())
             };
             let granted = std::future::poll_fn(|cx| self.poll_grant(cx));
-            if let Ok(grant) = tokio::time::timeout(patience, granted).await {
+            if let Ok(grant) = tokio::time::timeout(time_limit, granted).await {
                 let mut permit = WindowPermit::new(self.place.clone(), grant);
                 permit.was_queued = true;
                 return permit;

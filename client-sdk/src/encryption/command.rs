@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Of the command's last message.
 const SAID_CHARS_MAX: usize = 200;
 /// A failure that takes longer is slow. After one, callers wait only so long for other names.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIME_LIMIT: Duration = Duration::from_secs(2);
 /// For how long an answer is used again. A new daemon checks its keys before an upgrade, and guests
 /// must not wait for the same command during it.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(10);
@@ -77,10 +77,10 @@ impl KeyCommand {
             (run, last.is_some_and(|(_, answer)| answer.is_err()))
         };
         let waited = run.began.elapsed();
-        let limit = if is_failing { PATIENCE.saturating_sub(waited) } else { Duration::MAX };
+        let limit = if is_failing { TIME_LIMIT.saturating_sub(waited) } else { Duration::MAX };
         // Its only change is the answer.
         if tokio::time::timeout(limit, run.answer.changed()).await.is_err() {
-            return Err(KeyError::TimedOut { seconds: PATIENCE.as_secs() });
+            return Err(KeyError::TimedOut { seconds: TIME_LIMIT.as_secs() });
         }
         let answer = run.answer.borrow().clone();
         let interrupted = || KeyError::Run(std::io::ErrorKind::Interrupted.into());
@@ -102,7 +102,7 @@ impl KeyCommand {
                 let mut runs = this.runs.lock();
                 runs.running.remove(&name);
                 runs.recent.remove(&name);
-                if answer.is_ok() || began.elapsed() > PATIENCE {
+                if answer.is_ok() || began.elapsed() > TIME_LIMIT {
                     runs.recent.insert(name.clone(), (ended, answer.clone()));
                 }
             }

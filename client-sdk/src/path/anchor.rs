@@ -19,7 +19,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 /// If the anchor has not answered by then, the MDS is asked too.
-const ANCHOR_PATIENCE: Duration = Duration::from_secs(1);
+const ANCHOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<'a> DataPath<'a> {
     pub(crate) async fn anchor(self) -> Result<()> {
@@ -36,7 +36,7 @@ impl<'a> DataPath<'a> {
     pub(crate) fn confirm_epoch(self) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let mut by_anchor = pin!(self.anchor_accepts());
-            let early = tokio::time::timeout(ANCHOR_PATIENCE, &mut by_anchor).await;
+            let early = tokio::time::timeout(ANCHOR_TIMEOUT, &mut by_anchor).await;
             if early == Ok(true) {
                 return Ok(());
             }

@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_common::limits::CHUNK_BYTES;
-use ogee_proto::data::{FollowerReadReply, Frame, Opcode, ReadIndexReply, Status, read_patience};
+use ogee_proto::data::{FollowerReadReply, Frame, Opcode, ReadIndexReply, Status, read_timeout};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +43,7 @@ impl DataPath<'_> {
     /// Where a read of `len` bytes should go.
     pub(crate) fn read_source(&self, copyset: CopysetId, len: u32) -> ReadSource {
         // A live reader must ask the leader anyway, so a small read would gain nothing.
-        if self.is_backed || (self.at.is_live_reader() && read_patience(len).is_zero()) {
+        if self.is_backed || (self.at.is_live_reader() && read_timeout(len).is_zero()) {
             return ReadSource::default();
         }
         let cluster = &self.at.cluster;
@@ -153,7 +153,7 @@ impl DataPath<'_> {
     async fn overlapping_writes_end(&self, Request { span, .. }: &Request) -> bool {
         let start = u64::from(span.chunk.0) * u64::from(CHUNK_BYTES) + u64::from(span.offset);
         let range = start..start + u64::from(span.len);
-        self.at.order.ends_within(&range, read_patience(span.len)).await
+        self.at.order.ends_within(&range, read_timeout(span.len)).await
     }
 
     /// Asks the leader where it stands. Boxed because it is rare.

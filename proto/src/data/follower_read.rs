@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// How long a read of `len` bytes waits for recent writes to reach a follower. A small read does
 /// not wait, because the leader answers it sooner.
-pub const fn read_patience(len: u32) -> Duration {
+pub const fn read_timeout(len: u32) -> Duration {
     if len < 32 << 10 { Duration::ZERO } else { Duration::from_millis(100) }
 }
 

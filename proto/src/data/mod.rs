@@ -24,7 +24,7 @@ pub use command::{
     ReclaimHeader, ReclaimPages, SEALED_FOR_GOOD, SealHeader,
 };
 pub use copy_up::{CopyUpHeader, CopyUpPages};
-pub use follower_read::{FollowerReadHeader, FollowerReadReply, ReadIndexReply, read_patience};
+pub use follower_read::{FollowerReadHeader, FollowerReadReply, ReadIndexReply, read_timeout};
 pub(crate) use frame::ReplyFields;
 pub use frame::{
     Frame, FrameHeader, HEADER_BYTES, MAGIC, Opcode, OutFrame, PROTOCOL_MAX, PROTOCOL_MIN,

@@ -75,7 +75,7 @@ pub(crate) async fn barrier(
     replica: &Arc<Replica>,
     term: Term,
     index: u64,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<FollowerReadPermit, RaftError> {
     let began = clock::now();
     let mut now = began;
@@ -84,9 +84,9 @@ pub(crate) async fn barrier(
         let limit = match obstacle {
             Obstacle::NoLease => LEASE_WAIT,
             Obstacle::Behind => {
-                let waits = !patience.is_zero();
+                let waits = !time_limit.is_zero();
                 urge(replica, if waits { URGE_INTERVAL } else { REFUSED_URGE_INTERVAL });
-                patience
+                time_limit
             }
         };
         if now >= began + limit {

@@ -105,16 +105,16 @@ impl RaftGroup {
     }
 
     /// Allows a read if this replica follows in `term`, and has applied `index` and everything that
-    /// [`RaftGroup::fence_followers`] has covered. It waits up to `patience` for those entries, and
+    /// [`RaftGroup::fence_followers`] has covered. It waits up to `time_limit` for those entries, and
     /// briefly for a read lease. Fails with `NotLeader` in another term or role, with `NoQuorum` if
     /// it is behind or has no lease, and with `Stopped`.
     pub async fn follower_barrier(
         &self,
         term: Term,
         index: u64,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<FollowerReadPermit, RaftError> {
-        follower_reads::barrier(&self.0, term, index, patience).await
+        follower_reads::barrier(&self.0, term, index, time_limit).await
     }
 
     /// Returns when no follower can pass its barrier without the commands that this replica has

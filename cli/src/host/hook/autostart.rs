@@ -26,9 +26,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How long a domain waits for the storage. That outlasts an election.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIME_LIMIT: Duration = Duration::from_secs(5);
 /// The same when another domain has just waited in vain.
-const SHORT_PATIENCE: Duration = Duration::from_millis(200);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 const MARKER_EXTENSION: &str = "start-later";
 const PROMISE: &str = "the VM starts by itself when the storage is back";
@@ -78,9 +78,9 @@ pub(super) async fn now_or_later(
     }
     let mut files = std::fs::read_dir(folder).on_file("read", folder)?.flatten();
     let others_wait = files.any(|file| file.path().extension() == Some(MARKER_EXTENSION.as_ref()));
-    let patience = if others_wait && !is_waiting { SHORT_PATIENCE } else { PATIENCE };
+    let time_limit = if others_wait && !is_waiting { SHORT_TIMEOUT } else { TIME_LIMIT };
     let attached = async {
-        probe(&hook.args.control, spec.disk, patience).await?;
+        probe(&hook.args.control, spec.disk, time_limit).await?;
         attach.await
     };
     match attached.await {
@@ -99,9 +99,9 @@ pub(super) async fn now_or_later(
 }
 
 /// Succeeds if the MDS answers the daemon, whatever it says. Changes nothing.
-async fn probe(control: &ControlArgs, disk: DiskId, patience: Duration) -> Result<()> {
+async fn probe(control: &ControlArgs, disk: DiskId, time_limit: Duration) -> Result<()> {
     let request = Request::Resolve(disk.selector().to_string());
-    match tokio::time::timeout(patience, ask(&control.control, request)).await {
+    match tokio::time::timeout(time_limit, ask(&control.control, request)).await {
         Err(_) => Err(fail::unavailable("the cluster does not answer; see: ogee status")),
         Ok(Err(error)) if is_outage(&error) => Err(fail::unavailable(error.chain())),
         Ok(_) => Ok(()),

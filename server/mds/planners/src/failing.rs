@@ -12,20 +12,20 @@ use ogee_mds_machine::row::OutReason;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Why a disk should be drained, if it should. Flapping, and a fault beside which the daemon `runs`,
-/// must last for `patience_ms`. A disk without a daemon is given up for its silence.
+/// must last for `timeout_ms`. A disk without a daemon is given up for its silence.
 pub fn reason_to_drain(
     row: &DiskRow,
     runs: bool,
-    patience_ms: u64,
+    timeout_ms: u64,
     now_unix_ms: u64,
 ) -> Option<OutReason> {
     let is_stuck =
-        runs && row.fault.is_some() && now_unix_ms.saturating_sub(row.fault_unix_ms) >= patience_ms;
+        runs && row.fault.is_some() && now_unix_ms.saturating_sub(row.fault_unix_ms) >= timeout_ms;
     if row.has_too_many_errors() || is_stuck || (row.is_failing() && !row.is_kept) {
         return Some(OutReason::Failing);
     }
     let lasted_ms = row.interruptions.last_unix_ms.saturating_sub(row.interruptions.first_unix_ms);
-    (row.is_flapping(now_unix_ms) && lasted_ms >= patience_ms).then_some(OutReason::Flapping)
+    (row.is_flapping(now_unix_ms) && lasted_ms >= timeout_ms).then_some(OutReason::Flapping)
 }
 
 /// Why a disk is not drained now.

@@ -98,7 +98,7 @@ pub enum HandOverReason {
 
 impl HandOverReason {
     /// For how long the reason must last.
-    pub const fn patience(self) -> Duration {
+    pub const fn time_limit(self) -> Duration {
         Duration::from_secs(match self {
             Self::Vacant | Self::Down | Self::Stopping => 0,
             Self::Unreachable | Self::Failing | Self::Balance => 2,

@@ -68,7 +68,7 @@ impl DiskRecords {
     /// Marks at most one failing or flapping disk out, and takes back those that no longer flap.
     pub(crate) async fn drain_failing(&self) -> Result<()> {
         let now = clock::unix_ms();
-        let patience_ms = clock::micros(self.rebuild_after) / 1000;
+        let timeout_ms = clock::micros(self.rebuild_after) / 1000;
         let out: BTreeMap<_, _> = self.core.rows::<OutRow>()?.into_iter().collect();
         let mut sick = BTreeSet::new();
         let mut due = BTreeMap::new();
@@ -87,7 +87,7 @@ impl DiskRecords {
                 }
                 Some(_) => {}
                 None => {
-                    let reason = reason_to_drain(&row, runs, patience_ms, now);
+                    let reason = reason_to_drain(&row, runs, timeout_ms, now);
                     due.extend(reason.map(|reason| (id, (reason, Box::new(row)))));
                 }
             }

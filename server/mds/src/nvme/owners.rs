@@ -225,7 +225,7 @@ impl NvmeOwners {
                 earlier.filter(|it| it.from == from && it.reason == reason && it.ahead <= ahead);
             let since = earlier.map_or_else(clock::now, |it| it.since);
             memory.pending.insert(export.id, PendingHandOver { from, reason, ahead, since });
-            if since.elapsed() < reason.patience() {
+            if since.elapsed() < reason.time_limit() {
                 continue;
             }
             if reason == HandOverReason::Balance {

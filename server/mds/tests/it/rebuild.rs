@@ -303,7 +303,7 @@ fn a_disk_that_flaps_or_stays_hung_is_drained_and_an_operator_can_take_it_back()
             ..Default::default()
         };
         let hung = m::DiskFault { kind: m::DiskFaultKind::Hung.into(), text: String::new() };
-        let patience = Duration::from_secs(REBUILD_AFTER_SECONDS.into());
+        let time_limit = Duration::from_secs(REBUILD_AFTER_SECONDS.into());
         for (fault, reason) in [(None, m::OutReason::Flapping), (Some(hung), m::OutReason::Failing)]
         {
             let began = now();
@@ -314,12 +314,12 @@ fn a_disk_that_flaps_or_stays_hung_is_drained_and_an_operator_can_take_it_back()
                 out(c, 2).await == Some(reason)
             })
             .await;
-            assert!((patience..2 * patience).contains(&began.elapsed()), "{reason}");
+            assert!((time_limit..2 * time_limit).contains(&began.elapsed()), "{reason}");
             c.report_disk(well.clone()).await.expect("taken");
-            pool.during(&c, sleep(2 * patience)).await;
+            pool.during(&c, sleep(2 * time_limit)).await;
             assert!(hosts(&mut c).await.values().all(|on| on.len() == 3 && !on.contains(&2)));
             c.set_out(m::SetOutRequest { chunkserver: 2, out: false }).await.expect("in");
-            pool.during(&c, sleep(2 * patience)).await;
+            pool.during(&c, sleep(2 * time_limit)).await;
             assert_eq!(out(&mut c, 2).await, None);
         }
     });

@@ -33,11 +33,11 @@ impl Leased {
         self.serves_within(0, Duration::ZERO)
     }
 
-    fn serves_within(&self, index: u64, patience: Duration) -> bool {
+    fn serves_within(&self, index: u64, time_limit: Duration) -> bool {
         let node = self.cluster.node(self.holder);
         let group = node.group(1);
         let term = self.term;
-        node.run(async move { group.follower_barrier(term, index, patience).await.is_ok() })
+        node.run(async move { group.follower_barrier(term, index, time_limit).await.is_ok() })
     }
 
     /// Commits a fence and checks that the holder obeys it. Returns the wait for the holder.

@@ -421,8 +421,8 @@ fn stuck_requests_outlast_two_successors_at_once_and_a_stop_takes_none_along() -
     vm.ring.kick_if_wanted();
 
     let words = ["daemon", "host", "--upgrade", &host.control()];
-    let patience = WATCHDOG.as_secs().to_string();
-    let spawn = || cluster.spawn_with(&words, &[("OGEE_TEST_HAND_OVER_SECONDS", &patience)]);
+    let time_limit = WATCHDOG.as_secs().to_string();
+    let spawn = || cluster.spawn_with(&words, &[("OGEE_TEST_HAND_OVER_SECONDS", &time_limit)]);
     let mut first = spawn()?;
     let mut last = spawn()?;
     old.handed_over()?;

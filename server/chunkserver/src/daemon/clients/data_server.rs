@@ -22,7 +22,7 @@ use ogee_proto::data::{
     ChunkListHeader, Command, CopyUpHeader, DecodeError, FollowerReadHeader, FollowerReadReply,
     Frame, HelloHeader, KeepAliveHeader, Opcode, OpenLayerHeader, PageMapHeader, ReadHeader,
     ReadIndexReply, ReadReply, Redirect, Role, Status, StatusHeader, StatusReply, ThinReply,
-    ZeroHeader, read_patience,
+    ZeroHeader, read_timeout,
 };
 use ogee_proto::link::{Handler, Responder};
 use ogee_proto::net::Peer;
@@ -494,9 +494,9 @@ async fn follower_read(
     let FollowerReadHeader { min_applied, read: header } = header;
     let index = if sim::injected(InjectedBug::IgnoreReadIndex) { 0 } else { min_applied };
     let group = &hosted.group;
-    let patience = read_patience(header.at.len);
+    let time_limit = read_timeout(header.at.len);
     let arrived = clock::now();
-    let permit = match group.follower_barrier(header.at.term, index, patience).await {
+    let permit = match group.follower_barrier(header.at.term, index, time_limit).await {
         Ok(permit) => permit,
         Err(error) => return answer_error(error, group.leader(), responder),
     };

@@ -28,8 +28,8 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 const POLL: Duration = Duration::from_millis(100);
 /// A worker waits no longer for a read, so that a bad page does not end the load.
-const READ_PATIENCE: Duration = Duration::from_millis(400);
-const FINAL_READ_PATIENCE: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_millis(400);
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// At the end, reads that fail are repeated for so long.
 const READABLE_WITHIN: Duration = Duration::from_secs(8);
 const LARGE_PAGES_MAX: u32 = 8;
@@ -200,7 +200,7 @@ impl Guest {
 
     /// An error is allowed until the cluster has healed. Wrong bytes never are.
     async fn read(&self, page: Page) -> Result<()> {
-        match timeout(READ_PATIENCE, self.disk.read(page.offset(), PAGE_BYTES)).await {
+        match timeout(READ_TIMEOUT, self.disk.read(page.offset(), PAGE_BYTES)).await {
             Ok(Ok(data)) => self.board.check(0, page, &data.to_vec()),
             _ => Ok(()),
         }
@@ -256,7 +256,7 @@ pub(super) async fn reader(board: Board) -> Result<()> {
     for (number, view) in views.into_iter().enumerate() {
         let disk = open_with_retries(&cluster, &view.name, OpenMode::ReadOnly).await?;
         let read = async |first: Page, count: u32| -> Result<Vec<u8>> {
-            let read = timeout(FINAL_READ_PATIENCE, disk.read(first.offset(), count * PAGE_BYTES));
+            let read = timeout(FINAL_READ_TIMEOUT, disk.read(first.offset(), count * PAGE_BYTES));
             Ok(read.await.context("no answer")??.to_vec())
         };
         let pages: Vec<Page> = Page::all().collect();

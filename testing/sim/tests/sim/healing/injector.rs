@@ -22,7 +22,7 @@ use rand::seq::IteratorRandom;
 use std::collections::BTreeSet;
 
 /// A script waits no longer for a move to begin, or for writes.
-const PATIENCE_MS: u64 = 4_000;
+const TIMEOUT_MS: u64 = 4_000;
 
 /// A disk that is gone, which the operator has yet to say.
 #[derive(Clone, Copy)]
@@ -115,7 +115,7 @@ impl<'a> Injector<'a> {
 
     fn await_writes(&mut self, count: usize) -> Result<()> {
         let writes = self.world.board.lock().writes + count;
-        self.world.within(PATIENCE_MS, |world| world.board.lock().writes >= writes).map(drop)
+        self.world.within(TIMEOUT_MS, |world| world.board.lock().writes >= writes).map(drop)
     }
 
     fn leave(&mut self, host: Host, how: Absence) -> Result<bool> {
@@ -274,7 +274,7 @@ impl<'a> Injector<'a> {
         self.world.out = Some(host);
         let new = self.world.add_disk(DISK_BYTES)?;
         self.world.command(Command::Out(host))?;
-        self.world.within(PATIENCE_MS, |world| world.disks[&new].survey.replica.is_some())?;
+        self.world.within(TIMEOUT_MS, |world| world.disks[&new].survey.replica.is_some())?;
         Ok(true)
     }
 

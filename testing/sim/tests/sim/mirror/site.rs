@@ -17,7 +17,7 @@ pub(crate) const PEER: &str = "other";
 pub(super) const DATA_KEYS: [u64; 2] = [0, 7];
 pub(super) const POLL: Duration = Duration::from_millis(200);
 /// Whatever an admin waits for must happen within this time.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIME_LIMIT: Duration = Duration::from_secs(180);
 
 pub(super) fn request(action: MirrorAction, force: bool) -> m::ChangeMirrorsRequest {
     let selection = Some(m::MirrorSelection { peer: PEER.into(), ..Default::default() });
@@ -95,7 +95,7 @@ impl Site {
             if is_so(&all) {
                 return Ok(());
             }
-            ensure!(began.elapsed() < PATIENCE, "waited in vain for {what}: {all:#?}");
+            ensure!(began.elapsed() < TIME_LIMIT, "waited in vain for {what}: {all:#?}");
             sleep(POLL).await;
         }
     }
@@ -110,7 +110,7 @@ impl Site {
             let reply = at_last(|| self.mds().change_mirrors(request.clone())).await;
             // A planned promotion gives up when one exchange has failed.
             let is_cut = reply.as_ref().is_err_and(|it| it.message.contains("does not answer"));
-            if is_cut && began.elapsed() < PATIENCE {
+            if is_cut && began.elapsed() < TIME_LIMIT {
                 sleep(POLL).await;
                 continue;
             }
@@ -120,7 +120,7 @@ impl Site {
                 changes.sort_by_key(|change| change.mirror.as_ref().map(|it| it.disk.clone()));
                 return changes.try_into().ok().context("there are not two changes");
             }
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIME_LIMIT {
                 let all = self.list().await?;
                 anyhow::bail!("{:?} still waits for {waits_for}: {all:#?}", request.action());
             }

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 const EPISODES: usize = 3;
 /// The longest wait for progress. The hosts' timeout for an IO comes on top.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIME_LIMIT: Duration = Duration::from_secs(30);
 
 struct Script {
     board: Arc<Board>,
@@ -98,7 +98,7 @@ impl Script {
         loop {
             match self.board.lock().sessions.iter().enumerate().find(lags) {
                 None => return Ok(()),
-                Some((index, session)) if began.elapsed() > PATIENCE + self.board.timeouts.io => {
+                Some((index, session)) if began.elapsed() > TIME_LIMIT + self.board.timeouts.io => {
                     bail!("session {index} has no {what} in time: {:?}", session.report)
                 }
                 Some(_) => {}
@@ -126,7 +126,7 @@ impl Script {
     async fn settle(&self) -> Result<Host> {
         let began = clock::now();
         while self.board.control.is_any_gateway_stopping() {
-            ensure!(began.elapsed() < PATIENCE, "a gateway does not finish its stop");
+            ensure!(began.elapsed() < TIME_LIMIT, "a gateway does not finish its stop");
             sleep(POLL).await;
         }
         self.new_size().await?;
@@ -138,7 +138,7 @@ impl Script {
             if let Some(owner) = owner.filter(|_| astray.is_none()) {
                 break owner;
             }
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIME_LIMIT {
                 bail!("a host has the paths {astray:?} to {:?}", self.operator.export().await?);
             }
             sleep(4 * POLL).await;
@@ -246,7 +246,7 @@ impl Script {
         self.strikes.order("passive gateways stop", &self.strikes.passive(owner), Order::Stop);
         let began = clock::now();
         while self.operator.owner().await? != Some(owner) {
-            ensure!(began.elapsed() < PATIENCE, "the only gateway does not get the volume");
+            ensure!(began.elapsed() < TIME_LIMIT, "the only gateway does not get the volume");
             sleep(4 * POLL).await;
         }
         self.heal_and_look().await
