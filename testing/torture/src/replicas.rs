@@ -203,7 +203,8 @@ fn differ(a: &Content, b: &Content) -> Option<String> {
     let other = a.iter().find(|(key, row)| b.get(key) != Some(row));
     other.map(|((version, row), mine)| {
         let theirs = &b[&(*version, *row)];
-        let what = if mine.data == theirs.data { "page map, births or checksums" } else { "data" };
+        let what =
+            if mine.data == theirs.data { "page map, write_indexes or checksums" } else { "data" };
         format!("{version:?}, row {row}: {what}")
     })
 }

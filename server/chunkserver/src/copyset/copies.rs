@@ -1,7 +1,7 @@
-//! Finds pages by their births in any version. A replica that has missed a merge or a flatten has
+//! Finds pages by their write indexes in any version. A replica that has missed a merge or a flatten has
 //! them under another key than its peers.
 //!
-//! Invariant: a page is taken only if it still has the birth that was asked for.
+//! Invariant: a page is taken only if it still has the write index that was asked for.
 
 use super::fetch::{FetchRequest, PagesAnswer};
 use crate::store::delta::PageId;
@@ -30,7 +30,7 @@ impl CopysetStore {
             for id in in_row {
                 let mut found = None;
                 for (key, row) in &rows {
-                    if found.is_none() && row.birth(id.in_row().1) == Some(id.birth) {
+                    if found.is_none() && row.write_index(id.in_row().1) == Some(id.write_index) {
                         let view = ChunkView::Version(key.version);
                         let read =
                             self.read_pages_locked(&guard, &view, id.page..id.page + 1).await?;
@@ -46,7 +46,7 @@ impl CopysetStore {
 
     /// Repairs those `bad` pages of a row that a peer has in any version, and returns them. Fails
     /// with [`ChunkStoreError::Busy`] without an answer, or with [`ChunkStoreError::NoBlocks`].
-    pub(super) async fn repair_by_birth(
+    pub(super) async fn repair_by_write_index(
         self: &Arc<Self>,
         key: RowKey,
         bad: PageSet,
@@ -55,8 +55,9 @@ impl CopysetStore {
         let version = key.version;
         let row = self.with_loaded_rows(|rows| rows.get(key)).await?.unwrap_or_default();
         let id = |page| {
-            let birth = row.birth(page).filter(|birth| is_written(*birth))?;
-            Some(PageId { version, page: first_page(key.row) + page, birth })
+            let write_index =
+                row.write_index(page).filter(|write_index| is_written(*write_index))?;
+            Some(PageId { version, page: first_page(key.row) + page, write_index })
         };
         let ids: Vec<_> = bad.iter().filter_map(id).collect();
         let mut repaired = PageSet::EMPTY;
@@ -77,12 +78,12 @@ impl CopysetStore {
                 PageState::Data { crc: own, .. } => own == *crc,
                 other => other == PageState::Damaged,
             };
-            if fits && row.birth(page) == Some(id.birth) {
+            if fits && row.write_index(page) == Some(id.write_index) {
                 pages.push((id.page, NewPage::Data { crc: *crc, bytes }));
                 repaired.insert(page);
             }
         }
-        // Index 0: the pages keep their births.
+        // Index 0: the pages keep their write indexes.
         self.store_pages(&guard, 0, version, &mut pages).await?;
         drop(guard);
         self.note_pages_repaired(key, pages.len()).await?;

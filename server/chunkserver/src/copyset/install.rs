@@ -92,7 +92,7 @@ struct Install<'a, S> {
     source: &'a S,
     /// Every column must reach this position.
     target: LogPos,
-    /// Pages with a later birth are new writes.
+    /// Pages with a later write index are new writes.
     began_index: u64,
     pace: Mutex<FetchPace>,
 }
@@ -255,7 +255,7 @@ impl<S: SnapshotSource> Install<'_, S> {
 
     /// The bytes of those pages that are no new writes.
     fn old_bytes(&self, pages: &[PageId]) -> usize {
-        PAGE * pages.iter().filter(|page| page.birth <= self.began_index).count()
+        PAGE * pages.iter().filter(|page| page.write_index <= self.began_index).count()
     }
 
     async fn fetch_pages(
@@ -386,26 +386,26 @@ impl CopysetStore {
             let holders: Vec<_> =
                 holders(*key).filter_map(|key| ours.get_key_value(&key)).collect();
             for page in row.damaged().iter() {
-                let birth = row.birth(page).expect("it is held");
+                let write_index = row.write_index(page).expect("it is held");
                 // If the sender has lost the row, our newest copy may still turn out to be right.
-                let mark = birth & UNSETTLED;
+                let mark = write_index & UNSETTLED;
                 let kept = holders.iter().find_map(|(holder, old)| {
-                    let own = old.birth(page).map(|own| own & !UNSETTLED | mark);
-                    let own = own.filter(|own| mark != 0 || *own == birth)?;
+                    let own = old.write_index(page).map(|own| own & !UNSETTLED | mark);
+                    let own = own.filter(|own| mark != 0 || *own == write_index)?;
                     let block = old.page(page).block().filter(|block| !donated.contains(*block))?;
                     Some((*holder, old.page(page), own, block))
                 });
                 let kept = kept.filter(|_| !has_bug_of_fetching_everything());
-                let Some((holder, state, birth, block)) = kept else {
+                let Some((holder, state, write_index, block)) = kept else {
                     let page = first_page(key.row) + page;
-                    wanted.extend(is_written(birth).then_some(PageId {
+                    wanted.extend(is_written(write_index).then_some(PageId {
                         version: key.version,
                         page,
-                        birth,
+                        write_index,
                     }));
                     continue;
                 };
-                row.write(page, state, birth);
+                row.write(page, state, write_index);
                 if holder != key {
                     donors.insert(holder.version);
                     donated.insert(block..block + 1);

@@ -1,7 +1,7 @@
 //! Repairs pages that fail their checksum or have none, using other replicas.
 //!
 //! The replica asks all peers for the bad pages of a *row* (256 pages of one version). A copy
-//! counts if it has the same birth ([`crate::store::row`]), however far the peer lags. The checksum
+//! counts if it has the same write index ([`crate::store::row`]), however far the peer lags. The checksum
 //! alone cannot tell an old copy: all pages that end in their own CRC32C have the same one.
 //!
 //! A peer is *in step* if each side has applied the other's last change to the row. If such a peer
@@ -98,7 +98,7 @@ impl OwnRow {
     /// Whether the peer has said all that it will ever know of our bad pages.
     fn is_in_step(&self, peer: &RowAnswer) -> bool {
         let is_level = peer.applied >= self.row.last_index && self.applied >= peer.last_index();
-        self.bad.iter().all(|page| match (self.row.birth(page), peer.row.birth(page)) {
+        self.bad.iter().all(|page| match (self.row.write_index(page), peer.row.write_index(page)) {
             _ if self.row.unsettled().contains(page) => peer.row.unsettled().contains(page),
             // It has kept the right block, and will learn that from us.
             (Some(ours), Some(theirs)) if theirs == ours | UNSETTLED => false,
@@ -108,9 +108,10 @@ impl OwnRow {
 
     /// The right content of a bad page of the row, if a peer has sent it.
     fn proven<'a>(&self, page: u32, peers: &'a [Peer]) -> Option<NewPage<'a>> {
-        let birth = self.row.birth(page).filter(|birth| *birth < UNSETTLED)?;
+        let write_index =
+            self.row.write_index(page).filter(|write_index| *write_index < UNSETTLED)?;
         let answers = peers.iter().filter_map(|peer| peer.answer.as_ref());
-        let mut equal = answers.filter(|peer| peer.row.birth(page) == Some(birth));
+        let mut equal = answers.filter(|peer| peer.row.write_index(page) == Some(write_index));
         equal.find_map(|peer| match (self.row.page(page), peer.row.page(page)) {
             (PageState::Data { crc, .. }, _) => {
                 peer.page(page).filter(|bytes| crc32c(bytes) == crc).map(NewPage::of)
@@ -243,7 +244,7 @@ impl CopysetStore {
         // A peer on the other side of a merge or a flatten has the page in another version.
         for (other, peer) in others.iter().zip(&peers) {
             if outcome == RepairOutcome::OutOfStep && peer.answer.is_some() {
-                match self.repair_by_birth(key, asked, other).await {
+                match self.repair_by_write_index(key, asked, other).await {
                     Ok(pages) if pages.contains(row_of(page).1) => outcome = RepairOutcome::Good,
                     Ok(_) | Err(ChunkStoreError::Busy | ChunkStoreError::NoBlocks(_)) => {}
                     Err(error) => return Err(error),

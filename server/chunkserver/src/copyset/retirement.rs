@@ -145,6 +145,6 @@ impl CopysetStore {
             let loaded = self.rows_to_change(key.version, pages_of_row(key.row)).await?;
             self.settle(&guard, key, &loaded, &theirs);
         }
-        self.repair_by_birth(key, bad, leaving).await.map(drop)
+        self.repair_by_write_index(key, bad, leaving).await.map(drop)
     }
 }

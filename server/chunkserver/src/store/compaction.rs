@@ -189,10 +189,14 @@ impl CopysetStore {
                     let pages: Vec<_> =
                         moved.iter().map(|p| (first_page(row) + p, old.page(p))).collect();
                     self.set_pages(guard, &mut state, index, target, &pages, &loaded);
-                    let birth =
-                        |p| Some((p, old.birth(p)? | if kept.contains(p) { UNSETTLED } else { 0 }));
-                    let births: Vec<_> = moved.iter().filter_map(birth).collect();
-                    inherit_births(&mut state, target.row(row), index, &births);
+                    let write_index = |p| {
+                        Some((
+                            p,
+                            old.write_index(p)? | if kept.contains(p) { UNSETTLED } else { 0 },
+                        ))
+                    };
+                    let write_indexes: Vec<_> = moved.iter().filter_map(write_index).collect();
+                    inherit_write_indexes(&mut state, target.row(row), index, &write_indexes);
                 }
                 self.note_fill(&mut state, index, target.row(row), &loaded);
                 state.bad_pages.follow_merge(source.row(row), target.row(row), moved);
@@ -205,21 +209,21 @@ impl CopysetStore {
     }
 }
 
-/// Gives pages of a row the births of their sources. The entry at `index` has just put them there.
-pub(super) fn inherit_births(
+/// Gives pages of a row the write indexes of their sources. The entry at `index` has just put them there.
+pub(super) fn inherit_write_indexes(
     state: &mut CopysetState,
     key: RowKey,
     index: u64,
-    births: &[(u32, u64)],
+    write_indexes: &[(u32, u64)],
 ) {
-    if births.is_empty() {
+    if write_indexes.is_empty() {
         return;
     }
     let clean = || unreachable!("the entry has made the row dirty");
     state.change_row(key, clean, |row| {
         row.inherited_index = index;
-        for (page, birth) in births {
-            row.write(*page, row.page(*page), *birth);
+        for (page, write_index) in write_indexes {
+            row.write(*page, row.page(*page), *write_index);
         }
     });
 }
@@ -489,12 +493,12 @@ impl CopysetStore {
             let copy = |(i, page)| Some((page, copy_of(read, i)?));
             pages.extend(run.clone().enumerate().filter_map(copy));
         }
-        let all = self.births_of(&above, pages_of_row(header.row)).await?;
+        let all = self.write_indexes_of(&above, pages_of_row(header.row)).await?;
         let copied = pages.iter().map(|(page, _)| row_of(*page).1);
-        let births: Vec<_> =
+        let write_indexes: Vec<_> =
             copied.map(|page| (page, all[page as usize].unwrap_or(UNSETTLED))).collect();
         self.store_pages(guard, index, target, &mut pages).await?;
-        inherit_births(&mut self.state(), target.row(header.row), index, &births);
+        inherit_write_indexes(&mut self.state(), target.row(header.row), index, &write_indexes);
         self.note_fill(&mut self.state(), index, target.row(header.row), &loaded);
         if !reads.is_empty() {
             // The ancestors may hold none of the pages. A replica that has lost their row cannot

@@ -247,7 +247,7 @@ impl CopysetStore {
         }
     }
 
-    /// Stops all answers, because this replica's births mean other pages in its group now.
+    /// Stops all answers, because this replica's write indexes mean other pages in its group now.
     pub(crate) fn diverged(&self) -> ChunkStoreError {
         self.state().loaded = false;
         ChunkStoreError::Diverged

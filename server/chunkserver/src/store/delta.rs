@@ -1,7 +1,7 @@
 //! [`Delta`]: what some columns have gained and lost since a replica last saw them. Pure. Byte
 //! tables: `docs/internals/formats/chunkserver.md`.
 //!
-//! A delta names pages by their births ([`super::row`]) and holds no data. Invariant: its checksum
+//! A delta names pages by their write indexes ([`super::row`]) and holds no data. Invariant: its checksum
 //! covers its request, so nobody can take another replica's delta for their own.
 
 use super::error::{ChunkStoreError, Result};
@@ -48,7 +48,7 @@ pub struct PageId {
     /// The page of the chunk.
     pub page: u32,
     /// The index of the entry that wrote it.
-    pub birth: u64,
+    pub write_index: u64,
 }
 
 fn put_version(version: VersionKey, out: &mut Vec<u8>) {
@@ -80,13 +80,13 @@ impl PageId {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         put_version(self.version, out);
         put_varint(self.page.into(), out);
-        put_varint(self.birth, out);
+        put_varint(self.write_index, out);
     }
 
     pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
         let version = take_version(fields)?;
         let page = fields.varint_below(PAGES_PER_CHUNK.into())?;
-        Ok(Self { version, page, birth: fields.varint()? })
+        Ok(Self { version, page, write_index: fields.varint()? })
     }
 }
 

@@ -147,29 +147,29 @@ impl CopysetStore {
         self.with_loaded_rows(|rows| Self::plan(rows, view, pages.clone())).await
     }
 
-    /// The birth of each page as a view sees it now; `None` if no version holds it.
-    pub(crate) async fn births_of(
+    /// The write index of each page as a view sees it now; `None` if no version holds it.
+    pub(crate) async fn write_indexes_of(
         self: &Arc<Self>,
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<Vec<Option<u64>>> {
-        let births = self.with_loaded_rows(|rows| {
-            let mut births = vec![None; pages.len()];
+        let write_indexes = self.with_loaded_rows(|rows| {
+            let mut write_indexes = vec![None; pages.len()];
             for version in rows.state.sources(view) {
                 for row in row_of(pages.start).0..=row_of(pages.end - 1).0 {
                     let Some(known) = rows.get(version.row(row)) else { continue };
-                    let all = pages.clone().map(row_of).zip(&mut births);
-                    for ((_, page), birth) in all.filter(|((of, _), _)| *of == row) {
-                        *birth = birth.or_else(|| known.birth(page));
+                    let all = pages.clone().map(row_of).zip(&mut write_indexes);
+                    for ((_, page), write_index) in all.filter(|((of, _), _)| *of == row) {
+                        *write index = write_index.or_else(|| known.write_index(page));
                     }
                 }
-                if !births.contains(&None) {
+                if !write_indexes.contains(&None) {
                     break;
                 }
             }
-            births
+            write_indexes
         });
-        births.await
+        write_indexes.await
     }
 
     fn plan(rows: &mut RowReader<'_>, view: &ChunkView, pages: Range<u32>) -> Vec<PageSource> {

@@ -8,9 +8,9 @@
 //! with few changes is stored as its old record plus a *patch*, so that one random write does not
 //! cost 2 KiB of index.
 //!
-//! Each page has a *birth*: the index of the log entry that wrote its content. A merge, a flatten
+//! Each page has a *write index*: the index of the log entry that wrote its content. A merge, a flatten
 //! and a repair keep it. An entry writes one version, so in a copyset **two pages with the same
-//! chunk, number and birth are equal**. A checksum cannot prove that.
+//! chunk, number and write index are equal**. A checksum cannot prove that.
 //!
 //! A page of a lost row is *unsettled*: it may really be absent, zero or data. It cannot be read
 //! until another replica says which. Meanwhile it may keep a block that could turn out to be right.
@@ -35,15 +35,15 @@ const ADDRESS_BYTES: usize = 5;
 /// Bytes of memory that a row costs in the maps that hold it.
 const MAP_ENTRY_BYTES: usize = 160;
 
-/// Set in the birth of an unsettled page. The other bits are the birth of its block, if it has one.
+/// Set in the write index of an unsettled page. The other bits are the write index of its block, if it has one.
 pub(crate) const UNSETTLED: u64 = 1 << 63;
 
-/// The birth of a page that a salvage has marked as lost. No replica ever had its content.
+/// The write index of a page that a salvage has marked as lost. No replica ever had its content.
 pub(crate) const NEVER_WRITTEN: u64 = 0;
 
-/// Whether a birth names a content that some replica may have.
-pub(crate) const fn is_written(birth: u64) -> bool {
-    birth != NEVER_WRITTEN && birth < UNSETTLED
+/// Whether a write index names a content that some replica may have.
+pub(crate) const fn is_written(write_index: u64) -> bool {
+    write_index != NEVER_WRITTEN && write_index < UNSETTLED
 }
 
 /// States, checksums and data blocks of 256 pages.
@@ -51,7 +51,7 @@ pub(crate) const fn is_written(birth: u64) -> bool {
 pub struct Row {
     /// Raft index of the last entry that changed the row.
     pub last_index: u64,
-    /// Index of the last merge or flatten that gave it pages with an earlier birth; 0 for none.
+    /// Index of the last merge or flatten that gave it pages with an earlier write index; 0 for none.
     /// No later entry has changed the true state of an unsettled page.
     pub inherited_index: u64,
     /// Pages with a block and a checksum.
@@ -64,11 +64,11 @@ pub struct Row {
     extent_starts: PageSet,
     /// The block of each of those.
     addresses: SmallVec<[u64; 2]>,
-    /// Held pages whose birth is not that of the page before.
-    birth_starts: PageSet,
-    /// The birth of each of those.
-    births: SmallVec<[u64; 2]>,
-    /// Pages whose birth has [`UNSETTLED`].
+    /// Held pages whose write index is not that of the page before.
+    write_index_starts: PageSet,
+    /// The write index of each of those.
+    write_indexes: SmallVec<[u64; 2]>,
+    /// Pages whose write index has [`UNSETTLED`].
     unsettled: PageSet,
     /// The pages changed since the row was stored whole; `None` if that record takes no patch.
     patched: Option<PageSet>,
@@ -124,9 +124,9 @@ impl Row {
     }
 
     /// Like a [`Row::write`] of zeros to every page. Returns the blocks that they had.
-    pub(crate) fn zero_all(&mut self, birth: u64) -> Vec<Extent> {
+    pub(crate) fn zero_all(&mut self, write_index: u64) -> Vec<Extent> {
         let old = std::mem::take(self);
-        self.write(0, PageState::Zero, birth);
+        self.write(0, PageState::Zero, write_index);
         self.zero = PageSet::ALL;
         self.last_index = old.last_index;
         self.inherited_index = old.inherited_index;
@@ -144,19 +144,19 @@ impl Row {
         self.held().minus(self.unsettled)
     }
 
-    /// Gives the unsettled pages the states and births that they have in `truth`, as far as that
+    /// Gives the unsettled pages the states and write indexes that they have in `truth`, as far as that
     /// knows them. Passes each block that turns out to be outdated to `release`.
     pub(crate) fn settle(&mut self, truth: &Self, mut release: impl FnMut(u64)) {
         let pages = self.unsettled.minus(truth.unsettled);
         let mut new = self.only(self.held().minus(pages));
         for page in pages.iter() {
-            if let Some(birth) = truth.birth(page) {
+            if let Some(write_index) = truth.write_index(page) {
                 let state = match truth.page(page) {
                     PageState::Zero => PageState::Zero,
-                    _ if self.birth(page) == Some(birth | UNSETTLED) => self.page(page),
+                    _ if self.write_index(page) == Some(write_index | UNSETTLED) => self.page(page),
                     _ => PageState::Damaged,
                 };
-                new.write(page, state, birth);
+                new.write(page, state, write_index);
             }
             if let (Some(block), None) = (self.block(page), new.block(page)) {
                 release(block);
@@ -186,13 +186,14 @@ impl Row {
 
     /// The index of the entry that wrote a page's content; `None` if the page is absent.
     #[must_use]
-    pub fn birth(&self, page: u32) -> Option<u64> {
+    pub fn write_index(&self, page: u32) -> Option<u64> {
         let holds = |pages: &PageSet| page < PAGES_PER_ROW && pages.contains(page);
         if !(holds(&self.mapped) || holds(&self.zero) || holds(&self.damaged)) {
             return None;
         }
-        let start = self.birth_starts.last_up_to(page).expect("a held page has a birth");
-        Some(self.births[self.birth_starts.rank(start)])
+        let start =
+            self.write_index_starts.last_up_to(page).expect("a held page has a write index");
+        Some(self.write_indexes[self.write_index_starts.rank(start)])
     }
 
     /// The pages that a replica may lack if it has applied the entries below `from_index`.
@@ -202,9 +203,11 @@ impl Row {
             return self.held();
         }
         let mut changed = PageSet::EMPTY;
-        let ends = self.birth_starts.iter().skip(1).chain([PAGES_PER_ROW]);
-        for ((start, end), birth) in self.birth_starts.iter().zip(ends).zip(&self.births) {
-            if *birth >= from_index {
+        let ends = self.write_index_starts.iter().skip(1).chain([PAGES_PER_ROW]);
+        for ((start, end), write_index) in
+            self.write_index_starts.iter().zip(ends).zip(&self.write_indexes)
+        {
+            if *write_index >= from_index {
                 changed = changed.union(PageSet::range(start..end));
             }
         }
@@ -230,22 +233,23 @@ impl Row {
             inherited_index: self.inherited_index,
             zero: self.zero,
             damaged: self.data(),
-            birth_starts: self.birth_starts,
-            births: self.births.clone(),
+            write_index_starts: self.write_index_starts,
+            write_indexes: self.write_indexes.clone(),
             unsettled: self.unsettled,
             ..Self::default()
         }
     }
 
-    /// Takes over these pages of `other`, as far as it holds them, with their births and blocks.
+    /// Takes over these pages of `other`, as far as it holds them, with their write indexes and blocks.
     /// Passes each block that this replaces to `release`.
     pub fn copy_from(&mut self, other: &Self, pages: PageSet, mut release: impl FnMut(u64)) {
         self.changed_by(other.last_index);
         self.inherited_index = self.inherited_index.max(other.inherited_index);
         for page in pages.iter() {
-            let Some(birth) = other.birth(page) else { continue };
+            let Some(write_index) = other.write_index(page) else { continue };
             let new = other.page(page);
-            if let Some(old) = self.write(page, new, birth).filter(|old| Some(*old) != new.block())
+            if let Some(old) =
+                self.write(page, new, write_index).filter(|old| Some(*old) != new.block())
             {
                 release(old);
             }
@@ -301,7 +305,7 @@ impl Row {
             + MAP_ENTRY_BYTES
             + size_of_val(&self.crcs[..]).next_power_of_two()
             + size_of_val(&self.addresses[..]).next_power_of_two()
-            + size_of_val(&self.births[..]).next_power_of_two()
+            + size_of_val(&self.write_indexes[..]).next_power_of_two()
     }
 
     /// CRC32C over the page states and checksums; `None` if the row needs repair, since that is
@@ -319,15 +323,15 @@ impl Row {
         self.last_index = self.last_index.max(index);
     }
 
-    /// Like [`Row::write`], but the page keeps its birth. A new one gets the row's last index.
+    /// Like [`Row::write`], but the page keeps its write index. A new one gets the row's last index.
     pub fn set(&mut self, page: u32, state: PageState) -> Option<u64> {
-        self.write(page, state, self.birth(page).unwrap_or(self.last_index))
+        self.write(page, state, self.write_index(page).unwrap_or(self.last_index))
     }
 
     /// Changes a page and returns the block that it had. Panics for [`PageState::Absent`].
-    pub fn write(&mut self, page: u32, state: PageState, birth: u64) -> Option<u64> {
+    pub fn write(&mut self, page: u32, state: PageState, write_index: u64) -> Option<u64> {
         assert!(page < PAGES_PER_ROW, "a page number is relative to its row");
-        self.set_birth(page, birth);
+        self.set_write_index(page, write_index);
         let old = self.block(page);
         let before = page.checked_sub(1).and_then(|before| self.block(before));
         let after = self.block(page + 1);
@@ -351,19 +355,19 @@ impl Row {
         old
     }
 
-    fn set_birth(&mut self, page: u32, birth: u64) {
-        if birth >= UNSETTLED {
+    fn set_write_index(&mut self, page: u32, write_index: u64) {
+        if write_index >= UNSETTLED {
             self.unsettled.insert(page);
         } else {
             self.unsettled.remove(page);
         }
-        let before = page.checked_sub(1).and_then(|before| self.birth(before));
-        let after = self.birth(page + 1);
-        let own = (before != Some(birth)).then_some(birth);
-        set_value(&mut self.birth_starts, &mut self.births, page, own);
+        let before = page.checked_sub(1).and_then(|before| self.write_index(before));
+        let after = self.write_index(page + 1);
+        let own = (before != Some(write_index)).then_some(write_index);
+        set_value(&mut self.write_index_starts, &mut self.write_indexes, page, own);
         if after.is_some() {
-            let next = after.filter(|after| *after != birth);
-            set_value(&mut self.birth_starts, &mut self.births, page + 1, next);
+            let next = after.filter(|after| *after != write_index);
+            set_value(&mut self.write_index_starts, &mut self.write_indexes, page + 1, next);
         }
     }
 
@@ -403,13 +407,15 @@ impl Row {
     /// Appends the fields that are sent to other replicas: all but the addresses.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         self.put_states(out);
-        self.put_births(out);
+        self.put_write_indexes(out);
     }
 
-    fn put_births(&self, out: &mut Vec<u8>) {
+    fn put_write_indexes(&self, out: &mut Vec<u8>) {
         put_varint(self.inherited_index, out);
-        put_pages(self.birth_starts, out);
-        self.births.iter().for_each(|birth| put_varint(self.last_index.wrapping_sub(*birth), out));
+        put_pages(self.write_index_starts, out);
+        self.write_indexes
+            .iter()
+            .for_each(|write_index| put_varint(self.last_index.wrapping_sub(*write_index), out));
     }
 
     fn put_states(&self, out: &mut Vec<u8>) {
@@ -423,29 +429,30 @@ impl Row {
     /// Reads what [`Row::put`] wrote. The blocks are numbered from 0, as the pages of a message.
     pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
         let mut row = Self::take_states(fields)?;
-        row.take_births(fields)?;
+        row.take_write_indexes(fields)?;
         Ok(row)
     }
 
-    fn take_births(&mut self, fields: &mut FieldReader<'_>) -> Result<()> {
+    fn take_write_indexes(&mut self, fields: &mut FieldReader<'_>) -> Result<()> {
         self.inherited_index = fields.varint()?;
         let starts = take_pages(fields)?;
-        // Each run of held pages begins with a birth.
-        if !self.birth_starts.minus(starts).union(starts.minus(self.held())).is_empty() {
+        // Each run of held pages begins with a write index.
+        if !self.write_index_starts.minus(starts).union(starts.minus(self.held())).is_empty() {
             return Err(fields.error());
         }
-        self.birth_starts = starts;
-        self.births.clear();
+        self.write_index_starts = starts;
+        self.write_indexes.clear();
         for page in starts.iter() {
-            let birth = self.last_index.wrapping_sub(fields.varint()?);
-            if page.checked_sub(1).and_then(|before| self.birth(before)) == Some(birth) {
+            let write_index = self.last_index.wrapping_sub(fields.varint()?);
+            if page.checked_sub(1).and_then(|before| self.write_index(before)) == Some(write_index)
+            {
                 return Err(fields.error());
             }
-            self.births.push(birth);
+            self.write_indexes.push(write_index);
         }
-        if self.births.iter().any(|birth| *birth >= UNSETTLED) {
+        if self.write_indexes.iter().any(|write_index| *write_index >= UNSETTLED) {
             for page in self.held().iter() {
-                if self.birth(page) >= Some(UNSETTLED) {
+                if self.write_index(page) >= Some(UNSETTLED) {
                     self.unsettled.insert(page);
                 }
             }
@@ -471,8 +478,8 @@ impl Row {
             row.addresses.push(row.mapped.rank(run.start) as u64);
         }
         for run in row.held().runs() {
-            row.birth_starts.insert(run.start);
-            row.births.push(row.last_index);
+            row.write_index_starts.insert(run.start);
+            row.write_indexes.push(row.last_index);
         }
         Ok(row)
     }
@@ -487,9 +494,11 @@ impl Row {
         for address in &self.addresses {
             body.extend_from_slice(&address.to_le_bytes()[..ADDRESS_BYTES]);
         }
-        // A row that one large write has made needs no births.
-        if self.inherited_index > 0 || self.births.iter().any(|birth| *birth != self.last_index) {
-            self.put_births(&mut body);
+        // A row that one large write has made needs no write indexes.
+        if self.inherited_index > 0
+            || self.write_indexes.iter().any(|write_index| *write_index != self.last_index)
+        {
+            self.put_write_indexes(&mut body);
         }
         seal(key, body)
     }
@@ -512,7 +521,7 @@ impl Row {
             let stored = fields.take(ADDRESS_BYTES * starts.len())?;
             row.addresses = stored.chunks_exact(ADDRESS_BYTES).map(address).collect();
             if !fields.rest().is_empty() {
-                row.take_births(fields)?;
+                row.take_write_indexes(fields)?;
             }
             row.note_stored_whole();
             Ok(row)
@@ -583,7 +592,7 @@ mod tests {
             let key = VersionKey::new(LayerId(1), ChunkIndex(2), VolumeSeq(3)).row(4);
             let mut row = Row::default();
             let mut plain = [PageState::Absent; 256];
-            let mut births = [None; 256];
+            let mut write_indexes = [None; 256];
             for (index, (first, len, kind, checkpoints)) in (1..).zip(steps) {
                 row.changed_by(index);
                 for page in first..256.min(first + len) {
@@ -595,10 +604,10 @@ mod tests {
                     };
                     let old = std::mem::replace(&mut plain[page as usize], state);
                     prop_assert_eq!(row.write(page, state, index), old.block());
-                    births[page as usize] = Some(index);
+                    write_indexes[page as usize] = Some(index);
                 }
-                prop_assert!((0..256).map(|page| row.birth(page)).eq(births));
-                let newer = (0..256).filter(|page| births[*page as usize] > Some(index / 2));
+                prop_assert!((0..256).map(|page| row.write_index(page)).eq(write_indexes));
+                let newer = (0..256).filter(|page| write_indexes[*page as usize] > Some(index / 2));
                 prop_assert!(row.changed_from(index / 2 + 1).iter().eq(newer));
                 prop_assert!((0..256).map(|page| row.page(page)).eq(plain));
                 prop_assert_eq!(row.addresses.len(), row.extents().len());

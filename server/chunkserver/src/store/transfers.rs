@@ -319,7 +319,9 @@ impl CopysetStore {
             let (key, page) = wanted.in_row();
             let version = key.version;
             let row = frozen.delta.rows.get(&key);
-            match row.filter(|row| row.birth(page) == Some(wanted.birth)).map(|row| row.page(page))
+            match row
+                .filter(|row| row.write_index(page) == Some(wanted.write_index))
+                .map(|row| row.page(page))
             {
                 Some(PageState::Data { crc, block }) => {
                     Ok(PageSource::Data { version, crc, block })

@@ -4,7 +4,7 @@
 //! They become damaged pages of the base version. So they fail in every snapshot and clone, until a
 //! write or a discard covers them. Invariant: no page that a version holds is changed or hidden.
 
-use super::compaction::{BASE_SEQ, inherit_births};
+use super::compaction::{BASE_SEQ, inherit_write_indexes};
 use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::Result;
 use super::key::{ChunkKey, VersionKey, row_of};
@@ -58,8 +58,8 @@ impl CopysetStore {
         self.store_pages(guard, index, target, &mut pages).await?;
         for row in rows_of(u16::MAX) {
             let marked = pages.iter().map(|(page, _)| row_of(*page)).filter(|(of, _)| *of == row);
-            let births: Vec<_> = marked.map(|(_, page)| (page, NEVER_WRITTEN)).collect();
-            inherit_births(&mut self.state(), target.row(row), index, &births);
+            let write_indexes: Vec<_> = marked.map(|(_, page)| (page, NEVER_WRITTEN)).collect();
+            inherit_write_indexes(&mut self.state(), target.row(row), index, &write_indexes);
             self.note_fill(&mut self.state(), index, target.row(row), &loaded);
         }
         Ok(())

@@ -302,8 +302,11 @@ impl CopysetStore {
         }
         let view = ChunkView::Version(version);
         let read = self.read_pages(&view, pages_of(&shadow.header.at)).await?;
-        // After the read: a page that has its birth now had it then.
-        let births = self.births_of(&view, pages_of(&shadow.header.at)).await?;
-        Ok(births.iter().all(|birth| *birth == Some(shadow.pos.index)).then_some(read))
+        // After the read: a page that has its write index now had it then.
+        let write_indexes = self.write_indexes_of(&view, pages_of(&shadow.header.at)).await?;
+        Ok(write_indexes
+            .iter()
+            .all(|write_index| *write_index == Some(shadow.pos.index))
+            .then_some(read))
     }
 }

@@ -327,7 +327,7 @@ impl CopysetStore {
     }
 
     /// Records the new page states and releases the old blocks. `loaded` must have been loaded
-    /// under the same guard. With index 0 the pages keep their births: only their blocks change.
+    /// under the same guard. With index 0 the pages keep their write indexes: only their blocks change.
     #[expect(clippy::too_many_arguments, reason = "two of them are the locks")]
     pub(crate) fn set_pages(
         &self,
@@ -358,8 +358,10 @@ impl CopysetStore {
                 }
                 for (page, new) in in_row {
                     let page = row_of(*page).1;
-                    let birth = if index == 0 { row.birth(page).unwrap_or(0) } else { index };
-                    old_blocks.extend(row.write(page, *new, birth).map(|block| block..block + 1));
+                    let write_index =
+                        if index == 0 { row.write_index(page).unwrap_or(0) } else { index };
+                    old_blocks
+                        .extend(row.write(page, *new, write_index).map(|block| block..block + 1));
                 }
             });
             state.record_digest(key, index);

@@ -177,11 +177,11 @@ fn rows() {
 
     row.inherited_index = 0x7f;
     row.write(1, row.page(1), 0x1230);
-    let births = "7f 05 00010810ff 00 04 00 00 00";
+    let write_indexes = "7f 05 00010810ff 00 04 00 00 00";
     golden(
         &key,
         &row.encode(&key),
-        &format!("01 3412000000000000 {sets} {crcs} {extents} {births}"),
+        &format!("01 3412000000000000 {sets} {crcs} {extents} {write_indexes}"),
     );
     assert_eq!(Row::decode(&key, &row.encode(&key)).expect("decode"), row);
 }
@@ -244,7 +244,7 @@ fn delta_request() -> DeltaRequest {
 
 #[test]
 fn requests() {
-    let pages = vec![PageId { version: VERSION, page: 0x100, birth: 7 }];
+    let pages = vec![PageId { version: VERSION, page: 0x100, write_index: 7 }];
     for (request, hex) in [
         (FetchRequest::Weight(delta_request()), "01 01 01 40 01 01 09"),
         (FetchRequest::Delta(delta_request()), "01 02 01 40 01 01 09"),

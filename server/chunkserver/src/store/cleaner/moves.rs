@@ -206,7 +206,7 @@ impl CopysetStore {
         state.taken.extend(fresh.into_extents());
         unused.iter().for_each(|block| state.release(*block..block + 1));
         for (version, pages) in moves {
-            // Index 0: the pages keep their births, and the row the index of its last change.
+            // Index 0: the pages keep their write indexes, and the row the index of its last change.
             self.set_pages(&guard, &mut state, 0, version, &pages, &loaded);
         }
         state.want_checkpoint();

@@ -570,7 +570,7 @@ impl Replica {
         }
     }
 
-    /// What all replicas must agree on, except for the data: each row's pages and their births.
+    /// What all replicas must agree on, except for the data: each row's pages and their write indexes.
     pub async fn outlines(&self) -> Vec<(RowKey, Row)> {
         let mut all = vec![];
         for key in self.store().rows_after(None, usize::MAX) {
