@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn files_are_never_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("precious");
+        let path = dir.path().join("retained");
         fs::write(&path, "data").unwrap();
         assert!(matches!(BoundSocket::bind(&path, None), Err(SocketError::NotASocket { .. })));
         assert_eq!(fs::read(&path).unwrap(), b"data");

@@ -262,14 +262,14 @@ def test_a_device_that_is_in_use_is_refused_and_other_data_needs_wipe(new_drive)
 
     partition = f"{device}p1"
     run(f"""echo ,1G | sfdisk --quiet --wipe always --label gpt {device}; partx --update {device}
-        mkfs.ext4 -q -L precious {partition}; mkdir other; mount {partition} other; echo 1 >other/a""")
+        mkfs.ext4 -q -L retained {partition}; mkdir other; mount {partition} other; echo 1 >other/a""")
     refuses("is mounted in a container")
     run("umount other")
     host.shell(f"mount {partition} other")
     refuses(f"{partition} is mounted at")
-    host.shell("umount other; echo 'LABEL=precious /home ext4 defaults 0 2' >>/etc/fstab")
+    host.shell("umount other; echo 'LABEL=retained /home ext4 defaults 0 2' >>/etc/fstab")
     refuses("/etc/fstab mounts")
-    host.shell("sed -i /precious/d /etc/fstab")
+    host.shell("sed -i /retained/d /etc/fstab")
     refuses("(it has ext4, gpt", option="")
     assert host.shell(f"mount {partition} other; cat other/a; umount other") == "1"
     assert host.mounts() == {"/srv/disk1": first} and not host.disks()[1]["out"]

@@ -73,7 +73,7 @@ fn main() -> Result<()> {
             "(SeaBIOS, SYSLINUX, Linux under QEMU)".to_owned(),
         ))
     })?;
-    vm.run_ok("echo precious >/mnt/file && sync")?;
+    vm.run_ok("echo retained >/mnt/file && sync")?;
     steps.run("snapshot it while it runs", || {
         let answer = cluster.json(&["snapshot", "create", "vm1@good", "--json"])?;
         Ok(((), took_ms(&answer)))
@@ -94,7 +94,7 @@ fn main() -> Result<()> {
     let mut vm = steps.run("boot it again, with its file", || {
         let mut vm = Vm::boot("demo-2", &QemuDisk::of(&backend))?;
         ensure!(
-            vm.run_ok("cat /mnt/file")? == "precious",
+            vm.run_ok("cat /mnt/file")? == "retained",
             "the file is not what it was at the snapshot"
         );
         Ok((vm, String::new()))

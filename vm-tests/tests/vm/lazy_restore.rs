@@ -95,7 +95,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     let socket = folder.join("lazy.sock");
     let backend = cluster.serve_with("vm1", &socket, &access)?;
     let mut vm = Vm::boot("lazy-restore-lazy", &QemuDisk::of(&backend))?;
-    vm.run_ok("echo precious >/mnt/kept && sync")?;
+    vm.run_ok("echo retained >/mnt/kept && sync")?;
 
     // The repository goes away under a guest that reads what it has never read.
     cluster.logs().expect(IO_WAITS);
@@ -134,14 +134,14 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     kill_now(&mut snapclone);
     ensure!(ended? == "done", "the hydrate task failed: {}", cluster.ok(&["task", "show", &task])?);
     vm.reboot()?;
-    assert_eq!(vm.run_ok("cat /mnt/kept")?, "precious");
+    assert_eq!(vm.run_ok("cat /mnt/kept")?, "retained");
     assert_eq!(vm.disk_errors()?, "");
     vm.power_off()?;
     backend.stop()?;
     std::fs::remove_dir_all(&repo).context("remove the repository")?;
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("lazy-restore-complete", &QemuDisk::of(&backend))?;
-    assert_eq!(vm.run_ok("cat /mnt/kept")?, "precious");
+    assert_eq!(vm.run_ok("cat /mnt/kept")?, "retained");
     vm.power_off()?;
     backend.stop()?;
     ensure!(cluster.checksum("vm1")? != sum, "the guest wrote to it");

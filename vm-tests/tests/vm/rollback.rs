@@ -17,7 +17,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     cluster.ok(&["volume", "clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("rollback-1", &QemuDisk::of(&backend))?;
-    vm.run_ok("echo precious >/mnt/before && sync")?;
+    vm.run_ok("echo retained >/mnt/before && sync")?;
 
     // The snapshot is taken of the live volume: exact, with everything the guest has synced.
     cluster.ok(&["snapshot", "create", "vm1@good"])?;
@@ -39,7 +39,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
 
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("rollback-2", &QemuDisk::of(&backend))?;
-    assert_eq!(vm.run_ok("cat /mnt/before")?, "precious");
+    assert_eq!(vm.run_ok("cat /mnt/before")?, "retained");
     ensure!(
         vm.run("test -e /mnt/after")?.code == 1,
         "a file written after the snapshot is still there"
@@ -66,7 +66,7 @@ fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
     let socket = cluster.folder().join("vm1.sock");
     let backend = cluster.serve_on("vm1", &socket)?;
     let mut vm = Vm::boot("rollback-waits", &QemuDisk::of(&backend))?;
-    vm.run_ok("echo precious >/mnt/before && sync")?;
+    vm.run_ok("echo retained >/mnt/before && sync")?;
     cluster.ok(&["snapshot", "create", "vm1@good"])?;
     vm.run_ok("echo late >/mnt/after && sync")?;
     backend.stop()?;
@@ -85,7 +85,7 @@ fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
     ensure!(cluster.checksum("vm1")? == good, "a guest wrote what it remembered over the snapshot");
     vm.kill();
     let mut vm = Vm::boot("rollback-waits-2", &QemuDisk::of(&backend))?;
-    assert_eq!(vm.run_ok("cat /mnt/before")?, "precious");
+    assert_eq!(vm.run_ok("cat /mnt/before")?, "retained");
     ensure!(
         vm.run("test -e /mnt/after")?.code == 1,
         "a file written after the snapshot is still there"

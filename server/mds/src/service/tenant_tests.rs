@@ -118,7 +118,7 @@ fn replacement_by(b: &mut Bench, source: &str) -> Command {
 #[test]
 fn an_operator_cannot_purge_a_volume_by_making_it_the_content_of_another() {
     let mut b = three_tenants();
-    let purge = replacement_by(&mut b, "own/precious");
+    let purge = replacement_by(&mut b, "own/retained");
     for who in [BOB, "operator:ann"] {
         let refusal = run_as(&mut b, who, purge.clone()).unwrap_err();
         assert!(refusal.to_string().contains("is not from a restore"), "{refusal}");

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const DAY_MS: u64 = 86_400_000;
 /// How long a sync stays that may be better than the ones after it.
-const PRECIOUS_MS: u64 = 7 * DAY_MS;
+const RETAINED_MS: u64 = 7 * DAY_MS;
 /// Twice the longest interval between syncs.
 const USUAL_GAP_MS_MAX: u64 = 2 * DAY_MS;
 /// Ends the name of the snapshot that keeps what a demoted volume held.
@@ -345,7 +345,7 @@ fn keep(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, interval_seconds: u3
 fn keep_longer(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, now_unix_ms: u64) -> Step<()> {
     let key = (id, point.snapshot);
     if let Some(row) = tx.get(&key)? {
-        tx.put(&key, &KeptSyncRow { until_unix_ms: now_unix_ms + PRECIOUS_MS, ..row });
+        tx.put(&key, &KeptSyncRow { until_unix_ms: now_unix_ms + RETAINED_MS, ..row });
     }
     Ok(())
 }
@@ -359,7 +359,7 @@ fn discount_gap(tx: &mut Tx<'_>, id: VolumeId, last_unix_ms: u64, now_unix_ms: u
     }
     for (key, row) in tx.under::<KeptSyncRow>(&id)? {
         if row.until_unix_ms > last_unix_ms {
-            let until_unix_ms = (row.until_unix_ms + gap_ms).min(now_unix_ms + PRECIOUS_MS);
+            let until_unix_ms = (row.until_unix_ms + gap_ms).min(now_unix_ms + RETAINED_MS);
             tx.put(&key, &KeptSyncRow { until_unix_ms, ..row });
         }
     }
