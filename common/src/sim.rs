@@ -184,7 +184,7 @@ pub enum SimEvent {
     /// A client holds its writes for a pool move. Faults aim at this moment.
     Hold {
         /// Whether it can no longer give the hold up.
-        is_vouched: bool,
+        is_confirmed: bool,
     },
 }
 

@@ -1,7 +1,7 @@
 //! The control task of an open volume, which follows it into other pools
 //! (`docs/internals/cutover.md`).
 //!
-//! Invariants: a writer that has vouched for its hold does no IO until the MDS has told it the
+//! Invariants: a writer that has confirmed its hold does no IO until the MDS has told it the
 //! outcome. A reader follows only to the same lineage, so it never misses a rollback.
 
 use crate::attachment::Attachment;

@@ -3,7 +3,7 @@
 //!
 //! Invariants: the client reports a hold only when no write can land any more: neither its own, nor
 //! an abandoned one, nor one of an earlier client. A hold expires by the client's own clock, unless
-//! the client has vouched for it.
+//! the client has confirmed it.
 
 use crate::attachment::Attachment;
 use crate::cluster::routing::ReplicaAddr;
@@ -49,7 +49,7 @@ impl Drop for HeldWrites {
 /// A hold that the client may still give up. Dropping this does so.
 pub(super) struct PendingHold {
     pub(super) token: u64,
-    vouch: oneshot::Sender<()>,
+    confirm: oneshot::Sender<()>,
     task: AbortOnDrop<Option<HeldWrites>>,
 }
 
@@ -59,15 +59,19 @@ impl PendingHold {
         session: Arc<ClientSession>,
         order: HoldOrder,
     ) -> Self {
-        let (vouch, vouched) = oneshot::channel();
+        let (confirm, confirmed) = oneshot::channel();
         let token = order.token;
-        Self { token, vouch, task: AbortOnDrop(tokio::spawn(hold(at, session, order, vouched))) }
+        Self {
+            token,
+            confirm,
+            task: AbortOnDrop(tokio::spawn(hold(at, session, order, confirmed))),
+        }
     }
 
     /// Stops the clock. `None` if the hold has expired.
-    pub(super) async fn vouch(mut self) -> Option<HeldWrites> {
-        self.vouch.send(()).ok()?;
-        sim::record(|| SimEvent::Hold { is_vouched: true });
+    pub(super) async fn confirm(mut self) -> Option<HeldWrites> {
+        self.confirm.send(()).ok()?;
+        sim::record(|| SimEvent::Hold { is_confirmed: true });
         (&mut self.task.0).await.ok()?
     }
 }
@@ -84,7 +88,7 @@ async fn hold(
     at: Arc<Attachment>,
     session: Arc<ClientSession>,
     order: HoldOrder,
-    vouched: oneshot::Receiver<()>,
+    confirmed: oneshot::Receiver<()>,
 ) -> Option<HeldWrites> {
     let token = order.token;
     let path = DataPath::new(&at, &session);
@@ -97,7 +101,7 @@ async fn hold(
     }
     let deadline = clock::now() + Duration::from_millis(order.millis.into()).min(HOLD_MAX);
     let held = HeldWrites::new(&at, &session, token);
-    sim::record(|| SimEvent::Hold { is_vouched: false });
+    sim::record(|| SimEvent::Hold { is_confirmed: false });
     let drain = async {
         at.admission.writes_ended().await;
         path.fence_everywhere().await.is_ok()
@@ -110,11 +114,11 @@ async fn hold(
     if sim::injected(InjectedBug::BrokenHold) {
         drop(held);
         answer(at.clone(), token, HoldAnswer::Held).await;
-        return vouched.await.ok().map(|()| HeldWrites::new(&at, &session, token));
+        return confirmed.await.ok().map(|()| HeldWrites::new(&at, &session, token));
     }
     tokio::select! {
         biased;
-        vouched = vouched => vouched.ok().map(|()| held),
+        confirmed = confirmed => confirmed.ok().map(|()| held),
         false = answer(at.clone(), token, HoldAnswer::Held) => None,
         () = tokio::time::sleep_until(deadline) => None,
     }

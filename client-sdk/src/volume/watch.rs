@@ -38,7 +38,7 @@ use tokio::sync::Notify;
 /// A move that dies must not leave its volume slow.
 const SLOW_FOR: Duration = Duration::from_secs(10);
 
-/// Watches a write attach until it vouches for a hold. Yields `None` if the attach ends first.
+/// Watches a write attach until it confirms a hold. Yields `None` if the attach ends first.
 pub(super) fn until_switch(
     AttachedLayer { at, backup }: &AttachedLayer,
     session: Arc<ClientSession>,
@@ -217,7 +217,7 @@ impl AttachWatcher {
             Event::Release(token) => drop(self.holding.take_if(|it| it.token == token)),
             Event::Switch(token) => {
                 if let Some(pending) = self.holding.take_if(|it| it.token == token)
-                    && let Some(held) = pending.vouch().await
+                    && let Some(held) = pending.confirm().await
                 {
                     return Break(Some(held));
                 }

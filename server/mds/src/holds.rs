@@ -1,7 +1,7 @@
 //! What the MDS asks of a volume's client at the end of a move to another pool: to slow down, to
 //! hold its writes, and to switch. `docs/internals/cutover.md` has the protocol.
 //!
-//! Invariants: the switch of an attached volume is proposed only after its client has vouched for
+//! Invariants: the switch of an attached volume is proposed only after its client has confirmed
 //! the hold. That client gets an answer only when the log has decided the switch for good.
 
 use crate::access::tickets::Tickets;
@@ -31,7 +31,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 enum ClientAnswer {
     Held(HoldAnswer),
     /// The client is in doubt. It learns the outcome when this sender is dropped.
-    Vouched(oneshot::Sender<()>),
+    Confirmed(oneshot::Sender<()>),
 }
 
 /// Who waits for a client's answer, by volume and token.
@@ -118,7 +118,7 @@ impl Holds {
             return self.core.propose(command).await;
         }
         let answer = self.ask(volume, token, Event::Switch(token), Duration::ZERO).await?;
-        let ClientAnswer::Vouched(_in_doubt) = answer else {
+        let ClientAnswer::Confirmed(_in_doubt) = answer else {
             return Err(failed(HoldFailure::Expired));
         };
         self.core.propose(command).await
@@ -163,7 +163,7 @@ impl Holds {
         self.core.lead_for_guest().await?;
         self.attach_of(&r)?;
         let (in_doubt, proposed) = oneshot::channel();
-        self.questions.answer(volume, token, ClientAnswer::Vouched(in_doubt));
+        self.questions.answer(volume, token, ClientAnswer::Confirmed(in_doubt));
         // The only signal is the end of the sender.
         let _ = proposed.await;
         if self.core.read(|tx| holds::find(tx, volume, token))?.is_some() {

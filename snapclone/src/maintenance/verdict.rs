@@ -131,7 +131,7 @@ impl MaintenanceRules {
         is_older(stored_unix_ms, self.grace, now_unix_ms)
     }
 
-    /// Whether the operator vouches for a removal.
+    /// Whether the operator confirms a removal.
     pub(super) fn trusts(&self, id: BackupId, removed_unix_ms: u64, now_unix_ms: u64) -> bool {
         self.trusted.contains(&id)
             || self.trusts_all && self.is_settled(removed_unix_ms, now_unix_ms)
@@ -205,7 +205,7 @@ impl Judge<'_> {
             let expired = if is_long_removed { &if_removed } else { &if_listed };
             let is_over = expired.contains(&id) || backup.key.reason == BackupReason::Parent;
             let is_credible = self.is_settled(backup) && !backup.is_contested;
-            let goes = is_over && is_credible || self.is_vouched_for(backup);
+            let goes = is_over && is_credible || self.is_confirmed(backup);
             if goes && !needed.contains(&id) {
                 going.insert(id, backup);
             } else {
@@ -214,7 +214,7 @@ impl Judge<'_> {
         }
         while let Some(child) = staying.pop() {
             for id in child.parent.iter().chain(&child.templates) {
-                if going.get(id).is_some_and(|parent| !self.is_vouched_for(parent)) {
+                if going.get(id).is_some_and(|parent| !self.is_confirmed(parent)) {
                     staying.extend(going.remove(id));
                 }
             }
@@ -226,7 +226,7 @@ impl Judge<'_> {
         self.rules.is_settled(backup.stored_unix_ms, self.now_unix_ms)
     }
 
-    fn is_vouched_for(&self, backup: &BackupFacts) -> bool {
+    fn is_confirmed(&self, backup: &BackupFacts) -> bool {
         let is_trusted = |removed| self.rules.trusts(backup.key.id, removed, self.now_unix_ms);
         backup.removed_unix_ms.is_some_and(is_trusted)
     }
@@ -236,7 +236,7 @@ impl Judge<'_> {
         self.is_settled(backup)
             && backup.taken_unix_ms() == backup.key.snapshot_unix_ms
             && !self.damaged.contains(&backup.key.id)
-            && !self.is_vouched_for(backup)
+            && !self.is_confirmed(backup)
     }
 
     fn expired(&self, counts: &dyn Fn(&BackupFacts) -> bool) -> HashSet<BackupId> {

@@ -48,7 +48,7 @@ fn a_partial_write_does_not_launder_rot() {
         replica.apply(&write(1, 512, vec![9; 512])).await;
         assert!(
             is_corrupt(&replica.read_at(1, 512, 512).await, 0),
-            "no checksum can vouch for the page"
+            "no checksum can confirm the page"
         );
         replica.apply(&write(1, 1024, vec![9; 512])).await;
         replica.apply(&zero(1, 0, 512)).await;

@@ -313,7 +313,7 @@ fn shadow_data_that_rotted_before_a_checkpoint_are_found_damaged() {
             replica
                 .read_at(1, 0, 4096)
                 .await
-                .expect_err("no checksum can vouch for the page")
+                .expect_err("no checksum can confirm the page")
                 .status(),
             Status::Corrupt
         );

@@ -154,7 +154,7 @@ impl NvmeOwners {
     /// The job.
     pub(crate) async fn tend(&self) -> Result<()> {
         for command in
-            self.view(|view| Vec::from_iter(view.exports().filter_map(|it| self.vouch(&it))))
+            self.view(|view| Vec::from_iter(view.exports().filter_map(|it| self.confirm(&it))))
         {
             self.core.propose(Command::Nvme(command.into())).await?;
         }
@@ -398,7 +398,7 @@ impl NvmeOwners {
     }
 
     /// Ends the doubt about a recovered export, if its gateways can.
-    fn vouch(&self, export: &ExportView<'_>) -> Option<NvmeCommand> {
+    fn confirm(&self, export: &ExportView<'_>) -> Option<NvmeCommand> {
         let row = export.row;
         if !row.is_in_doubt || !export.is_freshly_reported() {
             return None;
@@ -407,7 +407,7 @@ impl NvmeOwners {
             let active = || export.states().filter(|(_, it)| it.serving() == NvmeServing::Active);
             let has_told_all = |gateway| export.path_facts(gateway).heard_for >= Some(REPORT_GAP);
             if active().next().is_none() && export.gateways().all(has_told_all) {
-                return Some(NvmeCommand::Vouch(export.id, [].into()));
+                return Some(NvmeCommand::Confirm(export.id, [].into()));
             }
             // A former owner may still say "active". Only the present writer has a stream.
             let epoch = self.core.row::<VolumeRow>(&row.volume).ok()??.attached?.epoch;
@@ -420,6 +420,6 @@ impl NvmeOwners {
         // If the recovery has lost a resize or a host, its spec would shrink or take the disk.
         let is_known = |id: &u64| row.hosts.values().any(|host| host.id == *id);
         (state.size_bytes <= row.size_bytes && state.allowed.iter().all(is_known))
-            .then(|| NvmeCommand::Vouch(export.id, state.allowed.iter().copied().collect()))
+            .then(|| NvmeCommand::Confirm(export.id, state.allowed.iter().copied().collect()))
     }
 }

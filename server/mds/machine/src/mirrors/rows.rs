@@ -87,7 +87,7 @@ impl Default for SecondarySettingsRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PointHealth {
     Good,
-    /// Recovered metadata cannot vouch for it, so no sync is written on top of it.
+    /// Recovered metadata cannot confirm it, so no sync is written on top of it.
     Doubtful,
     Damaged,
 }

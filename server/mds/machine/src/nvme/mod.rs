@@ -58,7 +58,7 @@ pub enum NvmeCommand {
     Forget(NvmeGatewayId),
     /// After a recovery: a gateway has served this export all along, to the hosts with these ids.
     /// Without any, an unclaimed export ends.
-    Vouch(NvmeExportId, BTreeSet<u64>),
+    Confirm(NvmeExportId, BTreeSet<u64>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,12 +106,12 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &NvmeCommand, by_tenant: bool, now_m
             tx.clear::<NvmeGatewayRow>(id)?;
             gateways::review_all(tx)?;
         }
-        NvmeCommand::Vouch(id, hosts) => vouch(tx, *id, hosts, now_ms)?,
+        NvmeCommand::Confirm(id, hosts) => confirm(tx, *id, hosts, now_ms)?,
     }
     Ok(CommandOutcome::Done)
 }
 
-fn vouch(tx: &mut Tx<'_>, id: NvmeExportId, hosts: &BTreeSet<u64>, now_ms: u64) -> Step<()> {
+fn confirm(tx: &mut Tx<'_>, id: NvmeExportId, hosts: &BTreeSet<u64>, now_ms: u64) -> Step<()> {
     let found = tx.get::<NvmeExportRow>(&id)?.filter(|row| row.is_in_doubt);
     let Some(mut row) = found else { return Ok(()) };
     row.remove_hosts(|_, host| !hosts.contains(&host.id));

@@ -360,6 +360,6 @@ pub(super) fn golden_commands() -> [NvmeCommand; 7] {
         appoint(4, 70),
         register("g", "host:g"),
         NvmeCommand::Forget(GATEWAY),
-        NvmeCommand::Vouch(EXPORT, [2].into()),
+        NvmeCommand::Confirm(EXPORT, [2].into()),
     ]
 }

@@ -108,8 +108,8 @@ impl HealthFacts {
         member: &ReplicaRow,
     ) -> ReplicaState {
         let Some(disk) = self.disk_of(member) else { return ReplicaState::Missing };
-        // The leader vouches for its followers, and they vouch for it.
-        let is_vouched_for = copyset.members.iter().filter_map(|m| self.report_of(m)).any(|peer| {
+        // The leader confirms its followers, and they confirm it.
+        let is_confirmed = copyset.members.iter().filter_map(|m| self.report_of(m)).any(|peer| {
             let leads = member.chunkserver == copyset.leader;
             peer.has_quorum && (leads || peer.followers.contains(&member.replica))
         });
@@ -121,7 +121,7 @@ impl HealthFacts {
             Some(report) if votes && report.is_current() => ReplicaState::Current,
             Some(_) => ReplicaState::Stuck,
             None if disk.daemon.reports() => ReplicaState::Missing,
-            None if votes && is_vouched_for => ReplicaState::Current,
+            None if votes && is_confirmed => ReplicaState::Current,
             None => ReplicaState::Silent,
         }
     }

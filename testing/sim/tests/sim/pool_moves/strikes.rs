@@ -30,8 +30,8 @@ impl Scenario for Strikes {
     fn after_step(&mut self, events: &[SimEvent]) -> Result<()> {
         let now = self.cluster.now();
         for event in events {
-            if let SimEvent::Hold { is_vouched } = *event {
-                self.aim(now, is_vouched);
+            if let SimEvent::Hold { is_confirmed } = *event {
+                self.aim(now, is_confirmed);
             }
         }
         if self.heals.take_if(|at| *at <= now).is_some() {

@@ -135,7 +135,7 @@ fn an_nvme_export_that_may_have_ended_after_the_copy_returns_only_with_a_witness
         for (id, export) in &rows.exports {
             assert_eq!(export.is_unclaimed, newer_epochs > 0);
             let attached = bench.row("a").1.attached;
-            bench.run(Command::Nvme(NvmeCommand::Vouch(*id, [].into()).into())).unwrap();
+            bench.run(Command::Nvme(NvmeCommand::Confirm(*id, [].into()).into())).unwrap();
             assert_eq!(bench.shared.nvme().exports.is_empty(), export.is_unclaimed);
             assert_eq!(bench.row("a").1.attached, attached, "that client may be a VM");
         }

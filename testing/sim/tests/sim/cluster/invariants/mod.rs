@@ -78,7 +78,7 @@ pub(crate) fn parts(event: &SimEvent) -> [u64; 4] {
         SimEvent::Flushed { group, term, index, .. } => [4, group, term, index],
         SimEvent::MembersAppended { group, term, index, .. } => [5, group, term, index],
         SimEvent::Committed { group, term, index, .. } => [6, group, term, index],
-        SimEvent::Hold { is_vouched } => [20, is_vouched.into(), 0, 0],
+        SimEvent::Hold { is_confirmed } => [20, is_confirmed.into(), 0, 0],
         SimEvent::FollowerRead { group } => [7, group, 0, 0],
         SimEvent::Applied { group, index, term, crc, replica } => {
             [group, index, (term << 32) | u64::from(crc), replica]
