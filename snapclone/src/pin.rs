@@ -3,7 +3,7 @@
 //! Invariant: a pin is written after its layer exists, under a key that is never used again. So a
 //! pin may be released if the MDS, asked after the pin was listed, has no layer on that backup.
 //! Keys that may not delete release a pin by a note beside it. Anybody with those keys can write
-//! one, so a collection believes it only after its grace period.
+//! one, so a collection trusts it only after its grace period.
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::BackupId;

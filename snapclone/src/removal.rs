@@ -168,7 +168,7 @@ impl Repository {
     /// Finds backups that have expired by the rules of `new`, the backups that a policy has just
     /// made of one volume or one group. The number of requests per volume is bounded.
     ///
-    /// This believes the catalog. It is meant for the keys that wrote it. If those could not even
+    /// This trusts the catalog. It is meant for the keys that wrote it. If those could not even
     /// delete the record of their run, it finds nothing, in one request.
     pub fn displaced_by<'a>(&'a self, new: &'a [Index]) -> BoxFuture<'a, Result<Vec<BackupKey>>> {
         Box::pin(async move {

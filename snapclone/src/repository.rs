@@ -71,7 +71,7 @@ impl Repository {
                 return Err(exists());
             }
             backend.is_fit().await?;
-            // Maintenance believes only the first description. Not all keys may look for it.
+            // Maintenance trusts only the first description. Not all keys may look for it.
             if backend.originals().exists(REPOSITORY).await.unwrap_or(false)
                 && !backend.exists(REPOSITORY).await?
             {

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_pod_of_the_plugin_is_believed_whoever_has_approved_it() {
+    fn only_a_pod_of_the_plugin_is_trusted_whoever_has_approved_it() {
         for (user, nodes) in [("other", &["n1"][..]), ("plugin", &[]), ("plugin", &["n1", "n2"])] {
             let (_, mut request) = filed(user, nodes);
             add_condition(&mut request, "Approved", "");

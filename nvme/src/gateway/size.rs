@@ -1,4 +1,4 @@
-//! Finds the size that a host may be told. Linux believes the path that it has asked last, so a
+//! Finds the size that a host may be told. Linux trusts the path that it has asked last, so a
 //! size that a gateway merely remembers could shrink the disk.
 //!
 //! Invariants: the owner tells its own size, once it has confirmed that no successor serves. A

@@ -1,7 +1,7 @@
 //! Work on a whole repository: retention, garbage collection, lock renewal and rewinding.
 //!
 //! It needs no cluster, and may run with stronger keys than the backups. So it assumes that a thief
-//! has the backup keys and the encryption key, and believes only the storage's clock and the first
+//! has the backup keys and the encryption key, and trusts only the storage's clock and the first
 //! version of each object. Invariant: nothing that was written within the grace period makes it
 //! delete a backup, or stop locking one. ADR 0038 has the reasons.
 //!
@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | `history.rs` | the versions of one key |
 //! | `survey.rs` | reads all indexes, open runs and pins, and finds the blocks of backups |
-//! | `verdict.rs` | decides which backups have expired, and which removals to believe; no IO |
+//! | `verdict.rs` | decides which backups have expired, and which removals to trust; no IO |
 //! | `sites.rs` | decides which site records are needed |
 //! | `missing.rs` | marks the backups whose blocks the storage has lost |
 //! | `prune.rs`, `gc.rs`, `lock.rs`, `rewind.rs` | the operations |
@@ -45,7 +45,7 @@ const PARALLEL: usize = 16;
 pub struct Maintenance<'a> {
     /// The repository, best from [`RepoLocation::open_for_maintenance`].
     pub repo: &'a Repository,
-    /// What to believe.
+    /// What to trust.
     pub rules: MaintenanceRules,
     /// A cluster to ask for its lazy volumes, in addition to the pins.
     pub mds: Option<&'a MdsClient>,

@@ -1,4 +1,4 @@
-//! Decides which backups have expired, and which removals to believe. No IO.
+//! Decides which backups have expired, and which removals to trust. No IO.
 //!
 //! A *series* is the backups that one policy made of one volume. A backup expires only if every
 //! rule recorded in its series says so, both by the cluster's clock and by the storage's. So a
@@ -56,7 +56,7 @@ impl std::str::FromStr for PolicyRef {
     }
 }
 
-/// What the operator says. Unlike the repository, this is believed.
+/// What the operator says. Unlike the repository, this is trusted.
 #[derive(Debug, Clone)]
 pub struct MaintenanceRules {
     /// The time to notice an attack. What was stored within it makes nothing expire.
@@ -86,7 +86,7 @@ pub(super) struct BackupFacts {
     pub stored_unix_ms: u64,
     /// When a delete marker or another version has hidden it.
     pub removed_unix_ms: Option<u64>,
-    /// Its index has valid versions that differ. No rule is believed then.
+    /// Its index has valid versions that differ. No rule is trusted then.
     pub is_contested: bool,
 }
 
@@ -119,7 +119,7 @@ pub(super) struct Verdict {
 }
 
 impl MaintenanceRules {
-    /// Believes only the rules that the backups have recorded.
+    /// Trusts only the rules that the backups have recorded.
     #[must_use]
     pub fn new(grace: Duration) -> Self {
         let trusted = HashSet::new();
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_is_believed_only_if_the_rules_or_the_operator_say_so() {
+    fn a_removal_is_trusted_only_if_the_rules_or_the_operator_say_so() {
         let mut all = days(1..=5);
         all.iter_mut().for_each(|backup| backup.removed_unix_ms = Some(6 * DAY_MS));
         all[0].key.reason = BackupReason::Manual;

@@ -92,7 +92,7 @@ impl Server {
         response.into_body().read_to_string().expect("text")
     }
 
-    /// From now on moto believes nobody but a new user, who may do everything with S3: the user's
+    /// From now on moto trusts nobody but a new user, who may do everything with S3: the user's
     /// keys.
     fn check_keys(&self) -> (String, String) {
         let iam = |what: &str| {
@@ -112,7 +112,7 @@ impl Server {
     }
 }
 
-/// The keys that the server believes, or any.
+/// The keys that the server trusts, or any.
 fn keys() -> (String, String) {
     let keys = std::env::var("OGEE_TEST_S3_KEYS").unwrap_or_else(|_| "key:secret".to_owned());
     let (id, secret) = keys.split_once(':').expect("ID:SECRET");

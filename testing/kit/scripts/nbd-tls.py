@@ -1,7 +1,7 @@
 """Who is let in by a server that demands TLS, with libnbd: nbd-tls.py ADDRESS PORT EXPORT GOOD STRANGER ANONYMOUS UNBELIEVING
 
 The last four are folders for tls-certificates: of a good client, of one with a certificate of another authority, of one without a
-certificate, of one that does not believe the server's authority. While each is refused a good connection goes on. Prints what each
+certificate, of one that does not trust the server's authority. While each is refused a good connection goes on. Prints what each
 was told, and "ok" as its last line.
 """
 import socket

@@ -44,24 +44,24 @@ impl Authority {
         ServerTls::load(dir.path(), proof).unwrap()
     }
 
-    /// A client that believes this authority and shows a certificate of it.
+    /// A client that trusts this authority and shows a certificate of it.
     pub(crate) fn client(&self) -> Arc<ClientConfig> {
         self.client_of(self)
     }
 
-    /// A client that believes `server` and shows a certificate of this authority.
+    /// A client that trusts `server` and shows a certificate of this authority.
     pub(crate) fn client_of(&self, server: &Self) -> Arc<ClientConfig> {
         let (certificate, key) = self.issue(Usage::ClientAuth);
         let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
-        Arc::new(server.believed().with_client_auth_cert(chain, key).unwrap())
+        Arc::new(server.trusted().with_client_auth_cert(chain, key).unwrap())
     }
 
     pub(crate) fn client_without_certificate(&self) -> Arc<ClientConfig> {
-        Arc::new(self.believed().with_no_client_auth())
+        Arc::new(self.trusted().with_no_client_auth())
     }
 
-    fn believed(&self) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
+    fn trusted(&self) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.pem.as_bytes()).unwrap()).unwrap();
         let provider = ogee_proto::net::crypto_provider();

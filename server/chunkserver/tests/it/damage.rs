@@ -160,7 +160,7 @@ fn damaged_metadata_is_found() {
             flip(table, &key);
             let store = replica.store().process().copyset(COPYSET);
             let mut machine = ogee_chunkserver::copyset::CopysetMachine::new(store);
-            machine.load().await.expect_err("a damaged record is not believed");
+            machine.load().await.expect_err("a damaged record is not trusted");
             flip(table, &key);
         }
     });

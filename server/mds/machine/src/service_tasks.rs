@@ -3,7 +3,7 @@
 //! [`super::row::ServiceTaskState`] has the state diagram. A daemon takes a task, which raises the
 //! task's fence. Each later command carries owner and fence, and fails once another daemon has
 //! taken the task. Invariants:
-//! - If two instances believe that they own a task, the fence lets at most one change it.
+//! - If two instances assume that they own a task, the fence lets at most one change it.
 //! - An owner cannot change a task after it has released or ended it.
 //! - A task ends as cancelled only if cancellation was requested.
 //! - A task knows the volumes to back up by id, so a rename or a reused name does not redirect it.

@@ -65,7 +65,7 @@ struct TrackedProblem {
     grace: Duration,
     /// It has lasted for the delay, and has not ended since.
     is_open: bool,
-    /// The target believes that it is open.
+    /// The target assumes that it is open.
     is_announced: bool,
     /// It has been open, and the target has not heard of that.
     is_unreported: bool,

@@ -96,7 +96,7 @@ impl Caller {
     }
 
     /// Whether the caller's status takes the word of a member of this tenant, or of none.
-    pub(crate) fn believes(&self, tenant: Option<&str>) -> bool {
+    pub(crate) fn trusts(&self, tenant: Option<&str>) -> bool {
         tenant.is_none() || tenant == self.tenant()
     }
 

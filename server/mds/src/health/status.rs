@@ -162,7 +162,7 @@ impl ClusterHealth {
         let mut found = self.readers_of_bad_pages()?;
         let mut failed: BTreeMap<_, Vec<_>> = BTreeMap::new();
         let caller = Caller::current();
-        for reads in self.live.failed_reads(|tenant| caller.believes(tenant)) {
+        for reads in self.live.failed_reads(|tenant| caller.trusts(tenant)) {
             failed.entry((reads.volume, reads.snapshot)).or_default().extend(reads.ranges);
         }
         for ((volume, snapshot), ranges) in failed {
@@ -248,7 +248,7 @@ impl ClusterHealth {
         let mut clients = vec![];
         let mut tenant_clients: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (tenant, client) in self.client_facts()? {
-            match tenant.filter(|tenant| !caller.believes(Some(tenant))) {
+            match tenant.filter(|tenant| !caller.trusts(Some(tenant))) {
                 Some(tenant) => tenant_clients.entry(tenant).or_default().push(client),
                 None => clients.push(client),
             }
@@ -258,8 +258,7 @@ impl ClusterHealth {
         named.extend(tenant_clients.values().flatten().flat_map(ClientFacts::troubled_volumes));
         let daemons = self.upgrades.daemon_versions()?;
         let older = daemons.iter().filter(|d| d.up && d.level < feature_level());
-        let overdue =
-            self.believed_certificates().into_iter().filter(|(_, life)| life.is_overdue());
+        let overdue = self.trusted_certificates().into_iter().filter(|(_, life)| life.is_overdue());
         let mut facts = HealthFacts {
             disks,
             copysets,
@@ -293,10 +292,10 @@ impl ClusterHealth {
     }
 
     /// A tenant that does not renew its certificate puts nobody else at risk.
-    fn believed_certificates(&self) -> BTreeMap<Principal, mds::CertificateLife> {
+    fn trusted_certificates(&self) -> BTreeMap<Principal, mds::CertificateLife> {
         let caller = Caller::current();
         let mut all = self.members.certificates_in_use();
-        all.retain(|who, _| caller.believes(who.tenant()));
+        all.retain(|who, _| caller.trusts(who.tenant()));
         all
     }
 
@@ -513,7 +512,7 @@ impl ClusterHealth {
                 .collect(),
             cluster: cluster.cluster.to_vec().into(),
             certificate_seconds_left: self
-                .believed_certificates()
+                .trusted_certificates()
                 .values()
                 .map(|life| life.left().as_secs())
                 .min(),

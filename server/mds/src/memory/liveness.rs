@@ -399,16 +399,16 @@ impl Liveness {
             .collect()
     }
 
-    /// Those of the clients whose tenant `is_believed`.
+    /// Those of the clients whose tenant `is_trusted`.
     pub(crate) fn failed_reads(
         &self,
-        is_believed: impl Fn(Option<&str>) -> bool,
+        is_trusted: impl Fn(Option<&str>) -> bool,
     ) -> Vec<FailedReads> {
         let state = self.0.lock();
         let recent =
             state.clients.values().filter(|heard| heard.at.elapsed() < CLIENT_SILENT_AFTER);
-        let believed = recent.filter(|heard| is_believed(heard.tenant.as_deref()));
-        believed.flat_map(|heard| &heard.report.failed_reads).cloned().collect()
+        let trusted = recent.filter(|heard| is_trusted(heard.tenant.as_deref()));
+        trusted.flat_map(|heard| &heard.report.failed_reads).cloned().collect()
     }
 
     pub(crate) fn note_service_jobs(&self, report: JobsReport) {

@@ -1,7 +1,7 @@
 //! The `nodes_file`: the addresses of all MDS nodes, one per line, readable by all. So no
 //! configuration on this host has to change when another host joins.
 //!
-//! Invariant: the first line is this node's address as it is configured. A reader believes the file
+//! Invariant: the first line is this node's address as it is configured. A reader trusts the file
 //! only if it knows that address, because the file may be left over from another cluster.
 
 use super::roster_store::RosterStore;

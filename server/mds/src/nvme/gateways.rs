@@ -41,7 +41,7 @@ pub(crate) struct NvmeGateways {
 /// Whether the current caller may know of a gateway.
 pub(super) fn is_visible(gateway: &NvmeGatewayRow) -> bool {
     let caller = Caller::current();
-    caller.limited().is_none() || caller.believes(gateway.tenant())
+    caller.limited().is_none() || caller.trusts(gateway.tenant())
 }
 
 /// Fails with `NotFound`.

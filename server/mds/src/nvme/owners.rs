@@ -369,7 +369,7 @@ impl NvmeOwners {
         let shown = memory.troubles.values().filter(|trouble| {
             memory.is_fresh()
                 && trouble.since.elapsed() >= TROUBLE_AFTER
-                && caller.believes(trouble.tenant.as_deref())
+                && caller.trusts(trouble.tenant.as_deref())
         });
         shown.map(|trouble| trouble.problem.clone()).collect()
     }

@@ -2,7 +2,7 @@
 //! other. On losing leadership the node also closes all client streams.
 //!
 //! Invariant: each job's command is a no-op when it is not needed. So it is safe to repeat a job,
-//! and safe if two nodes both believe that they lead.
+//! and safe if two nodes both assume that they lead.
 
 use super::subjects::Subjects;
 use crate::call::error::Result;

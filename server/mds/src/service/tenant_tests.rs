@@ -366,7 +366,7 @@ async fn neither_lies_nor_silence_of_a_tenants_host_change_the_verdicts_of_other
     s.report_client(from("host:x", m::ClientReport { client: 8, ..lies })).await.unwrap();
     let all_is_well = m::ClientReport { client: 8, ..Default::default() };
     s.report_client(from("host:h@own", all_is_well)).await.unwrap();
-    assert_eq!(objections().len(), 1, "the cluster's own hypervisors are believed");
+    assert_eq!(objections().len(), 1, "the cluster's own hypervisors are trusted");
 }
 
 #[tokio::test(start_paused = true)]

@@ -35,7 +35,7 @@ pub(crate) enum LeaderEvent<'a, C> {
     },
     /// The core has refused to reserve slots.
     Refused(RaftError),
-    /// Unused slots must become blank entries, so that the log is as long as the core believes.
+    /// Unused slots must become blank entries, so that the log is as long as the core trusts.
     Close,
     /// Like `Close`, and the core must hear at once of acknowledgements for all entries so far.
     SyncCore,

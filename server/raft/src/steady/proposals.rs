@@ -44,7 +44,7 @@ struct ProposalState {
 }
 
 impl ProposalState {
-    /// Fails if the log may be shorter than the core believes.
+    /// Fails if the log may be shorter than the core trusts.
     fn health(&self) -> io::Result<()> {
         self.failure.clone().map_or(Ok(()), |failure| Err(io::Error::other(failure)))
     }
@@ -243,7 +243,7 @@ impl Proposals {
         self.step(&mut self.state.lock(), LeaderEvent::Refused(error));
     }
 
-    /// Fills all slots, so that the log is as long as the core believes. Fails if it is not.
+    /// Fills all slots, so that the log is as long as the core trusts. Fails if it is not.
     pub(crate) fn close(self: &Arc<Self>) -> io::Result<()> {
         let mut state = self.state.lock();
         self.step(&mut state, LeaderEvent::Close);

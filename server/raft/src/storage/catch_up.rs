@@ -63,7 +63,7 @@ impl CatchUp {
         installed.insert(target, (term, index));
     }
 
-    /// Leaves out the entries that `target` has from a snapshot. openraft believes that it has sent
+    /// Leaves out the entries that `target` has from a snapshot. openraft assumes that it has sent
     /// its last checkpoint, which may be much older.
     pub(crate) fn without_installed(
         &self,

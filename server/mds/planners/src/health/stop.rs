@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A fault shows in the facts within this time, even on a link that a client has to probe first.
-/// The caller must wait this long after the question before it believes a yes.
+/// The caller must wait this long after the question before it trusts a yes.
 pub const OBSERVATION: Duration = Duration::from_secs(6);
 /// A daemon or client that is silent for longer may just have died, or been cut off.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
