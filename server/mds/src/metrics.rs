@@ -234,10 +234,10 @@ impl Metrics {
         page.gauge("mds_policies_failing", "Policies that fail or are late", failing)?;
         let counts = summary.counts().map(|(state, count)| (state.as_str(), count.into()));
         page.gauges("backup_volumes", "Volumes by the state of their protection", "state", counts)?;
-        let census = self.subjects.protection.census();
+        let inventory = self.subjects.protection.inventory();
         let now = clock::unix_ms();
         let ages = |only_overdue: bool| {
-            let shown = census.ages.iter().filter(move |age| age.is_overdue || !only_overdue);
+            let shown = inventory.ages.iter().filter(move |age| age.is_overdue || !only_overdue);
             shown.map(|age| (&age.path[..], now.saturating_sub(age.since_unix_ms) / 1000))
         };
         let meaning = "Since its last good backup, or else since its creation";

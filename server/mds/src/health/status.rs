@@ -69,7 +69,7 @@ const ADDR_BYTES_MAX: usize = 260;
 
 /// The result of a scan of all volumes, which is needed only if a copyset is lost.
 #[derive(Debug, Default)]
-struct VolumeCensus {
+struct VolumeInventory {
     /// The position in the log for which it holds.
     applied: u64,
     /// Volumes with chunks in lost copysets.
@@ -79,31 +79,33 @@ struct VolumeCensus {
     is_hit: HashMap<LayerId, bool>,
 }
 
-impl VolumeCensus {
+impl VolumeInventory {
     fn renewed(&self, tx: &Tx<'_>, applied: u64) -> Step<Self> {
         let lost = tx.all::<LostCopysetRow>()?.into_iter().map(|(id, _)| id).collect();
-        let mut census = Self { applied, lost, ..Self::default() };
-        if census.lost.is_empty() {
-            return Ok(census);
+        let mut inventory = Self { applied, lost, ..Self::default() };
+        if inventory.lost.is_empty() {
+            return Ok(inventory);
         }
         for (id, volume) in tx.all::<VolumeRow>()? {
             if volume.is_deleted() {
                 continue;
             }
             let is_hit = match self.is_hit.get(&volume.layer) {
-                Some(known) if self.lost == census.lost => *known,
-                _ => salvage::bytes_in(tx, volume.layer, volume.size_bytes, &census.lost, 1)? > 0,
+                Some(known) if self.lost == inventory.lost => *known,
+                _ => {
+                    salvage::bytes_in(tx, volume.layer, volume.size_bytes, &inventory.lost, 1)? > 0
+                }
             };
-            census.is_hit.insert(volume.layer, is_hit);
-            census.with_losses.extend(is_hit.then_some(id.0));
+            inventory.is_hit.insert(volume.layer, is_hit);
+            inventory.with_losses.extend(is_hit.then_some(id.0));
         }
-        Ok(census)
+        Ok(inventory)
     }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct HealthMemory {
-    census: Mutex<Arc<VolumeCensus>>,
+    inventory: Mutex<Arc<VolumeInventory>>,
     /// The last search for the readers of bad pages, and when the next may begin.
     unreadable: Mutex<Option<(UnreadableData, Instant)>>,
     /// Clients probe all their links when this changes.
@@ -137,13 +139,13 @@ pub(crate) struct ClusterHealth {
 }
 
 impl ClusterHealth {
-    fn census(&self) -> Result<Arc<VolumeCensus>> {
+    fn inventory(&self) -> Result<Arc<VolumeInventory>> {
         let applied = self.core.log.applied();
-        let mut census = self.memory.census.lock();
-        if census.applied != applied {
-            *census = Arc::new(self.core.read(|tx| census.renewed(tx, applied))?);
+        let mut inventory = self.memory.inventory.lock();
+        if inventory.applied != applied {
+            *inventory = Arc::new(self.core.read(|tx| inventory.renewed(tx, applied))?);
         }
-        Ok(census.clone())
+        Ok(inventory.clone())
     }
 
     fn readers_of_bad_pages(&self) -> Result<UnreadableData> {
@@ -253,7 +255,7 @@ impl ClusterHealth {
                 None => clients.push(client),
             }
         }
-        let volumes_with_losses = self.census()?.with_losses.clone();
+        let volumes_with_losses = self.inventory()?.with_losses.clone();
         let mut named = volumes_with_losses.clone();
         named.extend(tenant_clients.values().flatten().flat_map(ClientFacts::troubled_volumes));
         let daemons = self.upgrades.daemon_versions()?;
@@ -275,10 +277,10 @@ impl ClusterHealth {
             certificates_overdue: overdue
                 .map(|(who, life)| (who.to_string(), life.left()))
                 .collect(),
-            mirrors: self.mirror_views.census().facts.clone(),
+            mirrors: self.mirror_views.inventory().facts.clone(),
             nvme: self.nvme_owners.problems(),
             failing_targets: self.memory.failing_targets.lock().clone(),
-            backups: self.protection.census().facts.clone(),
+            backups: self.protection.inventory().facts.clone(),
             daemons_to_upgrade: (self.core.level()? < feature_level()).then(|| older.count()),
             maintenance: BTreeMap::new(),
             shutting_down: BTreeSet::new(),
@@ -516,7 +518,7 @@ impl ClusterHealth {
                 .values()
                 .map(|life| life.left().as_secs())
                 .min(),
-            mirrors: self.mirror_views.census().summaries.clone(),
+            mirrors: self.mirror_views.inventory().summaries.clone(),
             mds: nodes,
             mds_may_fail,
             applied: self.core.log.applied(),

@@ -6,7 +6,7 @@
 //! | `link` | what the leader remembers of one peer, and the state of a mirror that follows |
 //! | `retention` | which syncs a secondary keeps |
 //! | `steps` | notices when the wall clock steps back |
-//! | `views` | holds that memory; catalogs, listings, and the census for status and metrics |
+//! | `views` | holds that memory; catalogs, listings, and the inventory for status and metrics |
 //! | `settings` | policies and the secondary's settings |
 //! | `source` | offers syncs to a peer, and decides what it may read |
 //! | `secondary` | plans, begins and commits syncs |

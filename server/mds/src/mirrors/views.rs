@@ -31,13 +31,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const MIRRORS_AT_ONCE: usize = 256;
-/// The census takes at most one part in this many of the time.
-const CENSUS_SHARE: u32 = 20;
+/// The inventory takes at most one part in this many of the time.
+const INVENTORY_SHARE: u32 = 20;
 
 pub(super) type MirrorRows = Vec<(VolumeId, MirrorRow)>;
 
 #[derive(Default)]
-pub(crate) struct MirrorCensus {
+pub(crate) struct MirrorInventory {
     pub(crate) summaries: Vec<mds::MirrorSummary>,
     pub(crate) facts: Arc<Vec<MirrorFacts>>,
     next: Option<Instant>,
@@ -47,7 +47,7 @@ pub(crate) struct MirrorCensus {
 pub(crate) struct MirrorMemory {
     term: Term,
     links: BTreeMap<PeerId, PeerLink>,
-    census: Arc<MirrorCensus>,
+    inventory: Arc<MirrorInventory>,
     steps: StepDetector,
 }
 
@@ -336,15 +336,15 @@ impl MirrorViews {
         Ok(found)
     }
 
-    pub(crate) fn census(&self) -> Arc<MirrorCensus> {
-        self.memory().census.clone()
+    pub(crate) fn inventory(&self) -> Arc<MirrorInventory> {
+        self.memory().inventory.clone()
     }
 
     /// A job of the leader.
-    pub(crate) async fn take_census(&self) -> Result<()> {
+    pub(crate) async fn take_inventory(&self) -> Result<()> {
         self.settle().await?;
         let began = clock::now();
-        if self.census().next.is_some_and(|next| began < next) {
+        if self.inventory().next.is_some_and(|next| began < next) {
             return Ok(());
         }
         let peers = BTreeMap::from_iter(self.core.rows::<PeerRow>()?);
@@ -358,8 +358,9 @@ impl MirrorViews {
             facts.push(found);
         }
         summaries.sort_by(|a, b| a.peer.cmp(&b.peer));
-        let next = Some(began + (began.elapsed() * CENSUS_SHARE).min(GRACE / 4));
-        self.memory().census = Arc::new(MirrorCensus { summaries, facts: Arc::new(facts), next });
+        let next = Some(began + (began.elapsed() * INVENTORY_SHARE).min(GRACE / 4));
+        self.memory().inventory =
+            Arc::new(MirrorInventory { summaries, facts: Arc::new(facts), next });
         Ok(())
     }
 

@@ -6,7 +6,7 @@
 //! | `selection` | which volumes it covers, and in which groups |
 //! | `calls` | changing and showing policies; beginning runs |
 //! | `losses` | which changes need a confirmation |
-//! | `protection` | the state of each volume, and the census for status and metrics |
+//! | `protection` | the state of each volume, and the inventory for status and metrics |
 
 pub(crate) mod calls;
 pub(crate) mod losses;

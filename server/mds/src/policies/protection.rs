@@ -1,7 +1,7 @@
-//! How well each volume is protected: listings, and the census that status and metrics show.
+//! How well each volume is protected: listings, and the inventory that status and metrics show.
 //!
 //! Invariants: a volume is OK only if it has a good backup, and a policy that will make the next.
-//! Status reads no volume. A leader job takes the census, in a small share of the time.
+//! Status reads no volume. A leader job takes the inventory, in a small share of the time.
 
 use super::calls::LoadedPolicy;
 use super::selection::{Candidate, Coverage, Selectors};
@@ -31,10 +31,10 @@ use std::time::Duration;
 /// Volumes in one page of a listing, and how many the MDS reads to find them.
 const LISTED_MAX: usize = 512;
 const SEARCHED_MAX: usize = 8192;
-/// The census takes at most one part in this many of the time.
-const CENSUS_SHARE: u32 = 50;
-/// A leader that was stalled during a census must not rest for long.
-const CENSUS_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The inventory takes at most one part in this many of the time.
+const INVENTORY_SHARE: u32 = 50;
+/// A leader that was stalled during an inventory must not rest for long.
+const INVENTORY_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// So many volumes have a metric: those with the oldest backups.
 const AGES_MAX: usize = 10_000;
 const STAGING: &str = "policies skip this name; if no restore is filling it, rename or delete it";
@@ -49,7 +49,7 @@ pub(crate) struct BackupAge {
 
 /// The result of one pass over all policies and volumes. Empty if there is no policy.
 #[derive(Default)]
-pub(crate) struct Census {
+pub(crate) struct Inventory {
     pub(crate) facts: Arc<BackupFacts>,
     /// Overdue ones first, and then the oldest.
     pub(crate) ages: Vec<BackupAge>,
@@ -57,7 +57,7 @@ pub(crate) struct Census {
     by_tenant: BTreeMap<String, mds::ProtectionSummary>,
 }
 
-impl Census {
+impl Inventory {
     fn count(&mut self, tenant: Option<&str>, add: impl Fn(&mut mds::ProtectionSummary)) {
         add(&mut self.all);
         if let Some(tenant) = tenant {
@@ -162,8 +162,8 @@ fn judge(
 
 #[derive(Default)]
 pub(crate) struct ProtectionMemory {
-    census: Mutex<Arc<Census>>,
-    next_census: Mutex<Option<Instant>>,
+    inventory: Mutex<Arc<Inventory>>,
+    next_inventory: Mutex<Option<Instant>>,
 }
 
 /// Knows each volume's policies and its last good backup.
@@ -174,18 +174,18 @@ pub(crate) struct Protection {
 }
 
 impl Protection {
-    pub(crate) fn census(&self) -> Arc<Census> {
-        self.memory.census.lock().clone()
+    pub(crate) fn inventory(&self) -> Arc<Inventory> {
+        self.memory.inventory.lock().clone()
     }
 
-    /// The part of the census that the caller may see.
+    /// The part of the inventory that the caller may see.
     pub(crate) fn summary(&self) -> mds::ProtectionSummary {
-        let census = self.census();
+        let inventory = self.inventory();
         if let Some(who) = Caller::current().limited() {
-            let own = who.tenant().and_then(|tenant| census.by_tenant.get(tenant));
+            let own = who.tenant().and_then(|tenant| inventory.by_tenant.get(tenant));
             return own.cloned().unwrap_or_default();
         }
-        let mut summary = census.all.clone();
+        let mut summary = inventory.all.clone();
         if summary.policies == 0 {
             let volumes = count_of(self.core.shared.volume_totals(|totals| totals.count));
             summary.volumes_by_state.insert(State::Uncovered.into(), volumes);
@@ -193,21 +193,21 @@ impl Protection {
         summary
     }
 
-    pub(crate) async fn take_census(&self) -> Result<()> {
+    pub(crate) async fn take_inventory(&self) -> Result<()> {
         let began = clock::now();
-        if self.memory.next_census.lock().is_some_and(|next| began < next) {
+        if self.memory.next_inventory.lock().is_some_and(|next| began < next) {
             return Ok(());
         }
-        let mut census = Census::default();
+        let mut inventory = Inventory::default();
         let policies = self.core.read(|tx| {
             let policies = load_policies(tx)?;
             let mut own = policies.iter().filter(|it| top_folder(&it.row.spec.name).is_none());
             let cause = own.find_map(|policy| policy.trouble(tx, &self.leases).transpose());
-            Arc::make_mut(&mut census.facts).cause = cause.transpose()?;
+            Arc::make_mut(&mut inventory.facts).cause = cause.transpose()?;
             Ok(policies)
         })?;
         let selectors = Selectors::new(policies.iter().map(|policy| &policy.row.spec));
-        policies.iter().for_each(|policy| census.add_policy(policy));
+        policies.iter().for_each(|policy| inventory.add_policy(policy));
         let mut cursor = (!policies.is_empty()).then_some(VolumeId(0));
         // A cluster whose policies only mirror gets no warning about volumes without backups.
         let expects_copies = policies.iter().any(|policy| policy.row.spec.has_schedule());
@@ -217,16 +217,16 @@ impl Protection {
             for volume in self.core.read(|tx| Candidate::page(tx, &mut cursor))? {
                 let row = self.core.row(&volume.id)?.unwrap_or_default();
                 let verdict = judge(&volume, row, &selectors.coverage(&volume), &policies);
-                census.add_volume(volume, &verdict, expects_copies);
+                inventory.add_volume(volume, &verdict, expects_copies);
             }
             worked += page_began.elapsed();
             tokio::task::yield_now().await;
         }
-        census.ages.sort_by_key(|age| (!age.is_overdue, age.since_unix_ms));
-        census.ages.truncate(AGES_MAX);
-        *self.memory.census.lock() = Arc::new(census);
-        *self.memory.next_census.lock() =
-            Some(began + (worked * CENSUS_SHARE).min(CENSUS_PAUSE_MAX));
+        inventory.ages.sort_by_key(|age| (!age.is_overdue, age.since_unix_ms));
+        inventory.ages.truncate(AGES_MAX);
+        *self.memory.inventory.lock() = Arc::new(inventory);
+        *self.memory.next_inventory.lock() =
+            Some(began + (worked * INVENTORY_SHARE).min(INVENTORY_PAUSE_MAX));
         Ok(())
     }
 

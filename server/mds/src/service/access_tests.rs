@@ -573,7 +573,7 @@ async fn a_tenants_policies_reach_no_further_than_itself() {
     let start_after = "a".to_owned();
     let listed = s.list_policies(from(who, m::ListPoliciesRequest { start_after })).await.unwrap();
     assert_eq!((listed.get_ref().policies.len(), listed.get_ref().more), (16, false));
-    s.subjects.as_ref().unwrap().protection.take_census().await.unwrap();
+    s.subjects.as_ref().unwrap().protection.take_inventory().await.unwrap();
     let status = s.cluster_status(from(who, m::Empty {})).await.unwrap().into_inner();
     assert_eq!(status.protection.unwrap().volumes_by_state.values().sum::<u32>(), 1);
 }

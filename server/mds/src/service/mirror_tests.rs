@@ -322,8 +322,8 @@ impl Site {
     }
 
     async fn problems(&self) -> (Vec<String>, Vec<String>) {
-        self.mds.mirror_views.take_census().await.unwrap();
-        let facts = self.mds.mirror_views.census().facts[0].clone();
+        self.mds.mirror_views.take_inventory().await.unwrap();
+        let facts = self.mds.mirror_views.inventory().facts[0].clone();
         (facts.late, facts.conflicts)
     }
 }
@@ -1100,7 +1100,7 @@ async fn a_periodic_pass_continues_across_syncs_and_only_reports_what_it_finds()
         assert_eq!(mirror.state(), MirrorState::Differs);
         assert_eq!((found.differing_bytes, found.first_difference), (2 * MIB, 7 * MIB));
         site.problems().await;
-        assert_eq!(site.mds.mirror_views.census().facts[0].differing, ["vms/x"]);
+        assert_eq!(site.mds.mirror_views.inventory().facts[0].differing, ["vms/x"]);
     }
 
     pass(6 * 86_400).await;
@@ -1411,7 +1411,7 @@ async fn status_and_a_failover_name_the_disk_of_a_vm_that_is_not_mirrored() {
     let (a, b) = sites(&["vms/root", "data", "unrelated"]).await;
     let unmirrored = async |site: &Site| {
         site.problems().await;
-        site.mds.mirror_views.census().facts[0].unmirrored.clone()
+        site.mds.mirror_views.inventory().facts[0].unmirrored.clone()
     };
     let skipped = |reply: m::ChangeMirrorsReply| {
         let skipped = reply.changes.into_iter().filter(|change| !change.skipped.is_empty());

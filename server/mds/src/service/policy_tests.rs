@@ -110,7 +110,7 @@ impl Site {
     }
 
     async fn problems(&self) -> Vec<String> {
-        self.0.protection.take_census().await.unwrap();
+        self.0.protection.take_inventory().await.unwrap();
         let all = self.0.health.cluster_status().await.unwrap().problems;
         let own = all.iter().filter(|problem| problem.text.contains("ogee policy"));
         own.map(|problem| format!("{}: {}", problem.severity(), problem.text)).collect()
@@ -315,7 +315,7 @@ async fn a_failed_snapshot_makes_no_backup_overdue() {
     for is_backup in [false, true] {
         site.work(TaskEnd::Failed).await;
         assert_eq!((site.states().await, site.problems().await.len()), (vec!["failed"], 1));
-        assert_eq!(site.0.protection.census().ages[0].is_overdue, is_backup);
+        assert_eq!(site.0.protection.inventory().ages[0].is_overdue, is_backup);
     }
 }
 
