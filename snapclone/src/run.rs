@@ -188,7 +188,7 @@ impl Run {
                     PackedBlock::Known(block) => block,
                     PackedBlock::New(block, object) => break (block, object),
                 };
-                // A dead run's block may be torn, and a base's may have rotted. We have the
+                // A dead run's block may be torn, and a base's may have decayed. We have the
                 // content, so we store it again if it cannot be read back, for whatever reason.
                 let is_own = known.run == self.id().0;
                 if is_own || self.repo.check_block(known, len).await.is_ok() {

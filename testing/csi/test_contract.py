@@ -372,8 +372,8 @@ def test_a_handle_of_another_site_reaches_its_secondary_only_after_a_promotion(n
 def test_data_that_cannot_be_read_prevents_a_format(n1):
     """Zeros replace the data on all replicas, so only its checksums show that there was any."""
     page = os.urandom(4096)
-    Path("rot.raw").write_bytes(page * 256 + bytes(31 * MIB))
-    ogee("image import rot.raw k8s/rot --format raw")
+    Path("corruption.raw").write_bytes(page * 256 + bytes(31 * MIB))
+    ogee("image import corruption.raw k8s/corruption --format raw")
     places = []
     for number in 1, 2, 3:
         blocks = os.open(f"ogee-dev/cs-{number}/data/blocks/0000", os.O_RDWR)
@@ -385,11 +385,11 @@ def test_data_that_cannot_be_read_prevents_a_format(n1):
         places += wait_for("the data is in the block file", find_all)
     for blocks, at in places:
         os.pwrite(blocks, bytes(len(page)), at)
-    use = Use(n1, ogee("volume show k8s/rot")["disk_id"], EXT4)
+    use = Use(n1, ogee("volume show k8s/corruption")["disk_id"], EXT4)
     assert "checksum" in (why := refused("UNAVAILABLE", use.stage)), why
     use.down()
-    assert not succeeds("ogee volume verify --sha256 k8s/rot"), "the damaged data was overwritten"
-    ogee("volume rm k8s/rot --now")
+    assert not succeeds("ogee volume verify --sha256 k8s/corruption"), "the damaged data was overwritten"
+    ogee("volume rm k8s/corruption --now")
 
 
 @quick

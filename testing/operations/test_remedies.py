@@ -210,7 +210,7 @@ def damage_marked_page(host):
     for blocks in (host.data / "blocks").iterdir():
         with blocks.open("r+b") as file:
             for found in re.finditer(MARK, file.read()):
-                os.pwrite(file.fileno(), b"rot", found.start())
+                os.pwrite(file.fileno(), b"corruption", found.start())
 
 
 def test_a_page_whose_only_good_copy_is_down(hosts):

@@ -14,16 +14,16 @@ from harness.waiting import say, wait_for
 
 # After this ioctl, ext4 answers with IO errors. The flag 0 flushes first.
 EXT4_IOC_SHUTDOWN = 0x8004587D
-MARK = b"the page that rots twice"
+MARK = b"the page that decays twice"
 SMART = {"model_name": "Acme 9", "serial_number": "ZA12", "smart_status": {"passed": True},
          "nvme_smart_health_information_log": {"percentage_used": 7}}
 
 
-def spoil_marked_page(host):
+def corrupt_marked_page(host):
     blocks, = (host.disk.data / "blocks").iterdir()
     with blocks.open("r+b") as file:
         file.seek(file.read().index(MARK))
-        file.write(b"rot")
+        file.write(b"corruption")
 
 
 def test_a_sick_disk_is_named_with_its_cause_and_drained():
@@ -93,7 +93,7 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
     # Nobody knows yet that the failing disk has the only good copy of a page.
     for host in (one, two):
         host.disk.stop()
-        spoil_marked_page(host)
+        corrupt_marked_page(host)
         host.disk.start()
         host.listed()
     LanHost(4, 1, "2G").start()

@@ -75,7 +75,7 @@ class Disk:
         """As status names it."""
         return f"{self.host.name}:/srv/{self.name}"
 
-    def spoil(self, count, rng, unreadable):
+    def corrupt(self, count, rng, unreadable):
         """Destroys random sectors of the block file. Some may hold no page any more."""
         blocks = self.path / "ogee/blocks/0000"
         extents = re.findall(r"^ *\d+:.*?: +(\d+)\.\. *(\d+):(?!.*unwritten)",

@@ -152,7 +152,7 @@ def hung_disk(_fleet, disk, _rng):
     disk.drive.send_signal(signal.SIGCONT)
 
 
-def spoilt(fleet, disk, rng, unreadable):
+def corrupted(fleet, disk, rng, unreadable):
     """Guests may meet the damage first, and a scrub finds the rest. The last scrub checks that."""
     def finished_scrub():
         [it] = [it for it in fleet.admin("disk scrub status") if it["chunkserver"] == disk.id]
@@ -162,7 +162,7 @@ def spoilt(fleet, disk, rng, unreadable):
             return None
         return it["state"] == "done" and it
 
-    disk.spoil(BAD_SECTORS, rng, unreadable)
+    disk.corrupt(BAD_SECTORS, rng, unreadable)
     began_ms = 1000 * time.time()
     yield
     fleet.within(REBUILD_SECONDS, f"the scrub of {disk}", finished_scrub)
@@ -174,13 +174,13 @@ def spoilt(fleet, disk, rng, unreadable):
 @fault(disks)
 def bad_sectors(fleet, disk, rng):
     before = disk.drive.said()
-    yield from spoilt(fleet, disk, rng, unreadable=True)
+    yield from corrupted(fleet, disk, rng, unreadable=True)
     assert disk.drive.said() != before, f"nobody has read a bad sector of {disk}"
 
 
 @fault(disks)
-def rotten_sectors(fleet, disk, rng):
-    yield from spoilt(fleet, disk, rng, unreadable=False)
+def corrupt_sectors(fleet, disk, rng):
+    yield from corrupted(fleet, disk, rng, unreadable=False)
 
 
 def replace(fleet, disk, rng):

@@ -77,7 +77,7 @@ def test_uncommitted_code_has_no_current_result(project, edit):
     assert project.has_passed(before) and "dirty (passed)" in project.table(during)
 
 
-def test_an_edit_during_the_run_spoils_its_result(project):
+def test_an_edit_during_the_run_corrupts_its_result(project):
     suite = project.suite("a", "echo x >code.rs")
     project.run(suite)
     project.shell("git reset -q --hard")

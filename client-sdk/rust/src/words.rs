@@ -72,7 +72,7 @@ words! {
         Diverged,
         /// The source has deleted it, or selects it no more.
         Ended,
-        /// A salvage or a recovery at this site has spoilt the last sync.
+        /// A salvage or a recovery at this site has corrupted the last sync.
         Damaged,
         /// Both sites are secondaries.
         NoPrimary,

@@ -5,7 +5,7 @@
 //!
 //! | layer | what it is |
 //! | --- | --- |
-//! | [`pdu`], [`Command`] | bytes, which a test may spoil |
+//! | [`pdu`], [`Command`] | bytes, which a test may corrupt |
 //! | [`Queue`] | one connection; it checks what the target sends |
 //! | [`Controller`] | one path, set up in the order of Linux |
 //! | [`Disk`] | several paths as one block device, with the dangerous habits of Linux |

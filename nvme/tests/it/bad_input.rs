@@ -32,7 +32,7 @@ fn write() -> Command {
     Command::write(0, vec![0xee; 1024], 512)
 }
 
-fn spoil(pdu: &Pdu, at: usize, value: &[u8]) -> Vec<u8> {
+fn corrupt(pdu: &Pdu, at: usize, value: &[u8]) -> Vec<u8> {
     let mut bytes = pdu.encode(Digests::NONE);
     bytes[at..at + value.len()].copy_from_slice(value);
     bytes
@@ -54,9 +54,9 @@ async fn a_connection_must_begin_with_a_valid_request() {
     let cases = [
         (b"GET / HTTP/1.1\r\n\r\n".to_vec(), (INVALID_FIELD, 0)),
         (vec![0; 4096], (INVALID_FIELD, 2)),
-        (spoil(request, 4, &[0xff; 4]), (INVALID_FIELD, 4)),
-        (spoil(request, 8, &[1]), (UNSUPPORTED, 8)),
-        (spoil(request, 10, &[32]), (INVALID_FIELD, 10)),
+        (corrupt(request, 4, &[0xff; 4]), (INVALID_FIELD, 4)),
+        (corrupt(request, 8, &[1]), (UNSUPPORTED, 8)),
+        (corrupt(request, 10, &[32]), (INVALID_FIELD, 10)),
         (Pdu::capsule(&write(), 1, true).encode(Digests::NONE), (SEQUENCE, 0)),
     ];
     beside_another_host(async |rig| {
@@ -75,17 +75,17 @@ async fn a_bad_pdu_ends_an_io_queue_with_its_error() {
     let whole = &data(0, 1024, true);
     let cases = [
         (Pdu::ic_request(Digests::NONE).encode(Digests::NONE), (SEQUENCE, 0)),
-        (spoil(capsule, 0, &[R2T]), (INVALID_FIELD, 0)),
+        (corrupt(capsule, 0, &[R2T]), (INVALID_FIELD, 0)),
         (capsule.encode(Digests::BOTH), (INVALID_FIELD, 1)),
-        (spoil(capsule, 2, &[24]), (INVALID_FIELD, 2)),
-        (spoil(capsule, 3, &[8]), (INVALID_FIELD, 3)),
-        (spoil(capsule, 4, &[0; 4]), (INVALID_FIELD, 4)),
-        (spoil(capsule, 4, &[0xff; 4]), (LIMIT_EXCEEDED, 0)),
-        (spoil(capsule, 10, &[1]), (INVALID_FIELD, 10)), // a command id that is in use
-        (spoil(whole, 4, &[0xff; 4]), (LIMIT_EXCEEDED, 0)),
-        (spoil(whole, 8, &[9]), (INVALID_FIELD, 8)),
-        (spoil(whole, 10, &[9]), (INVALID_FIELD, 10)),
-        (spoil(whole, 16, &[0xff; 4]), (INVALID_FIELD, 16)),
+        (corrupt(capsule, 2, &[24]), (INVALID_FIELD, 2)),
+        (corrupt(capsule, 3, &[8]), (INVALID_FIELD, 3)),
+        (corrupt(capsule, 4, &[0; 4]), (INVALID_FIELD, 4)),
+        (corrupt(capsule, 4, &[0xff; 4]), (LIMIT_EXCEEDED, 0)),
+        (corrupt(capsule, 10, &[1]), (INVALID_FIELD, 10)), // a command id that is in use
+        (corrupt(whole, 4, &[0xff; 4]), (LIMIT_EXCEEDED, 0)),
+        (corrupt(whole, 8, &[9]), (INVALID_FIELD, 8)),
+        (corrupt(whole, 10, &[9]), (INVALID_FIELD, 10)),
+        (corrupt(whole, 16, &[0xff; 4]), (INVALID_FIELD, 16)),
         (data(0, 0, true).encode(Digests::NONE), (INVALID_FIELD, 16)),
         (data(0, 512, true).encode(Digests::NONE), (INVALID_FIELD, 1)),
         (data(0, 1536, true).encode(Digests::NONE), (OUT_OF_RANGE, 0)),

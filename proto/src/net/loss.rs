@@ -4,7 +4,7 @@
 //! back and forth on a new connection, and compares what the two kernels have counted.
 //!
 //! Invariants: only the kernel's figures count, so a busy or paused process is never taken for a
-//! bad link. One outage spoils one trial, which is not enough for a verdict.
+//! bad link. One outage corrupts one trial, which is not enough for a verdict.
 
 use super::delays::host_of;
 use super::relay::{PacketCounts, exchange_counts};

@@ -101,7 +101,7 @@ impl Scene {
     fn damage(&self, key: &str) {
         let path = self.folder.path().join(key);
         std::fs::remove_file(&path).unwrap();
-        std::fs::write(path, "rot").unwrap();
+        std::fs::write(path, "corruption").unwrap();
     }
 
     fn target_has(&mut self, path: &str, origin: Option<m::Origin>) {

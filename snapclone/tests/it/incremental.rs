@@ -312,7 +312,7 @@ async fn a_full_backup_and_those_after_it_inherit_no_damaged_block() {
     back_up(&repo, &snapshot, |_| ()).await;
     let mut blocks = files(&folder.path().join("blocks"));
     blocks.retain(|(_, object)| object.len() > PAGE);
-    std::fs::write(&blocks[0].0, b"rotten").expect("damaged");
+    std::fs::write(&blocks[0].0, b"corrupt").expect("damaged");
     std::fs::remove_file(&blocks[1].0).expect("lost");
 
     let full = back_up(&repo, &snapshot, |s| s.full = true).await;

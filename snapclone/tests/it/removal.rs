@@ -293,10 +293,10 @@ async fn a_new_backup_and_a_prune_agree_on_what_has_expired() {
     for time in [3, 4, 5, 6, 7, u64::MAX / 2, 8] {
         made.push(back_up(&repo, by_policy(1, time)).await);
     }
-    let [parent, expired, _kept, marked, rotten, _future, new] = &made[..] else { panic!() };
+    let [parent, expired, _kept, marked, corrupt, _future, new] = &made[..] else { panic!() };
     back_up(&repo, Source { parent: Some(parent.id), ..source(2, "clone") }).await;
     repo.mark_damaged(&marked.key()).await;
-    fs::write(folder.path().join(format!("index/{}", rotten.id)), "rot").expect("written");
+    fs::write(folder.path().join(format!("index/{}", corrupt.id)), "corruption").expect("written");
     assert_eq!(repo.displaced_by(slice::from_ref(new)).await.expect("read"), [expired.key()]);
     for (is_dry_run, left) in [(true, 10), (false, 9)] {
         let report = without_grace(&repo).prune(is_dry_run).await.expect("pruned");

@@ -38,7 +38,7 @@ fn histories_that_keep_the_promises_pass() {
 }
 
 /// Changes one value that was read into another one of the history.
-fn spoil(history: &mut History, rng: &mut StdRng) {
+fn corrupt(history: &mut History, rng: &mut StdRng) {
     let mut values: Vec<Value> =
         history.ops.iter().flat_map(|op| op.found.iter().map(|run| run.value)).collect();
     values.push(Value::Zero);
@@ -63,7 +63,7 @@ fn it_agrees_with_an_oracle_that_tries_every_order() {
             Size { snapshots: usize::from(seed % 3 > 0) + usize::from(seed % 3 > 1), ..SMALL },
         );
         if seed % 4 > 0 {
-            spoil(&mut history, &mut rng);
+            corrupt(&mut history, &mut rng);
         }
         let possible = any_order_explains(&history, 2);
         let verdict = check(&history);
@@ -434,9 +434,9 @@ async fn a_recorded_device_is_explained_and_a_changed_byte_is_not() {
     let checked = check(&History::new(recorder.events()).expect("consistent")).expect("explained");
     assert_eq!((checked.operations, checked.registers), (4, 64));
     let data = ogee_client::BlockDevice::read(&device, 3 * 512, 512).await.expect("read").to_vec();
-    let spoiled: Vec<u8> =
+    let corrupted: Vec<u8> =
         data.iter().enumerate().map(|(i, b)| if i == 100 { b ^ 1 } else { *b }).collect();
-    ogee_client::BlockDevice::write(&device, 3 * 512, bytes::Bytes::from(spoiled))
+    ogee_client::BlockDevice::write(&device, 3 * 512, bytes::Bytes::from(corrupted))
         .await
         .expect("written");
     disk.read(0, 8).await.expect("recorded").expect("read");

@@ -25,7 +25,7 @@ fn a_lost_page_is_reported_through_restarts_and_merges_until_it_is_replaced() {
     run(async {
         let mut own = with_pages().await;
         for page in 0..4 {
-            own.rot(1, page * 4096).await;
+            own.corruption(1, page * 4096).await;
         }
         assert!(is_corrupt(&read_with_repair(&own, &[], 1, 0, 4096).await, 0));
         own.checkpoint().await;
@@ -49,7 +49,7 @@ fn a_page_that_waits_for_another_replica_is_reported_until_it_is_repaired() {
     run(async {
         let mut own = with_pages().await;
         let other = with_pages().await;
-        own.rot(1, 4096).await;
+        own.corruption(1, 4096).await;
         own.store().scrub_row(version(1).row(0), &[Other(None)]).await.expect("no fault");
         own.checkpoint().await;
         own.kill().await;

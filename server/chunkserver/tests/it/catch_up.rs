@@ -152,7 +152,7 @@ fn a_returning_replica_keeps_the_last_good_copy_and_repairs_the_sender() {
                 sender.apply(command).await;
             }
             let found = sender.store().sources_of(&ChunkView::Version(holder), 2..3).await;
-            sender.rot_block(found.expect("rows")[0].block().expect("data"), 0);
+            sender.corrupt_block(found.expect("rows")[0].block().expect("data"), 0);
             install(&mut sender, &mut receiver).await.expect("install");
             receiver.check_no_leaks().await;
             receiver.kill().await;
@@ -169,7 +169,7 @@ fn a_lagging_replica_repairs_the_pages_that_it_has_not_missed() {
         let mut own = with_pages().await;
         let other = with_pages().await;
         own.apply(&write(1, 0, vec![8; PAGE])).await;
-        own.rot(1, 8192).await;
+        own.corruption(1, 8192).await;
         let read = read_with_repair(&own, &[Other(Some(other.store()))], 1, 8192, 4096).await;
         assert_eq!(read.expect("repaired"), [7; PAGE]);
     });
@@ -184,8 +184,8 @@ fn a_replica_that_has_missed_a_merge_supplies_its_pages_also_when_it_leaves() {
             let peers = [Other(Some(behind.store()))];
             own.apply(&write(2, 0, vec![8; PAGE])).await;
             own.apply(&delete_snapshot()).await;
-            own.rot(2, 4096).await;
-            own.rot(2, 8192).await;
+            own.corruption(2, 4096).await;
+            own.corruption(2, 8192).await;
             if leaves {
                 let request = RetirementRequest {
                     replica: ReplicaId(9),
@@ -364,8 +364,8 @@ fn a_page_that_is_lost_everywhere_is_tried_ever_more_rarely() {
     run(async {
         let own = with_pages().await;
         let other = with_pages().await;
-        own.rot(1, 0).await;
-        other.rot(1, 0).await;
+        own.corruption(1, 0).await;
+        other.corruption(1, 0).await;
         own.read_at(1, 0, 4096).await.expect_err("it is bad");
         let peers = [Other(Some(other.store()))];
         for _ in 0..600 {
@@ -375,7 +375,7 @@ fn a_page_that_is_lost_everywhere_is_tried_ever_more_rarely() {
         let reads = other.store().process().counters.corrupt_pages.load(Ordering::Relaxed);
         assert!(reads <= 50, "the peer read its bad page {reads} times");
         // The same flip again.
-        other.rot(1, 0).await;
+        other.corruption(1, 0).await;
         tokio::time::sleep(Duration::from_secs(300)).await;
         assert_eq!(own.store().repair_queued(&peers).await.expect("no fault"), 1);
     });

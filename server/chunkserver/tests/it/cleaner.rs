@@ -261,13 +261,13 @@ fn it_rests_if_moving_gains_nothing() {
 }
 
 #[test]
-fn rot_bad_sectors_and_lost_rows_stay_where_they_are_and_the_rest_moves() {
+fn corruption_bad_sectors_and_lost_rows_stay_where_they_are_and_the_rest_moves() {
     run(async {
         let mut volume = Volume::new(24, ROOMY_MIB).await;
         volume.fill(ROW, 1).await;
         volume.discard(24, 32).await;
         let before = volume.blocks(0).await;
-        volume.replica.rot_block(before[0], 0);
+        volume.replica.corrupt_block(before[0], 0);
         let (file, offset) = block_location(before[1]);
         volume.device.break_sector(&volume.replica.root().join(file), offset);
         volume.replica.edit_record(TABLE_ROW, &version(1).row(1).encode(COPYSET), Vec::clear);

@@ -252,7 +252,7 @@ fn a_layer_that_is_marked_as_filled_takes_no_more_pages() {
 fn a_thin_read_sees_neither_the_pages_nor_the_damage_of_hidden_ancestors() {
     run(async {
         let mut replica = support::ops::with_pages().await;
-        replica.rot(1, 0).await;
+        replica.corruption(1, 0).await;
         replica.apply(&copy_up_to(COPYSET, LayerId(2), 1, &[3])).await;
         let read = |hidden| ReadHeader {
             at: LayerHeader { layer: LayerId(3), epoch: AttachEpoch(0), ..at(1, 0, 8192) },
@@ -260,7 +260,7 @@ fn a_thin_read_sees_neither_the_pages_nor_the_damage_of_hidden_ancestors() {
             chain: [LayerId(2), LAYER].map(|layer| Ancestor { layer, seq: VolumeSeq(1) }).into(),
         };
         let store = replica.store();
-        assert_eq!(store.read(&read(0)).await.expect_err("rot").status(), Status::Corrupt);
+        assert_eq!(store.read(&read(0)).await.expect_err("corruption").status(), Status::Corrupt);
         assert_eq!(store.read(&read(1)).await.expect("read").missing, [true, false]);
         assert_eq!(store.read(&read(9)).await.expect("read").missing, [true, true]);
     });

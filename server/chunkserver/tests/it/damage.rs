@@ -1,4 +1,4 @@
-//! Bit rot and failing disks. A corrupt page is never returned and never gets a valid checksum. A
+//! Bit corruption and failing disks. A corrupt page is never returned and never gets a valid checksum. A
 //! failed disk stops the replica.
 
 use crate::support;
@@ -24,7 +24,7 @@ fn corrupt_pages(replica: &mut Replica) -> u64 {
 fn a_flipped_bit_is_never_data() {
     run(async {
         let mut replica = with_pages().await;
-        replica.rot(1, 4096 + 100).await;
+        replica.corruption(1, 4096 + 100).await;
         let result = replica.read_at(1, 0, 4 * 4096).await;
         assert!(is_corrupt(&result, 1), "{result:?}");
         assert_eq!(result.expect_err("corrupt").status(), Status::Corrupt);
@@ -41,10 +41,10 @@ fn a_flipped_bit_is_never_data() {
 }
 
 #[test]
-fn a_partial_write_does_not_launder_rot() {
+fn a_partial_write_does_not_launder_corruption() {
     run(async {
         let mut replica = with_pages().await;
-        replica.rot(1, 100).await;
+        replica.corruption(1, 100).await;
         replica.apply(&write(1, 512, vec![9; 512])).await;
         assert!(
             is_corrupt(&replica.read_at(1, 512, 512).await, 0),
@@ -67,13 +67,13 @@ fn a_partial_write_does_not_launder_rot() {
 }
 
 #[test]
-fn rot_in_an_older_version_is_not_laundered_into_a_newer_one() {
+fn corruption_in_an_older_version_is_not_laundered_into_a_newer_one() {
     run(async {
         let mut replica = with_pages().await;
-        replica.rot(1, 4096).await;
+        replica.corruption(1, 4096).await;
         replica.apply(&write(2, 4096 + 512, vec![9; 512])).await;
         assert!(is_corrupt(&replica.read_at(2, 4096, 4096).await, 1));
-        replica.rot(1, 8192).await;
+        replica.corruption(1, 8192).await;
         let order = DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(0),
@@ -97,7 +97,7 @@ fn replay_verifies_the_page_under_a_partial_write() {
             replica.apply(command).await;
         }
         replica.kill().await;
-        replica.rot(1, 4096 + 100).await;
+        replica.corruption(1, 4096 + 100).await;
         for command in &log {
             replica.apply(command).await;
         }
@@ -233,7 +233,7 @@ fn an_entry_that_does_not_match_its_checksums_ends_the_replica() {
 fn an_install_passes_damage_on_and_nothing_else() {
     run(async {
         let mut sender = with_pages().await;
-        sender.rot(1, 4096).await;
+        sender.corruption(1, 4096).await;
         let snapshot = sender.snapshot().await;
         let mut receiver = Replica::new(tiny()).await;
         receiver.install(snapshot, &Other(Some(sender.store()))).await.expect("install");

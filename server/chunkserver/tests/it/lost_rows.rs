@@ -115,7 +115,7 @@ fn an_install_from_a_lost_row_keeps_the_pages_that_a_third_replica_may_prove() {
             replica.apply(&write(1, 0, vec![8; 4096])).await;
         }
         lose(&mut sender, version(1).row(0)).await;
-        third.rot(1, 4096).await;
+        third.corruption(1, 4096).await;
         let mut own = with_pages().await;
         own.install(sender.snapshot().await, &Other(Some(sender.store()))).await.expect("install");
         own.kill().await;

@@ -75,10 +75,10 @@ fn a_read_error_counts_only_the_pages_that_fail_by_themselves() {
 }
 
 #[test]
-fn the_check_finds_rot_in_pages_and_records() {
+fn the_check_finds_corruption_in_pages_and_records() {
     run(async {
         let replica = stopped().await;
-        replica.rot_block(2, 100);
+        replica.corrupt_block(2, 100);
         assert_eq!(replica.check_offline(), CheckReport { bad_pages: 1, ..clean(5) });
         assert_eq!(check(&*replica.meta(), None, |_, _| {}).expect("without data"), clean(5));
         damage_row(&replica);

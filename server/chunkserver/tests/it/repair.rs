@@ -36,8 +36,8 @@ fn repaired(replica: &mut Replica) -> u64 {
 fn a_flipped_bit_is_answered_and_repaired_from_another_replica() {
     run(async {
         let (mut own, other) = pair().await;
-        own.rot(1, 4096 + 100).await;
-        own.rot(1, 3 * 4096).await;
+        own.corruption(1, 4096 + 100).await;
+        own.corruption(1, 3 * 4096).await;
         assert!(is_corrupt(&read_with_repair(&own, &[], 1, 0, 4 * 4096).await, 1), "nobody to ask");
         let others = [Other(None), Other(Some(other.store()))];
         assert_eq!(
@@ -55,10 +55,10 @@ fn a_flipped_bit_is_answered_and_repaired_from_another_replica() {
 }
 
 #[test]
-fn a_page_that_a_partial_write_found_rotten_is_repaired() {
+fn a_page_that_a_partial_write_found_corrupt_is_repaired() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 100).await;
+        own.corruption(1, 100).await;
         both(&mut own, &mut other, &write(1, 512, vec![9; 512])).await;
         let others = [Other(Some(other.store()))];
         let mut expected = vec![7; 4096];
@@ -105,7 +105,7 @@ fn what_entries_found_unreadable_is_repaired_in_the_background() {
 fn a_replica_that_lags_or_is_ahead_proves_nothing() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 100).await;
+        own.corruption(1, 100).await;
         let others = [Other(Some(other.store()))];
         let first = write(1, 512, vec![9; 512]);
         own.apply(&first).await;
@@ -145,7 +145,7 @@ impl SnapshotSource for Ahead {
 fn a_damaged_page_is_repaired_while_its_row_is_written() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 100).await;
+        own.corruption(1, 100).await;
         both(&mut own, &mut other, &write(1, 512, vec![9; 512])).await;
         let (written, mut log) = tokio::sync::mpsc::channel(1);
         let store = own.store();
@@ -173,7 +173,7 @@ fn a_page_with_another_checksum_is_not_taken() {
         let (mut own, mut other) = pair().await;
         let newer = write(1, 4096, vec![8; 4096]);
         own.apply(&newer).await;
-        own.rot(1, 4096 + 7).await;
+        own.corruption(1, 4096 + 7).await;
         let others = [Other(Some(other.store()))];
         assert!(
             must_wait(&read_with_repair(&own, &others, 1, 4096, 4096).await),
@@ -197,7 +197,7 @@ fn an_old_page_with_the_same_checksum_is_not_taken() {
         let (mut own, mut other) = pair().await;
         both(&mut own, &mut other, &write(1, 0, old)).await;
         own.apply(&write(1, 0, new.clone())).await;
-        own.rot(1, 7).await;
+        own.corruption(1, 7).await;
         let others = [Other(Some(other.store()))];
         assert!(must_wait(&read_with_repair(&own, &others, 1, 0, 4096).await), "it lags");
         other.apply(&write(1, 0, new.clone())).await;
@@ -211,9 +211,9 @@ fn a_restarted_replica_helps_with_the_good_pages_of_a_row_that_has_a_bad_one() {
         let (own, mut other) = pair().await;
         other.checkpoint().await;
         other.kill().await;
-        own.rot(1, 100).await;
-        own.rot(1, 4096 + 100).await;
-        other.rot(1, 4096 + 200).await;
+        own.corruption(1, 100).await;
+        own.corruption(1, 4096 + 100).await;
+        other.corruption(1, 4096 + 200).await;
         let others = [Other(Some(other.store()))];
         assert_eq!(read_with_repair(&own, &others, 1, 0, 4096).await.expect("repaired"), [7; 4096]);
         assert!(
@@ -252,8 +252,8 @@ fn two_bad_copies_need_a_third() {
     run(async {
         let (own, other) = pair().await;
         let (third, _) = pair().await;
-        own.rot(1, 0).await;
-        other.rot(1, 1).await;
+        own.corruption(1, 0).await;
+        other.corruption(1, 1).await;
         let others = [Other(Some(other.store()))];
         assert!(is_corrupt(&read_with_repair(&own, &others, 1, 0, 4096).await, 0));
         let others = [Other(Some(other.store())), Other(Some(third.store()))];
@@ -268,14 +268,14 @@ fn two_bad_copies_need_a_third() {
 fn a_parent_version_and_a_merged_one_are_repaired() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 4096).await;
+        own.corruption(1, 4096).await;
         both(&mut own, &mut other, &write(2, 0, vec![6; 4096])).await;
         let others = [Other(Some(other.store()))];
         assert_eq!(
             read_with_repair(&own, &others, 2, 0, 8192).await.expect("older version"),
             [[6; 4096], [7; 4096]].concat()
         );
-        own.rot(1, 8192).await;
+        own.corruption(1, 8192).await;
         let order = DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(0),
@@ -295,7 +295,7 @@ fn a_parent_version_and_a_merged_one_are_repaired() {
 fn a_page_stays_damaged_through_writes_snapshots_merges_and_restarts() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 100).await;
+        own.corruption(1, 100).await;
         let [after, seq, next] = [0, 2, 3].map(VolumeSeq);
         for command in [
             zero(1, 2048, 512),
@@ -323,7 +323,7 @@ fn a_disk_that_cannot_be_written_keeps_the_page_bad() {
     run(async {
         let (mut own, other) = pair().await;
         own.checkpoint().await;
-        own.rot(1, 0).await;
+        own.corruption(1, 0).await;
         own.fail(DiskOp::Write, libc::EIO, 1);
         let others = [Other(Some(other.store()))];
         let error = read_with_repair(&own, &others, 1, 0, 4096).await.expect_err("the write fails");
@@ -343,7 +343,7 @@ fn a_disk_that_cannot_be_written_keeps_the_page_bad() {
 fn a_full_disk_does_not_hold_up_the_copyset() {
     run(async {
         let (mut own, mut other) = pair().await;
-        own.rot(1, 0).await;
+        own.corruption(1, 0).await;
         both(&mut own, &mut other, &write(1, 512, vec![7; 512])).await;
         own.fill_pool().await;
         let others = [Other(Some(other.store()))];
@@ -396,7 +396,7 @@ fn repairs_race_with_entries_and_checkpoints() {
             if i % 3 == 0
                 && let Some(block) = block_of(&own.store(), 1, page).await
             {
-                own.rot_block(block, i % 4096);
+                own.corrupt_block(block, i % 4096);
             }
             both(&mut own, &mut other, &command).await;
             if i % 50 == 49 {

@@ -295,16 +295,16 @@ fn a_reference_gives_the_whole_command_while_it_is_reserved_or_its_pages_are_unc
     });
 }
 
-/// A block file holds the only local copy of a shadow write. If it rots, a partial write must not
+/// A block file holds the only local copy of a shadow write. If it decays, a partial write must not
 /// give it a valid checksum.
 #[test]
-fn shadow_data_that_rotted_before_a_checkpoint_are_found_damaged() {
+fn shadow_data_that_decayed_before_a_checkpoint_are_found_damaged() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
         let large = write(1, 0, content(1));
         replica.append_and_apply(&large).await.expect("bypasses the log");
-        replica.rot(1, 100).await;
+        replica.corruption(1, 100).await;
         replica.kill().await;
         replica.apply(&open()).await;
         replica.apply(&large).await;

@@ -808,7 +808,7 @@ mod tests {
         let store = RocksStore::open(folder.path()).unwrap();
         let table = *live_tables(&store.db().unwrap()).unwrap().first().unwrap();
         let table = folder.path().join(format!("{table:06}.sst"));
-        File::options().write(true).open(&table).unwrap().write_all_at(b"rot", 5).unwrap();
+        File::options().write(true).open(&table).unwrap().write_all_at(b"corruption", 5).unwrap();
         let compact = || {
             let db = store.db().unwrap();
             db.set_options(&[("level0_file_num_compaction_trigger", "2")]).unwrap();
@@ -831,7 +831,7 @@ mod tests {
         let store = RocksStore::open(path).unwrap();
         let table = *live_tables(&store.db().unwrap()).unwrap().first().unwrap();
         let file = File::options().write(true).open(path.join(format!("{table:06}.sst")));
-        file.unwrap().write_all_at(b"rot", 5).unwrap();
+        file.unwrap().write_all_at(b"corruption", 5).unwrap();
         (store, table)
     }
 
@@ -913,7 +913,7 @@ mod tests {
         fs::remove_file(table.with_extension("parity")).unwrap();
         // Only the properties and the footer follow the index.
         let at = table.metadata().unwrap().len() - 4096;
-        File::options().write(true).open(&table).unwrap().write_all_at(b"rot", at).unwrap();
+        File::options().write(true).open(&table).unwrap().write_all_at(b"corruption", at).unwrap();
         for open in [RocksStore::open_read_only, RocksStore::open] {
             let store = open(folder.path()).unwrap();
             assert_eq!(store.get(TABLE, &long_key(0)).unwrap_err().kind, StoreErrorKind::Corrupt);

@@ -89,7 +89,7 @@ impl FakePool {
         here.map(|(copyset, replica)| m::FailedReplica {
             copyset: *copyset,
             replica: *replica,
-            why: "rot".into(),
+            why: "corruption".into(),
         })
         .collect()
     }

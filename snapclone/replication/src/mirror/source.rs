@@ -177,7 +177,7 @@ impl PeerService {
             let next = async {
                 let beyond = MirrorError::Protocol("a read beyond the end");
                 let batch = batches.try_next().await?.ok_or(beyond)?;
-                // The last check comes after the last read, so it sees any salvage that spoilt one.
+                // The last check comes after the last read, so it sees any salvage that corrupted one.
                 if batch.is_last || permitted.elapsed() >= RECHECK_INTERVAL {
                     self.permit(request).await?;
                     permitted = clock::now();

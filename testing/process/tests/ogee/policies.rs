@@ -181,7 +181,7 @@ fn a_damaged_backup_is_not_the_last_good_one() {
         assert_eq!(last_good(&cluster, "vm"), good, "after: {error}");
     }
     let unreadable = back_up();
-    std::fs::write(cluster.path("repo/index").join(&unreadable), "rot").expect("written");
+    std::fs::write(cluster.path("repo/index").join(&unreadable), "corruption").expect("written");
     ogee(&cluster, &format!("backup rm {unreadable} {repo}"));
     assert_eq!(last_good(&cluster, "vm"), good);
     drop(snapclone);

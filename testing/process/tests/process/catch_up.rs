@@ -20,13 +20,13 @@ async fn first_byte(volume: &Volume, offset: u64) -> Result<u8> {
 }
 
 /// Once the leader has restarted, its log cannot supply the first of these two writes.
-async fn spoil_the_log(volume: &Volume) -> Result<()> {
+async fn corrupt_the_log(volume: &Volume) -> Result<()> {
     write(volume, 15 * MIB, 8, 1 << 20).await?;
     write(volume, 15 * MIB, 9, 1 << 20).await
 }
 
 /// If cs-1 follows, it hears only later that the last write is committed. Until it has applied that
-/// write, its log is not spoilt.
+/// write, its log is not corrupted.
 fn stop_the_others(cluster: &Cluster) -> Result<()> {
     let applied = |daemon| {
         metrics::value(&cluster.metrics(daemon)?, "ogee_raft_applied_entries_total")
@@ -48,7 +48,7 @@ async fn a_killed_replica_returns_with_the_last_good_copy_of_a_page() -> Result<
     ogee_torture::replicas::compare(&cluster.connect().await?).await?;
     cluster.kill("cs-3")?;
     write(&volume, 4096, 2, 4096).await?;
-    spoil_the_log(&volume).await?;
+    corrupt_the_log(&volume).await?;
     stop_the_others(&cluster)?;
     stored_pages(&cluster, 1)?[0].flip(2000, 1)?;
     let _leader = start(&cluster, &config_of(&cluster, 1), &[])?;
@@ -69,7 +69,7 @@ async fn a_catch_up_shows_its_progress_and_its_replica_can_be_the_survivor() -> 
     write(&volume, 16 * MIB, 1, 4096).await?;
     ogee_torture::replicas::compare(&cluster.connect().await?).await?;
     cluster.kill("cs-3")?;
-    spoil_the_log(&volume).await?;
+    corrupt_the_log(&volume).await?;
     for mib in (0..4).chain(16..20) {
         write(&volume, mib * MIB, 2, 1 << 20).await?;
     }

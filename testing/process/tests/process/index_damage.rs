@@ -32,7 +32,7 @@ fn largest_table(cluster: &Cluster, number: u64) -> Result<PathBuf> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
 async fn a_flipped_bit_in_a_table_of_each_disk_loses_nothing() -> Result<()> {
-    let mut cluster = Cluster::start_with("index-rot", 3, 1, &["--copysets", "1"])?;
+    let mut cluster = Cluster::start_with("index-corruption", 3, 1, &["--copysets", "1"])?;
     cluster.ok(&["volume", "create", "disk", "--size", "32M"])?;
     let volume = cluster.attach("disk").await?;
     // Checksums that do not compress, so that the rows fill several blocks of the table.
@@ -88,7 +88,7 @@ fn break_first_replica(cluster: &Cluster) -> Result<()> {
     let meta = RocksStore::open(&data(cluster, 1).join("meta"))?;
     let (position, _) = meta.scan_prefix(TABLE_COPYSET, &[], 1)?.pop().context("a position")?;
     let mut batch = Batch::new();
-    batch.put(TABLE_COPYSET, &position, b"rot");
+    batch.put(TABLE_COPYSET, &position, b"corruption");
     Ok(meta.write(batch, Durability::Synced)?)
 }
 

@@ -16,8 +16,8 @@ fn a_panic_in_a_job_aborts_its_daemon() -> Result<()> {
     cluster.logs().expect(" panicked at ");
     let aborts = |command: &str, config: &str, job: &str| {
         let failpoint = format!("job-{job}=panic");
-        let daemon =
-            cluster.spawn_with(&["daemon", command, "--config", config], &[("FAILPOINTS", &failpoint)])?;
+        let daemon = cluster
+            .spawn_with(&["daemon", command, "--config", config], &[("FAILPOINTS", &failpoint)])?;
         let (status, log) = daemon.wait_exit()?;
         ensure!(status.signal() == Some(SIGABRT) && log.contains("panicked"), "{status}: {log}");
         Ok(())

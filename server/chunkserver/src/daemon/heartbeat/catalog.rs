@@ -121,7 +121,7 @@ mod tests {
         assert!(Catalog::new(meta.clone()).read().is_some_and(|bytes| bytes == next));
 
         let mut damage = Batch::new();
-        damage.put(TABLE_CATALOG, &rows()[5].0, b"rot");
+        damage.put(TABLE_CATALOG, &rows()[5].0, b"corruption");
         meta.write(damage, Durability::Deferred).expect("written");
         assert_eq!(catalog.read(), None);
         catalog.write(&next).expect("written");

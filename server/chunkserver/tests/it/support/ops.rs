@@ -103,12 +103,12 @@ impl Replica {
     }
 
     /// Flips a stored bit of a version of the chunk.
-    pub async fn rot(&self, seq: u64, offset: u32) {
+    pub async fn corruption(&self, seq: u64, offset: u32) {
         let block = block_of(&self.store(), seq, offset / 4096).await.expect("the page has data");
-        self.rot_block(block, offset % 4096);
+        self.corrupt_block(block, offset % 4096);
     }
 
-    pub fn rot_block(&self, block: u64, offset: u32) {
+    pub fn corrupt_block(&self, block: u64, offset: u32) {
         let offset = block_location(block).1 + u64::from(offset);
         let file = self.block_file();
         let mut byte = [0];

@@ -196,7 +196,7 @@ impl World {
     }
 
     /// Makes the request stale in some way, sometimes, and says what must come of it.
-    fn spoil(&self, at: &mut LayerHeader, rng: &mut Rng) -> Status {
+    fn corrupt(&self, at: &mut LayerHeader, rng: &mut Rng) -> Status {
         let l = &self.layers[&at.layer.0];
         match rng.below(12) {
             0 if at.epoch.0 > 1 => {
@@ -255,7 +255,7 @@ impl World {
     fn write(&mut self, id: u64, rng: &mut Rng) {
         let (offset, len) = Self::range(rng);
         let mut at = self.header(id, rng.below32(CHUNKS), offset, len);
-        let status = self.spoil(&mut at, rng);
+        let status = self.corrupt(&mut at, rng);
         let mut data = vec![];
         let mut tokens = vec![];
         for _ in 0..len / SECTOR {
@@ -276,7 +276,7 @@ impl World {
     fn zero(&mut self, id: u64, rng: &mut Rng) {
         let (offset, len) = if rng.chance(6) { (0, CHUNK_BYTES) } else { Self::range(rng) };
         let mut at = self.header(id, rng.below32(CHUNKS), offset, len);
-        let status = self.spoil(&mut at, rng);
+        let status = self.corrupt(&mut at, rng);
         self.make_present(&at);
         self.command(
             &Command::Zero(ZeroHeader { at, masks: self.lazy_bottom(id).is_some() }),

@@ -34,7 +34,7 @@ pub(super) enum Held {
     Good { content: Content, block: u64 },
     Zeros,
     BadSector,
-    Rotten,
+    Corrupt,
     MarkedDamaged,
     UnreadableRow,
 }
@@ -170,7 +170,7 @@ impl Disk {
         {
             return Held::BadSector;
         }
-        Content::of(&bytes).map_or(Held::Rotten, |content| Held::Good { content, block })
+        Content::of(&bytes).map_or(Held::Corrupt, |content| Held::Good { content, block })
     }
 
     pub(super) fn damage_block(&self, block: u64, damage: Damage) -> Result<()> {

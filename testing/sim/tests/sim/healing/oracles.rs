@@ -131,7 +131,7 @@ fn flaw_on_disk(world: &ScaleModel, host: Host) -> Option<Flaw> {
                 let what =
                     format!("host {host} has {held:?} for {page:?} of {name}, not {allowed:?}");
                 let is_silent =
-                    matches!(held, Held::BadSector | Held::Rotten | Held::UnreadableRow);
+                    matches!(held, Held::BadSector | Held::Corrupt | Held::UnreadableRow);
                 return Some(Flaw { what, page: Some(page), is_silent });
             }
             if survey.unreadable_chunks.contains(&page.chunk()) && page.number >= HOT_PAGES {

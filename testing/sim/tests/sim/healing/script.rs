@@ -19,7 +19,7 @@ pub(super) enum FaultKind {
     SectorWrites,
     Absences,
     BadSectors,
-    Rot,
+    Corruption,
     LostPages,
     GarbledIndex,
     UnreadableIndex,
@@ -63,7 +63,7 @@ pub(super) enum Step {
     Leave(Host, Absence),
     Return(Host),
     DamagePage(Host, Page, Damage),
-    /// Every copy rots. Reads of the page may fail, but all else must heal.
+    /// Every copy decays. Reads of the page may fail, but all else must heal.
     LosePage(Page),
     DamageIndex(Host, Page, Record, Damage),
     /// Other files take all free space.
@@ -84,7 +84,7 @@ impl Step {
     pub(super) const fn kind(self) -> Option<(FaultKind, &'static str)> {
         Some(match self {
             Self::Leave(..) => (FaultKind::Absences, "absence"),
-            Self::DamagePage(.., Damage::Garbled) => (FaultKind::Rot, "rot"),
+            Self::DamagePage(.., Damage::Garbled) => (FaultKind::Corruption, "corruption"),
             Self::DamagePage(..) => (FaultKind::BadSectors, "bad sector"),
             Self::LosePage(_) => (FaultKind::LostPages, "lost page"),
             Self::DamageIndex(.., Damage::Garbled) => (FaultKind::GarbledIndex, "garbled index"),

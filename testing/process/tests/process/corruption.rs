@@ -23,7 +23,7 @@ fn is_paused(pid: u32) -> Result<bool> {
 
 /// Flips a bit in every third page of the volume on chunkserver `number`, and in their older
 /// copies. A block's content tells which page it holds. Returns how many blocks it has changed.
-fn rot(cluster: &Cluster, number: u64) -> Result<usize> {
+fn corruption(cluster: &Cluster, number: u64) -> Result<usize> {
     // Otherwise a block could go to another page between the read and the flip.
     let daemon = cluster.daemon(&format!("cs-{number}"))?;
     cluster.pause(&daemon.name)?;
@@ -61,25 +61,25 @@ async fn verify_all(load: &Load, volume: &Volume, what: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
-async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<()> {
-    let mut cluster = Cluster::start("rot", 3, 1)?;
+async fn corruption_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<()> {
+    let mut cluster = Cluster::start("corruption", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let volume = cluster.attach("disk").await?;
     cluster.logs().begin_faults()?;
     let load = Load::new(SIZE, 4, 23);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 3000).await?;
-    // Reads, whole and partial writes meet the rot while it spreads.
+    // Reads, whole and partial writes meet the corruption while it spreads.
     for number in 1..=3 {
-        let count = rot(&cluster, number)?;
+        let count = corruption(&cluster, number)?;
         ensure!(count > 100, "cs-{number} has only {count} pages to lose");
         load.goes_on(&running, 1000).await?;
     }
     running.finish().await?;
-    verify_all(&load, &volume, "after all three rotted").await?;
+    verify_all(&load, &volume, "after all three decayed").await?;
     verify_all(&load, &volume, "once more").await?;
     let repaired = metric(&cluster, "ogee_store_repaired_pages_total")?;
-    ensure!(repaired.iter().sum::<u64>() > 100, "the rot has missed the data: {repaired:?}");
+    ensure!(repaired.iter().sum::<u64>() > 100, "the corruption has missed the data: {repaired:?}");
     // Those that led have repaired what was read of them; whoever takes over has only one other to
     // ask.
     for number in 1..=3 {
@@ -94,7 +94,7 @@ async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<(
     }
     verify_all(&load, &volume, "at the end").await?;
     cluster.ok(&["volume", "verify", "disk"])?;
-    // That has repaired what no read had met. No rot may be left on any replica.
+    // That has repaired what no read had met. No corruption may be left on any replica.
     let views = cluster.json(&["volume", "verify", "disk"])?;
     ensure!((0..3).all(|n| views[n]["bad_pages"] == 0), "{views}");
     ogee_torture::replicas::compare(&cluster.connect().await?).await?;
@@ -104,7 +104,7 @@ async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<(
 }
 
 /// Flips a bit outside the page's first sector.
-fn rot_page(page: &StoredPage) -> Result<()> {
+fn corrupt_page(page: &StoredPage) -> Result<()> {
     page.flip(2000, 1)
 }
 
@@ -133,20 +133,20 @@ async fn check_page(volume: &Volume, page: u64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
-async fn partial_writes_around_a_restart_do_not_hide_rot() -> Result<()> {
-    let (mut cluster, volume) = with_four_pages("rot-restart").await?;
+async fn partial_writes_around_a_restart_do_not_hide_corruption() -> Result<()> {
+    let (mut cluster, volume) = with_four_pages("corruption-restart").await?;
     // Page 0: the write is replayed. Page 1: it is made while the replica is down.
     write_sector(&volume, 0).await?;
     cluster.kill("cs-1")?;
     let pages = stored_pages(&cluster, 1)?;
-    rot_page(&pages[0])?;
-    rot_page(&pages[1])?;
+    corrupt_page(&pages[0])?;
+    corrupt_page(&pages[1])?;
     write_sector(&volume, 1).await?;
     cluster.revive()?;
-    // Page 2: rot and write come after it has caught up.
+    // Page 2: corruption and write come after it has caught up.
     wait_settled(&cluster)?;
     cluster.kill("cs-2")?;
-    rot_page(&pages[2])?;
+    corrupt_page(&pages[2])?;
     write_sector(&volume, 2).await?;
     // Only cs-1 and cs-3 have the whole log, and cs-3 stays away. So cs-1 must lead.
     write_sector(&volume, 3).await?;
@@ -162,16 +162,17 @@ async fn partial_writes_around_a_restart_do_not_hide_rot() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
-async fn after_a_crash_of_all_replicas_rot_is_repaired_while_its_page_is_written() -> Result<()> {
-    let (mut cluster, volume) = with_four_pages("rot-all-crash").await?;
+async fn after_a_crash_of_all_replicas_corruption_is_repaired_while_its_page_is_written()
+-> Result<()> {
+    let (mut cluster, volume) = with_four_pages("corruption-all-crash").await?;
     for page in 1..=3 {
         write_sector(&volume, page).await?;
     }
     wait_settled(&cluster)?;
     cluster.kill_all()?;
-    // Whichever replica leads has one rotten page.
+    // Whichever replica leads has one corrupt page.
     for page in 1..=3 {
-        rot_page(&stored_pages(&cluster, page as u64)?[page])?;
+        corrupt_page(&stored_pages(&cluster, page as u64)?[page])?;
     }
     let writers = [1, 2, 3].map(|page| {
         let volume = volume.clone();
@@ -203,7 +204,7 @@ fn with_lost_page(cluster: &Cluster) -> Result<Vec<String>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
 async fn a_page_that_is_lost_everywhere_shows_for_all_who_read_it() -> Result<()> {
-    let (mut cluster, volume) = with_four_pages("rot-lost").await?;
+    let (mut cluster, volume) = with_four_pages("corruption-lost").await?;
     let wait_for = |cluster: &Cluster, names: &[&str]| {
         let what = format!("status names {names:?}");
         wait::for_value(&what, || Ok((with_lost_page(cluster)? == names).then_some(())))
@@ -213,7 +214,7 @@ async fn a_page_that_is_lost_everywhere_shows_for_all_who_read_it() -> Result<()
     cluster.ok(&["volume", "clone", "disk@s", "flat"])?;
     for number in 1..=3 {
         cluster.stop(&format!("cs-{number}"))?;
-        rot_page(&stored_pages(&cluster, number)?[1])?;
+        corrupt_page(&stored_pages(&cluster, number)?[1])?;
     }
     cluster.revive()?;
     ensure!(volume.read(PAGE as u64, 512).await.is_err());
