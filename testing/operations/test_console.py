@@ -467,7 +467,7 @@ def an_encrypted_volume_and_its_backup_name_their_key(user):
     expect(user.main.get_by_role("row", name="verify").locator(".tag")).to_have_text("done")
 
 
-def a_sick_disk_shows_its_cause_and_its_drive(user):
+def an_unhealthy_disk_shows_its_cause_and_its_drive(user):
     # These disks are in memory, so the test supplies a drive.
     disks = ogee("disk ls")
     drive = {"device": "/dev/nvme1n1", "model": "Example SSD 3.84TB", "serial": "S64HNE0T",
@@ -879,7 +879,7 @@ def test_the_console_works_in_a_browser(pytestconfig):
                 tasks_are_cancelled_together,
                 an_encrypted_volume_and_its_backup_name_their_key,
                 an_admin_puts_a_host_into_maintenance,
-                a_sick_disk_shows_its_cause_and_its_drive,
+                an_unhealthy_disk_shows_its_cause_and_its_drive,
                 an_admin_manages_pools_and_tenants,
                 a_tenant_sees_only_its_own_and_no_page_fails,
                 a_browser_cannot_use_curves_api,

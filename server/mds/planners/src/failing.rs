@@ -38,11 +38,11 @@ pub enum DrainObstacle {
 }
 
 impl ClusterScene {
-    /// `None` if the disk may be marked out now. `sick` has all disks that fail or flap.
+    /// `None` if the disk may be marked out now. `unhealthy` has all disks that fail or flap.
     pub fn drain_obstacle(
         &self,
         id: ChunkserverId,
-        sick: &BTreeSet<ChunkserverId>,
+        unhealthy: &BTreeSet<ChunkserverId>,
     ) -> Option<DrainObstacle> {
         let own = self.chunkservers.get(&id)?;
         if own.in_maintenance {
@@ -50,7 +50,7 @@ impl ClusterScene {
         }
         let pool = || self.chunkservers.iter().filter(|(_, disk)| disk.pool == own.pool);
         let mut replicas = self.replicas_per_disk();
-        let well = pool().filter(|(id, disk)| disk.up && !disk.out && !sick.contains(id));
+        let well = pool().filter(|(id, disk)| disk.up && !disk.out && !unhealthy.contains(id));
         let mut rooms: BTreeMap<_, _> = well.map(|(id, disk)| (*id, disk.room)).collect();
         // Those that are drained already count too, or one cause could drain disk after disk.
         let in_use = pool().filter(|(id, disk)| !disk.out || self.failing.contains(*id)).count();
@@ -123,10 +123,10 @@ mod tests {
         scene
     }
 
-    /// For the first of the sick disks.
-    fn obstacle(scene: &ClusterScene, sick: &[u32]) -> Option<DrainObstacle> {
-        let all = sick.iter().copied().map(ChunkserverId).collect();
-        scene.drain_obstacle(ChunkserverId(sick[0]), &all)
+    /// For the first of the unhealthy disks.
+    fn obstacle(scene: &ClusterScene, unhealthy: &[u32]) -> Option<DrainObstacle> {
+        let all = unhealthy.iter().copied().map(ChunkserverId).collect();
+        scene.drain_obstacle(ChunkserverId(unhealthy[0]), &all)
     }
 
     #[test]

@@ -70,19 +70,19 @@ impl DiskRecords {
         let now = clock::unix_ms();
         let timeout_ms = clock::micros(self.rebuild_after) / 1000;
         let out: BTreeMap<_, _> = self.core.rows::<OutRow>()?.into_iter().collect();
-        let mut sick = BTreeSet::new();
+        let mut unhealthy = BTreeSet::new();
         let mut due = BTreeMap::new();
         let steady = self.live.steady(Duration::ZERO);
         for (id, row) in self.core.rows::<DiskRow>()? {
             if row.fault.is_some() || row.is_failing() || row.is_flapping(now) {
-                sick.insert(id);
+                unhealthy.insert(id);
             }
             // The fault may be that of an earlier process, if the present one has yet to report.
             let holder = self.core.read(|tx| identity::of(tx, id))?.incarnation;
             let runs = steady.contains(&id) && row.counted.incarnation == holder;
             let is_calm = now.saturating_sub(row.interruptions.last_unix_ms) > PROBATION_MS;
             match out.get(&id).map(|out| out.reason) {
-                Some(OutReason::Flapping) if runs && is_calm && !sick.contains(&id) => {
+                Some(OutReason::Flapping) if runs && is_calm && !unhealthy.contains(&id) => {
                     self.core.propose(Command::SetOut { chunkserver: id, reason: None }).await?;
                 }
                 Some(_) => {}
@@ -105,7 +105,9 @@ impl DiskRecords {
         }
         let ids: Vec<_> = due.keys().copied().collect();
         let planning = sim::spawn_blocking(move || {
-            ids.into_iter().filter_map(|id| Some((id, scene.drain_obstacle(id, &sick)?))).collect()
+            ids.into_iter()
+                .filter_map(|id| Some((id, scene.drain_obstacle(id, &unhealthy)?)))
+                .collect()
         });
         let obstacles: BTreeMap<_, _> = planning.await.map_err(|_| CallError::Ending)?;
         due.retain(|id, _| !obstacles.contains_key(id));

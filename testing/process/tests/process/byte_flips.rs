@@ -161,7 +161,7 @@ async fn found_by_verifying(cluster: &mut Cluster, sdk: &Sdk, rng: &mut StdRng) 
 #[ignore = "system test"]
 async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> {
     let mut rng = StdRng::seed_from_u64(SEED);
-    // With a fourth disk, the MDS would drain one that has so many bad pages. test_sick_disk.py has
+    // With a fourth disk, the MDS would drain one that has so many bad pages. test_unhealthy_disk.py has
     // that case.
     let mut cluster = Cluster::start("flips", 3, 1)?;
     cluster.logs().expect("match its checksum");

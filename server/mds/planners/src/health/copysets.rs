@@ -72,7 +72,7 @@ impl ReplicaFacts {
 impl DiskFacts {
     /// A leader serves all reads.
     fn may_lead(&self) -> bool {
-        !self.is_out && !self.daemon.in_maintenance && self.slow.is_none() && !self.is_sick()
+        !self.is_out && !self.daemon.in_maintenance && self.slow.is_none() && !self.is_unhealthy()
     }
 }
 
@@ -200,7 +200,7 @@ impl HealthFacts {
         };
         // A transfer is not worth its risk while a member is away, unless the leader's disk or
         // link is bad. Under a heavy loss, the leader itself is not steady.
-        let is_bad = leader.slow.is_some() || leader.is_sick();
+        let is_bad = leader.slow.is_some() || leader.is_unhealthy();
         let losses = self.lossy_links(copyset, copyset.leader);
         let needed = |heir| match is_bad || self.lossy_links(copyset, heir) < losses {
             true => steady().count().max(members.len() / 2 + 1),

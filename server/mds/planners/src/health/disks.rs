@@ -29,7 +29,7 @@ impl DiskFacts {
     }
 
     /// Whether it hangs, has failed, or is likely to.
-    pub fn is_sick(&self) -> bool {
+    pub fn is_unhealthy(&self) -> bool {
         self.has_cause() || self.record.is_failing() || self.is_flapping
     }
 
@@ -102,7 +102,7 @@ impl DiskFacts {
     }
 
     /// Its worst problem, apart from space and speed.
-    fn sickness(&self, id: u32, is_needed: bool) -> Option<Problem> {
+    fn fault(&self, id: u32, is_needed: bool) -> Option<Problem> {
         let location = &self.record.location;
         let mut name = location.name(id, &self.host);
         if !location.drives.is_empty() {
@@ -261,7 +261,7 @@ impl HealthFacts {
         }
     }
 
-    /// One problem for each sick disk. Those of space and speed are joined for each host.
+    /// One problem for each unhealthy disk. Those of space and speed are joined for each host.
     pub(super) fn check_drives(&self, found: &mut Vec<Problem>) {
         let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
         let used: BTreeSet<ChunkserverId> = members.map(|member| member.chunkserver).collect();
@@ -272,7 +272,7 @@ impl HealthFacts {
         for (id, disk) in &self.disks {
             if !disk.is_lost {
                 let is_needed = used.contains(id) || self.reason_to_keep(disk).is_some();
-                found.extend(disk.sickness(id.0, is_needed));
+                found.extend(disk.fault(id.0, is_needed));
             } else if used.contains(id) {
                 let text = format!(
                     "declared lost and not replaced yet: {} (run on {}: ogee disk replace {} DEVICE)",

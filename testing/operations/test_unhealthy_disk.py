@@ -26,13 +26,13 @@ def corrupt_marked_page(host):
         file.write(b"corruption")
 
 
-def test_a_sick_disk_is_named_with_its_cause_and_drained():
-    one, two, sick = hosts = [LanHost(1, 1), LanHost(2, 1), LanHost(3, 1)]
-    path = sick.disk.data
+def test_an_unhealthy_disk_is_named_with_its_cause_and_drained():
+    one, two, unhealthy = hosts = [LanHost(1, 1), LanHost(2, 1), LanHost(3, 1)]
+    path = unhealthy.disk.data
     disk = LoopDisk(path, 2)
     Path("smartctl").write_text(f"#!/bin/sh\necho '{json.dumps(SMART)}'\n")
     Path("smartctl").chmod(0o755)
-    sick.disk.env["PATH"] = f"{Path.cwd()}:{os.environ['PATH']}"
+    unhealthy.disk.env["PATH"] = f"{Path.cwd()}:{os.environ['PATH']}"
     for host in hosts:
         host.start().listed()
     ogee("pool create default --copysets 2")
@@ -50,18 +50,18 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
         say(wait_for(f"{kind} with {words}", is_named))
 
     def fails_to_start():
-        assert sick.disk.start().wait() != 0
+        assert unhealthy.disk.start().wait() != 0
 
     wait_for("a steady cluster", lambda: attempt("cluster ok-to-stop 2").returncode == 0)
     with disk.hung():
         assert attempt("cluster ok-to-stop 2").returncode == 4, "nobody writes"
         expect("disk-hung", run(f"findmnt -no SOURCE {path}"))
-    assert sick.listed()["drives"][0]["wear_percent"] == 7
+    assert unhealthy.listed()["drives"][0]["wear_percent"] == 7
 
     folder = os.open(path, os.O_RDONLY)
     fcntl.ioctl(folder, EXT4_IOC_SHUTDOWN, struct.pack("I", 0))
     os.close(folder)
-    sick.disk.process.wait()
+    unhealthy.disk.process.wait()
     fails_to_start()
     one.mds.stop()
     one.mds.start()
@@ -77,19 +77,19 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
     fails_to_start()
     expect("disk-failed", "read-only")
     run(f"mount -o remount,rw {path}")
-    sick.disk.start()
-    sick.listed()
+    unhealthy.disk.start()
+    unhealthy.listed()
 
     # A clean stop leaves all data in the block file.
-    sick.disk.stop()
+    unhealthy.disk.stop()
     blocks, = (path / "blocks").iterdir()
     with blocks.open("r+b") as file:
         file.write(os.urandom(blocks.stat().st_size))
-    sick.disk.start()
-    sick.listed()
+    unhealthy.disk.start()
+    unhealthy.listed()
     assert f"bad pages: chunkserver 3 on node3:{path}" in text("disk scrub start --wait")
     expect("disk-failing", "pages had read errors", "on node3: ogee disk replace 3 DEVICE")
-    assert not sick.listed()["out"]
+    assert not unhealthy.listed()["out"]
     # Nobody knows yet that the failing disk has the only good copy of a page.
     for host in (one, two):
         host.disk.stop()
@@ -98,7 +98,7 @@ def test_a_sick_disk_is_named_with_its_cause_and_drained():
         host.listed()
     LanHost(4, 1, "2G").start()
     expect("disk-drained", "on node3: ogee disk rm 3")
-    assert (sick.listed()["out"], sick.listed()["copysets"]) == ("failing", 0)
-    sick.disk.stop()
+    assert (unhealthy.listed()["out"], unhealthy.listed()["copysets"]) == ("failing", 0)
+    unhealthy.disk.stop()
     two.disk.stop()
     assert ogee("volume verify --sha256 vm1")["sha256"] == content
