@@ -60,7 +60,7 @@ pub(crate) struct HeldWrite {
 }
 
 impl HeldWrite {
-    /// Waits for a sign of life. `false` if the connection closed without one.
+    /// Waits for a heartbeat. `false` if the connection closed without one.
     pub(crate) async fn may_run(mut self) -> bool {
         self.alive_at.wait_for(|alive_at| *alive_at >= self.touched_at).await.is_ok()
     }

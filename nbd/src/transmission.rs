@@ -17,7 +17,7 @@
 //!   starting them. A UNIX socket shows a hang-up immediately.
 //! - Reading starts when older connections have settled (`succession.rs`), and pauses at the limits
 //!   of `flow.rs`. A payload is a slice of the receive buffer.
-//! - A write that lay unread while others used its range waits for a sign of life (`backlog.rs`).
+//! - A write that lay unread while others used its range waits for a heartbeat (`backlog.rs`).
 //! - Shutdown accepts no more requests and closes the connection. An unanswered request never ran.
 
 use crate::backlog::{Backlog, Backlogs};
@@ -320,7 +320,7 @@ impl<'a> Transmission<'a> {
         if !self.stream.is_cut() {
             self.backlog.tick(!self.flow.has_backlog(self.stream.has_tcp_input()));
         }
-        // With no reply to expect and no room to read, no sign of life can come.
+        // With no reply to expect and no room to read, no heartbeat can come.
         if self.backlog.holds_writes() && at_device == 0 && self.flow.is_long_stalled() {
             self.cannot_send(io::ErrorKind::TimedOut.into());
         }

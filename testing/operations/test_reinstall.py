@@ -56,7 +56,7 @@ def test_a_reinstalled_host_does_its_cluster_no_harm():
     one.refuses(f"{one.setup} --insecure --join {two.ip}", "chown -R ogee: /srv/disk1/ogee")
     run(f"chown 0 '{one.data}'")
 
-    say("a refused certificate is a sign of life")
+    say("a refused certificate is a heartbeat")
     with as_rival(one):
         pass
     one.refuses(RECOVER_ALONE, "is not lost")

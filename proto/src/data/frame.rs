@@ -68,7 +68,7 @@ opcodes! {
     ReadIndex = 0x0D,
     /// Read from a chunk on a follower.
     FollowerRead = 0x0E,
-    /// Ask for a sign of life. [`crate::link`] answers it itself.
+    /// Ask for a heartbeat. [`crate::link`] answers it itself.
     Ping = 0x0F,
     /// Only in the Raft log: refuse writes below a seq.
     Seal = 0x10,

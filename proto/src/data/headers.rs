@@ -363,7 +363,7 @@ impl OpenLayerHeader {
     }
 }
 
-/// A sign of life, which the chunkserver passes on to the MDS.
+/// A heartbeat, which the chunkserver passes on to the MDS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeepAliveHeader {
     /// The id under which the client attaches volumes.

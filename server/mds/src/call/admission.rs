@@ -2,7 +2,7 @@
 //!
 //! Calls share one event loop with Raft, and tokio runs all ready tasks in order. So a burst of
 //! calls could keep Raft from renewing its lease, and heartbeats from being heard. Invariants: the
-//! loop looks at its sockets and timers between any two turns. A sign of life waits for at most
+//! loop looks at its sockets and timers between any two turns. A heartbeat waits for at most
 //! [`ORDINARY_MAX`] ordinary turns. Clients take turns too: a flood of calls delays another
 //! caller as much as one call does (ADR 0047).
 //!
@@ -19,7 +19,7 @@ const ORDINARY_MAX: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
     /// The caller counts as dead if this call is late.
-    SignOfLife,
+    KeepAlive,
     Ordinary,
 }
 
@@ -40,13 +40,13 @@ impl Admission {
         }
     }
 
-    /// The first turn of a call. A tenant has one line, but each host has its own for signs of life.
+    /// The first turn of a call. A tenant has one line, but each host has its own for heartbeats.
     pub(crate) async fn turn_of(&self, who: Option<&Principal>, priority: Priority) {
         let Some(who) = who.filter(|who| who.role != Role::Storage) else {
             return self.turn(priority).await;
         };
         let line = self.lines.hold(&match priority {
-            Priority::SignOfLife => format!("life {who}"),
+            Priority::KeepAlive => format!("life {who}"),
             Priority::Ordinary => who.party(),
         });
         let _first = line.lock().await;
@@ -56,7 +56,7 @@ impl Admission {
     /// Waits for a turn, which lasts until the caller next waits.
     pub(crate) async fn turn(&self, priority: Priority) {
         let _permit = match priority {
-            Priority::SignOfLife => None,
+            Priority::KeepAlive => None,
             Priority::Ordinary => Some(self.ordinary.acquire().await),
         };
         let _first = self.queue.lock().await;
@@ -73,7 +73,7 @@ mod tests {
     #[tokio::test]
     async fn a_tenants_flood_delays_others_by_a_few_turns() {
         for (priority, names, other) in
-            [(Priority::Ordinary, 50, "host:b@other"), (Priority::SignOfLife, 1, "storage:node")]
+            [(Priority::Ordinary, 50, "host:b@other"), (Priority::KeepAlive, 1, "storage:node")]
         {
             let admission = Arc::new(Admission::new());
             let flood = (0..200).map(|n| format!("host:h{}@acme", n % names));

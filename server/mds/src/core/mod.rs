@@ -87,7 +87,7 @@ impl Core {
             Some(decided) => decided.map_err(|error| self.raft_error(error))?,
             None => {
                 let term = self.in_time("the check who leads", barrier).await?;
-                self.admission.turn(Priority::SignOfLife).await;
+                self.admission.turn(Priority::KeepAlive).await;
                 term
             }
         };

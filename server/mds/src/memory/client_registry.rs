@@ -255,7 +255,7 @@ impl ClientRegistry {
         seen.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// Notes signs of life. They may be forgotten after `keep`.
+    /// Notes heartbeats. They may be forgotten after `keep`.
     pub(crate) fn hear(&self, signs: impl IntoIterator<Item = LifeSign>, keep: Duration) {
         let mut state = self.state.lock();
         state.heard.extend(signs.into_iter().map(|sign| (sign, clock::now())));

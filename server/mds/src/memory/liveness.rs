@@ -699,7 +699,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_tenants_attach_is_no_sign_of_life_of_a_foreign_client() {
+    async fn a_tenants_attach_is_no_keep_alive_of_a_foreign_client() {
         let live = Liveness::default();
         live.expect_client(1, None);
         tokio::time::advance(SILENCE_MAX).await;

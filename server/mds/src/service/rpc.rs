@@ -73,7 +73,7 @@ const INVITED: Rule = Rule { roles: &[], ..ATTACH };
 const MEMBER: Rule = Rule { roles: &Role::ALL, ..ATTACH };
 const METADATA: Rule = Rule { roles: &[Admin, Storage], ..ATTACH };
 const WORKER: Rule = Rule { roles: &[Admin, Service], ..USE };
-const REPORT: Rule = Rule { priority: Priority::SignOfLife, ..USE };
+const REPORT: Rule = Rule { priority: Priority::KeepAlive, ..USE };
 const STORAGE: Rule = Rule { roles: &[Storage], ..REPORT };
 
 /// A client loses something if one of these is late. Its other calls must not crowd them out.

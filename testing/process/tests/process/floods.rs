@@ -107,7 +107,7 @@ async fn a_tenant_at_its_limits_keeps_nobody_else_out() -> Result<()> {
         let refused = stub.list_pools(Empty {}).await.expect_err("its connections count together");
         assert!(refused.message().contains("has 256 calls open"), "{refused}");
         let report = ClientReport { client: 1, ..Default::default() };
-        stub.report_client(report).await.context("a sign of life")?;
+        stub.report_client(report).await.context("a heartbeat")?;
         let config = ClusterConfig { network, ..cluster.client_config()? };
         let own = ogee_client::Cluster::connect_lazy(config)?;
         let (waited, other) = tokio::join!(own.mds().list_pools(), async {
