@@ -9,7 +9,7 @@ def pytest_addoption(parser):
     parser.addoption("--exports", type=int, default=1000)
     parser.addoption("--connected", type=int, default=300, help="the exports that have a host")
     parser.addoption("--copysets", type=int, default=48)
-    parser.addoption("--scene", action="append", default=[], help="of test_bad_hosts.py")
+    parser.addoption("--scenario", action="append", default=[], help="of test_bad_hosts.py")
 
 
 @pytest.fixture(autouse=True)

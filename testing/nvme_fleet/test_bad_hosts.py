@@ -159,7 +159,7 @@ async def thin_link(gateway, nqn):
         disk.disconnect()
 
 
-SCENES = (bad_pdus, random_commands, silent_strangers, deaf_host, huge_discards, many_discards,
+SCENARIOS = (bad_pdus, random_commands, silent_strangers, deaf_host, huge_discards, many_discards,
           thin_link)
 
 
@@ -170,7 +170,7 @@ async def keep_growing(disk):
         await asyncio.sleep(2)
 
 
-async def run_scenes(scenes):
+async def run_scenarios(scenarios):
     mds = cluster()[0].mds.process
     owner, passive = gateways = Gateway(11), Gateway(12)
     while len(await ask("nvme gateway ls")) < 2:
@@ -190,13 +190,13 @@ async def run_scenes(scenes):
         await neighbour.write(MIB)
         neighbour.tasks.append(tasks.create_task(neighbour.keep_writing(pause=0.05)))
         neighbour.tasks.append(tasks.create_task(keep_growing(neighbour)))
-        for scene in scenes:
+        for scenario in scenarios:
             neighbour.longest_wait, began = 0, time.monotonic()
-            await scene(owner, bad)
+            await scenario(owner, bad)
             await neighbour.verify(MIB)
             status = Path(f"/proc/{owner.process.pid}/status").read_text()
             peak = re.search(r"VmHWM:\s*(\d+)", status)
-            say(f"{scene.__name__}, {time.monotonic() - began:.0f} s: the neighbour waited at most "
+            say(f"{scenario.__name__}, {time.monotonic() - began:.0f} s: the neighbour waited at most "
                 f"{neighbour.longest_wait:.1f} s; the gateway's peak is {int(peak[1]) >> 10} MiB")
             assert not neighbour.lost_paths, "the neighbour has lost a path"
             assert mds.said().count("NVMe owner") == 3, "an export has moved"
@@ -206,6 +206,6 @@ async def run_scenes(scenes):
 
 
 def test_bad_hosts_do_not_harm_their_neighbour(pytestconfig):
-    """All scenes meet one gateway, so that each also sees what the earlier ones have left."""
-    names = pytestconfig.getoption("scene")
-    asyncio.run(run_scenes([{it.__name__: it for it in SCENES}[n] for n in names] or SCENES))
+    """All scenarios meet one gateway, so that each also sees what the earlier ones have left."""
+    names = pytestconfig.getoption("scenario")
+    asyncio.run(run_scenarios([{it.__name__: it for it in SCENARIOS}[n] for n in names] or SCENARIOS))

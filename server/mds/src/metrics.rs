@@ -11,7 +11,7 @@ use ogee_disk::MetaStore;
 use ogee_mds_machine::events::Severity;
 use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, MetricsRow, SnapshotRow, TaskRow};
 use ogee_mds_planners::health::ProblemKind;
-use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene};
+use ogee_mds_planners::rebuild::{CandidateDisk, ClusterView};
 use ogee_metrics::{MetricSource, Page, keep_serving, usual_address};
 use ogee_proto::mds::{DiskLoad, MirrorState, MirrorSummary};
 use ogee_raft::{RaftGroup, Wal};
@@ -130,9 +130,9 @@ fn target_group(job: &str, addrs: impl IntoIterator<Item = String>) -> String {
 impl Metrics {
     /// Adds the leader-only metrics. Omits them if they are unavailable right now.
     fn cluster(&self, page: &mut Page<'_>) -> fmt::Result {
-        let Ok(scene) = self.subjects.scenes.scene() else { return Ok(()) };
-        let Ok(status) = self.subjects.health.known_status(&scene) else { return Ok(()) };
-        self.disks(&scene, page)?;
+        let Ok(view) = self.subjects.views.view() else { return Ok(()) };
+        let Ok(status) = self.subjects.health.known_status(&view) else { return Ok(()) };
+        self.disks(&view, page)?;
         self.backups(page)?;
         mirrors(&status.mirrors, page)?;
         let of_kind = |kind: &ProblemKind| {
@@ -165,7 +165,7 @@ impl Metrics {
         page.gauge("mds_available_bytes", meaning, status.available_bytes)?;
         let meaning = "Bytes that volumes could store on empty disks";
         page.gauge("mds_usable_capacity_bytes", meaning, status.usable_capacity_bytes)?;
-        if let Ok((pools, disks)) = self.subjects.health.pools_and_disks(&scene) {
+        if let Ok((pools, disks)) = self.subjects.health.pools_and_disks(&view) {
             let each = pools.iter().map(|p| (&p.name[..], p.capacity(&disks).available_bytes));
             page.gauges("pool_available_bytes", "Bytes that its volumes can write", "pool", each)?;
         }
@@ -175,7 +175,7 @@ impl Metrics {
         page.gauge("mds_raw_free_bytes", "Raw bytes that are free on them", free)?;
         page.gauge("mds_raw_used_bytes", "Raw bytes that are not", capacity.saturating_sub(free))?;
         let provisioned = status.provisioned_bytes;
-        let left = self.subjects.moves.moves_of(&scene).bytes_left;
+        let left = self.subjects.moves.moves_of(&view).bytes_left;
         page.gauge("mds_provisioned_bytes", "Sizes of all volumes, times replicas", provisioned)?;
         page.gauge("mds_move_left_bytes", "Bytes still to copy", left)?;
         if let Some(left) = status.certificate_seconds_left {
@@ -188,10 +188,10 @@ impl Metrics {
         page.gauge("mds_upgrading", "1 until an upgrade is finalised", status.upgrading.into())
     }
 
-    fn disks(&self, scene: &ClusterScene, page: &mut Page<'_>) -> fmt::Result {
+    fn disks(&self, view: &ClusterView, page: &mut Page<'_>) -> fmt::Result {
         const LABEL: &str = "chunkserver";
         let live = &self.subjects.live;
-        let in_use = scene.chunkservers.iter().filter(|(_, disk)| !disk.out);
+        let in_use = view.chunkservers.iter().filter(|(_, disk)| !disk.out);
         let disks: Vec<_> = in_use.map(|(id, disk)| (id.0.to_string(), *id, disk)).collect();
         let mut gauge =
             |name, meaning, of: &dyn Fn(ChunkserverId, &CandidateDisk) -> Option<u64>| {

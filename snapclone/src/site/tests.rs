@@ -44,13 +44,13 @@ fn vm(time: u64) -> [Index; 2] {
     })
 }
 
-struct Scene {
+struct Scenario {
     repo: Repository,
     target: Target,
     folder: tempfile::TempDir,
 }
 
-impl Scene {
+impl Scenario {
     /// The target has room for 1,960 bytes.
     async fn new(backups: &[Index]) -> Self {
         let folder = tempfile::tempdir().unwrap();
@@ -66,9 +66,9 @@ impl Scene {
             }],
             ..Default::default()
         };
-        let scene = Self { repo, target, folder };
-        scene.add(backups).await;
-        scene
+        let scenario = Self { repo, target, folder };
+        scenario.add(backups).await;
+        scenario
     }
 
     async fn add(&self, backups: &[Index]) {
@@ -130,7 +130,7 @@ impl Scene {
 #[tokio::test]
 async fn the_newer_of_record_and_backup_says_whether_a_volume_exists_and_what_it_is_called() {
     let foreign = Index { disk: DiskId { cluster: 9, ..disk(2) }, ..backup(2, "test", 90) };
-    let s = Scene::new(&[backup(1, "gone", 10), backup(2, "old", 10), foreign]).await;
+    let s = Scenario::new(&[backup(1, "gone", 10), backup(2, "old", 10), foreign]).await;
     s.record(11, &[(1, "gone"), (2, "old")]).await;
     s.record(20, &[(2, "gone"), (3, "bare")]).await;
     assert_eq!(s.volumes().await, "gone=210");
@@ -147,7 +147,7 @@ async fn the_newer_of_record_and_backup_says_whether_a_volume_exists_and_what_it
 
 #[tokio::test]
 async fn backups_that_have_vanished_since_the_record_are_missed() {
-    let s = Scene::new(&[backup(1, "a", 20), backup(2, "b", 10)]).await;
+    let s = Scenario::new(&[backup(1, "a", 20), backup(2, "b", 10)]).await;
     let volume = |(id, path): (u64, &str)| RecordedVolume {
         id,
         path: path.into(),
@@ -163,7 +163,7 @@ async fn backups_that_have_vanished_since_the_record_are_missed() {
 
 #[tokio::test]
 async fn an_earlier_as_of_names_what_came_from_later_backups() {
-    let mut s = Scene::new(&[backup(1, "a", 10), backup(2, "b", 10)]).await;
+    let mut s = Scenario::new(&[backup(1, "a", 10), backup(2, "b", 10)]).await;
     s.target_has("a", Some(backup(1, "a", 20).origin()));
     let left = format!("b.restoring-{}", BackupId(220));
     s.target_has(&left, None);
@@ -178,12 +178,12 @@ async fn an_earlier_as_of_names_what_came_from_later_backups() {
 async fn a_reused_name_goes_to_its_last_holder_and_no_volume_is_dropped() {
     let all = [backup(1, "a", 20), backup(2, "a", 10), backup(3, "b", 10), backup(4, "b/c", 20)];
     let expected = format!("a=120 a-{}=210 b-{}=310 b/c=420", disk(2), disk(3));
-    assert_eq!(Scene::new(&all).await.volumes().await, expected);
+    assert_eq!(Scenario::new(&all).await.volumes().await, expected);
 }
 
 #[tokio::test]
 async fn the_disks_of_a_vm_come_from_one_point() {
-    let s = Scene::new(&[vm(10), vm(20)].concat()).await;
+    let s = Scenario::new(&[vm(10), vm(20)].concat()).await;
     assert_eq!(s.notes().await, []);
     let [half_done, _] = vm(30);
     let [alone, _] = vm(40);
@@ -211,7 +211,7 @@ async fn the_disks_of_a_vm_come_from_one_point() {
 
 #[tokio::test]
 async fn a_resumed_restore_keeps_the_point_of_the_disk_that_is_back() {
-    let mut s = Scene::new(&[vm(10), vm(20)].concat()).await;
+    let mut s = Scenario::new(&[vm(10), vm(20)].concat()).await;
     s.target_has("renamed", Some(vm(10)[0].origin()));
     let left = format!("b.restoring-{}", BackupId(220));
     s.target_has(&left, Some(vm(20)[1].origin()));
@@ -222,7 +222,7 @@ async fn a_resumed_restore_keeps_the_point_of_the_disk_that_is_back() {
 #[tokio::test]
 async fn neither_a_namesake_nor_an_old_copy_counts_as_the_volume() {
     let copy = backup(2, "copy", 10);
-    let mut s = Scene::new(&[backup(1, "a/b", 10), copy.clone()]).await;
+    let mut s = Scenario::new(&[backup(1, "a/b", 10), copy.clone()]).await;
     s.target_has("copy", Some(m::Origin { earlier: vec![disk(1).to_string()], ..copy.origin() }));
     s.target_has("a/b", None);
     assert_eq!(s.volumes().await, "a/b=110");
@@ -233,7 +233,7 @@ async fn neither_a_namesake_nor_an_old_copy_counts_as_the_volume() {
 #[tokio::test]
 async fn a_deleted_copy_counts_only_if_it_had_the_name_or_the_disk_id() {
     let clone = Index { parent: Some(BackupId(510)), ..backup(6, "clone", 20) };
-    let mut s = Scene::new(&[backup(5, "a", 10), clone]).await;
+    let mut s = Scenario::new(&[backup(5, "a", 10), clone]).await;
     s.target_has("id:1", Some(backup(5, "a", 10).origin()));
     s.target.deleted.trash.insert(1, "trial".into());
     assert_eq!(s.volumes().await, "a=510 clone=620");
@@ -253,7 +253,7 @@ async fn clones_fit_where_full_copies_do_not() {
     let clone = |id, path| Index { parent: Some(BackupId(110)), ..backup(id, path, 20) };
     // A forged cycle is cut.
     let parent = Index { parent: Some(BackupId(220)), ..backup(1, "deleted", 10) };
-    let s = Scene::new(&[parent, clone(2, "a"), clone(3, "b")]).await;
+    let s = Scenario::new(&[parent, clone(2, "a"), clone(3, "b")]).await;
     s.record(30, &[(2, "a"), (3, "b")]).await;
     assert_eq!(s.volumes().await, "a=220 b=320");
     let outline = s.plan().await.outline;
@@ -267,7 +267,7 @@ async fn clones_fit_where_full_copies_do_not() {
 #[tokio::test]
 async fn a_page_that_a_template_has_changed_does_not_count_as_a_block_if_room_is_short() {
     let mut s =
-        Scene::new(&[Index { parent: Some(BackupId(110)), ..backup(2, "clone", 20) }]).await;
+        Scenario::new(&[Index { parent: Some(BackupId(110)), ..backup(2, "clone", 20) }]).await;
     let mut content = vec![1; 256 << 10];
     let size_bytes = content.len() as u64;
     for time in [10, 20] {
@@ -283,7 +283,7 @@ async fn a_page_that_a_template_has_changed_does_not_count_as_a_block_if_room_is
 
 #[tokio::test]
 async fn a_plan_reads_no_old_indexes() {
-    let s = Scene::new(&[]).await;
+    let s = Scenario::new(&[]).await;
     let mut requests = vec![];
     for times in [1..2, 2..10] {
         s.add(&times.flat_map(vm).collect::<Vec<_>>()).await;
@@ -305,7 +305,7 @@ fn a_record_keeps_its_format() {
 async fn a_template_that_has_moved_keeps_its_snapshot_and_its_clone_keeps_its_pool() {
     let of_snapshot = Index { layer: 1, ..backup(1, "template", 10) };
     let clone = Index { parent: Some(of_snapshot.id), ..backup(2, "clone", 20) };
-    let s = Scene::new(&[of_snapshot, backup(1, "template", 20), clone]).await;
+    let s = Scenario::new(&[of_snapshot, backup(1, "template", 20), clone]).await;
     let name = "gold".to_owned();
     let moved =
         super::settings::SnapshotSettings { name, unix_ms: 10, layer: 3, ..Default::default() };

@@ -5,7 +5,7 @@
 //! otherwise they share a cause. Every replica has a good disk to go to, which stays below nearly
 //! full.
 
-use crate::rebuild::ClusterScene;
+use crate::rebuild::ClusterView;
 use ogee_common::id::ChunkserverId;
 use ogee_mds_machine::disks::DiskRow;
 use ogee_mds_machine::row::OutReason;
@@ -37,7 +37,7 @@ pub enum DrainObstacle {
     NoRoom,
 }
 
-impl ClusterScene {
+impl ClusterView {
     /// `None` if the disk may be marked out now. `unhealthy` has all disks that fail or flap.
     pub fn drain_obstacle(
         &self,
@@ -95,8 +95,8 @@ mod tests {
     use ogee_mds_machine::row::{CopysetRow, MoveRow, MoveState, ReplicaRow};
 
     /// Disks 1 to 3 hold two copysets of 30 bytes. Disk 4 is empty, in the zone of disk 1.
-    fn scene() -> ClusterScene {
-        let mut scene = ClusterScene { copysets_max: 16, ..ClusterScene::default() };
+    fn view() -> ClusterView {
+        let mut view = ClusterView { copysets_max: 16, ..ClusterView::default() };
         for n in 1..=4 {
             let disk = CandidateDisk {
                 zone: (n % 3).to_string(),
@@ -107,7 +107,7 @@ mod tests {
                 in_maintenance: false,
                 room: Some(DiskRoom { capacity_bytes: 100, free_bytes: 100, data_bytes: 0 }),
             };
-            scene.chunkservers.insert(ChunkserverId(n), disk);
+            view.chunkservers.insert(ChunkserverId(n), disk);
         }
         for id in 1..=2 {
             let on = |n| ReplicaRow {
@@ -117,50 +117,50 @@ mod tests {
             };
             let replicas = (1..=3).map(on).collect();
             let row = CopysetRow { pool: PoolId(1), conf_epoch: 1, replicas };
-            scene.copysets.push((CopysetId(id), row));
-            scene.replica_bytes.insert(CopysetId(id), 30);
+            view.copysets.push((CopysetId(id), row));
+            view.replica_bytes.insert(CopysetId(id), 30);
         }
-        scene
+        view
     }
 
     /// For the first of the unhealthy disks.
-    fn obstacle(scene: &ClusterScene, unhealthy: &[u32]) -> Option<DrainObstacle> {
+    fn obstacle(view: &ClusterView, unhealthy: &[u32]) -> Option<DrainObstacle> {
         let all = unhealthy.iter().copied().map(ChunkserverId).collect();
-        scene.drain_obstacle(ChunkserverId(unhealthy[0]), &all)
+        view.drain_obstacle(ChunkserverId(unhealthy[0]), &all)
     }
 
     #[test]
     fn a_disk_is_drained_only_if_all_its_replicas_fit_on_good_disks() {
-        let mut scene = scene();
-        assert_eq!(obstacle(&scene, &[1]), None);
-        assert_eq!(obstacle(&scene, &[2]), Some(DrainObstacle::NoRoom), "the wrong zone");
-        assert_eq!(obstacle(&scene, &[1, 4]), Some(DrainObstacle::NoRoom));
-        assert_eq!(obstacle(&scene, &[1, 2, 3]), Some(DrainObstacle::MostDisksUnwell));
-        scene.replica_bytes.insert(CopysetId(2), 60);
-        assert_eq!(obstacle(&scene, &[1]), Some(DrainObstacle::NoRoom), "each alone would fit");
+        let mut view = view();
+        assert_eq!(obstacle(&view, &[1]), None);
+        assert_eq!(obstacle(&view, &[2]), Some(DrainObstacle::NoRoom), "the wrong zone");
+        assert_eq!(obstacle(&view, &[1, 4]), Some(DrainObstacle::NoRoom));
+        assert_eq!(obstacle(&view, &[1, 2, 3]), Some(DrainObstacle::MostDisksUnwell));
+        view.replica_bytes.insert(CopysetId(2), 60);
+        assert_eq!(obstacle(&view, &[1]), Some(DrainObstacle::NoRoom), "each alone would fit");
     }
 
     #[test]
     fn a_drain_waits_for_maintenance_and_for_another_that_makes_progress() {
-        let mut scene = scene();
-        scene.chunkservers.get_mut(&ChunkserverId(2)).unwrap().out = true;
-        assert_eq!(obstacle(&scene, &[1]), None);
+        let mut view = view();
+        view.chunkservers.get_mut(&ChunkserverId(2)).unwrap().out = true;
+        assert_eq!(obstacle(&view, &[1]), None);
         let removed = Some(ReplicaId(12));
         let moving = MoveRow { removed, added: None, state: MoveState::Adding, started_unix_ms: 0 };
-        scene.moves.insert(CopysetId(1), moving);
-        assert_eq!(obstacle(&scene, &[1]), Some(DrainObstacle::OtherDrain(ChunkserverId(2))));
-        scene.chunkservers.get_mut(&ChunkserverId(1)).unwrap().in_maintenance = true;
-        assert_eq!(obstacle(&scene, &[1]), Some(DrainObstacle::Maintenance));
+        view.moves.insert(CopysetId(1), moving);
+        assert_eq!(obstacle(&view, &[1]), Some(DrainObstacle::OtherDrain(ChunkserverId(2))));
+        view.chunkservers.get_mut(&ChunkserverId(1)).unwrap().in_maintenance = true;
+        assert_eq!(obstacle(&view, &[1]), Some(DrainObstacle::Maintenance));
     }
 
     #[test]
     fn drains_stop_when_half_of_the_disks_have_failed_one_after_the_other() {
-        let mut scene = scene();
-        let drained = CandidateDisk { out: true, ..scene.chunkservers[&ChunkserverId(4)].clone() };
-        scene.chunkservers.extend((5..=7).map(|n| (ChunkserverId(n), drained.clone())));
-        assert_eq!(obstacle(&scene, &[1]), None, "an operator has retired them");
-        scene.failing.extend((5..=7).map(ChunkserverId));
-        assert_eq!(obstacle(&scene, &[1]), Some(DrainObstacle::MostDisksUnwell));
+        let mut view = view();
+        let drained = CandidateDisk { out: true, ..view.chunkservers[&ChunkserverId(4)].clone() };
+        view.chunkservers.extend((5..=7).map(|n| (ChunkserverId(n), drained.clone())));
+        assert_eq!(obstacle(&view, &[1]), None, "an operator has retired them");
+        view.failing.extend((5..=7).map(ChunkserverId));
+        assert_eq!(obstacle(&view, &[1]), Some(DrainObstacle::MostDisksUnwell));
     }
 
     #[test]

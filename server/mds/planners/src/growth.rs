@@ -6,7 +6,7 @@
 //! names a number, half of each disk's copyset limit stays free for rebuilds.
 
 use crate::placement::default_copysets;
-use crate::rebuild::ClusterScene;
+use crate::rebuild::ClusterView;
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::limits::REPLICAS_DEFAULT;
 use ogee_mds_machine::pools::PoolCommand;
@@ -44,7 +44,7 @@ pub enum RoomForReplicas {
     Unknown,
 }
 
-impl ClusterScene {
+impl ClusterView {
     /// Places the new replicas on trial: the largest first, each on the emptiest disk of a zone
     /// that its copyset lacks. An uncounted copyset gets its share of what its disks have in use.
     pub fn room_for_replicas(&self, pool: PoolId, replicas: usize) -> RoomForReplicas {
@@ -146,12 +146,12 @@ impl ClusterScene {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rebuild::tests::{scene, want};
+    use crate::rebuild::tests::{view, want};
     use crate::room::DiskRoom;
 
     /// The new replicas on each disk of a pool with three replicas.
     fn gains(zones: &[usize], copysets: &[&[u32]], copysets_wanted: u32) -> Vec<usize> {
-        let mut s = scene(zones, copysets);
+        let mut s = view(zones, copysets);
         want(&mut s, 3, copysets_wanted);
         let room = DiskRoom { capacity_bytes: 1 << 40, free_bytes: 1 << 39, data_bytes: 0 };
         s.chunkservers.values_mut().for_each(|disk| disk.room = Some(room));
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn more_replicas_need_known_room_in_the_other_zones() {
-        let mut s = scene(&[0, 1, 2], &[&[1], &[1]]);
+        let mut s = view(&[0, 1, 2], &[&[1], &[1]]);
         let pool = s.copysets[0].1.pool;
         assert_eq!(s.room_for_replicas(pool, 2), RoomForReplicas::Unknown);
         for (disk, free_bytes) in s.chunkservers.values_mut().zip([800, 800, 150]) {

@@ -7,7 +7,7 @@
 //! - No move makes the reverse move worthwhile ([`DiskShare::should_give`]).
 //! - At most [`REBALANCE_MOVES_MAX`] run at once, because guests need the disks more.
 
-use crate::rebuild::{ClusterScene, MoveAction};
+use crate::rebuild::{ClusterView, MoveAction};
 use crate::room::{DiskRoom, NEARLY_FULL_PERCENT};
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use ogee_mds_machine::row::{CopysetRow, ReplicaRow};
@@ -69,7 +69,7 @@ impl DiskShare {
     }
 }
 
-impl ClusterScene {
+impl ClusterView {
     /// The next rebalancing move, if one should start now.
     pub fn rebalance(&self) -> Option<MoveAction> {
         if self.rebalance_paused || self.moves.len() >= REBALANCE_MOVES_MAX {
@@ -234,8 +234,8 @@ mod tests {
     const POOL: PoolId = PoolId(1);
     const TIB: u64 = 1 << 40;
 
-    /// Builds a scene from disks as `(zone, TiB)` and copysets as lists of disks.
-    fn scene(disks: &[(usize, u64)], copysets: &[Vec<u32>]) -> ClusterScene {
+    /// Builds a view from disks as `(zone, TiB)` and copysets as lists of disks.
+    fn view(disks: &[(usize, u64)], copysets: &[Vec<u32>]) -> ClusterView {
         let disk = |(zone, tib): &(usize, u64)| CandidateDisk {
             zone: format!("z{zone}"),
             pool: Some(POOL),
@@ -258,42 +258,42 @@ mod tests {
             let replicas = on.iter().map(|on| replica(id, on)).collect();
             (CopysetId(id), CopysetRow { pool: POOL, conf_epoch: 1, replicas })
         };
-        ClusterScene {
+        ClusterView {
             chunkservers: (1u32..).zip(disks).map(|(id, d)| (ChunkserverId(id), disk(d))).collect(),
             copysets: (1u32..).zip(copysets).map(copyset).collect(),
             copysets_max: COPYSETS_PER_CHUNKSERVER_MAX,
-            ..ClusterScene::default()
+            ..ClusterView::default()
         }
     }
 
-    fn counts(scene: &ClusterScene) -> Vec<u64> {
-        scene.replicas_per_disk().into_values().collect()
+    fn counts(view: &ClusterView) -> Vec<u64> {
+        view.replicas_per_disk().into_values().collect()
     }
 
     #[test]
     fn nothing_is_balanced_onto_a_failing_disk() {
-        let mut s = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
+        let mut s = view(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
         assert!(s.rebalance().is_some());
         s.failing.insert(ChunkserverId(4));
         assert_eq!(s.rebalance(), None);
     }
 
-    fn after(mut scene: ClusterScene) -> Vec<u64> {
-        for transfer in scene.rebalance_preview() {
-            scene.carry_out(&transfer);
+    fn after(mut view: ClusterView) -> Vec<u64> {
+        for transfer in view.rebalance_preview() {
+            view.carry_out(&transfer);
         }
-        counts(&scene)
+        counts(&view)
     }
 
     #[test]
     fn a_new_host_gets_its_share_and_a_larger_disk_gets_more() {
         let old = vec![vec![1, 2, 3]; 8];
-        let grown = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &old);
+        let grown = view(&[(0, 1), (1, 1), (2, 1), (3, 1)], &old);
         assert_eq!(grown.rebalance_preview().len(), 6, "no more moves than needed");
         assert_eq!(after(grown), [6, 6, 6, 6]);
-        assert_eq!(after(scene(&[(0, 1), (1, 1), (2, 1), (3, 3)], &old)), [6, 5, 5, 8]);
+        assert_eq!(after(view(&[(0, 1), (1, 1), (2, 1), (3, 3)], &old)), [6, 5, 5, 8]);
         assert_eq!(
-            after(scene(&[(0, 1), (1, 1), (2, 1), (0, 1)], &old)),
+            after(view(&[(0, 1), (1, 1), (2, 1), (0, 1)], &old)),
             [4, 8, 8, 4],
             "only zone 0 has another disk"
         );
@@ -301,14 +301,14 @@ mod tests {
 
     #[test]
     fn nothing_moves_while_anybody_is_in_trouble_or_an_operator_has_paused_it() {
-        let grown = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
+        let grown = view(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
         assert!(grown.rebalance().is_some());
-        let with = |change: &dyn Fn(&mut ClusterScene)| {
-            let mut scene = grown.clone();
-            change(&mut scene);
-            scene.rebalance()
+        let with = |change: &dyn Fn(&mut ClusterView)| {
+            let mut view = grown.clone();
+            change(&mut view);
+            view.rebalance()
         };
-        let first = |s: &mut ClusterScene, change: fn(&mut CandidateDisk)| {
+        let first = |s: &mut ClusterView, change: fn(&mut CandidateDisk)| {
             change(s.chunkservers.get_mut(&ChunkserverId(1)).expect("known"))
         };
         assert_eq!(with(&|s| s.rebalance_paused = true), None);
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn a_replica_with_nowhere_to_go_does_not_hold_up_the_others() {
         let copysets = [vec![vec![1, 2, 3]; 8], vec![vec![1, 2, 5]]].concat();
-        let mut grown = scene(&[(0, 1), (1, 1), (2, 1), (0, 1), (2, 1)], &copysets);
+        let mut grown = view(&[(0, 1), (1, 1), (2, 1), (0, 1), (2, 1)], &copysets);
         grown.chunkservers.get_mut(&ChunkserverId(5)).expect("known").out = true;
         grown.copysets_max = 8;
         assert_eq!((grown.plan(), grown.stranded()), (vec![], 1));
@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn a_replica_on_its_way_takes_room_already() {
-        let mut grown = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
+        let mut grown = view(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 8]);
         // Room for one replica and a half.
         let room =
             DiskRoom { capacity_bytes: TIB, free_bytes: TIB / 5 + TIB / 32 * 3 / 2, data_bytes: 0 };
@@ -366,7 +366,7 @@ mod tests {
     #[test]
     fn a_nearly_full_disk_gives_replicas_away_and_does_not_get_them_back() {
         let spread = [vec![1, 2, 3], vec![1, 2, 4], vec![1, 3, 4], vec![2, 3, 4]];
-        let mut even = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &[&spread[..]; 2].concat());
+        let mut even = view(&[(0, 1), (1, 1), (2, 1), (3, 1)], &[&spread[..]; 2].concat());
         assert_eq!(even.rebalance_preview(), []);
         // Other files have filled it to 92 %, and each replica takes 4 %.
         let room = DiskRoom { capacity_bytes: TIB, free_bytes: TIB / 12, data_bytes: TIB / 4 };
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn replicas_that_do_not_lead_go_first() {
-        let mut grown = scene(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 3]);
+        let mut grown = view(&[(0, 1), (1, 1), (2, 1), (3, 1)], &vec![vec![1, 2, 3]; 3]);
         grown.leaders =
             (1..=3).zip([3, 3, 1]).map(|(id, on)| (CopysetId(id), ChunkserverId(on))).collect();
         let first = grown.next_transfer().expect("uneven");
@@ -397,7 +397,7 @@ mod tests {
             let Ok(plan) = crate::placement::plan(&candidates[..first], 3, count, COPYSETS_PER_CHUNKSERVER_MAX, seed)
                 else { return Ok(()) };
             let on: Vec<Vec<u32>> = plan.iter().map(|on| on.iter().map(|c| c.0).collect()).collect();
-            let mut s = scene(&disks, &on);
+            let mut s = view(&disks, &on);
             for (disk, byte) in s.chunkservers.values_mut().zip(seed.to_le_bytes()) {
                 let room = disk.room.as_mut().expect("known");
                 room.free_bytes = room.capacity_bytes / 512 * u64::from(byte);

@@ -46,7 +46,7 @@ pub struct CandidateDisk {
 
 /// The cluster state that the planners work on.
 #[derive(Debug, Clone, Default)]
-pub struct ClusterScene {
+pub struct ClusterView {
     pub chunkservers: BTreeMap<ChunkserverId, CandidateDisk>,
     pub pools: BTreeMap<PoolId, PoolRow>,
     pub copysets: Vec<(CopysetId, CopysetRow)>,
@@ -96,7 +96,7 @@ impl TargetLoad {
     }
 }
 
-impl ClusterScene {
+impl ClusterView {
     fn is_up(&self, id: ChunkserverId) -> bool {
         self.chunkservers.get(&id).is_some_and(|c| c.up)
     }
@@ -437,30 +437,30 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn scene(zones: &[usize], copysets: &[&[u32]]) -> ClusterScene {
+    pub(crate) fn view(zones: &[usize], copysets: &[&[u32]]) -> ClusterView {
         let chunkservers =
             (1u32..).zip(zones).map(|(id, z)| (ChunkserverId(id), candidate(*z))).collect();
         let copysets = (1u32..).zip(copysets).map(|(id, on)| copyset(id, on)).collect();
-        ClusterScene {
+        ClusterView {
             chunkservers,
             copysets,
             copysets_max: COPYSETS_PER_CHUNKSERVER_MAX,
-            ..ClusterScene::default()
+            ..ClusterView::default()
         }
     }
 
-    pub(crate) fn want(scene: &mut ClusterScene, replicas: u32, copysets_wanted: u32) {
-        let copysets = u32::try_from(scene.copysets.len()).expect("few");
-        scene.pools.insert(POOL, PoolRow { name: "p".into(), replicas, copysets, copysets_wanted });
+    pub(crate) fn want(view: &mut ClusterView, replicas: u32, copysets_wanted: u32) {
+        let copysets = u32::try_from(view.copysets.len()).expect("few");
+        view.pools.insert(POOL, PoolRow { name: "p".into(), replicas, copysets, copysets_wanted });
     }
 
-    fn change(scene: &mut ClusterScene, id: u32, change: impl FnOnce(&mut CandidateDisk)) {
-        change(scene.chunkservers.get_mut(&ChunkserverId(id)).expect("known"));
+    fn change(view: &mut ClusterView, id: u32, change: impl FnOnce(&mut CandidateDisk)) {
+        change(view.chunkservers.get_mut(&ChunkserverId(id)).expect("known"));
     }
 
     #[test]
     fn a_lost_disk_is_rebuilt_in_a_free_zone() {
-        let mut s = scene(&[0, 1, 2, 1], &[&[1, 2, 3]]);
+        let mut s = view(&[0, 1, 2, 1], &[&[1, 2, 3]]);
         assert_eq!(s.plan(), vec![]);
         change(&mut s, 2, |c| c.up = false);
         assert_eq!(s.plan(), vec![], "silence alone moves nothing");
@@ -478,7 +478,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_failed_replica_is_rebuilt_in_its_place_while_the_others_are_a_majority() {
-        let mut s = scene(&[0, 1, 2], &[&[1, 2, 3]]);
+        let mut s = view(&[0, 1, 2], &[&[1, 2, 3]]);
         s.failed.insert(ReplicaId(102));
         let copyset = CopysetId(1);
         let removed = Some(ReplicaId(102));
@@ -497,7 +497,7 @@ pub(crate) mod tests {
 
     #[test]
     fn after_a_failover_only_the_stale_member_is_replaced_and_only_if_it_is_out() {
-        let mut s = scene(&[0, 1, 0, 1], &[&[1, 2]]);
+        let mut s = view(&[0, 1, 0, 1], &[&[1, 2]]);
         s.stale.insert(ReplicaId(102));
         change(&mut s, 1, |c| c.out = true);
         assert_eq!(s.plan(), []);
@@ -511,7 +511,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_stale_disk_that_starts_after_its_neighbour_is_not_copied() {
-        let mut s = scene(&[0, 1, 0, 1], &[&[1, 2]]);
+        let mut s = view(&[0, 1, 0, 1], &[&[1, 2]]);
         s.stale.insert(ReplicaId(102));
         change(&mut s, 2, |c| c.out = true);
         let row = moving(1, 2, 4);
@@ -524,7 +524,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_move_onto_a_dead_target_is_given_up() {
-        let mut s = scene(&[0, 1, 2, 1], &[&[1, 2, 3]]);
+        let mut s = view(&[0, 1, 2, 1], &[&[1, 2, 3]]);
         change(&mut s, 2, |c| c.out = true);
         let row = moving(1, 2, 4);
         let added = row.added.expect("a new replica");
@@ -547,11 +547,11 @@ pub(crate) mod tests {
             removed: Some(ReplicaId(removed)),
             to: ChunkserverId(to),
         };
-        let mut s = scene(&[0, 0, 1, 1], &[&[1, 2, 3]]);
+        let mut s = view(&[0, 0, 1, 1], &[&[1, 2, 3]]);
         assert_eq!((s.plan(), s.stranded()), (vec![], 1), "there are only two zones");
         change(&mut s, 4, |c| c.zone = "z2".into());
         assert_eq!(s.plan(), [start(102, 4)]);
-        assert_eq!(ClusterScene { rebalance_paused: true, ..s.clone() }.plan(), []);
+        assert_eq!(ClusterView { rebalance_paused: true, ..s.clone() }.plan(), []);
         change(&mut s, 1, |c| c.up = false);
         assert_eq!(s.plan(), [], "the one that works must stay");
         change(&mut s, 1, |c| c.out = true);
@@ -560,7 +560,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_disk_in_maintenance_gets_no_replica_and_holds_up_no_other_rebuild() {
-        let mut s = scene(&[0, 1, 2, 1], &[&[1, 2, 3]]);
+        let mut s = view(&[0, 1, 2, 1], &[&[1, 2, 3]]);
         change(&mut s, 4, |c| (c.in_maintenance, c.up) = (true, false));
         change(&mut s, 2, |c| c.up = false);
         assert!(s.may_give_up(ChunkserverId(2)) && !s.may_give_up(ChunkserverId(4)));
@@ -573,20 +573,20 @@ pub(crate) mod tests {
 
     #[test]
     fn a_failing_disk_is_the_last_to_get_a_replica_and_the_first_to_lose_one() {
-        let targets = |s: &ClusterScene| {
+        let targets = |s: &ClusterView| {
             Vec::from_iter(s.plan().into_iter().map(|action| match action {
                 MoveAction::Start { to, .. } => to.0,
                 other => panic!("{other:?}"),
             }))
         };
-        let mut s = scene(&[0, 1, 2, 1, 1], &[&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]]);
+        let mut s = view(&[0, 1, 2, 1, 1], &[&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]]);
         s.failing.insert(ChunkserverId(4));
         change(&mut s, 2, |c| c.out = true);
         assert_eq!(targets(&s), [5, 5], "the third waits");
         change(&mut s, 5, |c| c.up = false);
         assert_eq!(targets(&s), [4, 4]);
 
-        let mut s = scene(&[0, 1, 2], &[&[1, 2, 3]]);
+        let mut s = view(&[0, 1, 2], &[&[1, 2, 3]]);
         s.failing.insert(ChunkserverId(2));
         want(&mut s, 2, 0);
         assert!(matches!(s.plan()[..], [MoveAction::Remove { removed: ReplicaId(102), .. }]));
@@ -594,10 +594,10 @@ pub(crate) mod tests {
 
     #[test]
     fn a_drain_never_fills_a_disk() {
-        let mut s = scene(&[0, 1, 2, 1], &[&[1, 2, 3], &[1, 2, 3]]);
+        let mut s = view(&[0, 1, 2, 1], &[&[1, 2, 3], &[1, 2, 3]]);
         s.replica_bytes = HashMap::from([(CopysetId(1), 300), (CopysetId(2), 300)]);
         change(&mut s, 2, |c| c.out = true);
-        let with_free = |s: &mut ClusterScene, free_bytes| {
+        let with_free = |s: &mut ClusterView, free_bytes| {
             let room = DiskRoom { capacity_bytes: 1000, free_bytes, data_bytes: 0 };
             change(s, 4, |c| c.room = Some(room));
             (s.plan().len(), s.stranded())
@@ -613,7 +613,7 @@ pub(crate) mod tests {
     #[test]
     fn copysets_with_the_fewest_replicas_are_rebuilt_first() {
         // Disk 2 is only drained. Disk 4 is dead, and there are not enough turns for all.
-        let mut s = scene(&[0, 1, 2, 1, 1], &[&[1, 2, 3], &[1, 2, 3], &[1, 4, 3], &[1, 4, 3]]);
+        let mut s = view(&[0, 1, 2, 1, 1], &[&[1, 2, 3], &[1, 2, 3], &[1, 4, 3], &[1, 4, 3]]);
         change(&mut s, 2, |c| c.out = true);
         change(&mut s, 4, |c| (c.out, c.up) = (true, false));
         let copyset = |action: &MoveAction| match action {
@@ -627,7 +627,7 @@ pub(crate) mod tests {
     #[test]
     fn a_copyset_gains_as_many_of_its_missing_replicas_as_can_be_placed() {
         let copyset = CopysetId(1);
-        let mut s = scene(&[0, 0, 1], &[&[1]]);
+        let mut s = view(&[0, 0, 1], &[&[1]]);
         want(&mut s, 3, 0);
         let to = ChunkserverId(3);
         assert_eq!(s.plan(), [MoveAction::Start { copyset, conf_epoch: 1, removed: None, to }]);
@@ -635,7 +635,7 @@ pub(crate) mod tests {
         assert_eq!(s.plan(), []);
         want(&mut s, 1, 0);
         assert_eq!(s.plan(), [MoveAction::Cancel { copyset, added: ReplicaId(103) }]);
-        let mut s = scene(&[0, 0, 1], &[&[1, 3]]);
+        let mut s = view(&[0, 0, 1], &[&[1, 3]]);
         want(&mut s, 3, 0);
         assert_eq!((s.plan(), s.waiting(), s.stranded()), (vec![], 1, 1));
     }
@@ -647,7 +647,7 @@ pub(crate) mod tests {
             conf_epoch: 1,
             removed: ReplicaId(removed),
         };
-        let mut s = scene(&[0, 1, 2], &[&[1, 2, 3], &[1, 2, 3]]);
+        let mut s = view(&[0, 1, 2], &[&[1, 2, 3], &[1, 2, 3]]);
         want(&mut s, 2, 0);
         assert_eq!(s.plan(), [remove(1, 103), remove(2, 202)], "disks stay even");
         s.moves.insert(CopysetId(1), MoveRow { added: None, ..moving(1, 3, 0) });
@@ -661,7 +661,7 @@ pub(crate) mod tests {
 
     #[test]
     fn one_silent_disk_is_given_up_and_half_of_them_are_not() {
-        let mut s = scene(&[0, 1, 2, 3], &[]);
+        let mut s = view(&[0, 1, 2, 3], &[]);
         change(&mut s, 1, |c| c.up = false);
         assert!(s.may_give_up(ChunkserverId(1)));
         change(&mut s, 2, |c| c.up = false);
@@ -677,7 +677,7 @@ pub(crate) mod tests {
             per_zone in 1usize..4, zones in 4usize..7, copysets in 1u32..30, out in 1u32..4, seed: u64,
         ) {
             let places: Vec<usize> = (0..zones * per_zone).map(|i| i % zones).collect();
-            let mut s = scene(&places, &[]);
+            let mut s = view(&places, &[]);
             let disks: Vec<_> = s.chunkservers.iter()
                 .map(|(id, c)| crate::placement::Disk { id: *id, zone: c.zone.clone() }).collect();
             let Ok(plan) = crate::placement::plan(&disks, 3, copysets, COPYSETS_PER_CHUNKSERVER_MAX, seed) else { return Ok(()) };

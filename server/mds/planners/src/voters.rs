@@ -25,7 +25,7 @@ pub struct NodeHealth {
 
 /// The leader's view of the MDS nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeScene {
+pub struct NodeView {
     /// The leader.
     pub own: u32,
     /// Nodes that were not removed.
@@ -50,7 +50,7 @@ pub enum MembershipStep {
     Wait,
 }
 
-impl NodeScene {
+impl NodeView {
     /// Whether a node can vote right after a change.
     fn is_usable(&self, node: u32) -> bool {
         let ready = |s: &NodeHealth| s.up && s.caught_up;
@@ -77,45 +77,45 @@ impl NodeScene {
     }
 }
 
-pub fn plan(scene: &NodeScene) -> MembershipStep {
-    let mut wanted = scene.wanted();
-    if !scene.settled {
+pub fn plan(view: &NodeView) -> MembershipStep {
+    let mut wanted = view.wanted();
+    if !view.settled {
         // Finish the change in progress first.
         return if wanted.is_empty() { MembershipStep::Wait } else { MembershipStep::Vote(wanted) };
     }
     // `wanted` is empty if all voters were removed. New nodes must then be added first.
-    if !wanted.is_empty() && wanted != scene.voters && scene.can_vote(&wanted) {
-        if wanted.is_disjoint(&scene.voters) {
+    if !wanted.is_empty() && wanted != view.voters && view.can_vote(&wanted) {
+        if wanted.is_disjoint(&view.voters) {
             // A departing leader can only hand over to an existing voter.
-            wanted.insert(scene.own);
+            wanted.insert(view.own);
         }
         return MembershipStep::Vote(wanted);
     }
-    if let Some(gone) = scene.learners.iter().find(|n| !scene.nodes.contains_key(n)) {
+    if let Some(gone) = view.learners.iter().find(|n| !view.nodes.contains_key(n)) {
         return MembershipStep::Drop(*gone);
     }
-    let is_in = |n: &u32| scene.voters.contains(n) || scene.learners.contains(n);
-    let new = scene.nodes.iter().find(|(n, s)| s.up && !is_in(n));
+    let is_in = |n: &u32| view.voters.contains(n) || view.learners.contains(n);
+    let new = view.nodes.iter().find(|(n, s)| s.up && !is_in(n));
     new.map_or(MembershipStep::Wait, |(n, _)| MembershipStep::Add(*n))
 }
 
 /// Whether all removed nodes have left the group. With `all_follow`, every live node must also have
 /// caught up.
-pub fn is_settled(scene: &NodeScene, all_follow: bool) -> bool {
-    let mut members = scene.voters.union(&scene.learners);
+pub fn is_settled(view: &NodeView, all_follow: bool) -> bool {
+    let mut members = view.voters.union(&view.learners);
     let follows =
-        |(n, s): (&u32, &NodeHealth)| !s.up || *n == scene.own || (s.caught_up && s.informed);
-    let is_rid = scene.settled && members.all(|n| scene.nodes.contains_key(n));
+        |(n, s): (&u32, &NodeHealth)| !s.up || *n == view.own || (s.caught_up && s.informed);
+    let is_rid = view.settled && members.all(|n| view.nodes.contains_key(n));
     is_rid
-        && (!all_follow || (scene.nodes.iter().all(follows) && plan(scene) == MembershipStep::Wait))
+        && (!all_follow || (view.nodes.iter().all(follows) && plan(view) == MembershipStep::Wait))
 }
 
 /// The missing nodes that block the removal of `node`, because the rest would have no majority.
 /// Empty if it can be removed.
-pub fn needed_to_remove(scene: &NodeScene, node: u32) -> Vec<u32> {
-    let others = scene.nodes.keys().copied().filter(|n| *n != node);
+pub fn needed_to_remove(view: &NodeView, node: u32) -> Vec<u32> {
+    let others = view.nodes.keys().copied().filter(|n| *n != node);
     let (ready, missing): (Vec<u32>, Vec<u32>) =
-        others.partition(|n| scene.nodes[n].up && scene.is_usable(*n));
+        others.partition(|n| view.nodes[n].up && view.is_usable(*n));
     if ready.len() > missing.len() { vec![] } else { missing }
 }
 
@@ -132,9 +132,9 @@ mod tests {
         nodes.iter().copied().collect()
     }
 
-    fn scene(voters: &[u32], learners: &[u32]) -> NodeScene {
+    fn view(voters: &[u32], learners: &[u32]) -> NodeView {
         let nodes = voters.iter().chain(learners).map(|n| (*n, WELL)).collect();
-        NodeScene {
+        NodeView {
             own: voters[0],
             nodes,
             voters: set(voters),
@@ -146,13 +146,13 @@ mod tests {
 
     #[test]
     fn votes_are_given_two_at_a_time() {
-        assert_eq!(plan(&scene(&[1], &[])), MembershipStep::Wait);
-        assert_eq!(plan(&scene(&[1], &[2])), MembershipStep::Wait, "two survive no more than one");
-        assert_eq!(plan(&scene(&[1], &[2, 3])), MembershipStep::Vote(set(&[1, 2, 3])));
-        assert_eq!(plan(&scene(&[1, 2, 3], &[4])), MembershipStep::Wait);
-        assert_eq!(plan(&scene(&[1, 2, 3], &[4, 5])), MembershipStep::Vote(set(&[1, 2, 3, 4, 5])));
-        assert_eq!(plan(&scene(&[1, 2, 3, 4, 5], &[6, 7])), MembershipStep::Wait);
-        let mut joining = scene(&[1], &[2, 3]);
+        assert_eq!(plan(&view(&[1], &[])), MembershipStep::Wait);
+        assert_eq!(plan(&view(&[1], &[2])), MembershipStep::Wait, "two survive no more than one");
+        assert_eq!(plan(&view(&[1], &[2, 3])), MembershipStep::Vote(set(&[1, 2, 3])));
+        assert_eq!(plan(&view(&[1, 2, 3], &[4])), MembershipStep::Wait);
+        assert_eq!(plan(&view(&[1, 2, 3], &[4, 5])), MembershipStep::Vote(set(&[1, 2, 3, 4, 5])));
+        assert_eq!(plan(&view(&[1, 2, 3, 4, 5], &[6, 7])), MembershipStep::Wait);
+        let mut joining = view(&[1], &[2, 3]);
         joining.nodes.insert(3, NodeHealth { caught_up: false, ..WELL });
         assert_eq!(plan(&joining), MembershipStep::Wait);
         joining.nodes.insert(3, NodeHealth { informed: false, ..WELL });
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn nobody_is_left_out_of_a_settled_group() {
-        let mut gone = scene(&[1, 2, 3], &[]);
+        let mut gone = view(&[1, 2, 3], &[]);
         assert!(is_settled(&gone, true));
         gone.nodes.remove(&3);
         assert!(!is_settled(&gone, true) && !is_settled(&gone, false), "it has its vote");
@@ -187,14 +187,14 @@ mod tests {
 
     #[test]
     fn a_learner_takes_the_vote_of_who_leaves() {
-        let mut gone = scene(&[1, 2, 3], &[4]);
+        let mut gone = view(&[1, 2, 3], &[4]);
         gone.nodes.remove(&2);
         assert_eq!(plan(&gone), MembershipStep::Vote(set(&[1, 3, 4])));
         gone.nodes.remove(&4);
         assert_eq!(plan(&gone), MembershipStep::Vote(set(&[1])), "the leader stays");
         gone.own = 3;
         assert_eq!(plan(&gone), MembershipStep::Vote(set(&[3])));
-        let mut lost = scene(&[1, 2, 3], &[4]);
+        let mut lost = view(&[1, 2, 3], &[4]);
         lost.nodes.insert(3, NodeHealth { lost: false, ..DEAD });
         assert_eq!(plan(&lost), MembershipStep::Wait, "it may come back");
         lost.nodes.insert(3, DEAD);
@@ -202,7 +202,7 @@ mod tests {
         lost.nodes.remove(&4);
         lost.learners.clear();
         assert_eq!(plan(&lost), MembershipStep::Wait, "one alone would be worse");
-        let mut leader = scene(&[1], &[2]);
+        let mut leader = view(&[1], &[2]);
         leader.nodes.remove(&1);
         assert_eq!(
             plan(&leader),
@@ -213,14 +213,14 @@ mod tests {
         leader.learners = set(&[]);
         leader.own = 2;
         assert_eq!(plan(&leader), MembershipStep::Vote(set(&[2])));
-        let mut replaced = scene(&[1, 2], &[]);
+        let mut replaced = view(&[1, 2], &[]);
         replaced.nodes = BTreeMap::from([(3, WELL)]);
         assert_eq!(
             plan(&replaced),
             MembershipStep::Add(3),
             "all voters are removed, and the new node has nothing yet"
         );
-        let mut learner = scene(&[1], &[2]);
+        let mut learner = view(&[1], &[2]);
         learner.nodes.remove(&2);
         assert_eq!(plan(&learner), MembershipStep::Drop(2));
         learner.settled = false;
@@ -229,14 +229,14 @@ mod tests {
 
     #[test]
     fn a_removal_that_costs_the_majority_is_refused() {
-        let mut five = scene(&[1, 2, 3, 4, 5], &[]);
+        let mut five = view(&[1, 2, 3, 4, 5], &[]);
         assert_eq!(needed_to_remove(&five, 1), [0; 0]);
         for dead in [4, 5] {
             five.nodes.insert(dead, DEAD);
         }
         assert_eq!(needed_to_remove(&five, 1), [4, 5], "who is dead goes first");
         assert_eq!(needed_to_remove(&five, 4), [0; 0]);
-        let two = scene(&[1], &[2]);
+        let two = view(&[1], &[2]);
         assert_eq!((needed_to_remove(&two, 1), needed_to_remove(&two, 2)), (vec![], vec![]));
     }
 
@@ -248,10 +248,10 @@ mod tests {
 
     prop_compose! {
         /// A live leader, and other nodes in arbitrary states.
-        fn any_scene()(
+        fn any_view()(
             others in prop::collection::btree_map(2u32..12, (any_health(), 0u8..3, prop::bool::weighted(0.2)), 0..8),
             own_removed in prop::bool::weighted(0.2),
-        ) -> NodeScene {
+        ) -> NodeView {
             let role = |wanted| others.iter().filter(move |(_, o)| o.1 == wanted).map(|(n, _)| *n);
             let voters = role(0).chain([1]).collect();
             let learners = role(1).collect();
@@ -259,50 +259,50 @@ mod tests {
             if !own_removed {
                 nodes.insert(1, WELL);
             }
-            NodeScene { own: 1, nodes, quorums: vec![], voters, learners, settled: true }
+            NodeView { own: 1, nodes, quorums: vec![], voters, learners, settled: true }
         }
     }
 
     proptest! {
         #[test]
-        fn every_plan_keeps_a_majority_and_comes_to_an_end(start in any_scene()) {
-            let mut scene = start;
-            let up = scene.voters.iter().filter(|n| scene.nodes.get(n).is_none_or(|s| s.up)).count();
-            prop_assume!(2 * up > scene.voters.len(), "else nobody leads");
-            prop_assume!(!scene.nodes.is_empty(), "the last node is never removed");
+        fn every_plan_keeps_a_majority_and_comes_to_an_end(start in any_view()) {
+            let mut view = start;
+            let up = view.voters.iter().filter(|n| view.nodes.get(n).is_none_or(|s| s.up)).count();
+            prop_assume!(2 * up > view.voters.len(), "else nobody leads");
+            prop_assume!(!view.nodes.is_empty(), "the last node is never removed");
             for _ in 0..40 {
-                match plan(&scene) {
+                match plan(&view) {
                     MembershipStep::Wait => {
-                        let odd = scene.voters.len() % 2 == 1;
-                        let stuck = !scene.nodes.values().all(|s| s.up && s.caught_up && s.informed);
-                        prop_assert!(odd || stuck, "{scene:?}");
+                        let odd = view.voters.len() % 2 == 1;
+                        let stuck = !view.nodes.values().all(|s| s.up && s.caught_up && s.informed);
+                        prop_assert!(odd || stuck, "{view:?}");
                         return Ok(());
                     }
                     MembershipStep::Add(n) => {
-                        prop_assert!(scene.nodes[&n].up);
-                        scene.learners.insert(n);
+                        prop_assert!(view.nodes[&n].up);
+                        view.learners.insert(n);
                     }
-                    MembershipStep::Drop(n) => prop_assert!(scene.learners.remove(&n) && !scene.nodes.contains_key(&n)),
+                    MembershipStep::Drop(n) => prop_assert!(view.learners.remove(&n) && !view.nodes.contains_key(&n)),
                     MembershipStep::Vote(voters) => {
-                        let hands_over = !scene.nodes.contains_key(&scene.own) && voters.contains(&scene.own);
-                        prop_assert!(voters.len() % 2 == 1 || hands_over, "{voters:?} of {scene:?}");
-                        let up = voters.iter().filter(|n| scene.nodes.get(n).is_none_or(|s| s.up)).count();
-                        prop_assert!(2 * up > voters.len(), "{voters:?} of {scene:?}");
-                        for new in voters.difference(&scene.voters) {
-                            prop_assert!(scene.nodes[new].caught_up && scene.nodes[new].informed);
-                            scene.learners.remove(new);
+                        let hands_over = !view.nodes.contains_key(&view.own) && voters.contains(&view.own);
+                        prop_assert!(voters.len() % 2 == 1 || hands_over, "{voters:?} of {view:?}");
+                        let up = voters.iter().filter(|n| view.nodes.get(n).is_none_or(|s| s.up)).count();
+                        prop_assert!(2 * up > voters.len(), "{voters:?} of {view:?}");
+                        for new in voters.difference(&view.voters) {
+                            prop_assert!(view.nodes[new].caught_up && view.nodes[new].informed);
+                            view.learners.remove(new);
                         }
                         // The Raft layer transfers leadership to a node in both voter sets.
-                        if !voters.contains(&scene.own) {
-                            let heir = voters.intersection(&scene.voters).next();
-                            prop_assert!(heir.is_some(), "{voters:?} of {scene:?}");
-                            scene.own = *heir.expect("checked");
+                        if !voters.contains(&view.own) {
+                            let heir = voters.intersection(&view.voters).next();
+                            prop_assert!(heir.is_some(), "{voters:?} of {view:?}");
+                            view.own = *heir.expect("checked");
                         }
-                        scene.voters = voters;
+                        view.voters = voters;
                     }
                 }
             }
-            prop_assert!(false, "no end: {scene:?}");
+            prop_assert!(false, "no end: {view:?}");
         }
     }
 }

@@ -6,7 +6,7 @@
 use crate::call::error::{CallError, Result};
 use crate::core::Core;
 use crate::memory::liveness::Liveness;
-use crate::placement::scene::Scenes;
+use crate::placement::view::Views;
 use ogee_common::id::ChunkserverId;
 use ogee_common::{clock, sim};
 use ogee_mds_machine::command::Command;
@@ -31,7 +31,7 @@ const DRIVES_MAX: usize = 32;
 pub(crate) struct DiskRecords {
     pub(crate) core: Arc<Core>,
     pub(crate) live: Arc<Liveness>,
-    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) views: Arc<Views>,
     /// A disk that hangs or flaps for this long is drained.
     pub(crate) rebuild_after: Duration,
 }
@@ -56,7 +56,7 @@ impl DiskRecords {
         }
         let row = self.core.row::<DiskRow>(&id)?.unwrap_or_default();
         if row.after(&r, false, clock::unix_ms()) != row
-            && let Some(disk) = self.scenes.scene()?.chunkservers.get(&id)
+            && let Some(disk) = self.views.view()?.chunkservers.get(&id)
         {
             let is_expected = disk.in_maintenance;
             let command = DiskCommand::Report { id, report: Box::new(r), is_expected };
@@ -96,17 +96,17 @@ impl DiskRecords {
             self.live.note_drain_obstacles(BTreeMap::new());
             return Ok(());
         }
-        let scene = self.scenes.scene()?;
+        let view = self.views.view()?;
         // A new leader does not know the sizes of replicas yet.
         let unsized_rows =
-            scene.copysets.iter().filter(|(id, _)| !scene.replica_bytes.contains_key(id));
+            view.copysets.iter().filter(|(id, _)| !view.replica_bytes.contains_key(id));
         for replica in unsized_rows.flat_map(|(_, row)| &row.replicas) {
             due.remove(&replica.chunkserver);
         }
         let ids: Vec<_> = due.keys().copied().collect();
         let planning = sim::spawn_blocking(move || {
             ids.into_iter()
-                .filter_map(|id| Some((id, scene.drain_obstacle(id, &unhealthy)?)))
+                .filter_map(|id| Some((id, view.drain_obstacle(id, &unhealthy)?)))
                 .collect()
         });
         let obstacles: BTreeMap<_, _> = planning.await.map_err(|_| CallError::Ending)?;

@@ -11,7 +11,7 @@ use crate::cluster::upgrades::Upgrades;
 use crate::core::{Core, freshness};
 use crate::memory::claims::Claims;
 use crate::memory::liveness::Liveness;
-use crate::placement::scene::Scenes;
+use crate::placement::view::Views;
 use crate::recovery::metadata::{MetadataRecovery, Witness};
 use crate::recovery::salvage::Salvages;
 use ogee_common::id::{ChunkserverId, CopysetId};
@@ -50,7 +50,7 @@ pub(crate) struct Registrar {
     pub(crate) live: Arc<Liveness>,
     pub(crate) claims: Arc<Claims>,
     pub(crate) upgrades: Arc<Upgrades>,
-    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) views: Arc<Views>,
     pub(crate) recovery: Arc<MetadataRecovery>,
     pub(crate) salvages: Arc<Salvages>,
 }
@@ -266,11 +266,11 @@ impl Registrar {
     /// The chunkserver's copysets that cannot be rebuilt, because the other working replicas are
     /// not a majority.
     fn without_majority(&self, id: ChunkserverId) -> Result<Vec<u32>> {
-        let scene = self.scenes.scene()?;
+        let view = self.views.view()?;
         let is_up = |id| self.live.is_up(id);
         let failovers = BTreeMap::from_iter(self.core.rows::<FailoverRow>()?);
         let is_alone = |(copyset, row): &(CopysetId, CopysetRow)| {
-            let added = scene.moves.get(copyset).and_then(|m| m.added).filter(|r| r.created);
+            let added = view.moves.get(copyset).and_then(|m| m.added).filter(|r| r.created);
             // Hosts come back one by one, so a rebuild may have begun that can never go on. But a
             // new replica that has received anything may be a voter that the copies do not know.
             let may_have_data = |target| {
@@ -283,13 +283,13 @@ impl Registrar {
             let works = |r: &&ReplicaRow| {
                 r.chunkserver != id
                     && is_up(r.chunkserver)
-                    && !scene.failed.contains(&r.replica)
-                    && !scene.stale.contains(&r.replica)
+                    && !view.failed.contains(&r.replica)
+                    && !view.stale.contains(&r.replica)
                     && !is_deleted(r)
             };
             let one_is_enough = match failovers.get(copyset) {
                 Some(known) => known.sole.is_some(),
-                None => [scene.wanted(row), row.replicas.len()] == [PAIR as usize; 2],
+                None => [view.wanted(row), row.replicas.len()] == [PAIR as usize; 2],
             };
             let needed = if one_is_enough { 1 } else { row.replicas.len() / 2 + 1 };
             !added.is_some_and(|added| may_have_data(added.chunkserver))

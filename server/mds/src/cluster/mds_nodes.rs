@@ -18,7 +18,7 @@ use ogee_mds_machine::command::{Command, CommandOutcome};
 use ogee_mds_machine::nodes::{NodeCommand, Roster, roster};
 use ogee_mds_machine::row::MdsNodeRow;
 use ogee_mds_planners::health::{DaemonFacts, MdsFacts, Presence};
-use ogee_mds_planners::voters::{self, NodeHealth, NodeScene};
+use ogee_mds_planners::voters::{self, NodeHealth, NodeView};
 use ogee_proto::mds::{self, DaemonVersion, MdsNode};
 use ogee_raft::{AddressBook as _, Members, RaftGroup};
 use std::collections::BTreeSet;
@@ -98,8 +98,8 @@ impl MdsNodes {
     }
 
     /// The leader's view of the nodes. `None` in tests without a Raft group.
-    fn scene_of_nodes(&self, rows: &Roster) -> Option<NodeScene> {
-        self.core.log.group().map(|group| self.node_scene(group, rows))
+    fn view_of_nodes(&self, rows: &Roster) -> Option<NodeView> {
+        self.core.log.group().map(|group| self.node_view(group, rows))
     }
 
     /// All nodes including removed ones, and how many more may fail. Call
@@ -107,18 +107,18 @@ impl MdsNodes {
     pub(crate) fn mds_nodes(&self) -> Result<(Vec<mds::MdsPeer>, u32)> {
         let rows = rows_of(&self.core)?;
         let rows = if rows.is_empty() { self.core.nodes.known().nodes } else { rows };
-        let scene = self.scene_of_nodes(&rows);
+        let view = self.view_of_nodes(&rows);
         let own = self.core.nodes.own.number;
         let reverted_logs = self.core.log.group().map(RaftGroup::reverted_logs).unwrap_or_default();
         let peer = |(&id, row): (&u32, &MdsNodeRow)| {
             let leader = id == own;
             let is_older = reverted_logs.contains(&replica(id));
-            let role = match &scene {
+            let role = match &view {
                 _ if row.removed => mds::MdsRole::Removed,
                 _ if leader => mds::MdsRole::Leader,
                 _ if is_older => mds::MdsRole::OlderCopy,
-                Some(scene) if scene.voters.contains(&id) => mds::MdsRole::Voter,
-                Some(scene) if scene.learners.contains(&id) => mds::MdsRole::Learner,
+                Some(view) if view.voters.contains(&id) => mds::MdsRole::Voter,
+                Some(view) if view.learners.contains(&id) => mds::MdsRole::Learner,
                 _ => mds::MdsRole::Joining,
             };
             let seen = self.watch.seen(id);
@@ -146,11 +146,11 @@ impl MdsNodes {
     /// What the health model needs to know about the nodes.
     pub(crate) fn mds_facts(&self) -> Result<MdsFacts> {
         let rows = rows_of(&self.core)?;
-        let Some(scene) = self.scene_of_nodes(&rows) else { return Ok(MdsFacts::default()) };
-        let mut facts = MdsFacts { quorums: scene.quorums, ..MdsFacts::default() };
-        for (id, health) in scene.nodes {
+        let Some(view) = self.view_of_nodes(&rows) else { return Ok(MdsFacts::default()) };
+        let mut facts = MdsFacts { quorums: view.quorums, ..MdsFacts::default() };
+        for (id, health) in view.nodes {
             let mut node = self.watch.facts(id);
-            if id == scene.own {
+            if id == view.own {
                 let broken_links = self.core.nodes.callers.network.broken_links();
                 let presence = Presence::Reporting;
                 node = DaemonFacts {
@@ -167,7 +167,7 @@ impl MdsNodes {
             }
             node.addr = rows.get(&id).map(|row| row.addr.clone()).unwrap_or_default();
             let disk = match node.presence {
-                _ if id == scene.own => self.core.nodes.disk.lock().clone(),
+                _ if id == view.own => self.core.nodes.disk.lock().clone(),
                 Presence::Reporting => self.watch.disk(id),
                 Presence::Awaited | Presence::Silent => None,
             };
@@ -200,14 +200,14 @@ impl MdsNodes {
         self.core.lead_even_if_outdated().await?;
         let rows = rows_of(&self.core)?;
         let stays = rows.get(&node).is_some_and(|row| !row.removed);
-        if let Some(mut scene) = self.scene_of_nodes(&rows).filter(|s| stays && s.nodes.len() > 1) {
+        if let Some(mut view) = self.view_of_nodes(&rows).filter(|s| stays && s.nodes.len() > 1) {
             // A node that has just died still counts as up.
-            let others = scene.nodes.iter_mut().filter(|(id, _)| ![node, scene.own].contains(id));
+            let others = view.nodes.iter_mut().filter(|(id, _)| ![node, view.own].contains(id));
             let asked = others.filter(|(_, health)| health.up).map(|(id, health)| async move {
                 health.up = self.ask_node(*id).await;
             });
             join_all(asked.collect::<Vec<_>>()).await;
-            let needed = voters::needed_to_remove(&scene, node);
+            let needed = voters::needed_to_remove(&view, node);
             if !needed.is_empty() {
                 return Err(CallError::NeedsMdsNode { node, missing: needed });
             }
@@ -249,8 +249,8 @@ impl MdsNodes {
         let deadline = clock::now() + GROUP_TIMEOUT;
         loop {
             let rows = rows_of(&self.core)?;
-            let scene = self.scene_of_nodes(&rows);
-            if scene.is_none_or(|scene| rows.is_empty() || voters::is_settled(&scene, all_follow)) {
+            let view = self.view_of_nodes(&rows);
+            if view.is_none_or(|view| rows.is_empty() || voters::is_settled(&view, all_follow)) {
                 return Ok(());
             }
             if clock::now() >= deadline {
@@ -299,7 +299,7 @@ impl MdsNodes {
     }
 
     /// The nodes as the planner sees them.
-    pub(crate) fn node_scene(&self, group: &RaftGroup, rows: &Roster) -> NodeScene {
+    pub(crate) fn node_view(&self, group: &RaftGroup, rows: &Roster) -> NodeView {
         let own = self.core.nodes.own.number;
         let reverted_logs = group.reverted_logs();
         let health = |node: u32| {
@@ -323,7 +323,7 @@ impl MdsNodes {
         };
         let numbers = |members: Members| members.into_values().collect::<BTreeSet<u32>>();
         let staying = rows.iter().filter(|(_, row)| !row.removed);
-        NodeScene {
+        NodeView {
             own,
             nodes: staying.map(|(n, _)| (*n, health(*n))).collect(),
             voters: numbers(group.members()),

@@ -163,7 +163,7 @@ async fn lead(
         let own_log = core.nodes.log.as_ref().map(|log| (own, log.mark()));
         let logs = answers.into_iter().flatten().chain(own_log).collect();
         check.run(nodes, term, (&rows, &group.members()), &logs).await?;
-        return Ok(voters::plan(&nodes.node_scene(group, &rows)));
+        return Ok(voters::plan(&nodes.node_view(group, &rows)));
     }
     let nodes: Vec<_> = known.into_iter().collect();
     tracing::info!(target: "controlpath", nodes = ?nodes.iter().map(|n| n.0).collect::<Vec<_>>(), "the cluster lists its MDS nodes");

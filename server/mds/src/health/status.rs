@@ -13,7 +13,7 @@ use crate::health::loads::VolumeLoads;
 use crate::memory::liveness::Liveness;
 use crate::mirrors::views::MirrorViews;
 use crate::nvme::owners::NvmeOwners;
-use crate::placement::scene::Scenes;
+use crate::placement::view::Views;
 use crate::policies::protection::Protection;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
@@ -38,7 +38,7 @@ use ogee_mds_planners::health::{
     Objection, Presence, Problem, ProblemKind, ReplicaState, UnreadableData, describe_unreadable,
     unreadable, verdict, worst_severity,
 };
-use ogee_mds_planners::rebuild::ClusterScene;
+use ogee_mds_planners::rebuild::ClusterView;
 use ogee_proto::access::Principal;
 use ogee_proto::mds::event::Change;
 use ogee_proto::room::Capacity;
@@ -130,7 +130,7 @@ pub(crate) struct ClusterHealth {
     pub(crate) live: Arc<Liveness>,
     pub(crate) mds_nodes: Arc<MdsNodes>,
     pub(crate) upgrades: Arc<Upgrades>,
-    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) views: Arc<Views>,
     pub(crate) members: Arc<Members>,
     pub(crate) protection: Arc<Protection>,
     pub(crate) mirror_views: Arc<MirrorViews>,
@@ -179,7 +179,7 @@ impl ClusterHealth {
 
     /// What this node knows now, without a check that it still leads.
     pub(crate) fn health_facts(&self) -> Result<HealthFacts> {
-        self.facts_of(&self.scenes.scene()?)
+        self.facts_of(&self.views.view()?)
     }
 
     /// What the heartbeats and the monitor of the chunkserver at `addr` have said.
@@ -205,10 +205,10 @@ impl ClusterHealth {
         self.memory.probe_round.load(Ordering::Relaxed)
     }
 
-    fn facts_of(&self, scene: &ClusterScene) -> Result<HealthFacts> {
+    fn facts_of(&self, view: &ClusterView) -> Result<HealthFacts> {
         let mut disks = BTreeMap::new();
         for (id, row) in self.core.rows::<ChunkserverRow>()? {
-            let Some(known) = scene.chunkservers.get(&id) else { continue };
+            let Some(known) = view.chunkservers.get(&id) else { continue };
             let disk = DiskFacts {
                 host: row.host,
                 zone: row.zone,
@@ -225,10 +225,10 @@ impl ClusterHealth {
         let accepted: BTreeMap<_, _> = self.core.rows::<AcceptedRiskRow>()?.into_iter().collect();
         let volume_bytes = self.core.shared.volume_totals(|totals| totals.bytes.clone());
         let mut copysets = vec![];
-        for (id, row) in &scene.copysets {
+        for (id, row) in &view.copysets {
             let Some(pool) = pools.get(&row.pool) else { continue };
             let is_created = row.replicas.iter().any(|member| member.created);
-            let moving = scene.moves.get(id);
+            let moving = view.moves.get(id);
             copysets.push(CopysetFacts {
                 id: *id,
                 is_new: !self.live.has_applied(*id).unwrap_or(is_created),
@@ -244,7 +244,7 @@ impl ClusterHealth {
                 leader: self.live.leader(*id).chunkserver,
             });
         }
-        let stocked: BTreeSet<_> = scene.copysets.iter().map(|(_, row)| row.pool).collect();
+        let stocked: BTreeSet<_> = view.copysets.iter().map(|(_, row)| row.pool).collect();
         let bare = pools.into_iter().filter(|(id, _)| !stocked.contains(id));
         let caller = Caller::current();
         let mut clients = vec![];
@@ -421,7 +421,7 @@ impl ClusterHealth {
 
     pub(crate) async fn cluster_status(&self) -> Result<mds::ClusterStatusReply> {
         self.core.lead_even_if_outdated().await?;
-        let mut status = self.known_status(&self.scenes.scene()?)?;
+        let mut status = self.known_status(&self.views.view()?)?;
         let caller = Caller::current();
         let is_own = |id| self.core.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
         if caller.limited().is_some() {
@@ -452,16 +452,16 @@ impl ClusterHealth {
     /// The pools and the disks in service, with only the fields that [`Capacity`] needs.
     pub(crate) fn pools_and_disks(
         &self,
-        scene: &ClusterScene,
+        view: &ClusterView,
     ) -> Result<(Vec<mds::Pool>, Vec<mds::Chunkserver>)> {
-        let pools = scene.pools.values().map(|row| mds::Pool {
+        let pools = view.pools.values().map(|row| mds::Pool {
             name: row.name.clone(),
             replicas: row.replicas,
             ..Default::default()
         });
         let mut disks = vec![];
         for (id, row) in self.core.rows::<ChunkserverRow>()? {
-            let is_in_use = scene.chunkservers.get(&id).is_some_and(|disk| disk.up && !disk.out);
+            let is_in_use = view.chunkservers.get(&id).is_some_and(|disk| disk.up && !disk.out);
             let Some(vitals) = self.live.vitals(id).0.filter(|_| is_in_use) else { continue };
             let record = self.core.row::<DiskRow>(&id)?.unwrap_or_default();
             if (DiskFacts { record, ..Default::default() }).has_cause() {
@@ -482,16 +482,16 @@ impl ClusterHealth {
     }
 
     /// The status as this node knows it, without a check that it still leads.
-    pub(crate) fn known_status(&self, scene: &ClusterScene) -> Result<mds::ClusterStatusReply> {
+    pub(crate) fn known_status(&self, view: &ClusterView) -> Result<mds::ClusterStatusReply> {
         let cluster = self.core.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?;
         let term = self.core.log.lead().borrow().term;
         let (mut nodes, mds_may_fail) = self.mds_nodes.mds_nodes()?;
         nodes.retain(|node| node.role() != mds::MdsRole::Removed);
         let provisioned_bytes: u128 = self.core.shared.volume_totals(|totals| {
-            let replicas = |pool| scene.pools.get(pool).map_or(1, |row| row.replicas);
+            let replicas = |pool| view.pools.get(pool).map_or(1, |row| row.replicas);
             totals.bytes.iter().map(|(pool, bytes)| bytes * u128::from(replicas(pool))).sum()
         });
-        let facts = self.facts_of(scene)?;
+        let facts = self.facts_of(view)?;
         let health = facts.copyset_health();
         let problems = facts.problems(&health);
         let copysets =
@@ -499,10 +499,10 @@ impl ClusterHealth {
         let replicas = health.iter().filter(|h| h.is_serving).flat_map(|h| &h.replicas);
         let used = facts.copysets.iter().zip(&health).filter(|(copyset, _)| !copyset.is_unused);
         let stopped = used.filter(|(_, health)| health.state == CopysetState::Stopped);
-        let (pools, disks) = self.pools_and_disks(scene)?;
+        let (pools, disks) = self.pools_and_disks(view)?;
         let capacity = Capacity::of_cluster(&pools, &disks);
         let encrypted =
-            scene.chunkservers.keys().filter(|id| self.live.encrypted(**id) == Some(true));
+            view.chunkservers.keys().filter(|id| self.live.encrypted(**id) == Some(true));
         Ok(mds::ClusterStatusReply {
             health: worst_severity(&problems).to_wire().into(),
             problems: problems
@@ -533,8 +533,8 @@ impl ClusterHealth {
             copysets_stopped: count_of(stopped.count()),
             copysets_at_risk: copysets(|h| h.is_at_risk),
             replicas_stuck: count_of(replicas.filter(|r| **r == ReplicaState::Stuck).count()),
-            chunkservers: count_of(scene.chunkservers.len()),
-            chunkservers_up: count_of(scene.chunkservers.values().filter(|c| c.up).count()),
+            chunkservers: count_of(view.chunkservers.len()),
+            chunkservers_up: count_of(view.chunkservers.values().filter(|c| c.up).count()),
             reports_awaited: count_of(facts.awaited()),
             chunkservers_full: count_of(self.live.full().len()),
             chunkservers_encrypted: count_of(encrypted.count()),
@@ -542,8 +542,8 @@ impl ClusterHealth {
             available_bytes: capacity.available_bytes,
             raw_capacity_bytes: capacity.raw_capacity_bytes,
             raw_free_bytes: capacity.raw_free_bytes,
-            moves: count_of(scene.moves.len()),
-            moves_waiting: count_of(scene.waiting()),
+            moves: count_of(view.moves.len()),
+            moves_waiting: count_of(view.waiting()),
             orphans: count_of(facts.orphans),
             protection: Some(self.protection.summary()),
             upgrading: facts.daemons_to_upgrade.is_some(),

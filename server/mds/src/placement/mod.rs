@@ -7,6 +7,6 @@ pub(crate) mod moves;
 pub(crate) mod pool_room;
 pub(crate) mod pools;
 pub(crate) mod reach;
-pub(crate) mod scene;
 pub(crate) mod segments;
 pub(crate) mod space;
+pub(crate) mod view;

@@ -6,7 +6,7 @@
 //! as committed. Any step may be repeated or lost. Invariant: the MDS orders a replica deleted only
 //! if the rows show it as replaced or being rebuilt in place. Unknown replicas are kept and listed.
 
-use super::scene::Scenes;
+use super::view::Views;
 use crate::call::convert::{self, count_of};
 use crate::call::error::{CallError, Result};
 use crate::call::names;
@@ -26,7 +26,7 @@ use ogee_mds_machine::tx::Tx;
 use ogee_mds_planners::balance;
 use ogee_mds_planners::health::HealthFacts;
 use ogee_mds_planners::rebalance::Transfer;
-use ogee_mds_planners::rebuild::{ClusterScene, MoveAction};
+use ogee_mds_planners::rebuild::{ClusterView, MoveAction};
 use ogee_proto::mds::{self, Empty};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
@@ -49,7 +49,7 @@ pub(crate) struct MoveMemory {
 pub(crate) struct Moves {
     pub(crate) core: Arc<Core>,
     pub(crate) live: Arc<Liveness>,
-    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) views: Arc<Views>,
     /// A chunkserver that is silent for this long is marked out.
     pub(crate) rebuild_after: Duration,
     pub(crate) memory: MoveMemory,
@@ -58,47 +58,47 @@ pub(crate) struct Moves {
 impl Moves {
     /// Marks silent chunkservers out and returning ones in, then starts and cancels moves.
     pub(crate) async fn manage_replicas(&self) -> Result<()> {
-        let mut scene = self.scenes.scene()?;
+        let mut view = self.views.view()?;
         let out: HashMap<_, _> = self.core.rows::<OutRow>()?.into_iter().collect();
-        let ids: Vec<ChunkserverId> = scene.chunkservers.keys().copied().collect();
+        let ids: Vec<ChunkserverId> = view.chunkservers.keys().copied().collect();
         let mut result = Ok(());
         for id in ids {
             let (_, silent) = self.live.vitals(id);
             let up = self.live.is_up(id);
             let reason = match out.get(&id).map(|row| row.reason) {
                 Some(OutReason::Silent) if up && self.live.heard_of(id) => None,
-                None if !up && silent >= self.rebuild_after && scene.may_give_up(id) => {
+                None if !up && silent >= self.rebuild_after && view.may_give_up(id) => {
                     Some(OutReason::Silent)
                 }
                 _ => continue,
             };
             tracing::warn!(target: "controlpath", chunkserver = %id, out = reason.is_some(), "a chunkserver is given up or taken back");
             match self.core.propose(Command::SetOut { chunkserver: id, reason }).await {
-                // The scene is still true, so the rebuilds of other disks can go on.
+                // The view is still true, so the rebuilds of other disks can go on.
                 Err(error @ CallError::Refused(_)) => {
                     result = Err(error);
                     continue;
                 }
                 other => drop(other?),
             }
-            if let Some(known) = scene.chunkservers.get_mut(&id) {
+            if let Some(known) = view.chunkservers.get_mut(&id) {
                 known.out = reason.is_some();
             }
         }
         // After the loss of a zone, planning tries every disk for every copyset.
         let planning = sim::spawn_blocking(move || {
-            let mut actions = scene.plan();
+            let mut actions = view.plan();
             if actions.is_empty() {
-                actions.extend(scene.rebalance());
+                actions.extend(view.rebalance());
             }
-            let growth = if actions.is_empty() { scene.growth() } else { None };
-            (scene, actions, growth)
+            let growth = if actions.is_empty() { view.growth() } else { None };
+            (view, actions, growth)
         });
-        let (scene, actions, growth) = planning.await.map_err(|_| CallError::Ending)?;
+        let (view, actions, growth) = planning.await.map_err(|_| CallError::Ending)?;
         let limit = self.core.row::<RebalanceLimitRow>(&())?;
         // Lift it for all moves, because rebuilds may wait for their slots.
-        let limit = limit.filter(|_| !scene.lacks_replicas()).map_or(0, |row| row.0);
-        let moves = (scene.moves.len() + actions.len()).max(1);
+        let limit = limit.filter(|_| !view.lacks_replicas()).map_or(0, |row| row.0);
+        let moves = (view.moves.len() + actions.len()).max(1);
         self.memory.limit.store(limit / moves as u64, Ordering::Relaxed);
         let command_of = |action: MoveAction| match action {
             MoveAction::Start { copyset, conf_epoch, removed, to } => {
@@ -311,14 +311,14 @@ impl Moves {
 
     pub(crate) async fn show_rebalance(&self) -> Result<mds::Rebalance> {
         self.core.lead_even_if_outdated().await?;
-        let scene = self.scenes.scene()?;
-        let preview = sim::spawn_blocking(move || (scene.rebalance_preview(), scene));
-        let (planned, scene) = preview.await.map_err(|_| CallError::Ending)?;
+        let view = self.views.view()?;
+        let preview = sim::spawn_blocking(move || (view.rebalance_preview(), view));
+        let (planned, view) = preview.await.map_err(|_| CallError::Ending)?;
         let disk = |(id, replicas): (ChunkserverId, u64)| {
             let count = |of: fn(&Transfer) -> ChunkserverId| {
                 planned.iter().filter(|t| of(t) == id).count() as u64
             };
-            let room = scene.chunkservers.get(&id).and_then(|c| c.room);
+            let room = view.chunkservers.get(&id).and_then(|c| c.room);
             mds::DiskShare {
                 chunkserver: id.0,
                 replicas,
@@ -339,41 +339,41 @@ impl Moves {
         Ok(mds::Rebalance {
             plan: planned.iter().map(step).collect(),
             limit_bytes_per_second: limit.map_or(0, |row| row.0),
-            waits: scene.rebalance_waits(),
-            paused: scene.rebalance_paused,
-            disks: scene.replicas_per_disk().into_iter().map(disk).collect(),
+            waits: view.rebalance_waits(),
+            paused: view.rebalance_paused,
+            disks: view.replicas_per_disk().into_iter().map(disk).collect(),
             moves: count_of(planned.len()),
             bytes: planned.iter().map(|t| t.bytes).sum(),
-            running: count_of(scene.moves.len()),
+            running: count_of(view.moves.len()),
         })
     }
 
     pub(crate) async fn list_moves(self: &Arc<Self>) -> Result<mds::MoveList> {
         self.core.lead_even_if_outdated().await?;
-        let scene = self.scenes.scene()?;
+        let view = self.views.view()?;
         let this = self.clone();
-        sim::spawn_blocking(move || this.moves_of(&scene)).await.map_err(|_| CallError::Ending)
+        sim::spawn_blocking(move || this.moves_of(&view)).await.map_err(|_| CallError::Ending)
     }
 
-    pub(crate) fn moves_of(&self, scene: &ClusterScene) -> mds::MoveList {
-        let sizes = scene.sizes();
-        let copysets: HashMap<_, _> = scene.copysets.iter().map(|(id, row)| (id, row)).collect();
+    pub(crate) fn moves_of(&self, view: &ClusterView) -> mds::MoveList {
+        let sizes = view.sizes();
+        let copysets: HashMap<_, _> = view.copysets.iter().map(|(id, row)| (id, row)).collect();
         let show =
             |(id, row): (&CopysetId, _)| self.show(*id, row, copysets.get(id).copied(), sizes(*id));
-        let mut moves: Vec<mds::Move> = scene.moves.iter().map(show).collect();
+        let mut moves: Vec<mds::Move> = view.moves.iter().map(show).collect();
         moves.sort_by_key(|m| (m.started_unix_ms, m.copyset));
-        for (id, row) in &scene.copysets {
+        for (id, row) in &view.copysets {
             moves.extend(row.replicas.iter().filter_map(|member| self.show_catch_up(*id, member)));
         }
-        let queued = scene.copysets.iter().map(|(id, row)| {
-            let running = usize::from(scene.moves.get(id).is_some_and(|m| m.added.is_some()));
-            sizes(*id) * scene.missing(row).saturating_sub(running) as u64
+        let queued = view.copysets.iter().map(|(id, row)| {
+            let running = usize::from(view.moves.get(id).is_some_and(|m| m.added.is_some()));
+            sizes(*id) * view.missing(row).saturating_sub(running) as u64
         });
-        let loads = scene.chunkservers.keys().filter_map(|id| self.live.load(*id));
+        let loads = view.chunkservers.keys().filter_map(|id| self.live.load(*id));
         let rate = loads.map(|load| load.copy_rate).sum();
         mds::MoveList {
-            waiting: count_of(scene.waiting()),
-            stranded: count_of(scene.stranded()),
+            waiting: count_of(view.waiting()),
+            stranded: count_of(view.stranded()),
             bytes_left: moves.iter().map(|m| m.bytes - m.copied_bytes).chain(queued).sum(),
             bytes_per_second: if moves.is_empty() { 0 } else { rate },
             moves,

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the MDS refuses a pool that its disks cannot hold, but never a step down.
 
-use super::scene::Scenes;
+use super::view::Views;
 use crate::call::convert::count_of;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 /// Manages pools.
 pub(crate) struct Pools {
     pub(crate) core: Arc<Core>,
-    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) views: Arc<Views>,
     /// Copysets that one chunkserver may hold.
     pub(crate) copysets_max: u32,
 }
@@ -140,7 +140,7 @@ impl Pools {
 
     /// Refuses replicas that would fill the pool's disks, and so stop its guests.
     fn check_room_for_replicas(&self, pool: PoolId, replicas: u32) -> Result<()> {
-        match self.scenes.scene()?.room_for_replicas(pool, replicas as usize) {
+        match self.views.view()?.room_for_replicas(pool, replicas as usize) {
             RoomForReplicas::Enough => Ok(()),
             RoomForReplicas::Lacking { bytes } => Err(CallError::NoRoomForReplicas { bytes }),
             RoomForReplicas::Unknown => Err(CallError::RoomUnknown),

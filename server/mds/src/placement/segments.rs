@@ -1,6 +1,6 @@
 //! Calls about a layer's segments: where they lie, and placing a new one.
 
-use super::scene::Scenes;
+use super::view::Views;
 use crate::call::error::{CallError, Result};
 use crate::call::{convert, names};
 use crate::core::Core;
@@ -45,7 +45,7 @@ pub(crate) struct CandidateCache(Mutex<HashMap<PoolId, (Instant, Vec<CandidateCo
 pub(crate) struct Segments {
     pub(crate) core: Arc<Core>,
     pub(crate) live: Arc<Liveness>,
-    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) views: Arc<Views>,
     pub(crate) memory: CandidateCache,
 }
 
@@ -136,7 +136,7 @@ impl Segments {
             };
             disks.insert(id, (self.live.is_up(id), room_bytes));
         }
-        let failed = self.scenes.failed_replicas()?;
+        let failed = self.views.failed_replicas()?;
         let salvages: HashMap<_, _> = self.core.rows::<SalvageRow>()?.into_iter().collect();
         let works = |r: &&ReplicaRow| {
             disks.get(&r.chunkserver).is_some_and(|(up, _)| *up) && !failed.contains(&r.replica)

@@ -10,7 +10,7 @@ use crate::health::status::ClusterHealth;
 use crate::memory::client_registry::ClientRegistry;
 use crate::memory::liveness::Liveness;
 use crate::memory::reported_logs::ReportedLogs;
-use crate::placement::scene::Scenes;
+use crate::placement::view::Views;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
 use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, HEARTBEAT_INTERVAL};
@@ -32,7 +32,7 @@ pub(crate) struct Salvages {
     pub(crate) clients: Arc<ClientRegistry>,
     pub(crate) live: Arc<Liveness>,
     pub(crate) logs: Arc<ReportedLogs>,
-    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) views: Arc<Views>,
     pub(crate) health: Arc<ClusterHealth>,
 }
 
@@ -66,7 +66,7 @@ impl Salvages {
         }
         let mut logs = self.logs.all();
         logs.retain(|id, _| running.contains(id) && self.live.is_up(*id));
-        let reports = ReplicaReports { logs, failed: self.scenes.failed_replicas()? };
+        let reports = ReplicaReports { logs, failed: self.views.failed_replicas()? };
         let LossPlan { dead, remains_on, waits_for } =
             self.core.read(|tx| plan_loss(tx, &named, &reports))?;
         if let Some((id, copyset)) = waits_for {

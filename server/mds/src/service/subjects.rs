@@ -43,9 +43,9 @@ use crate::placement::failovers::Failovers;
 use crate::placement::moves::Moves;
 use crate::placement::pool_room::PoolRoom;
 use crate::placement::pools::Pools;
-use crate::placement::scene::Scenes;
 use crate::placement::segments::Segments;
 use crate::placement::space::{SpaceUsage, Spaces};
+use crate::placement::view::Views;
 use crate::policies::calls::Policies;
 use crate::policies::protection::Protection;
 use crate::pool_moves::PoolMoves;
@@ -86,7 +86,7 @@ pub(crate) struct Subjects {
     pub(crate) mds_nodes: Arc<MdsNodes>,
     pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) usage: Arc<SpaceUsage>,
-    pub(crate) scenes: Arc<Scenes>,
+    pub(crate) views: Arc<Views>,
     pub(crate) segments: Arc<Segments>,
     pub(crate) pools: Arc<Pools>,
     pub(crate) moves: Arc<Moves>,
@@ -179,13 +179,13 @@ impl Subjects {
         let mds_nodes = subject!(MdsNodes: core, clients, watch);
         let upgrades = subject!(Upgrades: core, clients, live, watch, mds_nodes);
         let usage = subject!(SpaceUsage: core, spaces);
-        let scenes = subject!(Scenes: core, live, spaces; copysets_max);
-        let segments = subject!(Segments: core, live, scenes; memory: Default::default());
+        let views = subject!(Views: core, live, spaces; copysets_max);
+        let segments = subject!(Segments: core, live, views; memory: Default::default());
         let pool_room = subject!(PoolRoom: core, live, spaces, segments);
-        let pools = subject!(Pools: core, scenes; copysets_max);
-        let moves = subject!(Moves: core, live, scenes; rebuild_after, memory: Default::default());
+        let pools = subject!(Pools: core, views; copysets_max);
+        let moves = subject!(Moves: core, live, views; rebuild_after, memory: Default::default());
         let failovers = subject!(Failovers: core, live, logs, watch; probes: Default::default());
-        let disks = subject!(DiskRecords: core, live, scenes; rebuild_after);
+        let disks = subject!(DiskRecords: core, live, views; rebuild_after);
         let takeovers = subject!(Takeovers: core, clients, live; takeover_after);
         let volumes = subject!(Volumes: core, clients, takeovers);
         let trash = subject!(Trash:
@@ -230,7 +230,7 @@ impl Subjects {
         let protection = subject!(Protection: core, leases; memory: Default::default());
         let loads = subject!(VolumeLoads: core; reports: Default::default());
         let health = subject!(ClusterHealth:
-            core, live, mds_nodes, upgrades, scenes, members, protection, mirror_views, loads,
+            core, live, mds_nodes, upgrades, views, members, protection, mirror_views, loads,
             nvme_owners; memory: Default::default()
         );
         let notifier = subject!(Notifier: core, health; outbox: Default::default());
@@ -241,9 +241,9 @@ impl Subjects {
         let recovery = subject!(MetadataRecovery:
             core, clients, live, mds_nodes; memory: Default::default()
         );
-        let salvages = subject!(Salvages: core, clients, live, logs, scenes, health);
+        let salvages = subject!(Salvages: core, clients, live, logs, views, health);
         let registrar = subject!(Registrar:
-            core, live, claims, upgrades, scenes, recovery, salvages
+            core, live, claims, upgrades, views, recovery, salvages
         );
         let heartbeats = subject!(Heartbeats:
             core, live, observed_replicas, spaces, upgrades, moves, members, topology, copies,
@@ -258,7 +258,7 @@ impl Subjects {
             mds_nodes,
             upgrades,
             usage,
-            scenes,
+            views,
             segments,
             pools,
             moves,

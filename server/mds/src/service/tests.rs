@@ -255,7 +255,7 @@ async fn io_waits_where_nobody_leads_though_all_are_up() {
     let stopped = || {
         subjects
             .health
-            .known_status(&subjects.scenes.scene().expect("rows"))
+            .known_status(&subjects.views.view().expect("rows"))
             .expect("status")
             .copysets_stopped
     };
@@ -266,7 +266,7 @@ async fn io_waits_where_nobody_leads_though_all_are_up() {
         |copyset| ogee_proto::mds::CopysetReport { copyset, applied: 5, ..Default::default() };
     subjects.live.note_replicas(ChunkserverId(1), &[used(1), used(2)], std::time::Duration::ZERO);
     assert_eq!(stopped(), 2);
-    for member in &subjects.scenes.scene().expect("rows").copysets[0].1.replicas {
+    for member in &subjects.views.view().expect("rows").copysets[0].1.replicas {
         let report = ogee_proto::mds::CopysetReport {
             copyset: 1,
             replica: member.replica.0,

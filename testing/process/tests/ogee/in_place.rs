@@ -12,14 +12,14 @@ const REPO: &str = "--repo main --repo-config snapclone.toml";
 
 /// A tenant at its quota has `t/vm`: a clone of 8 MiB that has written its second half, and has a
 /// backup. Its template has two layers.
-struct Scene {
+struct Scenario {
     cluster: Cluster,
     client: Client,
     good: Vec<u8>,
     id: u64,
 }
 
-impl Scene {
+impl Scenario {
     fn new(name: &str) -> Self {
         let cluster = support::start(name, 1);
         let repositories = Repositories::load(&cluster.path("snapclone.toml")).expect("valid");
@@ -77,7 +77,7 @@ impl Scene {
 #[test]
 #[ignore = "system test"]
 fn a_restore_in_place_costs_what_differs_and_a_clone_stays_a_clone() {
-    let s = Scene::new("in-place-cost");
+    let s = Scenario::new("in-place-cost");
     s.write("t/vm", 512, &[7; 512]);
     s.write("t/vm", 5 * MIB, &[7; 8192]);
     let damaged = s.content();
@@ -105,7 +105,7 @@ fn a_restore_in_place_costs_what_differs_and_a_clone_stays_a_clone() {
 #[test]
 #[ignore = "system test"]
 fn a_task_restores_in_place_entirely_and_only_once() {
-    let s = Scene::new("in-place-task");
+    let s = Scenario::new("in-place-task");
     s.cluster.logs().begin_faults().expect("a quiet start");
     s.write("t/vm", MIB, &[7; 4096]);
     let damaged = s.content();
@@ -127,7 +127,7 @@ fn a_task_restores_in_place_entirely_and_only_once() {
 #[test]
 #[ignore = "system test"]
 fn a_tenant_restores_lazily_through_the_sdk_but_only_its_own() {
-    let s = Scene::new("in-place-lazy");
+    let s = Scenario::new("in-place-lazy");
     s.cluster.logs().begin_faults().expect("a quiet start");
     s.write("t/vm", 5 * MIB, &[7; 4096]);
     let tls = s.cluster.join("operator tina --tenant t").expect("joined");

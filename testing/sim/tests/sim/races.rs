@@ -151,9 +151,10 @@ impl Script {
 
     /// Waits for a step, and for the end in any case.
     pub(crate) async fn until(&self, wanted: impl Fn(RaceStep) -> bool) -> Result<RaceStep> {
-        let mut scenes = self.race_step.subscribe();
-        let race_step =
-            scenes.wait_for(|race_step| *race_step == RaceStep::Over || wanted(*race_step)).await;
+        let mut scenarios = self.race_step.subscribe();
+        let race_step = scenarios
+            .wait_for(|race_step| *race_step == RaceStep::Over || wanted(*race_step))
+            .await;
         race_step.map(|race_step| *race_step).context("the script is gone")
     }
 }

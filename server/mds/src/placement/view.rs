@@ -12,13 +12,13 @@ use ogee_mds_machine::row::{
     ChunkserverRow, CopysetRow, FallbackRow, MoveRow, OutReason, OutRow, PoolNameRow, PoolRow,
     RebalancePausedRow,
 };
-use ogee_mds_planners::rebuild::{CandidateDisk, ClusterScene};
+use ogee_mds_planners::rebuild::{CandidateDisk, ClusterView};
 use ogee_mds_planners::room::DiskRoom;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Describes the cluster for the planners.
-pub(crate) struct Scenes {
+pub(crate) struct Views {
     pub(crate) core: Arc<Core>,
     pub(crate) live: Arc<Liveness>,
     pub(crate) spaces: Arc<Spaces>,
@@ -26,31 +26,31 @@ pub(crate) struct Scenes {
     pub(crate) copysets_max: u32,
 }
 
-impl Scenes {
+impl Views {
     /// Collects the planners' input.
-    pub(crate) fn scene(&self) -> Result<ClusterScene> {
+    pub(crate) fn view(&self) -> Result<ClusterView> {
         self.core.read(|tx| {
-            let mut scene = ClusterScene {
+            let mut view = ClusterView {
                 pools: tx.all::<PoolRow>()?.into_iter().collect(),
                 copysets: tx.all::<CopysetRow>()?,
                 moves: tx.all::<MoveRow>()?.into_iter().collect(),
                 copysets_max: self.copysets_max,
-                ..ClusterScene::default()
+                ..ClusterView::default()
             };
             for ((copyset, _), FallbackRow(kept)) in tx.all::<FallbackRow>()? {
-                scene.fallbacks.insert((copyset, kept.chunkserver));
+                view.fallbacks.insert((copyset, kept.chunkserver));
             }
-            for (id, row) in &scene.copysets {
+            for (id, row) in &view.copysets {
                 if let Some(sole) = failover::sole(tx, *id)? {
                     let members = row.replicas.iter().map(|member| member.replica);
-                    scene.stale.extend(members.filter(|member| *member != sole));
+                    view.stale.extend(members.filter(|member| *member != sole));
                 }
             }
             let steady = self.live.steady(STEADY_FOR);
-            scene.rebalance_paused = tx.has::<RebalancePausedRow>(&())?;
+            view.rebalance_paused = tx.has::<RebalancePausedRow>(&())?;
             let leaders =
-                scene.copysets.iter().map(|(id, _)| (*id, self.live.leader(*id).chunkserver));
-            scene.leaders = leaders.collect();
+                view.copysets.iter().map(|(id, _)| (*id, self.live.leader(*id).chunkserver));
+            view.leaders = leaders.collect();
             for (id, row) in tx.all::<ChunkserverRow>()? {
                 let pool = tx.get::<PoolNameRow>(&row.pool)?.map(|PoolNameRow(pool)| pool);
                 let up = self.live.is_up(id);
@@ -63,23 +63,23 @@ impl Scenes {
                         data_bytes: self.spaces.data_bytes(id).unwrap_or(used_bytes),
                     }
                 });
-                scene.failed.extend(vitals.filter(|_| up).into_iter().flat_map(|v| v.failed));
+                view.failed.extend(vitals.filter(|_| up).into_iter().flat_map(|v| v.failed));
                 let in_maintenance = tx.has::<MaintenanceRow>(&row.host)?;
                 let steady = steady.contains(&id) && !in_maintenance;
                 let reason = tx.get::<OutRow>(&id)?.map(|out| out.reason);
                 if matches!(reason, Some(OutReason::Failing | OutReason::Flapping))
                     || tx.get::<DiskRow>(&id)?.is_some_and(|disk| disk.is_failing() || disk.hangs())
                 {
-                    scene.failing.insert(id);
+                    view.failing.insert(id);
                 }
                 let out = reason.is_some();
                 let candidate =
                     CandidateDisk { zone: row.zone, pool, up, steady, out, in_maintenance, room };
-                scene.chunkservers.insert(id, candidate);
+                view.chunkservers.insert(id, candidate);
             }
-            scene.replica_bytes =
-                self.spaces.replica_bytes(|id| scene.chunkservers.get(&id).is_some_and(|c| c.up));
-            Ok(scene)
+            view.replica_bytes =
+                self.spaces.replica_bytes(|id| view.chunkservers.get(&id).is_some_and(|c| c.up));
+            Ok(view)
         })
     }
 
