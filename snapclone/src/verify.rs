@@ -115,7 +115,7 @@ pub struct CompareReport {
 
 /// Compares a device with every `sample`th block of a backup (1 means all), up to the backup's
 /// size. Calls `progress` with the number of newly completed bytes. A difference is not an error:
-/// it is in the report. The restore drill uses this to check a restored volume.
+/// it is in the report. The restore test restore uses this to check a restored volume.
 ///
 /// Invariants: each compared block is checked against its content address, and the addresses
 /// against the Merkle root, so no leaf is trusted blindly. Zeros in the backup must read as zeros.

@@ -20,7 +20,7 @@ from harness.namespaces import SUBNET, add_host, on_host
 from harness.writer import PAGE, Model, SparseContent
 
 PORT = 4420
-HOST = "nqn.2026-01.org.example:drill"
+HOST = "nqn.2026-01.org.example:trial"
 TERMINATE, COMMAND, RESPONSE, H2C_DATA, C2H_DATA, R2T = 3, 4, 5, 6, 7, 9
 WRITE, READ, FABRICS = 0x01, 0x02, 0x7F
 IC_REQUEST = pack("<BBBBI120x", 0, 0, 128, 0, 128)
@@ -117,7 +117,7 @@ class Queue(asyncio.Protocol):
     async def connect(self, nqn, number, controller, keep_alive):
         """Returns the controller's id."""
         self.transport.write(IC_REQUEST)
-        names = pack("<16sH238x256s256s256x", b"drill", controller, nqn.encode(), HOST.encode())
+        names = pack("<16sH238x256s256s256x", b"trial", controller, nqn.encode(), HOST.encode())
         dwords = pack("<2xHH2xI", number, 127 if number else 31, keep_alive * 1000)
         status, controller, _ = await self.call(FABRICS, 1, dwords, 1024, names)
         assert not status & DO_NOT_RETRY, f"Linux would remove the path: {status:#x}"

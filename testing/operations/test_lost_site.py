@@ -1,4 +1,4 @@
-"""A drill: one policy protects a fleet, ransomware strikes, and one command brings the site back.
+"""A test restore: one policy protects a fleet, ransomware strikes, and one command brings the site back.
 
 The suite `operations-long` runs it with a few clones, and `lost-site` with --clones for --days.
 A day is one run of the policy. The bucket is on MinIO, versioned and locked, and its users have
@@ -187,7 +187,7 @@ def start_snapclone():
 
 
 def back_up(bucket, day):
-    """S3 fails every third day. Once, in a large drill, for longer than any request waits."""
+    """S3 fails every third day. Once, in a large test restore, for longer than any request waits."""
     with Daemon("run", command("policy run fleet")) as policy_run:
         if day % 3 == 2:
             time.sleep(Scale.clones / 500 if Scale.is_large() else 0)

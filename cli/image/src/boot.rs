@@ -26,7 +26,7 @@ const TAIL_BYTES: usize = 64 << 10;
 /// Lines of output in an error message, and the characters of each.
 const LINES_SHOWN: usize = 5;
 const LINE_CHARS_SHOWN: usize = 160;
-const EXPORT: &str = "drill";
+const EXPORT: &str = "test_restore";
 /// With a thread for each CPU, the emulator of QEMU 10 sometimes crashes while a guest boots.
 const TCG: &str = "tcg,thread=single";
 
@@ -64,7 +64,7 @@ fn memory_mib(text: &str) -> Result<u64, ParseBytesError> {
 }
 
 impl BootArgs {
-    /// Checks that QEMU is installed and runs. Called before the drill changes anything.
+    /// Checks that QEMU is installed and runs. Called before the test restore changes anything.
     pub async fn check(&self) -> Result<()> {
         let name = self.qemu.display();
         match Command::new(&self.qemu).arg("--version").stdin(Stdio::null()).output().await {
@@ -82,7 +82,7 @@ impl BootArgs {
     /// Boots the volume and returns the time until the expected text appeared. After a failure,
     /// `console` has the last lines that the guest printed.
     pub async fn run(&self, volume: &Volume, console: &mut Vec<String>) -> Result<Duration> {
-        let scratch = ScratchFolder::make("drill")?;
+        let scratch = ScratchFolder::make("test_restore")?;
         let socket = scratch.0.join("disk");
         let action = "serve the disk to QEMU";
         let server = bind(

@@ -11,11 +11,10 @@
 //! | `restore.rs` | `restore` |
 //! | `site.rs` | `backup restore --all`, `backup site` |
 //! | `offline.rs` | `backup export`, `serve` |
-//! | `drill.rs` | `backup test` |
+//! | `test_restore.rs` | `backup test` |
 //! | `profile.rs` | `backup profile` |
 
 mod create;
-mod drill;
 mod find;
 mod init;
 mod list;
@@ -25,6 +24,7 @@ mod profile;
 pub(crate) mod repo_args;
 mod restore;
 mod site;
+mod test_restore;
 
 pub(crate) use init::block_size;
 pub(crate) use restore::{RestoreArgs, run as run_restore};
@@ -84,12 +84,12 @@ pub(crate) enum BackupCommand {
     /// Restore a backup into a temporary volume, verify it by reading it like a guest, optionally
     /// boot it, and remove the volume
     #[command(
-        after_help = "Examples:\n  ogee backup test vm1 --repo file:///srv/backup --report /var/log/drills/vm1.json\n  \
+        after_help = "Examples:\n  ogee backup test vm1 --repo file:///srv/backup --report /var/log/test_restores/vm1.json\n  \
         ogee backup test vm1 --repo main --boot --expect 'login:'\n\n\
         The volume is there at once and depends on the backup; all of it is read through the cluster and compared with what was\n\
-        backed up. It is removed whatever happens; only kill -9 leaves it, as drill-...: ogee volume rm --force."
+        backed up. It is removed whatever happens; only kill -9 leaves it, as test-restore-...: ogee volume rm --force."
     )]
-    Test(Box<drill::DrillArgs>),
+    Test(Box<test_restore::TestRestoreArgs>),
     /// Remove a backup; the next gc frees its space
     #[command(after_help = "Example:\n  ogee backup rm 5f3a09c2 --repo file:///srv/backup")]
     Rm(maintenance::RmArgs),
@@ -126,7 +126,7 @@ pub(crate) async fn run(context: &Context, command: BackupCommand) -> Result<()>
         BackupCommand::Verify(args) => list::verify(context, &args).await,
         BackupCommand::Export(args) => offline::export(context, &args).await,
         BackupCommand::Serve(args) => offline::serve(context, args).await,
-        BackupCommand::Test(args) => drill::run(context, *args).await,
+        BackupCommand::Test(args) => test_restore::run(context, *args).await,
         BackupCommand::Rm(args) => maintenance::rm(context, &args).await,
         BackupCommand::Gc(args) => maintenance::gc(context, &args).await,
         BackupCommand::Prune(args) => maintenance::prune(context, &args).await,

@@ -91,7 +91,7 @@ The rest of each group is promoted too.")]
         force: bool,
     },
     /// Clone the last whole sync of secondaries for a test, while mirroring goes on
-    #[command(after_help = "Example:\n  ogee mirror rehearse prod --name drill")]
+    #[command(after_help = "Example:\n  ogee mirror rehearse prod --name trial")]
     Rehearse {
         #[command(flatten)]
         args: ChangeArgs,
@@ -102,7 +102,7 @@ The rest of each group is promoted too.")]
         damage: Damage,
     },
     /// Move the clones of a rehearsal to the trash
-    #[command(after_help = "Example:\n  ogee mirror end-rehearsal drill")]
+    #[command(after_help = "Example:\n  ogee mirror end-rehearsal trial")]
     EndRehearsal {
         /// The rehearsal
         #[arg(default_value = "rehearsal", value_parser = names::plain)]

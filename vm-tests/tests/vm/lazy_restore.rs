@@ -22,8 +22,8 @@ fn text(path: &Path) -> Result<&str> {
     path.to_str().context("the path is not UTF-8")
 }
 
-/// A drill checks the backup and boots it, in a volume that is gone afterwards.
-fn drill(cluster: &Cluster, access: &[&str]) -> Result<()> {
+/// A trial checks the backup and boots it, in a volume that is gone afterwards.
+fn trial(cluster: &Cluster, access: &[&str]) -> Result<()> {
     let qemu = Qemu::find()?;
     let accelerator = if qemu.accelerator == Accelerator::Kvm { "kvm" } else { "tcg" };
     let timeout = wait::WATCHDOG.as_secs().to_string();
@@ -43,9 +43,9 @@ fn drill(cluster: &Cluster, access: &[&str]) -> Result<()> {
     let arguments =
         [&["backup", "test", "golden", "--repo", "main", "--json"][..], &machine, access].concat();
     let report = cluster.json(&arguments)?;
-    eprintln!("drill: {report}");
+    eprintln!("trial: {report}");
     ensure!(report["result"] == "passed" && report["boot_seconds"].is_number(), "{report}");
-    ensure!(!cluster.ok(&["volume", "ls"])?.contains("drill-"), "the drill's volume is left");
+    ensure!(!cluster.ok(&["volume", "ls"])?.contains("trial-"), "the trial's volume is left");
     Ok(())
 }
 
@@ -90,7 +90,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     let refused = cluster.refused(&["volume", "verify", "--sha256", "vm1"])?;
     ensure!(refused.contains("--repo-config"), "the error should say how to get access: {refused}");
 
-    drill(&cluster, &access)?;
+    trial(&cluster, &access)?;
 
     let socket = folder.join("lazy.sock");
     let backend = cluster.serve_with("vm1", &socket, &access)?;

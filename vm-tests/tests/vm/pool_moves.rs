@@ -1,6 +1,6 @@
 //! A volume moves between two pools under a guest that verifies what it writes.
 //!
-//! `make test-all ONLY=pool-moves` runs the drill. `OGEE_MOVES` is its number of moves; by default
+//! `make test-all ONLY=pool-moves` runs the trial. `OGEE_MOVES` is its number of moves; by default
 //! 20.
 
 use crate::migrate::cluster_with_guest;
@@ -23,7 +23,7 @@ fn move_volume(cluster: &Cluster, turn: usize) -> Result<()> {
 /// the volume only from before its move.
 #[test]
 #[ignore = "needs QEMU"]
-fn drill_no_daemon_takes_a_move_for_a_rollback() -> Result<()> {
+fn trial_no_daemon_takes_a_move_for_a_rollback() -> Result<()> {
     let mut cluster = cluster_with_guest("pool-moves-hosts")?;
     let _pool = SecondPool::start(&mut cluster, "fast", 1)?;
     let socket = cluster.path("here.sock");
@@ -59,7 +59,7 @@ fn drill_no_daemon_takes_a_move_for_a_rollback() -> Result<()> {
 
 #[test]
 #[ignore = "needs QEMU"]
-fn drill_twenty_moves_cost_a_verifying_guest_no_error() -> Result<()> {
+fn trial_twenty_moves_cost_a_verifying_guest_no_error() -> Result<()> {
     let moves = std::env::var("OGEE_MOVES").map_or(Ok(20), |text| text.parse())?;
     let mut cluster = cluster_with_guest("pool-moves")?;
     let _pool = SecondPool::start(&mut cluster, "fast", 3)?;

@@ -11,7 +11,7 @@ use ogee_vm_tests::vm::Vm;
 
 #[test]
 #[ignore = "needs QEMU"]
-fn drill_twenty_deaths_cost_a_verifying_guest_no_error() -> Result<()> {
+fn trial_twenty_deaths_cost_a_verifying_guest_no_error() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("two-hosts", 2, 3)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;

@@ -135,7 +135,7 @@ fn volumes_are_backed_up_and_restored() {
 
     let of_clone = built_on_others(&cluster, repo, &two, change);
     killed(&cluster, repo, &blocks);
-    drilled(&cluster, repo);
+    tested(&cluster, repo);
     at_one_moment(&cluster, repo);
     restored(&cluster, repo);
     for backup in [&one, &two].into_iter().chain(&of_clone) {
@@ -271,23 +271,24 @@ fn killed(cluster: &Cluster, repo: &str, blocks: &Path) {
     }
 }
 
-/// A drill reads what was backed up through the cluster. Of it, and of one that fails or is
+/// A test restore reads what was backed up through the cluster. Of it, and of one that fails or is
 /// interrupted, nothing is left but the report.
-fn drilled(cluster: &Cluster, repo: &str) {
+fn tested(cluster: &Cluster, repo: &str) {
     let before = cluster.volumes();
-    let file = cluster.path("drill.json");
+    let file = cluster.path("test_restore.json");
     let written = || -> Value {
         serde_json::from_slice(&std::fs::read(&file).expect("a report")).expect("JSON")
     };
-    let drill = ["backup", "test", "golden@one", "--repo", repo, "--report", "drill.json"];
-    let report = cluster.answer(&drill);
+    let test_restore =
+        ["backup", "test", "golden@one", "--repo", repo, "--report", "test_restore.json"];
+    let report = cluster.answer(&test_restore);
     assert_eq!(
         (&report["result"], number(&report, "checked_bytes")),
         (&"passed".into(), 64 << 20),
         "{report}"
     );
     assert_eq!(written(), report);
-    let missing = cluster.fails(&[&drill[..], &["--boot", "--qemu", "no-qemu"]].concat(), 3);
+    let missing = cluster.fails(&[&test_restore[..], &["--boot", "--qemu", "no-qemu"]].concat(), 3);
     assert!(missing.contains("install QEMU"), "{missing}");
     let qemu = cluster.path("qemu");
     let fake_qemu = |script: &str| {
@@ -295,7 +296,7 @@ fn drilled(cluster: &Cluster, repo: &str) {
         std::fs::write(&qemu, script).expect("written");
         std::fs::set_permissions(&qemu, PermissionsExt::from_mode(0o755)).expect("changed");
     };
-    let boot = [&drill[..], &["--boot", "--qemu", qemu.to_str().expect("text")]].concat();
+    let boot = [&test_restore[..], &["--boot", "--qemu", qemu.to_str().expect("text")]].concat();
     fake_qemu("echo SeaBIOS; seq 20; echo no root device; echo '(initramfs)'");
     let exited = cluster.fails(&boot, 1);
     assert!(exited.contains("no root device | (initramfs)"), "{exited}");
@@ -306,10 +307,10 @@ fn drilled(cluster: &Cluster, repo: &str) {
     let started = cluster.path("started");
     fake_qemu(&format!("echo $$ >{}; exec sleep 600", started.display()));
     let machine = || std::fs::read_to_string(&started).ok()?.trim().parse::<u32>().ok();
-    let drill = cluster.spawn(&boot).expect("ogee runs");
-    drill.wait_until("the machine's start", || machine().is_some()).expect("started");
-    drill.signal(Signal::INT).expect("sent");
-    assert_eq!(drill.wait_exit().expect("ended").0.code(), Some(1));
+    let test_restore = cluster.spawn(&boot).expect("ogee runs");
+    test_restore.wait_until("the machine's start", || machine().is_some()).expect("started");
+    test_restore.signal(Signal::INT).expect("sent");
+    assert_eq!(test_restore.wait_exit().expect("ended").0.code(), Some(1));
     assert_eq!(
         (&written()["result"], written()["error"].as_str()),
         (&"failed".into(), Some("interrupted"))

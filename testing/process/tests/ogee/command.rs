@@ -150,32 +150,33 @@ fn a_daemon_without_a_good_configuration_says_so() {
 }
 
 #[test]
-fn a_drill_that_cannot_begin_replaces_the_last_report() {
+fn a_test_restore_that_cannot_begin_replaces_the_last_report() {
     let dir = tempfile::tempdir().expect("a folder");
-    let file = dir.path().join("drill.json");
+    let file = dir.path().join("test_restore.json");
     std::fs::write(&file, r#"{"result":"passed"}"#).expect("written");
     let repo = format!("file://{}/none", dir.path().display());
-    let args = ["backup", "test", "vm", "--repo", &repo, "--report", "drill.json"];
+    let args = ["backup", "test", "vm", "--repo", &repo, "--report", "test_restore.json"];
     let said = one_line(&ogee(dir.path(), &args).output().expect("ogee runs"), &args, 3);
     let report: Value = serde_json::from_slice(&std::fs::read(&file).expect("read")).expect("JSON");
     assert!(report["result"] == "failed" && report["error"].is_string(), "{said}: {report}");
 }
 
 #[test]
-fn a_killed_drill_does_not_leave_the_last_report() {
+fn a_killed_test_restore_does_not_leave_the_last_report() {
     let dir = tempfile::tempdir().expect("a folder");
-    let file = dir.path().join("drill.json");
+    let file = dir.path().join("test_restore.json");
     std::fs::write(&file, r#"{"result":"passed"}"#).expect("written");
     let server = TcpListener::bind("127.0.0.1:0").expect("a port");
     server.set_nonblocking(true).expect("set");
     let endpoint = format!("--endpoint=http://{}", server.local_addr().expect("an address"));
-    let args = ["backup", "test", "vm", "--repo=s3://bucket", &endpoint, "--report=drill.json"];
+    let args =
+        ["backup", "test", "vm", "--repo=s3://bucket", &endpoint, "--report=test_restore.json"];
     let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
-    let mut drill = ogee(dir.path(), &args).envs(keys).spawn().expect("ogee runs");
+    let mut test_restore = ogee(dir.path(), &args).envs(keys).spawn().expect("ogee runs");
     let request = ogee_test_support::wait::for_value("a request", || Ok(server.accept().ok()));
-    drill.kill().expect("killed");
-    drill.wait().expect("ended");
-    request.expect("the drill had begun");
+    test_restore.kill().expect("killed");
+    test_restore.wait().expect("ended");
+    request.expect("the test restore had begun");
     let report: Value = serde_json::from_slice(&std::fs::read(&file).expect("read")).expect("JSON");
     assert_eq!(report["result"], "unfinished");
 }

@@ -107,8 +107,8 @@ fn a_vm_fails_over_in_the_middle_of_a_sync_and_comes_back_after_a_split_brain() 
     puller.wait_until("a copied sync", || gate.join("paused").exists())?;
     drop(sync);
     assert_eq!(read(&west, DISKS)?, [1, 1]);
-    mirror(&west, "rehearse prod/data --name drill")?;
-    assert_eq!(read(&west, ["drill/prod/data", "drill/prod/root"])?, [1, 1]);
+    mirror(&west, "rehearse prod/data --name trial")?;
+    assert_eq!(read(&west, ["trial/prod/data", "trial/prod/root"])?, [1, 1]);
     assert_eq!(west.json(&split("volume adopt --all"))?, serde_json::json!([]));
     west_host.refuses(&xml, "ogee mirror promote")?;
 
@@ -119,7 +119,7 @@ fn a_vm_fails_over_in_the_middle_of_a_sync_and_comes_back_after_a_split_brain() 
     boots(&west_host, &xml)?;
     assert_eq!(read(&west, DISKS)?, [1, 1]);
     write(&west, 3)?;
-    mirror(&west, "end-rehearsal drill")?;
+    mirror(&west, "end-rehearsal trial")?;
     wait_for(&east, "prod", 2, "state", "split-brain")?;
 
     // A refused demotion leaves the guest its disks.

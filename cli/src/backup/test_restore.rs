@@ -1,9 +1,9 @@
 //! `ogee backup test`: lazily restores a backup into a temporary volume, verifies it by reading it
 //! like a guest, optionally boots it, and removes it.
 //!
-//! Invariants: only `kill -9` skips the removal, and the name (`drill-...`) identifies a leftover
+//! Invariants: only `kill -9` skips the removal, and the name (`test-restore-...`) identifies a leftover
 //! volume. All reads go through the cluster, and every block read is checked against the backup's
-//! Merkle root. The report of a failed drill goes only to the `--report` file.
+//! Merkle root. The report of a failed test restore goes only to the `--report` file.
 
 use super::repo_args::{ReadArgs, is_url, repo_failed, transfer_failed};
 use crate::open::{close_volume, open_stored};
@@ -31,10 +31,10 @@ use std::path::PathBuf;
 
 /// The name registered in the cluster for a repository given by URL. Any name works, because no
 /// other client reads the volume.
-const UNNAMED: &str = "drill";
+const UNNAMED: &str = "test_restore";
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct DrillArgs {
+pub(crate) struct TestRestoreArgs {
     /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
     backup: String,
     /// Check every Nth block only
@@ -56,10 +56,10 @@ pub(crate) struct DrillArgs {
     repo: ReadArgs,
 }
 
-/// The fields about the backup stay empty if the drill fails before it finds one.
+/// The fields about the backup stay empty if the test restore fails before it finds one.
 #[derive(Debug, Default, Serialize)]
-struct DrillReport {
-    /// `passed` or `failed`; `unfinished` while the drill runs, and after it was killed.
+struct TestRestoreReport {
+    /// `passed` or `failed`; `unfinished` while the test restore runs, and after it was killed.
     result: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -88,7 +88,7 @@ struct DrillReport {
     console: Vec<String>,
 }
 
-impl DrillReport {
+impl TestRestoreReport {
     fn describe(&mut self, index: &Index) {
         self.backup = index.id.to_string();
         self.volume.clone_from(&index.volume);
@@ -108,7 +108,7 @@ impl DrillReport {
         let taken = date(self.snapshot_unix_ms);
         let booted = |s| format!("booted    {expected:?} on its console after {s:.1} s\n");
         format!(
-            "drill of {began}: {result} in {seconds:.1} s\n\
+            "test restore of {began}: {result} in {seconds:.1} s\n\
              backup    {backup} of {volume}@{snapshot}, taken {taken}, in {repository}\n\
              restored  {size} with {data} of data, usable after {restore_ms:.0} ms\n\
              checked   {checked} read through the cluster in {check_seconds:.1} s: as backed up\n{}",
@@ -117,19 +117,21 @@ impl DrillReport {
     }
 }
 
-pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<()> {
-    drill_and_report(context, &args).await.context(format!("drill of {}", args.backup))
+pub(crate) async fn run(context: &Context, args: TestRestoreArgs) -> Result<()> {
+    test_restore_and_report(context, &args)
+        .await
+        .context(format!("test restore of {}", args.backup))
 }
 
-async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
+async fn test_restore_and_report(context: &Context, args: &TestRestoreArgs) -> Result<()> {
     let start = clock::now();
     let began_unix_ms = clock::unix_ms();
     let repository = args.repo.repo.clone();
     let mut report =
-        DrillReport { result: "unfinished", began_unix_ms, repository, ..Default::default() };
-    // A drill that is killed must not leave the verdict of an earlier one.
+        TestRestoreReport { result: "unfinished", began_unix_ms, repository, ..Default::default() };
+    // A test restore that is killed must not leave the verdict of an earlier one.
     write_report(args, &report)?;
-    let done = drill(context, args, &mut report).await;
+    let done = test_restore(context, args, &mut report).await;
     report.seconds = elapsed_seconds(start);
     match &done {
         Ok(()) => report.result = "passed",
@@ -138,18 +140,22 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
             report.error = Some(e.chain());
         }
     }
-    // The drill's own error takes precedence.
+    // The test restore's own error takes precedence.
     done.and(write_report(args, &report))?;
     context.out.result(&report, |r| r.text(&args.boot.expect))
 }
 
-fn write_report(args: &DrillArgs, report: &DrillReport) -> Result<()> {
+fn write_report(args: &TestRestoreArgs, report: &TestRestoreReport) -> Result<()> {
     let Some(file) = &args.report else { return Ok(()) };
     let json = serde_json::to_string_pretty(report).or_failure("write the report as JSON")?;
     Ok(ogee_os::files::replace_file(file, &format!("{json}\n"), Some(0o600))?)
 }
 
-async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) -> Result<()> {
+async fn test_restore(
+    context: &Context,
+    args: &TestRestoreArgs,
+    report: &mut TestRestoreReport,
+) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     if args.boot.boot {
         args.boot.check().await?;
@@ -164,7 +170,7 @@ async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) ->
         cluster.keys().unlock(key).await.map_err(|e| crate::key::backup_locked(&index, e))?;
     }
     // Policies and site records leave out a volume with such a name.
-    let path = staging_path(&format!("drill-{:016x}", rng::nonzero_u64()), None);
+    let path = staging_path(&format!("test-restore-{:016x}", rng::nonzero_u64()), None);
     let path = VolumePath::parse(&path).or_failure("name the volume")?;
     let trying = try_out(context, &cluster, (&path, &name), (&repo, &index), (args, report));
     let tried = unless_stopped(&mut signals, Box::pin(trying)).await;
@@ -185,7 +191,7 @@ async fn try_out(
     cluster: &Cluster,
     (path, repository): (&VolumePath, &str),
     (repo, index): (&Repository, &Index),
-    (args, report): (&DrillArgs, &mut DrillReport),
+    (args, report): (&TestRestoreArgs, &mut TestRestoreReport),
 ) -> Result<()> {
     let start = clock::now();
     let spec = VolumeSpec {
