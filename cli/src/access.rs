@@ -80,7 +80,7 @@ pub(crate) enum AccessCommand {
     /// Manage groups of hypervisors, to which volumes can be assigned
     #[command(subcommand, after_help = GROUP_EXAMPLES)]
     Group(GroupCommand),
-    /// Lock a name out for good, and close its connections; guests there lose their disks
+    /// Lock a name out permanently, and close its connections; guests there lose their disks
     #[command(after_help = "Example:\n  ogee access revoke hv1")]
     Revoke {
         /// The name, without its role

@@ -99,7 +99,7 @@ pub(crate) struct UpgradeArgs {
     /// Enable the new version's features. Refused while any daemon is older
     #[arg(long)]
     finalize: bool,
-    /// Ignore silent daemons; they must be gone for good or restart with the new version
+    /// Ignore silent daemons; they must be gone permanently or restart with the new version
     #[arg(long, requires = "finalize")]
     without_silent: bool,
 }

@@ -1,4 +1,4 @@
-//! Asks before a command destroys things for good that its arguments do not name.
+//! Asks before a command destroys things permanently that its arguments do not name.
 //!
 //! Invariant: only a person at a terminal is asked. A script needs `--yes`, and never waits.
 
@@ -32,7 +32,7 @@ impl Confirm {
         }
     }
 
-    /// `effect` is one line, such as `this deletes 3 volumes for good`. Blocks.
+    /// `effect` is one line, such as `this deletes 3 volumes permanently`. Blocks.
     pub(crate) fn ask(self, effect: &str) -> Result<()> {
         if self.yes {
             return Ok(());

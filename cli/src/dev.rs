@@ -46,7 +46,7 @@ pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<()> {
         DevCommand::Down => down(context).await,
         DevCommand::Destroy(confirm) => {
             let dir = context.dev_dir();
-            confirm.ask(&format!("this deletes all volumes in {} for good", dir.display()))?;
+            confirm.ask(&format!("this deletes all volumes in {} permanently", dir.display()))?;
             destroy(context).await
         }
     }

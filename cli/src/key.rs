@@ -43,7 +43,7 @@ Examples:
 
 First give the new key to every host that serves these volumes. Keep the old one for old backups.
 For the volume's time in the trash, the old key is enough to undo a rekey: ogee volume rekey VOLUME
---to-key OLD_KEY. That also mends a wrapped key that somebody has damaged.";
+--to-key OLD_KEY. That also repairs a wrapped key that somebody has damaged.";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum KeyCommand {

@@ -39,7 +39,7 @@ pub(crate) enum NvmeCommand {
         ogee nvme create db --nqn nqn.2014-08.org.example:web1 --chap\n\n\
         Until you unexport the volume, nobody else can write, roll back or delete it.")]
     Create(ExportArgs),
-    /// End an export for good; the data stays
+    /// End an export permanently; the data stays
     #[command(after_help = "Example:\n  ogee nvme rm db")]
     Rm {
         #[command(flatten)]
@@ -107,7 +107,7 @@ pub(crate) enum GatewayCommand {
     /// List the gateways
     #[command(after_help = "Example:\n  ogee nvme gateway ls")]
     Ls,
-    /// Take a gateway that is gone for good out of all exports
+    /// Take a gateway that is gone permanently out of all exports
     #[command(after_help = "Example:\n  ogee nvme gateway rm node3")]
     Rm {
         /// Its name; see: ogee nvme gateway ls

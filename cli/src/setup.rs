@@ -72,7 +72,7 @@ pub(crate) struct SetupArgs {
     /// The pool of these disks; by default the one that they were in, or `default`
     #[arg(long, value_name = "POOL", value_parser = crate::names::plain, requires = "disks")]
     pool: Option<String>,
-    /// Stop the chunkserver of this disk for good, and remove its file. Its data stays
+    /// Stop the chunkserver of this disk permanently, and remove its file. Its data stays
     #[arg(long, value_name = "DIR", conflicts_with_all = FOR_SERVERS)]
     #[arg(conflicts_with_all = FOR_CLIENTS, conflicts_with = "start")]
     remove_disk: Option<PathBuf>,
@@ -103,7 +103,7 @@ pub(crate) struct SetupArgs {
     /// cluster is created
     #[arg(long, conflicts_with_all = ["one_host", "insecure"])]
     token: Option<String>,
-    /// Most MDS nodes are lost for good: give this host a new, empty MDS for ogee admin mds recover
+    /// Most MDS nodes are lost permanently: give this host a new, empty MDS for ogee admin mds recover
     #[arg(long, conflicts_with_all = ["token", "join"])]
     new_mds: bool,
     /// No TLS: whoever can connect may read and delete everything

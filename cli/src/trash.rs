@@ -197,7 +197,8 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
 fn loss_of(items: &[TrashItem]) -> String {
     let volumes = items.iter().filter(|item| item.kind == TrashKind::Volume).count();
     let snapshots = counted(items.len() - volumes, "snapshot");
-    let mut text = format!("this deletes {} and {snapshots} for good", counted(volumes, "volume"));
+    let mut text =
+        format!("this deletes {} and {snapshots} permanently", counted(volumes, "volume"));
     let owners = items.iter().map(|item| &item.tenant).filter(|tenant| !tenant.is_empty());
     let tenants: BTreeSet<_> = owners.clone().collect();
     if !tenants.is_empty() {

@@ -105,7 +105,7 @@ id_type!(
 );
 
 impl AttachEpoch {
-    /// No attach gets it. As a fence it closes a layer for good.
+    /// No attach gets it. As a fence it closes a layer permanently.
     pub const LAST: Self = Self(u64::MAX);
 
     /// Whether nobody has attached the volume from `earlier` to this epoch. An attach adds 1. A

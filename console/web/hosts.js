@@ -52,7 +52,7 @@ function Drain({ name, path, out }) {
         : "Other disks take over its replicas. Leave it running until it has none."}</p>
       ${out === true && html`<p>Failing and flapping disks stay out. Undrain those one by one.</p>`}
       ${["failing", "flapping"].includes(out) && html`
-        <p><b>Ogee took it out because it was ${out}. Mend the cause first.</b></p>`}
+        <p><b>Ogee took it out because it was ${out}. Repair the cause first.</b></p>`}
     <//>`;
 }
 

@@ -141,7 +141,7 @@ const GATEWAY_COLUMNS = [
   actions((g) => !g.up && html`
     <${Action} needs="admin" label="Forget" title="Forget ${g.name}" danger
       send=${() => ["DELETE", `nvme-gateways/${g.name}`]}>
-      <p>Its exports lose this path. Do this only if it is gone for good.</p>
+      <p>Its exports lose this path. Do this only if it is gone permanently.</p>
     <//>`),
 ];
 

@@ -34,8 +34,8 @@ const buttons = (items) => html`
     ${items.length === 1 && html`
       <${Field} label="Name" name="name" defaultValue=${items[0].snapshot ?? items[0].volume} />`}
   <//>
-  <${Action} needs="admin" label="Delete for good" danger each=${items} name=${name}
-    title="Delete ${subject(items, name, "item")} for good"
+  <${Action} needs="admin" label="Delete permanently" danger each=${items} name=${name}
+    title="Delete ${subject(items, name, "item")} permanently"
     send=${(_, item) => ["DELETE", path(item)]}>
     <p>This cannot be undone.</p>${affectedTenants(items)}
   <//>`;

@@ -104,7 +104,7 @@ impl Sqe {
 /// The status of a completion, without the phase bit: `DNR << 14 | type << 8 | code`.
 ///
 /// Only a status that blames the command itself says "do not retry" (DNR). Linux gives up a path
-/// for good after one such answer to a reconnect.
+/// permanently after one such answer to a reconnect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Status(pub u16);
 

@@ -2,7 +2,7 @@
 //!
 //! Every enum begins with `PREFIX_UNSPECIFIED`, and its other values have the same prefix. From the
 //! rest `build.rs` makes the word: `COPYSET_STATE_AT_RISK` is "at-risk". A value from a newer peer
-//! reads as `Unspecified`, whose word is "unknown". Code must never take that for good news.
+//! reads as `Unspecified`, whose word is "unknown". Code must never take that permanently news.
 
 use crate::mds;
 use serde::{Serialize, Serializer};

@@ -78,7 +78,7 @@ MACHINES = {
         "-M pseries -cpu power9", POWER,
         known_sign="virtioblk_transfer failed",
         advice="When GRUB opens the disk, SLOF takes back DRIVER_OK, and QEMU stops every "
-        "vhost-user disk for good, also that of its own qemu-storage-daemon. Load the kernel by "
+        "vhost-user disk permanently, also that of its own qemu-storage-daemon. Load the kernel by "
         "QEMU's `-kernel`, or serve the volume by `ogee daemon nbd` to QEMU's own virtio-blk."),
     "s390x": Machine(
         "s390x, virtio-pci", "s390x", "qemu-system-s390x", "-M s390-ccw-virtio",

@@ -326,7 +326,7 @@ def test_stolen(rig, protocol):
 
 
 def test_zombie(rig, protocols):
-    """A host that was cut off comes back after a takeover. Its guests are fenced for good."""
+    """A host that was cut off comes back after a takeover. Its guests are fenced permanently."""
     vms = [running(rig, protocol) for protocol in protocols]
     began = time.monotonic()
     with rig.hv1.cut_from("storage"):

@@ -44,7 +44,7 @@ class Relay:
         # The rest makes the gateway look faulty.
         self.renamed = {}  # The NQN that the gateway sees, for one that the guest sees.
         self.identify_edits = []  # What is asked for, an offset, and the bytes to put there.
-        self.refuses_for_good = False  # While the gateway does not listen.
+        self.refuses_permanently = False  # While the gateway does not listen.
 
     def __enter__(self):
         self.gateway.portal = self.listener.getsockname()
@@ -94,7 +94,7 @@ class Relay:
         hang_up(guest)
 
     def refuse(self, guest):
-        if not self.refuses_for_good:
+        if not self.refuses_permanently:
             return hang_up(guest)
         status = (CONNECT_INVALID_PARAMETERS | DO_NOT_RETRY) << 1
         for pdu in pdus(guest):

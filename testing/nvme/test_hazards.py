@@ -139,7 +139,7 @@ def test_reconnect_to_a_gateway_without_the_mds(rig, faulty=False):
 
     with Relay(gateway) as relay:
         disk.connect(gateways=[gateway])
-        relay.refuses_for_good = faulty
+        relay.refuses_permanently = faulty
         with gateway.cut(MDS_PORT):
             with gateway.ended():
                 write = disk.start_write("waited")

@@ -439,7 +439,7 @@ def the_trash_tells_items_of_one_name_apart(user):
     expect(user.bulk).to_have_count(0)
     others = [i["id"] for i in ogee("trash ls") if i["kind"] == "volume" and i["volume"] != "twin"]
     user.tick("this page")
-    user.act("Delete for good", user.bulk)
+    user.act("Delete permanently", user.bulk)
     assert [i["id"] for i in ogee("trash ls") if i["kind"] == "volume"] == others
 
 

@@ -45,8 +45,8 @@ def all_are_reinstalled(hosts):
     wait_for("the advice", lambda: "ogee admin mds recover" in first.attempt("status").stdout)
     token = add(hosts[1:], to=first)
     assert first.ogee("admin mds recover")["unknown"] == []
-    thief = InstalledHost(4)
-    assert "used already" in thief.attempt(f"{thief.setup} --token {token}").stderr
+    intruder = InstalledHost(4)
+    assert "used already" in intruder.attempt(f"{intruder.setup} --token {token}").stderr
     first.wait_for_health()
 
 

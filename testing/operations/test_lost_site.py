@@ -230,18 +230,18 @@ def used_bytes():
     return wait_for("a new count of the space", count)
 
 
-def attack(thief):
+def attack(intruder):
     """Backs up a ruined disk, and then overwrites and removes all that the keys allow."""
     def ruin(batch):
-        assert not thief.delete_many({"Key": key, "VersionId": version} for key, version in batch)
-        overwritten = sum(thief.attempt("PUT", key, body=b"pay")[0] == 200 for key, _ in batch)
-        return overwritten, thief.delete_many({"Key": key} for key, _ in batch[::2])
+        assert not intruder.delete_many({"Key": key, "VersionId": version} for key, version in batch)
+        overwritten = sum(intruder.attempt("PUT", key, body=b"pay")[0] == 200 for key, _ in batch)
+        return overwritten, intruder.delete_many({"Key": key} for key, _ in batch[::2])
 
     guest = Guest(BOOT_DISK)
     guest.qemu_io(["write -P 66 0 64k"])
     guest.server.stop()
     text(f"backup create {BOOT_DISK} --repo main")
-    versions = list(thief.versions(f"{PREFIX}/"))
+    versions = list(intruder.versions(f"{PREFIX}/"))
     outcomes = in_parallel(ruin, (versions[at:at + 500] for at in range(0, len(versions), 500)))
     overwritten, deleted = map(sum, zip(*outcomes))
     say(f"of {len(versions)} versions, {overwritten} are overwritten and {deleted} marked deleted")
@@ -290,10 +290,10 @@ def lose_and_restore_the_site():
     bucket = LockedBucket(BUCKET)
     bucket.user("backup", iam_policy("backup"))
     bucket.user("maintenance", iam_policy("maintenance"))
-    # More than the keys for backups may do: only the locks stop the thief.
+    # More than the keys for backups may do: only the locks stop the intruder.
     rights = {"Effect": "Allow", "Resource": "arn:aws:s3:::*",
               "Action": ["s3:List*", "s3:PutObject", "s3:DeleteObject", "s3:DeleteObjectVersion"]}
-    thief = bucket.user("thief", {"Version": "2012-10-17", "Statement": [rights]})
+    intruder = bucket.user("intruder", {"Version": "2012-10-17", "Statement": [rights]})
     run(f"umask 077; echo {rng.randbytes(32).hex()} >repository.key")
     maintenance(bucket, "init")
     hosts = new_site(bucket)
@@ -315,7 +315,7 @@ def lose_and_restore_the_site():
     old_settings, old_bytes, old_backups = settings(), used_bytes(), backups()
     old_ids = {path: volume["disk_id"] for path, volume in volumes().items()}
 
-    attack(thief)
+    attack(intruder)
     destroy(hosts)
     new_site(bucket)
     restore_site(as_of)

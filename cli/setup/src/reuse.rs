@@ -40,7 +40,7 @@ pub(crate) async fn check(
         if is_alone && !request.new_mds {
             return Err(fail::conflict(format!(
                 "{shown} holds the data of a cluster; to join it again, add {}; only if most of \
-                 its MDS nodes are lost for good, add --new-mds",
+                 its MDS nodes are lost permanently, add --new-mds",
                 how_to_join(request)
             )));
         }
@@ -69,7 +69,7 @@ pub(crate) async fn check(
     refuse_running(request, plan, &old_nodes).await?;
     if has_mds_data {
         return Err(fail::conflict(format!(
-            "{0} holds an MDS node; if its MDS has lost the majority for good, first type: mv -T \
+            "{0} holds an MDS node; if its MDS has lost the majority permanently, first type: mv -T \
              {0} {0}.old",
             plan.mds_dir.display()
         )));

@@ -70,7 +70,7 @@ impl LossView {
         }
         if !self.lost_copysets.is_empty() {
             lines.push(format!(
-                "{} without a survivor: these ranges give IO errors for good. Restore the volumes \
+                "{} without a survivor: these ranges give IO errors permanently. Restore the volumes \
                  from backups.",
                 counted(self.lost_copysets.len(), "copyset")
             ));
@@ -89,7 +89,7 @@ impl LossView {
         let ids = joined(&self.chunkservers, " ");
         lines.push(match self.dry_run {
             true => {
-                format!("Nothing was changed. To do it, for good: ogee admin declare-lost {ids}")
+                format!("Nothing was changed. To do it, permanently: ogee admin declare-lost {ids}")
             }
             false => {
                 format!(
@@ -107,7 +107,7 @@ pub(crate) async fn run(context: &Context, args: DeclareLostArgs) -> Result<()> 
         let plan = declare(context, chunkservers.clone(), true).await?;
         if !plan.volumes.is_empty() {
             let volumes = counted(plan.volumes.len(), "volume");
-            confirm.ask(&format!("{volumes} may lose data for good (--dry-run shows which)"))?;
+            confirm.ask(&format!("{volumes} may lose data permanently (--dry-run shows which)"))?;
         }
     }
     context.out.result(&declare(context, chunkservers, dry_run).await?, LossView::text)

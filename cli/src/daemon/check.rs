@@ -22,7 +22,7 @@ pub(crate) struct CheckArgs {
     /// Also read every page and verify its checksum
     #[arg(long)]
     data: bool,
-    /// Rebuild the allocation bitmap from the index, unless the index is damaged. That mends leaked
+    /// Rebuild the allocation bitmap from the index, unless the index is damaged. That repairs leaked
     /// and unallocated blocks, and touches no data
     #[arg(long)]
     rebuild_bitmap: bool,

@@ -32,9 +32,9 @@ pub(super) async fn run(context: &Context, vm: &VmArgs, new: &str) -> Result<()>
     let snapshots = draft.client.create_snapshot_group(&wanted).await?;
     let made = make(&mut draft, &domain, xml, sources.iter().zip(&wanted)).await;
     for snapshot in &snapshots {
-        // An operator may not delete for good.
-        let for_good = DeleteOptions::new().permanently(true);
-        if draft.client.delete_snapshot(snapshot, &for_good).await.is_err()
+        // An operator may not delete permanently.
+        let permanently = DeleteOptions::new().permanently(true);
+        if draft.client.delete_snapshot(snapshot, &permanently).await.is_err()
             && draft.client.delete_snapshot(snapshot, &DeleteOptions::new()).await.is_err()
         {
             let volume = &snapshot.volume;

@@ -154,7 +154,7 @@ impl DraftVm {
             left.push(format!("virsh destroy {0}; virsh undefine --nvram {0}", self.owner.id));
         }
         for volume in &self.volumes {
-            // An operator may not delete for good.
+            // An operator may not delete permanently.
             let options = DeleteOptions::new().force(true);
             if self.client.delete_volume(volume, &options.clone().permanently(true)).await.is_err()
                 && self.client.delete_volume(volume, &options).await.is_err()

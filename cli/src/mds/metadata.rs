@@ -47,7 +47,7 @@ pub(crate) struct RecoverArgs {
     /// Continue even if new data that only lost replicas had will read as zeros
     #[arg(long)]
     accept_zeros: bool,
-    /// Continue, and let every GiB that lost replicas may have had give IO errors for good. That
+    /// Continue, and let every GiB that lost replicas may have had give IO errors permanently. That
     /// includes the unwritten GiBs of the volumes in their pool
     #[arg(long, conflicts_with = "accept_zeros")]
     accept_errors: bool,
@@ -83,7 +83,7 @@ impl RecoverArgs {
             "nothing was changed: most replicas of a copyset have not reported or cannot reach \
              each other, so new data may read as zeros in {} (--dry-run lists all); start and \
              connect their chunkservers, or if they are lost, add --accept-zeros to keep using \
-             these volumes; with --accept-errors instead, reads and writes may fail for good in \
+             these volumes; with --accept-errors instead, reads and writes may fail permanently in \
              every GiB that seems unwritten",
             named.join(", ")
         )))
@@ -320,7 +320,7 @@ fn no_report(
     let ids: Vec<u32> =
         state.members.iter().filter(|c| !c.reported).map(|c| c.chunkserver).collect();
     fail::unavailable(format!(
-        "nothing was changed: chunkservers {names} do not report; start them and run the same command again. Only if they are lost for good, and not just cut off from this host: {}",
+        "nothing was changed: chunkservers {names} do not report; start them and run the same command again. Only if they are lost permanently, and not just cut off from this host: {}",
         args.command_without(&ids)
     ))
 }

@@ -44,7 +44,7 @@ pub(crate) enum MdsCommand {
     #[command(
         after_help = "Examples:\n  ogee admin mds recover --dry-run    # what would be recovered, and what not\n  ogee admin mds recover\n\n\
         For metadata that is lost, or older than the cluster: `ogee status` says so. Guests keep running meanwhile.\n\
-        \nIf most MDS nodes are lost for good, first stop the others. Then, on one of their hosts:\n  \
+        \nIf most MDS nodes are lost permanently, first stop the others. Then, on one of their hosts:\n  \
         mv -T /var/lib/ogee/mds /var/lib/ogee/mds.old\n  \
         ogee setup ADDRESS --new-mds --start\n\
         The guide has all steps: lost-hosts.md"

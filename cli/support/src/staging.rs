@@ -137,7 +137,7 @@ pub async fn delete_on_error<T>(
     // An interrupted copy may still have the volume attached.
     let request = m::DeleteVolumeRequest { path: path.to_string() };
     let Err(error) = cluster.mds().take_and_delete_volume(request).await else { return step };
-    // An operator may not delete for good.
+    // An operator may not delete permanently.
     let request = m::TrashVolumeRequest { path: path.to_string(), take: true };
     if error.kind == ogee_proto::MdsErrorKind::Denied
         && cluster.mds().trash_volume(request).await.is_ok()

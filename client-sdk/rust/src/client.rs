@@ -688,7 +688,7 @@ impl Client {
         Ok(if name.is_empty() { path } else { format!("{path}@{name}") })
     }
 
-    /// Deletes an item in the trash for good. Does nothing if it is not there.
+    /// Deletes an item in the trash permanently. Does nothing if it is not there.
     #[call(delete = "/v1/trash/{kind}/{id}")]
     pub async fn purge_from_trash(&self, kind: TrashKind, id: u64) -> Result<()> {
         self.mds()?

@@ -273,7 +273,7 @@ impl SnapshotInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct Deleted {
-    /// Until when the trash keeps it; 0 if it is gone for good.
+    /// Until when the trash keeps it; 0 if it is gone permanently.
     pub until_unix_ms: u64,
     /// The volume was taken from a client, and some replicas are down and do not know that yet.
     pub unfenced: bool,
@@ -323,7 +323,7 @@ pub struct TrashItem {
     pub held_bytes: Option<u64>,
     /// When it was deleted.
     pub deleted_unix_ms: u64,
-    /// When it goes for good, unless a disk fills up before.
+    /// When it goes permanently, unless a disk fills up before.
     pub until_unix_ms: u64,
 }
 

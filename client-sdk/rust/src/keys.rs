@@ -75,7 +75,7 @@ impl Client {
             let key = Some(self.wrapping_key(key).await?.wrap(&data_key?));
             let request = m::RekeyVolumeRequest { volume: id, key };
             let changed = match permanently {
-                true => self.mds()?.rekey_volume_for_good(request).await,
+                true => self.mds()?.rekey_volume_permanently(request).await,
                 false => self.mds()?.rekey_volume(request).await,
             };
             changed.context(action).map(VolumeInfo::of)

@@ -363,7 +363,7 @@ impl Client {
         NvmeExportInfo::of(changed.context("change the export")?)
     }
 
-    /// Ends an export for good. Once it has succeeded, no write of its hosts can land.
+    /// Ends an export permanently. Once it has succeeded, no write of its hosts can land.
     ///
     /// # Errors
     /// [`ErrorKind::InUse`] while a host is connected, unless you `force` it.
@@ -412,7 +412,7 @@ impl Client {
         list.gateways.into_iter().map(gateway).collect()
     }
 
-    /// Takes a gateway that is gone for good out of all exports. For admins.
+    /// Takes a gateway that is gone permanently out of all exports. For admins.
     ///
     /// # Errors
     /// [`ErrorKind::InUse`] while it runs.

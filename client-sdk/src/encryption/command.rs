@@ -137,7 +137,7 @@ async fn run(command: &str, name: &str) -> Result<SecretText, KeyError> {
         .map_err(KeyError::Run)?;
     let stdout = text_of(child.stdout.take().expect("it is piped"));
     let stderr = text_of(child.stderr.take().expect("it is piped"));
-    // An agent that the command has started may keep standard error open for good.
+    // An agent that the command has started may keep standard error open permanently.
     let stderr = tokio::spawn(stderr);
     let finish = async {
         let text = stdout.await.map_err(KeyError::Run)?;

@@ -168,7 +168,7 @@ async fn a_hung_command_makes_only_its_first_callers_wait_and_is_tried_again() {
     };
     tokio::select! {
         () = retries => {}
-        () = pause(120) => panic!("the failure is remembered for good"),
+        () = pause(120) => panic!("the failure is remembered permanently"),
     }
 }
 

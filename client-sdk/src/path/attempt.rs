@@ -113,7 +113,7 @@ impl<'a> DataPath<'a> {
             let sent_at = clock::now();
             let answer = self.send(request, &target, seq, &connection).await;
             let sent = SentAttempt { target, seq, round, sent_at, answer };
-            // 4. Return if the status is `Ok`. Otherwise fail for good, or try again.
+            // 4. Return if the status is `Ok`. Otherwise fail permanently, or try again.
             let next = match &sent.answer {
                 Some(frame) => classify(Status::parse(frame.header.status), frame.op_header()),
                 None => AttemptVerdict::Lost,

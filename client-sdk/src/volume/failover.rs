@@ -61,7 +61,7 @@ impl Volume {
         self.now().at.layout.copysets()
     }
 
-    /// Waits until this volume refuses all IO for good: it is fenced, closed or gone.
+    /// Waits until this volume refuses all IO permanently: it is fenced, closed or gone.
     pub fn ended(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             loop {

@@ -130,12 +130,12 @@ async fn opening_says_why_it_failed() {
     assert!(
         matches!(error, OpenError::Attach { source, .. } if source.kind == MdsErrorKind::Attached)
     );
-    let thief =
+    let intruder =
         Volume::open(&other, &name, OpenMode::ReadWrite { steal: true }).await.expect("stolen");
-    crate::write(&thief, 0, pattern(1, 512)).await;
+    crate::write(&intruder, 0, pattern(1, 512)).await;
     let error = within(first.write(0, pattern(2, 512))).await.expect_err("fenced");
     assert_eq!(error.kind, ogee_client::IoErrorKind::Fenced);
-    assert_eq!(crate::read(&thief, 0, 512).await, pattern(1, 512));
+    assert_eq!(crate::read(&intruder, 0, 512).await, pattern(1, 512));
     f.mds.inner().volumes.get_mut("vol").expect("there").volume.size_bytes = 1000;
     let error = open("vol", OpenMode::ReadOnly).await.expect_err("an odd size");
     assert!(matches!(error, OpenError::BadGrant { field: "size", .. }));

@@ -173,7 +173,11 @@ async fn reads_of_a_deleted_layer_fail_with_gone() {
         assert_eq!(read(&v, 0, 4096).await, pattern(1, 4096));
         f.data.script(Opcode::Read, 1, status(Status::LayerGone));
         assert_eq!(kind(within(v.read(0, 512)).await), IoErrorKind::Gone, "{name}");
-        assert_eq!(kind(v.for_thread().read(0, 512).await), IoErrorKind::Gone, "{name}: for good");
+        assert_eq!(
+            kind(v.for_thread().read(0, 512).await),
+            IoErrorKind::Gone,
+            "{name}: permanently"
+        );
         within(v.detach()).await.expect("detaches");
     }
 }

@@ -151,7 +151,7 @@ async fn the_stream_from_the_mds_survives_deep_buffers() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_connection_to_the_mds_is_replaced() {
     let (f, _v) = on_thin_link().await;
-    // Whatever is sent meanwhile blocks its connection for good.
+    // Whatever is sent meanwhile blocks its connection permanently.
     shape(RATE, Duration::from_secs(3600));
     sleep(Duration::from_millis(1500)).await;
     shape(RATE, Duration::ZERO);

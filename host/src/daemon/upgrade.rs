@@ -6,7 +6,7 @@
 //!   │ opens the disks read-only                                 │
 //!   ├─── READY ────────────────────────────────────────────────►│ finishes control requests,
 //!   │◄── Estate, locks, sockets; or the reason for a refusal ───┤ freezes all servers
-//!   ├─── ACCEPTED ─────────────────────────────────────────────►│ stops its IO for good
+//!   ├─── ACCEPTED ─────────────────────────────────────────────►│ stops its IO permanently
 //!   │◄── GO ────────────────────────────────────────────────────┤ exits with 0
 //!   │ resumes each holder, and then its connections             ╵
 //! ```
@@ -398,7 +398,7 @@ pub(super) async fn take_over(
         prepared = within(PREPARE_LIMIT, "the running daemon or the MDS", Box::pin(prepared)) => prepared??,
     };
     wire.0.write_u8(ACCEPTED).await.map_err(UpgradeError::from)?;
-    // No timeout: the old daemon may have stopped for good, and then the guests have only us.
+    // No timeout: the old daemon may have stopped permanently, and then the guests have only us.
     expect(&mut wire, GO).await.map_err(UpgradeError::from)?;
     logging::start_for_daemon();
     inheritance.upgrades._path = BoundSocket::adopt(&path).ok();

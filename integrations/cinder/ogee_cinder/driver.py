@@ -102,7 +102,7 @@ class OgeeDriver(driver.VolumeDriver):
         try:
             self._backend.check_access()
         except ogee.Error as error:
-            # Cinder would give up for good, and after a power cut it may start before Ogee.
+            # Cinder would give up permanently, and after a power cut it may start before Ogee.
             if error.kind not in ("unavailable", "outdated"):
                 raise
 

@@ -2,7 +2,7 @@
 //! our container, so we use only its command line and its JSON.
 //!
 //! Invariants: we never steal a volume. We unmap by force only when the device has lost its volume
-//! for good, so that its unwritten data has nowhere to go, or when it is read-only and outdated.
+//! permanently, so that its unwritten data has nowhere to go, or when it is read-only and outdated.
 
 use crate::call::{OrInternal, Result, blocking, execute};
 use crate::file_system::PAGE;

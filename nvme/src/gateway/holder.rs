@@ -92,7 +92,7 @@ impl ExportTask<'_> {
         }
     }
 
-    /// Returns if the attach is refused for good, or ends.
+    /// Returns if the attach is refused permanently, or ends.
     async fn take_role(&mut self, holder: Option<NonZeroU64>) {
         let export = self.export;
         let spec = export.spec();

@@ -5,7 +5,7 @@
 //! - It repeats a command on another path at once, without an Abort.
 //! - After a reconnect it sends queued IO before it looks at the namespace.
 //! - It cuts a Write Zeroes short, unless the target announces a limit.
-//! - A refusal with "do not retry" removes a path for good.
+//! - A refusal with "do not retry" removes a path permanently.
 //! - The last path that it scans sets the size.
 //! - It goes back to a path that says "optimized", however often that has failed.
 //! - It never polls the ANA log, and tries no other path after an ordinary error.
@@ -56,7 +56,7 @@ pub enum PathState {
     Optimized,
     /// It is connected, and takes no IO.
     Inaccessible,
-    /// The host has given it up for good.
+    /// The host has given it up permanently.
     Removed,
 }
 
@@ -70,7 +70,7 @@ pub enum Harm {
         /// The later one.
         to: u64,
     },
-    /// This refusal has removed a path for good.
+    /// This refusal has removed a path permanently.
     PathRemoved(Error),
     /// A path led to a namespace with another UUID.
     OtherNamespace,
@@ -305,7 +305,7 @@ impl Disk {
     /// Keeps a path through each portal connected, and waits until one of them takes IO.
     ///
     /// # Errors
-    /// The last refusal, if every portal refuses for good.
+    /// The last refusal, if every portal refuses permanently.
     pub async fn connect(
         portals: impl IntoIterator<Item = Portal>,
         host: HostConfig,

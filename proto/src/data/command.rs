@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 
 /// A seal with this seq retires a layer as a volume's head and fences all its attaches. No write
 /// uses this seq.
-pub const SEALED_FOR_GOOD: VolumeSeq = VolumeSeq(u64::MAX);
+pub const SEALED_PERMANENTLY: VolumeSeq = VolumeSeq(u64::MAX);
 
 /// The value of `next` in a [`DropVersionHeader`] if nothing after `seq` can be read: the layer is
 /// no longer a head and has no later snapshot. No write uses this seq.

@@ -21,7 +21,7 @@ pub use buffers::{Buffer, release_idle_frames, use_frame_arena};
 pub use codec::DecodeError;
 pub use command::{
     Command, DropVersionHeader, FlattenHeader, MarkLostHeader, MergeHeader, NOBODY_READS,
-    ReclaimHeader, ReclaimPages, SEALED_FOR_GOOD, SealHeader,
+    ReclaimHeader, ReclaimPages, SEALED_PERMANENTLY, SealHeader,
 };
 pub use copy_up::{CopyUpHeader, CopyUpPages};
 pub use follower_read::{FollowerReadHeader, FollowerReadReply, ReadIndexReply, read_timeout};

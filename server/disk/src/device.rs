@@ -4,7 +4,7 @@
 //! fails. A device belongs to a [`crate::FaultPlan`], and outlives it at a power cut.
 //!
 //! As on Linux, a buffered read fetches whole folios, so one bad sector fails its neighbours too. A
-//! direct read fails only for the sector itself. Writing a bad sector mends it.
+//! direct read fails only for the sector itself. Writing a bad sector repairs it.
 
 use ogee_common::sim;
 use parking_lot::Mutex;

@@ -53,7 +53,7 @@ pub(crate) fn drop_cached(file: &File, offset: u64, len: u64) {
 }
 
 /// Returns the whole pages inside `memory` to the kernel. Their content is unspecified afterwards.
-/// Call it before you free a large buffer: the allocator may keep it resident for good.
+/// Call it before you free a large buffer: the allocator may keep it resident permanently.
 pub fn release_pages(memory: &mut [u8]) {
     advise(memory, libc::MADV_DONTNEED);
 }

@@ -2,7 +2,7 @@
 //! hold its writes, and to switch. `docs/internals/cutover.md` has the protocol.
 //!
 //! Invariants: the switch of an attached volume is proposed only after its client has confirmed
-//! the hold. That client gets an answer only when the log has decided the switch for good.
+//! the hold. That client gets an answer only when the log has decided the switch permanently.
 
 use crate::access::tickets::Tickets;
 use crate::attach::Attaches;

@@ -4,7 +4,7 @@
 //! in which only that replica votes. `docs/internals/two-replicas.md` has the argument.
 //!
 //! Invariants: the replica checks its log only after it has durably left all earlier terms. It
-//! leads only after its last lease grant has ended. A later term voids the grant for good.
+//! leads only after its last lease grant has ended. A later term voids the grant permanently.
 
 use crate::replica::Replica;
 use crate::state::MembershipError;

@@ -493,7 +493,7 @@ fn rule(op: DiskOp, path: &str, fault: Fault) -> FaultRule {
 }
 
 #[tokio::test]
-async fn a_failed_write_or_flush_ends_the_log_for_good() {
+async fn a_failed_write_or_flush_ends_the_log_permanently() {
     let faults = [
         rule(DiskOp::Write, "segment-", Fault::Errno(5)),
         rule(DiskOp::Sync, "segment-", Fault::Errno(5)),

@@ -35,7 +35,7 @@ pub struct GcReport {
     pub backups: u64,
     /// Removed backups that stay for now: for a lock, the grace period, or a user.
     pub backups_waiting: u64,
-    /// Removed backups that stay, because a thief could have removed them.
+    /// Removed backups that stay, because an intruder could have removed them.
     pub distrusted: Vec<BackupId>,
     /// Backups that are now marked as damaged, because the storage has lost some of their blocks.
     pub damaged: Vec<BackupId>,
@@ -125,7 +125,7 @@ impl Maintenance<'_> {
             let live = collection.live_blocks().await?;
             // 6. Delete.
             self.walk(BLOCKS, |block| collection.sweep_block(block, &live)).await?;
-            collection.mend_catalog().await?;
+            collection.repair_catalog().await?;
             Box::pin(collection.sweep_small_objects()).await?;
             collection.delete_dead_copies().await?;
             let temporary = self.repo.backend.sweep(abandon_after).await?;
@@ -138,7 +138,7 @@ impl Maintenance<'_> {
         })
     }
 
-    /// Fails with [`RepoErrorKind::Denied`] unless the keys may delete objects for good.
+    /// Fails with [`RepoErrorKind::Denied`] unless the keys may delete objects permanently.
     pub(crate) async fn check_may_purge(&self) -> Result<()> {
         self.repo.backend.delete(DELETION_PROBE).await?;
         self.sweep(DELETION_PROBE, &|_| true).await
@@ -358,7 +358,7 @@ impl Collection<'_> {
     }
 
     /// Deletes the links that lead nowhere, and writes those that listed backups lack.
-    async fn mend_catalog(&self) -> Result<()> {
+    async fn repair_catalog(&self) -> Result<()> {
         let listed =
             self.survey.backups().filter(|b| !b.facts.is_removed() && !b.facts.is_contested);
         let missing: HashSet<&String> = listed.flat_map(|backup| &backup.links).collect();

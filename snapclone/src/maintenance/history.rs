@@ -67,7 +67,7 @@ impl Maintenance<'_> {
         Box::pin(self.repo.backend.histories(prefix).try_for_each_concurrent(PARALLEL, each))
     }
 
-    /// Deletes a key for good, and returns whether no lock prevented that. The original goes after
+    /// Deletes a key permanently, and returns whether no lock prevented that. The original goes after
     /// later contents, so that none passes for it. Markers go last, so that nothing reappears.
     pub(super) async fn purge(&self, history: &History) -> Result<bool> {
         let mut versions: Vec<&ObjectVersion> = history.0.iter().collect();

@@ -1,7 +1,7 @@
 //! Extends the Object Locks of everything that the backups need.
 //!
 //! A bucket locks an object once, when it is written, but later backups share old blocks.
-//! Invariants: no lock gets shorter. No single object, whatever a thief has made of it, keeps the
+//! Invariants: no lock gets shorter. No single object, whatever an intruder has made of it, keeps the
 //! others from being locked.
 
 use super::history::History;
@@ -35,7 +35,7 @@ pub struct LockReport {
     pub unchanged: u64,
     /// Objects that keep their first lock, because a renewal would change their date.
     pub skipped: u64,
-    /// Removed backups that were locked, because a thief could have removed them.
+    /// Removed backups that were locked, because an intruder could have removed them.
     pub distrusted: Vec<BackupId>,
     /// Backups of which only the readable parts are locked.
     pub unreadable: Vec<BackupId>,

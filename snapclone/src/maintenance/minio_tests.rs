@@ -204,7 +204,7 @@ async fn after_an_attack_maintenance_destroys_nothing_and_a_rewind_makes_the_rep
     at.repo.backend.delete(REPOSITORY).await.unwrap();
     let anew = Repository::create(at.repo.backend.clone(), NewRepository::default()).await;
     assert_eq!(anew.unwrap_err().kind, RepoErrorKind::Unusable);
-    // A careful thief leaves the description alone.
+    // A careful intruder leaves the description alone.
     let description = at.repo.backend.originals().get(REPOSITORY, 999).await.unwrap();
     at.repo.backend.replace(REPOSITORY, description).await.unwrap();
     let maintenance = at.maintenance(DAY);

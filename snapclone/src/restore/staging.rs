@@ -60,7 +60,7 @@ impl Staging<'_> {
         let path = self.selector(volume);
         let request = m::DeleteVolumeRequest { path: path.clone() };
         let deleted = match self.mds.take_and_delete_volume(request).await {
-            // An operator may not delete for good.
+            // An operator may not delete permanently.
             Err(e) if e.kind == MdsErrorKind::Denied => {
                 self.mds.trash_volume(m::TrashVolumeRequest { path, take: true }).await
             }

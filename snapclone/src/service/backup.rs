@@ -11,7 +11,7 @@
 //! | delete temporary snapshots | idempotent; the MDS does it once the task has ended |
 //!
 //! Invariant: a task that ends as done yields exactly one backup of each volume, however many
-//! owners it had (see `succession.rs`), and all are of the same instant. A volume that fails for good
+//! owners it had (see `succession.rs`), and all are of the same instant. A volume that fails permanently
 //! fails its task, but only after the others have had their turn. Once a later volume has a noted
 //! run, no owner goes back to it.
 

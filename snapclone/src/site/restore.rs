@@ -293,7 +293,7 @@ struct Pass<'a> {
     /// The old and the new ids of the finished volumes.
     named: Mutex<BTreeMap<u64, u64>>,
     failures: Mutex<Vec<SiteFailure>>,
-    /// By pool: the failures that no other backup would mend.
+    /// By pool: the failures that no other backup would repair.
     failed_in: Mutex<BTreeMap<String, usize>>,
 }
 

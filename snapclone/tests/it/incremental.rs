@@ -391,7 +391,7 @@ async fn damage_that_was_found_is_listed_and_no_new_backup_inherits_it() {
             assert_eq!(report.read_bytes, read_bytes, "all is read once");
         }
     }
-    std::fs::write(block, whole).expect("mended");
+    std::fs::write(block, whole).expect("repaired");
     assert_eq!(damaged_after_verify().await, []);
 }
 

@@ -184,7 +184,7 @@ async fn damage_is_never_returned_as_data() {
                 };
                 // Changed words of the description may not matter; nothing else may be unnoticed.
                 assert!(!right || path.ends_with("repository.json"), "{}", path.display());
-                std::fs::write(path, object).expect("mended");
+                std::fs::write(path, object).expect("repaired");
             }
         }
         let block = objects
@@ -230,7 +230,7 @@ async fn a_damaged_newest_backup_is_not_passed_over() {
     }
     assert_eq!(repo.find(&made[0].id.to_string()).await.expect("specify its id"), made[0]);
     assert_eq!(repo.find("vms/2").await.expect("another volume's"), made[2]);
-    std::fs::write(&newest, whole).expect("mended");
+    std::fs::write(&newest, whole).expect("repaired");
     std::fs::write(file_of(&made[0]).0, b"OGEB").expect("damaged");
     assert_eq!(repo.find("vms/1").await.expect("the newest is whole"), made[1]);
 }

@@ -92,7 +92,7 @@ pub(crate) fn require_files(meta: &dyn MetaStore, dir: &DataDir) -> Result<()> {
     bitmap.slabs().try_for_each(|(slab, _)| files.require(slab))
 }
 
-/// Rebuilds the allocation bitmap of a store that nobody uses. That mends leaked and unallocated
+/// Rebuilds the allocation bitmap of a store that nobody uses. That repairs leaked and unallocated
 /// blocks, and touches no data. Blocks.
 pub fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<()> {
     index::rebuild_bitmap(meta).map(drop)

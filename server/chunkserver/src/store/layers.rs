@@ -38,7 +38,7 @@ use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::data::{
     Ancestor, DropVersionHeader, LIVE_READ_SEQ, LayerHeader, OpenLayerHeader, Redirect,
-    SEALED_FOR_GOOD, SealHeader, Status,
+    SEALED_PERMANENTLY, SealHeader, Status,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -66,7 +66,7 @@ const TOMBSTONE: u8 = 1;
 const FILLED: u8 = 2;
 
 /// The fence of a permanently sealed layer.
-const FENCED_FOR_GOOD: AttachEpoch = AttachEpoch(u64::MAX);
+const FENCED_PERMANENTLY: AttachEpoch = AttachEpoch(u64::MAX);
 
 /// Why a request is refused; the status and head of the reply follow from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -236,7 +236,7 @@ impl LayerTable {
         }
         match self.live(at.layer)? {
             Some(info) if info.merged.contains(at.seq) => Err(LayerRefusal::SeqGone(at.seq)),
-            Some(info) if info.fence == FENCED_FOR_GOOD && at.seq >= LIVE_READ_SEQ => {
+            Some(info) if info.fence == FENCED_PERMANENTLY && at.seq >= LIVE_READ_SEQ => {
                 Err(LayerRefusal::LeftBehind)
             }
             _ => Ok(()),
@@ -314,12 +314,12 @@ impl LayerTable {
         Ok(())
     }
 
-    /// Refuses lower seqs from now on. [`SEALED_FOR_GOOD`] fences every attach epoch: a rollback
+    /// Refuses lower seqs from now on. [`SEALED_PERMANENTLY`] fences every attach epoch: a rollback
     /// has taken the layer from its client, and only its snapshots stay readable.
     pub fn seal(&mut self, header: &SealHeader) -> Result<(), LayerRefusal> {
         self.check_not_gone(header.layer)?;
-        if header.seq == SEALED_FOR_GOOD {
-            self.change(header.layer).fence = FENCED_FOR_GOOD;
+        if header.seq == SEALED_PERMANENTLY {
+            self.change(header.layer).fence = FENCED_PERMANENTLY;
         } else if self.layers.get(&header.layer).is_none_or(|l| l.min_seq < header.seq) {
             self.change(header.layer).min_seq = header.seq;
         }
@@ -486,12 +486,12 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_sealed_for_good_fences_every_attach_and_is_still_read() {
+    fn a_layer_sealed_permanently_fences_every_attach_and_is_still_read() {
         let mut t = LayerTable::default();
         let term = Term(1);
         t.open(&open(5, 2, &[]), term).expect("opened");
         t.admit_write(&at(5, 2, 1), term).expect("admitted");
-        let good = SealHeader { layer: LayerId(7), seq: SEALED_FOR_GOOD };
+        let good = SealHeader { layer: LayerId(7), seq: SEALED_PERMANENTLY };
         for _ in 0..2 {
             t.seal(&good).expect("sealed, also twice");
             assert_eq!(t.admit_write(&at(5, 2, 1), term), Err(LayerRefusal::Fenced));

@@ -134,7 +134,7 @@ impl CopysetStore {
         for block in read.bad.iter().filter_map(|i| read.sources[*i].block()) {
             self.process.pool.files.bad_sectors.lock().note_bad_page(block);
         }
-        // An entry gives up a bad page for good, and a read may fail only once.
+        // An entry gives up a bad page permanently, and a read may fail only once.
         if read.bad.is_empty() { Ok(read) } else { self.fill(read.sources).await }
     }
 

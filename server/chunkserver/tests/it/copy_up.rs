@@ -149,8 +149,10 @@ fn sealed_fenced_and_unopened_layers_take_copy_ups_and_deleted_ones_do_not() {
         replica.apply(&copy_up(0, &[4])).await;
         replica.apply(&open()).await;
         assert_eq!(thin(&replica, 1, 0..1).await, [Some(4)], "nobody had opened it");
-        let seal =
-            ogee_proto::data::SealHeader { layer: LAYER, seq: ogee_proto::data::SEALED_FOR_GOOD };
+        let seal = ogee_proto::data::SealHeader {
+            layer: LAYER,
+            seq: ogee_proto::data::SEALED_PERMANENTLY,
+        };
         replica.apply(&Command::Seal(seal)).await;
         replica.apply(&copy_up(1, &[5])).await;
         assert_eq!(thin(&replica, 1, 0..2).await, [Some(4), Some(5)]);

@@ -8,7 +8,7 @@ use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_proto::data::{
     Command, DropVersionHeader, LIVE_READ_SEQ, LayerHeader, PageMapHeader, ReadHeader,
-    SEALED_FOR_GOOD, SealHeader, Status,
+    SEALED_PERMANENTLY, SealHeader, Status,
 };
 use support::ops::{LAYER, merge_chunk, open, write};
 use support::replica::{Replica, reader, tiny};
@@ -150,7 +150,7 @@ fn the_live_content_of_a_layer_that_was_left_behind_is_refused_and_its_snapshots
     run(async {
         let mut replica = with_snapshot().await;
         assert_eq!(first_page(&replica, reader(LAYER.0, LIVE_READ_SEQ.0)).await, Ok(2));
-        replica.apply(&Command::Seal(SealHeader { layer: LAYER, seq: SEALED_FOR_GOOD })).await;
+        replica.apply(&Command::Seal(SealHeader { layer: LAYER, seq: SEALED_PERMANENTLY })).await;
         assert_eq!(
             first_page(&replica, reader(LAYER.0, LIVE_READ_SEQ.0)).await,
             Err(LayerRefusal::LeftBehind)

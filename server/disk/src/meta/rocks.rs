@@ -127,7 +127,7 @@ pub struct RocksStore {
     /// By table; `None` for errors that name none.
     futile_repairs: Mutex<BTreeMap<Option<u64>, u32>>,
     /// [`MetaCounters::no_space_errors`] when `db` was last opened for writing.
-    mended_errors: AtomicU64,
+    repaired_errors: AtomicU64,
     /// `None` if the store was opened for reading only.
     watermark: Option<Watermark>,
     /// What the watermark holds.
@@ -233,7 +233,7 @@ impl RocksStore {
             parity_thread: None,
             repairs: 0.into(),
             futile_repairs: Mutex::default(),
-            mended_errors: 0.into(),
+            repaired_errors: 0.into(),
             counters: Arc::default(),
             faults: crate::simulated::faults(),
         }
@@ -304,18 +304,18 @@ impl RocksStore {
     }
 
     fn change_once(&self, work: impl FnOnce(&DB) -> Result<()>) -> Result<()> {
-        if self.no_space_errors() > self.mended_errors.load(Ordering::SeqCst) {
+        if self.no_space_errors() > self.repaired_errors.load(Ordering::SeqCst) {
             self.reopen()?;
         }
         let db = self.db()?;
-        let mended = self.mended_errors.load(Ordering::SeqCst);
+        let repaired = self.repaired_errors.load(Ordering::SeqCst);
         let Err(mut error) = work(&db) else { return Ok(()) };
         self.count_if_full(&error);
         drop(db);
         // Beside a write that finds the disk full, others fail without naming the cause. That
         // write has been counted when we get the lock.
         let _exclusive = self.db.write();
-        if error.kind == StoreErrorKind::Io && self.no_space_errors() > mended {
+        if error.kind == StoreErrorKind::Io && self.no_space_errors() > repaired {
             error.kind = StoreErrorKind::NoSpace;
         }
         Err(error)
@@ -325,7 +325,7 @@ impl RocksStore {
     fn reopen(&self) -> Result<()> {
         let tables = self.tables.lock();
         let mut slot = self.db.write();
-        if self.no_space_errors() == self.mended_errors.load(Ordering::SeqCst) {
+        if self.no_space_errors() == self.repaired_errors.load(Ordering::SeqCst) {
             return Ok(());
         }
         self.open_again(&tables, &mut slot)
@@ -353,7 +353,7 @@ impl RocksStore {
             return Err(lost());
         }
         *slot = Some(db);
-        outcome.map(|()| self.mended_errors.store(self.no_space_errors(), Ordering::SeqCst))
+        outcome.map(|()| self.repaired_errors.store(self.no_space_errors(), Ordering::SeqCst))
     }
 
     /// Makes all batches durable, and then the watermark. Callers that wait here share one flush.

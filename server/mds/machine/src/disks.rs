@@ -125,7 +125,7 @@ impl DiskRow {
         }
         let Some(fault) = &report.fault else { return row };
         if fault.kind() == DiskFaultKind::Hung {
-            // Overload looks the same, so a hang must not count against the drive for good.
+            // Overload looks the same, so a hang must not count against the drive permanently.
             let count = weight * u64::from(row.fault.is_none());
             let is_calm = row.is_calm(now_unix_ms);
             row.interruptions.add(count, is_calm, now_unix_ms);
@@ -136,7 +136,7 @@ impl DiskRow {
         if row.fault.is_none() {
             row.fault_unix_ms = now_unix_ms;
         }
-        // Each start on a broken drive may fail in another file. And a stop mends nothing.
+        // Each start on a broken drive may fail in another file. And a stop repairs nothing.
         let says_no_more = row.fault_kind().is_some_and(|known| {
             known.is_of_drive() && [known, DiskFaultKind::Stopped].contains(&fault.kind())
         });
@@ -166,7 +166,7 @@ impl DiskRow {
 pub enum DiskCommand {
     /// See [`DiskRow::after`].
     Report { id: ChunkserverId, report: Box<DiskReport>, is_expected: bool },
-    /// An operator says that the cause of the errors is mended.
+    /// An operator says that the cause of the errors is repaired.
     ClearErrors { id: ChunkserverId },
     /// Marks a disk out, unless it is out or its row is no longer the one that was `judged`.
     TakeOut { id: ChunkserverId, reason: OutReason, judged: Box<DiskRow> },

@@ -21,7 +21,7 @@ use super::row::{
 };
 use super::{Step, Tx, flatten, snapshots, tasks};
 use ogee_common::id::{CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
-use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
+use ogee_proto::data::{NOBODY_READS, SEALED_PERMANENTLY};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -175,7 +175,7 @@ fn former_head(tx: &Tx<'_>, id: LayerId) -> Step<Option<LayerRow>> {
 /// writing, and acknowledged writes must not be lost with the head. The caller waits for
 /// [`is_fenced`].
 pub(crate) fn fence_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
-    order(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::None)
+    order(tx, id, TaskKind::Seal(SEALED_PERMANENTLY), TaskEffect::None)
 }
 
 /// Makes every copyset refuse live reads of a former head. The layer can never be attached again,
@@ -184,7 +184,7 @@ pub(crate) fn refuse_readers(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     if former_head(tx, id)?.is_none() {
         return Ok(());
     }
-    order(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::ReadersRefused)
+    order(tx, id, TaskKind::Seal(SEALED_PERMANENTLY), TaskEffect::ReadersRefused)
 }
 
 /// Frees a former head's data after its newest snapshot, which is unreachable. Call this after
@@ -201,7 +201,7 @@ pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
 /// Whether every [`fence_head`] task of the volume is done. Until then it cannot be attached.
 pub fn is_fenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
     let fences = |task: &TaskRow| {
-        task.kind == TaskKind::Seal(SEALED_FOR_GOOD) && task.effect == TaskEffect::None
+        task.kind == TaskKind::Seal(SEALED_PERMANENTLY) && task.effect == TaskEffect::None
     };
     Ok(!has_task(tx, volume, fences)?)
 }

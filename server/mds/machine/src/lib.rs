@@ -25,7 +25,7 @@
 //! | `policies`, `runs` | periodic snapshots and backups |
 //! | `mirrors` | volumes that are mirrored to or from another cluster |
 //! | `topology`, `pools` | chunkservers, pools, copysets, replica ids |
-//! | `salvage` | chunkservers that are lost for good, and copysets that went back in time |
+//! | `salvage` | chunkservers that are lost permanently, and copysets that went back in time |
 //! | `level` | what may be used during a rolling upgrade |
 //! | `version`, `recovery` | detecting and replacing outdated metadata |
 //! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |

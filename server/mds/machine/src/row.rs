@@ -999,6 +999,6 @@ pub struct TrashTimeRow {
     pub hours: u32,
 }
 
-/// A volume that is deleted for good. Its row stays until its last snapshot is gone.
+/// A volume that is deleted permanently. Its row stays until its last snapshot is gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgedVolumeRow;

@@ -1,4 +1,4 @@
-//! Chunkservers that are lost for good, and copysets that go back in time. The argument is in
+//! Chunkservers that are lost permanently, and copysets that go back in time. The argument is in
 //! `docs/internals/salvage.md`.
 //!
 //! Invariants:

@@ -6,7 +6,7 @@
 //! still holds when it is applied.
 //!
 //! The trash has an allowance of its own. Above it, the tenant cannot grow. Nothing is purged for
-//! that, or a thief could push a deleted volume out of the trash. See ADR 0045.
+//! that, or an intruder could push a deleted volume out of the trash. See ADR 0045.
 
 use super::access::{self, SharedRow};
 use super::command::Command;

@@ -82,15 +82,15 @@ pub enum TrashCommand {
     RecoverVolume { volume: VolumeId, path: String },
     /// Recovers a snapshot as `name`, or under its old name if that is empty.
     RecoverSnapshot { snapshot: VolumeSnapshotId, name: String },
-    /// Deletes a volume for good.
+    /// Deletes a volume permanently.
     PurgeVolume { volume: VolumeId },
-    /// Deletes a snapshot for good.
+    /// Deletes a snapshot permanently.
     PurgeSnapshot { snapshot: VolumeSnapshotId },
     /// Sets this volume's retention for future deletions; `None` for the cluster's default.
     SetTime { path: String, hours: Option<u32> },
     /// Advances the trash clock, if it still shows `from_ms`.
     Tick { from_ms: u64, by_ms: u64 },
-    /// Deletes items for good without being asked, and records that as events. Their time is over,
+    /// Deletes items permanently without being asked, and records that as events. Their time is over,
     /// or they make room on `full_disk`. Does nothing if one of them may no longer go.
     Evict { items: TrashItems, full_disk: Option<ChunkserverId> },
 }

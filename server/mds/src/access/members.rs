@@ -174,7 +174,7 @@ impl Members {
         if self.core.read(|tx| access::is_revoked(tx, &who.name))? {
             return Err(CommandRefusal::denied(
                 &who.name,
-                "is revoked for good; choose another name",
+                "is revoked permanently; choose another name",
             )
             .into());
         }
@@ -261,7 +261,7 @@ impl Members {
             controller.node(&r.node).ok_or(CallError::Argument { what: "node name", wanted })?;
         self.core.lead().await?;
         if self.core.read(|tx| access::is_revoked(tx, &node.name))? {
-            let why = "is revoked for good; reinstall the node under another name";
+            let why = "is revoked permanently; reinstall the node under another name";
             return Err(CommandRefusal::denied(&node.name, why).into());
         }
         let mut others = self.members()?;

@@ -80,7 +80,7 @@ pub(crate) enum CallError {
     NotLeader { leader: String },
     #[error(
         "the MDS has no majority: node {node} cannot reach {}; start them, or if they are lost \
-         for good, see: ogee admin mds recover --help",
+         permanently, see: ogee admin mds recover --help",
         list(missing.iter())
     )]
     NoMajority { node: u32, missing: Vec<String> },
@@ -117,7 +117,7 @@ pub(crate) enum CallError {
     OlderDaemons { daemons: Vec<String> },
     /// The upgrade cannot be finalised: the builds of these daemons are unknown.
     #[error(
-        "{} silent, so nobody knows the version: start {} with the new one. What is lost for good can be left out: \
+        "{} silent, so nobody knows the version: start {} with the new one. What is lost permanently can be left out: \
          add --without-silent", all(daemons), if daemons.len() == 1 { "it" } else { "them" }
     )]
     SilentDaemons { daemons: Vec<String> },
@@ -139,7 +139,7 @@ pub(crate) enum CallError {
     #[error("do not stop {host} now: {refusal}")]
     NeedsHost { host: String, refusal: String },
     #[error(
-        "it still runs; first stop it for good, on {host}: ogee setup --remove-disk MOUNT-POINT"
+        "it still runs; first stop it permanently, on {host}: ogee setup --remove-disk MOUNT-POINT"
     )]
     RemovalOfRunning { host: String },
     #[error("{0} is running; move its replicas away without loss: ogee disk drain --help")]

@@ -19,7 +19,7 @@ pub(crate) struct Lead {
     pub(crate) term: Term,
     /// Whether it is this node.
     pub(crate) here: bool,
-    /// Whether this node's replica has stopped for good.
+    /// Whether this node's replica has stopped permanently.
     pub(crate) stopped: bool,
 }
 

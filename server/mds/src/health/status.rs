@@ -632,7 +632,7 @@ impl ClusterHealth {
     }
 
     pub(crate) async fn record_deletion(&self, r: mds::Deletion) -> Result<mds::Empty> {
-        // It reaches the operator's terminal. A refusal would stop the retention for good.
+        // It reaches the operator's terminal. A refusal would stop the retention permanently.
         let text = &r.text[..r.text.floor_char_boundary(DELETION_TEXT_BYTES_MAX)];
         let deletion = RecordedDeletion::new(r.kind(), text.replace(char::is_control, " "));
         self.core.propose(Command::RecordDeletion(deletion)).await?;

@@ -106,7 +106,7 @@ impl Case<'_> {
         let since = request.since_unix_ms;
         let as_of = shown.as_of_unix_ms.map(|then| self.peer.clock.mirror_ms(then));
         let is_current = as_of.is_some_and(|as_of| as_of >= since) && !row.needs_full_copy;
-        // What is known of the peer may be from before an admin has mended it.
+        // What is known of the peer may be from before an admin has repaired it.
         let is_known = link.fetched.as_ref().is_some_and(|(asked, _)| *asked > since);
         match shown.state() {
             _ if request.dry_run => return Ok(Verdict::Change(None)),

@@ -68,7 +68,7 @@ impl MirrorSettings {
             losses.refuse()?;
         }
         self.core.propose(command(MirrorCommand::SetSecondary { peer, row: row.clone() })).await?;
-        // The new settings may have mended what failed.
+        // The new settings may have repaired what failed.
         self.mirror_views.with_link(peer, |link| {
             for group in link.groups.values_mut() {
                 group.attempts = 0;

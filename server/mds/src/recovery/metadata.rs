@@ -374,7 +374,7 @@ impl MetadataRecovery {
             if self.core.read(|tx| version::is_news(tx, &seen))? {
                 tracing::error!(
                     target: "controlpath", chunkserver = %id, ?seen, cluster = ?own,
-                    "this metadata is older than the cluster: no orders, no changes; mend it with: ogee admin mds recover"
+                    "this metadata is older than the cluster: no orders, no changes; repair it with: ogee admin mds recover"
                 );
                 self.core.propose(Command::NoteOutdated { chunkserver: id, seen }).await?;
             }

@@ -621,7 +621,7 @@ async fn a_tenant_may_use_a_group_that_an_invitation_has_made_but_not_all_hosts(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revoked_name_is_refused_in_every_role_and_for_good() {
+async fn a_revoked_name_is_refused_in_every_role_and_permanently() {
     let s = service();
     let revoke = async |name: &str| {
         s.revoke(from("admin:ann", m::RevokeRequest { name: name.into(), ..Default::default() }))

@@ -325,7 +325,7 @@ calls! {
             Some(|c, r| c.path(&r.path));
         once trash.rekey_volume(RekeyVolumeRequest) -> Volume: MANAGE,
             Some(|c, r| c.path(&id_text(r.volume)).and_then(|()| c.key(r.key.as_ref())));
-        once trash.rekey_volume_for_good(RekeyVolumeRequest) -> Volume: ADMIN, None;
+        once trash.rekey_volume_permanently(RekeyVolumeRequest) -> Volume: ADMIN, None;
         bare trash.list_trash(Empty) -> TrashList: LOOK, filtered();
         once trash.recover_trash(RecoverTrashRequest) -> RecoverTrashReply: MANAGE,
             Some(|c, r| c.trash_item(r));

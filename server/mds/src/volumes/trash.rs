@@ -140,7 +140,7 @@ impl Trash {
         self.rekey(id, r, keep_ms).await
     }
 
-    pub(crate) async fn rekey_volume_for_good(
+    pub(crate) async fn rekey_volume_permanently(
         &self,
         id: RequestId,
         r: mds::RekeyVolumeRequest,
@@ -273,7 +273,7 @@ impl Trash {
         let command = if r.volume != 0 {
             let path =
                 if r.name.is_empty() { String::new() } else { names::path("new path", &r.name)? };
-            // A restore deletes such a volume for good, also when a tenant has started it.
+            // A restore deletes such a volume permanently, also when a tenant has started it.
             let wanted = "names that end in .restoring are for restores, and policies skip them";
             names::require(!ogee_common::name::is_staging(&path), "new path", wanted)?;
             TrashCommand::RecoverVolume { volume: VolumeId(r.volume), path }

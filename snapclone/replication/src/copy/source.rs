@@ -133,7 +133,7 @@ pub(super) async fn read(volume: &Volume, range: &Range<u64>) -> Result<Bytes, I
 }
 
 /// Reads content that is about to be replaced, as far as the volume reaches. Its damage must not
-/// stop the copy that mends it.
+/// stop the copy that repairs it.
 pub(super) async fn read_if_intact(
     volume: &Volume,
     range: &Range<u64>,

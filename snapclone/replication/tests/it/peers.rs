@@ -132,8 +132,8 @@ async fn pair() -> (Site, Site, m::PeerSecret) {
 async fn one_token_pairs_both_directions_and_works_once() {
     let (a, b, token) = pair().await;
     assert_eq!(a.other().await.fingerprint, b.other().await.fingerprint);
-    let thief = Site::start().await.add(token).await;
-    assert!(thief.is_refused && thief.error.contains("the token was used"), "{thief:?}");
+    let intruder = Site::start().await.add(token).await;
+    assert!(intruder.is_refused && intruder.error.contains("the token was used"), "{intruder:?}");
     a.call(&b).await;
     b.call(&a).await;
 }

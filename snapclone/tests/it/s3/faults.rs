@@ -154,7 +154,7 @@ async fn storms(real: &Server, folder: &Path) {
     assert!(restored(&at.repo, &index).await.expect("restored") == content);
 }
 
-/// Calls that failed for good take nothing from those that come later: retries have no common
+/// Calls that failed permanently take nothing from those that come later: retries have no common
 /// budget.
 async fn lasting_failures(real: &Server, folder: &Path) {
     let at = Setting::new(real, folder, "budget").await;
@@ -210,7 +210,7 @@ async fn work(
     }
 }
 
-/// A server that works up to some request and then refuses for good: that is said, at once, and
+/// A server that works up to some request and then refuses permanently: that is said, at once, and
 /// nothing is lost by it.
 async fn refusals(real: &Server, folder: &Path) {
     let cases = [

@@ -395,7 +395,7 @@ fn restored(cluster: &Cluster, repo: &str) {
     assert!(cluster.fails(&["backup", "test", "golden", "--repo", repo], 1).contains("--full"));
     cluster.fails(&["volume", "show", "bad"], 3);
     cluster.fails(&["volume", "show", "bad.restoring"], 3);
-    std::fs::write(&block, &object).expect("mended");
+    std::fs::write(&block, &object).expect("repaired");
 }
 
 /// In folders of root, snapclone could neither release a pin nor store a block.

@@ -116,7 +116,8 @@ fn backups_restores_and_recovery_need_no_key_and_reveal_nothing() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "system test"]
-async fn a_tenant_changes_its_keys_and_a_thief_of_its_certificate_destroys_none() -> Result<()> {
+async fn a_tenant_changes_its_keys_and_an_attacker_of_its_certificate_destroys_none() -> Result<()>
+{
     let c = with_volume("crypt-tenant")?;
     ogee(&c, "tenant set t")?;
     let tenant = format!("{KEYS} --tls-dir {}", c.join("operator ann --tenant t")?.display());

@@ -257,7 +257,7 @@ fn shared_incoming_fenced_and_rolled_back_disks_stay_what_they_are() -> Result<(
     ensure!(host.listed("v")?["reason"].to_string().contains("second hypervisor"));
     let mut fenced = NbdClient::connect(&host.on("n", "volume attach --nbd n")?)?;
     other.on("v", "volume attach --nbd v --steal")?;
-    let mut thief = NbdClient::connect(&other.on("n", "volume attach --nbd n --steal")?)?;
+    let mut intruder = NbdClient::connect(&other.on("n", "volume attach --nbd n --steal")?)?;
 
     for version in 1..=2 {
         host.upgrade(&mut daemon)?;
@@ -265,7 +265,7 @@ fn shared_incoming_fenced_and_rolled_back_disks_stay_what_they_are() -> Result<(
         assert_eq!([outdated_vm.read(), fenced_vm.read()], [None; 2]);
         assert_eq!(host.listed("v")?["state"], "fenced");
         renewed.read(1)?;
-        thief.write(version)?;
+        intruder.write(version)?;
         source.write(version)?;
         incoming.read(version)?;
     }

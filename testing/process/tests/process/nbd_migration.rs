@@ -168,12 +168,12 @@ fn an_idle_guest_gets_its_volume_and_an_outdated_one_does_not() -> Result<()> {
     close(&cluster, &a, source)?;
     b.wait_for(&cluster, "state", "serving")?;
 
-    // There is one destination at a time, and a thief ends its right.
+    // There is one destination at a time, and an intruder ends its right.
     let mut late = open(&cluster, &a, "attach vm --incoming")?;
     let refusal =
         cluster.refused(&["daemon", "nbd", "vm", "--incoming", "--listen=127.0.0.1:0"])?;
     ensure!(refusal.contains("is migrating"), "{refusal}");
-    let thief = NbdServer::start(&cluster, "nbd-idle-d", &["vm", "--steal"])?;
+    let intruder = NbdServer::start(&cluster, "nbd-idle-d", &["vm", "--steal"])?;
     let third = NbdServer::start(&cluster, "nbd-idle-c", &["vm", "--incoming"])?;
     Client::connect(&cluster.path("nbd-idle-c.nbd"))?.write(5)?;
     late.assert_fenced();
@@ -189,7 +189,7 @@ fn an_idle_guest_gets_its_volume_and_an_outdated_one_does_not() -> Result<()> {
     cluster.ok(&["volume", "detach", "vm", "--force"])?;
     late.assert_fenced();
     drop((late, idle));
-    thief.stop()?;
+    intruder.stop()?;
     third.stop()?;
     a.stop()?;
     b.stop()?;

@@ -1,4 +1,4 @@
-//! `ogee admin check-disk` finds planted damage, and its advice mends it.
+//! `ogee admin check-disk` finds planted damage, and its advice repairs it.
 
 use crate::blocks::stored_pages;
 use crate::verify::with_one_row;
@@ -51,7 +51,7 @@ fn refusals_create_nothing(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system test"]
-async fn the_offline_check_finds_damage_and_its_advice_mends_it() -> Result<()> {
+async fn the_offline_check_finds_damage_and_its_advice_repairs_it() -> Result<()> {
     let mut cluster = with_one_row("offline-check").await?;
     cluster.ok(&["volume", "verify", "disk"])?;
     check(&cluster, &[], 4, &["stop its chunkserver"])?;

@@ -270,12 +270,12 @@ fn handles_do_what_a_new_user_expects() -> Result<()> {
         assert_eq!(found[..512], [byte; 512]);
     }
 
-    let thief = connect(&cluster)?.open("v", Access::Steal)?;
-    thief.write_at(&[3; 512], 0)?;
+    let intruder = connect(&cluster)?.open("v", Access::Steal)?;
+    intruder.write_at(&[3; 512], 0)?;
     assert_eq!(kind(volume.write_at(&[4; 512], 0)), Some(ErrorKind::Fenced));
     volume.close()?;
     assert_eq!(kind(volume.flush()), Some(ErrorKind::Closed));
-    drop(thief);
+    drop(intruder);
     ogee_test_support::wait::until("the detach", || client.volume("v").is_ok_and(|v| !v.attached));
 
     let again = CreateOptions::new().exist_ok(true).labels([("request", "1")]);

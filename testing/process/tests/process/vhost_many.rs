@@ -580,8 +580,8 @@ fn read_status(socket: &Path) -> u8 {
 }
 
 /// A daemon with one volume, which it takes from whoever has it.
-fn thief(cluster: &Cluster, name: &str, volume: &str) -> Result<VhostBackend> {
-    let socket = cluster.folder().join("thief.sock");
+fn intruder(cluster: &Cluster, name: &str, volume: &str) -> Result<VhostBackend> {
+    let socket = cluster.folder().join("intruder.sock");
     cluster.start_server(
         name,
         &socket,
@@ -607,7 +607,7 @@ fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
     }
     let reads = |host: &HostDaemon<'_>, name: &str| read_status(&host.socket(name));
     ensure!(reads(&host, "stolen") == 0 && reads(&host, "well") == 0, "all is well");
-    let first = thief(&cluster, "vhost-many-thief", "stolen")?;
+    let first = intruder(&cluster, "vhost-many-intruder", "stolen")?;
     host.wait_listed("stolen", "state", &json!("fenced"))?;
     ensure!(
         reads(&host, "stolen") == 1 && reads(&host, "well") == 0,
@@ -639,7 +639,7 @@ fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
     ensure!(reads(&host, "stolen") == 0, "it was asked for");
 
     // Nobody loses a volume to a socket that cannot be made.
-    let second = thief(&cluster, "vhost-many-thief-2", "stolen")?;
+    let second = intruder(&cluster, "vhost-many-intruder-2", "stolen")?;
     host.wait_listed("stolen", "connected", &json!(false))?;
     host.json(&["detach", "stolen"])?;
     let nowhere = cluster.folder().join("nowhere/s");
@@ -651,7 +651,7 @@ fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
         nowhere.to_str().context("a plain path")?,
     ])?;
     ensure!(code == 3 && said.contains("directory"), "{code}: {said}");
-    ensure!(read_status(&cluster.folder().join("thief.sock")) == 0, "it has it still");
+    ensure!(read_status(&cluster.folder().join("intruder.sock")) == 0, "it has it still");
     second.stop()?;
     daemon.stop()?;
     cluster.shut_down()
@@ -812,7 +812,7 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     ensure!(goes_on(&socket, &guest, &inflight), "nobody else had it");
 
     host.json(&["detach", "vm1", "--force"])?;
-    thief(&cluster, "vhost-many-waits-other", "vm1")?.stop()?;
+    intruder(&cluster, "vhost-many-waits-other", "vm1")?.stop()?;
     host.json(&["attach", "vm1"])?;
     ensure!(!goes_on(&socket, &guest, &inflight), "it would write over the other client's data");
     daemon.kill();
@@ -823,7 +823,7 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
 
     // The same for a guest that came to a destination of migrations.
     host.json(&["detach", "vm1", "--force"])?;
-    let source = thief(&cluster, "vhost-many-waits-third", "vm1")?;
+    let source = intruder(&cluster, "vhost-many-waits-third", "vm1")?;
     host.json(&["attach", "vm1", "--incoming"])?;
     ensure!(!goes_on(&socket, &guest, &after_reset), "an earlier guest is not the one that comes");
     let migrated = Inflight::get(&mut connect(&socket, &guest), 1);

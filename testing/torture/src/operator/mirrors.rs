@@ -143,7 +143,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Deletes the secondaries of volumes that are gone for good. Their clones must not notice.
+    /// Deletes the secondaries of volumes that are gone permanently. Their clones must not notice.
     async fn forget_purged(&mut self, site: &mut SecondSite) -> Result<()> {
         for mirror in site.client().mirrors(&MirrorSelection::new().all(true)).await? {
             let mut purged = self.model.purged.iter().map(|disk| disk.id);

@@ -66,7 +66,7 @@ pub(super) struct Model {
     pub(super) deleted: Vec<(u64, Disk)>,
     /// Snapshots in the trash with the number of their volume, the newest last.
     pub(super) deleted_snapshots: Vec<(u64, String, Content)>,
-    /// Volumes that are deleted for good. Their snapshots live on.
+    /// Volumes that are deleted permanently. Their snapshots live on.
     pub(super) purged: Vec<Disk>,
     pub(super) next: u64,
 }

@@ -123,7 +123,7 @@ impl Operator {
             format!("snapshot rollback {volume}@{name} --steal"),
             format!("volume move {volume} --pool scratch --no-wait"),
             format!("volume verify --sha256 {volume}"),
-            format!("nvme create {volume} --nqn nqn.thief --shared --exist-ok"),
+            format!("nvme create {volume} --nqn nqn.intruder --shared --exist-ok"),
             format!("nvme rm {volume} --force"),
             format!("nvme connect-command {volume}"),
         ];
@@ -363,14 +363,14 @@ impl Operator {
         let path = self.volume();
         let name = self.snapshot_of(&path);
         let wanted = expected(self.content(&path, &name).is_some());
-        let for_good = self.rng.random_bool(0.4);
-        let option = if for_good { " --now" } else { "" };
+        let permanently = self.rng.random_bool(0.4);
+        let option = if permanently { " --now" } else { "" };
         let effect = |model: &mut Model| {
             let number = model.named(&path).unwrap_or_default();
             let content =
                 model.volumes.get_mut(&number).and_then(|disk| disk.snapshots.remove(&name));
             model.deleted_snapshots.extend(
-                content.filter(|_| !for_good).map(|content| (number, name.clone(), content)),
+                content.filter(|_| !permanently).map(|content| (number, name.clone(), content)),
             );
         };
         self.command("snapshot rm", &format!("snapshot rm {path}@{name}{option}"), wanted, effect)
@@ -509,21 +509,21 @@ impl Operator {
         let number = self.model.named(&path);
         let is_attached = number.is_some_and(|number| self.clients.contains_key(&number));
         let wanted = expected(number.is_some() && (takes || !is_attached));
-        let for_good = self.rng.random_bool(0.4);
+        let permanently = self.rng.random_bool(0.4);
         let selector = self.by_id_or_name(&path).await?;
         if takes {
             self.take_first(&path).await?;
         }
         let effect = |model: &mut Model| {
             let disk = number.and_then(|number| Some((number, model.volumes.remove(&number)?)));
-            if for_good {
+            if permanently {
                 model.purged.extend(disk.map(|(_, disk)| disk));
             } else {
                 model.deleted.extend(disk);
             }
         };
         let option = if takes { " --force" } else { "" };
-        let now = if for_good { " --now" } else { "" };
+        let now = if permanently { " --now" } else { "" };
         let done = self
             .command("volume rm", &format!("volume rm {selector}{option}{now}"), wanted, effect)
             .await?;

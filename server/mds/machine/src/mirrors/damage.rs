@@ -1,7 +1,7 @@
 //! What a salvage and a recovery of the metadata do to mirrors.
 //!
 //! Invariants: no sync is written on top of data that may have changed, because later syncs
-//! would never mend it. A head that guests may have written never passes for scratch.
+//! would never repair it. A head that guests may have written never passes for scratch.
 
 use super::{
     KeptSyncRow, MirrorPoint, MirrorRole, MirrorRow, OpenSyncRow, PointHealth, SecondaryHead,

@@ -217,7 +217,7 @@ fn end(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     row.points.iter().try_for_each(|point| snapshots::reap(tx, point.snapshot).map(drop))
 }
 
-/// Ends the mirror of a volume that is deleted for good. The snapshots of its syncs go with it.
+/// Ends the mirror of a volume that is deleted permanently. The snapshots of its syncs go with it.
 pub(crate) fn before_purge(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     end(tx, id)?;
     for ((_, snapshot), _) in tx.under::<KeptSyncRow>(&id)? {

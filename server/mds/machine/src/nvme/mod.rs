@@ -274,7 +274,7 @@ fn change(
     }
     for (nqn, secrets) in &wanted.allow {
         match row.hosts.get(nqn) {
-            // Linux gives a path up for good when its secret no longer fits.
+            // Linux gives a path up permanently when its secret no longer fits.
             Some(known) if known.secrets.is_none() && secrets.is_some() => {
                 return Err(NvmeRefusal::HasNoSecret { name, host: nqn.to_string() }.into());
             }

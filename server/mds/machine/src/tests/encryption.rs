@@ -82,7 +82,7 @@ fn no_number_of_rekeys_destroys_a_wrapping_before_the_trash_would() {
     assert!(!b.read(has_former_keys));
 
     rekey(&mut b, "a", wrapped(1, 2)).expect("rekeyed");
-    b.run(Command::Rekey { volume, key: wrapped(1, 2), keep_ms: None }).expect("for good");
+    b.run(Command::Rekey { volume, key: wrapped(1, 2), keep_ms: None }).expect("permanently");
     rekey(&mut b, "b", wrapped(2, 2)).expect("rekeyed");
     b.delete("b").expect("deleted");
     assert!(!b.read(has_former_keys));

@@ -157,8 +157,8 @@ fn an_exported_snapshot_outlives_its_volume_but_not_a_salvage() {
     let mut b = exported();
     run(&mut b, create(Some(VolumeSnapshotId(1)))).unwrap();
     let to_trash = TrashCommand::TrashSnapshot { path: "v".into(), name: "s".into(), keep_ms: 1 };
-    let for_good = Command::DeleteSnapshot { path: "v".into(), name: "s".into() };
-    for command in [Command::Trash(to_trash), for_good] {
+    let permanently = Command::DeleteSnapshot { path: "v".into(), name: "s".into() };
+    for command in [Command::Trash(to_trash), permanently] {
         assert!(b.run(command).unwrap_err().to_string().ends_with("ogee nvme rm v@s"));
     }
     b.run(Command::DeleteVolume { path: "v".into(), takes: true }).unwrap();

@@ -23,7 +23,7 @@ use ogee_common::id::{
     AttachEpoch, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, VolumeId, VolumeSeq,
     VolumeSnapshotId,
 };
-use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
+use ogee_proto::data::{NOBODY_READS, SEALED_PERMANENTLY};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -195,7 +195,7 @@ impl Replica {
     fn carry_out(&mut self, kind: TaskKind) {
         match kind {
             TaskKind::Fence(epoch) => self.fence = self.fence.max(epoch.0),
-            TaskKind::Seal(SEALED_FOR_GOOD) => self.fence = u64::MAX,
+            TaskKind::Seal(SEALED_PERMANENTLY) => self.fence = u64::MAX,
             TaskKind::Seal(seq) => self.min_seq = self.min_seq.max(seq.0),
             TaskKind::DropLayer => {
                 self.gone = true;

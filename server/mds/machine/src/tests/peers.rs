@@ -101,7 +101,7 @@ fn a_token_lets_one_new_key_in_and_then_changes_nothing() {
     assert_eq!(run(b, 1, with_key(11)), Err(PeerRefusal::UnknownKey), "the token's own");
     run(b, 1, with_key(12)).unwrap();
     assert_eq!(run(b, 1, with_key(13)), Err(PeerRefusal::UnknownKey));
-    let again = Greeting { addresses: vec!["thief:1".into()], ..joining(10) };
+    let again = Greeting { addresses: vec!["intruder:1".into()], ..joining(10) };
     assert_eq!(b.read(|tx| after_greeting(tx, PeerId(1), &again, 60_000)), None);
 }
 

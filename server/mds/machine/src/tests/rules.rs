@@ -16,7 +16,7 @@ use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
 };
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
-use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
+use ogee_proto::data::{NOBODY_READS, SEALED_PERMANENTLY};
 
 fn all_tasks(bench: &Bench) -> Vec<TaskRow> {
     bench.read(|tx| Ok(tx.scan::<TaskRow>(&(), None, 1000)?.into_iter().map(|(_, t)| t).collect()))
@@ -396,7 +396,8 @@ fn a_rollback_has_the_readers_of_the_old_head_refused_and_holds_up_no_attach() {
     b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     let (volume, before) = b.row("a");
     b.rollback("a", "s").expect("rollback");
-    let seal = |t: &TaskRow| (t.layer, t.kind) == (before.layer, TaskKind::Seal(SEALED_FOR_GOOD));
+    let seal =
+        |t: &TaskRow| (t.layer, t.kind) == (before.layer, TaskKind::Seal(SEALED_PERMANENTLY));
     assert_eq!(all_tasks(&b).iter().filter(|t| seal(t)).count(), 1);
     assert!(b.read(|tx| layers::is_fenced(tx, volume)), "nobody was attached");
     b.try_attach("a", 1).expect("attach");
@@ -431,7 +432,7 @@ fn what_a_rollback_leaves_behind_is_freed() {
     };
     assert_eq!(
         of_old(&b),
-        [TaskKind::Seal(SEALED_FOR_GOOD), behind(2)],
+        [TaskKind::Seal(SEALED_PERMANENTLY), behind(2)],
         "its last writer is refused first"
     );
     let offered = b.read(|tx| tasks::of_copyset(tx, CopysetId(1)));
@@ -440,7 +441,7 @@ fn what_a_rollback_leaves_behind_is_freed() {
     b.run(Command::DeleteSnapshot { path: "a".into(), name: "t".into() }).expect("delete");
     assert_eq!(
         of_old(&b),
-        [TaskKind::Seal(SEALED_FOR_GOOD), behind(1)],
+        [TaskKind::Seal(SEALED_PERMANENTLY), behind(1)],
         "now also what was written before t"
     );
     do_all_tasks(&mut b, 2);

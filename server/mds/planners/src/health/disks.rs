@@ -111,7 +111,7 @@ impl DiskFacts {
         let problem = |kind: ProblemKind, what: &str, why: &str, next: &str| {
             Some(kind.about(id, format!("{what}: {name}: {why} ({next})")))
         };
-        let undo = format!("if you have mended another cause: ogee disk undrain {id}");
+        let undo = format!("if you have repaired another cause: ogee disk undrain {id}");
         let fault = self.fault();
         if self.is_out && !is_needed {
             let of_drive = fault.filter(|(kind, _)| kind.is_of_drive());
@@ -127,12 +127,12 @@ impl DiskFacts {
         }
         let replace = self.replacement(id);
         if let Some((kind, why)) = fault {
-            let (problem_kind, mend) = match kind {
+            let (problem_kind, repair) = match kind {
                 DiskFaultKind::Hung => (ProblemKind::DiskHung, "there: dmesg"),
                 DiskFaultKind::IoErrors => (ProblemKind::DiskFailed, "there: dmesg"),
                 DiskFaultKind::ReadOnly => {
-                    let mend = "there: dmesg, check and mount it again, start its chunkserver";
-                    (ProblemKind::DiskFailed, mend)
+                    let repair = "there: dmesg, check and mount it again, start its chunkserver";
+                    (ProblemKind::DiskFailed, repair)
                 }
                 DiskFaultKind::Missing => {
                     (ProblemKind::DiskMissing, "mount it, and start its chunkserver")
@@ -147,13 +147,13 @@ impl DiskFacts {
                     return problem(ProblemKind::ChunkserverFailed, what, why, &self.log());
                 }
             };
-            problem(problem_kind, headline(kind), why, &format!("{mend}; {replace}"))
+            problem(problem_kind, headline(kind), why, &format!("{repair}; {replace}"))
         } else if let Some(why) = self.why_failing() {
             let can_undo = self.record.failed_drive().is_none();
             let next = if can_undo { format!("{replace}; {undo}") } else { replace };
             problem(ProblemKind::DiskFailing, "failing disk", &why, &next)
         } else if let Some(why) = self.why_flapping() {
-            let next = format!("{}; once that is mended: ogee disk undrain {id}", self.log());
+            let next = format!("{}; once that is repaired: ogee disk undrain {id}", self.log());
             problem(ProblemKind::DiskFlapping, "flapping", &why, &next)
         } else {
             problem(ProblemKind::DiskWorn, "worn drive", &self.why_worn()?, &replace)

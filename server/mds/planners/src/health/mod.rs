@@ -114,7 +114,7 @@ pub struct DiskFacts {
     /// Empty if the disk works.
     pub error: String,
     pub is_out: bool,
-    /// An operator has declared it lost for good.
+    /// An operator has declared it lost permanently.
     pub is_lost: bool,
     pub is_full: bool,
     /// The space that is left is kept for guests.

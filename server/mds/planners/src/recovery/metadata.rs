@@ -885,7 +885,7 @@ fn segments(
     }
     if homes.is_some_and(|homes| homes.lost.is_some()) {
         found.unknown.push(format!(
-            "{name}: ranges whose copyset is in doubt give IO errors for good; a recovery while \
+            "{name}: ranges whose copyset is in doubt give IO errors permanently; a recovery while \
              all chunkservers run may find them"
         ));
     }

@@ -13,7 +13,7 @@ use ogee_mds_machine::row::{
 use ogee_mds_machine::salvage::{self, DeadCopyset};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{Step, layers, namespace};
-use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
+use ogee_proto::data::{NOBODY_READS, SEALED_PERMANENTLY};
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::{BTreeSet, HashMap};
 
@@ -235,7 +235,7 @@ fn work_on(tx: &Tx<'_>, copyset: CopysetId, id: LayerId, layer: &LayerRow) -> St
         work.extend((layer.min_seq.0 > 0).then_some(Kind::Seal(layer.min_seq.0)));
         needed.push(layer.seq.0);
     } else {
-        work.push(Kind::Seal(SEALED_FOR_GOOD.0));
+        work.push(Kind::Seal(SEALED_PERMANENTLY.0));
         needed.extend((!snapshots.is_empty()).then_some(NOBODY_READS.0));
     }
     let flattened = match tx.get::<FlattenRow>(&id)? {

@@ -91,7 +91,7 @@ impl Operator {
         m::NewNvmeHost { nqn, chap: self.has_chap }
     }
 
-    /// Lets a host connect. It does not wait for the gateways, which must not refuse it for good.
+    /// Lets a host connect. It does not wait for the gateways, which must not refuse it permanently.
     async fn connect(
         &mut self,
         export: &m::NvmeExport,
@@ -248,8 +248,8 @@ impl Operator {
         self.board.note("steal", ());
         self.dismiss(&self.board.hosts);
         let mode = OpenMode::ReadWrite { steal: true };
-        let thief = self.record_fence(&self.board.hosts, mode).await?;
-        while thief.detach().await.is_err() {
+        let intruder = self.record_fence(&self.board.hosts, mode).await?;
+        while intruder.detach().await.is_err() {
             sleep(POLL).await;
         }
         self.export_volume().await

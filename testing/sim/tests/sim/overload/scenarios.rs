@@ -42,35 +42,43 @@ const WINDOW_MS: u64 = 5_000;
 type Scenario = fn(&mut Testbed) -> Result<()>;
 
 pub(super) const SCENARIOS: &[(&str, Scenario)] = &[
-    ("client-writes", |bed| more_load(bed, ClientLink, THIN, THIN, &deeper(WRITE))),
-    ("client-reads", |bed| more_load(bed, ClientLink, THIN, THIN, &deeper(READ))),
-    ("client-writes-tiny", |bed| more_load(bed, ClientLink, TINY, TINY, &larger(WRITE))),
-    ("client-reads-tiny", |bed| more_load(bed, ClientLink, TINY, TINY, &larger(READ))),
-    ("many-clients", |bed| more_load(bed, ClientLink, THIN, THIN, &more_clients(WRITE))),
-    ("server-writes", |bed| more_load(bed, ServerLinks, 2 * THIN, THIN, &deeper(WRITE_ONE))),
-    ("server-reads", |bed| more_load(bed, ServerLinks, THIN, THIN, &more_clients(READ_ONE))),
-    ("server-writes-tiny", |bed| more_load(bed, ServerLinks, 2 * TINY, TINY, &larger(WRITE_ONE))),
-    ("server-many-clients", |bed| more_load(bed, ServerLinks, THIN, THIN, &more_clients(WRITE))),
-    ("thin-follower", |bed| {
-        more_load(bed, ThinFollower, THIN, THIN, &[vec![sized(WRITE_ONE, 1024, 8)]])
+    ("client-writes", |testbed| more_load(testbed, ClientLink, THIN, THIN, &deeper(WRITE))),
+    ("client-reads", |testbed| more_load(testbed, ClientLink, THIN, THIN, &deeper(READ))),
+    ("client-writes-tiny", |testbed| more_load(testbed, ClientLink, TINY, TINY, &larger(WRITE))),
+    ("client-reads-tiny", |testbed| more_load(testbed, ClientLink, TINY, TINY, &larger(READ))),
+    ("many-clients", |testbed| more_load(testbed, ClientLink, THIN, THIN, &more_clients(WRITE))),
+    ("server-writes", |testbed| {
+        more_load(testbed, ServerLinks, 2 * THIN, THIN, &deeper(WRITE_ONE))
     }),
-    ("slow-disk-writes", |bed| more_load(bed, Disks, THIN, THIN, &deeper(WRITE))),
-    ("slow-disk-reads", |bed| more_load(bed, Disks, THIN / 3, THIN, &deeper(READ))),
+    ("server-reads", |testbed| {
+        more_load(testbed, ServerLinks, THIN, THIN, &more_clients(READ_ONE))
+    }),
+    ("server-writes-tiny", |testbed| {
+        more_load(testbed, ServerLinks, 2 * TINY, TINY, &larger(WRITE_ONE))
+    }),
+    ("server-many-clients", |testbed| {
+        more_load(testbed, ServerLinks, THIN, THIN, &more_clients(WRITE))
+    }),
+    ("thin-follower", |testbed| {
+        more_load(testbed, ThinFollower, THIN, THIN, &[vec![sized(WRITE_ONE, 1024, 8)]])
+    }),
+    ("slow-disk-writes", |testbed| more_load(testbed, Disks, THIN, THIN, &deeper(WRITE))),
+    ("slow-disk-reads", |testbed| more_load(testbed, Disks, THIN / 3, THIN, &deeper(READ))),
     ("link-shrinks", link_shrinks),
-    ("neighbour-same-process", |bed| small_beside_bulk(bed, ClientLink, GUESTS[0])),
-    ("neighbour-other-host", |bed| small_beside_bulk(bed, ServerLinks, GUESTS[1])),
-    ("neighbour-three-hosts", |bed| small_beside_bulk(bed, ThreeHosts, GUESTS[0])),
-    ("neighbour-slow-disk", |bed| small_beside_bulk(bed, Disks, GUESTS[1])),
-    ("even-same-process", |bed| two_volumes(bed, ClientLink, GUESTS[0], Workload::Guest)),
-    ("even-other-host", |bed| two_volumes(bed, ServerLinks, GUESTS[1], Workload::Guest)),
-    ("bulk-client", |bed| two_volumes(bed, ServerLinks, GUESTS[1], Workload::Bulk)),
-    ("rebuild-alone", |bed| rebuild(bed, TINY, None)),
-    ("rebuild-beside-reads", |bed| rebuild(bed, THIN, Some(sized(READ_ONE, 128, 16)))),
-    ("rebuild-beside-writes", |bed| rebuild(bed, THIN, Some(sized(WRITE_ONE, 128, 8)))),
-    ("hung-idle", |bed| hung_leader(bed, ClientLink, &[SMALL_ONE])),
-    ("hung-writes", |bed| hung_leader(bed, ClientLink, &[sized(WRITE_ONE, 256, 64)])),
-    ("hung-reads", |bed| hung_leader(bed, ClientLink, &[sized(READ_ONE, 256, 64)])),
-    ("hung-beside-bulk", |bed| hung_leader(bed, ServerLinks, &[SMALL_ONE, WRITE])),
+    ("neighbour-same-process", |testbed| small_beside_bulk(testbed, ClientLink, GUESTS[0])),
+    ("neighbour-other-host", |testbed| small_beside_bulk(testbed, ServerLinks, GUESTS[1])),
+    ("neighbour-three-hosts", |testbed| small_beside_bulk(testbed, ThreeHosts, GUESTS[0])),
+    ("neighbour-slow-disk", |testbed| small_beside_bulk(testbed, Disks, GUESTS[1])),
+    ("even-same-process", |testbed| two_volumes(testbed, ClientLink, GUESTS[0], Workload::Guest)),
+    ("even-other-host", |testbed| two_volumes(testbed, ServerLinks, GUESTS[1], Workload::Guest)),
+    ("bulk-client", |testbed| two_volumes(testbed, ServerLinks, GUESTS[1], Workload::Bulk)),
+    ("rebuild-alone", |testbed| rebuild(testbed, TINY, None)),
+    ("rebuild-beside-reads", |testbed| rebuild(testbed, THIN, Some(sized(READ_ONE, 128, 16)))),
+    ("rebuild-beside-writes", |testbed| rebuild(testbed, THIN, Some(sized(WRITE_ONE, 128, 8)))),
+    ("hung-idle", |testbed| hung_leader(testbed, ClientLink, &[SMALL_ONE])),
+    ("hung-writes", |testbed| hung_leader(testbed, ClientLink, &[sized(WRITE_ONE, 256, 64)])),
+    ("hung-reads", |testbed| hung_leader(testbed, ClientLink, &[sized(READ_ONE, 256, 64)])),
+    ("hung-beside-bulk", |testbed| hung_leader(testbed, ServerLinks, &[SMALL_ONE, WRITE])),
 ];
 
 /// A guest that copies a file.
@@ -108,147 +116,151 @@ fn more_clients(load: Load) -> [Vec<Load>; 2] {
 
 /// Each run offers more than the one before, and already the first could fill the bottleneck.
 fn more_load(
-    bed: &mut Testbed,
+    testbed: &mut Testbed,
     bottleneck: Bottleneck,
     rate: u64,
     capacity: u64,
     runs: &[Vec<Load>],
 ) -> Result<()> {
-    bed.boot(bottleneck, 3)?;
+    testbed.boot(bottleneck, 3)?;
     let mut best = 0.0_f64;
     for loads in runs {
-        bed.begin(bottleneck, rate, loads)?;
-        let offered = bed.window(OFFER_MS)?;
-        let is_drained = bed.drain(capacity)?;
-        let done = bed.completions();
-        let window = if is_drained { done.span() } else { offered.start..bed.now() };
+        testbed.begin(bottleneck, rate, loads)?;
+        let offered = testbed.window(OFFER_MS)?;
+        let is_drained = testbed.drain(capacity)?;
+        let done = testbed.completions();
+        let window = if is_drained { done.span() } else { offered.start..testbed.now() };
         let useful: f64 = (0..loads.len()).map(|load| done.rate(load, &window)).sum();
         let utilisation = useful / capacity as f64;
-        bed.at_least("utilisation", utilisation, UTILISATION_MIN.max(KEPT_UNDER_MORE_LOAD * best));
+        testbed.at_least(
+            "utilisation",
+            utilisation,
+            UTILISATION_MIN.max(KEPT_UNDER_MORE_LOAD * best),
+        );
         best = best.max(utilisation);
-        bed.judge_traffic()?;
-        bed.judge_stability();
+        testbed.judge_traffic()?;
+        testbed.judge_stability();
     }
     Ok(())
 }
 
 /// A client has learnt that its link is fast, and then most of the bandwidth goes.
-fn link_shrinks(bed: &mut Testbed) -> Result<()> {
+fn link_shrinks(testbed: &mut Testbed) -> Result<()> {
     let rate = THIN / 2;
-    bed.boot(ClientLink, 3)?;
-    bed.begin(ClientLink, 16 * rate, &[WRITE])?;
-    bed.pass(1_000)?;
-    bed.limit(ClientLink, rate);
-    let offered = bed.window(OFFER_MS)?;
-    bed.drain(rate)?;
-    let useful = bed.completions().rate(0, &(offered.start..bed.now()));
-    bed.at_least("utilisation", useful / rate as f64, UTILISATION_MIN);
-    bed.judge_traffic()?;
-    bed.judge_stability();
+    testbed.boot(ClientLink, 3)?;
+    testbed.begin(ClientLink, 16 * rate, &[WRITE])?;
+    testbed.pass(1_000)?;
+    testbed.limit(ClientLink, rate);
+    let offered = testbed.window(OFFER_MS)?;
+    testbed.drain(rate)?;
+    let useful = testbed.completions().rate(0, &(offered.start..testbed.now()));
+    testbed.at_least("utilisation", useful / rate as f64, UTILISATION_MIN);
+    testbed.judge_traffic()?;
+    testbed.judge_stability();
     Ok(())
 }
 
 /// A small write may wait for the links' queues and for a few large requests, but not for all that
 /// its neighbour has in flight.
-fn small_beside_bulk(bed: &mut Testbed, bottleneck: Bottleneck, host: Host) -> Result<()> {
+fn small_beside_bulk(testbed: &mut Testbed, bottleneck: Bottleneck, host: Host) -> Result<()> {
     let rate = 2 * THIN;
-    bed.boot(bottleneck, 3)?;
-    bed.begin(bottleneck, rate, &[WRITE])?;
-    bed.pass(WARM_UP_MS)?;
-    let window = bed.window(WINDOW_MS)?;
-    let alone = bed.completions().rate(0, &window);
+    testbed.boot(bottleneck, 3)?;
+    testbed.begin(bottleneck, rate, &[WRITE])?;
+    testbed.pass(WARM_UP_MS)?;
+    let window = testbed.window(WINDOW_MS)?;
+    let alone = testbed.completions().rate(0, &window);
     // If a client shares its link with a leader, the capacity depends on the mix of copysets.
     let capacity = if bottleneck == ThreeHosts { rate * 2 / 3 } else { rate };
-    bed.at_least("utilisation", alone / capacity as f64, UTILISATION_MIN);
-    bed.judge_stability();
+    testbed.at_least("utilisation", alone / capacity as f64, UTILISATION_MIN);
+    testbed.judge_stability();
 
-    bed.begin(bottleneck, rate, &[WRITE, Load { host, depth: 3, copysets: 3, ..SMALL_ONE }])?;
-    bed.pass(WARM_UP_MS)?;
-    let window = bed.window(WINDOW_MS)?;
-    let is_drained = bed.drain(capacity)?;
-    let done = bed.completions();
+    testbed.begin(bottleneck, rate, &[WRITE, Load { host, depth: 3, copysets: 3, ..SMALL_ONE }])?;
+    testbed.pass(WARM_UP_MS)?;
+    let window = testbed.window(WINDOW_MS)?;
+    let is_drained = testbed.drain(capacity)?;
+    let done = testbed.completions();
     let small = done.of(1).filter(|write| write.ended_ms >= window.start);
     let waits: Vec<f64> = small.map(|write| (write.ended_ms - write.began_ms) as f64).collect();
     let mean = waits.iter().sum::<f64>() / waits.len() as f64;
     let longest = if is_drained { waits.into_iter().fold(0.0, f64::max) } else { f64::INFINITY };
     let large_ms = (1000 * MIB / capacity) as f64;
     // To the leader, to a follower, and back.
-    let queues_ms = (4 * bed.queue_ms) as f64;
-    bed.at_most("mean ms", mean, queues_ms + 0.75 * large_ms);
-    bed.at_most("longest ms", longest, queues_ms + 4.0 * large_ms);
-    bed.at_least("the neighbour keeps", done.rate(0, &window) / alone, KEPT_BESIDE_SMALL);
-    bed.judge_stability();
+    let queues_ms = (4 * testbed.queue_ms) as f64;
+    testbed.at_most("mean ms", mean, queues_ms + 0.75 * large_ms);
+    testbed.at_most("longest ms", longest, queues_ms + 4.0 * large_ms);
+    testbed.at_least("the neighbour keeps", done.rate(0, &window) / alone, KEPT_BESIDE_SMALL);
+    testbed.judge_stability();
     Ok(())
 }
 
 /// A guest beside a volume on `host` that has five times as much in flight.
 fn two_volumes(
-    bed: &mut Testbed,
+    testbed: &mut Testbed,
     bottleneck: Bottleneck,
     host: Host,
     workload: Workload,
 ) -> Result<()> {
     let rate = 2 * THIN;
-    bed.boot(bottleneck, 3)?;
-    bed.begin(bottleneck, rate, &[sized(WRITE, 256, 12), Load { host, workload, ..WRITE }])?;
-    bed.pass(WARM_UP_MS)?;
-    let window = bed.window(2 * WINDOW_MS)?;
-    let [modest, greedy] = [0, 1].map(|load| bed.completions().rate(load, &window));
+    testbed.boot(bottleneck, 3)?;
+    testbed.begin(bottleneck, rate, &[sized(WRITE, 256, 12), Load { host, workload, ..WRITE }])?;
+    testbed.pass(WARM_UP_MS)?;
+    let window = testbed.window(2 * WINDOW_MS)?;
+    let [modest, greedy] = [0, 1].map(|load| testbed.completions().rate(load, &window));
     let [modest_min, greedy_min] = match workload {
         Workload::Guest => [EVEN_SHARE_MIN; 2],
         Workload::Bulk => [GUEST_SHARE_MIN, BACKGROUND_SHARE_MIN],
     };
-    bed.at_least("utilisation", (modest + greedy) / rate as f64, UTILISATION_MIN);
-    bed.at_least("first share", modest / (modest + greedy), modest_min);
-    bed.at_least("second share", greedy / (modest + greedy), greedy_min);
-    bed.judge_stability();
+    testbed.at_least("utilisation", (modest + greedy) / rate as f64, UTILISATION_MIN);
+    testbed.at_least("first share", modest / (modest + greedy), modest_min);
+    testbed.at_least("second share", greedy / (modest + greedy), greedy_min);
+    testbed.judge_stability();
     Ok(())
 }
 
 /// A follower's replica moves to a new disk, while a guest may fill the leader's link.
-fn rebuild(bed: &mut Testbed, rate: u64, guest: Option<Load>) -> Result<()> {
+fn rebuild(testbed: &mut Testbed, rate: u64, guest: Option<Load>) -> Result<()> {
     const DATA: Load = sized(READ_ONE, 1024, 6);
     const MOVER: Host = 41;
     /// For the orders of the MDS and the changes of membership.
     const OVERHEAD_MS: u64 = 5_000;
     let bytes = u64::from(DATA.bytes * DATA.depth);
-    bed.boot(ServerLinks, 1)?;
-    bed.add_disk(DISKS[3])?;
-    bed.prepare(&[DATA])?;
-    bed.begin(ServerLinks, rate, guest.as_slice())?;
-    let began = bed.window(WARM_UP_MS)?.end;
-    let leaving = bed.members[1];
-    bed.spawn(MOVER, Workload::Guest, move |cluster, _| empty_disk(cluster, leaving))?;
+    testbed.boot(ServerLinks, 1)?;
+    testbed.add_disk(DISKS[3])?;
+    testbed.prepare(&[DATA])?;
+    testbed.begin(ServerLinks, rate, guest.as_slice())?;
+    let began = testbed.window(WARM_UP_MS)?.end;
+    let leaving = testbed.members[1];
+    testbed.spawn(MOVER, Workload::Guest, move |cluster, _| empty_disk(cluster, leaving))?;
     let share_min = if guest.is_some() { BACKGROUND_SHARE_MIN } else { UTILISATION_MIN };
     let ms_max = (1000 * bytes / rate) as f64 / share_min + OVERHEAD_MS as f64;
-    let received = |bed: &Testbed| bed.cluster.hosts.net.sent(&DISKS, &DISKS[3..]);
+    let received = |testbed: &Testbed| testbed.cluster.hosts.net.sent(&DISKS, &DISKS[3..]);
     // The time in which the data flows.
     let mut copying = began..began;
-    while bed.cluster.hosts.is_up(MOVER) && (bed.now() - began) as f64 <= ms_max {
-        let now = bed.window(10)?.end;
-        if received(bed) < bytes / 100 {
+    while testbed.cluster.hosts.is_up(MOVER) && (testbed.now() - began) as f64 <= ms_max {
+        let now = testbed.window(10)?.end;
+        if received(testbed) < bytes / 100 {
             copying.start = now;
         }
-        if received(bed) < bytes {
+        if received(testbed) < bytes {
             copying.end = now;
         }
     }
-    bed.at_most("rebuilt after ms", (bed.now() - began) as f64, ms_max);
+    testbed.at_most("rebuilt after ms", (testbed.now() - began) as f64, ms_max);
     if let Some(load) = guest {
         // The new replica is a third follower.
         let capacity = if load.is_write { rate / 3 } else { rate };
-        let share = bed.completions().rate(0, &copying) / capacity as f64;
-        bed.at_least("the guest's share", share, GUEST_SHARE_MIN);
+        let share = testbed.completions().rate(0, &copying) / capacity as f64;
+        testbed.at_least("the guest's share", share, GUEST_SHARE_MIN);
     } else {
         let carried = rate * (copying.end - copying.start) / 1000;
-        bed.at_least("utilisation", bytes as f64 / carried as f64, UTILISATION_MIN);
+        testbed.at_least("utilisation", bytes as f64 / carried as f64, UTILISATION_MIN);
     }
     if guest.is_none_or(|load| !load.is_write) {
         // The new disk has three peers, where the others had six directions between them.
-        let data = received(bed).saturating_sub(bed.idle_bytes() / 2);
-        bed.at_most("bytes per byte", data as f64 / bytes as f64, SENT_RATIO_MAX);
+        let data = received(testbed).saturating_sub(testbed.idle_bytes() / 2);
+        testbed.at_most("bytes per byte", data as f64 / bytes as f64, SENT_RATIO_MAX);
     }
-    bed.judge_stability();
+    testbed.judge_stability();
     Ok(())
 }
 
@@ -269,21 +281,23 @@ async fn empty_disk(cluster: Cluster, host: Host) -> Result<()> {
 }
 
 /// The first load's leader stops. Its kernel still takes bytes until the socket is full.
-fn hung_leader(bed: &mut Testbed, bottleneck: Bottleneck, loads: &[Load]) -> Result<()> {
-    bed.boot(bottleneck, 3)?;
-    bed.begin(bottleneck, THIN, loads)?;
-    bed.pass(OFFER_MS)?;
-    bed.cluster.hosts.machine(bed.members[0])?.frozen = true;
-    let hung = bed.window(WINDOW_MS)?;
-    bed.cluster.hosts.machine(bed.members[0])?.frozen = false;
+fn hung_leader(testbed: &mut Testbed, bottleneck: Bottleneck, loads: &[Load]) -> Result<()> {
+    testbed.boot(bottleneck, 3)?;
+    testbed.begin(bottleneck, THIN, loads)?;
+    testbed.pass(OFFER_MS)?;
+    testbed.cluster.hosts.machine(testbed.members[0])?.frozen = true;
+    let hung = testbed.window(WINDOW_MS)?;
+    testbed.cluster.hosts.machine(testbed.members[0])?.frozen = false;
     let mut times = vec![hung.start];
-    times.extend(bed.completions().of(0).map(|done| done.ended_ms).filter(|at| hung.contains(at)));
+    times.extend(
+        testbed.completions().of(0).map(|done| done.ended_ms).filter(|at| hung.contains(at)),
+    );
     times.push(hung.end);
     let stall = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0);
     let is_full = loads.iter().any(|load| load.depth > 1);
     // A few round trips, and a large request that is ahead.
-    let queues_ms = if is_full { 8 * bed.queue_ms + 1000 * MIB / THIN } else { 0 };
-    bed.at_most("longest stall ms", stall as f64, (HUNG_MS_MAX + queues_ms) as f64);
+    let queues_ms = if is_full { 8 * testbed.queue_ms + 1000 * MIB / THIN } else { 0 };
+    testbed.at_most("longest stall ms", stall as f64, (HUNG_MS_MAX + queues_ms) as f64);
     println!();
     Ok(())
 }

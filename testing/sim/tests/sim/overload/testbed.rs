@@ -215,7 +215,7 @@ impl Testbed {
         self.devices.values().for_each(|device| device.set_bandwidth(0));
         self.board.lock().stops = true;
         ensure!(
-            self.within(TIMEOUT_MS, |bed| bed.is_drained())?,
+            self.within(TIMEOUT_MS, |testbed| testbed.is_drained())?,
             "requests hang without a bottleneck"
         );
         let completions = std::mem::take(&mut self.board.lock().completions);
@@ -272,7 +272,7 @@ impl Testbed {
     pub(super) fn drain(&mut self, capacity: u64) -> Result<bool> {
         self.board.lock().stops = true;
         let in_flight: u64 = self.loads.iter().map(|l| u64::from(l.bytes * l.depth)).sum();
-        self.within(1000 + 2000 * in_flight / capacity, |bed| bed.is_drained())
+        self.within(1000 + 2000 * in_flight / capacity, |testbed| testbed.is_drained())
     }
 
     fn counters(&self) -> Counters {

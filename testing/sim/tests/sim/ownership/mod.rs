@@ -4,7 +4,7 @@
 //! `docs/internals/ownership.md`:
 //! - No guest ever reads a block that differs from its cache.
 //! - The rightful guest never gets an error. Nobody else opens, deletes or rolls back its volume.
-//! - After a host's death the VM starts elsewhere, and the old guest is fenced for good.
+//! - After a host's death the VM starts elsewhere, and the old guest is fenced permanently.
 
 mod hypervisor;
 

@@ -54,143 +54,143 @@ pub(crate) fn run(mut setup: Setup) -> Result<()> {
     let (story, needs_spares) = STORIES[usize::try_from(setup.seed)? % STORIES.len()];
     let disks = if needs_spares || setup.rng.random_bool(0.2) { 4 } else { 2 };
     let victim = setup.rng.random_range(0..2);
-    let mut bed = Testbed::start(setup, disks)?;
-    if bed.cluster.rng.random_bool(0.5) {
-        bed.add_rivals()?;
+    let mut testbed = Testbed::start(setup, disks)?;
+    if testbed.cluster.rng.random_bool(0.5) {
+        testbed.add_rivals()?;
     }
-    story(&mut bed, victim)?;
-    bed.finish()
+    story(&mut testbed, victim)?;
+    testbed.finish()
 }
 
-fn alternating_deaths(bed: &mut Testbed, victim: usize) -> Result<()> {
-    bed.break_machine(victim)?;
-    bed.served_within(FAILOVER_MS)?;
-    bed.add_guest(1 - victim)?;
-    bed.served_within(FAILOVER_MS)?;
-    bed.end_faults()?;
-    bed.wait_until_whole()?;
-    bed.break_machine(1 - victim)?;
-    bed.served_within(FAILOVER_MS)
+fn alternating_deaths(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    testbed.break_machine(victim)?;
+    testbed.served_within(FAILOVER_MS)?;
+    testbed.add_guest(1 - victim)?;
+    testbed.served_within(FAILOVER_MS)?;
+    testbed.end_faults()?;
+    testbed.wait_until_whole()?;
+    testbed.break_machine(1 - victim)?;
+    testbed.served_within(FAILOVER_MS)
 }
 
-fn stale_replica_returns(bed: &mut Testbed, victim: usize) -> Result<()> {
-    bed.stop_machine(victim)?;
-    bed.served_within(FAILOVER_MS)?;
-    bed.wait_for_problem(m::ProblemKind::OneCopy)?;
-    bed.stop_machine(1 - victim)?;
-    bed.pause(200..300)?;
-    let before = bed.requests();
-    bed.revive(victim)?;
-    bed.pause(STALE_MS..STALE_MS + 1)?;
-    ensure!(bed.requests() == before, "a stale replica has served a guest");
-    bed.wait_for_problem(m::ProblemKind::OnlyCopyDown)
+fn stale_replica_returns(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    testbed.stop_machine(victim)?;
+    testbed.served_within(FAILOVER_MS)?;
+    testbed.wait_for_problem(m::ProblemKind::OneCopy)?;
+    testbed.stop_machine(1 - victim)?;
+    testbed.pause(200..300)?;
+    let before = testbed.requests();
+    testbed.revive(victim)?;
+    testbed.pause(STALE_MS..STALE_MS + 1)?;
+    ensure!(testbed.requests() == before, "a stale replica has served a guest");
+    testbed.wait_for_problem(m::ProblemKind::OnlyCopyDown)
 }
 
-fn arbiter_forgets(bed: &mut Testbed, victim: usize) -> Result<()> {
-    let image = bed.image_of_arbiter()?;
-    bed.pause(IMAGE_AGE_MS..IMAGE_AGE_MS + 1)?;
-    bed.stop_machine(victim)?;
-    bed.served_within(FAILOVER_MS)?;
-    bed.stop_machine(1 - victim)?;
-    bed.pause(200..300)?;
-    let before = bed.requests();
-    bed.restore_arbiter(&image)?;
-    bed.revive(victim)?;
-    bed.pause(FAILOVER_MS..FAILOVER_MS + 1)?;
-    ensure!(bed.requests() == before, "a stale replica has served a guest");
+fn arbiter_forgets(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    let image = testbed.image_of_arbiter()?;
+    testbed.pause(IMAGE_AGE_MS..IMAGE_AGE_MS + 1)?;
+    testbed.stop_machine(victim)?;
+    testbed.served_within(FAILOVER_MS)?;
+    testbed.stop_machine(1 - victim)?;
+    testbed.pause(200..300)?;
+    let before = testbed.requests();
+    testbed.restore_arbiter(&image)?;
+    testbed.revive(victim)?;
+    testbed.pause(FAILOVER_MS..FAILOVER_MS + 1)?;
+    ensure!(testbed.requests() == before, "a stale replica has served a guest");
     Ok(())
 }
 
-fn cut_between_machines(bed: &mut Testbed, victim: usize) -> Result<()> {
-    bed.cut(victim, 1 - victim);
-    bed.served_within(CUT_MS)?;
-    bed.pause(500..2_000)
+fn cut_between_machines(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    testbed.cut(victim, 1 - victim);
+    testbed.served_within(CUT_MS)?;
+    testbed.pause(500..2_000)
 }
 
-fn death_during_catch_up(bed: &mut Testbed, victim: usize) -> Result<()> {
-    bed.stop_machine(victim)?;
-    bed.served_within(FAILOVER_MS)?;
-    bed.pause(0..3_000)?;
-    bed.end_faults()?;
-    bed.pass_until_members_change()?;
-    if bed.cluster.rng.random_bool(0.5) {
-        bed.stop_machine(victim)?;
-        return bed.served_within(FAILOVER_MS);
+fn death_during_catch_up(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    testbed.stop_machine(victim)?;
+    testbed.served_within(FAILOVER_MS)?;
+    testbed.pause(0..3_000)?;
+    testbed.end_faults()?;
+    testbed.pass_until_members_change()?;
+    if testbed.cluster.rng.random_bool(0.5) {
+        testbed.stop_machine(victim)?;
+        return testbed.served_within(FAILOVER_MS);
     }
     // The victim may go on only if the MDS has heard of its return.
-    bed.stop_machine(1 - victim)?;
-    bed.pause(6_000..STALE_MS)
+    testbed.stop_machine(1 - victim)?;
+    testbed.pause(6_000..STALE_MS)
 }
 
-fn stale_disk_is_replaced(bed: &mut Testbed, victim: usize) -> Result<()> {
-    let disk = bed.disks_of(victim)[0];
-    bed.cluster.hosts.kill(disk)?;
-    bed.served_within(FAILOVER_MS)?;
-    bed.take_out(disk)?;
-    bed.wait_until_whole()?;
-    bed.stop_machine(1 - victim)?;
-    bed.served_within(FAILOVER_MS)
+fn stale_disk_is_replaced(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    let disk = testbed.disks_of(victim)[0];
+    testbed.cluster.hosts.kill(disk)?;
+    testbed.served_within(FAILOVER_MS)?;
+    testbed.take_out(disk)?;
+    testbed.wait_until_whole()?;
+    testbed.stop_machine(1 - victim)?;
+    testbed.served_within(FAILOVER_MS)
 }
 
-fn death_during_moves(bed: &mut Testbed, victim: usize) -> Result<()> {
-    if bed.cluster.rng.random_bool(0.3) {
-        bed.set_replicas(1)?;
-        bed.pause(500..2_500)?;
-        bed.set_replicas(2)?;
+fn death_during_moves(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    if testbed.cluster.rng.random_bool(0.3) {
+        testbed.set_replicas(1)?;
+        testbed.pause(500..2_500)?;
+        testbed.set_replicas(2)?;
     } else {
-        let machine = bed.cluster.rng.random_range(0..2);
-        bed.take_out(bed.disks_of(machine)[0])?;
+        let machine = testbed.cluster.rng.random_range(0..2);
+        testbed.take_out(testbed.disks_of(machine)[0])?;
     }
-    for _ in 0..bed.cluster.rng.random_range(1..=3) {
-        bed.pass_until_members_change()?;
+    for _ in 0..testbed.cluster.rng.random_range(1..=3) {
+        testbed.pass_until_members_change()?;
     }
-    bed.break_machine(victim)?;
-    bed.pause(5_000..STALE_MS)
+    testbed.break_machine(victim)?;
+    testbed.pause(5_000..STALE_MS)
 }
 
-fn survivor_restarts(bed: &mut Testbed, victim: usize) -> Result<()> {
-    bed.stop_machine(victim)?;
-    bed.pass_until_members_change()?;
-    bed.stop_machine(1 - victim)?;
-    bed.pause(0..1_000)?;
-    bed.revive(1 - victim)?;
-    bed.served_within(FAILOVER_MS)
+fn survivor_restarts(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    testbed.stop_machine(victim)?;
+    testbed.pass_until_members_change()?;
+    testbed.stop_machine(1 - victim)?;
+    testbed.pause(0..1_000)?;
+    testbed.revive(1 - victim)?;
+    testbed.served_within(FAILOVER_MS)
 }
 
-fn death_during_growth(bed: &mut Testbed, victim: usize) -> Result<()> {
-    bed.give_the_arbiter_a_disk()?;
-    bed.set_replicas(3)?;
-    if bed.cluster.rng.random_bool(0.5) {
-        bed.stop_machine(victim)?;
-        return bed.served_within(FAILOVER_MS);
+fn death_during_growth(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    testbed.give_the_arbiter_a_disk()?;
+    testbed.set_replicas(3)?;
+    if testbed.cluster.rng.random_bool(0.5) {
+        testbed.stop_machine(victim)?;
+        return testbed.served_within(FAILOVER_MS);
     }
     // This may hit the change of voters, which needs both old ones.
-    for _ in 0..bed.cluster.rng.random_range(1..=3) {
-        bed.pass_until_members_change()?;
+    for _ in 0..testbed.cluster.rng.random_range(1..=3) {
+        testbed.pass_until_members_change()?;
     }
-    bed.break_machine(victim)?;
-    bed.pause(5_000..STALE_MS)
+    testbed.break_machine(victim)?;
+    testbed.pause(5_000..STALE_MS)
 }
 
-fn any_order(bed: &mut Testbed, victim: usize) -> Result<()> {
-    bed.break_machine(victim)?;
+fn any_order(testbed: &mut Testbed, victim: usize) -> Result<()> {
+    testbed.break_machine(victim)?;
     for _ in 0..4 {
-        if bed.cluster.rng.random_bool(0.5) {
-            bed.pass_until_members_change()?;
+        if testbed.cluster.rng.random_bool(0.5) {
+            testbed.pass_until_members_change()?;
         } else {
-            bed.pause(500..6_000)?;
+            testbed.pause(500..6_000)?;
         }
-        if bed.cluster.rng.random_bool(0.6) {
-            bed.end_faults()?;
+        if testbed.cluster.rng.random_bool(0.6) {
+            testbed.end_faults()?;
         }
-        let machine = bed.cluster.rng.random_range(0..2);
-        match bed.cluster.rng.random_range(0..7) {
-            0 => bed.stop_machine(ARBITER)?,
-            1 => bed.cut(machine, ARBITER),
-            2 => bed.cut(machine, 1 - machine),
+        let machine = testbed.cluster.rng.random_range(0..2);
+        match testbed.cluster.rng.random_range(0..7) {
+            0 => testbed.stop_machine(ARBITER)?,
+            1 => testbed.cut(machine, ARBITER),
+            2 => testbed.cut(machine, 1 - machine),
             3 => {}
-            _ => bed.break_machine(machine)?,
+            _ => testbed.break_machine(machine)?,
         }
     }
-    bed.pause(3_000..7_000)
+    testbed.pause(3_000..7_000)
 }

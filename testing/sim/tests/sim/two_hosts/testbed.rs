@@ -71,18 +71,18 @@ impl Testbed {
         let pool = PoolSpec { name: DEFAULT_POOL, replicas: 2, copysets: 2, disks };
         let site = SiteSpec::new(&NODES, vec![pool]);
         let spec = ClusterSpec { has_clock_drift: true, ..ClusterSpec::of(site) };
-        let mut bed = Self {
+        let mut testbed = Self {
             cluster: SimCluster::boot(setup, &spec)?,
             guests: vec![],
             rivals_stop: Arc::default(),
             memberships: 0,
             has_lost_metadata: false,
         };
-        (0..ARBITER).try_for_each(|machine| bed.add_guest(machine))?;
-        bed.served_within(TIMEOUT_MS)?;
-        bed.wait_until_whole()?;
-        bed.pause(0..500)?;
-        Ok(bed)
+        (0..ARBITER).try_for_each(|machine| testbed.add_guest(machine))?;
+        testbed.served_within(TIMEOUT_MS)?;
+        testbed.wait_until_whole()?;
+        testbed.pause(0..500)?;
+        Ok(testbed)
     }
 
     pub(super) fn give_the_arbiter_a_disk(&mut self) -> Result<()> {
@@ -238,7 +238,7 @@ impl Testbed {
     /// Stops within the next change of members or just after it, if one comes soon.
     pub(super) fn pass_until_members_change(&mut self) -> Result<()> {
         let before = self.memberships;
-        self.within(7_000, |bed| bed.memberships > before)?;
+        self.within(7_000, |testbed| testbed.memberships > before)?;
         let longest = [2, 15, 700][self.cluster.rng.random_range(0..3)];
         self.pause(0..longest)
     }
@@ -254,7 +254,8 @@ impl Testbed {
         for _ in 0..6 {
             let began = self.cluster.now();
             let before = self.requests();
-            let is_served = |bed: &mut Self| bed.requests().iter().zip(&before).all(|(a, b)| a > b);
+            let is_served =
+                |testbed: &mut Self| testbed.requests().iter().zip(&before).all(|(a, b)| a > b);
             ensure!(self.within(limit_ms, is_served)?, "a guest has waited for {limit_ms} ms");
             longest = longest.max(self.cluster.now() - began);
         }
@@ -316,7 +317,7 @@ impl Testbed {
         })
     }
 
-    /// Mends everything, reads everything and compares the replicas.
+    /// Repairs everything, reads everything and compares the replicas.
     fn heal(&mut self) -> Result<()> {
         self.end_faults()?;
         self.wait_until_whole()?;
