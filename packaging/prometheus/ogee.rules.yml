@@ -233,7 +233,7 @@ groups:
           summary: >-
             Volume {{ $labels.volume }} has had no good backup for {{ $value | humanizeDuration }}
           action: "ogee policy ls says why. There may be more: ogee policy volumes --failing"
-      # The ten volumes change all the time while a round is merely too slow.
+      # The ten volumes change all the time while a sync is merely too slow.
       - alert: OgeePolicyFailing
         expr: max(ogee_mds_problems{kind="backups-failing"}) > 0
         for: 1h
@@ -277,7 +277,7 @@ groups:
         annotations:
           summary: "Mirrors with {{ $labels.peer }} lag by up to {{ $value | humanizeDuration }}"
           action: "ogee mirror status says why"
-      # Without a first round there is no lag.
+      # Without a first sync there is no lag.
       - alert: OgeeMirrorStuck
         expr: >-
           max(ogee_mds_problems{kind="mirror-late"}) > 0

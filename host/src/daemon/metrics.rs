@@ -71,9 +71,9 @@ fn fill_nvme(
     exports: &[NvmeExportStatus],
     page: &mut Page<'_>,
 ) -> fmt::Result {
-    use NvmeExportPhase::{Failing, Incoming, Serving, Starting};
+    use NvmeExportPhase::{Failing, Passive, Serving, Starting};
     let count = |phase| exports.iter().filter(|export| export.state == phase).count() as u64;
-    let by_phase = [Serving, Incoming, Starting, Failing].map(|phase| (phase.word(), count(phase)));
+    let by_phase = [Serving, Passive, Starting, Failing].map(|phase| (phase.word(), count(phase)));
     page.gauges("nvme_exports", "Exports of this gateway", "state", by_phase)?;
     let meaning = "Whether the MDS has accepted a report of the gateway in the last 10 s";
     page.gauge("nvme_mds_contact", meaning, stats.has_mds.into())?;

@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn names_and_ip_addresses_are_parsed_and_slips_are_refused() {
-        permanently in ["node-1.example:7000", "10.0.0.1:7000", "[fd00::1]:7000"] {
+        for good in ["node-1.example:7000", "10.0.0.1:7000", "[fd00::1]:7000"] {
             assert_eq!(good.parse::<Address>().unwrap().to_string(), good);
         }
         for bad in ["node1", ":7", "10.0.0:7", "10.0.0.256:7", "fd00::1:7", "http://a:7", "a:70000"]

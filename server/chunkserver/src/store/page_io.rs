@@ -160,7 +160,7 @@ impl CopysetStore {
                     let Some(known) = rows.get(version.row(row)) else { continue };
                     let all = pages.clone().map(row_of).zip(&mut write_indexes);
                     for ((_, page), write_index) in all.filter(|((of, _), _)| *of == row) {
-                        *write index = write_index.or_else(|| known.write_index(page));
+                        *write_index = write_index.or_else(|| known.write_index(page));
                     }
                 }
                 if !write_indexes.contains(&None) {

@@ -121,7 +121,7 @@ pub(super) fn policies(rows: &Rows<'_>) -> Checked {
         progress.pruning.map_or(Ok(()), |id| open_task(rows, id, track))?;
         for (id, task) in &progress.tasks {
             open_task(rows, *id, track)?;
-            let is_open = progress.open_runs.contains_key(&task.round);
+            let is_open = progress.open_runs.contains_key(&task.run);
             require!(is_open, "{id:?} belongs to a run of {track:?} that has ended");
         }
     }
@@ -167,7 +167,7 @@ pub(super) fn mirrors(rows: &Rows<'_>) -> Checked {
     }
     for (holder, sync) in rows.all::<OpenSyncRow>()? {
         let receives = |id| mirrors.get(id).is_some_and(|row| row.holder() == Some(*holder));
-        let is_received = round.volumes.iter().any(|(id, _)| receives(id));
+        let is_received = sync.volumes.iter().any(|(id, _)| receives(id));
         require!(is_received, "no volume receives the open sync {holder}");
     }
     let templates = rows.all::<TemplateRow>()?;

@@ -32,7 +32,7 @@ use crate::recovery::RecoveryCommand;
 use crate::refusal::CommandRefusal;
 use crate::repositories::{RepositoryCommand, RepositoryRow, RepositorySecretsRow};
 use crate::row::*;
-use crate::runs::NewRound;
+use crate::runs::NewRun;
 use crate::salvage::{DeadCopyset, SalvageCommand};
 use crate::scrubs::ScrubOrderRow;
 use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
@@ -393,7 +393,7 @@ fn last_backup() -> LastBackup {
 
 fn policy_rows(l: &mut Lines) {
     let id = PolicyId(2);
-    let round = Round {
+    let run = Run {
         number: 7,
         began_unix_ms: 1000,
         deadline_unix_ms: 1001,
@@ -408,7 +408,7 @@ fn policy_rows(l: &mut Lines) {
         waiting: 1..2,
         deferred: vec![vec![VolumeId(5)]],
         tasks: [(ServiceTaskId(4), RunTask { run: 7, volumes: vec![VolumeId(3)] })].into(),
-        open_runs: [(7, round)].into(),
+        open_runs: [(7, run)].into(),
         ended_run: Some(run),
         failure: Some(RunFailure { run: 6, text: "x".into() }),
         succeeded_unix_ms: 300,
@@ -423,7 +423,7 @@ fn policy_rows(l: &mut Lines) {
         failure: Some("x".into()),
     };
     let [_, track] = Track::both(id);
-    let turns = [(track, LastTurn { round: 7, failure: Some("x".into()) })].into();
+    let turns = [(track, LastTurn { run: 7, failure: Some("x".into()) })].into();
     l.row(&id, &PolicyRow { spec: policy_spec(), revision: 3, created_unix_ms: 1000 });
     l.row(&"p".into(), &PolicyNameRow(id));
     l.row(&track, &progress);
@@ -770,7 +770,7 @@ fn mirror_rows(l: &mut Lines) {
             is_shared: true,
         }],
         head: SecondaryHead::Receiving { holder: 8, point: 9, base: Some(snapshot), offset: 10 },
-        received: Received { rounds: 11, offer_unix_ms: 12, stats, ..Default::default() },
+        received: Received { syncs: 11, offer_unix_ms: 12, stats, ..Default::default() },
         needs_full_copy: true,
         verification: verification::Verification {
             pass: 16,
@@ -829,10 +829,10 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
         AddPoint { point: 6, unix_ms: 7, snapshots: vec![snapshot] },
         Acknowledge { points: vec![(volume, 6)] },
         OfferTemplates { snapshot },
-        Begin(round.into()),
+        Begin(sync.into()),
         Note { holder: 8, offsets: vec![(volume, 10)] },
         Commit { holder: 8, stats: Default::default() },
-        Expire { rounds: vec![snapshot], held: vec![] },
+        Expire { syncs: vec![snapshot], held: vec![] },
         SetEnded { volumes: vec![(volume, true)] },
         change(RoleChange::Promote { accept_damage: true }),
         change(RoleChange::Demote { takes: true }),
@@ -1011,7 +1011,7 @@ fn node_commands() -> impl Iterator<Item = NodeCommand> {
 
 fn policy_commands() -> [PolicyCommand; 5] {
     let policy = PolicyId(2);
-    let round = NewRound {
+    let run = NewRun {
         timer: Some(TIMER),
         deadline_unix_ms: 1002,
         groups: vec![vec![VolumeId(3)]],

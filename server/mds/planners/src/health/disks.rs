@@ -102,7 +102,7 @@ impl DiskFacts {
     }
 
     /// Its worst problem, apart from space and speed.
-    fn fault(&self, id: u32, is_needed: bool) -> Option<Problem> {
+    fn health_problem(&self, id: u32, is_needed: bool) -> Option<Problem> {
         let location = &self.record.location;
         let mut name = location.name(id, &self.host);
         if !location.drives.is_empty() {
@@ -272,7 +272,7 @@ impl HealthFacts {
         for (id, disk) in &self.disks {
             if !disk.is_lost {
                 let is_needed = used.contains(id) || self.reason_to_keep(disk).is_some();
-                found.extend(disk.fault(id.0, is_needed));
+                found.extend(disk.health_problem(id.0, is_needed));
             } else if used.contains(id) {
                 let text = format!(
                     "declared lost and not replaced yet: {} (run on {}: ogee disk replace {} DEVICE)",
