@@ -45,8 +45,6 @@ pub mod apply;
 pub mod attach;
 pub mod audit;
 pub mod backups;
-#[doc(hidden)]
-pub mod bench;
 pub mod clones;
 pub mod command;
 pub mod deletion;
@@ -99,6 +97,8 @@ pub mod snapshots;
 pub mod taking;
 pub mod tasks;
 pub mod tenants;
+#[doc(hidden)]
+pub mod test_machine;
 #[cfg(test)]
 mod tests;
 pub mod topology;

@@ -148,7 +148,7 @@ impl Timetable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_mds_machine::bench::policy;
+    use ogee_mds_machine::test_machine::policy;
     use ogee_proto::mds::Keep;
 
     /// The next three times in Berlin, as UTC days and times.

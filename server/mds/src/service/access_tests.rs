@@ -8,13 +8,15 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, VolumeSeq};
 use ogee_common::name::id_text;
 use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
-use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, policy, set_tenant};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::invitations::InvitationRow;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{ClusterRow, Consistency};
 use ogee_mds_machine::service_tasks::ServiceTaskCommand;
 use ogee_mds_machine::tenants::{self, TenantRow};
+use ogee_mds_machine::test_machine::{
+    GIB, TestMachine, backup_of, create_policy, policy, set_tenant,
+};
 use ogee_mds_machine::trash::TrashCommand;
 use ogee_proto::access::{
     Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Invitation, Ticket,
@@ -226,7 +228,7 @@ pub(super) fn storage_network() -> Network {
     Network::new(Some(&TlsConfig { dir: dir.path().to_owned() })).unwrap()
 }
 
-pub(super) fn change(bench: &mut Bench, command: AccessCommand) {
+pub(super) fn change(bench: &mut TestMachine, command: AccessCommand) {
     bench.run(Command::Access(command)).unwrap();
 }
 
@@ -234,14 +236,14 @@ pub(super) fn trash(path: &str) -> Command {
     Command::Trash(TrashCommand::TrashVolume { path: path.into(), takes: false, keep_ms: 1000 })
 }
 
-pub(super) fn three_tenants() -> Bench {
+pub(super) fn three_tenants() -> TestMachine {
     // The test of the access table needs thousands of them.
-    static ORIGINAL: LazyLock<Bench> = LazyLock::new(create_three_tenants);
+    static ORIGINAL: LazyLock<TestMachine> = LazyLock::new(create_three_tenants);
     ORIGINAL.copy()
 }
 
-fn create_three_tenants() -> Bench {
-    let mut b = Bench::with_pool(1);
+fn create_three_tenants() -> TestMachine {
+    let mut b = TestMachine::with_pool(1);
     for folder in FOLDERS {
         change(&mut b, set_tenant(folder, [None; 3]));
         let [name, deleted] = ["v", "deleted"].map(|name| format!("{folder}/{name}"));
@@ -282,7 +284,7 @@ pub(super) fn service() -> MdsService {
     rpc(&service_on(three_tenants(), storage_network()).0)
 }
 
-fn samples_of(bench: &Bench, network: &Network, caller: &'static str) -> Vec<Sample> {
+fn samples_of(bench: &TestMachine, network: &Network, caller: &'static str) -> Vec<Sample> {
     let sample = |(task, folder)| {
         let path = format!("{folder}/v");
         let (volume, row) = bench.row(&path);
@@ -524,8 +526,8 @@ async fn a_repeated_request_makes_one_task_and_a_tenant_takes_no_key_of_others()
 
 #[tokio::test(start_paused = true)]
 async fn a_tenant_does_not_get_the_tasks_of_an_earlier_one_of_its_name() {
-    let mut b = Bench::with_pool(1);
-    let move_in = |b: &mut Bench| {
+    let mut b = TestMachine::with_pool(1);
+    let move_in = |b: &mut TestMachine| {
         change(b, set_tenant("own", [None; 3]));
         let work = backup_of("own/v");
         let task = ServiceTaskCommand::Create { work, repository: "main".into(), key: None };
@@ -787,7 +789,7 @@ fn no_way_of_growing_gets_past_a_quota() {
     let id = id_text(b.row("own/w").0.0);
     b.attach("own/w", 1);
     b.run(Command::DeleteVolume { path: id.clone(), takes: true }).unwrap();
-    let used = |b: &Bench| {
+    let used = |b: &TestMachine| {
         let used = b.read(|tx| Ok(tx.expect::<TenantRow>(&"own".to_owned())?.used));
         [used.bytes, used.volumes, used.snapshots]
     };

@@ -2,24 +2,24 @@
 
 use super::subjects::Subjects;
 use super::tests::service_on;
-use ogee_mds_machine::bench::{Bench, GIB, backup_of};
 use ogee_mds_machine::command::{Command, SnapshotInfo};
 use ogee_mds_machine::row::Consistency::Detached;
+use ogee_mds_machine::test_machine::{GIB, TestMachine, backup_of};
 use ogee_proto::mds as m;
 use ogee_proto::net::Network;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The volume `a` with these snapshots, whose ids count from 1.
-fn with_snapshots(names: &[&str]) -> (Bench, Vec<SnapshotInfo>) {
-    let mut bench = Bench::with_pool(1);
+fn with_snapshots(names: &[&str]) -> (TestMachine, Vec<SnapshotInfo>) {
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).unwrap();
     let taken = names.iter().map(|name| bench.snapshot("a", Some(name), Detached).unwrap());
     let taken = taken.collect();
     (bench, taken)
 }
 
-fn serve(bench: Bench) -> Arc<Subjects> {
+fn serve(bench: TestMachine) -> Arc<Subjects> {
     service_on(bench, Network::new(None).unwrap()).0
 }
 

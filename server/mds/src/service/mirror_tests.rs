@@ -8,13 +8,13 @@ use ogee_common::id::{AttachEpoch, CopysetId, PeerId, SegmentIndex, VolumeId};
 use ogee_common::{clock, sim};
 use ogee_disk::meta::{Durability, MemStore, MetaStore as _};
 use ogee_mds_machine::attach::{Applicant, AttachWay};
-use ogee_mds_machine::bench::{Bench, GIB, set_tenant};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::mirrors::{self, MirrorRow};
 use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::peers::{Pairing, PeerCommand, PeerKeysRow, PeerRow};
 use ogee_mds_machine::row::{ClusterRow, LayerRow, SnapshotRow, TaskTodoRow, VolumeRow};
 use ogee_mds_machine::salvage::SalvageCommand;
+use ogee_mds_machine::test_machine::{GIB, TestMachine, set_tenant};
 use ogee_mds_machine::tx::{ROWS_DECODED, Tx};
 use ogee_mds_machine::{Step, attach, info};
 use ogee_proto::MdsErrorKind::{Denied, Fenced, InUse, InvalidArgument};
@@ -72,7 +72,7 @@ fn mirroring(name: &str, flatten_clones: bool) -> m::PolicySpec {
 
 impl Site {
     fn new(number: u8) -> Self {
-        let bench = Bench::with_pool(1);
+        let bench = TestMachine::with_pool(1);
         let store = bench.store.clone();
         let site =
             Self { mds: service_on(bench, Default::default()).0, store, is_written: true.into() };
@@ -385,7 +385,7 @@ async fn a_late_worker_cannot_attach_a_volume_that_has_become_writable() {
         assert_eq!(late.unwrap_err().kind(), Fenced);
         // The leader may also have checked the request just before the volume became writable.
         let volume = VolumeSelector::Path("vms/x".into());
-        let applicant = Applicant { holder, ..ogee_mds_machine::bench::tool(1) };
+        let applicant = Applicant { holder, ..ogee_mds_machine::test_machine::tool(1) };
         let late = b.run(Command::AttachVolume { volume, applicant, way: AttachWay::MirrorSync });
         assert_eq!(late.await.unwrap_err().kind(), Fenced);
         // Nothing else would have stopped the worker.

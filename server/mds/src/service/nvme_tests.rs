@@ -5,9 +5,9 @@ use super::subjects::Subjects;
 use super::tests::{rpc, service_on};
 use crate::memory::client_registry::LifeSign;
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
-use ogee_mds_machine::bench::{Bench, GIB};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::row::{MetadataVersion, TaskRow};
+use ogee_mds_machine::test_machine::{GIB, TestMachine};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::grpc::services::NvmeService as _;
 use ogee_proto::mds as m;
@@ -126,7 +126,7 @@ fn creation(path: &str) -> m::CreateNvmeExportRequest {
 impl Rig {
     /// Exports `v0`, which has data and is owned by the first gateway, then `v1` and so on.
     async fn new(exports: usize) -> Self {
-        let mut b = Bench::with_pool(1);
+        let mut b = TestMachine::with_pool(1);
         (0..exports).for_each(|n| drop(b.create(&format!("v{n}"), GIB).unwrap()));
         let epoch = b.attach("v0", 1);
         b.allocate("v0", 0, 1).unwrap();

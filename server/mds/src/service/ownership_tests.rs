@@ -8,9 +8,9 @@ use crate::memory::client_registry::{EventStream, LifeSign};
 use crate::memory::liveness::Vitals;
 use ogee_common::id::{AttachEpoch, ChunkserverId};
 use ogee_disk::meta::{Durability, MetaStore};
-use ogee_mds_machine::bench::{Bench, GIB};
 use ogee_mds_machine::command::{Command, RollbackPart};
 use ogee_mds_machine::row::{AttachRow, Consistency, SnapshotRow, SnapshotState, VolumeRow};
+use ogee_mds_machine::test_machine::{GIB, TestMachine};
 use ogee_mds_machine::tx::Tx;
 use ogee_proto::MdsErrorKind::{self, Attached, Fenced, InUse, NotFound, Unavailable};
 use ogee_proto::mds::{self as m, AttachVolumeRequest as Request, MigrationState, OwnerKind};
@@ -41,7 +41,7 @@ fn refusal<T: std::fmt::Debug>(outcome: Result<T>) -> MdsErrorKind {
 
 impl Mds {
     async fn attached_by(first: Request) -> Self {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         bench.create("a", GIB).unwrap();
         bench.snapshot("a", Some("s"), Consistency::Detached).unwrap();
         bench.attach("a", 99);
@@ -52,13 +52,13 @@ impl Mds {
         mds
     }
 
-    fn on(bench: Bench) -> Self {
+    fn on(bench: TestMachine) -> Self {
         Self(service_on(bench, Network::new(None).unwrap()).0)
     }
 
     /// After a recovery that has found an attach with epoch 7. In its copy, `vm` is the owner.
     fn recovered() -> Self {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         bench.create("a", GIB).unwrap();
         let (id, row) = bench.row("a");
         let owner = vm(1).owner.unwrap().parsed();
@@ -296,7 +296,7 @@ async fn an_mds_that_is_cut_off_cancels_no_migration() {
 #[tokio::test(start_paused = true)]
 async fn an_mds_that_is_cut_off_gives_away_no_empty_volume_and_that_of_no_tool() {
     for client in [vm, tool] {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         bench.create("a", GIB).unwrap();
         let mds = Mds::on(bench);
         mds.attach(client(1)).await.unwrap();
@@ -383,7 +383,7 @@ async fn keep_alives_count_for_an_attach_that_a_recovery_has_found() {
 
 #[test]
 fn a_snapshot_after_a_takeover_is_sealed_but_does_not_blame_the_client() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).unwrap();
     bench.attach("a", 1);
     bench.allocate("a", 0, 1).unwrap();

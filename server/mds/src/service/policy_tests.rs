@@ -5,12 +5,14 @@ use super::tests::service_on;
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
 use ogee_common::name::Labels;
 use ogee_common::owner::{Owner, OwnerKind};
-use ogee_mds_machine::bench::{Bench, GIB, backup_of, create_policy, open, policy, set_tenant};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::namespace::VolumeSelector;
 use ogee_mds_machine::policies::PolicyCommand;
 use ogee_mds_machine::runs::NewRun;
 use ogee_mds_machine::service_tasks::ServiceTaskCommand;
+use ogee_mds_machine::test_machine::{
+    GIB, TestMachine, backup_of, create_policy, open, policy, set_tenant,
+};
 use ogee_mds_machine::tx::ROWS_DECODED;
 use ogee_proto::Work;
 use ogee_proto::mds::{self as m, PolicySpec, TaskEnd, TaskKind, VolumeFilter};
@@ -35,7 +37,7 @@ impl Site {
         paths: impl IntoIterator<Item: ToString>,
         policies: impl IntoIterator<Item = PolicySpec>,
     ) -> Self {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         for name in ["acme", "beta", "core"] {
             let tenant = set_tenant(name, [None; 3]);
             bench.run(Command::Access(tenant)).unwrap();

@@ -5,11 +5,11 @@ use super::rpc::MdsService;
 use super::tests::{rpc, service_on};
 use ogee_common::id::CopysetId;
 use ogee_mds_machine::access::AccessCommand;
-use ogee_mds_machine::bench::{Bench, GIB, backup_of, policy};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::recovery::is_taken;
 use ogee_mds_machine::repositories::{RepositoryCommand, RepositoryRow, RepositorySecretsRow};
 use ogee_mds_machine::row::{BackupRow, PolicyRow, Row as _, VolumeOptionsRow};
+use ogee_mds_machine::test_machine::{GIB, TestMachine, backup_of, policy};
 use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{self as m, RepositorySecrets, RepositorySpec};
 use ogee_proto::{ERROR_METADATA, MdsErrorKind, REQUEST_METADATA};
@@ -29,7 +29,7 @@ pub(super) fn add(name: &str) -> Command {
     Command::Repository(RepositoryCommand::Add { spec: spec(name), secrets: secrets() }.into())
 }
 
-fn restore_lazily(bench: &mut Bench, path: &str, host: &str) {
+fn restore_lazily(bench: &mut TestMachine, path: &str, host: &str) {
     let backup = BackupRow {
         repository: "main".into(),
         backup: 7,
@@ -55,7 +55,7 @@ fn restore_lazily(bench: &mut Bench, path: &str, host: &str) {
     change(bench, AccessCommand::Assign { path: path.into(), add, remove: vec![] });
 }
 
-fn service(prepare: impl FnOnce(&mut Bench)) -> MdsService {
+fn service(prepare: impl FnOnce(&mut TestMachine)) -> MdsService {
     let mut bench = three_tenants();
     bench.run(add("main")).unwrap();
     prepare(&mut bench);

@@ -11,9 +11,9 @@ use futures_util::future::join_all;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
-use ogee_mds_machine::bench::{Bench, CLUSTER, GIB, register, registration};
 use ogee_mds_machine::command::{Command, Registration};
 use ogee_mds_machine::row::MetadataVersion;
+use ogee_mds_machine::test_machine::{CLUSTER, GIB, TestMachine, register, registration};
 use ogee_mds_machine::tx::ROWS_DECODED;
 use ogee_proto::grpc::services::*;
 use ogee_proto::mds;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tonic::Request;
 
 async fn cluster(chunkservers: u16, copysets: u32, volumes: u32) -> Arc<Subjects> {
-    let mut bench = Bench::with_pool(copysets);
+    let mut bench = TestMachine::with_pool(copysets);
     for n in 4..=chunkservers {
         let uuid = u128::from(n).to_be_bytes();
         let addr = format!("127.0.0.1:{}", 9000 + n);

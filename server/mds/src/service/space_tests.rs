@@ -7,10 +7,10 @@ use crate::placement::full_disks::add_orders;
 use crate::volumes::trash::Trash;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, PoolId};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
-use ogee_mds_machine::bench::{Bench, GIB};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::events::{EventChange, EventRow};
 use ogee_mds_machine::row::{Consistency, LayerRow, OutReason};
+use ogee_mds_machine::test_machine::{GIB, TestMachine};
 use ogee_mds_machine::trash::{TrashCommand, TrashEntry};
 use ogee_proto::mds;
 use ogee_proto::net::Network;
@@ -32,7 +32,7 @@ struct ThreeDisks {
 }
 
 impl ThreeDisks {
-    fn new(bench: Bench, layers: Vec<mds::LayerSpace>) -> Self {
+    fn new(bench: TestMachine, layers: Vec<mds::LayerSpace>) -> Self {
         let (subjects, _) = service_on(bench, Network::default());
         let usual = &subjects.trash;
         let trash = Trash {
@@ -106,34 +106,34 @@ impl ThreeDisks {
 }
 
 /// Creates a volume that has so many bytes on each disk.
-fn create(bench: &mut Bench, path: &str, newest_bytes: u64) -> mds::LayerSpace {
+fn create(bench: &mut TestMachine, path: &str, newest_bytes: u64) -> mds::LayerSpace {
     bench.create(path, GIB).expect("create");
     mds::LayerSpace { layer: bench.row(path).1.layer.0, newest_bytes, ..Default::default() }
 }
 
-fn run(bench: &mut Bench, command: TrashCommand) {
+fn run(bench: &mut TestMachine, command: TrashCommand) {
     bench.run(Command::Trash(command)).expect("done");
 }
 
-fn delete(bench: &mut Bench, paths: &[&str]) {
+fn delete(bench: &mut TestMachine, paths: &[&str]) {
     for path in paths.iter().map(|path| (*path).to_owned()) {
         run(bench, TrashCommand::TrashVolume { path, takes: false, keep_ms: HOUR_MS });
     }
 }
 
-fn trash_a_snapshot(bench: &mut Bench, path: &str, keep_ms: u64) {
+fn trash_a_snapshot(bench: &mut TestMachine, path: &str, keep_ms: u64) {
     bench.snapshot(path, Some("s"), Consistency::Detached).expect("snapshot");
     run(bench, TrashCommand::TrashSnapshot { path: path.into(), name: "s".into(), keep_ms });
 }
 
-fn clone(bench: &mut Bench, path: &str, new_path: &str) {
+fn clone(bench: &mut TestMachine, path: &str, new_path: &str) {
     let hidden = bench.snapshot(path, None, Consistency::Detached).expect("snapshot");
     bench.clone_of(&hidden, new_path).expect("clone");
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_pages_of_space_and_of_load_have_each_volume_once() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let layers = (1..=2001).map(|n| create(&mut bench, &format!("v{n}"), n)).collect();
     let disks = ThreeDisks::new(bench, layers);
     (1..=3).for_each(|n| disks.report(n));
@@ -165,7 +165,7 @@ async fn the_pages_of_space_and_of_load_have_each_volume_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_takes_only_the_trash_that_relieves_it() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let names = ["elsewhere", "kept", "cloned", "snapped", "tiny", "large", "newer"];
     let sizes = names.into_iter().zip([0, 500, 500, 500, 1, 500, 500]);
     let layers = sizes.map(|(path, bytes)| create(&mut bench, path, bytes)).collect();
@@ -182,7 +182,7 @@ async fn a_full_disk_takes_only_the_trash_that_relieves_it() {
 
 #[tokio::test(start_paused = true)]
 async fn items_that_hold_a_layer_together_go_together() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let base = create(&mut bench, "base", 60);
     let live = mds::LayerSpace { older_bytes: 40, ..create(&mut bench, "live", 500) };
     trash_a_snapshot(&mut bench, "live", HOUR_MS);
@@ -196,7 +196,7 @@ async fn items_that_hold_a_layer_together_go_together() {
 #[tokio::test(start_paused = true)]
 async fn the_trash_stays_if_a_purge_would_not_help() {
     for case in ["too small", "out", "failed", "far behind", "room is coming"] {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         let layer = create(&mut bench, "a", 500);
         delete(&mut bench, &["a"]);
         let reason = (case == "out").then_some(OutReason::Asked);
@@ -216,7 +216,7 @@ async fn the_trash_stays_if_a_purge_would_not_help() {
 
 #[tokio::test(start_paused = true)]
 async fn an_expiry_is_recorded_and_takes_no_snapshot_before_its_time() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let layer = create(&mut bench, "a", 500);
     trash_a_snapshot(&mut bench, "a", 2 * HOUR_MS);
     delete(&mut bench, &["a"]);
@@ -229,7 +229,7 @@ async fn an_expiry_is_recorded_and_takes_no_snapshot_before_its_time() {
 
 #[test]
 fn a_late_purge_spares_a_volume_that_was_restored_and_deleted_again() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let volume = bench.create("a", GIB).expect("create").id;
     let entry = TrashEntry::Volume(volume);
     delete(&mut bench, &["a"]);
@@ -243,7 +243,7 @@ fn a_late_purge_spares_a_volume_that_was_restored_and_deleted_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_blocks_no_new_segment_dead_or_alive() {
-    let disks = ThreeDisks::new(Bench::with_pool(1), vec![]);
+    let disks = ThreeDisks::new(TestMachine::with_pool(1), vec![]);
     for first_alive in [1, 2] {
         (first_alive..=3).for_each(|n| disks.report(n));
         let copyset = disks.subjects.segments.candidates(PoolId(1)).expect("one")[0];
@@ -254,7 +254,7 @@ async fn a_full_disk_blocks_no_new_segment_dead_or_alive() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_leader_hands_over_and_catches_up_once_the_data_fits() {
-    let mut disks = ThreeDisks::new(Bench::with_pool(1), vec![]);
+    let mut disks = ThreeDisks::new(TestMachine::with_pool(1), vec![]);
     disks.deleted_after(1).await;
     assert_eq!(disks.orders(1).hand_over, [mds::HandOver { copyset: 1, replica: 2 }]);
     disks.leader = 2;

@@ -7,7 +7,6 @@ use super::rpc::MdsService;
 use super::tests::service_on;
 use ogee_common::id::{ChunkserverId, ServiceTaskId, VolumeId};
 use ogee_mds_machine::access::{self, AccessCommand};
-use ogee_mds_machine::bench::{Bench, GIB, backup_of, set_tenant};
 use ogee_mds_machine::command::{Answer, Command, Envelope, RollbackPart};
 use ogee_mds_machine::host_groups;
 use ogee_mds_machine::invitations::{self, InvitationRow, ShownInvitation};
@@ -17,6 +16,7 @@ use ogee_mds_machine::replacement::Replacement;
 use ogee_mds_machine::row::{Consistency::Detached, ServiceTaskRow};
 use ogee_mds_machine::service_tasks::ServiceTaskCommand;
 use ogee_mds_machine::tenants::{self, TenantRow, TrashUsage};
+use ogee_mds_machine::test_machine::{GIB, TestMachine, backup_of, set_tenant};
 use ogee_mds_machine::trash::TrashCommand;
 use ogee_proto::access::Invitation;
 use ogee_proto::grpc::services::*;
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 const BOB: &str = "operator:bob@own";
 
-fn run_as(b: &mut Bench, who: &str, command: Command) -> Answer {
+fn run_as(b: &mut TestMachine, who: &str, command: Command) -> Answer {
     b.apply(&Envelope {
         now_unix_ms: 5000,
         request: None,
@@ -88,7 +88,7 @@ fn what_a_tenant_has_deleted_does_not_count_against_its_quota() {
 #[test]
 fn a_policys_snapshot_that_has_outlived_its_volume_counts() {
     let mut b = three_tenants();
-    let used = |b: &Bench| b.read(|tx| Ok(tx.expect::<TenantRow>(&"own".to_owned())?.used));
+    let used = |b: &TestMachine| b.read(|tx| Ok(tx.expect::<TenantRow>(&"own".to_owned())?.used));
     let volume = b.create("own/w", GIB).unwrap().id;
     b.snapshot("own/w", Some("policy-1-1"), Detached).unwrap();
     let before = used(&b);
@@ -105,7 +105,7 @@ fn a_policys_snapshot_that_has_outlived_its_volume_counts() {
 }
 
 /// Creates `source`, and returns the command that gives its content to `own/v`.
-fn replacement_by(b: &mut Bench, source: &str) -> Command {
+fn replacement_by(b: &mut TestMachine, source: &str) -> Command {
     Command::ReplaceContent(Replacement {
         volume: b.row("own/v").0,
         source: b.create(source, GIB).unwrap().id,
@@ -129,7 +129,7 @@ fn an_operator_cannot_purge_a_volume_by_making_it_the_content_of_another() {
 
 #[test]
 fn a_tenants_restore_task_does_not_bypass_the_trash_at_the_limit_of_snapshots() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("own/v", GIB).unwrap();
     for n in 0..SNAPSHOTS_PER_VOLUME_MAX {
         b.snapshot("own/v", Some(&format!("s{n}")), Detached).unwrap();
@@ -249,7 +249,7 @@ fn a_tenant_cannot_make_folders_without_end() {
 #[test]
 fn a_tenant_withdraws_only_tickets_that_name_it() {
     let mut b = three_tenants();
-    let withdrawn = |b: &mut Bench, command| {
+    let withdrawn = |b: &mut TestMachine, command| {
         let known = b.read(access::revision);
         b.run(command).unwrap();
         let news = b.read(|tx| access::withdrawals(tx, known)).unwrap_or_default();
@@ -346,7 +346,7 @@ async fn neither_lies_nor_silence_of_a_tenants_host_change_the_verdicts_of_other
 
     let attach = m::AttachVolumeRequest { path: "own/v".into(), client: 7, ..Default::default() };
     s.attach_volume(from("host:h@own", attach)).await.unwrap();
-    let addr = ogee_mds_machine::bench::registration(1).addr;
+    let addr = ogee_mds_machine::test_machine::registration(1).addr;
     let lies = m::ClientReport {
         client: 7,
         waiting: vec![m::WaitingIo { volume: 1, seconds: 99, is_moving: false }],
@@ -390,7 +390,7 @@ async fn a_sample_with_impossible_numbers_is_refused() {
 }
 
 /// The invitation's id is the principal.
-fn invite(b: &mut Bench, by: &str, who: &str) -> Answer {
+fn invite(b: &mut TestMachine, by: &str, who: &str) -> Answer {
     let groups = Vec::from_iter(who.starts_with("host").then(|| "kvm".to_owned()));
     let row = InvitationRow {
         principal: who.parse().unwrap(),
@@ -401,7 +401,7 @@ fn invite(b: &mut Bench, by: &str, who: &str) -> Answer {
     b.run(Command::Access(AccessCommand::Invite { id: who.into(), row }))
 }
 
-fn joins(b: &mut Bench, who: &str, key: u8) -> bool {
+fn joins(b: &mut TestMachine, who: &str, key: u8) -> bool {
     let principal = who.parse().unwrap();
     let shown =
         ShownInvitation { id: who.into(), principal, expires_unix_ms: 9000, public_key: vec![key] };
@@ -410,7 +410,7 @@ fn joins(b: &mut Bench, who: &str, key: u8) -> bool {
 
 #[test]
 fn an_invitation_gives_one_key_a_certificate() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     assert!(!joins(&mut b, "storage:new", 1), "the metadata does not know it");
     invite(&mut b, "ann", "storage:new").unwrap();
     for who in ["storage:new", &Invitation::of_setup().to_string()] {
@@ -420,7 +420,7 @@ fn an_invitation_gives_one_key_a_certificate() {
 
 #[test]
 fn an_invitation_ends_with_a_cancellation_with_its_admin_and_with_its_tenant() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     change(&mut b, set_tenant("own", [None; 3]));
     invite(&mut b, "other", "viewer:bystander").unwrap();
     for (who, end) in [
@@ -441,7 +441,7 @@ fn an_invitation_ends_with_a_cancellation_with_its_admin_and_with_its_tenant() {
 
 #[test]
 fn a_cancelled_invitation_leaves_a_host_the_groups_that_it_had_before() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let add = vec!["a".into()];
     change(&mut b, AccessCommand::ChangeGroup { group: "kvm".into(), add, remove: vec![] });
     invite(&mut b, "eve", "host:a").unwrap();
@@ -451,7 +451,7 @@ fn a_cancelled_invitation_leaves_a_host_the_groups_that_it_had_before() {
 
 #[test]
 fn a_revocation_can_follow_invitations_but_not_through_the_admin_who_revokes() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     for (by, who) in [
         ("eve", "admin:a"),
         ("a", "admin:b"),

@@ -13,12 +13,12 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::MemStore;
-use ogee_mds_machine::bench::{Bench, GIB, create_policy, policy};
 use ogee_mds_machine::command::{Command, CommandOutcome, Envelope, RollbackPart};
 use ogee_mds_machine::namespace::{self, VolumeSelector};
 use ogee_mds_machine::row::{
     ClusterRow, Consistency, Counter, MetadataVersion, SnapshotRow, SnapshotState,
 };
+use ogee_mds_machine::test_machine::{GIB, TestMachine, create_policy, policy};
 use ogee_mds_machine::{MdsMachine, SharedRows, attach, version};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::grpc::services::*;
@@ -91,11 +91,11 @@ fn leads() -> Lead {
 }
 
 /// A service over the rows of a bench.
-fn service(bench: Bench) -> (Arc<Subjects>, Arc<LocalLog>) {
+fn service(bench: TestMachine) -> (Arc<Subjects>, Arc<LocalLog>) {
     service_on(bench, Network::default())
 }
 
-pub(super) fn service_on(bench: Bench, network: Network) -> (Arc<Subjects>, Arc<LocalLog>) {
+pub(super) fn service_on(bench: TestMachine, network: Network) -> (Arc<Subjects>, Arc<LocalLog>) {
     let next = AtomicU64::new(bench.log.len() as u64);
     let machine = Arc::new(Mutex::new(bench.machine));
     let log = Arc::new(LocalLog {
@@ -143,7 +143,7 @@ fn states(subjects: &Subjects) -> Vec<(String, SnapshotState)> {
 
 #[tokio::test(start_paused = true)]
 async fn of_two_attaches_at_once_only_one_is_granted() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("create");
     let (subjects, _) = service(bench);
     subjects.core.lead().await.expect("leads");
@@ -167,7 +167,7 @@ async fn of_two_attaches_at_once_only_one_is_granted() {
 async fn two_recoveries_from_one_copy_issue_no_number_twice() {
     ogee_test_network::use_memory_network();
     let recover = async |seen| {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         bench.create("a", GIB).expect("create");
         bench.run(Command::NoteOutdated { chunkserver: ChunkserverId(1), seen }).expect("noted");
         let (subjects, _) = service(bench);
@@ -189,7 +189,7 @@ async fn two_recoveries_from_one_copy_issue_no_number_twice() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_finishes_what_another_left_unfinished() {
-    let mut bench = Bench::with_pool(2);
+    let mut bench = TestMachine::with_pool(2);
     bench.create("a", GIB).expect("create");
     bench.attach("a", 1);
     bench.allocate("a", 0, 1).expect("placed");
@@ -221,7 +221,7 @@ async fn a_leader_finishes_what_another_left_unfinished() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failing_job_shows_in_status_and_starves_no_other_job_or_item() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("create");
     // The runs of the first policy have a remark about its 65 volumes.
     for n in 0..64 {
@@ -251,7 +251,7 @@ async fn a_failing_job_shows_in_status_and_starves_no_other_job_or_item() {
 
 #[tokio::test(start_paused = true)]
 async fn io_waits_where_nobody_leads_though_all_are_up() {
-    let (subjects, _) = service(Bench::with_pool(2));
+    let (subjects, _) = service(TestMachine::with_pool(2));
     let stopped = || {
         subjects
             .health
@@ -280,7 +280,7 @@ async fn io_waits_where_nobody_leads_though_all_are_up() {
 
 #[tokio::test(start_paused = true)]
 async fn who_fell_silent_just_now_may_be_dead() {
-    let (subjects, _) = service(Bench::with_pool(2));
+    let (subjects, _) = service(TestMachine::with_pool(2));
     let hear = |ids: std::ops::RangeInclusive<u32>| {
         ids.for_each(|id| subjects.live.heard(ChunkserverId(id), Vitals::default()))
     };
@@ -298,7 +298,7 @@ async fn who_fell_silent_just_now_may_be_dead() {
 #[tokio::test(start_paused = true)]
 async fn a_group_that_another_leader_left_is_dropped_whole() {
     let unfinished = || {
-        let mut bench = Bench::with_pool(2);
+        let mut bench = TestMachine::with_pool(2);
         for path in ["a", "b", "c"] {
             bench.create(path, GIB).expect("create");
         }
@@ -338,7 +338,7 @@ async fn the_first_leader_forms_the_cluster_once() {
     let store = Arc::new(MemStore::new());
     let shared = SharedRows::new(store.clone());
     let machine = MdsMachine::new(shared.clone());
-    let (subjects, _) = service(Bench { store, shared, machine, log: vec![] });
+    let (subjects, _) = service(TestMachine { store, shared, machine, log: vec![] });
     let cluster = || subjects.core.read(|tx| Ok(tx.get::<ClusterRow>(&())?)).expect("rows");
     assert_eq!(cluster(), None);
     round(&subjects).await;
@@ -350,7 +350,7 @@ async fn the_first_leader_forms_the_cluster_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("create");
     let epoch = bench.attach("a", 1);
     let (subjects, log) = service(bench);
@@ -385,14 +385,14 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("create");
     let (subjects, _) = service(bench);
     subjects.core.lead().await.expect("leads");
     let (volume, row) = subjects.core.read(|tx| namespace::volume(tx, "a")).expect("volume");
     let expected = subjects.core.read(|tx| attach::expected(tx, &row)).expect("expected");
     // Somebody attaches between the look and the command.
-    let attached = ogee_mds_machine::bench::open(VolumeSelector::Path("a".into()), 9, None);
+    let attached = ogee_mds_machine::test_machine::open(VolumeSelector::Path("a".into()), 9, None);
     assert!(matches!(subjects.core.propose(attached).await, Ok(CommandOutcome::Attached(_))));
     let stale = Command::CreateSnapshot {
         volume,
@@ -421,7 +421,7 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
 #[tokio::test(start_paused = true)]
 async fn new_segments_avoid_a_copyset_whose_majority_is_damaged_on_living_disks() {
     use ogee_common::id::{ChunkserverId, PoolId, ReplicaId};
-    let (subjects, _) = service(Bench::with_pool(2));
+    let (subjects, _) = service(TestMachine::with_pool(2));
     for n in [1_u32, 2] {
         let failed = vec![ReplicaId(n.into())];
         subjects.live.heard(
@@ -435,12 +435,13 @@ async fn new_segments_avoid_a_copyset_whose_majority_is_damaged_on_living_disks(
 
 #[tokio::test(start_paused = true)]
 async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("create");
     let own = bench.attach("a", 1);
     let volume = bench.row("a").0;
     let (subjects, log) = service(bench);
-    let steal = ogee_mds_machine::bench::open(VolumeSelector::Path("a".into()), 2, Some(own));
+    let steal =
+        ogee_mds_machine::test_machine::open(VolumeSelector::Path("a".into()), 2, Some(own));
     let detach = Command::DetachVolume {
         volume,
         epoch: ogee_common::id::AttachEpoch(own.0 + 1),
@@ -479,7 +480,7 @@ fn attempt<T: Clone>(call: u8, message: &T) -> tonic::Request<T> {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_retry_gets_a_snapshot_or_group_that_exists() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("create");
     bench.create("b", GIB).expect("create");
     let mds = rpc(&service(bench).0);
@@ -501,7 +502,7 @@ async fn only_a_retry_gets_a_snapshot_or_group_that_exists() {
 async fn the_quiesce_of_a_retry_does_not_confirm_an_earlier_commit() {
     use ogee_proto::mds::{WatchAttachRequest, attach_event::Event};
     use tokio_stream::StreamExt as _;
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("create");
     let epoch = bench.attach("a", 1);
     bench.allocate("a", 0, 1).expect("placed");
@@ -534,7 +535,7 @@ async fn the_quiesce_of_a_retry_does_not_confirm_an_earlier_commit() {
 
 /// A service with a volume `a` that has a snapshot `s`, a placed segment and the client 1.
 fn attached_with_snapshot() -> (Arc<Subjects>, Arc<LocalLog>) {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("create");
     bench.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     bench.attach("a", 1);
@@ -605,7 +606,7 @@ async fn the_trash_keeps_its_times_and_its_order_whatever_the_clocks_and_leaders
     use ogee_mds_machine::trash::TrashCommand;
     const HOUR_MS: u64 = 3_600_000;
     let today = ogee_common::clock::unix_ms();
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     for (path, now_unix_ms, hours) in [("ahead", 2 * today, 1), ("behind", 1, 30)] {
         bench.create(path, GIB).expect("create");
         let command = Command::Trash(TrashCommand::TrashVolume {
@@ -671,7 +672,7 @@ async fn a_gone_client_is_shown_and_only_its_own_attach_is_taken() {
 
 #[tokio::test(start_paused = true)]
 async fn a_command_of_a_newer_level_stays_out_of_the_log_until_the_upgrade_is_finalised() {
-    let mut bench = Bench::empty();
+    let mut bench = TestMachine::empty();
     bench.run(Command::FormCluster { cluster: [1; 16] }).expect("form");
     let (subjects, _) = service(bench);
     let newer = || Command::LimitRebalance { bytes_per_second: 1 };

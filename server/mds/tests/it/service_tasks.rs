@@ -5,7 +5,7 @@ use crate::harness::{Client, MdsGroup, kind, refused};
 use crate::virtual_time::{LATENCY, assert_elapsed, simulate};
 use ogee_common::clock::now;
 use ogee_mds::limits::SERVICE_TASK_LEASE;
-use ogee_mds_machine::bench::backup_of;
+use ogee_mds_machine::test_machine::backup_of;
 use ogee_proto::MdsErrorKind as K;
 use ogee_proto::mds::{self as m};
 use ogee_test_support::wait;

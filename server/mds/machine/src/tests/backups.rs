@@ -1,13 +1,13 @@
 //! Volumes that have backing backups: what inherits it, what is refused meanwhile, and where their
 //! segments lie.
 
-use crate::bench::{Bench, GIB, MoveWorker, volume};
 use crate::command::{Command, CommandOutcome, Grant};
 use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use crate::row::{BackupRow, Consistency, SalvageRow, ServiceTaskState, VolumeOptionsRow};
 use crate::salvage::SalvageCommand;
 use crate::service_tasks::{self, ServiceTaskCommand};
+use crate::test_machine::{GIB, MoveWorker, TestMachine, volume};
 use crate::{attach, backups, filled, layers};
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex, VolumeSnapshotId};
 use ogee_proto::Work;
@@ -28,7 +28,7 @@ fn backup(size_bytes: u64) -> BackupRow {
 }
 
 fn lazy_with(
-    b: &mut Bench,
+    b: &mut TestMachine,
     path: &str,
     backup: BackupRow,
     placements: Vec<Vec<CopysetId>>,
@@ -57,7 +57,7 @@ fn creation(
 
 /// A lazy clone of a new snapshot of `source`. Its own segments lie in copyset 3.
 fn lazy_clone(
-    b: &mut Bench,
+    b: &mut TestMachine,
     source: &str,
     path: &str,
     backup_bytes: u64,
@@ -68,29 +68,29 @@ fn lazy_clone(
 }
 
 /// A volume of 4 GiB on a backup of a bit more than 2.
-fn lazy(b: &mut Bench, path: &str) -> LayerId {
+fn lazy(b: &mut TestMachine, path: &str) -> LayerId {
     let placements = vec![vec![CopysetId(1); 64], vec![CopysetId(2); 64]];
     volume(lazy_with(b, path, backup(2 * GIB + 4096), placements)).expect("create").layer
 }
 
-fn below(b: &Bench, path: &str) -> Option<LayerId> {
+fn below(b: &TestMachine, path: &str) -> Option<LayerId> {
     let layer = b.row(path).1.layer;
     b.read(|tx| backups::below(tx, layer)).map(|(layer, _)| layer)
 }
 
-fn placed(b: &Bench, path: &str) -> Vec<(u32, CopysetId)> {
+fn placed(b: &TestMachine, path: &str) -> Vec<(u32, CopysetId)> {
     let layer = b.row(path).1.layer;
     let rows = b.read(|tx| layers::placement(tx, layer, &tx.expect(&layer)?, SegmentIndex(0), 64));
     rows.into_iter().map(|(index, row)| (index.0, row.copysets[0])).collect()
 }
 
-fn flatten(b: &mut Bench, path: &str) -> Result<CommandOutcome, CommandRefusal> {
+fn flatten(b: &mut TestMachine, path: &str) -> Result<CommandOutcome, CommandRefusal> {
     b.run(Command::FlattenVolume { path: path.into(), cancels: false })
 }
 
 #[test]
 fn every_segment_of_the_backup_is_placed_for_all_that_will_depend_on_it() {
-    let mut b = Bench::with_pool(3);
+    let mut b = TestMachine::with_pool(3);
     let layer = lazy(&mut b, "a");
     let all = [(0, CopysetId(1)), (1, CopysetId(2)), (2, CopysetId(1))];
     assert_eq!(placed(&b, "a"), all);
@@ -115,7 +115,7 @@ fn every_segment_of_the_backup_is_placed_for_all_that_will_depend_on_it() {
 
 #[test]
 fn what_depends_on_the_layer_depends_on_the_backup_until_it_is_complete() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     let layer = lazy(&mut b, "a");
     let first = b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     b.clone_of(&first, "c").expect("clone");
@@ -150,7 +150,7 @@ fn what_depends_on_the_layer_depends_on_the_backup_until_it_is_complete() {
 
 #[test]
 fn the_row_goes_with_the_layer() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let placements = vec![vec![CopysetId(1); 64]];
     volume(lazy_with(&mut b, "a", backup(GIB), placements)).expect("create");
     let snapshot = b.snapshot("a", None, Consistency::Detached).expect("snapshot");
@@ -166,7 +166,7 @@ fn the_row_goes_with_the_layer() {
 
 #[test]
 fn nonsense_is_refused_and_leaves_nothing() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let one = vec![vec![CopysetId(1); 64]];
     assert!(matches!(
         lazy_with(&mut b, "a", backup(5 * GIB), one.clone()),
@@ -193,9 +193,9 @@ fn nonsense_is_refused_and_leaves_nothing() {
 }
 
 /// What an attach of a volume would be told about its backup, by the very command.
-fn granted(b: &mut Bench, path: &str) -> Grant {
+fn granted(b: &mut TestMachine, path: &str) -> Grant {
     let takes_over = b.row(path).1.attached.map(|a| a.epoch);
-    let attach = crate::bench::open(VolumeSelector::Path(path.into()), 5, takes_over);
+    let attach = crate::test_machine::open(VolumeSelector::Path(path.into()), 5, takes_over);
     match b.run(attach) {
         Ok(CommandOutcome::Attached(grant)) => *grant,
         other => panic!("{other:?}"),
@@ -204,7 +204,7 @@ fn granted(b: &mut Bench, path: &str) -> Grant {
 
 #[test]
 fn a_grant_has_ancestry_and_backup_of_one_state() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     let layer = lazy(&mut b, "a");
     let first = b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     b.clone_of(&first, "c").expect("clone");
@@ -233,7 +233,7 @@ fn a_grant_has_ancestry_and_backup_of_one_state() {
 
 #[test]
 fn a_whole_salvage_after_the_last_pass_keeps_a_restore_open() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     let layer = lazy(&mut b, "a");
     let copyset = CopysetId(1);
     b.run(Command::Salvage(SalvageCommand::AcceptOlder { copysets: [copyset].into() }))
@@ -251,7 +251,7 @@ fn a_whole_salvage_after_the_last_pass_keeps_a_restore_open() {
 
 #[test]
 fn a_volume_that_gets_a_lazy_restore_needs_the_backup_and_its_older_snapshots_do_not() {
-    let mut b = Bench::with_pool(3);
+    let mut b = TestMachine::with_pool(3);
     b.create("a", GIB).expect("create");
     b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     let layer = lazy(&mut b, "new");
@@ -264,7 +264,7 @@ fn a_volume_that_gets_a_lazy_restore_needs_the_backup_and_its_older_snapshots_do
 
 #[test]
 fn a_lazy_clone_places_only_the_segments_that_it_does_not_inherit() {
-    let mut b = Bench::with_pool(3);
+    let mut b = TestMachine::with_pool(3);
     lazy(&mut b, "template");
     lazy_clone(&mut b, "template", "vm", 4 * GIB).expect("create");
     let copysets: Vec<u32> = placed(&b, "vm").iter().map(|(_, copyset)| copyset.0).collect();
@@ -275,7 +275,7 @@ fn a_lazy_clone_places_only_the_segments_that_it_does_not_inherit() {
 
 #[test]
 fn a_lazy_clone_reads_only_its_own_backup_and_is_complete_after_its_ancestors() {
-    let mut b = Bench::with_pool(3);
+    let mut b = TestMachine::with_pool(3);
     let template = lazy(&mut b, "template");
     let snapshot = b.snapshot("template", None, Consistency::Detached).expect("snapshot");
     b.clone_of(&snapshot, "between").expect("clone");
@@ -297,14 +297,14 @@ fn a_lazy_clone_reads_only_its_own_backup_and_is_complete_after_its_ancestors() 
 
 #[test]
 fn a_move_has_an_old_lazy_snapshot_hydrated_or_fails() {
-    let mut b = Bench::with_pool(3);
+    let mut b = TestMachine::with_pool(3);
     let layer = lazy(&mut b, "a");
     b.snapshot("a", Some("old"), Consistency::Detached).expect("snapshot");
     super::replacement::stage(&mut b, "a", None, 4 * GIB).expect("staged");
     super::replacement::replace(&mut b, "a", "a.new").expect("restored in place");
     b.finish_tasks();
     b.add_second_pool(1);
-    let start = |b: &mut Bench| {
+    let start = |b: &mut TestMachine| {
         let mut worker = MoveWorker::start(b, "a", "q");
         for _ in 0..2 {
             assert!(worker.advance(b, 0, None).waits_for.contains("hydrate"));

@@ -1,23 +1,23 @@
 //! Clones that come and go leave nothing in the metadata but spans of deleted ids.
 //! `OGEE_CLONE_CYCLES` sets their number (`make test-all ONLY=clone-cycles`).
 
-use crate::bench::{Bench, GIB};
 use crate::command::Command;
 use crate::row::Consistency;
+use crate::test_machine::{GIB, TestMachine};
 use crate::{layers, tasks};
 use ogee_common::id::{CopysetId, LayerId};
 
 /// Clones that are made together, and then deleted in another order.
 const BATCH: u64 = 10;
 
-fn write_segment(bench: &mut Bench, path: &str, segment: u32, copyset: u32) {
+fn write_segment(bench: &mut TestMachine, path: &str, segment: u32, copyset: u32) {
     let epoch = bench.attach(path, 7);
     bench.allocate(path, segment, copyset).expect("placed");
     let volume = bench.row(path).0;
     bench.run(Command::DetachVolume { volume, epoch, unclean: false }).expect("detach");
 }
 
-fn do_tasks(bench: &mut Bench, copyset: CopysetId) {
+fn do_tasks(bench: &mut TestMachine, copyset: CopysetId) {
     loop {
         let due = bench.read(|tx| tasks::of_copyset(tx, copyset));
         if due.is_empty() {
@@ -32,11 +32,11 @@ fn do_tasks(bench: &mut Bench, copyset: CopysetId) {
 fn clone_cycles_leave_the_metadata_as_it_was() {
     let cycles: u64 =
         std::env::var("OGEE_CLONE_CYCLES").map_or(300, |n| n.parse().expect("a number"));
-    let mut bench = Bench::with_pool(2);
+    let mut bench = TestMachine::with_pool(2);
     bench.create("golden", 2 * GIB).expect("a volume");
     write_segment(&mut bench, "golden", 0, 1);
     let image = bench.snapshot("golden", Some("v1"), Consistency::Detached).expect("snapshot");
-    let deleted = |bench: &Bench| bench.read(|tx| layers::deleted(tx, LayerId(0), 9));
+    let deleted = |bench: &TestMachine| bench.read(|tx| layers::deleted(tx, LayerId(0), 9));
     let mut first_rows = None;
     for batch in 1..=cycles / BATCH {
         let before = deleted(&bench);

@@ -1,15 +1,15 @@
 //! What the copy engine and its callers ask the state machine.
 
-use crate::bench::Bench;
 use crate::command::Command;
 use crate::row::{Consistency, CopysetRow, LayerRow, TaskKind};
 use crate::salvage::{DeadCopyset, SalvageCommand};
+use crate::test_machine::TestMachine;
 use crate::{layers, tasks};
 use ogee_common::id::CopysetId;
 
 #[test]
 fn every_copyset_of_a_large_layer_is_found_and_a_lost_one_only_if_it_was_used() {
-    let mut b = Bench::with_pool(4);
+    let mut b = TestMachine::with_pool(4);
     b.create("a", 100 << 30).expect("create");
     b.attach("a", 1);
     for (index, copyset) in (0..98).map(|index| (index, 1)).chain([(98, 2), (99, 3)]) {
@@ -31,7 +31,7 @@ fn every_copyset_of_a_large_layer_is_found_and_a_lost_one_only_if_it_was_used() 
 
 #[test]
 fn a_volume_is_behind_while_more_than_three_of_its_merges_wait() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", 1 << 30).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("allocate");
@@ -52,7 +52,7 @@ fn a_volume_is_behind_while_more_than_three_of_its_merges_wait() {
 
 #[test]
 fn a_seal_does_not_wait_behind_a_long_queue_of_merges() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     for (path, copyset) in [("a", 1), ("elsewhere", 2)] {
         b.create(path, 1 << 30).expect("create");
         b.attach(path, 1);

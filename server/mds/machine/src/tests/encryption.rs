@@ -3,12 +3,12 @@
 use super::options::create_with;
 use super::replacement::{replace, stage};
 use crate::attach::{Applicant, AttachWay};
-use crate::bench::{Bench, GIB, tool};
 use crate::command::Command;
 use crate::encryption::{FORMER_KEYS_MAX, former_keys, has_former_keys, key_of};
 use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use crate::row::{Consistency, VolumeOptionsRow};
+use crate::test_machine::{GIB, TestMachine, tool};
 use crate::trash::{TICK_MS_MAX, TrashCommand, clock_ms};
 use ogee_proto::mds::WrappedKey;
 
@@ -17,20 +17,20 @@ pub(super) fn wrapped(data_key: u64, fingerprint: u64) -> WrappedKey {
 }
 
 /// `a` and `b` have the data keys 1 and 2.
-fn three_volumes() -> Bench {
-    let mut b = Bench::with_pool(1);
+fn three_volumes() -> TestMachine {
+    let mut b = TestMachine::with_pool(1);
     for (path, key) in [("plain", None), ("a", Some(wrapped(1, 0))), ("b", Some(wrapped(2, 0)))] {
         create_with(&mut b, path, VolumeOptionsRow { key, ..Default::default() });
     }
     b
 }
 
-fn key(b: &Bench, path: &str) -> Option<WrappedKey> {
+fn key(b: &TestMachine, path: &str) -> Option<WrappedKey> {
     let (id, _) = b.row(path);
     b.read(|tx| key_of(tx, id))
 }
 
-fn rekey(b: &mut Bench, path: &str, key: WrappedKey) -> Result<(), CommandRefusal> {
+fn rekey(b: &mut TestMachine, path: &str, key: WrappedKey) -> Result<(), CommandRefusal> {
     b.run(Command::Rekey { volume: b.row(path).0, key, keep_ms: Some(TICK_MS_MAX) }).map(drop)
 }
 

@@ -1,7 +1,7 @@
 //! A replica whose store fails one read must stop. It must not take the row for missing.
 
-use crate::bench::{Bench, GIB};
 use crate::command::{Command, Envelope};
+use crate::test_machine::{GIB, TestMachine};
 use crate::trash::TrashCommand;
 use crate::{MdsMachine, SharedRows};
 use ogee_common::id::Term;
@@ -59,7 +59,7 @@ impl MetaStore for FlakyStore {
 
 #[test]
 fn no_deletion_goes_on_after_a_failed_read() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("team/db", GIB).expect("create");
     let path = || "team/db".to_owned();
     let to_trash = TrashCommand::TrashVolume { path: path(), takes: true, keep_ms: 9 };

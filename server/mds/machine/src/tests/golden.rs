@@ -7,8 +7,6 @@ use crate::access::{
     AccessCommand, MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow,
 };
 use crate::attach::{Applicant, AttachWay};
-use crate::bench::backup_of;
-use crate::bench::registration;
 use crate::command::RollbackPart;
 use crate::command::{
     COMMAND_VERSION, Command, CommandOutcome, Envelope, ExpectedHead, GroupPart, decode_answer,
@@ -37,6 +35,8 @@ use crate::salvage::{DeadCopyset, SalvageCommand};
 use crate::scrubs::ScrubOrderRow;
 use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use crate::tenants::{FormerTenantRow, TenantRow};
+use crate::test_machine::backup_of;
+use crate::test_machine::registration;
 use crate::trash::TrashCommand;
 use crate::tx::{decode_row, encode_row};
 use ogee_common::id::{
@@ -373,7 +373,7 @@ fn policy_spec() -> PolicySpec {
         filter: Some(filter),
         volumes: vec![3],
         together: true,
-        mirror: crate::bench::mirror_policy("p", "west", &[]).mirror,
+        mirror: crate::test_machine::mirror_policy("p", "west", &[]).mirror,
         keep_snapshots: Some(Keep {
             last: 1,
             hourly: 2,
@@ -383,7 +383,7 @@ fn policy_spec() -> PolicySpec {
             yearly: 6,
         }),
         bandwidth: 300,
-        ..crate::bench::policy("p")
+        ..crate::test_machine::policy("p")
     }
 }
 
@@ -558,7 +558,7 @@ fn commands() -> Vec<Command> {
         },
         Command::ReplicasCreated { replicas: vec![(CopysetId(1), ReplicaId(2))] },
         Command::TasksDone { done: vec![(6, CopysetId(1))] },
-        crate::bench::create_pool("p", vec![vec![ChunkserverId(1)]]),
+        crate::test_machine::create_pool("p", vec![vec![ChunkserverId(1)]]),
         Command::Pool(PoolCommand::Set {
             name: "p".into(),
             replicas: Some(3),

@@ -2,18 +2,18 @@
 //! across volumes with scripted clients (`server/mds/tests/it/group_snapshots.rs`) and real
 //! processes (`testing/process/tests/process/group_snapshots.rs`).
 
-use crate::bench::{Bench, GIB, group};
 use crate::command::Command;
 use crate::refusal::CommandRefusal;
 use crate::row::{
     Consistency, GroupedRow, LayerRow, SnapshotGroupRow, SnapshotState, UnsettledRow,
 };
+use crate::test_machine::{GIB, TestMachine, group};
 use crate::{groups, info, snapshots, tasks};
 use ogee_common::id::{CopysetId, SnapshotGroupId, VolumeSnapshotId};
 
 /// Two attached volumes `a` and `b` with a segment each, and a detached one `c`.
-fn three() -> Bench {
-    let mut b = Bench::with_pool(4);
+fn three() -> TestMachine {
+    let mut b = TestMachine::with_pool(4);
     for path in ["a", "b", "c"] {
         b.create(path, 4 * GIB).expect("create");
     }
@@ -28,7 +28,7 @@ fn all(consistency: Consistency) -> [(&'static str, &'static str, Consistency); 
     [("b", "s", consistency), ("a", "s", Consistency::Quiesced), ("c", "s", consistency)]
 }
 
-fn states(b: &Bench) -> Vec<(String, SnapshotState)> {
+fn states(b: &TestMachine) -> Vec<(String, SnapshotState)> {
     ["a", "b", "c"]
         .into_iter()
         .filter_map(|path| {
@@ -39,7 +39,7 @@ fn states(b: &Bench) -> Vec<(String, SnapshotState)> {
         .collect()
 }
 
-fn do_tasks(b: &mut Bench, copyset: u32) {
+fn do_tasks(b: &mut TestMachine, copyset: u32) {
     let copyset = CopysetId(copyset);
     let done = b
         .read(|tx| tasks::of_copyset(tx, copyset))
@@ -49,7 +49,7 @@ fn do_tasks(b: &mut Bench, copyset: u32) {
     b.run(Command::TasksDone { done }).expect("done");
 }
 
-fn nothing_left(b: &Bench) {
+fn nothing_left(b: &TestMachine) {
     let left = b.read(|tx| {
         Ok((
             tx.scan::<SnapshotGroupRow>(&(), None, 9)?.len(),
@@ -126,8 +126,9 @@ fn a_group_is_made_whole_or_not_at_all() {
 #[test]
 fn a_dropped_group_leaves_nothing_but_higher_seqs() {
     let mut b = three();
-    let seq =
-        |b: &Bench, path: &str| b.read(|tx| Ok(tx.expect::<LayerRow>(&b.row(path).1.layer)?)).seq.0;
+    let seq = |b: &TestMachine, path: &str| {
+        b.read(|tx| Ok(tx.expect::<LayerRow>(&b.row(path).1.layer)?)).seq.0
+    };
     for consistency in [Consistency::Quiesced, Consistency::Bypassed] {
         let before = seq(&b, "b");
         let (id, made) = b.group(&all(consistency)).expect("group");
@@ -151,7 +152,7 @@ fn a_dropped_group_leaves_nothing_but_higher_seqs() {
 fn a_bypassed_client_must_be_sealed_off_first() {
     let mut b = three();
     let (id, _) = b.group(&all(Consistency::Bypassed)).expect("group");
-    let sealed = |b: &Bench| b.read(|tx| groups::bypassed_are_sealed(tx, id));
+    let sealed = |b: &TestMachine| b.read(|tx| groups::bypassed_are_sealed(tx, id));
     assert!(!sealed(&b));
     assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(CommandRefusal::SnapshotInProgress));
     do_tasks(&mut b, 2);
@@ -198,7 +199,7 @@ fn the_seal_of_an_older_attach_is_not_waited_for() {
     nothing_left_in_progress(&b);
 }
 
-fn nothing_left_in_progress(b: &Bench) {
+fn nothing_left_in_progress(b: &TestMachine) {
     let left = b.read(|tx| {
         Ok(tx.scan::<SnapshotGroupRow>(&(), None, 9)?.len()
             + tx.scan::<UnsettledRow>(&(), None, 9)?.len())

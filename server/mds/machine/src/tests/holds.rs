@@ -1,19 +1,19 @@
 //! A switch to another pool needs its hold, and keeps the guest's rights.
 
 use crate::attach::AttachWay;
-use crate::bench::{Bench, GIB, MoveWorker, tool};
 use crate::command::Command;
 use crate::holds::{self, HoldFailure};
 use crate::refusal::CommandRefusal;
 use crate::row::{Consistency, LayerRow};
+use crate::test_machine::{GIB, MoveWorker, TestMachine, tool};
 use crate::{Halt, attach, layers, tx::Tx};
 use ogee_common::id::AttachEpoch;
 
 const TOKEN: u64 = 7;
 const WORKER: AttachEpoch = AttachEpoch(3 << 20);
 
-fn held(is_attached: bool) -> Bench {
-    let mut b = Bench::with_pool(1);
+fn held(is_attached: bool) -> TestMachine {
+    let mut b = TestMachine::with_pool(1);
     let volume = b.create("a", GIB).expect("create").id;
     b.create("copy", GIB).expect("create");
     if is_attached {
@@ -24,7 +24,7 @@ fn held(is_attached: bool) -> Bench {
 }
 
 /// Why a switch would be refused now.
-fn failure(b: &Bench) -> CommandRefusal {
+fn failure(b: &TestMachine) -> CommandRefusal {
     let head = b.row("copy").1.layer;
     let mut row = b.row("a").1;
     match holds::switch(&mut Tx::new(&*b.store), &mut row, TOKEN, head, WORKER) {
@@ -86,7 +86,7 @@ fn a_client_that_a_recovery_forgot_cannot_detach_its_successor() {
 
 #[test]
 fn the_old_head_counts_as_read_until_its_copysets_have_sealed_it() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     b.add_second_pool(1);
     b.attach("a", 1);

@@ -1,9 +1,9 @@
 //! Who reaches a volume through a group, and what it takes to end that.
 
 use crate::access::{self, AccessCommand, MemberRow};
-use crate::bench::{Bench, GIB, open, tool};
 use crate::command::{Command, Envelope};
 use crate::namespace::VolumeSelector;
+use crate::test_machine::{GIB, TestMachine, open, tool};
 use crate::{host_groups, info};
 use ogee_proto::MdsErrorKind as Kind;
 
@@ -12,30 +12,30 @@ fn words(text: &str) -> Vec<String> {
 }
 
 /// Returns the names whose tickets the command withdraws.
-fn change(b: &mut Bench, command: AccessCommand) -> Result<Vec<String>, Kind> {
+fn change(b: &mut TestMachine, command: AccessCommand) -> Result<Vec<String>, Kind> {
     let known = b.read(access::revision);
     b.run(Command::Access(command)).map_err(|refusal| refusal.kind())?;
     let news = b.read(|tx| access::withdrawals(tx, known)).unwrap_or_default();
     Ok(news.list.into_iter().map(|one| one.name).collect())
 }
 
-fn group(b: &mut Bench, add: &str, remove: &str) -> Result<Vec<String>, Kind> {
+fn group(b: &mut TestMachine, add: &str, remove: &str) -> Result<Vec<String>, Kind> {
     change(
         b,
         AccessCommand::ChangeGroup { group: "g".into(), add: words(add), remove: words(remove) },
     )
 }
 
-fn assign(b: &mut Bench, add: &str, remove: &str) -> Result<Vec<String>, Kind> {
+fn assign(b: &mut TestMachine, add: &str, remove: &str) -> Result<Vec<String>, Kind> {
     change(b, AccessCommand::Assign { path: "v".into(), add: words(add), remove: words(remove) })
 }
 
-fn reaches(b: &Bench, who: &str) -> bool {
+fn reaches(b: &TestMachine, who: &str) -> bool {
     let volume = b.row("v").0;
     b.read(|tx| access::reaches(tx, &who.parse().unwrap(), volume))
 }
 
-fn run_on(b: &mut Bench, host: &str, command: Command) -> Result<(), Kind> {
+fn run_on(b: &mut TestMachine, host: &str, command: Command) -> Result<(), Kind> {
     let caller = Some(host_groups::host(host));
     let envelope = Envelope { now_unix_ms: 1, request: None, caller, command };
     b.apply(&envelope).map(drop).map_err(|refusal| refusal.kind())
@@ -43,7 +43,7 @@ fn run_on(b: &mut Bench, host: &str, command: Command) -> Result<(), Kind> {
 
 #[test]
 fn all_has_each_host_that_joins_later_but_none_of_a_tenant() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("v", GIB).unwrap();
     assign(&mut b, "group:all", "").unwrap();
     for principal in words("host:a host:b host:c@tenant") {
@@ -58,7 +58,7 @@ fn all_has_each_host_that_joins_later_but_none_of_a_tenant() {
 
 #[test]
 fn neither_a_guest_nor_its_destination_loses_its_last_right() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let volume = b.create("v", GIB).unwrap().id;
     assign(&mut b, "group:g", "").unwrap();
     group(&mut b, "a b c", "").unwrap();

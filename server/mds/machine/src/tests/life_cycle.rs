@@ -1,15 +1,15 @@
 //! Ids, parents and group rollbacks. `oracle` checks the data of what outlives its source.
 
-use crate::bench::{Bench, GIB};
 use crate::command::{Command, RollbackPart, VolumeInfo};
 use crate::refusal::CommandRefusal;
 use crate::row::{Consistency, LayerRow, PurgedVolumeRow, Row, SnapshotRow, VolumeRow};
+use crate::test_machine::{GIB, TestMachine};
 use crate::{attach, info, tasks};
 use ogee_common::id::CopysetId;
 
 /// Volume 1 is `tpl`, snapshot 1 is `tpl@v1`, and `k` is its clone.
-fn cloned() -> Bench {
-    let mut b = Bench::with_pool(1);
+fn cloned() -> TestMachine {
+    let mut b = TestMachine::with_pool(1);
     let volume = b.create("tpl", GIB).expect("create").id;
     let epoch = b.attach("tpl", 1);
     b.allocate("tpl", 0, 1).expect("placed");
@@ -19,12 +19,12 @@ fn cloned() -> Bench {
     b
 }
 
-fn describe(b: &Bench, path: &str) -> VolumeInfo {
+fn describe(b: &TestMachine, path: &str) -> VolumeInfo {
     let (id, row) = b.row(path);
     b.read(|tx| info::volume(tx, id, &row))
 }
 
-fn finish_tasks(b: &mut Bench) {
+fn finish_tasks(b: &mut TestMachine) {
     while let Some((task, _)) = b.read(|tx| tasks::of_copyset(tx, CopysetId(1))).pop() {
         b.run(Command::TasksDone { done: vec![(task, CopysetId(1))] }).expect("done");
     }

@@ -1,6 +1,5 @@
 //! Rules of mirrors that one site can show. The tests of `ogee-mds` run two sites together.
 
-use crate::bench::{Bench, GIB, tool};
 use crate::command::{Command, CommandOutcome, Envelope};
 use crate::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange};
 use crate::mirrors::syncs::{BegunSync, NewSync, SyncCopy};
@@ -11,6 +10,7 @@ use crate::refusal::CommandRefusal;
 use crate::replacement::StagedContent;
 use crate::row::{LayerRow, SnapshotRow, VolumeOptionsRow, VolumeRow};
 use crate::salvage::SalvageCommand;
+use crate::test_machine::{GIB, TestMachine, tool};
 use crate::tx::Tx;
 use crate::{Step, bench};
 use ogee_common::id::{AttachEpoch, CopysetId, PeerId, VolumeId, VolumeSnapshotId};
@@ -24,7 +24,7 @@ const PEER: PeerId = PeerId(7);
 const NOW_MS: u64 = 1_800_000_000_000;
 const DAY_MS: u64 = 86_400_000;
 
-fn edit<T>(b: &Bench, change: impl FnOnce(&mut Tx<'_>) -> Step<T>) -> T {
+fn edit<T>(b: &TestMachine, change: impl FnOnce(&mut Tx<'_>) -> Step<T>) -> T {
     let mut tx = Tx::new(&*b.store);
     let result = change(&mut tx).unwrap();
     b.store.write(tx.into_batch(), Durability::Deferred).unwrap();
@@ -33,8 +33,8 @@ fn edit<T>(b: &Bench, change: impl FnOnce(&mut Tx<'_>) -> Step<T>) -> T {
 }
 
 /// A site with two copysets that is paired with [`PEER`].
-fn site() -> Bench {
-    let b = Bench::with_pool(2);
+fn site() -> TestMachine {
+    let b = TestMachine::with_pool(2);
     let own = PeerKey::generate();
     let current = Some(Pairing { theirs: own.public(), introduced_by: own.public(), own });
     edit(&b, |tx| {
@@ -45,7 +45,7 @@ fn site() -> Bench {
     b
 }
 
-fn run(b: &mut Bench, command: MirrorCommand) -> CommandOutcome {
+fn run(b: &mut TestMachine, command: MirrorCommand) -> CommandOutcome {
     let command = Command::Mirror(command.into());
     b.apply(&Envelope { now_unix_ms: NOW_MS, request: None, caller: None, command }).unwrap()
 }
@@ -84,7 +84,7 @@ fn clone_of_template(number: u64) -> SourceVolume {
 }
 
 /// Begins a sync of one volume, whose number is also its group. The `point` is also the holder.
-fn begin(b: &mut Bench, point: u64, source: &SourceVolume, running: &[u64]) -> BegunSync {
+fn begin(b: &mut TestMachine, point: u64, source: &SourceVolume, running: &[u64]) -> BegunSync {
     let known = b.read(|tx| by_disk(tx, PEER, source.disk));
     let header = SyncHeader {
         peer: PEER,
@@ -108,34 +108,34 @@ fn begin(b: &mut Bench, point: u64, source: &SourceVolume, running: &[u64]) -> B
     }
 }
 
-fn begin_copy(b: &mut Bench, point: u64, source: &SourceVolume) -> SyncCopy {
+fn begin_copy(b: &mut TestMachine, point: u64, source: &SourceVolume) -> SyncCopy {
     match begin(b, point, source, &[]) {
         BegunSync::Copy { copies, .. } => copies[0],
         other => panic!("{other:?}"),
     }
 }
 
-fn commit(b: &mut Bench, holder: u64) {
+fn commit(b: &mut TestMachine, holder: u64) {
     run(b, MirrorCommand::Commit { holder, stats: Default::default() });
 }
 
-fn sync(b: &mut Bench, point: u64, source: &SourceVolume) -> VolumeId {
+fn sync(b: &mut TestMachine, point: u64, source: &SourceVolume) -> VolumeId {
     let copy = begin_copy(b, point, source);
     commit(b, point);
     copy.volume
 }
 
-fn mirror(b: &Bench, id: VolumeId) -> MirrorRow {
+fn mirror(b: &TestMachine, id: VolumeId) -> MirrorRow {
     b.read(|tx| mirrors::of(tx, id))
 }
 
-fn change(b: &mut Bench, volume: VolumeId, change: RoleChange) {
+fn change(b: &mut TestMachine, volume: VolumeId, change: RoleChange) {
     let members = vec![ChangedMirror { volume, role: mirror(b, volume).role, point: None }];
     let groups = vec![ChangedGroup { point: 77, members }];
     run(b, MirrorCommand::Change { change, groups });
 }
 
-fn points(b: &Bench, id: VolumeId) -> Vec<(u64, PointHealth)> {
+fn points(b: &TestMachine, id: VolumeId) -> Vec<(u64, PointHealth)> {
     mirror(b, id).points.iter().map(|point| (point.id, point.health)).collect()
 }
 
@@ -252,8 +252,9 @@ fn no_policy_selects_a_staging_volume_or_a_rehearsal() {
         .unwrap();
     let filter = Some(VolumeFilter::default());
     let peer = b.read(|tx| Ok(tx.expect::<crate::peers::PeerRow>(&PEER)?)).name;
-    let spec = crate::bench::mirror_policy("all", &peer, &[]);
-    b.run(crate::bench::create_policy(ogee_proto::mds::PolicySpec { filter, ..spec })).unwrap();
+    let spec = crate::test_machine::mirror_policy("all", &peer, &[]);
+    b.run(crate::test_machine::create_policy(ogee_proto::mds::PolicySpec { filter, ..spec }))
+        .unwrap();
     let mirrored = b.read(|tx| Ok(tx.all::<MirrorRow>()?));
     assert_eq!(Vec::from_iter(mirrored.into_iter().map(|(id, _)| id)), [ordinary]);
 }

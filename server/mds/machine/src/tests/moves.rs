@@ -1,34 +1,34 @@
 //! Moves and chunkservers that are given up, by rule.
 
-use crate::bench::{Bench, register, registration};
 use crate::command::{Command, CommandOutcome};
 use crate::refusal::CommandRefusal;
 use crate::row::{CopysetRow, HostedRow, MoveRow, MoveState, OutReason, OutRow};
+use crate::test_machine::{TestMachine, register, registration};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
 const COPYSET: CopysetId = CopysetId(1);
 const NEW: ChunkserverId = ChunkserverId(4);
 
-fn bench() -> Bench {
-    let mut b = Bench::with_pool(2);
+fn bench() -> TestMachine {
+    let mut b = TestMachine::with_pool(2);
     b.run(register(registration(4))).expect("a fourth");
     b
 }
 
-fn row(b: &Bench) -> CopysetRow {
+fn row(b: &TestMachine) -> CopysetRow {
     b.read(|tx| Ok(tx.expect(&COPYSET)?))
 }
 
-fn moving(b: &Bench) -> Option<MoveRow> {
+fn moving(b: &TestMachine) -> Option<MoveRow> {
     b.read(|tx| Ok(tx.get(&COPYSET)?))
 }
 
-fn hosted(b: &Bench, id: ChunkserverId) -> bool {
+fn hosted(b: &TestMachine, id: ChunkserverId) -> bool {
     b.read(|tx| Ok(tx.get::<HostedRow>(&(id, COPYSET))?.is_some()))
 }
 
 fn start(
-    b: &mut Bench,
+    b: &mut TestMachine,
     removed: ReplicaId,
     to: ChunkserverId,
 ) -> Result<CommandOutcome, CommandRefusal> {
@@ -167,8 +167,9 @@ fn a_move_that_does_not_fit_is_refused() {
 #[test]
 fn what_a_person_gave_up_stays_so_and_what_is_empty_can_be_forgotten() {
     let mut b = bench();
-    let out = |b: &Bench, id| b.read(|tx| Ok(tx.get::<OutRow>(&id)?.map(|o| o.reason)));
-    let set = |b: &mut Bench, chunkserver, reason| b.run(Command::SetOut { chunkserver, reason });
+    let out = |b: &TestMachine, id| b.read(|tx| Ok(tx.get::<OutRow>(&id)?.map(|o| o.reason)));
+    let set =
+        |b: &mut TestMachine, chunkserver, reason| b.run(Command::SetOut { chunkserver, reason });
     set(&mut b, NEW, Some(OutReason::Asked)).expect("out");
     set(&mut b, NEW, Some(OutReason::Silent)).expect("out");
     assert_eq!(out(&b, NEW), Some(OutReason::Asked));
@@ -178,7 +179,8 @@ fn what_a_person_gave_up_stays_so_and_what_is_empty_can_be_forgotten() {
         set(&mut b, ChunkserverId(9), None),
         Err(CommandRefusal::NoSuchChunkserver(_))
     ));
-    let remove = |b: &mut Bench, chunkserver| b.run(Command::RemoveChunkserver { chunkserver });
+    let remove =
+        |b: &mut TestMachine, chunkserver| b.run(Command::RemoveChunkserver { chunkserver });
     assert!(
         matches!(remove(&mut b, NEW), Err(CommandRefusal::ChunkserverInUse { copysets: 0, .. })),
         "it is in"

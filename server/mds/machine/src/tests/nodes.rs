@@ -1,17 +1,17 @@
 //! Nodes of the MDS: numbers are never reused, and a folder keeps its own.
 
-use crate::bench::Bench;
 use crate::command::{Command, CommandOutcome};
 use crate::nodes::{self, NodeCommand};
 use crate::refusal::CommandRefusal;
 use crate::row::MdsNodeRow;
+use crate::test_machine::TestMachine;
 use ogee_common::limits::MDS_NODES_MAX;
 
-fn run(b: &mut Bench, command: NodeCommand) -> Result<CommandOutcome, CommandRefusal> {
+fn run(b: &mut TestMachine, command: NodeCommand) -> Result<CommandOutcome, CommandRefusal> {
     b.run(Command::MdsNode(command))
 }
 
-fn join(b: &mut Bench, node: u32, instance: u8, addr: &str) -> Result<u32, CommandRefusal> {
+fn join(b: &mut TestMachine, node: u32, instance: u8, addr: &str) -> Result<u32, CommandRefusal> {
     match run(b, NodeCommand::Join { node, instance: [instance; 16], addr: addr.into() })? {
         CommandOutcome::MdsNode(number) => Ok(number),
         other => panic!("{other:?}"),
@@ -19,8 +19,8 @@ fn join(b: &mut Bench, node: u32, instance: u8, addr: &str) -> Result<u32, Comma
 }
 
 /// Nodes 1 and 7, as configurations may number them.
-fn seeded() -> Bench {
-    let mut b = Bench::empty();
+fn seeded() -> TestMachine {
+    let mut b = TestMachine::empty();
     assert_eq!(join(&mut b, 0, 9, "a:9"), Err(CommandRefusal::NotFormed));
     let row = |n: u8| MdsNodeRow { addr: format!("a:{n}"), instance: [n; 16], removed: false };
     run(&mut b, NodeCommand::Seed { nodes: vec![(1, row(1)), (7, row(7))] }).expect("seeded");
@@ -28,7 +28,7 @@ fn seeded() -> Bench {
     b
 }
 
-fn numbers(b: &Bench) -> Vec<(u32, bool)> {
+fn numbers(b: &TestMachine) -> Vec<(u32, bool)> {
     let roster = b.read(|tx| Ok(nodes::roster(tx)?));
     roster.into_iter().map(|(number, row)| (number, row.removed)).collect()
 }

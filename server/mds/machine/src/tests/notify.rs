@@ -1,10 +1,10 @@
 //! Notification targets, and the record of failed backups.
 
-use crate::bench::{Bench, backup_of};
 use crate::command::{Command, CommandOutcome};
 use crate::events::{RecordedProblem, Severity};
 use crate::notify::*;
 use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
+use crate::test_machine::{TestMachine, backup_of};
 use ogee_common::id::ServiceTaskId;
 use ogee_proto::MdsErrorKind;
 
@@ -45,11 +45,11 @@ fn add(name: &str, id: u64) -> Command {
     Command::Notify(NotifyCommand::Add { name: name.into(), settings: settings(id) }.into())
 }
 
-fn progress_of(bench: &Bench, name: &str) -> NotifyProgress {
+fn progress_of(bench: &TestMachine, name: &str) -> NotifyProgress {
     bench.read(|tx| find(tx, &name.to_owned())).progress
 }
 
-fn end_backup(bench: &mut Bench, end: TaskEnd) -> ServiceTaskId {
+fn end_backup(bench: &mut TestMachine, end: TaskEnd) -> ServiceTaskId {
     let mut run = |command| bench.run(Command::ServiceTask(command)).unwrap();
     let create =
         ServiceTaskCommand::Create { work: backup_of("a"), repository: "r".into(), key: None };
@@ -63,7 +63,7 @@ fn end_backup(bench: &mut Bench, end: TaskEnd) -> ServiceTaskId {
 
 #[test]
 fn a_late_delivery_does_not_count_for_a_new_target_with_the_same_name() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let [first, delivered, remove] = golden_commands();
     bench.run(first.clone()).unwrap();
     assert_eq!(bench.run(first).unwrap_err().kind(), MdsErrorKind::AlreadyExists);
@@ -78,7 +78,7 @@ fn a_late_delivery_does_not_count_for_a_new_target_with_the_same_name() {
 
 #[test]
 fn failed_backups_are_all_counted_but_only_the_newest_are_kept() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.run(add("early", 1)).unwrap();
     let tasks = Vec::from_iter((0..30).map(|_| end_backup(&mut bench, TaskEnd::Failed)));
     end_backup(&mut bench, TaskEnd::Done);

@@ -2,7 +2,6 @@
 
 use crate::access::AccessCommand;
 use crate::attach::{Applicant, AttachWay};
-use crate::bench::{Bench, GIB, tool};
 use crate::command::Command;
 use crate::events::EventRow;
 use crate::namespace::VolumeSelector;
@@ -10,6 +9,7 @@ use crate::nvme::*;
 use crate::refusal::CommandRefusal;
 use crate::row::{Consistency, Row as _};
 use crate::salvage::SalvageCommand;
+use crate::test_machine::{GIB, TestMachine, tool};
 use crate::trash::TrashCommand;
 use crate::tx::Tx;
 use ogee_common::id::{CopysetId, NvmeExportId, NvmeGatewayId, VolumeId, VolumeSnapshotId};
@@ -21,7 +21,7 @@ const EXPORT: NvmeExportId = NvmeExportId(1);
 const GATEWAY: NvmeGatewayId = NvmeGatewayId(1);
 const VOLUME: VolumeId = VolumeId(1);
 
-fn run(b: &mut Bench, command: NvmeCommand) -> Result<(), CommandRefusal> {
+fn run(b: &mut TestMachine, command: NvmeCommand) -> Result<(), CommandRefusal> {
     b.run(Command::Nvme(command.into())).map(drop)
 }
 
@@ -56,20 +56,20 @@ fn appoint(revision: u64, holder: u64) -> NvmeCommand {
     NvmeCommand::Appoint(vec![Appointment { export: EXPORT, revision, to }])
 }
 
-fn resume(b: &mut Bench, holder: u64) -> Result<(), CommandRefusal> {
+fn resume(b: &mut TestMachine, holder: u64) -> Result<(), CommandRefusal> {
     let way = AttachWay::Resume { last: Default::default(), boot: None };
     let applicant = Applicant { holder, ..tool(6) };
     b.run(Command::AttachVolume { volume: VolumeSelector::Number(VOLUME), applicant, way })
         .map(drop)
 }
 
-fn export(b: &Bench) -> NvmeExportRow {
+fn export(b: &TestMachine) -> NvmeExportRow {
     b.read(|tx| find(tx, EXPORT))
 }
 
 /// `v` has data and a snapshot `s`. Its owner has ownership period 70.
-fn exported() -> Bench {
-    let mut b = Bench::with_pool(1);
+fn exported() -> TestMachine {
+    let mut b = TestMachine::with_pool(1);
     b.create("v", GIB).unwrap();
     let epoch = b.attach("v", 1);
     b.allocate("v", 0, 1).unwrap();
@@ -93,7 +93,7 @@ fn trash(takes: bool) -> Command {
 
 #[test]
 fn whatever_takes_the_volume_ends_its_export_with_or_without_an_owner() {
-    let ways: [fn(&mut Bench) -> bool; 6] = [
+    let ways: [fn(&mut TestMachine) -> bool; 6] = [
         |b| b.try_attach("v", 9).is_ok(),
         |b| b.rollback("v", "s").is_ok(),
         |b| b.run(trash(true)).is_ok(),
@@ -125,7 +125,7 @@ fn a_new_holder_fences_the_old_one_and_late_commands_do_nothing() {
     let mut b = exported();
     let epoch = b.row("v").1.epoch;
     let revision = export(&b).revision;
-    let tasks = |b: &Bench| b.count(crate::row::TaskRow::TABLE.number);
+    let tasks = |b: &TestMachine| b.count(crate::row::TaskRow::TABLE.number);
     let tasks_before = tasks(&b);
     run(&mut b, appoint(revision, 71)).unwrap();
     assert_eq!(tasks(&b), tasks_before + 1);
@@ -255,7 +255,7 @@ fn the_gateways_of_a_tenant_go_with_it() {
 #[test]
 fn paths_follow_the_rights_of_gateways() {
     let mut b = exported();
-    let paths = |b: &Bench| Vec::from_iter(export(b).paths.keys().map(|id| id.0));
+    let paths = |b: &TestMachine| Vec::from_iter(export(b).paths.keys().map(|id| id.0));
     for (name, who) in [("h", "host:h"), ("t", "host:t@tenant"), ("a", "admin:a")] {
         run(&mut b, register(name, who)).unwrap();
     }
@@ -289,7 +289,7 @@ fn pin(gateways: impl IntoIterator<Item = u64>) -> NvmeCommand {
 fn the_advice_to_assign_a_volume_is_given_only_where_it_helps() {
     let mut b = exported();
     run(&mut b, register("h", "host:h")).unwrap();
-    let advice = |b: &mut Bench| run(b, pin([2])).unwrap_err().to_string();
+    let advice = |b: &mut TestMachine| run(b, pin([2])).unwrap_err().to_string();
     assert!(advice(&mut b).ends_with("ogee volume assign v h"));
     b.run(Command::Access(AccessCommand::Revoke { name: "h".into() })).unwrap();
     assert!(advice(&mut b).ends_with("ogee nvme gateway ls"));

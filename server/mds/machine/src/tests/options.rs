@@ -1,10 +1,10 @@
 //! Options of volumes: sector sizes and limits.
 
-use crate::bench::{Bench, GIB, volume};
 use crate::command::{Command, CommandOutcome};
 use crate::options;
 use crate::refusal::CommandRefusal;
 use crate::row::{Consistency, VolumeOptionsRow};
+use crate::test_machine::{GIB, TestMachine, volume};
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
 
 const OPTIONS_TABLE: u8 = 29;
@@ -13,7 +13,7 @@ fn iops(rate: u64) -> RateLimit {
     RateLimit { rate, ..RateLimit::NONE }
 }
 
-pub(super) fn create_with(b: &mut Bench, path: &str, options: VolumeOptionsRow) {
+pub(super) fn create_with(b: &mut TestMachine, path: &str, options: VolumeOptionsRow) {
     let command = Command::CreateVolume {
         path: path.into(),
         size_bytes: GIB,
@@ -25,18 +25,22 @@ pub(super) fn create_with(b: &mut Bench, path: &str, options: VolumeOptionsRow) 
     volume(b.run(command)).expect("create");
 }
 
-fn set(b: &mut Bench, path: &str, changes: LimitChanges) -> Result<CommandOutcome, CommandRefusal> {
+fn set(
+    b: &mut TestMachine,
+    path: &str,
+    changes: LimitChanges,
+) -> Result<CommandOutcome, CommandRefusal> {
     b.run(Command::SetLimits { path: path.into(), changes })
 }
 
-fn of(b: &Bench, path: &str) -> VolumeOptionsRow {
+fn of(b: &TestMachine, path: &str) -> VolumeOptionsRow {
     let (id, _) = b.row(path);
     b.read(|tx| options::of(tx, id))
 }
 
 #[test]
 fn a_volume_without_a_row_has_the_default_options() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     assert_eq!(of(&b, "a"), VolumeOptionsRow { sector_bytes: 512, ..Default::default() });
     assert_eq!(b.count(OPTIONS_TABLE), 0);
@@ -46,7 +50,7 @@ fn a_volume_without_a_row_has_the_default_options() {
 
 #[test]
 fn limits_change_one_by_one_and_leave_no_row_when_the_last_one_goes() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     set(&mut b, "a", LimitChanges::default().with(LimitKind::Iops, iops(500))).expect("set");
     set(&mut b, "a", LimitChanges::default().with(LimitKind::ReadIops, iops(300))).expect("set");
@@ -65,7 +69,7 @@ fn limits_change_one_by_one_and_leave_no_row_when_the_last_one_goes() {
 
 #[test]
 fn sectors_are_inherited_and_limits_are_not() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let limits = VolumeLimits::NONE
         .with(LimitKind::Bytes, RateLimit { rate: 1 << 20, burst: 2 << 20, burst_seconds: 9 });
     create_with(&mut b, "a", VolumeOptionsRow { sector_bytes: 4096, limits, key: None });

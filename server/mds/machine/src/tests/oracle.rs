@@ -9,7 +9,6 @@
 
 mod pool_moves;
 
-use crate::bench::{self, Bench, GIB};
 use crate::command::{Command, CommandOutcome};
 use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
 use crate::refusal::CommandRefusal;
@@ -18,6 +17,7 @@ use crate::row::{
     SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState, TaskKind, TaskRow, TaskTodoRow,
     UnsettledRow, VolumeRow,
 };
+use crate::test_machine::{self, GIB, TestMachine};
 use crate::{flatten, groups, layers, namespace, tasks};
 use ogee_common::id::{
     AttachEpoch, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, VolumeId, VolumeSeq,
@@ -234,7 +234,7 @@ struct Known {
 }
 
 struct World {
-    bench: Bench,
+    bench: TestMachine,
     replicas: BTreeMap<(u32, LayerId), Replica>,
     live: BTreeMap<VolumeId, Content>,
     snapshots: BTreeMap<VolumeSnapshotId, Known>,
@@ -245,7 +245,7 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let mut bench = Bench::with_pool(COPYSETS);
+        let mut bench = TestMachine::with_pool(COPYSETS);
         bench.add_second_pool(COPYSETS);
         Self {
             bench,

@@ -1,12 +1,12 @@
 //! Restored volumes adopt disk ids.
 
 use crate::attach::AttachWay;
-use crate::bench::{Bench, GIB, tool};
 use crate::command::{Command, Envelope};
 use crate::namespace::VolumeSelector;
 use crate::origins::{self, LIVE};
 use crate::refusal::CommandRefusal;
 use crate::row::Consistency::Detached;
+use crate::test_machine::{GIB, TestMachine, tool};
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
 use ogee_common::owner::{DiskId, Origin};
 use ogee_proto::MdsErrorKind::{self, Attached, InUse};
@@ -17,23 +17,23 @@ fn origin(disk: DiskId) -> Origin {
     Origin { disk, backup: 1, earlier: vec![], known_as: disk }
 }
 
-fn restore(b: &mut Bench, path: &str, from: DiskId) -> VolumeId {
+fn restore(b: &mut TestMachine, path: &str, from: DiskId) -> VolumeId {
     let volume = b.create(path, GIB).unwrap().id;
     b.run(Command::SetOrigin { volume, snapshot: LIVE, origin: origin(from) }).unwrap();
     volume
 }
 
-fn adopt(b: &mut Bench, volume: VolumeId, disk: DiskId) -> Result<(), MdsErrorKind> {
+fn adopt(b: &mut TestMachine, volume: VolumeId, disk: DiskId) -> Result<(), MdsErrorKind> {
     b.run(Command::AdoptDisk { volume, disk }).map(drop).map_err(|refusal| refusal.kind())
 }
 
-fn native(b: &Bench, disk: DiskId) -> Option<DiskId> {
+fn native(b: &TestMachine, disk: DiskId) -> Option<DiskId> {
     b.read(|tx| origins::native(tx, disk))
 }
 
 #[test]
 fn a_disk_id_passes_only_to_a_copy_and_only_when_its_holder_is_gone() {
-    let b = &mut Bench::with_pool(1);
+    let b = &mut TestMachine::with_pool(1);
     let stranger = b.create("stranger", GIB).unwrap();
     let [first, second] = ["first", "second"].map(|path| restore(b, path, OLD));
     assert_eq!((native(b, OLD), adopt(b, stranger.id, OLD)), (None, Err(InUse)));
@@ -54,7 +54,7 @@ fn a_disk_id_passes_only_to_a_copy_and_only_when_its_holder_is_gone() {
 
 #[test]
 fn the_id_of_a_lost_snapshot_never_means_a_new_one() {
-    let b = &mut Bench::with_pool(1);
+    let b = &mut TestMachine::with_pool(1);
     let volume = restore(b, "a", OLD);
     let old = |id| DiskId { snapshot: Some(id), ..OLD };
     let [snapshot, new] =
@@ -68,7 +68,7 @@ fn the_id_of_a_lost_snapshot_never_means_a_new_one() {
 
 #[test]
 fn no_guest_from_before_an_adoption_gets_the_volume() {
-    let b = &mut Bench::with_pool(1);
+    let b = &mut TestMachine::with_pool(1);
     let volume = restore(b, "a", OLD);
     let epoch = b.attach("a", 1);
     assert_eq!(adopt(b, volume, OLD), Err(Attached));

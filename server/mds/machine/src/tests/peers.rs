@@ -1,12 +1,12 @@
 //! Whom a token lets in, and for how long.
 
 use crate::access::AccessCommand;
-use crate::bench::{Bench, CLUSTER};
 use crate::command::{Command, Envelope};
 use crate::peers::*;
 use crate::recovery::is_taken;
 use crate::refusal::CommandRefusal;
 use crate::row::Row as _;
+use crate::test_machine::{CLUSTER, TestMachine};
 use ogee_common::id::PeerId;
 use ogee_proto::access::{PeerKey, PeerToken};
 
@@ -54,7 +54,7 @@ pub(super) fn golden_commands() -> [PeerCommand; 5] {
     ]
 }
 
-fn run(bench: &mut Bench, second: u64, command: PeerCommand) -> Result<(), PeerRefusal> {
+fn run(bench: &mut TestMachine, second: u64, command: PeerCommand) -> Result<(), PeerRefusal> {
     let command = Command::Peer(Box::new(command));
     let envelope = Envelope { now_unix_ms: second * 1000, request: None, caller: None, command };
     bench.apply(&envelope).map(drop).map_err(|refusal| match refusal {
@@ -64,12 +64,12 @@ fn run(bench: &mut Bench, second: u64, command: PeerCommand) -> Result<(), PeerR
 }
 
 /// Invites a peer, which gets the id 1.
-pub(super) fn invite(bench: &mut Bench) {
+pub(super) fn invite(bench: &mut TestMachine) {
     run(bench, 0, open(1, invitation(10))).unwrap();
 }
 
-fn invited() -> Bench {
-    let mut bench = Bench::with_pool(1);
+fn invited() -> TestMachine {
+    let mut bench = TestMachine::with_pool(1);
     invite(&mut bench);
     bench
 }
@@ -107,7 +107,7 @@ fn a_token_lets_one_new_key_in_and_then_changes_nothing() {
 
 #[test]
 fn a_token_ends_with_its_hour_its_successor_and_its_admin() {
-    let is_void = |mut b: Bench, second| run(&mut b, second, greet(1, joining(10))).is_err();
+    let is_void = |mut b: TestMachine, second| run(&mut b, second, greet(1, joining(10))).is_err();
     assert!(!is_void(invited(), 3599) && is_void(invited(), 3600));
     for command in [
         Command::Peer(open(1, invitation(20)).into()),
@@ -137,7 +137,7 @@ fn a_peer_cannot_pose_as_this_cluster_or_as_another_peer() {
 
 #[test]
 fn adding_a_token_again_keeps_the_key_that_the_peer_may_have_accepted() {
-    let b = &mut Bench::with_pool(1);
+    let b = &mut TestMachine::with_pool(1);
     let token = PeerToken { cluster: [7; 16], ..invitation(10).token };
     let add =
         |n| open(1, OpenPairing { token: token.clone(), is_invitation: false, ..invitation(n) });

@@ -1,12 +1,12 @@
 //! Runs of policies, and the last good backup. The service's tests cover selection and status.
 
 use crate::access::AccessCommand;
-use crate::bench::{Bench, GIB, create_policy, policy, set_tenant};
 use crate::command::Command;
 use crate::policies::PolicyCommand;
 use crate::row::*;
 use crate::runs::{NewRun, bandwidth_share};
 use crate::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
+use crate::test_machine::{GIB, TestMachine, create_policy, policy, set_tenant};
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
 use ogee_proto::mds::{Keep, LastBackup, PolicySpec};
 use ogee_proto::{MdsErrorKind, Work};
@@ -15,11 +15,11 @@ use proptest::prelude::*;
 const POLICY: PolicyId = PolicyId(1);
 
 /// One policy, and the volumes `a/1` to `a/6` of tenant `a`, whose ids are their names.
-struct Fleet(Bench);
+struct Fleet(TestMachine);
 
 impl Fleet {
     fn new(spec: PolicySpec) -> Self {
-        let mut fleet = Self(Bench::with_pool(1));
+        let mut fleet = Self(TestMachine::with_pool(1));
         fleet.limit_snapshots(None);
         for n in 1..=6 {
             fleet.0.create(&format!("a/{n}"), GIB).unwrap();

@@ -1,7 +1,6 @@
 //! The rules of moves between pools. `oracle` checks what they do to the data.
 
 use crate::attach::{Applicant, AttachWay};
-use crate::bench::{Bench, GIB, MoveWorker, open, set_tenant, tool};
 use crate::command::{Command, Envelope};
 use crate::mirrors::MirrorCommand;
 use crate::namespace::VolumeSelector;
@@ -15,6 +14,7 @@ use crate::salvage::SalvageCommand;
 use crate::service_tasks::{self, ServiceTaskHolder};
 use crate::snapshots::{self, NewSnapshot};
 use crate::tenants::TenantRow;
+use crate::test_machine::{GIB, MoveWorker, TestMachine, open, set_tenant, tool};
 use crate::trash::TrashCommand;
 use crate::tx::Tx;
 use crate::{attach, filled, info};
@@ -53,8 +53,8 @@ fn clone_into(snapshot: VolumeSnapshotId, pool: &str) -> PoolMoveCommand {
 }
 
 /// Pool `p` has copyset 1 and `t/a`, which is attached and has the snapshot `s`. `q` has copyset 2.
-fn two_pools() -> (Bench, VolumeSnapshotId) {
-    let mut b = Bench::with_pool(1);
+fn two_pools() -> (TestMachine, VolumeSnapshotId) {
+    let mut b = TestMachine::with_pool(1);
     b.create("t/a", GIB).expect("a volume");
     b.add_second_pool(1);
     b.attach("t/a", 7);
@@ -63,15 +63,15 @@ fn two_pools() -> (Bench, VolumeSnapshotId) {
     (b, snapshot)
 }
 
-fn state(b: &Bench, worker: &MoveWorker) -> ServiceTaskState {
+fn state(b: &TestMachine, worker: &MoveWorker) -> ServiceTaskState {
     b.read(|tx| service_tasks::find(tx, worker.holder.task)).state
 }
 
-fn volume_rows(b: &Bench) -> usize {
+fn volume_rows(b: &TestMachine) -> usize {
     b.read(|tx| Ok(tx.all::<VolumeRow>()?)).len()
 }
 
-fn remove_pool(b: &mut Bench, name: &str) -> Result<(), String> {
+fn remove_pool(b: &mut TestMachine, name: &str) -> Result<(), String> {
     let removed = b.run(Command::Pool(PoolCommand::Remove { name: name.into() }));
     removed.map(drop).map_err(|refusal| refusal.to_string())
 }
@@ -80,7 +80,7 @@ fn remove_pool(b: &mut Bench, name: &str) -> Result<(), String> {
 fn a_tenant_at_its_quota_moves_a_volume_with_its_trash_and_leaves_nothing() {
     let (mut b, snapshot) = two_pools();
     b.run(Command::Access(set_tenant("t", [Some(GIB), Some(1), Some(1)]))).expect("a tenant");
-    let used = |b: &Bench| b.read(|tx| Ok(tx.expect::<TenantRow>(&"t".to_owned())?.used));
+    let used = |b: &TestMachine| b.read(|tx| Ok(tx.expect::<TenantRow>(&"t".to_owned())?.used));
     let before = (used(&b), b.row("t/a").1.boot);
     let trash = TrashCommand::TrashSnapshot { path: "t/a".into(), name: "s".into(), keep_ms: 1 };
     b.run(Command::Trash(trash)).expect("trashed");
@@ -115,7 +115,7 @@ fn the_source_is_released_only_after_the_new_copysets_know_that_their_copy_is_co
 
 #[test]
 fn whatever_changes_after_the_last_step_prevents_the_switch() {
-    let changes: [fn(&mut Bench); 4] = [
+    let changes: [fn(&mut TestMachine); 4] = [
         |b| drop(b.snapshot("t/a", Some("new"), Consistency::Quiesced).expect("a snapshot")),
         |b| drop(b.rollback("t/a", "s").expect("rolled back")),
         |b| drop(b.run(Command::ExtendVolume { path: "t/a".into(), size_bytes: 2 * GIB })),
@@ -154,7 +154,7 @@ fn a_snapshot_that_is_being_copied_outlives_its_deletion_but_not_the_move() {
     b.run(Command::DeleteSnapshot { path: "t/a".into(), name: "s".into() }).expect("deleted");
     let name = id_text(snapshot.0);
     let is_readable =
-        |b: &Bench| b.shared.read(|tx| attach::read_only(tx, "t/a", Some(&name))).is_ok();
+        |b: &TestMachine| b.shared.read(|tx| attach::read_only(tx, "t/a", Some(&name))).is_ok();
     assert!(is_readable(&b));
     worker.cancel(&mut b);
     assert!(!is_readable(&b));
@@ -256,8 +256,8 @@ fn a_move_fails_if_a_mirror_pins_a_snapshot_that_the_move_has_skipped() {
         let (mut b, _) = two_pools();
         super::peers::invite(&mut b);
         let peer = b.read(|tx| Ok(tx.expect::<crate::peers::PeerRow>(&PeerId(1))?)).name;
-        let policy = crate::bench::mirror_policy("dr", &peer, &[b.row("t/a").0]);
-        b.run(crate::bench::create_policy(policy)).expect("a policy");
+        let policy = crate::test_machine::mirror_policy("dr", &peer, &[b.row("t/a").0]);
+        b.run(crate::test_machine::create_policy(policy)).expect("a policy");
         let mut worker = MoveWorker::start(&mut b, "t/a", "q");
         let snapshots = vec![b.ready_snapshot("t/a", None)];
         if is_skipped {
@@ -286,7 +286,7 @@ fn the_target_inherits_nothing_of_a_migrating_guest() {
 
 #[test]
 fn the_target_has_the_sector_size_and_the_current_key_of_its_volume() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let with_key = |fingerprint| VolumeOptionsRow {
         sector_bytes: 4096,
         key: Some(super::encryption::wrapped(1, fingerprint)),
@@ -295,7 +295,7 @@ fn the_target_has_the_sector_size_and_the_current_key_of_its_volume() {
     super::options::create_with(&mut b, "a", with_key(1));
     b.add_second_pool(1);
     MoveWorker::start(&mut b, "a", "q");
-    let of_target = |b: &Bench| b.read(|tx| crate::options::of(tx, VolumeId(2)));
+    let of_target = |b: &TestMachine| b.read(|tx| crate::options::of(tx, VolumeId(2)));
     assert_eq!(of_target(&b), with_key(1));
     let key = with_key(2).key.expect("a key");
     b.run(Command::Rekey { volume: VolumeId(1), key, keep_ms: None }).expect("rekeyed");

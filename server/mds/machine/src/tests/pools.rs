@@ -1,11 +1,11 @@
 //! Pools that change and go, by rule.
 
-use crate::bench::{Bench, GIB, create_pool, register, registration};
 use crate::command::Command;
 use crate::moves::{ReplicaStatus, replica_status};
 use crate::pools::PoolCommand;
 use crate::refusal::CommandRefusal::{FewerCopysets, PlanOutdated, PoolInUse};
 use crate::row::{CopysetRow, HostedRow, LayerRow, MoveRow, PoolRow, TaskRow};
+use crate::test_machine::{GIB, TestMachine, create_pool, register, registration};
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 
 const COPYSET: CopysetId = CopysetId(1);
@@ -14,18 +14,18 @@ fn set(replicas: u32, copysets_wanted: Option<u32>) -> Command {
     Command::Pool(PoolCommand::Set { name: "p".into(), replicas: Some(replicas), copysets_wanted })
 }
 
-fn members(b: &Bench) -> Vec<u64> {
+fn members(b: &TestMachine) -> Vec<u64> {
     let row: CopysetRow = b.read(|tx| Ok(tx.expect(&COPYSET)?));
     row.replicas.iter().map(|r| r.replica.0).collect()
 }
 
-fn is_retired(b: &Bench, replica: u64) -> bool {
+fn is_retired(b: &TestMachine, replica: u64) -> bool {
     b.read(|tx| replica_status(tx, COPYSET, ReplicaId(replica))) == ReplicaStatus::Retired
 }
 
 #[test]
 fn a_copyset_loses_and_gains_replicas_only_as_its_pool_wants() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let copyset = COPYSET;
     let start =
         |conf_epoch, n| Command::StartRemoval { copyset, conf_epoch, removed: ReplicaId(n) };
@@ -49,7 +49,7 @@ fn a_copyset_loses_and_gains_replicas_only_as_its_pool_wants() {
 
 #[test]
 fn a_pool_gains_planned_copysets_once_and_never_loses_any() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let copysets = vec![(1..=3).map(ChunkserverId).collect()];
     let grow = Command::Pool(PoolCommand::Grow { pool: PoolId(1), present: 1, copysets });
     b.run(grow.clone()).expect("grown");
@@ -59,7 +59,7 @@ fn a_pool_gains_planned_copysets_once_and_never_loses_any() {
 
 #[test]
 fn an_empty_pool_goes_without_the_help_of_its_chunkservers() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("a volume");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");

@@ -1,6 +1,5 @@
 //! Controls for [`crate::relations`]: each relation must notice the faults planted for it.
 
-use crate::bench::{Bench, GIB, MoveWorker, create_policy, policy, set_tenant};
 use crate::command::Command;
 use crate::mirrors::*;
 use crate::nvme::*;
@@ -9,6 +8,7 @@ use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow}
 use crate::relations::{RELATIONS, check};
 use crate::row::*;
 use crate::tenants::TenantRow;
+use crate::test_machine::{GIB, MoveWorker, TestMachine, create_policy, policy, set_tenant};
 use crate::trash::TrashCommand;
 use crate::tx::Tx;
 use ogee_common::id::*;
@@ -35,7 +35,7 @@ const fn head(volume: VolumeId) -> LayerId {
     LayerId(volume.0)
 }
 
-fn write(b: &Bench, change: impl FnOnce(&mut Tx<'_>)) {
+fn write(b: &TestMachine, change: impl FnOnce(&mut Tx<'_>)) {
     let mut tx = Tx::new(&*b.store);
     change(&mut tx);
     b.store.write(tx.into_batch(), Durability::Deferred).unwrap();
@@ -52,8 +52,8 @@ fn remove_first<R: Row>(tx: &mut Tx<'_>) {
     tx.delete::<R>(&key);
 }
 
-fn cluster_with_every_feature() -> Bench {
-    let mut b = Bench::with_pool(1);
+fn cluster_with_every_feature() -> TestMachine {
+    let mut b = TestMachine::with_pool(1);
     b.run(Command::Access(set_tenant("t", [None; 3]))).unwrap();
     b.create("t/a", GIB).unwrap();
     b.attach("t/a", 1);
@@ -70,7 +70,12 @@ fn cluster_with_every_feature() -> Bench {
     b.run(Command::Trash(trash)).unwrap();
 
     write(&b, |tx| tx.put(&PEER, &PeerRow::default()));
-    b.run(crate::bench::create_policy(crate::bench::mirror_policy("m", "", &[MIRRORED]))).unwrap();
+    b.run(crate::test_machine::create_policy(crate::test_machine::mirror_policy(
+        "m",
+        "",
+        &[MIRRORED],
+    )))
+    .unwrap();
     let point = MirrorCommand::AddPoint { point: 1, unix_ms: 1, snapshots: vec![POINT] };
     b.snapshot("mirrored", None, Consistency::Detached).unwrap();
     for command in [MirrorCommand::Sweep, point] {
@@ -278,7 +283,7 @@ fn each_relation_notices_its_planted_faults() {
 #[cfg_attr(not(debug_assertions), ignore = "the machine checks only with debug assertions")]
 #[should_panic(expected = "counts 1 visible snapshots, but has 0; the last command was Extend")]
 fn the_machine_panics_at_the_first_command_that_touches_a_broken_relation() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let id = b.create("a", GIB).unwrap().id;
     write(&b, |tx| edit(tx, &id, |row: &mut VolumeRow| row.snapshots += 1));
     b.run(Command::SetMetrics { on: true }).unwrap();
@@ -289,7 +294,7 @@ fn the_machine_panics_at_the_first_command_that_touches_a_broken_relation() {
 #[cfg_attr(not(debug_assertions), ignore = "the machine checks only with debug assertions")]
 #[should_panic(expected = "visible snapshots")]
 fn a_large_state_is_still_checked_now_and_then() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let id = b.create("a", GIB).unwrap().id;
     for n in 0..200 {
         b.create(&n.to_string(), GIB).unwrap();

@@ -1,7 +1,6 @@
 //! A volume gets the content of another one, and stays itself.
 
 use crate::access::AccessCommand;
-use crate::bench::{Bench, GIB, create_pool, register, registration, set_tenant, tool, volume};
 use crate::command::{Command, Registration, VolumeInfo};
 use crate::limits::FLATTEN_DEPTH;
 use crate::refusal::CommandRefusal;
@@ -10,6 +9,9 @@ use crate::row::{
     Consistency, DeletedSnapshotRow, LayerRow, SnapshotRow, VolumeOptionsRow, VolumeRow,
 };
 use crate::tenants::{TenantRow, TenantUsage};
+use crate::test_machine::{
+    GIB, TestMachine, create_pool, register, registration, set_tenant, tool, volume,
+};
 use crate::trash::TrashCommand;
 use crate::{attach, info, taking};
 use ogee_common::id::{ChunkserverId, VolumeSnapshotId};
@@ -17,7 +19,7 @@ use ogee_common::owner::{Owner, OwnerKind};
 use ogee_proto::MdsErrorKind as Kind;
 
 pub(super) fn replace(
-    b: &mut Bench,
+    b: &mut TestMachine,
     path: &str,
     source: &str,
 ) -> Result<VolumeInfo, CommandRefusal> {
@@ -33,7 +35,7 @@ pub(super) fn replace(
 
 /// Stages `PATH.new`.
 pub(super) fn stage(
-    b: &mut Bench,
+    b: &mut TestMachine,
     path: &str,
     base: Option<VolumeSnapshotId>,
     size_bytes: u64,
@@ -49,23 +51,23 @@ pub(super) fn stage(
     volume(b.run(Command::StageContent(wanted)))
 }
 
-fn detach(b: &mut Bench, path: &str) {
+fn detach(b: &mut TestMachine, path: &str) {
     let (volume, row) = b.row(path);
     b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).unwrap();
 }
 
-fn assign(b: &mut Bench, path: &str) {
+fn assign(b: &mut TestMachine, path: &str) {
     let assign = AccessCommand::Assign { path: path.into(), add: vec!["h".into()], remove: vec![] };
     b.run(Command::Access(assign)).unwrap();
 }
 
-fn own(b: &mut Bench, path: &str) -> VolumeInfo {
+fn own(b: &mut TestMachine, path: &str) -> VolumeInfo {
     let to = Some(Owner { kind: OwnerKind::Vm, id: "1".into(), name: "web".into() });
     volume(b.run(Command::HandOverVolume { path: path.into(), to, only_if_free: true })).unwrap()
 }
 
-fn with_tenant() -> Bench {
-    let mut b = Bench::with_pool(1);
+fn with_tenant() -> TestMachine {
+    let mut b = TestMachine::with_pool(1);
     b.run(Command::Access(set_tenant("t", [None; 3]))).unwrap();
     b
 }
@@ -127,7 +129,7 @@ fn a_volume_in_use_and_a_source_that_does_not_fit_are_refused() {
         })
         .unwrap();
     }
-    let refusal = |b: &mut Bench, source| replace(b, "a", source).unwrap_err().kind();
+    let refusal = |b: &mut TestMachine, source| replace(b, "a", source).unwrap_err().kind();
     for bad in ["a", "attached", "owned", "assigned", "parent", "t/foreign", "far", "wide"] {
         assert_eq!(refusal(&mut b, bad), Kind::InvalidArgument, "{bad}");
     }
@@ -141,7 +143,7 @@ fn a_volume_in_use_and_a_source_that_does_not_fit_are_refused() {
 
 #[test]
 fn a_clone_stays_a_clone_however_often_it_is_restored() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("template", GIB).unwrap();
     let template = b.snapshot("template", Some("v1"), Consistency::Detached).unwrap();
     b.clone_of(&template, "vm").unwrap();
@@ -167,7 +169,7 @@ fn a_clone_stays_a_clone_however_often_it_is_restored() {
 
 #[test]
 fn a_clone_counts_once_however_many_layers_it_has_on_the_template() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("template", GIB).unwrap();
     let template = b.snapshot("template", Some("v1"), Consistency::Detached).unwrap();
     b.clone_of(&template, "vm").unwrap();
@@ -182,7 +184,7 @@ fn a_clone_counts_once_however_many_layers_it_has_on_the_template() {
 
 #[test]
 fn a_flatten_covers_every_layer_that_a_restore_has_put_on_the_template() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("template", GIB).unwrap();
     let template = b.snapshot("template", Some("v1"), Consistency::Detached).unwrap();
     b.clone_of(&template, "vm").unwrap();

@@ -1,9 +1,9 @@
 //! The same log gives the same rows: on two stores, after power cuts at any point, and through a
 //! Raft snapshot.
 
-use crate::bench::{Bench, GIB};
 use crate::command::{Command, Envelope};
 use crate::row::{Consistency, LevelRow};
+use crate::test_machine::{GIB, TestMachine};
 use crate::tx::Tx;
 use crate::{MdsMachine, SharedRows};
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// A log with a bit of everything.
 fn log(seed: u64) -> Vec<ApplyEntry> {
-    let mut b = Bench::with_pool(6);
+    let mut b = TestMachine::with_pool(6);
     let mut random = SmallRng::seed_from_u64(seed);
     let mut pick = |n: u32| random.random_range(0..n);
     for step in 0..60 {
@@ -52,9 +52,9 @@ fn log(seed: u64) -> Vec<ApplyEntry> {
     b.log
 }
 
-fn restart(store: &Arc<MemStore>) -> Bench {
+fn restart(store: &Arc<MemStore>) -> TestMachine {
     let shared = SharedRows::new(store.clone());
-    Bench {
+    TestMachine {
         store: store.clone(),
         shared: shared.clone(),
         machine: MdsMachine::new(shared),
@@ -67,7 +67,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Applies a log from where the machine says it stands.
-async fn catch_up(b: &mut Bench, log: &[ApplyEntry]) {
+async fn catch_up(b: &mut TestMachine, log: &[ApplyEntry]) {
     let applied = b.machine.load().await.expect("load");
     let from = applied.pos.map_or(0, |p| p.index + 1);
     let rest = log.iter().filter(|e| e.pos.index >= from).cloned().collect();
@@ -83,7 +83,7 @@ proptest! {
     ) {
         let log = log(seed);
         block_on(async {
-            let mut whole = Bench::empty();
+            let mut whole = TestMachine::empty();
             catch_up(&mut whole, &log).await;
             let store = Arc::new(MemStore::new());
             for (upto, keep, checkpoint) in cuts {
@@ -116,11 +116,11 @@ impl SnapshotSource for Sender {
 async fn a_snapshot_replaces_everything_and_the_log_goes_on_from_there() {
     let log = log(7);
     let (first, rest) = log.split_at(log.len() / 2);
-    let mut sender = Bench::empty();
+    let mut sender = TestMachine::empty();
     catch_up(&mut sender, first).await;
     let snapshot = sender.machine.snapshot().await.expect("snapshot");
     assert_eq!(snapshot.applied.pos.map(|p| p.index), Some(first.len() as u64 - 1));
-    let mut receiver = Bench::with_pool(1);
+    let mut receiver = TestMachine::with_pool(1);
     receiver.create("old", GIB).expect("create");
     receiver.machine.install(snapshot, &Sender(sender.shared.clone())).await.expect("install");
     assert_eq!(receiver.rows(), sender.rows());
@@ -133,7 +133,7 @@ async fn a_snapshot_replaces_everything_and_the_log_goes_on_from_there() {
 
 #[tokio::test]
 async fn blanks_and_memberships_move_the_position() {
-    let mut b = Bench::empty();
+    let mut b = TestMachine::empty();
     let pos = |index| LogPos { term: Term(3), index };
     let entries = vec![
         ApplyEntry { pos: pos(0), kind: EntryKind::Membership(Bytes::from_static(b"members")) },
@@ -146,7 +146,7 @@ async fn blanks_and_memberships_move_the_position() {
 
 #[tokio::test]
 async fn a_command_of_a_newer_build_stops_the_replica() {
-    let mut b = Bench::empty();
+    let mut b = TestMachine::empty();
     let envelope = Envelope {
         now_unix_ms: 0,
         request: None,
@@ -175,16 +175,16 @@ async fn a_replica_refuses_a_level_that_its_build_does_not_know() {
     };
     let mut log = log(1);
     log[0].kind = EntryKind::Command(raise.encode().into());
-    assert!(Bench::empty().machine.apply(log).await.is_err_and(is_too_old), "in its log");
+    assert!(TestMachine::empty().machine.apply(log).await.is_err_and(is_too_old), "in its log");
 
-    let mut newer = Bench::with_pool(1);
+    let mut newer = TestMachine::with_pool(1);
     let mut tx = Tx::new(&*newer.store);
     tx.put(&(), &LevelRow(level));
     newer.store.write(tx.into_batch(), Durability::Synced).expect("write");
     assert!(newer.machine.load().await.is_err_and(is_too_old), "in its rows");
 
     let snapshot = newer.machine.snapshot().await.expect("snapshot");
-    let mut older = Bench::empty();
+    let mut older = TestMachine::empty();
     let installed = older.machine.install(snapshot, &Sender(newer.shared.clone())).await;
     assert!(installed.is_err_and(is_too_old), "in a Raft snapshot");
     assert_eq!(older.shared.count::<LevelRow>().expect("count"), 0, "nothing was installed");

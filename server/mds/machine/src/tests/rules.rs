@@ -1,6 +1,5 @@
 //! One test per rule of the state machine.
 
-use crate::bench::{Bench, CLUSTER, GIB, register, registration};
 use crate::command::RollbackPart;
 use crate::command::{Command, CommandOutcome, Registration};
 use crate::info::{self, Listing, ListingEntry};
@@ -11,6 +10,7 @@ use crate::row::{
     Consistency, CopysetRow, LayerRow, Row as _, SegmentRow, SnapshotState, TaskEffect, TaskKind,
     TaskRow, VolumeRow,
 };
+use crate::test_machine::{CLUSTER, GIB, TestMachine, register, registration};
 use crate::{Step, flatten, layers, snapshots, tasks, topology};
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
@@ -18,11 +18,11 @@ use ogee_common::id::{
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 use ogee_proto::data::{NOBODY_READS, SEALED_PERMANENTLY};
 
-fn all_tasks(bench: &Bench) -> Vec<TaskRow> {
+fn all_tasks(bench: &TestMachine) -> Vec<TaskRow> {
     bench.read(|tx| Ok(tx.scan::<TaskRow>(&(), None, 1000)?.into_iter().map(|(_, t)| t).collect()))
 }
 
-fn do_all_tasks(bench: &mut Bench, copysets: u32) {
+fn do_all_tasks(bench: &mut TestMachine, copysets: u32) {
     loop {
         let mut done = vec![];
         for copyset in (1..=copysets).map(CopysetId) {
@@ -40,11 +40,11 @@ fn do_all_tasks(bench: &mut Bench, copysets: u32) {
     }
 }
 
-fn layer(bench: &Bench, id: LayerId) -> LayerRow {
+fn layer(bench: &TestMachine, id: LayerId) -> LayerRow {
     bench.read(|tx| Ok(tx.expect(&id)?))
 }
 
-fn segment(bench: &Bench, id: LayerId, index: u32) -> Option<SegmentRow> {
+fn segment(bench: &TestMachine, id: LayerId, index: u32) -> Option<SegmentRow> {
     let row = layer(bench, id);
     bench
         .read(|tx| layers::placement(tx, id, &row, SegmentIndex(index), 1))
@@ -53,7 +53,7 @@ fn segment(bench: &Bench, id: LayerId, index: u32) -> Option<SegmentRow> {
 
 #[test]
 fn names_are_checked_where_they_matter() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     b.create("f/a", GIB).expect("create");
     assert!(matches!(b.create("f/a", GIB), Err(CommandRefusal::PathTaken { .. })));
     assert!(matches!(b.create("f", GIB), Err(CommandRefusal::PathTaken { .. })));
@@ -76,12 +76,12 @@ fn names_are_checked_where_they_matter() {
     b.run(Command::DeleteVolume { path: "x".into(), takes: false }).expect("delete");
     b.delete("f/a").expect("delete");
     b.delete("f").expect("an empty folder");
-    assert_eq!(Bench::empty().create("a", GIB), Err(CommandRefusal::NoPool));
+    assert_eq!(TestMachine::empty().create("a", GIB), Err(CommandRefusal::NoPool));
 }
 
 #[test]
 fn volumes_only_grow() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", 2 * GIB).expect("create");
     let extend = |size_bytes| Command::ExtendVolume { path: "a".into(), size_bytes };
     b.run(extend(3 * GIB)).expect("grow");
@@ -93,7 +93,7 @@ fn volumes_only_grow() {
 
 #[test]
 fn listings_page_in_path_order() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     for path in ["b", "f/a", "f/g/x", "f/g/y", "f/z", "h"] {
         b.create(path, GIB).expect("create");
     }
@@ -127,7 +127,7 @@ fn listings_page_in_path_order() {
 
 #[test]
 fn a_quiesced_snapshot_is_ready_when_confirmed_and_stops_placement_until_then() {
-    let mut b = Bench::with_pool(4);
+    let mut b = TestMachine::with_pool(4);
     b.create("a", 4 * GIB).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
@@ -136,16 +136,16 @@ fn a_quiesced_snapshot_is_ready_when_confirmed_and_stops_placement_until_then() 
     assert!(matches!(b.allocate("a", 1, 2), Err(CommandRefusal::SnapshotInProgress)));
     b.allocate("a", 0, 3).expect("what is placed stays known");
     let confirm = Command::ConfirmSnapshot { snapshot: info.id };
-    let again = crate::bench::snapshot(b.run(confirm.clone())).expect("confirmed");
+    let again = crate::test_machine::snapshot(b.run(confirm.clone())).expect("confirmed");
     assert!(again.ready && again.consistency == Consistency::Quiesced);
-    assert_eq!(crate::bench::snapshot(b.run(confirm)), Ok(again));
+    assert_eq!(crate::test_machine::snapshot(b.run(confirm)), Ok(again));
     b.allocate("a", 1, 2).expect("placed");
     assert!(all_tasks(&b).is_empty());
 }
 
 #[test]
 fn a_snapshot_needs_the_state_that_the_leader_saw() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     let (volume, row) = b.row("a");
     let expected = b.read(|tx| crate::attach::expected(tx, &row));
@@ -165,7 +165,7 @@ fn a_snapshot_needs_the_state_that_the_leader_saw() {
 
 #[test]
 fn a_bypassed_snapshot_waits_for_every_copyset_and_new_segments_are_sealed_first() {
-    let mut b = Bench::with_pool(5);
+    let mut b = TestMachine::with_pool(5);
     b.create("a", 4 * GIB).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
@@ -185,7 +185,7 @@ fn a_bypassed_snapshot_waits_for_every_copyset_and_new_segments_are_sealed_first
         remaining: 1,
     };
     assert_eq!(b.read(|tx| Ok(tx.expect::<TaskRow>(&task)?)), expected);
-    let done = |b: &mut Bench, copyset| {
+    let done = |b: &mut TestMachine, copyset| {
         let tasks = b.read(|tx| tasks::of_copyset(tx, CopysetId(copyset)));
         let done = tasks.into_iter().map(|(id, _)| (id, CopysetId(copyset))).collect();
         b.run(Command::TasksDone { done }).expect("done");
@@ -202,7 +202,7 @@ fn a_bypassed_snapshot_waits_for_every_copyset_and_new_segments_are_sealed_first
 
 #[test]
 fn an_attach_that_did_not_end_makes_snapshots_seal() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     b.create("a", GIB).expect("create");
     let first = b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
@@ -227,7 +227,7 @@ fn an_attach_that_did_not_end_makes_snapshots_seal() {
 
 #[test]
 fn a_detach_that_gave_writes_up_makes_snapshots_seal() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     b.create("a", GIB).expect("create");
     let epoch = b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
@@ -246,10 +246,11 @@ fn a_detach_that_gave_writes_up_makes_snapshots_seal() {
 
 #[test]
 fn attaches_exclude_each_other() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     let epoch = b.attach("a", 1);
-    let attach = |takes_over| crate::bench::open(VolumeSelector::Path("a".into()), 2, takes_over);
+    let attach =
+        |takes_over| crate::test_machine::open(VolumeSelector::Path("a".into()), 2, takes_over);
     assert!(
         matches!(b.run(attach(None)), Err(CommandRefusal::Attached { by, .. }) if by == "client 1")
     );
@@ -266,7 +267,7 @@ fn attaches_exclude_each_other() {
 
 #[test]
 fn a_clone_refers_to_placements_and_writes_few_rows_whatever_its_size() {
-    let mut b = Bench::with_pool(8);
+    let mut b = TestMachine::with_pool(8);
     let size = 64 * GIB;
     b.create("golden", size).expect("create");
     b.attach("golden", 1);
@@ -298,7 +299,7 @@ fn a_clone_refers_to_placements_and_writes_few_rows_whatever_its_size() {
 
 #[test]
 fn what_an_ancestor_places_later_is_not_seen_below() {
-    let mut b = Bench::with_pool(8);
+    let mut b = TestMachine::with_pool(8);
     b.create("a", 4 * GIB).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
@@ -319,8 +320,8 @@ fn what_an_ancestor_places_later_is_not_seen_below() {
 }
 
 /// A volume "a" with a segment, that nobody has attached.
-fn written_volume() -> Bench {
-    let mut b = Bench::with_pool(2);
+fn written_volume() -> TestMachine {
+    let mut b = TestMachine::with_pool(2);
     b.create("a", GIB).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
@@ -361,7 +362,7 @@ fn a_layer_goes_before_what_it_reads_through() {
     let hidden = b.snapshot("a", None, Consistency::Detached).expect("snapshot");
     b.clone_of(&hidden, "c").expect("clone");
     b.delete("c").expect("delete the clone, and with it the hidden snapshot");
-    let offered = |b: &Bench| -> Vec<(u64, TaskKind)> {
+    let offered = |b: &TestMachine| -> Vec<(u64, TaskKind)> {
         b.read(|tx| tasks::of_copyset(tx, CopysetId(1)))
             .into_iter()
             .map(|(id, t)| (id, t.kind))
@@ -427,7 +428,7 @@ fn what_a_rollback_leaves_behind_is_freed() {
         seq: VolumeSeq(3),
         next: NOBODY_READS,
     };
-    let of_old = |b: &Bench| -> Vec<_> {
+    let of_old = |b: &TestMachine| -> Vec<_> {
         all_tasks(b).into_iter().filter(|t| t.layer == before.layer).map(|t| t.kind).collect()
     };
     assert_eq!(
@@ -457,7 +458,7 @@ fn seals_and_deletions_do_not_wait_for_merges() {
     for name in ["s1", "s2"] {
         b.run(Command::DeleteSnapshot { path: "a".into(), name: name.into() }).expect("delete");
     }
-    let offered = |b: &Bench| -> Vec<TaskKind> {
+    let offered = |b: &TestMachine| -> Vec<TaskKind> {
         b.read(|tx| tasks::of_copyset(tx, CopysetId(1))).into_iter().map(|(_, t)| t.kind).collect()
     };
     let merge =
@@ -493,7 +494,7 @@ fn seals_and_deletions_do_not_wait_for_merges() {
 
 #[test]
 fn a_clone_of_a_live_volume_keeps_its_hidden_snapshot_as_long_as_it_lives() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     let hidden = b.snapshot("a", None, Consistency::Quiesced).expect("snapshot");
     assert_eq!(hidden.name, format!(".clone-{}", hidden.id.0));
@@ -509,7 +510,7 @@ fn a_clone_of_a_live_volume_keeps_its_hidden_snapshot_as_long_as_it_lives() {
 
 #[test]
 fn a_volume_that_was_rolled_back_can_lose_its_snapshot_and_itself() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     b.create("a", GIB).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 2).expect("placed");
@@ -531,7 +532,7 @@ fn a_volume_that_was_rolled_back_can_lose_its_snapshot_and_itself() {
 
 #[test]
 fn rollback_with_a_client_needs_its_consent_and_fences_it() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     let epoch = b.attach("a", 1);
@@ -553,7 +554,7 @@ fn rollback_with_a_client_needs_its_consent_and_fences_it() {
 
 #[test]
 fn rollback_from_a_client_fences_it_in_every_copyset_of_the_old_head() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     b.create("a", GIB).expect("create");
     b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     b.attach("a", 1);
@@ -575,7 +576,7 @@ fn rollback_from_a_client_fences_it_in_every_copyset_of_the_old_head() {
 
 #[test]
 fn ancestry_has_an_end() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     let mut refused = None;
     for n in 0..=ANCESTRY_DEPTH_MAX {
@@ -591,7 +592,7 @@ fn ancestry_has_an_end() {
 /// any more.
 #[test]
 fn the_cluster_shortens_a_long_chain_and_every_snapshot_can_be_used_again() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     b.create("a", GIB).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
@@ -604,7 +605,7 @@ fn the_cluster_shortens_a_long_chain_and_every_snapshot_can_be_used_again() {
     }
     b.snapshot("a", Some("last"), Consistency::Detached).expect("snapshot");
     assert!(matches!(b.rollback("a", "last"), Err(CommandRefusal::TooDeep { .. })));
-    let due = |b: &Bench| {
+    let due = |b: &TestMachine| {
         b.read(|tx| {
             let layers = tx.scan::<LayerRow>(&(), None, 1000)?;
             layers
@@ -643,7 +644,7 @@ fn the_cluster_shortens_a_long_chain_and_every_snapshot_can_be_used_again() {
 
 #[test]
 fn a_list_tells_how_deep_each_volume_stands() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("t/0", GIB).expect("create");
     // They are listed in another order than they depend on each other.
     for (path, source) in
@@ -669,7 +670,7 @@ fn a_list_tells_how_deep_each_volume_stands() {
 #[test]
 fn a_repeated_request_gets_the_first_answer() {
     use crate::command::Envelope;
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let create = |request: u8| Envelope {
         now_unix_ms: 5,
         request: Some([request; 16]),
@@ -692,7 +693,7 @@ fn a_repeated_request_gets_the_first_answer() {
 
 #[test]
 fn disks_keep_their_identity() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let known = Registration { id: ChunkserverId(1), cluster: Some(CLUSTER), ..registration(1) };
     let same = CommandOutcome::Claimed { id: ChunkserverId(1), cluster: CLUSTER, older_than: 0 };
     assert_eq!(b.run(register(known.clone())), Ok(same.clone()));
@@ -715,14 +716,14 @@ fn disks_keep_their_identity() {
         CommandOutcome::Claimed { id: ChunkserverId(4), cluster: CLUSTER, older_than: 0 }
     );
     assert!(b.shared.read(|tx| topology::identified(tx, ChunkserverId(1), [2; 16])).is_err());
-    assert_eq!(Bench::empty().run(register(registration(1))), Err(CommandRefusal::NotFormed));
+    assert_eq!(TestMachine::empty().run(register(registration(1))), Err(CommandRefusal::NotFormed));
 }
 
 #[test]
 fn pools_are_planned_on_what_is_there() {
-    let mut b = Bench::with_pool(2);
+    let mut b = TestMachine::with_pool(2);
     let hosts = |ids: [u32; 3]| ids.map(ChunkserverId).to_vec();
-    let create = crate::bench::create_pool;
+    let create = crate::test_machine::create_pool;
     assert!(matches!(b.run(create("p", vec![])), Err(CommandRefusal::PoolTaken { .. })));
     assert_eq!(
         b.run(create("q", vec![hosts([1, 2, 3])])),

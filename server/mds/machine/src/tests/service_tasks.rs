@@ -2,8 +2,6 @@
 //! cancellations. After every step the rows are those of the model, and nobody but the one who took
 //! a task last has changed it.
 
-use crate::bench::Bench;
-use crate::bench::backup_of;
 use crate::command::{Command, CommandOutcome};
 use crate::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use crate::refusal::CommandRefusal;
@@ -12,6 +10,8 @@ use crate::row::{
     ServiceTaskKeyRow, ServiceTaskRow, ServiceTaskState as State,
 };
 use crate::service_tasks::{ServiceTaskCommand as Ask, ServiceTaskHolder, TaskEnd};
+use crate::test_machine::TestMachine;
+use crate::test_machine::backup_of;
 use ogee_common::id::ServiceTaskId;
 use ogee_proto::MdsErrorKind as Kind;
 use proptest::prelude::*;
@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    fn check(&self, bench: &Bench) {
+    fn check(&self, bench: &TestMachine) {
         let rows = bench.read(|tx| Ok(tx.scan::<ServiceTaskRow>(&(), None, 100)?));
         let found: BTreeMap<u64, Model> = rows
             .iter()
@@ -232,7 +232,10 @@ impl World {
     }
 }
 
-fn run(bench: &mut Bench, ask: Ask) -> Result<(ServiceTaskId, ServiceTaskRow), CommandRefusal> {
+fn run(
+    bench: &mut TestMachine,
+    ask: Ask,
+) -> Result<(ServiceTaskId, ServiceTaskRow), CommandRefusal> {
     match bench.run(Command::ServiceTask(ask))? {
         CommandOutcome::ServiceTask(task) => Ok(*task),
         other => panic!("{other:?}"),
@@ -244,7 +247,7 @@ proptest! {
 
     #[test]
     fn tasks_are_those_of_the_model(ops in prop::collection::vec(op(), 1..60)) {
-        let mut bench = Bench::empty();
+        let mut bench = TestMachine::empty();
         let mut world = World::default();
         for op in &ops {
             if matches!(op, Op::Create { .. }) && world.tasks.len() >= 4 {
@@ -258,7 +261,7 @@ proptest! {
     }
 }
 
-fn create(bench: &mut Bench, key: Option<[u8; 16]>) -> Result<ServiceTaskId, CommandRefusal> {
+fn create(bench: &mut TestMachine, key: Option<[u8; 16]>) -> Result<ServiceTaskId, CommandRefusal> {
     Ok(run(bench, Ask::Create { work: backup_of("a"), repository: "r".into(), key })?.0)
 }
 
@@ -268,7 +271,7 @@ fn key(n: u64) -> [u8; 16] {
 
 #[test]
 fn open_tasks_are_bounded() {
-    Bench::empty().read(|tx| {
+    TestMachine::empty().read(|tx| {
         let mut tx = tx.before();
         tx.put(&(Lane::Asked as u8), &LaneRow { open: SERVICE_TASKS_OPEN_MAX - 1, ended: 0 });
         let work = backup_of("a");
@@ -283,7 +286,7 @@ fn open_tasks_are_bounded() {
 
 #[test]
 fn old_tasks_are_forgotten_with_their_keys() {
-    let mut bench = Bench::empty();
+    let mut bench = TestMachine::empty();
     for n in 0..SERVICE_TASKS_KEPT_MAX + 3 {
         let task = create(&mut bench, Some(key(n))).expect("created");
         run(&mut bench, Ask::Cancel { task }).expect("cancelled");
@@ -299,7 +302,7 @@ fn old_tasks_are_forgotten_with_their_keys() {
 
 #[test]
 fn times_are_those_of_the_first_take_and_of_the_end() {
-    let mut bench = Bench::empty();
+    let mut bench = TestMachine::empty();
     let task = create(&mut bench, None).expect("created");
     let (_, row) = run(&mut bench, Ask::Take { task, owner: 7, fence: 0 }).expect("taken");
     let started = row.started_unix_ms;
@@ -316,7 +319,7 @@ fn times_are_those_of_the_first_take_and_of_the_end() {
 
 #[test]
 fn a_worker_that_wakes_after_its_restore_has_ended_leaves_no_volume() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let work = ogee_proto::Work::Restore(ogee_proto::mds::RestoreTask::default());
     let restore = Ask::Create { work, repository: "r".into(), key: None };
     let (task, _) = run(&mut bench, restore).expect("created");

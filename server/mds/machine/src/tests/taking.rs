@@ -1,20 +1,20 @@
 //! Commands that take a volume from its client: refused, they leave it where it is.
 
-use crate::bench::{Bench, GIB};
 use crate::command::{Command, CommandOutcome};
 use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use crate::row::{Consistency, TaskKind};
+use crate::test_machine::{GIB, TestMachine};
 use crate::{tasks, trash::TrashCommand};
 use ogee_common::id::{AttachEpoch, CopysetId, VolumeId};
 
-fn take_and_delete(bench: &mut Bench, path: &str) -> Result<CommandOutcome, CommandRefusal> {
+fn take_and_delete(bench: &mut TestMachine, path: &str) -> Result<CommandOutcome, CommandRefusal> {
     bench.run(Command::DeleteVolume { takes: true, path: path.into() })
 }
 
 #[test]
 fn a_refused_deletion_leaves_the_volume_to_its_client() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     let path = "a".into();
     let pool = String::new();
     b.run(Command::CreateVolume {
@@ -50,7 +50,7 @@ fn a_refused_deletion_leaves_the_volume_to_its_client() {
 
 #[test]
 fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
-    let mut b = Bench::with_pool(1);
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     let epoch = b.attach("a", 1);
     let number = b.row("a").0;
@@ -63,8 +63,9 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
     b.create("a", GIB).expect("another one");
     b.attach("a", 2);
     let other = b.row("a");
-    let attach =
-        |volume, takes_over| crate::bench::open(VolumeSelector::Number(volume), 1, takes_over);
+    let attach = |volume, takes_over| {
+        crate::test_machine::open(VolumeSelector::Number(volume), 1, takes_over)
+    };
     let again = b.run(attach(number, Some(epoch)));
     let Ok(CommandOutcome::Attached(grant)) = again else { panic!("{again:?}") };
     assert_eq!(
@@ -72,14 +73,14 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
         (number, "old", epoch.0 + 1)
     );
     assert_eq!(b.row("a"), other, "the one with the old name was not touched");
-    let late = crate::bench::open(VolumeSelector::Number(number), 3, Some(epoch));
+    let late = crate::test_machine::open(VolumeSelector::Number(number), 3, Some(epoch));
     assert!(matches!(b.run(late), Err(CommandRefusal::Attached { .. })));
     assert!(matches!(b.run(attach(VolumeId(99), None)), Err(CommandRefusal::VolumeGone)));
 }
 
 /// A volume `a` with a segment and the client 1, whose epoch is 1.
-fn attached() -> Bench {
-    let mut b = Bench::with_pool(1);
+fn attached() -> TestMachine {
+    let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
@@ -94,7 +95,7 @@ fn steal(boot: u64) -> Command {
     };
     Command::AttachVolume {
         volume: VolumeSelector::Path("a".into()),
-        applicant: crate::bench::tool(2),
+        applicant: crate::test_machine::tool(2),
         way,
     }
 }

@@ -1,49 +1,57 @@
 //! The trash: what is deleted comes back as it was, keeps nothing for ever, and is in nobody's way.
 
-use crate::bench::{Bench, GIB};
 use crate::command::{Command, CommandOutcome, RollbackPart};
 use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use crate::row::{
     Consistency, DeletedSnapshotRow, DeletedVolumeRow, LayerRow, SnapshotRow, TaskRow, VolumeRow,
 };
+use crate::test_machine::{GIB, TestMachine};
 use crate::trash::TrashCommand;
 use crate::{namespace, tasks};
 use ogee_common::id::{CopysetId, VolumeId, VolumeSnapshotId};
 
 const KEEP_MS: u64 = 5000;
 
-fn run(b: &mut Bench, command: TrashCommand) -> Result<CommandOutcome, CommandRefusal> {
+fn run(b: &mut TestMachine, command: TrashCommand) -> Result<CommandOutcome, CommandRefusal> {
     b.run(Command::Trash(command))
 }
 
-fn trash_volume(b: &mut Bench, path: &str, takes: bool) -> Result<CommandOutcome, CommandRefusal> {
+fn trash_volume(
+    b: &mut TestMachine,
+    path: &str,
+    takes: bool,
+) -> Result<CommandOutcome, CommandRefusal> {
     run(b, TrashCommand::TrashVolume { path: path.into(), takes, keep_ms: KEEP_MS })
 }
 
-fn trash_snapshot(b: &mut Bench, path: &str, name: &str) -> Result<CommandOutcome, CommandRefusal> {
+fn trash_snapshot(
+    b: &mut TestMachine,
+    path: &str,
+    name: &str,
+) -> Result<CommandOutcome, CommandRefusal> {
     run(b, TrashCommand::TrashSnapshot { path: path.into(), name: name.into(), keep_ms: KEEP_MS })
 }
 
-fn deleted_volumes(b: &Bench) -> Vec<VolumeId> {
+fn deleted_volumes(b: &TestMachine) -> Vec<VolumeId> {
     b.read(|tx| Ok(tx.scan::<DeletedVolumeRow>(&(), None, 100)?))
         .into_iter()
         .map(|(id, _)| id)
         .collect()
 }
 
-fn deleted_snapshots(b: &Bench) -> Vec<(VolumeSnapshotId, String)> {
+fn deleted_snapshots(b: &TestMachine) -> Vec<(VolumeSnapshotId, String)> {
     b.read(|tx| Ok(tx.scan::<DeletedSnapshotRow>(&(), None, 100)?))
         .into_iter()
         .map(|(id, row)| (id, row.name))
         .collect()
 }
 
-fn exists(b: &Bench, path: &str) -> bool {
+fn exists(b: &TestMachine, path: &str) -> bool {
     b.shared.read(|tx| namespace::volume(tx, path)).is_ok()
 }
 
-fn do_all_tasks(b: &mut Bench) {
+fn do_all_tasks(b: &mut TestMachine) {
     loop {
         let offered = b.read(|tx| tasks::of_copyset(tx, CopysetId(1)));
         if offered.is_empty() {
@@ -57,7 +65,7 @@ fn do_all_tasks(b: &mut Bench) {
 }
 
 /// Empties the trash in any order, as the leader does in the end; nothing at all is left.
-fn empty(b: &mut Bench) {
+fn empty(b: &mut TestMachine) {
     for _ in 0..5 {
         for volume in deleted_volumes(b) {
             // One that something else in the trash depends on waits for that.
@@ -78,8 +86,8 @@ fn empty(b: &mut Bench) {
 }
 
 /// A volume "f/a" with a segment, that nobody has attached.
-fn written_volume() -> Bench {
-    let mut b = Bench::with_pool(1);
+fn written_volume() -> TestMachine {
+    let mut b = TestMachine::with_pool(1);
     b.create("f/a", GIB).expect("create");
     b.attach("f/a", 1);
     b.allocate("f/a", 0, 1).expect("placed");
@@ -102,7 +110,7 @@ fn a_deleted_volume_comes_back_as_it_was() {
     );
     b.delete("f").expect("its folder is empty");
     // Nobody attaches it by its number either: a daemon that knows it must not serve it on.
-    let attach = crate::bench::open(VolumeSelector::Number(volume), 1, None);
+    let attach = crate::test_machine::open(VolumeSelector::Number(volume), 1, None);
     assert_eq!(b.run(attach).err(), Some(CommandRefusal::VolumeGone));
     b.create("f/a", 2 * GIB).expect("another one of the name");
     let recover = |path: &str| TrashCommand::RecoverVolume { volume, path: path.into() };

@@ -1,10 +1,10 @@
 //! How metadata notices that it is older than the cluster.
 
-use crate::bench::{Bench, GIB, register, registration};
 use crate::command::Command;
 use crate::moves::{ReplicaStatus, replica_status};
 use crate::refusal::CommandRefusal;
 use crate::row::{MetadataVersion, OutdatedRow};
+use crate::test_machine::{GIB, TestMachine, register, registration};
 use crate::version::{current, knows};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use proptest::prelude::*;
@@ -29,7 +29,7 @@ fn events(max: usize) -> impl Strategy<Value = Vec<Event>> {
 
 /// Carries events out; the tags say which branch of history it is. Returns the versions that were
 /// told.
-fn live(bench: &mut Bench, events: &[Event], branch: u8) -> Vec<MetadataVersion> {
+fn live(bench: &mut TestMachine, events: &[Event], branch: u8) -> Vec<MetadataVersion> {
     let mut issued = vec![];
     for event in events {
         match event {
@@ -56,8 +56,8 @@ proptest! {
         before in events(12), lost in events(12), after in events(12),
     ) {
         // Two copies of the same metadata: one goes on, the other is put back in its place later.
-        let mut original = Bench::with_pool(1);
-        let mut restored = Bench::with_pool(1);
+        let mut original = TestMachine::with_pool(1);
+        let mut restored = TestMachine::with_pool(1);
         for bench in [&mut original, &mut restored] {
             bench.run(Command::BeginLead { tag: [9; 16] }).expect("begins");
         }
@@ -82,7 +82,7 @@ proptest! {
 
 #[test]
 fn outdated_metadata_gives_no_numbers_out() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.run(Command::BeginLead { tag: [1; 16] }).expect("begins");
     bench.create("a", GIB).expect("a volume");
     let epoch = bench.attach("a", 7);
@@ -104,11 +104,12 @@ fn outdated_metadata_gives_no_numbers_out() {
 
 #[test]
 fn only_what_was_seen_to_be_replaced_is_retired() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let chunkserver = ChunkserverId(3);
     let copyset = CopysetId(1);
-    let of =
-        |bench: &Bench, replica| bench.read(|tx| replica_status(tx, copyset, ReplicaId(replica)));
+    let of = |bench: &TestMachine, replica| {
+        bench.read(|tx| replica_status(tx, copyset, ReplicaId(replica)))
+    };
     assert_eq!((of(&bench, 3), of(&bench, 77)), (ReplicaStatus::Needed, ReplicaStatus::Unknown));
     let delete =
         |replica| Command::DeleteOrphan { chunkserver, copyset, replica: ReplicaId(replica) };

@@ -3,20 +3,20 @@
 use crate::recovery::metadata::{ChunkserverFacts, MAY_READ_ZEROS, Replica, reconcile};
 use crate::recovery::salvage::{ReplicaReports, plan_loss};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
-use ogee_mds_machine::bench::{Bench, CLUSTER, GIB, register, registration};
 use ogee_mds_machine::command::{Command, Registration};
 use ogee_mds_machine::failover::{FailoverChange, FailoverRow, FailoverStep};
 use ogee_mds_machine::pools::PoolCommand;
 use ogee_mds_machine::row::{CopysetRow, MoveRow, MoveState};
 use ogee_mds_machine::salvage::SalvageCommand;
+use ogee_mds_machine::test_machine::{CLUSTER, GIB, TestMachine, register, registration};
 use ogee_mds_machine::tx::Tx;
 use ogee_proto::mds;
 
 const COPYSET: CopysetId = CopysetId(1);
 
 /// Replicas 1 and 2 on the chunkservers with those numbers, and a spare chunkserver.
-fn pair() -> Bench {
-    let mut b = Bench::empty();
+fn pair() -> TestMachine {
+    let mut b = TestMachine::empty();
     b.run(Command::FormCluster { cluster: CLUSTER }).unwrap();
     for n in 1..=3 {
         b.run(register(registration(n))).unwrap();
@@ -27,13 +27,13 @@ fn pair() -> Bench {
     b
 }
 
-fn grant(b: &mut Bench, replica: u64) {
+fn grant(b: &mut TestMachine, replica: u64) {
     let step = FailoverStep::Grant { replica: ReplicaId(replica), term: 2048 };
     b.run(Command::Failover(vec![FailoverChange { copyset: COPYSET, conf_epoch: 1, step }]))
         .unwrap();
 }
 
-fn failover(b: &Bench) -> Option<FailoverRow> {
+fn failover(b: &TestMachine) -> Option<FailoverRow> {
     b.read(|tx| Ok(tx.get(&COPYSET)?))
 }
 
@@ -70,7 +70,7 @@ fn a_stale_survivor_loses_writes_although_its_log_names_two_voters() {
     let logs = [(ChunkserverId(2), vec![log])].into();
     let reports = ReplicaReports { logs, ..Default::default() };
     let lost = [ChunkserverId(1)];
-    let dead = |b: &Bench| b.read(|tx| plan_loss(tx, &lost.into(), &reports)).dead;
+    let dead = |b: &TestMachine| b.read(|tx| plan_loss(tx, &lost.into(), &reports)).dead;
     assert!(!dead(&b)[0].may_lose_writes);
     grant(&mut b, 1);
     let dead = dead(&b);

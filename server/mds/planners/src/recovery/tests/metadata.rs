@@ -9,7 +9,6 @@ use ogee_common::id::{
 };
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::{Durability, MetaStore as _};
-use ogee_mds_machine::bench::{Bench, GIB, MoveWorker};
 use ogee_mds_machine::command::{Command, Registration};
 use ogee_mds_machine::pool_moves::switch::WORKER_EPOCH_MAX;
 use ogee_mds_machine::pools::PoolCommand;
@@ -21,6 +20,7 @@ use ogee_mds_machine::row::{
     VolumeRow,
 };
 use ogee_mds_machine::service_tasks::ServiceTaskCommand;
+use ogee_mds_machine::test_machine::{GIB, MoveWorker, TestMachine};
 use ogee_mds_machine::trash::TrashCommand;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::version::{current, knows};
@@ -62,7 +62,7 @@ fn reports(members: &[(u64, u32)], layers: &[Layer]) -> Vec<ChunkserverFacts> {
     members.iter().map(facts).collect()
 }
 
-fn corrected(bench: &Bench, facts: &[ChunkserverFacts]) -> RecoveryFindings {
+fn corrected(bench: &TestMachine, facts: &[ChunkserverFacts]) -> RecoveryFindings {
     let mut tx = Tx::new(&*bench.store);
     let found = reconcile(&mut tx, facts, 1, false, 5000).expect("the copy is whole");
     bench.store.write(tx.into_batch(), Durability::Deferred).expect("write");
@@ -74,7 +74,7 @@ const MEMBERS: [(u64, u32); 3] = [(1, 1), (2, 2), (3, 3)];
 
 #[test]
 fn a_copy_that_is_still_true_changes_only_in_numbers() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("a volume");
     let epoch = bench.attach("a", 7);
     bench.allocate("a", 0, 1).expect("placed");
@@ -105,7 +105,7 @@ fn an_nvme_export_that_may_have_ended_after_the_copy_returns_only_with_a_witness
     use ogee_mds_machine::nvme::{NewNvmeExport, NvmeCommand, NvmeGatewayRow};
     let cases = [(0, false, 1), (1, false, 1), (0, true, 0), (1, true, 0)];
     for (newer_epochs, is_deleted, kept) in cases {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         let volume = bench.create("a", GIB).expect("a volume").id;
         let [name, addr, nqn] = ["g", "10.0.0.1:4420", "nqn.s"].map(String::from);
         let row = NvmeGatewayRow { name, addr, incarnation: 1, client: 1, principal: None };
@@ -144,21 +144,21 @@ fn an_nvme_export_that_may_have_ended_after_the_copy_returns_only_with_a_witness
 
 #[test]
 fn replicas_that_a_pool_gained_after_the_copy_are_kept() {
-    let bench = Bench::with_pool(1);
+    let bench = TestMachine::with_pool(1);
     corrected(&bench, &reports(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5)], &[]));
     assert_eq!(bench.read(|tx| Ok(tx.all::<PoolRow>()?))[0].1.replicas, 5);
 }
 
 #[test]
 fn retired_replicas_do_not_bring_a_removed_pool_back() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.run(Command::Pool(PoolCommand::Remove { name: "p".into() })).expect("removed");
     assert_eq!(corrected(&bench, &reports(&MEMBERS, &[])), RecoveryFindings::default());
 }
 
 #[test]
 fn what_happened_after_the_copy_is_found_on_the_chunkservers() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", 2 * GIB).expect("a volume");
     bench.create("gone", GIB).expect("a volume");
     bench.attach("a", 7);
@@ -217,7 +217,7 @@ fn what_happened_after_the_copy_is_found_on_the_chunkservers() {
 /// deleted again.
 #[test]
 fn snapshots_that_were_deleted_after_the_copy_do_not_come_back() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("a volume");
     bench.attach("a", 7);
     bench.allocate("a", 0, 1).expect("placed");
@@ -250,7 +250,7 @@ fn snapshots_that_were_deleted_after_the_copy_do_not_come_back() {
 /// were still there.
 #[test]
 fn a_volume_that_was_rolled_back_after_the_copy_depends_on_its_newest_snapshot() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     for path in ["a", "b"] {
         bench.create(path, GIB).expect("a volume");
         bench.attach(path, 7);
@@ -285,7 +285,7 @@ fn a_volume_that_was_rolled_back_after_the_copy_depends_on_its_newest_snapshot()
 
 #[test]
 fn a_restore_in_place_that_ended_after_the_copy_is_not_taken_for_litter() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let [layer, ..] = ["a", "a.restoring", "b", "b.restoring", "c.restoring-1f"]
         .map(|path| bench.create(path, GIB).expect("a volume").layer);
     let fence = AttachEpoch(u64::MAX);
@@ -310,7 +310,7 @@ fn a_volume_that_came_back_from_the_trash_after_the_copy_is_not_deleted() {
 }
 
 fn came_back_beside(other: &str) {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let to_trash =
         |path: &str| TrashCommand::TrashVolume { path: path.into(), takes: true, keep_ms: 1100 };
     let layers = ["a", "b", "c"].map(|path| {
@@ -354,7 +354,7 @@ fn a_volume_comes_back_from_the_trash_although_another_has_the_name_of_its_folde
 }
 
 fn came_back_as(name: &str, taken: &[&str]) {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let path = "team/dev/db";
     bench.create(path, GIB).expect("a volume");
     taken.iter().for_each(|name| drop(bench.create(name, GIB).expect("another volume")));
@@ -376,7 +376,7 @@ fn came_back_as(name: &str, taken: &[&str]) {
 }
 
 /// The rows of another bench, as a recovery stages them.
-fn stage(bench: &mut Bench, from: &Bench, recovery: u64) -> u32 {
+fn stage(bench: &mut TestMachine, from: &TestMachine, recovery: u64) -> u32 {
     let is_staged =
         |t: &&ogee_disk::meta::Table| is_taken(t.number) || t.number == CounterRow::TABLE.number;
     let tables: Vec<_> = TABLES.iter().filter(is_staged).copied().collect();
@@ -391,13 +391,13 @@ fn stage(bench: &mut Bench, from: &Bench, recovery: u64) -> u32 {
 
 #[test]
 fn recovered_rows_take_the_place_of_all_at_once() {
-    let mut newer = Bench::with_pool(2);
+    let mut newer = TestMachine::with_pool(2);
     newer.run(Command::BeginLead { tag: [1; 16] }).expect("begins");
     newer.create("a", GIB).expect("a volume");
     newer.create("secret", GIB).expect("a volume");
     let issued = newer.read(current);
     // An MDS that began anew: nothing is left but its own log.
-    let mut bench = Bench::empty();
+    let mut bench = TestMachine::empty();
     bench.run(Command::FormCluster { cluster: [5; 16] }).expect("form");
     bench.run(Command::BeginLead { tag: [2; 16] }).expect("begins");
     let chunkserver = ChunkserverId(1);
@@ -433,7 +433,7 @@ fn recovered_rows_take_the_place_of_all_at_once() {
 
 #[test]
 fn snapshots_that_are_too_many_to_restore_are_reported() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let layer = bench.create("a", GIB).expect("a volume").layer;
     let newest_seq = VolumeSeq(71);
     let known = Layer { copyset: CopysetId(1), layer, newest_seq, ..Layer::default() };
@@ -443,7 +443,7 @@ fn snapshots_that_are_too_many_to_restore_are_reported() {
 
 #[test]
 fn a_tombstone_counts_for_all_its_ids_and_unknown_layers_never_count_as_deleted() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let [kept, first, _] =
         ["kept", "a", "b"].map(|path| bench.create(path, GIB).expect("a volume").layer);
     // More ids than a recovery skips.
@@ -470,7 +470,7 @@ fn a_tombstone_counts_for_all_its_ids_and_unknown_layers_never_count_as_deleted(
 #[test]
 fn chunks_that_may_lie_in_a_silent_copyset_never_read_as_zeros() {
     for copysets in [2, 3] {
-        let mut bench = Bench::with_pool(copysets);
+        let mut bench = TestMachine::with_pool(copysets);
         let layer = bench.create("a", GIB).expect("a volume").layer;
         let known = Layer {
             copyset: CopysetId(1),
@@ -493,7 +493,7 @@ fn chunks_that_may_lie_in_a_silent_copyset_never_read_as_zeros() {
 #[test]
 fn thin_volumes_are_named_if_a_majority_that_may_know_more_segments_is_silent() {
     for reporting in 0..=3 {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         for (path, size) in [("full", GIB), ("thin", 2 * GIB)] {
             bench.create(path, size).expect("a volume");
             bench.attach(path, 7);
@@ -507,7 +507,7 @@ fn thin_volumes_are_named_if_a_majority_that_may_know_more_segments_is_silent() 
 
 #[test]
 fn replicas_that_could_not_apply_their_logs_count_as_silent() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("a volume");
     let mut facts = reports(&MEMBERS, &[]);
     facts.iter_mut().for_each(|facts| facts.replicas[0].is_behind = true);
@@ -517,14 +517,14 @@ fn replicas_that_could_not_apply_their_logs_count_as_silent() {
 
 #[test]
 fn no_backup_builds_on_a_snapshot_from_before_a_recovery() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let layer = bench.create("a", GIB).expect("a volume").layer;
     let known = Layer { copyset: CopysetId(1), layer, min_seq: VolumeSeq(3), ..Layer::default() };
     corrected(&bench, &reports(&MEMBERS, &[known]));
     assert_eq!(head(&bench).salvaged_at, VolumeSeq(3 + RECOVERY_IDS_SKIPPED));
 }
 
-fn head(bench: &Bench) -> LayerRow {
+fn head(bench: &TestMachine) -> LayerRow {
     let layer = bench.row("a").1.layer;
     bench.read(|tx| Ok(tx.expect(&layer)?))
 }
@@ -533,7 +533,7 @@ fn head(bench: &Bench) -> LayerRow {
 #[test]
 fn neither_a_snapshot_nor_an_attach_gets_a_seq_that_the_copy_may_lack() {
     for attaches in [false, true] {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         bench.create("a", GIB).expect("a volume");
         let epoch = bench.attach("a", 7);
         bench.allocate("a", 0, 1).expect("placed");
@@ -558,7 +558,7 @@ fn neither_a_snapshot_nor_an_attach_gets_a_seq_that_the_copy_may_lack() {
 #[test]
 fn a_second_recovery_skips_further_and_takes_no_skipped_seq_for_a_snapshot() {
     for newest_seq in [1, 1 + RECOVERY_IDS_SKIPPED].map(VolumeSeq) {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         let layer = bench.create("a", GIB).expect("a volume").layer;
         corrected(&bench, &reports(&MEMBERS, &[]));
         let known = Layer { copyset: CopysetId(1), layer, newest_seq, ..Layer::default() };
@@ -570,7 +570,7 @@ fn a_second_recovery_skips_further_and_takes_no_skipped_seq_for_a_snapshot() {
 
 #[test]
 fn a_snapshot_that_outlived_its_volume_but_is_gone_by_now_cannot_be_cloned() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let layer = bench.create("a", GIB).expect("a volume").layer;
     bench.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     bench.delete("a").expect("deleted");
@@ -582,7 +582,7 @@ fn a_snapshot_that_outlived_its_volume_but_is_gone_by_now_cannot_be_cloned() {
 
 #[test]
 fn a_chunk_that_a_client_sent_to_a_second_copyset_is_not_read_from_there() {
-    let mut bench = Bench::with_pool(2);
+    let mut bench = TestMachine::with_pool(2);
     let layer = bench.create("a", GIB).expect("a volume").layer;
     let chunks = vec![ChunkIndex(0)];
     let held =
@@ -596,7 +596,7 @@ fn a_chunk_that_a_client_sent_to_a_second_copyset_is_not_read_from_there() {
 fn a_salvage_that_the_copy_does_not_know_begins_again() {
     // A follower may just not have heard of its end.
     for (reporter, begins) in [(0, true), (1, false)] {
-        let bench = Bench::with_pool(1);
+        let bench = TestMachine::with_pool(1);
         let mut facts = reports(&MEMBERS, &[]);
         facts[reporter].replicas[0].is_salvaging = true;
         corrected(&bench, &facts);
@@ -606,7 +606,7 @@ fn a_salvage_that_the_copy_does_not_know_begins_again() {
 
 #[test]
 fn segments_in_doubt_can_give_errors_and_older_snapshots_stay_whole() {
-    let mut bench = Bench::with_pool(3);
+    let mut bench = TestMachine::with_pool(3);
     let layer = bench.create("a", GIB).expect("a volume").layer;
     let older = bench.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     let mut tx = Tx::new(&*bench.store);
@@ -623,7 +623,7 @@ fn a_copy_from_before_an_earlier_recovery_finds_the_snapshots_on_both_sides_of_i
     // No copyset has heard of the gap if the volume was still empty.
     let gap = vec![(VolumeSeq(3), VolumeSeq(2 + GAP))];
     for (merged, seqs) in [(gap, [1, 2, 3 + GAP]), (vec![], [1 + GAP, 2 + GAP, 3 + GAP])] {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         let layer = bench.create("a", GIB).expect("a volume").layer;
         let newest_seq = VolumeSeq(4 + GAP);
         let known = Layer { copyset: CopysetId(1), layer, newest_seq, merged, ..Layer::default() };
@@ -643,7 +643,7 @@ fn a_removed_pool_comes_back_only_in_doubt_and_never_costs_its_successor() {
         (2, false, true, &["p 2"]),
         (3, true, true, &["removed-1 1", "p 1"]),
     ] {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         let members = [(4, 1), (5, 2), (6, 3)];
         corrected(&bench, &reports(&members, &[]));
         if has_volume {
@@ -666,7 +666,7 @@ fn a_removed_pool_comes_back_only_in_doubt_and_never_costs_its_successor() {
 
 #[test]
 fn a_pool_whose_data_is_in_newer_copysets_has_grown_and_was_not_removed() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     corrected(&bench, &reports(&[(4, 1), (5, 2), (6, 3)], &[]));
     let layer = bench.create("a", GIB).expect("a volume").layer;
     let copyset = CopysetId(50);
@@ -680,7 +680,7 @@ fn a_pool_whose_data_is_in_newer_copysets_has_grown_and_was_not_removed() {
 
 #[test]
 fn a_second_recovery_does_not_take_an_attach_of_the_partial_copy_for_the_switch() {
-    let mut bench = Bench::with_pool(1);
+    let mut bench = TestMachine::with_pool(1);
     let a = bench.create("a", GIB).expect("a volume");
     bench.add_second_pool(1);
     bench.ready_snapshot("a", Some("s"));
@@ -697,7 +697,7 @@ fn a_second_recovery_does_not_take_an_attach_of_the_partial_copy_for_the_switch(
 #[test]
 fn a_move_is_finished_only_if_the_fence_of_its_target_shows_the_switch() {
     for has_switched in [true, false] {
-        let mut bench = Bench::with_pool(1);
+        let mut bench = TestMachine::with_pool(1);
         let a = bench.create("a", GIB).expect("a volume");
         bench.add_second_pool(1);
         let snapshot = bench.ready_snapshot("a", Some("s"));

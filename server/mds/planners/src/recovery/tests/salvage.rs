@@ -2,7 +2,6 @@
 
 use crate::recovery::salvage as calls;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeId};
-use ogee_mds_machine::bench::{Bench, GIB, register, registration};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::moves::{ReplicaStatus, replica_status};
 use ogee_mds_machine::refusal::CommandRefusal;
@@ -10,6 +9,7 @@ use ogee_mds_machine::row::{
     Consistency, CopysetRow, FlattenRow, LayerRow, Row as _, SalvageRow, TaskRow, TaskTodoRow,
 };
 use ogee_mds_machine::salvage::{self, DeadCopyset, SalvageCommand};
+use ogee_mds_machine::test_machine::{GIB, TestMachine, register, registration};
 use ogee_mds_machine::{tasks, topology};
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::BTreeSet;
@@ -18,8 +18,8 @@ const COPYSET: CopysetId = CopysetId(1);
 const LOST: [ChunkserverId; 2] = [ChunkserverId(2), ChunkserverId(3)];
 
 /// Two attached volumes: `hit` in [`COPYSET`], and `spared` in another one.
-fn bench() -> Bench {
-    let mut b = Bench::with_pool(2);
+fn bench() -> TestMachine {
+    let mut b = TestMachine::with_pool(2);
     for (path, copyset) in [("hit", 1), ("spared", 2)] {
         b.create(path, GIB).expect("create");
         b.attach(path, 1);
@@ -35,12 +35,12 @@ fn declare(survivor: Option<ReplicaId>) -> Command {
 }
 
 /// What a repeated call lists: path, salvaged bytes and lost bytes.
-fn listed(b: &Bench) -> Vec<(String, u64, u64)> {
+fn listed(b: &TestMachine) -> Vec<(String, u64, u64)> {
     let reply = b.read(|tx| calls::report(tx, &LOST.into(), &[], VolumeId(0)));
     reply.volumes.into_iter().map(|v| (v.path, v.salvaged_bytes, v.lost_bytes)).collect()
 }
 
-fn finish_tasks(b: &mut Bench) {
+fn finish_tasks(b: &mut TestMachine) {
     while let Some(((copyset, task), _)) = b.read(|tx| Ok(tx.all::<TaskTodoRow>()?.pop())) {
         b.run(Command::TasksDone { done: vec![(task, copyset)] }).expect("done");
     }
@@ -123,14 +123,14 @@ fn a_salvage_repeats_fences_merges_deletions_and_flattens_through_deleted_layers
     assert_eq!(page.deleted, [mds::LayerSpan { first: 3, last: 3 }]);
 }
 
-fn members(b: &Bench) -> Vec<u64> {
+fn members(b: &TestMachine) -> Vec<u64> {
     let row: CopysetRow = b.read(|tx| Ok(tx.expect(&COPYSET)?));
     row.replicas.iter().map(|r| r.replica.0).collect()
 }
 
 /// Declares `lost` while only the replica on `running` reports a log, with these voters. Returns
 /// what became of [`COPYSET`].
-fn lose(b: &mut Bench, lost: &[u32], running: u32, voters: &[u64]) -> Option<DeadCopyset> {
+fn lose(b: &mut TestMachine, lost: &[u32], running: u32, voters: &[u64]) -> Option<DeadCopyset> {
     let running = ChunkserverId(running);
     let all = b.read(|tx| salvage::replicas(tx, COPYSET));
     let replica = all.iter().find(|r| r.chunkserver == running).expect("a replica").replica.0;
@@ -148,7 +148,7 @@ fn lose(b: &mut Bench, lost: &[u32], running: u32, voters: &[u64]) -> Option<Dea
 }
 
 /// Adds a replica to the survivor, on a fourth chunkserver.
-fn grow(b: &mut Bench) {
+fn grow(b: &mut TestMachine) {
     b.run(register(registration(4))).expect("a fourth");
     let to = ChunkserverId(4);
     b.run(Command::StartMove { copyset: COPYSET, conf_epoch: 2, removed: None, to }).expect("move");
@@ -156,7 +156,7 @@ fn grow(b: &mut Bench) {
     b.run(Command::FinishMove { copyset: COPYSET, added }).expect("joined");
 }
 
-fn salvaged_at(b: &Bench, path: &str) -> u64 {
+fn salvaged_at(b: &TestMachine, path: &str) -> u64 {
     let layer = b.row(path).1.layer;
     b.read(|tx| Ok(tx.expect::<LayerRow>(&layer)?.salvaged_at.0))
 }
@@ -191,8 +191,9 @@ fn a_survivor_goes_on_alone_again_if_its_new_partner_dies_during_the_salvage() {
 #[test]
 fn a_living_former_replica_is_a_fallback_until_the_survivor_has_a_partner() {
     let fallback = ReplicaId(2);
-    let is_retired =
-        |b: &Bench| b.read(|tx| replica_status(tx, COPYSET, fallback)) == ReplicaStatus::Retired;
+    let is_retired = |b: &TestMachine| {
+        b.read(|tx| replica_status(tx, COPYSET, fallback)) == ReplicaStatus::Retired
+    };
     let salvaged = || {
         let mut b = bench();
         b.run(Command::ReplicasCreated { replicas: vec![(COPYSET, fallback)] }).expect("created");
@@ -229,7 +230,7 @@ fn the_loss_of_one_of_two_voters_fences_nobody() {
 
 #[test]
 fn no_relay_leads_to_a_lost_chunkserver() {
-    let peers = |b: &Bench| -> Vec<u32> {
+    let peers = |b: &TestMachine| -> Vec<u32> {
         b.shared.addresses().expect("rows").by_pool["p"].list.iter().map(|(id, _)| id.0).collect()
     };
     let mut b = bench();
@@ -254,7 +255,7 @@ fn a_salvage_checks_a_restore_also_in_a_flattened_clone_that_outlived_it() {
     b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     b.delete("hit").expect("delete");
     finish_tasks(&mut b);
-    let filled = |b: &Bench| b.read(|tx| calls::tasks(tx, COPYSET, LayerId(0))).filled;
+    let filled = |b: &TestMachine| b.read(|tx| calls::tasks(tx, COPYSET, LayerId(0))).filled;
     assert_eq!(filled(&b), [], "a salvage that loses nothing checks nothing");
     b.run(declare(Some(ReplicaId(1)))).expect("declared");
     let chunks = (0..64).collect();
@@ -267,7 +268,7 @@ fn a_salvage_checks_a_restore_also_in_a_flattened_clone_that_outlived_it() {
 #[test]
 fn a_salvage_checks_a_restore_in_a_clone_that_only_this_copyset_has_flattened() {
     for (done, expected) in [(COPYSET, vec![(1, 1), (2, 1)]), (CopysetId(2), vec![(1, 1)])] {
-        let mut b = Bench::with_pool(2);
+        let mut b = TestMachine::with_pool(2);
         b.create("a", 2 * GIB).expect("create");
         let epoch = b.attach("a", 1);
         b.allocate("a", 0, 1).expect("place");

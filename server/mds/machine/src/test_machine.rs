@@ -1,4 +1,4 @@
-//! [`Bench`]: a state machine in memory, for the tests of all three MDS crates. Its methods panic
+//! [`TestMachine`]: a state machine in memory, for the tests of all three MDS crates. Its methods panic
 //! on an answer that they do not expect. Not a public API.
 
 mod move_worker;
@@ -37,14 +37,14 @@ pub fn create_pool(name: &str, copysets: Vec<Vec<ChunkserverId>>) -> Command {
 }
 
 /// A state machine on a store in memory, and the log that it was given.
-pub struct Bench {
+pub struct TestMachine {
     pub store: Arc<MemStore>,
     pub shared: Arc<SharedRows>,
     pub machine: MdsMachine,
     pub log: Vec<ApplyEntry>,
 }
 
-impl Bench {
+impl TestMachine {
     pub fn empty() -> Self {
         Self::on(MemStore::new(), vec![])
     }

@@ -1,6 +1,6 @@
 //! [`MoveWorker`]: the commands of a pool move's worker, without its data.
 
-use super::{Bench, create_pool, open, register, registration};
+use super::{TestMachine, create_pool, open, register, registration};
 use crate::command::{Command, CommandOutcome, Registration};
 use crate::namespace::VolumeSelector;
 use crate::pool_moves::PoolMoveCommand;
@@ -13,7 +13,7 @@ use ogee_common::id::{AttachEpoch, ChunkserverId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::id_text;
 use ogee_proto::mds::PoolMoveStep;
 
-impl Bench {
+impl TestMachine {
     /// Adds a pool `q` on the chunkservers 4 to 6.
     pub fn add_second_pool(&mut self, copysets: u32) {
         for n in 4..=6 {
@@ -47,7 +47,7 @@ pub struct MoveWorker {
 
 impl MoveWorker {
     /// Starts a move unless it runs, and takes its task.
-    pub fn start(b: &mut Bench, path: &str, pool: &str) -> Self {
+    pub fn start(b: &mut TestMachine, path: &str, pool: &str) -> Self {
         let (volume, _) = b.row(path);
         let start = PoolMoveCommand::Start { volume, pool: pool.into(), throttle: 0 };
         let started = b.run(Command::PoolMove(start));
@@ -63,7 +63,7 @@ impl MoveWorker {
         }
     }
 
-    pub fn report(&self, b: &mut Bench, copied: u64, catch_up: Option<VolumeSnapshotId>) {
+    pub fn report(&self, b: &mut TestMachine, copied: u64, catch_up: Option<VolumeSnapshotId>) {
         let &Self { holder, epoch, .. } = self;
         let copied = Some(VolumeSnapshotId(copied));
         let report = Advance { holder, epoch, copied, catch_up, mark_filled: false };
@@ -71,7 +71,7 @@ impl MoveWorker {
     }
 
     /// Asks for the marks that a switch requires. The copysets have yet to record them.
-    pub fn mark_filled(&self, b: &mut Bench) {
+    pub fn mark_filled(&self, b: &mut TestMachine) {
         let &Self { holder, epoch, .. } = self;
         let report = Advance { holder, epoch, copied: None, catch_up: None, mark_filled: true };
         b.run(Command::PoolMove(PoolMoveCommand::Advance(report))).expect("advanced");
@@ -80,7 +80,7 @@ impl MoveWorker {
     /// Sends a report, and repeats it with a new attach of the target until it has one.
     pub fn advance(
         &mut self,
-        b: &mut Bench,
+        b: &mut TestMachine,
         copied: u64,
         catch_up: Option<VolumeSnapshotId>,
     ) -> PoolMoveStep {
@@ -98,12 +98,12 @@ impl MoveWorker {
         }
     }
 
-    pub fn target(b: &Bench, step: &PoolMoveStep) -> VolumeRow {
+    pub fn target(b: &TestMachine, step: &PoolMoveStep) -> VolumeRow {
         b.read(|tx| Ok(tx.expect(&VolumeId(step.target))?))
     }
 
     /// Places the target's first segment.
-    pub fn place(&self, b: &mut Bench, step: &PoolMoveStep) {
+    pub fn place(&self, b: &mut TestMachine, step: &PoolMoveStep) {
         let VolumeRow { layer, pool, .. } = Self::target(b, step);
         let all = b.read(|tx| Ok(tx.all::<CopysetRow>()?));
         let (copyset, _) = all.iter().find(|(_, row)| row.pool == pool).expect("a copyset");
@@ -111,7 +111,7 @@ impl MoveWorker {
     }
 
     /// Does all steps but the last.
-    pub fn copy_snapshots(&mut self, b: &mut Bench) -> PoolMoveStep {
+    pub fn copy_snapshots(&mut self, b: &mut TestMachine) -> PoolMoveStep {
         let catch_up = Some(b.ready_snapshot(&id_text(self.volume.0), None));
         let mut step = self.advance(b, 0, catch_up);
         while step.snapshot != 0 {
@@ -122,14 +122,14 @@ impl MoveWorker {
     }
 
     /// Does all steps but the last, and everything else that the switch waits for.
-    pub fn reach_head(&mut self, b: &mut Bench) -> PoolMoveStep {
+    pub fn reach_head(&mut self, b: &mut TestMachine) -> PoolMoveStep {
         let step = self.copy_snapshots(b);
         self.mark_filled(b);
         b.finish_tasks();
         step
     }
 
-    pub fn finish(&self, b: &mut Bench, step: &PoolMoveStep) -> Result<(), CommandRefusal> {
+    pub fn finish(&self, b: &mut TestMachine, step: &PoolMoveStep) -> Result<(), CommandRefusal> {
         let &Self { holder, volume, epoch } = self;
         b.run(Command::BeginHold { volume, token: 1 })?;
         let base = VolumeSnapshotId(step.base);
@@ -137,7 +137,7 @@ impl MoveWorker {
         b.run(Command::PoolMove(PoolMoveCommand::Finish(finish))).map(drop)
     }
 
-    pub fn cancel(&self, b: &mut Bench) {
+    pub fn cancel(&self, b: &mut TestMachine) {
         let cancel = ServiceTaskCommand::Cancel { task: self.holder.task };
         b.run(Command::ServiceTask(cancel)).expect("cancelled");
     }
