@@ -36,7 +36,7 @@ SCOPE = {
     ],
     "ogee-mds-planners": ["server/mds/planners/src/failover.rs"],
     "ogee-mds": ["server/mds/src/access/scope.rs"],
-    "ogee-replication": ["snapclone/replication/src/copy/*"],
+    "ogee-replication": ["replication/src/copy/*"],
     "ogee-snapclone": ["snapclone/src/maintenance/{verdict,gc}.rs", "snapclone/src/retention.rs"],
     "ogee-chunkserver": ["server/chunkserver/src/store/layers.rs"],
 }

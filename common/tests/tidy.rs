@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Folders whose paths documents name.
-const FOLDERS: [&str; 19] = [
+const FOLDERS: &[&str] = &[
     "testing",
     "console",
     "common",
@@ -16,6 +16,7 @@ const FOLDERS: [&str; 19] = [
     "nbd",
     "nvme",
     "snapclone",
+    "replication",
     "server",
     "host",
     "integrations",
