@@ -1,13 +1,13 @@
-//! `ogee daemon console`: serves [`ogee_console`] until it is told to stop.
+//! `ogee daemon console`: serves [`ogee_rest_api`] until it is told to stop.
 
 use crate::Result;
 use crate::connect::Context;
 use clap::Args;
 use ogee_cli_support::fail::{self, OrError};
-use ogee_console::{HttpListener, Tokens, rest_api, with_page};
 use ogee_os::signals::StopSignals;
 use ogee_proto::access::random_secret;
 use ogee_proto::net::Address;
+use ogee_rest_api::{HttpListener, Tokens, rest_api, with_page};
 use ogee_snapclone::service::ListenAddr;
 use std::path::PathBuf;
 use tokio::sync::watch;

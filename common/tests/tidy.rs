@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 const FOLDERS: &[&str] = &[
     "testing",
     "console",
+    "rest-api",
     "common",
     "proto",
     "client-sdk",

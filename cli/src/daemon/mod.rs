@@ -139,7 +139,7 @@ fn run_snapclone(args: &DaemonArgs, tls_dir: Option<PathBuf>) -> Result<()> {
     let done = runtime.block_on(async {
         let mut signals = StopSignals::listen()?;
         let shutdown = async move { signals.wait().await };
-        ogee_console::run_snapclone(config, Box::pin(shutdown)).await.or_failure(action())
+        ogee_rest_api::run_snapclone(config, Box::pin(shutdown)).await.or_failure(action())
     });
     // Do not wait for the block writes of released tasks; nothing depends on them.
     runtime.shutdown_background();

@@ -4,7 +4,7 @@
 //! One test, because a cluster takes seconds to start; its steps are functions.
 
 use crate::support::{self, Cli, http, noise};
-use ogee_console::limits::API_BODY_BYTES_MAX;
+use ogee_rest_api::limits::API_BODY_BYTES_MAX;
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::http::Response;
@@ -287,7 +287,7 @@ fn every_documented_route(api: Api) {
     let document = http(api.addr, "GET", "/openapi.json", &[], b"").json();
     assert_eq!(
         document,
-        serde_json::from_str::<Value>(&ogee_console::openapi_json()).expect("JSON")
+        serde_json::from_str::<Value>(&ogee_rest_api::openapi_json()).expect("JSON")
     );
     let paths = document["paths"].as_object().expect("paths");
     assert_eq!(paths.len(), 75);

@@ -81,7 +81,7 @@ mod tests {
         let known = std::fs::read_to_string(&path).unwrap_or_default();
         assert!(
             known == made,
-            "docs/openapi.json is not what the code says; OGEE_UPDATE_OPENAPI=1 cargo test -p ogee-console --lib openapi writes it"
+            "docs/openapi.json is not what the code says; OGEE_UPDATE_OPENAPI=1 cargo test -p ogee-rest-api --lib openapi writes it"
         );
     }
 }

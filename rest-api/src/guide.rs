@@ -21,7 +21,7 @@ pub(crate) fn render(markdown: &str) -> String {
     }
     let mut body = String::new();
     html::push_html(&mut body, events.into_iter());
-    include_str!("../web/guide.html").replace("{page}", &body)
+    include_str!("../../console/web/guide.html").replace("{page}", &body)
 }
 
 /// Keeps only the text of pictures, and of links to files that the console does not have.
