@@ -1,84 +1,72 @@
-//! The client engine: [`Cluster`] (the control plane), [`Volume`] (an open volume) and the
-//! [`BlockDevice`] trait that front ends are written against.
+//! Volumes, snapshots and clones of an Ogee cluster.
 //!
-//! Other programs use the crate `ogee-sdk`, in `client-sdk/rust`.
+//! [`Client`] manages them, and [`Volume`] reads and writes one. Their futures work on any executor,
+//! because the SDK does its IO on threads of its own. [`blocking`] has the same calls for programs
+//! without an executor. This is `examples/first.rs`, which the system tests run:
 //!
-//! Used by vhost-blk, nbd, snapclone and the command line. `docs/internals/invariants.md` lists the
-//! invariants. The arguments for them are in `session.rs` (order of retries),
-//! `attachment/admission.rs` (exact snapshots), `attachment/fence.rs` (one writer) and
-//! `qos/token_bucket.rs` (limits).
+//! ```no_run
+#![doc = include_str!("../examples/first.rs")]
+//! ```
 //!
-//! Large async functions return a boxed future. Otherwise every crate that awaits one would compile
-//! it again.
+//! # What holds for every call
 //!
-//! Modules import only from their own row and from rows below it, and never in a cycle:
-//!
-//! | modules | what |
-//! | --- | --- |
-//! | `guest_disk` | a volume that may attach later: migrations and upgrades |
-//! | `volume` | an open volume: attach, handles, control task, detach |
-//! | `backed` | IO during a lazy restore |
-//! | `path` | IO: splitting, sending and retrying |
-//! | `attachment` | the state of one open volume |
-//! | `session` | one thread's connections to chunkservers |
-//! | `cluster` | the state and the background tasks of one client |
-//! | `mds_calls`, `mds_client` | calls to the MDS |
-//! | `block_device`, `congestion`, `qos`, `stats` and the rest | shared types |
+//! - Sizes, offsets and lengths are in bytes. Times are in milliseconds since 1970.
+//! - A call of [`Client`] retries for 15 s, and takes effect at most once. Then it fails with
+//!   [`ErrorKind::Unavailable`]. A malformed name is an [`ErrorKind::InvalidArgument`], and a missing
+//!   volume or snapshot an [`ErrorKind::NotFound`]. Each call lists its other errors.
+//! - If you cancel a call of [`Client`], or if it fails as unavailable, it has taken effect entirely
+//!   or not at all. A call that differs says so. [`Selector`] explains how to repeat a call safely.
+//! - Handles do not survive `fork`: in the child they fail with [`ErrorKind::Forked`].
 
-mod any_device;
-mod attachment;
-mod backed;
-mod backup_source;
-mod block_device;
-mod cluster;
-mod congestion;
-mod control;
-pub mod discovery;
-pub mod encryption;
-mod extent_walk;
-mod failed_reads;
-mod failure;
-mod guest_disk;
-mod io_threads;
-pub mod limits;
-mod lost_disk;
-mod mds_calls;
-mod mds_client;
-mod memory;
-mod path;
-mod qos;
-mod send_queue;
-mod session;
-mod stats;
+pub mod blocking;
+pub mod calls;
+mod client;
+mod cursor;
+mod error;
+mod info;
+mod keys;
+mod mirrors;
+mod moves;
+mod nvme;
+mod options;
+mod owner;
+mod policies;
+mod pools;
+mod restore;
+mod selector;
+mod tasks;
+mod tenants;
 mod volume;
+mod words;
 
-pub use any_device::AnyDevice;
-pub use attachment::profile::PageRun;
-pub use attachment::types::{AttachInfo, AttachOptions, OpenError, OpenMode};
-pub use attachment::write_order::{QueuedWrite, WriteOrder};
-pub use backed::layer::{BackupLayer, DifferentBlock};
-pub use backed::parent_cache::ParentCache;
-pub use backup_source::{
-    BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
-    UnknownRepository, Urgency,
+pub use bytes::Bytes;
+pub use client::Client;
+pub use error::{Error, ErrorKind, Result};
+pub use info::{
+    Deleted, Extent, Labels, Limits, Origin, PoolInfo, RateLimit, RolledBack, SnapshotInfo,
+    TrashItem, TrashKind, VolumeInfo, VolumePage,
 };
-pub use block_device::{
-    Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, IoFuture, ReadData,
-    ReadPiece, SnapshotPosition,
+pub use mirrors::peers::PeerInfo;
+pub use mirrors::settings::{SecondaryChanges, SecondarySettings};
+pub use mirrors::{
+    MirrorAction, MirrorChange, MirrorInfo, MirrorOptions, MirrorOutcome, MirrorSelection,
+    MirrorSyncStats, MirrorVerification,
 };
-pub use cluster::Cluster;
-pub use cluster::certificate::RenewalError;
-pub use cluster::config::{ClusterConfig, LimitsPolicy, Workload};
-pub use cluster::reported::ReportedRefusal;
-pub use control::{AbortOnDrop, RuntimeThread};
-pub use extent_walk::ExtentWalk;
-pub use guest_disk::{GuestDisk, TakeOverAt};
-pub use io_threads::IoThreads;
-pub use lost_disk::LostDisk;
-pub use mds_client::{MdsCallError, MdsClient, on_behalf_of};
-pub use memory::{MemoryCounters, MemoryDevice};
-pub use path::space::VolumeSpace;
-pub use send_queue::SendQueue;
-pub use session::share_connections_on_this_thread;
-pub use stats::{LATENCY_BUCKETS, OpStats, VolumeStats};
-pub use volume::{DetachError, Volume};
+pub use moves::MovePlan;
+pub use nvme::{
+    NvmeConnection, NvmeExportChanges, NvmeExportInfo, NvmeExportOptions, NvmeGatewayInfo,
+    NvmeHost, NvmePath,
+};
+pub use ogee_proto::mds::{Keep, MirrorSpec, PolicySpec, VolumeFilter};
+pub use options::{
+    Access, CloneOptions, Config, CreateOptions, DeleteOptions, ListOptions, RollbackOptions,
+};
+pub use owner::{Migration, Owner};
+pub use policies::{PolicyInfo, PolicyRun};
+pub use pools::PoolChanges;
+pub use restore::RestoreOptions;
+pub use selector::Selector;
+pub use tasks::TaskProgress;
+pub use tenants::{Assigned, InvitationInfo, Quota, TenantInfo};
+pub use volume::{Extents, Volume};
+pub use words::{MirrorRole, MirrorState, PeerState, PolicyState, TaskState};

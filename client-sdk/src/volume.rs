@@ -1,579 +1,423 @@
-//! An open volume: IO through handles, and detach. `volume/open.rs` attaches it.
+//! [`Volume`]: checks each IO, and runs it as a task on the client's IO thread.
 //!
-//! `write` checks a write, lets it wait its turn and hands it to `path/io.rs`. Invariants: no IO is
-//! sent after the detach request. All handles of a volume share its lifecycle, seq and statistics,
-//! but each has its own limits on requests in flight.
+//! Invariants: a write takes its place in the order on the caller's thread, and then runs to its
+//! end even if the caller is gone. No task touches a caller's buffer. A volume's id stays in the
+//! client's set of writers until its attach has ended, so the client never fences itself.
 
-mod changes;
-mod failover;
-mod follow;
-mod hold;
-mod migration;
-mod open;
-mod renew;
-mod succession;
-mod watch;
-
-use crate::attachment::Attachment;
-use crate::attachment::layout::LayoutCache;
-use crate::attachment::profile::{PageRun, ProfileRecorder};
-use crate::attachment::types::{AttachInfo, AttachOptions, OpenMode, OpenResult};
-use crate::backed::device::BackedDevice;
-use crate::backed::fetch::LazyBackup;
-use crate::backup_source::BackupParent;
-use crate::block_device::{
-    BlockDevice, DeviceInfo, Extent, IoErrorKind, IoFuture, IoResult, ReadData, SnapshotPosition,
-};
-use crate::cluster::{Cluster, health};
-use crate::encryption::{DataKey, Keyring};
-use crate::failure::IoFailure;
-use crate::mds_client::MdsCallError;
-use crate::path::attempt::{DataPath, is_unknown_damage};
-use crate::path::extents::extents;
-use crate::path::full_pool::GaveWay;
-use crate::path::io::{self, LEN_MAX, check_range};
-use crate::path::space::VolumeSpace;
-use crate::qos::token_bucket::Lane;
-use crate::session::ClientSession;
-use crate::stats::{IoKind, OpTimer, VolumeStats};
-use crate::volume::open::{KeyChoice, OpenedVolume};
-use crate::volume::renew::Renewal;
-use crate::volume::succession::{AttachedLayer, Succession};
+use crate::{Access, Client, Error, ErrorKind, Extent, Result, Selector};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use ogee_client::{
+    AbortOnDrop, BlockDevice, ExtentKind, OpenMode, ReadData, ReadPiece, SnapshotPosition,
+    WriteOrder,
+};
+use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
+use ogee_common::limits::{IO_BYTES_MAX, MDS_CALL_TIMEOUT};
 use ogee_common::name::VolumeRef;
 use ogee_common::owner::DiskId;
-use ogee_common::qos::VolumeLimits;
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds::{DetachVolumeRequest, MarkFilledRequest};
-use std::borrow::Cow;
-use std::pin::pin;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::io::{IoSlice, IoSliceMut};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinError;
 
-/// Why a volume could not be detached.
-#[derive(Debug, thiserror::Error)]
-#[error("detach volume")]
-pub struct DetachError(#[source] pub MdsCallError);
+/// For how long dropping a volume waits for its close.
+const DROP_TIMEOUT: Duration = Duration::from_secs(5);
+const PIECE_BYTES: usize = IO_BYTES_MAX as usize;
 
-/// An open volume. Clones share the handle with its connections; [`BlockDevice::for_thread`] makes
-/// a handle of its own. A volume that is dropped without [`Volume::detach`] stays attached at the
-/// MDS until somebody else takes it.
-#[derive(Debug, Clone)]
-pub struct Volume {
-    /// A pool move may have replaced it, so IO goes through [`Self::following`].
-    at: Arc<Attachment>,
-    succession: Arc<Succession>,
-    /// The backup of the nearest lazy layer, if the volume is being restored lazily.
-    backup: Option<Arc<LazyBackup>>,
-    session: Arc<ClientSession>,
-    /// Everything below this type sees only ciphertext: checksums, caches and backups.
-    key: Option<DataKey>,
-    /// Overrides the volume's serial for this handle.
-    serial: Option<Arc<str>>,
+/// A volume's entry in its client's set of writers.
+#[derive(Debug)]
+struct Reservation(Client, u64);
+
+impl Reservation {
+    fn take(client: &Client, id: u64, name: &VolumeRef) -> Result<Self> {
+        if client.0.writing.lock().insert(id) {
+            return Ok(Self(client.clone(), id));
+        }
+        let text = format!(
+            "open {name}: this client has it open for writing; use that handle, or close it"
+        );
+        Err(Error::new(ErrorKind::Attached, text))
+    }
 }
 
-impl BlockDevice for Volume {
-    fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
-        Box::pin(async move {
-            let len = data.len() as u64;
-            let io = async {
-                self.check_write(offset, len, LEN_MAX)?;
-                let data = match &self.key {
-                    Some(key) => key.encrypt(offset, data),
-                    None => data,
-                };
-                let data = &data;
-                self.following(|now| async move {
-                    // Waits while a snapshot pauses writes. Quiesce and detach wait for the permit.
-                    let permit = now.at.admission.enter_write().await?;
-                    // Waits for earlier overlapping writes, so that their retries cannot undo this one.
-                    let queued = now.at.order.enter(offset..offset + len);
-                    queued.ready().await;
-                    // Only a volume in a lazy restore is backed.
-                    match now.backed() {
-                        None => io::write(&now.path(), &permit, offset, data.clone()).await,
-                        Some(backed) => {
-                            Box::pin(io::write(&backed, &permit, offset, data.clone())).await
-                        }
-                    }
-                })
-                .await
-            };
-            // Waits for the volume's rate limits, then runs `io`. It is pinned here, or each
-            // wrapper would hold a copy of it.
-            self.timed(IoKind::Write, offset, len, pin!(io)).await
-        })
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.0.0.writing.lock().remove(&self.1);
+    }
+}
+
+/// What handles and tasks share.
+#[derive(Debug)]
+struct OpenVolume {
+    device: ogee_client::Volume,
+    size: watch::Receiver<u64>,
+    order: Arc<WriteOrder>,
+    is_closed: AtomicBool,
+    reservation: Mutex<Option<Reservation>>,
+    io: Handle,
+    io_thread: ThreadId,
+    client: Client,
+}
+
+impl OpenVolume {
+    /// Bounds the wait for earlier writes by the IO timeout.
+    async fn in_time(&self, turn: impl Future<Output = ()>) -> Result<()> {
+        let Some(limit) = self.client.0.cluster.io_timeout() else {
+            turn.await;
+            return Ok(());
+        };
+        let text = "timed out behind an earlier write; see: ogee status";
+        tokio::time::timeout(limit, turn).await.map_err(|_| Error::new(ErrorKind::TimedOut, text))
     }
 
-    fn info(&self) -> DeviceInfo {
-        let own = || self.at.info.disk.serial();
-        DeviceInfo {
-            size_bytes: self.size(),
-            read_only: self.at.is_read_only(),
-            sector_bytes: self.at.info.sector_bytes,
-            serial: self.serial.as_deref().map_or_else(own, str::to_owned),
+    /// Refuses new IO at once. The future waits for earlier writes and detaches.
+    fn close(self: Arc<Self>) -> impl Future<Output = Result<()>> {
+        self.is_closed.store(true, Ordering::Release);
+        let drained = self.order.drained();
+        async move {
+            drained.await;
+            if self.reservation.lock().is_none() {
+                self.device.leave();
+                return Ok(());
+            }
+            let action = format!("close {}", self.device.attach_info().name);
+            self.device.detach().await.map_err(|error| Error::of_call(&action, &error.0))?;
+            *self.reservation.lock() = None;
+            Ok(())
         }
     }
+}
 
-    fn for_thread(&self) -> Self {
-        Self { session: self.session.for_thread(self.at.cluster.client), ..self.clone() }
-    }
+/// Closes the volume when its last handle is dropped.
+#[derive(Debug)]
+struct CloseOnDrop(Arc<OpenVolume>);
 
-    fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
-        Box::pin(async move {
-            let io = async {
-                self.check(offset, u64::from(len), LEN_MAX)?;
-                if let Some(recorder) = self.at.recorder.get() {
-                    recorder.touch(offset, len);
-                }
-                let mut data = self
-                    .following(|now| async move {
-                        let _permit = now.at.admission.enter_read()?;
-                        match now.backed() {
-                            None => io::read(&now.path(), offset, len).await,
-                            Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
-                        }
-                    })
-                    .await?;
-                if let Some(key) = &self.key {
-                    key.decrypt(offset, &mut data);
-                }
-                Ok(data)
-            };
-            self.timed(IoKind::Read, offset, u64::from(len), pin!(io)).await
-        })
-    }
-
-    /// A write is durable when it completes. So this only settles the writes of all handles that
-    /// were cancelled or timed out. It does not wait for writes in flight, which may lack space.
-    fn flush(&self) -> IoFuture<'_, ()> {
-        Box::pin(async move {
-            let io = self.following(|now| async move {
-                // Settling sends requests, so a detach must wait for it.
-                let _permit = now.at.admission.enter_read()?;
-                now.path().settle_abandoned().await
-            });
-            self.timed(IoKind::Flush, 0, 0, io).await
-        })
-    }
-
-    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
-        Box::pin(async move { self.zero(IoKind::Discard, offset, len).await })
-    }
-
-    fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
-        Box::pin(async move { self.zero(IoKind::WriteZeroes, offset, len).await })
-    }
-
-    /// Extents have page granularity. The result ends soon after the second extent starts, or after
-    /// 1 GiB of placed chunks. Unless [`Volume::can_compare`] accepts `since`, everything counts as
-    /// changed. Sends one query per placed chunk (16 MiB). Not
-    /// counted as an IO.
-    fn extents(
-        &self,
-        offset: u64,
-        len: u64,
-        since: Option<SnapshotPosition>,
-    ) -> IoFuture<'_, Vec<Extent>> {
-        Box::pin(async move {
-            let io = async {
-                self.check(offset, len, u64::MAX)?;
-                self.following(|now| async move {
-                    let _permit = now.at.admission.enter_read()?;
-                    match now.backed() {
-                        None => extents(&now.path(), offset, len, since).await,
-                        Some(backed) => Box::pin(extents(&backed, offset, len, since)).await,
-                    }
-                })
-                .await
-            };
-            self.at
-                .with_io_timeout(io)
-                .await
-                .map_err(|failure| failure.during("extents", offset, len))
-        })
-    }
-
-    fn generation(&self) -> u64 {
-        let may_be_renewed = self.at.is_read_only() && self.at.info.name.snapshot.is_none();
-        if may_be_renewed { self.at.info.lineage } else { 0 }
-    }
-
-    /// Applies only to a live volume that is open read-only.
-    fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
-        Box::pin(async move {
-            if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
-                return None;
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        let open = Arc::clone(&self.0);
+        if open.client.check_process().is_err() {
+            // The parent process still uses the attach.
+            return std::mem::forget(open);
+        }
+        if open.reservation.lock().is_none() {
+            return;
+        }
+        let (closing, closed) = std::sync::mpsc::sync_channel::<()>(0);
+        let close = open.close();
+        self.0.io.spawn(async move {
+            if let Err(error) = close.await {
+                tracing::warn!(target: "controlpath", %error, "a dropped volume stays attached");
             }
-            let now = match renew::renewed(&self.now().at, self.same_key()).await? {
-                Renewal::Reopened(opened) => Self::new(opened),
-                Renewal::Gone => self.gone(),
-            };
-            Some(Self { serial: self.serial.clone(), ..now.for_thread() })
-        })
+            drop(closing);
+        });
+        // The process may exit next. The IO thread itself drops the result of a cancelled `open`.
+        if thread::current().id() != self.0.io_thread {
+            let _ = closed.recv_timeout(DROP_TIMEOUT);
+        }
     }
+}
 
-    fn leave(&self) {
-        self.succession.end();
-    }
+/// An open volume or snapshot. Clones share it, and any number of IOs may be in flight.
+///
+/// Offsets and lengths are multiples of [`Volume::sector_bytes`]; [`crate::blocking::Cursor`] takes
+/// any. A write that has returned is durable on a majority of replicas, and every later read sees
+/// it. Overlapping writes take effect in the order in which they were first polled.
+///
+/// # Errors
+/// [`ErrorKind::Misaligned`], [`ErrorKind::OutOfRange`] and [`ErrorKind::ReadOnly`] change nothing.
+/// After [`ErrorKind::Fenced`], [`ErrorKind::Closed`], [`ErrorKind::TimedOut`] or
+/// [`ErrorKind::DataLoss`], any part of a write may have been made. A reader gets
+/// [`ErrorKind::NotFound`] if what it reads is deleted or rolled back.
+///
+/// # Cancellation
+/// A cancelled read may have filled a part of its buffer. A cancelled write goes on, and only its
+/// result is lost. Later overlapping writes, [`Volume::flush`] and [`Volume::close`] wait for it.
+///
+/// Dropping the last clone closes the volume, and blocks for up to 5 s. In async code, call
+/// [`Volume::close`].
+#[derive(Debug, Clone)]
+pub struct Volume(Arc<CloseOnDrop>);
 
-    fn resized(&self) -> tokio::sync::watch::Receiver<u64> {
-        self.at.size.subscribe()
-    }
+fn joined<T>(result: Result<Result<T>, JoinError>) -> Result<T> {
+    result.map_err(|error| Error::caused(ErrorKind::Internal, &error))?
 }
 
 impl Volume {
-    /// Attaches a volume or snapshot. Connects to chunkservers on demand. A second `open` for
-    /// writing through the same [`Cluster`] fences the first even without `steal`, because the MDS
-    /// sees the same client. An encrypted volume needs its key in [`crate::ClusterConfig::keys`].
-    pub async fn open(cluster: &Cluster, volume: &VolumeRef, mode: OpenMode) -> OpenResult<Self> {
-        Self::open_with(cluster, volume, mode, cluster.keys()).await
+    pub(crate) fn open(
+        client: &Client,
+        name: VolumeRef,
+        access: Access,
+    ) -> BoxFuture<'_, Result<Self>> {
+        Box::pin(async move {
+            let io = client.io_thread()?;
+            let client = client.clone();
+            let opening = async move {
+                let mode = match access {
+                    Access::Read => OpenMode::ReadOnly,
+                    _ => OpenMode::ReadWrite { steal: access == Access::Steal },
+                };
+                let cluster = &client.0.cluster;
+                let mut reservation = None;
+                let device = if access == Access::Read || name.snapshot.is_some() {
+                    ogee_client::Volume::open_with(cluster, &name, mode, &client.1).await
+                } else {
+                    let id = client.volume(name.to_string()).await?.id;
+                    reservation = Some(Reservation::take(&client, id, &name)?);
+                    // By id, so that a rename cannot make it open, or steal, another volume.
+                    let by_id =
+                        DiskId { cluster: 0, volume: VolumeId(id), snapshot: None }.numbers();
+                    ogee_client::Volume::open_with(cluster, &by_id, mode, &client.1).await
+                };
+                let device = device.map_err(Error::of_open)?;
+                Ok(Self(Arc::new(CloseOnDrop(Arc::new(OpenVolume {
+                    size: device.resized(),
+                    device,
+                    order: Arc::default(),
+                    is_closed: AtomicBool::new(false),
+                    reservation: Mutex::new(reservation),
+                    io: Handle::current(),
+                    io_thread: thread::current().id(),
+                    client,
+                })))))
+            };
+            joined(io.spawn(opening).await)
+        })
     }
 
-    /// Like [`Volume::open`], but with other keys than the cluster's.
-    pub async fn open_with(
-        cluster: &Cluster,
-        volume: &VolumeRef,
-        mode: OpenMode,
-        keys: &Keyring,
-    ) -> OpenResult<Self> {
-        let options = &AttachOptions::default();
-        OpenedVolume::open(cluster, None, volume, mode, options, KeyChoice::Find(keys))
-            .await
-            .map(Self::new)
+    /// The id of the volume; for a snapshot, that of its volume.
+    pub fn id(&self) -> u64 {
+        self.0.0.device.attach_info().volume.0
     }
 
-    /// Opens the bytes as they are stored, which needs no key. **They may be ciphertext**, so this
-    /// is for backups and never for a guest. `data_key` is the fingerprint of the data key that the
-    /// caller records them with, or 0 for plain bytes. Fails with `needs-key` if that is wrong.
-    pub async fn open_stored(
-        cluster: &Cluster,
-        volume: &VolumeRef,
-        mode: OpenMode,
-        data_key: u64,
-    ) -> OpenResult<Self> {
-        Self::open_stored_as(cluster, volume, mode, data_key, &AttachOptions::default()).await
+    /// The size. For a writer it grows when somebody resizes the volume.
+    pub fn size_bytes(&self) -> u64 {
+        *self.0.0.size.borrow()
     }
 
-    /// Like [`Volume::open_stored`], for an owner or a holder.
-    pub async fn open_stored_as(
-        cluster: &Cluster,
-        volume: &VolumeRef,
-        mode: OpenMode,
-        data_key: u64,
-        options: &AttachOptions,
-    ) -> OpenResult<Self> {
-        OpenedVolume::open(cluster, None, volume, mode, options, KeyChoice::Stored(data_key))
-            .await
-            .map(Self::new)
+    /// The unit of IO: 512 or 4,096.
+    pub fn sector_bytes(&self) -> u32 {
+        self.0.0.device.attach_info().sector_bytes
     }
 
-    /// Like [`Volume::open`], but for an owner, and by id. `last_name` is only for messages. Fails
-    /// with `not-found` in another cluster, unless a volume there has adopted the id.
-    pub async fn open_disk(
-        cluster: &Cluster,
-        disk: DiskId,
-        last_name: &VolumeRef,
-        mode: OpenMode,
-        options: &AttachOptions,
-    ) -> OpenResult<Self> {
-        let key = KeyChoice::Find(cluster.keys());
-        OpenedVolume::open(cluster, Some(disk), last_name, mode, options, key).await.map(Self::new)
+    /// The shared state, if the volume is open and has this range.
+    fn check(&self, verb: &str, offset: u64, len: u64) -> Result<Arc<OpenVolume>> {
+        let open = &self.0.0;
+        open.client.check_process()?;
+        let sector = u64::from(self.sector_bytes());
+        let size = self.size_bytes();
+        let (kind, why) = if open.is_closed.load(Ordering::Acquire) {
+            (ErrorKind::Closed, "the volume is closed".to_owned())
+        } else if !offset.is_multiple_of(sector) || !len.is_multiple_of(sector) {
+            (ErrorKind::Misaligned, format!("offset and length must be multiples of {sector}"))
+        } else if offset.checked_add(len).is_none_or(|end| end > size) {
+            (ErrorKind::OutOfRange, format!("the volume ends at {size}"))
+        } else {
+            return Ok(Arc::clone(open));
+        };
+        Err(Error::new(kind, format!("{verb} of {len} bytes at {offset}: {why}")))
     }
 
-    /// Ends a migration to this reader. The guest runs here by now, so no key is looked up.
-    pub(crate) async fn take_over(&self, options: &AttachOptions) -> OpenResult<Self> {
-        let cluster = Cluster(self.at.cluster.clone());
-        let AttachInfo { disk, name, .. } = &self.at.info;
-        OpenedVolume::open(
-            &cluster,
-            Some(*disk),
-            name,
-            OpenMode::TakeOver,
-            options,
-            self.same_key(),
-        )
+    /// Runs work that ends when its caller is cancelled.
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<T> {
+        joined((&mut AbortOnDrop(self.0.0.io.spawn(work)).0).await)
+    }
+
+    /// Fills the whole buffer. What was never written reads as zeros.
+    pub async fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<()> {
+        self.read_vectored_at(&mut [IoSliceMut::new(buffer)], offset).await
+    }
+
+    /// Fills the buffers from one range. Only their total length must be whole sectors.
+    pub async fn read_vectored_at(
+        &self,
+        buffers: &mut [IoSliceMut<'_>],
+        offset: u64,
+    ) -> Result<()> {
+        let len = buffers.iter().map(|buffer| buffer.len() as u64).sum();
+        let open = self.check("read", offset, len)?;
+        let mut scatter = Scatter { current: &mut [], rest: buffers.iter_mut() };
+        for done in (0..len).step_by(PIECE_BYTES) {
+            let open = Arc::clone(&open);
+            let len = u32::try_from(len - done).unwrap_or(u32::MAX).min(IO_BYTES_MAX);
+            // Boxed on the IO thread, because the engine's futures are large.
+            let read = async move {
+                Box::pin(open.device.read(offset + done, len)).await.map_err(Error::of_io)
+            };
+            scatter.fill(&self.run(read).await?);
+        }
+        Ok(())
+    }
+
+    /// Writes all of `data`, which it copies first.
+    pub async fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
+        self.write_bytes_at(Bytes::copy_from_slice(data), offset).await
+    }
+
+    /// Writes the buffers to one range. Only their total length must be whole sectors.
+    pub async fn write_vectored_at(&self, buffers: &[IoSlice<'_>], offset: u64) -> Result<()> {
+        let slices: Vec<&[u8]> = buffers.iter().map(|buffer| &**buffer).collect();
+        self.write_bytes_at(slices.concat().into(), offset).await
+    }
+
+    /// Like [`Volume::write_at`], without a copy.
+    pub async fn write_bytes_at(&self, data: Bytes, offset: u64) -> Result<()> {
+        let open = self.check("write", offset, data.len() as u64)?;
+        let queued = open.order.enter(offset..offset + data.len() as u64);
+        let write = async move {
+            open.in_time(queued.ready()).await?;
+            for done in (0..data.len()).step_by(PIECE_BYTES) {
+                let piece = data.slice(done..data.len().min(done + PIECE_BYTES));
+                Box::pin(open.device.write(offset + done as u64, piece))
+                    .await
+                    .map_err(Error::of_io)?;
+            }
+            Ok(())
+        };
+        joined(self.0.0.io.spawn(write).await)
+    }
+
+    /// Makes a range read as zeros, and frees its space. It counts as a write.
+    pub async fn discard(&self, offset: u64, len: u64) -> Result<()> {
+        let open = self.check("discard", offset, len)?;
+        let queued = open.order.enter(offset..offset + len);
+        let discard = async move {
+            open.in_time(queued.ready()).await?;
+            Box::pin(open.device.discard(offset, len)).await.map_err(Error::of_io)
+        };
+        joined(self.0.0.io.spawn(discard).await)
+    }
+
+    /// Waits until no earlier write can change the volume any more, not even one that was cancelled
+    /// or timed out. It does not report their errors. Completed writes need no flush.
+    pub async fn flush(&self) -> Result<()> {
+        let open = self.check("flush", 0, 0)?;
+        let drained = open.order.drained();
+        self.run(async move {
+            open.in_time(drained).await?;
+            Box::pin(open.device.flush()).await.map_err(Error::of_io)
+        })
         .await
-        .map(Self::new)
     }
 
-    /// For another attach that continues this one.
-    fn same_key(&self) -> KeyChoice<'_> {
-        self.key.as_ref().map_or(KeyChoice::Stored(self.at.info.data_key), KeyChoice::Known)
+    /// Like [`Client::resize_volume`], and waits until this handle can write to the new part.
+    pub async fn resize(&self, size_bytes: u64) -> Result<()> {
+        let open = self.check("resize", 0, 0)?;
+        if open.device.info().read_only {
+            return Err(Error::new(
+                ErrorKind::ReadOnly,
+                "resize: the volume is open for reading only",
+            ));
+        }
+        open.client.resize_volume(Selector::volume_id(self.id()), size_bytes).await?;
+        let mut size = open.size.clone();
+        self.run(async move {
+            let grown = size.wait_for(|size| *size >= size_bytes);
+            let text = "resize: the volume has grown, but this handle was not told; open it again";
+            let told = tokio::time::timeout(MDS_CALL_TIMEOUT, grown).await;
+            told.map(drop).map_err(|_| Error::new(ErrorKind::Unavailable, text))
+        })
+        .await
     }
 
-    fn new(OpenedVolume { at, backup, session, key }: OpenedVolume) -> Self {
-        let succession = Succession::new(AttachedLayer { at: at.clone(), backup: backup.clone() });
-        follow::start(&succession, &session);
-        Self { at, succession, backup, session, key, serial: None }
+    /// The ranges that hold data. All others read as zeros.
+    pub fn allocated(&self) -> Extents {
+        Extents { volume: self.clone(), since: None, position: 0, known: VecDeque::new() }
     }
 
-    /// The identity of this attach when it began. A move to another pool changes layer and epoch.
-    pub fn attach_info(&self) -> &AttachInfo {
-        &self.at.info
-    }
-
-    /// The visible layers with the seq that each is read at: the attached layer (for a snapshot, at
-    /// the snapshot's seq), then its ancestors, nearest first.
+    /// The ranges that differ from an earlier snapshot, `volume@name`, to 4 KiB. For a clone, that
+    /// may be a snapshot of its source.
     ///
-    /// Only a snapshot records a point in time. For a live volume the first position means "the
-    /// newest content", and every page counts as changed since then. To track changes, take a
-    /// snapshot.
-    pub fn positions(&self) -> Vec<SnapshotPosition> {
-        self.now().at.positions().collect()
+    /// Apply them to a copy of that snapshot, give it this size, and it equals this content. No
+    /// change is ever missed: if the two cannot be compared, say after a rollback, the ranges cover
+    /// the whole volume. Call this on a snapshot, because a volume changes while you look.
+    pub async fn changes_since(&self, snapshot: impl Into<Selector>) -> Result<Extents> {
+        let base = self.0.0.client.snapshot(snapshot).await?;
+        let since = SnapshotPosition { layer: LayerId(base.layer), seq: VolumeSeq(base.seq) };
+        Ok(Extents { since: Some(since), ..self.allocated() })
     }
 
-    /// The backup that it depended on when it was opened, after a lazy restore.
-    pub fn backing_backup(&self) -> Option<&BackupParent> {
-        self.backup.as_ref().map(|backup| &backup.parent)
-    }
-
-    /// Whether the pages changed since `position` can be computed. It must be the position of a
-    /// snapshot, even a deleted one, that this content descends from. Otherwise (say, if a rollback
-    /// left that snapshot behind, or a salvage may have changed it) every page counts as changed.
-    pub fn can_compare(&self, position: SnapshotPosition) -> bool {
-        self.now().at.can_compare(position)
-    }
-
-    /// The limits currently enforced.
-    pub fn limits(&self) -> VolumeLimits {
-        self.now().at.throttle.limits()
-    }
-
-    /// Overrides the serial for this handle and those made from it. [`DeviceInfo`] has the format.
-    #[must_use]
-    pub fn with_serial(self, serial: &str) -> Self {
-        Self { serial: Some(serial.into()), ..self }
-    }
-
-    /// Counters for all handles since the volume was opened.
-    pub fn stats(&self) -> VolumeStats {
-        self.at.stats.snapshot()
-    }
-
-    /// Measures the volume's space in the cluster. Sends one query per chunk (16 MiB) of every
-    /// placed segment (1 GiB), and calls `on_progress(done, total)` after each segment. Ignores
-    /// rate limits and the IO timeout, and waits for copysets without a leader. Cancellation-safe.
+    /// Waits for the writes in flight, and lets others open the volume for writing. All clones of
+    /// this handle are closed, even if you cancel the call. It may be repeated.
     ///
     /// # Errors
-    /// A query fails permanently, or the volume was closed.
-    pub async fn space(&self, on_progress: impl FnMut(u32, u32) + Send) -> IoResult<VolumeSpace> {
-        let size = self.info().size_bytes;
-        let on_progress = &parking_lot::Mutex::new(on_progress);
-        let counted = self.following(|now| async move {
-            let _permit = now.at.admission.enter_read()?;
-            now.path().space(size, &mut |done, total| on_progress.lock()(done, total)).await
-        });
-        counted.await.map_err(|failure| failure.during("space", 0, size))
+    /// [`ErrorKind::Unavailable`]. No completed write is lost by that.
+    pub async fn close(&self) -> Result<()> {
+        let open = &self.0.0;
+        open.client.check_process()?;
+        joined(open.io.spawn(Arc::clone(open).close()).await)
     }
+}
 
-    /// Starts recording the order in which pages are first read through any handle, up to
-    /// `limit_bytes` of pages. Only the first call has an effect.
-    pub fn record(&self, limit_bytes: u64) {
-        // An error means that it is recording already.
-        let _ = self.at.recorder.set(ProfileRecorder::new(limit_bytes));
-    }
+/// The part of a read's buffers that is still to fill.
+struct Scatter<'a, 'b> {
+    current: &'a mut [u8],
+    rest: std::slice::IterMut<'a, IoSliceMut<'b>>,
+}
 
-    /// The pages that [`Volume::record`] has recorded so far, in order.
-    pub fn recorded(&self) -> Vec<PageRun> {
-        self.at.recorder.get().map(ProfileRecorder::runs).unwrap_or_default()
-    }
-
-    /// Refuses new IO on all handles, drains IO in flight, and releases the attach at the MDS.
-    /// Without an IO timeout, this waits indefinitely for IO to a copyset that has no quorum.
-    /// It does not wait for cancelled or failed writes: the next writer's fence shuts those out.
-    ///
-    /// On error the volume stays closed for IO, and the caller may retry.
-    pub fn detach(&self) -> BoxFuture<'_, Result<(), DetachError>> {
-        Box::pin(async move {
-            self.succession.close();
-            let at = self.succession.now().at;
-            at.admission.close().await;
-            if !self.at.is_read_only() && !self.is_fenced() {
-                let volume = self.at.info.volume.0;
-                let epoch = at.info.epoch.0;
-                let request = DetachVolumeRequest {
-                    volume,
-                    epoch,
-                    unclean: at.admission.has_abandoned_writes(),
-                };
-                match self.at.cluster.mds.detach_volume(request).await {
-                    // `Fenced` and `NotFound` mean that the attach has already ended.
-                    Err(e) if !matches!(e.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => {
-                        return Err(DetachError(e));
-                    }
-                    _ => {}
+impl Scatter<'_, '_> {
+    fn fill(&mut self, data: &ReadData) {
+        for piece in &data.pieces {
+            let mut done = 0;
+            while done < piece.len() {
+                if self.current.is_empty() {
+                    self.current = self.rest.next().expect("a read is as long as its buffers");
                 }
+                let len = self.current.len().min(piece.len() - done);
+                let (target, rest) = std::mem::take(&mut self.current).split_at_mut(len);
+                match piece {
+                    ReadPiece::Data(bytes) => target.copy_from_slice(&bytes[done..done + len]),
+                    ReadPiece::Zeros(_) => target.fill(0),
+                }
+                self.current = rest;
+                done += len;
             }
-            self.succession.end();
-            Ok(())
-        })
-    }
-
-    /// Says that a restore or an import has written all of this new volume. If the cluster later
-    /// goes back to before this call, missing pages give errors instead of zeros.
-    pub fn mark_filled(&self) -> BoxFuture<'_, Result<(), crate::MdsCallError>> {
-        let info = &self.succession.now().at.info;
-        let request = MarkFilledRequest { volume: info.volume.0, epoch: info.epoch.0 };
-        Box::pin(async move { self.at.cluster.mds.mark_filled(request).await.map(drop) })
-    }
-
-    /// Loads the layout, skipping any part for which the MDS does not reply.
-    pub(crate) async fn load_layout(&self) {
-        let loading = self.at.cluster.control().spawn(watch::load_layout(Arc::downgrade(&self.at)));
-        if let Err(error) = loading.await {
-            tracing::debug!(target: "controlpath", %error, "load layout");
         }
     }
+}
 
-    /// Combines the attach of `granted` with this handle's connections and serial.
-    pub(crate) fn with_attach_of(&self, granted: &Self) -> Self {
-        Self { session: self.session.clone(), serial: self.serial.clone(), ..granted.clone() }
+/// Ranges of a volume in ascending order, fetched as you go. Neighbours are not always merged.
+#[derive(Debug)]
+pub struct Extents {
+    volume: Volume,
+    since: Option<SnapshotPosition>,
+    /// The first byte that was not fetched yet.
+    position: u64,
+    known: VecDeque<Extent>,
+}
+
+impl Extents {
+    pub(crate) const fn end(&mut self) {
+        self.position = u64::MAX;
     }
 
-    /// A read-only device that looks like this one and fails all IO with `Gone`.
-    fn gone(&self) -> Self {
-        let info = self.at.info.clone();
-        let layout = LayoutCache::new(info.layer, None);
-        let seq = self.at.admission.seq();
-        let at = Attachment::new(self.at.cluster.clone(), info, vec![], layout, seq, self.size());
-        at.lose();
-        let succession = Succession::new(AttachedLayer { at: at.clone(), backup: None });
-        succession.close();
-        Self { at, succession, backup: None, ..self.clone() }
-    }
-
-    /// Whether another attach has taken the volume. If so, this one never serves IO again.
-    pub fn is_fenced(&self) -> bool {
-        self.succession.is_fenced()
-    }
-
-    pub(crate) fn at(&self) -> &Attachment {
-        &self.at
-    }
-
-    /// This handle with the attach that serves the volume now.
-    fn now(&self) -> Cow<'_, Self> {
-        if self.succession.is_untouched() {
-            return Cow::Borrowed(self);
-        }
-        let AttachedLayer { at, backup } = self.succession.now();
-        Cow::Owned(Self {
-            at,
-            backup,
-            succession: self.succession.clone(),
-            session: self.session.clone(),
-            key: self.key.clone(),
-            serial: self.serial.clone(),
-        })
-    }
-
-    /// Runs `io` on [`Self::now`], and again if a pool move has made it fail.
-    async fn following<'a, T, F>(&'a self, io: impl Fn(Cow<'a, Self>) -> F) -> Result<T, IoFailure>
-    where
-        F: Future<Output = Result<T, IoFailure>>,
-    {
-        loop {
-            if self.succession.is_in_doubt() {
-                Box::pin(self.succession.decided()).await;
-            }
-            let now = self.now();
-            let layer = now.at.info.layer;
-            let failure = match io(now).await {
-                Ok(done) => return Ok(done),
-                Err(failure) => failure,
+    /// The next range, or `None` at the end. It fails like a read. After an error or a
+    /// cancellation, the next call goes on at the same place.
+    pub async fn next(&mut self) -> Result<Option<Extent>> {
+        while self.known.is_empty() && self.position < self.volume.size_bytes() {
+            let Self { position, since, .. } = *self;
+            let len = self.volume.size_bytes() - position;
+            let open = self.volume.check("extents", position, len)?;
+            let ask = async move {
+                Box::pin(open.device.extents(position, len, since)).await.map_err(Error::of_io)
             };
-            let gave_way = failure.source.as_ref().is_some_and(|source| source.is::<GaveWay>());
-            if !gave_way && !Box::pin(follow::has_left(&self.succession, layer)).await {
-                return Err(failure);
+            for ogee_client::Extent { len, kind, changed } in self.volume.run(ask).await? {
+                let is_zero = kind != ExtentKind::Data;
+                let is_wanted = if since.is_some() { changed } else { !is_zero };
+                if is_wanted {
+                    self.known.push_back(Extent { offset: self.position, len, is_zero });
+                }
+                self.position += len;
             }
         }
-    }
-
-    fn path(&self) -> DataPath<'_> {
-        DataPath::new(&self.at, &self.session)
-    }
-
-    /// The device on top of [`Self::path`] during a lazy restore; normally `None`. Its IO is boxed,
-    /// so that the futures of plain volumes stay small.
-    fn backed(&self) -> Option<BackedDevice<'_>> {
-        let backup = self.backup.as_deref().filter(|backup| !backup.is_complete())?;
-        Some(BackedDevice::new(self.path(), backup))
-    }
-
-    fn size(&self) -> u64 {
-        *self.at.size.borrow()
-    }
-
-    fn check(&self, offset: u64, len: u64, len_max: u64) -> Result<(), IoErrorKind> {
-        check_range((offset, len), (self.size(), self.at.info.sector_bytes), len_max)
-    }
-
-    fn check_write(&self, offset: u64, len: u64, len_max: u64) -> Result<(), IoFailure> {
-        self.check(offset, len, len_max)?;
-        if self.at.is_read_only() { Err(IoErrorKind::ReadOnly.into()) } else { Ok(()) }
-    }
-
-    async fn zero(&self, kind: IoKind, offset: u64, len: u64) -> IoResult<()> {
-        let io = async {
-            self.check_write(offset, len, u64::MAX)?;
-            self.following(|now| async move {
-                let permit = now.at.admission.enter_write().await?;
-                let queued = now.at.order.enter(offset..offset + len);
-                queued.ready().await;
-                match now.backed() {
-                    None => io::zero(&now.path(), &permit, offset, len).await,
-                    Some(backed) => Box::pin(io::zero(&backed, &permit, offset, len)).await,
-                }
-            })
-            .await
-        };
-        self.timed(kind, offset, len, pin!(io)).await
-    }
-
-    /// Applies the rate limits, even to IO that will be refused. Zeroing unplaced segments is
-    /// exempt: it costs nothing, and creating a file system does it to the whole disk.
-    async fn throttle(&self, timer: &OpTimer<'_>, kind: IoKind, offset: u64, len: u64) {
-        let (lane, bytes) = match kind {
-            IoKind::Read => (Lane::Read, len.min(LEN_MAX)),
-            IoKind::Write => (Lane::Write, len.min(LEN_MAX)),
-            IoKind::Flush => return,
-            _ if self.at.layout.is_unplaced(offset..offset.saturating_add(len)) => return,
-            IoKind::Discard | IoKind::WriteZeroes => (Lane::Write, 0),
-        };
-        let was_slowed = lane == Lane::Write && self.at.slowdown.enter(bytes).await;
-        if self.at.throttle.enter(lane, bytes).await || was_slowed {
-            timer.was_throttled();
-        }
-    }
-
-    async fn report_failed_read(&self, offset: u64, len: u64) {
-        let failed = &self.at.stats.failed_reads;
-        let is_first = failed.all().is_empty();
-        failed.add(offset, len);
-        if is_first {
-            health::report_once(&self.at.cluster).await;
-        }
-    }
-
-    /// Runs an IO under the rate limits and the timeout, counts it, and adds context to its error.
-    async fn timed<T>(
-        &self,
-        kind: IoKind,
-        offset: u64,
-        len: u64,
-        io: impl Future<Output = Result<T, IoFailure>>,
-    ) -> IoResult<T> {
-        let timer = self.at.stats.start(kind);
-        self.now().throttle(&timer, kind, offset, len).await;
-        let _waiting = self.at.stats.start_waiting();
-        let done = self.at.with_io_timeout(io).await;
-        if kind == IoKind::Read && done.as_ref().is_err_and(is_unknown_damage) {
-            Box::pin(self.report_failed_read(offset, len)).await;
-        }
-        let value = done.map_err(|failure| failure.during(kind.as_str(), offset, len))?;
-        self.at.stats.failed_reads.clear(offset, len);
-        timer.done(len);
-        Ok(value)
+        Ok(self.known.pop_front())
     }
 }

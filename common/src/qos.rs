@@ -1,7 +1,7 @@
 //! Rate limits of a volume: IOPS, bandwidth, and bursts after idle time.
 //!
 //! The operator sets them, the MDS stores them in a row of the volume, and the client enforces them
-//! (`client-sdk/src/qos/`). Invariants: the order of [`LimitKind`] is part of the MDS's row
+//! (`client-sdk/engine/src/qos/`). Invariants: the order of [`LimitKind`] is part of the MDS's row
 //! format, so new kinds go at the end and need a new row version. Limits that pass
 //! [`RateLimit::check`] admit every IO eventually.
 

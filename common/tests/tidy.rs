@@ -311,7 +311,7 @@ fn every_kind_of_problem_has_a_test_of_its_remedy() {
 fn the_documents_show_the_examples_of_the_sdk() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect(path);
     for example in [
-        "client-sdk/rust/examples/first.rs",
+        "client-sdk/examples/first.rs",
         "bindings/c/examples/first.c",
         "bindings/python/examples/first.py",
     ] {

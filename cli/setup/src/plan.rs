@@ -30,7 +30,7 @@ const NVME_VARIABLE: &str = "OGEE_NVME";
 const REPLICAS: usize = 3;
 const MDS_FILE: &str = "mds.toml";
 const MDS_DIR: &str = "/var/lib/ogee/mds";
-/// The client configuration: see `client-sdk/src/discovery/host_conf.rs`.
+/// The client configuration: see `client-sdk/engine/src/discovery/host_conf.rs`.
 pub(super) const CLIENT_FILE: &str = "client.conf";
 const CHUNKSERVER_DIR: &str = "chunkserver";
 

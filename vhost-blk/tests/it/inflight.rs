@@ -355,7 +355,7 @@ fn a_volume_that_grew_while_nobody_served_it_is_reported_when_the_guest_goes_on(
 }
 
 /// Only a guest that has run elsewhere may take its volume from another client
-/// (`client-sdk/src/incoming.rs`).
+/// (`client-sdk/engine/src/incoming.rs`).
 #[test]
 fn a_guest_that_boots_is_distinguished_from_one_that_was_migrated() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));

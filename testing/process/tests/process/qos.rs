@@ -1,5 +1,5 @@
 //! Rate limits, sector sizes and serials reach the attached clients of a real cluster. The rates
-//! themselves are tested on virtual time, in `client-sdk/src/qos`.
+//! themselves are tested on virtual time, in `client-sdk/engine/src/qos`.
 
 use crate::vhost_many::HostDaemon;
 use anyhow::{Context, Result, ensure};
