@@ -6,7 +6,7 @@ use crate::connect::Context;
 use clap::Args;
 use ogee_cli_support::fail;
 use ogee_client::discovery::host_name;
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use ogee_setup::{
     HostOptions, SetupReport, change_client, mds_on, nvme_address, nvme_start_command, remove_disk,
     set_nvme_gateway, set_up, start_command,

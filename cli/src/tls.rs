@@ -4,9 +4,9 @@ use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::{OnFile, OrError};
+use ogee_network::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Holder, Principal};
 use ogee_proto::mds::CertificateLife;
-use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -4,7 +4,7 @@
 //! A simulation runs all processes of a cluster in turn on one thread, each on its own runtime with
 //! a paused clock. Invariants: on any other thread the hooks change nothing. Without the feature
 //! `test-hooks`, [`running`] and [`injected`] are constant `false` and nothing can switch them on.
-//! The network (`ogee_proto::net`) and the disk (`ogee_disk`) have similar seams of their own.
+//! The network (`ogee_network::net`) and the disk (`ogee_disk`) have similar seams of their own.
 
 use crate::TEST_HOOKS;
 use std::cell::{Cell, RefCell};

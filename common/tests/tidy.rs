@@ -11,6 +11,7 @@ const FOLDERS: &[&str] = &[
     "rest-api",
     "common",
     "proto",
+    "network",
     "client-sdk",
     "bindings",
     "vhost-blk",
@@ -107,7 +108,7 @@ fn unsafe_code_is_contained() {
         "cli/image/src/import/sandbox.rs",
         "server/disk/src/io.rs",
         "server/disk/src/cold_reads.rs",
-        "proto/src/net/tcp_info.rs",
+        "network/src/net/tcp_info.rs",
         "vhost-blk/src/fd_slot.rs",
         // A handler for SIGBUS: docs/internals/guest-memory.md.
         "vhost-blk/src/memory_guard.rs",

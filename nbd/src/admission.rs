@@ -5,7 +5,7 @@
 //! slot. A connection that has a slot is never replaced.
 
 use crate::stats::NbdStats;
-use ogee_proto::net::{HandshakeSlot, HandshakeSource, Handshakes};
+use ogee_network::net::{HandshakeSlot, HandshakeSource, Handshakes};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 

@@ -5,8 +5,8 @@
 
 use crate::stream::Accepted;
 use listenfd::ListenFd;
-use ogee_proto::net::HandshakeSource;
-use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
+use ogee_network::net::HandshakeSource;
+use ogee_network::unix_socket::{BoundSocket, ReservedSocket, SocketError};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};

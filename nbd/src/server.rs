@@ -24,7 +24,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::{AnyDevice, BlockDevice, IoThreads, SnapshotPosition, WriteOrder};
-use ogee_proto::net::{ServerTls, is_new_refusal};
+use ogee_network::net::{ServerTls, is_new_refusal};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;

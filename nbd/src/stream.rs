@@ -6,7 +6,7 @@
 //! received. Writes may be buffered until a flush.
 
 use crate::limits::NBD_READ_BYTES;
-use ogee_proto::net::{ServerTls, ServerTlsStream};
+use ogee_network::net::{ServerTls, ServerTlsStream};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use socket2::{SockRef, TcpKeepalive};

@@ -1,5 +1,5 @@
-//! Ogee's wire protocols: the binary data protocol ([`data`]), its connections ([`link`]), the gRPC
-//! control plane ([`mds`]), and the [`unix_socket`] of front ends.
+//! Ogee's wire protocols: the binary data protocol ([`data`]), the gRPC control plane ([`mds`]), and
+//! the certificates and tickets of [`access`]. The crate `ogee-network` carries them.
 //!
 //! Invariants: all input from a socket is validated before use, every length is checked against a
 //! limit before allocating, and no decoder panics.
@@ -8,25 +8,19 @@ pub mod access;
 pub mod data;
 mod disks;
 pub mod grpc;
-mod identity_budget;
 pub mod key;
 pub mod limits;
-pub mod link;
 pub mod load;
 pub mod metadata_copy;
 pub mod neighbours;
-pub mod net;
 mod notify;
 mod nvme;
 mod owner;
-pub mod per_identity;
 pub mod policy;
 mod qos;
 mod repository;
 pub mod room;
-pub mod service_manager;
 mod stop;
-pub mod unix_socket;
 mod words;
 mod work;
 

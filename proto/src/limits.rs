@@ -9,9 +9,9 @@ pub const FRAME_BODY_BYTES_MAX: u32 = 8 << 20;
 /// Requests of one connection whose replies a chunkserver has not sent; more stay in the socket.
 /// Many volumes share a connection, so those that wait for a stalled copyset must not fill it. This
 /// is room for 512 full virtqueues of the default size.
-pub(crate) const CONNECTION_REQUESTS_MAX: usize = 64 * INFLIGHT_REQUESTS_MAX;
+pub const CONNECTION_REQUESTS_MAX: usize = 64 * INFLIGHT_REQUESTS_MAX;
 /// Bytes of one connection's replies that a chunkserver is reading or has not sent; further reads
 /// wait. This is what one SDK handle may have in flight.
-pub(crate) const CONNECTION_REPLY_BYTES_MAX: usize = INFLIGHT_BYTES_MAX;
+pub const CONNECTION_REPLY_BYTES_MAX: usize = INFLIGHT_BYTES_MAX;
 const _: () = assert!(FRAME_BODY_BYTES_MAX >= 4 * REQUEST_BYTES_MAX);
 const _: () = assert!(FRAME_BODY_BYTES_MAX as usize <= CONNECTION_REPLY_BYTES_MAX);

@@ -859,7 +859,7 @@ mod tests {
     #[tokio::test]
     async fn a_server_with_an_untrusted_certificate_is_told_from_one_that_hangs_up() {
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        let provider = ogee_proto::net::crypto_provider();
+        let provider = ogee_network::net::crypto_provider();
         let tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

@@ -73,7 +73,7 @@ pub use libvirt::{
     LIBVIRT_MEMORY_BACKING, LIBVIRT_NBD_RECONNECT_SECONDS, LibvirtDisk, LibvirtDomain,
     LibvirtError, VirtType,
 };
-pub use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
+pub use ogee_network::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 pub use request::{ByteRange, ID_BYTES, Operation, Parsed, Request, RequestRefusal, Status, parse};
 pub use server::{
     DISK_THREAD_NAME, NUM_QUEUES_DEFAULT, QUEUE_SIZE_DEFAULT, ServeError, VhostBlkConfig,

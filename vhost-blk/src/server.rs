@@ -21,7 +21,7 @@ use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use ogee_client::{AnyDevice, BlockDevice};
 use ogee_common::clock;
-use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
+use ogee_network::unix_socket::{BoundSocket, ReservedSocket, SocketError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use std::io;
@@ -310,7 +310,7 @@ impl Entrance {
         let pids: Vec<u32> = open.map(|connection| connection.backend.pid).collect();
         let own = pids.iter().filter(|other| pid != 0 && **other == pid).count();
         let has_room = pids.len() < READERS_MAX && own < PROCESS_READERS_MAX;
-        if !has_room && ogee_proto::net::is_new_refusal(format!("vhost-user {pid}")) {
+        if !has_room && ogee_network::net::is_new_refusal(format!("vhost-user {pid}")) {
             tracing::warn!(target: "controlpath", pid, own, all = pids.len(),
                 "a front end is refused: too many connections");
         }

@@ -4,9 +4,9 @@ use super::record::DevClusterRecord;
 use crate::{DevCluster, Result, layout};
 use ogee_cli_support::fail::OrError;
 use ogee_client::discovery::dev_client_tls;
+use ogee_network::net::{KEY_FILE, TlsConfig};
 use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Holder, Principal, Role, Scope};
 use ogee_proto::mds::CertificateLife;
-use ogee_proto::net::{KEY_FILE, TlsConfig};
 use std::path::{Path, PathBuf};
 
 /// The folder of all certificates and keys.

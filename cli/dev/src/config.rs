@@ -3,7 +3,7 @@
 use ogee_chunkserver::{ChunkserverConfig, LARGE_WRITE_KIB};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_mds::{MdsConfig, PeerConfig};
-use ogee_proto::net::TlsConfig;
+use ogee_network::net::TlsConfig;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -119,7 +119,7 @@ mod tests {
         .expect("written");
         let config: MdsConfig = toml::from_str(&text).expect("read");
         config.validate().expect("valid");
-        let addr = |port| ogee_proto::net::Address::Ip(addr(port));
+        let addr = |port| ogee_network::net::Address::Ip(addr(port));
         assert_eq!((config.node, config.listen.clone(), config.bootstrap), (2, addr(2), true));
         assert_eq!((config.metrics.clone(), &config.tls), (Some(addr(9)), &Some(tls)));
         assert_eq!(
@@ -147,7 +147,7 @@ mod tests {
         .expect("written");
         let config: ChunkserverConfig = toml::from_str(&text).expect("read");
         config.validate().expect("valid");
-        let addr = |port| ogee_proto::net::Address::Ip(addr(port));
+        let addr = |port| ogee_network::net::Address::Ip(addr(port));
         assert_eq!((config.zone.as_str(), config.pool.as_str()), ("zone-2", "default"));
         assert_eq!((config.listen, config.mds), (addr(2), vec![addr(1)]));
         assert_eq!((config.metrics, &config.tls), (Some(addr(9)), &Some(tls)));

@@ -34,7 +34,7 @@ use error::CliError;
 use ogee_cli_support::error;
 use ogee_cli_support::fail::{ErrorContext, OnFile, OrError};
 use ogee_client::{Cluster, ClusterConfig};
-use ogee_proto::net::Network;
+use ogee_network::net::Network;
 use record::DevClusterRecord;
 use std::path::{Path, PathBuf};
 

@@ -7,10 +7,10 @@ use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_client::discovery::{Discovery, with_later_nodes};
 use ogee_client::{Cluster, ClusterConfig, MdsClient};
 use ogee_common::clock::now;
+use ogee_network::net::Address;
 use ogee_proto::mds::{
     CheckEraseReply, CheckEraseRequest, CheckStopRequest, Chunkserver, MdsRole, OutReason, Pool,
 };
-use ogee_proto::net::Address;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};

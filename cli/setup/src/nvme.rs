@@ -3,8 +3,8 @@
 use crate::units::systemctl;
 use crate::{Result, plan, read_client_file, tls, within, write_client_file};
 use ogee_cli_support::fail;
+use ogee_network::net::{Address, AddressError};
 use ogee_proto::access::{Role, TLS_ROOT};
-use ogee_proto::net::{Address, AddressError};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};

@@ -12,7 +12,7 @@ use ogee_cli_support::text::read_if_exists;
 use ogee_client::discovery::{METRICS_VARIABLE, NODES_FILE};
 use ogee_common::name::check_name;
 use ogee_mds::{MdsConfig, PeerConfig};
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,7 +7,7 @@ use crate::plan::{SetupPlan, SetupRequest};
 use crate::{Result, USER, within};
 use ogee_chunkserver::daemon::UsedDisk;
 use ogee_cli_support::fail;
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 

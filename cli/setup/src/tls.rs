@@ -7,12 +7,12 @@
 use crate::{Result, make_folder, user_ids, within};
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_client::{Cluster, ClusterConfig};
+use ogee_network::net::{CA_FILE, KEY_FILE, Network, TlsConfig};
 use ogee_proto::access::{
     Authority, CA_KEY_FILE, CERTIFICATE_LIFE, Credentials, Holder, Invitation, NewKey, Principal,
     Role, Scope, TLS_ROOT,
 };
 use ogee_proto::mds::{CertificateLife, JoinRequest};
-use ogee_proto::net::{CA_FILE, KEY_FILE, Network, TlsConfig};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 

@@ -6,7 +6,7 @@
 use crate::Result;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::text::read_if_exists;
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use std::path::Path;
 use std::process::Command;
 

@@ -18,7 +18,7 @@ use crate::{Context, Result};
 use clap::Args;
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::ErrorContext;
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 

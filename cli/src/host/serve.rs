@@ -12,7 +12,7 @@ use ogee_host::HostError;
 use ogee_host::daemon::protocol::Listed;
 use ogee_host::daemon::serve::{self, ServeConfig};
 use ogee_host::daemon::{Launcher, NvmeOptions};
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use ogee_vhost_blk::DISK_THREAD_NAME;
 use serde::Serialize;
 use std::cell::Cell;

@@ -13,8 +13,8 @@ use ogee_host::daemon::Launcher;
 use ogee_host::daemon::protocol::Listed;
 use ogee_host::daemon::single::{self, SingleConfig};
 use ogee_host::daemon::spec::{Spec, serial};
+use ogee_network::net::Address;
 use ogee_os::process::shell_words;
-use ogee_proto::net::Address;
 use ogee_snapclone::BootProfile;
 use ogee_vhost_blk::{
     LIBVIRT_MEMORY_BACKING, LibvirtDisk, QUEUE_SIZE_DEFAULT, QemuOptions, QemuReconnect, qemu_args,

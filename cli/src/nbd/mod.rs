@@ -19,7 +19,7 @@ use ogee_host::nbd::map::this_host;
 use ogee_host::nbd::serve::{self, NbdLauncher, NbdReadyView, NbdServeConfig, ReadyExport};
 use ogee_nbd::TlsMode;
 use ogee_nbd::limits::NBD_CONNECTIONS_DEFAULT;
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;

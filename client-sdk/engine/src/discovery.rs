@@ -9,8 +9,8 @@ mod host_conf;
 
 use crate::encryption::Keyring;
 use host_conf::HostConf;
+use ogee_network::net::{Address, KEY_FILE, Network, TlsConfig, TlsError};
 use ogee_proto::access::{Role, TLS_ROOT};
-use ogee_proto::net::{Address, KEY_FILE, Network, TlsConfig, TlsError};
 use serde::Deserialize;
 use std::io;
 use std::path::{Path, PathBuf};

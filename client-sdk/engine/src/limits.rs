@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// After this time without a reply, the SDK asks who leads. It gives the attempt up only if that
 /// has changed, or if the connection has been silent for as long.
-pub const ATTEMPT_TIMEOUT: Duration = ogee_proto::link::SILENCE_MAX;
+pub const ATTEMPT_TIMEOUT: Duration = ogee_network::link::SILENCE_MAX;
 /// Pause before the first retry.
 pub(crate) const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 /// Longest pause between retries.

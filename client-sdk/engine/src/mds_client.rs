@@ -12,10 +12,10 @@ use futures_util::future::BoxFuture;
 use ogee_common::backoff::Backoff;
 use ogee_common::limits::{MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, MDS_NODES_MAX, QUIESCE_TIMEOUT};
 use ogee_common::{clock, rng};
+use ogee_network::net::{Network, channel, is_tls_failure};
 use ogee_proto::access::Principal;
 use ogee_proto::grpc::{Call, Effect, MdsStub, Method, RpcMessage};
 use ogee_proto::mds::{AttachEvent, WatchAttachRequest};
-use ogee_proto::net::{Network, channel, is_tls_failure};
 use ogee_proto::{
     ERROR_METADATA, LEADER_METADATA, MdsErrorKind, PRINCIPAL_METADATA, REQUEST_METADATA,
 };
@@ -550,7 +550,7 @@ mod tests {
             for (addr, node) in nodes.char_indices() {
                 let status = match node {
                     'r' => Status::from_error(
-                        ogee_proto::net::tls_refusal("our name is revoked").into(),
+                        ogee_network::net::tls_refusal("our name is revoked").into(),
                     ),
                     'd' => Status::from_error(io::Error::other("connection refused").into()),
                     _ => status(Code::FailedPrecondition, Some("not-leader"), None),

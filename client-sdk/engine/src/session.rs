@@ -18,7 +18,7 @@
 //!    precedes B's, or is missing from the log of B's leader and will never be committed.
 //! 3. If term(A) = term(B), only one chunkserver can propose them: the leader of that term.
 //!    - *On the same connection*: requests are queued at the call and sent in that order
-//!      (`ogee_proto::link`). The chunkserver proposes them in order of arrival. So A was proposed
+//!      (`ogee_network::link`). The chunkserver proposes them in order of arrival. So A was proposed
 //!      before B, or it was refused.
 //!    - *On different connections*: the session connects to a chunkserver one attempt at a time,
 //!      with an increasing generation. B's connection is newer than A's: a request is queued on the
@@ -38,9 +38,9 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, ConnectionGeneration, CopysetId, SessionId};
 use ogee_common::limits::{INFLIGHT_BYTES_MAX, INFLIGHT_REQUESTS_MAX};
 use ogee_common::rng;
+use ogee_network::link::{Link, LinkError};
+use ogee_network::net::Network;
 use ogee_proto::data::{HelloHeader, PROTOCOL_MAX, PROTOCOL_MIN, Role, Status};
-use ogee_proto::link::{Link, LinkError};
-use ogee_proto::net::Network;
 use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -351,7 +351,8 @@ mod tests {
     async fn callers_share_one_timeout_on_a_hung_chunkserver() {
         // The connection opens, but nobody answers the hello.
         ogee_test_network::use_memory_network();
-        let hung = ogee_proto::net::listen(ogee_test_network::new_address()).await.expect("a port");
+        let hung =
+            ogee_network::net::listen(ogee_test_network::new_address()).await.expect("a port");
         let to = ReplicaAddr {
             chunkserver: ChunkserverId(1),
             addr: hung.local_addr().expect("an address"),

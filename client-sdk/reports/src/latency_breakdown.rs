@@ -8,8 +8,8 @@
 //!
 //! Invariant: the parts add up to the IOs' time, apart from rounding.
 
+use ogee_network::net::QUEUE_MIN;
 use ogee_proto::mds::{ClientSample, DiskLoad, IoSample, LoopLag, RequestTimes};
-use ogee_proto::net::QUEUE_MIN;
 use serde::Serialize;
 use std::collections::BTreeMap;
 

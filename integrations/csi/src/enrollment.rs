@@ -7,9 +7,9 @@
 use crate::kubernetes::{KubernetesApi, PAGE_LENGTH, list, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use ogee_client::{MdsCallError, MdsClient};
+use ogee_network::net::{Network, TlsConfig, TlsError};
 use ogee_proto::access::{Credentials, Holder, Principal};
 use ogee_proto::mds::{EnrollNodeRequest, Issued};
-use ogee_proto::net::{Network, TlsConfig, TlsError};
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject;

@@ -53,7 +53,7 @@ impl KubernetesApi {
         });
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::from(roots))
-            .unversioned_rustls_crypto_provider(ogee_proto::net::crypto_provider())
+            .unversioned_rustls_crypto_provider(ogee_network::net::crypto_provider())
             .build();
         let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false);
         Ok(config.tls_config(tls).timeout_global(Some(TIMEOUT)).build().new_agent())

@@ -14,7 +14,7 @@ use ogee_nbd::{
     CommandKind, CommandTotals, Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdServer,
     NbdStats, NbdTls, ServeError, Stage, TlsMode,
 };
-use ogee_proto::net::ClientProof;
+use ogee_network::net::ClientProof;
 use ogee_test_support::wait;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};

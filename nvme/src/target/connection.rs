@@ -16,7 +16,7 @@ use crate::chap::Chap;
 use crate::limits::QUEUE_ENTRIES_MAX;
 use crate::wire::{Sqe, Status, fabrics, field};
 use ogee_common::nvme::{ChapSecrets, DISCOVERY_NQN, Nqn};
-use ogee_proto::net::{HandshakeSlot, HandshakeSource, is_new_refusal};
+use ogee_network::net::{HandshakeSlot, HandshakeSource, is_new_refusal};
 use parking_lot::Mutex;
 use std::ffi::CStr;
 use std::net::IpAddr;

@@ -20,7 +20,7 @@ use connection::SharedTarget;
 use futures_util::future::BoxFuture;
 use ogee_client::{AnyDevice, IoThreads};
 use ogee_common::nvme::Nqn;
-use ogee_proto::net::{self, HandshakeSource, Listener};
+use ogee_network::net::{self, HandshakeSource, Listener};
 use parking_lot::Mutex;
 use resources::Resources;
 use std::collections::BTreeSet;

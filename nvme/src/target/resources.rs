@@ -5,7 +5,7 @@
 
 use super::error::ConnectRefusal;
 use crate::limits::TRANSFER_BYTES_MAX;
-use ogee_proto::net::Handshakes;
+use ogee_network::net::Handshakes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

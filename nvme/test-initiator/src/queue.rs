@@ -6,7 +6,7 @@
 use crate::pdu::{self, Digests, Pdu};
 use crate::{Command, Completion, Error, Result, Status, narrow, require, u16_at, u32_at, u64_at};
 use futures_util::future::BoxFuture;
-use ogee_proto::net::{Network, Plane};
+use ogee_network::net::{Network, Plane};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;

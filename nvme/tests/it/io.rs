@@ -53,7 +53,7 @@ async fn data_arrives_whole_with_all_digests_however_the_stream_is_cut() {
 async fn threads_serve_sockets_until_the_server_is_dropped() {
     let rig = Rig::serving(config());
     let threads = IoThreads::start("nvme", 2).unwrap();
-    let listener = ogee_proto::net::listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let listener = ogee_network::net::listen(([127, 0, 0, 1], 0).into()).await.unwrap();
     let portal = Portal::tcp(listener.local_addr().unwrap());
     let host = async {
         round_trip(&rig, &portal, Digests::BOTH, &[8, 130, 1, 128].repeat(25)).await;

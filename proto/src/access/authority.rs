@@ -5,9 +5,9 @@
 //! same subject, so issuing needs only the key.
 
 use super::certificate::BACKDATED;
+use super::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use super::{Certificate, Holder, Principal, Role, TicketKey, random_secret};
 use crate::mds::CertificateLife;
-use crate::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,

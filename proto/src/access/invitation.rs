@@ -3,8 +3,8 @@
 //! It is a key with a short-lived certificate. So the newcomer and the MDS verify each other by
 //! ordinary mutual TLS, and no daemon ever talks to a peer without a certificate.
 
+use super::TlsError;
 use super::{Authority, Certificate, Holder, NewKey, Principal, Role, Scope};
-use crate::net::TlsError;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -23,9 +23,12 @@ pub struct Invitation {
     pub mds: Vec<String>,
     /// Whom the newcomer becomes. The MDS goes by the certificate, not by this.
     pub principal: Principal,
-    pub(crate) authority: Vec<u8>,
-    pub(crate) certificate: Vec<u8>,
-    pub(crate) key: Vec<u8>,
+    /// The certificate of the cluster's authority, in DER.
+    pub authority: Vec<u8>,
+    /// The certificate with which the newcomer joins, in DER.
+    pub certificate: Vec<u8>,
+    /// Its private key, in DER.
+    pub key: Vec<u8>,
 }
 
 impl fmt::Debug for Invitation {

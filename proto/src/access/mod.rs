@@ -13,6 +13,7 @@
 mod authority;
 mod certificate;
 mod enrollment;
+mod files;
 mod invitation;
 mod peer_key;
 mod principal;
@@ -24,6 +25,7 @@ pub use authority::{
 };
 pub use certificate::{Certificate, Holder};
 pub use enrollment::CSI_PREFIX;
+pub use files::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 pub use invitation::{INVITATION_LIFE, Invitation};
 pub use peer_key::{PEER_ADDRESSES_MAX, PEER_PORT, PeerKey, PeerPublicKey, PeerToken};
 pub use principal::{Principal, PrincipalError, Role, Scope, top_folder};

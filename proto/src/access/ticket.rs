@@ -10,7 +10,6 @@
 
 use super::Principal;
 use crate::data::{Ancestor, LayerHeader, OpenLayerHeader};
-use crate::net::Network;
 use bytes::{Buf, Bytes};
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, VolumeId, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
@@ -138,13 +137,10 @@ impl Ticket {
 pub struct TicketKey(hmac::Key);
 
 impl TicketKey {
-    /// The key of a daemon; `None` if it has TLS but lacks the authority's key. Without TLS the key
-    /// is no secret. Tickets then stop a client's mistakes, but no attacker.
-    pub fn of(network: &Network) -> Option<Self> {
-        match network.authority() {
-            Some(authority) => Some(authority.tickets().clone()),
-            None => network.tls_dir().is_none().then(|| Self::derive(&[])),
-        }
+    /// The key of a cluster without TLS, which is no secret. Tickets then stop a client's mistakes,
+    /// but no attacker.
+    pub fn without_tls() -> Self {
+        Self::derive(&[])
     }
 
     pub(super) fn derive(secret: &[u8]) -> Self {

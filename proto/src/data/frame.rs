@@ -68,7 +68,7 @@ opcodes! {
     ReadIndex = 0x0D,
     /// Read from a chunk on a follower.
     FollowerRead = 0x0E,
-    /// Ask for a heartbeat. [`crate::link`] answers it itself.
+    /// Ask for a heartbeat. The link answers it itself.
     Ping = 0x0F,
     /// Only in the Raft log: refuse writes below a seq.
     Seal = 0x10,
@@ -231,10 +231,13 @@ impl Frame {
 
 /// The fields of a [`FrameHeader`] that only a reply uses.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ReplyFields {
-    pub(crate) status: Status,
-    pub(crate) service: ServiceTime,
-    pub(crate) backpressure: bool,
+pub struct ReplyFields {
+    /// The outcome.
+    pub status: Status,
+    /// How long the server has worked on the request.
+    pub service: ServiceTime,
+    /// Whether the client should slow down.
+    pub backpressure: bool,
 }
 
 /// A frame to send: both headers in one buffer, the payload apart, so that it is never copied.
@@ -266,7 +269,7 @@ impl OutFrame {
     }
 
     /// A request, or with `reply` a reply. The payload may lie in several buffers.
-    pub(crate) fn build(
+    pub fn build(
         opcode: Opcode,
         reply: Option<ReplyFields>,
         request: u64,

@@ -25,7 +25,7 @@ pub use command::{
 };
 pub use copy_up::{CopyUpHeader, CopyUpPages};
 pub use follower_read::{FollowerReadHeader, FollowerReadReply, ReadIndexReply, read_timeout};
-pub(crate) use frame::ReplyFields;
+pub use frame::ReplyFields;
 pub use frame::{
     Frame, FrameHeader, HEADER_BYTES, MAGIC, Opcode, OutFrame, PROTOCOL_MAX, PROTOCOL_MIN,
     ServiceTime, VERSION,

@@ -100,7 +100,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// The body bytes of the next frame, before any memory is taken for them; 0 if the peer has
     /// closed. Call it between two frames. Fails as [`FrameReader::next`] does.
-    pub(crate) async fn next_body_len(&mut self) -> io::Result<usize> {
+    pub async fn next_body_len(&mut self) -> io::Result<usize> {
         loop {
             if let Some(bytes) = self.buffer.first_chunk::<HEADER_BYTES>() {
                 return Ok(FrameHeader::decode(bytes).map_err(invalid)?.body_len());

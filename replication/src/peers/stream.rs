@@ -3,8 +3,8 @@
 
 use super::keyring::Pairing;
 use ogee_common::id::PeerId;
+use ogee_network::net::PinnedStream;
 use ogee_proto::mds::PeerGreeting;
-use ogee_proto::net::PinnedStream;
 use prost::Message;
 use std::io;
 use std::pin::Pin;

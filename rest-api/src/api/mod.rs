@@ -69,7 +69,7 @@ pub(super) struct Api {
     /// Time and result of the last MDS health check.
     health: Mutex<Option<(Instant, bool)>>,
     /// The requests in progress.
-    requests: ogee_proto::per_identity::PerIdentity,
+    requests: ogee_network::per_identity::PerIdentity,
 }
 
 impl Api {

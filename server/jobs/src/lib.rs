@@ -10,8 +10,8 @@
 use ogee_common::clock::{self, Instant};
 use ogee_common::{TEST_HOOKS, failpoint};
 use ogee_metrics::Page;
+use ogee_network::net::{Network, RENEWAL_INTERVAL};
 use ogee_proto::mds::FailingJob;
-use ogee_proto::net::{Network, RENEWAL_INTERVAL};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::error::Error;

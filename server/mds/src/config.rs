@@ -8,7 +8,7 @@ use ogee_common::limits::{
     COPYSETS_PER_CHUNKSERVER_LIMIT, COPYSETS_PER_CHUNKSERVER_MAX, MDS_NODES_MAX,
 };
 use ogee_common::name::{NameError, check_name};
-use ogee_proto::net::{Address, TlsConfig};
+use ogee_network::net::{Address, TlsConfig};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -34,10 +34,10 @@ use ogee_disk::{Ballast, DataDir, OverflowStore};
 use ogee_jobs::Jobs;
 use ogee_mds_machine::row::TABLES;
 use ogee_mds_machine::{MdsMachine, SharedRows};
+use ogee_network::net::{self, Address, GrpcStream, Listener, Network};
+use ogee_network::service_manager::notify_ready;
 use ogee_proto::data::Role;
 use ogee_proto::grpc::MdsServer;
-use ogee_proto::net::{self, Address, GrpcStream, Listener, Network};
-use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{
     FastPath, GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal, WalOptions,
 };

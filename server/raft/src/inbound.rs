@@ -20,8 +20,8 @@ use crate::state::FailureCause;
 use crate::types::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
+use ogee_network::link::Responder;
 use ogee_proto::data::{Opcode, RaftHeader, Status};
-use ogee_proto::link::Responder;
 use ogee_wal::WalErrorKind;
 use std::sync::Arc;
 

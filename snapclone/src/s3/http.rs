@@ -22,7 +22,7 @@ use hyper_util::client::legacy::connect::{
     self, CaptureConnection, Connected, Connection, capture_connection,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use ogee_proto::net::tcp_info;
+use ogee_network::net::tcp_info;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -114,7 +114,7 @@ pub(super) fn role_client(options: &S3Options) -> Result<SharedHttpClient> {
 }
 
 fn client_with(roots: Arc<RootCertStore>, clock: ServerClock) -> SharedHttpClient {
-    let provider = ogee_proto::net::crypto_provider();
+    let provider = ogee_network::net::crypto_provider();
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")

@@ -10,7 +10,7 @@ use crate::error::RepoError;
 use ogee_client::discovery::{Discovery, metrics_address, with_later_nodes};
 use ogee_common::limits::SERVICE_TASK_CHOICES_MAX;
 use ogee_common::name::{NameError, check_name};
-use ogee_proto::net::{Address, TlsConfig};
+use ogee_network::net::{Address, TlsConfig};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;

@@ -1,6 +1,6 @@
 //! [`ListenAddr`]: where an API listens, as the configuration spells it.
 
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use serde::Deserialize;
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -15,7 +15,7 @@ const NOT_LINKED: [&str; 6] = [
     "testing",
     "vm-tests",
     "common/test-support",
-    "proto/test-network",
+    "network/test-network",
     "vhost-blk/test-driver",
     "nvme/test-initiator",
 ];

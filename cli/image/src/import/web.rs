@@ -107,7 +107,7 @@ impl Client {
         let certificates = roots.iter().map(|der| Certificate::from_der(der).to_owned());
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::from(certificates))
-            .unversioned_rustls_crypto_provider(ogee_proto::net::crypto_provider())
+            .unversioned_rustls_crypto_provider(ogee_network::net::crypto_provider())
             .build();
         let config = Agent::config_builder()
             .http_status_as_error(false)

@@ -7,7 +7,7 @@
 use crate::block_device::IoErrorKind;
 use crate::failure::Result;
 use ogee_common::clock::{self, Instant};
-use ogee_proto::net::Network;
+use ogee_network::net::Network;
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::time::Duration;

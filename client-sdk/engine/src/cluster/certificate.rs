@@ -3,8 +3,8 @@
 use crate::mds_client::{MdsCallError, MdsClient};
 use futures_util::future::BoxFuture;
 use ogee_common::{rng, sim};
+use ogee_network::net::{Network, RENEWAL_INTERVAL, TlsError};
 use ogee_proto::access::{Holder, store_certificate};
-use ogee_proto::net::{Network, RENEWAL_INTERVAL, TlsError};
 
 /// After a failure, the next attempt waits for this part of the certificate's life.
 const RETRY_PART: u32 = 1000;

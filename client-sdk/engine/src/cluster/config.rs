@@ -2,7 +2,7 @@
 
 use crate::backup_source::BackupOpener;
 use crate::encryption::Keyring;
-use ogee_proto::net::Network;
+use ogee_network::net::Network;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;

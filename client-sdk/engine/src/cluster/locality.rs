@@ -9,8 +9,8 @@
 use crate::cluster::routing::{ReplicaAddr, RouteTable};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
+use ogee_network::net::is_own_address;
 use ogee_proto::mds::CopysetList;
-use ogee_proto::net::is_own_address;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -123,7 +123,7 @@ impl AttachWatcher {
                 Err(error) => {
                     tracing::debug!(target: "controlpath", volume = self.request.volume, %error, "watch attach");
                     if error.is_tls_failure
-                        && ogee_proto::net::is_new_refusal(error.message.clone())
+                        && ogee_network::net::is_new_refusal(error.message.clone())
                     {
                         tracing::warn!(target: "controlpath", %error, "the MDS refuses this host");
                     }

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use ogee_common::checksum::{PAGE, fragment_crcs};
 use ogee_common::geometry::page_fragments;
 use ogee_common::id::Term;
+use ogee_network::link::{Handler, Responder, serve};
+use ogee_network::net;
 use ogee_proto::data::{
     Ancestor, ChunkPages, Command, FollowerReadHeader, FollowerReadReply, Frame, HelloHeader,
     LayerHeader, Opcode, OpenLayerHeader, PageMapHeader, PageMapReply, ReadHeader, ReadIndexReply,
     ReadReply, Redirect, Status, StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
 };
-use ogee_proto::link::{Handler, Responder, serve};
-use ogee_proto::net;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -33,7 +33,7 @@ use mds::FakeMds;
 use ogee_client::{BlockDevice, Cluster, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_common::{clock, sim};
-use ogee_proto::net;
+use ogee_network::net;
 use ogee_test_network::{new_address, use_memory_network};
 use ogee_test_support::wait::{until_async, watched};
 use std::future::Future;

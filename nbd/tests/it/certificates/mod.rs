@@ -1,7 +1,7 @@
 //! An authority, a server and clients with certificates of it, for tests of TLS. The server is
 //! called `localhost`.
 
-use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, ClientProof, KEY_FILE, ServerTls};
+use ogee_network::net::{CA_FILE, CERTIFICATE_FILE, ClientProof, KEY_FILE, ServerTls};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose as Usage, IsCa, Issuer, KeyPair,
 };
@@ -64,7 +64,7 @@ impl Authority {
     fn trusted(&self) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.pem.as_bytes()).unwrap()).unwrap();
-        let provider = ogee_proto::net::crypto_provider();
+        let provider = ogee_network::net::crypto_provider();
         let builder = ClientConfig::builder_with_provider(provider);
         builder
             .with_protocol_versions(&[&rustls::version::TLS13])

@@ -2,7 +2,7 @@
 //! [`ChunkserverConfig::validate`] reports everything that is wrong at once.
 
 use ogee_common::name::check_name;
-use ogee_proto::net::{Address, TlsConfig};
+use ogee_network::net::{Address, TlsConfig};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 

@@ -5,8 +5,8 @@
 
 use ogee_common::{rng, sim};
 use ogee_disk::DataDir;
+use ogee_network::net::{Address, Network, channel};
 use ogee_proto::grpc::MdsStub;
-use ogee_proto::net::{Address, Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use parking_lot::Mutex;
 use std::path::Path;

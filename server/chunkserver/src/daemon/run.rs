@@ -34,10 +34,10 @@ use ogee_common::id::CopysetId;
 use ogee_common::limits::{WAL_CACHE_BYTES, WAL_QUEUE_BYTES_MAX};
 use ogee_common::{limits, sim};
 use ogee_disk::{Ballast, DataDir, MetaStore};
+use ogee_network::link::serve;
+use ogee_network::net::{self, Address, Network, Plane};
+use ogee_network::service_manager::notify_ready;
 use ogee_proto::data::{Role, use_frame_arena};
-use ogee_proto::link::serve;
-use ogee_proto::net::{self, Address, Network, Plane};
-use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{
     AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalErrorKind, WalOptions,
 };

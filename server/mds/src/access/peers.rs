@@ -17,9 +17,9 @@ use ogee_mds_machine::peers::{
 };
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::ClusterRow;
+use ogee_network::net::Address;
 use ogee_proto::access::{PEER_ADDRESSES_MAX, PEER_PORT, PeerKey, PeerPublicKey, PeerToken};
 use ogee_proto::mds::{self, PeerState};
-use ogee_proto::net::Address;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

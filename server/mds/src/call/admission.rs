@@ -9,8 +9,8 @@
 //! A call takes a turn when it begins, and after a wait that thousands may share. It takes none
 //! after its command is applied, because the leader's memory must follow the rows at once.
 
+use ogee_network::per_identity::PerIdentity;
 use ogee_proto::access::{Principal, Role};
-use ogee_proto::per_identity::PerIdentity;
 use tokio::sync::{Mutex, Semaphore};
 
 /// Ordinary calls in the queue. The others wait in front of it.

@@ -56,7 +56,7 @@ pub(crate) enum CallError {
     #[error("this cluster runs without certificates; see the guide: security.md")]
     NoTls,
     #[error("issue a certificate")]
-    Issue(#[source] Box<ogee_proto::net::TlsError>),
+    Issue(#[source] Box<ogee_network::net::TlsError>),
     #[error(
         "{0} is a storage host that runs; drain its disks and stop it first: ogee host drain \
          --help"

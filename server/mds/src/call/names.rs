@@ -145,7 +145,7 @@ pub(crate) fn owner(message: Option<&ogee_proto::mds::Owner>) -> Result<Option<O
 /// An `ip:port` that others can connect to.
 pub(crate) fn addr(text: &str) -> Result<String> {
     let is_reachable =
-        text.parse().map(ogee_proto::net::Address::Ip).is_ok_and(|addr| addr.is_specific());
+        text.parse().map(ogee_network::net::Address::Ip).is_ok_and(|addr| addr.is_specific());
     require(is_reachable, "addr", "ip:port that others can connect to")?;
     Ok(text.to_owned())
 }

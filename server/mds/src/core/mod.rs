@@ -26,8 +26,8 @@ use ogee_mds_machine::row::{
 };
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::{SharedRows, Step, level, namespace, options, tenants, version};
+use ogee_network::net::Network;
 use ogee_proto::access::{Authority, TicketExtension, TicketKey};
-use ogee_proto::net::Network;
 use ogee_raft::{AddressBook as _, RaftError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -326,6 +326,6 @@ impl Core {
     }
 
     pub(crate) fn ticket_key(&self) -> Result<TicketKey> {
-        TicketKey::of(self.network()).ok_or(CallError::NoTls)
+        self.network().ticket_key().ok_or(CallError::NoTls)
     }
 }

@@ -91,8 +91,8 @@ mod tests {
     #[test]
     fn a_flood_of_syncs_pushes_nothing_out() {
         let syncs = || (0..3).map(|n| (n * 3600, 3600)).chain((7201..7500).map(|n| (n, 10)));
-        assert_eq!(after(Keep { last: 3, ..Keep::default() }, rounds())[..3], [0, 3600, 7200]);
-        assert_eq!(after(Keep { hourly: 1, ..Keep::default() }, rounds()), [3600, 7499]);
-        assert_eq!(after(Keep { daily: 1, ..Keep::default() }, rounds()), [0, 7499]);
+        assert_eq!(after(Keep { last: 3, ..Keep::default() }, syncs())[..3], [0, 3600, 7200]);
+        assert_eq!(after(Keep { hourly: 1, ..Keep::default() }, syncs()), [3600, 7499]);
+        assert_eq!(after(Keep { daily: 1, ..Keep::default() }, syncs()), [0, 7499]);
     }
 }

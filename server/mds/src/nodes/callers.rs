@@ -3,9 +3,9 @@
 //! Invariant: every call ends within its timeout. Connections are kept, one for each address.
 
 use super::own::OwnNode;
+use ogee_network::net::{Address, Network, channel};
 use ogee_proto::grpc::MdsStub;
 use ogee_proto::mds::{JoinMdsReply, JoinMdsRequest, MeetMdsReply, MeetMdsRequest};
-use ogee_proto::net::{Address, Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap, VecDeque};

@@ -7,7 +7,7 @@
 use super::roster_store::RosterStore;
 use crate::config::{MdsConfig, PeerConfig};
 use ogee_common::sim;
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -16,8 +16,8 @@ use ogee_disk::{DataDir, DiskError};
 use ogee_jobs::Jobs;
 use ogee_mds_machine::nodes::Roster;
 use ogee_mds_machine::row::MdsNodeRow;
+use ogee_network::net::Address;
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
-use ogee_proto::net::Address;
 use ogee_proto::{BUILD_VERSION, feature_level, mds};
 use ogee_raft::AddressBook;
 use parking_lot::{Mutex, RwLock};
@@ -360,7 +360,7 @@ impl AddressBook for RosterStore {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use ogee_proto::net::Network;
+    use ogee_network::net::Network;
 
     pub(crate) fn row(n: u8) -> MdsNodeRow {
         MdsNodeRow { addr: format!("127.0.0.1:{n}"), instance: [n; 16], removed: false }

@@ -61,7 +61,7 @@ fn post(url: &str, message: &Message, limit: Duration) -> Result<(), String> {
     let roots = roots.iter().map(|der| Certificate::from_der(der).to_owned());
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::from(roots))
-        .unversioned_rustls_crypto_provider(ogee_proto::net::crypto_provider())
+        .unversioned_rustls_crypto_provider(ogee_network::net::crypto_provider())
         .build();
     let agent = ureq::Agent::config_builder()
         .tls_config(tls)

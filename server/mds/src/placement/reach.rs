@@ -6,7 +6,7 @@
 use crate::nodes::roster_store::RosterStore;
 use ogee_common::clock::{self, Instant};
 use ogee_mds_planners::failover::Reach;
-use ogee_proto::net::Network;
+use ogee_network::net::Network;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

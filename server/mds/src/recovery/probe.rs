@@ -6,7 +6,7 @@
 //! chunkserver that waits for the MDS at the address of a lost one.
 
 use futures_util::future::join_all;
-use ogee_proto::net::{Network, Plane};
+use ogee_network::net::{Network, Plane};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -18,12 +18,12 @@ use ogee_mds_machine::test_machine::{
     GIB, TestMachine, backup_of, create_policy, policy, set_tenant,
 };
 use ogee_mds_machine::trash::TrashCommand;
+use ogee_network::net::{Network, Peer, TlsConfig};
 use ogee_proto::access::{
     Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Invitation, Ticket,
 };
 use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{self as m, CertificateLife};
-use ogee_proto::net::{Network, Peer, TlsConfig};
 use ogee_proto::{PRINCIPAL_METADATA, Work};
 use std::sync::{Arc, LazyLock};
 use tonic::{Code, Request, Status};

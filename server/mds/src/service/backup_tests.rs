@@ -5,8 +5,8 @@ use super::tests::service_on;
 use ogee_mds_machine::command::{Command, SnapshotInfo};
 use ogee_mds_machine::row::Consistency::Detached;
 use ogee_mds_machine::test_machine::{GIB, TestMachine, backup_of};
+use ogee_network::net::Network;
 use ogee_proto::mds as m;
-use ogee_proto::net::Network;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -12,9 +12,9 @@ use ogee_mds_machine::command::{Command, RollbackPart};
 use ogee_mds_machine::row::{AttachRow, Consistency, SnapshotRow, SnapshotState, VolumeRow};
 use ogee_mds_machine::test_machine::{GIB, TestMachine};
 use ogee_mds_machine::tx::Tx;
+use ogee_network::net::Network;
 use ogee_proto::MdsErrorKind::{self, Attached, Fenced, InUse, NotFound, Unavailable};
 use ogee_proto::mds::{self as m, AttachVolumeRequest as Request, MigrationState, OwnerKind};
-use ogee_proto::net::Network;
 use std::sync::Arc;
 use std::time::Duration;
 

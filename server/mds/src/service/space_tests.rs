@@ -12,8 +12,8 @@ use ogee_mds_machine::events::{EventChange, EventRow};
 use ogee_mds_machine::row::{Consistency, LayerRow, OutReason};
 use ogee_mds_machine::test_machine::{GIB, TestMachine};
 use ogee_mds_machine::trash::{TrashCommand, TrashEntry};
+use ogee_network::net::Network;
 use ogee_proto::mds;
-use ogee_proto::net::Network;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -20,13 +20,13 @@ use ogee_mds_machine::row::{
 };
 use ogee_mds_machine::test_machine::{GIB, TestMachine, create_policy, policy};
 use ogee_mds_machine::{MdsMachine, SharedRows, attach, version};
+use ogee_network::net::Network;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{
     AttachVolumeRequest, CreateSnapshotGroupRequest, CreateSnapshotRequest, FinishRecoveryRequest,
     PolicySpec, RollbackVolumeRequest, StatVolumeRequest,
 };
-use ogee_proto::net::Network;
 use ogee_raft::{ApplyEntry, EntryKind, LeaderHint, LogPos, RaftError, StateMachine as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -21,7 +21,7 @@ use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::row::{OpenServiceTaskRow, ServiceTaskRow};
 use ogee_mds_machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, rounds};
+use ogee_mds_machine::{Step, runs};
 use ogee_proto::{Work, mds};
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -93,7 +93,7 @@ impl ServiceTasks {
         Ok(mds::ServiceTask {
             source_snapshot: row.source_snapshot.map_or(0, |id| id.0),
             waits_for: waits_for.unwrap_or_default(),
-            bandwidth: self.core.read(|tx| rounds::bandwidth_share(tx, &row.work))?,
+            bandwidth: self.core.read(|tx| runs::bandwidth_share(tx, &row.work))?,
             id: id.0,
             work: Some(work.into()),
             repository: row.repository,

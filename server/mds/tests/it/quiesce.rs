@@ -9,7 +9,7 @@ use ogee_common::clock::now;
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::limits::QUIESCE_TIMEOUT;
 use ogee_proto::MdsErrorKind;
-use ogee_proto::access::{TicketExtension, TicketKey};
+use ogee_proto::access::TicketExtension;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::{self as m, AttachState};
 use ogee_test_support::wait;
@@ -60,7 +60,7 @@ fn a_client_that_quiesces_gives_an_exact_snapshot_at_once() {
         let mut stream = c.watch_attach(watch(&grant, 7)).await.expect("watch").into_inner();
         let mds = vec![cluster.addr(0).to_string()];
         let limits = Some(m::VolumeLimits::default());
-        let key = TicketKey::of(&Default::default()).expect("no TLS");
+        let key = ogee_network::net::Network::default().ticket_key().expect("no TLS");
         let extension = |seq, size_bytes| {
             let reached =
                 TicketExtension { layer: LayerId(grant.layer), seq: VolumeSeq(seq), size_bytes };

@@ -3,8 +3,9 @@
 use crate::harness::{Client, GIB, MdsGroup, Node, create, heartbeat, refused, registration};
 use crate::virtual_time::simulate;
 use ogee_mds::MdsConfig;
+use ogee_network::net;
 use ogee_proto::metadata_copy::MetadataCopy;
-use ogee_proto::{MdsErrorKind, mds as m, net};
+use ogee_proto::{MdsErrorKind, mds as m};
 use std::time::Duration;
 use tonic::{Response, Status};
 

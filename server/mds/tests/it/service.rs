@@ -7,10 +7,10 @@ use crate::virtual_time::{assert_elapsed, simulate};
 use ogee_common::clock::now;
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
 use ogee_mds::{MdsError, MdsErrorStage};
+use ogee_network::net::{Network, Plane};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::layer_task::Kind;
 use ogee_proto::mds::{self as m};
-use ogee_proto::net::{Network, Plane};
 use ogee_test_support::wait;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -413,8 +413,11 @@ fn a_stranger_at_the_port_does_no_harm() {
             cluster: [9; 16],
         };
         let refused =
-            ogee_proto::link::Link::connect(&Network::default(), addr, &hello).await.map(|_| ());
-        assert!(matches!(refused, Err(ogee_proto::link::LinkError::Refused { .. })), "{refused:?}");
+            ogee_network::link::Link::connect(&Network::default(), addr, &hello).await.map(|_| ());
+        assert!(
+            matches!(refused, Err(ogee_network::link::LinkError::Refused { .. })),
+            "{refused:?}"
+        );
         assert!(kind(&c.stat_volume(stat("x")).await.expect_err("nothing there")).is_some());
     });
 }

@@ -12,14 +12,14 @@ use ogee_common::limits::CHUNK_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_common::qos::LimitKind;
 use ogee_common::rng;
+use ogee_network::link::Link;
+use ogee_network::net::{Network, TlsConfig, channel};
 use ogee_proto::data::{
     Ancestor, ChunkListHeader, CopyUpHeader, CopyUpPages, FollowerReadHeader, HelloHeader,
     LayerHeader, Opcode, OpenLayerHeader, PageMapHeader, ReadHeader, Role, Status, WriteHeader,
     ZeroHeader,
 };
-use ogee_proto::link::Link;
 use ogee_proto::mds::{self as m, CertificateLife};
-use ogee_proto::net::{Network, TlsConfig, channel};
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::Load;

@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, bail};
 use ogee_client::{BlockDevice, ClusterConfig};
+use ogee_network::net::{IDENTITY_CONNECTIONS_MAX, Network, Plane, Stream, TlsConfig, channel};
 use ogee_proto::grpc::{MdsStub, methods};
 use ogee_proto::mds::{ClientReport, Empty};
-use ogee_proto::net::{IDENTITY_CONNECTIONS_MAX, Network, Plane, Stream, TlsConfig, channel};
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

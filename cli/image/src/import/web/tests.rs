@@ -255,7 +255,7 @@ fn only_authorities_of_this_host_are_trusted() {
     let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).expect("made");
     let certificate = made.cert.der().clone();
     let key = made.signing_key.serialize_der();
-    let provider = ogee_proto::net::crypto_provider();
+    let provider = ogee_network::net::crypto_provider();
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions")

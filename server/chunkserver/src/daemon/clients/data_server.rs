@@ -17,6 +17,8 @@ use ogee_common::clock;
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, Term, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
 use ogee_common::sim::{self, InjectedBug};
+use ogee_network::link::{Handler, Responder};
+use ogee_network::net::Peer;
 use ogee_proto::access::{CopyUpRight, TicketExtension};
 use ogee_proto::data::{
     ChunkListHeader, Command, CopyUpHeader, DecodeError, FollowerReadHeader, FollowerReadReply,
@@ -24,8 +26,6 @@ use ogee_proto::data::{
     ReadIndexReply, ReadReply, Redirect, Role, Status, StatusHeader, StatusReply, ThinReply,
     ZeroHeader, read_timeout,
 };
-use ogee_proto::link::{Handler, Responder};
-use ogee_proto::net::Peer;
 use ogee_raft::{LeaderHint, PeerConnection, Proposed, RaftError, RaftProcess};
 use std::pin::pin;
 use std::sync::Arc;

@@ -8,10 +8,10 @@ use ogee_common::checksum::crc32c;
 use ogee_common::id::{ChunkIndex, LayerId};
 use ogee_common::sim;
 use ogee_disk::DataDir;
+use ogee_network::net::{Network, Peer};
 use ogee_proto::access::{CopyUpRight, Ticket, TicketKey};
 use ogee_proto::data::{Ancestor, Frame, LayerHeader, Status};
 use ogee_proto::mds;
-use ogee_proto::net::{Network, Peer};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -110,7 +110,7 @@ impl Withdrawals {
     }
 
     pub(crate) fn ticket_key(&self) -> Option<TicketKey> {
-        TicketKey::of(&self.network)
+        self.network.ticket_key()
     }
 
     fn spares(&self, ticket: &Ticket) -> bool {

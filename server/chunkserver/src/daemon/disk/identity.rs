@@ -437,7 +437,7 @@ fn disk(registration: &Registration, error: StoreError) -> DaemonError {
 mod tests {
     use super::*;
     use ogee_disk::MemStore;
-    use ogee_proto::net::Network;
+    use ogee_network::net::Network;
     use ogee_raft::{Wal, WalOptions};
 
     /// If a registration reply is lost, the MDS still accepts the process's heartbeats. It

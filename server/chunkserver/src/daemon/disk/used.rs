@@ -5,7 +5,7 @@ use crate::daemon::config::ChunkserverConfig;
 use crate::daemon::mds_channel::peek_addresses;
 use ogee_common::name::check_name;
 use ogee_disk::DataDir;
-use ogee_proto::net::Address;
+use ogee_network::net::Address;
 use std::path::Path;
 
 /// One line: host, zone and pool, separated by spaces. Only `ogee setup` reads it.

@@ -12,7 +12,7 @@ use crate::row::{LayerRow, SnapshotRow, VolumeOptionsRow, VolumeRow};
 use crate::salvage::SalvageCommand;
 use crate::test_machine::{GIB, TestMachine, tool};
 use crate::tx::Tx;
-use crate::{Step, bench};
+use crate::{Step, test_machine};
 use ogee_common::id::{AttachEpoch, CopysetId, PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::{REHEARSAL_LABEL, staging_path};
 use ogee_common::owner::DiskId;
@@ -145,7 +145,7 @@ fn a_salvage_damages_only_the_secondaries_with_data_in_its_copysets() {
     let [hit, spared] = [1, 2].map(|n: u32| {
         let source = source(n.into(), &n.to_string());
         let volume = begin_copy(&mut b, n.into(), &source).volume;
-        b.run(bench::open(VolumeSelector::Number(volume), n.into(), None)).unwrap();
+        b.run(test_machine::open(VolumeSelector::Number(volume), n.into(), None)).unwrap();
         b.allocate(&source.path, 0, n).unwrap();
         commit(&mut b, n.into());
         volume

@@ -673,7 +673,7 @@ impl World {
                     options: Default::default(),
                     labels: Default::default(),
                 };
-                match bench::volume(self.bench.run(create)) {
+                match test_machine::volume(self.bench.run(create)) {
                     Ok(info) => {
                         assert!(!taken);
                         self.live.insert(info.id, Content::new());

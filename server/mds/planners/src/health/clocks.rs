@@ -5,7 +5,7 @@
 
 use super::problems::{DaemonsByAddr, NamedDaemon};
 use super::{DaemonFacts, HealthFacts, Presence, Problem, ProblemKind};
-use ogee_proto::net::host_of;
+use ogee_network::net::host_of;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Far more than a report is on its way.

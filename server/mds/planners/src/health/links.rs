@@ -10,8 +10,8 @@ use super::{CopysetFacts, DaemonFacts, DiskFacts, HealthFacts, MdsFacts, Problem
 use crate::balance::LedCopyset;
 use ogee_common::clock::Micros;
 use ogee_common::id::ChunkserverId;
+use ogee_network::net::host_of;
 use ogee_proto::mds::{BrokenLink, LossyLink};
-use ogee_proto::net::host_of;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// On a link that loses packets, probes may fail for this long without any other fault.

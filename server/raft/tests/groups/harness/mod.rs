@@ -11,9 +11,9 @@ use bytes::Bytes;
 use machine::{Disk, Machine, Parts, Watched};
 use ogee_common::id::{ReplicaId, Term};
 use ogee_disk::{DataDir, FaultPlan, LogEngine};
+use ogee_network::link::{self, Handler, Responder};
+use ogee_network::net::{self, Network};
 use ogee_proto::data::{Frame, Opcode, Role, Status};
-use ogee_proto::link::{self, Handler, Responder};
-use ogee_proto::net::{self, Network};
 use ogee_raft::{
     AddressBook, Identity, Members, PeerConnection, Proposed, RaftError, RaftGroup, RaftProcess,
     RaftTuning, Restart, Wal, WalOptions,

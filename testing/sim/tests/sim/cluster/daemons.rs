@@ -111,7 +111,7 @@ async fn run_gateway(control: Control, client: ClusterConfig, host: Host) -> Res
     let target = TargetConfig { io_queues: 2, connections_max: 1000 };
     let config = NvmeGatewayConfig { name: gateway_name(host), addr: addr(host), target };
     let gateway = NvmeGateway::new(Cluster::connect_lazy(client)?, config);
-    let listener = ogee_proto::net::listen(addr(host)).await?;
+    let listener = ogee_network::net::listen(addr(host)).await?;
     control.lock().shutting_down.remove(&host);
     let stop = async move {
         while !control.lock().asked_to_stop.contains(&host) {

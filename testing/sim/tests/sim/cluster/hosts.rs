@@ -319,14 +319,14 @@ fn turns_of(turns: f64) -> u64 {
 }
 
 fn inside<T>(
-    wire: Arc<dyn ogee_proto::net::Wire>,
+    wire: Arc<dyn ogee_network::net::Wire>,
     disk: &SimulatedDisk,
     work: impl FnOnce() -> T,
 ) -> T {
-    ogee_proto::net::use_wire(Some(wire));
+    ogee_network::net::use_wire(Some(wire));
     ogee_disk::simulate(Some(disk.clone()));
     let out = work();
-    ogee_proto::net::use_wire(None);
+    ogee_network::net::use_wire(None);
     ogee_disk::simulate(None);
     out
 }

@@ -11,7 +11,7 @@
 
 use super::links::{Flow, Links};
 use bytes::{Buf, Bytes};
-use ogee_proto::net::{Connecting, Pipe, Port, Wire};
+use ogee_network::net::{Connecting, Pipe, Port, Wire};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

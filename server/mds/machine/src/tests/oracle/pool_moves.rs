@@ -4,7 +4,7 @@ use super::{COPYSETS, Content, World, Writer};
 use crate::command::CommandOutcome;
 use crate::pool_moves::{self, PoolMoveRow};
 use crate::row::{SnapshotRow, VolumeRow};
-use crate::{bench::MoveWorker, namespace};
+use crate::{namespace, test_machine::MoveWorker};
 use ogee_common::id::{PoolId, VolumeId, VolumeSnapshotId};
 use ogee_proto::mds::PoolMoveStep;
 

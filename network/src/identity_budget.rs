@@ -4,7 +4,7 @@
 //! budget, and whose client moves no byte, is then closed. So a stopped process or a dead
 //! connection cannot stall the other guests of its host for long.
 
-use crate::limits::{CONNECTION_REPLY_BYTES_MAX, CONNECTION_REQUESTS_MAX};
+use ogee_proto::limits::{CONNECTION_REPLY_BYTES_MAX, CONNECTION_REQUESTS_MAX};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -11,16 +11,16 @@
 
 mod progress;
 
-use crate::data::{
-    DecodeError, Frame, FrameReader, HelloHeader, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
-    PROTOCOL_MIN, ReplyFields, Role, ServiceTime, Status,
-};
 use crate::identity_budget::{ClientActivity, IdentityBudget, Resource};
-use crate::limits::{CONNECTION_REPLY_BYTES_MAX, CONNECTION_REQUESTS_MAX};
 use crate::net::{Network, Plane, Stream, WriteHalf};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::clock::{self, Instant};
+use ogee_proto::data::{
+    DecodeError, Frame, FrameReader, HelloHeader, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
+    PROTOCOL_MIN, ReplyFields, Role, ServiceTime, Status,
+};
+use ogee_proto::limits::{CONNECTION_REPLY_BYTES_MAX, CONNECTION_REQUESTS_MAX};
 use parking_lot::Mutex;
 use progress::{ObservedRead, REPORT_INTERVAL, TICK, Watchdog};
 use smallvec::SmallVec;
@@ -579,7 +579,7 @@ impl Responder {
         Ok(())
     }
 
-    /// Sets [`crate::data::FrameHeader::backpressure`] of the reply.
+    /// Sets [`ogee_proto::data::FrameHeader::backpressure`] of the reply.
     #[must_use]
     pub fn with_backpressure(mut self, backpressure: bool) -> Self {
         self.backpressure = backpressure;
@@ -636,7 +636,7 @@ pub async fn serve<H: Handler>(
     accept: impl FnOnce(&HelloHeader) -> Result<H, HelloRefusal> + Send,
 ) -> io::Result<()> {
     let peer = stream.peer();
-    let is_storage = peer.member().is_some_and(|who| who.role == crate::access::Role::Storage);
+    let is_storage = peer.member().is_some_and(|who| who.role == ogee_proto::access::Role::Storage);
     let may_be_daemon = is_storage || peer.certificate.is_none();
     let shared = stream.permit.as_ref().map(|permit| permit.budget());
     let (read, mut write) = stream.into_split();

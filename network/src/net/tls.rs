@@ -13,7 +13,7 @@ use super::quotas::Quotas;
 use super::same_host::{self, Place};
 use super::sessions::Sessions;
 use super::{Peer, Plane, Stream};
-use crate::access::{Authority, Certificate, Holder, Invitation, Principal, Role};
+use ogee_proto::access::{Authority, Certificate, Holder, Invitation, Principal, Role};
 use parking_lot::Mutex;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;

@@ -4,7 +4,7 @@ use super::quotas::ConnectionPermit;
 use super::same_host::LocalSocket;
 use super::sessions::Session;
 use super::{Pipe, Plane, relay};
-use crate::access::{Certificate, Holder, Principal};
+use ogee_proto::access::{Certificate, Holder, Principal};
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -141,7 +141,7 @@ impl Stream {
     /// Detects the peer's protocol from ALPN, or else by peeking at its first byte. Returns `None`
     /// if the peer closed without sending anything.
     pub async fn plane(&mut self) -> io::Result<Option<Plane>> {
-        const FRAME_BYTE: u8 = crate::data::MAGIC.to_le_bytes()[0];
+        const FRAME_BYTE: u8 = ogee_proto::data::MAGIC.to_le_bytes()[0];
         let plane_of = |first| match first {
             FRAME_BYTE => Plane::Data,
             relay::ECHO | relay::COUNT | relay::TUNNEL => Plane::Relay,

@@ -3,11 +3,11 @@
 
 use bytes::Bytes;
 use ogee_common::id::{ConnectionGeneration, SessionId};
+use ogee_network::link::{Handler, Link, LinkError, Responder, serve};
+use ogee_network::net::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, Network, Plane, TlsConfig};
 use ogee_proto::access::{self, Holder, NewKey};
 use ogee_proto::data::{Frame, HelloHeader, Opcode, Role, Status};
-use ogee_proto::link::{Handler, Link, LinkError, Responder, serve};
 use ogee_proto::mds::CertificateLife;
-use ogee_proto::net::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, Network, Plane, TlsConfig};
 use smallvec::smallvec;
 use std::net::SocketAddr;
 use std::path::Path;

@@ -7,7 +7,7 @@
 
 use super::certificates::{Identity, TlsError, Watched, verify_server};
 use super::tls::explain;
-use crate::access::{Certificate, Holder};
+use ogee_proto::access::{Certificate, Holder};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{CertificateError, Error, ServerConfig, version};
 use std::io;

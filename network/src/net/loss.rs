@@ -9,8 +9,8 @@
 use super::delays::host_of;
 use super::relay::{PacketCounts, exchange_counts};
 use super::{Network, Plane, tcp_info};
-use crate::mds::LossyLink;
 use ogee_common::clock::{self, Instant};
+use ogee_proto::mds::LossyLink;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};

@@ -6,9 +6,9 @@
 use super::Plane;
 use super::handshakes::Handshakes;
 use super::limited::LimitedIdentities;
-use crate::access::{Holder, Role};
 use crate::identity_budget::IdentityBudget;
 use crate::per_identity::PerIdentity;
+use ogee_proto::access::{Holder, Role};
 use rustix::process::{Resource, getrlimit};
 use std::sync::Arc;
 

@@ -48,8 +48,8 @@ pub use tcp_info::tcp_info;
 pub use tls::{TlsConfig, crypto_provider, is_tls_failure, tls_refusal};
 pub use wire::{Connecting, Pipe, Port, Wire, use_wire};
 
-use crate::access::Invitation;
 use futures_util::future::BoxFuture;
+use ogee_proto::access::Invitation;
 use rustix::net::sockopt;
 use same_host::Place;
 use std::io;
@@ -115,6 +115,15 @@ pub struct Network {
 }
 
 impl Network {
+    /// The key with which a daemon seals and checks tickets; `None` if it has TLS but lacks the
+    /// authority's key.
+    pub fn ticket_key(&self) -> Option<ogee_proto::access::TicketKey> {
+        match self.authority() {
+            Some(authority) => Some(authority.tickets().clone()),
+            None => self.tls_dir().is_none().then(ogee_proto::access::TicketKey::without_tls),
+        }
+    }
+
     /// Enables TLS if `config` is given. Loads its files now, and again whenever they change.
     pub fn new(config: Option<&TlsConfig>) -> Result<Self, TlsError> {
         let tls = config.map(|c| Tls::load(c).map(Arc::new)).transpose()?;

@@ -7,7 +7,7 @@ mod shaping;
 
 pub use shaping::{shape, take_carried};
 
-use ogee_proto::net::{Connecting, Pipe, Port, Wire, use_wire};
+use ogee_network::net::{Connecting, Pipe, Port, Wire, use_wire};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -27,7 +27,7 @@ const BACKLOG: usize = 1024;
 /// The only address that counts as being on the host of the caller.
 pub const OWN_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
-/// Gives this thread a new in-memory network: `ogee_proto::net` then opens no sockets on it. The
+/// Gives this thread a new in-memory network: `ogee_network::net` then opens no sockets on it. The
 /// test's crate must enable the feature `test-hooks` of `ogee-common`.
 pub fn use_memory_network() {
     use_wire(Some(Arc::new(MemoryNetwork::default())));

@@ -6,8 +6,8 @@
 
 use super::tls::crypto_provider;
 use super::{Accepted, AcceptedStream, Network, Plane, Stream};
-use crate::access::{PeerKey, PeerPublicKey};
 use futures_util::future::BoxFuture;
+use ogee_proto::access::{PeerKey, PeerPublicKey};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::verify_tls13_signature_with_raw_key;

@@ -10,9 +10,9 @@
 use super::certificates::roots;
 use super::tls::{Source, Tls};
 use super::{Address, Network, TlsError};
-use crate::access::{Authority, Certificate, Holder, Role, store_certificate};
 use futures_util::future::BoxFuture;
 use ogee_common::sim;
+use ogee_proto::access::{Authority, Certificate, Holder, Role, store_certificate};
 use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;

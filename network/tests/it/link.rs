@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use ogee_common::id::{ConnectionGeneration, SessionId};
+use ogee_network::link::{Handler, Link, LinkError, Responder, serve};
+use ogee_network::net::{self, Network};
 use ogee_proto::data::{Frame, HelloHeader, Opcode, PROTOCOL_MAX, Role, Status};
-use ogee_proto::link::{Handler, Link, LinkError, Responder, serve};
-use ogee_proto::net::{self, Network};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
