@@ -32,7 +32,7 @@ TREE = STATE / "tree"
 SCOPE = {
     "ogee-mds-machine": [
         "server/mds/machine/src/{mirrors,nvme,pool_moves}/*",
-        "server/mds/machine/src/{pool_moves,tenants}.rs",
+        "server/mds/machine/src/access/{accounting,quotas,tenants}.rs",
     ],
     "ogee-mds-planners": ["server/mds/planners/src/failover.rs"],
     "ogee-mds": ["server/mds/src/access/scope.rs"],

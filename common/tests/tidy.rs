@@ -183,6 +183,51 @@ fn no_top_level_folders_depend_on_each_other_in_a_circle() {
 }
 
 /// A file in a tree of tests that is no module of it is never compiled.
+/// The files of the MDS's state machine, as module paths, each with the files that it imports.
+fn imports_of_the_state_machine() -> BTreeMap<String, BTreeSet<String>> {
+    let modules: BTreeMap<String, String> = sources()
+        .into_iter()
+        .filter_map(|(name, text)| {
+            let file = name.strip_prefix("server/mds/machine/src/")?.strip_suffix(".rs")?;
+            Some((file.trim_end_matches("/mod").replace('/', "::"), text))
+        })
+        .filter(|(module, _)| module != "lib" && !module.starts_with("test"))
+        .collect();
+    let imports = |text: &str| {
+        let mut found = BTreeSet::new();
+        for statement in text.split("\nuse crate::").skip(1).filter_map(|s| s.split(';').next()) {
+            let (parent, names) = statement.split_once('{').unwrap_or(("", statement));
+            for name in names.split([',', '}']).filter_map(|name| name.split_whitespace().next()) {
+                let path = format!("{parent}{name}");
+                let container = path.rsplit_once("::").map_or("", |(container, _)| container);
+                let module = [&*path, container].into_iter().find(|m| modules.contains_key(*m));
+                found.extend(module.map(str::to_owned));
+            }
+        }
+        found
+    };
+    modules.iter().map(|(module, text)| (module.clone(), imports(text))).collect()
+}
+
+#[test]
+fn no_files_of_the_state_machine_import_each_other_in_a_circle() {
+    let mut left = imports_of_the_state_machine();
+    assert!(left["apply"].contains("command"), "the imports were not recognised");
+    // Remove the files that import nothing, or that nothing imports, until only circles remain.
+    loop {
+        let before = left.clone();
+        left.retain(|module, imports| {
+            imports.retain(|other| other != module && before.contains_key(other));
+            !imports.is_empty() && before.values().any(|theirs| theirs.contains(module))
+        });
+        if left == before {
+            break;
+        }
+    }
+    let circles: Vec<_> = left.iter().map(|(module, to)| format!("{module}: {to:?}")).collect();
+    report("move what both sides need into a file that imports neither", &circles);
+}
+
 #[test]
 fn every_file_of_a_tree_of_tests_is_in_it() {
     let sources = sources();

@@ -7,8 +7,8 @@
 
 use crate::nodes::roster_store::{RosterStore, link_identity};
 use ogee_mds_machine::SharedRows;
-use ogee_mds_machine::failover::PAIR;
-use ogee_mds_machine::row::PoolRow;
+use ogee_mds_machine::placement::PAIR;
+use ogee_mds_machine::placement::rows::PoolRow;
 use ogee_network::link;
 use ogee_network::net::{self, Accepted, GrpcStream, Listener, Network, Plane, Stream};
 use ogee_proto::data::{Role, Status};

@@ -15,13 +15,17 @@ use ogee_common::limits::FORMER_POOL_WAIT;
 use ogee_common::name::id_text;
 use ogee_common::owner::{Owner, cluster_prefix};
 use ogee_mds_machine::attach::{Applicant, AttachWay};
-use ogee_mds_machine::command::{Command, CommandOutcome, Grant, VolumeInfo};
-use ogee_mds_machine::encryption;
-use ogee_mds_machine::namespace::VolumeSelector;
+use ogee_mds_machine::cluster::rows::ClusterRow;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::layers::rows::LayerRow;
+use ogee_mds_machine::outcome::{CommandOutcome, Grant, VolumeInfo};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{ClusterRow, LayerRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{attach, layers, migration, mirrors, nvme, options, origins, owners};
+use ogee_mds_machine::volumes::namespace::VolumeSelector;
+use ogee_mds_machine::volumes::origins::LIVE;
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::volumes::{encryption, options, origins, owners};
+use ogee_mds_machine::{attach, layers, mirrors, nvme};
 use ogee_proto::mds;
 use std::sync::Arc;
 
@@ -83,7 +87,8 @@ impl Attaches {
                 VolumeSelector::Path(path) => path,
                 VolumeSelector::Number(id) => id_text(id.0),
             };
-            let grant = self.core.read(|tx| attach::read_only(tx, &path, snapshot.as_deref()))?;
+            let grant =
+                self.core.read(|tx| attach::commands::read_only(tx, &path, snapshot.as_deref()))?;
             if let Some(sync) = grant.snapshot.filter(|_| snapshot.is_none()) {
                 self.secondaries.note_reader(sync);
             }
@@ -94,7 +99,7 @@ impl Attaches {
         }
         self.live.expect_client(r.client, Caller::current().principal());
         if !r.reads_backups {
-            let (_, row) = self.core.read(|tx| which.find_to_attach(tx))?;
+            let (_, row) = self.core.read(|tx| attach::find(tx, &which))?;
             self.check_reads_backups(row.layer)?;
         }
         let applicant =
@@ -164,7 +169,7 @@ impl Attaches {
         r: &mds::AttachVolumeRequest,
     ) -> Result<AttachWay> {
         let boot = r.boot_epoch.map(AttachEpoch);
-        let (volume, row) = self.core.read(|tx| which.find_to_attach(tx))?;
+        let (volume, row) = self.core.read(|tx| attach::find(tx, &which))?;
         if r.for_mirror {
             self.core.read(|tx| mirrors::require_running_sync(tx, volume, applicant.holder))?;
         }
@@ -201,7 +206,7 @@ impl Attaches {
         let cancels = self.takeovers.may_cancel(&row, r.steal);
         // A tool does not outwait the destination of an owner.
         if cancels.is_none() || (row.owner.is_some() && owner.is_none() && !r.steal) {
-            migration::refuse(&row)?;
+            attach::refuse_during_migration(&row)?;
         }
         if let Some(other) = row.attached.clone().filter(|a| !r.steal && !a.passes_to(owner)) {
             return Err(other.refusal().into());
@@ -252,7 +257,7 @@ impl Attaches {
             let seq = self.core.row::<LayerRow>(&layer)?.map_or(u64::MAX, |row| row.salvaged_at.0);
             salvaged_at.extend((seq > 0).then_some(mds::Ancestor { layer: layer.0, seq }));
         }
-        let snapshot = grant.snapshot.unwrap_or(origins::LIVE);
+        let snapshot = grant.snapshot.unwrap_or(LIVE);
         let adopted = self.core.read(|tx| origins::adopted(tx, grant.volume.id, snapshot))?;
         let chunkservers = self.some_chunkservers(&grant.volume.pool_name)?;
         let grant = convert::grant(grant, options);

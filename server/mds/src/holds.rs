@@ -13,11 +13,13 @@ use crate::memory::ops::VolumeOpGuard;
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::limits::{HOLD_MAX, HOLD_PREPARE_TIMEOUT};
 use ogee_common::rng;
-use ogee_mds_machine::command::{Command, CommandOutcome};
-use ogee_mds_machine::holds::{self, HoldFailure};
-use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::VolumeRow;
-use ogee_mds_machine::{attach, encryption};
+use ogee_mds_machine::attach;
+use ogee_mds_machine::attach::holds;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::outcome::CommandOutcome;
+use ogee_mds_machine::refusal::{CommandRefusal, HoldFailure};
+use ogee_mds_machine::volumes::encryption;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::mds::{self, HoldAnswer, attach_event::Event};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -174,7 +176,7 @@ impl Holds {
             return Ok(mds::HoldOutcome::default());
         }
         self.clients.attached(volume, epoch);
-        let grant = self.core.read(|tx| attach::grant_again(tx, volume, epoch))?;
+        let grant = self.core.read(|tx| attach::commands::grant_again(tx, volume, epoch))?;
         let key = self.core.read(|tx| encryption::key_of(tx, volume))?;
         Ok(mds::HoldOutcome {
             closing_ticket: self.tickets.closing_ticket(&r.ticket, &grant)?.unwrap_or_default(),

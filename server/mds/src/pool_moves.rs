@@ -16,14 +16,18 @@ use crate::snapshots::quiesce::Quiescer;
 use crate::tasks::service_tasks::{ServiceTasks, holder};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
-use ogee_mds_machine::command::{Command, CommandOutcome};
-use ogee_mds_machine::pool_moves::steps::{self, Advance};
+use ogee_mds_machine::cluster::version;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::outcome::CommandOutcome;
+use ogee_mds_machine::placement::rows::PoolRow;
+use ogee_mds_machine::pool_moves;
+use ogee_mds_machine::pool_moves::commands::PoolMoveCommand;
+use ogee_mds_machine::pool_moves::rows::PoolMoveRow;
+use ogee_mds_machine::pool_moves::steps::Advance;
 use ogee_mds_machine::pool_moves::switch::Finish;
-use ogee_mds_machine::pool_moves::{self, PoolMoveCommand, PoolMoveRow};
-use ogee_mds_machine::row::{PoolRow, VolumeRow};
 use ogee_mds_machine::service_tasks::ServiceTaskHolder;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::version;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -152,12 +156,12 @@ impl PoolMoves {
             .await?;
         }
         let ready = |tx: &Tx<'_>| {
-            let step = steps::next(tx, holder, epoch)?;
+            let step = pool_moves::progress::next(tx, holder, epoch)?;
             let needs_no_task = !step.is_attached || (step.snapshot == 0 && step.newest != 0);
             Ok((needs_no_task || step.waits_for.is_empty()).then_some(step))
         };
         let waited = self.core.wait_for_tasks("the move's next step", STEP_WAIT, ready).await;
-        let read_step = || self.core.read(|tx| steps::next(tx, holder, epoch));
+        let read_step = || self.core.read(|tx| pool_moves::progress::next(tx, holder, epoch));
         let mut step = match waited {
             Err(CallError::TimedOut { .. }) => read_step()?,
             step => step?,
@@ -195,9 +199,9 @@ impl PoolMoves {
         propose(report).await?;
         let needs_snapshot = self.core.read(|tx| {
             let (volume, row) = pool_moves::held(tx, report.holder)?;
-            Ok(steps::next(tx, report.holder, report.epoch)?.is_attached
-                && steps::is_only_head_left(tx, volume, &row)?
-                && (catch_up || !steps::is_based_on_head(tx, volume, &row)?))
+            Ok(pool_moves::progress::next(tx, report.holder, report.epoch)?.is_attached
+                && pool_moves::progress::is_only_head_left(tx, volume, &row)?
+                && (catch_up || !pool_moves::progress::is_based_on_head(tx, volume, &row)?))
         })?;
         if needs_snapshot {
             let hidden = self.quiescer.snapshot_head(None, op_guard, None).await?;

@@ -13,11 +13,13 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::limits::SERVICE_TASK_CHOICES_MAX;
 use ogee_mds_machine::Step;
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::policies::rows::PolicyRow;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::repositories::{
-    self, RepositoryCommand, RepositoryRefusal, RepositoryRow, secrets_of,
-};
-use ogee_mds_machine::row::{OpenServiceTaskRow, PolicyRow, ServiceTaskRow};
+use ogee_mds_machine::repositories;
+use ogee_mds_machine::repositories::refusal::RepositoryRefusal;
+use ogee_mds_machine::repositories::rows::RepositoryRow;
+use ogee_mds_machine::repositories::{RepositoryCommand, secrets_of};
+use ogee_mds_machine::service_tasks::rows::{OpenServiceTaskRow, ServiceTaskRow};
 use ogee_mds_machine::tx::Tx;
 use ogee_proto::mds::{self, RepositoryCheck, RepositorySecrets, RepositorySpec};
 use parking_lot::{Mutex, MutexGuard};

@@ -32,7 +32,7 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::{clock, sim};
 use ogee_disk::{Ballast, DataDir, OverflowStore};
 use ogee_jobs::Jobs;
-use ogee_mds_machine::row::TABLES;
+use ogee_mds_machine::tables::TABLES;
 use ogee_mds_machine::{MdsMachine, SharedRows};
 use ogee_network::net::{self, Address, GrpcStream, Listener, Network};
 use ogee_network::service_manager::notify_ready;

@@ -57,8 +57,9 @@ impl NbdServer {
 
     /// Fetches `/metrics`. The server must have been started with `--metrics-listen`.
     pub fn metrics(&self) -> Result<String> {
-        let addr =
-            self.ready["metrics"].as_str().context("the server was started without --metrics-listen")?;
+        let addr = self.ready["metrics"]
+            .as_str()
+            .context("the server was started without --metrics-listen")?;
         crate::metrics::scrape(addr)
     }
 

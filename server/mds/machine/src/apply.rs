@@ -5,17 +5,32 @@
 //! original is among the last [`REQUESTS_KEPT_MAX`] requests. Refusals are not cached, so a retry
 //! may succeed.
 
-use super::attach::WantedSegment;
-use super::command::{Answer, Command, CommandOutcome, Envelope, decode_answer, encode_answer};
-use super::namespace::NewVolume;
-use super::row::{Counter, MetricsRow, RebalanceLimitRow, RequestOrderRow, RequestRow};
-use super::snapshots::NewSnapshot;
-use super::tx::{RowError, Tx};
-use super::{
-    Halt, Step, access, attach, backups, clones, deletion, events, flatten, groups, identity,
-    level, migration, mirrors, moves, namespace, nodes, options, origins, owners, policies,
-    pool_moves, pools, recovery, replacement, runs, salvage, scrubs, service_tasks, snapshots,
-    taking, tasks, tenants, topology, trash, version,
+use crate::access::{accounting, pairing, quotas};
+use crate::attach::segments::WantedSegment;
+use crate::attach::{holds, migration, segments, taking};
+use crate::chunkservers::{disks, identity, maintenance, scrubs};
+use crate::cluster::rows::MetricsRow;
+use crate::cluster::{events, level, nodes, version};
+use crate::command::{Answer, Command, Envelope, decode_answer, encode_answer};
+use crate::layers::{flatten, tasks};
+use crate::mirrors::selection;
+use crate::outcome::CommandOutcome;
+use crate::placement::rows::RebalanceLimitRow;
+use crate::placement::{failover, moves, pools, salvage, topology};
+use crate::policies::runs;
+use crate::recovery::RecoveryCommand;
+use crate::row::{Counter, RequestOrderRow, RequestRow};
+use crate::snapshots::commands::NewSnapshot;
+use crate::snapshots::{clones, groups};
+use crate::tx::{RowError, Tx};
+use crate::volumes::backups::Base;
+use crate::volumes::lifecycle::NewVolume;
+use crate::volumes::{
+    adoption, backups, deletion, encryption, lifecycle, owners, replacement, trash,
+};
+use crate::{
+    Halt, Step, access, attach, cluster, mirrors, notify, nvme, policies, pool_moves, recovery,
+    repositories, service_tasks, snapshots,
 };
 use ogee_common::id::PoolId;
 use ogee_common::name::Labels;
@@ -59,7 +74,7 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
         if !caller.role.is_trusted() && pool_moves::is_target(tx, grant.volume.id)? {
             return Err(access::out_of_scope(caller).into());
         }
-        access::note_writer(tx, grant.volume.id, caller)?;
+        access::commands::note_writer(tx, grant.volume.id, caller)?;
     }
     if let (Command::BeginMigration { volume, to, .. }, Some(caller)) =
         (&envelope.command, &envelope.caller)
@@ -69,12 +84,12 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
     }
     match envelope.command {
         // It replaces all rows, and no quota may stand in its way.
-        Command::Recovery(recovery::RecoveryCommand::Install { .. }) => tenants::recount(tx)?,
+        Command::Recovery(RecoveryCommand::Install { .. }) => quotas::recount(tx)?,
         _ => {
-            mirrors::selection::follow(tx)?;
-            pool_moves::follow(tx, &envelope.command, envelope.now_unix_ms)?;
-            super::nvme::follow(tx, &envelope.command, envelope.now_unix_ms)?;
-            tenants::account(tx, &envelope.command, envelope.caller.as_ref())?;
+            selection::follow(tx)?;
+            pool_moves::hooks::follow(tx, &envelope.command, envelope.now_unix_ms)?;
+            nvme::hooks::follow(tx, &envelope.command, envelope.now_unix_ms)?;
+            accounting::account(tx, &envelope.command, envelope.caller.as_ref())?;
         }
     }
     Ok(outcome)
@@ -96,8 +111,8 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
 fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u64) -> Step {
     level::check(level::needed(command))?;
-    version::admit(tx, command)?;
-    mirrors::admit(tx, command)?;
+    cluster::admission::admit(tx, command)?;
+    mirrors::hooks::admit(tx, command)?;
     let empty_volume = |path, &size_bytes, &create_parents, options, labels: &Labels| NewVolume {
         path,
         create_parents,
@@ -111,7 +126,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         Command::FormCluster { cluster } => topology::form(tx, *cluster, now_unix_ms),
         Command::CreateVolume { path, size_bytes, create_parents, pool, options, labels } => {
             let new = empty_volume(path, size_bytes, create_parents, options.clone(), labels);
-            namespace::create(tx, new, pool)
+            lifecycle::create(tx, new, pool)
         }
         Command::CreateLazyVolume {
             path,
@@ -125,50 +140,53 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
             parent,
         } => {
             let new = empty_volume(path, size_bytes, create_parents, options.clone(), labels);
-            let base = parent.map_or(backups::Base::Pool(pool), backups::Base::Snapshot);
+            let base = parent.map_or(Base::Pool(pool), Base::Snapshot);
             backups::create(tx, new, base, backup, placements)
         }
         Command::CompleteBackup { layer, salvages } => backups::complete(tx, *layer, *salvages),
-        Command::SetLimits { path, changes } => options::set_limits(tx, path, changes),
-        Command::Rekey { volume, key, keep_ms } => {
-            super::encryption::rekey(tx, *volume, key, *keep_ms)
-        }
+        Command::SetLimits { path, changes } => lifecycle::set_limits(tx, path, changes),
+        Command::Rekey { volume, key, keep_ms } => encryption::rekey(tx, *volume, key, *keep_ms),
         Command::SetLabels { path, snapshot, set, remove } => {
-            options::set_labels(tx, path, snapshot.as_deref(), set, remove)
+            lifecycle::set_labels(tx, path, snapshot.as_deref(), set, remove)
         }
         Command::DeleteVolume { takes, path } => deletion::delete(tx, path, *takes, None),
         Command::RenameVolume { path, new_path, create_parents } => {
-            namespace::rename(tx, path, new_path, *create_parents)
+            lifecycle::rename(tx, path, new_path, *create_parents)
         }
-        Command::ExtendVolume { path, size_bytes } => namespace::extend(tx, path, *size_bytes),
+        Command::ExtendVolume { path, size_bytes } => lifecycle::extend(tx, path, *size_bytes),
         &Command::CreateSnapshot { volume, ref name, expected, consistency } => {
             let name = name.as_deref();
-            snapshots::create(tx, &NewSnapshot { volume, name, expected, consistency, now_unix_ms })
+            snapshots::commands::create(
+                tx,
+                &NewSnapshot { volume, name, expected, consistency, now_unix_ms },
+            )
         }
         Command::CreateGroup { parts } => groups::create(tx, parts, now_unix_ms),
         Command::ConfirmGroup { group } => groups::confirm(tx, *group),
         Command::DropGroup { group } => groups::drop_group(tx, *group),
-        Command::ConfirmSnapshot { snapshot } => snapshots::confirm(tx, *snapshot),
-        Command::SealSnapshot { snapshot } => snapshots::seal(tx, *snapshot),
-        Command::DeleteSnapshot { path, name } => snapshots::delete(tx, path, name),
-        Command::ReapSnapshot { snapshot } => snapshots::reap(tx, *snapshot),
+        Command::ConfirmSnapshot { snapshot } => snapshots::commands::confirm(tx, *snapshot),
+        Command::SealSnapshot { snapshot } => snapshots::commands::seal(tx, *snapshot),
+        Command::DeleteSnapshot { path, name } => snapshots::commands::delete(tx, path, name),
+        Command::ReapSnapshot { snapshot } => snapshots::commands::reap(tx, *snapshot),
         Command::CloneVolume { snapshot, new_path, create_parents, size_bytes, labels } => {
             let new = empty_volume(new_path, &0, create_parents, Default::default(), labels);
             clones::clone_volume(tx, *snapshot, new, *size_bytes)
         }
         Command::RollbackVolumes { parts } => clones::rollback_all(tx, parts, now_unix_ms),
         Command::SetOrigin { volume, snapshot, origin } => {
-            origins::set(tx, *volume, *snapshot, origin)
+            adoption::set(tx, *volume, *snapshot, origin)
         }
-        Command::AdoptDisk { volume, disk } => origins::adopt(tx, *volume, *disk, now_unix_ms),
+        Command::AdoptDisk { volume, disk } => adoption::adopt(tx, *volume, *disk, now_unix_ms),
         Command::StageContent(wanted) => replacement::stage(tx, wanted, now_unix_ms),
         Command::ReplaceContent(wanted) => replacement::replace(tx, wanted, now_unix_ms),
         Command::AttachVolume { volume, applicant, way } => {
-            attach::attach(tx, volume.find_to_attach(tx)?, applicant, *way)
+            attach::commands::attach(tx, attach::find(tx, volume)?, applicant, *way)
         }
-        Command::BeginHold { volume, token } => super::holds::begin(tx, *volume, *token),
-        Command::EndHold { volume, token } => super::holds::end(tx, *volume, *token),
-        Command::ReleaseVolume { volume, holder } => attach::release(tx, *volume, *holder),
+        Command::BeginHold { volume, token } => holds::begin(tx, *volume, *token),
+        Command::EndHold { volume, token } => holds::end(tx, *volume, *token),
+        Command::ReleaseVolume { volume, holder } => {
+            attach::commands::release(tx, *volume, *holder)
+        }
         Command::BeginMigration { volume, to, boot, replaces } => {
             migration::begin(tx, *volume, to, *boot, *replaces)
         }
@@ -177,10 +195,10 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         }
         Command::TakeVolume { volume, ends, cancels } => taking::take(tx, *volume, *ends, *cancels),
         Command::DetachVolume { volume, epoch, unclean } => {
-            attach::detach(tx, *volume, *epoch, *unclean)
+            attach::commands::detach(tx, *volume, *epoch, *unclean)
         }
         &Command::AllocateSegment { volume, epoch, layer, index, ref copysets } => {
-            attach::allocate(tx, WantedSegment { volume, epoch, layer, index }, copysets)
+            segments::allocate(tx, WantedSegment { volume, epoch, layer, index }, copysets)
         }
         Command::ReplicasCreated { replicas } => topology::created(tx, replicas),
         Command::TasksDone { done } => {
@@ -189,13 +207,13 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
             }
             Ok(CommandOutcome::Done)
         }
-        Command::Access(command) => access::run(tx, command, now_unix_ms),
-        Command::Mirror(command) => mirrors::run(tx, command, now_unix_ms),
-        Command::Nvme(command) => super::nvme::run(tx, command, tenant.is_some(), now_unix_ms),
-        Command::Peer(command) => super::peers::run(tx, command, now_unix_ms),
-        Command::Repository(command) => super::repositories::run(tx, command, now_unix_ms),
+        Command::Access(command) => access::commands::run(tx, command, now_unix_ms),
+        Command::Mirror(command) => mirrors::commands::run(tx, command, now_unix_ms),
+        Command::Nvme(command) => nvme::commands::run(tx, command, tenant.is_some(), now_unix_ms),
+        Command::Peer(command) => pairing::run(tx, command, now_unix_ms),
+        Command::Repository(command) => repositories::run(tx, command, now_unix_ms),
         Command::Pool(command) => pools::run(tx, command),
-        Command::PoolMove(command) => pool_moves::run(tx, command, tenant, now_unix_ms),
+        Command::PoolMove(command) => pool_moves::commands::run(tx, command, tenant, now_unix_ms),
         Command::SetOut { chunkserver, reason } => {
             moves::set_out(tx, *chunkserver, *reason, now_unix_ms)
         }
@@ -219,9 +237,9 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         Command::FlattenVolume { path, cancels } => {
             flatten::volume(tx, path, *cancels, now_unix_ms)
         }
-        Command::Policy(command) => policies::run(tx, command, now_unix_ms),
+        Command::Policy(command) => policies::commands::run(tx, command, now_unix_ms),
         Command::ServiceTask(command) => {
-            let outcome = service_tasks::run(tx, command, tenant, now_unix_ms)?;
+            let outcome = service_tasks::commands::run(tx, command, tenant, now_unix_ms)?;
             runs::follow(tx, outcome, now_unix_ms)
         }
         Command::EndMove { copyset, added } => {
@@ -236,7 +254,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
             moves::delete_orphan(tx, *chunkserver, *copyset, *replica)
         }
         Command::Recovery(command) => recovery::run(tx, command),
-        Command::Failover(changes) => crate::failover::run(tx, changes, now_unix_ms),
+        Command::Failover(changes) => failover::run(tx, changes, now_unix_ms),
         Command::Salvage(command) => salvage::run(tx, command, now_unix_ms),
         Command::Identity(command) => identity::run(tx, command, now_unix_ms),
         Command::MdsNode(command) => nodes::run(tx, command),
@@ -244,7 +262,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
         Command::Trash(command) => trash::run(tx, command, now_unix_ms),
         Command::OrderScrub { chunkservers, order } => scrubs::order(tx, chunkservers, *order),
         Command::PauseRebalance { paused } => moves::pause_rebalance(tx, *paused, now_unix_ms),
-        Command::Maintenance(command) => crate::maintenance::run(tx, command, now_unix_ms),
+        Command::Maintenance(command) => maintenance::run(tx, command, now_unix_ms),
         Command::LimitRebalance { bytes_per_second } => {
             tx.put(&(), &RebalanceLimitRow(*bytes_per_second));
             Ok(CommandOutcome::Done)
@@ -253,8 +271,8 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
             tx.put(&(), &MetricsRow(*on));
             Ok(CommandOutcome::Done)
         }
-        Command::Notify(command) => super::notify::run(tx, command),
-        Command::Disk(command) => super::disks::run(tx, command, now_unix_ms),
+        Command::Notify(command) => notify::run(tx, command),
+        Command::Disk(command) => disks::run(tx, command, now_unix_ms),
         Command::RecordProblems { problems } => events::record(tx, problems, now_unix_ms),
         Command::RecordDeletion(deletion) => events::record_reported(tx, deletion, now_unix_ms),
         Command::FlattenLayer { layer } => flatten::layer(tx, *layer, now_unix_ms),

@@ -1,6 +1,7 @@
 //! How the audit log shows a command or a request: on one line of bounded length.
 
-use std::fmt::{self, Debug, Write};
+use std::fmt;
+use std::fmt::{Debug, Write};
 
 /// Enough for a group of 64 volumes with ordinary names.
 const OBJECT_BYTES_MAX: usize = 8192;

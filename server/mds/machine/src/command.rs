@@ -4,32 +4,47 @@
 //! Invariant: a command carries every nondeterministic input (time, random choices, client
 //! liveness), so it produces the same rows on every replica. The service has validated all names.
 
-use super::attach::{Applicant, AttachWay};
-use super::identity::IdentityCommand;
-use super::maintenance::MaintenanceCommand;
-use super::namespace::VolumeSelector;
-use super::nodes::NodeCommand;
-use super::origins::OriginRow;
-use super::policies::PolicyCommand;
-use super::pools::PoolCommand;
-use super::recovery::RecoveryCommand;
-use super::row::{
-    BackupRow, Consistency, MetadataVersion, OutReason, ServiceTaskRow, VolumeOptionsRow,
-};
-use super::salvage::SalvageCommand;
-use super::service_tasks::ServiceTaskCommand;
-use super::trash::TrashCommand;
+use crate::access::commands::AccessCommand;
+use crate::access::pairing::PeerCommand;
+use crate::attach::{Applicant, AttachWay, ExpectedHead};
+use crate::chunkservers::disks::DiskCommand;
+use crate::chunkservers::identity::IdentityCommand;
+use crate::chunkservers::maintenance::MaintenanceCommand;
+use crate::chunkservers::rows::ScrubOrderRow;
+use crate::cluster::events::{RecordedDeletion, RecordedProblem};
+use crate::cluster::nodes::NodeCommand;
+use crate::cluster::rows::MetadataVersion;
+use crate::codec;
+use crate::codec::DecodeError;
+use crate::mirrors::commands::MirrorCommand;
+use crate::notify::NotifyCommand;
+use crate::nvme::commands::NvmeCommand;
+use crate::outcome::CommandOutcome;
+use crate::placement::failover::FailoverChange;
+use crate::placement::pools::PoolCommand;
+use crate::placement::rows::OutReason;
+use crate::placement::salvage::SalvageCommand;
+use crate::policies::commands::PolicyCommand;
+use crate::pool_moves::commands::PoolMoveCommand;
+use crate::recovery::RecoveryCommand;
 use crate::refusal::CommandRefusal;
+use crate::repositories::RepositoryCommand;
+use crate::service_tasks::commands::ServiceTaskCommand;
+use crate::snapshots::clones::RollbackPart;
+use crate::snapshots::groups::GroupPart;
+use crate::snapshots::rows::Consistency;
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::replacement::{Replacement, StagedContent};
+use crate::volumes::rows::{BackupRow, VolumeOptionsRow};
+use crate::volumes::trash::TrashCommand;
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, LayerId, NvmeExportId, PolicyId, PoolId, ReplicaId,
-    SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, SnapshotGroupId,
+    VolumeId, VolumeSnapshotId,
 };
 use ogee_common::name::Labels;
 use ogee_common::owner::{DiskId, Origin, Owner};
-use ogee_common::qos::{LimitChanges, VolumeLimits};
+use ogee_common::qos::LimitChanges;
 use serde::{Deserialize, Serialize};
-
-pub(crate) const COMMAND_VERSION: u8 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
@@ -40,52 +55,6 @@ pub struct Envelope {
     /// Who has asked for it; `None` for the MDS itself, and without TLS.
     pub caller: Option<ogee_proto::access::Principal>,
     pub command: Command,
-}
-
-/// The state that the leader saw when it proposed a snapshot. The command fails if it has changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExpectedHead {
-    /// The head layer.
-    pub layer: LayerId,
-    pub seq: VolumeSeq,
-    /// The attach that was quiesced or bypassed; `None` if the volume is detached.
-    pub attached: Option<AttachEpoch>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupPart {
-    pub volume: VolumeId,
-    /// Empty: hidden.
-    pub name: String,
-    pub expected: ExpectedHead,
-    pub consistency: Consistency,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RollbackPart {
-    pub path: String,
-    pub snapshot: String,
-    /// The attach that the caller agreed to end.
-    pub ends: Option<AttachEpoch>,
-    /// For how long the trash keeps the volume's former content, if at all.
-    pub keep_ms: Option<u64>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Registration {
-    /// From its superblock.
-    pub uuid: [u8; 16],
-    /// From its superblock; 0 on a new disk.
-    pub id: ChunkserverId,
-    /// From its superblock; `None` on a new disk.
-    pub cluster: Option<[u8; 16]>,
-    /// Data address.
-    pub addr: String,
-    pub pool: String,
-    /// Failure domain.
-    pub zone: String,
-    pub host: String,
-    pub capacity_bytes: u64,
 }
 
 /// A state machine command. Add new variants at the end.
@@ -152,7 +121,7 @@ pub enum Command {
     ReplicasCreated { replicas: Vec<(CopysetId, ReplicaId)> },
     /// These copysets have done these tasks.
     TasksDone { done: Vec<(u64, CopysetId)> },
-    /// See [`super::pools`].
+    /// See [`crate::placement::pools`].
     Pool(PoolCommand),
     /// Atomically snapshots several volumes at one consistency point.
     CreateGroup { parts: Vec<GroupPart> },
@@ -176,9 +145,9 @@ pub enum Command {
     FlattenVolume { path: String, cancels: bool },
     /// Sets some limits of a volume.
     SetLimits { path: String, changes: LimitChanges },
-    /// See [`super::service_tasks`].
+    /// See [`crate::service_tasks`].
     ServiceTask(ServiceTaskCommand),
-    /// See [`super::policies`].
+    /// See [`crate::policies`].
     Policy(PolicyCommand),
     /// Creates a volume based on a backup.
     CreateLazyVolume {
@@ -196,260 +165,108 @@ pub enum Command {
     },
     /// A layer no longer needs its backup, if the counter of `salvages` still has this value.
     CompleteBackup { layer: LayerId, salvages: u64 },
-    /// A node became leader. Its metadata versions carry this random tag; see [`super::version`].
+    /// A node became leader. Its metadata versions carry this random tag; see [`crate::cluster::version`].
     BeginLead { tag: [u8; 16] },
     /// A chunkserver has seen newer metadata than this.
     NoteOutdated { chunkserver: ChunkserverId, seen: MetadataVersion },
     /// The operator allows an orphan replica to be deleted.
     DeleteOrphan { chunkserver: ChunkserverId, copyset: CopysetId, replica: ReplicaId },
-    /// See [`super::recovery`].
+    /// See [`crate::recovery`].
     Recovery(RecoveryCommand),
-    /// See [`super::identity`].
+    /// See [`crate::chunkservers::identity`].
     Identity(IdentityCommand),
     /// Changes the MDS membership.
     MdsNode(NodeCommand),
-    /// Flattens this layer to shorten a long chain, if [`super::flatten::is_due`].
+    /// Flattens this layer to shorten a long chain, if [`crate::layers::flatten::is_due`].
     FlattenLayer { layer: LayerId },
     /// Raises the cluster's feature level. Older builds cannot apply this and stop.
     RaiseLevel { level: u32 },
-    /// See [`super::trash`].
+    /// See [`crate::volumes::trash`].
     Trash(TrashCommand),
     /// Pauses or resumes rebalancing. Rebuilds continue.
     PauseRebalance { paused: bool },
     /// Limits moves for balance and drains. 0 lifts the limit.
     LimitRebalance { bytes_per_second: u64 },
-    /// These are the cluster's problems now; see [`super::events`].
-    RecordProblems { problems: Vec<super::events::RecordedProblem> },
+    /// These are the cluster's problems now; see [`crate::cluster::events`].
+    RecordProblems { problems: Vec<RecordedProblem> },
     /// Starts a move that only removes a replica, or names another replica for it.
     StartRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
     /// The Raft group has committed a membership without this replica.
     FinishRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
     /// Ends the attach `ends` without its client, and fences that client.
     TakeVolume { volume: VolumeId, ends: Option<AttachEpoch>, cancels: Option<u64> },
-    /// See [`super::salvage`].
+    /// See [`crate::placement::salvage`].
     Salvage(SalvageCommand),
     /// Changes the labels of a volume, or of one of its snapshots.
     SetLabels { path: String, snapshot: Option<String>, set: Labels, remove: Vec<String> },
-    /// See [`super::access`].
-    Access(super::access::AccessCommand),
-    /// A task deletes something by itself; see [`super::events`].
-    RecordDeletion(super::events::RecordedDeletion),
-    /// See [`super::migration::begin`].
+    /// See [`crate::access`].
+    Access(AccessCommand),
+    /// A task deletes something by itself; see [`crate::cluster::events`].
+    RecordDeletion(RecordedDeletion),
+    /// See [`crate::attach::migration::begin`].
     BeginMigration {
         volume: VolumeId,
         to: Applicant,
         boot: Option<AttachEpoch>,
         replaces: Option<u64>,
     },
-    /// See [`super::owners::hand_over`].
+    /// See [`crate::volumes::owners::hand_over`].
     HandOverVolume { path: String, to: Option<Owner>, only_if_free: bool },
-    /// See [`super::replacement`].
-    ReplaceContent(super::replacement::Replacement),
+    /// See [`crate::volumes::replacement`].
+    ReplaceContent(Replacement),
     /// Makes the source of a replacement.
-    StageContent(super::replacement::StagedContent),
-    /// See [`super::origins::set`].
+    StageContent(StagedContent),
+    /// See [`crate::volumes::adoption::set`].
     SetOrigin { volume: VolumeId, snapshot: VolumeSnapshotId, origin: Origin },
-    /// See [`super::origins::adopt`].
+    /// See [`crate::volumes::adoption::adopt`].
     AdoptDisk { volume: VolumeId, disk: DiskId },
     /// Begins or ends the maintenance of a host.
     Maintenance(MaintenanceCommand),
-    /// See [`super::scrubs`].
-    OrderScrub { chunkservers: Vec<ChunkserverId>, order: super::scrubs::ScrubOrderRow },
-    /// See [`super::encryption`].
+    /// See [`crate::chunkservers::scrubs`].
+    OrderScrub { chunkservers: Vec<ChunkserverId>, order: ScrubOrderRow },
+    /// See [`crate::volumes::encryption`].
     Rekey { volume: VolumeId, key: ogee_proto::mds::WrappedKey, keep_ms: Option<u64> },
-    /// See [`super::disks`].
-    Disk(super::disks::DiskCommand),
+    /// See [`crate::chunkservers::disks`].
+    Disk(DiskCommand),
     /// Switches the metrics of all servers on or off.
     SetMetrics { on: bool },
-    /// Allows one switch to another pool. See [`super::holds`].
+    /// Allows one switch to another pool. See [`crate::attach::holds`].
     BeginHold { volume: VolumeId, token: u64 },
     /// Forbids that switch, unless it has happened.
     EndHold { volume: VolumeId, token: u64 },
-    /// See [`super::peers`].
-    Peer(Box<super::peers::PeerCommand>),
-    /// See [`super::failover`].
-    Failover(Vec<super::failover::FailoverChange>),
-    /// See [`super::pool_moves`].
-    PoolMove(super::pool_moves::PoolMoveCommand),
-    /// See [`super::mirrors`].
-    Mirror(Box<super::mirrors::MirrorCommand>),
-    /// See [`super::nvme`].
-    Nvme(Box<super::nvme::NvmeCommand>),
-    /// See [`super::notify`].
-    Notify(Box<super::notify::NotifyCommand>),
-    /// See [`super::repositories`].
-    Repository(Box<super::repositories::RepositoryCommand>),
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CommandOutcome {
-    /// There is nothing to return.
-    Done,
-    /// The volume as it is now.
-    Volume(Box<VolumeInfo>),
-    /// The snapshot as it is now.
-    Snapshot(Box<SnapshotInfo>),
-    /// The new attach.
-    Attached(Box<Grant>),
-    /// The placement of the segment, and the seal that must be done before it is used.
-    Segment {
-        copysets: Vec<CopysetId>,
-        sealing: Option<u64>,
-    },
-    /// The new pool.
-    Pool(PoolId),
-    /// The snapshots of the group as they are now.
-    Group {
-        group: SnapshotGroupId,
-        snapshots: Vec<SnapshotInfo>,
-    },
-    /// The service task as it is now.
-    ServiceTask(Box<(ServiceTaskId, ServiceTaskRow)>),
-    /// The chunkserver and its cluster. If the disk was restored from an older copy, `older_than`
-    /// is the high-water mark that it had reached; otherwise 0.
-    Claimed {
-        id: ChunkserverId,
-        cluster: [u8; 16],
-        older_than: u64,
-    },
-    /// The number of the MDS node.
-    MdsNode(u32),
-    /// Each volume as it is now, and the name that its former content has in the trash.
-    RolledBack(Vec<(VolumeInfo, Option<String>)>),
-    /// The policy that was made or changed.
-    Policy(PolicyId),
-    MirrorSync(super::mirrors::syncs::BegunSync),
-    /// The export that was made or changed.
-    NvmeExport(NvmeExportId),
-}
-
-/// A volume as callers see it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeInfo {
-    pub id: VolumeId,
-    pub path: String,
-    pub tenant: Option<String>,
-    /// Its tenant's.
-    pub ceiling: VolumeLimits,
-    pub hosts: Vec<String>,
-    pub size_bytes: u64,
-    pub layer: LayerId,
-    pub seq: VolumeSeq,
-    pub created_unix_ms: u64,
-    pub parent: String,
-    pub parent_ids: Option<(VolumeId, VolumeSnapshotId)>,
-    pub labels: Labels,
-    pub pool_name: String,
-    pub allocated_segments: u64,
-    pub snapshots: u32,
-    pub epoch: AttachEpoch,
-    pub boot: AttachEpoch,
-    /// As in a disk id.
-    pub cluster: u64,
-    pub owner: Option<Owner>,
-    /// The source's epoch, and the destination's description.
-    pub migration: Option<(AttachEpoch, String)>,
-    pub attached_by: Option<String>,
-    pub depth: u32,
-    pub pool: PoolId,
-    pub origin: Option<OriginRow>,
-    /// The head layer before any pool move.
-    pub lineage: LayerId,
-    /// The task that moves it, and the name of its new pool.
-    pub pool_move: Option<(ServiceTaskId, String)>,
-    pub mirror_role: Option<super::mirrors::MirrorRole>,
-    pub nvme_export: Option<NvmeExportId>,
-}
-
-/// A snapshot as callers see it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotInfo {
-    pub id: VolumeSnapshotId,
-    pub name: String,
-    pub volume: VolumeId,
-    pub volume_path: String,
-    pub layer: LayerId,
-    pub seq: VolumeSeq,
-    pub size_bytes: u64,
-    pub created_unix_ms: u64,
-    pub ready: bool,
-    pub confirming: bool,
-    pub clones: u32,
-    pub consistency: Consistency,
-    /// The group snapshot that it belongs to.
-    pub group: Option<SnapshotGroupId>,
-    pub group_size: u32,
-    pub shared: bool,
-    pub nvme_export: Option<NvmeExportId>,
-    pub labels: Labels,
-    /// The last path of its volume, if that is deleted.
-    pub deleted_volume: Option<String>,
-    pub origin: Option<OriginRow>,
-    /// The disk id that its volume has adopted.
-    pub volume_adopted: Option<DiskId>,
-    /// As in a disk id.
-    pub cluster: u64,
-}
-
-/// What a client needs to use an attached volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
-    pub volume: VolumeInfo,
-    pub snapshot: Option<VolumeSnapshotId>,
-    pub layer: LayerId,
-    pub seq: VolumeSeq,
-    pub epoch: AttachEpoch,
-    pub size_bytes: u64,
-    pub ancestry: Vec<(LayerId, VolumeSeq)>,
-    pub cluster: [u8; 16],
-    /// The bottom layer and its backup, if it has one. Grants are never stored, so their format may
-    /// change.
-    pub backup: Option<(LayerId, BackupRow)>,
+    /// See [`crate::access::peers`].
+    Peer(Box<PeerCommand>),
+    /// See [`crate::placement::failover`].
+    Failover(Vec<FailoverChange>),
+    /// See [`crate::pool_moves`].
+    PoolMove(PoolMoveCommand),
+    /// See [`crate::mirrors`].
+    Mirror(Box<MirrorCommand>),
+    /// See [`crate::nvme`].
+    Nvme(Box<NvmeCommand>),
+    /// See [`crate::notify`].
+    Notify(Box<NotifyCommand>),
+    /// See [`crate::repositories`].
+    Repository(Box<RepositoryCommand>),
 }
 
 pub type Answer = Result<CommandOutcome, CommandRefusal>;
 
-#[derive(Debug, thiserror::Error)]
-pub enum DecodeError {
-    #[error("empty")]
-    Empty,
-    /// Written in another format.
-    #[error("version {0}, this build knows {COMMAND_VERSION}")]
-    Version(u8),
-    #[error("malformed")]
-    Malformed(#[from] postcard::Error),
-    #[error("trailing bytes")]
-    Trailing,
-}
-
-fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, vec![COMMAND_VERSION]).expect("plain data always encodes")
-}
-
-fn decode<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, DecodeError> {
-    let (version, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
-    if *version != COMMAND_VERSION {
-        return Err(DecodeError::Version(*version));
-    }
-    let (value, rest) = postcard::take_from_bytes(body)?;
-    if rest.is_empty() { Ok(value) } else { Err(DecodeError::Trailing) }
-}
-
 impl Envelope {
     pub fn encode(&self) -> Vec<u8> {
-        encode(self)
+        codec::encode(self)
     }
 
     /// Decodes a log entry. On failure, such as an entry from a newer build, the replica stops.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decode(bytes)
+        codec::decode(bytes)
     }
 }
 
 pub(crate) fn encode_answer(answer: &Answer) -> Vec<u8> {
-    encode(answer)
+    codec::encode(answer)
 }
 
 pub fn decode_answer(bytes: &[u8]) -> Result<Answer, DecodeError> {
-    decode(bytes)
+    codec::decode(bytes)
 }

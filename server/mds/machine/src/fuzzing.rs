@@ -1,13 +1,17 @@
 //! Feeds hostile bytes to this crate's decoders, for the fuzz targets in `testing/fuzz/src`. Each
 //! function panics if a decoder breaks its contract. Not a public API.
 
+use crate::chunkservers::rows::ChunkserverRow;
+use crate::cluster::rows::MdsNodeRow;
 use crate::command::{Envelope, decode_answer, encode_answer};
-use crate::row::{
-    BackupRow, ChunkserverRow, CopysetRow, DirectoryRow, EntryRow, LayerRow, MdsNodeRow, MoveRow,
-    PolicyProgressRow, PolicyRow, PoolRow, Row, SegmentRow, ServiceTaskRow, SnapshotRow,
-    VolumeOptionsRow, VolumeRow,
-};
+use crate::layers::rows::{LayerRow, SegmentRow};
+use crate::placement::rows::{CopysetRow, MoveRow, PoolRow};
+use crate::policies::rows::{PolicyProgressRow, PolicyRow};
+use crate::row::Row;
+use crate::service_tasks::rows::ServiceTaskRow;
+use crate::snapshots::rows::SnapshotRow;
 use crate::tx::{decode_row, encode_row};
+use crate::volumes::rows::{BackupRow, DirectoryRow, EntryRow, VolumeOptionsRow, VolumeRow};
 
 fn row<R: Row>(value: &[u8]) {
     if let Ok(row) = decode_row::<R>(value) {

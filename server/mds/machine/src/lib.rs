@@ -8,34 +8,36 @@
 //!   whatever a crash loses.
 //! - A reader never sees a partially applied command.
 //!
-//! | file | subject |
+//! Each feature has a folder. The service crate `ogee-mds` has a module of the same name with the
+//! feature's calls, except that its `tasks` serves our `service_tasks`.
+//!
+//! | folder | feature |
 //! | --- | --- |
-//! | `namespace` | folders, names, volumes |
-//! | `layers` | ancestry, placement by reference, garbage collection |
-//! | `snapshots`, `groups`, `clones` | exactness, group snapshots, parents, rollback |
-//! | `flatten` | making layers independent of their parents |
-//! | `pool_moves` | moving a volume to another pool |
-//! | `options` | sector sizes and limits |
-//! | `backups` | layers based on a backup |
-//! | `attach` | epochs, segments |
-//! | `nvme` | NVMe/TCP exports, their gateways and owners |
-//! | `taking` | deleting a volume that is attached |
-//! | `tasks` | work for copysets |
-//! | `service_tasks` | work for daemons such as snapclone |
-//! | `policies`, `runs` | periodic snapshots and backups |
-//! | `mirrors` | volumes that are mirrored to or from another cluster |
-//! | `topology`, `pools` | chunkservers, pools, copysets, replica ids |
-//! | `salvage` | chunkservers that are lost permanently, and copysets that went back in time |
-//! | `level` | what may be used during a rolling upgrade |
-//! | `version`, `recovery` | detecting and replacing outdated metadata |
-//! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
-//! | `access`, `tenants` | members, assignments, withdrawals; quotas |
-//! | `peers` | other clusters, and the keys for them |
-//! | `notify` | notification targets, and what they have been told |
-//! | `repositories` | backup repositories, and their secrets |
-//! | `nodes` | MDS membership |
-//! | `resident` | what readers find in memory |
-//! | `relations` | checking indexes, counts and references in tests |
+//! | [`volumes`] | folders and names, options, keys, the trash, restores |
+//! | [`attach`] | attach epochs, segment placement, live migration |
+//! | [`snapshots`] | snapshots, group snapshots, clones and rollback |
+//! | [`layers`] | ancestry, flattening, garbage collection, and the tasks for copysets |
+//! | [`placement`] | pools, copysets, replica moves, failover and salvage |
+//! | [`chunkservers`] | identities, disks, scrub orders and maintenance |
+//! | [`pool_moves`] | moving a volume to another pool |
+//! | [`mirrors`] | volumes that are mirrored to or from another cluster |
+//! | [`nvme`] | NVMe/TCP exports, their gateways and owners |
+//! | [`policies`] | scheduled snapshots, backups and mirrors |
+//! | [`service_tasks`] | work for daemons such as snapclone |
+//! | [`repositories`] | backup repositories and their secrets |
+//! | [`notify`] | notification targets, and what they have been told |
+//! | [`access`] | members, host groups, tenants and peers |
+//! | [`cluster`] | MDS nodes, the feature level, the metadata version and events |
+//! | [`recovery`] | replacing lost or outdated metadata |
+//!
+//! Within a folder, `mod.rs` states the feature's invariants and has the queries that other
+//! features need, `rows.rs` has its rows, `commands.rs` changes them, and `hooks.rs` reacts to the
+//! commands of other features. Small features keep their commands in `mod.rs`. Queries never call
+//! commands, so no files import each other in a circle, which `common/tests/tidy.rs` checks.
+//!
+//! The remaining files serve all features. [`command`] lists the commands, [`apply`] dispatches
+//! them, and [`outcome`] and [`refusal`] are their answers. [`tables`] numbers the row types,
+//! [`tx`] reads and writes them, and [`relations`] checks them against each other in tests.
 
 #![allow(missing_docs, reason = "only the MDS uses this crate, and many fields explain themselves")]
 #![allow(rustdoc::private_intra_doc_links, reason = "invariants name private limits")]
@@ -44,76 +46,53 @@ pub mod access;
 pub mod apply;
 pub mod attach;
 pub mod audit;
-pub mod backups;
-pub mod clones;
+pub mod chunkservers;
+pub mod cluster;
+pub mod codec;
 pub mod command;
-pub mod deletion;
-pub mod disks;
-pub mod dump;
-pub mod encryption;
-pub mod events;
-pub mod failover;
-pub mod filled;
-pub mod flatten;
 #[doc(hidden)]
 pub mod fuzzing;
-pub mod groups;
-pub mod holds;
-pub mod host_groups;
-pub mod identity;
-pub mod info;
-pub mod invitations;
 pub mod key;
 pub mod layers;
-pub mod level;
 pub mod limits;
-pub mod maintenance;
-pub mod migration;
 pub mod mirrors;
-pub mod moves;
-pub mod namespace;
-pub mod nodes;
 pub mod notify;
 pub mod nvme;
-pub mod options;
-pub mod origins;
-pub mod owners;
-pub mod peers;
+pub mod outcome;
+pub mod placement;
 pub mod policies;
 pub mod pool_moves;
-pub mod pools;
 pub mod recovery;
 pub mod refusal;
 pub mod relations;
-pub mod replacement;
 pub mod repositories;
 pub mod resident;
 pub mod row;
-pub mod runs;
-pub mod salvage;
-pub mod scrubs;
 pub mod service_tasks;
 pub mod snapshots;
-pub mod taking;
-pub mod tasks;
-pub mod tenants;
+pub mod tables;
 #[doc(hidden)]
 pub mod test_machine;
 #[cfg(test)]
 mod tests;
-pub mod topology;
-pub mod trash;
 pub mod tx;
-pub mod version;
+pub mod volumes;
 
-use self::command::{CommandOutcome, Envelope, encode_answer};
-use self::relations::Checker;
-use self::resident::{ChunkserverAddresses, Resident, ResidentUpdate, VolumeTotals};
-use self::row::{
-    AppliedRow, ClusterRow, CounterRow, LeadRow, LevelRow, MetadataVersion, Row, VersionRow,
-};
-use self::tx::{RowError, Tx, decode_row};
+use crate::cluster::level;
+use crate::cluster::rows::{ClusterRow, LeadRow, LevelRow, MetadataVersion, VersionRow};
+use crate::command::{Envelope, encode_answer};
+use crate::mirrors::refusal::MirrorRefusal;
+use crate::nvme::refusal::NvmeRefusal;
+use crate::nvme::rows::NvmeRows;
+use crate::outcome::CommandOutcome;
+use crate::pool_moves::refusal::PoolMoveRefusal;
+use crate::recovery::dump;
 use crate::refusal::CommandRefusal;
+use crate::relations::Checker;
+use crate::resident::{ChunkserverAddresses, Resident, ResidentUpdate, VolumeTotals};
+use crate::row::{AppliedRow, CounterRow, Row};
+use crate::tables::TABLES;
+use crate::tx::{RowError, Tx, decode_row};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -143,6 +122,24 @@ pub enum Halt {
 impl From<CommandRefusal> for Halt {
     fn from(refusal: CommandRefusal) -> Self {
         Self::Refused(Box::new(refusal))
+    }
+}
+
+impl From<NvmeRefusal> for Halt {
+    fn from(refusal: NvmeRefusal) -> Self {
+        CommandRefusal::Nvme(refusal).into()
+    }
+}
+
+impl From<MirrorRefusal> for Halt {
+    fn from(refusal: MirrorRefusal) -> Self {
+        CommandRefusal::Mirror(refusal).into()
+    }
+}
+
+impl From<PoolMoveRefusal> for Halt {
+    fn from(refusal: PoolMoveRefusal) -> Self {
+        CommandRefusal::PoolMove(refusal).into()
     }
 }
 
@@ -180,7 +177,7 @@ impl SharedRows {
 
     /// Reads rows as they are between two commands. `read` must not block or wait.
     pub fn read<T>(&self, read: impl FnOnce(&Tx<'_>) -> T) -> T {
-        read(&Tx::for_reader(&*self.store, &self.resident.read()))
+        read(&Tx::for_reader(&*self.store, &self.resident.read().tables))
     }
 
     /// Like [`SharedRows::read`]. The two must not be nested.
@@ -191,18 +188,18 @@ impl SharedRows {
     /// Must not be called inside [`SharedRows::read`].
     pub fn addresses(&self) -> Result<Arc<ChunkserverAddresses>, RowError> {
         let resident = self.resident.read();
-        resident.addresses(&Tx::for_reader(&*self.store, &resident))
+        resident.addresses(&Tx::for_reader(&*self.store, &resident.tables))
     }
 
     /// Must not be called inside [`SharedRows::read`].
-    pub fn nvme(&self) -> Arc<nvme::NvmeRows> {
+    pub fn nvme(&self) -> Arc<NvmeRows> {
         self.resident.read().nvme.clone()
     }
 
     /// Like [`SharedRows::read`], with the exports of the same moment.
-    pub fn read_nvme<T>(&self, read: impl FnOnce(&Tx<'_>, &nvme::NvmeRows) -> T) -> T {
+    pub fn read_nvme<T>(&self, read: impl FnOnce(&Tx<'_>, &NvmeRows) -> T) -> T {
         let resident = self.resident.read();
-        read(&Tx::for_reader(&*self.store, &resident), &resident.nvme)
+        read(&Tx::for_reader(&*self.store, &resident.tables), &resident.nvme)
     }
 
     /// Signals each later command that changes [`SharedRows::nvme`].
@@ -231,7 +228,7 @@ impl SharedRows {
         blocking("copy metadata", move || {
             let extra = [ClusterRow::TABLE, LeadRow::TABLE, VersionRow::TABLE, CounterRow::TABLE];
             let is_copied = |t: &Table| recovery::is_taken(t.number) || extra.contains(t);
-            let tables: Vec<Table> = row::TABLES.iter().copied().filter(is_copied).collect();
+            let tables: Vec<Table> = TABLES.iter().copied().filter(is_copied).collect();
             let mut cluster = None;
             let mut lead = None;
             let mut version = None;
@@ -326,7 +323,7 @@ impl MdsMachine {
                     checker.after_command(&tx, &envelope.command);
                 }
                 if let (Some(who), true) = (&envelope.caller, tx.changed() > 0) {
-                    let command = crate::audit::brief(&envelope.command);
+                    let command = audit::brief(&envelope.command);
                     tracing::info!(
                         target: "audit",
                         %who,
@@ -437,7 +434,7 @@ impl StateMachine for MdsMachine {
                 level::check(decode_row::<LevelRow>(&row.value)?.0)?;
             }
             let mut resident = shared.resident.write();
-            shared.store.replace_all(row::TABLES, rows)?;
+            shared.store.replace_all(TABLES, rows)?;
             // If loading fails, readers must go to the store and not see the old rows.
             *resident = Resident::default();
             *resident = Resident::load(&*shared.store)?;

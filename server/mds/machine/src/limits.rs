@@ -11,3 +11,13 @@ pub const HOSTS_PER_VOLUME_MAX: usize = 64;
 pub const SERVICE_TASKS_OPEN_MAX: u64 = 100_000;
 /// Finished service tasks that each lane keeps, with their keys. The oldest are dropped first.
 pub const SERVICE_TASKS_KEPT_MAX: u64 = 1024;
+
+/// Maximum concurrent flattens. A heartbeat scans a bounded number of tasks per copyset, and other
+/// tasks must not starve.
+pub(crate) const FLATTENS_MAX: usize = 16;
+
+/// Gateways of one export. Each costs every host several connections.
+pub const NVME_PATHS_MAX: usize = 8;
+
+/// Allowed hosts of one export.
+pub const NVME_HOSTS_MAX: usize = 64;

@@ -5,8 +5,13 @@
 //! programs, and its message tells the user what to change. Raft and network failures are the
 //! service's `CallError`.
 
-use crate::flatten::FLATTENS_MAX;
-use crate::limits::{HOSTS_PER_VOLUME_MAX, LABELS_MAX, SERVICE_TASKS_OPEN_MAX};
+use crate::access::refusal::PeerRefusal;
+use crate::limits::{FLATTENS_MAX, HOSTS_PER_VOLUME_MAX, LABELS_MAX, SERVICE_TASKS_OPEN_MAX};
+use crate::mirrors::refusal::MirrorRefusal;
+use crate::notify::refusal::NotifyRefusal;
+use crate::nvme::refusal::NvmeRefusal;
+use crate::pool_moves::refusal::PoolMoveRefusal;
+use crate::repositories::refusal::RepositoryRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, ServiceTaskId,
     VolumeSeq,
@@ -243,19 +248,19 @@ pub enum CommandRefusal {
     )]
     TooManyRekeys,
     #[error("{0}")]
-    NotHeld(super::holds::HoldFailure),
+    NotHeld(HoldFailure),
     #[error(transparent)]
-    Peer(crate::peers::PeerRefusal),
+    Peer(PeerRefusal),
     #[error(transparent)]
-    PoolMove(crate::pool_moves::PoolMoveRefusal),
+    PoolMove(PoolMoveRefusal),
     #[error(transparent)]
-    Mirror(crate::mirrors::MirrorRefusal),
+    Mirror(MirrorRefusal),
     #[error(transparent)]
-    Nvme(crate::nvme::NvmeRefusal),
+    Nvme(NvmeRefusal),
     #[error(transparent)]
-    Notify(crate::notify::NotifyRefusal),
+    Notify(NotifyRefusal),
     #[error(transparent)]
-    Repository(crate::repositories::RepositoryRefusal),
+    Repository(RepositoryRefusal),
 }
 
 /// Joins names, and marks that there are `more`.
@@ -366,4 +371,23 @@ impl CommandRefusal {
             Self::Outdated { .. } => Kind::Outdated,
         }
     }
+}
+
+/// Why a volume cannot switch now. A later hold may succeed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum HoldFailure {
+    #[error(
+        "the volume's client does not answer (if its guest is dead: ogee volume detach VOLUME)"
+    )]
+    Silent,
+    #[error("the last changes could not be copied within a short pause")]
+    Expired,
+    #[error("the volume's client does not reach the chunkservers of both pools")]
+    NoDataPath,
+    #[error("the volume was attached, detached or rolled back during the last step")]
+    Changed,
+    #[error("the volume's guest is migrating to another host")]
+    Migrating,
+    #[error("some copysets have not fenced the volume's former client yet")]
+    Unfenced,
 }

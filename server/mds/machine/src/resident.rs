@@ -4,10 +4,19 @@
 //! Invariants: all of this follows from the store, and changes under the same lock. Commands never
 //! read it, so a mistake here cannot make the nodes' rows differ.
 
-use super::access::WithdrawalRow;
-use super::nvme::{NvmeRows, NvmeRowsUpdate};
-use super::row::{self, ChunkserverRow, LostChunkserverRow, Row as _, VolumeRow};
-use super::tx::{RowError, Tx};
+use crate::access::rows::WithdrawalRow;
+use crate::chunkservers::rows::{ChunkserverRow, DiskRow, IdentityRow, ScrubOrderRow};
+use crate::cluster::rows::{ClusterRow, LeadRow, LevelRow, OutdatedRow, RecoveryRow, VersionRow};
+use crate::layers::rows::{TaskRow, TaskTodoRow};
+use crate::nvme::rows::{NvmeRows, NvmeRowsUpdate};
+use crate::placement::rows::{
+    CopysetRow, FailoverRow, FallbackRow, HostedRow, LostChunkserverRow, MoveRow, OutRow,
+    PoolNameRow, PoolRow, SalvageRow,
+};
+use crate::row::{CounterRow, Row as _};
+use crate::service_tasks::rows::{OpenServiceTaskRow, QueuedTaskRow};
+use crate::tx::{EncodedTables, RowError, Tx};
+use crate::volumes::rows::VolumeRow;
 use ogee_common::id::{ChunkserverId, PoolId, VolumeId};
 use ogee_disk::meta::{MetaStore, Table};
 use std::collections::{BTreeMap, HashMap};
@@ -20,32 +29,30 @@ const TABLES: &[Table] = &[
     ChunkserverRow::TABLE,
     LostChunkserverRow::TABLE,
     WithdrawalRow::TABLE,
-    super::scrubs::ScrubOrderRow::TABLE,
-    crate::disks::DiskRow::TABLE,
-    crate::failover::FailoverRow::TABLE,
-    row::ClusterRow::TABLE,
-    row::CopysetRow::TABLE,
-    row::CounterRow::TABLE,
-    row::FallbackRow::TABLE,
-    row::HostedRow::TABLE,
-    row::IdentityRow::TABLE,
-    row::LeadRow::TABLE,
-    row::LevelRow::TABLE,
-    row::MoveRow::TABLE,
-    row::OpenServiceTaskRow::TABLE,
-    row::OutRow::TABLE,
-    row::OutdatedRow::TABLE,
-    row::PoolNameRow::TABLE,
-    row::PoolRow::TABLE,
-    row::QueuedTaskRow::TABLE,
-    row::RecoveryRow::TABLE,
-    row::SalvageRow::TABLE,
-    row::TaskRow::TABLE,
-    row::TaskTodoRow::TABLE,
-    row::VersionRow::TABLE,
+    ScrubOrderRow::TABLE,
+    DiskRow::TABLE,
+    FailoverRow::TABLE,
+    ClusterRow::TABLE,
+    CopysetRow::TABLE,
+    CounterRow::TABLE,
+    FallbackRow::TABLE,
+    HostedRow::TABLE,
+    IdentityRow::TABLE,
+    LeadRow::TABLE,
+    LevelRow::TABLE,
+    MoveRow::TABLE,
+    OpenServiceTaskRow::TABLE,
+    OutRow::TABLE,
+    OutdatedRow::TABLE,
+    PoolNameRow::TABLE,
+    PoolRow::TABLE,
+    QueuedTaskRow::TABLE,
+    RecoveryRow::TABLE,
+    SalvageRow::TABLE,
+    TaskRow::TABLE,
+    TaskTodoRow::TABLE,
+    VersionRow::TABLE,
 ];
-
-pub(super) type EncodedRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Sums over all volumes that are not deleted.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -101,16 +108,16 @@ pub struct ChunkserverAddresses {
 
 /// What one command changes in a [`Resident`].
 #[derive(Default)]
-pub(super) struct ResidentUpdate {
+pub(crate) struct ResidentUpdate {
     rows: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
     old_volumes: Vec<(VolumeId, VolumeRow)>,
     new_volumes: Vec<(VolumeId, VolumeRow)>,
-    pub(super) nvme: Option<NvmeRowsUpdate>,
+    pub(crate) nvme: Option<NvmeRowsUpdate>,
 }
 
 impl ResidentUpdate {
     /// Call this before the changes of `tx` reach the store.
-    pub(super) fn of(tx: &Tx<'_>) -> Result<Self, RowError> {
+    pub(crate) fn of(tx: &Tx<'_>) -> Result<Self, RowError> {
         let mut update = Self { nvme: NvmeRowsUpdate::of(tx)?, ..Self::default() };
         for (table, key, value) in tx.changes().filter(|(table, ..)| TABLES.contains(table)) {
             update.rows.push((table, key.to_vec(), value.map(<[u8]>::to_vec)));
@@ -124,17 +131,17 @@ impl ResidentUpdate {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Resident {
+pub(crate) struct Resident {
     /// By table number. Empty until the store is loaded.
-    pub(super) tables: BTreeMap<u8, EncodedRows>,
-    pub(super) volumes: VolumeTotals,
-    pub(super) nvme: Arc<NvmeRows>,
+    pub(crate) tables: EncodedTables,
+    pub(crate) volumes: VolumeTotals,
+    pub(crate) nvme: Arc<NvmeRows>,
     addresses: OnceLock<Arc<ChunkserverAddresses>>,
 }
 
 impl Resident {
     /// Reads every volume. No command may run meanwhile.
-    pub(super) fn load(store: &dyn MetaStore) -> Result<Self, RowError> {
+    pub(crate) fn load(store: &dyn MetaStore) -> Result<Self, RowError> {
         let mut resident = Self::default();
         for table in TABLES {
             let rows = store.scan_prefix(*table, &[], usize::MAX)?;
@@ -147,7 +154,7 @@ impl Resident {
         Ok(resident)
     }
 
-    pub(super) fn update(&mut self, update: ResidentUpdate) {
+    pub(crate) fn update(&mut self, update: ResidentUpdate) {
         for (table, key, value) in update.rows {
             if [ChunkserverRow::TABLE, LostChunkserverRow::TABLE].contains(&table) {
                 self.addresses.take();
@@ -166,7 +173,7 @@ impl Resident {
     }
 
     /// Reads the chunkservers' rows only if they have changed since the last call.
-    pub(super) fn addresses(&self, tx: &Tx<'_>) -> Result<Arc<ChunkserverAddresses>, RowError> {
+    pub(crate) fn addresses(&self, tx: &Tx<'_>) -> Result<Arc<ChunkserverAddresses>, RowError> {
         if let Some(known) = self.addresses.get() {
             return Ok(known.clone());
         }

@@ -5,20 +5,27 @@ mod move_worker;
 
 pub use move_worker::MoveWorker;
 
-use super::command::{
-    Command, CommandOutcome, Envelope, GroupPart, Registration, SnapshotInfo, VolumeInfo,
-    decode_answer,
-};
-use super::identity::{Claim, IdentityCommand};
-use super::policies::PolicyCommand;
-use super::pools::PoolCommand;
-use super::row::{Consistency, PolicyTimer, TABLES, VolumeRow};
-use super::tx::Tx;
-use super::{MdsMachine, SharedRows, Step, attach, namespace};
-use crate::access::AccessCommand;
-use crate::command::RollbackPart;
-use crate::namespace::VolumeSelector;
+use super::{MdsMachine, SharedRows, Step};
+use crate::access::commands::AccessCommand;
+use crate::attach;
+use crate::attach::{Applicant, AttachWay};
+use crate::chunkservers::identity::{Claim, IdentityCommand};
+use crate::command::{Command, Envelope, decode_answer};
+use crate::outcome::{CommandOutcome, SnapshotInfo, VolumeInfo};
+use crate::placement::pools::PoolCommand;
+use crate::placement::topology::Registration;
+use crate::policies::commands::PolicyCommand;
+use crate::policies::rows::PolicyTimer;
 use crate::refusal::CommandRefusal;
+use crate::resident::Resident;
+use crate::snapshots::clones::RollbackPart;
+use crate::snapshots::groups::GroupPart;
+use crate::snapshots::rows::Consistency;
+use crate::tables::TABLES;
+use crate::tx::Tx;
+use crate::volumes::namespace;
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::rows::VolumeRow;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, Term, VolumeId,
 };
@@ -220,7 +227,7 @@ impl TestMachine {
         };
         self.store.dump(TABLES, keep).expect("dump");
         // Every test that compares rows also checks what readers find in memory.
-        let loaded = super::Resident::load(&*self.store).expect("load");
+        let loaded = Resident::load(&*self.store).expect("load");
         let kept = self.shared.resident.read();
         assert_eq!((&kept.tables, &kept.volumes), (&loaded.tables, &loaded.volumes));
         assert_eq!(kept.nvme, loaded.nvme);
@@ -323,8 +330,8 @@ pub fn create_policy(spec: PolicySpec) -> Command {
 }
 
 /// A client without an owner.
-pub fn tool(client: u64) -> attach::Applicant {
-    attach::Applicant {
+pub fn tool(client: u64) -> Applicant {
+    Applicant {
         data_key: 0,
         migrations: 0,
         client,
@@ -336,7 +343,7 @@ pub fn tool(client: u64) -> attach::Applicant {
 
 /// Opens a volume for a [`tool`], in the place of the attach `ends`.
 pub fn open(volume: VolumeSelector, client: u64, ends: Option<AttachEpoch>) -> Command {
-    let way = attach::AttachWay::Open { ends, cancels: None, boot: None };
+    let way = AttachWay::Open { ends, cancels: None, boot: None };
     Command::AttachVolume { volume, applicant: tool(client), way }
 }
 

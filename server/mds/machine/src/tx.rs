@@ -3,12 +3,12 @@
 //!
 //! Invariants: reads see the command's own changes. Nothing reaches the store before
 //! [`Tx::into_batch`], so a refused command leaves no trace. Scans are in key order. An undecodable
-//! row is an error and is never skipped. `Tx` takes no locks; [`super::SharedRows`] isolates
+//! row is an error and is never skipped. `Tx` takes no locks; [`crate::SharedRows`] isolates
 //! readers from commands.
 
-use super::key::KeyPart;
-use super::resident::{EncodedRows, Resident};
-use super::row::{Counter, CounterRow, Row};
+use crate::codec::DecodeError;
+use crate::key::KeyPart;
+use crate::row::{Counter, CounterRow, Row, Row as _};
 use ogee_disk::meta::{Batch, KeyValue, MetaStore, StoreError, Table, prefix_end};
 use ogee_proto::feature_level;
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ pub enum RowError {
     )]
     TooOld { level: u32 },
     #[error("decode command of the log")]
-    Command(#[from] super::command::DecodeError),
+    Command(#[from] DecodeError),
 }
 
 /// Rows with their keys, in key order.
@@ -53,7 +53,7 @@ type Scan<R> = Result<Vec<(<R as Row>::Key, R)>, RowError>;
 pub struct Tx<'a> {
     store: &'a dyn MetaStore,
     /// Only readers have it.
-    resident: Option<&'a Resident>,
+    resident: Option<&'a EncodedTables>,
     changes: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
 }
 
@@ -92,12 +92,12 @@ impl<'a> Tx<'a> {
         Self { store, resident: None, changes: BTreeMap::new() }
     }
 
-    pub(super) fn for_reader(store: &'a dyn MetaStore, resident: &'a Resident) -> Self {
+    pub(crate) fn for_reader(store: &'a dyn MetaStore, resident: &'a EncodedTables) -> Self {
         Self { resident: Some(resident), ..Self::new(store) }
     }
 
     fn in_memory(&self, table: Table) -> Option<&EncodedRows> {
-        self.resident?.tables.get(&table.number)
+        self.resident?.get(&table.number)
     }
 
     pub fn get<R: Row>(&self, key: &R::Key) -> Result<Option<R>, RowError> {
@@ -261,7 +261,7 @@ impl<'a> Tx<'a> {
     }
 
     /// The table, key and new value of each changed row.
-    pub(super) fn changes(&self) -> impl Iterator<Item = (Table, &[u8], Option<&[u8]>)> {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = (Table, &[u8], Option<&[u8]>)> {
         self.changes.iter().map(|((table, key), value)| (*table, &key[..], value.as_deref()))
     }
 
@@ -283,10 +283,14 @@ impl<'a> Tx<'a> {
     }
 }
 
+pub(crate) type EncodedRows = BTreeMap<Vec<u8>, Vec<u8>>;
+/// The rows of the tables that are kept in memory, by table number.
+pub(crate) type EncodedTables = BTreeMap<u8, EncodedRows>;
+
 #[cfg(test)]
 mod tests {
-    use super::super::row::PoolNameRow;
     use super::*;
+    use crate::placement::rows::PoolNameRow;
     use ogee_common::id::PoolId;
     use ogee_disk::meta::{Durability, MemStore};
     use proptest::prelude::*;

@@ -7,8 +7,8 @@
 //! enters only as the duration since the last call, so the wall clock plays no part.
 
 use crate::health::{ProblemKind, SUMMARY_SUBJECT};
-use ogee_mds_machine::events::{RecordedProblem, Severity};
-use ogee_mds_machine::notify::{FailedBackup, FailedBackupsRow, NotifyProgress};
+use ogee_mds_machine::cluster::events::{RecordedProblem, Severity};
+use ogee_mds_machine::notify::rows::{FailedBackup, FailedBackupsRow, NotifyProgress};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

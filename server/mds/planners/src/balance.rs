@@ -8,7 +8,7 @@
 //! - At most [`HAND_OVERS_MAX`] transfers run at once, because each briefly pauses its copyset.
 
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
-use ogee_mds_machine::row::ReplicaRow;
+use ogee_mds_machine::placement::rows::ReplicaRow;
 use std::collections::HashMap;
 
 /// Maximum number of leadership transfers requested at once, cluster-wide.
@@ -68,7 +68,7 @@ pub fn plan(copysets: &[LedCopyset], capacities: &HashMap<ChunkserverId, u64>) -
 mod tests {
     use super::*;
     use ogee_common::id::PoolId;
-    use ogee_mds_machine::row::CopysetRow;
+    use ogee_mds_machine::placement::rows::CopysetRow;
     use proptest::prelude::*;
 
     fn row(copyset: u32, on: &[u32]) -> CopysetRow {

@@ -7,8 +7,8 @@
 
 use crate::rebuild::ClusterView;
 use ogee_common::id::ChunkserverId;
-use ogee_mds_machine::disks::DiskRow;
-use ogee_mds_machine::row::OutReason;
+use ogee_mds_machine::chunkservers::rows::DiskRow;
+use ogee_mds_machine::placement::rows::OutReason;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Why a disk should be drained, if it should. Flapping, and a fault beside which the daemon `runs`,
@@ -91,8 +91,8 @@ mod tests {
     use crate::rebuild::CandidateDisk;
     use crate::room::DiskRoom;
     use ogee_common::id::{CopysetId, PoolId, ReplicaId};
-    use ogee_mds_machine::disks::EventCount;
-    use ogee_mds_machine::row::{CopysetRow, MoveRow, MoveState, ReplicaRow};
+    use ogee_mds_machine::chunkservers::rows::EventCount;
+    use ogee_mds_machine::placement::rows::{CopysetRow, MoveRow, MoveState, ReplicaRow};
 
     /// Disks 1 to 3 hold two copysets of 30 bytes. Disk 4 is empty, in the zone of disk 1.
     fn view() -> ClusterView {

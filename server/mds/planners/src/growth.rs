@@ -9,8 +9,8 @@ use crate::placement::default_copysets;
 use crate::rebuild::ClusterView;
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::limits::REPLICAS_DEFAULT;
-use ogee_mds_machine::pools::PoolCommand;
-use ogee_mds_machine::row::PoolRow;
+use ogee_mds_machine::placement::pools::PoolCommand;
+use ogee_mds_machine::placement::rows::PoolRow;
 use std::collections::HashMap;
 
 /// Maximum new copysets per call.

@@ -6,10 +6,14 @@
 //! keep.
 
 use ogee_common::id::LayerId;
-use ogee_mds_machine::row::{ChildRow, LayerRow, LayerSnapshotRow, SnapshotRow, VolumeRow};
-use ogee_mds_machine::trash::{TrashEntry, TrashItems, has_snapshot, hours_of};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::layers::rows::{ChildRow, LayerRow};
+use ogee_mds_machine::snapshots::is_in_trash;
+use ogee_mds_machine::snapshots::rows::{LayerSnapshotRow, SnapshotRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, layers};
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::volumes::trash::{TrashEntry, TrashItems, hours_of};
+use ogee_mds_machine::{layers, mirrors};
 
 /// Items that free a part of a layer if they all go.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,10 +60,10 @@ impl Holders<'_> {
         for (at, LayerSnapshotRow(id)) in self.tx.under::<LayerSnapshotRow>(&layer)? {
             let row: SnapshotRow = self.tx.expect(&id)?;
             // The purge of a volume ends its mirror.
-            let is_mirrored = ogee_mds_machine::mirrors::is_pinned(self.tx, row.volume, id)?;
+            let is_mirrored = mirrors::is_pinned(self.tx, row.volume, id)?;
             if !row.hidden
                 || is_mirrored && !self.add_item(TrashEntry::Volume(row.volume))?
-                || has_snapshot(self.tx, id)? && !self.add_item(TrashEntry::Snapshot(id))?
+                || is_in_trash(self.tx, id)? && !self.add_item(TrashEntry::Snapshot(id))?
             {
                 return Ok(false);
             }

@@ -10,7 +10,7 @@
 use crate::rebuild::{ClusterView, MoveAction};
 use crate::room::{DiskRoom, NEARLY_FULL_PERCENT};
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
-use ogee_mds_machine::row::{CopysetRow, ReplicaRow};
+use ogee_mds_machine::placement::rows::{CopysetRow, ReplicaRow};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -227,7 +227,7 @@ mod tests {
     use super::*;
     use crate::rebuild::CandidateDisk;
     use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX;
-    use ogee_mds_machine::row::{MoveRow, MoveState};
+    use ogee_mds_machine::placement::rows::{MoveRow, MoveState};
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 

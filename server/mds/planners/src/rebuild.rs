@@ -18,7 +18,7 @@
 
 use crate::room::DiskRoom;
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
-use ogee_mds_machine::row::{CopysetRow, MoveRow, MoveState, PoolRow, ReplicaRow};
+use ogee_mds_machine::placement::rows::{CopysetRow, MoveRow, MoveState, PoolRow, ReplicaRow};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// Maximum concurrent moves, cluster-wide.

@@ -11,15 +11,22 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::ChunkserverId;
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_common::name::check_name;
-use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::access;
+use ogee_mds_machine::access::commands::AccessCommand;
+use ogee_mds_machine::access::host_groups::ALL;
+use ogee_mds_machine::access::invitations::ShownInvitation;
+use ogee_mds_machine::access::rows::{InvitationRow, InvitersRow, MemberRow, TenantRow};
+use ogee_mds_machine::access::{host_groups, invitations, tenants, withdrawals};
+use ogee_mds_machine::chunkservers::rows::ChunkserverRow;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::invitations::{self, InvitationRow, InvitersRow, ShownInvitation};
 use ogee_mds_machine::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{ChunkserverRow, Counter, TenantTasksRow, VolumeRow};
-use ogee_mds_machine::tenants::{self, TenantRow};
+use ogee_mds_machine::row::Counter;
+use ogee_mds_machine::service_tasks::rows::TenantTasksRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, host_groups, namespace};
+use ogee_mds_machine::volumes::namespace;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::access::{
     AUTHORITY_LIFE, CSI_PREFIX, Certificate, GROUP_PREFIX, Holder, Invitation, Principal, Role,
     Scope,
@@ -70,7 +77,7 @@ fn tenant_message(tx: &Tx<'_>, name: String, row: &TenantRow) -> Step<mds::Tenan
 /// A group whose hosts an admin chooses.
 fn group_name(text: &str) -> Result<String> {
     let why = "`all` is built in, and has every host that has joined; choose another name";
-    names::require(text != host_groups::ALL, "group", why)?;
+    names::require(text != ALL, "group", why)?;
     names::name("group", text)
 }
 
@@ -106,7 +113,7 @@ impl Members {
         let mut known = 0;
         while self.core.network().tls_dir().is_some() {
             let step = self.core.nodes.jobs.begin("revocations");
-            match self.core.read(|tx| access::withdrawals(tx, known)) {
+            match self.core.read(|tx| withdrawals::all(tx, known)) {
                 Ok(Some(news)) => {
                     let names = news.list.into_iter().filter(|w| w.revoked).map(|w| w.name);
                     // They hold even if they cannot be stored, and later ones must not wait.
@@ -189,7 +196,7 @@ impl Members {
             principal: who,
             by: Caller::current().principal().ok_or(CallError::NoTls)?.name.clone(),
             groups,
-            expires_unix_ms: invitations::expiry_unix_ms(clock::unix_ms()),
+            expires_unix_ms: access::rows::expiry_unix_ms(clock::unix_ms()),
         };
         self.change_access(None, AccessCommand::Invite { id: id.clone(), row }).await?;
         Ok(mds::InviteReply { token: invitation.to_token(), id })
@@ -308,7 +315,7 @@ impl Members {
 
     pub(crate) async fn list_members(&self) -> Result<mds::MemberList> {
         self.core.lead().await?;
-        let withdrawals = self.core.read(|tx| access::withdrawals(tx, 0))?.unwrap_or_default().list;
+        let withdrawals = self.core.read(|tx| withdrawals::all(tx, 0))?.unwrap_or_default().list;
         let revoked: Vec<_> =
             withdrawals.into_iter().filter(|w| w.revoked).map(|w| w.name).collect();
         let members = self.members()?.into_iter().filter(|(who, _)| !revoked.contains(&who.name));

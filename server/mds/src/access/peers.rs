@@ -11,12 +11,13 @@ use crate::memory::leases::Leases;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::PeerId;
 use ogee_common::rng;
+use ogee_mds_machine::access::pairing::{Greeting, PeerCommand};
+use ogee_mds_machine::access::refusal::PeerRefusal;
+use ogee_mds_machine::access::rows::{AddressChanges, OpenPairing, PeerKeysRow, PeerRow};
+use ogee_mds_machine::access::{pairing, peers};
+use ogee_mds_machine::cluster::rows::ClusterRow;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::peers::{
-    self, AddressChanges, Greeting, OpenPairing, PeerCommand, PeerKeysRow, PeerRefusal, PeerRow,
-};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::ClusterRow;
 use ogee_network::net::Address;
 use ogee_proto::access::{PEER_ADDRESSES_MAX, PEER_PORT, PeerKey, PeerPublicKey, PeerToken};
 use ogee_proto::mds::{self, PeerState};
@@ -297,7 +298,7 @@ impl Peers {
         let peer = PeerId(r.peer);
         self.core.lead().await?;
         let now = clock::unix_ms();
-        if self.core.read(|tx| peers::after_greeting(tx, peer, &greeting, now))?.is_some() {
+        if self.core.read(|tx| pairing::after_greeting(tx, peer, &greeting, now))?.is_some() {
             self.change(None, PeerCommand::Greet { peer, greeting }).await?;
         }
         Ok(mds::Empty {})

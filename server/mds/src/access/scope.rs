@@ -12,18 +12,19 @@ use ogee_common::id::{
     LayerId, NvmeExportId, ServiceTaskId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::name::{TASK_SNAPSHOT, id_text, parse_id, policy_of_snapshot};
-use ogee_mds_machine::access::{self, SharedRow};
-use ogee_mds_machine::nvme::{NvmeExportRow, NvmeRefusal};
+use ogee_mds_machine::access::host_groups::ALL;
+use ogee_mds_machine::access::rows::{SharedRow, TenantRow};
+use ogee_mds_machine::layers::rows::LayerRow;
+use ogee_mds_machine::nvme::refusal::NvmeRefusal;
+use ogee_mds_machine::nvme::rows::NvmeExportRow;
+use ogee_mds_machine::policies::rows::PolicyNameRow;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    Counter, LayerRow, LayerSnapshotRow, PolicyNameRow, SnapshotNameRow, SnapshotRow,
-};
-use ogee_mds_machine::tenants::TenantRow;
+use ogee_mds_machine::row::Counter;
+use ogee_mds_machine::snapshots::rows::{LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{
-    Step, backups, host_groups, namespace, policies, repositories, service_tasks, snapshots,
-    unless_refused,
-};
+use ogee_mds_machine::volumes::{backups, namespace};
+use ogee_mds_machine::{Step, unless_refused};
+use ogee_mds_machine::{access, policies, repositories, service_tasks, snapshots};
 use ogee_proto::access::{GROUP_PREFIX, Principal, Role, Scope, top_folder};
 use ogee_proto::{Work, mds};
 
@@ -158,7 +159,7 @@ impl ScopeCheck<'_> {
     /// names, because every chunkserver would remember their withdrawals.
     pub(crate) fn assignment(&self, r: &mds::AssignVolumeRequest) -> Result<()> {
         self.admin_if(r.even_if_unknown && self.who.scope != Scope::All)?;
-        let is_all = |name: &String| name.strip_prefix(GROUP_PREFIX) == Some(host_groups::ALL);
+        let is_all = |name: &String| name.strip_prefix(GROUP_PREFIX) == Some(ALL);
         if self.who.scope != Scope::All && r.add.iter().chain(&r.remove).any(is_all) {
             let why = "may not use group:all; ask an admin for the name of your hosts' group";
             return Err(CommandRefusal::denied(self.who, why).into());

@@ -9,10 +9,14 @@ use crate::call::error::Result;
 use crate::core::Core;
 use bytes::Bytes;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
-use ogee_mds_machine::command::Grant;
+use ogee_mds_machine::access::{tenants, withdrawals};
+use ogee_mds_machine::cluster::rows::ClusterRow;
+use ogee_mds_machine::layers::rows::LayerRow;
+use ogee_mds_machine::outcome::Grant;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{BackupRow, ClusterRow, LayerRow, VolumeRow};
-use ogee_mds_machine::{access, backups, layers, tenants};
+use ogee_mds_machine::volumes::backups;
+use ogee_mds_machine::volumes::rows::{BackupRow, VolumeRow};
+use ogee_mds_machine::{access, layers};
 use ogee_proto::access::{CopyUpRight, Ticket};
 use ogee_proto::data::LIVE_READ_SEQ;
 use ogee_proto::mds;
@@ -85,7 +89,7 @@ impl Tickets {
             }
             let volume = tx.get::<VolumeRow>(&ticket.volume)?;
             ticket.tenant = volume.map(|row| tenants::of(tx, &row)).transpose()?.flatten();
-            ticket.revision = access::revision(tx)?;
+            ticket.revision = withdrawals::revision(tx)?;
             Ok(())
         })?;
         Ok(self.core.ticket_key()?.seal(&ticket))

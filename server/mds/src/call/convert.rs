@@ -3,10 +3,12 @@
 use super::error::{CallError, Result};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, SegmentIndex, VolumeSeq};
 use ogee_common::owner::DiskId;
-use ogee_mds_machine::backups::ListedBackup;
-use ogee_mds_machine::command::{CommandOutcome, Grant, SnapshotInfo, VolumeInfo};
-use ogee_mds_machine::info::ListingEntry;
-use ogee_mds_machine::row::{Consistency, ReplicaRow, VolumeOptionsRow};
+use ogee_mds_machine::outcome::{CommandOutcome, Grant, SnapshotInfo, VolumeInfo};
+use ogee_mds_machine::placement::rows::ReplicaRow;
+use ogee_mds_machine::snapshots::rows::Consistency;
+use ogee_mds_machine::volumes::backups::ListedBackup;
+use ogee_mds_machine::volumes::info::ListingEntry;
+use ogee_mds_machine::volumes::rows::VolumeOptionsRow;
 use ogee_proto::mds;
 use std::collections::HashMap;
 

@@ -17,9 +17,11 @@ use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::name::NameError;
 use ogee_common::size::ByteLen;
 use ogee_mds_machine::Halt;
-use ogee_mds_machine::command::DecodeError;
-use ogee_mds_machine::nvme::NvmeRefusal;
-use ogee_mds_machine::refusal::{self, CommandRefusal, USERS_SHOWN_MAX};
+use ogee_mds_machine::codec::DecodeError;
+use ogee_mds_machine::nvme::refusal::NvmeRefusal;
+use ogee_mds_machine::recovery::dump::DumpError;
+use ogee_mds_machine::refusal;
+use ogee_mds_machine::refusal::{CommandRefusal, USERS_SHOWN_MAX};
 use ogee_mds_machine::tx::RowError;
 use ogee_mds_planners::placement::PlacementError;
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
@@ -236,7 +238,7 @@ pub(crate) enum CallError {
     BadCopy(#[source] ogee_proto::metadata_copy::MetadataCopyError),
     /// A copy holds something that this build does not know.
     #[error("read a page of the copy of the metadata")]
-    BadPage(#[source] ogee_mds_machine::dump::DumpError),
+    BadPage(#[source] DumpError),
     /// A task of this process ended early: it is shutting down.
     #[error("the MDS is shutting down")]
     Ending,

@@ -7,7 +7,7 @@ use ogee_common::name::{Labels, VolumePath, check_name, is_temporary_snapshot, p
 use ogee_common::owner::Owner;
 use ogee_common::qos::{LimitChanges, VolumeLimits};
 use ogee_mds_machine::limits::LABELS_MAX;
-use ogee_mds_machine::row::VolumeOptionsRow;
+use ogee_mds_machine::volumes::rows::VolumeOptionsRow;
 use ogee_proto::{REQUEST_METADATA, mds};
 use std::collections::BTreeSet;
 

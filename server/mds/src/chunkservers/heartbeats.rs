@@ -23,14 +23,20 @@ use crate::volumes::taking::Takeovers;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_common::sim::{self, InjectedBug};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::access::withdrawals;
+use ogee_mds_machine::chunkservers::rows::ChunkserverRow;
+use ogee_mds_machine::cluster::rows::MetricsRow;
+use ogee_mds_machine::cluster::version;
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::layers::rows::{TaskKind, TaskRow, TaskTodoRow};
+use ogee_mds_machine::layers::tasks;
+use ogee_mds_machine::layers::tasks::UrgentTasks;
+use ogee_mds_machine::placement::rows::{CopysetRow, LostChunkserverRow, MoveRow};
+use ogee_mds_machine::placement::topology;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    ChunkserverRow, CopysetRow, LostChunkserverRow, MetricsRow, MoveRow, TaskKind, TaskRow,
-    TaskTodoRow,
-};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, access, failover, layers, tasks, topology};
+use ogee_mds_machine::{layers, placement};
 use ogee_mds_planners::recovery::salvage;
 use ogee_proto::mds;
 use ogee_proto::mds::layer_task::Kind;
@@ -228,7 +234,7 @@ impl Heartbeats {
         self.core.read(|tx| {
             let hosted = topology::hosted(tx, id)?;
             let mut work: BTreeMap<u64, mds::LayerTask> = BTreeMap::new();
-            let urgent = &mut tasks::UrgentTasks::default();
+            let urgent = &mut UrgentTasks::default();
             for report in r.copysets.iter().filter(|c| c.leader == id.0) {
                 for (task, row) in tasks::of_copyset_with(tx, CopysetId(report.copyset), urgent)? {
                     let task = match work.entry(task) {
@@ -246,7 +252,7 @@ impl Heartbeats {
                 .collect();
             let orders = self.moves.move_orders(tx, id, &hosted, r, addrs)?;
             let hand_overs = self.live.hand_overs_of(id).into_iter();
-            let version = ogee_mds_machine::version::current(tx)?;
+            let version = version::current(tx)?;
             let rank = peers.list.partition_point(|(other, _)| *other < id);
             let is_own = |row: &CopysetRow| row.replicas.iter().any(|r| r.chunkserver == id);
             // A retired replica must know who stays, because it may have their last good pages.
@@ -277,7 +283,7 @@ impl Heartbeats {
                 salvages: salvage::orders(tx, &hosted)?,
                 host: own.map(|(id, row)| self.topology.copyset(*id, row, addrs)).collect(),
                 create,
-                withdrawals: access::withdrawals(tx, r.withdrawals_through)?,
+                withdrawals: withdrawals::all(tx, r.withdrawals_through)?,
                 tasks: work.into_values().collect(),
                 deleted: r.deleted_from.map(|from| deleted_layers(tx, from)).transpose()?,
                 peers: new_peers
@@ -288,7 +294,7 @@ impl Heartbeats {
                 ..orders
             };
             for copyset in &hosted {
-                let sole = failover::sole(tx, copyset.0)?;
+                let sole = placement::sole(tx, copyset.0)?;
                 full_disks::add_orders(&self.live, &self.spaces, id, copyset, sole, &mut reply);
             }
             self.failovers.add_orders(tx, r, &mut reply)?;

@@ -17,16 +17,18 @@ use crate::recovery::salvage::Salvages;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_common::sim::{self, InjectedBug};
-use ogee_mds_machine::command::{Command, CommandOutcome, Registration};
-use ogee_mds_machine::failover::{FailoverRow, PAIR};
-use ogee_mds_machine::identity::{self, Claim, IdentityCommand};
+use ogee_mds_machine::chunkservers::identity;
+use ogee_mds_machine::chunkservers::identity::{Claim, IdentityCommand};
+use ogee_mds_machine::chunkservers::rows::{ChunkserverRow, ChunkserverUuidRow, IdentityRow};
+use ogee_mds_machine::cluster::rows::{ClusterRow, MetadataVersion};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::outcome::CommandOutcome;
+use ogee_mds_machine::placement::rows::{CopysetRow, FailoverRow, LostChunkserverRow, ReplicaRow};
+use ogee_mds_machine::placement::salvage::SalvageCommand;
+use ogee_mds_machine::placement::topology::Registration;
+use ogee_mds_machine::placement::{PAIR, topology};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, IdentityRow,
-    LostChunkserverRow, MetadataVersion, ReplicaRow,
-};
-use ogee_mds_machine::salvage::SalvageCommand;
-use ogee_mds_machine::topology;
+use ogee_mds_machine::row::Counter;
 use ogee_proto::mds::{
     self, RegisterChunkserverReply as Reply, RegisterChunkserverRequest as Request,
 };

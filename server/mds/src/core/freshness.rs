@@ -11,7 +11,7 @@ use crate::call::error::{CallError, Result};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
-use ogee_mds_machine::row::MetadataVersion;
+use ogee_mds_machine::cluster::rows::MetadataVersion;
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

@@ -19,13 +19,20 @@ use crate::nodes::roster_store::RosterStore;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::id::{ChunkserverId, Term, VolumeId};
 use ogee_common::{clock, failpoint};
-use ogee_mds_machine::backups::{below, lazy_ancestor};
-use ogee_mds_machine::command::{Command, CommandOutcome, Envelope, VolumeInfo, decode_answer};
-use ogee_mds_machine::row::{
-    AttachRow, ChunkserverRow, ClusterRow, LostChunkserverRow, OutRow, RequestRow, Row, VolumeRow,
-};
+use ogee_mds_machine::access::tenants;
+use ogee_mds_machine::attach::rows::AttachRow;
+use ogee_mds_machine::chunkservers::rows::ChunkserverRow;
+use ogee_mds_machine::cluster;
+use ogee_mds_machine::cluster::rows::ClusterRow;
+use ogee_mds_machine::cluster::{level, version};
+use ogee_mds_machine::command::{Command, Envelope, decode_answer};
+use ogee_mds_machine::outcome::{CommandOutcome, VolumeInfo};
+use ogee_mds_machine::placement::rows::{LostChunkserverRow, OutRow};
+use ogee_mds_machine::row::{RequestRow, Row};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{SharedRows, Step, level, namespace, options, tenants, version};
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::volumes::{backup_below, lazy_ancestor, namespace, options};
+use ogee_mds_machine::{SharedRows, Step};
 use ogee_network::net::Network;
 use ogee_proto::access::{Authority, TicketExtension, TicketKey};
 use ogee_raft::{AddressBook as _, RaftError};
@@ -211,7 +218,7 @@ impl Core {
         command: Command,
     ) -> Result<CommandOutcome> {
         ogee_common::sim::maybe_stall().await;
-        if version::is_of_client(&command) {
+        if cluster::admission::is_of_client(&command) {
             self.lead().await?;
         }
         if self.level()? < level::needed(&command) {
@@ -270,7 +277,7 @@ impl Core {
             let seq = namespace::head_seq(tx, &row)?;
             let limits = options::of(tx, volume)?.limits;
             let ceiling = tenants::ceiling(tx, tenants::of(tx, &row)?.as_deref())?;
-            let (complete, parent_complete) = match below(tx, row.layer)? {
+            let (complete, parent_complete) = match backup_below(tx, row.layer)? {
                 Some((lazy, _)) => (false, lazy_ancestor(tx, lazy)?.is_none()),
                 None => (true, true),
             };

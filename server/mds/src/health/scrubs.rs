@@ -12,12 +12,13 @@ use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use ogee_common::clock;
 use ogee_common::id::ChunkserverId;
+use ogee_mds_machine::Step;
+use ogee_mds_machine::chunkservers::rows::{ChunkserverRow, ScrubOrderRow};
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::placement::rows::CopysetRow;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{ChunkserverRow, CopysetRow};
-use ogee_mds_machine::scrubs::ScrubOrderRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, attach, layers};
+use ogee_mds_machine::{attach, layers};
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -83,7 +84,7 @@ impl Scrubs {
         let path = names::path("volume", volume)?;
         let snapshot = names::optional_snapshot(snapshot)?;
         self.core.read(|tx| {
-            let grant = attach::read_only(tx, &path, snapshot.as_deref())?;
+            let grant = attach::commands::read_only(tx, &path, snapshot.as_deref())?;
             let ancestors = grant.ancestry.iter().map(|(layer, _)| layer.0);
             let layers = std::iter::once(grant.layer.0).chain(ancestors).collect();
             let mut chunkservers = BTreeSet::new();

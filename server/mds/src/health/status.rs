@@ -18,21 +18,23 @@ use crate::policies::protection::Protection;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
 use ogee_common::rng;
-use ogee_mds_machine::command::Command;
-use ogee_mds_machine::disks::DiskRow;
-use ogee_mds_machine::events::{
+use ogee_mds_machine::Step;
+use ogee_mds_machine::chunkservers::rows::{ChunkserverRow, DiskRow, MaintenanceRow};
+use ogee_mds_machine::cluster::events::{
     EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem,
 };
-use ogee_mds_machine::maintenance::MaintenanceRow;
-use ogee_mds_machine::pool_moves::MoveTargetRow;
-use ogee_mds_machine::pools::AcceptedRiskRow;
-use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    ChunkserverRow, ClusterRow, LostChunkserverRow, LostCopysetRow, OutReason, OutRow, OutdatedRow,
-    PoolRow, SalvageRow, TaskRow, VolumeRow,
+use ogee_mds_machine::cluster::rows::{ClusterRow, OutdatedRow};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::layers::rows::TaskRow;
+use ogee_mds_machine::placement::rows::{
+    AcceptedRiskRow, LostChunkserverRow, LostCopysetRow, OutReason, OutRow, PoolRow, SalvageRow,
 };
+use ogee_mds_machine::pool_moves::rows::MoveTargetRow;
+use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, access, info, namespace, salvage, snapshots};
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::volumes::{info, namespace};
+use ogee_mds_machine::{access, placement, snapshots};
 use ogee_mds_planners::health::{
     ClientFacts, CopysetFacts, CopysetHealth, CopysetState, DiskFacts, HealthFacts, OBSERVATION,
     Objection, Presence, Problem, ProblemKind, ReplicaState, UnreadableData, describe_unreadable,
@@ -93,7 +95,8 @@ impl VolumeInventory {
             let is_hit = match self.is_hit.get(&volume.layer) {
                 Some(known) if self.lost == inventory.lost => *known,
                 _ => {
-                    salvage::bytes_in(tx, volume.layer, volume.size_bytes, &inventory.lost, 1)? > 0
+                    placement::bytes_in(tx, volume.layer, volume.size_bytes, &inventory.lost, 1)?
+                        > 0
                 }
             };
             inventory.is_hit.insert(volume.layer, is_hit);

@@ -8,7 +8,7 @@
 use crate::limits::SERVICE_TASK_LEASE;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ServiceTaskId, Term};
-use ogee_mds_machine::row::ServiceTaskRow;
+use ogee_mds_machine::service_tasks::rows::ServiceTaskRow;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -8,7 +8,7 @@
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
-use ogee_mds_machine::row::ReplicaRow;
+use ogee_mds_machine::placement::rows::ReplicaRow;
 use ogee_mds_planners::balance::HandOver;
 use ogee_mds_planners::failing::DrainObstacle;
 use ogee_mds_planners::health::{

@@ -1,7 +1,7 @@
 //! Where each replica's Raft log ends, according to its chunkserver's last heartbeat.
 
 use ogee_common::id::ChunkserverId;
-use ogee_mds_machine::row::ReplicaRow;
+use ogee_mds_machine::placement::rows::ReplicaRow;
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::HashMap;

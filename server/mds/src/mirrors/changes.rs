@@ -14,13 +14,16 @@ use crate::core::{Core, RequestId};
 use crate::snapshots::calls::detached;
 use ogee_common::id::{PeerId, VolumeId};
 use ogee_common::{clock, rng};
+use ogee_mds_machine::access::rows::PeerRow;
 use ogee_mds_machine::apply::apply;
 use ogee_mds_machine::command::{Command, Envelope};
+use ogee_mds_machine::mirrors;
+use ogee_mds_machine::mirrors::commands::MirrorCommand;
+use ogee_mds_machine::mirrors::refusal::MirrorRefusal;
 use ogee_mds_machine::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange, rehearsal_path};
+use ogee_mds_machine::mirrors::rows::MirrorRow;
 use ogee_mds_machine::mirrors::verification::is_comparable;
-use ogee_mds_machine::mirrors::{self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow};
-use ogee_mds_machine::peers::PeerRow;
-use ogee_mds_machine::row::VolumeRow;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::mds::{self, MirrorAction, MirrorState};
 use ogee_proto::policy::is_below;
 use std::collections::{BTreeMap, VecDeque};
@@ -58,7 +61,7 @@ struct Case<'a> {
 impl Case<'_> {
     fn verdict(&self, link: &mut PeerLink) -> Result<Verdict, MirrorRefusal> {
         use MirrorAction::{Demote, Promote, Rehearse, Resync, Stop, Sync, Verify};
-        use MirrorRole::{Demoted, Primary, Secondary};
+        use ogee_mds_machine::mirrors::rows::MirrorRole::{Demoted, Primary, Secondary};
         let Self { row, request, .. } = self;
         let path = self.shown.path.clone();
         Ok(match (request.action(), row.role) {

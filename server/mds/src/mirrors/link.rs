@@ -12,7 +12,7 @@ use ogee_common::id::VolumeId;
 use ogee_common::name::id_text;
 use ogee_common::size::ByteLen;
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
-use ogee_mds_machine::mirrors::{MirrorPoint, MirrorRole, MirrorRow, PointHealth};
+use ogee_mds_machine::mirrors::rows::{MirrorPoint, MirrorRole, MirrorRow, PointHealth};
 use ogee_proto::mds::{self, MirrorEntry, MirrorRole as Theirs, MirrorState as State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

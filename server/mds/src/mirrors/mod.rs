@@ -30,7 +30,8 @@ pub(crate) mod views;
 use crate::call::error::CallError;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
-use ogee_mds_machine::mirrors::{MirrorCommand, MirrorRefusal};
+use ogee_mds_machine::mirrors::commands::MirrorCommand;
+use ogee_mds_machine::mirrors::refusal::MirrorRefusal;
 use ogee_mds_machine::refusal::CommandRefusal;
 
 /// Volumes that one peer sends. Two full catalogs fit into one message.

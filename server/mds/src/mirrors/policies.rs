@@ -4,11 +4,12 @@ use super::untrusted;
 use super::views::{MirrorViews, Selection};
 use crate::call::error::Result;
 use ogee_common::id::VolumeId;
-use ogee_mds_machine::mirrors::{MirrorPolicyRow, selection};
-use ogee_mds_machine::namespace;
+use ogee_mds_machine::access::rows::TenantRow;
+use ogee_mds_machine::mirrors::rows::MirrorPolicyRow;
+use ogee_mds_machine::mirrors::selection;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::VolumeRow;
-use ogee_mds_machine::tenants::TenantRow;
+use ogee_mds_machine::volumes::namespace;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::mds::PolicySpec;
 use std::collections::BTreeMap;
 

@@ -4,7 +4,7 @@
 //! sends, the content from the end of each kept period stays.
 
 use jiff::tz::TimeZone;
-use ogee_mds_machine::mirrors::{KeptSyncRow, SecondarySettingsRow};
+use ogee_mds_machine::mirrors::rows::{KeptSyncRow, SecondarySettingsRow};
 use ogee_proto::mds::Keep;
 use ogee_proto::policy::periods;
 use std::collections::BTreeSet;

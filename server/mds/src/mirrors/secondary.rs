@@ -16,17 +16,23 @@ use ogee_common::id::{AttachEpoch, PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::owner::DiskId;
 use ogee_common::rng;
-use ogee_mds_machine::command::CommandOutcome;
+use ogee_mds_machine::Step;
+use ogee_mds_machine::layers::tasks;
+use ogee_mds_machine::mirrors;
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
-use ogee_mds_machine::mirrors::syncs::{self, BegunSync, NewSync, SyncCopy};
-use ogee_mds_machine::mirrors::{
-    self, KeptSyncRow, MirrorCommand, MirrorPolicyRow, MirrorRefusal, MirrorRow, OpenSyncRow,
-    PointHealth, SecondaryHead, SecondarySettingsRow, SyncHeader, TemplateRow, inheritance, points,
-    templates,
+use ogee_mds_machine::mirrors::commands::MirrorCommand;
+use ogee_mds_machine::mirrors::refusal::MirrorRefusal;
+use ogee_mds_machine::mirrors::rows::{
+    KeptSyncRow, MirrorPolicyRow, MirrorRole, MirrorRow, OpenSyncRow, PointHealth, SecondaryHead,
+    SecondarySettingsRow, SyncHeader, TemplateRow,
 };
-use ogee_mds_machine::row::{SnapshotRow, VolumeRow};
+use ogee_mds_machine::mirrors::syncs::{DEMOTED_SUFFIX, NewSync};
+use ogee_mds_machine::mirrors::{inheritance, points, syncs, templates};
+use ogee_mds_machine::outcome::{BegunSync, CommandOutcome, SyncCopy};
+use ogee_mds_machine::snapshots::rows::SnapshotRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, encryption, tasks};
+use ogee_mds_machine::volumes::encryption;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::key::data_key_of;
 use ogee_proto::mds;
 use parking_lot::Mutex;
@@ -119,7 +125,7 @@ fn find_due(
         is_offered || own.contains(group)
     });
     link.received = rows.iter().filter(|(_, row)| row.is_from_peer).count();
-    link.is_receiving = rows.iter().any(|(_, row)| row.role != mirrors::MirrorRole::Primary);
+    link.is_receiving = rows.iter().any(|(_, row)| row.role != MirrorRole::Primary);
     let now = now_ms(clock);
     let mut next = u64::MAX;
     let mut due = vec![];
@@ -211,7 +217,7 @@ fn expired_without_sync(
         let reach_ms = retention::reach_ms(&settings.keep, sync.interval_seconds);
         let is_old = sent_unix_ms > sync.until_unix_ms.max(sync.unix_ms + reach_ms);
         let is_from_before_loss = sync.until_unix_ms > newest.unix_ms
-            && !tx.expect::<SnapshotRow>(&snapshot)?.name.ends_with(syncs::DEMOTED_SUFFIX);
+            && !tx.expect::<SnapshotRow>(&snapshot)?.name.ends_with(DEMOTED_SUFFIX);
         let is_point = row.points.iter().any(|point| point.snapshot == snapshot);
         if (is_old || !kept.contains(&at)) && !is_from_before_loss && !is_point {
             expired.push(snapshot);

@@ -7,9 +7,11 @@ use crate::call::names;
 use crate::core::Core;
 use crate::policies::losses::Losses;
 use crate::policies::spec::{self, BANDWIDTH_MIN, SNAPSHOTS_KEPT_MAX};
-use ogee_mds_machine::mirrors::{MirrorCommand, MirroredDiskRow, SecondarySettingsRow};
-use ogee_mds_machine::namespace;
-use ogee_mds_machine::peers::{self, PeerRow};
+use ogee_mds_machine::access::peers;
+use ogee_mds_machine::access::rows::PeerRow;
+use ogee_mds_machine::mirrors::commands::MirrorCommand;
+use ogee_mds_machine::mirrors::rows::{MirroredDiskRow, SecondarySettingsRow};
+use ogee_mds_machine::volumes::namespace;
 use ogee_proto::mds;
 use std::sync::Arc;
 

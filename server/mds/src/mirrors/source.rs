@@ -17,16 +17,22 @@ use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::id_text;
 use ogee_common::rng;
+use ogee_mds_machine::Step;
+use ogee_mds_machine::layers::tasks;
+use ogee_mds_machine::mirrors;
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
+use ogee_mds_machine::mirrors::commands::MirrorCommand;
+use ogee_mds_machine::mirrors::refusal::MirrorRefusal;
+use ogee_mds_machine::mirrors::rows::{
+    MirrorPoint, MirrorRole, MirrorRow, PointHealth, SecondarySettingsRow, TemplateRow,
+};
 use ogee_mds_machine::mirrors::selection::disk_of;
 use ogee_mds_machine::mirrors::syncs::spare_suffix;
-use ogee_mds_machine::mirrors::{
-    self, MirrorCommand, MirrorPoint, MirrorRefusal, MirrorRole, MirrorRow, PointHealth,
-    SecondarySettingsRow, TemplateRow, templates,
-};
-use ogee_mds_machine::row::{SnapshotRow, SnapshotState, VolumeRow};
+use ogee_mds_machine::mirrors::{eligibility, templates};
+use ogee_mds_machine::snapshots::rows::{SnapshotRow, SnapshotState};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, encryption, info, options, tasks};
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::volumes::{encryption, info, options};
 use ogee_proto::key::data_key_of;
 use ogee_proto::mds;
 use std::sync::Arc;
@@ -226,7 +232,7 @@ fn readable(tx: &Tx<'_>, peer: PeerId, id: u64, is_base: bool) -> Step<mds::Snap
     let clone = tx.get::<TemplateRow>(&(id, peer))?.and_then(|template| template.offered_for);
     let clone = clone.map(|clone| exposed(tx, peer, clone)).transpose()?.flatten();
     let is_template = clone.is_some_and(|clone| !clone.terms.flatten_clones)
-        && templates::may_travel(tx, id, peer)?;
+        && eligibility::may_travel(tx, id, peer)?;
     if !is_point && !is_template {
         return Err(MirrorRefusal::NotOffered.into());
     }

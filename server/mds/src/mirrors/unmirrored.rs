@@ -5,10 +5,12 @@ use crate::call::error::Result;
 use ogee_common::id::{PeerId, VolumeId};
 use ogee_common::name::{Labels, is_staging};
 use ogee_common::owner::OwnerKind;
-use ogee_mds_machine::mirrors::MirrorRow;
-use ogee_mds_machine::row::VolumeRow;
+use ogee_mds_machine::Step;
+use ogee_mds_machine::access::tenants;
+use ogee_mds_machine::mirrors::rows::MirrorRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, namespace, tenants};
+use ogee_mds_machine::volumes::namespace;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::policy::is_below;
 use std::collections::BTreeMap;
 

@@ -9,8 +9,8 @@ use ogee_common::name::{REHEARSAL_LABEL, is_staging};
 use ogee_common::owner::{DiskId, Owner};
 use ogee_mds_machine::limits::HOSTS_PER_VOLUME_MAX;
 use ogee_mds_machine::mirrors::points::{POINTS_MAX, SYNC_PREFIX};
+use ogee_mds_machine::mirrors::rows::{MirrorTerms, SourceTemplate, SourceVolume};
 use ogee_mds_machine::mirrors::templates::TEMPLATES_MAX;
-use ogee_mds_machine::mirrors::{MirrorTerms, SourceTemplate, SourceVolume};
 use ogee_proto::mds;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -15,14 +15,20 @@ use crate::call::names;
 use crate::core::Core;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{PeerId, Term, VolumeId};
+use ogee_mds_machine::access::peers;
+use ogee_mds_machine::access::refusal::PeerRefusal;
+use ogee_mds_machine::access::rows::PeerRow;
+use ogee_mds_machine::mirrors;
 use ogee_mds_machine::mirrors::clock::MirrorClockRow;
-use ogee_mds_machine::mirrors::{
-    self, MirrorCommand, MirrorRefusal, MirrorRole, MirrorRow, MirrorSweepRow, SecondaryHead,
-    SecondarySettingsRow,
+use ogee_mds_machine::mirrors::commands::MirrorCommand;
+use ogee_mds_machine::mirrors::refusal::MirrorRefusal;
+use ogee_mds_machine::mirrors::rows::{
+    MirrorRole, MirrorRow, MirrorSweepRow, SecondaryHead, SecondarySettingsRow,
 };
-use ogee_mds_machine::peers::{self, PeerRefusal, PeerRow};
-use ogee_mds_machine::row::{SnapshotRow, VolumeRow};
-use ogee_mds_machine::{namespace, unless_refused};
+use ogee_mds_machine::snapshots::rows::SnapshotRow;
+use ogee_mds_machine::unless_refused;
+use ogee_mds_machine::volumes::namespace;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_mds_planners::health::MirrorFacts;
 use ogee_proto::mds::{self, MirrorState};
 use ogee_proto::policy::is_below;
@@ -100,7 +106,7 @@ impl MirrorViews {
 
     /// The clock for all times of mirrors. It includes a step that has only just happened.
     pub(super) fn clock(&self) -> Result<MirrorClockRow> {
-        let stored = self.core.read(mirrors::clock::of)?;
+        let stored = self.core.read(ogee_mds_machine::mirrors::clock::of)?;
         Ok(self.memory().steps.observe(&stored, clock::now(), clock::unix_ms()))
     }
 
@@ -109,7 +115,7 @@ impl MirrorViews {
         self.core.lead().await?;
         if self.core.read(|tx| Ok(tx.has_under::<PeerRow>(&())?))? {
             let observed = self.clock()?;
-            if observed.ahead_ms > self.core.read(mirrors::clock::of)?.ahead_ms {
+            if observed.ahead_ms > self.core.read(ogee_mds_machine::mirrors::clock::of)?.ahead_ms {
                 self.core.propose(command(MirrorCommand::AdvanceClock(observed))).await?;
             }
         }

@@ -6,7 +6,7 @@
 use crate::memory::liveness::clock_skew_ms;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
-use ogee_mds_machine::nodes::Roster;
+use ogee_mds_machine::cluster::nodes::Roster;
 use ogee_mds_planners::health::{DaemonFacts, Presence};
 use ogee_proto::mds::{
     BrokenLink, DaemonVersion, FailingJob, LogMark, LossyLink, MdsDisk, MeetMdsReply,

@@ -7,7 +7,7 @@
 use crate::call::error::{CallError, Result};
 use crate::call::names::require;
 use lettre::message::Mailbox;
-use ogee_mds_machine::notify::SealedEndpoint;
+use ogee_mds_machine::notify::rows::SealedEndpoint;
 use ogee_proto::access::{TicketKey, random_secret};
 use ogee_proto::mds::notify_endpoint::Kind;
 use ogee_proto::mds::{MailEndpoint, MailTls, NotifyEndpoint};

@@ -1,7 +1,7 @@
 //! The text and the JSON of a notification. `docs/guide/notifications.md` documents the JSON.
 
-use ogee_mds_machine::events::{RecordedProblem, Severity};
-use ogee_mds_machine::notify::FailedBackup;
+use ogee_mds_machine::cluster::events::{RecordedProblem, Severity};
+use ogee_mds_machine::notify::rows::FailedBackup;
 use ogee_mds_planners::announcer::{Notice, ProblemChange};
 use serde_json::{Value, json};
 

@@ -14,10 +14,12 @@ use crate::health::status::ClusterHealth;
 use crate::reserve::host_name;
 use ogee_common::id::Term;
 use ogee_common::rng;
+use ogee_mds_machine::cluster::events::{RecordedProblem, Severity};
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::events::{RecordedProblem, Severity};
-use ogee_mds_machine::notify::{
-    self, FailedBackupsRow, NotifyCommand, NotifyProgress, NotifySettings, NotifyTargetRow,
+use ogee_mds_machine::notify;
+use ogee_mds_machine::notify::NotifyCommand;
+use ogee_mds_machine::notify::rows::{
+    FailedBackupsRow, NotifyProgress, NotifySettings, NotifyTargetRow,
 };
 use ogee_proto::mds;
 use parking_lot::Mutex;

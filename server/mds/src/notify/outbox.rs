@@ -8,11 +8,12 @@ use crate::core::Core;
 use crate::reserve::host_name;
 use futures_util::FutureExt as _;
 use ogee_common::clock::{self, Instant};
-use ogee_mds_machine::events::RecordedProblem;
-use ogee_mds_machine::notify::{
-    FailedBackupsRow, NotifyCommand, NotifyProgress, NotifySettings, NotifyTargetRow,
+use ogee_mds_machine::cluster::events::RecordedProblem;
+use ogee_mds_machine::cluster::rows::ClusterRow;
+use ogee_mds_machine::notify::NotifyCommand;
+use ogee_mds_machine::notify::rows::{
+    FailedBackupsRow, NotifyProgress, NotifySettings, NotifyTargetRow,
 };
-use ogee_mds_machine::row::ClusterRow;
 use ogee_mds_planners::announcer::{Announcer, Notice};
 use ogee_mds_planners::health::{Problem, ProblemKind};
 use std::collections::BTreeMap;

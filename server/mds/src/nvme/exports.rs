@@ -16,13 +16,18 @@ use crate::volumes::taking::Takeovers;
 use ogee_common::id::{NvmeExportId, NvmeGatewayId, VolumeId, VolumeSnapshotId};
 use ogee_common::nvme::{ChapSecret, ChapSecrets, Nqn};
 use ogee_common::sim::{self, InjectedBug};
-use ogee_mds_machine::command::{Command, CommandOutcome};
-use ogee_mds_machine::nvme::{
-    self, HOSTS_MAX, NewNvmeExport, NvmeChange, NvmeCommand, NvmeRefusal, NvmeRows, PATHS_MAX,
-};
-use ogee_mds_machine::row::{LayerRow, TaskKind, TaskRow};
+use ogee_mds_machine::attach::taking;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::layers::rows::{LayerRow, TaskKind, TaskRow};
+use ogee_mds_machine::limits::{NVME_HOSTS_MAX, NVME_PATHS_MAX};
+use ogee_mds_machine::nvme::commands::{NewNvmeExport, NvmeChange, NvmeCommand};
+use ogee_mds_machine::nvme::refusal::NvmeRefusal;
+use ogee_mds_machine::nvme::rows::NvmeRows;
+use ogee_mds_machine::outcome::CommandOutcome;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, info, namespace, snapshots, taking, unless_refused};
+use ogee_mds_machine::volumes::{info, namespace};
+use ogee_mds_machine::{Step, unless_refused};
+use ogee_mds_machine::{nvme, snapshots};
 use ogee_mds_planners::nvme::Awaited;
 use ogee_proto::mds;
 use std::sync::Arc;
@@ -81,8 +86,8 @@ fn host_nqn(text: &str) -> Result<Nqn> {
 }
 
 fn change(rows: &NvmeRows, allow: &[mds::NewNvmeHost], gateways: &[String]) -> Result<NvmeChange> {
-    names::at_most(HOSTS_MAX, "hosts", allow.len())?;
-    names::at_most(PATHS_MAX, "gateways", gateways.len())?;
+    names::at_most(NVME_HOSTS_MAX, "hosts", allow.len())?;
+    names::at_most(NVME_PATHS_MAX, "gateways", gateways.len())?;
     let secrets =
         || ChapSecrets { host: ChapSecret::generate(), controller: Some(ChapSecret::generate()) };
     let host = |host: &mds::NewNvmeHost| Ok((host_nqn(&host.nqn)?, host.chap.then(secrets)));
@@ -193,7 +198,7 @@ impl NvmeExports {
         request: RequestId,
         r: mds::ChangeNvmeExportRequest,
     ) -> Result<mds::NvmeExport> {
-        names::at_most(HOSTS_MAX, "hosts", r.disallow.len())?;
+        names::at_most(NVME_HOSTS_MAX, "hosts", r.disallow.len())?;
         let command = async {
             let wanted = NvmeChange {
                 disallow: r.disallow.iter().map(|nqn| host_nqn(nqn)).collect::<Result<_>>()?,

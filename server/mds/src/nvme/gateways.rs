@@ -12,11 +12,16 @@ use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
 use ogee_common::id::{NvmeExportId, NvmeGatewayId};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::attach::taking;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::nvme::{NvmeCommand, NvmeExportRow, NvmeGatewayRow, NvmeRefusal, NvmeRows};
-use ogee_mds_machine::row::VolumeRow;
+use ogee_mds_machine::nvme::commands::NvmeCommand;
+use ogee_mds_machine::nvme::refusal::NvmeRefusal;
+use ogee_mds_machine::nvme::rows::{NvmeExportRow, NvmeGatewayRow, NvmeRows};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, info, nvme, options, taking};
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::volumes::{info, options};
+use ogee_mds_machine::{cluster, nvme};
 use ogee_mds_planners::nvme::{Awaited, SILENCE};
 use ogee_proto::access::{Principal, Scope};
 use ogee_proto::mds;
@@ -264,7 +269,7 @@ fn spec(
         revision: row.revision,
         nqn: row.nqn.clone(),
         uuid: row.uuid.to_vec().into(),
-        cluster: info::cluster(tx)?,
+        cluster: cluster::id(tx)?,
         volume: row.volume.0,
         snapshot: row.snapshot.map_or(0, |snapshot| snapshot.0),
         size_bytes: row.size_bytes,

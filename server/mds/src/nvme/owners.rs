@@ -13,10 +13,10 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, NvmeExportId, NvmeGatewayId};
 use ogee_common::rng;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::nvme::{
-    self, Appointment, NvmeCommand, NvmeExportRow, NvmeGatewayRow, NvmeOwner,
-};
-use ogee_mds_machine::row::VolumeRow;
+use ogee_mds_machine::nvme;
+use ogee_mds_machine::nvme::commands::{Appointment, NvmeCommand};
+use ogee_mds_machine::nvme::rows::{NvmeExportRow, NvmeGatewayRow, NvmeOwner};
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_mds_planners::health::{Problem, ProblemKind};
 use ogee_mds_planners::nvme::{
     Awaited, HandOverReason, HolderState, OwnerFacts, PathFacts, REPORT_GAP, SILENCE, hand_over,

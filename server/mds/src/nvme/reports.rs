@@ -6,7 +6,8 @@
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{NvmeExportId, NvmeGatewayId, Term};
 use ogee_common::limits::NAME_BYTES_MAX;
-use ogee_mds_machine::nvme::{HOSTS_MAX, NvmeExportRow, NvmeRows};
+use ogee_mds_machine::limits::NVME_HOSTS_MAX;
+use ogee_mds_machine::nvme::rows::{NvmeExportRow, NvmeRows};
 use ogee_mds_planners::nvme::{
     Awaited, HolderState, LEADER_SEARCH, PathFacts, REPORT_GAP, SILENCE,
 };
@@ -124,8 +125,8 @@ impl Session {
             let problem = &state.problem[..state.problem.floor_char_boundary(2 * NAME_BYTES_MAX)];
             let bounded = NvmeExportState {
                 problem: problem.replace(char::is_control, " "),
-                allowed: state.allowed.iter().copied().take(HOSTS_MAX).collect(),
-                connected: state.connected.iter().copied().take(HOSTS_MAX).collect(),
+                allowed: state.allowed.iter().copied().take(NVME_HOSTS_MAX).collect(),
+                connected: state.connected.iter().copied().take(NVME_HOSTS_MAX).collect(),
                 ..*state
             };
             self.states.insert(NvmeExportId(state.export), bounded);

@@ -12,11 +12,12 @@ use crate::nodes::watch::NodeWatch;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::Step;
+use ogee_mds_machine::chunkservers::maintenance;
+use ogee_mds_machine::chunkservers::rows::{ChunkserverRow, MaintenanceRow, NodeMarksRow};
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::failover::{self, FailoverChange, FailoverRow, FailoverStep};
-use ogee_mds_machine::identity::NodeMarksRow;
-use ogee_mds_machine::maintenance::{self, MaintenanceRow};
-use ogee_mds_machine::row::{ChunkserverRow, CopysetRow, PoolRow, ReplicaRow};
+use ogee_mds_machine::placement;
+use ogee_mds_machine::placement::failover::{FailoverChange, FailoverStep};
+use ogee_mds_machine::placement::rows::{CopysetRow, FailoverRow, PoolRow, ReplicaRow};
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_planners::failover::{PairState, Partner, Reach};
 use ogee_mds_planners::health::SILENCE_MAX;
@@ -47,7 +48,7 @@ type SolesByZone = BTreeMap<String, usize>;
 fn soles_by_zone(tx: &Tx<'_>) -> Step<SolesByZone> {
     let mut counts = SolesByZone::new();
     for (id, _) in tx.all::<FailoverRow>()? {
-        if let [sole] = failover::voters(tx, id, &tx.expect(&id)?)?[..] {
+        if let [sole] = placement::voters(tx, id, &tx.expect(&id)?)?[..] {
             *counts.entry(tx.expect::<ChunkserverRow>(&sole.chunkserver)?.zone).or_default() += 1;
         }
     }

@@ -6,7 +6,7 @@
 use super::space::Spaces;
 use crate::memory::liveness::Liveness;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
-use ogee_mds_machine::row::{CopysetRow, ReplicaRow};
+use ogee_mds_machine::placement::rows::{CopysetRow, ReplicaRow};
 use ogee_proto::mds;
 
 /// How many bytes a replica that is behind gains by catching up; negative after deletions. `None`

@@ -15,11 +15,11 @@ use crate::memory::liveness::Liveness;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_common::{clock, sim};
 use ogee_mds_machine::Step;
+use ogee_mds_machine::chunkservers::disks::DiskCommand;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::disks::DiskCommand;
-use ogee_mds_machine::failover;
-use ogee_mds_machine::moves::{ReplicaStatus, replica_status};
-use ogee_mds_machine::row::{
+use ogee_mds_machine::placement;
+use ogee_mds_machine::placement::moves::{ReplicaStatus, replica_status};
+use ogee_mds_machine::placement::rows::{
     CopysetRow, MoveRow, MoveState, OutReason, OutRow, RebalanceLimitRow, ReplicaRow,
 };
 use ogee_mds_machine::tx::Tx;
@@ -204,7 +204,7 @@ impl Moves {
         let mut own: BTreeSet<(u32, u64)> = BTreeSet::new();
         let mut rebuilt: BTreeSet<(u32, u64)> = BTreeSet::new();
         for (copyset, row) in hosted {
-            let voters = failover::voters(tx, *copyset, row)?;
+            let voters = placement::voters(tx, *copyset, row)?;
             // For a rebuild in place, the old replica is deleted first. It may be the last copy.
             let must_wait = |moving: &MoveRow| {
                 moving.target() == Some(id)

@@ -9,11 +9,18 @@ use crate::call::error::Result;
 use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use ogee_common::id::{LayerId, VolumeId};
-use ogee_mds_machine::pool_moves::{self, PoolMoveRefusal, PoolMoveRow};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::layers::rows::{ChildRow, LayerRow};
+use ogee_mds_machine::placement::rows::{OutRow, PoolRow};
+use ogee_mds_machine::placement::topology;
+use ogee_mds_machine::pool_moves::refusal::PoolMoveRefusal;
+use ogee_mds_machine::pool_moves::rows::PoolMoveRow;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{ChildRow, LayerRow, OutRow, PoolRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, info, layers, namespace, snapshots, topology};
+use ogee_mds_machine::volumes::namespace::VolumeSelector;
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::volumes::{info, namespace};
+use ogee_mds_machine::{layers, pool_moves, snapshots};
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,7 +64,7 @@ impl PoolRoom {
             if needed_bytes <= room_bytes {
                 return Ok(());
             }
-            PoolMoveRefusal::NoRoom { pool: pool.to_owned(), room_bytes, needed_bytes }.refuse()
+            Err(PoolMoveRefusal::NoRoom { pool: pool.to_owned(), room_bytes, needed_bytes }.into())
         })
     }
 
@@ -93,7 +100,7 @@ impl PoolRoom {
     /// Fails with `NotFound`.
     pub(crate) fn plan(&self, id: VolumeId, pool: &str) -> Result<mds::PoolMovePlan> {
         self.core.read(|tx| {
-            let (_, volume) = namespace::VolumeSelector::Number(id).find(tx)?;
+            let (_, volume) = VolumeSelector::Number(id).find(tx)?;
             let from: PoolRow = tx.expect(&volume.pool)?;
             let to: PoolRow = tx.expect(&namespace::pool(tx, pool)?)?;
             let own = pool_moves::layers_of(tx, id)?;

@@ -10,10 +10,13 @@ use crate::core::{Core, RequestId};
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::rng;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::pools::{AcceptedRiskRow, PoolCommand};
+use ogee_mds_machine::placement::pools::PoolCommand;
+use ogee_mds_machine::placement::rows::{
+    AcceptedRiskRow, CopysetRow, OutRow, PoolNameRow, PoolRow,
+};
+use ogee_mds_machine::placement::topology;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{CopysetRow, OutRow, PoolNameRow, PoolRow};
-use ogee_mds_machine::{namespace, topology};
+use ogee_mds_machine::volumes::namespace;
 use ogee_mds_planners::growth::RoomForReplicas;
 use ogee_mds_planners::placement::{self, Disk, PlacementError};
 use ogee_proto::mds;

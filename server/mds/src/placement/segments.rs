@@ -9,15 +9,16 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{HEARTBEAT_INTERVAL, SEGMENT_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::rng;
-use ogee_mds_machine::attach::{self, WantedSegment};
-use ogee_mds_machine::command::{Command, CommandOutcome};
-use ogee_mds_machine::failover;
-use ogee_mds_machine::layers;
+use ogee_mds_machine::attach::segments::WantedSegment;
+use ogee_mds_machine::chunkservers::rows::ChunkserverRow;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::layers::rows::{LayerRow, ParentRef};
+use ogee_mds_machine::outcome::CommandOutcome;
+use ogee_mds_machine::placement::rows::{CopysetRow, ReplicaRow, SalvageRow};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    ChunkserverRow, CopysetRow, LayerRow, ParentRef, ReplicaRow, SalvageRow, VolumeRow,
-};
 use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::{attach, layers, placement};
 use ogee_mds_planners::segments::{self, CandidateCopyset};
 use ogee_proto::mds;
 use parking_lot::Mutex;
@@ -88,13 +89,14 @@ impl Segments {
             index: SegmentIndex(r.index),
         };
         self.core.lead_for_guest().await?;
-        let (mut copysets, sealing) = match self.core.read(|tx| attach::placed(tx, wanted))? {
-            Some(row) => (row.copysets, row.sealing),
-            None => self.place(wanted).await?,
-        };
+        let (mut copysets, sealing) =
+            match self.core.read(|tx| ogee_mds_machine::attach::segments::placed(tx, wanted))? {
+                Some(row) => (row.copysets, row.sealing),
+                None => self.place(wanted).await?,
+            };
         if sealing.is_some() {
             let open = |tx: &Tx<'_>| {
-                let row = attach::placed(tx, wanted)?;
+                let row = ogee_mds_machine::attach::segments::placed(tx, wanted)?;
                 Ok(row.filter(|row| row.sealing.is_none()).map(|row| row.copysets))
             };
             copysets =
@@ -144,8 +146,8 @@ impl Segments {
         let mut reachable = vec![];
         for (id, row) in rows.into_iter().filter(|(_, row)| row.pool == pool) {
             let hosts = || row.replicas.iter().filter_map(|r| disks.get(&r.chunkserver));
-            let sole = self.core.read(|tx| failover::sole(tx, id))?;
-            let voters = self.core.read(|tx| failover::voters(tx, id, &row))?;
+            let sole = self.core.read(|tx| placement::sole(tx, id))?;
+            let voters = self.core.read(|tx| placement::voters(tx, id, &row))?;
             if 2 * voters.iter().filter(works).count() > voters.len() && !salvages.contains_key(&id)
             {
                 let room = self.live.copyset_room(&row.replicas, sole);

@@ -15,13 +15,15 @@ use crate::core::Core;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::policy_of_snapshot;
-use ogee_mds_machine::access::SharedRow;
-use ogee_mds_machine::row::{
-    ChildRow, LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow,
-};
-use ogee_mds_machine::trash::{TrashEntry, has_clones, has_snapshot, has_volume};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::access::rows::SharedRow;
+use ogee_mds_machine::layers::rows::{ChildRow, LayerRow, ParentRef};
+use ogee_mds_machine::snapshots::rows::{LayerSnapshotRow, SnapshotRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, layers};
+use ogee_mds_machine::volumes::is_in_trash;
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::volumes::trash::{TrashEntry, has_clones};
+use ogee_mds_machine::{layers, snapshots};
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::hash_map::Entry;
@@ -284,7 +286,7 @@ struct SpaceAccounts {
 impl SpaceAccounts {
     fn chain(&mut self, tx: &Tx<'_>, volume: VolumeId) -> Step<Option<&[ParentRef]>> {
         if let Entry::Vacant(entry) = self.chains.entry(volume) {
-            let row = if has_volume(tx, volume)? { None } else { tx.get::<VolumeRow>(&volume)? };
+            let row = if is_in_trash(tx, volume)? { None } else { tx.get::<VolumeRow>(&volume)? };
             let chain = row.map(|row| layers::ancestry(tx, &tx.expect(&row.layer)?));
             entry.insert(chain.transpose()?);
         }
@@ -304,7 +306,7 @@ impl SpaceAccounts {
             () if !(row.hidden || goes_with_volume) || has_clones(tx, &row)? => {
                 SpaceOwner::Snapshots
             }
-            () if has_snapshot(tx, id)? => SpaceOwner::Trash(TrashEntry::Snapshot(id)),
+            () if snapshots::is_in_trash(tx, id)? => SpaceOwner::Trash(TrashEntry::Snapshot(id)),
             () if gone => SpaceOwner::Trash(TrashEntry::Volume(row.volume)),
             // Only clones in the trash are left.
             () => match tx.scan::<ChildRow>(&(row.layer, row.seq), None, 1)?.pop() {

@@ -5,12 +5,10 @@ use crate::call::error::Result;
 use crate::core::Core;
 use crate::memory::liveness::{Liveness, STEADY_FOR};
 use ogee_common::id::ReplicaId;
-use ogee_mds_machine::disks::DiskRow;
-use ogee_mds_machine::failover;
-use ogee_mds_machine::maintenance::MaintenanceRow;
-use ogee_mds_machine::row::{
-    ChunkserverRow, CopysetRow, FallbackRow, MoveRow, OutReason, OutRow, PoolNameRow, PoolRow,
-    RebalancePausedRow,
+use ogee_mds_machine::chunkservers::rows::{ChunkserverRow, DiskRow, MaintenanceRow};
+use ogee_mds_machine::placement;
+use ogee_mds_machine::placement::rows::{
+    CopysetRow, FallbackRow, MoveRow, OutReason, OutRow, PoolNameRow, PoolRow, RebalancePausedRow,
 };
 use ogee_mds_planners::rebuild::{CandidateDisk, ClusterView};
 use ogee_mds_planners::room::DiskRoom;
@@ -41,7 +39,7 @@ impl Views {
                 view.fallbacks.insert((copyset, kept.chunkserver));
             }
             for (id, row) in &view.copysets {
-                if let Some(sole) = failover::sole(tx, *id)? {
+                if let Some(sole) = placement::sole(tx, *id)? {
                     let members = row.replicas.iter().map(|member| member.replica);
                     view.stale.extend(members.filter(|member| *member != sole));
                 }

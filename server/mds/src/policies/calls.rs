@@ -17,16 +17,20 @@ use ogee_common::clock;
 use ogee_common::id::{PolicyId, VolumeId};
 use ogee_common::limits::API_PAGE_MAX;
 use ogee_common::name::id_text;
-use ogee_mds_machine::command::{Command, CommandOutcome};
-use ogee_mds_machine::policies::{self, PolicyCommand};
-use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    PolicyNameRow, PolicyProgressRow, PolicyRow, Run, ServiceTaskRow, SiteTasksRow, Track,
-    VolumeRow,
+use ogee_mds_machine::Step;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::outcome::CommandOutcome;
+use ogee_mds_machine::policies;
+use ogee_mds_machine::policies::commands::PolicyCommand;
+use ogee_mds_machine::policies::rows::{
+    PolicyNameRow, PolicyProgressRow, PolicyRow, Run, SiteTasksRow, Track,
 };
-use ogee_mds_machine::runs::NewRun;
+use ogee_mds_machine::policies::runs::NewRun;
+use ogee_mds_machine::refusal::CommandRefusal;
+use ogee_mds_machine::service_tasks::rows::ServiceTaskRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, namespace};
+use ogee_mds_machine::volumes::namespace;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::grpc::RpcMessage as _;
 use ogee_proto::mds::{self, Empty, PolicySpec, PolicyState};
 use std::collections::BTreeSet;

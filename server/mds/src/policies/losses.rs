@@ -4,7 +4,7 @@
 //! against mistakes and is not an access control, so it need not be atomic with the change.
 
 use crate::call::error::{CallError, Result, list};
-use ogee_mds_machine::row::{PolicyProgressRow, Track, TrackKind};
+use ogee_mds_machine::policies::rows::{PolicyProgressRow, Track, TrackKind};
 use ogee_proto::mds::{Keep, PolicySpec};
 
 /// The effects of one change that need confirmation, each as a clause for the user.

@@ -15,11 +15,15 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::NAME_BYTES_MAX;
 use ogee_common::name::is_staging;
+use ogee_mds_machine::Step;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::policies::{self, PolicyCommand};
-use ogee_mds_machine::row::{PolicyProgressRow, PolicyRow, ProtectionRow, Track, TrackKind};
+use ogee_mds_machine::policies;
+use ogee_mds_machine::policies::commands::PolicyCommand;
+use ogee_mds_machine::policies::rows::{
+    PolicyProgressRow, PolicyRow, ProtectionRow, Track, TrackKind,
+};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, namespace};
+use ogee_mds_machine::volumes::namespace;
 use ogee_mds_planners::health::BackupFacts;
 use ogee_proto::access::top_folder;
 use ogee_proto::mds::{self, Empty, PolicyState, ProtectionState as State};

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use ogee_common::limits::{NAME_BYTES_MAX, SNAPSHOT_GROUP_VOLUMES_MAX};
 use ogee_mds_machine::mirrors::inheritance::FOLDERS_MAX;
-use ogee_mds_machine::row::PolicyTimer;
+use ogee_mds_machine::policies::rows::PolicyTimer;
 use ogee_proto::access::top_folder;
 use ogee_proto::mds::{PolicySpec, VolumeFilter};
 

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, LayerId};
 use ogee_common::rng;
-use ogee_mds_machine::row::MetadataVersion;
+use ogee_mds_machine::cluster::rows::MetadataVersion;
+use ogee_mds_machine::cluster::version;
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -166,7 +167,7 @@ impl MetadataCopies {
     /// A copy of the metadata as it was when `wanted` was first asked for, or for 0 a recent one.
     /// Fails with `Unavailable`.
     async fn newest_copy(self: &Arc<Self>, wanted: u64) -> Result<Arc<Copy>> {
-        let now = self.core.read(ogee_mds_machine::version::current)?;
+        let now = self.core.read(version::current)?;
         let making = self.memory.making.clone().lock_owned().await;
         if let Some(copy) = self.memory.reusable(now, wanted) {
             return Ok(copy);

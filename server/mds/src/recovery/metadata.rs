@@ -24,16 +24,21 @@ use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_common::{clock, rng};
 use ogee_disk::meta::{Durability, MemStore, MetaStore as _, Row, Table};
-use ogee_mds_machine::command::{Command, Registration};
-use ogee_mds_machine::recovery::{RecoveryCommand, adopt, is_taken};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::chunkservers::rows::ChunkserverRow;
+use ogee_mds_machine::cluster::rows::{ClusterRow, MetadataVersion, OutdatedRow, RecoveryRow};
+use ogee_mds_machine::cluster::version;
+use ogee_mds_machine::cluster::version::LEADS_PER_RECOVERY;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::placement::rows::{CopysetRow, OutRow};
+use ogee_mds_machine::placement::topology::Registration;
+use ogee_mds_machine::recovery::{RecoveryCommand, adopt, dump, is_taken};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    ChunkserverRow, ClusterRow, CopysetRow, CounterRow, MetadataVersion, OutRow, OutdatedRow,
-    RecoveryRow, Row as _, SnapshotRow, TABLES, VolumeRow,
-};
+use ogee_mds_machine::row::{CounterRow, Row as _};
+use ogee_mds_machine::snapshots::rows::SnapshotRow;
+use ogee_mds_machine::tables::TABLES;
 use ogee_mds_machine::tx::{RowError, Tx};
-use ogee_mds_machine::version::LEADS_PER_RECOVERY;
-use ogee_mds_machine::{Step, dump, version};
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_mds_planners::recovery::metadata::{
     self, ChunkserverFacts, Layer, RecoveryFindings, Replica,
 };

@@ -14,12 +14,12 @@ use crate::placement::view::Views;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
 use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, HEARTBEAT_INTERVAL};
+use ogee_mds_machine::chunkservers::rows::ChunkserverRow;
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::placement::rows::{FallbackRow, LostChunkserverRow, SalvageRow};
+use ogee_mds_machine::placement::salvage::SalvageCommand;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    ChunkserverRow, FallbackRow, LostChunkserverRow, SalvageRow, VolumeRow,
-};
-use ogee_mds_machine::salvage::SalvageCommand;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_mds_planners::recovery::salvage::{LossPlan, ReplicaReports, plan_loss, report, tasks};
 use ogee_mds_planners::recovery::survivor;
 use ogee_proto::mds;

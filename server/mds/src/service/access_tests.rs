@@ -7,17 +7,19 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, VolumeSeq};
 use ogee_common::name::id_text;
-use ogee_mds_machine::access::{self, AccessCommand, MemberRow};
+use ogee_mds_machine::access;
+use ogee_mds_machine::access::commands::AccessCommand;
+use ogee_mds_machine::access::rows::{InvitationRow, MemberRow, TenantRow};
+use ogee_mds_machine::access::{quotas, withdrawals};
+use ogee_mds_machine::cluster::rows::ClusterRow;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::invitations::InvitationRow;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{ClusterRow, Consistency};
-use ogee_mds_machine::service_tasks::ServiceTaskCommand;
-use ogee_mds_machine::tenants::{self, TenantRow};
+use ogee_mds_machine::service_tasks::commands::ServiceTaskCommand;
+use ogee_mds_machine::snapshots::rows::Consistency;
 use ogee_mds_machine::test_machine::{
     GIB, TestMachine, backup_of, create_policy, policy, set_tenant,
 };
-use ogee_mds_machine::trash::TrashCommand;
+use ogee_mds_machine::volumes::trash::TrashCommand;
 use ogee_network::net::{Network, Peer, TlsConfig};
 use ogee_proto::access::{
     Authority, CERTIFICATE_LIFE, Certificate, CopyUpRight, Holder, Invitation, Ticket,
@@ -746,15 +748,15 @@ async fn a_revocation_that_the_metadata_has_lost_comes_back() {
 #[test]
 fn a_chunkserver_gets_the_withdrawals_that_it_lacks() {
     let mut b = three_tenants();
-    let ticket_revision = b.read(access::revision);
+    let ticket_revision = b.read(withdrawals::revision);
     change(
         &mut b,
         AccessCommand::Assign { path: "own/v".into(), add: vec![], remove: vec!["x".into()] },
     );
-    let news = b.read(|tx| access::withdrawals(tx, 0)).unwrap();
+    let news = b.read(|tx| withdrawals::all(tx, 0)).unwrap();
     assert!(ticket_revision < news.list[0].revision && !news.list[0].revoked);
-    assert_eq!(news.list[0].revision, b.read(access::revision), "the next ticket is good");
-    assert_eq!(b.read(|tx| access::withdrawals(tx, news.through)), None);
+    assert_eq!(news.list[0].revision, b.read(withdrawals::revision), "the next ticket is good");
+    assert_eq!(b.read(|tx| withdrawals::all(tx, news.through)), None);
 }
 
 #[test]
@@ -798,7 +800,7 @@ fn no_way_of_growing_gets_past_a_quota() {
     assert_eq!(used(&b), [0; 3]);
     b.read(|tx| {
         let mut counted = tx.before();
-        tenants::recount(&mut counted)?;
+        quotas::recount(&mut counted)?;
         assert_eq!(counted.all::<TenantRow>()?, tx.all::<TenantRow>()?);
         Ok(())
     });

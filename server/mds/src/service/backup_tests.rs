@@ -2,8 +2,9 @@
 
 use super::subjects::Subjects;
 use super::tests::service_on;
-use ogee_mds_machine::command::{Command, SnapshotInfo};
-use ogee_mds_machine::row::Consistency::Detached;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::outcome::SnapshotInfo;
+use ogee_mds_machine::snapshots::rows::Consistency::Detached;
 use ogee_mds_machine::test_machine::{GIB, TestMachine, backup_of};
 use ogee_network::net::Network;
 use ogee_proto::mds as m;

@@ -3,7 +3,8 @@
 use super::access_tests::{change, from, is_denied, service, storage_network, three_tenants};
 use super::rpc::MdsService;
 use super::tests::{rpc, service_on};
-use ogee_mds_machine::access::{AccessCommand, MemberRow};
+use ogee_mds_machine::access::commands::AccessCommand;
+use ogee_mds_machine::access::rows::MemberRow;
 use ogee_mds_machine::command::Command;
 use ogee_proto::grpc::services::*;
 use ogee_proto::mds as m;

@@ -7,16 +7,26 @@ use crate::call::error::Result;
 use ogee_common::id::{AttachEpoch, CopysetId, PeerId, SegmentIndex, VolumeId};
 use ogee_common::{clock, sim};
 use ogee_disk::meta::{Durability, MemStore, MetaStore as _};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::access::pairing::PeerCommand;
+use ogee_mds_machine::access::rows::{Pairing, PeerKeysRow, PeerRow};
+use ogee_mds_machine::attach;
 use ogee_mds_machine::attach::{Applicant, AttachWay};
+use ogee_mds_machine::cluster::rows::ClusterRow;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::mirrors::{self, MirrorRow};
-use ogee_mds_machine::namespace::VolumeSelector;
-use ogee_mds_machine::peers::{Pairing, PeerCommand, PeerKeysRow, PeerRow};
-use ogee_mds_machine::row::{ClusterRow, LayerRow, SnapshotRow, TaskTodoRow, VolumeRow};
-use ogee_mds_machine::salvage::SalvageCommand;
+use ogee_mds_machine::layers::rows::{LayerRow, TaskTodoRow};
+use ogee_mds_machine::mirrors::clock::MirrorClockRow;
+use ogee_mds_machine::mirrors::damage;
+use ogee_mds_machine::mirrors::rows::{KeptSyncRow, MirrorRow, SecondarySettingsRow};
+use ogee_mds_machine::placement::salvage::SalvageCommand;
+use ogee_mds_machine::snapshots::rows::SnapshotRow;
 use ogee_mds_machine::test_machine::{GIB, TestMachine, set_tenant};
-use ogee_mds_machine::tx::{ROWS_DECODED, Tx};
-use ogee_mds_machine::{Step, attach, info};
+use ogee_mds_machine::tx::ROWS_DECODED;
+use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::volumes::info;
+use ogee_mds_machine::volumes::namespace::VolumeSelector;
+use ogee_mds_machine::volumes::rows::{TrashClockRow, VolumeRow};
+use ogee_mds_machine::volumes::trash::TrashCommand;
 use ogee_proto::MdsErrorKind::{Denied, Fenced, InUse, InvalidArgument};
 use ogee_proto::access::PeerKey;
 use ogee_proto::mds::MirrorAction::{Demote, Promote, Rehearse, Resync, Stop, Verify};
@@ -82,7 +92,7 @@ impl Site {
             tx.put(&(), &ClusterRow { cluster: [number; 16], created_unix_ms: 0 });
             tx.put(&PeerId(PEER), &PeerRow { name: "other".into(), ..Default::default() });
             tx.put(&PeerId(PEER), &PeerKeysRow { current, next: None });
-            tx.put(&PeerId(PEER), &mirrors::SecondarySettingsRow::default());
+            tx.put(&PeerId(PEER), &SecondarySettingsRow::default());
             Ok(())
         });
         site
@@ -183,7 +193,7 @@ impl Site {
 
     /// The layer and seq that a reader gets, and then their ancestors.
     fn chain(&self, path: &str, snapshot: Option<&str>) -> Result<Vec<(u64, u64)>> {
-        let grant = self.mds.core.read(|tx| attach::read_only(tx, path, snapshot))?;
+        let grant = self.mds.core.read(|tx| attach::commands::read_only(tx, path, snapshot))?;
         let all = [(grant.layer, grant.seq)].into_iter().chain(grant.ancestry);
         Ok(all.map(|(layer, seq)| (layer.0, seq.0)).collect())
     }
@@ -681,7 +691,7 @@ async fn a_new_policy_must_say_what_becomes_of_an_unselected_parent() {
 async fn a_secondary_sends_volumes_of_its_own_only_if_asked_or_after_a_demotion() {
     for demotes in [false, true] {
         let (a, b) = sites(&["vms/x"]).await;
-        a.edit(|tx| Ok(tx.clear::<mirrors::SecondarySettingsRow>(&PeerId(PEER))?));
+        a.edit(|tx| Ok(tx.clear::<SecondarySettingsRow>(&PeerId(PEER))?));
         b.create("vms/pushed").await;
         b.select(false).await;
         let request = a.plan(&b).await.remove(0);
@@ -752,15 +762,15 @@ async fn a_hostile_source_reaches_no_other_volume_tenant_or_key() {
 
     // No more syncs come, so the good ones stay for ever. They need their key.
     let from_ms = u64::MAX / 2;
-    let tick = || Command::Trash(ogee_mds_machine::trash::TrashCommand::Tick { from_ms, by_ms: 0 });
+    let tick = || Command::Trash(TrashCommand::Tick { from_ms, by_ms: 0 });
     b.edit(|tx| {
-        tx.put(&(), &ogee_mds_machine::row::TrashClockRow(from_ms));
+        tx.put(&(), &TrashClockRow(from_ms));
         Ok(())
     });
     b.run(tick()).await.unwrap();
     assert_eq!(b.stat("vms/secret").await.former_keys[0], wrapping(1));
-    for (key, _) in b.mds.core.rows::<mirrors::KeptSyncRow>().unwrap() {
-        b.edit(|tx| Ok(tx.clear::<mirrors::KeptSyncRow>(&key)?));
+    for (key, _) in b.mds.core.rows::<KeptSyncRow>().unwrap() {
+        b.edit(|tx| Ok(tx.clear::<KeptSyncRow>(&key)?));
     }
     b.run(tick()).await.unwrap();
     assert_eq!(b.stat("vms/secret").await.former_keys, []);
@@ -830,7 +840,7 @@ async fn a_recovery_that_has_forgotten_a_promotion_does_not_overwrite_the_guest(
         tx.put(&id, &copy.0);
         tx.put(&id, &copy.1);
         let fence_of = |layer| AttachEpoch(if layer == copy.0.layer { guest.epoch } else { 1000 });
-        mirrors::damage::after_recovery(tx, |_| false, fence_of)
+        damage::after_recovery(tx, |_| false, fence_of)
     });
     assert_eq!(promoted, [id]);
     let reads = b.pull(&a).await;
@@ -862,9 +872,7 @@ async fn the_last_sync_from_before_a_loss_at_the_source_outlasts_the_retention()
             b.pull(&a).await;
             if sync == 2 {
                 good = b.mirror("vms/x").await.snapshot;
-                a.edit(|tx| {
-                    mirrors::damage::after_recovery(tx, |_| forgets_points, |_| AttachEpoch(0))
-                });
+                a.edit(|tx| damage::after_recovery(tx, |_| forgets_points, |_| AttachEpoch(0)));
             }
         }
         assert!(b.snapshots("vms/x").contains(&good));
@@ -1282,7 +1290,7 @@ async fn a_clock_that_steps_back_neither_hides_the_lag_nor_satisfies_a_sync() {
     }
     let reply = b.act(Promote, "vms/x", true).await.unwrap();
     assert_eq!(reply.changes[0].mirror.as_ref().unwrap().lag_ms, Some(7_210_000));
-    let stored = b.mds.core.read(mirrors::clock::of).unwrap();
+    let stored = b.mds.core.read(ogee_mds_machine::mirrors::clock::of).unwrap();
     assert_eq!(stored.ahead_ms, 7_200_000, "the next leader must know of the step");
 }
 
@@ -1300,7 +1308,7 @@ async fn a_step_that_no_leader_has_seen_makes_the_lag_unknown_until_the_next_syn
             row.received.offer_unix_ms += 7_200_000;
             let latest_ms = row.points[0].unix_ms;
             tx.put(&id, &row);
-            tx.put(&(), &mirrors::clock::MirrorClockRow { latest_ms, ..Default::default() });
+            tx.put(&(), &MirrorClockRow { latest_ms, ..Default::default() });
             Ok(())
         });
     }
@@ -1358,7 +1366,7 @@ async fn the_syncs_of_a_promoted_volume_expire_once_the_other_site_has_newer_dat
         b.pull(&a).await;
         let first = b.snapshots("vms/x");
         if has_lost_writes {
-            a.edit(|tx| mirrors::damage::after_recovery(tx, |_| true, |_| AttachEpoch(0)));
+            a.edit(|tx| damage::after_recovery(tx, |_| true, |_| AttachEpoch(0)));
         }
         b.pull(&a).await;
         a.act(Demote, "vms/x", false).await.unwrap();

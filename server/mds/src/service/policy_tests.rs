@@ -6,14 +6,14 @@ use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
 use ogee_common::name::Labels;
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::namespace::VolumeSelector;
-use ogee_mds_machine::policies::PolicyCommand;
-use ogee_mds_machine::runs::NewRun;
-use ogee_mds_machine::service_tasks::ServiceTaskCommand;
+use ogee_mds_machine::policies::commands::PolicyCommand;
+use ogee_mds_machine::policies::runs::NewRun;
+use ogee_mds_machine::service_tasks::commands::ServiceTaskCommand;
 use ogee_mds_machine::test_machine::{
     GIB, TestMachine, backup_of, create_policy, open, policy, set_tenant,
 };
 use ogee_mds_machine::tx::ROWS_DECODED;
+use ogee_mds_machine::volumes::namespace::VolumeSelector;
 use ogee_proto::Work;
 use ogee_proto::mds::{self as m, PolicySpec, TaskEnd, TaskKind, VolumeFilter};
 use std::sync::Arc;

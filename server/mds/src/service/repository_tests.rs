@@ -4,12 +4,15 @@ use super::access_tests::{change, from, is_denied, storage_network, three_tenant
 use super::rpc::MdsService;
 use super::tests::{rpc, service_on};
 use ogee_common::id::CopysetId;
-use ogee_mds_machine::access::AccessCommand;
+use ogee_mds_machine::access::commands::AccessCommand;
 use ogee_mds_machine::command::Command;
+use ogee_mds_machine::policies::rows::PolicyRow;
 use ogee_mds_machine::recovery::is_taken;
-use ogee_mds_machine::repositories::{RepositoryCommand, RepositoryRow, RepositorySecretsRow};
-use ogee_mds_machine::row::{BackupRow, PolicyRow, Row as _, VolumeOptionsRow};
+use ogee_mds_machine::repositories::RepositoryCommand;
+use ogee_mds_machine::repositories::rows::{RepositoryRow, RepositorySecretsRow};
+use ogee_mds_machine::row::Row as _;
 use ogee_mds_machine::test_machine::{GIB, TestMachine, backup_of, policy};
+use ogee_mds_machine::volumes::rows::{BackupRow, VolumeOptionsRow};
 use ogee_proto::grpc::services::*;
 use ogee_proto::mds::{self as m, RepositorySecrets, RepositorySpec};
 use ogee_proto::{ERROR_METADATA, MdsErrorKind, REQUEST_METADATA};

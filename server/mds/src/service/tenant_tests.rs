@@ -6,18 +6,21 @@ use super::access_tests::{
 use super::rpc::MdsService;
 use super::tests::service_on;
 use ogee_common::id::{ChunkserverId, ServiceTaskId, VolumeId};
-use ogee_mds_machine::access::{self, AccessCommand};
-use ogee_mds_machine::command::{Answer, Command, Envelope, RollbackPart};
-use ogee_mds_machine::host_groups;
-use ogee_mds_machine::invitations::{self, InvitationRow, ShownInvitation};
+use ogee_mds_machine::access;
+use ogee_mds_machine::access::commands::AccessCommand;
+use ogee_mds_machine::access::invitations::ShownInvitation;
+use ogee_mds_machine::access::rows::{InvitationRow, TenantRow, TrashUsage};
+use ogee_mds_machine::access::{host_groups, invitations, quotas, withdrawals};
+use ogee_mds_machine::command::{Answer, Command, Envelope};
 use ogee_mds_machine::limits::SERVICE_TASKS_KEPT_MAX;
 use ogee_mds_machine::refusal::SNAPSHOTS_PER_VOLUME_MAX;
-use ogee_mds_machine::replacement::Replacement;
-use ogee_mds_machine::row::{Consistency::Detached, ServiceTaskRow};
-use ogee_mds_machine::service_tasks::ServiceTaskCommand;
-use ogee_mds_machine::tenants::{self, TenantRow, TrashUsage};
+use ogee_mds_machine::service_tasks::commands::ServiceTaskCommand;
+use ogee_mds_machine::service_tasks::rows::ServiceTaskRow;
+use ogee_mds_machine::snapshots::clones::RollbackPart;
+use ogee_mds_machine::snapshots::rows::Consistency::Detached;
 use ogee_mds_machine::test_machine::{GIB, TestMachine, backup_of, set_tenant};
-use ogee_mds_machine::trash::TrashCommand;
+use ogee_mds_machine::volumes::replacement::Replacement;
+use ogee_mds_machine::volumes::trash::TrashCommand;
 use ogee_proto::access::Invitation;
 use ogee_proto::grpc::services::*;
 use ogee_proto::{MdsErrorKind, mds as m};
@@ -75,7 +78,7 @@ fn what_a_tenant_has_deleted_does_not_count_against_its_quota() {
     }
     b.read(|tx| {
         let mut counted = tx.before();
-        tenants::recount(&mut counted)?;
+        quotas::recount(&mut counted)?;
         assert_eq!(counted.all::<TenantRow>()?, tx.all::<TenantRow>()?);
         Ok(())
     });
@@ -250,9 +253,9 @@ fn a_tenant_cannot_make_folders_without_end() {
 fn a_tenant_withdraws_only_tickets_that_name_it() {
     let mut b = three_tenants();
     let withdrawn = |b: &mut TestMachine, command| {
-        let known = b.read(access::revision);
+        let known = b.read(withdrawals::revision);
         b.run(command).unwrap();
-        let news = b.read(|tx| access::withdrawals(tx, known)).unwrap_or_default();
+        let news = b.read(|tx| withdrawals::all(tx, known)).unwrap_or_default();
         Vec::from_iter(news.list.into_iter().map(|one| one.name))
     };
     let unassign =

@@ -13,13 +13,20 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::MemStore;
-use ogee_mds_machine::command::{Command, CommandOutcome, Envelope, RollbackPart};
-use ogee_mds_machine::namespace::{self, VolumeSelector};
-use ogee_mds_machine::row::{
-    ClusterRow, Consistency, Counter, MetadataVersion, SnapshotRow, SnapshotState,
-};
+use ogee_mds_machine::cluster::rows::{ClusterRow, MetadataVersion};
+use ogee_mds_machine::cluster::version;
+use ogee_mds_machine::command::{Command, Envelope};
+use ogee_mds_machine::layers::tasks;
+use ogee_mds_machine::outcome::CommandOutcome;
+use ogee_mds_machine::row::Counter;
+use ogee_mds_machine::snapshots::clones::RollbackPart;
+use ogee_mds_machine::snapshots::rows::{Consistency, SnapshotRow, SnapshotState};
 use ogee_mds_machine::test_machine::{GIB, TestMachine, create_policy, policy};
-use ogee_mds_machine::{MdsMachine, SharedRows, attach, version};
+use ogee_mds_machine::volumes::namespace;
+use ogee_mds_machine::volumes::namespace::VolumeSelector;
+use ogee_mds_machine::volumes::trash::TrashCommand;
+use ogee_mds_machine::{MdsMachine, SharedRows};
+use ogee_mds_machine::{attach, service_tasks};
 use ogee_network::net::Network;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::grpc::services::*;
@@ -211,10 +218,7 @@ async fn a_leader_finishes_what_another_left_unfinished() {
     round(&subjects).await;
     assert!(matches!(states(&subjects)[..], [(_, SnapshotState::Sealing(_))]));
     assert!(
-        subjects
-            .core
-            .read(|tx| Ok(ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))?.len()))
-            .expect("tasks")
+        subjects.core.read(|tx| Ok(tasks::of_copyset(tx, CopysetId(1))?.len())).expect("tasks")
             == 1
     );
 }
@@ -234,7 +238,7 @@ async fn a_failing_job_shows_in_status_and_starves_no_other_job_or_item() {
     log.swallowed.set(&[b"different instants", b"chunkserver-silent"]).expect("once");
     let _tasks = tokio::spawn(leader_tasks::run(subjects.clone()));
     tokio::time::sleep(std::time::Duration::from_secs(60)).await;
-    let open = subjects.core.read(ogee_mds_machine::service_tasks::open).expect("tasks");
+    let open = subjects.core.read(service_tasks::open).expect("tasks");
     assert_eq!(open.len(), 1, "the good policy has run");
     let failing_jobs = subjects.core.nodes.jobs.failing();
     assert_eq!(Vec::from_iter(failing_jobs.iter().map(|job| &job.name)), ["events", "policies"]);
@@ -551,10 +555,7 @@ async fn a_retried_rollback_waits_for_the_fence_and_leaves_the_next_writer_alone
     for _ in 0..2 {
         mds.rollback_volume(attempt(1, &request)).await.expect_err("the client can still write");
     }
-    let tasks = subjects
-        .core
-        .read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1)))
-        .expect("tasks");
+    let tasks = subjects.core.read(|tx| tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
     let done = tasks.iter().map(|(task, _)| (*task, CopysetId(1))).collect();
     subjects.core.propose(Command::TasksDone { done }).await.expect("fenced");
     let next =
@@ -603,7 +604,6 @@ async fn a_resume_that_races_with_a_rollback_is_never_granted() {
 
 #[tokio::test(start_paused = true)]
 async fn the_trash_keeps_its_times_and_its_order_whatever_the_clocks_and_leaders() {
-    use ogee_mds_machine::trash::TrashCommand;
     const HOUR_MS: u64 = 3_600_000;
     let today = ogee_common::clock::unix_ms();
     let mut bench = TestMachine::with_pool(1);
@@ -657,10 +657,7 @@ async fn a_gone_client_is_shown_and_only_its_own_attach_is_taken() {
     for call in [1, 2] {
         assert!(mds.take_volume(attempt(call, &take)).await.expect("taken").get_ref().unfenced);
     }
-    let tasks = subjects
-        .core
-        .read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1)))
-        .expect("tasks");
+    let tasks = subjects.core.read(|tx| tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
     let done = tasks.iter().map(|(task, _)| (*task, CopysetId(1))).collect();
     subjects.core.propose(Command::TasksDone { done }).await.expect("fenced");
     let next = m::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
@@ -700,8 +697,7 @@ async fn a_plain_rollback_succeeds_only_when_the_volume_can_be_attached() {
     let mds = rpc(&subjects);
     let request = RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach: false };
     mds.rollback_volume(attempt(1, &request)).await.expect_err("the client can still write");
-    let tasks =
-        || subjects.core.read(|tx| ogee_mds_machine::tasks::of_copyset(tx, CopysetId(1))).unwrap();
+    let tasks = || subjects.core.read(|tx| tasks::of_copyset(tx, CopysetId(1))).unwrap();
     while let Some((task, _)) = tasks().first() {
         subjects
             .core

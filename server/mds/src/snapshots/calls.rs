@@ -17,15 +17,19 @@ use crate::volumes::trash::Trash;
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::id_text;
-use ogee_mds_machine::command::{Command, CommandOutcome, RollbackPart, SnapshotInfo, VolumeInfo};
-use ogee_mds_machine::encryption;
-use ogee_mds_machine::pool_moves::PoolMoveCommand;
+use ogee_mds_machine::Step;
+use ogee_mds_machine::attach::taking::is_unfenced;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::outcome::{CommandOutcome, SnapshotInfo, VolumeInfo};
+use ogee_mds_machine::pool_moves::commands::PoolMoveCommand;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::replacement::{self, Replacement, StagedContent};
-use ogee_mds_machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
-use ogee_mds_machine::taking::is_unfenced;
+use ogee_mds_machine::snapshots::clones::RollbackPart;
+use ogee_mds_machine::snapshots::rows::{SnapshotRow, SnapshotState, UnsettledRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, groups, info, layers, snapshots};
+use ogee_mds_machine::volumes::replacement::{Replacement, StagedContent};
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::volumes::{encryption, info, replacement};
+use ogee_mds_machine::{layers, snapshots};
 use ogee_proto::{MdsErrorKind, mds};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -387,7 +391,7 @@ impl Snapshots {
         // An operation that is still taking the snapshot holds this lock.
         let Some(_op_guard) = self.ops.try_now(row.volume) else { return Ok(()) };
         let Some(row) = self.core.row::<SnapshotRow>(&id)? else { return Ok(()) };
-        if let Some(group) = self.core.read(|tx| groups::in_progress(tx, id))? {
+        if let Some(group) = self.core.read(|tx| snapshots::group_in_progress(tx, id))? {
             self.core.propose(Command::DropGroup { group }).await?;
         } else if row.hidden && row.clones + row.rollbacks == 0 {
             self.core.propose(Command::ReapSnapshot { snapshot: id }).await?;

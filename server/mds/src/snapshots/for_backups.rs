@@ -14,8 +14,9 @@ use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::{id_text, is_temporary_snapshot};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{ServiceTaskRow, SnapshotRow, SnapshotState, TemporaryRow};
+use ogee_mds_machine::service_tasks::rows::ServiceTaskRow;
 use ogee_mds_machine::snapshots;
+use ogee_mds_machine::snapshots::rows::{SnapshotRow, SnapshotState, TemporaryRow};
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -55,7 +56,7 @@ impl BackupSnapshots {
         let caller = Caller::current();
         self.core.read(|tx| {
             let mut snapshots = vec![];
-            for parent in snapshots::clone_parents(tx, VolumeSnapshotId(r.snapshot))? {
+            for parent in snapshots::commands::clone_parents(tx, VolumeSnapshotId(r.snapshot))? {
                 if !parent.shared && !caller.sees(tx, parent.volume)? {
                     break;
                 }

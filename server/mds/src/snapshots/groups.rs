@@ -29,11 +29,14 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{SnapshotGroupId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::{QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT};
 use ogee_common::name::id_text;
-use ogee_mds_machine::command::{Command, CommandOutcome, GroupPart, SnapshotInfo};
+use ogee_mds_machine::attach;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::outcome::{CommandOutcome, SnapshotInfo};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::Consistency;
+use ogee_mds_machine::snapshots::groups;
+use ogee_mds_machine::snapshots::groups::GroupPart;
+use ogee_mds_machine::snapshots::rows::Consistency;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{attach, groups};
 use ogee_proto::mds;
 use std::sync::Arc;
 

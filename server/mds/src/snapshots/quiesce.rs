@@ -25,10 +25,14 @@ use crate::memory::ops::VolumeOpGuard;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::limits::{QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT};
-use ogee_mds_machine::command::{Command, ExpectedHead, SnapshotInfo};
+use ogee_mds_machine::attach::ExpectedHead;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::layers::rows::LayerRow;
+use ogee_mds_machine::outcome::SnapshotInfo;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{Consistency, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
-use ogee_mds_machine::{attach, groups};
+use ogee_mds_machine::snapshots::rows::{Consistency, SnapshotRow, UnsettledRow};
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::{attach, snapshots};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -173,7 +177,7 @@ impl Quiescer {
             for (id, UnsettledRow) in tx.all::<UnsettledRow>()? {
                 let of_ours =
                     tx.get::<SnapshotRow>(&id)?.is_some_and(|row| volumes.contains(&row.volume));
-                left.extend(if of_ours { groups::in_progress(tx, id)? } else { None });
+                left.extend(if of_ours { snapshots::group_in_progress(tx, id)? } else { None });
             }
             Ok(left)
         })?;

@@ -8,11 +8,14 @@
 use crate::memory::leases::Leases;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{LayerId, ServiceTaskId};
-use ogee_mds_machine::row::{
-    Lane, LayerRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskRow, VolumeRow,
+use ogee_mds_machine::Step;
+use ogee_mds_machine::access::tenants;
+use ogee_mds_machine::layers::rows::LayerRow;
+use ogee_mds_machine::service_tasks::rows::{
+    Lane, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskRow,
 };
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, tenants};
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::Work;
 use ogee_proto::mds::TaskKind;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};

@@ -15,18 +15,23 @@ use ogee_common::limits::{
     VOLUME_BYTES_MAX,
 };
 use ogee_common::{clock, rng};
-use ogee_mds_machine::backups::{self, PLACEMENTS_MAX};
-use ogee_mds_machine::command::{Command, CommandOutcome};
-use ogee_mds_machine::encryption;
-use ogee_mds_machine::info::page;
+use ogee_mds_machine::Step;
+use ogee_mds_machine::cluster::rows::ClusterRow;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::layers::filled;
+use ogee_mds_machine::layers::rows::LayerRow;
+use ogee_mds_machine::outcome::CommandOutcome;
+use ogee_mds_machine::placement::rows::{CopysetRow, LostChunkserverRow, ReplicaRow, SalvageRow};
+use ogee_mds_machine::placement::salvage::SalvageCommand;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    BackupRow, ClusterRow, CopysetRow, Counter, LayerRow, LostChunkserverRow, ReplicaRow,
-    SalvageRow, SnapshotRow,
-};
-use ogee_mds_machine::salvage::SalvageCommand;
+use ogee_mds_machine::row::Counter;
+use ogee_mds_machine::snapshots::rows::SnapshotRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, filled, layers, namespace};
+use ogee_mds_machine::volumes::backups::PLACEMENTS_MAX;
+use ogee_mds_machine::volumes::info::page;
+use ogee_mds_machine::volumes::rows::BackupRow;
+use ogee_mds_machine::volumes::{backups, encryption, namespace};
+use ogee_mds_machine::{layers, volumes};
 use ogee_mds_planners::segments;
 use ogee_proto::key::data_key_of;
 use ogee_proto::mds;
@@ -227,7 +232,7 @@ impl LazyVolumes {
         let mut parents: Vec<_> = listed.into_iter().map(convert::backup_parent).collect();
         for parent in &mut parents {
             let ancestor =
-                self.core.read(|tx| backups::lazy_ancestor(tx, LayerId(parent.layer)))?;
+                self.core.read(|tx| volumes::lazy_ancestor(tx, LayerId(parent.layer)))?;
             parent.lazy_ancestor = ancestor.map_or(0, |(layer, _)| layer.0);
         }
         if Caller::current().limited().is_some() {

@@ -8,8 +8,8 @@ use crate::call::error::Result;
 use crate::core::Core;
 use ogee_common::id::LayerId;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::flatten;
-use ogee_mds_machine::row::LayerRow;
+use ogee_mds_machine::layers::flatten;
+use ogee_mds_machine::layers::rows::LayerRow;
 use parking_lot::Mutex;
 use std::sync::Arc;
 

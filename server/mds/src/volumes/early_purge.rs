@@ -11,12 +11,15 @@ use crate::placement::full_disks::growth_bytes;
 use crate::placement::space::{DiskContents, Spaces};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::ChunkserverId;
+use ogee_mds_machine::Step;
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::failover;
-use ogee_mds_machine::row::{MoveRow, OutRow, TaskKind};
-use ogee_mds_machine::trash::{TrashCommand, TrashEntry};
+use ogee_mds_machine::layers::rows::TaskKind;
+use ogee_mds_machine::layers::tasks;
+use ogee_mds_machine::placement;
+use ogee_mds_machine::placement::rows::{MoveRow, OutRow};
+use ogee_mds_machine::placement::topology;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, tasks, topology};
+use ogee_mds_machine::volumes::trash::{TrashCommand, TrashEntry};
 use ogee_mds_planners::purge::{self, PurgeOffer};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -131,7 +134,7 @@ impl EarlyPurge<'_> {
             let deletes = tasks::of_copyset(tx, copyset)?.iter().any(|(_, task)| {
                 matches!(task.kind, TaskKind::DropLayer | TaskKind::DropVersion { .. })
             });
-            let voters = failover::voters(tx, copyset, &row)?;
+            let voters = placement::voters(tx, copyset, &row)?;
             let current = voters.iter().filter(|r| self.live.replica_room(r).is_current);
             if leaves || deletes || 2 * current.count() <= voters.len() {
                 return Ok(None);

@@ -9,15 +9,19 @@ use crate::memory::client_registry::ClientRegistry;
 use ogee_common::clock;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::name::{id_text, is_staging};
-use ogee_mds_machine::command::{Command, CommandOutcome, VolumeInfo};
-use ogee_mds_machine::encryption::former_keys;
-use ogee_mds_machine::info::{self, Listing};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::layers::flatten;
 use ogee_mds_machine::limits::LABELS_MAX;
-use ogee_mds_machine::namespace::{self, VolumeSelector};
-use ogee_mds_machine::row::{BackupRow, VolumeRow};
-use ogee_mds_machine::trash::hours_of;
+use ogee_mds_machine::outcome::{CommandOutcome, VolumeInfo};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, backups, flatten, options};
+use ogee_mds_machine::volumes::encryption::former_keys;
+use ogee_mds_machine::volumes::info::Listing;
+use ogee_mds_machine::volumes::namespace::VolumeSelector;
+use ogee_mds_machine::volumes::rows::{BackupRow, VolumeRow};
+use ogee_mds_machine::volumes::trash::hours_of;
+use ogee_mds_machine::volumes::{info, namespace, options};
+use ogee_mds_machine::{cluster, pool_moves, volumes};
 use ogee_proto::access::Scope;
 use ogee_proto::mds;
 use std::sync::Arc;
@@ -227,7 +231,7 @@ impl Volumes {
             let next_after = rows.get(DESCRIBED_MAX - 1).map(|(id, _)| id.0);
             let mut volumes = vec![];
             for (id, row) in rows {
-                if ogee_mds_machine::pool_moves::is_target(tx, id)? {
+                if pool_moves::is_target(tx, id)? {
                     continue;
                 }
                 volumes.push(mds::Volume {
@@ -236,7 +240,7 @@ impl Volumes {
                     ..convert::volume(info::volume(tx, id, &row)?, options::of(tx, id)?)
                 });
             }
-            Ok(mds::VolumePage { volumes, next_after, unix_ms, cluster: info::cluster(tx)? })
+            Ok(mds::VolumePage { volumes, next_after, unix_ms, cluster: cluster::id(tx)? })
         })
     }
 
@@ -259,7 +263,7 @@ impl Volumes {
 
     /// The backup that a layer depends on, if any.
     pub(crate) fn backup_below(&self, layer: LayerId) -> Result<Option<mds::BackupParent>> {
-        let below = self.core.read(|tx| backups::below(tx, layer))?;
+        let below = self.core.read(|tx| volumes::backup_below(tx, layer))?;
         Ok(below.map(|(layer, row)| convert::backup_parent((layer, row, None))))
     }
 }

@@ -6,10 +6,11 @@ use crate::call::names;
 use crate::core::Core;
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_common::owner::{DiskId, Origin};
+use ogee_mds_machine::cluster;
+use ogee_mds_machine::cluster::rows::ClusterRow;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::ClusterRow;
-use ogee_mds_machine::{info, origins};
+use ogee_mds_machine::volumes::{adoption, info, origins};
 use ogee_proto::mds;
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ impl Origins {
         self.core.lead().await?;
         self.volumes.described(if r.dry_run {
             self.core.read(|tx| {
-                origins::check(tx, volume, disk)?;
+                adoption::check(tx, volume, disk)?;
                 info::volume(tx, volume, &tx.expect(&volume)?)
             })?
         } else {
@@ -63,7 +64,7 @@ impl Origins {
             tx.get::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?;
             let native = origins::native(tx, disk)?;
             Ok(mds::NativeDisk {
-                cluster: info::cluster(tx)?,
+                cluster: cluster::id(tx)?,
                 volume: native.map_or(0, |disk| disk.volume.0),
                 snapshot: native.and_then(|disk| disk.snapshot).map_or(0, |id| id.0),
             })

@@ -11,12 +11,18 @@ use crate::memory::client_registry::{ATTACH_GRACE, ClientRegistry, LifeSign};
 use crate::memory::liveness::Liveness;
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::owner::Owner;
-use ogee_mds_machine::command::{Command, VolumeInfo};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::attach::rows::AttachRow;
+use ogee_mds_machine::attach::taking;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::outcome::VolumeInfo;
+use ogee_mds_machine::placement::rows::CopysetRow;
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{AttachRow, CopysetRow, VolumeRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, failover};
-use ogee_mds_machine::{access, layers, migration, namespace, nvme, taking, unless_refused};
+use ogee_mds_machine::unless_refused;
+use ogee_mds_machine::volumes::namespace;
+use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::{access, attach, layers, nvme, placement};
 use ogee_proto::mds;
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,7 +112,8 @@ impl Takeovers {
                 }
                 let ends = self.may_end(volume, &row, r.force).map_err(refused_detach)?;
                 if is_destination && ends.is_none() && cancels.is_none() {
-                    migration::refuse(&row).map_err(|refusal| refused_detach(refusal.into()))?;
+                    attach::refuse_during_migration(&row)
+                        .map_err(|refusal| refused_detach(refusal.into()))?;
                 }
                 if !r.force && row.owner.is_some() {
                     self.require_hearing(&row)?;
@@ -212,7 +219,7 @@ impl Takeovers {
     /// Fails if a copyset of the volume could not fence a client now.
     pub(crate) fn require_fencing(&self, path: &str, row: &VolumeRow) -> Result<()> {
         for id in self.core.read(|tx| layers::copysets(tx, row.layer, &tx.expect(&row.layer)?))? {
-            let replicas = self.core.read(|tx| failover::voters(tx, id, &tx.expect(&id)?))?;
+            let replicas = self.core.read(|tx| placement::voters(tx, id, &tx.expect(&id)?))?;
             let up = replicas.iter().filter(|one| self.live.is_up(one.chunkserver)).count();
             if 2 * up <= replicas.len() {
                 return Err(CallError::CannotFence { path: path.to_owned(), copyset: id.0 });
@@ -232,7 +239,7 @@ impl Takeovers {
         let heard =
             self.live.steady(if row.owner.is_some() { ATTACH_GRACE } else { Duration::ZERO });
         let is_heard = |tx: &Tx<'_>, id| {
-            let voters = failover::voters(tx, id, &tx.expect(&id)?)?;
+            let voters = placement::voters(tx, id, &tx.expect(&id)?)?;
             let count = voters.iter().filter(|one| heard.contains(&one.chunkserver)).count();
             Step::Ok(2 * count > voters.len())
         };

@@ -16,16 +16,21 @@ use crate::placement::space::SpaceUsage;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_common::name::is_temporary_snapshot;
-use ogee_mds_machine::access::AccessCommand;
-use ogee_mds_machine::command::{Command, CommandOutcome};
-use ogee_mds_machine::encryption::has_former_keys;
-use ogee_mds_machine::row::{
-    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, PoolRow, Retention, SnapshotRow, VolumeRow,
-};
-use ogee_mds_machine::tenants::{TenantRow, TrashUsage};
-use ogee_mds_machine::trash::{TICK_MS_MAX, TrashCommand, TrashEntry, clock_ms, hours_of};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::access::commands::AccessCommand;
+use ogee_mds_machine::access::rows::{TenantRow, TrashUsage};
+use ogee_mds_machine::access::tenants;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::outcome::CommandOutcome;
+use ogee_mds_machine::placement::rows::PoolRow;
+use ogee_mds_machine::snapshots::rows::SnapshotRow;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, namespace, tenants};
+use ogee_mds_machine::volumes::encryption::has_former_keys;
+use ogee_mds_machine::volumes::rows::{
+    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, Retention, VolumeRow,
+};
+use ogee_mds_machine::volumes::trash::{TrashCommand, TrashEntry, hours_of};
+use ogee_mds_machine::volumes::{TICK_MS_MAX, namespace, trash_clock_ms};
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -182,7 +187,7 @@ impl Trash {
                 let unfenced = takes && !self.takeovers.dismiss_client(&info).await?;
                 // Read the stored expiry: a retry cannot look up the volume's retention by path.
                 let row = self.core.row::<DeletedVolumeRow>(&info.id)?;
-                let now_ms = self.core.read(clock_ms)?;
+                let now_ms = self.core.read(ogee_mds_machine::volumes::trash_clock_ms)?;
                 let until_unix_ms = row.map_or(0, |row| expiry_unix_ms(row.retention, now_ms));
                 Ok(mds::Trashed { until_unix_ms, unfenced })
             }
@@ -219,7 +224,7 @@ impl Trash {
         let held_by = |entry| held.as_ref().map(|held| held.get(&entry).copied().unwrap_or(0));
         let caller = Caller::current();
         let mut items = self.core.read(|tx| {
-            let now_ms = clock_ms(tx)?;
+            let now_ms = trash_clock_ms(tx)?;
             let mut items = vec![];
             for (volume, deleted) in tx.all::<DeletedVolumeRow>()? {
                 let row: VolumeRow = tx.expect(&volume)?;
@@ -341,11 +346,11 @@ impl Trash {
 
     /// Advances the trash clock if that is due, and returns what it showed before.
     async fn tick_trash_clock(&self) -> Result<u64> {
-        let from_ms = self.core.read(clock_ms)?;
+        let from_ms = self.core.read(ogee_mds_machine::volumes::trash_clock_ms)?;
         let by_ms = self.memory.observe(from_ms);
         if by_ms >= TICK_MS {
             self.core.propose(Command::Trash(TrashCommand::Tick { from_ms, by_ms })).await?;
-            self.memory.observe(self.core.read(clock_ms)?);
+            self.memory.observe(self.core.read(ogee_mds_machine::volumes::trash_clock_ms)?);
         }
         Ok(from_ms)
     }

@@ -124,8 +124,14 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
     server.stop()?;
 
     // Two exports, as the script wants it.
-    let tls =
-        ["rw", "ro@s", "--server-tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
+    let tls = [
+        "rw",
+        "ro@s",
+        "--server-tls",
+        text(&certificates.server),
+        "--metrics-listen",
+        "127.0.0.1:0",
+    ];
     let server = NbdServer::start(&cluster, "nbd-tls-libnbd-2", &tls)?;
     let size = (3_u64 << 30).to_string();
     let file = script("nbd-commands.py");
@@ -171,7 +177,8 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     cluster.logs().expect("NBD connection closed");
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let tls = ["disk", "--server-tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
+    let tls =
+        ["disk", "--server-tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
     let server = NbdServer::start(&cluster, "nbd-tls-strangers", &tls)?;
     let file = script("nbd-tls.py");
     let uri = server.tcp("disk")?;
@@ -234,8 +241,11 @@ fn qemu_tools_under_tls() -> Result<()> {
     cluster.logs().expect("NBD connection closed");
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let server =
-        NbdServer::start(&cluster, "nbd-tls-qemu", &["disk", "--server-tls", text(&certificates.server)])?;
+    let server = NbdServer::start(
+        &cluster,
+        "nbd-tls-qemu",
+        &["disk", "--server-tls", text(&certificates.server)],
+    )?;
     let uri = server.tcp("disk")?;
     let object =
         |folder: &Path| format!("tls-creds-x509,id=tls,endpoint=client,dir={}", text(folder));

@@ -15,7 +15,7 @@ use ogee_common::checksum::ZERO_PAGE_CRC;
 use ogee_common::id::{ChunkIndex, CopysetId, SegmentIndex};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, PAGES_PER_CHUNK, PAGES_PER_ROW, ROWS_PER_CHUNK};
 use ogee_disk::{Batch, Durability, MetaStore, RocksStore};
-use ogee_mds_machine::row::SegmentRow;
+use ogee_mds_machine::layers::rows::SegmentRow;
 use ogee_mds_machine::tx::Tx;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};

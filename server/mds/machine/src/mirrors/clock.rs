@@ -6,7 +6,8 @@
 //! not compensated, because it cannot be told from a host that was suspended. It only makes data
 //! look older until the next sync.
 
-use crate::{Step, Tx};
+use crate::Step;
+use crate::tx::Tx;
 use serde::{Deserialize, Serialize};
 
 /// Converts between the wall clock and mirror time. No field ever decreases.

@@ -3,12 +3,17 @@
 //! Invariants: no sync is written on top of data that may have changed, because later syncs
 //! would never repair it. A head that guests may have written never passes for scratch.
 
-use super::{
+use crate::layers::gc;
+use crate::mirrors::roles::WRITABLE_EPOCH_JUMP;
+use crate::mirrors::rows::{
     KeptSyncRow, MirrorPoint, MirrorRole, MirrorRow, OpenSyncRow, PointHealth, SecondaryHead,
-    TemplateRow, roles, templates,
+    TemplateRow,
 };
-use crate::row::{SnapshotRow, VolumeRow};
-use crate::{Step, Tx, layers, snapshots, unless_refused};
+use crate::mirrors::{roles, store, templates};
+use crate::snapshots::rows::SnapshotRow;
+use crate::tx::Tx;
+use crate::volumes::rows::VolumeRow;
+use crate::{Step, layers, unless_refused};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
 use std::collections::BTreeSet;
 
@@ -32,7 +37,7 @@ pub(crate) fn after_salvage(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> 
         if row.is_secondary() && is_hit(tx, tx.expect::<VolumeRow>(&id)?.layer)? {
             row.head = SecondaryHead::Dirty;
         }
-        super::put(tx, id, &row)?;
+        store::put(tx, id, &row)?;
     }
     for ((snapshot, peer), _) in tx.all::<TemplateRow>()? {
         if is_snapshot_hit(tx, snapshot)? {
@@ -71,7 +76,7 @@ pub fn after_recovery(
         }
         let volume: VolumeRow = tx.expect(&id)?;
         if row.role != MirrorRole::Primary
-            && fence_of(volume.layer).0 >= volume.epoch.0 + roles::WRITABLE_EPOCH_JUMP
+            && fence_of(volume.layer).0 >= volume.epoch.0 + WRITABLE_EPOCH_JUMP
         {
             tx.put(&id, &VolumeRow { attached: None, ..volume });
             // With the time 0, the epoch stays below that of the guest, which keeps its attach.
@@ -100,7 +105,7 @@ pub fn after_recovery(
         tx.put(&id, &row);
         for point in before {
             if let Some(snapshot) = tx.get(&point.snapshot)? {
-                snapshots::put(tx, point.snapshot, &snapshot)?;
+                gc::put_snapshot(tx, point.snapshot, &snapshot)?;
             }
         }
     }

@@ -8,10 +8,16 @@
 //! selects a volume that existed before the promotion. It lasts only while some volume of the
 //! original policy is primary or demoted here.
 
-use super::selection::{self, POLICIES_MAX};
-use super::{MirrorPolicyRow, MirrorRow, MirrorTerms, MirroredDiskRow, SecondarySettingsRow};
-use crate::row::{Counter, PolicyNameRow, VolumeRow};
-use crate::{Step, Tx, policies};
+use crate::mirrors::eligibility;
+use crate::mirrors::rows::{
+    MirrorPolicyRow, MirrorRow, MirrorTerms, MirroredDiskRow, SecondarySettingsRow,
+};
+use crate::mirrors::selection::POLICIES_MAX;
+use crate::policies::rows::PolicyNameRow;
+use crate::row::Counter;
+use crate::tx::Tx;
+use crate::volumes::rows::VolumeRow;
+use crate::{Step, mirrors, policies};
 use ogee_common::id::VolumeId;
 use ogee_proto::mds::{MirrorSpec, PolicySpec, VolumeFilter};
 
@@ -28,12 +34,12 @@ pub(super) fn inherit(
     let Some(filter) = row.terms.selected_by.clone().filter(|_| row.is_secondary()) else {
         return Ok(());
     };
-    if row.has_ended || selection::is_selected_for(tx, id, row.peer)? {
+    if row.has_ended || eligibility::is_selected_for(tx, id, row.peer)? {
         return Ok(());
     }
     let folder = tx.get::<SecondarySettingsRow>(&row.peer)?.unwrap_or_default().folder;
     let filter = if row.is_from_peer { below(&folder, filter) } else { filter };
-    let peer = super::require_peer(tx, row.peer)?.name;
+    let peer = mirrors::require_peer(tx, row.peer)?.name;
     let name = format!("{:.100}.from-{peer:.100}", row.terms.policy);
     let has_room = tx.all::<MirrorPolicyRow>()?.len() < POLICIES_MAX as usize;
     let mut policy = match tx.get::<MirrorPolicyRow>(&name)? {
@@ -66,7 +72,7 @@ pub(super) fn inherit(
         zone: "UTC".to_owned(),
         ..PolicySpec::default()
     };
-    policies::put_inherited(tx, spec, now_unix_ms)
+    policies::commands::put_inherited(tx, spec, now_unix_ms)
 }
 
 /// Translates the source's filter for a site that puts the peer's volumes below `folder`.
@@ -85,7 +91,7 @@ pub fn is_obsolete(tx: &Tx<'_>, policy: &MirrorPolicyRow) -> Step<bool> {
         return Ok(false);
     }
     for (_, MirroredDiskRow(id)) in tx.under::<MirroredDiskRow>(&policy.peer)? {
-        let row = super::of(tx, id)?;
+        let row = mirrors::of(tx, id)?;
         if !row.is_secondary()
             && row.terms.policy == policy.terms.policy
             && !tx.expect::<VolumeRow>(&id)?.is_deleted()
@@ -101,7 +107,7 @@ pub fn is_obsolete(tx: &Tx<'_>, policy: &MirrorPolicyRow) -> Step<bool> {
 pub(super) fn drop_obsolete(tx: &mut Tx<'_>) -> Step<()> {
     for (name, policy) in tx.all::<MirrorPolicyRow>()? {
         if is_obsolete(tx, &policy)? {
-            policies::end_mirror(tx, &name)?;
+            policies::commands::end_mirror(tx, &name)?;
         }
     }
     Ok(())

@@ -3,14 +3,20 @@
 //! Invariant: a source releases the last point that the peer has acknowledged only for a later
 //! acknowledged one. So the sites keep a common point through a forced promotion.
 
-use super::{KeptSyncRow, MirrorPoint, MirrorRefusal, MirrorRole, PointHealth};
-use crate::access::SharedRow;
-use crate::command::ExpectedHead;
-use crate::row::{
-    Consistency, Counter, DeletedSnapshotRow, GroupedRow, SnapshotNameRow, SnapshotRow, VolumeRow,
-};
-use crate::snapshots::{self, NewSnapshot, PendingSnapshot};
-use crate::{Step, Tx, backups, namespace};
+use crate::access::rows::SharedRow;
+use crate::attach::ExpectedHead;
+use crate::layers::gc;
+use crate::mirrors::refusal::MirrorRefusal;
+use crate::mirrors::rows::{KeptSyncRow, MirrorPoint, MirrorRole, PointHealth};
+use crate::mirrors::{clock, store};
+use crate::nvme::rows::ExportedRow;
+use crate::row::Counter;
+use crate::snapshots::commands::{NewSnapshot, PendingSnapshot};
+use crate::snapshots::rows::{Consistency, GroupedRow, SnapshotNameRow, SnapshotRow};
+use crate::tx::Tx;
+use crate::volumes::namespace;
+use crate::volumes::rows::{DeletedSnapshotRow, VolumeRow};
+use crate::{Step, mirrors, snapshots, volumes};
 use ogee_common::id::{SnapshotGroupId, VolumeId, VolumeSnapshotId};
 
 /// The acknowledged point, and the latest ones that the peer may have.
@@ -25,7 +31,7 @@ pub(super) fn take(tx: &mut Tx<'_>, volume: VolumeId, now_unix_ms: u64) -> Step<
     let expected = ExpectedHead { layer: head.layer, seq, attached: None };
     let consistency = Consistency::Detached;
     let new = NewSnapshot { volume, name: None, expected, consistency, now_unix_ms };
-    let PendingSnapshot { id, row, layer } = snapshots::begin_on(tx, &new, None)?;
+    let PendingSnapshot { id, row, layer } = snapshots::commands::begin_on(tx, &new, None)?;
     tx.put(&row.layer, &layer);
     tx.put(&id, &row);
     Ok(id)
@@ -34,33 +40,33 @@ pub(super) fn take(tx: &mut Tx<'_>, volume: VolumeId, now_unix_ms: u64) -> Step<
 /// Makes a hidden snapshot the newest point of its volume, which must be primary.
 pub(super) fn add(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId, id: u64, unix_ms: u64) -> Step<()> {
     let taken: SnapshotRow = tx.get(&snapshot)?.ok_or(MirrorRefusal::Changed)?;
-    let mut row = super::of(tx, taken.volume)?;
+    let mut row = mirrors::of(tx, taken.volume)?;
     if row.role != MirrorRole::Primary || row.points.iter().any(|p| p.snapshot >= snapshot) {
         return Err(MirrorRefusal::Changed.into());
     }
-    super::clock::note_point(tx, unix_ms)?;
+    clock::note_point(tx, unix_ms)?;
     let health = PointHealth::Good;
     row.points.push(MirrorPoint { id, snapshot, unix_ms, health, is_shared: false });
     if row.points.len() > POINTS_MAX {
         row.points.remove(usize::from(row.points[0].is_shared));
     }
-    super::put(tx, taken.volume, &row)?;
-    snapshots::put(tx, snapshot, &tx.expect(&snapshot)?)
+    store::put(tx, taken.volume, &row)?;
+    gc::put_snapshot(tx, snapshot, &tx.expect(&snapshot)?)
 }
 
 pub(super) fn acknowledge(tx: &mut Tx<'_>, volume: VolumeId, point: u64) -> Step<()> {
-    let mut row = super::of(tx, volume)?;
+    let mut row = mirrors::of(tx, volume)?;
     let at = row.points.iter().rposition(|known| known.id == point);
     let Some(at) = at.filter(|_| !row.is_secondary()) else { return Ok(()) };
     row.points.drain(..at);
     row.points[0].is_shared = true;
-    super::put(tx, volume, &row)
+    store::put(tx, volume, &row)
 }
 
 /// Whether a sync may be written on top of a point.
 pub fn is_fit_base(tx: &Tx<'_>, point: &MirrorPoint) -> Step<bool> {
     let layer = tx.expect::<SnapshotRow>(&point.snapshot)?.layer;
-    Ok(point.health == PointHealth::Good && backups::below(tx, layer)?.is_none())
+    Ok(point.health == PointHealth::Good && volumes::backup_below(tx, layer)?.is_none())
 }
 
 /// Records that these snapshots share a consistency point.
@@ -92,7 +98,7 @@ pub(super) fn show(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<()
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
     volume.snapshots += 1;
     tx.put(&row.volume, &volume);
-    snapshots::put(tx, id, &row)
+    gc::put_snapshot(tx, id, &row)
 }
 
 /// A snapshot stays if somebody has shared or exported it, or has recovered it under another name.
@@ -104,9 +110,9 @@ pub(super) fn expire(tx: &mut Tx<'_>, id: VolumeSnapshotId, is_held: bool) -> St
         true => tx.put(&key, &KeptSyncRow { is_held, ..kept }),
         false => tx.delete::<KeptSyncRow>(&key),
     }
-    let is_used = tx.has::<SharedRow>(&id)? || tx.has::<crate::nvme::ExportedRow>(&key)?;
+    let is_used = tx.has::<SharedRow>(&id)? || tx.has::<ExportedRow>(&key)?;
     if row.name.starts_with(SYNC_PREFIX) && !is_used {
-        snapshots::hide(tx, id, row)?;
+        snapshots::commands::hide(tx, id, row)?;
     }
-    snapshots::reap(tx, id).map(drop)
+    snapshots::commands::reap(tx, id).map(drop)
 }

@@ -1,7 +1,5 @@
 //! Why a command about mirrors was refused.
 
-use crate::Halt;
-use crate::refusal::CommandRefusal;
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::owner::DiskId;
 use ogee_proto::MdsErrorKind;
@@ -120,11 +118,5 @@ impl MirrorRefusal {
 
     pub fn blocked(path: &str, why: impl Into<String>) -> Self {
         Self::Blocked { path: path.to_owned(), why: why.into() }
-    }
-}
-
-impl From<MirrorRefusal> for Halt {
-    fn from(refusal: MirrorRefusal) -> Self {
-        CommandRefusal::Mirror(refusal).into()
     }
 }

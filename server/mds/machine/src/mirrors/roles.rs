@@ -3,18 +3,28 @@
 //! The leader has checked what depends on the peer. Invariants: a volume that becomes writable
 //! holds exactly its newest point. No guest from before, on either site, resumes on it.
 
-use super::{MirrorRefusal, MirrorRole, MirrorRow, PointHealth, SecondaryHead, points, syncs};
-use crate::namespace::{self, NewVolume};
-use crate::origins::{self, LIVE};
-use crate::row::{Consistency, VolumeOptionsRow, VolumeRow};
-use crate::snapshots::{self, NewSnapshot};
-use crate::{
-    Step, Tx, access, attach, clones, deletion, migration, taking, tenants, unless_refused,
+use crate::access::tenants;
+use crate::attach::taking;
+use crate::mirrors::refusal::MirrorRefusal;
+use crate::mirrors::rows::{
+    KeptSyncRow, MirrorRole, MirrorRow, PointHealth, Received, SecondaryHead,
 };
+use crate::mirrors::{clock, eligibility, ending, heads, inheritance, points, selection, store};
+use crate::refusal::CommandRefusal;
+use crate::snapshots::clones;
+use crate::snapshots::commands::NewSnapshot;
+use crate::snapshots::rows::Consistency;
+use crate::tx::Tx;
+use crate::volumes::lifecycle::NewVolume;
+use crate::volumes::origins::LIVE;
+use crate::volumes::rows::{VolumeOptionsRow, VolumeRow};
+use crate::volumes::{adoption, deletion, namespace};
+use crate::{Step, access, attach, mirrors, nvme, snapshots, unless_refused};
 use ogee_common::id::{AttachEpoch, PoolId, VolumeId};
 use ogee_common::name::{REHEARSAL_LABEL, id_text};
 use ogee_common::owner::{DiskId, Origin, OwnerKind};
-use ogee_common::sim::{self, InjectedBug};
+use ogee_common::sim;
+use ogee_common::sim::InjectedBug;
 use serde::{Deserialize, Serialize};
 
 /// A volume's epochs jump by this much when it becomes writable. The copysets' fences then tell a
@@ -71,7 +81,7 @@ pub(super) fn change(
 ) -> Step<()> {
     let mut taken = vec![];
     for &ChangedMirror { volume: id, role, point } in &group.members {
-        let row = super::of(tx, id)?;
+        let row = mirrors::of(tx, id)?;
         if row.role != role || point.is_some_and(|point| point != row.current()) {
             return Err(MirrorRefusal::Changed.into());
         }
@@ -80,15 +90,19 @@ pub(super) fn change(
                 make_writable(tx, id, *accept_damage, now_unix_ms)?;
                 adopt(tx, id, row.disk, now_unix_ms)?;
                 assign(tx, id, &row)?;
-                super::inheritance::inherit(tx, id, &row, now_unix_ms)?;
-                super::put(tx, id, &promoted(row))?;
+                inheritance::inherit(tx, id, &row, now_unix_ms)?;
+                store::put(tx, id, &promoted(row))?;
             }
             RoleChange::Demote { takes } => {
                 end_guest(tx, id, *takes)?;
                 let snapshot = points::take(tx, id, now_unix_ms)?;
-                let now_ms = super::clock::of(tx)?.mirror_ms(now_unix_ms);
+                let now_ms = clock::of(tx)?.mirror_ms(now_unix_ms);
                 points::add(tx, snapshot, group.point, now_ms)?;
-                super::put(tx, id, &MirrorRow { role: MirrorRole::Demoted, ..super::of(tx, id)? })?;
+                store::put(
+                    tx,
+                    id,
+                    &MirrorRow { role: MirrorRole::Demoted, ..mirrors::of(tx, id)? },
+                )?;
                 taken.push(snapshot);
             }
             RoleChange::Resync { name, .. } if row.is_secondary() => {
@@ -97,7 +111,7 @@ pub(super) fn change(
             RoleChange::Resync { name, is_full } => {
                 let last = row.points.last().filter(|_| role == MirrorRole::Demoted);
                 points::show(tx, last.ok_or(MirrorRefusal::Changed)?.snapshot, name)?;
-                super::put(
+                store::put(
                     tx,
                     id,
                     &MirrorRow { may_be_replaced: true, needs_full_copy: *is_full, ..row },
@@ -111,16 +125,15 @@ pub(super) fn change(
                 rehearse(tx, id, name, now_unix_ms)?;
             }
             RoleChange::Stop { .. } if role == MirrorRole::Primary && row.is_selected => {
-                let path = super::path_of(tx, id)?;
-                let policy =
-                    super::selection::policy_for(tx, id, row.peer)?.unwrap_or(row.terms.policy);
+                let path = mirrors::path_of(tx, id)?;
+                let policy = eligibility::policy_for(tx, id, row.peer)?.unwrap_or(row.terms.policy);
                 return Err(MirrorRefusal::IsSelected { path, policy }.into());
             }
-            RoleChange::Stop { .. } if role == MirrorRole::Primary => super::end(tx, id)?,
+            RoleChange::Stop { .. } if role == MirrorRole::Primary => ending::end(tx, id)?,
             RoleChange::Stop { .. } if row.points.is_empty() => discard(tx, id)?,
             RoleChange::Stop { accept_damage } => {
                 make_writable(tx, id, *accept_damage, now_unix_ms)?;
-                super::end(tx, id)?;
+                ending::end(tx, id)?;
             }
         }
     }
@@ -133,10 +146,10 @@ fn repair(tx: &mut Tx<'_>, id: VolumeId, row: MirrorRow, name: &str, now_unix_ms
     let expected = attach::expected(tx, &tx.expect(&id)?)?;
     let consistency = Consistency::Detached;
     let new = NewSnapshot { volume: id, name: Some(name), expected, consistency, now_unix_ms };
-    snapshots::create(tx, &new)?;
+    snapshots::commands::create(tx, &new)?;
     // A sync that has begun as a copy of changes must neither commit nor resume as the full copy.
     let head = if row.holder().is_some() { SecondaryHead::Dirty } else { row.head };
-    super::put(tx, id, &MirrorRow { head, needs_full_copy: true, ..row })
+    store::put(tx, id, &MirrorRow { head, needs_full_copy: true, ..row })
 }
 
 pub(super) fn promoted(row: MirrorRow) -> MirrorRow {
@@ -150,14 +163,14 @@ pub(super) fn promoted(row: MirrorRow) -> MirrorRow {
         needs_full_copy: false,
         has_ended: false,
         // If it gives way later, it takes the peer's wrapping, whatever it has by then.
-        received: super::rows::Received { key: None, ..row.received },
+        received: Received { key: None, ..row.received },
         ..row
     }
 }
 
 fn require_sound(tx: &Tx<'_>, id: VolumeId, accept_damage: bool) -> Step<()> {
-    let row = super::of(tx, id)?;
-    let path = super::path_of(tx, id)?;
+    let row = mirrors::of(tx, id)?;
+    let path = mirrors::path_of(tx, id)?;
     match row.points.last() {
         None => Err(MirrorRefusal::NoSync { path }.into()),
         Some(last) if last.health == PointHealth::Damaged && !accept_damage => {
@@ -169,12 +182,12 @@ fn require_sound(tx: &Tx<'_>, id: VolumeId, accept_damage: bool) -> Step<()> {
 
 fn make_writable(tx: &mut Tx<'_>, id: VolumeId, accept_damage: bool, now_ms: u64) -> Step<()> {
     require_sound(tx, id, accept_damage)?;
-    let row = super::of(tx, id)?;
+    let row = mirrors::of(tx, id)?;
     if row.head != SecondaryHead::Clean && !sim::injected(InjectedBug::PromoteHalfSync) {
-        syncs::reset_head(tx, id, row.points.last().map(|last| last.snapshot))?;
+        heads::reset_head(tx, id, row.points.last().map(|last| last.snapshot))?;
     }
     // Only a later sync would release these.
-    for ((_, snapshot), kept) in tx.under::<super::KeptSyncRow>(&id)? {
+    for ((_, snapshot), kept) in tx.under::<KeptSyncRow>(&id)? {
         if kept.is_held {
             points::expire(tx, snapshot, false)?;
         }
@@ -190,9 +203,9 @@ fn make_writable(tx: &mut Tx<'_>, id: VolumeId, accept_damage: bool, now_ms: u64
 
 /// Gives a volume the disk id that it has at the other site, as after a restore.
 pub(super) fn adopt(tx: &mut Tx<'_>, id: VolumeId, disk: DiskId, now_unix_ms: u64) -> Step<()> {
-    if super::selection::disk_of(tx, id)? != disk {
-        origins::set(tx, id, LIVE, &Origin { disk, backup: 0, earlier: vec![], known_as: disk })?;
-        origins::adopt(tx, id, disk, now_unix_ms)?;
+    if selection::disk_of(tx, id)? != disk {
+        adoption::set(tx, id, LIVE, &Origin { disk, backup: 0, earlier: vec![], known_as: disk })?;
+        adoption::adopt(tx, id, disk, now_unix_ms)?;
     }
     Ok(())
 }
@@ -214,10 +227,10 @@ fn end_guest(tx: &mut Tx<'_>, id: VolumeId, takes: bool) -> Step<()> {
         return Err(MirrorRefusal::Changed.into());
     }
     if !takes {
-        crate::nvme::refuse(tx, id)?;
-        migration::refuse(&volume)?;
+        nvme::refuse(tx, id)?;
+        attach::refuse_during_migration(&volume)?;
         if let Some(attached) = &volume.attached {
-            let path = super::path_of(tx, id)?;
+            let path = mirrors::path_of(tx, id)?;
             return Err(MirrorRefusal::InUse { path, by: attached.holder() }.into());
         }
     }
@@ -229,20 +242,20 @@ fn end_guest(tx: &mut Tx<'_>, id: VolumeId, takes: bool) -> Step<()> {
 
 /// Where a rehearsal puts a volume's clone. That stays within the volume's tenant.
 pub fn rehearsal_path(tx: &Tx<'_>, id: VolumeId, name: &str) -> Step<String> {
-    let path = super::path_of(tx, id)?;
+    let path = mirrors::path_of(tx, id)?;
     if let Some(tenant) = tenants::at(tx, &path)? {
         return Ok(format!("{tenant}/{name}{}", &path[tenant.len()..]));
     }
     let clone = format!("{name}/{path}");
     if tenants::at(tx, &clone)?.is_some() {
         let why = "is a tenant; give the rehearsal another name";
-        return Err(crate::CommandRefusal::denied(&name, why).into());
+        return Err(CommandRefusal::denied(&name, why).into());
     }
     Ok(clone)
 }
 
 fn rehearse(tx: &mut Tx<'_>, id: VolumeId, name: &str, now_unix_ms: u64) -> Step<()> {
-    let (snapshot, _) = super::last_sync(tx, id)?.ok_or(MirrorRefusal::Changed)?;
+    let (snapshot, _) = mirrors::last_sync(tx, id)?.ok_or(MirrorRefusal::Changed)?;
     let path = rehearsal_path(tx, id, name)?;
     if unless_refused(namespace::volume(tx, &path))?.is_some() {
         return Err(MirrorRefusal::RehearsalTaken { path }.into());

@@ -1,11 +1,12 @@
 //! The rows of mirrors. Invariants and format as in [`crate::row`].
 
-use super::verification::Verification;
-use crate::row::{ParentRef, VolumeOptionsRow};
+use crate::layers::rows::ParentRef;
+use crate::volumes::rows::VolumeOptionsRow;
 use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::Labels;
 use ogee_common::owner::{DiskId, Owner};
-use ogee_proto::mds::{self, Keep, MirrorSyncStats, VolumeFilter, WrappedKey};
+use ogee_proto::mds;
+use ogee_proto::mds::{Keep, MirrorSyncStats, VolumeFilter, WrappedKey};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +41,7 @@ pub struct MirrorTerms {
 }
 
 /// An index of the policies that mirror, by name, because each new volume is compared with all of
-/// them. [`super::selection::row_for`] derives it from the policy.
+/// them. [`crate::mirrors::selection::row_for`] derives it from the policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorPolicyRow {
     pub peer: PeerId,
@@ -48,7 +49,7 @@ pub struct MirrorPolicyRow {
     pub volumes: Vec<VolumeId>,
     pub terms: MirrorTerms,
     /// Set if a promotion has made the policy. Its filter then selects only the volumes that were
-    /// created after this one. See [`super::inheritance`].
+    /// created after this one. See [`crate::mirrors::inheritance`].
     pub inherited_after: Option<VolumeId>,
 }
 
@@ -113,6 +114,43 @@ pub enum SecondaryHead {
     Dirty,
     /// `base`, or else zeros, with the changes up to `point` before `offset`, and some after it.
     Receiving { holder: u64, point: u64, base: Option<VolumeSnapshotId>, offset: u64 },
+}
+
+/// Where a secondary differs from its source.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Differences {
+    /// The total size of the blocks that differ.
+    pub bytes: u64,
+    pub first_offset: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verification {
+    /// The number of the running pass, or else of the next one.
+    pub pass: u64,
+    /// An admin has asked for this pass, so it is not rate-limited.
+    pub is_requested: bool,
+    /// Where the pass continues.
+    pub offset: u64,
+    /// What the pass has found so far.
+    pub found: Differences,
+    /// What the last whole pass has found, or a later one if that has already found more.
+    pub known: Differences,
+    /// When the last whole pass ended; 0 if there was none.
+    pub finished_unix_ms: u64,
+}
+
+impl Verification {
+    /// Abandons the running pass. Slices that are still being compared will be ignored.
+    pub(super) fn restarted(self, is_requested: bool) -> Self {
+        Self { pass: self.pass + 1, is_requested, offset: 0, found: Differences::default(), ..self }
+    }
+
+    /// For a secondary that was copied anew, or has just become one. A pass is then due at once.
+    pub(super) fn reset(self) -> Self {
+        let restarted = self.restarted(self.is_requested);
+        Self { known: Differences::default(), finished_unix_ms: 0, ..restarted }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

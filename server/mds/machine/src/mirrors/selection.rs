@@ -4,12 +4,19 @@
 //! peer loses its access at once. A changed policy reaches the volumes page by page. No peer is
 //! served until that sweep is over.
 
-use super::{MirrorPolicyRow, MirrorRefusal, MirrorRole, MirrorRow, MirrorSweepRow, MirrorTerms};
-use crate::origins::{self, LIVE, OriginRow};
-use crate::row::{LayerSnapshotRow, SnapshotRow, VolumeRow};
-use crate::tenants::{self, TenantRow};
-use crate::{Step, Tx, info, layers, namespace, peers};
-use ogee_common::id::{PeerId, VolumeId};
+use crate::access::rows::TenantRow;
+use crate::access::{peers, tenants};
+use crate::mirrors::eligibility::Policies;
+use crate::mirrors::refusal::MirrorRefusal;
+use crate::mirrors::rows::{MirrorPolicyRow, MirrorRole, MirrorRow, MirrorSweepRow, MirrorTerms};
+use crate::mirrors::{eligibility, ending, store};
+use crate::snapshots::rows::{LayerSnapshotRow, SnapshotRow};
+use crate::tx::Tx;
+use crate::volumes::origins::LIVE;
+use crate::volumes::rows::{OriginRow, VolumeRow};
+use crate::volumes::{namespace, origins};
+use crate::{Step, cluster, layers, mirrors};
+use ogee_common::id::VolumeId;
 use ogee_common::name::{Labels, REHEARSAL_LABEL, is_staging};
 use ogee_common::owner::{DiskId, OwnerKind};
 use ogee_proto::mds::{PolicySpec, VolumeFilter};
@@ -20,8 +27,6 @@ use std::collections::BTreeSet;
 /// Each new volume is compared with all policies.
 pub(super) const POLICIES_MAX: u32 = 256;
 const VOLUMES_AT_ONCE: usize = 256;
-
-type Policies = [(String, MirrorPolicyRow)];
 
 /// Updates the [`MirrorPolicyRow`] of a policy that is created, changed or deleted. `old` is the
 /// name that it had, and `new` is what it has become.
@@ -109,7 +114,7 @@ pub(crate) fn follow(tx: &mut Tx<'_>) -> Step<()> {
         }
     }
     for id in tx.changed_keys::<MirrorRow>() {
-        if super::role_of(&before, id)? != super::role_of(tx, id)? {
+        if mirrors::role_of(&before, id)? != mirrors::role_of(tx, id)? {
             changed.insert(id);
         }
     }
@@ -119,7 +124,7 @@ pub(crate) fn follow(tx: &mut Tx<'_>) -> Step<()> {
 
 /// The id by which guests know a volume.
 pub fn disk_of(tx: &Tx<'_>, volume: VolumeId) -> Step<DiskId> {
-    let native = DiskId { cluster: info::cluster(tx)?, volume, snapshot: None };
+    let native = DiskId { cluster: cluster::id(tx)?, volume, snapshot: None };
     Ok(origins::adopted(tx, volume, LIVE)?.unwrap_or(native))
 }
 
@@ -145,21 +150,6 @@ impl MirrorPolicyRow {
     }
 }
 
-/// Whether a policy for this peer selects a volume. A deleted one goes by the path that it had.
-pub(super) fn is_selected_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<bool> {
-    Ok(policy_for(tx, id, peer)?.is_some())
-}
-
-/// The name of such a policy.
-pub(super) fn policy_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<Option<String>> {
-    let Some(volume) = tx.get::<VolumeRow>(&id)? else { return Ok(None) };
-    let path =
-        if volume.is_deleted() { volume.name.clone() } else { namespace::path_of(tx, &volume)? };
-    let mut policies = tx.all::<MirrorPolicyRow>()?.into_iter();
-    let found = policies.find(|(_, it)| it.peer == peer && it.selects(id, &path, &volume.labels));
-    Ok(found.map(|(name, _)| name))
-}
-
 /// Refuses a policy that would not do what it seems to do for a volume that it selects. `old` is the
 /// policy that it replaces. Checks a page of volumes, and returns where the next begins.
 pub fn check_volumes(
@@ -182,7 +172,7 @@ pub fn check_volumes(
                     && row.peer != policy.peer
                     && !old.is_some_and(selects) =>
             {
-                let peer = super::require_peer(tx, row.peer)?.name;
+                let peer = mirrors::require_peer(tx, row.peer)?.name;
                 return Err(MirrorRefusal::HasOtherPeer { path, peer }.into());
             }
             _ => {}
@@ -206,7 +196,7 @@ fn check_parent(
     let Some(row) = row else { return Ok(()) };
     let parent = namespace::path_of(tx, &row)?;
     if !policy.selects(parent_id, &parent, &row.labels)
-        && !super::templates::may_travel(tx, snapshot, policy.peer)?
+        && !eligibility::may_travel(tx, snapshot, policy.peer)?
     {
         return Err(MirrorRefusal::ParentNotSelected { path, parent }.into());
     }
@@ -220,7 +210,7 @@ fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
     if known.as_ref().map_or(policies.is_empty(), |row| row.role != MirrorRole::Primary) {
         return Ok(());
     }
-    let Some(volume) = tx.get::<VolumeRow>(&id)? else { return super::end(tx, id) };
+    let Some(volume) = tx.get::<VolumeRow>(&id)? else { return ending::end(tx, id) };
     let is_deleted = volume.is_deleted();
     let path = if is_deleted { volume.name.clone() } else { namespace::path_of(tx, &volume)? };
     let disk = disk_of(tx, id)?;
@@ -236,9 +226,11 @@ fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
     let mut row = match known.clone().filter(stays) {
         Some(row) => row,
         None => {
-            super::end(tx, id)?;
+            ending::end(tx, id)?;
             match matching.first() {
-                Some(policy) if !is_deleted && super::by_disk(tx, policy.peer, disk)?.is_none() => {
+                Some(policy)
+                    if !is_deleted && mirrors::by_disk(tx, policy.peer, disk)?.is_none() =>
+                {
                     MirrorRow::new(policy.peer, disk, MirrorRole::Primary)
                 }
                 _ => return Ok(()),
@@ -250,7 +242,7 @@ fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
         row.terms = policy.terms_for(&path, &volume.labels);
     }
     row.group = group_of(tx, &volume, disk, &row.terms)?;
-    if known.as_ref() == Some(&row) { Ok(()) } else { super::put(tx, id, &row) }
+    if known.as_ref() == Some(&row) { Ok(()) } else { store::put(tx, id, &row) }
 }
 
 /// A tenant can name any VM as an owner. The tenant's name and the strong hash keep its volume out

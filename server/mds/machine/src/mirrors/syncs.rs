@@ -4,21 +4,26 @@
 //! volume out of a sync deletes the sync's row, so the commit is for all volumes or none. The
 //! source chooses no id, replaces no other volume, and deletes no snapshot.
 
-use super::points::{self, SYNC_PREFIX};
-use super::templates::{self, CARRIER_PREFIX};
-use super::{
-    KeptSyncRow, MirrorPoint, MirrorRefusal, MirrorRole, MirrorRow, OpenSyncRow, PointHealth,
-    SecondaryHead, SecondarySettingsRow, SourceTemplate, SourceVolume, SyncHeader, TemplateRow,
+use crate::access::{peers, tenants};
+use crate::layers::rows::{FilledRow, LayerRow};
+use crate::layers::{filling, gc};
+use crate::mirrors::eligibility::CARRIER_PREFIX;
+use crate::mirrors::points::SYNC_PREFIX;
+use crate::mirrors::refusal::MirrorRefusal;
+use crate::mirrors::rows::{
+    KeptSyncRow, MirrorPoint, MirrorRole, MirrorRow, OpenSyncRow, PointHealth, SecondaryHead,
+    SecondarySettingsRow, SourceTemplate, SourceVolume, SyncHeader, TemplateRow,
 };
-use crate::namespace::{self, NewVolume};
-use crate::row::{
-    Counter, FilledRow, LayerRow, PurgedVolumeRow, SnapshotRow, VolumeOptionsRow, VolumeRow,
-};
-use crate::{
-    Step, Tx, backups, clones, encryption, filled, layers, options, origins, peers, taking,
-    tenants, unless_refused,
-};
-use ogee_common::id::{LayerId, PoolId, VolumeId, VolumeSnapshotId};
+use crate::mirrors::{clock, heads, points, roles, store, templates};
+use crate::outcome::{BegunSync, CommonBase, SyncCopy};
+use crate::row::Counter;
+use crate::snapshots::rows::SnapshotRow;
+use crate::tx::Tx;
+use crate::volumes::lifecycle::NewVolume;
+use crate::volumes::rows::{PurgedVolumeRow, VolumeOptionsRow, VolumeRow};
+use crate::volumes::{encryption, lifecycle, namespace, options, origins};
+use crate::{Step, layers, mirrors, pool_moves, snapshots, unless_refused, volumes};
+use ogee_common::id::{PoolId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::{Labels, VolumePath, id_text};
 use ogee_common::owner::DiskId;
 use ogee_proto::key::data_key_of;
@@ -47,39 +52,6 @@ pub struct NewSync {
     pub running: BTreeSet<u64>,
 }
 
-/// What the worker must copy for one volume. `snapshot` and `base` are ids at the source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SyncCopy {
-    pub volume: VolumeId,
-    pub snapshot: u64,
-    pub base: u64,
-    pub size_bytes: u64,
-    pub data_key: u64,
-    pub offset: u64,
-    /// The volume may differ from the base, so the source must send all data.
-    pub is_full: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BegunSync {
-    /// No data had changed, so the sync is already committed.
-    Unchanged(Vec<VolumeId>),
-    Copy {
-        holder: u64,
-        copies: Vec<SyncCopy>,
-        is_template: bool,
-    },
-    /// Another group is copying a template that this one needs.
-    Waits,
-}
-
-/// A snapshot that both sites have, with its id on each.
-#[derive(Clone, Copy)]
-struct CommonBase {
-    local: VolumeSnapshotId,
-    at_source: u64,
-}
-
 pub(super) fn begin(tx: &mut Tx<'_>, sync: &NewSync, now_unix_ms: u64) -> Step<BegunSync> {
     let NewSync { holder, header, .. } = sync;
     peers::require_paired(tx, header.peer)?;
@@ -95,12 +67,12 @@ pub(super) fn begin(tx: &mut Tx<'_>, sync: &NewSync, now_unix_ms: u64) -> Step<B
     let mut open = OpenSyncRow { header: header.clone(), volumes: vec![], template: None };
     let mut copies = vec![];
     for (source, base) in sync.volumes.iter().zip(bases) {
-        let id = match super::by_disk(tx, header.peer, source.disk)? {
+        let id = match mirrors::by_disk(tx, header.peer, source.disk)? {
             Some((id, _)) => id,
             None => create(tx, header, source, base, now_unix_ms)?,
         };
         become_secondary(tx, id, header, source.base, now_unix_ms)?;
-        let row = super::of(tx, id)?;
+        let row = mirrors::of(tx, id)?;
         if source.base != header.point || row.current() != header.point || row.needs_full_copy {
             copies.push(prepare(tx, id, source, base, *holder, header.point)?);
         }
@@ -119,7 +91,7 @@ pub(super) fn begin(tx: &mut Tx<'_>, sync: &NewSync, now_unix_ms: u64) -> Step<B
 fn check(tx: &Tx<'_>, sync: &NewSync, source: &SourceVolume) -> Step<()> {
     let blocked = |why: String| Err(MirrorRefusal::blocked(&source.path, why).into());
     namespace::check_size(0, source.size_bytes, source.options.sector_bytes)?;
-    let Some((id, row)) = super::by_disk(tx, sync.header.peer, source.disk)? else {
+    let Some((id, row)) = mirrors::by_disk(tx, sync.header.peer, source.disk)? else {
         let Some(DiskId { volume, .. }) = origins::native(tx, source.disk)? else { return Ok(()) };
         let is_alive = tx.has::<VolumeRow>(&volume)? && !tx.has::<PurgedVolumeRow>(&volume)?;
         if is_alive || volume.0 > tx.last_id(Counter::Volume)? {
@@ -146,7 +118,7 @@ fn check(tx: &Tx<'_>, sync: &NewSync, source: &SourceVolume) -> Step<()> {
     if !may_follow || sync.expected.get(&source.disk).copied().unwrap_or(0) != row.current() {
         return Err(MirrorRefusal::Fenced.into());
     }
-    if crate::pool_moves::of(tx, id)?.is_some() {
+    if pool_moves::of(tx, id)?.is_some() {
         return blocked("it is being moved to another pool here".to_owned());
     }
     if !templates::is_like(tx, id, &source.options)? {
@@ -164,7 +136,7 @@ fn base_for<'s>(
     header: &SyncHeader,
     source: &'s SourceVolume,
 ) -> Step<(Option<CommonBase>, Option<&'s SourceTemplate>)> {
-    let known = super::by_disk(tx, header.peer, source.disk)?;
+    let known = mirrors::by_disk(tx, header.peer, source.disk)?;
     if source.base != 0 {
         return match known.as_ref().and_then(|(_, row)| row.point(source.base)) {
             Some(point) if points::is_fit_base(tx, point)? => {
@@ -188,7 +160,7 @@ fn base_for<'s>(
             && snapshot.seq >= layer.salvaged_at
             && layers::lost_copysets(tx, snapshot.layer, &layer)?.is_empty()
             && templates::is_like(tx, snapshot.volume, &source.options)?
-            && backups::below(tx, snapshot.layer)?.is_none();
+            && volumes::backup_below(tx, snapshot.layer)?.is_none();
         return Ok((fits.then_some(CommonBase { local, at_source: template.snapshot }), missing));
     }
     Ok((None, missing))
@@ -210,23 +182,23 @@ fn begin_template(
         ..clone.clone()
     };
     namespace::check_size(0, source.size_bytes, source.options.sector_bytes)?;
-    if let Some((id, row)) = super::by_disk(tx, header.peer, template.id)? {
+    if let Some((id, row)) = mirrors::by_disk(tx, header.peer, template.id)? {
         if row.group != header.group && sync.running.contains(&row.group) {
             return Ok(BegunSync::Waits);
         }
         let has_base = matches!(row.head,
             SecondaryHead::Receiving { base: own, .. } if own == base.map(|base| base.local));
         if !has_base || !templates::is_like(tx, id, &source.options)? {
-            super::roles::discard(tx, id)?;
+            roles::discard(tx, id)?;
         }
     }
-    let id = match super::by_disk(tx, header.peer, template.id)? {
+    let id = match mirrors::by_disk(tx, header.peer, template.id)? {
         Some((id, _)) => id,
         None => create(tx, header, &source, base, now_unix_ms)?,
     };
-    let mut row = MirrorRow { group: header.group, ..super::of(tx, id)? };
+    let mut row = MirrorRow { group: header.group, ..mirrors::of(tx, id)? };
     row.received.offer_unix_ms = now_unix_ms;
-    super::put(tx, id, &row)?;
+    store::put(tx, id, &row)?;
     // A template never changes, so it needs no point of its own.
     let copies = vec![prepare(tx, id, &source, base, *holder, 0)?];
     let template = Some(template.clone());
@@ -246,7 +218,7 @@ fn pool_for(tx: &Tx<'_>, header: &SyncHeader, source: &SourceVolume) -> Step<Poo
             return Ok(pool);
         }
     }
-    let peer = super::require_peer(tx, header.peer)?.name;
+    let peer = mirrors::require_peer(tx, header.peer)?.name;
     let why = format!("there is no pool {} here: ogee peer set {peer} --pool POOL", names[0]);
     Err(MirrorRefusal::blocked(&source.path, why).into())
 }
@@ -275,27 +247,27 @@ fn create(
     let id = match base {
         Some(base) => {
             let parent: SnapshotRow = tx.expect(&base.local)?;
-            let layer = clones::layer_on(tx, VolumeId(0), &parent)?;
+            let layer = snapshots::layer_on(tx, VolumeId(0), &parent)?;
             let new = NewVolume { pool: layer.pool, ..new };
-            let (id, child) = namespace::insert(tx, new, |volume| LayerRow { volume, ..layer })?;
-            layers::join_parent(tx, child, id, parent.as_parent())?;
+            let (id, child) = lifecycle::insert(tx, new, |volume| LayerRow { volume, ..layer })?;
+            gc::join_parent(tx, child, id, parent.as_parent())?;
             id
         }
         None => {
             let pool = pool_for(tx, header, source)?;
-            namespace::insert(tx, NewVolume { pool, ..new }, |id| layers::first(id, pool))?.0
+            lifecycle::insert(tx, NewVolume { pool, ..new }, |id| layers::first(id, pool))?.0
         }
     };
     row.group = header.group;
     row.terms = source.terms.clone();
     row.generation = source.generation;
     row.received.key = source.options.key.clone();
-    super::put(tx, id, &row)?;
+    store::put(tx, id, &row)?;
     if !row.is_template()
         && let Some(why) = follow_name(tx, id, header, source)?
-        && super::path_of(tx, id)? == path
+        && mirrors::path_of(tx, id)? == path
     {
-        let peer = super::require_peer(tx, header.peer)?.name;
+        let peer = mirrors::require_peer(tx, header.peer)?.name;
         let why = format!("{why}; choose a place: ogee peer set {peer} --folder FOLDER");
         return Err(MirrorRefusal::blocked(&source.path, why).into());
     }
@@ -310,7 +282,7 @@ fn become_secondary(
     base: u64,
     now_ms: u64,
 ) -> Step<()> {
-    let mut row = super::of(tx, id)?;
+    let mut row = mirrors::of(tx, id)?;
     let Some(last) = row.points.last().copied().filter(|_| !row.is_secondary()) else {
         return Ok(());
     };
@@ -328,7 +300,7 @@ fn become_secondary(
     let head = SecondaryHead::Dirty;
     let role = MirrorRole::Secondary;
     let verification = row.verification.reset().restarted(false);
-    super::put(tx, id, &MirrorRow { role, head, may_be_replaced: false, verification, ..row })
+    store::put(tx, id, &MirrorRow { role, head, may_be_replaced: false, verification, ..row })
 }
 
 fn keep(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, interval_seconds: u32, unix_ms: u64) {
@@ -366,34 +338,6 @@ fn discount_gap(tx: &mut Tx<'_>, id: VolumeId, last_unix_ms: u64, now_unix_ms: u
     Ok(())
 }
 
-/// Fences a worker that has the volume, and sets the volume's size.
-fn take_head(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64) -> Step<()> {
-    let mut volume = VolumeRow { size_bytes, ..tx.expect(&id)? };
-    taking::end_attach(tx, &mut volume)?;
-    tx.put(&id, &volume);
-    Ok(())
-}
-
-/// Gives a secondary a new head that holds `base`, or else zeros. Nothing waits for a former worker
-/// to be fenced, because nobody will read what it writes.
-pub(super) fn reset_head(
-    tx: &mut Tx<'_>,
-    id: VolumeId,
-    base: Option<VolumeSnapshotId>,
-) -> Step<()> {
-    let mut volume = VolumeRow { attached: None, ..tx.expect(&id)? };
-    volume.outdate_guests();
-    let old = volume.layer;
-    if let Some(base) = base {
-        clones::rebase_head(tx, (id, volume), &tx.expect(&base)?)?;
-    } else {
-        volume.layer = LayerId(tx.next_id(Counter::Layer)?);
-        tx.put(&volume.layer, &layers::first(id, volume.pool));
-        tx.put(&id, &volume);
-    }
-    clones::leave_head(tx, old, false)
-}
-
 fn prepare(
     tx: &mut Tx<'_>,
     id: VolumeId,
@@ -402,7 +346,7 @@ fn prepare(
     holder: u64,
     point: u64,
 ) -> Step<SyncCopy> {
-    let row = super::of(tx, id)?;
+    let row = mirrors::of(tx, id)?;
     let base = common.map(|base| base.local);
     let offset = match row.head {
         SecondaryHead::Receiving { point: begun, base: on, offset, .. }
@@ -416,15 +360,15 @@ fn prepare(
         {
             0
         }
-        _ => reset_head(tx, id, base).map(|()| 0)?,
+        _ => heads::reset_head(tx, id, base).map(|()| 0)?,
     };
     // After a rollback to a smaller size, the copy zeroes the rest. The volume may grow again.
     let base_bytes =
         base.map(|id| tx.expect::<SnapshotRow>(&id)).transpose()?.map(|s| s.size_bytes);
-    take_head(tx, id, source.size_bytes.max(base_bytes.unwrap_or(0)))?;
+    heads::take_head(tx, id, source.size_bytes.max(base_bytes.unwrap_or(0)))?;
     let head = SecondaryHead::Receiving { holder, point, base, offset };
     let is_full = row.needs_full_copy;
-    super::put(tx, id, &MirrorRow { head, ..row })?;
+    store::put(tx, id, &MirrorRow { head, ..row })?;
     Ok(SyncCopy {
         volume: id,
         snapshot: source.snapshot,
@@ -477,16 +421,16 @@ pub(super) fn commit(
     let snapshot = seal(tx, *carrier, source.size_bytes, now_unix_ms)?;
     let row = TemplateRow { id: template.id, offered_for: None, received_unix_ms: now_unix_ms };
     templates::pin(tx, snapshot, peer, &row)?;
-    super::roles::discard(tx, *carrier)?;
+    roles::discard(tx, *carrier)?;
     templates::reunite(tx, peer, template)
 }
 
 /// Takes a hidden snapshot of what has been copied.
 fn seal(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64, unix_ms: u64) -> Step<VolumeSnapshotId> {
-    take_head(tx, id, size_bytes)?;
+    heads::take_head(tx, id, size_bytes)?;
     let layer = tx.expect::<VolumeRow>(&id)?.layer;
     if !tx.has::<FilledRow>(&layer)? {
-        filled::mark(tx, layer, size_bytes)?;
+        filling::mark(tx, layer, size_bytes)?;
     }
     points::take(tx, id, unix_ms)
 }
@@ -500,8 +444,8 @@ fn publish(
 ) -> Step<()> {
     let header = &sync.header;
     let name = format!("{SYNC_PREFIX}{}-{}", header.date, tx.last_id(Counter::Snapshot)? + 1);
-    super::clock::note_point(tx, header.unix_ms)?;
-    let clock = super::clock::of(tx)?;
+    clock::note_point(tx, header.unix_ms)?;
+    let clock = clock::of(tx)?;
     let mut taken = vec![];
     for (id, source) in &sync.volumes {
         let mut row = tx.get(id)?.filter(MirrorRow::is_secondary).ok_or(MirrorRefusal::Fenced)?;
@@ -554,7 +498,7 @@ fn publish(
         let remark = follow_name(tx, *id, header, source)?;
         row.received.remark = before_break(tx, *id, now_unix_ms)?.or(remark).unwrap_or_default();
         follow_settings(tx, *id, &mut row, source)?;
-        super::put(tx, *id, &row)?;
+        store::put(tx, *id, &row)?;
     }
     points::tie(tx, &taken)
 }
@@ -620,7 +564,7 @@ pub fn spare_suffix(id: VolumeId) -> String {
 
 fn try_rename(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<bool> {
     Ok(VolumePath::parse(path).is_ok()
-        && unless_refused(namespace::rename(tx, &id_text(id.0), path, true))?.is_some())
+        && unless_refused(lifecycle::rename(tx, &id_text(id.0), path, true))?.is_some())
 }
 
 /// Gives a secondary the path that it has at the source. Says why, if it keeps another.
@@ -630,10 +574,10 @@ fn follow_name(
     header: &SyncHeader,
     source: &SourceVolume,
 ) -> Step<Option<String>> {
-    let is_from_peer = super::of(tx, id)?.is_from_peer;
+    let is_from_peer = mirrors::of(tx, id)?.is_from_peer;
     let folder = Some(settings(tx, header)?.folder).filter(|it| is_from_peer && !it.is_empty());
     let wanted = folder.as_ref().map_or(source.path.clone(), |it| format!("{it}/{}", source.path));
-    let present = super::path_of(tx, id)?;
+    let present = mirrors::path_of(tx, id)?;
     if present == wanted {
         return Ok(None);
     }

@@ -4,13 +4,18 @@
 //! real volume is a secondary too, the snapshot moves there. Invariant: a peer can name only the
 //! templates that it has sent or was offered.
 
-use super::{MirrorRefusal, MirrorRow, SourceTemplate, TemplateIdRow, TemplateRow, points};
-use crate::access::SharedRow;
-use crate::row::{
-    ChildRow, EntryRow, LayerRow, LayerSnapshotRow, ParentRef, PurgedVolumeRow, SnapshotNameRow,
-    SnapshotRow, VolumeOptionsRow, VolumeRow,
-};
-use crate::{Step, Tx, deletion, info, layers, namespace, options, snapshots};
+use crate::layers::gc;
+use crate::layers::rows::{ChildRow, LayerRow, ParentRef};
+use crate::mirrors::eligibility::CARRIER_PREFIX;
+use crate::mirrors::refusal::MirrorRefusal;
+use crate::mirrors::rows::{MirrorRow, SourceTemplate, TemplateIdRow, TemplateRow};
+use crate::mirrors::{eligibility, points};
+use crate::snapshots::rows::{LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
+use crate::tx::Tx;
+use crate::volumes::namespace::ROOT;
+use crate::volumes::options;
+use crate::volumes::rows::{EntryRow, VolumeOptionsRow, VolumeRow};
+use crate::{Step, cluster, layers, mirrors};
 use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::owner::DiskId;
 use ogee_proto::key::data_key_of;
@@ -21,14 +26,12 @@ pub const TEMPLATES_MAX: usize = 8;
 const CHILDREN_SEARCHED_MAX: usize = 64;
 /// How long a template that has arrived waits for its first clone.
 const WAITS_MS: u64 = 86_400_000;
-/// Begins the name of a volume that receives a template.
-pub(super) const CARRIER_PREFIX: &str = ".template-";
 
 /// The templates that a mirrored snapshot reads through, nearest first. They include snapshots of
 /// its own volume, so that a template and its volume share their data at the secondary too.
 pub fn of(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Vec<VolumeSnapshotId>> {
     let top: SnapshotRow = tx.get(&snapshot)?.ok_or(MirrorRefusal::Changed)?;
-    let mirror = super::of(tx, top.volume)?;
+    let mirror = mirrors::of(tx, top.volume)?;
     let mut found = vec![];
     if mirror.terms.flatten_clones {
         return Ok(found);
@@ -42,7 +45,7 @@ pub fn of(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Vec<VolumeSnapshotId>
             let is_parent = seq == at.seq && volume != above;
             let is_read = seq <= at.seq && id != snapshot;
             let is_template = is_parent || is_read && has_mirrored_clone(tx, id, mirror.peer)?;
-            if is_template && may_travel(tx, id, mirror.peer)? {
+            if is_template && eligibility::may_travel(tx, id, mirror.peer)? {
                 found.push(id);
             }
         }
@@ -50,27 +53,6 @@ pub fn of(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Vec<VolumeSnapshotId>
     }
     found.truncate(TEMPLATES_MAX);
     Ok(found)
-}
-
-/// Whether a peer may read a snapshot for the sake of its clones. To select a clone is not enough,
-/// because its guest may have erased secrets that the snapshot still holds.
-///
-/// A template that arrived without its volume has already been released for mirroring by its
-/// source, and nobody here can select or share it. It may travel to any peer, so that its clones
-/// are still clones at a site that replaces the source.
-pub fn may_travel(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId) -> Step<bool> {
-    let volume = tx.expect::<SnapshotRow>(&id)?.volume;
-    Ok(tx.has::<SharedRow>(&id)?
-        || is_purged_carrier(tx, volume)?
-        || tx.get::<TemplateRow>(&(id, peer))?.is_some_and(|row| row.received_unix_ms > 0)
-        || tx.get::<MirrorRow>(&volume)?.is_some_and(|mirror| mirror.peer == peer)
-        || super::selection::is_selected_for(tx, volume, peer)?)
-}
-
-/// Whether a volume exists only to hold a template that has arrived from a peer.
-fn is_purged_carrier(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
-    Ok(tx.has::<PurgedVolumeRow>(&volume)?
-        && tx.expect::<VolumeRow>(&volume)?.name.starts_with(CARRIER_PREFIX))
 }
 
 fn has_mirrored_clone(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId) -> Step<bool> {
@@ -94,9 +76,9 @@ fn has_mirrored_clone(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId) -> Step<b
 pub(super) fn offer(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId) -> Step<()> {
     for template in of(tx, snapshot)? {
         let clone = tx.expect::<SnapshotRow>(&snapshot)?.volume;
-        let peer = super::of(tx, clone)?.peer;
+        let peer = mirrors::of(tx, clone)?.peer;
         let volume = tx.expect::<SnapshotRow>(&template)?.volume;
-        let id = DiskId { cluster: info::cluster(tx)?, volume, snapshot: Some(template) };
+        let id = DiskId { cluster: cluster::id(tx)?, volume, snapshot: Some(template) };
         let new = TemplateRow { id, offered_for: None, received_unix_ms: 0 };
         let row = tx.get(&(template, peer))?.unwrap_or(new);
         pin(tx, template, peer, &TemplateRow { offered_for: Some(clone), ..row })?;
@@ -134,7 +116,7 @@ pub fn abandoned(tx: &Tx<'_>, now_unix_ms: u64) -> Step<Vec<VolumeId>> {
     let is_abandoned =
         |row: MirrorRow| row.is_template() && row.received.offer_unix_ms + WAITS_MS < now_unix_ms;
     let mut found = vec![];
-    for (_, entry) in tx.under::<EntryRow>(&(namespace::ROOT, CARRIER_PREFIX.to_owned()))? {
+    for (_, entry) in tx.under::<EntryRow>(&(ROOT, CARRIER_PREFIX.to_owned()))? {
         if let EntryRow::Volume(id) = entry
             && tx.get(&id)?.is_some_and(is_abandoned)
         {
@@ -149,7 +131,7 @@ pub(super) fn release(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId, peer: PeerId)
     let row: TemplateRow = tx.expect(&(snapshot, peer))?;
     tx.delete::<TemplateRow>(&(snapshot, peer));
     tx.delete::<TemplateIdRow>(&(peer, row.id.to_string()));
-    tx.get(&snapshot)?.map_or(Ok(()), |row| snapshots::put(tx, snapshot, &row))
+    tx.get(&snapshot)?.map_or(Ok(()), |row| gc::put_snapshot(tx, snapshot, &row))
 }
 
 /// Whether a volume can share layers with one that has these options.
@@ -161,18 +143,19 @@ pub(super) fn is_like(tx: &Tx<'_>, volume: VolumeId, other: &VolumeOptionsRow) -
 /// Moves a template that has arrived into the secondary of its volume, if there is one.
 pub(super) fn reunite(tx: &mut Tx<'_>, peer: PeerId, template: &SourceTemplate) -> Step<()> {
     let Some(id) = find(tx, peer, template.id)? else { return Ok(()) };
-    let Some((home, mirror)) = super::by_disk(tx, peer, template.disk)? else { return Ok(()) };
+    let Some((home, mirror)) = mirrors::by_disk(tx, peer, template.disk)? else { return Ok(()) };
     let mut row: SnapshotRow = tx.expect(&id)?;
     let carrier = row.volume;
     let layer: LayerRow = tx.expect(&row.layer)?;
-    let is_carried = is_purged_carrier(tx, carrier)? && row.hidden && layer.snapshots == 1;
+    let is_carried =
+        eligibility::is_purged_carrier(tx, carrier)? && row.hidden && layer.snapshots == 1;
     let fits = mirror.is_secondary()
         && tx.expect::<VolumeRow>(&home)?.pool == layer.pool
         && is_like(tx, home, &options::of(tx, carrier)?)?;
     if !is_carried || !fits {
         return Ok(());
     }
-    layers::change_volume(tx, row.layer, home)?;
+    gc::change_volume(tx, row.layer, home)?;
     tx.delete::<SnapshotNameRow>(&(carrier, row.name.clone()));
     tx.put(&(home, row.name.clone()), &SnapshotNameRow(id));
     row.volume = home;
@@ -195,5 +178,5 @@ pub(super) fn reunite(tx: &mut Tx<'_>, peer: PeerId, template: &SourceTemplate) 
         volume.first_layer = layer;
     }
     tx.put(&home, &volume);
-    deletion::forget_if_unused(tx, carrier)
+    gc::forget_volume_if_unused(tx, carrier)
 }

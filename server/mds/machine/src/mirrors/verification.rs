@@ -6,48 +6,12 @@
 //! only after a whole pass without one, or when the volume has been copied anew. Findings never
 //! change any data.
 
-use super::{MirrorRow, PointHealth};
-use crate::row::SnapshotRow;
-use crate::{Step, Tx};
+use crate::Step;
+use crate::mirrors::rows::{Differences, MirrorRow, PointHealth, Verification};
+use crate::snapshots::rows::SnapshotRow;
+use crate::tx::Tx;
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
-
-/// Where a secondary differs from its source.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Differences {
-    /// The total size of the blocks that differ.
-    pub bytes: u64,
-    pub first_offset: u64,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verification {
-    /// The number of the running pass, or else of the next one.
-    pub pass: u64,
-    /// An admin has asked for this pass, so it is not rate-limited.
-    pub is_requested: bool,
-    /// Where the pass continues.
-    pub offset: u64,
-    /// What the pass has found so far.
-    pub found: Differences,
-    /// What the last whole pass has found, or a later one if that has already found more.
-    pub known: Differences,
-    /// When the last whole pass ended; 0 if there was none.
-    pub finished_unix_ms: u64,
-}
-
-impl Verification {
-    /// Abandons the running pass. Slices that are still being compared will be ignored.
-    pub(super) fn restarted(self, is_requested: bool) -> Self {
-        Self { pass: self.pass + 1, is_requested, offset: 0, found: Differences::default(), ..self }
-    }
-
-    /// For a secondary that was copied anew, or has just become one. A pass is then due at once.
-    pub(super) fn reset(self) -> Self {
-        let restarted = self.restarted(self.is_requested);
-        Self { known: Differences::default(), finished_unix_ms: 0, ..restarted }
-    }
-}
 
 /// A range that a worker has compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,15 +3,18 @@
 //! Invariants: each of them is registered, and its certificate reaches the volume. So being a
 //! gateway gives no new right. The owner is one of them.
 
-use super::{NvmeExportRow, NvmeGatewayRow, NvmeRefusal, begin_holding, name_of, store};
+use crate::limits::NVME_PATHS_MAX;
+use crate::nvme::owners::begin_holding;
+use crate::nvme::refusal::NvmeRefusal;
+use crate::nvme::rows::{NvmeExportRow, NvmeGatewayRow};
+use crate::nvme::{name_of, store};
 use crate::row::Counter;
-use crate::{Step, Tx, access};
+use crate::tx::Tx;
+use crate::{Step, access};
 use ogee_common::id::{NvmeExportId, NvmeGatewayId, VolumeId};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-/// Gateways of one export. Each costs every host several connections.
-pub const PATHS_MAX: usize = 8;
 const PATHS_BY_DEFAULT: usize = 4;
 /// The ranges together stay below 0xfff0, where the reserved controller ids begin.
 const RANGES: u8 = 63;
@@ -75,7 +78,7 @@ pub(super) fn pin_paths(
     row: &mut NvmeExportRow,
     wanted: &BTreeSet<NvmeGatewayId>,
 ) -> Step<()> {
-    if wanted.len() > PATHS_MAX {
+    if wanted.len() > NVME_PATHS_MAX {
         return Err(NvmeRefusal::TooManyPaths.into());
     }
     for id in wanted {

@@ -1,7 +1,6 @@
 //! Why a command about an NVMe export or gateway is refused.
 
-use super::{HOSTS_MAX, PATHS_MAX};
-use crate::{CommandRefusal, Halt};
+use crate::limits::{NVME_HOSTS_MAX, NVME_PATHS_MAX};
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Serialize};
 
@@ -48,9 +47,9 @@ pub enum NvmeRefusal {
     GatewayRuns(String),
     #[error("another gateway is called {0}; give this one another --nvme-name")]
     GatewayTaken(String),
-    #[error("an export has at most {HOSTS_MAX} hosts")]
+    #[error("an export has at most {NVME_HOSTS_MAX} hosts")]
     TooManyHosts,
-    #[error("an export has at most {PATHS_MAX} gateways")]
+    #[error("an export has at most {NVME_PATHS_MAX} gateways")]
     TooManyPaths,
     #[error("there are {0} exports, the limit; see: ogee nvme ls")]
     TooManyExports(u64),
@@ -95,11 +94,5 @@ impl NvmeRefusal {
             | Self::TooManyExports(_)
             | Self::TooManyGateways(_) => MdsErrorKind::Limit,
         }
-    }
-}
-
-impl From<NvmeRefusal> for Halt {
-    fn from(refusal: NvmeRefusal) -> Self {
-        CommandRefusal::Nvme(refusal).into()
     }
 }

@@ -1,7 +1,8 @@
 //! The rows of NVMe exports and gateways, and their copy in each node's memory.
 
-use super::{HOSTS_MAX, NvmeRefusal};
-use crate::row::Counter;
+use crate::limits::NVME_HOSTS_MAX;
+use crate::nvme::refusal::NvmeRefusal;
+use crate::row::{Counter, CounterRow};
 use crate::tx::{RowError, Tx};
 use ogee_common::id::{NvmeExportId, NvmeGatewayId, VolumeId, VolumeSnapshotId};
 use ogee_common::nvme::{ChapSecrets, Nqn};
@@ -26,7 +27,7 @@ pub struct NvmeExportRow {
     pub created_unix_ms: u64,
     pub shared: bool,
     pub hosts: BTreeMap<Nqn, NvmeHost>,
-    /// The first [`HOSTS_MAX`] that were removed under this `nqn`, or by the change that chose it.
+    /// The first [`NVME_HOSTS_MAX`] that were removed under this `nqn`, or by the change that chose it.
     pub former_hosts: BTreeSet<Nqn>,
     /// `former_hosts` is incomplete: there were more, or a recovery may have lost some.
     pub has_unknown_former_hosts: bool,
@@ -53,7 +54,7 @@ impl NvmeExportRow {
     pub(super) fn remove_hosts(&mut self, is_removed: impl Fn(&Nqn, &NvmeHost) -> bool) {
         self.hosts.retain(|nqn, host| {
             let goes = is_removed(nqn, host);
-            if goes && self.former_hosts.len() < HOSTS_MAX {
+            if goes && self.former_hosts.len() < NVME_HOSTS_MAX {
                 self.former_hosts.insert(nqn.clone());
             } else if goes {
                 self.has_unknown_former_hosts = true;
@@ -65,7 +66,7 @@ impl NvmeExportRow {
     /// It is neither a present nor a former host. Never true once `former_hosts` is full.
     pub(super) fn is_unknown_host(&self, host: &Nqn) -> bool {
         let former = &self.former_hosts;
-        !self.hosts.contains_key(host) && !former.contains(host) && former.len() < HOSTS_MAX
+        !self.hosts.contains_key(host) && !former.contains(host) && former.len() < NVME_HOSTS_MAX
     }
 
     /// A removed host keeps its queued writes, and keeps reconnecting. They are stale once another
@@ -156,7 +157,7 @@ impl NvmeRowsUpdate {
     /// `None` if it changes nothing. A recovery may change only the revision.
     pub(crate) fn of(tx: &Tx<'_>) -> Result<Option<Self>, RowError> {
         let is_revision = |counter: u8| counter == Counter::NvmeRevision as u8;
-        if !tx.changed_keys::<crate::row::CounterRow>().any(is_revision)
+        if !tx.changed_keys::<CounterRow>().any(is_revision)
             && tx.changed_keys::<NvmeGatewayRow>().next().is_none()
         {
             return Ok(None);

@@ -3,17 +3,22 @@
 //! Invariants: the volume and its snapshots keep their ids and all that hangs on those. No layer
 //! changes its pool or its parent. So clones of the volume read on, from a purged volume.
 
-use super::{
-    PoolMoveRefusal, PoolMoveRow, SnapshotCopyRow, fail, forget, held, layers_of, purge_target,
-    snapshots_of, steps,
-};
-use crate::origins::OriginRow;
-use crate::row::{
-    DeletedSnapshotRow, LayerRow, LayerSnapshotRow, PoolRow, ServiceTaskRow, ServiceTaskState,
-    SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
-};
-use crate::service_tasks::{self, ServiceTaskHolder};
-use crate::{CommandOutcome, Step, Tx, holds, namespace, snapshots};
+use crate::attach::holds;
+use crate::layers::rows::LayerRow;
+use crate::outcome::CommandOutcome;
+use crate::placement::rows::PoolRow;
+use crate::pool_moves::cleanup::{forget, purge_target};
+use crate::pool_moves::failure::fail;
+use crate::pool_moves::refusal::PoolMoveRefusal;
+use crate::pool_moves::rows::{PoolMoveRow, SnapshotCopyRow};
+use crate::pool_moves::{held, layers_of, progress, snapshots_of};
+use crate::service_tasks::ServiceTaskHolder;
+use crate::service_tasks::rows::{ServiceTaskRow, ServiceTaskState};
+use crate::snapshots::rows::{LayerSnapshotRow, SnapshotNameRow, SnapshotRow, SnapshotState};
+use crate::tx::Tx;
+use crate::volumes::namespace;
+use crate::volumes::rows::{DeletedSnapshotRow, OriginRow, VolumeRow};
+use crate::{Step, service_tasks, snapshots};
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSeq, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
 
@@ -36,10 +41,10 @@ pub struct Finish {
 /// Fails with `InUse` if the target may differ from the volume, or like [`held`].
 pub(super) fn finish(tx: &mut Tx<'_>, report: &Finish, now_unix_ms: u64) -> Step {
     let (id, row) = held(tx, report.holder)?;
-    let step = steps::next(tx, report.holder, report.epoch)?;
+    let step = progress::next(tx, report.holder, report.epoch)?;
     let is_last = step.is_attached && step.waits_for.is_empty() && step.snapshot == 0;
     if !is_last || !step.is_marked || row.base != Some(report.base) {
-        return PoolMoveRefusal::Changed.refuse();
+        return Err(PoolMoveRefusal::Changed.into());
     }
     let mut volume: VolumeRow = tx.expect(&id)?;
     let new_head = tx.expect::<VolumeRow>(&row.target)?.layer;
@@ -58,7 +63,7 @@ pub fn repeat(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow, now_unix_ms: u64
         if !tx.has::<SnapshotCopyRow>(&snapshot)? {
             tx.clear::<DeletedSnapshotRow>(&snapshot)?;
             if !original.hidden {
-                snapshots::hide(tx, snapshot, original)?;
+                snapshots::commands::hide(tx, snapshot, original)?;
             }
         }
     }
@@ -107,7 +112,7 @@ fn end_task(
         total: copied_bytes,
         ..tx.expect(&row.task)?
     };
-    service_tasks::ended(tx, row.task, task, now_unix_ms)
+    service_tasks::commands::ended(tx, row.task, task, now_unix_ms)
 }
 
 fn exchange(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow) -> Step<()> {

@@ -1,24 +1,26 @@
 //! The relations of tenants, service tasks, policies, mirrors, pool moves and NVMe exports.
 
-use super::{Checked, Counts, Rows, require};
-use crate::access::SharedRow;
-use crate::mirrors::{
+use crate::access::rows::{PeerKeysRow, PeerRow, SharedRow, TenantRow, TenantUsage};
+use crate::mirrors::rows::{
     MirrorGroupRow, MirrorPolicyRow, MirrorRole, MirrorRow, MirroredDiskRow, OpenSyncRow,
     SecondaryHead, SecondarySettingsRow, TemplateIdRow, TemplateRow,
 };
-use crate::namespace::ROOT;
-use crate::nvme::{ExportedRow, NvmeExportRow, NvmeGatewayRow, VACANT};
-use crate::origins::LIVE;
-use crate::peers::{PeerKeysRow, PeerRow};
-use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
-use crate::row::{
-    DeletedVolumeRow, DirectoryRow, EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow,
-    PolicyNameRow, PolicyProgressRow, PolicyRow, PurgedVolumeRow, QueuedTaskRow, RunPageRow,
-    ServiceTaskKeyRow, ServiceTaskRow, SiteTasksRow, SnapshotRow, TaskTenantRow, TenantTasksRow,
-    Track, VolumeRow,
+use crate::nvme::VACANT;
+use crate::nvme::rows::{ExportedRow, NvmeExportRow, NvmeGatewayRow};
+use crate::policies::rows::{
+    PolicyNameRow, PolicyProgressRow, PolicyRow, RunPageRow, SiteTasksRow, Track,
 };
+use crate::pool_moves::rows::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
+use crate::relations::reader::{Checked, Counts, Rows, require};
 use crate::service_tasks::queue_key;
-use crate::tenants::{TenantRow, TenantUsage};
+use crate::service_tasks::rows::{
+    EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskKeyRow,
+    ServiceTaskRow, TaskTenantRow, TenantTasksRow,
+};
+use crate::snapshots::rows::SnapshotRow;
+use crate::volumes::namespace::ROOT;
+use crate::volumes::origins::LIVE;
+use crate::volumes::rows::{DeletedVolumeRow, DirectoryRow, PurgedVolumeRow, VolumeRow};
 use ogee_common::id::{DirectoryId, ServiceTaskId};
 use ogee_common::name::{is_temporary_snapshot, policy_of_snapshot};
 use ogee_proto::Work;

@@ -1,14 +1,21 @@
 //! The relations of layers, their tasks, and the pools and copysets that store them.
 
-use super::{Checked, Counts, Rows, require};
-use crate::failover::FailoverRow;
-use crate::nvme::NvmeExportRow;
-use crate::row::{
-    ChunkserverRow, ChunkserverUuidRow, CopysetRow, Counter, CounterRow, DeletedLayersRow,
-    FlattenRow, HostedRow, LayerRow, LostCopysetRow, MoveRow, OutRow, PolicyRow, PoolNameRow,
-    PoolRow, RecoveryRow, RetiredRow, Row, SalvageRow, SegmentRow, ServiceTaskRow, SnapshotRow,
-    SnapshotState, TaskEffect, TaskRow, TaskTodoRow, VolumeRow,
+use crate::chunkservers::rows::{ChunkserverRow, ChunkserverUuidRow};
+use crate::cluster::rows::RecoveryRow;
+use crate::layers::rows::{
+    DeletedLayersRow, FlattenRow, LayerRow, SegmentRow, TaskEffect, TaskRow, TaskTodoRow,
 };
+use crate::nvme::rows::NvmeExportRow;
+use crate::placement::rows::{
+    AcceptedRiskRow, CopysetRow, FailoverRow, HostedRow, LostCopysetRow, MoveRow, OutRow,
+    PoolNameRow, PoolRow, RetiredRow, SalvageRow,
+};
+use crate::policies::rows::PolicyRow;
+use crate::relations::reader::{Checked, Counts, Rows, require};
+use crate::row::{Counter, CounterRow, Row};
+use crate::service_tasks::rows::ServiceTaskRow;
+use crate::snapshots::rows::{SnapshotRow, SnapshotState};
+use crate::volumes::rows::VolumeRow;
 use ogee_common::id::LayerId;
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
 use std::collections::BTreeSet;
@@ -126,7 +133,7 @@ pub(super) fn replicas(rows: &Rows<'_>) -> Checked {
     rows.belong_to::<OutRow, ChunkserverRow>()?;
     rows.belong_to::<MoveRow, CopysetRow>()?;
     rows.belong_to::<FailoverRow, CopysetRow>()?;
-    rows.belong_to::<crate::pools::AcceptedRiskRow, crate::row::PoolRow>()?;
+    rows.belong_to::<AcceptedRiskRow, PoolRow>()?;
     rows.belong_to::<SalvageRow, CopysetRow>()?;
     // A metadata recovery takes the members from replicas that may be behind, and those members
     // may be on chunkservers that the copy does not know.

@@ -1,18 +1,21 @@
 //! The relations of folders, volumes and snapshots.
 
-use super::{Checked, Counts, Rows, require};
-use crate::access::{SharedRow, VolumeAccessRow};
-use crate::deletion::DELETED;
-use crate::encryption::FormerKeysRow;
-use crate::mirrors::{KeptSyncRow, MirrorRow, SyncAliasRow, TemplateRow};
-use crate::namespace::ROOT;
-use crate::origins::{LIVE, OriginRow};
-use crate::pool_moves::{MovePinRow, MoveTargetRow};
-use crate::row::{
-    BackupRow, ChildRow, DeletedSnapshotRow, DeletedVolumeRow, DirectoryRow, EntryRow, FilledRow,
-    FormerAncestryRow, GroupedRow, LayerRow, LayerSnapshotRow, ProtectionRow, PurgedVolumeRow,
-    SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState, TemporaryRow, TrashTimeRow,
-    UnsettledRow, VolumeOptionsRow, VolumeRow,
+use crate::access::rows::{SharedRow, VolumeAccessRow};
+use crate::layers::rows::{ChildRow, FilledRow, FormerAncestryRow, LayerRow};
+use crate::mirrors::rows::{KeptSyncRow, MirrorRow, SyncAliasRow, TemplateRow};
+use crate::policies::rows::ProtectionRow;
+use crate::pool_moves::rows::{MovePinRow, MoveTargetRow};
+use crate::relations::reader::{Checked, Counts, Rows, require};
+use crate::snapshots::rows::{
+    GroupedRow, LayerSnapshotRow, SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState,
+    TemporaryRow, UnsettledRow,
+};
+use crate::volumes::deletion::DELETED;
+use crate::volumes::namespace::ROOT;
+use crate::volumes::origins::LIVE;
+use crate::volumes::rows::{
+    BackupRow, DeletedSnapshotRow, DeletedVolumeRow, DirectoryRow, EntryRow, FormerKeysRow,
+    OriginRow, PurgedVolumeRow, TrashTimeRow, VolumeOptionsRow, VolumeRow,
 };
 use ogee_common::id::VolumeSnapshotId;
 use std::collections::BTreeSet;

@@ -1,14 +1,21 @@
 //! [`MoveWorker`]: the commands of a pool move's worker, without its data.
 
 use super::{TestMachine, create_pool, open, register, registration};
-use crate::command::{Command, CommandOutcome, Registration};
-use crate::namespace::VolumeSelector;
-use crate::pool_moves::PoolMoveCommand;
-use crate::pool_moves::steps::{self, Advance};
+use crate::command::Command;
+use crate::layers::rows::TaskTodoRow;
+use crate::outcome::CommandOutcome;
+use crate::placement::rows::CopysetRow;
+use crate::placement::topology::Registration;
+use crate::pool_moves;
+use crate::pool_moves::commands::PoolMoveCommand;
+use crate::pool_moves::steps::Advance;
 use crate::pool_moves::switch::Finish;
 use crate::refusal::CommandRefusal;
-use crate::row::{Consistency, CopysetRow, TaskTodoRow, VolumeRow};
-use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder};
+use crate::service_tasks::ServiceTaskHolder;
+use crate::service_tasks::commands::ServiceTaskCommand;
+use crate::snapshots::rows::Consistency;
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::rows::VolumeRow;
 use ogee_common::id::{AttachEpoch, ChunkserverId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::id_text;
 use ogee_proto::mds::PoolMoveStep;
@@ -87,7 +94,7 @@ impl MoveWorker {
         loop {
             let &mut Self { holder, epoch, .. } = self;
             self.report(b, copied, catch_up);
-            let step = b.read(|tx| steps::next(tx, holder, epoch));
+            let step = b.read(|tx| pool_moves::progress::next(tx, holder, epoch));
             if step.is_attached {
                 return step;
             }

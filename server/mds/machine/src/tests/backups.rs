@@ -1,14 +1,21 @@
 //! Volumes that have backing backups: what inherits it, what is refused meanwhile, and where their
 //! segments lie.
 
-use crate::command::{Command, CommandOutcome, Grant};
-use crate::namespace::VolumeSelector;
+use crate::access::withdrawals;
+use crate::command::Command;
+use crate::layers::filled;
+use crate::outcome::{CommandOutcome, Grant};
+use crate::placement::rows::SalvageRow;
+use crate::placement::salvage::SalvageCommand;
 use crate::refusal::CommandRefusal;
-use crate::row::{BackupRow, Consistency, SalvageRow, ServiceTaskState, VolumeOptionsRow};
-use crate::salvage::SalvageCommand;
-use crate::service_tasks::{self, ServiceTaskCommand};
+use crate::service_tasks::commands::ServiceTaskCommand;
+use crate::service_tasks::rows::ServiceTaskState;
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, MoveWorker, TestMachine, volume};
-use crate::{attach, backups, filled, layers};
+use crate::volumes::backups;
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::rows::{BackupRow, VolumeOptionsRow};
+use crate::{attach, layers, service_tasks, volumes};
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex, VolumeSnapshotId};
 use ogee_proto::Work;
 
@@ -75,7 +82,7 @@ fn lazy(b: &mut TestMachine, path: &str) -> LayerId {
 
 fn below(b: &TestMachine, path: &str) -> Option<LayerId> {
     let layer = b.row(path).1.layer;
-    b.read(|tx| backups::below(tx, layer)).map(|(layer, _)| layer)
+    b.read(|tx| volumes::backup_below(tx, layer)).map(|(layer, _)| layer)
 }
 
 fn placed(b: &TestMachine, path: &str) -> Vec<(u32, CopysetId)> {
@@ -213,7 +220,7 @@ fn a_grant_has_ancestry_and_backup_of_one_state() {
     let grants = [
         granted(&mut b, "a"),
         granted(&mut b, "c"),
-        b.read(|tx| attach::read_only(tx, "a", Some("s"))),
+        b.read(|tx| attach::commands::read_only(tx, "a", Some("s"))),
     ];
     for grant in &grants {
         assert_eq!(grant.backup, on);
@@ -291,7 +298,7 @@ fn a_lazy_clone_reads_only_its_own_backup_and_is_complete_after_its_ancestors() 
     assert_eq!(granted(&mut b, "vm").backup, None);
     let head = b.row("vm").1.layer;
     assert_eq!(b.read(|tx| filled::nearest(tx, head)).map(|row| row.origin), Some(vm));
-    let withdrawals = b.read(|tx| crate::access::withdrawals(tx, 0));
+    let withdrawals = b.read(|tx| withdrawals::all(tx, 0));
     assert_eq!(withdrawals, None, "the guests of a site would each need a ticket per completion");
 }
 

@@ -2,9 +2,10 @@
 //! `OGEE_CLONE_CYCLES` sets their number (`make test-all ONLY=clone-cycles`).
 
 use crate::command::Command;
-use crate::row::Consistency;
+use crate::layers;
+use crate::layers::tasks;
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, TestMachine};
-use crate::{layers, tasks};
 use ogee_common::id::{CopysetId, LayerId};
 
 /// Clones that are made together, and then deleted in another order.

@@ -1,10 +1,13 @@
 //! What the copy engine and its callers ask the state machine.
 
 use crate::command::Command;
-use crate::row::{Consistency, CopysetRow, LayerRow, TaskKind};
-use crate::salvage::{DeadCopyset, SalvageCommand};
+use crate::layers;
+use crate::layers::rows::{LayerRow, TaskKind};
+use crate::layers::tasks;
+use crate::placement::rows::CopysetRow;
+use crate::placement::salvage::{DeadCopyset, SalvageCommand};
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::TestMachine;
-use crate::{layers, tasks};
 use ogee_common::id::CopysetId;
 
 #[test]

@@ -4,12 +4,14 @@ use super::options::create_with;
 use super::replacement::{replace, stage};
 use crate::attach::{Applicant, AttachWay};
 use crate::command::Command;
-use crate::encryption::{FORMER_KEYS_MAX, former_keys, has_former_keys, key_of};
-use crate::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
-use crate::row::{Consistency, VolumeOptionsRow};
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, TestMachine, tool};
-use crate::trash::{TICK_MS_MAX, TrashCommand, clock_ms};
+use crate::volumes::TICK_MS_MAX;
+use crate::volumes::encryption::{FORMER_KEYS_MAX, former_keys, has_former_keys, key_of};
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::rows::VolumeOptionsRow;
+use crate::volumes::trash::TrashCommand;
 use ogee_proto::mds::WrappedKey;
 
 pub(super) fn wrapped(data_key: u64, fingerprint: u64) -> WrappedKey {
@@ -76,7 +78,10 @@ fn no_number_of_rekeys_destroys_a_wrapping_before_the_trash_would() {
     rekey(&mut b, "a", wrapped(1, 1)).expect("the way back stays open");
     for _ in 0..2 {
         assert_eq!(b.read(|tx| former_keys(tx, volume))[0], wrapped(1, 0));
-        let tick = TrashCommand::Tick { from_ms: b.read(clock_ms), by_ms: TICK_MS_MAX };
+        let tick = TrashCommand::Tick {
+            from_ms: b.read(crate::volumes::trash_clock_ms),
+            by_ms: TICK_MS_MAX,
+        };
         b.run(Command::Trash(tick)).expect("tick");
     }
     assert!(!b.read(has_former_keys));

@@ -2,7 +2,7 @@
 
 use crate::command::{Command, Envelope};
 use crate::test_machine::{GIB, TestMachine};
-use crate::trash::TrashCommand;
+use crate::volumes::trash::TrashCommand;
 use crate::{MdsMachine, SharedRows};
 use ogee_common::id::Term;
 use ogee_disk::meta::{

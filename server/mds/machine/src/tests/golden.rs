@@ -3,42 +3,97 @@
 //! or command is needed then.
 
 use super::encryption::wrapped;
-use crate::access::{
-    AccessCommand, MemberRow, SharedRow, UsedInvitationRow, VolumeAccessRow, WithdrawalRow,
+use crate::access::commands::AccessCommand;
+use crate::access::host_groups;
+use crate::access::invitations::ShownInvitation;
+use crate::access::rows::{
+    FormerTenantRow, HostGroupsRow, InvitationRow, InvitersRow, MemberRow, SharedRow, TenantRow,
+    TenantUsage, TrashUsage, UsedInvitationRow, VolumeAccessRow, WithdrawalRow,
 };
-use crate::attach::{Applicant, AttachWay};
-use crate::command::RollbackPart;
-use crate::command::{
-    COMMAND_VERSION, Command, CommandOutcome, Envelope, ExpectedHead, GroupPart, decode_answer,
-    encode_answer,
+use crate::attach::rows::{AttachRow, MigrationRow};
+use crate::attach::{Applicant, AttachWay, ExpectedHead};
+use crate::chunkservers::disks::DiskCommand;
+use crate::chunkservers::identity::{Claim, IdentityCommand};
+use crate::chunkservers::maintenance::MaintenanceCommand;
+use crate::chunkservers::rows::{
+    ChunkserverRow, ChunkserverUuidRow, DiskRow, IdentityRow, MaintenanceRow, NodeMark,
+    NodeMarksRow, ScrubOrderRow,
 };
-use crate::disks::{DiskCommand, DiskRow};
-use crate::encryption::{FormerKey, FormerKeysRow};
-use crate::events::Severity;
-use crate::events::{EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem};
-use crate::failover::{FailoverChange, FailoverRow, FailoverStep};
-use crate::identity::{Claim, IdentityCommand, NodeMark, NodeMarksRow};
-use crate::invitations::{InvitationRow, InvitersRow, ShownInvitation};
+use crate::cluster::events::{
+    EventChange, EventRow, OpenProblemsRow, RecordedDeletion, RecordedProblem, Severity,
+};
+use crate::cluster::nodes::NodeCommand;
+use crate::cluster::rows::{
+    ClusterRow, LeadRow, LevelRow, MdsNodeRow, MetadataVersion, MetricsRow, OutdatedRow,
+    RecoveryRow, VersionRow,
+};
+use crate::codec::COMMAND_VERSION;
+use crate::command::{Command, Envelope, decode_answer, encode_answer};
 use crate::key::KeyPart;
-use crate::maintenance::{MaintenanceCommand, MaintenanceRow};
-use crate::mirrors;
-use crate::namespace::VolumeSelector;
-use crate::nodes::NodeCommand;
-use crate::policies::PolicyCommand;
-use crate::pools::PoolCommand;
+use crate::layers::rows::{
+    ChildRow, DeletedLayersRow, FilledRow, FlattenRow, FormerAncestryRow, Hold, LayerRow,
+    ParentRef, SegmentRow, TaskEffect, TaskKind, TaskRow, TaskTodoRow,
+};
+use crate::mirrors::clock;
+use crate::mirrors::commands::MirrorCommand;
+use crate::mirrors::rows::Differences;
+use crate::mirrors::rows::{
+    KeptSyncRow, MirrorGroupRow, MirrorPoint, MirrorPolicyRow, MirrorRole, MirrorRow,
+    MirrorSweepRow, MirrorTerms, MirroredDiskRow, OpenSyncRow, PointHealth, Received,
+    SecondaryHead, SecondarySettingsRow, SourceTemplate, SourceVolume, SyncAliasRow, SyncHeader,
+    TemplateIdRow, TemplateRow,
+};
+use crate::mirrors::syncs::NewSync;
+use crate::mirrors::verification;
+use crate::mirrors::verification::VerifiedSlice;
+use crate::nvme::rows::ExportedRow;
+use crate::outcome::CommandOutcome;
+use crate::placement::failover::{FailoverChange, FailoverStep};
+use crate::placement::pools::PoolCommand;
+use crate::placement::rows::{
+    AcceptedRiskRow, CopysetRow, FailoverRow, FallbackRow, HostedRow, LostChunkserverRow,
+    LostCopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow, PoolRow, RebalanceLimitRow,
+    RebalancePausedRow, ReplicaRow, RetiredRow, SalvageRow, Survivor,
+};
+use crate::placement::salvage::{DeadCopyset, SalvageCommand};
+use crate::policies::commands::PolicyCommand;
+use crate::policies::rows::{
+    LastTurn, PolicyNameRow, PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, Run,
+    RunFailure, RunPageRow, RunTask, SiteTasksRow, Track,
+};
+use crate::policies::runs::NewRun;
+use crate::pool_moves::rows::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
 use crate::recovery::RecoveryCommand;
+use crate::recovery::rows::StagedRow;
 use crate::refusal::CommandRefusal;
-use crate::repositories::{RepositoryCommand, RepositoryRow, RepositorySecretsRow};
-use crate::row::*;
-use crate::runs::NewRun;
-use crate::salvage::{DeadCopyset, SalvageCommand};
-use crate::scrubs::ScrubOrderRow;
-use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
-use crate::tenants::{FormerTenantRow, TenantRow};
+use crate::repositories::RepositoryCommand;
+use crate::repositories::rows::{RepositoryRow, RepositorySecretsRow};
+use crate::row::Row;
+use crate::row::{AppliedRow, Counter, CounterRow, RequestOrderRow, RequestRow};
+use crate::service_tasks::commands::ServiceTaskCommand;
+use crate::service_tasks::rows::{
+    EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskKeyRow,
+    ServiceTaskRow, TaskTenantRow, TenantTasksRow,
+};
+use crate::service_tasks::{ServiceTaskHolder, TaskEnd};
+use crate::snapshots::clones::RollbackPart;
+use crate::snapshots::groups::GroupPart;
+use crate::snapshots::rows::{
+    Consistency, GroupMember, GroupedRow, LayerSnapshotRow, SnapshotGroupRow, SnapshotNameRow,
+    SnapshotRow, SnapshotState, TemporaryRow, UnsettledRow,
+};
+use crate::tables::TABLES;
 use crate::test_machine::backup_of;
 use crate::test_machine::registration;
-use crate::trash::TrashCommand;
 use crate::tx::{decode_row, encode_row};
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::replacement::{Replacement, StagedContent};
+use crate::volumes::rows::{
+    AdopterRow, BackupRow, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow,
+    EntryRow, FormerKey, FormerKeysRow, OriginRow, PurgedVolumeRow, Retention, TrashClockRow,
+    TrashTimeRow, VolumeOptionsRow, VolumeRow,
+};
+use crate::volumes::trash::{TrashCommand, TrashEntry};
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PolicyId, PoolId, ReplicaId,
     SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
@@ -100,7 +155,7 @@ fn layer_row() -> LayerRow {
         dropping: false,
         salvaged_at: VolumeSeq(13),
         lineage: Some(LayerId(3)),
-        hold: Some(crate::holds::Hold { token: 5, epoch: AttachEpoch(2), attached: None }),
+        hold: Some(Hold { token: 5, epoch: AttachEpoch(2), attached: None }),
     }
 }
 
@@ -131,7 +186,7 @@ fn volume_row() -> VolumeRow {
         boot: AttachEpoch(2),
         migrations: 3,
         owner: applicant().owner,
-        migration: Some(crate::row::MigrationRow {
+        migration: Some(MigrationRow {
             from: AttachEpoch(3),
             holder: 6,
             client: 78,
@@ -288,7 +343,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&"h".to_owned(), &MaintenanceRow { until_unix_ms: 1000, is_shutdown: true });
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(&(), &MetricsRow(true));
-    l.row(&PoolId(1), &crate::pools::AcceptedRiskRow);
+    l.row(&PoolId(1), &AcceptedRiskRow);
     let (target, failed_backups) = super::notify::golden_rows();
     l.row(&"n".to_owned(), &target);
     l.row(&(), &failed_backups);
@@ -346,7 +401,7 @@ fn service_task_rows(l: &mut Lines) {
         ended_unix_ms: 1002,
         key: Some([7; 16]),
     };
-    use ServiceTaskState as S;
+    use crate::service_tasks::rows::ServiceTaskState as S;
     for (id, state) in [S::Queued, S::Running, S::Cancelling, S::Done, S::Failed, S::Cancelled]
         .into_iter()
         .enumerate()
@@ -529,14 +584,14 @@ fn commands() -> Vec<Command> {
         Command::EndHold { volume, token: 5 },
         Command::BeginMigration { volume, to: applicant(), boot: Some(epoch), replaces: Some(6) },
         Command::HandOverVolume { path, to: applicant().owner, only_if_free: true },
-        Command::ReplaceContent(crate::replacement::Replacement {
+        Command::ReplaceContent(Replacement {
             volume,
             source: VolumeId(9),
             name: "b".into(),
             size_bytes: 1 << 30,
             keep_ms: Some(300),
         }),
-        Command::StageContent(crate::replacement::StagedContent {
+        Command::StageContent(StagedContent {
             volume,
             path: "b".into(),
             base: Some(VolumeSnapshotId(3)),
@@ -650,7 +705,7 @@ fn other_commands() -> impl Iterator<Item = Command> {
         .chain([Command::RecordProblems { problems: vec![problem()] }])
         .chain([Command::RecordDeletion(RecordedDeletion { kind: "k".into(), text: "t".into() })])
         .chain([Command::Trash(TrashCommand::Evict {
-            items: [(7, crate::trash::TrashEntry::Volume(VolumeId(300)))].into(),
+            items: [(7, TrashEntry::Volume(VolumeId(300)))].into(),
             full_disk: Some(ChunkserverId(2)),
         })])
 }
@@ -706,8 +761,8 @@ fn trash_commands() -> [TrashCommand; 8] {
 
 const MIRROR_PEER: ogee_common::id::PeerId = ogee_common::id::PeerId(300);
 
-fn mirror_policy() -> mirrors::MirrorPolicyRow {
-    let terms = mirrors::MirrorTerms {
+fn mirror_policy() -> MirrorPolicyRow {
+    let terms = MirrorTerms {
         policy: "dr".into(),
         interval_seconds: 10,
         together: true,
@@ -716,14 +771,14 @@ fn mirror_policy() -> mirrors::MirrorPolicyRow {
     };
     let filter = Some(Default::default());
     let (volumes, inherited_after) = (vec![VolumeId(2)], Some(VolumeId(3)));
-    mirrors::MirrorPolicyRow { peer: MIRROR_PEER, filter, volumes, terms, inherited_after }
+    MirrorPolicyRow { peer: MIRROR_PEER, filter, volumes, terms, inherited_after }
 }
 
-fn mirror_sync() -> mirrors::OpenSyncRow {
+fn mirror_sync() -> OpenSyncRow {
     let [disk, id] = ["2", "2@3"].map(|end| format!("00000000000000ab-{end}").parse().unwrap());
     let template =
-        mirrors::SourceTemplate { id, disk, name: Some("v1".into()), size_bytes: 512, snapshot: 3 };
-    let source = mirrors::SourceVolume {
+        SourceTemplate { id, disk, name: Some("v1".into()), size_bytes: 512, snapshot: 3 };
+    let source = SourceVolume {
         disk,
         path: "t/a".into(),
         tenant: Some("t".into()),
@@ -741,7 +796,7 @@ fn mirror_sync() -> mirrors::OpenSyncRow {
         went_back: true,
         templates: vec![template.clone()],
     };
-    let header = mirrors::SyncHeader {
+    let header = SyncHeader {
         peer: MIRROR_PEER,
         group: 8,
         point: 9,
@@ -749,11 +804,10 @@ fn mirror_sync() -> mirrors::OpenSyncRow {
         offer_unix_ms: 11,
         date: "d".into(),
     };
-    mirrors::OpenSyncRow { header, volumes: vec![(VolumeId(2), source)], template: Some(template) }
+    OpenSyncRow { header, volumes: vec![(VolumeId(2), source)], template: Some(template) }
 }
 
 fn mirror_rows(l: &mut Lines) {
-    use mirrors::*;
     let volume = VolumeId(2);
     let snapshot = VolumeSnapshotId(3);
     let SourceTemplate { id, disk, .. } = mirror_sync().template.unwrap();
@@ -772,12 +826,12 @@ fn mirror_rows(l: &mut Lines) {
         head: SecondaryHead::Receiving { holder: 8, point: 9, base: Some(snapshot), offset: 10 },
         received: Received { syncs: 11, offer_unix_ms: 12, stats, ..Default::default() },
         needs_full_copy: true,
-        verification: verification::Verification {
+        verification: crate::mirrors::rows::Verification {
             pass: 16,
             is_requested: true,
             offset: 17,
-            found: verification::Differences { bytes: 18, first_offset: 19 },
-            known: verification::Differences { bytes: 20, first_offset: 21 },
+            found: crate::mirrors::rows::Differences { bytes: 18, first_offset: 19 },
+            known: crate::mirrors::rows::Differences { bytes: 20, first_offset: 21 },
             finished_unix_ms: 22,
         },
         ..MirrorRow::new(MIRROR_PEER, disk, MirrorRole::Secondary)
@@ -807,12 +861,12 @@ fn mirror_rows(l: &mut Lines) {
     l.row(&(MIRROR_PEER, id.to_string()), &TemplateIdRow(snapshot));
 }
 
-fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
-    use mirrors::MirrorCommand::*;
-    use mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange};
+fn mirror_commands() -> Vec<MirrorCommand> {
+    use crate::mirrors::commands::MirrorCommand::*;
+    use crate::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange};
     let snapshot = VolumeSnapshotId(3);
     let (volume, source) = mirror_sync().volumes.remove(0);
-    let sync = mirrors::syncs::NewSync {
+    let sync = NewSync {
         holder: 8,
         header: mirror_sync().header,
         expected: [(source.disk, 6)].into(),
@@ -820,7 +874,7 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
         following: [volume].into(),
         running: [5].into(),
     };
-    let member = ChangedMirror { volume, role: mirrors::MirrorRole::Demoted, point: Some(6) };
+    let member = ChangedMirror { volume, role: MirrorRole::Demoted, point: Some(6) };
     let groups = || vec![ChangedGroup { point: 9, members: vec![member] }];
     let change = |change| Change { change, groups: groups() };
     vec![
@@ -841,13 +895,13 @@ fn mirror_commands() -> Vec<mirrors::MirrorCommand> {
         change(RoleChange::Stop { accept_damage: false }),
         DropTemplates { unused: vec![(snapshot, MIRROR_PEER)], unfinished: vec![volume] },
         change(RoleChange::Verify),
-        Verified(mirrors::verification::VerifiedSlice {
+        Verified(VerifiedSlice {
             volume,
             snapshot,
             pass: 4,
             offset: 5,
             end: 6,
-            found: mirrors::verification::Differences { bytes: 7, first_offset: 8 },
+            found: Differences { bytes: 7, first_offset: 8 },
         }),
         AdvanceClock(Default::default()),
         DropObsoletePolicies,
@@ -893,12 +947,11 @@ fn nvme_rows(l: &mut Lines) {
     use ogee_common::id::{NvmeExportId, NvmeGatewayId};
     let (export, gateway) = super::nvme::golden_rows();
     l.row(&NvmeExportId(4), &export);
-    l.row(&(VolumeId(2), VolumeSnapshotId(3)), &crate::nvme::ExportedRow(NvmeExportId(4)));
+    l.row(&(VolumeId(2), VolumeSnapshotId(3)), &ExportedRow(NvmeExportId(4)));
     l.row(&NvmeGatewayId(5), &gateway);
 }
 
 fn pool_move_rows(l: &mut Lines) {
-    use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
     let [volume, target] = [2, 3].map(VolumeId);
     let [last, next] = [4, 5].map(VolumeSnapshotId);
     let task = ServiceTaskId(6);
@@ -1026,7 +1079,7 @@ fn policy_commands() -> [PolicyCommand; 5] {
     ]
 }
 
-const TRASH: crate::tenants::TrashUsage = crate::tenants::TrashUsage { bytes: 300, items: 2 };
+const TRASH: TrashUsage = TrashUsage { bytes: 300, items: 2 };
 
 fn quota() -> ogee_proto::mds::Quota {
     let iops = Some(ogee_proto::mds::RateLimit { rate: 5, burst: 6, burst_seconds: 7 });
@@ -1041,18 +1094,18 @@ fn quota() -> ogee_proto::mds::Quota {
 }
 
 fn invitation() -> InvitationRow {
-    let principal = crate::host_groups::host("h");
+    let principal = host_groups::host("h");
     InvitationRow { principal, by: "a".into(), groups: vec!["g".into()], expires_unix_ms: 300 }
 }
 
 fn access_rows(l: &mut Lines) {
     let name = || String::from("a");
-    let used = crate::tenants::TenantUsage { bytes: 200, volumes: 1, snapshots: 2, folders: 3 };
+    let used = TenantUsage { bytes: 200, volumes: 1, snapshots: 2, folders: 3 };
     l.row(&name(), &TenantRow { quota: quota(), used, trash: TRASH });
     l.row(&name(), &invitation());
     l.row(&name(), &InvitersRow([name()].into()));
-    l.row(&ServiceTaskId(4), &crate::row::TaskTenantRow(name()));
-    l.row(&name(), &crate::row::TenantTasksRow { open: 2, ended: [ServiceTaskId(4)].into() });
+    l.row(&ServiceTaskId(4), &TaskTenantRow(name()));
+    l.row(&name(), &TenantTasksRow { open: 2, ended: [ServiceTaskId(4)].into() });
     l.row(&name(), &FormerTenantRow { removed_unix_ms: 300 });
     l.row(
         &VolumeId(2),
@@ -1066,15 +1119,12 @@ fn access_rows(l: &mut Lines) {
     l.row(&name(), &MemberRow { issued_unix_s: 1, expires_unix_s: 300 });
     l.row(&name(), &UsedInvitationRow { public_key: vec![4], used_unix_ms: 300 });
     l.row(&name(), &WithdrawalRow { revision: 300, revoked: true });
-    l.row(&name(), &crate::host_groups::HostGroupsRow([name()].into()));
+    l.row(&name(), &HostGroupsRow([name()].into()));
     let (volume, snapshot) = (VolumeId(2), VolumeSnapshotId(3));
     let disk = origin().disk;
-    l.row(
-        &(volume, snapshot),
-        &crate::origins::OriginRow { origin: origin(), adopted: Some(disk) },
-    );
-    l.row(&disk.to_string(), &crate::origins::AdopterRow { volume, snapshot: Some(snapshot) });
-    l.row(&snapshot, &crate::row::TemporaryRow { task: Some(ServiceTaskId(4)) });
+    l.row(&(volume, snapshot), &OriginRow { origin: origin(), adopted: Some(disk) });
+    l.row(&disk.to_string(), &AdopterRow { volume, snapshot: Some(snapshot) });
+    l.row(&snapshot, &TemporaryRow { task: Some(ServiceTaskId(4)) });
     l.row(
         &volume,
         &FormerKeysRow(vec![FormerKey { key: wrapped(9, 1), until_ms: 1000, last_sync: None }]),
@@ -1082,7 +1132,7 @@ fn access_rows(l: &mut Lines) {
 }
 
 fn access_commands() -> [AccessCommand; 12] {
-    use AccessCommand as C;
+    use crate::access::commands::AccessCommand as C;
     let name = || String::from("a");
     [
         C::UseInvitation(ShownInvitation {
@@ -1109,7 +1159,7 @@ fn access_commands() -> [AccessCommand; 12] {
 }
 
 fn service_task_commands() -> impl Iterator<Item = ServiceTaskCommand> {
-    use ServiceTaskCommand as C;
+    use crate::service_tasks::commands::ServiceTaskCommand as C;
     let task = ServiceTaskId(4);
     let text = || String::from("x");
     let holder = ServiceTaskHolder { task, owner: 77, fence: 2 };

@@ -3,12 +3,16 @@
 //! processes (`testing/process/tests/process/group_snapshots.rs`).
 
 use crate::command::Command;
+use crate::layers::rows::LayerRow;
+use crate::layers::tasks;
 use crate::refusal::CommandRefusal;
-use crate::row::{
-    Consistency, GroupedRow, LayerRow, SnapshotGroupRow, SnapshotState, UnsettledRow,
+use crate::snapshots;
+use crate::snapshots::groups;
+use crate::snapshots::rows::{
+    Consistency, GroupedRow, SnapshotGroupRow, SnapshotState, UnsettledRow,
 };
 use crate::test_machine::{GIB, TestMachine, group};
-use crate::{groups, info, snapshots, tasks};
+use crate::volumes::info;
 use ogee_common::id::{CopysetId, SnapshotGroupId, VolumeSnapshotId};
 
 /// Two attached volumes `a` and `b` with a segment each, and a detached one `c`.
@@ -213,8 +217,8 @@ fn a_group_that_lost_a_snapshot_is_not_confirmed() {
     let (id, made) = b.group(&all(Consistency::Quiesced)).expect("group");
     let unknown = SnapshotGroupId(id.0 + 1);
     assert_eq!(b.run(Command::ConfirmGroup { group: unknown }), Err(CommandRefusal::SnapshotGone));
-    assert_eq!(b.read(|tx| groups::in_progress(tx, VolumeSnapshotId(999))), None);
-    assert_eq!(b.read(|tx| groups::in_progress(tx, made[0].id)), Some(id));
+    assert_eq!(b.read(|tx| snapshots::group_in_progress(tx, VolumeSnapshotId(999))), None);
+    assert_eq!(b.read(|tx| snapshots::group_in_progress(tx, made[0].id)), Some(id));
     b.run(Command::DeleteSnapshot { path: "c".into(), name: "s".into() }).expect("delete");
     assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(CommandRefusal::SnapshotGone));
     b.run(Command::DropGroup { group: id }).expect("dropped");

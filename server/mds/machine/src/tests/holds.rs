@@ -1,12 +1,14 @@
 //! A switch to another pool needs its hold, and keeps the guest's rights.
 
-use crate::attach::AttachWay;
+use crate::Halt;
+use crate::attach::{AttachWay, holds};
 use crate::command::Command;
-use crate::holds::{self, HoldFailure};
-use crate::refusal::CommandRefusal;
-use crate::row::{Consistency, LayerRow};
+use crate::layers::rows::LayerRow;
+use crate::refusal::{CommandRefusal, HoldFailure};
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, MoveWorker, TestMachine, tool};
-use crate::{Halt, attach, layers, tx::Tx};
+use crate::tx::Tx;
+use crate::{attach, layers};
 use ogee_common::id::AttachEpoch;
 
 const TOKEN: u64 = 7;
@@ -69,7 +71,8 @@ fn a_switch_fences_the_worker_but_continues_the_attach() {
     assert_eq!(row.boot, before.boot, "a saved guest may be restored");
     assert_eq!(tx.expect::<LayerRow>(&head).expect("a row").lineage, Some(before.layer));
     tx.put(&id, &row);
-    attach::detach(tx, id, before.epoch, false).expect("its client knows no other epoch yet");
+    attach::commands::detach(tx, id, before.epoch, false)
+        .expect("its client knows no other epoch yet");
 }
 
 #[test]
@@ -80,8 +83,8 @@ fn a_client_that_a_recovery_forgot_cannot_detach_its_successor() {
     row.epoch = row.epoch.continued_above(row.epoch);
     let tx = &mut Tx::new(&*b.store);
     let way = AttachWay::Open { ends: None, cancels: None, boot: None };
-    attach::attach(tx, (id, row), &tool(2), way).expect("it is free");
-    attach::detach(tx, id, forgotten, false).expect_err("fenced");
+    attach::commands::attach(tx, (id, row), &tool(2), way).expect("it is free");
+    attach::commands::detach(tx, id, forgotten, false).expect_err("fenced");
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Who reaches a volume through a group, and what it takes to end that.
 
-use crate::access::{self, AccessCommand, MemberRow};
+use crate::access;
+use crate::access::commands::AccessCommand;
+use crate::access::rows::MemberRow;
+use crate::access::{host_groups, withdrawals};
 use crate::command::{Command, Envelope};
-use crate::namespace::VolumeSelector;
 use crate::test_machine::{GIB, TestMachine, open, tool};
-use crate::{host_groups, info};
+use crate::volumes::info;
+use crate::volumes::namespace::VolumeSelector;
 use ogee_proto::MdsErrorKind as Kind;
 
 fn words(text: &str) -> Vec<String> {
@@ -13,9 +16,9 @@ fn words(text: &str) -> Vec<String> {
 
 /// Returns the names whose tickets the command withdraws.
 fn change(b: &mut TestMachine, command: AccessCommand) -> Result<Vec<String>, Kind> {
-    let known = b.read(access::revision);
+    let known = b.read(withdrawals::revision);
     b.run(Command::Access(command)).map_err(|refusal| refusal.kind())?;
-    let news = b.read(|tx| access::withdrawals(tx, known)).unwrap_or_default();
+    let news = b.read(|tx| withdrawals::all(tx, known)).unwrap_or_default();
     Ok(news.list.into_iter().map(|one| one.name).collect())
 }
 

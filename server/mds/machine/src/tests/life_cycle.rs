@@ -1,10 +1,17 @@
 //! Ids, parents and group rollbacks. `oracle` checks the data of what outlives its source.
 
-use crate::command::{Command, RollbackPart, VolumeInfo};
+use crate::attach;
+use crate::command::Command;
+use crate::layers::rows::LayerRow;
+use crate::layers::tasks;
+use crate::outcome::VolumeInfo;
 use crate::refusal::CommandRefusal;
-use crate::row::{Consistency, LayerRow, PurgedVolumeRow, Row, SnapshotRow, VolumeRow};
+use crate::row::Row;
+use crate::snapshots::clones::RollbackPart;
+use crate::snapshots::rows::{Consistency, SnapshotRow};
 use crate::test_machine::{GIB, TestMachine};
-use crate::{attach, info, tasks};
+use crate::volumes::info;
+use crate::volumes::rows::{PurgedVolumeRow, VolumeRow};
 use ogee_common::id::CopysetId;
 
 /// Volume 1 is `tpl`, snapshot 1 is `tpl@v1`, and `k` is its clone.
@@ -44,9 +51,9 @@ fn a_parent_follows_its_source_and_never_names_a_stranger() {
     b.delete("old").expect("deleted");
     b.create("old", GIB).expect("the name is free");
     assert_eq!(describe(&b, "k").parent, "id:1@v1");
-    b.read(|tx| attach::read_only(tx, "id:1", Some("id:1")));
-    assert!(b.shared.read(|tx| attach::read_only(tx, "old", Some("id:1"))).is_err());
-    assert!(b.shared.read(|tx| attach::read_only(tx, "id:1", None)).is_err());
+    b.read(|tx| attach::commands::read_only(tx, "id:1", Some("id:1")));
+    assert!(b.shared.read(|tx| attach::commands::read_only(tx, "old", Some("id:1"))).is_err());
+    assert!(b.shared.read(|tx| attach::commands::read_only(tx, "id:1", None)).is_err());
     assert_eq!(b.create("id:9", GIB), Err(CommandRefusal::IdAsName));
 }
 

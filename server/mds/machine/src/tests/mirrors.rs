@@ -1,17 +1,29 @@
 //! Rules of mirrors that one site can show. The tests of `ogee-mds` run two sites together.
 
-use crate::command::{Command, CommandOutcome, Envelope};
+use crate::access::rows::{Pairing, PeerKeysRow, PeerRow};
+use crate::command::{Command, Envelope};
+use crate::layers::rows::LayerRow;
+use crate::mirrors;
+use crate::mirrors::commands::MirrorCommand;
+use crate::mirrors::damage;
+use crate::mirrors::refusal::MirrorRefusal;
 use crate::mirrors::roles::{ChangedGroup, ChangedMirror, RoleChange};
-use crate::mirrors::syncs::{BegunSync, NewSync, SyncCopy};
-use crate::mirrors::{self, *};
-use crate::namespace::VolumeSelector;
-use crate::peers::{Pairing, PeerKeysRow, PeerRow};
+use crate::mirrors::rows::{
+    MirrorRow, MirrorTerms, PointHealth, SecondaryHead, SourceTemplate, SourceVolume, SyncHeader,
+    TemplateRow,
+};
+use crate::mirrors::syncs::NewSync;
+use crate::mirrors::templates;
+use crate::mirrors::{by_disk, last_sync};
+use crate::outcome::{BegunSync, CommandOutcome, SyncCopy};
+use crate::placement::salvage::SalvageCommand;
 use crate::refusal::CommandRefusal;
-use crate::replacement::StagedContent;
-use crate::row::{LayerRow, SnapshotRow, VolumeOptionsRow, VolumeRow};
-use crate::salvage::SalvageCommand;
+use crate::snapshots::rows::SnapshotRow;
 use crate::test_machine::{GIB, TestMachine, tool};
 use crate::tx::Tx;
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::replacement::StagedContent;
+use crate::volumes::rows::{VolumeOptionsRow, VolumeRow};
 use crate::{Step, test_machine};
 use ogee_common::id::{AttachEpoch, CopysetId, PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::{REHEARSAL_LABEL, staging_path};
@@ -251,7 +263,7 @@ fn no_policy_selects_a_staging_volume_or_a_rehearsal() {
     b.run(Command::SetLabels { path: "rehearsed".into(), snapshot: None, set, remove: vec![] })
         .unwrap();
     let filter = Some(VolumeFilter::default());
-    let peer = b.read(|tx| Ok(tx.expect::<crate::peers::PeerRow>(&PEER)?)).name;
+    let peer = b.read(|tx| Ok(tx.expect::<PeerRow>(&PEER)?)).name;
     let spec = crate::test_machine::mirror_policy("all", &peer, &[]);
     b.run(crate::test_machine::create_policy(ogee_proto::mds::PolicySpec { filter, ..spec }))
         .unwrap();

@@ -1,8 +1,10 @@
 //! Moves and chunkservers that are given up, by rule.
 
-use crate::command::{Command, CommandOutcome};
+use crate::command::Command;
+use crate::outcome::CommandOutcome;
+use crate::placement::rows::{CopysetRow, HostedRow, MoveRow, MoveState, OutReason, OutRow};
+use crate::placement::topology::Registration;
 use crate::refusal::CommandRefusal;
-use crate::row::{CopysetRow, HostedRow, MoveRow, MoveState, OutReason, OutRow};
 use crate::test_machine::{TestMachine, register, registration};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
@@ -149,7 +151,7 @@ fn a_move_that_does_not_fit_is_refused() {
         start(&mut b, lost, ChunkserverId(9)),
         Err(CommandRefusal::NoSuchChunkserver(_))
     ));
-    let same_zone = crate::command::Registration { zone: registration(1).zone, ..registration(5) };
+    let same_zone = Registration { zone: registration(1).zone, ..registration(5) };
     b.run(register(same_zone)).expect("a fifth");
     outdated(start(&mut b, lost, ChunkserverId(5)));
     start(&mut b, replicas[0].replica, ChunkserverId(5))
@@ -195,7 +197,7 @@ fn what_a_person_gave_up_stays_so_and_what_is_empty_can_be_forgotten() {
     remove(&mut b, NEW).expect("it is gone already");
     assert!(matches!(remove(&mut b, ChunkserverId(9)), Err(CommandRefusal::NoSuchChunkserver(_))));
     // The same disk is the same chunkserver.
-    let again = crate::command::Registration { id: NEW, ..registration(4) };
+    let again = Registration { id: NEW, ..registration(4) };
     assert!(matches!(b.run(register(again)), Ok(CommandOutcome::Claimed { id: NEW, .. })));
     assert_eq!(out(&b, NEW), Some(OutReason::Asked), "it was retired");
 }

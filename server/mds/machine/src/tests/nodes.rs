@@ -1,9 +1,11 @@
 //! Nodes of the MDS: numbers are never reused, and a folder keeps its own.
 
-use crate::command::{Command, CommandOutcome};
-use crate::nodes::{self, NodeCommand};
+use crate::cluster::nodes;
+use crate::cluster::nodes::NodeCommand;
+use crate::cluster::rows::MdsNodeRow;
+use crate::command::Command;
+use crate::outcome::CommandOutcome;
 use crate::refusal::CommandRefusal;
-use crate::row::MdsNodeRow;
 use crate::test_machine::TestMachine;
 use ogee_common::limits::MDS_NODES_MAX;
 

@@ -1,9 +1,17 @@
 //! Notification targets, and the record of failed backups.
 
-use crate::command::{Command, CommandOutcome};
-use crate::events::{RecordedProblem, Severity};
+use crate::cluster::events::{RecordedProblem, Severity};
+use crate::command::Command;
+use crate::notify::rows::FailedBackup;
+use crate::notify::rows::FailedBackupsRow;
+use crate::notify::rows::NotifyProgress;
+use crate::notify::rows::NotifySettings;
+use crate::notify::rows::NotifyTargetRow;
+use crate::notify::rows::SealedEndpoint;
 use crate::notify::*;
-use crate::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
+use crate::outcome::CommandOutcome;
+use crate::service_tasks::commands::ServiceTaskCommand;
+use crate::service_tasks::{ServiceTaskHolder, TaskEnd};
 use crate::test_machine::{TestMachine, backup_of};
 use ogee_common::id::ServiceTaskId;
 use ogee_proto::MdsErrorKind;

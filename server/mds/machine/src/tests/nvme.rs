@@ -1,17 +1,23 @@
 //! An export holds its volume, or it has ended.
 
-use crate::access::AccessCommand;
+use crate::access::commands::AccessCommand;
 use crate::attach::{Applicant, AttachWay};
+use crate::cluster::events::EventRow;
 use crate::command::Command;
-use crate::events::EventRow;
-use crate::namespace::VolumeSelector;
-use crate::nvme::*;
+use crate::layers::rows::TaskRow;
+use crate::limits::{NVME_HOSTS_MAX, NVME_PATHS_MAX};
+use crate::nvme::commands::{Appointment, NewNvmeExport, NvmeChange, NvmeCommand};
+use crate::nvme::hooks::after_recovery;
+use crate::nvme::refusal::NvmeRefusal;
+use crate::nvme::rows::{ExportedRow, NvmeExportRow, NvmeGatewayRow, NvmeOwner};
+use crate::placement::salvage::SalvageCommand;
 use crate::refusal::CommandRefusal;
-use crate::row::{Consistency, Row as _};
-use crate::salvage::SalvageCommand;
+use crate::row::Row as _;
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, TestMachine, tool};
-use crate::trash::TrashCommand;
 use crate::tx::Tx;
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::trash::TrashCommand;
 use ogee_common::id::{CopysetId, NvmeExportId, NvmeGatewayId, VolumeId, VolumeSnapshotId};
 use ogee_common::nvme::ChapSecrets;
 use ogee_disk::meta::{Durability, MetaStore};
@@ -64,7 +70,7 @@ fn resume(b: &mut TestMachine, holder: u64) -> Result<(), CommandRefusal> {
 }
 
 fn export(b: &TestMachine) -> NvmeExportRow {
-    b.read(|tx| find(tx, EXPORT))
+    b.read(|tx| crate::nvme::find(tx, EXPORT))
 }
 
 /// `v` has data and a snapshot `s`. Its owner has ownership period 70.
@@ -125,7 +131,7 @@ fn a_new_holder_fences_the_old_one_and_late_commands_do_nothing() {
     let mut b = exported();
     let epoch = b.row("v").1.epoch;
     let revision = export(&b).revision;
-    let tasks = |b: &TestMachine| b.count(crate::row::TaskRow::TABLE.number);
+    let tasks = |b: &TestMachine| b.count(TaskRow::TABLE.number);
     let tasks_before = tasks(&b);
     run(&mut b, appoint(revision, 71)).unwrap();
     assert_eq!(tasks(&b), tasks_before + 1);
@@ -298,20 +304,20 @@ fn the_advice_to_assign_a_volume_is_given_only_where_it_helps() {
 #[test]
 fn an_export_takes_exactly_its_limits_of_gateways_and_hosts() {
     let mut b = exported();
-    for n in 0..PATHS_MAX {
+    for n in 0..NVME_PATHS_MAX {
         run(&mut b, register(&n.to_string(), "admin:a")).unwrap();
     }
-    run(&mut b, pin(1..=PATHS_MAX as u64)).unwrap();
+    run(&mut b, pin(1..=NVME_PATHS_MAX as u64)).unwrap();
     assert_eq!(
-        run(&mut b, pin(1..=PATHS_MAX as u64 + 1)),
+        run(&mut b, pin(1..=NVME_PATHS_MAX as u64 + 1)),
         Err(CommandRefusal::Nvme(NvmeRefusal::TooManyPaths))
     );
     let mut add = |n| {
         let change = NvmeChange { shared: Some(true), ..allow(&format!("nqn.{n}")) };
         run(&mut b, NvmeCommand::Change(EXPORT, change))
     };
-    (1..HOSTS_MAX).try_for_each(&mut add).unwrap();
-    assert_eq!(add(HOSTS_MAX), Err(CommandRefusal::Nvme(NvmeRefusal::TooManyHosts)));
+    (1..NVME_HOSTS_MAX).try_for_each(&mut add).unwrap();
+    assert_eq!(add(NVME_HOSTS_MAX), Err(CommandRefusal::Nvme(NvmeRefusal::TooManyHosts)));
 }
 
 #[test]

@@ -1,10 +1,12 @@
 //! Options of volumes: sector sizes and limits.
 
-use crate::command::{Command, CommandOutcome};
-use crate::options;
+use crate::command::Command;
+use crate::outcome::CommandOutcome;
 use crate::refusal::CommandRefusal;
-use crate::row::{Consistency, VolumeOptionsRow};
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, TestMachine, volume};
+use crate::volumes::options;
+use crate::volumes::rows::VolumeOptionsRow;
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
 
 const OPTIONS_TABLE: u8 = 29;

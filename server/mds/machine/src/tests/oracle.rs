@@ -9,16 +9,23 @@
 
 mod pool_moves;
 
-use crate::command::{Command, CommandOutcome};
-use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
+use crate::command::Command;
+use crate::layers;
+use crate::layers::rows::{
+    ChildRow, FlattenRow, LayerRow, SegmentRow, TaskKind, TaskRow, TaskTodoRow,
+};
+use crate::layers::{flatten, tasks};
+use crate::outcome::{CommandOutcome, SnapshotInfo};
+use crate::pool_moves::rows::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
 use crate::refusal::CommandRefusal;
-use crate::row::{
-    ChildRow, Consistency, FlattenRow, GroupedRow, LayerRow, LayerSnapshotRow, SegmentRow,
-    SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState, TaskKind, TaskRow, TaskTodoRow,
-    UnsettledRow, VolumeRow,
+use crate::snapshots::groups;
+use crate::snapshots::rows::{
+    Consistency, GroupedRow, LayerSnapshotRow, SnapshotGroupRow, SnapshotNameRow, SnapshotRow,
+    SnapshotState, UnsettledRow,
 };
 use crate::test_machine::{self, GIB, TestMachine};
-use crate::{flatten, groups, layers, namespace, tasks};
+use crate::volumes::namespace;
+use crate::volumes::rows::VolumeRow;
 use ogee_common::id::{
     AttachEpoch, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, VolumeId, VolumeSeq,
     VolumeSnapshotId,
@@ -456,7 +463,7 @@ impl World {
         }
     }
 
-    fn confirm_group(&mut self, group: SnapshotGroupId, made: &[crate::command::SnapshotInfo]) {
+    fn confirm_group(&mut self, group: SnapshotGroupId, made: &[SnapshotInfo]) {
         while !self.bench.read(|tx| groups::bypassed_are_sealed(tx, group)) {
             // A bypassed client goes on until it meets a seal.
             for info in made.iter().filter(|i| i.consistency == Consistency::Bypassed) {
@@ -489,7 +496,7 @@ impl World {
     fn clone_of(&mut self, id: VolumeSnapshotId, to: &str) {
         let row: SnapshotRow = self.bench.read(|tx| tx.expect(&id).map_err(Into::into));
         let taken = self.find(to).is_some();
-        let info = crate::command::SnapshotInfo { id, ..info_of(&row) };
+        let info = SnapshotInfo { id, ..info_of(&row) };
         match self.bench.clone_of(&info, to) {
             Ok(volume) => {
                 assert!(!taken && row.state == SnapshotState::Ready);
@@ -797,8 +804,8 @@ impl World {
     }
 }
 
-fn info_of(row: &SnapshotRow) -> crate::command::SnapshotInfo {
-    crate::command::SnapshotInfo {
+fn info_of(row: &SnapshotRow) -> SnapshotInfo {
+    SnapshotInfo {
         nvme_export: None,
         cluster: 0,
         id: VolumeSnapshotId(0),

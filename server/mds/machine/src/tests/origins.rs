@@ -2,11 +2,12 @@
 
 use crate::attach::AttachWay;
 use crate::command::{Command, Envelope};
-use crate::namespace::VolumeSelector;
-use crate::origins::{self, LIVE};
 use crate::refusal::CommandRefusal;
-use crate::row::Consistency::Detached;
+use crate::snapshots::rows::Consistency::Detached;
 use crate::test_machine::{GIB, TestMachine, tool};
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::origins;
+use crate::volumes::origins::LIVE;
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
 use ogee_common::owner::{DiskId, Origin};
 use ogee_proto::MdsErrorKind::{self, Attached, InUse};

@@ -1,8 +1,13 @@
 //! Whom a token lets in, and for how long.
 
-use crate::access::AccessCommand;
+use crate::access::commands::AccessCommand;
+use crate::access::pairing::{Greeting, PeerCommand, after_greeting};
+use crate::access::peers::keys_of;
+use crate::access::refusal::PeerRefusal;
+use crate::access::rows::{AddressChanges, OpenPairing, PeerKeysRow, PeerRow};
+use crate::audit;
 use crate::command::{Command, Envelope};
-use crate::peers::*;
+use crate::mirrors::rows::SecondarySettingsRow;
 use crate::recovery::is_taken;
 use crate::refusal::CommandRefusal;
 use crate::row::Row as _;
@@ -87,10 +92,7 @@ fn only_the_site_that_uses_the_first_token_asks_for_volumes() {
         }
         run(b, 2, open(1, theirs.clone())).unwrap();
         run(b, 3, greet(1, answer.clone())).unwrap();
-        assert_ne!(
-            b.read(|tx| Ok(tx.has::<crate::mirrors::SecondarySettingsRow>(&PeerId(1))?)),
-            has_invited
-        );
+        assert_ne!(b.read(|tx| Ok(tx.has::<SecondarySettingsRow>(&PeerId(1))?)), has_invited);
     }
 }
 
@@ -152,6 +154,6 @@ fn adding_a_token_again_keeps_the_key_that_the_peer_may_have_accepted() {
 #[test]
 fn no_metadata_copy_and_no_log_has_the_keys() {
     assert!(is_taken(PeerRow::TABLE.number) && !is_taken(PeerKeysRow::TABLE.number));
-    let logged = crate::audit::brief(&open(1, invitation(200)));
+    let logged = audit::brief(&open(1, invitation(200)));
     assert!(!logged.contains("200") && !logged.contains("201"), "{logged}");
 }

@@ -1,11 +1,19 @@
 //! Runs of policies, and the last good backup. The service's tests cover selection and status.
 
-use crate::access::AccessCommand;
+use crate::access::commands::AccessCommand;
 use crate::command::Command;
-use crate::policies::PolicyCommand;
-use crate::row::*;
-use crate::runs::{NewRun, bandwidth_share};
-use crate::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
+use crate::key::KeyPart;
+use crate::policies::commands::PolicyCommand;
+use crate::policies::rows::{
+    PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, RunPageRow, Track, TrackKind,
+};
+use crate::policies::runs::{NewRun, bandwidth_share};
+use crate::row::Row;
+use crate::service_tasks;
+use crate::service_tasks::commands::ServiceTaskCommand;
+use crate::service_tasks::rows::{QueuedTaskRow, ServiceTaskRow};
+use crate::service_tasks::{ServiceTaskHolder, TaskEnd};
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, TestMachine, create_policy, policy, set_tenant};
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};
 use ogee_proto::mds::{Keep, LastBackup, PolicySpec};

@@ -1,23 +1,29 @@
 //! The rules of moves between pools. `oracle` checks what they do to the data.
 
+use crate::access::rows::{PeerRow, TenantRow};
 use crate::attach::{Applicant, AttachWay};
 use crate::command::{Command, Envelope};
-use crate::mirrors::MirrorCommand;
-use crate::namespace::VolumeSelector;
-use crate::pool_moves::steps::{self, Advance};
+use crate::layers::filled;
+use crate::layers::rows::{FilledRow, LayerRow};
+use crate::mirrors::commands::MirrorCommand;
+use crate::placement::pools::PoolCommand;
+use crate::placement::salvage::SalvageCommand;
+use crate::pool_moves::commands::PoolMoveCommand;
+use crate::pool_moves::refusal::PoolMoveRefusal;
+use crate::pool_moves::steps::Advance;
 use crate::pool_moves::switch::Finish;
-use crate::pool_moves::{self, PoolMoveCommand, PoolMoveRefusal};
-use crate::pools::PoolCommand;
 use crate::refusal::CommandRefusal;
-use crate::row::{Consistency, FilledRow, LayerRow, ServiceTaskState, VolumeOptionsRow, VolumeRow};
-use crate::salvage::SalvageCommand;
-use crate::service_tasks::{self, ServiceTaskHolder};
-use crate::snapshots::{self, NewSnapshot};
-use crate::tenants::TenantRow;
+use crate::service_tasks::ServiceTaskHolder;
+use crate::service_tasks::rows::ServiceTaskState;
+use crate::snapshots::commands::NewSnapshot;
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, MoveWorker, TestMachine, open, set_tenant, tool};
-use crate::trash::TrashCommand;
 use crate::tx::Tx;
-use crate::{attach, filled, info};
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::rows::{VolumeOptionsRow, VolumeRow};
+use crate::volumes::trash::TrashCommand;
+use crate::volumes::{info, options};
+use crate::{attach, pool_moves, service_tasks, snapshots};
 use ogee_common::id::{AttachEpoch, CopysetId, PeerId, ServiceTaskId, VolumeId, VolumeSnapshotId};
 use ogee_common::name::id_text;
 use ogee_disk::meta::{Durability, MetaStore};
@@ -153,8 +159,9 @@ fn a_snapshot_that_is_being_copied_outlives_its_deletion_but_not_the_move() {
     worker.advance(&mut b, 0, None);
     b.run(Command::DeleteSnapshot { path: "t/a".into(), name: "s".into() }).expect("deleted");
     let name = id_text(snapshot.0);
-    let is_readable =
-        |b: &TestMachine| b.shared.read(|tx| attach::read_only(tx, "t/a", Some(&name))).is_ok();
+    let is_readable = |b: &TestMachine| {
+        b.shared.read(|tx| attach::commands::read_only(tx, "t/a", Some(&name))).is_ok()
+    };
     assert!(is_readable(&b));
     worker.cancel(&mut b);
     assert!(!is_readable(&b));
@@ -201,7 +208,7 @@ fn snapshots_that_alternate_between_layers_are_not_copied_in_full() {
     let consistency = Consistency::Detached;
     let new = NewSnapshot { volume, name: Some("aside"), expected, consistency, now_unix_ms: 1 };
     let content = tx.expect(&first).expect("a snapshot");
-    let aside = snapshots::begin_on(&mut tx, &new, Some(&content)).expect("a snapshot");
+    let aside = snapshots::commands::begin_on(&mut tx, &new, Some(&content)).expect("a snapshot");
     tx.put(&aside.row.layer, &aside.layer);
     tx.put(&aside.id, &aside.row);
     b.store.write(tx.into_batch(), Durability::Deferred).expect("written");
@@ -244,7 +251,7 @@ fn the_head_is_not_copied_while_a_hidden_snapshot_is_newer_than_the_base() {
     // Nothing needs this snapshot yet, but a mirror may be about to pin it.
     b.ready_snapshot("t/a", None);
     let epoch = MoveWorker::target(&b, &before).epoch;
-    let step = b.read(|tx| steps::next(tx, worker.holder, epoch));
+    let step = b.read(|tx| pool_moves::progress::next(tx, worker.holder, epoch));
     assert!(step.is_attached && !step.waits_for.is_empty(), "{step:?}");
     let after = worker.reach_head(&mut b);
     worker.finish(&mut b, &after).expect("a newer base lets the move finish");
@@ -255,7 +262,7 @@ fn a_move_fails_if_a_mirror_pins_a_snapshot_that_the_move_has_skipped() {
     for is_skipped in [false, true] {
         let (mut b, _) = two_pools();
         super::peers::invite(&mut b);
-        let peer = b.read(|tx| Ok(tx.expect::<crate::peers::PeerRow>(&PeerId(1))?)).name;
+        let peer = b.read(|tx| Ok(tx.expect::<PeerRow>(&PeerId(1))?)).name;
         let policy = crate::test_machine::mirror_policy("dr", &peer, &[b.row("t/a").0]);
         b.run(crate::test_machine::create_policy(policy)).expect("a policy");
         let mut worker = MoveWorker::start(&mut b, "t/a", "q");
@@ -295,7 +302,7 @@ fn the_target_has_the_sector_size_and_the_current_key_of_its_volume() {
     super::options::create_with(&mut b, "a", with_key(1));
     b.add_second_pool(1);
     MoveWorker::start(&mut b, "a", "q");
-    let of_target = |b: &TestMachine| b.read(|tx| crate::options::of(tx, VolumeId(2)));
+    let of_target = |b: &TestMachine| b.read(|tx| options::of(tx, VolumeId(2)));
     assert_eq!(of_target(&b), with_key(1));
     let key = with_key(2).key.expect("a key");
     b.run(Command::Rekey { volume: VolumeId(1), key, keep_ms: None }).expect("rekeyed");

@@ -1,10 +1,11 @@
 //! Pools that change and go, by rule.
 
 use crate::command::Command;
-use crate::moves::{ReplicaStatus, replica_status};
-use crate::pools::PoolCommand;
+use crate::layers::rows::{LayerRow, TaskRow};
+use crate::placement::moves::{ReplicaStatus, replica_status};
+use crate::placement::pools::PoolCommand;
+use crate::placement::rows::{CopysetRow, HostedRow, MoveRow, PoolRow};
 use crate::refusal::CommandRefusal::{FewerCopysets, PlanOutdated, PoolInUse};
-use crate::row::{CopysetRow, HostedRow, LayerRow, MoveRow, PoolRow, TaskRow};
 use crate::test_machine::{GIB, TestMachine, create_pool, register, registration};
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 

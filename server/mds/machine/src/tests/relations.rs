@@ -1,16 +1,46 @@
 //! Controls for [`crate::relations`]: each relation must notice the faults planted for it.
 
+use crate::access::rows::{PeerRow, TenantRow};
+use crate::chunkservers::rows::{ChunkserverRow, ChunkserverUuidRow};
 use crate::command::Command;
-use crate::mirrors::*;
-use crate::nvme::*;
-use crate::peers::PeerRow;
-use crate::pool_moves::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
+use crate::key::KeyPart;
+use crate::layers;
+use crate::layers::rows::{
+    ChildRow, DeletedLayersRow, FlattenRow, FormerAncestryRow, LayerRow, SegmentRow, TaskRow,
+    TaskTodoRow,
+};
+use crate::mirrors::commands::MirrorCommand;
+use crate::mirrors::rows::{
+    MirrorGroupRow, MirrorRole, MirrorRow, MirroredDiskRow, SecondaryHead, TemplateIdRow,
+};
+use crate::nvme::commands::{NewNvmeExport, NvmeChange, NvmeCommand};
+use crate::nvme::rows::{ExportedRow, NvmeExportRow, NvmeGatewayRow};
+use crate::placement::rows::{
+    CopysetRow, HostedRow, LostCopysetRow, PoolNameRow, PoolRow, RetiredRow,
+};
+use crate::policies::rows::{
+    PolicyNameRow, PolicyProgressRow, RunPageRow, RunTask, SiteTasksRow, Track,
+};
+use crate::pool_moves::rows::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
 use crate::relations::{RELATIONS, check};
-use crate::row::*;
-use crate::tenants::TenantRow;
+use crate::row::Row;
+use crate::row::{Counter, CounterRow};
+use crate::service_tasks::rows::{
+    EndedServiceTaskRow, LaneRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskKeyRow,
+    TenantTasksRow,
+};
+use crate::snapshots::rows::{
+    Consistency, LayerSnapshotRow, SnapshotNameRow, SnapshotRow, SnapshotState, TemporaryRow,
+    UnsettledRow,
+};
 use crate::test_machine::{GIB, MoveWorker, TestMachine, create_policy, policy, set_tenant};
-use crate::trash::TrashCommand;
 use crate::tx::Tx;
+use crate::volumes::deletion::DELETED;
+use crate::volumes::rows::{
+    DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow, EntryRow, PurgedVolumeRow,
+    VolumeOptionsRow, VolumeRow,
+};
+use crate::volumes::trash::TrashCommand;
 use ogee_common::id::*;
 use ogee_disk::meta::{Durability, MetaStore};
 use std::collections::BTreeSet;
@@ -116,11 +146,11 @@ const FAULTS: &[(&str, &[Fault])] = &[
     ]),
     ("has one head", &[
         |tx| edit(tx, &head(CLONE), |row: &mut LayerRow| row.head = false),
-        |tx| tx.put(&LayerId(9), &crate::layers::first(CLONE, PoolId(1))),
+        |tx| tx.put(&LayerId(9), &layers::first(CLONE, PoolId(1))),
     ]),
     ("an attach", &[
         |tx| edit(tx, &CLONE, |row: &mut VolumeRow| row.epoch = AttachEpoch(0)),
-        |tx| edit(tx, &CLONE, |row: &mut VolumeRow| row.directory = crate::deletion::DELETED),
+        |tx| edit(tx, &CLONE, |row: &mut VolumeRow| row.directory = DELETED),
     ]),
     ("snapshot is indexed", &[
         remove_first::<SnapshotNameRow>,

@@ -1,19 +1,23 @@
 //! A volume gets the content of another one, and stays itself.
 
-use crate::access::AccessCommand;
-use crate::command::{Command, Registration, VolumeInfo};
+use crate::access::commands::AccessCommand;
+use crate::access::rows::{TenantRow, TenantUsage};
+use crate::attach;
+use crate::attach::taking;
+use crate::command::Command;
+use crate::layers::rows::LayerRow;
 use crate::limits::FLATTEN_DEPTH;
+use crate::outcome::VolumeInfo;
+use crate::placement::topology::Registration;
 use crate::refusal::CommandRefusal;
-use crate::replacement::{Replacement, StagedContent, is_fit_base, parent_base};
-use crate::row::{
-    Consistency, DeletedSnapshotRow, LayerRow, SnapshotRow, VolumeOptionsRow, VolumeRow,
-};
-use crate::tenants::{TenantRow, TenantUsage};
+use crate::snapshots::rows::{Consistency, SnapshotRow};
 use crate::test_machine::{
     GIB, TestMachine, create_pool, register, registration, set_tenant, tool, volume,
 };
-use crate::trash::TrashCommand;
-use crate::{attach, info, taking};
+use crate::volumes::info;
+use crate::volumes::replacement::{Replacement, StagedContent, is_fit_base, parent_base};
+use crate::volumes::rows::{DeletedSnapshotRow, VolumeOptionsRow, VolumeRow};
+use crate::volumes::trash::TrashCommand;
 use ogee_common::id::{ChunkserverId, VolumeSnapshotId};
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_proto::MdsErrorKind as Kind;
@@ -99,7 +103,7 @@ fn only_the_content_changes_and_the_trash_can_undo_that() {
     let (snapshot, kept) = b.read(|tx| Ok(tx.all::<DeletedSnapshotRow>()?)).remove(0);
     b.run(Command::Trash(TrashCommand::RecoverSnapshot { snapshot, name: String::new() })).unwrap();
     assert_eq!(b.rollback("t/a", &kept.name).unwrap().size_bytes, 2 * GIB);
-    let grant = b.read(|tx| attach::read_only(tx, "t/a", None));
+    let grant = b.read(|tx| attach::commands::read_only(tx, "t/a", None));
     assert_eq!(grant.ancestry, [(before.layer, before.seq)]);
 }
 

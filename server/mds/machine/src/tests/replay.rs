@@ -1,10 +1,12 @@
 //! The same log gives the same rows: on two stores, after power cuts at any point, and through a
 //! Raft snapshot.
 
+use crate::cluster::rows::LevelRow;
 use crate::command::{Command, Envelope};
-use crate::row::{Consistency, LevelRow};
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, TestMachine};
 use crate::tx::Tx;
+use crate::volumes::namespace;
 use crate::{MdsMachine, SharedRows};
 use bytes::Bytes;
 use ogee_common::id::Term;
@@ -24,7 +26,7 @@ fn log(seed: u64) -> Vec<ApplyEntry> {
     let mut pick = |n: u32| random.random_range(0..n);
     for step in 0..60 {
         let path = ["a", "f/b", "f/c"][pick(3) as usize];
-        let exists = b.shared.read(|tx| crate::namespace::volume(tx, path)).is_ok();
+        let exists = b.shared.read(|tx| namespace::volume(tx, path)).is_ok();
         if !exists {
             drop(b.create(path, 4 * GIB));
             continue;

@@ -1,17 +1,24 @@
 //! One test per rule of the state machine.
 
-use crate::command::RollbackPart;
-use crate::command::{Command, CommandOutcome, Registration};
-use crate::info::{self, Listing, ListingEntry};
+use crate::Step;
+use crate::command::{Command, Envelope};
+use crate::layers::rows::{LayerRow, SegmentRow, TaskEffect, TaskKind, TaskRow};
+use crate::layers::{flatten, tasks};
 use crate::limits::FLATTEN_DEPTH;
-use crate::namespace::VolumeSelector;
+use crate::outcome::CommandOutcome;
+use crate::placement::rows::CopysetRow;
+use crate::placement::topology;
+use crate::placement::topology::Registration;
 use crate::refusal::CommandRefusal;
-use crate::row::{
-    Consistency, CopysetRow, LayerRow, Row as _, SegmentRow, SnapshotState, TaskEffect, TaskKind,
-    TaskRow, VolumeRow,
-};
+use crate::row::Row as _;
+use crate::snapshots::clones::RollbackPart;
+use crate::snapshots::rows::{Consistency, SnapshotState};
 use crate::test_machine::{CLUSTER, GIB, TestMachine, register, registration};
-use crate::{Step, flatten, layers, snapshots, tasks, topology};
+use crate::volumes::info;
+use crate::volumes::info::{Listing, ListingEntry};
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::rows::VolumeRow;
+use crate::{attach, layers, snapshots};
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
 };
@@ -148,7 +155,7 @@ fn a_snapshot_needs_the_state_that_the_leader_saw() {
     let mut b = TestMachine::with_pool(1);
     b.create("a", GIB).expect("create");
     let (volume, row) = b.row("a");
-    let expected = b.read(|tx| crate::attach::expected(tx, &row));
+    let expected = b.read(|tx| attach::expected(tx, &row));
     b.attach("a", 1);
     let command = |consistency| Command::CreateSnapshot {
         volume,
@@ -669,7 +676,6 @@ fn a_list_tells_how_deep_each_volume_stands() {
 
 #[test]
 fn a_repeated_request_gets_the_first_answer() {
-    use crate::command::Envelope;
     let mut b = TestMachine::with_pool(1);
     let create = |request: u8| Envelope {
         now_unix_ms: 5,

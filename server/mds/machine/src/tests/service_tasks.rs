@@ -2,14 +2,18 @@
 //! cancellations. After every step the rows are those of the model, and nobody but the one who took
 //! a task last has changed it.
 
-use crate::command::{Command, CommandOutcome};
+use crate::command::Command;
 use crate::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
+use crate::outcome::CommandOutcome;
 use crate::refusal::CommandRefusal;
-use crate::row::{
-    EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, Row as _,
-    ServiceTaskKeyRow, ServiceTaskRow, ServiceTaskState as State,
+use crate::row::Row as _;
+use crate::service_tasks;
+use crate::service_tasks::commands::{Requester, ServiceTaskCommand as Ask};
+use crate::service_tasks::rows::{
+    EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskKeyRow,
+    ServiceTaskRow, ServiceTaskState as State,
 };
-use crate::service_tasks::{ServiceTaskCommand as Ask, ServiceTaskHolder, TaskEnd};
+use crate::service_tasks::{ServiceTaskHolder, TaskEnd};
 use crate::test_machine::TestMachine;
 use crate::test_machine::backup_of;
 use ogee_common::id::ServiceTaskId;
@@ -276,8 +280,8 @@ fn open_tasks_are_bounded() {
         tx.put(&(Lane::Asked as u8), &LaneRow { open: SERVICE_TASKS_OPEN_MAX - 1, ended: 0 });
         let work = backup_of("a");
         let made = [1, 2, 1].map(|n| {
-            let by = crate::service_tasks::Requester { key: Some(key(n)), tenant: None };
-            crate::service_tasks::create(&mut tx, &work, vec![], "r", by, 0).is_ok()
+            let by = Requester { key: Some(key(n)), tenant: None };
+            service_tasks::commands::create(&mut tx, &work, vec![], "r", by, 0).is_ok()
         });
         assert_eq!(made, [true, false, true]);
         Ok(())

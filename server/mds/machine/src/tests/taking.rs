@@ -1,11 +1,15 @@
 //! Commands that take a volume from its client: refused, they leave it where it is.
 
-use crate::command::{Command, CommandOutcome};
-use crate::namespace::VolumeSelector;
+use crate::attach::AttachWay;
+use crate::command::Command;
+use crate::layers::rows::TaskKind;
+use crate::layers::tasks;
+use crate::outcome::CommandOutcome;
 use crate::refusal::CommandRefusal;
-use crate::row::{Consistency, TaskKind};
+use crate::snapshots::rows::Consistency;
 use crate::test_machine::{GIB, TestMachine};
-use crate::{tasks, trash::TrashCommand};
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::trash::TrashCommand;
 use ogee_common::id::{AttachEpoch, CopysetId, VolumeId};
 
 fn take_and_delete(bench: &mut TestMachine, path: &str) -> Result<CommandOutcome, CommandRefusal> {
@@ -88,7 +92,7 @@ fn attached() -> TestMachine {
 }
 
 fn steal(boot: u64) -> Command {
-    let way = crate::attach::AttachWay::Open {
+    let way = AttachWay::Open {
         ends: Some(AttachEpoch(1)),
         cancels: None,
         boot: Some(AttachEpoch(boot)),

@@ -1,14 +1,18 @@
 //! The trash: what is deleted comes back as it was, keeps nothing for ever, and is in nobody's way.
 
-use crate::command::{Command, CommandOutcome, RollbackPart};
-use crate::namespace::VolumeSelector;
+use crate::command::Command;
+use crate::layers::rows::{LayerRow, TaskRow};
+use crate::layers::tasks;
+use crate::outcome::CommandOutcome;
 use crate::refusal::CommandRefusal;
-use crate::row::{
-    Consistency, DeletedSnapshotRow, DeletedVolumeRow, LayerRow, SnapshotRow, TaskRow, VolumeRow,
-};
+use crate::snapshots::clones::RollbackPart;
+use crate::snapshots::rows::{Consistency, SnapshotRow};
 use crate::test_machine::{GIB, TestMachine};
-use crate::trash::TrashCommand;
-use crate::{namespace, tasks};
+use crate::volumes;
+use crate::volumes::namespace;
+use crate::volumes::namespace::VolumeSelector;
+use crate::volumes::rows::{DeletedSnapshotRow, DeletedVolumeRow, VolumeRow};
+use crate::volumes::trash::TrashCommand;
 use ogee_common::id::{CopysetId, VolumeId, VolumeSnapshotId};
 
 const KEEP_MS: u64 = 5000;
@@ -213,7 +217,7 @@ fn no_time_counts_twice_and_none_from_before_the_deletion() {
     for _ in 0..2 {
         run(&mut b, TrashCommand::Tick { from_ms: 0, by_ms: u64::MAX }).expect("ticked");
     }
-    let now_ms = b.read(crate::trash::clock_ms);
+    let now_ms = b.read(volumes::trash_clock_ms);
     assert!(!retention.has_expired(now_ms + KEEP_MS - 1));
     assert!(retention.has_expired(now_ms + KEEP_MS));
 }

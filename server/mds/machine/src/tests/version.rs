@@ -1,11 +1,11 @@
 //! How metadata notices that it is older than the cluster.
 
+use crate::cluster::rows::{MetadataVersion, OutdatedRow};
+use crate::cluster::version::{current, knows};
 use crate::command::Command;
-use crate::moves::{ReplicaStatus, replica_status};
+use crate::placement::moves::{ReplicaStatus, replica_status};
 use crate::refusal::CommandRefusal;
-use crate::row::{MetadataVersion, OutdatedRow};
 use crate::test_machine::{GIB, TestMachine, register, registration};
-use crate::version::{current, knows};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use proptest::prelude::*;
 

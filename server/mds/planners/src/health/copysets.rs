@@ -9,7 +9,7 @@ use super::{
 };
 use crate::balance::LedCopyset;
 use crate::room::{CopysetRoom, ReplicaRoom};
-use ogee_mds_machine::row::ReplicaRow;
+use ogee_mds_machine::placement::rows::ReplicaRow;
 use ogee_proto::mds::{CopysetState, ReplicaState};
 use std::collections::BTreeSet;
 use std::time::Duration;

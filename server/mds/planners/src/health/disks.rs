@@ -9,8 +9,8 @@ use super::{
 use crate::failing::DrainObstacle;
 use ogee_common::id::ChunkserverId;
 use ogee_common::size::ByteLen;
-use ogee_mds_machine::disks::{BAD_PAGES_MAX, FAILURES_MAX};
-use ogee_mds_machine::row::ReplicaRow;
+use ogee_mds_machine::chunkservers::rows::{BAD_PAGES_MAX, FAILURES_MAX};
+use ogee_mds_machine::placement::rows::ReplicaRow;
 use ogee_proto::mds::{CheckEraseReply, DiskFaultKind};
 use std::collections::{BTreeMap, BTreeSet};
 

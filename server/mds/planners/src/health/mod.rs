@@ -37,9 +37,9 @@ pub use ogee_proto::mds::{CopysetState, ReplicaState};
 
 use crate::failing::DrainObstacle;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
-use ogee_mds_machine::disks::DiskRow;
-use ogee_mds_machine::failover::{FailoverRow, PAIR};
-use ogee_mds_machine::row::ReplicaRow;
+use ogee_mds_machine::chunkservers::rows::DiskRow;
+use ogee_mds_machine::placement::PAIR;
+use ogee_mds_machine::placement::rows::{FailoverRow, ReplicaRow};
 use ogee_proto::mds::{BrokenLink, FailingJob, JobsReport, LossyLink, WaitingIo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use super::{
 };
 use ogee_common::id::ChunkserverId;
 use ogee_common::sim::{self, InjectedBug};
-use ogee_mds_machine::events::{RecordedProblem, Severity};
+use ogee_mds_machine::cluster::events::{RecordedProblem, Severity};
 use ogee_proto::mds::{self, FailingJob, Unreadable};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

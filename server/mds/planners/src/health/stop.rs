@@ -14,8 +14,8 @@ use super::{
 };
 use ogee_common::id::ChunkserverId;
 use ogee_common::sim::{self, InjectedBug};
-use ogee_mds_machine::failover::PAIR;
-use ogee_mds_machine::row::ReplicaRow;
+use ogee_mds_machine::placement::PAIR;
+use ogee_mds_machine::placement::rows::ReplicaRow;
 use ogee_proto::mds::{CheckStopReply, StopCheck};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Each test breaks one thing in a healthy cluster of three hosts.
 
 use super::*;
-use ogee_mds_machine::events::Severity;
+use ogee_mds_machine::cluster::events::Severity;
+use ogee_mds_machine::placement::rows::FailoverRow;
 use ogee_proto::mds::StopCheck;
 
 fn daemon(addr: String) -> DaemonFacts {
@@ -469,7 +470,6 @@ fn a_host_that_has_just_died_is_not_named_as_the_only_copy() {
 
 #[test]
 fn after_a_failover_status_begins_with_the_one_copy_and_its_host_must_stay() {
-    use ogee_mds_machine::failover::FailoverRow;
     let headline = |facts: &HealthFacts| facts.problems(&facts.copyset_health()).remove(0).text;
     let mut facts = two_hosts();
     facts.copysets[0].failover =

@@ -8,11 +8,13 @@ use super::problems::listed;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::limits::{PAGE_BYTES, PAGES_PER_ROW};
 use ogee_common::size::ByteLen;
-use ogee_mds_machine::row::{
-    ChildRow, LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow,
-};
+use ogee_mds_machine::Step;
+use ogee_mds_machine::layers;
+use ogee_mds_machine::layers::rows::{ChildRow, LayerRow, ParentRef};
+use ogee_mds_machine::snapshots::rows::{LayerSnapshotRow, SnapshotRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, layers, namespace};
+use ogee_mds_machine::volumes::namespace;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::mds::{self, BadRow, Unreadable, VolumeRange};
 use std::collections::{BTreeMap, BTreeSet};
 

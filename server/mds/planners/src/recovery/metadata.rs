@@ -20,23 +20,33 @@ use ogee_common::id::{
 };
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, RECOVERY_IDS_SKIPPED, SEGMENT_BYTES};
 use ogee_common::name::{is_staging, staged_for};
-use ogee_mds_machine::command::Registration;
-use ogee_mds_machine::failover::{self, PAIR};
-use ogee_mds_machine::peers::PeerRow;
-use ogee_mds_machine::pools::{self, PoolCommand};
+use ogee_mds_machine::access::rows::PeerRow;
+use ogee_mds_machine::attach::rows::AttachRow;
+use ogee_mds_machine::attach::{segments, taking};
+use ogee_mds_machine::chunkservers::rows::ChunkserverRow;
+use ogee_mds_machine::layers::gc;
+use ogee_mds_machine::layers::rows::{LayerRow, SegmentRow};
+use ogee_mds_machine::mirrors::damage;
+use ogee_mds_machine::nvme::rows::NvmeExportRow;
+use ogee_mds_machine::placement::pools::PoolCommand;
+use ogee_mds_machine::placement::rows::{
+    AcceptedRiskRow, CopysetRow, HostedRow, LostCopysetRow, MoveRow, PoolNameRow, PoolRow,
+    ReplicaRow, RetiredRow, SalvageRow,
+};
+use ogee_mds_machine::placement::salvage::SalvageCommand;
+use ogee_mds_machine::placement::topology::Registration;
+use ogee_mds_machine::placement::{PAIR, failover, pools, salvage, topology};
 use ogee_mds_machine::recovery::skip;
-use ogee_mds_machine::row::{
-    AttachRow, ChunkserverRow, Consistency, CopysetRow, Counter, DeletedSnapshotRow,
-    DeletedVolumeRow, HostedRow, LayerRow, LayerSnapshotRow, LostCopysetRow, MoveRow, PoolNameRow,
-    PoolRow, ReplicaRow, RetiredRow, SalvageRow, SegmentRow, SnapshotNameRow, SnapshotRow,
-    SnapshotState, VolumeRow,
+use ogee_mds_machine::row::Counter;
+use ogee_mds_machine::snapshots::clones;
+use ogee_mds_machine::snapshots::rows::{
+    Consistency, LayerSnapshotRow, SnapshotNameRow, SnapshotRow, SnapshotState,
 };
-use ogee_mds_machine::salvage::SalvageCommand;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{
-    Step, attach, clones, layers, namespace, nvme, salvage, snapshots, topology, trash,
-    unless_refused,
-};
+use ogee_mds_machine::volumes::rows::{DeletedSnapshotRow, DeletedVolumeRow, VolumeRow};
+use ogee_mds_machine::volumes::{lifecycle, namespace};
+use ogee_mds_machine::{Step, unless_refused};
+use ogee_mds_machine::{layers, nvme, service_tasks, snapshots, volumes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -202,7 +212,7 @@ pub fn reconcile(
         }
     }
     deleted_snapshots(tx, &known, &mut found)?;
-    for task in ogee_mds_machine::service_tasks::fail_restores(tx, now_unix_ms)? {
+    for task in service_tasks::commands::fail_restores(tx, now_unix_ms)? {
         found.changes.push(format!("task {}: this restore does not go on", task.0));
     }
     for (_, PeerRow { name, .. }) in tx.all()? {
@@ -236,7 +246,7 @@ pub fn reconcile(
 /// A host may still wait for an export that has ended since the copy, with writes in its queue.
 fn nvme_exports(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
     let is_left = |head| known.get(&head).is_some_and(|layer| layer.left || layer.gone);
-    for ended in nvme::after_recovery(tx, is_left)? {
+    for ended in nvme::hooks::after_recovery(tx, is_left)? {
         let name = unless_refused(nvme::name_of(tx, ended.volume, ended.snapshot))?;
         found.changes.push(format!(
             "{}: its NVMe export ends, because the disk may have changed hands after the copy was \
@@ -245,7 +255,7 @@ fn nvme_exports(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -
             ended.nqn
         ));
     }
-    if tx.has_under::<nvme::NvmeExportRow>(&())? {
+    if tx.has_under::<NvmeExportRow>(&())? {
         let text = "NVMe exports whose owner no longer runs must be confirmed; see: ogee nvme ls";
         found.changes.push(text.to_owned());
     }
@@ -494,7 +504,7 @@ fn members(
         let name = &wanted.name;
         found.changes.push(format!("pool {name}: it has {replicas} replicas now, as {id} has"));
         tx.put(&pool, &PoolRow { replicas, ..wanted });
-        tx.clear::<pools::AcceptedRiskRow>(&pool)?;
+        tx.clear::<AcceptedRiskRow>(&pool)?;
     }
     for gone in old.replicas.iter().filter(|r| !voters.contains_key(&r.replica)) {
         // The committed membership lacks this replica, which proves that it was replaced.
@@ -599,7 +609,7 @@ fn layer(
     let seq = known.min_seq.max(known.newest_seq);
     if row.head && seq >= row.salvaged_at {
         // The seqs that were skipped after an earlier recovery are no snapshots.
-        layers::skip_lost_seqs(tx, id, &mut row)?;
+        gc::skip_lost_seqs(tx, id, &mut row)?;
     }
     if row.head && seq > row.seq {
         let mut seqs = known.snapshot_seqs(row.seq.0..seq.0).into_iter().flatten().rev();
@@ -638,12 +648,12 @@ fn hide_snapshots(
         let row: SnapshotRow = tx.expect(&id)?;
         tx.clear::<DeletedSnapshotRow>(&id)?;
         if row.hidden {
-            snapshots::put(tx, id, &row)?;
+            gc::put_snapshot(tx, id, &row)?;
         } else {
             found
                 .changes
                 .push(format!("{volume}@{}: it was deleted after the copy was made", row.name));
-            snapshots::hide(tx, id, row)?;
+            snapshots::commands::hide(tx, id, row)?;
         }
     }
     Ok(())
@@ -661,7 +671,7 @@ fn deleted_snapshots(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
             let name = format!("{}@{}", path(tx, row.volume)?, row.name);
             if row.clones + row.rollbacks == 0 {
                 // Remove only the rows. An incomplete copy must never make a copyset delete data.
-                let layer = snapshots::forget(tx, snapshot, &row)?;
+                let layer = gc::forget_snapshot(tx, snapshot, &row)?;
                 tx.put(id, &layer);
                 found.changes.push(format!("{name}: it was deleted after the copy was made"));
             } else {
@@ -690,7 +700,7 @@ fn finished_restores(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
         if may_have_ended {
             // Under its old name, the next restore would take it over, and no policy would cover it.
             let kept = name.clone() + &staging[name.len()..].replace("restoring", "recovered");
-            if unless_refused(namespace::rename(tx, &staging, &kept, false))?.is_some() {
+            if unless_refused(lifecycle::rename(tx, &staging, &kept, false))?.is_some() {
                 staging = kept;
             }
             found.unknown.push(format!(
@@ -707,7 +717,7 @@ fn mirrors(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Ste
         known.get(&row.layer).is_some_and(|layer| layer.gone || layer.is_merged(row.seq))
     };
     let fence_of = |id| known.get(&id).map_or(AttachEpoch(0), |layer| layer.fence);
-    for id in ogee_mds_machine::mirrors::damage::after_recovery(tx, is_deleted, fence_of)? {
+    for id in damage::after_recovery(tx, is_deleted, fence_of)? {
         found.changes.push(format!(
             "{}: it was promoted after the copy was made, or its mirror was stopped; it is primary",
             path(tx, id)?
@@ -749,7 +759,7 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
 /// Keeps items in the copy's trash from expiring, because they may have been recovered and be in
 /// use. A volume with a newer client leaves the trash. For all others the retention starts again.
 fn trash(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
-    let now_ms = trash::clock_ms(tx)?;
+    let now_ms = volumes::trash_clock_ms(tx)?;
     for (id, mut deleted) in tx.all::<DeletedVolumeRow>()? {
         let volume: VolumeRow = tx.expect(&id)?;
         match known.get(&volume.layer) {
@@ -782,12 +792,12 @@ pub(super) fn give_path(tx: &mut Tx<'_>, id: VolumeId, old: &str) -> Step<String
     let name = old.rsplit_once('/').map_or(old, |(_, name)| name);
     let close = [old.to_owned(), format!("{old}-{id}"), format!("{name}-{id}")];
     for path in close.into_iter().chain((1..NAMES_TRIED).map(|n| format!("recovered-{id}-{n}"))) {
-        if unless_refused(namespace::name_again(tx, id, &path, true))?.is_some() {
+        if unless_refused(lifecycle::name_again(tx, id, &path, true))?.is_some() {
             return Ok(path);
         }
     }
     let path = format!("recovered-{id}-{NAMES_TRIED}");
-    namespace::name_again(tx, id, &path, true)?;
+    lifecycle::name_again(tx, id, &path, true)?;
     Ok(path)
 }
 
@@ -876,7 +886,7 @@ fn segments(
         let living = copysets.iter().copied().filter(|id| homes.pool.contains(id)).collect();
         // The segment is open at once, or its data would read as zeros while a copyset is down. No
         // writer with an older seq can learn of it, because the attach ends.
-        attach::seal_segment(tx, id, row, index, &living)?;
+        segments::seal_segment(tx, id, row, index, &living)?;
         // The snapshots and clones of the copy do not need a segment that is merely in doubt.
         let seq = if chunks.is_empty() { seq_of_copy } else { VolumeSeq(0) };
         tx.put(&(id, index), &SegmentRow { copysets, seq, sealing: None });
@@ -958,7 +968,7 @@ fn attaches(
             row.attached = None;
             row.boot = AttachEpoch(row.epoch.max(fence).0 + 1);
             row.migration = None;
-            attach::mark_unclean(tx, row.layer)?;
+            taking::mark_unclean(tx, row.layer)?;
         } else if fence > row.epoch && fence.continues(row.epoch) {
             // That is the fence of a pool move's switch, not of a new client.
             row.attached = row.attached.map(|attached| AttachRow { epoch: fence, ..attached });

@@ -5,9 +5,12 @@
 
 use super::metadata::{Layers, RecoveryFindings, give_path, path};
 use ogee_mds_machine::Step;
-use ogee_mds_machine::pool_moves::{self, PoolMoveRow, switch};
-use ogee_mds_machine::row::VolumeRow;
+use ogee_mds_machine::pool_moves;
+use ogee_mds_machine::pool_moves::rows::PoolMoveRow;
+use ogee_mds_machine::pool_moves::switch;
+use ogee_mds_machine::pool_moves::switch::WORKER_EPOCH_MAX;
 use ogee_mds_machine::tx::Tx;
+use ogee_mds_machine::volumes::rows::VolumeRow;
 
 pub(super) fn settle(
     tx: &mut Tx<'_>,
@@ -25,8 +28,8 @@ pub(super) fn settle(
         let fence_tells = recoveries == 1 || old.is_some_and(|head| head.gone);
         if layers.iter().all(|layer| known.get(layer).is_some_and(|layer| layer.gone)) {
             let why = "the metadata was recovered; this move had ended before";
-            pool_moves::fail(tx, &row, why, now_unix_ms)?;
-        } else if fence_tells && new.is_some_and(|head| head.fence > switch::WORKER_EPOCH_MAX) {
+            pool_moves::failure::fail(tx, &row, why, now_unix_ms)?;
+        } else if fence_tells && new.is_some_and(|head| head.fence > WORKER_EPOCH_MAX) {
             switch::repeat(tx, id, &row, now_unix_ms)?;
             found.changes.push(format!("{name}: its move had ended after the copy was made"));
         } else {

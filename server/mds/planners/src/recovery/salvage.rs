@@ -4,15 +4,21 @@
 use super::survivor::{self, CopysetFate, ReplicaState};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeId};
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
-use ogee_mds_machine::failover::FailoverRow;
-use ogee_mds_machine::row::{
-    ChunkserverRow, CopysetRow, DeletedVolumeRow, FilledRow, FlattenRow, FormerAncestryRow,
-    LayerRow, LayerSnapshotRow, LostChunkserverRow, LostCopysetRow, ReplicaRow, SalvageRow,
-    SnapshotNameRow, SnapshotRow, Survivor, TaskTodoRow, VolumeRow,
+use ogee_mds_machine::Step;
+use ogee_mds_machine::chunkservers::rows::ChunkserverRow;
+use ogee_mds_machine::layers::filled;
+use ogee_mds_machine::layers::rows::{
+    FilledRow, FlattenRow, FormerAncestryRow, LayerRow, TaskTodoRow,
 };
-use ogee_mds_machine::salvage::{self, DeadCopyset};
+use ogee_mds_machine::placement::rows::{
+    CopysetRow, FailoverRow, LostChunkserverRow, LostCopysetRow, ReplicaRow, SalvageRow, Survivor,
+};
+use ogee_mds_machine::placement::salvage::DeadCopyset;
+use ogee_mds_machine::snapshots::rows::{LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::{Step, layers, namespace};
+use ogee_mds_machine::volumes::namespace;
+use ogee_mds_machine::volumes::rows::{DeletedVolumeRow, VolumeRow};
+use ogee_mds_machine::{layers, placement};
 use ogee_proto::data::{NOBODY_READS, SEALED_PERMANENTLY};
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::{BTreeSet, HashMap};
@@ -58,7 +64,7 @@ pub fn plan_loss(
     };
     let mut plan = LossPlan::default();
     for (copyset, row) in tx.all::<CopysetRow>()? {
-        let replicas = salvage::replicas(tx, copyset)?;
+        let replicas = placement::replicas(tx, copyset)?;
         if !replicas.iter().any(|r| named.contains(&r.chunkserver)) {
             continue;
         }
@@ -147,7 +153,8 @@ pub fn report(
         }
         let most_in = |copysets: &BTreeSet<CopysetId>| {
             contents.iter().try_fold(0_u64, |most, (layer, size_bytes)| {
-                salvage::bytes_in(tx, *layer, *size_bytes, copysets, u64::MAX).map(|n| n.max(most))
+                placement::bytes_in(tx, *layer, *size_bytes, copysets, u64::MAX)
+                    .map(|n| n.max(most))
             })
         };
         let salvaged_bytes = if id <= last_volume { most_in(&salvaged)? } else { 0 };
@@ -202,9 +209,7 @@ fn filled(
     let is_in_doubt = |row: &FilledRow| row.went_back && row.copysets.contains(&copyset);
     // A layer gets its own row only when all copysets have flattened it. This one may be done.
     let row = match tx.get::<FlattenRow>(&id)? {
-        Some(row) if !tx.has::<TaskTodoRow>(&(copyset, row.task))? => {
-            ogee_mds_machine::filled::nearest(tx, id)?
-        }
+        Some(row) if !tx.has::<TaskTodoRow>(&(copyset, row.task))? => filled::nearest(tx, id)?,
         _ => tx.get(&id)?,
     };
     let Some(row) = row.filter(is_in_doubt) else { return Ok(None) };

@@ -77,7 +77,7 @@ mod tests {
     use super::ReplicaState::{Absent, Dead, Runs};
     use super::*;
     use crate::health::{CopysetFacts, DiskFacts, Presence, ReplicaFacts};
-    use ogee_mds_machine::row::ReplicaRow;
+    use ogee_mds_machine::placement::rows::ReplicaRow;
 
     const OLD: &[u64] = &[1, 2, 3];
     const NEW: &[u64] = &[1, 2, 4];

@@ -1,10 +1,13 @@
 //! The oracle's worker for moves. It writes only what differs from the base that the machine names.
 
 use super::{COPYSETS, Content, World, Writer};
-use crate::command::CommandOutcome;
-use crate::pool_moves::{self, PoolMoveRow};
-use crate::row::{SnapshotRow, VolumeRow};
-use crate::{namespace, test_machine::MoveWorker};
+use crate::outcome::CommandOutcome;
+use crate::pool_moves;
+use crate::pool_moves::rows::PoolMoveRow;
+use crate::snapshots::rows::SnapshotRow;
+use crate::test_machine::MoveWorker;
+use crate::volumes::namespace;
+use crate::volumes::rows::VolumeRow;
 use ogee_common::id::{PoolId, VolumeId, VolumeSnapshotId};
 use ogee_proto::mds::PoolMoveStep;
 
@@ -27,7 +30,7 @@ impl World {
             self.check();
             let needs_snapshot = self.bench.read(|tx| {
                 let row: PoolMoveRow = tx.expect(&id)?;
-                Ok(step.newest == 0 && !pool_moves::steps::is_based_on_head(tx, id, &row)?)
+                Ok(step.newest == 0 && !pool_moves::progress::is_based_on_head(tx, id, &row)?)
             });
             let catch_up = if needs_snapshot { self.snapshot(path, None, true) } else { None };
             let may_copy = step.waits_for.is_empty();

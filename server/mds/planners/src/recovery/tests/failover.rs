@@ -3,11 +3,12 @@
 use crate::recovery::metadata::{ChunkserverFacts, MAY_READ_ZEROS, Replica, reconcile};
 use crate::recovery::salvage::{ReplicaReports, plan_loss};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
-use ogee_mds_machine::command::{Command, Registration};
-use ogee_mds_machine::failover::{FailoverChange, FailoverRow, FailoverStep};
-use ogee_mds_machine::pools::PoolCommand;
-use ogee_mds_machine::row::{CopysetRow, MoveRow, MoveState};
-use ogee_mds_machine::salvage::SalvageCommand;
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::placement::failover::{FailoverChange, FailoverStep};
+use ogee_mds_machine::placement::pools::PoolCommand;
+use ogee_mds_machine::placement::rows::{CopysetRow, FailoverRow, MoveRow, MoveState};
+use ogee_mds_machine::placement::salvage::SalvageCommand;
+use ogee_mds_machine::placement::topology::Registration;
 use ogee_mds_machine::test_machine::{CLUSTER, GIB, TestMachine, register, registration};
 use ogee_mds_machine::tx::Tx;
 use ogee_proto::mds;

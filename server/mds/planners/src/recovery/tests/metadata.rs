@@ -9,22 +9,28 @@ use ogee_common::id::{
 };
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;
 use ogee_disk::meta::{Durability, MetaStore as _};
-use ogee_mds_machine::command::{Command, Registration};
+use ogee_mds_machine::cluster::rows::MetadataVersion;
+use ogee_mds_machine::cluster::version::{current, knows};
+use ogee_mds_machine::command::Command;
+use ogee_mds_machine::layers::rows::{LayerRow, SegmentRow, TaskKind, TaskRow};
+use ogee_mds_machine::nvme::commands::{NewNvmeExport, NvmeCommand};
+use ogee_mds_machine::nvme::rows::NvmeGatewayRow;
+use ogee_mds_machine::placement::pools::PoolCommand;
+use ogee_mds_machine::placement::rows::{CopysetRow, LostCopysetRow, PoolRow, SalvageRow};
+use ogee_mds_machine::placement::topology::Registration;
 use ogee_mds_machine::pool_moves::switch::WORKER_EPOCH_MAX;
-use ogee_mds_machine::pools::PoolCommand;
-use ogee_mds_machine::recovery::{RecoveryCommand, is_taken};
+use ogee_mds_machine::recovery::{RecoveryCommand, dump, is_taken};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    Consistency, CopysetRow, CounterRow, DeletedVolumeRow, LayerRow, LostCopysetRow,
-    MetadataVersion, PoolRow, Row as _, SalvageRow, SegmentRow, TABLES, TaskKind, TaskRow,
-    VolumeRow,
-};
-use ogee_mds_machine::service_tasks::ServiceTaskCommand;
+use ogee_mds_machine::row::{CounterRow, Row as _};
+use ogee_mds_machine::service_tasks::commands::ServiceTaskCommand;
+use ogee_mds_machine::snapshots::rows::Consistency;
+use ogee_mds_machine::tables::TABLES;
 use ogee_mds_machine::test_machine::{GIB, MoveWorker, TestMachine};
-use ogee_mds_machine::trash::TrashCommand;
 use ogee_mds_machine::tx::Tx;
-use ogee_mds_machine::version::{current, knows};
-use ogee_mds_machine::{dump, info, layers};
+use ogee_mds_machine::volumes::info;
+use ogee_mds_machine::volumes::rows::{DeletedVolumeRow, VolumeRow};
+use ogee_mds_machine::volumes::trash::TrashCommand;
+use ogee_mds_machine::{layers, service_tasks};
 use std::collections::BTreeMap;
 
 fn host(id: u32) -> Registration {
@@ -102,7 +108,6 @@ fn a_copy_that_is_still_true_changes_only_in_numbers() {
 
 #[test]
 fn an_nvme_export_that_may_have_ended_after_the_copy_returns_only_with_a_witness() {
-    use ogee_mds_machine::nvme::{NewNvmeExport, NvmeCommand, NvmeGatewayRow};
     let cases = [(0, false, 1), (1, false, 1), (0, true, 0), (1, true, 0)];
     for (newer_epochs, is_deleted, kept) in cases {
         let mut bench = TestMachine::with_pool(1);
@@ -716,6 +721,6 @@ fn a_move_is_finished_only_if_the_fence_of_its_target_shows_the_switch() {
         assert!(bench.row("a").1.attached.is_none(), "a switch is no client");
         assert_ne!(bench.row("a").1.boot, VolumeRow::UNKNOWN_BOOT, "a saved guest may return");
         assert!(has_switched || bench.row("a.unfinished-move").1.layer == layer);
-        assert_eq!(bench.read(ogee_mds_machine::service_tasks::open), []);
+        assert_eq!(bench.read(service_tasks::open), []);
     }
 }

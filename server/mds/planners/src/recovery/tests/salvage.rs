@@ -3,14 +3,17 @@
 use crate::recovery::salvage as calls;
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeId};
 use ogee_mds_machine::command::Command;
-use ogee_mds_machine::moves::{ReplicaStatus, replica_status};
+use ogee_mds_machine::layers::rows::{FlattenRow, LayerRow, TaskRow, TaskTodoRow};
+use ogee_mds_machine::layers::tasks;
+use ogee_mds_machine::placement;
+use ogee_mds_machine::placement::moves::{ReplicaStatus, replica_status};
+use ogee_mds_machine::placement::rows::{CopysetRow, SalvageRow};
+use ogee_mds_machine::placement::salvage::{DeadCopyset, SalvageCommand};
+use ogee_mds_machine::placement::{salvage, topology};
 use ogee_mds_machine::refusal::CommandRefusal;
-use ogee_mds_machine::row::{
-    Consistency, CopysetRow, FlattenRow, LayerRow, Row as _, SalvageRow, TaskRow, TaskTodoRow,
-};
-use ogee_mds_machine::salvage::{self, DeadCopyset, SalvageCommand};
+use ogee_mds_machine::row::Row as _;
+use ogee_mds_machine::snapshots::rows::Consistency;
 use ogee_mds_machine::test_machine::{GIB, TestMachine, register, registration};
-use ogee_mds_machine::{tasks, topology};
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::BTreeSet;
 
@@ -55,7 +58,7 @@ fn a_survivor_replaces_members_and_moves_and_its_guests_are_fenced() {
     b.run(Command::StartMove { copyset: COPYSET, conf_epoch: 1, removed, to: target })
         .expect("a move");
     b.snapshot("hit", Some("s"), Consistency::Bypassed).expect("a seal that waits");
-    let old = b.read(|tx| salvage::replicas(tx, COPYSET));
+    let old = b.read(|tx| placement::replicas(tx, COPYSET));
     let epoch = b.row("hit").1.epoch;
     b.run(declare(Some(ReplicaId(1)))).expect("declared");
     assert_eq!(b.run(declare(Some(ReplicaId(1)))), Err(CommandRefusal::PlanOutdated));
@@ -73,7 +76,7 @@ fn a_survivor_replaces_members_and_moves_and_its_guests_are_fenced() {
             assert!(b.read(|tx| salvage::is_given_up(tx, COPYSET, old.replica)));
         }
     }
-    assert_eq!(b.read(|tx| salvage::replicas(tx, COPYSET)).len(), 1);
+    assert_eq!(b.read(|tx| placement::replicas(tx, COPYSET)).len(), 1);
     assert_eq!(listed(&b), [("hit".to_owned(), GIB, 0)]);
     let back = b.run(Command::SetOut { chunkserver: LOST[0], reason: None });
     assert_eq!(back, Err(CommandRefusal::DeclaredLost(LOST[0])));
@@ -132,7 +135,7 @@ fn members(b: &TestMachine) -> Vec<u64> {
 /// what became of [`COPYSET`].
 fn lose(b: &mut TestMachine, lost: &[u32], running: u32, voters: &[u64]) -> Option<DeadCopyset> {
     let running = ChunkserverId(running);
-    let all = b.read(|tx| salvage::replicas(tx, COPYSET));
+    let all = b.read(|tx| placement::replicas(tx, COPYSET));
     let replica = all.iter().find(|r| r.chunkserver == running).expect("a replica").replica.0;
     let voters = vec![mds::VoterSet { replicas: voters.into() }];
     let log = mds::ReplicaLog { replica, term: 1, index: 9, voters, whole: true };
@@ -152,7 +155,7 @@ fn grow(b: &mut TestMachine) {
     b.run(register(registration(4))).expect("a fourth");
     let to = ChunkserverId(4);
     b.run(Command::StartMove { copyset: COPYSET, conf_epoch: 2, removed: None, to }).expect("move");
-    let added = b.read(|tx| salvage::replicas(tx, COPYSET))[1].replica;
+    let added = b.read(|tx| placement::replicas(tx, COPYSET))[1].replica;
     b.run(Command::FinishMove { copyset: COPYSET, added }).expect("joined");
 }
 

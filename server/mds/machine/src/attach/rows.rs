@@ -1,0 +1,57 @@
+//! The rows of an attachment and a live migration. `docs/internals/formats/mds.md` has their byte
+//! formats.
+
+use crate::refusal::CommandRefusal;
+use ogee_common::id::AttachEpoch;
+use ogee_common::owner::Owner;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachRow {
+    pub epoch: AttachEpoch,
+    /// The SDK process. 0, like `holder`, if a recovery has found the attach.
+    pub client: u64,
+    /// The client's description of itself, for display.
+    pub description: String,
+    /// Whoever knows this may resume the attach.
+    pub holder: u64,
+    /// Whom it is for; `None` for a tool.
+    pub owner: Option<Owner>,
+}
+
+impl AttachRow {
+    /// Whether it keeps the volume for an NVMe export, and no gateway has resumed it yet.
+    pub const fn is_reserved(&self) -> bool {
+        self.client == 0 && self.holder != 0
+    }
+
+    /// Who has the volume, for people.
+    pub fn holder(&self) -> String {
+        match &self.owner {
+            Some(owner) => format!("{} for {owner}", self.description),
+            None => self.description.clone(),
+        }
+    }
+
+    /// Whether `wanted` may have the volume once this attach's client is gone.
+    pub fn passes_to(&self, wanted: Option<&Owner>) -> bool {
+        self.owner.as_ref().is_none_or(|owner| wanted.is_some_and(|wanted| owner.is(wanted)))
+    }
+
+    /// The refusal of a command that needs the volume detached.
+    pub fn refusal(self) -> CommandRefusal {
+        CommandRefusal::Attached { by: self.holder(), epoch: self.epoch }
+    }
+}
+
+/// See [`crate::attach::migration`]. All but `from` describe the destination.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationRow {
+    /// The source's attach when the migration began. The source may have resumed it since.
+    pub from: AttachEpoch,
+    pub holder: u64,
+    pub client: u64,
+    pub description: String,
+    /// The name in its certificate.
+    pub host: Option<String>,
+}

@@ -1,0 +1,19 @@
+//! The last order to scrub that each chunkserver was given. It outlasts a change of the MDS leader,
+//! and waits for a chunkserver that is down.
+
+use crate::Step;
+use crate::chunkservers::rows::{ChunkserverRow, ScrubOrderRow};
+use crate::outcome::CommandOutcome;
+use crate::tx::Tx;
+use ogee_common::id::ChunkserverId;
+
+/// Replaces the orders of these chunkservers. The later of two orders gets the higher id.
+pub(crate) fn order(tx: &mut Tx<'_>, chunkservers: &[ChunkserverId], new: ScrubOrderRow) -> Step {
+    for chunkserver in chunkservers {
+        if tx.has::<ChunkserverRow>(chunkserver)? {
+            let last = tx.get::<ScrubOrderRow>(chunkserver)?.map_or(0, |row| row.id);
+            tx.put(chunkserver, &ScrubOrderRow { id: new.id.max(last.saturating_add(1)), ..new });
+        }
+    }
+    Ok(CommandOutcome::Done)
+}

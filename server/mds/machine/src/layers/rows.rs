@@ -1,0 +1,170 @@
+//! The rows of layers, their segments and their tasks. `docs/internals/formats/mds.md` has their
+//! byte formats.
+
+use ogee_common::id::{
+    AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq, VolumeSnapshotId,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The permission for one switch, and the writer that the volume had when it was given.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// Random.
+    pub token: u64,
+    pub epoch: AttachEpoch,
+    pub attached: Option<AttachEpoch>,
+}
+
+/// Where a layer's unwritten blocks are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ParentRef {
+    pub layer: LayerId,
+    /// The seq to read it at.
+    pub seq: VolumeSeq,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LayerRow {
+    /// The volume it was made for.
+    pub volume: VolumeId,
+    /// Where its segments are allocated.
+    pub pool: PoolId,
+    /// The seq that writes carry now.
+    pub seq: VolumeSeq,
+    pub parent: Option<ParentRef>,
+    /// Number of ancestors at creation.
+    pub depth: u32,
+    /// Whether it is a volume's head.
+    pub head: bool,
+    /// Snapshots on it, hidden ones included.
+    pub snapshots: u32,
+    /// Segments placed for this layer itself.
+    pub segments: u32,
+    /// Segments that its ancestors had placed when it was made.
+    pub inherited: u32,
+    /// An attach ended without a detach while this was the head: its client may still send writes.
+    pub unclean: bool,
+    /// Lower seqs are refused, or are being sealed, in every copyset of the layer; 0: never sealed.
+    pub min_seq: VolumeSeq,
+    /// Number of pending seal tasks for snapshots.
+    pub seals: u32,
+    /// Snapshots in state [`crate::snapshots::rows::SnapshotState::Confirming`].
+    pub confirming: u32,
+    /// The layer is being deleted. Only the deletion task refers to it.
+    pub dropping: bool,
+    /// Its seq at the last salvage that may have changed its snapshots; 0 if there was none.
+    /// A metadata recovery sets it above `seq`: see [`crate::layers::gc::skip_lost_seqs`].
+    pub salvaged_at: VolumeSeq,
+    /// The first of the heads that this one continues through pool moves.
+    pub lineage: Option<LayerId>,
+    pub hold: Option<Hold>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SegmentRow {
+    /// A copyset per chunk, in chunk order.
+    pub copysets: Vec<CopysetId>,
+    /// The layer's seq at placement. Children at this seq or later inherit the placement.
+    pub seq: VolumeSeq,
+    /// A seal task that must finish before the layer's writer may see this placement.
+    pub sealing: Option<u64>,
+}
+
+impl SegmentRow {
+    /// A placement with seq 0, which children at any seq inherit.
+    pub const fn for_all_children(copysets: Vec<CopysetId>) -> Self {
+        Self { copysets, seq: VolumeSeq(0), sealing: None }
+    }
+}
+
+/// A span of layers that all their copysets have deleted. The key is its last id. Spans neither
+/// overlap nor touch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletedLayersRow {
+    pub first: LayerId,
+}
+
+/// Links a parent to a child. The key is `(parent layer, parent seq, child layer)`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChildRow;
+
+/// What every copyset of a layer must do once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskKind {
+    /// Refuse writes with a lower seq.
+    Seal(VolumeSeq),
+    DropLayer,
+    /// Merge the versions in `(after, seq]` into the one in `(seq, next]`.
+    DropVersion {
+        /// The next older seq that is needed; 0 if none.
+        after: VolumeSeq,
+        /// The seq that is not needed any more.
+        seq: VolumeSeq,
+        /// The next newer seq that is needed.
+        next: VolumeSeq,
+    },
+    /// Copy into the layer what it reads from its ancestors.
+    Flatten {
+        /// The lowest seq of the layer that is still read.
+        needed: VolumeSeq,
+    },
+    /// Refuse clients with a lower attach epoch.
+    Fence(AttachEpoch),
+    /// Record that the layer has all of its restore or import.
+    MarkFilled,
+}
+
+/// What happens when a task is done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskEffect {
+    None,
+    /// The snapshot is ready.
+    SnapshotReady(VolumeSnapshotId),
+    /// The segment may be used.
+    SegmentOpen(SegmentIndex),
+    /// The layer's rows are deleted.
+    LayerGone,
+    /// The layer drops its parent.
+    Flattened,
+    /// Live reads of a former head are now refused. Only an attach after a pool move waits.
+    ReadersRefused,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskRow {
+    pub layer: LayerId,
+    pub kind: TaskKind,
+    pub effect: TaskEffect,
+    /// Number of copysets that have not finished.
+    pub remaining: u32,
+}
+
+/// Marks a task as pending in one copyset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskTodoRow;
+
+/// A layer's running flatten. See [`crate::layers::flatten`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlattenRow {
+    pub task: u64,
+    /// Number of copysets that the task started with.
+    pub total: u32,
+    pub started_unix_ms: u64,
+}
+
+/// What a layer read through before it was flattened, nearest first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerAncestryRow(pub Vec<ParentRef>);
+
+/// A layer whose first content came from a restore or an import.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilledRow {
+    /// The layer that has the mark: this one, or an ancestor from before a flatten.
+    pub origin: LayerId,
+    pub size_bytes: u64,
+    /// Those that were told to record the mark.
+    pub copysets: BTreeSet<CopysetId>,
+    /// One of them may have lost entries since.
+    pub went_back: bool,
+}

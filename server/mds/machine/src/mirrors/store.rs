@@ -1,0 +1,28 @@
+//! Writes the row of a mirror together with its indexes.
+
+use crate::mirrors::rows::MirrorGroupRow;
+use crate::mirrors::rows::MirrorRow;
+use crate::mirrors::rows::MirroredDiskRow;
+use crate::mirrors::rows::OpenSyncRow;
+use crate::tx::Tx;
+use crate::{Step, snapshots};
+use ogee_common::id::VolumeId;
+
+/// Writes a mirror and its indexes. Releases the points and the sync that it no longer has.
+pub(crate) fn put(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
+    let old = tx.get::<MirrorRow>(&id)?;
+    tx.put(&id, row);
+    let Some(old) = old else {
+        tx.put(&(row.peer, row.disk.to_string()), &MirroredDiskRow(id));
+        tx.put(&(row.peer, row.group, id), &MirrorGroupRow);
+        return Ok(());
+    };
+    if old.group != row.group {
+        tx.delete::<MirrorGroupRow>(&(old.peer, old.group, id));
+        tx.put(&(row.peer, row.group, id), &MirrorGroupRow);
+    }
+    if let Some(holder) = old.holder().filter(|holder| row.holder() != Some(*holder)) {
+        tx.clear::<OpenSyncRow>(&holder)?;
+    }
+    old.points.iter().try_for_each(|point| snapshots::commands::reap(tx, point.snapshot).map(drop))
+}

@@ -1,0 +1,171 @@
+//! The rows of pools, copysets and replicas. `docs/internals/formats/mds.md` has their byte
+//! formats.
+
+use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId, VolumeId};
+use ogee_proto::mds;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverRow {
+    /// The only replica that is known to have every write. `None` if any may be stale.
+    pub sole: Option<ReplicaId>,
+    /// The Raft term that it was granted.
+    pub term: u64,
+    pub since_unix_ms: u64,
+}
+
+/// An admin has accepted that a pool survives no failure. Only pools of one replica have this row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcceptedRiskRow;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolRow {
+    pub name: String,
+    /// Replicas that each copyset should have. Moves bring the copysets there.
+    pub replicas: u32,
+    /// Number of copysets.
+    pub copysets: u32,
+    /// The number of copysets that the operator has asked for. 0: it grows with the disks.
+    pub copysets_wanted: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolNameRow(pub PoolId);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaRow {
+    /// Its id, never reused.
+    pub replica: ReplicaId,
+    pub chunkserver: ChunkserverId,
+    /// Whether its chunkserver has reported it. After that it is never created empty again (INV).
+    pub created: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopysetRow {
+    pub pool: PoolId,
+    /// Counts membership changes.
+    pub conf_epoch: u64,
+    pub replicas: Vec<ReplicaRow>,
+}
+
+/// Marks that a chunkserver has a replica of a copyset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostedRow;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveState {
+    /// The new replica is created, catches up and becomes a voter. The old one leaves.
+    Adding,
+    /// The new replica must be removed from the group again.
+    Cancelling,
+}
+
+/// A move in progress: a copyset gains a replica, loses one, or both.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveRow {
+    pub removed: Option<ReplicaId>,
+    pub added: Option<ReplicaRow>,
+    pub state: MoveState,
+    pub started_unix_ms: u64,
+}
+
+impl MoveRow {
+    /// The replicas that the copyset has once the move is complete.
+    pub fn members_after(&self, row: &CopysetRow) -> Vec<ReplicaRow> {
+        let successor =
+            |r: &ReplicaRow| if Some(r.replica) == self.removed { self.added } else { Some(*r) };
+        let extra = self.added.filter(|_| self.removed.is_none());
+        row.replicas.iter().filter_map(successor).chain(extra).collect()
+    }
+
+    /// The chunkserver of the new replica.
+    pub fn target(&self) -> Option<ChunkserverId> {
+        self.added.map(|added| added.chunkserver)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OutReason {
+    /// It was silent for too long. The MDS marks it in again when it reports.
+    Silent,
+    /// An operator marked it out.
+    Asked,
+    /// An operator declared it lost. It never comes back.
+    Lost,
+    /// Its drive keeps failing. Only an operator marks it in again.
+    Failing,
+    /// Its process keeps crashing. The MDS marks it in again when it has long been calm.
+    Flapping,
+}
+
+impl OutReason {
+    pub const fn to_wire(self) -> mds::OutReason {
+        match self {
+            Self::Silent => mds::OutReason::Silent,
+            Self::Asked => mds::OutReason::Asked,
+            Self::Lost => mds::OutReason::Lost,
+            Self::Failing => mds::OutReason::Failing,
+            Self::Flapping => mds::OutReason::Flapping,
+        }
+    }
+}
+
+/// Marks a chunkserver as out: its replicas move away, and it gets no new ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutRow {
+    pub reason: OutReason,
+    pub since_unix_ms: u64,
+}
+
+/// Present while rebalancing is paused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebalancePausedRow {
+    pub since_unix_ms: u64,
+}
+
+/// Bytes per second for all moves together, except rebuilds. 0 means no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebalanceLimitRow(pub u64);
+
+/// A chunkserver that was declared lost. The row stays when the chunkserver is removed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostChunkserverRow {
+    /// The copysets that may have lost writes with it.
+    pub copysets: Vec<CopysetId>,
+    /// The newest volume at that time.
+    pub last_volume: VolumeId,
+}
+
+/// Takes the place of the [`CopysetRow`] of a copyset without a survivor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostCopysetRow;
+
+/// A copyset that went back in time, and refuses clients until its leader has reported `task`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SalvageRow {
+    pub task: u64,
+    /// `None` if the copyset goes on with all its members, from older copies.
+    pub survivor: Option<Survivor>,
+    /// The replicas from before, the survivor's old id among them.
+    pub former: Vec<ReplicaRow>,
+}
+
+/// A replica from before a finished salvage. It is kept while the survivor is the only member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FallbackRow(pub ReplicaRow);
+
+/// The replica that goes on alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survivor {
+    pub old: ReplicaId,
+    pub new: ReplicaRow,
+}
+
+/// A replica that was replaced, or that an operator allowed to be deleted. The MDS orders the
+/// deletion whenever a chunkserver reports the replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetiredRow {
+    /// The replica's host. Informational.
+    pub chunkserver: ChunkserverId,
+}

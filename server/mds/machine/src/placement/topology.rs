@@ -1,0 +1,120 @@
+//! Chunkservers and the replicas that they host.
+//!
+//! Invariants: disk uuids and chunkserver ids map one to one, permanently. Replica ids come from
+//! one counter and are never reused (INV). A replica that was reported once is never created empty
+//! again (INV: a wiped disk can only join as a new learner).
+
+use crate::Step;
+use crate::chunkservers::rows::{ChunkserverRow, ChunkserverUuidRow};
+use crate::cluster::rows::ClusterRow;
+use crate::outcome::CommandOutcome;
+use crate::placement::moves;
+use crate::placement::rows::{CopysetRow, HostedRow, OutReason, OutRow};
+use crate::refusal::CommandRefusal;
+use crate::row::Counter;
+use crate::tx::Tx;
+use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
+use serde::{Deserialize, Serialize};
+
+/// Sets the cluster id, unless it is already set.
+pub fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step {
+    if !tx.has::<ClusterRow>(&())? {
+        tx.put(&(), &ClusterRow { cluster, created_unix_ms: now_unix_ms });
+    }
+    Ok(CommandOutcome::Done)
+}
+
+/// Registers a disk or brings its row up to date. Returns its id and the cluster's. Fails with
+/// `WrongCluster` when the identities do not fit, or with `InUse` when a disk with replicas changes
+/// its pool. Its zone may change: the planner then moves apart the replicas that share one.
+pub fn register(
+    tx: &mut Tx<'_>,
+    new: &Registration,
+    now_unix_ms: u64,
+) -> Step<(ChunkserverId, [u8; 16])> {
+    let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
+    if new.cluster.is_some_and(|c| c != cluster.cluster) {
+        return Err(CommandRefusal::WrongCluster.into());
+    }
+    let known: Option<ChunkserverUuidRow> = tx.get(&new.uuid)?;
+    let id = match known {
+        // Id 0: the disk was registered and crashed before it wrote its superblock.
+        Some(ChunkserverUuidRow(id)) if new.id == id || new.id.0 == 0 => id,
+        None if new.id.0 == 0 => ChunkserverId(tx.next_id32(Counter::Chunkserver)?),
+        _ => return Err(CommandRefusal::WrongIdentity(new.id).into()),
+    };
+    let old: Option<ChunkserverRow> = tx.get(&id)?;
+    if let Some(old) = &old
+        && old.pool != new.pool
+        && tx.has_under::<HostedRow>(&id)?
+    {
+        return Err(CommandRefusal::PoolFixed { id, pool: old.pool.clone() }.into());
+    }
+    if known.is_some() && old.is_none() {
+        // It was removed. A reboot of its host must not fill it again.
+        tx.put(&id, &OutRow { reason: OutReason::Asked, since_unix_ms: now_unix_ms });
+    }
+    put_chunkserver(tx, id, new, old.map_or(now_unix_ms, |old| old.registered_unix_ms));
+    Ok((id, cluster.cluster))
+}
+
+/// Writes the rows of a chunkserver that first registered at `registered_unix_ms`.
+pub fn put_chunkserver(
+    tx: &mut Tx<'_>,
+    id: ChunkserverId,
+    new: &Registration,
+    registered_unix_ms: u64,
+) {
+    let Registration { uuid, addr, pool, zone, host, capacity_bytes, .. } = new.clone();
+    let row = ChunkserverRow { uuid, addr, pool, zone, host, capacity_bytes, registered_unix_ms };
+    tx.put(&uuid, &ChunkserverUuidRow(id));
+    tx.put(&id, &row);
+}
+
+/// The row of a chunkserver, if `uuid` matches. Fails with `NotFound` or `WrongCluster`.
+pub fn identified(tx: &Tx<'_>, id: ChunkserverId, uuid: [u8; 16]) -> Step<ChunkserverRow> {
+    let row: ChunkserverRow = tx.get(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
+    if row.uuid == uuid { Ok(row) } else { Err(CommandRefusal::WrongIdentity(id).into()) }
+}
+
+/// The chunkservers that registered for a pool.
+pub fn chunkservers_of(tx: &Tx<'_>, pool: &str) -> Step<Vec<(ChunkserverId, ChunkserverRow)>> {
+    let mut rows = tx.all::<ChunkserverRow>()?;
+    rows.retain(|(_, row)| row.pool == pool);
+    Ok(rows)
+}
+
+pub fn created(tx: &mut Tx<'_>, replicas: &[(CopysetId, ReplicaId)]) -> Step {
+    for (copyset, replica) in replicas {
+        let Some(mut row) = tx.get::<CopysetRow>(copyset)? else { continue };
+        for known in row.replicas.iter_mut().filter(|r| r.replica == *replica) {
+            known.created = true;
+        }
+        tx.put(copyset, &row);
+        moves::created(tx, *copyset, *replica)?;
+    }
+    Ok(CommandOutcome::Done)
+}
+
+/// The copysets that have a replica on a chunkserver or are moving one there.
+pub fn hosted(tx: &Tx<'_>, id: ChunkserverId) -> Step<Vec<(CopysetId, CopysetRow)>> {
+    let hosted = tx.under::<HostedRow>(&id)?.into_iter();
+    hosted.map(|((_, copyset), _)| Ok((copyset, tx.expect(&copyset)?))).collect()
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    /// From its superblock.
+    pub uuid: [u8; 16],
+    /// From its superblock; 0 on a new disk.
+    pub id: ChunkserverId,
+    /// From its superblock; `None` on a new disk.
+    pub cluster: Option<[u8; 16]>,
+    /// Data address.
+    pub addr: String,
+    pub pool: String,
+    /// Failure domain.
+    pub zone: String,
+    pub host: String,
+    pub capacity_bytes: u64,
+}

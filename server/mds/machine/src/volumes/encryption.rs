@@ -1,0 +1,113 @@
+//! The wrapped keys of encrypted volumes. See `docs/internals/encryption.md`.
+//!
+//! Invariants: a volume has one data key, or none, from its creation on. All layers and backups
+//! that it reads through have the same. Only a client that names this data key gets a grant. A
+//! wrong wrapping is as bad as a purge, so a former one stays for the volume's time in the trash.
+
+use crate::mirrors::rows::KeptSyncRow;
+use crate::refusal::CommandRefusal;
+use crate::row::Counter;
+use crate::tx::Tx;
+use crate::volumes::rows::{FormerKey, FormerKeysRow, VolumeOptionsRow, VolumeRow};
+use crate::volumes::{TICK_MS_MAX, info};
+use crate::{Step, volumes};
+use ogee_common::id::{VolumeId, VolumeSnapshotId};
+use ogee_proto::key::data_key_of;
+use ogee_proto::mds::WrappedKey;
+
+/// Former wrappings of one volume.
+pub const FORMER_KEYS_MAX: usize = 8;
+/// Rows that one tick of the trash clock changes.
+const EXPIRED_MAX: usize = 1024;
+
+/// The options of a volume, which may be deleted. A volume that is gone must not pass for plain.
+fn stored_options(tx: &Tx<'_>, id: VolumeId) -> Step<VolumeOptionsRow> {
+    if !tx.has::<VolumeRow>(&id)? {
+        return Err(CommandRefusal::VolumeGone.into());
+    }
+    Ok(tx.get(&id)?.unwrap_or_default())
+}
+
+/// A volume's wrapped key; `None` if it is plain. Fails with `NotFound`.
+pub fn key_of(tx: &Tx<'_>, id: VolumeId) -> Step<Option<WrappedKey>> {
+    Ok(stored_options(tx, id)?.key)
+}
+
+/// Fails with `NeedsKey` unless `data_key` is the volume's, or 0 for a plain volume.
+pub fn require(tx: &Tx<'_>, id: VolumeId, data_key: u64) -> Step<()> {
+    match key_of(tx, id)? {
+        key if data_key_of(key.as_ref()) == data_key => Ok(()),
+        Some(key) if data_key == 0 => {
+            Err(CommandRefusal::Encrypted { key: key.to_string() }.into())
+        }
+        _ => Err(CommandRefusal::OtherDataKey.into()),
+    }
+}
+
+pub fn former_keys(tx: &Tx<'_>, id: VolumeId) -> Step<Vec<WrappedKey>> {
+    let FormerKeysRow(all) = tx.get(&id)?.unwrap_or_default();
+    Ok(all.into_iter().map(|former| former.key).collect())
+}
+
+/// Stores another wrapping. Without `keep_ms` it forgets all former ones. Idempotent. Fails with
+/// `NotFound`, `NeedsKey` or `Limit`.
+pub(crate) fn rekey(tx: &mut Tx<'_>, id: VolumeId, key: &WrappedKey, keep_ms: Option<u64>) -> Step {
+    let mut options = stored_options(tx, id)?;
+    let old = options.key.replace(key.clone()).filter(|old| old.data_key == key.data_key);
+    let old = old.ok_or(CommandRefusal::OtherDataKey)?;
+    let mut former = vec![];
+    if let Some(keep_ms) = keep_ms {
+        FormerKeysRow(former) = tx.get(&id)?.unwrap_or_default();
+        // The next tick may count time from before now.
+        let until_ms = (volumes::trash_clock_ms(tx)? + TICK_MS_MAX).saturating_add(keep_ms);
+        former.push(FormerKey { key: old, until_ms, last_sync: None });
+        former.retain(|it| it.key != *key);
+    }
+    if former.len() > FORMER_KEYS_MAX {
+        return Err(CommandRefusal::TooManyRekeys.into());
+    }
+    tx.put(&id, &options);
+    put_former(tx, id, former)?;
+    info::volume_now(tx, id)
+}
+
+/// Keeps the newest former wrapping for as long as any sync that the volume has now.
+pub(crate) fn keep_for_syncs(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
+    let FormerKeysRow(mut former) = tx.get(&id)?.unwrap_or_default();
+    if let Some(newest) = former.last_mut() {
+        newest.last_sync = Some(VolumeSnapshotId(tx.last_id(Counter::Snapshot)?));
+    }
+    put_former(tx, id, former)
+}
+
+fn put_former(tx: &mut Tx<'_>, id: VolumeId, former: Vec<FormerKey>) -> Step<()> {
+    if former.is_empty() {
+        return Ok(tx.clear::<FormerKeysRow>(&id)?);
+    }
+    tx.put(&id, &FormerKeysRow(former));
+    Ok(())
+}
+
+/// Whether a former wrapping waits for the trash clock.
+pub fn has_former_keys(tx: &Tx<'_>) -> Step<bool> {
+    Ok(tx.has_under::<FormerKeysRow>(&())?)
+}
+
+/// Forgets former wrappings whose time is over.
+pub(crate) fn expire(tx: &mut Tx<'_>) -> Step<()> {
+    let now_ms = volumes::trash_clock_ms(tx)?;
+    let mut changed = 0;
+    for (id, FormerKeysRow(mut former)) in tx.all::<FormerKeysRow>()? {
+        if changed == EXPIRED_MAX || former.iter().all(|it| now_ms < it.until_ms) {
+            continue;
+        }
+        let oldest = tx.scan::<KeptSyncRow>(&id, None, 1)?.pop().map(|((_, sync), _)| sync);
+        let before = former.len();
+        former.retain(|it| now_ms < it.until_ms || (oldest.is_some() && oldest <= it.last_sync));
+        if former.len() < before {
+            put_former(tx, id, former)?;
+            changed += 1;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,44 @@
+//! The VM or claim that a volume belongs to.
+//!
+//! Invariant: once a volume has such an owner, only [`hand_over`] gives it another. A resume
+//! repeats a hand-over that a recovery has lost.
+
+use crate::refusal::CommandRefusal;
+use crate::tx::Tx;
+use crate::volumes::rows::VolumeRow;
+use crate::volumes::{info, namespace};
+use crate::{Step, attach};
+use ogee_common::id::VolumeId;
+use ogee_common::owner::Owner;
+
+/// Fails with `InUse` if the volume has another owner. A tool names none, and passes.
+pub fn admit(
+    id: VolumeId,
+    volume: &VolumeRow,
+    wanted: Option<&Owner>,
+) -> Result<(), CommandRefusal> {
+    match (&volume.owner, wanted) {
+        (Some(owner), Some(wanted)) if !owner.is(wanted) => {
+            Err(CommandRefusal::Owned { owner: owner.clone(), volume: id.0 })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Gives a volume another owner, or none. Fails with `NotFound`, or with `Attached` while it is in
+/// use. With `only_if_free`, it fails like [`admit`].
+pub fn hand_over(tx: &mut Tx<'_>, path: &str, to: Option<&Owner>, only_if_free: bool) -> Step {
+    let (id, mut volume) = namespace::volume(tx, path)?;
+    if only_if_free {
+        admit(id, &volume, to)?;
+    }
+    if !volume.owner.as_ref().zip(to).is_some_and(|(owner, to)| owner.is(to)) {
+        attach::refuse_during_migration(&volume)?;
+        if let Some(attached) = volume.attached {
+            return Err(attached.refusal().into());
+        }
+    }
+    volume.owner = to.cloned();
+    tx.put(&id, &volume);
+    info::volume_now(tx, id)
+}
