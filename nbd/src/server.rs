@@ -24,6 +24,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use ogee_client::{AnyDevice, BlockDevice, IoThreads, SnapshotPosition, WriteOrder};
+use ogee_network::accept::next_connection;
 use ogee_network::net::{ServerTls, is_new_refusal};
 use std::collections::BTreeSet;
 use std::io;
@@ -46,8 +47,6 @@ const NBD_CONNECTIONS_MAX: usize = 1024;
 const NBD_THREADS_MAX: usize = 64;
 /// A stopping NBD server waits this long for requests in flight, then leaves them unanswered.
 const NBD_STOP_DRAIN: Duration = Duration::from_secs(10);
-/// Pause after a failed accept (no descriptors left) of an NBD server.
-const NBD_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Default thread count, capped at the number of CPUs.
 const THREADS_DEFAULT: usize = 4;
@@ -412,10 +411,12 @@ impl NbdServer {
                 Some(start),
             ));
         }
-        let accept = |listener| async move { (listener, Listener::accept(listener).await) };
+        let accept = |listener| async move {
+            (listener, next_connection("NBD", || Listener::accept(listener)).await)
+        };
         let mut accepting: FuturesUnordered<_> = self.listeners.iter().map(accept).collect();
         loop {
-            let (listener, accepted) = tokio::select! {
+            let (listener, (client, peer, source)) = tokio::select! {
                 () = &mut stop => return,
                 Some(freeze) = self.freezes.recv() => {
                     freeze.obey(&self.listeners, &clients).await;
@@ -424,15 +425,7 @@ impl NbdServer {
                 Some(next) = accepting.next() => next,
             };
             clients.retain(|client| !client.is_closed());
-            match accepted {
-                Ok((client, peer, source)) => {
-                    clients.extend(take(client, peer, Some(source), None))
-                }
-                Err(error) => {
-                    tracing::warn!(target: "controlpath", %error, "accept failed");
-                    tokio::time::sleep(NBD_ACCEPT_PAUSE).await;
-                }
-            }
+            clients.extend(take(client, peer, Some(source), None));
             accepting.push(accept(listener));
         }
     }

@@ -3,6 +3,7 @@
 //!
 //! Invariant: what a peer can make a process hold before it has proved its identity is limited.
 
+pub mod accept;
 mod identity_budget;
 pub mod link;
 pub mod net;

@@ -11,6 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ogee_common::clock::{self, Instant};
+use ogee_network::accept::next_connection;
 use ogee_network::net::{Address, ClientProof, ServerTls, TlsError};
 use ogee_network::unix_socket::{BoundSocket, SocketError};
 use ogee_snapclone::service::ListenAddr;
@@ -40,8 +41,6 @@ const API_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Only the owner and group may connect to a UNIX socket.
 const SOCKET_MODE: u32 = 0o660;
-/// Pause after a connection could not be accepted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
 
 /// A listener cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -103,7 +102,7 @@ impl HttpListener {
         let mut connections = Connections::default();
         loop {
             let next = async {
-                let accepted = self.0.accept().await;
+                let accepted = next_connection("REST API", || self.0.accept()).await;
                 connections.make_room().await;
                 accepted
             };
@@ -111,15 +110,7 @@ impl HttpListener {
                 () = stopped(&mut stop) => break,
                 next = next => next,
             };
-            match accepted {
-                Ok(accepted) => {
-                    connections.spawn(|idle| accepted.serve(router.clone(), stop.clone(), idle));
-                }
-                Err(error) => {
-                    tracing::warn!(target: "controlpath", %error, "accept a connection to the API");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            }
+            connections.spawn(|idle| accepted.serve(router.clone(), stop.clone(), idle));
         }
         drop(self);
         let ended = async { while connections.tasks.join_next().await.is_some() {} };

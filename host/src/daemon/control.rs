@@ -12,6 +12,7 @@ use super::operations::Daemon;
 use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
 use crate::error::{HostError, OnFile, Result};
 use crate::limits::VHOST_CONTROL_LINE_BYTES_MAX;
+use ogee_network::accept::next_connection;
 use ogee_network::unix_socket::BoundSocket;
 use ogee_os::error::ErrorKind;
 use rustix::net::{RecvFlags, recv};
@@ -33,8 +34,6 @@ use tokio::time::timeout;
 const VHOST_CONTROL_CONNECTIONS_MAX: usize = 32;
 /// A control connection is closed if it sends no complete line, or reads no reply, for this long.
 const VHOST_CONTROL_IDLE: Duration = Duration::from_secs(30);
-/// Pause after a failed accept (no descriptors left) on a control socket.
-const VHOST_CONTROL_ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A bound control socket, removed when dropped.
 pub(super) struct ControlSocket {
@@ -126,22 +125,17 @@ impl ControlSocket {
                 });
             }
             let has_room = self.tasks.len() < VHOST_CONTROL_CONNECTIONS_MAX;
-            let accepted = tokio::select! {
-                accepted = self.listener.accept(), if has_room => accepted,
-                Some(ended) = self.tasks.join_next() => {
-                    if ended.is_err() {
-                        tracing::error!(target: "controlpath", "a control connection's task panicked");
-                    }
-                    continue;
-                }
-            };
-            match accepted {
-                Ok((stream, _)) => self.unserved.push(stream),
-                Err(error) => {
-                    tracing::warn!(target: "controlpath", %error, "accept a control connection");
-                    tokio::time::sleep(VHOST_CONTROL_ACCEPT_PAUSE).await;
-                }
-            }
+            let next = next_connection("control socket", || self.listener.accept());
+            let (stream, _) = tokio::select! {
+            accepted = next, if has_room => accepted,
+                           Some(ended) = self.tasks.join_next() => {
+                               if ended.is_err() {
+                                   tracing::error!(target: "controlpath", "a control connection's task panicked");
+                               }
+                               continue;
+                           }
+                       };
+            self.unserved.push(stream);
         }
     }
 }

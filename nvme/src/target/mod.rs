@@ -20,6 +20,7 @@ use connection::SharedTarget;
 use futures_util::future::BoxFuture;
 use ogee_client::{AnyDevice, IoThreads};
 use ogee_common::nvme::Nqn;
+use ogee_network::accept::next_connection;
 use ogee_network::net::{self, HandshakeSource, Listener};
 use parking_lot::Mutex;
 use resources::Resources;
@@ -33,9 +34,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use transport::ByteStream;
-
-/// After a failed accept, for example for lack of descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The limits of a [`Target`].
 #[derive(Debug, Clone)]
@@ -88,15 +86,8 @@ impl Target {
             let mut connections = JoinSet::new();
             // A host connects its IO queues one after the other, so they get different threads.
             for runtime in runtimes.iter().cycle() {
-                match self.accept(listener, runtime).await {
-                    Ok(connection) => drop(connections.spawn_on(connection, runtime)),
-                    Err(error) => {
-                        if net::is_new_refusal(error.to_string()) {
-                            tracing::warn!(target: "controlpath", %error, "accept an NVMe host");
-                        }
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
-                    }
-                }
+                let connection = next_connection("NVMe", || self.accept(listener, runtime)).await;
+                connections.spawn_on(connection, runtime);
                 while connections.try_join_next().is_some() {}
             }
         })

@@ -7,6 +7,7 @@ use super::keyring::{Keyring, REFRESH_INTERVAL};
 use super::{HANDSHAKE_TIMEOUT, PEER_STREAMS_MAX, PeerStream, stream};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use ogee_network::accept::next_connection;
 use ogee_network::net::{self, Accepted, Address, HandshakeSource, Handshakes, PinnedHello};
 use ogee_proto::access::{PEER_PORT, PeerKey};
 use ogee_proto::mds::PeerGreeting;
@@ -121,11 +122,7 @@ async fn accept_all(
         let accepted = tokio::select! {
             biased;
             Some(()) = running.next() => continue,
-            accepted = net::accept(&listener) => accepted,
-        };
-        let Ok(accepted) = accepted else {
-            tokio::time::sleep(PAUSE).await;
-            continue;
+            accepted = next_connection("peers", || net::accept(&listener)) => accepted,
         };
         let from = accepted.addr();
         let slot = handshakes.begin(HandshakeSource::Address(from.ip()));

@@ -9,6 +9,7 @@ use crate::nodes::roster_store::{RosterStore, link_identity};
 use ogee_mds_machine::SharedRows;
 use ogee_mds_machine::placement::PAIR;
 use ogee_mds_machine::placement::rows::PoolRow;
+use ogee_network::accept::next_connection;
 use ogee_network::link;
 use ogee_network::net::{self, Accepted, GrpcStream, Listener, Network, Plane, Stream};
 use ogee_proto::data::{Role, Status};
@@ -22,8 +23,6 @@ use tokio::task::JoinSet;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum connections queued for the gRPC server.
 const WAITING_MAX: usize = 64;
-/// Backoff after a failed accept. Running out of file descriptors is transient.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Routes incoming connections to gRPC or Raft.
 #[derive(Clone)]
@@ -50,15 +49,8 @@ impl Acceptor {
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
-            match net::accept(&listener).await {
-                Ok(accepted) => {
-                    connections.spawn(self.clone().sort(accepted, grpc.clone()));
-                }
-                Err(error) => {
-                    tracing::warn!(target: "controlpath", %error, "accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            }
+            let accepted = next_connection("MDS", || net::accept(&listener)).await;
+            connections.spawn(self.clone().sort(accepted, grpc.clone()));
         }
     }
 

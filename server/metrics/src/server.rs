@@ -11,6 +11,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use ogee_network::accept::next_connection;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
@@ -25,8 +26,6 @@ use tokio::task::AbortHandle;
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Open connections. A further one replaces the oldest, so silent ones cannot block a scrape.
 const CONNECTIONS_MAX: usize = 16;
-/// Pause after a connection could not be accepted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
 const ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 const PORT_OFFSET: u16 = 200;
 /// Maximum size of a request head, far more than a scraper needs.
@@ -138,28 +137,21 @@ async fn accept_all(listener: std::net::TcpListener, metrics: Arc<dyn MetricSour
     };
     let mut connections: Vec<AbortHandle> = vec![];
     loop {
-        match listener.accept().await {
-            Ok((stream, peer)) => {
-                connections.retain(|connection| !connection.is_finished());
-                if connections.len() >= CONNECTIONS_MAX {
-                    connections.remove(0).abort();
-                }
-                let metrics = metrics.clone();
-                let task = tokio::spawn(async move {
-                    let served = tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, &metrics));
-                    if served.await.is_err() {
-                        tracing::debug!(%peer, "a scrape took too long");
-                    }
-                });
-                connections.push(task.abort_handle());
-                // Let it read its request before a burst of later connections can replace it.
-                tokio::task::yield_now().await;
-            }
-            Err(error) => {
-                tracing::warn!(%error, "accept a connection for metrics");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
+        let (stream, peer) = next_connection("metrics", || listener.accept()).await;
+        connections.retain(|connection| !connection.is_finished());
+        if connections.len() >= CONNECTIONS_MAX {
+            connections.remove(0).abort();
         }
+        let metrics = metrics.clone();
+        let task = tokio::spawn(async move {
+            let served = tokio::time::timeout(CONNECTION_TIMEOUT, serve(stream, &metrics));
+            if served.await.is_err() {
+                tracing::debug!(%peer, "a scrape took too long");
+            }
+        });
+        connections.push(task.abort_handle());
+        // Let it read its request before a burst of later connections can replace it.
+        tokio::task::yield_now().await;
     }
 }
 

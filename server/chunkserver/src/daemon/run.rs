@@ -34,6 +34,7 @@ use ogee_common::id::CopysetId;
 use ogee_common::limits::{WAL_CACHE_BYTES, WAL_QUEUE_BYTES_MAX};
 use ogee_common::{limits, sim};
 use ogee_disk::{Ballast, DataDir, MetaStore};
+use ogee_network::accept::next_connection;
 use ogee_network::link::serve;
 use ogee_network::net::{self, Address, Network, Plane};
 use ogee_network::service_manager::notify_ready;
@@ -58,8 +59,6 @@ const HEADROOM_BYTES_MIN: u64 = 8 << 20;
 
 /// How often to check that the data directory still exists.
 const DIRECTORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a connection that could not be accepted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(300);
 
 /// Runs a chunkserver until `shutdown` completes. Needs a dedicated current-thread runtime. The
 /// future is boxed so that it is compiled once here, not in every caller.
@@ -455,16 +454,11 @@ async fn accept_all(listener: net::Listener, network: Network, server: Arc<DataS
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
-        let accepted = net::accept(&listener).await;
-        match server.copysets.jobs.begin_on("connections", "its port".into()).end(accepted) {
-            Ok(accepted) => {
-                connections.spawn(serve_one(accepted, network.clone(), server.clone()));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-            }
-        }
+        let accepted = next_connection("chunkserver", || async {
+            let accepted = net::accept(&listener).await;
+            server.copysets.jobs.begin_on("connections", "its port".into()).end(accepted)
+        });
+        connections.spawn(serve_one(accepted.await, network.clone(), server.clone()));
     }
 }
 
