@@ -4,6 +4,7 @@ use crate::output::{Output, counted, table};
 use crate::{Context, Result, names};
 use clap::Subcommand;
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::work::Poller;
 use ogee_client::MdsClient;
 use ogee_common::clock::now;
 use ogee_common::limits::REPLICAS_DEFAULT;
@@ -15,7 +16,6 @@ use std::time::Duration;
 
 /// How long `pool create` waits for a new pool to serve.
 const POOL_SERVES: Duration = Duration::from_secs(60);
-const POOL_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PoolCommand {
@@ -168,6 +168,7 @@ fn warn_if_fragile(out: Output, pool: &m::Pool) {
 /// Waits until each copyset of a new pool has a leader: volumes can be used from then on.
 async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
     let deadline = now() + POOL_SERVES;
+    let mut poller = Poller::default();
     loop {
         let list = mds.list_copysets().await.unwrap_or_default();
         let is_ready = |c: &m::Copyset| {
@@ -183,6 +184,6 @@ async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
             let text = format!("{led} of its {} copysets have a leader so far", pool.copysets);
             return out.warn(&format!("{text}: ogee status shows when guests are served"));
         }
-        tokio::time::sleep(POOL_POLL).await;
+        poller.pause().await;
     }
 }

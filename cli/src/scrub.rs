@@ -5,14 +5,13 @@ use crate::connect::{Context, Mds};
 use crate::output::{Progress, counted, joined, table};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::work::{Poller, across_outage};
 use ogee_common::clock;
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Poll interval of `--wait`.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a chunkserver to start. It normally starts at its next heartbeat.
 pub(crate) const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 /// How long to wait for a silent chunkserver. If it only restarts, it resumes its scrub.
@@ -218,8 +217,9 @@ pub(crate) fn show_progress(
 async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubView>> {
     let began = clock::now();
     let mut progress = None;
+    let mut poller = Poller::default();
     loop {
-        let all = list(mds).await?;
+        let all = across_outage(|| list(mds)).await?;
         let own: Vec<ScrubView> =
             all.into_iter().filter(|s| ids.is_empty() || ids.contains(&s.chunkserver)).collect();
         let may_begin = began.elapsed() < BEGIN_LIMIT;
@@ -229,7 +229,7 @@ async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubVie
         if own.iter().all(|s| s.state != "ordered") {
             show_progress(context, &mut progress, "scrub", &own);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }
 

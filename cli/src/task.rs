@@ -7,6 +7,7 @@ use crate::connect::{Context, Mds};
 use crate::output::{Progress, counted, date, shortened, table};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::work::Poller;
 use ogee_cli_support::work::across_outage;
 use ogee_client::MdsClient;
 use ogee_common::size::ByteLen;
@@ -22,8 +23,6 @@ use std::time::Duration;
 const ABOUT_CHARS: usize = 36;
 /// The newest errors below that table.
 const REASONS_SHOWN: usize = 10;
-/// Poll interval. Task owners report progress once per second.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TaskCommand {
@@ -237,6 +236,7 @@ pub(crate) async fn wait(
     let mut view = stat(mds, id).await?;
     let mut told = BTreeSet::new();
     let mut bar = None;
+    let mut poller = Poller::default();
     while view.state.is_open() {
         if !view.waits_for.is_empty() && told.insert(view.waits_for.clone()) {
             bar = None;
@@ -249,8 +249,7 @@ pub(crate) async fn wait(
             // A new owner restarts from zero but catches up quickly; hold the bar until then.
             bar.reach(view.done_bytes);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        view = across_outage(|| stat(mds, id)).await?;
+        view = poller.again(|| stat(mds, id)).await?;
     }
     Ok(view)
 }

@@ -10,14 +10,12 @@ use crate::scrub::{BEGIN_LIMIT, ScrubView, disk_names, judge, show, show_progres
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup;
+use ogee_cli_support::work::{Poller, across_outage};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds as m;
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// Poll interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) const HELP: &str = "Examples:\n  ogee volume verify vm1\n  ogee volume verify vm1@before-upgrade --json\n  \
         ogee volume verify vm1 --cancel\n  ogee volume verify golden@v1 --sha256\n\n\
@@ -90,6 +88,7 @@ async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubR
     let snapshot = of.snapshot.clone().unwrap_or_default();
     let request = m::OrderScrubRequest { volume, snapshot, cancel, ..Default::default() };
     let mut has_told = false;
+    let mut poller = Poller::default();
     loop {
         let reply = mds.order_scrub(request.clone()).await.context("request a verification")?;
         if !reply.busy {
@@ -100,7 +99,7 @@ async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubR
                 "waiting for another verification; to stop it: ogee volume verify {of} --cancel"
             );
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }
 
@@ -115,8 +114,10 @@ async fn watch(
     let mut progress = None;
     // A chunkserver that has ended may begin the next verification, and then reports that one.
     let mut ended: BTreeMap<(u64, u32), m::Scrub> = BTreeMap::new();
+    let mut poller = Poller::default();
     loop {
-        let mut own = mds.list_scrubs().await.context("list verifications")?.scrubs;
+        let ask = || async { mds.list_scrubs().await.context("list verifications") };
+        let mut own = across_outage(ask).await?.scrubs;
         own.retain(|s| ordered.chunkservers.contains(&s.chunkserver));
         for scrub in &mut own {
             let key = (ordered.order, scrub.chunkserver);
@@ -140,7 +141,7 @@ async fn watch(
         if own.iter().any(|s| (is_lost(s) && !is_late) || is_missed(s)) {
             ordered = order(mds, source, false).await?;
             begun = clock::now();
-            tokio::time::sleep(POLL_INTERVAL).await;
+            poller.pause().await;
             continue;
         }
         let waits = own.iter().any(|s| obeyed(s) < ordered.order);
@@ -156,6 +157,6 @@ async fn watch(
             begun = clock::now();
             show_progress(context, &mut progress, "verify", &views);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }

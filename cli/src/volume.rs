@@ -15,14 +15,13 @@ use crate::{
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::stat;
+use ogee_cli_support::work::Poller;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes, parse_rate, parse_size};
 use ogee_sdk::{Client, CreateOptions, DeleteOptions, ErrorKind, Owner, Selector, VolumeInfo};
 use std::time::Duration;
 
-/// Poll interval of `flatten --wait`.
-const FLATTEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// What is left to do when the MDS has taken a volume but a copyset did not answer.
 const UNFENCED: &str = "some copysets do not refuse its old client yet; they will when they are \
                         back (see: ogee status)";
@@ -469,10 +468,10 @@ async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()>
     };
     if args.wait && volume.flatten_total > 0 {
         let bar = Progress::items("flatten", u64::from(volume.flatten_total), out.json);
+        let mut poller = Poller::default();
         while volume.flatten_total > 0 {
             bar.set_left((volume.flatten_total - volume.flatten_done).into());
-            tokio::time::sleep(FLATTEN_POLL_INTERVAL).await;
-            volume = client.volume(&volume).await?;
+            volume = poller.again(|| async { Ok(client.volume(&volume).await?) }).await?;
         }
         bar.finish();
         if volume.depth > 0 || volume.parent_volume_id.is_some() {

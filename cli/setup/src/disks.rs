@@ -17,6 +17,7 @@ use ogee_chunkserver::daemon::UsedDisk;
 use ogee_cli_support::error::ErrorKind;
 use ogee_cli_support::fail::{self, ErrorContext, OnFile};
 use ogee_cli_support::progress::Progress;
+use ogee_cli_support::work::Poller;
 use ogee_client::MdsClient;
 use ogee_client::discovery::host_name;
 use ogee_common::clock::now;
@@ -28,7 +29,6 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a chunkserver may take to register or to stop, as in its systemd unit.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a command waits for a file system whose drive may hang.
@@ -248,6 +248,7 @@ impl<'a> HostDisks<'a> {
             ));
         }
         let deadline = now() + DAEMON_TIMEOUT;
+        let mut poller = Poller::default();
         while now() < deadline {
             let mut known = cluster::chunkservers(self.mds()).await?.into_iter();
             if let Some(new) =
@@ -257,7 +258,7 @@ impl<'a> HostDisks<'a> {
                 let Chunkserver { id: chunkserver, pool, zone, .. } = new;
                 return Ok(AddedChunkserver { chunkserver, mount_point, pool, zone });
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            poller.pause().await;
         }
         Err(fail::failure(format!("the chunkserver has not registered; see: journalctl -u {unit}")))
     }
@@ -484,6 +485,7 @@ impl<'a> HostDisks<'a> {
         let progress = Progress::new("rebuild", 0, self.quiet);
         let mut last_move = now();
         let mut explained = String::new();
+        let mut poller = Poller::default();
         loop {
             let obstacle = match self.drain_state(id).await {
                 Ok(None) => return Ok(()),
@@ -502,7 +504,7 @@ impl<'a> HostDisks<'a> {
                 (self.say)(&format!("still waiting for chunkserver {id}: {obstacle}"));
                 explained = obstacle;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            poller.pause().await;
         }
     }
 

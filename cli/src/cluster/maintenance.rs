@@ -6,6 +6,7 @@ use crate::output::counted;
 use crate::{Context, Result};
 use clap::Subcommand;
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::work::Poller;
 use ogee_client::MdsClient;
 use ogee_common::clock::now;
 use ogee_proto::mds as m;
@@ -15,7 +16,6 @@ use std::time::Duration;
 /// If no leader has left for so long, the rest have nowhere to go. The MDS repeats a failed
 /// transfer after 20 s.
 const TIME_LIMIT: Duration = Duration::from_secs(45);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -154,6 +154,7 @@ async fn wait_until_idle(
         .any(|node| node.role() == m::MdsRole::Voter && !host.mds_nodes.contains(&node.id));
     let leads = |host: &m::StorageHost| host.leaders + u32::from(host.leads_mds && mds_can_move);
     let mut deadline = now() + TIME_LIMIT;
+    let mut poller = Poller::default();
     loop {
         let is_late = now() >= deadline;
         // Set if the host may stop.
@@ -185,6 +186,6 @@ async fn wait_until_idle(
         if leads(&host) < leads(&before) {
             deadline = now() + TIME_LIMIT;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }

@@ -5,12 +5,10 @@ use crate::connect::{Context, Mds};
 use crate::output::{Progress, counted, or_dash, table};
 use indicatif::HumanDuration;
 use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::work::Poller;
 use ogee_common::size::ByteLen;
 use ogee_reports::moves::{MoveView, MovesView, stranded_warning};
 use std::time::Duration;
-
-/// Poll interval. The MDS plans moves once per second.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn listing(moves: &[MoveView]) -> String {
     table(moves)
@@ -57,9 +55,9 @@ pub(super) async fn run(context: &Context, watch: bool) -> Result<()> {
     warn_of_stranded(context, view.stranded);
     if watch {
         let progress = Progress::new("rebuild", view.bytes_left, context.global.json);
+        let mut poller = Poller::default();
         while !view.moves.is_empty() || view.waiting > 0 {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            view = list(&mds).await?;
+            view = poller.again(|| list(&mds)).await?;
             progress.set_left(view.bytes_left);
         }
         progress.finish();

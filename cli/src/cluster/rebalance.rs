@@ -6,12 +6,11 @@ use crate::Result;
 use crate::connect::Context;
 use crate::output::{Progress, counted, table};
 use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::work::Poller;
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
 use ogee_reports::moves::RebalanceView;
 use std::time::Duration;
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 fn text(view: &RebalanceView) -> String {
     let table = table(&view.disks)
@@ -63,11 +62,13 @@ pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<()> {
     }
     let mut view = RebalanceView::ask(&mds).await.context("show the balance of replicas")?;
     let progress = Progress::new("balance", view.bytes_left, context.global.json || !args.watch);
+    let mut poller = Poller::default();
     while args.watch
         && (view.running + view.waiting > 0 || !view.paused && (view.waits || view.moves > 0))
     {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        view = RebalanceView::ask(&mds).await.context("show the balance of replicas")?;
+        let ask =
+            || async { RebalanceView::ask(&mds).await.context("show the balance of replicas") };
+        view = poller.again(ask).await?;
         progress.set_left(view.bytes_left);
     }
     progress.finish();

@@ -7,6 +7,7 @@ use crate::output::{Progress, counted, date, joined};
 use bytes::Bytes;
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
+use ogee_cli_support::work::Poller;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
 use ogee_image::export::{PartialFile, Replace};
@@ -25,8 +26,6 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be recovered. Name a copy that \
     `ogee admin mds backup` wrote: ogee admin mds recover --from FILE";
 const VOLUMES_NAMED_MAX: usize = 10;
-/// Poll interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Bytes per request when uploading a copy.
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -230,6 +229,7 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> 
 /// that by itself, even if it is empty.
 async fn begin(mds: &Mds) -> Result<m::RecoveryState> {
     let began = clock::now();
+    let mut poller = Poller::default();
     loop {
         let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await;
         let state = state.context("ask the MDS")?;
@@ -242,7 +242,7 @@ async fn begin(mds: &Mds) -> Result<m::RecoveryState> {
                  date; start them, check that their configurations name this MDS, and try again",
             ));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }
 
@@ -276,6 +276,7 @@ async fn gather(
 ) -> Result<m::RecoveryState> {
     let began = clock::now();
     let mut progress = None;
+    let mut poller = Poller::default();
     loop {
         let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery }).await;
         let state = state.context("recover the metadata")?;
@@ -302,7 +303,7 @@ async fn gather(
             }
             return Err(no_report(&silent, &state, args));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }
 

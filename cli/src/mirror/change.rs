@@ -8,13 +8,13 @@ use crate::{Context, Result};
 use clap::Args;
 use ogee_cli_support::duration::timeout_seconds;
 use ogee_cli_support::fail;
+use ogee_cli_support::work::Poller;
 use ogee_cli_support::work::across_outage;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
 use ogee_sdk::{MirrorAction, MirrorChange, MirrorOptions, MirrorRole, MirrorState};
 use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A shorter wait needs no explanation.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 
@@ -111,6 +111,7 @@ async fn wait(
     let began = clock::now();
     let mut explained = (String::new(), began);
     let mut bar = None;
+    let mut poller = Poller::default();
     while let Some(what) = outcome.waits_for {
         if args.timeout.is_some_and(|seconds| began.elapsed().as_secs() >= seconds) {
             return Err(fail::unavailable(format!("timed out waiting for {what}")));
@@ -131,10 +132,9 @@ async fn wait(
             let label = if is_verify { "verify" } else { "sync" };
             bar.get_or_insert_with(|| Progress::new(label, left, context.out.json)).set_left(left);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
         let again = &options.clone().since(outcome.since_unix_ms);
         let ask = || async move { Ok(client.try_change_mirrors(action, selection, again).await?) };
-        outcome = across_outage(ask).await?;
+        outcome = poller.again(ask).await?;
     }
     Ok(outcome.changes)
 }

@@ -5,14 +5,13 @@ use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
+use ogee_cli_support::work::Poller;
 use ogee_client::MdsClient;
 use ogee_common::clock;
 use ogee_proto::mds::{self as m, PeerState};
 use ogee_sdk::PeerInfo;
 use serde_json::json;
 use std::time::Duration;
-
-const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PeerCommand {
@@ -196,6 +195,7 @@ async fn add(mds: &MdsClient, args: AddArgs) -> Result<m::MirrorPeer> {
     let request = m::AddPeerRequest { name: name.clone(), token, addresses, advertised };
     let mut peer = mds.add_peer(request).await.context("add it")?;
     let began = clock::now();
+    let mut poller = Poller::default();
     while peer.state() == PeerState::Joining {
         if peer.is_refused {
             undo(mds, name, before).await?;
@@ -209,7 +209,7 @@ async fn add(mds: &MdsClient, args: AddArgs) -> Result<m::MirrorPeer> {
             );
             return Err(fail::unavailable(text));
         }
-        tokio::time::sleep(POLL).await;
+        poller.pause().await;
         peer = find(mds, &name).await?.unwrap_or_default();
     }
     match peer.state() {

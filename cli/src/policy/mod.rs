@@ -16,14 +16,13 @@ use crate::connect::{Context, Mds};
 use crate::output::Progress;
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::work::Poller;
 use ogee_cli_support::work::across_outage;
 use ogee_common::name::id_text;
 use ogee_proto::mds::{self as m, ProtectionState};
 use ogee_reports::policies::ProtectionView;
 use ogee_sdk::{PolicyInfo, PolicyRun};
 use std::time::Duration;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PolicyCommand {
@@ -275,6 +274,7 @@ async fn wait_for_run(context: &Context, mds: &Mds, policy: &mut PolicyInfo) -> 
     let bar = Progress::items("volumes", total.into(), context.out.json);
     let mut ended = None;
     let mut has_warned = false;
+    let mut poller = Poller::default();
     loop {
         ended = ended.or(policy.ended_run.filter(|run| {
             let is_complete = run.done + run.failed == run.total;
@@ -296,7 +296,6 @@ async fn wait_for_run(context: &Context, mds: &Mds, policy: &mut PolicyInfo) -> 
             context.out.warn(&format!("it waits for {}", policy.waits_for));
         }
         bar.reach(policy.latest_run().map_or(0, |run| run.done + run.failed).into());
-        tokio::time::sleep(POLL_INTERVAL).await;
-        *policy = across_outage(|| stat(mds, &id)).await?;
+        *policy = poller.again(|| stat(mds, &id)).await?;
     }
 }

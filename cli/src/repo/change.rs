@@ -14,6 +14,7 @@ use crate::error::{CliError, ErrorKind};
 use crate::{Result, backup, names};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_cli_support::work::Poller;
 use ogee_common::clock;
 use ogee_proto::access::Role;
 use ogee_proto::mds as m;
@@ -23,7 +24,6 @@ use std::time::Duration;
 
 /// A snapclone gives up on a server that it cannot reach after about half a minute.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AddArgs {
@@ -236,8 +236,9 @@ async fn report(
 ) -> Result<()> {
     let began = clock::now();
     let mut listed = find(mds, name).await?;
+    let mut poller = Poller::default();
     while listed.checks.iter().any(|check| !check.is_done) && began.elapsed() < CHECKS_TIMEOUT {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
         listed = find(mds, name).await?;
     }
     let failed = listed.checks.iter().find(|it| !it.is_done || !it.error.is_empty()).cloned();

@@ -24,6 +24,34 @@ pub async fn across_outage<T, F: Future<Output = Result<T, CliError>>>(
     }
 }
 
+/// Paces a command that waits for something in the cluster. The pauses start short, so that quick
+/// work is not delayed, and grow, so that long work does not load the MDS.
+#[derive(Debug, Default)]
+pub struct Poller {
+    last_pause: Duration,
+}
+
+impl Poller {
+    const PAUSE_MIN: Duration = Duration::from_millis(50);
+    const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+    /// Waits until it is time to look again.
+    pub async fn pause(&mut self) {
+        self.last_pause = (2 * self.last_pause).clamp(Self::PAUSE_MIN, Self::PAUSE_MAX);
+        tokio::time::sleep(self.last_pause).await;
+    }
+
+    /// Pauses, and then calls `ask` [`across_outage`], so that a long wait survives a restart of
+    /// the MDS.
+    pub async fn again<T, F: Future<Output = Result<T, CliError>>>(
+        &mut self,
+        ask: impl Fn() -> F,
+    ) -> Result<T, CliError> {
+        self.pause().await;
+        across_outage(ask).await
+    }
+}
+
 /// Runs blocking file work off the runtime. `action` names it if it panics.
 pub async fn blocking<T: Send + 'static>(
     action: &str,
