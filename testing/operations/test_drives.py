@@ -106,10 +106,10 @@ def new_drive():
     yield create
     # A device that is still mounted is detached when the test's namespaces end.
     for device in devices:
-        capture(f"losetup --background {device}")
+        capture(f"losetup --detach {device}")
 
 
-def cluster(devices, replicas):
+def cluster(devices, replicas, copysets=2):
     """Host N gets the Nth device, and chunkserver N."""
     hosts = [DriveHost(number) for number in range(1, len(devices) + 1)]
     for number, (host, device) in enumerate(zip(hosts, devices), 1):
@@ -117,8 +117,8 @@ def cluster(devices, replicas):
         host.ogee(f"setup {host.ip} --disk {device} --start {token}")
         wait_for("its disk", lambda: number in hosts[0].disks())
         assert host.mounts() == {"/srv/disk1": device}
-    hosts[0].ogee(f"pool create default --copysets 2 --replicas {replicas}")
-    wait_for("leaders", lambda: hosts[0].ogee("status")["copysets_with_leader"] == 2)
+    hosts[0].ogee(f"pool create default --copysets {copysets} --replicas {replicas}")
+    wait_for("leaders", lambda: hosts[0].ogee("status")["copysets_with_leader"] == copysets)
     return hosts
 
 
@@ -188,11 +188,16 @@ def test_dead_missing_and_lost_drives_are_replaced_at_their_mount_point(new_driv
 
 def test_hung_failing_and_drained_drives_are_replaced_while_they_run(new_drive):
     below = LoopDisk("below", 3)
-    one, two, host = cluster([new_drive(), new_drive(), new_drive(below.drive)], replicas=3)
+    drives = [new_drive(), new_drive(), new_drive(below.drive)]
+    one, two, host = cluster(drives, replicas=3, copysets=3)
     one.wait_for_health()
     content = one.fill("data")
+    wait_for("the third disk to lead a copyset", lambda: one.disks()[3]["leaders"])
 
     with below.hung():
+        # The chunkserver's heartbeats now wait until it has stored the new metadata version, so
+        # its idle copyset must find another leader without an order from the MDS.
+        one.ogee("volume create later --size 1G")
         second = new_drive()
         host.ogee(f"{host.remedy('disk-hung')} {second}")
         host.wait_for_recovery()
@@ -256,7 +261,7 @@ def test_a_device_that_is_in_use_is_refused_and_other_data_needs_wipe(new_drive)
     try:
         refuses(f"is part of {above}")
     finally:
-        run(f"losetup --background {above}")
+        run(f"losetup --detach {above}")
     run(f"mkswap {device}")
     refuses("(it has swap)", option="")
 

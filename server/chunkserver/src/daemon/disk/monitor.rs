@@ -148,7 +148,7 @@ impl DiskMonitor {
             let log_waits = wal.disk_wait() > TICK;
             let bad_pages = store.bad_sectors();
             let stopped_replicas = stopped_replicas();
-            {
+            let is_hung = {
                 let mut state = self.state.lock();
                 state.report.bad_pages = bad_pages;
                 state.stopped_replicas = stopped_replicas;
@@ -160,6 +160,13 @@ impl DiskMonitor {
                 if let Some(error) = state.probe_error.take() {
                     return error;
                 }
+                state.waits.hang().is_some()
+            };
+            // Raft leaders hand over when the log waits for the disk, but an idle log waits for
+            // nothing. The MDS cannot move them either, because a chunkserver stores the version
+            // of a heartbeat reply before it follows the orders in it.
+            if is_hung && let Some(&group) = wal.groups().first() {
+                wal.probe(group);
             }
             tokio::time::sleep(TICK).await;
         }
@@ -310,6 +317,9 @@ fn describe_hardware(monitor: &Weak<DiskMonitor>) -> Option<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt as _;
+    use ogee_disk::{DataDir, MemStore};
+    use ogee_raft::WalOptions;
 
     /// The fault after so many seconds. `each_tick` plays the event loop.
     fn after(monitor: &DiskMonitor, seconds: u32, each_tick: fn(&mut Waits)) -> Option<String> {
@@ -340,5 +350,23 @@ mod tests {
         let _read = counters.running_reads.begin();
         assert_eq!(after(monitor, 14, busy), None);
         assert_eq!(after(monitor, 2, busy).unwrap(), "some reads do not end");
+    }
+
+    #[tokio::test]
+    async fn an_idle_log_gets_a_record_to_wait_for_only_while_the_disk_hangs() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let dir = DataDir::open(folder.path()).expect("open");
+        let wal = Wal::open(&dir, "wal", WalOptions::default()).await.expect("a log");
+        wal.open_group(1).expect("a group");
+        let meta = Arc::new(MemStore::new());
+        let store = ChunkStore::open(dir, meta, Default::default(), &[].into()).expect("a store");
+        let monitor = DiskMonitor::default();
+        let look_once = || assert!(monitor.watch(&store, &wal, || 0).now_or_never().is_none());
+
+        look_once();
+        assert_eq!(wal.pressure().queued_bytes, 0);
+        monitor.state.lock().waits.probe = 20;
+        look_once();
+        assert_ne!(wal.pressure().queued_bytes, 0);
     }
 }
