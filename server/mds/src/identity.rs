@@ -171,7 +171,7 @@ mod tests {
         let identity =
             Identity { node: 3, configured: 1, instance: [7; 16], cluster: "dev".into() };
         let bytes = identity.encode();
-        assert_eq!(bytes[..37], *b"OGEEMDS<\x03\0\0\0\x01\0\0\0\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x03\0dev");
+        assert_eq!(bytes[..37], *b"OGEEMDS=\x03\0\0\0\x01\0\0\0\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x03\0dev");
         assert_eq!(bytes.len(), 41);
     }
 

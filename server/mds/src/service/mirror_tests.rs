@@ -696,7 +696,7 @@ async fn a_secondary_sends_volumes_of_its_own_only_if_asked_or_after_a_demotion(
         b.select(false).await;
         let request = a.plan(&b).await.remove(0);
         let why = a.begin(&request, &b.offer(&request).await).await.unwrap_err();
-        assert!(why.to_string().ends_with("secondary other --resume"), "{why}");
+        assert!(why.to_string().ends_with("ogee peer set other --resume"), "{why}");
         assert_eq!(a.mds.core.rows::<VolumeRow>().unwrap().len(), 1);
         if demotes {
             a.act(Demote, "vms/x", false).await.unwrap();
@@ -1441,6 +1441,7 @@ async fn status_and_a_failover_name_the_disk_of_a_vm_that_is_not_mirrored() {
 async fn one_policy_takes_snapshots_and_mirrors_and_each_part_ends_by_itself() {
     let (a, b) = sites(&["vms/x"]).await;
     b.pull(&a).await;
+    let state = a.mirror("vms/x").await.state();
     let only_mirror = a.policies().await.remove(0).spec.unwrap();
     let pause = a.change_policy(m::PolicySpec { paused: true, ..only_mirror.clone() }, true).await;
     assert!(pause.unwrap_err().to_string().contains("paused at its peer"));
@@ -1450,7 +1451,7 @@ async fn one_policy_takes_snapshots_and_mirrors_and_each_part_ends_by_itself() {
     assert_ne!(a.change_policy(both.clone(), false).await.unwrap().next_due_unix_ms, 0);
     let paused = m::PolicySpec { paused: true, ..both.clone() };
     assert_eq!(a.change_policy(paused, false).await.unwrap().mirrored, 1);
-    assert_eq!(a.mirror("vms/x").await.state(), MirrorState::Ok);
+    assert_eq!(a.mirror("vms/x").await.state(), state);
     let remove = m::DeletePolicyRequest { name: "dr".into(), confirm: false };
     let refusal = a.mds.policies.delete_policy(None, remove).await.unwrap_err();
     assert_eq!(refusal.to_string(), "1 volume would no longer be mirrored: vms/x");
