@@ -56,7 +56,7 @@ start() { # in the background, in the folder $home
             # For s3-user.sh.
             export OGEE_TEST_MC=$bin/mc MC_CONFIG_DIR=$home/mc
             export MC_HOST_test=http://$OGEE_TEST_S3_KEYS@$OGEE_TEST_S3
-            image export MINIO_BROWSER=off MINIO_UPDATE=off
+            export MINIO_BROWSER=off MINIO_UPDATE=off
             MINIO_ROOT_USER=$id MINIO_ROOT_PASSWORD=$secret exec_in_background \
                 "$bin/minio" server --address "$OGEE_TEST_S3" \
                 --console-address "127.0.0.1:${ports[1]}" "$home/data"

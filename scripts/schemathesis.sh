@@ -14,7 +14,7 @@ unset OGEE_MDS OGEE_DIR
 trap 'kill $(jobs -p) || true; "$ogee" dev down; rm -rf "$work"' EXIT
 "$ogee" dev up
 for line in "volume create v --size 1M" "snapshot create v@s" "volume clone v@s k" "snapshot rollback v@s" \
-	"backup create v --repo none --steal" \
+	"backup create v --repo none --background" \
 	"policy create p --volume v --at 02:00 --repo none --keep last=1"; do
 	"$ogee" $line
 done

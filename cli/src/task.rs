@@ -8,7 +8,6 @@ use crate::output::{Progress, counted, date, shortened, table};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::work::Poller;
-use ogee_cli_support::work::across_outage;
 use ogee_client::MdsClient;
 use ogee_common::size::ByteLen;
 use ogee_proto::Work;
@@ -17,7 +16,6 @@ use ogee_snapclone::service::TaskView;
 use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 /// Keeps the table of `task ls` within about 100 columns.
 const ABOUT_CHARS: usize = 36;

@@ -15,7 +15,6 @@ use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds as m;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 pub(crate) const HELP: &str = "Examples:\n  ogee volume verify vm1\n  ogee volume verify vm1@before-upgrade --json\n  \
         ogee volume verify vm1 --cancel\n  ogee volume verify golden@v1 --sha256\n\n\

@@ -20,7 +20,6 @@ use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYT
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes, parse_rate, parse_size};
 use ogee_sdk::{Client, CreateOptions, DeleteOptions, ErrorKind, Owner, Selector, VolumeInfo};
-use std::time::Duration;
 
 /// What is left to do when the MDS has taken a volume but a copyset did not answer.
 const UNFENCED: &str = "some copysets do not refuse its old client yet; they will when they are \

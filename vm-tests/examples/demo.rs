@@ -60,7 +60,7 @@ fn main() -> Result<()> {
         let answer = cluster.json(&["image", "import", &file, "golden", "--json"])?;
         Ok(((), import_rate(&answer)))
     })?;
-    steps.run("volume clone it to a boot disk: no data is copied", || {
+    steps.run("clone it to a boot disk: no data is copied", || {
         let answer = cluster.json(&["volume", "clone", "golden", "vm1", "--json"])?;
         Ok(((), took_ms(&answer)))
     })?;

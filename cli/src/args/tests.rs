@@ -248,6 +248,8 @@ fn advice_and_documents_name_only_commands_and_options_that_exist() {
             }
         }
     }
+    // These are labels from which keys are derived.
+    wrong.retain(|it| !it.ends_with("subkey for") && !it.ends_with("wrapping key"));
     assert!(count > 1000 && wrong.is_empty(), "of {count}: {wrong:#?}");
 }
 

@@ -10,7 +10,6 @@ use ogee_cli_support::work::Poller;
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
 use ogee_reports::moves::RebalanceView;
-use std::time::Duration;
 
 fn text(view: &RebalanceView) -> String {
     let table = table(&view.disks)

@@ -9,7 +9,6 @@ use clap::Args;
 use ogee_cli_support::duration::timeout_seconds;
 use ogee_cli_support::fail;
 use ogee_cli_support::work::Poller;
-use ogee_cli_support::work::across_outage;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
 use ogee_sdk::{MirrorAction, MirrorChange, MirrorOptions, MirrorRole, MirrorState};

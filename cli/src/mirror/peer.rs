@@ -11,7 +11,6 @@ use ogee_common::clock;
 use ogee_proto::mds::{self as m, PeerState};
 use ogee_sdk::PeerInfo;
 use serde_json::json;
-use std::time::Duration;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PeerCommand {

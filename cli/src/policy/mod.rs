@@ -17,12 +17,10 @@ use crate::output::Progress;
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::work::Poller;
-use ogee_cli_support::work::across_outage;
 use ogee_common::name::id_text;
 use ogee_proto::mds::{self as m, ProtectionState};
 use ogee_reports::policies::ProtectionView;
 use ogee_sdk::{PolicyInfo, PolicyRun};
-use std::time::Duration;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PolicyCommand {

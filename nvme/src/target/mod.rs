@@ -28,7 +28,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 use subsystem::SharedSubsystem;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;

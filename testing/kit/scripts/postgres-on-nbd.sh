@@ -27,7 +27,7 @@ mkfs.ext4 -q -F "$loop"
 mkdir "$folder/mnt"
 mount "$loop" "$folder/mnt"
 # In use, so it goes with the mount.
-losetup --background "$loop"
+losetup --detach "$loop"
 chmod 711 "$folder"
 install -d -o 65534 -g 65534 -m 700 "$folder/mnt/data" "$folder/run"
 cd /

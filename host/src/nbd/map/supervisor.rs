@@ -431,7 +431,7 @@ impl MappingOptions {
     /// The arguments that reproduce these options.
     pub fn arguments(&self) -> Vec<String> {
         let mut words = vec![
-            format!("--max-connections={}", self.connections),
+            format!("--connections={}", self.connections),
             format!("--timeout={}", self.timeout),
         ];
         words.extend(self.block_size.map(|bytes| format!("--block-size={bytes}")));

@@ -8,7 +8,7 @@
 
 use crate::codec::DecodeError;
 use crate::key::KeyPart;
-use crate::row::{Counter, CounterRow, Row, Row as _};
+use crate::row::{Counter, CounterRow, Row};
 use ogee_disk::meta::{Batch, KeyValue, MetaStore, StoreError, Table, prefix_end};
 use ogee_proto::feature_level;
 use std::collections::BTreeMap;

@@ -138,9 +138,7 @@ impl<'a> ThinDisk<'a> {
 
 impl Drop for ThinDisk<'_> {
     fn drop(&mut self) {
-        self.shell(
-            "set +e; umount -l repo; losetup --background $(readlink device); umount -l pool",
-        );
+        self.shell("set +e; umount -l repo; losetup --detach $(readlink device); umount -l pool");
     }
 }
 

@@ -140,7 +140,7 @@ impl Loop {
 impl Drop for Loop {
     fn drop(&mut self) {
         // It may be in use after a failed test; the system's list shows it then.
-        let _ = Command::new("losetup").args(["--background", &self.0]).status();
+        let _ = Command::new("losetup").args(["--detach", &self.0]).status();
     }
 }
 

@@ -44,7 +44,6 @@ use crate::mirrors::rows::{
     TemplateIdRow, TemplateRow,
 };
 use crate::mirrors::syncs::NewSync;
-use crate::mirrors::verification;
 use crate::mirrors::verification::VerifiedSlice;
 use crate::nvme::rows::ExportedRow;
 use crate::outcome::CommandOutcome;

@@ -2,7 +2,6 @@
 
 use crate::access::commands::AccessCommand;
 use crate::command::Command;
-use crate::key::KeyPart;
 use crate::policies::commands::PolicyCommand;
 use crate::policies::rows::{
     PolicyProgressRow, PolicyRow, PolicyTimer, ProtectionRow, RunPageRow, Track, TrackKind,

@@ -3,7 +3,6 @@
 use crate::access::rows::{PeerRow, TenantRow};
 use crate::chunkservers::rows::{ChunkserverRow, ChunkserverUuidRow};
 use crate::command::Command;
-use crate::key::KeyPart;
 use crate::layers;
 use crate::layers::rows::{
     ChildRow, DeletedLayersRow, FlattenRow, FormerAncestryRow, LayerRow, SegmentRow, TaskRow,
