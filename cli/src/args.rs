@@ -203,7 +203,6 @@ fn refuse_unused_globals(cli: &Cli) -> Result<()> {
         Command::Disk(command) if command.changes_this_host() => {
             (&[], "this command changes this host, in the cluster of /etc/ogee")
         }
-        Command::Dev(dev::DevCommand::Up(_)) => (&["--dir", "--mds"], IN_FOLDER),
         Command::Dev(_) => (&["--dir"], IN_FOLDER),
         Command::Access(access::AccessCommand::Tls(_))
         | Command::Admin(admin::AdminCommand::Manual(_)) => (&[], "this command uses no cluster"),

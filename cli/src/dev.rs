@@ -20,7 +20,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(8);
 pub(crate) enum DevCommand {
     /// Start the cluster in --dir, or its stopped daemons, and wait until it serves
     #[command(
-        after_help = "Examples:\n  ogee dev up\n  ogee dev up --dir /var/tmp/try --chunkservers 5 --mds 3\n\n\
+        after_help = "Examples:\n  ogee dev up\n  ogee dev up --dir /var/tmp/try --chunkservers 5 --mds-nodes 3\n\n\
         The first run makes the folder and chooses ports; later runs keep data and ports and start only what is dead.\n\
         More chunkservers or gateways than before are added; fewer, or another number of MDS, is refused."
     )]
@@ -58,9 +58,8 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     chunkservers: Option<u16>,
     /// Number of MDS nodes: 1, 3 or 5; a new cluster has 1 by default
-    // This overrides the global --mds, so it needs the same id and type.
     #[arg(long, value_name = "N", value_parser = mds_count)]
-    mds: Option<String>,
+    mds_nodes: Option<usize>,
     /// Copysets of a new cluster; by default the MDS chooses
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     copysets: Option<u32>,
@@ -79,8 +78,11 @@ pub(crate) struct UpArgs {
     timeout: u64,
 }
 
-fn mds_count(text: &str) -> Result<String, &'static str> {
-    matches!(text, "1" | "3" | "5").then(|| text.to_owned()).ok_or("expected 1, 3 or 5 MDS nodes")
+fn mds_count(text: &str) -> Result<usize, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|count| [1, 3, 5].contains(count))
+        .ok_or("expected 1, 3 or 5 MDS nodes")
 }
 
 #[derive(Debug, Serialize)]
@@ -141,7 +143,7 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<()> {
     let start = clock::now();
     let request = UpRequest {
         chunkservers: args.chunkservers.map(usize::from),
-        mds: args.mds.map(|n| n.parse().or_usage(format!("--mds {n}"))).transpose()?,
+        mds: args.mds_nodes,
         copysets: args.copysets,
         nvme_gateways: args.nvme_gateways.map(usize::from),
         tls: args.tls,

@@ -94,7 +94,7 @@ pub(crate) enum NvmeCommand {
         #[command(flatten)]
         export: ExportName,
         /// The host's NQN; needed if the export has several
-        #[arg(long, value_name = "NQN", value_parser = host_nqn)]
+        #[arg(long = "nqn", value_name = "NQN", value_parser = host_nqn)]
         host: Option<String>,
     },
     /// The host daemons that serve exports

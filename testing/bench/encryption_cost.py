@@ -44,7 +44,7 @@ def measure():
 
 with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
     try:
-        dev_up(folder, "--chunkservers", 3, "--mds", 1)
+        dev_up(folder, "--chunkservers", 3, "--mds-nodes", 1)
         worst = measure()
     finally:
         attempt(["dev", "down", "--dir", folder])

@@ -182,7 +182,7 @@ def measure(folder):
 with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
     try:
         # One replica leaves more CPU to the servers, which talk only to the leader anyway.
-        dev_up(folder, "--chunkservers", 1, "--mds", 1, "--nvme-gateways", 1)
+        dev_up(folder, "--chunkservers", 1, "--mds-nodes", 1, "--nvme-gateways", 1)
         worst = measure(folder)
     finally:
         attempt(["dev", "down", "--dir", folder])

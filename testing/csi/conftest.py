@@ -29,7 +29,7 @@ def cluster():
         cc -O2 -shared -fPIC -Wl,-z,now -o xstate.so '{ROOT}/vm-tests/scripts/uml-xstate.c'""")
     # A build may replace the original while the test runs.
     use_binary("bin/ogee")
-    dev_up("ogee-dev", "--chunkservers", 3, "--mds", 1)
+    dev_up("ogee-dev", "--chunkservers", 3, "--mds-nodes", 1)
     ogee("tenant set k8s --size 20G")
     yield
     for node in Node.booted:

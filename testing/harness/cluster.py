@@ -34,7 +34,7 @@ def second_site(folder):
         clean = ["env", "-u", "OGEE_MDS", "-u", "OGEE_TLS_DIR", f"OGEE_DIR={folder}"]
         return json.loads(run([*clean, *command(f"--json {line}")]))
 
-    there(f"dev up --tls --chunkservers 1 --mds 1 --timeout {TIMEOUT_SECONDS}")
+    there(f"dev up --tls --chunkservers 1 --mds-nodes 1 --timeout {TIMEOUT_SECONDS}")
     return there
 
 

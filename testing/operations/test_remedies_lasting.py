@@ -264,7 +264,7 @@ def test_a_daemon_cannot_store_its_renewed_certificate():
 
 def mirrored_sites(west_failpoints=""):
     """This process uses east, which mirrors its volume `db` to west. Returns `ogee` for west."""
-    dev_up("east", "--chunkservers", 1, "--mds", 1)
+    dev_up("east", "--chunkservers", 1, "--mds-nodes", 1)
     os.environ["FAILPOINTS"] = west_failpoints
     west = second_site("west")
     del os.environ["FAILPOINTS"]

@@ -19,7 +19,7 @@ fn the_definition_is_consistent() {
 
 /// As the documents have them.
 const DOCUMENTED: &[&str] = &[
-    "ogee dev up --dir /tmp/x --chunkservers 3 --mds 1 --json",
+    "ogee dev up --dir /tmp/x --chunkservers 3 --mds-nodes 1 --json",
     "ogee dev status",
     "ogee dev up --nvme-gateways 2",
     "ogee setup --nvme-gateway 127.0.0.1 --start",
@@ -138,7 +138,7 @@ fn wrong_arguments_are_named() {
         ("ogee dev destroy --dir d --mds a:1", "omit --mds"),
         ("ogee daemon mds --config f --tls-dir d", "omit --tls-dir"),
         ("ogee daemon snapclone --config f --tls-dir d --repo-config f", "omit --repo-config"),
-        ("ogee dev up --mds 2", "1, 3 or 5"),
+        ("ogee dev up --mds-nodes 2", "1, 3 or 5"),
         ("ogee dev up --chunkservers 0", "0"),
         ("ogee volume create a --size 10", "10G"),
         ("ogee volume resize a +10", "10G"),

@@ -45,8 +45,8 @@ pub(crate) struct VerifyArgs {
 pub(crate) struct LsArgs {
     /// Only those of the volume with this disk id, or of all that have or had this name
     volume: Option<String>,
-    /// Only the newest N [default: 100; with --json, all]
-    #[arg(long, value_name = "N")]
+    /// Only this many of the newest [default: 100; with --json, all]
+    #[arg(long, value_name = "COUNT")]
     limit: Option<std::num::NonZeroUsize>,
     /// All of them; each costs one request
     #[arg(long, conflicts_with = "limit")]

@@ -242,8 +242,17 @@ impl Cluster {
     fn up(&mut self, options: &[&str], environment: &[(&str, &str)]) -> Result<()> {
         let data = self.data();
         let [chunkservers, mds] = self.size.map(|count| count.to_string());
-        let arguments =
-            ["dev", "up", "--dir", &data, "--chunkservers", &chunkservers, "--mds", &mds, "--json"];
+        let arguments = [
+            "dev",
+            "up",
+            "--dir",
+            &data,
+            "--chunkservers",
+            &chunkservers,
+            "--mds-nodes",
+            &mds,
+            "--json",
+        ];
         let mut command = self.command(&arguments);
         if !options.contains(&"--timeout") {
             command.arg(format!("--timeout={}", wait::WATCHDOG.as_secs()));

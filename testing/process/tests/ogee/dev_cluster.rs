@@ -55,7 +55,7 @@ fn start(cluster: &mut Cluster) {
         ["mds-1", "cs-1", "cs-2", "cs-3", "snapclone-1"]
     );
     assert!(daemons.iter().all(|d| d["started"] == true && d["pid"].as_u64() > Some(1)), "{up}");
-    let again = cluster.answer(&["dev", "up", "--chunkservers", "3", "--mds", "1"]);
+    let again = cluster.answer(&["dev", "up", "--chunkservers", "3", "--mds-nodes", "1"]);
     assert!(
         again["daemons"].as_array().expect("daemons").iter().all(|d| d["started"] == false),
         "{again}"

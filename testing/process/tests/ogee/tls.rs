@@ -25,7 +25,7 @@ fn run_with(cluster: &Cluster, args: &[&str], env: &[(&str, &str)]) -> Output {
 #[ignore = "system test"]
 fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
     let mut cluster = Cluster::unstarted("cli-tls", 3, 3).expect("a folder");
-    let up = cluster.answer(&["dev", "up", "--tls", "--mds", "3"]);
+    let up = cluster.answer(&["dev", "up", "--tls", "--mds-nodes", "3"]);
     cluster.revive().expect("it runs");
     let mds = cluster.mds().join(",");
     cluster.answer(&["volume", "create", "b", "--size", "32M"]);
