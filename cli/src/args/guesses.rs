@@ -186,9 +186,12 @@ impl<'a> Unknown<'a> {
             }
         }
         let siblings = self.parent.get_subcommands().filter(|it| !it.is_hide_set());
-        let harmless = siblings.map(Command::get_name).filter(|name| !DESTRUCTIVE.contains(name));
-        let similar = harmless.filter(|name| strsim::jaro(name, &self.word) > 0.8);
-        similar.map(|name| [&self.path[..], &[name]].concat().join(" ")).collect()
+        let similarity = |name: &&str| strsim::jaro(name, &self.word);
+        let closest =
+            siblings.map(Command::get_name).max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+        // The next best match for a misspelt `detach` would be its opposite.
+        let meant = closest.filter(|name| similarity(name) > 0.8 && !DESTRUCTIVE.contains(name));
+        Vec::from_iter(meant.map(|name| [&self.path[..], &[name]].concat().join(" ")))
     }
 }
 
