@@ -21,7 +21,7 @@ pub(crate) enum TenantCommand {
         #[arg(value_parser = names::plain)]
         name: String,
     },
-    /// Change the quota of a tenant; one that does not exist is created
+    /// Change the quota of a tenant
     #[command(
         after_help = "Examples:\n  ogee tenant set acme --size 2T --volumes 100 --snapshots \
          1000\n  \
@@ -105,17 +105,21 @@ pub(crate) async fn run(context: &Context, command: TenantCommand) -> Result<()>
     let find = async |name: &str| {
         client.tenants().await.map(|all| all.into_iter().find(|tenant| tenant.name == name))
     };
+    let no_such_tenant =
+        |name: &str| fail::not_found(format!("there is no tenant {name:?}; see: ogee tenant ls"));
     let must_be_new = matches!(command, TenantCommand::Create(_));
     match command {
         TenantCommand::Show { name } => {
-            let missing = format!("there is no tenant {name:?}; see: ogee tenant ls");
-            let tenant = find(&name).await?.ok_or_else(|| fail::not_found(missing))?;
+            let tenant = find(&name).await?.ok_or_else(|| no_such_tenant(&name))?;
             context.out.one_or_all(&[tenant], true, listing)
         }
         TenantCommand::Create(args) | TenantCommand::Set(args) => {
             let old = find(&args.name).await?;
+            let name = &args.name;
+            if !must_be_new && old.is_none() {
+                return Err(no_such_tenant(name));
+            }
             if must_be_new && old.is_some() {
-                let name = &args.name;
                 return Err(fail::conflict(format!(
                     "tenant {name} exists already; to change its quota: ogee tenant set {name} --help"
                 )));

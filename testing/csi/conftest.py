@@ -30,7 +30,7 @@ def cluster():
     # A build may replace the original while the test runs.
     use_binary("bin/ogee")
     dev_up("ogee-dev", "--chunkservers", 3, "--mds-nodes", 1)
-    ogee("tenant set k8s --size 20G")
+    ogee("tenant create k8s --size 20G")
     yield
     for node in Node.booted:
         with contextlib.suppress(OSError, ValueError):

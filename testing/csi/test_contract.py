@@ -348,7 +348,7 @@ def test_a_handle_reaches_the_restored_volume_that_has_adopted_it(n1):
 
 def test_a_handle_of_another_site_reaches_its_secondary_only_after_a_promotion(n1):
     west = second_site("west")
-    west("tenant set k8s")
+    west("tenant create k8s")
     Path("far.raw").write_bytes(b"far\n".ljust(8 * MIB, b"\0"))
     west("image import far.raw k8s/far --format raw")
     handle = west("volume show k8s/far")["disk_id"]

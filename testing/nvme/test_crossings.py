@@ -108,7 +108,7 @@ def test_policy_and_lazy_restore(rig):
 def test_flatten_of_a_tenants_clone(rig):
     tenant = f"tenant{next(numbers)}"
     golden, clone = f"{tenant}-golden", f"{tenant}/clone"
-    ogee(f"tenant set {tenant} --size 1G --iops 500")
+    ogee(f"tenant create {tenant} --size 1G --iops 500")
     token = ogee(f"access invite operator {tenant}-bob --tenant {tenant}")["token"]
     ogee(f"access join {token} --out {tenant}-tls")
     as_tenant = f"--tls-dir {tenant}-tls"

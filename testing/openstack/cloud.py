@@ -99,7 +99,7 @@ class Cloud:
         disk = Daemon("fast", cli.command("daemon chunkserver --config fast.toml"))
         wait_for("a disk", lambda: disk.check_running() or len(ogee("disk ls")) == 4)
         ogee("pool create fast --replicas 1 --copysets 2")
-        ogee("tenant set cinder")
+        ogee("tenant create cinder")
         token = ogee("access invite operator cinder --tenant cinder")["token"]
         ogee(f"access join {token} --out cinder-tls")
         for name in "gateway1", "gateway2":

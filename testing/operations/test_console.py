@@ -667,7 +667,7 @@ def two_thousand_real_volumes(user):
         if n > 3:
             post(f"volumes/id:{made}/hand-over", to={"kind": kind, "id": str(n), "name": name})
 
-    ogee("tenant set shop")
+    ogee("tenant create shop")
     with ThreadPoolExecutor(16) as pool:
         for _ in pool.map(create, range(2000)):
             feed_watchdog()

@@ -122,7 +122,7 @@ def make(cluster):
 
     cluster.start()
     ogee("pool create default --copysets 2")
-    ogee("tenant set acme --size 1G --volumes 10")
+    ogee("tenant create acme --size 1G --volumes 10")
     for options in REPOSITORIES.values():
         ogee(f"backup init {options}")
 

@@ -88,7 +88,7 @@ class Fleet:
             text(f"image import image templates/{name} --format raw")
             text(f"snapshot create templates/{name}@v1")
             text(f"snapshot share templates/{name}@v1")
-        text(f"tenant set acme --volumes {2 * Scale.clones} --size 1T")
+        text(f"tenant create acme --volumes {2 * Scale.clones} --size 1T")
         self.disks, self.made = {}, 0
         for _ in range(Scale.clones):
             self.clone()

@@ -34,7 +34,7 @@ MARK = b"the page that is damaged"
 def shared_hosts():
     hosts = set_up(managed_hosts(3))
     make_repository()
-    ogee("tenant set acme")
+    ogee("tenant create acme")
     begin_faults()
     return hosts
 

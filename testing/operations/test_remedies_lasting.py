@@ -213,7 +213,7 @@ def test_a_disk_returns_after_a_recovery_without_it():
     listed([one.start()])
     listed([one, two.start()])
     copy = one.disk.data / "metadata-copy"
-    ogee("tenant set marker")
+    ogee("tenant create marker")
     wait_for("a copy of the metadata", lambda: copy.exists() and b"marker" in copy.read_bytes())
     one.disk.stop()
     ogee("pool create scratch --replicas 1 --copysets 1")

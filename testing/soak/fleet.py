@@ -181,7 +181,7 @@ class Fleet:
         self.admin.task("backup init", "init")
         self.admin("key create fleet")
         for tenant in TENANTS:
-            self.admin(f"tenant set {tenant} --size 10G")
+            self.admin(f"tenant create {tenant} --size 10G")
             self.admin(f"key create {tenant}")
 
     def set_up_west(self, host):
@@ -193,7 +193,7 @@ class Fleet:
         west("cluster metrics on")
         host.run("systemctl enable --now ogee-host")
         for tenant in TENANTS:
-            west(f"tenant set {tenant} --size 10G")
+            west(f"tenant create {tenant} --size 10G")
         west(f"peer add east {self.admin('peer invite west')['token']}")
         west("peer set east --keep last=2,hourly=0,daily=0 --yes")
         self.admin("peer set west --keep last=1,hourly=0,daily=0 --yes")

@@ -90,7 +90,7 @@ sub on ($node) {
     $PVE::Storage::Custom::OgeePlugin::NODES_DIR = "$dir/nodes";
 }
 
-admin(qw(tenant set pve --size 512M));
+admin(qw(tenant create pve --size 512M));
 for my $node (qw(a b)) {
     make_path("$node/ogee", "nodes/$node/qemu-server");
     for my $role (qw(host operator)) {

@@ -98,7 +98,7 @@ pub enum CommandRefusal {
     LeavesTenant(String),
     #[error("it has volumes; see: ogee volume ls {0} -r, ogee snapshot ls, ogee trash ls")]
     TenantInUse(String),
-    #[error("there is no tenant {0:?}; make it: ogee tenant set {0}")]
+    #[error("there is no tenant {0:?}; make it: ogee tenant create {0}")]
     NoSuchTenant(String),
     #[error("nobody has joined as {0}; see: ogee access ls")]
     NoSuchMember(String),

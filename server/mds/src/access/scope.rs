@@ -52,7 +52,7 @@ impl ScopeCheck<'_> {
                 && !tx.has::<TenantRow>(&tenant)?
             {
                 let why =
-                    format!("belongs to a tenant that does not exist: ogee tenant set {tenant}");
+                    format!("belongs to a tenant that does not exist: ogee tenant create {tenant}");
                 return Err(CommandRefusal::denied(self.who, &why).into());
             }
             if test(tx)? { Ok(()) } else { Err(access::out_of_scope(self.who).into()) }

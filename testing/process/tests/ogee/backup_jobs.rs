@@ -89,7 +89,7 @@ fn neither_a_waiting_hydrator_nor_slow_backups_hold_up_other_tasks() {
     cluster.logs().begin_faults().expect("a quiet start");
     let ogee = |line: &str| ogee(&cluster, line);
     ogee(&format!("backup init {REPO}"));
-    ogee("tenant set acme");
+    ogee("tenant create acme");
     for (seed, name) in [(1, "old"), (2, "acme/a"), (3, "acme/b"), (4, "db")] {
         std::fs::write(cluster.path("disk.raw"), noise(1 << 20, seed)).expect("written");
         ogee(&format!("image import disk.raw {name} --format raw"));

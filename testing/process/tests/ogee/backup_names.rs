@@ -112,7 +112,7 @@ fn an_adopter_has_the_backups_of_its_origin_under_any_name(site: &Site) {
 fn a_tenant_sees_only_its_own(production: &Site, test: &Site) {
     let neighbour = production.back_up_new("rival/db");
     // An earlier customer had the same names.
-    production.cluster.answer(&["tenant", "set", "acme"]);
+    production.cluster.answer(&["tenant", "create", "acme"]);
     let former = production.back_up_new("acme/db");
     production.cluster.answer(&["volume", "rm", "acme/db", "--now"]);
     let removed = || production.cluster.run(&["tenant", "rm", "acme"]).status.success();
@@ -121,7 +121,7 @@ fn a_tenant_sees_only_its_own(production: &Site, test: &Site) {
     let namesake = test.back_up_new("acme/db");
     production.cluster.answer(&["volume", "rename", "acme/db", "rival/bought"]);
     let moved = production.back_up("rival/bought");
-    production.cluster.answer(&["tenant", "set", "acme"]);
+    production.cluster.answer(&["tenant", "create", "acme"]);
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let cluster = production.cluster.connect().await.expect("connected");
         let backend = Backend::directory(&production.cluster.path("repo"));

@@ -76,7 +76,7 @@ fn the_curve_api_answers_as_its_clients_expect() {
     std::fs::write(cluster.path("disk.raw"), vec![7u8; 4 << 20]).expect("written");
     cluster.answer(&["image", "import", "disk.raw", "base", "--format", "raw"]);
     for tenant in ["cinder", "bob"] {
-        cluster.answer(&["tenant", "set", tenant]);
+        cluster.answer(&["tenant", "create", tenant]);
     }
     for volume in ["cinder/vm", "cinder/other"] {
         cluster.answer(&["volume", "clone", "base", volume]);

@@ -34,8 +34,8 @@ fn an_operator_looks_around_tidies_up_and_leaks_nothing() {
     std::fs::write(cluster.path("image"), noise(2 << 20, 1)).expect("written");
     for line in [
         "image import image rival/full --format raw",
-        "tenant set rival",
-        "tenant set acme",
+        "tenant create rival",
+        "tenant create acme",
         "volume create acme/busy --size 64K --label pin=hidden-in-a-label",
         "volume create wide --size 10G",
     ] {

@@ -34,7 +34,7 @@ impl Scenario {
         s.write("golden", 0, &s.good[..4 * MIB]);
         s.ogee("snapshot create golden@v1");
         s.ogee("volume clone golden@v1 t/vm");
-        s.ogee("tenant set t --volumes 1");
+        s.ogee("tenant create t --volumes 1");
         s.write("t/vm", 4 * MIB, &s.good[4 * MIB..]);
         s.ogee(&format!("backup create t/vm {REPO}"));
         Self { id: s.client.volume("t/vm").expect("found").id, ..s }

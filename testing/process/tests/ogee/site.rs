@@ -123,8 +123,8 @@ impl Site {
             "volume assign t/a hv1 group:kvm",
             &format!("volume hand-over t/a --to-vm {VM}"),
             &format!("volume hand-over t/b --to-vm {VM}"),
-            "tenant set t --volumes 1",
-            "tenant set idle --size 1G",
+            "tenant create t --volumes 1",
+            "tenant create idle --size 1G",
             "policy create all --all --at 02:00 --repo main --keep last=2 --paused",
             "policy create t/own --volume t/b --cron @yearly --keep-snapshots last=1",
         ] {
@@ -234,7 +234,7 @@ fn a_repeated_restore_brings_deleted_volumes_back_only_on_request() {
 fn damage_that_the_restore_finds_takes_the_whole_group_back() {
     let old = Site::start("site-damage");
     old.ogee(&format!("backup init {REPO}"));
-    old.ogee("tenant set t --volumes 2");
+    old.ogee("tenant create t --volumes 2");
     let disks = ["t/a", "t/b"];
     for disk in disks {
         old.ogee(&format!("volume create {disk} --size 1M"));
@@ -311,7 +311,7 @@ fn a_volume_that_fails_or_is_gone_fails_the_command_but_not_the_rest() {
     });
     for line in [
         "volume assign u/claim node1",
-        "tenant set u --volumes 1",
+        "tenant create u --volumes 1",
         "policy create all --all --cron @yearly --keep-snapshots last=1 --paused",
         "policy create one --volume t/fails --cron @yearly --keep-snapshots last=1 --paused",
     ] {
@@ -332,7 +332,7 @@ fn a_volume_that_fails_or_is_gone_fails_the_command_but_not_the_rest() {
         let said = String::from_utf8_lossy(&done.stderr);
         assert!(!done.status.success() && said.contains(why), "{done:?}");
     };
-    new.ogee("tenant set t --size 1M");
+    new.ogee("tenant create t --size 1M");
     restore_fails("backup restore t/fails");
     assert_eq!(new.list("tenant ls", "name quota")[1..], tenants);
     assert_eq!(new.list("policy ls", "volume_paths"), [json!([[]])]);

@@ -138,7 +138,7 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
         admin(&format!("snapshot create {volume}@v1"));
     }
     admin("snapshot share golden@v1");
-    admin("tenant set acme --volumes 3");
+    admin("tenant create acme --volumes 3");
     admin(&format!("backup create rival/secret@v1 --repo {}", cluster.repo_url()));
     cluster.join("operator ann --tenant acme").expect("joined");
 

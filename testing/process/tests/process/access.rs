@@ -180,7 +180,7 @@ async fn every_request_of_every_role_needs_its_ticket() -> Result<()> {
     let cluster = Cluster::start("tickets", 3, 1)?;
     run(
         &cluster,
-        "tenant set own; volume create golden --size 8M; volume create foreign --size 8M",
+        "tenant create own; volume create golden --size 8M; volume create foreign --size 8M",
     )?;
     run(&cluster, "snapshot create golden@v1; snapshot share golden@v1; clone golden@v1 own/v")?;
     let admin = Member::new(&cluster, cluster.path("cluster/tls/admin"))?;
@@ -546,7 +546,10 @@ async fn a_cluster_warns_of_old_certificates_and_comes_back_after_their_end() ->
 #[ignore = "system test"]
 async fn a_tenant_stays_below_its_ceiling_and_voids_no_ticket_of_others() -> Result<()> {
     let cluster = Cluster::start("ceiling", 3, 1)?;
-    run(&cluster, "tenant set own; volume create own/v --size 8M; volume create other --size 8M")?;
+    run(
+        &cluster,
+        "tenant create own; volume create own/v --size 8M; volume create other --size 8M",
+    )?;
     let dir = cluster.join("operator bob --tenant own")?;
     let as_bob = |command| run(&cluster, &format!("--tls-dir {} {command}", dir.display()));
     let host = Member::join(&cluster, "host hv1")?;
@@ -584,7 +587,7 @@ async fn a_tenant_stays_below_its_ceiling_and_voids_no_ticket_of_others() -> Res
 #[ignore = "system test"]
 async fn a_tenants_trash_counts_by_the_bytes_that_only_it_holds() -> Result<()> {
     let cluster = Cluster::start("allowance", 3, 1)?;
-    run(&cluster, "tenant set own --snapshots 2 --trash 1M; volume create own/v --size 8M")?;
+    run(&cluster, "tenant create own --snapshots 2 --trash 1M; volume create own/v --size 8M")?;
     let guest = cluster.attach("own/v").await?;
     for (mib, name) in [(4, "kept"), (2, "deleted"), (1, "")] {
         for at in 0..mib {

@@ -119,7 +119,7 @@ fn backups_restores_and_recovery_need_no_key_and_reveal_nothing() -> Result<()> 
 async fn a_tenant_changes_its_keys_and_an_attacker_of_its_certificate_destroys_none() -> Result<()>
 {
     let c = with_volume("crypt-tenant")?;
-    ogee(&c, "tenant set t")?;
+    ogee(&c, "tenant create t")?;
     let tenant = format!("{KEYS} --tls-dir {}", c.join("operator ann --tenant t")?.display());
     ogee(&c, "image import image golden --format raw")?;
     ogee(&c, "snapshot create golden@v1")?;

@@ -86,7 +86,7 @@ async fn a_tenant_at_its_limits_keeps_nobody_else_out() -> Result<()> {
     let cluster = Cluster::start_with("floods", 3, 1, &["--copysets", "1"])?;
     cluster.logs().expect("calls open, the limit");
     cluster.logs().expect("too many connections");
-    cluster.ok(&["tenant", "set", "acme"])?;
+    cluster.ok(&["tenant", "create", "acme"])?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
     let join = |name| {
         let dir = cluster.join(&format!("host {name} --tenant acme"))?;

@@ -229,7 +229,7 @@ fn the_cinder_backend_works_as_a_tenant() -> Result<()> {
         python3 "$BINDINGS/../integrations/cinder/tests/checks.py" cinder"#;
     let mut cluster = Cluster::start("sdk-cinder", 1, 1)?;
     cluster.start_nvme_gateways(1)?;
-    cluster.ok(&["tenant", "set", "cloud"])?;
+    cluster.ok(&["tenant", "create", "cloud"])?;
     cluster.join("operator cinder --tenant cloud")?;
     shell(&cluster, RUN)?;
     cluster.shut_down()

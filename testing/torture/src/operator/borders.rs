@@ -24,7 +24,7 @@ pub(super) fn tenant_of(path: &str) -> Option<&str> {
 /// Adds the tenants and the second pool. Returns that pool's disks.
 pub(super) fn set_up(cluster: &mut Cluster) -> Result<DiskPair> {
     for tenant in TENANTS {
-        cluster.ok(&["tenant", "set", tenant])?;
+        cluster.ok(&["tenant", "create", tenant])?;
         cluster.join(&format!("operator {tenant} --tenant {tenant}"))?;
     }
     DiskPair::start(cluster, POOLS[1])

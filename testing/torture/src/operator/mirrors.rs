@@ -62,7 +62,7 @@ impl Operator {
         let source_worker = Some(sites::start_worker(&mut self.cluster, &NO_KEYS)?);
         let worker = sites::start_worker(&mut cluster, &NO_KEYS)?;
         for tenant in TENANTS {
-            cluster.ok(&["tenant", "set", tenant])?;
+            cluster.ok(&["tenant", "create", tenant])?;
         }
         sites::pair(&self.cluster, &cluster)?;
         sites::mirror(&cluster, "secondary east --keep last=1000,hourly=0,daily=0")?;
