@@ -62,7 +62,17 @@ pub(super) async fn run(
     context.out.result(&changes, |changes| text(action, changes, args, force))?;
     let missed = changes.iter().filter(|it| is_missed(action, it));
     let differing = changes.iter().filter(|it| it.skipped.is_none() && differs(it)).count();
+    let is_primary = |it: &MirrorChange| it.mirror.role == MirrorRole::Primary;
     match missed.count() {
+        // The other reasons to skip a resync mean that there is nothing left to do.
+        _ if action == MirrorAction::Resync
+            && !changes.is_empty()
+            && changes.iter().all(is_primary) =>
+        {
+            Err(fail::conflict(
+                "no volume was resynced, because all are primary here; run this at the site whose data is to be replaced",
+            ))
+        }
         _ if action == MirrorAction::Verify && !args.dry_run && differing > 0 => {
             let what = format!("the two sites differ in {}", counted(differing, "volume"));
             Err(fail::failure(what).with_advice("to repair that, see: ogee mirror verify --help"))
