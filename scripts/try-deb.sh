@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tries the Debian package as a stranger would: scripts/try-deb.sh PACKAGE [12|13] [FOLDER].
+# Tries the Debian package as an outsider would: scripts/try-deb.sh PACKAGE [12|13] [FOLDER].
 # Needs root, and packages: mmdebstrap, systemd-container, iproute2. No part of `make test`.
 #
 # mmdebstrap makes a fresh Debian in FOLDER (kept for the next run), apt installs the package in

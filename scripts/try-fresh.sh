@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tries the source as a stranger would: scripts/try-fresh.sh [COMMAND]. Needs mmdebstrap, and root
+# Tries the source as an outsider would: scripts/try-fresh.sh [COMMAND]. Needs mmdebstrap, and root
 # or sudo. The default command is `make demo test test-system`, which takes over an hour.
 #
 # An ordinary user runs it in a clone of HEAD, on a new Debian 13 that has only Rust, git, make and
@@ -11,7 +11,7 @@ cd "${script%/*}/.."
 say() { echo "try-fresh: $*" >&2; }
 die() { say "$*"; exit 1; }
 command=${*:-make demo test test-system}
-home=/home/stranger
+home=/home/outsider
 
 make_system() {
 	# Whoever has installed Rust has ca-certificates too.
@@ -25,13 +25,13 @@ make_system() {
 	fi
 	echo "127.0.1.1 $HOSTNAME" >>"$root/etc/hosts"
 
-	chroot "$root" useradd --create-home --shell /bin/bash stranger
-	echo 'stranger ALL=(ALL:ALL) NOPASSWD: ALL' >"$root/etc/sudoers.d/stranger"
+	chroot "$root" useradd --create-home --shell /bin/bash outsider
+	echo 'outsider ALL=(ALL:ALL) NOPASSWD: ALL' >"$root/etc/sudoers.d/outsider"
 	git -c advice.detachedHead=false clone --quiet --depth 1 "file://$PWD" "$root$home/ogee"
 	# As with rustup, Rust is on the user's PATH, but not on sudo's.
 	mkdir "$root$home/.rust"
 	echo 'PATH=$HOME/.cargo/bin:$HOME/.rust/bin:$PATH' >>"$root$home/.profile"
-	chroot "$root" chown -R stranger: $home
+	chroot "$root" chown -R outsider: $home
 }
 
 enter_system() {
@@ -74,9 +74,9 @@ inside)
 	root=$OGEE_FRESH_ROOT
 	make_system
 	enter_system
-	say "stranger\$ $command"
+	say "outsider\$ $command"
 	# No exec: this shell is process 1, and must reap the orphans of the tests.
-	su --login --whitelist-environment=http_proxy,https_proxy,no_proxy stranger \
+	su --login --whitelist-environment=http_proxy,https_proxy,no_proxy outsider \
 		--command "cd ogee && $command"
 	exit
 	;;

@@ -15,7 +15,7 @@ const EXPORT_PREFIX: &str = "export:";
 /// `export:3`. That never means a later export of the same volume.
 ///
 /// A name may pass to another volume, but an id is never used twice. So a call by id is safe to
-/// repeat, even after a crash of your program: it cannot hit a stranger. To repeat a creation, see
+/// repeat, even after a crash of your program: it cannot hit an outsider. To repeat a creation, see
 /// [`crate::CreateOptions::exist_ok`]. Only ids lead to the snapshots of a deleted volume.
 ///
 /// ```

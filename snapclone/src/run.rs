@@ -31,7 +31,7 @@ use std::time::Duration;
 /// Blocks of other backups that a backup indexes for deduplication: about 200 MiB of memory.
 const BACKUP_KNOWN_BLOCKS_MAX: usize = 2 << 20;
 /// The latest backups of other volumes in which a volume without relatives looks for equal blocks.
-const BACKUP_STRANGERS_MAX: usize = 8;
+const BACKUP_OUTSIDERS_MAX: usize = 8;
 /// Dead runs whose blocks one backup reuses.
 const BACKUP_ADOPTED_MAX: usize = 16;
 /// Interval between the heartbeats of a backup run.
@@ -354,7 +354,7 @@ async fn choose_bases(
         }
     }
     if bases.is_empty() {
-        let latest = repo.entries(&Scope::All, Start::Newest, BACKUP_STRANGERS_MAX).await?;
+        let latest = repo.entries(&Scope::All, Start::Newest, BACKUP_OUTSIDERS_MAX).await?;
         bases.extend(latest.iter().map(|entry| entry.key.id));
     }
     Ok(bases)

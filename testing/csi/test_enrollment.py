@@ -53,7 +53,7 @@ def is_member(node):
     return succeeds(f"ogee volume ls --tls-dir {node}/tls")
 
 
-def test_nodes_enroll_and_strangers_do_not():
+def test_nodes_enroll_and_outsiders_do_not():
     os.environ.update(API)
     start_api_server()
     create_secret()
@@ -63,7 +63,7 @@ def test_nodes_enroll_and_strangers_do_not():
     for node in "n1", "n2":
         account(node, "ogee-node", node)
 
-    say("a node waits for a controller, behind more than a page of requests from a stranger")
+    say("a node waits for a controller, behind more than a page of requests from an outsider")
     waiting = Daemon("logs/n1", enroll("n1"))
     waiting.wait_to_say("waiting for the controller")
     [request] = get("csr")["items"]

@@ -22,7 +22,7 @@ SNAPCLONE_CONFIG = "snapclone.toml"
 # How long harm gets to show, where no event says that it is over. Too short a time hides harm; it
 # cannot fail a test.
 HARM_SECONDS = 2
-STRANGER = "nqn.2014-08.org.example:stranger"
+OUTSIDER = "nqn.2014-08.org.example:outsider"
 numbers = itertools.count(1)
 
 

@@ -13,7 +13,7 @@ from harness.commands import run
 from harness.daemons import Daemon, begin_faults
 from harness.lan import PREFILL, LanHost
 from harness.waiting import eventually, say, wait_for
-from nvme.rig import PORT, SNAPCLONE_CONFIG, STRANGER, Disk, frozen, numbers
+from nvme.rig import PORT, SNAPCLONE_CONFIG, OUTSIDER, Disk, frozen, numbers
 from nvme.writer import Writer
 
 REPOSITORY = f"--repo main --repo-config {SNAPCLONE_CONFIG}"
@@ -194,7 +194,7 @@ def test_mirror_that_fails_over_and_back(rig):
 
 
 def test_host_that_returns_to_a_shared_disk(rig):
-    disk = rig.disk(export=f"--shared --nqn {STRANGER}").connect()
+    disk = rig.disk(export=f"--shared --nqn {OUTSIDER}").connect()
     disk.write("kept")
     ogee(f"nvme disallow {disk.volume} --nqn {rig.linux.nqn}")
     write = disk.start_write("stale")

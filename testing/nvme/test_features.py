@@ -12,9 +12,9 @@ from harness.linux import Linux
 from harness.namespaces import SUBNET
 from harness.waiting import wait_for
 from nvme import quick
-from nvme.rig import HARM_SECONDS, PORT, STRANGER, Disk, frozen
+from nvme.rig import HARM_SECONDS, PORT, OUTSIDER, Disk, frozen
 
-AS_STRANGER = f"--hostnqn={STRANGER} --hostid=11111111-2222-4333-8444-555555555555"
+AS_OUTSIDER = f"--hostnqn={OUTSIDER} --hostid=11111111-2222-4333-8444-555555555555"
 # Twice the kernel's time-out for IO, and a little.
 LONG_STALL_SECONDS = 70
 
@@ -39,9 +39,9 @@ def test_discovery_and_allowed_hosts(rig):
         return {(r["subnqn"], r["traddr"]) for r in records if r["subtype"] == "nvme subsystem"}
 
     assert discovered() == {(disk.nqn, gateway.ip) for gateway in rig.gateways}
-    assert not discovered(AS_STRANGER)
+    assert not discovered(AS_OUTSIDER)
     for gateway in rig.gateways:
-        assert rig.linux.attempt(disk.connect_line(gateway, AS_STRANGER)).returncode != 0
+        assert rig.linux.attempt(disk.connect_line(gateway, AS_OUTSIDER)).returncode != 0
     assert "is not allowed" in disk.run("dmesg")
     disk.run(f"nvme connect-all {portal}")
     disk.wait_for_paths().write("found")
@@ -165,7 +165,7 @@ def test_shared_disk_and_a_removed_host(rig):
         second.write("second")
         assert first.read() == "second"
 
-        assert attempt(f"nvme disallow {first.volume} --nqn {STRANGER}").returncode != 0, "a typo"
+        assert attempt(f"nvme disallow {first.volume} --nqn {OUTSIDER}").returncode != 0, "a typo"
 
         # The owner still hears the host, but not that it was removed.
         second.start(f"while dd of=$D bs=4k seek={MIB}B conv=sync oflag=direct <<<on; do :; done")

@@ -15,7 +15,7 @@ from harness.cluster import DISK_PORT, MDS_PORT
 from harness.waiting import wait_for
 from nvme import quick
 from nvme.relay import CONTROLLER, CONTROLLER_LIMITS, NAMESPACE, Relay
-from nvme.rig import HARM_SECONDS, PORT, STRANGER, Disk, frozen
+from nvme.rig import HARM_SECONDS, PORT, OUTSIDER, Disk, frozen
 
 
 def start_stuck_write(disk, owner, port):
@@ -66,7 +66,7 @@ def test_late_write_on_its_way_to_a_chunkserver(rig):
 @quick
 def test_late_write_on_its_way_to_the_gateway(rig, faulty=False):
     """The volume does not move, so no new attach epoch helps."""
-    disk = rig.disk(export=f"--shared --nqn {STRANGER}")
+    disk = rig.disk(export=f"--shared --nqn {OUTSIDER}")
     owner, _ = disk.gateways()
     with Relay(owner) as relay:
         disk.connect(gateways=[owner])
@@ -74,7 +74,7 @@ def test_late_write_on_its_way_to_the_gateway(rig, faulty=False):
         write = disk.start_write("old")
         wait_for("the write", lambda: relay.held)
         if faulty:
-            relay.renamed[rig.linux.nqn] = STRANGER
+            relay.renamed[rig.linux.nqn] = OUTSIDER
         relay.hang_up_on_guest()
         write.finish()
         disk.write("new")

@@ -90,7 +90,7 @@ async def random_commands(gateway, nqn):
     say(f"{statuses.total()} random commands got {len(statuses)} different statuses")
 
 
-async def silent_strangers(gateway, nqn):
+async def silent_outsiders(gateway, nqn):
     queues = [await Queue.open(gateway) for _ in range(3000)]
     async with controller(gateway, nqn):
         for queue in queues:
@@ -159,7 +159,7 @@ async def thin_link(gateway, nqn):
         disk.disconnect()
 
 
-SCENARIOS = (bad_pdus, random_commands, silent_strangers, deaf_host, huge_discards, many_discards,
+SCENARIOS = (bad_pdus, random_commands, silent_outsiders, deaf_host, huge_discards, many_discards,
           thin_link)
 
 

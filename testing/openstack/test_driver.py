@@ -267,9 +267,9 @@ def test_sharing(cloud):
     volume = Volume(cloud, volume_type=make_type(cloud, "default", multiattach="<is> True"))
     one, two = Attachment(volume, host(1)), Attachment(volume, host(1))
     one.delete()
-    stranger = {"host": "other", "nqn": "nqn.2026-01.example:other"}
+    outsider = {"host": "other", "nqn": "nqn.2026-01.example:other"}
     for fault, said in ({"multipath": False}, "volume_use_multipath"), ({"nqn": "x"}, ": 500"):
-        volume.refuse(said, "os-initialize_connection", connector=stranger | fault)
+        volume.refuse(said, "os-initialize_connection", connector=outsider | fault)
     volume.check(two.write())
     two.detach()
     same(volume.info()["attached"], False)

@@ -339,7 +339,7 @@ subtest 'a VM migrates live, after two cancelled attempts' => sub {
     is(ord content($disk), 5, 'and it migrates back offline');
 };
 
-subtest 'a VM gets no stranger that has the name of its disk' => sub {
+subtest 'a VM gets no outsider that has the name of its disk' => sub {
     place(145, 'a');
     my $disk = fill(alloc(145), 1);
     admin(qw(volume rename pve/vm-145-disk-0 pve/vm-146-disk-0));

@@ -122,15 +122,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stranger_with_the_recorded_process_id_is_never_found() {
+    async fn an_outsider_with_the_recorded_process_id_is_never_found() {
         let dir = tempfile::tempdir().expect("a folder");
         let daemon = spec(dir.path());
-        let mut stranger = process(&[]);
-        std::fs::write(daemon.pid_file(), stranger.id().to_string()).expect("written");
+        let mut outsider = process(&[]);
+        std::fs::write(daemon.pid_file(), outsider.id().to_string()).expect("written");
         assert!(find(&daemon).is_none());
-        assert_eq!(recorded_pid(&daemon), Some(stranger.id()));
-        drop(stranger.stdin.take());
-        assert!(stranger.wait().is_ok());
+        assert_eq!(recorded_pid(&daemon), Some(outsider.id()));
+        drop(outsider.stdin.take());
+        assert!(outsider.wait().is_ok());
         // An unused process id, and invalid ones.
         for text in ["4194304999", "0", "-1", "x", ""] {
             std::fs::write(daemon.pid_file(), text).expect("written");

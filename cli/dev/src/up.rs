@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_with_a_strangers_data_is_left_alone() {
+    fn a_folder_with_an_outsiders_data_is_left_alone() {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::create_dir(dir.path().join("cs-1")).expect("made");
         let error = record_for(dir.path(), &args(None, None)).expect_err("refused");

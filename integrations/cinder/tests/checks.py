@@ -62,11 +62,11 @@ class Checks(unittest.TestCase):
         volume = create()
         before = backend.get(volume)
         admin.rename_volume(before, "cloud/renamed")
-        stranger = admin.create_volume(before.path, MIB)
+        outsider = admin.create_volume(before.path, MIB)
         self.assertEqual(backend.get(volume).id, before.id)
         admin.delete_volume(before, permanently=True)
         backend.delete(volume)
-        self.assertEqual(admin.volume(before.path).id, stranger.id)
+        self.assertEqual(admin.volume(before.path).id, outsider.id)
 
     def test_deleting_a_record_with_an_inherited_id_spares_the_source(self):
         source = create()

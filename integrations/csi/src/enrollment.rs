@@ -42,7 +42,7 @@ pub enum EnrollmentError {
     Mds(#[from] MdsCallError),
     /// The controller got a request from somebody else.
     #[error("only a pod of the node plugin may ask, with Kubernetes 1.30 or later")]
-    Stranger,
+    Outsider,
     /// The request has no key, or the answer no certificate for this node.
     #[error("the request or its answer is not valid; check the clocks, and see: kubectl get csr")]
     Invalid,
@@ -141,7 +141,7 @@ fn check(request: &Value, user: &str) -> Result<EnrollNodeRequest> {
     let spec = &request["spec"];
     let node = match list(&spec["extra"][NODE_OF_TOKEN]) {
         [node] if spec["username"] == user => text(node).to_owned(),
-        _ => return Err(EnrollmentError::Stranger),
+        _ => return Err(EnrollmentError::Outsider),
     };
     let parsed = bytes(&spec["request"])
         .and_then(|pem| CertificateSigningRequestDer::from_pem_slice(&pem).ok())
@@ -232,7 +232,7 @@ mod tests {
         for (user, nodes) in [("other", &["n1"][..]), ("plugin", &[]), ("plugin", &["n1", "n2"])] {
             let (_, mut request) = filed(user, nodes);
             add_condition(&mut request, "Approved", "");
-            assert!(matches!(check(&request, "plugin"), Err(EnrollmentError::Stranger)));
+            assert!(matches!(check(&request, "plugin"), Err(EnrollmentError::Outsider)));
         }
     }
 

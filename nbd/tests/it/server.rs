@@ -1056,10 +1056,10 @@ async fn who_has_no_certificate_of_the_authority_is_refused_alone() {
         .await
         .unwrap();
     let mut good = good.go("disk").await;
-    for stranger in [authority.client_without_certificate(), Authority::new().client_of(&authority)]
+    for outsider in [authority.client_without_certificate(), Authority::new().client_of(&authority)]
     {
         // TLS 1.3: the client is done before the server has looked at its certificate.
-        let refused = match Client::greeted(&running, Form::Simple).await.start_tls(&stranger).await
+        let refused = match Client::greeted(&running, Form::Simple).await.start_tls(&outsider).await
         {
             Ok(mut client) => client.stream.read_u8().await.unwrap_err(),
             Err(error) => error,
@@ -1118,8 +1118,8 @@ async fn tls_is_demanded_where_the_mode_says_so() {
     let certificates = Arc::new(authority.server(ClientProof::Nothing));
     let anonymous = NbdTls { certificates, mode: TlsMode::Required };
     let running = start(vec![("disk", MemoryDevice::new(SIZE))], |c| c.tls = Some(anonymous));
-    let stranger = authority.client_without_certificate();
-    let client = Client::greeted(&running, Form::Simple).await.start_tls(&stranger).await.unwrap();
+    let outsider = authority.client_without_certificate();
+    let client = Client::greeted(&running, Form::Simple).await.start_tls(&outsider).await.unwrap();
     assert_eq!(client.go("disk").await.ask(READ, 0, 0, 512, &[]).await.0, 0);
     running.end().await;
 }

@@ -12,7 +12,7 @@
 //! - No byte passes the UNIX socket before the last message. That message proves that the server
 //!   still held its name when the client connected.
 //! - Nothing here waits for a UNIX socket. If a step fails, the connection stays with TLS.
-//! - A stranger's connection is never read, nor closed on the caller's thread.
+//! - An outsider's connection is never read, nor closed on the caller's thread.
 
 use super::is_own_address;
 use ogee_common::rng;
@@ -31,9 +31,9 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::unix::pipe;
 
-/// Strangers that may connect before the client does.
+/// Outsiders that may connect before the client does.
 const BACKLOG: i32 = 16;
-/// No new listener is made while so many threads are closing strangers' connections.
+/// No new listener is made while so many threads are closing outsiders' connections.
 const CLOSING_MAX: usize = 16;
 static CLOSING: AtomicUsize = AtomicUsize::new(0);
 
@@ -84,14 +84,14 @@ fn connect(own: u128, listener: u128) -> io::Result<LocalSocket> {
 /// Listens for one client.
 struct Listener {
     socket: UnixListener,
-    strangers: Vec<UnixStream>,
+    outsiders: Vec<UnixStream>,
 }
 
 impl Listener {
     fn new(name: u128) -> io::Result<Self> {
         let socket = bind(name)?;
         net::listen(&socket, BACKLOG)?;
-        Ok(Self { socket: socket.into(), strangers: vec![] })
+        Ok(Self { socket: socket.into(), outsiders: vec![] })
     }
 
     /// The first waiting connection from `name`.
@@ -103,15 +103,15 @@ impl Listener {
                 socket.set_nonblocking(true).ok()?;
                 return LocalSocket::new(socket.into()).ok();
             }
-            self.strangers.push(socket);
+            self.outsiders.push(socket);
         }
     }
 
     /// All other connections, also those that still wait.
-    fn take_strangers(&mut self) -> Vec<UnixStream> {
+    fn take_outsiders(&mut self) -> Vec<UnixStream> {
         self.refuse_more();
-        self.strangers.extend(self.socket.incoming().map_while(Result::ok));
-        std::mem::take(&mut self.strangers)
+        self.outsiders.extend(self.socket.incoming().map_while(Result::ok));
+        std::mem::take(&mut self.outsiders)
     }
 
     fn refuse_more(&self) {
@@ -121,14 +121,14 @@ impl Listener {
 }
 
 impl Drop for Listener {
-    /// Closing a stranger's connection can block.
+    /// Closing an outsider's connection can block.
     fn drop(&mut self) {
-        let strangers = self.take_strangers();
-        if !strangers.is_empty() {
+        let outsiders = self.take_outsiders();
+        if !outsiders.is_empty() {
             // Without a thread they are closed here.
             let _ = std::thread::Builder::new().spawn(move || {
                 CLOSING.fetch_add(1, Ordering::Relaxed);
-                drop(strangers);
+                drop(outsiders);
                 CLOSING.fetch_sub(1, Ordering::Relaxed);
             });
         }
@@ -278,23 +278,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn strangers_that_connect_first_get_nothing_and_at_most_keep_the_cipher_on() {
+    async fn outsiders_that_connect_first_get_nothing_and_at_most_keep_the_cipher_on() {
         for count in [1, BACKLOG, BACKLOG + 1] {
             let crowd = |name| (0..count).map(|_| connect(random_name(), name).unwrap()).collect();
-            let (ends, strangers): (_, Vec<_>) = meet([Some(HERE); 2], crowd).await;
+            let (ends, outsiders): (_, Vec<_>) = meet([Some(HERE); 2], crowd).await;
             assert_eq!(ends.each_ref().map(Option::is_some), [count <= BACKLOG; 2]);
             if let [Some(mut server), Some(mut client)] = ends {
                 server.write_u8(7).await.unwrap();
                 assert_eq!(client.read_u8().await.unwrap(), 7);
             }
-            for mut stranger in strangers {
-                stranger.read_u8().await.expect_err("it is closed");
+            for mut outsider in outsiders {
+                outsider.read_u8().await.expect_err("it is closed");
             }
         }
     }
 
     #[tokio::test]
-    async fn strangers_are_set_aside_open_and_unread() {
+    async fn outsiders_are_set_aside_open_and_unread() {
         let [name, client] = [random_name(), random_name()];
         let mut listener = Listener::new(name).unwrap();
         let mut all = [random_name(), client, random_name()].map(|own| connect(own, name).unwrap());
@@ -304,7 +304,7 @@ mod tests {
         assert!(listener.accept(client).is_some());
         assert!(connect(random_name(), name).is_err());
         let unread = |socket: &UnixStream| rustix::io::ioctl_fionread(socket).unwrap();
-        assert_eq!(listener.take_strangers().iter().map(unread).collect::<Vec<_>>(), [1, 1]);
+        assert_eq!(listener.take_outsiders().iter().map(unread).collect::<Vec<_>>(), [1, 1]);
     }
 
     #[test]

@@ -138,8 +138,8 @@ async fn a_peer_without_a_certificate_of_the_authority_is_refused() {
         !matches!(plain, LinkError::Refused { .. }),
         "the server understood a plain frame: {plain}"
     );
-    let stranger = connect(&other.network(&[], CLIENT), addr).await.expect_err("another authority");
-    assert!(text(&stranger).contains("is not signed by an authority"), "{}", text(&stranger));
+    let outsider = connect(&other.network(&[], CLIENT), addr).await.expect_err("another authority");
+    assert!(text(&outsider).contains("is not signed by an authority"), "{}", text(&outsider));
     let friend = authority.network(&[], CLIENT);
     let elsewhere = start(authority.network(&["10.1.2.3"], DAEMON)).await;
     let error = connect(&friend, elsewhere).await.expect_err("a certificate for another address");

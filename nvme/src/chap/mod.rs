@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Invariants: each challenge is new, and gets one try. The controller answers a challenge only
-//! after the host has proved itself. Any failure is final, so a stranger's connection costs at most
+//! after the host has proved itself. Any failure is final, so an outsider's connection costs at most
 //! two exponentiations.
 
 mod crypto;
@@ -308,7 +308,7 @@ impl<'a> HostReply<'a> {
 fn check_command(sqe: &Sqe) -> Result<usize, Status> {
     // SPSP0, SPSP1, SECP
     let [_, 1, 1, 0xe9] = sqe.dword(10).to_le_bytes() else { return Err(Status::INVALID_FIELD) };
-    // An answer is padded to this length, and any stranger can leave one unread.
+    // An answer is padded to this length, and any outsider can leave one unread.
     if sqe.dword(11) > ADMIN_CAPSULE_DATA_BYTES_MAX {
         return Err(Status::INVALID_FIELD);
     }

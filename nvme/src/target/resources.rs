@@ -73,13 +73,13 @@ struct QueueCounts {
 impl Resources {
     pub(super) fn new(connections_max: usize) -> Self {
         let sockets = connections_max.clamp(8, Semaphore::MAX_PERMITS);
-        let strangers = (sockets / 8).min(HANDSHAKES_MAX);
-        let queues = QueueCounts { free: sockets - 3 * strangers, by_address: BTreeMap::new() };
+        let outsiders = (sockets / 8).min(HANDSHAKES_MAX);
+        let queues = QueueCounts { free: sockets - 3 * outsiders, by_address: BTreeMap::new() };
         Self {
             sockets: Arc::new(Semaphore::new(sockets)),
-            handshakes: Handshakes::new(strangers),
-            discovery_controllers: Handshakes::new(strangers.min(DISCOVERY_CONTROLLERS_MAX)),
-            closing: Handshakes::new(strangers),
+            handshakes: Handshakes::new(outsiders),
+            discovery_controllers: Handshakes::new(outsiders.min(DISCOVERY_CONTROLLERS_MAX)),
+            closing: Handshakes::new(outsiders),
             cryptography: Arc::new(Semaphore::new(1)),
             stats: Mutex::default(),
             queues: Mutex::new(queues),

@@ -102,7 +102,7 @@ async fn a_host_may_authenticate_again_while_it_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stranger_cannot_order_a_large_answer() {
+async fn an_outsider_cannot_order_a_large_answer() {
     let rig = Rig::serving(allowing(&new_host()));
     let queue = unproved(&rig, HOST, 0, u16::MAX).await.unwrap();
     let large = Command::authentication_receive().dword(11, 1 << 20).receiving(1 << 20);

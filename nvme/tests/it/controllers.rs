@@ -143,7 +143,7 @@ async fn no_refusal_of_a_well_formed_connect_is_final() {
     let id = controller.id();
     for (host, subsystem, queue, id, status) in [
         (HOST, "nqn.2026-01.test:unknown", 0, u16::MAX, Status::INVALID_PARAMETERS),
-        ("nqn.2026-01.test:stranger", SUBSYSTEM, 0, u16::MAX, Status::INVALID_HOST),
+        ("nqn.2026-01.test:outsider", SUBSYSTEM, 0, u16::MAX, Status::INVALID_HOST),
         (HOST, SUBSYSTEM, 1, id + 1, Status::INVALID_PARAMETERS),
         (OTHER_HOST, SUBSYSTEM, 1, id, Status::INVALID_PARAMETERS),
         (HOST, SUBSYSTEM, 3, id, Status::INVALID_PARAMETERS),

@@ -105,7 +105,7 @@ async fn a_queue_works_on_while_others_hold_all_spare_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_of_strangers_displaces_only_itself() {
+async fn a_flood_of_outsiders_displaces_only_itself() {
     let rig = Rig::serving(config());
     let established = rig.connect(HOST).await;
     let connecting = Queue::open(&rig.portal, Digests::NONE).await.unwrap();

@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, watch};
 
 /// A revocation ends open streams within about this time.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Strangers can cause refreshes, but only this often.
+/// Outsiders can cause refreshes, but only this often.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Keys are dropped if the MDS has not confirmed them for this long.
 const KEYS_LIFE: Duration = Duration::from_secs(30);

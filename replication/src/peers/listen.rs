@@ -1,6 +1,6 @@
 //! The port for peers, which may face the internet.
 //!
-//! Invariants: it stays closed until there is a pairing or a token. Strangers hold a bounded number
+//! Invariants: it stays closed until there is a pairing or a token. Outsiders hold a bounded number
 //! of connections for a bounded time, and cause a bounded number of MDS calls.
 
 use super::keyring::{Keyring, REFRESH_INTERVAL};
@@ -116,7 +116,7 @@ async fn accept_all(
     keyring.listener.lock().error.clear();
     tracing::info!(target: "controlpath", %bound, "listening for peers");
     let handshakes = Handshakes::new(HANDSHAKES_MAX);
-    let strangers = &Mutex::new(());
+    let outsiders = &Mutex::new(());
     let mut running = FuturesUnordered::new();
     loop {
         let accepted = tokio::select! {
@@ -127,7 +127,7 @@ async fn accept_all(
         let from = accepted.addr();
         let slot = handshakes.begin(HandshakeSource::Address(from.ip()));
         running.push(async move {
-            let admitting = Box::pin(admit(keyring, accepted, strangers));
+            let admitting = Box::pin(admit(keyring, accepted, outsiders));
             match slot.run(tokio::time::timeout(HANDSHAKE_TIMEOUT, admitting)).await {
                 Some(Ok(Ok(Some(stream)))) => drop(arrivals.send(stream).await),
                 Some(Ok(Err(error))) => net::log_refusal(from, &error),
@@ -141,7 +141,7 @@ async fn accept_all(
 async fn admit(
     keyring: &Keyring,
     accepted: Accepted,
-    strangers: &Mutex<()>,
+    outsiders: &Mutex<()>,
 ) -> io::Result<Option<PeerStream>> {
     let hello = PinnedHello::read(accepted).await?;
     let found = keyring.find(|pairing| hello.expects(pairing.own_public)).await;
@@ -153,7 +153,7 @@ async fn admit(
     let (mut connection, proved) = hello.accept(&pairing.own).await?;
     let theirs = stream::receive(&mut connection).await?;
     if proved != pairing.theirs {
-        let _turn = strangers.lock().await;
+        let _turn = outsiders.lock().await;
         tokio::time::sleep(PAUSE).await;
     }
     let wants_stream = !theirs.is_probe && theirs.key == proved.to_wire();
@@ -164,7 +164,7 @@ async fn admit(
             return Ok(wants_stream.then(|| PeerStream::new(connection, &pairing, Some(permit))));
         }
         Ok(Err(_)) => (format!("at most {PEER_STREAMS_MAX} connections are allowed"), false),
-        // The details would tell a stranger about our network.
+        // The details would tell an outsider about our network.
         Err(error) if error.kind.passes() => ("the MDS does not answer".to_owned(), false),
         Err(error) => (error.message, true),
     };

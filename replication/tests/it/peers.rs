@@ -233,7 +233,7 @@ async fn a_peer_follows_a_worker_to_another_host() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_strangers_keep_no_peer_out_and_a_peer_has_a_limit() {
+async fn silent_outsiders_keep_no_peer_out_and_a_peer_has_a_limit() {
     let (a, b, _) = pair().await;
     let mut silent = vec![];
     for _ in 0..600 {
@@ -246,7 +246,7 @@ async fn silent_strangers_keep_no_peer_out_and_a_peer_has_a_limit() {
     assert!(matches!(b.connect().await, Err(PeerError::Refused { is_final: false, .. })));
     streams.pop();
     b.call(&a).await;
-    for mut stranger in silent {
-        assert!(timeout(16 * SECOND, stranger.read_u8()).await.expect("closed").is_err());
+    for mut outsider in silent {
+        assert!(timeout(16 * SECOND, outsider.read_u8()).await.expect("closed").is_err());
     }
 }

@@ -54,7 +54,7 @@ fn may_be_from_a_page(headers: &HeaderMap) -> bool {
         || headers.get("sec-fetch-site").map_or(is_browser, |site| site != "none")
 }
 
-/// Whether no stranger decides where `host` leads.
+/// Whether no outsider decides where `host` leads.
 fn is_ours(host: &HeaderValue, names: &[String]) -> bool {
     let Ok(authority) = Authority::try_from(host.as_bytes()) else { return false };
     let name = authority.host().trim_matches(['[', ']']);

@@ -1,4 +1,4 @@
-"""Who is let in by a server that demands TLS, with libnbd: nbd-tls.py ADDRESS PORT EXPORT GOOD STRANGER ANONYMOUS UNBELIEVING
+"""Who is let in by a server that demands TLS, with libnbd: nbd-tls.py ADDRESS PORT EXPORT GOOD OUTSIDER ANONYMOUS UNTRUSTING
 
 The last four are folders for tls-certificates: of a good client, of one with a certificate of another authority, of one without a
 certificate, of one that does not trust the server's authority. While each is refused a good connection goes on. Prints what each
@@ -11,7 +11,7 @@ import sys
 import nbd
 
 address, port, export = sys.argv[1], int(sys.argv[2]), sys.argv[3]
-good, stranger, anonymous, unbelieving = sys.argv[4:]
+good, outsider, anonymous, untrusting = sys.argv[4:]
 
 
 def connect(folder, tls=nbd.TLS_REQUIRE):
@@ -64,9 +64,9 @@ def bytes_of(text):
 
 
 goes_on()
-refused("stranger", stranger)
+refused("outsider", outsider)
 refused("anonymous", anonymous)
-refused("unbelieving", unbelieving)
+refused("untrusting", untrusting)
 refused("clear", None, nbd.TLS_DISABLE)
 option = lambda code, data=b"": b"IHAVEOPT" + struct.pack(">II", code, len(data)) + data
 # In the clear behind STARTTLS: an option that must not be answered, neither in the clear nor under TLS. It breaks the handshake of NBD,

@@ -205,7 +205,7 @@ fn freezes_both_disks(host: &mut Host<'_>) -> Result<()> {
     for (snapshot, offset_mib) in [("boot@good", BOOT_MIB), ("renamed@good", 0)] {
         assert_eq!(read_ext4(cluster, snapshot, offset_mib, "note")?, (true, "unsynced\n".into()));
     }
-    cluster.ok(&["volume", "rename", "data1", "stranger"])?;
+    cluster.ok(&["volume", "rename", "data1", "outsider"])?;
     cluster.ok(&["volume", "rename", "renamed", "data1"])?;
     exits(host.snapshot("good")?, 4, "choose another name")?;
 

@@ -1,5 +1,5 @@
 //! What people have, made by the tools that they use, into a device in memory: every format and
-//! packing, files that are no disks, images of strangers, and images that somebody writes to.
+//! packing, files that are no disks, images of outsiders, and images that somebody writes to.
 
 use super::checksum::WantedChecksum;
 use super::fit::{rounded_up, sector_bytes, warnings};

@@ -347,16 +347,16 @@ mod tests {
         reader.merge(0..64, vec![(3, placement)], LayoutQuery::FIRST);
         assert_eq!(reader.copysets(), [CopysetId(9)]);
         let writer = LayoutCache::new(LayerId(7), None);
-        let stranger = LayoutCache::new(LayerId(8), None);
+        let outsider = LayoutCache::new(LayerId(8), None);
         writer.learn_from(&reader);
-        stranger.learn_from(&reader);
+        outsider.learn_from(&reader);
         let chunk = ChunkIndex(3 * CHUNKS_PER_SEGMENT);
         let other = ChunkIndex(4 * CHUNKS_PER_SEGMENT);
         assert_eq!(
             (writer.cached(chunk), writer.cached(other)),
             (LayoutLookup::At(CopysetId(9)), LayoutLookup::Unknown)
         );
-        assert_eq!(stranger.cached(chunk), LayoutLookup::Unknown);
+        assert_eq!(outsider.cached(chunk), LayoutLookup::Unknown);
     }
 
     #[test]

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A command that runs `program` outside the caller's login session or service. Returns `None`
 /// without systemd, as in a container, and for a folder that the units do not look at.
 pub(super) fn scoped_command(files: &MappingFiles, program: &Path) -> Option<Command> {
-    // A container may see the host's /run. Its process ids would name strangers there.
+    // A container may see the host's /run. Its process ids would name outsiders there.
     let has_systemd = std::fs::read("/proc/1/comm").is_ok_and(|name| name == b"systemd\n");
     if !has_systemd || files.dir() != Path::new(DIR_DEFAULT) {
         return None;

@@ -123,7 +123,7 @@ impl Heartbeats {
             return Ok(mds::HeartbeatReply { lost: true, ..Default::default() });
         }
         let row = self.core.read(|tx| topology::identified(tx, id, uuid))?;
-        if let Some(reply) = self.registrar.refuse_stranger(id, &row, &r)? {
+        if let Some(reply) = self.registrar.refuse_outsider(id, &row, &r)? {
             return Ok(reply);
         }
         self.upgrades.refuse_older_build(r.level)?;

@@ -302,7 +302,7 @@ impl Registrar {
     }
 
     /// Returns `None` if the heartbeat comes from the identity's holder, or else the reply to send.
-    pub(crate) fn refuse_stranger(
+    pub(crate) fn refuse_outsider(
         &self,
         id: ChunkserverId,
         row: &ChunkserverRow,

@@ -118,7 +118,7 @@ struct RosterState {
     /// When a leader last probed this node, or this node last confirmed its leadership.
     met: Option<Instant>,
     /// An unknown caller that is a member of a cluster with the same name.
-    stranger: Option<mds::MdsNode>,
+    unknown_node: Option<mds::MdsNode>,
     /// The last such caller that leads, and when it called.
     other_leader: Option<(mds::MdsNode, Instant)>,
 }
@@ -247,10 +247,10 @@ impl RosterStore {
     }
 
     /// The address of a member that called this node and is still unknown to it.
-    pub(crate) fn stranger(&self) -> Option<Address> {
+    pub(crate) fn unknown_node(&self) -> Option<Address> {
         let state = self.state.read();
-        let stranger = state.stranger.as_ref()?;
-        if state.row(stranger.id).is_some() { None } else { stranger.addr.parse().ok() }
+        let unknown_node = state.unknown_node.as_ref()?;
+        if state.row(unknown_node.id).is_some() { None } else { unknown_node.addr.parse().ok() }
     }
 
     /// Answers a peer's identity probe.
@@ -259,7 +259,7 @@ impl RosterStore {
             self.learn(from);
             if r.member && !self.knows(from) {
                 let mut state = self.state.write();
-                state.stranger = Some(from.clone());
+                state.unknown_node = Some(from.clone());
                 if r.leads {
                     state.other_leader = Some((from.clone(), clock::now()));
                 }
@@ -297,11 +297,11 @@ impl RosterStore {
     /// If this node is alone in its cluster, the address of a caller from another cluster with the
     /// same name. This happens when a wiped node has no peers configured.
     pub(crate) fn rival(&self) -> Option<String> {
-        let stranger = {
+        let unknown_node = {
             let state = self.state.read();
-            state.stranger.clone().filter(|_| state.known.nodes.len() == 1)?
+            state.unknown_node.clone().filter(|_| state.known.nodes.len() == 1)?
         };
-        (!self.knows(&stranger)).then_some(stranger.addr)
+        (!self.knows(&unknown_node)).then_some(unknown_node.addr)
     }
 
     /// The address of another MDS's leader that has lately looked for one of its nodes here.
@@ -386,7 +386,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn clusters_of_other_names_are_strangers() {
+    fn clusters_of_other_names_are_outsiders() {
         assert_eq!(hex::encode(link_identity("a", &[1; 16])), "4d03c3afe48b331c7d5b63e93878e214");
         assert_ne!(link_identity("a", &[1; 16]), link_identity("b", &[1; 16]));
         assert_ne!(link_identity("a", &[1; 16]), link_identity("a", &[2; 16]));
@@ -444,7 +444,7 @@ pub(crate) mod tests {
             from: Some(self::roster_store(4, &[]).own.message()),
             member: true,
         });
-        assert_eq!(roster_store.stranger().map(|addr| addr.port()), Some(4));
+        assert_eq!(roster_store.unknown_node().map(|addr| addr.port()), Some(4));
         roster_store.hear(&of(&[2, 4]));
         assert_eq!(
             roster_store.addr(4),
@@ -453,7 +453,7 @@ pub(crate) mod tests {
         );
         roster_store.hear(&of(&[1, 2, 4]));
         assert_eq!(
-            (roster_store.addr(4).map(|addr| addr.port()), roster_store.stranger()),
+            (roster_store.addr(4).map(|addr| addr.port()), roster_store.unknown_node()),
             (Some(4), None)
         );
         assert_eq!(roster_store.identity(4), Some(link_identity("dev", &[4; 16])));

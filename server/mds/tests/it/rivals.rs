@@ -172,11 +172,11 @@ fn a_rivals_disk_hides_no_newer_version_of_the_clusters_own() {
 fn a_recovery_takes_nothing_from_a_rival_or_another_cluster() {
     simulate(async {
         let (_, _, mut disks) = cluster(1).await;
-        let (_, _, mut strangers) = cluster(1).await;
+        let (_, _, mut outsiders) = cluster(1).await;
         use_elsewhere(&mut disks[..1]).await;
-        use_elsewhere(&mut strangers).await;
+        use_elsewhere(&mut outsiders).await;
         let (_group, mut c) = empty_mds().await;
-        for other in [&disks[0], &strangers[0]] {
+        for other in [&disks[0], &outsiders[0]] {
             let (_, text) = refused(recover(&mut c, &mut [other.clone(), disks[1].clone()]).await);
             assert!(text.contains("1 have served another MDS than chunkservers 2"), "{text}");
             let with_its_copy = Disk { copy: other.copy.clone(), ..disks[1].clone() };

@@ -380,7 +380,7 @@ fn a_wrong_directory_is_refused() {
 }
 
 #[test]
-fn a_stranger_at_the_port_does_no_harm() {
+fn an_outsider_at_the_port_does_no_harm() {
     simulate(async {
         let cluster = MdsGroup::start(1);
         let (_, mut c) = cluster.leader().await;

@@ -179,12 +179,12 @@ fn wrong_calls_are_refused() {
         assert_eq!(refused(c.take_service_task(wish(0)).await).0, K::InvalidArgument);
         let many = m::TakeServiceTaskRequest { kinds: vec![m::TaskKind::Gc.into(); 65], ..wish(1) };
         assert_eq!(refused(c.take_service_task(many).await).0, K::Limit);
-        for stranger in [
+        for outsider in [
             m::TakeServiceTaskRequest { kinds: vec![m::TaskKind::Restore.into()], ..wish(1) },
             m::TakeServiceTaskRequest { repositories: vec!["other".into()], ..wish(1) },
         ] {
             assert_eq!(
-                c.take_service_task(stranger).await.expect("an answer").into_inner().task,
+                c.take_service_task(outsider).await.expect("an answer").into_inner().task,
                 None
             );
         }

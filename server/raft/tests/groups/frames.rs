@@ -1,4 +1,4 @@
-//! Frames as a stranger might send them: to a replica that is not here any more, or was never.
+//! Frames as an outsider might send them: to a replica that is not here any more, or was never.
 
 use crate::fast_path::get_busy;
 use crate::harness::{CLUSTER, RaftHarness, Setup, replica};
@@ -34,7 +34,7 @@ fn vote_with_log(term: u64, candidate: u64, last: (u64, u64)) -> Bytes {
     message.freeze()
 }
 
-/// Whether `process` votes for a stranger that has everything.
+/// Whether `process` votes for an outsider that has everything.
 pub(crate) fn votes(cluster: &RaftHarness, process: u32, term: u64, is_transfer: bool) -> bool {
     let target = replica(1, process).0;
     let mut request = vote(term, target + 50).to_vec();

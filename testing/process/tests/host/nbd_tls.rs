@@ -24,7 +24,7 @@ struct Certificates {
     /// Of a client of the same authority.
     client: PathBuf,
     /// Trusts the server's authority, and has a certificate of another one.
-    stranger: PathBuf,
+    outsider: PathBuf,
     /// Trusts the server's authority, and has no certificate.
     anonymous: PathBuf,
     /// Has a certificate of the server's authority, and trusts another one.
@@ -69,7 +69,7 @@ impl Certificates {
             Ok(folder)
         };
         Ok(Self {
-            stranger: mix("stranger", &ca, Some(&foreign))?,
+            outsider: mix("outsider", &ca, Some(&foreign))?,
             anonymous: mix("anonymous", &ca, None)?,
             distrusting: mix("distrusting", &other, Some(&good))?,
             server,
@@ -172,24 +172,24 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
-fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
-    let cluster = Cluster::start("nbd-tls-strangers", 3, 1)?;
+fn outsiders_are_refused_and_the_others_go_on() -> Result<()> {
+    let cluster = Cluster::start("nbd-tls-outsiders", 3, 1)?;
     cluster.logs().expect("NBD connection closed");
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let tls =
         ["disk", "--server-tls", text(&certificates.server), "--metrics-listen", "127.0.0.1:0"];
-    let server = NbdServer::start(&cluster, "nbd-tls-strangers", &tls)?;
+    let server = NbdServer::start(&cluster, "nbd-tls-outsiders", &tls)?;
     let file = script("nbd-tls.py");
     let uri = server.tcp("disk")?;
-    let Certificates { client: good, stranger, anonymous, distrusting, .. } = &certificates;
+    let Certificates { client: good, outsider, anonymous, distrusting, .. } = &certificates;
     let arguments = [
         text(&file),
         "127.0.0.1",
         port(&uri)?,
         "disk",
         text(good),
-        text(stranger),
+        text(outsider),
         text(anonymous),
         text(distrusting),
     ];
@@ -208,7 +208,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
             Ok(server.output().text().contains(reason).then_some(()))
         })?;
     }
-    // Three strangers and one that knows nothing of TLS; what was sent behind STARTTLS counts as
+    // Three outsiders and one that knows nothing of TLS; what was sent behind STARTTLS counts as
     // one or the other.
     wait::for_value("failures by stage", || {
         let page = server.metrics()?;
@@ -275,7 +275,7 @@ fn qemu_tools_under_tls() -> Result<()> {
     let said = client("qemu-io", &io)?;
     ensure!(!said.contains("fail"), "{said}");
     for (who, folder) in
-        [("stranger", &certificates.stranger), ("distrusting", &certificates.distrusting)]
+        [("outsider", &certificates.outsider), ("distrusting", &certificates.distrusting)]
     {
         let refused =
             client("qemu-img", &["info", "--object", &object(folder), "--image-opts", &image]);

@@ -101,8 +101,8 @@ fn a_missing_or_invalid_image_is_refused_without_a_cluster() {
     assert!(import("raw", &[], 2).contains("use --format raw"), "nobody knows what it is");
     std::fs::write(dir.path().join("page.qcow2"), "<html>404</html>").expect("written");
     assert!(import("page.qcow2", &[], 2).contains("web page"));
-    let stranger = import("https://example.org/a.qcow2", &["--allow-references"], 2);
-    assert!(stranger.contains("must not refer to local files"));
+    let outsider = import("https://example.org/a.qcow2", &["--allow-references"], 2);
+    assert!(outsider.contains("must not refer to local files"));
     let mut gpt = vec![0; 2 << 20];
     gpt[512..520].copy_from_slice(b"EFI PART");
     std::fs::write(dir.path().join("gpt"), gpt).expect("written");

@@ -453,8 +453,8 @@ async fn the_right_to_copy_up_ends_with_the_lazy_restore() -> Result<()> {
     let layer = admin.mds().create_lazy_volume(lazy).await?.layer;
     run(&cluster, "snapshot create golden@v1")?;
     run(&cluster, "snapshot share golden@v1")?;
-    let stranger = Member::join(&cluster, "host hv2")?;
-    let refusal = stranger.grant("golden@v1").await.expect_err("it could fill the template");
+    let outsider = Member::join(&cluster, "host hv2")?;
+    let refusal = outsider.grant("golden@v1").await.expect_err("it could fill the template");
     ensure!(format!("{refusal:#}").contains("still depends on backup"), "{refusal:#}");
     let mut grant = host.grant("golden@v1").await?;
     let link = host.link(&first_chunkserver(&cluster)?, &grant).await?;
@@ -469,7 +469,7 @@ async fn the_right_to_copy_up_ends_with_the_lazy_restore() -> Result<()> {
     };
     wait::for_value_async("the restore's end", complete).await;
     let before = cluster.checksum("golden@v1")?;
-    stranger.grant("golden@v1").await?;
+    outsider.grant("golden@v1").await?;
     grant.ticket = host
         .client
         .mds()

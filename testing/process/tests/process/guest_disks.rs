@@ -192,7 +192,7 @@ fn a_guest_migrates_and_is_restored_on_its_own_volume_whatever_has_the_name() ->
         b.becomes("serving")?;
         assert_eq!((arrived.io(None)?, &b.listed()?["boot"]), (7, boot));
 
-        // It is saved there. Only its boot epoch tells the first host that this is no stranger.
+        // It is saved there. Only its boot epoch tells the first host that this is no outsider.
         b.end(arrived)?;
         assert_eq!(attach(a, true)?["error"]["kind"], "conflict", "no source");
         let spec = a.spec(&listed)?;
@@ -263,7 +263,7 @@ fn only_its_owner_gets_a_volume_but_all_may_share_a_snapshot() -> Result<()> {
         let socket = attach("x")?;
         assert_eq!(attach("y")?, socket);
         let stop = |id| b.ask(&json!({"detach": {"of": {"socket": socket}, "owner": id}}));
-        assert_eq!([stop("x")?, stop("stranger")?], ["done", "done"]);
+        assert_eq!([stop("x")?, stop("outsider")?], ["done", "done"]);
         assert_eq!(Vm::connect(&socket)?.io(None)?, 3);
         if b.command == "nbd" {
             let uri = format!("nbd+unix:///?socket={}", socket.display());

@@ -326,12 +326,12 @@ fn a_successor_that_could_not_serve_does_not_take_over() -> Result<()> {
     reader.read(1)?;
     daemon.kill();
 
-    let stranger = Host::new(&cluster, "up-stranger", &[]);
-    let listener = UnixListener::bind(stranger.path("control.upgrade"))?;
+    let outsider = Host::new(&cluster, "up-outsider", &[]);
+    let listener = UnixListener::bind(outsider.path("control.upgrade"))?;
     for (says, reason) in [(&b"\0\0\0\0\0\0\0\x019"[..], "version 9"), (b"", "see its log")] {
         let listener = listener.try_clone()?;
         let old = std::thread::spawn(move || listener.accept()?.0.write_all(says));
-        ensure!(stranger.refused(&[])?.contains(reason));
+        ensure!(outsider.refused(&[])?.contains(reason));
         old.join().expect("no panic")?;
     }
     cluster.shut_down()

@@ -267,7 +267,7 @@ fn only_authorities_of_this_host_are_trusted() {
     let other = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).expect("made");
     assert!(server.read_with(trusting(&[certificate]), true).expect("trusted") == body(0));
     let said = server.read_with(trusting(&[other.cert.der().clone()]), true);
-    assert!(said.expect_err("a stranger").contains("certificate"));
+    assert!(said.expect_err("an outsider").contains("certificate"));
     let said = server.read_with(trusting(&[]), true).expect_err("nobody is trusted");
     assert!(said.contains("ca-certificates"));
     // From https to http.

@@ -87,7 +87,7 @@ fn hydrate_source(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<
     let snapshot: SnapshotRow = tx.expect(&copying)?;
     let Some((layer, backup)) = volumes::backup_below(tx, snapshot.layer)? else { return Ok(()) };
     let ids = ((u128::from(row.task.0) << 64) | u128::from(layer.0)).to_le_bytes();
-    // Callers choose keys too. With the backup's root, a stranger cannot guess this one.
+    // Callers choose keys too. With the backup's root, an outsider cannot guess this one.
     let key: [u8; 16] = std::array::from_fn(|at| ids[at] ^ backup.root[at]);
     if let Some(ServiceTaskKeyRow(task)) = tx.get(&key)? {
         if !service_tasks::find(tx, task)?.state.is_open() {

@@ -38,7 +38,7 @@ fn finish_tasks(b: &mut TestMachine) {
 }
 
 #[test]
-fn a_parent_follows_its_source_and_never_names_a_stranger() {
+fn a_parent_follows_its_source_and_never_names_an_outsider() {
     let mut b = cloned();
     let rename = Command::RenameVolume {
         path: "id:1".into(),

@@ -35,9 +35,9 @@ fn native(b: &TestMachine, disk: DiskId) -> Option<DiskId> {
 #[test]
 fn a_disk_id_passes_only_to_a_copy_and_only_when_its_holder_is_gone() {
     let b = &mut TestMachine::with_pool(1);
-    let stranger = b.create("stranger", GIB).unwrap();
+    let outsider = b.create("outsider", GIB).unwrap();
     let [first, second] = ["first", "second"].map(|path| restore(b, path, OLD));
-    assert_eq!((native(b, OLD), adopt(b, stranger.id, OLD)), (None, Err(InUse)));
+    assert_eq!((native(b, OLD), adopt(b, outsider.id, OLD)), (None, Err(InUse)));
     assert_eq!(adopt(b, first, DiskId { cluster: 1, ..OLD }), Err(InUse));
     assert_eq!([first, first, second].map(|id| adopt(b, id, OLD)), [Ok(()), Ok(()), Err(InUse)]);
     b.delete("first").unwrap();
@@ -45,10 +45,10 @@ fn a_disk_id_passes_only_to_a_copy_and_only_when_its_holder_is_gone() {
     adopt(b, second, OLD).unwrap();
     assert_eq!(b.row(OLD.selector().path.as_str()).0, second);
 
-    let own = DiskId { cluster: stranger.cluster, volume: stranger.id, snapshot: None };
+    let own = DiskId { cluster: outsider.cluster, volume: outsider.id, snapshot: None };
     let copy = restore(b, "copy", own);
     assert_eq!(adopt(b, copy, own), Err(InUse));
-    b.delete("stranger").unwrap();
+    b.delete("outsider").unwrap();
     adopt(b, copy, own).unwrap();
     assert_eq!(native(b, own).unwrap().volume, copy);
 }

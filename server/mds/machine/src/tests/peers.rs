@@ -133,8 +133,8 @@ fn a_peer_cannot_pose_as_this_cluster_or_as_another_peer() {
     let with_our_disks = Greeting { cluster, ..joining(20) };
     assert_eq!(run(b, 0, greet(2, with_our_disks)), Err(PeerRefusal::OwnCluster));
     run(b, 0, open(1, invitation(30))).unwrap();
-    let stranger = Greeting { cluster: [8; 16], ..joining(30) };
-    assert_eq!(run(b, 0, greet(1, stranger)), Err(PeerRefusal::OtherCluster("p1".into())));
+    let outsider = Greeting { cluster: [8; 16], ..joining(30) };
+    assert_eq!(run(b, 0, greet(1, outsider)), Err(PeerRefusal::OtherCluster("p1".into())));
 }
 
 #[test]

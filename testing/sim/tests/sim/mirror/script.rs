@@ -388,9 +388,9 @@ impl Script {
         let as_of = as_of_change(&changes)?;
         let disks = self.secondary().open(&changes.map(|it| it.made), WRITER).await?;
         self.timeline.copy(disks.content().await?, as_of)?;
-        let stranger = Writer { disks, recorder: Recorder::in_memory(2), layer: u64::MAX };
-        stranger.fill().await?;
-        stranger.disks.detach().await
+        let outsider = Writer { disks, recorder: Recorder::in_memory(2), layer: u64::MAX };
+        outsider.fill().await?;
+        outsider.disks.detach().await
     }
 
     /// The secondary may already count the VM as handed over.
