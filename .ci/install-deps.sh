@@ -132,7 +132,7 @@ apt_update() {
     sleep 10
     apt_get update && return 0
     [ -n "$added" ] || die "apt-get update failed"
-    echo "install-deps: $added does not work here; going on without it" >&2
+    echo "install-deps: $added does not work here; continuing without it" >&2
     "${as_root[@]}" rm -f "$added"
     suite=()
     apt_get update || die "apt-get update failed"

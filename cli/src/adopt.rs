@@ -21,8 +21,8 @@ pub(crate) struct AdoptArgs {
     /// Restored volumes
     #[arg(value_name = "VOLUME", value_parser = VolumePath::parse)]
     volumes: Vec<VolumePath>,
-    /// All volumes that were restored from another cluster. If --from-cluster names this cluster: all
-    /// that replace a deleted volume of it
+    /// All volumes that were restored from another cluster. If --from-cluster names this cluster:
+    /// all that replace a deleted volume of it
     #[arg(long)]
     all: bool,
     /// Take the ids that the volumes had in this cluster, not the ones that they had last

@@ -41,7 +41,7 @@ Exit codes:
   10  denied: by the certificate, its role or its tenant; or a volume's key is missing
 
 Errors are one line on standard error: `ogee: what: why`; with --json one object
-{\"error\":{\"kind\":..,\"exit_code\":..,\"message\":..}}. OGEE_LOG=debug shows what goes on.
+{\"error\":{\"kind\":..,\"exit_code\":..,\"message\":..}}. OGEE_LOG=debug shows what continues.
 
 Try it:
   ogee dev up

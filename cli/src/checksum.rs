@@ -1,4 +1,5 @@
-//! `ogee volume verify --sha256`: SHA-256 of a volume or snapshot, equal to `sha256sum` of its raw export.
+//! `ogee volume verify --sha256`: SHA-256 of a volume or snapshot, equal to `sha256sum` of its raw
+//! export.
 
 use crate::Result;
 use crate::connect::{Context, end_reading, open_for_reading};

@@ -41,7 +41,7 @@ impl Confirm {
             return Err(fail::usage(format!("{effect}; if you mean that, add --yes")));
         }
         let mut answer = String::new();
-        write!(io::stderr(), "ogee: {effect}\nType yes to go on: ")
+        write!(io::stderr(), "ogee: {effect}\nType yes to continue: ")
             .and_then(|()| io::stdin().read_line(&mut answer))
             .or_failure("ask for confirmation")?;
         match answer.trim().to_lowercase().as_str() {

@@ -1,5 +1,5 @@
-//! `ogee daemon csi`: checks the certificate, opens the socket and starts [`ogee_csi`]. It also makes the
-//! objects that the Helm chart needs.
+//! `ogee daemon csi`: checks the certificate, opens the socket and starts [`ogee_csi`]. It also
+//! makes the objects that the Helm chart needs.
 
 use crate::connect::{Context, GlobalArgs, cluster_arguments};
 use crate::{Result, names};
@@ -51,7 +51,8 @@ pub(crate) enum CsiCommand {
     Node {
         #[command(flatten)]
         socket: SocketArgs,
-        /// Run `ogee volume map` through this program, so that mappings outlive the plugin's container
+        /// Run `ogee volume map` through this program, so that mappings outlive the plugin's
+        /// container
         #[arg(long, value_name = "PROGRAM")]
         map_with: Option<PathBuf>,
     },

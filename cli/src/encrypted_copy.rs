@@ -1,4 +1,5 @@
-//! `ogee volume clone --encrypt`. A clone shares its source's data key, so a new key takes a full copy.
+//! `ogee volume clone --encrypt`. A clone shares its source's data key, so a new key takes a full
+//! copy.
 //!
 //! The copy is named `VOLUME.encrypting` until it is complete. An error deletes it.
 

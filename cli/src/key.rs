@@ -318,7 +318,7 @@ async fn list(context: &Context, keys: &Keyring) -> Result<()> {
     })
 }
 
-/// Goes on after a volume whose key is missing, so that one volume does not hold up a rotation.
+/// Continues after a volume whose key is missing, so that one volume does not hold up a rotation.
 pub(crate) async fn rekey(context: &Context, client: &Client, args: &RekeyArgs) -> Result<()> {
     let mut chosen = BTreeMap::new();
     for path in &args.volumes {

@@ -1,8 +1,8 @@
 //! `ogee volume libvirt-xml`: prints the libvirt XML for a volume.
 //!
 //! It asks the cluster for the volume's disk id, which names the socket. With `--socket`, it needs
-//! no cluster. [`ogee_vhost_blk`] generates the XML; this file has the arguments, defaults and three
-//! output modes.
+//! no cluster. [`ogee_vhost_blk`] generates the XML; this file has the arguments, defaults and
+//! three output modes.
 
 use crate::{Context, Result};
 use clap::{Args, ValueEnum};

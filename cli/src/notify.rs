@@ -1,4 +1,5 @@
-//! `ogee cluster notify`: the webhooks and mail addresses to which the cluster reports its problems.
+//! `ogee cluster notify`: the webhooks and mail addresses to which the cluster reports its
+//! problems.
 
 use crate::output::{date, or_dash, table};
 use crate::{Context, Result, names};

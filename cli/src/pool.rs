@@ -25,7 +25,8 @@ pub(crate) enum PoolCommand {
         /// The pool
         #[arg(value_parser = names::plain)]
         name: String,
-        /// Replicas of each chunk, each in a different zone; 1 survives no failure, 2 need an arbiter
+        /// Replicas of each chunk, each in a different zone; 1 survives no failure, 2 need an
+        /// arbiter
         #[arg(long, default_value_t = REPLICAS_DEFAULT)]
         replicas: u32,
         /// Number of copysets; with 0 the MDS chooses, and adds more as the pool gains disks
@@ -48,7 +49,8 @@ pub(crate) enum PoolCommand {
         /// The pool
         #[arg(value_parser = names::plain)]
         name: String,
-        /// Replicas of each chunk, each in a different zone; 1 survives no failure, 2 need an arbiter
+        /// Replicas of each chunk, each in a different zone; 1 survives no failure, 2 need an
+        /// arbiter
         #[arg(long, required_unless_present_any = ["copysets", "accept_risk", "no_accept_risk"])]
         replicas: Option<u32>,
         /// Number of copysets, which can only rise; with 0 it follows the number of disks

@@ -1,6 +1,6 @@
 //! `ogee volume move`, and the wait of `ogee volume clone --pool`.
 //!
-//! Invariant: the command only starts and watches a task. If it is interrupted, the move goes on.
+//! Invariant: the command only starts and watches a task. If it is interrupted, the move continues.
 
 use crate::output::counted;
 use crate::{Context, Result, names, task, volume_space};
@@ -21,7 +21,7 @@ const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
 pub(crate) const HELP: &str = "Examples:\n  ogee volume move db --pool nvme --dry-run\n  \
     ogee volume move db --pool nvme\n  ogee volume move db --cancel\n\n\
     The volume keeps its id, snapshots and policies. Its guest is slowed if it writes faster than\n\
-    the copy, and pauses briefly at the end. If you interrupt this command, the move goes on.";
+    the copy, and pauses briefly at the end. If you interrupt this command, the move continues.";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MoveArgs {

@@ -116,7 +116,7 @@ impl From<m::Scrub> for ScrubView {
 }
 
 impl ScrubView {
-    /// Whether it runs, or may soon go on.
+    /// Whether it runs, or may soon continue.
     pub(crate) fn is_under_way(&self) -> bool {
         self.seen_running.is_some_and(|silent| silent < SILENCE_LIMIT)
     }

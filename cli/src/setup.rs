@@ -52,7 +52,7 @@ const FOR_SERVERS: [&str; 9] = [
     "change_address",
 ];
 const FOR_CLIENTS: [&str; 4] = ["join", "metrics", "no_metrics", "client"];
-/// These units read `client.conf` only when they start. Guests go on during a reload.
+/// These units read `client.conf` only when they start. Guests continue during a reload.
 const RELOAD_CLIENTS: &str = "once `ogee status` answers: systemctl try-reload-or-restart \
     ogee-host ogee-snapclone ogee-console";
 
@@ -103,7 +103,8 @@ pub(crate) struct SetupArgs {
     /// cluster is created
     #[arg(long, conflicts_with_all = ["one_host", "insecure"])]
     token: Option<String>,
-    /// Most MDS nodes are lost permanently: give this host a new, empty MDS for ogee admin mds recover
+    /// Most MDS nodes are lost permanently: give this host a new, empty MDS for ogee admin mds
+    /// recover
     #[arg(long, conflicts_with_all = ["token", "join"])]
     new_mds: bool,
     /// No TLS: whoever can connect may read and delete everything
@@ -116,7 +117,7 @@ pub(crate) struct SetupArgs {
     #[arg(long, conflicts_with_all = ["join", "zone"])]
     one_host: bool,
     /// Make this the small third machine beside two storage hosts: it stores only metadata, and
-    /// lets either of them go on alone
+    /// lets either of them continue alone
     #[arg(long, conflicts_with_all = ["disks", "one_host", "zone", "new_mds"])]
     arbiter: bool,
     /// This host's fault domain, for example its rack; by default the host name

@@ -1,5 +1,5 @@
-//! `ogee snapshot`, `ogee volume clone` and `ogee snapshot rollback`: one metadata transaction each, whatever the
-//! size.
+//! `ogee snapshot`, `ogee volume clone` and `ogee snapshot rollback`: one metadata transaction
+//! each, whatever the size.
 
 use crate::encrypted_copy::EncryptedCopy;
 use crate::labels::{self, LabelArgs};
@@ -253,7 +253,7 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
         Some(task) => {
             let to = result.moving_to.clone().unwrap_or_default();
             let advice =
-                format!("the clone exists; to go on: ogee volume move {target} --pool {to}");
+                format!("the clone exists; to continue: ogee volume move {target} --pool {to}");
             let moved = crate::pool_move::wait(context, task, &target, &result.pool).await;
             let copied = moved.map_err(|error| error.followed_by(&advice))?;
             result = client.volume(&result).await?;

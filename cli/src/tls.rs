@@ -1,4 +1,5 @@
-//! `ogee access tls`: certificates made by hand, for HTTPS, for NBD, or for a cluster without the package.
+//! `ogee access tls`: certificates made by hand, for HTTPS, for NBD, or for a cluster without the
+//! package.
 
 use crate::{Context, Result};
 use clap::{Args, Subcommand};

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 pub(crate) const HELP: &str = "Examples:\n  ogee volume verify vm1\n  ogee volume verify vm1@before-upgrade --json\n  \
         ogee volume verify vm1 --cancel\n  ogee volume verify golden@v1 --sha256\n\n\
-        It may be in use meanwhile. What is bad is repaired from another replica; all snapshots of the volume are read as well. The chunkservers go on\n\
+        It may be in use meanwhile. What is bad is repaired from another replica; all snapshots of the volume are read as well. The chunkservers continue\n\
         when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later request waits for its turn.\n\
         Exit code: 1 if anything bad was found that could not be repaired, replicas differ, or a replica could not be read or compared.";
 

@@ -1,7 +1,7 @@
 //! The calls of [`Client`] as data, for programs that name a call at run time.
 //!
-//! A management call is defined once, as an async method of [`Client`] with the attribute `#[call]`.
-//! From its signature and its documentation come:
+//! A management call is defined once, as an async method of [`Client`] with the attribute
+//! `#[call]`. From its signature and its documentation come:
 //!
 //! - the method of [`crate::blocking::Client`];
 //! - its [`Call`] in [`all`], which takes a JSON object and returns JSON. This is what `ogee_call`
@@ -106,8 +106,8 @@ pub fn without_links(rustdoc: &str) -> String {
 pub struct Route {
     /// The HTTP method in lower case. A `get` only reads, and a `put` is idempotent.
     pub method: &'static str,
-    /// Its `{placeholders}` are arguments. For a call without the parameter `volume`, `{volume}` and
-    /// `{snapshot}` together are the argument `snapshot`.
+    /// Its `{placeholders}` are arguments. For a call without the parameter `volume`, `{volume}`
+    /// and `{snapshot}` together are the argument `snapshot`.
     pub path: &'static str,
     /// The status of a success, if it is not the default.
     pub status: Option<u16>,

@@ -307,8 +307,8 @@ impl Client {
     }
 
     /// Grows a volume to whole sectors. Its present size is no error, but a smaller one is an
-    /// [`ErrorKind::InvalidArgument`]. Its writer learns the size a moment later; [`Volume::resize`]
-    /// waits for that. Readers keep the size that they opened.
+    /// [`ErrorKind::InvalidArgument`]. Its writer learns the size a moment later;
+    /// [`Volume::resize`] waits for that. Readers keep the size that they opened.
     #[call(post = "/v1/volumes/{volume}/resize")]
     pub async fn resize_volume(
         &self,
@@ -373,7 +373,7 @@ impl Client {
         self.mds()?.set_labels(request).await.context(action).map(drop)
     }
 
-    /// Starts to copy what a clone and its snapshots share with their source, while IO goes on.
+    /// Starts to copy what a clone and its snapshots share with their source, while IO continues.
     /// The work has ended when [`VolumeInfo::flatten_total`] is 0.
     ///
     /// # Errors
@@ -399,8 +399,8 @@ impl Client {
     /// write again. Returns its description, or `None` if the volume had none.
     ///
     /// # Errors
-    /// [`ErrorKind::Attached`] without `force`. [`ErrorKind::Unavailable`] also if some replicas are
-    /// down and do not refuse that writer yet: repeat the call.
+    /// [`ErrorKind::Attached`] without `force`. [`ErrorKind::Unavailable`] also if some replicas
+    /// are down and do not refuse that writer yet: repeat the call.
     #[call(post = "/v1/volumes/{volume}/detach", status = 204)]
     pub async fn detach_volume(
         &self,

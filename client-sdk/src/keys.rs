@@ -28,7 +28,7 @@ impl Client {
     }
 
     /// Wraps a volume's data key with the newest version of `key`. This rewrites no data, and an
-    /// attached client goes on. Clones and backups keep the key that they have. By its id, the
+    /// attached client continues. Clones and backups keep the key that they have. By its id, the
     /// volume may be a deleted one.
     ///
     /// The cluster keeps the former wrapping for the volume's time in the trash. Until then, the

@@ -1,8 +1,8 @@
 //! Volumes, snapshots and clones of an Ogee cluster.
 //!
-//! [`Client`] manages them, and [`Volume`] reads and writes one. Their futures work on any executor,
-//! because the SDK does its IO on threads of its own. [`blocking`] has the same calls for programs
-//! without an executor. This is `examples/first.rs`, which the system tests run:
+//! [`Client`] manages them, and [`Volume`] reads and writes one. Their futures work on any
+//! executor, because the SDK does its IO on threads of its own. [`blocking`] has the same calls for
+//! programs without an executor. This is `examples/first.rs`, which the system tests run:
 //!
 //! ```no_run
 #![doc = include_str!("../examples/first.rs")]
@@ -12,10 +12,11 @@
 //!
 //! - Sizes, offsets and lengths are in bytes. Times are in milliseconds since 1970.
 //! - A call of [`Client`] retries for 15 s, and takes effect at most once. Then it fails with
-//!   [`ErrorKind::Unavailable`]. A malformed name is an [`ErrorKind::InvalidArgument`], and a missing
-//!   volume or snapshot an [`ErrorKind::NotFound`]. Each call lists its other errors.
-//! - If you cancel a call of [`Client`], or if it fails as unavailable, it has taken effect entirely
-//!   or not at all. A call that differs says so. [`Selector`] explains how to repeat a call safely.
+//!   [`ErrorKind::Unavailable`]. A malformed name is an [`ErrorKind::InvalidArgument`], and a
+//!   missing volume or snapshot an [`ErrorKind::NotFound`]. Each call lists its other errors.
+//! - If you cancel a call of [`Client`], or if it fails as unavailable, it has taken effect
+//!   entirely or not at all. A call that differs says so. [`Selector`] explains how to repeat a
+//!   call safely.
 //! - Handles do not survive `fork`: in the child they fail with [`ErrorKind::Forked`].
 
 pub mod blocking;

@@ -57,7 +57,7 @@ impl Client {
         })
     }
 
-    /// Starts to move a volume and its snapshots to `pool`, while IO goes on. Their ids stay.
+    /// Starts to move a volume and its snapshots to `pool`, while IO continues. Their ids stay.
     /// Returns the id of the task, also if that move runs already. `throttle` is the most bytes per
     /// second to copy; 0 is no limit. See [`Client::task_progress`] and [`Client::cancel_task`].
     ///
@@ -77,7 +77,7 @@ impl Client {
         Ok(self.mds()?.start_pool_move(request).await.context(action)?.id)
     }
 
-    /// Waits until the volume of a move is in its new pool. The move goes on if you cancel this.
+    /// Waits until the volume of a move is in its new pool. The move continues if you cancel this.
     ///
     /// # Errors
     /// [`crate::ErrorKind::TaskFailed`]: the volume stays in its old pool.

@@ -221,8 +221,8 @@ impl NvmeExportInfo {
     }
 
     /// The line has no `--hostnqn`: pasted on a second host, that would make it a second writer.
-    /// It goes on after a path that fails, also under `set -e`. `nvme connect` fails for a path that
-    /// exists, so the exit code comes from sysfs.
+    /// It continues after a path that fails, also under `set -e`. `nvme connect` fails for a path
+    /// that exists, so the exit code comes from sysfs.
     fn connect_command(&self, secrets: &m::NvmeSecrets) -> String {
         // A dead machine holds the line up for minutes, so it comes last.
         let mut paths = Vec::from_iter(&self.paths);

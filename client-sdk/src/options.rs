@@ -59,8 +59,9 @@ impl Config {
         self
     }
 
-    /// The folder with the keys of encrypted volumes, each as `NAME.key`. By default `OGEE_KEY_DIR`,
-    /// `keys` in a dev cluster, or `/etc/ogee/keys`. See also [`crate::Client::with_key`].
+    /// The folder with the keys of encrypted volumes, each as `NAME.key`. By default
+    /// `OGEE_KEY_DIR`, `keys` in a dev cluster, or `/etc/ogee/keys`. See also
+    /// [`crate::Client::with_key`].
     pub fn key_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.key_dir = Some(dir.into());
         self
@@ -157,9 +158,9 @@ impl CloneOptions {
         Self::default()
     }
 
-    /// Its pool; if empty, that of the source. For another pool, the clone is made beside its source
-    /// and then moves, as after [`crate::Client::start_move`]. So it shares nothing in the end. If
-    /// the move fails, the clone stays in the source's pool.
+    /// Its pool; if empty, that of the source. For another pool, the clone is made beside its
+    /// source and then moves, as after [`crate::Client::start_move`]. So it shares nothing in the
+    /// end. If the move fails, the clone stays in the source's pool.
     pub fn pool(mut self, pool: impl Into<String>) -> Self {
         self.pool = pool.into();
         self

@@ -148,8 +148,8 @@ impl Client {
         changed.context(format!("change policy {}", old.spec.name)).map(Into::into)
     }
 
-    /// Removes a policy, cancels its tasks and ends its mirrors. Its snapshots and backups stay, and
-    /// the peer keeps what it has.
+    /// Removes a policy, cancels its tasks and ends its mirrors. Its snapshots and backups stay,
+    /// and the peer keeps what it has.
     ///
     /// # Errors
     /// [`ErrorKind::NeedsConfirmation`] if volumes lose a protection, unless you `confirm` it.

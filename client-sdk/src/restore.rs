@@ -82,7 +82,8 @@ impl Client {
         Ok(self.mds()?.create_service_task(request).await.context(action)?.id)
     }
 
-    /// Waits until the volume of a restore is usable. The restore goes on if you cancel this call.
+    /// Waits until the volume of a restore is usable. The restore continues if you cancel this
+    /// call.
     ///
     /// # Errors
     /// [`ErrorKind::TaskFailed`]. [`ErrorKind::Unavailable`] also if no snapclone serves the

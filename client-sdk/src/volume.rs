@@ -136,7 +136,7 @@ impl Drop for CloseOnDrop {
 /// [`ErrorKind::NotFound`] if what it reads is deleted or rolled back.
 ///
 /// # Cancellation
-/// A cancelled read may have filled a part of its buffer. A cancelled write goes on, and only its
+/// A cancelled read may have filled a part of its buffer. A cancelled write continues, and only its
 /// result is lost. Later overlapping writes, [`Volume::flush`] and [`Volume::close`] wait for it.
 ///
 /// Dropping the last clone closes the volume, and blocks for up to 5 s. In async code, call
@@ -400,7 +400,7 @@ impl Extents {
     }
 
     /// The next range, or `None` at the end. It fails like a read. After an error or a
-    /// cancellation, the next call goes on at the same place.
+    /// cancellation, the next call continues at the same place.
     pub async fn next(&mut self) -> Result<Option<Extent>> {
         while self.known.is_empty() && self.position < self.volume.size_bytes() {
             let Self { position, since, .. } = *self;

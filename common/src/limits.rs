@@ -72,8 +72,8 @@ pub const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
 pub const QUIESCE_RELEASE_AFTER: Duration = Duration::from_secs(5);
 /// The longest time for which a pool move can ask a client to hold its writes.
 pub const HOLD_MAX: Duration = Duration::from_secs(5);
-/// How long a writer waits for a volume's former pool to refuse its readers. It is three heartbeats,
-/// and less than a client waits for the MDS.
+/// How long a writer waits for a volume's former pool to refuse its readers. It is three
+/// heartbeats, and less than a client waits for the MDS.
 pub const FORMER_POOL_WAIT: Duration = Duration::from_millis(1500);
 /// Before a hold, a client has this long to reach the chunkservers of both pools.
 pub const HOLD_PREPARE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -252,8 +252,8 @@ pub fn set_stall_share(share: f64) {
 }
 
 /// In a simulation that asks for it, sometimes delays the calling task by up to a second while all
-/// other tasks continue. Between two steps of an operation, this exposes races with other operations
-/// that a slow disk or network cannot, because those delay every task alike.
+/// other tasks continue. Between two steps of an operation, this exposes races with other
+/// operations that a slow disk or network cannot, because those delay every task alike.
 pub async fn maybe_stall() {
     if running() && STALL_SHARE.get() > 0.0 && crate::rng::share() < STALL_SHARE.get() {
         tokio::time::sleep(Duration::from_secs_f64(crate::rng::share().powi(2))).await;

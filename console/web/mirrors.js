@@ -57,12 +57,12 @@ function changes(mirrors) {
   return html`
     <${Change} label="Sync" mirrors=${mirrors.filter((m) => ["ok", "late"].includes(m.state))} />
     <${Change} label="Rehearse" mirrors=${secondary}>
-      <p>This clones the last whole sync. Mirroring goes on.</p>${age(secondary)}
+      <p>This clones the last whole sync. Mirroring continues.</p>${age(secondary)}
       <${Field} label="Folder of the clones" name="name" defaultValue="rehearsal" />
     <//>
     <${Change} label="Promote" mirrors=${[...secondary, ...demoted]} danger>
       <p>Demote the other site first, and nothing is lost.</p>${age(secondary)}
-      <${Check} name="force" label="Go on without the other site. Its guests are off." />
+      <${Check} name="force" label="Continue without the other site. Its guests are off." />
     <//>
     <${Change} label="Demote" mirrors=${primary} danger>
       <p>A demoted volume is read-only, so that the other site can take over.</p>

@@ -1,5 +1,5 @@
-//! Code for hosts that use volumes. [`daemon`] serves them, over vhost-user and NBD. [`nbd`] has its
-//! entry for `ogee daemon nbd`, and the supervisor of `/dev/nbdN`.
+//! Code for hosts that use volumes. [`daemon`] serves them, over vhost-user and NBD. [`nbd`] has
+//! its entry for `ogee daemon nbd`, and the supervisor of `/dev/nbdN`.
 //!
 //! This crate parses no arguments and prints no results: `cli` does both. Its entry points return
 //! boxed futures, so that their code is compiled here and not again in each caller.

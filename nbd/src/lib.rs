@@ -1,7 +1,7 @@
 //! An NBD server that exports the client SDK's `BlockDevice`s over UNIX sockets and TCP.
 //!
-//! The CLI uses it for `daemon nbd`, and for `/dev/nbdN` in `volume map`. This crate knows nothing of
-//! chunks, copysets or Raft.
+//! The CLI uses it for `daemon nbd`, and for `/dev/nbdN` in `volume map`. This crate knows nothing
+//! of chunks, copysets or Raft.
 //!
 //! | file | contents |
 //! | --- | --- |

@@ -108,7 +108,7 @@ impl Listener {
 
     /// Continues with another process's [`Listener::duplicate`].
     pub(crate) fn adopt(at: &ListenOn, socket: OwnedFd) -> io::Result<Self> {
-        // The clients go on even if somebody has removed the socket's file.
+        // The clients continue even if somebody has removed the socket's file.
         let path =
             if let ListenOn::Unix { path, .. } = at { BoundSocket::adopt(path).ok() } else { None };
         Ok(Self::Unix { listener: UnixListener::from_std(socket.into())?, _path: path })

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use std::task::{Context, Poll};
 use tokio::sync::{mpsc, oneshot};
 
-/// Dropping it lets the new connection go on.
+/// Dropping it lets the new connection continue.
 type Waiter = oneshot::Sender<()>;
 
 /// The connections that may write to one export.

@@ -330,7 +330,7 @@ impl<'a> Transmission<'a> {
         }
     }
 
-    /// The newer connections that arrived at or before this much traffic may go on.
+    /// The newer connections that arrived at or before this much traffic may continue.
     fn settled_traffic(&self, in_flight: usize) -> Option<u64> {
         let is_cut = self.stream.is_cut();
         if self.closing.is_some() {

@@ -74,7 +74,7 @@ impl IdentityBudget {
         }
     }
 
-    /// Resolves when this connection must end, so that the others can go on.
+    /// Resolves when this connection must end, so that the others can continue.
     pub(crate) async fn held_up_by(&self, client: &ClientActivity) {
         loop {
             self.shortage.notified().await;

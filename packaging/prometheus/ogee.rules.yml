@@ -5,7 +5,7 @@
 groups:
   - name: ogee
     rules:
-      # Without the label `instance`, the history goes on when another MDS node leads. A new
+      # Without the label `instance`, the history continues when another MDS node leads. A new
       # leader's sums are too small until all disks have reported, so these rules skip them.
       - record: ogee:used_bytes
         expr: >-
@@ -102,14 +102,14 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "The MDS has no leader: guests go on, but nothing can be attached or made"
+          summary: "The MDS has no leader: guests continue, but nothing can be attached or made"
           action: "ogee admin mds ls, then start the nodes that are down"
       - alert: OgeeMetadataOutdated
         expr: max(ogee_mds_outdated) > 0
         labels: {severity: page}
         annotations:
           summary: >-
-            The metadata is older than the cluster: guests go on, but nothing can be attached or
+            The metadata is older than the cluster: guests continue, but nothing can be attached or
             made
           action: "ogee admin mds recover --dry-run"
       - alert: OgeeNextFailureStopsIo

@@ -12,7 +12,7 @@ die() { echo "ogee: $*" >&2; exit 1; }
 
 case $* in "" | --remove) ;; *) die "usage: install.sh [--remove]" ;; esac
 [ "$(id -u)" = 0 ] || die "run install.sh as root"
-[ ! -e /usr/bin/ogee ] || die "a package has installed Ogee on this host; go on using packages"
+[ ! -e /usr/bin/ogee ] || die "a package has installed Ogee on this host; continue using packages"
 command -v systemd-sysusers >/dev/null || die "this host has no systemd; copy bin/ogee by hand"
 # They differ in the group that QEMU runs in.
 if [ -e /etc/debian_version ]; then system=system/debian; else system=system/fedora; fi

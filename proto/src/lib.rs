@@ -1,5 +1,5 @@
-//! Ogee's wire protocols: the binary data protocol ([`data`]), the gRPC control plane ([`mds`]), and
-//! the certificates and tickets of [`access`]. The crate `ogee-network` carries them.
+//! Ogee's wire protocols: the binary data protocol ([`data`]), the gRPC control plane ([`mds`]),
+//! and the certificates and tickets of [`access`]. The crate `ogee-network` carries them.
 //!
 //! Invariants: all input from a socket is validated before use, every length is checked against a
 //! limit before allocating, and no decoder panics.

@@ -1,5 +1,5 @@
-//! File format for a copy of the metadata. `ogee admin mds backup` writes one, and every chunkserver
-//! keeps one.
+//! File format for a copy of the metadata. `ogee admin mds backup` writes one, and every
+//! chunkserver keeps one.
 //!
 //! | bytes | field |
 //! | --: | --- |

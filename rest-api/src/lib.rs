@@ -9,7 +9,8 @@
 //! | `listen.rs` | the HTTP server |
 //! | `snapclone_daemon.rs` | serves both APIs beside snapclone's tasks |
 //!
-//! `ogee daemon console` serves the page and the REST API. `ogee daemon snapclone` serves the two APIs.
+//! `ogee daemon console` serves the page and the REST API. `ogee daemon snapclone` serves the two
+//! APIs.
 
 mod api;
 mod curve;

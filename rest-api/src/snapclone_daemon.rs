@@ -1,4 +1,5 @@
-//! The daemon `ogee daemon snapclone`: snapclone's [`Service`], and the APIs that its configuration names.
+//! The daemon `ogee daemon snapclone`: snapclone's [`Service`], and the APIs that its configuration
+//! names.
 //!
 //! Invariant: all listeners are opened before any of them serves, so a bad setup fails at startup.
 

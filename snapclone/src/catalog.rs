@@ -98,7 +98,7 @@ impl Repository {
     ) -> BoxFuture<'a, Result<Vec<CatalogEntry>>> {
         Box::pin(async move {
             let folder = self.folder(scope);
-            // Callers go on behind an entry, so it must be where its key says.
+            // Callers continue behind an entry, so it must be where its key says.
             let parse = |object: &str| {
                 BackupKey::parse(object).filter(|key| object == format!("{folder}{key}"))
             };

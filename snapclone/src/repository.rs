@@ -186,7 +186,7 @@ impl Repository {
     /// Like [`Repository::block`], with the size of its object.
     pub(crate) async fn stored_block(&self, block: BlockRef, len: usize) -> Result<StoredBlock> {
         match twice(|| self.block_once(block, len)).await {
-            // Backups go on sharing a block that was overwritten unnoticed.
+            // Backups continue sharing a block that was overwritten unnoticed.
             Err(e) if e.kind == RepoErrorKind::Corrupt && self.as_of_unix_ms().is_some() => {
                 let originals =
                     Box::new(Self { backend: self.backend.originals(), ..self.clone() });

@@ -408,8 +408,8 @@ impl S3Backend {
         Ok(!view.of(&history).is_empty() || self.redated(&history, view).await?.is_some())
     }
 
-    /// The oldest version of an object that `view` lacks, if it may only seem younger than it is. On
-    /// the servers that need labels, that includes indexes: see [`S3Backend::lock_moves_date`].
+    /// The oldest version of an object that `view` lacks, if it may only seem younger than it is.
+    /// On the servers that need labels, that includes indexes: see [`S3Backend::lock_moves_date`].
     async fn redated<'a>(
         &self,
         history: &'a [ObjectVersion],
@@ -828,7 +828,7 @@ async fn until_stalled<F: Future>(limit: Duration, attempt: F) -> (Option<F::Out
         if let Ok(done) = tokio::time::timeout(wait, &mut attempt).await {
             return (Some(done), moved_at.elapsed());
         }
-        // The count starts anew if the attempt goes on with another connection.
+        // The count starts anew if the attempt continues with another connection.
         if let Some(bytes) = watch.moved_bytes()
             && bytes.abs_diff(*seen_bytes.get_or_insert(bytes)) >= S3_PROGRESS_BYTES
         {

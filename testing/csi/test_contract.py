@@ -486,7 +486,7 @@ def test_an_encrypted_volume_needs_its_secret_only_to_be_made_and_staged(n1):
 def test_the_plugin_repairs_mappings_without_being_called(n1, n2):
     source = Use(n1, create("repaired", 8, MIGRATING, parameters=FOR_MACHINES), MIGRATING).up()
     target = Use(n2, source.volume, MIGRATING).up()
-    # A new supervisor goes on waiting.
+    # A new supervisor continues waiting.
     kill(n2, n2.mappings()[0]["supervisor_pid"])
     wait_for("the repair", lambda: n2.succeeds("grep restarted /run/ogee/nbd/*.log"))
     source.write("source")

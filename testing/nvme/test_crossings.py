@@ -27,12 +27,12 @@ def snapclone():
 
 @contextlib.contextmanager
 def takeover(writer, freeze=False):
-    """The block begins as the owner dies or freezes. That lasts until the writer goes on."""
+    """The block begins as the owner dies or freezes. That lasts until the writer continues."""
     disk = writer.disk
     owner, _ = disk.gateways()
     with frozen(owner.process) if freeze else owner.ended():
         yield
-        say(f"  the writer went on after {writer.goes_on():.1f} s")
+        say(f"  the writer continued after {writer.goes_on():.1f} s")
     disk.rig.wait_for_gateways()
     disk.wait_for_paths()
 
@@ -175,7 +175,7 @@ def test_mirror_that_fails_over_and_back(rig):
 
         assert "ogee nvme rm" in attempt(f"mirror demote {volume}").stderr
         disk.write("last")
-        # The owner does not hear of the demotion, and its host goes on writing.
+        # The owner does not hear of the demotion, and its host continues writing.
         with disk.gateways()[0].cut(MDS_PORT):
             ogee(f"mirror demote {volume} --force")
             west(f"mirror promote {volume}")

@@ -14,7 +14,7 @@ from nvme.rig import PORT, frozen
 from nvme.writer import Writer
 
 ALL_PORTS = PORT, MDS_PORT, DISK_PORT
-# The writer must go on while one of these lasts.
+# The writer must continue while one of these lasts.
 FAULTS = {
     "kill": lambda gateway: gateway.ended(),
     "freeze": lambda gateway: frozen(gateway.process),
@@ -44,7 +44,7 @@ def test_ext4_through_faults(rig, seed, pytestconfig):
             for gateway in {"passive": [passive], "both": [owner, passive]}.get(shape, [owner]):
                 lasting.enter_context(FAULTS[name](gateway))
             if shape in ("owner", "passive"):
-                say(f"  the writer went on after {writer.goes_on():.1f} s")
+                say(f"  the writer continued after {writer.goes_on():.1f} s")
             if shape == "owner":
                 wait_for("the takeover", lambda: disk.gateways()[0] is passive)
                 writer.goes_on()

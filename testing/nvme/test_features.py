@@ -211,7 +211,7 @@ def test_io_and_reconnects_without_the_mds(rig):
 
 
 def test_full_pool(rig):
-    """A write waits past the kernel's time-out. Reads go on, and no path is reset."""
+    """A write waits past the kernel's time-out. Reads continue, and no path is reset."""
     disk = rig.disk().connect()
     disk.write("old")
 

@@ -30,7 +30,7 @@ ANA_INACCESSIBLE, DO_NOT_RETRY = 0x302, 0x4000
 
 
 async def ask(line):
-    """Like `ogee`, but the hosts go on meanwhile."""
+    """Like `ogee`, but the hosts continue meanwhile."""
     return await asyncio.to_thread(ogee, line)
 
 

@@ -84,7 +84,8 @@ class Alerts:
                  and query("ogee:days_until_full") and "NoMdsLeader" not in names(query("ALERTS")))
         # No certificate expires here. The unit tests of the rules cover that alert.
         self.unseen = set(re.findall(r"alert: Ogee(\w+)", rules)) - {"CertificateExpiring"}
-        # They cover these too. The tests corruption.rs and jobs.rs make real daemons raise the metrics.
+        # They cover these too. The tests corruption.rs and jobs.rs make real daemons raise the
+        # metrics.
         self.unseen -= {"ReadsFail", "RepairWaits", "JobFailing", "ProblemLasts", "StateUnknown"}
         # test_full_system_disk.py makes real nodes report these problems.
         self.unseen -= {"MdsDiskLow", "MdsDiskFull"}

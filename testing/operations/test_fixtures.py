@@ -173,8 +173,8 @@ def make(cluster):
         "backups": backups,
     }, indent=1))
     archive = FIXTURES / f"{version.split()[1]}.tar.zst"
-    # RocksDB's LOG files are for people, and describe this machine. A repository's reserve is filler
-    # that does not compress, and a collection creates it again.
+    # RocksDB's LOG files are for people, and describe this machine. A repository's reserve is
+    # filler that does not compress, and a collection creates it again.
     run(f"""tar --create --sparse --sort=name --numeric-owner --exclude='LOG*' --exclude=reserve \
         --use-compress-program='zstd -12' --file='{archive}' {CONTENTS}""")
     say(f"{archive}: {archive.stat().st_size // KIB} KiB")

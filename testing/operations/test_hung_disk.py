@@ -1,4 +1,4 @@
-"""A disk hangs under a chunkserver that keeps running. Guests go on, and status says so."""
+"""A disk hangs under a chunkserver that keeps running. Guests continue, and status says so."""
 
 from harness.cli import attempt, ogee
 from harness.faults import LoopDisk

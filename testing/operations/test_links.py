@@ -1,4 +1,4 @@
-"""Half-broken networks: guests go on, status and `why` name the link, and `ok-to-stop` is right.
+"""Half-broken networks: guests continue, status and `why` name the link, and `ok-to-stop` is right.
 
 The simulation checks how long this takes. Here the kernel drops the packets.
 """

@@ -55,6 +55,6 @@ def test_a_cluster_comes_back_after_most_hosts_are_lost():
     content = one.fill("data")
     two_hosts_burn([one, two], survivor=three)
     assert one.checksum("data") == content
-    say("went on from one host")
+    say("continued from one host")
     all_are_reinstalled(hosts)
     assert two.checksum("data") == content

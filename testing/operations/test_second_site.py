@@ -185,7 +185,7 @@ def rehearse(database, secondary):
     secondary.ogee("mirror sync db")
     copy.stop()
     secondary.ogee("mirror end-rehearsal")
-    say("a rehearsal has passed its checks while mirroring went on")
+    say("a rehearsal has passed its checks while mirroring continued")
 
 
 def lose_workers(database, primary, secondary):

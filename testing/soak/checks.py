@@ -62,7 +62,7 @@ class StatusWatch:
             it["kind"] in kinds and victim in it["text"] for it in status["problems"]))
 
     def wait_until_repaired(self):
-        """Also waits for the tasks that are open now. The load goes on meanwhile."""
+        """Also waits for the tasks that are open now. The load continues meanwhile."""
         fleet = self.fleet
 
         def is_whole(status):

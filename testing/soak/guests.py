@@ -41,7 +41,7 @@ class Vms:
             vm.check()
 
     def migrate(self):
-        """During a fault a migration may fail. The guest must then go on where it was."""
+        """During a fault a migration may fail. The guest must then continue where it was."""
         for vm in self.fleet.vms:
             began = time.monotonic()
             done = vm.host.attempt(vm.migration(vm.elsewhere))
@@ -83,7 +83,7 @@ class NvmeHost(Disk):
 
     def check(self):
         before = self.writer.progress()
-        self.fleet.within(120, "each writer of the NVMe host to go on",
+        self.fleet.within(120, "each writer of the NVMe host to continue",
                           lambda: all(a > b for a, b in zip(self.writer.progress(), before)))
 
     def move_nvme_disk(self):

@@ -77,7 +77,7 @@ class Soak:
                 logging.exception("failed")
                 self.failures.append(self.explain(name, error))
                 self.ended.set()
-                # Whoever waits for this thread must not go on.
+                # Whoever waits for this thread must not continue.
                 threading.Event().wait()
 
         thread = threading.Thread(target=guarded, name=name, daemon=True)
@@ -167,7 +167,7 @@ class Soak:
         """Each load must begin and end some work."""
         for name, before in list(self.progress.items()):
             goal = before + (2 if name in MACHINES else 30)
-            self.fleet.within(180, f"{name} to go on", lambda: self.progress[name] >= goal)
+            self.fleet.within(180, f"{name} to continue", lambda: self.progress[name] >= goal)
 
     def run_fault(self, kind, victim, rng):
         time.sleep(rng.uniform(0, 10))

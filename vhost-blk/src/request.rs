@@ -246,7 +246,7 @@ where
     let mut last = None;
     let mut descriptors = 0;
     let mut complete = false;
-    // Go on after a bad descriptor, to find the status byte. The iterator yields no more
+    // Continue after a bad descriptor, to find the status byte. The iterator yields no more
     // descriptors than their table has.
     while let Some(descriptor) = chain.next() {
         descriptors += 1;

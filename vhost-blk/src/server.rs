@@ -250,7 +250,7 @@ impl VhostBlkServer {
                 inherited = state.front_ends;
                 files = passed;
                 let listener = files.get(state.listener).map_err(io::Error::other);
-                // The guests go on even if somebody has removed the socket's file.
+                // The guests continue even if somebody has removed the socket's file.
                 (
                     BoundSocket::adopt(&config.socket).ok(),
                     listener.map_err(io_error("inherit socket"))?,

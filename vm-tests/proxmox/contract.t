@@ -264,7 +264,7 @@ subtest 'a snapshot with RAM is rolled back on another node' => sub {
     content($state);
     $vm = start(120, $disk, qw(-incoming file:copy));
     wait_for_status($vm, 'running');
-    ok($vm->io(read => 5), 'the VM goes on with the old disk');
+    ok($vm->io(read => 5), 'the VM continues with the old disk');
     is(ord content($disk, 'later'), 6, 'a later snapshot stays');
     $plugin->volume_snapshot_delete($scfg, 's', $disk, 'later', 1) for 1, 2;
     my $ask = sub { $plugin->volume_rollback_is_possible($scfg, 's', $disk, 'later', []) };
@@ -329,7 +329,7 @@ subtest 'a VM migrates live, after two cancelled attempts' => sub {
     place(140, 'b');
     $target->qmp('cont');
     activate($disk);
-    ok($target->io(read => 3) && $target->io(write => 4), 'the target goes on');
+    ok($target->io(read => 3) && $target->io(write => 4), 'the target continues');
     on('a');
     stop(140, $disk);
     ok($target->io(write => 5), 'also after the source has ended');

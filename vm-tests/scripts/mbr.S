@@ -2,7 +2,7 @@
 #
 # Why not the usual one: a usual MBR moves itself away from 0x7c00 and lets the disk write the partition's boot sector to that very
 # address. Under QEMU's TCG, memory that another process writes (our daemon, over vhost-user) is not checked for code translated before,
-# so the processor would go on with the old code of 0x7c00. Here the disk writes to STAGING, from which nothing ever ran, and the
+# so the processor would continue with the old code of 0x7c00. Here the disk writes to STAGING, from which nothing ever ran, and the
 # processor itself copies it to 0x7c00; such writes TCG does see.
 #
 # At most 440 bytes (mkimage.sh checks): the disk signature and the partition table follow.

@@ -27,8 +27,8 @@ const NOBODY: u32 = 65_534;
 /// The console of the domain that `ogee volume libvirt-xml` prints; the test wants it on a socket.
 const SERIAL: &str = "<serial type='pty'/>";
 
-/// Arguments of `ogee volume libvirt-xml` for a test's domain. It has one CPU, because libvirt cannot ask
-/// for single-threaded TCG; see [`crate::qemu`].
+/// Arguments of `ogee volume libvirt-xml` for a test's domain. It has one CPU, because libvirt
+/// cannot ask for single-threaded TCG; see [`crate::qemu`].
 pub const DOMAIN: [&str; 7] =
     ["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "1"];
 
@@ -67,7 +67,8 @@ impl Libvirt {
         find("virsh")?;
         let qemu = find("qemu-system-x86_64")?;
         let scratch = Reaper::of_daemons(&paths::scratch_folder()?, &std::fs::canonicalize(qemu)?)?;
-        // libvirtd's user must be able to reach the sockets in this folder, and its hook writes here.
+        // libvirtd's user must be able to reach the sockets in this folder, and its hook writes
+        // here.
         std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o1777))?;
         let home = scratch.path().join("home");
         std::fs::create_dir_all(home.join("libvirt"))?;
@@ -224,8 +225,8 @@ impl Libvirt {
         path.into_os_string().into_string().ok().context("the folder's name is not UTF-8")
     }
 
-    /// Defines the domain `name` from the output of `ogee volume libvirt-xml --domain` and validates it
-    /// against libvirt's schema. Only the console is changed, to a socket.
+    /// Defines the domain `name` from the output of `ogee volume libvirt-xml --domain` and
+    /// validates it against libvirt's schema. Only the console is changed, to a socket.
     pub fn define(&self, name: &str, xml: &str) -> Result<()> {
         let socket = self.serial(name);
         ensure!(xml.matches(SERIAL).count() == 1, "no {SERIAL} in the domain: {xml}");

@@ -147,7 +147,7 @@ pub unsafe extern "C" fn ogee_with_key(
     })
 }
 
-/// Frees a client, or NULL. Its open volumes go on.
+/// Frees a client, or NULL. Its open volumes continue.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_disconnect(client: Option<Box<ogee_client>>) -> c_int {
     guarded(|| {
@@ -157,8 +157,8 @@ pub unsafe extern "C" fn ogee_disconnect(client: Option<Box<ogee_client>>) -> c_
 }
 
 /// Makes any management call by its name. docs/guide/calls.md lists them, for example "set_tenant"
-/// with the `arguments` {"name": "acme", "volumes": 10}. NULL stands for {}. Unless `result` is NULL,
-/// it gets the result as JSON, or NULL after an error. Free that with ogee_free.
+/// with the `arguments` {"name": "acme", "volumes": 10}. NULL stands for {}. Unless `result` is
+/// NULL, it gets the result as JSON, or NULL after an error. Free that with ogee_free.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_call(
     client: Option<&ogee_client>,

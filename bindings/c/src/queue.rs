@@ -101,7 +101,8 @@ pub unsafe extern "C" fn ogee_queue_new(queue: Option<&mut *mut ogee_queue>) -> 
     })
 }
 
-/// Frees a queue, or NULL. Its reads are cancelled, and their buffers are yours. Its writes go on.
+/// Frees a queue, or NULL. Its reads are cancelled, and their buffers are yours. Its writes
+/// continue.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_queue_free(queue: Option<Box<ogee_queue>>) -> c_int {
     guarded(|| {

@@ -115,7 +115,7 @@ class ClientCalls(BaseCalls):
         )
 
     async def flatten(self, volume: Selector) -> VolumeInfo:
-        """Starts to copy what a clone and its snapshots share with their source, while IO goes on.
+        """Starts to copy what a clone and its snapshots share with their source, while IO continues.
         The work has ended when `flatten_total` is 0.
 
         Errors: `Limit` while many run; `InUse` while it reads from a backup."""
@@ -215,7 +215,7 @@ class ClientCalls(BaseCalls):
         permanently: bool | None = None,
     ) -> VolumeInfo:
         """Wraps a volume's data key with the newest version of `key`. This rewrites no data, and an
-        attached client goes on. Clones and backups keep the key that they have. By its id, the
+        attached client continues. Clones and backups keep the key that they have. By its id, the
         volume may be a deleted one.
 
         The cluster keeps the former wrapping for the volume's time in the trash. Until then, the
@@ -271,7 +271,7 @@ class ClientCalls(BaseCalls):
         )
 
     async def wait_for_restore(self, task: int) -> VolumeInfo:
-        """Waits until the volume of a restore is usable. The restore goes on if you cancel this
+        """Waits until the volume of a restore is usable. The restore continues if you cancel this
         call.
 
         Errors: `TaskFailed`. `Unavailable` also if no snapclone serves the repository for a minute;
@@ -370,7 +370,7 @@ class ClientCalls(BaseCalls):
         return await self._call("plan_move", MovePlan, {"volume": volume, "pool": pool})
 
     async def start_move(self, volume: Selector, pool: str, *, throttle: int | None = None) -> int:
-        """Starts to move a volume and its snapshots to `pool`, while IO goes on. Their ids stay.
+        """Starts to move a volume and its snapshots to `pool`, while IO continues. Their ids stay.
         Returns the id of the task, also if that move runs already. `throttle` is the most bytes per
         second to copy; 0 is no limit. See `task_progress` and `cancel_task`.
 
@@ -384,7 +384,7 @@ class ClientCalls(BaseCalls):
         )
 
     async def wait_for_move(self, task: int) -> VolumeInfo:
-        """Waits until the volume of a move is in its new pool. The move goes on if you cancel this.
+        """Waits until the volume of a move is in its new pool. The move continues if you cancel this.
 
         Errors: `TaskFailed`: the volume stays in its old pool. `Unavailable` also if no snapclone
         runs for a minute; the task then stays queued."""
@@ -583,7 +583,7 @@ class ClientCalls(BaseCalls):
         )
 
     async def revoke_peer(self, name: str) -> PeerInfo:
-        """Locks a peer out. Its mirrors stay, and go on after a new pairing. For admins."""
+        """Locks a peer out. Its mirrors stay, and continue after a new pairing. For admins."""
         return await self._call("revoke_peer", PeerInfo, {"name": name})
 
     async def remove_peer(self, name: str) -> None:

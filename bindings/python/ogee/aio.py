@@ -5,7 +5,7 @@ A write copies its data when it starts to run. Overlapping writes take effect in
 
 If you cancel
 - a read, its buffer is untouched, and yours again;
-- a write, it goes on. Later overlapping writes, flush() and close() wait for it, but reads do not;
+- a write, it continues. Later overlapping writes, flush() and close() wait for it, but reads do not;
 - open(), the volume is closed again a moment later;
 - any other change, it may still take effect.
 
@@ -68,7 +68,7 @@ async def _wait(call: Any) -> Any:
 
 
 class _Extents(AsyncIterator[Extent]):
-    """Goes on after an error or a cancellation. A generator would end, and so hide changes."""
+    """Continues after an error or a cancellation. A generator would end, and so hide changes."""
 
     def __init__(self, native: Any) -> None:
         self._native = native

@@ -149,7 +149,7 @@ impl Wake for Announce {
     }
 }
 
-/// The calls of one event loop that can go on. Its descriptor is readable while there are any.
+/// The calls of one event loop that can continue. Its descriptor is readable while there are any.
 #[pyclass(frozen)]
 pub(crate) struct Wakeups(Arc<TagQueue>);
 

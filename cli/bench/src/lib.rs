@@ -75,7 +75,8 @@ pub trait BenchContext {
     fn print(&self, report: &Report) -> Result<(), CliError>;
 }
 
-/// Runs `ogee volume bench`. Failed IO and wrong data cause an error only after the report is printed.
+/// Runs `ogee volume bench`. Failed IO and wrong data cause an error only after the report is
+/// printed.
 pub fn run(
     context: &dyn BenchContext,
     args: BenchArgs,

@@ -1,7 +1,7 @@
 //! A vhost-user-blk device as a benchmark target: a front end and driver without a virtual machine.
 //!
-//! It works with any back end, so `ogee daemon vhost-blk` can be compared with others using the same
-//! driver. There is one connection, and one queue per job. Invariants:
+//! It works with any back end, so `ogee daemon vhost-blk` can be compared with others using the
+//! same driver. There is one connection, and one queue per job. Invariants:
 //! - A buffer is a slot of its queue, so a job's buffers limit its depth.
 //! - Each turn of the job's loop submits all requests before it kicks the device, and reaps all
 //!   available completions.

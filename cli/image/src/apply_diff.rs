@@ -1,8 +1,9 @@
 //! Advances a copy of a volume from one snapshot to the next.
 //!
-//! The diff comes from `ogee image export --since` or `rbd export-diff` (`rbd_diff.rs`). Before writing,
-//! the command attaches the volume exclusively and checks that it matches the start snapshot. It
-//! creates the end snapshot last, so that snapshot exists only if the diff is fully applied.
+//! The diff comes from `ogee image export --since` or `rbd export-diff` (`rbd_diff.rs`). Before
+//! writing, the command attaches the volume exclusively and checks that it matches the start
+//! snapshot. It creates the end snapshot last, so that snapshot exists only if the diff is fully
+//! applied.
 //!
 //! A failure rolls the volume back, unless the end snapshot was already requested: the cluster
 //! might still create it, and it would then capture the old content. If the process dies, the next

@@ -45,8 +45,8 @@ pub(crate) async fn chunkservers(mds: &MdsClient) -> Result<Vec<Chunkserver>> {
     Ok(mds.list_chunkservers().await.context("list chunkservers")?.chunkservers)
 }
 
-/// Asks whether the cluster needs the data of a chunkserver. After an election in the MDS, this waits
-/// a few seconds, until each disk has reported or is overdue.
+/// Asks whether the cluster needs the data of a chunkserver. After an election in the MDS, this
+/// waits a few seconds, until each disk has reported or is overdue.
 pub(crate) async fn check_erase(mds: &MdsClient, chunkserver: u32) -> Result<CheckEraseReply> {
     loop {
         let reply = mds.check_erase(CheckEraseRequest { chunkserver }).await;
@@ -74,7 +74,7 @@ pub(crate) async fn registered_ports(root: &Path, host: &Address) -> Vec<u16> {
 }
 
 /// Waits until guests can do without the daemons that run at these addresses. `instead` tells the
-/// user how to go on if they cannot.
+/// user how to continue if they cannot.
 pub(crate) async fn wait_until_spare(
     root: &Path,
     daemons: &[&Address],

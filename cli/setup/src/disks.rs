@@ -1,11 +1,11 @@
 //! Adds, replaces and removes the disks of a host that is set up
 //! (`docs/adr/0056-disk-commands.md`).
 //!
-//! Invariants: nothing here writes to the old drive. Its chunkserver is stopped only when the cluster
-//! no longer needs it, or when it is already down and all its replicas can be rebuilt from others.
-//! There is no record of progress: each step finds out from the host and the MDS whether it is done,
-//! so an interrupted command can be repeated. A new chunkserver never gets the port of one that the
-//! MDS knows, so the port tells the old configuration file from the new one.
+//! Invariants: nothing here writes to the old drive. Its chunkserver is stopped only when the
+//! cluster no longer needs it, or when it is already down and all its replicas can be rebuilt from
+//! others. There is no record of progress: each step finds out from the host and the MDS whether it
+//! is done, so an interrupted command can be repeated. A new chunkserver never gets the port of one
+//! that the MDS knows, so the port tells the old configuration file from the new one.
 
 use crate::fstab::{self, Fstab};
 use crate::new_disk::{DiskCheck, NewDisk, lock_host};
@@ -162,8 +162,8 @@ impl<'a> HostDisks<'a> {
     /// Prepares a disk, starts its chunkserver, and waits until the cluster knows it.
     ///
     /// # Errors
-    /// `Conflict` if the device must not be erased or already serves, `Usage` if the path is neither
-    /// a device nor a mount point, and `Unavailable` if the MDS does not answer.
+    /// `Conflict` if the device must not be erased or already serves, `Usage` if the path is
+    /// neither a device nor a mount point, and `Unavailable` if the MDS does not answer.
     pub async fn add(&self, source: DiskSource<'_>, place: DiskPlace) -> Result<AddedChunkserver> {
         let lock = lock_host(self.root)?;
         let disk = self.check(source, None).await?;
@@ -263,8 +263,8 @@ impl<'a> HostDisks<'a> {
         Err(fail::failure(format!("the chunkserver has not registered; see: journalctl -u {unit}")))
     }
 
-    /// Finds a chunkserver of this host and its configuration file, which may be gone. Returns `None`
-    /// if it was removed from the cluster. `command` is what to run on another host instead.
+    /// Finds a chunkserver of this host and its configuration file, which may be gone. Returns
+    /// `None` if it was removed from the cluster. `command` is what to run on another host instead.
     async fn find(
         &self,
         id: u32,
@@ -298,12 +298,13 @@ impl<'a> HostDisks<'a> {
         Ok(Some((old.clone(), local)))
     }
 
-    /// Adds a disk in the zone and pool of chunkserver `id`, waits until the cluster no longer needs
-    /// that chunkserver, and removes it. The wait lasts as long as the replicas take to move.
+    /// Adds a disk in the zone and pool of chunkserver `id`, waits until the cluster no longer
+    /// needs that chunkserver, and removes it. The wait lasts as long as the replicas take to move.
     ///
     /// # Errors
-    /// Those of [`Self::add`]. `Conflict` if the old disk is down and has data that no other disk can
-    /// supply, or if it was encrypted and the new one is not, unless `allow_unencrypted` is set.
+    /// Those of [`Self::add`]. `Conflict` if the old disk is down and has data that no other disk
+    /// can supply, or if it was encrypted and the new one is not, unless `allow_unencrypted` is
+    /// set.
     pub async fn replace(
         &self,
         id: u32,
@@ -457,7 +458,8 @@ impl<'a> HostDisks<'a> {
     /// unmounts its disk, and removes it from this host and from the cluster.
     ///
     /// # Errors
-    /// `NotFound` if the id never existed. `Conflict` if it is on another host or is not marked out.
+    /// `NotFound` if the id never existed. `Conflict` if it is on another host or is not marked
+    /// out.
     pub async fn remove(&self, id: u32) -> Result<RemovedChunkserver> {
         let command = format!("ogee disk rm {id}");
         let mut removed = RemovedChunkserver { chunkserver: id, drives: vec![] };
@@ -508,7 +510,8 @@ impl<'a> HostDisks<'a> {
         }
     }
 
-    /// Returns `None` once a chunkserver is drained, and otherwise the moves and what is in the way.
+    /// Returns `None` once a chunkserver is drained, and otherwise the moves and what is in the
+    /// way.
     async fn drain_state(&self, id: u32) -> Result<Option<(mds::MoveList, String)>> {
         let known = cluster::chunkservers(self.mds()).await?;
         let Some(old) = known.iter().find(|disk| disk.id == id) else { return Ok(None) };
@@ -606,8 +609,9 @@ fn may_hang(disk: &Chunkserver, local: &LocalDisk) -> bool {
         && cluster::listener_at(&local.config.listen).is_some()
 }
 
-/// Runs a program on a folder whose drive may hang. Returns its output, or `None` if it fails or does
-/// not finish in time. A process that waits for a drive cannot be killed, so it is left behind.
+/// Runs a program on a folder whose drive may hang. Returns its output, or `None` if it fails or
+/// does not finish in time. A process that waits for a drive cannot be killed, so it is left
+/// behind.
 async fn try_on_drive(program: &str, options: &[&str], dir: &Path) -> Option<String> {
     let mut command = tokio::process::Command::new(program);
     command.args(options).arg(dir).stdin(Stdio::null());

@@ -288,9 +288,9 @@ fn request_of(
     })
 }
 
-/// Stops the chunkserver of a disk permanently, and removes its file. Returns the path of that file.
-/// `dir` is the mount point or the data folder. It is not touched, so the disk may be dead or gone.
-/// Fails with `NotFound`, or with `Conflict` while guests need the chunkserver.
+/// Stops the chunkserver of a disk permanently, and removes its file. Returns the path of that
+/// file. `dir` is the mount point or the data folder. It is not touched, so the disk may be dead or
+/// gone. Fails with `NotFound`, or with `Conflict` while guests need the chunkserver.
 pub async fn remove_disk(root: &Path, dir: &Path) -> Result<PathBuf> {
     let config_dir = root.join(CONFIG_DIR);
     let files = HostFiles::read(&config_dir)?;

@@ -117,8 +117,8 @@ impl NewDisk {
     }
 }
 
-/// Returns the mount point of each disk. A new device gets `preferred` if that is free, and otherwise
-/// the first free `/srv/diskN`. Fails with `Usage` if two devices overlap.
+/// Returns the mount point of each disk. A new device gets `preferred` if that is free, and
+/// otherwise the first free `/srv/diskN`. Fails with `Usage` if two devices overlap.
 pub(crate) fn mount_points(
     root: &Path,
     disks: &[NewDisk],

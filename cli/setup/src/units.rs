@@ -70,7 +70,7 @@ pub(crate) fn note_outdated(root: &Path, restarts: &[(String, Address)]) -> Resu
 }
 
 /// Stops `restarts`, and starts all `units`. One that fails must not leave the others stopped, so
-/// this goes on, and returns the first error. `bystanders` that it has not stopped may fail,
+/// this continues, and returns the first error. `bystanders` that it has not stopped may fail,
 /// because a new disk often replaces a dead one. Returns those that did.
 pub(crate) fn start(
     units: &[String],

@@ -277,8 +277,8 @@ fn mistake<'a>(top: &clap::Command, line: &'a str) -> Option<&'a str> {
 }
 
 /// Who takes a volume from another client checks everything first.
-/// `testing/process/tests/process/taking.rs` has a table of these commands and of the reasons to refuse
-/// them: a new one belongs there too.
+/// `testing/process/tests/process/taking.rs` has a table of these commands and of the reasons to
+/// refuse them: a new one belongs there too.
 #[test]
 fn the_commands_that_take_volumes_are_known() {
     let mut found = vec![];

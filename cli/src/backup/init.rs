@@ -1,7 +1,7 @@
 //! `ogee backup init`: creates a repository.
 //!
-//! Invariant: only this command and `ogee repo add` create one. Otherwise a backup to an unmounted disk
-//! would create a repository under the mount point and report success.
+//! Invariant: only this command and `ogee repo add` create one. Otherwise a backup to an unmounted
+//! disk would create a repository under the mount point and report success.
 
 use super::repo_args::{RepoArgs, repo_failed};
 use crate::{Context, Result, task};

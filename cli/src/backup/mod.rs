@@ -56,8 +56,8 @@ pub(crate) enum BackupCommand {
         ogee backup restore --all --dry-run --repo file:///srv/backup"
     )]
     Restore(Box<RestoreArgs>),
-    /// Record the names of all volumes, the tenants and the policies, for ogee backup restore --all. It
-    /// copies no data. Policies do this after each run
+    /// Record the names of all volumes, the tenants and the policies, for ogee backup
+    /// restore --all. It copies no data. Policies do this after each run
     #[command(after_help = "Example:\n  ogee backup site --repo file:///srv/backup")]
     Site(repo_args::RepoArgs),
     /// List the backups

@@ -1,5 +1,6 @@
-//! `ogee backup restore`: gives a new or an existing volume the content of a backup, from this cluster or
-//! another. [`Restore`] is the procedure; this file adds arguments, signals and the report.
+//! `ogee backup restore`: gives a new or an existing volume the content of a backup, from this
+//! cluster or another. [`Restore`] is the procedure; this file adds arguments, signals and the
+//! report.
 
 use super::repo_args::{ReadArgs, transfer_failed};
 use super::site::{self, SiteArgs};

@@ -1,5 +1,5 @@
-//! `ogee backup restore --all` brings a lost site back, and `ogee backup site` writes a site record.
-//! [`SiteRestore`] is the procedure; this file adds arguments, signals and the report.
+//! `ogee backup restore --all` brings a lost site back, and `ogee backup site` writes a site
+//! record. [`SiteRestore`] is the procedure; this file adds arguments, signals and the report.
 
 use super::repo_args::{RepoArgs, repo_failed};
 use super::restore::{RestoreArgs, restore_failed};
@@ -141,7 +141,7 @@ pub(super) async fn run(context: &Context, args: &RestoreArgs) -> Result<()> {
     conclude(context, args, view, report.map_err(|error| error.with_advice(RESUME))?)
 }
 
-const RESUME: &str = "repeat the command to go on";
+const RESUME: &str = "repeat the command to continue";
 
 /// Prints the result. Fails unless every volume that had a backup is back.
 fn conclude(

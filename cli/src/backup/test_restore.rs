@@ -1,9 +1,9 @@
 //! `ogee backup test`: lazily restores a backup into a temporary volume, verifies it by reading it
 //! like a guest, optionally boots it, and removes it.
 //!
-//! Invariants: only `kill -9` skips the removal, and the name (`test-restore-...`) identifies a leftover
-//! volume. All reads go through the cluster, and every block read is checked against the backup's
-//! Merkle root. The report of a failed test restore goes only to the `--report` file.
+//! Invariants: only `kill -9` skips the removal, and the name (`test-restore-...`) identifies a
+//! leftover volume. All reads go through the cluster, and every block read is checked against the
+//! backup's Merkle root. The report of a failed test restore goes only to the `--report` file.
 
 use super::repo_args::{ReadArgs, is_url, repo_failed, transfer_failed};
 use crate::open::{close_volume, open_stored};

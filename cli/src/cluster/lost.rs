@@ -1,4 +1,4 @@
-//! `ogee admin declare-lost`: goes on without chunkservers, and says which volumes lose data.
+//! `ogee admin declare-lost`: continues without chunkservers, and says which volumes lose data.
 
 use crate::confirm::Confirm;
 use crate::output::{counted, joined, or_dash, table};
@@ -26,7 +26,7 @@ pub(crate) struct DeclareLostArgs {
 struct LossView {
     chunkservers: Vec<u32>,
     dry_run: bool,
-    /// They go on from one replica.
+    /// They continue from one replica.
     salvaged_copysets: Vec<u32>,
     /// They have no usable replica.
     lost_copysets: Vec<u32>,

@@ -22,8 +22,8 @@ pub(crate) struct CheckArgs {
     /// Also read every page and verify its checksum
     #[arg(long)]
     data: bool,
-    /// Rebuild the allocation bitmap from the index, unless the index is damaged. That repairs leaked
-    /// and unallocated blocks, and touches no data
+    /// Rebuild the allocation bitmap from the index, unless the index is damaged. That repairs
+    /// leaked and unallocated blocks, and touches no data
     #[arg(long)]
     rebuild_bitmap: bool,
     /// Repair the index, and mark what stays unreadable, so that the chunkserver fetches it from

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 /// Runs virsh with this standard input, and returns what it printed. Ctrl-C does not reach it:
-/// libvirt would go on with the request, and we would not know its outcome.
+/// libvirt would continue with the request, and we would not know its outcome.
 pub(crate) fn virsh(words: &[&str], input: &str) -> Result<String> {
     let mut child = command("virsh", words).spawn().or_failure("run virsh")?;
     // Ignore write errors: if virsh does not read, it has failed and reports why.

@@ -219,8 +219,8 @@ impl Hook<'_> {
         Err(CliError::new(kind, text))
     }
 
-    /// A failure here stops QEMU. A guest that brings its memory has not run yet, and one that boots
-    /// has only just begun.
+    /// A failure here stops QEMU. A guest that brings its memory has not run yet, and one that
+    /// boots has only just begun.
     fn started(&self) -> Result<()> {
         self.notes.use_boots()?;
         let was_announced = self.notes.forget_arrival()?;

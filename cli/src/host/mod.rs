@@ -87,7 +87,8 @@ pub(crate) struct ServeArgs {
     /// Serve per-volume Prometheus metrics (GET /metrics) on this address; off by default
     #[arg(long = "metrics-listen", value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
-    /// Be an NVMe/TCP gateway on this address, usually with port 4420; by default $OGEE_NVME, or off
+    /// Be an NVMe/TCP gateway on this address, usually with port 4420; by default $OGEE_NVME, or
+    /// off
     #[arg(long = "nvme-listen", value_name = "ADDR", value_parser = Address::parse_local)]
     nvme: Option<SocketAddr>,
     /// The gateway's name in the cluster; by default $OGEE_NVME_NAME, or the host name

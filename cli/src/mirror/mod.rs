@@ -75,7 +75,7 @@ The rest of each group is promoted too.")]
     Promote {
         #[command(flatten)]
         args: ChangeArgs,
-        /// Go on from the last whole sync without the other site; its guests must be off
+        /// Continue from the last whole sync without the other site; its guests must be off
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -90,7 +90,7 @@ The rest of each group is promoted too.")]
         #[arg(long)]
         force: bool,
     },
-    /// Clone the last whole sync of secondaries for a test, while mirroring goes on
+    /// Clone the last whole sync of secondaries for a test, while mirroring continues
     #[command(after_help = "Example:\n  ogee mirror rehearse prod --name trial")]
     Rehearse {
         #[command(flatten)]

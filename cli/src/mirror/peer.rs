@@ -20,7 +20,7 @@ pub(crate) enum PeerCommand {
         Then type the printed command on the other cluster. It must reach TCP port 7400 here.\n\
         A peer sees no volume until a policy mirrors it.\n\
         To replace a peer's keys, or to restore them after `revoke` or `ogee admin mds recover`, pair\n\
-        again under the same names. The mirrors go on.")]
+        again under the same names. The mirrors continue.")]
     Invite {
         /// What you call the other cluster
         #[arg(value_parser = names::plain)]

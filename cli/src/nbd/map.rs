@@ -1,5 +1,5 @@
-//! `ogee volume map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD client.
-//! The supervisor and the records of mappings are in [`ogee_host::nbd::map`].
+//! `ogee volume map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD
+//! client. The supervisor and the records of mappings are in [`ogee_host::nbd::map`].
 
 use super::nbdtab::{self, NbdtabEntry, PINS_DEFAULT, TABLE_DEFAULT};
 use super::options::{MapOptions, device_index};

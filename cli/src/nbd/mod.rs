@@ -96,8 +96,8 @@ pub(crate) struct ServeArgs {
 /// TLS options of an NBD server.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NbdTlsArgs {
-    /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee access tls server`. Clients
-    /// must present a certificate issued by an authority in ca.pem
+    /// Serve with TLS: a folder with ca.pem, cert.pem and key.pem from `ogee access tls server`.
+    /// Clients must present a certificate issued by an authority in ca.pem
     #[arg(long = "server-tls", value_name = "DIR")]
     tls: Option<PathBuf>,
     /// Which clients must use TLS [default: required]

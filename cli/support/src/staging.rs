@@ -1,8 +1,8 @@
 //! Staging volumes, which are still being filled. Such a volume has a temporary name until all its
 //! data is flushed, so it never looks complete too early, even after `kill -9`.
 //!
-//! Used by `image import` and the test restore. Invariant: a failure leaves at most the volume under its
-//! temporary name, and the error then says so.
+//! Used by `image import` and the test restore. Invariant: a failure leaves at most the volume
+//! under its temporary name, and the error then says so.
 
 use crate::error::{CliError, ErrorKind};
 use crate::fail::{self, ErrorContext, OrError};

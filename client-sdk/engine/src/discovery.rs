@@ -127,8 +127,8 @@ impl Discovery {
         self.setting("OGEE_ZONE")
     }
 
-    /// The keys of encrypted volumes. `OGEE_KEY_DIR` and `OGEE_KEY_COMMAND` say what the caller does
-    /// not. The default folder is `keys` in a dev cluster, and otherwise `/etc/ogee/keys`.
+    /// The keys of encrypted volumes. `OGEE_KEY_DIR` and `OGEE_KEY_COMMAND` say what the caller
+    /// does not. The default folder is `keys` in a dev cluster, and otherwise `/etc/ogee/keys`.
     pub fn keyring(&self, dir: Option<PathBuf>, command: Option<String>) -> Result<Keyring> {
         let dir = dir.or(self.setting("OGEE_KEY_DIR")?.map(PathBuf::from));
         let dir = dir.or_else(|| Some(self.dev_cluster()?.join("keys")));

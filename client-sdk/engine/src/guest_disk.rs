@@ -15,7 +15,8 @@
 //! - The device never opens or steals a volume. It only asks for what the MDS keeps for its holder.
 //!   So a request is safe to repeat or to cancel, and a disk that was fenced stays so.
 //! - No write is sent before the grant, so the fence (`attachment/fence.rs`) covers them all.
-//! - No fence covers a read in incoming disk, so the MDS confirms afterwards that the record exists.
+//! - No fence covers a read in incoming disk, so the MDS confirms afterwards that the record
+//!   exists.
 //! - An attached disk returns the volume's own futures, and takes no lock.
 
 use crate::attachment::types::{AttachOptions, OpenError, OpenResult};
@@ -271,7 +272,7 @@ impl Incoming {
                 () = self.source_ended(is_used) => false,
             };
             self.state.send_modify(|state| state.is_asking = true);
-            // If the guest dies first, the source may go on. Should the MDS have granted the
+            // If the guest dies first, the source may continue. Should the MDS have granted the
             // cancelled request, the next check shows that.
             tokio::select! {
                 biased;

@@ -508,7 +508,11 @@ mod tests {
         client.learn(&[]);
         assert_eq!(client.addrs(), ["b:1", "a:1"]);
         client.learn(&text(&["c:1", "b:1", "c:1"]));
-        assert_eq!(client.addrs(), ["b:1", "a:1", "c:1"], "it goes on with the node that it asks");
+        assert_eq!(
+            client.addrs(),
+            ["b:1", "a:1", "c:1"],
+            "it continues with the node that it asks"
+        );
         client.learn(&text(&["d:1"]));
         assert_eq!(client.addrs(), ["b:1", "d:1", "a:1"]);
     }

@@ -18,8 +18,8 @@
 //!    precedes B's, or is missing from the log of B's leader and will never be committed.
 //! 3. If term(A) = term(B), only one chunkserver can propose them: the leader of that term.
 //!    - *On the same connection*: requests are queued at the call and sent in that order
-//!      (`ogee_network::link`). The chunkserver proposes them in order of arrival. So A was proposed
-//!      before B, or it was refused.
+//!      (`ogee_network::link`). The chunkserver proposes them in order of arrival. So A was
+//!      proposed before B, or it was refused.
 //!    - *On different connections*: the session connects to a chunkserver one attempt at a time,
 //!      with an increasing generation. B's connection is newer than A's: a request is queued on the
 //!      newest one, with no await between [`ClientSession::link`] and the call. Once the

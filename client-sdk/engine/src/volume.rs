@@ -86,7 +86,8 @@ impl BlockDevice for Volume {
                 self.following(|now| async move {
                     // Waits while a snapshot pauses writes. Quiesce and detach wait for the permit.
                     let permit = now.at.admission.enter_write().await?;
-                    // Waits for earlier overlapping writes, so that their retries cannot undo this one.
+                    // Waits for earlier overlapping writes, so that their retries cannot undo this
+                    // one.
                     let queued = now.at.order.enter(offset..offset + len);
                     queued.ready().await;
                     // Only a volume in a lazy restore is backed.

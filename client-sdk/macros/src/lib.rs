@@ -122,7 +122,8 @@ impl Parameter {
     }
 }
 
-/// The type that JSON is read into for a parameter, and the argument made from `value` of that type.
+/// The type that JSON is read into for a parameter, and the argument made from `value` of that
+/// type.
 fn owned_form(parameter: &Type, value: &TokenStream) -> (TokenStream, TokenStream) {
     if let Some(Type::Reference(inner)) = argument_of(parameter, "Option") {
         let owned = owner_of(&inner.elem);

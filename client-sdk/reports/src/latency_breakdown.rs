@@ -1,7 +1,7 @@
 //! Divides the time of a volume's IOs among its causes. Pure.
 //!
-//! The client measures limits, retries, transit and the time in the chunkserver that answers. The rest is
-//! estimated from what the chunkservers measured meanwhile:
+//! The client measures limits, retries, transit and the time in the chunkserver that answers. The
+//! rest is estimated from what the chunkservers measured meanwhile:
 //! - A late event loop delays all that passes through it, so its part is taken out first.
 //! - A write waits for a majority. Only the slowest replica of the fastest majority counts.
 //! - An IO in the queue of a congestion window waits for whatever delays the requests in flight.

@@ -35,7 +35,7 @@ pub struct WhyView {
     pub bytes_per_second: u64,
     pub mean_micros: u64,
     pub causes: Vec<CauseView>,
-    /// What else goes on at the volume's chunkservers.
+    /// What else continues at the volume's chunkservers.
     pub notes: Vec<String>,
 }
 

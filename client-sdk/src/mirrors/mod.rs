@@ -202,13 +202,14 @@ impl MirrorSelection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MirrorAction {
-    /// Makes secondaries primary, once the peer is demoted and all its writes are here. With `force`:
-    /// at once, on the last whole sync.
+    /// Makes secondaries primary, once the peer is demoted and all its writes are here. With
+    /// `force`: at once, on the last whole sync.
     Promote,
     /// Makes primaries read-only. With `force`, it takes them from their clients.
     Demote,
-    /// Lets the peer's content replace that of demoted volumes, and of secondaries that are known to
-    /// differ. Theirs stays as a snapshot. With `force`, it copies all data, known to differ or not.
+    /// Lets the peer's content replace that of demoted volumes, and of secondaries that are known
+    /// to differ. Theirs stays as a snapshot. With `force`, it copies all data, known to differ or
+    /// not.
     Resync,
     /// Has a sync begin now, and waits for it. On either site.
     Sync,
@@ -216,8 +217,8 @@ pub enum MirrorAction {
     Rehearse,
     /// Makes them ordinary volumes. A mirror that has not ended needs `force`.
     Stop,
-    /// Compares secondaries with their sources, and waits for the end. It changes no data. Differences
-    /// are not an error, so check each [`MirrorInfo::verification`].
+    /// Compares secondaries with their sources, and waits for the end. It changes no data.
+    /// Differences are not an error, so check each [`MirrorInfo::verification`].
     Verify,
 }
 
@@ -370,7 +371,7 @@ impl Client {
 
     /// Promotes, demotes, rehearses and so on, and waits for the other site if it must. It checks
     /// all volumes first, and then changes each group in one step. If it is interrupted, repeat it:
-    /// the cluster does not go on with a promotion that nobody waits for. Check each
+    /// the cluster does not continue with a promotion that nobody waits for. Check each
     /// [`MirrorChange::skipped`]: a volume without a whole sync does not hold up the others.
     ///
     /// # Errors

@@ -148,7 +148,7 @@ impl Client {
         self.mds()?.set_peer(request).await.context(format!("change peer {name}")).map(Into::into)
     }
 
-    /// Locks a peer out. Its mirrors stay, and go on after a new pairing. For admins.
+    /// Locks a peer out. Its mirrors stay, and continue after a new pairing. For admins.
     #[call(post = "/v1/peers/{name}/revoke")]
     pub async fn revoke_peer(&self, name: &str) -> Result<PeerInfo> {
         let done = self.mds()?.revoke_peer(m::PeerRequest { name: name.into() }).await;

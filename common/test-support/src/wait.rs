@@ -54,7 +54,7 @@ pub fn for_count(what: &str, target: u64, mut count: impl FnMut() -> Result<u64>
     with_progress(what, || count().map(|count| ((count >= target).then_some(()), count)))
 }
 
-/// Like [`for_value`] for long work. `poll` also returns a number that grows as the work goes on.
+/// Like [`for_value`] for long work. `poll` also returns a number that grows as the work continues.
 pub fn with_progress<T>(
     what: &str,
     mut poll: impl FnMut() -> Result<(Option<T>, u64)>,

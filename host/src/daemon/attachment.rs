@@ -514,7 +514,7 @@ impl Attachment {
                 if let Some(disk) = holder.resume(&context.cluster, &self.spec, &name).await? {
                     return self.note_grant(context, holder, &disk, false).await.map(|()| disk);
                 }
-                // An NBD client has no stamp, so it would go on with its old caches.
+                // An NBD client has no stamp, so it would continue with its old caches.
                 let was_granted = holder.boot.is_some();
                 if was_granted
                     && self.spec.protocol == Protocol::Nbd
@@ -543,7 +543,7 @@ impl Attachment {
         self.note_grant(context, holder, &disk, request.boot.is_some()).await.map(|()| disk)
     }
 
-    /// Decides which guests may go on, before anything is served. `is_checked` says that the MDS
+    /// Decides which guests may continue, before anything is served. `is_checked` says that the MDS
     /// has compared the guest's boot epoch.
     async fn note_grant(
         &self,
@@ -652,7 +652,7 @@ impl Attachment {
             let why = "its server stopped unexpectedly";
             return Err(ControlRefusal::new(ErrorKind::Failure, why));
         }
-        // The next daemon goes on with a migration, unless only a command line asks for it.
+        // The next daemon continues with a migration, unless only a command line asks for it.
         let awaits_guest = context.single().is_none() && disk.attached().is_none();
         let is_needed = was_used || awaits_guest || !self.guests().iter().all(Guest::is_gone);
         let ended = self.close(context, &disk, is_needed && until != Some(ResumeWhen::Asked)).await;

@@ -1,5 +1,6 @@
-//! A daemon whose volumes are named on its command line: `ogee daemon vhost-blk`, `ogee daemon nbd`, and the
-//! server of a mapping. This file decides which disks those names mean after a restart.
+//! A daemon whose volumes are named on its command line: `ogee daemon vhost-blk`,
+//! `ogee daemon nbd`, and the server of a mapping. This file decides which disks those names mean
+//! after a restart.
 //!
 //! ```text
 //! SOCKET.client    the lock (socket_lock.rs)

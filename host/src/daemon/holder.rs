@@ -108,7 +108,8 @@ impl Holder {
         Ok(GuestDisk::incoming(reader, self.options(None), take_over_at).await)
     }
 
-    /// Goes on where the last daemon has stopped. Returns `None` if the holder has lost the volume.
+    /// Continues where the last daemon has stopped. Returns `None` if the holder has lost the
+    /// volume.
     pub(super) async fn resume(
         &self,
         cluster: &Cluster,

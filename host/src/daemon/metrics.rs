@@ -1,7 +1,8 @@
 //! The daemon's `/metrics`. The figures of a volume have the labels `volume` and `domain`.
 //!
 //! Invariant: this only reads counters and does not affect the IO path. Attachments with the same
-//! labels are summed. A reattached volume restarts at 0, which Prometheus treats as a counter reset.
+//! labels are summed. A reattached volume restarts at 0, which Prometheus treats as a counter
+//! reset.
 
 use super::operations::{Daemon, DaemonMode};
 use super::protocol::Phase::{

@@ -394,8 +394,8 @@ fn ready_view(
 
 /// TLS options of `ogee daemon nbd`.
 ///
-/// These are server certificates (`ogee access tls server`), separate from the client certificates for the
-/// cluster (`--tls-dir`). With them, every client must by default use TLS and present a
+/// These are server certificates (`ogee access tls server`), separate from the client certificates
+/// for the cluster (`--tls-dir`). With them, every client must by default use TLS and present a
 /// certificate. Without them traffic is unencrypted, and the log warns if other hosts can connect.
 #[derive(Debug, Clone)]
 pub struct TlsOptions {

@@ -168,7 +168,7 @@ class Backend:
         self.extend(snapshot.volume, size)
 
     def retype(self, found, pool, limits):
-        """Gives a VolumeInfo these limits and this pool, or neither. IO goes on."""
+        """Gives a VolumeInfo these limits and this pool, or neither. IO continues."""
         self.client.set_limits(found, **limits)
         try:
             self.move(found, pool)
@@ -177,7 +177,7 @@ class Backend:
             raise
 
     def move(self, found, pool):
-        """Returns when a VolumeInfo is in this pool. IO goes on."""
+        """Returns when a VolumeInfo is in this pool. IO continues."""
         if found.pool == pool and not found.moving_to:
             return
         with self._moves, suppress(ogee.AlreadyExistsError):

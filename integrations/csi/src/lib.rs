@@ -1,5 +1,5 @@
-//! `ogee daemon csi`: the plugin for the Container Storage Interface. `docs/adr/0031-csi.md` has the
-//! design.
+//! `ogee daemon csi`: the plugin for the Container Storage Interface. `docs/adr/0031-csi.md` has
+//! the design.
 //!
 //! | file | what |
 //! | --- | --- |

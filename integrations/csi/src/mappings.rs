@@ -1,5 +1,5 @@
-//! The node's devices. `ogee volume map` keeps them, in processes that outlive the plugin. It may run outside
-//! our container, so we use only its command line and its JSON.
+//! The node's devices. `ogee volume map` keeps them, in processes that outlive the plugin. It may
+//! run outside our container, so we use only its command line and its JSON.
 //!
 //! Invariants: we never steal a volume. We unmap by force only when the device has lost its volume
 //! permanently, so that its unwritten data has nowhere to go, or when it is read-only and outdated.
@@ -217,12 +217,14 @@ impl Mappings {
     }
 }
 
-/// What `ogee volume map` and the kernel call a handle: `disk:HANDLE`. Empty if the text is no handle.
+/// What `ogee volume map` and the kernel call a handle: `disk:HANDLE`. Empty if the text is no
+/// handle.
 fn name_of(volume: &str) -> String {
     volume.parse().map(|disk: DiskId| disk.selector().to_string()).unwrap_or_default()
 }
 
-/// Whether a line of `ogee volume mapped` is the plugin's. A pod may need it although nothing has it open.
+/// Whether a line of `ogee volume mapped` is the plugin's. A pod may need it although nothing has
+/// it open.
 pub fn owns_mapping(device: &Path, volume: &str) -> bool {
     is_ours(device) && DiskId::from_path(volume).is_some()
 }

@@ -327,7 +327,7 @@ async fn is_usable(
     let suits = if is_read_only(device)? {
         access.is_reader() && readers::is_current(id, volume)?
     } else {
-        // A reader goes on with the recovery of its file system.
+        // A reader continues with the recovery of its file system.
         !access.is_reader() || matches!(access, AccessType::Mount { .. })
     };
     Ok(suits && first_page(device).await.is_ok())

@@ -435,7 +435,7 @@ fn what_was_agreed_on_in_the_clear_is_forgotten_under_tls() {
             "{before}"
         );
     }
-    // Without STARTTLS it goes on in the clear: nobody has to.
+    // Without STARTTLS it continues in the clear: nobody has to.
     let end = tls_transcript(
         TlsOffer::Optional,
         &[(FLAGS, ""), (&format!("{OPT} 00000001 00000003 'vm1'"), "0000000004000000 0d6d")],

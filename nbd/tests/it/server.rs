@@ -390,7 +390,7 @@ async fn every_command_in_every_framing() {
                 [&[0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0x40, 0, 0][..], &[0; 8]].concat()
             ),
         }
-        // Refused, and the connection goes on.
+        // Refused, and the connection continues.
         assert_eq!(client.ask(READ, 0, SIZE as u64, 512, &[]).await.0, 22);
         assert_eq!(client.ask(WRITE, 0, SIZE as u64, 512, &[1; 512]).await.0, 28);
         assert_eq!(client.ask(99, 0, 0, 512, &[]).await.0, 22);

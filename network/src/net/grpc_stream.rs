@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// A connection on which HTTP/2 pings after [`Self::PING_INTERVAL`] without a frame. Reads fail with
-/// `TimedOut` if no byte arrives in another such interval plus [`Network::slack`].
+/// A connection on which HTTP/2 pings after [`Self::PING_INTERVAL`] without a frame. Reads fail
+/// with `TimedOut` if no byte arrives in another such interval plus [`Network::slack`].
 #[derive(Debug)]
 pub struct GrpcStream {
     stream: Stream,

@@ -76,7 +76,7 @@ struct LossTest {
 }
 
 impl LossTest {
-    /// Returns whether the test must go on.
+    /// Returns whether the test must continue.
     fn record(&mut self, trial: Trial) -> bool {
         if self.trials.len() == TRIALS_KEPT {
             self.trials.pop_front();
@@ -166,7 +166,7 @@ impl HostPaths {
         Some(queue)
     }
 
-    /// Returns whether the test must go on.
+    /// Returns whether the test must continue.
     fn record(&self, addr: &str, trial: Trial) -> bool {
         let host = host_of(addr);
         let mut by_host = self.by_host.lock();

@@ -225,8 +225,8 @@ impl Network {
         }
     }
 
-    /// Completes the TLS handshake of an accepted connection; without TLS, waits for its first byte.
-    /// Run it on the connection's own task, because a client can stall it for seconds.
+    /// Completes the TLS handshake of an accepted connection; without TLS, waits for its first
+    /// byte. Run it on the connection's own task, because a client can stall it for seconds.
     ///
     /// # Errors
     /// TLS is required, but the client does not use it or has no certificate from our authority.

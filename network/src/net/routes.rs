@@ -32,7 +32,8 @@ use tokio::task::JoinSet;
 /// The pause between probes, and the time for one on a fast link.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// On a slow link the pause is ten times a probe, up to this. Probes would take much of such a link.
+/// On a slow link the pause is ten times a probe, up to this. Probes would take much of such a
+/// link.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// More than a jumbo frame holds.
 static LARGE_ECHO: [u8; 10 << 10] = [0; 10 << 10];
@@ -182,7 +183,7 @@ async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
         let mut fault = LinkFault::Unreachable;
         if passed.is_none() {
             relay = find_relay(&network, &routes, &addr).await;
-            // The peer may only have restarted or paused. The first probe goes on too.
+            // The peer may only have restarted or paused. The first probe continues too.
             let second = start_probe(&mut probes, &network, &addr, None);
             passed = first_pass(&mut probes, PROBE_TIMEOUT).await;
             // The slack may grow meanwhile.

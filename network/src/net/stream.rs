@@ -99,7 +99,7 @@ impl Stream {
         Self { peer, session, ..self }
     }
 
-    /// Goes on over `socket`, if there is one, with the same peer and session.
+    /// Continues over `socket`, if there is one, with the same peer and session.
     pub(super) fn move_to(&mut self, socket: Option<LocalSocket>) {
         if let Some(socket) = socket {
             self.kind = StreamKind::Local(Box::new(socket));

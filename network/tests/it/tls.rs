@@ -325,7 +325,7 @@ async fn a_revoked_name_loses_its_connections_and_stays_out_after_a_restart() {
     server.revoke(vec!["hv1".to_owned()]).await.expect("stored");
     echo(&lost).await.expect_err("it is closed");
     echo(&remote).await.expect_err("also under TLS");
-    echo(&kept).await.expect("others go on");
+    echo(&kept).await.expect("others continue");
     for addr in [addr, start(load(dir.path())).await] {
         let error = connect(&revoked, addr).await.expect_err("revoked");
         assert!(text(&error).contains("is revoked"), "{}", text(&error));
@@ -342,7 +342,7 @@ async fn an_expired_certificate_is_refused_although_it_has_connected_before() {
     let own = authority.0.issue(Holder::Member(CLIENT.parse().unwrap()), &[], life);
     own.expect("a certificate").store(dir.path()).expect("written");
     let client = load(dir.path());
-    // With resumed sessions this would go on for ever.
+    // With resumed sessions this would continue for ever.
     let error = loop {
         let is_over = ogee_common::clock::unix_ms() / 1000 > life.expires_unix_s;
         match connect(&client, addr).await {

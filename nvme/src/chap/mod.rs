@@ -11,8 +11,8 @@
 //! ```
 //!
 //! Invariants: each challenge is new, and gets one try. The controller answers a challenge only
-//! after the host has proved itself. Any failure is final, so an outsider's connection costs at most
-//! two exponentiations.
+//! after the host has proved itself. Any failure is final, so an outsider's connection costs at
+//! most two exponentiations.
 
 mod crypto;
 #[cfg(test)]

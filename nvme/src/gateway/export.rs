@@ -1,7 +1,8 @@
 //! One export on this gateway: its subsystem, its hosts, and what the MDS is told about it.
 //!
 //! Invariants: a spec's new hosts get in, and its revision is reported, only when no write of a
-//! removed host can land in the present ownership period. A reported size is one that the subsystem has.
+//! removed host can land in the present ownership period. A reported size is one that the subsystem
+//! has.
 
 use super::context::GatewayContext;
 use super::size;
@@ -222,8 +223,8 @@ impl Export {
         self.context.report(self.id);
     }
 
-    /// Waits until no write of an ended controller can land, or the ownership period is over. In that case
-    /// the MDS waits for its fence.
+    /// Waits until no write of an ended controller can land, or the ownership period is over. In
+    /// that case the MDS waits for its fence.
     async fn settle(&self) {
         self.subsystem.drained().await;
         loop {

@@ -7,9 +7,9 @@
 //!     └─────────────────────┴───────────────────────┴────────────────┘  the spec's ownership period changes
 //! ```
 //!
-//! Invariants: an ownership period serves one attach, and is never used again. A snapshot has no owner, so
-//! every gateway serves it. A problem is reported for as long as it lasts, also by a passive gateway.
-//! Otherwise the MDS would move the volume back and forth.
+//! Invariants: an ownership period serves one attach, and is never used again. A snapshot has no
+//! owner, so every gateway serves it. A problem is reported for as long as it lasts, also by a
+//! passive gateway. Otherwise the MDS would move the volume back and forth.
 
 use super::context::RETRY_PAUSE_MIN;
 use super::export::Export;
@@ -45,7 +45,8 @@ pub(super) async fn serve(export: Arc<Export>) {
     }
     let last = task.end_holding();
     drop(export);
-    // Usually the MDS has ended the attach already. Recovered metadata may know it without its export.
+    // Usually the MDS has ended the attach already. Recovered metadata may know it without its
+    // export.
     if let Some(volume) = last
         && let Err(error) = volume.detach().await
     {
@@ -183,7 +184,8 @@ async fn check_as_passive(export: &Export) -> Infallible {
     }
 }
 
-/// Opens the volume for an ownership period, or else read-only. Keeps trying, unless the ownership period is over.
+/// Opens the volume for an ownership period, or else read-only. Keeps trying, unless the ownership
+/// period is over.
 async fn open(
     export: &Export,
     holder: Option<NonZeroU64>,

@@ -2,7 +2,8 @@
 //! size that a gateway merely remembers could shrink the disk.
 //!
 //! Invariants: the owner tells its own size, once it has confirmed that no successor serves. A
-//! passive gateway asks the MDS, which answers once the owner has that size too. Both ask after the host has.
+//! passive gateway asks the MDS, which answers once the owner has that size too. Both ask after the
+//! host has.
 
 use super::context::{GatewayContext, RETRY_PAUSE_MIN};
 use crate::SizeCheck;

@@ -1,8 +1,8 @@
-//! Withdraws a path on which IO is stuck, if another path may work. Linux keeps sending to the first
-//! "optimized" path, however often its commands are given back.
+//! Withdraws a path on which IO is stuck, if another path may work. Linux keeps sending to the
+//! first "optimized" path, however often its commands are given back.
 //!
 //! Invariants: an owner withdraws only while neither the MDS nor its anchor confirms it. The attach
-//! goes on meanwhile, but the connections end, so no old command runs afterwards.
+//! continues meanwhile, but the connections end, so no old command runs afterwards.
 
 use super::export::Export;
 use ogee_client::{AnyDevice, Volume};
@@ -16,7 +16,8 @@ const DOUBT_AFTER: Duration = Duration::from_secs(3);
 const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
 /// More than a failover of two replicas takes, and less than the target lets a command wait.
 const REPORT_AFTER: Duration = Duration::from_secs(12);
-/// Nobody can tell whether another path of a snapshot is better. So this one rests, and the host tries.
+/// Nobody can tell whether another path of a snapshot is better. So this one rests, and the host
+/// tries.
 const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(10);
 const SNAPSHOT_REST: Duration = Duration::from_secs(10);
 

@@ -159,8 +159,9 @@ impl Subsystem {
         self.target.directory.lock().update(&self.shared, config);
     }
 
-    /// Ends any ownership period, and serves `device` from now on. Connected hosts get an ANA event. The
-    /// ownership period ends by itself when an IO finds the device fenced, closed or gone.
+    /// Ends any ownership period, and serves `device` from now on. Connected hosts get an ANA
+    /// event. The ownership period ends by itself when an IO finds the device fenced, closed or
+    /// gone.
     pub fn begin_holding(&self, device: AnyDevice) {
         self.shared.state.lock().set_holder(Some(Arc::new(device)));
     }

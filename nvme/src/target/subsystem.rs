@@ -2,7 +2,8 @@
 //!
 //! A *ownership period* is a time in which the target may use one device. Invariants, argued in
 //! `docs/internals/nvme-target.md`:
-//! - A controller joins an ownership period before its host hears that the path is usable, and ends with it.
+//! - A controller joins an ownership period before its host hears that the path is usable, and ends
+//!   with it.
 //! - A host's IO queues belong to one controller: a newer one ends all older ones. But while
 //!   that one is in use, its host's name is refused from any other address.
 //! - A new IO queue runs nothing until all stopped queues have dropped their commands.
@@ -28,7 +29,8 @@ use tokio_util::sync::CancellationToken;
 const IDLE_CONTROLLERS_MAX: usize = 4;
 /// A controller counts as in use for this long after its last traffic: twice Linux's timeout.
 const IN_USE_FOR: Duration = Duration::from_secs(10);
-/// The time in which a host should read the ANA log, after its IO was refused during an ownership period.
+/// The time in which a host should read the ANA log, after its IO was refused during an ownership
+/// period.
 const ANA_READ_WITHIN: Duration = Duration::from_secs(2);
 
 /// What a subsystem knows of a host that may use it.
@@ -226,8 +228,9 @@ impl SubsystemState {
         }
     }
 
-    /// The ownership period in which the controller's IO runs. If the host keeps sending IO and does not read
-    /// the ANA log, this ends the controller: only a new one can join the ownership period.
+    /// The ownership period in which the controller's IO runs. If the host keeps sending IO and
+    /// does not read the ANA log, this ends the controller: only a new one can join the ownership
+    /// period.
     pub(super) fn holder_for_io(&mut self, controller: &Arc<Controller>) -> Option<Holder> {
         let holder = self.holder.clone()?;
         let at = self.position(controller)?;

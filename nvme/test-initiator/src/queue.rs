@@ -182,7 +182,7 @@ impl Connection {
 
     async fn run(self: Arc<Self>, socket: Box<dyn Socket>) {
         let (input, output) = tokio::io::split(socket);
-        // After a failed write it goes on reading, for a termination request may tell the cause.
+        // After a failed write it continues reading, for a termination request may tell the cause.
         tokio::select! {
             biased;
             _ = self.closed() => {}

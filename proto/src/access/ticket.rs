@@ -123,8 +123,8 @@ impl Ticket {
             && self.is_ancestry(&open.chain)
     }
 
-    /// Whether it has ended. `withdrawn` gives the revision of the last withdrawal for a name, or 0:
-    /// that for one tenant's volumes, or with `None` that for all.
+    /// Whether it has ended. `withdrawn` gives the revision of the last withdrawal for a name, or
+    /// 0: that for one tenant's volumes, or with `None` that for all.
     pub fn is_withdrawn(&self, withdrawn: impl Fn(&str, Option<&str>) -> u64) -> bool {
         let Some(holder) = &self.holder else { return false };
         let is_void = |tenant| self.revision < withdrawn(&holder.name, tenant);

@@ -1,8 +1,8 @@
 //! Finds and reads the pages that a comparison must look at.
 //!
 //! Metadata only decides which pages are read, and never whether they are equal. Invariant: every
-//! page that a probe reports, or that the caller adds, is part of exactly one block, unless the caller
-//! asks to skip holes. Blocks ascend.
+//! page that a probe reports, or that the caller adds, is part of exactly one block, unless the
+//! caller asks to skip holes. Blocks ascend.
 
 use super::batch::Batch;
 use super::plan::{CHUNKS_PARALLEL, chunks_of, fork, start_of};

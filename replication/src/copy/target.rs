@@ -102,7 +102,7 @@ fn write_batch(target: &Volume, batch: Batch) -> IoFuture<'_, Progress> {
 }
 
 /// What a full copy must write: zeros between the data, and the data that the target lacks. So the
-/// target goes on sharing equal pages with its snapshots and its parent.
+/// target continues sharing equal pages with its snapshots and its parent.
 async fn differing_runs(
     target: &Volume,
     mut rest: Range<u64>,

@@ -31,9 +31,9 @@ use std::time::Duration;
 /// A stop must not wait for an MDS that is down.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves all paired peers, and pulls from them, until it is dropped. It reports its failures to the
-/// MDS. `cluster` needs [`ogee_client::Workload::Bulk`] and an IO timeout. The caller runs `peers`.
-/// `worker` is a random number that names this process.
+/// Serves all paired peers, and pulls from them, until it is dropped. It reports its failures to
+/// the MDS. `cluster` needs [`ogee_client::Workload::Bulk`] and an IO timeout. The caller runs
+/// `peers`. `worker` is a random number that names this process.
 pub fn run(cluster: Cluster, peers: Peers, worker: u64) -> BoxFuture<'static, Infallible> {
     Box::pin(async move {
         tokio::select! {
@@ -43,7 +43,8 @@ pub fn run(cluster: Cluster, peers: Peers, worker: u64) -> BoxFuture<'static, In
     })
 }
 
-/// Lets another worker go on at once, after [`run`] was dropped. If this fails, the claims lapse.
+/// Lets another worker continue at once, after [`run`] was dropped. If this fails, the claims
+/// lapse.
 pub fn release(cluster: Cluster, worker: u64) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let _ = tokio::time::timeout(RELEASE_TIMEOUT, secondary::release(&cluster, worker)).await;

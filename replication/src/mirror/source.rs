@@ -1,7 +1,7 @@
 //! Answers the calls of secondaries.
 //!
-//! Invariant: a peer never names what this site opens. Every call goes to the MDS with the id of the
-//! authenticated peer, and only the MDS's answer is opened.
+//! Invariant: a peer never names what this site opens. Every call goes to the MDS with the id of
+//! the authenticated peer, and only the MDS's answer is opened.
 
 use super::error::{MirrorError, Result};
 use super::local;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// During a read, the MDS is asked this often whether the peer may go on.
+/// During a read, the MDS is asked this often whether the peer may continue.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Batches of one read that are being compressed.
 const ENCODING_MAX: usize = 2;
@@ -177,7 +177,8 @@ impl PeerService {
             let next = async {
                 let beyond = MirrorError::Protocol("a read beyond the end");
                 let batch = batches.try_next().await?.ok_or(beyond)?;
-                // The last check comes after the last read, so it sees any salvage that corrupted one.
+                // The last check comes after the last read, so it sees any salvage that corrupted
+                // one.
                 if batch.is_last || permitted.elapsed() >= RECHECK_INTERVAL {
                     self.permit(request).await?;
                     permitted = clock::now();

@@ -164,7 +164,7 @@ impl Sync {
         }
     }
 
-    /// Tells the MDS where to resume. The copies go on while it is away.
+    /// Tells the MDS where to resume. The copies continue while it is away.
     async fn note(&self) -> Result<()> {
         if !self.has_news.swap(false, Ordering::Relaxed) {
             return Ok(());

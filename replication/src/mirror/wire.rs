@@ -310,8 +310,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         M::decode(self.last_received.as_slice()).map_err(|_| malformed())
     }
 
-    /// The source's part of [`Wire::answer`]: awaits `work`, and tells the secondary if that takes long
-    /// or fails.
+    /// The source's part of [`Wire::answer`]: awaits `work`, and tells the secondary if that takes
+    /// long or fails.
     pub(super) async fn prepare<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let mut work = pin!(work);
         let unlimited = &Pace::default();

@@ -172,8 +172,8 @@ impl Keyring {
         Ok(())
     }
 
-    /// Whether our own MDS has dropped a pairing that has just failed. That is no fault of the peer.
-    /// Our keys lag behind, so the first failure after a success asks the MDS.
+    /// Whether our own MDS has dropped a pairing that has just failed. That is no fault of the
+    /// peer. Our keys lag behind, so the first failure after a success asks the MDS.
     pub(super) async fn has_just_ended(&self, pairing: &Pairing) -> bool {
         let key = pairing.own_public;
         let has_worked = self.contacts.lock().get(&key).is_some_and(|last| last.error.is_empty());

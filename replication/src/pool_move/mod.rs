@@ -109,7 +109,7 @@ async fn attend(task: Arc<MoveTask>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Safety rests on fences, so the work goes on while the MDS is silent.
+/// Safety rests on fences, so the work continues while the MDS is silent.
 async fn renew_until_lost(task: &MoveTask) {
     loop {
         sleep(INTERVAL).await;

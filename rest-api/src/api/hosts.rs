@@ -39,8 +39,8 @@ pub(super) async fn set_host_out(
 pub(super) struct NewMaintenance {
     /// It ends by itself so long from now.
     seconds: u64,
-    /// The checks to override, although IO may then pause: `redundancy`, `replicas`, `mds`, `space`,
-    /// `clients` or `nvme`. All other checks still apply.
+    /// The checks to override, although IO may then pause: `redundancy`, `replicas`, `mds`,
+    /// `space`, `clients` or `nvme`. All other checks still apply.
     #[serde(default)]
     skip: Vec<String>,
 }

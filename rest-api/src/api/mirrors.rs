@@ -1,6 +1,6 @@
 //! The routes that list and change mirrors.
 //!
-//! Invariant: a promotion answers with a success only when it is done. It never goes on later.
+//! Invariant: a promotion answers with a success only when it is done. It never continues later.
 
 use super::Shared;
 use super::input::{Body, Filter, Parted, after_id, page_limit};

@@ -1,8 +1,8 @@
 //! Routes, and the middleware for authentication, timeouts and metrics.
 //!
-//! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a viewer
-//! reaches no handler that changes anything; metric labels are the patterns of the routes. Handlers
-//! call on behalf of the token, so the MDS applies the same rules as to a certificate.
+//! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a
+//! viewer reaches no handler that changes anything; metric labels are the patterns of the routes.
+//! Handlers call on behalf of the token, so the MDS applies the same rules as to a certificate.
 
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::views::{Answer, HealthView, Json};

@@ -26,8 +26,8 @@ const FAILING_AFTER: Duration = Duration::from_secs(20);
 /// A success ends a series of failures only this long after the last one. Some jobs have nothing to
 /// do in most steps, and fail in all others.
 const RECOVERED_AFTER: Duration = Duration::from_secs(15);
-/// An item that has not failed again for this long is done or gone. So is the trouble of a job whose
-/// last step has succeeded.
+/// An item that has not failed again for this long is done or gone. So is the trouble of a job
+/// whose last step has succeeded.
 const ITEM_FORGOTTEN_AFTER: Duration = Duration::from_secs(40);
 /// A step that takes this long is stuck, unless it has called [`JobStep::may_take`].
 const STUCK_AFTER: Duration = Duration::from_secs(60);

@@ -2,8 +2,8 @@
 //!
 //! On a plain connection the first byte selects the protocol (`O` starts a data protocol frame, `P`
 //! the HTTP/2 preface). Under TLS, ALPN selects it. Invariants: [`Network::admit`] limits the
-//! connections of each peer; at most [`WAITING_MAX`] connections queue for gRPC; dropping the accept
-//! loop ends all its connection tasks.
+//! connections of each peer; at most [`WAITING_MAX`] connections queue for gRPC; dropping the
+//! accept loop ends all its connection tasks.
 
 use crate::nodes::roster_store::{RosterStore, link_identity};
 use ogee_mds_machine::SharedRows;

@@ -58,8 +58,8 @@ pub struct MdsConfig {
     /// before a rollback. Default: 24. With 0, deletion is immediate.
     #[serde(default = "default_trash_hours")]
     pub trash_hours: u32,
-    /// Seconds for which the host of a VM or a claim must be silent before that may start elsewhere.
-    /// Default: 60, at least 5. A restart of the host's daemon must take less.
+    /// Seconds for which the host of a VM or a claim must be silent before that may start
+    /// elsewhere. Default: 60, at least 5. A restart of the host's daemon must take less.
     #[serde(default = "default_takeover_seconds")]
     pub takeover_seconds: u32,
     /// TLS with other hosts, for gRPC and for Raft; by default none. See [`TlsConfig`].

@@ -1,10 +1,11 @@
 //! The daemons' `/metrics` endpoint. It serves OpenMetrics text for Prometheus over HTTP/1.1.
 //!
-//! The daemons and `ogee daemon vhost-blk` implement [`MetricSource`] over their existing counters and start a
-//! [`MetricsServer`]. Invariants: this crate keeps no counters; each scrape reads current values.
-//! Scrapes run on a dedicated thread, never on the daemon's event loop. The server handles a few
-//! connections at a time, for at most [`CONNECTION_TIMEOUT`], so clients cannot tie up memory or
-//! threads. There is no TLS or authentication. Only `ogee daemon host` exposes volume names.
+//! The daemons and `ogee daemon vhost-blk` implement [`MetricSource`] over their existing counters
+//! and start a [`MetricsServer`]. Invariants: this crate keeps no counters; each scrape reads
+//! current values. Scrapes run on a dedicated thread, never on the daemon's event loop. The server
+//! handles a few connections at a time, for at most [`CONNECTION_TIMEOUT`], so clients cannot tie
+//! up memory or threads. There is no TLS or authentication. Only `ogee daemon host` exposes volume
+//! names.
 //!
 //! ```no_run
 //! # use std::sync::Arc;

@@ -158,7 +158,7 @@ pub trait RoomCheck: Send + Sync + 'static {
     /// Whether the disk has no room for new data. Every reply reports this, so it must be cheap.
     fn is_full(&self) -> bool;
 
-    /// Whether to begin the install of a Raft snapshot, or to go on with it.
+    /// Whether to begin the install of a Raft snapshot, or to continue with it.
     fn takes_snapshot(&self) -> bool;
 }
 
@@ -187,8 +187,8 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Like [`StateMachine::checkpoint`], but the future runs while further entries are applied. It
     /// covers at least the entries that are applied now. Returns `None` (the default) if that is
     /// not possible; apply then waits for the checkpoint. A machine without
-    /// [`StateMachine::term_ends`] may also resolve to [`Applied::default`] to say that nothing more
-    /// can be purged yet, for example because its disk is full.
+    /// [`StateMachine::term_ends`] may also resolve to [`Applied::default`] to say that nothing
+    /// more can be purged yet, for example because its disk is full.
     fn background_checkpoint(&self) -> Option<BoxFuture<'static, Result<Applied>>> {
         None
     }
@@ -222,7 +222,7 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// The newest entry that an install has brought effects of, if that is not applied yet. A
-    /// replica that goes on alone may skip to this position with a blank entry.
+    /// replica that continues alone may skip to this position with a blank entry.
     fn ahead(&self) -> Option<LogPos> {
         None
     }

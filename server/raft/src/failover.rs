@@ -1,4 +1,4 @@
-//! Lets one of two voters go on alone, in a term that an arbiter has granted to it.
+//! Lets one of two voters continue alone, in a term that an arbiter has granted to it.
 //!
 //! The arbiter acts as the leader of that term. It appends one entry to one replica: a membership
 //! in which only that replica votes. `docs/internals/two-replicas.md` has the argument.

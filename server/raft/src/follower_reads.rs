@@ -1,7 +1,8 @@
 //! Lets a follower serve reads under a *read lease* from its leader (ADR 0034).
 //!
-//! A follower asks for a lease at its first read, and renews it while reads go on. A group without
-//! such reads pays nothing. Invariant: a read lease ends before another leader can be elected.
+//! A follower asks for a lease at its first read, and renews it while reads continue. A group
+//! without such reads pays nothing. Invariant: a read lease ends before another leader can be
+//! elected.
 
 use crate::api::RaftError;
 use crate::codec::{ReadFloor, ReadLease, ReadLeaseRequest};

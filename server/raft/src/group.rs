@@ -105,9 +105,9 @@ impl RaftGroup {
     }
 
     /// Allows a read if this replica follows in `term`, and has applied `index` and everything that
-    /// [`RaftGroup::fence_followers`] has covered. It waits up to `time_limit` for those entries, and
-    /// briefly for a read lease. Fails with `NotLeader` in another term or role, with `NoQuorum` if
-    /// it is behind or has no lease, and with `Stopped`.
+    /// [`RaftGroup::fence_followers`] has covered. It waits up to `time_limit` for those entries,
+    /// and briefly for a read lease. Fails with `NotLeader` in another term or role, with
+    /// `NoQuorum` if it is behind or has no lease, and with `Stopped`.
     pub async fn follower_barrier(
         &self,
         term: Term,
@@ -506,7 +506,7 @@ impl RaftGroup {
         eligible.max_by_key(|id| matching(&metrics, id.0)).copied()
     }
 
-    /// Transfers leadership to one of `voters`. Returns why this replica cannot go on.
+    /// Transfers leadership to one of `voters`. Returns why this replica cannot continue.
     async fn hand_over(&self, voters: &BTreeSet<ReplicaId>) -> MembershipError {
         let Some(successor) = self.successor(voters) else { return MembershipError::Refused };
         let term = self.leader().term.0;

@@ -545,7 +545,7 @@ async fn a_full_disk_refuses_before_the_log_is_full_and_resumes() {
     assert_eq!(wal.admit(DATA).expect_err("full").kind(), WalErrorKind::NoSpace);
     let pressure = wal.pressure();
     assert!(pressure.no_space && pressure.room_bytes >= SEGMENT / 8, "{pressure:?}");
-    // What carries no data may go on for a while, a vote and a purge longer still.
+    // What carries no data may continue for a while, a vote and a purge longer still.
     let small = index;
     while wal.admit(100).is_ok() {
         put_durably(&wal, 1, vec![entry(index, 1, 100)]).await;

@@ -18,7 +18,7 @@ pub struct WalOptions {
     pub cache_bytes: usize,
     /// Freed segments kept for reuse; twice as many with plenty of space.
     pub spare_segments: usize,
-    /// Free bytes that the log leaves in the file system, unless it cannot go on without them.
+    /// Free bytes that the log leaves in the file system, unless it cannot continue without them.
     pub free_bytes_min: Option<u64>,
     /// How writes reach the disk.
     pub engine: LogEngine,

@@ -59,7 +59,7 @@ pub trait BackupProgress: Sync {
     /// So many more bytes of that snapshot are done.
     fn advance(&self, bytes: u64);
 
-    /// Something is amiss, and the backup goes on.
+    /// Something is amiss, and the backup continues.
     fn warn(&self, text: &str);
 }
 

@@ -3,8 +3,8 @@
 //! It may run concurrently with backups and other collections, and may crash or pause at any point;
 //! `docs/internals/formats/backup.md` explains why. Invariants: a backup keeps its blocks while any
 //! version of its index exists. No block is deleted unless all backups were readable. The steps in
-//! [`Maintenance::collect`] keep their order. If a listed object disappears and no other object explains
-//! why, the collection distrusts the storage and stops.
+//! [`Maintenance::collect`] keep their order. If a listed object disappears and no other object
+//! explains why, the collection distrusts the storage and stops.
 
 use super::history::History;
 use super::survey::{LeafRef, LiveBlocks, SlotContent, Survey, SurveyedBackup, leaves_of};

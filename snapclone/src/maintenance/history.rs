@@ -67,8 +67,9 @@ impl Maintenance<'_> {
         Box::pin(self.repo.backend.histories(prefix).try_for_each_concurrent(PARALLEL, each))
     }
 
-    /// Deletes a key permanently, and returns whether no lock prevented that. The original goes after
-    /// later contents, so that none passes for it. Markers go last, so that nothing reappears.
+    /// Deletes a key permanently, and returns whether no lock prevented that. The original goes
+    /// after later contents, so that none passes for it. Markers go last, so that nothing
+    /// reappears.
     pub(super) async fn purge(&self, history: &History) -> Result<bool> {
         let mut versions: Vec<&ObjectVersion> = history.0.iter().collect();
         versions.sort_by_key(|version| version.is_delete_marker);

@@ -1,8 +1,8 @@
 //! Extends the Object Locks of everything that the backups need.
 //!
 //! A bucket locks an object once, when it is written, but later backups share old blocks.
-//! Invariants: no lock gets shorter. No single object, whatever an intruder has made of it, keeps the
-//! others from being locked.
+//! Invariants: no lock gets shorter. No single object, whatever an intruder has made of it, keeps
+//! the others from being locked.
 
 use super::history::History;
 use super::survey::{SlotContent, is_outage};

@@ -1,9 +1,9 @@
 //! Work on a whole repository: retention, garbage collection, lock renewal and rewinding.
 //!
-//! It needs no cluster, and may run with stronger keys than the backups. So it assumes that an intruder
-//! has the backup keys and the encryption key, and trusts only the storage's clock and the first
-//! version of each object. Invariant: nothing that was written within the grace period makes it
-//! delete a backup, or stop locking one. ADR 0038 has the reasons.
+//! It needs no cluster, and may run with stronger keys than the backups. So it assumes that an
+//! intruder has the backup keys and the encryption key, and trusts only the storage's clock and the
+//! first version of each object. Invariant: nothing that was written within the grace period makes
+//! it delete a backup, or stop locking one. ADR 0038 has the reasons.
 //!
 //! | file | contents |
 //! | --- | --- |

@@ -58,8 +58,8 @@ impl Maintenance<'_> {
         })
     }
 
-    /// The backups of one policy that `keep` does not keep, and that nothing else needs. There is no
-    /// grace period, because the rules come from the cluster and not from the repository.
+    /// The backups of one policy that `keep` does not keep, and that nothing else needs. There is
+    /// no grace period, because the rules come from the cluster and not from the repository.
     pub(crate) async fn expired_by(&self, policy: PolicyRef, keep: Keep) -> Result<Vec<BackupId>> {
         let rules = MaintenanceRules::new(Duration::ZERO);
         let rules = MaintenanceRules { keep: Some(keep), policy: Some(policy), ..rules };

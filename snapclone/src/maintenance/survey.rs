@@ -387,7 +387,8 @@ impl Maintenance<'_> {
     }
 }
 
-/// Whether the storage as a whole has failed. An intruder can cause other errors for single objects.
+/// Whether the storage as a whole has failed. An intruder can cause other errors for single
+/// objects.
 pub(super) fn is_outage(error: &RepoError) -> bool {
     matches!(error.kind, RepoErrorKind::Unavailable | RepoErrorKind::NoStorage)
 }

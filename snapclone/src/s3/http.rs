@@ -40,7 +40,7 @@ use tower::util::BoxCloneSyncService;
 
 /// Timeout for TCP's handshake.
 const S3_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pool goes on with a handshake or a write after its request is gone. This ends a hung one.
+/// The pool continues with a handshake or a write after its request is gone. This ends a hung one.
 const S3_ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The library gives the metadata service 2 s. A busy host would then seem to have no role.
 const KEYS_TIMEOUT_MIN: Duration = Duration::from_secs(5);

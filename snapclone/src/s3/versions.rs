@@ -35,7 +35,7 @@ struct VersionListing {
     /// `None` after the last page.
     next: Option<PageStart>,
     page_keys: usize,
-    /// Keys that are not handed out yet. The last may go on in the next page.
+    /// Keys that are not handed out yet. The last may continue in the next page.
     pending: BTreeMap<String, SplitHistory>,
 }
 
@@ -63,7 +63,8 @@ impl SplitHistory {
         }
     }
 
-    /// Newest first. Versions keep the server's order: the dates of concurrent puts may contradict it.
+    /// Newest first. Versions keep the server's order: the dates of concurrent puts may contradict
+    /// it.
     fn merge(self) -> Vec<ObjectVersion> {
         let mut merged = Vec::from_iter(self.latest);
         let mut markers = self.markers.into_iter().peekable();
@@ -77,7 +78,8 @@ impl SplitHistory {
     }
 }
 
-/// Fails a listing without its closing tag. The library accepts one, and this kind has no key count.
+/// Fails a listing without its closing tag. The library accepts one, and this kind has no key
+/// count.
 #[derive(Debug)]
 struct WholeListing;
 

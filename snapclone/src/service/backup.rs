@@ -11,9 +11,9 @@
 //! | delete temporary snapshots | idempotent; the MDS does it once the task has ended |
 //!
 //! Invariant: a task that ends as done yields exactly one backup of each volume, however many
-//! owners it had (see `succession.rs`), and all are of the same instant. A volume that fails permanently
-//! fails its task, but only after the others have had their turn. Once a later volume has a noted
-//! run, no owner goes back to it.
+//! owners it had (see `succession.rs`), and all are of the same instant. A volume that fails
+//! permanently fails its task, but only after the others have had their turn. Once a later volume
+//! has a noted run, no owner goes back to it.
 
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain, tolerate};
@@ -166,7 +166,8 @@ impl<'a> BackupJob<'a> {
                 Err(BackupError::Call { error, .. }) => {
                     let action = format!("create snapshot of {}", self.volumes.join(", "));
                     // The MDS refuses a group while several of its clients do not answer, which
-                    // happens whenever the host daemon of a VM with several disks hangs or restarts.
+                    // happens whenever the host daemon of a VM with several disks hangs or
+                    // restarts.
                     if error.kind == InUse {
                         return Err(TaskFailure::Passing(format!("{action}: {}", error.message)));
                     }

@@ -100,8 +100,8 @@ impl From<ListedBackup> for BackupView {
 pub struct TaskView {
     /// The task's id.
     pub task: u64,
-    /// `backup`, `group`, `restore`, `hydrate`, `remove`, `verify`, `site`, `prune`, `gc`, `lock` or
-    /// `init`.
+    /// `backup`, `group`, `restore`, `hydrate`, `remove`, `verify`, `site`, `prune`, `gc`, `lock`
+    /// or `init`.
     #[schema(value_type = String)]
     pub kind: m::TaskKind,
     /// The repository's name.

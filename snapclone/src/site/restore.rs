@@ -81,7 +81,7 @@ pub struct SiteReport {
     pub failures: Vec<SiteFailure>,
 }
 
-/// Something that was not restored. The next run goes on with it.
+/// Something that was not restored. The next run continues with it.
 #[derive(Debug)]
 pub struct SiteFailure {
     /// The volume or folder, or the name of the tenant or policy.

@@ -264,8 +264,8 @@ async fn a_repository_that_went_away_is_not_an_empty_one() {
     assert!(restored(&repo, &index).await.expect("restored") == bytes);
 }
 
-/// An export is dropped after any number of steps: the next backup goes on from there, and nothing
-/// is left over.
+/// An export is dropped after any number of steps: the next backup continues from there, and
+/// nothing is left over.
 #[test]
 fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
     support::with_ordered_io(async {
@@ -288,7 +288,7 @@ fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
             interrupted += 1;
             support::finish_io().await;
             let stored = files(&root.join("blocks")).len() as u64;
-            // Half of the time nobody goes on with it.
+            // Half of the time nobody continues with it.
             let index = if polls % 2 == 0 {
                 let report = back_up(&repo, &device_, 1, "s").await;
                 assert_eq!(report.new_blocks, 41 - stored, "after {polls} polls");
@@ -303,8 +303,8 @@ fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
                     assert_eq!(files(&root.join("blocks")).len(), 41);
                 }
                 None => {
-                    // A thread that had the index already when the run was dropped has published it:
-                    // then it is a whole backup.
+                    // A thread that had the index already when the run was dropped has published
+                    // it: then it is a whole backup.
                     let published = support::listed(&repo).await.len();
                     assert!(published <= 1);
                     assert_eq!(

@@ -1,6 +1,6 @@
 //! Runs that take over from each other: owners are suspended or dropped after any number of steps
-//! and others go on. Suspended ones wake up when they are owners no more. One backup comes of it,
-//! it is whole, and nothing else is left.
+//! and others continue. Suspended ones wake up when they are owners no more. One backup comes of
+//! it, it is whole, and nothing else is left.
 
 use crate::support;
 use futures_util::future::join_all;
@@ -131,7 +131,8 @@ fn one_backup_comes_of_a_task_whoever_sleeps_or_dies() {
                 "seed {seed}"
             );
             forget(&repo, &runs).await.expect("forgotten");
-            // Owners that died before they could note their run leave its record, as whoever dies does.
+            // Owners that died before they could note their run leave its record, as whoever dies
+            // does.
             let report = collect(&repo, Duration::ZERO).await.expect("collected");
             assert_eq!(report.kept_blocks, 5 + 1, "seed {seed}: the blocks and a leaf");
             assert!(restored(&repo, &last).await.expect("restored") == content, "seed {seed}");

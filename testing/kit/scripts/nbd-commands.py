@@ -80,7 +80,7 @@ def commands(h, structured):
     h.pwrite(b"1" * 100, 450)
     assert h.pread(200, 400) == data[400:450] + b"1" * 100 + bytes(50)
     h.pwrite(data[450:512] + bytes(38), 450)
-    # Refused, and the connection goes on.
+    # Refused, and the connection continues.
     refused(errno.ENOTSUP, h.zero, 512, 0, nbd.CMD_FLAG_NO_HOLE | nbd.CMD_FLAG_FAST_ZERO)
     refused(errno.EINVAL, h.pread, 512, size)
     refused(errno.ENOSPC, h.pwrite, b"1" * 1024, size - 512)
@@ -112,7 +112,8 @@ def block_status(h):
                     assert h.pread(4096, offset) == bytes(4096), offset
             at += length
     assert at == size and size - holes < 80 * MIB, holes
-    # A page with data, one that was never written beside one that was, one that was trimmed, segments that were never written.
+    # A page with data, one that was never written beside one that was, one that was trimmed,
+    # segments that were never written.
     page = bytes(range(256)) * 16
     h.pwrite(page, 80 * MIB)
     assert extents(8192, 80 * MIB) == [(4096, 0), (4096, 3)]
@@ -166,7 +167,7 @@ def handshake():
     h.opt_abort()
     if tls:
         return
-    # The client asks for TLS, the server says no, the client may go on without.
+    # The client asks for TLS, the server says no, the client may continue without.
     h = new()
     h.set_tls(nbd.TLS_ALLOW)
     h.connect_uri(writable)

@@ -1,7 +1,7 @@
 """Who is let in by a server that demands TLS, with libnbd: nbd-tls.py ADDRESS PORT EXPORT GOOD OUTSIDER ANONYMOUS UNTRUSTING
 
 The last four are folders for tls-certificates: of a good client, of one with a certificate of another authority, of one without a
-certificate, of one that does not trust the server's authority. While each is refused a good connection goes on. Prints what each
+certificate, of one that does not trust the server's authority. While each is refused a good connection continues. Prints what each
 was told, and "ok" as its last line.
 """
 import socket
@@ -69,8 +69,8 @@ refused("anonymous", anonymous)
 refused("untrusting", untrusting)
 refused("clear", None, nbd.TLS_DISABLE)
 option = lambda code, data=b"": b"IHAVEOPT" + struct.pack(">II", code, len(data)) + data
-# In the clear behind STARTTLS: an option that must not be answered, neither in the clear nor under TLS. It breaks the handshake of NBD,
-# or that of TLS if the server reads it later.
+# In the clear behind STARTTLS: an option that must not be answered, neither in the clear nor under
+# TLS. It breaks the handshake of NBD, or that of TLS if the server reads it later.
 said = bytes_of(option(5) + option(3))
 assert export.encode() not in said and struct.pack(">QI", 0x3E889045565A9, 3) not in said, said
 goes_on()

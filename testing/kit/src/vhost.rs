@@ -1,5 +1,5 @@
-//! A foreground process that serves a disk on a vhost-user socket: `ogee daemon vhost-blk`, or a stand-in
-//! such as `qemu-storage-daemon` against which the harness itself is tested.
+//! A foreground process that serves a disk on a vhost-user socket: `ogee daemon vhost-blk`, or a
+//! stand-in such as `qemu-storage-daemon` against which the harness itself is tested.
 
 use crate::console::Console;
 use crate::paths;

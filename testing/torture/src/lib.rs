@@ -43,7 +43,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::Duration;
 
-/// A run goes on until it has injected this many faults, however slow the machine is.
+/// A run continues until it has injected this many faults, however slow the machine is.
 const FAULTS_MIN: u32 = 6;
 /// The same for the operations of clients.
 const OPERATIONS_MIN: usize = 500;

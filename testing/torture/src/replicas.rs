@@ -110,7 +110,7 @@ impl Peer {
             if list.complete {
                 return Ok((list.after == applied).then_some((applied, content)));
             }
-            ensure!(!list.rows.is_empty(), "replica {} does not go on", self.replica);
+            ensure!(!list.rows.is_empty(), "replica {} does not continue", self.replica);
         }
     }
 }

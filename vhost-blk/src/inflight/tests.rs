@@ -63,8 +63,8 @@ fn every_step_of_an_answer_may_be_the_last() {
     }
 }
 
-/// A ring that the record cannot note by head: only a back end that knows both layouts goes on with
-/// it.
+/// A ring that the record cannot note by head: only a back end that knows both layouts continues
+/// with it.
 #[test]
 fn a_longer_ring_has_a_layout_of_its_own() {
     let (message, file) = area(2, 8);

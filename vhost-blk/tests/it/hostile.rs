@@ -1,5 +1,5 @@
 //! A hostile guest: rings full of garbage, also changed while the daemon reads them, and garbage
-//! submitted again after a death. The daemon answers or leaves them alone, goes on serving its
+//! submitted again after a death. The daemon answers or leaves them alone, continues serving its
 //! other queues, and stops when asked to.
 
 use crate::support;

@@ -429,7 +429,7 @@ fn get_vring_base_is_answered_after_the_requests_in_flight() {
             "all that was taken is answered before the reply"
         );
     });
-    // It goes on where it stopped.
+    // It continues where it stopped.
     let base = ring.used_idx();
     ring.restart(&mut front, base);
     for _ in 0..6 {
@@ -469,7 +469,7 @@ fn a_front_end_that_leaves_gets_no_late_answers() {
         let mut front = next.join().unwrap();
         assert_eq!(ring.used_idx(), 1);
         assert_eq!(guest.get::<u8>(status), 0xee, "no status was written");
-        // As QEMU does: go on at the used index. The write is run again.
+        // As QEMU does: continue at the used index. The write is run again.
         ring.restart(&mut front, 1);
         ring.wait_used();
         assert_eq!(guest.get::<u8>(status), OK);

@@ -1,6 +1,6 @@
-//! libvirt runs a guest on volumes, from what `ogee volume libvirt-xml` prints: start, reset, reboot, a
-//! second disk plugged in, grown and taken out, both daemons killed with -9 on the way, and the
-//! end.
+//! libvirt runs a guest on volumes, from what `ogee volume libvirt-xml` prints: start, reset,
+//! reboot, a second disk plugged in, grown and taken out, both daemons killed with -9 on the way,
+//! and the end.
 
 use anyhow::{Context, Result, ensure};
 use ogee_test_support::wait;

@@ -120,7 +120,7 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     ensure!(!stale.output().contains("volume attached"), "a stopped source took the volume back");
     hammer.goes_on(&mut there).context("with the source's daemon back")?;
 
-    // The destination's daemon dies and is stopped under its guest, and the next one goes on.
+    // The destination's daemon dies and is stopped under its guest, and the next one continues.
     daemon.kill();
     let daemon = cluster.serve_with("vm1", &socket(&cluster, 1), &INCOMING)?;
     hammer.goes_on(&mut there).context("after the death of its daemon")?;

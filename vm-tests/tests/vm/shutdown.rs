@@ -55,7 +55,7 @@ fn keep_busy(host: &mut Uml, volume: &str) -> Result<()> {
 
 fn power_off(host: &mut Uml) -> Result<()> {
     host.type_keys("dmesg -n 7; systemctl poweroff\n")?;
-    // Linux 6.1 goes on with "System halted", and 6.12 with "Power down".
+    // Linux 6.1 continues with "System halted", and 6.12 with "Power down".
     host.expect("reboot: ")?;
     ensure!(!host.console().contains("ordering cycle"), "{}", host.console().text());
     Ok(())

@@ -438,7 +438,7 @@ async fn a_file_that_is_written_to_during_the_copy_is_an_error() {
     let path = folder.path().join("disk.raw");
     let image = open(&path).await.expect("an image");
     let file = std::fs::File::options().append(true).open(&path).expect("opened");
-    (&file).write_all(&[0; 512]).expect("a download goes on");
+    (&file).write_all(&[0; 512]).expect("a download continues");
     let error = content(image).await.expect_err("a mixture");
     assert_eq!(error.kind(), ErrorKind::Conflict, "{}", error.chain());
 }

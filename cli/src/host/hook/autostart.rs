@@ -123,7 +123,7 @@ pub(crate) async fn start_later(args: &StartLaterArgs) -> Result<()> {
         // One domain at a time, as libvirt does. The daemon takes only a few connections.
         let turn = rustix::fs::open(&queue_path, flags, Mode::RUSR).or_failure("open the lock")?;
         rustix::fs::flock(&turn, FlockOperation::LockExclusive).or_failure("take the lock")?;
-        // Without a limit: the daemon would go on with each request that we give up.
+        // Without a limit: the daemon would continue with each request that we give up.
         if probe(&args.control, args.disk, Duration::MAX).await.is_err() {
             continue;
         }

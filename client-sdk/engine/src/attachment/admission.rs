@@ -137,7 +137,7 @@ impl Admission {
         self.abandoned.may_land_with(self.seq())
     }
 
-    /// Whether IO that has started may go on.
+    /// Whether IO that has started may continue.
     pub(crate) fn check(&self) -> Result<(), IoErrorKind> {
         match self.lifecycle.load(Ordering::SeqCst) {
             RUNNING | CLOSING => Ok(()),

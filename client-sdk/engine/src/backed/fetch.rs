@@ -10,11 +10,11 @@
 //!
 //! # When the layer is complete
 //!
-//! Once the layer has every page that it needs, the MDS drops its backup record, and the backup may be
-//! deleted. An attached client learns this from `volume/watch.rs`, or asks the MDS when the backup
-//! fails or hangs. **A backup that is no longer needed never causes an error or an endless wait.**
-//! The caller then discards the copyset's earlier reply and asks again, because the copyset now has
-//! all of the backup's data.
+//! Once the layer has every page that it needs, the MDS drops its backup record, and the backup may
+//! be deleted. An attached client learns this from `volume/watch.rs`, or asks the MDS when the
+//! backup fails or hangs. **A backup that is no longer needed never causes an error or an endless
+//! wait.** The caller then discards the copyset's earlier reply and asks again, because the copyset
+//! now has all of the backup's data.
 //!
 //! A missing record proves completion only if the layer being read still exists: a deleted volume
 //! loses the record at once and its content later. So we ask for the record first and then for that

@@ -42,8 +42,8 @@ const FIRST_SEQ: VolumeSeq = VolumeSeq(1);
 /// The seq of the base version, below all writes.
 const BASE_SEQ: VolumeSeq = VolumeSeq(0);
 
-/// The hydrator's view of a lazily restored layer. Its IO fails with `Gone` or `Closed` if the layer
-/// no longer needs it, and with `TimedOut` according to the cluster's policy.
+/// The hydrator's view of a lazily restored layer. Its IO fails with `Gone` or `Closed` if the
+/// layer no longer needs it, and with `TimedOut` according to the cluster's policy.
 #[derive(Debug)]
 pub struct BackupLayer {
     backup: BackupParent,
@@ -216,8 +216,8 @@ impl BackupLayer {
         })
     }
 
-    /// Copies up the pages of a block that differ. Without `content` the block is zeros. Returns the
-    /// bytes of data that were sent. Fails with `NoSpace` if the pool is low on space.
+    /// Copies up the pages of a block that differ. Without `content` the block is zeros. Returns
+    /// the bytes of data that were sent. Fails with `NoSpace` if the pool is low on space.
     pub fn copy_up<'a>(
         &'a self,
         different: &'a DifferentBlock,

@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
-/// An IO that has waited this long counts as stalled, unless its queue moves. A failover takes less.
+/// An IO that has waited this long counts as stalled, unless its queue moves. A failover takes
+/// less.
 const IO_STALLED_AFTER: Duration = Duration::from_secs(5);
 
 fn waiting_io(cluster: &ClusterState, volume: &ReportedVolume) -> Option<WaitingIo> {

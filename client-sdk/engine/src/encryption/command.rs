@@ -1,8 +1,8 @@
 //! Runs the command that prints a wrapping key. It gets the name in `OGEE_KEY_NAME`, so no text
 //! from the cluster is ever part of a command line.
 //!
-//! A daemon attaches only a few disks at a time, so disks that wait for a dead key server would keep
-//! all others waiting. Invariants: the command runs once at a time for each name. After a slow
+//! A daemon attaches only a few disks at a time, so disks that wait for a dead key server would
+//! keep all others waiting. Invariants: the command runs once at a time for each name. After a slow
 //! failure, callers get that error at once, while the command runs again in the background.
 
 use super::error::KeyError;

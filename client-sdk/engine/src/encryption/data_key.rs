@@ -61,8 +61,8 @@ impl DataKey {
         self.0.secret.fingerprint("ogee aes-xts-plain64")
     }
 
-    /// Under this name, the folder of a [`super::Keyring`] may hold the key unwrapped. That opens one
-    /// family of volumes, also after a rekey. It belongs on a file system in memory.
+    /// Under this name, the folder of a [`super::Keyring`] may hold the key unwrapped. That opens
+    /// one family of volumes, also after a rekey. It belongs on a file system in memory.
     pub fn file_name(&self) -> String {
         file_name(self.fingerprint())
     }

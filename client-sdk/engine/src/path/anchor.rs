@@ -5,8 +5,8 @@
 //! - Before its first IO, it has raised the fence in all copysets of the volume.
 //! - It knows only placements that were made before its successor attached. So that one fences it
 //!   in every copyset that it knows. The first of them is its *anchor*.
-//! - It returns zeros for an unplaced segment only if the anchor or the MDS accepts its epoch during
-//!   that read. No successor had then changed anything when the read began.
+//! - It returns zeros for an unplaced segment only if the anchor or the MDS accepts its epoch
+//!   during that read. No successor had then changed anything when the read began.
 
 use crate::failure::Result;
 use crate::path::attempt::DataPath;

@@ -1,11 +1,12 @@
 //! Sends one request to one copyset and retries it until the outcome is final.
 //!
 //! `io.rs` calls `run`. Each attempt raises the fence if needed, finds the leader, sends, and acts
-//! on the reply. The loop goes on until the IO's timeout, and a guest has none by default. Only
+//! on the reply. The loop continues until the IO's timeout, and a guest has none by default. Only
 //! checksum mismatches have a retry limit, because endless retries cannot fix them.
 //!
 //! An attempt has no timeout, because sending it again to the same leader cannot help (ADR 0032).
-//! It ends without a reply only if the route changes or the connection closes, as a silent one does.
+//! It ends without a reply only if the route changes or the connection closes, as a silent one
+//! does.
 //!
 //! Invariants:
 //! - No request precedes the fence, which shuts out earlier writers (`attachment/fence.rs`).
@@ -62,7 +63,7 @@ pub(crate) struct DataPath<'a> {
     pub(crate) session: &'a Arc<ClientSession>,
     /// The oldest layout query that can tell this IO that a segment is unplaced.
     pub(crate) oldest_query: LayoutQuery,
-    /// A lazy restore goes on. Others copy up pages, and we do not know the indexes of those.
+    /// A lazy restore continues. Others copy up pages, and we do not know the indexes of those.
     pub(crate) is_backed: bool,
 }
 

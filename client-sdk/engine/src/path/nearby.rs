@@ -29,7 +29,8 @@ use std::time::Duration;
 const CONNECT_WAIT: Duration = Duration::from_millis(500);
 /// A follower that has a read for this long and serves none is silent. Time on the way is left out.
 const FOLLOWER_SILENCE: Duration = Duration::from_secs(1);
-/// A read that is stuck behind a bad sector gives up after so many of those, although others succeed.
+/// A read that is stuck behind a bad sector gives up after so many of those, although others
+/// succeed.
 const FOLLOWER_WAITS_MAX: u32 = 5;
 
 /// What a follower has answered.

@@ -35,7 +35,8 @@ const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time a request is late. An older one may then have found a new leader already.
 const LATE_AFTER: Duration = Duration::from_millis(500);
-/// A late request looks at the route this often. Its session asks the replicas and the MDS less often.
+/// A late request looks at the route this often. Its session asks the replicas and the MDS less
+/// often.
 const LATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LATE_ROUND_INTERVAL: Duration = Duration::from_millis(300);
 const LATE_REFRESH_INTERVAL: Duration = Duration::from_secs(3);

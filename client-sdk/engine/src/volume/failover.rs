@@ -11,8 +11,8 @@ impl Volume {
     /// Makes all later IO of earlier writers fail, if they have called this too. Call it before the
     /// first IO. A read of a segment that was never written then costs a round trip.
     ///
-    /// Waits for the MDS and all copysets of the volume. Fails only if the attach ends. Does nothing
-    /// for a reader.
+    /// Waits for the MDS and all copysets of the volume. Fails only if the attach ends. Does
+    /// nothing for a reader.
     pub fn anchor(&self) -> IoFuture<'_, ()> {
         Box::pin(async move {
             if self.at.is_read_only() {

@@ -64,7 +64,7 @@ async fn follow_as_writer(weak: Weak<Succession>, session: Arc<ClientSession>) {
     }
 }
 
-/// Returns the new attach. `None` if the old one goes on, or has been ended here.
+/// Returns the new attach. `None` if the old one continues, or has been ended here.
 async fn switch(held: &HeldWrites) -> Option<AttachedLayer> {
     let Some(HoldOutcome { grant, closing_ticket }) = outcome(held).await else {
         held.at.end(true);

@@ -1,7 +1,7 @@
 //! What the destination of a live migration does before it takes over.
 //!
 //! Invariant: the MDS records a migration only to a host that has just reached the volume's data.
-//! Until then the hypervisor can still give up, and the guest goes on at its source.
+//! Until then the hypervisor can still give up, and the guest continues at its source.
 
 use super::Volume;
 use crate::attachment::types::{AttachOptions, OpenError, OpenResult};
@@ -21,13 +21,14 @@ impl Volume {
     /// Checks the data path of this newly opened, read-only volume. Then has the MDS record that it
     /// migrates to the holder of `options`, and returns the volume as it is now. Safe to repeat.
     ///
-    /// The caller must then call [`crate::MdsClient::check_migration`] about once a second, and keep
-    /// this volume open. It ends the migration with [`crate::OpenMode::TakeOver`], or with
+    /// The caller must then call [`crate::MdsClient::check_migration`] about once a second, and
+    /// keep this volume open. It ends the migration with [`crate::OpenMode::TakeOver`], or with
     /// [`crate::MdsClient::release_volume`].
     ///
     /// # Errors
     /// [`OpenError::NoDataPath`] after ten seconds. `attached` during another migration, `in-use`
-    /// for another owner, and `fenced` if the volume is detached or was opened since `options.boot`.
+    /// for another owner, and `fenced` if the volume is detached or was opened since
+    /// `options.boot`.
     pub fn begin_migration<'a>(
         &'a self,
         options: &'a AttachOptions,

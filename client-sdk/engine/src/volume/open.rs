@@ -52,8 +52,8 @@ pub(super) enum KeyChoice<'a> {
     Stored(u64),
 }
 
-/// Asks for a grant, and returns it with the key for its IO. The MDS refuses a request that does not
-/// name the volume's data key. So a client without the key fences nobody.
+/// Asks for a grant, and returns it with the key for its IO. The MDS refuses a request that does
+/// not name the volume's data key. So a client without the key fences nobody.
 async fn ask(
     cluster: &Cluster,
     request: AttachVolumeRequest,

@@ -3,9 +3,9 @@
 //! The NBD server uses this through [`crate::BlockDevice::renewed`]. A read-only attach is bound to
 //! a layer, but a rollback replaces the layer.
 //! Copysets refuse live reads of the old layer, but only up to a heartbeat later. So we ask the MDS
-//! for every new client: one that connects after `ogee snapshot rollback` has returned sees the result. If
-//! the MDS does not reply, readers keep the current attach, unless it is known to be replaced.
-//! Snapshots are never renewed, because a reconnecting client must find the same content.
+//! for every new client: one that connects after `ogee snapshot rollback` has returned sees the
+//! result. If the MDS does not reply, readers keep the current attach, unless it is known to be
+//! replaced. Snapshots are never renewed, because a reconnecting client must find the same content.
 
 use crate::attachment::Attachment;
 use crate::attachment::types::{AttachOptions, OpenMode, lineage_of};

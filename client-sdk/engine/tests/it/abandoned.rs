@@ -27,7 +27,7 @@ pub(crate) async fn cancel_write(data: &Chunkservers, volume: &Volume, offset: u
     cancel(data, Opcode::Write, Box::pin(volume.write(offset, pattern(1, len)))).await;
 }
 
-/// Overwrites the start of the volume, lets stalled requests go on, and checks what is there.
+/// Overwrites the start of the volume, lets stalled requests continue, and checks what is there.
 pub(crate) async fn overwrite_stays(f: &Fixture, volume: &Volume, len: u32) {
     let newest = pattern(2, len as usize);
     write(volume, 0, newest.clone()).await;

@@ -692,5 +692,5 @@ async fn a_new_client_never_gets_the_old_content_of_a_volume_that_is_known_to_be
         assert_eq!(device.read(0, 4096).await.expect_err("unreadable").kind, IoErrorKind::Gone);
         f.mds.go_away();
     }
-    assert_eq!(read(&served, 0, 4096).await, pattern(1, 4096), "earlier clients go on");
+    assert_eq!(read(&served, 0, 4096).await, pattern(1, 4096), "earlier clients continue");
 }

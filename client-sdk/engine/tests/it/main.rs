@@ -124,7 +124,7 @@ fn within<T>(call: impl Future<Output = T>) -> impl Future<Output = T> {
     watched("a call of the SDK", call)
 }
 
-/// Returns once no task can go on without a timer.
+/// Returns once no task can continue without a timer.
 async fn run_until_idle() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }

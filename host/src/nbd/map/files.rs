@@ -1,4 +1,5 @@
-//! The files of a mapping, by default in `/run/ogee/nbd`, and what `ogee volume mapped` makes of them.
+//! The files of a mapping, by default in `/run/ogee/nbd`, and what `ogee volume mapped` makes of
+//! them.
 //!
 //! ```text
 //! DIR/NAME.sock          the server's socket

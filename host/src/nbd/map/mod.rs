@@ -9,9 +9,9 @@
 //! | `unmap.rs` | taking a mapping down |
 //! | `shutdown.rs` | taking all down when the host shuts down |
 //!
-//! If the *server* (`ogee daemon nbd`) dies, the *supervisor* restarts it while the kernel holds the
-//! IO. If the supervisor dies, the device and the server keep working, and another `map` starts a
-//! new supervisor. Invariant: a device in use is detached only with `--force`, or at shutdown.
+//! If the *server* (`ogee daemon nbd`) dies, the *supervisor* restarts it while the kernel holds
+//! the IO. If the supervisor dies, the device and the server keep working, and another `map` starts
+//! a new supervisor. Invariant: a device in use is detached only with `--force`, or at shutdown.
 
 mod child;
 mod device;

@@ -1,5 +1,5 @@
-//! Finds pages by their write indexes in any version. A replica that has missed a merge or a flatten has
-//! them under another key than its peers.
+//! Finds pages by their write indexes in any version. A replica that has missed a merge or a
+//! flatten has them under another key than its peers.
 //!
 //! Invariant: a page is taken only if it still has the write index that was asked for.
 

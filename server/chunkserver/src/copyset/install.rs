@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - A delta and its position take effect at one instant, for readers and for checkpoints. So an
-//!   install may break anywhere. The log or any other sender goes on from there.
+//!   install may break anywhere. The log or any other sender continues from there.
 //! - A page keeps its block unless a later entry has replaced or deleted it. That the sender
 //!   cannot read its own copy is no reason to give up ours.
 //! - Rate limits apply only to pages from before the copy began, so guests cannot outrun it.
@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long the copy goes on before the columns behind it follow the sender again.
+/// How long the copy continues before the columns behind it follow the sender again.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// Following takes at most this many times as long as the copy, so that the copy always ends.
 const FOLLOW_SHARE_MAX: u32 = 4;

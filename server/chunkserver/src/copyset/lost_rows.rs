@@ -1,8 +1,8 @@
 //! Learns from other replicas which pages a lost row held (`docs/internals/index-damage.md`).
 //!
 //! A row that cannot be read counts as 256 *unsettled* pages, and merges, flattens and installs
-//! pass those on. A repair first settles them: it learns their states and write indexes. Then it fetches
-//! their data, as for any damaged page.
+//! pass those on. A repair first settles them: it learns their states and write indexes. Then it
+//! fetches their data, as for any damaged page.
 //!
 //! Invariant: a page is settled only by a peer that has applied every entry that may have changed
 //! it, and whose row holds the effect of no entry which this replica has not applied.

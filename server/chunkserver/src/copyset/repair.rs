@@ -1,8 +1,9 @@
 //! Repairs pages that fail their checksum or have none, using other replicas.
 //!
 //! The replica asks all peers for the bad pages of a *row* (256 pages of one version). A copy
-//! counts if it has the same write index ([`crate::store::row`]), however far the peer lags. The checksum
-//! alone cannot tell an old copy: all pages that end in their own CRC32C have the same one.
+//! counts if it has the same write index ([`crate::store::row`]), however far the peer lags. The
+//! checksum alone cannot tell an old copy: all pages that end in their own CRC32C have the same
+//! one.
 //!
 //! A peer is *in step* if each side has applied the other's last change to the row. If such a peer
 //! has no good copy, it will never get one from the log.

@@ -76,7 +76,7 @@ impl RetirementRequest {
     }
 
     /// Takes a member through its rows. Returns whether it got to the end. If not, another call
-    /// goes on where this one stopped.
+    /// continues where this one stopped.
     pub async fn complete(&mut self, member: &impl SnapshotSource) -> bool {
         while let Ok(answer) = member.fetch(self.encode()).await {
             match unseal("retirement", KEY, &answer, take_row) {

@@ -1,7 +1,7 @@
 //! The chunkserver process: identity, configuration, data server, heartbeats and background work.
 //!
-//! `ogee daemon chunkserver` calls [`run`]. Everything runs on one current-thread runtime, so a request
-//! stays on the thread that received it (ADR 0003).
+//! `ogee daemon chunkserver` calls [`run`]. Everything runs on one current-thread runtime, so a
+//! request stays on the thread that received it (ADR 0003).
 //!
 //! Modules import only from rows below their own:
 //!

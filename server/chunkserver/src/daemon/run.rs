@@ -270,9 +270,9 @@ impl Process {
         let outcome = tokio::select! {
             () = shutdown => Ok(()),
             () = directory_gone(dir) => {
-                Err(Kind::Disk.error("go on in", path, DaemonErrorReason::DirectoryGone))
+                Err(Kind::Disk.error("continue in", path, DaemonErrorReason::DirectoryGone))
             }
-            why = listen.moved_from(self.addr) => Err(Kind::Listen.error("go on in", path, why)),
+            why = listen.moved_from(self.addr) => Err(Kind::Listen.error("continue in", path, why)),
             why = control.identity.lost() => Err(why),
             why = damage::found(store.damage()) => Err(damage::mark_damaged(dir, path, &why)),
             why = damage::found(store.failure()) => {
@@ -319,7 +319,7 @@ async fn open_chunk_store(
         let checkpoint = index::checkpoint_index(&*meta, copyset).map_err(failed)?;
         match wal.references_after(group, checkpoint).await {
             Ok(found) => drop(references.insert(copyset, found)),
-            // The log has marked this replica as damaged. The others go on.
+            // The log has marked this replica as damaged. The others continue.
             Err(error) if error.kind() == WalErrorKind::Corrupt => {}
             Err(error) => return Err(Kind::Disk.error("read log in", path, error)),
         }

@@ -2,8 +2,8 @@
 //! file system and shrinks again, slab by slab.
 //!
 //! An overwrite needs a free block, and gives its old one back only at a checkpoint. So the pool
-//! keeps a *headroom* of free blocks, and does not count it as free space. [`Priority`] says who may
-//! use it. Invariant: new data never takes the last quarter, so overwrites can always go on.
+//! keeps a *headroom* of free blocks, and does not count it as free space. [`Priority`] says who
+//! may use it. Invariant: new data never takes the last quarter, so overwrites can always continue.
 
 use super::allocator::{Allocator, LONG_RUN_BLOCKS};
 use super::block_files::BlockFiles;
@@ -61,7 +61,7 @@ pub struct BlockUsage {
 /// How much free space a growing pool leaves in the file system.
 #[derive(Debug, Clone, Copy)]
 enum FileSystemFloor {
-    /// What the log and the metadata store need to go on.
+    /// What the log and the metadata store need to continue.
     Metadata,
     /// The reserve, and room for the index to grow.
     Reserve,

@@ -105,7 +105,7 @@ fn count_bad(files: &BlockFiles, run: &[(u64, u32)]) -> u64 {
         let pages = bytes.chunks(PAGE).zip(run);
         return pages.filter(|(page, (_, crc))| crc32c(page) != *crc).count() as u64;
     }
-    // One unreadable sector fails the whole read. So does a run that goes on in the next file.
+    // One unreadable sector fails the whole read. So does a run that continues in the next file.
     let is_bad = |block, crc| files.read_direct(block).is_none_or(|page| crc32c(&page) != crc);
     run.iter().filter(|(block, crc)| is_bad(*block, *crc)).count() as u64
 }

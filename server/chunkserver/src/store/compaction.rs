@@ -209,7 +209,8 @@ impl CopysetStore {
     }
 }
 
-/// Gives pages of a row the write indexes of their sources. The entry at `index` has just put them there.
+/// Gives pages of a row the write indexes of their sources. The entry at `index` has just put them
+/// there.
 pub(super) fn inherit_write_indexes(
     state: &mut CopysetState,
     key: RowKey,

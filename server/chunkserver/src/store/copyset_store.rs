@@ -2,8 +2,8 @@
 //! connections read it.
 //!
 //! `state` is a short, uncontended lock that is never held across an await or disk IO. `write_lock`
-//! is an async lock around each entry and every other change to the rows. No block is freed that its
-//! holder can see. A reader takes it only for its last attempt, so a normal read never waits.
+//! is an async lock around each entry and every other change to the rows. No block is freed that
+//! its holder can see. A reader takes it only for its last attempt, so a normal read never waits.
 
 use super::bad_pages::BadPages;
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking, drop_large};

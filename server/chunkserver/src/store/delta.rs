@@ -1,8 +1,8 @@
 //! [`Delta`]: what some columns have gained and lost since a replica last saw them. Pure. Byte
 //! tables: `docs/internals/formats/chunkserver.md`.
 //!
-//! A delta names pages by their write indexes ([`super::row`]) and holds no data. Invariant: its checksum
-//! covers its request, so nobody can take another replica's delta for their own.
+//! A delta names pages by their write indexes ([`super::row`]) and holds no data. Invariant: its
+//! checksum covers its request, so nobody can take another replica's delta for their own.
 
 use super::error::{ChunkStoreError, Result};
 use super::key::{RowKey, VersionKey, row_of};

@@ -261,7 +261,8 @@ impl CopysetStore {
             );
             singly.push(range);
         }
-        // An unreadable page is bad even if the old bytes in the buffer happen to match its checksum.
+        // An unreadable page is bad even if the old bytes in the buffer happen to match its
+        // checksum.
         let mut unread = vec![];
         for range in singly {
             let pages = range.start / PAGE..range.end / PAGE;

@@ -8,9 +8,9 @@
 //! with few changes is stored as its old record plus a *patch*, so that one random write does not
 //! cost 2 KiB of index.
 //!
-//! Each page has a *write index*: the index of the log entry that wrote its content. A merge, a flatten
-//! and a repair keep it. An entry writes one version, so in a copyset **two pages with the same
-//! chunk, number and write index are equal**. A checksum cannot prove that.
+//! Each page has a *write index*: the index of the log entry that wrote its content. A merge, a
+//! flatten and a repair keep it. An entry writes one version, so in a copyset **two pages with the
+//! same chunk, number and write index are equal**. A checksum cannot prove that.
 //!
 //! A page of a lost row is *unsettled*: it may really be absent, zero or data. It cannot be read
 //! until another replica says which. Meanwhile it may keep a block that could turn out to be right.
@@ -35,7 +35,8 @@ const ADDRESS_BYTES: usize = 5;
 /// Bytes of memory that a row costs in the maps that hold it.
 const MAP_ENTRY_BYTES: usize = 160;
 
-/// Set in the write index of an unsettled page. The other bits are the write index of its block, if it has one.
+/// Set in the write index of an unsettled page. The other bits are the write index of its block, if
+/// it has one.
 pub(crate) const UNSETTLED: u64 = 1 << 63;
 
 /// The write index of a page that a salvage has marked as lost. No replica ever had its content.
@@ -51,8 +52,8 @@ pub(crate) const fn is_written(write_index: u64) -> bool {
 pub struct Row {
     /// Raft index of the last entry that changed the row.
     pub last_index: u64,
-    /// Index of the last merge or flatten that gave it pages with an earlier write index; 0 for none.
-    /// No later entry has changed the true state of an unsettled page.
+    /// Index of the last merge or flatten that gave it pages with an earlier write index; 0 for
+    /// none. No later entry has changed the true state of an unsettled page.
     pub inherited_index: u64,
     /// Pages with a block and a checksum.
     mapped: PageSet,
@@ -144,8 +145,8 @@ impl Row {
         self.held().minus(self.unsettled)
     }
 
-    /// Gives the unsettled pages the states and write indexes that they have in `truth`, as far as that
-    /// knows them. Passes each block that turns out to be outdated to `release`.
+    /// Gives the unsettled pages the states and write indexes that they have in `truth`, as far as
+    /// that knows them. Passes each block that turns out to be outdated to `release`.
     pub(crate) fn settle(&mut self, truth: &Self, mut release: impl FnMut(u64)) {
         let pages = self.unsettled.minus(truth.unsettled);
         let mut new = self.only(self.held().minus(pages));
@@ -240,8 +241,8 @@ impl Row {
         }
     }
 
-    /// Takes over these pages of `other`, as far as it holds them, with their write indexes and blocks.
-    /// Passes each block that this replaces to `release`.
+    /// Takes over these pages of `other`, as far as it holds them, with their write indexes and
+    /// blocks. Passes each block that this replaces to `release`.
     pub fn copy_from(&mut self, other: &Self, pages: PageSet, mut release: impl FnMut(u64)) {
         self.changed_by(other.last_index);
         self.inherited_index = self.inherited_index.max(other.inherited_index);
@@ -323,7 +324,8 @@ impl Row {
         self.last_index = self.last_index.max(index);
     }
 
-    /// Like [`Row::write`], but the page keeps its write index. A new one gets the row's last index.
+    /// Like [`Row::write`], but the page keeps its write index. A new one gets the row's last
+    /// index.
     pub fn set(&mut self, page: u32, state: PageState) -> Option<u64> {
         self.write(page, state, self.write_index(page).unwrap_or(self.last_index))
     }

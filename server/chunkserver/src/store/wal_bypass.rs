@@ -28,8 +28,8 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 /// A write in more pieces goes through the page cache. Direct IO would wait for each of them.
 const DIRECT_EXTENTS_MAX: usize = 2;
-/// A smaller write goes through the page cache, which joins it with its neighbours. Copying it costs
-/// less than a request of its own to the device.
+/// A smaller write goes through the page cache, which joins it with its neighbours. Copying it
+/// costs less than a request of its own to the device.
 const DIRECT_BYTES_MIN: usize = 256 << 10;
 
 /// A shadow write that is about to start.
@@ -287,8 +287,8 @@ impl CopysetStore {
         is_whole.then(|| [&shadow.header.encode()[..], &read.bytes].concat().into())
     }
 
-    /// Reads the blocks of a shadow write while they are reserved. Afterwards they may be anybody's,
-    /// so it reads what its pages hold now. `None` if that is another entry's data.
+    /// Reads the blocks of a shadow write while they are reserved. Afterwards they may be
+    /// anybody's, so it reads what its pages hold now. `None` if that is another entry's data.
     async fn read_shadow(self: &Arc<Self>, shadow: &ShadowWrite) -> Result<Option<PagesRead>> {
         let version = Self::target(&shadow.header.at);
         let is_reserved = || self.reservations.lock().get(shadow.pos).as_deref() == Some(shadow);

@@ -327,7 +327,8 @@ impl CopysetStore {
     }
 
     /// Records the new page states and releases the old blocks. `loaded` must have been loaded
-    /// under the same guard. With index 0 the pages keep their write indexes: only their blocks change.
+    /// under the same guard. With index 0 the pages keep their write indexes: only their blocks
+    /// change.
     #[expect(clippy::too_many_arguments, reason = "two of them are the locks")]
     pub(crate) fn set_pages(
         &self,

@@ -186,7 +186,7 @@ fn a_flatten_pauses_while_any_replica_is_low_on_space() {
         for (space, may) in [(SpaceState::Low, false), (SpaceState::Available, true)] {
             assert!(replica.store().note_copyset_space(space));
             assert_eq!(replica.store().may_flatten(false), may);
-            assert!(replica.store().may_flatten(true), "a salvage goes on");
+            assert!(replica.store().may_flatten(true), "a salvage continues");
         }
         assert!(replica.store().note_copyset_space(SpaceState::Full));
         assert!(!replica.store().may_flatten(true));

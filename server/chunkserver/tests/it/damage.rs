@@ -1,5 +1,5 @@
-//! Bit corruption and failing disks. A corrupt page is never returned and never gets a valid checksum. A
-//! failed disk stops the replica.
+//! Bit corruption and failing disks. A corrupt page is never returned and never gets a valid
+//! checksum. A failed disk stops the replica.
 
 use crate::support;
 use ogee_chunkserver::store::key::{

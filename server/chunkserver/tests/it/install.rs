@@ -1,4 +1,4 @@
-//! Raft snapshots: onto an empty and onto a lagging replica, while the sender goes on applying,
+//! Raft snapshots: onto an empty and onto a lagging replica, while the sender continues applying,
 //! with failures and crashes in the middle, and with the cleaner and checkpoints from other
 //! tasks; checked against the oracle.
 

@@ -215,8 +215,8 @@ fn a_rescue_derives_a_lost_version_record_from_its_rows() {
     });
 }
 
-/// A leader loses rows, and goes on planning and applying entries. Its peer often lags, and a third
-/// replica installs from it.
+/// A leader loses rows, and continues planning and applying entries. Its peer often lags, and a
+/// third replica installs from it.
 async fn history(seed: u64, mut world: World) {
     let mut rng = Rng::new(seed);
     let mut own = Replica::new(tiny()).await;

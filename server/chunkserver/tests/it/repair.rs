@@ -338,7 +338,7 @@ fn a_disk_that_cannot_be_written_keeps_the_page_bad() {
     });
 }
 
-/// On a full disk a repair gives up at once: the copyset goes on with what needs no space.
+/// On a full disk a repair gives up at once: the copyset continues with what needs no space.
 #[test]
 fn a_full_disk_does_not_hold_up_the_copyset() {
     run(async {

@@ -22,8 +22,8 @@
 //! the length of a record is damaged.
 //!
 //! So each sync is followed by a [`Watermark`]: the sequence number, and the number, length and
-//! checksum of the manifest. Recovery stops at the first bad record, and fails if that is before the
-//! watermark. A new store gets its watermark before any other file, so a store without one is
+//! checksum of the manifest. Recovery stops at the first bad record, and fails if that is before
+//! the watermark. A new store gets its watermark before any other file, so a store without one is
 //! damaged.
 //!
 //! # A full disk

@@ -165,7 +165,8 @@ pub enum Command {
     },
     /// A layer no longer needs its backup, if the counter of `salvages` still has this value.
     CompleteBackup { layer: LayerId, salvages: u64 },
-    /// A node became leader. Its metadata versions carry this random tag; see [`crate::cluster::version`].
+    /// A node became leader. Its metadata versions carry this random tag; see
+    /// [`crate::cluster::version`].
     BeginLead { tag: [u8; 16] },
     /// A chunkserver has seen newer metadata than this.
     NoteOutdated { chunkserver: ChunkserverId, seen: MetadataVersion },

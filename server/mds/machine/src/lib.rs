@@ -152,8 +152,8 @@ impl From<RowError> for Halt {
 /// The result of a step of a command. Without `T`, that of a whole command.
 pub type Step<T = CommandOutcome> = Result<T, Halt>;
 
-/// Turns a refusal into `None`. Use this instead of `.ok()`: a replica that went on after a failed
-/// read would apply the command differently from the others.
+/// Turns a refusal into `None`. Use this instead of `.ok()`: a replica that continued after a
+/// failed read would apply the command differently from the others.
 pub fn unless_refused<T>(step: Step<T>) -> Result<Option<T>, RowError> {
     match step {
         Ok(value) => Ok(Some(value)),
@@ -429,7 +429,7 @@ impl StateMachine for MdsMachine {
         let rows = rows.map_err(|e| failed(verb, e))?;
         let shared = self.shared.clone();
         let row = blocking("install metadata", move || {
-            // A replica goes on after a failed install, so a refusal must leave its rows alone.
+            // A replica continues after a failed install, so a refusal must leave its rows alone.
             if let Some(row) = rows.iter().find(|row| row.table == LevelRow::TABLE.number) {
                 level::check(decode_row::<LevelRow>(&row.value)?.0)?;
             }

@@ -169,7 +169,7 @@ pub enum CommandRefusal {
     NeedsBackup { repository: String },
     #[error(
         "the metadata is older than the cluster: {chunkserver} has seen newer; until it is recovered nothing is made, attached \
-         or deleted, and running guests go on: ogee admin mds recover"
+         or deleted, and running guests continue: ogee admin mds recover"
     )]
     Outdated { chunkserver: ChunkserverId },
     #[error("{replica} belongs to {copyset}, which needs it")]

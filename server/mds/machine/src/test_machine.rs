@@ -1,5 +1,5 @@
-//! [`TestMachine`]: a state machine in memory, for the tests of all three MDS crates. Its methods panic
-//! on an answer that they do not expect. Not a public API.
+//! [`TestMachine`]: a state machine in memory, for the tests of all three MDS crates. Its methods
+//! panic on an answer that they do not expect. Not a public API.
 
 mod move_worker;
 

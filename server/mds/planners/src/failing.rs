@@ -11,8 +11,8 @@ use ogee_mds_machine::chunkservers::rows::DiskRow;
 use ogee_mds_machine::placement::rows::OutReason;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Why a disk should be drained, if it should. Flapping, and a fault beside which the daemon `runs`,
-/// must last for `timeout_ms`. A disk without a daemon is given up for its silence.
+/// Why a disk should be drained, if it should. Flapping, and a fault beside which the daemon
+/// `runs`, must last for `timeout_ms`. A disk without a daemon is given up for its silence.
 pub fn reason_to_drain(
     row: &DiskRow,
     runs: bool,

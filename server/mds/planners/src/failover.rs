@@ -1,8 +1,8 @@
-//! Decides which of two replicas goes on alone, and when the copyset is whole again. Pure.
+//! Decides which of two replicas continues alone, and when the copyset is whole again. Pure.
 //! `docs/internals/two-replicas.md` has the argument.
 //!
 //! Invariants: after a grant, no other replica gets one before a leader of a later term has
-//! reported that all members vote. Times and preferences decide only how soon guests go on.
+//! reported that all members vote. Times and preferences decide only how soon guests continue.
 
 use crate::health::SILENCE_MAX;
 use ogee_common::id::{CopysetId, ReplicaId};
@@ -19,10 +19,10 @@ use std::time::Duration;
 const WAIT_FOR_STOPPED: Duration = Duration::from_secs(2);
 /// The same for one that is dead or cut off. A restart and an election take less.
 const WAIT_FOR_ABSENT: Duration = Duration::from_secs(4);
-/// The same for one that reports, but does not ask to go on: it is starting, or its disk hangs.
+/// The same for one that reports, but does not ask to continue: it is starting, or its disk hangs.
 const WAIT_FOR_RUNNING: Duration = Duration::from_secs(7);
-/// The same for one that the MDS reaches, if it does not reach the replica that waits. Clients would
-/// not reach that either, so the partner gets the time to win.
+/// The same for one that the MDS reaches, if it does not reach the replica that waits. Clients
+/// would not reach that either, so the partner gets the time to win.
 const WAIT_IF_OUT_OF_REACH: Duration = Duration::from_secs(12);
 /// Granted terms are multiples of this, and further ahead than elections get in the meantime.
 const TERM_STEP: u64 = 1024;
@@ -59,7 +59,7 @@ pub struct Partner {
 }
 
 impl Partner {
-    /// Whether a replica that has waited this long should go on without it.
+    /// Whether a replica that has waited this long should continue without it.
     pub fn is_given_up(&self, waited: Duration) -> bool {
         // Behind a wrong MTU, a leader still replicates. No write gets to it, so no replica waits.
         let is_out_of_reach = self.cut_for >= WAIT_FOR_ABSENT

@@ -5,14 +5,14 @@
 //! | [`placement`], [`growth`] | which disks hold a pool's first copysets, and later ones |
 //! | [`segments`] | which copysets hold a new segment |
 //! | [`rebuild`], [`rebalance`] | which replicas move: for safety, and for even use of disks |
-//! | [`room`], [`purge`] | whether a copyset goes on without a full disk, and what trash goes |
-//! | [`failover`] | which of two replicas goes on alone |
+//! | [`room`], [`purge`] | whether a copyset continues without a full disk, and what trash goes |
+//! | [`failover`] | which of two replicas continues alone |
 //! | [`balance`] | which replicas lead |
 //! | [`health`], [`slow`] | what is wrong, and whether a daemon may stop |
 //! | [`announcer`] | what a notification target is told, and when |
 //! | [`nvme`] | which gateway owns an NVMe export |
 //! | [`voters`] | which MDS nodes vote |
-//! | [`recovery`] | how to go on after the loss of the metadata, or of a majority |
+//! | [`recovery`] | how to continue after the loss of the metadata, or of a majority |
 //!
 //! Invariant: no planner waits, reads a clock or touches the network. The service gathers the
 //! facts, supplies the randomness, and carries out the plan.

@@ -1,7 +1,8 @@
 //! Which gateway owns an NVMe export.
 //!
-//! Any choice is safe, because each ownership period has its own attach epoch. But each one pauses the hosts.
-//! Invariant: an owner that reports and works loses its export only to one that all its hosts reach.
+//! Any choice is safe, because each ownership period has its own attach epoch. But each one pauses
+//! the hosts. Invariant: an owner that reports and works loses its export only to one that all its
+//! hosts reach.
 
 use ogee_common::id::NvmeGatewayId;
 use std::cmp::Reverse;

@@ -1,5 +1,5 @@
 //! [`DiskRoom`]: how full a disk is, and would be after a move. [`CopysetRoom`]: whether a copyset
-//! goes on without a replica on a full disk (`docs/internals/full-disks.md`).
+//! continues without a replica on a full disk (`docs/internals/full-disks.md`).
 
 /// Above this, a disk gives replicas to emptier ones even if it holds no more than its share.
 pub(crate) const NEARLY_FULL_PERCENT: u64 = 85;
@@ -57,8 +57,8 @@ pub struct ReplicaRoom {
 pub struct CopysetRoom(pub Vec<ReplicaRoom>);
 
 impl CopysetRoom {
-    /// Whether the others go on without this member when its disk is full. A current replica is not
-    /// given up for the little that low disks have left.
+    /// Whether the others continue without this member when its disk is full. A current replica is
+    /// not given up for the little that low disks have left.
     pub fn can_spare(&self, member: usize) -> bool {
         if self.0[member].is_stale {
             // One that keeps up is about to vote again.

@@ -176,7 +176,7 @@ mod tests {
         gone.voters = set(&[1]);
         gone.quorums = vec![set(&[1])];
         assert!(!is_settled(&gone, true), "the second hears nothing, and would elect the third");
-        assert!(is_settled(&gone, false), "a repeated recovery goes on without it");
+        assert!(is_settled(&gone, false), "a repeated recovery continues without it");
         gone.learners = set(&[2]);
         assert!(is_settled(&gone, true));
         gone.nodes.insert(2, NodeHealth { caught_up: false, ..WELL });

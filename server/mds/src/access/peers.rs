@@ -26,7 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A snapclone reports every 2 s. But commands fail if none runs, so a starved one must still count.
+/// A snapclone reports every 2 s. But commands fail if none runs, so a starved one must still
+/// count.
 const WORKER_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Ids stay below this, so that JavaScript reads them exactly.
 const ID_LIMIT: u64 = 1 << 53;

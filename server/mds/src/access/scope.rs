@@ -83,7 +83,8 @@ impl ScopeCheck<'_> {
         self.require(|_| Ok(true))
     }
 
-    /// Of the roles that are not trusted with everything, only hosts that need them get the secrets.
+    /// Of the roles that are not trusted with everything, only hosts that need them get the
+    /// secrets.
     pub(crate) fn repository_secrets(&self, name: &str) -> Result<()> {
         self.core.read(|tx| {
             let spec = repositories::find(tx, name)?.spec;
@@ -367,7 +368,8 @@ impl ScopeCheck<'_> {
         Ok(full)
     }
 
-    /// A policy to change or run. Both can remove backups, so operators have only tenants' policies.
+    /// A policy to change or run. Both can remove backups, so operators have only tenants'
+    /// policies.
     pub(crate) fn own_policy(&self, name: &mut String) -> Result<()> {
         self.admin_if(top_folder(&self.policy(name)?).is_none())
     }

@@ -273,8 +273,8 @@ impl Registrar {
         let failovers = BTreeMap::from_iter(self.core.rows::<FailoverRow>()?);
         let is_alone = |(copyset, row): &(CopysetId, CopysetRow)| {
             let added = view.moves.get(copyset).and_then(|m| m.added).filter(|r| r.created);
-            // Hosts come back one by one, so a rebuild may have begun that can never go on. But a
-            // new replica that has received anything may be a voter that the copies do not know.
+            // Hosts come back one by one, so a rebuild may have begun that can never continue. But
+            // a new replica that has received anything may be a voter that the copies do not know.
             let may_have_data = |target| {
                 !is_up(target)
                     || !self.live.heard_of(target)

@@ -61,7 +61,7 @@ impl OlderNodeCheck {
             if marks.insert(row.instance, mark).is_some_and(|saved| is_older(log, &saved)) {
                 tracing::error!(target: "controlpath", node,
                     "an MDS node was started from an older copy and may have forgotten a failover; \
-                     a replica goes on alone only after it has met its partner");
+                     a replica continues alone only after it has met its partner");
                 has_older_copy = true;
             }
         }

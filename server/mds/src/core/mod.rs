@@ -60,7 +60,7 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    /// `enter_term` runs whenever a check finds that this node leads, before the call goes on. It
+    /// `enter_term` runs whenever a check finds that this node leads, before the call continues. It
     /// discards what the node remembers from earlier terms.
     pub(crate) fn new(
         shared: Arc<SharedRows>,

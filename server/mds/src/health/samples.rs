@@ -1,5 +1,5 @@
-//! Collects the facts for `ogee volume why`: what a volume's client and all chunkservers did during the
-//! same few seconds. It changes nothing, and draws no conclusions.
+//! Collects the facts for `ogee volume why`: what a volume's client and all chunkservers did during
+//! the same few seconds. It changes nothing, and draws no conclusions.
 
 use super::status::ClusterHealth;
 use super::topology::Topology;

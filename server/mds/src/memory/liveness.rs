@@ -116,7 +116,7 @@ pub(crate) struct HeardClient {
     /// The tenant in its certificate.
     pub(crate) tenant: Option<String>,
     at: Instant,
-    /// When its reports last went on after a gap.
+    /// When its reports last continued after a gap.
     resumed: Option<Instant>,
 }
 
@@ -563,7 +563,7 @@ impl Liveness {
         }
     }
 
-    /// `sole` goes on alone after a failover.
+    /// `sole` continues alone after a failover.
     pub(crate) fn copyset_room(
         &self,
         members: &[ReplicaRow],

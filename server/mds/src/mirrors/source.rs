@@ -94,7 +94,7 @@ fn choose(
     };
     let is_good = |point: &&MirrorPoint| point.health == PointHealth::Good;
     for (_, row) in members {
-        // All that began this sync must go on, or the secondary would hold two instants.
+        // All that began this sync must continue, or the secondary would hold two instants.
         if let Some(point) = holdings.get(&row.disk).and_then(|held| row.point(held.incoming))
             && members.iter().all(|(_, other)| match other.point(point.id) {
                 Some(own) => is_good(&own),

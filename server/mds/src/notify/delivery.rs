@@ -67,7 +67,8 @@ fn post(url: &str, message: &Message, limit: Duration) -> Result<(), String> {
         .tls_config(tls)
         .timeout_global(Some(limit))
         .http_status_as_error(false)
-        // A redirect would turn the request into a GET, and a login page would then count as success.
+        // A redirect would turn the request into a GET, and a login page would then count as
+        // success.
         .max_redirects(0)
         .user_agent(concat!("ogee/", env!("CARGO_PKG_VERSION")))
         .build()

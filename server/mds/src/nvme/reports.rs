@@ -1,7 +1,7 @@
 //! What NVMe gateways have told this leader, and what follows from that for an export.
 //!
-//! Invariants: a report counts only for the process that sent it, and a state only for its ownership period.
-//! A late report changes nothing. A new leader starts empty.
+//! Invariants: a report counts only for the process that sent it, and a state only for its
+//! ownership period. A late report changes nothing. A new leader starts empty.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{NvmeExportId, NvmeGatewayId, Term};

@@ -30,10 +30,10 @@ use std::time::Duration;
 /// A chunkserver gets its votes back only after this time. One that keeps crashing would pause
 /// guests again and again.
 const RETURN_AFTER: Duration = Duration::from_secs(3);
-/// A disk whose log has waited this long may hang. Its replicas go on alone only if they ask.
+/// A disk whose log has waited this long may hang. Its replicas continue alone only if they ask.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Decides which replica goes on alone, and has the other one taken back.
+/// Decides which replica continues alone, and has the other one taken back.
 pub(crate) struct Failovers {
     pub(crate) core: Arc<Core>,
     pub(crate) live: Arc<Liveness>,
@@ -114,7 +114,7 @@ impl Failovers {
                 if *step == FailoverStep::End {
                     tracing::info!(target: "controlpath", %copyset, "all replicas are current");
                 } else {
-                    tracing::warn!(target: "controlpath", %copyset, ?step, "one replica goes on alone");
+                    tracing::warn!(target: "controlpath", %copyset, ?step, "one replica continues alone");
                 }
             }
             commands.extend((!changes.is_empty()).then_some(Command::Failover(changes)));

@@ -74,7 +74,7 @@ impl Moves {
             };
             tracing::warn!(target: "controlpath", chunkserver = %id, out = reason.is_some(), "a chunkserver is given up or taken back");
             match self.core.propose(Command::SetOut { chunkserver: id, reason }).await {
-                // The view is still true, so the rebuilds of other disks can go on.
+                // The view is still true, so the rebuilds of other disks can continue.
                 Err(error @ CallError::Refused(_)) => {
                     result = Err(error);
                     continue;

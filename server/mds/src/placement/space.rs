@@ -273,7 +273,7 @@ enum SpaceOwner {
 /// Attributes bytes to volumes, snapshots and the trash.
 #[derive(Debug, Default)]
 struct SpaceAccounts {
-    /// Where a pass over all layers goes on.
+    /// Where a pass over all layers continues.
     next: LayerId,
     /// Cached ancestry of each volume; `None` if the volume is in the trash.
     chains: HashMap<VolumeId, Option<Vec<ParentRef>>>,

@@ -1,4 +1,5 @@
-//! The leader's side of `ogee admin mds recover`: gathers chunkserver reports and replaces the metadata.
+//! The leader's side of `ogee admin mds recover`: gathers chunkserver reports and replaces the
+//! metadata.
 //!
 //! ```text
 //!   GatherRecovery ──> heartbeats ask every chunkserver ──> ReportToRecovery, OfferCopy ──> FinishRecovery
@@ -305,7 +306,7 @@ impl MetadataRecovery {
         })
     }
 
-    /// Refuses to go on without a chunkserver that runs, or beside another MDS.
+    /// Refuses to continue without a chunkserver that runs, or beside another MDS.
     async fn refuse_alive(&self, copy: Option<&OfferedCopy>) -> Result<()> {
         let mut members = self.core.read(members_of)?;
         members.extend(copy.map(|copy| copy.members.clone()).unwrap_or_default());

@@ -4,7 +4,7 @@
 //! - [`copies`]: chunkservers and operators keep copies of the metadata.
 //! - [`metadata`]: such a copy replaces metadata that is lost or outdated.
 //! - [`probe`]: what an operator calls lost must not run.
-//! - [`salvage`]: a copyset that has lost its majority goes on from one replica.
+//! - [`salvage`]: a copyset that has lost its majority continues from one replica.
 
 pub(crate) mod copies;
 pub(crate) mod metadata;

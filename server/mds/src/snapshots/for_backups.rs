@@ -1,4 +1,5 @@
-//! What backups need of snapshots: temporary ones that end by themselves, and the parents of clones.
+//! What backups need of snapshots: temporary ones that end by themselves, and the parents of
+//! clones.
 //!
 //! Renewals and claims are only in the leader's memory, and no data depends on them. A backup whose
 //! snapshot has expired fails. Two backups that both hold a claim copy the parent twice.

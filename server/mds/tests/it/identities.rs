@@ -214,7 +214,7 @@ fn an_older_copy_of_a_disk_is_known_also_by_a_new_leader() {
             500,
             "it may have crashed before it took note"
         );
-        // It goes on above that, and falls silent: then the log has the number.
+        // It continues above that, and falls silent: then the log has the number.
         let mut process = Process { high_water_mark: 1000, ..older }.again(9, None);
         assert_eq!(known(&process, &c).await.high_water_mark, 0);
         process.high_water_mark = 1100;

@@ -60,7 +60,7 @@ fn restored_metadata_gives_no_number_out_a_second_time() {
         assert_ne!(status.outdated_by, 0);
         assert!(fleet.servers.iter().any(|s| s.warned.load(Ordering::SeqCst)));
 
-        // The newest copy is in its place again: everything goes on.
+        // The newest copy is in its place again: everything continues.
         cluster.nodes[0].stop().await.expect("stops");
         std::fs::remove_dir_all(&folder).expect("remove");
         std::fs::rename(&newer, &folder).expect("back");

@@ -131,7 +131,7 @@ fn a_rivals_disk_is_set_aside_whoever_reports_first() {
             assert!(!(is_first && disks[0].beat(&mut c).await));
             all_beat(&mut c, &mut disks[1..]).await;
             disks[0].assert_set_aside(&mut c).await;
-            c.create_volume(create("new", GIB)).await.expect("the cluster goes on");
+            c.create_volume(create("new", GIB)).await.expect("the cluster continues");
 
             // The verdict needs no majority again.
             let mut c = restart(&mut group).await;

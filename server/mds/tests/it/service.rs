@@ -101,7 +101,7 @@ fn a_golden_image_is_cloned_rolled_back_and_removed() {
         let back = c.rollback_volume(rollback).await.expect("rollback").into_inner();
         assert!(back.layer != clone.layer && back.depth == 2);
         // Who reads the live volume learns that it has another head; who reads a snapshot of the
-        // old one goes on.
+        // old one continues.
         let live = |layer| m::GetLayoutRequest { volume: clone.id, live: true, ..layout(layer) };
         assert_eq!(refused(c.get_layout(live(clone.layer)).await).0, MdsErrorKind::NotFound);
         c.get_layout(live(back.layer)).await.expect("the layout of the new head");

@@ -110,8 +110,8 @@ impl DeferredAppends {
         let delivered = poll_once::start(async move {
             // An error means that the replica has stopped.
             match core.append_entries(batch).await {
-                // A reply to an earlier request of this replica may have raised the core's term. The log
-                // refuses to save that vote if the core lacks entries.
+                // A reply to an earlier request of this replica may have raised the core's term.
+                // The log refuses to save that vote if the core lacks entries.
                 Ok(AppendResponse::Success | AppendResponse::HigherVote(_)) | Err(_) => {}
                 Ok(_) => {
                     let broken = BrokenInvariant("a delivery continues the core's log");

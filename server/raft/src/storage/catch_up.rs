@@ -1,8 +1,8 @@
 //! [`CatchUp`] keeps large commands in the leader's log while a member catches up from a snapshot.
 //!
 //! A reference is useless to a follower once its data is overwritten; the follower then needs
-//! another snapshot. Under load this could repeat forever. So the log keeps whole commands while the
-//! last snapshot is being sent and until the receiver has nearly caught up.
+//! another snapshot. Under load this could repeat forever. So the log keeps whole commands while
+//! the last snapshot is being sent and until the receiver has nearly caught up.
 //! [`crate::transport::network`] sets the state and [`crate::storage::log_store`] reads it.
 
 use crate::storage::learner_pace::LearnerPace;

@@ -73,7 +73,7 @@ impl LearnerPace {
         }
     }
 
-    /// Returns when the writer of the entry at `index` may go on.
+    /// Returns when the writer of the entry at `index` may continue.
     pub(crate) async fn wait(&self, index: u64, bytes: usize) {
         let mut end = 0;
         self.account.send_if_modified(|account| {

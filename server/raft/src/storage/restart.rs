@@ -19,7 +19,7 @@ use std::io;
 /// More elections than a replica can have missed.
 const TERM_LEAP: u64 = 1 << 20;
 
-/// How a replica goes on from its log.
+/// How a replica continues from its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Restart {
     /// Where it stopped.
@@ -31,7 +31,7 @@ pub enum Restart {
     Alone,
 }
 
-/// An install may have left data that is newer than the log. A replica that goes on alone then
+/// An install may have left data that is newer than the log. A replica that continues alone then
 /// applies the log that it has, and skips the rest. No later entry gets the index of a lost one.
 async fn skip_missing_entries(log: &mut LogStore, machine: &SharedMachine) -> io::Result<()> {
     let ahead = machine.ahead().await;

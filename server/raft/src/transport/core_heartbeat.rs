@@ -2,7 +2,8 @@
 //!
 //! openraft gives a heartbeat only one interval, and a follower answers it only after its flushes.
 //! On a slow link or disk the core would lose its majority, refuse writes and provoke an election.
-//! So a late heartbeat goes on in the background, and we answer for a follower that is in contact.
+//! So a late heartbeat continues in the background, and we answer for a follower that is in
+//! contact.
 //!
 //! Invariant: our answers never reach the clock that reads depend on ([`crate::election::lease`]).
 

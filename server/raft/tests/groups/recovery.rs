@@ -36,7 +36,7 @@ fn all_restart_from_log_and_checkpoint() {
         cluster.initialize();
     }
     let leader = cluster.leader(1);
-    cluster.node(leader).propose(1, b"more", None).expect("and goes on");
+    cluster.node(leader).propose(1, b"more", None).expect("and continues");
 }
 
 /// Process 1 misses the second half of `commands`. All processes are dead afterwards.
@@ -226,7 +226,7 @@ fn a_snapshot_that_cannot_be_fetched_is_tried_again() {
         GroupStatus::Running,
         "a failed fetch is no failure"
     );
-    cluster.node(leader).propose(1, b"meanwhile", None).expect("the others go on");
+    cluster.node(leader).propose(1, b"meanwhile", None).expect("the others continue");
     for node in cluster.nodes.values() {
         node.watched[&1].withhold.store(false, Ordering::Relaxed);
     }
@@ -387,7 +387,7 @@ fn a_state_machine_that_fails_stops_its_replica_only() {
     assert_eq!(node.read(1), Err(RaftError::Stopped));
     assert_eq!(node.checkpoint(1), Err(RaftError::Stopped));
     let other = cluster.leader(2);
-    cluster.node(other).propose(2, b"z", None).expect("the other group goes on");
+    cluster.node(other).propose(2, b"z", None).expect("the other group continues");
     wait("the other group to apply here too", || node.commands(2).len() == 1);
 }
 
@@ -435,7 +435,7 @@ fn a_follower_with_a_full_disk_goes_on_with_the_segments_it_has() {
     assert!(is_full());
     let held = full.commands(1).len();
     assert!((100..200).contains(&held), "{held} of 200 entries in a log that cannot grow");
-    wait("the follower to go on", || {
+    wait("the follower to continue", || {
         full.checkpoint(1).expect("checkpoint");
         let raft = full.raft.clone();
         full.run(async move { raft.trim_log(0).await });
@@ -459,7 +459,7 @@ fn a_poisoned_log_stops_the_replicas_of_its_process() {
         let path_contains = "wal".into();
         cluster.faults.add(FaultRule { op, path_contains, skip: 0, times: u64::MAX, fault: errno });
     }
-    // Only one group writes; the other one must not go on with a log that is out.
+    // Only one group writes; the other one must not continue with a log that is out.
     let leader = cluster.leader_among(1, &[1, 3]);
     cluster.node(leader).propose(1, b"x", None).expect("two of three");
     for group in [1, 2] {
@@ -606,8 +606,8 @@ fn a_leader_names_a_follower_that_came_back_with_an_older_log() {
     cluster.boot(follower);
     propose_all(&cluster, leader, &numbered(10..40));
     wait("the follower to apply", || cluster.node(follower).commands(1).len() == 40);
-    // The copy begins with the smaller number again, which goes on from there at once. Entries that
-    // the two others hold are applied here before they are on the disk.
+    // The copy begins with the smaller number again, which continues from there at once. Entries
+    // that the two others hold are applied here before they are on the disk.
     wait("the log to tell that it is newer", || {
         copied < cluster.node(follower).wal.durable_batches()
     });
@@ -620,7 +620,7 @@ fn a_leader_names_a_follower_that_came_back_with_an_older_log() {
     wait("the leader to notice", || {
         cluster.node(leader).group(1).reverted_logs() == [replica(1, follower)]
     });
-    cluster.node(leader).propose(1, b"more", None).expect("the others go on");
+    cluster.node(leader).propose(1, b"more", None).expect("the others continue");
 }
 
 /// One replica has applied 40 commands; the two others are restored from copies with ten, write
@@ -642,7 +642,7 @@ fn restored_majority(more: u32) {
     let leader = cluster.leader(1);
     propose_all(&cluster, leader, &numbered(10..40));
     cluster.converged(1, &numbered(0..40));
-    // Most members are restored from yesterday's copy, and go on without the third.
+    // Most members are restored from yesterday's copy, and continue without the third.
     let third = cluster.all().into_iter().find(|p| !others.contains(p)).expect("three");
     cluster.node(third).checkpoint(1).expect("checkpoint");
     // It may apply blank entries after the checkpoint, but starts again from there.

@@ -1,4 +1,4 @@
-//! One of two voters goes on alone, in a term that the test grants.
+//! One of two voters continues alone, in a term that the test grants.
 
 use crate::harness::{RaftHarness, STEP, Setup, advance, numbered, propose_all, replica, wait};
 use ogee_common::id::Term;

@@ -296,7 +296,7 @@ async fn lies(real: &Server, folder: &Path) {
             let content = patterned(BLOCK, 1);
             let other = patterned(BLOCK, 2);
             let index = back_up(&at.repo, &device(&content), 1, "one").await.index;
-            // One that was interrupted when everything but its index was stored: the next goes on
+            // One that was interrupted when everything but its index was stored: the next continues
             // with its blocks.
             at.server.does(|r| {
                 if r.line.contains("/index/") && r.line.starts_with("PUT") {

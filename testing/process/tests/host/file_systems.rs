@@ -211,7 +211,7 @@ async fn a_disk_that_other_files_have_filled_overwrites_and_starts() -> Result<(
     three.restart(LoopDisk::take_bytes).await?;
     three.overwrite(4).await?;
 
-    // Now the ballast is lost too. Replicas may wait, but must go on when there is room.
+    // Now the ballast is lost too. Replicas may wait, but must continue when there is room.
     three.strike(LoopDisk::take_bytes)?;
     let volume = three.kept.for_thread();
     let data = Bytes::from(vec![three.round; LOGGED as usize]);

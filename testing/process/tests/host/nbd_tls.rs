@@ -1,5 +1,5 @@
-//! NBD under TLS: real clients (libnbd, its tools, QEMU's tools) with certificates of `ogee access tls`,
-//! and those that must not be let in.
+//! NBD under TLS: real clients (libnbd, its tools, QEMU's tools) with certificates of
+//! `ogee access tls`, and those that must not be let in.
 //!
 //! GnuTLS is on the other side, so this is also the test that our certificates suit it.
 

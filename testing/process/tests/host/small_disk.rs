@@ -1,6 +1,6 @@
-//! One disk fills up before the others, and new data goes on without it. When a second one is full,
-//! new data waits, and old data can still be read and overwritten. Deletions give both room again,
-//! although the first is too far behind to apply them.
+//! One disk fills up before the others, and new data continues without it. When a second one is
+//! full, new data waits, and old data can still be read and overwritten. Deletions give both room
+//! again, although the first is too far behind to apply them.
 
 use crate::loop_disk::{EXT4, LoopDisk};
 use anyhow::{Context, Result, ensure};

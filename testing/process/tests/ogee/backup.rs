@@ -262,7 +262,7 @@ fn killed(cluster: &Cluster, repo: &str, blocks: &Path) {
     assert_eq!(
         number(&again, "new_blocks"),
         48 * 4 + 1 - stored as u64,
-        "it goes on after {stored} blocks: {again}"
+        "it continues after {stored} blocks: {again}"
     );
     cluster.answer(&["backup", "gc", "--repo", repo, "--abandon-after", "0"]);
     assert_eq!(count_files(blocks), before + 48 * 4 + 1);

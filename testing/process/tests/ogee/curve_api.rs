@@ -1,5 +1,5 @@
-//! Curve's API of a real `ogee daemon snapclone`: what a Cinder driver of Curve does with snapshots and
-//! clones, step by step, and every error code that has a case here.
+//! Curve's API of a real `ogee daemon snapclone`: what a Cinder driver of Curve does with snapshots
+//! and clones, step by step, and every error code that has a case here.
 //!
 //! One test, because a cluster takes seconds to start; its steps are functions. The requests are
 //! those of Curve's interface; no client of Curve takes part.

@@ -1,5 +1,5 @@
-//! `ogee image export` and `ogee image import-diff` on a real cluster: pipes, block devices, foreign formats,
-//! differences between snapshots, and disks that are nearly empty.
+//! `ogee image export` and `ogee image import-diff` on a real cluster: pipes, block devices,
+//! foreign formats, differences between snapshots, and disks that are nearly empty.
 
 use crate::support::{self, Cli, qemu_img, sha256};
 use ogee_testkit::cluster::Cluster;

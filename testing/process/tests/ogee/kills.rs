@@ -167,7 +167,7 @@ impl<'a> PausedTasks<'a> {
         self
     }
 
-    /// Lets all go on, and waits until all tasks have ended.
+    /// Lets all continue, and waits until all tasks have ended.
     fn resume(self) {
         std::fs::remove_dir_all(self.cluster.path("paused")).expect("removed");
         self.cluster.revive().expect("restarted");

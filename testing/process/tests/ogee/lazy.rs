@@ -345,8 +345,8 @@ async fn copies(cluster: &Cluster, client: &Client, a: &mut Written) -> (Vec<u8>
     (taken, c)
 }
 
-/// The repository goes away: IO that needs it waits, other IO does not, and everything goes on when
-/// it is back.
+/// The repository goes away: IO that needs it waits, other IO does not, and everything continues
+/// when it is back.
 async fn outage(cluster: &Cluster, repository: &Repository, a: &mut Written) {
     cluster.logs().begin_faults().expect("no complaint so far");
     repository.set_reachable(false);

@@ -1,5 +1,5 @@
-//! The REST API of real `ogee daemon snapclone` processes: every route, who is let in, what is refused and
-//! how, pages, filters, idempotency keys over two instances.
+//! The REST API of real `ogee daemon snapclone` processes: every route, who is let in, what is
+//! refused and how, pages, filters, idempotency keys over two instances.
 //!
 //! One test, because a cluster takes seconds to start; its steps are functions.
 

@@ -1,4 +1,5 @@
-//! `ogee backup restore --all`: a cluster is backed up and destroyed, and a new one takes its place.
+//! `ogee backup restore --all`: a cluster is backed up and destroyed, and a new one takes its
+//! place.
 
 use crate::support::{self, Cli, noise, sha256};
 use ogee_sdk::blocking::Client;

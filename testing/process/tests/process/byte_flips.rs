@@ -161,8 +161,8 @@ async fn found_by_verifying(cluster: &mut Cluster, sdk: &Sdk, rng: &mut StdRng) 
 #[ignore = "system test"]
 async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> {
     let mut rng = StdRng::seed_from_u64(SEED);
-    // With a fourth disk, the MDS would drain one that has so many bad pages. test_unhealthy_disk.py has
-    // that case.
+    // With a fourth disk, the MDS would drain one that has so many bad pages.
+    // test_unhealthy_disk.py has that case.
     let mut cluster = Cluster::start("flips", 3, 1)?;
     cluster.logs().expect("match its checksum");
     cluster.logs().expect("pages repaired");
@@ -198,7 +198,7 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
     load.verify(&volume).await?;
 
     // Pages of one that was stopped, and so has checkpointed: no replay writes over the flips.
-    // Then the load goes on.
+    // Then the load continues.
     let second = id_of(&cluster, 2)?;
     cluster.stop("cs-2")?;
     let flipped = flip_pages(stored_pages(&cluster, 2)?, &mut rng)?;

@@ -1,5 +1,5 @@
 //! A cluster that runs out of space first refuses imports, and then lets guests wait. It still
-//! serves what needs no space, and goes on by itself when it has space again.
+//! serves what needs no space, and continues by itself when it has space again.
 //!
 //! The test makes the disks full by raising their reserve.
 

@@ -2,7 +2,7 @@
 //! each volume with a client of its own; a number goes to the second volume when the first has
 //! acknowledged it. So a group snapshot that has a number in the second volume has it in the first,
 //! and the first is ahead by one at most. The same while the MDS cannot reach one of the clients,
-//! which goes on writing: then the copysets seal it off, each at another moment.
+//! which continues writing: then the copysets seal it off, each at another moment.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! `ogee admin declare-lost`: copysets go on from a survivor, or give errors without one.
+//! `ogee admin declare-lost`: copysets continue from a survivor, or give errors without one.
 
 use crate::identities::{config_of, refusal, start};
 use anyhow::{Result, ensure};

@@ -1,5 +1,5 @@
 //! The leader of three MDS nodes dies: running IO does not notice, nothing that was acknowledged is
-//! lost, and the rest of the group goes on with everything that needs an MDS.
+//! lost, and the rest of the group continues with everything that needs an MDS.
 
 use anyhow::{Result, ensure};
 use ogee_testkit::cluster::Cluster;
@@ -38,7 +38,7 @@ async fn io_does_not_notice_the_death_of_the_mds_leader() -> Result<()> {
     }
     // The client needs the MDS until it has resumed its writes after the last snapshot.
     load.goes_on(&running, 200).await?;
-    // IO does not need the MDS: it goes on while no node of the group can answer anything.
+    // IO does not need the MDS: it continues while no node of the group can answer anything.
     for node in NODES {
         cluster.pause(node)?;
     }

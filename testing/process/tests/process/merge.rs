@@ -1,5 +1,5 @@
 //! A snapshot is deleted under verified load, and its pages are merged into the next version in
-//! steps while chunkservers are killed: the guest goes on, the snapshots around it keep their
+//! steps while chunkservers are killed: the guest continues, the snapshots around it keep their
 //! content, and all replicas are equal in the end.
 
 use crate::flatten::{SingleStep, no_tasks, open};
@@ -13,7 +13,8 @@ use ogee_torture::replicas;
 
 const SIZE: u64 = 64 << 20;
 
-/// The offset and checksum of each extent with data. `ogee volume verify --sha256` would hash the holes too.
+/// The offset and checksum of each extent with data. `ogee volume verify --sha256` would hash the
+/// holes too.
 async fn checksums(sdk: &ogee_client::Cluster, name: &str) -> Result<Vec<(u64, u32)>> {
     let snapshot = Volume::open(sdk, &VolumeRef::parse(name)?, OpenMode::ReadOnly).await?;
     let mut walk = ExtentWalk::new(&snapshot, None);

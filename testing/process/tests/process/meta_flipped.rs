@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 const SIZE: u64 = 64 << 20;
 const SEED: u64 = 9;
-/// The test makes at least this many flips, and goes on until one is detected.
+/// The test makes at least this many flips, and continues until one is detected.
 const FLIPS: usize = 6;
 /// The chunkserver whose store is flipped.
 const VICTIM: u64 = 2;

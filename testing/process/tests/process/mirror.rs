@@ -231,7 +231,8 @@ fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> 
         connect(cluster)?.open(name, Access::Read)?.read_at(&mut page, offset)?;
         Ok(page[0])
     };
-    // The source is a clone, and its secondary is a full copy that has a hole for the page of zeros.
+    // The source is a clone, and its secondary is a full copy that has a hole for the page of
+    // zeros.
     east.ok(&split("volume create golden --size 1T"))?;
     fill("golden", 3 * MIB, 1)?;
     east.ok(&split("snapshot create golden@v1"))?;

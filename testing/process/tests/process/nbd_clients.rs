@@ -71,7 +71,7 @@ fn libnbd_tools_list_map_and_copy_both_ways() -> Result<()> {
     ensure!(listed.contains("team/a") && listed.contains('b'), "{listed}");
     server.stop()?;
 
-    // A snapshot stays what it was; the volume goes on.
+    // A snapshot stays what it was; the volume continues.
     cluster.ok(&["snapshot", "create", "team/a@v1"])?;
     let server = NbdServer::start(&cluster, "nbd-libnbd-2", &["team/a", "team/a@v1"])?;
     client("qemu-io", &["-f", "raw", "-c", "write -P 1 0 1M", &server.unix("team/a")?])?;

@@ -1,5 +1,5 @@
-//! Metadata that went back in time, or is gone: nothing is deleted or mixed up, guests go on, and
-//! one command recovers it.
+//! Metadata that went back in time, or is gone: nothing is deleted or mixed up, guests continue,
+//! and one command recovers it.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Cluster as Sdk, OpenMode, Volume};

@@ -171,7 +171,7 @@ async fn an_attached_client_follows_changes_of_its_limits() -> Result<()> {
     wait::until("no limits", || volume.limits() == VolumeLimits::NONE);
     // Each lane first finishes the write that it began under the limit.
     let lanes = writers.acknowledged();
-    wait::until("every lane to go on", || {
+    wait::until("every lane to continue", || {
         writers.acknowledged().iter().zip(&lanes).all(|(now, before)| now > before)
     });
     let throttled = volume.stats().throttled;
@@ -299,7 +299,7 @@ fn sectors_serials_and_shared_read_only_disks() -> Result<()> {
         ensure!(ring.call(GET_ID, 0, &[(ring.data(), 20, WRITE)], false).0 == 0, "the serial");
         ensure!(guest.bytes(ring.data(), 20).iter().all(u8::is_ascii_hexdigit), "its own serial");
     }
-    ensure!(read(&mut ring, &guest, 8) == (0, vec![8; 4096]), "the writer goes on");
+    ensure!(read(&mut ring, &guest, 8) == (0, vec![8; 4096]), "the writer continues");
     drop(front);
     for backend in readers.into_iter().chain([Ok(writer)]) {
         backend?.stop()?;

@@ -1,5 +1,5 @@
-//! A rollback, a detach or a deletion takes the volume from a client that the MDS cannot reach. Once
-//! the command returns, all writes of that client fail.
+//! A rollback, a detach or a deletion takes the volume from a client that the MDS cannot reach.
+//! Once the command returns, all writes of that client fail.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -53,8 +53,8 @@ async fn a_rollback_fences_a_client_that_cannot_reach_the_mds() -> Result<()> {
     lost.write(offset(0), block(2)).await?;
     cluster.ok(&["snapshot", "create", "disk@second"])?;
     proxy.set_paused(true);
-    lost.write(offset(0), block(3)).await.context("a client without an MDS goes on")?;
-    lost.write(offset(1), block(3)).await.context("a client without an MDS goes on")?;
+    lost.write(offset(0), block(3)).await.context("a client without an MDS continues")?;
+    lost.write(offset(1), block(3)).await.context("a client without an MDS continues")?;
     cluster.ok(&["snapshot", "rollback", "disk@first", "--steal"])?;
     for chunk in 0..CHUNKS {
         let late = wait::watched("a fenced write", lost.write(offset(chunk), block(4))).await;

@@ -17,7 +17,8 @@ fn connect(cluster: &Cluster) -> Result<Client> {
     Ok(Client::connect(&Config::new().dev_dir(cluster.path("cluster")))?)
 }
 
-/// Runs a script in the cluster's folder. `$BINDINGS` has sources, and `$BUILT` what cargo has made.
+/// Runs a script in the cluster's folder. `$BINDINGS` has sources, and `$BUILT` what cargo has
+/// made.
 fn shell(cluster: &Cluster, script: &str) -> Result<String> {
     let output = cluster
         .command_of("sh", &["-ec", script])

@@ -18,7 +18,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Writes after each command by which the client shows that it goes on.
+/// Writes after each command by which the client shows that it continues.
 const GOES_ON: u64 = 3;
 
 /// A client that writes until it is told to stop, or until a write fails.

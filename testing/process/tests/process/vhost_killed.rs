@@ -1,5 +1,5 @@
-//! `ogee daemon vhost-blk` is killed or upgraded with requests in flight, and the next daemon completes
-//! each of them exactly once. The front end has no guest and records every ring entry.
+//! `ogee daemon vhost-blk` is killed or upgraded with requests in flight, and the next daemon
+//! completes each of them exactly once. The front end has no guest and records every ring entry.
 //!
 //! `OGEE_VHOST_KILLS` (default 50) and `OGEE_VHOST_UPGRADES` (default 20) set the number of rounds.
 
@@ -341,8 +341,8 @@ fn every_request_is_completed_exactly_once_across_upgrades_without_a_reconnectio
     cluster.shut_down()
 }
 
-/// Plays a successor up to the worst time for its death: the daemon on `socket` is frozen, and sends
-/// its connections. See `host/src/daemon/upgrade.rs`.
+/// Plays a successor up to the worst time for its death: the daemon on `socket` is frozen, and
+/// sends its connections. See `host/src/daemon/upgrade.rs`.
 pub fn freeze_daemon(socket: &Path) -> Result<UnixStream> {
     let mut stream = UnixStream::connect(format!("{}.upgrade", socket.display()))?;
     stream.set_read_timeout(Some(WATCHDOG))?;

@@ -41,7 +41,7 @@ const PAGE_LEN: usize = 4096;
 const DEPTH: usize = 16;
 const VOLUMES: usize = 8;
 const SIZE_SECTORS: u64 = (64 << 20) / 512;
-/// Answers after which a front end counts as going on.
+/// Answers after which a front end counts as making progress.
 const GOES_ON: u64 = 40;
 
 /// A daemon with a state file.
@@ -294,7 +294,7 @@ fn all_go_on(mailboxes: &[Mailbox]) -> Result<()> {
     for (number, (mailbox, before)) in mailboxes.iter().zip(before).enumerate() {
         let goes_on =
             || Ok((mailbox.answered.load(Ordering::SeqCst) >= before + GOES_ON).then_some(()));
-        wait::for_value(&format!("volume {number} to go on"), goes_on)?;
+        wait::for_value(&format!("volume {number} to continue"), goes_on)?;
     }
     Ok(())
 }
@@ -625,7 +625,7 @@ fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
     waits_because(&host, "stolen", "another client")?;
     ensure!(reads(&host, "well") == 0, "the others are served meanwhile");
 
-    // Nobody has it any more; but its guest here must not go on with what another one wrote.
+    // Nobody has it any more; but its guest here must not continue with what another one wrote.
     first.stop()?;
     daemon.kill();
     let daemon = host.start()?;
@@ -783,7 +783,7 @@ fn a_daemon_with_one_volume_follows_it_until_it_has_detached_it() -> Result<()> 
     daemon.stop()?;
     let daemon = cluster.serve_on("vm1", &socket)?;
     ensure!(is_attached(&cluster)?, "nobody waits for the old volume");
-    ensure!(!goes_on(&socket, &guest, &inflight), "a guest went on with another volume");
+    ensure!(!goes_on(&socket, &guest, &inflight), "a guest continued with another volume");
     daemon.stop()?;
     cluster.shut_down()
 }

@@ -1,12 +1,12 @@
 //! Disasters: hosts whose disks come back old, empty or twice, and replicas that move away. Each is
-//! a script that the driver follows from its first to its last line, while clients go on and
+//! a script that the driver follows from its first to its last line, while clients continue and
 //! every byte is checked.
 //!
 //! | disaster | what happens | what must hold |
 //! | --- | --- | --- |
 //! | moved replicas | all replicas of a copyset move to other chunkservers | nobody notices |
 //! | changed pool | the pool goes to between one and five replicas, twice, and back to three | nobody notices |
-//! | old metadata | after such a move all MDS nodes get disks of yesterday, later the newest ones again | guests that run go on; nothing needed is deleted; a new volume reads as zeros |
+//! | old metadata | after such a move all MDS nodes get disks of yesterday, later the newest ones again | guests that run continue; nothing needed is deleted; a new volume reads as zeros |
 //! | empty node, old node | one of three MDS nodes was away when metadata changed; another comes back with an empty disk, or one of yesterday | with an empty disk the two decide nothing that contradicts the third; with an old one as above |
 //! | replaced nodes | MDS nodes are taken out one after the other, dead or alive, and hosts with empty disks join; a removed node may come back first | nobody notices; who was removed has no say |
 //! | cloned host | a copy of a chunkserver's disk is started beside it; then the other members that know the newest writes go away | what was acknowledged is read, or nothing |
@@ -89,8 +89,9 @@ pub(crate) fn run(setup: Setup, only: Option<&str>) -> Result<()> {
     script.finish()
 }
 
-/// Runs the profile `failover`: one chunkserver at a time dies or hangs, and the guest must not wait
-/// long. Each chunkserver takes its turn, so the leader of the only copyset is among the victims.
+/// Runs the profile `failover`: one chunkserver at a time dies or hangs, and the guest must not
+/// wait long. Each chunkserver takes its turn, so the leader of the only copyset is among the
+/// victims.
 pub(crate) fn run_failover(setup: Setup) -> Result<()> {
     let disks = [11, 12, 13];
     let mut script = DisasterScript::start(setup, PoolSpec::new(DEFAULT_POOL, 3, 1, &disks))?;

@@ -1,4 +1,5 @@
-//! Partial failures: links that carry one direction or only small packets, closed ports, full disks.
+//! Partial failures: links that carry one direction or only small packets, closed ports, full
+//! disks.
 //!
 //! Two guests run on hosts of their own, and an observer with good links asks for the status. The
 //! script knows the true state of the network, and checks in every step:
@@ -6,7 +7,7 @@
 //!   holds only for the guest that needs no new space. No guest ever gets an error.
 //! - Status is not OK while a guest has waited for 15 s.
 //! - Status does not say "stalled" while guests and copysets work.
-//! - After a yes of `ok-to-stop` the host loses power, and the guests go on.
+//! - After a yes of `ok-to-stop` the host loses power, and the guests continue.
 //! - When all faults have ended, status becomes OK again.
 
 use crate::cluster::{
@@ -100,7 +101,7 @@ struct WatchedGuest {
     tasks: Arc<TaskBoard>,
     requests: u64,
     served_ms: u64,
-    /// Its IO must go on, according to the network or to `ok-to-stop`.
+    /// Its IO must continue, according to the network or to `ok-to-stop`.
     must_be_served: bool,
     /// It reaches a connected majority of the MDS.
     can_report: bool,

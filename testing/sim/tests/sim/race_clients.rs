@@ -4,7 +4,8 @@
 //!
 //! Everything is recorded and checked like the requests of all other clients. Invariants: what
 //! happens in the volume follows from the step and the seed; an error that the promises allow is
-//! recorded and life goes on, any other ends the process; the reader ends with reading everything.
+//! recorded and life continues, any other ends the process; the reader ends with reading
+//! everything.
 
 use crate::cluster::FaultBias;
 use crate::races::{RaceStep, Script};
@@ -232,7 +233,7 @@ impl Actor {
     }
 
     /// Holds the volume as long as the world lasts, and writes with several writes in flight
-    /// whenever a race goes on.
+    /// whenever a race continues.
     async fn write_in_lanes(&mut self) -> Result<()> {
         let disk = self.open_with_retries(OpenMode::ReadWrite { steal: false }).await?;
         self.script.advance(RaceStep::Made, RaceStep::Rest);
@@ -330,7 +331,7 @@ impl Actor {
     }
 }
 
-/// Writes to one place, one write after the other, while a race goes on.
+/// Writes to one place, one write after the other, while a race continues.
 async fn write_lane(
     disk: Recorded<Volume>,
     script: Arc<Script>,

@@ -1,7 +1,8 @@
 //! The profile `faults`: random faults under the torture test's load, and scripted races.
 //!
 //! A race consists of links that are held at the one moment that matters, which chance alone hardly
-//! ever meets. Half of the worlds have one of two kinds; faults by chance go on between the races.
+//! ever meets. Half of the worlds have one of two kinds; faults by chance continue between the
+//! races.
 //!
 //! | race | what the driver does | what it is for |
 //! | --- | --- | --- |
@@ -92,7 +93,7 @@ pub(crate) enum RaceStep {
     Begin,
     /// The writer may attach it.
     Made,
-    /// Nothing goes on.
+    /// Nothing continues.
     Rest,
     /// The reader is ready.
     Ready,

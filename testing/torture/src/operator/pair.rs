@@ -1,7 +1,7 @@
 //! The two disks of the second pool, which has two replicas. They die in turn, so every command
 //! meets failovers, a single copy and catch-ups.
 //!
-//! Invariant: a disk dies only while both are current, so IO must always go on.
+//! Invariant: a disk dies only while both are current, so IO must always continue.
 
 use super::Operator;
 use anyhow::Result;

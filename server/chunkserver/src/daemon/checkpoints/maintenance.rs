@@ -109,7 +109,7 @@ impl Maintenance {
         log
     }
 
-    /// Makes a checkpoint. That may take seconds, so meanwhile this goes on watching the free space,
+    /// Makes a checkpoint. That may take seconds, so meanwhile this keeps watching the free space,
     /// the log and the replicas. It does not wait for a replica that waits for a full disk.
     async fn watched_checkpoint(&self, hosted: &HostedReplica, budget: &mut LogBudget) {
         let _step = self.control.copysets.step("checkpoints", hosted.copyset);

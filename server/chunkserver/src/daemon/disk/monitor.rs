@@ -4,9 +4,9 @@
 //! So the monitor lives from before the disk is opened until after it is closed, on three threads:
 //! one reports, one probes the disk, and one asks about its drives.
 //!
-//! Invariants: the thread that reports never touches the disk. Nobody waits for the other two. Waits
-//! are counted in ticks, so a process that was stopped does not blame its disk. A simulation starts
-//! no thread.
+//! Invariants: the thread that reports never touches the disk. Nobody waits for the other two.
+//! Waits are counted in ticks, so a process that was stopped does not blame its disk. A simulation
+//! starts no thread.
 
 use super::hardware;
 use super::probe::{self, is_drive_error};

@@ -100,7 +100,7 @@ impl Control {
             match &heartbeat {
                 Ok(()) if silent => tracing::info!("the MDS answers again"),
                 Err(status) if !silent => {
-                    tracing::warn!(%status, "no heartbeat reached the MDS; IO goes on");
+                    tracing::warn!(%status, "no heartbeat reached the MDS; IO continues");
                 }
                 _ => {}
             }

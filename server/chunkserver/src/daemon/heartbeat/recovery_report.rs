@@ -19,7 +19,8 @@ const MESSAGE_BYTES: usize = 1 << 20;
 const LAYER_BYTES: usize = 64;
 /// Maximum size of an ancestor or a span of seqs.
 const PAIR_BYTES: usize = 24;
-/// A replica without a majority never catches up. Well below the timeout of `ogee admin mds recover`.
+/// A replica without a majority never catches up. Well below the timeout of
+/// `ogee admin mds recover`.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 

@@ -1,5 +1,5 @@
-//! Repeats the work on layers that a copyset may have forgotten, because it went on from a survivor
-//! or from older copies. See `docs/internals/salvage.md`.
+//! Repeats the work on layers that a copyset may have forgotten, because it continued from a
+//! survivor or from older copies. See `docs/internals/salvage.md`.
 //!
 //! The copyset refuses clients meanwhile. Invariants: every step is harmless if it was done before.
 //! All flattens come before any merge or deletion, which would take their sources away.

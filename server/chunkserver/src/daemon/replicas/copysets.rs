@@ -318,7 +318,7 @@ impl Copysets {
         self.write(batch, "record a salvage in")
     }
 
-    /// Refuses the clients of exactly these copysets, and lets their survivors go on alone.
+    /// Refuses the clients of exactly these copysets, and lets their survivors continue alone.
     pub(crate) fn follow_salvages(self: &Arc<Self>, orders: &[mds::Salvage]) -> Result<()> {
         let mut ended = self.table.lock().salvaging.clone();
         for order in orders {
@@ -349,7 +349,7 @@ impl Copysets {
     /// Opens a survivor again under a new id, which the other members do not know.
     async fn go_on_alone(self: Arc<Self>, hosted: HostedReplica, replica: ReplicaId) {
         let copyset = hosted.copyset;
-        tracing::warn!(%copyset, %replica, "the majority is lost; this replica goes on alone");
+        tracing::warn!(%copyset, %replica, "the majority is lost; this replica continues alone");
         let step = self.step("salvage", copyset).may_take(LONG_STEP);
         // This only shortens the replay.
         let _ = hosted.group.checkpoint().await;

@@ -89,7 +89,7 @@ impl Moves {
             return;
         }
         if hosted.group.leader().term < term {
-            tracing::warn!(%copyset, "the other replica does not answer; this one goes on alone");
+            tracing::warn!(%copyset, "the other replica does not answer; this one continues alone");
         }
         let this = self.clone();
         tokio::spawn(async move {
@@ -132,7 +132,7 @@ impl Moves {
 }
 
 /// Has the new replica repair what it received as damaged from the one that it replaces. Once the
-/// move has ended, the operator may take that disk away. Returns whether the move may go on.
+/// move has ended, the operator may take that disk away. Returns whether the move may continue.
 async fn repair_from_leaving(hosted: &HostedReplica, order: &mds::MoveOrder) -> bool {
     let group = &hosted.group;
     let replica = ReplicaId(order.removed);

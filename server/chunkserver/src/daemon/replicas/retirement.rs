@@ -51,7 +51,7 @@ impl FetchHandler for MemberFetch {
                 return CopysetFetch::new(self.store.clone()).fetch(request).await;
             };
             // An empty answer means "not now". The store has noted any fatal error.
-            // A step that meets slow bad sectors goes on, so that the next one is quicker.
+            // A step that meets slow bad sectors continues, so that the next one is quicker.
             let step = tokio::spawn(self.clone().serve(request));
             match tokio::time::timeout(ANSWER_TIMEOUT, step).await {
                 Ok(Ok(Ok(answer))) => Ok(answer),

@@ -2,7 +2,8 @@
 //!
 //! Nothing maps a block to its page. So a *pass* picks many victims, and searches the index once.
 //! Invariants: a pass begins only if it can gain a fixed share of the data, which pays for the
-//! search. After one that gained little, the next waits until others have freed as much as it moved.
+//! search. After one that gained little, the next waits until others have freed as much as it
+//! moved.
 
 use super::moves::MoveOutcome;
 use crate::store::block_pool::{BlockPool, unless_full};
@@ -198,7 +199,7 @@ impl SlabEmptier {
         Ok(())
     }
 
-    /// Goes on with the pass. Returns how many pages it moved; `None` if there is no pass.
+    /// Continues with the pass. Returns how many pages it moved; `None` if there is no pass.
     pub(super) async fn step(&mut self, store: &ChunkStore) -> Result<Option<u64>> {
         let Some(pass) = &mut self.pass else { return Ok(None) };
         let goes_on = store.pool.allocator().victim_slabs() > 0 && pass.attempts < ATTEMPTS_MAX;
@@ -251,7 +252,8 @@ impl SlabEmptier {
 }
 
 /// Marks the emptiest slabs as victims: up to `wanted` blocks of them, or none if they would be far
-/// from `gain_min`. Returns their size in blocks. Takes the allocator's lock for one slab at a time.
+/// from `gain_min`. Returns their size in blocks. Takes the allocator's lock for one slab at a
+/// time.
 fn pick_victims(pool: &BlockPool, wanted: u64, gain_min: u64) -> u64 {
     let mut picked = 0;
     while picked + SLAB_BLOCKS <= wanted {

@@ -53,7 +53,7 @@ impl Cleaner {
 
 impl ChunkStore {
     /// Takes one step of the cleaner. The caller sets the pace. All replicas of the disk should be
-    /// open. After an error it goes on with the next row.
+    /// open. After an error it continues with the next row.
     pub async fn clean(&self) -> Result<CleanerStep> {
         let Cleaner { emptier, queue, steps } = &mut *self.cleaner.lock().await;
         *steps += 1;

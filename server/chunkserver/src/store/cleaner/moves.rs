@@ -5,8 +5,8 @@
 //!  watch the old blocks ──> read, verify ──> write ──> switch the pages that still have them
 //! ```
 //! Invariants: only addresses change. They are private to a replica, so this needs no log entry,
-//! and a crash before the next checkpoint merely undoes it. A page is switched only if its old block
-//! was not freed meanwhile. An equal address and checksum would not prove an equal content.
+//! and a crash before the next checkpoint merely undoes it. A page is switched only if its old
+//! block was not freed meanwhile. An equal address and checksum would not prove an equal content.
 
 use crate::store::allocator::LONG_RUN_BLOCKS;
 use crate::store::block_pool::Allocation;
@@ -206,7 +206,8 @@ impl CopysetStore {
         state.taken.extend(fresh.into_extents());
         unused.iter().for_each(|block| state.release(*block..block + 1));
         for (version, pages) in moves {
-            // Index 0: the pages keep their write indexes, and the row the index of its last change.
+            // Index 0: the pages keep their write indexes, and the row the index of its last
+            // change.
             self.set_pages(&guard, &mut state, 0, version, &pages, &loaded);
         }
         state.want_checkpoint();

@@ -178,7 +178,7 @@ impl Replica {
         self.parts = Some(Parts { placer, machine, store, process, dir, cache });
     }
 
-    /// Closes the copyset without a checkpoint. The process goes on.
+    /// Closes the copyset without a checkpoint. The process continues.
     fn close(&mut self) -> (Arc<ChunkStore>, DataDir) {
         self.begun = None;
         let Parts { process, dir, .. } = self.parts.take().expect("running");
@@ -570,7 +570,8 @@ impl Replica {
         }
     }
 
-    /// What all replicas must agree on, except for the data: each row's pages and their write indexes.
+    /// What all replicas must agree on, except for the data: each row's pages and their write
+    /// indexes.
     pub async fn outlines(&self) -> Vec<(RowKey, Row)> {
         let mut all = vec![];
         for key in self.store().rows_after(None, usize::MAX) {

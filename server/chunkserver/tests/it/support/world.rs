@@ -442,7 +442,7 @@ impl World {
             for row in [0, 1, 15] {
                 if whole || rng.chance(2) {
                     self.flatten_row(id, (chunk, row), rng, whole);
-                    // Guests go on meanwhile.
+                    // Guests continue meanwhile.
                     match rng.below(4) {
                         0 => self.write(id, rng),
                         1 => self.zero(id, rng),

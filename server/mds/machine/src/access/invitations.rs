@@ -129,7 +129,7 @@ pub(crate) fn cancel_if(tx: &mut Tx<'_>, test: impl Fn(&str, &InvitationRow) -> 
     Ok(())
 }
 
-/// Who has joined by the invitations of a name, and by theirs. The search does not go on through
+/// Who has joined by the invitations of a name, and by theirs. The search does not continue through
 /// the `spared` names.
 pub fn invited_by(tx: &Tx<'_>, name: &str, spared: &BTreeSet<String>) -> Step<Vec<Principal>> {
     let mut others = tx.all::<InvitersRow>()?;

@@ -1,5 +1,5 @@
-//! Taking a volume from its client. That client may be cut off from the MDS and go on writing, so a
-//! layer task raises the fence in every copyset that it can know.
+//! Taking a volume from its client. That client may be cut off from the MDS and continue writing,
+//! so a layer task raises the fence in every copyset that it can know.
 //!
 //! Invariant: **a refused command detaches no client.** The command that ends the attach also makes
 //! every check. If a separate, later command failed, the guest would have lost its disk for

@@ -48,8 +48,8 @@ pub enum IdentityCommand {
 /// Carries out a command.
 ///
 /// # Errors
-/// Those of [`crate::placement::topology::register`]; `AddressTaken`; `PlanOutdated` when another incarnation has the
-/// identity.
+/// Those of [`crate::placement::topology::register`]; `AddressTaken`; `PlanOutdated` when another
+/// incarnation has the identity.
 pub fn run(tx: &mut Tx<'_>, command: &IdentityCommand, now_unix_ms: u64) -> Step {
     match command {
         IdentityCommand::Claim(claim) => take(tx, claim, now_unix_ms),

@@ -51,7 +51,7 @@ pub struct MetadataVersion {
 pub enum RecoveryRow {
     /// It is part of this metadata's history.
     Own,
-    /// Another MDS made it while this one went on. The disks that it has used are refused.
+    /// Another MDS made it while this one continued. The disks that it has used are refused.
     Rival,
 }
 

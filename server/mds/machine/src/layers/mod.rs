@@ -159,7 +159,8 @@ fn former_head(tx: &Tx<'_>, id: LayerId) -> Step<Option<LayerRow>> {
     Ok(tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping))
 }
 
-/// Whether every [`crate::layers::gc::fence_head`] task of the volume is done. Until then it cannot be attached.
+/// Whether every [`crate::layers::gc::fence_head`] task of the volume is done. Until then it cannot
+/// be attached.
 pub fn is_fenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
     let fences = |task: &TaskRow| {
         task.kind == TaskKind::Seal(SEALED_PERMANENTLY) && task.effect == TaskEffect::None

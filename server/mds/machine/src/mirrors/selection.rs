@@ -150,8 +150,8 @@ impl MirrorPolicyRow {
     }
 }
 
-/// Refuses a policy that would not do what it seems to do for a volume that it selects. `old` is the
-/// policy that it replaces. Checks a page of volumes, and returns where the next begins.
+/// Refuses a policy that would not do what it seems to do for a volume that it selects. `old` is
+/// the policy that it replaces. Checks a page of volumes, and returns where the next begins.
 pub fn check_volumes(
     tx: &Tx<'_>,
     policy: &MirrorPolicyRow,

@@ -608,7 +608,8 @@ fn follow_name(
     Ok(Some(format!("the name {wanted} is not free here")))
 }
 
-/// Frees a secondary's path permanently. The spare suffix would not do, because a failback drops it.
+/// Frees a secondary's path permanently. The spare suffix would not do, because a failback drops
+/// it.
 fn move_aside(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<()> {
     if !try_rename(tx, id, &format!("{path}.old-{}", id.0))? {
         // The name has no room for a suffix.

@@ -1,8 +1,8 @@
 //! Templates: the snapshots that mirrored clones read through. Each crosses the link once.
 //!
-//! The secondary receives one in a volume of its own, and then purges that volume. If the template's
-//! real volume is a secondary too, the snapshot moves there. Invariant: a peer can name only the
-//! templates that it has sent or was offered.
+//! The secondary receives one in a volume of its own, and then purges that volume. If the
+//! template's real volume is a secondary too, the snapshot moves there. Invariant: a peer can name
+//! only the templates that it has sent or was offered.
 
 use crate::layers::gc;
 use crate::layers::rows::{ChildRow, LayerRow, ParentRef};

@@ -25,8 +25,8 @@ pub struct VerifiedSlice {
     pub found: Differences,
 }
 
-/// Whether a comparison would tell anything. A secondary that is about to be copied anew is not worth
-/// comparing.
+/// Whether a comparison would tell anything. A secondary that is about to be copied anew is not
+/// worth comparing.
 pub fn is_comparable(row: &MirrorRow) -> bool {
     let is_good = row.points.last().is_some_and(|last| last.health == PointHealth::Good);
     row.is_secondary() && is_good && !row.needs_full_copy && !row.has_ended

@@ -1,9 +1,10 @@
 //! NVMe/TCP exports. `docs/internals/nvme-ownership.md` has the argument.
 //!
 //! Invariants:
-//! - An exported volume is always attached, with the ownership period of its export. The command that ends
-//!   this attach in any other way also ends the export ([`crate::nvme::hooks::follow`]).
-//! - Each ownership period begins with a new attach epoch, and with the order to fence the older ones.
+//! - An exported volume is always attached, with the ownership period of its export. The command
+//!   that ends this attach in any other way also ends the export ([`crate::nvme::hooks::follow`]).
+//! - Each ownership period begins with a new attach epoch, and with the order to fence the older
+//!   ones.
 //! - Each change of an export gets a revision of its own, by which gateways find it.
 
 pub mod commands;

@@ -27,7 +27,8 @@ pub struct NvmeExportRow {
     pub created_unix_ms: u64,
     pub shared: bool,
     pub hosts: BTreeMap<Nqn, NvmeHost>,
-    /// The first [`NVME_HOSTS_MAX`] that were removed under this `nqn`, or by the change that chose it.
+    /// The first [`NVME_HOSTS_MAX`] that were removed under this `nqn`, or by the change that chose
+    /// it.
     pub former_hosts: BTreeSet<Nqn>,
     /// `former_hosts` is incomplete: there were more, or a recovery may have lost some.
     pub has_unknown_former_hosts: bool,
@@ -46,7 +47,8 @@ pub struct NvmeExportRow {
     pub drain_revision: u64,
     /// It comes from recovered metadata, so it may name hosts that were removed.
     pub is_in_doubt: bool,
-    /// It is in doubt, and the recovery has found a newer client, which may or may not be its owner.
+    /// It is in doubt, and the recovery has found a newer client, which may or may not be its
+    /// owner.
     pub is_unclaimed: bool,
 }
 

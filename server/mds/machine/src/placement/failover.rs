@@ -1,4 +1,4 @@
-//! Copysets that go on with one of their two replicas. `docs/internals/two-replicas.md` has the
+//! Copysets that continue with one of their two replicas. `docs/internals/two-replicas.md` has the
 //! argument, and a planner decides each change.
 //!
 //! ```text

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 /// Only copysets with this many replicas fail over. Larger ones promise more than one copy.
 pub const PAIR: u32 = 2;
 
-/// The replica that goes on alone, if the copyset has failed over.
+/// The replica that continues alone, if the copyset has failed over.
 pub fn sole(tx: &Tx<'_>, copyset: CopysetId) -> Step<Option<ReplicaId>> {
     Ok(tx.get::<FailoverRow>(&copyset)?.and_then(|row| row.sole))
 }

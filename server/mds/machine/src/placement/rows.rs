@@ -145,7 +145,7 @@ pub struct LostCopysetRow;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SalvageRow {
     pub task: u64,
-    /// `None` if the copyset goes on with all its members, from older copies.
+    /// `None` if the copyset continues with all its members, from older copies.
     pub survivor: Option<Survivor>,
     /// The replicas from before, the survivor's old id among them.
     pub former: Vec<ReplicaRow>,
@@ -155,7 +155,7 @@ pub struct SalvageRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FallbackRow(pub ReplicaRow);
 
-/// The replica that goes on alone.
+/// The replica that continues alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivor {
     pub old: ReplicaId,

@@ -5,7 +5,8 @@
 //! - The command that lets a copyset go back also ends every attach that has chunks in it, and
 //!   marks the snapshots there as unfit for comparison.
 //! - No replica is retired before the survivor works, and none at all without a survivor.
-//! - Placements keep naming a lost copyset, so its ranges never read as zeros. No task waits for it.
+//! - Placements keep naming a lost copyset, so its ranges never read as zeros. No task waits for
+//!   it.
 
 use crate::attach::taking;
 use crate::layers::rows::{FilledRow, LayerRow, TaskTodoRow};
@@ -40,7 +41,7 @@ pub struct DeadCopyset {
 pub enum SalvageCommand {
     /// Fails with `PlanOutdated` if one of the copysets has changed.
     DeclareLost { chunkservers: Vec<ChunkserverId>, dead: Vec<DeadCopyset> },
-    /// These copysets go on from older copies of their replicas.
+    /// These copysets continue from older copies of their replicas.
     AcceptOlder { copysets: BTreeSet<CopysetId> },
     /// The copyset has repeated what it may have missed.
     Finish { copyset: CopysetId, task: u64 },

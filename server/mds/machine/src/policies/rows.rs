@@ -1,5 +1,5 @@
-//! Rows of policies. See [`crate::policies`] and [`crate::policies::runs`]; invariants and format as in
-//! [`crate::row`].
+//! Rows of policies. See [`crate::policies`] and [`crate::policies::runs`]; invariants and format
+//! as in [`crate::row`].
 
 use crate::key::KeyPart;
 use ogee_common::id::{PolicyId, ServiceTaskId, VolumeId};

@@ -75,7 +75,7 @@ impl PolicyProgressRow {
     }
 }
 
-/// Goes on with whatever waited for a task, if a command has just ended one. Idempotent.
+/// Continues with whatever waited for a task, if a command has just ended one. Idempotent.
 pub(crate) fn follow(tx: &mut Tx<'_>, outcome: CommandOutcome, now_unix_ms: u64) -> Step {
     if let CommandOutcome::ServiceTask(task) = &outcome
         && let (id, row) = &**task
@@ -369,7 +369,8 @@ impl Runs<'_, '_> {
         self.record(&task, failure.as_deref())
     }
 
-    /// A task that has failed applies no rules, but may have made the first copies in its repository.
+    /// A task that has failed applies no rules, but may have made the first copies in its
+    /// repository.
     fn note_applied_rules(&mut self, ended: &ServiceTaskRow) {
         let Some(run) = ended.work.policy() else { return };
         let keep = run.keep_backups.or(run.keep_snapshots).unwrap_or_default();

@@ -26,7 +26,8 @@ use serde::{Deserialize, Serialize};
 pub enum PoolMoveCommand {
     /// Returns the task. `throttle` is bytes per second, or 0.
     Start { volume: VolumeId, pool: String, throttle: u64 },
-    /// Like [`crate::command::Command::CloneVolume`], and starts to move the clone unless it is in `pool`.
+    /// Like [`crate::command::Command::CloneVolume`], and starts to move the clone unless it is in
+    /// `pool`.
     Clone {
         snapshot: VolumeSnapshotId,
         new_path: String,

@@ -5,7 +5,8 @@
 //! - Until that command, a move changes nothing that the volume's users see.
 //! - A move lasts exactly as long as its service task is open. Whatever ends the task deletes the
 //!   target, so a cancellation needs no worker.
-//! - No other command waits for a move or knows of it: [`crate::pool_moves::hooks::follow`] looks at what each has changed.
+//! - No other command waits for a move or knows of it: [`crate::pool_moves::hooks::follow`] looks
+//!   at what each has changed.
 
 pub mod cleanup;
 pub mod commands;

@@ -85,8 +85,9 @@ pub(crate) fn unmarked_layers(tx: &Tx<'_>, target: VolumeId) -> Step<BTreeMap<La
     Ok(unmarked)
 }
 
-/// The nearest ancestor of `snapshot` that is no larger and that `target` has, and its copy. This is
-/// usually the parent of its layer, but the snapshots of a former secondary alternate between layers.
+/// The nearest ancestor of `snapshot` that is no larger and that `target` has, and its copy. This
+/// is usually the parent of its layer, but the snapshots of a former secondary alternate between
+/// layers.
 pub(crate) fn copied_before(
     tx: &Tx<'_>,
     snapshot: &SnapshotRow,

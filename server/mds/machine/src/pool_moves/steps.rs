@@ -79,8 +79,8 @@ pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> St
     Ok(CommandOutcome::Done)
 }
 
-/// A worker reads no backups, and the restore's own hydrate task may have ended or never existed. So
-/// a move orders one task for each lazy layer that it meets, and fails if that task does.
+/// A worker reads no backups, and the restore's own hydrate task may have ended or never existed.
+/// So a move orders one task for each lazy layer that it meets, and fails if that task does.
 fn hydrate_source(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<()> {
     // A new head gets a snapshot before it is copied.
     let Some(copying) = row.copying else { return Ok(()) };
@@ -115,7 +115,8 @@ fn hydrate_source(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<
     Ok(())
 }
 
-/// The worker waits for this fence. So no snapshot of the layer needs a seal, now or after the move.
+/// The worker waits for this fence. So no snapshot of the layer needs a seal, now or after the
+/// move.
 fn fence_earlier_workers(tx: &mut Tx<'_>, target: VolumeId) -> Step<()> {
     let row: VolumeRow = tx.expect(&target)?;
     let head: LayerRow = tx.expect(&row.layer)?;
@@ -151,8 +152,8 @@ fn keep_copy(
 /// Gives the target the layer and the size for a copy of `snapshot`.
 ///
 /// A layer of the target must never shrink. No copy reaches beyond the end of its snapshot, so the
-/// old data there would remain, and would reappear when the volume grows. The volume's own layers can
-/// shrink, because a mirror zeroes the end of a secondary after a rollback at the primary.
+/// old data there would remain, and would reappear when the volume grows. The volume's own layers
+/// can shrink, because a mirror zeroes the end of a secondary after a rollback at the primary.
 fn prepare_target(tx: &mut Tx<'_>, row: &mut PoolMoveRow, snapshot: &SnapshotRow) -> Step<()> {
     let shrinks = snapshot.size_bytes < tx.expect::<VolumeRow>(&row.target)?.size_bytes
         && !sim::injected(InjectedBug::MoveShrinksLayer);

@@ -1,14 +1,15 @@
 //! Service tasks: durable work items (backups, restores, ...) that outlive the daemon running them.
 //!
-//! [`crate::service_tasks::rows::ServiceTaskState`] has the state diagram. A daemon takes a task, which raises the
-//! task's fence. Each later command carries owner and fence, and fails once another daemon has
-//! taken the task. Invariants:
+//! [`crate::service_tasks::rows::ServiceTaskState`] has the state diagram. A daemon takes a task,
+//! which raises the task's fence. Each later command carries owner and fence, and fails once
+//! another daemon has taken the task. Invariants:
 //! - If two instances assume that they own a task, the fence lets at most one change it.
 //! - An owner cannot change a task after it has released or ended it.
 //! - A task ends as cancelled only if cancellation was requested.
 //! - A task knows the volumes to back up by id, so a rename or a reused name does not redirect it.
 //! - An idempotency key creates one task, as long as that task is kept.
-//! - Each [`Lane`] and each tenant keeps at most [`crate::limits::SERVICE_TASKS_KEPT_MAX`] ended tasks.
+//! - Each [`Lane`] and each tenant keeps at most [`crate::limits::SERVICE_TASKS_KEPT_MAX`] ended
+//!   tasks.
 //! - No command reads more rows because many tasks are open.
 //!
 //! This module has no timeouts and does not carry out tasks. The leader decides whether an owner is
@@ -64,8 +65,8 @@ pub fn held(tx: &Tx<'_>, holder: ServiceTaskHolder) -> Step<ServiceTaskRow> {
     Err(CommandRefusal::ServiceTaskFenced { task: holder.task, fence: row.fence }.into())
 }
 
-/// Fails with `Fenced` if `path` is for the staging volume of a restore task that has ended. A worker
-/// that wakes up late would create it, and nobody would delete it.
+/// Fails with `Fenced` if `path` is for the staging volume of a restore task that has ended. A
+/// worker that wakes up late would create it, and nobody would delete it.
 pub(crate) fn refuse_late_staging(tx: &Tx<'_>, path: &str) -> Step<()> {
     let tag = path.rsplit('-').next().filter(|_| is_staging(path));
     if let Some(task) = tag.and_then(|tag| tag.parse().ok()).map(ServiceTaskId)

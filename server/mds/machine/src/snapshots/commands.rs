@@ -57,8 +57,8 @@ pub fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
 /// As [`create`].
 pub fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
     let sync = mirrors::last_sync(tx, new.volume)?;
-    // A snapshot of a secondary, and so its backup, has the date of its data. With today's date, the
-    // backups of a stalled mirror would look current, and would make the older backups expire.
+    // A snapshot of a secondary, and so its backup, has the date of its data. With today's date,
+    // the backups of a stalled mirror would look current, and would make the older backups expire.
     let as_of_unix_ms = mirrors::secondary_as_of_unix_ms(tx, new.volume)?;
     let now_unix_ms = as_of_unix_ms.map_or(new.now_unix_ms, |then| then.min(new.now_unix_ms));
     begin_on(tx, &NewSnapshot { now_unix_ms, ..*new }, sync.as_ref().map(|(_, row)| row))

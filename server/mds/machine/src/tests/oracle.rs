@@ -2,7 +2,7 @@
 //!
 //! Clients write through the placements that the machine gives them into copysets that know fences,
 //! minimum seqs and layer tasks, as chunkservers do. The oracle keeps the content of every volume
-//! and snapshot as a plain copy. Writers that lost their attach go on writing as long as the
+//! and snapshot as a plain copy. Writers that lost their attach continue writing as long as the
 //! copysets let them, and learn newer seqs from refusals. Checked after every step: each volume
 //! reads as the oracle says; each ready snapshot reads as it did when it became ready. At the end
 //! everything is deleted, and then no row and no data of any layer may be left.
@@ -465,7 +465,7 @@ impl World {
 
     fn confirm_group(&mut self, group: SnapshotGroupId, made: &[SnapshotInfo]) {
         while !self.bench.read(|tx| groups::bypassed_are_sealed(tx, group)) {
-            // A bypassed client goes on until it meets a seal.
+            // A bypassed client continues until it meets a seal.
             for info in made.iter().filter(|i| i.consistency == Consistency::Bypassed) {
                 if let Some(writer) = self.writers.remove(&info.volume) {
                     let writer = self.write(writer, 0);

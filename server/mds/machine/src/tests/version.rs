@@ -55,7 +55,7 @@ proptest! {
     fn metadata_knows_its_own_history_and_nothing_behind_its_end(
         before in events(12), lost in events(12), after in events(12),
     ) {
-        // Two copies of the same metadata: one goes on, the other is put back in its place later.
+        // Two copies of the same metadata: one continues, the other is put back in its place later.
         let mut original = TestMachine::with_pool(1);
         let mut restored = TestMachine::with_pool(1);
         for bench in [&mut original, &mut restored] {

@@ -12,7 +12,8 @@
 //!   with seq 0. So all descendants use the same copysets and find the copied-up pages. No copyset
 //!   is added later, so no seal, fence or deletion misses one (see [`layers`]).
 //! - Only clients that can read backups may attach, and neither the layer nor a descendant is
-//!   flattened. Otherwise a page that has not been copied up would read as the parent's, or as zeros.
+//!   flattened. Otherwise a page that has not been copied up would read as the parent's, or as
+//!   zeros.
 //! - The hydrator removes the row, idempotently, once the layer has every page that differs.
 //! - **A layer is complete only after its ancestors.** Its readers then need no backup at all.
 
@@ -47,8 +48,9 @@ pub enum Base<'a> {
 /// Creates a volume based on a backup.
 ///
 /// # Errors
-/// As for [`crate::volumes::lifecycle::create`], [`crate::snapshots::clones::clone_volume`] and [`put_below`]; `InvalidArgument` for
-/// a backup that is larger than the volume or smaller than the parent.
+/// As for [`crate::volumes::lifecycle::create`], [`crate::snapshots::clones::clone_volume`] and
+/// [`put_below`]; `InvalidArgument` for a backup that is larger than the volume or smaller than the
+/// parent.
 pub fn create(
     tx: &mut Tx<'_>,
     new: NewVolume<'_>,

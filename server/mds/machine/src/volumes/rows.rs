@@ -20,7 +20,7 @@ pub struct FormerKey {
     pub key: WrappedKey,
     /// By the trash clock.
     pub until_ms: u64,
-    /// It also stays while the volume keeps a mirror's round up to this snapshot.
+    /// It also stays while the volume keeps a mirror's sync up to this snapshot.
     pub last_sync: Option<VolumeSnapshotId>,
 }
 

@@ -93,8 +93,8 @@ pub enum TrashCommand {
     SetTime { path: String, hours: Option<u32> },
     /// Advances the trash clock, if it still shows `from_ms`.
     Tick { from_ms: u64, by_ms: u64 },
-    /// Deletes items permanently without being asked, and records that as events. Their time is over,
-    /// or they make room on `full_disk`. Does nothing if one of them may no longer go.
+    /// Deletes items permanently without being asked, and records that as events. Their time is
+    /// over, or they make room on `full_disk`. Does nothing if one of them may no longer go.
     Evict { items: TrashItems, full_disk: Option<ChunkserverId> },
 }
 

@@ -202,7 +202,8 @@ impl HealthFacts {
         }
     }
 
-    /// Whether some pages are unreadable on all replicas that answer, so that any other copy counts.
+    /// Whether some pages are unreadable on all replicas that answer, so that any other copy
+    /// counts.
     fn lacks_pages(&self) -> bool {
         !self.unreadable.lost.is_empty() || !self.unreadable.waiting.is_empty()
     }
@@ -240,8 +241,8 @@ impl HealthFacts {
     }
 
     /// Whether the cluster needs the data of a chunkserver. `hosted` is the number of copysets that
-    /// have a replica on it or are moving one there. A disk that was removed or declared lost is not
-    /// needed, because the cluster does not use its data again.
+    /// have a replica on it or are moving one there. A disk that was removed or declared lost is
+    /// not needed, because the cluster does not use its data again.
     pub fn check_erase(&self, id: ChunkserverId, hosted: usize) -> CheckEraseReply {
         let Some(disk) = self.disks.get(&id).filter(|disk| !disk.is_lost) else {
             return CheckEraseReply::default();

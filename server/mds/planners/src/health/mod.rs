@@ -168,20 +168,21 @@ pub struct CopysetFacts {
     pub is_being_salvaged: bool,
     pub failover: Option<FailoverRow>,
     /// Its pool has one replica and no volumes, so nobody is affected when it stops. An empty pool
-    /// with more replicas still counts, because it promises to be ready for volumes after a failure.
+    /// with more replicas still counts, because it promises to be ready for volumes after a
+    /// failure.
     pub is_unused: bool,
     /// Its pool has one replica, and an admin has accepted that.
     pub is_risk_accepted: bool,
 }
 
 impl CopysetFacts {
-    /// The member that goes on alone, if the copyset has failed over.
+    /// The member that continues alone, if the copyset has failed over.
     pub fn sole(&self) -> Option<&ReplicaRow> {
         let sole = self.failover?.sole?;
         self.members.iter().find(|member| member.replica == sole)
     }
 
-    /// Whether the MDS would let either member go on without the other.
+    /// Whether the MDS would let either member continue without the other.
     pub fn can_fail_over(&self) -> bool {
         self.wanted == PAIR as usize && self.members.len() == self.wanted && self.failover.is_none()
     }

@@ -260,7 +260,7 @@ impl HealthFacts {
         let name = format!("client \"{}\"", client.description);
         for (kind, is_moving, what) in [
             (ProblemKind::IoWaits, false, "has waited for"),
-            (ProblemKind::IoSlow, true, "goes on, but queues for"),
+            (ProblemKind::IoSlow, true, "continues, but queues for"),
         ] {
             let ios = || client.waiting.iter().filter(|io| io.is_moving == is_moving);
             let Some(seconds) = ios().map(|io| io.seconds).max() else { continue };

@@ -5,7 +5,8 @@
 //! whose state is unknown, make it no. So a script that restarts one host after the other waits
 //! long enough. One of two replicas may stop if the MDS will be there to fail over to the other.
 //!
-//! Each objection belongs to one [`StopCheck`], so that an operator can override it and keep the rest.
+//! Each objection belongs to one [`StopCheck`], so that an operator can override it and keep the
+//! rest.
 
 use super::problems::listed;
 use super::{
@@ -35,7 +36,8 @@ fn is_dependable(daemon: &DaemonFacts) -> bool {
 /// One reason not to stop some daemons.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Objection {
-    /// The check that has failed. `None` if an admin has accepted the risk, so it is only a warning.
+    /// The check that has failed. `None` if an admin has accepted the risk, so it is only a
+    /// warning.
     pub check: Option<StopCheck>,
     /// For people.
     pub text: String,

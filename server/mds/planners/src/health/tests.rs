@@ -219,7 +219,7 @@ fn a_slow_or_partly_hung_leader_hands_over_even_while_a_replica_is_down() {
 fn a_client_that_waits_outweighs_healthy_daemons() {
     let mut facts = healthy();
     facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9, is_moving: true }];
-    facts.assert_says(Severity::AtRisk, "IO of vm1 goes on, but queues for 9 s");
+    facts.assert_says(Severity::AtRisk, "IO of vm1 continues, but queues for 9 s");
     facts.clients[0].waiting[0].is_moving = false;
     facts.assert_says(Severity::Stalled, "IO of vm1 has waited for 9 s");
     facts.outdated_by = Some(ChunkserverId(1));

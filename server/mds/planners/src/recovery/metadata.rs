@@ -213,7 +213,7 @@ pub fn reconcile(
     }
     deleted_snapshots(tx, &known, &mut found)?;
     for task in service_tasks::commands::fail_restores(tx, now_unix_ms)? {
-        found.changes.push(format!("task {}: this restore does not go on", task.0));
+        found.changes.push(format!("task {}: this restore does not continue", task.0));
     }
     for (_, PeerRow { name, .. }) in tx.all()? {
         let advice = format!("pair again: ogee peer invite {name}");
@@ -230,7 +230,7 @@ pub fn reconcile(
     }
     unfinished_salvages(tx, facts, now_unix_ms, &mut found)?;
     nvme_exports(tx, &known, &mut found)?;
-    // The copy may not know of a failover, so no replica may go on alone on its word.
+    // The copy may not know of a failover, so no replica may continue alone on its word.
     for (id, _) in tx.all::<CopysetRow>()? {
         failover::forget_current(tx, id, now_unix_ms)?;
     }
@@ -347,8 +347,8 @@ fn chunkserver(
     skip(tx, Counter::Chunkserver, host.id.0.into())
 }
 
-/// Handles a pool of which no replica is left. It stays if it has volumes: all its replicas may have
-/// moved to disks that are silent, and that the copy does not know.
+/// Handles a pool of which no replica is left. It stays if it has volumes: all its replicas may
+/// have moved to disks that are silent, and that the copy does not know.
 fn removed_pool(
     tx: &mut Tx<'_>,
     id: PoolId,
@@ -698,7 +698,8 @@ fn finished_restores(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
             None => true,
         };
         if may_have_ended {
-            // Under its old name, the next restore would take it over, and no policy would cover it.
+            // Under its old name, the next restore would take it over, and no policy would cover
+            // it.
             let kept = name.clone() + &staging[name.len()..].replace("restoring", "recovered");
             if unless_refused(lifecycle::rename(tx, &staging, &kept, false))?.is_some() {
                 staging = kept;

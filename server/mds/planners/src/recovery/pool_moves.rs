@@ -1,6 +1,6 @@
 //! The moves between pools that were open when a copy of the metadata was made.
 //!
-//! Invariant: such a move never goes on, and its target is never deleted on a guess. The move may
+//! Invariant: such a move never continues, and its target is never deleted on a guess. The move may
 //! have ended since, and a guest may have written there.
 
 use super::metadata::{Layers, RecoveryFindings, give_path, path};
@@ -39,7 +39,7 @@ pub(super) fn settle(
                 format!("{kept}: do not delete it; it may have data that {name} has lost")
             } else {
                 format!(
-                    "{name}: its move does not go on; if it has all its data, delete the partial \
+                    "{name}: its move does not continue; if it has all its data, delete the partial \
                      copy: ogee volume rm {kept} --force --with-snapshots"
                 )
             });

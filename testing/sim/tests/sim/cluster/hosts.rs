@@ -56,8 +56,8 @@ pub(crate) struct Machine {
     pub(crate) frozen: bool,
     /// An injected failure may end its process.
     pub(crate) may_end: bool,
-    /// Its process may refuse to start or to go on, in this run and in later ones: its disk is not
-    /// what it should be.
+    /// Its process may refuse to start or to continue, in this run and in later ones: its disk is
+    /// not what it should be.
     pub(crate) may_refuse: bool,
     /// Why its process last ended, if it was allowed to.
     pub(crate) last_error: Option<String>,

@@ -20,7 +20,7 @@ pub(super) struct Group {
     /// The highest index that any replica has flushed.
     pub(super) flushed: u64,
     pub(super) installs: u32,
-    /// Says which replica could not go on from its installs.
+    /// Says which replica could not continue from its installs.
     pub(super) wasted_install: Option<String>,
     /// Term and index of the newest committed entry.
     committed: (u64, u64),

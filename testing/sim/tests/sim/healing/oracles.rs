@@ -1,9 +1,9 @@
 //! The two oracles, which judge a world after its faults have stopped.
 //!
-//! **Progress:** under the guest's load the copyset becomes whole in bounded time. Whole means three
-//! voters that have caught up, each with a good copy of every page on its disk. A model this small
-//! may get there by repeated copies, and a real volume would not. So the log must also take over
-//! after at most four installs in a row.
+//! **Progress:** under the guest's load the copyset becomes whole in bounded time. Whole means
+//! three voters that have caught up, each with a good copy of every page on its disk. A model this
+//! small may get there by repeated copies, and a real volume would not. So the log must also take
+//! over after at most four installs in a row.
 //!
 //! **No harm:** every page of the volume and its snapshots is readable and right, unless faults
 //! alone have destroyed it. The injector makes sure that they have not.

@@ -1,5 +1,5 @@
 //! The guests and the operator of a lazy world. They take random steps, one at a time, while
-//! prefetches, copy-ups, hydration, merges and flattens go on in the background. What must hold:
+//! prefetches, copy-ups, hydration, merges and flattens continue in the background. What must hold:
 //! - Every read returns the model's bytes.
 //! - Extents never call data a hole, nor a changed range unchanged.
 //! - The copy engine turns a copy of any snapshot into one of any other.
@@ -340,7 +340,7 @@ impl Script {
         Ok(())
     }
 
-    /// Has a layer hydrated. The guests may go on without hearing of its completion.
+    /// Has a layer hydrated. The guests may continue without hearing of its completion.
     async fn hydrate(&mut self) -> Result<()> {
         self.board.lock().to_hydrate.extend(self.lazy_layers.choose(&mut self.rng));
         if self.rng.random_bool(0.3) {

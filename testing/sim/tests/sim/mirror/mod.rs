@@ -1,7 +1,7 @@
 //! Two sites that mirror a VM with two disks, fail over and fail back.
 //!
-//! Each site is one MDS, one chunkserver and one or two workers. All suffer the usual faults, and the
-//! link between the sites breaks often. One host plays the guests (`guest.rs`) and both admins
+//! Each site is one MDS, one chunkserver and one or two workers. All suffer the usual faults, and
+//! the link between the sites breaks often. One host plays the guests (`guest.rs`) and both admins
 //! (`script.rs`). `timeline.rs` tells the history checker what a secondary may show.
 
 mod guest;

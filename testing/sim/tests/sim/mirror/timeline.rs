@@ -1,8 +1,8 @@
 //! Tells the history checker what a copy of the VM must be.
 //!
 //! A planned failover continues the same layer of the history, so a lost write is a violation. A
-//! rollback or a forced promotion forks a new one. What a secondary shows is a snapshot that was taken
-//! no earlier than its status claims.
+//! rollback or a forced promotion forks a new one. What a secondary shows is a snapshot that was
+//! taken no earlier than its status claims.
 
 use super::guest::{Content, Disks, SECTORS};
 use crate::cluster::Histories;

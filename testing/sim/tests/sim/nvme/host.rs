@@ -27,7 +27,7 @@ const LANE_SECTORS: u32 = HOST_SECTORS / 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
     Allowed,
-    /// The operator takes the disk away. The host does not know, and goes on trying.
+    /// The operator takes the disk away. The host does not know, and continues trying.
     Dismissed,
     Disconnected,
 }

@@ -91,7 +91,8 @@ impl Operator {
         m::NewNvmeHost { nqn, chap: self.has_chap }
     }
 
-    /// Lets a host connect. It does not wait for the gateways, which must not refuse it permanently.
+    /// Lets a host connect. It does not wait for the gateways, which must not refuse it
+    /// permanently.
     async fn connect(
         &mut self,
         export: &m::NvmeExport,

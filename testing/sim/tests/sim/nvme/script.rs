@@ -287,7 +287,7 @@ impl Script {
         self.heal_and_look().await
     }
 
-    /// A command must succeed although the owner, which goes on serving, hears nothing of it.
+    /// A command must succeed although the owner, which continues serving, hears nothing of it.
     async fn command_behind_the_owner(&mut self, owner: Host) -> Result<()> {
         self.strikes.part("command behind the owner", owner, &self.board.mds);
         Box::pin(self.operator.command()).await?;

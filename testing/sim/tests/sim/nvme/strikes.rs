@@ -10,9 +10,9 @@ use std::sync::Arc;
 /// What the hosts may expect while a fault lasts, if it is the only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outlook {
-    /// IO goes on, and the volume keeps its owner.
+    /// IO continues, and the volume keeps its owner.
     SameOwner,
-    /// IO goes on within seconds.
+    /// IO continues within seconds.
     Failover,
     /// IO may wait.
     Stall,

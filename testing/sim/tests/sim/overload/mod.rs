@@ -39,7 +39,8 @@ pub(crate) fn run(setup: Setup, name: Option<&str>) -> Result<()> {
     let (name, scenario) = SCENARIOS[index];
     let queue_ms = QUEUE_MS[round % QUEUE_MS.len()];
     println!("{name}, with queues of {queue_ms} ms");
-    // As in `ogee daemon host`. Each simulated process is another client, so it has its own connections.
+    // As in `ogee daemon host`. Each simulated process is another client, so it has its own
+    // connections.
     ogee_client::share_connections_on_this_thread();
     let mut testbed = Testbed::new(setup, queue_ms)?;
     scenario(&mut testbed)?;

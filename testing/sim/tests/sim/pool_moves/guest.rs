@@ -39,7 +39,7 @@ pub(super) async fn run(board: Arc<Board>, host: Host) -> Result<()> {
         let target = Target::Layer(info.lineage);
         let disk = Recorded { device, recorder: recorder.clone(), target, epoch: info.epoch.0 };
         let lane = |reads| lane(&board, holder, disk.for_thread(), reads);
-        // The last lane goes on while writes are held.
+        // The last lane continues while writes are held.
         tokio::try_join!(lane(0.3), lane(0.3), lane(1.0))?;
         drop(disk.device.detach().await);
     }

@@ -5,12 +5,12 @@
 //! | one machine dies, and after its catch-up the other | IO within 15 s, also on new volumes |
 //! | the sole copy dies, and the stale one returns | no guest is served |
 //! | the same, and the arbiter starts from an older image | the same |
-//! | a machine dies again while it catches up | guests go on within 15 s |
-//! | the link between the machines breaks | the guests of both go on |
-//! | a stale disk is replaced | its successor can go on alone |
+//! | a machine dies again while it catches up | guests continue within 15 s |
+//! | the link between the machines breaks | the guests of both continue |
+//! | a stale disk is replaced | its successor can continue alone |
 //! | a machine dies while replicas move | the pool becomes whole again |
 //! | deaths and cuts in any order | the same |
-//! | the survivor restarts | guests go on within 15 s |
+//! | the survivor restarts | guests continue within 15 s |
 //! | a machine dies while the pool grows to three replicas | the same |
 //!
 //! Half of the seeds add two rival writers, which also take snapshots.
@@ -117,7 +117,7 @@ fn death_during_catch_up(testbed: &mut Testbed, victim: usize) -> Result<()> {
         testbed.stop_machine(victim)?;
         return testbed.served_within(FAILOVER_MS);
     }
-    // The victim may go on only if the MDS has heard of its return.
+    // The victim may continue only if the MDS has heard of its return.
     testbed.stop_machine(1 - victim)?;
     testbed.pause(6_000..STALE_MS)
 }

@@ -303,7 +303,7 @@ fn a_restore_in_place_that_ended_after_the_copy_is_not_taken_for_litter() {
     assert!(unknown.contains("a.recovered: do not delete"), "{unknown}");
     assert!(unknown.contains("c.recovered-1f: do not delete"), "{unknown}");
     assert!(!unknown.contains("b.re"), "{unknown}");
-    assert!(found.changes.contains(&"task 1: this restore does not go on".to_owned()));
+    assert!(found.changes.contains(&"task 1: this restore does not continue".to_owned()));
 }
 
 /// The copy has them in the trash, and their time is over since. One was brought back and runs a
