@@ -5,7 +5,7 @@ use crate::output::{counted, elapsed_ms, joined, or_dash, table};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_cli_support::duration;
-use ogee_cli_support::fail::{ErrorContext, OrError};
+use ogee_cli_support::fail::ErrorContext;
 use ogee_common::clock;
 use ogee_dev::{DaemonSpec, DevCluster, Member, StopOutcome, StoppedDaemon, UpRequest};
 use ogee_reports::status::StatusView;

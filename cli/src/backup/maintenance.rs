@@ -245,7 +245,7 @@ fn prune_text(report: &PruneReport, is_dry_run: bool) -> String {
         let policies = table(&report.policies)
             .column("POLICY", |policy| &policy.policy)
             .column("KEEP", |policy| {
-                joined(policy.keep.iter().map(|&keep| keep_text(keep.into())), " and ")
+                joined(policy.keep.iter().map(|&keep| keep_text(keep)), " and ")
             })
             .column("EXPIRED", |policy| policy.removed)
             .column("KEPT", |policy| policy.kept);

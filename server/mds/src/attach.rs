@@ -169,7 +169,7 @@ impl Attaches {
         r: &mds::AttachVolumeRequest,
     ) -> Result<AttachWay> {
         let boot = r.boot_epoch.map(AttachEpoch);
-        let (volume, row) = self.core.read(|tx| attach::find(tx, &which))?;
+        let (volume, row) = self.core.read(|tx| attach::find(tx, which))?;
         if r.for_mirror {
             self.core.read(|tx| mirrors::require_running_sync(tx, volume, applicant.holder))?;
         }

@@ -46,7 +46,7 @@ pub(crate) async fn run(nodes: &MdsNodes, group: RaftGroup, dir: &Path) -> Resul
                 tracing::error!(target: "controlpath", %error, "read the rows of MDS nodes")
             }
         }
-        if let Some(addr) = core.nodes.outsider()
+        if let Some(addr) = core.nodes.unknown_node()
             && let ProbeResult::Met(reply) = core.nodes.callers.meet(addr, &core.nodes.own).await
         {
             core.nodes.hear(&reply);

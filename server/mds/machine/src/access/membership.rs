@@ -48,7 +48,7 @@ fn refuse_users(tx: &Tx<'_>, group: &str, removed: &BTreeSet<&String>) -> Step<(
     for (id, row) in rows.iter().filter(|(_, row)| row.hosts.contains(&assigned)) {
         let Some(volume) = tx.get::<VolumeRow>(id)? else { continue };
         for host in row.users(&volume).filter(|host| removed.contains(host)) {
-            if !host_groups::admits(tx, &row, host)? {
+            if !host_groups::admits(tx, row, host)? {
                 let path = namespace::path_of(tx, &volume)?;
                 return Err(CommandRefusal::HostInUse { host: host.clone(), path }.into());
             }
