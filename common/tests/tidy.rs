@@ -79,6 +79,71 @@ fn every_file_says_what_it_is() {
     report("files without module documentation", &bad);
 }
 
+/// Words of our former private vocabulary, each with the standard term that replaces it.
+const RETIRED_WORDS: &[(&str, &str)] = &[
+    ("standby", "secondary, passive, learner or incoming"),
+    ("tenure", "holder"),
+    ("upkeep", "maintenance"),
+    ("patience", "timeout"),
+    ("birth", "write index"),
+    ("precious", "retained"),
+    ("vouch", "confirm"),
+    ("census", "inventory"),
+    ("believe", "trust or assume"),
+    ("spoil", "corrupt or invalidate"),
+    ("rot", "corruption"),
+    ("sick", "unhealthy"),
+    ("thief", "attacker"),
+    ("stranger", "outsider"),
+    ("scene", "view"),
+    ("drill", "test restore"),
+    ("mend", "repair"),
+    ("sign of life", "heartbeat"),
+];
+
+/// The words of a text or of its identifiers, in lower case, with a space before and after each.
+fn words_of(text: &str) -> String {
+    let mut words = String::from(" ");
+    let mut previous = ' ';
+    for letter in text.chars() {
+        let is_boundary =
+            !letter.is_ascii_alphabetic() || (letter.is_uppercase() && previous.is_lowercase());
+        if is_boundary && !words.ends_with(' ') {
+            words.push(' ');
+        }
+        if letter.is_ascii_alphabetic() {
+            words.push(letter.to_ascii_lowercase());
+        }
+        previous = letter;
+    }
+    words + " "
+}
+
+#[test]
+fn retired_words_stay_out() {
+    assert_eq!(words_of("is_MirrorStandby2 OK"), " is mirror standby ok ");
+    let mut paths = vec![];
+    for extension in ["rs", "md", "proto", "py", "js", "sh", "yml", "yaml", "toml", "c", "pm"] {
+        files(&root(), extension, &mut paths);
+    }
+    // These name the old words on purpose, or quote other programs.
+    let exempt = ["CHANGELOG.md", "docs/STYLE.md", "common/tests", "findings", "console/vendor"];
+    paths.retain(|path| !exempt.iter().any(|it| path.starts_with(root().join(it))));
+    let mut bad = vec![];
+    for path in paths {
+        let words = words_of(&fs::read_to_string(&path).expect("UTF-8"));
+        let all: BTreeSet<&str> = words.split(' ').collect();
+        for (word, instead) in RETIRED_WORDS {
+            let forms = ["", "s", "es", "d", "ed", "ing"].map(|ending| format!("{word}{ending}"));
+            let is_phrase = word.contains(' ') && words.contains(word);
+            if is_phrase || forms.iter().any(|form| all.contains(&**form)) {
+                bad.push(format!("{}: say {instead} instead of {word}", path.display()));
+            }
+        }
+    }
+    report("see docs/STYLE.md", &bad);
+}
+
 #[test]
 fn third_party_engines_are_named_in_one_place() {
     let homes = [
