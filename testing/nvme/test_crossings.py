@@ -22,7 +22,7 @@ spare_hosts = itertools.count(31)
 
 def snapclone():
     tls = certify(Path.cwd(), "service:snapclone", "snapclone-tls")
-    return Daemon("daemon", "snapclone", command(f"daemon snapclone --config {SNAPCLONE_CONFIG} --tls-dir {tls}"))
+    return Daemon("snapclone", command(f"daemon snapclone --config {SNAPCLONE_CONFIG} --tls-dir {tls}"))
 
 
 @contextlib.contextmanager

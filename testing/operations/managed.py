@@ -104,4 +104,4 @@ def make_repository():
 
 
 def start_snapclone():
-    return Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
+    return Daemon("snapclone", command("daemon snapclone --config snapclone.toml"))

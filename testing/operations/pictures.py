@@ -20,7 +20,7 @@ def populate():
     url = f"file://{Path.cwd()}/backups"
     Path("snapclone.toml").write_text(f'repository = [{{ name = "main", url = "{url}" }}]')
     ogee(f"backup init --repo {url}")
-    Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
+    Daemon("snapclone", command("daemon snapclone --config snapclone.toml"))
     Path("image").write_bytes(os.urandom(4 << 20))
     ogee("image import image debian --format raw")
     ogee("volume resize debian --size 1G")

@@ -143,7 +143,7 @@ def start_snapclone():
     Path("snapclone.toml").write_text(f"""mds = {json.dumps(mds().split(","))}
         metrics = "{SNAPCLONE}"
         repository = [{{ name = "main", url = "file://{Path.cwd()}/backups" }}]\n""")
-    return Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
+    return Daemon("snapclone", command("daemon snapclone --config snapclone.toml"))
 
 
 def first_data(host):

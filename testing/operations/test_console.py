@@ -824,7 +824,7 @@ def start_console():
              ("tina", "operator", TENANT_TOKEN, "db")]
     Path("tokens").touch(0o600)
     Path("tokens").write_text("".join(" ".join(line) + "\n" for line in users))
-    console = Daemon("daemon", "console", command("daemon console --tokens tokens --repo-config snapclone.toml"))
+    console = Daemon("console", command("daemon console --tokens tokens --repo-config snapclone.toml"))
     wait_for("the console", lambda: listens(ADDRESS))
     return console
 
@@ -834,7 +834,7 @@ def start_snapclone():
         curve = {{ listen = "0.0.0.0:{CURVE_PORT}", trust_network = true }}
         repository = [{{ name = "main", url = "file://{Path.cwd()}/backups" }}]""")
     ogee(f"backup init --repo file://{Path.cwd()}/backups")
-    Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
+    Daemon("snapclone", command("daemon snapclone --config snapclone.toml"))
 
 
 def populate():

@@ -183,7 +183,7 @@ def new_site(bucket):
 
 
 def start_snapclone():
-    return Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
+    return Daemon("snapclone", command("daemon snapclone --config snapclone.toml"))
 
 
 def back_up(bucket, day):

@@ -83,7 +83,7 @@ def test_failed_backups_and_failing_targets_are_reported():
     wait_for("the problem of its pool", lambda: states(hook, "too-few-replicas"))
     operator = certify(Path.cwd(), "operator:bob", "operator")
     for line in ("ls", "test chat", "rm chat", "add mine --webhook-file url"):
-        assert attempt(f"--tls-dir {operator} notify {line}").returncode == 10
+        assert attempt(f"--tls-dir {operator} cluster notify {line}").returncode == 10
 
     begin_faults()
     check_mail_logins(hook.tls)
@@ -101,7 +101,7 @@ def test_failed_backups_and_failing_targets_are_reported():
     ogee("snapshot create vm1@gone")
     ogee("backup create vm1@gone --repo main --background")
     ogee("snapshot rm vm1@gone")
-    Daemon("daemon", "snapclone", command("daemon snapclone --config snapclone.toml"))
+    Daemon("snapclone", command("daemon snapclone --config snapclone.toml"))
     wait_for("mail about the backup", lambda: mailed("Backup of vm1 to main failed"))
     (failing,) = wait_for("status to name the target", lambda: problems("notify-failing"))
     wait_for("mail about the webhook", lambda: mailed("notifications to chat have failed"))

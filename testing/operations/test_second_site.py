@@ -38,7 +38,7 @@ class SiteHost(InstalledHost):
     def boot(self):
         self.start_mds()
         self.start_disk()
-        self.worker = self.start("daemon", "snapclone", "snapclone.toml --tls-dir /etc/ogee/tls/service")
+        self.worker = self.start("snapclone", "snapclone.toml --tls-dir /etc/ogee/tls/service")
 
     def power_off(self):
         super().power_off()
