@@ -43,7 +43,7 @@ pub(crate) struct CreateArgs {
     #[arg(long = "background")]
     detach: bool,
     #[command(flatten)]
-    repo: RepoArgs,
+    pub(super) repo: RepoArgs,
 }
 
 #[derive(Debug, Serialize)]

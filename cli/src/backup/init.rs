@@ -21,7 +21,7 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "BYTES", value_parser = block_size)]
     block_size: Option<u32>,
     #[command(flatten)]
-    repo: RepoArgs,
+    pub(super) repo: RepoArgs,
 }
 
 /// Fails if a repository already exists or the storage is unsuitable.

@@ -32,7 +32,7 @@ pub(crate) struct OneArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
-    one: OneArgs,
+    pub(super) one: OneArgs,
     /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
     #[arg(long = "background", conflicts_with = "as_of")]
     detach: bool,
@@ -52,7 +52,7 @@ pub(crate) struct LsArgs {
     #[arg(long, conflicts_with = "limit")]
     all: bool,
     #[command(flatten)]
-    repo: ReadArgs,
+    pub(super) repo: ReadArgs,
 }
 
 /// Lists the newest backups, oldest first.

@@ -34,7 +34,7 @@ pub(crate) struct RmArgs {
     #[arg(long, conflicts_with = "detach")]
     force: bool,
     #[command(flatten)]
-    repo: RepoArgs,
+    pub(super) repo: RepoArgs,
 }
 
 /// What decides that a backup may go.
@@ -107,7 +107,7 @@ pub(crate) struct PruneArgs {
     #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
-    repo: RepoArgs,
+    pub(super) repo: RepoArgs,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -120,7 +120,7 @@ pub(crate) struct GcArgs {
     #[command(flatten)]
     rules: RuleArgs,
     #[command(flatten)]
-    repo: RepoArgs,
+    pub(super) repo: RepoArgs,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -132,7 +132,7 @@ pub(crate) struct LockArgs {
     #[command(flatten)]
     rules: RuleArgs,
     #[command(flatten)]
-    repo: RepoArgs,
+    pub(super) repo: RepoArgs,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -144,7 +144,7 @@ pub(crate) struct RewindArgs {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    repo: RepoArgs,
+    pub(super) repo: RepoArgs,
 }
 
 /// Runs `backup rm`. A damaged backup must be named by its full id. Asks the cluster whether a

@@ -115,7 +115,32 @@ pub(crate) enum BackupCommand {
     Profile(profile::ProfileCommand),
 }
 
-pub(crate) async fn run(context: &Context, command: BackupCommand) -> Result<()> {
+impl BackupCommand {
+    fn repo_args(&mut self) -> &mut repo_args::RepoArgs {
+        match self {
+            Self::Init(args) => &mut args.repo,
+            Self::Create(args) => &mut args.repo,
+            Self::Restore(args) => &mut args.repo.present,
+            Self::Site(repo) | Self::Profile(profile::ProfileCommand::Record { repo, .. }) => repo,
+            Self::Ls(args) => &mut args.repo.present,
+            Self::Show(args) | Self::Profile(profile::ProfileCommand::Show(args)) => {
+                &mut args.repo.present
+            }
+            Self::Verify(args) => &mut args.one.repo.present,
+            Self::Export(args) => &mut args.repo.present,
+            Self::Serve(args) => &mut args.repo.present,
+            Self::Test(args) => &mut args.repo.present,
+            Self::Rm(args) => &mut args.repo,
+            Self::Prune(args) => &mut args.repo,
+            Self::Gc(args) => &mut args.repo,
+            Self::Lock(args) => &mut args.repo,
+            Self::Rewind(args) => &mut args.repo,
+        }
+    }
+}
+
+pub(crate) async fn run(context: &Context, mut command: BackupCommand) -> Result<()> {
+    command.repo_args().apply_default(context).await?;
     match command {
         BackupCommand::Init(args) => init::run(context, &args).await,
         BackupCommand::Create(args) => create::run(context, args).await,

@@ -28,7 +28,7 @@ pub(crate) struct BackupExportArgs {
     #[command(flatten)]
     image: ImageArgs,
     #[command(flatten)]
-    repo: ReadArgs,
+    pub(super) repo: ReadArgs,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -50,7 +50,7 @@ pub(crate) struct BackupServeArgs {
     #[command(flatten)]
     tls: NbdTlsArgs,
     #[command(flatten)]
-    repo: ReadArgs,
+    pub(super) repo: ReadArgs,
 }
 
 pub(super) async fn export(context: &Context, args: &BackupExportArgs) -> Result<()> {

@@ -22,7 +22,9 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RepoArgs {
     /// A name from ogee repo ls or --repo-config; or file:///folder or s3://bucket/prefix
+    /// [default: the cluster's only repository]
     #[arg(long, env = "OGEE_REPO", value_name = "URL|NAME", help_heading = "Repository")]
+    #[arg(default_value = "", hide_default_value = true)]
     pub repo: String,
     /// Key file of an encrypted repository: 64 hexadecimal digits, as from openssl rand -hex 32
     #[arg(long, env = "OGEE_REPO_KEY_FILE", value_name = "FILE", help_heading = "Repository")]
@@ -52,7 +54,7 @@ pub(crate) struct RepoArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReadArgs {
     #[command(flatten)]
-    present: RepoArgs,
+    pub(super) present: RepoArgs,
     /// Read the repository as it was then, by the storage's clock: 2026-03-01T12:00Z, or "2d ago".
     /// Only a versioned bucket brings back what was overwritten or deleted since
     #[arg(long, value_name = "TIME", value_parser = past_time, help_heading = "Repository")]
@@ -94,6 +96,28 @@ pub(crate) fn past_time(text: &str) -> std::result::Result<u64, &'static str> {
 }
 
 impl RepoArgs {
+    /// Chooses the cluster's only repository if the user has named none.
+    pub(super) async fn apply_default(&mut self, context: &Context) -> Result<()> {
+        if !self.repo.is_empty() {
+            return Ok(());
+        }
+        let mut names = vec![];
+        if context.names_cluster() {
+            let listed = crate::repo::list(&context.mds()?).await?;
+            names.extend(listed.into_iter().map(|repository| repository.name));
+        }
+        match &names[..] {
+            [only] => self.repo.clone_from(only),
+            [] => {
+                return Err(fail::usage(
+                    "give --repo URL, or add a repository: ogee repo add --help",
+                ));
+            }
+            _ => return Err(fail::usage(format!("give --repo with one of: {}", names.join(", ")))),
+        }
+        Ok(())
+    }
+
     pub(crate) async fn open(&self, context: &Context) -> Result<Repository> {
         self.location(context).await?.open().await.map_err(|e| self.not_opened(e))
     }

@@ -53,7 +53,7 @@ pub(crate) struct TestRestoreArgs {
     boot: BootArgs,
     /// The repository's name or URL
     #[command(flatten)]
-    repo: ReadArgs,
+    pub(super) repo: ReadArgs,
 }
 
 /// The fields about the backup stay empty if the test restore fails before it finds one.

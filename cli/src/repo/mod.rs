@@ -114,7 +114,7 @@ pub(crate) async fn run(context: &Context, command: RepoCommand) -> Result<()> {
     }
 }
 
-async fn list(mds: &Mds) -> Result<Vec<m::ListedRepository>> {
+pub(crate) async fn list(mds: &Mds) -> Result<Vec<m::ListedRepository>> {
     Ok(mds.list_repositories().await.context("list repositories")?.repositories)
 }
 

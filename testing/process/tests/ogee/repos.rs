@@ -106,6 +106,7 @@ fn two_commands_set_up_backups_and_the_saved_file_restores_a_lost_site() {
     ogee(&old, &format!("{policy} main"));
     wait_for_hosts(&old, &["ok"; 3]);
     ogee(&old, "policy run nightly");
+    assert_eq!(ogee(&old, "backup ls"), ogee(&old, "backup ls --repo main"));
     ogee(&old, "backup site --repo main");
 
     let file = fs::read_to_string(&saved).expect("saved");
