@@ -18,6 +18,9 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("rename", &["mv"]),
     ("resize", &["grow", "extend"]),
     ("rollback", &["revert", "restore"]),
+    ("restore", &["recover", "undelete"]),
+    ("up", &["start"]),
+    ("down", &["stop"]),
     ("verify", &["check"]),
     ("volume", &["vol", "volumes"]),
     ("snapshot", &["snap", "snapshots"]),
@@ -140,7 +143,8 @@ impl<'a> Unknown<'a> {
     /// The verb as Ogee spells it.
     fn verb(&self) -> &str {
         let is_synonym = |(name, synonyms): &&(&str, &[&str])| {
-            !["add", "rollback"].contains(name) && synonyms.contains(&&*self.word)
+            !["add", "rollback", "restore", "up", "down"].contains(name)
+                && synonyms.contains(&&*self.word)
         };
         SYNONYMS.iter().find(is_synonym).map_or(&self.word, |(name, _)| name)
     }
@@ -181,6 +185,8 @@ impl<'a> Unknown<'a> {
             let mut found = vec![];
             named(top, "", [self.verb(), singular], &mut found);
             found.sort_by_key(|path| (!path.starts_with("volume"), path.matches(' ').count()));
+            // `ogee rm x` most likely means a volume, so do not also propose disks and pools.
+            found.truncate(if is_risky { 1 } else { usize::MAX });
             if !found.is_empty() {
                 return found;
             }
@@ -222,6 +228,8 @@ mod tests {
             "ogee volume list",
             "ogee vol create a -s 1G",
             "ogee volume info a",
+            "ogee dev stop",
+            "ogee trash recover a",
             "ogee volume delete a",
             "ogee volume copy a b",
             "ogee volume snapshot create a@s",
@@ -266,6 +274,7 @@ mod tests {
         ] {
             assert!(hint(line).contains("--help") && !hint(line).contains("try"), "{}", hint(line));
         }
+        assert!(hint("ogee rm a").ends_with("try: ogee volume rm"), "{}", hint("ogee rm a"));
         assert!(!hint("ogee volume rm a --forc").contains("--force"));
         assert!(hint("ogee volume create a --siz 1G").contains("'--size'"));
     }
