@@ -117,7 +117,9 @@ fn text(task: &TaskView) -> String {
     let state = state(task);
     let owner = if task.owner.is_empty() { "-" } else { &task.owner };
     let taken = counted(task.takes, "time");
-    let [done, total] = [task.done_bytes, task.total_bytes].map(ByteLen);
+    // A worker does not report its progress again when it finishes.
+    let done_bytes = if task.state == TaskState::Done { task.total_bytes } else { task.done_bytes };
+    let [done, total] = [done_bytes, task.total_bytes].map(ByteLen);
     let [created, started, ended] =
         [task.created_unix_ms, task.started_unix_ms, task.ended_unix_ms].map(date);
     format!(
