@@ -25,7 +25,7 @@
 //!
 //! The table must not check the ancestry that a reader supplies. After a flatten, a reader may keep
 //! using the old ancestry, whose layers may be merged or deleted by then (`super::compaction`). In
-//! all other cases the MDS deletes a child before its parents (`ogee_mds_machine::tasks`).
+//! all other cases the MDS deletes a child before its parents (`ogee_mds_machine::layers::tasks`).
 //!
 //! An attached client is its layer's only writer and always reads the newest content, whichever seq
 //! it sends.

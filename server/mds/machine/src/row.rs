@@ -32,7 +32,7 @@ pub struct AppliedRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Counter {
-    /// [`DirectoryId`]; the root took 1.
+    /// [`ogee_common::id::DirectoryId`]; the root took 1.
     Directory = 1,
     Volume = 2,
     Layer = 3,

@@ -1,9 +1,9 @@
 //! Chunkserver registration, and identity checks on heartbeats.
 //!
 //! [`crate::memory::claims`] decides which process may hold an identity;
-//! [`ogee_mds_machine::identity`] tracks its disk's high-water mark. If a process does not hold the
-//! identity, the MDS sends it no orders, ignores its reports, and gives its address to no other
-//! chunkserver.
+//! [`ogee_mds_machine::chunkservers::identity`] tracks its disk's high-water mark. If a process
+//! does not hold the identity, the MDS sends it no orders, ignores its reports, and gives its
+//! address to no other chunkserver.
 
 use crate::call::error::{CallError, Result};
 use crate::call::names;

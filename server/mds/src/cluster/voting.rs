@@ -1,9 +1,9 @@
 //! MDS membership: which nodes exist, which vote, and which were removed.
 //!
-//! The rows (`ogee_mds_machine::nodes`) define the membership. On the leader, [`run`] reconciles
-//! the Raft group with them, one step at a time. Invariants: a number belongs to one data directory
-//! (INV: a wiped node cannot vote under its old number). A removed node serves until it has left
-//! the group, and then exits.
+//! The rows (`ogee_mds_machine::cluster::nodes`) define the membership. On the leader, [`run`]
+//! reconciles the Raft group with them, one step at a time. Invariants: a number belongs to one
+//! data directory (INV: a wiped node cannot vote under its old number). A removed node serves until
+//! it has left the group, and then exits.
 
 use super::mds_nodes::MdsNodes;
 use super::older_nodes::OlderNodeCheck;

@@ -1,4 +1,5 @@
-//! The leader's side of [`ogee_mds_machine::version`]: checks that the metadata is current.
+//! The leader's side of [`ogee_mds_machine::cluster::version`]: checks that the metadata is
+//! current.
 //!
 //! ```text
 //!   a node leads ──> BeginLead ──> chunkservers report what they have seen ──> a majority knows nothing newer: it answers

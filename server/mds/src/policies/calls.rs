@@ -1,7 +1,7 @@
 //! Calls about policies, and the leader job that begins the runs that are due.
 //!
 //! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
-//! machine begins one for each timer ([`ogee_mds_machine::runs`]).
+//! machine begins one for each timer ([`ogee_mds_machine::policies::runs`]).
 
 use super::losses::Losses;
 use super::selection::{Candidate, Grouping, Selectors};

@@ -8,7 +8,7 @@
 //!   a quiesce broke, or a volume changed, before the end ──────────> release ─> DropGroup, retry
 //! ```
 //!
-//! [`ogee_mds_machine::groups`] explains why the group snapshot is exact. Invariants:
+//! [`ogee_mds_machine::snapshots::groups`] explains why the group snapshot is exact. Invariants:
 //! - Quiesces last until the commit and, if a client was bypassed, until its seal is done. The
 //!   group is confirmed only if no quiesce broke before then. All clients are released, even on
 //!   failure.

@@ -1,7 +1,7 @@
 //! Calls about the trash, and the leader task that empties it.
 //!
 //! A wall clock can be wrong, and a purge is final. So items expire by the trash clock of
-//! [`ogee_mds_machine::trash`], and dates are only for display.
+//! [`ogee_mds_machine::volumes::trash`], and dates are only for display.
 
 use super::early_purge::{EarlyPurge, FullDisks};
 use super::namespace::Volumes;

@@ -3,7 +3,7 @@
 //!
 //! Invariants: a parent is a ready snapshot, so it never changes under its children; a rollback
 //! keeps every visible snapshot and only moves the volume's head; no layer has more than
-//! [`ANCESTRY_DEPTH_MAX`] ancestors.
+//! [`ogee_common::limits::ANCESTRY_DEPTH_MAX`] ancestors.
 
 use crate::attach::taking;
 use crate::layers::gc;

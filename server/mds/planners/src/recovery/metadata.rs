@@ -6,7 +6,7 @@
 //!
 //! Invariants, however much is missing:
 //! - No id is reused: every counter is raised far above any reported value.
-//! - No seq is reused: the next attach or snapshot calls [`layers::skip_lost_seqs`].
+//! - No seq is reused: the next attach or snapshot calls [`layers::gc::skip_lost_seqs`].
 //! - No attached client shares its epoch with a later client.
 //! - These three hold even if an earlier recovery began with the same copy, and nothing that it
 //!   issued has left a trace: each recovery since the copy adds to the skipped range.
