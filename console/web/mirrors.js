@@ -77,7 +77,7 @@ function changes(mirrors) {
     <//>`;
 }
 
-function round({ done_bytes: done, total_bytes: total, last_sync: last }) {
+function sync({ done_bytes: done, total_bytes: total, last_sync: last }) {
   if (!total) return last ? `sent ${bytes(last.wire_bytes)}` : "–";
   return html`<${Bar} value=${done} max=${total} label="${Math.floor((100 * done) / total)} %" />`;
 }

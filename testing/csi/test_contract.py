@@ -302,7 +302,7 @@ def test_an_interrupted_format_starts_again_and_a_larger_clone_mounts_beside_its
     # The format is far from its end when we see the marker.
     ogee(f"volume set {by_id(use.volume)} --write-iops 1")
     refused("DEADLINE_EXCEEDED", use.stage, timeout=1)
-    wait_for("the marker", lambda: first_bytes(use.volume) == "ogee daemon csi", pause=0.25)
+    wait_for("the marker", lambda: first_bytes(use.volume) == "ogee csi", pause=0.25)
     refused("ABORTED", use.unstage)
     kill(n1, n1.pid)
     ogee(f"volume set {by_id(use.volume)} --write-iops none")

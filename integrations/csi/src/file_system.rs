@@ -25,7 +25,7 @@ use tonic::Status;
 pub(crate) const PAGE: usize = 4096;
 const PIECE: usize = 256 << 10;
 /// Zeros follow, to the end of the page.
-const MARKER: &[u8] = b"ogee daemon csi: this volume is being formatted, and holds no data\n";
+const MARKER: &[u8] = b"ogee csi: this volume is being formatted, and holds no data\n";
 /// A local file cannot be as large as a volume. The file system grows when it is mounted.
 const IMAGE_BYTES_MAX: u64 = 8 << 40;
 
