@@ -53,8 +53,8 @@ RULES = [
     Rule("system-long", "vm", "migrate_nbd::.*"),
     Rule("system-long", "vm", "mapped_device::.*"),
     Rule("system-long", "process", "operator::injected_bugs_are_found"),
-    Rule("two-hosts", "vm", "two_hosts::test_restore_.*"),
-    Rule("pool-moves", "vm", "pool_moves::test_restore_.*"),
+    Rule("two-hosts", "vm", "two_hosts::trial_.*"),
+    Rule("pool-moves", "vm", "pool_moves::trial_.*"),
     Rule("postgres", "postgres", ".*"),
 ]
 
