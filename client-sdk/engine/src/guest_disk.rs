@@ -1,12 +1,12 @@
 //! The device behind every socket of the host's daemon: a volume whose attach may come later.
 //!
-//! The destination of a migration begins in *incoming disk*. It opens the volume read-only, which
+//! The destination of a migration begins as *incoming*. It opens the volume read-only, which
 //! disturbs nobody, and later uses the same connections for writing.
 //!
 //! ```text
 //!             a migrated guest runs; a guest waits for a source that is gone;
 //!             the source has detached, and a hypervisor is here
-//!   Incoming disk ────────────────────────────────────────────────────► Attached
+//!   Incoming ───────────────────────────────────────────────────► Attached
 //!      ├── the migration's record is gone ──────────────────────► Refused
 //!      └── `leave` ─────────────────────────────────────────────► Left
 //! ```
@@ -15,7 +15,7 @@
 //! - The device never opens or steals a volume. It only asks for what the MDS keeps for its holder.
 //!   So a request is safe to repeat or to cancel, and a disk that was fenced stays so.
 //! - No write is sent before the grant, so the fence (`attachment/fence.rs`) covers them all.
-//! - No fence covers a read in incoming disk, so the MDS confirms afterwards that the record
+//! - No fence covers a read of an incoming disk, so the MDS confirms afterwards that the record
 //!   exists.
 //! - An attached disk returns the volume's own futures, and takes no lock.
 
@@ -117,7 +117,7 @@ impl GuestDisk {
 
     /// Keeps the record of [`Volume::begin_migration`] alive, and takes over when the time has
     /// come. `is_used` says whether a hypervisor has the disk open; it must not block. Does nothing
-    /// unless the disk is in incoming disk.
+    /// unless the disk is incoming.
     pub fn follow_migration(&self, is_used: Box<dyn Fn() -> bool + Send + Sync>) {
         let Some(incoming) = self.waiting() else { return };
         self.spawn(async move {
@@ -144,12 +144,12 @@ impl GuestDisk {
         });
     }
 
-    /// The attach with which the disk began. It is read-only if that was in incoming disk.
+    /// The attach with which the disk began. It is read-only if the disk began as incoming.
     pub fn first_attach(&self) -> &Volume {
         &self.first
     }
 
-    /// The volume, unless the disk is in incoming disk or has never got it.
+    /// The volume, unless the disk is incoming or has never got it.
     pub fn attached(&self) -> Option<Volume> {
         let Some(incoming) = &self.incoming else { return Some(self.first.clone()) };
         match &incoming.state.borrow().end {
@@ -158,7 +158,7 @@ impl GuestDisk {
         }
     }
 
-    /// Like [`Self::attached`], but waits for the end of the incoming disk.
+    /// Like [`Self::attached`], but waits for the disk to stop being incoming.
     pub async fn decided(&self) -> Option<Volume> {
         if let Some(incoming) = &self.incoming {
             incoming.until(|state| state.end.is_some()).await;

@@ -1,10 +1,10 @@
 //! The task of one export. It attaches the volume while the MDS names this process as its owner.
 //!
 //! ```text
-//!            an ownership period                 anchored            fenced
-//!  passive gateway ───────────► attaching ──────────────► active ────────► ended
+//!            appointed                anchored            fenced
+//!  passive ───────────► attaching ──────────────► active ────────► ended
 //!     ▲                     │                       │                │
-//!     └─────────────────────┴───────────────────────┴────────────────┘  the spec's ownership period changes
+//!     └─────────────────────┴───────────────────────┴────────────────┘  the holder changes
 //! ```
 //!
 //! Invariants: an ownership period serves one attach, and is never used again. A snapshot has no

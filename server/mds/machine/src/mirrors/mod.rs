@@ -5,7 +5,7 @@
 //!   ordinary ───────────────────> primary <─────────> demoted
 //!                                    ^    Promote        │
 //!                                    │ Promote           │ a sync from the peer
-//!   (none) ─────────────────────> secondary <──────────────┘
+//!   (none) ────────────────────> secondary <─────────────┘
 //!            a sync from the peer
 //! ```
 //!
