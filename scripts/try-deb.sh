@@ -127,8 +127,8 @@ try_services() {
 		url = "file:///var/lib/ogee-service/backup"
 	END
 	type_in 1 "systemctl restart ogee-snapclone"
-	type_in 1 "ogee backup init --repo main --detach && ogee task watch 1"
-	type_in 1 "ogee backup create golden@v1 --repo main --detach && ogee task watch 2"
+	type_in 1 "ogee backup init --repo main --background && ogee task watch 1"
+	type_in 1 "ogee backup create golden@v1 --repo main --background && ogee task watch 2"
 	say "other users have no access"
 	! in_host 1 runuser -u nobody -- ogee volume ls || die "nobody is let in"
 	! in_host 1 runuser -u ogee-host -- ogee volume rm golden || die "a hypervisor deletes"

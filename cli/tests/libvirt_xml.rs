@@ -19,7 +19,7 @@ fn ogee() -> Command {
 
 fn xml(args: &[&str]) -> Output {
     let socket = (!args.contains(&"--socket")).then_some("--socket=/run/ogee/vm1.sock");
-    ogee().arg("libvirt-xml").args(args).args(socket).output().expect("ogee runs")
+    ogee().args(["volume", "libvirt-xml"]).args(args).args(socket).output().expect("ogee runs")
 }
 
 fn printed(args: &[&str]) -> String {
@@ -52,9 +52,18 @@ const DISK: &str = "\
 fn libvirt_xml_is_printed_without_a_cluster() {
     let both = printed(&["vm1"]);
     assert!(both.contains(MEMORY) && both.ends_with(DISK) && both.lines().count() == 13, "{both}");
-    assert_eq!(printed(&["vm1", "--device"]), DISK);
+    assert_eq!(printed(&["vm1", "--disk-only"]), DISK);
     let second = printed(&[
-        "a/b@s", "--socket", "/x/y", "--device", "--target", "vdb", "--queues", "2", "--boot", "3",
+        "a/b@s",
+        "--socket",
+        "/x/y",
+        "--disk-only",
+        "--target",
+        "vdb",
+        "--queues",
+        "2",
+        "--boot-order",
+        "3",
     ]);
     for part in ["queues='2'", "path='/x/y'", "dev='vdb'", "  <boot order='3'/>\n</disk>"] {
         assert!(second.contains(part), "{part}: {second}");
@@ -87,7 +96,7 @@ fn libvirt_xml_is_printed_without_a_cluster() {
 
 #[test]
 fn hostile_names_are_escaped_or_refused_in_one_line() {
-    let hostile = printed(&["a", "--device", "--socket", "/x/'/><evil a=\"&\n--><b"]);
+    let hostile = printed(&["a", "--disk-only", "--socket", "/x/'/><evil a=\"&\n--><b"]);
     assert!(
         hostile.contains("path='/x/&apos;/&gt;&lt;evil a=&quot;&amp;&#10;--&gt;&lt;b'>"),
         "{hostile}"
@@ -95,7 +104,7 @@ fn hostile_names_are_escaped_or_refused_in_one_line() {
     let named = printed(&["a", "--domain", "--name", "<x>&'"]);
     assert!(named.contains("<name>&lt;x&gt;&amp;&apos;</name>"), "{named}");
     assert!(
-        printed(&["a", "--device", "--socket", "s"]).contains("path='/"),
+        printed(&["a", "--disk-only", "--socket", "s"]).contains("path='/"),
         "libvirt has another working directory"
     );
 
@@ -111,7 +120,7 @@ fn hostile_names_are_escaped_or_refused_in_one_line() {
     let long = format!("/{}", "x".repeat(107));
     assert!(refused(&xml(&["a", "--socket", &long])).contains("the maximum is 107"));
     let bytes = ogee()
-        .args(["libvirt-xml", "a", "--socket"])
+        .args(["volume", "libvirt-xml", "a", "--socket"])
         .arg(OsStr::from_bytes(b"/x/\xff"))
         .output()
         .expect("ogee runs");

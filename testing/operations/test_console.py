@@ -841,8 +841,8 @@ def populate():
     """Makes a few volumes, and a backup that takes much longer than this test."""
     Path("image").write_bytes(os.urandom(16 << 20))
     for line in """image import image debian --format raw
-        volume resize debian --size 1G; snapshot create debian@v1; clone debian@v1 web1
-        clone debian@v1 web2; snapshot create web1@monday; volume set web1 --iops 5
+        volume resize debian --size 1G; snapshot create debian@v1; volume clone debian@v1 web1
+        volume clone debian@v1 web2; snapshot create web1@monday; volume set web1 --iops 5
         volume create db/data --size 2G
         backup create debian --repo main --bandwidth 8K --background""".replace("\n", ";").split(";"):
         ogee(line)

@@ -37,13 +37,17 @@ pub fn pair_as(
     let invited =
         wait::for_value("the worker of east", || Ok(east.json(&invite).ok().filter(names_worker)))?;
     let token = invited["token"].as_str().context("a token")?;
-    mirror(west, &format!("peer add {east_name} {token} --timeout {}", WATCHDOG.as_secs()))
-        .map(drop)
+    ogee(west, &format!("peer add {east_name} {token} --timeout {}", WATCHDOG.as_secs())).map(drop)
+}
+
+/// Runs `ogee` with these words, and returns its JSON.
+pub fn ogee(cluster: &Cluster, words: &str) -> Result<Value> {
+    cluster.json(&Vec::from_iter(words.split(' ')))
 }
 
 /// Runs `ogee mirror` with these words, and returns its JSON.
 pub fn mirror(cluster: &Cluster, words: &str) -> Result<Value> {
-    cluster.json(&Vec::from_iter(["mirror"].into_iter().chain(words.split(' '))))
+    ogee(cluster, &format!("mirror {words}"))
 }
 
 /// Waits until there are `count` mirrors at or below `path`, and `field` is `word` in all of them.

@@ -59,7 +59,7 @@ fn errors_are_json_when_asked_for() {
 
 #[test]
 fn help_and_version_are_on_standard_output() {
-    for args in [&["--help"][..], &["--version"], &["dev", "up", "--help"], &["help", "clone"]] {
+    for args in [&["--help"][..], &["--version"], &["dev", "up", "--help"], &["help", "volume"]] {
         let done = run(args);
         assert!(
             done.status.success() && done.stderr.is_empty() && !done.stdout.is_empty(),

@@ -27,10 +27,10 @@ fn backups_open_without_a_cluster() {
     let path = |name| cluster.path(name).display().to_string();
 
     for name in ["out.raw", "out.qcow2", "out.vmdk"] {
-        run(ogee(&["image", "export", "vm1", name]), "export").expect("exported");
+        run(ogee(&["export", "vm1", name]), "export").expect("exported");
         qemu_img(&["compare", &path("disk.raw"), &path(name)]);
     }
-    assert!(ogee(&["image", "export", "vm1", "-"]).output().expect("ran").stdout == image);
+    assert!(ogee(&["export", "vm1", "-"]).output().expect("ran").stdout == image);
 
     let socket = path("vm1.nbd");
     let mut serve = ogee(&["serve", "vm1", "--socket", &socket]);

@@ -182,7 +182,10 @@ async fn every_request_of_every_role_needs_its_ticket() -> Result<()> {
         &cluster,
         "tenant create own; volume create golden --size 8M; volume create foreign --size 8M",
     )?;
-    run(&cluster, "snapshot create golden@v1; snapshot share golden@v1; clone golden@v1 own/v")?;
+    run(
+        &cluster,
+        "snapshot create golden@v1; snapshot share golden@v1; volume clone golden@v1 own/v",
+    )?;
     let admin = Member::new(&cluster, cluster.path("cluster/tls/admin"))?;
     let addr = first_chunkserver(&cluster)?;
     for (who, expected) in [
@@ -239,7 +242,10 @@ async fn volumes_share_a_connection_with_a_ticket_each() -> Result<()> {
     let cluster = Cluster::start("shared-connection", 3, 1)?;
     let host = Member::join(&cluster, "host hv1 --all-volumes")?;
     // The clone's chunk lies in the same copyset, so both volumes talk to one leader.
-    run(&cluster, "volume create a --size 8M; bench a --prefill --runtime 1; clone a b")?;
+    run(
+        &cluster,
+        "volume create a --size 8M; volume bench a --prefill --runtime 1; volume clone a b",
+    )?;
     ogee_client::share_connections_on_this_thread();
     let a = host.open("a").await?.for_thread();
     // The second round has the same layer with another epoch.

@@ -25,7 +25,7 @@ fn a_deleted_template_serves_its_clone_and_is_freed_by_a_flatten() -> Result<()>
     }
     import(&cluster, "tpl", 4 << 20)?;
     let content = cluster.checksum("tpl")?;
-    run(&cluster, "snapshot create tpl@v1; clone tpl@v1 k; snapshot create k@s tpl@s")?;
+    run(&cluster, "snapshot create tpl@v1; volume clone tpl@v1 k; snapshot create k@s tpl@s")?;
     run(&cluster, "volume resize k +1G; volume resize tpl --size +512B")?;
     let said = run(&cluster, "snapshot rollback k@s --whole-group")?;
     assert_eq!(cluster.checksum("tpl")?, content);
@@ -77,7 +77,7 @@ fn a_size_that_ends_within_a_page_survives_every_kind_of_copy() -> Result<()> {
         };
         run(
             &cluster,
-            &format!("backup create {v} --repo main {known}; restore {v} {v}1 --repo {url}"),
+            &format!("backup create {v} --repo main {known}; backup restore {v} {v}1 --repo {url}"),
         )?;
         run(&cluster, &format!("backup restore {v} {v}2 --lazy --repo {url} {known}"))?;
         run(
@@ -101,7 +101,10 @@ fn a_size_that_ends_within_a_page_survives_every_kind_of_copy() -> Result<()> {
             &cluster,
             &format!("volume clone {v} {v}5 --size {}B; volume resize {v} +4608B", image.len()),
         )?;
-        run(&cluster, &format!("backup create {v} --repo {url}; restore {v} {v}6 --repo {url}"))?;
+        run(
+            &cluster,
+            &format!("backup create {v} --repo {url}; backup restore {v} {v}6 --repo {url}"),
+        )?;
         for copy in 4..=6 {
             ensure!(content(&format!("{v}{copy}"))? == image, "{v}{copy} differs");
         }

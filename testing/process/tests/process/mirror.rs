@@ -6,7 +6,7 @@ use ogee_sdk::blocking::Client;
 use ogee_sdk::{Access, Config};
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::sites::{mirror, pair, pair_as, start_worker, wait_for};
+use ogee_testkit::sites::{mirror, ogee, pair, pair_as, start_worker, wait_for};
 use ogee_testkit::vhost::VhostBackend;
 
 const DISKS: [&str; 2] = ["prod/data", "prod/root"];
@@ -89,7 +89,7 @@ fn a_vm_fails_over_in_the_middle_of_a_sync_and_comes_back_after_a_split_brain() 
     boots(&east_host, &xml)?;
     write(&east, 1)?;
     pair(&east, &west)?;
-    mirror(&east, "policy create dr --peer west --folder prod --every 1h")?;
+    ogee(&east, "policy create dr --mirror-to west --folder prod --mirror-every 1h")?;
     mirror(&east, "sync prod")?;
     assert_eq!(west.checksum(DISKS[1])?, east.checksum(DISKS[1])?);
     assert_ne!(west.json(&["volume", "show", DISKS[1]])?["parent"], "");
@@ -163,10 +163,10 @@ fn a_sync_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
     east.ok(&split("image import image disk --format raw"))?;
     pair(&east, &west)?;
     // A token for new keys does not stop the mirrors.
-    mirror(&west, "peer invite east")?;
+    ogee(&west, "peer invite east")?;
     // What compresses arrives at once. The rest would take half an hour.
-    mirror(&west, "secondary east --bandwidth 1K")?;
-    mirror(&east, "policy create dr --peer west --all --every 1h")?;
+    ogee(&west, "peer set east --bandwidth 1K")?;
+    ogee(&east, "policy create dr --mirror-to west --all --mirror-every 1h")?;
     workers[1].wait_until("the first part", || {
         mirror(&west, "status").is_ok_and(|all| all[0]["done_bytes"] == PLAIN_BYTES)
     })?;
@@ -175,18 +175,18 @@ fn a_sync_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
     west.logs().begin_faults()?;
     drop(workers);
     ensure!(read(&west, ["disk"]).is_err(), "half a sync is visible");
-    mirror(&west, "secondary east --bandwidth 0")?;
+    ogee(&west, "peer set east --bandwidth 0")?;
     let workers = [start_worker(&mut east, &[])?, start_worker(&mut west, &[])?];
     wait_for(&west, "disk", 1, "state", "ok")?;
     assert_eq!(mirror(&west, "status")?[0]["last_sync"]["data_bytes"], RANDOM_BYTES);
     assert_eq!(west.checksum("disk")?, east.checksum("disk")?);
 
     // A first copy does not hold up a promotion, but a script must learn that a volume is missing.
-    mirror(&west, "secondary east --bandwidth 1K")?;
+    ogee(&west, "peer set east --bandwidth 1K")?;
     mirror(&west, "sync")?;
-    mirror(&east, "policy set dr --remove-filter --volume disk")?;
+    ogee(&east, "policy set dr --remove-filter --volume disk")?;
     east.ok(&split("image import image late --format raw"))?;
-    mirror(&east, "policy set dr --all")?;
+    ogee(&east, "policy set dr --all")?;
     wait_for(&west, "late", 1, "state", "first-copy")?;
     ensure!(mirror(&west, "promote --all --force").is_err(), "a skipped volume was no failure");
     assert_eq!(mirror(&west, "status disk")?[0]["role"], "primary");
@@ -240,7 +240,10 @@ fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> 
     fill("disk", FAR + MIB, 0)?;
     pair(&east, &west)?;
     lose_next_batch()?;
-    mirror(&east, "policy create dr --peer west --volume disk --flatten-clones --every 1h")?;
+    ogee(
+        &east,
+        "policy create dr --mirror-to west --volume disk --flatten-clones --mirror-every 1h",
+    )?;
 
     // Nobody has asked for this comparison, and further syncs do not repair anything.
     wait_for(&west, "disk", 1, "state", "differs")?;
@@ -267,7 +270,7 @@ fn a_lost_write_is_found_and_repaired_from_the_site_that_the_admin_chooses() -> 
     east.ok(&split("key create main"))?;
     std::fs::write(east.path("image"), vec![9; 1 << 20])?;
     east.ok(&split("image import image secret --format raw --encrypt main"))?;
-    mirror(&east, "policy set dr --volume secret")?;
+    ogee(&east, "policy set dr --volume secret")?;
     mirror(&east, "sync")?;
     let said = west.ok(&split("mirror verify"))?;
     ensure!(said.contains("compared 2 volumes; found no difference"), "{said}");
@@ -297,7 +300,7 @@ fn a_vm_goes_home_as_clones_to_a_site_that_was_rebuilt() -> Result<()> {
     let xml = define_vm(&east)?;
     write(&east, 1)?;
     pair(&east, &west)?;
-    mirror(&east, "policy create dr --peer west --folder prod --every 1h")?;
+    ogee(&east, "policy create dr --mirror-to west --folder prod --mirror-every 1h")?;
     mirror(&east, "sync prod")?;
     west.logs().begin_faults()?;
     drop(burnt);
@@ -319,9 +322,9 @@ fn a_vm_goes_home_as_clones_to_a_site_that_was_rebuilt() -> Result<()> {
     ensure!(advice.contains("ogee mirror stop --peer east"), "{advice}");
     let advice = west.refused(&split("mirror stop --peer east"))?;
     ensure!(advice.contains("ogee policy rm dr.from-east"), "{advice}");
-    mirror(&west, "policy rm dr.from-east --yes")?;
+    ogee(&west, "policy rm dr.from-east --yes")?;
     mirror(&west, "stop --peer east")?;
-    mirror(&west, "peer rm east")?;
+    ogee(&west, "peer rm east")?;
     west.ok(&create)?;
     mirror(&west, "sync prod")?;
     mirror(&west, "demote prod")?;
@@ -336,10 +339,10 @@ fn a_vm_goes_home_as_clones_to_a_site_that_was_rebuilt() -> Result<()> {
     boots(&host, &xml)?;
 
     // West protects the new site from now on, also the volumes that are created there later.
-    mirror(&west, "secondary home --resume")?;
-    mirror(&home, "policy create dr --peer west --folder prod --every 10s")?;
-    mirror(&west, "policy rm home --yes")?;
-    mirror(&home, "policy rm home.from-west --yes")?;
+    ogee(&west, "peer set home --resume")?;
+    ogee(&home, "policy create dr --mirror-to west --folder prod --mirror-every 10s")?;
+    ogee(&west, "policy rm home --yes")?;
+    ogee(&home, "policy rm home.from-west --yes")?;
     home.ok(&split("volume create prod/later --size 1M"))?;
     write(&home, 3)?;
     mirror(&home, "sync prod")?;

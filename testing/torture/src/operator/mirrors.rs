@@ -65,8 +65,8 @@ impl Operator {
             cluster.ok(&["tenant", "create", tenant])?;
         }
         sites::pair(&self.cluster, &cluster)?;
-        sites::mirror(&cluster, "secondary east --keep last=1000,hourly=0,daily=0")?;
-        sites::mirror(&self.cluster, "policy create all --peer west --all --every 10s")?;
+        sites::ogee(&cluster, "peer set east --keep last=1000,hourly=0,daily=0")?;
+        sites::ogee(&self.cluster, "policy create all --mirror-to west --all --mirror-every 10s")?;
         let config = ClusterConfig { keys: self.sdk.keys().clone(), ..cluster.client_config()? };
         let sdk = Sdk::connect(config).await?;
         Ok(SecondSite { source_worker, worker, sdk, cluster, syncs: vec![], visits: 0 })

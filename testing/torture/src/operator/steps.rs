@@ -392,7 +392,7 @@ impl Operator {
         };
         let can = content.is_some() && self.model.named(&new_path).is_none();
         let effect = |model: &mut Model| model.add(&new_path, content.clone().unwrap_or_default());
-        self.command("clone", &format!("clone {source} {new_path}"), expected(can), effect)
+        self.command("clone", &format!("volume clone {source} {new_path}"), expected(can), effect)
             .await
             .map(drop)
     }
