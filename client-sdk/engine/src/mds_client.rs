@@ -144,7 +144,12 @@ impl NodeAnswers {
             return;
         }
         let io_errors = || causes(status).filter_map(|cause| cause.downcast_ref::<io::Error>());
-        if let Some(why) = io_errors().find(|error| is_tls_failure(error)) {
+        // A server that wants a certificate is noticed only by the first read. h2 0.4.21 passes on
+        // the error of a read as its kind and its text, without its type (findings/h2-*.sh).
+        // Sockets never fail with this kind, and a relay's refusal has no text.
+        let is_from_read =
+            |e: &io::Error| e.kind() == io::ErrorKind::InvalidData && e.get_ref().is_some();
+        if let Some(why) = io_errors().find(|error| is_tls_failure(error) || is_from_read(error)) {
             self.untrusted.insert(addr.to_owned());
             self.said.get_or_insert(format!("{addr}: {why}"));
         } else if let Some(why) = io_errors().find(|e| e.kind() == io::ErrorKind::QuotaExceeded) {
