@@ -81,7 +81,7 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
 
     let mut data = Disk::serve(&mut cluster, &libvirt, "data")?;
     let element =
-        libvirt.file("data.xml", &data.xml(&cluster, &["--device", "--target", "vdb"])?)?;
+        libvirt.file("data.xml", &data.xml(&cluster, &["--disk-only", "--target", "vdb"])?)?;
     libvirt.virsh(&["attach-device", "vm1", &element, "--live", "--config"])?;
     sees_sectors(&mut guest, 64 << 11)?;
     page_survives(&mut guest, 0, "plugged in")?;

@@ -290,7 +290,7 @@ fn every_documented_route(api: Api) {
         serde_json::from_str::<Value>(&ogee_rest_api::openapi_json()).expect("JSON")
     );
     let paths = document["paths"].as_object().expect("paths");
-    assert_eq!(paths.len(), 75);
+    assert_eq!(paths.len(), 73);
     for (path, methods) in paths {
         let target = path
             .replace("{task}", "999")

@@ -334,7 +334,7 @@ fn a_volume_that_fails_or_is_gone_fails_the_command_but_not_the_rest() {
         assert!(!done.status.success() && said.contains(why), "{done:?}");
     };
     new.ogee("tenant create t --size 1M");
-    restore_fails("backup restore t/fails");
+    restore_fails("restore t/fails");
     assert_eq!(new.list("tenant ls", "name quota")[1..], tenants);
     assert_eq!(new.list("policy ls", "volume_paths"), [json!([[]])]);
     assert_eq!(new.ogee("volume show u/claim")["hosts"], json!([]), "any node may publish it");

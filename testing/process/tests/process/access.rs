@@ -541,10 +541,10 @@ async fn a_cluster_warns_of_old_certificates_and_comes_back_after_their_end() ->
     wait::for_value("all nodes", || {
         Ok(run(&cluster, "admin mds ls")?.contains("1 more may fail").then_some(()))
     })?;
-    let said = cluster.refused(&["--tls-dir", "hv1", "checksum", "a"])?;
+    let said = cluster.refused(&["--tls-dir", "hv1", "volume", "verify", "--sha256", "a"])?;
     ensure!(said.contains("our certificate has expired") && !said.contains("running?"), "{said}");
     cluster.join("host hv1")?;
-    run(&cluster, "--tls-dir hv1 checksum a")?;
+    run(&cluster, "--tls-dir hv1 volume verify --sha256 a")?;
     cluster.shut_down()
 }
 

@@ -381,7 +381,7 @@ fn systemd_learns_of_each_successor_even_if_that_cannot_print() -> Result<()> {
         anyhow::Ok(String::from_utf8_lossy(&message[..len]).into_owned())
     };
     let start = |name, output| {
-        let script = format!("exec $0 host serve --upgrade {} >{output}", host.control());
+        let script = format!("exec $0 daemon host --upgrade {} >{output}", host.control());
         VhostBackend::start(name, Path::new("sh"), &host.path("control"), Readiness::Socket, |sh| {
             sh.args(["-c", &script]).arg(cluster.program());
             sh.envs(cluster.environment()).env("NOTIFY_SOCKET", host.path("notify"));

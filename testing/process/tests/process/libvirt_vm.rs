@@ -93,7 +93,7 @@ fn vm_commands_touch_all_of_their_vm_and_nothing_else() -> Result<()> {
     expect("ogee tenant create acme --size 1G; ogee snapshot share image@v1", 0, "")?;
     for (who, code, text) in [
         ("host hv1", 10, "ogee access invite operator hv1-root"),
-        ("operator bob --tenant acme", 0, "on acme/web"),
+        ("operator bob --tenant acme", 0, "the volume acme/web"),
     ] {
         expect(&format!("{CREATE} --tls-dir {}", cluster.join(who)?.display()), code, text)?;
     }
