@@ -17,7 +17,7 @@ def kind_of(call, *arguments, **options):
 client = ogee.Client()
 limits = {"iops": {"rate": 500}}
 tenant = client.set_tenant("u", volumes=1, ceiling=limits)
-assert client.tenants() == [tenant] == [client.set_tenant("u", **tenant.quota)]
+assert client.tenants() == [tenant] == [client.set_tenant("u", **vars(tenant.quota))]
 volume = client.create_volume("u/a", 512, limits=limits)
 assert volume.limits == client.volume(volume).ceiling == limits
 assert kind_of(client.create_volume, "u/b", 512) == "limit"

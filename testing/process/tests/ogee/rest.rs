@@ -492,7 +492,7 @@ fn policies(api: Api) {
         ("cron", json!("soon"), "invalid-argument"),
         ("filter", Value::Null, "invalid-argument"),
         ("keep_backups", json!({}), "invalid-argument"),
-        ("repository", json!("nowhere"), "unknown-repository"),
+        ("repository", json!("nowhere"), "not-found"),
     ] {
         let problem = api.keyed("/v1/policies", field, &spec(field, value)).json();
         assert_eq!(problem["type"], format!("urn:ogee:problem:{word}"), "{problem}");

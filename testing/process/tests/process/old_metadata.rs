@@ -397,7 +397,7 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     let mut roles: Vec<&str> =
         nodes.as_array().into_iter().flatten().filter_map(|n| n["role"].as_str()).collect();
     roles.sort_unstable();
-    ensure!(roles == ["leader", "removed", "learner"], "{nodes}");
+    ensure!(roles == ["leader", "learner", "removed"], "{nodes}");
 
     let (_, said) = start_node(&cluster, 3)?.wait_exit()?;
     ensure!(said.contains("delete ") || said.contains("move "), "{said}");

@@ -210,11 +210,13 @@ fn a_served_volume_is_limited() -> Result<()> {
     cluster.ok(&["volume", "create", "disk", "--size", "64M", "--iops", "4"])?;
     let mut host = HostDaemon::new(&cluster, "qos-served-daemon");
     let backend = host.start()?;
-    host.json(&["attach", "disk", "--queues", "1"])?;
+    host.json(&["volume", "attach", "disk", "--queues", "1"])?;
     let guest = Guest::new();
     let mut front = connect(&host.socket("disk"), &guest, VERSION_1);
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
-    let throttled = || host.json(&["stats"])?[0]["throttled"].as_u64().context("throttled");
+    let throttled = || {
+        host.json(&["volume", "attached", "--stats"])?[0]["throttled"].as_u64().context("throttled")
+    };
     let mut is_batch_delayed = || -> Result<bool> {
         let before = throttled()?;
         let write = |page: u64| ring.submit(OUT, page * 16, &[(ring.data(), 4096, 0)], false).0;

@@ -265,11 +265,11 @@ async fn steal_two(cluster: &Cluster, writer: &Writer, socket: &str) -> Result<(
 fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Result<()> {
     let mut host = HostDaemon::new(cluster, "taking-daemon");
     let daemon = host.start()?;
-    host.json(&["attach", "other", "--queues", "1"])?;
+    host.json(&["volume", "attach", "other", "--queues", "1"])?;
     let others = host.socket("other");
     let others = others.to_str().context("a plain path")?;
     let attach = |options: &[&str], why: &str| -> Result<()> {
-        let words = [&["attach", "guest", "--steal"], options].concat();
+        let words = [&["volume", "attach", "guest", "--steal"], options].concat();
         check(cluster, writer, &[(&host.arguments(&words), why)])
     };
     for (socket, why) in [
@@ -278,7 +278,8 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
         (&taken.nowhere, "no such directory"),
         (others, "attached already"),
     ] {
-        let mut words = host.arguments(&["attach", "guest", "--steal", "--socket", socket]);
+        let mut words =
+            host.arguments(&["volume", "attach", "guest", "--steal", "--socket", socket]);
         check(cluster, writer, &[(&words, why)])?;
         words[0] = "nbd";
         check(cluster, writer, &[(&words, why)])?;
@@ -291,16 +292,26 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
     std::fs::rename(&host.state, &saved)?;
     std::fs::create_dir(&host.state)?;
     attach(&[], "many.state")?;
-    check(cluster, writer, &[(&host.arguments(&["detach", "other", "--force"]), "many.state")])?;
-    ensure!(host.json(&["ls"])?[0]["state"] == "serving", "a refused detach changes nothing");
-    std::fs::remove_dir(&host.state)?;
-    std::fs::rename(&saved, &host.state)?;
-    check(cluster, writer, &[(&host.arguments(&["attach", "guest"]), "attached by")])?;
     check(
         cluster,
         writer,
-        &[(&host.arguments(&["detach", "guest", "--force"]), "not attached here")],
+        &[(&host.arguments(&["volume", "detach", "--local", "other", "--force"]), "many.state")],
     )?;
-    host.json(&["detach", "other"])?;
+    ensure!(
+        host.json(&["volume", "attached"])?[0]["state"] == "serving",
+        "a refused detach changes nothing"
+    );
+    std::fs::remove_dir(&host.state)?;
+    std::fs::rename(&saved, &host.state)?;
+    check(cluster, writer, &[(&host.arguments(&["volume", "attach", "guest"]), "attached by")])?;
+    check(
+        cluster,
+        writer,
+        &[(
+            &host.arguments(&["volume", "detach", "--local", "guest", "--force"]),
+            "not attached here",
+        )],
+    )?;
+    host.json(&["volume", "detach", "--local", "other"])?;
     daemon.stop()
 }

@@ -66,8 +66,16 @@ impl<'a> HostDaemon<'a> {
         self.starts += 1;
         let name = format!("{}-{}", self.name, self.starts);
         let state = self.state.to_str().context("UTF-8")?;
-        let serve =
-            ["serve", "--metrics-listen", "127.0.0.1:0", "--socket-mode", "600", "--state", state];
+        let serve = [
+            "daemon",
+            "host",
+            "--metrics-listen",
+            "127.0.0.1:0",
+            "--socket-mode",
+            "600",
+            "--state",
+            state,
+        ];
         self.cluster.start_server(&name, &self.control, &self.arguments(&serve))
     }
 
@@ -75,10 +83,10 @@ impl<'a> HostDaemon<'a> {
         self.control.with_file_name(format!("{}.sock", self.disks.lock().unwrap()[volume]))
     }
 
-    /// The arguments of a command of the daemon.
+    /// A command line with the option that directs it to this daemon.
     pub(crate) fn arguments<'b>(&'b self, arguments: &[&'b str]) -> Vec<&'b str> {
         let control = self.control.to_str().expect("a plain path");
-        [&["host"][..], arguments, &["--control", control]].concat()
+        [arguments, &["--control", control]].concat()
     }
 
     pub(crate) fn json(&self, arguments: &[&str]) -> Result<Value> {
@@ -98,7 +106,7 @@ impl<'a> HostDaemon<'a> {
 
     /// The entry of a volume in the listing.
     fn listed(&self, volume: &str) -> Result<Value> {
-        let list = self.json(&["ls"])?;
+        let list = self.json(&["volume", "attached"])?;
         let found =
             list.as_array().context("a list")?.iter().find(|entry| entry["volume"] == volume);
         Ok(found.cloned().unwrap_or(Value::Null))
@@ -390,7 +398,7 @@ fn many_volumes_in_one_daemon() -> Result<()> {
     let cluster = Cluster::start("vhost-many", 3, 1)?;
     let names: Vec<String> = (0..VOLUMES).map(|number| format!("v{number}")).collect();
     let mut host = HostDaemon::new(&cluster, "vhost-many-daemon");
-    ensure!(host.refused(&["ls"])?.0 == 3, "nobody is there");
+    ensure!(host.refused(&["volume", "attached"])?.0 == 3, "nobody is there");
     let daemon = host.start()?;
     ensure!(
         std::fs::metadata(&host.control)?.permissions().mode() & 0o777 == 0o600,
@@ -398,7 +406,7 @@ fn many_volumes_in_one_daemon() -> Result<()> {
     );
     for name in &names {
         cluster.ok(&["volume", "create", name, "--size", "64M"])?;
-        let attached = host.json(&["attach", name, "--queues", "1"])?;
+        let attached = host.json(&["volume", "attach", name, "--queues", "1"])?;
         ensure!(attached["socket"] == json!(host.socket(name)), "{attached}");
         ensure!(
             std::fs::metadata(host.socket(name))?.permissions().mode() & 0o777 == 0o600,
@@ -406,14 +414,14 @@ fn many_volumes_in_one_daemon() -> Result<()> {
         );
     }
     for (arguments, code) in [
-        (&["attach", "nobody"][..], 3),
-        (&["attach", "v0", "--socket", "/tmp/other"], 4),
-        (&["detach", "nobody"], 3),
+        (&["volume", "attach", "nobody"][..], 3),
+        (&["volume", "attach", "v0", "--socket", "/tmp/other"], 4),
+        (&["volume", "detach", "--local", "nobody"], 3),
     ] {
         let (found, said) = host.refused(arguments)?;
         ensure!(found == code, "{arguments:?}: {found}: {said}");
     }
-    let list = host.json(&["ls"])?;
+    let list = host.json(&["volume", "attached"])?;
     ensure!(list.as_array().is_some_and(|list| list.len() == VOLUMES), "{list}");
     ensure!(
         list.as_array().is_some_and(|list| list
@@ -458,7 +466,7 @@ fn many_volumes_in_one_daemon() -> Result<()> {
     let state = std::fs::read(&host.state)?;
     std::fs::write(&host.state, &state[..state.len() / 2])?;
     let state_path = host.state.to_str().context("a plain path")?.to_owned();
-    let (code, said) = host.refused(&["serve", "--state", &state_path])?;
+    let (code, said) = host.refused(&["daemon", "host", "--state", &state_path])?;
     ensure!(code == 1 && said.contains(&state_path), "{code}: {said}");
     cluster.shut_down()
 }
@@ -492,7 +500,7 @@ fn daemon_under_load(
         metrics::value(&page, "ogee_vhost_front_ends{volume=\"v0\",domain=\"\"}") == Some(1),
         "{page}"
     );
-    let stats = host.json(&["stats"])?;
+    let stats = host.json(&["volume", "attached", "--stats"])?;
     let writes = &stats[0]["kinds"][1];
     let timed: u64 = writes["latency_us_log2"]
         .as_array()
@@ -503,12 +511,12 @@ fn daemon_under_load(
     ensure!(writes["kind"] == "write" && timed > 0 && writes["errors"] == 0, "{stats}");
 
     // One volume is detached while the others are busy.
-    let (code, said) = host.refused(&["detach", "v7"])?;
+    let (code, said) = host.refused(&["volume", "detach", "--local", "v7"])?;
     ensure!(code == 4 && said.contains("--force"), "{code}: {said}");
     let others = &mailboxes[..VOLUMES - 1];
     finish(&mailboxes[7], threads.pop().context("thread 7")?, 7)?;
     host.wait_listed("v7", "connected", &json!(false))?;
-    host.json(&["detach", "v7"])?;
+    host.json(&["volume", "detach", "--local", "v7"])?;
     ensure!(!host.socket("v7").exists() && host.listed("v7")? == Value::Null, "it is gone");
     ensure!(
         host.cluster.json(&["volume", "show", "v7", "--json"])?["attached"] == false,
@@ -533,16 +541,16 @@ fn daemon_under_load(
         "the next front end of that volume is served"
     );
     host.wait_listed("v6", "connected", &json!(true))?;
-    host.json(&["detach", "v6", "--force"])?;
+    host.json(&["volume", "detach", "--local", "v6", "--force"])?;
     drop(front);
-    host.json(&["attach", "v6", "--queues", "1"])?;
+    host.json(&["volume", "attach", "v6", "--queues", "1"])?;
     all_go_on(others)?;
 
     // The daemon dies with requests in flight, and the next one finds everything.
     let chunkservers = ["cs-1", "cs-2", "cs-3"];
     chunkservers.iter().try_for_each(|name| host.cluster.pause(name))?;
     wait::for_value("a full queue", || {
-        let stats = host.json(&["stats"])?;
+        let stats = host.json(&["volume", "attached", "--stats"])?;
         let mut volumes = stats.as_array().context("stats")?.iter();
         Ok(volumes.any(|volume| volume["in_flight"] == DEPTH).then_some(()))
     })?;
@@ -554,7 +562,7 @@ fn daemon_under_load(
     }
     others.iter().for_each(|mailbox| mailbox.order.store(RECONNECT, Ordering::SeqCst));
     all_go_on(others)?;
-    let stats = host.json(&["stats"])?;
+    let stats = host.json(&["volume", "attached", "--stats"])?;
     let again: u64 =
         stats.as_array().context("stats")?.iter().filter_map(|it| it["resubmitted"].as_u64()).sum();
     ensure!(again > 0, "nothing was in flight at the kill: nothing was tested");
@@ -603,7 +611,7 @@ fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
     }
     let daemon = host.start()?;
     for name in ["stolen", "unlinked", "well"] {
-        host.json(&["attach", name, "--queues", "1"])?;
+        host.json(&["volume", "attach", name, "--queues", "1"])?;
     }
     let reads = |host: &HostDaemon<'_>, name: &str| read_status(&host.socket(name));
     ensure!(reads(&host, "stolen") == 0 && reads(&host, "well") == 0, "all is well");
@@ -615,8 +623,8 @@ fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
     );
     std::fs::remove_file(host.socket("unlinked"))?;
     ensure!(reads(&host, "well") == 0, "a removed socket is that volume's affair");
-    host.json(&["detach", "unlinked"])?;
-    host.json(&["attach", "unlinked", "--queues", "1"])?;
+    host.json(&["volume", "detach", "--local", "unlinked"])?;
+    host.json(&["volume", "attach", "unlinked", "--queues", "1"])?;
     ensure!(reads(&host, "unlinked") == 0, "attached again it has a socket");
 
     daemon.kill();
@@ -634,16 +642,17 @@ fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
         cluster.json(&["volume", "show", "stolen", "--json"])?["attached"] == false,
         "it was not touched"
     );
-    host.json(&["detach", "stolen"])?;
-    host.json(&["attach", "stolen", "--queues", "1"])?;
+    host.json(&["volume", "detach", "--local", "stolen"])?;
+    host.json(&["volume", "attach", "stolen", "--queues", "1"])?;
     ensure!(reads(&host, "stolen") == 0, "it was asked for");
 
     // Nobody loses a volume to a socket that cannot be made.
     let second = intruder(&cluster, "vhost-many-intruder-2", "stolen")?;
     host.wait_listed("stolen", "connected", &json!(false))?;
-    host.json(&["detach", "stolen"])?;
+    host.json(&["volume", "detach", "--local", "stolen"])?;
     let nowhere = cluster.folder().join("nowhere/s");
     let (code, said) = host.refused(&[
+        "volume",
         "attach",
         "stolen",
         "--steal",
@@ -677,7 +686,7 @@ fn a_guest_keeps_its_volume_when_another_gets_its_name() -> Result<()> {
     let mut host = HostDaemon::new(&cluster, "vhost-many-names-daemon");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let daemon = host.start()?;
-    host.json(&["attach", "vm1", "--queues", "1"])?;
+    host.json(&["volume", "attach", "vm1", "--queues", "1"])?;
     let socket = host.socket("vm1");
     let mailbox = Mailbox::default();
     let mailboxes = std::slice::from_ref(&mailbox);
@@ -719,7 +728,7 @@ fn under_a_renamed_guest(
 ) -> Result<VhostBackend> {
     all_go_on(mailboxes)?;
     host.cluster.ok(&["volume", "rename", "vm1", "old"])?;
-    let (code, said) = host.refused(&["attach", "old"])?;
+    let (code, said) = host.refused(&["volume", "attach", "old"])?;
     ensure!(code == 4 && said.contains("attached already"), "{code}: {said}");
     host.cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     all_go_on(mailboxes)?;
@@ -733,12 +742,12 @@ fn under_a_renamed_guest(
     ensure!(number == json!(0), "nobody touched the new vm1: {number}");
 
     // Whoever types the old name means the new volume, and does nothing to the guest.
-    let (code, said) = host.refused(&["detach", "vm1", "--force"])?;
+    let (code, said) = host.refused(&["volume", "detach", "--local", "vm1", "--force"])?;
     ensure!(code == 3 && said.contains("not attached here"), "{code}: {said}");
     let taken = format!("--socket={}", host.socket("vm1").display());
-    let (code, said) = host.refused(&["attach", "vm1", &taken])?;
+    let (code, said) = host.refused(&["volume", "attach", "vm1", &taken])?;
     ensure!(code == 4 && said.contains("old on"), "{code}: {said}");
-    host.json(&["attach", "vm1", "--queues", "1", "--owner", "web"])?;
+    host.json(&["volume", "attach", "vm1", "--queues", "1", "--owner", "web"])?;
     let other = host.socket("vm1");
     let page = metrics(&daemon)?;
     ensure!(page.contains(r#"ogee_vhost_front_ends{volume="vm1",domain="web"}"#), "{page}");
@@ -803,17 +812,17 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     let mut host = HostDaemon::new(&cluster, "vhost-many-waits-daemon");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let daemon = host.start()?;
-    host.json(&["attach", "vm1"])?;
+    host.json(&["volume", "attach", "vm1"])?;
     let socket = host.socket("vm1");
     let guest = Guest::new();
     let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
-    host.json(&["detach", "vm1", "--force"])?;
-    host.json(&["attach", "vm1"])?;
+    host.json(&["volume", "detach", "--local", "vm1", "--force"])?;
+    host.json(&["volume", "attach", "vm1"])?;
     ensure!(goes_on(&socket, &guest, &inflight), "nobody else had it");
 
-    host.json(&["detach", "vm1", "--force"])?;
+    host.json(&["volume", "detach", "--local", "vm1", "--force"])?;
     intruder(&cluster, "vhost-many-waits-other", "vm1")?.stop()?;
-    host.json(&["attach", "vm1"])?;
+    host.json(&["volume", "attach", "vm1"])?;
     ensure!(!goes_on(&socket, &guest, &inflight), "it would write over the other client's data");
     daemon.kill();
     let daemon = host.start()?;
@@ -822,14 +831,14 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     ensure!(goes_on(&socket, &guest, &after_reset), "a guest that was reset remembers nothing");
 
     // The same for a guest that came to a destination of migrations.
-    host.json(&["detach", "vm1", "--force"])?;
+    host.json(&["volume", "detach", "--local", "vm1", "--force"])?;
     let source = intruder(&cluster, "vhost-many-waits-third", "vm1")?;
-    host.json(&["attach", "vm1", "--incoming"])?;
+    host.json(&["volume", "attach", "vm1", "--incoming"])?;
     ensure!(!goes_on(&socket, &guest, &after_reset), "an earlier guest is not the one that comes");
     let migrated = Inflight::get(&mut connect(&socket, &guest), 1);
-    host.json(&["detach", "vm1", "--force"])?;
+    host.json(&["volume", "detach", "--local", "vm1", "--force"])?;
     source.stop()?;
-    host.json(&["attach", "vm1"])?;
+    host.json(&["volume", "attach", "vm1"])?;
     ensure!(!goes_on(&socket, &guest, &migrated), "a migrated guest is not checked");
     daemon.stop()?;
     cluster.shut_down()
@@ -843,7 +852,7 @@ fn guests_go_on_when_their_daemon_is_restarted_after_a_recovery_of_the_metadata(
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let mut host = HostDaemon::new(&cluster, "vhost-recovered-before");
     let daemon = host.start()?;
-    host.json(&["attach", "vm1"])?;
+    host.json(&["volume", "attach", "vm1"])?;
     let socket = host.socket("vm1");
     let guest = Guest::new();
     let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
@@ -875,7 +884,7 @@ fn a_front_end_that_shrinks_its_memory_is_refused_visibly_and_alone() -> Result<
     let daemon = host.start()?;
     for volume in ["bad", "good"] {
         cluster.ok(&["volume", "create", volume, "--size", "4M"])?;
-        host.json(&["attach", volume])?;
+        host.json(&["volume", "attach", volume])?;
     }
     // Both are like Cloud Hypervisor: no seals, and the configuration space at 256.
     let [bad, good] = [(); 2].map(|()| Guest::sealed(SealFlags::empty()));
@@ -912,7 +921,7 @@ fn a_front_end_that_shrinks_its_memory_is_refused_visibly_and_alone() -> Result<
     ensure!(booted.bytes(data, PAGE_LEN) == [7; PAGE_LEN], "lost memory was written");
     ensure!(host.listed("bad")?["state"] == "serving");
     wait::for_value("its end", || Ok(refusal_in_status(&cluster)?.is_none().then_some(())))?;
-    host.json(&["detach", "bad", "--force"])?;
+    host.json(&["volume", "detach", "--local", "bad", "--force"])?;
     wait::until("the end of the log", || daemon.output().contains("no longer served"));
     let log = daemon.output().text();
     ensure!(log.matches(reason).count() == 1, "{log}");
@@ -940,7 +949,7 @@ fn guests_share_threads_and_connections() -> Result<()> {
     for (number, guest) in (0..).zip(&guests) {
         let name = format!("v{number}");
         cluster.ok(&["volume", "create", &name, "--size", "64M"])?;
-        host.json(&["attach", &name])?;
+        host.json(&["volume", "attach", &name])?;
         let mut front = connect(&host.socket(&name), guest);
         disks.push(Disk::new(guest, Ring::start(&mut front, guest, 0, FEATURES), number));
         fronts.push(front);
