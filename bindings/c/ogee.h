@@ -218,16 +218,13 @@ int ogee_with_key(const ogee_client *client,
                   const char *secret,
                   ogee_client **second);
 
-// Frees a client, or NULL. Its open volumes go on.
+// Frees a client, or NULL. Its open volumes continue.
 int ogee_disconnect(ogee_client *client);
 
 // Makes any management call by its name. docs/guide/calls.md lists them, for example "set_tenant"
-// with the `arguments` {"name": "acme", "volumes": 10}. NULL stands for {}. Unless `result` is NULL,
-// it gets the result as JSON, or NULL after an error. Free that with ogee_free.
-int ogee_call(const ogee_client *client,
-              const char *name,
-              const char *arguments,
-              char **result);
+// with the `arguments` {"name": "acme", "volumes": 10}. NULL stands for {}. Unless `result` is
+// NULL, it gets the result as JSON, or NULL after an error. Free that with ogee_free.
+int ogee_call(const ogee_client *client, const char *name, const char *arguments, char **result);
 
 // Frees a result of ogee_call, or NULL.
 void ogee_free(char *result);
@@ -348,7 +345,8 @@ int ogee_find_snapshots(const ogee_client *client,
 // Makes a queue. An IO that is started with 0 completes there exactly once, also if it is invalid.
 int ogee_queue_new(ogee_queue **queue);
 
-// Frees a queue, or NULL. Its reads are cancelled, and their buffers are yours. Its writes go on.
+// Frees a queue, or NULL. Its reads are cancelled, and their buffers are yours. Its writes
+// continue.
 int ogee_queue_free(ogee_queue *queue);
 
 // A descriptor that is readable when ogee_queue_reap may have work. Only poll it.

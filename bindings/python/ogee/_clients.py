@@ -115,8 +115,8 @@ class ClientCalls(BaseCalls):
         )
 
     async def flatten(self, volume: Selector) -> VolumeInfo:
-        """Starts to copy what a clone and its snapshots share with their source, while IO continues.
-        The work has ended when `flatten_total` is 0.
+        """Starts to copy what a clone and its snapshots share with their source, while IO
+        continues. The work has ended when `flatten_total` is 0.
 
         Errors: `Limit` while many run; `InUse` while it reads from a backup."""
         return await self._call("flatten", VolumeInfo, {"volume": volume})
@@ -384,7 +384,8 @@ class ClientCalls(BaseCalls):
         )
 
     async def wait_for_move(self, task: int) -> VolumeInfo:
-        """Waits until the volume of a move is in its new pool. The move continues if you cancel this.
+        """Waits until the volume of a move is in its new pool. The move continues if you cancel
+        this.
 
         Errors: `TaskFailed`: the volume stays in its old pool. `Unavailable` also if no snapclone
         runs for a minute; the task then stays queued."""
