@@ -364,9 +364,9 @@ mod tests {
         let look_once = || assert!(monitor.watch(&store, &wal, || 0).now_or_never().is_none());
 
         look_once();
-        assert_eq!(wal.pressure().queued_bytes, 0);
+        assert_eq!(wal.disk_wait(), Duration::ZERO);
         monitor.state.lock().waits.probe = 20;
         look_once();
-        assert_ne!(wal.pressure().queued_bytes, 0);
+        assert_ne!(wal.disk_wait(), Duration::ZERO);
     }
 }
