@@ -8,7 +8,7 @@ use ogee_cli_support::fail::ErrorContext;
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct EventsArgs {
     /// How many of the newest events to show; the cluster keeps 10,000
-    #[arg(long = "limit", short = 'n', default_value_t = 50, value_name = "COUNT")]
+    #[arg(long = "limit", short = 'n', default_value_t = 50, value_name = "N")]
     last: u64,
     /// Show all events after the one with this id instead
     #[arg(long, value_name = "ID", conflicts_with = "last")]

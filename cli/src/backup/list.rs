@@ -46,7 +46,7 @@ pub(crate) struct LsArgs {
     /// Only those of the volume with this disk id, or of all that have or had this name
     volume: Option<String>,
     /// Only this many of the newest [default: 100; with --json, all]
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "N")]
     limit: Option<std::num::NonZeroUsize>,
     /// All of them; each costs one request
     #[arg(long, conflicts_with = "limit")]
