@@ -281,7 +281,7 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
         let mut words =
             host.arguments(&["volume", "attach", "guest", "--steal", "--socket", socket]);
         check(cluster, writer, &[(&words, why)])?;
-        words[0] = "nbd";
+        words.push("--nbd");
         check(cluster, writer, &[(&words, why)])?;
     }
     attach(&["--queues", "65"], "number of queues 65")?;
