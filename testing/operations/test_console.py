@@ -762,8 +762,10 @@ def an_admin_mirrors_a_volume_and_fails_back(user):
     user.visit("Mirrors", "handed-over")
     user.act("Promote")
     assert ogee("volume show prod/db")["mirror_role"] == "primary"
-    user.submit("Remove")
+    user.visit("Policies", "Protection")
+    user.submit("Remove", user.page.get_by_role("row", name="mirrors at west"))
     user.confirm("Remove", "would no longer be mirrored")
+    user.visit("Mirrors", "paired")
     user.act("Revoke")
     user.sees("unpaired")
     west("dev down")
