@@ -30,6 +30,12 @@ impl Chunkserver {
     pub fn name(&self) -> String {
         self.location.as_ref().unwrap_or(&DiskLocation::default()).name(self.id, &self.host)
     }
+
+    /// Whether both are the same chunkserver, or use partitions of the same drive.
+    pub fn shares_drive_with(&self, other: &Self) -> bool {
+        self.id == other.id
+            || (!self.drive.is_empty() && (&self.host, &self.drive) == (&other.host, &other.drive))
+    }
 }
 
 /// What is known of "/dev/sdb MODEL serial NUMBER".

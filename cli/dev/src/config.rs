@@ -74,6 +74,7 @@ pub(crate) fn chunkserver_config(daemon: &DevDaemon<'_>) -> Result<String, toml:
         pool: "default".to_owned(),
         zone: format!("zone-{number}"),
         host: format!("dev-{number}"),
+        drive: None,
         capacity_bytes: None,
         reserve_bytes: None,
         metadata_cache_mib: METADATA_CACHE_MIB,

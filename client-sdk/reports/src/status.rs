@@ -249,6 +249,8 @@ struct ChunkserverFields {
     pool: String,
     zone: String,
     host: String,
+    /// Equal for the chunkservers of one host that share a drive, and otherwise empty or unique.
+    drive: String,
     capacity_bytes: u64,
     /// Null if it has not reported to this MDS leader.
     free_bytes: Option<u64>,

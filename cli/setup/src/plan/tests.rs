@@ -236,6 +236,7 @@ fn the_packaged_examples_name_every_setting_and_its_default() {
     let defaults = ChunkserverConfig {
         metrics: None,
         tls: None,
+        drive: None,
         capacity_bytes: None,
         reserve_bytes: None,
         ..whole

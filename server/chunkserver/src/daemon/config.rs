@@ -34,6 +34,11 @@ pub struct ChunkserverConfig {
     pub zone: String,
     /// Host name, for display.
     pub host: String,
+    /// A name for the drive, if other chunkservers of this host may use other partitions of it.
+    /// Those with the same name stay in one zone, and are drained and replaced together.
+    /// `ogee setup` writes the id of the partition table here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drive: Option<String>,
     /// Bytes of the disk to use (default: the size of the file system).
     #[serde(default)]
     pub capacity_bytes: Option<u64>,
@@ -139,7 +144,8 @@ impl ChunkserverConfig {
         if self.mds.is_empty() {
             problems.push(ConfigProblem::NoMds);
         }
-        for (key, value) in [("pool", &self.pool), ("zone", &self.zone), ("host", &self.host)] {
+        let names = [("pool", &self.pool), ("zone", &self.zone), ("host", &self.host)];
+        for (key, value) in names.into_iter().chain(self.drive.iter().map(|it| ("drive", it))) {
             if let Err(why) = check_name(value) {
                 problems.push(ConfigProblem::Name { key, why });
             }

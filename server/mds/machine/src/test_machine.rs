@@ -261,6 +261,7 @@ pub fn registration(n: u8) -> Registration {
         pool: "p".into(),
         zone: format!("z{n}"),
         host: "h".into(),
+        drive: String::new(),
         capacity_bytes: GIB,
     }
 }

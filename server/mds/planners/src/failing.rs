@@ -38,7 +38,8 @@ pub enum DrainObstacle {
 }
 
 impl ClusterView {
-    /// `None` if the disk may be marked out now. `unhealthy` has all disks that fail or flap.
+    /// `None` if the disk may be marked out now, together with the other chunkservers of its drive.
+    /// `unhealthy` has all disks that fail or flap.
     pub fn drain_obstacle(
         &self,
         id: ChunkserverId,
@@ -50,24 +51,28 @@ impl ClusterView {
         }
         let pool = || self.chunkservers.iter().filter(|(_, disk)| disk.pool == own.pool);
         let mut replicas = self.replicas_per_disk();
-        let well = pool().filter(|(id, disk)| disk.up && !disk.out && !unhealthy.contains(id));
+        let drive = self.drives.of(id);
+        let is_well =
+            |id: ChunkserverId| self.drives.of(id).iter().all(|it| !unhealthy.contains(it));
+        let well = pool().filter(|(id, disk)| disk.up && !disk.out && is_well(**id));
         let mut rooms: BTreeMap<_, _> = well.map(|(id, disk)| (*id, disk.room)).collect();
         // Those that are drained already count too, or one cause could drain disk after disk.
         let in_use = pool().filter(|(id, disk)| !disk.out || self.failing.contains(*id)).count();
-        if 2 * rooms.len() < in_use && in_use > 1 {
+        if 2 * rooms.len() < in_use && in_use > drive.len() {
             return Some(DrainObstacle::MostDisksUnwell);
         }
         // A drain that is stuck has no moves, and must not hold up this one.
         for (copyset, row) in self.copysets.iter().filter(|(_, row)| Some(row.pool) == own.pool) {
             let removed = self.moves.get(copyset).and_then(|moving| moving.removed);
             if let Some(leaving) = self.to_replace(row).find(|r| Some(r.replica) == removed)
-                && leaving.chunkserver != id
+                && !drive.contains(&leaving.chunkserver)
             {
                 return Some(DrainObstacle::OtherDrain(leaving.chunkserver));
             }
         }
         for (copyset, row) in &self.copysets {
-            let Some(leaving) = row.replicas.iter().find(|r| r.chunkserver == id) else { continue };
+            let on_drive = row.replicas.iter().find(|r| drive.contains(&r.chunkserver));
+            let Some(leaving) = on_drive.filter(|_| Some(row.pool) == own.pool) else { continue };
             let bytes = self.replica_bytes.get(copyset).copied().unwrap_or(0);
             let after = rooms.iter().filter_map(|(to, room)| Some((*to, (*room)?.with(bytes))));
             let fitting = after.filter(|(to, room)| {
@@ -138,6 +143,19 @@ mod tests {
         assert_eq!(obstacle(&view, &[1, 2, 3]), Some(DrainObstacle::MostDisksUnwell));
         view.replica_bytes.insert(CopysetId(2), 60);
         assert_eq!(obstacle(&view, &[1]), Some(DrainObstacle::NoRoom), "each alone would fit");
+    }
+
+    #[test]
+    fn another_partition_of_a_failing_drive_is_no_place_for_its_replicas() {
+        let mut view = view();
+        assert_eq!(obstacle(&view, &[1]), None);
+        view.drives =
+            crate::drives::SharedDrives::new([1, 4].map(|n| (ChunkserverId(n), Some("a"))));
+        assert_eq!(obstacle(&view, &[1]), Some(DrainObstacle::NoRoom));
+        assert_eq!(obstacle(&view, &[4]), Some(DrainObstacle::NoRoom), "those of 1 must move too");
+        let spare = view.chunkservers[&ChunkserverId(4)].clone();
+        view.chunkservers.insert(ChunkserverId(5), spare);
+        assert_eq!(obstacle(&view, &[4]), None);
     }
 
     #[test]

@@ -22,6 +22,7 @@
 
 pub mod announcer;
 pub mod balance;
+pub mod drives;
 pub mod failing;
 pub mod failover;
 pub mod growth;

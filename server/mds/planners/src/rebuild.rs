@@ -48,6 +48,7 @@ pub struct CandidateDisk {
 #[derive(Debug, Clone, Default)]
 pub struct ClusterView {
     pub chunkservers: BTreeMap<ChunkserverId, CandidateDisk>,
+    pub drives: crate::drives::SharedDrives,
     pub pools: BTreeMap<PoolId, PoolRow>,
     pub copysets: Vec<(CopysetId, CopysetRow)>,
     pub moves: HashMap<CopysetId, MoveRow>,

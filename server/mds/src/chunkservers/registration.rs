@@ -69,6 +69,10 @@ impl Registrar {
             pool: names::name("pool", &r.pool)?,
             zone: names::name("zone", &r.zone)?,
             host: names::name("host", &r.host)?,
+            drive: match &r.drive[..] {
+                "" => String::new(),
+                drive => names::name("drive", drive)?,
+            },
             capacity_bytes: r.capacity_bytes,
         };
         names::id("incarnation", r.incarnation)?;

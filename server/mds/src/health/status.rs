@@ -266,6 +266,7 @@ impl ClusterHealth {
         let overdue = self.trusted_certificates().into_iter().filter(|(_, life)| life.is_overdue());
         let mut facts = HealthFacts {
             disks,
+            drives: view.drives.clone(),
             copysets,
             pools_without_copysets: bare.map(|(_, pool)| pool.name).collect(),
             mds: self.mds_nodes.mds_facts()?,

@@ -108,6 +108,7 @@ impl Topology {
                     pool: row.pool,
                     zone: row.zone,
                     host: row.host,
+                    drive: row.drive,
                     capacity_bytes: vitals
                         .as_ref()
                         .map_or(row.capacity_bytes, |v| v.capacity_bytes),

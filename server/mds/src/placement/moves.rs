@@ -265,14 +265,28 @@ impl Moves {
         Ok(orders)
     }
 
+    /// Drains a chunkserver or takes it back, together with the others of its drive.
     pub(crate) async fn set_out(&self, r: mds::SetOutRequest) -> Result<Empty> {
-        let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
+        let named = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let reason = r.out.then_some(OutReason::Asked);
-        if !r.out {
-            // First, or the disk could be marked out again at once.
-            self.core.propose(Command::Disk(DiskCommand::ClearErrors { id: chunkserver })).await?;
+        self.core.lead().await?;
+        let mut all = vec![named];
+        for id in self.core.read(|tx| placement::topology::on_drive_of(tx, named))? {
+            let is_lost =
+                self.core.row::<OutRow>(&id)?.is_some_and(|out| out.reason == OutReason::Lost);
+            if id != named && !is_lost {
+                all.push(id);
+            }
         }
-        self.core.propose(Command::SetOut { chunkserver, reason }).await?;
+        if !r.out {
+            // All errors go first, or any of them could mark the drive out again at once.
+            for &id in &all {
+                self.core.propose(Command::Disk(DiskCommand::ClearErrors { id })).await?;
+            }
+        }
+        for chunkserver in all {
+            self.core.propose(Command::SetOut { chunkserver, reason }).await?;
+        }
         Ok(Empty {})
     }
 

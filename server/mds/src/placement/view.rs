@@ -10,6 +10,7 @@ use ogee_mds_machine::placement;
 use ogee_mds_machine::placement::rows::{
     CopysetRow, FallbackRow, MoveRow, OutReason, OutRow, PoolNameRow, PoolRow, RebalancePausedRow,
 };
+use ogee_mds_planners::drives::SharedDrives;
 use ogee_mds_planners::rebuild::{CandidateDisk, ClusterView};
 use ogee_mds_planners::room::DiskRoom;
 use std::collections::BTreeSet;
@@ -49,7 +50,9 @@ impl Views {
             let leaders =
                 view.copysets.iter().map(|(id, _)| (*id, self.live.leader(*id).chunkserver));
             view.leaders = leaders.collect();
-            for (id, row) in tx.all::<ChunkserverRow>()? {
+            let rows = tx.all::<ChunkserverRow>()?;
+            view.drives = SharedDrives::new(rows.iter().map(|(id, row)| (*id, row.shared_drive())));
+            for (id, row) in rows {
                 let pool = tx.get::<PoolNameRow>(&row.pool)?.map(|PoolNameRow(pool)| pool);
                 let up = self.live.is_up(id);
                 let vitals = self.live.vitals(id).0;
@@ -65,8 +68,11 @@ impl Views {
                 let in_maintenance = tx.has::<MaintenanceRow>(&row.host)?;
                 let steady = steady.contains(&id) && !in_maintenance;
                 let reason = tx.get::<OutRow>(&id)?.map(|out| out.reason);
-                if matches!(reason, Some(OutReason::Failing | OutReason::Flapping))
-                    || tx.get::<DiskRow>(&id)?.is_some_and(|disk| disk.is_failing() || disk.hangs())
+                let disk = tx.get::<DiskRow>(&id)?.unwrap_or_default();
+                if disk.is_failing() {
+                    view.failing.extend(view.drives.of(id));
+                } else if matches!(reason, Some(OutReason::Failing | OutReason::Flapping))
+                    || disk.hangs()
                 {
                     view.failing.insert(id);
                 }

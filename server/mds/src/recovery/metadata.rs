@@ -576,6 +576,7 @@ fn facts(parts: &[mds::RecoveryFacts]) -> Option<ChunkserverFacts> {
         pool: identity.pool.clone(),
         zone: identity.zone.clone(),
         host: identity.host.clone(),
+        drive: identity.drive.clone(),
         capacity_bytes: identity.capacity_bytes,
     };
     let voter = |v: &mds::GroupMember| (ReplicaId(v.replica), ChunkserverId(v.chunkserver));

@@ -133,6 +133,7 @@ impl Registration {
             pool: config.pool.clone(),
             zone: config.zone.clone(),
             host: config.host.clone(),
+            drive: config.drive.clone().unwrap_or_default(),
             capacity_bytes: config.capacity_bytes.unwrap_or(0),
             cluster: Bytes::copy_from_slice(cluster),
             incarnation: rng::nonzero_u64(),

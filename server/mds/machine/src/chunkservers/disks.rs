@@ -7,8 +7,8 @@
 use crate::Step;
 use crate::chunkservers::rows::{ChunkserverRow, DiskRow};
 use crate::outcome::CommandOutcome;
-use crate::placement::moves;
 use crate::placement::rows::{OutReason, OutRow};
+use crate::placement::{moves, topology};
 use crate::tx::Tx;
 use ogee_common::id::ChunkserverId;
 use ogee_proto::mds::DiskReport;
@@ -21,7 +21,9 @@ pub enum DiskCommand {
     Report { id: ChunkserverId, report: Box<DiskReport>, is_expected: bool },
     /// An operator says that the cause of the errors is repaired.
     ClearErrors { id: ChunkserverId },
-    /// Marks a disk out, unless it is out or its row is no longer the one that was `judged`.
+    /// Marks a disk out, unless it is out or its row is no longer the one that was `judged`. A
+    /// failing disk takes the other chunkservers of its drive along. Flapping may be the fault of one
+    /// process.
     TakeOut { id: ChunkserverId, reason: OutReason, judged: Box<DiskRow> },
 }
 
@@ -51,7 +53,12 @@ pub fn run(tx: &mut Tx<'_>, command: &DiskCommand, now_unix_ms: u64) -> Step {
         }
         DiskCommand::TakeOut { reason, judged, .. } => {
             if row == **judged && !tx.has::<OutRow>(id)? {
-                moves::set_out(tx, *id, Some(*reason), now_unix_ms)?;
+                let is_of_drive = *reason == OutReason::Failing;
+                for id in if is_of_drive { topology::on_drive_of(tx, *id)? } else { vec![*id] } {
+                    if !tx.has::<OutRow>(&id)? {
+                        moves::set_out(tx, id, Some(*reason), now_unix_ms)?;
+                    }
+                }
             }
         }
     }

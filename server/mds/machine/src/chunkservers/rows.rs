@@ -187,9 +187,19 @@ pub struct ChunkserverRow {
     /// Its failure domain.
     pub zone: String,
     pub host: String,
+    /// The name of its drive, or empty if it shares that with no other chunkserver.
+    pub drive: String,
     /// Capacity at the last registration.
     pub capacity_bytes: u64,
     pub registered_unix_ms: u64,
+}
+
+impl ChunkserverRow {
+    /// A key that is equal for the chunkservers of one drive. It includes the host, because hosts
+    /// that were cloned from one image have the same partition table.
+    pub fn shared_drive(&self) -> Option<(&str, &str)> {
+        (!self.drive.is_empty()).then_some((&self.host, &self.drive))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,8 @@
 //!
 //! Invariants: disk uuids and chunkserver ids map one to one, permanently. Replica ids come from
 //! one counter and are never reused (INV). A replica that was reported once is never created empty
-//! again (INV: a wiped disk can only join as a new learner).
+//! again (INV: a wiped disk can only join as a new learner). The chunkservers of one drive are in
+//! one zone, so that no planner puts two replicas of a copyset on that drive.
 
 use crate::Step;
 use crate::chunkservers::rows::{ChunkserverRow, ChunkserverUuidRow};
@@ -54,21 +55,40 @@ pub fn register(
         // It was removed. A reboot of its host must not fill it again.
         tx.put(&id, &OutRow { reason: OutReason::Asked, since_unix_ms: now_unix_ms });
     }
-    put_chunkserver(tx, id, new, old.map_or(now_unix_ms, |old| old.registered_unix_ms));
+    put_chunkserver(tx, id, new, old.map_or(now_unix_ms, |old| old.registered_unix_ms))?;
     Ok((id, cluster.cluster))
 }
 
-/// Writes the rows of a chunkserver that first registered at `registered_unix_ms`.
+/// Writes the rows of a chunkserver that first registered at `registered_unix_ms`. The other
+/// chunkservers of its drive follow it into its zone, because their daemons restart one by one when
+/// the zone changes.
 pub fn put_chunkserver(
     tx: &mut Tx<'_>,
     id: ChunkserverId,
     new: &Registration,
     registered_unix_ms: u64,
-) {
-    let Registration { uuid, addr, pool, zone, host, capacity_bytes, .. } = new.clone();
-    let row = ChunkserverRow { uuid, addr, pool, zone, host, capacity_bytes, registered_unix_ms };
+) -> Step<()> {
+    let Registration { uuid, addr, pool, zone, host, drive, capacity_bytes, .. } = new.clone();
+    let row =
+        ChunkserverRow { uuid, addr, pool, zone, host, drive, capacity_bytes, registered_unix_ms };
     tx.put(&uuid, &ChunkserverUuidRow(id));
     tx.put(&id, &row);
+    for other in on_drive_of(tx, id)? {
+        let known: ChunkserverRow = tx.expect(&other)?;
+        if known.zone != row.zone {
+            tx.put(&other, &ChunkserverRow { zone: row.zone.clone(), ..known });
+        }
+    }
+    Ok(())
+}
+
+/// All chunkservers on the drive of chunkserver `id`, including itself, in the order of their ids.
+/// Fails with `NotFound`.
+pub fn on_drive_of(tx: &Tx<'_>, id: ChunkserverId) -> Step<Vec<ChunkserverId>> {
+    let own: ChunkserverRow = tx.get(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
+    let Some(drive) = own.shared_drive() else { return Ok(vec![id]) };
+    let all = tx.all::<ChunkserverRow>()?.into_iter();
+    Ok(all.filter(|(_, row)| row.shared_drive() == Some(drive)).map(|(id, _)| id).collect())
 }
 
 /// The row of a chunkserver, if `uuid` matches. Fails with `NotFound` or `WrongCluster`.
@@ -116,5 +136,7 @@ pub struct Registration {
     /// Failure domain.
     pub zone: String,
     pub host: String,
+    /// See [`ChunkserverRow::drive`].
+    pub drive: String,
     pub capacity_bytes: u64,
 }

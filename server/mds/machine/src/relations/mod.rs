@@ -29,6 +29,7 @@ pub(crate) const RELATIONS: &[Relation] = &[
     ("every unused snapshot awaits its deletion", volumes::unsettled),
     ("every deleted volume and snapshot is accounted for", volumes::trash),
     ("no row outlives its volume, snapshot or layer", volumes::dependents),
+    ("the chunkservers of a drive are in one zone", storage::drives),
     ("a layer is either used or being deleted", storage::layers),
     ("every segment is counted and in its layer's pool", storage::segments),
     ("a layer task counts its copysets", storage::tasks),

@@ -18,7 +18,19 @@ use crate::snapshots::rows::{SnapshotRow, SnapshotState};
 use crate::volumes::rows::VolumeRow;
 use ogee_common::id::LayerId;
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Otherwise two replicas of a copyset could be placed on one drive.
+pub(super) fn drives(rows: &Rows<'_>) -> Checked {
+    let mut zones = BTreeMap::new();
+    for (id, row) in rows.all::<ChunkserverRow>()? {
+        if let Some(drive) = row.shared_drive() {
+            let zone = *zones.entry(drive).or_insert(&row.zone);
+            require!(*zone == row.zone, "{id:?} is outside the zone {zone} of its drive");
+        }
+    }
+    Ok(())
+}
 
 pub(super) fn layers(rows: &Rows<'_>) -> Checked {
     let layers = rows.all::<LayerRow>()?;

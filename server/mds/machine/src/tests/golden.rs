@@ -292,6 +292,7 @@ fn other_rows(l: &mut Lines) {
         pool: "p".into(),
         zone: "z1".into(),
         host: "h1".into(),
+        drive: "d1".into(),
         capacity_bytes: 1 << 40,
         registered_unix_ms: 4,
     };

@@ -201,3 +201,28 @@ fn what_a_person_gave_up_stays_so_and_what_is_empty_can_be_forgotten() {
     assert!(matches!(b.run(register(again)), Ok(CommandOutcome::Claimed { id: NEW, .. })));
     assert_eq!(out(&b, NEW), Some(OutReason::Asked), "it was retired");
 }
+
+#[test]
+fn the_chunkservers_of_a_drive_share_their_zone_and_fail_together() {
+    use crate::chunkservers::disks::DiskCommand;
+    use crate::chunkservers::rows::ChunkserverRow;
+
+    let mut b = bench();
+    for (n, host) in [(5, "h"), (6, "h"), (7, "cloned")] {
+        let new = Registration { drive: "d".into(), host: host.into(), ..registration(n) };
+        b.run(register(new)).expect("registered");
+    }
+    let ids = [4, 5, 6, 7].map(ChunkserverId);
+    let zones = ids.map(|id| b.read(|tx| Ok(tx.expect::<ChunkserverRow>(&id)?)).zone);
+    assert_eq!(zones, ["z4", "z6", "z6", "z7"]);
+
+    let mut take_out = |reason| {
+        let take_out = DiskCommand::TakeOut { id: ids[1], reason, judged: Box::default() };
+        b.run(Command::Disk(take_out)).expect("taken out");
+        let out = ids.map(|id| b.read(|tx| Ok(tx.has::<OutRow>(&id)?)));
+        b.run(Command::SetOut { chunkserver: ids[1], reason: None }).expect("taken back");
+        out
+    };
+    assert_eq!(take_out(OutReason::Flapping), [false, true, false, false]);
+    assert_eq!(take_out(OutReason::Failing), [false, true, true, false]);
+}

@@ -283,6 +283,14 @@ const FAULTS: &[(&str, &[Fault])] = &[
             remove_first::<MovePinRow>(tx);
         },
     ]),
+    ("the chunkservers of a drive", &[|tx| {
+        for number in [1, 2] {
+            edit(tx, &ChunkserverId(number), |row: &mut ChunkserverRow| {
+                (row.host, row.drive) = ("host".to_owned(), "drive".to_owned());
+                row.zone = format!("zone-{number}");
+            });
+        }
+    }]),
     ("an NVMe export", &[
         remove_first::<ExportedRow>,
         remove_first::<NvmeGatewayRow>,

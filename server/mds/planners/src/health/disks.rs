@@ -1,6 +1,7 @@
 //! The problems of disks: the cause, the drive, and what to do (`docs/guide/disks.md`).
 //!
-//! Invariant: only the problem `disk-drained` says that a drive may be pulled.
+//! Invariant: only the problem `disk-drained` says that a drive may be pulled, and only when
+//! all chunkservers of that drive are drained.
 
 use super::problems::listed;
 use super::{
@@ -101,19 +102,23 @@ impl DiskFacts {
         }
     }
 
-    /// Its worst problem, apart from space and speed.
-    fn health_problem(&self, id: u32, is_needed: bool) -> Option<Problem> {
+    /// Its worst problem, apart from space and speed. `others` are the other chunkservers of its
+    /// drive, and `is_drained` says that the cluster needs none of them, nor this one.
+    fn health_problem(&self, id: u32, others: &[u32], is_drained: bool) -> Option<Problem> {
         let location = &self.record.location;
         let mut name = location.name(id, &self.host);
         if !location.drives.is_empty() {
             name += &format!(", drive {}", listed(&location.drives));
+        }
+        if !others.is_empty() {
+            name += &format!(", shared with chunkserver {}", listed(others));
         }
         let problem = |kind: ProblemKind, what: &str, why: &str, next: &str| {
             Some(kind.about(id, format!("{what}: {name}: {why} ({next})")))
         };
         let undo = format!("if you have repaired another cause: ogee disk undrain {id}");
         let fault = self.fault();
-        if self.is_out && !is_needed {
+        if is_drained {
             let of_drive = fault.filter(|(kind, _)| kind.is_of_drive());
             let why = self.why_failing().or_else(|| Some(of_drive?.1.to_owned()));
             let why = why.or_else(|| self.is_out_as_failing.then(|| "it was stuck".into()));
@@ -262,7 +267,32 @@ impl HealthFacts {
         }
     }
 
-    /// One problem for each unhealthy disk. Those of space and speed are joined for each host.
+    /// The problems of the chunkservers of one drive, each kind once. `used` has the chunkservers
+    /// that are members of a copyset.
+    fn drive_problems(
+        &self,
+        ids: &[ChunkserverId],
+        used: &BTreeSet<ChunkserverId>,
+    ) -> Vec<Problem> {
+        let all = ids.iter().filter_map(|id| Some((*id, self.disks.get(id)?)));
+        let mut disks = Vec::from_iter(all.filter(|(_, disk)| !disk.is_lost));
+        let is_drained = disks.iter().all(|(id, disk)| {
+            disk.is_out && !used.contains(id) && self.reason_to_keep(disk).is_none()
+        });
+        // Those that are only out along with another one cannot say why.
+        disks.sort_by_key(|(_, disk)| disk.trouble().is_none());
+        let mut found: Vec<Problem> = vec![];
+        for (id, disk) in disks {
+            let others = Vec::from_iter(ids.iter().filter(|other| **other != id).map(|it| it.0));
+            let problem = disk.health_problem(id.0, &others, is_drained);
+            let is_new = |new: &Problem| found.iter().all(|known| known.kind != new.kind);
+            let problem = problem.filter(is_new);
+            found.extend(problem);
+        }
+        found
+    }
+
+    /// The problems of each unhealthy drive. Those of space and speed are joined for each host.
     pub(super) fn check_drives(&self, found: &mut Vec<Problem>) {
         let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
         let used: BTreeSet<ChunkserverId> = members.map(|member| member.chunkserver).collect();
@@ -271,10 +301,11 @@ impl HealthFacts {
             waiting.flat_map(|copyset| &copyset.members).map(|member| member.chunkserver).collect();
         let mut by_host: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for (id, disk) in &self.disks {
-            if !disk.is_lost {
-                let is_needed = used.contains(id) || self.reason_to_keep(disk).is_some();
-                found.extend(disk.health_problem(id.0, is_needed));
-            } else if used.contains(id) {
+            let drive = self.drives.of(*id);
+            if drive[0] == *id {
+                found.extend(self.drive_problems(&drive, &used));
+            }
+            if disk.is_lost && used.contains(id) {
                 let text = format!(
                     "declared lost and not replaced yet: {} (run on {}: ogee disk replace {} DEVICE)",
                     self.disk_name(*id),

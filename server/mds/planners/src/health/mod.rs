@@ -295,6 +295,7 @@ pub struct BackupFacts {
 #[derive(Debug, Clone, Default)]
 pub struct HealthFacts {
     pub disks: BTreeMap<ChunkserverId, DiskFacts>,
+    pub drives: crate::drives::SharedDrives,
     pub copysets: Vec<CopysetFacts>,
     pub pools_without_copysets: Vec<String>,
     pub mds: MdsFacts,

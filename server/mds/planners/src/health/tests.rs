@@ -105,6 +105,27 @@ fn a_catch_up_shows_at_once_with_its_time_left() {
 }
 
 #[test]
+fn a_shared_drive_is_reported_once_and_is_drained_only_when_all_its_chunkservers_are() {
+    let mut facts = healthy();
+    let spare = DiskFacts { replicas: [].into(), is_out: true, ..facts.disk(3).clone() };
+    facts.disks.insert(ChunkserverId(4), spare);
+    for n in [3, 4] {
+        facts.disk(n).record.bad_pages.count = 100;
+    }
+    let of_disks = |facts: &HealthFacts| {
+        let mut found = vec![];
+        facts.check_drives(&mut found);
+        Vec::from_iter(found.iter().map(|problem| problem.kind))
+    };
+    assert_eq!(of_disks(&facts), [ProblemKind::DiskFailing, ProblemKind::DiskDrained]);
+    facts.drives = crate::drives::SharedDrives::new([3, 4].map(|n| (ChunkserverId(n), Some("a"))));
+    assert_eq!(of_disks(&facts), [ProblemKind::DiskFailing]);
+    facts.disk(3).is_out = true;
+    facts.copysets.clear();
+    assert_eq!(of_disks(&facts), [ProblemKind::DiskDrained]);
+}
+
+#[test]
 fn many_bad_sectors_are_a_problem_and_a_few_are_not() {
     let mut facts = healthy();
     facts.disk(2).record.bad_pages.count = 3;

@@ -343,7 +343,7 @@ fn chunkserver(
         found.changes.push(format!("{name}: it had joined after the copy was made"));
     }
     let registered_unix_ms = known.map_or(now_unix_ms, |row| row.registered_unix_ms);
-    topology::put_chunkserver(tx, host.id, host, registered_unix_ms);
+    topology::put_chunkserver(tx, host.id, host, registered_unix_ms)?;
     skip(tx, Counter::Chunkserver, host.id.0.into())
 }
 

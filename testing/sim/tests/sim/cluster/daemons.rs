@@ -51,6 +51,7 @@ pub(super) fn chunkserver(root: &Path, site: &SiteSpec, pool: &str, disk: &DiskS
         pool: pool.to_owned(),
         zone: format!("zone-{}", disk.machine),
         host: format!("host-{}", disk.machine),
+        drive: None,
         capacity_bytes: disk.capacity_bytes,
         reserve_bytes: Some(1 << 20),
         metadata_cache_mib: 8,

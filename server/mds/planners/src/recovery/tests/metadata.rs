@@ -45,6 +45,7 @@ fn host(id: u32) -> Registration {
         pool: "p".into(),
         zone,
         host: "h".into(),
+        drive: String::new(),
         capacity_bytes: GIB,
     }
 }
