@@ -1,9 +1,10 @@
 //! `ogee disk`: adds, lists, replaces and removes the drives of a storage host.
 
 use crate::cluster::{self, drain, hosts::Targets};
+use crate::output::joined;
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
-use ogee_setup::{AddedChunkserver, DiskPlace, DiskSource, HostDisks, RemovedChunkserver};
+use ogee_setup::{AddedDrive, DiskPlace, DiskSource, HostDisks, RemovedDrive};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -11,11 +12,13 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee disk ls
   ogee disk add /dev/sdc              # format it, mount it, and start its chunkserver
+  ogee disk add /dev/nvme1n1 --chunkservers 2
   ogee disk add /srv/disk2            # a file system that you have mounted yourself
   ogee disk replace 3 /dev/sdc        # for a dead, missing, failing or worn drive
   ogee disk drain 3; ogee disk rm 3  # retire a drive without a replacement
 
-Run add, replace and rm as root on the disk's host. If one is interrupted, run it again.";
+Run add, replace and rm as root on the disk's host. If one is interrupted, run it again.
+If a drive has several chunkservers, the id of any of them stands for the whole drive.";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum DiskCommand {
@@ -32,7 +35,7 @@ pub(crate) enum DiskCommand {
         /// Its id, as in `ogee disk ls`
         id: u32,
     },
-    /// Format and mount a drive, and start its chunkserver
+    /// Format and mount a drive, and start its chunkservers
     #[command(after_help = "Example:\n  ogee disk add /dev/sdc --pool slow")]
     Add {
         #[command(flatten)]
@@ -44,14 +47,14 @@ pub(crate) enum DiskCommand {
         #[arg(long, value_name = "ZONE", value_parser = crate::names::plain)]
         zone: Option<String>,
         /// Give it a zone of its own, in a cluster that has only this host
-        #[arg(long, conflicts_with = "zone")]
+        #[arg(long, conflicts_with_all = ["zone", "chunkservers"])]
         one_host: bool,
     },
     /// Add a new drive, wait until the old one's replicas have moved, and remove the old one
     #[command(after_help = "Example:\n  ogee disk replace 3 /dev/sdc\n\n\
         The old drive is never erased. If it still works, it serves until its replicas have moved.")]
     Replace {
-        /// The chunkserver of the old drive, as in `ogee disk ls`
+        /// A chunkserver of the old drive, as in `ogee disk ls`
         id: u32,
         #[command(flatten)]
         source: SourceArgs,
@@ -93,26 +96,32 @@ pub(crate) struct SourceArgs {
     /// Erase what is on the device, unless it is in use or the cluster still needs it
     #[arg(long)]
     wipe: bool,
+    /// Divide a drive among this many chunkservers, because one uses only one core. By default an
+    /// NVMe drive gets up to 4, depending on the host's cores and memory, and any other drive gets 1
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
+    chunkservers: Option<u16>,
 }
 
 impl SourceArgs {
     fn source(&self) -> DiskSource<'_> {
-        DiskSource { path: &self.path, wipe: self.wipe }
+        DiskSource { path: &self.path, wipe: self.wipe, chunkservers: self.chunkservers }
     }
 }
 
-fn added_text(added: &AddedChunkserver) -> String {
-    let AddedChunkserver { chunkserver, mount_point, pool, zone } = added;
-    let at = mount_point.display();
-    format!("added chunkserver {chunkserver} at {at}, in pool {pool} and zone {zone}")
+fn added_text(added: &AddedDrive) -> String {
+    let AddedDrive { chunkservers, mount_points, pool, zone } = added;
+    let line = |(id, at): (&u32, &PathBuf)| {
+        format!("added chunkserver {id} at {}, in pool {pool} and zone {zone}", at.display())
+    };
+    joined(chunkservers.iter().zip(mount_points).map(line), "\n")
 }
 
-fn removed_text(removed: &RemovedChunkserver) -> String {
+fn removed_text(removed: &RemovedDrive) -> String {
     let drives = match &removed.drives[..] {
         [] => String::new(),
         drives => format!("; Ogee no longer uses its drive, which was {}", drives.join(", ")),
     };
-    format!("removed chunkserver {}{drives}", removed.chunkserver)
+    format!("removed chunkserver {}{drives}", joined(&removed.chunkservers, ", "))
 }
 
 #[derive(Debug, Clone, Args)]

@@ -61,7 +61,7 @@ pub(crate) struct SetupArgs {
     /// The name or IP address at which other hosts reach this one; needed only the first time
     #[arg(value_name = "ADDRESS", value_parser = mds_on)]
     address: Option<Address>,
-    /// A disk for Ogee, which gets its own chunkserver: an empty block device to format and mount,
+    /// A disk for Ogee, which gets its own chunkservers: an empty block device to format and mount,
     /// or a mount point; may be repeated. If no disk is ever given, data is stored in folders under
     /// /var/lib/ogee
     #[arg(long = "disk", value_name = "DEVICE|FOLDER")]
@@ -69,6 +69,11 @@ pub(crate) struct SetupArgs {
     /// Erase what is on these devices, unless one is in use or a cluster still needs it
     #[arg(long, requires = "disks")]
     wipe: bool,
+    /// Divide a drive among this many chunkservers, because one uses only one core. By default an
+    /// NVMe drive gets up to 4, depending on the host's cores and memory, and any other drive gets 1
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
+    #[arg(requires = "disks", conflicts_with = "one_host")]
+    chunkservers: Option<u16>,
     /// The pool of these disks; by default the one that they were in, or `default`
     #[arg(long, value_name = "POOL", value_parser = crate::names::plain, requires = "disks")]
     pool: Option<String>,
@@ -219,6 +224,7 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         host: host_name(),
         disks: &args.disks,
         wipe: args.wipe,
+        chunkservers: args.chunkservers,
         join: &args.join,
         invitation: invitation.as_ref(),
         new_mds: args.new_mds,

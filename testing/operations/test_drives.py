@@ -127,7 +127,7 @@ def run_with_interruptions(host, line):
     folder = Path("interrupting").absolute()
     folder.mkdir()
     (folder / "calls").touch()
-    for name in ("systemctl", "wipefs", "mkfs.ext4", "mount", "umount"):
+    for name in ("systemctl", "wipefs", "sfdisk", "mkfs.ext4", "mount", "umount"):
         (folder / name).write_text(INTERRUPTER.format(tool=shutil.which(name), calls=folder / "calls"))
         (folder / name).chmod(0o755)
     words = [*host.enter, "env", f"PATH={folder}:{os.environ['PATH']}", os.environ["OGEE_BIN"]]
@@ -155,7 +155,7 @@ def test_dead_missing_and_lost_drives_are_replaced_at_their_mount_point(new_driv
     one.refuses(f"{remedy} {second}", f"on node3; run there: ogee disk replace 3 {second}")
     run(f"mkfs.ext4 -q {second}")
     assert run_with_interruptions(host, f"{remedy} {second} --wipe") > 8
-    assert host.ogee(f"{remedy} {second} --wipe")["added"]["chunkserver"] == 4, "it is idempotent"
+    assert host.ogee(f"{remedy} {second} --wipe")["added"]["chunkservers"] == [4], "it is idempotent"
     assert host.mounts() == {"/srv/disk1": second}
     host.wait_for_recovery()
 
@@ -211,12 +211,74 @@ def test_hung_failing_and_drained_drives_are_replaced_while_they_run(new_drive):
 
     # With a spare disk, the cluster drains a failing one by itself.
     spare = new_drive()
-    assert two.ogee(f"disk add {spare}")["mount_point"] == "/srv/disk2"
+    assert two.ogee(f"disk add {spare}")["mount_points"] == ["/srv/disk2"]
     two.refuses("disk rm 2", "first drain it")
     two.report_smart("disk1", passed=False)
     two.ogee(two.remedy("disk-drained", "rm"))
     assert two.mounts() == {"/srv/disk2": spare}
     two.wait_for_recovery()
+    one.systemctl("stop")
+    assert host.checksum("data") == content
+
+
+def test_a_drive_with_several_chunkservers_is_added_drained_and_replaced_as_one(new_drive):
+    first, fast, second, third = (new_drive() for _ in range(4))
+    host, = cluster([first], replicas=1, copysets=4)
+    content = host.fill("data")
+    begin_faults()
+
+    refusal = host.attempt(f"disk add {fast} --chunkservers 4")
+    assert "give a lower number" in refusal.stderr and not run(f"wipefs {fast}"), refusal
+    assert run_with_interruptions(host, f"disk replace 1 {fast} --chunkservers 2") > 8
+    assert host.mounts() == {"/srv/disk2": f"{fast}p1", "/srv/disk3": f"{fast}p2"}
+    assert len({disk["drive"] for disk in host.disks().values()} - {""}) == 1
+    for listing in "disk ls", "disk ls --drives":
+        assert re.search(r"^ *2,3 ", host.attempt(listing).stdout, re.MULTILINE), listing
+    assert [disk["id"] for disk in host.ogee("disk show 3")] == [2, 3]
+    host.refuses(f"disk add {fast} --wipe", "in use by chunkserver 2, 3")
+    host.refuses(f"disk replace 2 {fast}", "on the drive of chunkserver 2")
+    for verb, out in ("drain 3", "asked"), ("undrain 2", ""):
+        host.ogee(f"disk {verb}")
+        assert [disk["out"] for disk in host.disks().values()] == [out, out]
+
+    # Only one of them notices that the drive fails, and it is not drained onto the other.
+    Path("smart", Path(fast).name).write_text(json.dumps({"smart_status": {"passed": False}}))
+    host.systemctl("stop", "disk3")
+    host.systemctl("enable", "disk3")
+    wait_for("the lack of room", lambda: "no other disk" in host.problems().get("disk-failing", ""))
+    assert not any(disk["out"] for disk in host.disks().values())
+    host.ogee(f"disk add {second} --chunkservers 3")
+    remedy = host.remedy("disk-drained", "rm")
+    assert [host.disks()[id]["copysets"] for id in (2, 3)] == [0, 0]
+    assert host.ogee(remedy)["chunkservers"] == [2, 3]
+    assert sorted(host.mounts().values()) == [f"{second}p{number}" for number in (1, 2, 3)]
+
+    # A drive that was divided before is divided anew, and a whole drive can replace a divided one.
+    Path("smart", Path(fast).name).unlink()
+    host.refuses(f"disk replace 5 {fast}", "add --wipe")
+    assert run_with_interruptions(host, f"disk replace 5 {fast} --wipe --chunkservers 2") > 8
+    assert set(host.disks()) == {7, 8}
+    assert host.ogee(f"disk replace 7 {third}")["removed"]["chunkservers"] == [7, 8]
+    assert list(host.mounts().values()) == [third] and host.checksum("data") == content
+
+
+def test_a_dead_drive_with_several_chunkservers_is_replaced_at_its_mount_points(new_drive):
+    one, _, host = cluster([new_drive() for _ in range(3)], replicas=3, copysets=4)
+    one.wait_for_health()
+    content = one.fill("data")
+    begin_faults()
+    host.ogee(f"disk replace 3 {new_drive()} --chunkservers 2")
+    host.wait_for_recovery()
+    places = set(host.mounts())
+
+    for place in places:
+        run([*host.enter, "/usr/bin/python3", "-c", SHUT_DOWN, place])
+    wait_for("both to fail", lambda: all(host.disks()[id]["fault"] for id in (4, 5)))
+    assert [it["kind"] for it in host.ogee("status")["problems"]].count("disk-failed") == 1
+    new = new_drive()
+    assert run_with_interruptions(host, f"{host.remedy('disk-failed')} {new} --chunkservers 2") > 8
+    assert set(host.mounts()) == places and set(host.disks()) == {1, 2, 6, 7}
+    host.wait_for_recovery()
     one.systemctl("stop")
     assert host.checksum("data") == content
 

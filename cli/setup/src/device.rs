@@ -1,7 +1,7 @@
 //! Inspects and formats a block device, with sysfs and the tools of util-linux and e2fsprogs.
 //!
 //! This file finds facts; `new_disk.rs` decides whether a device may be erased. Only
-//! [`BlockDevice::format`] destroys anything, and its tools open the device exclusively, so they fail
+//! [`BlockDevice::format`] and [`BlockDevice::erase_signatures`] destroy anything, and their tools open the device exclusively, so they fail
 //! if it was mounted after our checks.
 
 use crate::Result;
@@ -14,15 +14,15 @@ use serde::Deserialize;
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// The label of the file systems that Ogee creates. A repeated command recognises them by it.
 const LABEL: &str = "ogee";
 /// A smaller device has no room beside a chunkserver's log and ballast.
-const DEVICE_BYTES_MIN: u64 = 512 << 20;
+pub(crate) const DEVICE_BYTES_MIN: u64 = 512 << 20;
 /// Where a file system is mounted read-only for a look at its contents.
 const INSPECTION_DIR: &str = "/run/ogee-disk-check";
 /// The search for data folders looks at this many folders, beginning with the shallow ones.
@@ -67,9 +67,21 @@ pub(crate) struct BlockDevice {
 
 /// Runs a program, and returns its standard output. The error quotes its standard error.
 pub(crate) fn run_tool(line: &str, operands: &[&dyn AsRef<OsStr>]) -> Result<String> {
+    run_tool_with_input(line, operands, "")
+}
+
+/// Like [`run_tool`], with a standard input that fits into a pipe.
+pub(crate) fn run_tool_with_input(
+    line: &str,
+    operands: &[&dyn AsRef<OsStr>],
+    input: &str,
+) -> Result<String> {
+    let (reader, mut writer) = std::io::pipe().or_failure("create a pipe")?;
+    writer.write_all(input.as_bytes()).or_failure("write to a pipe")?;
+    drop(writer);
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().unwrap_or_default());
-    command.args(words).args(operands).stdin(Stdio::null());
+    command.args(words).args(operands).stdin(reader);
     let done = command.output().or_failure(format!("run {line}"))?;
     if !done.status.success() {
         let said = String::from_utf8_lossy(&done.stderr);
@@ -94,6 +106,23 @@ impl BlockDevice {
         let link = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
         let sysfs = link.canonicalize().on_file("open", &link)?;
         Ok(Some(Self { path: path.canonicalize().on_file("open", path)?, sysfs, number }))
+    }
+
+    /// The device whose whole file system is mounted at `dir`. `None` for a bind mount of a folder,
+    /// and for a file system without a device of its own.
+    pub(crate) fn mounted_at(dir: &Path) -> Option<Self> {
+        let table = MountInfos::from_file("/proc/self/mountinfo").ok()?;
+        let mount = table.0.into_iter().rfind(|mount| mount.mount_point == dir)?;
+        let source =
+            mount.mount_source.filter(|it| mount.root == "/" && it.starts_with("/dev/"))?;
+        Self::at(Path::new(&source)).ok()?
+    }
+
+    /// Its size.
+    pub(crate) fn bytes(&self) -> Result<u64> {
+        File::open(&self.path)
+            .and_then(|mut it| it.seek(SeekFrom::End(0)))
+            .on_file("read", &self.path)
     }
 
     /// Whether both are the same device, or one is a partition of the other.
@@ -267,13 +296,19 @@ impl BlockDevice {
         Ok(found)
     }
 
-    /// Erases all signatures, creates an ext4 file system, and returns its UUID.
-    pub(crate) fn format(&self) -> Result<String> {
+    /// Erases the signatures of the device and of its partitions.
+    pub(crate) fn erase_signatures(&self) -> Result<()> {
         for part in self.parts()? {
             if !part.signatures()?.is_empty() {
                 run_tool("wipefs --all --quiet", &[&part.path])?;
             }
         }
+        Ok(())
+    }
+
+    /// Erases all signatures, creates an ext4 file system, and returns its UUID.
+    pub(crate) fn format(&self) -> Result<String> {
+        self.erase_signatures()?;
         // No blocks are reserved for root, because a chunkserver keeps a reserve of its own.
         run_tool(&format!("mkfs.ext4 -q -m 0 -L {LABEL}"), &[&self.path])?;
         self.own_uuid()?.ok_or_else(|| {

@@ -6,6 +6,9 @@
 //! others. There is no record of progress: each step finds out from the host and the MDS whether it
 //! is done, so an interrupted command can be repeated. A new chunkserver never gets the port of one
 //! that the MDS knows, so the port tells the old configuration file from the new one.
+//!
+//! An id stands for all chunkservers of its drive. The one that the user has named is removed last,
+//! so that a repeated command still finds the others by it.
 
 use crate::fstab::{self, Fstab};
 use crate::new_disk::{DiskCheck, NewDisk, lock_host};
@@ -24,6 +27,7 @@ use ogee_common::clock::now;
 use ogee_disk::encryption::{is_encrypted, is_on_dm_crypt};
 use ogee_proto::mds::{self, Chunkserver, ChunkserverState, OutReason};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -43,6 +47,8 @@ pub struct DiskSource<'a> {
     pub path: &'a Path,
     /// Allows erasing other data on a block device, but never data that the cluster needs.
     pub wipe: bool,
+    /// How many chunkservers a block device gets. `None` selects a default for the drive and host.
+    pub chunkservers: Option<u16>,
 }
 
 /// Where a new disk belongs. What is not named is chosen as by `ogee setup --disk`.
@@ -56,25 +62,34 @@ pub struct DiskPlace {
     pub one_host: bool,
 }
 
-/// A disk that was added.
-#[derive(Debug, Serialize)]
-pub struct AddedChunkserver {
-    /// The id of its chunkserver.
-    pub chunkserver: u32,
-    /// Where it is mounted.
-    pub mount_point: PathBuf,
+/// A drive that was added.
+#[derive(Debug, Default, Serialize)]
+pub struct AddedDrive {
+    /// The ids of its chunkservers.
+    pub chunkservers: Vec<u32>,
+    /// Where the file system of each is mounted.
+    pub mount_points: Vec<PathBuf>,
     /// Its pool.
     pub pool: String,
     /// Its zone.
     pub zone: String,
 }
 
-/// A disk that was removed from the cluster.
+impl AddedDrive {
+    fn push(&mut self, new: &Chunkserver, mount_point: &Path) {
+        self.chunkservers.push(new.id);
+        self.mount_points.push(mount_point.to_owned());
+        self.pool.clone_from(&new.pool);
+        self.zone.clone_from(&new.zone);
+    }
+}
+
+/// A drive that was removed from the cluster.
 #[derive(Debug, Serialize)]
-pub struct RemovedChunkserver {
-    /// The id that its chunkserver had.
-    pub chunkserver: u32,
-    /// Its drives, each with model and serial number as far as they are known.
+pub struct RemovedDrive {
+    /// The ids that its chunkservers had.
+    pub chunkservers: Vec<u32>,
+    /// The hardware, which is several drives below RAID or LVM, each with model and serial number as far as they are known.
     pub drives: Vec<String>,
 }
 
@@ -103,6 +118,21 @@ impl LocalDisk {
 
     fn listens_at(&self, disk: &Chunkserver) -> bool {
         self.config.listen.local().is_ok_and(|own| own.to_string() == disk.addr)
+    }
+}
+
+/// A chunkserver of this host that the MDS knows, and its configuration file unless that is gone.
+struct OldDisk {
+    server: Chunkserver,
+    local: Option<LocalDisk>,
+}
+
+impl OldDisk {
+    fn mount_point(&self) -> Option<PathBuf> {
+        let reported =
+            self.server.location.as_ref().and_then(|at| at.data_dir.strip_suffix("/ogee"));
+        let configured = self.local.as_ref().and_then(LocalDisk::mount_point);
+        configured.or(reported.map(Path::new)).map(Path::to_owned)
     }
 }
 
@@ -146,11 +176,12 @@ impl<'a> HostDisks<'a> {
         Ok(self.local_disks()?.into_iter().next().map_or_else(host_name, |disk| disk.config.host))
     }
 
-    async fn check(&self, source: DiskSource<'_>, replaced: Option<&Path>) -> Result<NewDisk> {
+    async fn check(&self, source: DiskSource<'_>, replaced: &[PathBuf]) -> Result<Vec<NewDisk>> {
+        let DiskSource { path, wipe, chunkservers } = source;
         let host = &self.host()?;
         let check =
-            DiskCheck { root: self.root, host, wipe: source.wipe, has_cluster: true, replaced };
-        NewDisk::check(source.path, check).await
+            DiskCheck { root: self.root, host, wipe, has_cluster: true, replaced, chunkservers };
+        NewDisk::check(path, check).await
     }
 
     /// What is stored at the mount point of a new disk; `None` if it is empty.
@@ -159,44 +190,53 @@ impl<'a> HostDisks<'a> {
         UsedDisk::peek(&within(self.root, &at.join("ogee")))
     }
 
-    /// Prepares a disk, starts its chunkserver, and waits until the cluster knows it.
+    /// Prepares a drive, starts its chunkservers, and waits until the cluster knows them.
     ///
     /// # Errors
     /// `Conflict` if the device must not be erased or already serves, `Usage` if the path is
     /// neither a device nor a mount point, and `Unavailable` if the MDS does not answer.
-    pub async fn add(&self, source: DiskSource<'_>, place: DiskPlace) -> Result<AddedChunkserver> {
+    pub async fn add(&self, source: DiskSource<'_>, place: DiskPlace) -> Result<AddedDrive> {
         let lock = lock_host(self.root)?;
-        let disk = self.check(source, None).await?;
+        let chunkservers = if place.one_host { Some(1) } else { source.chunkservers };
+        let disks = self.check(DiskSource { chunkservers, ..source }, &[]).await?;
         let known = cluster::chunkservers(self.mds()).await?;
         let shown = source.path.display();
-        if let Some(at) = disk.mount_point()
-            && let Some(local) = self.local_disk_at(at)?
-            && let Some(old) = known.iter().rfind(|old| local.listens_at(old))
-        {
-            let id = old.id;
-            return Err(fail::conflict(match self.peek(&disk) {
-                Some(_) => format!(
-                    "{shown} is in use by chunkserver {id}; if that is stopped, run: ogee setup --start"
-                ),
-                None => format!(
-                    "{shown} is empty, but belongs to chunkserver {id}; if this is a new drive in \
-                     its place, run: ogee disk replace {id} {shown}"
-                ),
-            }));
+        let mut serving = vec![];
+        for disk in &disks {
+            if let Some(at) = disk.mount_point()
+                && let Some(local) = self.local_disk_at(at)?
+                && let Some(Chunkserver { id, .. }) =
+                    known.iter().rfind(|old| local.listens_at(old))
+            {
+                if self.peek(disk).is_none() {
+                    return Err(fail::conflict(format!(
+                        "{shown} is empty, but belongs to chunkserver {id}; if this is a new drive in \
+                         its place, run: ogee disk replace {id} {shown}"
+                    )));
+                }
+                serving.push(id.to_string());
+            }
         }
-        let local = self.configure(disk, place, &known, None).await?;
+        // If only some serve, an earlier run was interrupted.
+        if serving.len() == disks.len() {
+            return Err(fail::conflict(format!(
+                "{shown} is in use by chunkserver {}; if that is stopped, run: ogee setup --start",
+                serving.join(", ")
+            )));
+        }
+        let locals = self.configure(&disks, place, &known, &[]).await?;
         drop(lock);
-        self.start(&local).await
+        self.start(&locals).await
     }
 
-    /// Formats and mounts the disk if necessary, and writes its configuration file.
+    /// Formats and mounts the disks if necessary, and writes their configuration files.
     async fn configure(
         &self,
-        disk: NewDisk,
+        disks: &[NewDisk],
         place: DiskPlace,
         known: &[Chunkserver],
-        preferred: Option<&Path>,
-    ) -> Result<LocalDisk> {
+        preferred: &[PathBuf],
+    ) -> Result<Vec<LocalDisk>> {
         let host = self.host()?;
         let own_ip = self.own_ip()?;
         let is_here = |disk: &&Chunkserver| disk.host == host || ip_of(disk) == own_ip;
@@ -207,6 +247,7 @@ impl<'a> HostDisks<'a> {
             host,
             disks: &[],
             wipe: false,
+            chunkservers: None,
             join: &[],
             invitation: None,
             new_mds: false,
@@ -218,27 +259,40 @@ impl<'a> HostDisks<'a> {
             start: false,
             root: self.root,
         };
-        if let NewDisk::Erasable(device) = &disk {
+        let erased = disks.iter().filter(|disk| disk.mount_point().is_none());
+        for device in erased.filter_map(NewDisk::device) {
             (self.say)(&format!("preparing {}", device.path.display()));
         }
         let added = AddedDisk { taken_ports, preferred };
-        let report = crate::set_up_with(options, &[disk], Some(added)).await?;
-        let local = report.disks.first().map(|at| self.local_disk_at(at)).transpose()?.flatten();
-        local.ok_or_else(|| fail::failure("the configuration file of the new disk has disappeared"))
+        let report = crate::set_up_with(options, disks, Some(added)).await?;
+        let missing = || fail::failure("the configuration file of the new disk has disappeared");
+        report.disks.iter().map(|at| self.local_disk_at(at)?.ok_or_else(missing)).collect()
     }
 
     fn own_ip(&self) -> Result<Option<std::net::IpAddr>> {
         Ok(self.files()?.mds_config()?.and_then(|mds| mds.listen.local().ok()).map(|at| at.ip()))
     }
 
-    /// Starts a chunkserver now and at each boot, and waits until it reports to the MDS.
-    async fn start(&self, local: &LocalDisk) -> Result<AddedChunkserver> {
+    /// Starts chunkservers now and at each boot, and waits until they report to the MDS.
+    async fn start(&self, locals: &[LocalDisk]) -> Result<AddedDrive> {
+        // A host that had no disk has no worker yet.
+        if has_systemd(self.root)
+            && self.local_disks()?.len() == locals.len()
+            && !crate::units::is_masked(self.root, WORKER_UNIT)
+        {
+            systemctl("enable --now --no-block", WORKER_UNIT)?;
+        }
+        let mut added = AddedDrive::default();
+        for local in locals {
+            let new = self.start_one(local).await?;
+            added.push(&new, local.mount_point().unwrap_or(&local.config.data_dir));
+        }
+        Ok(added)
+    }
+
+    async fn start_one(&self, local: &LocalDisk) -> Result<Chunkserver> {
         let unit = plan::chunkserver_unit(&local.name);
         if has_systemd(self.root) {
-            // A host that had no disk has no worker yet.
-            if self.local_disks()?.len() == 1 && !crate::units::is_masked(self.root, WORKER_UNIT) {
-                systemctl("enable --now --no-block", WORKER_UNIT)?;
-            }
             systemctl("enable --now", &unit)?;
         } else {
             let file = plan::chunkserver_path(&local.name);
@@ -254,27 +308,31 @@ impl<'a> HostDisks<'a> {
             if let Some(new) =
                 known.rfind(|disk| local.listens_at(disk) && disk.free_bytes.is_some())
             {
-                let mount_point = local.mount_point().unwrap_or(&local.config.data_dir).to_owned();
-                let Chunkserver { id: chunkserver, pool, zone, .. } = new;
-                return Ok(AddedChunkserver { chunkserver, mount_point, pool, zone });
+                return Ok(new);
             }
             poller.pause().await;
         }
         Err(fail::failure(format!("the chunkserver has not registered; see: journalctl -u {unit}")))
     }
 
-    /// Finds a chunkserver of this host and its configuration file, which may be gone. Returns
-    /// `None` if it was removed from the cluster. `command` is what to run on another host instead.
-    async fn find(
+    /// Finds the chunkservers on the drive of chunkserver `id`, with `id` last. The list is empty if
+    /// `id` was removed from the cluster. `command` is what to run on another host instead.
+    async fn find(&self, id: u32, known: &[Chunkserver], command: &str) -> Result<Vec<OldDisk>> {
+        let Some(named) = known.iter().find(|disk| disk.id == id) else {
+            // This fails for an id that never existed.
+            return cluster::check_erase(self.mds(), id).await.map(|_| vec![]);
+        };
+        let others = known.iter().filter(|disk| disk.id != id && disk.shares_drive_with(named));
+        others.chain([named]).map(|old| self.with_file(old, known, command)).collect()
+    }
+
+    fn with_file(
         &self,
-        id: u32,
+        old: &Chunkserver,
         known: &[Chunkserver],
         command: &str,
-    ) -> Result<Option<(Chunkserver, Option<LocalDisk>)>> {
-        let Some(old) = known.iter().find(|disk| disk.id == id) else {
-            // This fails for an id that never existed.
-            return cluster::check_erase(self.mds(), id).await.map(|_| None);
-        };
+    ) -> Result<OldDisk> {
+        let id = old.id;
         let data_dir = old.location.as_ref().map(|location| Path::new(&location.data_dir));
         // The host may have changed its address while the disk was dead.
         let is_its_file = |local: &LocalDisk| {
@@ -295,14 +353,15 @@ impl<'a> HostDisks<'a> {
                 "chunkserver {id} is on {host}; run there: {command}"
             )));
         }
-        Ok(Some((old.clone(), local)))
+        Ok(OldDisk { server: old.clone(), local })
     }
 
-    /// Adds a disk in the zone and pool of chunkserver `id`, waits until the cluster no longer
-    /// needs that chunkserver, and removes it. The wait lasts as long as the replicas take to move.
+    /// Adds a drive in the zone and pool of chunkserver `id`, waits until the cluster no longer
+    /// needs the drive of that chunkserver, and removes it. The wait lasts as long as the replicas
+    /// take to move.
     ///
     /// # Errors
-    /// Those of [`Self::add`]. `Conflict` if the old disk is down and has data that no other disk
+    /// Those of [`Self::add`]. `Conflict` if the old drive is down and has data that no other disk
     /// can supply, or if it was encrypted and the new one is not, unless `allow_unencrypted` is
     /// set.
     pub async fn replace(
@@ -310,68 +369,90 @@ impl<'a> HostDisks<'a> {
         id: u32,
         source: DiskSource<'_>,
         allow_unencrypted: bool,
-    ) -> Result<(AddedChunkserver, RemovedChunkserver)> {
+    ) -> Result<(AddedDrive, RemovedDrive)> {
         let lock = lock_host(self.root)?;
         let shown = source.path.display();
         let command = format!("ogee disk replace {id} {shown}");
         let known = cluster::chunkservers(self.mds()).await?;
-        let Some((old, old_local)) = self.find(id, &known, &command).await? else {
+        let olds = self.find(id, &known, &command).await?;
+        let Some(OldDisk { server: named, .. }) = olds.last() else {
             return self.already_replaced(id, source, &known).await;
         };
-        let old_mount = old_local.as_ref().and_then(LocalDisk::mount_point).map(Path::to_owned);
-        let old_mount = old_mount.or_else(|| {
-            old.location.as_ref().and_then(|at| at.data_dir.strip_suffix("/ogee")).map(Into::into)
-        });
-        let disk = self.check(source, old_mount.as_deref()).await?;
-        self.require_successor(&old, old_local.as_ref(), &disk, &known)?;
-        if !allow_unencrypted {
-            self.require_encryption(&old, &disk, &known)?;
-        }
-        let need = cluster::check_erase(self.mds(), id).await?;
-        // The list may be from before the first heartbeats to a new leader of the MDS.
-        let known = cluster::chunkservers(self.mds()).await?;
-        let old = known.iter().find(|disk| disk.id == id).unwrap_or(&old);
-        let takes_its_place =
-            disk.mount_point().is_some() && disk.mount_point() == old_mount.as_deref();
-        if need.irreplaceable_copysets > 0
-            && (old.state() != ChunkserverState::Up || takes_its_place)
-        {
+        if olds.iter().any(|old| old.server.pool != named.pool) {
             return Err(fail::conflict(format!(
-                "{} copysets cannot be rebuilt without {}; keep its drive, and first bring it or \
-                 their other disks back (see: ogee status); only if that is impossible, see: ogee \
-                 admin declare-lost {id} --dry-run",
-                need.irreplaceable_copysets,
-                old.name()
+                "the drive of chunkserver {id} serves several pools; add a disk to each with ogee \
+                 disk add, and then run: ogee disk drain {id}; ogee disk rm {id}"
             )));
         }
-
-        if let Some(local) = &old_local {
-            let is_down = old.state() != ChunkserverState::Up && !may_hang(old, local);
-            if takes_its_place || (is_down && !need.may_have_last_pages) {
-                self.retire(old, local, takes_its_place).await?;
+        let old_mounts = Vec::from_iter(olds.iter().filter_map(OldDisk::mount_point));
+        let disks = self.check(source, &old_mounts).await?;
+        for disk in &disks {
+            self.require_successor(named, &olds, disk, &known)?;
+            if !allow_unencrypted {
+                self.require_encryption(named, disk, &known)?;
             }
         }
+        self.retire_dead(&olds, &disks).await?;
         let place = DiskPlace {
-            pool: Some(old.pool.clone()),
-            zone: Some(old.zone.clone()),
+            pool: Some(named.pool.clone()),
+            zone: Some(named.zone.clone()),
             one_host: false,
         };
-        let local = self.configure(disk, place, &known, old_mount.as_deref()).await?;
+        let known = cluster::chunkservers(self.mds()).await?;
+        let locals = self.configure(&disks, place, &known, &old_mounts).await?;
         drop(lock);
         let finish = async {
             let out = mds::SetOutRequest { chunkserver: id, out: true };
             self.mds().set_out(out).await.context(format!("mark chunkserver {id} out"))?;
-            let added = self.start(&local).await?;
-            (self.say)(&format!(
-                "chunkserver {} serves {}; waiting for the replicas of chunkserver {id}, which \
-                 continue to move if you interrupt this command",
-                added.chunkserver,
-                added.mount_point.display()
-            ));
+            let added = self.start(&locals).await?;
+            for (new, at) in added.chunkservers.iter().zip(&added.mount_points) {
+                (self.say)(&format!("chunkserver {new} serves {}", at.display()));
+            }
+            (self.say)(
+                "waiting for the replicas of the old drive, which continue to move if you \
+                 interrupt this command",
+            );
             Ok((added, self.remove(id).await?))
         };
         let finished: Result<_> = finish.await;
         finished.map_err(|error| error.followed_by(&format!("to continue, run: {command}")))
+    }
+
+    /// Retires those of the old chunkservers that are down, or whose mount point one of the new
+    /// disks has taken. Fails before it retires any, if one of them has irreplaceable data.
+    async fn retire_dead(&self, olds: &[OldDisk], disks: &[NewDisk]) -> Result<()> {
+        let mut dead = vec![];
+        for old in olds {
+            let id = old.server.id;
+            let need = cluster::check_erase(self.mds(), id).await?;
+            // The list may be from before the first heartbeats to a new leader of the MDS.
+            let known = cluster::chunkservers(self.mds()).await?;
+            let server = known.into_iter().find(|disk| disk.id == id);
+            let server = server.unwrap_or_else(|| old.server.clone());
+            let is_up = server.state() == ChunkserverState::Up;
+            let is_displaced = old
+                .mount_point()
+                .is_some_and(|at| disks.iter().any(|disk| disk.mount_point() == Some(&at)));
+            if need.irreplaceable_copysets > 0 && (!is_up || is_displaced) {
+                return Err(fail::conflict(format!(
+                    "{} copysets cannot be rebuilt without {}; keep its drive, and first bring it or \
+                     their other disks back (see: ogee status); only if that is impossible, see: ogee \
+                     admin declare-lost {id} --dry-run",
+                    need.irreplaceable_copysets,
+                    server.name()
+                )));
+            }
+            if let Some(local) = &old.local
+                && (is_displaced
+                    || (!is_up && !may_hang(&server, local) && !need.may_have_last_pages))
+            {
+                dead.push((server, local, is_displaced));
+            }
+        }
+        for (server, local, is_displaced) in dead {
+            self.retire(&server, local, is_displaced).await?;
+        }
+        Ok(())
     }
 
     /// The result of a `replace` that is repeated after its last step.
@@ -380,36 +461,50 @@ impl<'a> HostDisks<'a> {
         id: u32,
         source: DiskSource<'_>,
         known: &[Chunkserver],
-    ) -> Result<(AddedChunkserver, RemovedChunkserver)> {
-        let disk = self.check(DiskSource { wipe: false, ..source }, None).await.ok();
-        let serving = disk.as_ref().and_then(|disk| self.peek(disk)?.id);
-        let new = known.iter().find(|new| Some(new.id) == serving && new.id > id);
-        let Some((new, at)) = new.zip(disk.as_ref().and_then(NewDisk::mount_point)) else {
+    ) -> Result<(AddedDrive, RemovedDrive)> {
+        let disks = self.check(DiskSource { wipe: false, ..source }, &[]).await.unwrap_or_default();
+        let mut added = AddedDrive::default();
+        for disk in &disks {
+            let serving = self.peek(disk).and_then(|used| used.id);
+            let new = known.iter().find(|new| Some(new.id) == serving && new.id > id);
+            if let Some((new, at)) = new.zip(disk.mount_point()) {
+                added.push(new, at);
+            }
+        }
+        if added.chunkservers.is_empty() {
             let shown = source.path.display();
             return Err(fail::not_found(format!(
                 "chunkserver {id} was already removed; to add a disk, run: ogee disk add {shown}"
             )));
-        };
-        let Chunkserver { id: chunkserver, pool, zone, .. } = new.clone();
-        let added = AddedChunkserver { chunkserver, mount_point: at.to_owned(), pool, zone };
-        Ok((added, RemovedChunkserver { chunkserver: id, drives: vec![] }))
+        }
+        Ok((added, RemovedDrive { chunkservers: vec![id], drives: vec![] }))
     }
 
     /// Refuses a mounted disk that belongs to a chunkserver, unless an earlier run has created that
-    /// chunkserver to replace `old`.
+    /// chunkserver to replace `old`. `olds` are all chunkservers on the drive of `old`.
     fn require_successor(
         &self,
         old: &Chunkserver,
-        old_local: Option<&LocalDisk>,
+        olds: &[OldDisk],
         disk: &NewDisk,
         known: &[Chunkserver],
     ) -> Result<()> {
+        let is_old = |local: &LocalDisk| {
+            olds.iter().flat_map(|old| &old.local).any(|it| it.name == local.name)
+        };
+        if disk.drive_name(self.root).is_some_and(|drive| drive == old.drive) {
+            let id = old.id;
+            return Err(fail::conflict(format!(
+                "the new disk is on the drive of chunkserver {id}; name another drive, or first \
+                 remove that one: ogee disk drain {id}; ogee disk rm {id}"
+            )));
+        }
         let Some(at) = disk.mount_point() else { return Ok(()) };
         let is_used = self.peek(disk).is_some();
         let local = self.local_disk_at(at)?;
         let is_acceptable = match &local {
             None => !is_used,
-            Some(local) if old_local.is_some_and(|old| old.name == local.name) => !is_used,
+            Some(local) if is_old(local) => !is_used,
             Some(local) => {
                 // A replacement marks the old disk out before it starts the new one.
                 let is_begun = matches!(old.out(), OutReason::Asked | OutReason::Lost);
@@ -443,6 +538,7 @@ impl<'a> HostDisks<'a> {
             NewDisk::Formatted(device, _) | NewDisk::Erasable(device) => {
                 is_encrypted(&device.sysfs)
             }
+            NewDisk::Partition(plan, _) => is_encrypted(&plan.drive.sysfs),
         };
         if was_encrypted && !is_encrypted {
             return Err(fail::conflict(format!(
@@ -454,33 +550,40 @@ impl<'a> HostDisks<'a> {
         Ok(())
     }
 
-    /// Waits until the cluster no longer needs a chunkserver that is marked out. Then stops it,
-    /// unmounts its disk, and removes it from this host and from the cluster.
+    /// Waits until the cluster no longer needs the drive of a chunkserver that is marked out. Then
+    /// stops the chunkservers of that drive, unmounts it, and removes them from this host and from
+    /// the cluster.
     ///
     /// # Errors
     /// `NotFound` if the id never existed. `Conflict` if it is on another host or is not marked
     /// out.
-    pub async fn remove(&self, id: u32) -> Result<RemovedChunkserver> {
+    pub async fn remove(&self, id: u32) -> Result<RemovedDrive> {
         let command = format!("ogee disk rm {id}");
-        let mut removed = RemovedChunkserver { chunkserver: id, drives: vec![] };
         let known = cluster::chunkservers(self.mds()).await?;
-        if self.find(id, &known, &command).await?.is_none() {
-            return Ok(removed);
+        let olds = self.find(id, &known, &command).await?;
+        let drained = BTreeSet::from_iter(olds.iter().map(|old| old.server.id).chain([id]));
+        let location = olds.last().and_then(|old| old.server.location.as_ref());
+        let drives = location.iter().flat_map(|at| &at.drives).map(ToString::to_string).collect();
+        for old in olds.iter().rev() {
+            self.wait_until_drained(old.server.id).await?;
         }
-        self.wait_until_drained(id).await?;
         let lock = lock_host(self.root)?;
         let known = cluster::chunkservers(self.mds()).await?;
-        let Some((old, local)) = self.find(id, &known, &command).await? else { return Ok(removed) };
-        if let Some(local) = &local {
-            self.retire(&old, local, false).await?;
+        let mut olds = self.find(id, &known, &command).await?;
+        // A partition that was added during the wait is not drained.
+        olds.retain(|old| drained.contains(&old.server.id));
+        for old in &olds {
+            if let Some(local) = &old.local {
+                self.retire(&old.server, local, false).await?;
+            }
         }
         drop(lock);
-        let request = mds::RemoveChunkserverRequest { chunkserver: id };
-        self.mds().remove_chunkserver(request).await.context(format!("remove chunkserver {id}"))?;
-        removed
-            .drives
-            .extend(old.location.iter().flat_map(|at| &at.drives).map(ToString::to_string));
-        Ok(removed)
+        for chunkserver in olds.iter().map(|old| old.server.id) {
+            let removed =
+                self.mds().remove_chunkserver(mds::RemoveChunkserverRequest { chunkserver });
+            removed.await.context(format!("remove chunkserver {chunkserver}"))?;
+        }
+        Ok(RemovedDrive { chunkservers: drained.into_iter().collect(), drives })
     }
 
     async fn wait_until_drained(&self, id: u32) -> Result<()> {

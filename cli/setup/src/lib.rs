@@ -11,12 +11,13 @@ mod disks;
 mod fstab;
 mod new_disk;
 mod nvme;
+mod partitions;
 mod plan;
 mod reuse;
 pub mod tls;
 mod units;
 
-pub use disks::{AddedChunkserver, DiskPlace, DiskSource, HostDisks, RemovedChunkserver};
+pub use disks::{AddedDrive, DiskPlace, DiskSource, HostDisks, RemovedDrive};
 pub use nvme::{nvme_address, nvme_start_command, set_nvme_gateway};
 
 use self::new_disk::{DiskCheck, NewDisk};
@@ -62,6 +63,8 @@ pub struct HostOptions<'a> {
     pub disks: &'a [PathBuf],
     /// Allows erasing other data on those devices, but never data that a cluster needs.
     pub wipe: bool,
+    /// How many chunkservers each of those devices gets. `None` selects a default for each.
+    pub chunkservers: Option<u16>,
     /// Other hosts that run an MDS node.
     pub join: &'a [Address],
     /// Lets this host into a cluster with TLS, and names its MDS nodes.
@@ -125,11 +128,12 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         has_cluster: joins
             || read_client_file(args.root)?
                 .is_some_and(|text| !plan::client_nodes(&text).is_empty()),
-        replaced: None,
+        replaced: &[],
+        chunkservers: if args.one_host { Some(1) } else { args.chunkservers },
     };
     let mut disks = vec![];
     for path in args.disks {
-        disks.push(NewDisk::check(path, check).await?);
+        disks.extend(NewDisk::check(path, check).await?);
     }
     set_up_with(args, &disks, None).await
 }
@@ -138,8 +142,8 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
 struct AddedDisk<'a> {
     /// The ports of this host's chunkservers that the cluster knows.
     taken_ports: Vec<u16>,
-    /// Its mount point, if it needs one and this one is free.
-    preferred: Option<&'a Path>,
+    /// Its mount points, if it needs some and these are free.
+    preferred: &'a [PathBuf],
 }
 
 /// [`set_up`] with `disks` in place of `args.disks`. The caller holds the host's lock.
@@ -150,13 +154,19 @@ async fn set_up_with(
 ) -> Result<SetupReport> {
     let config_dir = args.root.join(CONFIG_DIR);
     let files = HostFiles::read(&config_dir)?;
-    let preferred = added.as_ref().and_then(|added| added.preferred);
+    let preferred = added.as_ref().map_or(&[][..], |added| added.preferred);
     let mount_points = new_disk::mount_points(args.root, disks, &files, preferred)?;
     let args = HostOptions { disks: &mount_points, ..args };
     let nodes_file = within(args.root, Path::new(NODES_FILE));
     let published = read_if_exists(&nodes_file)?.unwrap_or_default();
     let published: Vec<Address> = published.lines().skip(1).flat_map(str::parse).collect();
     let mut request = request_of(&args, &files, &published)?;
+    // A trial on one host may keep all its replicas on the partitions of one drive.
+    if !args.one_host {
+        for (planned, disk) in request.disks.iter_mut().zip(disks) {
+            planned.drive = disk.drive_name(args.root);
+        }
+    }
     let is_running =
         files.mds_config()?.and_then(|mds| cluster::listener_at(&mds.listen)).is_some();
     if let Some(added) = &added {

@@ -2,11 +2,12 @@
 //! system (`docs/adr/0056-disk-commands.md`).
 //!
 //! Invariants: [`NewDisk::check`] changes nothing. A device is erased only if nothing uses it and
-//! the cluster needs nothing on it, whatever the options are. The steps run in the order format,
-//! fstab, mount, and each leaves a trace by which a repeated command skips it.
+//! the cluster needs nothing on it, whatever the options are. The steps run in the order partition,
+//! format, fstab, mount, and each leaves a trace by which a repeated command skips it.
 
 use crate::device::{self, BLANK_MIB, BlockDevice, Content, run_tool};
 use crate::fstab::{self, Fstab};
+use crate::partitions::{self, PartitionPlan};
 use crate::plan::HostFiles;
 use crate::{CONFIG_DIR, Result, cluster, is_mount_point, within};
 use ogee_chunkserver::daemon::drives_of;
@@ -24,11 +25,13 @@ pub(crate) struct DiskCheck<'a> {
     pub(crate) wipe: bool,
     /// The host belongs to a cluster or is joining one, so the device may have served there.
     pub(crate) has_cluster: bool,
-    /// The mount point of the disk that is being replaced. Its line in fstab is no obstacle.
-    pub(crate) replaced: Option<&'a Path>,
+    /// The mount points of the drive that is being replaced. Their lines in fstab are no obstacle.
+    pub(crate) replaced: &'a [PathBuf],
+    /// How many chunkservers a device gets if it is erased. `None` selects the default.
+    pub(crate) chunkservers: Option<u16>,
 }
 
-/// A disk that has passed its checks.
+/// The place for one chunkserver, which has passed its checks.
 #[derive(Debug)]
 pub(crate) enum NewDisk {
     /// A mount point: the user has named it, or an earlier run has mounted the device there.
@@ -37,20 +40,54 @@ pub(crate) enum NewDisk {
     Formatted(BlockDevice, PathBuf),
     /// The device may be erased.
     Erasable(BlockDevice),
+    /// The partition with this index, from 0, on a drive that may be erased.
+    Partition(PartitionPlan, usize),
 }
 
 impl NewDisk {
+    /// Returns one disk for each chunkserver that `path` gets, and at least one. The caller must hold
+    /// the host's lock.
+    ///
     /// Fails with `Conflict` if a device must not be erased, and with `Usage` if `path` is neither
-    /// a block device nor a mount point. The caller must hold the host's lock.
-    pub(crate) async fn check(path: &Path, check: DiskCheck<'_>) -> Result<Self> {
+    /// a block device nor a mount point.
+    pub(crate) async fn check(path: &Path, check: DiskCheck<'_>) -> Result<Vec<Self>> {
         let shown = path.display();
         if !path.is_absolute() {
             return Err(fail::usage(format!("{shown}: expected an absolute path")));
         }
         let Some(device) = BlockDevice::at(&within(check.root, path))? else {
-            return crate::require_mounted(check.root, path).map(|()| Self::Mounted(path.into()));
+            crate::require_mounted(check.root, path)?;
+            if check.chunkservers.is_some_and(|count| count > 1) {
+                return Err(fail::usage(format!(
+                    "{shown} is a file system, which gets one chunkserver; name a whole drive, or \
+                     omit --chunkservers"
+                )));
+            }
+            return Ok(vec![Self::Mounted(path.into())]);
         };
         device::end_inspection()?;
+        let mut disks = vec![];
+        for partition in partitions::own_partitions(&device)? {
+            disks.push(Self::check_device(partition, check).await?);
+        }
+        if disks.is_empty() {
+            disks.push(Self::check_device(device.clone(), check).await?);
+        }
+        // An earlier run has begun to use the drive, so its layout stays.
+        if disks.iter().any(|disk| disk.mount_point().is_some()) {
+            return Ok(disks);
+        }
+        device.require_unused()?;
+        Ok(match PartitionPlan::new(&device, check.chunkservers)? {
+            Some(plan) => {
+                (0..plan.count).map(|index| Self::Partition(plan.clone(), index)).collect()
+            }
+            None => vec![Self::Erasable(device)],
+        })
+    }
+
+    async fn check_device(device: BlockDevice, check: DiskCheck<'_>) -> Result<Self> {
+        let shown = device.path.display();
         let fstab = Fstab::read(check.root)?;
         let assigned = device.own_uuid()?.and_then(|uuid| fstab.mount_point_of(&uuid));
         if let Some(at) = &assigned
@@ -82,10 +119,21 @@ impl NewDisk {
         Ok(Self::Erasable(device))
     }
 
+    /// The device that the command writes to. Only the first partition of a drive returns it.
     pub(crate) const fn device(&self) -> Option<&BlockDevice> {
         match self {
-            Self::Mounted(_) => None,
+            Self::Mounted(_) | Self::Partition(_, 1..) => None,
             Self::Formatted(device, _) | Self::Erasable(device) => Some(device),
+            Self::Partition(plan, 0) => Some(&plan.drive),
+        }
+    }
+
+    /// The name of its drive, if other chunkservers may share that.
+    pub(crate) fn drive_name(&self, root: &Path) -> Option<String> {
+        match self {
+            Self::Mounted(at) => partitions::table_id(&BlockDevice::mounted_at(&within(root, at))?),
+            Self::Formatted(device, _) | Self::Erasable(device) => partitions::table_id(device),
+            Self::Partition(plan, _) => Some(plan.id.clone()),
         }
     }
 
@@ -93,12 +141,19 @@ impl NewDisk {
     pub(crate) fn mount_point(&self) -> Option<&Path> {
         match self {
             Self::Mounted(at) | Self::Formatted(_, at) => Some(at),
-            Self::Erasable(_) => None,
+            Self::Erasable(_) | Self::Partition(..) => None,
         }
     }
 
-    /// Formats the device if necessary, and mounts it at `at`, now and at each boot.
+    /// Formats the device if necessary, and mounts it at `at`, now and at each boot. The
+    /// partitions of a drive must be mounted in their order, because the first writes the table.
     pub(crate) fn mount(&self, root: &Path, at: &Path) -> Result<()> {
+        if let Self::Partition(plan, index) = self {
+            if *index == 0 {
+                plan.write()?;
+            }
+            return Self::Erasable(plan.partition(*index)?).mount(root, at);
+        }
         let Some(device) = self.device() else { return Ok(()) };
         let dir = within(root, at);
         crate::make_folder(root, at, 0o755, (0, 0))?;
@@ -117,13 +172,13 @@ impl NewDisk {
     }
 }
 
-/// Returns the mount point of each disk. A new device gets `preferred` if that is free, and
+/// Returns the mount point of each disk. A new device gets one of `preferred` if that is free, and
 /// otherwise the first free `/srv/diskN`. Fails with `Usage` if two devices overlap.
 pub(crate) fn mount_points(
     root: &Path,
     disks: &[NewDisk],
     files: &HostFiles,
-    preferred: Option<&Path>,
+    preferred: &[PathBuf],
 ) -> Result<Vec<PathBuf>> {
     let devices = Vec::from_iter(disks.iter().filter_map(NewDisk::device));
     for (at, device) in devices.iter().enumerate() {
@@ -143,13 +198,14 @@ pub(crate) fn mount_points(
             && dir.read_dir().map_or_else(|_| !dir.exists(), |mut files| files.next().is_none())
     };
     let numbered = (1..).map(|number| PathBuf::from(format!("/srv/disk{number}")));
-    let mut free = preferred.map(Path::to_owned).into_iter().chain(numbered).filter(is_free);
+    let numbered = numbered.filter(|at| !preferred.contains(at));
+    let mut free = preferred.iter().cloned().chain(numbered).filter(is_free);
     let choose = |disk: &NewDisk| disk.mount_point().map(Path::to_owned).or_else(|| free.next());
     Ok(disks.iter().filter_map(choose).collect())
 }
 
 /// A line for a file system that no longer exists could keep the host from booting.
-fn refuse_if_in_fstab(device: &BlockDevice, fstab: &Fstab, except: Option<&Path>) -> Result<()> {
+fn refuse_if_in_fstab(device: &BlockDevice, fstab: &Fstab, except: &[PathBuf]) -> Result<()> {
     let parts = device.parts()?;
     let mut tags = vec![];
     for part in &parts {
@@ -158,7 +214,7 @@ fn refuse_if_in_fstab(device: &BlockDevice, fstab: &Fstab, except: Option<&Path>
             tags.extend(signature.label.map(|label| format!("LABEL={label}")));
         }
     }
-    for (source, at) in fstab.entries().filter(|(_, at)| Some(at.as_path()) != except) {
+    for (source, at) in fstab.entries().filter(|(_, at)| !except.contains(at)) {
         let link = source
             .replace("PARTUUID=", "/dev/disk/by-partuuid/")
             .replace("PARTLABEL=", "/dev/disk/by-partlabel/");

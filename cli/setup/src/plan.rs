@@ -42,6 +42,8 @@ pub(super) struct Disk {
     pub(super) data_dir: PathBuf,
     /// Where it has served before.
     pub(super) former: Option<DiskPlacement>,
+    /// See [`ChunkserverConfig::drive`].
+    pub(super) drive: Option<String>,
 }
 
 impl Disk {
@@ -50,13 +52,13 @@ impl Disk {
         let name = dir.to_str().and(dir.file_name())?.to_str()?;
         check_name(name).ok()?;
         // Use a subfolder, so that it is missing when the disk is not mounted.
-        Some(Self { name: name.to_owned(), data_dir: dir.join("ogee"), former: None })
+        Some(Self { name: name.to_owned(), data_dir: dir.join("ogee"), former: None, drive: None })
     }
 
     /// A folder on the system's disk.
     fn folder(number: usize) -> Self {
         let name = format!("disk{number}");
-        Self { data_dir: Path::new("/var/lib/ogee").join(&name), name, former: None }
+        Self { data_dir: Path::new("/var/lib/ogee").join(&name), name, former: None, drive: None }
     }
 }
 
@@ -212,9 +214,12 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
 
     let mut known = files.chunkserver_configs()?;
     let has_one_zone = zones_of(&known).len() == 1;
+    let named =
+        known.values().filter(|it| request.disks.iter().any(|disk| disk.data_dir == it.data_dir));
+    let named_drives = Vec::from_iter(named.map(|config| config.drive.clone()));
     let mut new_zones = vec![];
     for (name, config) in &mut known {
-        let mut wanted = changed_chunkserver(request, config, has_one_zone);
+        let mut wanted = changed_chunkserver(request, config, has_one_zone, &named_drives);
         if wanted != *config {
             restarts.push((chunkserver_unit(name), config.listen.clone()));
         }
@@ -236,6 +241,7 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
     for disk in new_disks(request, &known, former.is_none())? {
         let file = chunkserver_path(&disk.name);
         let zone = zone(request, &disk, &known, files.chunkservers.is_empty())?;
+        require_zone_of_drive(&disk, &zone, &known)?;
         let text = chunkserver_file(request, &disk, &zone, &known, &nodes);
         known.insert(disk.name, read_chunkserver(&file, &text)?);
         keep(&file, None, text);
@@ -447,11 +453,14 @@ fn changed_chunkserver(
     request: &SetupRequest,
     old: &ChunkserverConfig,
     has_one_zone: bool,
+    named_drives: &[Option<String>],
 ) -> ChunkserverConfig {
     let is_named = request.disks.iter().any(|disk| disk.data_dir == old.data_dir);
     // On a host with several zones, `--disk` with `--zone` is only about that disk.
     let is_for_all = !request.keeps_other_zones && (has_one_zone || request.disks.is_empty());
-    let zone = request.zone.as_ref().filter(|_| is_named || is_for_all);
+    // A mounted partition that has a file already moves all chunkservers of its drive.
+    let is_on_named_drive = old.drive.is_some() && named_drives.contains(&old.drive);
+    let zone = request.zone.as_ref().filter(|_| is_named || is_on_named_drive || is_for_all);
     ChunkserverConfig {
         listen: request.listen_for(&old.listen),
         metrics: request.beside(&old.listen, old.metrics.as_ref()),
@@ -521,12 +530,29 @@ fn chunkserver_file(
         "# The chunkserver of one disk, written by `ogee setup`; yours to edit.\n\
          data_dir = {data_dir}\n{}listen = \"{listen}\"\nmds = {}\n\
          # No two replicas of the same data are in one zone.\n\
-         zone = \"{zone}\"\nhost = \"{host}\"\n{}{}",
+         zone = \"{zone}\"\nhost = \"{host}\"\n{}{}{}",
         if request.disks.is_empty() { "" } else { "require_data_dir = true\n" },
         mds_text(nodes),
+        disk.drive.as_ref().map_or(String::new(), |drive| format!("drive = \"{drive}\"\n")),
         pool.map_or(String::new(), |pool| format!("pool = \"{pool}\"\n")),
         tls_line(request)
     )
+}
+
+/// Refuses a second zone for one drive, which could then get two replicas of the same data.
+fn require_zone_of_drive(
+    disk: &Disk,
+    zone: &str,
+    known: &BTreeMap<String, ChunkserverConfig>,
+) -> Result<()> {
+    let mut on_drive = known.values().filter(|it| it.drive.is_some() && it.drive == disk.drive);
+    let Some(other) = on_drive.find(|other| other.zone != zone) else { return Ok(()) };
+    Err(fail::conflict(format!(
+        "the new disk is on the same drive as {}, so they would fail together; use --zone {}, or \
+         for a trial on one host --one-host",
+        other.data_dir.display(),
+        other.zone
+    )))
 }
 
 fn zones_of(disks: &BTreeMap<String, ChunkserverConfig>) -> BTreeSet<&String> {

@@ -313,3 +313,20 @@ fn daemons_and_metrics_follow_a_new_address() {
     assert!(!format!("{files:?}").contains("10.0."), "{files:?}");
     assert!(format!("{files:?}").contains("10.1.0.1:9000"), "{files:?}");
 }
+
+#[test]
+fn the_partitions_of_a_drive_stay_in_one_zone() {
+    let on_drive = |zone: &str, disks: &[&str]| {
+        let mut request = request("10.0.0.1", disks);
+        request.disks.iter_mut().for_each(|disk| disk.drive = Some("ab-12".into()));
+        SetupRequest { zone: Some(zone.into()), keeps_other_zones: true, ..request }
+    };
+    let mut files = HostFiles::default();
+    apply(&request("10.0.0.1", &["/srv/other"]), &mut files);
+    apply(&on_drive("x", &["/srv/a", "/srv/b"]), &mut files);
+    let refusal = plan(&on_drive("y", &["/srv/c"]), &files).expect_err("a second zone");
+    assert!(refusal.chain().contains("use --zone x"), "{refusal:?}");
+    apply(&on_drive("y", &["/srv/a"]), &mut files);
+    let zones = ["a", "b", "other"].map(|name| chunkserver(&files, name).zone);
+    assert_eq!(zones, ["y", "y", "node-1"]);
+}
