@@ -1,6 +1,7 @@
 //! `drain`, `undrain` and `rm` of `ogee disk` and `ogee host`.
 //! Each looks at all its chunkservers before it changes one.
 
+use super::disks::with_whole_drives;
 use super::hosts::{Targets, only};
 use super::moves;
 use crate::output::joined;
@@ -16,8 +17,9 @@ async fn chunkservers(mds: &MdsClient) -> Result<Vec<m::Chunkserver>> {
 
 pub(crate) async fn set_out(context: &Context, targets: Targets, out: bool) -> Result<()> {
     let mds = context.mds()?;
-    let selection = targets.select(&mds, only).await?;
+    let mut selection = targets.select(&mds, only).await?;
     let known = chunkservers(&mds).await?;
+    selection.ids = Vec::from_iter(with_whole_drives(&selection.ids, &known));
     if let Some(id) = selection.ids.iter().find(|id| known.iter().all(|c| c.id != **id)) {
         return Err(fail::not_found(format!("there is no chunkserver {id}: ogee disk ls")));
     }
@@ -50,8 +52,9 @@ pub(crate) async fn set_out(context: &Context, targets: Targets, out: bool) -> R
 
 pub(crate) async fn remove(context: &Context, targets: Targets) -> Result<()> {
     let mds = context.mds()?;
-    let selection = targets.select(&mds, only).await?;
+    let mut selection = targets.select(&mds, only).await?;
     let known = chunkservers(&mds).await?;
+    selection.ids = Vec::from_iter(with_whole_drives(&selection.ids, &known));
     let find = |id: u32| known.iter().find(|c| c.id == id);
     // The MDS judges them one by one, so begin with those that it may refuse.
     let mut ids = Vec::from_iter(selection.chunkservers());
