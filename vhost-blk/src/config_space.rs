@@ -16,7 +16,7 @@
 //! | 24 | physical_block_exp | 3 or 0: a physical block has 4,096 bytes |
 //! | 25 | alignment_offset | 0 |
 //! | 26..28, 28..32 | min_io_size, opt_io_size | 8 or 1, and 0 logical blocks: 4 KiB, none |
-//! | 32 | writeback | 1, or 0 after the guest asked for write-through |
+//! | 32 | writeback | 0, or 1 after the guest asked for write-back |
 //! | 34..36 | num_queues | |
 //! | 36..40, 40..44, 44..48 | discard: sectors, ranges, alignment, in sectors of 512 bytes | [`VHOST_ZERO_SECTORS_MAX`], `VHOST_ZERO_RANGES_MAX`, 8 |
 //! | 48..52, 52..56, 56 | write-zeroes: sectors, ranges, may unmap | the same, 1 |
@@ -90,7 +90,8 @@ pub(crate) struct ConfigSpace {
     num_queues: u16,
     seg_max: u32,
     /// Has no effect on IO. `BlockDevice` guarantees that a completed write is durable, so the
-    /// guest may omit flushes in write-through mode.
+    /// device starts in write-through mode, in which Linux sends no flushes. Flushes are accepted in
+    /// both modes, because a guest that has migrated here or outlived a daemon may remember the other.
     writeback: AtomicBool,
     /// The device size that this front end last read, or 0 if it never did.
     reported_bytes: AtomicU64,
@@ -99,7 +100,7 @@ pub(crate) struct ConfigSpace {
 impl ConfigSpace {
     pub(crate) fn new(num_queues: u16, queue_size: u16) -> Self {
         let seg_max = u32::from(queue_size.saturating_sub(2)).max(1);
-        Self { num_queues, seg_max, writeback: true.into(), reported_bytes: 0.into() }
+        Self { num_queues, seg_max, writeback: false.into(), reported_bytes: 0.into() }
     }
 
     /// Reads `len` bytes at `offset`. An out-of-range read returns no bytes, which the front end
@@ -187,7 +188,7 @@ mod tests {
             assert_eq!(bytes[12..16], 126_u32.to_le_bytes());
             assert_eq!(bytes[20..24], 512_u32.to_le_bytes());
             assert_eq!(bytes[24], 3);
-            assert_eq!(bytes[32], 1);
+            assert_eq!(bytes[32], 0);
             assert_eq!(bytes[34..36], [3, 0]);
             assert_eq!(bytes[36..40], 0x0020_0000_u32.to_le_bytes());
             assert_eq!(bytes[56], 1);

@@ -346,14 +346,14 @@ fn configuration_is_served_checked_and_follows_a_resize() {
     device.resize(2 * MIB);
     assert_eq!(config(&mut front, 0, 8).unwrap(), 4096_u64.to_le_bytes());
     let flags = VhostUserConfigFlags::WRITABLE;
-    front.set_config(32, flags, &[0]).unwrap();
-    assert_eq!(config(&mut front, 32, 1).unwrap(), [0]);
+    front.set_config(32, flags, &[1]).unwrap();
+    assert_eq!(config(&mut front, 32, 1).unwrap(), [1]);
     // Anything else is a mistake of the front end, not of its guest, and ends the connection; the
-    // next one starts with the write cache on again.
+    // next one starts with the write cache off again.
     front.set_config(0, flags, &[1; 8]).unwrap_err();
     drop(front);
     let mut front = connect(server.path(), &guest, VERSION_1);
-    assert_eq!(config(&mut front, 32, 1).unwrap(), [1]);
+    assert_eq!(config(&mut front, 32, 1).unwrap(), [0]);
 }
 
 /// Firmware and then the operating system: rings are stopped and started on one connection.

@@ -128,13 +128,13 @@ fn a_front_end_does_not_notice_hand_overs() {
     let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD);
     let _inflight = Inflight::get(&mut front, 2);
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
-    front.set_config(32, vhost::vhost_user::message::VhostUserConfigFlags::WRITABLE, &[0]).unwrap();
+    front.set_config(32, vhost::vhost_user::message::VhostUserConfigFlags::WRITABLE, &[1]).unwrap();
     for round in 1..=5 {
         write(&guest, &mut ring, 8, round);
         daemon = Daemon::on(daemon.die(&dir), &device);
         assert_eq!(read(&guest, &mut ring, 8), round);
         write(&guest, &mut ring, 16, round);
-        assert_eq!(config(&mut front, 32, 1).unwrap(), [0], "the write cache mode is kept");
+        assert_eq!(config(&mut front, 32, 1).unwrap(), [1], "the write cache mode is kept");
     }
     still_negotiated(&mut front, &guest);
     assert_eq!(daemon.stats.connections(), 1);

@@ -28,6 +28,8 @@ fn a_running_guest_sees_and_uses_the_new_size() -> Result<()> {
             .run_ok(&format!("dd if=/dev/vda bs=4k skip={last} count=1 2>/dev/null | head -n 1"))?;
         ensure!(back == format!("at {gib} GiB"), "the last page holds {back:?}");
     }
+    let mode = vm.run_ok("cat /sys/block/vda/queue/write_cache")?;
+    ensure!(mode == "write through", "the guest would send flushes: its cache mode is {mode:?}");
     assert_eq!(vm.disk_errors()?, "");
     vm.power_off()?;
     backend.stop()?;
