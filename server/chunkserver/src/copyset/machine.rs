@@ -166,6 +166,22 @@ impl CopysetMachine {
         }
     }
 
+    /// Loads the rows that a batch of writes will change. On a large disk few of them are cached,
+    /// and each would otherwise wake a thread of its own.
+    async fn prefetch_rows(&self, entries: &[ApplyEntry]) {
+        let mut rows = vec![];
+        for entry in entries {
+            if let EntryKind::Command(command) = &entry.kind
+                && let Ok(Command::Write(header, _)) = Command::decode(command)
+            {
+                rows.extend(self.store.uncached_rows(&header.at));
+            }
+        }
+        rows.sort_unstable();
+        rows.dedup();
+        self.store.prefetch_rows(rows).await;
+    }
+
     async fn apply_entry(&self, entry: ApplyEntry) -> Result<Bytes> {
         // The log must pass through the newest installed position. Otherwise it is another history.
         if self.ahead().is_some_and(|installed| entry.pos > installed) {
@@ -258,6 +274,9 @@ impl StateMachine for CopysetMachine {
     async fn apply(&mut self, entries: Vec<ApplyEntry>) -> Result<Vec<Bytes>, StateMachineError> {
         let verb = "apply a log entry";
         self.check(verb)?;
+        if entries.len() > 1 {
+            self.prefetch_rows(&entries).await;
+        }
         let mut replies = Vec::with_capacity(entries.len());
         for entry in entries {
             let result = self.apply_entry(entry).await;

@@ -246,6 +246,24 @@ impl CopysetStore {
         }
     }
 
+    /// The rows that a write to `at` will change, and that are not in memory.
+    pub(crate) fn uncached_rows(&self, at: &LayerHeader) -> SmallVec<[RowKey; 2]> {
+        let state = self.state();
+        let none = LoadedRows::new();
+        let rows = rows_touched(at).map(|row| Self::target(at).row(row));
+        rows.filter(|key| matches!(self.known_row(&state, &none, *key), RowLookup::Unknown))
+            .collect()
+    }
+
+    /// Loads rows into the cache, all at the same time, so that writes need not load them one after
+    /// the other. Nothing depends on it: a write still loads a row that is missing, and meets any
+    /// error then.
+    pub(crate) async fn prefetch_rows(self: &Arc<Self>, rows: Vec<RowKey>) {
+        let load =
+            |key| async move { drop(self.load_rows(vec![key], &mut LoadedRows::new()).await) };
+        futures_util::future::join_all(rows.into_iter().map(load)).await;
+    }
+
     /// Gives pages of a version new content, all or none. The data goes to the write buffer.
     pub(crate) async fn store_pages(
         self: &Arc<Self>,

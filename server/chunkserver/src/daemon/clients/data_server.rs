@@ -128,6 +128,11 @@ impl Connection {
         let responder = note_sender(&hosted, header.at.layer, header.at.epoch, responder);
         // The frame's body becomes the log entry as it is. The fence is checked when it is applied.
         self.propose(&hosted, header.at.layer, frame.body.clone(), Some(header.at.term), responder);
+        // The reply waits for these rows, so load them while the entry is replicated.
+        let rows = hosted.store.uncached_rows(&header.at);
+        if !rows.is_empty() {
+            tokio::spawn(async move { hosted.store.prefetch_rows(rows.into_vec()).await });
+        }
     }
 
     /// Whether the copyset has space for new data of this caller.
