@@ -7,13 +7,14 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
+from costs import memory_disk
 from harness import Failure
 from harness.cli import attempt, command, text
-from harness.cluster import Host, dev_up, listed
+from harness.cluster import DISK_PORT, Host, Server, dev_up, listed
 from harness.commands import run
 from harness.daemons import Daemon
 from harness.namespaces import add_host, make_lan, on_host
-from harness.waiting import eventually
+from harness.waiting import eventually, wait_for
 from testbed import CLIENT, STORAGE_HOSTS
 
 S3_HOST = 5
@@ -25,11 +26,15 @@ class Layout(NamedTuple):
     client: int | None
     # Whether guests go through the host daemon, and not straight through the SDK.
     has_daemon: bool = False
+    # The number of chunkservers of each host, on disks in memory. 0: one, on the real disk.
+    memory_disks: int = 0
 
 
 APART = Layout(CLIENT)
 THREE_HOSTS = Layout(1, has_daemon=True)
 ONE_HOST = Layout(None)
+FAST = Layout(CLIENT, has_daemon=True, memory_disks=1)
+DIVIDED = FAST._replace(memory_disks=2)
 
 
 def make_network():
@@ -64,18 +69,41 @@ class Cluster:
         self.home = Path("cluster").absolute()
         self.home.mkdir()
         cleanup.callback(shutil.rmtree, self.home)
-        self.volumes, self.servers = set(), []
+        self.volumes, self.servers, self.disks = set(), [], []
         if layout.client is None:
             dev_up(self.home / "dev")
             cleanup.callback(os.environ.pop, "OGEE_DIR")
             cleanup.callback(text, "dev down")
         else:
             hosts = [Host(number, 1, folder=self.home) for number in STORAGE_HOSTS]
+            for host in hosts:
+                self.add_disks(host)
             self.servers = [cleanup.enter_context(s.start()) for h in hosts for s in h.servers]
             listed(hosts)
+            wait_for("all disks", lambda: len(json.loads(text("--json disk ls"))) == len(self.disks))
             text("pool create default")
         if layout.has_daemon:
-            self.start("host", f"daemon host --control {self.home}/control")
+            self.daemon = self.start("host", f"daemon host --control {self.home}/control")
+        eventually(self.check_balance)
+
+    def add_disks(self, host):
+        disks = [host.disk]
+        for number in range(1, self.layout.memory_disks):
+            disks.append(Server(host, "chunkserver", f"""listen = "{host.ip}:{DISK_PORT + number}"
+                zone = "{host.name}"
+                host = "{host.name}"
+                mds = {json.dumps(os.environ["OGEE_MDS"].split(","))}""", suffix=f"-{number}"))
+        host.servers += disks[1:]
+        self.disks += disks
+        for disk in disks if self.layout.memory_disks else []:
+            self.cleanup.enter_context(memory_disk(disk.data, 4 * self.options.size_mib + 512))
+
+    def restart_disks(self):
+        """Restarts all chunkservers, which empties their caches of index rows."""
+        for disk in self.disks:
+            disk.stop()
+        for disk in self.disks:
+            self.cleanup.enter_context(disk.start())
         eventually(self.check_balance)
 
     def check_balance(self):
@@ -91,13 +119,15 @@ class Cluster:
     def start(self, name, line):
         return self.cleanup.enter_context(Daemon(name, self.client(line)))
 
-    def volume(self, name, mib):
-        """Returns the arguments of `ogee volume bench` for a full volume. The first call makes it."""
+    def volume(self, name, mib, is_full=True):
+        """Returns the arguments of `ogee volume bench` for a volume. The first call creates it."""
         socket = self.home / f"{name}.sock"
         if name not in self.volumes:
             self.volumes.add(name)
             text(f"volume create {name} --size {mib}M")
-            text(f"volume bench {name} --rw write --bs 1M --iodepth 4 --number-ios {mib} --runtime 1d")
+            if is_full:
+                fill = f"--rw write --bs 1M --iodepth 4 --number-ios {mib} --runtime 1d"
+                text(f"volume bench {name} {fill}")
             if self.layout.has_daemon:
                 attach = f"attach {name} --control {self.home}/control --socket {socket}"
                 eventually(lambda: text(f"volume {attach}"))

@@ -24,14 +24,15 @@ from functools import partial
 from pathlib import Path
 from typing import Callable, NamedTuple
 
+from costs import Usage
 from harness import MIB, TIMEOUT_SECONDS, Failure
 from harness.cli import text, use_binary
 from harness.commands import capture, run
 from harness.daemons import Daemon
 from harness.namespaces import SUBNET, interrupt_on, is_isolated, on_host, run_isolated
 from harness.waiting import eventually, listens, wait_for
-from layouts import (APART, HOSTS, ONE_HOST, S3_HOST, THREE_HOSTS, Cluster, Layout, link_bytes,
-                     make_network, shaped)
+from layouts import (APART, DIVIDED, FAST, HOSTS, ONE_HOST, S3_HOST, THREE_HOSTS, Cluster, Layout,
+                     link_bytes, make_network, shaped)
 from testbed import CLIENT, STORAGE_HOSTS, disk_read_bytes, uncached
 
 MOTO = Path(os.environ.get("OGEE_MOTO", Path.home() / ".cache/ogee-moto"), "bin/moto_server")
@@ -164,6 +165,46 @@ def unlimited(load, cluster, options, is_cold=False):
     return speed(report) | costs | ({"disk_per_byte": from_disk} if is_read else {})
 
 
+def with_costs(cluster, arguments, seconds):
+    """Runs a load, and adds what a request has cost the chunkservers and the host daemon."""
+    disks, daemon = Usage([disk.process.pid for disk in cluster.disks]), Usage([cluster.daemon.pid])
+    report = generate(cluster, arguments, seconds)
+    figures = speed(report)
+    for name, usage in ("disks", disks), ("daemon", daemon):
+        figures |= {f"{name}_{key}": value for key, value in usage.per_request(report["ios"]).items()}
+    return figures
+
+
+def in_memory(load, cluster, options, is_cold=False):
+    volume = cluster.volume("data", options.size_mib)
+    twice = 2 * options.size_mib * 1024 // load.kib
+    if "read" not in load.rw:
+        # A young log fills each new file with zeros, so age it.
+        generate(cluster, f"{volume} {Load('randwrite', 32, 16)} --number-ios 8000", 600)
+    elif not is_cold:
+        generate(cluster, f"{volume} {load._replace(depth=32)} --number-ios {twice}", 600)
+    with uncached(cluster.home) if is_cold else contextlib.nullcontext():
+        return with_costs(cluster, f"{volume} {load}", options.seconds)
+
+
+def scattered(cluster, options):
+    """Cold sequential reads after random writes have moved most pages."""
+    volume = cluster.volume("data", options.size_mib)
+    generate(cluster, f"{volume} {WRITE_D32} --number-ios {options.size_mib * 256}", 600)
+    return in_memory(READ_1M, cluster, options, is_cold=True)
+
+
+def uncached_rows(cluster, options):
+    """Repeats writes that are spread so thinly that each has an index row of its own."""
+    volume = cluster.volume("wide", 1 << 18, is_full=False)
+    writes = f"{volume} {WRITE_D32} --number-ios 15000 --seed 1"
+    generate(cluster, writes, 600)
+    cluster.restart_disks()
+    generate(cluster, f"{volume} {WRITE_D32} --number-ios 500 --seed 2", 600)
+    without, cached = with_costs(cluster, writes, 600), with_costs(cluster, writes, 600)
+    return without | {"over_cached": without["disks_us"] / cached["disks_us"]}
+
+
 class Row(NamedTuple):
     layout: Layout
     measure: Callable
@@ -200,6 +241,18 @@ ROWS = {
     "apart-write-1m": Row(APART, partial(unlimited, WRITE_1M), LESS_CPU),
     "apart-write-d1": Row(APART, partial(unlimited, WRITE_D1), NO_LOSS),
     "apart-write-d32": Row(APART, partial(unlimited, WRITE_D32), NO_LOSS),
+    "fast-read-d1": Row(FAST, partial(in_memory, READ_D1), {"iops": ">= 1.5x"}),
+    "fast-cold-d32": Row(FAST, partial(in_memory, READ_D32, is_cold=True)),
+    "fast-cold-1m": Row(FAST, partial(in_memory, READ_1M, is_cold=True), {"iops": ">= 1.3x"}),
+    "fast-write-1m": Row(FAST, partial(in_memory, WRITE_1M), {"iops": ">= 1.4x"}),
+    "fast-write-d1": Row(FAST, partial(in_memory, WRITE_D1),
+                         {"iops": ">= 1.4x", "p99_ms": "<= 0.5x"}),
+    "fast-write-d32": Row(FAST, partial(in_memory, WRITE_D32), {"iops": ">= 1.4x"}),
+    "fast-scattered-1m": Row(FAST, scattered, {"iops": ">= 1.5x"}),
+    "fast-uncached-rows": Row(FAST, uncached_rows, {"over_cached": "<= 1.25"}),
+    "divided-cold-d32": Row(DIVIDED, partial(in_memory, READ_D32, is_cold=True)),
+    "divided-write-1m": Row(DIVIDED, partial(in_memory, WRITE_1M)),
+    "divided-write-d32": Row(DIVIDED, partial(in_memory, WRITE_D32)),
     "one-cold-d32": Row(ONE_HOST, partial(cold, READ_D32), {"iops": ">= 1.3x"}),
     "one-cold-d1": Row(ONE_HOST, partial(cold, READ_D1), NO_LOSS),
     "one-read-d32": Row(ONE_HOST, partial(unlimited, READ_D32), NO_LOSS),
@@ -251,7 +304,7 @@ def shown(value):
 
 
 def table(lines):
-    form = "| {:25} | {:15} | {:>7} | {:>7} | {:>7} | {:16} |".format
+    form = "| {:25} | {:16} | {:>7} | {:>7} | {:>7} | {:16} |".format
     yield form("row", "figure", "old", "new", "new/old", "target")
     yield form("---", "---", "--:", "--:", "--:", "---")
     for line in lines:

@@ -55,8 +55,8 @@ def certify(folder, member, name):
 class Server:
     """An MDS node or a chunkserver. `process` is the Daemon of its last start."""
 
-    def __init__(self, host, kind, settings):
-        self.host, self.kind, self.name = host, kind, f"{host.name}-{kind}"
+    def __init__(self, host, kind, settings, suffix=""):
+        self.host, self.kind, self.name = host, kind, f"{host.name}-{kind}{suffix}"
         self.env, self.process = {}, None
         self.data = host.folder / self.name
         self.data.mkdir()
