@@ -423,7 +423,7 @@ mod tests {
         }
         file.sync_data().expect("flush");
         evict(&file);
-        Arc::new(file.with_direct_reads())
+        Arc::new(file.with_direct_io())
     }
 
     fn evict(file: &DataFile) {

@@ -9,9 +9,9 @@ use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
 use crate::io::CacheProbe;
 use crate::running_io::{IoGuard, RunningIo};
-use rustix::fs::{FallocateFlags, FsWord, OFlags, fallocate, fcntl_getfl, fcntl_setfl, fstatfs};
+use rustix::fs::{FallocateFlags, FsWord, fallocate, fstatfs};
 use rustix::io::{ReadWriteFlags, preadv2};
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io::ErrorKind::{InvalidInput, Unsupported, WouldBlock};
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -46,7 +46,7 @@ pub struct DataCounters {
 #[derive(Debug)]
 pub struct DataFile {
     file: File,
-    /// The same file for direct reads, which are a mode of the handle.
+    /// The same file for direct IO, which is a mode of the handle.
     direct: Option<File>,
     probe: OnceLock<Option<CacheProbe>>,
     path: PathBuf,
@@ -64,19 +64,20 @@ impl DataFile {
         Self { file, direct: None, probe: OnceLock::new(), path, faults, counters }
     }
 
-    /// Lets [`crate::ColdReads`] read it past the page cache, if the file system is ext4 or XFS with
-    /// blocks of at most a page. These write a dirty range back before they read it directly.
+    /// Lets [`DataFile::write_direct`] and [`crate::ColdReads`] bypass the page cache, if the file
+    /// system is ext4 or XFS with blocks of at most a page. These keep their page cache consistent
+    /// with direct IO: they write a dirty range back first, and drop a range that was overwritten.
     #[must_use]
-    pub fn with_direct_reads(self) -> Self {
-        let has_small_blocks = fstatfs(&self.file).is_ok_and(|found| found.f_bsize <= 4096);
-        Self {
-            direct: self.open_direct().filter(|_| has_small_blocks && self.mixes_direct_io()),
-            ..self
-        }
+    pub fn with_direct_io(self) -> Self {
+        const EXT4_AND_XFS: [FsWord; 2] = [0xEF53, 0x5846_5342];
+        let is_suitable = fstatfs(&self.file)
+            .is_ok_and(|found| found.f_bsize <= 4096 && EXT4_AND_XFS.contains(&found.f_type));
+        let direct = self.open_direct(File::options().read(true).write(true));
+        Self { direct: direct.filter(|_| is_suitable), ..self }
     }
 
-    fn open_direct(&self) -> Option<File> {
-        let own = File::options().read(true).custom_flags(libc::O_DIRECT).open(&self.path);
+    fn open_direct(&self, options: &mut OpenOptions) -> Option<File> {
+        let own = options.custom_flags(libc::O_DIRECT).open(&self.path);
         own.ok().filter(|_| self.has_its_name())
     }
 
@@ -130,7 +131,7 @@ impl DataFile {
         if let Some(device) = fault::device(&self.faults) {
             device.read_direct(&self.path, offset, buf.len() as u64).map_err(self.fail(op))?;
         }
-        if let Some(own) = self.open_direct() {
+        if let Some(own) = self.open_direct(File::options().read(true)) {
             let mut aligned = AlignedBuf::with_capacity(buf.len());
             aligned.set_len(buf.len());
             match own.read_exact_at(&mut aligned, offset) {
@@ -165,22 +166,17 @@ impl DataFile {
         self.write_with(buf, offset, || self.write_cached(buf, offset))
     }
 
-    /// Like [`DataFile::write_at`], but with direct IO if `buf` is page-aligned and the file system
-    /// is ext4 or XFS. That saves the CPU time for the page cache. The data still needs a flush.
-    /// The kernel blocks all other writes to the file until the device has answered.
-    pub fn write_direct(&mut self, buf: &[u8], offset: u64) -> Result<()> {
+    /// Like [`DataFile::write_at`], but with direct IO if `buf` is page-aligned and
+    /// [`DataFile::with_direct_io`] has allowed it. That saves the CPU time for the page cache. The
+    /// data still needs a flush. The kernel blocks buffered writes to the file until the device has
+    /// answered.
+    pub fn write_direct(&self, buf: &[u8], offset: u64) -> Result<()> {
         let is_aligned = (buf.as_ptr().addr() | buf.len()).is_multiple_of(ALIGN)
             && offset.is_multiple_of(ALIGN as u64);
         self.write_with(buf, offset, || {
-            // The flag belongs to this handle, which nobody else uses meanwhile.
-            let flags = fcntl_getfl(&self.file)?;
-            if is_aligned
-                && self.mixes_direct_io()
-                && fcntl_setfl(&self.file, flags | OFlags::DIRECT).is_ok()
-            {
-                let written = self.file.write_all_at(buf, offset);
-                fcntl_setfl(&self.file, flags)?;
-                // The device or the file system may have blocks larger than a page.
+            if let Some(direct) = self.direct.as_ref().filter(|_| is_aligned) {
+                let written = direct.write_all_at(buf, offset);
+                // The device may have sectors larger than a page.
                 if !written.as_ref().is_err_and(|e| e.kind() == InvalidInput) {
                     written?;
                     self.counters.direct_bytes.fetch_add(buf.len() as u64, Ordering::Relaxed);
@@ -189,13 +185,6 @@ impl DataFile {
             }
             self.write_cached(buf, offset)
         })
-    }
-
-    /// Whether the file system is known to keep its page cache right beside direct writes: it locks
-    /// out other writers meanwhile, and then drops the cached range.
-    fn mixes_direct_io(&self) -> bool {
-        const EXT4_AND_XFS: [FsWord; 2] = [0xEF53, 0x5846_5342];
-        fstatfs(&self.file).is_ok_and(|found| EXT4_AND_XFS.contains(&found.f_type))
     }
 
     /// Runs `write`, unless the fault plan says otherwise, and counts its bytes.
@@ -368,7 +357,8 @@ mod tests {
 
     #[test]
     fn a_direct_write_replaces_what_is_cached_and_takes_any_buffer() {
-        let (_temp, mut f) = file(None);
+        let (_temp, f) = file(None);
+        let f = f.with_direct_io();
         let mut content = crate::AlignedBuf::with_capacity(5 * 4096);
         content.extend(&(0..5 * 4096u32).map(|i| (i % 251) as u8).collect::<Vec<_>>());
         for (skip, len, at) in [(0, 16384, 4096), (1, 16384, 4096), (0, 100, 4096), (0, 4096, 7)] {
@@ -377,11 +367,11 @@ mod tests {
             f.write_direct(&content[skip..][..len], at as u64).expect("write");
             wanted[at..][..len].copy_from_slice(&content[skip..][..len]);
             let mut found = vec![0; wanted.len() - 1];
-            f.read_at(&mut found, 1).expect("the handle takes unaligned IO again");
+            f.read_at(&mut found, 1).expect("read");
             assert!(found == wanted[1..], "{len} bytes from {skip} to {at}");
         }
         let direct = f.counters.direct_bytes.load(std::sync::atomic::Ordering::Relaxed);
-        assert_eq!(direct, if f.mixes_direct_io() { 16384 } else { 0 });
+        assert_eq!(direct, if f.direct.is_some() { 16384 } else { 0 });
     }
 
     #[test]

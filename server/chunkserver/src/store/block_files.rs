@@ -77,7 +77,7 @@ impl BlockFiles {
     }
 
     fn open_file(&self, number: u64) -> Result<()> {
-        let data = Arc::new(self.dir.open_data(&file_name(number))?.with_direct_reads());
+        let data = Arc::new(self.dir.open_data(&file_name(number))?.with_direct_io());
         // Whoever created it may have died before this step.
         self.dir.sync_dir_of(&file_name(number))?;
         let bytes = data.size()?.into();
@@ -199,12 +199,7 @@ impl BlockFiles {
     /// Like [`BlockFiles::write`], but with direct IO where that is possible.
     pub(crate) fn write_direct(&self, first: u64, bytes: &[u8]) -> Result<()> {
         let file = self.file_of(first)?;
-        // Direct IO is a mode of the handle, and readers use the shared one.
-        let Ok(mut own) = self.dir.open_data(&file_name(file.number)) else {
-            // Connections may have used up the limit of open files.
-            return self.verify().and_then(|()| self.write(first, bytes));
-        };
-        own.write_direct(bytes, offset_of(first))?;
+        file.data.write_direct(bytes, offset_of(first))?;
         self.note_write(&file, first, bytes);
         Ok(())
     }
