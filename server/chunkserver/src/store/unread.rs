@@ -1,6 +1,6 @@
 //! Recognises bulk writers, such as a restore, whose data should not fill the page cache.
 //!
-//! A layer that takes a gigabyte of large writes without one read is being filled. Caching more of
+//! A layer that takes 64 MiB of large writes without one read is being filled. Caching more of
 //! it costs CPU time and evicts what other guests read. This only steers the cache, never the data.
 
 use ogee_common::id::LayerId;
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 
 /// Unread bytes of a layer that one chunkserver caches.
-const CACHED_BYTES_MAX: u64 = 1 << 30;
+const CACHED_BYTES_MAX: u64 = 64 << 20;
 /// Beyond this many layers, all counts start again.
 const LAYERS_MAX: usize = 1024;
 
@@ -44,7 +44,7 @@ mod tests {
     fn a_layer_that_is_only_written_leaves_the_cache_until_it_is_read() {
         let unread = UnreadBytes::default();
         let filled = LayerId(1);
-        assert!((0..1024).all(|_| unread.written(filled, 1 << 20)));
+        assert!((0..64).all(|_| unread.written(filled, 1 << 20)));
         assert!(!unread.written(filled, 1 << 20) && unread.written(LayerId(2), 1 << 20));
         unread.read(filled);
         assert!(unread.written(filled, 1 << 20));
