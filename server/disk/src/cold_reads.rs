@@ -41,6 +41,9 @@ const HIT_SCORE: usize = 3;
 const COLD_SCORE: usize = 32;
 /// A *long* read, of at least this size, does well without the kernel's read-ahead.
 const LONG_BYTES_MIN: usize = 256 << 10;
+/// A long read of this many parts never fills the page cache, because each part would start a
+/// read-ahead of its own. The chunk store soon rewrites such data in order, through the cache.
+const SCATTERED_PARTS_MIN: usize = 32;
 /// The limit of a *short* read. Longer reads through the page cache go to the pool.
 const SHORT_BYTES_MAX: usize = 64 << 10;
 /// Delay before retrying a submission for which the kernel had no memory.
@@ -125,6 +128,15 @@ impl<B: ReadBuffer> ColdReads<B> {
         }
     }
 
+    /// The route for data that is read once, in order to move it. Through the page cache, each of
+    /// its parts would start a read-ahead of blocks that nobody wants.
+    pub fn route_once(&self, parts: &[Part]) -> ReadRoute {
+        let is_possible = suits_ring(parts)
+            && parts.iter().all(|part| part.file.direct_fd().is_some())
+            && self.ring().is_some();
+        if is_possible { ReadRoute::Direct } else { ReadRoute::Cached }
+    }
+
     fn is_short_read_cold(&self, Part { file, offset, range }: &Part) -> bool {
         let Some(fd) = file.direct_fd() else { return false };
         let is_cached = file.may_be_cached(*offset);
@@ -139,6 +151,9 @@ impl<B: ReadBuffer> ColdReads<B> {
         let len = part.range.len() as u64;
         let page = ((part.offset + len) >> len.ilog2() << len.ilog2()) - ALIGN as u64;
         let is_cached = part.file.may_be_cached(page);
+        if parts.len() >= SCATTERED_PARTS_MIN {
+            return !is_cached;
+        }
         !self.admission.lock().admits_long((fd, page), is_cached)
     }
 
@@ -542,6 +557,23 @@ mod tests {
             assert!(failed.is_empty() && (0..64).all(|page| holds(&buf, page as usize, page)));
             assert_eq!(file.may_be_cached(63 * PAGE as u64), route == Cached);
         }
+    }
+
+    #[tokio::test]
+    async fn scattered_or_moving_data_stays_out_of_the_page_cache() {
+        let temp = tempfile::tempdir().expect("temp dir");
+        let file = cold(&DataDir::open(temp.path()).expect("open"), "a", 128);
+        let reads = ColdReads::default();
+        let expected = if file.direct_fd().is_some() { Direct } else { Cached };
+        let parts: Vec<_> = (0..64).map(|at| part(&file, 2 * at, at as usize)).collect();
+        for _ in 0..3 {
+            assert_eq!(reads.route(&parts), expected);
+            reads.read(aligned(64), parts.clone(), expected).await.expect("read");
+        }
+        let few = &parts[..4];
+        assert_eq!((reads.route(few), reads.route_once(few)), (Cached, expected));
+        file.read_at(&mut vec![0; 128 * PAGE], 0).expect("read");
+        assert_eq!(reads.route(&parts), Cached, "data that is cached is served from there");
     }
 
     #[tokio::test]

@@ -200,6 +200,11 @@ impl CopysetStore {
         self.fill_by(sources, |_| ReadRoute::Cached).await
     }
 
+    /// Like [`CopysetStore::fill`], for pages that are about to move and so are not worth caching.
+    pub(crate) async fn fill_once(&self, sources: Vec<PageSource>) -> Result<PagesRead> {
+        self.fill_by(sources, |parts| self.process.cold_reads.route_once(parts)).await
+    }
+
     async fn fill_by(
         &self,
         sources: Vec<PageSource>,

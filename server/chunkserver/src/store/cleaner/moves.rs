@@ -142,7 +142,7 @@ impl CopysetStore {
         let Some(fresh) = fresh.await? else { return Ok(None) };
         let mut bytes = Vec::with_capacity(pages.len() * PAGE);
         for part in pages.chunks_mut(READ_PAGES) {
-            let read = self.fill(part.iter().map(|page| page.source).collect()).await?;
+            let read = self.fill_once(part.iter().map(|page| page.source).collect()).await?;
             read.bad.iter().for_each(|i| part[*i].is_bad = true);
             bytes.extend_from_slice(&read.bytes);
         }
