@@ -30,6 +30,7 @@ use ogee_raft::{LeaderHint, PeerConnection, Proposed, RaftError, RaftProcess};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Waker};
 
 /// What all connections share.
 pub(crate) struct DataServer {
@@ -261,7 +262,7 @@ impl Connection {
             return;
         };
         let responder = note_sender(&hosted, header.at.layer, header.at.epoch, responder);
-        tokio::spawn(read(hosted, header, responder));
+        run_or_spawn(read(hosted, header, responder));
     }
 
     fn follower_read(&self, frame: &Frame, responder: Responder) {
@@ -277,7 +278,7 @@ impl Connection {
         };
         let at = &header.read.at;
         let responder = note_sender(&hosted, at.layer, at.epoch, responder);
-        tokio::spawn(follower_read(hosted, header, responder));
+        run_or_spawn(follower_read(hosted, header, responder));
     }
 
     /// Needs no ticket, because it tells no more than a Status.
@@ -368,6 +369,16 @@ impl Connection {
         let at = Redirect { leader: hint.process, term: hint.term };
         let reply = StatusReply { at, applied: hosted.group.applied_index() };
         responder.send(Status::Ok, &reply.encode(), Bytes::new());
+    }
+}
+
+/// Runs `work` on the connection's task until it has to wait, and only then gives it a task of its
+/// own. A cached read never waits.
+fn run_or_spawn(work: impl Future<Output = ()> + Send + 'static) {
+    let mut work = Box::pin(work);
+    // Nothing is lost with this waker, because a new task is polled at once.
+    if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+        tokio::spawn(work);
     }
 }
 
