@@ -43,6 +43,10 @@ fn chunks(layer: LayerId, count: u32) -> impl Iterator<Item = VersionKey> {
     (0..count).map(move |chunk| VersionKey::new(layer, ChunkIndex(chunk), VolumeSeq(1)))
 }
 
+fn usual_tuning() -> StoreTuning {
+    StoreTuning { deletion_rows: 1024, ..tiny() }
+}
+
 fn in_one_run(number: u64) -> Row {
     Row::filled(1, number * 256, &[ZERO_PAGE_CRC; 256])
 }
@@ -86,14 +90,13 @@ impl Disk {
         std::fs::create_dir(temp.path().join(BLOCKS_FOLDER)).expect("folder");
         let file = std::fs::File::create(temp.path().join(block_location(0).0)).expect("file");
         file.set_len(128 << 30).expect("a hole");
-        let mut disk = Self::start(temp, meta).await;
+        let mut disk = Self::start(temp, meta, usual_tuning()).await;
         disk.apply(&open()).await;
         disk
     }
 
-    async fn start(temp: TempDir, meta: Arc<RocksStore>) -> Self {
+    async fn start(temp: TempDir, meta: Arc<RocksStore>, tuning: StoreTuning) -> Self {
         let dir = DataDir::open(temp.path()).expect("data dir");
-        let tuning = StoreTuning { deletion_rows: 1024, ..tiny() };
         let process = ChunkStore::open(dir, meta.clone(), tuning, &[].into()).expect("open");
         let store = process.copyset(COPYSET);
         let mut machine = CopysetMachine::new(Arc::clone(&store));
@@ -102,10 +105,14 @@ impl Disk {
     }
 
     async fn kill(self) -> Self {
+        self.kill_and_tune(usual_tuning()).await
+    }
+
+    async fn kill_and_tune(self, tuning: StoreTuning) -> Self {
         let process = Arc::clone(self.store.process());
         drop((self.machine, self.store));
         end_process(process).await;
-        Self::start(self.temp, self.meta).await
+        Self::start(self.temp, self.meta, tuning).await
     }
 
     async fn apply(&mut self, command: &Command) {
@@ -218,7 +225,7 @@ fn a_replica_that_is_removed_while_it_deletes_a_layer_comes_back_empty() {
         end_process(process).await;
 
         // Its new rows have the keys of deleted ones.
-        let mut disk = Disk::start(temp, meta).await;
+        let mut disk = Disk::start(temp, meta, usual_tuning()).await;
         for command in [open(), write_to(0), write_to(129)] {
             disk.apply(&command).await;
         }
@@ -332,5 +339,27 @@ fn rows_that_cannot_matter_are_not_loaded() {
         disk.apply(&write(2, 0, vec![7; 4096])).await;
         let space = LayerSpace { newest_bytes: 16 * MIB, older_bytes: 4096, unread_bytes: 0 };
         assert_eq!((disk.space().await, disk.row_loads()), (space, 1));
+    });
+}
+
+#[test]
+fn a_batch_of_writes_loads_its_rows_before_the_first_is_applied() {
+    run(async {
+        let disk = Disk::with(chunks(LAYER, 8), 16, in_one_run).await;
+        disk.checkpoint().await;
+        let tuning = StoreTuning { row_cache_bytes: 1 << 20, ..usual_tuning() };
+        let Disk { mut machine, store, temp: _temp, .. } = disk.kill_and_tune(tuning).await;
+        let row_loads = || store.process().counters.row_loads.load(Relaxed);
+        let before = store.applied().pos;
+        // Two writes for each row.
+        let batch = (0..16).map(|n| entry((2 + n).try_into().expect("small"), &write_to(n / 2)));
+        let loads_at_first_write = async {
+            while store.applied().pos == before {
+                tokio::task::yield_now().await;
+            }
+            row_loads()
+        };
+        let (replies, early) = tokio::join!(machine.apply(batch.collect()), loads_at_first_write);
+        assert_eq!((replies.expect("apply").len(), early, row_loads()), (16, 8, 8));
     });
 }
