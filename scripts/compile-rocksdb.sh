@@ -13,7 +13,7 @@ mkdir -p "$dir"
 exec 9>"$dir/lock"
 flock 9
 [ ! -f "$dir/librocksdb.a" ] || exit 0
-echo "rocksdb: compiling the static library into $dir (once; about 5 minutes on two cores)" >&2
+echo "rocksdb: compiling the static library into $dir (once; about 8 minutes on two cores)" >&2
 
 crate() { # the folder of a dependency's source code
     cargo metadata --locked --format-version 1 | python3 -c '
@@ -44,8 +44,9 @@ flags=(-std=c++20 -fPIC -ffunction-sections -fdata-sections -w -include cstdint 
 flags+=(--param ggc-min-heapsize=1000000)
 jobs=$(awk -v cores="$(nproc)" '/^MemAvailable/ { fit = int($2 / 2100000); print fit < 1 ? 1 : fit < cores ? fit : cores }' /proc/meminfo)
 for group in "$build"/group-*.cc; do
+    # A request whose index row is not cached waits for RocksDB, so it is fully optimised.
     # Ogee calls nothing in utilities/: transactions, backups, blob stores.
-    grep -qv /rocksdb/utilities/ "$group" && level=-O1 || level=-O0
+    grep -qv /rocksdb/utilities/ "$group" && level=-O2 || level=-O0
     printf '%s\0' "$level" "$group" -o "$group.o"
 done | GLIBC_TUNABLES=glibc.malloc.hugetlb=1 xargs -0 -n 4 -P "$jobs" "${CXX:-g++}" "${flags[@]}" -c
 ar crs "$dir/librocksdb.a.new" "$build"/*.o

@@ -21,6 +21,9 @@ crate=$(sed -n '/^name = "librocksdb-sys"/{n;s/version = "\(.*\)"/\1/p}' "$scrip
 version=${crate#*+}
 cache=${OGEE_ROCKSDB_CACHE:-$HOME/.cache/ogee-rocksdb}/$crate
 prefix=$cache/conda
+# A compiled library is reused, so these names change when the compiler flags do.
+static=$cache/static-O2
+portable=$cache/portable-O2
 
 download() (
     installer=$(command -v micromamba || command -v mamba || command -v conda) || return
@@ -29,7 +32,7 @@ download() (
     flock 9
     [ ! -e "$prefix/complete" ] || return 0
     # After a failure we stay with the compiled library, because a change recompiles everything.
-    [ ! -e "$cache/conda.failed" ] || [ ! -e "$cache/librocksdb.a" ] || return
+    [ ! -e "$cache/conda.failed" ] || [ ! -e "$static/librocksdb.a" ] || return
     echo "rocksdb: downloading version $version from conda-forge into $prefix" >&2
     rm -rf "$prefix"
     # The other variant brings jemalloc.
@@ -56,12 +59,12 @@ if [ "$origin" = conda ] && { [ -e "$prefix/complete" ] || download; }; then
     CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}")
     export CARGO_ENCODED_RUSTFLAGS
 elif [ "$origin" = portable ]; then
-    CXX=g++-11 "$scripts/compile-rocksdb.sh" "$cache/portable"
+    CXX=g++-11 "$scripts/compile-rocksdb.sh" "$portable"
     # The linker searches this folder before the system's, and so never sees the shared library.
-    ln -sf "$(g++-11 -print-file-name=libstdc++.a)" "$cache/portable/"
-    export ROCKSDB_LIB_DIR=$cache/portable ROCKSDB_STATIC=1
+    ln -sf "$(g++-11 -print-file-name=libstdc++.a)" "$portable/"
+    export ROCKSDB_LIB_DIR=$portable ROCKSDB_STATIC=1
 else
-    "$scripts/compile-rocksdb.sh" "$cache"
-    export ROCKSDB_LIB_DIR=$cache ROCKSDB_STATIC=1
+    "$scripts/compile-rocksdb.sh" "$static"
+    export ROCKSDB_LIB_DIR=$static ROCKSDB_STATIC=1
 fi
 exec "$@"
