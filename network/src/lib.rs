@@ -4,6 +4,7 @@
 //! Invariant: what a peer can make a process hold before it has proved its identity is limited.
 
 pub mod accept;
+pub mod busy_poll;
 mod identity_budget;
 pub mod link;
 pub mod net;

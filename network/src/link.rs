@@ -11,6 +11,7 @@
 
 mod progress;
 
+use crate::busy_poll;
 use crate::identity_budget::{ClientActivity, IdentityBudget, Resource};
 use crate::net::{Network, Plane, Stream, WriteHalf};
 use bytes::Bytes;
@@ -229,6 +230,7 @@ impl SendQueue {
                 self.client.is_writing.store(true, Ordering::Relaxed);
                 write_all_vectored(&mut stream, &batch, &self.client.has_moved).await?;
                 self.client.is_writing.store(false, Ordering::Relaxed);
+                busy_poll::note_traffic();
                 batch.clear();
                 batch.shrink_to(IOV_MAX);
             }

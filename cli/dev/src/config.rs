@@ -84,6 +84,7 @@ pub(crate) fn chunkserver_config(daemon: &DevDaemon<'_>) -> Result<String, toml:
         compare_interval_hours: 24,
         scrub_mib_per_second: 32,
         flatten_mib_per_second: 32,
+        busy_poll_us: 0,
         metrics: metrics.map(Into::into),
         tls: tls.cloned(),
     };

@@ -49,6 +49,7 @@ pub(super) fn run(args: &ChunkserverArgs) -> Result<()> {
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
     let command = format!("ogee daemon chunkserver --config {}{flags}", file.display());
     refuse_root_on(&config.data_dir, &command)?;
+    ogee_network::busy_poll::set_micros(config.busy_poll_us);
     let is_final = |error: &DaemonError| {
         matches!(error.kind, DaemonErrorKind::DeclaredLost | DaemonErrorKind::Config)
     };

@@ -18,6 +18,7 @@ use crate::{Context, Result};
 use clap::Args;
 use ogee_cli_support::duration;
 use ogee_cli_support::fail::ErrorContext;
+use ogee_network::busy_poll;
 use ogee_network::net::Address;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -84,6 +85,11 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "DURATION")]
     #[arg(value_parser = duration::timeout_seconds)]
     io_timeout: Option<u64>,
+    /// After a request or reply, poll this many microseconds for the next instead of sleeping.
+    /// This lowers latency, but keeps cores busy; try 200
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(busy_poll::MICROS_MAX)))]
+    busy_poll_us: u32,
     /// Serve per-volume Prometheus metrics (GET /metrics) on this address; off by default
     #[arg(long = "metrics-listen", value_name = "ADDR", value_parser = Address::parse_local)]
     metrics: Option<SocketAddr>,
@@ -105,5 +111,6 @@ pub(crate) struct ServeArgs {
 
 pub(crate) async fn serve(context: &Context, args: &ServeArgs) -> Result<()> {
     let action = format!("serve volumes with control socket {}", args.control.display());
+    busy_poll::set_micros(args.busy_poll_us);
     serve::run(context, args).await.context(action)
 }

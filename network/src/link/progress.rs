@@ -7,6 +7,7 @@
 //! Invariants: no request needs a timer of its own. Silence is counted in ticks, so a pause of our
 //! own process counts as one tick.
 
+use crate::busy_poll;
 use crate::net::{Network, ReadHalf};
 use ogee_common::clock;
 use std::io;
@@ -43,6 +44,7 @@ impl<F: FnMut() + Unpin> AsyncRead for ObservedRead<F> {
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
         if buf.filled().len() > before {
             (self.on_bytes)();
+            busy_poll::note_traffic();
         }
         polled
     }

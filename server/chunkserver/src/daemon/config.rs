@@ -2,6 +2,7 @@
 //! [`ChunkserverConfig::validate`] reports everything that is wrong at once.
 
 use ogee_common::name::check_name;
+use ogee_network::busy_poll;
 use ogee_network::net::{Address, TlsConfig};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -75,6 +76,10 @@ pub struct ChunkserverConfig {
     /// 32); 0: no limit.
     #[serde(default = "number::<32>")]
     pub flatten_mib_per_second: u32,
+    /// Microseconds for which the chunkserver polls for the next event after traffic, instead of
+    /// sleeping (default 0, at most 10,000). This lowers latency, but keeps a core busy.
+    #[serde(default)]
+    pub busy_poll_us: u32,
     /// TLS with other hosts, for both planes; by default none. See [`TlsConfig`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
@@ -127,6 +132,9 @@ pub enum ConfigProblem {
     /// The metadata cache is below its minimum size.
     #[error("metadata_cache_mib = {0}: at least 8")]
     CacheTooSmall(u32),
+    /// The polling time is so long that an idle chunkserver would poll all the time.
+    #[error("busy_poll_us = {0}: at most {max}; try 200", max = busy_poll::MICROS_MAX)]
+    BusyPollTooLong(u32),
 }
 
 impl ChunkserverConfig {
@@ -140,6 +148,9 @@ impl ChunkserverConfig {
         let mut problems = vec![];
         if !self.listen.is_specific() {
             problems.push(ConfigProblem::Listen(self.listen.clone()));
+        }
+        if self.busy_poll_us > busy_poll::MICROS_MAX {
+            problems.push(ConfigProblem::BusyPollTooLong(self.busy_poll_us));
         }
         if self.mds.is_empty() {
             problems.push(ConfigProblem::NoMds);
@@ -197,9 +208,10 @@ mod tests {
         config.zone = "a b".to_owned();
         config.data_dir = "x".into();
         config.metadata_cache_mib = 1;
+        config.busy_poll_us = 1_000_000;
         let Err(ConfigError::Invalid(problems)) = config.validate() else {
             panic!("must be refused")
         };
-        assert_eq!(problems.len(), 5, "{problems:?}");
+        assert_eq!(problems.len(), 6, "{problems:?}");
     }
 }

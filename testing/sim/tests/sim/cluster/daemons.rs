@@ -62,6 +62,7 @@ pub(super) fn chunkserver(root: &Path, site: &SiteSpec, pool: &str, disk: &DiskS
         compare_interval_hours: 0,
         scrub_mib_per_second: 0,
         flatten_mib_per_second: 0,
+        busy_poll_us: 0,
         require_data_dir: false,
         tls: None,
     };
