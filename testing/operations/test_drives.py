@@ -13,7 +13,7 @@ import pytest
 from harness.commands import capture, run
 from harness.daemons import begin_faults
 from harness.faults import LoopDisk
-from harness.waiting import say, wait_for
+from harness.waiting import eventually, say, wait_for
 from operations.installed import InstalledHost
 
 # Makes ext4 answer with IO errors (EXT4_IOC_SHUTDOWN), without flushing its journal first.
@@ -278,6 +278,34 @@ def test_a_dead_drive_with_several_chunkservers_is_replaced_at_its_mount_points(
     new = new_drive()
     assert run_with_interruptions(host, f"{host.remedy('disk-failed')} {new} --chunkservers 2") > 8
     assert set(host.mounts()) == places and set(host.disks()) == {1, 2, 6, 7}
+    host.wait_for_recovery()
+    one.systemctl("stop")
+    assert host.checksum("data") == content
+
+
+def test_one_partition_is_replaced_and_a_copied_table_makes_no_shared_drive(new_drive):
+    one, _, host = cluster([new_drive() for _ in range(3)], replicas=3, copysets=4)
+    one.wait_for_health()
+    content = one.fill("data")
+    begin_faults()
+    fast, copy = new_drive(), new_drive()
+    place = host.ogee(f"disk replace 3 {fast} --chunkservers 2")["added"]["mount_points"][1]
+    host.wait_for_recovery()
+    host.refuses(f"setup {host.ip} --disk {fast} --chunkservers 3", "--chunkservers 2")
+
+    host.systemctl("stop", Path(place).name)
+    host.shell(f"umount {place}; mkfs.ext4 -qF {fast}p2; mount {fast}p2 {place}")
+    host.systemctl("enable", Path(place).name)
+    wait_for("the empty disk to fail", lambda: host.disks()[5]["state"] == "failed")
+    host.refuses(f"disk replace 5 {place}", "ogee admin declare-lost 5")
+    eventually(lambda: host.ogee("admin declare-lost 5 --yes"))
+    assert host.ogee(f"disk replace 5 {place}")["removed"] == {"chunkservers": [5], "drives": []}
+    assert [disk["id"] for disk in host.ogee("disk show 6") if not disk["out"]] in ([4, 6], [6, 4])
+
+    host.shell(f"sfdisk --dump {fast} | sfdisk --quiet {copy}; partx --update {copy}")
+    for number in 1, 2:
+        host.ogee(f"disk add {copy}p{number}")
+    assert sorted(disk["id"] for disk in host.ogee("disk show 7")) == [7, 8]
     host.wait_for_recovery()
     one.systemctl("stop")
     assert host.checksum("data") == content

@@ -11,7 +11,7 @@
 //! so that a repeated command still finds the others by it.
 
 use crate::fstab::{self, Fstab};
-use crate::new_disk::{DiskCheck, NewDisk, lock_host};
+use crate::new_disk::{self, DiskCheck, NewDisk, lock_host};
 use crate::plan::{self, HostFiles};
 use crate::units::{has_systemd, systemctl};
 use crate::{AddedDisk, CONFIG_DIR, HostOptions, Result, WORKER_UNIT, cluster, within};
@@ -136,6 +136,36 @@ impl OldDisk {
     }
 }
 
+/// Whether an admin has drained the chunkserver or has declared it lost.
+fn is_given_up(disk: &Chunkserver) -> bool {
+    matches!(disk.out(), OutReason::Asked | OutReason::Lost)
+}
+
+/// Checks that `disks`, which are on the drive of `named`, may replace that one chunkserver. `olds`
+/// are all chunkservers of the drive, which a drain would take out of service together.
+fn require_own_partition(
+    named: &Chunkserver,
+    olds: &[OldDisk],
+    disks: &[NewDisk],
+    command: &str,
+) -> Result<()> {
+    let id = named.id;
+    let needs_loss = olds.len() > 1 && !is_given_up(named);
+    if disks.len() > 1 || (needs_loss && named.state() == ChunkserverState::Up) {
+        return Err(fail::conflict(format!(
+            "the new disk is on the drive of chunkserver {id}; name another drive, or first remove \
+             that one: ogee disk drain {id}; ogee disk rm {id}"
+        )));
+    }
+    if needs_loss {
+        return Err(fail::conflict(format!(
+            "other chunkservers use this drive too; to replace only chunkserver {id}, first give \
+             up its data: ogee admin declare-lost {id}; then repeat: {command}"
+        )));
+    }
+    Ok(())
+}
+
 fn port_of(disk: &Chunkserver) -> Option<u16> {
     disk.addr.parse::<SocketAddr>().ok().map(|addr| addr.port())
 }
@@ -224,7 +254,8 @@ impl<'a> HostDisks<'a> {
                 serving.join(", ")
             )));
         }
-        let locals = self.configure(&disks, place, &known, &[]).await?;
+        let names = new_disk::drive_names(self.root, &disks, &self.files()?)?;
+        let locals = self.configure(&disks, &names, place, &known, &[]).await?;
         drop(lock);
         self.start(&locals).await
     }
@@ -233,6 +264,7 @@ impl<'a> HostDisks<'a> {
     async fn configure(
         &self,
         disks: &[NewDisk],
+        drive_names: &[Option<String>],
         place: DiskPlace,
         known: &[Chunkserver],
         preferred: &[PathBuf],
@@ -263,7 +295,7 @@ impl<'a> HostDisks<'a> {
         for device in erased.filter_map(NewDisk::device) {
             (self.say)(&format!("preparing {}", device.path.display()));
         }
-        let added = AddedDisk { taken_ports, preferred };
+        let added = AddedDisk { taken_ports, preferred, drive_names };
         let report = crate::set_up_with(options, disks, Some(added)).await?;
         let missing = || fail::failure("the configuration file of the new disk has disappeared");
         report.disks.iter().map(|at| self.local_disk_at(at)?.ok_or_else(missing)).collect()
@@ -358,7 +390,7 @@ impl<'a> HostDisks<'a> {
 
     /// Adds a drive in the zone and pool of chunkserver `id`, waits until the cluster no longer
     /// needs the drive of that chunkserver, and removes it. The wait lasts as long as the replicas
-    /// take to move.
+    /// take to move. If the new disk is a partition of the old drive, it replaces only `id`.
     ///
     /// # Errors
     /// Those of [`Self::add`]. `Conflict` if the old drive is down and has data that no other disk
@@ -374,8 +406,8 @@ impl<'a> HostDisks<'a> {
         let shown = source.path.display();
         let command = format!("ogee disk replace {id} {shown}");
         let known = cluster::chunkservers(self.mds()).await?;
-        let olds = self.find(id, &known, &command).await?;
-        let Some(OldDisk { server: named, .. }) = olds.last() else {
+        let mut olds = self.find(id, &known, &command).await?;
+        let Some(named) = &olds.last().map(|old| old.server.clone()) else {
             return self.already_replaced(id, source, &known).await;
         };
         if olds.iter().any(|old| old.server.pool != named.pool) {
@@ -384,8 +416,15 @@ impl<'a> HostDisks<'a> {
                  disk add, and then run: ogee disk drain {id}; ogee disk rm {id}"
             )));
         }
-        let old_mounts = Vec::from_iter(olds.iter().filter_map(OldDisk::mount_point));
+        let mut old_mounts = Vec::from_iter(olds.iter().filter_map(OldDisk::mount_point));
         let disks = self.check(source, &old_mounts).await?;
+        let names = new_disk::drive_names(self.root, &disks, &self.files()?)?;
+        let keeps_drive = names.iter().flatten().any(|name| *name == named.drive);
+        if keeps_drive {
+            require_own_partition(named, &olds, &disks, &command)?;
+            olds.retain(|old| old.server.id == id);
+            old_mounts = olds.iter().filter_map(OldDisk::mount_point).collect();
+        }
         for disk in &disks {
             self.require_successor(named, &olds, disk, &known)?;
             if !allow_unencrypted {
@@ -399,11 +438,14 @@ impl<'a> HostDisks<'a> {
             one_host: false,
         };
         let known = cluster::chunkservers(self.mds()).await?;
-        let locals = self.configure(&disks, place, &known, &old_mounts).await?;
+        let locals = self.configure(&disks, &names, place, &known, &old_mounts).await?;
         drop(lock);
         let finish = async {
-            let out = mds::SetOutRequest { chunkserver: id, out: true };
-            self.mds().set_out(out).await.context(format!("mark chunkserver {id} out"))?;
+            // This call drains the whole drive.
+            if !(keeps_drive && is_given_up(named)) {
+                let out = mds::SetOutRequest { chunkserver: id, out: true };
+                self.mds().set_out(out).await.context(format!("mark chunkserver {id} out"))?;
+            }
             let added = self.start(&locals).await?;
             for (new, at) in added.chunkservers.iter().zip(&added.mount_points) {
                 (self.say)(&format!("chunkserver {new} serves {}", at.display()));
@@ -412,7 +454,7 @@ impl<'a> HostDisks<'a> {
                 "waiting for the replicas of the old drive, which continue to move if you \
                  interrupt this command",
             );
-            Ok((added, self.remove(id).await?))
+            Ok((added, self.remove_unless_kept(id, keeps_drive).await?))
         };
         let finished: Result<_> = finish.await;
         finished.map_err(|error| error.followed_by(&format!("to continue, run: {command}")))
@@ -492,13 +534,6 @@ impl<'a> HostDisks<'a> {
         let is_old = |local: &LocalDisk| {
             olds.iter().flat_map(|old| &old.local).any(|it| it.name == local.name)
         };
-        if disk.drive_name(self.root).is_some_and(|drive| drive == old.drive) {
-            let id = old.id;
-            return Err(fail::conflict(format!(
-                "the new disk is on the drive of chunkserver {id}; name another drive, or first \
-                 remove that one: ogee disk drain {id}; ogee disk rm {id}"
-            )));
-        }
         let Some(at) = disk.mount_point() else { return Ok(()) };
         let is_used = self.peek(disk).is_some();
         let local = self.local_disk_at(at)?;
@@ -507,7 +542,7 @@ impl<'a> HostDisks<'a> {
             Some(local) if is_old(local) => !is_used,
             Some(local) => {
                 // A replacement marks the old disk out before it starts the new one.
-                let is_begun = matches!(old.out(), OutReason::Asked | OutReason::Lost);
+                let is_begun = is_given_up(old);
                 let registered = known.iter().rfind(|other| local.listens_at(other));
                 (&local.config.pool, &local.config.zone) == (&old.pool, &old.zone)
                     && registered.is_none_or(|new| is_begun && is_used && new.id > old.id)
@@ -558,11 +593,18 @@ impl<'a> HostDisks<'a> {
     /// `NotFound` if the id never existed. `Conflict` if it is on another host or is not marked
     /// out.
     pub async fn remove(&self, id: u32) -> Result<RemovedDrive> {
+        self.remove_unless_kept(id, false).await
+    }
+
+    /// Like [`Self::remove`]. With `keeps_drive`, the other chunkservers of the drive stay.
+    async fn remove_unless_kept(&self, id: u32, keeps_drive: bool) -> Result<RemovedDrive> {
         let command = format!("ogee disk rm {id}");
         let known = cluster::chunkservers(self.mds()).await?;
-        let olds = self.find(id, &known, &command).await?;
+        let mut olds = self.find(id, &known, &command).await?;
+        olds.retain(|old| !keeps_drive || old.server.id == id);
         let drained = BTreeSet::from_iter(olds.iter().map(|old| old.server.id).chain([id]));
         let location = olds.last().and_then(|old| old.server.location.as_ref());
+        let location = location.filter(|_| !keeps_drive);
         let drives = location.iter().flat_map(|at| &at.drives).map(ToString::to_string).collect();
         for old in olds.iter().rev() {
             self.wait_until_drained(old.server.id).await?;

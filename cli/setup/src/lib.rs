@@ -144,6 +144,8 @@ struct AddedDisk<'a> {
     taken_ports: Vec<u16>,
     /// Its mount points, if it needs some and these are free.
     preferred: &'a [PathBuf],
+    /// The name of its drive for each chunkserver, chosen while a replaced drive was still mounted.
+    drive_names: &'a [Option<String>],
 }
 
 /// [`set_up`] with `disks` in place of `args.disks`. The caller holds the host's lock.
@@ -163,8 +165,12 @@ async fn set_up_with(
     let mut request = request_of(&args, &files, &published)?;
     // A trial on one host may keep all its replicas on the partitions of one drive.
     if !args.one_host {
-        for (planned, disk) in request.disks.iter_mut().zip(disks) {
-            planned.drive = disk.drive_name(args.root);
+        let names = match &added {
+            Some(added) => added.drive_names.to_vec(),
+            None => new_disk::drive_names(args.root, disks, &files)?,
+        };
+        for (planned, name) in request.disks.iter_mut().zip(names) {
+            planned.drive = name;
         }
     }
     let is_running =

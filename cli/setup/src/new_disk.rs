@@ -7,7 +7,7 @@
 
 use crate::device::{self, BLANK_MIB, BlockDevice, Content, run_tool};
 use crate::fstab::{self, Fstab};
-use crate::partitions::{self, PartitionPlan};
+use crate::partitions::{self, PartitionPlan, PartitionTable};
 use crate::plan::HostFiles;
 use crate::{CONFIG_DIR, Result, cluster, is_mount_point, within};
 use ogee_chunkserver::daemon::drives_of;
@@ -75,6 +75,13 @@ impl NewDisk {
         }
         // An earlier run has begun to use the drive, so its layout stays.
         if disks.iter().any(|disk| disk.mount_point().is_some()) {
+            if check.chunkservers.is_some_and(|wanted| usize::from(wanted) != disks.len()) {
+                return Err(fail::conflict(format!(
+                    "{shown} is already laid out for --chunkservers {}; omit the option, or to \
+                     divide the drive anew, first remove it: ogee disk rm --help",
+                    disks.len()
+                )));
+            }
             return Ok(disks);
         }
         device.require_unused()?;
@@ -128,12 +135,16 @@ impl NewDisk {
         }
     }
 
-    /// The name of its drive, if other chunkservers may share that.
-    pub(crate) fn drive_name(&self, root: &Path) -> Option<String> {
+    /// The partition table of its drive, if other chunkservers may share that drive.
+    fn table(&self, root: &Path) -> Option<PartitionTable> {
         match self {
-            Self::Mounted(at) => partitions::table_id(&BlockDevice::mounted_at(&within(root, at))?),
-            Self::Formatted(device, _) | Self::Erasable(device) => partitions::table_id(device),
-            Self::Partition(plan, _) => Some(plan.id.clone()),
+            Self::Mounted(at) => {
+                PartitionTable::below(&BlockDevice::mounted_at(&within(root, at))?)
+            }
+            Self::Formatted(device, _) | Self::Erasable(device) => PartitionTable::below(device),
+            Self::Partition(plan, _) => {
+                Some(PartitionTable { id: plan.id.clone(), drive: plan.drive.path.clone() })
+            }
         }
     }
 
@@ -170,6 +181,37 @@ impl NewDisk {
         }
         Ok(())
     }
+}
+
+/// Returns the name of each disk's drive, if other chunkservers may share that drive.
+///
+/// The name is the id of the partition table. Admins often copy a table from one drive to the next,
+/// so a number is appended if another drive of this host already has that name.
+pub(crate) fn drive_names(
+    root: &Path,
+    disks: &[NewDisk],
+    files: &HostFiles,
+) -> Result<Vec<Option<String>>> {
+    let mut named: Vec<(PathBuf, String)> = vec![];
+    for config in files.chunkserver_configs()?.into_values() {
+        let at = config.data_dir.parent().map(|at| within(root, at));
+        // This reads only the table of mounts and sysfs, because that drive may hang.
+        let drive = at.and_then(|at| partitions::drive_below(&BlockDevice::mounted_at(&at)?));
+        named.extend(drive.zip(config.drive));
+    }
+    let name_of = |disk: &NewDisk| {
+        let PartitionTable { id, drive } = disk.table(root)?;
+        let numbered = (2..).map(|number| format!("{id}-{number}"));
+        let mut candidates = std::iter::once(id.clone()).chain(numbered);
+        let own = named.iter().find(|(other, name)| *other == drive && name.starts_with(&id));
+        let name = match own {
+            Some((_, name)) => name.clone(),
+            None => candidates.find(|name| named.iter().all(|(_, taken)| taken != name))?,
+        };
+        named.push((drive, name.clone()));
+        Some(name)
+    };
+    Ok(disks.iter().map(name_of).collect())
 }
 
 /// Returns the mount point of each disk. A new device gets one of `preferred` if that is free, and

@@ -9,7 +9,7 @@ use ogee_cli_support::fail::{self, OnFile};
 use ogee_common::size::ByteLen;
 use procfs::Current as _;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The name in the partition table of each partition that Ogee creates.
 const NAME: &str = "ogee";
@@ -156,15 +156,27 @@ pub(crate) fn own_partitions(drive: &BlockDevice) -> Result<Vec<BlockDevice>> {
     Ok(partitions)
 }
 
-/// The id of the partition table of the one drive below a partition, or below a layer such as
-/// dm-crypt. `None` for a whole drive, and for a device that spans several drives.
-pub(crate) fn table_id(device: &BlockDevice) -> Option<String> {
+/// The one drive below a partition, or below a layer such as dm-crypt. `None` for a whole drive, and
+/// for a device that spans several drives.
+pub(crate) fn drive_below(device: &BlockDevice) -> Option<PathBuf> {
     let [drive] = &ogee_chunkserver::daemon::drives_of(&device.sysfs)[..] else { return None };
-    if Path::new(&drive.device) == device.path {
-        return None;
+    Some(PathBuf::from(&drive.device)).filter(|drive| *drive != device.path)
+}
+
+/// The partition table of a drive.
+pub(crate) struct PartitionTable {
+    pub(crate) id: String,
+    /// The device node of the drive.
+    pub(crate) drive: PathBuf,
+}
+
+impl PartitionTable {
+    /// The table of the [`drive_below`] a device, if that drive has one.
+    pub(crate) fn below(device: &BlockDevice) -> Option<Self> {
+        let drive = drive_below(device)?;
+        let id = run_tool("blkid --probe --match-tag PTUUID --output value", &[&drive]).ok()?;
+        Some(Self { id: id.trim().to_owned(), drive }).filter(|table| !table.id.is_empty())
     }
-    let id = run_tool("blkid --probe --match-tag PTUUID --output value", &[&drive.device]).ok()?;
-    Some(id.trim().to_owned()).filter(|id| !id.is_empty())
 }
 
 #[cfg(test)]
