@@ -238,8 +238,10 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         root: &args.root,
     })
     .await?;
-    for (named, at) in args.disks.iter().zip(&report.disks).filter(|(named, at)| named != at) {
-        context.out.note(&format!("{} is mounted at {}", named.display(), at.display()));
+    for at in report.disks.iter().filter(|at| !args.disks.contains(at)) {
+        if let Some(device) = ogee_setup::device_mounted_at(&args.root, at) {
+            context.out.note(&format!("{} is mounted at {}", device.display(), at.display()));
+        }
     }
     for unit in &report.failed {
         context.out.warn(&format!("another disk did not start; see: journalctl -n 5 -u {unit}"));

@@ -112,6 +112,11 @@ pub struct SetupReport {
     pub restarts: Vec<String>,
 }
 
+/// The block device whose file system is mounted at `at`, below the system's `root` folder.
+pub fn device_mounted_at(root: &Path, at: &Path) -> Option<PathBuf> {
+    device::BlockDevice::mounted_at(&within(root, at)).map(|device| device.path)
+}
+
 /// The command line that starts these units, now and at each boot.
 pub fn start_command(units: &str) -> String {
     format!("systemctl enable --now {units}")
