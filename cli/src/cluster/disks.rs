@@ -26,6 +26,7 @@ impl<'a> Disk<'a> {
                 None => disks.push(Self(vec![server])),
             }
         }
+        disks.iter_mut().for_each(|disk| disk.0.sort_by_key(|server| server.id));
         disks
     }
 
@@ -37,7 +38,11 @@ impl<'a> Disk<'a> {
     pub(super) fn each<T: ToString>(&self, value: impl Fn(&'a m::Chunkserver) -> T) -> String {
         let values = Vec::from_iter(self.0.iter().map(|server| value(server).to_string()));
         let are_equal = values.iter().all(|other| *other == values[0]);
-        values[..if are_equal { 1 } else { values.len() }].join(",")
+        if are_equal {
+            return values[0].clone();
+        }
+        let separator = if values.iter().any(|value| value.contains(',')) { " / " } else { "," };
+        Vec::from_iter(values.iter().map(|value| cell(value))).join(separator)
     }
 
     pub(super) fn sum<T: Sum>(&self, value: impl Fn(&'a m::Chunkserver) -> T) -> T {
