@@ -127,7 +127,7 @@ fn removed_text(removed: &RemovedDrive) -> String {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DiskIds {
     /// Their ids, as in `ogee disk ls`
-    #[arg(value_name = "ID", required = true, value_parser = disk_id)]
+    #[arg(value_name = "ID", required = true, value_parser = disk_id, value_delimiter = ',')]
     ids: Vec<u32>,
 }
 

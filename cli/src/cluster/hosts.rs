@@ -62,7 +62,7 @@ pub(crate) async fn run(context: &Context, command: HostCommand) -> Result<()> {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Targets {
     /// Ids of chunkservers, or names or addresses of hosts; see: ogee host ls
-    #[arg(value_name = "ID|HOST", required_unless_present = "host")]
+    #[arg(value_name = "ID|HOST", required_unless_present = "host", value_delimiter = ',')]
     targets: Vec<String>,
     /// A host, even if its name is a number
     #[arg(long)]

@@ -12,7 +12,7 @@ use serde::Serialize;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeclareLostArgs {
     /// All chunkservers that are lost; see: ogee disk ls
-    #[arg(value_name = "CHUNKSERVER", required = true)]
+    #[arg(value_name = "CHUNKSERVER", required = true, value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     chunkservers: Vec<u32>,
     /// Only show what would be lost
