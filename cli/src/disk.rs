@@ -97,7 +97,8 @@ pub(crate) struct SourceArgs {
     #[arg(long)]
     wipe: bool,
     /// Divide a drive among this many chunkservers, because one uses only one core. By default an
-    /// NVMe drive gets up to 4, depending on the host's cores and memory, and any other drive gets 1
+    /// NVMe drive gets up to 4, depending on the host's cores and memory, and any other drive gets
+    /// 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
     chunkservers: Option<u16>,
 }

@@ -1,8 +1,8 @@
 //! Inspects and formats a block device, with sysfs and the tools of util-linux and e2fsprogs.
 //!
 //! This file finds facts; `new_disk.rs` decides whether a device may be erased. Only
-//! [`BlockDevice::format`] and [`BlockDevice::erase_signatures`] destroy anything, and their tools open the device exclusively, so they fail
-//! if it was mounted after our checks.
+//! [`BlockDevice::format`] and [`BlockDevice::erase_signatures`] destroy anything, and their tools
+//! open the device exclusively, so they fail if it was mounted after our checks.
 
 use crate::Result;
 use ogee_chunkserver::daemon::UsedDisk;

@@ -89,7 +89,8 @@ impl AddedDrive {
 pub struct RemovedDrive {
     /// The ids that its chunkservers had.
     pub chunkservers: Vec<u32>,
-    /// The hardware, which is several drives below RAID or LVM, each with model and serial number as far as they are known.
+    /// The hardware, which is several drives below RAID or LVM, each with model and serial number
+    /// as far as they are known.
     pub drives: Vec<String>,
 }
 
@@ -240,8 +241,8 @@ impl<'a> HostDisks<'a> {
             {
                 if self.peek(disk).is_none() {
                     return Err(fail::conflict(format!(
-                        "{shown} is empty, but belongs to chunkserver {id}; if this is a new drive in \
-                         its place, run: ogee disk replace {id} {shown}"
+                        "{shown} is empty, but belongs to chunkserver {id}; if this is a new \
+                         drive in its place, run: ogee disk replace {id} {shown}"
                     )));
                 }
                 serving.push(id.to_string());
@@ -347,8 +348,8 @@ impl<'a> HostDisks<'a> {
         Err(fail::failure(format!("the chunkserver has not registered; see: journalctl -u {unit}")))
     }
 
-    /// Finds the chunkservers on the drive of chunkserver `id`, with `id` last. The list is empty if
-    /// `id` was removed from the cluster. `command` is what to run on another host instead.
+    /// Finds the chunkservers on the drive of chunkserver `id`, with `id` last. The list is empty
+    /// if `id` was removed from the cluster. `command` is what to run on another host instead.
     async fn find(&self, id: u32, known: &[Chunkserver], command: &str) -> Result<Vec<OldDisk>> {
         let Some(named) = known.iter().find(|disk| disk.id == id) else {
             // This fails for an id that never existed.
@@ -477,9 +478,9 @@ impl<'a> HostDisks<'a> {
                 .is_some_and(|at| disks.iter().any(|disk| disk.mount_point() == Some(&at)));
             if need.irreplaceable_copysets > 0 && (!is_up || is_displaced) {
                 return Err(fail::conflict(format!(
-                    "{} copysets cannot be rebuilt without {}; keep its drive, and first bring it or \
-                     their other disks back (see: ogee status); only if that is impossible, see: ogee \
-                     admin declare-lost {id} --dry-run",
+                    "{} copysets cannot be rebuilt without {}; keep its drive, and first bring it \
+                     or their other disks back (see: ogee status); only if that is impossible, \
+                     see: ogee admin declare-lost {id} --dry-run",
                     need.irreplaceable_copysets,
                     server.name()
                 )));

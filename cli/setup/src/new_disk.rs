@@ -45,8 +45,8 @@ pub(crate) enum NewDisk {
 }
 
 impl NewDisk {
-    /// Returns one disk for each chunkserver that `path` gets, and at least one. The caller must hold
-    /// the host's lock.
+    /// Returns one disk for each chunkserver that `path` gets, and at least one. The caller must
+    /// hold the host's lock.
     ///
     /// Fails with `Conflict` if a device must not be erased, and with `Usage` if `path` is neither
     /// a block device nor a mount point.

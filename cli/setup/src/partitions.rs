@@ -1,4 +1,5 @@
-//! Divides a fast drive among several chunkservers (`docs/adr/0061-several-chunkservers-per-drive.md`).
+//! Divides a fast drive among several chunkservers
+//! (`docs/adr/0061-several-chunkservers-per-drive.md`).
 //!
 //! Each gets a partition with its own file system, so that it can count and reserve its space as it
 //! does on a whole drive. The partitions carry a name by which a repeated command recognises them.
@@ -70,8 +71,8 @@ pub(crate) struct PartitionPlan {
 
 impl PartitionPlan {
     /// Plans `wanted` partitions, or by default as many as suit the drive and this host. Returns
-    /// `None` if the device gets one chunkserver, which needs no partition table. Fails with `Usage`
-    /// if the device cannot be divided as wanted.
+    /// `None` if the device gets one chunkserver, which needs no partition table. Fails with
+    /// `Usage` if the device cannot be divided as wanted.
     pub(crate) fn new(drive: &BlockDevice, wanted: Option<u16>) -> Result<Option<Self>> {
         let shown = drive.path.display();
         let bytes = drive.bytes()?;
@@ -156,8 +157,8 @@ pub(crate) fn own_partitions(drive: &BlockDevice) -> Result<Vec<BlockDevice>> {
     Ok(partitions)
 }
 
-/// The one drive below a partition, or below a layer such as dm-crypt. `None` for a whole drive, and
-/// for a device that spans several drives.
+/// The one drive below a partition, or below a layer such as dm-crypt. `None` for a whole drive,
+/// and for a device that spans several drives.
 pub(crate) fn drive_below(device: &BlockDevice) -> Option<PathBuf> {
     let [drive] = &ogee_chunkserver::daemon::drives_of(&device.sysfs)[..] else { return None };
     Some(PathBuf::from(&drive.device)).filter(|drive| *drive != device.path)
