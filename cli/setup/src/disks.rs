@@ -160,8 +160,9 @@ fn require_own_partition(
     }
     if needs_loss {
         return Err(fail::conflict(format!(
-            "other chunkservers use this drive too; to replace only chunkserver {id}, first give \
-             up its data: ogee admin declare-lost {id}; then repeat: {command}"
+            "other chunkservers use this drive too; to replace only chunkserver {id}, first check \
+             that no data would be lost: ogee admin declare-lost {id} --dry-run; if so, run that \
+             without --dry-run, and repeat: {command}"
         )));
     }
     Ok(())
