@@ -70,6 +70,14 @@ pub fn policy_of_snapshot(name: &str) -> Option<u64> {
 /// The label of a rehearsal's clones. Its value is the rehearsal's name.
 pub const REHEARSAL_LABEL: &str = "ogee-rehearsal";
 
+/// The label of a VM's state volume. Its value is the disk id of the VM's first disk, and a policy
+/// that selects that disk also selects the state volume.
+pub const STATE_OF_LABEL: &str = "ogee-state-of";
+/// The label of a VM's first disk. Its value is the disk id of the VM's state volume.
+pub const STATE_IN_LABEL: &str = "ogee-state-in";
+/// A snapshot has this label, with the value `true`, if the guest's file systems were frozen.
+pub const FROZEN_LABEL: &str = "frozen";
+
 /// Why a name was refused. The message says what to change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {

@@ -92,6 +92,10 @@ pub enum InjectedBug {
     MoveIgnoresHiddenSnapshot,
     /// A mirror's worker attaches its volume as any other writer would.
     LateMirrorWorker,
+    /// A restart boots its guest as soon as it has fenced the disks.
+    RestartWithoutWait,
+    /// The MDS gives a guest a whole lease although its host daemon has been silent.
+    LeaseIgnoresSilence,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused

@@ -72,7 +72,8 @@ impl ProcessHandle {
         self.signal(Signal::KILL)
     }
 
-    fn signal(&self, signal: Signal) -> Result<()> {
+    /// Sends a signal. It is not an error if the process has already exited.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
         match pidfd_send_signal(&self.fd, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(e) => Err(self.failed("signal", e)),

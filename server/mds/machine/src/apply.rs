@@ -30,7 +30,7 @@ use crate::volumes::{
 };
 use crate::{
     Halt, Step, access, attach, cluster, mirrors, notify, nvme, policies, pool_moves, recovery,
-    repositories, service_tasks, snapshots,
+    repositories, service_tasks, snapshots, vms,
 };
 use ogee_common::id::PoolId;
 use ogee_common::name::Labels;
@@ -272,6 +272,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, tenant: Option<&str>, now_unix_ms: u6
             Ok(CommandOutcome::Done)
         }
         Command::Notify(command) => notify::run(tx, command),
+        Command::Vm(command) => vms::run(tx, command),
         Command::Disk(command) => disks::run(tx, command, now_unix_ms),
         Command::RecordProblems { problems } => events::record(tx, problems, now_unix_ms),
         Command::RecordDeletion(deletion) => events::record_reported(tx, deletion, now_unix_ms),

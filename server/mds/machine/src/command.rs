@@ -33,6 +33,7 @@ use crate::service_tasks::commands::ServiceTaskCommand;
 use crate::snapshots::clones::RollbackPart;
 use crate::snapshots::groups::GroupPart;
 use crate::snapshots::rows::Consistency;
+use crate::vms::VmCommand;
 use crate::volumes::namespace::VolumeSelector;
 use crate::volumes::replacement::{Replacement, StagedContent};
 use crate::volumes::rows::{BackupRow, VolumeOptionsRow};
@@ -249,6 +250,8 @@ pub enum Command {
     Notify(Box<NotifyCommand>),
     /// See [`crate::repositories`].
     Repository(Box<RepositoryCommand>),
+    /// See [`crate::vms`].
+    Vm(Box<VmCommand>),
 }
 
 pub type Answer = Result<CommandOutcome, CommandRefusal>;

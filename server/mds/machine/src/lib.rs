@@ -25,6 +25,7 @@
 //! | [`policies`] | scheduled snapshots, backups and mirrors |
 //! | [`service_tasks`] | work for daemons such as snapclone |
 //! | [`repositories`] | backup repositories and their secrets |
+//! | [`vms`] | the state volumes of VMs, and where VMs should run |
 //! | [`notify`] | notification targets, and what they have been told |
 //! | [`access`] | members, host groups, tenants and peers |
 //! | [`cluster`] | MDS nodes, the feature level, the metadata version and events |
@@ -76,6 +77,7 @@ pub mod test_machine;
 #[cfg(test)]
 mod tests;
 pub mod tx;
+pub mod vms;
 pub mod volumes;
 
 use crate::cluster::level;

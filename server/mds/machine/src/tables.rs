@@ -44,6 +44,7 @@ use crate::snapshots::rows::{
     GroupedRow, LayerSnapshotRow, SnapshotGroupRow, SnapshotNameRow, SnapshotRow, TemporaryRow,
     UnsettledRow,
 };
+use crate::vms::rows::VmRestartRow;
 use crate::volumes::rows::{
     AdopterRow, BackupRow, DeletedSnapshotRow, DeletedVolumeRow, DirectoryRow, EntryRow,
     FormerKeysRow, OriginRow, PurgedVolumeRow, TrashClockRow, TrashTimeRow, VolumeOptionsRow,
@@ -184,4 +185,5 @@ tables! {
     ExportedRow = 221 "nvme exports by content" key (VolumeId, VolumeSnapshotId),
     NvmeGatewayRow = 222 "nvme gateways" key NvmeGatewayId,
     AcceptedRiskRow = 223 "accepted risks of pools" key PoolId,
+    VmRestartRow = 224 "restarts of VMs" key VolumeId,
 }

@@ -9,11 +9,11 @@ use ogee_common::name::{Labels, is_staging};
 use ogee_common::owner::OwnerKind;
 use ogee_mds_machine::Step;
 use ogee_mds_machine::access::tenants;
-use ogee_mds_machine::mirrors;
 use ogee_mds_machine::policies::rows::VolumeGroup;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::volumes::namespace;
 use ogee_mds_machine::volumes::rows::VolumeRow;
+use ogee_mds_machine::{mirrors, vms};
 use ogee_proto::access::top_folder;
 use ogee_proto::mds::{PolicySpec, VolumeFilter};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,11 +30,21 @@ pub(super) struct Candidate {
     labels: Labels,
     /// The id of the VM that owns it.
     vm: Option<String>,
+    /// For a VM's state volume, the disk whose policies also cover it.
+    first_disk: Option<Box<Self>>,
 }
 
 impl Candidate {
     /// `None` for a volume that is deleted, or has no content yet.
     pub(super) fn of(tx: &Tx<'_>, id: VolumeId, row: VolumeRow) -> Step<Option<Self>> {
+        let first_disk = match vms::first_disk(tx, &row)? {
+            Some((id, row)) => Self::alone(tx, id, row)?.map(Box::new),
+            None => None,
+        };
+        Ok(Self::alone(tx, id, row)?.map(|volume| Self { first_disk, ..volume }))
+    }
+
+    fn alone(tx: &Tx<'_>, id: VolumeId, row: VolumeRow) -> Step<Option<Self>> {
         let path = namespace::path_of(tx, &row)?;
         if row.is_deleted() || mirrors::awaits_first_sync(tx, id)? {
             return Ok(None);
@@ -46,6 +56,7 @@ impl Candidate {
             created_unix_ms: row.created_unix_ms,
             labels: row.labels,
             vm: row.owner.filter(|owner| owner.kind == OwnerKind::Vm).map(|owner| owner.id),
+            first_disk: None,
         }))
     }
 
@@ -100,6 +111,9 @@ impl<'a> Selectors<'a> {
         // A backup of half a restore would count as that volume's last good one.
         if is_staging(&volume.path) {
             return coverage;
+        }
+        if let Some(disk) = &volume.first_disk {
+            coverage = self.coverage(disk);
         }
         coverage.policies.extend(self.by_volume.get(&volume.id.0).into_iter().flatten());
         let tops = BTreeSet::from([None, top_folder(&volume.path)]);

@@ -97,6 +97,7 @@ pub const fn needed(command: &Command) -> u32 {
         | C::Mirror(_)
         | C::Nvme(_)
         | C::Notify(_)
+        | C::Vm(_)
         | C::CreateLazyVolume { .. }
         | C::CompleteBackup { .. }
         | C::BeginLead { .. }

@@ -18,6 +18,7 @@ use crate::snapshots::rows::{
     TemporaryRow, UnsettledRow,
 };
 use crate::tx::Tx;
+use crate::vms::rows::VmRestartRow;
 use crate::volumes::origins::LIVE;
 use crate::volumes::rows::{
     BackupRow, DeletedSnapshotRow, FormerKeysRow, OriginRow, PurgedVolumeRow, TrashTimeRow,
@@ -47,6 +48,7 @@ pub(crate) fn forget_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     tx.clear::<FormerKeysRow>(&id)?;
     tx.clear::<OriginRow>(&(id, LIVE))?;
     tx.clear::<ProtectionRow>(&id)?;
+    tx.clear::<VmRestartRow>(&id)?;
     tx.clear::<VolumeAccessRow>(&id)?;
     Ok(tx.clear::<TrashTimeRow>(&id)?)
 }

@@ -15,7 +15,7 @@ use crate::tx::Tx;
 use crate::volumes::origins::LIVE;
 use crate::volumes::rows::{OriginRow, VolumeRow};
 use crate::volumes::{namespace, origins};
-use crate::{Step, cluster, layers, mirrors};
+use crate::{Step, cluster, layers, mirrors, vms};
 use ogee_common::id::VolumeId;
 use ogee_common::name::{Labels, REHEARSAL_LABEL, is_staging};
 use ogee_common::owner::{DiskId, OwnerKind};
@@ -118,6 +118,12 @@ pub(crate) fn follow(tx: &mut Tx<'_>) -> Step<()> {
             changed.insert(id);
         }
     }
+    // A state volume is selected together with the first disk of its VM, or of its former VM.
+    for id in changed.clone() {
+        for row in [before.get::<VolumeRow>(&id)?, tx.get(&id)?].into_iter().flatten() {
+            changed.extend(vms::state_volume(tx, &row)?);
+        }
+    }
     let policies = if changed.is_empty() { vec![] } else { tx.all()? };
     changed.into_iter().try_for_each(|id| select(tx, &policies, id))
 }
@@ -214,11 +220,15 @@ fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
     let is_deleted = volume.is_deleted();
     let path = if is_deleted { volume.name.clone() } else { namespace::path_of(tx, &volume)? };
     let disk = disk_of(tx, id)?;
-    let matching: Vec<_> = policies
-        .iter()
-        .map(|(_, row)| row)
-        .filter(|p| p.selects(id, &path, &volume.labels))
-        .collect();
+    let first_disk = match vms::first_disk(tx, &volume)? {
+        Some((id, row)) => Some((id, namespace::path_of(tx, &row)?, row.labels)),
+        None => None,
+    };
+    let selects = |policy: &&MirrorPolicyRow| {
+        policy.selects(id, &path, &volume.labels)
+            || first_disk.iter().any(|(id, path, labels)| policy.selects(*id, path, labels))
+    };
+    let matching: Vec<_> = policies.iter().map(|(_, row)| row).filter(selects).collect();
     let policy_for =
         |peer| matching.iter().filter(|p| p.peer == peer).min_by_key(|p| p.terms.interval_seconds);
     let stays =

@@ -10,6 +10,7 @@ use crate::snapshots::rows::{
     GroupedRow, LayerSnapshotRow, SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState,
     TemporaryRow, UnsettledRow,
 };
+use crate::vms::rows::VmRestartRow;
 use crate::volumes::deletion::DELETED;
 use crate::volumes::namespace::ROOT;
 use crate::volumes::origins::LIVE;
@@ -163,6 +164,7 @@ pub(super) fn dependents(rows: &Rows<'_>) -> Checked {
     rows.belong_to::<FormerKeysRow, VolumeRow>()?;
     rows.belong_to::<ProtectionRow, VolumeRow>()?;
     rows.belong_to::<TrashTimeRow, VolumeRow>()?;
+    rows.belong_to::<VmRestartRow, VolumeRow>()?;
     rows.belong_to::<GroupedRow, SnapshotRow>()?;
     rows.belong_to::<TemporaryRow, SnapshotRow>()?;
     rows.belong_to::<SharedRow, SnapshotRow>()?;

@@ -347,6 +347,7 @@ fn other_rows(l: &mut Lines) {
     let (target, failed_backups) = super::notify::golden_rows();
     l.row(&"n".to_owned(), &target);
     l.row(&(), &failed_backups);
+    l.row(&VolumeId(2), &super::vms::golden_row());
     let (peer, keys) = super::peers::golden_rows();
     l.row(&ogee_common::id::PeerId(300), &peer);
     l.row(&ogee_common::id::PeerId(300), &keys);
@@ -697,6 +698,7 @@ fn other_commands() -> impl Iterator<Item = Command> {
         .chain(disk_commands().map(Command::Disk))
         .chain([Command::SetMetrics { on: true }])
         .chain(super::notify::golden_commands())
+        .chain(super::vms::golden_commands())
         .chain(super::pool_moves::golden_commands().map(Command::PoolMove))
         .chain(mirror_commands().into_iter().map(|command| Command::Mirror(command.into())))
         .chain(super::nvme::golden_commands().map(|command| Command::Nvme(command.into())))

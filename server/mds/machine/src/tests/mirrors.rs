@@ -272,6 +272,21 @@ fn no_policy_selects_a_staging_volume_or_a_rehearsal() {
 }
 
 #[test]
+fn a_state_volume_is_mirrored_with_the_first_disk_of_its_vm() {
+    let mut b = site();
+    let [disk, state] = ["disk", "state"].map(|path| b.create(path, GIB).unwrap().id);
+    let peer = b.read(|tx| Ok(tx.expect::<PeerRow>(&PEER)?)).name;
+    let spec = crate::test_machine::mirror_policy("one", &peer, &[disk]);
+    b.run(crate::test_machine::create_policy(spec)).unwrap();
+    let mirrored = |b: &TestMachine| {
+        Vec::from_iter(b.read(|tx| Ok(tx.all::<MirrorRow>()?)).into_iter().map(|(id, _)| id))
+    };
+    assert_eq!(mirrored(&b), [disk]);
+    super::vms::link(&mut b, "disk", "state");
+    assert_eq!(mirrored(&b), [disk, state]);
+}
+
+#[test]
 fn an_interrupted_first_sync_of_a_clone_still_builds_on_its_template() {
     let mut b = site();
     sync(&mut b, 1, &clone_of_template(1));

@@ -33,3 +33,4 @@ mod service_tasks;
 mod taking;
 mod trash;
 mod version;
+mod vms;
