@@ -71,7 +71,7 @@ groups:
             or ogee_mds_problems{kind=~"mirror-differs|mirror-incomplete"}
             or ogee_mds_problems{kind=~"no-disks|no-copysets|too-few-replicas|no-arbiter"}
             or ogee_mds_problems{kind=~"disk-hung|disk-missing|chunkserver-failed"}
-            or ogee_mds_problems{kind="notify-failing"}
+            or ogee_mds_problems{kind=~"notify-failing|vm-down|vm-unprotected"}
             or ogee_mds_problems{kind=~"disk-flapping|disk-worn|disk-drained"}
             or ogee_mds_problems{kind=~"disk-lost|disk-failed|disk-failing|disk-low"}) > 0
         for: 5m

@@ -11,6 +11,7 @@
 //! | [`health`], [`slow`] | what is wrong, and whether a daemon may stop |
 //! | [`announcer`] | what a notification target is told, and when |
 //! | [`nvme`] | which gateway owns an NVMe export |
+//! | [`restarts`] | which host restarts a VM |
 //! | [`voters`] | which MDS nodes vote |
 //! | [`recovery`] | how to continue after the loss of the metadata, or of a majority |
 //!
@@ -33,6 +34,7 @@ pub mod purge;
 pub mod rebalance;
 pub mod rebuild;
 pub mod recovery;
+pub mod restarts;
 pub mod room;
 pub mod segments;
 pub mod slow;

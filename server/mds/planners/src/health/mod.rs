@@ -316,6 +316,8 @@ pub struct HealthFacts {
     pub mirrors: Arc<Vec<MirrorFacts>>,
     /// Of NVMe exports and gateways.
     pub nvme: Vec<Problem>,
+    /// Of VMs that are restarted automatically.
+    pub vms: Vec<Problem>,
     /// Of notification targets.
     pub failing_targets: Vec<Problem>,
     /// Running principals that have long failed to renew, and the time that they have left.

@@ -63,6 +63,7 @@ kinds! {
     DiskFull Stalled,
     IoWaits Stalled,
     NvmeUnserved Stalled,
+    VmDown Stalled,
     DataLost AtRisk,
     PagesLost AtRisk,
     ReadsFail AtRisk,
@@ -120,6 +121,7 @@ kinds! {
     TenantBackupsFailing Served,
     VolumesUncovered Served,
     MirrorIncomplete Served,
+    VmUnprotected Served,
     Orphans Served,
     Upgrading Served,
 }
@@ -201,7 +203,7 @@ impl HealthFacts {
                 self.check_maintenance(&mut found);
                 self.check_tenant_clients(&mut found);
                 self.check_mirrors(&mut found);
-                found.extend(self.nvme.iter().cloned());
+                found.extend(self.nvme.iter().chain(&self.vms).cloned());
                 found.extend(self.failing_targets.iter().cloned());
                 self.check_chores(&mut found);
             }
