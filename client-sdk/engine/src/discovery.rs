@@ -136,7 +136,8 @@ impl Discovery {
         Ok(Keyring::new(dir.unwrap_or_else(|| KEY_DIR.into()), command))
     }
 
-    fn setting(&self, name: &str) -> Result<Option<String>> {
+    /// A variable of the environment, or else of the host's configuration.
+    pub fn setting(&self, name: &str) -> Result<Option<String>> {
         match std::env::var(name) {
             Ok(value) if !value.is_empty() => Ok(Some(value)),
             _ => self.host_setting(name),

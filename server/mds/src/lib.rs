@@ -19,6 +19,7 @@
 //! | `notify` | notifications by webhook and mail |
 //! | `health` | status, events, listings, scrubs |
 //! | `nvme` | NVMe/TCP exports, their gateways and owners |
+//! | `vms` | restarts of VMs on other hosts; freezes of guests for backups |
 //! | `attach`, `mirrors` | clients; mirroring to and from peers |
 //! | `access`, `tasks` | members and tickets; service tasks |
 //! | `policies` | periodic snapshots and backups |
@@ -64,6 +65,7 @@ mod run;
 mod service;
 mod snapshots;
 mod tasks;
+mod vms;
 mod volumes;
 
 pub use config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};

@@ -599,5 +599,6 @@ impl RepositoryService for Node {}
 impl PolicyService for Node {}
 impl PoolMoveService for Node {}
 impl NotifyService for Node {}
+impl VmService for Node {}
 impl NvmeService for Node {}
 impl MirrorService for Node {}

@@ -169,6 +169,12 @@ pub(crate) fn request<T>(call: &tonic::Request<T>) -> Result<Option<[u8; 16]>> {
     Ok(Some(number.to_be_bytes()))
 }
 
+/// The beginning of an error message from another host, made fit to be stored and shown.
+pub(crate) fn excerpt(text: &str) -> String {
+    const CHARACTERS_MAX: usize = 300;
+    text.chars().take(CHARACTERS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

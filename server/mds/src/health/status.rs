@@ -15,6 +15,7 @@ use crate::mirrors::views::MirrorViews;
 use crate::nvme::owners::NvmeOwners;
 use crate::placement::view::Views;
 use crate::policies::protection::Protection;
+use crate::vms::restarts::Restarts;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId};
 use ogee_common::rng;
@@ -138,6 +139,7 @@ pub(crate) struct ClusterHealth {
     pub(crate) protection: Arc<Protection>,
     pub(crate) mirror_views: Arc<MirrorViews>,
     pub(crate) nvme_owners: Arc<NvmeOwners>,
+    pub(crate) restarts: Arc<Restarts>,
     pub(crate) memory: HealthMemory,
 }
 
@@ -283,6 +285,7 @@ impl ClusterHealth {
                 .collect(),
             mirrors: self.mirror_views.inventory().facts.clone(),
             nvme: self.nvme_owners.problems(),
+            vms: self.restarts.problems(),
             failing_targets: self.memory.failing_targets.lock().clone(),
             backups: self.protection.inventory().facts.clone(),
             daemons_to_upgrade: (self.core.level()? < feature_level()).then(|| older.count()),
@@ -436,6 +439,8 @@ impl ClusterHealth {
                 mds::ProblemKind::TenantBackupsFailing,
                 mds::ProblemKind::VolumesUncovered,
                 mds::ProblemKind::MirrorIncomplete,
+                mds::ProblemKind::VmDown,
+                mds::ProblemKind::VmUnprotected,
             ];
             status.mirrors.clear();
             status.problems.retain(|problem| !kinds.contains(&problem.kind()));

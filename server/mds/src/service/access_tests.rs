@@ -183,6 +183,8 @@ samples! { s;
     Deletion {} Empty {} EndServiceTaskRequest {} FinishRecoveryRequest {}
     DiskReport {} CheckEraseRequest {}
     AddNotifyTargetRequest {} NotifyTargetRequest {}
+    SetVmRestartRequest { volume: s.volume, is_on: true } VmHostReport {}
+    FreezeVmRequest { volume: s.volume, token: 1 }
     AddPeerRequest {} GreetPeerRequest {} InvitePeerRequest {} PeerRequest {} PeersReport {}
     SetPeerRequest {}
     RemoveRepositoryRequest {} RepositoriesReport {} RepositoryAccess {} SetRepositoryRequest {}

@@ -42,6 +42,7 @@ const JOBS: &[(&str, Work)] = &[
     ("mirrors", |s| s.mirror_views.take_inventory().boxed()),
     ("templates", |s| s.secondaries.tidy().boxed()),
     ("nvme", |s| s.nvme_owners.tend().boxed()),
+    ("vms", |s| async { s.restarts.survey() }.boxed()),
     ("space", |s| async { s.usage.survey_space() }.boxed()),
 ];
 

@@ -74,6 +74,7 @@ const MEMBER: Rule = Rule { roles: &Role::ALL, ..ATTACH };
 const METADATA: Rule = Rule { roles: &[Admin, Storage], ..ATTACH };
 const WORKER: Rule = Rule { roles: &[Admin, Service], ..USE };
 const REPORT: Rule = Rule { priority: Priority::KeepAlive, ..USE };
+const HYPERVISOR: Rule = Rule { roles: &[Admin, Host], ..REPORT };
 const STORAGE: Rule = Rule { roles: &[Storage], ..REPORT };
 
 /// A client loses something if one of these is late. Its other calls must not crowd them out.
@@ -86,6 +87,7 @@ const RENEWALS: &[&str] = &[
     "renew_certificate",
     "renew_service_task",
     "renew_snapshots",
+    "report_vms",
 ];
 
 /// Checks a request against the caller's scope, and may narrow it. `None`: it names nothing that
@@ -544,6 +546,16 @@ calls! {
             filtered();
         plain nvme_gateways.get_nvme_size(NvmeExportName) -> NvmeSize: USE,
             Some(|c, r| c.nvme_export(r));
+    }
+
+    VmService {
+        // A VM that is restarted runs on hosts that a tenant has not been asked to use.
+        plain restarts.set_vm_restart(SetVmRestartRequest) -> Empty: MANAGE,
+            Some(|c, r| if r.is_on { c.all_volumes() } else { c.id(r.volume) });
+        bare restarts.list_vm_restarts(Empty) -> VmRestartList: LOOK, filtered();
+        plain restarts.report_vms(VmHostReport) -> VmHostOrders: HYPERVISOR, filtered();
+        plain freezes.freeze_vm(FreezeVmRequest) -> FreezeStatus: BACK_UP,
+            Some(|c, r| c.id(r.volume));
     }
 
     PolicyService {

@@ -58,6 +58,9 @@ use crate::snapshots::for_backups::BackupSnapshots;
 use crate::snapshots::groups::SnapshotGroups;
 use crate::snapshots::quiesce::Quiescer;
 use crate::tasks::service_tasks::ServiceTasks;
+use crate::vms::freezes::Freezes;
+use crate::vms::monitors::Monitors;
+use crate::vms::restarts::Restarts;
 use crate::volumes::backups::LazyVolumes;
 use crate::volumes::chains::LayerChains;
 use crate::volumes::namespace::Volumes;
@@ -114,6 +117,8 @@ pub(crate) struct Subjects {
     pub(crate) nvme_owners: Arc<NvmeOwners>,
     pub(crate) nvme_exports: Arc<NvmeExports>,
     pub(crate) nvme_gateways: Arc<NvmeGateways>,
+    pub(crate) freezes: Arc<Freezes>,
+    pub(crate) restarts: Arc<Restarts>,
     pub(crate) service_tasks: Arc<ServiceTasks>,
     pub(crate) pool_moves: Arc<PoolMoves>,
     pub(crate) policies: Arc<Policies>,
@@ -152,6 +157,7 @@ impl Subjects {
         let claims = Arc::new(Claims::default());
         let leases = Arc::new(Leases::default());
         let nvme_reports = Arc::new(NvmeReports::default());
+        let monitors = Arc::new(Monitors::default());
         let ops = Arc::new(VolumeOps::default());
         let logs = Arc::new(ReportedLogs::default());
         let observed_replicas = Arc::new(ObservedReplicas::default());
@@ -164,12 +170,14 @@ impl Subjects {
             let claims = claims.clone();
             let leases = leases.clone();
             let nvme_reports = nvme_reports.clone();
+            let monitors = monitors.clone();
             move |term| {
                 clients.enter(term);
                 live.enter(term);
                 claims.enter(term);
                 leases.enter(term);
                 nvme_reports.enter(term);
+                monitors.enter(term);
             }
         };
         let core = Arc::new(Core::new(shared, log, nodes, Box::new(enter_term)));
@@ -220,6 +228,9 @@ impl Subjects {
         );
         let nvme_exports = subject!(NvmeExports: core, clients, takeovers, nvme_owners);
         let nvme_gateways = subject!(NvmeGateways: core, nvme_reports, nvme_owners);
+        let freezes = subject!(Freezes: core, monitors; requests: Default::default());
+        let restarts =
+            subject!(Restarts: core, takeovers, monitors, freezes; troubles: Default::default());
         let service_tasks =
             subject!(ServiceTasks: core, leases, repositories; queues: Default::default());
         let copies = subject!(MetadataCopies: core; memory: Default::default());
@@ -231,7 +242,7 @@ impl Subjects {
         let loads = subject!(VolumeLoads: core; reports: Default::default());
         let health = subject!(ClusterHealth:
             core, live, mds_nodes, upgrades, views, members, protection, mirror_views, loads,
-            nvme_owners; memory: Default::default()
+            nvme_owners, restarts; memory: Default::default()
         );
         let notifier = subject!(Notifier: core, health; outbox: Default::default());
         let hosts = subject!(Hosts: core, live, health);
@@ -286,6 +297,8 @@ impl Subjects {
             nvme_owners,
             nvme_exports,
             nvme_gateways,
+            freezes,
+            restarts,
             service_tasks,
             pool_moves,
             policies,

@@ -11,6 +11,7 @@ use crate::memory::client_registry::{ATTACH_GRACE, ClientRegistry, LifeSign};
 use crate::memory::liveness::Liveness;
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::owner::Owner;
+use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::Step;
 use ogee_mds_machine::attach::rows::AttachRow;
 use ogee_mds_machine::attach::taking;
@@ -144,6 +145,26 @@ impl Takeovers {
 
     fn takeover_time(&self, owner: Option<&Owner>) -> Duration {
         if owner.is_some_and(Owner::is_lasting) { self.takeover_after } else { ATTACH_GRACE }
+    }
+
+    /// For how long no leader will take a volume from `client` without being forced to, if that
+    /// client has it attached or is the destination of its migration.
+    pub(crate) fn hold_of(
+        &self,
+        client: u64,
+        volume: VolumeId,
+        row: &VolumeRow,
+    ) -> Option<Duration> {
+        let attached = row.attached.as_ref().filter(|attached| attached.client == client);
+        let silence = match (attached, &row.migration) {
+            (Some(_), _) if sim::injected(InjectedBug::LeaseIgnoresSilence) => Duration::ZERO,
+            (Some(attached), _) => self.silence(volume, attached),
+            (None, Some(to)) if to.client == client => {
+                self.clients.unheard(LifeSign::Destination(to.holder))
+            }
+            _ => return None,
+        };
+        Some(self.takeover_time(row.owner.as_ref()).saturating_sub(silence))
     }
 
     fn is_gone(&self, volume: VolumeId) -> Result<bool> {
