@@ -93,10 +93,7 @@ impl WorkerContext {
         let renewed = self.exports.iter().map(|export| async {
             let device = export.device.renewed().await?;
             let sector_bytes = device.info().sector_bytes;
-            let order = export.order.clone();
-            let succession = export.succession.clone();
-            let changed_since = export.changed_since.clone();
-            Some(OpenExport { device, sector_bytes, order, succession, changed_since })
+            Some(OpenExport { device, sector_bytes, ..export.clone() })
         });
         futures_util::future::join_all(renewed).await
     }

@@ -38,6 +38,8 @@ pub(crate) struct OpenExport {
     pub(crate) device: AnyDevice,
     /// The logical sector size, which is the unit of device IO.
     pub(crate) sector_bytes: u32,
+    /// See [`crate::NbdConfig::detect_zeroes`].
+    pub(crate) detect_zeroes: bool,
     /// Shared by all threads.
     pub(crate) order: Arc<WriteOrder>,
     /// Shared by all threads.
@@ -157,6 +159,9 @@ async fn call(
             }
             return Ok(RequestOutcome::Read { data, one_chunk });
         }
+        Command::Write { offset } if export.detect_zeroes => {
+            write_sparsely(device, sector, offset, &payload).await?;
+        }
         Command::Write { offset } => odd_range::write(device, sector, offset, payload).await?,
         Command::Flush => match device.flush().await {
             // The source of a migration flushes when it quits. All that it wrote is durable.
@@ -228,6 +233,37 @@ async fn block_status(
     odd_range::part_of_extents(&mut reported, offset - start, len);
     reported.truncate(extents_max);
     Ok(reported)
+}
+
+/// Writes `data`, but stores each aligned block that contains only zeros as a hole.
+async fn write_sparsely(
+    device: &AnyDevice,
+    sector: u32,
+    offset: u64,
+    data: &Bytes,
+) -> Result<(), IoError> {
+    const BLOCK_BYTES: usize = 64 << 10;
+    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    let head = usize::try_from(offset.wrapping_neg() % BLOCK_BYTES as u64).unwrap_or(0);
+    let (head, rest) = data.split_at(head.min(data.len()));
+    let blocks = std::iter::once(head).chain(rest.chunks(BLOCK_BYTES));
+    let blocks = Vec::from_iter(blocks.map(|block| (block == ZEROS, block.len())));
+    let mut writes = vec![];
+    let mut start = 0;
+    for run in blocks.chunk_by(|a, b| a.0 == b.0) {
+        let len: usize = run.iter().map(|(_, len)| len).sum();
+        let (at, part, is_hole) = (offset + start as u64, data.slice(start..start + len), run[0].0);
+        writes.push(async move {
+            match is_hole {
+                _ if len == 0 => Ok(()),
+                true => device.write_zeroes(at, len as u64).await,
+                false => odd_range::write(device, sector, at, part).await,
+            }
+        });
+        start += len;
+    }
+    // No write may be in flight when the range is released, not even after a failure.
+    futures_util::future::join_all(writes).await.into_iter().collect()
 }
 
 /// Writes allocated zeros, as NO_HOLE requires.
@@ -309,6 +345,7 @@ mod tests {
     #[tokio::test]
     async fn a_held_write_gets_no_reply_at_a_close_and_a_read_behind_it_promises_none() {
         let export = OpenExport {
+            detect_zeroes: false,
             device: AnyDevice::new(MemoryDevice::new(1 << 20)),
             sector_bytes: 512,
             order: Arc::default(),
@@ -336,6 +373,7 @@ mod tests {
     async fn zeros_without_a_hole_are_written() {
         let device = MemoryDevice::with_data(vec![7; 20 << 20], false);
         let export = OpenExport {
+            detect_zeroes: false,
             device: AnyDevice::new(device.clone()),
             sector_bytes: 512,
             order: Arc::default(),

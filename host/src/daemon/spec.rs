@@ -81,6 +81,9 @@ pub struct Spec {
     /// Let several processes use a writable NBD socket at once.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
+    /// Store blocks of zeros that arrive over NBD as holes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub detect_zeroes: bool,
     /// Queues offered, 1 to 64.
     #[serde(default = "queues_default")]
     pub queues: u16,
@@ -123,6 +126,7 @@ impl Spec {
             incoming: false,
             until_detached: false,
             shared: false,
+            detect_zeroes: false,
             queues: queues_default(),
             serial: None,
             socket_mode: None,
