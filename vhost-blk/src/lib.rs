@@ -76,8 +76,8 @@ pub use libvirt::{
 pub use ogee_network::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 pub use request::{ByteRange, ID_BYTES, Operation, Parsed, Request, RequestRefusal, Status, parse};
 pub use server::{
-    DISK_THREAD_NAME, NUM_QUEUES_DEFAULT, QUEUE_SIZE_DEFAULT, ServeError, VhostBlkConfig,
-    VhostBlkServer, VhostBlkSocket, serve,
+    DISK_THREAD_NAME, NUM_QUEUES_DEFAULT, PeerFilter, QUEUE_SIZE_DEFAULT, ServeError,
+    VhostBlkConfig, VhostBlkServer, VhostBlkSocket, serve,
 };
 pub use stats::{KindCounts, RequestKind, VhostBlkStats};
 pub use stop::StopHandle;

@@ -54,7 +54,7 @@ const READERS_MAX: usize = 1024;
 const PROCESS_READERS_MAX: usize = 32;
 
 /// What to serve and where.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct VhostBlkConfig {
     /// The UNIX socket; at most 107 bytes.
     pub socket: PathBuf,
@@ -77,6 +77,14 @@ pub struct VhostBlkConfig {
     /// The only process that may use a writable device, even while it is not connected. It can be
     /// set while the server runs.
     pub reserved_for: Arc<OnceLock<u32>>,
+    /// Decides which processes may connect. Without it, the socket's permissions alone decide.
+    pub peers: Option<Arc<dyn PeerFilter>>,
+}
+
+/// See [`VhostBlkConfig::peers`].
+pub trait PeerFilter: std::fmt::Debug + Send + Sync {
+    /// Called for each connection, with the pid of its process, or 0 if that is not visible.
+    fn admits(&self, pid: u32) -> bool;
 }
 
 impl VhostBlkConfig {
@@ -92,6 +100,7 @@ impl VhostBlkConfig {
             identity: Identity::default(),
             change_marker: None,
             reserved_for: Arc::default(),
+            peers: None,
         }
     }
 
@@ -332,6 +341,12 @@ impl Service {
                 return Ok(());
             }
             match self.listener.accept() {
+                Ok((stream, _))
+                    if self
+                        .config
+                        .peers
+                        .as_ref()
+                        .is_some_and(|it| !it.admits(peer_pid(&stream))) => {}
                 Ok((stream, _)) => {
                     let has_room = if self.device.info().read_only {
                         entrance.has_room_for_reader(peer_pid(&stream))

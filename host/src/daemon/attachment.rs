@@ -50,6 +50,8 @@ use tokio::sync::{oneshot, watch};
 const VHOST_REATTACH_PAUSE: Duration = Duration::from_secs(1);
 /// How long the metrics may show a volume's old name.
 const RENAME_POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// QEMU connects as soon as it has started, and reconnects every second.
+const QEMU_CONNECT_LIMIT: Duration = Duration::from_secs(15);
 
 const WAITS_FOR_SOURCE: &str = "a guest has started here and the volume is not attached; its IO \
                                 waits for the source to detach: stop it if it also runs there";
@@ -112,7 +114,9 @@ pub(crate) struct Attachment {
     /// Set while the MDS may have something for it.
     holder: Mutex<Option<Holder>>,
     /// The VMs that it is for.
-    pub(super) guests: Mutex<Vec<Guest>>,
+    guests: Mutex<Vec<Guest>>,
+    /// A QEMU of theirs that runs, but does not connect, and since when.
+    absentee: Mutex<Option<(u32, Instant)>>,
     /// When a VM was last known to need it.
     pub(super) last_needed: Mutex<Instant>,
     users: Arc<SocketUsers>,
@@ -143,11 +147,13 @@ impl Attachment {
         users: Arc<SocketUsers>,
     ) -> Result<Self, ControlRefusal> {
         users.reserve_for(&saved.guests);
+        users.invite(saved.guests.clone());
         Ok(Self {
             name: Mutex::new(VolumeRef::parse(&saved.name).or_else(|_| saved.spec.name())?),
             spec: saved.spec,
             holder: Mutex::new(saved.holder),
             guests: Mutex::new(saved.guests),
+            absentee: Mutex::default(),
             last_needed: Mutex::new(clock::now()),
             users,
             socket: Mutex::default(),
@@ -179,6 +185,65 @@ impl Attachment {
 
     pub(super) fn guests(&self) -> Vec<Guest> {
         self.guests.lock().clone()
+    }
+
+    /// Changes the VMs that it is for, and thereby the processes that may connect.
+    pub(super) fn change_guests(&self, change: impl FnOnce(&mut Vec<Guest>)) {
+        let mut guests = self.guests.lock();
+        change(&mut guests);
+        self.users.invite(guests.clone());
+    }
+
+    /// Lets any process with the permission connect, until the next change of its VMs.
+    pub(super) fn admit_tools(&self) {
+        self.users.invite(vec![]);
+    }
+
+    /// Explains that QEMU has been running for a while without ever having reached this server. A
+    /// vhost-user front end retries forever and silently, so nothing else would show that.
+    fn absence_notice(&self, stats: &SocketStats) -> Option<String> {
+        let is_unused =
+            stats.vhost_user().is_some_and(|it| it.connections() == 0 && !it.is_connected());
+        let guests = if is_unused { self.guests() } else { vec![] };
+        let mut absentee = self.absentee.lock();
+        let Some(pid) = guests.iter().find_map(Guest::announced_pid) else {
+            *absentee = None;
+            return None;
+        };
+        let since = absentee.filter(|(known, _)| *known == pid).map_or_else(clock::now, |it| it.1);
+        *absentee = Some((pid, since));
+        (since.elapsed() >= QEMU_CONNECT_LIMIT).then(|| {
+            format!(
+                "QEMU (process {pid}) does not connect; unless the disk was unplugged, AppArmor, \
+                 SELinux or the socket's group keeps it out; see: journalctl -k -g DENIED"
+            )
+        })
+    }
+
+    fn refusal(&self, disk: &GuestDisk, stats: &SocketStats) -> Option<String> {
+        let waits = || disk.waits_for_source().then(|| WAITS_FOR_SOURCE.to_owned());
+        stats.refusal().or_else(waits).or_else(|| self.absence_notice(stats))
+    }
+
+    /// Has the cluster's status show what `ogee volume attached` lists as refused. Never returns.
+    async fn report_refusals(
+        &self,
+        context: &DaemonContext,
+        disk: &GuestDisk,
+        stats: &SocketStats,
+    ) {
+        let is_refused = || self.refusal(disk, stats).is_some();
+        let AttachInfo { volume, name, .. } = disk.first_attach().attach_info();
+        loop {
+            let reported = is_refused().then(|| context.cluster.report_refusal(*volume));
+            // The server logs its own refusals.
+            if let Some(reason) = self.refusal(disk, stats).filter(|_| stats.refusal().is_none()) {
+                tracing::warn!(target: "controlpath", volume = %name, "{reason}");
+            }
+            while is_refused() == reported.is_some() {
+                tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
+            }
+        }
     }
 
     /// The pid of a running VM that it is for, if that is known.
@@ -368,7 +433,7 @@ impl Attachment {
             *self.socket.lock() = Some((facts, server.holder()));
             return Ok(ServedVolume { disk, server });
         }
-        let socket = reserve(context, &self.spec, self.users.reserved_for.clone()).await?;
+        let socket = reserve(context, &self.spec, self.users.clone()).await?;
         self.find(context).await.map_err(advise)?;
         if self.spec.disk.snapshot.is_some() {
             self.snapshots(context).await?;
@@ -426,8 +491,8 @@ impl Attachment {
         let server = match Arc::into_inner(socket).expect("our permit keeps upgrades out") {
             FrozenSocket::VhostUser(state, files) => {
                 let change_marker = context.served_record(&self.spec).map(|record| record.marker);
-                let reserved_for = self.users.reserved_for.clone();
-                let config = VhostBlkConfig { change_marker, reserved_for, ..self.spec.config() };
+                let config = self.users.clone().guard(self.spec.config());
+                let config = VhostBlkConfig { change_marker, ..config };
                 let socket = VhostBlkSocket::inherit(config, state, files);
                 ServerThread::listen(socket, device, facts.identity, &name)?
             }
@@ -715,7 +780,13 @@ impl Attachment {
                 let _ = self.find(context).await;
             }
         };
-        tokio::join!(arrival, front_ends, saves, renames, report_refusals(context, disk, stats));
+        tokio::join!(
+            arrival,
+            front_ends,
+            saves,
+            renames,
+            self.report_refusals(context, disk, stats)
+        );
         std::future::pending().await
     }
 
@@ -751,7 +822,7 @@ impl Attachment {
             AttachmentView::Serving { disk, stats, since_unix_ms } => {
                 listed.volume_id = disk.first_attach().attach_info().volume.0;
                 let is_incoming = disk.attached().is_none();
-                (listed.state, listed.reason) = match refusal(disk, stats) {
+                (listed.state, listed.reason) = match self.refusal(disk, stats) {
                     _ if disk.is_fenced() => (Phase::Fenced, Some(FENCED.to_owned())),
                     Some(reason) => (Phase::Refused, Some(reason)),
                     None if is_incoming => (Phase::Incoming, None),
@@ -795,23 +866,4 @@ async fn serve_until_unused(server: DiskServer, end: &mut watch::Receiver<Option
     {}
     // Its clients have nothing to lose.
     drop(server.end().await);
-}
-
-fn refusal(disk: &GuestDisk, stats: &SocketStats) -> Option<String> {
-    stats.refusal().or_else(|| disk.waits_for_source().then(|| WAITS_FOR_SOURCE.to_owned()))
-}
-
-/// Has the cluster's status show what `ogee volume attached` lists as refused. Never returns.
-async fn report_refusals(context: &DaemonContext, disk: &GuestDisk, stats: &SocketStats) {
-    let is_refused = || refusal(disk, stats).is_some();
-    let AttachInfo { volume, name, .. } = disk.first_attach().attach_info();
-    loop {
-        let reported = is_refused().then(|| context.cluster.report_refusal(*volume));
-        if disk.waits_for_source() {
-            tracing::warn!(target: "controlpath", volume = %name, "{WAITS_FOR_SOURCE}");
-        }
-        while is_refused() == reported.is_some() {
-            tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
-        }
-    }
 }

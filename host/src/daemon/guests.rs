@@ -7,6 +7,7 @@
 use ogee_common::owner::Owner;
 use ogee_os::process::{self, ProcessHandle, this_boot};
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// A VM without a known QEMU counts as dead if no process has used its socket for this long.
@@ -24,12 +25,31 @@ pub(crate) struct Guest {
     /// The [`process::mark`] of its QEMU, once that has connected. Only libvirt's can be told.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<String>,
+    /// See [`super::protocol::Attach::pid_file`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pid_file: Option<PathBuf>,
 }
 
 impl Guest {
     /// A machine that starts now.
-    pub(super) fn now(owner: Owner) -> Self {
-        Self { owner, host_boot: this_boot(), process: None }
+    pub(super) fn now(owner: Owner, pid_file: Option<PathBuf>) -> Self {
+        Self { owner, host_boot: this_boot(), process: None, pid_file }
+    }
+
+    /// Whether the process may be its QEMU. A process can forge its command line, but only root can
+    /// write the pid file. If that file cannot be read, we cannot tell, and must not lock QEMU out.
+    pub(super) fn may_be(&self, pid: u32) -> bool {
+        match self.pid_file.as_ref().map(std::fs::read_to_string) {
+            None => true,
+            Some(Ok(text)) => text.trim().parse() == Ok(pid),
+            Some(Err(error)) => error.kind() != std::io::ErrorKind::NotFound,
+        }
+    }
+
+    /// The pid of its QEMU according to libvirt, while that runs.
+    pub(super) fn announced_pid(&self) -> Option<u32> {
+        let pid = std::fs::read_to_string(self.pid_file.as_ref()?).ok()?.trim().parse().ok()?;
+        ProcessHandle::open(pid, |arguments| self.is_qemu(arguments)).map(|_| pid)
     }
 
     /// Whether its QEMU has ended, or the host has rebooted since it started.
@@ -73,13 +93,25 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
+    fn only_the_process_in_the_pid_file_is_taken_for_qemu() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("vm.pid");
+        let owner = Owner { kind: OwnerKind::Vm, id: "id".into(), name: "vm".into() };
+        let guest = Guest::now(owner.clone(), Some(path.clone()));
+        assert!(!guest.may_be(7), "libvirt has not started QEMU yet");
+        std::fs::write(path, "7").unwrap();
+        assert!(guest.may_be(7) && !guest.may_be(8));
+        assert!(Guest::now(owner, None).may_be(8));
+    }
+
+    #[test]
     fn a_domain_lives_exactly_as_long_as_its_qemu() {
         let id = format!("uuid-{}", std::process::id());
         let mut qemu = Command::new("sh");
         qemu.args(["-c", "echo; read line", "qemu", "-uuid", &id]);
         let mut qemu = qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         qemu.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
-        let mut guest = Guest::now(Owner { kind: OwnerKind::Vm, id, name: "vm".into() });
+        let mut guest = Guest::now(Owner { kind: OwnerKind::Vm, id, name: "vm".into() }, None);
         assert!(guest.has_qemu(), "before it has connected");
         guest.recognise(&[std::process::id(), qemu.id()].map(|pid| process::mark(pid).unwrap()));
         assert!(!guest.is_gone());

@@ -21,8 +21,8 @@ use super::users::SocketUsers;
 use crate::error::{HostError, OnFile, Result};
 use crate::open::{look_up_disk, resolve};
 use crate::served::{ServedRecord, VolumeVersion};
-use futures_util::future::join_all;
-use ogee_client::Cluster;
+use futures_util::future::{join_all, try_join_all};
+use ogee_client::{Cluster, Volume};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_common::owner::DiskId;
@@ -41,6 +41,11 @@ use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
 pub(super) const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Concurrent attaches per `ogee daemon host`, so that startup does not flood the MDS.
 pub(super) const VHOST_ATTACHES_PARALLEL: usize = 16;
+
+/// Enough for elections in the copysets that a dead host has led.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Short, so that the requests of a host that is cut off do not pile up.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How the daemon is told what to serve.
 pub(crate) enum DaemonMode {
@@ -100,6 +105,17 @@ fn conflict(text: String) -> ControlRefusal {
     ControlRefusal::new(ErrorKind::Conflict, text)
 }
 
+/// Limits a request to the cluster, for which a guest's IO would wait forever.
+async fn within<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T, impl fmt::Display>>,
+) -> Result<T, ControlRefusal> {
+    match tokio::time::timeout(limit, request).await {
+        Ok(done) => done.map_err(|error| conflict(error.to_string())),
+        Err(_) => Err(ControlRefusal::new(ErrorKind::Unavailable, "the cluster does not answer")),
+    }
+}
+
 impl Daemon {
     pub(super) fn new(mode: DaemonMode, cluster: Cluster, store: PersistentTable) -> Arc<Self> {
         let attaches = Semaphore::new(VHOST_ATTACHES_PARALLEL);
@@ -119,6 +135,9 @@ impl Daemon {
             }
             Request::Detach(detach) => self.detach(detach).await,
             Request::CheckRestore(check) => self.check_restore(check).await,
+            Request::Fence(vm) => self.fence(&vm).await,
+            Request::Confirm(vm) => self.confirm(&vm).await,
+            Request::Client => return Reply::Client(self.context.cluster.client_id()),
             Request::Resolve(name) => {
                 return self
                     .resolve(&name)
@@ -221,7 +240,7 @@ impl Daemon {
             return Ok(());
         }
         if !others.is_empty() {
-            attachment.guests.lock().retain(|guest| !stopped.contains(guest));
+            attachment.change_guests(|all| all.retain(|guest| !stopped.contains(guest)));
             return self.save().await;
         }
         if attachment.spec.read_only || attachment.spec.protocol == Protocol::Nbd {
@@ -269,9 +288,13 @@ impl Daemon {
         if let Some(there) = there {
             there.settle().await;
             if serves_already(&there, &request, &found)? {
-                if let Some(owner) = request.owner.filter(|_| there.spec.read_only) {
-                    there.guests.lock().retain(|guest| !guest.owner.is(&owner));
-                    there.guests.lock().push(Guest::now(owner));
+                match request.owner.filter(|_| there.spec.read_only) {
+                    Some(owner) => there.change_guests(|all| {
+                        all.retain(|guest| !guest.owner.is(&owner));
+                        all.push(Guest::now(owner, request.pid_file));
+                    }),
+                    None if there.spec.read_only => there.admit_tools(),
+                    None => {}
                 }
                 *there.last_needed.lock() = clock::now();
                 return self.save().await;
@@ -285,10 +308,10 @@ impl Daemon {
             }
             self.end_one(&there, &turn).await?;
         }
-        let Attach { spec, steal, owner, boot, migrations } = request;
+        let Attach { spec, steal, owner, boot, migrations, pid_file } = request;
         // After a power cut, the VM's own old attach would hold it up for the takeover time.
         self.release_leftovers(Some(spec.disk)).await?;
-        let guests = owner.iter().cloned().map(Guest::now).collect();
+        let guests = Vec::from_iter(owner.clone().map(|owner| Guest::now(owner, pid_file)));
         let attachment = self.add(SavedAttachment { guests, ..SavedAttachment::new(spec) })?;
         let attached = async {
             let request = OpenRequest { steal, owner, boot, migrations };
@@ -300,6 +323,26 @@ impl Daemon {
         self.table().keep(&attachment, false);
         drop(self.remove(&attachment).await);
         Err(error)
+    }
+
+    /// The writable disks of a VM. Fails unless there are some, and all of them are attached.
+    fn disks_of(&self, vm: &str) -> Result<Vec<Volume>, ControlRefusal> {
+        let mut all = self.attachments();
+        all.retain(|it| !it.spec.read_only && it.guests().iter().any(|guest| guest.owner.id == vm));
+        let disks: Option<Vec<_>> = all.iter().map(|it| it.volume()).collect();
+        let disks = disks.filter(|disks| !disks.is_empty());
+        disks.ok_or_else(|| conflict("the disks of this VM are not attached here".to_owned()))
+    }
+
+    async fn fence(&self, vm: &str) -> Result<(), ControlRefusal> {
+        let disks = self.disks_of(vm)?;
+        within(FENCE_TIMEOUT, try_join_all(disks.iter().map(Volume::anchor))).await.map(drop)
+    }
+
+    async fn confirm(&self, vm: &str) -> Result<(), ControlRefusal> {
+        let disks = self.disks_of(vm)?;
+        let all = try_join_all(disks.iter().map(Volume::confirm_attach));
+        within(CONFIRM_TIMEOUT, all).await.map(drop)
     }
 
     /// Lets libvirt refuse a restore before QEMU starts. Later, we could only let the disk hang.

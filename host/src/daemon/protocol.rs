@@ -45,6 +45,14 @@ pub enum Request {
     /// Ask whether a saved VM may be restored on this disk. The reply is a conflict if the volume
     /// is known to have changed since. Attaches nothing.
     CheckRestore(CheckRestore),
+    /// Make all copysets refuse the earlier writers of the disks of the VM with this
+    /// [`Owner::id`].
+    Fence(String),
+    /// Ask the cluster whether this daemon still has all writable disks of the VM with this
+    /// [`Owner::id`]. The reply is an error unless it has.
+    Confirm(String),
+    /// Ask for the id by which the MDS knows this daemon.
+    Client,
     /// List the attached volumes.
     List,
     /// List the exports of the NVMe gateway.
@@ -72,6 +80,17 @@ pub struct Attach {
     /// With `boot`: how often the guest has migrated, counting the way here.
     #[serde(default)]
     pub migrations: u64,
+    /// With `owner`: the file in which libvirt records the pid of the VM's QEMU. The socket then
+    /// accepts no other process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pid_file: Option<PathBuf>,
+}
+
+impl Attach {
+    /// A request for a guest that boots, or without `owner` for a tool.
+    pub const fn new(spec: Spec, owner: Option<Owner>) -> Self {
+        Self { spec, steal: false, owner, boot: None, migrations: 0, pid_file: None }
+    }
 }
 
 /// See [`Request::CheckRestore`].
@@ -118,6 +137,8 @@ pub enum Reply {
     Done,
     /// The disk that has the name.
     Disk(DiskId),
+    /// The daemon's client id.
+    Client(u64),
     /// The attached volumes, sorted by socket.
     List(Vec<Listed>),
     /// The gateway's exports, oldest first. There are none if the daemon is no gateway.

@@ -10,6 +10,7 @@ use super::nbd_export::NbdExport;
 use super::operations::{DaemonContext, DaemonMode};
 use super::spec::Spec;
 use super::upgrade::SocketHolder;
+use super::users::SocketUsers;
 use crate::error::{HostError, OrFailure, Result};
 use crate::served::VolumeVersion;
 use ogee_client::{BlockDevice, GuestDisk};
@@ -20,7 +21,7 @@ use ogee_vhost_blk::{
     DISK_THREAD_NAME, Freezer, Identity, ServeError, StopHandle, VhostBlkConfig, VhostBlkServer,
     VhostBlkSocket, VhostBlkStats,
 };
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use tokio::sync::watch;
 
@@ -30,12 +31,12 @@ use tokio::sync::watch;
 pub(super) async fn reserve(
     context: &DaemonContext,
     spec: &Spec,
-    reserved_for: Arc<OnceLock<u32>>,
+    users: Arc<SocketUsers>,
 ) -> Result<VhostBlkSocket> {
     let change_marker = context.served_record(spec).map(|record| record.marker);
     let reserve = move |spec: Spec| {
-        VhostBlkSocket::reserve(VhostBlkConfig { change_marker, reserved_for, ..spec.config() })
-            .map_err(HostError::VhostServer)
+        let config = VhostBlkConfig { change_marker, ..users.guard(spec.config()) };
+        VhostBlkSocket::reserve(config).map_err(HostError::VhostServer)
     };
     with_socket(context, spec, reserve).await
 }

@@ -355,7 +355,7 @@ mod tests {
         writer.users.push("5 6 b".into());
         let owner = Owner { kind: OwnerKind::Vm, id: "u".into(), name: "web".into() };
         let mut reader = SavedAttachment::new(golden);
-        reader.guests.push(Guest { host_boot: "b".into(), ..Guest::now(owner) });
+        reader.guests.push(Guest { host_boot: "b".into(), ..Guest::now(owner, None) });
         let leftovers = vec![Leftover { disk: writer.spec.disk, holder: 9 }];
         SavedState { volumes: vec![writer, reader], leftovers }
     }

@@ -9,7 +9,7 @@ use super::running::SocketStats;
 use crate::served::ServedRecord;
 use ogee_nbd::ClientObserver;
 use ogee_os::process;
-use ogee_vhost_blk::VhostBlkStats;
+use ogee_vhost_blk::{PeerFilter, VhostBlkConfig, VhostBlkStats};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -57,7 +57,11 @@ pub(crate) struct SocketUsers {
     device: Option<ServedRecord>,
     pub(super) is_exclusive: bool,
     /// The pid of its VM's QEMU. A writable disk waits for that after a restart or an unplug.
-    pub(super) reserved_for: Arc<OnceLock<u32>>,
+    reserved_for: Arc<OnceLock<u32>>,
+    /// The VMs that the socket is for. Empty if it is also for others.
+    invited: Mutex<Vec<Guest>>,
+    /// The last process that was not the QEMU of any of them.
+    stranger: Mutex<Option<u32>>,
     /// The last process that was turned away from the present user.
     rival: Mutex<Option<u32>>,
     pub(super) changed: Notify,
@@ -75,6 +79,28 @@ impl SocketUsers {
 
     pub(super) fn marks(&self) -> Vec<String> {
         self.processes.lock().values().filter_map(|user| user.mark.clone()).collect()
+    }
+
+    /// Restricts the socket to the QEMUs of these VMs, or with none lifts the restriction.
+    pub(super) fn invite(&self, guests: Vec<Guest>) {
+        *self.invited.lock() = guests;
+    }
+
+    /// Whether a process may connect at all. All QEMUs of a host run as the same user, so the
+    /// socket's permissions do not keep one of them from the disks of another.
+    pub(super) fn admits(&self, pid: u32) -> bool {
+        let invited = self.invited.lock();
+        let is_admitted = invited.is_empty() || invited.iter().any(|guest| guest.may_be(pid));
+        if !is_admitted && self.stranger.lock().replace(pid) != Some(pid) {
+            let vm = &invited[0].owner;
+            tracing::warn!(target: "controlpath", "process {pid} was turned away from a disk of {vm}, because it is not its QEMU");
+        }
+        is_admitted
+    }
+
+    /// Makes a vhost-user server admit only the processes that may use this socket.
+    pub(super) fn guard(self: Arc<Self>, config: VhostBlkConfig) -> VhostBlkConfig {
+        VhostBlkConfig { reserved_for: self.reserved_for.clone(), peers: Some(self), ..config }
     }
 
     pub(super) fn reserve_for(&self, guests: &[Guest]) {
@@ -161,9 +187,16 @@ impl SocketUsers {
     }
 }
 
+impl PeerFilter for SocketUsers {
+    fn admits(&self, pid: u32) -> bool {
+        Self::admits(self, pid)
+    }
+}
+
 impl ClientObserver for SocketUsers {
     fn is_taken(&self, pid: Option<u32>) -> bool {
-        self.keeps_out(&self.processes.lock(), pid.unwrap_or(0))
+        let pid = pid.unwrap_or(0);
+        !self.admits(pid) || self.keeps_out(&self.processes.lock(), pid)
     }
 
     fn turned_away(&self, pid: Option<u32>) {
@@ -175,7 +208,7 @@ impl ClientObserver for SocketUsers {
     }
 
     fn connected(&self, pid: Option<u32>) -> bool {
-        self.add(pid.unwrap_or(0), 1)
+        self.admits(pid.unwrap_or(0)) && self.add(pid.unwrap_or(0), 1)
     }
 
     fn disconnected(&self, pid: Option<u32>, may_return: bool) {

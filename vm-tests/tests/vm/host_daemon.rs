@@ -92,6 +92,8 @@ pub(crate) fn hook(folder: &Path) -> String {
     let status = copy.arg(binary().expect("a built ogee")).arg(folder).status();
     assert!(status.expect("the script runs").success());
     let script = HOOK.replace("/run/ogee", &folder.display().to_string());
+    // A session's libvirt keeps its pid files elsewhere.
+    let script = script.replace(" --pid-files /run/libvirt/qemu", "");
     let state = folder.join("home/libvirt").display().to_string();
     let uri = format!("qemu+unix:///session?socket={state}/libvirt-sock");
     let script = script.replace(" -- ", &format!(" --connect '{uri}' --domains {state}/qemu -- "));

@@ -21,6 +21,7 @@ fn lines_are_these() {
             owner: None,
             boot: None,
             migrations: 0,
+            pid_file: None,
         })
     };
     let detach = |of, force| Request::Detach(Detach { of, force, owner: None });
@@ -47,8 +48,9 @@ fn lines_are_these() {
         assert_eq!(parse_request(format!("{line}\r\n").as_bytes()).expect("with its end"), request);
     }
     let short = br#"{"version":1,"request":{"attach":{"spec":{"disk":"00000000000000ab-7","volume":"team/a","socket":"/s"}}}}"#;
-    let Request::Attach(Attach { spec, steal: false, owner: None, boot: None, migrations: 0 }) =
-        parse_request(short).expect("defaults")
+    let Request::Attach(Attach {
+        spec, steal: false, owner: None, boot: None, migrations: 0, ..
+    }) = parse_request(short).expect("defaults")
     else {
         panic!("an attach")
     };
@@ -154,7 +156,7 @@ proptest! {
 
     #[test]
     fn nor_are_damaged_lines(at in 0_usize..120, byte in any::<u8>()) {
-        let mut line = request_line(Request::Attach(Attach { spec: spec("team/a", "/run/a"), steal: true, owner: None, boot: None, migrations: 0 })).expect("a line").into_bytes();
+        let mut line = request_line(Request::Attach(Attach { steal: true, ..Attach::new(spec("team/a", "/run/a"), None) })).expect("a line").into_bytes();
         let at = at % line.len();
         line[at] = byte;
         if let Ok(Request::Attach(attach)) = parse_request(&line) {
