@@ -1,5 +1,6 @@
 //! Code for hosts that use volumes. [`daemon`] serves them, over vhost-user and NBD. [`nbd`] has
-//! its entry for `ogee daemon nbd`, and the supervisor of `/dev/nbdN`.
+//! its entry for `ogee daemon nbd`, and the supervisor of `/dev/nbdN`. [`vm`] has what concerns
+//! whole virtual machines.
 //!
 //! This crate parses no arguments and prints no results: `cli` does both. Its entry points return
 //! boxed futures, so that their code is compiled here and not again in each caller.
@@ -14,6 +15,7 @@ pub mod open;
 pub mod pin;
 mod served;
 pub mod socket_lock;
+pub mod vm;
 pub mod volume_metrics;
 
 pub use error::{HostError, VolumeStep};

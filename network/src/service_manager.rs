@@ -13,9 +13,18 @@ const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// Reports that the daemon is ready. Idempotent.
 pub fn notify_ready() {
+    notify("READY=1");
+}
+
+/// Tells systemd's watchdog that the daemon is still working.
+pub fn notify_alive() {
+    notify("WATCHDOG=1");
+}
+
+fn notify(message: &str) {
     let Some(socket) = std::env::var_os(SOCKET_VARIABLE) else { return };
-    if let Err(error) = send(&socket, b"READY=1") {
-        tracing::warn!(%error, ?socket, "notify systemd of readiness");
+    if let Err(error) = send(&socket, message.as_bytes()) {
+        tracing::warn!(%error, ?socket, "send {message} to systemd");
     }
 }
 
