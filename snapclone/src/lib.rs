@@ -73,7 +73,7 @@ pub use access::{KeyRenewal, S3Keys, Secret};
 pub use backend::{Backend, RepoLocation};
 pub use backup::{
     Backup, BackupError, BackupProgress, delete_snapshot, find_snapshot, renew_snapshots,
-    take_snapshots,
+    take_frozen_snapshots, take_snapshots,
 };
 pub use catalog::{CatalogEntry, Scope, Start};
 pub use codec::KeyFile;

@@ -22,7 +22,7 @@ use ogee_proto::Work;
 use ogee_proto::mds::{self as m, BackupTask, GroupTask};
 use ogee_snapclone::{
     Backup, BackupError, BackupId, BackupProgress, BackupReason, ExportReport, Throttle, Unguarded,
-    delete_snapshot, find_snapshot, renew_snapshots, take_snapshots,
+    delete_snapshot, find_snapshot, renew_snapshots, take_frozen_snapshots, take_snapshots,
 };
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -66,10 +66,27 @@ struct CreatedBackup {
 /// A failed copy leaves no backup of that volume.
 pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<()> {
     let action = format!("back up {}", joined(&args.sources, ", "));
-    create(context, args).await.context(action)
+    create(context, args, Guests::Undisturbed).await.context(action)
 }
 
-async fn create(context: &Context, args: CreateArgs) -> Result<()> {
+/// Backs up the volumes of a VM, with its guest frozen if that is possible.
+pub(crate) async fn back_up_vm(
+    context: &Context,
+    sources: Vec<VolumeRef>,
+    repo: RepoArgs,
+) -> Result<()> {
+    let args = CreateArgs { sources, throttle: None, full: false, detach: false, repo };
+    Box::pin(create(context, args, Guests::Frozen)).await
+}
+
+/// What happens to running guests while the snapshots are taken.
+#[derive(Debug, Clone, Copy)]
+enum Guests {
+    Undisturbed,
+    Frozen,
+}
+
+async fn create(context: &Context, args: CreateArgs, guests: Guests) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let cluster = context.copying_cluster()?;
     if args.detach {
@@ -77,7 +94,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
     }
     let repo = args.repo.open(context).await?;
     let mds = cluster.mds();
-    let (all, taken) = snapshots_of(mds, &args.sources).await.map_err(backup_failed)?;
+    let (all, taken) =
+        snapshots_of(context, mds, &args.sources, guests).await.map_err(backup_failed)?;
     let bars = ProgressBars { out: context.out, current: Mutex::default() };
     let backup = Backup {
         cluster: &cluster,
@@ -167,8 +185,10 @@ async fn leave(context: &Context, cluster: &Cluster, mut args: CreateArgs) -> Re
 /// Snapshots, at one consistency point, all sources that name no snapshot. Returns all snapshots to
 /// copy, and the temporary ones among them.
 async fn snapshots_of(
+    context: &Context,
     mds: &MdsClient,
     sources: &[VolumeRef],
+    guests: Guests,
 ) -> std::result::Result<(Vec<m::Snapshot>, Vec<m::Snapshot>), BackupError> {
     let mut existing = vec![];
     for VolumeRef { path, snapshot } in sources {
@@ -180,13 +200,17 @@ async fn snapshots_of(
     let live = sources.iter().filter(|source| source.snapshot.is_none());
     let live: Vec<String> = live.map(ToString::to_string).collect();
     let name = format!("{TEMPORARY_SNAPSHOT}{:016x}", rng::nonzero_u64());
-    let taken = take_snapshots(mds, &live, &name).await?;
+    let (taken, warnings) = match guests {
+        Guests::Undisturbed => (take_snapshots(mds, &live, &name).await?, vec![]),
+        Guests::Frozen => take_frozen_snapshots(mds, &live, &name).await?,
+    };
+    warnings.iter().for_each(|text| context.out.warn(text));
     let mut new = taken.iter().cloned();
     let all = existing.into_iter().filter_map(|found| found.or_else(|| new.next())).collect();
     Ok((all, taken))
 }
 
-fn backup_failed(error: BackupError) -> CliError {
+pub(crate) fn backup_failed(error: BackupError) -> CliError {
     match error {
         BackupError::NoSnapshot { .. } => fail::not_found(error.to_string()),
         BackupError::Call { action, error } => call_failed(&action, &error),

@@ -108,7 +108,11 @@ fn needed_key(backup: &BackupView) -> Option<String> {
 }
 
 const fn state(backup: &BackupView) -> &'static str {
-    if backup.damaged { "damaged" } else { "ok" }
+    match (backup.damaged, backup.frozen) {
+        (true, _) => "damaged",
+        (false, true) => "ok, frozen",
+        (false, false) => "ok",
+    }
 }
 
 pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<()> {

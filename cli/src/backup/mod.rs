@@ -26,8 +26,9 @@ mod restore;
 mod site;
 mod test_restore;
 
+pub(crate) use create::{back_up_vm, backup_failed};
 pub(crate) use init::block_size;
-pub(crate) use restore::{RestoreArgs, run as run_restore};
+pub(crate) use restore::{RestoreArgs, restore_eagerly, run as run_restore};
 
 use crate::{Context, Result};
 use clap::Subcommand;

@@ -54,7 +54,7 @@ pub(crate) struct RepoArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReadArgs {
     #[command(flatten)]
-    pub(super) present: RepoArgs,
+    pub present: RepoArgs,
     /// Read the repository as it was then, by the storage's clock: 2026-03-01T12:00Z, or "2d ago".
     /// Only a versioned bucket brings back what was overwritten or deleted since
     #[arg(long, value_name = "TIME", value_parser = past_time, help_heading = "Repository")]
@@ -97,7 +97,7 @@ pub(crate) fn past_time(text: &str) -> std::result::Result<u64, &'static str> {
 
 impl RepoArgs {
     /// Chooses the cluster's only repository if the user has named none.
-    pub(super) async fn apply_default(&mut self, context: &Context) -> Result<()> {
+    pub(crate) async fn apply_default(&mut self, context: &Context) -> Result<()> {
         if !self.repo.is_empty() {
             return Ok(());
         }

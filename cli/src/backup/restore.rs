@@ -22,8 +22,8 @@ use ogee_common::size::{ByteLen, parse_rate};
 use ogee_os::signals::StopSignals;
 use ogee_proto::{MdsErrorKind, Work, mds as m};
 use ogee_snapclone::{
-    NewVolume, Restore, RestoreDriver, RestoreError, RestoreMode, RestoreTarget, Restored,
-    Throttle, replaceable,
+    Index, NewVolume, Repository, Restore, RestoreDriver, RestoreError, RestoreMode, RestoreTarget,
+    Restored, Throttle, replaceable,
 };
 use serde::Serialize;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -210,6 +210,24 @@ async fn restore_here(
     };
     let key = volume.key.map(|key| format!("\nit opens with key {key}")).unwrap_or_default();
     context.out.result(&view, |view| view.text() + &key)
+}
+
+/// Restores one backup with a progress bar, for a command that restores several.
+pub(crate) async fn restore_eagerly(
+    context: &Context,
+    repo: &Repository,
+    repository: &str,
+    index: &Index,
+    target: RestoreTarget<'_>,
+) -> Result<m::Volume> {
+    let cluster = &context.copying_cluster()?;
+    let mode = RestoreMode::Eager(&Throttle::new(0));
+    let progress = Progress::new("restore", index.size_bytes, context.out.json);
+    let driver = &CommandDriver { staging: AtomicU64::new(0), progress };
+    let restore = Restore { cluster, repo, index, target, mode, driver };
+    let done = Box::pin(run_unless_stopped(&restore, repository)).await;
+    driver.progress.finish();
+    Ok(done?.volume)
 }
 
 /// A signal stops the copy, but not the commit.

@@ -6,10 +6,12 @@
 //! Invariants: once a snapshot is found, only ids refer to it. A clone's backup is whole without
 //! that of its parent, so a parent that cannot be read does not fail it.
 
+mod frozen;
 mod parents;
 mod snapshots;
 mod templates;
 
+pub use frozen::take_frozen_snapshots;
 pub use snapshots::{delete_snapshot, find_snapshot, renew_snapshots, take_snapshots};
 
 use crate::error::{RepoError, TransferError};
@@ -20,7 +22,7 @@ use crate::retention::Retention;
 use crate::site::VolumeSettings;
 use crate::succession::RunGuard;
 use ogee_client::{Cluster, MdsCallError, OpenError, OpenMode, Volume};
-use ogee_common::name::{VolumeRef, id_text, is_temporary_snapshot};
+use ogee_common::name::{FROZEN_LABEL, VolumeRef, id_text, is_temporary_snapshot};
 use ogee_proto::key::data_key_of;
 use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_replication::Throttle;
@@ -102,6 +104,16 @@ impl Backup<'_> {
             group: group_of(snapshot, all),
             ..self.source(snapshot, parent).await?
         };
+        source.settings.is_frozen =
+            snapshot.labels.get(FROZEN_LABEL).is_some_and(|it| it == "true");
+        let is_exposed = source.settings.key.is_none() && self.repo.codec.key.is_none();
+        if is_exposed && source.settings.is_vm_state() {
+            self.progress.warn(&format!(
+                "{} holds the TPM secrets and console passwords of a VM, and neither it nor the \
+                 repository is encrypted",
+                snapshot.volume_path
+            ));
+        }
         source.settings.templates = self.copy_shared(&earlier).await?;
         self.export(snapshot, &earlier, source, guard).await
     }

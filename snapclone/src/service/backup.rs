@@ -21,7 +21,8 @@ use super::lease::Lease;
 use super::maintenance::{apply_retention, record_deletion};
 use super::task::NOTED_RUNS_MAX;
 use crate::backup::{
-    Backup, BackupError, BackupProgress, delete_snapshot, find_snapshot, take_snapshots,
+    Backup, BackupError, BackupProgress, delete_snapshot, find_snapshot, take_frozen_snapshots,
+    take_snapshots,
 };
 use crate::error::{RepoErrorKind, TransferError};
 use crate::index::{BackupId, BackupReason, Index};
@@ -48,6 +49,8 @@ pub(super) struct BackupJob<'a> {
     full: bool,
     policy: Option<&'a TaskPolicy>,
     is_group: bool,
+    /// About guests that could not be frozen.
+    warnings: Mutex<Vec<String>>,
 }
 
 impl<'a> BackupJob<'a> {
@@ -55,12 +58,14 @@ impl<'a> BackupJob<'a> {
         let &BackupTask { ref volume, ref snapshot, throttle, full, ref policy } = task;
         let volumes = std::slice::from_ref(volume);
         let named = snapshot.as_deref();
-        Self { job, volumes, named, throttle, full, policy: policy.as_ref(), is_group: false }
+        let (policy, warnings) = (policy.as_ref(), Mutex::default());
+        Self { job, volumes, named, throttle, full, policy, is_group: false, warnings }
     }
 
     pub(super) fn group(job: &'a Job<'a>, task: &'a GroupTask) -> Self {
         let &GroupTask { ref volumes, throttle, full, ref policy } = task;
-        Self { job, volumes, named: None, throttle, full, policy: policy.as_ref(), is_group: true }
+        let (policy, warnings) = (policy.as_ref(), Mutex::default());
+        Self { job, volumes, named: None, throttle, full, policy, is_group: true, warnings }
     }
 
     /// Runs the task, resuming an earlier owner's work.
@@ -70,7 +75,7 @@ impl<'a> BackupJob<'a> {
                 let all = list_snapshots(self.job, new.volume, &new.volume_path).await?;
                 thin_snapshots(self.job, &all, new, &Retention::new(keep, zone)).await?;
             }
-            return Ok(json!({"snapshot": self.snapshot_name()}));
+            return Ok(self.with_warning(json!({"snapshot": self.snapshot_name()})));
         }
         let repo = self.job.open().await?;
         // Retention needs the whole group, or it would remove the last common point in time.
@@ -82,7 +87,31 @@ impl<'a> BackupJob<'a> {
         self.delete_temporary().await?;
         failpoint::hit("backup-tidied");
         self.job.lease.share().settle().await;
-        Ok(self.result(&made))
+        Ok(self.with_warning(self.result(&made)))
+    }
+
+    /// Adds the first warning to a result. The log has all of them.
+    fn with_warning(&self, mut result: Value) -> Value {
+        if let Some(first) = self.warnings.lock().first() {
+            result["warning"] = first.as_str().into();
+        }
+        result
+    }
+
+    /// A policy freezes guests. Somebody who asks for one backup expects no pause.
+    async fn take(
+        &self,
+        sources: &[String],
+        name: &str,
+    ) -> std::result::Result<Vec<m::Snapshot>, BackupError> {
+        let mds = self.job.cluster.mds();
+        if self.policy.is_none() {
+            return take_snapshots(mds, sources, name).await;
+        }
+        let (taken, warnings) = take_frozen_snapshots(mds, sources, name).await?;
+        warnings.iter().for_each(|text| self.job.lease.warn(text));
+        *self.warnings.lock() = warnings;
+        Ok(taken)
     }
 
     /// Undoes partial work, or returns the result if a cancellation came too late. A failed task
@@ -150,7 +179,6 @@ impl<'a> BackupJob<'a> {
     /// The snapshots to copy, in the order of the volumes. Takes them if no earlier owner has.
     async fn snapshots(&self) -> Result<Vec<m::Snapshot>> {
         let job = self.job;
-        let mds = job.cluster.mds();
         let sources = (0..self.volumes.len()).map(|i| job.source(i)).collect::<Result<Vec<_>>>()?;
         let name = match self.named {
             // Another snapshot may have the name by now.
@@ -161,7 +189,7 @@ impl<'a> BackupJob<'a> {
         // If a group has lost its snapshots, new ones would not match what it has backed up.
         if self.named.is_none() && !(self.is_group && self.has_begun()) {
             job.lease.check().await?;
-            match take_snapshots(mds, &sources, &name).await {
+            match self.take(&sources, &name).await {
                 Err(BackupError::Call { error, .. }) if error.kind == AlreadyExists => {}
                 Err(BackupError::Call { error, .. }) => {
                     let action = format!("create snapshot of {}", self.volumes.join(", "));

@@ -32,6 +32,9 @@ pub struct BackupView {
     pub only_parent: bool,
     /// Equal for the backups of volumes that were backed up together, at one instant.
     pub consistency_point: Option<String>,
+    /// Whether the guest's file systems were frozen. Otherwise the backup of a running guest is
+    /// crash-consistent.
+    pub frozen: bool,
     /// The labels that the volume had.
     pub labels: BTreeMap<String, String>,
     /// The VM or claim that owned the volume, described for people.
@@ -77,6 +80,7 @@ impl From<ListedBackup> for BackupView {
         Self {
             volume: i.volume,
             snapshot: i.snapshot,
+            frozen: i.settings.is_frozen,
             labels: i.settings.labels,
             key_fingerprint: i.settings.key.as_ref().map(m::WrappedKey::fingerprint_text),
             key: i.settings.key.map(|key| key.name),

@@ -3,7 +3,9 @@
 use crate::index::BackupId;
 use crate::origin::DiskHistory;
 use ogee_client::{MdsCallError, MdsClient};
-use ogee_common::name::{Labels, id_text, is_temporary_snapshot, parse_id, policy_of_snapshot};
+use ogee_common::name::{
+    Labels, STATE_OF_LABEL, id_text, is_temporary_snapshot, parse_id, policy_of_snapshot,
+};
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::{mds as m, volume_limits};
@@ -33,6 +35,9 @@ pub struct VolumeSettings {
     /// In an index, the backups of the volume's shared snapshots. They stay as long as it does.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) templates: Vec<BackupId>,
+    /// In an index, whether the guest's file systems were frozen when its snapshot was taken.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_frozen: bool,
     /// Only its snapshots are left.
     pub(crate) is_deleted: bool,
     #[serde(default, skip_serializing_if = "DiskHistory::is_empty")]
@@ -77,9 +82,34 @@ impl VolumeSettings {
         Ok(Self { snapshot_id: snapshot, ..Self::new(&volume, &tenants, snapshots) })
     }
 
+    /// The VM or claim that the volume belonged to.
+    pub const fn owner(&self) -> Option<&Owner> {
+        self.owner.as_ref()
+    }
+
+    /// The volume's labels.
+    pub const fn labels(&self) -> &Labels {
+        &self.labels
+    }
+
+    /// The name of the volume's pool.
+    pub fn pool(&self) -> &str {
+        &self.pool
+    }
+
+    /// The volume's rate limits.
+    pub const fn limits(&self) -> Option<VolumeLimits> {
+        self.limits
+    }
+
+    /// Whether the volume holds the definition, UEFI variables and TPM state of a VM.
+    pub fn is_vm_state(&self) -> bool {
+        self.labels.contains_key(STATE_OF_LABEL)
+    }
+
     /// The hosts that a restored volume gets. The CSI driver assigns those of a claim, and it would
     /// wait for ever for a lost node to give the volume up.
-    pub(super) fn lasting_hosts(&self) -> &[String] {
+    pub fn lasting_hosts(&self) -> &[String] {
         let is_claim = self.owner.as_ref().is_some_and(|owner| owner.kind == OwnerKind::Claim);
         if is_claim { &[] } else { &self.hosts }
     }
@@ -107,6 +137,7 @@ impl VolumeSettings {
             snapshot_id: 0,
             unchanged_since: None,
             templates: vec![],
+            is_frozen: false,
             history: DiskHistory::new(volume.origin.as_ref(), &volume.adopted_disk),
             is_deleted: parse_id(&volume.path).is_some(),
         }
