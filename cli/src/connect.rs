@@ -13,11 +13,12 @@ use ogee_client::{
     BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume, Workload,
 };
 use ogee_common::name::VolumeRef;
+use ogee_proto::access::{Role, TLS_ROOT};
 use ogee_sdk::Client;
 use ogee_snapclone::Repositories;
 use std::ffi::OsString;
 use std::num::NonZeroU64;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,6 +79,21 @@ impl Context {
     /// The folder of the dev cluster: `--dir`, `OGEE_DIR` or the default.
     pub(crate) fn dev_dir(&self) -> PathBuf {
         self.discovery().dev_dir()
+    }
+
+    /// The same with this host's own certificate, even if root also has that of an operator. Only
+    /// the host's is renewed without anybody's help, and only it names the host.
+    pub(crate) fn as_host(&self) -> Self {
+        let own = Path::new(TLS_ROOT).join(Role::Host.as_str());
+        let is_chosen = self.global.tls_dir.is_some() || path_variable("OGEE_TLS_DIR").is_some();
+        let mut context = self.clone();
+        if !is_chosen
+            && own.exists()
+            && self.discovery().host_setting("OGEE_MDS").is_ok_and(|it| it.is_some())
+        {
+            context.global.tls_dir = Some(own);
+        }
+        context
     }
 
     pub(crate) fn discovery(&self) -> Discovery {

@@ -4,6 +4,7 @@
 //! writable socket of the old one, not even for a moment.
 
 use super::draft::DraftVm;
+use super::edit::XmlEdit;
 use super::tools::{random_uuid, virsh};
 use super::xml::Domain;
 use super::{VmArgs, seed, volumes};
@@ -11,6 +12,7 @@ use crate::{Context, Result};
 use ogee_cli_support::fail::{self, OnFile, OrError};
 use ogee_proto::mds;
 use ogee_sdk::{CloneOptions, DeleteOptions, Selector};
+use roxmltree::Document;
 
 pub(super) async fn run(context: &Context, vm: &VmArgs, new: &str) -> Result<()> {
     let folder = vm.control.folder()?;
@@ -25,7 +27,7 @@ pub(super) async fn run(context: &Context, vm: &VmArgs, new: &str) -> Result<()>
         return Err(fail::conflict(format!("{} is not a disk of Ogee; {advice}", disk.target)));
     }
 
-    let mut draft = DraftVm::new(context, new, random_uuid()?, folder)?;
+    let mut draft = DraftVm::new(context, new, random_uuid()?, &vm.control)?;
     let name = format!("clone-{}", draft.owner.id);
     let wanted = sources.iter().map(|volume| Selector::from(format!("id:{}@{name}", volume.id)));
     let wanted = Vec::from_iter(wanted);
@@ -56,6 +58,12 @@ async fn make(
     mut xml: String,
     sources: impl Iterator<Item = (&mds::Volume, &Selector)>,
 ) -> Result<()> {
+    let document = Document::parse(&xml).or_failure("the domain's XML")?;
+    let mut edit = XmlEdit::new(document.root_element());
+    edit.remove_ogee_metadata();
+    edit.set_generation(&random_uuid()?);
+    xml = edit.finish();
+    let mut first = None;
     for (index, ((target, spec), (source, snapshot))) in domain.writable().zip(sources).enumerate()
     {
         // The folder decides the tenant.
@@ -69,11 +77,16 @@ async fn make(
         let made = draft.client.clone_volume(snapshot, &path, &CloneOptions::new()).await;
         let clone = draft.add(made, &source.hosts).await?;
         xml = xml.replace(&format!("/{}.", spec.disk), &format!("/{}.", clone.disk()));
+        first.get_or_insert((clone, &source.hosts));
     }
     let file = tempfile::NamedTempFile::new().or_failure("make a temporary file")?;
     std::fs::write(&file, seed::with_serial(&xml, &draft.owner)).on_file("write", file.path())?;
     let path = file.path().to_string_lossy();
     let mut options = vec!["--original-xml", &path, "--auto-clone"];
     options.extend(domain.specs().flat_map(|(target, _)| ["--skip-copy", target]));
-    draft.define("virt-clone", &options).await.map(drop)
+    let copy = draft.define("virt-clone", &options).await?;
+    match first {
+        Some((first, hosts)) => draft.add_state(&copy, &first, hosts).await,
+        None => Ok(()),
+    }
 }

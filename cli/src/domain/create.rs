@@ -13,7 +13,6 @@ use clap::Args;
 use ogee_cli_support::fail;
 use ogee_common::name::VolumeRef;
 use ogee_host::daemon::spec::Protocol;
-use ogee_proto::access::Scope;
 use ogee_proto::mds;
 use ogee_sdk::CloneOptions;
 use ogee_vhost_blk::LIBVIRT_NBD_RECONNECT_SECONDS;
@@ -134,21 +133,15 @@ pub(crate) fn separate_options(top: &clap::Command, arguments: Vec<OsString>) ->
 
 pub(super) async fn run(context: &Context, mut args: CreateArgs) -> Result<()> {
     args.check()?;
-    if let Some(Scope::Tenant(tenant)) = super::caller(context)?.map(|it| it.scope) {
-        if args.folder.is_empty() {
-            args.folder = tenant;
-        }
-    } else if args.assign.is_empty() {
-        args.assign.push("group:all".to_owned());
-    }
+    super::apply_placement_defaults(context, &mut args.folder, &mut args.assign)?;
     let uuid = args.uuid.clone().map_or_else(random_uuid, Ok)?;
-    let mut draft = DraftVm::new(context, &args.name, uuid, args.control.folder()?)?;
-    let made = make(context, &mut draft, &args).await;
+    let mut draft = DraftVm::new(context, &args.name, uuid, &args.control)?;
+    let made = make(&mut draft, &args).await;
     draft.finish(made).await
 }
 
 /// Returns whether the VM runs.
-async fn make(context: &Context, draft: &mut DraftVm, args: &CreateArgs) -> Result<bool> {
+async fn make(draft: &mut DraftVm, args: &CreateArgs) -> Result<bool> {
     let image = |file| seed::image(&draft.owner, file, args.network_config.as_deref());
     let seed_image = args.cloud_init.as_deref().map(image).transpose()?;
     let path = format!("{}/{}", args.folder, args.name);
@@ -172,18 +165,11 @@ async fn make(context: &Context, draft: &mut DraftVm, args: &CreateArgs) -> Resu
     options.extend(args.options.iter().map(String::as_str));
     options.extend(["--import", "--noautoconsole", "--noreboot"]);
     let domain = draft.define("virt-install", &options).await?;
+    draft.add_state(&domain, &first, &args.assign).await?;
     if domain.is_active || args.passed("--noreboot").is_some() {
         return Ok(domain.is_active);
     }
-
-    // Debian installs this network, but leaves it off. The command fails if it is on.
-    let started_network = domain.networks.iter().any(|name| name == "default")
-        && virsh(&["net-start", "default"], "").is_ok();
-    draft.start(&domain).await?;
-    if started_network {
-        context.out.warn("started libvirt's network; for every boot: virsh net-autostart default");
-    }
-    Ok(true)
+    draft.start(&domain).await.map(|()| true)
 }
 
 fn disk_option(folder: &Path, volume: &mds::Volume, target: &str, nbd: bool) -> String {

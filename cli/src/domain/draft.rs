@@ -4,20 +4,23 @@
 //! left. It removes nothing else: volumes go by id, and the domain by a UUID that was unused. A
 //! signal never cancels a call of the MDS or of virsh, whose outcome would then be unknown.
 
-use super::tools::{is_qemu_of, virsh, virtinst};
+use super::launch;
+use super::state::{self, sync::StateHost};
+use super::system::is_system_libvirt;
+use super::tools::{virsh, virtinst};
 use super::volumes::{claim, undefine};
 use super::xml::Domain;
 use crate::error::{CliError, ErrorKind};
+use crate::host::ControlArgs;
 use crate::output::{Output, joined};
 use crate::{Context, Result};
 use futures_util::FutureExt;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
-use ogee_cli_support::work::{blocking, unless_stopped};
+use ogee_cli_support::work::unless_stopped;
 use ogee_client::Cluster;
 use ogee_common::clock;
 use ogee_common::name::id_text;
 use ogee_common::owner::{Owner, OwnerKind};
-use ogee_os::process::ProcessHandle;
 use ogee_os::signals::StopSignals;
 use ogee_proto::mds;
 use ogee_sdk::{Client, DeleteOptions, VolumeInfo};
@@ -25,12 +28,11 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::signal::unix::{SignalKind, signal};
 
-const START_POLL: Duration = Duration::from_millis(500);
-
 pub(super) struct DraftVm {
     pub owner: Owner,
     /// Of the daemon's sockets.
     pub folder: PathBuf,
+    control: PathBuf,
     pub cluster: Cluster,
     pub client: Client,
     volumes: Vec<VolumeInfo>,
@@ -40,7 +42,12 @@ pub(super) struct DraftVm {
 }
 
 impl DraftVm {
-    pub(super) fn new(context: &Context, name: &str, id: String, folder: PathBuf) -> Result<Self> {
+    pub(super) fn new(
+        context: &Context,
+        name: &str,
+        id: String,
+        daemon: &ControlArgs,
+    ) -> Result<Self> {
         for (column, wanted) in [("--name", name), ("--uuid", &id)] {
             if virsh(&["list", "--all", column], "")?.lines().any(|line| line.trim() == wanted) {
                 return Err(fail::conflict(format!("the domain {wanted} exists; choose another")));
@@ -51,7 +58,8 @@ impl DraftVm {
         let cluster = context.cluster()?;
         Ok(Self {
             owner: Owner { kind: OwnerKind::Vm, id, name: name.to_owned() },
-            folder,
+            folder: daemon.folder()?,
+            control: daemon.control.clone(),
             client: Client::from_engine(cluster.clone()),
             cluster,
             volumes: vec![],
@@ -98,34 +106,26 @@ impl DraftVm {
         Domain::load(id, &self.folder).context(format!("after {program}"))
     }
 
-    /// Starts the domain. QEMU waits forever for a socket that nobody serves, and so does virsh.
-    pub(super) async fn start(&mut self, domain: &Domain) -> Result<()> {
-        let uuid = domain.uuid.clone();
-        let start = blocking("run virsh", move || virsh(&["start", &uuid], "").map(drop));
-        let mut start = std::pin::pin!(start);
-        let lacks_hook = || {
-            ProcessHandle::search(|words| is_qemu_of(&domain.uuid, words)).is_some_and(|_| {
-                domain.specs().all(|(_, spec)| spec.socket.try_exists().is_ok_and(|is| !is))
-            })
-        };
-        let error = loop {
-            tokio::select! {
-                done = &mut start => return done,
-                () = self.signals.wait() => break fail::interrupted(),
-                () = tokio::time::sleep(START_POLL) => {}
-            }
-            if lacks_hook() {
-                break fail::failure(
-                    "libvirt has not run /etc/libvirt/hooks/qemu.d/ogee; it finds a new hook \
-                     after: systemctl restart libvirtd",
-                );
-            }
-        };
-        while tokio::time::timeout(START_POLL, &mut start).await.is_err() {
-            // This fails until there is a QEMU.
-            drop(virsh(&["destroy", &domain.uuid], ""));
+    /// Gives the new domain its state volume, unless the system's libvirt is not the one in use.
+    pub(super) async fn add_state(
+        &mut self,
+        domain: &Domain,
+        first: &mds::Volume,
+        hosts: &[String],
+    ) -> Result<()> {
+        if !is_system_libvirt()? {
+            return Ok(());
         }
-        Err(error)
+        let made = state::create_volume(&self.client, &self.owner, first).await;
+        let volume = self.add(made, hosts).await?;
+        state::link(&self.client, &volume, first).await?;
+        let (cluster, control, sockets) = (&self.cluster, &self.control, &self.folder);
+        state::enrol(&StateHost { cluster, control, sockets }, domain, &volume).await
+    }
+
+    pub(super) async fn start(&mut self, domain: &Domain) -> Result<()> {
+        launch::start_default_network(&self.out, domain);
+        launch::start_until(domain, &self.control, &[], self.signals.wait()).await
     }
 
     /// Prints the new VM, or removes it. `made` says whether it was started.
@@ -139,10 +139,8 @@ impl DraftVm {
         let volumes = Vec::from_iter(self.volumes.iter().map(|volume| &volume.path));
         let next = if started { "it runs: virsh console" } else { "it is off: virsh start" };
         let noun = if volumes.len() == 1 { "volume" } else { "volumes" };
-        let text = format!(
-            "created VM {name} with the {noun} {}\n{next} {name}",
-            joined(&volumes, " and ")
-        );
+        let text =
+            format!("created VM {name} with the {noun} {}\n{next} {name}", joined(&volumes, ", "));
         let result =
             serde_json::json!({"name": name, "uuid": id, "volumes": volumes, "started": started});
         self.out.result(&result, |_| text)

@@ -56,7 +56,7 @@ enum GuardReport {
 
 /// A frozen guest. Dropping this thaws it.
 #[derive(Debug)]
-pub(super) struct FrozenGuest {
+pub(crate) struct FrozenGuest {
     guard: Child,
     reports: Lines<BufReader<ChildStdout>>,
     uuid: String,
@@ -64,7 +64,7 @@ pub(super) struct FrozenGuest {
 
 impl FrozenGuest {
     /// Waits up to `seconds` for the freeze, which then lasts for at most as long.
-    pub(super) async fn freeze(uuid: &str, seconds: u64) -> Result<Self> {
+    pub(crate) async fn freeze(uuid: &str, seconds: u64) -> Result<Self> {
         let mut command = Command::new(program());
         command.args(["daemon", "freeze-guard", uuid, &seconds.to_string()]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -76,7 +76,7 @@ impl FrozenGuest {
     }
 
     /// Thaws the guest. Returns whether it had stayed frozen until this call.
-    pub(super) async fn thaw(mut self) -> Result<bool> {
+    pub(crate) async fn thaw(mut self) -> Result<bool> {
         drop(self.guard.stdin.take());
         let report = self.next_report("thaw", THAW_REPORT_LIMIT).await?;
         Ok(matches!(report, GuardReport::Thawed { held: true }))
@@ -129,7 +129,7 @@ async fn freeze_and_thaw(GuardArgs { uuid, seconds }: &GuardArgs) -> Result<bool
         Err(error) if REFUSALS.iter().any(|text| error.chain().contains(text)) => {
             return Err(error);
         }
-        Ok(0) => Err(fail::failure("the agent found nothing to freeze; use --no-freeze")),
+        Ok(0) => Err(fail::failure("the agent found nothing to freeze")),
         other => other,
     };
     let mut was_released = false;
@@ -158,11 +158,10 @@ fn lock(uuid: &str) -> Result<UnixListener> {
 
 fn check_thawed(uuid: &str) -> Result<()> {
     let status = virsh(&["qemu-agent-command", uuid, r#"{"execute":"guest-fsfreeze-status"}"#], "");
-    let advice = "without a guest agent, --no-freeze takes a crash-consistent snapshot";
-    if status.map_err(|e| e.with_advice(advice))?.contains("\"thawed\"") {
+    if status?.contains("\"thawed\"") {
         return Ok(());
     }
-    Err(fail::conflict("another program has frozen the guest; try again later, or use --no-freeze"))
+    Err(fail::conflict("another program has frozen the guest"))
 }
 
 /// Returns the number of file systems that were still frozen.

@@ -3,8 +3,10 @@
 //! Invariant: a snapshot gets the label `frozen=true` only after the freeze is known to have held,
 //! because the MDS may still take it after this command has died or given up.
 
+use super::define::VmHost;
 use super::freeze::FrozenGuest;
-use super::{VmArgs, volumes};
+use super::state::sync::GuestPresence;
+use super::{VmArgs, state, volumes};
 use crate::error::{CliError, ErrorKind};
 use crate::host::client::served;
 use crate::output::{counted, joined};
@@ -13,6 +15,7 @@ use clap::Args;
 use ogee_cli_support::duration::timeout_seconds;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::work::unless_stopped;
+use ogee_common::name::FROZEN_LABEL;
 use ogee_host::daemon::protocol::Phase;
 use ogee_os::signals::StopSignals;
 use ogee_sdk::{Client, DeleteOptions, Labels, Selector, SnapshotInfo};
@@ -70,7 +73,7 @@ pub(crate) async fn run(context: &Context, args: &VmSnapshotArgs) -> Result<()> 
 async fn take(context: &Context, args: &VmSnapshotArgs) -> Result<VmSnapshotView> {
     let domain = args.vm.domain()?;
     let mds = context.mds()?;
-    let volumes = volumes::of(&mds, &domain).await?;
+    let mut volumes = volumes::of(&mds, &domain).await?;
     let unlisted = if domain.is_active { vec![] } else { volumes::unlisted(&mds, &domain).await? };
     if domain.is_active {
         // A guest that has lost its volumes is not the one to freeze.
@@ -88,6 +91,12 @@ async fn take(context: &Context, args: &VmSnapshotArgs) -> Result<VmSnapshotView
     {
         let text = format!("its disks are in use by {user}; type this there, or add --no-freeze");
         return Err(fail::conflict(text));
+    }
+
+    if let Some(state) = state::volume_of(&mds, &domain).await? {
+        let host = VmHost::new(context, &args.vm.control)?;
+        host.keeper().store(&domain.uuid, GuestPresence::of(&domain)).await?;
+        volumes.push(state);
     }
 
     // Do not disturb the guest if the cluster is down or a name is taken.
@@ -119,7 +128,11 @@ async fn take_frozen(
     seconds: u64,
 ) -> Result<Vec<SnapshotInfo>> {
     let mut signals = StopSignals::listen()?;
-    let guest = unless_stopped(&mut signals, FrozenGuest::freeze(uuid, seconds)).await?;
+    let freeze = async {
+        let advice = "--no-freeze takes a crash-consistent snapshot";
+        FrozenGuest::freeze(uuid, seconds).await.map_err(|error| error.followed_by(advice))
+    };
+    let guest = unless_stopped(&mut signals, freeze).await?;
     let create = async { Ok(client.create_snapshot_group(wanted).await?) };
     let made = unless_stopped(&mut signals, create).await;
     let held = unless_stopped(&mut signals, guest.thaw()).await?;
@@ -137,7 +150,7 @@ async fn take_frozen(
         }
         return Err(fail::unavailable(format!("{early}, so they are deleted; try again")));
     }
-    let label = Labels::from([("frozen".to_owned(), "true".to_owned())]);
+    let label = Labels::from([(FROZEN_LABEL.to_owned(), "true".to_owned())]);
     for snapshot in &mut made {
         client.set_labels(&*snapshot, &label, &[]).await?;
         snapshot.labels.extend(label.clone());

@@ -4,15 +4,19 @@
 //! run on another host. Only the MDS knows whose a volume is, and whether it is in use.
 
 use super::VmArgs;
+use super::define::{DefineOptions, VmHost};
+use super::state::sync::GuestPresence;
+use super::state::{self, is_state_volume};
+use super::system::is_system_libvirt;
 use super::tools::virsh;
 use super::xml::Domain;
 use crate::error::ErrorKind;
 use crate::names::SnapshotRef;
-use crate::output::joined;
+use crate::output::{date, joined};
 use crate::trash::how_to_restore;
 use crate::{Context, Result, snapshot};
 use ogee_cli_support::fail::{self, ErrorContext};
-use ogee_cli_support::lookup::stat;
+use ogee_cli_support::lookup::{by_id, stat};
 use ogee_client::MdsClient;
 use ogee_common::owner::{DiskId, Owner};
 use ogee_proto::{MdsErrorKind, mds};
@@ -99,6 +103,7 @@ pub(super) async fn all_volumes(
 pub(super) async fn unlisted(mds: &MdsClient, domain: &Domain) -> Result<Vec<mds::Volume>> {
     let is_unlisted = |volume: &mds::Volume| {
         owner_of(volume).is_some_and(|owner| owner.is(&domain.owner()))
+            && !is_state_volume(volume)
             && domain
                 .specs()
                 .all(|(_, spec)| ![volume.disk(), volume.native_disk()].contains(&spec.disk))
@@ -112,7 +117,7 @@ pub(super) fn user_of(volume: &mds::Volume) -> Option<&str> {
     volume.attached.then_some(volume.attached_by.as_str()).or(destination)
 }
 
-fn refuse_in_use(volume: &mds::Volume) -> Result<()> {
+pub(super) fn refuse_in_use(volume: &mds::Volume) -> Result<()> {
     let Some(user) = user_of(volume) else { return Ok(()) };
     Err(fail::conflict(format!(
         "{0} is in use by {user}; stop the VM there, or if that host is dead: \
@@ -179,7 +184,25 @@ pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Res
             )));
         }
     }
+    let mut state = state::volume_of(&mds, &domain).await?;
+    if let Some(volume) = &state
+        && !has_snapshot(volume).await?
+    {
+        context.out.warn(&format!(
+            "{}@{name} does not exist, so the definition, UEFI variables and TPM stay as they are",
+            volume.path
+        ));
+        state = None;
+    }
+    let of_state = |it: &mds::Volume| SnapshotRef { volume: by_id(it.id), name: name.into() };
+    snapshots.extend(state.as_ref().map(of_state));
     snapshot::roll_back_together(context, &snapshots, &RollbackOptions::new(), true).await?;
+    if let Some(volume) = state {
+        let host = VmHost::new(context, &vm.control)?;
+        let (restored, options) = (BTreeMap::new(), DefineOptions::default());
+        let defined = host.define_for_command(&volume, &restored, &options).await;
+        defined.context("its volumes are rolled back, but its definition is not")?;
+    }
     for disk in domain.other_disks() {
         context.out.warn(&format!("{} is not a disk of Ogee, and stays as it is", disk.target));
     }
@@ -193,7 +216,7 @@ pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
         return Err(fail::not_found("it has no disk of Ogee; remove it with virsh undefine"));
     }
     let mds = context.mds()?;
-    let mut own = BTreeMap::new();
+    let mut own = vec![];
     let mut kept = vec![];
     for (target, spec) in domain.writable() {
         let volume = match look_up(&mds, spec.disk).await {
@@ -206,7 +229,7 @@ pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
         match owner_of(&volume) {
             Some(owner) if owner.is(&domain.owner()) => {
                 refuse_in_use(&volume)?;
-                own.insert(volume.id, volume.path);
+                own.push(volume);
             }
             Some(owner) => kept.push((volume.path, format!("belongs to {owner}"))),
             None => kept.push((volume.path, "has no owner".to_owned())),
@@ -221,16 +244,28 @@ pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
     }
 
     let client = context.client()?;
-    for id in own.keys() {
-        for snapshot in client.snapshots(Selector::volume_id(*id)).await? {
+    for volume in &own {
+        for snapshot in client.snapshots(Selector::volume_id(volume.id)).await? {
             snapshot.check_not_exported()?;
         }
     }
+    let state = last_state(context, vm, &domain, own.first()).await?;
+    let can_undelete = state.is_some();
+    own.extend(state);
     let options = DeleteOptions::new().with_snapshots(true);
     let mut lines = vec![format!("removed VM {} from this host", domain.name)];
-    for (id, path) in &own {
+    let mut ends = vec![];
+    for mds::Volume { id, path, .. } in &own {
         let deleted = client.delete_volume(Selector::volume_id(*id), &options).await?;
-        lines.push(how_to_restore(path, deleted.until_unix_ms));
+        ends.push(deleted.until_unix_ms);
+        lines.push(how_to_restore(path, if can_undelete { 0 } else { deleted.until_unix_ms }));
+    }
+    if let Some(end) = ends.into_iter().min().filter(|end| can_undelete && *end > 0) {
+        lines.push(format!(
+            "to undo this before {}: ogee vm undelete {}",
+            date(end),
+            domain.quoted()
+        ));
     }
     undefine(&domain, &vm.control.folder()?)
         .context("its volumes are deleted, but the domain is left")?;
@@ -238,10 +273,37 @@ pub(super) async fn remove(context: &Context, vm: &VmArgs) -> Result<()> {
     let result = serde_json::json!({
         "name": domain.name,
         "uuid": domain.uuid,
-        "deleted": Vec::from_iter(own.values()),
+        "deleted": Vec::from_iter(own.iter().map(|volume| &volume.path)),
         "kept": Vec::from_iter(kept.iter().map(|(name, _)| name)),
     });
     context.out.result(&result, |_| lines.join("\n"))
+}
+
+/// Stores the state of a VM that is about to be removed, and returns its state volume. libvirt is
+/// about to delete the VM's firmware files, so a VM without a state volume gets one.
+async fn last_state(
+    context: &Context,
+    vm: &VmArgs,
+    domain: &Domain,
+    first: Option<&mds::Volume>,
+) -> Result<Option<mds::Volume>> {
+    if !is_system_libvirt()? {
+        return Ok(None);
+    }
+    let host = VmHost::new(context, &vm.control)?;
+    match (state::volume_of(host.cluster.mds(), domain).await, first) {
+        (Ok(Some(volume)), _) => {
+            host.keeper().store(&domain.uuid, GuestPresence::Absent).await?;
+            // If it has lost all its disks, this host's domain may be a leftover of a running VM.
+            let own =
+                all_volumes(host.cluster.mds(), |it| state::are_siblings(it, &volume)).await?;
+            own.values().filter(|it| !is_state_volume(it)).try_for_each(refuse_in_use)?;
+            Ok(Some(volume))
+        }
+        (Err(e), _) if !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::Conflict) => Err(e),
+        (_, Some(first)) => state::ensure(&host.keeper(), domain, first).await.map(Some),
+        (_, None) => Ok(None),
+    }
 }
 
 pub(super) fn undefine(domain: &Domain, folder: &Path) -> Result<()> {

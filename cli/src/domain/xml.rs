@@ -1,7 +1,8 @@
-//! What Ogee reads from a domain's XML, and the two elements that it keeps in its `<metadata>`.
-//! `docs/internals/libvirt.md` explains those.
+//! What Ogee reads from a domain's XML, and the elements that it keeps in its `<metadata>`.
+//! `docs/internals/libvirt.md` and `docs/internals/vms.md` explain those.
 
-use super::tools::{uuid, virsh};
+use super::system::{NVRAM_FOLDER, RUN_FOLDER, TPM_FOLDER};
+use super::tools::{is_qemu_of, uuid, virsh};
 use crate::Result;
 use crate::error::ErrorKind;
 use crate::output::joined;
@@ -9,6 +10,7 @@ use ogee_cli_support::fail::{self, OrError};
 use ogee_common::id::AttachEpoch;
 use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_host::daemon::spec::{Protocol, Spec};
+use ogee_os::process::ProcessHandle;
 use ogee_vhost_blk::NUM_QUEUES_DEFAULT;
 use ogee_vhost_blk::limits::VHOST_QUEUES_MAX;
 use roxmltree::{Document, Node};
@@ -17,6 +19,10 @@ use std::path::{Path, PathBuf};
 
 pub(crate) const BOOT_NAMESPACE: &str = "urn:ogee:boot";
 const ARRIVAL_NAMESPACE: &str = "urn:ogee:arrival";
+/// Names the VM's state volume.
+pub(crate) const STATE_NAMESPACE: &str = "urn:ogee:state";
+/// Marks a guest that `vm import` has started only in order to copy its disks.
+pub(super) const IMPORT_NAMESPACE: &str = "urn:ogee:import";
 
 pub(crate) type BootEpochs = BTreeMap<DiskId, AttachEpoch>;
 
@@ -30,6 +36,20 @@ pub(crate) struct DomainDisk {
     pub socket: Option<PathBuf>,
     /// What the hook attaches, if the socket is in the daemon's folder and named by a disk id.
     pub spec: Option<Spec>,
+    /// The file, device or image that it reads, for comparisons and messages.
+    pub source: String,
+    /// Why a copy of what the guest sees could not replace it.
+    pub peculiarity: Option<&'static str>,
+    /// The block copy that is running.
+    pub copy: Option<DiskCopy>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DiskCopy {
+    /// `None` if it goes elsewhere than to Ogee.
+    pub to: Option<DiskId>,
+    /// The target has caught up.
+    pub is_ready: bool,
 }
 
 #[derive(Debug)]
@@ -41,6 +61,13 @@ pub(crate) struct Domain {
     pub disks: Vec<DomainDisk>,
     /// The file with its UEFI variables.
     pub nvram: Option<PathBuf>,
+    /// The file with the permanent state of its emulated TPM.
+    pub tpm: Option<PathBuf>,
+    /// Its state volume.
+    pub state: Option<DiskId>,
+    pub memory_bytes: u64,
+    /// See [`IMPORT_NAMESPACE`].
+    pub runs_for_import: bool,
     /// The networks of libvirt that it uses.
     pub networks: Vec<String>,
     pub boot_epochs: BootEpochs,
@@ -73,20 +100,31 @@ impl Domain {
 
     pub(crate) fn parse(xml: &str, folder: &Path) -> Result<Self> {
         let document = Document::parse(xml).or_usage("the domain's XML")?;
-        let root = document.root_element();
+        Self::of(document.root_element(), folder)
+    }
+
+    /// Reads a `<domain>` element.
+    pub(super) fn of(root: Node<'_, '_>, folder: &Path) -> Result<Self> {
         let text = |name| child(root, name).and_then(|node| node.text()).unwrap_or_default();
         let cpus = text("vcpu").trim().parse().unwrap_or(1);
         let devices = || child(root, "devices").into_iter().flat_map(|node| node.children());
         let disks = devices().filter(|node| node.has_tag_name("disk"));
         let boots = metadata(root, BOOT_NAMESPACE).into_iter().flat_map(|node| node.children());
+        let uuid_of_vm =
+            uuid(text("uuid").trim()).map_err(|_| fail::usage("the domain has no UUID"))?;
+        let tpm = devices().filter(|node| node.has_tag_name("tpm"));
         Ok(Self {
             name: text("name").to_owned(),
-            uuid: uuid(text("uuid").trim()).map_err(|_| fail::usage("the domain has no UUID"))?,
+            tpm: tpm.filter_map(|node| tpm_file(node, &uuid_of_vm)).next(),
+            uuid: uuid_of_vm,
+            state: metadata(root, STATE_NAMESPACE)
+                .and_then(|it| it.attribute("disk")?.parse().ok()),
+            // libvirt always writes it in KiB.
+            memory_bytes: text("memory").trim().parse().unwrap_or(0_u64).saturating_mul(1024),
+            runs_for_import: metadata(root, IMPORT_NAMESPACE).is_some(),
             is_active: root.attribute("id").is_some_and(|id| id != "-1"),
             disks: disks.map(|node| disk(node, cpus, folder)).collect(),
-            nvram: child(root, "os").and_then(|os| child(os, "nvram")).and_then(|node| {
-                attribute(node, "source", "file").or(node.text()).map(PathBuf::from)
-            }),
+            nvram: child(root, "os").and_then(|os| nvram_file(os, text("name"))),
             networks: devices()
                 .filter_map(|node| Some(attribute(node, "source", "network")?.to_owned()))
                 .collect(),
@@ -100,6 +138,13 @@ impl Domain {
 
     pub(crate) fn owner(&self) -> Owner {
         Owner { kind: OwnerKind::Vm, id: self.uuid.clone(), name: self.name.clone() }
+    }
+
+    /// The file in which the system's libvirt has recorded the pid of its running QEMU.
+    pub(crate) fn pid_file(&self) -> Option<PathBuf> {
+        let path = Path::new(RUN_FOLDER).join(format!("{}.pid", self.name));
+        let pid = std::fs::read_to_string(&path).ok()?.trim().parse().ok()?;
+        ProcessHandle::open(pid, |words| is_qemu_of(&self.uuid, words)).map(|_| path)
     }
 
     /// Its name, for a command line in advice.
@@ -122,7 +167,32 @@ impl Domain {
     }
 }
 
-fn disk(node: Node<'_, '_>, cpus: u16, folder: &Path) -> DomainDisk {
+fn nvram_file(os: Node<'_, '_>, name: &str) -> Option<PathBuf> {
+    let named = child(os, "nvram").and_then(|it| attribute(it, "source", "file").or(it.text()));
+    // libvirt 9.0 chooses the firmware, and with it this file, only when the guest starts.
+    let is_implied = os.attribute("firmware") == Some("efi")
+        && attribute(os, "loader", "stateless") != Some("yes");
+    let implied = is_implied.then(|| Path::new(NVRAM_FOLDER).join(format!("{name}_VARS.fd")));
+    named.filter(|text| !text.trim().is_empty()).map(PathBuf::from).or(implied)
+}
+
+/// `None` for a TPM of the host, and for a state that is kept in swtpm's single-file format.
+fn tpm_file(tpm: Node<'_, '_>, uuid: &str) -> Option<PathBuf> {
+    let backend = child(tpm, "backend").filter(|it| it.attribute("type") == Some("emulator"))?;
+    let (folder, file) = match backend.attribute("version") {
+        Some("1.2") => ("tpm1.2", "tpm-00.permall"),
+        _ => ("tpm2", "tpm2-00.permall"),
+    };
+    match child(backend, "source") {
+        None => Some(Path::new(TPM_FOLDER).join(uuid).join(folder).join(file)),
+        Some(source) if source.attribute("type") == Some("dir") => {
+            Some(Path::new(source.attribute("path")?).join(file))
+        }
+        Some(_) => None,
+    }
+}
+
+pub(super) fn disk(node: Node<'_, '_>, cpus: u16, folder: &Path) -> DomainDisk {
     let read_only = child(node, "readonly").is_some();
     let socket = socket(node);
     let spec = socket.and_then(|(path, protocol)| {
@@ -146,6 +216,34 @@ fn disk(node: Node<'_, '_>, cpus: u16, folder: &Path) -> DomainDisk {
         file: attribute(node, "source", "file").map(PathBuf::from),
         socket: socket.map(|(path, _)| path.to_owned()),
         spec,
+        source: source_of(node),
+        peculiarity: peculiarity_of(node),
+        copy: child(node, "mirror").map(|mirror| DiskCopy {
+            to: self::socket(mirror).and_then(|(path, _)| path.file_stem()?.to_str()?.parse().ok()),
+            is_ready: mirror.attribute("ready") == Some("yes"),
+        }),
+    }
+}
+
+fn source_of(disk: Node<'_, '_>) -> String {
+    let names = ["protocol", "pool", "volume", "name", "file", "dev", "path"];
+    joined(names.into_iter().filter_map(|name| attribute(disk, "source", name)), ":")
+}
+
+fn peculiarity_of(disk: Node<'_, '_>) -> Option<&'static str> {
+    let has = |name| disk.descendants().any(|node| node.has_tag_name(name));
+    if disk.attribute("device").is_some_and(|device| device != "disk") {
+        Some("is not a hard disk")
+    } else if disk.attribute("type") == Some("vhostuser") {
+        Some("is a vhost-user disk, which libvirt cannot copy")
+    } else if has("shareable") {
+        Some("is shared with other VMs")
+    } else if has("transient") {
+        Some("is transient")
+    } else if has("encryption") {
+        Some("is encrypted by QEMU, and its copy would not be")
+    } else {
+        None
     }
 }
 
@@ -193,15 +291,15 @@ pub(crate) fn with_arrival(xml: &str, nonce: &str, migrations: u64) -> Result<St
     Ok(xml)
 }
 
-fn child<'a, 'x>(node: Node<'a, 'x>, name: &str) -> Option<Node<'a, 'x>> {
+pub(crate) fn child<'a, 'x>(node: Node<'a, 'x>, name: &str) -> Option<Node<'a, 'x>> {
     node.children().find(|child| child.has_tag_name(name))
 }
 
-fn attribute<'a>(node: Node<'a, '_>, element: &str, name: &str) -> Option<&'a str> {
+pub(crate) fn attribute<'a>(node: Node<'a, '_>, element: &str, name: &str) -> Option<&'a str> {
     child(node, element)?.attribute(name)
 }
 
-fn metadata<'a, 'x>(root: Node<'a, 'x>, namespace: &str) -> Option<Node<'a, 'x>> {
+pub(super) fn metadata<'a, 'x>(root: Node<'a, 'x>, namespace: &str) -> Option<Node<'a, 'x>> {
     child(root, "metadata")?.children().find(|node| node.tag_name().namespace() == Some(namespace))
 }
 

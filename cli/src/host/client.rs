@@ -84,7 +84,7 @@ pub(crate) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
         let id = options.owner_id.map_or_else(|| name.clone(), |id| id.to_ascii_lowercase());
         Owner { kind: OwnerKind::Vm, id, name }
     });
-    let attach = Attach { spec, steal: options.steal, owner, boot: None, migrations: 0 };
+    let attach = Attach { steal: options.steal, ..Attach::new(spec, owner) };
     order(&control, Request::Attach(attach)).await.context(format!("attach {volume}"))?;
     let place = view.uri.clone().unwrap_or_else(|| view.socket.display().to_string());
     context.out.result(&view, |_| format!("attached: {volume} on {place}"))

@@ -13,16 +13,18 @@ pub(crate) mod boot_record;
 
 use super::ControlArgs;
 use super::client::served;
-use crate::Result;
+use crate::domain::state::sync::{GuestPresence, StateHost};
+use crate::domain::system::DEFINITION_FOLDER;
 use crate::domain::tools::is_qemu_of;
 use crate::domain::xml::{Domain, with_arrival};
 use crate::error::{CliError, ErrorKind};
 use crate::output::print_line;
+use crate::{Context, Result};
 use arrival::{Arrival, ArrivalNotes};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_host::control_client::ask;
-use ogee_host::daemon::protocol::{Attach, CheckRestore, Detach, Request, Which};
+use ogee_host::daemon::protocol::{Attach, CheckRestore, Detach, Listed, Request, Which};
 use ogee_host::daemon::spec::Spec;
 use ogee_os::process::{ProcessHandle, program};
 use ogee_proto::MdsErrorKind;
@@ -31,9 +33,11 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 /// A VM's XML is normally a few KiB.
 const XML_BYTES_MAX: u64 = 16 << 20;
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `libvirt-hook`: those of libvirt's hook for QEMU.
 #[derive(Debug, Clone, Args)]
@@ -44,8 +48,12 @@ pub(crate) struct HookArgs {
     #[arg(long, value_name = "URI", default_value = "qemu:///system")]
     connect: String,
     /// Where that libvirt keeps its domains
-    #[arg(long, value_name = "DIR", default_value = "/etc/libvirt/qemu")]
+    #[arg(long, value_name = "DIR", default_value = DEFINITION_FOLDER)]
     domains: PathBuf,
+    /// Where that libvirt keeps the pid files of its guests. Each socket then accepts only the QEMU
+    /// of its own VM
+    #[arg(long, value_name = "DIR")]
+    pid_files: Option<PathBuf>,
     /// The virtual machine's name
     guest: String,
     /// The event: prepare, start, stopped, release ...
@@ -56,6 +64,7 @@ pub(crate) struct HookArgs {
 
 /// One call of the hook.
 struct Hook<'a> {
+    context: &'a Context,
     args: &'a HookArgs,
     control: &'a Path,
     folder: &'a Path,
@@ -63,7 +72,7 @@ struct Hook<'a> {
     notes: ArrivalNotes<'a>,
 }
 
-pub(crate) async fn run(args: &HookArgs) -> Result<()> {
+pub(crate) async fn run(context: &Context, args: &HookArgs) -> Result<()> {
     if !["migrate", "restore", "prepare", "started", "release"].contains(&&*args.operation) {
         return Ok(());
     }
@@ -73,7 +82,7 @@ pub(crate) async fn run(args: &HookArgs) -> Result<()> {
     let folder = &args.control.folder()?;
     let domain = &Domain::parse(&xml, folder)?;
     let notes = ArrivalNotes { folder, domain };
-    let hook = Hook { args, control: &args.control.control, folder, domain, notes };
+    let hook = Hook { context, args, control: &args.control.control, folder, domain, notes };
     let announce = |how| {
         let migrations = domain.migrations.saturating_add(u64::from(how == Arrival::Migration));
         print_line(&with_arrival(&xml, &hook.notes.announce(how)?, migrations)?)
@@ -98,13 +107,44 @@ impl Hook<'_> {
         let arrival = self.notes.arrival(&self.args.domains)?;
         if arrival == Some(Arrival::Migration) {
             autostart::cancel(self)?;
-            return self.attach_all(arrival).await;
+            return self.set_up(arrival).await;
         }
-        autostart::now_or_later(self, self.attach_all(arrival)).await?;
+        autostart::now_or_later(self, self.set_up(arrival)).await?;
         if self.domain.writable().next().is_some() {
             self.in_background(&["record-boot", "--retry", &self.domain.uuid])?;
         }
         Ok(())
+    }
+
+    /// Attaches the disks, and puts the UEFI variables and the TPM state in place.
+    async fn set_up(&self, arrival: Option<Arrival>) -> Result<()> {
+        if self.domain.state.is_none() {
+            return self.attach_all(arrival).await;
+        }
+        let cluster = &self.context.as_host().cluster()?;
+        let keeper = StateHost { cluster, control: self.control, sockets: self.folder };
+        if arrival.is_some() {
+            self.attach_all(arrival).await?;
+            return keeper.expect_arrival(self.domain).await;
+        }
+        keeper.check_boot(self.domain).await?;
+        self.attach_all(arrival).await?;
+        keeper.load_for_boot(self.domain).await
+    }
+
+    /// Stores the last changes of a guest that has stopped, before libvirt may delete its files. If
+    /// the cluster does not answer in time, the monitor does that later.
+    async fn store_state(&self) -> Result<()> {
+        if self.domain.state.is_none() {
+            return Ok(());
+        }
+        let cluster = &self.context.as_host().cluster()?;
+        let keeper = StateHost { cluster, control: self.control, sockets: self.folder };
+        let stored = keeper.store(&self.domain.uuid, GuestPresence::Halted);
+        tokio::time::timeout(STORE_TIMEOUT, stored)
+            .await
+            .or_failure("store the VM's state")?
+            .map(drop)
     }
 
     /// A name can pass to another volume, so only an operator may serve one on such a socket.
@@ -194,7 +234,9 @@ impl Hook<'_> {
         };
         let spec = Spec { incoming: arrival == Some(Arrival::Migration), ..spec.clone() };
         let owner = Some(self.domain.owner());
-        Ok(Attach { spec, steal: false, owner, boot, migrations: self.domain.migrations })
+        let pid_file =
+            self.args.pid_files.as_ref().map(|it| it.join(format!("{}.pid", self.domain.name)));
+        Ok(Attach { spec, steal: false, owner, boot, migrations: self.domain.migrations, pid_file })
     }
 
     /// Sends a request, and adds the way out that libvirt offers to its refusal.
@@ -250,8 +292,14 @@ impl Hook<'_> {
     async fn release(&self) -> Result<()> {
         let uuid = &self.domain.uuid;
         let mut done = self.notes.forget_arrival().map(drop);
-        for listed in served(self.control).await? {
-            if listed.owners.iter().any(|owner| owner.id == *uuid) {
+        let attached = served(self.control).await;
+        // After a start that was refused, the local files are not those of a guest.
+        let is_its = |listed: &Listed| listed.owners.iter().any(|owner| owner.id == *uuid);
+        if attached.as_ref().is_ok_and(|all| all.iter().any(is_its)) {
+            done = done.and(self.store_state().await);
+        }
+        for listed in attached? {
+            if is_its(&listed) {
                 let of = Which::Socket(listed.socket);
                 let detach =
                     Request::Detach(Detach { of, force: false, owner: Some(uuid.clone()) });
@@ -272,7 +320,7 @@ impl Hook<'_> {
 }
 
 /// Returns whether the file was there.
-fn remove(path: &Path) -> Result<bool> {
+pub(crate) fn remove(path: &Path) -> Result<bool> {
     match std::fs::remove_file(path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),

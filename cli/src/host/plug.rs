@@ -51,7 +51,7 @@ async fn plug(context: &Context, args: &AttachArgs, vm: &str) -> Result<()> {
 
     if domain.is_active {
         let owner = Some(domain.owner());
-        let attach = Attach { spec, steal: false, owner, boot: None, migrations: 0 };
+        let attach = Attach { pid_file: domain.pid_file(), ..Attach::new(spec, owner) };
         let plugged: Result<()> = async {
             ask(control, Request::Attach(attach)).await?;
             let added = boot_record::record(control, &domain.uuid).await.and_then(|_| add());

@@ -46,7 +46,7 @@ pub(crate) async fn run(context: &Context, args: &RecordBootArgs) -> Result<()> 
 }
 
 /// Repeats until nothing has changed meanwhile, so the last of two callers writes the truth.
-pub(in crate::host) async fn record(control: &Path, uuid: &str) -> Result<BootEpochs> {
+pub(crate) async fn record(control: &Path, uuid: &str) -> Result<BootEpochs> {
     let mut written = None;
     loop {
         let epochs = current(control, uuid).await?;
