@@ -298,6 +298,8 @@ fn the_commands_that_take_volumes_are_known() {
         "ogee mirror end-rehearsal --force",
         "ogee nvme rm --force",
         "ogee snapshot rollback --steal",
+        // It refuses a VM that runs; see `testing/libvirt/test_whole_vm.py`.
+        "ogee vm restore --replace",
         "ogee volume attach --incoming",
         "ogee volume attach --steal",
         "ogee volume detach --force",

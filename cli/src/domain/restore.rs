@@ -1,0 +1,292 @@
+//! `ogee vm backup` and `ogee vm restore`.
+//!
+//! Invariants: a restore uses only backups of one instant. It checks every volume before it changes
+//! the first, overwrites only volumes of the same VM, and can be repeated after a failure.
+
+use super::VmArgs;
+use super::define::{DefineOptions, VmHost, require_system_libvirt};
+use super::state::{self, NAME_SUFFIX, folder_of};
+use super::tools::{random_uuid, virsh};
+use super::volumes::{claim, look_up, owner_of, refuse_in_use};
+use crate::backup::repo_args::{ReadArgs, RepoArgs, repo_failed};
+use crate::backup::{back_up_vm, restore_eagerly};
+use crate::error::{CliError, ErrorKind};
+use crate::output::{date, joined};
+use crate::{Context, Result, names};
+use clap::Args;
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
+use ogee_cli_support::lookup::{by_id, stat, whole};
+use ogee_client::MdsClient;
+use ogee_common::name::{STATE_IN_LABEL, VolumePath};
+use ogee_common::owner::{Owner, OwnerKind};
+use ogee_proto::mds as m;
+use ogee_sdk::Selector;
+use ogee_snapclone::{Asker, Index, NewVolume, Repository, RestoreTarget};
+use std::collections::BTreeMap;
+
+pub(super) const BACKUP_EXAMPLES: &str = "\
+Example:
+  ogee vm backup web1 --repo main
+
+It backs up all volumes of the VM at one instant, including its definition, UEFI variables and TPM
+state. A running guest is frozen through its agent. For regular backups, see: ogee policy --help";
+
+pub(super) const RESTORE_EXAMPLES: &str = "\
+Examples:
+  ogee vm restore web1                        # it was deleted, or this is a new cluster
+  ogee vm restore web1 --as web1-old          # a copy beside the original
+  ogee vm restore web1 --replace --backup 90efa255
+
+The VM is defined on this host, but not started. To list its backups: ogee backup ls web1-state";
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct BackupArgs {
+    /// The VM
+    pub name: String,
+    #[command(flatten)]
+    repo: RepoArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    pub vm: VmArgs,
+    /// The id of the backup of any of its volumes [default: the newest backup]
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// Restore it as a copy with this name, a new UUID and new MAC addresses
+    #[arg(long = "as", value_name = "NAME", value_parser = names::plain)]
+    copy: Option<String>,
+    /// Overwrite the volumes of the stopped VM. The trash keeps their former content
+    #[arg(long, conflicts_with = "copy")]
+    replace: bool,
+    /// The pool for new volumes [default: the one that each had, or else default]
+    #[arg(long, value_parser = names::plain)]
+    pool: Option<String>,
+    /// Who may run it; may be repeated [default: the hosts that could before]
+    #[arg(long, value_name = "HOST|group:GROUP")]
+    assign: Vec<String>,
+    #[command(flatten)]
+    options: DefineOptions,
+    #[command(flatten)]
+    repo: ReadArgs,
+}
+
+pub(super) async fn back_up(context: &Context, mut args: BackupArgs) -> Result<()> {
+    args.repo.apply_default(context).await?;
+    let (_, volumes) = state::find(&*context.mds()?, &args.name).await?;
+    let paths = volumes.iter().map(|it| VolumePath::parse(&it.path).or_failure(&it.path));
+    let sources = paths.map(|path| Ok(whole(&path?))).collect::<Result<_>>()?;
+    back_up_vm(context, sources, args.repo).await
+}
+
+/// What happens to one backup.
+enum Step {
+    Create(VolumePath),
+    Overwrite(m::Volume),
+    /// An earlier run of this command has restored it.
+    Keep(m::Volume),
+}
+
+pub(super) async fn restore(context: &Context, mut args: RestoreArgs) -> Result<()> {
+    require_system_libvirt()?;
+    args.repo.present.apply_default(context).await?;
+    let host = VmHost::new(context, &args.vm.control)?;
+    let mds = host.cluster.mds();
+    let (repo, backups) = find_backups(context, mds, &args).await?;
+    let state_backup = backups.last().expect("the backup of the state volume comes last");
+    let original = state_backup.settings.owner().cloned().ok_or(fail::failure("it has no VM"))?;
+    if let Some(copy) = &args.copy
+        && virsh(&["list", "--all", "--name"], "")?.lines().any(|line| line.trim() == copy)
+    {
+        return Err(fail::conflict(format!("the domain {copy} exists; choose another name")));
+    }
+    let mut steps = vec![];
+    for index in &backups {
+        steps.push(plan(mds, index, &original, &args).await?);
+    }
+    let volumes = restore_volumes(context, &args, &repo, backups.iter().zip(steps)).await;
+    let volumes = volumes.map_err(|error| match args.replace {
+        true => error.followed_by("do not start the VM before this command has succeeded"),
+        false => error,
+    })?;
+
+    let vm = match &args.copy {
+        Some(name) => volumes.iter().find_map(owner_of).unwrap_or(Owner {
+            kind: OwnerKind::Vm,
+            id: random_uuid()?,
+            name: name.clone(),
+        }),
+        None => original,
+    };
+    let mut restored = BTreeMap::new();
+    let mut state = None;
+    for (index, volume) in backups.iter().zip(&volumes) {
+        let volume = give_to(context, &args, &vm, index, volume).await?;
+        restored.insert(index.disk, volume.disk());
+        state = Some(volume);
+    }
+    let state = state.expect("there is a backup");
+    let defined = host.define_for_command(&state, &restored, &args.options).await;
+    let domain = defined.context("its volumes are restored, but it is not defined")?;
+    let paths = Vec::from_iter(volumes.iter().map(|volume| &volume.path));
+    let result = serde_json::json!({
+        "name": domain.name, "uuid": domain.uuid, "volumes": paths, "backup": state_backup.id,
+        "snapshot_unix_ms": state_backup.snapshot_unix_ms,
+    });
+    context.out.result(&result, |_| {
+        format!(
+            "restored VM {} as of {}, with the volumes {}\nit is off: virsh start {}",
+            domain.name,
+            date(state_backup.snapshot_unix_ms),
+            joined(&paths, ", "),
+            domain.quoted()
+        )
+    })
+}
+
+/// The backups of one VM at one instant. That of the state volume comes last.
+async fn find_backups(
+    context: &Context,
+    mds: &MdsClient,
+    args: &RestoreArgs,
+) -> Result<(Repository, Vec<Index>)> {
+    let wanted = match (&args.backup, state::find(mds, &args.vm.name).await) {
+        (Some(id), _) => id.clone(),
+        (None, Ok((volume, _))) => volume.disk().to_string(),
+        (None, Err(_)) => format!("{}{NAME_SUFFIX}", args.vm.name),
+    };
+    let (repo, named) = args.repo.find(context, &wanted).await.map_err(|e| match e.kind() {
+        ErrorKind::NotFound => e.followed_by("give --backup with an id from: ogee backup ls"),
+        _ => e,
+    })?;
+    let incomplete = || {
+        fail::not_found(format!(
+            "backup {} was not made together with the disks and the state volume of a VM; choose \
+             another with --backup, or restore single volumes: ogee backup restore --help",
+            named.id
+        ))
+    };
+    let (group, vm) = named.group.as_ref().zip(named.settings.owner()).ok_or_else(incomplete)?;
+    let asker = Asker { mds: Some(mds), tenant: None };
+    let mut backups = vec![];
+    for member in &group.members {
+        let found = repo.resolve(&format!("{member}@{}", named.snapshot), &asker).await;
+        let index = match found.map_err(repo_failed) {
+            // It may be another VM's. If not, the definition will miss it.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            found => found?,
+        };
+        let is_of_vm = index.settings.owner().is_some_and(|owner| owner.is(vm));
+        if is_of_vm && index.group == named.group && index.tenant() == named.tenant() {
+            backups.push(index);
+        }
+    }
+    backups.sort_by_key(|index| index.settings.is_vm_state());
+    if backups.len() < 2 || !backups.iter().any(|index| index.settings.is_vm_state()) {
+        return Err(incomplete());
+    }
+    Ok((repo, backups))
+}
+
+fn unless_missing(found: Result<m::Volume>) -> Result<Option<m::Volume>> {
+    match found {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+async fn plan(mds: &MdsClient, index: &Index, vm: &Owner, args: &RestoreArgs) -> Result<Step> {
+    let folder = folder_of(&index.volume);
+    let name = &index.volume[folder.len()..];
+    let path = match (&args.copy, name.strip_prefix(&vm.name)) {
+        (None, _) => index.volume.clone(),
+        (Some(copy), _) if index.settings.is_vm_state() => format!("{folder}{copy}{NAME_SUFFIX}"),
+        (Some(copy), Some(rest)) => format!("{folder}{copy}{rest}"),
+        (Some(copy), None) => format!("{folder}{copy}-{name}"),
+    };
+    let path = VolumePath::parse(&path).or_usage(&path)?;
+    let mut present = None;
+    if args.copy.is_none() {
+        present = unless_missing(look_up(mds, index.disk).await)?;
+    }
+    if present.is_none() {
+        present = unless_missing(stat(mds, &path).await)?;
+    }
+    let Some(volume) = present else { return Ok(Step::Create(path)) };
+    let is_from_backup = volume.origin.as_ref().is_some_and(|it| it.backup == index.id.0);
+    match owner_of(&volume) {
+        None if is_from_backup && !volume.attached => Ok(Step::Keep(volume)),
+        Some(owner) if owner.is(vm) && args.replace => {
+            refuse_in_use(&volume).map(|()| Step::Overwrite(volume))
+        }
+        Some(owner) if owner.is(vm) => Err(fail::conflict(format!(
+            "the VM still has the volume {}; add --as NAME for a copy, or --replace to overwrite it",
+            volume.path
+        ))),
+        _ => Err(fail::conflict(format!("{} exists; choose a name with --as NAME", volume.path))),
+    }
+}
+
+async fn restore_volumes(
+    context: &Context,
+    args: &RestoreArgs,
+    repo: &Repository,
+    steps: impl Iterator<Item = (&Index, Step)>,
+) -> Result<Vec<m::Volume>> {
+    let pools = context.mds()?.list_pools().await.context("list the pools")?.pools;
+    let mut volumes = vec![];
+    for (index, step) in steps {
+        let target = match step {
+            Step::Keep(volume) => {
+                volumes.push(volume);
+                continue;
+            }
+            Step::Overwrite(volume) => RestoreTarget::InPlace { volume: volume.id },
+            Step::Create(path) => {
+                let settings = &index.settings;
+                let former =
+                    pools.iter().map(|it| it.name.clone()).find(|it| it == settings.pool());
+                let pool = args.pool.clone().or(former).unwrap_or_default();
+                let mut labels = settings.labels().clone();
+                labels.remove(STATE_IN_LABEL);
+                let limits = settings.limits().map(Into::into);
+                RestoreTarget::New(NewVolume {
+                    labels,
+                    limits,
+                    ..NewVolume::plain(path, pool, None)
+                })
+            }
+        };
+        let restored = restore_eagerly(context, repo, &args.repo.repo, index, target).await;
+        volumes.push(restored.context(format!("restore {}", index.volume))?);
+    }
+    Ok(volumes)
+}
+
+/// Makes a restored volume a disk of the VM, and returns it as it is then.
+async fn give_to(
+    context: &Context,
+    args: &RestoreArgs,
+    vm: &Owner,
+    index: &Index,
+    volume: &m::Volume,
+) -> Result<m::Volume> {
+    let mds = context.mds()?;
+    let is_new = volume.owner.is_none();
+    if let Some(origin) = volume.origin.as_ref().filter(|_| is_new && args.copy.is_none()) {
+        // Then the guest sees the old serial numbers. Only an admin may adopt, and only an id that
+        // is free. Otherwise the definition gets the new id.
+        let disk = origin.known_as.clone();
+        drop(mds.adopt_disk(m::AdoptDiskRequest { volume: volume.id, disk, dry_run: false }).await);
+    }
+    let hosts = if args.assign.is_empty() { index.settings.lasting_hosts() } else { &args.assign };
+    if !hosts.is_empty() && (is_new || !args.assign.is_empty()) {
+        let assigned =
+            context.client()?.assign_volume(Selector::volume_id(volume.id), hosts, &[]).await;
+        let advice = "repeat the command with --assign, such as --assign group:all";
+        assigned.map_err(|error| CliError::from(error).with_advice(advice))?;
+    }
+    claim(&mds, volume.native_disk(), vm.clone()).await?;
+    stat(&mds, &by_id(volume.id)).await
+}
