@@ -142,6 +142,22 @@ async fn export(context: &Context, args: ExportArgs) -> Result<()> {
     exported.report(context, written?)
 }
 
+/// Writes a new qcow2 file with a progress bar, for a command that exports several disks.
+pub(crate) async fn to_qcow2(context: &Context, source: &VolumeRef, file: &Path) -> Result<()> {
+    let format = Some(ExportFormat::Qcow2);
+    let request = ImageArgs { target: file.to_owned(), format, compress: false, force: false };
+    let request = request.request(None)?;
+    request.check().await?;
+    let mut signals = StopSignals::listen()?;
+    let target = export::find_target(&request, &mut signals).await?;
+    let (_cluster, volume) = open_for_reading(context, source).await?;
+    let progress = Progress::new("export", volume.info().size_bytes, context.out.json);
+    let source = ExportSource { device: AnyDevice::new(volume.clone()), since: None };
+    let written = export::write_until(&source, target, &request, &progress, &mut signals).await;
+    end_reading(context, &volume, &progress).await;
+    written.map(drop)
+}
+
 async fn start_of_diff(
     cluster: &Cluster,
     volume: &Volume,
