@@ -1,5 +1,5 @@
 //! `ogee daemon`: the daemons, and the hooks that libvirt and systemd run.
-//! or SIGTERM. A panic aborts them.
+//! The daemons run until SIGINT or SIGTERM. A panic aborts them.
 
 pub(crate) mod check;
 pub(crate) mod chunkserver;
@@ -47,6 +47,9 @@ pub(crate) enum DaemonCommand {
     /// Serve all volumes that are attached on this host, and NVMe/TCP exports
     #[command(after_help = host::SERVE_EXAMPLES)]
     Host(host::ServeArgs),
+    /// Store the state of this host's VMs, restart those of failed hosts, and freeze guests for backups
+    #[command(after_help = "Example:\n  ogee daemon vm\n\nogee-vm.service runs it as root.")]
+    Vm(host::ControlArgs),
     /// Serve one volume to a virtual machine on a vhost-user socket
     #[command(after_help = host::EXAMPLES)]
     VhostBlk(host::single::VhostBlkArgs),
@@ -88,11 +91,12 @@ pub(crate) fn run(context: &Context, command: DaemonCommand) -> Result<()> {
         DaemonCommand::Snapclone(args) => run_snapclone(&args, context.global.tls_dir.clone()),
         DaemonCommand::Console(args) => context.as_client(console::run(context, args)),
         DaemonCommand::Host(args) => context.as_client(host::serve(context, &args)),
+        DaemonCommand::Vm(args) => host::monitor::run(&context.as_host(), &args),
         DaemonCommand::VhostBlk(args) => context.as_client(host::single::run(context, &args)),
         DaemonCommand::Nbd(args) => context.as_client(nbd::serve(context, args)),
         DaemonCommand::Csi(command) => context.as_client(csi::run(context, command)),
         // The rest must not wait for the cluster, not even to renew a certificate.
-        DaemonCommand::LibvirtHook(args) => locally(host::hook::run(&args)),
+        DaemonCommand::LibvirtHook(args) => locally(host::hook::run(context, &args)),
         DaemonCommand::RecordBoot(args) => locally(host::hook::boot_record::run(context, &args)),
         DaemonCommand::StartLater(args) => locally(host::hook::autostart::start_later(&args)),
         DaemonCommand::FreezeGuard(args) => locally(domain::freeze::run_guard(&args)),

@@ -1,10 +1,12 @@
 //! `ogee vm ls`: the VMs that own a volume, and this host's domains that name one.
 
+use super::state::is_state_volume;
 use super::volumes::{all_volumes, owner_of, user_of};
 use super::xml::Domain;
 use crate::host::ControlArgs;
 use crate::output::{counted, or_dash, table};
 use crate::{Context, Result};
+use ogee_cli_support::fail::ErrorContext;
 use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_common::size::ByteLen;
 use ogee_proto::mds;
@@ -20,6 +22,20 @@ struct VmView {
     defined_here: bool,
     active_here: bool,
     disks: Vec<VmDiskView>,
+    /// The volume with its definition, UEFI variables and TPM state.
+    state_volume: Option<String>,
+    /// `None` unless it is restarted automatically.
+    restart: Option<RestartView>,
+}
+
+#[derive(Debug, Serialize)]
+struct RestartView {
+    /// The other hosts that could run it now.
+    hosts: Vec<String>,
+    /// Why it is not being restarted, or would not be.
+    trouble: Option<String>,
+    /// Within the last hour.
+    recent_attempts: u32,
 }
 
 #[derive(Debug, Serialize)]
@@ -63,15 +79,21 @@ fn host(description: &str) -> String {
 }
 
 pub(super) async fn run(context: &Context, control: &ControlArgs) -> Result<()> {
-    let volumes = all_volumes(&*context.mds()?, |_| true).await?;
+    let mds = context.mds()?;
+    let volumes = all_volumes(&mds, |_| true).await?;
+    let restarts = mds.list_vm_restarts().await.context("list the restarts")?.vms;
     let domains = Domain::load_all(&control.folder()?).unwrap_or_else(|error| {
         context.out.warn(&format!("this host's domains are unknown: {}", error.chain()));
         vec![]
     });
-    context.out.result(&combine(&domains, &volumes), |vms| listing(vms))
+    context.out.result(&combine(&domains, &volumes, &restarts), |vms| listing(vms))
 }
 
-fn combine(domains: &[Domain], volumes: &BTreeMap<DiskId, mds::Volume>) -> Vec<VmView> {
+fn combine(
+    domains: &[Domain],
+    volumes: &BTreeMap<DiskId, mds::Volume>,
+    restarts: &[mds::VmRestart],
+) -> Vec<VmView> {
     let new = |Owner { id, name, .. }| VmView { name, uuid: id, ..VmView::default() };
     let mut vms = BTreeMap::new();
     for domain in domains {
@@ -85,7 +107,14 @@ fn combine(domains: &[Domain], volumes: &BTreeMap<DiskId, mds::Volume>) -> Vec<V
     for (disk, volume) in volumes {
         let Some(owner) = owner_of(volume).filter(|it| it.kind == OwnerKind::Vm) else { continue };
         let vm = vms.entry(owner.id.clone()).or_insert_with(|| new(owner));
-        if vm.disks.iter().all(|listed| listed.disk != *disk) {
+        if is_state_volume(volume) {
+            vm.state_volume = Some(volume.path.clone());
+            vm.restart = restarts.iter().find(|it| it.volume == volume.id).map(|it| RestartView {
+                hosts: it.fallbacks.clone(),
+                trouble: Some(it.trouble.clone()).filter(|text| !text.is_empty()),
+                recent_attempts: it.recent_attempts,
+            });
+        } else if vm.disks.iter().all(|listed| listed.disk != *disk) {
             vm.add(*disk, None, Some(volume));
         }
     }
@@ -104,10 +133,22 @@ fn listing(vms: &[VmView]) -> String {
             (true, false) => "off",
             (true, true) => "active",
         })
+        .column("RESTART", |(vm, _)| match &vm.restart {
+            Some(restart) if restart.hosts.is_empty() => "nowhere".to_owned(),
+            Some(restart) => restart.hosts.join(","),
+            None => "-".to_owned(),
+        })
         .column("DISK", |(_, disk)| or_dash(disk.target.as_ref()))
         .column("VOLUME", |(_, disk)| or_dash(disk.volume.as_ref()))
         .column("SIZE", |(_, disk)| or_dash(disk.size_bytes.map(ByteLen)))
         .column("ID", |(_, disk)| disk.disk)
         .column("NOTE", |(_, disk)| disk.note.as_deref().unwrap_or_default());
-    format!("{table}{}", counted(vms.len(), "VM"))
+    let notes = vms.iter().filter_map(|vm| match (&vm.state_volume, &vm.restart) {
+        (None, _) if vm.defined_here => Some(format!(
+            "\n{0}: Ogee has only its disks; to keep the rest too: ogee vm import {0}",
+            vm.name
+        )),
+        (_, restart) => Some(format!("\n{}: {}", vm.name, restart.as_ref()?.trouble.as_ref()?)),
+    });
+    format!("{table}{}{}", counted(vms.len(), "VM"), notes.collect::<String>())
 }

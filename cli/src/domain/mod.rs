@@ -2,21 +2,36 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `xml.rs`, `tools.rs` | a domain's XML; running `virsh` and its relatives |
-//! | `volumes.rs` | which volumes are a domain's own; `rollback`, `rm` |
+//! | `xml.rs`, `edit.rs`, `tools.rs` | reading and changing a domain's XML; running `virsh` |
+//! | `system.rs`, `launch.rs` | libvirt's own files; starting a domain |
+//! | `state/` | the volume with a VM's definition, UEFI variables and TPM state |
+//! | `define.rs`, `allow_list.rs` | `start`; which stored definitions are safe |
+//! | `volumes.rs`, `undelete.rs` | which volumes are a domain's own; `rollback`, `rm`, `undelete` |
 //! | `create.rs`, `clone.rs` | `create`, `clone` |
 //! | `draft.rs`, `seed.rs` | undoing a VM that is half made; cloud-init's disk |
 //! | `snapshot.rs`, `freeze.rs` | `snapshot`; the process that freezes a guest and always thaws it |
-//! | `list.rs` | `ls` |
+//! | `import.rs`, `export.rs`, `restore.rs` | `import`, `export`, `backup`, `restore` |
+//! | `restart.rs`, `list.rs` | `set`, `drain`, `undrain`; `ls` |
 
+mod allow_list;
 mod clone;
 pub(crate) mod create;
+pub(crate) mod define;
 mod draft;
+mod edit;
+mod export;
 pub(crate) mod freeze;
+mod import;
+pub(crate) mod launch;
 mod list;
+pub(crate) mod restart;
+mod restore;
 mod seed;
 mod snapshot;
+pub(crate) mod state;
+pub(crate) mod system;
 pub(crate) mod tools;
+mod undelete;
 pub(crate) mod volumes;
 pub(crate) mod xml;
 
@@ -37,6 +52,18 @@ pub(crate) enum VmCommand {
     /// Clone an image, make a VM around it with virt-install, and start it
     #[command(after_help = create::EXAMPLES)]
     Create(create::CreateArgs),
+    /// Move the disks of a libvirt domain into Ogee while it runs, and keep its definition there
+    #[command(after_help = import::EXAMPLES)]
+    Import(import::ImportArgs),
+    /// Write a VM as qcow2 files and a definition that boot without Ogee
+    #[command(after_help = export::EXAMPLES)]
+    Export(export::ExportArgs),
+    /// Start a VM on this host from its stored definition
+    #[command(after_help = define::START_EXAMPLES)]
+    Start(define::StartArgs),
+    /// Switch the automatic restart of a VM on or off
+    #[command(after_help = restart::SET_EXAMPLES)]
+    Set(restart::SetArgs),
     /// Copy a VM with virt-clone, and give the copy clones of its volumes
     #[command(after_help = "Example:\n  ogee vm clone web1 web2 && virsh start web2")]
     Clone {
@@ -58,9 +85,24 @@ pub(crate) enum VmCommand {
         #[arg(value_parser = names::plain)]
         snapshot: String,
     },
+    /// Back up a whole VM, with its guest frozen
+    #[command(after_help = restore::BACKUP_EXAMPLES)]
+    Backup(restore::BackupArgs),
+    /// Restore a whole VM from a backup, in place or as a copy
+    #[command(after_help = restore::RESTORE_EXAMPLES)]
+    Restore(Box<restore::RestoreArgs>),
     /// Undefine a stopped VM, and move its own volumes and their snapshots to the trash
     #[command(after_help = "Example:\n  ogee vm rm web1")]
     Rm(VmArgs),
+    /// Bring a removed VM back from the trash, and define it on this host
+    #[command(after_help = "Example:\n  ogee vm undelete web1 && virsh start web1")]
+    Undelete(undelete::UndeleteArgs),
+    /// Migrate all VMs away from this host, for maintenance
+    #[command(after_help = restart::DRAIN_EXAMPLES)]
+    Drain(restart::DrainArgs),
+    /// Let VMs be restarted on this host again
+    #[command(after_help = "Example:\n  ogee vm undrain")]
+    Undrain,
     /// List the VMs of all hosts, where they run, and their volumes
     #[command(after_help = "Example:\n  ogee vm ls --json")]
     Ls(ControlArgs),
@@ -68,7 +110,7 @@ pub(crate) enum VmCommand {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct VmArgs {
-    /// The libvirt domain
+    /// The name of the VM, as libvirt knows it
     pub name: String,
     #[command(flatten)]
     pub control: ControlArgs,
@@ -88,6 +130,22 @@ fn caller(context: &Context) -> Result<Option<Principal>> {
     })
 }
 
+/// Fills in where new volumes go and who may attach them, if the user has not said so.
+fn apply_placement_defaults(
+    context: &Context,
+    folder: &mut String,
+    assign: &mut Vec<String>,
+) -> Result<()> {
+    if let Some(Scope::Tenant(tenant)) = caller(context)?.map(|it| it.scope) {
+        if folder.is_empty() {
+            *folder = tenant;
+        }
+    } else if assign.is_empty() {
+        assign.push("group:all".to_owned());
+    }
+    Ok(())
+}
+
 /// The MDS would refuse too, but only after a guest was frozen, and without the way out.
 fn refuse_host(context: &Context) -> Result<()> {
     let Some(host) = caller(context)?.filter(|it| it.role == Role::Host) else { return Ok(()) };
@@ -105,10 +163,37 @@ fn refuse_host(context: &Context) -> Result<()> {
 }
 
 pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<()> {
-    if !matches!(command, VmCommand::Ls(_)) {
+    use VmCommand::{Drain, Ls, Start, Undrain};
+    if !matches!(command, Ls(_) | Start(_) | Drain(_) | Undrain) {
         refuse_host(context)?;
     }
     match command {
+        VmCommand::Import(args) => {
+            let action = format!("import VM {}", args.vm.name);
+            Box::pin(import::run(context, args)).await.context(action)
+        }
+        VmCommand::Export(args) => Box::pin(export::run(context, &args))
+            .await
+            .context(format!("export VM {}", args.vm.name)),
+        VmCommand::Start(args) => Box::pin(define::start(context, &args))
+            .await
+            .context(format!("start VM {}", args.vm.name)),
+        VmCommand::Set(args) => Box::pin(restart::set(context, &args))
+            .await
+            .context(format!("change VM {}", args.vm.name)),
+        VmCommand::Backup(args) => {
+            let action = format!("back up VM {}", args.name);
+            Box::pin(restore::back_up(context, args)).await.context(action)
+        }
+        VmCommand::Restore(args) => {
+            let action = format!("restore VM {}", args.vm.name);
+            Box::pin(restore::restore(context, *args)).await.context(action)
+        }
+        VmCommand::Undelete(args) => Box::pin(undelete::run(context, &args))
+            .await
+            .context(format!("undelete VM {}", args.vm.name)),
+        VmCommand::Drain(args) => restart::drain(context, &args).await.context("drain this host"),
+        VmCommand::Undrain => restart::undrain(context),
         VmCommand::Create(args) => {
             let action = format!("create VM {}", args.name);
             create::run(context, args).await.context(action)

@@ -6,9 +6,11 @@
 //! | `serve.rs`, `single.rs` | start the daemon with a control socket, or with one volume |
 //! | `client.rs` | requests to the control socket, for `crate::attach` |
 //! | `hook.rs`, `plug.rs` | libvirt: VM start and stop; disk hotplug |
+//! | `monitor/` | `ogee daemon vm`, which works beside the daemon as root |
 
 pub(crate) mod client;
 pub(crate) mod hook;
+pub(crate) mod monitor;
 pub(crate) mod plug;
 mod serve;
 pub(crate) mod single;

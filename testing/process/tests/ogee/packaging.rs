@@ -123,7 +123,7 @@ fn libvirt_finds_a_hook_that_it_can_run() {
 #[ignore = "needs systemd"]
 fn systemd_accepts_the_units() {
     let daemons = DAEMONS.map(|(unit, _)| ("debian", unit));
-    let served = [("debian", HOST_UNIT), ("fedora", HOST_UNIT)];
+    let served = [("debian", HOST_UNIT), ("fedora", HOST_UNIT), ("debian", "ogee-vm.service")];
     for (distro, unit) in daemons.into_iter().chain(served) {
         let root = tempfile::tempdir().expect("a folder");
         installed(root.path(), distro);
@@ -176,6 +176,8 @@ fn every_unit_without_a_device_is_confined_to_its_role() {
         let Some(unit) = name.strip_suffix(".service") else { continue };
         let role = match unit.trim_end_matches('@') {
             "ogee-nbd-map" | "ogee-nbd-shutdown" | "ogee-nbd-watchdog" | "ogee-smart" => continue,
+            // Whoever may define domains in libvirt has the power of root anyway.
+            "ogee-vm" => continue,
             "ogee-mds" | "ogee-chunkserver" => Some(("ogee", "storage")),
             "ogee-host" => Some(("ogee-host", "host")),
             "ogee-renew" => None,

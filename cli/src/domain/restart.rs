@@ -1,0 +1,144 @@
+//! `ogee vm set`, which switches the automatic restart on or off, and `ogee vm drain`.
+
+use super::VmArgs;
+use super::define::{DefineOptions, VmHost, require_system_libvirt};
+use super::state;
+use super::state::local::{RECORD_FOLDER, create_folder};
+use super::tools::virsh;
+use super::xml::Domain;
+use crate::host::ControlArgs;
+use crate::output::{Progress, counted};
+use crate::{Context, Result};
+use clap::{Args, ValueEnum};
+use ogee_cli_support::fail::{self, ErrorContext};
+use ogee_client::MdsClient;
+use ogee_os::files::replace_file;
+use ogee_proto::mds as m;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+pub(super) const SET_EXAMPLES: &str = "\
+Examples:
+  ogee vm set web1 --restart on
+  ogee vm set web1 --restart off
+
+If the host of a running VM dies or is cut off, another host starts the VM. A VM gets three restarts
+an hour, and --restart on resets that count. ogee vm ls shows which hosts could take it.";
+
+pub(super) const DRAIN_EXAMPLES: &str = "\
+Examples:
+  ogee vm drain                  # each VM goes to a host that could restart it
+  ogee vm drain --to hv2
+  ogee vm undrain
+
+It runs virsh migrate over SSH. No VM is restarted on this host until you undrain it.";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Switch {
+    On,
+    Off,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SetArgs {
+    #[command(flatten)]
+    pub vm: VmArgs,
+    /// Restart the VM on another host if its host fails
+    #[arg(long, value_enum)]
+    restart: Switch,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DrainArgs {
+    /// The host that gets all VMs, or its libvirt URI
+    #[arg(long, value_name = "HOST|URI")]
+    to: Option<String>,
+    #[command(flatten)]
+    control: ControlArgs,
+}
+
+/// While this file exists, the host takes no VMs.
+pub(crate) fn drained_marker() -> PathBuf {
+    Path::new(RECORD_FOLDER).join("drained")
+}
+
+pub(super) async fn set(context: &Context, args: &SetArgs) -> Result<()> {
+    let host = VmHost::new(context, &args.vm.control)?;
+    let (volume, _) = state::find(host.cluster.mds(), &args.vm.name).await?;
+    let is_on = args.restart == Switch::On;
+    if is_on {
+        // Every host applies its own rules too, but these are most likely the same.
+        let (restored, options) = (BTreeMap::new(), DefineOptions::default());
+        let prepared = host.prepare(&volume, &restored, None, &options).await;
+        prepared.context("another host would not start it unattended")?;
+    }
+    let request = m::SetVmRestartRequest { volume: volume.id, is_on };
+    host.cluster.mds().set_vm_restart(request).await.context("change the setting")?;
+    let name = &args.vm.name;
+    context.out.result(&serde_json::json!({"name": name, "restart": is_on}), |_| match is_on {
+        true => format!("VM {name} is restarted if its host fails; to see where: ogee vm ls"),
+        false => format!("VM {name} is not restarted if its host fails"),
+    })
+}
+
+/// The hosts that could restart a domain's VM, in turn, so that several VMs are spread out.
+async fn destination(mds: &MdsClient, domain: &Domain, turn: usize) -> Result<String> {
+    let state = state::volume_of(mds, domain).await?.map(|volume| volume.id);
+    let restarts = mds.list_vm_restarts().await.context("list the VMs")?.vms;
+    let hosts = restarts.into_iter().find(|it| Some(it.volume) == state).map(|it| it.fallbacks);
+    let hosts = hosts.filter(|hosts| !hosts.is_empty()).ok_or_else(|| {
+        fail::conflict("no host is known to be able to run it; name one: ogee vm drain --to HOST")
+    })?;
+    // The certificate of a storage host has a suffix after its name.
+    Ok(hosts[turn % hosts.len()].split('@').next().unwrap_or_default().to_owned())
+}
+
+pub(super) async fn drain(context: &Context, args: &DrainArgs) -> Result<()> {
+    require_system_libvirt()?;
+    create_folder(Path::new(RECORD_FOLDER), 0o700)?;
+    replace_file(&drained_marker(), "", Some(0o600))?;
+    let mut domains = Domain::load_all(&args.control.folder()?)?;
+    domains.retain(|domain| domain.is_active && domain.specs().next().is_some());
+    let mds = context.mds()?;
+    let progress = Progress::items("migrate", domains.len() as u64, context.out.json);
+    let mut moved = BTreeMap::new();
+    for (turn, domain) in domains.iter().enumerate() {
+        let migration = async {
+            let to = match &args.to {
+                Some(to) => to.clone(),
+                None => destination(&mds, domain, turn).await?,
+            };
+            let uri =
+                if to.contains("://") { to.clone() } else { format!("qemu+ssh://{to}/system") };
+            let words =
+                ["migrate", "--live", "--persistent", "--undefinesource", &domain.uuid, &uri];
+            virsh(&words, "").map(|_| to)
+        };
+        match migration.await {
+            Ok(to) => drop(moved.insert(&domain.name, to)),
+            Err(error) => {
+                context.out.warn(&format!("{} stays here: {}", domain.name, error.chain()))
+            }
+        }
+        progress.advance(1);
+    }
+    progress.finish();
+    context.out.result(&serde_json::json!({"moved": moved}), |_| {
+        let lines = moved.iter().map(|(name, to)| format!("migrated {name} to {to}\n"));
+        format!(
+            "{}this host takes no VMs until you run: ogee vm undrain",
+            lines.collect::<String>()
+        )
+    })?;
+    match domains.len() - moved.len() {
+        0 => Ok(()),
+        left => Err(fail::failure(format!("could not migrate {}", counted(left, "VM")))),
+    }
+}
+
+pub(super) fn undrain(context: &Context) -> Result<()> {
+    crate::host::hook::remove(&drained_marker())?;
+    context
+        .out
+        .result(&serde_json::json!({"drained": false}), |_| "this host takes VMs again".into())
+}
