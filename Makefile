@@ -75,7 +75,7 @@ install-libogee: libogee ## put it, ogee.h and ogee.pc below $(PREFIX)
 DISTRO ?= debian
 SYSTEM := $(DESTDIR)/usr/lib
 OF_PREFIX := sed 's\#/usr/local/bin/\#$(PREFIX)/bin/\#'
-install-units: ## put the systemd units, their user, the folder of sockets, the udev rule and the hook of libvirt in place (DISTRO=debian or fedora)
+install-units: ## put the systemd units, their user, the folder of sockets, the udev rule, and libvirt's hook and AppArmor rule in place (DISTRO=debian or fedora)
 	@test -f packaging/systemd/ogee-host.service.d/$(DISTRO).conf || { echo "install-units: DISTRO is debian or fedora" >&2; exit 2; }
 	install -d "$(SYSTEM)/systemd/system" "$(DESTDIR)/etc/libvirt/hooks/qemu.d"
 	for unit in packaging/systemd/*.service packaging/systemd/*.timer; do \
@@ -88,6 +88,11 @@ install-units: ## put the systemd units, their user, the folder of sockets, the 
 	install -D -m 644 packaging/udev/70-ogee-nvme.rules "$(SYSTEM)/udev/rules.d/70-ogee-nvme.rules"
 	$(OF_PREFIX) integrations/libvirt/hook >"$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
 	chmod 755 "$(DESTDIR)/etc/libvirt/hooks/qemu.d/ogee"
+ifeq ($(DISTRO),debian)
+	install -D -m 644 integrations/libvirt/apparmor/libvirt-qemu "$(DESTDIR)/etc/apparmor.d/abstractions/libvirt-qemu.d/ogee"
+	install -D -m 755 integrations/libvirt/apparmor/activate "$(SYSTEM)/ogee/apparmor"
+	$(if $(DESTDIR),,"$(SYSTEM)/ogee/apparmor")
+endif
 
 packers:
 	@.ci/install-deps.sh release

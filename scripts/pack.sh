@@ -54,7 +54,7 @@ stage() {
 	strip --strip-unneeded -o "$staged/bin/ogee" "$built/ogee"
 	strip --strip-unneeded -o "$work/libogee.so" "$built/libogee.so"
 
-	install -D -m 644 -t "$doc/examples" packaging/examples/* integrations/libvirt/apparmor/*
+	install -D -m 644 -t "$doc/examples" packaging/examples/*
 	install -m 644 -t "$doc" LICENSE packaging/debian/copyright docs/guide/*.{md,png}
 	install -m 644 SECURITY.md "$doc"
 	sed -i -e 's#](\.\./\.\./SECURITY#](SECURITY#g' -e 's#](docs/guide/#](#g' "$doc"/*.md
