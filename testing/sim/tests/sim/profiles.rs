@@ -10,9 +10,10 @@ pub(crate) const DEFAULT: &str = "mixed";
 
 type Run = fn(Setup) -> Result<()>;
 
-const PROFILES: [(&str, Run); 16] = [
+const PROFILES: [(&str, Run); 17] = [
     ("mixed", mixed::run),
     ("mirrors-and-moves", mixed::run_mirrors_and_moves),
+    ("restarts", mixed::run_restarts),
     ("faults", races::run),
     ("disasters", |setup| disasters::run(setup, None)),
     ("failover", disasters::run_failover),

@@ -27,7 +27,7 @@ const MIXED_SEEDS: u64 = 10;
 /// Enough seeds of the mixed profile to include every action.
 const QUICK_SEEDS: u64 = 50;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, &str); 39] = [
+const BUGS: [(&str, InjectedBug, &str); 41] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, "faults"),
     ("skip-fence", InjectedBug::SkipFence, "faults"),
     ("forget-row", InjectedBug::ForgetRow, "faults"),
@@ -67,6 +67,8 @@ const BUGS: [(&str, InjectedBug, &str); 39] = [
     ("move-shrinks-layer", InjectedBug::MoveShrinksLayer, "mirrors-and-moves"),
     ("move-ignores-hidden-snapshot", InjectedBug::MoveIgnoresHiddenSnapshot, "mirrors-and-moves"),
     ("late-mirror-worker", InjectedBug::LateMirrorWorker, "mirrors-and-moves"),
+    ("restart-without-wait", InjectedBug::RestartWithoutWait, "restarts"),
+    ("lease-ignores-silence", InjectedBug::LeaseIgnoresSilence, "restarts"),
 ];
 
 /// The profile and the injected bug that `names` select, in any order. Without a profile, that of

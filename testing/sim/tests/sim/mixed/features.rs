@@ -1,6 +1,7 @@
 //! The features that a seed includes, and the cluster that they need.
 
 use super::content::Layout;
+use super::hypervisors::TAKEOVER_SECONDS;
 use crate::cluster::{ClusterSpec, DEFAULT_POOL, Host, PoolSpec, SiteSpec};
 use crate::runs::names_in;
 use anyhow::Result;
@@ -34,10 +35,12 @@ pub(super) enum Feature {
     Faults,
     /// Slow disks and hanging processes, which widen the windows of races.
     Delays,
+    /// A further VM, which three hypervisors restart automatically.
+    Restarts,
 }
 
 /// Each feature, and the share of the seeds that have it.
-const SHARES: [(Feature, f64); 12] = [
+const SHARES: [(Feature, f64); 13] = [
     (Feature::Volumes, 1.0),
     (Feature::Clones, 0.4),
     (Feature::Trash, 0.4),
@@ -50,6 +53,7 @@ const SHARES: [(Feature, f64); 12] = [
     (Feature::Hardware, 0.25),
     (Feature::Faults, 0.5),
     (Feature::Delays, 0.5),
+    (Feature::Restarts, 0.2),
 ];
 
 /// What one seed tests.
@@ -121,6 +125,7 @@ impl Mix {
         SiteSpec {
             workers: hosts(21, if rng.random_bool(0.2) { 2 } else { 1 }),
             gateways: hosts(25, if self.has(Feature::Nvme) { 2 } else { 0 }),
+            takeover_seconds: if self.has(Feature::Restarts) { TAKEOVER_SECONDS } else { 60 },
             trash_hours: if self.has(Feature::Trash) { 24 } else { 0 },
             ..SiteSpec::new(&hosts(1, if rng.random_bool(0.2) { 3 } else { 1 }), pools)
         }

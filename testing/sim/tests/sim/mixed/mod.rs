@@ -16,6 +16,7 @@
 //! | `operator.rs` | the VMs, the open tasks, and the choice of the next action |
 //! | `actions/` | one file of actions for each feature; **a new feature adds its actions here** |
 //! | `guest.rs` | the guests, which use the SDK or NVMe/TCP |
+//! | `hypervisors.rs` | the hosts of a VM that is restarted automatically, and its oracle |
 //! | `content.rs`, `timeline.rs`, `audit.rs` | the oracle |
 
 mod actions;
@@ -23,6 +24,7 @@ mod audit;
 mod content;
 mod features;
 mod guest;
+mod hypervisors;
 mod operator;
 mod timeline;
 
@@ -30,6 +32,7 @@ use crate::cluster::{FaultSchedule, FaultTargets, Host, Scenario, Setup, SimClus
 use anyhow::Result;
 use features::{Feature, Mix};
 use guest::Guest;
+use hypervisors::{Fleet, HYPERVISORS};
 use operator::Operator;
 use rand::RngExt;
 use std::rc::Rc;
@@ -40,7 +43,7 @@ pub(crate) use timeline::test_the_oracle;
 const OPERATOR: Host = 41;
 /// Each VM that is ever created gets one of these hosts.
 const GUEST_HOSTS: [Host; 6] = [31, 32, 33, 34, 35, 36];
-const TIMEOUT_MS: u64 = 1_200_000;
+const TIMEOUT_MS: u64 = 2_400_000;
 
 /// Runs one seed of the profile.
 pub(crate) fn run(mut setup: Setup) -> Result<()> {
@@ -55,6 +58,14 @@ pub(crate) fn run_mirrors_and_moves(mut setup: Setup) -> Result<()> {
     let mut mix = Mix::draw(&mut setup.rng)?;
     mix.adjust(&[Mirrors, PoolMoves, Delays], &[Backups, Nvme, Hardware, Faults]);
     (mix.keeps_moving, mix.syncs_often, mix.stall_share) = (true, true, 0.4);
+    run_mix(setup, mix)
+}
+
+/// Like [`run`], but always with automatic restarts, and with few other features.
+pub(crate) fn run_restarts(mut setup: Setup) -> Result<()> {
+    use Feature::{Backups, Hardware, Mirrors, Nvme, PoolMoves, Restarts};
+    let mut mix = Mix::draw(&mut setup.rng)?;
+    mix.adjust(&[Restarts], &[Backups, Nvme, Hardware, Mirrors, PoolMoves]);
     run_mix(setup, mix)
 }
 
@@ -79,9 +90,15 @@ fn run_mix(mut setup: Setup, mix: Mix) -> Result<()> {
     for guest in guests.clone() {
         cluster.install(guest.host, move || guest.clone().run());
     }
+    let fleet = Fleet::new(&cluster.control);
+    for host in HYPERVISORS {
+        let (for_monitor, for_daemon) = (fleet.clone(), fleet.clone());
+        cluster.install(host, move || for_monitor.clone().run_monitor(host));
+        cluster.install(hypervisors::daemon_of(host), move || for_daemon.clone().run_daemon(host));
+    }
     let (control, seed) = (cluster.control.clone(), cluster.rng.random());
     cluster.spawn_once(OPERATOR, async move {
-        Operator::new(control, mix, guests.into(), seed)?.run().await
+        Operator::new(control, mix, guests.into(), fleet, seed)?.run().await
     })?;
     cluster.join("the operator to finish", TIMEOUT_MS, &[OPERATOR])?;
     cluster.shut_down()

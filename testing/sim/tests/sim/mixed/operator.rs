@@ -5,6 +5,7 @@ use super::audit::Audit;
 use super::content::Content;
 use super::features::{Feature, Mix};
 use super::guest::{Attachment, Guest};
+use super::hypervisors::Fleet;
 use super::timeline::Observation;
 use crate::cluster::{Control, Host};
 use crate::operator::{at_last, open_with_retries};
@@ -91,6 +92,7 @@ pub(super) struct Operator {
     pub(super) next_disk: Host,
     /// The one chunkserver of each site that may have corrupt pages.
     pub(super) corrupt_disks: [Option<Host>; 2],
+    pub(super) fleet: Rc<Fleet>,
     guests: Vec<Rc<Guest>>,
     names: u32,
 }
@@ -100,6 +102,7 @@ impl Operator {
         control: Control,
         mix: Mix,
         guests: Vec<Rc<Guest>>,
+        fleet: Rc<Fleet>,
         seed: u64,
     ) -> Result<Self> {
         let clients = (0..mix.sites()).map(|site| control.connect(site, "operator"));
@@ -113,6 +116,7 @@ impl Operator {
             audit: Audit::default(),
             next_disk: 200,
             corrupt_disks: [None; 2],
+            fleet,
             guests,
             names: 0,
         })
@@ -157,6 +161,7 @@ impl Operator {
         }
         let pause_ms_max = if self.rng.random_bool(0.5) { 100 } else { 2_000 };
         sleep(Duration::from_millis(self.rng.random_range(0..pause_ms_max))).await;
+        self.fleet.check()?;
         self.check_ended_tasks().await?;
         self.audit_new_copies().await
     }
@@ -178,6 +183,9 @@ impl Operator {
                 actions::require_equal_sites(self, vm).await?;
             }
             self.audit_again(vm).await?;
+        }
+        if self.mix.has(Feature::Restarts) {
+            actions::require_running(self).await?;
         }
         self.audit_backups_again().await
     }

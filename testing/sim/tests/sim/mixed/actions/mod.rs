@@ -11,11 +11,13 @@ mod hardware;
 mod mirrors;
 mod moves;
 mod nvme;
+mod restarts;
 mod volumes;
 
 pub(super) use mirrors::require_equal_sites;
 pub(super) use moves::start_move;
 pub(super) use nvme::{export, unexport};
+pub(super) use restarts::require_running;
 pub(super) use volumes::grow_fully;
 
 use super::features::Feature::{self, *};
@@ -90,6 +92,12 @@ const ACTIONS: &[Action] = &[
     action!(Delays, 0.5, 2, delays::slow_disk),
     action!(Delays, 0.5, 2, delays::hang_guest),
     action!(Delays, 0.5, 2, delays::hang_worker),
+    action!(Restarts, 0.7, 1, restarts::kill_hypervisor),
+    action!(Restarts, 0.7, 1, restarts::cut_off_hypervisor),
+    action!(Restarts, 0.6, 1, restarts::hang_host_daemon),
+    action!(Restarts, 0.6, 1, restarts::lose_mds),
+    action!(Restarts, 0.5, 1, restarts::restart_daemons),
+    action!(Restarts, 0.4, 1, restarts::power_guest_off),
 ];
 
 /// The names of all actions, under which a run's summary counts those that were carried out.
@@ -118,6 +126,9 @@ pub(super) async fn set_up(operator: &mut Operator) -> Result<()> {
     }
     if operator.mix.has(Delays) {
         ogee_common::sim::set_stall_share(operator.mix.stall_share);
+    }
+    if operator.mix.has(Restarts) {
+        restarts::create_protected_vm(operator).await?;
     }
     let vm = volumes::create_vm(operator).await?;
     operator.boot(vm).await?;
