@@ -13,6 +13,7 @@ from libvirt.vms import PROTOCOLS
 def pytest_addoption(parser):
     parser.addoption("--protocol", choices=PROTOCOLS, help="only this kind of disk")
     parser.addoption("--steps", type=int, default=200, help="of the random walk")
+    parser.addoption("--failures", type=int, default=20, help="of the hosts of a restarted VM")
     parser.addoption("--takeover-seconds", type=int, default=20, help="raise it on a busy machine")
 
 

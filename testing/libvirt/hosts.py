@@ -17,7 +17,7 @@ from harness.namespaces import SUBNET
 from harness.waiting import wait_for
 from libvirt import images
 
-NUMBERS = {"node1": 1, "hv1": 11, "hv2": 12}
+NUMBERS = {"node1": 1, "hv1": 11, "hv2": 12, "hv3": 13, "west": 21}
 # Selectors of `ip rule` for what a hypervisor sends to the storage host.
 LINKS = {"mds": "dport 7000", "chunkservers": "dport 7100-7199", "storage": ""}
 # A hypervisor's own certificate may only attach.
@@ -130,6 +130,12 @@ class Host(Container):
     def power_off(self):
         power_off(self)
 
+    def become_hypervisor(self):
+        # The guests' kernels are in that folder.
+        self.run("""echo OGEE_VM_SHARED_FOLDERS=/share >>/etc/ogee/client.conf
+            systemctl -q enable ogee-host""")
+        self.make_ready()
+
     def make_ready(self):
         """Turns a hypervisor and its daemon on, if they are off."""
         if self.nspawn.poll() is not None:
@@ -167,24 +173,31 @@ class Rig:
         Path("on").write_text(ENTER.format(folder=Path.cwd()))
         run("chmod +x on; mkdir share")
         images.verifying_guest(Path("share").absolute())
-        layers = [make_layer(binary), images.host_system()]
-        for name in NUMBERS:
-            self.hosts.append(Host(name, layers))
+        self.layers = [make_layer(binary), images.host_system()]
+        for name in "node1", "hv1", "hv2":
+            self.add_host(name)
         self.storage, *self.hypervisors = self.hosts
         self.hv1, self.hv2 = self.hypervisors
-        self.set_up_storage()
+        self.set_up_storage(self.storage)
         self.hv1.run("ssh-keygen -q -t ed25519 -N '' -f /share/ssh")
         self.hv1.run(f"{self.invitation('operator ann')} --out /share/operator")
         for host in self.hypervisors:
-            host.run(f"{self.invitation(f'host {host.name}')}; systemctl -q enable ogee-host")
-            host.make_ready()
-        self.storage.run("ogee access group add rig hv1 hv2")
+            self.join(host)
 
-    def set_up_storage(self):
-        self.storage.run(f"""systemctl is-system-running --wait || true
-            ogee setup {self.storage.ip} --one-host
+    def add_host(self, name):
+        self.hosts.append(Host(name, self.layers))
+        return self.hosts[-1]
+
+    def join(self, host):
+        host.run(self.invitation(f"host {host.name}"))
+        host.become_hypervisor()
+        self.storage.run(f"ogee access group add rig {host.name}")
+
+    def set_up_storage(self, host):
+        host.run(f"""systemctl is-system-running --wait || true
+            ogee setup {host.ip} --one-host
             sed -i '1i takeover_seconds = {self.takeover_seconds}' /etc/ogee/mds.toml
-            ogee setup {self.storage.ip} --one-host --start
+            ogee setup {host.ip} --one-host --start
             ogee pool create default""")
 
     def invitation(self, member):
@@ -199,6 +212,9 @@ class Rig:
     def clear(self):
         """Removes all VMs, from whatever state a case has left them in."""
         self.vms.clear()
+        for vm in self.storage.ogee("vm ls"):
+            if vm["restart"]:
+                self.storage.run(f"ogee vm set {vm['state_volume']} --restart off")
         for host in self.hypervisors:
             host.make_ready()
             host.run("""for vm in $(virsh list --name); do virsh destroy $vm; done

@@ -18,7 +18,8 @@ from harness.linux import verifier
 HERE = Path(__file__).resolve().parent
 CACHE = Path(os.environ.get("OGEE_LIBVIRT_CACHE", Path.home() / ".cache/ogee-libvirt"))
 HOST_PACKAGES = """systemd-sysv dbus iproute2 procps libvirt-daemon-system libvirt-clients virtinst
-    qemu-system-x86 qemu-utils seabios ovmf openssh-server busybox-static xorriso"""
+    qemu-system-x86 qemu-utils seabios ovmf openssh-server busybox-static xorriso
+    swtpm swtpm-tools tpm2-tools qemu-guest-agent"""
 CLOUD_PACKAGES = """systemd-sysv udev kmod cloud-init e2fsprogs fdisk
     busybox-static grub-pc-bin grub-efi-amd64-bin mtools dosfstools"""
 
@@ -39,7 +40,8 @@ def debian(name, packages):
 
 
 def host_system():
-    return debian("base", HOST_PACKAGES)
+    version = hashlib.sha256(HOST_PACKAGES.encode()).hexdigest()[:8]
+    return debian(f"base-{version}", HOST_PACKAGES)
 
 
 def in_copy_of(system, folder, script):
@@ -79,6 +81,24 @@ def verifying_guest(folder):
         shutil.copy(verifier(), f"{tree}/init")
         run(f"""cd {tree}; cp {kernel()}/virtio_blk.ko .; cp {kernel()}/vmlinux {folder}
             ls | cpio --quiet -o -H newc >{folder}/initrd""")
+
+
+def sealing_guest():
+    """The folder with `vmlinuz` and `initrd` of the guest in sealed-init.sh."""
+    script = HERE / "sealed-init.sh"
+    folder = CACHE / f"sealing-{hashlib.sha256(script.read_bytes()).hexdigest()[:8]}"
+    if not folder.exists():
+        new = CACHE / "sealing.new"
+        run(f"""rm -rf {new}; mkdir -p {new}/tree/bin; cd {new}; install {script} tree/init
+            cp {kernel()}/boot/vmlinuz* vmlinuz; cp {kernel()}/virtio_blk.ko tree
+            xzcat $(find {kernel()}/usr -name efivarfs.ko.xz) >tree/efivarfs.ko""")
+        in_copy_of(host_system(), new, r"""cp /usr/bin/busybox tree/bin
+            files="/usr/bin/tpm2 /usr/bin/chattr /usr/sbin/qemu-ga
+                $(ls /usr/lib/*/libtss2-tcti-device.so.0)"
+            cp -L --parents $files $(ldd $files | grep -o '/lib[^ :]* ' | sort -u) tree""")
+        run(f"cd {new}/tree; find . | cpio --quiet -o -H newc >../initrd; cd ..; rm -r tree")
+        new.rename(folder)
+    return folder
 
 
 def cloud_image():

@@ -95,8 +95,8 @@ class Vm:
             f"ogee volume libvirt-xml {self.volume} {self.nbd_option} --domain --name {self.name} "
             f"--memory {MEMORY_MIB}M --vcpus 1 --virt-type qemu")
 
-    def define(self):
-        """Defines it on both hosts, as a migration with --persistent would leave it."""
+    def define(self, hosts=None):
+        """By default on all hosts, as a migration with --persistent would leave it."""
         self.volume = self.volume or new_volume(self.rig)
         xml = self.domain_xml().replace("</name>", f"</name><uuid>{self.uuid}</uuid>")
         xml = xml.replace("</os>", "<kernel>/share/vmlinux</kernel><initrd>/share/initrd</initrd>"
@@ -104,7 +104,7 @@ class Vm:
         # The console goes into libvirt's log of the domain, also for a copy of this XML.
         xml = xml.replace("<serial type='pty'/>", "<serial type='stdio'/>")
         Path(f"share/{self.name}.xml").write_text(xml)
-        for host in self.rig.hypervisors:
+        for host in hosts or self.rig.hypervisors:
             host.run(f"virsh define --validate /share/{self.name}.xml")
         return self
 
