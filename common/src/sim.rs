@@ -96,6 +96,8 @@ pub enum InjectedBug {
     RestartWithoutWait,
     /// The MDS gives a guest a whole lease although its host daemon has been silent.
     LeaseIgnoresSilence,
+    /// An overwritten compressed page releases its blocks although other pages share them.
+    ReleaseSharedBlock,
 }
 
 /// The replica ids of a membership's voters. Only a joint membership uses the second set. Unused

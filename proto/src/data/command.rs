@@ -82,6 +82,29 @@ pub enum Command {
     MarkFilled(LayerId),
     /// A salvage has found that pages of a restore or import are lost.
     MarkLost(MarkLostHeader),
+    /// The leader's decision which pages may be compressed.
+    MarkCold(ColdMark),
+}
+
+/// Says which pages of a copyset are cold. It is in the log so that all replicas agree on which
+/// overwrites need new space, although each compresses at its own pace.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ColdMark {
+    /// Pages are cold if an entry up to this index has written them.
+    pub cold_index: u64,
+    /// The last entry that the leader had applied. The next mark declares it cold.
+    pub next_index: u64,
+    /// The leader's time of day, in ms since 1970.
+    pub unix_ms: u64,
+    /// Identifies the last pass that an admin has requested.
+    pub pass: u64,
+}
+
+impl ColdMark {
+    /// Its fields, in the order in which they are encoded.
+    pub const fn fields(self) -> [u64; 4] {
+        [self.cold_index, self.next_index, self.unix_ms, self.pass]
+    }
 }
 
 impl Command {
@@ -97,6 +120,7 @@ impl Command {
             Self::DropLayers(ids) => encode_u64s(Opcode::DropLayers, &[ids.start().0, ids.end().0]),
             Self::MarkFilled(layer) => encode_u64s(Opcode::MarkFilled, &[layer.0]),
             Self::MarkLost(header) => header.encode(),
+            Self::MarkCold(mark) => encode_u64s(Opcode::MarkCold, &mark.fields()),
             Self::Flatten(header) => header.encode(),
             Self::Merge(header) => header.encode(),
             Self::Reclaim(header) => header.encode(),
@@ -132,6 +156,14 @@ impl Command {
             }),
             Opcode::MarkFilled => whole(fields, |r| Ok(Self::MarkFilled(LayerId(r.u64("layer")?)))),
             Opcode::MarkLost => whole(fields, MarkLostHeader::take).map(Self::MarkLost),
+            Opcode::MarkCold => whole(fields, |r| {
+                Ok(Self::MarkCold(ColdMark {
+                    cold_index: r.u64("cold index")?,
+                    next_index: r.u64("next index")?,
+                    unix_ms: r.u64("time")?,
+                    pass: r.u64("pass")?,
+                }))
+            }),
             Opcode::Seal => whole(fields, |r| {
                 let layer = LayerId(r.u64("layer")?);
                 let seq = VolumeSeq(r.u64("seq")?);

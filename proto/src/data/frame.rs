@@ -80,6 +80,8 @@ opcodes! {
     MarkFilled = 0x1B,
     /// Only in the Raft log: pages of a restore or import are lost.
     MarkLost = 0x1C,
+    /// Only in the Raft log: which pages may be compressed.
+    MarkCold = 0x1D,
     /// Only in the Raft log: copy pages of a chunk from the ancestors into the layer.
     Flatten = 0x13,
     /// Only in the Raft log: merge versions of one chunk, a row at a time.

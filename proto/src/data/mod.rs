@@ -20,7 +20,7 @@ mod reply;
 pub use buffers::{Buffer, release_idle_frames, use_frame_arena};
 pub use codec::DecodeError;
 pub use command::{
-    Command, DropVersionHeader, FlattenHeader, MarkLostHeader, MergeHeader, NOBODY_READS,
+    ColdMark, Command, DropVersionHeader, FlattenHeader, MarkLostHeader, MergeHeader, NOBODY_READS,
     ReclaimHeader, ReclaimPages, SEALED_PERMANENTLY, SealHeader,
 };
 pub use copy_up::{CopyUpHeader, CopyUpPages};

@@ -9,12 +9,12 @@ use ogee_common::id::{
     AttachEpoch, ChunkIndex, ConnectionGeneration, CopysetId, LayerId, SessionId, Term, VolumeSeq,
 };
 use ogee_proto::data::{
-    Ancestor, ChunkListHeader, ChunkListReply, ChunkPages, Command, CopyUpHeader, CopyUpPages,
-    DropVersionHeader, FlattenHeader, FollowerReadHeader, FollowerReadReply, Frame, FrameHeader,
-    FrameReader, HEADER_BYTES, HelloHeader, HelloReply, LayerHeader, MarkLostHeader, MergeHeader,
-    Opcode, OpenLayerHeader, OutFrame, PageMapHeader, PageMapReply, RaftHeader, ReadHeader,
-    ReadIndexReply, ReadReply, ReclaimHeader, ReclaimPages, Redirect, Role, SealHeader, Status,
-    StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
+    Ancestor, ChunkListHeader, ChunkListReply, ChunkPages, ColdMark, Command, CopyUpHeader,
+    CopyUpPages, DropVersionHeader, FlattenHeader, FollowerReadHeader, FollowerReadReply, Frame,
+    FrameHeader, FrameReader, HEADER_BYTES, HelloHeader, HelloReply, LayerHeader, MarkLostHeader,
+    MergeHeader, Opcode, OpenLayerHeader, OutFrame, PageMapHeader, PageMapReply, RaftHeader,
+    ReadHeader, ReadIndexReply, ReadReply, ReclaimHeader, ReclaimPages, Redirect, Role, SealHeader,
+    Status, StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
 };
 use proptest::prelude::*;
 use std::path::PathBuf;
@@ -280,6 +280,10 @@ fn all_commands() -> Vec<(&'static str, Command)> {
             }),
         ),
         ("command_seal", Command::Seal(SealHeader { layer, seq: VolumeSeq(5) })),
+        (
+            "command_mark_cold",
+            Command::MarkCold(ColdMark { cold_index: 1, next_index: 2, unix_ms: 3, pass: 4 }),
+        ),
         ("command_drop_layer", Command::DropLayers(layer..=LayerId(14))),
         (
             "command_flatten",
