@@ -44,7 +44,7 @@ pub fn checkpoint_rows(data: &[u8]) {
 pub fn manifests(data: &[u8]) {
     for message in [data.to_vec(), seal(&[], data.to_vec())] {
         if let Ok(manifest) = Manifest::decode(&message) {
-            let again = Manifest::encode(&manifest.layers, &manifest.terms);
+            let again = Manifest::encode(&manifest.layers, &manifest.terms, manifest.cold);
             assert_eq!(Manifest::decode(&again).ok(), Some(manifest));
         }
         if let Ok(request) = FetchRequest::decode(&message) {

@@ -34,7 +34,7 @@ impl CopysetStore {
                         let view = ChunkView::Version(key.version);
                         let read =
                             self.read_pages_locked(&guard, &view, id.page..id.page + 1).await?;
-                        let is_good = read.bad.is_empty() && read.sources[0].block().is_some();
+                        let is_good = read.bad.is_empty() && read.sources[0].address().is_some();
                         found = is_good.then(|| (crc32c(&read.bytes), read.bytes));
                     }
                 }

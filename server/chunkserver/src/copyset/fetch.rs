@@ -12,12 +12,15 @@ use crate::store::key::{RowKey, VersionKey};
 use crate::store::layers::{LayerInfo, LayerTable};
 use crate::store::pages::PageSet;
 use crate::store::positions::TermEnds;
-use crate::store::record::{FORMAT, FieldReader, put_varint, seal, unseal};
+use crate::store::record::{
+    FORMAT, FieldReader, put_cold_mark, put_varint, seal, take_cold_mark, unseal,
+};
 use crate::store::row::{PageState, Row, put_pages, take_pages};
 use bytes::Bytes;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
+use ogee_proto::data::ColdMark;
 
 /// Bytes of an encoded [`RowDigest`].
 const DIGEST_BYTES: usize = 20 + 1 + 8 + 1 + 4;
@@ -134,6 +137,8 @@ pub struct Manifest {
     pub layers: LayerTable,
     /// The history up to that position.
     pub terms: TermEnds,
+    /// Which pages were cold at that position.
+    pub cold: ColdMark,
 }
 
 /// Verifies a message's checksum and reads it. A failure is a fetch error, not local damage.
@@ -404,7 +409,7 @@ impl DigestsAnswer {
 impl Manifest {
     /// Encodes a manifest.
     #[must_use]
-    pub fn encode(layers: &LayerTable, terms: &TermEnds) -> Bytes {
+    pub fn encode(layers: &LayerTable, terms: &TermEnds, cold: ColdMark) -> Bytes {
         let mut out = vec![FORMAT];
         put_count(layers.iter().count(), &mut out);
         for (layer, info) in layers.iter() {
@@ -414,6 +419,9 @@ impl Manifest {
             info.merged.put(&mut out);
         }
         terms.put(&mut out);
+        if cold != ColdMark::default() {
+            put_cold_mark(cold, &mut out);
+        }
         seal(&[], out).into()
     }
 
@@ -428,7 +436,7 @@ impl Manifest {
                 info.merged = MergedSeqs::take(f, spans)?;
                 layers.restore(layer, info);
             }
-            Ok(Self { layers, terms: TermEnds::take(f)? })
+            Ok(Self { layers, terms: TermEnds::take(f)?, cold: take_cold_mark(f)? })
         })
     }
 }

@@ -43,6 +43,7 @@ const fn column_of(command: &Command) -> Option<ChunkIndex> {
         Command::Reclaim(header) => Some(header.chunk),
         Command::MarkLost(header) => Some(header.chunk),
         Command::DropLayers(_)
+        | Command::MarkCold(_)
         | Command::MarkFilled(_)
         | Command::OpenLayer(_)
         | Command::Seal(_)
@@ -121,6 +122,7 @@ impl CopysetMachine {
             Command::Merge(header) => store.merge(guard, pos.index, header).await?,
             Command::Reclaim(header) => store.reclaim(guard, pos.index, header).await?,
             Command::MarkLost(header) => store.mark_lost(guard, pos.index, header).await?,
+            Command::MarkCold(mark) => store.state().note_cold_mark(*mark),
             Command::OpenLayer(_)
             | Command::Seal(_)
             | Command::Fence(..)
@@ -144,6 +146,7 @@ impl CopysetMachine {
             Command::OpenLayer(header) => {
                 own(header.copyset).and_then(|()| state.layers.open(header, pos.term))
             }
+            Command::MarkCold(_) => Ok(()),
             Command::MarkFilled(layer) => state.layers.mark_filled(*layer),
             Command::MarkLost(header) => state.layers.check_not_gone(header.layer),
             Command::Seal(header) => state.layers.seal(header),

@@ -30,7 +30,7 @@ use crate::store::CopysetStore;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
 use crate::store::lookup::ChunkView;
-use crate::store::page_io::{PagesRead, block_runs, blocks_of};
+use crate::store::page_io::{PagesRead, ReadLayout, block_runs};
 use crate::store::pages::PageSet;
 use crate::store::row::{PageState, Row, UNSETTLED};
 use crate::store::write::{NewPage, rows_touched};
@@ -450,7 +450,7 @@ impl CopysetStore {
             }
             let repaired = !still_bad.contains(&in_row);
             done.repaired += u32::from(repaired);
-            if !repaired && source.block().is_none() {
+            if !repaired && source.address().is_none() {
                 // Status has it, and there may be millions.
                 continue;
             }
@@ -491,7 +491,7 @@ impl CopysetStore {
         let view = ChunkView::Version(key.version);
         let sources = self.sources_of(&view, pages_of_row(key.row)).await?;
         let evict = self.process.on_pool(move |pool| {
-            for run in block_runs(blocks_of(&sources)) {
+            for run in block_runs(ReadLayout::of(&sources).blocks()) {
                 pool.files.evict(run.first, run.range.len());
             }
             Ok(())

@@ -497,7 +497,7 @@ impl CopysetStore {
     /// The state as of the last checkpoint, as a Raft snapshot.
     pub(crate) fn raft_snapshot(&self) -> RaftSnapshot {
         let state = self.state();
-        let manifest = Manifest::encode(&state.layers, &state.recovery.terms);
+        let manifest = Manifest::encode(&state.layers, &state.recovery.terms, state.recovery.cold);
         RaftSnapshot { applied: state.checkpointed.clone(), manifest }
     }
 
@@ -588,7 +588,7 @@ impl CopysetStore {
                 match read.sources[i] {
                     PageSource::Data { crc, .. } if !read.bad.contains(&i) => {
                         let block = (data.len() / PAGE) as u64;
-                        row.set(row_of(page).1, PageState::Data { crc, block });
+                        row.set(row_of(page).1, PageState::plain(crc, block));
                         data.extend_from_slice(read.page(i));
                     }
                     source => self.report_damage(&source, chunk.0, page),

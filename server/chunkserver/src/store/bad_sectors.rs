@@ -56,10 +56,10 @@ impl BadSectors {
         self.count += u64::from(self.failures.insert(block, failure).is_none() && explained == 0);
     }
 
-    /// Notes a block that did not give its page, unless its read error is noted already.
-    pub(crate) fn note_bad_page(&mut self, block: u64) {
-        if !self.failures.contains_key(&block) {
-            self.note_failure(block, Duration::ZERO);
+    /// Notes that these blocks did not give their page, unless an error of one is noted already.
+    pub(crate) fn note_bad_page(&mut self, blocks: Extent) {
+        if self.failures.range(blocks.clone()).next().is_none() {
+            self.note_failure(blocks.start, Duration::ZERO);
         }
     }
 
@@ -114,12 +114,12 @@ mod tests {
         let mut bad = BadSectors::default();
         bad.note_retry(4);
         bad.note_failure(5, SLOW);
-        bad.note_bad_page(5);
+        bad.note_bad_page(5..6);
         (0..FOLIO_BLOCKS).for_each(|block| bad.note_retry(block));
         assert_eq!((bad.count(), bad.avoids(5..6)), (1, true));
         bad.note_retry(FOLIO_BLOCKS);
         bad.note_write(5..6);
-        bad.note_bad_page(5);
+        bad.note_bad_page(5..6);
         assert_eq!(bad.count(), 3);
     }
 }

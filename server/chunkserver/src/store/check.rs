@@ -2,13 +2,15 @@
 //! its data blocks. It sees the last checkpoints, which no crash may have changed.
 
 use super::block_files::BlockFiles;
+use super::compression::{PageAddress, decompress};
 use super::error::Result;
-use super::extent::BlockSet;
+use super::extent::{BlockSet, byte_count};
 use super::index;
-use super::row::PageState;
+use super::row::{PageState, Row};
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_disk::{DataDir, MetaStore};
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// What [`check`] found. A data block has 4 KiB.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -17,13 +19,15 @@ pub struct CheckReport {
     pub used_blocks: u64,
     /// Blocks that are allocated although nothing refers to them.
     pub leaked_blocks: u64,
-    /// References to a block that another page uses too.
+    /// Pages that are stored compressed. Those of one row share blocks.
+    pub compressed_pages: u64,
+    /// References to a block that another row or another plain page uses too.
     pub doubly_used_blocks: u64,
     /// Blocks that count as free although the index refers to them.
     pub unallocated_blocks: u64,
     /// Records of the index that are damaged or missing.
     pub damaged_records: u64,
-    /// Pages whose block is unreadable or fails its checksum; 0 if the data was not read.
+    /// Pages that are unreadable, undecodable or fail their checksum; 0 if the data was not read.
     pub bad_pages: u64,
     /// Pages that the index marks as waiting for a repair. They have no block.
     pub marked_pages: u64,
@@ -57,24 +61,18 @@ pub fn check(
     let mut report = CheckReport { bitmap_is_stale: bitmap.is_none(), ..CheckReport::default() };
     let mut used = BlockSet::default();
     report.damaged_records = index::visit_rows(meta, None, |_, _, row| {
-        let mut pages = vec![];
-        for page in row.data().iter() {
-            let PageState::Data { crc, block } = row.page(page) else {
-                report.marked_pages += 1;
-                continue;
-            };
+        report.marked_pages += row.damaged().len() as u64;
+        for block in row.extents().into_iter().flatten() {
             if used.contains(block) {
                 report.doubly_used_blocks += 1;
             } else {
                 report.used_blocks += 1;
                 used.insert(block..block + 1);
             }
-            pages.push((block, crc));
         }
+        report.compressed_pages += row.compressed().len() as u64;
         if let Some(files) = &files {
-            pages.sort_unstable();
-            let runs = pages.chunk_by(|a, b| a.0 + 1 == b.0);
-            report.bad_pages += runs.map(|run| count_bad(files, run)).sum::<u64>();
+            report.bad_pages += count_bad_pages(files, row);
         }
         progress(report.used_blocks, total);
     })?;
@@ -98,14 +96,26 @@ pub fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<()> {
     index::rebuild_bitmap(meta).map(drop)
 }
 
-/// Reads consecutive blocks, each given with its checksum, and counts those that fail.
-fn count_bad(files: &BlockFiles, run: &[(u64, u32)]) -> u64 {
-    let mut bytes = vec![0; run.len() * PAGE];
-    if files.locate(run[0].0).is_ok_and(|(file, at)| file.read_at(&mut bytes, at).is_ok()) {
-        let pages = bytes.chunks(PAGE).zip(run);
-        return pages.filter(|(page, (_, crc))| crc32c(page) != *crc).count() as u64;
+/// Reads the pages of a row, and counts those that fail.
+fn count_bad_pages(files: &BlockFiles, row: &Row) -> u64 {
+    let mut blocks: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
+    for extent in row.extents() {
+        let mut bytes = vec![0; byte_count(&extent)];
+        if files.locate(extent.start).is_ok_and(|(file, at)| file.read_at(&mut bytes, at).is_ok()) {
+            blocks.extend(extent.zip(bytes.chunks(PAGE).map(Vec::from)));
+        } else {
+            // One unreadable sector fails the whole read. So does a run that continues in the next file.
+            blocks.extend(extent.filter_map(|it| Some((it, files.read_direct(it)?.to_vec()))));
+        }
     }
-    // One unreadable sector fails the whole read. So does a run that continues in the next file.
-    let is_bad = |block, crc| files.read_direct(block).is_none_or(|page| crc32c(&page) != crc);
-    run.iter().filter(|(block, crc)| is_bad(*block, *crc)).count() as u64
+    let checksum = |address: PageAddress| {
+        let stored: Option<Vec<_>> =
+            address.blocks().map(|it| Some(&blocks.get(&it)?[..])).collect();
+        let stored = stored?.concat();
+        let Some(frame) = address.frame() else { return Some(crc32c(&stored)) };
+        let mut page = [0; PAGE];
+        decompress(&stored[frame.range_in_blocks()], &mut page).then(|| crc32c(&page))
+    };
+    let is_bad = |page: &u32| matches!(row.page(*page), PageState::Data { crc, address } if checksum(address) != Some(crc));
+    row.mapped().iter().filter(is_bad).count() as u64
 }

@@ -173,7 +173,7 @@ impl CopysetStore {
                 // An unsettled page may really be absent, and then the source's block is right.
                 let kept = unsettled.intersection(old.mapped());
                 let moved = old.held().minus(held).union(kept);
-                for block in held.minus(kept).iter().filter_map(|page| old.page(page).block()) {
+                for block in old.blocks_only_of(held.minus(kept)) {
                     state.release(block..block + 1);
                 }
                 if is_new && !moved.is_empty() {

@@ -262,10 +262,11 @@ pub(crate) fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<BlockSet> {
             // The rescue at the next start finds its rows, so their blocks must not be reused.
             return Err(ChunkStoreError::Record { what: "version record" });
         };
-        let mut record = VersionRecord { blocks: 0, ..stored };
+        let mut record = VersionRecord { blocks: 0, saved_blocks: 0, ..stored };
         for (key, row) in read_version(meta, copyset, version, stored.rows)? {
             if let Some(row) = row {
                 blocks.extend(row.extents());
+                record.saved_blocks += row.saved_blocks();
                 record.blocks += u16::try_from(row.mapped().len()).expect("a row has 256 pages");
             } else {
                 let form = RowForm::Whole { replaces_patch: true };

@@ -3,6 +3,7 @@
 //! A read at seq s uses the layer's newest version up to s that holds the page, as data or zero. If
 //! there is none, it tries the parent `(layer', s')` and so on up the chain, then returns zeros.
 
+use super::compression::PageAddress;
 use super::key::{ChunkKey, VersionKey};
 use super::pages::PageSet;
 use super::row::{PageState, Row};
@@ -23,8 +24,8 @@ pub enum PageSource {
         version: VersionKey,
         /// CRC32C of the page.
         crc: u32,
-        /// The data block that holds it.
-        block: u64,
+        /// Where it is stored.
+        address: PageAddress,
     },
     /// A version holds it, but this replica has lost its data.
     Damaged {
@@ -42,9 +43,14 @@ impl PageSource {
         }
     }
 
-    /// The data block of the page, if it has one.
-    pub const fn block(&self) -> Option<u64> {
-        if let Self::Data { block, .. } = self { Some(*block) } else { None }
+    /// Where the page is stored, if it has data.
+    pub const fn address(&self) -> Option<PageAddress> {
+        if let Self::Data { address, .. } = self { Some(*address) } else { None }
+    }
+
+    /// The data block of the page, if it has data that is not compressed.
+    pub fn plain_block(&self) -> Option<u64> {
+        self.address()?.plain_block()
     }
 
     /// Whether the page reads as zeros.
@@ -95,7 +101,7 @@ pub fn resolve(
         out[(page - first) as usize] = match row.page(page) {
             _ if row.unsettled().contains(page) => PageSource::Damaged { version },
             PageState::Zero => PageSource::Zero,
-            PageState::Data { crc, block } => PageSource::Data { version, crc, block },
+            PageState::Data { crc, address } => PageSource::Data { version, crc, address },
             PageState::Damaged => PageSource::Damaged { version },
             PageState::Absent => PageSource::Absent,
         };
@@ -139,7 +145,7 @@ mod tests {
                 let mut row = Row::default();
                 for op in ops {
                     match *op {
-                        PageOp::Data(p, crc) => { row.set(p, PageState::Data { crc, block: 7 }); oracle[i][p as usize] = Some(PageSource::Data { version: key(i), crc, block: 7 }); }
+                        PageOp::Data(p, crc) => { row.set(p, PageState::Data { crc, address: PageAddress::Plain(7) }); oracle[i][p as usize] = Some(PageSource::Data { version: key(i), crc, address: PageAddress::Plain(7) }); }
                         PageOp::Zero(p) => { row.set(p, PageState::Zero); oracle[i][p as usize] = Some(PageSource::Zero); }
                         PageOp::Damage(p) => { row.set(p, PageState::Damaged); oracle[i][p as usize] = Some(PageSource::Damaged { version: key(i) }); }
                     }

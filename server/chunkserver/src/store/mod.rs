@@ -16,7 +16,8 @@
 //! | `lookup`, `page_io`, `running_reads` | which version a page is read from; verified reads |
 //! | `write` | the effects of writes, zeros and copy-ups |
 //! | `compaction` | merges, reclaims, flattens: they change no read |
-//! | `cleaner` | empties slabs, and orders what is read in sequence |
+//! | `cleaner` | empties slabs, orders what is read in sequence, and compresses cold pages |
+//! | `compression` | the addresses, codec and layout of compressed pages |
 //! | `unfilled` | pages of a restore or import that a salvage finds missing |
 //! | `wal_bypass`, `reservations` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making changes durable, and freeing blocks |
@@ -37,6 +38,7 @@ pub mod check;
 pub(crate) mod checkpoint;
 mod cleaner;
 pub mod compaction;
+pub mod compression;
 pub(crate) mod copyset_store;
 mod deletion;
 pub mod delta;
@@ -75,6 +77,7 @@ pub use block_files::{BLOCKS_FOLDER, block_location};
 pub use block_pool::{BlockRequest, BlockUsage, Priority};
 pub use cleaner::CleanerStep;
 pub use compaction::{BASE_SEQ, FlattenOrder};
+pub use compression::PageAddress;
 pub use copyset_store::{CopysetStore, ReplicaFault};
 pub use error::{ChunkStoreError, ChunkStoreErrorKind};
 pub use key::{ChunkKey, RowKey, VersionKey};

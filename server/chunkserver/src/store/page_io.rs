@@ -5,6 +5,7 @@
 //! listed in [`PagesRead::bad`], and their bytes are wiped.
 
 use super::block_files::FILE_BLOCKS;
+use super::compression::{PageAddress, decompress};
 use super::copyset_store::{CopysetStore, RowReader, WriteGuard};
 use super::error::{ChunkStoreError, Result};
 use super::extent::Extent;
@@ -23,6 +24,9 @@ use std::sync::Arc;
 
 /// Attempts before a read takes the write lock, which makes all writes wait for the device.
 const UNLOCKED_ATTEMPTS: usize = 2;
+
+/// More compressed pages than this are decompressed on another thread. Each takes about 7 µs.
+const INLINE_FRAMES_MAX: usize = 8;
 
 /// Pages as they were at one moment.
 #[derive(Debug)]
@@ -65,9 +69,54 @@ pub(crate) fn block_runs(blocks: impl Iterator<Item = (usize, u64)>) -> SmallVec
     runs
 }
 
-/// The block of each source that has one, with the source's index.
-pub(crate) fn blocks_of(sources: &[PageSource]) -> impl Iterator<Item = (usize, u64)> {
-    sources.iter().enumerate().filter_map(|(i, source)| Some((i, source.block()?)))
+/// The block of each source that is a plain page, with the source's index.
+pub(crate) fn plain_blocks(sources: &[PageSource]) -> impl Iterator<Item = (usize, u64)> {
+    sources.iter().enumerate().filter_map(|(i, source)| Some((i, source.plain_block()?)))
+}
+
+/// Where the blocks of a read go in its buffer. A plain page is read into its own place. The blocks
+/// of compressed pages are read into further places behind the last page.
+pub(crate) struct ReadLayout<'a> {
+    sources: &'a [PageSource],
+    further_blocks: Vec<u64>,
+    /// The index of each compressed page, and the bytes of its frame in the buffer.
+    frames: Vec<(usize, Range<usize>)>,
+}
+
+impl<'a> ReadLayout<'a> {
+    pub(crate) fn of(sources: &'a [PageSource]) -> Self {
+        let mut further_blocks: Vec<u64> = vec![];
+        let mut frames = vec![];
+        for (i, source) in sources.iter().enumerate() {
+            let Some(frame) = source.address().and_then(PageAddress::frame) else { continue };
+            // A frame usually begins in the block in which the previous one has ended.
+            further_blocks.pop_if(|last| *last == frame.blocks().start);
+            let at = (sources.len() + further_blocks.len()) * PAGE;
+            further_blocks.extend(frame.blocks());
+            let Range { start, end } = frame.range_in_blocks();
+            frames.push((i, at + start..at + end));
+        }
+        Self { sources, further_blocks, frames }
+    }
+
+    /// Each block to read, with the index of its place.
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = (usize, u64)> {
+        let further = (self.sources.len()..).zip(self.further_blocks.iter().copied());
+        plain_blocks(self.sources).chain(further)
+    }
+}
+
+/// Decompresses frames into the places of their pages. `unread` lists the places that could not be
+/// read, and gains the pages that could not be decompressed.
+fn decompress_all(bytes: &mut [u8], frames: &[(usize, Range<usize>)], unread: &mut Vec<usize>) {
+    for (i, frame) in frames {
+        let is_read =
+            !(frame.start / PAGE..frame.end.div_ceil(PAGE)).any(|at| unread.contains(&at));
+        let (pages, rest) = bytes.split_at_mut(frame.start);
+        if !is_read || !decompress(&rest[..frame.len()], &mut pages[i * PAGE..][..PAGE]) {
+            unread.push(*i);
+        }
+    }
 }
 
 impl CopysetStore {
@@ -111,7 +160,7 @@ impl CopysetStore {
             let planned = self.with_loaded_rows(|rows| {
                 let mut sources = Self::plan(rows, view, pages.clone());
                 sources.retain(is_wanted);
-                let runs = block_runs(blocks_of(&sources));
+                let runs = block_runs(ReadLayout::of(&sources).blocks());
                 (sources, self.reads.begin(runs.iter().map(BlockRun::extent)))
             });
             let (sources, running) = planned.await?;
@@ -131,8 +180,8 @@ impl CopysetStore {
         pages: Range<u32>,
     ) -> Result<PagesRead> {
         let read = self.fill(self.sources_of(view, pages).await?).await?;
-        for block in read.bad.iter().filter_map(|i| read.sources[*i].block()) {
-            self.process.pool.files.bad_sectors.lock().note_bad_page(block);
+        for address in read.bad.iter().filter_map(|i| read.sources[*i].address()) {
+            self.process.pool.files.bad_sectors.lock().note_bad_page(address.blocks());
         }
         // An entry gives up a bad page permanently, and a read may fail only once.
         if read.bad.is_empty() { Ok(read) } else { self.fill(read.sources).await }
@@ -211,16 +260,17 @@ impl CopysetStore {
         route: impl FnOnce(&[Part]) -> ReadRoute,
     ) -> Result<PagesRead> {
         let pool = &self.process.pool;
-        // It holds old data. Each page is zeroed here, or read in full, or wiped as bad.
-        let mut bytes = Buffer::take(sources.len() * PAGE);
+        let layout = ReadLayout::of(&sources);
+        // It holds old data. Each page is zeroed here, or filled completely, or wiped as bad.
+        let mut bytes = Buffer::take((sources.len() + layout.further_blocks.len()) * PAGE);
         for (page, source) in bytes.chunks_exact_mut(PAGE).zip(&sources) {
-            if source.block().is_none() {
+            if source.address().is_none() {
                 page.fill(0);
             }
         }
         let runs = {
             let buffer = pool.buffer();
-            block_runs(blocks_of(&sources).filter(|(i, block)| {
+            block_runs(layout.blocks().filter(|(i, block)| {
                 let Some(page) = buffer.get(*block) else { return true };
                 bytes[i * PAGE..][..PAGE].copy_from_slice(page);
                 false
@@ -270,16 +320,27 @@ impl CopysetStore {
         // checksum.
         let mut unread = vec![];
         for range in singly {
-            let pages = range.start / PAGE..range.end / PAGE;
-            unread.extend(Box::pin(self.read_singly(&sources, pages, &mut bytes)).await?);
+            let blocks = layout.blocks().filter(|(i, _)| range.contains(&(i * PAGE))).collect();
+            unread.extend(Box::pin(self.read_singly(blocks, &mut bytes)).await?);
         }
+        let frames = layout.frames;
+        if frames.len() <= INLINE_FRAMES_MAX {
+            decompress_all(&mut bytes, &frames, &mut unread);
+        } else {
+            let work = self.process.on_pool(move |_| {
+                decompress_all(&mut bytes, &frames, &mut unread);
+                Ok((bytes, unread))
+            });
+            (bytes, unread) = Box::pin(work).await?;
+        }
+        let pages = &bytes[..sources.len() * PAGE];
         let crcs = sources.iter().map(|source| match source {
             PageSource::Data { crc, .. } => *crc,
             _ => ZERO_PAGE_CRC,
         });
         // Mostly holes are cheaper to skip than to verify.
-        let is_dense = 2 * blocks_of(&sources).count() > sources.len();
-        let all_match = is_dense && is_undamaged(0, &bytes, crcs);
+        let is_dense = 2 * sources.iter().filter_map(PageSource::address).count() > sources.len();
+        let all_match = is_dense && is_undamaged(0, pages, crcs);
         let is_bad = |i: &usize| match sources[*i] {
             PageSource::Data { crc, .. } => {
                 unread.contains(i) || (!all_match && crc32c(&bytes[i * PAGE..][..PAGE]) != crc)
@@ -289,18 +350,15 @@ impl CopysetStore {
         };
         let bad: Vec<usize> = (0..sources.len()).filter(is_bad).collect();
         bad.iter().for_each(|i| bytes[i * PAGE..][..PAGE].fill(0));
-        Ok(PagesRead { sources, bytes: bytes.freeze(), bad })
+        let mut bytes = bytes.freeze();
+        bytes.truncate(sources.len() * PAGE);
+        Ok(PagesRead { sources, bytes, bad })
     }
 
-    /// Reads the pages of a failed read one by one into `bytes`, and returns those that fail again.
+    /// Reads the blocks of a failed read one by one into their places, and returns the places that fail.
     /// One bad sector fails all reads of its folio in the page cache, so these are direct reads.
-    async fn read_singly(
-        &self,
-        sources: &[PageSource],
-        pages: Range<usize>,
-        bytes: &mut [u8],
-    ) -> Result<Vec<usize>> {
-        let blocks: Vec<_> = blocks_of(sources).filter(|(i, _)| pages.contains(i)).collect();
+    async fn read_singly(&self, blocks: Vec<(usize, u64)>, bytes: &mut [u8]) -> Result<Vec<usize>> {
+        let first = blocks.first().map(|(_, block)| *block);
         let read = self.process.on_pool(move |pool| {
             Ok(blocks.iter().map(|(i, block)| (*i, pool.files.read_direct(*block))).collect())
         });
@@ -312,7 +370,7 @@ impl CopysetStore {
                 None => lost.push(i),
             }
         }
-        if let Some(block) = sources[pages.start].block().filter(|_| lost.is_empty()) {
+        if let Some(block) = first.filter(|_| lost.is_empty()) {
             self.process.pool.files.bad_sectors.lock().note_retry(block);
         }
         Ok(lost)

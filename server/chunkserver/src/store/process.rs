@@ -58,6 +58,14 @@ pub struct StoreCounters {
     pub evacuated_pages: AtomicU64,
     /// Pages that it moved because they are read in sequence.
     pub ordered_pages: AtomicU64,
+    /// Pages that it compressed, or packed again.
+    pub compressed_pages: AtomicU64,
+    /// Pages that it read in order to compress them, and left as they were.
+    pub incompressible_pages: AtomicU64,
+    /// The bytes of all pages at the last count, as if none were compressed.
+    pub logical_bytes: AtomicU64,
+    /// How much less they took then.
+    pub saved_bytes: AtomicU64,
     /// Rows in which it looked for the owners of blocks.
     pub searched_rows: AtomicU64,
     /// Chunks that wait to be ordered now.

@@ -9,6 +9,7 @@ use super::positions::{ColumnPositions, TermEnds};
 use bytes::Bytes;
 use ogee_common::checksum::{crc32c, crc32c_append};
 use ogee_common::id::Term;
+use ogee_proto::data::ColdMark;
 use ogee_raft::api::{Applied, LogPos};
 
 /// Format version of every record of this build.
@@ -162,6 +163,10 @@ pub struct RecoveryRecord {
     pub ahead: ColumnPositions,
     /// Where the recent terms of the applied log end.
     pub terms: TermEnds,
+    /// Which pages may be compressed.
+    pub cold: ColdMark,
+    /// The cold index with which this replica's cleaner has last gone through all rows.
+    pub compressed_index: u64,
 }
 
 impl RecoveryRecord {
@@ -171,15 +176,39 @@ impl RecoveryRecord {
         let mut body = vec![FORMAT];
         self.ahead.put(&mut body);
         self.terms.put(&mut body);
+        if self.cold != ColdMark::default() || self.compressed_index > 0 {
+            put_cold_mark(self.cold, &mut body);
+            put_varint(self.compressed_index, &mut body);
+        }
         seal(key, body)
     }
 
     /// Decodes the record of [`super::key::KIND_RECOVERY`].
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("recovery record", key, record, |fields| {
-            Ok(Self { ahead: ColumnPositions::take(fields)?, terms: TermEnds::take(fields)? })
+            let (ahead, terms) = (ColumnPositions::take(fields)?, TermEnds::take(fields)?);
+            let cold = take_cold_mark(fields)?;
+            let compressed_index = if fields.rest().is_empty() { 0 } else { fields.varint()? };
+            Ok(Self { ahead, terms, cold, compressed_index })
         })
     }
+}
+
+pub(crate) fn put_cold_mark(mark: ColdMark, out: &mut Vec<u8>) {
+    mark.fields().into_iter().for_each(|field| put_varint(field, out));
+}
+
+/// A record ends before the mark if its copyset has never had one.
+pub(crate) fn take_cold_mark(fields: &mut FieldReader<'_>) -> Result<ColdMark> {
+    if fields.rest().is_empty() {
+        return Ok(ColdMark::default());
+    }
+    Ok(ColdMark {
+        cold_index: fields.varint()?,
+        next_index: fields.varint()?,
+        unix_ms: fields.varint()?,
+        pass: fields.varint()?,
+    })
 }
 
 /// Summary of a chunk version. Its rows are stored separately.
@@ -191,8 +220,10 @@ pub struct VersionRecord {
     pub last_index: u64,
     /// A row awaited repair when the record was stored. The next process queues the rows again.
     pub needs_repair: bool,
-    /// Pages with a data block.
+    /// Pages with stored data, whether plain or compressed.
     pub blocks: u16,
+    /// How many blocks fewer they take because of compression.
+    pub saved_blocks: i16,
 }
 
 impl VersionRecord {
@@ -203,6 +234,9 @@ impl VersionRecord {
         body.extend_from_slice(&self.rows.to_le_bytes());
         body.extend_from_slice(&self.blocks.to_le_bytes());
         body.extend_from_slice(&self.last_index.to_le_bytes());
+        if self.saved_blocks != 0 {
+            body.extend_from_slice(&self.saved_blocks.to_le_bytes());
+        }
         seal(key, body)
     }
 
@@ -212,7 +246,10 @@ impl VersionRecord {
             let needs_repair = fields.u8()? == 1;
             let rows = fields.u16()?;
             let blocks = fields.u16()?;
-            Ok(Self { rows, last_index: fields.u64()?, needs_repair, blocks })
+            let last_index = fields.u64()?;
+            let saved_blocks =
+                if fields.rest().is_empty() { 0 } else { fields.u16()?.cast_signed() };
+            Ok(Self { rows, last_index, needs_repair, blocks, saved_blocks })
         })
     }
 }

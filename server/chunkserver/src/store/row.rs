@@ -12,12 +12,16 @@
 //! flatten and a repair keep it. An entry writes one version, so in a copyset **two pages with the
 //! same chunk, number and write index are equal**. A checksum cannot prove that.
 //!
+//! A cold page may be [compressed](super::compression), and then shares its blocks with other pages
+//! of the row. So a change releases the blocks that the row has lost, and not those of the page.
+//!
 //! A page of a lost row is *unsettled*: it may really be absent, zero or data. It cannot be read
 //! until another replica says which. Meanwhile it may keep a block that could turn out to be right.
 //!
 //! Invariants: only an unsettled page becomes absent, and `last_index` never falls. Addresses are
 //! private to a replica; all else is a function of the log, except for damage.
 
+use super::compression::{CompressedPages, PageAddress};
 use super::error::Result;
 use super::extent::{Extent, push_extent};
 use super::pages::PageSet;
@@ -61,7 +65,11 @@ pub struct Row {
     damaged: PageSet,
     /// One for each mapped page.
     crcs: SmallVec<[u32; 4]>,
-    /// Mapped pages whose block does not follow that of the page before.
+    /// The mapped pages that are compressed, if there are any. The others are *plain*.
+    compressed: Option<Box<CompressedPages>>,
+    /// The plain pages with a write index up to this one have turned out to be incompressible.
+    tried_index: u64,
+    /// Plain pages whose block does not follow that of the page before.
     extent_starts: PageSet,
     /// The block of each of those.
     addresses: SmallVec<[u64; 2]>,
@@ -86,17 +94,27 @@ pub enum PageState {
     Data {
         /// CRC32C of the page.
         crc: u32,
-        /// The data block that holds it.
-        block: u64,
+        /// Where it is stored.
+        address: PageAddress,
     },
     /// This replica has lost the data, and does not know its checksum.
     Damaged,
 }
 
 impl PageState {
-    /// The data block of the page, if it has one.
-    pub const fn block(self) -> Option<u64> {
-        if let Self::Data { block, .. } = self { Some(block) } else { None }
+    /// A page that fills a data block.
+    pub const fn plain(crc: u32, block: u64) -> Self {
+        Self::Data { crc, address: PageAddress::Plain(block) }
+    }
+
+    /// Where the page is stored, if it has data.
+    pub const fn address(self) -> Option<PageAddress> {
+        if let Self::Data { address, .. } = self { Some(address) } else { None }
+    }
+
+    /// The data block of the page, if it has data that is not compressed.
+    pub fn plain_block(self) -> Option<u64> {
+        self.address()?.plain_block()
     }
 }
 
@@ -120,7 +138,7 @@ impl Row {
     /// A row that the entry at `index` has filled, in the consecutive blocks from `first_block` on.
     pub fn filled(index: u64, first_block: u64, crcs: &[u32; PAGES_PER_ROW as usize]) -> Self {
         let mut row = Self { last_index: index, ..Self::default() };
-        row.write(0, PageState::Data { crc: crcs[0], block: first_block }, index);
+        row.write(0, PageState::plain(crcs[0], first_block), index);
         Self { mapped: PageSet::ALL, crcs: SmallVec::from_slice(crcs), ..row }
     }
 
@@ -147,7 +165,7 @@ impl Row {
 
     /// Gives the unsettled pages the states and write indexes that they have in `truth`, as far as
     /// that knows them. Passes each block that turns out to be outdated to `release`.
-    pub(crate) fn settle(&mut self, truth: &Self, mut release: impl FnMut(u64)) {
+    pub(crate) fn settle(&mut self, truth: &Self, release: impl FnMut(u64)) {
         let pages = self.unsettled.minus(truth.unsettled);
         let mut new = self.only(self.held().minus(pages));
         for page in pages.iter() {
@@ -159,29 +177,29 @@ impl Row {
                 };
                 new.write(page, state, write_index);
             }
-            if let (Some(block), None) = (self.block(page), new.block(page)) {
-                release(block);
-            }
         }
+        self.blocks_only_of(self.mapped.minus(new.mapped)).into_iter().for_each(release);
         *self = new;
     }
 
     /// The state of a page.
     #[must_use]
     pub fn page(&self, page: u32) -> PageState {
-        match self.block(page) {
-            Some(block) => PageState::Data { crc: self.crcs[self.mapped.rank(page)], block },
+        let frame = || self.compressed.as_ref()?.get(page).map(PageAddress::Compressed);
+        match self.block(page).map(PageAddress::Plain).or_else(frame) {
+            Some(address) => PageState::Data { crc: self.crcs[self.mapped.rank(page)], address },
             None if self.zero.contains(page) => PageState::Zero,
             None if self.damaged.contains(page) => PageState::Damaged,
             None => PageState::Absent,
         }
     }
 
+    /// The block of a plain page.
     fn block(&self, page: u32) -> Option<u64> {
-        if page >= PAGES_PER_ROW || !self.mapped.contains(page) {
+        if page >= PAGES_PER_ROW || !self.plain().contains(page) {
             return None;
         }
-        let start = self.extent_starts.last_up_to(page).expect("a mapped page lies in an extent");
+        let start = self.extent_starts.last_up_to(page).expect("a plain page lies in an extent");
         Some(self.addresses[self.extent_starts.rank(start)] + u64::from(page - start))
     }
 
@@ -223,7 +241,7 @@ impl Row {
         }
         let mut part = Self::default();
         part.copy_from(self, pages, drop);
-        part
+        Self { tried_index: self.tried_index, ..part }
     }
 
     /// A copy without checksums and addresses. Its data pages count as damaged.
@@ -248,12 +266,7 @@ impl Row {
         self.inherited_index = self.inherited_index.max(other.inherited_index);
         for page in pages.iter() {
             let Some(write_index) = other.write_index(page) else { continue };
-            let new = other.page(page);
-            if let Some(old) =
-                self.write(page, new, write_index).filter(|old| Some(*old) != new.block())
-            {
-                release(old);
-            }
+            self.write(page, other.page(page), write_index).for_each(&mut release);
         }
     }
 
@@ -272,6 +285,66 @@ impl Row {
         self.mapped
     }
 
+    /// Mapped pages that are compressed.
+    pub fn compressed(&self) -> PageSet {
+        self.compressed.as_ref().map_or(PageSet::EMPTY, |all| all.pages())
+    }
+
+    /// Mapped pages that have a block of their own.
+    pub fn plain(&self) -> PageSet {
+        self.mapped.minus(self.compressed())
+    }
+
+    /// How many blocks fewer the row takes than it has mapped pages. This is negative if the few
+    /// frames that overwrites have left touch two blocks each.
+    pub(crate) fn saved_blocks(&self) -> i16 {
+        let count = |number: usize| i16::try_from(number).expect("a row has 256 pages");
+        self.compressed
+            .as_ref()
+            .map_or(0, |all| count(all.pages().len()) - count(all.block_count()))
+    }
+
+    /// The blocks that only these pages touch.
+    pub(crate) fn blocks_only_of(&self, pages: PageSet) -> Vec<u64> {
+        let mut blocks = Vec::from_iter(pages.iter().filter_map(|page| self.block(page)));
+        if let Some(all) = &self.compressed {
+            let shared = all.blocks_of(PageSet::ALL.minus(pages));
+            let own = all.blocks_of(pages).into_iter();
+            blocks.extend(own.filter(|block| shared.binary_search(block).is_err()));
+        }
+        blocks
+    }
+
+    /// Those of `pages` whose write index lies above `index`.
+    pub(crate) fn written_after(&self, pages: PageSet, index: u64) -> PageSet {
+        let mut later = PageSet::EMPTY;
+        pages.iter().filter(|page| self.write_index(*page) > Some(index)).for_each(|page| {
+            later.insert(page);
+        });
+        later
+    }
+
+    /// The pages to compress or pack again, if that promises to free an eighth of the row's blocks.
+    pub(crate) fn worth_compressing(&self, cold_index: u64) -> PageSet {
+        let untried = self.written_after(self.plain(), self.tried_index);
+        let untried = untried.minus(self.written_after(untried, cold_index));
+        let (packed, wasted) =
+            self.compressed.as_ref().map_or((0, 0), |all| (all.block_count(), all.wasted_blocks()));
+        let gain_min = ((self.plain().len() + packed) / 8).max(1);
+        if untried.len() / 2 + wasted < gain_min {
+            PageSet::EMPTY
+        } else if 2 * wasted < gain_min {
+            untried
+        } else {
+            untried.union(self.compressed())
+        }
+    }
+
+    /// Records that the plain pages up to this write index are incompressible.
+    pub(crate) fn note_tried(&mut self, cold_index: u64) {
+        self.tried_index = self.tried_index.max(cold_index);
+    }
+
     /// Pages that read as zeros.
     pub const fn zero(&self) -> PageSet {
         self.zero
@@ -287,15 +360,17 @@ impl Row {
         !self.damaged.union(self.unsettled).is_empty()
     }
 
-    /// The data blocks, in the order of their pages.
+    /// The data blocks: those of the plain pages in their order, and then the others.
     pub fn extents(&self) -> Vec<Extent> {
         let mut extents = vec![];
-        let ends = self.extent_starts.iter().skip(1).map(|page| self.mapped.rank(page));
+        let plain = self.plain();
+        let ends = self.extent_starts.iter().skip(1).map(|page| plain.rank(page));
         let mut done = 0;
-        for (first, end) in self.addresses.iter().zip(ends.chain([self.crcs.len()])) {
+        for (first, end) in self.addresses.iter().zip(ends.chain([plain.len()])) {
             push_extent(&mut extents, *first..first + (end - done) as u64);
             done = end;
         }
+        self.compressed.iter().for_each(|all| all.push_extents(&mut extents));
         extents
     }
 
@@ -304,6 +379,7 @@ impl Row {
         // A vector that grows doubles its capacity.
         size_of::<Self>()
             + MAP_ENTRY_BYTES
+            + self.compressed.as_ref().map_or(0, |all| all.memory_bytes())
             + size_of_val(&self.crcs[..]).next_power_of_two()
             + size_of_val(&self.addresses[..]).next_power_of_two()
             + size_of_val(&self.write_indexes[..]).next_power_of_two()
@@ -326,20 +402,37 @@ impl Row {
 
     /// Like [`Row::write`], but the page keeps its write index. A new one gets the row's last
     /// index.
-    pub fn set(&mut self, page: u32, state: PageState) -> Option<u64> {
+    pub fn set(&mut self, page: u32, state: PageState) -> Extent {
         self.write(page, state, self.write_index(page).unwrap_or(self.last_index))
     }
 
-    /// Changes a page and returns the block that it had. Panics for [`PageState::Absent`].
-    pub fn write(&mut self, page: u32, state: PageState, write_index: u64) -> Option<u64> {
+    /// Changes a page, and returns the blocks that the row has lost by that; at most two. Panics for
+    /// [`PageState::Absent`].
+    pub fn write(&mut self, page: u32, state: PageState, write_index: u64) -> Extent {
         assert!(page < PAGES_PER_ROW, "a page number is relative to its row");
+        let (old, new) = (self.block(page), state.plain_block());
+        // An old page arrives from a merge, a flatten or a repair, and has not been tried.
+        if write_index <= self.tried_index
+            && new.is_some()
+            && (old.is_none() || self.write_index(page) != Some(write_index))
+        {
+            self.tried_index = write_index.saturating_sub(1);
+        }
         self.set_write_index(page, write_index);
-        let old = self.block(page);
         let before = page.checked_sub(1).and_then(|before| self.block(before));
         let after = self.block(page + 1);
-        self.set_address(page, state.block(), before);
+        self.set_address(page, new, before);
         if after.is_some() {
-            self.set_address(page + 1, after, state.block());
+            self.set_address(page + 1, after, new);
+        }
+        let mut released = old.filter(|_| old != new).map_or(0..0, |block| block..block + 1);
+        let frame = state.address().and_then(PageAddress::frame);
+        if frame.is_some() || self.compressed.is_some() {
+            let left = self.compressed.get_or_insert_default().set(page, frame);
+            self.compressed.take_if(|all| all.pages().is_empty());
+            if !left.is_empty() {
+                released = left;
+            }
         }
         let crc = if let PageState::Data { crc, .. } = state { Some(crc) } else { None };
         set_value(&mut self.mapped, &mut self.crcs, page, crc);
@@ -354,7 +447,7 @@ impl Row {
         if let Some(patched) = &mut self.patched {
             patched.insert(page);
         }
-        old
+        released
     }
 
     fn set_write_index(&mut self, page: u32, write_index: u64) {
@@ -404,6 +497,7 @@ impl Row {
 
     pub(crate) fn apply_patch(&mut self, patch: &Self) {
         self.copy_from(patch, patch.held(), drop);
+        self.tried_index = patch.tried_index;
     }
 
     /// Appends the fields that are sent to other replicas: all but the addresses.
@@ -497,10 +591,16 @@ impl Row {
             body.extend_from_slice(&address.to_le_bytes()[..ADDRESS_BYTES]);
         }
         // A row that one large write has made needs no write indexes.
-        if self.inherited_index > 0
+        let was_tried = self.tried_index > 0 || self.compressed.is_some();
+        if was_tried
+            || self.inherited_index > 0
             || self.write_indexes.iter().any(|write_index| *write_index != self.last_index)
         {
             self.put_write_indexes(&mut body);
+        }
+        if was_tried {
+            put_varint(self.tried_index, &mut body);
+            self.compressed.as_deref().unwrap_or(&CompressedPages::default()).put(&mut body);
         }
         seal(key, body)
     }
@@ -510,10 +610,6 @@ impl Row {
         unseal("metadata row", key, record, |fields| {
             let mut row = Self::take_states(fields)?;
             let starts = take_pages(fields)?;
-            // Each run of mapped pages begins with an address.
-            if !row.extent_starts.minus(starts).union(starts.minus(row.mapped)).is_empty() {
-                return Err(fields.error());
-            }
             row.extent_starts = starts;
             let address = |stored: &[u8]| {
                 let mut bytes = [0; 8];
@@ -524,6 +620,18 @@ impl Row {
             row.addresses = stored.chunks_exact(ADDRESS_BYTES).map(address).collect();
             if !fields.rest().is_empty() {
                 row.take_write_indexes(fields)?;
+            }
+            if !fields.rest().is_empty() {
+                row.tried_index = fields.varint()?;
+                let all = CompressedPages::take(fields)?;
+                row.compressed = (!all.pages().is_empty()).then(|| Box::new(all));
+            }
+            // Each run of plain pages begins with an address, and only plain pages have one.
+            if !row.plain().runs().all(|run| starts.contains(run.start))
+                || !starts.minus(row.plain()).is_empty()
+                || !row.compressed().minus(row.mapped).is_empty()
+            {
+                return Err(fields.error());
             }
             row.note_stored_whole();
             Ok(row)
@@ -577,6 +685,7 @@ pub(crate) fn take_pages(fields: &mut FieldReader<'_>) -> Result<PageSet> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::compression::Frame;
     use crate::store::{VersionKey, index};
     use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
     use ogee_disk::{Batch, Durability, MemStore, MetaStore};
@@ -586,7 +695,7 @@ mod tests {
         #[test]
         fn agrees_with_an_array_through_checkpoints(
             steps in prop::collection::vec(
-                (0u32..256, prop_oneof![3 => 1u32..8, 1 => 60u32..256], 0u32..6, any::<bool>()),
+                (0u32..256, prop_oneof![3 => 1u32..8, 1 => 60u32..256], 0u32..8, any::<bool>()),
                 1..20,
             ),
         ) {
@@ -602,21 +711,31 @@ mod tests {
                     let state = match kind {
                         0 => PageState::Zero,
                         1 => PageState::Damaged,
-                        _ => PageState::Data { crc: page * len, block },
+                        2 | 3 => {
+                            let frame = Frame::new((index << 40) + u64::from(page) * 1500, 1500);
+                            PageState::Data { crc: page, address: PageAddress::Compressed(frame.unwrap()) }
+                        }
+                        _ => PageState::plain(page * len, block),
                     };
                     let old = std::mem::replace(&mut plain[page as usize], state);
-                    prop_assert_eq!(row.write(page, state, index), old.block());
+                    let blocks = |state: &PageState| state.address().map_or(0..0, PageAddress::blocks);
+                    let is_lost = |block: &u64| !plain.iter().any(|it| blocks(it).contains(block));
+                    prop_assert!(row.write(page, state, index).eq(blocks(&old).filter(is_lost)));
                     write_indexes[page as usize] = Some(index);
                 }
                 prop_assert!((0..256).map(|page| row.write_index(page)).eq(write_indexes));
                 let newer = (0..256).filter(|page| write_indexes[*page as usize] > Some(index / 2));
                 prop_assert!(row.changed_from(index / 2 + 1).iter().eq(newer));
                 prop_assert!((0..256).map(|page| row.page(page)).eq(plain));
-                prop_assert_eq!(row.addresses.len(), row.extents().len());
+                prop_assert_eq!(row.addresses.len(), row.only(row.plain()).extents().len());
+                row.note_tried(index / 2);
                 let (mut at_once, mut by_page) = (row.clone(), row.clone());
-                let blocks = (0..256).filter_map(|p| by_page.write(p, PageState::Zero, index));
-                prop_assert!(at_once.zero_all(index).into_iter().flatten().eq(blocks));
-                prop_assert_eq!(at_once, by_page);
+                let mut singly = Vec::from_iter((0..256).flat_map(|p| by_page.write(p, PageState::Zero, index)));
+                let mut all = Vec::from_iter(at_once.zero_all(index).into_iter().flatten());
+                singly.sort_unstable();
+                all.sort_unstable();
+                prop_assert_eq!(all, singly);
+                prop_assert_eq!(at_once, Row { tried_index: 0, ..by_page });
                 if checkpoints {
                     let mut batch = Batch::new();
                     let form = row.begin_store();
@@ -635,7 +754,7 @@ mod tests {
         let mut stored_bytes = 0;
         for n in 0..2560 {
             row.changed_by(u64::from(n) * 1000);
-            row.write(n * 77 % 256, PageState::Data { crc: n, block: n.into() }, row.last_index);
+            row.write(n * 77 % 256, PageState::plain(n, n.into()), row.last_index);
             stored_bytes += match row.begin_store() {
                 RowForm::Patch => row.patch().encode(&[]).len(),
                 RowForm::Whole { .. } => row.encode(&[]).len(),

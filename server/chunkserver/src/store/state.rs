@@ -24,6 +24,7 @@ use super::row::Row;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::ROWS_PER_CHUNK;
+use ogee_proto::data::ColdMark;
 use ogee_raft::api::{Applied, LogPos};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -319,6 +320,7 @@ impl CopysetState {
         let mut row = self.take_dirty_row(key).unwrap_or_else(clean);
         let mapped = row.mapped();
         let held = row.held();
+        let saved_blocks = row.saved_blocks();
         let with_bad_pages = self.bad_pages.has(key).then(|| Arc::clone(&row));
         change(Arc::make_mut(&mut row));
         if let Some(before) = with_bad_pages {
@@ -339,6 +341,7 @@ impl CopysetState {
         let blocks = (usize::from(record.blocks) + row.mapped().len()).saturating_sub(mapped.len());
         // The blocks of lost rows count too, until the bitmap is rebuilt.
         record.blocks = u16::try_from(blocks).unwrap_or(u16::MAX);
+        record.saved_blocks = record.saved_blocks.saturating_add(row.saved_blocks() - saved_blocks);
         if row.mapped() != mapped || row.held() != held {
             version.reshaped = now;
         }
@@ -456,6 +459,12 @@ impl CopysetState {
     pub(crate) fn note_installed(&mut self, columns: &Columns, pos: LogPos) {
         self.recovery.ahead.raise(columns, pos);
         self.removals_known_after = self.removals_known_after.max(pos.index);
+    }
+
+    /// Takes over a cold mark. Its index never falls, because pages below it may be compressed.
+    pub(crate) fn note_cold_mark(&mut self, mark: ColdMark) {
+        let cold_index = mark.cold_index.max(self.recovery.cold.cold_index);
+        self.recovery.cold = ColdMark { cold_index, ..mark };
     }
 
     /// Moves the applied position.

@@ -323,8 +323,8 @@ impl CopysetStore {
                 .filter(|row| row.write_index(page) == Some(wanted.write_index))
                 .map(|row| row.page(page))
             {
-                Some(PageState::Data { crc, block }) => {
-                    Ok(PageSource::Data { version, crc, block })
+                Some(PageState::Data { crc, address }) => {
+                    Ok(PageSource::Data { version, crc, address })
                 }
                 Some(PageState::Damaged) => Ok(PageSource::Damaged { version }),
                 _ => Err(ENDED),

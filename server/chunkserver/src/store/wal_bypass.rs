@@ -7,6 +7,7 @@
 //! free blocks the whole entry goes into the log.
 
 use super::block_pool::BlockPool;
+use super::compression::PageAddress;
 use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::{ChunkStoreError, Result};
 use super::extent::{Extent, byte_count};
@@ -269,7 +270,7 @@ impl CopysetStore {
         let at = &shadow.header.at;
         let target = Self::target(at);
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
-        let states = shadow.pages().map(|(crc, block)| PageState::Data { crc, block });
+        let states = shadow.pages().map(|(crc, block)| PageState::plain(crc, block));
         let pages: Vec<_> = pages_of(at).zip(states).collect();
         self.reservations.lock().note_applied(Arc::clone(shadow));
         let mut state = self.state();
@@ -293,7 +294,11 @@ impl CopysetStore {
         let version = Self::target(&shadow.header.at);
         let is_reserved = || self.reservations.lock().get(shadow.pos).as_deref() == Some(shadow);
         if is_reserved() {
-            let source = |(crc, block)| PageSource::Data { version, crc, block };
+            let source = |(crc, block)| PageSource::Data {
+                version,
+                crc,
+                address: PageAddress::Plain(block),
+            };
             let sources = shadow.pages().map(source).collect();
             let read = self.fill(sources).await?;
             if is_reserved() {

@@ -200,7 +200,7 @@ impl CopysetStore {
         count(&self.process.counters.corrupt_pages);
         let copyset = self.id.0;
         // A damaged page was logged when it was found, and there may be millions.
-        if source.block().is_some() {
+        if source.address().is_some() {
             tracing::error!(
                 copyset,
                 chunk,
@@ -276,13 +276,15 @@ impl CopysetStore {
         let (Some(first), Some(last)) = (pages.first(), pages.last()) else { return Ok(()) };
         let loaded = self.rows_to_change(target, first.0..last.0 + 1).await?;
         let needed = pages.iter().filter(|(_, new)| matches!(new, NewPage::Data { .. })).count();
-        let mut replaced = 0;
+        // The block of a compressed page may stay in use, so only plain pages pay for new blocks.
+        let (mut replaced, mut paid) = (0, 0);
         for (row, in_row) in by_row(pages) {
             let old = self.loaded_row(&loaded, target.row(row));
-            let mapped = old.map_or(PageSet::EMPTY, |row| row.mapped());
+            let (mapped, plain) = old.map(|row| (row.mapped(), row.plain())).unwrap_or_default();
             replaced += in_row.iter().filter(|(page, _)| mapped.contains(row_of(*page).1)).count();
+            paid += in_row.iter().filter(|(page, _)| plain.contains(row_of(*page).1)).count();
         }
-        let priority = if needed > replaced { Priority::Growth } else { Priority::Overwrite };
+        let priority = if needed > paid { Priority::Growth } else { Priority::Overwrite };
         let pool = &self.process.pool;
         let fresh = pool.allocate(BlockRequest { blocks: needed as u64, priority })?;
         let states: SmallVec<[_; 4]> = {
@@ -292,7 +294,7 @@ impl CopysetStore {
                 NewPage::Data { crc, bytes } => {
                     let block = blocks.next().expect("one for each page");
                     buffer.put(block, bytes);
-                    PageState::Data { crc, block }
+                    PageState::plain(crc, block)
                 }
                 NewPage::Zero => PageState::Zero,
                 NewPage::Damaged => PageState::Damaged,
@@ -379,8 +381,8 @@ impl CopysetStore {
                     let page = row_of(*page).1;
                     let write_index =
                         if index == 0 { row.write_index(page).unwrap_or(0) } else { index };
-                    old_blocks
-                        .extend(row.write(page, *new, write_index).map(|block| block..block + 1));
+                    let lost = row.write(page, *new, write_index);
+                    old_blocks.extend(Some(lost).filter(|blocks| !blocks.is_empty()));
                 }
             });
             state.record_digest(key, index);
@@ -393,14 +395,14 @@ impl CopysetStore {
         self.recount(state);
     }
 
-    /// Whether a Write would take more space because the target version lacks data for some page.
-    /// If so, do not propose it. This may block on a metadata read, so call it only when
+    /// Whether a Write would take more space, because some page is cold or has no data in the target
+    /// version. If so, do not propose it. This may block on a metadata read, so call it only when
     /// [`CopysetStore::space_state`] forbids allocating.
     #[must_use]
     pub fn needs_space(&self, at: &LayerHeader) -> bool {
         let target = Self::target(at);
         rows_touched(at).any(|row| {
-            !pages_in_row(at, row).minus(self.pages_with_data(target.row(row))).is_empty()
+            !pages_in_row(at, row).minus(self.overwritable_pages(target.row(row))).is_empty()
         })
     }
 
@@ -413,15 +415,19 @@ impl CopysetStore {
         self.state().versions(Self::target(at).at).len() >= VERSIONS_MAX
     }
 
-    /// The pages of a row that have a data block. This may block on a metadata read.
-    fn pages_with_data(&self, key: RowKey) -> PageSet {
+    /// The pages of a row whose overwrite frees a block on every replica. A cold page does not count
+    /// even if it is still plain here, because another replica may have compressed it. This may block
+    /// on a metadata read.
+    fn overwritable_pages(&self, key: RowKey) -> PageSet {
+        let cold_index = self.cold_mark().cold_index;
+        let recent = |row: &Row| row.written_after(row.plain(), cold_index);
         let known = self.known_row(&self.state(), &LoadedRows::new(), key);
         match known {
             RowLookup::Absent => PageSet::EMPTY,
-            RowLookup::Row(row) => row.mapped(),
+            RowLookup::Row(row) => recent(&row),
             // Treat an unreadable row as empty. The next user of the row reports the error.
             RowLookup::Unknown => match self.read_row(key) {
-                Ok(Some(row)) => row.mapped(),
+                Ok(Some(row)) => recent(&row),
                 _ => PageSet::EMPTY,
             },
         }
