@@ -10,16 +10,18 @@
 //!   install may break anywhere. The log or any other sender continues from there.
 //! - A page keeps its block unless a later entry has replaced or deleted it. That the sender
 //!   cannot read its own copy is no reason to give up ours.
+//! - Cold pages are compressed before they are stored, so a copy needs no more room than its source.
 //! - Rate limits apply only to pages from before the copy began, so guests cannot outrun it.
 
 use super::fetch::{DeltaPart, FetchRequest, Manifest, PagesAnswer, decode_weight};
 use super::fetch_pace::FetchPace;
 use crate::store::CopysetStore;
 use crate::store::block_pool::{Allocation, BlockRequest, Priority};
+use crate::store::compression::{self, PageAddress};
 use crate::store::copyset_store::LoadedRows;
 use crate::store::delta::{Delta, DeltaRequest, PageId};
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
-use crate::store::extent::BlockSet;
+use crate::store::extent::{BlockSet, Extent};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row};
 use crate::store::positions::{ALL_COLUMNS, Columns};
 use crate::store::row::{PageState, Row, UNSETTLED, is_written};
@@ -30,7 +32,7 @@ use ogee_common::sim::{self, InjectedBug};
 use ogee_common::{clock, failpoint};
 use ogee_raft::api::{Applied, LogPos, RaftSnapshot, SnapshotSource, StateMachineError};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -80,7 +82,8 @@ pub(crate) async fn install(
     }
     let began_index = store.progress.lock().begin(target.index);
     let pace = Mutex::new(FetchPace::new(store.process().tuning.fetch_pages));
-    let copied = Install { store, source, target, began_index, pace }.copy_all().await;
+    let cold_index = manifest.cold.cold_index;
+    let copied = Install { store, source, target, began_index, cold_index, pace }.copy_all().await;
     store.progress.lock().end();
     copied?;
     store.finish_install(&snapshot.applied, manifest).await;
@@ -94,6 +97,8 @@ struct Install<'a, S> {
     target: LogPos,
     /// Pages with a later write index are new writes.
     began_index: u64,
+    /// Pages up to this write index are stored compressed.
+    cold_index: u64,
     pace: Mutex<FetchPace>,
 }
 
@@ -123,6 +128,78 @@ struct Draft {
     donated: BlockSet,
     /// The pages that we lack.
     wanted: Vec<PageId>,
+}
+
+/// A page that has arrived, with its checksum.
+type FetchedPage = (PageId, u32, Bytes);
+
+/// Puts the fetched pages of a delta into the blocks that were taken for them, one for each page.
+struct Filling<'a> {
+    store: &'a CopysetStore,
+    delta: &'a mut Delta,
+    unused: VecDeque<Extent>,
+    /// The cold pages of one row, which wait for the rest of that row so that they pack tightly.
+    cold: Vec<FetchedPage>,
+}
+
+impl Filling<'_> {
+    fn set(&mut self, id: PageId, state: PageState) {
+        let (key, page) = id.in_row();
+        self.delta.rows.get_mut(&key).expect("the delta names it").set(page, state);
+    }
+
+    /// Stores whole blocks at the start of the first unused extent, which must be long enough.
+    fn put_blocks(&mut self, content: &[u8]) {
+        let mut buffer = self.store.process().pool.buffer();
+        for bytes in content.chunks(PAGE) {
+            buffer.put(self.unused[0].next().expect("the extent is long enough"), bytes);
+        }
+        if self.unused[0].is_empty() {
+            self.unused.pop_front();
+        }
+    }
+
+    fn put_plain(&mut self, (id, crc, bytes): &FetchedPage) {
+        self.set(*id, PageState::plain(*crc, self.unused[0].start));
+        self.put_blocks(bytes);
+    }
+
+    async fn put_cold(&mut self, page: FetchedPage) -> Result<()> {
+        if self.cold.last().is_some_and(|(last, ..)| last.in_row().0 != page.0.in_row().0) {
+            self.finish_row().await?;
+        }
+        self.cold.push(page);
+        Ok(())
+    }
+
+    async fn finish_row(&mut self) -> Result<()> {
+        let pages = std::mem::take(&mut self.cold);
+        if pages.is_empty() {
+            return Ok(());
+        }
+        let compress = self.store.process().on_pool(move |_| {
+            Ok(Vec::from_iter(pages.into_iter().map(|page| (compression::compress(&page.2), page))))
+        });
+        let (mut shrunk, mut frames) = (vec![], vec![]);
+        for (frame, page) in compress.await? {
+            match frame {
+                Some(frame) => {
+                    frames.push(frame);
+                    shrunk.push(page);
+                }
+                None => self.put_plain(&page),
+            }
+        }
+        let mut placed = vec![];
+        while placed.len() < frames.len() {
+            let content = compression::pack(&frames[placed.len()..], &self.unused[0], &mut placed);
+            self.put_blocks(&content);
+        }
+        for ((id, crc, _), frame) in shrunk.into_iter().zip(placed) {
+            self.set(id, PageState::Data { crc, address: PageAddress::Compressed(frame) });
+        }
+        Ok(())
+    }
 }
 
 impl<S: SnapshotSource> Install<'_, S> {
@@ -204,7 +281,8 @@ impl<S: SnapshotSource> Install<'_, S> {
             }
             fresh => fresh?,
         };
-        let mut unused = fresh.extents().to_vec().into_iter().flatten();
+        let unused = fresh.extents().iter().filter(|it| !it.is_empty()).cloned().collect();
+        let mut filling = Filling { store, delta: &mut draft.delta, unused, cold: vec![] };
         let mut rest = &draft.wanted[..];
         while !rest.is_empty() {
             let count = match pass {
@@ -219,15 +297,17 @@ impl<S: SnapshotSource> Install<'_, S> {
             for (id, found) in pages.iter().zip(answer.pages) {
                 // Without any copy the page stays damaged, and a repair asks the other replicas.
                 let Some((crc, bytes)) = found else { continue };
-                let block = unused.next().expect("one for each wanted page");
-                process.pool.buffer().put(block, &bytes);
-                let (key, page) = id.in_row();
-                let row = draft.delta.rows.get_mut(&key).expect("the delta names it");
-                row.set(page, PageState::Data { crc, block });
+                if id.write_index <= self.cold_index {
+                    filling.put_cold((*id, crc, bytes)).await?;
+                } else {
+                    filling.put_plain(&(*id, crc, bytes));
+                }
             }
             store.limit_buffer().await?;
         }
-        store.apply_draft(draft, &columns, fresh, unused.collect()).await?;
+        filling.finish_row().await?;
+        let unused = filling.unused.into_iter().flatten().collect();
+        store.apply_draft(draft, &columns, fresh, unused).await?;
         if store.checkpoint_due() {
             store.checkpoint().await?;
         }
@@ -385,6 +465,8 @@ impl CopysetStore {
         for (key, row) in &mut delta.rows {
             let holders: Vec<_> =
                 holders(*key).filter_map(|key| ours.get_key_value(&key)).collect();
+            // Compressed pages of this row may share a block, but no other row may get it too.
+            let mut gained = vec![];
             for page in row.damaged().iter() {
                 let write_index = row.write_index(page).expect("it is held");
                 // If the sender has lost the row, our newest copy may still turn out to be right.
@@ -392,11 +474,12 @@ impl CopysetStore {
                 let kept = holders.iter().find_map(|(holder, old)| {
                     let own = old.write_index(page).map(|own| own & !UNSETTLED | mark);
                     let own = own.filter(|own| mark != 0 || *own == write_index)?;
-                    let block = old.page(page).block().filter(|block| !donated.contains(*block))?;
-                    Some((*holder, old.page(page), own, block))
+                    let blocks = old.page(page).address()?.blocks();
+                    let is_free = !blocks.clone().any(|block| donated.contains(block));
+                    is_free.then_some((*holder, old.page(page), own, blocks))
                 });
                 let kept = kept.filter(|_| !has_bug_of_fetching_everything());
-                let Some((holder, state, write_index, block)) = kept else {
+                let Some((holder, state, write_index, blocks)) = kept else {
                     let page = first_page(key.row) + page;
                     wanted.extend(is_written(write_index).then_some(PageId {
                         version: key.version,
@@ -408,9 +491,10 @@ impl CopysetStore {
                 row.write(page, state, write_index);
                 if holder != key {
                     donors.insert(holder.version);
-                    donated.insert(block..block + 1);
+                    gained.push(blocks);
                 }
             }
+            donated.extend(gained);
         }
         Ok(Draft { delta, removed, donors, donated, wanted })
     }
@@ -482,6 +566,7 @@ impl CopysetStore {
         let mut state = self.state();
         state.layers.replace(manifest.layers);
         state.recovery.terms = manifest.terms;
+        state.note_cold_mark(manifest.cold);
         state.applied.membership = applied.membership.clone();
         if let Some(pos) = applied.pos {
             state.note_applied(pos);

@@ -120,6 +120,14 @@ impl Metrics {
         page.counter("cleaner_evacuated_pages", meaning, get(&c.evacuated_pages))?;
         let meaning = "Pages moved because they are read in sequence";
         page.counter("cleaner_ordered_pages", meaning, get(&c.ordered_pages))?;
+        let meaning = "Cold pages that were compressed, or packed again";
+        page.counter("cleaner_compressed_pages", meaning, get(&c.compressed_pages))?;
+        let meaning = "Cold pages that were left as they are, because they do not shrink";
+        page.counter("cleaner_incompressible_pages", meaning, get(&c.incompressible_pages))?;
+        let logical = get(&c.logical_bytes);
+        page.gauge("store_data_logical_bytes", "Size of the pages before compression", logical)?;
+        let stored = logical.saturating_sub(get(&c.saved_bytes));
+        page.gauge("store_data_stored_bytes", "Size of the blocks that hold the pages", stored)?;
         let meaning = "Metadata rows searched for the owners of blocks";
         page.counter("cleaner_searched_rows", meaning, get(&c.searched_rows))?;
         let emptied = store.pool.allocator().emptied_slabs();

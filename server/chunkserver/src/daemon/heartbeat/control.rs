@@ -11,6 +11,7 @@ use crate::daemon::clients::sessions::Sessions;
 use crate::daemon::clients::tickets::Withdrawals;
 use crate::daemon::disk::identity::Identity;
 use crate::daemon::disk::monitor::DiskMonitor;
+use crate::daemon::layers::cooling;
 use crate::daemon::layers::copying::{CopyOutcome, Copying, merge_of, order_of};
 use crate::daemon::layers::space::Space;
 use crate::daemon::layers::tombstones::TombstoneMerger;
@@ -184,6 +185,9 @@ impl Control {
             if let Some(hosted) = self.copysets.get(CopysetId(order.copyset)) {
                 self.moves.follow(&self.copysets, hosted, order);
             }
+        }
+        if let Some(order) = &reply.compression {
+            cooling::follow(&self.copysets, order);
         }
         if let Some(order) = &reply.scrub {
             self.scrub.apply_order(order);

@@ -3,6 +3,7 @@
 //!
 //! Only a copyset's leader changes layers, and it does so through Raft.
 
+pub(super) mod cooling;
 pub(super) mod copying;
 pub(super) mod reclaiming;
 pub(super) mod space;

@@ -84,6 +84,11 @@ impl Space {
             match count(&dir, &copysets, &copying, &questions, &mut caches).await {
                 Ok(report) => {
                     store.pool.index_bytes.store(report.metadata_bytes, Ordering::Relaxed);
+                    let layers = report.layers.iter();
+                    let logical =
+                        layers.map(|it| it.newest_bytes + it.older_bytes + it.unread_bytes);
+                    store.counters.logical_bytes.store(logical.sum(), Ordering::Relaxed);
+                    store.counters.saved_bytes.store(report.saved_bytes, Ordering::Relaxed);
                     *self.last.lock() = Some(report);
                     step.succeed();
                 }
@@ -110,6 +115,7 @@ async fn count(
     let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
     let mut copyset_bytes = HashMap::new();
     let mut answers = SpaceAnswers::new();
+    let (mut saved_bytes, mut compressing) = (0, 0);
     let all = copysets.all();
     if ogee_common::sim::running() {
         // What a real file system allocates does not follow from the seed.
@@ -129,6 +135,11 @@ async fn count(
                     }
                     *layers.entry(layer).or_default() += space;
                 }
+                // Another replica would store the pages compressed too.
+                let saved = hosted.store.saved_bytes().await;
+                *bytes = u64::saturating_sub(*bytes, saved);
+                saved_bytes += saved;
+                compressing += u32::from(hosted.store.awaits_compression());
             }
             // A damaged replica is reported elsewhere and rebuilt. Keep counting the others.
             Err(error) => {
@@ -154,6 +165,8 @@ async fn count(
         log_bytes,
         metadata_bytes,
         copyset_bytes,
+        saved_bytes,
+        compressing,
         ..Default::default()
     })
 }

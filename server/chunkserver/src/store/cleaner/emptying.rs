@@ -13,6 +13,7 @@ use crate::store::extent::{BLOCK_BYTES, SLAB_BLOCKS};
 use crate::store::index;
 use crate::store::key::{RowKey, TABLE_CLEANER};
 use crate::store::process::ChunkStore;
+use crate::store::row::Row;
 use ogee_common::id::CopysetId;
 use ogee_common::limits::PAGES_PER_ROW;
 use ogee_disk::{Batch, MetaStore};
@@ -150,8 +151,9 @@ impl SlabEmptier {
         self.debt.peak = self.debt.peak.saturating_add(pages);
     }
 
-    /// Begins a pass if one is due. Ordering empties slabs too, so only a shortage interrupts it.
-    pub(super) async fn plan(&mut self, store: &ChunkStore, is_ordering: bool) -> Result<()> {
+    /// Begins a pass if one is due. Ordering and compressing empty slabs too, so only a shortage
+    /// interrupts them.
+    pub(super) async fn plan(&mut self, store: &ChunkStore, is_moving: bool) -> Result<()> {
         let now = PoolCounts::of(store);
         if !store.pool.is_freeing() {
             self.note_ordered(store.pool.grown_for_runs.swap(0, Ordering::Relaxed));
@@ -174,7 +176,7 @@ impl SlabEmptier {
         {
             return Ok(());
         }
-        let owed = if is_ordering || store.is_deleting() { 0 } else { self.debt.owed };
+        let owed = if is_moving || store.is_deleting() { 0 } else { self.debt.owed };
         let wanted = owed.max(store.pool.shortage_blocks()?);
         let possible = now.gaps.saturating_sub(now.used / GAIN_SHARE);
         let planned = if store.tuning.cleans_eagerly {
@@ -221,7 +223,7 @@ impl SlabEmptier {
                 }
                 return Ok(Some(0));
             }
-            pass.owners = copyset.owners_of_victims(rows).await?;
+            pass.owners = copyset.search_rows(rows, has_blocks_in_victim).await?;
         }
         pass.evacuate(&copyset, self.may_split).await.map(Some)
     }
@@ -310,7 +312,7 @@ impl Pass {
 
 impl ChunkStore {
     /// Makes the checkpoint that frees the most blocks.
-    async fn free_some_blocks(&self) -> Result<()> {
+    pub(super) async fn free_some_blocks(&self) -> Result<()> {
         unless_full(self.on_pool(|pool| pool.write_back()).await)?;
         let healthy = self.open_copysets().into_iter().filter(|copyset| copyset.fault().is_none());
         let holder = healthy.max_by_key(|copyset| copyset.state().released_blocks());
@@ -321,10 +323,22 @@ impl ChunkStore {
     }
 }
 
+fn has_blocks_in_victim(pool: &BlockPool, row: &Row) -> bool {
+    // A row is smaller than a slab, so a run touches at most two.
+    row.extents().iter().any(|run| {
+        let allocator = pool.allocator();
+        allocator.is_in_victim(run.start) || allocator.is_in_victim(run.end - 1)
+    })
+}
+
 impl CopysetStore {
-    /// Those of these rows that seem to have blocks in a victim. It leaves the cache to the guests,
-    /// and unreadable rows to the scrub.
-    async fn owners_of_victims(self: &Arc<Self>, keys: Vec<RowKey>) -> Result<VecDeque<RowKey>> {
+    /// Those of these rows that seem to be wanted. It leaves the cache to the guests, and unreadable
+    /// rows to the scrub.
+    pub(super) async fn search_rows(
+        self: &Arc<Self>,
+        keys: Vec<RowKey>,
+        is_wanted: impl Fn(&BlockPool, &Row) -> bool + Send + 'static,
+    ) -> Result<VecDeque<RowKey>> {
         self.process.counters.searched_rows.fetch_add(keys.len() as u64, Ordering::Relaxed);
         let dirty: Vec<_> =
             keys.iter().map(|key| self.state().dirty_rows.get(key).cloned()).collect();
@@ -337,12 +351,7 @@ impl CopysetStore {
                     let stored = index::unless_unreadable(index::read_row(&*meta, id, key))?;
                     row = stored.flatten().map(Arc::new);
                 }
-                // A row is smaller than a slab, so a run touches at most two.
-                let is_owner = row.iter().flat_map(|row| row.extents()).any(|run| {
-                    let allocator = pool.allocator();
-                    allocator.is_in_victim(run.start) || allocator.is_in_victim(run.end - 1)
-                });
-                owners.extend(is_owner.then_some(key));
+                owners.extend(row.filter(|row| is_wanted(pool, row)).map(|_| key));
             }
             Ok(owners)
         });

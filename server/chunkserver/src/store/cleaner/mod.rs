@@ -1,9 +1,11 @@
-//! The cleaner moves pages to other blocks, for two reasons: to empty sparsely used slabs, and to
-//! order what is read in sequence. `docs/internals/cleaner.md` explains it.
+//! The cleaner moves pages to other blocks, for three reasons: to empty sparsely used slabs, to
+//! order what is read in sequence, and to compress cold pages.
+//! `docs/internals/cleaner.md` explains it.
 //!
 //! Invariants: a process has one cleaner, which takes one step at a time. The work of a step on the
 //! event loop does not grow with the disk. Between steps it holds no copyset.
 
+mod compressing;
 mod emptying;
 mod moves;
 mod ordering;
@@ -16,6 +18,7 @@ use super::copyset_store::CopysetStore;
 use super::error::Result;
 use super::extent::BLOCK_BYTES;
 use super::process::ChunkStore;
+use compressing::ColdCompressor;
 use emptying::SlabEmptier;
 use ogee_common::id::CopysetId;
 use ogee_disk::{Batch, Durability, MetaStore};
@@ -40,6 +43,7 @@ pub enum CleanerStep {
 pub(super) struct Cleaner {
     emptier: SlabEmptier,
     queue: OrderQueue,
+    compressor: ColdCompressor,
     steps: u64,
 }
 
@@ -47,7 +51,8 @@ impl Cleaner {
     /// Takes up the work that the last process has left. Blocks.
     pub(super) fn load(meta: &dyn MetaStore, pool: &BlockPool) -> Result<Self> {
         let emptier = SlabEmptier::load(meta, pool)?;
-        Ok(Self { emptier, queue: OrderQueue::load(meta)?, steps: 0 })
+        let queue = OrderQueue::load(meta)?;
+        Ok(Self { emptier, queue, compressor: ColdCompressor::default(), steps: 0 })
     }
 }
 
@@ -55,13 +60,16 @@ impl ChunkStore {
     /// Takes one step of the cleaner. The caller sets the pace. All replicas of the disk should be
     /// open. After an error it continues with the next row.
     pub async fn clean(&self) -> Result<CleanerStep> {
-        let Cleaner { emptier, queue, steps } = &mut *self.cleaner.lock().await;
+        let Cleaner { emptier, queue, compressor, steps } = &mut *self.cleaner.lock().await;
         *steps += 1;
         let has_new_reads = queue.admit(self).await?;
         let mut moved = None;
         if !emptier.is_running() || steps.is_multiple_of(ORDERING_TURN) {
             moved = queue.step(self).await?;
             emptier.note_ordered(moved.unwrap_or(0));
+        }
+        if moved.is_none() && (!emptier.is_running() || !steps.is_multiple_of(2)) {
+            moved = compressor.step(self).await?;
         }
         emptier.plan(self, moved.is_some()).await?;
         if moved.is_none() {

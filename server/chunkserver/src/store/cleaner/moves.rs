@@ -6,21 +6,25 @@
 //! ```
 //! Invariants: only addresses change. They are private to a replica, so this needs no log entry,
 //! and a crash before the next checkpoint merely undoes it. A page is switched only if its old
-//! block was not freed meanwhile. An equal address and checksum would not prove an equal content.
+//! blocks were not freed meanwhile. An equal address and checksum would not prove an equal content.
+//! A compressed page stays compressed, and the frames of one move all belong to one version.
 
 use crate::store::allocator::LONG_RUN_BLOCKS;
-use crate::store::block_pool::Allocation;
-use crate::store::copyset_store::{CopysetStore, LoadedRows};
+use crate::store::block_pool::{Allocation, BlockPool, BlockRequest, Priority};
+use crate::store::compression::{self, Frame, PageAddress};
+use crate::store::copyset_store::{CopysetStore, LoadedRows, WriteGuard};
 use crate::store::error::{ChunkStoreErrorKind, Result};
-use crate::store::extent::byte_count;
+use crate::store::extent::{BlockSet, byte_count};
 use crate::store::key::{ChunkKey, RowKey, pages_of_row, row_of};
-use crate::store::lookup::{ChunkView, PageSource};
-use crate::store::page_io::blocks_of;
+use crate::store::lookup::{ChunkView, PageSource, resolve};
+use crate::store::page_io::plain_blocks;
 use crate::store::row::PageState;
 use ogee_common::checksum::PAGE;
 use ogee_common::id::VolumeSeq;
+use ogee_common::limits::PAGES_PER_ROW;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// A row is scattered if reading it takes at least this many avoidable seeks. One overwritten page
 /// causes two.
@@ -30,7 +34,7 @@ const READ_PAGES: usize = 32;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum MoveOutcome {
-    /// This many pages have moved.
+    /// This many pages have moved, or have been read in order to compress them.
     Moved(u64),
     /// There is no room, or the replica is installing a Raft snapshot.
     Postponed,
@@ -42,6 +46,7 @@ pub(super) enum MoveOutcome {
 enum Purpose {
     Evacuate { may_split: bool },
     Order,
+    Compress,
 }
 
 /// A page that is to move.
@@ -49,12 +54,64 @@ struct MovingPage {
     /// Its number in the chunk.
     number: u32,
     source: PageSource,
-    old_block: u64,
+    old: PageAddress,
+    /// Where its copy is, once that has been written.
+    new: Option<PageAddress>,
     is_bad: bool,
 }
 
+impl MovingPage {
+    fn is_copied_plain(&self, purpose: Purpose) -> bool {
+        purpose != Purpose::Compress && self.old.plain_block().is_some()
+    }
+}
+
+/// The lengths of the runs in which these plain pages lie.
 fn run_lengths(pages: &[MovingPage]) -> impl Iterator<Item = u64> {
-    pages.chunk_by(|page, next| page.old_block + 1 == next.old_block).map(|run| run.len() as u64)
+    let runs = pages.chunk_by(|page, next| page.old.blocks().end == next.old.blocks().start);
+    runs.map(|run| run.len() as u64)
+}
+
+/// Takes blocks for frames. Compressing frees more than it takes, so it may use the headroom like an
+/// overwrite. Otherwise a full disk could never compress. Blocks.
+fn allocate_for_frames(
+    pool: &Arc<BlockPool>,
+    blocks: u64,
+    purpose: Purpose,
+) -> Result<Option<Allocation>> {
+    if purpose != Purpose::Compress {
+        return pool.allocate_tightly(&[blocks]);
+    }
+    let urgently = || pool.allocate(BlockRequest { blocks, priority: Priority::Overwrite }).ok();
+    Ok(pool.allocate_large(blocks)?.or_else(urgently))
+}
+
+/// Writes frames to fresh blocks, and returns their addresses. Writes nothing and returns no
+/// addresses if that would take more than `blocks_max` blocks, and `None` without room. Blocks.
+fn write_frames(
+    pool: &Arc<BlockPool>,
+    frames: &[Vec<u8>],
+    blocks_max: u64,
+    purpose: Purpose,
+) -> Result<Option<(Vec<Frame>, Vec<Allocation>)>> {
+    let (mut placed, mut fresh, mut contents) = (vec![], vec![], vec![]);
+    let mut taken = 0;
+    // No frame may cross the end of an extent, so scattered blocks hold less than was calculated.
+    while placed.len() < frames.len() {
+        let blocks = compression::blocks_for(&frames[placed.len()..]);
+        taken += blocks;
+        if taken > blocks_max {
+            return Ok(Some(Default::default()));
+        }
+        let Some(more) = allocate_for_frames(pool, blocks, purpose)? else { return Ok(None) };
+        for extent in more.extents() {
+            let rest = &frames[placed.len()..];
+            contents.push((extent.start, compression::pack(rest, extent, &mut placed)));
+        }
+        fresh.push(more);
+    }
+    contents.iter().try_for_each(|(first, content)| pool.files.write(*first, content))?;
+    Ok(Some((placed, fresh)))
 }
 
 /// The newest content of a layer, whichever version holds each page. Ordering only this view keeps
@@ -67,13 +124,14 @@ impl CopysetStore {
     pub(super) async fn is_scattered(self: &Arc<Self>, at: ChunkKey, row: u8) -> Result<bool> {
         let sources = self.sources_of(&newest(at), pages_of_row(row)).await?;
         // The blocks of discarded pages may lie in between.
-        let seeks = blocks_of(&sources).zip(blocks_of(&sources).skip(1)).filter(
+        let seeks = plain_blocks(&sources).zip(plain_blocks(&sources).skip(1)).filter(
             |((i, block), (next_i, next))| next <= block || next - block > (next_i - i) as u64,
         );
         Ok(seeks.count() >= if self.process.tuning.cleans_eagerly { 1 } else { SEEKS_MIN })
     }
 
-    /// Puts the newest content of a row into one run, if it is scattered.
+    /// Puts the newest content of a row into one run, if it is scattered. Compressed pages stay where
+    /// they are, because they were written in order.
     pub(super) async fn order(self: &Arc<Self>, at: ChunkKey, row: u8) -> Result<MoveOutcome> {
         if !self.is_scattered(at, row).await? {
             return Ok(MoveOutcome::Moved(0));
@@ -91,6 +149,58 @@ impl CopysetStore {
             .await
     }
 
+    /// Compresses the cold pages of a row, and remembers those that do not shrink.
+    pub(super) async fn compress(
+        self: &Arc<Self>,
+        key: RowKey,
+        cold_index: u64,
+    ) -> Result<MoveOutcome> {
+        let planned = self.with_loaded_rows(|rows| {
+            let row = rows.get(key)?;
+            let mut sources = vec![PageSource::Absent; PAGES_PER_ROW as usize];
+            resolve(row.worth_compressing(cold_index), key.version, &row, 0, &mut sources);
+            Some((sources, row.inherited_index))
+        });
+        let Some((sources, inherited_index)) = planned.await? else {
+            return Ok(MoveOutcome::Moved(0));
+        };
+        let read = sources.iter().filter_map(PageSource::address).count() as u64;
+        if read == 0 {
+            return Ok(MoveOutcome::Moved(0));
+        }
+        let moved = self.move_sources(key.row, sources, Purpose::Compress).await?;
+        let MoveOutcome::Moved(compressed) = moved else { return Ok(moved) };
+        let counters = &self.process.counters;
+        counters.compressed_pages.fetch_add(compressed, Ordering::Relaxed);
+        counters.incompressible_pages.fetch_add(read - compressed, Ordering::Relaxed);
+        if compressed < read {
+            let guard = self.write_lock.lock().await;
+            self.note_tried(&guard, key, inherited_index, cold_index).await?;
+        }
+        Ok(MoveOutcome::Moved(read))
+    }
+
+    /// `inherited_index` is the row's from before the try. If it has changed, a merge may have
+    /// brought cold pages that nobody has tried.
+    async fn note_tried(
+        self: &Arc<Self>,
+        _guard: &WriteGuard<'_>,
+        key: RowKey,
+        inherited_index: u64,
+        cold_index: u64,
+    ) -> Result<()> {
+        let loaded = self.rows_to_change(key.version, pages_of_row(key.row)).await?;
+        let now = self.loaded_row(&loaded, key).map(|row| row.inherited_index);
+        let mut state = self.state();
+        if now == Some(inherited_index) && state.may_rewrite() {
+            let clean = || self.take_clean_row(&loaded, key);
+            state.change_row(key, clean, |row| row.note_tried(cold_index));
+            state.want_checkpoint();
+            self.recount(&mut state);
+        }
+        Ok(())
+    }
+
     async fn move_pages(
         self: &Arc<Self>,
         view: &ChunkView,
@@ -98,16 +208,38 @@ impl CopysetStore {
         purpose: Purpose,
     ) -> Result<MoveOutcome> {
         let sources = self.sources_of(view, pages_of_row(row)).await?;
-        // No await may come between these two, or a checkpoint could free a block unseen.
+        self.move_sources(row, sources, purpose).await
+    }
+
+    /// No await may come between finding `sources` and this call, or a checkpoint could free one of
+    /// their blocks unseen.
+    async fn move_sources(
+        self: &Arc<Self>,
+        row: u8,
+        sources: Vec<PageSource>,
+        purpose: Purpose,
+    ) -> Result<MoveOutcome> {
         let mut pages = self.watch(row, sources, purpose);
-        let Some(longest) = run_lengths(&pages).max() else { return Ok(MoveOutcome::Moved(0)) };
+        if pages.is_empty() {
+            return Ok(MoveOutcome::Moved(0));
+        }
+        pages.sort_by_key(|page| !page.is_copied_plain(purpose));
+        let count = pages.partition_point(|page| page.is_copied_plain(purpose));
+        let (plain, compressed) = pages.split_at_mut(count);
+        let longest = run_lengths(plain).max().unwrap_or(0);
         if purpose == (Purpose::Evacuate { may_split: false })
             && longest >= LONG_RUN_BLOCKS
             && !self.process.on_pool(move |pool| pool.grow_for_moved_run(longest)).await?
         {
             return Ok(MoveOutcome::WouldSplit);
         }
-        match self.copy_pages(&mut pages, purpose).await {
+        let copy = async {
+            let Some(first) = self.copy_plain(plain, purpose).await? else { return Ok(None) };
+            let second = self.copy_compressed(compressed, purpose).await?;
+            Ok(second.map(|second| first.into_iter().chain(second).collect()))
+        };
+        let copied: Result<Option<Vec<Allocation>>> = copy.await;
+        match copied {
             Ok(Some(fresh)) => self.switch(row, &pages, fresh, purpose).await,
             Err(error) if error.kind() != ChunkStoreErrorKind::NoSpace => Err(error),
             Ok(None) | Err(_) => Ok(MoveOutcome::Postponed),
@@ -120,31 +252,53 @@ impl CopysetStore {
         let pages: Vec<_> = pages_of_row(row)
             .zip(sources)
             .filter_map(|(number, source)| {
-                Some(MovingPage { number, source, old_block: source.block()?, is_bad: false })
+                Some(MovingPage {
+                    number,
+                    source,
+                    old: source.address()?,
+                    new: None,
+                    is_bad: false,
+                })
             })
-            .filter(|page| purpose == Purpose::Order || allocator.is_in_victim(page.old_block))
+            .filter(|page| match purpose {
+                Purpose::Evacuate { .. } => page.old.blocks().any(|it| allocator.is_in_victim(it)),
+                Purpose::Order => page.old.plain_block().is_some(),
+                Purpose::Compress => true,
+            })
             .collect();
-        allocator.watched = pages.iter().map(|page| page.old_block..page.old_block + 1).collect();
+        allocator.watched = pages.iter().map(|page| page.old.blocks()).collect();
         pages
     }
 
-    /// Copies pages to free blocks, if there are any, and marks the bad ones.
-    async fn copy_pages(
-        &self,
-        pages: &mut [MovingPage],
-        purpose: Purpose,
-    ) -> Result<Option<Allocation>> {
-        let runs: Vec<_> = run_lengths(pages).collect();
-        let fresh = self.process.on_pool(move |pool| match purpose {
-            Purpose::Evacuate { .. } => pool.allocate_tightly(&runs),
-            Purpose::Order => pool.allocate_run(runs.iter().sum()),
-        });
-        let Some(fresh) = fresh.await? else { return Ok(None) };
+    /// Reads pages, and marks the bad ones.
+    async fn read_moving(&self, pages: &mut [MovingPage]) -> Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(pages.len() * PAGE);
         for part in pages.chunks_mut(READ_PAGES) {
             let read = self.fill_once(part.iter().map(|page| page.source).collect()).await?;
             read.bad.iter().for_each(|i| part[*i].is_bad = true);
             bytes.extend_from_slice(&read.bytes);
+        }
+        Ok(bytes)
+    }
+
+    /// Copies plain pages to free blocks. Returns `None` if there are too few.
+    async fn copy_plain(
+        &self,
+        pages: &mut [MovingPage],
+        purpose: Purpose,
+    ) -> Result<Option<Vec<Allocation>>> {
+        if pages.is_empty() {
+            return Ok(Some(vec![]));
+        }
+        let runs: Vec<_> = run_lengths(pages).collect();
+        let fresh = self.process.on_pool(move |pool| match purpose {
+            Purpose::Order => pool.allocate_run(runs.iter().sum()),
+            _ => pool.allocate_tightly(&runs),
+        });
+        let Some(fresh) = fresh.await? else { return Ok(None) };
+        let bytes = self.read_moving(pages).await?;
+        for (page, block) in pages.iter_mut().zip(fresh.blocks()) {
+            page.new = Some(PageAddress::Plain(block));
         }
         // The thread owns the blocks, so they stay taken even if this task is cancelled.
         let written = self.process.on_pool(move |pool| {
@@ -153,9 +307,43 @@ impl CopysetStore {
                 let part = rest.split_off(..byte_count(extent)).expect("a block for each page");
                 pool.files.write(extent.start, part)?;
             }
-            Ok(Some(fresh))
+            Ok(Some(vec![fresh]))
         });
         written.await
+    }
+
+    /// Writes pages as frames to free blocks. Those that are bad or do not shrink get no copy. Returns
+    /// `None` if there are too few blocks.
+    async fn copy_compressed(
+        &self,
+        pages: &mut [MovingPage],
+        purpose: Purpose,
+    ) -> Result<Option<Vec<Allocation>>> {
+        if pages.is_empty() {
+            return Ok(Some(vec![]));
+        }
+        let bytes = self.read_moving(pages).await?;
+        let good = pages.iter().enumerate().filter(|(_, page)| !page.is_bad);
+        let good = Vec::from_iter(good.map(|(i, page)| (i, page.old)));
+        let written = self.process.on_pool(move |pool| {
+            let compress = |(i, old): (usize, PageAddress)| {
+                Some(((i, old), compression::compress(&bytes[i * PAGE..][..PAGE])?))
+            };
+            let (shrunk, frames): (Vec<_>, Vec<_>) = good.into_iter().filter_map(compress).unzip();
+            let blocks_max = match purpose {
+                Purpose::Compress => {
+                    let old = BlockSet::from_iter(shrunk.iter().map(|(_, old)| old.blocks()));
+                    old.count().saturating_sub(1)
+                }
+                _ => u64::MAX,
+            };
+            Ok((shrunk, write_frames(pool, &frames, blocks_max, purpose)?))
+        });
+        let (shrunk, Some((placed, fresh))) = written.await? else { return Ok(None) };
+        for ((i, _), frame) in shrunk.into_iter().zip(placed) {
+            pages[i].new = Some(PageAddress::Compressed(frame));
+        }
+        Ok(Some(fresh))
     }
 
     /// Gives their copies to the pages that are good and unchanged.
@@ -163,7 +351,7 @@ impl CopysetStore {
         self: &Arc<Self>,
         row: u8,
         pages: &[MovingPage],
-        fresh: Allocation,
+        fresh: Vec<Allocation>,
         purpose: Purpose,
     ) -> Result<MoveOutcome> {
         let guard = self.write_lock.lock().await;
@@ -179,22 +367,23 @@ impl CopysetStore {
         }
         let unfreed = std::mem::take(&mut self.process.pool.allocator().watched);
         let mut moves: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        let mut unused = vec![];
+        let mut used = BlockSet::default();
         let mut has_bad_page = false;
-        for (page, new_block) in pages.iter().zip(fresh.blocks()) {
-            let PageSource::Data { version, crc, block } = page.source else { continue };
+        for page in pages {
+            let PageSource::Data { version, crc, address } = page.source else { continue };
             let in_row = row_of(page.number).1;
-            let has_block = self
+            let has_address = self
                 .loaded_row(&loaded, version.row(row))
-                .is_some_and(|now| now.page(in_row) == PageState::Data { crc, block });
-            if !has_block || !unfreed.contains(block) {
-                unused.push(new_block);
-            } else if page.is_bad {
+                .is_some_and(|now| now.page(in_row) == PageState::Data { crc, address });
+            if !has_address || !address.blocks().all(|block| unfreed.contains(block)) {
+                continue;
+            }
+            if page.is_bad {
                 self.report_damage(&page.source, version.at.chunk.0, page.number);
                 has_bad_page = true;
-                unused.push(new_block);
-            } else {
-                let copy = PageState::Data { crc, block: new_block };
+            } else if let Some(address) = page.new {
+                used.insert(address.blocks());
+                let copy = PageState::Data { crc, address };
                 moves.entry(version).or_default().push((page.number, copy));
             }
         }
@@ -203,14 +392,17 @@ impl CopysetStore {
             return Ok(MoveOutcome::Moved(0));
         }
         let mut state = self.state();
-        state.taken.extend(fresh.into_extents());
-        unused.iter().for_each(|block| state.release(*block..block + 1));
-        for (version, pages) in moves {
+        for extent in fresh.into_iter().flat_map(Allocation::into_extents) {
+            state.taken.push(extent.clone());
+            let unused = extent.filter(|block| !used.contains(*block));
+            unused.for_each(|block| state.release(block..block + 1));
+        }
+        for (version, pages) in &moves {
             // Index 0: the pages keep their write indexes, and the row the index of its last
             // change.
-            self.set_pages(&guard, &mut state, 0, version, &pages, &loaded);
+            self.set_pages(&guard, &mut state, 0, *version, pages, &loaded);
         }
         state.want_checkpoint();
-        Ok(MoveOutcome::Moved((pages.len() - unused.len()) as u64))
+        Ok(MoveOutcome::Moved(moves.values().map(|pages| pages.len() as u64).sum()))
     }
 }
