@@ -152,7 +152,7 @@ fn a_returning_replica_keeps_the_last_good_copy_and_repairs_the_sender() {
                 sender.apply(command).await;
             }
             let found = sender.store().sources_of(&ChunkView::Version(holder), 2..3).await;
-            sender.corrupt_block(found.expect("rows")[0].block().expect("data"), 0);
+            sender.corrupt_block(found.expect("rows")[0].plain_block().expect("data"), 0);
             install(&mut sender, &mut receiver).await.expect("install");
             receiver.check_no_leaks().await;
             receiver.kill().await;

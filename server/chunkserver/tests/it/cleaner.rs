@@ -108,7 +108,7 @@ impl Volume {
         let view = ChunkView::Version(VersionKey::new(LAYER, ChunkIndex(row / 16), VolumeSeq(1)));
         let first = row % 16 * ROW;
         let sources = self.replica.store().sources_of(&view, first..first + ROW).await;
-        sources.expect("rows").iter().filter_map(PageSource::block).collect()
+        sources.expect("rows").iter().filter_map(PageSource::plain_block).collect()
     }
 
     /// The device requests that reading these rows takes.

@@ -55,8 +55,8 @@ async fn compare(replicas: &[Replica], own: usize) -> Comparison {
 async fn falsify(replica: &mut Replica) {
     replica.checkpoint().await;
     replica.edit_first_row(|row| {
-        let block = row.page(1).block().expect("it has data");
-        row.set(1, PageState::Data { crc: 0xDEAD_BEEF, block });
+        let block = row.page(1).plain_block().expect("it has data");
+        row.set(1, PageState::plain(0xDEAD_BEEF, block));
     });
     replica.kill().await;
 }

@@ -9,6 +9,7 @@ use ogee_chunkserver::copyset::fetch::{
     DeltaPart, DigestsAnswer, FetchRequest, Manifest, PagesAnswer, RowAnswer, RowDigest,
     decode_weight, encode_weight,
 };
+use ogee_chunkserver::store::compression::{Frame, PageAddress};
 use ogee_chunkserver::store::delta::{Delta, DeltaRequest, PageId};
 use ogee_chunkserver::store::key::{
     KIND_APPLIED, KIND_RECOVERY, TABLE_BITMAP, TABLE_ROW, TABLE_SLAB, copyset_key, layer_key,
@@ -23,6 +24,7 @@ use ogee_chunkserver::store::{LayerInfo, LayerTable, MergedSeqs, VersionKey, blo
 use ogee_common::checksum::{ZERO_PAGE_CRC, crc32c};
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, Term, VolumeSeq};
 use ogee_disk::MetaStore;
+use ogee_proto::data::ColdMark;
 use ogee_proto::data::{Ancestor, DropVersionHeader};
 use ogee_raft::api::{Applied, LogPos};
 
@@ -137,18 +139,26 @@ fn layers_with_merged_seqs() {
     is_guarded(&key, &record, LayerInfo::decode);
     let mut layers = LayerTable::default();
     layers.restore(LayerId(5), info);
-    let manifest = Manifest::encode(&layers, &terms());
+    let manifest = Manifest::encode(&layers, &terms(), ColdMark::default());
     let none = "0000000000000000 0000000000000000";
     let listed = format!("0500000000000000 00 0000 {none} 02000000 {spans}");
     golden(&[], &manifest, &format!("01 01000000 {listed} 01 02 07"));
-    assert_eq!(Manifest::decode(&manifest).expect("decode"), Manifest { layers, terms: terms() });
+    assert_eq!(
+        Manifest::decode(&manifest).expect("decode"),
+        Manifest { layers, terms: terms(), cold: ColdMark::default() }
+    );
 }
 
 #[test]
 fn versions() {
     let key = VERSION.encode(COPYSET);
-    let version =
-        VersionRecord { rows: 0x8001, last_index: 0x0a0b, needs_repair: true, blocks: 0x0102 };
+    let version = VersionRecord {
+        rows: 0x8001,
+        last_index: 0x0a0b,
+        needs_repair: true,
+        blocks: 0x0102,
+        saved_blocks: 0,
+    };
     let record = version.encode(&key);
     golden(&key, &record, "01 01 0180 0201 0b0a000000000000");
     assert_eq!(VersionRecord::decode(&key, &record).expect("decode"), version);
@@ -160,9 +170,9 @@ fn rows() {
     let key = VERSION.row(15).encode(COPYSET);
     let mut row = Row::default();
     row.changed_by(0x1234);
-    row.set(0, PageState::Data { crc: 0xAABB_CCDD, block: 0x01_0203_0405 });
-    row.set(1, PageState::Data { crc: 1, block: 0x01_0203_0406 });
-    row.set(255, PageState::Data { crc: 2, block: 7 });
+    row.set(0, PageState::plain(0xAABB_CCDD, 0x01_0203_0405));
+    row.set(1, PageState::plain(1, 0x01_0203_0406));
+    row.set(255, PageState::plain(2, 7));
     row.set(8, PageState::Damaged);
     for page in 16..48 {
         row.set(page, PageState::Zero);
@@ -184,6 +194,29 @@ fn rows() {
         &format!("01 3412000000000000 {sets} {crcs} {extents} {write_indexes}"),
     );
     assert_eq!(Row::decode(&key, &row.encode(&key)).expect("decode"), row);
+}
+
+#[test]
+fn compressed_pages_and_cold_marks() {
+    let key = VERSION.row(15).encode(COPYSET);
+    let mut row = Row::default();
+    row.changed_by(0x10);
+    for (page, start, bytes) in [(0, 0x5000, 300), (1, 0x5000 + 300, 20)] {
+        let address = PageAddress::Compressed(Frame::new(start, bytes).expect("valid"));
+        row.set(page, PageState::Data { crc: page, address });
+    }
+    let record = row.encode(&key);
+    let plain = "01 1000000000000000  02 0001 00 00  00000000 01000000  00  00 01 00 00";
+    golden(&key, &record, &format!("{plain}  00  02 0001  2c81 80a001  1400"));
+    assert_eq!(Row::decode(&key, &record).expect("decode"), row);
+    is_guarded(&key, &record, Row::decode);
+
+    let version = VersionRecord { saved_blocks: -2, ..VersionRecord::default() };
+    golden(&key, &version.encode(&key), "01 00 0000 0000 0000000000000000 feff");
+    let cold = ColdMark { cold_index: 1, next_index: 2, unix_ms: 3, pass: 4 };
+    let recovery = RecoveryRecord { cold, compressed_index: 5, ..RecoveryRecord::default() };
+    golden(&key, &recovery.encode(&key), "01 00 00  01 02 03 04  05");
+    assert_eq!(RecoveryRecord::decode(&key, &recovery.encode(&key)).expect("decode"), recovery);
 }
 
 #[test]
@@ -228,13 +261,16 @@ fn block_files() {
 fn manifest() {
     let mut layers = LayerTable::default();
     layers.restore(LayerId(5), layer());
-    let manifest = Manifest::encode(&layers, &terms());
+    let manifest = Manifest::encode(&layers, &terms(), ColdMark::default());
     golden(
         &[],
         &manifest,
         &format!("01 01000000 0500000000000000 {LAYER_FIELDS} 00000000 01 02 07"),
     );
-    assert_eq!(Manifest::decode(&manifest).expect("decode"), Manifest { layers, terms: terms() });
+    assert_eq!(
+        Manifest::decode(&manifest).expect("decode"),
+        Manifest { layers, terms: terms(), cold: ColdMark::default() }
+    );
     is_guarded(&[], &manifest, |key, m| Manifest::decode(if key.is_empty() { m } else { key }));
 }
 
@@ -276,7 +312,7 @@ fn requests() {
 fn sent_row() -> Row {
     let mut row = Row::default();
     row.changed_by(0x1234);
-    row.write(0, PageState::Data { crc: ZERO_PAGE_CRC, block: 0 }, 0x1230);
+    row.write(0, PageState::plain(ZERO_PAGE_CRC, 0), 0x1230);
     row.set(8, PageState::Zero);
     row.set(255, PageState::Damaged);
     row

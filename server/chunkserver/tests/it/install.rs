@@ -217,6 +217,11 @@ proptest! {
     }
 
     #[test]
+    fn compressed_replicas_converge(seed in any::<u64>(), events in 1u32..100) {
+        run(history(seed, events, World::default().compressed()));
+    }
+
+    #[test]
     fn replicas_of_layers_on_a_backup_converge(seed in any::<u64>(), events in 1u32..100) {
         run(history(seed, events, World::lazy()));
     }

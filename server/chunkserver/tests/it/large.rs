@@ -74,6 +74,7 @@ impl Disk {
         for version in versions {
             // The rebuild counts the blocks.
             let record = VersionRecord {
+                saved_blocks: 0,
                 rows: u16::MAX >> (16 - rows),
                 last_index: 1,
                 ..Default::default()
@@ -183,7 +184,7 @@ fn a_step_ends_early_if_its_pages_lie_in_many_slabs() {
         let mut row = Row::default();
         for page in 0..256 {
             let block = (number * 256 + u64::from(page)) * SLAB_BLOCKS;
-            row.write(page, PageState::Data { crc: ZERO_PAGE_CRC, block }, 0);
+            row.write(page, PageState::plain(ZERO_PAGE_CRC, block), 0);
         }
         row
     };

@@ -6,6 +6,7 @@ mod bounds;
 mod catch_up;
 mod cleaner;
 mod compare;
+mod compression;
 mod copy_up;
 mod damage;
 mod formats;

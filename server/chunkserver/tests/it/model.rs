@@ -26,6 +26,9 @@ async fn history(seed: u64, events: u32, mut world: World) {
             let entry = if rng.chance(5) { found[at].clone() } else { found.remove(at) };
             world.reclaim(&entry);
         }
+        if world.compresses && !replica.has_begun() && rng.chance(4) {
+            replica.clean().await;
+        }
         if replica.has_begun() && rng.chance(4) {
             replica.finish_checkpoint(&world.log).await;
         }
@@ -102,6 +105,12 @@ proptest! {
     #[test]
     fn agrees_with_the_oracle(seed in any::<u64>(), events in 1u32..80) {
         run(history(seed, events, World::default()));
+    }
+
+    #[test]
+    fn compressed_pages_agree_with_the_oracle(seed in any::<u64>(), events in 1u32..120) {
+        let world = if seed % 4 == 0 { World::lazy() } else { World::default() };
+        run(history(seed, events, world.compressed()));
     }
 
     /// Clients that fill missing pages from a backup, and copy up what they write in part: the

@@ -13,7 +13,7 @@ use ogee_common::checksum::{ZERO_PAGE_CRC, crc32c};
 use ogee_disk::DiskOp;
 use ogee_proto::data::Command;
 
-const FREE_BLOCK: PageState = PageState::Data { crc: ZERO_PAGE_CRC, block: 99 };
+const FREE_BLOCK: PageState = PageState::plain(ZERO_PAGE_CRC, 99);
 
 /// A stopped store with the replica's pages in blocks 0 to 3, and a neighbour's in block 4.
 async fn stopped() -> Replica {
@@ -25,7 +25,7 @@ async fn stopped() -> Replica {
 }
 
 fn neighbours_block() -> PageState {
-    PageState::Data { crc: crc32c(&[9; 4096]), block: 4 }
+    PageState::plain(crc32c(&[9; 4096]), 4)
 }
 
 fn clean(used_blocks: u64) -> CheckReport {

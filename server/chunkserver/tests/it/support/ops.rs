@@ -166,7 +166,7 @@ pub fn version(seq: u64) -> VersionKey {
 /// The data block of a page in a version of the chunk.
 pub async fn block_of(store: &Arc<CopysetStore>, seq: u64, page: u32) -> Option<u64> {
     let view = ChunkView::Version(version(seq));
-    store.sources_of(&view, page..page + 1).await.expect("rows")[0].block()
+    store.sources_of(&view, page..page + 1).await.expect("rows")[0].plain_block()
 }
 
 /// A replica with four pages of sevens, and no checkpoint.

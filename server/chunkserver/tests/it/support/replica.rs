@@ -355,8 +355,8 @@ impl Replica {
     /// The blocks of the index, in which the offline check must find no fault.
     pub fn checked_blocks(&self) -> u64 {
         let report = self.check_offline();
-        let used_blocks = report.used_blocks;
-        assert_eq!(report, CheckReport { used_blocks, ..CheckReport::default() });
+        let CheckReport { used_blocks, compressed_pages, .. } = report;
+        assert_eq!(report, CheckReport { used_blocks, compressed_pages, ..CheckReport::default() });
         used_blocks
     }
 

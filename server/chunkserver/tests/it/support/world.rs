@@ -9,8 +9,8 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, Term, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_proto::data::{
-    Ancestor, Command, CopyUpHeader, CopyUpPages, DropVersionHeader, FlattenHeader, LayerHeader,
-    MergeHeader, OpenLayerHeader, SealHeader, Status, WriteHeader, ZeroHeader,
+    Ancestor, ColdMark, Command, CopyUpHeader, CopyUpPages, DropVersionHeader, FlattenHeader,
+    LayerHeader, MergeHeader, OpenLayerHeader, SealHeader, Status, WriteHeader, ZeroHeader,
 };
 use ogee_raft::api::{ApplyEntry, EntryKind, LogPos};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,15 @@ pub fn sector_bytes(token: u32) -> [u8; 512] {
     // The odd period shows data that is shifted within the sector. Unoptimised, `repeat` is much
     // faster than a loop.
     let [a, b, c, d] = token.to_le_bytes();
-    *[a, b, c, d, 0xA5, !a, !b].repeat(74).first_chunk().expect("518 bytes")
+    let mut bytes = *[a, b, c, d, 0xA5, !a, !b].repeat(74).first_chunk().expect("518 bytes");
+    // Pages compress to very different sizes, and some not at all.
+    let random_from = [512, 384, 192, 16][(token / 16 % 4) as usize];
+    let mut rng = Rng::new(token.into());
+    let sector: &mut [u8; 512] = &mut bytes;
+    for word in sector[random_from..].chunks_exact_mut(8) {
+        word.copy_from_slice(&rng.below(u64::MAX).to_le_bytes());
+    }
+    bytes
 }
 
 /// What the backup holds of a chunk: some pages of it are zeros.
@@ -94,11 +102,14 @@ pub struct World {
     pub log: Vec<Step>,
     term: u64,
     token: u32,
+    /// Whether the leader often declares pages cold.
+    pub compresses: bool,
 }
 
 impl Default for World {
     fn default() -> Self {
-        let mut world = Self { layers: BTreeMap::new(), log: vec![], term: 1, token: 0 };
+        let mut world =
+            Self { layers: BTreeMap::new(), log: vec![], term: 1, token: 0, compresses: false };
         world.append(EntryKind::Membership(Bytes::from_static(b"members")), Status::Ok);
         world.new_layer(vec![]);
         world.new_layer(vec![]);
@@ -112,6 +123,11 @@ impl World {
         let mut world = Self::default();
         world.layers.values_mut().for_each(|layer| layer.lazy = true);
         world
+    }
+
+    /// The same world in a pool that is compressed.
+    pub fn compressed(self) -> Self {
+        Self { compresses: true, ..self }
     }
 
     /// The layer at the bottom of an ancestry, if that has a backing backup.
@@ -525,6 +541,13 @@ impl World {
     pub fn event(&mut self, rng: &mut Rng) {
         let live = self.live();
         let id = rng.pick(&live);
+        if self.compresses && rng.chance(3) {
+            let cold_index = (self.log.len() as u64).saturating_sub(1 + rng.below(3));
+            self.command(
+                &Command::MarkCold(ColdMark { cold_index, ..ColdMark::default() }),
+                Status::Ok,
+            );
+        }
         match rng.below(50) {
             0..=17 => self.write(id, rng),
             18..=24 => self.zero(id, rng),
