@@ -25,9 +25,9 @@ use crate::mirrors::rows::{
 use crate::notify::rows::{FailedBackupsRow, NotifyTargetRow};
 use crate::nvme::rows::{ExportedRow, NvmeExportRow, NvmeGatewayRow};
 use crate::placement::rows::{
-    AcceptedRiskRow, CopysetRow, FailoverRow, FallbackRow, HostedRow, LostChunkserverRow,
-    LostCopysetRow, MoveRow, OutRow, PoolNameRow, PoolRow, RebalanceLimitRow, RebalancePausedRow,
-    RetiredRow, SalvageRow,
+    AcceptedRiskRow, CompressionRow, CopysetRow, FailoverRow, FallbackRow, HostedRow,
+    LostChunkserverRow, LostCopysetRow, MoveRow, OutRow, PoolNameRow, PoolRow, RebalanceLimitRow,
+    RebalancePausedRow, RetiredRow, SalvageRow,
 };
 use crate::policies::rows::{
     PolicyNameRow, PolicyProgressRow, PolicyRow, ProtectionRow, RunPageRow, SiteTasksRow, Track,
@@ -186,4 +186,5 @@ tables! {
     NvmeGatewayRow = 222 "nvme gateways" key NvmeGatewayId,
     AcceptedRiskRow = 223 "accepted risks of pools" key PoolId,
     VmRestartRow = 224 "restarts of VMs" key VolumeId,
+    CompressionRow = 225 "compression of pools" key PoolId,
 }

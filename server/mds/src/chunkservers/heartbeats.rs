@@ -32,7 +32,9 @@ use ogee_mds_machine::command::Command;
 use ogee_mds_machine::layers::rows::{TaskKind, TaskRow, TaskTodoRow};
 use ogee_mds_machine::layers::tasks;
 use ogee_mds_machine::layers::tasks::UrgentTasks;
-use ogee_mds_machine::placement::rows::{CopysetRow, LostChunkserverRow, MoveRow};
+use ogee_mds_machine::placement::rows::{
+    CompressionRow, CopysetRow, LostChunkserverRow, MoveRow, PoolNameRow,
+};
 use ogee_mds_machine::placement::topology;
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::tx::Tx;
@@ -262,7 +264,15 @@ impl Heartbeats {
                 retired.extend(row.map(|row| (copyset, row)));
             }
             let own = hosted.iter().filter(|(_, row)| is_own(row)).chain(&retired);
+            let compression = match tx.get(&row.pool)? {
+                Some(PoolNameRow(pool)) => tx.get::<CompressionRow>(&pool)?.filter(|it| it.is_on),
+                None => None,
+            };
             let mut reply = mds::HeartbeatReply {
+                compression: compression.map(|it| mds::CompressionOrder {
+                    after_seconds: it.after_seconds,
+                    pass: it.pass,
+                }),
                 mds: self.core.nodes.addrs(),
                 probe_round: self.topology.health.probe_round(),
                 metrics: Some(tx.get(&())? == Some(MetricsRow(true))),

@@ -7,12 +7,13 @@ use crate::call::convert::count_of;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
+use crate::placement::space::Spaces;
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::rng;
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::placement::pools::PoolCommand;
 use ogee_mds_machine::placement::rows::{
-    AcceptedRiskRow, CopysetRow, OutRow, PoolNameRow, PoolRow,
+    AcceptedRiskRow, CompressionRow, CopysetRow, OutRow, PoolNameRow, PoolRow,
 };
 use ogee_mds_machine::placement::topology;
 use ogee_mds_machine::refusal::CommandRefusal;
@@ -27,6 +28,7 @@ use std::sync::Arc;
 pub(crate) struct Pools {
     pub(crate) core: Arc<Core>,
     pub(crate) views: Arc<Views>,
+    pub(crate) spaces: Arc<Spaces>,
     /// Copysets that one chunkserver may hold.
     pub(crate) copysets_max: u32,
 }
@@ -70,6 +72,15 @@ impl Pools {
             let command = PoolCommand::AcceptRisk { name: name.clone(), is_accepted };
             self.core.propose(Command::Pool(command)).await?;
         }
+        if r.compression.is_some() || r.compress_after_seconds.is_some() || r.compress_now {
+            let command = PoolCommand::Compress {
+                name: name.clone(),
+                is_on: r.compression,
+                after_seconds: r.compress_after_seconds,
+                pass: r.compress_now.then(ogee_common::rng::nonzero_u64),
+            };
+            self.core.propose(Command::Pool(command)).await?;
+        }
         self.pool(name)
     }
 
@@ -82,6 +93,11 @@ impl Pools {
         let replicas = r.replicas.unwrap_or(row.replicas);
         let wanted = "only a pool with one replica has a risk to accept";
         names::require(replicas == 1 || !r.accept_risk(), "option", wanted)?;
+        let was_compressed = self.core.row::<CompressionRow>(&pool)?.is_some_and(|it| it.is_on);
+        let is_tuned = r.compress_now || r.compress_after_seconds.is_some();
+        let wanted = "the pool is not compressed; add --compression zstd";
+        names::require(!is_tuned || r.compression.unwrap_or(was_compressed), "option", wanted)?;
+        names::require(r.compress_after_seconds != Some(0), "age of cold pages", "at least 1 s")?;
         if !(1..=row.replicas).contains(&replicas) || r.copysets > Some(row.copysets) {
             // A new pool of this shape must be possible.
             let copysets = r.copysets.unwrap_or(row.copysets_wanted).max(row.copysets);
@@ -165,7 +181,13 @@ impl Pools {
                 let own = copysets.iter().filter(|(_, c)| c.pool == id);
                 let changing =
                     own.filter(|(_, c)| c.replicas.len() != row.replicas as usize).count();
+                let compression = tx.get::<CompressionRow>(&id)?.filter(|row| row.is_on);
+                let data = self.spaces.data_on(servers.iter().map(|(id, _)| *id));
                 pools.push(mds::Pool {
+                    compress_after_seconds: compression.map(|row| row.after_seconds),
+                    logical_bytes: data.logical_bytes,
+                    stored_bytes: data.logical_bytes.saturating_sub(data.saved_bytes),
+                    compressing: data.compressing,
                     id: id.0,
                     name: row.name,
                     replicas: row.replicas,

@@ -84,6 +84,16 @@ pub(crate) struct DiskContents {
     pub(crate) total_bytes: u64,
 }
 
+/// The pages on some disks.
+#[derive(Default)]
+pub(crate) struct DataOnDisks {
+    pub(crate) logical_bytes: u64,
+    /// By compression.
+    pub(crate) saved_bytes: u64,
+    /// The replicas that still have cold pages to go through.
+    pub(crate) compressing: u32,
+}
+
 #[derive(Debug, Default)]
 struct WholeReports {
     disks: BTreeMap<ChunkserverId, DiskSpace>,
@@ -228,6 +238,17 @@ impl Spaces {
         disk.report.copyset_bytes.get(&copyset.0).copied()
     }
 
+    pub(crate) fn data_on(&self, disks: impl Iterator<Item = ChunkserverId>) -> DataOnDisks {
+        let whole = self.whole.lock();
+        let mut sum = DataOnDisks::default();
+        for disk in disks.filter_map(|id| whole.disks.get(&id)) {
+            sum.logical_bytes += disk.data_bytes;
+            sum.saved_bytes += disk.report.saved_bytes;
+            sum.compressing += disk.report.compressing;
+        }
+        sum
+    }
+
     /// What a disk holds, if it was counted since `moment`.
     pub(crate) fn contents_since(
         &self,
@@ -236,7 +257,8 @@ impl Spaces {
     ) -> Option<DiskContents> {
         let whole = self.whole.lock();
         let disk = whole.disks.get(&id).filter(|disk| disk.counted_after >= Some(moment))?;
-        let total_bytes = disk.data_bytes + disk.report.log_bytes + disk.report.metadata_bytes;
+        let stored_bytes = disk.data_bytes.saturating_sub(disk.report.saved_bytes);
+        let total_bytes = stored_bytes + disk.report.log_bytes + disk.report.metadata_bytes;
         Some(DiskContents { layers: disk.layers().collect(), total_bytes })
     }
 
@@ -252,6 +274,7 @@ impl Spaces {
         gone.into_iter().for_each(|id| whole.remove(id));
         let reports = || whole.disks.values().map(|disk| &disk.report);
         mds::Space {
+            saved_bytes: reports().map(|r| r.saved_bytes).sum(),
             log_bytes: reports().map(|r| r.log_bytes).sum(),
             metadata_bytes: reports().map(|r| r.metadata_bytes).sum(),
             counted_unix_ms: reports().map(|r| r.counted_unix_ms).min().unwrap_or(0),
@@ -491,7 +514,12 @@ impl SpaceUsage {
                     .read(|tx| accounts.add(tx, &self.spaces, *layer, bytes.unwrap_or_default()))?;
             }
             let Some((last, _)) = page.get(LAYERS_PER_STEP - 1) else {
-                return Ok(mds::Space { log_bytes: 0, metadata_bytes: 0, ..accounts.sums });
+                return Ok(mds::Space {
+                    log_bytes: 0,
+                    metadata_bytes: 0,
+                    saved_bytes: 0,
+                    ..accounts.sums
+                });
             };
             after = Some(*last);
             tokio::task::yield_now().await;

@@ -10,8 +10,8 @@ use crate::layers::tasks;
 use crate::outcome::CommandOutcome;
 use crate::placement::fallbacks;
 use crate::placement::rows::{
-    AcceptedRiskRow, CopysetRow, FailoverRow, HostedRow, MoveRow, PoolNameRow, PoolRow, ReplicaRow,
-    SalvageRow,
+    AcceptedRiskRow, CompressionRow, CopysetRow, FailoverRow, HostedRow, MoveRow, PoolNameRow,
+    PoolRow, ReplicaRow, SalvageRow,
 };
 use crate::pool_moves::rows::MoveTargetRow;
 use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
@@ -36,7 +36,12 @@ pub enum PoolCommand {
     Remove { name: String },
     /// Accepts the risk of a pool with one replica, or withdraws that. Other pools ignore it.
     AcceptRisk { name: String, is_accepted: bool },
+    /// Changes the compression of a pool. `None` leaves a value as it is.
+    Compress { name: String, is_on: Option<bool>, after_seconds: Option<u64>, pass: Option<u64> },
 }
+
+/// A guest's working set should not be compressed, because each overwrite of it would need space.
+const COMPRESS_AFTER_SECONDS_DEFAULT: u64 = 6 * 3600;
 
 pub fn run(tx: &mut Tx<'_>, command: &PoolCommand) -> Step {
     match *command {
@@ -65,6 +70,22 @@ pub fn run(tx: &mut Tx<'_>, command: &PoolCommand) -> Step {
         }
         PoolCommand::Grow { pool, present, ref copysets } => grow(tx, pool, present, copysets),
         PoolCommand::Remove { ref name } => remove(tx, name),
+        PoolCommand::Compress { ref name, is_on, after_seconds, pass } => {
+            let pool = namespace::pool(tx, name)?;
+            let never = CompressionRow {
+                is_on: false,
+                after_seconds: COMPRESS_AFTER_SECONDS_DEFAULT,
+                pass: 0,
+            };
+            let old = tx.get(&pool)?.unwrap_or(never);
+            let new = CompressionRow {
+                is_on: is_on.unwrap_or(old.is_on),
+                after_seconds: after_seconds.unwrap_or(old.after_seconds),
+                pass: pass.unwrap_or(old.pass),
+            };
+            tx.put(&pool, &new);
+            Ok(CommandOutcome::Done)
+        }
         PoolCommand::AcceptRisk { ref name, is_accepted } => {
             let pool = namespace::pool(tx, name)?;
             if is_accepted && tx.expect::<PoolRow>(&pool)?.replicas == 1 {
@@ -125,6 +146,7 @@ fn remove(tx: &mut Tx<'_>, name: &str) -> Step {
     }
     tx.delete::<PoolNameRow>(&name.to_owned());
     tx.clear::<AcceptedRiskRow>(&pool)?;
+    tx.clear::<CompressionRow>(&pool)?;
     tx.delete::<PoolRow>(&pool);
     Ok(CommandOutcome::Done)
 }

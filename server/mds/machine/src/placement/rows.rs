@@ -18,6 +18,16 @@ pub struct FailoverRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedRiskRow;
 
+/// A pool whose cold pages are compressed, or once were.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompressionRow {
+    pub is_on: bool,
+    /// How long a page must have gone unwritten.
+    pub after_seconds: u64,
+    /// Changes whenever an admin requests a pass.
+    pub pass: u64,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolRow {
     pub name: String,

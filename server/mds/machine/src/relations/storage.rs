@@ -7,8 +7,8 @@ use crate::layers::rows::{
 };
 use crate::nvme::rows::NvmeExportRow;
 use crate::placement::rows::{
-    AcceptedRiskRow, CopysetRow, FailoverRow, HostedRow, LostCopysetRow, MoveRow, OutRow,
-    PoolNameRow, PoolRow, RetiredRow, SalvageRow,
+    AcceptedRiskRow, CompressionRow, CopysetRow, FailoverRow, HostedRow, LostCopysetRow, MoveRow,
+    OutRow, PoolNameRow, PoolRow, RetiredRow, SalvageRow,
 };
 use crate::policies::rows::PolicyRow;
 use crate::relations::reader::{Checked, Counts, Rows, require};
@@ -146,6 +146,7 @@ pub(super) fn replicas(rows: &Rows<'_>) -> Checked {
     rows.belong_to::<MoveRow, CopysetRow>()?;
     rows.belong_to::<FailoverRow, CopysetRow>()?;
     rows.belong_to::<AcceptedRiskRow, PoolRow>()?;
+    rows.belong_to::<CompressionRow, PoolRow>()?;
     rows.belong_to::<SalvageRow, CopysetRow>()?;
     // A metadata recovery takes the members from replicas that may be behind, and those members
     // may be on chunkservers that the copy does not know.

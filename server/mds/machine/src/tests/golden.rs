@@ -50,9 +50,9 @@ use crate::outcome::CommandOutcome;
 use crate::placement::failover::{FailoverChange, FailoverStep};
 use crate::placement::pools::PoolCommand;
 use crate::placement::rows::{
-    AcceptedRiskRow, CopysetRow, FailoverRow, FallbackRow, HostedRow, LostChunkserverRow,
-    LostCopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow, PoolRow, RebalanceLimitRow,
-    RebalancePausedRow, ReplicaRow, RetiredRow, SalvageRow, Survivor,
+    AcceptedRiskRow, CompressionRow, CopysetRow, FailoverRow, FallbackRow, HostedRow,
+    LostChunkserverRow, LostCopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
+    PoolRow, RebalanceLimitRow, RebalancePausedRow, ReplicaRow, RetiredRow, SalvageRow, Survivor,
 };
 use crate::placement::salvage::{DeadCopyset, SalvageCommand};
 use crate::policies::commands::PolicyCommand;
@@ -344,6 +344,7 @@ fn other_rows(l: &mut Lines) {
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(&(), &MetricsRow(true));
     l.row(&PoolId(1), &AcceptedRiskRow);
+    l.row(&PoolId(1), &CompressionRow { is_on: true, after_seconds: 60, pass: 7 });
     let (target, failed_backups) = super::notify::golden_rows();
     l.row(&"n".to_owned(), &target);
     l.row(&(), &failed_backups);
@@ -623,6 +624,12 @@ fn commands() -> Vec<Command> {
         Command::Pool(PoolCommand::Grow { pool: PoolId(1), present: 2, copysets: vec![] }),
         Command::Pool(PoolCommand::Remove { name: "p".into() }),
         Command::Pool(PoolCommand::AcceptRisk { name: "p".into(), is_accepted: true }),
+        Command::Pool(PoolCommand::Compress {
+            name: "p".into(),
+            is_on: Some(true),
+            after_seconds: Some(60),
+            pass: Some(7),
+        }),
         Command::StartRemoval { copyset: CopysetId(1), conf_epoch: 2, removed: ReplicaId(3) },
         Command::FinishRemoval { copyset: CopysetId(1), conf_epoch: 2, removed: ReplicaId(3) },
         Command::CreateGroup { parts },
