@@ -2,7 +2,8 @@
 
 use crate::output::{Output, counted, table};
 use crate::{Context, Result, names};
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
+use ogee_cli_support::duration::timeout_seconds;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::work::Poller;
 use ogee_client::MdsClient;
@@ -41,9 +42,9 @@ pub(crate) enum PoolCommand {
         /// The pool
         name: String,
     },
-    /// Change the number of replicas or copysets while guests run
+    /// Change the replicas, the copysets or the compression while guests run
     #[command(
-        after_help = "Examples:\n  ogee pool set default --replicas 3\n  ogee pool set default --copysets 64\n  ogee pool set scratch --accept-risk"
+        after_help = "Examples:\n  ogee pool set default --replicas 3\n  ogee pool set default --copysets 64\n  ogee pool set default --compression zstd --compress-now\n  ogee pool set scratch --accept-risk"
     )]
     Set {
         /// The pool
@@ -51,7 +52,7 @@ pub(crate) enum PoolCommand {
         name: String,
         /// Replicas of each chunk, each in a different zone; 1 survives no failure, 2 need an
         /// arbiter
-        #[arg(long, required_unless_present_any = ["copysets", "accept_risk", "no_accept_risk"])]
+        #[arg(long, required_unless_present_any = ["copysets", "accept_risk", "no_accept_risk", "compression", "compress_after", "compress_now"])]
         replicas: Option<u32>,
         /// Number of copysets, which can only rise; with 0 it follows the number of disks
         #[arg(long, value_name = "N")]
@@ -63,6 +64,16 @@ pub(crate) enum PoolCommand {
         /// Undo --accept-risk
         #[arg(long, conflicts_with = "accept_risk")]
         no_accept_risk: bool,
+        /// Compress the pages that have not been written for a while. While the pool is full, guests
+        /// then cannot overwrite those pages
+        #[arg(long, value_enum)]
+        compression: Option<Compression>,
+        /// How long a page must have gone unwritten before it is compressed [default: 6h]
+        #[arg(long, value_name = "DURATION", value_parser = timeout_seconds)]
+        compress_after: Option<u64>,
+        /// Compress all pages now, however recent they are
+        #[arg(long)]
+        compress_now: bool,
     },
     /// Remove a pool that has no volumes, not even in the trash
     #[command(after_help = "Example:\n  ogee pool rm scratch")]
@@ -71,6 +82,24 @@ pub(crate) enum PoolCommand {
         #[arg(value_parser = names::plain)]
         name: String,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Compression {
+    Zstd,
+    Off,
+}
+
+/// Whether a pool is compressed, and what that has gained so far.
+fn compression(pool: &PoolInfo) -> String {
+    let setting = if pool.compress_after_seconds.is_some() { "zstd" } else { "off" };
+    let running = if pool.compressing > 0 { ", running" } else { "" };
+    if pool.stored_bytes == pool.logical_bytes {
+        return format!("{setting}{running}");
+    }
+    let ratio = crate::space::ratio(pool.logical_bytes, pool.stored_bytes);
+    let [logical, stored] = [pool.logical_bytes, pool.stored_bytes].map(ByteLen);
+    format!("{setting}{running}: {logical} in {stored}, {ratio}")
 }
 
 /// What is still to do, or else whether the pool is fragile.
@@ -105,14 +134,38 @@ pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
         }
         PoolCommand::Ls => list(context, None).await,
         PoolCommand::Show { name } => list(context, Some(&name)).await,
-        PoolCommand::Set { name, replicas, copysets, accept_risk, no_accept_risk } => {
-            let accept_risk = (accept_risk || no_accept_risk).then_some(accept_risk);
-            let request = m::SetPoolRequest { name: name.clone(), replicas, copysets, accept_risk };
+        PoolCommand::Set {
+            name,
+            replicas,
+            copysets,
+            accept_risk,
+            no_accept_risk,
+            compression: codec,
+            compress_after,
+            compress_now,
+        } => {
+            let request = m::SetPoolRequest {
+                name: name.clone(),
+                replicas,
+                copysets,
+                accept_risk: (accept_risk || no_accept_risk).then_some(accept_risk),
+                compression: codec.map(|codec| codec == Compression::Zstd),
+                compress_after_seconds: compress_after,
+                compress_now,
+            };
             let pool = context.mds()?.set_pool(request).await;
             let pool = pool.context(format!("change pool {name}"))?;
             warn_if_fragile(context.out, &pool);
             context.out.result(&look_up(context, &name).await?, |p| {
-                format!("pool {name}: {}; {}", counted(p.replicas, "replica"), note(p))
+                let shape = format!("pool {name}: {}; {}", counted(p.replicas, "replica"), note(p));
+                match p.compress_after_seconds.map(Duration::from_secs) {
+                    Some(age) => format!(
+                        "{shape}\npages are compressed after {}; to see the gain: ogee pool ls",
+                        humantime::format_duration(age)
+                    ),
+                    None if codec.is_some() => format!("{shape}\nno further pages become cold"),
+                    None => shape,
+                }
             })
         }
         PoolCommand::Rm { name } => {
@@ -143,6 +196,7 @@ async fn list(context: &Context, name: Option<&str>) -> Result<()> {
             .column("USABLE", |p| ByteLen(p.usable_capacity_bytes))
             .column("RAW FREE", |p| ByteLen(p.raw_free_bytes))
             .column("RAW SIZE", |p| ByteLen(p.raw_capacity_bytes))
+            .column("COMPRESSION", compression)
             .column("NOTE", note)
             .counted("pool")
     })

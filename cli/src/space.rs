@@ -12,6 +12,12 @@ pub(crate) fn describe(space: Option<&SpaceView>) -> String {
     space.map_or_else(|| "not counted yet".to_owned(), text)
 }
 
+/// A compression ratio, such as `2.35x`.
+pub(crate) fn ratio(logical_bytes: u64, stored_bytes: u64) -> String {
+    let hundredths = u128::from(logical_bytes) * 100 / u128::from(stored_bytes.max(1));
+    format!("{}.{:02}x", hundredths / 100, hundredths % 100)
+}
+
 fn text(view: &SpaceView) -> String {
     let parts = [
         (view.volume_bytes, "data"),
@@ -28,7 +34,15 @@ fn text(view: &SpaceView) -> String {
         0 => String::new(),
         n => format!("; {n} of {} disks not counted", view.disks),
     };
-    format!("{} on the disks{split}{missing}", ByteLen(total))
+    let logical = total - view.log_bytes - view.metadata_bytes;
+    let saved = match view.saved_bytes.min(logical) {
+        0 => String::new(),
+        saved => {
+            format!("; compression saves {} ({})", ByteLen(saved), ratio(logical, logical - saved))
+        }
+    };
+    let stored = ByteLen(total - view.saved_bytes.min(logical));
+    format!("{stored} on the disks{split}{saved}{missing}")
 }
 
 #[cfg(test)]
@@ -50,6 +64,10 @@ mod tests {
         assert_eq!(
             text(&space),
             "4.0 GiB on the disks: data 3 GiB, soon free 1 MiB, logs and metadata 1 GiB"
+        );
+        assert_eq!(
+            text(&m::Space { saved_bytes: 2 << 30, unread_bytes: 0, ..space }),
+            "2 GiB on the disks: data 3 GiB, logs and metadata 1 GiB; compression saves 2 GiB (3.00x)"
         );
         assert_eq!(
             text(&m::Space { counted: 2, chunkservers: 3, ..m::Space::default() }),

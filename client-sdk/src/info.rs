@@ -381,6 +381,15 @@ pub struct PoolInfo {
     pub raw_capacity_bytes: u64,
     /// The free space on them, before replication.
     pub raw_free_bytes: u64,
+    /// How long a page must have gone unwritten before it is compressed. Absent if the compression
+    /// is off.
+    pub compress_after_seconds: Option<u64>,
+    /// The size of the data on all its disks before compression, counting every replica.
+    pub logical_bytes: u64,
+    /// What that data takes on the disks.
+    pub stored_bytes: u64,
+    /// The replicas in which a pass of the compression is still running.
+    pub compressing: u32,
     /// Its replication groups.
     pub copysets: u32,
     /// How many the operator has asked for. 0: the number grows with the disks.
@@ -404,6 +413,10 @@ impl PoolInfo {
             copysets_wanted: p.copysets_wanted,
             copysets_changing: p.copysets_changing,
             risk_accepted: p.risk_accepted,
+            compress_after_seconds: p.compress_after_seconds,
+            logical_bytes: p.logical_bytes,
+            stored_bytes: p.stored_bytes,
+            compressing: p.compressing,
             chunkservers: p.chunkservers,
             zones: p.zones,
             failures_survived: if p.replicas == 2 { 1 } else { p.replicas.saturating_sub(1) / 2 },

@@ -17,6 +17,13 @@ pub struct PoolChanges {
     /// Accepts that a pool of one replica survives no failure. The status then does not report
     /// that, and its IO may pause for the maintenance of a host. More replicas reset it.
     pub accept_risk: Option<bool>,
+    /// Whether pages that have not been written for a while are compressed with zstd. Switching it
+    /// off leaves compressed pages as they are until they are overwritten.
+    pub compression: Option<bool>,
+    /// How long a page must have gone unwritten before it is compressed; six hours by default.
+    pub compress_after_seconds: Option<u64>,
+    /// Compresses all pages now, however recent they are.
+    pub compress_now: Option<bool>,
 }
 
 #[ogee_sdk_macros::calls("pools")]
@@ -54,8 +61,15 @@ impl Client {
         name: &str,
         #[call(flatten)] changes: PoolChanges,
     ) -> Result<PoolInfo> {
-        let PoolChanges { replicas, copysets, accept_risk } = changes;
-        let request = m::SetPoolRequest { name: name.to_owned(), replicas, copysets, accept_risk };
+        let request = m::SetPoolRequest {
+            name: name.to_owned(),
+            replicas: changes.replicas,
+            copysets: changes.copysets,
+            accept_risk: changes.accept_risk,
+            compression: changes.compression,
+            compress_after_seconds: changes.compress_after_seconds,
+            compress_now: changes.compress_now.unwrap_or(false),
+        };
         let changed = self.mds()?.set_pool(request).await.context(format!("change pool {name}"))?;
         self.pool(changed.id).await
     }

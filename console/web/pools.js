@@ -34,6 +34,15 @@ function state({ replicas, copysets_changing: changing, failures_survived: failu
   return `the loss of ${counted(failures, "zone")}`;
 }
 
+const ratio = (p) => p.logical_bytes / (p.stored_bytes || 1);
+
+function compression(p) {
+  const setting = p.compress_after_seconds ? "zstd" : "off";
+  if (p.stored_bytes === p.logical_bytes) return setting;
+  return html`${setting}, ${ratio(p).toFixed(2)}×
+    <small>${bytes(p.logical_bytes)} in ${bytes(p.stored_bytes)}</small>`;
+}
+
 const used = (p) => p.raw_capacity_bytes - p.raw_free_bytes;
 const COLUMNS = [
   {
@@ -47,6 +56,7 @@ const COLUMNS = [
     name: "Raw space used", by: (p) => used(p) / (p.raw_capacity_bytes || 1),
     cell: (p) => html`<${Usage} used=${used(p)} max=${p.raw_capacity_bytes} />`,
   },
+  { name: "Compression", by: ratio, cell: compression },
   figure("Replicas", (p) => p.replicas),
   figure("Disks", (p) => p.chunkservers, (n, p) =>
     html`<a href=${searchLink("hosts", "pool", p.name)}>${n}</a>`),

@@ -21,6 +21,9 @@ pub struct SpaceView {
     pub log_bytes: u64,
     /// Metadata of the chunkservers; 0 for a volume.
     pub metadata_bytes: u64,
+    /// How much less the data takes because of compression; 0 for a volume. The other figures are
+    /// sizes before compression.
+    pub saved_bytes: u64,
     /// Age of the oldest count, ms.
     pub counted_ms_ago: u64,
     /// How many of `disks` are included in the figures.
@@ -44,6 +47,7 @@ impl From<m::Space> for SpaceView {
             trash_bytes: s.trash_bytes,
             to_be_freed_bytes: s.unread_bytes,
             log_bytes: s.log_bytes,
+            saved_bytes: s.saved_bytes,
             metadata_bytes: s.metadata_bytes,
             counted_ms_ago: clock::unix_ms().saturating_sub(s.counted_unix_ms),
             disks_counted: s.counted,

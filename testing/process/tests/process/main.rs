@@ -9,6 +9,7 @@ mod cancelled;
 mod catch_up;
 mod clear_errors;
 mod clone_cost;
+mod compression;
 mod corruption;
 mod crash;
 mod cutover;
