@@ -10,10 +10,11 @@ pub(crate) const DEFAULT: &str = "mixed";
 
 type Run = fn(Setup) -> Result<()>;
 
-const PROFILES: [(&str, Run); 17] = [
+const PROFILES: [(&str, Run); 18] = [
     ("mixed", mixed::run),
     ("mirrors-and-moves", mixed::run_mirrors_and_moves),
     ("restarts", mixed::run_restarts),
+    ("compression", mixed::run_compression),
     ("faults", races::run),
     ("disasters", |setup| disasters::run(setup, None)),
     ("failover", disasters::run_failover),

@@ -27,7 +27,7 @@ const MIXED_SEEDS: u64 = 10;
 /// Enough seeds of the mixed profile to include every action.
 const QUICK_SEEDS: u64 = 50;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, &str); 41] = [
+const BUGS: [(&str, InjectedBug, &str); 42] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, "faults"),
     ("skip-fence", InjectedBug::SkipFence, "faults"),
     ("forget-row", InjectedBug::ForgetRow, "faults"),
@@ -69,6 +69,7 @@ const BUGS: [(&str, InjectedBug, &str); 41] = [
     ("late-mirror-worker", InjectedBug::LateMirrorWorker, "mirrors-and-moves"),
     ("restart-without-wait", InjectedBug::RestartWithoutWait, "restarts"),
     ("lease-ignores-silence", InjectedBug::LeaseIgnoresSilence, "restarts"),
+    ("release-shared-block", InjectedBug::ReleaseSharedBlock, "compression"),
 ];
 
 /// The profile and the injected bug that `names` select, in any order. Without a profile, that of

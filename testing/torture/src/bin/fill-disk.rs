@@ -61,7 +61,8 @@ fn place_segments(mds: &Path, segments: u32) -> Result<Vec<(CopysetId, VersionKe
 /// Writes one table after the other, so that RocksDB has little to compact.
 fn write_index(meta: &RocksStore, versions: &[(CopysetId, VersionKey)]) -> Result<()> {
     let blocks = PAGES_PER_CHUNK.try_into()?;
-    let record = VersionRecord { rows: u16::MAX, last_index: INDEX, needs_repair: false, blocks };
+    let record =
+        VersionRecord { rows: u16::MAX, last_index: INDEX, blocks, ..VersionRecord::default() };
     let mut batch = Batch::new();
     for (copyset, version) in versions {
         let key = version.encode(*copyset);

@@ -2,8 +2,9 @@
 //! devices.
 //!
 //! Three MDS nodes and three chunkservers each have their own disk with a volatile write cache. All
-//! disks lose power at one instant, while a client writes, volumes are created and a deleted
-//! snapshot is merged. Then every chunkserver's disk must pass the offline check, every daemon must
+//! disks lose power at one instant, while a client writes, volumes are created, pages are
+//! compressed and a deleted snapshot is merged.
+//! Then every chunkserver's disk must pass the offline check, every daemon must
 //! start by itself, and all that was acknowledged must be there. A control with disks that ignore
 //! flushes must lose data.
 //!
@@ -108,6 +109,18 @@ impl Site {
 
     /// Cuts the power under load, and starts everything again. Returns the bytes that disks lost.
     async fn cut(&mut self, volume: Volume, round: u64) -> Result<u64> {
+        if round % 4 >= 2 {
+            // The load's sectors are compressible. The other rounds overwrite compressed pages.
+            self.cluster.ok(&[
+                "pool",
+                "set",
+                "default",
+                "--compression=zstd",
+                "--compress-after=1",
+            ])?;
+        } else {
+            self.cluster.ok(&["pool", "set", "default", "--compression=off"])?;
+        }
         let running = self.load.start(&volume, round);
         let creating = tokio::spawn(create_volumes(
             self.cluster.client_config()?,

@@ -6,7 +6,6 @@ use ogee_chunkserver::store::key::TABLE_ROW;
 use ogee_chunkserver::store::{VersionKey, block_location, index};
 use ogee_common::checksum::PAGE;
 use ogee_common::id::CopysetId;
-use ogee_common::limits::PAGES_PER_ROW;
 use ogee_disk::MemStore;
 use rand::RngExt;
 use std::fs::File;
@@ -35,7 +34,7 @@ fn checkpointed_blocks(meta: &MemStore) -> Result<Vec<u64>> {
         let Some(version) = VersionKey::decode(version) else { continue };
         let copyset = CopysetId(u32::from_be_bytes(*key.first_chunk().context("a short key")?));
         let row = index::read_row(meta, copyset, version.row(*row))?.context("a missing row")?;
-        blocks.extend((0..PAGES_PER_ROW).filter_map(|page| row.page(page).block()));
+        blocks.extend(row.extents().into_iter().flatten());
     }
     Ok(blocks)
 }

@@ -11,7 +11,7 @@ use ogee_chunkserver::store::extent::SLAB_BLOCKS;
 use ogee_chunkserver::store::key::{TABLE_BITMAP, TABLE_ROW, TABLE_VERSION};
 use ogee_chunkserver::store::record::VersionRecord;
 use ogee_chunkserver::store::row::PageState;
-use ogee_chunkserver::store::{RowKey, VersionKey, block_location, index};
+use ogee_chunkserver::store::{PageAddress, RowKey, VersionKey, block_location, index};
 use ogee_common::checksum::PAGE;
 use ogee_common::id::CopysetId;
 use ogee_disk::{MemStore, MetaStore, SimulatedDevice, Table};
@@ -153,7 +153,9 @@ impl Disk {
                     None => Held::UnreadableRow,
                     Some(PageState::Absent) => continue,
                     Some(PageState::Zero) => Held::Zeros,
-                    Some(PageState::Data { block, .. }) => self.read(file.as_ref(), block),
+                    Some(PageState::Data { address: PageAddress::Plain(block), .. }) => {
+                        self.read(file.as_ref(), block)
+                    }
                     Some(_) => Held::MarkedDamaged,
                 };
                 survey.pages.entry(page).or_default().push((key, held));

@@ -1,8 +1,8 @@
 //! The contents of a disk, as the oracle represents them.
 //!
 //! Each write has a random number, its *stamp*, from which the bytes of its sectors are derived. A
-//! disk is therefore described completely by the stamp of each sector that is not zero. The bytes do
-//! not compress, so that bandwidth limits take effect.
+//! disk is therefore described completely by the stamp of each sector that is not zero. The bytes
+//! compress to half at best, so that bandwidth limits take effect.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -65,6 +65,9 @@ fn bytes_of(stamp: u64, sector: u64) -> [u8; SECTOR_BYTES] {
         state ^= state << 17;
         word.copy_from_slice(&state.to_le_bytes());
     }
+    // Two writes in three repeat a part of each sector, so that their pages can be compressed.
+    let repeated = [0, 160, 256][(stamp % 3) as usize];
+    bytes.copy_within(..repeated, SECTOR_BYTES - repeated);
     bytes
 }
 

@@ -37,10 +37,12 @@ pub(super) enum Feature {
     Delays,
     /// A further VM, which three hypervisors restart automatically.
     Restarts,
+    /// All pools compress their pages after a second.
+    Compression,
 }
 
 /// Each feature, and the share of the seeds that have it.
-const SHARES: [(Feature, f64); 13] = [
+const SHARES: [(Feature, f64); 14] = [
     (Feature::Volumes, 1.0),
     (Feature::Clones, 0.4),
     (Feature::Trash, 0.4),
@@ -54,6 +56,7 @@ const SHARES: [(Feature, f64); 13] = [
     (Feature::Faults, 0.5),
     (Feature::Delays, 0.5),
     (Feature::Restarts, 0.2),
+    (Feature::Compression, 0.4),
 ];
 
 /// What one seed tests.

@@ -69,6 +69,14 @@ pub(crate) fn run_restarts(mut setup: Setup) -> Result<()> {
     run_mix(setup, mix)
 }
 
+/// Compression, with corrupt pages and rebuilds.
+pub(crate) fn run_compression(mut setup: Setup) -> Result<()> {
+    use Feature::{Compression, Encryption, Hardware, Mirrors, Nvme, Restarts};
+    let mut mix = Mix::draw(&mut setup.rng)?;
+    mix.adjust(&[Compression, Hardware], &[Encryption, Mirrors, Nvme, Restarts]);
+    run_mix(setup, mix)
+}
+
 fn run_mix(mut setup: Setup, mix: Mix) -> Result<()> {
     let spec = mix.cluster(&mut setup.rng);
     let mut cluster = SimCluster::boot(setup, &spec)?;

@@ -6,6 +6,7 @@
 
 mod backups;
 mod clones;
+mod compression;
 mod delays;
 mod hardware;
 mod mirrors;
@@ -88,6 +89,7 @@ const ACTIONS: &[Action] = &[
     action!(Hardware, 0.7, 1, hardware::set_replicas),
     action!(Hardware, 0.5, 1, hardware::power_cycle),
     action!(Hardware, 0.8, 3, hardware::corrupt_pages),
+    action!(Compression, 0.7, 1, compression::change_compression),
     action!(Delays, 0.8, 2, delays::slow_metadata),
     action!(Delays, 0.5, 2, delays::slow_disk),
     action!(Delays, 0.5, 2, delays::hang_guest),
@@ -126,6 +128,9 @@ pub(super) async fn set_up(operator: &mut Operator) -> Result<()> {
     }
     if operator.mix.has(Delays) {
         ogee_common::sim::set_stall_share(operator.mix.stall_share);
+    }
+    if operator.mix.has(Compression) {
+        compression::switch_on(operator).await?;
     }
     if operator.mix.has(Restarts) {
         restarts::create_protected_vm(operator).await?;
