@@ -1,29 +1,33 @@
 //! `ogee image import`.
 //!
 //! The volume is named `VOLUME.importing` until all data is flushed, so it never looks complete too
-//! early, even after `kill -9`. After an error or SIGINT the command deletes it.
+//! early, even after `kill -9`. After an error or SIGINT the command deletes it. An update of an
+//! existing volume first takes a snapshot, to which it rolls back after an error.
 
 use crate::key;
-use crate::open::grow_volume;
+use crate::open::{close_volume, grow_volume};
 use crate::output::{Progress, bytes_per_second, elapsed_seconds};
 use crate::volume::{sector_size, volume_size};
 use crate::{Context, Result, names};
 use crate::{export, import_diff};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::lookup::{by_id, open_to_write, stat};
 use ogee_cli_support::staging::{
     VolumeSpec, create, delete_on_error, fill_with, refuse_taken, rename,
 };
 use ogee_cli_support::work::unless_stopped;
-use ogee_client::Volume;
+use ogee_client::{BlockDevice, Volume};
 use ogee_common::clock;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
+use ogee_host::open::release;
 use ogee_image::import::{
-    Image, ImageFormat, ImageRequest, OpenedImage, SafetyOverrides, WantedChecksum, has_gpt,
-    rounded_up, sector_bytes, target_size, warnings,
+    Image, ImageFormat, ImageRequest, OpenedImage, SafetyOverrides, UpdatedDevice, WantedChecksum,
+    has_gpt, rounded_up, sector_bytes, target_size, warnings,
 };
 use ogee_os::signals::StopSignals;
+use ogee_proto::mds as m;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -36,6 +40,7 @@ Examples:
   ogee image import debian-12.qcow2 golden
   ogee image import appliance.ova appliance
   ogee image import disk.raw tenant-a/web/disk0 --size 64G
+  ogee image import web1.qcow2 web1 --update      # web1 is a clone of its template
   ssh old-host 'zstd -c /dev/vg0/web' | ogee image import - web
   ogee image import https://HOST/noble.img noble --checksum https://HOST/SHA256SUMS
 
@@ -67,6 +72,10 @@ pub(crate) struct ImportArgs {
     /// The new volume; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
+    /// Make an existing, detached volume equal to the image, and write only the pages that differ. A
+    /// clone keeps sharing the others. The trash keeps the former content
+    #[arg(long, conflicts_with_all = ["size", "pool", "sector_size", "encrypt"])]
+    update: bool,
     /// Size of the volume; default: that of the image
     #[arg(long, value_parser = volume_size)]
     size: Option<u64>,
@@ -113,7 +122,10 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<()> 
     match command {
         ImageCommand::Import(args) => {
             let action = format!("import {} as {}", args.file.display(), args.volume);
-            import(context, args).await.context(action)
+            match args.update {
+                true => Box::pin(update(context, args)).await.context(action),
+                false => import(context, args).await.context(action),
+            }
         }
         ImageCommand::Export(args) => export::run(context, args).await,
         ImageCommand::ImportDiff(args) => Box::pin(import_diff::run(context, args)).await,
@@ -231,6 +243,84 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
     })
 }
 
+async fn update(context: &Context, args: ImportArgs) -> Result<()> {
+    let cluster = context.copying_cluster()?;
+    let id = by_id(stat(cluster.mds(), &args.volume).await?.id);
+    let (image, progress) = open_image(context, &args).await?;
+    for warning in warnings(&image)? {
+        context.out.warn(&warning);
+    }
+    let mut signals = StopSignals::listen()?;
+    let (start, format) = (clock::now(), image.format_name());
+    let volume = open_to_write(&cluster, &id).await?;
+    // A checksum, or the end of a stream, can fail after most of the volume has been overwritten.
+    let (path, name) = (id.to_string(), format!("before-update-{}", clock::unix_ms()));
+    let request = m::CreateSnapshotRequest { path: path.clone(), name: name.clone() };
+    if let Err(error) = cluster.mds().create_snapshot(request).await {
+        release(&volume).await;
+        return Err(error).context("take a snapshot of the former content");
+    }
+    let copy = async {
+        let sector_bytes = sector_bytes(&image, Some(volume.info().sector_bytes))?;
+        let grow = async |bytes| match target_size(bytes, None, sector_bytes)? {
+            size if size > volume.info().size_bytes => grow_volume(&cluster, &volume, size).await,
+            _ => Ok(()),
+        };
+        grow(image.size_bytes()).await?;
+        let device = UpdatedDevice::new(volume.clone());
+        let copied = image.upload(&device, &progress, grow).await?;
+        Ok((copied, device.finish().await?))
+    };
+    let copied = unless_stopped(&mut signals, copy).await;
+    progress.finish();
+    let size_bytes = volume.info().size_bytes;
+    let closed = close_volume(&volume).await;
+    let (copied, written_bytes) = match copied {
+        Ok(done) => closed.map(|()| done)?,
+        Err(error) => {
+            let undo = m::RollbackVolumeRequest { path, snapshot: name.clone(), detach: false };
+            let volume = &args.volume;
+            if cluster.mds().rollback_volume(undo).await.is_err() {
+                let advice = format!("to undo the rest: ogee snapshot rollback {volume}@{name}");
+                return Err(error.followed_by(&advice));
+            }
+            delete_snapshot(context, &args.volume, &name).await;
+            return Err(error.followed_by(&format!("{volume} has its former content")));
+        }
+    };
+    delete_snapshot(context, &args.volume, &name).await;
+    let seconds = elapsed_seconds(start);
+    let report = ImportView {
+        volume: args.volume.to_string(),
+        format,
+        size_bytes,
+        image_bytes: copied.image_bytes,
+        read_bytes: copied.read_bytes,
+        written_bytes,
+        seconds,
+        bytes_per_second: bytes_per_second(copied.image_bytes, seconds),
+    };
+    context.out.result(&report, |r| {
+        let [size, changed] = [r.image_bytes, r.written_bytes].map(ByteLen);
+        format!(
+            "updated {}: {format} image of {size} in {seconds:.1} s, {changed} changed",
+            r.volume
+        )
+    })
+}
+
+/// Moves the snapshot of an update to the trash. The update does not fail if it stays.
+async fn delete_snapshot(context: &Context, volume: &VolumePath, name: &str) {
+    let snapshot = format!("{volume}@{name}");
+    let deleted: Result<_> = async {
+        Ok(context.client()?.delete_snapshot(snapshot.as_str(), &Default::default()).await?)
+    }
+    .await;
+    if let Err(error) = deleted {
+        context.out.warn(&format!("{}; later, run: ogee snapshot rm {snapshot}", error.chain()));
+    }
+}
+
 async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Progress)> {
     let allowed =
         SafetyOverrides { references: args.allow_references, force_share: args.force_share };
@@ -247,7 +337,9 @@ async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Prog
         OpenedImage::Packed(packed) => packed,
     };
     // Check the name before unpacking gigabytes.
-    refuse_taken(&context.copying_cluster()?, &args.volume).await?;
+    if !args.update {
+        refuse_taken(&context.copying_cluster()?, &args.volume).await?;
+    }
     if is_open {
         context
             .out

@@ -13,6 +13,7 @@
 //! | `qemu.rs` | all other formats, copied by `qemu-img` over NBD |
 //! | `sandbox.rs` | confines `qemu-img` |
 //! | `data_map.rs` | detects that such an image is cut short |
+//! | `update.rs` | writes only what differs from an existing volume |
 //! | `fit.rs` | the size and sector size that the volume needs |
 
 mod checksum;
@@ -27,6 +28,7 @@ mod sandbox;
 mod source;
 mod stream;
 mod unpack;
+mod update;
 mod upload;
 mod web;
 
@@ -39,4 +41,5 @@ pub(crate) use in_use::{lock_for_writing, open_exclusively};
 pub use open::{Image, ImageFormat, ImageRequest, OpenedImage, PackedImage};
 pub use qemu::SafetyOverrides;
 pub(crate) use qemu::follow_progress;
+pub use update::UpdatedDevice;
 pub use upload::UploadStats;
