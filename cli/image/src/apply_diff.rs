@@ -136,8 +136,10 @@ fn open(path: &Path) -> Result<Difference> {
     } else {
         Box::new(BufReader::new(File::open(path).on_file("open", path)?))
     };
-    let (header, reader) = DiffReader::open(file).or_failure(READING)?;
-    for name in header.from.iter().chain(&header.to) {
+    let (mut header, reader) = DiffReader::open(file).or_failure(READING)?;
+    for name in header.from.iter_mut().chain(&mut header.to) {
+        // RBD allows more characters than Ogee, such as the colons of a time of day.
+        *name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "-");
         check_name(name).or_usage(format!("its snapshot {name:?}"))?;
     }
     Ok(Difference { header, reader })
@@ -228,7 +230,13 @@ async fn check_content(
     if size > needed {
         let has = ByteLen(size);
         let needs = ByteLen(header.size_bytes);
-        return conflict(format!("{volume} has {has}, more than the {needs} of the diff"));
+        let to = header.to.as_deref().unwrap_or("SNAPSHOT");
+        return conflict(format!(
+            "{volume} has {has}, more than the {needs} of the diff, and a volume cannot shrink; \
+            instead of this diff and the later ones, import the whole image each time: rbd export \
+            IMAGE@SNAPSHOT - | ogee image import - {volume} --update --format raw && ogee snapshot \
+            create {volume}@{to}"
+        ));
     }
     if size < needed {
         grow_volume(cluster, device, needed).await?;

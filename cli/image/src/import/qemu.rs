@@ -116,7 +116,11 @@ impl QemuImage {
     async fn describe(&mut self) -> Result<()> {
         let mut args = vec!["info", "--output=json", &self.node];
         args.extend(self.allowed.references.then_some("--backing-chain"));
-        let described = self.ask(&args, SandboxOutput::Nothing).await?;
+        let described = self.ask(&args, SandboxOutput::Nothing).await.map_err(|error| {
+            // qemu-img refuses a VHDX that has a parent, and does not say that this is the reason.
+            let is_refused = self.driver == Driver::Vhdx;
+            if is_refused { error.followed_by(MERGE_CHECKPOINT) } else { error }
+        })?;
         let answer: Value = serde_json::from_slice(&described.stdout)
             .or_failure("parse the output of qemu-img info")?;
         let chain = answer.as_array().map_or(std::slice::from_ref(&answer), Vec::as_slice);
@@ -272,6 +276,9 @@ impl QemuImage {
         ended.map(drop)
     }
 }
+
+const MERGE_CHECKPOINT: &str = "if this is a Hyper-V checkpoint (.avhdx), delete the VM's \
+    checkpoints in Hyper-V, which merges them, and then import its .vhdx file";
 
 pub(super) fn refers_to(path: &Path, what: &str) -> CliError {
     fail::usage(format!(

@@ -554,6 +554,15 @@ async fn a_compressed_file_that_is_called_raw_gets_a_warning() {
 }
 
 #[tokio::test]
+async fn the_advice_for_an_ova_in_chunks_works() {
+    let folder = folder();
+    sh(folder.path(), "split -d -a 9 -n 3 disk.raw disk.raw. && tar cf FILE disk.raw.*");
+    let said = open(&folder.path().join("FILE")).await.map(drop).expect_err("refused").chain();
+    let join = &said[said.find("tar -x").expect("advice")..said.find(" | ogee").expect("advice")];
+    sh(folder.path(), &format!("{join} | cmp - disk.raw"));
+}
+
+#[tokio::test]
 async fn a_compressed_tar_with_a_wrong_crc_is_refused() {
     let folder = folder();
     sh(folder.path(), "tar czf image disk.raw");

@@ -186,6 +186,13 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
                 xe vdi-export uuid=UUID filename=NEW.vhd format=vhd";
             return Err(fail::usage(text));
         }
+        // DSP0243, section 7.1: the chunks of a file are numbered with nine digits.
+        if let Some(whole) = name.strip_suffix(".000000000") {
+            return Err(fail::usage(format!(
+                "its disk is divided into chunks; join them in order, and import the result: \
+                 tar -xOf FILE --wildcards '{whole}.[0-9]*' | ogee image import - VOLUME"
+            )));
+        }
         // The tar crate does not expand PAX sparse files; it returns the sparse map as data.
         let extensions = entry.pax_extensions().map_err(not_read)?;
         if extensions.is_some_and(|mut all| {

@@ -79,9 +79,45 @@ fn volumes_are_exported_to_files_pipes_and_differences() {
     what_a_vm_uses_is_not_overwritten(&cluster, text(&image), text(&image));
     pipes_are_imported_under_any_name(&cluster, &raw);
     other_formats_hold_the_same_disk(&cluster);
+    a_clone_is_updated_and_stays_a_clone(&cluster, &raw);
     a_copy_follows_by_differences(&cluster, raw);
     empty_tebibytes_cost_nothing(&cluster);
     cluster.shut_down().expect("a clean shutdown");
+}
+
+fn a_clone_is_updated_and_stays_a_clone(cluster: &Cluster, raw: &[u8]) {
+    let content = || cluster.run(&["image", "export", "updated", "-"]).stdout;
+    let mut new = raw.to_vec();
+    new[5 << 20] = 1;
+    new[17 << 20..][..128 << 10].fill(0);
+    std::fs::write(cluster.path("new.raw"), &new).expect("written");
+    cluster.answer(&["volume", "clone", "vm@s1", "updated"]);
+    let update = ["image", "import", "new.raw", "updated", "--update", "--format", "raw"];
+
+    // A pipe's checksum is known only when the volume has been overwritten.
+    let mut from_pipe = cluster.command(&[&update[..2], &["-"], &update[3..]].concat());
+    from_pipe.args(["--checksum", &format!("sha256:{}", "0".repeat(64))]);
+    let mut child = from_pipe.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("runs");
+    child.stdin.take().expect("piped").write_all(&new).expect("written");
+    let said = String::from_utf8(child.wait_with_output().expect("ends").stderr).expect("UTF-8");
+    assert!(said.contains("has its former content") && content() == raw, "{said}");
+
+    assert_eq!(cluster.answer(&update)["written_bytes"], 132 << 10);
+    assert!(content() == new);
+    assert_eq!(cluster.answer(&update)["written_bytes"], 0);
+    let shown = cluster.answer(&["volume", "show", "updated"]);
+    assert!(shown["depth"].as_u64() > Some(0) && shown["snapshots"] == 0, "{shown}");
+
+    cluster.answer(&["snapshot", "create", "updated@at-10-00"]);
+    let diff = |size| ceph_diff(Some("at-10:00"), Some("at-11:00"), size, &[(0, 512, 3)]);
+    std::fs::write(cluster.path("shrunk.diff"), diff(SIZE / 2)).expect("written");
+    let said = cluster.fails(&["image", "import-diff", "updated", "shrunk.diff"], 4);
+    assert!(said.contains("--update"), "{said}");
+    std::fs::write(cluster.path("colon.diff"), diff(SIZE)).expect("written");
+    assert_eq!(
+        cluster.answer(&["image", "import-diff", "updated", "colon.diff"])["to"],
+        "at-11-00"
+    );
 }
 
 fn pipes_get_the_disk_and_nothing_else(cluster: &Cluster, raw: &[u8]) {
