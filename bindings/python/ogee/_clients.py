@@ -344,6 +344,9 @@ class ClientCalls(BaseCalls):
         name: str,
         *,
         accept_risk: bool | None = None,
+        compress_after_seconds: int | None = None,
+        compress_now: bool | None = None,
+        compression: bool | None = None,
         copysets: int | None = None,
         replicas: int | None = None,
     ) -> PoolInfo:
@@ -354,6 +357,9 @@ class ClientCalls(BaseCalls):
             PoolInfo,
             {"name": name},
             accept_risk=accept_risk,
+            compress_after_seconds=compress_after_seconds,
+            compress_now=compress_now,
+            compression=compression,
             copysets=copysets,
             replicas=replicas,
         )

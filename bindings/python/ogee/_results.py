@@ -510,6 +510,11 @@ class PoolInfo:
     share a file system each count all of it, so do not add them up."""
     chunkservers: int
     """Its disks."""
+    compress_after_seconds: int | None
+    """How long a page must have gone unwritten before it is compressed. Absent if the compression
+    is off."""
+    compressing: int
+    """The replicas in which a pass of the compression is still running."""
     copysets: int
     """Its replication groups."""
     copysets_changing: int
@@ -521,6 +526,8 @@ class PoolInfo:
     MDS must survive the failure too."""
     id: int
     """Its id."""
+    logical_bytes: int
+    """The size of the data on all its disks before compression, counting every replica."""
     name: str
     """Its name."""
     raw_capacity_bytes: int
@@ -532,6 +539,8 @@ class PoolInfo:
     risk_accepted: bool
     """An admin has accepted that its one replica survives no failure. The status then does not
     report that, and the pool does not prevent the maintenance of a host."""
+    stored_bytes: int
+    """What that data takes on the disks."""
     usable_capacity_bytes: int
     """How much its volumes could store if the disks were empty."""
     zones: int
