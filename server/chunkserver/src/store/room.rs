@@ -63,6 +63,7 @@ impl CopysetStore {
     fn adds_data(&self, command: &Command) -> bool {
         match command {
             Command::Write(header, _) => self.needs_space(&header.at),
+            Command::Zero(header) => self.zero_needs_space(&header.at),
             other => blocks_of(other) > 0,
         }
     }

@@ -395,15 +395,30 @@ impl CopysetStore {
         self.recount(state);
     }
 
-    /// Whether a Write would take more space, because some page is cold or has no data in the target
-    /// version. If so, do not propose it. This may block on a metadata read, so call it only when
-    /// [`CopysetStore::space_state`] forbids allocating.
+    /// Whether a Write would take more space, because some page is cold or has no data in the
+    /// target version. If so, do not propose it. This may block on a metadata read, so call it only
+    /// when [`CopysetStore::space_state`] forbids allocating.
     #[must_use]
     pub fn needs_space(&self, at: &LayerHeader) -> bool {
         let target = Self::target(at);
         rows_touched(at).any(|row| {
             !pages_in_row(at, row).minus(self.overwritable_pages(target.row(row))).is_empty()
         })
+    }
+
+    /// Whether a Zero would take more space, because it covers only a part of a cold page. That
+    /// page then needs a block of its own. This may block like [`CopysetStore::needs_space`].
+    #[must_use]
+    pub fn zero_needs_space(&self, at: &LayerHeader) -> bool {
+        let cold_index = self.cold_mark().cold_index;
+        let is_cold = |edge: u32| {
+            let (row, page) = row_of(edge / PAGE_BYTES);
+            self.readable_row(Self::target(at).row(row)).is_some_and(|row| {
+                row.mapped().contains(page) && row.write_index(page) <= Some(cold_index)
+            })
+        };
+        let edges = [at.offset, at.offset + at.len].into_iter();
+        cold_index > 0 && edges.filter(|edge| !edge.is_multiple_of(PAGE_BYTES)).any(is_cold)
     }
 
     /// Whether a write must wait until versions of its chunk are merged. A hostile client can make
@@ -415,21 +430,23 @@ impl CopysetStore {
         self.state().versions(Self::target(at).at).len() >= VERSIONS_MAX
     }
 
-    /// The pages of a row whose overwrite frees a block on every replica. A cold page does not count
-    /// even if it is still plain here, because another replica may have compressed it. This may block
-    /// on a metadata read.
+    /// The pages of a row whose overwrite frees a block on every replica. A cold page does not
+    /// count even if it is still plain here, because another replica may have compressed it. This
+    /// may block on a metadata read.
     fn overwritable_pages(&self, key: RowKey) -> PageSet {
         let cold_index = self.cold_mark().cold_index;
-        let recent = |row: &Row| row.written_after(row.plain(), cold_index);
+        self.readable_row(key)
+            .map_or(PageSet::EMPTY, |row| row.written_after(row.plain(), cold_index))
+    }
+
+    /// A row, unless it is absent or unreadable. This may block on a metadata read.
+    fn readable_row(&self, key: RowKey) -> Option<Arc<Row>> {
         let known = self.known_row(&self.state(), &LoadedRows::new(), key);
         match known {
-            RowLookup::Absent => PageSet::EMPTY,
-            RowLookup::Row(row) => recent(&row),
-            // Treat an unreadable row as empty. The next user of the row reports the error.
-            RowLookup::Unknown => match self.read_row(key) {
-                Ok(Some(row)) => recent(&row),
-                _ => PageSet::EMPTY,
-            },
+            RowLookup::Absent => None,
+            RowLookup::Row(row) => Some(row),
+            // The next user of the row reports an error.
+            RowLookup::Unknown => self.read_row(key).ok().flatten().map(Into::into),
         }
     }
 

@@ -94,9 +94,12 @@ fn an_overwrite_of_a_cold_page_needs_space_whether_or_not_this_replica_has_compr
     run(async {
         let mut replica = with(&[7; 16 * 4096]).await;
         let needs_space = |replica: &Replica| replica.store().needs_space(&at(1, 0, 4096));
-        assert!(!needs_space(&replica));
+        let zero_needs_space =
+            |replica: &Replica, len| replica.store().zero_needs_space(&at(1, 0, len));
+        assert!(!needs_space(&replica) && !zero_needs_space(&replica, 4608));
         mark_all_cold(&mut replica).await;
-        assert!(needs_space(&replica));
+        assert!(needs_space(&replica) && zero_needs_space(&replica, 4608));
+        assert!(!zero_needs_space(&replica, 8192), "whole pages need no block");
         assert_eq!(compress(&mut replica).await, 1);
         replica.apply(&Command::MarkCold(ColdMark::default())).await;
         replica.checkpoint().await;

@@ -219,6 +219,9 @@ impl Connection {
         let Some((hosted, responder)) = self.hosted(header.at.copyset, allows, responder) else {
             return;
         };
+        if !self.may_allocate(&hosted) && hosted.store.zero_needs_space(&header.at) {
+            return responder.status(Status::NoSpace);
+        }
         if hosted.store.is_quiesced(&header.at) || hosted.store.has_too_many_versions(&header.at) {
             return responder.status(Status::Overloaded);
         }
