@@ -1,8 +1,8 @@
 //! [`ColdCompressor`]: compresses the pages below each copyset's cold mark.
 //!
 //! The leader moves the mark through the log, and each replica follows at its own pace. Invariants:
-//! only pages below the mark are ever compressed, and a pass looks only at the rows that have changed
-//! since the mark of the previous one.
+//! only pages below the mark are ever compressed, and a pass looks only at the rows that have
+//! changed since the mark of the previous one.
 
 use super::moves::MoveOutcome;
 use crate::store::copyset_store::CopysetStore;
@@ -82,7 +82,8 @@ impl ColdCompressor {
             && let Some(key) = pass.rows.pop_front()
         {
             let MoveOutcome::Moved(pages) = copyset.compress(key, cold_index).await? else {
-                pass.rows.push_front(key);
+                // Other rows may fit, and then make room for this one.
+                pass.rows.push_back(key);
                 store.free_some_blocks().await?;
                 return Ok(Some(read).filter(|read| *read > 0));
             };

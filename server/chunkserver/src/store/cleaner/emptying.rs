@@ -332,8 +332,8 @@ fn has_blocks_in_victim(pool: &BlockPool, row: &Row) -> bool {
 }
 
 impl CopysetStore {
-    /// Those of these rows that seem to be wanted. It leaves the cache to the guests, and unreadable
-    /// rows to the scrub.
+    /// Those of these rows that seem to be wanted. It leaves the cache to the guests, and
+    /// unreadable rows to the scrub.
     pub(super) async fn search_rows(
         self: &Arc<Self>,
         keys: Vec<RowKey>,

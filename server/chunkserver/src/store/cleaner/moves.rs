@@ -72,8 +72,8 @@ fn run_lengths(pages: &[MovingPage]) -> impl Iterator<Item = u64> {
     runs.map(|run| run.len() as u64)
 }
 
-/// Takes blocks for frames. Compressing frees more than it takes, so it may use the headroom like an
-/// overwrite. Otherwise a full disk could never compress. Blocks.
+/// Takes blocks for frames. Compressing frees more than it takes, so it may use the headroom like
+/// an overwrite. Otherwise a full disk could never compress. Blocks.
 fn allocate_for_frames(
     pool: &Arc<BlockPool>,
     blocks: u64,
@@ -86,8 +86,9 @@ fn allocate_for_frames(
     Ok(pool.allocate_large(blocks)?.or_else(urgently))
 }
 
-/// Writes frames to fresh blocks, and returns their addresses. Writes nothing and returns no
-/// addresses if that would take more than `blocks_max` blocks, and `None` without room. Blocks.
+/// Writes frames to fresh blocks, and returns their addresses. Returns no addresses if the frames
+/// are larger than `blocks_max` blocks, and `None` if the free blocks are too few or too scattered.
+/// Blocks.
 fn write_frames(
     pool: &Arc<BlockPool>,
     frames: &[Vec<u8>],
@@ -101,7 +102,7 @@ fn write_frames(
         let blocks = compression::blocks_for(&frames[placed.len()..]);
         taken += blocks;
         if taken > blocks_max {
-            return Ok(Some(Default::default()));
+            return Ok(fresh.is_empty().then(Default::default));
         }
         let Some(more) = allocate_for_frames(pool, blocks, purpose)? else { return Ok(None) };
         for extent in more.extents() {
@@ -130,8 +131,8 @@ impl CopysetStore {
         Ok(seeks.count() >= if self.process.tuning.cleans_eagerly { 1 } else { SEEKS_MIN })
     }
 
-    /// Puts the newest content of a row into one run, if it is scattered. Compressed pages stay where
-    /// they are, because they were written in order.
+    /// Puts the newest content of a row into one run, if it is scattered. Compressed pages stay
+    /// where they are, because they were written in order.
     pub(super) async fn order(self: &Arc<Self>, at: ChunkKey, row: u8) -> Result<MoveOutcome> {
         if !self.is_scattered(at, row).await? {
             return Ok(MoveOutcome::Moved(0));
@@ -312,8 +313,8 @@ impl CopysetStore {
         written.await
     }
 
-    /// Writes pages as frames to free blocks. Those that are bad or do not shrink get no copy. Returns
-    /// `None` if there are too few blocks.
+    /// Writes pages as frames to free blocks. Those that are bad or do not shrink get no copy.
+    /// Returns `None` if there are too few blocks.
     async fn copy_compressed(
         &self,
         pages: &mut [MovingPage],
