@@ -72,6 +72,13 @@ impl DiskSpace {
         })
     }
 
+    /// What some of its data takes after compression, if that compresses like the rest of the disk.
+    fn stored(&self, logical_bytes: u64) -> u64 {
+        let saved = u128::from(logical_bytes) * u128::from(self.report.saved_bytes)
+            / u128::from(self.data_bytes.max(1));
+        logical_bytes.saturating_sub(u64::try_from(saved).unwrap_or(u64::MAX))
+    }
+
     fn is_within(&self, age: Duration) -> bool {
         self.counted_after.is_some_and(|at| at.elapsed() <= age)
     }
@@ -79,6 +86,7 @@ impl DiskSpace {
 
 /// What Ogee has on one disk.
 pub(crate) struct DiskContents {
+    /// What each layer takes after compression, as estimated from the ratio of the whole disk.
     pub(crate) layers: HashMap<LayerId, LayerBytes>,
     /// With the log and the metadata.
     pub(crate) total_bytes: u64,
@@ -188,7 +196,8 @@ impl Spaces {
         for (_, disk) in reports.disks.iter().filter(|(id, _)| on(**id)) {
             for (copyset, bytes) in &disk.report.copyset_bytes {
                 let size = sizes.entry(CopysetId(*copyset)).or_insert(0);
-                *size = *bytes.max(size);
+                // A new replica would store the cold pages compressed too.
+                *size = disk.stored(*bytes).max(*size);
             }
         }
         sizes
@@ -259,7 +268,8 @@ impl Spaces {
         let disk = whole.disks.get(&id).filter(|disk| disk.counted_after >= Some(moment))?;
         let stored_bytes = disk.data_bytes.saturating_sub(disk.report.saved_bytes);
         let total_bytes = stored_bytes + disk.report.log_bytes + disk.report.metadata_bytes;
-        Some(DiskContents { layers: disk.layers().collect(), total_bytes })
+        let layers = disk.layers().map(|(id, bytes)| (id, bytes.map(|it| disk.stored(it))));
+        Some(DiskContents { layers: layers.collect(), total_bytes })
     }
 
     fn needs_survey(&self) -> bool {

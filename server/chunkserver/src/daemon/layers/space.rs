@@ -135,10 +135,7 @@ async fn count(
                     }
                     *layers.entry(layer).or_default() += space;
                 }
-                // Another replica would store the pages compressed too.
-                let saved = hosted.store.saved_bytes().await;
-                *bytes = u64::saturating_sub(*bytes, saved);
-                saved_bytes += saved;
+                saved_bytes += hosted.store.saved_bytes().await;
                 compressing += u32::from(hosted.store.awaits_compression());
             }
             // A damaged replica is reported elsewhere and rebuilt. Keep counting the others.
