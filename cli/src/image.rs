@@ -11,7 +11,7 @@ use crate::volume::{sector_size, volume_size};
 use crate::{Context, Result, names};
 use crate::{export, import_diff};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::{by_id, open_to_write, stat};
 use ogee_cli_support::staging::{
     VolumeSpec, create, delete_on_error, fill_with, refuse_taken, rename,
@@ -72,11 +72,12 @@ pub(crate) struct ImportArgs {
     /// The new volume; missing folders are created
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// Make an existing, detached volume equal to the image, and write only the pages that differ. A
-    /// clone keeps sharing the others. The trash keeps the former content
-    #[arg(long, conflicts_with_all = ["size", "pool", "sector_size", "encrypt"])]
+    /// Make an existing, detached volume equal to the image, and write only the pages that differ.
+    /// A clone keeps sharing the others. The trash keeps the former content
+    #[arg(long, conflicts_with_all = ["pool", "sector_size", "encrypt"])]
     update: bool,
-    /// Size of the volume; default: that of the image
+    /// Size of the volume; default: that of the image. With --update, the size that the image must
+    /// have
     #[arg(long, value_parser = volume_size)]
     size: Option<u64>,
     /// Format of the image; auto detects it from the content and rejects unknown formats
@@ -252,6 +253,7 @@ async fn update(context: &Context, args: ImportArgs) -> Result<()> {
     }
     let mut signals = StopSignals::listen()?;
     let (start, format) = (clock::now(), image.format_name());
+    let may_be_cut = image.is_stream() && args.checksum.is_none();
     let volume = open_to_write(&cluster, &id).await?;
     // A checksum, or the end of a stream, can fail after most of the volume has been overwritten.
     let (path, name) = (id.to_string(), format!("before-update-{}", clock::unix_ms()));
@@ -266,9 +268,20 @@ async fn update(context: &Context, args: ImportArgs) -> Result<()> {
             size if size > volume.info().size_bytes => grow_volume(&cluster, &volume, size).await,
             _ => Ok(()),
         };
+        let old_bytes = volume.info().size_bytes;
         grow(image.size_bytes()).await?;
         let device = UpdatedDevice::new(volume.clone());
         let copied = image.upload(&device, &progress, grow).await?;
+        // A pipe whose writer has failed just ends, and the rest of the volume would become zeros.
+        let bytes = copied.image_bytes;
+        let is_short =
+            bytes == 0 || (may_be_cut && bytes.next_multiple_of(sector_bytes.into()) < old_bytes);
+        if args.size.map_or(is_short, |size| size != bytes) {
+            return Err(fail::conflict(format!(
+                "the image has {bytes} bytes instead of {}; if it is complete, add: --size {bytes}B",
+                args.size.unwrap_or(old_bytes)
+            )));
+        }
         Ok((copied, device.finish().await?))
     };
     let copied = unless_stopped(&mut signals, copy).await;
@@ -276,7 +289,11 @@ async fn update(context: &Context, args: ImportArgs) -> Result<()> {
     let size_bytes = volume.info().size_bytes;
     let closed = close_volume(&volume).await;
     let (copied, written_bytes) = match copied {
-        Ok(done) => closed.map(|()| done)?,
+        Ok(done) => closed.map(|()| done).map_err(|error| {
+            error.followed_by(&format!(
+                "the update is complete; the snapshot {name} has the former content"
+            ))
+        })?,
         Err(error) => {
             let undo = m::RollbackVolumeRequest { path, snapshot: name.clone(), detach: false };
             let volume = &args.volume;

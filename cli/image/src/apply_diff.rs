@@ -234,8 +234,9 @@ async fn check_content(
         return conflict(format!(
             "{volume} has {has}, more than the {needs} of the diff, and a volume cannot shrink; \
             instead of this diff and the later ones, import the whole image each time: rbd export \
-            IMAGE@SNAPSHOT - | ogee image import - {volume} --update --format raw && ogee snapshot \
-            create {volume}@{to}"
+            IMAGE@SNAPSHOT - | ogee image import - {volume} --update --format raw --size {}B && ogee \
+            snapshot create {volume}@{to}",
+            header.size_bytes
         ));
     }
     if size < needed {

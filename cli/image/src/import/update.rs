@@ -1,15 +1,17 @@
 //! Makes an existing volume equal to an image, and writes only the pages that differ.
 //!
 //! The importers expect a target that reads as zeros, and skip the image's holes. [`UpdatedDevice`]
-//! lets them believe that. It remembers where they have written, and [`UpdatedDevice::finish`] zeroes
-//! the rest. So a clone keeps sharing every page that it has in common with the image.
+//! lets them believe that. It remembers where they have written, and [`UpdatedDevice::finish`]
+//! zeroes the rest. So a clone keeps sharing every page that it has in common with the image.
 
 use crate::Result;
 use crate::sdk_error::io_failed;
 use crate::sparse::{ZEROS, is_zero};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use ogee_client::{BlockDevice, DeviceInfo, ExtentKind, ExtentWalk, IoError, IoFuture, ReadData};
+use ogee_client::{
+    BlockDevice, DeviceInfo, ExtentKind, ExtentWalk, IoError, IoFuture, ReadData, ReadPiece,
+};
 use ogee_common::limits::PAGE_BYTES;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -119,7 +121,20 @@ impl<D: BlockDevice> BlockDevice for UpdatedDevice<D> {
     }
 
     fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
-        self.device.read(offset, len)
+        // qemu-img reads a sector in order to pad a short write, and must not find old content.
+        Box::pin(async move {
+            let old = self.device.read(offset, len).await?.to_vec();
+            let mut new = vec![0; old.len()];
+            let end = offset + u64::from(len);
+            let index = |at: u64| usize::try_from(at.clamp(offset, end) - offset).expect("a u32");
+            let covered = self.covered.lock();
+            for (first, last) in covered.range(..end).rev().take_while(|(_, last)| **last > offset)
+            {
+                let part = index(*first)..index(*last);
+                new[part.clone()].copy_from_slice(&old[part]);
+            }
+            Ok(ReadData { pieces: [ReadPiece::Data(new.into())].into_iter().collect() })
+        })
     }
 
     fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
@@ -169,6 +184,8 @@ mod tests {
                         updated.write(512 * sector as u64, vec![*byte; 512].into()).await.unwrap();
                     }
                 }
+                let seen = updated.read(0, u32::try_from(new.len()).unwrap()).await.unwrap();
+                assert_eq!(seen.to_vec(), new);
                 let changed_bytes = updated.finish().await.unwrap();
                 (changed_bytes, device.read(0, u32::try_from(new.len()).unwrap()).await.unwrap())
             });

@@ -94,13 +94,18 @@ fn a_clone_is_updated_and_stays_a_clone(cluster: &Cluster, raw: &[u8]) {
     cluster.answer(&["volume", "clone", "vm@s1", "updated"]);
     let update = ["image", "import", "new.raw", "updated", "--update", "--format", "raw"];
 
-    // A pipe's checksum is known only when the volume has been overwritten.
-    let mut from_pipe = cluster.command(&[&update[..2], &["-"], &update[3..]].concat());
-    from_pipe.args(["--checksum", &format!("sha256:{}", "0".repeat(64))]);
-    let mut child = from_pipe.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("runs");
-    child.stdin.take().expect("piped").write_all(&new).expect("written");
-    let said = String::from_utf8(child.wait_with_output().expect("ends").stderr).expect("UTF-8");
-    assert!(said.contains("has its former content") && content() == raw, "{said}");
+    // A pipe's checksum and size are known only when the volume has been overwritten.
+    let wrong = format!("--checksum=sha256:{}", "0".repeat(64));
+    for (input, options) in [(&new[..], &[&wrong[..]][..]), (&new[..6 << 20], &[]), (&[], &[])] {
+        let mut from_pipe =
+            cluster.command(&[&update[..2], &["-"], &update[3..], options].concat());
+        let mut child =
+            from_pipe.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("runs");
+        child.stdin.take().expect("piped").write_all(input).expect("written");
+        let said =
+            String::from_utf8(child.wait_with_output().expect("ends").stderr).expect("UTF-8");
+        assert!(said.contains("has its former content") && content() == raw, "{said}");
+    }
 
     assert_eq!(cluster.answer(&update)["written_bytes"], 132 << 10);
     assert!(content() == new);
