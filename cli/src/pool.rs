@@ -64,8 +64,8 @@ pub(crate) enum PoolCommand {
         /// Undo --accept-risk
         #[arg(long, conflicts_with = "accept_risk")]
         no_accept_risk: bool,
-        /// Compress the pages that have not been written for a while. While the pool is full, guests
-        /// then cannot overwrite those pages
+        /// Compress the pages that have not been written for a while. While the pool is full,
+        /// guests then cannot overwrite those pages
         #[arg(long, value_enum)]
         compression: Option<Compression>,
         /// How long a page must have gone unwritten before it is compressed [default: 6h]

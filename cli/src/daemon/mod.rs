@@ -47,7 +47,8 @@ pub(crate) enum DaemonCommand {
     /// Serve all volumes that are attached on this host, and NVMe/TCP exports
     #[command(after_help = host::SERVE_EXAMPLES)]
     Host(host::ServeArgs),
-    /// Store the state of this host's VMs, restart those of failed hosts, and freeze guests for backups
+    /// Store the state of this host's VMs, restart those of failed hosts, and freeze guests for
+    /// backups
     #[command(after_help = "Example:\n  ogee daemon vm\n\nogee-vm.service runs it as root.")]
     Vm(host::ControlArgs),
     /// Serve one volume to a virtual machine on a vhost-user socket

@@ -1,7 +1,7 @@
 //! Defines a domain on this host from a VM's state volume, and `ogee vm start`.
 //!
-//! Restores, rollbacks, the trash, failovers and automatic restarts all end here. Invariants: libvirt
-//! gets a stored definition only if it passes the allow-list or an admin trusts it, and the
+//! Restores, rollbacks, the trash, failovers and automatic restarts all end here. Invariants:
+//! libvirt gets a stored definition only if it passes the allow-list or an admin trusts it, and the
 //! new domain names only volumes that belong to its VM, or that its hosts could read anyway.
 
 use super::allow_list::{HostRules, Objection, objections};

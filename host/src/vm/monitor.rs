@@ -1,7 +1,7 @@
 //! The VM monitor, which restarts the VMs of dead hosts and freezes guests for backups.
 //!
-//! A guest whose VM may be restarted elsewhere runs only while it has a *lease*. The MDS grants long
-//! leases. While the MDS is unreachable, the copysets of the guest's disks grant short ones.
+//! A guest whose VM may be restarted elsewhere runs only while it has a *lease*. The MDS grants
+//! long leases. While the MDS is unreachable, the copysets of the guest's disks grant short ones.
 //!
 //! Invariants (`docs/internals/vms.md` has the argument):
 //! - A lease is counted from the moment at which its request was sent.
@@ -236,7 +236,8 @@ impl<H: Hypervisor> Monitor<H> {
                     vm.lease = None;
                     return vm.is_protected;
                 };
-                // The disks of a new guest have just been opened, which is as good as a confirmation.
+                // The disks of a new guest have just been opened, which is as good as a
+                // confirmation.
                 let first =
                     Lease { process: guest.process, expires: now + SHORT_LEASE, is_suspended: false };
                 let lease = vm.lease.filter(|lease| lease.process == guest.process).unwrap_or(first);

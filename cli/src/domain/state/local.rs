@@ -141,7 +141,8 @@ fn read_once(path: &Path) -> Result<Option<Vec<u8>>> {
     Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
 }
 
-/// Replaces a file durably, or with `None` removes it. libvirt sets its owner when the guest starts.
+/// Replaces a file durably, or with `None` removes it. libvirt sets its owner when the guest
+/// starts.
 pub(in crate::domain) fn install_firmware_file(path: &Path, bytes: Option<&[u8]>) -> Result<()> {
     let Some(bytes) = bytes else {
         return match std::fs::remove_file(path) {

@@ -68,8 +68,8 @@ pub(crate) async fn volume_of(mds: &MdsClient, domain: &Domain) -> Result<Option
     Ok(Some(volume))
 }
 
-/// The state volume of the VM with this name or UUID, and all volumes of that VM. `name` may also be
-/// the path of the state volume. No host needs to have a definition.
+/// The state volume of the VM with this name or UUID, and all volumes of that VM. `name` may also
+/// be the path of the state volume. No host needs to have a definition.
 pub(super) async fn find(mds: &MdsClient, name: &str) -> Result<(mds::Volume, Vec<mds::Volume>)> {
     let all = all_volumes(mds, |volume| vm_of(volume).is_ok()).await?;
     let is_called =

@@ -10,7 +10,8 @@
 //!   install may break anywhere. The log or any other sender continues from there.
 //! - A page keeps its block unless a later entry has replaced or deleted it. That the sender
 //!   cannot read its own copy is no reason to give up ours.
-//! - Cold pages are compressed before they are stored, so a copy needs no more room than its source.
+//! - Cold pages are compressed before they are stored, so a copy needs no more room than its
+//!   source.
 //! - Rate limits apply only to pages from before the copy began, so guests cannot outrun it.
 
 use super::fetch::{DeltaPart, FetchRequest, Manifest, PagesAnswer, decode_weight};

@@ -104,7 +104,8 @@ fn count_bad_pages(files: &BlockFiles, row: &Row) -> u64 {
         if files.locate(extent.start).is_ok_and(|(file, at)| file.read_at(&mut bytes, at).is_ok()) {
             blocks.extend(extent.zip(bytes.chunks(PAGE).map(Vec::from)));
         } else {
-            // One unreadable sector fails the whole read. So does a run that continues in the next file.
+            // One unreadable sector fails the whole read. So does a run that continues in the next
+            // file.
             blocks.extend(extent.filter_map(|it| Some((it, files.read_direct(it)?.to_vec()))));
         }
     }

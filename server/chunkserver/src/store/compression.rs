@@ -3,8 +3,9 @@
 //! Each page is compressed on its own into a zstd *frame*, and the frames of one row are stored end
 //! to end. A page keeps the checksum of its plain bytes, so nothing outside the store notices.
 //!
-//! Invariant: a block with frames belongs to exactly one row, and is released when the last frame of
-//! that row leaves it. So the row alone says which blocks it has, and there are no reference counts.
+//! Invariant: a block with frames belongs to exactly one row, and is released when the last frame
+//! of that row leaves it. So the row alone says which blocks it has, and there are no reference
+//! counts.
 
 use super::error::Result;
 use super::extent::{BLOCK_BYTES, Extent, byte_count, push_extent};

@@ -355,8 +355,9 @@ impl CopysetStore {
         Ok(PagesRead { sources, bytes, bad })
     }
 
-    /// Reads the blocks of a failed read one by one into their places, and returns the places that fail.
-    /// One bad sector fails all reads of its folio in the page cache, so these are direct reads.
+    /// Reads the blocks of a failed read one by one into their places, and returns the places that
+    /// fail. One bad sector fails all reads of its folio in the page cache, so these are direct
+    /// reads.
     async fn read_singly(&self, blocks: Vec<(usize, u64)>, bytes: &mut [u8]) -> Result<Vec<usize>> {
         let first = blocks.first().map(|(_, block)| *block);
         let read = self.process.on_pool(move |pool| {

@@ -406,8 +406,8 @@ impl Row {
         self.write(page, state, self.write_index(page).unwrap_or(self.last_index))
     }
 
-    /// Changes a page, and returns the blocks that the row has lost by that; at most two. Panics for
-    /// [`PageState::Absent`].
+    /// Changes a page, and returns the blocks that the row has lost by that; at most two. Panics
+    /// for [`PageState::Absent`].
     pub fn write(&mut self, page: u32, state: PageState, write_index: u64) -> Extent {
         assert!(page < PAGES_PER_ROW, "a page number is relative to its row");
         let (old, new) = (self.block(page), state.plain_block());

@@ -1,8 +1,8 @@
 //! Moves the cold marks of the copysets that are led here, if their pool is compressed.
 //!
-//! A mark names the log index that it has seen, and the next mark declares that index cold. So a page
-//! becomes cold one to two intervals after its last write, and no replica needs a history of times.
-//! A clock that jumps moves one mark early, which is harmless.
+//! A mark names the log index that it has seen, and the next mark declares that index cold. So a
+//! page becomes cold one to two intervals after its last write, and no replica needs a history of
+//! times. A clock that jumps moves one mark early, which is harmless.
 
 use super::copying::proposed;
 use crate::daemon::replicas::copysets::Copysets;

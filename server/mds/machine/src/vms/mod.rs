@@ -1,7 +1,7 @@
 //! Virtual machines: which volume holds a VM's state, and where a VM should run.
 //!
-//! The leader decides about restarts (`ogee_mds_planners::restarts`), and these commands only record
-//! its decisions. The rows protect no data, because the rules for attaching do that.
+//! The leader decides about restarts (`ogee_mds_planners::restarts`), and these commands only
+//! record its decisions. The rows protect no data, because the rules for attaching do that.
 
 pub mod rows;
 
