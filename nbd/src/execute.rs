@@ -186,7 +186,9 @@ async fn call(
             let len = sectors.end - sectors.start;
             match len {
                 0 => {}
-                _ if allocate => write_real_zeros(device, sectors.start, len).await?,
+                _ if allocate && !export.detect_zeroes => {
+                    write_real_zeros(device, sectors.start, len).await?
+                }
                 _ => device.write_zeroes(sectors.start, len).await?,
             }
         }

@@ -128,7 +128,8 @@ pub struct NbdConfig {
     /// handshake. Without this, a client may use the new part if it learns of it in another way.
     pub close_on_growth: bool,
     /// Whether aligned blocks of zeros in a write are stored as holes, as a copy of a whole disk
-    /// needs in order to stay thin.
+    /// needs in order to stay thin. NO_HOLE is then ignored too, because QEMU sets it for every
+    /// hole of a disk that has no `discard='unmap'`.
     pub detect_zeroes: bool,
     /// Told of each client.
     pub observer: Option<Arc<dyn ClientObserver>>,
