@@ -79,7 +79,7 @@ pub fn open_volume<'a>(
 }
 
 /// Calls [`Volume::open_disk`].
-pub(crate) async fn open_disk(
+pub async fn open_disk(
     cluster: &Cluster,
     disk: DiskId,
     name: &VolumeRef,

@@ -221,6 +221,17 @@ def test_a_stored_definition_gets_nothing_of_another_host(rig):
     rig.hv2.run(f"ogee vm start {vm.name} --define-only --trust-definition")
 
 
+def test_a_renamed_vm_is_found_by_its_new_name_on_all_hosts(rig):
+    vm = Vm(rig, "vhost-user").define([rig.hv1])
+    new = f"{vm.name}-renamed"
+    rig.hv1.run(f"{VM} import {vm.name}")
+    rig.hv2.run(f"ogee vm start {vm.name} --define-only")
+    rig.hv1.run(f"virsh domrename {vm.name} {new}")
+    rig.hv2.wait_until(f"ogee vm start {new} --show-definition")
+    rig.hv2.run(f"ogee vm start {new} --define-only; virsh dominfo {new}")
+    rig.hv2.run(f"{VM} rm {new}; {VM} undelete {new}; virsh start {new}; virsh destroy {new}")
+
+
 def test_a_socket_admits_only_the_qemu_of_its_vm(rig):
     """A read-only NBD socket has room for any number of clients, so nothing else refuses them."""
     image = f"{new_volume(rig)}@v1"
@@ -289,6 +300,8 @@ def test_a_running_vm_with_three_disks_moves_in(rig, outside):
         return space and space["counted_ms_ago"] < 1000 * (time.monotonic() - switched - 1) and space
 
     assert 0 < wait_for("a count of the space", counted_since, pause=1)["volume_bytes"] < 32 << 20
+    # That was the block device, which arrives as data. The holes of a file arrive as write-zeroes.
+    assert rig.storage.ogee(f"volume show {vm.name}-vdb")["space"]["volume_bytes"] < 32 << 20
     host.run(f"cd /var/lib/libvirt/images; ls {vm.name}.qcow2 {vm.name}.raw {vm.name}.lv")
     vm.destroy()
     vm.read_consoles()

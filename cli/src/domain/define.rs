@@ -236,7 +236,15 @@ impl VmHost {
             let written = state::write(&self.cluster, volume.disk(), Some(stored.version), &new);
             written.await?.ok_or(fail::conflict("its state has just changed; try again"))?;
         }
-        blocking("run virsh", move || virsh(&["define", "/dev/stdin"], &xml)).await?;
+        let is_renamed = local.is_some_and(|local| local.domain.name != domain.name);
+        let define = move || {
+            // libvirt refuses a known UUID under another name.
+            if is_renamed {
+                virsh(&["undefine", "--keep-nvram", "--keep-tpm", &vm.id], "")?;
+            }
+            virsh(&["define", "/dev/stdin"], &xml)
+        };
+        blocking("run virsh", define).await?;
         // libvirt has filled in defaults, such as new MAC addresses, which a copy must keep.
         keeper.accept_definition(&domain, volume.disk(), stored_id, is_copy).await?;
         Ok(domain)

@@ -20,15 +20,16 @@ use crate::error::ErrorKind;
 use crate::open::open_volume;
 use crate::output::joined;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
-use ogee_client::{Cluster, MdsClient, OpenMode};
+use ogee_client::{AttachOptions, Cluster, MdsClient, OpenMode};
 use ogee_common::name::{Labels, STATE_IN_LABEL, STATE_OF_LABEL, VolumeRef, check_name};
 use ogee_common::owner::{DiskId, Owner, OwnerKind};
-use ogee_host::open::release;
+use ogee_host::open::{open_disk, release};
 use ogee_host::vm::state::{
     STATE_VOLUME_BYTES, StateError, StateVersion, StoredState, VmState, read_state, write_state,
 };
 use ogee_proto::mds;
 use ogee_sdk::{Client, CreateOptions, Selector, VolumeInfo};
+use std::path::Path;
 
 pub(super) const NAME_SUFFIX: &str = "-state";
 
@@ -74,7 +75,7 @@ pub(super) async fn find(mds: &MdsClient, name: &str) -> Result<(mds::Volume, Ve
     let all = all_volumes(mds, |volume| vm_of(volume).is_ok()).await?;
     let is_called =
         |volume: &mds::Volume| owner_of(volume).is_some_and(|vm| vm.name == name || vm.id == name);
-    // A disk learns its VM's new name at the next start, but the state volume does not.
+    // After a rename, the state volume learns the new name at once, and a disk at the next start.
     let called = Vec::from_iter(all.values().filter(|volume| is_called(volume)));
     let is_meant = |state: &&mds::Volume| {
         state.path == name || called.iter().any(|volume| are_siblings(volume, state))
@@ -195,7 +196,10 @@ pub(super) async fn write(
     state: &VmState,
 ) -> Result<Option<StateVersion>> {
     let mode = OpenMode::ReadWrite { steal: false };
-    let volume = open_volume(cluster, &disk.selector(), mode).await?;
+    // The attach tells the cluster the VM's present name.
+    let owner = Domain::parse(&state.definition, Path::new("")).ok().map(|domain| domain.owner());
+    let options = AttachOptions { owner, ..AttachOptions::default() };
+    let volume = open_disk(cluster, disk, &disk.selector(), mode, &options).await?;
     let written = async {
         let present = read_state(&volume).await?;
         if present.as_ref().map(|it| it.version) != expected {
