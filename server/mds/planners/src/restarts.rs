@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 /// A VM that crashes its host would crash the next one too, so it gets only so many attempts.
 pub const ATTEMPTS_PER_HOUR: usize = 3;
 const HOUR_MS: u64 = 3_600_000;
+/// A host that has failed to start a VM waits this long, so that a brief fault does not use up all
+/// attempts.
+const RETRY_MS: u64 = 30_000;
 
 /// What a host says about one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,10 +108,19 @@ pub fn choose<'h>(
     }
     let memory_bytes = row.placement.as_ref().map_or(0, |it| it.memory_bytes);
     let able = hosts.iter().filter(|(_, host)| host.obstacle(vm, memory_bytes).is_none());
-    let best = able.min_by_key(|(name, host)| {
+    let just_failed = |name: &str| {
+        let is_fresh =
+            |it: &&&RestartAttempt| it.host == name && it.unix_ms.abs_diff(now_unix_ms) < RETRY_MS;
+        recent.iter().filter(is_fresh).find_map(|it| it.failure.as_ref())
+    };
+    let waiting = able.clone().find_map(|(name, _)| {
+        Some(format!("{name} will try again shortly, after: {}", just_failed(name)?))
+    });
+    let best = able.filter(|(name, _)| just_failed(name).is_none()).min_by_key(|(name, host)| {
         (recent.iter().filter(|it| it.host == **name).count(), Reverse(host.free_memory_bytes))
     });
-    best.map(|(name, _)| name.as_str()).ok_or_else(|| no_host(vm, memory_bytes, hosts))
+    let why_not = || waiting.unwrap_or_else(|| no_host(vm, memory_bytes, hosts));
+    best.map(|(name, _)| name.as_str()).ok_or_else(why_not)
 }
 
 fn no_host(vm: VolumeId, memory_bytes: u64, hosts: &Hosts) -> String {
@@ -226,8 +238,9 @@ mod tests {
     fn attempts_go_to_different_hosts_and_stop_at_the_limit() {
         let hosts = hosts(&[("b", 5), ("c", 9), ("small", 3)]);
         let mut row = running_on("a");
-        for expected in ["c", "b", "c"] {
-            assert_eq!(choose(VM, &row, &hosts, NOW), Ok(expected));
+        for (expected, pause) in [("c", 0), ("b", 0), ("c", RETRY_MS)] {
+            assert_eq!(choose(VM, &row, &hosts, NOW).is_ok(), pause == 0);
+            assert_eq!(choose(VM, &row, &hosts, NOW + pause), Ok(expected));
             row = observe(&grant(&row, expected, "boot", 1, NOW), expected, "boot", failed(1));
         }
         assert!(choose(VM, &row, &hosts, NOW).unwrap_err().contains("on c: no bridge"));
