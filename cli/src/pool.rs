@@ -159,6 +159,11 @@ pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
             context.out.result(&look_up(context, &name).await?, |p| {
                 let shape = format!("pool {name}: {}; {}", counted(p.replicas, "replica"), note(p));
                 match p.compress_after_seconds.map(Duration::from_secs) {
+                    Some(_) if compress_now => {
+                        format!(
+                            "{shape}\nall pages are being compressed; to follow that: ogee pool ls"
+                        )
+                    }
                     Some(age) => format!(
                         "{shape}\npages are compressed after {}; to see the gain: ogee pool ls",
                         humantime::format_duration(age)

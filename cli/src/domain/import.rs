@@ -100,6 +100,7 @@ impl Import<'_> {
     async fn move_in(&self) -> Result<()> {
         let domain = self.domain()?;
         self.check(&domain)?;
+        self.require_free_names(&domain).await?;
         let sources = Vec::from_iter(self.to_move(&domain).iter().map(|it| it.source.clone()));
         if !sources.is_empty() {
             let name = domain.quoted();
@@ -171,6 +172,26 @@ impl Import<'_> {
         Ok(())
     }
 
+    fn path_for(&self, domain: &Domain, disk: &DomainDisk) -> String {
+        let path = format!("{}/{}-{}", self.args.folder, volume_name(&domain.name), disk.target);
+        path.trim_matches('/').to_owned()
+    }
+
+    async fn require_free_names(&self, domain: &Domain) -> Result<()> {
+        let paths = Vec::from_iter(self.to_move(domain).iter().map(|it| self.path_for(domain, it)));
+        let is_in_the_way = |volume: &mds::Volume| {
+            paths.contains(&volume.path) && !volume.labels.contains_key(UNFINISHED_LABEL)
+        };
+        match all_volumes(self.host.cluster.mds(), is_in_the_way).await?.values().next() {
+            Some(volume) => Err(fail::conflict(format!(
+                "the volume {0} exists; if it is left from before an export: ogee volume rm {0}; \
+                 otherwise choose another --folder",
+                volume.path
+            ))),
+            None => Ok(()),
+        }
+    }
+
     async fn copy_and_switch(&self, domain: &Domain) -> Result<()> {
         let mut signals = StopSignals::listen()?;
         if !domain.is_active {
@@ -197,13 +218,12 @@ impl Import<'_> {
         let Self { args, host, uuid, .. } = self;
         let info = virsh(&["domblkinfo", uuid, &disk.target], "")?;
         let size_bytes = number_after(&info, "Capacity:").ok_or(fail::failure("it has no size"))?;
-        let path = format!("{}/{}-{}", args.folder, volume_name(&domain.name), disk.target);
         let options = CreateOptions::new()
             .pool(args.pool.clone().unwrap_or_default())
             .encrypt(args.encrypt.as_deref())
             .labels([(UNFINISHED_LABEL, format!("{uuid}/{}", disk.target))]);
         let made =
-            host.client().create_volume(path.trim_matches('/'), size_bytes, &options).await?;
+            host.client().create_volume(&self.path_for(domain, disk), size_bytes, &options).await?;
         let id: DiskId = made.disk_id.parse().or_failure("the new volume's disk id")?;
         claim(host.cluster.mds(), id, domain.owner()).await?;
         if !args.assign.is_empty() {

@@ -182,7 +182,7 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<()> {
             .await
             .context(format!("change VM {}", args.vm.name)),
         VmCommand::Backup(args) => {
-            let action = format!("back up VM {}", args.name);
+            let action = format!("back up VM {}", args.vm.name);
             Box::pin(restore::back_up(context, args)).await.context(action)
         }
         VmCommand::Restore(args) => {

@@ -126,7 +126,7 @@ pub(super) async fn drain(context: &Context, args: &DrainArgs) -> Result<()> {
     context.out.result(&serde_json::json!({"moved": moved}), |_| {
         let lines = moved.iter().map(|(name, to)| format!("migrated {name} to {to}\n"));
         format!(
-            "{}this host takes no VMs until you run: ogee vm undrain",
+            "{}no VM is restarted on this host until you run: ogee vm undrain",
             lines.collect::<String>()
         )
     })?;
@@ -138,7 +138,7 @@ pub(super) async fn drain(context: &Context, args: &DrainArgs) -> Result<()> {
 
 pub(super) fn undrain(context: &Context) -> Result<()> {
     crate::host::hook::remove(&drained_marker())?;
-    context
-        .out
-        .result(&serde_json::json!({"drained": false}), |_| "this host takes VMs again".into())
+    context.out.result(&serde_json::json!({"drained": false}), |_| {
+        "VMs may be restarted on this host again".into()
+    })
 }

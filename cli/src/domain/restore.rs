@@ -8,6 +8,7 @@ use super::define::{DefineOptions, VmHost, require_system_libvirt};
 use super::state::{self, NAME_SUFFIX, folder_of};
 use super::tools::{random_uuid, virsh};
 use super::volumes::{claim, look_up, owner_of, refuse_in_use};
+use super::xml::Domain;
 use crate::backup::repo_args::{ReadArgs, RepoArgs, repo_failed};
 use crate::backup::{back_up_vm, restore_eagerly};
 use crate::error::{CliError, ErrorKind};
@@ -29,7 +30,8 @@ Example:
   ogee vm backup web1 --repo main
 
 It backs up all volumes of the VM at one instant, including its definition, UEFI variables and TPM
-state. A running guest is frozen through its agent. For regular backups, see: ogee policy --help";
+state. A running guest is frozen through its agent. It needs an admin's certificate, because it
+writes the repository itself. For regular backups, see: ogee policy --help";
 
 pub(super) const RESTORE_EXAMPLES: &str = "\
 Examples:
@@ -41,8 +43,8 @@ The VM is defined on this host, but not started. To list its backups: ogee backu
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct BackupArgs {
-    /// The VM
-    pub name: String,
+    #[command(flatten)]
+    pub vm: VmArgs,
     #[command(flatten)]
     repo: RepoArgs,
 }
@@ -74,7 +76,14 @@ pub(crate) struct RestoreArgs {
 
 pub(super) async fn back_up(context: &Context, mut args: BackupArgs) -> Result<()> {
     args.repo.apply_default(context).await?;
-    let (_, volumes) = state::find(&*context.mds()?, &args.name).await?;
+    let host = VmHost::new(context, &args.vm.control)?;
+    let (state, volumes) = state::find(host.cluster.mds(), &args.vm.name).await?;
+    // An encrypted state volume can be backed up without its key, but cannot be read.
+    if let Ok(stored) = host.stored(&state).await {
+        for disk in Domain::parse(&stored.state.definition, &host.rules.sockets)?.other_disks() {
+            context.out.warn(&format!("{} is not in Ogee, so it is not backed up", disk.target));
+        }
+    }
     let paths = volumes.iter().map(|it| VolumePath::parse(&it.path).or_failure(&it.path));
     let sources = paths.map(|path| Ok(whole(&path?))).collect::<Result<_>>()?;
     back_up_vm(context, sources, args.repo).await

@@ -90,7 +90,8 @@ impl ScopeCheck<'_> {
             let spec = repositories::find(tx, name)?.spec;
             let why = if self.who.role != Role::Host {
                 format!(
-                    "may not have the keys of repository {name}; add --background, or ask an admin"
+                    "may not have the keys of repository {name}; use an admin's certificate, or add \
+                     --background if the command has that option"
                 )
             } else if repositories::is_needed_by(tx, &spec, self.who)? {
                 return Ok(());
