@@ -25,9 +25,11 @@ pub struct MovePlan {
     pub copy_bytes: u64,
     /// What that pool can take.
     pub room_bytes: u64,
-    /// What it is a clone of, or empty. It will share nothing with that any more.
+    /// What it is a clone of, or empty.
     pub parent: String,
-    /// The part of `copy_bytes` that it now shares with `parent`, at most.
+    /// Whether it will share the data of `parent` with other clones in the new pool.
+    pub stays_clone: bool,
+    /// The part of `copy_bytes` that is data of `parent`, at most.
     pub shared_bytes: u64,
     /// Its clones. They stay in the old pool, and so does the data that they read.
     pub clones: u32,
@@ -40,7 +42,7 @@ impl Client {
     pub async fn plan_move(&self, volume: impl Into<Selector>, pool: &str) -> Result<MovePlan> {
         let path = volume.into().volume()?;
         let action = format!("move {path} to pool {pool}");
-        let request = m::PoolMoveRequest { path, pool: pool.to_owned(), throttle: 0 };
+        let request = m::PoolMoveRequest { path, pool: pool.to_owned(), ..Default::default() };
         let plan = self.mds()?.plan_pool_move(request).await.context(action)?;
         Ok(MovePlan {
             volume_id: plan.volume,
@@ -52,6 +54,7 @@ impl Client {
             copy_bytes: plan.copy_bytes,
             room_bytes: plan.room_bytes,
             parent: plan.parent,
+            stays_clone: plan.stays_clone,
             shared_bytes: plan.shared_bytes,
             clones: plan.clones,
         })
@@ -73,7 +76,8 @@ impl Client {
     ) -> Result<u64> {
         let path = volume.into().volume()?;
         let action = format!("move {path} to pool {pool}");
-        let request = m::PoolMoveRequest { path, pool: pool.to_owned(), throttle };
+        let request =
+            m::PoolMoveRequest { path, pool: pool.to_owned(), throttle, ..Default::default() };
         Ok(self.mds()?.start_pool_move(request).await.context(action)?.id)
     }
 

@@ -231,13 +231,15 @@ class MovePlan:
     from_replicas: int
     """The number of copies there."""
     parent: str
-    """What it is a clone of, or empty. It will share nothing with that any more."""
+    """What it is a clone of, or empty."""
     room_bytes: int
     """What that pool can take."""
     shared_bytes: int
-    """The part of `copy_bytes` that it now shares with `parent`, at most."""
+    """The part of `copy_bytes` that is data of `parent`, at most."""
     snapshots: int
     """Its snapshots, which move too."""
+    stays_clone: bool
+    """Whether it will share the data of `parent` with other clones in the new pool."""
     to_pool: str
     """Where it would go."""
     to_replicas: int

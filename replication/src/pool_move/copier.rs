@@ -205,8 +205,10 @@ impl MoveTask {
     }
 
     async fn open_source(&self, step: &m::PoolMoveStep) -> Result<(Volume, Base)> {
-        let source = self.open(step, self.volume, step.snapshot).await?;
+        let volume = if step.template_volume == 0 { self.volume } else { step.template_volume };
+        let source = self.open(step, volume, step.snapshot).await?;
         let base = match step.base {
+            0 if step.is_prefilled => Base::Unknown,
             0 => Base::Empty,
             base => Base::Snapshot(self.open(step, self.volume, base).await?),
         };
@@ -299,7 +301,8 @@ impl<'a> Copier<'a> {
         task.status.lock().wait_for(&step.waits_for);
         if self.planned_bytes.is_none() {
             let path = id_text(task.volume);
-            let request = m::PoolMoveRequest { path, pool: task.work.pool.clone(), throttle: 0 };
+            let request =
+                m::PoolMoveRequest { path, pool: task.work.pool.clone(), ..Default::default() };
             self.planned_bytes = Some(task.cluster.mds().plan_pool_move(request).await?.copy_bytes);
             // The first pass includes the head as it is now.
             self.pass_end = Some(step.newest + 1);
@@ -315,7 +318,7 @@ impl<'a> Copier<'a> {
             Some(target) => {
                 self.overtaken += u32::from(self.pass_end.is_none() && !request.catch_up);
                 let pass_end = *self.pass_end.get_or_insert(step.newest);
-                let ends_pass = step.snapshot >= pass_end;
+                let ends_pass = step.snapshot >= pass_end && step.template_volume == 0;
                 let (source, base) = task.open_source(&step).await?;
                 self.copy_snapshot(&step, &source, &base, &target).await?;
                 self.verify(&step, [&source, &target], base, ends_pass).await?;
@@ -351,8 +354,9 @@ impl<'a> Copier<'a> {
             let planned_bytes = self.planned_bytes.unwrap_or(0);
             let mut status = task.status.lock();
             status.total_bytes = end_bytes.max(planned_bytes);
+            let is_all_new = matches!(base, Base::Empty);
             status.grows_until_bytes =
-                if step.base == 0 { end_bytes } else { end_bytes.min(planned_bytes) };
+                if is_all_new { end_bytes } else { end_bytes.min(planned_bytes) };
         }
         task.pace().await?;
         let on_progress = |Progress { offset, data_bytes }| {

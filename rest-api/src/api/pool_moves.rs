@@ -32,6 +32,9 @@ pub(super) async fn move_volume(
 ) -> Answer<TaskView> {
     let path = volume_path("volume", &volume)?;
     let action = format!("move {path} to pool {pool}");
-    let task = api.mds.start_pool_move(m::PoolMoveRequest { path, pool, throttle }).await;
+    let task = api
+        .mds
+        .start_pool_move(m::PoolMoveRequest { path, pool, throttle, ..Default::default() })
+        .await;
     Ok(Json::accepted(task.context(&action)?.into()))
 }

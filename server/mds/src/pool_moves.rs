@@ -67,7 +67,13 @@ impl PoolMoves {
         let path = names::path("path", &r.path)?;
         let pool = names::name("pool", &r.pool)?;
         self.core.lead().await?;
-        self.pool_room.plan(self.core.volume_at(&path)?, &pool)
+        let volume = self.core.volume_at(&path)?;
+        let mut plan = self.pool_room.plan(volume, &pool)?;
+        if r.list_descendants {
+            let found = self.core.read(|tx| pool_moves::templates::descendants(tx, volume))?;
+            plan.descendants = found.into_iter().map(|id| id.0).collect();
+        }
+        Ok(plan)
     }
 
     pub(crate) async fn start_pool_move(

@@ -14,8 +14,8 @@ use crate::cluster::rows::{
     ClusterRow, LeadRow, LevelRow, MdsNodeRow, MetricsRow, OutdatedRow, RecoveryRow, VersionRow,
 };
 use crate::layers::rows::{
-    ChildRow, DeletedLayersRow, FilledRow, FlattenRow, FormerAncestryRow, LayerRow, SegmentRow,
-    TaskRow, TaskTodoRow,
+    ChildRow, CounterpartRow, DeletedLayersRow, FilledRow, FlattenRow, FormerAncestryRow, LayerRow,
+    SegmentRow, TaskRow, TaskTodoRow,
 };
 use crate::mirrors::clock::MirrorClockRow;
 use crate::mirrors::rows::{
@@ -187,4 +187,5 @@ tables! {
     AcceptedRiskRow = 223 "accepted risks of pools" key PoolId,
     VmRestartRow = 224 "restarts of VMs" key VolumeId,
     CompressionRow = 225 "compression of pools" key PoolId,
+    CounterpartRow = 226 "counterparts" key (LayerId, PoolId, VolumeSeq),
 }

@@ -10,11 +10,12 @@ use crate::core::Core;
 use crate::memory::liveness::Liveness;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_mds_machine::Step;
-use ogee_mds_machine::layers::rows::{ChildRow, LayerRow};
+use ogee_mds_machine::layers::rows::LayerRow;
 use ogee_mds_machine::placement::rows::{OutRow, PoolRow};
 use ogee_mds_machine::placement::topology;
 use ogee_mds_machine::pool_moves::refusal::PoolMoveRefusal;
 use ogee_mds_machine::pool_moves::rows::PoolMoveRow;
+use ogee_mds_machine::pool_moves::templates::{self, Foundation};
 use ogee_mds_machine::refusal::CommandRefusal;
 use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::volumes::namespace::VolumeSelector;
@@ -76,14 +77,21 @@ impl PoolRoom {
         snapshot: Option<&str>,
     ) -> Result<()> {
         let needed_bytes = self.core.read(|tx| {
+            let pool = namespace::pool(tx, pool)?;
             let (id, size_bytes) = match snapshot {
                 Some(name) => {
-                    snapshots::find(tx, path, name).map(|(_, s)| (s.layer, s.size_bytes))?
+                    let (_, it) = snapshots::find(tx, path, name)?;
+                    if templates::foundation(tx, it.as_parent(), it.size_bytes, pool)?
+                        .parent
+                        .is_some()
+                    {
+                        return Ok(0);
+                    }
+                    (it.layer, it.size_bytes)
                 }
                 None => namespace::volume(tx, path).map(|(_, v)| (v.layer, v.size_bytes))?,
             };
-            let layer: LayerRow = tx.expect(&id)?;
-            let stays = layer.pool == namespace::pool(tx, pool)?;
+            let stays = tx.expect::<LayerRow>(&id)?.pool == pool;
             Ok(if stays { 0 } else { self.visible_bytes(tx, id)?.min(size_bytes) })
         })?;
         self.require(pool, needed_bytes)
@@ -102,23 +110,27 @@ impl PoolRoom {
         self.core.read(|tx| {
             let (_, volume) = VolumeSelector::Number(id).find(tx)?;
             let from: PoolRow = tx.expect(&volume.pool)?;
-            let to: PoolRow = tx.expect(&namespace::pool(tx, pool)?)?;
+            let to_id = namespace::pool(tx, pool)?;
+            let to: PoolRow = tx.expect(&to_id)?;
             let own = pool_moves::layers_of(tx, id)?;
             let mut stored_bytes = 0;
             let mut shared_bytes = 0;
+            let mut stays_clone = false;
             let mut clones = BTreeSet::new();
             for layer in &own {
                 let [newest_bytes, older_bytes, _] = self.spaces.layer_bytes(*layer);
                 stored_bytes += newest_bytes + older_bytes;
                 let parent = tx.expect::<LayerRow>(layer)?.parent;
                 if let Some(parent) = parent.filter(|parent| !own.contains(&parent.layer)) {
-                    shared_bytes += self.visible_bytes(tx, parent.layer)?.min(volume.size_bytes);
+                    let start = templates::foundation(tx, parent, volume.size_bytes, to_id)?;
+                    stays_clone |= start != Foundation::default();
+                    if start.parent.is_none() {
+                        shared_bytes +=
+                            self.visible_bytes(tx, parent.layer)?.min(volume.size_bytes);
+                    }
                 }
-                for ((.., child), ChildRow) in tx.under::<ChildRow>(layer)? {
-                    clones.insert(tx.expect::<LayerRow>(&child)?.volume);
-                }
+                clones.append(&mut templates::clones_of(tx, *layer)?);
             }
-            clones.remove(&id);
             Ok(mds::PoolMovePlan {
                 volume: id.0,
                 snapshots: volume.snapshots,
@@ -126,6 +138,8 @@ impl PoolRoom {
                 room_bytes: self.room_bytes(tx, &to)?,
                 parent: info::volume(tx, id, &volume)?.parent,
                 shared_bytes,
+                stays_clone,
+                descendants: vec![],
                 clones: count_of(clones.len()),
                 from_replicas: from.replicas,
                 to_replicas: to.replicas,

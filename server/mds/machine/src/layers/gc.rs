@@ -7,8 +7,8 @@
 use crate::access::rows::{SharedRow, VolumeAccessRow};
 use crate::layers::filled;
 use crate::layers::rows::{
-    ChildRow, DeletedLayersRow, FilledRow, FlattenRow, FormerAncestryRow, LayerRow, ParentRef,
-    SegmentRow, TaskEffect, TaskKind, TaskRow, TaskTodoRow,
+    ChildRow, CounterpartRow, DeletedLayersRow, FilledRow, FlattenRow, FormerAncestryRow, LayerRow,
+    ParentRef, SegmentRow, TaskEffect, TaskKind, TaskRow, TaskTodoRow,
 };
 use crate::mirrors::rows::{KeptSyncRow, SyncAliasRow};
 use crate::policies::rows::ProtectionRow;
@@ -180,7 +180,7 @@ pub(crate) fn join_parent(
     put_snapshot(tx, id, &snapshot)
 }
 
-/// Gives a layer without snapshots to another volume.
+/// Gives a layer to another volume. The caller does the same with its snapshots, if it has any.
 pub(crate) fn change_volume(tx: &mut Tx<'_>, id: LayerId, volume: VolumeId) -> Step<()> {
     let layer: LayerRow = tx.expect(&id)?;
     if let Some(parent) = layer.parent {
@@ -217,6 +217,9 @@ pub(crate) fn leave_parent(
 pub fn forget_layer(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     for (key, _) in tx.under::<SegmentRow>(&id)? {
         tx.delete::<SegmentRow>(&key);
+    }
+    for (key, _) in tx.under::<CounterpartRow>(&id)? {
+        tx.delete::<CounterpartRow>(&key);
     }
     tx.clear::<FilledRow>(&id)?;
     tx.clear::<FormerAncestryRow>(&id)?;

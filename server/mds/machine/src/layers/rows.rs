@@ -157,6 +157,11 @@ pub struct FlattenRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerAncestryRow(pub Vec<ParentRef>);
 
+/// The position of a snapshot in another pool that a move has copied from the one in the key. The
+/// key is `(layer, that pool, seq)`. Either snapshot may have been deleted since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CounterpartRow(pub ParentRef);
+
 /// A layer whose first content came from a restore or an import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilledRow {

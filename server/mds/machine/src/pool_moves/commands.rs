@@ -122,6 +122,8 @@ fn start(
     tx.put(&target, &MoveTargetRow(id));
     pool_moves::copy_options(tx, id, target)?;
     let last = VolumeSnapshotId(0);
-    tx.put(&id, &PoolMoveRow { task, target, layer: None, base: None, copying: None, last });
+    let row =
+        PoolMoveRow { task, target, layer: None, base: None, copying: None, last, template: None };
+    tx.put(&id, &row);
     Ok(task)
 }

@@ -17,6 +17,7 @@ pub mod refusal;
 pub mod rows;
 pub mod steps;
 pub mod switch;
+pub mod templates;
 
 use crate::placement::rows::PoolRow;
 use crate::pool_moves::rows::{MoveTargetRow, PoolMoveRow};

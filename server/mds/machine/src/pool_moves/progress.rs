@@ -4,7 +4,7 @@ use crate::attach::taking;
 use crate::layers::filled;
 use crate::layers::rows::{FilledRow, LayerRow};
 use crate::pool_moves::rows::{PoolMoveRow, SnapshotCopyRow};
-use crate::pool_moves::{held, snapshots_of};
+use crate::pool_moves::{held, snapshots_of, templates};
 use crate::service_tasks::ServiceTaskHolder;
 use crate::snapshots::rows::{LayerSnapshotRow, SnapshotNameRow, SnapshotRow, SnapshotState};
 use crate::tx::Tx;
@@ -114,11 +114,13 @@ pub fn next(tx: &Tx<'_>, holder: ServiceTaskHolder, epoch: AttachEpoch) -> Step<
     let (id, row) = held(tx, holder)?;
     let volume: VolumeRow = tx.expect(&id)?;
     let newest = pending(tx, id, &row)?.pop_last().or(row.copying);
-    let (layer, is_ready) = match row.copying {
-        Some(copying) => {
-            let snapshot: SnapshotRow = tx.expect(&copying)?;
-            (snapshot.layer, snapshot.state == SnapshotState::Ready)
-        }
+    let copying = match (row.template, row.copying) {
+        (Some(template), _) => templates::snapshot_at(tx, template)?,
+        (None, Some(id)) => Some((id, tx.expect::<SnapshotRow>(&id)?)),
+        (None, None) => None,
+    };
+    let (layer, is_ready) = match &copying {
+        Some((_, snapshot)) => (snapshot.layer, snapshot.state == SnapshotState::Ready),
         None => (volume.layer, newest.is_none() && is_based_on_head(tx, id, &row)?),
     };
     let waits_for = match () {
@@ -130,16 +132,18 @@ pub fn next(tx: &Tx<'_>, holder: ServiceTaskHolder, epoch: AttachEpoch) -> Step<
         () => "",
     };
     let base_copy = row.base.map(|base| tx.get::<SnapshotCopyRow>(&base)).transpose()?.flatten();
-    let copying = row.copying.map(|id| tx.expect::<SnapshotRow>(&id)).transpose()?;
+    let target_head: LayerRow = tx.expect(&tx.expect::<VolumeRow>(&row.target)?.layer)?;
     Ok(PoolMoveStep {
         base_copy: base_copy.map_or(0, |SnapshotCopyRow(copy)| copy.0),
-        snapshot_name: copying.filter(|it| !it.hidden).map(|it| it.name).unwrap_or_default(),
+        template_volume: row.template.and(copying.as_ref()).map_or(0, |(_, it)| it.volume.0),
+        is_prefilled: row.base.is_none() && target_head.parent.is_some(),
+        snapshot: copying.as_ref().map_or(0, |(id, _)| id.0),
+        snapshot_name: copying.filter(|it| !it.1.hidden).map(|it| it.1.name).unwrap_or_default(),
         target: row.target.0,
         data_key: data_key_of(encryption::key_of(tx, id)?.as_ref()),
         is_attached: is_attached(tx, &row, epoch)?,
         is_marked: row.copying.is_none() && unmarked_layers(tx, row.target)?.is_empty(),
         waits_for: waits_for.to_owned(),
-        snapshot: row.copying.map_or(0, |id| id.0),
         base: row.base.map_or(0, |id| id.0),
         newest: newest.map_or(0, |id| id.0),
         head_layer: volume.layer.0,

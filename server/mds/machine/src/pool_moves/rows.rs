@@ -1,5 +1,6 @@
 //! The rows of pool moves. `docs/internals/formats/mds.md` has their byte formats.
 
+use crate::layers::rows::ParentRef;
 use ogee_common::id::{LayerId, ServiceTaskId, VolumeId, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,8 @@ pub struct PoolMoveRow {
     pub copying: Option<VolumeSnapshotId>,
     /// Snapshots up to this one are copied, or need no copy.
     pub last: VolumeSnapshotId,
+    /// The snapshot of another volume that the worker copies before `copying`. It is not pinned.
+    pub template: Option<ParentRef>,
 }
 
 /// The volume that moves into the one in the key.

@@ -8,22 +8,23 @@
 
 use crate::attach::taking;
 use crate::layers::filling;
-use crate::layers::rows::LayerRow;
+use crate::layers::rows::{LayerRow, ParentRef};
 use crate::outcome::CommandOutcome;
 use crate::pool_moves::cleanup::{empty_head, pin, unpin};
 use crate::pool_moves::failure::fail;
 use crate::pool_moves::rows::{PoolMoveRow, SnapshotCopyRow};
 use crate::pool_moves::switch::WORKER_EPOCH_MAX;
-use crate::pool_moves::{held, progress};
+use crate::pool_moves::templates::Foundation;
+use crate::pool_moves::{held, progress, templates};
 use crate::service_tasks::ServiceTaskHolder;
 use crate::service_tasks::commands::Requester;
 use crate::service_tasks::rows::ServiceTaskKeyRow;
 use crate::snapshots::clones;
 use crate::snapshots::commands::NewSnapshot;
-use crate::snapshots::rows::{Consistency, SnapshotRow, SnapshotState};
+use crate::snapshots::rows::{Consistency, SnapshotNameRow, SnapshotRow, SnapshotState};
 use crate::tx::Tx;
 use crate::volumes::rows::VolumeRow;
-use crate::{Step, attach, service_tasks, snapshots, volumes};
+use crate::{Step, attach, layers, service_tasks, snapshots, volumes};
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
 use ogee_common::sim;
 use ogee_common::sim::InjectedBug;
@@ -51,7 +52,10 @@ pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> St
         fail(tx, &row, "it was interrupted too often; start the move again", now_unix_ms)?;
     } else if progress::is_attached(tx, &row, report.epoch)? {
         fence_earlier_workers(tx, row.target)?;
-        if let Some(copied) = row.copying.take_if(|id| Some(*id) == report.copied) {
+        if let Some(template) = row.template {
+            finish_template(tx, &mut row, template, report.copied, now_unix_ms)?;
+            tx.put(&volume, &row);
+        } else if let Some(copied) = row.copying.take_if(|id| Some(*id) == report.copied) {
             keep_copy(tx, row.target, copied, now_unix_ms)?;
             unpin(tx, row.base.replace(copied))?;
             row.last = copied;
@@ -127,7 +131,7 @@ fn fence_earlier_workers(tx: &mut Tx<'_>, target: VolumeId) -> Step<()> {
     Ok(())
 }
 
-/// Takes the target's snapshot for `original`, if that needs one. This ends the worker's attach.
+/// Takes the target's snapshot for `original`, if that needs one.
 fn keep_copy(
     tx: &mut Tx<'_>,
     target: VolumeId,
@@ -137,6 +141,13 @@ fn keep_copy(
     if !progress::moves_along(tx, original)? {
         return Ok(());
     }
+    let copy = snapshot_target(tx, target, now_unix_ms)?;
+    tx.put(&original, &SnapshotCopyRow(copy));
+    pin(tx, copy)
+}
+
+/// Takes a hidden snapshot of the target, which ends the worker's attach.
+fn snapshot_target(tx: &mut Tx<'_>, target: VolumeId, now_unix_ms: u64) -> Step<VolumeSnapshotId> {
     let row = VolumeRow { attached: None, ..tx.expect(&target)? };
     tx.put(&target, &row);
     let expected = attach::expected(tx, &row)?;
@@ -145,8 +156,48 @@ fn keep_copy(
     let copy = snapshots::commands::begin(tx, &new)?;
     tx.put(&row.layer, &copy.layer);
     tx.put(&copy.id, &copy.row);
-    tx.put(&original, &SnapshotCopyRow(copy.id));
-    pin(tx, copy.id)
+    Ok(copy.id)
+}
+
+/// Continues with the volume's own snapshot once its template is copied, or has been deleted.
+fn finish_template(
+    tx: &mut Tx<'_>,
+    row: &mut PoolMoveRow,
+    template: ParentRef,
+    copied: Option<VolumeSnapshotId>,
+    now_unix_ms: u64,
+) -> Step<()> {
+    let parent = match templates::snapshot_at(tx, template)? {
+        Some((id, _)) if Some(id) != copied => return Ok(()),
+        Some((_, original)) => {
+            let copy = snapshot_target(tx, row.target, now_unix_ms)?;
+            Some(templates::publish(tx, &original, copy)?)
+        }
+        // A flatten has released it.
+        None => None,
+    };
+    row.template = None;
+    replace_head(tx, row.target, parent.as_ref())?;
+    let copying = row.copying.expect("a template is copied on behalf of a snapshot");
+    let size_bytes = tx.expect::<SnapshotRow>(&copying)?.size_bytes;
+    resize_target(tx, row.target, size_bytes)
+}
+
+/// Gives the target a new head on `parent`, or an empty one.
+fn replace_head(tx: &mut Tx<'_>, target: VolumeId, parent: Option<&SnapshotRow>) -> Step<()> {
+    let old = match parent {
+        Some(parent) => {
+            let row = VolumeRow { attached: None, ..tx.expect(&target)? };
+            clones::rebase_head(tx, (target, row), parent)?
+        }
+        None => empty_head(tx, target)?,
+    };
+    // Users are shown the parent of a volume's first layer.
+    if !tx.has_under::<SnapshotNameRow>(&target)? {
+        let row: VolumeRow = tx.expect(&target)?;
+        tx.put(&target, &VolumeRow { first_layer: row.layer, ..row });
+    }
+    clones::leave_head(tx, old, false)
 }
 
 /// Gives the target the layer and the size for a copy of `snapshot`.
@@ -155,28 +206,41 @@ fn keep_copy(
 /// old data there would remain, and would reappear when the volume grows. The volume's own layers
 /// can shrink, because a mirror zeroes the end of a secondary after a rollback at the primary.
 fn prepare_target(tx: &mut Tx<'_>, row: &mut PoolMoveRow, snapshot: &SnapshotRow) -> Step<()> {
-    let shrinks = snapshot.size_bytes < tx.expect::<VolumeRow>(&row.target)?.size_bytes
-        && !sim::injected(InjectedBug::MoveShrinksLayer);
-    if row.layer.replace(snapshot.layer).is_some_and(|layer| layer != snapshot.layer || shrinks) {
-        let parent = progress::copied_before(tx, snapshot, row.target)?;
-        let old = match &parent {
-            Some((original, copy)) => {
+    let target: VolumeRow = tx.expect(&row.target)?;
+    let shrinks =
+        snapshot.size_bytes < target.size_bytes && !sim::injected(InjectedBug::MoveShrinksLayer);
+    let former_layer = row.layer.replace(snapshot.layer);
+    if former_layer != Some(snapshot.layer) || shrinks {
+        let earlier = progress::copied_before(tx, snapshot, row.target)?;
+        let foundation = match (&earlier, layers::cloned_from(tx, snapshot.layer)?) {
+            (Some((original, copy)), _) => {
                 pin(tx, *original)?;
-                let target = VolumeRow { attached: None, ..tx.expect(&row.target)? };
-                clones::rebase_head(tx, (row.target, target), copy)?
+                Foundation { parent: Some(copy.clone()), template: None }
             }
-            None => empty_head(tx, row.target)?,
+            (None, Some(template)) => {
+                templates::foundation(tx, template, snapshot.size_bytes, target.pool)?
+            }
+            (None, None) => Foundation::default(),
         };
-        clones::leave_head(tx, old, false)?;
-        let former = std::mem::replace(&mut row.base, parent.map(|(original, _)| original));
+        // Before the first step, the target's head is still empty.
+        if former_layer.is_some() || foundation.parent.is_some() {
+            replace_head(tx, row.target, foundation.parent.as_ref())?;
+        }
+        row.template = foundation.template;
+        let former = std::mem::replace(&mut row.base, earlier.map(|(original, _)| original));
         unpin(tx, former.filter(|_| former != row.base))?;
     }
-    let mut target: VolumeRow = tx.expect(&row.target)?;
-    if target.size_bytes != snapshot.size_bytes {
-        target.size_bytes = snapshot.size_bytes;
+    let template = row.template.map(|at| templates::snapshot_at(tx, at)).transpose()?.flatten();
+    resize_target(tx, row.target, template.map_or(snapshot.size_bytes, |(_, it)| it.size_bytes))
+}
+
+fn resize_target(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64) -> Step<()> {
+    let mut target: VolumeRow = tx.expect(&id)?;
+    if target.size_bytes != size_bytes {
+        target.size_bytes = size_bytes;
         // A late repetition of a report may come while the worker writes.
         taking::end_attach(tx, &mut target)?;
-        tx.put(&row.target, &target);
+        tx.put(&id, &target);
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use crate::pool_moves::cleanup::{forget, purge_target};
 use crate::pool_moves::failure::fail;
 use crate::pool_moves::refusal::PoolMoveRefusal;
 use crate::pool_moves::rows::{PoolMoveRow, SnapshotCopyRow};
-use crate::pool_moves::{held, layers_of, progress, snapshots_of};
+use crate::pool_moves::{held, layers_of, progress, snapshots_of, templates};
 use crate::service_tasks::ServiceTaskHolder;
 use crate::service_tasks::rows::{ServiceTaskRow, ServiceTaskState};
 use crate::snapshots::rows::{LayerSnapshotRow, SnapshotNameRow, SnapshotRow, SnapshotState};
@@ -129,6 +129,7 @@ fn exchange(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow) -> Step<()> {
             continue;
         };
         inherit_salvage(tx, &original, &copy)?;
+        templates::record(tx, original.as_parent(), copy.as_parent())?;
         take_place(tx, snapshot, &original, &copy);
         let created_unix_ms = original.created_unix_ms;
         take_place(tx, copy_id, &SnapshotRow { created_unix_ms, ..copy }, &original);

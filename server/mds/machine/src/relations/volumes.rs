@@ -1,7 +1,7 @@
 //! The relations of folders, volumes and snapshots.
 
 use crate::access::rows::{SharedRow, VolumeAccessRow};
-use crate::layers::rows::{ChildRow, FilledRow, FormerAncestryRow, LayerRow};
+use crate::layers::rows::{ChildRow, CounterpartRow, FilledRow, FormerAncestryRow, LayerRow};
 use crate::mirrors::rows::{KeptSyncRow, MirrorRow, SyncAliasRow, TemplateRow};
 use crate::policies::rows::ProtectionRow;
 use crate::pool_moves::rows::{MovePinRow, MoveTargetRow};
@@ -172,6 +172,9 @@ pub(super) fn dependents(rows: &Rows<'_>) -> Checked {
     rows.belong_to::<BackupRow, LayerRow>()?;
     rows.belong_to::<FilledRow, LayerRow>()?;
     rows.belong_to::<FormerAncestryRow, LayerRow>()?;
+    for key in rows.all::<CounterpartRow>()?.keys() {
+        rows.get::<LayerRow>(&key.0, key)?;
+    }
     for key in rows.all::<OriginRow>()?.keys().chain(rows.all::<KeptSyncRow>()?.keys()) {
         let (volume, snapshot) = key;
         rows.get::<VolumeRow>(volume, key)?;

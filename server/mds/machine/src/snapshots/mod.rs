@@ -24,6 +24,7 @@ pub mod rows;
 
 use crate::layers::rows::LayerRow;
 use crate::pool_moves::rows::MovePinRow;
+use crate::pool_moves::templates;
 use crate::refusal::CommandRefusal;
 use crate::snapshots::rows::{
     GroupedRow, LayerSnapshotRow, SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState,
@@ -79,7 +80,7 @@ pub fn find(tx: &Tx<'_>, path: &str, name: &str) -> Step<(VolumeSnapshotId, Snap
 }
 
 /// Like [`named`], but also finds a hidden parent of clones, by its own name. Backups read those.
-/// By its id it finds one that a pool move or a mirror has pinned.
+/// By its id it finds one that a pool move or a mirror needs.
 pub fn readable(
     tx: &Tx<'_>,
     volume: VolumeId,
@@ -87,8 +88,11 @@ pub fn readable(
     name: &str,
 ) -> Step<(VolumeSnapshotId, SnapshotRow)> {
     if let Some(id) = parse_id(name).map(VolumeSnapshotId)
-        && (tx.has::<MovePinRow>(&id)? || mirrors::is_pinned(tx, volume, id)?)
         && let Some(row) = tx.get::<SnapshotRow>(&id)?.filter(|row| row.volume == volume)
+        && row.hidden
+        && (tx.has::<MovePinRow>(&id)?
+            || mirrors::is_pinned(tx, volume, id)?
+            || templates::is_being_copied(tx, &row)?)
     {
         return Ok((id, row));
     }

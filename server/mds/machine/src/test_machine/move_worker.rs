@@ -136,6 +136,14 @@ impl MoveWorker {
         step
     }
 
+    /// Does a whole move.
+    pub fn complete(b: &mut TestMachine, path: &str, pool: &str) {
+        let mut worker = Self::start(b, path, pool);
+        let step = worker.reach_head(b);
+        worker.finish(b, &step).expect("the switch");
+        b.finish_tasks();
+    }
+
     pub fn finish(&self, b: &mut TestMachine, step: &PoolMoveStep) -> Result<(), CommandRefusal> {
         let &Self { holder, volume, epoch } = self;
         b.run(Command::BeginHold { volume, token: 1 })?;

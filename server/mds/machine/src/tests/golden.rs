@@ -31,8 +31,8 @@ use crate::codec::COMMAND_VERSION;
 use crate::command::{Command, Envelope, decode_answer, encode_answer};
 use crate::key::KeyPart;
 use crate::layers::rows::{
-    ChildRow, DeletedLayersRow, FilledRow, FlattenRow, FormerAncestryRow, Hold, LayerRow,
-    ParentRef, SegmentRow, TaskEffect, TaskKind, TaskRow, TaskTodoRow,
+    ChildRow, CounterpartRow, DeletedLayersRow, FilledRow, FlattenRow, FormerAncestryRow, Hold,
+    LayerRow, ParentRef, SegmentRow, TaskEffect, TaskKind, TaskRow, TaskTodoRow,
 };
 use crate::mirrors::clock;
 use crate::mirrors::commands::MirrorCommand;
@@ -965,10 +965,10 @@ fn pool_move_rows(l: &mut Lines) {
     let [last, next] = [4, 5].map(VolumeSnapshotId);
     let task = ServiceTaskId(6);
     let layer = Some(LayerId(7));
-    l.row(
-        &volume,
-        &PoolMoveRow { task, target, layer, base: Some(last), copying: Some(next), last },
-    );
+    let at = ParentRef { layer: LayerId(8), seq: VolumeSeq(9) };
+    let [base, copying] = [last, next].map(Some);
+    l.row(&volume, &PoolMoveRow { task, target, layer, base, copying, last, template: Some(at) });
+    l.row(&(LayerId(7), PoolId(2), VolumeSeq(1)), &CounterpartRow(at));
     l.row(&target, &MoveTargetRow(volume));
     l.row(&last, &SnapshotCopyRow(next));
     l.row(&last, &MovePinRow);

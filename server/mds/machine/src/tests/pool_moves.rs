@@ -12,6 +12,7 @@ use crate::pool_moves::commands::PoolMoveCommand;
 use crate::pool_moves::refusal::PoolMoveRefusal;
 use crate::pool_moves::steps::Advance;
 use crate::pool_moves::switch::Finish;
+use crate::pool_moves::templates;
 use crate::refusal::CommandRefusal;
 use crate::service_tasks::ServiceTaskHolder;
 use crate::service_tasks::rows::ServiceTaskState;
@@ -331,4 +332,105 @@ fn a_clone_moves_only_to_another_pool_and_is_not_made_for_an_unknown_one() {
         let (id, _) = b.row(&format!("t/in-{pool}"));
         assert_eq!(b.read(|tx| pool_moves::of(tx, id)).is_some(), moves);
     }
+}
+
+fn add_clone(b: &mut TestMachine, snapshot: VolumeSnapshotId, path: &str) {
+    let PoolMoveCommand::Clone { size_bytes, labels, pool, .. } = clone_into(snapshot, "p") else {
+        unreachable!()
+    };
+    let new_path = path.into();
+    let clone = PoolMoveCommand::Clone {
+        snapshot,
+        new_path,
+        create_parents: true,
+        size_bytes,
+        labels,
+        pool,
+    };
+    b.run(Command::PoolMove(clone)).expect("cloned");
+}
+
+fn parent_of(b: &TestMachine, path: &str) -> Option<(VolumeId, VolumeSnapshotId)> {
+    let (id, row) = b.row(path);
+    b.read(|tx| info::volume(tx, id, &row)).parent_ids
+}
+
+#[test]
+fn clones_that_follow_their_template_are_its_clones_again() {
+    let (mut b, snapshot) = two_pools();
+    let (template, _) = b.row("t/a");
+    add_clone(&mut b, snapshot, "c1");
+    add_clone(&mut b, snapshot, "c2");
+    let clones = ["c1", "c2"].map(|path| b.row(path).0);
+    for path in ["t/a", "c1", "c2"] {
+        MoveWorker::complete(&mut b, path, "q");
+        assert_eq!(b.read(|tx| templates::descendants(tx, template)), clones);
+    }
+    assert_eq!(["c1", "c2"].map(|path| parent_of(&b, path)), [Some((template, snapshot)); 2]);
+    assert_eq!(volume_rows(&b), 3);
+    remove_pool(&mut b, "p").expect("nothing is left there");
+}
+
+#[test]
+fn the_first_clone_to_move_takes_along_a_copy_of_its_template_for_its_siblings() {
+    let (mut b, snapshot) = two_pools();
+    add_clone(&mut b, snapshot, "c1");
+    add_clone(&mut b, snapshot, "c2");
+    b.run(Command::DeleteSnapshot { path: "t/a".into(), name: "s".into() }).expect("hidden");
+    let is_readable = |b: &TestMachine| {
+        let name = id_text(snapshot.0);
+        b.shared.read(|tx| attach::commands::read_only(tx, "t/a", Some(&name))).is_ok()
+    };
+    assert!(!is_readable(&b));
+    let catch_up = Some(b.ready_snapshot("c1", None));
+    let step = MoveWorker::start(&mut b, "c1", "q").advance(&mut b, 0, catch_up);
+    assert_eq!((step.template_volume, step.snapshot), (b.row("t/a").0.0, snapshot.0));
+    assert!(is_readable(&b));
+    MoveWorker::complete(&mut b, "c1", "q");
+
+    let catch_up = Some(b.ready_snapshot("c2", None));
+    let step = MoveWorker::start(&mut b, "c2", "q").advance(&mut b, 0, catch_up);
+    assert!(step.is_prefilled && step.template_volume == 0, "{step:?}");
+    MoveWorker::complete(&mut b, "c2", "q");
+    assert!(parent_of(&b, "c1").is_some() && parent_of(&b, "c1") == parent_of(&b, "c2"));
+}
+
+#[test]
+fn the_copy_of_a_template_is_deleted_with_a_cancelled_move() {
+    let (mut b, snapshot) = two_pools();
+    add_clone(&mut b, snapshot, "c1");
+    add_clone(&mut b, snapshot, "c2");
+    let mut worker = MoveWorker::start(&mut b, "c1", "q");
+    worker.copy_snapshots(&mut b);
+    assert_eq!(volume_rows(&b), 5, "three volumes, the target and the copy");
+    worker.cancel(&mut b);
+    remove_pool(&mut b, "q").expect("nothing is left there");
+}
+
+#[test]
+fn a_clone_without_siblings_becomes_independent() {
+    let (mut b, snapshot) = two_pools();
+    add_clone(&mut b, snapshot, "c1");
+    MoveWorker::complete(&mut b, "c1", "q");
+    assert_eq!(parent_of(&b, "c1"), None);
+}
+
+#[test]
+fn a_move_continues_if_the_template_is_released_while_it_is_copied() {
+    let (mut b, snapshot) = two_pools();
+    for path in ["c1", "c2"] {
+        add_clone(&mut b, snapshot, path);
+    }
+    let own = b.ready_snapshot("c1", Some("own"));
+    let mut worker = MoveWorker::start(&mut b, "c1", "q");
+    assert_eq!(worker.advance(&mut b, 0, None).snapshot, snapshot.0);
+    b.run(Command::DeleteSnapshot { path: "t/a".into(), name: "s".into() }).expect("hidden");
+    for path in ["c1", "c2"] {
+        b.run(Command::FlattenVolume { path: path.into(), cancels: false }).expect("started");
+    }
+    b.finish_tasks();
+    let step = worker.advance(&mut b, snapshot.0, None);
+    assert_eq!((step.snapshot, step.template_volume, step.is_prefilled), (own.0, 0, false));
+    MoveWorker::complete(&mut b, "c1", "q");
+    assert_eq!(parent_of(&b, "c1"), None);
 }

@@ -5,8 +5,8 @@ use crate::chunkservers::rows::{ChunkserverRow, ChunkserverUuidRow};
 use crate::command::Command;
 use crate::layers;
 use crate::layers::rows::{
-    ChildRow, DeletedLayersRow, FlattenRow, FormerAncestryRow, LayerRow, SegmentRow, TaskRow,
-    TaskTodoRow,
+    ChildRow, CounterpartRow, DeletedLayersRow, FlattenRow, FormerAncestryRow, LayerRow, ParentRef,
+    SegmentRow, TaskRow, TaskTodoRow,
 };
 use crate::mirrors::commands::MirrorCommand;
 use crate::mirrors::rows::{
@@ -188,6 +188,10 @@ const FAULTS: &[(&str, &[Fault])] = &[
         |tx| tx.put(&VolumeId(9), &VolumeOptionsRow::default()),
         |tx| tx.put(&VolumeSnapshotId(9), &TemporaryRow { task: None }),
         |tx| tx.put(&LayerId(9), &FormerAncestryRow(vec![])),
+        |tx| {
+            let at = ParentRef { layer: LayerId(9), seq: VolumeSeq(1) };
+            tx.put(&(at.layer, PoolId(2), at.seq), &CounterpartRow(at));
+        },
     ]),
     ("either used", &[
         |tx| edit(tx, &head(TRASHED), |row: &mut LayerRow| row.head = false),

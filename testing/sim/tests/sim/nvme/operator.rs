@@ -306,7 +306,8 @@ impl Operator {
         let pool = POOLS[usize::from(self.volume.pool_name == POOLS[0])];
         self.board.note("pool move", pool);
         let mds = self.cluster.mds();
-        let request = m::PoolMoveRequest { path: self.path(), pool: pool.into(), throttle: 0 };
+        let request =
+            m::PoolMoveRequest { path: self.path(), pool: pool.into(), ..Default::default() };
         let task =
             at_last(|| mds.start_pool_move(request.clone())).await.context("start a move")?;
         let task = m::ServiceTaskRequest { id: task.id };

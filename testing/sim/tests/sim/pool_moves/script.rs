@@ -152,7 +152,8 @@ impl Script {
     async fn start_move(&self) -> Result<(m::ServiceTaskRequest, &'static str)> {
         let pool = POOLS[usize::from(self.volume().await?.pool_name == POOLS[0])];
         self.note(format!("move to {pool}"));
-        let request = m::PoolMoveRequest { path: VOLUME.into(), pool: pool.into(), throttle: 0 };
+        let request =
+            m::PoolMoveRequest { path: VOLUME.into(), pool: pool.into(), ..Default::default() };
         let task = at_last(|| self.cluster.mds().start_pool_move(request.clone())).await?;
         Ok((m::ServiceTaskRequest { id: task.id }, pool))
     }

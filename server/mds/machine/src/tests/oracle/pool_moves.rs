@@ -61,12 +61,21 @@ impl World {
 
     fn copy(&mut self, volume: VolumeId, step: &PoolMoveStep) {
         let content_of = |id| self.snapshots[&VolumeSnapshotId(id)].content.clone();
-        let base = if step.base == 0 { Content::new() } else { content_of(step.base) };
-        let source = match step.snapshot {
-            0 => self.live[&volume].clone(),
+        let (writer, pool) = self.writer_of(VolumeId(step.target));
+        let base = match step.base {
+            0 if step.is_prefilled => self.content(writer.layer, writer.seq),
+            0 => Content::new(),
             id => content_of(id),
         };
-        let (writer, pool) = self.writer_of(VolumeId(step.target));
+        let source = match step.snapshot {
+            0 => self.live[&volume].clone(),
+            // The oracle does not know the snapshots that moves have created or left behind.
+            id if step.template_volume != 0 => {
+                let row: SnapshotRow = self.bench.read(|tx| Ok(tx.expect(&VolumeSnapshotId(id))?));
+                self.content(row.layer, row.seq.0)
+            }
+            id => content_of(id),
+        };
         for (segment, value) in source.into_iter().filter(|(at, new)| base.get(at) != Some(new)) {
             let wanted = in_pool(pool, value % COPYSETS + 1);
             let placed =
