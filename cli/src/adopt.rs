@@ -99,7 +99,8 @@ fn text(plan: &[Adoption], dry_run: bool) -> String {
     format!("{rows}{verb} {}", counted(plan.len(), "disk id"))
 }
 
-async fn all_volumes(mds: &MdsClient) -> Result<Vec<m::Volume>> {
+/// All volumes, including deleted ones, whose path is their id.
+pub(crate) async fn all_volumes(mds: &MdsClient) -> Result<Vec<m::Volume>> {
     let mut volumes = vec![];
     let mut next = Some(0);
     while let Some(after) = next {

@@ -1,6 +1,7 @@
 //! `ogee pool`: creates, lists, changes and removes pools.
 
 use crate::output::{Output, counted, table};
+use crate::pool_move::several;
 use crate::{Context, Result, names};
 use clap::{Subcommand, ValueEnum};
 use ogee_cli_support::duration::timeout_seconds;
@@ -75,6 +76,9 @@ pub(crate) enum PoolCommand {
         #[arg(long)]
         compress_now: bool,
     },
+    /// Move all volumes of a pool to another one while guests run
+    #[command(after_help = several::DRAIN_HELP)]
+    Drain(several::DrainArgs),
     /// Remove a pool that has no volumes, not even in the trash
     #[command(after_help = "Example:\n  ogee pool rm scratch")]
     Rm {
@@ -132,6 +136,7 @@ pub(crate) async fn run(context: &Context, command: PoolCommand) -> Result<()> {
             let text = |p: &PoolInfo| format!("created pool {name} with {} copysets", p.copysets);
             context.out.result(&look_up(context, &name).await?, text)
         }
+        PoolCommand::Drain(args) => Box::pin(several::drain(context, args)).await,
         PoolCommand::Ls => list(context, None).await,
         PoolCommand::Show { name } => list(context, Some(&name)).await,
         PoolCommand::Set {

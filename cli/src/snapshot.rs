@@ -254,7 +254,7 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
             let to = result.moving_to.clone().unwrap_or_default();
             let advice =
                 format!("the clone exists; to continue: ogee volume move {target} --pool {to}");
-            let moved = crate::pool_move::wait(context, task, &target, &result.pool).await;
+            let moved = crate::pool_move::wait(context, task, target.as_str(), &result.pool).await;
             let copied = moved.map_err(|error| error.followed_by(&advice))?;
             result = client.volume(&result).await?;
             text = format!(

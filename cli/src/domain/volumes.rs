@@ -80,7 +80,7 @@ pub(super) async fn of(mds: &MdsClient, domain: &Domain) -> Result<Vec<mds::Volu
     Ok(volumes)
 }
 
-pub(super) async fn all_volumes(
+pub(crate) async fn all_volumes(
     mds: &MdsClient,
     is_wanted: impl Fn(&mds::Volume) -> bool,
 ) -> Result<BTreeMap<DiskId, mds::Volume>> {

@@ -2,6 +2,8 @@
 //!
 //! Invariant: the command only starts and watches a task. If it is interrupted, the move continues.
 
+pub(crate) mod several;
+
 use crate::output::counted;
 use crate::{Context, Result, names, task, volume_space};
 use clap::Args;
@@ -19,7 +21,8 @@ use tokio::time::timeout;
 const COUNT_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) const HELP: &str = "Examples:\n  ogee volume move db --pool nvme --dry-run\n  \
-    ogee volume move db --pool nvme\n  ogee volume move db --cancel\n\n\
+    ogee volume move db --pool nvme\n  ogee volume move golden --pool nvme --with-clones\n  \
+    ogee volume move db --cancel\n\n\
     The volume keeps its id, snapshots and policies. Its guest is slowed if it writes faster than\n\
     the copy, and pauses briefly at the end. If you interrupt this command, the move continues.";
 
@@ -34,6 +37,9 @@ pub(crate) struct MoveArgs {
     /// Maximum bytes per second for the first copy, e.g. 200MiB
     #[arg(long = "bandwidth", value_parser = parse_rate, value_name = "BYTES")]
     throttle: Option<u64>,
+    /// Then move its clones and their clones, one at a time; they continue to share their data
+    #[arg(long, conflicts_with_all = ["no_wait", "cancel"])]
+    with_clones: bool,
     /// Only say what the move would copy, and what sharing it would end
     #[arg(long)]
     dry_run: bool,
@@ -49,7 +55,15 @@ pub(crate) struct MoveArgs {
 fn notices(path: &VolumePath, plan: &m::PoolMovePlan) -> Vec<String> {
     let m::PoolMovePlan { from_pool, to_pool, parent, .. } = plan;
     let mut lines = vec![];
-    if !parent.is_empty() {
+    if plan.stays_clone {
+        lines.push(match plan.shared_bytes {
+            0 => format!("{path} continues to share data with other clones of {parent}"),
+            bytes => format!(
+                "{to_pool} gets a copy of {parent} (up to {}), which all of its clones there share",
+                ByteLen(bytes)
+            ),
+        });
+    } else if !parent.is_empty() {
         // 0 may mean that the disks have not counted it yet.
         let what = match plan.shared_bytes {
             0 => "data".to_owned(),
@@ -60,7 +74,9 @@ fn notices(path: &VolumePath, plan: &m::PoolMovePlan) -> Vec<String> {
     }
     if plan.clones > 0 {
         let clones = counted(plan.clones, "clone");
-        lines.push(format!("{from_pool} keeps {clones} of {path}, with the shared data"));
+        lines.push(format!(
+            "{from_pool} keeps {clones} of {path}, with the shared data; --with-clones moves them too"
+        ));
     }
     if plan.to_replicas < plan.from_replicas {
         let fewer = counted(plan.to_replicas, "replica");
@@ -83,6 +99,7 @@ fn show_plan(context: &Context, path: &VolumePath, plan: &m::PoolMovePlan) -> Re
         "volume": path.as_str(), "from_pool": from_pool, "to_pool": to_pool,
         "snapshots": plan.snapshots, "copy_bytes": plan.copy_bytes, "room_bytes": plan.room_bytes,
         "parent": plan.parent, "shared_bytes": plan.shared_bytes, "clones": plan.clones,
+        "stays_clone": plan.stays_clone,
     });
     context.out.result(&view, |_| lines.join("\n"))
 }
@@ -90,6 +107,11 @@ fn show_plan(context: &Context, path: &VolumePath, plan: &m::PoolMovePlan) -> Re
 pub(crate) async fn run(context: &Context, args: MoveArgs) -> Result<()> {
     let path = &args.volume;
     let Some(pool) = args.pool else { return cancel(context, path).await };
+    let throttle = args.throttle.unwrap_or(0);
+    if args.with_clones {
+        let destination = several::Destination { pool, throttle, dry_run: args.dry_run };
+        return several::move_family(context, path, &destination).await;
+    }
     let mds = context.mds()?;
     let action = || format!("move {path}");
     let volume = stat(&mds, path).await?;
@@ -102,8 +124,7 @@ pub(crate) async fn run(context: &Context, args: MoveArgs) -> Result<()> {
     if volume.pool_name == pool && volume.move_task == 0 {
         return already_there();
     }
-    let throttle = args.throttle.unwrap_or(0);
-    let request = m::PoolMoveRequest { path: id_text(volume.id), pool: pool.clone(), throttle };
+    let request = request_for(&volume, &pool, throttle);
     let mut plan = mds.plan_pool_move(request.clone()).await.context(action())?;
     if args.dry_run {
         if volume.move_task != 0 && volume.moving_to != pool {
@@ -115,8 +136,9 @@ pub(crate) async fn run(context: &Context, args: MoveArgs) -> Result<()> {
         // The estimate lacks the latest writes, which may be all.
         let count = Box::pin(volume_space::count(context, path));
         if let Ok(Ok(now)) = timeout(COUNT_TIME_MAX, count).await {
-            plan.copy_bytes = plan.copy_bytes.max(now.data_bytes);
-            if !plan.parent.is_empty() && plan.shared_bytes == 0 {
+            let at_least = if plan.stays_clone { now.own_bytes } else { now.data_bytes };
+            plan.copy_bytes = plan.copy_bytes.max(at_least);
+            if !plan.parent.is_empty() && !plan.stays_clone && plan.shared_bytes == 0 {
                 plan.shared_bytes = now.data_bytes.saturating_sub(now.own_bytes);
             }
         }
@@ -140,15 +162,20 @@ pub(crate) async fn run(context: &Context, args: MoveArgs) -> Result<()> {
         let text = format!("task {id} moves {path} to pool {pool}; see: ogee task watch {id}");
         return report(id, task.state(), text);
     }
-    let copied = wait(context, id, path, &plan.from_pool).await?;
+    let copied = wait(context, id, path.as_str(), &plan.from_pool).await?;
     report(id, TaskState::Done, format!("moved {path} to pool {pool}; {copied} were copied"))
+}
+
+fn request_for(volume: &m::Volume, pool: &str, throttle: u64) -> m::PoolMoveRequest {
+    let path = id_text(volume.id);
+    m::PoolMoveRequest { path, pool: pool.to_owned(), throttle, list_descendants: false }
 }
 
 /// Shows a move's progress until it ends. Returns how much it has copied.
 pub(crate) async fn wait(
     context: &Context,
     id: u64,
-    path: &VolumePath,
+    path: &str,
     from_pool: &str,
 ) -> Result<ByteLen> {
     let view = task::wait(context, &context.mds()?, id, "move").await?;

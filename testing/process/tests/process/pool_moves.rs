@@ -64,6 +64,61 @@ async fn a_pool_can_be_emptied_of_an_encrypted_template_its_rollbacks_and_its_cl
     cluster.shut_down()
 }
 
+/// The bytes that a volume does not share with a parent.
+fn own_bytes(cluster: &Cluster, volume: &str) -> Result<u64> {
+    let info = cluster.json(&["volume", "show", volume, "--json"])?;
+    info["own_bytes"].as_u64().with_context(|| format!("no own bytes in {info}"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts a cluster"]
+async fn clones_stay_thin_when_their_family_or_their_whole_pool_moves() -> Result<()> {
+    let mut cluster = Cluster::start("moves-thin", 1, 1)?;
+    let _pool = SecondPool::start(&mut cluster, "old", 1)?;
+    ok(&cluster, "volume create golden --size 32M --pool old")?;
+    let golden = cluster.attach("golden").await?;
+    golden.write(0, vec![0x11; 4 << 20].into()).await?;
+    golden.detach().await?;
+    ok(&cluster, "snapshot create golden@v1")?;
+    // Two clones of a snapshot, two of the live volume, and a clone of a clone.
+    let sources = ["golden@v1", "golden@v1", "golden", "golden", "c0"];
+    let clones = ["c0", "c1", "c2", "c3", "c4"];
+    for (page, (source, clone)) in (0..).zip(sources.into_iter().zip(clones)) {
+        ok(&cluster, &format!("volume clone {source} {clone}"))?;
+        let volume = cluster.attach(clone).await?;
+        write(&volume, page).await?;
+        volume.discard((100 + page) * 4096, 4096).await?;
+        volume.detach().await?;
+    }
+    let sums = || clones.iter().map(|it| cluster.checksum(it)).collect::<Result<Vec<_>>>();
+    let before = sums()?;
+    let require_thin_in = |pool: &str| -> Result<()> {
+        ensure!(sums()? == before);
+        for clone in clones {
+            ensure!(pool_of(&cluster, clone)? == pool);
+            let bytes = own_bytes(&cluster, clone)?;
+            ensure!(bytes <= 2 * 4096, "{clone} has {bytes} bytes of its own in {pool}");
+        }
+        Ok(())
+    };
+
+    // This is the state after an interruption: only the template has moved.
+    ok(&cluster, "volume move golden --pool default")?;
+    let plan = ok(&cluster, "volume move golden --pool default --with-clones --dry-run")?;
+    ensure!(plan.contains("5 volumes"), "{plan}");
+    ok(&cluster, "volume move golden --pool default --with-clones")?;
+    require_thin_in("default")?;
+    ensure!(cluster.json(&["volume", "show", "c1", "--json"])?["parent"] == "golden@v1");
+
+    ok(&cluster, "volume rm golden --now --with-snapshots")?;
+    let drained = ok(&cluster, "pool drain default --into old")?;
+    ensure!(drained.contains("moved 5 volumes"), "{drained}");
+    require_thin_in("old")?;
+    ok(&cluster, "pool rm default")?;
+    ensure!(sums()? == before);
+    cluster.shut_down()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "starts a cluster"]
 async fn a_worker_that_hangs_under_its_hold_puts_no_later_write_into_a_snapshot() -> Result<()> {
