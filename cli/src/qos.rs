@@ -5,9 +5,10 @@
 //! mistake is a usage error and never reaches the MDS.
 
 use crate::Result;
+use crate::output::Output;
 use clap::Args;
 use ogee_cli_support::fail;
-use ogee_common::name::VolumePath;
+use ogee_common::name::{DETECT_ZEROES_LABEL, VolumePath};
 use ogee_common::qos::{LimitKind, RateLimit};
 use ogee_common::size::parse_rate;
 use ogee_sdk::{Client, Limits, VolumeInfo};
@@ -61,20 +62,41 @@ pub(crate) struct SetArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
+    /// Store the zeros in large writes as holes. That is the default unless the volume is
+    /// encrypted, because it shows the chunkservers which pages are empty
+    #[arg(long)]
+    detect_zeroes: bool,
+    /// Store written zeros like any other data, so that they reserve space
+    #[arg(long, conflicts_with = "detect_zeroes")]
+    no_detect_zeroes: bool,
     #[command(flatten)]
     limits: LimitArgs,
 }
 
-/// Sets the given limits; at least one is required.
-pub(crate) async fn set(client: &Client, args: &SetArgs) -> Result<VolumeInfo> {
-    let path = args.volume.to_string();
+/// Changes the given settings; at least one is required.
+pub(crate) async fn set(client: &Client, out: Output, args: &SetArgs) -> Result<()> {
+    let path = args.volume.as_str();
     let changes = args.limits.changes();
-    if changes == Limits::default() {
+    let has_limits = changes != Limits::default();
+    let detection = args.detect_zeroes.then_some("on").or(args.no_detect_zeroes.then_some("off"));
+    if !has_limits && detection.is_none() {
         return Err(fail::usage(format!(
             "set volume {path}: specify at least one limit, for example --iops 500 or --iops none"
         )));
     }
-    Ok(client.set_limits(path, changes).await?)
+    let mut lines = vec![];
+    if let Some(value) = detection {
+        let label = [(DETECT_ZEROES_LABEL.to_owned(), value.to_owned())].into();
+        client.set_labels(path, &label, &[]).await?;
+        lines.push(format!("detection of zeros is {value} for {path}, from its next attach on"));
+    }
+    let volume = if has_limits {
+        client.set_limits(path, changes).await?
+    } else {
+        client.volume(path).await?
+    };
+    lines.extend(has_limits.then(|| describe(&volume)));
+    out.result(&volume, |_| lines.join("\n"))
 }
 
 /// An admin must not take the limits of a tenant's volume for binding.

@@ -108,7 +108,7 @@ pub(crate) enum VolumeCommand {
         #[arg(value_name = "SIZE", value_parser = new_size, conflicts_with = "size")]
         bare_size: Option<NewSize>,
     },
-    /// Set a volume's IO limits; the attached client applies them immediately
+    /// Set a volume's IO limits, which apply immediately, or its detection of zeros
     #[command(
         after_help = "Examples:\n  ogee volume set tenant-a/web/disk0 --iops 500:2000:30 --write-mib 100\n  \
         ogee volume set tenant-a/web/disk0 --iops none\n\n\
@@ -332,7 +332,7 @@ async fn manage(context: &Context, command: VolumeCommand) -> Result<()> {
             let new = resized.map_err(CliError::from).context(&old.path)?;
             out.result(&new, |v| format!("{} has {}", v.path, ByteLen(v.size_bytes)))
         }
-        VolumeCommand::Set(args) => out.result(&qos::set(&client, &args).await?, qos::describe),
+        VolumeCommand::Set(args) => qos::set(&client, out, &args).await,
         VolumeCommand::Move(args) => pool_move::run(context, args).await,
         VolumeCommand::Flatten(args) => flatten(&client, out, &args).await,
         VolumeCommand::Hydrate { volume, throttle } => {
@@ -482,6 +482,10 @@ async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()>
     let text = match (volume.flatten_total, args.cancel, volume.depth) {
         (1.., _, _) => format!("{path} is being flattened; see: ogee volume show {path}"),
         (0, true, _) => format!("{path} is not being flattened"),
+        (0, false, 0) if !volume.backup.is_empty() => format!(
+            "{path} has no parent, but still reads from its backup; to end that: ogee volume \
+             hydrate {path}"
+        ),
         (0, false, 0) => format!("{path} is flat: it holds all its data itself"),
         (0, false, _) => format!("{path} is no longer being flattened"),
     };

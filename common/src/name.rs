@@ -77,6 +77,9 @@ pub const STATE_OF_LABEL: &str = "ogee-state-of";
 pub const STATE_IN_LABEL: &str = "ogee-state-in";
 /// A snapshot has this label, with the value `true`, if the guest's file systems were frozen.
 pub const FROZEN_LABEL: &str = "frozen";
+/// Whether zeros in a volume's large writes are stored as holes: `on` or `off`. Without the label
+/// they are, unless the volume is encrypted. A client reads it when it attaches the volume.
+pub const DETECT_ZEROES_LABEL: &str = "ogee-detect-zeroes";
 
 /// Why a name was refused. The message says what to change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

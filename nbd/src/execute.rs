@@ -38,8 +38,8 @@ pub(crate) struct OpenExport {
     pub(crate) device: AnyDevice,
     /// The logical sector size, which is the unit of device IO.
     pub(crate) sector_bytes: u32,
-    /// See [`crate::NbdConfig::detect_zeroes`].
-    pub(crate) detect_zeroes: bool,
+    /// See [`crate::NbdConfig::ignore_no_hole`].
+    pub(crate) ignore_no_hole: bool,
     /// Shared by all threads.
     pub(crate) order: Arc<WriteOrder>,
     /// Shared by all threads.
@@ -159,9 +159,6 @@ async fn call(
             }
             return Ok(RequestOutcome::Read { data, one_chunk });
         }
-        Command::Write { offset } if export.detect_zeroes => {
-            write_sparsely(device, sector, offset, &payload).await?;
-        }
         Command::Write { offset } => odd_range::write(device, sector, offset, payload).await?,
         Command::Flush => match device.flush().await {
             // The source of a migration flushes when it quits. All that it wrote is durable.
@@ -186,7 +183,7 @@ async fn call(
             let len = sectors.end - sectors.start;
             match len {
                 0 => {}
-                _ if allocate && !export.detect_zeroes => {
+                _ if allocate && !export.ignore_no_hole => {
                     write_real_zeros(device, sectors.start, len).await?
                 }
                 _ => device.write_zeroes(sectors.start, len).await?,
@@ -237,37 +234,6 @@ async fn block_status(
     Ok(reported)
 }
 
-/// Writes `data`, but stores each aligned block that contains only zeros as a hole.
-async fn write_sparsely(
-    device: &AnyDevice,
-    sector: u32,
-    offset: u64,
-    data: &Bytes,
-) -> Result<(), IoError> {
-    const BLOCK_BYTES: usize = 64 << 10;
-    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-    let head = usize::try_from(offset.wrapping_neg() % BLOCK_BYTES as u64).unwrap_or(0);
-    let (head, rest) = data.split_at(head.min(data.len()));
-    let blocks = std::iter::once(head).chain(rest.chunks(BLOCK_BYTES));
-    let blocks = Vec::from_iter(blocks.map(|block| (block == ZEROS, block.len())));
-    let mut writes = vec![];
-    let mut start = 0;
-    for run in blocks.chunk_by(|a, b| a.0 == b.0) {
-        let len: usize = run.iter().map(|(_, len)| len).sum();
-        let (at, part, is_hole) = (offset + start as u64, data.slice(start..start + len), run[0].0);
-        writes.push(async move {
-            match is_hole {
-                _ if len == 0 => Ok(()),
-                true => device.write_zeroes(at, len as u64).await,
-                false => odd_range::write(device, sector, at, part).await,
-            }
-        });
-        start += len;
-    }
-    // No write may be in flight when the range is released, not even after a failure.
-    futures_util::future::join_all(writes).await.into_iter().collect()
-}
-
 /// Writes allocated zeros, as NO_HOLE requires.
 async fn write_real_zeros(device: &AnyDevice, offset: u64, len: u64) -> Result<(), IoError> {
     let zeros = BytesMut::zeroed(REQUEST_BYTES_MAX as usize).freeze();
@@ -277,7 +243,7 @@ async fn write_real_zeros(device: &AnyDevice, offset: u64, len: u64) -> Result<(
     let mut result = Ok(());
     while at < end && result.is_ok() {
         let part = usize::try_from(end - at).unwrap_or(usize::MAX).min(zeros.len());
-        writes.push(device.write(at, zeros.slice(..part)));
+        writes.push(device.write_allocated(at, zeros.slice(..part)));
         at += part as u64;
         if writes.len() >= NBD_ZERO_WRITES_PARALLEL {
             result = writes.next().await.unwrap_or(Ok(()));
@@ -347,7 +313,7 @@ mod tests {
     #[tokio::test]
     async fn a_held_write_gets_no_reply_at_a_close_and_a_read_behind_it_promises_none() {
         let export = OpenExport {
-            detect_zeroes: false,
+            ignore_no_hole: false,
             device: AnyDevice::new(MemoryDevice::new(1 << 20)),
             sector_bytes: 512,
             order: Arc::default(),
@@ -375,7 +341,7 @@ mod tests {
     async fn zeros_without_a_hole_are_written() {
         let device = MemoryDevice::with_data(vec![7; 20 << 20], false);
         let export = OpenExport {
-            detect_zeroes: false,
+            ignore_no_hole: false,
             device: AnyDevice::new(device.clone()),
             sector_bytes: 512,
             order: Arc::default(),

@@ -127,10 +127,9 @@ pub struct NbdConfig {
     /// Whether to close the connections to an export that has grown. NBD tells a size only in the
     /// handshake. Without this, a client may use the new part if it learns of it in another way.
     pub close_on_growth: bool,
-    /// Whether aligned blocks of zeros in a write are stored as holes, as a copy of a whole disk
-    /// needs in order to stay thin. NO_HOLE is then ignored too, because QEMU sets it for every
-    /// hole of a disk that has no `discard='unmap'`.
-    pub detect_zeroes: bool,
+    /// Whether WRITE_ZEROES makes a hole even with the flag NO_HOLE. A copy of a whole disk needs
+    /// this, because QEMU sets the flag for every hole of a disk that has no `discard='unmap'`.
+    pub ignore_no_hole: bool,
     /// Told of each client.
     pub observer: Option<Arc<dyn ClientObserver>>,
 }
@@ -147,7 +146,7 @@ impl NbdConfig {
             drain_timeout: NBD_STOP_DRAIN,
             tls: None,
             close_on_growth: false,
-            detect_zeroes: false,
+            ignore_no_hole: false,
             observer: None,
         }
     }
@@ -445,7 +444,7 @@ impl NbdServer {
         let open = |(export, (order, succession)): (&Export, &(_, _))| OpenExport {
             device: export.device.clone(),
             sector_bytes: export.device.info().sector_bytes,
-            detect_zeroes: self.config.detect_zeroes,
+            ignore_no_hole: self.config.ignore_no_hole,
             order: Arc::clone(order),
             succession: Arc::clone(succession),
             changed_since: export.changed_since.iter().map(|(_, position)| *position).collect(),

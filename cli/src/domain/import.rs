@@ -20,6 +20,7 @@ use crate::{Context, Result, names};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::work::unless_stopped;
+use ogee_common::name::DETECT_ZEROES_LABEL;
 use ogee_common::owner::DiskId;
 use ogee_host::control_client::ask;
 use ogee_host::daemon::protocol::{Attach, Detach, Request, Which};
@@ -60,6 +61,9 @@ pub(crate) struct ImportArgs {
     /// Encrypt the volumes with this key; see: ogee key --help
     #[arg(long, value_name = "KEY")]
     encrypt: Option<String>,
+    /// Keep encrypted volumes thin, which shows the chunkservers which of their pages are empty
+    #[arg(long, requires = "encrypt")]
+    detect_zeroes: bool,
     /// Maximum bytes per second for the copy of each disk, e.g. 50MiB
     #[arg(long, value_parser = ogee_common::size::parse_rate, value_name = "BYTES")]
     bandwidth: Option<u64>,
@@ -218,10 +222,12 @@ impl Import<'_> {
         let Self { args, host, uuid, .. } = self;
         let info = virsh(&["domblkinfo", uuid, &disk.target], "")?;
         let size_bytes = number_after(&info, "Capacity:").ok_or(fail::failure("it has no size"))?;
+        let unfinished = (UNFINISHED_LABEL, format!("{uuid}/{}", disk.target));
+        let thin = args.detect_zeroes.then(|| (DETECT_ZEROES_LABEL, "on".to_owned()));
         let options = CreateOptions::new()
             .pool(args.pool.clone().unwrap_or_default())
             .encrypt(args.encrypt.as_deref())
-            .labels([(UNFINISHED_LABEL, format!("{uuid}/{}", disk.target))]);
+            .labels([unfinished].into_iter().chain(thin));
         let made =
             host.client().create_volume(&self.path_for(domain, disk), size_bytes, &options).await?;
         let id: DiskId = made.disk_id.parse().or_failure("the new volume's disk id")?;
@@ -237,8 +243,7 @@ impl Import<'_> {
              <reconnect delay='{LIBVIRT_NBD_RECONNECT_SECONDS}'/></source></disk>",
             escaped(socket.display())
         );
-        // QEMU finds no holes in a block device, and sends all of its zeros as data.
-        let spec = Spec { protocol: Protocol::Nbd, detect_zeroes: true, ..Spec::new(id, socket) };
+        let spec = Spec { protocol: Protocol::Nbd, ignore_no_hole: true, ..Spec::new(id, socket) };
         let attach =
             Attach { pid_file: domain.pid_file(), ..Attach::new(spec, Some(domain.owner())) };
         ask(&host.control, Request::Attach(attach)).await?;

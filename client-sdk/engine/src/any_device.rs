@@ -75,6 +75,7 @@ pass_on! {
     fn info(&self) -> DeviceInfo;
     fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData>;
     fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()>;
+    fn write_allocated(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()>;
     fn flush(&self) -> IoFuture<'_, ()>;
     fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()>;
     fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()>;

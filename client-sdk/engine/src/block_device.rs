@@ -200,7 +200,7 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// Reads `len` bytes at `offset`.
     fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData>;
 
-    /// Writes `data` at `offset`; durable when it returns.
+    /// Writes `data` at `offset`; durable when it returns. Long runs of zeros may take no space.
     ///
     /// # Errors
     /// [`IoErrorKind`]; after any error the outcome is unknown except for `InvalidInput` and
@@ -211,6 +211,11 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// change before any later read or write of that range and before any later flush, through any
     /// handle. Front ends rely on this when their client is gone.
     fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()>;
+
+    /// Like [`BlockDevice::write`], but zeros take space too.
+    fn write_allocated(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        self.write(offset, data)
+    }
 
     /// Waits until every write completed before the call is durable.
     ///

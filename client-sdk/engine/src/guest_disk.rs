@@ -370,6 +370,11 @@ impl BlockDevice for GuestDisk {
         self.route(IoKind::Write, offset, data.len() as u64, move |to| to.write(offset, data))
     }
 
+    fn write_allocated(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        let len = data.len() as u64;
+        self.route(IoKind::Write, offset, len, move |to| to.write_allocated(offset, data))
+    }
+
     fn flush(&self) -> IoFuture<'_, ()> {
         self.route(IoKind::Flush, 0, 0, Volume::flush)
     }

@@ -11,10 +11,12 @@ mod hold;
 mod migration;
 mod open;
 mod renew;
+mod sparse;
 mod succession;
 mod watch;
 
 use crate::attachment::Attachment;
+use crate::attachment::admission::WritePermit;
 use crate::attachment::layout::LayoutCache;
 use crate::attachment::profile::{PageRun, ProfileRecorder};
 use crate::attachment::types::{AttachInfo, AttachOptions, OpenMode, OpenResult};
@@ -31,16 +33,17 @@ use crate::mds_client::MdsCallError;
 use crate::path::attempt::{DataPath, is_unknown_damage};
 use crate::path::extents::extents;
 use crate::path::full_pool::GaveWay;
-use crate::path::io::{self, LEN_MAX, check_range};
+use crate::path::io::{self, ChunkDevice, LEN_MAX, check_range};
 use crate::path::space::VolumeSpace;
 use crate::qos::token_bucket::Lane;
 use crate::session::ClientSession;
 use crate::stats::{IoKind, OpTimer, VolumeStats};
 use crate::volume::open::{KeyChoice, OpenedVolume};
 use crate::volume::renew::Renewal;
+use crate::volume::sparse::Part;
 use crate::volume::succession::{AttachedLayer, Succession};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use ogee_common::name::VolumeRef;
 use ogee_common::owner::DiskId;
 use ogee_common::qos::VolumeLimits;
@@ -74,6 +77,15 @@ pub struct Volume {
 
 impl BlockDevice for Volume {
     fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
+        // Holes would show the chunkservers which pages of an encrypted volume are empty.
+        let detects_zeroes = self.at.info.detect_zeroes.unwrap_or(self.key.is_none());
+        match detects_zeroes.then(|| sparse::split(offset, &data)).flatten() {
+            Some(parts) => Box::pin(self.change(IoKind::Write, offset, data.len() as u64, parts)),
+            None => self.write_allocated(offset, data),
+        }
+    }
+
+    fn write_allocated(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
         Box::pin(async move {
             let len = data.len() as u64;
             let io = async {
@@ -159,11 +171,11 @@ impl BlockDevice for Volume {
     }
 
     fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
-        Box::pin(async move { self.zero(IoKind::Discard, offset, len).await })
+        Box::pin(self.change(IoKind::Discard, offset, len, vec![Part::Zeros { offset, len }]))
     }
 
     fn write_zeroes(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
-        Box::pin(async move { self.zero(IoKind::WriteZeroes, offset, len).await })
+        Box::pin(self.change(IoKind::WriteZeroes, offset, len, vec![Part::Zeros { offset, len }]))
     }
 
     /// Extents have page granularity. The result ends soon after the second extent starts, or after
@@ -221,6 +233,21 @@ impl BlockDevice for Volume {
     fn resized(&self) -> tokio::sync::watch::Receiver<u64> {
         self.at.size.subscribe()
     }
+}
+
+/// All parts finish even if one fails, so that none is in flight when the range is released.
+async fn store(
+    device: &impl ChunkDevice,
+    permit: &WritePermit<'_>,
+    parts: &[Part],
+) -> Result<(), IoFailure> {
+    let stores = parts.iter().cloned().map(|part| async move {
+        match part {
+            Part::Data { offset, data } => io::write(device, permit, offset, data).await,
+            Part::Zeros { offset, len } => io::zero(device, permit, offset, len).await,
+        }
+    });
+    join_all(Vec::from_iter(stores)).await.into_iter().collect()
 }
 
 impl Volume {
@@ -515,16 +542,24 @@ impl Volume {
         if self.at.is_read_only() { Err(IoErrorKind::ReadOnly.into()) } else { Ok(()) }
     }
 
-    async fn zero(&self, kind: IoKind, offset: u64, len: u64) -> IoResult<()> {
+    /// Stores `parts`, which together cover the range, as one IO.
+    async fn change(&self, kind: IoKind, offset: u64, len: u64, parts: Vec<Part>) -> IoResult<()> {
         let io = async {
-            self.check_write(offset, len, u64::MAX)?;
+            self.check_write(offset, len, if kind == IoKind::Write { LEN_MAX } else { u64::MAX })?;
+            let encrypted = |part| match (part, &self.key) {
+                (Part::Data { offset, data }, Some(key)) => {
+                    Part::Data { offset, data: key.encrypt(offset, data) }
+                }
+                (part, _) => part,
+            };
+            let parts = &Vec::from_iter(parts.into_iter().map(encrypted));
             self.following(|now| async move {
                 let permit = now.at.admission.enter_write().await?;
                 let queued = now.at.order.enter(offset..offset + len);
                 queued.ready().await;
                 match now.backed() {
-                    None => io::zero(&now.path(), &permit, offset, len).await,
-                    Some(backed) => Box::pin(io::zero(&backed, &permit, offset, len)).await,
+                    None => store(&now.path(), &permit, parts).await,
+                    Some(backed) => Box::pin(store(&backed, &permit, parts)).await,
                 }
             })
             .await

@@ -64,7 +64,7 @@ impl NbdSocket {
     ) -> Result<Self> {
         let mut config =
             NbdConfig { close_on_growth: true, observer: Some(users), ..NbdConfig::new(vec![]) };
-        config.detect_zeroes = spec.detect_zeroes;
+        config.ignore_no_hole = spec.ignore_no_hole;
         let threads = THREADS.get_or_try_init(|| async { IoThreads::start("nbd", config.threads) });
         let threads = threads.await.or_failure("start the threads for NBD")?;
         let open = move |spec: Spec| {

@@ -81,9 +81,9 @@ pub struct Spec {
     /// Let several processes use a writable NBD socket at once.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
-    /// Store blocks of zeros that arrive over NBD as holes.
+    /// Make holes even where an NBD client asks for allocated zeros.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub detect_zeroes: bool,
+    pub ignore_no_hole: bool,
     /// Queues offered, 1 to 64.
     #[serde(default = "queues_default")]
     pub queues: u16,
@@ -126,7 +126,7 @@ impl Spec {
             incoming: false,
             until_detached: false,
             shared: false,
-            detect_zeroes: false,
+            ignore_no_hole: false,
             queues: queues_default(),
             serial: None,
             socket_mode: None,

@@ -134,6 +134,8 @@ pub struct AttachInfo {
     pub sector_bytes: u32,
     /// The fingerprint of the volume's data key; 0 if it is not encrypted.
     pub data_key: u64,
+    /// The value of [`ogee_common::name::DETECT_ZEROES_LABEL`], if the volume has that label.
+    pub(crate) detect_zeroes: Option<bool>,
     /// The seq that each visible layer had at its last salvage, if it had one.
     pub salvaged_at: Vec<SnapshotPosition>,
 }

@@ -318,6 +318,7 @@ fn view(
         epoch: AttachEpoch(0),
         sector_bytes: SECTOR_BYTES,
         data_key: 0,
+        detect_zeroes: None,
         salvaged_at: vec![],
     };
     Attachment::new(cluster.0.clone(), info, chain, layout, seq, VOLUME_BYTES_MAX)

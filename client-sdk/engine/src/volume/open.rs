@@ -19,7 +19,7 @@ use crate::volume::watch;
 use futures_util::future::BoxFuture;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq, VolumeSnapshotId};
 use ogee_common::limits::{ANCESTRY_DEPTH_MAX, PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
-use ogee_common::name::{VolumePath, VolumeRef, id_text, parse_id};
+use ogee_common::name::{DETECT_ZEROES_LABEL, VolumePath, VolumeRef, id_text, parse_id};
 use ogee_common::owner::{DiskId, cluster_prefix};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
@@ -280,6 +280,7 @@ impl OpenedVolume {
             epoch: AttachEpoch(grant.epoch),
             sector_bytes,
             data_key: volume.data_key(),
+            detect_zeroes: volume.labels.get(DETECT_ZEROES_LABEL).map(|value| value == "on"),
             salvaged_at: grant.salvaged_at.iter().map(parent).map(position).collect(),
         };
         cluster.0.contact.granted(identity, &info.chunkservers);

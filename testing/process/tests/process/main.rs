@@ -56,3 +56,4 @@ mod verify;
 mod vhost_killed;
 mod vhost_many;
 mod vhost_reconnect;
+mod zeros;

@@ -27,6 +27,9 @@ pub(super) struct Layout {
     pub(super) sector_bytes: u32,
 }
 
+/// The longest discard that is sometimes sent as a write of zeros instead, in bytes.
+const ZEROS_WRITTEN_MAX: u64 = 1 << 20;
+
 /// A write or a discard of whole sectors.
 #[derive(Debug, Clone)]
 pub(super) struct Change {
@@ -44,6 +47,10 @@ impl Change {
     pub(super) async fn send(&self, device: &impl BlockDevice) -> Result<()> {
         let Range { start, end } = self.bytes;
         match self.stamp {
+            // Zeros that are written as data become holes too, where they cover whole pages.
+            None if end - start <= ZEROS_WRITTEN_MAX && (start / SECTOR).is_multiple_of(3) => {
+                device.write(start, vec![0; usize::try_from(end - start)?].into()).await?;
+            }
             None => device.discard(start, end - start).await?,
             Some(stamp) => {
                 let data = self.sectors().flat_map(|sector| bytes_of(stamp, sector));
