@@ -38,7 +38,8 @@ pub(crate) enum Order {
         ms: u64,
         count: u64,
     },
-    /// Flips one bit in a random half of the pages that a chunkserver has checkpointed.
+    /// Flips one bit in a random half of the blocks that a chunkserver has checkpointed. On a
+    /// simulated device, some of these blocks become unreadable instead.
     CorruptPages,
     /// Powers a chunkserver off and removes it from the cluster permanently.
     Destroy,

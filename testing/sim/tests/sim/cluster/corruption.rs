@@ -42,11 +42,17 @@ fn checkpointed_blocks(meta: &MemStore) -> Result<Vec<u64>> {
 impl SimCluster {
     pub(super) fn corrupt_pages(&mut self, host: Host) -> Result<()> {
         self.hosts.machine(host)?.has_damaged_data = true;
+        let device = self.hosts.machine(host)?.device.clone();
         for block in checkpointed_blocks(&*self.hosts.metadata_store(host)?)? {
-            if self.rng.random_bool(0.5) {
-                flip_bit(&self.folder_of(host), block)?;
-                self.control.count(CORRUPT_PAGES);
+            if !self.rng.random_bool(0.5) {
+                continue;
             }
+            let (file, offset) = block_location(block);
+            match device.as_ref().filter(|_| self.rng.random_bool(0.5)) {
+                Some(device) => device.break_sector(&self.folder_of(host).join(file), offset),
+                None => flip_bit(&self.folder_of(host), block)?,
+            }
+            self.control.count(CORRUPT_PAGES);
         }
         Ok(())
     }

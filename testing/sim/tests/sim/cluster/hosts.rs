@@ -48,7 +48,7 @@ pub(crate) struct Machine {
     begun: u32,
     running: Option<Running>,
     disk: SimulatedDisk,
-    device: Option<Arc<SimulatedDevice>>,
+    pub(super) device: Option<Arc<SimulatedDevice>>,
     /// Steps per step of the world.
     clock_rate: f64,
     behind: f64,

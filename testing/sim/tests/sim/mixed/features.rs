@@ -7,9 +7,11 @@ use crate::runs::names_in;
 use anyhow::Result;
 use clap::ValueEnum;
 use ogee_common::limits::{BACKUP_BLOCK_BYTES_MIN, CHUNK_BYTES};
+use ogee_disk::SimulatedDevice;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 pub(super) const POOLS: [&str; 2] = [DEFAULT_POOL, "other"];
 
@@ -39,10 +41,12 @@ pub(super) enum Feature {
     Restarts,
     /// All pools compress their pages after a second.
     Compression,
+    /// The disks of the default pool can fill up, and can have unreadable sectors.
+    FullDisks,
 }
 
 /// Each feature, and the share of the seeds that have it.
-const SHARES: [(Feature, f64); 14] = [
+const SHARES: [(Feature, f64); 15] = [
     (Feature::Volumes, 1.0),
     (Feature::Clones, 0.4),
     (Feature::Trash, 0.4),
@@ -57,7 +61,11 @@ const SHARES: [(Feature, f64); 14] = [
     (Feature::Delays, 0.5),
     (Feature::Restarts, 0.2),
     (Feature::Compression, 0.4),
+    (Feature::FullDisks, 0.15),
 ];
+
+/// The size of a disk with [`Feature::FullDisks`]. Guests use a small part of it.
+const DEVICE_BYTES: u64 = 1 << 30;
 
 /// What one seed tests.
 #[derive(Debug, Clone)]
@@ -122,7 +130,15 @@ impl Mix {
             let is_for_hardware = self.has(Feature::Hardware) && name == DEFAULT_POOL;
             let choices: &[usize] = if is_for_hardware { &[2, 3, 3] } else { &[1, 1, 1, 1, 2, 3] };
             let replicas = choices[rng.random_range(0..choices.len())];
-            PoolSpec::replicated_on(name, rng.random_range(1..=2), &hosts(first, replicas))
+            let mut pool =
+                PoolSpec::replicated_on(name, rng.random_range(1..=2), &hosts(first, replicas));
+            if self.has(Feature::FullDisks) && name == DEFAULT_POOL {
+                for disk in &mut pool.disks {
+                    disk.device = Some(Arc::new(SimulatedDevice::new(DEVICE_BYTES)));
+                    disk.capacity_bytes = None;
+                }
+            }
+            pool
         });
         let pools = pools.take(1 + usize::from(self.has(Feature::PoolMoves))).collect();
         SiteSpec {

@@ -69,11 +69,11 @@ pub(crate) fn run_restarts(mut setup: Setup) -> Result<()> {
     run_mix(setup, mix)
 }
 
-/// Compression, with corrupt pages and rebuilds.
+/// Compression, with corrupt pages, bad sectors, full disks and rebuilds.
 pub(crate) fn run_compression(mut setup: Setup) -> Result<()> {
-    use Feature::{Compression, Encryption, Hardware, Mirrors, Nvme, Restarts};
+    use Feature::{Compression, Encryption, FullDisks, Hardware, Mirrors, Nvme, Restarts};
     let mut mix = Mix::draw(&mut setup.rng)?;
-    mix.adjust(&[Compression, Hardware], &[Encryption, Mirrors, Nvme, Restarts]);
+    mix.adjust(&[Compression, FullDisks, Hardware], &[Encryption, Mirrors, Nvme, Restarts]);
     run_mix(setup, mix)
 }
 

@@ -55,6 +55,28 @@ pub(super) async fn power_cycle(op: &mut Operator, _vm: usize) -> Result<Outcome
     Ok(Outcome::Done)
 }
 
+/// Lets other programs fill some disks of the default pool for a few seconds. Guests may have to
+/// wait, and tasks that copy into the pool may fail.
+pub(super) async fn fill_disks(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let site = op.rng.random_range(0..op.clients.len());
+    let disks = op.control.site(site).pools[0].disks.clone();
+    let fills_all = op.rng.random_bool(0.5);
+    let mut devices = vec![];
+    for disk in disks.into_iter().filter(|_| fills_all || op.rng.random_bool(0.5)) {
+        op.control.note("full", disk.host);
+        devices.extend(disk.device);
+    }
+    op.excuse_tasks(|task| task.site == site);
+    for device in &devices {
+        device.leave_free(op.rng.random_range(0..1 << 20));
+    }
+    sleep(Duration::from_millis(op.rng.random_range(1_000..6_000))).await;
+    devices.iter().for_each(|device| device.leave_free(u64::MAX));
+    // The MDS refuses new moves until it has heard that there is room again.
+    sleep(CATCH_UP).await;
+    Ok(if devices.is_empty() { Outcome::Skipped } else { Outcome::Done })
+}
+
 /// Waits until every chunkserver of the default pool has a current replica of each of its copysets.
 async fn wait_until_replicated(op: &Operator, site: usize, disks: &[Host]) -> Result<()> {
     let (mds, began) = (op.mds(site), clock::now());
