@@ -256,6 +256,8 @@ BENCHMARKS = [
           [benchmark("mirroring")], needs="root", install=BENCH_DEPS, build="build"),
     Suite("encryption", BENCH, "4 KiB IO with and without encryption",
           [benchmark("encryption_cost")], build="build"),
+    Suite("compression", BENCH, "the space that compression saves, and its cost for IO",
+          [benchmark("compression")], needs="root postgresql", install=BENCH_DEPS, build="build"),
     Suite("nvme", BENCH, "the CPU time per IO of an NVMe/TCP gateway, beside NBD",
           [benchmark("nvme_cost")], build="build"),
     Suite("healing", BENCH, "the bytes that a catch-up and a rebuild send",
