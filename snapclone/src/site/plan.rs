@@ -1,8 +1,7 @@
 //! Compares the chosen backups with the target cluster, and lists what is left to do. Planning
 //! changes nothing, so a resumed restore simply plans again.
 //!
-//! Invariant: a parent has a lower volume id than its clones. So there are no cycles, and one pass
-//! from the highest id down finds all parents.
+//! Invariant: the planned parents form no cycle, whatever the repository claims.
 
 use super::choice::{Choice, Chosen, folders_of};
 use super::deleted::DeletedVolumes;
@@ -260,22 +259,35 @@ impl<'a> Planner<'a> {
 
     async fn find_work(&mut self) -> Result<()> {
         let mut parents = BTreeMap::<u64, SnapshotBackups>::new();
-        for id in self.survey.backups.keys().rev() {
-            let needed = parents.remove(id).unwrap_or_default();
-            let Some(mut work) = self.work_for(*id, needed).await? else { continue };
+        // A parent is usually older than its clones, so it comes after them. The copy of a template
+        // that a pool move has made is newer, and is planned again when a clone needs it.
+        let mut unplanned = BTreeSet::from_iter(self.survey.backups.keys().copied());
+        while let Some(id) = unplanned.pop_last() {
+            let needed = parents.get(&id).cloned().unwrap_or_default();
+            let Some(mut work) = self.work_for(id, needed).await? else { continue };
             work.settings.pool = self.pool_for(&work.settings.pool).to_owned();
             let parent = self.parent_of(work.first()).await?;
             // A clone lies in its parent's pool, and either of them may have moved.
-            work.parent = parent.filter(|parent| self.pool_of(parent) == work.settings.pool);
+            work.parent = parent.filter(|parent| {
+                self.pool_of(parent) == work.settings.pool && !self.descends_from(parent, id)
+            });
             if let Some(parent) = &work.parent {
                 let needed = parents.entry(parent.disk.volume.0).or_default();
-                needed.insert(parent.key(), parent.clone());
+                if needed.insert(parent.key(), parent.clone()).is_none() {
+                    unplanned.insert(parent.disk.volume.0);
+                }
             } else if work.first().parent.is_some() {
                 self.note(SiteNote::FullCopy { path: work.path.clone() });
             }
-            self.plan.work.insert(*id, work);
+            self.plan.work.insert(id, work);
         }
         Ok(())
+    }
+
+    /// Whether a backup is of the volume `id`, or of a planned clone of it.
+    fn descends_from(&self, backup: &Index, id: u64) -> bool {
+        let parent_of = |id: &u64| Some(self.plan.work.get(id)?.parent.as_ref()?.disk.volume.0);
+        std::iter::successors(Some(backup.disk.volume.0), parent_of).any(|ancestor| ancestor == id)
     }
 
     /// The pool that stands for one of the lost site.
@@ -295,7 +307,9 @@ impl<'a> Planner<'a> {
     /// The best backup of a clone's parent snapshot. All its clones get the same one.
     async fn parent_of(&self, clone: &Index) -> Result<Option<Arc<Index>>> {
         let named = clone.parent.and_then(|id| self.survey.keys.get(&id));
-        let Some(named) = named.filter(|key| key.disk < clone.disk) else { return Ok(None) };
+        let Some(named) = named.filter(|key| key.disk.cluster == clone.disk.cluster) else {
+            return Ok(None);
+        };
         let is_same = |key: &BackupKey| key.snapshot_unix_ms == named.snapshot_unix_ms;
         self.survey.good(named.disk.volume.0, is_same).await
     }
