@@ -239,11 +239,15 @@ impl BlockDevice for Volume {
 async fn store(
     device: &impl ChunkDevice,
     permit: &WritePermit<'_>,
+    kind: IoKind,
     parts: &[Part],
 ) -> Result<(), IoFailure> {
     let stores = parts.iter().cloned().map(|part| async move {
         match part {
             Part::Data { offset, data } => io::write(device, permit, offset, data).await,
+            Part::Zeros { offset, len } if kind == IoKind::Write => {
+                io::write_as_holes(device, permit, offset, len).await
+            }
             Part::Zeros { offset, len } => io::zero(device, permit, offset, len).await,
         }
     });
@@ -558,8 +562,8 @@ impl Volume {
                 let queued = now.at.order.enter(offset..offset + len);
                 queued.ready().await;
                 match now.backed() {
-                    None => store(&now.path(), &permit, parts).await,
-                    Some(backed) => Box::pin(store(&backed, &permit, parts)).await,
+                    None => store(&now.path(), &permit, kind, parts).await,
+                    Some(backed) => Box::pin(store(&backed, &permit, kind, parts)).await,
                 }
             })
             .await

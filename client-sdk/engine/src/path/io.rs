@@ -228,6 +228,20 @@ pub(crate) async fn read(device: &impl ChunkDevice, offset: u64, len: u32) -> Re
     Ok(ReadData { pieces })
 }
 
+/// Zeroes a validated part of a write. Unlike [`zero`], it places the segments as any write does.
+/// Otherwise each write of zeros would have to ask the MDS.
+pub(crate) async fn write_as_holes(
+    device: &impl ChunkDevice,
+    permit: &WritePermit<'_>,
+    offset: u64,
+    len: u64,
+) -> Result<()> {
+    for span in chunk_spans(offset, len, ZERO_BYTES_MAX) {
+        device.zero_span(permit, device.plain().copyset_to_change(span.chunk).await?, span).await?;
+    }
+    Ok(())
+}
+
 /// Zeroes a validated range. Unplaced segments already read as zeros and need no request. The MDS
 /// is still asked about them, so that a fenced client cannot succeed here (ADR 0014).
 pub(crate) async fn zero(
