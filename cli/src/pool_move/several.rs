@@ -181,7 +181,7 @@ async fn show_plan(context: &Context, volumes: &[m::Volume], to: &Destination) -
     for volume in volumes {
         let plan = mds.plan_pool_move(request_for(volume, &to.pool, 0)).await;
         let plan = plan.context(format!("move {}", volume.path))?;
-        let is_shared = !arrived.insert(plan.parent.clone());
+        let is_shared = !arrived.insert(plan.parent.clone()) && plan.stays_clone;
         let (template, snapshot) = plan.parent.split_once('@').unwrap_or((&plan.parent, ""));
         let has_moved = !snapshot.is_empty() && arrived.contains(&format!("{template}@"));
         arrived.insert(format!("{}@", volume.path));

@@ -81,11 +81,9 @@ impl PoolRoom {
             let (id, size_bytes) = match snapshot {
                 Some(name) => {
                     let (_, it) = snapshots::find(tx, path, name)?;
-                    if templates::foundation(tx, it.as_parent(), it.size_bytes, pool)?
-                        .parent
-                        .is_some()
-                    {
-                        return Ok(0);
+                    let start = templates::foundation(tx, it.as_parent(), it.size_bytes, pool)?;
+                    if start.parent.is_some() {
+                        return self.bytes_to_copy(tx, it.layer, &start);
                     }
                     (it.layer, it.size_bytes)
                 }
@@ -103,6 +101,17 @@ impl PoolRoom {
         let chain = layers::ancestry(tx, &layer)?.into_iter().map(|parent| parent.layer);
         let stored_bytes: u64 = chain.chain([id]).map(|id| self.spaces.layer_bytes(id)[0]).sum();
         Ok(stored_bytes / u64::from(tx.expect::<PoolRow>(&layer.pool)?.replicas))
+    }
+
+    /// The bytes of a template's layer and its ancestors that the new pool does not have yet.
+    fn bytes_to_copy(&self, tx: &Tx<'_>, layer: LayerId, start: &Foundation) -> Step<u64> {
+        Ok(match (&start.parent, start.template) {
+            (None, _) => self.visible_bytes(tx, layer)?,
+            (Some(_), None) => 0,
+            (Some(there), Some(_)) => {
+                self.visible_bytes(tx, layer)?.saturating_sub(self.visible_bytes(tx, there.layer)?)
+            }
+        })
     }
 
     /// Fails with `NotFound`.
@@ -124,10 +133,8 @@ impl PoolRoom {
                 if let Some(parent) = parent.filter(|parent| !own.contains(&parent.layer)) {
                     let start = templates::foundation(tx, parent, volume.size_bytes, to_id)?;
                     stays_clone |= start != Foundation::default();
-                    if start.parent.is_none() {
-                        shared_bytes +=
-                            self.visible_bytes(tx, parent.layer)?.min(volume.size_bytes);
-                    }
+                    shared_bytes +=
+                        self.bytes_to_copy(tx, parent.layer, &start)?.min(volume.size_bytes);
                 }
                 clones.append(&mut templates::clones_of(tx, *layer)?);
             }

@@ -22,7 +22,13 @@ pub(super) fn policy_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<Option
     let path =
         if volume.is_deleted() { volume.name.clone() } else { namespace::path_of(tx, &volume)? };
     let mut policies = tx.all::<MirrorPolicyRow>()?.into_iter();
-    let found = policies.find(|(_, it)| it.peer == peer && it.selects(id, &path, &volume.labels));
+    // A pool move gives the data of an old template to a purged volume with a new id, which must
+    // not pass for a volume that is newer than an inherited policy.
+    let is_purged = tx.has::<PurgedVolumeRow>(&id)?;
+    let found = policies.find(|(_, it)| {
+        let is_in_doubt = is_purged && it.inherited_after.is_some() && !it.volumes.contains(&id);
+        it.peer == peer && it.selects(id, &path, &volume.labels) && !is_in_doubt
+    });
     Ok(found.map(|(name, _)| name))
 }
 

@@ -4,6 +4,7 @@
 //! changes its pool or its parent. So clones of the volume read on, from a purged volume.
 
 use crate::attach::holds;
+use crate::layers::flatten;
 use crate::layers::rows::LayerRow;
 use crate::outcome::CommandOutcome;
 use crate::placement::rows::PoolRow;
@@ -18,8 +19,9 @@ use crate::snapshots::rows::{LayerSnapshotRow, SnapshotNameRow, SnapshotRow, Sna
 use crate::tx::Tx;
 use crate::volumes::namespace;
 use crate::volumes::rows::{DeletedSnapshotRow, OriginRow, VolumeRow};
-use crate::{Step, service_tasks, snapshots};
+use crate::{Halt, Step, layers, service_tasks, snapshots};
 use ogee_common::id::{AttachEpoch, VolumeId, VolumeSeq, VolumeSnapshotId};
+use ogee_common::name::id_text;
 use serde::{Deserialize, Serialize};
 
 /// Workers stay below this epoch, and the switch fences all up to it. So the fence of a target's
@@ -47,11 +49,21 @@ pub(super) fn finish(tx: &mut Tx<'_>, report: &Finish, now_unix_ms: u64) -> Step
         return Err(PoolMoveRefusal::Changed.into());
     }
     let mut volume: VolumeRow = tx.expect(&id)?;
+    let is_meant_to_be_flat =
+        layers::cloned_from(tx, volume.layer)?.is_none() || flatten::progress(tx, id)?.total > 0;
     let new_head = tx.expect::<VolumeRow>(&row.target)?.layer;
     // The volume keeps its old head until the exchange.
     volume.layer = holds::switch(tx, &mut volume, report.token, new_head, WORKER_EPOCH_MAX)?;
     tx.put(&id, &volume);
     exchange(tx, id, &row)?;
+    // The user may have flattened the volume after its target had become a clone.
+    if is_meant_to_be_flat && layers::cloned_from(tx, new_head)?.is_some() {
+        match flatten::volume(tx, &id_text(id.0), false, now_unix_ms) {
+            // With too many flattens running, it stays a clone, as `ogee volume show` says.
+            Ok(_) | Err(Halt::Refused(_)) => {}
+            Err(fatal) => return Err(fatal),
+        }
+    }
     end_task(tx, id, &row, report.copied_bytes, now_unix_ms)?;
     Ok(CommandOutcome::Done)
 }
@@ -143,7 +155,8 @@ fn exchange(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow) -> Step<()> {
     std::mem::swap(&mut volume.pool, &mut target.pool);
     std::mem::swap(&mut volume.layer, &mut target.layer);
     std::mem::swap(&mut volume.first_layer, &mut target.first_layer);
-    // What stays for clones belongs to the volume's tenant.
+    // What stays for clones belongs to the volume's tenant, and mirror policies judge its labels.
+    target.labels.clone_from(&volume.labels);
     target.name = namespace::path_of(tx, &volume)?;
     tx.put(&id, &volume);
     tx.put(&row.target, &target);

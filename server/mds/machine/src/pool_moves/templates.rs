@@ -8,7 +8,7 @@
 //! with the target, so the result is right whatever the counterpart contains.
 
 use crate::layers::rows::{ChildRow, CounterpartRow, LayerRow, ParentRef};
-use crate::layers::{filling, gc};
+use crate::layers::{filled, filling, gc};
 use crate::limits::FLATTEN_DEPTH;
 use crate::pool_moves::layers_of;
 use crate::pool_moves::rows::PoolMoveRow;
@@ -19,7 +19,6 @@ use crate::volumes::rows::{PurgedVolumeRow, VolumeRow};
 use crate::volumes::{deletion, namespace};
 use crate::{Step, layers, pool_moves};
 use ogee_common::id::{LayerId, PoolId, VolumeId, VolumeSnapshotId};
-use ogee_common::name::Labels;
 use std::collections::BTreeSet;
 
 /// A counterpart with more ancestors is not used, so that the clone's own layers still fit on top.
@@ -48,8 +47,8 @@ pub(crate) fn snapshot_at(
 fn intact_snapshot_at(tx: &Tx<'_>, at: ParentRef) -> Step<Option<SnapshotRow>> {
     let Some((_, snapshot)) = snapshot_at(tx, at)? else { return Ok(None) };
     let layer: LayerRow = tx.expect(&at.layer)?;
-    let is_intact =
-        at.seq >= layer.salvaged_at && layers::lost_copysets(tx, at.layer, &layer)?.is_empty();
+    let may_lack_pages = filled::nearest(tx, at.layer)?.is_some_and(|row| row.went_back);
+    let is_intact = !may_lack_pages && layers::lost_copysets(tx, at.layer, &layer)?.is_empty();
     Ok(is_intact.then_some(snapshot))
 }
 
@@ -150,7 +149,8 @@ pub(super) fn publish(
         layer: head,
         first_layer: snapshot.layer,
         created_unix_ms: template.created_unix_ms,
-        labels: Labels::new(),
+        // Mirror policies may exclude a template by its labels.
+        labels: template.labels.clone(),
         attached: None,
         ..target
     };
@@ -177,7 +177,7 @@ fn last_path(tx: &Tx<'_>, volume: &VolumeRow) -> Step<String> {
 /// Whether a move is copying this snapshot as the template of its volume.
 pub(crate) fn is_being_copied(tx: &Tx<'_>, snapshot: &SnapshotRow) -> Step<bool> {
     let at = Some(snapshot.as_parent());
-    Ok(snapshot.clones > 0 && tx.all::<PoolMoveRow>()?.iter().any(|(_, row)| row.template == at))
+    Ok(tx.all::<PoolMoveRow>()?.iter().any(|(_, row)| row.template == at))
 }
 
 /// The volumes that descend from `volume` through any number of clonings, oldest first.

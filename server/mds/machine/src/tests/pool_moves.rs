@@ -434,3 +434,15 @@ fn a_move_continues_if_the_template_is_released_while_it_is_copied() {
     MoveWorker::complete(&mut b, "c1", "q");
     assert_eq!(parent_of(&b, "c1"), None);
 }
+
+#[test]
+fn a_move_does_not_undo_a_flatten() {
+    let (mut b, snapshot) = two_pools();
+    for path in ["c1", "c2"] {
+        add_clone(&mut b, snapshot, path);
+    }
+    MoveWorker::start(&mut b, "c1", "q").copy_snapshots(&mut b);
+    b.run(Command::FlattenVolume { path: "c1".into(), cancels: false }).expect("started");
+    MoveWorker::complete(&mut b, "c1", "q");
+    assert_eq!(parent_of(&b, "c1"), None);
+}
