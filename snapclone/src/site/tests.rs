@@ -301,6 +301,24 @@ fn a_record_keeps_its_format() {
     assert_eq!(serde_json::to_value(record).unwrap(), golden.parse::<serde_json::Value>().unwrap());
 }
 
+/// A pool move gives clones a copy of their template, which is newer than they are.
+#[tokio::test]
+async fn a_clone_stays_a_clone_of_a_parent_with_a_higher_id() {
+    let template = backup(2, "template", 10);
+    let clone = Index { parent: Some(template.id), ..backup(1, "clone", 20) };
+    assert_eq!(Scenario::new(&[template, clone]).await.notes().await, []);
+}
+
+#[tokio::test]
+async fn backups_that_name_each_other_as_parents_make_one_full_copy() {
+    let (first, second) = (backup(1, "first", 10), backup(2, "second", 10));
+    let (first_id, second_id) = (first.id, second.id);
+    let backups =
+        [Index { parent: Some(second_id), ..first }, Index { parent: Some(first_id), ..second }];
+    let notes = Scenario::new(&backups).await.notes().await;
+    assert_eq!(notes, [SiteNote::FullCopy { path: "first".into() }]);
+}
+
 #[tokio::test]
 async fn a_template_that_has_moved_keeps_its_snapshot_and_its_clone_keeps_its_pool() {
     let of_snapshot = Index { layer: 1, ..backup(1, "template", 10) };
