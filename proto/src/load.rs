@@ -42,6 +42,21 @@ impl LoopLag {
     }
 }
 
+/// The number of buckets in a latency histogram. The last one has no upper bound.
+pub const LATENCY_BUCKETS: usize = 26;
+
+/// The bucket for a latency: bucket `i` counts those of `2^i` to `2^(i+1)` microseconds.
+pub fn latency_bucket(micros: u64) -> usize {
+    (micros.max(1).ilog2() as usize).min(LATENCY_BUCKETS - 1)
+}
+
+/// Combines two histograms bucket by bucket. They come from the network, and may have any length.
+fn combined(a: &[u64], b: &[u64], combine: fn(u64, u64) -> u64) -> Vec<u64> {
+    let at = |counts: &[u64], bucket| counts.get(bucket).copied().unwrap_or(0);
+    let buckets = 0..a.len().max(b.len()).min(LATENCY_BUCKETS);
+    buckets.map(|bucket| combine(at(a, bucket), at(b, bucket))).collect()
+}
+
 impl DiskLoad {
     /// What happened after `earlier`. `None` if the chunkserver restarted in between.
     pub fn since(&self, earlier: &Self) -> Option<Self> {
@@ -62,6 +77,7 @@ impl DiskLoad {
             write_bytes: grown(|l| l.write_bytes)?,
             copied_in_bytes: grown(|l| l.copied_in_bytes)?,
             copied_out_bytes: grown(|l| l.copied_out_bytes)?,
+            latencies: combined(&self.latencies, &earlier.latencies, u64::saturating_sub),
         })
     }
 
@@ -97,6 +113,7 @@ impl VolumeLoad {
             mean_micros: sum(|l| l.mean_micros.saturating_mul(l.iops())) / ios,
             limit_micros: sum(|l| l.limit_micros.saturating_mul(l.iops())) / ios,
             in_flight: sum(|l| l.in_flight),
+            latencies: combined(&self.latencies, &other.latencies, u64::saturating_add),
         }
     }
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// Buckets of a latency histogram. Bucket `i` counts IOs that took `[2^i, 2^(i+1))` microseconds;
 /// the last bucket has no upper bound.
-pub const LATENCY_BUCKETS: usize = 26;
+pub const LATENCY_BUCKETS: usize = ogee_proto::load::LATENCY_BUCKETS;
 /// A request that succeeds after this long shows that a queue moves. A quick one has passed none.
 const QUEUED_AFTER: Duration = Duration::from_secs(1);
 

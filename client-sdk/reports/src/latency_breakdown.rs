@@ -65,7 +65,7 @@ struct DelayLedger<'a> {
 
 impl DelayLedger<'_> {
     fn load(&self, id: u32) -> Option<DiskLoad> {
-        self.sample.chunkservers.iter().find(|c| c.id == id)?.load
+        self.sample.chunkservers.iter().find(|c| c.id == id)?.load.clone()
     }
 
     fn add(&mut self, cause: DelayCause, micros: u64) {

@@ -60,7 +60,7 @@ fn describe(cause: DelayCause, name: impl Fn(u32) -> String) -> String {
 
 /// Bytes per second that a chunkserver sends or fetches for rebuilds and moves.
 fn copy_rate(chunkserver: &m::Chunkserver) -> u64 {
-    let load = chunkserver.load.unwrap_or_default();
+    let load = chunkserver.load.clone().unwrap_or_default();
     load.per_second(load.copied_in_bytes + load.copied_out_bytes)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The client reports rates, not counters, so a lost report or a new MDS leader changes nothing.
 
-use crate::stats::VolumeStats;
+use crate::stats::{LATENCY_BUCKETS, VolumeStats};
 use ogee_common::clock::{self, Instant};
 use ogee_proto::mds::VolumeLoad;
 use parking_lot::Mutex;
@@ -21,6 +21,7 @@ struct Totals {
     micros: u64,
     limit_micros: u64,
     in_flight: u64,
+    latencies: [u64; LATENCY_BUCKETS],
 }
 
 impl Totals {
@@ -35,6 +36,10 @@ impl Totals {
             micros: read.micros + write.micros + discard.micros + write_zeroes.micros,
             limit_micros: stats.limit_micros,
             in_flight: stats.inflight,
+            latencies: std::array::from_fn(|bucket| {
+                let kinds = [read, write, discard, write_zeroes];
+                kinds.iter().map(|kind| kind.latency_us_log2[bucket]).sum()
+            }),
         }
     }
 }
@@ -70,6 +75,9 @@ impl LoadMeter {
             mean_micros: grown(|t| t.micros) / ios.max(1),
             limit_micros: grown(|t| t.limit_micros) / ios.max(1),
             in_flight: stats.inflight,
+            latencies: std::iter::zip(now.latencies, then.latencies)
+                .map(|(now, then)| now.saturating_sub(then))
+                .collect(),
         })
     }
 }
@@ -89,7 +97,7 @@ mod tests {
             stats.write.micros += 700 * writes;
             let load = meter.read(&stats);
             assert_eq!(meter.read(&stats), load, "a repeated report");
-            assert!(load.is_none_or(|load| load.mean_micros == 700));
+            assert!(load.as_ref().is_none_or(|load| load.mean_micros == 700));
             rates.extend(load.map(|load| load.writes));
         }
         assert_eq!(rates, [300, 300, 300, 300, 200, 100]);

@@ -46,6 +46,8 @@ pub struct StoreCounters {
     pub writes: AtomicU64,
     /// Bytes of those writes.
     pub write_bytes: AtomicU64,
+    /// Clients' reads and writes by their latency; see [`ogee_proto::load::latency_bucket`].
+    pub latencies: [AtomicU64; ogee_proto::load::LATENCY_BUCKETS],
     /// Bytes fetched for Raft snapshots.
     pub copied_in_bytes: AtomicU64,
     /// Bytes sent for Raft snapshots.

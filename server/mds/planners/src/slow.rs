@@ -129,13 +129,13 @@ impl LoadHistories {
     ) {
         let known = self.0.remove(&id).filter(|known| total.since(&known.total).is_some());
         let mut own = known.unwrap_or_else(|| LoadHistory {
-            window_start: total,
+            window_start: total.clone(),
             pool: pool.to_owned(),
             ..LoadHistory::default()
         });
-        own.total = total;
+        own.total = total.clone();
         if let Some(window) = total.since(&own.window_start).filter(|w| w.micros >= WINDOW_MICROS) {
-            own.window = Some(window);
+            own.window = Some(window.clone());
             own.window_start = total;
             own.note_copy_rate(window.per_second(window.copied_in_bytes));
             let before = own.slow().is_some();
@@ -146,7 +146,7 @@ impl LoadHistories {
                 };
                 let peers = self.0.iter().filter(|(id, peer)| peer.pool == pool && up(**id));
                 let mut means: Vec<u64> = peers
-                    .filter_map(|(_, peer)| symptom.mean_micros(&peer.window?))
+                    .filter_map(|(_, peer)| symptom.mean_micros(peer.window.as_ref()?))
                     .take(PEERS_MAX)
                     .collect();
                 means.sort_unstable();
@@ -169,7 +169,8 @@ mod tests {
     fn run(loads: &mut LoadHistories, windows: u32, millis: [u64; 3]) -> Vec<u32> {
         for _ in 0..windows {
             for (id, millis) in (1..).map(ChunkserverId).zip(millis) {
-                let mut total = loads.0.get(&id).map(|known| known.total).unwrap_or_default();
+                let mut total =
+                    loads.0.get(&id).map(|known| known.total.clone()).unwrap_or_default();
                 total.micros += WINDOW_MICROS;
                 total.reads += 10 * millis.min(1);
                 total.read_micros += 10_000 * millis;
@@ -186,7 +187,7 @@ mod tests {
         let busy = DiskLoad { micros: WINDOW_MICROS, reads: 10, ..DiskLoad::default() };
         for id in (1..=300).map(ChunkserverId) {
             asked.set(0);
-            for total in [DiskLoad::default(), busy] {
+            for total in [DiskLoad::default(), busy.clone()] {
                 loads.note(id, "default", total, |_| {
                     asked.set(asked.get() + 1);
                     true

@@ -163,7 +163,7 @@ impl Heartbeats {
         self.live.heard(id, vitals);
         self.members.note_certificate(r.certificate);
         self.members.note_withdrawals(id, r.withdrawals_through);
-        if let Some(load) = r.load {
+        if let Some(load) = r.load.clone() {
             self.live.note_load(id, &row.pool, load);
         }
         if let Some(space) = &r.space {

@@ -58,9 +58,9 @@ impl IoSamples {
             None => None,
         };
         for chunkserver in &mut chunkservers {
-            let both = total(chunkserver.id).zip(before[&chunkserver.id]);
-            let during = both.and_then(|(now, before)| now.since(&before));
-            chunkserver.load = during.filter(|load| load.micros > 0).or(chunkserver.load);
+            let both = total(chunkserver.id).zip(before[&chunkserver.id].as_ref());
+            let during = both.and_then(|(now, before)| now.since(before));
+            chunkserver.load = during.filter(|load| load.micros > 0).or(chunkserver.load.take());
         }
         let copysets = self.topology.list_copysets().await?.copysets;
         let problems = self.health.cluster_status().await?.problems;

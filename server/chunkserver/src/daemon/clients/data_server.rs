@@ -26,6 +26,7 @@ use ogee_proto::data::{
     ReadIndexReply, ReadReply, Redirect, Role, Status, StatusHeader, StatusReply, ThinReply,
     ZeroHeader, read_timeout,
 };
+use ogee_proto::load::latency_bucket;
 use ogee_raft::{LeaderHint, PeerConnection, Proposed, RaftError, RaftProcess};
 use std::pin::pin;
 use std::sync::Arc;
@@ -163,6 +164,8 @@ impl Connection {
         let proposal = hosted.group.propose(command, term);
         let group = hosted.group.clone();
         let server = self.server.clone();
+        let store = hosted.store.clone();
+        let began = clock::now();
         tokio::spawn(async move {
             match proposal.await {
                 Ok(Proposed { reply, pos }) if reply[..] == Status::Ok.code().to_le_bytes() => {
@@ -172,6 +175,8 @@ impl Connection {
                         turn.await;
                     }
                     responder.send(Status::Ok, &pos.index.to_le_bytes(), Bytes::new());
+                    let bucket = latency_bucket(clock::micros(began.elapsed()));
+                    store.process().counters.latencies[bucket].fetch_add(1, Relaxed);
                 }
                 Ok(Proposed { reply, .. }) => {
                     answer_applied(
@@ -546,7 +551,9 @@ const fn buffer_bytes(header: &ReadHeader) -> u32 {
 fn count_read(hosted: &HostedReplica, header: &ReadHeader, began: clock::Instant) {
     let counters = &hosted.store.process().counters;
     counters.reads.fetch_add(1, Relaxed);
-    counters.read_micros.fetch_add(clock::micros(began.elapsed()), Relaxed);
+    let micros = clock::micros(began.elapsed());
+    counters.read_micros.fetch_add(micros, Relaxed);
+    counters.latencies[latency_bucket(micros)].fetch_add(1, Relaxed);
     counters.read_bytes.fetch_add(header.at.len.into(), Relaxed);
 }
 

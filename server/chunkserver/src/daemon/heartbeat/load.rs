@@ -46,6 +46,7 @@ impl LoadMeter {
             write_bytes: counters.write_bytes.load(Relaxed),
             copied_in_bytes: counters.copied_in_bytes.load(Relaxed),
             copied_out_bytes: counters.copied_out_bytes.load(Relaxed),
+            latencies: counters.latencies.iter().map(|count| count.load(Relaxed)).collect(),
         }
     }
 }
