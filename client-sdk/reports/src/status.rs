@@ -42,6 +42,14 @@ pub struct ProblemView {
     pub kind: m::ProblemKind,
     #[schema(value_type = String)]
     pub severity: m::Severity,
+    /// A headline of a few words, which depends only on `kind`.
+    pub title: &'static str,
+    /// What has the problem, such as a chunkserver's id, a host or a pool. It may be empty.
+    pub subject: String,
+    /// What some guests notice, or may notice: `waiting`, `errors`, `slow`, `down` or `none`.
+    pub guests: &'static str,
+    /// The ids of the volumes that a client's problem affects.
+    pub volume_ids: Vec<u64>,
     pub text: String,
     /// What to do about problems of this kind. Commands are in backticks.
     pub remedy: String,
@@ -143,6 +151,10 @@ impl StatusView {
             let view = |p: &m::Problem| ProblemView {
                 kind: p.kind(),
                 severity: p.severity(),
+                title: remedies::title(p.kind()),
+                subject: p.subject.clone(),
+                guests: remedies::effect_on_guests(p.kind(), p.severity()),
+                volume_ids: p.volumes.clone(),
                 text: p.text.clone(),
                 remedy: remedies::remedy(p.kind()),
                 guide: remedies::guide(p.kind()),
@@ -278,7 +290,7 @@ fn out_word(server: &m::Chunkserver) -> String {
 
 impl From<m::Chunkserver> for ChunkserverView {
     fn from(server: m::Chunkserver) -> Self {
-        let load = server.load.unwrap_or_default();
+        let load = server.load.clone().unwrap_or_default();
         let m::DiskLocation { data_dir, mount_point, device, file_system, unit, drives } =
             server.location.clone().unwrap_or_default();
         Self {

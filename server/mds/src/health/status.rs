@@ -124,7 +124,8 @@ pub(crate) struct HealthMemory {
 fn message(problem: RecordedProblem, volumes: Vec<u64>) -> mds::Problem {
     let severity = problem.severity.to_wire().into();
     let kind = mds::ProblemKind::parse(&problem.kind).unwrap_or_default().into();
-    mds::Problem { kind, severity, text: problem.text, volumes, unreadable: vec![] }
+    let RecordedProblem { subject, text, .. } = problem;
+    mds::Problem { kind, severity, subject, text, volumes, unreadable: vec![] }
 }
 
 /// Feeds the health model and reports its verdicts.
@@ -449,7 +450,8 @@ impl ClusterHealth {
             if caller.limited().is_some() {
                 problem.volumes.retain(|id| is_own(*id));
                 problem.unreadable.retain(|hit| is_own(hit.volume));
-                // The text may name the volumes and hosts of others.
+                // The subject and the text may name the volumes and hosts of others.
+                problem.subject.clear();
                 problem.text = describe_unreadable(problem.kind(), &problem.unreadable)
                     .unwrap_or_else(|| problem.kind().to_string());
             }
