@@ -172,6 +172,12 @@ impl Members {
             "name",
             "ogee setup uses it; choose another",
         )?;
+        // Otherwise a captured service could obtain the authority's key, or an admin's rights.
+        let caller = Caller::current();
+        if who.role.is_trusted() && caller.on_behalf_of.is_some() {
+            let why = "may invite this role only with its own certificate: ogee access invite";
+            return Err(CommandRefusal::denied(&caller, why).into());
+        }
         let may_have_groups = r.groups.is_empty() || who.scope == Scope::Assigned;
         names::require(may_have_groups, "group", "only hosts with assigned volumes have groups")?;
         names::at_most(HOSTS_PER_VOLUME_MAX, "groups", r.groups.len())?;

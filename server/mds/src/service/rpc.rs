@@ -65,6 +65,8 @@ const MANAGE: Rule = Rule { roles: &[Admin, Service, Operator], is_audited: true
 const BACK_UP: Rule = Rule { is_audited: false, ..MANAGE };
 const ADMIN: Rule = Rule { roles: &[Admin, Service], ..MANAGE };
 const ADMIN_LOOK: Rule = Rule { is_audited: false, ..ADMIN };
+/// A service may make these calls only on behalf of an admin, as the console does.
+const ADMIN_ONLY: Rule = Rule { roles: &[Admin], ..ADMIN };
 const USE: Rule = Rule { roles: &[Admin, Service, Operator, Host], in_person: true, ..LOOK };
 const ATTACH: Rule = Rule { is_audited: true, ..USE };
 const ADMIN_IN_PERSON: Rule = Rule { roles: &[Admin], ..ATTACH };
@@ -351,7 +353,7 @@ calls! {
     }
 
     AccessService {
-        plain members.invite(InviteRequest) -> InviteReply: ADMIN_IN_PERSON, None;
+        plain members.invite(InviteRequest) -> InviteReply: ADMIN_ONLY, None;
         bare members.list_invitations(Empty) -> InvitationList: ADMIN_LOOK, None;
         once members.cancel_invitations(CancelInvitationsRequest) -> Empty: ADMIN, None;
         plain members.join(JoinRequest) -> Issued: INVITED, None;
@@ -385,7 +387,7 @@ calls! {
     }
 
     RepositoryService {
-        once repositories.add_repository(RepositoryAccess) -> Empty: ADMIN_IN_PERSON, None;
+        once repositories.add_repository(RepositoryAccess) -> Empty: ADMIN_ONLY, None;
         once repositories.set_repository(SetRepositoryRequest) -> Empty: ADMIN_IN_PERSON, None;
         once repositories.remove_repository(RemoveRepositoryRequest) -> Empty: ADMIN_IN_PERSON,
             None;
@@ -472,11 +474,11 @@ calls! {
     }
 
     NotifyService {
-        once notifier.add_notify_target(AddNotifyTargetRequest) -> Empty: ADMIN_IN_PERSON, None;
-        once notifier.remove_notify_target(NotifyTargetRequest) -> Empty: ADMIN_IN_PERSON, None;
+        once notifier.add_notify_target(AddNotifyTargetRequest) -> Empty: ADMIN_ONLY, None;
+        once notifier.remove_notify_target(NotifyTargetRequest) -> Empty: ADMIN_ONLY, None;
         bare notifier.list_notify_targets(Empty) -> NotifyTargetList: ADMIN_LOOK, None;
         plain notifier.test_notify_target(NotifyTargetRequest)
-            -> TestNotifyTargetReply: ADMIN_IN_PERSON, None;
+            -> TestNotifyTargetReply: ADMIN_ONLY, None;
     }
 
     ChunkserverService {
