@@ -104,6 +104,9 @@ pub(crate) struct ImportArgs {
     /// Read a mounted device, or an image that a running VM writes to; the copy may be damaged
     #[arg(long)]
     force_share: bool,
+    /// For the console: download only from the public internet
+    #[arg(long, hide = true)]
+    public_only: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -345,7 +348,13 @@ async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Prog
     let checksum = args.checksum.clone();
     let is_open = path.to_str().is_some_and(|p| p.starts_with("http://")) && checksum.is_none();
     let quiet = context.out.json;
-    let wanted = ImageRequest { path, format: args.format, allowed, checksum };
+    let wanted = ImageRequest {
+        path,
+        format: args.format,
+        allowed,
+        checksum,
+        public_only: args.public_only,
+    };
     let packed = match OpenedImage::open(wanted).await? {
         OpenedImage::Ready(image) => {
             let progress = Progress::new("import", image.size_bytes(), quiet);

@@ -1,11 +1,31 @@
 //! Progress of a long copy: a bar with rate and time left, on a terminal only.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
+use std::time::Duration;
 
 /// A progress bar, hidden if standard error is not a terminal or output is JSON. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Progress(ProgressBar);
+
+/// If this variable is set, each bar is also reported on standard error, as the console needs it.
+const REPORT_VARIABLE: &str = "OGEE_REPORT_PROGRESS";
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Prints a line of JSON at intervals, until the bar is finished or dropped.
+fn report_as_json(step: &'static str, bar: &ProgressBar) {
+    let weak = bar.downgrade();
+    std::thread::spawn(move || {
+        while let Some(bar) = weak.upgrade().filter(|bar| !bar.is_finished()) {
+            let (done, total) = (bar.position(), bar.length().unwrap_or(0));
+            drop(bar);
+            let line = serde_json::json!({"step": step, "done": done, "total": total});
+            // The work continues if nobody listens any more.
+            let _ = writeln!(std::io::stderr(), "{line}");
+            std::thread::sleep(REPORT_INTERVAL);
+        }
+    });
+}
 
 impl Progress {
     /// A bar that counts items, with a label such as `rebuild`.
@@ -50,6 +70,9 @@ impl Progress {
             bar.set_style(style.progress_chars("=> "));
         }
         bar.set_message(name);
+        if std::env::var_os(REPORT_VARIABLE).is_some() {
+            report_as_json(name, &bar);
+        }
         Self(bar)
     }
 

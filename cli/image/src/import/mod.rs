@@ -5,6 +5,7 @@
 //! | `kind.rs` | file type detection |
 //! | `open.rs` | opens a path or standard input as a disk |
 //! | `web.rs`, `checksum.rs` | downloads and published checksums |
+//! | `public_only.rs` | keeps a download away from internal addresses |
 //! | `input.rs` | streamed input, verified at its end |
 //! | `unpack.rs` | compressed files and tar archives |
 //! | `stream.rs` | copies a streamed raw disk as it arrives |
@@ -23,6 +24,7 @@ mod in_use;
 mod input;
 mod kind;
 mod open;
+mod public_only;
 mod qemu;
 mod sandbox;
 mod source;

@@ -61,6 +61,8 @@ pub struct ImageRequest {
     pub allowed: SafetyOverrides,
     /// The expected checksum.
     pub checksum: Option<WantedChecksum>,
+    /// Download only from the public internet, because an untrusted user has chosen the URL.
+    pub public_only: bool,
 }
 
 /// An image after the first step of opening it.
@@ -122,8 +124,10 @@ impl OpenedImage {
         let needs_length = checksum.is_none();
         // A checksum protects the file wherever it comes from.
         let stays_secure = needs_length && address.starts_with("https:");
+        let public_only = wanted.public_only;
         let asked = blocking(READING, move || {
             let client = Client::of_host(stays_secure);
+            let client = if public_only { client.public_only() } else { client };
             Ok(Download::open(client, &address, algorithm, needs_length)?)
         });
         let input = Input::web(asked.await?, checksum);

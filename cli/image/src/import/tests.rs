@@ -48,7 +48,14 @@ async fn open_with(
     format: ImageFormat,
     allowed: SafetyOverrides,
 ) -> Result<Image, CliError> {
-    open_wanted(ImageRequest { path: path.to_owned(), format, allowed, checksum: None }).await
+    open_wanted(ImageRequest {
+        path: path.to_owned(),
+        format,
+        allowed,
+        checksum: None,
+        public_only: false,
+    })
+    .await
 }
 
 async fn open_wanted(wanted: ImageRequest) -> Result<Image, CliError> {
@@ -469,8 +476,17 @@ async fn an_image_from_the_web_has_the_checksum_of_its_publisher() {
             let checksum = Some(WantedChecksum::parse(checksum).expect("a checksum"));
             let path = server.address(name).into();
             let format = ImageFormat::Auto;
-            content(open_wanted(ImageRequest { path, format, allowed: NOTHING, checksum }).await?)
-                .await
+            content(
+                open_wanted(ImageRequest {
+                    path,
+                    format,
+                    allowed: NOTHING,
+                    checksum,
+                    public_only: false,
+                })
+                .await?,
+            )
+            .await
         };
         let bytes = get(&good).await.expect("good");
         assert!(bytes == disk(), "{name}");
@@ -489,7 +505,17 @@ async fn a_file_of_this_host_can_have_a_checksum_too() {
         let checksum = Some(WantedChecksum::parse(&checksum).expect("a checksum"));
         let path = folder.path().join(name);
         let format = ImageFormat::Auto;
-        content(open_wanted(ImageRequest { path, format, allowed: NOTHING, checksum }).await?).await
+        content(
+            open_wanted(ImageRequest {
+                path,
+                format,
+                allowed: NOTHING,
+                checksum,
+                public_only: false,
+            })
+            .await?,
+        )
+        .await
     };
     let list = folder.path().join("SHA512SUMS").display().to_string();
     assert!(open("disk.raw", list.clone()).await.expect("good") == disk());

@@ -5,13 +5,17 @@
 //! the same checksum again.
 
 use super::checksum::{Algorithm, Checksum, Hasher};
+use super::public_only::PublicOnly;
 use crate::error::{CliError, ErrorKind};
 use rustls::pki_types::CertificateDer;
 use std::io::{self, Read};
 use std::time::Duration;
 use thiserror::Error;
+use ureq::config::ConfigBuilder;
 use ureq::http::{HeaderMap, Response, StatusCode, header};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::typestate::AgentScope;
+use ureq::unversioned::transport::DefaultConnector;
 use ureq::{Agent, Body, BodyReader, ResponseExt};
 
 /// The download fails after this many attempts without progress.
@@ -87,6 +91,18 @@ pub(super) fn file_name(address: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
+fn settings(tls: TlsConfig, stays_secure: bool) -> ConfigBuilder<AgentScope> {
+    Agent::config_builder()
+        .http_status_as_error(false)
+        .https_only(stays_secure)
+        .tls_config(tls)
+        .timeout_connect(Some(SILENCE_MAX))
+        // No pooling: a server may close an idle connection just as we reuse it.
+        .max_idle_connections(0)
+        .timeout_per_read(Some(SILENCE_MAX))
+        .user_agent(concat!("ogee/", env!("CARGO_PKG_VERSION")))
+}
+
 /// Makes requests; proxies come from the environment.
 #[derive(Debug, Clone)]
 pub(super) struct Client {
@@ -109,17 +125,15 @@ impl Client {
             .root_certs(RootCerts::from(certificates))
             .unversioned_rustls_crypto_provider(ogee_network::net::crypto_provider())
             .build();
-        let config = Agent::config_builder()
-            .http_status_as_error(false)
-            .https_only(stays_secure)
-            .tls_config(tls)
-            .timeout_connect(Some(SILENCE_MAX))
-            // No pooling: a server may close an idle connection just as we reuse it.
-            .max_idle_connections(0)
-            .timeout_per_read(Some(SILENCE_MAX))
-            .user_agent(concat!("ogee/", env!("CARGO_PKG_VERSION")))
-            .build();
+        let config = settings(tls, stays_secure).build();
         Self { agent: config.new_agent(), pause, has_roots: !roots.is_empty() }
+    }
+
+    /// Restricts the client to the public internet. It then uses no proxy, which could reach more.
+    pub(super) fn public_only(self) -> Self {
+        let old = self.agent.config();
+        let config = settings(old.tls_config().clone(), old.https_only()).proxy(None).build();
+        Self { agent: Agent::with_parts(config, DefaultConnector::default(), PublicOnly), ..self }
     }
 
     /// Requests the whole file, or with `rest`, the part from an offset if the ETag matches.
