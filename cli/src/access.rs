@@ -1,7 +1,7 @@
 //! `ogee access`: who may use the cluster.
 
 use crate::output::{Output, joined, or_dash, table};
-use crate::{Context, Result, names};
+use crate::{Context, Result, console, names};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use ogee_client::RenewalError;
@@ -44,6 +44,9 @@ pub(crate) enum AccessCommand {
         ogee access invite host hv2 --all-volumes\n  \
         ogee access invite operator ann --tenant acme")]
     Invite(InviteArgs),
+    /// Print a one-time link with which a user signs in to the console
+    #[command(after_help = console::LOGIN_EXAMPLES)]
+    Login(console::LoginArgs),
     /// List the invitations that can still be used
     #[command(after_help = "Example:\n  ogee access invitations")]
     Invitations,
@@ -216,6 +219,7 @@ pub(crate) async fn run(context: &Context, command: AccessCommand) -> Result<()>
         AccessCommand::Join { token, out, root } => {
             join(context, &invitation(&token)?, out, &root).await
         }
+        AccessCommand::Login(args) => console::login(context, args).await,
         AccessCommand::Invitations => list_invitations(context).await,
         AccessCommand::Cancel { id, all } => {
             let request = m::CancelInvitationsRequest { id: id.clone().unwrap_or_default(), all };

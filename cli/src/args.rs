@@ -204,7 +204,7 @@ fn refuse_unused_globals(cli: &Cli) -> Result<()> {
             (&[], "this command changes this host, in the cluster of /etc/ogee")
         }
         Command::Dev(_) => (&["--dir"], IN_FOLDER),
-        Command::Access(access::AccessCommand::Tls(_))
+        Command::Access(access::AccessCommand::Tls(_) | access::AccessCommand::Login(_))
         | Command::Admin(admin::AdminCommand::Manual(_)) => (&[], "this command uses no cluster"),
         _ => return Ok(()),
     };

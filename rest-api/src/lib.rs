@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `api/` | the REST API |
 //! | `page.rs` | the web console's files |
+//! | `console.rs` | what only the console has: `history/`, `users.rs` and `imports.rs` |
 //! | `guide.rs` | the guide as HTML |
 //! | `curve/` | Curve's API |
 //! | `listen.rs` | the HTTP server |
@@ -13,14 +14,20 @@
 //! APIs.
 
 mod api;
+mod console;
 mod curve;
 mod guide;
+mod history;
+mod imports;
 pub mod limits;
 mod listen;
 mod page;
 mod snapclone_daemon;
+mod users;
 
 pub use api::{Tokens, TokensError, openapi_json, rest_api};
+pub use console::{ConsoleError, ConsoleState, request_link};
 pub use listen::{HttpListener, ListenError};
 pub use page::with_page;
 pub use snapclone_daemon::{ApiStartError, SnapcloneStartError, run_snapclone};
+pub use users::{NewLink, UserError};

@@ -1,7 +1,6 @@
 //! The web console: the page in `web/`, served beside the REST API.
 //!
-//! The page uses that API and nothing else. It sends its token in the `Authorization` header; there
-//! are no cookies that another site could use.
+//! The page uses that API and nothing else. `api/users.rs` says how it signs in.
 
 use crate::guide;
 use axum::Router;
@@ -13,25 +12,34 @@ use axum::routing::get;
 const FILES: &[(&str, &str)] = &[
     ("htm.js", include_str!("../../console/vendor/htm.js")),
     ("preact.js", include_str!("../../console/vendor/preact.js")),
+    ("uplot.css", include_str!("../../console/vendor/uplot.css")),
+    ("uplot.js", include_str!("../../console/vendor/uplot.js")),
+    ("access.js", include_str!("../../console/web/access.js")),
     ("action.js", include_str!("../../console/web/action.js")),
     ("api.js", include_str!("../../console/web/api.js")),
     ("app.js", include_str!("../../console/web/app.js")),
     ("backups.js", include_str!("../../console/web/backups.js")),
+    ("charts.js", include_str!("../../console/web/charts.js")),
     ("dialog.js", include_str!("../../console/web/dialog.js")),
     ("events.js", include_str!("../../console/web/events.js")),
+    ("family.js", include_str!("../../console/web/family.js")),
     ("hosts.js", include_str!("../../console/web/hosts.js")),
+    ("images.js", include_str!("../../console/web/images.js")),
     ("index.html", include_str!("../../console/web/index.html")),
     ("lineage.js", include_str!("../../console/web/lineage.js")),
     ("logo.svg", include_str!("../../console/web/logo.svg")),
     ("mirrors.js", include_str!("../../console/web/mirrors.js")),
     ("move.js", include_str!("../../console/web/move.js")),
+    ("notifications.js", include_str!("../../console/web/notifications.js")),
     ("nvme.js", include_str!("../../console/web/nvme.js")),
     ("overview.js", include_str!("../../console/web/overview.js")),
     ("peers.js", include_str!("../../console/web/peers.js")),
     ("policies.js", include_str!("../../console/web/policies.js")),
     ("pools.js", include_str!("../../console/web/pools.js")),
+    ("problems.js", include_str!("../../console/web/problems.js")),
     ("route.js", include_str!("../../console/web/route.js")),
     ("search.js", include_str!("../../console/web/search.js")),
+    ("sign-in.js", include_str!("../../console/web/sign-in.js")),
     ("style.css", include_str!("../../console/web/style.css")),
     ("table.js", include_str!("../../console/web/table.js")),
     ("tasks.js", include_str!("../../console/web/tasks.js")),
@@ -39,6 +47,7 @@ const FILES: &[(&str, &str)] = &[
     ("trash.js", include_str!("../../console/web/trash.js")),
     ("tree.js", include_str!("../../console/web/tree.js")),
     ("ui.js", include_str!("../../console/web/ui.js")),
+    ("vms.js", include_str!("../../console/web/vms.js")),
     ("volume-actions.js", include_str!("../../console/web/volume-actions.js")),
     ("volume-tree.js", include_str!("../../console/web/volume-tree.js")),
     ("volume.js", include_str!("../../console/web/volume.js")),

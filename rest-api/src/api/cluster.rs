@@ -5,7 +5,6 @@ use super::problem::MdsResult;
 use super::views::{Answer, Json, PageView};
 use super::{Api, Principal, Shared};
 use axum::Extension;
-use ogee_common::clock;
 use ogee_proto::mds as m;
 use ogee_reports::events::{self, EventView};
 use ogee_reports::moves::{MovesView, RebalanceView, stranded_warning};
@@ -17,63 +16,10 @@ use ogee_reports::versions::UpgradeView;
 use ogee_reports::why::WhyView;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::sync::Weak;
-use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
 
-/// Together, five minutes of load.
-const LOAD_INTERVAL: Duration = Duration::from_secs(2);
-const LOAD_SAMPLES: usize = 150;
 /// For how long a volume's IO is watched.
 const WATCH_MILLIS: u32 = 3000;
-
-/// The IO of all clients.
-#[derive(Debug, Clone, Serialize, ToSchema)]
-pub(super) struct LoadSample {
-    /// When it was measured.
-    unix_ms: u64,
-    /// Reads in a second.
-    read_iops: u64,
-    /// Writes in a second.
-    write_iops: u64,
-    /// Their bytes.
-    read_bytes_per_second: u64,
-    /// Their bytes.
-    write_bytes_per_second: u64,
-}
-
-/// Records the load until the API is gone. Without an answer there is a gap.
-pub(super) async fn record_load(weak: Weak<Api>) {
-    while let Some(api) = weak.upgrade() {
-        if let Ok(list) = api.mds.list_chunkservers().await {
-            let up = list
-                .chunkservers
-                .into_iter()
-                .filter(|disk| disk.state() == m::ChunkserverState::Up);
-            let disks: Vec<_> = up.map(ChunkserverView::from).collect();
-            let mut samples = api.load.lock();
-            samples.push_back(LoadSample {
-                unix_ms: clock::unix_ms(),
-                read_iops: disks.iter().map(|disk| disk.read_iops).sum(),
-                write_iops: disks.iter().map(|disk| disk.write_iops).sum(),
-                read_bytes_per_second: disks.iter().map(|disk| disk.read_bytes_per_second).sum(),
-                write_bytes_per_second: disks.iter().map(|disk| disk.write_bytes_per_second).sum(),
-            });
-            if samples.len() > LOAD_SAMPLES {
-                samples.pop_front();
-            }
-        }
-        drop(api);
-        tokio::time::sleep(LOAD_INTERVAL).await;
-    }
-}
-
-/// The load of the last five minutes, as this instance saw it.
-#[utoipa::path(get, path = "/v1/cluster/load", tag = "cluster",
-    responses((status = 200, description = "done", body = PageView<LoadSample>)))]
-pub(super) async fn get_load(api: Shared) -> Answer<PageView<LoadSample>> {
-    Ok(Json::ok(PageView::whole(api.load.lock().iter().cloned().collect())))
-}
 
 /// The caller.
 #[derive(Debug, Clone, Serialize, ToSchema)]

@@ -12,8 +12,8 @@
 //! | `calls.rs` | the routes that are derived from the calls of the SDK |
 //! | the others | the handlers that are written by hand |
 //!
-//! Invariants: instances are stateless apart from metrics and charts, so any of them can serve
-//! any request.
+//! Invariants: apart from the console's own state, instances are stateless, so any of them can
+//! serve any request.
 //! The API either requires a token or is reachable only from this host. Long-running changes are
 //! tasks and accept an idempotency key. Curve's API is in `super::curve`, sockets in
 //! `super::listen`.
@@ -22,7 +22,9 @@ mod backups;
 mod calls;
 mod cluster;
 pub(super) mod cross_site;
+mod history;
 mod hosts;
+mod imports;
 mod input;
 mod mirrors;
 mod nvme;
@@ -31,10 +33,13 @@ mod policies;
 mod pool_moves;
 mod problem;
 mod router;
+mod settings;
 mod snapshots;
 mod tasks;
 mod tokens;
+mod users;
 mod views;
+mod vms;
 mod volumes;
 
 pub use openapi::openapi_json;
@@ -42,6 +47,7 @@ pub(super) use router::router;
 pub use tokens::{Tokens, TokensError};
 
 use self::problem::{MdsResult as _, Problem, ProblemKind};
+use crate::console::ConsoleState;
 use axum::extract::State;
 use ogee_client::{Cluster, MdsClient};
 use ogee_common::clock::Instant;
@@ -51,7 +57,7 @@ use ogee_snapclone::RepoLocation;
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::ServiceMetrics;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// State shared by all handlers.
@@ -59,8 +65,8 @@ use std::sync::Arc;
 pub(super) struct Api {
     cluster: Cluster,
     client: Client,
-    /// The cluster's IO of the last minutes, oldest first.
-    load: Mutex<VecDeque<cluster::LoadSample>>,
+    /// `None` in snapclone.
+    console: Option<Arc<ConsoleState>>,
     mds: MdsClient,
     repositories: Repositories,
     /// `None` disables authentication.
@@ -83,13 +89,18 @@ impl Api {
             mds: cluster.mds().clone(),
             client: Client::from_engine(cluster.clone()),
             cluster,
-            load: Mutex::default(),
+            console: None,
             repositories,
             tokens,
             metrics,
             health: Mutex::new(None),
             requests: Default::default(),
         }
+    }
+
+    fn console(&self) -> Result<&Arc<ConsoleState>, Problem> {
+        let missing = || Problem::new(ProblemKind::NoRoute, "only the console has this route");
+        self.console.as_ref().ok_or_else(missing)
     }
 
     /// The repositories of the cluster, and those of this instance's configuration.
@@ -118,8 +129,21 @@ impl Api {
 }
 
 /// The REST API without a worker for tasks, as the console serves it. Call it within a runtime.
-pub fn rest_api(cluster: Cluster, repositories: Repositories, tokens: Tokens) -> axum::Router {
-    router(Arc::new(Api::new(cluster, repositories, Some(tokens), Arc::default())))
+pub fn rest_api(
+    cluster: Cluster,
+    repositories: Repositories,
+    tokens: Tokens,
+    console: Arc<ConsoleState>,
+) -> axum::Router {
+    let sessions = users::session_layer(&console);
+    let history = Arc::downgrade(&console.history);
+    let api = Api::new(cluster, repositories, Some(tokens), Arc::default());
+    tokio::spawn(crate::history::record_until_dropped(
+        history,
+        api.client.clone(),
+        api.mds.clone(),
+    ));
+    router(Arc::new(Api { console: Some(console), ..api })).layer(sessions)
 }
 
 /// How a handler gets the [`Api`].

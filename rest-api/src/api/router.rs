@@ -1,18 +1,19 @@
 //! Routes, and the middleware for authentication, timeouts and metrics.
 //!
-//! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a
+//! Invariants: a request without a valid token or session reaches only [`PUBLIC`]; a
 //! viewer reaches no handler that changes anything; metric labels are the patterns of the routes.
 //! Handlers call on behalf of the token, so the MDS applies the same rules as to a certificate.
 
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::views::{Answer, HealthView, Json};
 use super::{
-    Api, Principal, backups, calls, cluster, hosts, mirrors, nvme, openapi, policies, pool_moves,
-    snapshots, tasks, volumes,
+    Api, Principal, backups, calls, cluster, history, hosts, imports, mirrors, nvme, openapi,
+    policies, pool_moves, settings, snapshots, tasks, users, vms, volumes,
 };
 use crate::limits::API_REQUEST_TIMEOUT;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -26,7 +27,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 /// Paths that need no token.
-const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];
+const PUBLIC: [&str; 3] = ["/healthz", "/openapi.json", users::SESSION_PATH];
 /// Requests in progress of one tenant, or of another token: a quarter of all connections.
 const REQUESTS_MAX: usize = 64;
 /// How long the result of an MDS health check is cached.
@@ -47,7 +48,6 @@ pub(super) fn handlers() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(snapshots::list_all_snapshots))
         .routes(routes!(snapshots::label_snapshot))
         .routes(routes!(snapshots::rollback_volume))
-        .routes(routes!(cluster::get_load))
         .routes(routes!(cluster::get_me))
         .routes(routes!(cluster::get_status))
         .routes(routes!(cluster::get_outage))
@@ -63,7 +63,20 @@ pub(super) fn handlers() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(hosts::list_hosts))
         .routes(routes!(hosts::set_host_out))
         .routes(routes!(hosts::begin_maintenance, hosts::end_maintenance))
-        .routes(routes!(backups::repositories))
+        .routes(routes!(backups::repositories, settings::add_repository))
+        .routes(routes!(settings::list_notify_targets, settings::add_notify_target))
+        .routes(routes!(settings::remove_notify_target))
+        .routes(routes!(settings::test_notify_target))
+        .routes(routes!(settings::invite))
+        .routes(routes!(history::get_history))
+        .routes(routes!(imports::list_imports, imports::import_image))
+        .routes(routes!(imports::upload_image))
+        .routes(routes!(imports::cancel_import))
+        .routes(routes!(users::sign_in, users::sign_out))
+        .routes(routes!(users::list_users, users::invite_user))
+        .routes(routes!(users::remove_user))
+        .routes(routes!(vms::list_vm_restarts))
+        .routes(routes!(vms::create_group_backup))
         .routes(routes!(backups::list, backups::create))
         .routes(routes!(backups::get, backups::remove))
         .routes(routes!(backups::verify))
@@ -80,7 +93,6 @@ pub(super) fn handlers() -> OpenApiRouter<Arc<Api>> {
 }
 
 pub(crate) fn router(api: Arc<Api>) -> Router {
-    tokio::spawn(cluster::record_load(Arc::downgrade(&api)));
     Router::from(handlers())
         .merge(calls::routes())
         .route("/openapi.json", get(document))
@@ -116,11 +128,14 @@ pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
 }
 
 /// Middleware that authenticates, times out, logs and counts every request.
-async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
+async fn attend(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
+    let (parts, body) = request.into_parts();
+    let who = principal_of(&api, &parts).await;
+    let mut request = Request::from_parts(parts, body);
+    let is_public = PUBLIC.contains(&request.uri().path());
     let route = route(&request);
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
-    let who = principal_of(&api, &request);
-    if !reads || who.is_none() {
+    if !is_public && (!reads || who.is_none()) {
         // The MDS logs the result, but it sees only this service's address.
         let from = request.extensions().get::<SocketAddr>().map(tracing::field::display);
         let is_denied = who.as_ref().is_none_or(|who| who.role == Role::Viewer);
@@ -140,8 +155,7 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
             let wanted = "send the header Authorization: Bearer TOKEN, with a known token";
             Err(Problem::new(ProblemKind::Unauthorized, wanted))
         }
-        // Public paths have only GET, so the router refuses other methods there.
-        Some(who) if who.role == Role::Viewer && !reads && !is_public(&request) => {
+        Some(who) if who.role == Role::Viewer && !reads && !is_public => {
             Err(Problem::new(ProblemKind::Forbidden, "a viewer changes nothing"))
         }
         Some(who) if permit.is_none() => {
@@ -151,8 +165,10 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
         }
         Some(who) => {
             request.extensions_mut().insert(who.clone());
+            let is_upload = request.uri().path() == imports::UPLOAD_PATH;
+            let limit = if is_upload { Duration::MAX } else { API_REQUEST_TIMEOUT };
             let handler = ogee_client::on_behalf_of(who, next.run(request));
-            let done = tokio::time::timeout(API_REQUEST_TIMEOUT, handler).await;
+            let done = tokio::time::timeout(limit, handler).await;
             done.map_err(|_| Problem::new(ProblemKind::Timeout, "it may still have succeeded"))
         }
     };
@@ -170,17 +186,16 @@ fn route(request: &Request) -> String {
     format!("{method} {path}")
 }
 
-fn is_public(request: &Request) -> bool {
-    PUBLIC.contains(&request.uri().path())
-}
-
-fn principal_of(api: &Api, request: &Request) -> Option<Principal> {
+async fn principal_of(api: &Api, request: &Parts) -> Option<Principal> {
     let anonymous =
         |role| Some(Principal { role, name: "anonymous".to_owned(), scope: Scope::All });
-    match &api.tokens {
-        None => anonymous(Role::Admin),
-        Some(_) if is_public(request) => anonymous(Role::Viewer),
-        Some(tokens) => tokens.of_request(request.headers()).cloned(),
+    match (&api.tokens, &api.console) {
+        (None, _) => anonymous(Role::Admin),
+        _ if PUBLIC.contains(&request.uri.path()) => anonymous(Role::Viewer),
+        (_, Some(console)) if !request.headers.contains_key(header::AUTHORIZATION) => {
+            users::principal_of(console, &request.headers, &request.extensions).await
+        }
+        (Some(tokens), _) => tokens.of_request(&request.headers).cloned(),
     }
 }
 

@@ -24,7 +24,8 @@ struct Token {
     digest: [u8; 32],
 }
 
-/// The tokens of a file.
+/// The tokens of a file. By default there are none.
+#[derive(Default)]
 pub struct Tokens(Vec<Token>);
 
 impl fmt::Debug for Tokens {
