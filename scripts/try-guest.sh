@@ -61,8 +61,6 @@ if [ ! -e installed ]; then
 	[ -z "$(find /etc/systemd/system -name 'ogee-*')" ] || fail "mere installation enables a unit"
 	follow install.md "One host"
 	type_in "head -c 1M /dev/urandom >image && ogee image import image vm1 --format raw"
-	type_in "echo admin admin $(od -An -N16 -tx8 /dev/urandom | tr -d ' ') >/etc/ogee/tokens"
-	type_in "chgrp ogee-service /etc/ogee/tokens && chmod 640 /etc/ogee/tokens"
 	# Moves to the new disk would take long on an emulated CPU.
 	type_in "ogee cluster rebalance --pause"
 	for heading in "Encrypt a new disk" "Unlock with Tang" "Give the disk to Ogee"; do
@@ -75,7 +73,8 @@ fi
 eventually "ogee status | grep '^degraded  *none'"
 eventually "ogee status | grep '^at rest  *1 of 4 chunkservers and 0 of 1 MDS'"
 type_in "ogee image export vm1 - | cmp - image"
-type_in "systemctl enable --now ogee-host ogee-mds ogee-console"
+type_in "systemctl enable --now ogee-host"
+eventually "ogee access login | grep '^https://'"
 # A unit that crashes again and again never counts as failed.
 sleep 15
 type_in "ogee volume attached | grep vm1.sock || ogee volume attach vm1 --socket /run/ogee/vm1.sock"

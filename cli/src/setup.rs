@@ -126,6 +126,9 @@ pub(crate) struct SetupArgs {
     /// lets either of them continue alone
     #[arg(long, conflicts_with_all = ["disks", "one_host", "zone", "new_mds"])]
     arbiter: bool,
+    /// Run the web console on this host too, or renew its certificate. The first host has one anyway
+    #[arg(long, conflicts_with_all = ["client", "remove_disk", "nvme_gateway", "no_nvme_gateway"])]
+    console: bool,
     /// This host's fault domain, for example its rack; by default the host name
     #[arg(long, value_name = "ZONE", value_parser = crate::names::plain)]
     zone: Option<String>,
@@ -170,6 +173,9 @@ fn text(report: &SetupReport) -> String {
     }
     if !restarts.is_empty() && report.written.iter().any(|path| path.ends_with("/client.conf")) {
         lines.push(RELOAD_CLIENTS.to_owned());
+    }
+    if report.console {
+        lines.push("for a link that signs you in to the web console: ogee access login".to_owned());
     }
     if report.new_mds {
         lines.push(
@@ -232,6 +238,7 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
         insecure: args.insecure,
         one_host: args.one_host,
         arbiter: args.arbiter,
+        console: args.console,
         zone: args.zone,
         pool: args.pool,
         changes_address: args.change_address,

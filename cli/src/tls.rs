@@ -8,11 +8,10 @@ use ogee_cli_support::fail::{OnFile, OrError};
 use ogee_network::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use ogee_proto::access::{Authority, CERTIFICATE_LIFE, Holder, Principal};
 use ogee_proto::mds::CertificateLife;
+use ogee_setup::tls::OUTSIDER_LIFE;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Nothing renews the certificates of HTTPS and NBD.
-const OUTSIDER_LIFE: Duration = Duration::from_hours(730 * 24);
 const LIFE_SECONDS_MAX: u32 = 30 * 365 * 86_400;
 /// File names that other NBD clients (libnbd, QEMU) expect, created as symlinks to ours.
 const NBD_NAMES: [(&str, &str); 3] =

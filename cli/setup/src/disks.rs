@@ -276,6 +276,7 @@ impl<'a> HostDisks<'a> {
         let is_here = |disk: &&Chunkserver| disk.host == host || ip_of(disk) == own_ip;
         let taken_ports = known.iter().filter(is_here).filter_map(port_of).collect();
         let options = HostOptions {
+            console: false,
             address: None,
             changes_address: false,
             host,

@@ -6,6 +6,7 @@
 //! mount point and only this command creates it, so the daemon cannot start without its disk.
 
 mod cluster;
+mod console;
 mod device;
 mod disks;
 mod fstab;
@@ -77,6 +78,9 @@ pub struct HostOptions<'a> {
     pub one_host: bool,
     /// Give the host only an MDS node.
     pub arbiter: bool,
+    /// Run the web console here, as the first host of a cluster does anyway, or renew its
+    /// certificate.
+    pub console: bool,
     /// The host's zone, if it was named.
     pub zone: Option<String>,
     /// The pool of `disks`, if it was named.
@@ -106,6 +110,8 @@ pub struct SetupReport {
     pub failed: Vec<String>,
     /// Whether this host uses TLS.
     pub secure: bool,
+    /// Whether the web console was set up, so that its first user may need a sign-in link.
+    pub console: bool,
     /// After a host's first run: a token with which one more storage host can join.
     pub token: Option<String>,
     /// The units that read their new settings only at a restart.
@@ -206,7 +212,7 @@ async fn set_up_with(
             .await?;
     }
     units::note_outdated(args.root, &plan.restarts)?;
-    let restarts: Vec<String> = plan.restarts.iter().map(|(unit, _)| unit.clone()).collect();
+    let mut restarts: Vec<String> = plan.restarts.iter().map(|(unit, _)| unit.clone()).collect();
     let SetupPlan {
         mut write, folders, mut units, bystanders, new_units, nodes, is_new_host, ..
     } = plan;
@@ -241,6 +247,23 @@ async fn set_up_with(
         // The node would wait for the nodes of the old MDS.
         std::fs::remove_file(&nodes_file).on_file("remove", &nodes_file)?;
     }
+    let had_console = console::is_set_up(args.root);
+    let is_first_host = is_new_host && request.join.is_empty() && !args.arbiter;
+    let moves_console = had_console && args.changes_address;
+    let sets_console_up = args.console || moves_console || is_first_host;
+    let has_console =
+        (had_console || sets_console_up) && !units::is_masked(args.root, console::UNIT);
+    if has_console && sets_console_up {
+        let former = files.mds_config()?.map(|mds| mds.listen).filter(|_| moves_console);
+        written.extend(console::set_up(
+            args.root,
+            &request.address,
+            former.as_ref(),
+            &request.host,
+        )?);
+        restarts.extend(had_console.then(|| console::UNIT.to_owned()));
+        units.push(console::UNIT.to_owned());
+    }
     // The file of the MDS comes last, so that an interrupted first run is repeated as one.
     write.iter().rev().try_for_each(|(name, text)| replace(&config_dir.join(name), text))?;
     written.extend(write.iter().map(|(name, _)| config_dir.join(name).display().to_string()));
@@ -253,7 +276,8 @@ async fn set_up_with(
         written,
         disks: mount_points.clone(),
         units,
-        new_units,
+        new_units: new_units || (has_console && !had_console),
+        console: has_console && sets_console_up,
         new_mds: args.new_mds,
         started: args.start,
         failed,

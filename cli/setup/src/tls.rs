@@ -19,6 +19,9 @@ use std::path::{Path, PathBuf};
 /// A storage host names itself, so its invitation has this in the place of a name.
 const NEW_STORAGE_HOST: &str = "new-storage-host";
 
+/// The usual life of a certificate for HTTPS or NBD.
+pub const OUTSIDER_LIFE: std::time::Duration = std::time::Duration::from_hours(730 * 24);
+
 /// The folder of a role on a host.
 pub fn folder_of(role: Role) -> PathBuf {
     Path::new(TLS_ROOT).join(role.as_str())

@@ -262,8 +262,11 @@ fn setup_can_be_repeated() {
     let first = setup(root.path(), &args);
     assert!(first.status.success(), "{first:?}");
     let units = "systemctl enable --now ogee-mds ogee-chunkserver@disk1 ogee-chunkserver@disk2 \
-     ogee-chunkserver@disk3 ogee-snapclone ogee-renew.timer\n";
-    assert!(String::from_utf8_lossy(&first.stdout).ends_with(units), "{first:?}");
+     ogee-chunkserver@disk3 ogee-snapclone ogee-renew.timer ogee-console\n";
+    let said = String::from_utf8_lossy(&first.stdout);
+    assert!(said.contains(units) && said.ends_with("ogee access login\n"), "{first:?}");
+    let options = fs::read_to_string(root.path().join("etc/ogee/console.conf")).expect("written");
+    assert!(options.contains("--listen 10.0.0.1:7080 --https-dir"), "{options}");
     for disk in ["disk1", "disk2", "disk3"] {
         let data = fs::metadata(root.path().join("var/lib/ogee").join(disk))
             .expect("a folder for the data");
