@@ -16,11 +16,24 @@ export const volumePath = (id) => `volumes/id:${id}`;
 const failure = (message, status) =>
   Object.assign(new Error(message), { status, isOutage: [0, 401, 503, 504].includes(status) });
 
+/** Without a token, the cookie counts. The server accepts that only with our own header. */
+const credentials = () => (sessionStorage.token
+  ? { Authorization: `Bearer ${sessionStorage.token}` } : { "X-Ogee-Console": "1" });
+
+/** Throws the server's refusal of a request for `path`. */
+function refuse(path, status, answer) {
+  if (status !== 401 || path === "session") {
+    const needsConfirmation = answer?.type === "urn:ogee:problem:needs-confirmation";
+    throw Object.assign(failure(answer?.detail ?? `HTTP ${status}`, status), { needsConfirmation });
+  }
+  const detail = sessionStorage.token ? "this token is not known" : "your session has ended";
+  dispatchEvent(new CustomEvent("signout", { detail }));
+  throw failure(detail, status);
+}
+
 /** Returns the answer, or throws an error with the server's own words. */
 export async function request(path, options) {
-  const headers = {
-    Authorization: `Bearer ${sessionStorage.token}`, "Content-Type": "application/json",
-  };
+  const headers = { ...credentials(), "Content-Type": "application/json" };
   let response, answer;
   try {
     response = await fetch(`v1/${path}`, { headers, cache: "no-store", ...options });
@@ -29,15 +42,7 @@ export async function request(path, options) {
     const doubt = options.method ? "; it may have made the change" : "";
     throw failure(`the console does not answer${doubt}`, 0);
   }
-  if (response.ok) return answer;
-  const { status } = response;
-  if (status !== 401) {
-    const needsConfirmation = answer.type === "urn:ogee:problem:needs-confirmation";
-    throw Object.assign(failure(answer.detail ?? `HTTP ${status}`, status), { needsConfirmation });
-  }
-  const detail = "this token is not known";
-  dispatchEvent(new CustomEvent("signout", { detail }));
-  throw failure(detail, status);
+  return response.ok ? answer : refuse(path, response.status, answer);
 }
 
 /** Reads. For a list, returns the items of all its pages. */
@@ -51,7 +56,9 @@ export async function call(path, options = {}) {
   return items ?? page;
 }
 
-export const change = (method, path, body) => request(path, { method, body: JSON.stringify(body) });
+/** A `body` that is a file is sent as it is. */
+export const change = (method, path, body) =>
+  request(path, { method, body: body instanceof File ? body : JSON.stringify(body) });
 
 /** Makes all polls ask again now. */
 export const refresh = () => dispatchEvent(new Event("refresh"));

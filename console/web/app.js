@@ -1,57 +1,61 @@
-// Sign-in, and the frame around the pages. Only the visible page exists, so only that one polls.
-// The token lives in sessionStorage and never stays in the address. The tabs of a browser share
-// it, so that a link opens in a new tab, and they sign out together.
+// The frame around the pages: navigation, health and the user. Only the visible page exists, so
+// only that one polls.
 
-import { Field, Session } from "./action.js";
-import { call } from "./api.js";
+import { Access } from "./access.js";
+import { Session } from "./action.js";
+import { usePoll } from "./api.js";
 import { Backups } from "./backups.js";
 import { ActionDialog } from "./dialog.js";
 import { Events } from "./events.js";
 import { Hosts } from "./hosts.js";
+import { Images } from "./images.js";
 import { Mirrors } from "./mirrors.js";
+import { Notifications } from "./notifications.js";
 import { NVMe } from "./nvme.js";
 import { Overview } from "./overview.js";
 import { Policies } from "./policies.js";
 import { Pools } from "./pools.js";
+import { HealthBadge, Status } from "./problems.js";
 import { route } from "./route.js";
+import { Brand, SignIn, useSignIn } from "./sign-in.js";
 import { Tasks } from "./tasks.js";
 import { Tenants } from "./tenants.js";
 import { Trash } from "./trash.js";
 import { html, Problem, Tag } from "./ui.js";
+import { VMs } from "./vms.js";
 import { Volumes } from "./volumes.js";
 
 const { useEffect, useMemo, useState } = preactHooks;
-const PAGES = {
-  Overview, Volumes, Backups, Policies, Mirrors, NVMe, Trash, Hosts, Pools, Tenants, Tasks, Events,
+const GROUPS = {
+  Overview: { Overview },
+  VMs: { VMs },
+  Storage: { Volumes, Images, NVMe, Trash },
+  Protection: { Backups, Policies, Mirrors },
+  Cluster: { Hosts, Pools, Tenants, Access, Notifications },
+  Activity: { Tasks, Events },
 };
 const NOT_FOR_TENANTS = ["Hosts", "Pools"];
-const tabs = new BroadcastChannel("session");
-const Brand = () => html`<b class="brand"><img src="logo.svg" alt="" />Ogee</b>`;
+const ONLY_FOR_ADMINS = ["Access", "Notifications"];
 
-function SignIn({ error, signIn }) {
-  useEffect(() => document.querySelector("input")?.focus(), []);
-  function submit(event) {
-    event.preventDefault();
-    signIn(event.target.token.value.trim());
-  }
-  return html`
-    <main class="sign-in"><form class="card" onSubmit=${submit}>
-      <h1><${Brand} /></h1>
-      <p class="quiet">Enter your token, or open the address that “ogee daemon console” printed.</p>
-      <${Field} label="Token" name="token" type="password" autocomplete="current-password" />
-      <${Problem} text=${error} />
-      <button class="primary">Sign in</button>
-    </form></main>`;
+/** Pairs of a group's name and the names of those of its pages that the user may see. */
+function groupsFor(me) {
+  const maySee = (page) => !(me.tenant && NOT_FOR_TENANTS.includes(page))
+    && (me.role === "admin" || !ONLY_FOR_ADMINS.includes(page));
+  return Object.entries(GROUPS).map(([group, pages]) => [group, Object.keys(pages).filter(maySee)]);
 }
+
+const pageLink = (page) => `#${page.toLowerCase()}`;
 
 /** `visit` counts the links that were followed. Each starts its page afresh. */
 function Frame({ me, visit, signOut }) {
-  const names = Object.keys(PAGES).filter((name) => !me.tenant || !NOT_FOR_TENANTS.includes(name));
-  const shown = useMemo(route, [visit]);
-  const page = names.find((name) => name.toLowerCase() === shown.page) ?? "Overview";
+  const groups = groupsFor(me), shown = useMemo(route, [visit]);
+  const page = groups.flatMap(([, pages]) => pages)
+    .find((name) => name.toLowerCase() === shown.page) ?? "Overview";
+  const [group, siblings] = groups.find(([, pages]) => pages.includes(page));
   const [action, begin] = useState();
   const [news, tell] = useState({});
   const session = useMemo(() => ({ ...me, begin }), [me]);
+  const status = usePoll("cluster/status");
   useEffect(() => {
     document.title = `${page} · Ogee`;
     tell({});
@@ -64,63 +68,33 @@ function Frame({ me, visit, signOut }) {
   return html`
     <header class="top">
       <${Brand} />
-      <nav>${names.map((name) => html`
-        <a href="#${name.toLowerCase()}" aria-current=${name === page && "page"}>
-          ${name}</a>`)}</nav>
+      <nav aria-label="Sections">${groups.map(([name, pages]) => html`
+        <a href=${pageLink(pages[0])} aria-current=${name === group && "true"}>${name}</a>`)}</nav>
       <div class="buttons end">
-        ${me.name}<${Tag}>${me.role}${me.tenant && ` of ${me.tenant}`}<//>
+        <${HealthBadge} status=${status} />
+        <span class="user">${me.name} <${Tag}>${me.role}${me.tenant && ` of ${me.tenant}`}<//></span>
         <button onClick=${signOut}>Sign out</button>
       </div>
+      ${siblings.length > 1 && html`
+        <nav class="pages" aria-label=${group}>${siblings.map((name) => html`
+          <a href=${pageLink(name)} aria-current=${name === page && "page"}>${name}</a>`)}</nav>`}
     </header>
     <main class="stack" aria-label=${page}>
+      <h1 class="unseen">${page}</h1>
       <${Problem} text=${news.error} />
-      <${Session.Provider} value=${session}><${PAGES[page]} key=${visit} id=${shown.id} /><//>
+      <${Session.Provider} value=${session}><${Status.Provider} value=${status}>
+        <${GROUPS[group][page]} key=${visit} id=${shown.id} />
+      <//><//>
     </main>
-    ${action && html`<${ActionDialog} action=${action} tell=${tell} onClose=${() => begin()} />`}
+    ${action && html`
+      <${ActionDialog} key=${action.title} action=${action} tell=${tell} onClose=${() => begin()} />`}
     <div role="status">${news.done && html`<p class="toast">${news.done}</p>`}</div>`;
 }
 
 function App() {
-  const [{ me, error, starting }, setUser] = useState({ starting: true });
-  const [visit, setVisit] = useState(0);
-  function signIn(token) {
-    sessionStorage.token = token;
-    call("me").then((me) => setUser({ me }), ({ message }) => setUser({ error: message }));
-  }
-  function signOut(error) {
-    delete sessionStorage.token;
-    setUser({ error });
-  }
-  /** Shows the page that the address names. Returns whether the address held a token. */
-  function follow() {
-    setVisit((n) => n + 1);
-    // A plus in a token is no space.
-    const token = new URLSearchParams(location.hash.slice(1).replaceAll("+", "%2B")).get("token");
-    if (!token) return false;
-    history.replaceState(null, "", location.pathname);
-    signIn(token);
-    return true;
-  }
-  useEffect(() => {
-    addEventListener("hashchange", follow);
-    addEventListener("signout", (event) => signOut(event.detail));
-    tabs.onmessage = ({ data }) => {
-      const { token } = sessionStorage;
-      if (data.asks && token) tabs.postMessage({ token });
-      if (data.token && !token) signIn(data.token);
-      if (data.leaves) signOut();
-    };
-    if (follow()) return;
-    if (sessionStorage.token) return signIn(sessionStorage.token);
-    signOut();
-    tabs.postMessage({ asks: true });
-  }, []);
-  function leave() {
-    tabs.postMessage({ leaves: true });
-    signOut();
-  }
-  if (me) return html`<${Frame} me=${me} visit=${visit} signOut=${leave} />`;
-  return !starting && html`<${SignIn} error=${error} signIn=${signIn} />`;
+  const { me, starting, visit, signOut, ...form } = useSignIn();
+  if (me) return html`<${Frame} me=${me} visit=${visit} signOut=${signOut} />`;
+  return !starting && html`<${SignIn} ...${form} />`;
 }
 
 preact.render(html`<${App} />`, document.body);

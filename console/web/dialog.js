@@ -66,7 +66,7 @@ function Many({ jobs, name, danger, busy }) {
 export function ActionDialog({ action, onClose, tell }) {
   const { label, title, danger, send, then, children, each = [undefined] } = action;
   const dialog = useRef(), [jobs] = useState(() => each.map((item) => ({ item })));
-  const [{ busy, error, asks }, setState] = useState({});
+  const [{ busy, error, asks, result }, setState] = useState({});
   const isOpen = () => dialog.current?.open;
   useLayoutEffect(() => {
     tell({});
@@ -93,12 +93,20 @@ export function ActionDialog({ action, onClose, tell }) {
       const asks = jobs.length === 1 && jobs[0].needsConfirmation;
       return isOpen() ? setState({ error, asks }) : tell({ error: `${title}: ${error}` });
     }
+    if (action.show) return setState({ result: action.show(jobs[0].answer, fields) });
     const warning = jobs.map((job) => trouble(job.answer)).findLast(Boolean);
     tell(warning ? { error: `${title}: ${warning}` }
       : { done: `${title}: ${action.goesOn ? "started" : "done"}` });
     if (!isOpen()) return;
     dialog.current.close();
     then?.(jobs[0].answer);
+  }
+  if (result) {
+    return html`
+      <dialog ref=${dialog} onClose=${onClose} aria-label=${title}><div class="stack">
+        <h2>${title}</h2>${result}
+        <button class="end" onClick=${() => dialog.current.close()}>Close</button>
+      </div></dialog>`;
   }
   // "Close" comes first: without fields it has the focus, so a stray Enter changes nothing.
   return html`

@@ -3,7 +3,9 @@
 
 import { Action, Check, Field } from "./action.js";
 import { RARELY, usePoll } from "./api.js";
-import { searchLink } from "./route.js";
+import { History } from "./charts.js";
+import { Status } from "./problems.js";
+import { route, searchLink } from "./route.js";
 import { actions, figure, Table } from "./table.js";
 import {
   bytes, Card, counted, diskName, duration, html, Live, outlook, parseBytes, Tag, Usage,
@@ -110,7 +112,7 @@ function hostState(h) {
 const HOST_COLUMNS = [
   {
     name: "Host", by: (h) => h.name, cell: (h) => html`
-      <a href=${searchLink("hosts", "host", h.name)}><b>${h.name}</b></a>
+      <a href="#hosts/history?host=${encodeURIComponent(h.name)}"><b>${h.name}</b></a>
       <small>${h.ips.join(", ")}</small>`,
   },
   { name: "State", by: (h) => -disksDown(h), cell: hostState },
@@ -152,7 +154,8 @@ const used = (d) => (d.free_bytes == null ? null : d.capacity_bytes - d.free_byt
 const DISK_COLUMNS = [
   {
     name: "Disk", by: diskName, cell: (d) => html`
-      <b>${diskName(d)}</b><small>chunkserver ${d.id} · ${d.addr} · pool ${d.pool}</small>`,
+      <a href="#hosts/history?disk=${d.id}"><b>${diskName(d)}</b></a>
+      <small>chunkserver ${d.id} · ${d.addr} · pool ${d.pool}</small>`,
   },
   {
     name: "State",
@@ -194,9 +197,26 @@ const CLIENT_COLUMNS = [
   figure("Volumes", ([, clients]) => clients.reduce((n, c) => n + c.volumes, 0)),
 ];
 
-export function Hosts() {
+/** The page of the host or the disk that the address names. */
+function HostHistory() {
+  const { query } = route(), disks = usePoll("cluster/chunkservers");
+  const host = query.get("host"), disk = +query.get("disk");
+  const own = disks.data?.filter((d) => (host ? d.host === host : d.id === disk));
+  const name = host ?? (own?.[0] ? diskName(own[0]) : `chunkserver ${disk}`);
+  return html`
+    <${History} title="History of ${name}"
+      of=${[host ? `host=${encodeURIComponent(host)}` : `disk=${disk}`]} />
+    <${Live} polls=${[disks]}><${Card} title="Disks">
+      <${Table} items=${own} columns=${DISK_COLUMNS.filter(({ name }) => name !== "Version")}
+        none="It has no disk." />
+    <//><//>`;
+}
+
+export const Hosts = ({ id }) => html`<${id === "history" ? HostHistory : AllHosts} />`;
+
+function AllHosts() {
   const hosts = usePoll("cluster/hosts"), disks = usePoll("cluster/chunkservers");
-  const balance = usePoll("cluster/rebalance"), status = usePoll("cluster/status");
+  const balance = usePoll("cluster/rebalance"), status = preactHooks.useContext(Status);
   const versions = usePoll("cluster/versions", RARELY);
   const { daemons = [], clients = [], finalised = true } = versions.data ?? {};
   const version = (kind, id) => daemons.find((d) => d.kind === kind && d.id === id)?.version;

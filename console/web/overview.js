@@ -1,41 +1,27 @@
-// The first page: health, capacity, IO and moves. A stale status never shows as healthy.
+// The first page: health, the next step of a new cluster, history, capacity and moves.
 
+import { Session, useMay } from "./action.js";
 import { RARELY, usePoll } from "./api.js";
+import { AddRepository } from "./backups.js";
+import { History } from "./charts.js";
+import { ImportActions } from "./images.js";
 import { lagLinks } from "./mirrors.js";
+import { AddTarget } from "./notifications.js";
 import { protectionLinks } from "./policies.js";
-import { volumeLink } from "./route.js";
-import { figure, Table } from "./table.js";
+import { NewPool } from "./pools.js";
+import { AffectedVolumes, healthOf, Problems, Status } from "./problems.js";
 import {
-  Bar, bytes, Card, counted, diskName, Facts, GuideLink, html, Live, number, outageTone, outlook,
-  rate, SEVERITY_TONES, Tag, time,
+  Bar, bytes, Card, Copyable, counted, diskName, Facts, GuideLink, html, Live, number, outlook,
 } from "./ui.js";
 
-const HEADLINES = {
-  served: ["good", "OK: all guests are served"],
-  "at-risk": ["warn", "At risk"],
-  "stalled": ["bad", "Stalled: some guests wait"],
-};
-/** The time without a sample that breaks a line, in ms. */
-const GAP = 10000;
+const { useContext } = preactHooks;
 
-/** Text in which backticks surround commands. */
-const withCode = (text) =>
-  text.split("`").map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
-
-/** Problems of one kind share their remedy. */
-const Problems = ({ problems }) => html`
-  <ul class="problems">${[...Map.groupBy(problems, (p) => p.kind)].map(([kind, all]) => html`
-    <li class="note ${SEVERITY_TONES[all[0].severity] ?? "busy"}">
-      ${all.map((p) => html`<b>${p.text}</b>`)}
-      <p>${withCode(all[0].remedy)} <${GuideLink} to=${all[0].guide}>More on ${kind}<//></p>
-    </li>`)}</ul>`;
-
-function Health({ data: s, stale }) {
-  const [tone, headline] = stale ? ["", "Health unknown"] : HEADLINES[s.health];
+function Health({ status }) {
+  const { tone, headline } = healthOf(status), s = status.data;
   const mds = s.mds.filter((node) => node.role !== "removed");
   return html`
     <section class="card health ${tone}">
-      <h1 aria-live="polite">${headline}</h1>
+      <h2 aria-live="polite">${headline}</h2>
       ${s.problems.length > 0 && html`<${Problems} problems=${s.problems} />`}
       <${Facts} of=${{
         Volumes: number(s.volumes),
@@ -48,26 +34,26 @@ function Health({ data: s, stale }) {
     </section>`;
 }
 
-const OUTAGE_COLUMNS = [
-  {
-    name: "Volume", by: (v) => v.volume,
-    cell: (v) => html`<a href=${volumeLink(v.volume_id)}>${v.volume}</a>`,
-  },
-  {
-    name: "Effect", by: (v) => v.effect,
-    cell: (v) => html`<${Tag} tone=${outageTone(v)}>${v.effect}<//>`,
-  },
-  { name: "Attached by", by: (v) => (v.client_gone ? `${v.attached_by} (gone)` : v.attached_by) },
-  figure("Part", (v) => v.percent, (percent) => `${percent} %`),
-];
-
-function Outage() {
-  const outage = usePoll("cluster/outage", RARELY);
-  return html`
-    <${Card} title="Affected volumes"><${Live} polls=${[outage]}>
-      <${Table} items=${outage.data} id=${(v) => v.volume_id} columns=${OUTAGE_COLUMNS}
-        none="No volume is affected." />
-    <//><//>`;
+/** The first thing that a new cluster still lacks, if anything. */
+function NextStep({ status }) {
+  const [pools, repositories, policies, targets] =
+    ["pools", "repositories", "policies", "notifications"].map((path) => usePoll(path, RARELY).data);
+  const lacks = (list) => list?.length === 0;
+  const step = [
+    [status.chunkservers === 0, "Add a disk. On each storage host, run this for an empty drive:",
+      html`<${Copyable} text="ogee disk add DEVICE" />`],
+    [lacks(pools), "Create a pool, which spreads volumes over the disks.",
+      html`<${NewPool} name="default" />`],
+    [status.volumes === 0, "Import a cloud image, from which you can clone the disks of VMs.",
+      html`<${ImportActions} />`],
+    [lacks(repositories), "Add a repository for backups.", html`<${AddRepository} />`],
+    [lacks(policies), "Create a policy that backs your volumes up every night.",
+      html`<a href="#policies">Go to the policies</a>`],
+    [lacks(targets), "Have the cluster tell you about problems, by mail or webhook.",
+      html`<${AddTarget} />`],
+  ].find(([isNext]) => isNext);
+  return step && html`
+    <${Card} title="Next step"><div class="buttons"><p>${step[1]}</p>${step[2]}</div><//>`;
 }
 
 function Capacity(status) {
@@ -80,32 +66,6 @@ function Capacity(status) {
       <${Facts} big of=${{ Free: bytes(free), Used: bytes(usable - free), Usable: bytes(usable) }} />
       <${Bar} value=${usable - free} max=${usable} label=${label} />
     <//>`;
-}
-
-/** Draws `read_<field>` and `write_<field>` of the load that the server has recorded. */
-function Chart({ title, load, field, format, base }) {
-  const samples = load.map((s) => ({
-    at: s.unix_ms, read: s[`read_${field}`], write: s[`write_${field}`],
-  }));
-  const now = samples.at(-1), { at } = now;
-  const peak = 1.1 * Math.max(9, ...samples.flatMap((s) => [s.read, s.write]));
-  const step = base ** Math.floor(Math.log(peak) / Math.log(base));
-  const top = Math.ceil(peak / step) * step, span = Math.max(GAP, at - (samples[0]?.at ?? at));
-  const line = (kind) => samples.map((s, i) => {
-    const pen = i > 0 && s.at - samples[i - 1].at < GAP ? "L" : "M";
-    return `${pen}${100 - (100 * (at - s.at)) / span} ${100 - (100 * s[kind]) / top}h0`;
-  }).join("");
-  const legend = html`<div class="buttons">${["read", "write"].map((kind) => html`
-    <span class="legend ${kind}">${kind} <b>${format(now[kind])}</b></span>`)}</div>`;
-  return html`
-    <${Card} title=${title} aside=${legend}><div class="chart">
-      ${format(top)}
-      <svg viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true">
-        <path d="M0 0h100M0 50h100M0 100h100" />
-        <path class="read" d=${line("read")} /><path class="write" d=${line("write")} />
-      </svg>
-      <footer><span>−${Math.round(span / 1000)} s</span>${time(at)}</footer>
-    </div><//>`;
 }
 
 function Moves({ data }) {
@@ -126,23 +86,20 @@ function Moves({ data }) {
 }
 
 export function Overview() {
-  const status = usePoll("cluster/status"), load = usePoll("cluster/load");
-  const moves = usePoll("cluster/moves");
-  const polls = [status, load, moves], health = status.data?.health;
+  const status = useContext(Status), moves = usePoll("cluster/moves");
+  const { tenant } = useContext(Session), isAdmin = useMay("admin"), health = status.data?.health;
   return html`
     ${status.status === 503 && html`<p class="note bad">
       <b>The MDS does not answer.</b> More than half of its nodes must run and reach each other.
       ${" "}Start those that are down. <${GuideLink} to="mds-nodes.md">More on MDS nodes<//></p>`}
-    <${Live} polls=${polls}>
-      <${Health} data=${status.data} stale=${status.stale} />
+    <${Live} polls=${[status, moves]}>
+      <${Health} status=${status} />
+      ${health !== "served" && html`<${AffectedVolumes} key=${health} />`}
+      ${isAdmin && html`<${NextStep} status=${status.data} />`}
       <div class="columns">
-        ${load.data?.length > 0 && html`
-          <${Chart} title="IOPS" load=${load.data} field="iops" base=${10} format=${number} />
-          <${Chart} title="Throughput" load=${load.data} field="bytes_per_second" base=${2}
-            format=${rate} />`}
         <${Capacity} ...${status.data} />
         ${moves.data && html`<${Moves} data=${moves.data} />`}
       </div>
-      ${health !== "served" && html`<${Outage} key=${health} />`}
-    <//>`;
+    <//>
+    ${!tenant && html`<${History} />`}`;
 }

@@ -19,7 +19,7 @@ const NEW = {
   zone: Intl.DateTimeFormat().resolvedOptions().timeZone, parallel: 4, bandwidth: 0,
 };
 
-const State = ({ state }) => html`<${Tag} tone=${TONES[state]}>${state}<//>`;
+export const ProtectionState = ({ state }) => html`<${Tag} tone=${TONES[state]}>${state}<//>`;
 export const pairs = (object) => Object.entries(object ?? {})
   .filter(([, value]) => value !== 0).map((pair) => pair.join("=")).join(", ");
 
@@ -113,7 +113,7 @@ function PolicyActions({ policy: { id, revision, spec } }) {
 function progress({ state, open_runs: runs, waits_for: waits, failure }) {
   const run = runs.at(-1);
   return html`
-    <${State} state=${state} />
+    <${ProtectionState} state=${state} />
     ${run && html`<${Bar} value=${run.done + run.failed} max=${run.total}
       label="${number(run.done)} of ${number(run.total)}" />`}
     <small>${run && waits ? `waits for ${waits}` : failure}</small>`;
@@ -153,6 +153,10 @@ export const protectionLinks = (counts) =>
 const lastBackup = ({ last_backup: last }) =>
   (last ? html`${date(last.snapshot_unix_ms)} <small>in ${last.repository}</small>` : "none");
 
+/** The worst protected volume has the lowest rank. */
+export const protectionRank = (v) =>
+  ["bad", "warn", "busy", undefined, "good"].indexOf(TONES[v.state]);
+
 const VOLUME_FIELDS = { name: (v) => v.volume, state: (v) => v.state, policy: (v) => v.policies };
 const VOLUME_COLUMNS = [
   {
@@ -160,8 +164,8 @@ const VOLUME_COLUMNS = [
     cell: (v) => html`<a href=${volumeLink(v.volume_id)}>${v.volume}</a>`,
   },
   {
-    name: "State", by: (v) => ["bad", "warn", "busy", undefined, "good"].indexOf(TONES[v.state]),
-    cell: (v) => html`<${State} state=${v.state} /><small>${v.failure}</small>`,
+    name: "State", by: protectionRank,
+    cell: (v) => html`<${ProtectionState} state=${v.state} /><small>${v.failure}</small>`,
   },
   { name: "Policies", by: (v) => v.policies.join(", ") },
   { name: "Last good backup", by: (v) => v.last_backup?.snapshot_unix_ms ?? 0, cell: lastBackup },
@@ -199,6 +203,6 @@ export function Policies() {
 
 /** The facts for a volume's card. */
 export const protectionFacts = (v) => ({
-  Policies: html`<${State} state=${v.state} /> ${v.policies.map(policyLink)} ${v.failure}`,
+  Policies: html`<${ProtectionState} state=${v.state} /> ${v.policies.map(policyLink)} ${v.failure}`,
   "Last good backup": lastBackup(v),
 });

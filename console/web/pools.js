@@ -1,7 +1,8 @@
 // The pools: how full they are, and how many failures they survive.
 
 import { Action, Check, Field, Optional } from "./action.js";
-import { usePoll } from "./api.js";
+import { RARELY, usePoll } from "./api.js";
+import { forecast, History } from "./charts.js";
 import { searchLink } from "./route.js";
 import { actions, figure, Table } from "./table.js";
 import { bytes, Card, counted, GuideLink, html, Live, Tag, Usage } from "./ui.js";
@@ -43,15 +44,21 @@ function compression(p) {
     <small>${bytes(p.logical_bytes)} in ${bytes(p.stored_bytes)}</small>`;
 }
 
+function Forecast({ pool }) {
+  const history = usePoll(`history?range=hour&pool=${pool}`, 4 * RARELY).data;
+  return history && html`<small>${forecast(history)}</small>`;
+}
+
 const used = (p) => p.raw_capacity_bytes - p.raw_free_bytes;
 const COLUMNS = [
   {
     name: "Pool", by: (p) => p.name, cell: (p) => html`
-      <b>${p.name}</b>
+      <a href="#pools/${p.name}"><b>${p.name}</b></a>
       <small><a href=${searchLink("volumes", "pool", p.name)}>its volumes</a></small>`,
   },
   { name: "Survives", by: (p) => p.failures_survived, cell: state },
-  figure("Left for volumes", (p) => p.available_bytes, bytes),
+  figure("Left for volumes", (p) => p.available_bytes, (left, p) =>
+    html`${bytes(left)}<${Forecast} pool=${p.name} />`),
   {
     name: "Raw space used", by: (p) => used(p) / (p.raw_capacity_bytes || 1),
     cell: (p) => html`<${Usage} used=${used(p)} max=${p.raw_capacity_bytes} />`,
@@ -73,17 +80,20 @@ const COLUMNS = [
     <//>`),
 ];
 
-export function Pools() {
-  const pools = usePoll("pools");
-  const create = html`
-    <${Action} needs="admin" label="New pool" title="New pool" primary
-      send=${(fields) => ["POST", "pools", settings(fields)]}>
-      <p>It takes the disks that were <${GuideLink} to="pools.md">set up for its name<//>.</p>
-      <${Field} label="Name" name="name" /><${PoolFields} />
-    <//>`;
+export const NewPool = ({ name }) => html`
+  <${Action} needs="admin" label="New pool" title="New pool" primary
+    send=${(fields) => ["POST", "pools", settings(fields)]}>
+    <p>It takes the disks that were <${GuideLink} to="pools.md">set up for its name<//>.</p>
+    <${Field} label="Name" name="name" defaultValue=${name} /><${PoolFields} />
+  <//>`;
+
+/** `id` names the pool whose history is shown. By default that is the first one. */
+export function Pools({ id }) {
+  const pools = usePoll("pools"), chosen = id ?? pools.data?.[0]?.name;
   return html`
-    <${Live} polls=${[pools]}><${Card} title="Pools" aside=${create}>
+    <${Live} polls=${[pools]}><${Card} title="Pools" aside=${html`<${NewPool} />`}>
       <${Table} items=${pools.data} columns=${COLUMNS} order="Pool"
         none="There is no pool, so no volume can be created." />
-    <//><//>`;
+    <//><//>
+    ${chosen && html`<${History} title="History of pool ${chosen}" of=${[`pool=${chosen}`]} />`}`;
 }

@@ -17,6 +17,8 @@ export const remember = (query) => history.replaceState(null, "", address(route(
 /** By id, so that the link survives a rename. */
 export const volumeLink = (id) => `#volumes/${id}`;
 
+export const vmLink = (uuid) => `#vms/${encodeURIComponent(uuid)}`;
+
 /** The rows of a page whose `field` has this value. */
 export const searchLink = (page, field, value) =>
   address(page, { q: `${field}:${/\s/.test(value) ? `"${value}"` : value}` });

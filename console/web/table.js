@@ -32,7 +32,7 @@ function Heading({ column: { name, by, isFigure }, sort, setSort }) {
   const order = by && { [name]: "ascending", [`-${name}`]: "descending" }[sort];
   const descends = order ? order === "ascending" : isFigure;
   return html`
-    <th class=${isFigure && "figure"} aria-sort=${order}>${!by ? name : html`
+    <th class=${isFigure && "figure"} aria-sort=${order}>${!by ? name || html`<span class="unseen">Actions</span>` : html`
       <button onClick=${() => setSort(descends ? `-${name}` : name)}>${name}</button>`}</th>`;
 }
 

@@ -1,12 +1,10 @@
-// Tenants with their quotas and what they use, and the invitations that are still open.
+// Tenants with their quotas and what they use.
 
-import { Action, Field, Optional, subject, useMay } from "./action.js";
+import { Action, Field, Optional } from "./action.js";
 import { RARELY, usePoll } from "./api.js";
 import { searchLink } from "./route.js";
 import { actions, figure, Table } from "./table.js";
-import {
-  bytes, Card, date, exactBytes, GuideLink, html, limitsText, Live, number, parseBytes, Usage,
-} from "./ui.js";
+import { bytes, Card, exactBytes, html, limitsText, Live, number, parseBytes, Usage } from "./ui.js";
 
 const SIZE = { show: exactBytes, parse: parseBytes };
 const COUNT = { show: String, parse: Number, type: "number", min: 0 };
@@ -71,33 +69,8 @@ const COLUMNS = [
     <//>`),
 ];
 
-const invited = (invitation) => invitation.principal;
-const cancel = (invitations) => html`
-  <${Action} needs="admin" label="Cancel invitation${invitations.length > 1 ? "s" : ""}" danger
-    title="Do not let ${subject(invitations, invited, "invitee")} join" each=${invitations}
-    name=${invited} send=${(_, { id }) => ["DELETE", `invitations/${id}`]} />`;
-
-const INVITATION_COLUMNS = [
-  { name: "Joins as", by: invited },
-  { name: "Invited by", by: (invitation) => invitation.invited_by },
-  figure("Expires", (invitation) => invitation.expires_unix_ms, date),
-  actions((invitation) => cancel([invitation])),
-];
-
-function Invitations() {
-  const invitations = usePoll("invitations", RARELY);
-  return html`
-    <${Card} title="Open invitations"
-      aside=${html`<${GuideLink} to="security.md">How to invite<//>`}>
-      <${Live} polls=${[invitations]}>
-        <${Table} items=${invitations.data} columns=${INVITATION_COLUMNS} bulk=${cancel}
-          none="No invitation is open." />
-      <//>
-    <//>`;
-}
-
 export function Tenants() {
-  const tenants = usePoll("tenants", RARELY), isAdmin = useMay("admin");
+  const tenants = usePoll("tenants", RARELY);
   function send(fields) {
     // The same request would replace its quota.
     if (tenants.data.some((t) => t.name === fields.name)) {
@@ -117,6 +90,5 @@ export function Tenants() {
           fields=${{ name: (t) => t.name }}
           none="No tenants. A tenant is a top folder with a quota." />
       <//>
-      ${isAdmin && html`<${Invitations} />`}
     <//>`;
 }

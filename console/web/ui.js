@@ -4,7 +4,8 @@ export const html = htm.bind(preact.h);
 
 export const number = (n) => n.toLocaleString("en");
 export const counted = (n, noun) => `${number(n)} ${noun}${n === 1 ? "" : "s"}`;
-export const micros = (n) => (n < 1000 ? `${n} µs` : `${(n / 1000).toFixed(1)} ms`);
+export const micros = (n) => (n < 1000 ? `${Math.round(n)} µs`
+  : n < 1e6 ? `${+(n / 1000).toFixed(1)} ms` : `${+(n / 1e6).toFixed(1)} s`);
 export const time = (ms) => new Date(ms).toLocaleTimeString();
 export const date = (ms) =>
   new Date(ms).toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
@@ -85,6 +86,17 @@ export function Usage({ used, max, format = bytes, isFull = used >= max }) {
   const tone = isFull ? "bad" : used > 0.85 * max ? "warn" : "busy";
   return html`<${Bar} value=${used} max=${max} tone=${tone}
     label="${format(used)} of ${format(max)}" />`;
+}
+
+/** Text for the clipboard, such as a command. It can also be selected with one click. */
+export function Copyable({ text, isComplete = true }) {
+  const [copied, setCopied] = preactHooks.useState();
+  const copy = () => navigator.clipboard.writeText(text).then(() => setCopied(text));
+  // Browsers offer the clipboard only over HTTPS and on loopback.
+  return html`
+    <span class="copyable"><code class="whole">${text}</code>${navigator.clipboard && html`
+      <button type="button" disabled=${!isComplete} onClick=${copy}>
+        ${copied === text ? "Copied" : "Copy"}</button>`}</span>`;
 }
 
 /** `to` is `page.md#heading`. The console serves the guide itself. */

@@ -1,7 +1,9 @@
 // The buttons that change volumes and snapshots. All requests name their target by id.
 // `reveal(volume, source)` shows a volume that an action has made or changed.
 
-import { Action, Check, Field, Optional, PoolChoice, RepositoryChoice, subject } from "./action.js";
+import {
+  Action, Check, Field, Menu, Optional, PoolChoice, RepositoryChoice, subject,
+} from "./action.js";
 import { volumePath } from "./api.js";
 import { MoveAction } from "./move.js";
 import { ExportAction } from "./nvme.js";
@@ -34,7 +36,7 @@ export const Clone = ({ name, volume, snapshot, reveal = openPage }) => html`
       pool: fields.pool,
     }]}>
     <${Field} label="Name of the clone" name="volume" />
-    <${Optional} label="Another pool, for a full copy" name="pool" />
+    <${Optional} label="Another pool (optional)" name="pool" />
   <//>`;
 
 export const DeleteSnapshots = ({ snapshots }) => html`
@@ -45,16 +47,19 @@ export const DeleteSnapshots = ({ snapshots }) => html`
 
 export const SnapshotActions = ({ snapshot: s, reveal }) => html`
   <${Clone} name=${snapshotName(s)} volume=${s.volume_id} snapshot=${s.id} reveal=${reveal} />
-  <${Action} label="Roll back" title="Roll ${s.volume} back to ${s.name}" danger send=${({ all }) =>
-    ["POST", `${volumePath(s.volume_id)}/rollback`,
-      { snapshot: `id:${s.id}`, whole_group: !!all }]}>
-    <p><b>${s.volume} loses all that was written after ${date(s.created_unix_ms)}.</b></p>
-    <p>Its size will be ${bytes(s.size_bytes)}. Stop its VM first.</p>
-    ${s.group && html`<${Check} name="all" label="Roll back all ${s.group_size} of its group" />`}
-  <//>
-  ${!s.nvme_export && html`
-    <${ExportAction} name=${snapshotName(s)} volume=${s.volume_id} snapshot=${s.id} />`}
-  <${DeleteSnapshots} snapshots=${[s]} />`;
+  <${Menu}>
+    ${!s.nvme_export && html`
+      <${ExportAction} name=${snapshotName(s)} volume=${s.volume_id} snapshot=${s.id} />`}
+    <hr />
+    <${Action} label="Roll back" title="Roll ${s.volume} back to ${s.name}" danger send=${({ all }) =>
+      ["POST", `${volumePath(s.volume_id)}/rollback`,
+        { snapshot: `id:${s.id}`, whole_group: !!all }]}>
+      <p><b>${s.volume} loses all that was written after ${date(s.created_unix_ms)}.</b></p>
+      <p>Its size will be ${bytes(s.size_bytes)}. Stop its VM first.</p>
+      ${s.group && html`<${Check} name="all" label="Roll back all ${s.group_size} of its group" />`}
+    <//>
+    <${DeleteSnapshots} snapshots=${[s]} />
+  <//>`;
 
 const OnEach = ({ volumes, verb, ...action }) => html`
   <${Action} each=${volumes} name=${pathOf} ...${action}
@@ -102,28 +107,36 @@ function Delete({ volumes }) {
     <//>`;
 }
 
-/** What can be done to any number of volumes. The children are further buttons. */
-export const BulkActions = ({ volumes, reveal, children }) => html`
-  <${OnEach} volumes=${volumes} label="Snapshot" then=${() => reveal?.(volumes[0])}
+const Snapshot = ({ volumes, reveal, primary }) => html`
+  <${OnEach} volumes=${volumes} label="Snapshot" primary=${primary}
+    then=${() => reveal?.(volumes[0])}
     send=${(fields, v) => ["POST", `${volumePath(v.id)}/snapshots`, fields]}>
     ${volumes.length > 1 && html`<p>They are taken one after another, not at one instant.</p>`}
     <${Field} label="Name of the snapshot" name="name" />
-  <//>
+  <//>`;
+
+const BackUp = ({ volumes }) => html`
   <${OnEach} volumes=${volumes} label="Back up" goesOn send=${({ repository }, v) =>
     ["POST", `repositories/${repository}/backups`, { volume: `id:${v.id}` }]}>
     <${RepositoryChoice} />
-  <//>
-  ${children}
+  <//>`;
+
+const Label = ({ volumes }) => html`
   <${OnEach} volumes=${volumes} label="Label" send=${({ set, unset }, v) =>
     ["PATCH", `${volumePath(v.id)}/labels`, { set: parsePairs(set), remove: split(unset) }]}>
     <p>Labels may decide which policies cover a volume.</p>
     <${Optional} label="Labels to set" name="set" placeholder="e.g. tier=gold, team=web" />
     <${Optional} label="Keys to remove" name="unset" />
-  <//>
-  <${SetLimits} volumes=${volumes} /><${Delete} volumes=${volumes} />`;
+  <//>`;
+
+/** What can be done to any number of volumes. */
+export const BulkActions = ({ volumes }) => [Snapshot, BackUp, Label, SetLimits, Delete]
+  .map((Button) => html`<${Button} volumes=${volumes} />`);
 
 export const VolumeActions = ({ volume: v, reveal }) => html`
-  <${BulkActions} volumes=${[v]} reveal=${reveal}>
+  <${Snapshot} volumes=${[v]} reveal=${reveal} primary />
+  <${Menu}>
+    <${BackUp} volumes=${[v]} />
     <${Clone} name=${v.path} volume=${v.id} reveal=${reveal} />
     <${Action} label="Resize" title="Resize ${v.path}"
       send=${({ size }) =>
@@ -142,4 +155,6 @@ export const VolumeActions = ({ volume: v, reveal }) => html`
         send=${() => ["POST", `${volumePath(v.id)}/flatten`]}>
         <p>It copies what it shares with ${v.parent}. Its guest keeps running.</p>
       <//>`}
+    <${Label} volumes=${[v]} /><${SetLimits} volumes=${[v]} />
+    <hr /><${Delete} volumes=${[v]} />
   <//>`;

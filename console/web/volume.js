@@ -1,12 +1,15 @@
-// The page of one volume: what it is, where the time of its IO goes, its snapshots and its backups.
+// The page of one volume: what it is, where the time of its IO goes, its history, its snapshots
+// and its backups.
 
 import { OFTEN, RARELY, usePoll, volumePath } from "./api.js";
 import { Repositories } from "./backups.js";
+import { History } from "./charts.js";
+import { Family } from "./family.js";
 import { MirrorFact } from "./mirrors.js";
 import { MoveFact } from "./move.js";
 import { exportLink } from "./nvme.js";
 import { protectionFacts } from "./policies.js";
-import { searchLink, volumeLink } from "./route.js";
+import { searchLink, vmLink, volumeLink } from "./route.js";
 import { actions, figure, Table } from "./table.js";
 import {
   Bar, bytes, Card, date, Facts, html, keyName, limitsText, Live, micros, number, outageTone,
@@ -82,7 +85,8 @@ const facts = (v, space) => ({
     && labelsOf(v).map((label, i) => [i > 0 && ", ", alike("label", label)]),
   Limits: limitsText(v.limits), "Its tenant's ceiling": limitsText(v.ceiling),
   Created: date(v.created_unix_ms), "Attached by": alike("host", hostOf(v), v.attached_by),
-  Owner: v.owner && alike("owner", v.owner.id, `${ownerName(v.owner)} (${v.owner.id})`),
+  Owner: v.owner?.kind === "vm" ? html`<a href=${vmLink(v.owner.id)}>${ownerName(v.owner)}</a>`
+    : v.owner && alike("owner", v.owner.id, `${ownerName(v.owner)} (${v.owner.id})`),
   "Migrating to": v.migration?.to, "Assigned to": v.hosts.join(", "), "Disk id": v.disk_id,
   "Restored from": v.origin?.backup
     && html`<a href="#backups?q=${v.origin.disk_id}">backup ${v.origin.backup}</a>`,
@@ -92,13 +96,13 @@ const facts = (v, space) => ({
 export function VolumeDetail({ volume: v, protection, reveal, children }) {
   const { data: space } = usePoll(`${volumePath(v.id)}/space`, RARELY);
   return html`
-    <${Card} title=${v.path} aside=${html`<${Health} ...${v.health} />`}>
+    <${Card} title=${v.path} aside=${html`<div class="buttons">
+      <${Health} ...${v.health} /><${VolumeActions} volume=${v} reveal=${reveal} /></div>`}>
       <${Facts} of=${{ ...facts(v, space), ...(protection && protectionFacts(protection)) }} />
       ${children}
       ${v.client_gone && !v.nvme_export && html`
         <p class="note warn">Its client is gone: dead, or cut off${" "}
         from the cluster. If no guest runs there: <code>ogee volume detach id:${v.id}</code></p>`}
-      <div class="buttons"><${VolumeActions} volume=${v} reveal=${reveal} /></div>
     <//>
     ${v.attached && html`<${Why} volume=${v.id} />`}`;
 }
@@ -117,9 +121,10 @@ const SNAPSHOT_COLUMNS = [
   actions((s) => html`<${SnapshotActions} snapshot=${s} />`),
 ];
 
-function Snapshots({ id }) {
-  const snapshots = usePoll(`${volumePath(id)}/snapshots?limit=256`, RARELY);
+function Snapshots({ volume }) {
+  const snapshots = usePoll(`${volumePath(volume.id)}/snapshots?limit=256`, RARELY);
   return html`
+    ${snapshots.data && html`<${Family} volume=${volume} snapshots=${snapshots.data} />`}
     <${Card} title="Snapshots"><${Live} polls=${[snapshots]}>
       <${Table} items=${snapshots.data} columns=${SNAPSHOT_COLUMNS} order="-Created"
         none="No snapshots."
@@ -138,7 +143,8 @@ export function VolumePage({ id }) {
   return html`
     <${Live} polls=${[volume, outage]}>${v && html`
       <${VolumeDetail} volume=${{ ...v, health: health(v, outage.hit) }} protection=${protection} />
-      <${Snapshots} id=${id} />
+      <${History} of=${[`volume=id:${id}`]} />
+      <${Snapshots} volume=${v} />
       <${Repositories} key=${protection?.last_backup?.backup} volume=${v} />`}
     <//>`;
 }

@@ -70,7 +70,7 @@ function VolumeTable({ volumes, hasMany }) {
 }
 
 /** A volume that is renamed while the pages load may be on two of them. The later name counts. */
-async function readVolumes(path, options) {
+export async function readVolumes(path, options) {
   const all = await call(path, options);
   return [...new Map(all.map((v) => [v.id, v])).values()];
 }
