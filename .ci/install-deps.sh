@@ -51,8 +51,8 @@ system=(
     nftables:nft mount:mount libfaketime:
     # The packaging tests verify the units and the udev rule.
     systemd:systemd-analyze udev:udevadm
-    # The console's browser.
-    chromium:chromium
+    # The console's browser. npm fetches axe-core for it.
+    chromium:chromium npm:npm
 )
 soak=(xfsprogs:mkfs.xfs python3-fusepy: python3-libnbd:nbdsh python3-matplotlib:)
 rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:pgrep gcc:gcc

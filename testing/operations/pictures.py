@@ -7,10 +7,9 @@ from pathlib import Path
 
 from harness import ROOT
 from harness.cli import command, ogee
-from harness.daemons import Daemon
+from harness.daemons import Daemon, begin_faults
 from harness.lan import Guest, cluster, isolate_from_load, run_script
-from operations.test_console import (CHROMIUM, FLAGS, OK, TIMEOUT_MS, User, expect, start_console,
-                                     sync_playwright)
+from operations.browser import OK, browser_user, expect, start_console
 
 VOLUMES = "shop/db shop/web1 shop/web2 shop/cache office/mail office/wiki ci/runner1 ci/runner2"
 IOPS = {"shop/db": 60, "shop/web1": 20, "office/mail": 10}
@@ -42,16 +41,15 @@ def story():
 
     isolate_from_load()
     socket.sethostname("hv1")  # The scenario has its own.
-    cluster(mds_nodes=3, size="16G", copysets=4)
+    hosts = cluster(mds_nodes=3, size="16G", copysets=4)
     populate()
     start_console()
-    expect.set_options(timeout=TIMEOUT_MS)
-    with sync_playwright() as playwright:
-        user = User(playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS, timeout=0))
+    with browser_user() as user:
         user.sign_in("admin")
-        time.sleep(60)  # The charts fill.
-        user.sees(OK)
-        take("overview")
+        for _ in range(30):  # The charts fill.
+            time.sleep(10)
+            user.sees(OK)
+        take("overview", full_page=True)
         user.visit("Volumes", "shop/db")
         user.button("IOPS").click()
         expect(user.names.first).to_have_text("shop/db")
@@ -63,6 +61,12 @@ def story():
         expect(user.button("Restore")).to_be_visible()
         expect(user.main).not_to_contain_text("Watching its IO")
         take("volume", full_page=True)
+        begin_faults()
+        hosts[2].disk_faults.write_text("sync - 0 always errno:5\nwrite - 0 always errno:5\n")
+        hosts[2].disk.process.wait()
+        hosts[2].disk.start().wait()
+        user.visit("Overview", "More on disk-failed")
+        take("problem")
 
 
 if __name__ == "__main__":

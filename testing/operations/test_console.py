@@ -1,15 +1,13 @@
 """`ogee daemon console` in a real Chromium, on a real cluster. The command line checks each action.
 
-Needs chromium on PATH, and scripts/playwright.sh. `--pictures=DIR` writes screenshots, and also
-tries the console with 2,000 real volumes.
+`--pictures=DIR` writes screenshots, and also tries the console with 2,000 real volumes.
+test_console_first_day.py covers passwords, imports, VMs, the history and a dead disk.
 """
 
 import json
 import os
 import re
-import shutil
 import signal
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
@@ -23,138 +21,11 @@ from harness.commands import capture
 from harness.daemons import Daemon, begin_faults
 from harness.lan import Guest, LanHost, cluster
 from harness.namespaces import OWN_IP
-from harness.waiting import WATCHDOG_SECONDS, feed_watchdog, listens, say, wait_for
+from harness.waiting import feed_watchdog, say, wait_for
+from operations.browser import (ADDRESS, OK, TENANT_TOKEN, TOKENS, URL, User, browser_user, expect,
+                                start_console)
 
-VENV = Path(os.environ.get("OGEE_PLAYWRIGHT", Path.home() / ".cache/ogee-playwright"))
-sys.path[1:1] = map(str, VENV.glob("lib/*/site-packages"))
-try:
-    from playwright.sync_api import expect, sync_playwright
-except ImportError:
-    raise ImportError("Playwright is missing; run: make deps") from None
-
-CHROMIUM = shutil.which("chromium") or "/usr/bin/chromium"
-FLAGS = """--disable-gpu --disable-quic --no-first-run --disable-background-networking
-    --disable-component-update --disable-sync --no-proxy-server""".split()
-ADDRESS = ("127.0.0.1", 7080)
-URL = "http://%s:%d/" % ADDRESS
-TOKENS = {role: f"{role}+".ljust(32, "x") for role in ["viewer", "operator", "admin"]}
-TENANT_TOKEN = "tenant".ljust(32, "x")
 CURVE_PORT = 5555
-DESKTOP, PHONE = {"width": 1280, "height": 720}, {"width": 360, "height": 740}
-# Just before the watchdog, because Playwright can say what the page shows instead.
-TIMEOUT_MS = (WATCHDOG_SECONDS - 10) * 1000
-OK = "OK: all guests are served"
-
-
-class User:
-    """A person at a browser tab."""
-
-    # The folder for screenshots, if any are wanted.
-    pictures = None
-
-    def __init__(self, browser):
-        self.page = page = browser.new_context(viewport=DESKTOP, locale="en-GB").new_page()
-        page.set_default_timeout(TIMEOUT_MS)
-        self.errors = []
-        page.on("pageerror", lambda error: self.errors.append(error))
-        page.on("console", self.logged)
-        self.main, self.dialog = page.locator("main"), page.locator("dialog")
-        self.selected = page.locator("[aria-selected=true] .name")
-        self.names = page.locator("td.first > a")
-        self.bulk = page.get_by_role("group", name="Selection")
-        self.changes = self.main.locator("button:not(th *)")
-
-    def logged(self, message):
-        # Chromium also logs each refusal of the API.
-        if message.type == "error" and "/v1/" not in message.location["url"]:
-            self.errors.append(message.text)
-
-    def sign_in(self, role, token=None):
-        self.page.goto(f"{URL}#token={token or TOKENS[role]}")
-        expect(self.page.locator(".top .tag")).to_have_text(role)
-        assert self.page.url == URL
-
-    def visit(self, name, text):
-        self.link(name).click()
-        expect(self.main).to_have_attribute("aria-label", name)
-        self.sees(text)
-
-    def sees(self, text):
-        expect(self.main).to_contain_text(text)
-        feed_watchdog()
-
-    def link(self, name):
-        return self.page.get_by_role("link", name=name, exact=True).first
-
-    def card(self, name):
-        return self.page.get_by_role("region", name=name, exact=True)
-
-    def button(self, name, within=None):
-        return (within or self.page).get_by_role("button", name=name, exact=True).first
-
-    def open_volume(self, name):
-        self.visit("Volumes", name)
-        self.link(name).click()
-        self.sees("Disk id")
-
-    def open_tree(self, text):
-        self.visit("Volumes", text)
-        self.link("Show as a tree").click()
-
-    def search(self, text):
-        self.page.get_by_role("searchbox").fill(text)
-
-    def tick(self, name):
-        self.page.get_by_label(f"Select {name}", exact=True).first.check()
-
-    def row(self, key):
-        return self.page.locator(f'[id="row-{key}"]')
-
-    def unfold(self, *keys):
-        for key in keys:
-            self.row(key).locator(".twist").click()
-
-    def submit(self, action, within=None, **fields):
-        self.button(action, within).click()
-        for name, value in fields.items():
-            self.dialog.locator(f"[name={name}]").fill(value)
-        expect(self.dialog.get_by_role("heading")).to_be_visible()
-        expect(self.dialog.locator("select:invalid")).to_have_count(0)
-        self.dialog.get_by_role("button", name=action).click()
-
-    def act(self, action, within=None, **fields):
-        self.submit(action, within, **fields)
-        expect(self.dialog).to_have_count(0)
-
-    def confirm(self, action, effect):
-        """Reads what the open dialog says would be lost, and accepts that."""
-        expect(self.dialog).to_contain_text(effect)
-        self.dialog.get_by_label("I accept this").check()
-        self.dialog.get_by_role("button", name=action).click()
-        expect(self.dialog).to_have_count(0)
-
-    def press(self, keys):
-        for key in keys.split():
-            self.page.keyboard.press(key)
-
-    def tab_to(self, target):
-        for _ in range(80):
-            if target.evaluate("element => element === document.activeElement"):
-                return
-            self.press("Tab")
-        raise AssertionError(f"Tab does not reach {target}")
-
-    def check_layout(self, name):
-        """Checks that the page as it is now fits a phone. Takes pictures if asked to."""
-        for suffix, size in [("-phone", PHONE), ("", DESKTOP)]:
-            self.page.set_viewport_size(size)
-            if folder := self.pictures:
-                expect(self.page.locator(".toast")).to_have_count(0)
-                is_short = self.page.evaluate("document.body.scrollHeight") < 2000
-                self.page.screenshot(path=f"{folder}/{name}{suffix}.png", full_page=is_short)
-            too_wide = self.page.locator("html, .card, dialog, [role=tree]").evaluate_all(
-                "all => all.filter(e => e.scrollWidth > e.clientWidth).map(e => e.innerText)")
-            assert not too_wide, (name, size, too_wide)
 
 
 def an_admin_replaces_the_empty_pool(user):
@@ -203,6 +74,7 @@ def the_api_checks_roles(user):
 
 def a_viewer_signs_in_and_only_looks(user):
     user.page.goto(URL)
+    user.button("Use a token").click()
     user.page.get_by_label("Token").fill("wrong")
     user.press("Enter")
     user.sees("this token is not known")
@@ -236,7 +108,7 @@ def an_operator_cancels_a_task_but_cannot_drain(user):
 
 
 def the_keyboard_is_enough(user):
-    user.tab_to(user.link("Volumes"))
+    user.tab_to(user.link("Storage"))
     user.press("Enter")
     user.tab_to(user.link("Show as a tree"))
     user.press("Enter")
@@ -259,6 +131,11 @@ def the_keyboard_is_enough(user):
     ]:
         user.press(keys)
         expect(user.selected).to_have_text(name)
+    user.tab_to(user.main.get_by_text("More", exact=True))
+    user.press("Enter Tab")
+    expect(user.button("Back up")).to_be_focused()
+    user.press("Escape")
+    expect(user.main.get_by_text("More", exact=True)).to_be_focused()
     user.tab_to(user.button("Snapshot"))
     user.press("Enter n e w Enter")
     expect(user.row("mail@new")).to_be_visible()
@@ -318,7 +195,6 @@ def why_shows_its_answer_in_dark_mode(user):
         expect(bar).to_have_accessible_name(re.compile(re.escape(cause["text"])))
         expect(bar).to_have_js_property("value", cause["percent"])
     user.check_layout("tree")
-    user.page.emulate_media(color_scheme="light")
 
 
 def an_admin_limits_backs_up_deletes_and_restores(user):
@@ -374,8 +250,8 @@ def a_link_survives_a_rename_and_opens_in_a_new_tab(user):
     ogee("volume create post --size 1G")
     tab = user.page.context.new_page()
     tab.goto(link, timeout=0)
-    expect(tab.get_by_role("heading").first).to_have_text("letters")
-    expect(tab.get_by_role("button", name="Restore in place")).to_have_count(1)
+    expect(tab.get_by_role("heading", level=2).first).to_have_text("letters")
+    expect(tab.get_by_text("Restore in place")).to_have_count(1)
     ogee("volume rm letters")
     expect(tab.locator("main")).to_contain_text("There is no such volume")
     tab.close()
@@ -496,13 +372,14 @@ def an_admin_manages_pools_and_tenants(user):
     assert [(p["replicas"], p["copysets_wanted"]) for p in ogee("pool ls")] == [(3, 5)]
     wait_for("the new copyset", lambda: ogee("pool ls")[0]["copysets"] == 5)
     ogee("access invite admin eve")
-    user.visit("Tenants", "admin:eve")
+    user.visit("Tenants", "No tenants")
     user.act("New tenant", name="db", bytes="10Gi", ceiling_iops="300")
     user.act("Edit", volumes="5")
     user.sees("1 of 5")
     quota = ogee("tenant ls")[0]["quota"]
     assert (quota["bytes"], quota["ceiling"]) == (10 << 30, {"iops": {"rate": 300}}), quota
     user.check_layout("tenants")
+    user.visit("Access", "admin:eve")
     user.act("Cancel invitation")
     user.sees("No invitation is open.")
 
@@ -516,7 +393,7 @@ def a_tenant_sees_only_its_own_and_no_page_fails(user):
         ("Overview", "Moves"), ("Backups", "No backups."), ("Policies", "db/data"),
         ("Tenants", "iops 300"), ("Tasks", "No tasks."), ("Events", "Events"),
         ("Mirrors", "No volume is mirrored."), ("NVMe", "Nothing is exported."),
-        ("Volumes", "1 volume"),
+        ("VMs", "No VM"), ("Images", "No image"), ("Volumes", "1 volume"),
     ]:
         user.visit(page, text)
     user.open_volume("db/data")
@@ -527,7 +404,9 @@ def a_tenant_sees_only_its_own_and_no_page_fails(user):
     usage = user.page.request.get(f"{URL}v1/usage", headers=headers, timeout=0)
     assert {u["volume_id"] for u in usage.json()["items"]} <= {ogee("volume show db/data")["id"]}
     for method, route, body in [
-        ("GET", "cluster/hosts", None), ("GET", "invitations", None),
+        ("GET", "cluster/hosts", None), ("GET", "invitations", None), ("GET", "users", None),
+        ("GET", "history?range=hour", None), ("GET", "history?range=hour&pool=default", None),
+        ("GET", "history?range=hour&volume=web1", None), ("GET", "notifications", None),
         ("POST", "pools", {"name": "x"}), ("PATCH", "pools/default", {"replicas": 1}),
         ("PUT", "tenants/db", {}), ("PUT", "cluster/hosts/node2/maintenance", {"seconds": 60}),
     ]:
@@ -692,7 +571,7 @@ def two_thousand_real_volumes(user):
 
 
 def trouble_never_looks_healthy(user, hosts, console):
-    headline = user.page.locator("h1")
+    headline = user.page.locator(".health h2")
     user.visit("Overview", OK)
     begin_faults()
     hosts[0].mds.process.send_signal(signal.SIGSTOP)  # Calls hang; they do not fail at once.
@@ -706,16 +585,17 @@ def trouble_never_looks_healthy(user, hosts, console):
     for host in [hosts[0], *hosts[2:]]:
         host.disk.stop(signal.SIGKILL)
     expect(headline).to_contain_text("Stalled")
-    expect(user.page.get_by_role("row", name="web1")).to_contain_text("IO waits")
+    expect(user.card("Affected volumes").get_by_role("listitem")).to_contain_text(["web1"])
     user.check_layout("outage")
     with user.page.expect_popup() as guide:
         user.link("More on copysets-stopped").click()
     expect(guide.value.locator(":target")).to_have_text("copysets-stopped")
-    user.sees(guide.value.locator(":target + p").inner_text())
+    user.sees(guide.value.locator(":target + p").inner_text().split("ogee ")[0])
     guide.value.close()
     user.visit("Events", "began")
     user.check_layout("events")
     user.visit("Volumes", "debian")
+    expect(user.page.locator(".badge")).to_contain_text("Stalled")
     expect(user.page.get_by_role("row", name="debian").locator(".tag.bad")).to_have_text("IO waits")
     user.visit("Overview", "Stalled")
     console.kill()
@@ -780,7 +660,7 @@ def a_clone_moves_after_a_warning(user):
     ogee("image import small small --format raw")
     ogee("volume clone small guest")
     user.open_volume("guest")
-    user.button("Move").click()
+    user.begin("Move")
     expect(user.dialog).to_contain_text("stops sharing")
     user.check_layout("move")
     user.button("Close").click()
@@ -797,7 +677,7 @@ def a_volume_is_exported_and_only_a_click_shows_its_secret(user):
     with Daemon("gateway", command(f"daemon host --control gateway --nvme-listen {OWN_IP}:4420")):
         user.visit("NVMe", f"{OWN_IP}:4420")
         user.open_volume("bare")
-        user.button("Export").click()
+        user.begin("Export")
         user.dialog.locator("[name=hosts]").fill(nqn)
         user.dialog.locator("[name=chap]").check()
         user.button("Export", user.dialog).click()
@@ -819,16 +699,6 @@ def a_volume_is_exported_and_only_a_click_shows_its_secret(user):
     user.act("Forget")
     assert ogee("nvme gateway ls") == []
     ogee("volume rm bare --now")
-
-
-def start_console():
-    users = [*zip(["vera", "otto", "ada"], TOKENS, TOKENS.values()),
-             ("tina", "operator", TENANT_TOKEN, "db")]
-    Path("tokens").touch(0o600)
-    Path("tokens").write_text("".join(" ".join(line) + "\n" for line in users))
-    console = Daemon("console", command("daemon console --tokens tokens --repo-config snapclone.toml"))
-    wait_for("the console", lambda: listens(ADDRESS))
-    return console
 
 
 def start_snapclone():
@@ -857,45 +727,39 @@ def test_the_console_works_in_a_browser(pytestconfig):
     hosts = cluster(hosts=4, size="4G", copysets=4)
     start_snapclone()
     console = start_console()
-    expect.set_options(timeout=TIMEOUT_MS)
-    with sync_playwright() as playwright:
-        user = User(playwright.chromium.launch(
-            executable_path=CHROMIUM, args=FLAGS, timeout=0))
-        try:
-            an_admin_replaces_the_empty_pool(user)
-            populate()
-            guest = Guest("web1").start()
-            for step in [
-                the_api_checks_roles,
-                a_viewer_signs_in_and_only_looks,
-                an_operator_cancels_a_task_but_cannot_drain,
-                the_keyboard_is_enough,
-                an_operator_changes_volumes,
-                a_refusal_is_that_of_the_command_line,
-                why_shows_its_answer_in_dark_mode,
-                an_admin_limits_backs_up_deletes_and_restores,
-                a_link_survives_a_rename_and_opens_in_a_new_tab,
-                the_table_finds_the_largest_and_the_busiest,
-                a_bulk_action_hits_what_is_shown_and_names_what_failed,
-                the_trash_tells_items_of_one_name_apart,
-                tasks_are_cancelled_together,
-                an_encrypted_volume_and_its_backup_name_their_key,
-                an_admin_puts_a_host_into_maintenance,
-                an_unhealthy_disk_shows_its_cause_and_its_drive,
-                an_admin_manages_pools_and_tenants,
-                a_tenant_sees_only_its_own_and_no_page_fails,
-                a_browser_cannot_use_curves_api,
-                an_admin_balances_and_drains,
-                an_admin_mirrors_a_volume_and_fails_back,
-                a_clone_moves_after_a_warning,
-                a_volume_is_exported_and_only_a_click_shows_its_secret,
-                ten_thousand_volumes_show_once_each_in_a_small_dom,
-            ]:
-                say(step.__name__.replace("_", " "))
-                step(user)
-            if User.pictures:
-                two_thousand_real_volumes(user)
-            guest.stop()
-            trouble_never_looks_healthy(user, hosts, console)
-        finally:
-            assert not user.errors, user.errors
+    with browser_user() as user:
+        an_admin_replaces_the_empty_pool(user)
+        populate()
+        guest = Guest("web1").start()
+        for step in [
+            the_api_checks_roles,
+            a_viewer_signs_in_and_only_looks,
+            an_operator_cancels_a_task_but_cannot_drain,
+            the_keyboard_is_enough,
+            an_operator_changes_volumes,
+            a_refusal_is_that_of_the_command_line,
+            why_shows_its_answer_in_dark_mode,
+            an_admin_limits_backs_up_deletes_and_restores,
+            a_link_survives_a_rename_and_opens_in_a_new_tab,
+            the_table_finds_the_largest_and_the_busiest,
+            a_bulk_action_hits_what_is_shown_and_names_what_failed,
+            the_trash_tells_items_of_one_name_apart,
+            tasks_are_cancelled_together,
+            an_encrypted_volume_and_its_backup_name_their_key,
+            an_admin_puts_a_host_into_maintenance,
+            an_unhealthy_disk_shows_its_cause_and_its_drive,
+            an_admin_manages_pools_and_tenants,
+            a_tenant_sees_only_its_own_and_no_page_fails,
+            a_browser_cannot_use_curves_api,
+            an_admin_balances_and_drains,
+            an_admin_mirrors_a_volume_and_fails_back,
+            a_clone_moves_after_a_warning,
+            a_volume_is_exported_and_only_a_click_shows_its_secret,
+            ten_thousand_volumes_show_once_each_in_a_small_dom,
+        ]:
+            say(step.__name__.replace("_", " "))
+            step(user)
+        if User.pictures:
+            two_thousand_real_volumes(user)
+        guest.stop()
+        trouble_never_looks_healthy(user, hosts, console)
