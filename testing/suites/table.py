@@ -270,6 +270,9 @@ BENCHMARKS = [
     Suite("backups", BENCH, "requests and bytes of a backup, with 10 and 10,000 backups present",
           ["OGEE_BACKUPS=10000 {cargo} test {all} --test it costs:: -- --nocapture"],
           install=QUICK_DEPS, build="compilers"),
+    Suite("history", BENCH, "the size of the console's history; mds-load measures its CPU time",
+          ["OGEE_HISTORY_DAYS=8 {cargo} test {all} --lib ten_thousand_busy_volumes -- --nocapture"],
+          install=QUICK_DEPS, build="compilers"),
     Suite("mds-load", BENCH, "a real MDS under 1,000 simulated chunkservers and 100,000 volumes",
           ["{target}/debug/mds-load {args}"], install="make -s programs", build="programs"),
 ]

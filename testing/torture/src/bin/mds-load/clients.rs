@@ -21,9 +21,26 @@ pub(crate) async fn report(link: Arc<Link>, client: u64) -> Result<()> {
     tokio::time::sleep(rng::jitter(CLIENT_REPORT_INTERVAL)).await;
     loop {
         let description = format!("host {client}");
-        call!(link.report_client(mds::ClientReport { client, description, ..Default::default() }))
-            .await?;
+        let attached = link.world.attached.lock().get(&client).cloned().unwrap_or_default();
+        let is_busy = link.world.are_guests_busy.load(Relaxed);
+        let loads = attached.into_iter().filter(|_| is_busy).map(random_load).collect();
+        let report = mds::ClientReport { client, description, loads, ..Default::default() };
+        call!(link.report_client(report)).await?;
         tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
+    }
+}
+
+fn random_load(volume: u64) -> mds::VolumeLoad {
+    let [reads, writes] = [(); 2].map(|()| rand::random_range(1..1000));
+    mds::VolumeLoad {
+        volume,
+        reads,
+        read_bytes: reads << 12,
+        writes,
+        write_bytes: writes << 12,
+        mean_micros: 500,
+        latencies: vec![0, 0, 0, 0, 0, 0, 0, 0, reads, writes, 1],
+        ..Default::default()
     }
 }
 
@@ -36,6 +53,7 @@ pub(crate) async fn provision(hosts: &[Arc<Link>], number: u32) -> Result<()> {
     link.world.volumes.fetch_add(1, Relaxed);
     if number.is_multiple_of(VOLUMES_PER_GUEST) {
         let epoch = attach_and_write(link, client, volume).await?;
+        link.world.attached.lock().entry(client).or_default().push(volume);
         let request = mds::WatchAttachRequest { volume, epoch, client, build: None };
         link.world.spawn(watch(link.clone(), request));
     }

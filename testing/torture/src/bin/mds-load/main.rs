@@ -7,6 +7,7 @@
 
 mod chunkserver;
 mod clients;
+mod console;
 mod link;
 mod nodes;
 
@@ -24,7 +25,7 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -45,7 +46,7 @@ struct Args {
     /// One in ten stays attached. The disks have room for 100 for each chunkserver
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
     volumes: u32,
-    /// The length of the idle phase; the overload takes a third of it
+    /// The length of the idle phase; that of the history is twice as long, the overload a third
     #[arg(long, default_value_t = 30)]
     seconds: u64,
     /// Accept elections and late answers, which a busy machine causes too
@@ -64,6 +65,10 @@ struct World {
     dead_hosts: AtomicU32,
     /// Created so far.
     volumes: AtomicU32,
+    /// The volumes that each client has attached.
+    attached: Mutex<BTreeMap<u64, Vec<u64>>>,
+    /// Whether the clients report IO on all of those volumes.
+    are_guests_busy: AtomicBool,
     /// Attached volumes that have no event stream now.
     unwatched: AtomicU32,
     /// Copies of the metadata that chunkservers have fetched in this phase.
@@ -197,6 +202,11 @@ impl Operator {
         .await?;
         self.end_phase("idle")?;
 
+        world.are_guests_busy.store(true, Relaxed);
+        self.watch_during(console::measure_history(&world, 2 * idle)).await?;
+        world.are_guests_busy.store(false, Relaxed);
+        self.end_phase("all guests are busy")?;
+
         self.watch_during(make_large_calls(&link)).await?;
         self.end_phase("large calls")?;
 
@@ -257,6 +267,8 @@ async fn main() -> Result<()> {
         groups: Mutex::default(),
         dead_hosts: 0.into(),
         volumes: 0.into(),
+        attached: Mutex::default(),
+        are_guests_busy: false.into(),
         unwatched: 0.into(),
         copies: 0.into(),
         latencies: Mutex::default(),
