@@ -32,6 +32,8 @@ quick=(fio:fio xfsprogs:mkfs.xfs git:git
     bzip2:bzip2
     # The S3 servers.
     python3-venv: curl:curl ca-certificates: iproute2:ip
+    # Signing a release. Its test is skipped on a system without apt.
+    apt-utils: gpg:gpg gpg-agent:gpg-agent gpgv:gpgv
 )
 system=(
     # libvirtd alone: libvirt-daemon-system would bring a firewall and a network.

@@ -213,4 +213,6 @@ for file in "$out"/*; do
 	echo "$dist/${file##*/}"
 done
 cd "$dist"
+# What scripts/sign-release.sh made describes the files that were just replaced.
+rm -f SHA256SUMS.asc InRelease Packages Packages.gz signing-key.gpg
 sha256sum ogee[-_]* >SHA256SUMS

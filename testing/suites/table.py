@@ -111,8 +111,9 @@ SUITES = [
     Suite("documents", QUICK, "the rules of the repository, and the tables of the benchmark",
           ["{cargo} test {all} --test tidy -- {args}", "{pytest} -q testing/bench"],
           install=packages("test"), build="compilers", reads="*"),
-    Suite("scripts", QUICK, "unit tests of the Python code that runs the other suites",
-          ["{pytest} -q testing/suites testing/harness {args}"], install=packages("test")),
+    Suite("scripts", QUICK, "the Python code that runs the other suites, and release signing",
+          ["{pytest} -q testing/suites testing/harness testing/scripts {args}"],
+          install=packages("test")),
     Suite("unit", QUICK, "unit, property and component tests, and the fuzzers' corpora",
           ["{cargo} test " + UNIT + " --no-run",
            "OGEE_ALL_HISTORIES=1 {cargo} nextest run " + UNIT
