@@ -1,5 +1,5 @@
-# A tag makes a draft release. Publishing the draft pushes its image and chart, if the repository has
-# the variable REGISTRY. See docs/internals/releases.md.
+# A tag makes a signed draft release. Publishing the draft pushes its image and chart, if the
+# repository has the variable REGISTRY. See docs/internals/releases.md.
 name: Release
 
 on:
@@ -16,8 +16,22 @@ env:
   GH_REPO: ${{ github.repository }}
 
 jobs:
-  build:
+  # Without a usable key, the release fails now instead of after hours of compiling.
+  key:
     if: github.event_name == 'push'
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: sudo apt-get update && sudo apt-get install -y apt-utils gpg gpg-agent gpgv
+      - run: scripts/sign-release.sh --check
+        env:
+          SIGNING_KEY: ${{ secrets.SIGNING_KEY }}
+          SIGNING_PASSPHRASE: ${{ secrets.SIGNING_PASSPHRASE }}
+
+  build:
+    needs: key
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
@@ -44,17 +58,29 @@ jobs:
           path: /var/tmp/target/dist
           if-no-files-found: error
 
-  # A job of its own, so that no dependency's build script runs beside a token that can write.
+  # A job of its own, so that no dependency's build script runs beside the signing key or a token
+  # that can write.
   draft:
     needs: build
     runs-on: ubuntu-24.04
     permissions:
       contents: write
     steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
           name: dist
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*
+          path: dist
+      - run: sudo apt-get update && sudo apt-get install -y apt-utils gpg gpg-agent gpgv
+      - run: scripts/sign-release.sh dist
+        env:
+          SIGNING_KEY: ${{ secrets.SIGNING_KEY }}
+          SIGNING_PASSPHRASE: ${{ secrets.SIGNING_PASSPHRASE }}
+      - run: >-
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md."
+          dist/*
         env:
           GH_TOKEN: ${{ github.token }}
 
