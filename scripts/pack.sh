@@ -187,7 +187,8 @@ pack_chart() {
 	archive "$root" ogee | gzip -9n >"$out/ogee-$version.tgz"
 }
 
-pack_sbom() { cp "$work/sbom.json" "$out/ogee-$version.cdx.json"; }
+# Which crates are linked depends on the architecture.
+pack_sbom() { cp "$work/sbom.json" "$out/ogee-$version-$architecture.cdx.json"; }
 
 for file in "$dist"/ogee[-_]*; do
 	[[ ! -e $file || ${file##*/} = *[-_]"$version"[-_.]* ]] ||

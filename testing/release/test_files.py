@@ -5,6 +5,7 @@ Hosts are containers of Debian 13, also for the RPM. The tools stay in ~/.cache/
 
 import json
 import os
+import platform
 import shutil
 from pathlib import Path
 
@@ -17,6 +18,10 @@ from harness.waiting import wait_for
 
 CACHE = Path(os.environ.get("OGEE_CACHE", Path.home() / ".cache/ogee-vm"), "release")
 DIST = Path(os.environ.get("DIST", ""))
+# A release has files for several architectures, and only this machine's are tested.
+MACHINE, ARCHITECTURE = platform.machine(), run("dpkg --print-architecture")
+DEB, RPM = f"ogee_*_{ARCHITECTURE}.deb", f"*.{MACHINE}.rpm"
+TARBALL, IMAGE = f"*-{MACHINE}.tar.gz", f"*-image-{ARCHITECTURE}.tar"
 BASE, TOOLS = CACHE / "base", CACHE / "tools"
 PACKAGES = "systemd-sysv dbus iproute2 rpm python3-venv"
 GUEST = """perl -MSocket -e 'socket S, AF_UNIX, SOCK_STREAM, 0;
@@ -34,8 +39,9 @@ def download(_config):
     run(f"systemctl --root {BASE} enable systemd-networkd")
     if not (TOOLS / "complete-with-libgcc").exists():
         shutil.rmtree(TOOLS, ignore_errors=True)
+        sysroot = "sysroot_linux-" + MACHINE.removeprefix("x86_")
         run(f"""micromamba create --yes --prefix {TOOLS} --override-channels --channel conda-forge \
-            kubernetes-helm libgcc sysroot_linux-64=2.34
+            kubernetes-helm libgcc {sysroot}=2.34
             touch {TOOLS}/complete-with-libgcc""", timeout=None)
 
 
@@ -45,7 +51,7 @@ pytestmark = pytest.mark.rig(downloads=[download])
 @pytest.fixture(scope="session", autouse=True)
 def unpacked_tarball():
     """The folder `shared` has the tarball's files, and a C program that is linked against them."""
-    run(f"""mkdir shared; tar xf {DIST}/*.tar.gz --strip-components 1 -C shared
+    run(f"""mkdir shared; tar xf {DIST}/{TARBALL} --strip-components 1 -C shared
         cc -o shared/first {ROOT}/bindings/c/examples/first.c \
             -Ishared/include -Lshared/lib -logee""")
 
@@ -101,7 +107,7 @@ def life_cycle(host, install, upgrade, remove):
 
 
 def test_deb():
-    life_cycle(Host(1), "apt-get -y install /dist/ogee_*.deb", "dpkg -i /dist/ogee_*.deb",
+    life_cycle(Host(1), f"apt-get -y install /dist/{DEB}", f"dpkg -i /dist/{DEB}",
                "apt-get -y remove ogee")
     # It installs only on Proxmox VE. vm-tests/proxmox runs its content.
     assert "OgeePlugin.pm" in run(f"dpkg-deb --contents {DIST}/ogee-proxmox_*.deb")
@@ -109,19 +115,20 @@ def test_deb():
 
 def test_rpm():
     # Debian's packages are not in the database of rpm.
-    install = "rpm --upgrade --nodeps /dist/*.rpm"
+    install = f"rpm --upgrade --nodeps /dist/{RPM}"
     life_cycle(Host(2), install, f"{install} --replacepkgs", "rpm --erase ogee")
 
 
 def test_tarball():
-    install = "tar xf /dist/*.tar.gz; ogee-*/install.sh"
+    install = f"tar xf /dist/{TARBALL}; ogee-*/install.sh"
     life_cycle(Host(3), install, install, "ogee-*/install.sh --remove")
 
 
 def test_control_an_upgrade_that_keeps_the_old_daemon_is_noticed():
     host = Host(5)
     with pytest.raises(AssertionError, match="only ogee-host must change"):
-        life_cycle(host, "tar xf /dist/*.tar.gz; ogee-*/install.sh", upgrade="true", remove="false")
+        life_cycle(host, f"tar xf /dist/{TARBALL}; ogee-*/install.sh", upgrade="true",
+                   remove="false")
     host.run("systemctl stop guest 'ogee-*'")
 
 
@@ -130,7 +137,7 @@ def test_wheels():
     shutil.copy(ROOT / "bindings/python/examples/first.py", "shared")
     assert "4096 bytes changed" in host.run(f"""/shared/install.sh
         ogee setup {host.ip} --one-host --start; ogee pool create default --copysets 2
-        python3 -m venv venv; venv/bin/pip install --no-index /dist/*.whl
+        python3 -m venv venv; venv/bin/pip install --no-index /dist/*_{MACHINE}.whl /dist/*-any.whl
         venv/bin/python -c 'import ogee_cinder'; venv/bin/python /shared/first.py
         systemctl stop 'ogee-*'""")
 
@@ -146,13 +153,13 @@ def test_old_glibc():
 
 
 def image_name():
-    index = json.loads(run(f"tar xOf {DIST}/*-image-*.tar index.json"))
+    index = json.loads(run(f"tar xOf {DIST}/{IMAGE} index.json"))
     return index["manifests"][0]["annotations"]["org.opencontainers.image.ref.name"]
 
 
 def test_image():
     """`make test-all ONLY=csi` runs such an image in pods."""
-    run(f"""mkdir oci; tar xf {DIST}/*-image-*.tar -C oci
+    run(f"""mkdir oci; tar xf {DIST}/{IMAGE} -C oci
         umoci unpack --image oci:{image_name()} bundle
         mount -t proc proc bundle/rootfs/proc""")
     [entry] = json.loads(Path("bundle/config.json").read_text())["process"]["args"]
@@ -167,6 +174,6 @@ def test_chart():
 
 
 def test_sbom():
-    [file] = DIST.glob("*.cdx.json")
+    [file] = DIST.glob(f"*-{ARCHITECTURE}.cdx.json")
     names = {part["name"] for part in json.loads(file.read_text())["components"]}
     assert names > {"librocksdb-sys", "openraft", "preact", "pyo3"} and "proptest" not in names

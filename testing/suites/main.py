@@ -240,9 +240,11 @@ class Runner:
             env.setdefault("BENCH_BUILD", f"{Checkout(ROOT).commit}, make {build}")
         env["DIST"] = str(self.dist)
         if suite.build == "release" and not env.get("PACKAGE"):
-            packages = list(self.dist.glob("ogee_*.deb"))
+            architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True)
+            pattern = f"ogee_*_{architecture.strip()}.deb"
+            packages = list(self.dist.glob(pattern))
             if len(packages) != 1:
-                raise Failed(f"expected one Debian package in {self.dist}, found {len(packages)}")
+                raise Failed(f"expected one {pattern} in {self.dist}, found {len(packages)}")
             env["PACKAGE"] = str(packages[0])
         return env
 
