@@ -32,7 +32,13 @@ jobs:
 
   build:
     needs: key
-    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {architecture: amd64, runner: ubuntu-24.04}
+          - {architecture: arm64, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     container:
       image: rust:1.95-bookworm
@@ -54,7 +60,7 @@ jobs:
       - run: make release
       - uses: actions/upload-artifact@v4
         with:
-          name: dist
+          name: dist-${{ matrix.architecture }}
           path: /var/tmp/target/dist
           if-no-files-found: error
 
@@ -69,9 +75,15 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      # Both builds make the files that have no architecture, such as the chart. The second download
+      # overwrites them, so the release has those of amd64.
       - uses: actions/download-artifact@v4
         with:
-          name: dist
+          name: dist-arm64
+          path: dist
+      - uses: actions/download-artifact@v4
+        with:
+          name: dist-amd64
           path: dist
       - run: sudo apt-get update && sudo apt-get install -y apt-utils gpg gpg-agent gpgv
       - run: scripts/sign-release.sh dist
@@ -93,9 +105,13 @@ jobs:
           GH_TOKEN: ${{ github.token }}
       - run: |
           version=${GITHUB_REF_NAME#v}
-          skopeo login --username "$LOGIN" --password-stdin "${REGISTRY%%/*}" <<<"$TOKEN"
+          buildah login --username "$LOGIN" --password-stdin "${REGISTRY%%/*}" <<<"$TOKEN"
           helm registry login --username "$LOGIN" --password-stdin "${REGISTRY%%/*}" <<<"$TOKEN"
-          skopeo copy "oci-archive:ogee-$version-image-amd64.tar" "docker://$REGISTRY/ogee:$version"
+          buildah manifest create images
+          for image in "ogee-$version"-image-*.tar; do
+            buildah manifest add images "oci-archive:$image"
+          done
+          buildah manifest push --all images "docker://$REGISTRY/ogee:$version"
           helm push "ogee-$version.tgz" "oci://$REGISTRY/charts"
         env:
           LOGIN: ${{ vars.REGISTRY_USER }}
