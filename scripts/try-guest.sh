@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tries the Debian package in a virtual machine: scripts/try-guest.sh PACKAGE [12|13] [FOLDER].
-# Needs root, and packages: mmdebstrap, qemu-system-x86. No part of `make test`.
+# Needs root, mmdebstrap, and QEMU for this machine's architecture. No part of `make test`.
 #
 # A Debian with its own kernel and systemd boots, installs the package and types the commands of "One host" in
 # docs/guide/install.md. It adds a disk by docs/guide/encryption-at-rest.md. Then it loses its power,
@@ -17,8 +17,15 @@ case $release in
 *) die "unknown Debian release $release; type 12 or 13" ;;
 esac
 dir=$(realpath -m "${3:-/var/tmp/ogee-try-guest}/$release")
-for tool in mmdebstrap mke2fs qemu-system-x86_64; do
-	command -v $tool >/dev/null || die "no $tool; apt-get install mmdebstrap e2fsprogs qemu-system-x86"
+architecture=$(dpkg --print-architecture)
+case $architecture in
+amd64) qemu=(qemu-system-x86_64) emulator=qemu-system-x86 console=ttyS0 ;;
+arm64) qemu=(qemu-system-aarch64 -M virt -cpu cortex-a57)
+	emulator=qemu-system-arm console=ttyAMA0 ;;
+*) die "there is no guest for $architecture; run this on amd64 or arm64" ;;
+esac
+for tool in mmdebstrap mke2fs "${qemu[0]}"; do
+	command -v "$tool" >/dev/null || die "no $tool; apt-get install mmdebstrap e2fsprogs $emulator"
 done
 mkdir -p "$dir"
 
@@ -26,7 +33,8 @@ if [ ! -e "$dir/base-luks.tar" ]; then
 	say "making a Debian $release in $dir"
 	# Since Debian 13, systemd reads /etc/crypttab only with this package.
 	[ "$release" = 12 ] && crypttab= || crypttab=,systemd-cryptsetup
-	mmdebstrap --format=tar --variant=apt --include=systemd-sysv,dbus,udev,iproute2,linux-image-cloud-amd64,initramfs-tools \
+	mmdebstrap --format=tar --variant=apt --include=systemd-sysv,dbus,udev,iproute2 \
+		--include="linux-image-cloud-$architecture,initramfs-tools" \
 		--include=e2fsprogs,cryptsetup,clevis-luks,clevis-systemd,tang$crypttab \
 		$suite "$dir/base-luks.tar.new" >"$dir/mmdebstrap.log" 2>&1 || die "see $dir/mmdebstrap.log"
 	mv "$dir/base-luks.tar.new" "$dir/base-luks.tar"
@@ -88,7 +96,7 @@ systemctl list-units --plain --no-legend 'ogee-*'
 echo GUEST-DONE
 END
 chmod +x "$dir/root/root/try"
-cat >"$dir/root/etc/systemd/system/try.service" <<'END'
+cat >"$dir/root/etc/systemd/system/try.service" <<END
 [Unit]
 After=systemd-networkd.service local-fs.target
 [Service]
@@ -97,14 +105,14 @@ Environment=HOME=/root DEBIAN_FRONTEND=noninteractive
 ExecStart=/root/try
 StandardOutput=tty
 StandardError=tty
-TTYPath=/dev/ttyS0
+TTYPath=/dev/$console
 [Install]
 WantedBy=multi-user.target
 END
 printf '[NetDev]\nName=host0\nKind=dummy\n' >"$dir/root/etc/systemd/network/10-host0.netdev"
 printf '[Match]\nName=host0\n[Network]\nAddress=10.0.0.1/24\nAddress=10.0.0.9/24\n' >"$dir/root/etc/systemd/network/10-host0.network"
 chroot "$dir/root" systemctl --quiet enable systemd-networkd tangd.socket try
-chroot "$dir/root" systemctl --quiet mask serial-getty@ttyS0 # the console is ours
+chroot "$dir/root" systemctl --quiet mask serial-getty@$console # the console is ours
 chroot "$dir/root" systemctl --quiet mask systemd-ask-password-console.{path,service}
 cp "$dir"/root/boot/vmlinuz-* "$dir/vmlinuz"
 cp "$dir"/root/boot/initrd.img-* "$dir/initrd"
@@ -118,8 +126,9 @@ rm -rf "$dir/root"
 # its instructions, so it has a CPU of 1 GHz however busy the host is.
 boot() { # NAME
 	local log=$dir/$1.log
-	qemu-system-x86_64 -accel tcg -icount shift=0,sleep=off -m 2048 -nographic -no-reboot -nic none \
-		-kernel "$dir/vmlinuz" -initrd "$dir/initrd" -append "root=/dev/vda rw console=ttyS0 quiet" \
+	"${qemu[@]}" -accel tcg -icount shift=0,sleep=off -m 2048 -nographic -no-reboot -nic none \
+		-kernel "$dir/vmlinuz" -initrd "$dir/initrd" \
+		-append "root=/dev/vda rw console=$console quiet" \
 		-drive "file=$dir/disk.img,format=raw,if=virtio,cache=writeback" \
 		-drive "file=$dir/luks.img,format=raw,if=virtio,cache=writeback" >"$log" 2>&1 </dev/null &
 	local vm=$!

@@ -23,7 +23,11 @@ const PORT: u16 = 7000;
 const DISK_BYTES: u64 = 3 << 30;
 
 /// Shifts each daemon's wall clock by the offset in its file. From Debian's `libfaketime` package.
-const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
+const LIBFAKETIME: &str = if cfg!(target_arch = "aarch64") {
+    "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1"
+} else {
+    "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1"
+};
 /// Fake only the wall clock, and reread the offset once a second.
 const FAKETIME: [(&str, &str); 3] = [
     ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
